@@ -146,6 +146,15 @@ impl Resource {
         })
     }
 
+    /// A door of a guarded device is open while this node is primary.
+    fn may_open(&self, volume: u16) -> bool {
+        !self.is_guarded() || self.machine.state(volume).is_some_and(|state| state.role == Role::Primary)
+    }
+
+    fn has_door_to_open(&self) -> bool {
+        self.volumes.values().any(|volume| !volume.door.is_open() && self.may_open(volume.number))
+    }
+
     pub fn is_primary(&self) -> bool {
         self.states().iter().any(|(_, state)| state.role == Role::Primary)
     }
@@ -176,13 +185,12 @@ impl Engine {
         self.set_doors(key);
     }
 
-    /// A door of a guarded device is open while this node is primary.
+    /// Opens and closes the doors of a resource, and tells their users.
     pub fn set_doors(&mut self, key: u32) {
         let Some(resource) = self.resources.get(key as usize) else { return };
         let guarded = resource.is_guarded();
         for volume in resource.volumes.values() {
-            let state = resource.machine.state(volume.number);
-            let open = !guarded || state.is_some_and(|state| state.role == Role::Primary);
+            let open = resource.may_open(volume.number);
             // Without a connection it is to initiators what it was.
             let common = resource.common(volume.number).or_else(|| volume.door.common());
             let is_new = volume.door.set_kind(common, guarded);
@@ -195,6 +203,18 @@ impl Engine {
                 (false, _) => {}
             }
         }
+        if resource.has_door_to_open() {
+            self.due = self.due.min(self.now + LOOK);
+        }
+    }
+
+    /// Gives a user's request to the machine. One that passed the door just before it was closed is refused as all later ones are: of
+    /// "read-only" or a medium error, an initiator would not learn that another path leads to the data.
+    pub fn take_request(&mut self, key: u32, volume: u16, request: Request) {
+        if self.volume(key, volume).is_some_and(|volume| !volume.door.is_open()) {
+            return self.ring.completions().push(request, Err(IoErrorKind::Fenced.into()));
+        }
+        self.machine(key, |m, cx| m.submit(cx, volume, request));
     }
 
     /// Gives a request back to its user, as soon as that may know how it went.
@@ -293,7 +313,11 @@ impl Engine {
             let states = resource.states();
             ready = resource.guard.returning(&states);
         }
-        let waits = resource.guard.waits();
+        let opens = resource.has_door_to_open();
+        let waits = resource.guard.waits() || opens;
+        if opens {
+            self.set_doors(key);
+        }
         for number in ready {
             self.machine(key, |m, cx| m.promote(cx, number, false));
         }

@@ -17,6 +17,8 @@ pub(crate) struct Door {
     gated: Gated,
     /// How often it was opened and closed: the gate wants a greater epoch for each time.
     turns: Mutex<u64>,
+    /// Requests that passed before it was closed may still be on their way from another thread.
+    has_stragglers: Arc<AtomicBool>,
     is_guarded: AtomicBool,
     common: Mutex<Option<Common>>,
 }
@@ -29,6 +31,7 @@ impl Door {
             gated: Gated::new(device, Arc::clone(&gate)),
             gate,
             turns: Mutex::default(),
+            has_stragglers: Arc::default(),
             is_guarded: AtomicBool::new(false),
             common: Mutex::default(),
         })
@@ -43,15 +46,27 @@ impl Door {
         self.is_guarded.swap(guarded, Ordering::AcqRel) != guarded || is_new
     }
 
-    /// Opens or closes it. Whether it was otherwise. What was opened before a close stays refused.
+    pub fn is_open(&self) -> bool {
+        self.gate.is_open()
+    }
+
+    /// Opens or closes it. Whether it moved: it stays closed until all requests of before are refused, or one of them could land on newer
+    /// data. What was opened before a close stays refused.
     pub fn set_open(&self, open: bool) -> bool {
         let mut turns = self.turns.lock().unwrap_or_else(PoisonError::into_inner);
-        if self.gate.is_open() == open {
+        if self.gate.is_open() == open || open && self.has_stragglers.load(Ordering::Acquire) {
             return false;
         }
         *turns += 1;
         let epoch = *turns;
-        self.gate.set(if open { GateState::Open { epoch } } else { GateState::Fenced { epoch } })
+        let is_moved =
+            self.gate.set(if open { GateState::Open { epoch } } else { GateState::Fenced { epoch } });
+        if !open {
+            self.has_stragglers.store(true, Ordering::Release);
+            let has_stragglers = Arc::clone(&self.has_stragglers);
+            self.gate.when_settled(move || has_stragglers.store(false, Ordering::Release));
+        }
+        is_moved
     }
 }
 

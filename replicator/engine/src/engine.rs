@@ -138,9 +138,7 @@ impl Engine {
             let Some((device, request)) = self.inbox.requests.borrow_mut().pop_front() else { return any };
             any = true;
             match self.devices.get(device as usize) {
-                Some(&(resource, volume)) => {
-                    self.machine(resource, |m, cx| m.submit(cx, volume, request));
-                }
+                Some(&(resource, volume)) => self.take_request(resource, volume, request),
                 None => self.ring.completions().push(request, Err(block::IoErrorKind::Gone.into())),
             }
         }

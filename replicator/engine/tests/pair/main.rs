@@ -4,29 +4,24 @@
 mod care;
 mod disks;
 mod given_up;
+mod guarded;
 mod losses;
 mod node;
+mod sealed;
 
 use std::os::unix::fs::FileExt;
-use std::sync::atomic::{AtomicBool, AtomicU8, Ordering};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use base::{Epoch, Incarnation, Life, NodeId};
-use block::{FencedReads, Gate, GateState, Gated, IoErrorKind};
-use ha_link::ClusterKey;
-use ha_stream::{Card, Cipher, Terms};
-use plinth_replicator_engine::cluster::{Cluster, Happened, Manner, Word};
+use block::{FencedReads, Gate, GateState, Gated};
+use guarded::courts;
+use node::{CALLED, Node, SIZE, create_at, create_with, handler, ports, synced};
 use plinth_replicator_engine::show;
 use reactor::{Blocking, FileDevice, FileOptions};
 use replicator_conf::options::{DiskOptions, Fencing, NetOptions};
 use replicator_conf::request::{Action, Answer, Request};
 use replicator_conf::{Address, Family, MetaDisk};
 use replicator_ondisk::{Layout, Place, Stripes, Superblock};
-
-mod sealed;
-
-use node::{CALLED, Node, SIZE, create_at, create_with, handler, ports, synced};
 
 #[test]
 fn a_write_is_on_both_disks_and_what_was_missed_is_copied() {
@@ -406,142 +401,6 @@ fn a_fence_handler_that_fails_or_works_too_late_lets_nobody_go_on() {
         a.open().write(0, &[2; 4096], false).unwrap();
     });
     a.stop();
-}
-
-/// A cluster whose words are those of the test.
-struct Court {
-    me: u32,
-    name: Mutex<&'static str>,
-    acts: AtomicBool,
-    /// Every byte of the cluster's key; 0: it has none.
-    key: AtomicU8,
-    /// The other node may be met in the clear.
-    plain: AtomicBool,
-    /// The other node's last life that is over.
-    ended: Mutex<Option<Life>>,
-    heard: Mutex<Vec<Happened>>,
-}
-
-/// Those of two nodes, which are one cluster.
-fn courts() -> [Arc<Court>; 2] {
-    [1, 2].map(|me| {
-        let (name, ended, heard) = (Mutex::new("c"), Mutex::default(), Mutex::default());
-        let [acts, plain] = [true, false].map(AtomicBool::new);
-        Arc::new(Court { me, name, acts, key: AtomicU8::new(1), plain, ended, heard })
-    })
-}
-
-impl Cluster for Court {
-    fn has_peer(&self, resource: &str, _: &Address) -> bool {
-        resource == "r0" && self.key.load(Ordering::Acquire) > 0
-    }
-
-    fn manner(&self, _: &str, _: &Address, _: &Address) -> Result<Manner, String> {
-        let key = self.key.load(Ordering::Acquire);
-        if key == 0 {
-            return Ok(Manner::Plain);
-        }
-        let cluster = (*self.name.lock().unwrap()).to_owned();
-        let life = Life { cluster, node: NodeId(self.me), incarnation: Incarnation(1), epoch: Epoch(1) };
-        let terms = Terms {
-            key: ClusterKey([key; 32]),
-            own: Card { life, name: format!("node{}", self.me) },
-            peer: (NodeId(3 - self.me), format!("node{}", 3 - self.me)),
-            ended: None,
-            ciphers: Cipher::of_this_machine().to_vec(),
-        };
-        let plain = self.plain.load(Ordering::Acquire);
-        Ok(if plain { Manner::PlainUntil(terms) } else { Manner::Encrypted(terms) })
-    }
-
-    fn ended(&self, node: NodeId) -> Option<Life> {
-        self.ended.lock().unwrap().clone().filter(|life| life.node == node)
-    }
-
-    fn may_act(&self) -> bool {
-        self.acts.load(Ordering::Acquire)
-    }
-
-    fn hear(&self, happened: Happened) {
-        self.heard.lock().unwrap().push(happened);
-    }
-}
-
-impl Court {
-    fn waits_for(&self, what: &Happened) {
-        let began = Instant::now();
-        while !self.heard.lock().unwrap().contains(what) {
-            assert!(began.elapsed() < Duration::from_secs(30), "{what:?}: {:?}", self.heard);
-            std::thread::sleep(Duration::from_millis(5));
-        }
-    }
-}
-
-#[test]
-fn the_cluster_says_which_of_two_primaries_goes_on() {
-    let folder = tempfile::tempdir().unwrap();
-    let courts = courts();
-    let [a, b] = [0, 1].map(|n| Node::start_in(folder.path(), n, courts[n as usize].clone()));
-    let [one, two] = ports();
-    a.connect([one, two], true);
-    // The cluster may be faster than whoever connects.
-    b.replicator.heed("r0", &Word::Together);
-    b.connect([two, one], true);
-    std::thread::sleep(Duration::from_millis(300));
-    assert_eq!(a.device(Action::ConnectionState), "WFConnection\n", "nobody said that the peer is a member");
-    a.replicator.heed("r0", &Word::Together);
-    a.wait_for("both have met", |s| s.contains("peer-disk:Inconsistent"));
-    a.device(Action::NewCurrentUuid { clear_bitmap: true });
-    b.wait_for("both count as equal", synced);
-    for node in [&a, &b] {
-        node.device(Action::Primary { force: false });
-    }
-    let on_b = b.open();
-    on_b.write(0, &[1; 4096], false).unwrap();
-
-    // They lose each other: no request is over before the cluster has spoken.
-    for node in [&a, &b] {
-        node.replicator.heed("r0", &Word::Apart);
-    }
-    courts.iter().for_each(|court| court.waits_for(&Happened::Apart { resource: "r0".into() }));
-    assert!(a.replicator.waits_for_word("r0"));
-    let apart = AtomicBool::new(true);
-    std::thread::scope(|scope| {
-        let goes_on = scope.spawn(|| {
-            a.open().write(0, &[2; 4096], false).unwrap();
-            assert!(!apart.load(Ordering::Acquire), "a write was answered while the peer could go on");
-        });
-        let is_over = scope.spawn(|| b.open().write(4096, &[3; 4096], false).unwrap_err().kind);
-        std::thread::sleep(Duration::from_millis(100));
-        b.replicator.heed("r0", &Word::GiveUp("the other one goes on".into()));
-        assert_eq!(is_over.join().unwrap(), IoErrorKind::Fenced);
-        apart.store(false, Ordering::Release);
-        a.replicator.heed("r0", &Word::Harmless);
-        goes_on.join().unwrap();
-    });
-    courts[1].waits_for(&Happened::Closed { device: "/dev/drbd1".into() });
-
-    // The loser is back with the other one's data, and what was open before stays closed.
-    for node in [&a, &b] {
-        node.replicator.heed("r0", &Word::Together);
-    }
-    b.wait_for("it is primary again", |s| s.contains("r0 role:Primary") && synced(s));
-    assert_eq!(on_b.read(0, 4096).unwrap_err().kind, IoErrorKind::Fenced);
-    assert_eq!(b.open().read(0, 4096).unwrap()[..], [2; 4096]);
-    assert!(a.bytes(0, 1 << 20) == b.bytes(0, 1 << 20));
-
-    // Who may not act has no answers, though both disks have the write.
-    courts[0].acts.store(false, Ordering::Release);
-    std::thread::scope(|scope| {
-        let held = scope.spawn(|| a.open().write(8192, &[4; 4096], false));
-        std::thread::sleep(Duration::from_millis(200));
-        assert!(!held.is_finished() && b.bytes(8192, 4096) == [4; 4096]);
-        courts[0].acts.store(true, Ordering::Release);
-        held.join().unwrap().unwrap();
-    });
-    drop(on_b);
-    a.stop();
-    b.stop();
 }
 
 #[test]

@@ -1,0 +1,197 @@
+//! Two primaries of one cluster: who goes on, and what becomes of the other one's users.
+
+use std::path::Path;
+use std::sync::atomic::{AtomicBool, AtomicU8, Ordering};
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
+
+use base::{Epoch, Incarnation, Life, NodeId};
+use block::IoErrorKind;
+use ha_link::ClusterKey;
+use ha_stream::{Card, Cipher, Terms};
+use plinth_replicator_engine::cluster::{Cluster, Happened, Manner, Word};
+use reactor::Ring;
+use replicator_conf::Address;
+use replicator_conf::request::Action;
+
+use super::{Node, ports, synced};
+
+/// A cluster whose words are those of the test.
+pub struct Court {
+    me: u32,
+    pub name: Mutex<&'static str>,
+    pub acts: AtomicBool,
+    /// Every byte of the cluster's key; 0: it has none.
+    pub key: AtomicU8,
+    /// The other node may be met in the clear.
+    pub plain: AtomicBool,
+    /// The other node's last life that is over.
+    pub ended: Mutex<Option<Life>>,
+    pub heard: Mutex<Vec<Happened>>,
+}
+
+/// Those of two nodes, which are one cluster.
+pub fn courts() -> [Arc<Court>; 2] {
+    [1, 2].map(|me| {
+        let (name, ended, heard) = (Mutex::new("c"), Mutex::default(), Mutex::default());
+        let [acts, plain] = [true, false].map(AtomicBool::new);
+        Arc::new(Court { me, name, acts, key: AtomicU8::new(1), plain, ended, heard })
+    })
+}
+
+impl Cluster for Court {
+    fn has_peer(&self, resource: &str, _: &Address) -> bool {
+        resource == "r0" && self.key.load(Ordering::Acquire) > 0
+    }
+
+    fn manner(&self, _: &str, _: &Address, _: &Address) -> Result<Manner, String> {
+        let key = self.key.load(Ordering::Acquire);
+        if key == 0 {
+            return Ok(Manner::Plain);
+        }
+        let cluster = (*self.name.lock().unwrap()).to_owned();
+        let life = Life { cluster, node: NodeId(self.me), incarnation: Incarnation(1), epoch: Epoch(1) };
+        let terms = Terms {
+            key: ClusterKey([key; 32]),
+            own: Card { life, name: format!("node{}", self.me) },
+            peer: (NodeId(3 - self.me), format!("node{}", 3 - self.me)),
+            ended: None,
+            ciphers: Cipher::of_this_machine().to_vec(),
+        };
+        let plain = self.plain.load(Ordering::Acquire);
+        Ok(if plain { Manner::PlainUntil(terms) } else { Manner::Encrypted(terms) })
+    }
+
+    fn ended(&self, node: NodeId) -> Option<Life> {
+        self.ended.lock().unwrap().clone().filter(|life| life.node == node)
+    }
+
+    fn may_act(&self) -> bool {
+        self.acts.load(Ordering::Acquire)
+    }
+
+    fn hear(&self, happened: Happened) {
+        self.heard.lock().unwrap().push(happened);
+    }
+}
+
+impl Court {
+    pub fn waits_for(&self, what: &Happened) {
+        let began = Instant::now();
+        while !self.heard.lock().unwrap().contains(what) {
+            assert!(began.elapsed() < Duration::from_secs(30), "{what:?}: {:?}", self.heard);
+            std::thread::sleep(Duration::from_millis(5));
+        }
+    }
+}
+
+fn two_primaries(folder: &Path, courts: &[Arc<Court>; 2]) -> [Node; 2] {
+    let [a, b] = [0, 1].map(|n| Node::start_in(folder, n, courts[n as usize].clone()));
+    let [one, two] = ports();
+    a.connect([one, two], true);
+    // The cluster may be faster than whoever connects.
+    b.replicator.heed("r0", &Word::Together);
+    b.connect([two, one], true);
+    std::thread::sleep(Duration::from_millis(300));
+    assert_eq!(a.device(Action::ConnectionState), "WFConnection\n", "nobody said that the peer is a member");
+    a.replicator.heed("r0", &Word::Together);
+    a.wait_for("both have met", |s| s.contains("peer-disk:Inconsistent"));
+    a.device(Action::NewCurrentUuid { clear_bitmap: true });
+    b.wait_for("both count as equal", synced);
+    for node in [&a, &b] {
+        node.device(Action::Primary { force: false });
+    }
+    [a, b]
+}
+
+#[test]
+fn the_cluster_says_which_of_two_primaries_goes_on() {
+    let (folder, courts) = (tempfile::tempdir().unwrap(), courts());
+    let [a, b] = two_primaries(folder.path(), &courts);
+    let on_b = b.open();
+    on_b.write(0, &[1; 4096], false).unwrap();
+
+    // They lose each other: no request is over before the cluster has spoken.
+    for node in [&a, &b] {
+        node.replicator.heed("r0", &Word::Apart);
+    }
+    courts.iter().for_each(|court| court.waits_for(&Happened::Apart { resource: "r0".into() }));
+    assert!(a.replicator.waits_for_word("r0"));
+    let apart = AtomicBool::new(true);
+    std::thread::scope(|scope| {
+        let goes_on = scope.spawn(|| {
+            a.open().write(0, &[2; 4096], false).unwrap();
+            assert!(!apart.load(Ordering::Acquire), "a write was answered while the peer could go on");
+        });
+        let is_over = scope.spawn(|| b.open().write(4096, &[3; 4096], false).unwrap_err().kind);
+        std::thread::sleep(Duration::from_millis(100));
+        b.replicator.heed("r0", &Word::GiveUp("the other one goes on".into()));
+        assert_eq!(is_over.join().unwrap(), IoErrorKind::Fenced);
+        apart.store(false, Ordering::Release);
+        a.replicator.heed("r0", &Word::Harmless);
+        goes_on.join().unwrap();
+    });
+    courts[1].waits_for(&Happened::Closed { device: "/dev/drbd1".into() });
+
+    // The loser is back with the other one's data, and what was open before stays closed.
+    for node in [&a, &b] {
+        node.replicator.heed("r0", &Word::Together);
+    }
+    b.wait_for("it is primary again", |s| s.contains("r0 role:Primary") && synced(s));
+    assert_eq!(on_b.read(0, 4096).unwrap_err().kind, IoErrorKind::Fenced);
+    assert_eq!(b.open().read(0, 4096).unwrap()[..], [2; 4096]);
+    assert!(a.bytes(0, 1 << 20) == b.bytes(0, 1 << 20));
+
+    // Who may not act has no answers, though both disks have the write.
+    courts[0].acts.store(false, Ordering::Release);
+    std::thread::scope(|scope| {
+        let held = scope.spawn(|| a.open().write(8192, &[4; 4096], false));
+        std::thread::sleep(Duration::from_millis(200));
+        assert!(!held.is_finished() && b.bytes(8192, 4096) == [4; 4096]);
+        courts[0].acts.store(true, Ordering::Release);
+        held.join().unwrap().unwrap();
+    });
+    drop(on_b);
+    a.stop();
+    b.stop();
+}
+
+/// A node that stood still goes on: its target passes commands of long ago, while its replicator hears that it was left behind.
+#[test]
+fn requests_that_meet_the_closing_door_are_refused_as_fenced() {
+    let (folder, courts) = (tempfile::tempdir().unwrap(), courts());
+    let [a, b] = two_primaries(folder.path(), &courts);
+    let (go_on, held) = std::sync::mpsc::channel::<()>();
+    assert!(b.home.run(move |_| held.recv().unwrap()));
+    std::thread::scope(|scope| {
+        scope.spawn(|| b.replicator.heed("r0", &Word::GiveUp("the other one goes on".into())));
+        std::thread::sleep(Duration::from_millis(100));
+        let write = scope.spawn(|| b.open().write(0, &[3; 4096], false).unwrap_err().kind);
+        let read = scope.spawn(|| b.open().read(0, 4096).unwrap_err().kind);
+        std::thread::sleep(Duration::from_millis(100));
+        go_on.send(()).unwrap();
+        assert_eq!([write, read].map(|user| user.join().unwrap()), [IoErrorKind::Fenced; 2]);
+    });
+    a.stop();
+    b.stop();
+}
+
+#[test]
+fn a_door_stays_closed_until_the_threads_of_its_users_know() {
+    let (folder, courts) = (tempfile::tempdir().unwrap(), courts());
+    let [a, b] = two_primaries(folder.path(), &courts);
+    // This one does not look at the gate: for all that anybody knows, it has a request in its hands.
+    let ring = Ring::new().unwrap();
+    let slow = b.registry.get("/dev/drbd1").unwrap().open(&ring.channel_context()).unwrap();
+    b.replicator.heed("r0", &Word::GiveUp("the other one goes on".into()));
+    courts[1].heard.lock().unwrap().clear();
+    a.replicator.heed("r0", &Word::Harmless);
+    [&a, &b].into_iter().for_each(|node| node.replicator.heed("r0", &Word::Together));
+    b.wait_for("it is primary again", |s| s.contains("r0 role:Primary") && synced(s));
+    assert_eq!(b.open().read(0, 4096).unwrap_err().kind, IoErrorKind::Fenced);
+    drop(slow);
+    courts[1].waits_for(&Happened::Opened { device: "/dev/drbd1".into() });
+    b.open().read(0, 4096).unwrap();
+    a.stop();
+    b.stop();
+}
