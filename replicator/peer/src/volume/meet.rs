@@ -130,6 +130,13 @@ impl Volume {
             DiskState::Negotiating => DiskState::Consistent,
             disk => disk,
         };
+        // All data have reached it, and it has yet to end the resync: it may have been paused in between.
+        let ends_later = (old.connection, old.disk, old.peer_disk)
+            == (Conn::Connected, DiskState::UpToDate, DiskState::UpToDate)
+            && matches!(peer.connection, Conn::SyncTarget | Conn::PausedSyncT);
+        if ends_later && peer_disk == DiskState::Inconsistent {
+            peer_disk = DiskState::UpToDate;
+        }
         self.met.says_equal &= peer_disk == DiskState::Inconsistent && peer.connection <= Conn::Connected;
         if self.met.says_equal {
             peer_disk = DiskState::UpToDate;

@@ -130,7 +130,7 @@ fn disks_are_compared_while_users_write_to_them() {
 
 #[test]
 fn an_admin_does_things_while_the_device_is_in_use() {
-    each_and(25, &[143], |plan| Plan { wishes: 4, ..plan });
+    each_and(25, &[143, 432], |plan| Plan { wishes: 4, ..plan });
 }
 
 #[test]
