@@ -44,6 +44,9 @@ const COVERAGE: &[&str] = &[
     "-Cllvm-args=-sanitizer-coverage-trace-compares",
 ];
 
+/// An input that takes longer hangs.
+const INPUT_SECONDS_MAX: u32 = 10;
+
 fn main() -> ExitCode {
     match run(&Args::parse()) {
         Ok(true) => ExitCode::SUCCESS,
@@ -72,7 +75,7 @@ fn run(args: &Args) -> Result<bool> {
         names => names.iter().map(|name| named(name)).collect::<Result<_>>()?,
     };
     // libFuzzer is C++.
-    interop::packages::require(&[("g++", "c++")])?;
+    interop::packages::require(&[("g++", "c++"), ("util-linux", "prlimit")])?;
     let harness = build()?;
     let (mut passed, mut failed) = (0, 0);
     if args.self_check {
@@ -111,13 +114,20 @@ fn judge(harness: &Path, target: &Target, seconds: u64) -> Result<bool> {
         return Ok(true);
     };
     let file = finding.strip_prefix(repository()?).unwrap_or(&finding).display();
+    let why = reason(&log);
     // In one piece: others print, too.
     let log: String = log.iter().map(|line| format!("  | {line}\n")).collect();
     println!(
-        "{log}{name}: FOUND. To see it again:\n  cargo run -p plinth-fuzz -- --target {name} --replay {file}",
+        "{log}FAILED {name}: {why}\n  To see it again: cargo run -p plinth-fuzz -- --target {name} --replay {file}",
         name = target.name
     );
     Ok(false)
+}
+
+/// What went wrong, in one line: of a run on another machine, that may be all that is left.
+fn reason(log: &[String]) -> String {
+    let first = log.iter().position(|line| line.contains("panicked at") || line.contains("ERROR: libFuzzer"));
+    log.iter().skip(first.unwrap_or(0)).take(2).map(|line| line.trim()).collect::<Vec<_>>().join(" ")
 }
 
 fn named(name: &str) -> Result<Target> {
@@ -166,13 +176,9 @@ fn fuzz_one(harness: &Path, target: &Target, seconds: u64) -> Result<Option<(Pat
         .arg(format!("-max_len={}", target.input_bytes_max))
         .arg(format!("-artifact_prefix={}/", artifacts.display()))
         // A hang is a finding, and so is growth.
-        .args([
-            "-timeout=10",
-            "-rss_limit_mb=1024",
-            "-use_value_profile=1",
-            "-print_final_stats=1",
-            "-verbosity=0",
-        ])
+        .arg(format!("-timeout={INPUT_SECONDS_MAX}"))
+        .args(["-rss_limit_mb=1024", "-use_value_profile=1", "-print_final_stats=1", "-verbosity=0"])
+        .env("RUST_BACKTRACE", "0")
         .arg(&corpus);
     // What is found goes into the first folder; seeds are only read.
     if seeds(target.name).is_dir() {
@@ -190,9 +196,27 @@ fn fuzz_one(harness: &Path, target: &Target, seconds: u64) -> Result<Option<(Pat
     let told = log.lines().find_map(|line| line.split("Test unit written to ").nth(1)).map(PathBuf::from);
     let new = files(&artifacts)?.into_iter().find(|file| !before.contains(file));
     let Some(file) = new.or(told) else { bail!("the harness failed without a finding:\n{log}") };
+    if log.contains("libFuzzer: timeout") && is_quick(harness, target, &file)? {
+        println!("{}: ended early: the machine was too busy for an input that is quick", target.name);
+        fs::remove_file(&file).with_context(|| format!("{}", file.display()))?;
+        return Ok(None);
+    }
     let said: Vec<&str> = log.lines().filter(|line| !line.starts_with("stat::")).collect();
     let tail = said[said.len().saturating_sub(40)..].iter().map(|&line| line.to_owned()).collect();
     Ok(Some((file, tail)))
+}
+
+/// Whether an input is done within its time on a processor. libFuzzer goes by the clock, which also runs while others have the machine.
+fn is_quick(harness: &Path, target: &Target, input: &Path) -> Result<bool> {
+    let output = Command::new("prlimit")
+        .arg(format!("--cpu={INPUT_SECONDS_MAX}"))
+        .arg(harness)
+        .arg(format!("-timeout={}", 30 * INPUT_SECONDS_MAX))
+        .arg(format!("-exact_artifact_path={}", input.display()))
+        .arg(input)
+        .env("PLINTH_FUZZ_TARGET", target.name)
+        .output();
+    Ok(output.context("prlimit")?.status.success())
 }
 
 fn files(dir: &Path) -> Result<Vec<PathBuf>> {
@@ -205,7 +229,7 @@ fn self_check(harness: &Path) -> Result<bool> {
     let found = fuzz_one(harness, &target, 60)?;
     match &found {
         Some((file, _)) => fs::remove_file(file).with_context(|| format!("{}", file.display()))?,
-        None => println!("{}: not found in 60 s: the harness sees no coverage", target.name),
+        None => println!("FAILED {}: not found in 60 s: the harness sees no coverage", target.name),
     }
     Ok(found.is_some())
 }
