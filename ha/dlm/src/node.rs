@@ -14,16 +14,16 @@ pub const LOCKSPACES_MAX: usize = ha_node::group::GROUPS_MAX;
 /// Bytes of a lockspace's name.
 pub const LOCKSPACE_BYTES_MAX: usize = 64;
 
+const GROUP: &str = "dlm:ls:";
+
 /// The group that a lockspace stands on.
 pub fn group_name(lockspace: &str) -> String {
-    format!("dlm:ls:{lockspace}")
+    [GROUP, lockspace].concat()
 }
 
 /// The number of a lockspace: the CRC-32 of its group's name with the 0 that ends it in C, as `dlm_tool ls` shows it.
 pub fn lockspace_id(lockspace: &str) -> u32 {
-    let bit = |crc: u32| (crc >> 1) ^ if crc & 1 == 1 { 0xedb8_8320 } else { 0 };
-    let byte = |crc: u32, byte: u8| (0..8).fold(crc ^ u32::from(byte), |crc, _| bit(crc));
-    !group_name(lockspace).bytes().chain([0]).fold(!0, byte)
+    ![GROUP, lockspace, "\0"].iter().fold(!0, |sum, part| base::crc32::extend(sum, part.as_bytes()))
 }
 
 /// Why a node does not come to a lockspace.
@@ -88,7 +88,7 @@ impl Dlm {
     /// What a group hears.
     pub fn handle_news(&mut self, now: Mono, group: &str, news: &News) {
         let mut all = self.all.values_mut();
-        if let Some((_, machine)) = all.find(|(name, _)| group_name(name) == group) {
+        if let Some((_, machine)) = all.find(|(name, _)| group.strip_prefix(GROUP) == Some(name)) {
             machine.handle_news(now, news);
         }
     }

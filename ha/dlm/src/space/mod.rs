@@ -99,6 +99,8 @@ pub struct Lockspace {
     acts_until: Mono,
     /// Somebody came, and may get some of the families that nobody uses.
     spreads: bool,
+    /// Some family was used so often that it is to be looked by whom.
+    has_votes: bool,
     retires: bool,
     looked: Mono,
     change: Change,
@@ -139,6 +141,7 @@ impl Lockspace {
             is_active: false,
             acts_until: Mono::ZERO,
             spreads: false,
+            has_votes: false,
             retires: false,
             looked: Mono::ZERO,
             change: Change::default(),

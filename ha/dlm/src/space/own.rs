@@ -211,9 +211,14 @@ impl Lockspace {
 
     /// A process is gone. What it held is given up, but for PERSISTENT locks: those become orphans.
     pub fn exit(&mut self, now: Mono, pid: u32) {
+        self.abandon(now, |process, _| process == pid);
+    }
+
+    /// The same for the locks that `is_left` chooses, by their process and the token of what was asked of them last.
+    pub fn abandon(&mut self, now: Mono, is_left: impl Fn(u32, u64) -> bool) {
         let is_its = |l: &u32| {
             let lock = self.core.lock(*l);
-            lock.who == ME && lock.pid == pid && lock.marks & ORPHANED == 0
+            lock.who == ME && is_left(lock.pid, lock.token) && lock.marks & ORPHANED == 0
         };
         for l in self.core.all().filter(is_its).collect::<Vec<_>>() {
             let lock = self.core.lock_mut(l);

@@ -16,8 +16,6 @@
 //! by its Told, a lost one when it is harmless. Nothing else ends it, so that nothing is granted that somebody may still hold.
 //! Families whose master lives are in none: their locks are granted as ever, and what a lost node has there stays until it is harmless.
 
-use std::collections::BTreeSet;
-
 use base::{Mono, NodeId};
 
 use super::{IDLE, Lockspace};
@@ -42,7 +40,7 @@ pub(super) struct Gather {
 
 /// Who is master of a family where nobody uses it more: the same for all who ask, and as many families for each.
 pub(super) fn choose(family: u16, of: &[NodeId]) -> Option<NodeId> {
-    let weight = |node: &&NodeId| hash(&[&family.to_le_bytes()[..], &node.0.to_le_bytes()].concat());
+    let weight = |node: &&NodeId| hash(&(u64::from(node.0) << 16 | u64::from(family)).to_le_bytes()[..6]);
     of.iter().max_by_key(weight).copied()
 }
 
@@ -50,7 +48,7 @@ impl Lockspace {
     /// Families get another master with the news that was just heard. `is_lost`: the last one says nothing any more.
     pub(super) fn transfer(&mut self, now: Mono, moves: &[(u16, NodeId)], is_lost: bool) {
         let mut gained = Vec::new();
-        let mut masters = BTreeSet::new();
+        let mut masters = Vec::new();
         for &(family, to) in moves {
             let known = &mut self.families[usize::from(family)];
             let from = std::mem::replace(&mut known.master, to);
@@ -59,7 +57,9 @@ impl Lockspace {
             (known.moved, known.is_short) = (to == self.me, false);
             let was_doubtful = std::mem::replace(&mut known.is_doubtful, is_lost && to == self.me);
             (known.favourite, known.votes, known.uses) = (ME, 0, 0);
-            masters.insert(to);
+            if to != self.me && !masters.contains(&to) {
+                masters.push(to);
+            }
             if from == self.me && from != to {
                 self.gathers.iter_mut().for_each(|g| g.families.retain(|f| *f != family));
                 self.dismiss(family, to, was_whole);
@@ -73,7 +73,7 @@ impl Lockspace {
                 self.tell_family(now, family);
             }
         }
-        masters.remove(&self.me);
+        masters.sort_unstable();
         for to in masters {
             self.tell(to, &Message::Told { epoch: self.epoch });
         }
@@ -196,11 +196,12 @@ impl Lockspace {
     /// A rebuild may be over, or have become one that takes as long as a fencing.
     pub(super) fn progress(&mut self, now: Mono) {
         let present = self.members.bits(|m| !m.is_lost);
-        let mut families = Vec::new();
+        let mut families: Vec<u16> = Vec::new();
         for gather in self.gathers.iter_mut().filter(|g| g.asks && g.awaits & present == 0) {
             gather.asks = false;
             families.extend(&gather.families);
         }
+        families.retain(|family| !self.core.is_unused(*family));
         for family in families {
             self.face(now, family);
             if self.core.door == Door::Fenced && self.gathers.iter().any(|g| g.awaits != 0) {

@@ -1,12 +1,14 @@
 //! What a lockspace tells of itself: plain values for `plinth dlm why`, `dlm_tool` and metrics.
 
+use std::collections::BTreeSet;
+
 use base::{Mono, NodeId};
 use ha_node::group::Members as Group;
 
 use super::Lockspace;
 use crate::core::{ME, ORPHANED, Pending, Queue};
 use crate::name::{Name, family};
-use crate::types::{Change, Holder, Obstacle, Why};
+use crate::types::{Change, Holder, LockId, Obstacle, Why};
 
 impl Lockspace {
     /// Who has a resource, who waits for it, and what for. Where another node is master, only this one's locks are known here: ask there.
@@ -16,7 +18,7 @@ impl Lockspace {
             master: self.families[usize::from(family)].master,
             holders: Vec::new(),
             waiters: Vec::new(),
-            waits_for: self.obstacles(now, family),
+            waits_for: self.obstacles(now, Some(family)),
         };
         if let Some(r) = self.core.find(name) {
             for queue in [Queue::Converting, Queue::Waiting, Queue::Granted] {
@@ -50,12 +52,28 @@ impl Lockspace {
         }
     }
 
-    fn obstacles(&self, now: Mono, family: u16) -> Vec<Obstacle> {
+    /// What this node, as a master, grants some of its resources no sooner than.
+    pub fn waits_for(&self, now: Mono) -> Vec<Obstacle> {
+        self.obstacles(now, None)
+    }
+
+    /// Resources that somebody waits for and that this node decides on, those with the longest waits first.
+    pub fn contended(&self) -> Vec<Name> {
+        let waiting = self.core.all().map(|l| self.core.lock(l)).filter(|lock| lock.queue != Queue::Granted);
+        let mut waits: Vec<(Mono, u32)> = waiting.map(|lock| (lock.since, lock.resource)).collect();
+        waits.sort_unstable();
+        let mut seen = BTreeSet::new();
+        let resources =
+            waits.into_iter().filter(|(_, r)| seen.insert(*r)).map(|(_, r)| self.core.resource(r));
+        resources.filter(|resource| self.is_master(resource.family)).map(|resource| resource.name).collect()
+    }
+
+    fn obstacles(&self, now: Mono, family: Option<u16>) -> Vec<Obstacle> {
         let mut all = Vec::new();
         if !self.acts(now) {
             all.push(Obstacle::Quorum);
         }
-        let its = self.gathers.iter().filter(|g| g.families.binary_search(&family).is_ok());
+        let its = self.gathers.iter().filter(|g| family.is_none_or(|f| g.families.binary_search(&f).is_ok()));
         let awaits = its.fold(0, |bits, g| bits | g.awaits);
         for (_, member) in self.members.iter().filter(|(who, _)| awaits & 1 << who != 0) {
             let (lost, node) = (member.is_lost, member.node);
@@ -88,6 +106,11 @@ impl Lockspace {
     /// Locks that this node knows of, those of them that are its own, and resources.
     pub fn counts(&self) -> (usize, usize, usize) {
         (self.core.lock_count, self.core.own_count, self.core.resource_count)
+    }
+
+    /// Whether this node has that lock, or waits for it.
+    pub fn has(&self, lock: LockId) -> bool {
+        self.core.own(lock.0).is_some()
     }
 
     /// Every lock that this node knows of, with the name of its resource: `dlm_tool lockdump`.

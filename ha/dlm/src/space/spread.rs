@@ -23,6 +23,7 @@ impl Lockspace {
     pub(super) fn vote(&mut self, family: u16, who: u8) {
         let family = &mut self.families[usize::from(family)];
         family.uses = family.uses.saturating_add(1);
+        self.has_votes |= family.uses >= USES;
         if family.favourite == who {
             family.votes = family.votes.saturating_add(1);
         } else if family.votes == 0 {
@@ -44,10 +45,14 @@ impl Lockspace {
             return self.retired();
         }
         let spreads = std::mem::take(&mut self.spreads);
+        if !std::mem::take(&mut self.has_votes) && !spreads && !self.retires {
+            return;
+        }
         let mut moves: BTreeMap<NodeId, Vec<u16>> = BTreeMap::new();
         for family in 0..FAMILIES as u16 {
             let known = self.families[usize::from(family)];
             if known.master != self.me || known.rebuilds > 0 {
+                self.has_votes |= known.uses >= USES;
                 continue;
             }
             let to = if self.retires {
@@ -103,9 +108,12 @@ impl Lockspace {
     }
 
     fn retired(&mut self) {
+        if !self.retires {
+            return;
+        }
         let is_over = self.families.iter().all(|family| family.master != self.me);
         let is_last = self.members.lasting() == self.members.knowing() && self.leaves();
-        if self.retires && (is_over || is_last) {
+        if is_over || is_last {
             self.retires = false;
             self.events.push_back(Event::Retired);
         }
