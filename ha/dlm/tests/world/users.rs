@@ -149,7 +149,8 @@ impl World {
     /// A process does something.
     pub fn turn(&mut self, node: usize, process: usize, life: u64) {
         let n = &self.nodes[node];
-        if n.life != life || n.machine.is_none() {
+        let is_over = self.phase == Phase::Drain && self.users.locks.is_empty();
+        if n.life != life || n.machine.is_none() || is_over {
             return;
         }
         let most = if self.plan.deadlocks { 60_000 } else { 25_000 };
@@ -258,6 +259,7 @@ impl World {
             4 => flags = flags | Flags::HEADQUE,
             5 => flags = flags | Flags::ALTPR,
             6 => flags = flags | Flags::ALTCW,
+            7..10 if mode == Mode::Nl => flags = flags | Flags::EXPEDITE,
             _ => {}
         }
         let token = self.users.token();

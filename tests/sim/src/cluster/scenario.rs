@@ -233,7 +233,7 @@ pub const ALL: &[Scenario] = &[
     Scenario {
         name: "cluster-volumes",
         about: "nodes change one volume group and use its volumes, under all accidents",
-        nodes: &[2, 3, 4],
+        nodes: &[2, 3, 4, 5],
         accidents: 8,
         crashes: true,
         pauses: true,

@@ -144,7 +144,8 @@ fn scan(disk: &BTreeMap<u64, Sector>) -> Option<FoundPv> {
         let first = wanted.start / SECTOR_BYTES;
         let zeroes = [0; SECTOR_BYTES as usize];
         let sectors = first..wanted.end.div_ceil(SECTOR_BYTES);
-        let all: Vec<u8> = sectors.flat_map(|at| *disk.get(&at).unwrap_or(&zeroes)).collect();
+        let all: Vec<Sector> = sectors.map(|at| *disk.get(&at).unwrap_or(&zeroes)).collect();
+        let all = all.as_flattened();
         let start = (wanted.start - first * SECTOR_BYTES) as usize;
         scan.read(Some(&all[start..start + (wanted.end - wanted.start) as usize]));
     }
