@@ -4,6 +4,7 @@
 use base::random::SeededRandom;
 use plinth_clvm_metadata::commit::{Commit, Target, text_for};
 use plinth_clvm_metadata::label::Area;
+use plinth_clvm_metadata::text::{Form, LocalTime};
 use plinth_clvm_metadata::vg::{Flags, Made, Part, Segment, SegmentKind, Striped};
 use plinth_clvm_metadata::{LogicalVolume, Uuid, VolumeGroup};
 
@@ -60,6 +61,7 @@ fn main() {
         next.lvs.swap_remove(5);
         next
     });
+    measure("backup: types to text with remarks", || group.print(&made, Form::Backup(LocalTime::default())));
     measure("commit: types to text, checksum, writes", || {
         let mut commit = Commit::new(&text_for(&group, &made, &[target]), vec![target]).expect("room");
         [commit.next_step(), commit.next_step(), commit.next_step()]

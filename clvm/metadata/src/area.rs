@@ -156,14 +156,14 @@ impl Place {
     }
 
     /// Where a text goes in `area` so that the one at `before` stays as it is.
-    pub(crate) fn after(before: Option<Place>, area: &Area, text: &[u8]) -> Place {
+    pub(crate) fn after(before: Option<Place>, area: &Area, (bytes, checksum): (u64, u32)) -> Place {
         let offset = before.map_or(SECTOR_BYTES, |before| {
             let end = before.offset + before.bytes;
             let end = if end > area.bytes { end - area.bytes + SECTOR_BYTES } else { end };
             let next = end.next_multiple_of(SECTOR_BYTES);
             if next >= area.bytes { SECTOR_BYTES } else { next }
         });
-        Place { offset, bytes: text.len() as u64, checksum: checksum(text) }
+        Place { offset, bytes, checksum }
     }
 
     /// Whether two texts have a sector in common.
@@ -204,7 +204,7 @@ mod tests {
         assert_eq!(most, 15 * 512 / 2 - 512);
         let (mut before, mut wraps) = (None, 0);
         for len in (0..500).map(|i| 1 + i * 37 % most) {
-            let place = Place::after(before, &area, &vec![1; len as usize]);
+            let place = Place::after(before, &area, (len, 0));
             let parts = place.parts(&area).unwrap();
             assert_eq!(parts.iter().map(|p| p.end - p.start).sum::<u64>(), len);
             assert!(parts.iter().all(|p| p.start >= 4608 && p.end <= 4096 + 16 * 512));
@@ -222,7 +222,7 @@ mod tests {
             assert!(matches!(place.parts(&AREA), Err(AreaError::Outside { .. })), "{offset} {bytes}");
         }
         let text = b"abc\0";
-        let place = Place::after(None, &AREA, text);
+        let place = Place::after(None, &AREA, (4, checksum(text)));
         assert_eq!(place.check(text), Ok(&b"abc"[..]));
         assert!(place.check(b"abd\0").unwrap_err().to_string().starts_with("the text at 512 has checksum"));
     }

@@ -22,7 +22,7 @@ use crate::area::{AreaHeader, Place, text_bytes_max};
 use crate::label::Area;
 use crate::text::Form;
 use crate::vg::Made;
-use crate::{SECTOR_BYTES, VolumeGroup};
+use crate::{SECTOR_BYTES, VolumeGroup, checksum};
 
 /// Of the room that an area has for a text, that much may be used before somebody is told.
 pub const FILL_WARNING_PERCENT: u64 = 80;
@@ -91,7 +91,8 @@ pub enum Phase {
 /// asks for the next step.
 #[derive(Clone, Debug)]
 pub struct Commit {
-    text: Vec<u8>,
+    /// With its NUL, and more of them up to the end of a sector.
+    text: Arc<[u8]>,
     targets: Vec<(Target, Place)>,
     phase: Phase,
 }
@@ -126,10 +127,13 @@ impl Commit {
         if targets.len() > TARGETS_MAX {
             return Err(Refused::Areas(targets.len()));
         }
-        let mut text = text.as_bytes().to_vec();
-        text.push(0);
+        let bytes = text.len() + 1;
+        let mut sectors: Arc<[u8]> =
+            std::iter::repeat_n(0, bytes.next_multiple_of(SECTOR_BYTES as usize)).collect();
+        Arc::make_mut(&mut sectors)[..text.len()].copy_from_slice(text.as_bytes());
+        let sum = checksum(&sectors[..bytes]);
         let placed = |target: Target| {
-            let place = Place::after(target.kept, &target.area, &text);
+            let place = Place::after(target.kept, &target.area, (bytes as u64, sum));
             let most = text_bytes_max(target.area.bytes);
             let is_smaller = target.kept.is_some_and(|kept| place.bytes < kept.bytes);
             let has_room = place.parts(&target.area).is_ok()
@@ -140,8 +144,7 @@ impl Commit {
             Err(Refused::TooLarge { bytes: place.bytes, area_bytes: target.area.bytes, most })
         };
         let targets = targets.into_iter().map(placed).collect::<Result<_, _>>()?;
-        text.resize(text.len().next_multiple_of(SECTOR_BYTES as usize), 0);
-        Ok(Commit { text, targets, phase: Phase::Texts })
+        Ok(Commit { text: sectors, targets, phase: Phase::Texts })
     }
 
     /// How far it is: what the next step begins.
@@ -193,7 +196,10 @@ impl Commit {
             let first = (target.area.bytes - place.offset).min(self.text.len() as u64) as usize;
             let at = shared.iter().position(|(len, _)| *len == first).unwrap_or_else(|| {
                 let (start, rest) = self.text.split_at(first);
-                shared.push((first, [start.into(), rest.into()]));
+                shared.push((
+                    first,
+                    [if rest.is_empty() { self.text.clone() } else { start.into() }, rest.into()],
+                ));
                 shared.len() - 1
             });
             let offsets = [target.area.offset + place.offset, target.area.offset + SECTOR_BYTES];

@@ -4,5 +4,8 @@ const START: u32 = 0xf597_a6cf;
 
 /// The checksum of `bytes`.
 pub fn checksum(bytes: &[u8]) -> u32 {
-    base::crc32::extend(START, bytes)
+    // The library inverts what it begins with, and what it gives.
+    let mut sum = crc32fast::Hasher::new_with_initial(!START);
+    sum.update(bytes);
+    !sum.finalize()
 }

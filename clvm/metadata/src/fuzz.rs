@@ -7,9 +7,11 @@ use crate::commit::{Commit, Write, text_for};
 use crate::label::{Area, Label};
 use crate::scan::{FoundPv, Scan};
 use crate::survey::{Survey, targets};
-use crate::text::{Form, Section};
+use crate::text::{Form, Section, agrees};
 use crate::{SECTOR_BYTES, Uuid, VolumeGroup, checksum};
 
+/// Lines that are read both ways.
+const LINES_MAX: usize = 200;
 const AREA: Area = Area { offset: 4096, bytes: 64 * SECTOR_BYTES };
 
 /// Reads `input` as a text; as that of a metadata area whose checksums are right; and as a whole disk.
@@ -18,6 +20,9 @@ const AREA: Area = Area { offset: 4096, bytes: 64 * SECTOR_BYTES };
 /// Something read was not the same when it was written and read again.
 pub fn fuzz(input: &[u8]) {
     let text = String::from_utf8_lossy(input);
+    for start in [0].into_iter().chain(text.match_indices('\n').map(|(at, _)| at + 1)).take(LINES_MAX) {
+        assert!(agrees(&text[start..]), "the grammar reads otherwise at {start}");
+    }
     if let Ok(tree) = Section::parse(&text) {
         let printed = tree.print();
         assert_eq!(Section::parse(&printed).map(|again| again.print()), Ok(printed), "a tree changed");

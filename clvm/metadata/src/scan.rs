@@ -66,6 +66,11 @@ impl FoundArea {
     }
 }
 
+/// Only a command line or the name of a device can have bytes that are no UTF-8. To look for them is much faster than to replace them.
+fn letters(text: &[u8]) -> Arc<str> {
+    str::from_utf8(text).map_or_else(|_| String::from_utf8_lossy(text).into(), Arc::from)
+}
+
 /// What is read next.
 #[derive(Clone, Debug)]
 enum Want {
@@ -128,18 +133,21 @@ impl Scan {
                 area.header = sector.and_then(|sector| Ok(AreaHeader::decode(sector, &area.area)?));
                 self.want_text(at, true);
             }
-            (Want::Text(at, is_committed, place, mut text), Ok(found)) => {
+            (Want::Text(at, is_committed, place, mut before), Ok(found)) => {
                 let Some(area) = found.areas.get_mut(at) else { return };
-                text.extend_from_slice(bytes.unwrap_or_default());
+                let mut text = bytes.unwrap_or_default();
+                if !before.is_empty() || (text.len() as u64) < place.bytes {
+                    before.extend_from_slice(text);
+                    text = &before;
+                }
                 let is_whole = text.len() as u64 == place.bytes;
                 if bytes.is_some_and(|bytes| !bytes.is_empty()) && !is_whole {
-                    self.want = Want::Text(at, is_committed, place, text);
+                    self.want = Want::Text(at, is_committed, place, before);
                     return;
                 }
                 let checked =
-                    if is_whole { place.check(&text).map_err(Damage::from) } else { Err(Damage::Unreadable) };
-                // Only a command line or the name of a device can have other letters.
-                let copy = checked.map(|text| Copy { place, text: String::from_utf8_lossy(text).into() });
+                    if is_whole { place.check(text).map_err(Damage::from) } else { Err(Damage::Unreadable) };
+                let copy = checked.map(|text| Copy { place, text: letters(text) });
                 let slot = if is_committed { &mut area.committed } else { &mut area.precommitted };
                 *slot = Some(copy);
                 self.want_next(at, is_committed);

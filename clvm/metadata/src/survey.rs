@@ -126,7 +126,13 @@ impl Survey {
                 Err(_) => {}
             }
         }
-        let groups = by_group.iter().filter_map(|(_, of_group)| choose(devices, of_group, &parsed));
+        let chosen: Vec<_> =
+            by_group.iter().filter_map(|(_, of_group)| choose(devices, of_group, &parsed)).collect();
+        let mut parsed: Vec<_> = parsed.into_iter().map(Result::ok).collect();
+        let groups = chosen.into_iter().filter_map(|(newest, findings)| {
+            let (group, made) = parsed[newest.parsed].take()?;
+            Some(Group { group, made, text: newest.text.clone(), findings })
+        });
         let mut survey = Survey { groups: groups.collect(), lost: Vec::new() };
         for finding in damaged {
             let uuid = devices[finding.at.device].as_ref().map(|pv| pv.label.uuid);
@@ -174,7 +180,11 @@ fn gather(devices: &[Option<FoundPv>]) -> (Vec<Candidate>, Vec<Parsed>, Vec<Find
 }
 
 /// The text of a group that counts, and what is wrong with the others.
-fn choose(devices: &[Option<FoundPv>], candidates: &[&Candidate], parsed: &[Parsed]) -> Option<Group> {
+fn choose<'c>(
+    devices: &[Option<FoundPv>],
+    candidates: &[&'c Candidate],
+    parsed: &[Parsed],
+) -> Option<(&'c Candidate, Vec<Finding>)> {
     let seqno = |candidate: &Candidate| parsed[candidate.parsed].as_ref().map_or(0, |(group, _)| group.seqno);
     let of_area = |at: Where| devices[at.device].as_ref().and_then(|pv| pv.areas.get(at.area));
     // A precommitted text of an area without a committed one is a group that was about to be made.
@@ -184,7 +194,7 @@ fn choose(devices: &[Option<FoundPv>], candidates: &[&Candidate], parsed: &[Pars
     let committed = candidates.iter().filter(|c| c.is_committed);
     let newest = committed.max_by_key(|c| (seqno(c), copies(c), c.parsed));
     let newest = newest.or_else(|| candidates.iter().filter(|c| stands_in(c)).max_by_key(|c| seqno(c)))?;
-    let (group, made) = parsed[newest.parsed].as_ref().ok()?;
+    let (group, _) = parsed[newest.parsed].as_ref().ok()?;
     let mut findings = Vec::new();
     for candidate in candidates.iter().filter(|candidate| candidate.parsed != newest.parsed) {
         let seqno = seqno(candidate);
@@ -198,7 +208,7 @@ fn choose(devices: &[Option<FoundPv>], candidates: &[&Candidate], parsed: &[Pars
         };
         findings.push(Finding { at: candidate.at, what });
     }
-    Some(Group { group: group.clone(), made: made.clone(), text: newest.text.clone(), findings })
+    Some((newest, findings))
 }
 
 impl Group {

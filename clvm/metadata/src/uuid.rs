@@ -1,6 +1,7 @@
 //! The names that PVs, VGs and LVs keep for life.
 
 use std::fmt;
+use std::ops::Range;
 use std::str::FromStr;
 
 use base::Entropy;
@@ -13,6 +14,7 @@ pub const UUID_BYTES: usize = 32;
 const LETTERS: &[u8; 64] = b"0123456789abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ!#";
 /// How they are shown.
 const GROUPS: [usize; 7] = [6, 4, 4, 4, 4, 4, 6];
+const SHOWN_BYTES: usize = UUID_BYTES + GROUPS.len() - 1;
 
 /// 32 characters of 64.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -41,10 +43,11 @@ impl Uuid {
 
     /// From the bytes of a header.
     pub fn from_bytes(bytes: [u8; UUID_BYTES]) -> Result<Uuid, UuidError> {
-        match bytes.iter().find(|byte| !is_letter(**byte)) {
-            Some(&byte) => Err(UuidError::Letter(byte.into())),
-            None => Ok(Uuid(bytes)),
+        // Without a branch for each: nobody can foresee them.
+        if bytes.iter().fold(true, |all, byte| all & is_letter(*byte)) {
+            return Ok(Uuid(bytes));
         }
+        Err(UuidError::Letter(bytes.into_iter().find(|byte| !is_letter(*byte)).unwrap_or_default().into()))
     }
 
     /// As a header has it.
@@ -54,19 +57,24 @@ impl Uuid {
 
     /// With dashes, as text: 38 characters.
     pub(crate) fn push_to(&self, out: &mut String) {
-        let mut at = 0;
-        for (i, len) in GROUPS.into_iter().enumerate() {
-            if i > 0 {
-                out.push('-');
-            }
-            out.extend(self.0[at..at + len].iter().map(|&byte| char::from(byte)));
-            at += len;
-        }
+        let mut shown = [b'-'; SHOWN_BYTES];
+        groups().for_each(|(own, theirs)| shown[theirs].copy_from_slice(&self.0[own]));
+        out.push_str(str::from_utf8(&shown).unwrap_or_default());
     }
 }
 
+/// Where each group is: without dashes, and with them.
+#[inline(always)]
+fn groups() -> impl Iterator<Item = (Range<usize>, Range<usize>)> {
+    (0..GROUPS.len()).map(|dashes| {
+        let start: usize = GROUPS[..dashes].iter().sum();
+        let end = start + GROUPS[dashes];
+        (start..end, start + dashes..end + dashes)
+    })
+}
+
 fn is_letter(byte: u8) -> bool {
-    byte.is_ascii_alphanumeric() || byte == b'!' || byte == b'#'
+    byte.is_ascii_digit() | (byte | 0x20).is_ascii_lowercase() | (byte == b'!') | (byte == b'#')
 }
 
 impl FromStr for Uuid {
@@ -75,6 +83,13 @@ impl FromStr for Uuid {
     /// Dashes may be anywhere, as for lvm2.
     fn from_str(text: &str) -> Result<Uuid, UuidError> {
         let (mut bytes, mut count) = ([0; UUID_BYTES], 0);
+        if let Ok(shown) = <&[u8; SHOWN_BYTES]>::try_from(text.as_bytes()) {
+            groups().for_each(|(own, theirs)| bytes[own].copy_from_slice(&shown[theirs]));
+            let has_dashes = groups().skip(1).all(|(_, theirs)| shown[theirs.start - 1] == b'-');
+            if let (true, Ok(uuid)) = (has_dashes, Uuid::from_bytes(bytes)) {
+                return Ok(uuid);
+            }
+        }
         for part in text.as_bytes().split(|&byte| byte == b'-') {
             if let Some(place) = bytes.get_mut(count..count + part.len()) {
                 place.copy_from_slice(part);
@@ -90,7 +105,7 @@ impl FromStr for Uuid {
 
 impl fmt::Display for Uuid {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let mut text = String::with_capacity(UUID_BYTES + GROUPS.len());
+        let mut text = String::with_capacity(SHOWN_BYTES);
         self.push_to(&mut text);
         f.pad(&text)
     }
@@ -116,6 +131,9 @@ mod tests {
         assert_eq!(uuid.as_bytes(), b"nYeGDOkCQEauLPJzmsHEWeJuPiGUp0xU");
         assert_eq!("nYeGDO".parse::<Uuid>(), Err(UuidError::Length(6)));
         assert_eq!(text.replace('n', "_").parse::<Uuid>(), Err(UuidError::Letter('_')));
+        assert_eq!(text.replace("O-k", "-Ok").parse(), Ok(uuid));
+        assert_eq!(text.replace("O-k", "Oxk").parse::<Uuid>(), Err(UuidError::Length(33)));
+        assert!((0..=255).all(|byte| is_letter(byte) == LETTERS.contains(&byte)));
         assert_eq!(Uuid::from_bytes([0; 32]), Err(UuidError::Letter('\0')));
     }
 

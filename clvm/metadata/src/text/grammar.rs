@@ -44,6 +44,7 @@ pub(super) fn wrong<T>(what: impl Into<Cow<'static, str>>) -> Result<T, Err<Wron
 }
 
 /// What begins with a key.
+#[derive(PartialEq)]
 pub(super) enum Head<'t> {
     Section(Cow<'t, str>),
     /// With whether there is no blank before the sign.
@@ -112,13 +113,6 @@ fn value(text: &str) -> Parsed<'_, Value<'_>> {
 }
 
 fn number(text: &str) -> Parsed<'_, Value<'_>> {
-    // Nearly all of them are like this.
-    let end = text.as_bytes().iter().position(|byte| !byte.is_ascii_digit()).unwrap_or(text.len());
-    if (1..19).contains(&end) && !text.starts_with('0') && text.as_bytes().get(end) != Some(&b'.') {
-        let value =
-            text.as_bytes()[..end].iter().fold(0, |value, digit| value * 10 + i64::from(digit - b'0'));
-        return Ok((&text[end..], Value::Int(value)));
-    }
     let sign = || opt(one_of("+-"));
     let with_point = recognize((sign(), digit0, char('.'), digit0));
     let parsed: Parsed<'_, &str> = recognize(pair(sign(), digit1)).parse(text);

@@ -4,6 +4,7 @@
 //! |---|---|
 //! | [`Section`], [`Entry`] | a text as a tree, for what nobody here knows the meaning of |
 //! | `grammar` | the rules |
+//! | `usual` | a short way through them, for entries as lvm2 writes them on a disk |
 //! | `reader` | one entry after the other, with the place of each error; [`crate::VolumeGroup`] reads without a tree |
 //! | `printer` | writes as lvm2 does: plain on disk, with indents and comments in a backup file |
 //!
@@ -13,6 +14,7 @@
 mod grammar;
 mod printer;
 mod reader;
+mod usual;
 
 use std::borrow::Cow;
 
@@ -21,6 +23,7 @@ use thiserror::Error;
 pub(crate) use printer::Printer;
 pub use printer::{Form, LocalTime};
 pub(crate) use reader::{Next, Reader};
+pub(crate) use usual::agrees;
 
 /// Sections within sections.
 pub const DEPTH_MAX: usize = 16;

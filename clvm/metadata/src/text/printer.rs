@@ -34,7 +34,23 @@ struct Moment {
     month: usize,
     day: i64,
     weekday: usize,
-    time: String,
+    /// Since the day began.
+    second: i64,
+}
+
+impl Moment {
+    fn push_time(&self, out: &mut String) {
+        let Moment { second, .. } = self;
+        push_pairs(out, ':', &[second / 3600, second / 60 % 60, second % 60]);
+    }
+}
+
+/// Numbers of two digits each, with a sign between them. A backup has a date for each LV.
+fn push_pairs(out: &mut String, sign: char, numbers: &[i64]) {
+    for (at, number) in numbers.iter().enumerate() {
+        out.extend((at > 0).then_some(sign));
+        out.extend([number / 10 % 10, number % 10].map(|digit| char::from(b'0' + digit as u8)));
+    }
 }
 
 impl LocalTime {
@@ -54,22 +70,30 @@ impl LocalTime {
             month: month as usize,
             day: day - (153 * from_march + 2) / 5 + 1,
             weekday: days.rem_euclid(7) as usize,
-            time: format!("{:02}:{:02}:{:02}", second / 3600, second / 60 % 60, second % 60),
+            second,
         }
     }
 
     /// As `date` says it: `Mon Dec 21 14:37:35 2026`.
     pub fn long(self, seconds: u64) -> String {
-        let Moment { year, month, day, weekday, time } = self.moment(seconds);
+        let (moment, mut time) = (self.moment(seconds), String::new());
+        moment.push_time(&mut time);
+        let Moment { year, month, day, weekday, .. } = moment;
         format!("{} {} {day:2} {time} {year}", DAYS[weekday], MONTHS[month])
     }
 
     /// With the difference to UTC: `2026-12-21 14:37:35 +0000`.
     pub fn short(self, seconds: u64) -> String {
-        let Moment { year, month, day, time, .. } = self.moment(seconds);
-        let minutes = self.offset_seconds.unsigned_abs() / 60;
-        let sign = if self.offset_seconds < 0 { '-' } else { '+' };
-        format!("{year}-{:02}-{day:02} {time} {sign}{:02}{:02}", month + 1, minutes / 60, minutes % 60)
+        let (moment, mut out) = (self.moment(seconds), String::with_capacity(32));
+        let minutes = i64::from(self.offset_seconds.unsigned_abs() / 60);
+        let written = write!(out, "{}-", moment.year);
+        debug_assert!(written.is_ok(), "a string takes all");
+        push_pairs(&mut out, '-', &[moment.month as i64 + 1, moment.day]);
+        out.push(' ');
+        moment.push_time(&mut out);
+        out.push_str(if self.offset_seconds < 0 { " -" } else { " +" });
+        [minutes / 60, minutes % 60].into_iter().for_each(|number| push_pairs(&mut out, ' ', &[number]));
+        out
     }
 }
 
@@ -80,6 +104,10 @@ fn size_words(sectors: u64) -> String {
     while size > 1024.0 && unit + 1 < units.len() {
         size /= 1024.0;
         unit += 1;
+    }
+    if size.fract() == 0.0 {
+        // Most are whole, and those are printed ten times as fast.
+        return format!("{} {}", size as u64, units[unit]);
     }
     let before = (size as u64).to_string().len();
     let mut digits = format!("{size:.*}", 6usize.saturating_sub(before));
@@ -124,6 +152,7 @@ impl<'u> Printer<'u> {
     }
 
     /// What comes before an entry that is known.
+    #[inline(always)]
     fn begin_entry(&mut self, key: &str) {
         let is_spaced = std::mem::take(&mut self.is_spaced);
         while let Some(open) = self.open.last_mut()
@@ -161,6 +190,7 @@ impl<'u> Printer<'u> {
         self.out.push_str("}\n");
     }
 
+    #[inline(always)]
     pub fn number(&mut self, key: &str, number: impl Into<i128>) {
         self.begin_entry(key);
         self.out.push_str(" = ");
@@ -168,6 +198,7 @@ impl<'u> Printer<'u> {
         self.out.push('\n');
     }
 
+    #[inline(always)]
     pub fn text(&mut self, key: &str, text: &str) {
         self.begin_entry(key);
         self.out.push_str(" = ");
@@ -255,12 +286,13 @@ impl<'u> Printer<'u> {
         if number < 0 {
             self.out.push('-');
         }
-        self.out.extend(digits[at..].iter().map(|&digit| char::from(digit)));
+        // With seven bits, each is known to be a letter of one byte.
+        digits[at..].iter().for_each(|digit| self.out.push(char::from(digit & 0x7f)));
     }
 
     pub fn push_text(&mut self, text: &str) {
         self.out.push('"');
-        if text.bytes().any(|byte| byte == b'"' || byte == b'\\') {
+        if text.bytes().fold(false, |any, byte| any | (byte == b'"') | (byte == b'\\')) {
             for letter in text.chars() {
                 if letter == '"' || letter == '\\' {
                     self.out.push('\\');

@@ -5,7 +5,7 @@ use std::borrow::Cow;
 use nom::Err;
 
 use super::grammar::{Head, Wrong, comment, head};
-use super::{COMMENT, DEPTH_MAX, Entry, Item, Line, Section, TextError, Value};
+use super::{COMMENT, DEPTH_MAX, Entry, Item, Line, Section, TextError, Value, usual};
 
 /// What comes next.
 pub(crate) enum Next<'t> {
@@ -38,7 +38,38 @@ impl<'t> Reader<'t> {
         TextError { line: 1 + read.iter().filter(|&&byte| byte == b'\n').count(), what: what.into() }
     }
 
+    /// Inlined, so that what it gives is not moved through memory: that took most of the time of a text.
+    #[inline(always)]
     pub fn next(&mut self) -> Result<Next<'t>, TextError> {
+        let (place, start) = match self.rest.as_bytes() {
+            [b'\n', b'\n', ..] => (Line::Spaced, &self.rest[2..]),
+            [b'\n', ..] => (Line::Next, &self.rest[1..]),
+            _ => return self.any(),
+        };
+        if !(1..DEPTH_MAX).contains(&self.depth) {
+            return self.any();
+        }
+        let (after, next) = match usual::head(start) {
+            Some((after, Head::Field(key, item, is_tight))) => {
+                self.is_tight = is_tight;
+                (after, Next::Field(key, item))
+            }
+            Some((after, Head::Section(key))) => {
+                self.depth += 1;
+                (after, Next::Begin(key))
+            }
+            None if start.starts_with('}') => {
+                self.depth -= 1;
+                (&start[1..], Next::End)
+            }
+            None => return self.any(),
+        };
+        (self.rest, self.place) = (after, place);
+        Ok(next)
+    }
+
+    #[inline(never)]
+    fn any(&mut self) -> Result<Next<'t>, TextError> {
         let start = self.rest.trim_ascii_start();
         let breaks = self.rest.as_bytes()[..self.rest.len() - start.len()].iter().filter(|&&b| b == b'\n');
         // The text itself begins a line.

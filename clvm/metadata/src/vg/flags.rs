@@ -92,7 +92,11 @@ impl Flags {
         let is_other = is_guarded && self.has(&Flags::WRITE);
         let bits =
             if is_other { self.bits & !Flags::WRITE.bits | Flags::WRITE_LOCKED.bits } else { self.bits };
-        let known = TABLE.iter().filter(move |(of, _, bit)| *of == field && bits & bit != 0);
+        // The table has them by their bits.
+        let rests = std::iter::successors(Some(bits), |bits| Some(bits & bits.wrapping_sub(1)));
+        let known = rests
+            .map_while(|bits| TABLE.get(bits.trailing_zeros() as usize))
+            .filter(move |(of, ..)| *of == field);
         let others = self.others.iter().filter(move |(of, _)| *of == field);
         known.map(|(_, name, _)| *name).chain(others.map(|(_, word)| word.as_str()))
     }

@@ -25,6 +25,7 @@ impl<'r, 't> Fields<'r, 't> {
     }
 
     /// The next entry; comments are passed over.
+    #[inline(always)]
     pub fn next(&mut self) -> Read<Next<'t>> {
         loop {
             let next = self.reader.next()?;
@@ -72,8 +73,13 @@ impl<'r, 't> Fields<'r, 't> {
     }
 
     pub fn text(&self, key: &str, item: Item<'t>) -> Read<String> {
+        self.word(key, item).map(Cow::into_owned)
+    }
+
+    /// The same where it is not kept.
+    pub fn word(&self, key: &str, item: Item<'t>) -> Read<Cow<'t, str>> {
         match item {
-            Item::Value(Value::Text(text)) => Ok(text.into_owned()),
+            Item::Value(Value::Text(text)) => Ok(text),
             other => Err(self.error(format_args!("{key} is {}, expected a string", Shown(&other)))),
         }
     }
@@ -355,6 +361,8 @@ fn read_lv(reader: &mut Reader<'_>, name: &str, pvs: &[String]) -> Read<LogicalV
             Next::Field(key, item) => (key, item),
             Next::Begin(key) if key.starts_with("segment") => {
                 let segment = super::read_segment::read(fields.reader, name, &key, pvs)?;
+                // Most have one, and a vector would begin with room for four.
+                lv.segments.reserve_exact(usize::from(lv.segments.is_empty()));
                 lv.segments.push(segment);
                 continue;
             }

@@ -46,7 +46,7 @@ pub(super) fn read(reader: &mut Reader<'_>, lv: &str, key: &str, pvs: &[String])
             "reshape_count" => segment.reshape_count = Some(fields.number(&key, &item)?),
             "tags" => segment.tags = fields.tags(item)?,
             "type" => {
-                let name = fields.text(&key, item)?;
+                let name = fields.word(&key, item)?;
                 let (name, flags) = name.split_once('+').map_or((&*name, None), |(n, f)| (n, Some(f)));
                 segment.type_flags = flags.map(str::to_owned);
                 segment.kind = kind(name);
