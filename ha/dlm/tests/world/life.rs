@@ -211,6 +211,7 @@ impl World {
         self.run_until(Duration::from_secs(1), World::is_still);
         self.look_at_members();
         self.look_at_copies();
+        self.look_at_waits();
         self.phase = Phase::Drain;
         self.run_until(Duration::from_secs(60), |w| w.users.locks.is_empty());
         self.look_at_rest();

@@ -9,9 +9,9 @@
 //! | 1 | no two nodes that may act rely on modes that exclude each other | `Exclusive`, at each grant |
 //! | 2 | members that heard the same news know the same masters | `OneMaster` |
 //! | 3 | a master and a holder know the same of a lock when nothing is on its way | `Agree` |
-//! | 4 | nobody waits for nothing, and who came first is served first | `AtRest`; `InOrder`, where users say no flags and no node is lost |
+//! | 4 | nobody waits for nothing, and who came first is served first | `AtRest`, when nothing is on its way and at the end; `InOrder`, where users say no flags and no node is lost |
 //! | 5 | what was taken ends once | `Once`, at each end; `AtRest`, for those that never end |
-//! | 6 | who is in the way hears of it | `Told`: half of all holders give way only when they are told |
+//! | 6 | who is in the way hears of it | `Told`, when nothing is on its way; half of all holders give way only when they are told |
 //! | 7 | a reader of a value block has what was written last, or hears that it may not | `Value` |
 //! | 8 | what a lost node holds is its own until it was fenced | `Fenced` |
 //! | 9 | what is older than a master has no effect, and who may not act grants nothing | `Agree` and `Exclusive`, with frames that come after the end of their connection; `Quorum` |

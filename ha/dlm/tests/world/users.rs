@@ -47,6 +47,8 @@ pub struct Own {
     pub told: bool,
     /// It stays until then.
     keeps: bool,
+    /// When it asked for what it holds.
+    since: Mono,
 }
 
 /// What was written into a value block.
@@ -78,6 +80,8 @@ pub struct Users {
     /// What was under way, and until when.
     ended: Vec<(Mono, Own)>,
     pub asked: u32,
+    /// When a life heard last that a lock is in the way.
+    heard: BTreeMap<(usize, u64, LockId), Mono>,
 }
 
 /// PR and CW do not go together, and each may become the other one.
@@ -267,7 +271,7 @@ impl World {
         let keeps = self.random.one_in(2);
         let life = self.nodes[node].life;
         let (id, held, told) = (None, None, false);
-        let own = Own { node, life, process, resource, id, held, under, told, keeps };
+        let own = Own { node, life, process, resource, id, held, under, told, keeps, since: self.time.now() };
         say!(self, "{node}.{process} wants {mode:?} of {resource}: {token} {flags:?}");
         self.users.locks.insert(token, own);
         self.users.asked += 1;
@@ -417,6 +421,7 @@ impl World {
 
     fn told(&mut self, node: usize, lock: LockId, mode: Mode) {
         let life = self.nodes[node].life;
+        self.users.heard.insert((node, life, lock), self.time.now());
         let is_it = |own: &&mut Own| (own.node, own.life, own.id) == (node, life, Some(lock));
         let Some(own) = self.users.locks.values_mut().find(is_it) else { return };
         own.told = true;
@@ -487,6 +492,7 @@ impl World {
             self.users.locks.values().any(|o| o.id == own.id && o.node == node && o.life == own.life);
         (own.id, own.held) = (Some(done.lock), done.mode);
         if done.status == Status::Granted {
+            own.since = under.since;
             self.look_at_order(token, &own, &under);
             self.look_at_value(&own, &under, done);
             if !forced {
@@ -495,6 +501,30 @@ impl World {
         }
         if own.held.is_some() && !forced {
             self.users.locks.insert(token, own);
+        }
+    }
+
+    /// While nothing is on its way: where some wait, a holder is in the way of one of them, and each such holder has heard of it.
+    pub fn look_at_waits(&self) {
+        for resource in 0..self.plan.resources as usize {
+            let all = || self.users.locks.iter().filter(|(_, own)| own.resource == resource);
+            let waits: Vec<(&u64, Mode)> =
+                all().filter_map(|(token, own)| Some((token, own.under?.mode))).collect();
+            let is_in_the_way = |(token, own): &(&u64, &Own)| {
+                let blocks = |held: Mode| {
+                    waits.iter().any(|(other, wanted)| other != token && !held.is_compatible(*wanted))
+                };
+                own.held.is_some_and(blocks)
+            };
+            let holders: Vec<&Own> = all().filter(is_in_the_way).map(|(_, own)| own).collect();
+            Check::AtRest
+                .demand(waits.is_empty() || !holders.is_empty(), || format!("{waits:?} wait for nobody"));
+            for own in holders.into_iter().filter(|own| own.relies_on() == own.held) {
+                let heard = own.id.and_then(|id| self.users.heard.get(&(own.node, own.life, id)));
+                Check::Told.demand(heard.is_some_and(|at| *at >= own.since), || {
+                    format!("{own:?} holds {waits:?} up")
+                });
+            }
         }
     }
 
