@@ -38,6 +38,16 @@ fn what_lvm2_writes_is_written_again() {
 }
 
 #[test]
+fn what_stands_in_the_place_of_the_lvs_stays_where_it_is() {
+    let disk = on_disk(ZOO);
+    let (start, end) = (disk.find("\n\nlogical_volumes").unwrap(), disk.find("\n# Generated").unwrap());
+    for odd in ["\nother {\n}", "\n\nother = 1", "\t# a remark"] {
+        let (group, made) = VolumeGroup::parse(&[&disk[..start], odd, "\n}", &disk[end..]].concat()).unwrap();
+        assert_eq!(VolumeGroup::parse(&group.print(&made, Form::Disk)).unwrap().0, group, "{odd}");
+    }
+}
+
+#[test]
 fn its_parts_are_known() {
     let (group, made) = VolumeGroup::parse(ZOO).unwrap();
     assert_eq!((made.description.as_str(), made.host.as_str()), ("vgcfgbackup -f \"zoo\" vgx", "node1"));

@@ -145,6 +145,14 @@ impl<'u> Printer<'u> {
         self.is_spaced = true;
     }
 
+    /// A blank line in place of a section, unless that would move what nobody knows: it would read otherwise the next time.
+    pub fn gap(&mut self) {
+        let next = self.open.last().and_then(|open| open.unknown.first());
+        if next.is_none_or(|unknown| unknown.entry.place == Line::Spaced) {
+            self.out.push('\n');
+        }
+    }
+
     fn indent(&mut self) {
         if self.form != Form::Disk {
             (0..self.open.len().min(INDENT_MAX)).for_each(|_| self.out.push('\t'));

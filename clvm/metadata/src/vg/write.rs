@@ -53,7 +53,7 @@ impl VolumeGroup {
         }
         out.end();
         if self.lvs.is_empty() {
-            out.push("\n");
+            out.gap();
         } else {
             out.space();
             out.begin("logical_volumes", &[]);
