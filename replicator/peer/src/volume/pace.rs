@@ -18,10 +18,11 @@ use super::{BLOCK_BYTES, Volume};
 
 /// Somebody who came that recently may come again.
 const LULL: Duration = Duration::from_secs(1);
-/// What may stand in queues while nobody uses the device: the first one who does waits for it. Beside users it is at most as long as
+/// What may stand in queues while nobody uses the device: the first one who does waits for it. Beside users it is so small a part of what
 /// everything takes without a queue.
 const QUEUE_MAX: Duration = Duration::from_millis(50);
-const QUEUE_MIN: Duration = Duration::from_micros(100);
+const QUEUE_PART: u32 = 4;
+const QUEUE_MIN: Duration = Duration::from_micros(25);
 /// How often nothing is under way for a moment although nobody else is there.
 const PROBE_IDLE: Duration = Duration::from_secs(10);
 
@@ -31,6 +32,8 @@ const REST: u32 = 3;
 const WINDOW_MIN: u64 = 4 * BLOCK_BYTES;
 const WINDOW_FIRST: u64 = 64 * BLOCK_BYTES;
 const REQUEST_MAX: u64 = 1 << 20;
+/// The same beside users: a thread does not stop in the middle of one for them.
+const REQUEST_BESIDE_MAX: u64 = 128 << 10;
 /// Requests that make up a window.
 const PARTS: u64 = 4;
 
@@ -81,7 +84,8 @@ impl Window {
 
     /// How much the next request asks for at most; `None` while so many `open` bytes are enough.
     pub fn next(&mut self, now: Mono, others: Others, open: u64) -> Option<u64> {
-        let part = 1 << (self.bytes / PARTS).clamp(WINDOW_MIN, REQUEST_MAX).ilog2();
+        let most = if others == Others::Nobody { REQUEST_MAX } else { REQUEST_BESIDE_MAX };
+        let part = 1 << (self.bytes / PARTS).clamp(WINDOW_MIN, most).ilog2();
         match others {
             Others::Nobody => {
                 (self.turn, self.rests, self.due) = (None, None, None);
@@ -129,7 +133,7 @@ impl Window {
             Others::Nobody => (QUEUE_MAX, 0),
             Others::Users { bytes_per_second } => {
                 let least = took.as_micros().saturating_mul(bytes_per_second.into()) / 1_000_000;
-                (alone.clamp(QUEUE_MIN, QUEUE_MAX), u64::try_from(least).unwrap_or(u64::MAX))
+                ((alone / QUEUE_PART).clamp(QUEUE_MIN, QUEUE_MAX), u64::try_from(least).unwrap_or(u64::MAX))
             }
         };
         let took = (took.as_nanos() as u64).max(1);
