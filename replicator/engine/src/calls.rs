@@ -2,6 +2,7 @@
 
 use std::fmt;
 use std::net::SocketAddr;
+use std::sync::Arc;
 use std::sync::mpsc::Receiver;
 
 use reactor::{Port, ServedDevice};
@@ -15,6 +16,7 @@ use crate::connection::{Connection, Stage};
 use crate::engine::Engine;
 use crate::options::{check_protocol, volume_config};
 use crate::resource::{Resource, Volume};
+use crate::shortcut::Shortcut;
 
 /// Why a call was refused: DRBD's number, its exit code, and the words.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -208,7 +210,8 @@ impl Engine {
         let device = ServedDevice::new(&path, self.me.home(), geometry, features);
         let place = self.devices.insert((key, number)) as u32;
         let port = Port::open(&device, place, &self.inbox, &self.ring);
-        let volume = Volume::new(number, minor, device, port, place);
+        let shortcut = Shortcut::new(Arc::clone(&device), Arc::clone(&self.cluster));
+        let volume = Volume::new((number, minor, place), device, port, shortcut);
         if self.registry.insert(&path, volume.door.clone()).is_err() {
             self.devices.remove(place as usize);
             volume.port.close();

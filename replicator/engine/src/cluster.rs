@@ -193,6 +193,7 @@ impl Engine {
             let open = resource.may_open(volume.number);
             // Without a connection it is to initiators what it was.
             let common = resource.common(volume.number).or_else(|| volume.door.common());
+            volume.shortcut.set_guarded(guarded);
             let is_new = volume.door.set_kind(common, guarded);
             let is_moved = volume.door.set_open(open);
             let device = volume.device.name().to_owned();
@@ -211,8 +212,9 @@ impl Engine {
     /// Gives a user's request to the machine. One that passed the door just before it was closed is refused as all later ones are: of
     /// "read-only" or a medium error, an initiator would not learn that another path leads to the data.
     pub fn take_request(&mut self, key: u32, volume: u16, request: Request) {
-        if self.volume(key, volume).is_some_and(|volume| !volume.door.is_open()) {
-            return self.ring.completions().push(request, Err(IoErrorKind::Fenced.into()));
+        match self.volume(key, volume).filter(|volume| volume.door.is_open()) {
+            Some(volume) => volume.shortcut.begins(&request),
+            None => return self.ring.completions().push(request, Err(IoErrorKind::Fenced.into())),
         }
         self.machine(key, |m, cx| m.submit(cx, volume, request));
     }

@@ -8,7 +8,6 @@ use block::{
     BlockDevice, Channel, ChannelContext, Common, Features, FencedReads, Gate, GateState, Gated, Geometry,
     IoError, ResizeWatcher,
 };
-use reactor::ServedDevice;
 
 /// See the module.
 #[derive(Debug)]
@@ -25,7 +24,7 @@ pub(crate) struct Door {
 
 impl Door {
     /// An open one before `device`.
-    pub fn new(device: Arc<ServedDevice>) -> Arc<Door> {
+    pub fn new(device: Arc<dyn BlockDevice>) -> Arc<Door> {
         let gate = Arc::new(Gate::new(FencedReads::Refused));
         Arc::new(Door {
             gated: Gated::new(device, Arc::clone(&gate)),

@@ -18,6 +18,7 @@ use replicator_peer::handshake::Conn;
 use slab::Slab;
 
 use crate::api;
+use crate::bulk::Bulk;
 use crate::cluster::Cluster;
 use crate::given_up::Shelf;
 use crate::kept::Kept;
@@ -66,6 +67,7 @@ pub(crate) struct Engine {
     pub unsent: Vec<Conn>,
     /// Sockets from which nothing is read while their resource has enough to do.
     pub held: Vec<Conn>,
+    pub bulk: Bulk,
     pub grown: Grown,
     /// Options without effect that were named already.
     pub idle_options: BTreeSet<(String, &'static str)>,
@@ -110,6 +112,7 @@ impl Engine {
             called: Vec::new(),
             unsent: Vec::new(),
             held: Vec::new(),
+            bulk: Bulk::default(),
             grown,
             idle_options: BTreeSet::new(),
             is_order_due: false,
@@ -197,11 +200,11 @@ impl Resident for Engine {
             any = true;
             self.transmit(conn);
         }
-        any
+        any | self.bulk.turn(now)
     }
 
     fn deadline(&self) -> Mono {
-        self.due
+        self.due.min(self.bulk.deadline())
     }
 }
 

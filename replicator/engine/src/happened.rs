@@ -175,6 +175,7 @@ impl Engine {
             }
             Event::Detached => {
                 volume.disk = None;
+                volume.shortcut.set_disk(None);
                 self.answer(key, Awaited::Detached(number), &over(ok(String::new())));
             }
             _ => {}

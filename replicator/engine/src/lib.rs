@@ -34,6 +34,7 @@
 mod alarms;
 pub mod api;
 mod backing;
+mod bulk;
 mod calls;
 pub mod cluster;
 mod connection;
@@ -54,6 +55,7 @@ mod replicator;
 mod resize;
 mod resource;
 mod sealed;
+mod shortcut;
 pub mod show;
 mod sockets;
 mod stream;

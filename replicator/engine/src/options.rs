@@ -137,6 +137,12 @@ impl Engine {
         }
         let mut options = volume.options.clone();
         options.apply(changes).map_err(|e| wrong(e).at(minor))?;
+        if options.al_extents != volume.options.al_extents {
+            tracing::warn!(
+                "block drbd{minor}: al-extents {} counts from the next attach on",
+                options.al_extents
+            );
+        }
         self.configure(minor, &options).map(drop)
     }
 

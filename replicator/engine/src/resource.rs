@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::sync::mpsc::SyncSender;
 
 use base::Mono;
-use block::{Buf, Bufs, Channel, IoError, Op, Request, Tether};
+use block::{Buf, Bufs, IoError, Op, Request, Tether};
 use reactor::{Port, ServedDevice, SystemEntropy};
 use replicator_cluster::Guard;
 use replicator_conf::options::{DiskOptions, ResourceOptions};
@@ -25,6 +25,7 @@ use crate::engine::Engine;
 use crate::given_up::Making;
 use crate::pace::Pace;
 use crate::resize;
+use crate::shortcut::Shortcut;
 use crate::suspensions::Suspensions;
 use crate::view::peer_was;
 use crate::wishes::Awaited;
@@ -61,6 +62,7 @@ pub(crate) struct Volume {
     pub device: Arc<ServedDevice>,
     pub port: Rc<Port>,
     pub door: Arc<Door>,
+    pub shortcut: Arc<Shortcut>,
     pub disk: Option<Disk>,
     pub options: DiskOptions,
     /// A promotion may run the fence-peer handler.
@@ -83,14 +85,20 @@ pub(crate) struct Volume {
 
 impl Volume {
     /// One without a disk.
-    pub fn new(number: u16, minor: u32, device: Arc<ServedDevice>, port: Rc<Port>, place: u32) -> Volume {
-        let door = Door::new(Arc::clone(&device));
+    pub fn new(
+        (number, minor, place): (u16, u32, u32),
+        device: Arc<ServedDevice>,
+        port: Rc<Port>,
+        shortcut: Arc<Shortcut>,
+    ) -> Volume {
+        let door = Door::new(Arc::<Shortcut>::clone(&shortcut));
         Volume {
             number,
             minor,
             device,
             port,
             door,
+            shortcut,
             disk: None,
             options: DiskOptions::default(),
             may_fence: false,
@@ -104,6 +112,13 @@ impl Volume {
             suspensions: Suspensions::default(),
             told: NOTHING,
         }
+    }
+}
+
+impl Drop for Volume {
+    /// Its users may have the door for longer.
+    fn drop(&mut self) {
+        self.shortcut.set_disk(None);
     }
 }
 
@@ -136,6 +151,10 @@ impl Engine {
         let Some(resource) = self.resources.get_mut(key as usize) else { return };
         let mut cx = Cx { now: self.now, entropy: &mut SystemEntropy, pool: &pool };
         call(&mut resource.machine, &mut cx);
+        // Before anything that follows from it is done.
+        for volume in resource.volumes.values() {
+            volume.shortcut.allow(resource.machine.plainly_readable_bytes(volume.number));
+        }
         self.called.push(key);
     }
 
@@ -152,11 +171,14 @@ impl Engine {
     fn carry_out(&mut self, key: u32, output: Output) {
         match output {
             Output::Disk { volume, token, request } => {
-                self.count(key, volume, |done| match request.op {
-                    Op::Read => done.read_bytes += request.len,
-                    Op::Write { .. } => done.written_bytes += request.len,
-                    _ => {}
-                });
+                if let Some(Volume { done, shortcut, .. }) = self.volume(key, volume) {
+                    shortcut.begins(&request);
+                    match request.op {
+                        Op::Read => done.read_bytes += request.len,
+                        Op::Write { .. } => done.written_bytes += request.len,
+                        _ => {}
+                    }
+                }
                 let io = self.ios.insert(Purpose::Data { resource: key, volume, token }) as u64;
                 self.ask_disk(key, volume, io, request, |disk| &disk.data);
             }
@@ -177,7 +199,10 @@ impl Engine {
                 self.say(key, volume, &packet, payload);
             }
             Output::Meta { volume, packet } => self.reply(key, volume, &packet),
-            Output::Finish { request, result } => self.answer_user(key, request, result),
+            Output::Finish { volume, request, result } => {
+                self.volume(key, volume).inspect(|volume| volume.shortcut.ends(&request));
+                self.answer_user(key, request, result);
+            }
             Output::HangUp(why) => self.hang_up(key, &why),
             Output::Event { volume, event } => self.happened(key, volume, event),
         }
@@ -228,7 +253,7 @@ impl Engine {
         let channel =
             self.volume(key, volume).and_then(|v| v.disk.as_ref()).map(|disk| Rc::clone(which(disk)));
         match channel {
-            Some(channel) => channel.submit(request),
+            Some(channel) => self.bulk.submit(channel, request),
             None => self.ring.completions().push(request, Err(block::IoErrorKind::Gone.into())),
         }
     }
@@ -255,7 +280,10 @@ impl Engine {
                     if let Err(error) = &request.result {
                         self.disk_erred(resource, volume, &request, error);
                     }
+                    let place = Request::new(request.op, request.offset, request.len);
                     self.machine(resource, |m, cx| m.disk_done(cx, volume, token, request));
+                    // Only now: after an error the disk is not to be read.
+                    self.volume(resource, volume).inspect(|volume| volume.shortcut.ends(&place));
                 }
                 Some(Purpose::Superblock { resource, volume, number }) => {
                     let ok = request.result.is_ok();
@@ -310,6 +338,7 @@ impl Engine {
             disk.go_on_keeping(entry.minor, backing.attachment.superblock.snapshot_uuid, &shelf, me)?;
         }
         entry.disk = Some(disk);
+        entry.shortcut.set_disk(Some(Arc::clone(&backing.disk)));
         entry.peer_was = peer_was(&backing.attachment.superblock);
         let mut result = Ok(());
         self.machine(key, |m, cx| result = m.attach(cx, volume, backing.attachment));

@@ -156,7 +156,7 @@ impl Volume {
             write_ordering: self.write_ordering.to_owned(),
             peer_was: self.peer_was,
             out_of_sync_bytes: None,
-            done: self.done,
+            done: api::Done { read_bytes: self.done.read_bytes + self.shortcut.read_bytes(), ..self.done },
             pending: api::Pending::default(),
             progress: None,
             asks_to_return: false,

@@ -190,6 +190,8 @@ pub enum Output {
     },
     /// Give a request back to its user.
     Finish {
+        /// Of which volume.
+        volume: u16,
         /// It.
         request: Request,
         /// How it went.

@@ -186,6 +186,11 @@ impl Resource {
         self.volumes.get(&volume).map(Volume::features)
     }
 
+    /// Bytes of a volume whose reads would go to the disk at once and change nothing here, but for writes to the same blocks.
+    pub fn plainly_readable_bytes(&self, volume: u16) -> u64 {
+        self.volumes.get(&volume).map_or(0, Volume::plainly_readable_bytes)
+    }
+
     /// Whether a connection may begin: everything is known that the peer is to be told.
     pub fn can_connect(&mut self) -> bool {
         self.line.is_none() && self.volumes.values_mut().all(Volume::can_meet)
@@ -475,14 +480,14 @@ impl Resource {
         call: impl FnOnce(&mut Volume, &mut Env<'_, '_>) -> T,
     ) -> Option<T> {
         let volume = self.volumes.get_mut(&volume)?;
-        let refuses = volume.gives_up;
-        Some(call(volume, &mut Env { cx, line: &mut self.line, out: &mut self.out, refuses }))
+        let (number, refuses) = (volume.config.number, volume.gives_up);
+        Some(call(volume, &mut Env { cx, line: &mut self.line, out: &mut self.out, volume: number, refuses }))
     }
 
     fn each(&mut self, cx: &mut Cx<'_>, mut call: impl FnMut(&mut Volume, &mut Env<'_, '_>)) {
         for volume in self.volumes.values_mut() {
-            let refuses = volume.gives_up;
-            call(volume, &mut Env { cx, line: &mut self.line, out: &mut self.out, refuses });
+            let (number, refuses) = (volume.config.number, volume.gives_up);
+            call(volume, &mut Env { cx, line: &mut self.line, out: &mut self.out, volume: number, refuses });
         }
     }
 

@@ -398,7 +398,7 @@ options! {
         "resync-after" since "8.4", resync_after: Option<u32> = Kind::Volume,
             "The volume that is resynced before this one";
         "al-extents" since "8.3", al_extents: u32 = count(67, 65_534, 1237),
-            "Extents of 4 MiB that may be written to without a note in the activity log";
+            "Extents of 4 MiB that may be written to without a note in the activity log. A change counts from the next attach on";
         "al-updates" since "8.4", al_updates: bool = ON,
             "The activity log is kept; without it a crash means a full resync";
         "discard-zeroes-if-aligned" since "8.4", discard_zeroes_if_aligned: bool = ON,

@@ -85,7 +85,7 @@ impl Court {
     }
 }
 
-fn two_primaries(folder: &Path, courts: &[Arc<Court>; 2]) -> [Node; 2] {
+pub fn two_primaries(folder: &Path, courts: &[Arc<Court>; 2]) -> [Node; 2] {
     let [a, b] = [0, 1].map(|n| Node::start_in(folder, n, courts[n as usize].clone()));
     let [one, two] = ports();
     a.connect([one, two], true);

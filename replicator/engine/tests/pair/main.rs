@@ -8,6 +8,7 @@ mod guarded;
 mod losses;
 mod node;
 mod sealed;
+mod shortcut;
 
 use std::os::unix::fs::FileExt;
 use std::sync::Arc;

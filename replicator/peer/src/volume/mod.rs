@@ -77,6 +77,8 @@ pub(crate) struct Env<'a, 'b> {
     /// The connection, once there is one.
     pub line: &'a mut Option<Line>,
     pub out: &'a mut VecDeque<Output>,
+    /// Its number.
+    pub volume: u16,
     /// Users are refused, whatever became of their requests: see [`Volume::give_up`].
     pub refuses: bool,
 }

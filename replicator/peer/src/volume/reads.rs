@@ -7,7 +7,7 @@ use std::ops::Range;
 
 use block::{Bufs, IoError, IoErrorKind, Request};
 use replicator_wire::packet::BlockRequest;
-use replicator_wire::{BlockId, ConnectionState as Conn, DataPacket, DiskState, Extent};
+use replicator_wire::{BlockId, ConnectionState as Conn, DataPacket, DiskState, Extent, Role};
 
 use super::submit::{finish, id, of_id, packet_bytes};
 use super::{Env, SECTOR_BYTES, Volume, Work, extent};
@@ -48,6 +48,13 @@ impl Read {
 }
 
 impl Volume {
+    pub fn plainly_readable_bytes(&self) -> u64 {
+        // A resync and a verify go by when users came.
+        let is_plain = self.state.role == Role::Primary && self.state.connection <= Conn::Connected;
+        let waits = self.is_frozen() || !self.frozen.is_empty() || self.gives_up;
+        if is_plain && !waits && self.has_data() { self.met.size_sectors() * SECTOR_BYTES } else { 0 }
+    }
+
     pub(super) fn new_read(&mut self, env: &mut Env<'_, '_>, request: Request) {
         let start = request.offset / SECTOR_BYTES;
         let sectors = start..start + request.len / SECTOR_BYTES;

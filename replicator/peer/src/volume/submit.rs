@@ -159,5 +159,5 @@ impl Volume {
 
 pub(super) fn finish(env: &mut Env<'_, '_>, request: Request, result: Result<(), IoError>) {
     let result = if env.refuses { Err(IoErrorKind::Fenced.into()) } else { result };
-    env.out.push_back(Output::Finish { request, result });
+    env.out.push_back(Output::Finish { volume: env.volume, request, result });
 }

@@ -18,7 +18,7 @@ use replicator_wire::{
     BlockId, ConnectionState as Conn, DataPacket, Digest, DiskState, Extent, MetaPacket, State,
 };
 
-use super::pace::Window;
+use super::pace::{Others, Window};
 use super::{BLOCK_BYTES, BLOCK_SECTORS, Env, SECTOR_BYTES, Volume, Work, extent, sectors};
 use crate::api::Event;
 use crate::bytes;
@@ -36,6 +36,8 @@ pub(super) struct Verify {
     /// Pieces that differ somewhere.
     pieces: VecDeque<Range<u64>>,
     open: u64,
+    /// Those of them that the peer has read, and this node not yet.
+    here: u64,
     pub(super) window: Window,
     /// Blocks that differ, and the last ones of them that lie side by side.
     differing: u64,
@@ -143,7 +145,12 @@ impl Volume {
     fn next_check(&mut self, now: Mono, piece: u64) -> Option<Range<u64>> {
         let others = self.others(now);
         let verify = self.verify.as_mut()?;
-        verify.window.next(now, others, verify.open * BLOCK_BYTES)?;
+        // While this node reads, the peer has the next ones.
+        let open = if others == Others::Nobody { verify.open - verify.here } else { verify.open };
+        if verify.here * BLOCK_BYTES >= self.config.resync_window_bytes {
+            return None;
+        }
+        verify.window.next(now, others, open * BLOCK_BYTES)?;
         let blocks = match verify.pieces.front_mut() {
             Some(piece) => {
                 let block = piece.start..piece.start + 1;
@@ -190,6 +197,9 @@ impl Volume {
         };
         let Some(digest) = digest else { return };
         check.stage = Stage::Answered(digest);
+        if let Some(verify) = &mut self.verify {
+            verify.here += check.blocks.end - check.blocks.start;
+        }
         self.asked_for.remove(&asked.extent.sector().get());
         self.answered.push(key);
         self.advance(env);
@@ -257,6 +267,7 @@ impl Volume {
         let (now, others) = (env.cx.now, self.others(env.cx.now));
         if let Some(verify) = &mut self.verify {
             verify.open -= count;
+            verify.here -= count;
             let (took, most) = (now.since(check.asked), self.config.resync_window_bytes);
             verify.window.answered(now, others, count * BLOCK_BYTES, took, most);
         }

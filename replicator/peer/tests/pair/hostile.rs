@@ -171,7 +171,7 @@ impl Hostile {
             let is_quiet = outputs.is_empty();
             for output in outputs {
                 match output {
-                    Output::Finish { request, result } => {
+                    Output::Finish { request, result, .. } => {
                         request.complete(result);
                         self.answered += self.users.take().len() as u64;
                     }

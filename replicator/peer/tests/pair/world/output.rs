@@ -25,7 +25,7 @@ impl World {
                 }
                 self.send(1 - node, Wire::Meta(packet));
             }
-            Output::Finish { request, result } => self.finish(node, request, result),
+            Output::Finish { request, result, .. } => self.finish(node, request, result),
             Output::HangUp(why) => {
                 say!(self, "{node} hangs up: {why:?}");
                 self.has_parted = why == HangUp::Asked;

@@ -200,7 +200,7 @@ impl Pair {
         match output {
             Output::Data { packet, payload, .. } => self.send(cluster, node, Wire::Data(packet, payload)),
             Output::Meta { packet, .. } => self.send(cluster, node, Wire::Meta(packet)),
-            Output::Finish { request, result } => {
+            Output::Finish { request, result, .. } => {
                 let may_act = cluster.may_act(node);
                 let Some(live) = &mut self.nodes[node].live else { return request.abandon() };
                 if let Some((request, result)) = live.guard.answer(request, result, may_act) {
