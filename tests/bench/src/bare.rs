@@ -4,7 +4,7 @@
 //! block, so that the ring would hand each to a kernel thread, which costs several times as much.
 
 use std::fs::{File, OpenOptions};
-use std::net::{TcpListener, TcpStream};
+use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::os::fd::AsRawFd;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
@@ -71,8 +71,8 @@ fn user_data(kind: u64, connection: usize, slot: usize) -> u64 {
 }
 
 /// Serves `connections` connections at `port` until all of them are closed.
-pub fn serve(port: u16, file: &Path, connections: usize, spin: Duration) -> Result<()> {
-    let listener = TcpListener::bind(("127.0.0.1", port)).with_context(|| format!("bind port {port}"))?;
+pub fn serve(portal: SocketAddr, file: &Path, connections: usize, spin: Duration) -> Result<()> {
+    let listener = TcpListener::bind(portal).with_context(|| format!("bind {portal}"))?;
     let file = OpenOptions::new().read(true).write(true).open(file).context("open the file")?;
     let mut server = Server { ring: Ring::new(1024, spin)?, file, connections: Vec::new() };
     let mut fds = vec![server.file.as_raw_fd()];

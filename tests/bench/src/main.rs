@@ -69,7 +69,7 @@ struct Arguments {
 enum Part {
     /// Our initiator against libiscsi's, and an attached unit against a plain loop device.
     Initiator,
-    /// What a second copy of the data costs, beside qemu's quorum driver.
+    /// What a second copy of the data costs, beside qemu's quorum driver. Needs root.
     Replica {
         /// Only these tables, with commas between; without it all
         #[arg(long, value_delimiter = ',')]
@@ -83,7 +83,7 @@ enum Part {
     #[command(hide = true)]
     Bare {
         #[arg(long)]
-        port: u16,
+        portal: std::net::SocketAddr,
         #[arg(long)]
         connections: usize,
         #[arg(long)]
@@ -126,8 +126,8 @@ impl Arguments {
 
 fn main() -> Result<()> {
     let arguments = Arguments::parse();
-    if let Some(Part::Bare { port, connections, file, spin_us }) = &arguments.command {
-        return bare::serve(*port, file, *connections, Duration::from_micros(*spin_us));
+    if let Some(Part::Bare { portal, connections, file, spin_us }) = &arguments.command {
+        return bare::serve(*portal, file, *connections, Duration::from_micros(*spin_us));
     }
     let dir = tempfile::Builder::new().prefix("plinth-bench-").tempdir()?;
     if let Some(Part::Cluster(wishes)) = &arguments.command {

@@ -175,22 +175,28 @@ impl Server {
     /// Starts the bare ring for so many connections.
     pub fn bare(places: &Places, lun: u32, connections: usize, spin_us: u64) -> Result<Server> {
         let start = |command: &mut Command| spawn_pinned(command);
-        Server::bare_on(&places.files[lun as usize - 1], connections, spin_us, start)
+        let portal = SocketAddr::from((Ipv4Addr::LOCALHOST, free_port()?));
+        Server::bare_on(portal, &places.files[lun as usize - 1], connections, spin_us, start)
     }
 
     /// The same on a file, wherever `start` puts it.
     pub fn bare_on(
+        portal: SocketAddr,
         file: &Path,
         connections: usize,
         spin_us: u64,
         start: impl FnOnce(&mut Command) -> Result<Child>,
     ) -> Result<Server> {
-        let port = free_port()?;
         let mut command = Command::new(std::env::current_exe()?);
-        command.arg("bare").args(["--port", &port.to_string(), "--connections", &connections.to_string()]);
+        command.arg("bare").args([
+            "--portal",
+            &portal.to_string(),
+            "--connections",
+            &connections.to_string(),
+        ]);
         command.arg("--file").arg(file).args(["--spin-us", &spin_us.to_string()]);
         let child = start(&mut command)?;
-        Ok(Server { kind: Kind::Bare, child, portal: SocketAddr::from((Ipv4Addr::LOCALHOST, port)) })
+        Ok(Server { kind: Kind::Bare, child, portal })
     }
 
     /// A session for the load generator: socket, wire and the unit's size.

@@ -1,0 +1,179 @@
+//! Two nodes with a network namespace each, one replicated device, and a target on the first of them.
+
+use std::io::Write as _;
+use std::net::{Ipv4Addr, SocketAddr};
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result};
+use interop::command::until;
+use interop::node::{Node, Place};
+use interop::star::{Host, Star};
+use interop::target::{Kind as Make, Programs};
+
+use super::{Row, SIZE_BYTES};
+use crate::cpu;
+use crate::load::{Load, Outcome, Pattern};
+use crate::wire::Iscsi;
+
+/// The primary, on whose machine the client is too, and its peer.
+pub const HERE: Host = Host(1);
+pub const THERE: Host = Host(2);
+/// Units of the target: a plain file, and the replicated device.
+pub const PLAIN: u32 = 1;
+pub const MIRRORED: u32 = 2;
+
+const IQN: &str = "iqn.2026-11.org.plinth.bench:replica";
+const PORTAL: (Ipv4Addr, u16) = (Ipv4Addr::LOCALHOST, 3261);
+const HOSTS: [(&str, Host); 2] = [("alice", HERE), ("bob", THERE)];
+
+/// One of two nodes.
+pub struct Side {
+    name: &'static str,
+    pub node: Node,
+    pub disk: PathBuf,
+}
+
+impl Side {
+    pub fn run(&self, line: &str) -> Result<String> {
+        let (program, rest) = line.split_once(' ').unwrap_or((line, ""));
+        let run = self.node.command(program).env("__DRBD_NODE__", self.name).args(rest.split(' '));
+        Ok(run.success()?.stdout)
+    }
+
+    /// Begins a resync or a verify, and waits for its end without asking again and again.
+    pub fn sees_through(&self, line: &str) -> Result<()> {
+        self.run(line)?;
+        self.run("drbdsetup wait-sync 0").map(drop)
+    }
+
+    fn waits_for(&self, what: &str) -> Result<()> {
+        let says = || Ok(self.run("drbdadm status r0")?.contains(what).then_some(()));
+        until(Duration::from_secs(120), what, says)
+    }
+
+    /// Bytes that differ.
+    pub fn out_of_sync(&self) -> Result<u64> {
+        let said = self.run("drbdsetup status r0 --statistics")?;
+        let kib = said.split("out-of-sync:").nth(1).and_then(|rest| rest.split_whitespace().next());
+        Ok(kib.context("status names nothing out of sync")?.parse::<u64>()? * 1024)
+    }
+}
+
+/// See the module.
+pub struct Pair {
+    pub own: Side,
+    pub peer: Side,
+}
+
+impl Pair {
+    /// Both have the same data, and the units are there.
+    pub fn start(star: &Star, dir: &Path, memory: &Path) -> Result<Pair> {
+        let pair = Pair::on(star, dir, memory, fill)?;
+        for side in [&pair.own, &pair.peer] {
+            side.run("drbdadm -- --force create-md r0")?;
+            side.run("drbdadm up r0")?;
+        }
+        pair.own.waits_for("peer-disk:Inconsistent")?;
+        pair.own.run("drbdadm primary --force r0")?;
+        pair.settles()?;
+        pair.serve(memory, fill)?;
+        Ok(pair)
+    }
+
+    /// The daemons alone, with disks that `make` makes.
+    pub fn on(star: &Star, dir: &Path, memory: &Path, make: fn(&Path) -> Result<()>) -> Result<Pair> {
+        let programs = Programs::locate(Make::Ours, dir)?;
+        let disk = |name: &str| memory.join(format!("{name}.img"));
+        let on = HOSTS.map(|(name, host)| {
+            format!("    on {name} {{ disk {}; address {}:7789; }}\n", disk(name).display(), host.address())
+        });
+        let text = format!("resource r0 {{\n    device minor 0; meta-disk internal;\n{}}}\n", on.concat());
+        let start = |(name, host): (&'static str, Host)| -> Result<Side> {
+            let own = dir.join(name);
+            std::fs::create_dir_all(own.join("root/etc/tgt"))?;
+            if host == HERE {
+                // There is a target, too.
+                std::fs::write(own.join("root/etc/tgt/targets.conf"), "")?;
+            }
+            std::fs::write(own.join("root/etc/drbd.conf"), &text)?;
+            make(&disk(name))?;
+            // Its handlers have to know who it is, too.
+            let around = vec!["env".to_owned(), format!("__DRBD_NODE__={name}")];
+            let place = Place { around, namespace: Some(star.namespace(host)) };
+            Ok(Side { name, node: Node::start_in(&programs, &own, place)?, disk: disk(name) })
+        };
+        Ok(Pair { own: start(HOSTS[0])?, peer: start(HOSTS[1])? })
+    }
+
+    /// Makes the units, the plain one on a file that `make` makes.
+    pub fn serve(&self, memory: &Path, make: fn(&Path) -> Result<()>) -> Result<()> {
+        let file = memory.join("plain.img");
+        make(&file)?;
+        for line in [
+            format!("--mode portal --op new --param portal={}", SocketAddr::from(PORTAL)),
+            format!("--mode target --op new --tid 1 -T {IQN}"),
+            format!("--mode logicalunit --op new --tid 1 --lun {PLAIN} -b {}", file.display()),
+            format!("--mode logicalunit --op new --tid 1 --lun {MIRRORED} -b /dev/drbd0"),
+            "--mode target --op bind --tid 1 -I ALL".to_owned(),
+        ] {
+            self.own.run(&format!("tgtadm --lld iscsi {line}"))?;
+        }
+        Ok(())
+    }
+
+    /// The same command on both nodes.
+    pub fn both(&self, line: &str) -> Result<()> {
+        self.own.run(line)?;
+        self.peer.run(line).map(drop)
+    }
+
+    /// Waits until nothing is copied or compared.
+    pub fn settles(&self) -> Result<()> {
+        self.peer.waits_for("disk:UpToDate\n  peer role:Primary\n    replication:Established")?;
+        self.own.waits_for("replication:Established peer-disk:UpToDate")
+    }
+
+    /// Puts a load on a unit, first for half a second that does not count. A session that is alone has the replicator's thread.
+    pub fn load(&self, lun: u32, pattern: Pattern, time: Duration) -> Result<Row> {
+        self.has_no_sessions()?;
+        self.measure(lun, pattern, time)
+    }
+
+    /// The same as a second session, which has another thread.
+    pub fn second_load(&self, lun: u32, pattern: Pattern, time: Duration) -> Result<Row> {
+        self.has_no_sessions()?;
+        let _first = Iscsi::login(PORTAL.into(), IQN, lun, 0)?;
+        self.measure(lun, pattern, time)
+    }
+
+    fn has_no_sessions(&self) -> Result<()> {
+        let show = || self.own.run("tgtadm --lld iscsi --mode conn --op show --tid 1");
+        until(Duration::from_secs(10), "no session is left", || Ok(show()?.trim().is_empty().then_some(())))
+    }
+
+    fn measure(&self, lun: u32, pattern: Pattern, time: Duration) -> Result<Row> {
+        let (socket, wire, size) = Iscsi::login(PORTAL.into(), IQN, lun, pattern.depth)?;
+        let sessions = vec![(socket, Box::new(wire) as _, size)];
+        let load = Load::new(sessions, pattern, Duration::ZERO, self.own.node.pid()?)?;
+        let peer = self.peer.node.pid()?;
+        let (before, began) = (cpu::process_time(peer)?, Instant::now());
+        let outcome: Outcome = load.run(Duration::from_millis(500), time)?;
+        // The peer's time has the first half second in it, too.
+        let share = outcome.wall.as_secs_f64() / began.elapsed().as_secs_f64();
+        let used = (cpu::process_time(peer)? - before).as_secs_f64() * share;
+        let [median, late, _] = outcome.latency_us.map(f64::from);
+        let peer = used * 1e6 / outcome.count.max(1) as f64;
+        Ok(Row { iops: outcome.iops(), median, late, cpu: Some((outcome.cpu_us(), peer)) })
+    }
+}
+
+/// Holes would be copied by a word.
+pub fn fill(path: &Path) -> Result<()> {
+    let mut file = std::fs::File::create(path)?;
+    let chunk: Vec<u8> = (0..1 << 20).map(|i: u32| (i.wrapping_mul(0x9e37_79b9) >> 23) as u8 | 1).collect();
+    for _ in 0..SIZE_BYTES >> 20 {
+        file.write_all(&chunk)?;
+    }
+    Ok(())
+}
