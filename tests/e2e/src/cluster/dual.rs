@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::fs::OpenOptions;
+use std::ops::Range;
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -19,6 +20,7 @@ use super::World;
 use super::rig::{Cluster, Member, PATIENCE, Plan};
 use super::storage::Storage;
 use crate::daemon::{Stopped, Tmpfs};
+use crate::initiator::load::Load;
 use crate::initiator::stage::{only, paths};
 
 const NODES: [u8; 2] = [1, 2];
@@ -29,6 +31,9 @@ pub const BLOCK: usize = 4096;
 const BLOCKS: u64 = 64;
 const STEP: u64 = 640 << 10;
 const WRITERS: u64 = 4;
+/// What fio has of the disk, and how long one of its runs is.
+const FIO_MIB: Range<u64> = 46..47;
+const FIO_SECONDS: u64 = 3;
 /// How long a node is away: more than the others need to go on without it.
 const AWAY: Duration = Duration::from_secs(2);
 /// Where the nodes' replicators talk to each other.
@@ -37,9 +42,11 @@ const PINGS: [(&str, &str); 2] =
     [("node.conn[0].timeo.noop_out_interval", "1"), ("node.conn[0].timeo.noop_out_timeout", "1")];
 
 /// Programs on the initiator: each writes to blocks of its own and reads back what it wrote before, past the page cache, until they end.
+/// Beside them fio writes and verifies.
 struct Writers {
     ends: Arc<AtomicBool>,
     threads: Vec<JoinHandle<Result<Written>>>,
+    fio: JoinHandle<Result<()>>,
 }
 
 /// What blocks were last, and when each request was answered.
@@ -49,20 +56,28 @@ struct Written {
 }
 
 impl Writers {
-    fn start(device: &Path) -> Result<Self> {
+    fn start(device: &Path, log_dir: PathBuf) -> Self {
         let ends = Arc::new(AtomicBool::new(false));
         let start = |first: u64| {
             let (device, ends) = (device.to_owned(), Arc::clone(&ends));
             std::thread::spawn(move || write(&device, first, &ends))
         };
         let threads = (0..WRITERS).map(start).collect();
-        Ok(Self { ends, threads })
+        let (device, is_over) = (device.to_owned(), Arc::clone(&ends));
+        let fio = std::thread::spawn(move || {
+            while !is_over.load(Ordering::Acquire) {
+                Load::on_part(&device, FIO_MIB, &log_dir, FIO_SECONDS)?.finish(FIO_SECONDS)?;
+            }
+            Ok(())
+        });
+        Self { ends, threads, fio }
     }
 
     fn end(self) -> Result<Vec<Written>> {
         self.ends.store(true, Ordering::Release);
         let ended = self.threads.into_iter().map(|t| t.join().map_err(|_| anyhow!("a writer panicked"))?);
-        ended.collect()
+        let written: Result<Vec<Written>> = ended.collect();
+        self.fio.join().map_err(|_| anyhow!("fio's thread panicked"))?.and(written)
     }
 }
 
@@ -314,7 +329,7 @@ pub fn lost(world: &World) -> Result<()> {
     let device = only(disks)?.device;
     both_paths(&initiator)?;
 
-    let writers = Writers::start(&device)?;
+    let writers = Writers::start(&device, dir.join("load"));
     let mut marks = Vec::new();
     for run in 0..world.options.runs {
         let moment = Duration::from_millis(u64::from(run) * 137 % 1000);

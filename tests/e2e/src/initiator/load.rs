@@ -1,5 +1,6 @@
 //! fio as the judge of data, and what the kernel's log says of a device.
 
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -28,9 +29,15 @@ impl Load {
 
     /// On the first 128 MiB of a device.
     pub fn on_device(device: &Path, log_dir: &Path, seconds: u64) -> Result<Self> {
+        Self::on_part(device, 0..128, log_dir, seconds)
+    }
+
+    /// On these MiB of a device.
+    pub fn on_part(device: &Path, mib: Range<u64>, log_dir: &Path, seconds: u64) -> Result<Self> {
         let at = format!("--filename={}", device.display());
+        let (offset, size) = (format!("--offset={}m", mib.start), format!("--size={}m", mib.end - mib.start));
         let job =
-            ["--name=deep", "--ioengine=libaio", "--iodepth=16", "--direct=1", "--bs=16k", "--size=128m"];
+            ["--name=deep", "--ioengine=libaio", "--iodepth=16", "--direct=1", "--bs=16k", &offset, &size];
         Self::start(&at, &job, log_dir, seconds)
     }
 
