@@ -4,6 +4,7 @@ use anyhow::{Context, Result, ensure};
 use base::random::SeededRandom;
 use clvm_kit::{Case, FIRST, Image, LINES, Left, Machine, SECTOR, groups, power_cuts};
 use clvm_metadata::VolumeGroup;
+use clvm_metadata::survey::{Fault, Group, Survey};
 use clvm_metadata::vg::Flags;
 use std::os::unix::fs::FileExt;
 
@@ -43,20 +44,28 @@ impl Found {
         Ok(())
     }
 
-    /// What lvm2 finds, and whether it can change it. While only some of the PVs have a group's new name, it takes the old one.
-    fn go_on(&mut self, old: &[VolumeGroup], found: &[VolumeGroup]) -> Result<()> {
+    /// What lvm2 finds, and whether it can change it.
+    fn go_on(&mut self, old: &[VolumeGroup], survey: &Survey) -> Result<()> {
+        // While only some of the PVs have a group's new name, lvm2 takes it for two groups with one UUID. Its own vgrename leaves the same.
+        let has_two_names = |found: &&Group| {
+            old.iter().any(|old| old.uuid == found.group.uuid && old.name != found.group.name)
+                && found.findings.iter().any(|finding| matches!(finding.what, Fault::Stale { .. }))
+        };
+        for found in survey.groups.iter().filter(has_two_names) {
+            let said = self.twin.ours(&format!("vgck --updatemetadata {}", found.group.name));
+            ensure!(said.ok(), "we cannot put it right: {}", said.trouble.join("\n"));
+        }
+        let mut found: Vec<&VolumeGroup> = survey.groups.iter().map(|found| &found.group).collect();
+        found.sort_by_key(|group| &group.name);
         let listed = self
             .twin
             .lvm2("vgs --noheadings --separator ; -o vg_name,vg_seqno,pv_count,vg_missing_pv_count")?;
         let mut listed: Vec<String> = listed.rows.iter().map(|row| row.trim().to_owned()).collect();
         listed.sort();
         let row = |group: &VolumeGroup| format!("{};{};{};0", group.name, group.seqno, group.pvs.len());
-        let [old_rows, found_rows] = [old, found].map(|groups| groups.iter().map(row).collect::<Vec<_>>());
-        let is_renamed =
-            old.len() == found.len() && old.iter().zip(found).any(|(old, new)| old.name != new.name);
-        let is_old = is_renamed && listed == old_rows;
-        ensure!(is_old || listed == found_rows, "lvm2 finds {listed:?}, and we {found_rows:?}");
-        for group in if is_old { old } else { found } {
+        let found_rows: Vec<String> = found.iter().copied().map(row).collect();
+        ensure!(listed == found_rows, "lvm2 finds {listed:?}, and we {found_rows:?}");
+        for group in &found {
             let name = &group.name;
             if group.flags.has(&Flags::EXPORTED) {
                 self.does(&format!("vgimport {name}"))?;
@@ -70,9 +79,7 @@ impl Found {
         }
         for line in ["vgck", "vgs", "lvs -a", "pvs --segments"] {
             let said = self.twin.lvm2(line)?;
-            // It changed the group under its old name, and finds both names from then on.
-            let is_good = is_old || said.ok() && said.trouble.is_empty();
-            ensure!(is_good, "then {line} says {}", said.trouble.join("\n"));
+            ensure!(said.ok() && said.trouble.is_empty(), "then {line} says {}", said.trouble.join("\n"));
         }
         // What it wrote is not among what was put there.
         self.twin.clear()?;
@@ -113,7 +120,7 @@ fn all() -> Result<()> {
             if fault.is_some() || !is_chosen {
                 return;
             }
-            let now = groups(&machine.look(images));
+            let now = machine.look(images).survey;
             let went = found.put(images).and_then(|()| found.go_on(&old, &now));
             fault = went.with_context(|| format!("write {number}, {left:?}")).err();
             cuts += 1;
