@@ -1,5 +1,6 @@
 //! Loop devices, an lvm2 that sees only these, and our way to the same disks.
 
+use std::collections::BTreeMap;
 use std::fs::File;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
@@ -51,11 +52,18 @@ impl Drop for Device {
 }
 
 impl Device {
-    fn new(image: &PathBuf, bytes: u64) -> Result<Device> {
+    fn new(image: &Path) -> Result<Device> {
         let file = File::options().read(true).write(true).create(true).truncate(true).open(image)?;
+        let bytes = 1 << 20;
         file.set_len(bytes)?;
         let said = Run::new("losetup").args(["--show", "-f"]).arg(image).success()?;
         Ok(Device { path: said.stdout.trim().to_owned(), image: file, bytes })
+    }
+
+    fn resize(&mut self, bytes: u64) -> Result<()> {
+        self.image.set_len(bytes)?;
+        self.bytes = bytes;
+        Run::new("losetup").args(["--set-capacity", &self.path]).success().map(drop)
     }
 
     /// Through the file: the device's own cache does not know what lvm2 writes past it.
@@ -82,9 +90,6 @@ impl Device {
     }
 }
 
-/// Until new loop devices have names in their order.
-const TRIES_MAX: usize = 8;
-
 impl Rig {
     /// Devices of these sizes, in MiB.
     pub fn new(sizes: &[u64]) -> Result<Rig> {
@@ -98,20 +103,21 @@ impl Rig {
     }
 
     fn at(dir: tempfile::TempDir, sizes: &[u64]) -> Result<Rig> {
-        // lvm2 lists PVs by their names, of which loop10 stands before loop9: in each rig they have the same order.
-        let mut others: Vec<Vec<Device>> = Vec::new();
-        let devices = loop {
-            let image = |(number, mib): (usize, &u64)| {
-                Device::new(&dir.path().join(format!("pv{number}.{}", others.len())), mib << 20)
-            };
-            let devices: Vec<Device> = sizes.iter().enumerate().map(image).collect::<Result<_>>()?;
-            if devices.is_sorted_by(|a, b| a.path < b.path) {
-                break devices;
+        // lvm2 lists PVs by their names, of which loop10 stands before loop9, and reads them by their numbers. Names of one length have
+        // both orders the same, whatever else on the machine takes and frees loop devices meanwhile.
+        let mut by_length: BTreeMap<usize, Vec<Device>> = BTreeMap::new();
+        let mut devices = loop {
+            let number: usize = by_length.values().map(Vec::len).sum();
+            let device = Device::new(&dir.path().join(format!("pv{number}")))?;
+            let alike = by_length.entry(device.path.len()).or_default();
+            alike.push(device);
+            if alike.len() >= sizes.len() {
+                break std::mem::take(alike);
             }
-            ensure!(others.len() < TRIES_MAX, "loop devices have no order: {}", devices[0].path);
-            others.push(devices);
         };
-        drop(others);
+        drop(by_length);
+        devices.sort_by(|one, other| one.path.cmp(&other.path));
+        devices.iter_mut().zip(sizes).try_for_each(|(device, mib)| device.resize(mib << 20))?;
         let filter: String = devices.iter().map(|device| format!("\"a|^{}$|\",", device.path)).collect();
         let locks = dir.path().join("locks");
         std::fs::create_dir(&locks)?;
