@@ -40,7 +40,7 @@ pub struct Args {
     #[arg(long, default_value_t = 4)]
     sequences: u64,
     /// So many random sequences of command lines that both run in turns
-    #[arg(long, default_value_t = 30)]
+    #[arg(long, default_value_t = 40)]
     runs: u64,
     /// Lines of each of them
     #[arg(long, default_value_t = 12)]

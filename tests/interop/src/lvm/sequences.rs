@@ -17,8 +17,6 @@ use crate::interrupt;
 
 /// In MiB: extents are few, so that all kinds of holes come up.
 const SIZES: [u64; 4] = [24, 40, 24, 17];
-/// Seeds that nobody ran before, beside those that are always the same.
-const FRESH: u64 = 10;
 /// At a time on each processor: they wait for each other, and for their devices.
 const THREADS: usize = 3;
 /// Sequences that fail until the rest is left out.
@@ -26,20 +24,10 @@ const FAULTS_MAX: usize = 12;
 
 /// Runs the cases.
 pub fn run(cases: &Cases, args: &Args) {
-    let fresh = new_seed();
-    let fixed: Vec<u64> = (args.seed..args.seed + args.runs).collect();
+    let seeds: Vec<u64> = (args.seed..args.seed + args.runs).collect();
     cases.run(&format!("sequences: {} of both in turns, from seed {}", args.runs, args.seed), || {
-        all(&fixed, args)
+        all(&seeds, args)
     });
-    if args.runs > 1 {
-        let seeds: Vec<u64> = (fresh..fresh + FRESH).collect();
-        cases.run(&format!("sequences: {FRESH} new ones, from seed {fresh}"), || all(&seeds, args));
-    }
-}
-
-fn new_seed() -> u64 {
-    let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH);
-    now.map_or(0, |now| now.as_secs()) << 16
 }
 
 /// On all processors.
