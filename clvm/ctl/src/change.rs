@@ -46,8 +46,8 @@ impl Drop for Locks {
 }
 
 /// How long a pool in use may take to do what the last command had it do, and what to wait between two looks at it.
-const TOLD: Duration = Duration::from_secs(2);
-const PAUSE: Duration = Duration::from_millis(10);
+const TOLD: Duration = Duration::from_secs(15);
+const PAUSE: Duration = Duration::from_millis(25);
 
 /// Whether the daemon is about to note that a pool has done something.
 fn is_told(world: &World, group: &VolumeGroup) -> bool {

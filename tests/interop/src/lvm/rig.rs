@@ -91,15 +91,11 @@ impl Device {
 }
 
 impl Rig {
-    /// Devices of these sizes, in MiB.
+    /// Devices of these sizes, in MiB. In memory, where the machine has it: our commands pass over a device that waits for a busy disk.
     pub fn new(sizes: &[u64]) -> Result<Rig> {
-        Rig::at(tempfile::Builder::new().prefix("plinth-lvm-").tempdir()?, sizes)
-    }
-
-    /// The same in memory, where the machine has it: nobody waits for a disk.
-    pub fn in_memory(sizes: &[u64]) -> Result<Rig> {
-        let in_memory = tempfile::Builder::new().prefix("plinth-lvm-").tempdir_in("/dev/shm");
-        in_memory.map_or_else(|_| Rig::new(sizes), |dir| Rig::at(dir, sizes))
+        let mut folder = tempfile::Builder::new();
+        let folder = folder.prefix("plinth-lvm-");
+        Rig::at(folder.tempdir_in("/dev/shm").or_else(|_| folder.tempdir())?, sizes)
     }
 
     fn at(dir: tempfile::TempDir, sizes: &[u64]) -> Result<Rig> {

@@ -64,7 +64,7 @@ pub enum Came {
 impl Twin {
     /// With devices of so many MiB.
     pub fn new(sizes: &[u64]) -> Result<Twin> {
-        let rig = Rig::in_memory(sizes)?;
+        let rig = Rig::new(sizes)?;
         Ok(Twin { shell: Shell::new(&rig)?, rig, last: Vec::new() })
     }
 
