@@ -313,6 +313,19 @@ fn a_file_system_is_not_overwritten_without_a_question() {
     assert_eq!((code, out.lines().next()), (0, Some("  Wiping ext4 signature on /disks/0.")));
 }
 
+#[test]
+fn a_store_that_has_room_for_all_is_large_enough() {
+    let machine = Machine::new(1);
+    machine.does("vgcreate -s 1m vg %0");
+    machine.says("lvcreate -an -l 2 -n data vg", "");
+    machine.does("lvcreate -an -s -l 3 -n snap vg/data");
+    let said = "  Reached maximum COW size 3.00 MiB (3 extents).\n  Size of logical volume vg/snap unchanged from 3.00 MiB (3 extents).\n  \
+                Logical volume vg/snap successfully resized.\n";
+    assert_eq!(machine.does("lvresize -l 23%VG vg/snap"), said);
+    assert_eq!(machine.does("lvextend -l +1 vg/snap"), said);
+    assert_eq!(machine.says("lvextend -l 3 vg/snap", "").0, 5);
+}
+
 /// A node daemon, as far as these commands know one: volumes are active by name, and their bytes are those of a file.
 struct Node {
     root: base::Root,

@@ -6,8 +6,8 @@ use std::time::{Duration, Instant};
 use clvm_metadata::{LogicalVolume, Uuid};
 use clvm_snapshot::Health;
 use clvm_store::Conf;
-use clvm_volume::Occasion;
 use clvm_volume::policy::{self, Policy};
+use clvm_volume::{Occasion, Refusal};
 
 use crate::group::Group;
 use crate::pools::of_text;
@@ -134,6 +134,9 @@ impl Volumes {
             }
             let mut random = reactor::SystemEntropy;
             let next = policy::grow(&group.text, name, size, &mut Occasion::new(&mut random, 0, ""));
+            if matches!(next, Err(Refusal::LargestStore(_))) {
+                continue;
+            }
             match next.map_err(Refused::from).and_then(|next| self.write_next(group, &what, &next)) {
                 Ok(()) => {
                     tracing::info!("{what}, and has grown from {extents} to {size} extents");

@@ -159,6 +159,9 @@ pub enum Refusal {
     /// New size, old size.
     #[error("New size ({0} extents) matches existing size ({1} extents)")]
     SameSize(u32, u32),
+    /// Who asks for more has all that could be of use.
+    #[error("The snapshot has room for all blocks of its origin already ({0} extents).")]
+    LargestStore(u32),
     /// New size, old size.
     #[error("New size given ({0} extents) not larger than existing size ({1} extents)")]
     NotLarger(u32, u32),

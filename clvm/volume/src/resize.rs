@@ -155,7 +155,7 @@ fn limit_store(
     }
     let size = display_size(u64::from(most) * u64::from(group.extent_size));
     occasion.say(format!("Reached maximum COW size {size} ({most} extents)."));
-    if most > old { Ok(most - old) } else { Err(Refusal::SameSize(old, old)) }
+    if most > old { Ok(most - old) } else { Err(Refusal::LargestStore(old)) }
 }
 
 /// `lvreduce` to so many extents. What is beyond them is lost, and nobody here knows whether it is in use: of a store of differences,

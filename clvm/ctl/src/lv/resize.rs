@@ -88,7 +88,11 @@ fn run(session: &mut Session<'_, '_>, way: Way) -> Done {
             choice,
             allocation,
         };
-        session.plan(|occasion| grow(group, &wish, occasion))?
+        let grown = session.plan(|occasion| match grow(group, &wish, occasion) {
+            Err(Refusal::LargestStore(_)) => Ok(group.clone()),
+            grown => grown,
+        });
+        grown?
     };
     let new = next.lv(&name).map_or(0, |lv| sized(&next, &name, lv));
     let sectors = u64::from(new) * u64::from(group.extent_size);
@@ -99,7 +103,11 @@ fn run(session: &mut Session<'_, '_>, way: Way) -> Done {
     let size = |extents: u32| Units::usual().long(u64::from(extents) * u64::from(group.extent_size));
     let path = format!("{}/{name}", group.name);
     let (old_size, new_size) = (size(extents), size(new));
-    session.say(&format!("Size of logical volume {path} changed from {old_size} ({extents} extents) to {new_size} ({new} extents)."));
+    let how = match new == extents {
+        true => format!("unchanged from {old_size} ({extents} extents)"),
+        false => format!("changed from {old_size} ({extents} extents) to {new_size} ({new} extents)"),
+    };
+    session.say(&format!("Size of logical volume {path} {how}."));
     if !is_less {
         super::thin::tell_promises(session, &next, &name);
     }
