@@ -10,7 +10,7 @@ use clvm_metadata::vg::{Flags, Segment, SegmentKind};
 use clvm_metadata::{LogicalVolume, VolumeGroup};
 use clvm_store::backup::{Backups, Stamp};
 use clvm_store::commit::{Change, commit};
-use clvm_store::{Looked, lock, look, owner};
+use clvm_store::{Looked, lock, owner};
 use control::{CallError, Failure};
 use ha_dlm::Mode;
 use ha_locks::api::{About, Asks, GivesUp, Party, Wanted, Why};
@@ -303,7 +303,8 @@ impl Session<'_, '_> {
         }
         let from = old.map_or(0, |old| old.seqno);
         // A change of several steps is one.
-        let next = next.map(|next| VolumeGroup { seqno: from + 1, ..next.clone() });
+        let mut next = next.map(|next| VolumeGroup { seqno: from + 1, ..next.clone() });
+        next.iter_mut().for_each(|next| self.note_last_seen(next));
         let text = next
             .as_ref()
             .map_or_else(String::new, |next| text_for(next, &made, &targets(next, &world.looked.found)));
@@ -348,7 +349,7 @@ impl Session<'_, '_> {
         if self.is_test() {
             return world;
         }
-        World { looked: look(world.looked.devices, look::LIMIT), ..world }
+        World { looked: self.read(world.looked.devices), ..world }
     }
 }
 

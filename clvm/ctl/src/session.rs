@@ -1,5 +1,6 @@
 //! A command that runs: its options, settings and streams.
 
+use std::collections::HashMap;
 use std::io::{BufRead, Read};
 use std::path::Path;
 use std::sync::Arc;
@@ -21,6 +22,8 @@ use crate::world::{States, World};
 
 /// What lvm2 this is like: programs look for what it can do.
 pub const VERSION: &str = "2.03.17(2) (2022-11-10)";
+/// The device of a PV that is not there.
+const UNKNOWN: &str = "[unknown]";
 /// Bytes of an answer to a question.
 const ANSWER_BYTES_MAX: u64 = 256;
 
@@ -102,6 +105,8 @@ pub struct Session<'s, 't> {
     outro: Vec<String>,
     /// Groups of which was said that PVs are missing.
     told: Vec<String>,
+    /// Where PVs were last that are not there now.
+    last_seen: HashMap<Uuid, String>,
     open: &'s Open,
 }
 
@@ -158,6 +163,7 @@ impl<'s, 't> Session<'s, 't> {
             foreign: Vec::new(),
             outro: Vec::new(),
             told: Vec::new(),
+            last_seen: HashMap::new(),
             open,
         })
     }
@@ -303,7 +309,7 @@ impl<'s, 't> Session<'s, 't> {
                 Err(e) => self.warn(&format!("{}: open failed: {e}", place.path.display())),
             }
         }
-        let mut looked = look(devices, look::LIMIT);
+        let mut looked = self.read(devices);
         // As lvm2 has them: what was found last comes first.
         looked.survey.groups.reverse();
         for remark in &looked.remarks {
@@ -317,6 +323,27 @@ impl<'s, 't> Session<'s, 't> {
         let left = if daemon.runs() { Vec::new() } else { attach::left(&self.t.root) };
         self.tell_smaller(&looked);
         Ok(World { looked, states: States::of(daemon, active, left) })
+    }
+
+    /// What devices say. A PV that is not there has no name: another disk may have the one that it had.
+    pub fn read(&mut self, devices: Vec<Arc<dyn Device>>) -> Looked {
+        let mut looked = look(devices, look::LIMIT);
+        let there: Vec<Uuid> = looked.found.iter().flatten().map(|found| found.label.uuid).collect();
+        let pvs = looked.survey.groups.iter_mut().flat_map(|found| &mut found.group.pvs);
+        for pv in pvs.filter(|pv| pv.flags.has(&Flags::MISSING) && !there.contains(&pv.uuid)) {
+            self.last_seen.insert(pv.uuid, std::mem::replace(&mut pv.device, UNKNOWN.to_owned()));
+        }
+        looked
+    }
+
+    /// Has a group that is to be written say where its missing PVs were last, unless another PV of it is there now.
+    pub fn note_last_seen(&self, group: &mut VolumeGroup) {
+        for at in 0..group.pvs.len() {
+            let name = self.last_seen.get(&group.pvs[at].uuid).filter(|_| group.pvs[at].device == UNKNOWN);
+            if let Some(name) = name.filter(|name| group.pvs.iter().all(|other| other.device != **name)) {
+                group.pvs[at].device.clone_from(name);
+            }
+        }
     }
 
     /// Says which devices lack a part of their PVs.
@@ -345,7 +372,8 @@ impl<'s, 't> Session<'s, 't> {
             .iter()
             .for_each(|pv| self.warn(&format!("WARNING: Couldn't find device with uuid {}.", pv.uuid)));
         for pv in missing {
-            let words = format!("is missing PV {} (last written to {})", pv.uuid, pv.device);
+            let last = self.last_seen.get(&pv.uuid).unwrap_or(&pv.device);
+            let words = format!("is missing PV {} (last written to {last})", pv.uuid);
             self.warn(&format!("WARNING: VG {} {words}.", group.name));
         }
     }

@@ -326,6 +326,37 @@ fn a_store_that_has_room_for_all_is_large_enough() {
     assert_eq!(machine.says("lvextend -l 3 vg/snap", "").0, 5);
 }
 
+#[test]
+fn a_new_disk_is_not_taken_for_the_pv_that_had_its_name() {
+    let machine = Machine::new(2);
+    machine.does("vgcreate vg %0 %1");
+    machine.says("lvcreate -an -l 2 --type raid1 -n two vg", "");
+    open(machine.disk(1).as_ref()).unwrap().write(0, &[0; 8192]).unwrap();
+    let pvs = || machine.says("pvs --noheadings --separator : -o pv_name,pv_attr", "");
+    let (_, out, err) = pvs();
+    assert_eq!(out, "  /disks/0:a--\n  [unknown]:a-m\n");
+    assert!(err.contains("(last written to /disks/1)"), "{err}");
+    assert!(machine.says("pvs %1", "").2.contains("Failed to find physical volume"));
+    // What a node needs to take the group over.
+    let own = "--config global{system_id_source=\"lvmlocal\"}local{system_id=\"web2\"}";
+    assert!(machine.says(&format!("vgchange {own} --systemid web2 vg"), "").2.contains("PVs are missing"));
+    for line in ["vgchange --addtag web2 vg", "lvchange --addtag web2 vg/two", "vgextend vg %1"] {
+        let (code, _, err) = machine.says(line, "");
+        assert_eq!((code, err.contains("(last written to /disks/1)")), (0, true), "{line}: {err}");
+    }
+    assert_eq!(machine.says("vgchange -l 5 vg", "").0, 5);
+    assert_eq!(pvs().1, "  /disks/0:a--\n  /disks/1:a--\n  [unknown]:a-m\n");
+    for line in [
+        "vgchange --majoritypvs --systemid web2 vg",
+        "lvconvert -y --repair vg/two %1",
+        "vgreduce --removemissing vg",
+    ] {
+        let (code, _, err) = machine.says(&format!("{line} {own}"), "");
+        assert_eq!(code, 0, "{line}: {err}");
+    }
+    assert_eq!(machine.does(&format!("vgs {own} --noheadings -o pv_count,systemid")), "    2 web2     \n");
+}
+
 /// A node daemon, as far as these commands know one: volumes are active by name, and their bytes are those of a file.
 struct Node {
     root: base::Root,

@@ -5,7 +5,7 @@ use std::fs;
 
 use attach::Attachment;
 use clvm_engine::api::Active;
-use clvm_metadata::vg::{Flags, Segment, SegmentKind};
+use clvm_metadata::vg::{Segment, SegmentKind};
 use clvm_metadata::{LogicalVolume, VolumeGroup};
 use clvm_store::Looked;
 use clvm_volume::attributes::{Attributes, State};
@@ -161,15 +161,6 @@ impl<'w> View<'w> {
     pub fn shown(&self, name: &str) -> String {
         let at = self.group.lvs.iter().position(|lv| lv.name == name);
         if at.is_some_and(|at| !self.visible[at]) { format!("[{name}]") } else { name.to_owned() }
-    }
-}
-
-/// The name of a PV's device; a missing one has none.
-pub fn device_name(pv: &clvm_metadata::vg::PhysicalVolume) -> &str {
-    if pv.flags.has(&Flags::MISSING) && !std::path::Path::new(&pv.device).exists() {
-        "[unknown]"
-    } else {
-        &pv.device
     }
 }
 

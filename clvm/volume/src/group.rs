@@ -124,7 +124,7 @@ pub fn create_group(wish: &CreateGroup<'_>, pvs: &[NewPv], occasion: &mut Occasi
 /// # Errors
 /// A PV is there already, or has no room for an extent.
 pub fn extend_group(group: &VolumeGroup, pvs: &[NewPv]) -> Change {
-    let mut next = next(group)?;
+    let mut next = next_of_partial(group)?;
     check_resizeable(group)?;
     pvs.iter().try_for_each(|pv| add(&mut next, pv))?;
     done(next)
@@ -297,12 +297,21 @@ fn lose(group: &mut VolumeGroup, name: &str) {
     lv.segments = vec![Segment::new(0, extents, SegmentKind::Other("error".to_owned()))];
 }
 
+/// Refuses a change that needs all PVs. Tags, owners and new PVs do not: they are what a takeover or a repair begins with.
+///
+/// # Errors
+/// One is missing.
+pub fn check_whole(group: &VolumeGroup) -> Result<(), Refusal> {
+    let missing = group.pvs.iter().find(|pv| pv.flags.has(&Flags::MISSING));
+    missing.map_or(Ok(()), |pv| Err(Refusal::Missing(group.name.clone(), pv.uuid)))
+}
+
 /// `vgchange --addtag` and `--deltag`
 ///
 /// # Errors
 /// It is no tag.
 pub fn tag_group(group: &VolumeGroup, add: &[&str], remove: &[&str]) -> Change {
-    let mut next = next(group)?;
+    let mut next = next_of_partial(group)?;
     change_tags(&mut next.tags, add, remove)?;
     Ok(next)
 }
@@ -312,7 +321,7 @@ pub fn tag_group(group: &VolumeGroup, add: &[&str], remove: &[&str]) -> Change {
 /// # Errors
 /// It is no tag, or there is no such LV.
 pub fn tag_lv(group: &VolumeGroup, name: &str, add: &[&str], remove: &[&str]) -> Change {
-    let mut next = next(group)?;
+    let mut next = next_of_partial(group)?;
     let lv = next.lv_mut(name).ok_or_else(|| Refusal::NoLv(name.to_owned(), group.name.clone()))?;
     change_tags(&mut lv.tags, add, remove)?;
     Ok(next)
@@ -356,7 +365,7 @@ pub fn restore(group: &VolumeGroup, pv: &str) -> Change {
 /// # Errors
 /// The group cannot be changed, or several machines use it.
 pub fn set_system_id(group: &VolumeGroup, system_id: Option<&str>) -> Change {
-    let mut next = next(group)?;
+    let mut next = next_of_partial(group)?;
     if system_id.is_some() && group.is_shared() {
         return Err(Refusal::Shared(group.name.clone()));
     }

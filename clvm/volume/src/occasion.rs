@@ -39,9 +39,7 @@ impl<'a> Occasion<'a> {
 
 /// The group that follows, if this one may be changed.
 pub(crate) fn next(group: &VolumeGroup) -> Result<VolumeGroup, Refusal> {
-    if let Some(pv) = group.pvs.iter().find(|pv| pv.flags.has(&Flags::MISSING)) {
-        return Err(Refusal::Missing(group.name.clone(), pv.uuid));
-    }
+    crate::group::check_whole(group)?;
     next_of_partial(group)
 }
 

@@ -8,7 +8,7 @@ use crate::report::fields::find;
 use crate::report::row::Row;
 use crate::report::{self, Kind};
 use crate::session::{Done, Session};
-use crate::world::{View, device_name, type_name};
+use crate::world::{View, type_name};
 
 /// `lvdisplay`
 pub fn run(session: &mut Session<'_, '_>) -> Done {
@@ -120,7 +120,7 @@ fn maps(session: &mut Session<'_, '_>, group: &VolumeGroup, lv: &LogicalVolume) 
                 Part::Pv { pv, extent } => vec![
                     format!(
                         "{indent}Physical volume\t{}",
-                        group.pvs.get(*pv).map_or("[unknown]", device_name)
+                        group.pvs.get(*pv).map_or("[unknown]", |pv| &pv.device)
                     ),
                     format!("{indent}Physical extents\t{extent} to {}", extent + count - 1),
                 ],

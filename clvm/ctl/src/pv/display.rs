@@ -7,7 +7,7 @@ use crate::report::row::Row;
 use crate::report::rows::segments;
 use crate::report::{self, Kind};
 use crate::session::{Done, Session};
-use crate::world::{View, device_name};
+use crate::world::View;
 
 /// `pvdisplay`
 pub fn run(session: &mut Session<'_, '_>) -> Done {
@@ -29,7 +29,7 @@ pub fn run(session: &mut Session<'_, '_>) -> Done {
 
 fn in_group(session: &mut Session<'_, '_>, row: &Row<'_>, view: &View<'_>, at: usize) {
     let pv = &view.group.pvs[at];
-    let (name, group) = (device_name(pv), &view.group.name);
+    let (name, group) = (&pv.device, &view.group.name);
     let (count, free) = (pv.pe_count, view.space.free_count(at));
     let size = view.group.extent_size;
     if session.given.has("short") {

@@ -133,7 +133,7 @@ fn alone(session: &mut Session<'_, '_>, world: &World, group: &VolumeGroup, oper
     }
     // The places that are copied to belong to the move until it is over: nobody else takes them.
     session.commit(world, Some(group), Some(&next))?;
-    let fresh = clvm_store::look(world.looked.devices.clone(), clvm_store::look::LIMIT);
+    let fresh = session.read(world.looked.devices.clone());
     let world = World {
         looked: fresh,
         states: crate::world::States::of(world.states.daemon.clone(), Vec::new(), Vec::new()),

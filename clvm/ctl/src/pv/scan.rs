@@ -4,7 +4,6 @@ use clvm_metadata::vg::Flags;
 
 use crate::activate::{self, Wanted};
 use crate::session::{Done, Session};
-use crate::world::device_name;
 
 /// `pvscan`
 pub fn run(session: &mut Session<'_, '_>) -> Done {
@@ -28,7 +27,7 @@ pub fn run(session: &mut Session<'_, '_>) -> Done {
         for (at, pv) in group.pvs.iter().enumerate() {
             let (size, free) =
                 (view.sectors(pv.pe_count.into()), view.sectors(view.space.free_count(at).into()));
-            lines.push((device_name(pv).to_owned(), pv.uuid.to_string(), group.name.clone(), size, free));
+            lines.push((pv.device.clone(), pv.uuid.to_string(), group.name.clone(), size, free));
         }
     }
     let in_use = lines.len();

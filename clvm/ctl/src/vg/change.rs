@@ -2,7 +2,7 @@
 
 use clvm_metadata::vg::Flags;
 use clvm_metadata::{Uuid, VolumeGroup};
-use clvm_volume::group::{set_allocation, set_clustered, set_lock, set_system_id, tag_group};
+use clvm_volume::group::{check_whole, set_allocation, set_clustered, set_lock, set_system_id, tag_group};
 
 use crate::activate::{self, Wanted};
 use crate::options::Given;
@@ -110,6 +110,14 @@ fn changed(session: &mut Session<'_, '_>, world: &World, group: &VolumeGroup) ->
                 group.pvs.len()
             )));
         }
+    }
+    let needs_all = |option: &&&str| match **option {
+        "addtag" | "deltag" | "majoritypvs" => false,
+        "systemid" => !given.has("majoritypvs"),
+        _ => true,
+    };
+    if CHANGES.iter().filter(needs_all).any(|option| given.has(option)) {
+        check_whole(group)?;
     }
     let tags = |name: &str| {
         given.values(name).into_iter().map(|tag| tag.trim_start_matches('@')).collect::<Vec<_>>()

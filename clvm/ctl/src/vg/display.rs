@@ -7,7 +7,7 @@ use crate::report::fields::find;
 use crate::report::row::Row;
 use crate::report::{self, Kind};
 use crate::session::{Done, Session};
-use crate::world::{View, device_name};
+use crate::world::View;
 
 /// `vgdisplay`
 pub fn run(session: &mut Session<'_, '_>) -> Done {
@@ -116,7 +116,7 @@ fn full(session: &mut Session<'_, '_>, row: &Row<'_>) {
     for (at, pv) in group.pvs.iter().enumerate() {
         let state = if pv.flags.has(&Flags::ALLOCATABLE) { "allocatable" } else { "NOT allocatable" };
         lines.extend([
-            format!("PV Name               {:<15}", device_name(pv)),
+            format!("PV Name               {:<15}", pv.device),
             format!("PV UUID               {}", pv.uuid),
             format!("PV Status             {state}"),
             format!("Total PE / Free PE    {} / {}", pv.pe_count, view.space.free_count(at)),

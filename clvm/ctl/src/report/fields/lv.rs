@@ -202,7 +202,7 @@ super::fields! { Lv;
     "raidintegritymode" "IntegMode" 0 '<' "" |_| Blank;
     "raidintegrityblocksize" "IntegBlkSize" 0 '>' "" |_| Number(-1);
     "integritymismatches" "IntegMismatches" 0 '<' "" |_| Blank;
-    "move_pv" "Move" 0 '<' "the PV that extents leave" |r| Value::text(moved_from(r).map(crate::world::device_name));
+    "move_pv" "Move" 0 '<' "the PV that extents leave" |r| Value::text(moved_from(r).map(|pv| pv.device.as_str()));
     "move_pv_uuid" "Move UUID" 38 '<' "the same by its UUID" |r| Value::text(moved_from(r).map(|pv| pv.uuid));
     "convert_lv" "Convert" 0 '<' "" |_| Blank;
     "convert_lv_uuid" "Convert UUID" 38 '<' "" |_| Blank;

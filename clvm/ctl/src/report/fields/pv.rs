@@ -12,7 +12,6 @@ use super::About::Pv;
 use super::vg::{free, is_used};
 use crate::report::row::Row;
 use crate::report::value::Value::{self, Blank, Is, Number, Size, Text};
-use crate::world::device_name;
 
 fn label<'v>(row: &Row<'v>) -> Option<&'v Label> {
     row.found().map(|found| &found.label)
@@ -56,7 +55,7 @@ super::fields! { Pv;
     "pv_uuid" "PV UUID" 38 '<' "its name for life" |r| Value::text(r.pv().map(|pv| pv.uuid).or(label(r).map(|label| label.uuid)));
     "dev_size" "DevSize" 0 '>' "of the device" |r| Size(device_sectors(r));
     "pv_name" "PV" 10 '<' "the device" |r| match (r.pv(), r.device) {
-        (Some(pv), _) => Text(device_name(pv).to_owned()),
+        (Some(pv), _) => Text(pv.device.clone()),
         (None, at) => Value::text(at.and_then(|at| r.world.looked.devices.get(at)).map(|device| device.name())),
     };
     "pv_major" "Maj" 0 '<' "its number, the first part" |r| number(r, rustix::fs::major);

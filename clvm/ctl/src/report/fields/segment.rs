@@ -6,7 +6,7 @@ use super::About::Segment as About;
 use super::relations;
 use crate::report::row::Row;
 use crate::report::value::Value::{self, Blank, Is, List, Number, Size, Text};
-use crate::world::{device_name, type_name};
+use crate::world::type_name;
 
 /// Where a segment lies: names with their first extent, and how many there are of each.
 fn places(row: &Row<'_>, is_metadata: bool) -> Vec<(String, bool, u32, u32)> {
@@ -28,7 +28,7 @@ fn places(row: &Row<'_>, is_metadata: bool) -> Vec<(String, bool, u32, u32)> {
         _ => {
             let one = |part: &Part| match part {
                 Part::Pv { pv, extent } => {
-                    let name = group.pvs.get(*pv).map_or("[unknown]", device_name);
+                    let name = group.pvs.get(*pv).map_or("[unknown]", |pv| &pv.device);
                     (name.to_owned(), false, *extent, segment.part_extents())
                 }
                 Part::Lv { name, extent } => (name.clone(), true, *extent, segment.part_extents()),
