@@ -3,6 +3,7 @@
 use clvm_engine::api::{self, Activate, Deactivate, Share};
 use clvm_metadata::vg::Flags;
 use clvm_metadata::{LogicalVolume, VolumeGroup};
+use clvm_store::lists::{self, List};
 
 use crate::daemon::Daemon;
 use crate::session::{Done, Fail, Session};
@@ -52,11 +53,12 @@ pub fn change(
     let is_meant = |name: &&String| group.lv(name).is_some_and(|lv| is_meant(session, group, lv, wanted));
     let meant: Vec<String> = lvs.iter().filter(is_meant).cloned().collect();
     let is_automatic = wanted == Wanted::Automatic;
-    let lists = ["activation/volume_list", "activation/auto_activation_volume_list"];
+    let lists = [lists::VOLUMES, lists::AUTOMATIC];
     let mut listed = meant;
     for list in lists.into_iter().take(1 + usize::from(is_automatic)) {
-        let (stay, left): (Vec<_>, Vec<_>) =
-            listed.into_iter().partition(|name| admits(session, group, list, name));
+        let entries = List::of(&session.conf, list);
+        let is_listed = |name: &String| group.lv(name).is_some_and(|lv| entries.admits(group, lv));
+        let (stay, left): (Vec<_>, Vec<_>) = listed.into_iter().partition(is_listed);
         listed = stay;
         if !left.is_empty() {
             let words =
@@ -75,17 +77,6 @@ fn is_meant(session: &Session<'_, '_>, group: &VolumeGroup, lv: &LogicalVolume, 
     let is_merging =
         clvm_volume::snapshot::of_store(group, &lv.name).is_some_and(|snapshot| snapshot.is_merging);
     !is_skipped && !is_merging && (wanted != Wanted::Automatic || is_automatic)
-}
-
-/// Whether a list of lvm.conf admits an LV: it names it, or is not there.
-fn admits(session: &Session<'_, '_>, group: &VolumeGroup, setting: &str, name: &str) -> bool {
-    let has = |tags: &[String], tag: &str| tags.iter().any(|has| has == tag);
-    let is_it = |entry: &String| match entry.strip_prefix('@') {
-        Some("*") => true,
-        Some(tag) => has(&group.tags, tag) || group.lv(name).is_some_and(|lv| has(&lv.tags, tag)),
-        None => *entry == group.name || *entry == format!("{}/{name}", group.name),
-    };
-    session.conf.get(setting).is_none() || session.conf.list(setting).iter().any(is_it)
 }
 
 /// Whether volumes can be activated at all: asked before anything is changed.

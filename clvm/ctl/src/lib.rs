@@ -111,17 +111,17 @@ pub fn run_on(open: &Open, args: &[String], t: &mut Terminal<'_>) -> i32 {
     }
 }
 
-/// `lvm systemid`
-fn system_id(args: &[String], t: &mut Terminal<'_>) -> i32 {
+/// `lvm systemid` and `lvm tags`: a line about the machine, by its settings.
+fn of_machine(args: &[String], t: &mut Terminal<'_>, line: fn(&Session<'_, '_>) -> String) -> i32 {
     let Some(command) = commands::find("vgs") else { return 5 };
-    let args: Vec<String> = std::iter::once("systemid".to_owned()).chain(args.iter().cloned()).collect();
-    let Some(given) = options::read(command, &args, t) else { return 3 };
-    match Session::new(command, given, &args, t, &clvm_store::open) {
-        Ok(mut session) => {
-            let id = session.system_id().unwrap_or_default();
-            session.say(&format!("system ID: {id}"));
-            0
+    let Some(given) = options::read(command, args, t) else { return 3 };
+    let said = Session::new(command, given, args, t, &clvm_store::open).map(|mut session| {
+        let line = line(&session);
+        if !line.is_empty() {
+            session.say(&line);
         }
-        Err(fail) => fail.code,
-    }
+    });
+    let Err(Fail { code, lines }) = said else { return 0 };
+    lines.iter().for_each(|line| t.complain(&format!("  {line}\n")));
+    code
 }

@@ -357,6 +357,22 @@ fn a_new_disk_is_not_taken_for_the_pv_that_had_its_name() {
     assert_eq!(machine.does(&format!("vgs {own} --noheadings -o pv_count,systemid")), "    2 web2     \n");
 }
 
+#[test]
+fn a_machine_with_tags_activates_what_has_one_of_them() {
+    let machine = Machine::new(1);
+    machine.does("vgcreate --addtag web1 vg %0");
+    machine.says("lvcreate -an -l1 -n data vg", "");
+    let is_left_out = |settings: &str| {
+        let (_, _, err) = machine.says(&format!("lvchange --test -ay --config '{settings}' vg/data"), "");
+        err.contains("activation/volume_list leaves out data")
+    };
+    let any = "activation { volume_list = [ \"root\", \"@*\" ] }";
+    assert!(is_left_out(any) && is_left_out(&format!("{any} tags {{ web2 {{ }} }}")));
+    assert!(!is_left_out(&format!("{any} tags {{ web1 {{ }} }}")));
+    assert!(is_left_out("tags { hosttags = 1 }") && !is_left_out("tags { web1 { } }"));
+    assert!(is_left_out("tags { other { } web1 { host_list = [ \"elsewhere\" ] } }"));
+}
+
 /// A node daemon, as far as these commands know one: volumes are active by name, and their bytes are those of a file.
 struct Node {
     root: base::Root,

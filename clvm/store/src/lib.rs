@@ -24,6 +24,7 @@ pub mod commit;
 pub mod conf;
 mod device;
 pub mod filter;
+pub mod lists;
 pub mod lock;
 pub mod look;
 pub mod owner;

@@ -57,7 +57,11 @@ fn one(words: &[String], t: &mut Terminal<'_>) -> i32 {
         "version" | "--version" => t.print(&super::version(true)),
         "segtypes" => t.print(&TYPES[..MADE].iter().map(|kind| format!("  {kind}\n")).collect::<String>()),
         "formats" => t.print("  lvm2\n"),
-        "tags" => {}
+        "tags" => {
+            return crate::of_machine(words, t, |session| {
+                clvm_store::lists::host_tags(&session.conf).join(",")
+            });
+        }
         "help" | "--help" | "-h" if words.len() == 1 => {
             let mut text =
                 "  Available lvm commands:\n  Use 'lvm help <command>' for more information\n\n".to_owned();
@@ -67,7 +71,11 @@ fn one(words: &[String], t: &mut Terminal<'_>) -> i32 {
             t.print(&text);
         }
         "help" => return crate::run(&[words[1].clone(), "--help".to_owned()], t),
-        "systemid" => return crate::system_id(&words[1..], t),
+        "systemid" => {
+            return crate::of_machine(words, t, |session| {
+                format!("system ID: {}", session.system_id().unwrap_or_default())
+            });
+        }
         "config" | "dumpconfig" => {
             let rest = words.iter().skip(1).cloned();
             return crate::run(&std::iter::once("lvmconfig".to_owned()).chain(rest).collect::<Vec<_>>(), t);
