@@ -146,6 +146,12 @@ fn groups_of_other_machines_are_passed_over_unless_they_are_named() {
     let (code, out, err) = machine.says(&format!("vgs {web2} vg"), "");
     let words = "  Cannot access VG vg with system ID web1 with local system ID web2.\n";
     assert_eq!((code, out.as_str(), err.as_str()), (5, "", words));
+    machine.says(&format!("lvcreate {web1} -an -l1 -n data vg"), "");
+    assert_eq!(machine.does(&format!("pvscan {web2} --cache -aay")), "");
+    assert!(machine.says(&format!("pvscan {web1} --cache -aay"), "").2.contains("Cannot activate vg/data"));
+    machine.does(&format!("vgexport {web1} vg"));
+    machine.does(&format!("vgimport {web2} vg"));
+    assert_eq!(machine.does(&format!("vgs {web2} --noheadings -o systemid")).trim(), "web2");
     // One that nodes share is nobody's.
     machine.folder.put("/etc/cluster/cluster.conf", "<cluster name=\"c\">");
     machine.does(&format!("vgcreate {web1} --shared both %1"));

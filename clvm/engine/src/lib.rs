@@ -32,5 +32,5 @@ mod volumes;
 pub use clerk::Clerk;
 pub use kept::FILE;
 pub use refused::Refused;
-pub use together::{Others, can_be_shared, is_clustered, moved};
+pub use together::{Others, can_be_shared, is_clustered, is_recast, moved};
 pub use volumes::{Around, Stacked, Volumes};

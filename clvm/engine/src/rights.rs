@@ -14,7 +14,7 @@ use clvm_volume::{mapping, snapshot};
 use crate::exchange::Wish;
 use crate::group::Group;
 use crate::refused::Refused;
-use crate::together::moved;
+use crate::together::{is_recast, moved};
 use crate::volumes::{Volumes, lock};
 
 /// Names of rights, each with the volume that it is for.
@@ -88,7 +88,7 @@ impl Volumes {
         next: Option<&VolumeGroup>,
     ) -> Result<Reserved<'_>, Refused> {
         let Some(before) = before else { return Ok(Reserved(self, Rights::new())) };
-        let lvs = match next {
+        let lvs = match next.filter(|next| !is_recast(before, next)) {
             Some(next) => moved(before, next),
             None => before.lvs.iter().map(|lv| lv.uuid).collect(),
         };

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::sync::mpsc::{RecvTimeoutError, channel};
 use std::time::Duration;
 
-use clvm_metadata::vg::{PhysicalVolume as Pv, SegmentKind};
+use clvm_metadata::vg::{Flags, PhysicalVolume as Pv, SegmentKind};
 use clvm_metadata::{LogicalVolume, Uuid, VolumeGroup};
 use clvm_store::Conf;
 use clvm_volume::mapping::{self, Role};
@@ -113,8 +113,18 @@ pub(crate) fn gone_back(before: &VolumeGroup, next: &VolumeGroup) -> Vec<Uuid> {
     next.lvs.iter().filter(|lv| goes_back(next, lv) && !was(lv)).map(|lv| lv.uuid).collect()
 }
 
+/// Whether a group is to have other locks than those that the users of its volumes hold, or no users at all.
+pub fn is_recast(before: &VolumeGroup, next: &VolumeGroup) -> bool {
+    let has = |flags: &Flags| before.flags.has(flags) != next.flags.has(flags);
+    has(&Flags::CLUSTERED)
+        || has(&Flags::EXPORTED)
+        || before.lock_type != next.lock_type
+        || before.name != next.name
+}
+
 /// LVs with users that go, lose extents, or change under their users.
 fn cut(before: &VolumeGroup, next: Option<&VolumeGroup>) -> Vec<Uuid> {
+    let next = next.filter(|next| !is_recast(before, next));
     let extents = |lv: &LogicalVolume| lv.segments.iter().map(|s| u64::from(s.extent_count)).sum::<u64>();
     let stays = |lv: &LogicalVolume| {
         let after = next.and_then(|next| next.lvs.iter().find(|other| other.uuid == lv.uuid));

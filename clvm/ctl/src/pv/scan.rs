@@ -105,18 +105,26 @@ fn online(session: &mut Session<'_, '_>) -> Done {
     }
     let Some(wanted) = wanted else { return Ok(()) };
     let mut done = Ok(());
-    for found in &world.looked.survey.groups {
-        let group = &found.group;
+    for view in session.views(&world) {
+        let group = view.group;
         let is_meant = operands.is_empty() || group.pvs.iter().any(|pv| operands.contains(&pv.device));
         let is_whole =
             !group.pvs.iter().any(|pv| pv.flags.has(&Flags::MISSING)) && !group.flags.has(&Flags::EXPORTED);
         if is_meant && is_whole {
-            let visible = group.lvs.iter().zip(group.visible()).filter(|(_, is_visible)| *is_visible);
-            let all: Vec<String> = visible.map(|(lv, _)| lv.name.clone()).collect();
-            if let Err(fail) = activate::change(session, &world, group, &all, wanted) {
+            session.meant = Some(group.uuid);
+            if let Err(fail) = activate_group(session, &group.name, wanted) {
                 done = Err(session.say_fail(fail));
             }
         }
     }
     done
+}
+
+/// As it is under its lock: it may be another machine's by now.
+fn activate_group(session: &mut Session<'_, '_>, name: &str, wanted: Wanted) -> Done {
+    let (_locks, world) = session.begin(&[name])?;
+    let group = session.group(&world, name)?;
+    let visible = group.lvs.iter().zip(group.visible()).filter(|(_, is_visible)| *is_visible);
+    let all: Vec<String> = visible.map(|(lv, _)| lv.name.clone()).collect();
+    activate::change(session, &world, group, &all, wanted)
 }

@@ -56,9 +56,24 @@ fn one(session: &mut Session<'_, '_>, name: &str) -> Done {
     let (_locks, world) = session.begin(&[name])?;
     let group = session.group(&world, name)?;
     let next = changed(session, &world, group)?;
+    let is_given_away = next.system_id != group.system_id
+        && next.system_id.is_some()
+        && next.system_id != session.system_id();
+    if is_given_away || clvm_engine::is_recast(group, &next) {
+        check_inactive(&world, group, "its owner or its locks are changed")?;
+    }
     session.commit(&world, Some(group), Some(&next))?;
     session.say(&format!("Volume group \"{name}\" successfully changed"));
     Ok(())
+}
+
+fn check_inactive(world: &World, group: &VolumeGroup, before: &str) -> Done {
+    let Some(lv) = group.lvs.iter().find(|lv| world.states.is_active(group, lv)) else { return Ok(()) };
+    let name = &group.name;
+    Err(Fail::failed(format!(
+        "Logical volumes in VG {name} must be deactivated before {before}: {} is active.",
+        lv.name
+    )))
 }
 
 /// Comes to the lockspace of a shared group, or leaves it. Who waits for a start that goes on waits here, too.
@@ -67,6 +82,9 @@ fn lockspace(session: &mut Session<'_, '_>, name: &str) -> Done {
     let group = session.group(&world, name)?;
     if group.lock_type.as_deref() != Some("dlm") {
         return Ok(());
+    }
+    if session.given.has("lockstop") {
+        check_inactive(&world, group, "its lockspace is stopped")?;
     }
     let about = ha_locks::api::About { lockspace: format!("lvm_{name}"), name: String::new() };
     let op = if session.given.has("lockstart") { ha_locks::api::JOIN } else { ha_locks::api::LEAVE };

@@ -168,7 +168,8 @@ pub fn export(session: &mut Session<'_, '_>) -> Done {
         if group.lvs.iter().any(|lv| world.states.is_active(group, lv)) {
             return Err(Fail::failed(format!("Volume group \"{name}\" has active logical volumes")));
         }
-        session.commit(&world, Some(group), Some(&mark_exported(group, true)))?;
+        let next = VolumeGroup { system_id: None, ..mark_exported(group, true) };
+        session.commit(&world, Some(group), Some(&next))?;
         session.say(&format!("Volume group \"{name}\" successfully exported"));
         Ok(())
     })
@@ -190,7 +191,9 @@ pub fn import(session: &mut Session<'_, '_>) -> Done {
                 Err(Fail::failed(format!("Volume group \"{name}\" is not exported")))
             };
         }
-        session.commit(&world, Some(group), Some(&mark_exported(group, false)))?;
+        let system_id = session.system_id().filter(|_| !group.is_shared());
+        let next = VolumeGroup { system_id, ..mark_exported(group, false) };
+        session.commit(&world, Some(group), Some(&next))?;
         session.say(&format!("Volume group \"{name}\" successfully imported"));
         Ok(())
     })
