@@ -98,13 +98,36 @@ pub fn check(world: &World, what: &str) -> Done {
 /// # Errors
 /// It refuses, or there is none.
 pub fn activate(session: &mut Session<'_, '_>, world: &World, group: &VolumeGroup, lvs: &[String]) -> Done {
-    let share = match session.given.value("activate") {
-        Some("ey") => Share::Exclusive,
-        Some("sy") => Share::Shared,
-        Some("ly") => Share::Local,
+    let share = match (session.given.value("activate"), is_by_node(group)) {
+        (Some("ey"), _) => Share::Exclusive,
+        (Some("sy"), true) => {
+            if let Some(name) = lvs.iter().find(|name| !clvm_engine::can_be_shared(group, name)) {
+                let why = "only linear and striped volumes without snapshots can be";
+                return Err(Fail::failed(format!("LV {}/{name} cannot be shared: {why}.", group.name)));
+            }
+            Share::Local
+        }
+        (_, true) => Share::Exclusive,
+        (Some("sy"), _) => Share::Shared,
+        (Some("ly"), _) => Share::Local,
         _ => Share::Usual,
     };
     activate_as(session, world, group, lvs, share)
+}
+
+/// As with lvmlockd: each node activates and deactivates for itself, and alone unless it says `-asy`.
+fn is_by_node(group: &VolumeGroup) -> bool {
+    group.is_shared() && !group.flags.has(&Flags::CLUSTERED)
+}
+
+/// `--refresh`: those of them that are active become what the disks say, and stay with the nodes that have them.
+///
+/// # Errors
+/// The daemon refuses.
+pub fn refresh(session: &mut Session<'_, '_>, world: &World, group: &VolumeGroup, lvs: &[String]) -> Done {
+    let is_active = |lv: &&String| group.lv(lv).is_some_and(|lv| world.states.active(lv).is_some());
+    let active: Vec<String> = lvs.iter().filter(is_active).cloned().collect();
+    activate_as(session, world, group, &active, Share::Same)
 }
 
 /// The same, for those nodes.
@@ -159,7 +182,7 @@ pub fn deactivate(session: &Session<'_, '_>, world: &World, group: &VolumeGroup,
     if lvs.is_empty() || session.is_test() || !world.states.daemon.runs() {
         return Ok(());
     }
-    let is_local = session.given.value("activate") == Some("ln");
+    let is_local = session.given.value("activate") == Some("ln") || is_by_node(group);
     let body = Deactivate { group: group.name.clone(), volumes: lvs.to_vec(), is_local, is_lost: false };
     let _: serde_json::Value = world.states.daemon.ask(api::DEACTIVATE, &body)?;
     Ok(())

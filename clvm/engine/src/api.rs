@@ -100,6 +100,8 @@ pub enum Share {
     Shared,
     /// `-aly`: this one, and others may too.
     Local,
+    /// `--refresh`: those that have it.
+    Same,
 }
 
 /// Volumes that are not used any more.

@@ -300,7 +300,7 @@ impl Volumes {
         let (shared, alone): (Vec<String>, Vec<String>) =
             wish.volumes.iter().cloned().partition(|name| can_be_shared(&text, name));
         match wish.share {
-            Share::Exclusive | Share::Local => return Ok(()),
+            Share::Exclusive | Share::Local | Share::Same => return Ok(()),
             Share::Shared if !alone.is_empty() => {
                 let what = "is active on this node alone: only linear and striped volumes without snapshots can be shared";
                 return Err(Refused::new(format!("{}/{} {what}", text.name, alone[0])));

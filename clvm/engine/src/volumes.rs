@@ -166,6 +166,9 @@ impl Volumes {
                 let words = format!("{}/{name} is a part of another volume; activate that one", text.name);
                 return Err(Refused::new(words));
             }
+            if wish.share == Share::Same {
+                continue;
+            }
             check(&text, name, &there, (mode.partial, mode.degraded))?;
             if wanted.insert(text.lvs[at].uuid, mode).is_none_or(|before| before.exclusive != exclusive) {
                 new.push(text.lvs[at].uuid);

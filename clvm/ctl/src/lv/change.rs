@@ -54,9 +54,7 @@ pub fn run(session: &mut Session<'_, '_>) -> Done {
             change(session, &world, group, lvs)?;
         }
         if session.given.has("refresh") {
-            let active = |lv: &&String| group.lv(lv).is_some_and(|lv| world.states.active(lv).is_some());
-            let active: Vec<String> = lvs.iter().filter(active).cloned().collect();
-            activate::activate(session, &world, group, &active)?;
+            activate::refresh(session, &world, group, lvs)?;
         }
         match Wanted::of(session) {
             Some(wanted) => activate::change(session, &world, group, lvs, wanted),

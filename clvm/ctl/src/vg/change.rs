@@ -103,6 +103,9 @@ fn activate_all(session: &mut Session<'_, '_>, name: &str) -> Done {
     let visible = group.visible();
     let all: Vec<String> =
         group.lvs.iter().zip(visible).filter(|(_, v)| *v).map(|(lv, _)| lv.name.clone()).collect();
+    if session.given.has("refresh") {
+        activate::refresh(session, &world, group, &all)?;
+    }
     let wanted = Wanted::of(session);
     let done = match wanted {
         Some(wanted) => activate::change(session, &world, group, &all, wanted),
