@@ -1,15 +1,21 @@
 //! `lvconvert`: images that come and go, and snapshots that go back to their origin.
 
+use std::time::{Duration, Instant};
+
 use clvm_metadata::VolumeGroup;
 use clvm_metadata::vg::{Flags, SegmentKind};
 use clvm_volume::choice::Choice;
 use clvm_volume::convert::{add_image, broken_images, images_filled, merge_snapshot, remove_image, repair};
+use clvm_volume::snapshot::of_store;
 use clvm_volume::thin::replace_origin;
 
 use crate::activate;
 use crate::options::{Signed, number};
 use crate::session::{Done, Fail, Session};
 use crate::world::World;
+
+/// Between two looks at a merge.
+const PAUSE: Duration = Duration::from_millis(250);
 
 /// `lvconvert`
 pub fn run(session: &mut Session<'_, '_>) -> Done {
@@ -163,14 +169,53 @@ fn kind(images: u32) -> &'static str {
 /// `--merge`
 fn merge(session: &mut Session<'_, '_>) -> Done {
     super::each(session, false, |session, name, lvs| {
-        let (_locks, mut world) = session.begin(&[name])?;
         for lv in lvs {
+            let (locks, world) = session.begin(&[name])?;
             let group = session.group(&world, name)?;
             merge_one(session, &world, group, lv)?;
-            world = session.again(world);
+            // The daemon needs them to end it.
+            drop(locks);
+            let origin = of_store(group, lv).and_then(|snapshot| group.lv(&snapshot.origin));
+            let is_watched = !session.given.has("background") && !session.is_test();
+            if let Some(origin) = origin.filter(|origin| is_watched && world.states.active(origin).is_some())
+            {
+                watch(session, name, lv, &origin.name)?;
+            }
         }
         Ok(())
     })
+}
+
+/// Says how far a merge is, until it is over: programs use the snapshot's name and extents again right after.
+fn watch(session: &mut Session<'_, '_>, group: &str, store: &str, origin: &str) -> Done {
+    let interval = Duration::from_secs(session.given.number("interval").unwrap_or(15).max(1).into());
+    let path = format!("{group}/{origin}");
+    let mut said: Option<Instant> = None;
+    loop {
+        let world = session.look()?;
+        let group = session.group(&world, group)?;
+        let Some(lv) =
+            group.lv(store).filter(|_| of_store(group, store).is_some_and(|snapshot| snapshot.is_merging))
+        else {
+            session.say(&format!("{path}: Merged: 100.00%"));
+            return Ok(());
+        };
+        let Some(active) = world.states.active(lv) else {
+            return Err(Fail::failed(format!(
+                "{path} is not active any more: the merge goes on at its next activation."
+            )));
+        };
+        if let Some(trouble) = &active.trouble {
+            return Err(Fail::failed(format!("{path} is not merged: {trouble}.")));
+        }
+        if said.is_none_or(|said| said.elapsed() >= interval) {
+            let share = base::share::WHOLE.saturating_sub(active.data.unwrap_or(0));
+            session.say(&format!("{path}: Merged: {}.{:02}%", share / 100, share % 100));
+            said = Some(Instant::now());
+        }
+        drop(world);
+        std::thread::sleep(PAUSE);
+    }
 }
 
 fn merge_one(session: &mut Session<'_, '_>, world: &World, group: &VolumeGroup, name: &str) -> Done {
@@ -179,9 +224,7 @@ fn merge_one(session: &mut Session<'_, '_>, world: &World, group: &VolumeGroup, 
         return replace(session, world, group, name, thin.origin.as_deref().unwrap_or_default());
     }
     let next = merge_snapshot(group, name)?;
-    let origin = clvm_volume::snapshot::of_store(group, name)
-        .map(|snapshot| snapshot.origin.clone())
-        .unwrap_or_default();
+    let origin = of_store(group, name).map(|snapshot| snapshot.origin.clone()).unwrap_or_default();
     session.commit(world, Some(group), Some(&next))?;
     let is_active = group.lv(&origin).is_some_and(|lv| world.states.active(lv).is_some());
     let path = format!("{}/{name}", group.name);

@@ -150,7 +150,11 @@ const CINDER: Calls = &[
     ),
     ("lvs --noheadings -o Attr cinder-volumes/volume-1", &["  owi-a-s---"]),
     ("lvchange -a y --yes -K cinder-volumes/snap-1", &[]),
-    ("lvconvert --merge cinder-volumes/snap-1", &["Merging of volume cinder-volumes/snap-1 started."]),
+    (
+        "lvconvert --merge cinder-volumes/snap-1",
+        &["Merging of volume cinder-volumes/snap-1 started.", "cinder-volumes/volume-1: Merged: 100.00%"],
+    ),
+    ("lvs --noheadings -o name cinder-volumes/snap-1", &["!Failed to find logical volume"]),
     ("lvs --noheadings -o name cinder-volumes/none", &["!Failed to find logical volume"]),
     ("lvrename cinder-volumes volume-1 volume-2", &["Renamed"]),
     (
