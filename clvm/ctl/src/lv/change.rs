@@ -47,7 +47,19 @@ pub fn run(session: &mut Session<'_, '_>) -> Done {
     {
         return Err(session.syntax());
     }
+    if given.has("resync")
+        && CHANGES.iter().chain(&OTHERS).any(|other| *other != "resync" && given.has(other))
+    {
+        return Err(session.usage("--resync goes with no other change."));
+    }
     super::each(session, false, |session, name, lvs| {
+        if session.given.has("resync") {
+            return lvs.iter().try_for_each(|lv| {
+                let (_locks, world) = session.begin(&[name])?;
+                let group = session.group(&world, name)?;
+                super::resync::run(session, &world, group, lv)
+            });
+        }
         let (_locks, world) = session.begin(&[name])?;
         let group = session.group(&world, name)?;
         if session.given.has_any(&CHANGES) {

@@ -9,8 +9,8 @@ use crate::world::World;
 /// Bytes that are zeroed: every header that says where the notes begin is among them.
 const ZEROES: u64 = 64 << 10;
 
-/// Where the new ones of `next` begin: the place of the PV, the sector there, and how many bytes.
-fn starts(group: &VolumeGroup, next: &VolumeGroup) -> Vec<(usize, u64, u64)> {
+/// Those of `next` that `group` has not.
+fn new_ones<'g>(group: &VolumeGroup, next: &'g VolumeGroup) -> Vec<&'g str> {
     let mut names: Vec<&str> = Vec::new();
     for segment in next.lvs.iter().flat_map(|lv| &lv.segments) {
         match &segment.kind {
@@ -23,8 +23,14 @@ fn starts(group: &VolumeGroup, next: &VolumeGroup) -> Vec<(usize, u64, u64)> {
         }
     }
     let known: std::collections::HashSet<_> = group.lvs.iter().map(|lv| lv.uuid).collect();
+    names.retain(|name| next.lv(name).is_some_and(|lv| !known.contains(&lv.uuid)));
+    names
+}
+
+/// Where they begin: the place of the PV, the sector there, and how many bytes.
+fn starts(next: &VolumeGroup, names: &[&str]) -> Vec<(usize, u64, u64)> {
     let mut starts = Vec::new();
-    for lv in names.iter().filter_map(|name| next.lv(name)).filter(|lv| !known.contains(&lv.uuid)) {
+    for lv in names.iter().filter_map(|name| next.lv(name)) {
         let Some((segment, SegmentKind::Striped(striped))) =
             lv.segments.first().map(|segment| (segment, &segment.kind))
         else {
@@ -47,10 +53,18 @@ fn starts(group: &VolumeGroup, next: &VolumeGroup) -> Vec<(usize, u64, u64)> {
 /// # Errors
 /// A device does not take it; nothing was changed.
 pub fn clear(session: &Session<'_, '_>, world: &World, group: &VolumeGroup, next: &VolumeGroup) -> Done {
+    clear_named(session, world, next, &new_ones(group, next))
+}
+
+/// The same for those of these names, which nobody has in use.
+///
+/// # Errors
+/// A device does not take it.
+pub fn clear_named(session: &Session<'_, '_>, world: &World, next: &VolumeGroup, names: &[&str]) -> Done {
     if session.is_test() {
         return Ok(());
     }
-    for (pv, sector, bytes) in starts(group, next) {
+    for (pv, sector, bytes) in starts(next, names) {
         let pv = &next.pvs[pv];
         let failed = |why: &dyn std::fmt::Display| {
             Fail::failed(format!("Failed to wipe the start of new metadata on {}: {why}", pv.device))

@@ -9,6 +9,7 @@ mod fresh;
 mod rates;
 pub mod remove;
 pub mod resize;
+mod resync;
 mod thin;
 mod wipe;
 

@@ -1,0 +1,53 @@
+//! `lvchange --resync`: the images of a raid1 are copied anew from the first one.
+
+use clvm_engine::api::Share;
+use clvm_metadata::VolumeGroup;
+use clvm_metadata::vg::{Flags, SegmentKind};
+
+use crate::activate::{activate_as, deactivate};
+use crate::session::{Done, Fail, Session};
+use crate::world::World;
+
+/// Does it for one LV, while nobody uses it.
+///
+/// # Errors
+/// It is no raid1, somebody uses it, or its first image may lack data.
+pub fn run(session: &mut Session<'_, '_>, world: &World, group: &VolumeGroup, name: &str) -> Done {
+    let path = format!("{}/{name}", group.name);
+    let lv = crate::chosen::lv(group, name)?;
+    let raid = match lv.segments.first().map(|segment| &segment.kind) {
+        Some(SegmentKind::Raid(raid)) if raid.level == "raid1" => raid,
+        _ => {
+            return Err(Fail::failed(format!(
+                "Command not permitted on LV {path}: only a raid1 has images to copy."
+            )));
+        }
+    };
+    clvm_volume::group::check_whole(group)?;
+    if !world
+        .states
+        .active(lv)
+        .is_some_and(|active| active.sync == Some(base::share::WHOLE) && active.trouble.is_none())
+    {
+        let why = "only then it is known that its first image has all data";
+        return Err(Fail::failed(format!("{path} must be active and in sync for that: {why}.")));
+    }
+    if !session
+        .is_sure(&format!("Do you really want to deactivate logical volume {path} to resync it? [y/n]: "))
+    {
+        return Err(Fail::failed(format!("Logical volume {path} not resynced.")));
+    }
+    let mut next = clvm_volume::group::tag_lv(group, name, &[], &[])?;
+    if let Some(lv) = next.lv_mut(name) {
+        lv.flags.set(&Flags::NOTSYNCED, false);
+    }
+    let names = [name.to_owned()];
+    deactivate(session, world, group, &names)?;
+    // An image without a log is a new one.
+    let logs: Vec<&str> = raid.legs.iter().skip(1).filter_map(|leg| leg.metadata.as_deref()).collect();
+    let done = session
+        .commit(world, Some(group), Some(&next))
+        .and_then(|()| super::fresh::clear_named(session, world, group, &logs));
+    let again = activate_as(session, world, group, &names, Share::Exclusive);
+    done.and(again)
+}
