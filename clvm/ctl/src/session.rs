@@ -10,6 +10,7 @@ use clvm_metadata::vg::{Allocation, Flags, Made};
 use clvm_metadata::{SECTOR_BYTES, Uuid, VolumeGroup};
 use clvm_store::look::Remark;
 use clvm_store::{Conf, Device, Looked, look, places};
+use clvm_volume::choice::Choice;
 use clvm_volume::{Occasion, Refusal};
 use tool::Terminal;
 
@@ -263,6 +264,14 @@ impl<'s, 't> Session<'s, 't> {
         let contiguous =
             contiguous.map(|is_so| if is_so { Allocation::Contiguous } else { Allocation::Inherit });
         self.given.value("alloc").and_then(|name| name.parse().ok()).or(contiguous)
+    }
+
+    /// Where new extents may go, by the operands that name PVs.
+    ///
+    /// # Errors
+    /// One of them names none of the group.
+    pub fn choice(&self, group: &VolumeGroup, pvs: &[&str]) -> Done<Choice> {
+        Ok(Choice::parse(group, pvs)?.with_sites(&self.conf.list("allocation/cling_tag_list")))
     }
 
     /// Nothing is to be changed.

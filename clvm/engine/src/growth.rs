@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 use clvm_metadata::{LogicalVolume, Uuid};
 use clvm_snapshot::Health;
 use clvm_store::Conf;
+use clvm_volume::choice::Choice;
 use clvm_volume::policy::{self, Policy};
 use clvm_volume::{Occasion, Refusal};
 
@@ -52,6 +53,8 @@ impl Policies {
 #[derive(Debug, Default)]
 pub(crate) struct Growth {
     read: Option<Instant>,
+    /// `allocation/cling_tag_list`
+    sites: Vec<String>,
     /// How full each was when that was told last.
     told: BTreeMap<Uuid, u32>,
     /// Those that cannot grow, and since when.
@@ -113,7 +116,10 @@ impl Volumes {
         if growth.read.is_none_or(|read| read.elapsed() >= AGAIN) {
             growth.read = Some(Instant::now());
             match Conf::read(&self.root, None, &[]) {
-                Ok(conf) => *lock(&self.policies) = Policies::of(&conf),
+                Ok(conf) => {
+                    *lock(&self.policies) = Policies::of(&conf);
+                    growth.sites = conf.list("allocation/cling_tag_list");
+                }
                 Err(e) => tracing::error!("{e}: pools grow as they did before"),
             }
         }
@@ -133,7 +139,8 @@ impl Volumes {
                 continue;
             }
             let mut random = reactor::SystemEntropy;
-            let next = policy::grow(&group.text, name, size, &mut Occasion::new(&mut random, 0, ""));
+            let choice = Choice::all(&group.text).with_sites(&growth.sites);
+            let next = policy::grow(&group.text, name, size, choice, &mut Occasion::new(&mut random, 0, ""));
             if matches!(next, Err(Refusal::LargestStore(_))) {
                 continue;
             }

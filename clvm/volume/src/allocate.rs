@@ -6,6 +6,7 @@
 //! |---|---|
 //! | contiguous | behind the last ones; of a new LV, to the place that fits best |
 //! | cling | to the PVs that the LV begins on, or that it got just now |
+//! | cling_by_tags | to PVs of the same sites ([`Choice::with_sites`]); the legs of a new LV go to different sites where each has room in one piece |
 //! | normal | to one place on each PV, those with the most room first; no two legs on one PV |
 //! | anywhere | to any place, also two legs on one PV |
 //!
@@ -79,6 +80,8 @@ struct Seen {
 
 struct Allocator<'w> {
     wanted: &'w Wanted<'w>,
+    /// Whether two PVs are at one site; none: no sites are named.
+    is_same_site: Option<&'w dyn Fn(usize, usize) -> bool>,
     /// Of each PV, the largest place first.
     pvs: Vec<(usize, Vec<Free>)>,
     given: Vec<Given>,
@@ -106,8 +109,10 @@ pub(crate) fn allocate(
         places.sort_by_key(|place| std::cmp::Reverse(place.count));
         places
     };
-    let pvs = choice.0.iter().map(|(pv, ranges)| (*pv, places(*pv, ranges))).collect();
-    let mut allocator = Allocator { wanted, pvs, given: Vec::new(), missing: wanted.extents };
+    let pvs = choice.pvs.iter().map(|(pv, ranges)| (*pv, places(*pv, ranges))).collect();
+    let same_site = |one, other| choice.is_same_site(group, one, other);
+    let is_same_site = (!choice.sites.is_empty()).then_some(&same_site as &dyn Fn(usize, usize) -> bool);
+    let mut allocator = Allocator { wanted, is_same_site, pvs, given: Vec::new(), missing: wanted.extents };
     allocator.run()?;
     Ok(allocator.given)
 }
@@ -122,7 +127,7 @@ fn insert(places: &mut Vec<Free>, place: Free, size: u32) -> usize {
 impl Allocator<'_> {
     fn run(&mut self) -> Result<(), Refusal> {
         let policy = self.wanted.policy;
-        for turn in [Allocation::Contiguous, Allocation::Cling, Allocation::Normal, Allocation::Anywhere] {
+        for turn in Allocation::ALL {
             if turn > policy || self.missing == 0 {
                 break;
             }
@@ -134,6 +139,7 @@ impl Allocator<'_> {
             match turn {
                 Allocation::Contiguous => drop(self.contiguous()),
                 Allocation::Cling => self.cling(),
+                Allocation::ClingByTags => self.cling_by_tags(),
                 Allocation::Normal => self.normal(),
                 _ => while self.missing > 0 && self.anywhere() {},
             }
@@ -160,7 +166,7 @@ impl Allocator<'_> {
         let wanted = self.wanted;
         let seen = match &wanted.before {
             Some(_) => self.positional(None),
-            None => self.one_of_each_pv(None, wanted.policy == Allocation::Contiguous),
+            None => self.one_of_each_pv(None, wanted.policy == Allocation::Contiguous, self.is_same_site),
         };
         self.take(seen)
     }
@@ -178,13 +184,24 @@ impl Allocator<'_> {
                 };
                 self.positional(Some(&is_near))
             } else {
-                self.one_of_each_pv(Some(&first_pvs(wanted)), false)
+                self.one_of_each_pv(Some(&first_pvs(wanted)), false, None)
             };
             if !self.take(seen) {
                 if !is_by_leg || wanted.before.is_none() {
                     return;
                 }
                 is_by_leg = false;
+            }
+        }
+    }
+
+    /// The largest place of a PV at the site of each leg.
+    fn cling_by_tags(&mut self) {
+        let (Some(is_same_site), Some(before)) = (self.is_same_site, &self.wanted.before) else { return };
+        while self.missing > 0 {
+            let seen = self.positional(Some(&|leg: usize, pv: usize| is_same_site(before[leg].first, pv)));
+            if !self.take(seen) {
+                return;
             }
         }
     }
@@ -197,7 +214,7 @@ impl Allocator<'_> {
                 let given = self.given.iter().flat_map(|given| given.at.iter().map(|(pv, _)| *pv));
                 first_pvs(self.wanted).into_iter().chain(given).collect()
             });
-            let seen = self.one_of_each_pv(near.as_deref(), false);
+            let seen = self.one_of_each_pv(near.as_deref(), false, None);
             let was_taken = self.take(seen);
             if !was_taken && !is_near {
                 return;
@@ -228,8 +245,13 @@ impl Allocator<'_> {
     }
 
     /// A place of each PV, the largest ones first: the smallest that is enough, or the largest. Where only what is `near` counts, that
-    /// is the smallest place of these PVs, or one right behind the LV.
-    fn one_of_each_pv(&mut self, near: Option<&[usize]>, is_whole: bool) -> Vec<Seen> {
+    /// is the smallest place of these PVs, or one right behind the LV. With `is_same_site`, one of each site.
+    fn one_of_each_pv(
+        &mut self,
+        near: Option<&[usize]>,
+        is_whole: bool,
+        is_same_site: Option<&dyn Fn(usize, usize) -> bool>,
+    ) -> Vec<Seen> {
         self.forget_looks();
         let (needed, missing, multiple) = (self.needed(), self.missing, self.wanted.multiple);
         let before = self.wanted.before.as_deref().unwrap_or_default();
@@ -256,10 +278,17 @@ impl Allocator<'_> {
             }
             seen.extend(best);
         }
+        seen.sort_by_key(|seen| std::cmp::Reverse(seen.count));
+        if let Some(is_same_site) = is_same_site {
+            for one in std::mem::take(&mut seen) {
+                if !seen.iter().any(|other| is_same_site(other.pv, one.pv)) {
+                    seen.push(one);
+                }
+            }
+        }
         if seen.len() < self.wanted.legs {
             return Vec::new();
         }
-        seen.sort_by_key(|seen| std::cmp::Reverse(seen.count));
         seen.truncate(self.wanted.legs);
         seen
     }

@@ -15,15 +15,21 @@ use clvm_metadata::vg::Flags;
 use crate::Refusal;
 use crate::space::Space;
 
-/// PVs by their place in the group, each with the ranges that may be used. The order counts.
+/// See the module.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Choice(pub(crate) Vec<(usize, Vec<Range<u32>>)>);
+pub struct Choice {
+    /// By their place in the group, each with the ranges that may be used. The order counts.
+    pub(crate) pvs: Vec<(usize, Vec<Range<u32>>)>,
+    /// See [`Choice::with_sites`].
+    pub(crate) sites: Vec<String>,
+}
 
 impl Choice {
     /// All PVs that take new extents.
     pub fn all(group: &VolumeGroup) -> Choice {
         let all = group.pvs.iter().enumerate().filter(|(_, pv)| is_allocatable(&pv.flags));
-        Choice(all.map(|(at, pv)| (at, std::iter::once(0..pv.pe_count).collect())).collect())
+        let pvs = all.map(|(at, pv)| (at, std::iter::once(0..pv.pe_count).collect())).collect();
+        Choice { pvs, sites: Vec::new() }
     }
 
     /// What arguments say; all PVs if there are none.
@@ -64,13 +70,13 @@ impl Choice {
             }
         }
         let space = Space::of(group);
-        choice.0.retain(|(pv, _)| space.free_count(*pv) > 0 && is_allocatable(&group.pvs[*pv].flags));
-        if choice.0.is_empty() { Err(Refusal::NoSpaceOnPvs) } else { Ok(choice) }
+        choice.pvs.retain(|(pv, _)| space.free_count(*pv) > 0 && is_allocatable(&group.pvs[*pv].flags));
+        if choice.pvs.is_empty() { Err(Refusal::NoSpaceOnPvs) } else { Ok(choice) }
     }
 
     fn add(&mut self, group: &VolumeGroup, pv: usize, range: Range<u32>) -> Result<(), Refusal> {
-        let Some((_, ranges)) = self.0.iter_mut().find(|(at, _)| *at == pv) else {
-            self.0.push((pv, vec![range]));
+        let Some((_, ranges)) = self.pvs.iter_mut().find(|(at, _)| *at == pv) else {
+            self.pvs.push((pv, vec![range]));
             return Ok(());
         };
         if let Some(other) = ranges.iter().find(|r| r.start < range.end && range.start < r.end) {
@@ -81,23 +87,37 @@ impl Choice {
         Ok(())
     }
 
+    /// The same where PVs with one of these tags in common count as one place: `allocation/cling_tag_list`, in which `@*` is any tag.
+    #[must_use]
+    pub fn with_sites(mut self, tags: &[String]) -> Choice {
+        self.sites = tags.iter().filter_map(|tag| tag.strip_prefix('@')).map(str::to_owned).collect();
+        self
+    }
+
+    /// Whether two PVs are at one place.
+    pub(crate) fn is_same_site(&self, group: &VolumeGroup, one: usize, other: usize) -> bool {
+        let Some((one, other)) = group.pvs.get(one).zip(group.pvs.get(other)) else { return false };
+        let counts = |tag: &String| self.sites.iter().any(|site| site == "*" || site == tag);
+        one.tags.iter().any(|tag| other.tags.contains(tag) && counts(tag))
+    }
+
     /// The same on some PVs alone.
     #[must_use]
     pub fn only(mut self, pvs: &[usize]) -> Choice {
-        self.0.retain(|(pv, _)| pvs.contains(pv));
+        self.pvs.retain(|(pv, _)| pvs.contains(pv));
         self
     }
 
     /// The same without some PVs.
     #[must_use]
     pub fn without(mut self, pvs: &[usize]) -> Choice {
-        self.0.retain(|(pv, _)| !pvs.contains(pv));
+        self.pvs.retain(|(pv, _)| !pvs.contains(pv));
         self
     }
 
     /// Free extents that it names.
     pub fn free(&self, space: &Space) -> u64 {
-        let ranges = self.0.iter().flat_map(|(pv, ranges)| ranges.iter().map(move |range| (*pv, range)));
+        let ranges = self.pvs.iter().flat_map(|(pv, ranges)| ranges.iter().map(move |range| (*pv, range)));
         let free = ranges.flat_map(|(pv, range)| space.free(pv, range.clone()));
         free.map(|free| u64::from(free.end - free.start)).sum()
     }

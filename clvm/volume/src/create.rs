@@ -147,8 +147,8 @@ fn check_stripes(
     stripe_size: u32,
 ) -> Result<u32, Refusal> {
     let is_anywhere = policy == Some(Allocation::Anywhere);
-    if !(1..=STRIPES_MAX).contains(&stripes) || (stripes > choice.0.len() && !is_anywhere) {
-        return Err(Refusal::Stripes(stripes, choice.0.len()));
+    if !(1..=STRIPES_MAX).contains(&stripes) || (stripes > choice.pvs.len() && !is_anywhere) {
+        return Err(Refusal::Stripes(stripes, choice.pvs.len()));
     }
     if stripes == 1 {
         return Ok(0);

@@ -42,12 +42,18 @@ impl Policy {
     }
 }
 
-/// Gives an LV that size, wherever there is room.
+/// Gives an LV that size.
 ///
 /// # Errors
-/// There is none.
-pub fn grow(group: &VolumeGroup, name: &str, extents: u32, occasion: &mut Occasion<'_>) -> Change {
-    let (size, choice) = (Amount::Extents(extents), Choice::all(group));
+/// There is no room.
+pub fn grow(
+    group: &VolumeGroup,
+    name: &str,
+    extents: u32,
+    choice: Choice,
+    occasion: &mut Occasion<'_>,
+) -> Change {
+    let size = Amount::Extents(extents);
     extend(group, &Extend { name, size, is_added: false, stripes: None, choice, allocation: None }, occasion)
 }
 

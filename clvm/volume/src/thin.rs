@@ -117,7 +117,7 @@ fn beside(group: &VolumeGroup, choice: &Choice, data: &LogicalVolume, extents: u
     let mut taken = Vec::new();
     data.segments.iter().for_each(|segment| for_each_pv(segment, |pv, _, _| taken.push(pv)));
     let wanted = data.extents() as usize;
-    let best = choice.clone().without(&taken).0.into_iter().filter_map(|(pv, ranges)| {
+    let best = choice.clone().without(&taken).pvs.into_iter().filter_map(|(pv, ranges)| {
         let mut places: Vec<Range<u32>> =
             ranges.into_iter().flat_map(|range| space.free(pv, range)).collect();
         places.sort_by_key(|place| std::cmp::Reverse(place.len()));
@@ -126,9 +126,10 @@ fn beside(group: &VolumeGroup, choice: &Choice, data: &LogicalVolume, extents: u
     });
     // Of several that have as much, the last one.
     match best.rev().min_by_key(|(_, place)| place.len().min(wanted)) {
-        Some((pv, place)) => {
-            Choice(vec![(pv, std::iter::once(place.start..place.start + extents).collect())])
-        }
+        Some((pv, place)) => Choice {
+            pvs: vec![(pv, std::iter::once(place.start..place.start + extents).collect())],
+            sites: Vec::new(),
+        },
         None => choice.clone(),
     }
 }

@@ -4,7 +4,6 @@ use std::time::{Duration, Instant};
 
 use clvm_metadata::VolumeGroup;
 use clvm_metadata::vg::{Flags, SegmentKind};
-use clvm_volume::choice::Choice;
 use clvm_volume::convert::{add_image, broken_images, images_filled, merge_snapshot, remove_image, repair};
 use clvm_volume::snapshot::of_store;
 use clvm_volume::thin::replace_origin;
@@ -96,7 +95,7 @@ fn images(session: &mut Session<'_, '_>, (sign, count): (Signed, u32)) -> Done {
         next = whole_images(&world, next, &name, (old - new) as usize)?;
     }
     for _ in old..new {
-        let choice = Choice::parse(&next, &pvs)?;
+        let choice = session.choice(&next, &pvs)?;
         next = session.plan(|occasion| add_image(&next, &name, &choice, occasion))?;
     }
     for _ in new..old {
@@ -145,7 +144,7 @@ fn repaired(session: &mut Session<'_, '_>) -> Done {
         return Err(Fail::failed(format!("Logical volume {path} NOT repaired.")));
     }
     let pvs: Vec<&str> = operands[1..].iter().map(String::as_str).collect();
-    let choice = Choice::parse(group, &pvs)?;
+    let choice = session.choice(group, &pvs)?;
     let mut replaced = 0;
     let next = session.plan(|occasion| {
         let (next, count) = repair(group, &name, &choice, occasion)?;

@@ -2,7 +2,6 @@
 
 use clvm_metadata::vg::{Discards, Flags, SegmentKind};
 use clvm_metadata::{LogicalVolume, VolumeGroup};
-use clvm_volume::choice::Choice;
 use clvm_volume::create::{Create, ERROR, Layout, ZERO, create};
 use clvm_volume::snapshot::{self, CreateSnapshot, create_snapshot};
 use clvm_volume::thin::{Content, CreatePool, CreateThin, create_pool, create_thin};
@@ -308,7 +307,7 @@ fn make(session: &mut Session<'_, '_>, group: &VolumeGroup, wish: &Wish) -> Done
             })?;
             let size = amount(session, group, wish)?;
             let chunk_size = chunk(session, snapshot::CHUNK_SIZE);
-            let choice = Choice::parse(group, &pvs)?;
+            let choice = session.choice(group, &pvs)?;
             let wish = CreateSnapshot { name, origin, size, chunk_size, choice, is_read_only };
             session.plan(|occasion| create_snapshot(group, &wish, occasion))
         }
@@ -330,7 +329,7 @@ fn make(session: &mut Session<'_, '_>, group: &VolumeGroup, wish: &Wish) -> Done
                 .into_iter()
                 .map(|tag| tag.trim_start_matches('@').to_owned())
                 .collect();
-            let choice = Choice::parse(group, &pvs)?;
+            let choice = session.choice(group, &pvs)?;
             let allocation = session.policy();
             let wish = Create { name, size, layout, choice, allocation, tags, is_read_only };
             session.plan(|occasion| create(group, &wish, occasion))
@@ -360,7 +359,7 @@ fn layout(session: &mut Session<'_, '_>, wish: &Wish) -> Layout {
 fn new_pool(session: &mut Session<'_, '_>, group: &VolumeGroup, wish: &Wish) -> Done<VolumeGroup> {
     let size = amount(session, group, wish)?;
     let pvs: Vec<&str> = wish.pvs.iter().map(String::as_str).collect();
-    let choice = Choice::parse(group, &pvs)?;
+    let choice = session.choice(group, &pvs)?;
     let given = &session.given;
     let discards = given
         .value("discards")

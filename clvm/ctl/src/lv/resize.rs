@@ -60,7 +60,7 @@ fn run(session: &mut Session<'_, '_>, way: Way) -> Done {
     let extents = sized(group, &name, lv);
     let Some(wish) = wish(session, &world, group, lv, extents)? else { return Ok(()) };
     let pvs: Vec<&str> = operands[1..].iter().map(String::as_str).collect();
-    let choice = Choice::parse(group, &pvs)?;
+    let choice = session.choice(group, &pvs)?;
     let is_less = match (way, wish.sign) {
         (Way::Up, Signed::Less) | (Way::Down, Signed::More) => {
             return Err(session.usage(format!("{} argument has the wrong sign.", session.command.name)));

@@ -4,7 +4,6 @@ use std::ops::Range;
 
 use clvm_engine::api::Share;
 use clvm_metadata::VolumeGroup;
-use clvm_volume::choice::Choice;
 use clvm_volume::relocate::{Relocate, abort, begin, finish, moves};
 
 use crate::activate::{activate_as, deactivate};
@@ -117,7 +116,7 @@ fn planned(session: &mut Session<'_, '_>, group: &VolumeGroup, operands: &[Strin
     let wish = Relocate {
         from: (from, ranges.ok_or_else(wrong)?),
         lv: lv.as_deref(),
-        choice: Choice::parse(group, &pvs)?,
+        choice: session.choice(group, &pvs)?,
         allocation: session.policy(),
     };
     session.plan(|occasion| begin(group, &wish, occasion))

@@ -8,7 +8,7 @@ use base::random::SeededRandom;
 use clvm_metadata::label::Plan;
 
 use super::kinds::{every_group, new_pvs};
-use super::lines::{GROUPS, PLACES, PROGRAMS, REPORTS, VOLUMES};
+use super::lines::{GROUPS, PLACES, PROGRAMS, REPORTS, SITES, VOLUMES};
 use super::rig::Rig;
 use crate::cases::Cases;
 use crate::command::{Output, Run};
@@ -33,6 +33,7 @@ pub fn run(cases: &Cases) {
     cases.run("commands: volumes", || changes(VOLUMES));
     cases.run("commands: PVs and groups", || changes(GROUPS));
     cases.run("commands: places and sizes", || changes(PLACES));
+    cases.run("commands: sites", || changes(SITES));
     cases.run("commands: reports", || reports(REPORTS));
     cases.run("commands: what programs ask for", || reports(PROGRAMS));
 }

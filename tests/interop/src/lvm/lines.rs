@@ -458,3 +458,20 @@ lvs --config 'report/time_format="%Y-%m-%d"' -o lv_time vgx
 vgs --options vg_name --noheadings --rows
 lvs -P
 "#;
+
+/// Extents at two sites.
+pub const SITES: &str = r#"
+vgcreate vgx P0 P1 P2 P3
+pvchange --addtag a P0
+pvchange --addtag a P1
+pvchange --addtag b P2
+pvchange --addtag b P3
+lvcreate -an -Zn -Wn -l 2 -i 2 -n apart vgx --config 'allocation/cling_tag_list=["@*"]'
+lvcreate -an -Zn -Wn -l 15 -n one vgx P3
+lvextend -l +2 --alloc cling_by_tags vgx/one
+lvextend -l +2 --alloc cling_by_tags vgx/one --config 'allocation/cling_tag_list=["@a"]'
+lvextend -l +2 vgx/one --config 'allocation/cling_tag_list=["@a","@b"]'
+lvcreate -an -Zn -Wn -l 15 -n two vgx P1
+lvextend -l +20 --alloc cling_by_tags vgx/two --config 'allocation/cling_tag_list=["@*"]'
+lvextend -l +3 --alloc cling_by_tags vgx/two --config 'allocation/cling_tag_list=["@*"]'
+"#;
