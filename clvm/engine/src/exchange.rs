@@ -150,6 +150,35 @@ fn suspend(
     Ok((suspended, halted))
 }
 
+/// Refuses an LV with extents beyond the end of a device.
+fn check_room(wish: &Wish, spec: &Spec) -> Result<(), Refused> {
+    for (bytes, what) in &spec.parts {
+        let (spots, bytes) = match what {
+            What::Linear(spot) => (std::slice::from_ref(spot), *bytes),
+            What::Striped(_, spots) => (&spots[..], bytes / spots.len().max(1) as u64),
+            What::Moving(_, spots) => (&spots[..], *bytes),
+            What::Raid(_) | What::Pool(_) | What::Thin(..) | What::Error | What::Zero => continue,
+        };
+        for spot in spots {
+            let Spot::Pv(uuid, start) = spot else { continue };
+            let Some(Pv { name, device }) = wish.pvs.get(uuid) else { continue };
+            let end = start.saturating_add(bytes);
+            if end <= device.geometry().size_bytes {
+                continue;
+            }
+            // It may have grown since it was opened.
+            let size = device.refresh().unwrap_or_else(|_| device.geometry()).size_bytes;
+            if end > size {
+                return Err(Refused::new(format!(
+                    "Logical volume {}/{} ends at byte {end} of {name}, which has {size} bytes: that device has to be as large as its PV.",
+                    wish.text.name, spec.name
+                )));
+            }
+        }
+    }
+    Ok(())
+}
+
 /// Has a group be what is wished; `write` brings the text to the devices, while users wait. Where that fails, or something before it, all is
 /// as it was.
 pub(crate) fn exchange<T>(
@@ -160,6 +189,7 @@ pub(crate) fn exchange<T>(
 ) -> Result<T, Refused> {
     let wanted: Vec<Uuid> = wish.wanted.keys().copied().collect();
     let specs = specs(&wish.text, &wanted, &|uuid| wish.pvs.contains_key(&uuid))?;
+    specs.iter().try_for_each(|spec| check_room(&wish, spec))?;
     let is_other = |(uuid, old): (&Uuid, &Pv)| {
         let next = wish.pvs.get(uuid);
         next.is_none_or(|next| !clvm_map::is_same(&next.device, &old.device)).then_some(*uuid)
