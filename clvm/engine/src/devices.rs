@@ -3,9 +3,10 @@
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::io;
+use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::time::{Duration, Instant};
 
 use block::{BlockDevice, IoError, Registry};
@@ -16,7 +17,7 @@ use reactor::{Blocking, FileDevice, FileError, FileOptions};
 
 use crate::api::{Device, PIECE_BYTES_MAX, Piece};
 use crate::refused::Refused;
-use crate::volumes::{Around, Stacked};
+use crate::volumes::{Around, Stacked, lock};
 
 /// How long a file may take to be flushed once nobody uses it any more.
 const PUT_AWAY: Duration = Duration::from_secs(10);
@@ -128,11 +129,28 @@ pub(crate) struct Devices {
     started: Instant,
     /// Volumes are brought back: all of them together wait for files only as long as a daemon does at its start.
     pub is_starting: AtomicBool,
+    /// Files and kernel devices that were opened. A user's thread keeps the table that it saw last until its next request, and with it a
+    /// disk that the volume has left, and that disk's lock.
+    opened: Mutex<BTreeMap<Identity, Weak<dyn BlockDevice>>>,
+}
+
+/// What a path leads to: the file system and inode of a file, or the number of a device.
+type Identity = (u64, Option<u64>);
+
+fn identity(path: &Path) -> Option<Identity> {
+    let known = std::fs::metadata(path).ok()?;
+    Some(if known.is_file() { (known.dev(), Some(known.ino())) } else { (known.rdev(), None) })
 }
 
 impl Devices {
     pub fn new(registry: Arc<Registry>, around: Arc<dyn Around>) -> Devices {
-        Devices { registry, around, started: Instant::now(), is_starting: AtomicBool::new(false) }
+        Devices {
+            registry,
+            around,
+            started: Instant::now(),
+            is_starting: AtomicBool::new(false),
+            opened: Mutex::default(),
+        }
     }
 
     pub fn registry(&self) -> &Arc<Registry> {
@@ -177,6 +195,10 @@ impl Devices {
         if let Some(device) = self.registry.get(name) {
             return Ok(pv(device));
         }
+        let identity = identity(Path::new(name));
+        if let Some(device) = identity.and_then(|identity| lock(&self.opened).get(&identity)?.upgrade()) {
+            return Ok(pv(device));
+        }
         let since = if self.is_starting.load(Ordering::Relaxed) { self.started } else { Instant::now() };
         let open = |block_bytes| {
             let options = FileOptions { block_bytes, ..FileOptions::default() };
@@ -191,7 +213,11 @@ impl Devices {
             FileError::InUse { .. } => Refused::busy(format!("PV {e}")),
             _ => Refused::new(format!("PV {e}")),
         })?;
-        Ok(pv(Arc::new(device)))
+        let device: Arc<dyn BlockDevice> = Arc::new(device);
+        let mut opened = lock(&self.opened);
+        opened.retain(|_, device| device.strong_count() > 0);
+        opened.extend(identity.map(|identity| (identity, Arc::downgrade(&device))));
+        Ok(pv(device))
     }
 
     /// Nobody uses these any more.
