@@ -15,7 +15,7 @@ use clvm_metadata::vg::{Flags, Made};
 use clvm_metadata::{Uuid, VolumeGroup};
 use clvm_snapshot::{Header, Health};
 use clvm_store::{Conf, lock as group_lock};
-use clvm_volume::{Change, convert, relocate, thin};
+use clvm_volume::{Change, Refusal, convert, relocate, thin};
 use reactor::Blocking;
 
 use crate::api::Commit;
@@ -236,6 +236,9 @@ impl Volumes {
 
     /// Makes a change that follows from what was done.
     fn change(&self, group: &Group, what: &str, next: Change) {
+        if self.catch_up(group) {
+            return;
+        }
         let name = &group.text.name;
         let changed = next.map_err(Refused::from).and_then(|next| self.write_next(group, what, &next));
         match changed {
@@ -252,9 +255,15 @@ impl Volumes {
         let _locked = group_lock::take(&path, group_lock::Mode::Write, LOCKED).map_err(|e| wrong(&e))?;
         let others = self.others_of(&group.text)?;
         let _agreed = others.map(|others| others.lock(&group.text)).transpose()?;
-        let looked = self.devices.look(group.pvs.values().map(|pv| &pv.name));
+        // Also those that nothing in use lies on: they get the text, and may be where new extents are.
+        let looked = self.look_at(group);
+        let place =
+            |uuid: Uuid| Some((uuid.to_string(), looked.devices[looked.place(uuid)?].name().to_owned()));
+        let mut devices = BTreeMap::new();
+        for pv in next.pvs.iter().filter(|pv| !pv.flags.has(&Flags::MISSING)) {
+            devices.extend([place(pv.uuid).ok_or_else(|| Refusal::Missing(next.name.clone(), pv.uuid))?]);
+        }
         let text = text_for(next, &made(what), &targets(next, &looked.found));
-        let devices = group.pvs.iter().map(|(uuid, pv)| (uuid.to_string(), pv.name.clone())).collect();
         let wish = Commit { group: group.text.uuid.to_string(), from: group.text.seqno, text, devices };
         self.commit(&wish)?.iter().for_each(|remark| tracing::warn!("{remark}"));
         Ok(())

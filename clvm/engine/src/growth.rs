@@ -144,6 +144,9 @@ impl Volumes {
             if matches!(next, Err(Refusal::LargestStore(_))) {
                 continue;
             }
+            if self.catch_up(group) {
+                return;
+            }
             match next.map_err(Refused::from).and_then(|next| self.write_next(group, &what, &next)) {
                 Ok(()) => {
                     tracing::info!("{what}, and has grown from {extents} to {size} extents");

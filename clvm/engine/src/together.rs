@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use clvm_metadata::vg::{Flags, PhysicalVolume as Pv, SegmentKind};
 use clvm_metadata::{LogicalVolume, Uuid, VolumeGroup};
-use clvm_store::Conf;
+use clvm_store::{Conf, Looked};
 use clvm_volume::mapping::{self, Role};
 
 use crate::api::{Activate, Deactivate, Share};
@@ -228,7 +228,7 @@ impl Volumes {
     /// Its volumes are what the disks say, and requests go on.
     ///
     /// # Errors
-    /// The disks cannot be read: what was held stays so.
+    /// The disks cannot be read: what was held stays so. Or requests go on, and a volume lacks a PV that it has got.
     pub fn reload(&self, group: Uuid, place: u64) -> Result<(), Refused> {
         {
             let mut held = lock(&self.held);
@@ -238,52 +238,107 @@ impl Volumes {
         }
         let _alone = lock(&self.changes);
         let known = lock(&self.groups).iter().find(|known| known.text.uuid == group).cloned();
-        if let Some(known) = known {
-            self.take_over(known)?;
-        }
+        let lacks = known.map(|known| self.take_over(known)).transpose()?.flatten();
         let mut held = lock(&self.held);
         // The next change may have begun.
         let is_its = held.volumes.get(&group).is_some_and(|(began, _)| *began < place);
         let volumes = if is_its { held.volumes.remove(&group) } else { None };
         drop(held);
         drop(volumes);
-        Ok(())
+        lacks.map_or(Ok(()), |words| Err(Refused::new(words)))
     }
 
-    fn take_over(&self, known: Group) -> Result<(), Refused> {
-        let uuid = known.text.uuid;
-        let names: Vec<String> = known.pvs.values().map(|pv| pv.name.clone()).collect();
+    /// Devices of the registry that may be PVs of a group, and where lvm.conf has others looked for.
+    fn candidates(&self) -> [Vec<String>; 2] {
+        let registered = self.devices().into_iter().filter(|device| device.passed_over.is_none());
+        let places = Conf::read(&self.root, None, &[])
+            .and_then(|conf| clvm_store::places::places(&conf, &[], &self.devices.below()))
+            .inspect_err(|e| tracing::warn!("{e}: only devices of this daemon are looked at"));
+        let paths = places.into_iter().flatten().map(|place| place.path.to_string_lossy().into_owned());
+        [registered.map(|device| device.name).collect(), paths.collect()]
+    }
+
+    /// What all devices of this machine say.
+    pub(crate) fn look_at_all(&self) -> Looked {
+        self.devices.look(self.candidates().iter().flatten())
+    }
+
+    /// What the PVs of a group in use say, also those that nothing of it lies on here. It may have got some, and other machines have other
+    /// names for them: others are looked at only while one is not found.
+    pub(crate) fn look_at(&self, known: &Group) -> Looked {
+        let lacks = |looked: &Looked| {
+            let pvs = looked.group(known.text.uuid).into_iter().flat_map(|found| &found.group.pvs);
+            pvs.filter(|pv| looked.place(pv.uuid).is_none()).map(|pv| pv.device.clone()).collect::<Vec<_>>()
+        };
+        let mut names: Vec<String> = KeptGroup::of(known).devices.into_values().collect();
         let mut looked = self.devices.look(names.iter());
-        let newest = looked.group(uuid).map(|found| found.group.clone());
-        let gone = newest.is_none() && looked.found.iter().all(Option::is_some) && !looked.found.is_empty();
-        let Some(text) = newest else {
-            if gone {
+        let hints = lacks(&looked);
+        if hints.is_empty() {
+            return looked;
+        }
+        let [registered, places] = self.candidates();
+        for more in [[registered, hints].concat(), places] {
+            names.extend(more);
+            looked = self.devices.look(names.iter());
+            if lacks(&looked).is_empty() {
+                break;
+            }
+        }
+        looked
+    }
+
+    /// Takes what the disks say, where somebody has changed the group past this daemon, or a PV has come or gone. Whether `seen` is out of date.
+    pub(crate) fn catch_up(&self, seen: &Group) -> bool {
+        let _alone = lock(&self.changes);
+        let known = lock(&self.groups).iter().find(|known| known.text.uuid == seen.text.uuid).cloned();
+        let Some(known) = known.filter(|known| known.text.seqno == seen.text.seqno) else { return true };
+        let looked = self.look_at(&known);
+        // That another machine has taken it over is seen by its old system ID.
+        let is_other = |found: &VolumeGroup| {
+            let is_missing = |pv: &Pv| pv.flags.has(&Flags::MISSING);
+            found.system_id == known.text.system_id
+                && (found.seqno > known.text.seqno
+                    || found.seqno == known.text.seqno
+                        && !found.pvs.iter().map(is_missing).eq(known.text.pvs.iter().map(is_missing)))
+        };
+        if !looked.group(known.text.uuid).is_some_and(|found| is_other(&found.group)) {
+            return false;
+        }
+        let taken = self.take_over(known);
+        taken
+            .inspect_err(|e| {
+                tracing::error!("VG {} has changed, and its volumes have not: {e}", seen.text.name)
+            })
+            .is_ok()
+    }
+
+    /// Has a group be what the disks say. In words: a volume of it lies on a PV now that this node has not.
+    fn take_over(&self, known: Group) -> Result<Option<String>, Refused> {
+        let looked = self.look_at(&known);
+        let Some(text) = looked.group(known.text.uuid).map(|found| found.group.clone()) else {
+            if !known.pvs.is_empty() && known.pvs.keys().all(|pv| looked.place(*pv).is_some()) {
                 // It was removed.
                 let wish = Wish { text: known.text.clone(), pvs: known.pvs.clone(), wanted: BTreeMap::new() };
-                return self.turn(Some(known), wish, || Ok(()));
+                return self.turn(Some(known), wish, || Ok(None));
             }
             return Err(Refused::new(format!("VG {}: its devices cannot be read", known.text.name)));
         };
-        // It may have got devices that nothing of it was on here.
-        let mut all = names;
-        all.extend(text.pvs.iter().map(|pv| pv.device.clone()));
-        all.extend(
-            self.devices
-                .registry()
-                .names()
-                .into_iter()
-                .filter(|name| !name.starts_with(&format!("/dev/{}/", text.name))),
-        );
-        if text.pvs.iter().any(|pv| looked.place(pv.uuid).is_none()) {
-            looked = self.devices.look(all.iter());
-        }
         let mut wanted = known.wanted.clone();
         let visible = text.visible();
         wanted.retain(|uuid, _| {
             text.lvs.iter().zip(&visible).any(|(lv, visible)| lv.uuid == *uuid && *visible)
         });
         let pvs = self.open((&text, Some(&known)), &looked, &wanted)?;
-        self.turn(Some(known), Wish { text, pvs, wanted }, || Ok(()))
+        let lacks = text.lvs.iter().filter(|lv| wanted.contains_key(&lv.uuid)).find_map(|lv| {
+            let is_new =
+                |pv: &Uuid| !pvs.contains_key(pv) && !mapping::pvs(&known.text, &lv.name).contains(pv);
+            let pv = mapping::pvs(&text, &lv.name).into_iter().find(is_new)?;
+            Some(format!(
+                "{}/{} lies on PV {pv} now, which is missing here: that part gives errors until it comes",
+                text.name, lv.name
+            ))
+        });
+        self.turn(Some(known), Wish { text, pvs, wanted }, || Ok(lacks))
     }
 
     /// [`crate::api::ACTIVATE`], in the cluster too where the group is clustered: on all nodes, unless one alone is meant, or could use them.
@@ -333,15 +388,7 @@ impl Volumes {
 
     /// Where the PVs of a group are on this machine: in the registry, or where lvm.conf has them looked for.
     pub fn find(&self, group: &str) -> BTreeMap<String, String> {
-        let registered = self.devices().into_iter().filter(|device| device.passed_over.is_none());
-        let mut names: Vec<String> = registered.map(|device| device.name).collect();
-        let places = Conf::read(&self.root, None, &[])
-            .and_then(|conf| clvm_store::places::places(&conf, &[], &self.devices.below()));
-        match places {
-            Ok(places) => names.extend(places.iter().map(|place| place.path.to_string_lossy().into_owned())),
-            Err(e) => tracing::warn!("{e}: only devices of this daemon are looked at"),
-        }
-        let looked = self.devices.look(names.iter());
+        let looked = self.look_at_all();
         let pvs = looked.named(group).flat_map(|found| &found.group.pvs);
         let place =
             |pv: &Pv| Some((pv.uuid.to_string(), looked.devices[looked.place(pv.uuid)?].name().to_owned()));

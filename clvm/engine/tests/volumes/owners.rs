@@ -9,7 +9,7 @@ use clvm_metadata::vg::{Discards, Made};
 use clvm_store::commit::{Change, commit};
 use clvm_volume::choice::Choice;
 use clvm_volume::create::{Create, create};
-use clvm_volume::group::set_system_id;
+use clvm_volume::group::{set_system_id, tag_group};
 use clvm_volume::thin::{Content, CreatePool, CreateThin, create_pool, create_thin};
 use clvm_volume::{Amount, remove};
 use plinth_clvm_engine::api::{Activate, Commit, Deactivate};
@@ -132,7 +132,7 @@ fn what_another_node_uses_on_a_common_disk_is_refused() {
 
 #[test]
 fn a_pool_grows_before_it_is_full() {
-    let mut node = Node::new(&[100]);
+    let mut node = Node::new(&[32, 100]);
     let policy = "activation { thin_pool_autoextend_threshold=70 thin_pool_autoextend_percent=50 }\n";
     node.folder.put("/etc/lvm/lvm.conf", policy);
     node.create("vgx");
@@ -144,7 +144,7 @@ fn a_pool_grows_before_it_is_full() {
             chunk_size: 128,
             discards: Discards::Passdown,
             zero_new_blocks: true,
-            choice: Choice::all(group),
+            choice: Choice::all(group).only(&[0]),
         };
         create_pool(group, &wish, occasion)
     });
@@ -159,7 +159,14 @@ fn a_pool_grows_before_it_is_full() {
     let extents = |node: &Node| node.group("vgx").lv("pool").unwrap().extents();
     node.until("the pool has grown", |node| extents(node) == 6);
     assert!(node.active("pool").outlook.unwrap().contains("grows by 50% when it is 70% full"));
+    write_elsewhere(&node, &tag_group(&node.group("vgx"), &["elsewhere"], &[]).unwrap());
     // Whoever writes more than there is waits until there is more.
     (14..40).for_each(|mib| user.write(mib * MIB, &vec![7; MIB as usize], false).unwrap());
     node.until("it has grown again", |node| extents(node) >= 13);
+    // Onto a disk that nothing had open.
+    assert_eq!(user.read(39 * MIB, 512).unwrap()[..], [7; 512]);
+    drop(user);
+    node.deactivate("vgx").unwrap();
+    node.restart();
+    assert_eq!(node.look().survey.groups[0].findings, []);
 }
