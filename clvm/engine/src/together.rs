@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use clvm_metadata::vg::{Flags, PhysicalVolume as Pv, SegmentKind};
 use clvm_metadata::{LogicalVolume, Uuid, VolumeGroup};
+use clvm_store::lists::{self, List};
 use clvm_store::{Conf, Looked};
 use clvm_volume::mapping::{self, Role};
 
@@ -160,6 +161,14 @@ pub fn moved(old: &VolumeGroup, next: &VolumeGroup) -> Vec<Uuid> {
         }
     }
     old.lvs.iter().filter(|lv| moved.contains(&lv.name.as_str())).map(|lv| lv.uuid).collect()
+}
+
+/// What activates volumes of a clustered group on this node, beside others.
+pub(crate) fn here(looked: &Looked, text: &VolumeGroup) -> Activate {
+    let place =
+        |pv: &Pv| Some((pv.uuid.to_string(), looked.devices[looked.place(pv.uuid)?].name().to_owned()));
+    let devices = text.pvs.iter().filter_map(place).collect();
+    Activate { group: text.name.clone(), devices, share: Share::Local, ..Activate::default() }
 }
 
 impl Volumes {
@@ -386,13 +395,36 @@ impl Volumes {
         lock(&self.groups).iter().find(|known| known.text.name == group).map(|known| known.text.clone())
     }
 
-    /// Where the PVs of a group are on this machine: in the registry, or where lvm.conf has them looked for.
-    pub fn find(&self, group: &str) -> BTreeMap<String, String> {
+    /// Another node wants volumes of a clustered group active on all. A node that does not see the group is not meant: a replicated device is
+    /// two nodes', and others may be in their cluster, with groups of their own by the same name. Nor is one whose lvm.conf leaves them out.
+    ///
+    /// # Errors
+    /// An LV cannot be used here.
+    pub fn activate_too(&self, group: &str, volumes: &[String]) -> Result<(), Refused> {
         let looked = self.look_at_all();
-        let pvs = looked.named(group).flat_map(|found| &found.group.pvs);
-        let place =
-            |pv: &Pv| Some((pv.uuid.to_string(), looked.devices[looked.place(pv.uuid)?].name().to_owned()));
-        pvs.filter_map(place).collect()
+        let Some(text) = looked.named(group).map(|found| &found.group).find(|text| is_clustered(text)) else {
+            return Ok(());
+        };
+        let conf = Conf::read(&self.root, None, &[]).map_err(|e| Refused::new(e.to_string()))?;
+        let list = List::of(&conf, lists::VOLUMES);
+        let is_listed = |name: &&String| text.lv(name).is_none_or(|lv| list.admits(text, lv));
+        let volumes: Vec<String> = volumes.iter().filter(is_listed).cloned().collect();
+        if volumes.is_empty() {
+            return Ok(());
+        }
+        self.activate(&Activate { volumes, ..here(&looked, text) })
+    }
+
+    /// Another node wants them active nowhere.
+    ///
+    /// # Errors
+    /// Somebody uses one of them.
+    pub fn deactivate_too(&self, group: &str, volumes: &[String]) -> Result<(), Refused> {
+        if self.text(group).is_some_and(|text| !is_clustered(&text)) {
+            return Ok(());
+        }
+        let (group, volumes) = (group.to_owned(), volumes.to_vec());
+        self.deactivate(&Deactivate { group, volumes, is_local: true, is_lost: false }).map(drop)
     }
 
     /// Takes the right to use LVs of a group; gives what it was. None of them is taken where one is refused.

@@ -18,7 +18,6 @@ use std::time::{Duration, Instant};
 
 use base::{NODES_MAX, NodeId};
 use clvm_cluster::{Act, Asker, Everywhere, GROUP, QUESTIONS_MAX, Task};
-use clvm_engine::api::{Activate, Deactivate, Share};
 use clvm_engine::{Others, Refused, Volumes};
 use clvm_metadata::vg::Flags;
 use clvm_metadata::{LogicalVolume, Uuid, VolumeGroup};
@@ -425,20 +424,8 @@ fn carry_out(volumes: &Volumes, place: u64, task: Task) -> Result<(), Refused> {
             volumes.hold(uuid(&group)?, &names, place)
         }
         Task::Reload { group } => volumes.reload(uuid(&group)?, place),
-        Task::Activate { group, volumes: names } => {
-            let devices = volumes.find(&group);
-            if devices.is_empty() {
-                // This node does not see the group: a replicated device is two nodes', and others may be in their cluster.
-                return Ok(());
-            }
-            let wish =
-                Activate { group, volumes: names, devices, share: Share::Local, ..Activate::default() };
-            volumes.activate(&wish)
-        }
-        Task::Deactivate { group, volumes: names } => {
-            let wish = Deactivate { group, volumes: names, is_local: true, ..Deactivate::default() };
-            volumes.deactivate(&wish).map(drop)
-        }
+        Task::Activate { group, volumes: names } => volumes.activate_too(&group, &names),
+        Task::Deactivate { group, volumes: names } => volumes.deactivate_too(&group, &names),
     }
 }
 

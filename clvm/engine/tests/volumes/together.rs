@@ -106,16 +106,11 @@ impl Others for Line {
     }
 
     fn activate(&self, group: &str, volumes: &[String]) -> Vec<String> {
-        let (other, group, volumes) = (self.other(), group.to_owned(), volumes.to_vec());
-        let devices = other.find(&group);
-        let wish = Activate { group, volumes, devices, share: Share::Local, ..Activate::default() };
-        other.activate(&wish).err().map(|e| e.words).into_iter().collect()
+        self.other().activate_too(group, volumes).err().map(|e| e.words).into_iter().collect()
     }
 
     fn deactivate(&self, group: &str, volumes: &[String]) -> Vec<String> {
-        let (group, volumes) = (group.to_owned(), volumes.to_vec());
-        let wish = Deactivate { group, volumes, is_local: true, ..Deactivate::default() };
-        self.other().deactivate(&wish).err().map(|e| e.words).into_iter().collect()
+        self.other().deactivate_too(group, volumes).err().map(|e| e.words).into_iter().collect()
     }
 
     fn alone(&self, group: &VolumeGroup) -> Result<Box<dyn Send>, Refused> {
