@@ -25,6 +25,7 @@ use crate::growth::Growth;
 use crate::pools::of_text;
 use crate::refused::Refused;
 use crate::spec::{Leg, View, What, bytes_of};
+use crate::together::here;
 use crate::volumes::{Volumes, lock};
 
 /// Between two looks.
@@ -166,6 +167,12 @@ impl Volumes {
         let awaited = lock(&self.awaited).clone();
         for mut kept in awaited {
             let mut back = Vec::new();
+            // A PV that was not there has no name yet.
+            if kept.lacks_pvs {
+                let looked = self.look_at_all();
+                let found = kept.uuid.parse().ok().and_then(|uuid| looked.group(uuid));
+                kept.devices.extend(found.into_iter().flat_map(|found| here(&looked, &found.group).devices));
+            }
             let found = self.find_again(&kept);
             let found =
                 found.unwrap_or_else(|e| kept.volumes.iter().map(|v| (v.clone(), Err(e.clone()))).collect());

@@ -104,6 +104,8 @@ impl Volumes {
         if let Some(group) = before.or(next.as_ref()) {
             asked.others = self.others_of(group)?;
         }
+        // Who makes a group says what is active of it.
+        next.iter().filter(|_| before.is_none()).for_each(|next| self.note_started(next));
         let _changed = self.reserve_changed(&looked, before, next.as_ref())?;
         let others = asked.others.clone();
         if let (Some(before), true) = (before, others.is_some()) {

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use base::Root;
+use clvm_metadata::VolumeGroup;
 use clvm_metadata::vg::Flags;
 use serde::{Deserialize, Serialize};
 use state::{StateError, Stored};
@@ -10,7 +11,7 @@ use state::{StateError, Stored};
 use crate::api::{Activate, Share};
 use crate::group::{Group, Mode};
 
-/// The file. Where the machine starts anew, `vgchange -aay` decides.
+/// The file. Where the machine starts anew, `vgchange -aay` decides, or [`crate::start`].
 pub const FILE: &str = "/run/plinth/volumes.json";
 
 /// A group with volumes in use.
@@ -24,6 +25,9 @@ pub(crate) struct KeptGroup {
     /// Its system ID.
     #[serde(default)]
     pub owner: String,
+    /// Some are not among `devices`.
+    #[serde(default)]
+    pub lacks_pvs: bool,
     /// Why they are not in use now.
     #[serde(skip)]
     pub why: String,
@@ -47,6 +51,19 @@ impl Stored for Kept {
 }
 
 impl KeptGroup {
+    /// One without volumes.
+    pub fn new(text: &VolumeGroup, devices: BTreeMap<String, String>) -> KeptGroup {
+        KeptGroup {
+            name: text.name.clone(),
+            uuid: text.uuid.to_string(),
+            volumes: Vec::new(),
+            lacks_pvs: devices.len() < text.pvs.len(),
+            devices,
+            owner: text.system_id.clone().unwrap_or_default(),
+            why: String::new(),
+        }
+    }
+
     pub fn of(group: &Group) -> KeptGroup {
         let volume = |(uuid, mode): (&clvm_metadata::Uuid, &Mode)| {
             let lv = group.text.lvs.iter().find(|lv| lv.uuid == *uuid)?;
@@ -59,12 +76,8 @@ impl KeptGroup {
             others.map(|pv| (pv.uuid.to_string(), pv.device.clone())).collect();
         devices.extend(group.pvs.iter().map(|(uuid, pv)| (uuid.to_string(), pv.name.clone())));
         KeptGroup {
-            name: group.text.name.clone(),
-            uuid: group.text.uuid.to_string(),
             volumes: group.wanted.iter().filter_map(volume).collect(),
-            devices,
-            owner: group.text.system_id.clone().unwrap_or_default(),
-            why: String::new(),
+            ..KeptGroup::new(&group.text, devices)
         }
     }
 

@@ -26,11 +26,13 @@ mod pools;
 mod refused;
 mod rights;
 mod spec;
+mod start;
 mod together;
 mod volumes;
 
 pub use clerk::Clerk;
 pub use kept::FILE;
 pub use refused::Refused;
+pub use start::Start;
 pub use together::{Others, can_be_shared, is_clustered, is_recast, moved};
 pub use volumes::{Around, Stacked, Volumes};

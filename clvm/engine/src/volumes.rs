@@ -20,6 +20,7 @@ use crate::keepers::Keepers;
 use crate::kept::{self, KeptGroup};
 use crate::refused::Refused;
 use crate::spec::{What, check};
+use crate::start::Started;
 use crate::together::{Held, Others};
 
 /// How long who has a volume open may take to close it.
@@ -79,6 +80,7 @@ pub struct Volumes {
     pub(crate) contested: Mutex<BTreeMap<String, (String, String)>>,
     /// What grows by itself, as lvm.conf had it when it was read last.
     pub(crate) policies: Mutex<Policies>,
+    pub(crate) started: Mutex<Started>,
     /// Held by who writes the file of those that are in use.
     saves: Mutex<()>,
 }
@@ -97,6 +99,7 @@ impl Volumes {
     /// Those of a node with these devices. Nothing is active yet: see [`Volumes::restore`].
     pub fn new(root: Root, registry: Arc<Registry>, around: Arc<dyn Around>) -> Volumes {
         Volumes {
+            started: Mutex::new(Started::load(&root)),
             root,
             devices: Devices::new(registry, Arc::clone(&around)),
             keepers: Keepers::default(),
@@ -184,6 +187,7 @@ impl Volumes {
             self.give_back(&text, &rights);
         }
         turned?;
+        self.note_started(&text);
         self.check_told(&wish.group, &tables)
     }
 

@@ -18,7 +18,7 @@ use std::time::{Duration, Instant};
 
 use base::{NODES_MAX, NodeId};
 use clvm_cluster::{Act, Asker, Everywhere, GROUP, QUESTIONS_MAX, Task};
-use clvm_engine::{Others, Refused, Volumes};
+use clvm_engine::{Others, Refused, Start, Volumes};
 use clvm_metadata::vg::Flags;
 use clvm_metadata::{LogicalVolume, Uuid, VolumeGroup};
 use ha_dlm::{Mode, Refusal};
@@ -390,7 +390,19 @@ pub fn start(context: &Arc<Context>, volumes: &Arc<Volumes>) -> std::io::Result<
         std::thread::Builder::new().name(name.into()).spawn(body)?;
         Ok(jobs)
     };
+    let (starts, asked) = sync_channel(1);
+    let (own, context) = (Arc::clone(volumes), Arc::downgrade(context));
+    let body = move || {
+        let mut start = Start::default();
+        while asked.recv().is_ok() {
+            if let Some(context) = own.start_groups(&mut start).then(|| context.upgrade()).flatten() {
+                super::volumes::staff(&context, &own);
+            }
+        }
+    };
+    std::thread::Builder::new().name("volumes-start".into()).spawn(body)?;
     let driver = Driver {
+        starts,
         link: Arc::clone(&link),
         volumes: Arc::clone(volumes),
         machine: None,
@@ -442,6 +454,8 @@ struct Driver {
     owed: BTreeSet<String>,
     holds: SyncSender<Job>,
     changes: SyncSender<Job>,
+    /// Has somebody look for groups that are not active since the machine started.
+    starts: SyncSender<()>,
 }
 
 impl Driver {
@@ -464,6 +478,10 @@ impl Driver {
             };
             self.act(acts);
             self.end_late();
+            if self.link.may_act() {
+                // One that waits is enough.
+                let _ = self.starts.try_send(());
+            }
         }
         self.volumes.set_others(None);
         self.link.set_group(None);

@@ -1,0 +1,155 @@
+//! Clustered groups after the start of a machine. With `global/locking_type = 3` their volumes become active by themselves, as clvmd has it: as
+//! soon as the node may act and has the disks, and once.
+
+use std::collections::BTreeSet;
+use std::time::{Duration, Instant};
+
+use clvm_metadata::vg::Flags;
+use clvm_metadata::{LogicalVolume, Uuid, VolumeGroup};
+use clvm_store::Conf;
+use clvm_store::lists::{self, List};
+use clvm_store::look::Remark;
+use serde::{Deserialize, Serialize};
+use state::Stored;
+
+use crate::api::Activate;
+use crate::group::Mode;
+use crate::kept::{KeptGroup, KeptVolume};
+use crate::refused::Refused;
+use crate::together::here;
+use crate::volumes::{Volumes, lock};
+
+/// It is gone after a start of the machine, and there after one of the daemon.
+const FILE: &str = "/run/plinth/volumes-started.json";
+/// What did not work is tried again.
+const AGAIN: Duration = Duration::from_secs(5);
+
+/// UUIDs of clustered groups of which it is decided what is active here.
+#[derive(Default, Serialize, Deserialize)]
+pub(crate) struct Started(BTreeSet<String>);
+
+impl Stored for Started {
+    const VERSION: u32 = 1;
+}
+
+impl Started {
+    pub fn load(root: &base::Root) -> Started {
+        let read = state::read(&root.join(FILE));
+        let read = read.inspect_err(|e| {
+            tracing::error!("{e}: clustered groups are activated as after a start of the machine");
+        });
+        read.ok().flatten().unwrap_or_default()
+    }
+}
+
+/// What is remembered from look to look.
+#[derive(Debug, Default)]
+pub struct Start {
+    /// The node's devices at the last one.
+    devices: Option<Vec<String>>,
+    /// When that was, if something is left to do, and why.
+    failed: Option<(Instant, String)>,
+}
+
+impl Volumes {
+    /// Somebody has said what is active of a group.
+    pub(crate) fn note_started(&self, text: &VolumeGroup) {
+        let mut started = lock(&self.started);
+        if text.flags.has(&Flags::CLUSTERED)
+            && started.0.insert(text.uuid.to_string())
+            && let Err(e) = state::write(&self.root.join(FILE), &*started, 0o600)
+        {
+            tracing::error!("{e}: the next daemon activates all volumes of VG {}", text.name);
+        }
+    }
+
+    fn is_started(&self, group: Uuid) -> bool {
+        let uuid = group.to_string();
+        lock(&self.started).0.contains(&uuid) || lock(&self.awaited).iter().any(|kept| kept.uuid == uuid)
+    }
+
+    /// See the module; to be called now and then while the node may act. Whether it has looked at the disks.
+    pub fn start_groups(&self, start: &mut Start) -> bool {
+        let usable = self.devices().into_iter().filter(|device| device.passed_over.is_none());
+        let devices = Some(usable.map(|device| device.name).collect());
+        let is_again = start.failed.as_ref().is_some_and(|(when, _)| when.elapsed() >= AGAIN);
+        if devices == start.devices && !is_again {
+            return false;
+        }
+        start.devices = devices;
+        let failed = self.start_all().err().map(|e| e.words);
+        if let Some(why) =
+            failed.as_ref().filter(|why| start.failed.as_ref().is_none_or(|(_, old)| old != *why))
+        {
+            tracing::warn!("volumes of the cluster are not active yet: {why}");
+        }
+        start.failed = failed.map(|why| (Instant::now(), why));
+        true
+    }
+
+    fn start_all(&self) -> Result<(), Refused> {
+        let conf = Conf::read(&self.root, None, &[]).map_err(|e| Refused::new(e.to_string()))?;
+        if conf.text("global/locking_type") != "3" {
+            return Ok(());
+        }
+        let looked = self.look_at_all();
+        let mut done = looked
+            .remarks
+            .iter()
+            .find(|remark| matches!(remark, Remark::Silent(..)))
+            .map_or(Ok(()), |silent| Err(Refused::new(silent.to_string())));
+        for text in looked.survey.groups.iter().map(|found| &found.group) {
+            if text.flags.has(&Flags::CLUSTERED) && !self.is_started(text.uuid) {
+                done = self.start_group(&conf, text, &here(&looked, text)).and(done);
+            }
+        }
+        done
+    }
+
+    fn start_group(&self, conf: &Conf, seen: &VolumeGroup, wish: &Activate) -> Result<(), Refused> {
+        let _locked = self.others_of(seen)?.map(|others| others.lock(seen)).transpose()?;
+        let looked = self.devices.look(wish.devices.values());
+        let Some(text) = looked.group(seen.uuid).map(|found| &found.group) else { return Ok(()) };
+        // A command may have had the lock before.
+        if self.is_started(text.uuid) || text.flags.has(&Flags::EXPORTED) {
+            return Ok(());
+        }
+        let lists = [lists::VOLUMES, lists::AUTOMATIC].map(|setting| List::of(conf, setting));
+        let is_meant = |(lv, is_visible): &(&LogicalVolume, bool)| {
+            let is_left = text.flags.has(&Flags::NOAUTOACTIVATE)
+                || lv.flags.has(&Flags::NOAUTOACTIVATE)
+                || lv.flags.has(&Flags::ACTIVATION_SKIP);
+            *is_visible && !is_left && lists.iter().all(|list| list.admits(text, lv))
+        };
+        let volumes: Vec<String> =
+            text.lvs.iter().zip(text.visible()).filter(is_meant).map(|(lv, _)| lv.name.clone()).collect();
+        let degraded = conf.text("activation/activation_mode") != "complete";
+        let activate = |volumes: &[String]| {
+            self.activate(&Activate { volumes: volumes.to_vec(), degraded, ..wish.clone() })
+        };
+        if volumes.is_empty() || activate(&volumes).is_ok() {
+            self.note_started(text);
+            return Ok(());
+        }
+        // What another node has for itself stays there. What lacks a disk is waited for, as after a start of the daemon.
+        let mut waits = KeptGroup::new(text, wish.devices.clone());
+        for lv in volumes.iter().filter_map(|name| text.lv(name)) {
+            match activate(std::slice::from_ref(&lv.name)) {
+                Ok(()) => {}
+                Err(e) if e.is_busy => tracing::info!("{e}: it is not activated here"),
+                Err(e) => {
+                    let mode = Mode { degraded, ..Mode::default() };
+                    waits.volumes.push(KeptVolume { name: lv.name.clone(), uuid: lv.uuid.to_string(), mode });
+                    waits.why = e.words;
+                }
+            }
+        }
+        if !waits.volumes.is_empty() {
+            tracing::warn!("VG {}: volumes of it are waited for: {}", text.name, waits.why);
+            lock(&self.awaited).push(waits);
+            self.save();
+        }
+        self.note_started(text);
+        Ok(())
+    }
+}
