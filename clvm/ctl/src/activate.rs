@@ -116,7 +116,7 @@ pub fn activate(session: &mut Session<'_, '_>, world: &World, group: &VolumeGrou
 }
 
 /// As with lvmlockd: each node activates and deactivates for itself, and alone unless it says `-asy`.
-fn is_by_node(group: &VolumeGroup) -> bool {
+pub fn is_by_node(group: &VolumeGroup) -> bool {
     group.is_shared() && !group.flags.has(&Flags::CLUSTERED)
 }
 

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use clvm_engine::api;
 use clvm_metadata::commit::text_for;
-use clvm_metadata::survey::targets;
+use clvm_metadata::survey::{Group, targets};
 use clvm_metadata::vg::{Flags, Segment, SegmentKind};
 use clvm_metadata::{LogicalVolume, VolumeGroup};
 use clvm_store::backup::{Backups, Stamp};
@@ -17,7 +17,9 @@ use ha_locks::api::{About, Asks, GivesUp, Party, Wanted, Why};
 use ha_locks::waiter::{Round, Sign, Waiter};
 use serde::Deserialize;
 
+use crate::activate::is_by_node;
 use crate::daemon::Daemon;
+use crate::lost;
 use crate::session::{Done, Fail, Session};
 use crate::world::{View, World};
 
@@ -137,7 +139,11 @@ impl Session<'_, '_> {
             .flat_map(|name| world.looked.named(name))
             .filter_map(|found| cluster_lock(&found.group))
             .collect();
-        if shared.is_empty() || !is_locked {
+        // What a node gives up is in nobody's way, and it has to be able to stop without quorum.
+        let is_local = |found: &Group| self.given.value("activate") == Some("ln") || is_by_node(&found.group);
+        let is_leaving =
+            lost::is_leaving(self) && groups.iter().flat_map(|name| world.looked.named(name)).all(is_local);
+        if shared.is_empty() || !is_locked || is_leaving {
             return Ok((locks, world));
         }
         for lock in shared {
@@ -153,6 +159,9 @@ impl Session<'_, '_> {
     fn lock_in_cluster(&mut self, lock: &ClusterLock, limit: Duration) -> Done<(GivesUp, Sign)> {
         let ClusterLock { group, at, mode } = lock;
         let failed = |why: &dyn std::fmt::Display| Fail::failed(format!("Cannot lock VG {group}: {why}"));
+        if let Some(why) = self.lost_quorum() {
+            return Err(failed(&why));
+        }
         let sign = Sign::new().map_err(|e| failed(&e))?;
         let (began, mut waiter, mut is_told) = (Instant::now(), Waiter::default(), false);
         loop {
@@ -187,6 +196,35 @@ impl Session<'_, '_> {
             if began.elapsed() >= most {
                 return Err(failed(&why));
             }
+        }
+    }
+
+    /// The same where that has lasted longer than a change of members does: nobody waits for it.
+    pub fn lost_quorum(&self) -> Option<String> {
+        let suspended: Option<u64> = self.t.ask(api::SUSPENDED, &(), tool::QUICK).ok()?;
+        suspended.filter(|ms| Duration::from_millis(*ms) >= SUSPENDED_MAX).and_then(|_| self.lacks_quorum())
+    }
+
+    /// Whether `global/locking_type` lets groups be changed.
+    fn check_locking(&mut self, group: &VolumeGroup) -> Done {
+        let refused = |why: &str| Err(Fail::failed(format!("Cannot change VG {}: {why}.", group.name)));
+        match self.conf.text("global/locking_type").as_str() {
+            _ if self.conf.is_on("global/metadata_read_only") => refused("global/metadata_read_only is set"),
+            kind @ ("4" | "5") => refused(&format!("global/locking_type {kind} is read-only")),
+            "3" if !group.is_shared()
+                && self.t.ask::<Cluster>("cluster.status", &(), tool::QUICK).is_err() =>
+            {
+                if !self.conf.is_on("global/fallback_to_local_locking") {
+                    return refused(
+                        "this node is in no cluster, global/locking_type is 3, and fallback_to_local_locking is off",
+                    );
+                }
+                self.warn_later(
+                    "WARNING: Falling back to local file-based locking: this node is in no cluster.",
+                );
+                Ok(())
+            }
+            _ => Ok(()),
         }
     }
 
@@ -282,12 +320,7 @@ impl Session<'_, '_> {
         if self.is_test() {
             return Ok(());
         }
-        if self.conf.is_on("global/metadata_read_only") {
-            return Err(Fail::failed(format!(
-                "Cannot change VG {}: global/metadata_read_only is set.",
-                group.name
-            )));
-        }
+        self.check_locking(group)?;
         let made = self.made();
         let line = self.line.clone();
         let stamp = Stamp { made: &made, local: self.local, command: &line };

@@ -21,6 +21,8 @@ pub const ACTIVATE: &str = "volumes.activate";
 pub const DEACTIVATE: &str = "volumes.deactivate";
 /// What is active, with the LVs that others lie on: a list of [`Active`].
 pub const LIST: &str = "volumes.list";
+/// For how many milliseconds this node has not been allowed to act in its cluster; null: it may, or has none.
+pub const SUSPENDED: &str = "volumes.suspended";
 
 /// Bytes of one [`READ`] or [`WRITE`].
 pub const PIECE_BYTES_MAX: u64 = 1 << 20;

@@ -76,6 +76,8 @@ struct Link {
     claims: Mutex<BTreeMap<(Uuid, Uuid), Claim>>,
     /// While there may be claims: whoever takes their locks over finds nothing of this node under way.
     relies: Mutex<Option<Relies>>,
+    /// Since when this node may not act.
+    suspended: Mutex<Option<Instant>>,
 }
 
 impl Link {
@@ -343,6 +345,13 @@ pub struct Together {
     thread: Option<JoinHandle<()>>,
 }
 
+impl Together {
+    /// For how long this node has not been allowed to act.
+    pub fn suspended(&self) -> Option<Duration> {
+        lock(&self.link.suspended).map(|since| since.elapsed())
+    }
+}
+
 impl Drop for Together {
     fn drop(&mut self) {
         self.link.put(Input::Stop);
@@ -364,6 +373,7 @@ pub fn start(context: &Arc<Context>, volumes: &Arc<Volumes>) -> std::io::Result<
         stay: AtomicU64::default(),
         claims: Mutex::default(),
         relies: Mutex::default(),
+        suspended: Mutex::new(Some(Instant::now())),
     });
     let worker = |name: &str| -> std::io::Result<SyncSender<Job>> {
         let (jobs, work) = sync_channel::<Job>(JOBS_MAX);
@@ -511,6 +521,13 @@ impl Driver {
     fn hear(&mut self, news: &News) -> Vec<Act> {
         let Some((machine, group, _)) = &mut self.machine else { return Vec::new() };
         let acts = machine.hear(news);
+        match news {
+            News::Active { .. } => *lock(&self.link.suspended) = None,
+            News::Suspended | News::Evicted { .. } | News::Ended { .. } => {
+                _ = lock(&self.link.suspended).get_or_insert_with(Instant::now);
+            }
+            _ => {}
+        }
         match news {
             News::Active { .. } => {
                 self.link.set_group(Some(Arc::clone(group)));

@@ -174,7 +174,16 @@ impl Part for LogicalVolumes {
     }
 
     fn operations(&self) -> &'static [&'static str] {
-        &[api::DEVICES, api::READ, api::WRITE, api::COMMIT, api::ACTIVATE, api::DEACTIVATE, api::LIST]
+        &[
+            api::DEVICES,
+            api::READ,
+            api::WRITE,
+            api::COMMIT,
+            api::ACTIVATE,
+            api::DEACTIVATE,
+            api::LIST,
+            api::SUSPENDED,
+        ]
     }
 
     /// Reports read which PVs there are, and of what groups: that, and no data.
@@ -187,6 +196,11 @@ impl Part for LogicalVolumes {
         let answered = match question.op {
             api::DEVICES => return answer(volumes.devices()),
             api::LIST => return answer(volumes.list()),
+            api::SUSPENDED => {
+                let suspended =
+                    lock(&context.state::<State>()).together.as_ref().and_then(Together::suspended);
+                return answer(suspended.map(|time| time.as_millis() as u64));
+            }
             api::READ => {
                 let piece = question.body()?;
                 let read =
