@@ -84,6 +84,7 @@ static COMMANDS: &[Command] = &[
     tool("lvcreate", "makes an LV", clvm_ctl::lvcreate),
     tool("lvdisplay", "shows LVs in full", clvm_ctl::lvdisplay),
     tool("lvextend", "adds room to an LV", clvm_ctl::lvextend),
+    tool("lvmconf", "sets the type of locking in lvm.conf", clvm_ctl::lvmconf),
     tool("lvmconfig", "shows settings", clvm_ctl::lvmconfig),
     tool("lvmdevices", "shows the devices that are looked at", clvm_ctl::lvmdevices),
     tool("lvreduce", "takes room from an LV", clvm_ctl::lvreduce),

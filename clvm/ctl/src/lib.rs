@@ -56,7 +56,7 @@ macro_rules! commands {
 }
 
 commands! {
-    lvchange lvconvert lvcreate lvdisplay lvextend lvmconfig lvmdevices lvreduce lvremove lvrename lvresize lvs lvscan
+    lvchange lvconvert lvcreate lvdisplay lvextend lvmconf lvmconfig lvmdevices lvreduce lvremove lvrename lvresize lvs lvscan
     pvchange pvck pvcreate pvdisplay pvmove pvremove pvresize pvs pvscan
     vgcfgbackup vgcfgrestore vgchange vgck vgcreate vgdisplay vgexport vgextend vgimport vgreduce vgremove vgrename vgs vgscan
 }

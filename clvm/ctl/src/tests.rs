@@ -379,6 +379,27 @@ fn a_machine_with_tags_activates_what_has_one_of_them() {
     assert!(is_left_out("tags { other { } web1 { host_list = [ \"elsewhere\" ] } }"));
 }
 
+#[test]
+fn the_type_of_locking_is_set_and_heeded() {
+    let machine = Machine::new(1);
+    machine.does("vgcreate vg %0");
+    machine.does("lvmconf --enable-cluster");
+    assert_eq!(machine.does("lvmconfig global/locking_type"), "locking_type=3\n");
+    let change =
+        |settings: &str| machine.says(&format!("vgchange --addtag a --config global{{{settings}}} vg"), "");
+    let (code, _, err) = change("");
+    assert_eq!((code, err.contains("Falling back to local file-based locking")), (0, true), "{err}");
+    for (settings, words) in
+        [("fallback_to_local_locking=0", "in no cluster"), ("locking_type=4", "read-only")]
+    {
+        let (code, _, err) = change(settings);
+        assert_eq!((code, err.contains(words)), (5, true), "{err}");
+    }
+    machine.does("lvmconf --disable-cluster");
+    machine.does("vgchange --deltag a vg");
+    assert_eq!(machine.says("lvmconf", "").0, 3);
+}
+
 /// A node daemon, as far as these commands know one: volumes are active by name, and their bytes are those of a file.
 struct Node {
     root: base::Root,

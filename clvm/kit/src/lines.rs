@@ -46,6 +46,7 @@ const POOL: &[&str] =
 /// Commands that never write to a disk.
 pub const READERS: &[&str] = &[
     "lvdisplay",
+    "lvmconf",
     "lvmconfig",
     "lvmdevices",
     "lvs",

@@ -134,6 +134,9 @@ fn without_hyphens(args: &[String]) -> Vec<String> {
         is_over |= arg == "--";
         let Some(long) = arg.strip_prefix("--").filter(|_| !is_over) else { return arg.clone() };
         let (name, value) = long.split_at(long.find('=').unwrap_or(long.len()));
+        if OPTIONS.iter().any(|opt| opt.name() == name) {
+            return arg.clone();
+        }
         format!("--{}{value}", name.replace('-', ""))
     };
     args.iter().map(one).collect()

@@ -86,9 +86,13 @@ options! {
     "deviceidtype" ' ' Text, "";
     "devices" ' ' Text, "looks at these devices alone; may be repeated, or a list";
     "devicesfile" ' ' Text, "";
+    "disable-cluster" ' ' Nothing, "locking_type 1: clustered groups are activated by commands alone";
+    "disable-halvm" ' ' Nothing, "locking_type 1";
     "discards" ' ' Text, "passdown, nopassdown or ignore: what a pool does with them";
     "driverloaded" ' ' YesNo, "n: does not ask what is active, and activates nothing";
     "dump" ' ' Text, "headers, metadata, metadata_all or metadata_search: what is on the device";
+    "enable-cluster" ' ' Nothing, "locking_type 3: clustered groups are activated after a start of the machine";
+    "enable-halvm" ' ' Nothing, "locking_type 1: for groups that fail over by tags or system IDs";
     "errorwhenfull" ' ' YesNo, "whether writes fail at once when a pool is full";
     "exported" 'e' Nothing, "only those of exported groups";
     "extents" 'l' Extents, "size in extents, or in percent of VG, FREE, PVS, LV or ORIGIN";
@@ -138,6 +142,7 @@ options! {
     "minrecoveryrate" ' ' Size('k'), "KiB a second: they get that much also beside users";
     "mirrorlog" ' ' Text, "";
     "mirrors" 'm' SignedNumber, "copies beside the first one";
+    "mirrorservice" ' ' Nothing, "";
     "mirrorsonly" ' ' Nothing, "";
     "mknodes" ' ' Nothing, "";
     "monitor" ' ' YesNo, "";
@@ -189,6 +194,7 @@ options! {
     "segments" ' ' Nothing, "a line for each segment";
     "select" 'S' Text, "only those of which this is true, as in lv_size>1g; help shows more";
     "separator" ' ' Text, "stands between columns";
+    "services" ' ' Nothing, "";
     "setactivationskip" 'k' YesNo, "whether the LV is usually skipped";
     "setautoactivation" ' ' YesNo, "whether it is activated at boot";
     "setphysicalvolumesize" ' ' Size('m'), "uses so much of the device";
@@ -205,6 +211,7 @@ options! {
     "splitmirrors" ' ' Number, "";
     "splitsnapshot" ' ' Nothing, "";
     "startpoll" ' ' Nothing, "";
+    "startstopservices" ' ' Nothing, "";
     "stripes" 'i' Number, "stripes, each on a PV of its own";
     "stripesize" 'I' Size('k'), "what goes to a stripe before the next one has its turn";
     "swapmetadata" ' ' Nothing, "";
