@@ -400,6 +400,20 @@ fn the_type_of_locking_is_set_and_heeded() {
     assert_eq!(machine.says("lvmconf", "").0, 3);
 }
 
+#[test]
+fn settings_without_an_effect_are_named_and_no_others() {
+    let machine = Machine::new(1);
+    let set = "--config 'activation/thin_pool_autoextend_threshold=70 allocation/thin_pool_chunk_size=256 log/verbose=1'";
+    assert!(
+        machine
+            .does(&format!("lvmconfig --validate {set}"))
+            .starts_with("  Without an effect here: log/verbose\n")
+    );
+    machine.does("vgcreate vg %0");
+    machine.does(&format!("lvcreate -an -T -l 2 {set} vg/pool"));
+    assert_eq!(machine.does("lvs --noheadings -o chunk_size vg/pool"), "  256.00k\n");
+}
+
 /// A node daemon, as far as these commands know one: volumes are active by name, and their bytes are those of a file.
 struct Node {
     root: base::Root,

@@ -154,6 +154,11 @@ impl Volumes {
 
     /// Activates what was in use when the daemon before this one ended.
     pub fn restore(&self) {
+        if let Ok(conf) = Conf::read(&self.root, None, &[])
+            && !conf.idle().is_empty()
+        {
+            tracing::info!("lvm.conf: without an effect here: {}", conf.idle().join(", "));
+        }
         match crate::kept::load(&self.root) {
             Ok(groups) => *lock(&self.awaited) = groups,
             Err(e) => tracing::error!("{e}: `vgchange -ay` activates volumes again"),

@@ -366,11 +366,15 @@ fn new_pool(session: &mut Session<'_, '_>, group: &VolumeGroup, wish: &Wish) -> 
         .map_or_else(|| session.conf.text("allocation/thin_pool_discards"), str::to_owned);
     let discards = Discards::ALL.into_iter().find(|known| known.name() == discards);
     let discards = discards.ok_or_else(|| session.usage("Discards are passdown, nopassdown or ignore."))?;
+    let set = session.conf.number("allocation/thin_pool_chunk_size").ok().filter(|kib| *kib > 0);
+    let usual_chunk = set.map_or(clvm_volume::thin::CHUNK_SIZE, |kib| {
+        u32::try_from(kib.saturating_mul(2)).unwrap_or(u32::MAX)
+    });
     let wish = CreatePool {
         name: wish.name.as_deref(),
         size,
         metadata_size: given.sectors("poolmetadatasize", 'm').map(Amount::Sectors),
-        chunk_size: chunk(session, clvm_volume::thin::CHUNK_SIZE),
+        chunk_size: chunk(session, usual_chunk),
         discards,
         zero_new_blocks: given.is_yes("zero").unwrap_or(session.conf.is_on("allocation/thin_pool_zero")),
         choice,
