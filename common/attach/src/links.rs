@@ -1,5 +1,5 @@
 //! Names of attached disks below /dev/disk, where programs look for them: those that udev gives to disks of the kernel, partitions
-//! included.
+//! included. A logical volume has lvm2's: `/dev/VG/LV` and `/dev/mapper/VG-LV`.
 //!
 //! A name that is there already is somebody else's and stays. What was made is written down first, so that the next daemon takes
 //! away what is left of a dead one. Where that was lost (/run of a container), a name is known to be left over by its device: udev
@@ -94,7 +94,7 @@ impl Links {
         self.0.table.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Gives `device` those of `names` that are below /dev/disk, with what follows from them, and takes others away from it.
+    /// Gives `device` those of `names` that are below /dev/disk or of a logical volume, with what follows from them, and takes others away from it.
     pub fn set<'a>(&self, device: &Path, names: impl IntoIterator<Item = &'a str>) {
         let names: BTreeSet<PathBuf> = names.into_iter().flat_map(links_for).collect();
         let mut table = self.table();
@@ -116,9 +116,9 @@ impl Links {
 
     /// Names that are there and lead to `device`.
     pub fn of(&self, device: &Path) -> Vec<PathBuf> {
-        let wanted = target(device);
         let there = |(link, to): (&PathBuf, &PathBuf)| {
-            (*to == wanted && fs::read_link(link).is_ok_and(|to| to == wanted)).then(|| link.clone())
+            (to.file_name() == device.file_name() && fs::read_link(link).is_ok_and(|now| now == *to))
+                .then(|| link.clone())
         };
         self.table().made.iter().filter_map(there).collect()
     }
@@ -143,7 +143,12 @@ impl Links {
         for (device, names) in &table.names {
             let parts = self.partitions(device);
             for name in names {
-                let link = self.0.disk.join(name);
+                let (link, up) = match name.strip_prefix("..") {
+                    Ok(name) => (self.0.disk.with_file_name(name), ".."),
+                    Err(_) => (self.0.disk.join(name), "../.."),
+                };
+                // As udev writes it.
+                let target = |device: &Path| Path::new(up).join(device.file_name().unwrap_or_default());
                 wanted.extend(parts.iter().map(|(number, part)| {
                     let mut link = link.clone().into_os_string();
                     link.push(format!("-part{number}"));
@@ -190,7 +195,11 @@ impl Links {
     /// Leads to a loop or network block device that is no attachment, or one of ours: whose names are in the table then.
     fn is_left_over(&self, link: &Path, ours: &BTreeMap<PathBuf, BTreeSet<PathBuf>>) -> bool {
         let Ok(to) = fs::read_link(link) else { return false };
-        let Some(name) = to.strip_prefix("../..").ok().and_then(Path::to_str) else { return false };
+        let Some(name) =
+            to.strip_prefix("../..").or_else(|_| to.strip_prefix("..")).ok().and_then(Path::to_str)
+        else {
+            return false;
+        };
         let whole = |kind: &str| {
             let number: String = name.strip_prefix(kind)?.chars().take_while(char::is_ascii_digit).collect();
             (!number.is_empty()).then(|| self.0.sys.join(format!("{kind}{number}")))
@@ -221,11 +230,6 @@ impl Links {
     }
 }
 
-/// `../../loop3`, as udev writes it.
-fn target(device: &Path) -> PathBuf {
-    Path::new("../..").join(device.file_name().unwrap_or_default())
-}
-
 fn remove(link: &Path) {
     if let Err(e) = fs::remove_file(link) {
         tracing::warn!("{} stays: {e}", link.display());
@@ -237,7 +241,7 @@ fn remove(link: &Path) {
 /// The links of a device called `name`, below /dev/disk: none for other names. What a target says of itself is in it.
 fn links_for(name: &str) -> Vec<PathBuf> {
     let Some((kind, own)) = name.strip_prefix("/dev/disk/").and_then(|rest| rest.split_once('/')) else {
-        return Vec::new();
+        return links_of_volume(name);
     };
     if !matches!(kind, "by-id" | "by-path") || matches!(own, "" | "." | "..") {
         return Vec::new();
@@ -249,6 +253,21 @@ fn links_for(name: &str) -> Vec<PathBuf> {
     let wwn = naa.filter(|id| id.bytes().all(|b| b.is_ascii_hexdigit())).map(|id| format!("wwn-0x{id}"));
     let wwn = wwn.filter(|_| kind == "by-id");
     std::iter::once(own).chain(wwn).map(|own| Path::new(kind).join(own)).collect()
+}
+
+/// Those of `/dev/VG/LV`, as seen from /dev/disk.
+fn links_of_volume(name: &str) -> Vec<PathBuf> {
+    let is_name = |part: &str| {
+        !matches!(part, "" | "." | "..")
+            && part.chars().all(|c| c.is_ascii_alphanumeric() || "+-._".contains(c))
+    };
+    match name.strip_prefix("/dev/").and_then(|rest| rest.split_once('/')) {
+        Some((group, volume)) if is_name(group) && is_name(volume) => {
+            let mapped = [group, volume].map(|part| part.replace('-', "--")).join("-");
+            vec![format!("../{group}/{volume}").into(), format!("../mapper/{mapped}").into()]
+        }
+        _ => Vec::new(),
+    }
 }
 
 #[cfg(test)]
@@ -313,6 +332,18 @@ mod tests {
         links.keep_only(&[]);
         assert!(!rig.0.path().join("dev/disk").exists());
         assert!(links.of(device).is_empty());
+    }
+
+    #[test]
+    fn a_logical_volume_has_the_names_of_lvm2() {
+        let rig = Rig(tempfile::tempdir().unwrap());
+        let (links, device) = (rig.start(), Path::new("/dev/loop3"));
+        links.set(device, ["/dev/my-vg/home", "/dev/drbd0", "/dev/drbd/by-res/r0", "/dev/../etc"]);
+        let all = ["dev/mapper/my--vg-home", "dev/my-vg/home"].map(|link| rig.0.path().join(link));
+        assert_eq!(links.of(device), all);
+        assert_eq!(fs::read_link(&all[1]).unwrap(), Path::new("../loop3"));
+        links.set(device, []);
+        assert!(!rig.0.path().join("dev/my-vg").exists());
     }
 
     #[test]

@@ -180,6 +180,10 @@ impl Attached {
 
     /// Gives a block device the names that its disk has in the registry.
     fn name(&self, a: &Attachment) {
+        // The path of a file may look like the name of a volume.
+        if self.files().contains(&a.name) {
+            return;
+        }
         self.links.set(&a.path, names_of(&self.registry, &a.name).iter().map(String::as_str));
     }
 
