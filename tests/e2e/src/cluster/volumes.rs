@@ -1,26 +1,28 @@
 //! The walk of a two-node cluster: a volume group on a device that both nodes have, changed from either side.
 
-use std::fs::OpenOptions;
+use std::collections::BTreeSet;
+use std::fs::{File, OpenOptions};
+use std::io::{Seek, SeekFrom};
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::Path;
-use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use interop::command::until;
 use interop::star::STORAGE;
+use interop::target::tail;
 
 use super::World;
 use super::dual::{BLOCK, DISK_MIB, aligned, both_say, drbdadm, prepare, whole};
+use super::log::Line;
 use super::rig::{Cluster, Member, PATIENCE, Plan};
 use super::storage::Storage;
 use crate::daemon::Tmpfs;
 
 const NODES: [u8; 2] = [1, 2];
-/// Only the replicated device: the machine that runs this has disks of its own.
-const CONF: &str =
-    "devices {\n    global_filter = [ \"a|^/dev/drbd|\", \"r|.*|\" ]\n}\nglobal {\n    locking_type = 3\n}\n";
 /// Volumes that each node makes while the other one does the same.
 const STORM: u32 = 6;
+/// A place in the extents that the volume gets.
+const LAST: u64 = 11 << 20;
 
 /// Names of all LVs that a node sees, with an `a` behind those that are active there.
 fn volumes(member: &Member) -> Result<Vec<String>> {
@@ -38,42 +40,57 @@ fn both_see(cluster: &Cluster<'_>, expected: &[&str]) -> Result<()> {
     Ok(())
 }
 
-/// The size of a volume's device on a node.
-fn bytes(member: &Member, name: &str) -> Result<u64> {
-    let devices: serde_json::Value = serde_json::from_str(&member.ok("plinth devices --json")?)?;
-    let has = |device: &&serde_json::Value| device["name"] == format!("/dev/vg0/{name}");
-    let found = devices.as_array().context("a list")?.iter().find(has);
-    let found = found.with_context(|| format!("{} has no device of {name}: {devices}", member.name()))?;
-    found["size_bytes"].as_u64().context("a size")
+/// Attaches the volume that both have.
+fn attach(member: &Member) -> Result<File> {
+    let path = member.ok("plinth attach /dev/vg0/shared")?;
+    let flags = (rustix::fs::OFlags::DIRECT | rustix::fs::OFlags::DSYNC).bits().cast_signed();
+    OpenOptions::new().read(true).write(true).custom_flags(flags).open(path.trim()).context(path)
 }
 
-/// What one node writes to a volume, the other one reads.
-fn carries(from: &Member, to: &Member, words: &str) -> Result<()> {
-    let path = |member: &Member| -> Result<String> {
-        Ok(member.ok("plinth attach /dev/vg0/shared")?.trim().to_owned())
-    };
-    let (there, here) = (path(from)?, path(to)?);
-    let open = |path: &str| {
-        let flags = (rustix::fs::OFlags::DIRECT | rustix::fs::OFlags::DSYNC).bits().cast_signed();
-        OpenOptions::new()
-            .read(true)
-            .write(true)
-            .custom_flags(flags)
-            .open(path)
-            .with_context(|| path.to_owned())
-    };
+fn detach(member: &Member) -> Result<()> {
+    member.ok("plinth detach /dev/vg0/shared").map(drop)
+}
+
+fn write(device: &File, at: u64, byte: u8) -> Result<()> {
+    let mut room = vec![byte; 2 * BLOCK];
+    device.write_all_at(aligned(&mut room), at).with_context(|| format!("a write at {at}"))
+}
+
+fn has(device: &File, at: u64, byte: u8) -> Result<()> {
     let mut room = vec![0; 2 * BLOCK];
     let block = aligned(&mut room);
-    block[..words.len()].copy_from_slice(words.as_bytes());
-    open(&there)?.write_all_at(block, 0)?;
-    block.fill(0);
-    open(&here)?.read_exact_at(block, 0)?;
-    ensure!(block.starts_with(words.as_bytes()), "{} does not read what was written", to.name());
-    from.ok("plinth detach /dev/vg0/shared")?;
-    to.ok("plinth detach /dev/vg0/shared").map(drop)
+    device.read_exact_at(block, at).with_context(|| format!("a read at {at}"))?;
+    ensure!(*block == [byte; BLOCK], "at {at} is {:?}, not {byte}", &block[..8]);
+    Ok(())
 }
 
-fn is_refused(member: &Member, command: &str, words: &str) -> Result<()> {
+/// What one node writes, the other one reads: also in extents that the volume gets while both have it open.
+fn extended(cluster: &Cluster<'_>) -> Result<()> {
+    let (one, two) = (attach(cluster.member(1))?, attach(cluster.member(2))?);
+    write(&one, 0, 1)?;
+    has(&two, 0, 1)?;
+    cluster.member(1).ok("lvextend -L 12M vg0/shared")?;
+    let devices: serde_json::Value = serde_json::from_str(&cluster.member(2).ok("plinth devices --json")?)?;
+    let is_it =
+        |device: &serde_json::Value| device["name"] == "/dev/vg0/shared" && device["size_bytes"] == 12 << 20;
+    ensure!(
+        devices.as_array().is_some_and(|all| all.iter().any(is_it)),
+        "the other node has another size: {devices}"
+    );
+    // The kernel hears of it a moment later.
+    for mut device in [&one, &two] {
+        until(PATIENCE, "the block device has grown", || {
+            Ok((device.seek(SeekFrom::End(0))? == 12 << 20).then_some(()))
+        })?;
+    }
+    write(&two, LAST, 2)?;
+    has(&one, LAST, 2)?;
+    drop((one, two));
+    cluster.members.iter().try_for_each(detach)
+}
+
+/// The command fails, and says that.
+pub fn is_refused(member: &Member, command: &str, words: &str) -> Result<()> {
     let refused = member.run(command)?;
     let text = refused.text();
     ensure!(refused.code == Some(5) && text.contains(words), "{command} on {}: {text}", member.name());
@@ -87,7 +104,15 @@ fn rights(cluster: &Cluster<'_>) -> Result<()> {
     both_see(cluster, &["shared:a"])?;
     two.ok("lvchange -aln vg0/shared")?;
     one.ok("lvchange -aey vg0/shared")?;
-    for command in ["lvchange -aly vg0/shared", "lvremove -f vg0/shared", "lvreduce -f -L 8M vg0/shared"] {
+    one.ok("lvchange --refresh vg0/shared")?;
+    for command in [
+        "lvchange -aly vg0/shared",
+        "lvremove -f vg0/shared",
+        "lvreduce -f -L 8M vg0/shared",
+        "vgchange -cn vg0",
+        "vgrename vg0 other",
+        "vgexport vg0",
+    ] {
         is_refused(two, command, "in use on node 1")?;
     }
     is_refused(two, "vgremove -f vg0", "in use on node 1")?;
@@ -106,30 +131,123 @@ fn renamed(cluster: &Cluster<'_>) -> Result<()> {
     two.ok("lvrename vg0 other shared").map(drop)
 }
 
-fn start(cluster: &Cluster<'_>) -> Result<()> {
+/// Both disks are the same, and neither node is primary.
+fn pair(cluster: &Cluster<'_>) -> Result<()> {
     for member in &cluster.members {
         drbdadm(member, "-- --force create-md r0")?;
         drbdadm(member, "up r0")?;
     }
     both_say(cluster, "cstate", "Connected")?;
     drbdadm(cluster.member(1), "-- --clear-bitmap new-current-uuid r0")?;
-    both_say(cluster, "dstate", "UpToDate/UpToDate")?;
-    for member in &cluster.members {
-        drbdadm(member, "primary r0")?;
-    }
-    whole(cluster)
+    both_say(cluster, "dstate", "UpToDate/UpToDate")
 }
 
+/// No filter: each node looks at the folder of its own disk, and at none of the machine that runs this.
 fn settings(dir: &Path) -> Result<()> {
     for id in NODES {
         let etc = dir.join(id.to_string()).join("root/etc/lvm");
         std::fs::create_dir_all(&etc)?;
-        std::fs::write(etc.join("lvm.conf"), CONF)?;
+        let disks = dir.join(format!("disk{id}"));
+        std::fs::write(etc.join("lvm.conf"), format!("devices {{ scan = [ \"{}\" ] }}\n", disks.display()))?;
     }
     Ok(())
 }
 
-/// A group that both nodes use: made, extended, changed by both at once, and by one after the other one died with its lock.
+/// The disks below have the PV's sectors, too. A primary has it once, and a secondary has nothing, and nothing to complain of.
+fn only_primaries_have_it(cluster: &Cluster<'_>, dir: &Path) -> Result<()> {
+    let (one, two) = (cluster.member(1), cluster.member(2));
+    for (member, expected) in [(one, "/dev/drbd0"), (two, "")] {
+        let said = member.run("pvs -a --noheadings -o pv_name")?;
+        ensure!(said.ok() && said.text().trim() == expected, "pvs on {}: {}", member.name(), said.text());
+    }
+    let below = dir.join("disk2/image");
+    is_refused(two, &format!("pvremove -ff -y {}", below.display()), "/dev/drbd0 lies on it")?;
+    is_refused(two, "pvcreate -ff -y /dev/drbd0", "secondary")?;
+    is_refused(two, "lvcreate -an -l1 vg0", "not found")
+}
+
+/// Both at once: none is lost, none is there twice. Gives their names.
+fn storms(cluster: &Cluster<'_>) -> Result<Vec<String>> {
+    let names = |id: u8| (0..STORM).map(move |n| format!("v{id}{n}"));
+    std::thread::scope(|scope| {
+        let storm = |member: &Member| {
+            names(member.id)
+                .try_for_each(|name| member.ok(&format!("lvcreate -an -l1 -n {name} vg0")).map(drop))
+        };
+        let all: Vec<_> = cluster.members.iter().map(|member| scope.spawn(move || storm(member))).collect();
+        all.into_iter().try_for_each(|one| one.join().map_err(|_| anyhow::anyhow!("a storm panicked"))?)
+    })?;
+    let names: Vec<String> = NODES.into_iter().flat_map(names).collect();
+    let inactive: Vec<String> = names.iter().map(|name| format!("{name}:")).collect();
+    both_see(
+        cluster,
+        &std::iter::once("shared:a").chain(inactive.iter().map(String::as_str)).collect::<Vec<_>>(),
+    )?;
+    let places = cluster.member(2).ok("lvs --noheadings -o seg_pe_ranges vg0")?;
+    let apart: BTreeSet<&str> = places.lines().collect();
+    ensure!(apart.len() == places.lines().count(), "extents are given twice:\n{places}");
+    Ok(names)
+}
+
+/// The first node dies with the group's lock, while a command of the other one waits for it.
+fn dies_with_the_lock(cluster: &mut Cluster<'_>, dir: &Path) -> Result<()> {
+    let program = ["lock", "--lockspace", "clvmd", "V_vg0", "--", "sleep", "600"];
+    let holder = cluster.member(1).node.plinth(&program)?.background(&dir.join("holder.log"))?;
+    let names = |words: &str| {
+        until(PATIENCE, &format!("the lock's holders and waiters have {words}"), || {
+            let why = cluster.member(2).run("plinth dlm why --lockspace clvmd V_vg0")?;
+            Ok(why.stdout.contains(words).then_some(()))
+        })
+    };
+    names("on node 1")?;
+    let at_once = "lvcreate --config global/wait_for_locks=0 -an -l1 -n no vg0";
+    is_refused(cluster.member(2), at_once, "VG vg0: in use on node 1 (sleep")?;
+    let (line, log) = ("-an -l1 --setautoactivation n -n after vg0".split(' '), dir.join("waiter.log"));
+    let mut waiter = cluster.member(2).node.command("lvcreate").args(line).background(&log)?;
+    names("on node 2")?;
+    let since = cluster.kill(1)?;
+    let (status, _) = waiter.wait(PATIENCE)?;
+    ensure!(status.success(), "the command that waited: {status}: {}", tail(&log, 10));
+    let is_fenced = |line: &Line| line.at >= since.at && line.text.contains("fence \"web1\" success");
+    ensure!(cluster.member(2).log()?.iter().any(is_fenced), "it had the lock before web1 was fenced");
+    drop(holder);
+    cluster.launch(1)?;
+    cluster.settles(&NODES)?;
+    whole(cluster)
+}
+
+fn both_come_to_see(cluster: &Cluster<'_>, expected: &[&str]) -> Result<()> {
+    until(PATIENCE, "both have all volumes", || Ok(both_see(cluster, expected).ok()))
+        .with_context(|| format!("{:?}", cluster.members.iter().map(volumes).collect::<Vec<_>>()))
+}
+
+/// One is stopped and the other one works; then both machines start anew, and all is back without a command for volumes.
+fn stopped_and_rebooted(cluster: &mut Cluster<'_>) -> Result<()> {
+    cluster.story.mark("web2 is stopped");
+    cluster.member_mut(2).node.stop()?;
+    let one = cluster.member(1);
+    one.ok("lvcreate -y -l1 -n alone vg0")?;
+    write(&attach(one)?, 0, 3)?;
+    detach(one)?;
+    cluster.story.mark("web1 is stopped, and both machines start anew");
+    cluster.member_mut(1).node.stop()?;
+    for id in NODES {
+        std::fs::remove_dir_all(cluster.member(id).node.root().join("run"))?;
+        cluster.launch(id)?;
+    }
+    cluster.settles(&NODES)?;
+    cluster.members.iter().try_for_each(|member| drbdadm(member, "up r0").map(drop))?;
+    both_say(cluster, "dstate", "UpToDate/UpToDate")?;
+    cluster.members.iter().try_for_each(|member| drbdadm(member, "primary r0").map(drop))?;
+    both_come_to_see(cluster, &["after:", "alone:a", "shared:a"])?;
+    let device = attach(cluster.member(2))?;
+    has(&device, 0, 3)?;
+    has(&device, LAST, 2)?;
+    drop(device);
+    detach(cluster.member(2))
+}
+
+/// A group that both nodes use: made, extended, changed by both at once, and by one after the other one died with its lock or was stopped.
 pub fn shared(world: &World) -> Result<()> {
     let dir = world.scratch.at().join("volumes");
     let mount = |id| Tmpfs::mount(&dir.join(format!("disk{id}")), DISK_MIB as u32 + 1);
@@ -140,75 +258,40 @@ pub fn shared(world: &World) -> Result<()> {
     let more = format!("<quorumd witness=\"{}\"/>", STORAGE.address());
     let plan = Plan { device: Storage::fences(), more, ..Plan::nodes(2) };
     let mut cluster = world.cluster("volumes", &plan)?;
+    cluster.members.iter().try_for_each(|member| member.ok("lvmconf --enable-cluster").map(drop))?;
     cluster.settles(&NODES)?;
-    start(&cluster)?;
+    pair(&cluster)?;
 
-    let one = cluster.member(1);
+    let (one, two) = (cluster.member(1), cluster.member(2));
+    drbdadm(one, "primary r0")?;
     one.ok("pvcreate /dev/drbd0")?;
     one.ok("vgcreate -Ay -cy -s 1M vg0 /dev/drbd0")?;
     one.ok("lvcreate -y -L 8M -n shared vg0")?;
-    both_see(&cluster, &["shared:a"])?;
-    carries(one, cluster.member(2), "from the first node")?;
-    carries(cluster.member(2), one, "from the second node")?;
-
-    one.ok("lvextend -L 12M vg0/shared")?;
-    ensure!(bytes(cluster.member(2), "shared")? == 12 << 20, "the other node has another size");
+    only_primaries_have_it(&cluster, &dir)?;
+    drbdadm(two, "primary r0")?;
+    whole(&cluster)?;
+    both_come_to_see(&cluster, &["shared:a"])?;
+    extended(&cluster)?;
 
     // Alone on one node; the other one is told who has it.
     one.ok("lvchange -an vg0/shared")?;
     one.ok("lvchange -aey vg0/shared")?;
-    let refused = cluster.member(2).run("lvchange -aey vg0/shared")?;
-    ensure!(refused.code == Some(5) && refused.text().contains("node 1"), "{}", refused.text());
+    is_refused(two, "lvchange -aey vg0/shared", "in use on node 1")?;
     one.ok("lvchange -an vg0/shared")?;
-    cluster.member(2).ok("lvchange -ay vg0/shared")?;
+    two.ok("lvchange -ay vg0/shared")?;
     both_see(&cluster, &["shared:a"])?;
     rights(&cluster)?;
     both_see(&cluster, &["shared:a"])?;
     renamed(&cluster)?;
 
-    // Both at once: none is lost, none is there twice.
-    std::thread::scope(|scope| {
-        let storm = |member: &Member| -> Result<()> {
-            (0..STORM)
-                .try_for_each(|n| member.ok(&format!("lvcreate -an -l1 -n v{}{n} vg0", member.id)).map(drop))
-        };
-        let all = cluster.members.iter().map(|member| scope.spawn(move || storm(member)));
-        let all: Vec<_> = all.collect();
-        all.into_iter().try_for_each(|one| one.join().map_err(|_| anyhow::anyhow!("a storm panicked"))?)
-    })?;
-    let names: Vec<String> =
-        NODES.iter().flat_map(|id| (0..STORM).map(move |n| format!("v{id}{n}:"))).collect();
-    let mut expected = vec!["shared:a"];
-    expected.extend(names.iter().map(String::as_str));
-    both_see(&cluster, &expected)?;
+    let names: Vec<String> = storms(&cluster)?.iter().map(|name| format!("vg0/{name}")).collect();
+    one.ok(&format!("lvremove {}", names.join(" ")))?;
+    dies_with_the_lock(&mut cluster, &dir)?;
+    both_come_to_see(&cluster, &["after:", "shared:a"])?;
+    stopped_and_rebooted(&mut cluster)?;
 
-    // The first node dies with the group's lock.
-    let program = ["lock", "--lockspace", "clvmd", "V_vg0", "--", "sleep", "600"];
-    let holder = cluster.member(1).node.plinth(&program)?.background(&dir.join("holder.log"))?;
-    until(PATIENCE, "the lock is held", || {
-        let why = cluster.member(2).run("plinth dlm why --lockspace clvmd V_vg0")?;
-        Ok(why.stdout.contains("node 1").then_some(()))
-    })?;
-    let at_once = "lvcreate --config global/wait_for_locks=0 -an -l1 -n no vg0";
-    is_refused(cluster.member(2), at_once, "VG vg0: in use on node 1 (sleep")?;
-    cluster.kill(1)?;
-    cluster.member(2).ok("lvcreate -an -l1 -n after vg0")?;
-    drop(holder);
-    cluster.launch(1)?;
-    cluster.settles(&NODES)?;
-    whole(&cluster)?;
-    expected.push("after:");
-    expected.sort_unstable();
-    until(Duration::from_secs(60), "both have all volumes", || Ok(both_see(&cluster, &expected).ok()))
-        .with_context(|| format!("{:?}", cluster.members.iter().map(volumes).collect::<Vec<_>>()))?;
-
-    for name in names.iter().map(|name| name.trim_end_matches(':')).chain(["after", "shared"]) {
-        cluster.member(2).ok(&format!("lvremove -f vg0/{name}"))?;
-    }
+    cluster.member(2).ok("lvremove -f vg0")?;
     cluster.member(1).ok("vgremove vg0")?;
     cluster.member(2).ok("pvremove /dev/drbd0")?;
-    for member in &cluster.members {
-        drbdadm(member, "down r0")?;
-    }
-    Ok(())
+    cluster.members.iter().try_for_each(|member| drbdadm(member, "down r0").map(drop))
 }
