@@ -1,6 +1,7 @@
 //! Clusters of real nodes, killed, paused and cut off from each other.
 
 mod dual;
+mod failover;
 mod fencing;
 mod holders;
 mod hostile;
@@ -101,6 +102,7 @@ const CASES: &[Case] = &[
         dual::lost,
     ),
     ("volumes: two nodes use one group, and change it at once; one dies with its lock", volumes::shared),
+    ("volumes: groups on a LUN fail over, are shared, and stay as they are without quorum", failover::all),
     ("cluster: a lock is held by one node at a time, and outlives nobody who was not fenced", locks::taken),
     ("cluster: a lock lasts as long as its command, and a command no longer than its lock", holders::all),
     ("cluster: a node that cannot store its state is out, says so, and comes back", lacks::room),

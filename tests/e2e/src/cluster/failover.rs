@@ -1,0 +1,167 @@
+//! Volume groups on a LUN that two of three nodes have imported: groups that fail over, groups that are shared, and a node without quorum.
+
+use std::path::Path;
+
+use anyhow::{Context, Result, ensure};
+use interop::command::until;
+use interop::star::{Host, between};
+use interop::target::sparse_file;
+
+use super::World;
+use super::rig::{Cluster, Member, PATIENCE, Plan};
+use super::storage::{DATA, Storage};
+use super::volumes::is_refused;
+
+const NODES: [u8; 3] = [1, 2, 3];
+
+/// Each has a system ID, and a disk of its own.
+fn settings(dir: &Path) -> Result<()> {
+    for id in NODES {
+        let (etc, disks) = (dir.join(format!("{id}/root/etc/lvm")), dir.join(format!("{id}/disks")));
+        [&etc, &disks].into_iter().try_for_each(std::fs::create_dir_all)?;
+        sparse_file(&disks.join("own"), 16 << 20)?;
+        let conf = format!(
+            "devices {{ scan = [ \"{}\" ] }}\nglobal {{ system_id_source = \"lvmlocal\" }}\nlocal {{ system_id = \"web{id}\" }}\n",
+            disks.display()
+        );
+        std::fs::write(etc.join("lvm.conf"), conf)?;
+    }
+    Ok(())
+}
+
+/// Whether a node has a device of that volume.
+fn has(member: &Member, volume: &str) -> Result<bool> {
+    Ok(member.ok("plinth devices")?.contains(&format!("/dev/{volume}")))
+}
+
+fn is_on(cluster: &Cluster<'_>, volume: &str, expected: &[u8]) -> Result<()> {
+    let mut found = Vec::new();
+    for member in &cluster.members {
+        found.extend(has(member, volume)?.then_some(member.id));
+    }
+    ensure!(found == expected, "{volume} is active on {found:?}, not on {expected:?}");
+    Ok(())
+}
+
+/// A group without locks and without an owner: what one node uses is refused to the other one.
+fn unshared(cluster: &Cluster<'_>, lun: &str) -> Result<()> {
+    let (one, two) = (cluster.member(1), cluster.member(2));
+    one.ok(&format!("vgcreate --systemid= -s 1M ha {lun}"))?;
+    one.ok("lvcreate -y -l2 -n data ha")?;
+    one.ok("lvcreate -y -T -l4 -V 8M -n thin ha/pool")?;
+    one.ok("lvcreate -an -V 8M -n other --thinpool ha/pool")?;
+    for command in ["lvchange -ay ha/data", "lvchange -ay ha/other", "lvremove -f ha/data", "vgchange -cy ha"]
+    {
+        is_refused(two, command, "in use on node 1")?;
+    }
+    one.ok("lvchange -an ha/data")?;
+    two.ok("lvchange -ay ha/data")?;
+    is_refused(one, "vgchange -ay ha", "ha/data is in use on node 2")?;
+    two.ok("vgchange -an ha")?;
+    one.ok("lvremove -f ha/pool").map(drop)
+}
+
+/// The owner dies, the other node takes the group over, and the first one does not come back to it.
+fn taken_over(cluster: &mut Cluster<'_>) -> Result<()> {
+    let (one, two) = (cluster.member(1), cluster.member(2));
+    one.ok("vgchange --systemid web1 ha")?;
+    one.ok("vgchange -ay ha")?;
+    is_refused(one, "vgchange -y --systemid web2 ha", "must be deactivated")?;
+    is_refused(two, "vgchange -ay ha", "system ID web1")?;
+    two.ok("pvscan --cache -aay")?;
+    is_on(cluster, "ha/data", &[1])?;
+    cluster.kill(1)?;
+    cluster.settles(&[2, 3])?;
+    let two = cluster.member(2);
+    two.ok("vgchange -y --config local/extra_system_ids=[\"web1\"] --systemid web2 ha")?;
+    two.ok("vgchange -ay ha")?;
+    let since = cluster.story.mark("web2 has taken the group over");
+    cluster.launch(1)?;
+    cluster.settles(&NODES)?;
+    let (one, two) = (cluster.member(1), cluster.member(2));
+    one.says(since, &["/dev/ha/data is waited for", "its system ID is web2"])?;
+    is_refused(one, "vgchange -ay ha", "system ID web2")?;
+    is_on(cluster, "ha/data", &[2])?;
+    one.ok("vgchange -an ha")?;
+    two.ok("vgremove -f ha").map(drop)
+}
+
+/// The third node does not see the group, and has one of its own by the same names.
+fn not_seen_by_all(cluster: &Cluster<'_>, dir: &Path, lun: &str) -> Result<()> {
+    let (one, two, three) = (cluster.member(1), cluster.member(2), cluster.member(3));
+    let own = |id: u8| dir.join(format!("{id}/disks/own")).display().to_string();
+    three.ok(&format!("vgcreate -s 1M vg {}", own(3)))?;
+    three.ok("lvcreate -an -l1 -n data vg")?;
+    one.ok(&format!("vgcreate -cy -s 1M vg {lun}"))?;
+    one.ok("lvcreate -y -l2 -n data vg")?;
+    is_on(cluster, "vg/data", &[1, 2])?;
+    three.ok("lvchange -ay vg/data")?;
+    two.ok("lvextend -l +1 vg/data")?;
+    two.ok("lvchange -an vg/data")?;
+    is_on(cluster, "vg/data", &[3])?;
+    three.ok("vgremove -f vg")?;
+    // A PV that one node has alone.
+    one.ok("lvchange -ay vg/data")?;
+    one.ok(&format!("vgextend vg {}", own(1)))?;
+    let said = one.run(&format!("lvextend -l +1 vg/data {}", own(1)))?;
+    ensure!(said.ok() && said.stderr.contains("node 2: vg/data lies on PV"), "{}", said.text());
+    one.ok("lvchange -an vg/data")?;
+    one.ok("lvreduce -f -l -1 vg/data")?;
+    one.ok(&format!("vgreduce vg {}", own(1))).map(drop)
+}
+
+/// As with lvmlockd: each node says for itself what is active on it.
+fn node_by_node(cluster: &Cluster<'_>) -> Result<()> {
+    let (one, two) = (cluster.member(1), cluster.member(2));
+    one.ok("vgchange -cn --locktype dlm vg")?;
+    [one, two].iter().try_for_each(|member| member.ok("vgchange --lockstart vg").map(drop))?;
+    one.ok("lvchange -ay vg/data")?;
+    is_refused(two, "lvchange -asy vg/data", "in use on node 1")?;
+    [one, two].iter().try_for_each(|member| member.ok("lvchange -asy vg/data").map(drop))?;
+    is_refused(two, "vgchange --lockstop vg", "must be deactivated")?;
+    two.ok("lvchange -an vg/data")?;
+    two.ok("vgchange --lockstop vg")?;
+    is_on(cluster, "vg/data", &[1])
+}
+
+/// The first node is cut off, and cannot be fenced. It changes nothing, says why, and can report and stop.
+fn without_quorum(cluster: &Cluster<'_>) -> Result<()> {
+    let one = cluster.member(1);
+    cluster.answer(false)?;
+    cluster.lose("web1 is cut off", &between(&[Host(1)], &[Host(2), Host(3)]))?;
+    until(PATIENCE, "web1 has no quorum", || {
+        Ok(one.status()?.filter(|status| !status.cluster.quorum.quorate))
+    })?;
+    for command in
+        ["lvcreate -an -l1 vg", "lvextend -l +1 vg/data", "lvchange -aey vg/data", "vgremove -f vg"]
+    {
+        is_refused(one, command, "no quorum")?;
+    }
+    ensure!(one.ok("lvs --noheadings -o lv_name vg")?.trim() == "data", "something was changed");
+    one.ok("lvchange -an vg/data")?;
+    is_on(cluster, "vg/data", &[])?;
+    cluster.answer(true)?;
+    cluster.heal()?;
+    cluster.settles(&NODES)?;
+    cluster.member(2).ok("lvchange -aey vg/data").map(drop)
+}
+
+/// All of it.
+pub fn all(world: &World) -> Result<()> {
+    let dir = world.scratch.at().join("failover");
+    settings(&dir)?;
+    let _storage = world.storage("san")?;
+    let mut cluster = world.cluster("failover", &Plan::nodes(3))?;
+    cluster.settles(&NODES)?;
+    for id in [1, 2] {
+        Storage::import(cluster.member(id), DATA, false)?;
+    }
+    let devices = cluster.member(1).ok("plinth devices")?;
+    let lun =
+        devices.split_whitespace().find(|word| word.starts_with("/dev/disk/by-id/")).context("no LUN")?;
+    unshared(&cluster, lun).context("a group without locks")?;
+    taken_over(&mut cluster).context("a takeover")?;
+    not_seen_by_all(&cluster, &dir, lun).context("a group that one node does not see")?;
+    node_by_node(&cluster).context("a shared group")?;
+    without_quorum(&cluster).context("without quorum")
+}
