@@ -1,6 +1,7 @@
 //! A LUN on a logical volume that changes under its initiator: it grows, has a snapshot for a while, and moves to another disk.
 
-use std::path::PathBuf;
+use std::os::unix::fs::FileExt;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
@@ -36,6 +37,8 @@ pub fn all(world: &World, load_seconds: u64, cases: &Cases) {
     cases.run("a LUN on a volume that moves while its daemon is killed, under load", || {
         killed(world, load_seconds)
     });
+    cases.run("volumes: a pool and a snapshot grow by themselves, onto another disk", || grows(world));
+    cases.run("volumes: a raid is copied anew, and a snapshot is merged", || copies(world));
 }
 
 /// A node with a group of two disks, and a target on a volume of it.
@@ -167,4 +170,82 @@ fn killed(world: &World, load_seconds: u64) -> Result<()> {
         }
     }
     anyhow::bail!("each of {TRIES} moves was over before the daemon could be killed")
+}
+
+/// A block device of a volume, by the name that lvm2 gives it.
+fn attach(storage: &Storage, volume: &str) -> Result<PathBuf> {
+    let name = format!("/dev/data/{volume}");
+    let device = storage.node.plinth(&["attach", &name])?.success()?.stdout;
+    for link in [name.clone(), format!("/dev/mapper/data-{volume}")] {
+        let found = std::fs::canonicalize(&link).context(link.clone())?;
+        ensure!(found == Path::new(device.trim()), "{link} leads to {}, not to {device}", found.display());
+    }
+    Ok(name.into())
+}
+
+fn field(storage: &Storage, volume: &str, field: &str) -> Result<String> {
+    Ok(storage
+        .ok(&format!("lvs --noheadings --nosuffix --units m -o {field} data/{volume}"))?
+        .trim()
+        .to_owned())
+}
+
+fn grows(world: &World) -> Result<()> {
+    let storage = Storage::start(world, "volume-grows")?;
+    let conf = storage.node.root().join("etc/lvm/lvm.conf");
+    let policy = "activation {\n thin_pool_autoextend_threshold = 70\n thin_pool_autoextend_percent = 100\n \
+                  snapshot_autoextend_threshold = 70\n snapshot_autoextend_percent = 100\n}\n";
+    std::fs::write(&conf, std::fs::read_to_string(&conf)? + policy)?;
+    let first = storage.disks[0].display();
+    storage.ok(&format!("lvcreate -y -T -L 8M data/pool {first}"))?;
+    storage.ok(&format!("lvcreate -y -s -L 8M -n snap data/lun {first}"))?;
+    storage.ok(&format!("pvchange -xn {first}"))?;
+    let said =
+        storage.node.command("lvcreate").args("-V 32M -n thin --thinpool data/pool".split(' ')).success()?;
+    ensure!(!said.stderr.contains("protection"), "{}", said.stderr);
+    // Who writes more than there is waits until there is more.
+    let (thin, mut pattern) = (attach(&storage, "thin")?, Pattern::new(2));
+    pattern.write(&thin, 20)?;
+    pattern.compare(&thin, 20)?;
+    let snapshot = attach(&storage, "snap")?;
+    for (mib, size) in [(7, "16.00"), (14, "32.00")] {
+        pattern.write(&snapshot, mib)?;
+        until(PATIENCE, "the store has grown", || {
+            Ok((field(&storage, "snap", "lv_size")? == size).then_some(()))
+        })?;
+    }
+    pattern.compare(&snapshot, 14)?;
+    let explained = storage.node.plinth(&["status"])?.output()?.stdout;
+    ensure!(explained.contains("grows by 100% when it is 70% full"), "{explained}");
+    storage.ok("lvchange -an data/thin data/pool")?;
+    ensure!(std::fs::symlink_metadata(&thin).is_err(), "{} is left", thin.display());
+    storage.ok("lvchange -ay data/thin")?;
+    pattern.compare(&attach(&storage, "thin")?, 20)?;
+    storage.ok("vgck data").map(drop)
+}
+
+fn copies(world: &World) -> Result<()> {
+    let storage = Storage::start(world, "volume-copies")?;
+    let is_in_sync = || {
+        until(PATIENCE, "the images are the same", || {
+            Ok((field(&storage, "two", "sync_percent")? == "100.00").then_some(()))
+        })
+    };
+    let mut pattern = Pattern::new(3);
+    storage.ok("lvcreate -y --type raid1 --nosync -L 8M -n two data")?;
+    pattern.write(&attach(&storage, "two")?, 8)?;
+    storage.ok("lvchange -an data/two")?;
+    // The second image lies behind its log, at the start of the empty disk.
+    std::fs::File::options().write(true).open(&storage.disks[1])?.write_all_at(&[0; 4096], 6 << 20)?;
+    storage.ok("lvchange -ay data/two")?;
+    is_in_sync()?;
+    storage.ok("lvchange -y --resync data/two")?;
+    is_in_sync()?;
+    storage.ok(&format!("lvconvert -y -m0 data/two {}", storage.disks[0].display()))?;
+    pattern.compare(&attach(&storage, "two")?, 8)?;
+    storage.ok("lvcreate -y -s -L 12M -n before data/two")?;
+    Pattern::new(4).write(&attach(&storage, "two")?, 8)?;
+    let said = storage.ok("lvconvert --merge data/before")?;
+    ensure!(said.ends_with("data/two: Merged: 100.00%\n"), "{said}");
+    pattern.compare(&attach(&storage, "two")?, 8)
 }
