@@ -296,6 +296,10 @@ impl<'s, 't> Session<'s, 't> {
         let filters = clvm_store::filter::Filter::of(&self.conf)?;
         let below = daemon::below(&daemon, &registered, &self.t.root);
         let mut devices: Vec<Arc<dyn Device>> = Vec::new();
+        let passed_over = registered
+            .iter()
+            .filter_map(|device| Some((device.name.clone(), device.passed_over.clone()?)))
+            .collect();
         for device in registered {
             let is_volume = active.iter().any(|lv| device.name == format!("/dev/{}/{}", lv.group, lv.name));
             let is_meant = only.is_empty() || only.contains(&device.name);
@@ -331,7 +335,7 @@ impl<'s, 't> Session<'s, 't> {
         }
         let left = if daemon.runs() { Vec::new() } else { attach::left(&self.t.root) };
         self.tell_smaller(&looked);
-        Ok(World { looked, states: States::of(daemon, active, left) })
+        Ok(World { looked, states: States::of(daemon, active, left), passed_over })
     }
 
     /// What devices say. A PV that is not there has no name: another disk may have the one that it had.

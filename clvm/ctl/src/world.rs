@@ -8,6 +8,7 @@ use clvm_engine::api::Active;
 use clvm_metadata::vg::{Segment, SegmentKind};
 use clvm_metadata::{LogicalVolume, VolumeGroup};
 use clvm_store::Looked;
+use clvm_store::places::Below;
 use clvm_volume::attributes::{Attributes, State};
 use clvm_volume::space::Space;
 
@@ -19,6 +20,19 @@ pub struct World {
     pub looked: Looked,
     /// Who has LVs in use.
     pub states: States,
+    /// Devices that the node daemon has and that are not looked at, and why.
+    pub passed_over: Vec<(String, String)>,
+}
+
+impl World {
+    /// Why a device that somebody names is not among those that were looked at, in lvm2's words where nothing more is known.
+    pub fn no_device(&self, name: &str) -> String {
+        let is_it = |(other, _): &&(String, String)| Below::new(vec![other.clone()]).has(name);
+        match self.passed_over.iter().find(is_it) {
+            Some((_, why)) => format!("Cannot use {name}: {why}."),
+            None => format!("No device found for {name}."),
+        }
+    }
 }
 
 /// Which LVs are in use.

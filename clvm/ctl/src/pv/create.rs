@@ -84,7 +84,7 @@ pub fn run(session: &mut Session<'_, '_>) -> Done {
 
 fn check(session: &mut Session<'_, '_>, world: &World, name: &str, wish: &Wish) -> Done {
     let looked = &world.looked;
-    let at = looked.device(name).ok_or_else(|| Fail::failed(format!("No device found for {name}.")))?;
+    let at = looked.device(name).ok_or_else(|| Fail::failed(world.no_device(name)))?;
     let refused = |words: Option<String>| {
         let last = format!("{name}: physical volume not initialized.");
         Err(Fail { code: 5, lines: words.into_iter().chain([last]).collect() })
@@ -152,8 +152,7 @@ pub fn prepare(
     names.iter().try_for_each(|name| check_free(name))?;
     let mut wipes: Vec<Vec<Signature>> = Vec::new();
     for name in names {
-        let at =
-            world.looked.device(name).ok_or_else(|| Fail::failed(format!("No device found for {name}.")))?;
+        let at = world.looked.device(name).ok_or_else(|| Fail::failed(world.no_device(name)))?;
         let device: &dyn Device = &*world.looked.devices[at];
         let found = signatures::find(device).map_err(|e| Fail::failed(format!("{name}: {e}")))?;
         // The label of a PV that is made anew is written over.
@@ -220,7 +219,7 @@ pub fn remove(session: &mut Session<'_, '_>) -> Done {
 
 fn remove_one(session: &mut Session<'_, '_>, world: &World, name: &str) -> Done {
     let looked = &world.looked;
-    let at = looked.device(name).ok_or_else(|| Fail::failed(format!("No device found for {name}.")))?;
+    let at = looked.device(name).ok_or_else(|| Fail::failed(world.no_device(name)))?;
     let found =
         looked.found[at].as_ref().ok_or_else(|| Fail::failed(format!("No PV found on device {name}.")))?;
     if let Some(owner) = looked.owner(found.label.uuid) {

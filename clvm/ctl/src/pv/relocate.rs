@@ -135,6 +135,7 @@ fn alone(session: &mut Session<'_, '_>, world: &World, group: &VolumeGroup, oper
     let fresh = session.read(world.looked.devices.clone());
     let world = World {
         looked: fresh,
+        passed_over: Vec::new(),
         states: crate::world::States::of(world.states.daemon.clone(), Vec::new(), Vec::new()),
     };
     let moving = session.group(&world, &group.name)?;

@@ -90,7 +90,7 @@ fn new_pvs(session: &mut Session<'_, '_>, world: World) -> Done<(World, Vec<NewP
     let names = session.given.operands[1..].to_vec();
     let missing: Vec<&String> = names.iter().filter(|name| world.looked.device(name).is_none()).collect();
     if !missing.is_empty() {
-        missing.iter().for_each(|name| session.warn(&format!("No device found for {name}.")));
+        missing.iter().for_each(|name| session.warn(&world.no_device(name)));
         return Err(Fail::failed("Command requires all devices to be found."));
     }
     let mut wanted = Vec::new();
