@@ -122,7 +122,7 @@ impl Rig {
              obtain_device_list_from_udev=0 external_device_info_source=\"none\" \
              multipath_component_detection=0 md_component_detection=0 }}\n\
              backup {{ backup=0 archive=0 }}\n\
-             global {{ locking_dir=\"{}\" use_lvmpolld=0 event_activation=0 notify_dbus=0 }}\n\
+             global {{ locking_dir=\"{}\" use_lvmpolld=0 event_activation=0 notify_dbus=0 use_aio=0 }}\n\
              activation {{ udev_sync=0 udev_rules=0 monitoring=0 }}\n",
             locks.display()
         );
