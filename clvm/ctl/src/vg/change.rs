@@ -119,9 +119,8 @@ fn activate_all(session: &mut Session<'_, '_>, name: &str) -> Done {
     done
 }
 
-fn changed(session: &mut Session<'_, '_>, world: &World, group: &VolumeGroup) -> Done<VolumeGroup> {
-    let given = session.given.clone();
-    let mut next = group.clone();
+/// Whether a group in its state may have the changes that are asked for.
+fn check_allowed(given: &Given, group: &VolumeGroup) -> Done {
     if given.has("majoritypvs") {
         let there = group.pvs.iter().filter(|pv| !pv.flags.has(&Flags::MISSING)).count();
         if 2 * there <= group.pvs.len() {
@@ -140,6 +139,26 @@ fn changed(session: &mut Session<'_, '_>, world: &World, group: &VolumeGroup) ->
     if CHANGES.iter().filter(needs_all).any(|option| given.has(option)) {
         check_whole(group)?;
     }
+    let limits = [
+        ("logicalvolume", "MaxLogicalVolume"),
+        ("maxphysicalvolumes", "MaxPhysicalVolumes"),
+        ("physicalextentsize", "PE size"),
+    ];
+    if let Some((_, what)) =
+        limits.iter().find(|(option, _)| given.has(option)).filter(|_| !group.flags.has(&Flags::RESIZEABLE))
+    {
+        return Err(Fail::failed(format!(
+            "Volume group \"{}\" must be resizeable to change {what}",
+            group.name
+        )));
+    }
+    Ok(())
+}
+
+fn changed(session: &mut Session<'_, '_>, world: &World, group: &VolumeGroup) -> Done<VolumeGroup> {
+    let given = session.given.clone();
+    let mut next = group.clone();
+    check_allowed(&given, group)?;
     let tags = |name: &str| {
         given.values(name).into_iter().map(|tag| tag.trim_start_matches('@')).collect::<Vec<_>>()
     };

@@ -216,6 +216,11 @@ vgcreate --setautoactivation n na P0
 vgs -o+vg_autoactivation
 vgextend na P1 P2
 vgremove na
+vgcreate fixed P3
+vgchange -xn fixed
+vgchange -p 3 fixed
+vgchange -l 3 fixed
+vgchange -s 2m fixed
 "#;
 
 /// Where extents go, sizes in percent, areas and backups.
