@@ -54,12 +54,21 @@ fn is_sure(session: &mut Session<'_, '_>, world: &World, group: &VolumeGroup, na
     let lv = crate::chosen::lv(group, name)?;
     let is_forced = session.given.has("force");
     let path = format!("{}/{name}", group.name);
-    let users = world.states.active(lv).map(|active| active.users.join(", ")).unwrap_or_default();
-    if !users.is_empty() {
-        return Err(Fail::failed(format!("Logical volume {path} in use: {users}.")));
-    }
-    let dependents = dependents(group, name).len();
+    let dependents = dependents(group, name);
     let is_pool = matches!(lv.segments.first().map(|segment| &segment.kind), Some(SegmentKind::ThinPool(_)));
+    // The volumes of a pool go with it: what counts is who uses these.
+    let used = dependents.iter().filter_map(|name| group.lv(name)).chain((!is_pool).then_some(lv));
+    if let Some(active) =
+        used.filter_map(|lv| world.states.active(lv)).find(|active| !active.users.is_empty())
+    {
+        return Err(Fail::failed(format!(
+            "Logical volume {}/{} in use: {}.",
+            group.name,
+            active.name,
+            active.users.join(", ")
+        )));
+    }
+    let dependents = dependents.len();
     if is_pool && dependents > 0 && !is_forced {
         let question =
             format!("Removing pool {path} will remove {dependents} dependent volume(s). Proceed? [y/n]: ");
