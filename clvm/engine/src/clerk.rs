@@ -14,7 +14,7 @@ use clvm_metadata::text::LocalTime;
 use clvm_metadata::vg::{Flags, Made};
 use clvm_metadata::{Uuid, VolumeGroup};
 use clvm_snapshot::{Header, Health};
-use clvm_store::{Conf, lock as group_lock};
+use clvm_store::{Conf, Looked, lock as group_lock};
 use clvm_volume::{Change, Refusal, convert, relocate, thin};
 use reactor::Blocking;
 
@@ -202,16 +202,24 @@ impl Volumes {
         self.save();
     }
 
+    /// Where PVs were last, too, unless the text may have another machine's names for them.
+    fn look_for_missing(&self, group: &Group) -> Looked {
+        if group.text.is_shared() {
+            return self.look_at(group);
+        }
+        let mut names: Vec<String> = group.text.pvs.iter().map(|pv| pv.device.clone()).collect();
+        names.extend(group.pvs.values().map(|pv| pv.name.clone()));
+        names.extend(self.devices.registry().names());
+        names.retain(|name| !name.starts_with(&format!("/dev/{}/", group.text.name)));
+        self.devices.look(names.iter())
+    }
+
     /// Gives volumes that lack something what came since.
     fn complete(&self) {
         let _alone = lock(&self.changes);
         let groups = lock(&self.groups).clone();
         for group in groups.into_iter().filter(Group::lacks_something) {
-            let mut names: Vec<String> = group.text.pvs.iter().map(|pv| pv.device.clone()).collect();
-            names.extend(group.pvs.values().map(|pv| pv.name.clone()));
-            names.extend(self.devices.registry().names());
-            names.retain(|name| !name.starts_with(&format!("/dev/{}/", group.text.name)));
-            let looked = self.devices.look(names.iter());
+            let looked = self.look_for_missing(&group);
             let is_new = |uuid: &Uuid| !group.pvs.contains_key(uuid) && looked.place(*uuid).is_some();
             if !group.text.pvs.iter().any(|pv| is_new(&pv.uuid)) {
                 continue;

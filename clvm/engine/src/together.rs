@@ -275,22 +275,19 @@ impl Volumes {
     /// What the PVs of a group in use say, also those that nothing of it lies on here. It may have got some, and other machines have other
     /// names for them: others are looked at only while one is not found.
     pub(crate) fn look_at(&self, known: &Group) -> Looked {
-        let lacks = |looked: &Looked| {
-            let pvs = looked.group(known.text.uuid).into_iter().flat_map(|found| &found.group.pvs);
-            pvs.filter(|pv| looked.place(pv.uuid).is_none()).map(|pv| pv.device.clone()).collect::<Vec<_>>()
+        let is_whole = |looked: &Looked| {
+            let mut pvs = looked.group(known.text.uuid).into_iter().flat_map(|found| &found.group.pvs);
+            pvs.all(|pv| looked.place(pv.uuid).is_some())
         };
         let mut names: Vec<String> = KeptGroup::of(known).devices.into_values().collect();
         let mut looked = self.devices.look(names.iter());
-        let hints = lacks(&looked);
-        if hints.is_empty() {
-            return looked;
-        }
-        let [registered, places] = self.candidates();
-        for more in [[registered, hints].concat(), places] {
-            names.extend(more);
-            looked = self.devices.look(names.iter());
-            if lacks(&looked).is_empty() {
-                break;
+        if !is_whole(&looked) {
+            for more in self.candidates() {
+                names.extend(more);
+                looked = self.devices.look(names.iter());
+                if is_whole(&looked) {
+                    break;
+                }
             }
         }
         looked
@@ -316,7 +313,7 @@ impl Volumes {
         let taken = self.take_over(known);
         taken
             .inspect_err(|e| {
-                tracing::error!("VG {} has changed, and its volumes have not: {e}", seen.text.name)
+                tracing::error!("VG {} has changed, and its volumes have not: {e}", seen.text.name);
             })
             .is_ok()
     }
