@@ -330,6 +330,7 @@ fn a_store_that_has_room_for_all_is_large_enough() {
     assert_eq!(machine.does("lvresize -l 23%VG vg/snap"), said);
     assert_eq!(machine.does("lvextend -l +1 vg/snap"), said);
     assert_eq!(machine.says("lvextend -l 3 vg/snap", "").0, 5);
+    assert!(machine.says("lvchange --alloc cling vg/data", "").2.contains("lv_is_thick_origin"));
 }
 
 #[test]

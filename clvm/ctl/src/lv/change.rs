@@ -1,7 +1,7 @@
 //! `lvchange`
 
-use clvm_metadata::VolumeGroup;
 use clvm_metadata::vg::{Discards, Flags, SegmentKind};
+use clvm_metadata::{LogicalVolume, VolumeGroup};
 
 use crate::activate::{self, Wanted};
 use crate::options::Given;
@@ -103,14 +103,7 @@ fn one(session: &Session<'_, '_>, group: &VolumeGroup, name: &str) -> Done<Volum
     let mut next = clvm_volume::group::tag_lv(group, name, &tags("addtag"), &tags("deltag"))?;
     let path = format!("{}/{name}", group.name);
     let Some(lv) = next.lv_mut(name) else { return Err(Fail::said(5)) };
-    if lv.flags.has(&Flags::LOCKED) && !given.has_any(&["addtag", "deltag"]) {
-        return Err(Fail::failed(format!("Can't change locked logical volume {path}.")));
-    }
-    let is_pool = matches!(lv.segments.first().map(|segment| &segment.kind), Some(SegmentKind::ThinPool(_)));
-    if is_pool && given.has("permission") {
-        let words = format!("Command on LV {path} uses options invalid with LV type thinpool.");
-        return Err(Fail { code: 5, lines: vec![words, format!("Command not permitted on LV {path}.")] });
-    }
+    check_kind(given, group, lv)?;
     if let Some(permission) = given.value("permission") {
         let is_writeable = permission == "rw";
         if lv.flags.has(&Flags::WRITE) == is_writeable {
@@ -181,4 +174,26 @@ fn one(session: &Session<'_, '_>, group: &VolumeGroup, name: &str) -> Done<Volum
         return Err(Fail::failed(format!("Logical volume {path} is not a thin pool.")));
     }
     Ok(next)
+}
+
+/// Whether an LV of its kind has what the options change.
+fn check_kind(given: &Given, group: &VolumeGroup, lv: &LogicalVolume) -> Done {
+    let path = format!("{}/{}", group.name, lv.name);
+    if lv.flags.has(&Flags::LOCKED) && !given.has_any(&["addtag", "deltag"]) {
+        return Err(Fail::failed(format!("Can't change locked logical volume {path}.")));
+    }
+    let is_pool = matches!(lv.segments.first().map(|segment| &segment.kind), Some(SegmentKind::ThinPool(_)));
+    if is_pool && given.has("permission") {
+        let words = format!("Command on LV {path} uses options invalid with LV type thinpool.");
+        return Err(Fail { code: 5, lines: vec![words, format!("Command not permitted on LV {path}.")] });
+    }
+    if given.has_any(&["alloc", "contiguous", "readahead"])
+        && clvm_volume::snapshot::has_snapshots(group, &lv.name)
+    {
+        let words = format!(
+            "Command on LV {path} uses options that are invalid with LV properties: lv_is_thick_origin ."
+        );
+        return Err(Fail { code: 5, lines: vec![words, format!("Command not permitted on LV {path}.")] });
+    }
+    Ok(())
 }
