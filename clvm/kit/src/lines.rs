@@ -92,6 +92,7 @@ pub const LINES: &[Case] = &[
     line("vgextend vg %3 %4"),
     line("vgreduce vg %2"),
     line("vgreduce -a vg"),
+    after(&["pvchange --metadataignore y %0", "pvchange --metadataignore y %1"], "vgreduce vg %2"),
     line("vgrename vg other"),
     line("vgchange --addtag now vg"),
     line("vgchange -s 32k vg"),

@@ -1,5 +1,7 @@
 //! `vgreduce` and `vgremove`
 
+use clvm_metadata::VolumeGroup;
+use clvm_metadata::survey::targets;
 use clvm_metadata::vg::Flags;
 use clvm_volume::group::{partial, reduce_group, remove_missing};
 use clvm_volume::space::Space;
@@ -8,6 +10,7 @@ use crate::activate::deactivate;
 use crate::chosen::plain;
 use crate::lv::remove::take_all;
 use crate::session::{Done, Fail, Session};
+use crate::world::World;
 
 /// `vgreduce`
 pub fn run(session: &mut Session<'_, '_>) -> Done {
@@ -66,10 +69,27 @@ pub fn run(session: &mut Session<'_, '_>) -> Done {
         }
     }
     if !gone.is_empty() {
-        session.commit(&world, Some(group), Some(&next))?;
+        let old = group.clone();
+        let world = with_area(session, world, &next)?;
+        session.commit(&world, Some(&old), Some(&next))?;
         gone.iter().for_each(|pv| session.say(&format!("Removed \"{pv}\" from volume group \"{name}\"")));
     }
     done
+}
+
+/// Takes metadata areas into use again where the last ones in use are to leave.
+fn with_area(session: &mut Session<'_, '_>, world: World, next: &VolumeGroup) -> Done<World> {
+    let looked = &world.looked;
+    if session.is_test() || !targets(next, &looked.found).is_empty() {
+        return Ok(world);
+    }
+    let has_area = |at: &usize| looked.found[*at].as_ref().is_some_and(|found| !found.areas.is_empty());
+    let Some(at) = next.pvs.iter().filter_map(|pv| looked.place(pv.uuid)).find(has_area) else {
+        return Ok(world);
+    };
+    let name = looked.devices[at].name();
+    clvm_store::commit::ignore(looked, at, false).map_err(|e| Fail::failed(format!("{name}: {e}")))?;
+    Ok(session.again(world))
 }
 
 /// `vgremove`
