@@ -36,8 +36,9 @@ pub struct Rig {
 
 /// A loop device, and the file below it.
 pub struct Device {
-    /// Of the loop device.
+    /// Of the loop device, or of a link to it.
     pub path: String,
+    node: String,
     image: File,
     /// Its size.
     pub bytes: u64,
@@ -45,7 +46,7 @@ pub struct Device {
 
 impl Drop for Device {
     fn drop(&mut self) {
-        if let Err(error) = Run::new("losetup").args(["-d", &self.path]).success() {
+        if let Err(error) = Run::new("losetup").args(["-d", &self.node]).success() {
             eprintln!("{} is left: {error:#}", self.path);
         }
     }
@@ -57,7 +58,8 @@ impl Device {
         let bytes = 1 << 20;
         file.set_len(bytes)?;
         let said = Run::new("losetup").args(["--show", "-f"]).arg(image).success()?;
-        Ok(Device { path: said.stdout.trim().to_owned(), image: file, bytes })
+        let node = said.stdout.trim().to_owned();
+        Ok(Device { path: node.clone(), node, image: file, bytes })
     }
 
     fn resize(&mut self, bytes: u64) -> Result<()> {
@@ -98,6 +100,19 @@ impl Rig {
         Rig::at(folder.tempdir_in("/dev/shm").or_else(|_| folder.tempdir())?, sizes)
     }
 
+    /// The same with links to them in a folder, which is all that commands look at: to go through /dev takes half of their time.
+    pub fn linked(sizes: &[u64]) -> Result<Rig> {
+        let mut rig = Rig::new(sizes)?;
+        let folder = rig.path("links");
+        std::fs::create_dir(&folder)?;
+        for (number, device) in rig.devices.iter_mut().enumerate() {
+            device.path = format!("{}/{number}", folder.display());
+            std::os::unix::fs::symlink(&device.node, &device.path)?;
+        }
+        rig.configure(&format!("scan=[\"{}\"] sysfs_scan=0", folder.display()))?;
+        Ok(rig)
+    }
+
     fn at(dir: tempfile::TempDir, sizes: &[u64]) -> Result<Rig> {
         // lvm2 lists PVs by their names, of which loop10 stands before loop9, and reads them by their numbers. Names of one length have
         // both orders the same, whatever else on the machine takes and frees loop devices meanwhile.
@@ -115,10 +130,17 @@ impl Rig {
         devices.sort_by(|one, other| one.path.cmp(&other.path));
         devices.iter_mut().zip(sizes).try_for_each(|(device, mib)| device.resize(mib << 20))?;
         let filter: String = devices.iter().map(|device| format!("\"a|^{}$|\",", device.path)).collect();
-        let locks = dir.path().join("locks");
-        std::fs::create_dir(&locks)?;
+        let rig = Rig { dir, devices };
+        rig.configure(&format!("scan=[\"/dev\"] global_filter=[{filter}\"r|.*|\"]"))?;
+        Ok(rig)
+    }
+
+    /// Writes lvm.conf, with settings that say where the devices are.
+    fn configure(&self, devices: &str) -> Result<()> {
+        let locks = self.path("locks");
+        std::fs::create_dir_all(&locks)?;
         let conf = format!(
-            "devices {{ scan=[\"/dev\"] global_filter=[{filter}\"r|.*|\"] use_devicesfile=0 hints=\"none\" \
+            "devices {{ {devices} use_devicesfile=0 hints=\"none\" \
              obtain_device_list_from_udev=0 external_device_info_source=\"none\" \
              multipath_component_detection=0 md_component_detection=0 }}\n\
              backup {{ backup=0 archive=0 }}\n\
@@ -126,8 +148,7 @@ impl Rig {
              activation {{ udev_sync=0 udev_rules=0 monitoring=0 }}\n",
             locks.display()
         );
-        std::fs::write(dir.path().join("lvm.conf"), conf)?;
-        Ok(Rig { dir, devices })
+        Ok(std::fs::write(self.path("lvm.conf"), conf)?)
     }
 
     /// Runs a command line of lvm2.

@@ -64,7 +64,7 @@ pub enum Came {
 impl Twin {
     /// With devices of so many MiB.
     pub fn new(sizes: &[u64]) -> Result<Twin> {
-        let rig = Rig::new(sizes)?;
+        let rig = Rig::linked(sizes)?;
         Ok(Twin { shell: Shell::new(&rig)?, rig, last: Vec::new() })
     }
 
@@ -222,9 +222,9 @@ impl Twins {
         if first.is_changed()? | second.is_changed()? {
             let (one, other) = (first.report(&[VOLUMES])?, second.report(&[VOLUMES])?);
             ensure!(one == other, "twins differ: {}", difference(&one, &other));
-            let groups = [&*first, &*second].map(|twin| format!("{:#?}", twin.groups()));
-            let [one, other] = groups.map(|text| text.lines().map(str::to_owned).collect::<Vec<_>>());
-            ensure!(one == other, "groups differ: {}", difference(&one, &other));
+            let (one, other) = (first.groups(), second.groups());
+            let lines = |groups| format!("{groups:#?}").lines().map(str::to_owned).collect::<Vec<_>>();
+            ensure!(one == other, "groups differ: {}", difference(&lines(&one), &lines(&other)));
         }
         Ok(if ours.ok() { Came::Made } else { Came::Refused })
     }
