@@ -64,6 +64,8 @@ impl Shell {
         let mut command = Command::new("sh");
         command.args(["-c", "exec lvm 2>&1"]).stdin(Stdio::piped()).stdout(Stdio::piped());
         command.env("LVM_SYSTEM_DIR", &dir).env("LVM_SUPPRESS_FD_WARNINGS", "1").env("DM_DISABLE_UDEV", "1");
+        // It writes its history after each line, and all of them would wait for one file.
+        command.env("HOME", &dir);
         // A signal for this run ends it with its input, and not before.
         command.process_group(0);
         let mut child = command.env("TZ", "UTC").env("LC_ALL", "C").spawn().context("start lvm")?;
