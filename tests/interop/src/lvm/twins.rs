@@ -17,7 +17,8 @@ const VOLUMES: &str = "lvs -a --segments -o vg_name,lv_name,lv_attr,lv_size,lv_t
                        seg_start_pe,seg_size_pe,seg_pe_ranges,origin,pool_lv";
 
 /// What lvm2 says where it would do something if the kernel had device-mapper.
-const NO_KERNEL: [&str; 4] = ["device-mapper", "driver", "activation", "RAID module"];
+const NO_KERNEL: [&str; 5] =
+    ["device-mapper", "driver", "activation", "Cannot activate thin pool", "RAID module"];
 
 /// What we refuse on purpose, and lvm2 does: a store of a snapshot is never cut below what it holds, and all of it counts while nobody can
 /// ask.
