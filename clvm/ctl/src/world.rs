@@ -125,6 +125,7 @@ impl States {
 fn kernel_lvs() -> Vec<String> {
     let devices = fs::read_dir("/sys/block").into_iter().flatten().flatten();
     let uuid = |device: fs::DirEntry| fs::read_to_string(device.path().join("dm/uuid")).ok();
+    let devices = devices.filter(|device| device.file_name().as_encoded_bytes().starts_with(b"dm-"));
     devices.filter_map(uuid).filter_map(|uuid| uuid.strip_prefix("LVM-").map(str::to_owned)).collect()
 }
 
