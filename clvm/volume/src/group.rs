@@ -434,7 +434,6 @@ pub fn allow(group: &VolumeGroup, pv: &str, is_allocatable: bool) -> Change {
 /// Extents beyond the new end are in use.
 pub fn resize_pv(group: &VolumeGroup, pv: &str, dev_size: u64, end: u64) -> Change {
     let mut next = next(group)?;
-    check_resizeable(group)?;
     let at = find(group, pv)?;
     let space = Space::of(group);
     let count = extents_between(group, group.pvs[at].pe_start, end.min(dev_size));

@@ -221,6 +221,7 @@ vgchange -xn fixed
 vgchange -p 3 fixed
 vgchange -l 3 fixed
 vgchange -s 2m fixed
+pvresize P3
 "#;
 
 /// Where extents go, sizes in percent, areas and backups.
