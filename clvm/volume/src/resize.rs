@@ -75,7 +75,13 @@ pub fn extend(group: &VolumeGroup, wish: &Extend<'_>, occasion: &mut Occasion<'_
         false => asked.saturating_sub(old),
     };
     if more == 0 {
-        let asked = whole_stripes(lv, asked);
+        let asked = match lv.segments.first().map(|segment| &segment.kind) {
+            // A share is that of all images.
+            Some(SegmentKind::Raid(raid)) if wish.size.is_at_most() => {
+                (asked / raid.legs.len().max(1) as u32).min(old)
+            }
+            _ => whole_stripes(lv, asked),
+        };
         return Err(if asked == old {
             Refusal::SameSize(asked, old)
         } else {

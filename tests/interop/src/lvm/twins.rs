@@ -4,7 +4,7 @@ use anyhow::{Result, anyhow, bail, ensure};
 use base::Root;
 use clvm_metadata::scan::FoundPv;
 use clvm_metadata::survey::Survey;
-use clvm_metadata::{Uuid, VolumeGroup};
+use clvm_metadata::{LogicalVolume, Uuid, VolumeGroup};
 use rustix::fs::{FallocateFlags, fallocate};
 use tool::Terminal;
 
@@ -210,11 +210,21 @@ impl Twins {
             said.trouble.iter().any(|words| NO_KERNEL.iter().any(|kernel| words.contains(kernel)))
         };
         let lvm2 = if !lvm2.ok() && ours.ok() && is_kernel(&lvm2) { theirs.ours(&step.line) } else { lvm2 };
-        let is_meant = |words: &String| REFUSED.iter().any(|refused| words.contains(refused));
+        // A share that is one extent less than all images of a raid have, lvm2 takes for the size of each of them.
+        let is_raid = |lv: &LogicalVolume| lv.segments.iter().any(|segment| segment.type_name() == "raid1");
+        let is_named = |lv: &&LogicalVolume| step.line.ends_with(&format!("/{}", lv.name));
+        let is_share_of_raid = || {
+            step.line.contains('%')
+                && own.groups().iter().flat_map(|group| &group.lvs).filter(is_named).any(is_raid)
+        };
+        let is_meant = |words: &String| {
+            REFUSED.iter().any(|refused| words.contains(refused))
+                || words.contains("matches existing size") && is_share_of_raid()
+        };
         if lvm2.ok() && !ours.ok() && ours.trouble.iter().any(is_meant) {
             return Ok(Came::Apart);
         }
-        // Of a raid that is to grow by a share and has no room, lvm2 says that it was resized to the size that it has. Both are the same below.
+        // Of a volume that is to grow by a share and has no room, lvm2 says that it was resized to the size that it has. Both are the same below.
         let has_no_room = step.line.contains('%')
             && ours.trouble.iter().any(|words| words.starts_with("Insufficient suitable"));
         if lvm2.ok() != ours.ok() && !has_no_room {
