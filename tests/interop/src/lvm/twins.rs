@@ -227,7 +227,9 @@ impl Twins {
         // Of a volume that is to grow by a share and has no room, lvm2 says that it was resized to the size that it has. Both are the same below.
         let has_no_room = step.line.contains('%')
             && ours.trouble.iter().any(|words| words.starts_with("Insufficient suitable"));
-        if lvm2.ok() != ours.ok() && !has_no_room {
+        // And of a snapshot that is to be reduced to more than its largest size.
+        let is_no_less = ours.trouble.iter().any(|words| words.contains("not less than existing size"));
+        if lvm2.ok() != ours.ok() && !has_no_room && !is_no_less {
             let words = |said: &Said| format!("{} {}", said.code, said.trouble.join("\n"));
             bail!("one refuses: lvm2 {}\nours {}", words(&lvm2), words(&ours));
         }
