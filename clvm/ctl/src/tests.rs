@@ -415,6 +415,20 @@ fn settings_without_an_effect_are_named_and_no_others() {
     assert_eq!(machine.does("lvs --noheadings -o chunk_size vg/pool"), "  256.00k\n");
 }
 
+#[test]
+fn a_share_is_that_of_all_images_of_a_raid() {
+    let machine = Machine::new(2);
+    machine.does("vgcreate -s 1m vg %0 %1");
+    machine.says("lvcreate -an -l 6 --type raid1 -n two vg", "");
+    assert!(
+        machine
+            .says("lvextend -l 7%VG vg/two", "")
+            .2
+            .contains("(4 extents) not larger than existing size (6 extents)")
+    );
+    assert!(machine.does("lvresize -f -l 7%VG vg/two").contains("to 4.00 MiB (4 extents)"));
+}
+
 /// A node daemon, as far as these commands know one: volumes are active by name, and their bytes are those of a file.
 struct Node {
     root: base::Root,

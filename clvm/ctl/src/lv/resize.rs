@@ -67,10 +67,10 @@ fn run(session: &mut Session<'_, '_>, way: Way) -> Done {
         }
         (Way::Up, _) | (_, Signed::More) => false,
         (Way::Down, _) | (_, Signed::Less) => true,
-        (Way::Any, Signed::To) => wish.extents(session, group, &choice)? < extents,
+        (Way::Any, Signed::To) => wish.extents(session, (group, lv), &choice)? < extents,
     };
     let next = if is_less {
-        let asked = wish.extents(session, group, &choice)?;
+        let asked = wish.extents(session, (group, lv), &choice)?;
         less(session, &world, group, (lv, &name), (wish.sign, asked), extents)?
     } else {
         let given = &session.given;
@@ -141,13 +141,25 @@ struct Wish {
 
 impl Wish {
     /// The same in extents.
-    fn extents(&self, session: &mut Session<'_, '_>, group: &VolumeGroup, choice: &Choice) -> Done<u32> {
+    fn extents(
+        &self,
+        session: &mut Session<'_, '_>,
+        (group, lv): (&VolumeGroup, &LogicalVolume),
+        choice: &Choice,
+    ) -> Done<u32> {
         match self.amount {
             Amount::Extents(extents) => Ok(extents),
             Amount::Sectors(sectors) => {
                 Ok(u32::try_from(sectors.div_ceil(group.extent_size.into())).unwrap_or(u32::MAX))
             }
-            share => session.plan(|occasion| share.new_extents(group, choice, occasion)),
+            share => {
+                let all = session.plan(|occasion| share.new_extents(group, choice, occasion))?;
+                Ok(match lv.segments.first().map(|segment| &segment.kind) {
+                    // A share is that of all images.
+                    Some(SegmentKind::Raid(raid)) => (all / raid.legs.len().max(1) as u32).max(1),
+                    _ => all,
+                })
+            }
         }
     }
 }
