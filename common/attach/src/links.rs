@@ -262,7 +262,7 @@ fn links_of_volume(name: &str) -> Vec<PathBuf> {
             && part.chars().all(|c| c.is_ascii_alphanumeric() || "+-._".contains(c))
     };
     match name.strip_prefix("/dev/").and_then(|rest| rest.split_once('/')) {
-        Some((group, volume)) if is_name(group) && is_name(volume) => {
+        Some((group, volume)) if group != "disk" && is_name(group) && is_name(volume) => {
             let mapped = [group, volume].map(|part| part.replace('-', "--")).join("-");
             vec![format!("../{group}/{volume}").into(), format!("../mapper/{mapped}").into()]
         }
