@@ -110,6 +110,7 @@ struct User {
     disk: Attached,
     log: KernelLog,
     load: Load,
+    dir: PathBuf,
 }
 
 impl User {
@@ -118,13 +119,23 @@ impl User {
         let disk = world.login(&node, PORTAL, &SESSION)?;
         ensure!(pattern::size(&disk.device)? == MIB[0] << 20, "{} has another size", disk.device.display());
         let log = KernelLog::new()?;
-        let load = Load::on_device(&disk.device, &world.scratch.join(name).join("load"), load_seconds)?;
-        Ok(User { node, disk, log, load })
+        let dir = world.scratch.join(name).join("load");
+        let load = Load::on_device(&disk.device, &dir, load_seconds)?;
+        Ok(User { node, disk, log, load, dir })
+    }
+
+    /// On a busy machine a load is over before the changes are: it is judged, and another one begins.
+    fn go_on(mut self, load_seconds: u64) -> Result<User> {
+        if self.load.goes_on().is_err() {
+            self.load.finish(load_seconds)?;
+            self.load = Load::on_device(&self.disk.device, &self.dir, load_seconds)?;
+        }
+        Ok(self)
     }
 
     /// Waits for the load's end: nothing failed, and nothing differs. Then all of the disk can be used.
     fn finish(self, load_seconds: u64, mib: u64) -> Result<()> {
-        let User { node, disk, log, load } = self;
+        let User { node, disk, log, load, .. } = self;
         load.finish(load_seconds)?;
         let errors = log.errors(&disk.device)?;
         ensure!(errors.is_empty(), "the kernel's log has errors of {}: {errors:#?}", disk.device.display());
@@ -146,8 +157,8 @@ fn changes(world: &World, load_seconds: u64) -> Result<()> {
     storage.ok("lvcreate -y -s -L 128M -n before data/lun")?;
     std::thread::sleep(Duration::from_secs(2));
     storage.ok("lvremove -f data/before")?;
+    user = user.go_on(load_seconds)?;
     storage.ok(&format!("pvmove {}", storage.disks[0].display()))?;
-    user.load.goes_on().context("the load is over before the move is: give it more --load-seconds")?;
     storage.moved_to(1)?;
     user.finish(load_seconds, MIB[1])
 }
@@ -157,6 +168,7 @@ fn killed(world: &World, load_seconds: u64) -> Result<()> {
     let mut user = User::start(world, "volume-killed", load_seconds)?;
     let mut from = 0;
     for _ in 0..TRIES {
+        user = user.go_on(load_seconds)?;
         storage.ok(&format!("pvmove -b {}", storage.disks[from].display()))?;
         storage.node.kill()?;
         // As the disks have it, which is all that there is now.
@@ -164,7 +176,6 @@ fn killed(world: &World, load_seconds: u64) -> Result<()> {
         storage.node.launch()?;
         storage.moved_to(1 - from)?;
         from = 1 - from;
-        user.load.goes_on().context("the load is over before a move is: give it more --load-seconds")?;
         if is_moving {
             return user.finish(load_seconds, MIB[0]);
         }
