@@ -3,6 +3,7 @@
 use clvm_engine::api::{self, Activate, Deactivate, Share};
 use clvm_metadata::vg::Flags;
 use clvm_metadata::{LogicalVolume, VolumeGroup};
+use clvm_store::lists::{self, List};
 
 use crate::daemon::Daemon;
 use crate::session::{Done, Fail, Session};
@@ -52,11 +53,12 @@ pub fn change(
     let is_meant = |name: &&String| group.lv(name).is_some_and(|lv| is_meant(session, group, lv, wanted));
     let meant: Vec<String> = lvs.iter().filter(is_meant).cloned().collect();
     let is_automatic = wanted == Wanted::Automatic;
-    let lists = ["activation/volume_list", "activation/auto_activation_volume_list"];
+    let lists = [lists::VOLUMES, lists::AUTOMATIC];
     let mut listed = meant;
     for list in lists.into_iter().take(1 + usize::from(is_automatic)) {
-        let (stay, left): (Vec<_>, Vec<_>) =
-            listed.into_iter().partition(|name| admits(session, group, list, name));
+        let entries = List::of(&session.conf, list);
+        let is_listed = |name: &String| group.lv(name).is_some_and(|lv| entries.admits(group, lv));
+        let (stay, left): (Vec<_>, Vec<_>) = listed.into_iter().partition(is_listed);
         listed = stay;
         if !left.is_empty() {
             let words =
@@ -75,17 +77,6 @@ fn is_meant(session: &Session<'_, '_>, group: &VolumeGroup, lv: &LogicalVolume, 
     let is_merging =
         clvm_volume::snapshot::of_store(group, &lv.name).is_some_and(|snapshot| snapshot.is_merging);
     !is_skipped && !is_merging && (wanted != Wanted::Automatic || is_automatic)
-}
-
-/// Whether a list of lvm.conf admits an LV: it names it, or is not there.
-fn admits(session: &Session<'_, '_>, group: &VolumeGroup, setting: &str, name: &str) -> bool {
-    let has = |tags: &[String], tag: &str| tags.iter().any(|has| has == tag);
-    let is_it = |entry: &String| match entry.strip_prefix('@') {
-        Some("*") => true,
-        Some(tag) => has(&group.tags, tag) || group.lv(name).is_some_and(|lv| has(&lv.tags, tag)),
-        None => *entry == group.name || *entry == format!("{}/{name}", group.name),
-    };
-    session.conf.get(setting).is_none() || session.conf.list(setting).iter().any(is_it)
 }
 
 /// Whether volumes can be activated at all: asked before anything is changed.
@@ -107,13 +98,36 @@ pub fn check(world: &World, what: &str) -> Done {
 /// # Errors
 /// It refuses, or there is none.
 pub fn activate(session: &mut Session<'_, '_>, world: &World, group: &VolumeGroup, lvs: &[String]) -> Done {
-    let share = match session.given.value("activate") {
-        Some("ey") => Share::Exclusive,
-        Some("sy") => Share::Shared,
-        Some("ly") => Share::Local,
+    let share = match (session.given.value("activate"), is_by_node(group)) {
+        (Some("ey"), _) => Share::Exclusive,
+        (Some("sy"), true) => {
+            if let Some(name) = lvs.iter().find(|name| !clvm_engine::can_be_shared(group, name)) {
+                let why = "only linear and striped volumes without snapshots can be";
+                return Err(Fail::failed(format!("LV {}/{name} cannot be shared: {why}.", group.name)));
+            }
+            Share::Local
+        }
+        (_, true) => Share::Exclusive,
+        (Some("sy"), _) => Share::Shared,
+        (Some("ly"), _) => Share::Local,
         _ => Share::Usual,
     };
     activate_as(session, world, group, lvs, share)
+}
+
+/// As with lvmlockd: each node activates and deactivates for itself, and alone unless it says `-asy`.
+pub fn is_by_node(group: &VolumeGroup) -> bool {
+    group.is_shared() && !group.flags.has(&Flags::CLUSTERED)
+}
+
+/// `--refresh`: those of them that are active become what the disks say, and stay with the nodes that have them.
+///
+/// # Errors
+/// The daemon refuses.
+pub fn refresh(session: &mut Session<'_, '_>, world: &World, group: &VolumeGroup, lvs: &[String]) -> Done {
+    let is_active = |lv: &&String| group.lv(lv).is_some_and(|lv| world.states.active(lv).is_some());
+    let active: Vec<String> = lvs.iter().filter(is_active).cloned().collect();
+    activate_as(session, world, group, &active, Share::Same)
 }
 
 /// The same, for those nodes.
@@ -168,7 +182,7 @@ pub fn deactivate(session: &Session<'_, '_>, world: &World, group: &VolumeGroup,
     if lvs.is_empty() || session.is_test() || !world.states.daemon.runs() {
         return Ok(());
     }
-    let is_local = session.given.value("activate") == Some("ln");
+    let is_local = session.given.value("activate") == Some("ln") || is_by_node(group);
     let body = Deactivate { group: group.name.clone(), volumes: lvs.to_vec(), is_local, is_lost: false };
     let _: serde_json::Value = world.states.daemon.ask(api::DEACTIVATE, &body)?;
     Ok(())

@@ -146,6 +146,12 @@ fn groups_of_other_machines_are_passed_over_unless_they_are_named() {
     let (code, out, err) = machine.says(&format!("vgs {web2} vg"), "");
     let words = "  Cannot access VG vg with system ID web1 with local system ID web2.\n";
     assert_eq!((code, out.as_str(), err.as_str()), (5, "", words));
+    machine.says(&format!("lvcreate {web1} -an -l1 -n data vg"), "");
+    assert_eq!(machine.does(&format!("pvscan {web2} --cache -aay")), "");
+    assert!(machine.says(&format!("pvscan {web1} --cache -aay"), "").2.contains("Cannot activate vg/data"));
+    machine.does(&format!("vgexport {web1} vg"));
+    machine.does(&format!("vgimport {web2} vg"));
+    assert_eq!(machine.does(&format!("vgs {web2} --noheadings -o systemid")).trim(), "web2");
     // One that nodes share is nobody's.
     machine.folder.put("/etc/cluster/cluster.conf", "<cluster name=\"c\">");
     machine.does(&format!("vgcreate {web1} --shared both %1"));
@@ -311,6 +317,116 @@ fn a_file_system_is_not_overwritten_without_a_question() {
     );
     let (code, out, _) = machine.says("pvcreate %0", "y\n");
     assert_eq!((code, out.lines().next()), (0, Some("  Wiping ext4 signature on /disks/0.")));
+}
+
+#[test]
+fn a_store_that_has_room_for_all_is_large_enough() {
+    let machine = Machine::new(1);
+    machine.does("vgcreate -s 1m vg %0");
+    machine.says("lvcreate -an -l 2 -n data vg", "");
+    machine.does("lvcreate -an -s -l 3 -n snap vg/data");
+    let said = "  Reached maximum COW size 3.00 MiB (3 extents).\n  Size of logical volume vg/snap unchanged from 3.00 MiB (3 extents).\n  \
+                Logical volume vg/snap successfully resized.\n";
+    assert_eq!(machine.does("lvresize -l 23%VG vg/snap"), said);
+    assert_eq!(machine.does("lvextend -l +1 vg/snap"), said);
+    assert_eq!(machine.says("lvextend -l 3 vg/snap", "").0, 5);
+    assert!(machine.says("lvchange --alloc cling vg/data", "").2.contains("lv_is_thick_origin"));
+}
+
+#[test]
+fn a_new_disk_is_not_taken_for_the_pv_that_had_its_name() {
+    let machine = Machine::new(2);
+    machine.does("vgcreate vg %0 %1");
+    machine.says("lvcreate -an -l 2 --type raid1 -n two vg", "");
+    open(machine.disk(1).as_ref()).unwrap().write(0, &[0; 8192]).unwrap();
+    let pvs = || machine.says("pvs --noheadings --separator : -o pv_name,pv_attr", "");
+    let (_, out, err) = pvs();
+    assert_eq!(out, "  /disks/0:a--\n  [unknown]:a-m\n");
+    assert!(err.contains("(last written to /disks/1)"), "{err}");
+    assert!(machine.says("pvs %1", "").2.contains("Failed to find physical volume"));
+    // What a node needs to take the group over.
+    let own = "--config global{system_id_source=\"lvmlocal\"}local{system_id=\"web2\"}";
+    assert!(machine.says(&format!("vgchange {own} --systemid web2 vg"), "").2.contains("PVs are missing"));
+    for line in ["vgchange --addtag web2 vg", "lvchange --addtag web2 vg/two", "vgextend vg %1"] {
+        let (code, _, err) = machine.says(line, "");
+        assert_eq!((code, err.contains("(last written to /disks/1)")), (0, true), "{line}: {err}");
+    }
+    assert_eq!(machine.says("vgchange -l 5 vg", "").0, 5);
+    assert_eq!(pvs().1, "  /disks/0:a--\n  /disks/1:a--\n  [unknown]:a-m\n");
+    for line in [
+        "vgchange --majoritypvs --systemid web2 vg",
+        "lvconvert -y --repair vg/two %1",
+        "vgreduce --removemissing vg",
+    ] {
+        let (code, _, err) = machine.says(&format!("{line} {own}"), "");
+        assert_eq!(code, 0, "{line}: {err}");
+    }
+    assert_eq!(machine.does(&format!("vgs {own} --noheadings -o pv_count,systemid")), "    2 web2     \n");
+}
+
+#[test]
+fn a_machine_with_tags_activates_what_has_one_of_them() {
+    let machine = Machine::new(1);
+    machine.does("vgcreate --addtag web1 vg %0");
+    machine.says("lvcreate -an -l1 -n data vg", "");
+    let is_left_out = |settings: &str| {
+        let (_, _, err) = machine.says(&format!("lvchange --test -ay --config '{settings}' vg/data"), "");
+        err.contains("activation/volume_list leaves out data")
+    };
+    let any = "activation { volume_list = [ \"root\", \"@*\" ] }";
+    assert!(is_left_out(any) && is_left_out(&format!("{any} tags {{ web2 {{ }} }}")));
+    assert!(!is_left_out(&format!("{any} tags {{ web1 {{ }} }}")));
+    assert!(is_left_out("tags { hosttags = 1 }") && !is_left_out("tags { web1 { } }"));
+    assert!(is_left_out("tags { other { } web1 { host_list = [ \"elsewhere\" ] } }"));
+}
+
+#[test]
+fn the_type_of_locking_is_set_and_heeded() {
+    let machine = Machine::new(1);
+    machine.does("vgcreate vg %0");
+    machine.does("lvmconf --enable-cluster");
+    assert_eq!(machine.does("lvmconfig global/locking_type"), "locking_type=3\n");
+    let change =
+        |settings: &str| machine.says(&format!("vgchange --addtag a --config global{{{settings}}} vg"), "");
+    let (code, _, err) = change("");
+    assert_eq!((code, err.contains("Falling back to local file-based locking")), (0, true), "{err}");
+    for (settings, words) in
+        [("fallback_to_local_locking=0", "in no cluster"), ("locking_type=4", "read-only")]
+    {
+        let (code, _, err) = change(settings);
+        assert_eq!((code, err.contains(words)), (5, true), "{err}");
+    }
+    machine.does("lvmconf --disable-cluster");
+    machine.does("vgchange --deltag a vg");
+    assert_eq!(machine.says("lvmconf", "").0, 3);
+}
+
+#[test]
+fn settings_without_an_effect_are_named_and_no_others() {
+    let machine = Machine::new(1);
+    let set = "--config 'activation/thin_pool_autoextend_threshold=70 allocation/thin_pool_chunk_size=256 log/verbose=1'";
+    assert!(
+        machine
+            .does(&format!("lvmconfig --validate {set}"))
+            .starts_with("  Without an effect here: log/verbose\n")
+    );
+    machine.does("vgcreate vg %0");
+    machine.does(&format!("lvcreate -an -T -l 2 {set} vg/pool"));
+    assert_eq!(machine.does("lvs --noheadings -o chunk_size vg/pool"), "  256.00k\n");
+}
+
+#[test]
+fn a_share_is_that_of_all_images_of_a_raid() {
+    let machine = Machine::new(2);
+    machine.does("vgcreate -s 1m vg %0 %1");
+    machine.says("lvcreate -an -l 6 --type raid1 -n two vg", "");
+    assert!(
+        machine
+            .says("lvextend -l 7%VG vg/two", "")
+            .2
+            .contains("(4 extents) not larger than existing size (6 extents)")
+    );
+    assert!(machine.does("lvresize -f -l 7%VG vg/two").contains("to 4.00 MiB (4 extents)"));
 }
 
 /// A node daemon, as far as these commands know one: volumes are active by name, and their bytes are those of a file.

@@ -5,9 +5,10 @@ use std::fs;
 
 use attach::Attachment;
 use clvm_engine::api::Active;
-use clvm_metadata::vg::{Flags, Segment, SegmentKind};
+use clvm_metadata::vg::{Segment, SegmentKind};
 use clvm_metadata::{LogicalVolume, VolumeGroup};
 use clvm_store::Looked;
+use clvm_store::places::Below;
 use clvm_volume::attributes::{Attributes, State};
 use clvm_volume::space::Space;
 
@@ -19,6 +20,19 @@ pub struct World {
     pub looked: Looked,
     /// Who has LVs in use.
     pub states: States,
+    /// Devices that the node daemon has and that are not looked at, and why.
+    pub passed_over: Vec<(String, String)>,
+}
+
+impl World {
+    /// Why a device that somebody names is not among those that were looked at, in lvm2's words where nothing more is known.
+    pub fn no_device(&self, name: &str) -> String {
+        let is_it = |(other, _): &&(String, String)| Below::new(vec![other.clone()]).has(name);
+        match self.passed_over.iter().find(is_it) {
+            Some((_, why)) => format!("Cannot use {name}: {why}."),
+            None => format!("No device found for {name}."),
+        }
+    }
 }
 
 /// Which LVs are in use.
@@ -111,6 +125,7 @@ impl States {
 fn kernel_lvs() -> Vec<String> {
     let devices = fs::read_dir("/sys/block").into_iter().flatten().flatten();
     let uuid = |device: fs::DirEntry| fs::read_to_string(device.path().join("dm/uuid")).ok();
+    let devices = devices.filter(|device| device.file_name().as_encoded_bytes().starts_with(b"dm-"));
     devices.filter_map(uuid).filter_map(|uuid| uuid.strip_prefix("LVM-").map(str::to_owned)).collect()
 }
 
@@ -161,15 +176,6 @@ impl<'w> View<'w> {
     pub fn shown(&self, name: &str) -> String {
         let at = self.group.lvs.iter().position(|lv| lv.name == name);
         if at.is_some_and(|at| !self.visible[at]) { format!("[{name}]") } else { name.to_owned() }
-    }
-}
-
-/// The name of a PV's device; a missing one has none.
-pub fn device_name(pv: &clvm_metadata::vg::PhysicalVolume) -> &str {
-    if pv.flags.has(&Flags::MISSING) && !std::path::Path::new(&pv.device).exists() {
-        "[unknown]"
-    } else {
-        &pv.device
     }
 }
 

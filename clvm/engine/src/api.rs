@@ -21,6 +21,8 @@ pub const ACTIVATE: &str = "volumes.activate";
 pub const DEACTIVATE: &str = "volumes.deactivate";
 /// What is active, with the LVs that others lie on: a list of [`Active`].
 pub const LIST: &str = "volumes.list";
+/// For how many milliseconds this node has not been allowed to act in its cluster; null: it may, or has none.
+pub const SUSPENDED: &str = "volumes.suspended";
 
 /// Bytes of one [`READ`] or [`WRITE`].
 pub const PIECE_BYTES_MAX: u64 = 1 << 20;
@@ -100,6 +102,8 @@ pub enum Share {
     Shared,
     /// `-aly`: this one, and others may too.
     Local,
+    /// `--refresh`: those that have it.
+    Same,
 }
 
 /// Volumes that are not used any more.

@@ -14,8 +14,8 @@ use clvm_metadata::text::LocalTime;
 use clvm_metadata::vg::{Flags, Made};
 use clvm_metadata::{Uuid, VolumeGroup};
 use clvm_snapshot::{Header, Health};
-use clvm_store::{Conf, lock as group_lock};
-use clvm_volume::{Change, convert, relocate, thin};
+use clvm_store::{Conf, Looked, lock as group_lock};
+use clvm_volume::{Change, Refusal, convert, relocate, thin};
 use reactor::Blocking;
 
 use crate::api::Commit;
@@ -25,6 +25,7 @@ use crate::growth::Growth;
 use crate::pools::of_text;
 use crate::refused::Refused;
 use crate::spec::{Leg, View, What, bytes_of};
+use crate::together::here;
 use crate::volumes::{Volumes, lock};
 
 /// Between two looks.
@@ -153,6 +154,11 @@ impl Volumes {
 
     /// Activates what was in use when the daemon before this one ended.
     pub fn restore(&self) {
+        if let Ok(conf) = Conf::read(&self.root, None, &[])
+            && !conf.idle().is_empty()
+        {
+            tracing::info!("lvm.conf: without an effect here: {}", conf.idle().join(", "));
+        }
         match crate::kept::load(&self.root) {
             Ok(groups) => *lock(&self.awaited) = groups,
             Err(e) => tracing::error!("{e}: `vgchange -ay` activates volumes again"),
@@ -166,6 +172,12 @@ impl Volumes {
         let awaited = lock(&self.awaited).clone();
         for mut kept in awaited {
             let mut back = Vec::new();
+            // A PV that was not there has no name yet.
+            if kept.lacks_pvs {
+                let looked = self.look_at_all();
+                let found = kept.uuid.parse().ok().and_then(|uuid| looked.group(uuid));
+                kept.devices.extend(found.into_iter().flat_map(|found| here(&looked, &found.group).devices));
+            }
             let found = self.find_again(&kept);
             let found =
                 found.unwrap_or_else(|e| kept.volumes.iter().map(|v| (v.clone(), Err(e.clone()))).collect());
@@ -190,16 +202,24 @@ impl Volumes {
         self.save();
     }
 
+    /// Where PVs were last, too, unless the text may have another machine's names for them.
+    fn look_for_missing(&self, group: &Group) -> Looked {
+        if group.text.is_shared() {
+            return self.look_at(group);
+        }
+        let mut names: Vec<String> = group.text.pvs.iter().map(|pv| pv.device.clone()).collect();
+        names.extend(group.pvs.values().map(|pv| pv.name.clone()));
+        names.extend(self.devices.registry().names());
+        names.retain(|name| !name.starts_with(&format!("/dev/{}/", group.text.name)));
+        self.devices.look(names.iter())
+    }
+
     /// Gives volumes that lack something what came since.
     fn complete(&self) {
         let _alone = lock(&self.changes);
         let groups = lock(&self.groups).clone();
         for group in groups.into_iter().filter(Group::lacks_something) {
-            let mut names: Vec<String> = group.text.pvs.iter().map(|pv| pv.device.clone()).collect();
-            names.extend(group.pvs.values().map(|pv| pv.name.clone()));
-            names.extend(self.devices.registry().names());
-            names.retain(|name| !name.starts_with(&format!("/dev/{}/", group.text.name)));
-            let looked = self.devices.look(names.iter());
+            let looked = self.look_for_missing(&group);
             let is_new = |uuid: &Uuid| !group.pvs.contains_key(uuid) && looked.place(*uuid).is_some();
             if !group.text.pvs.iter().any(|pv| is_new(&pv.uuid)) {
                 continue;
@@ -236,6 +256,9 @@ impl Volumes {
 
     /// Makes a change that follows from what was done.
     fn change(&self, group: &Group, what: &str, next: Change) {
+        if self.catch_up(group) {
+            return;
+        }
         let name = &group.text.name;
         let changed = next.map_err(Refused::from).and_then(|next| self.write_next(group, what, &next));
         match changed {
@@ -252,9 +275,15 @@ impl Volumes {
         let _locked = group_lock::take(&path, group_lock::Mode::Write, LOCKED).map_err(|e| wrong(&e))?;
         let others = self.others_of(&group.text)?;
         let _agreed = others.map(|others| others.lock(&group.text)).transpose()?;
-        let looked = self.devices.look(group.pvs.values().map(|pv| &pv.name));
+        // Also those that nothing in use lies on: they get the text, and may be where new extents are.
+        let looked = self.look_at(group);
+        let place =
+            |uuid: Uuid| Some((uuid.to_string(), looked.devices[looked.place(uuid)?].name().to_owned()));
+        let mut devices = BTreeMap::new();
+        for pv in next.pvs.iter().filter(|pv| !pv.flags.has(&Flags::MISSING)) {
+            devices.extend([place(pv.uuid).ok_or_else(|| Refusal::Missing(next.name.clone(), pv.uuid))?]);
+        }
         let text = text_for(next, &made(what), &targets(next, &looked.found));
-        let devices = group.pvs.iter().map(|(uuid, pv)| (uuid.to_string(), pv.name.clone())).collect();
         let wish = Commit { group: group.text.uuid.to_string(), from: group.text.seqno, text, devices };
         self.commit(&wish)?.iter().for_each(|remark| tracing::warn!("{remark}"));
         Ok(())

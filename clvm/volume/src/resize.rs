@@ -75,7 +75,13 @@ pub fn extend(group: &VolumeGroup, wish: &Extend<'_>, occasion: &mut Occasion<'_
         false => asked.saturating_sub(old),
     };
     if more == 0 {
-        let asked = whole_stripes(lv, asked);
+        let asked = match lv.segments.first().map(|segment| &segment.kind) {
+            // A share is that of all images.
+            Some(SegmentKind::Raid(raid)) if wish.size.is_at_most() => {
+                (asked / raid.legs.len().max(1) as u32).min(old)
+            }
+            _ => whole_stripes(lv, asked),
+        };
         return Err(if asked == old {
             Refusal::SameSize(asked, old)
         } else {
@@ -155,7 +161,7 @@ fn limit_store(
     }
     let size = display_size(u64::from(most) * u64::from(group.extent_size));
     occasion.say(format!("Reached maximum COW size {size} ({most} extents)."));
-    if most > old { Ok(most - old) } else { Err(Refusal::SameSize(old, old)) }
+    if most > old { Ok(most - old) } else { Err(Refusal::LargestStore(old)) }
 }
 
 /// `lvreduce` to so many extents. What is beyond them is lost, and nobody here knows whether it is in use: of a store of differences,

@@ -18,8 +18,7 @@ use std::time::{Duration, Instant};
 
 use base::{NODES_MAX, NodeId};
 use clvm_cluster::{Act, Asker, Everywhere, GROUP, QUESTIONS_MAX, Task};
-use clvm_engine::api::{Activate, Deactivate, Share};
-use clvm_engine::{Others, Refused, Volumes};
+use clvm_engine::{Others, Refused, Start, Volumes};
 use clvm_metadata::vg::Flags;
 use clvm_metadata::{LogicalVolume, Uuid, VolumeGroup};
 use ha_dlm::{Mode, Refusal};
@@ -77,6 +76,8 @@ struct Link {
     claims: Mutex<BTreeMap<(Uuid, Uuid), Claim>>,
     /// While there may be claims: whoever takes their locks over finds nothing of this node under way.
     relies: Mutex<Option<Relies>>,
+    /// Since when this node may not act.
+    suspended: Mutex<Option<Instant>>,
 }
 
 impl Link {
@@ -344,6 +345,13 @@ pub struct Together {
     thread: Option<JoinHandle<()>>,
 }
 
+impl Together {
+    /// For how long this node has not been allowed to act.
+    pub fn suspended(&self) -> Option<Duration> {
+        lock(&self.link.suspended).map(|since| since.elapsed())
+    }
+}
+
 impl Drop for Together {
     fn drop(&mut self) {
         self.link.put(Input::Stop);
@@ -365,6 +373,7 @@ pub fn start(context: &Arc<Context>, volumes: &Arc<Volumes>) -> std::io::Result<
         stay: AtomicU64::default(),
         claims: Mutex::default(),
         relies: Mutex::default(),
+        suspended: Mutex::new(Some(Instant::now())),
     });
     let worker = |name: &str| -> std::io::Result<SyncSender<Job>> {
         let (jobs, work) = sync_channel::<Job>(JOBS_MAX);
@@ -391,7 +400,19 @@ pub fn start(context: &Arc<Context>, volumes: &Arc<Volumes>) -> std::io::Result<
         std::thread::Builder::new().name(name.into()).spawn(body)?;
         Ok(jobs)
     };
+    let (starts, asked) = sync_channel(1);
+    let (own, context) = (Arc::clone(volumes), Arc::downgrade(context));
+    let body = move || {
+        let mut start = Start::default();
+        while asked.recv().is_ok() {
+            if let Some(context) = own.start_groups(&mut start).then(|| context.upgrade()).flatten() {
+                super::volumes::staff(&context, &own);
+            }
+        }
+    };
+    std::thread::Builder::new().name("volumes-start".into()).spawn(body)?;
     let driver = Driver {
+        starts,
         link: Arc::clone(&link),
         volumes: Arc::clone(volumes),
         machine: None,
@@ -425,20 +446,8 @@ fn carry_out(volumes: &Volumes, place: u64, task: Task) -> Result<(), Refused> {
             volumes.hold(uuid(&group)?, &names, place)
         }
         Task::Reload { group } => volumes.reload(uuid(&group)?, place),
-        Task::Activate { group, volumes: names } => {
-            let devices = volumes.find(&group);
-            if devices.is_empty() {
-                // This node does not see the group: a replicated device is two nodes', and others may be in their cluster.
-                return Ok(());
-            }
-            let wish =
-                Activate { group, volumes: names, devices, share: Share::Local, ..Activate::default() };
-            volumes.activate(&wish)
-        }
-        Task::Deactivate { group, volumes: names } => {
-            let wish = Deactivate { group, volumes: names, is_local: true, ..Deactivate::default() };
-            volumes.deactivate(&wish).map(drop)
-        }
+        Task::Activate { group, volumes: names } => volumes.activate_too(&group, &names),
+        Task::Deactivate { group, volumes: names } => volumes.deactivate_too(&group, &names),
     }
 }
 
@@ -455,6 +464,8 @@ struct Driver {
     owed: BTreeSet<String>,
     holds: SyncSender<Job>,
     changes: SyncSender<Job>,
+    /// Has somebody look for groups that are not active since the machine started.
+    starts: SyncSender<()>,
 }
 
 impl Driver {
@@ -477,6 +488,10 @@ impl Driver {
             };
             self.act(acts);
             self.end_late();
+            if self.link.may_act() {
+                // One that waits is enough.
+                let _ = self.starts.try_send(());
+            }
         }
         self.volumes.set_others(None);
         self.link.set_group(None);
@@ -506,6 +521,13 @@ impl Driver {
     fn hear(&mut self, news: &News) -> Vec<Act> {
         let Some((machine, group, _)) = &mut self.machine else { return Vec::new() };
         let acts = machine.hear(news);
+        match news {
+            News::Active { .. } => *lock(&self.link.suspended) = None,
+            News::Suspended | News::Evicted { .. } | News::Ended { .. } => {
+                _ = lock(&self.link.suspended).get_or_insert_with(Instant::now);
+            }
+            _ => {}
+        }
         match news {
             News::Active { .. } => {
                 self.link.set_group(Some(Arc::clone(group)));

@@ -2,7 +2,6 @@
 
 use clvm_metadata::vg::{Discards, Flags, SegmentKind};
 use clvm_metadata::{LogicalVolume, VolumeGroup};
-use clvm_volume::choice::Choice;
 use clvm_volume::create::{Create, ERROR, Layout, ZERO, create};
 use clvm_volume::snapshot::{self, CreateSnapshot, create_snapshot};
 use clvm_volume::thin::{Content, CreatePool, CreateThin, create_pool, create_thin};
@@ -308,7 +307,7 @@ fn make(session: &mut Session<'_, '_>, group: &VolumeGroup, wish: &Wish) -> Done
             })?;
             let size = amount(session, group, wish)?;
             let chunk_size = chunk(session, snapshot::CHUNK_SIZE);
-            let choice = Choice::parse(group, &pvs)?;
+            let choice = session.choice(group, &pvs)?;
             let wish = CreateSnapshot { name, origin, size, chunk_size, choice, is_read_only };
             session.plan(|occasion| create_snapshot(group, &wish, occasion))
         }
@@ -330,7 +329,7 @@ fn make(session: &mut Session<'_, '_>, group: &VolumeGroup, wish: &Wish) -> Done
                 .into_iter()
                 .map(|tag| tag.trim_start_matches('@').to_owned())
                 .collect();
-            let choice = Choice::parse(group, &pvs)?;
+            let choice = session.choice(group, &pvs)?;
             let allocation = session.policy();
             let wish = Create { name, size, layout, choice, allocation, tags, is_read_only };
             session.plan(|occasion| create(group, &wish, occasion))
@@ -360,18 +359,22 @@ fn layout(session: &mut Session<'_, '_>, wish: &Wish) -> Layout {
 fn new_pool(session: &mut Session<'_, '_>, group: &VolumeGroup, wish: &Wish) -> Done<VolumeGroup> {
     let size = amount(session, group, wish)?;
     let pvs: Vec<&str> = wish.pvs.iter().map(String::as_str).collect();
-    let choice = Choice::parse(group, &pvs)?;
+    let choice = session.choice(group, &pvs)?;
     let given = &session.given;
     let discards = given
         .value("discards")
         .map_or_else(|| session.conf.text("allocation/thin_pool_discards"), str::to_owned);
     let discards = Discards::ALL.into_iter().find(|known| known.name() == discards);
     let discards = discards.ok_or_else(|| session.usage("Discards are passdown, nopassdown or ignore."))?;
+    let set = session.conf.number("allocation/thin_pool_chunk_size").ok().filter(|kib| *kib > 0);
+    let usual_chunk = set.map_or(clvm_volume::thin::CHUNK_SIZE, |kib| {
+        u32::try_from(kib.saturating_mul(2)).unwrap_or(u32::MAX)
+    });
     let wish = CreatePool {
         name: wish.name.as_deref(),
         size,
         metadata_size: given.sectors("poolmetadatasize", 'm').map(Amount::Sectors),
-        chunk_size: chunk(session, clvm_volume::thin::CHUNK_SIZE),
+        chunk_size: chunk(session, usual_chunk),
         discards,
         zero_new_blocks: given.is_yes("zero").unwrap_or(session.conf.is_on("allocation/thin_pool_zero")),
         choice,

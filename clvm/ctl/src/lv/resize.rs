@@ -60,17 +60,17 @@ fn run(session: &mut Session<'_, '_>, way: Way) -> Done {
     let extents = sized(group, &name, lv);
     let Some(wish) = wish(session, &world, group, lv, extents)? else { return Ok(()) };
     let pvs: Vec<&str> = operands[1..].iter().map(String::as_str).collect();
-    let choice = Choice::parse(group, &pvs)?;
+    let choice = session.choice(group, &pvs)?;
     let is_less = match (way, wish.sign) {
         (Way::Up, Signed::Less) | (Way::Down, Signed::More) => {
             return Err(session.usage(format!("{} argument has the wrong sign.", session.command.name)));
         }
         (Way::Up, _) | (_, Signed::More) => false,
         (Way::Down, _) | (_, Signed::Less) => true,
-        (Way::Any, Signed::To) => wish.extents(session, group, &choice)? < extents,
+        (Way::Any, Signed::To) => wish.extents(session, (group, lv), &choice)? < extents,
     };
     let next = if is_less {
-        let asked = wish.extents(session, group, &choice)?;
+        let asked = wish.extents(session, (group, lv), &choice)?;
         less(session, &world, group, (lv, &name), (wish.sign, asked), extents)?
     } else {
         let given = &session.given;
@@ -88,7 +88,11 @@ fn run(session: &mut Session<'_, '_>, way: Way) -> Done {
             choice,
             allocation,
         };
-        session.plan(|occasion| grow(group, &wish, occasion))?
+        let grown = session.plan(|occasion| match grow(group, &wish, occasion) {
+            Err(Refusal::LargestStore(_)) => Ok(group.clone()),
+            grown => grown,
+        });
+        grown?
     };
     let new = next.lv(&name).map_or(0, |lv| sized(&next, &name, lv));
     let sectors = u64::from(new) * u64::from(group.extent_size);
@@ -99,7 +103,11 @@ fn run(session: &mut Session<'_, '_>, way: Way) -> Done {
     let size = |extents: u32| Units::usual().long(u64::from(extents) * u64::from(group.extent_size));
     let path = format!("{}/{name}", group.name);
     let (old_size, new_size) = (size(extents), size(new));
-    session.say(&format!("Size of logical volume {path} changed from {old_size} ({extents} extents) to {new_size} ({new} extents)."));
+    let how = match new == extents {
+        true => format!("unchanged from {old_size} ({extents} extents)"),
+        false => format!("changed from {old_size} ({extents} extents) to {new_size} ({new} extents)"),
+    };
+    session.say(&format!("Size of logical volume {path} {how}."));
     if !is_less {
         super::thin::tell_promises(session, &next, &name);
     }
@@ -133,13 +141,25 @@ struct Wish {
 
 impl Wish {
     /// The same in extents.
-    fn extents(&self, session: &mut Session<'_, '_>, group: &VolumeGroup, choice: &Choice) -> Done<u32> {
+    fn extents(
+        &self,
+        session: &mut Session<'_, '_>,
+        (group, lv): (&VolumeGroup, &LogicalVolume),
+        choice: &Choice,
+    ) -> Done<u32> {
         match self.amount {
             Amount::Extents(extents) => Ok(extents),
             Amount::Sectors(sectors) => {
                 Ok(u32::try_from(sectors.div_ceil(group.extent_size.into())).unwrap_or(u32::MAX))
             }
-            share => session.plan(|occasion| share.new_extents(group, choice, occasion)),
+            share => {
+                let all = session.plan(|occasion| share.new_extents(group, choice, occasion))?;
+                Ok(match lv.segments.first().map(|segment| &segment.kind) {
+                    // A share is that of all images.
+                    Some(SegmentKind::Raid(raid)) => (all / raid.legs.len().max(1) as u32).max(1),
+                    _ => all,
+                })
+            }
         }
     }
 }

@@ -4,7 +4,6 @@ use clvm_metadata::vg::Flags;
 
 use crate::activate::{self, Wanted};
 use crate::session::{Done, Session};
-use crate::world::device_name;
 
 /// `pvscan`
 pub fn run(session: &mut Session<'_, '_>) -> Done {
@@ -28,7 +27,7 @@ pub fn run(session: &mut Session<'_, '_>) -> Done {
         for (at, pv) in group.pvs.iter().enumerate() {
             let (size, free) =
                 (view.sectors(pv.pe_count.into()), view.sectors(view.space.free_count(at).into()));
-            lines.push((device_name(pv).to_owned(), pv.uuid.to_string(), group.name.clone(), size, free));
+            lines.push((pv.device.clone(), pv.uuid.to_string(), group.name.clone(), size, free));
         }
     }
     let in_use = lines.len();
@@ -106,18 +105,26 @@ fn online(session: &mut Session<'_, '_>) -> Done {
     }
     let Some(wanted) = wanted else { return Ok(()) };
     let mut done = Ok(());
-    for found in &world.looked.survey.groups {
-        let group = &found.group;
+    for view in session.views(&world) {
+        let group = view.group;
         let is_meant = operands.is_empty() || group.pvs.iter().any(|pv| operands.contains(&pv.device));
         let is_whole =
             !group.pvs.iter().any(|pv| pv.flags.has(&Flags::MISSING)) && !group.flags.has(&Flags::EXPORTED);
         if is_meant && is_whole {
-            let visible = group.lvs.iter().zip(group.visible()).filter(|(_, is_visible)| *is_visible);
-            let all: Vec<String> = visible.map(|(lv, _)| lv.name.clone()).collect();
-            if let Err(fail) = activate::change(session, &world, group, &all, wanted) {
+            session.meant = Some(group.uuid);
+            if let Err(fail) = activate_group(session, &group.name, wanted) {
                 done = Err(session.say_fail(fail));
             }
         }
     }
     done
+}
+
+/// As it is under its lock: it may be another machine's by now.
+fn activate_group(session: &mut Session<'_, '_>, name: &str, wanted: Wanted) -> Done {
+    let (_locks, world) = session.begin(&[name])?;
+    let group = session.group(&world, name)?;
+    let visible = group.lvs.iter().zip(group.visible()).filter(|(_, is_visible)| *is_visible);
+    let all: Vec<String> = visible.map(|(lv, _)| lv.name.clone()).collect();
+    activate::change(session, &world, group, &all, wanted)
 }

@@ -2,7 +2,7 @@
 
 use clvm_metadata::vg::Flags;
 use clvm_metadata::{Uuid, VolumeGroup};
-use clvm_volume::group::{set_allocation, set_clustered, set_lock, set_system_id, tag_group};
+use clvm_volume::group::{check_whole, set_allocation, set_clustered, set_lock, set_system_id, tag_group};
 
 use crate::activate::{self, Wanted};
 use crate::options::Given;
@@ -56,9 +56,24 @@ fn one(session: &mut Session<'_, '_>, name: &str) -> Done {
     let (_locks, world) = session.begin(&[name])?;
     let group = session.group(&world, name)?;
     let next = changed(session, &world, group)?;
+    let is_given_away = next.system_id != group.system_id
+        && next.system_id.is_some()
+        && next.system_id != session.system_id();
+    if is_given_away || clvm_engine::is_recast(group, &next) {
+        check_inactive(&world, group, "its owner or its locks are changed")?;
+    }
     session.commit(&world, Some(group), Some(&next))?;
     session.say(&format!("Volume group \"{name}\" successfully changed"));
     Ok(())
+}
+
+fn check_inactive(world: &World, group: &VolumeGroup, before: &str) -> Done {
+    let Some(lv) = group.lvs.iter().find(|lv| world.states.is_active(group, lv)) else { return Ok(()) };
+    let name = &group.name;
+    Err(Fail::failed(format!(
+        "Logical volumes in VG {name} must be deactivated before {before}: {} is active.",
+        lv.name
+    )))
 }
 
 /// Comes to the lockspace of a shared group, or leaves it. Who waits for a start that goes on waits here, too.
@@ -67,6 +82,9 @@ fn lockspace(session: &mut Session<'_, '_>, name: &str) -> Done {
     let group = session.group(&world, name)?;
     if group.lock_type.as_deref() != Some("dlm") {
         return Ok(());
+    }
+    if session.given.has("lockstop") {
+        check_inactive(&world, group, "its lockspace is stopped")?;
     }
     let about = ha_locks::api::About { lockspace: format!("lvm_{name}"), name: String::new() };
     let op = if session.given.has("lockstart") { ha_locks::api::JOIN } else { ha_locks::api::LEAVE };
@@ -85,6 +103,9 @@ fn activate_all(session: &mut Session<'_, '_>, name: &str) -> Done {
     let visible = group.visible();
     let all: Vec<String> =
         group.lvs.iter().zip(visible).filter(|(_, v)| *v).map(|(lv, _)| lv.name.clone()).collect();
+    if session.given.has("refresh") {
+        activate::refresh(session, &world, group, &all)?;
+    }
     let wanted = Wanted::of(session);
     let done = match wanted {
         Some(wanted) => activate::change(session, &world, group, &all, wanted),
@@ -98,9 +119,8 @@ fn activate_all(session: &mut Session<'_, '_>, name: &str) -> Done {
     done
 }
 
-fn changed(session: &mut Session<'_, '_>, world: &World, group: &VolumeGroup) -> Done<VolumeGroup> {
-    let given = session.given.clone();
-    let mut next = group.clone();
+/// Whether a group in its state may have the changes that are asked for.
+fn check_allowed(given: &Given, group: &VolumeGroup) -> Done {
     if given.has("majoritypvs") {
         let there = group.pvs.iter().filter(|pv| !pv.flags.has(&Flags::MISSING)).count();
         if 2 * there <= group.pvs.len() {
@@ -111,6 +131,34 @@ fn changed(session: &mut Session<'_, '_>, world: &World, group: &VolumeGroup) ->
             )));
         }
     }
+    let needs_all = |option: &&&str| match **option {
+        "addtag" | "deltag" | "majoritypvs" => false,
+        "systemid" => !given.has("majoritypvs"),
+        _ => true,
+    };
+    if CHANGES.iter().filter(needs_all).any(|option| given.has(option)) {
+        check_whole(group)?;
+    }
+    let limits = [
+        ("logicalvolume", "MaxLogicalVolume"),
+        ("maxphysicalvolumes", "MaxPhysicalVolumes"),
+        ("physicalextentsize", "PE size"),
+    ];
+    if let Some((_, what)) =
+        limits.iter().find(|(option, _)| given.has(option)).filter(|_| !group.flags.has(&Flags::RESIZEABLE))
+    {
+        return Err(Fail::failed(format!(
+            "Volume group \"{}\" must be resizeable to change {what}",
+            group.name
+        )));
+    }
+    Ok(())
+}
+
+fn changed(session: &mut Session<'_, '_>, world: &World, group: &VolumeGroup) -> Done<VolumeGroup> {
+    let given = session.given.clone();
+    let mut next = group.clone();
+    check_allowed(&given, group)?;
     let tags = |name: &str| {
         given.values(name).into_iter().map(|tag| tag.trim_start_matches('@')).collect::<Vec<_>>()
     };

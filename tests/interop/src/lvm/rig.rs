@@ -1,5 +1,6 @@
 //! Loop devices, an lvm2 that sees only these, and our way to the same disks.
 
+use std::collections::BTreeMap;
 use std::fs::File;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
@@ -35,8 +36,9 @@ pub struct Rig {
 
 /// A loop device, and the file below it.
 pub struct Device {
-    /// Of the loop device.
+    /// Of the loop device, or of a link to it.
     pub path: String,
+    node: String,
     image: File,
     /// Its size.
     pub bytes: u64,
@@ -44,18 +46,26 @@ pub struct Device {
 
 impl Drop for Device {
     fn drop(&mut self) {
-        if let Err(error) = Run::new("losetup").args(["-d", &self.path]).success() {
+        if let Err(error) = Run::new("losetup").args(["-d", &self.node]).success() {
             eprintln!("{} is left: {error:#}", self.path);
         }
     }
 }
 
 impl Device {
-    fn new(image: &PathBuf, bytes: u64) -> Result<Device> {
+    fn new(image: &Path) -> Result<Device> {
         let file = File::options().read(true).write(true).create(true).truncate(true).open(image)?;
+        let bytes = 1 << 20;
         file.set_len(bytes)?;
         let said = Run::new("losetup").args(["--show", "-f"]).arg(image).success()?;
-        Ok(Device { path: said.stdout.trim().to_owned(), image: file, bytes })
+        let node = said.stdout.trim().to_owned();
+        Ok(Device { path: node.clone(), node, image: file, bytes })
+    }
+
+    fn resize(&mut self, bytes: u64) -> Result<()> {
+        self.image.set_len(bytes)?;
+        self.bytes = bytes;
+        Run::new("losetup").args(["--set-capacity", &self.path]).success().map(drop)
     }
 
     /// Through the file: the device's own cache does not know what lvm2 writes past it.
@@ -82,50 +92,63 @@ impl Device {
     }
 }
 
-/// Until new loop devices have names in their order.
-const TRIES_MAX: usize = 8;
-
 impl Rig {
-    /// Devices of these sizes, in MiB.
+    /// Devices of these sizes, in MiB. In memory, where the machine has it: our commands pass over a device that waits for a busy disk.
     pub fn new(sizes: &[u64]) -> Result<Rig> {
-        Rig::at(tempfile::Builder::new().prefix("plinth-lvm-").tempdir()?, sizes)
+        let mut folder = tempfile::Builder::new();
+        let folder = folder.prefix("plinth-lvm-");
+        Rig::at(folder.tempdir_in("/dev/shm").or_else(|_| folder.tempdir())?, sizes)
     }
 
-    /// The same in memory, where the machine has it: nobody waits for a disk.
-    pub fn in_memory(sizes: &[u64]) -> Result<Rig> {
-        let in_memory = tempfile::Builder::new().prefix("plinth-lvm-").tempdir_in("/dev/shm");
-        in_memory.map_or_else(|_| Rig::new(sizes), |dir| Rig::at(dir, sizes))
+    /// The same with links to them in a folder, which is all that commands look at: to go through /dev takes half of their time.
+    pub fn linked(sizes: &[u64]) -> Result<Rig> {
+        let mut rig = Rig::new(sizes)?;
+        let folder = rig.path("links");
+        std::fs::create_dir(&folder)?;
+        for (number, device) in rig.devices.iter_mut().enumerate() {
+            device.path = format!("{}/{number}", folder.display());
+            std::os::unix::fs::symlink(&device.node, &device.path)?;
+        }
+        rig.configure(&format!("scan=[\"{}\"] sysfs_scan=0", folder.display()))?;
+        Ok(rig)
     }
 
     fn at(dir: tempfile::TempDir, sizes: &[u64]) -> Result<Rig> {
-        // lvm2 lists PVs by their names, of which loop10 stands before loop9: in each rig they have the same order.
-        let mut others: Vec<Vec<Device>> = Vec::new();
-        let devices = loop {
-            let image = |(number, mib): (usize, &u64)| {
-                Device::new(&dir.path().join(format!("pv{number}.{}", others.len())), mib << 20)
-            };
-            let devices: Vec<Device> = sizes.iter().enumerate().map(image).collect::<Result<_>>()?;
-            if devices.is_sorted_by(|a, b| a.path < b.path) {
-                break devices;
+        // lvm2 lists PVs by their names, of which loop10 stands before loop9, and reads them by their numbers. Names of one length have
+        // both orders the same, whatever else on the machine takes and frees loop devices meanwhile.
+        let mut by_length: BTreeMap<usize, Vec<Device>> = BTreeMap::new();
+        let mut devices = loop {
+            let number: usize = by_length.values().map(Vec::len).sum();
+            let device = Device::new(&dir.path().join(format!("pv{number}")))?;
+            let alike = by_length.entry(device.path.len()).or_default();
+            alike.push(device);
+            if alike.len() >= sizes.len() {
+                break std::mem::take(alike);
             }
-            ensure!(others.len() < TRIES_MAX, "loop devices have no order: {}", devices[0].path);
-            others.push(devices);
         };
-        drop(others);
+        drop(by_length);
+        devices.sort_by(|one, other| one.path.cmp(&other.path));
+        devices.iter_mut().zip(sizes).try_for_each(|(device, mib)| device.resize(mib << 20))?;
         let filter: String = devices.iter().map(|device| format!("\"a|^{}$|\",", device.path)).collect();
-        let locks = dir.path().join("locks");
-        std::fs::create_dir(&locks)?;
+        let rig = Rig { dir, devices };
+        rig.configure(&format!("scan=[\"/dev\"] global_filter=[{filter}\"r|.*|\"]"))?;
+        Ok(rig)
+    }
+
+    /// Writes lvm.conf, with settings that say where the devices are.
+    fn configure(&self, devices: &str) -> Result<()> {
+        let locks = self.path("locks");
+        std::fs::create_dir_all(&locks)?;
         let conf = format!(
-            "devices {{ scan=[\"/dev\"] global_filter=[{filter}\"r|.*|\"] use_devicesfile=0 hints=\"none\" \
+            "devices {{ {devices} use_devicesfile=0 hints=\"none\" \
              obtain_device_list_from_udev=0 external_device_info_source=\"none\" \
              multipath_component_detection=0 md_component_detection=0 }}\n\
              backup {{ backup=0 archive=0 }}\n\
-             global {{ locking_dir=\"{}\" use_lvmpolld=0 event_activation=0 notify_dbus=0 }}\n\
+             global {{ locking_dir=\"{}\" use_lvmpolld=0 event_activation=0 notify_dbus=0 use_aio=0 }}\n\
              activation {{ udev_sync=0 udev_rules=0 monitoring=0 }}\n",
             locks.display()
         );
-        std::fs::write(dir.path().join("lvm.conf"), conf)?;
-        Ok(Rig { dir, devices })
+        Ok(std::fs::write(self.path("lvm.conf"), conf)?)
     }
 
     /// Runs a command line of lvm2.

@@ -4,7 +4,7 @@ use anyhow::{Result, anyhow, bail, ensure};
 use base::Root;
 use clvm_metadata::scan::FoundPv;
 use clvm_metadata::survey::Survey;
-use clvm_metadata::{Uuid, VolumeGroup};
+use clvm_metadata::{LogicalVolume, Uuid, VolumeGroup};
 use rustix::fs::{FallocateFlags, fallocate};
 use tool::Terminal;
 
@@ -17,7 +17,8 @@ const VOLUMES: &str = "lvs -a --segments -o vg_name,lv_name,lv_attr,lv_size,lv_t
                        seg_start_pe,seg_size_pe,seg_pe_ranges,origin,pool_lv";
 
 /// What lvm2 says where it would do something if the kernel had device-mapper.
-const NO_KERNEL: [&str; 4] = ["device-mapper", "driver", "activation", "RAID module"];
+const NO_KERNEL: [&str; 5] =
+    ["device-mapper", "driver", "activation", "Cannot activate thin pool", "RAID module"];
 
 /// What we refuse on purpose, and lvm2 does: a store of a snapshot is never cut below what it holds, and all of it counts while nobody can
 /// ask.
@@ -64,7 +65,7 @@ pub enum Came {
 impl Twin {
     /// With devices of so many MiB.
     pub fn new(sizes: &[u64]) -> Result<Twin> {
-        let rig = Rig::in_memory(sizes)?;
+        let rig = Rig::linked(sizes)?;
         Ok(Twin { shell: Shell::new(&rig)?, rig, last: Vec::new() })
     }
 
@@ -209,11 +210,26 @@ impl Twins {
             said.trouble.iter().any(|words| NO_KERNEL.iter().any(|kernel| words.contains(kernel)))
         };
         let lvm2 = if !lvm2.ok() && ours.ok() && is_kernel(&lvm2) { theirs.ours(&step.line) } else { lvm2 };
-        let is_meant = |words: &String| REFUSED.iter().any(|refused| words.contains(refused));
+        // A share that is one extent less than all images of a raid have, lvm2 takes for the size of each of them.
+        let is_raid = |lv: &LogicalVolume| lv.segments.iter().any(|segment| segment.type_name() == "raid1");
+        let is_named = |lv: &&LogicalVolume| step.line.ends_with(&format!("/{}", lv.name));
+        let is_share_of_raid = || {
+            step.line.contains('%')
+                && own.groups().iter().flat_map(|group| &group.lvs).filter(is_named).any(is_raid)
+        };
+        let is_meant = |words: &String| {
+            REFUSED.iter().any(|refused| words.contains(refused))
+                || words.contains("matches existing size") && is_share_of_raid()
+        };
         if lvm2.ok() && !ours.ok() && ours.trouble.iter().any(is_meant) {
             return Ok(Came::Apart);
         }
-        if lvm2.ok() != ours.ok() {
+        // Of a volume that is to grow by a share and has no room, lvm2 says that it was resized to the size that it has. Both are the same below.
+        let has_no_room = step.line.contains('%')
+            && ours.trouble.iter().any(|words| words.starts_with("Insufficient suitable"));
+        // And of a snapshot that is to be reduced to more than its largest size.
+        let is_no_less = ours.trouble.iter().any(|words| words.contains("not less than existing size"));
+        if lvm2.ok() != ours.ok() && !has_no_room && !is_no_less {
             let words = |said: &Said| format!("{} {}", said.code, said.trouble.join("\n"));
             bail!("one refuses: lvm2 {}\nours {}", words(&lvm2), words(&ours));
         }
@@ -222,9 +238,9 @@ impl Twins {
         if first.is_changed()? | second.is_changed()? {
             let (one, other) = (first.report(&[VOLUMES])?, second.report(&[VOLUMES])?);
             ensure!(one == other, "twins differ: {}", difference(&one, &other));
-            let groups = [&*first, &*second].map(|twin| format!("{:#?}", twin.groups()));
-            let [one, other] = groups.map(|text| text.lines().map(str::to_owned).collect::<Vec<_>>());
-            ensure!(one == other, "groups differ: {}", difference(&one, &other));
+            let (one, other) = (first.groups(), second.groups());
+            let lines = |groups| format!("{groups:#?}").lines().map(str::to_owned).collect::<Vec<_>>();
+            ensure!(one == other, "groups differ: {}", difference(&lines(&one), &lines(&other)));
         }
         Ok(if ours.ok() { Came::Made } else { Came::Refused })
     }
