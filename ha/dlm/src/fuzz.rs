@@ -201,7 +201,7 @@ mod tests {
     /// The same for the whole group.
     fn word(random: &mut SeededRandom) -> Vec<u8> {
         let node = NodeId(1 + random.below(4) as u32);
-        let number = random.below(3) as u32;
+        let number = random.below(3);
         let word = match random.below(5) {
             0 => Word::Ask { number },
             1 => Word::Move { to: node, families: vec![random.below(9000) as u16; 2] },

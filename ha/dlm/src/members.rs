@@ -24,7 +24,7 @@ pub(crate) struct Member {
     /// It is about to leave, and takes no families.
     pub leaves: bool,
     /// Its last question.
-    pub asked: u32,
+    pub asked: u64,
 }
 
 impl Member {

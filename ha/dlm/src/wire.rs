@@ -224,7 +224,7 @@ pub struct Present {
     /// It is about to leave.
     pub leaves: bool,
     /// The number of its last question.
-    pub asked: u32,
+    pub asked: u64,
 }
 
 /// From one member to all, at one place of the group's order.
@@ -233,14 +233,14 @@ pub enum Word {
     /// Who just came asks what it has to know.
     Ask {
         /// Counts its questions.
-        number: u32,
+        number: u64,
     },
     /// The answer.
     State {
         /// Who asked.
         to: NodeId,
         /// Which question.
-        number: u32,
+        number: u64,
         /// The epoch of the question.
         epoch: u64,
         /// Bytes at the end of a name that do not tell families apart.

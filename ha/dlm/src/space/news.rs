@@ -36,9 +36,9 @@ pub(super) struct Comes {
     /// There was somebody.
     has_met: bool,
     /// Its last question.
-    asked: u32,
+    asked: u64,
     /// The last question that all have heard, and who was feared then.
-    heard: Option<(u32, Vec<Life>)>,
+    heard: Option<(u64, Vec<Life>)>,
     later: Vec<News>,
 }
 
@@ -119,7 +119,9 @@ impl Lockspace {
         self.count_change(group);
         let before = group.all.iter().copied().filter(|id| *id != self.me).collect();
         let (all, feared, place) = (group.all.clone(), group.feared.clone(), group.place);
-        self.standing = Standing::Comes(Comes { all, feared, place, before, ..Comes::default() });
+        // An answer to an earlier stay of this node may still come. It has another number, since each stay begins at a place of its own.
+        let asked = place << NEWS_BITS;
+        self.standing = Standing::Comes(Comes { all, feared, place, before, asked, ..Comes::default() });
         self.ask_or_begin(now);
     }
 
@@ -290,7 +292,7 @@ impl Lockspace {
         }
     }
 
-    fn tell_state(&mut self, to: NodeId, number: u32) {
+    fn tell_state(&mut self, to: NodeId, number: u64) {
         let mut masters: Vec<(NodeId, u16)> = Vec::new();
         for family in &self.families {
             match masters.last_mut() {
@@ -309,7 +311,7 @@ impl Lockspace {
     }
 
     /// From here on a member knows what all know, and everybody talks to it.
-    fn greet(&mut self, to: NodeId, number: u32) {
+    fn greet(&mut self, to: NodeId, number: u64) {
         let Some(member) = self.members.find_mut(to).filter(|m| m.asked == number && !m.knows) else {
             return;
         };

@@ -34,7 +34,7 @@ mod network;
 mod users;
 
 use ::world::each_seed;
-use ::world::seeds::caught;
+use ::world::seeds::{caught, each_seed_and};
 use check::Check;
 use life::{Modes, Plan, ms, run};
 
@@ -75,7 +75,10 @@ fn nodes_are_cut_off_and_stand_still() {
 
 #[test]
 fn recoveries_are_interrupted() {
-    each(25, |plan| Plan { crashes: 3, cuts: 3, pauses: 2, flaps: 5, leaves: 1, cancels: true, ..plan });
+    // In these, a node that starts again hears the answer to what it asked before.
+    each_seed_and(25, &[6257, 7772], |seed| {
+        run(Plan { crashes: 3, cuts: 3, pauses: 2, flaps: 5, leaves: 1, cancels: true, ..Plan::new(seed) });
+    });
 }
 
 #[test]
