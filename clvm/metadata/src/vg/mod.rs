@@ -190,6 +190,11 @@ impl VolumeGroup {
         self.lvs.iter_mut().find(|lv| lv.name == name)
     }
 
+    /// The LVs by their UUIDs, for who looks for many.
+    pub fn by_uuid(&self) -> HashMap<Uuid, &LogicalVolume> {
+        self.lvs.iter().map(|lv| (lv.uuid, lv)).collect()
+    }
+
     /// Whether several machines use the group, under locks.
     pub fn is_shared(&self) -> bool {
         let lock = self.lock_type.as_deref().unwrap_or_default();
