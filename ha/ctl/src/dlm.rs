@@ -3,10 +3,12 @@
 use std::fmt::Write;
 
 use clap::{Parser, Subcommand};
-use ha_locks::api::{self, About, Lockspace, Party, Why};
+use ha_locks::api::{self, About, Explained, Lockspace, Party, Why};
 use tool::{SLOW, Stop, Terminal, arguments};
 
 use crate::cluster::failed;
+
+const NO_LOCKSPACE: &str = "This node is in no lockspace. The first lock makes one: `plinth lock --help`.\n";
 
 /// Who has a lock of the cluster, and who waits for it.
 #[derive(Debug, Parser)]
@@ -31,6 +33,12 @@ enum Command {
         #[arg(short, long, default_value = "plinth")]
         lockspace: String,
     },
+    /// all that is waited for, on any node: locks, recoveries, fencings; and the last deadlocks
+    Explain {
+        /// only there
+        #[arg(short, long)]
+        lockspace: Option<String>,
+    },
 }
 
 /// Runs the command; gives its exit code.
@@ -42,6 +50,7 @@ pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
     let result = match arguments.command {
         Command::Status => status(arguments.json, t),
         Command::Why { name, lockspace } => why(&lockspace, &name, arguments.json, t),
+        Command::Explain { lockspace } => explain(lockspace.as_deref(), arguments.json, t),
     };
     t.end("plinth dlm", result.map(|()| 0))
 }
@@ -52,7 +61,7 @@ fn status(as_json: bool, t: &mut Terminal<'_>) -> Result<(), Stop> {
         return Ok(t.json(&all)?);
     }
     if all.is_empty() {
-        t.print("This node is in no lockspace. The first lock makes one: `plinth lock --help`.\n");
+        t.print(NO_LOCKSPACE);
     }
     for space in all {
         let members: Vec<String> = space.members.iter().map(u32::to_string).collect();
@@ -86,6 +95,56 @@ fn why(lockspace: &str, name: &str, as_json: bool, t: &mut Terminal<'_>) -> Resu
     Ok(())
 }
 
+fn explain(lockspace: Option<&str>, as_json: bool, t: &mut Terminal<'_>) -> Result<(), Stop> {
+    let mut all: Vec<Explained> =
+        t.ask(api::EXPLAIN, &serde_json::json!({}), SLOW).map_err(|e| failed(&e))?;
+    if let Some(name) = lockspace {
+        all.retain(|space| space.lockspace == name);
+        if all.is_empty() {
+            return Err(format!("this node is not in lockspace {name}").into());
+        }
+    }
+    if as_json {
+        return Ok(t.json(&all)?);
+    }
+    if all.is_empty() {
+        t.print(NO_LOCKSPACE);
+    }
+    all.iter().for_each(|space| t.print(&explained(space, tool::time::now())));
+    Ok(())
+}
+
+fn explained(space: &Explained, now: u64) -> String {
+    let mut lines: Vec<String> =
+        space.waits_for.iter().map(|what| format!("Recovery waits for {what}.")).collect();
+    lines.extend(
+        space
+            .silent
+            .iter()
+            .map(|node| format!("Node {node} does not answer: what it decides on is missing here.")),
+    );
+    for (name, why) in &space.contended {
+        lines.push(format!("{}:", plain(name)));
+        lines.extend(text(name, why).lines().map(|line| format!("  {line}")));
+    }
+    if space.more > 0 {
+        lines.push(format!("{} more resources are waited for.", space.more));
+    }
+    if lines.is_empty() {
+        lines.push("Nobody waits for anything.".into());
+    }
+    for line in &space.deadlocks {
+        lines.push(format!("{} ago, a {}.", age(now.saturating_sub(line.unix) as f64), plain(&line.text)));
+    }
+    let lines: String = lines.iter().map(|line| format!("  {line}\n")).collect();
+    format!("Lockspace {}:\n{lines}", plain(&space.lockspace))
+}
+
+/// Names are anybody's bytes.
+fn plain(name: &str) -> String {
+    name.chars().map(|c| if c.is_control() { '?' } else { c }).collect()
+}
+
 fn who(party: &Party) -> String {
     let command = if party.command.is_empty() { String::new() } else { format!(" ({})", party.command) };
     let lost = if party.is_lost { ", which is lost and not fenced yet" } else { "" };
@@ -105,7 +164,7 @@ fn age(seconds: f64) -> String {
 /// In sentences.
 fn text(name: &str, why: &Why) -> String {
     let mut text = String::new();
-    let name: String = name.chars().map(|c| if c.is_control() { '?' } else { c }).collect();
+    let name = plain(name);
     let age = |party: &Party| age(party.seconds);
     for party in &why.holders {
         let mode = party.mode.map_or("", |mode| mode.name());
@@ -115,8 +174,19 @@ fn text(name: &str, why: &Why) -> String {
         let mode = party.wanted.map_or("", |mode| mode.name());
         let _ = writeln!(text, "{mode} is waited for by {}, for {}.", who(party), age(party));
     }
+    if why.more > 0 {
+        let _ = writeln!(text, "{} more have it, or wait for it.", why.more);
+    }
     for what in &why.waits_for {
         let _ = writeln!(text, "Nothing is granted before: {what}.");
+    }
+    if why.is_partial {
+        let _ = writeln!(
+            text,
+            "Node {} decides on it, and does not answer: locks of other nodes are missing here.",
+            why.master
+        );
+        return text;
     }
     if text.is_empty() {
         let _ = writeln!(text, "Nobody has {name}, and nobody waits for it.");
@@ -149,6 +219,8 @@ mod tests {
             holders: vec![party(2, Some(Mode::Ex), None)],
             waiters: vec![party(3, None, Some(Mode::Pr))],
             waits_for: vec!["the fencing of node 2".into()],
+            is_partial: false,
+            more: 0,
         };
         let said = text("vg0", &why);
         for part in [
@@ -159,7 +231,23 @@ mod tests {
         ] {
             assert!(said.contains(part), "{said}");
         }
+        let mut space = Explained { lockspace: "clvmd".into(), ..Explained::default() };
+        assert_eq!(explained(&space, 100), "Lockspace clvmd:\n  Nobody waits for anything.\n");
+        space.waits_for.clone_from(&why.waits_for);
+        (space.contended, space.silent) = (vec![("vg0".into(), why.clone())], vec![4]);
+        space.deadlocks =
+            vec![api::Line { unix: 97, lockspace: "clvmd".into(), text: "deadlock: a\nb".into() }];
+        let said = explained(&space, 100);
+        for part in [
+            "\n  Recovery waits for the fencing of node 2.\n  Node 4 does not answer",
+            "\n  vg0:\n    vg0 is held as EX by process 7",
+            "\n  3.0 s ago, a deadlock: a?b.\n",
+        ] {
+            assert!(said.contains(part), "{said}");
+        }
         why = Why { holders: Vec::new(), waiters: Vec::new(), waits_for: Vec::new(), ..why };
         assert!(text("vg0", &why).starts_with("Nobody has vg0"));
+        let unsure = text("vg0", &Why { is_partial: true, ..why });
+        assert!(unsure.starts_with("Node 1 decides on it, and does not answer"), "{unsure}");
     }
 }

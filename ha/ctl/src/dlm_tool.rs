@@ -2,7 +2,7 @@
 
 use std::fmt::Write;
 
-use ha_locks::api::{self, About, Known, Lockspace};
+use ha_locks::api::{self, About, Known, Line, Lockspace};
 use serde_json::json;
 use tool::getopt::Grammar;
 use tool::{Given, SLOW, Stop, Terminal};
@@ -14,10 +14,11 @@ const USAGE: &str = "Usage:
 dlm_tool [command] [options] [name]
 
 Commands:
-ls, status, lockdump, lockdebug, join, leave
+ls, status, dump, lockdump, lockdebug, join, leave
 
   ls [NAME]        Show lockspaces of this node
   status           Show members of the cluster, and lockspaces that wait for a fencing
+  dump             Show what the lock manager did last
   lockdump NAME    Show the locks that this node has in a lockspace
   lockdebug NAME   Show all locks that it knows of there, by resources
   join NAME        Come to a lockspace
@@ -32,7 +33,7 @@ Options:
   -h               Print this help, then exit
   -V               Print program version information, then exit
 
-What dlm_controld kept for dump is in the log of plinthd. For fence_ack there is fence_ack_manual.
+For fence_ack there is fence_ack_manual.
 ";
 
 /// Runs the command; gives its exit code.
@@ -64,7 +65,7 @@ pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
         Some("lockdebug") => named().and_then(|name| by_resources(name, given.has('v'), t)),
         Some("join") => named().and_then(|name| come(name, t)),
         Some("leave") => named().and_then(|name| go(name, t)),
-        Some("dump") => Err("what the lock manager has to say is in the log of plinthd".into()),
+        Some("dump") => diary(t),
         Some("fence_ack") => Err("`fence_ack_manual NAME` says that a node is off".into()),
         Some(word) => Err(format!("unknown command {word}").into()),
     };
@@ -166,6 +167,18 @@ fn status(t: &mut Terminal<'_>) -> Result<(), Stop> {
     }
     t.print(&text);
     Ok(())
+}
+
+fn diary(t: &mut Terminal<'_>) -> Result<(), Stop> {
+    let all: Vec<Line> = t.ask(api::DIARY, &json!({}), SLOW).map_err(|e| e.to_string())?;
+    t.print(&all.iter().map(noted).collect::<String>());
+    Ok(())
+}
+
+/// The time as `status` has it, the lockspace if it is about one, and the words.
+fn noted(line: &Line) -> String {
+    let blank = if line.lockspace.is_empty() { "" } else { " " };
+    format!("{} {}{blank}{}\n", line.unix, shown(&line.lockspace), shown(&line.text))
 }
 
 fn known(name: &str, t: &Terminal<'_>) -> Result<Vec<Known>, Stop> {
@@ -302,6 +315,9 @@ mod tests {
             entry(&lock("a", 2, 1, Some(Mode::Pr)), 1, true),
             "00000002 -- (PR) Remote:   2 00000002 pid 7\n"
         );
+        let said =
+            |lockspace: &str| noted(&Line { unix: 5, lockspace: lockspace.into(), text: "a\nb".into() });
+        assert_eq!([said("clvmd"), said("")], ["5 clvmd a\\nb\n", "5 a\\nb\n"]);
         let forged = line(&lock("a\"\nid 1\u{1b}[31m", 1, 1, None), 1);
         assert!(forged.lines().count() == 1 && forged.ends_with("\"a\\\"\\nid 1\\u{1b}[31m\"\n"), "{forged}");
     }

@@ -21,6 +21,10 @@ pub const LIST: &str = "lock.spaces";
 pub const WHY: &str = "lock.why";
 /// All locks that this node knows of in a lockspace: [`About`] without a name, answered by [`Known`].
 pub const DUMP: &str = "lock.dump";
+/// What is waited for, on all members of this node's lockspaces: [`Explained`] for each.
+pub const EXPLAIN: &str = "lock.explain";
+/// What the lock manager did last: [`Line`]s.
+pub const DIARY: &str = "lock.diary";
 /// Comes to a lockspace: [`About`] without a name.
 pub const JOIN: &str = "lock.join";
 /// Leaves it: [`About`] without a name.
@@ -200,6 +204,40 @@ pub struct Why {
     pub waiters: Vec<Party>,
     /// What nothing is granted for until it is over, in words.
     pub waits_for: Vec<String>,
+    /// Its master did not answer: these are the locks of the asked node alone.
+    #[serde(default)]
+    pub is_partial: bool,
+    /// Holders and waiters that are left out, since there are so many.
+    #[serde(default)]
+    pub more: usize,
+}
+
+/// Something that the lock manager did.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Line {
+    /// When, in seconds since 1970.
+    pub unix: u64,
+    /// Where; empty: it is about all lockspaces.
+    pub lockspace: String,
+    /// What.
+    pub text: String,
+}
+
+/// What is waited for in a lockspace.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub struct Explained {
+    /// Its name.
+    pub lockspace: String,
+    /// What recovery waits for, in words.
+    pub waits_for: Vec<String>,
+    /// Resources that somebody waits for, by their names; those with the longest waits first.
+    pub contended: Vec<(String, Why)>,
+    /// Such resources that are left out.
+    pub more: usize,
+    /// The last deadlocks, newest first.
+    pub deadlocks: Vec<Line>,
+    /// Members that did not answer: what they decide on is missing.
+    pub silent: Vec<u32>,
 }
 
 /// A lock, and where.

@@ -137,7 +137,7 @@ impl Locks {
     /// Asks for a lock for a command that comes back for the answer.
     pub fn claim(&self, asks: &Asks) -> Result<Asked, Trouble> {
         let wanted = &asks.wanted;
-        if !self.enter(&wanted.lockspace)? {
+        if !self.enter(&wanted.lockspace, 0)? {
             let why = format!("lockspace {}: its members have not said yet what they have", wanted.lockspace);
             return Ok(Asked::Later(why));
         }

@@ -13,9 +13,11 @@ use reactor::clock;
 
 use crate::claims::Claims;
 use crate::cluster::Cluster;
+use crate::diary::{self, Diary};
 use crate::links::{self, Kind, Link, Made};
+use crate::processes;
+use crate::session::Sessions;
 use crate::spaces::{Space, Watcher, tell_all};
-use crate::{processes, questions};
 
 /// How often it is looked until when the node may act.
 const LEASE_LOOK: Duration = Duration::from_millis(50);
@@ -71,6 +73,8 @@ pub(crate) struct Driver {
     /// There as long as something of this daemon relies on locks.
     pub relying: Vec<Weak<AtomicBool>>,
     pub answers: HashMap<u64, SyncSender<Vec<u8>>>,
+    pub sessions: Sessions,
+    pub diary: Diary,
 }
 
 impl Driver {
@@ -91,6 +95,8 @@ impl Driver {
             claims: Claims::new(),
             relying: Vec::new(),
             answers: HashMap::new(),
+            sessions: Sessions::default(),
+            diary: Diary::default(),
         }
     }
 
@@ -98,6 +104,7 @@ impl Driver {
         loop {
             let now = clock::now();
             let look = if self.spaces.is_empty() { Mono::NEVER } else { now + LEASE_LOOK };
+            let look = if self.sessions.have_asked() { now } else { look };
             match inputs.recv_timeout(self.dlm.next_deadline().min(look).since(now)) {
                 Ok(first) => {
                     self.renew(clock::now());
@@ -113,6 +120,7 @@ impl Driver {
             if self.dlm.next_deadline() <= now {
                 self.dlm.tick(now);
             }
+            self.follow_callbacks(now);
             self.settle(now);
         }
     }
@@ -139,6 +147,7 @@ impl Driver {
                     News::Suspended => self.act(&name, Some(now)),
                     _ => {}
                 }
+                self.note_news(now, &name, &news);
                 self.dlm.handle_news(now, &group_name(&name), &news);
                 self.call_members();
             }
@@ -190,13 +199,21 @@ impl Driver {
                 self.take(Input::Parted(name, "its members do not hear this node".into()));
             }
         }
+        self.take_events();
+        self.note_recoveries(clock::now());
+        self.sessions.call_back();
+    }
+
+    pub fn take_events(&mut self) {
         while let Some((name, event)) = self.dlm.poll_event() {
-            let name = name.to_owned();
-            self.event(&name, event);
+            if let Some(event) = self.sessions.take(event) {
+                let name = name.to_owned();
+                self.event(&name, event);
+            }
         }
     }
 
-    fn event(&mut self, name: &str, event: Event) {
+    pub fn event(&mut self, name: &str, event: Event) {
         match event {
             Event::Done(done) => {
                 if let Some(waits) = self.waiting.remove(&done.token) {
@@ -209,17 +226,12 @@ impl Driver {
             // Processes keep what they have until they are done with it.
             Event::Blocks { .. } => {}
             Event::Deadlock(circle) => {
-                let one = |wait: &ha_dlm::wire::Wait| {
-                    let (waits, holds) = (&wait.waits, &wait.holds);
-                    format!("{waits:?} waits for {holds:?} ({})", String::from_utf8_lossy(&wait.name))
-                };
-                let all: Vec<String> = circle.iter().map(one).collect();
-                tracing::warn!(
-                    "lockspace {name}: a deadlock, of which the first gives way: {}",
-                    all.join("; ")
-                );
+                let text = diary::deadlock(&circle);
+                tracing::warn!("lockspace {name}: {text}");
+                self.diary.note(name, text);
             }
             Event::Joined => {
+                self.diary.note(name, "joined".into());
                 if let Some(space) = self.spaces.get_mut(name) {
                     space.is_joined = true;
                     tell_all(&mut space.joins);
@@ -227,6 +239,7 @@ impl Driver {
             }
             Event::Lost { why } => {
                 tracing::error!("lockspace {name}: all locks of this node are lost: {why}");
+                self.diary.note(name, format!("all locks of this node are lost: {why}"));
                 self.lose(name);
             }
             Event::Retired => self.retire(name),
@@ -289,6 +302,7 @@ impl Driver {
         match made.start(number, hear, end) {
             Ok(link) => {
                 tracing::info!("the lock manager of node {peer} is connected");
+                self.diary.note("", format!("node {peer} is connected"));
                 self.links.insert(peer, link);
                 let (unsent, _) = self.unsent.remove(&peer).unwrap_or_default();
                 unsent.into_iter().for_each(|frame| self.send(now, peer, frame));
@@ -310,7 +324,7 @@ impl Driver {
                 let Some((number, question)) = body.split_first_chunk::<8>() else { return };
                 // What a later version asks has no answer here.
                 let Ok(question) = serde_json::from_slice(question) else { return };
-                let answer = serde_json::to_vec(&questions::answer(&mut self.dlm, now, question));
+                let answer = serde_json::to_vec(&self.answer(now, question));
                 let answer = [&number[..], &answer.unwrap_or_default()].concat();
                 if answer.len() < ha_dlm::wire::FRAME_BYTES_MAX {
                     self.say(now, peer, Kind::Answer, &answer);
@@ -351,6 +365,7 @@ impl Driver {
 
     fn end(&mut self, now: Mono, peer: NodeId, why: &str) {
         tracing::info!("the connection to the lock manager of node {peer} ended: {why}");
+        self.diary.note("", format!("the connection to node {peer} ended: {why}"));
         self.links.remove(&peer);
         self.unsent.remove(&peer);
         self.dlm.handle_end(now, peer);

@@ -11,18 +11,22 @@
 //!
 //! Locks belong to processes ([`Locks::lock`]), or to a command and all that it has started ([`Locks::claim`]). Whoever ends gives up what it held,
 //! however it ended; a lockspace that this node loses takes all of its locks along, and whoever held one hears of it ([`Locks::wait_for_loss`]).
-//! The other nodes may have these locks once their users here have ended.
+//! The other nodes may have these locks once their users here have ended. A part of the daemon that has many locks, and waits for none, opens a
+//! [`session`].
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 
 pub mod api;
 mod claims;
 mod cluster;
+mod diary;
 mod driver;
 pub mod family;
 mod links;
 mod locks;
 mod processes;
 mod questions;
+mod reports;
+pub mod session;
 mod spaces;
 pub mod waiter;
 

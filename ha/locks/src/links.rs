@@ -6,7 +6,8 @@
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream};
 use std::sync::Arc;
-use std::sync::mpsc::{Receiver, SyncSender, TrySendError, sync_channel};
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::mpsc::{Receiver, Sender, channel};
 use std::time::Duration;
 
 use base::NodeId;
@@ -23,8 +24,9 @@ const MAGIC: [u8; 4] = *b"PLLK";
 const VERSION: u8 = 1;
 /// Bytes of a message: a frame is no longer, nor is an answer.
 const MESSAGE_MAX: usize = ha_dlm::wire::FRAME_BYTES_MAX + 1;
-/// Messages that wait for a writer.
-const WAITING_MAX: usize = 1024;
+/// Bytes that wait for a writer. A recovery tells of all locks and values of a node at once, in less than 200 bytes each: with less room the
+/// connection would end, and the next one begin with the same. A member that takes nothing is given up much earlier, after [`PATIENCE`].
+const WAITING_BYTES_MAX: usize = 200 * (ha_dlm::OWN_LOCKS_MAX + ha_dlm::IDLE_MAX);
 /// How long the other end may take for a step of the handshake, and to take what it is sent.
 const PATIENCE: Duration = Duration::from_secs(5);
 
@@ -51,7 +53,8 @@ pub(crate) struct Made {
 pub(crate) struct Link {
     pub number: u64,
     socket: TcpStream,
-    out: SyncSender<Vec<u8>>,
+    out: Sender<Vec<u8>>,
+    waiting_bytes: Arc<AtomicUsize>,
 }
 
 impl Drop for Link {
@@ -139,8 +142,8 @@ fn write(socket: &mut TcpStream, sealer: &mut Sealer, messages: &[Vec<u8>]) -> R
     let mut batch = TxBatch::default();
     messages.iter().for_each(|message| batch.put(message));
     sealer.seal(&mut batch).map_err(|e| e.to_string())?;
-    let all: Vec<u8> = batch.segments.iter().flat_map(|&segment| batch.bytes(segment)).copied().collect();
-    socket.write_all(&all).map_err(|e| e.to_string())
+    let parts: Vec<&[u8]> = batch.segments.iter().map(|&segment| batch.bytes(segment)).collect();
+    socket.write_all(&parts.concat()).map_err(|e| e.to_string())
 }
 
 impl Made {
@@ -153,33 +156,34 @@ impl Made {
     ) -> std::io::Result<Link> {
         let Made { socket, sealer, opener, .. } = self;
         socket.set_read_timeout(None)?;
-        let (out, waiting) = sync_channel(WAITING_MAX);
+        let ((out, waiting), waiting_bytes) = (channel(), Arc::default());
+        let bytes = Arc::clone(&waiting_bytes);
         let (reads, writes) = (socket.try_clone()?, socket.try_clone()?);
         let start = |name: &str| std::thread::Builder::new().name(name.into());
-        start("lock-writer").spawn(move || send(writes, sealer, &waiting))?;
+        start("lock-writer").spawn(move || send(writes, sealer, &waiting, &bytes))?;
         start("lock-reader").spawn(move || {
             let why = receive(reads, opener, heard).err();
             ended(why.unwrap_or_else(|| "this node ended it".into()));
         })?;
-        Ok(Link { number, socket, out })
+        Ok(Link { number, socket, out, waiting_bytes })
     }
 }
 
 impl Link {
     /// False where the other end takes too little, or is gone.
     pub fn send(&self, kind: Kind, body: &[u8]) -> bool {
-        !matches!(
-            self.out.try_send(message(kind, body)),
-            Err(TrySendError::Full(_) | TrySendError::Disconnected(_))
-        )
+        let message = message(kind, body);
+        self.waiting_bytes.fetch_add(message.len(), Ordering::Relaxed) < WAITING_BYTES_MAX
+            && self.out.send(message).is_ok()
     }
 }
 
-fn send(mut socket: TcpStream, sealer: LooseSealer, waiting: &Receiver<Vec<u8>>) {
+fn send(mut socket: TcpStream, sealer: LooseSealer, waiting: &Receiver<Vec<u8>>, bytes: &AtomicUsize) {
     let mut sealer = sealer.settle();
     while let Ok(first) = waiting.recv() {
         // All that is there goes out together.
         let messages: Vec<Vec<u8>> = std::iter::once(first).chain(waiting.try_iter().take(64)).collect();
+        bytes.fetch_sub(messages.iter().map(Vec::len).sum(), Ordering::Relaxed);
         if write(&mut socket, &mut sealer, &messages).is_err() {
             // The reader says so.
             let _ = socket.shutdown(std::net::Shutdown::Both);

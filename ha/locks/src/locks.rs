@@ -8,11 +8,10 @@ use std::time::{Duration, Instant};
 use base::{Mono, NodeId};
 use ha_dlm::{Completion, Flags, LockId, Mode, Refusal, Reply, Request, Status, group_name};
 
-use crate::api::{GivesUp, Held, Known, Lockspace, Party, Wanted, Why};
+use crate::api::{GivesUp, Held, Wanted};
 use crate::cluster::Cluster;
 use crate::driver::{Driver, Input};
-use crate::links::{self, Kind};
-use crate::questions::{Answer, Question, party, why};
+use crate::links;
 use crate::spaces::Watcher;
 
 /// Inputs that wait for the thread: beyond that, whoever has one waits.
@@ -32,7 +31,7 @@ pub enum Trouble {
     #[error("{0} is in use")]
     Busy(String),
     /// Processes waited for each other, and this one gives way.
-    #[error("{0} and others wait for each other: this request gives way")]
+    #[error("{0} and others wait for each other: this request gives way; `plinth dlm explain` names them")]
     Deadlock(String),
     /// The machine refuses.
     #[error("{0}")]
@@ -45,9 +44,26 @@ pub enum Trouble {
     Failed(String),
 }
 
-/// The lock manager of this node, until it is dropped.
+impl Trouble {
+    pub(crate) fn silent() -> Trouble {
+        Trouble::Failed("the lock manager does not answer".into())
+    }
+}
+
+/// Has the lock manager's thread do something, and waits for that.
+pub(crate) fn call<T: Send + 'static>(
+    inbox: &SyncSender<Input>,
+    call: impl FnOnce(&mut Driver, Mono) -> T + Send + 'static,
+) -> Result<T, Trouble> {
+    let (tell, told) = sync_channel(1);
+    let call = Input::Call(Box::new(move |driver, now| drop(tell.try_send(call(driver, now)))));
+    inbox.send(call).map_err(|_| Trouble::silent())?;
+    told.recv_timeout(QUICK).map_err(|_| Trouble::silent())
+}
+
+/// The lock manager of this node. Its threads end with the process.
 pub struct Locks {
-    inbox: SyncSender<Input>,
+    pub(crate) inbox: SyncSender<Input>,
     cluster: Arc<dyn Cluster>,
     me: NodeId,
     /// One at a time comes to a lockspace, or leaves one.
@@ -102,22 +118,22 @@ impl Locks {
 
     pub(crate) fn ask<T: Send + 'static>(
         &self,
-        call: impl FnOnce(&mut Driver, Mono) -> T + Send + 'static,
+        what: impl FnOnce(&mut Driver, Mono) -> T + Send + 'static,
     ) -> Result<T, Trouble> {
-        let (tell, told) = sync_channel(1);
-        let gone = || Trouble::Failed("the lock manager does not answer".into());
-        let call = Input::Call(Box::new(move |driver, now| drop(tell.try_send(call(driver, now)))));
-        self.inbox.send(call).map_err(|_| gone())?;
-        told.recv_timeout(QUICK).map_err(|_| gone())
+        call(&self.inbox, what)
     }
 
     /// Comes to a lockspace, and waits until it can be used.
     pub fn join(&self, lockspace: &str) -> Result<(), Trouble> {
-        if self.enter(lockspace)? { Ok(()) } else { self.joined(lockspace) }
+        self.join_with(lockspace, 0)
+    }
+
+    pub(crate) fn join_with(&self, lockspace: &str, tail: u8) -> Result<(), Trouble> {
+        if self.enter(lockspace, tail)? { Ok(()) } else { self.joined(lockspace) }
     }
 
     /// Comes to a lockspace if need be. Whether it can be used already.
-    pub(crate) fn enter(&self, lockspace: &str) -> Result<bool, Trouble> {
+    pub(crate) fn enter(&self, lockspace: &str, tail: u8) -> Result<bool, Trouble> {
         let _door = self.doors.lock().unwrap_or_else(PoisonError::into_inner);
         let name = lockspace.to_owned();
         if let Some(is_joined) = self.ask(move |driver, _| Some(driver.spaces.get(&name)?.is_joined))? {
@@ -125,7 +141,7 @@ impl Locks {
         }
         let member = self.cluster.join(&group_name(lockspace)).map_err(Trouble::Failed)?;
         let name = lockspace.to_owned();
-        self.ask(move |driver, _| driver.come(&name, &member))?.map_err(Trouble::Failed)?;
+        self.ask(move |driver, _| driver.come(&name, tail, &member))?.map_err(Trouble::Failed)?;
         Ok(false)
     }
 
@@ -293,14 +309,10 @@ impl Locks {
         let is_awaited = Arc::downgrade(&waits);
         let place = self.watches.take();
         let limit = if place.is_some() { limit } else { Duration::ZERO };
-        let is_there = self.ask(move |driver, now| {
+        let is_there = self.ask(move |driver, _| {
             let may_act = driver.spaces.get(&name).is_some_and(|space| space.is_quorate);
             let space = driver.dlm.lockspace(&name);
-            let is_there = may_act
-                && space.is_some_and(|space| {
-                    let me = space.me();
-                    space.dump(now).any(|(_, holder)| holder.node == me && holder.lock == lock)
-                });
+            let is_there = may_act && space.is_some_and(|space| space.has(LockId(lock)));
             if is_there {
                 driver.watchers.retain(|watcher| watcher.is_awaited.strong_count() > 0);
                 driver.watchers.push(Watcher { lockspace: name, tell, is_awaited });
@@ -310,109 +322,6 @@ impl Locks {
         let is_lost = !is_there || told.recv_timeout(limit).is_ok();
         drop(waits);
         Ok(is_lost)
-    }
-
-    /// The lockspaces of this node.
-    pub fn lockspaces(&self) -> Result<Vec<Lockspace>, Trouble> {
-        self.ask(|driver, _| {
-            let all: Vec<(String, u32, ha_dlm::Change)> = driver
-                .dlm
-                .list()
-                .into_iter()
-                .map(|(name, id, change)| (name.to_owned(), id, change))
-                .collect();
-            let ids = |nodes: &[NodeId]| nodes.iter().map(|node| node.0).collect::<Vec<u32>>();
-            let one = |(name, id, change): (String, u32, ha_dlm::Change)| {
-                let counts = driver.dlm.lockspace(&name).map_or((0, 0, 0), |space| space.counts());
-                Lockspace {
-                    is_joined: driver.spaces.get(&name).is_some_and(|space| space.is_joined),
-                    is_quorate: driver.spaces.get(&name).is_some_and(|space| space.is_quorate),
-                    name,
-                    id,
-                    members: ids(&change.members),
-                    joined: change.joined,
-                    removed: change.removed,
-                    failed: change.failed,
-                    changes: change.sequence,
-                    fencing: ids(&change.fencing),
-                    locks: counts.0,
-                    own_locks: counts.1,
-                    resources: counts.2,
-                }
-            };
-            all.into_iter().map(one).collect()
-        })
-    }
-
-    /// All locks of a lockspace that this node knows of.
-    pub fn dump(&self, lockspace: &str) -> Result<Vec<Known>, Trouble> {
-        let name = lockspace.to_owned();
-        let missing = format!("this node is not in lockspace {lockspace}");
-        self.ask(move |driver, now| {
-            let space = driver.dlm.lockspace(&name)?;
-            let one = |(name, holder): (ha_dlm::Name, ha_dlm::Holder)| Known {
-                master: space.master(name.as_bytes()).0,
-                name: name.to_string(),
-                party: party(&holder),
-            };
-            Some(space.dump(now).map(one).collect())
-        })?
-        .ok_or(Trouble::Failed(missing))
-    }
-
-    /// Who has a resource, and who waits for it: from its master, with the names of all processes.
-    pub fn why(&self, lockspace: &str, name: &str) -> Result<Why, Trouble> {
-        let (space, resource) = (lockspace.to_owned(), name.to_owned());
-        let missing = || Trouble::Failed(format!("this node is not in lockspace {lockspace}"));
-        let own = self.ask(move |driver, now| why(&mut driver.dlm, now, &space, &resource))?;
-        let mut found = own.ok_or_else(missing)?;
-        if found.master != self.me.0 {
-            let question = Question::Why { lockspace: lockspace.to_owned(), name: name.to_owned() };
-            // Without its word there is still what this node knows.
-            if let Some(Answer::Why(Some(why))) = self.question(NodeId(found.master), &question)? {
-                found = why;
-            }
-        }
-        let nodes: std::collections::BTreeSet<u32> =
-            found.holders.iter().chain(&found.waiters).filter(|p| !p.is_lost).map(|p| p.node).collect();
-        for node in nodes {
-            let mut its: Vec<&mut Party> =
-                found.holders.iter_mut().chain(&mut found.waiters).filter(|p| p.node == node).collect();
-            let pids: Vec<u32> = its.iter().map(|party| party.pid).collect();
-            let commands = if node == self.me.0 {
-                pids.into_iter().map(crate::processes::command).collect()
-            } else {
-                match self.question(NodeId(node), &Question::Commands(pids))? {
-                    Some(Answer::Commands(commands)) => commands,
-                    _ => Vec::new(),
-                }
-            };
-            its.iter_mut().zip(commands).for_each(|(party, command)| party.command = command);
-        }
-        Ok(found)
-    }
-
-    /// None where that node does not answer.
-    fn question(&self, node: NodeId, question: &Question) -> Result<Option<Answer>, Trouble> {
-        let question = serde_json::to_vec(question).unwrap_or_default();
-        let (tell, told) = sync_channel(1);
-        let number = self.ask(move |driver, now| {
-            let number = driver.number();
-            let is_sent =
-                driver.say(now, node, Kind::Question, &[&number.to_be_bytes()[..], &question].concat());
-            is_sent.then(|| driver.answers.insert(number, tell)).map(|_| number)
-        })?;
-        let Some(number) = number else { return Ok(None) };
-        let answer = told.recv_timeout(QUICK).ok();
-        if answer.is_none() {
-            self.ask(move |driver, _| driver.answers.remove(&number).is_some())?;
-        }
-        Ok(answer.and_then(|answer| serde_json::from_slice(&answer).ok()))
-    }
-
-    /// Members whose lock managers cannot be reached, and why.
-    pub fn unreached(&self) -> Vec<(NodeId, String)> {
-        self.ask(|driver, _| driver.unreached()).unwrap_or_default()
     }
 }
 

@@ -1,57 +1,92 @@
 //! What lock managers ask each other for people: only a master knows all of a resource, and only a node what its processes are called.
 
 use base::{Mono, NodeId};
-use ha_dlm::{Dlm, Holder, Obstacle};
+use ha_dlm::{Holder, Obstacle};
 use serde::{Deserialize, Serialize};
 
-use crate::api::{Party, Why};
+use crate::api::{Explained, Party, Why};
+use crate::driver::Driver;
 use crate::processes;
 
 /// Processes that one question is about.
 const PROCESSES_MAX: usize = 1000;
+/// Holders of one resource that are named, and as many of its waiters: an answer is one message.
+const PARTIES_MAX: usize = 200;
+/// Resources that a member explains, and the holders and waiters that it names of each.
+const CONTENDED_MAX: usize = 20;
+const CONTENDERS_MAX: usize = 10;
 
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) enum Question {
     /// Who has a resource, as the asked node knows.
     Why { lockspace: String, name: String },
     /// What processes are called.
     Commands(Vec<u32>),
+    /// What is waited for, of all that the asked node decides on.
+    Explain { lockspace: String },
 }
 
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum Answer {
     Why(Option<Why>),
     Commands(Vec<String>),
+    Explain(Option<Explained>),
 }
 
-/// Answers from what this node has at hand.
-pub(crate) fn answer(dlm: &mut Dlm, now: Mono, question: Question) -> Answer {
-    match question {
-        Question::Why { lockspace, name } => Answer::Why(why(dlm, now, &lockspace, &name)),
-        Question::Commands(pids) => {
-            Answer::Commands(pids.into_iter().take(PROCESSES_MAX).map(processes::command).collect())
+impl Driver {
+    /// Answers from what this node has at hand.
+    pub fn answer(&mut self, now: Mono, question: Question) -> Answer {
+        match question {
+            Question::Why { lockspace, name } => Answer::Why(self.why(now, &lockspace, &name)),
+            Question::Commands(pids) => {
+                Answer::Commands(pids.into_iter().take(PROCESSES_MAX).map(processes::command).collect())
+            }
+            Question::Explain { lockspace } => Answer::Explain(self.explain(now, lockspace)),
         }
+    }
+
+    /// What this node knows of a resource; none: it is not in the lockspace.
+    pub fn why(&mut self, now: Mono, lockspace: &str, name: &str) -> Option<Why> {
+        Some(told(&self.dlm.lockspace(lockspace)?.why(now, name.as_bytes()), PARTIES_MAX))
+    }
+
+    fn explain(&mut self, now: Mono, lockspace: String) -> Option<Explained> {
+        let space = self.dlm.lockspace(&lockspace)?;
+        let names = space.contended();
+        let one =
+            |name: &ha_dlm::Name| (name.to_string(), told(&space.why(now, name.as_bytes()), CONTENDERS_MAX));
+        let mut obstacles = space.waits_for(now);
+        obstacles.extend(space.change().fencing.into_iter().map(Obstacle::Fencing));
+        Some(Explained {
+            waits_for: obstacles.iter().map(obstacle).collect(),
+            contended: names.iter().take(CONTENDED_MAX).map(one).collect(),
+            more: names.len().saturating_sub(CONTENDED_MAX),
+            deadlocks: self.diary.deadlocks(&lockspace),
+            silent: Vec::new(),
+            lockspace,
+        })
     }
 }
 
-/// What this node knows of a resource; none: it is not in the lockspace.
-pub(crate) fn why(dlm: &mut Dlm, now: Mono, lockspace: &str, name: &str) -> Option<Why> {
-    let why = dlm.lockspace(lockspace)?.why(now, name.as_bytes());
-    let obstacle = |obstacle: &Obstacle| match obstacle {
+fn obstacle(obstacle: &Obstacle) -> String {
+    match obstacle {
         Obstacle::Quorum => "quorum: this side of the cluster may not act".to_owned(),
         Obstacle::Answer(node) => format!("node {node}, which has not said yet what it holds"),
-        Obstacle::Fencing(node) => {
-            format!(
-                "the fencing of node {node}, which is lost and may hold it; `fence_ack_manual` confirms that it is off"
-            )
-        }
-    };
-    Some(Why {
+        Obstacle::Fencing(node) => format!(
+            "the fencing of node {node}, which is lost and may hold it; `fence_ack_manual` confirms that it is off"
+        ),
+    }
+}
+
+fn told(why: &ha_dlm::Why, most: usize) -> Why {
+    Why {
         master: why.master.0,
-        holders: why.holders.iter().map(party).collect(),
-        waiters: why.waiters.iter().map(party).collect(),
+        holders: why.holders.iter().take(most).map(party).collect(),
+        waiters: why.waiters.iter().take(most).map(party).collect(),
         waits_for: why.waits_for.iter().map(obstacle).collect(),
-    })
+        is_partial: false,
+        more: why.holders.len().saturating_sub(most) + why.waiters.len().saturating_sub(most),
+    }
 }
 
 /// Without the name of its process.

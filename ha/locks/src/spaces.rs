@@ -4,7 +4,7 @@ use std::sync::mpsc::{SyncSender, sync_channel};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use base::Mono;
+use base::{Mono, NodeId};
 use ha_node::group::News;
 
 use crate::cluster::Member;
@@ -28,6 +28,8 @@ pub(crate) struct Space {
     pub is_joined: bool,
     /// Since when its side of the cluster may not act.
     suspended: Option<Mono>,
+    /// Since when a change of members is not over.
+    recovers: Option<Mono>,
     /// That is no loss of quorum yet.
     pub is_quorate: bool,
     /// Who waits until it can be used, or is left.
@@ -50,6 +52,44 @@ impl Driver {
         }
     }
 
+    /// A lockspace has other members, or one that was lost is harmless.
+    pub fn note_news(&mut self, now: Mono, name: &str, news: &News) {
+        let list = |nodes: &mut dyn Iterator<Item = NodeId>| {
+            nodes.map(|node| format!(" {node}")).collect::<String>()
+        };
+        match news {
+            News::Members(group) => {
+                let (all, left) =
+                    (list(&mut group.all.iter().copied()), list(&mut group.left.iter().copied()));
+                let [joined, feared] =
+                    [&group.joined, &group.feared].map(|lives| list(&mut lives.iter().map(|life| life.node)));
+                self.diary
+                    .note(name, format!("members{all}; joined{joined}; left{left}; to be fenced{feared}"));
+                self.spaces.get_mut(name).map(|space| space.recovers.get_or_insert(now));
+            }
+            News::Harmless(life) => {
+                self.diary.note(name, format!("node {} is harmless: its locks are free", life.node))
+            }
+            _ => {}
+        }
+    }
+
+    pub fn note_recoveries(&mut self, now: Mono) {
+        for (name, space) in self.spaces.iter_mut().filter(|(_, space)| space.is_joined) {
+            let Some(since) = space.recovers else { continue };
+            let Some(locks) = self.dlm.lockspace(name) else { continue };
+            let change = locks.change();
+            if change.sequence.0 == change.sequence.1 && change.fencing.is_empty() {
+                space.recovers = None;
+                let (ms, (count, ..)) = (now.since(since).as_millis(), locks.counts());
+                self.diary.note(
+                    name,
+                    format!("change {} is over after {ms} ms, with {count} locks", change.sequence.0),
+                );
+            }
+        }
+    }
+
     /// Each change of members suspends all for a moment. What lasts is a loss of quorum, and nobody knows for how long the others wait then:
     /// processes end what they do with their locks.
     pub fn look_at_quorum(&mut self, now: Mono) {
@@ -65,6 +105,7 @@ impl Driver {
             .collect();
         for name in lost {
             tracing::warn!("lockspace {name}: there is no quorum: commands with locks are ended");
+            self.diary.note(&name, "no quorum: commands with locks are ended".into());
             self.alarm(&name);
         }
     }
@@ -77,6 +118,7 @@ impl Driver {
             self.dlm.handle_end(reactor::clock::now(), peer);
         }
         let mut users = self.drop_claims(name);
+        users.extend(self.sessions.lose(name));
         users.extend(self.relying.iter().cloned());
         let grace = if self.processes.is_empty() { Duration::ZERO } else { GRACE };
         let Some(space) = self.spaces.get_mut(name) else { return };
@@ -123,15 +165,17 @@ impl Driver {
     pub fn retire(&mut self, name: &str) {
         self.alarm(name);
         self.drop_claims(name);
+        self.sessions.lose(name);
         self.dlm.part(name);
         if let Some(mut space) = self.spaces.remove(name) {
+            self.diary.note(name, "left".into());
             tell_all(&mut space.leaves);
         }
     }
 
     /// It is one, as soon as its group says so.
-    pub fn come(&mut self, name: &str, member: &Arc<dyn Member>) -> Result<(), String> {
-        self.dlm.join(name, 0).map_err(|e| e.to_string())?;
+    pub fn come(&mut self, name: &str, tail: u8, member: &Arc<dyn Member>) -> Result<(), String> {
+        self.dlm.join(name, tail).map_err(|e| e.to_string())?;
         let (words, said) = sync_channel::<Vec<u8>>(WORDS_MAX);
         let thread = |body: Box<dyn FnOnce() + Send>| {
             std::thread::Builder::new().name("lock-group".into()).spawn(body).map_err(|e| e.to_string())
@@ -164,8 +208,16 @@ impl Driver {
         }))?;
         let (joins, leaves) = (Vec::new(), Vec::new());
         let member = Arc::clone(member);
-        let space =
-            Space { member, words, is_joined: false, suspended: None, is_quorate: true, joins, leaves };
+        let space = Space {
+            member,
+            words,
+            is_joined: false,
+            suspended: None,
+            recovers: None,
+            is_quorate: true,
+            joins,
+            leaves,
+        };
         self.spaces.insert(name.to_owned(), space);
         Ok(())
     }

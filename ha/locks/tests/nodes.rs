@@ -1,68 +1,17 @@
-//! Locks of a node that is alone in its cluster.
-#![allow(clippy::unwrap_used)]
+//! Lock managers with their threads and connections.
+#![allow(clippy::unwrap_used, clippy::disallowed_methods)]
 
-use std::collections::VecDeque;
-use std::net::{IpAddr, Ipv4Addr};
-use std::sync::{Arc, Condvar, Mutex};
-use std::time::Duration;
+use std::sync::mpsc::{Receiver, channel};
+use std::time::{Duration, Instant};
 
-use base::{Epoch, Incarnation, Life, Mono, NodeId};
-use ha_dlm::Mode;
-use ha_node::group::{Members, News};
-use ha_stream::Terms;
+use ha_dlm::{Completion, Flags, Mode, Name, Refusal, Status};
+use ha_kit::Nodes;
 use plinth_ha_locks::api::{GivesUp, Wanted};
-use plinth_ha_locks::{Cluster, Locks, Member, Trouble};
+use plinth_ha_locks::session::{Ask, Heard, Session, TOKEN_MAX};
+use plinth_ha_locks::{Locks, Trouble};
 
-const ME: NodeId = NodeId(1);
-
-struct Alone;
-
-/// What is said comes back.
-struct Group(Mutex<VecDeque<News>>, Condvar);
-
-impl Member for Group {
-    fn next(&self, patience: Duration) -> Option<News> {
-        let waits = |news: &mut VecDeque<News>| news.is_empty();
-        let news = self.1.wait_timeout_while(self.0.lock().unwrap(), patience, waits);
-        news.unwrap().0.pop_front()
-    }
-
-    fn send(&self, bytes: &[u8]) -> Result<(), String> {
-        let news = News::Message { from: ME, bytes: bytes.to_vec().into() };
-        self.0.lock().unwrap().push_back(news);
-        self.1.notify_all();
-        Ok(())
-    }
-
-    fn released(&self) {}
-
-    fn acts_until(&self) -> Mono {
-        Mono::NEVER
-    }
-}
-
-impl Cluster for Alone {
-    fn me(&self) -> Result<NodeId, String> {
-        Ok(ME)
-    }
-
-    fn join(&self, _: &str) -> Result<Arc<dyn Member>, String> {
-        let life = Life { cluster: "c".into(), node: ME, incarnation: Incarnation(1), epoch: Epoch(1) };
-        let members = Members { place: 1, all: vec![ME], joined: vec![life.clone()], ..Members::default() };
-        let news = [News::Members(members), News::Active { life, epoch: Epoch(1) }];
-        Ok(Arc::new(Group(Mutex::new(news.into()), Condvar::new())))
-    }
-
-    fn terms(&self, _: NodeId) -> Result<Terms, String> {
-        Err("there is no other node".into())
-    }
-
-    fn addresses(&self, _: NodeId) -> Vec<IpAddr> {
-        // Other tests of this machine have others.
-        let [high, low] = (std::process::id() as u16).to_be_bytes();
-        vec![Ipv4Addr::new(127, 83, high, low).into()]
-    }
-}
+/// After which a test gives up.
+const PATIENCE: Duration = Duration::from_secs(60);
 
 fn lock(locks: &Locks, mode: Mode) -> Result<u64, Trouble> {
     let (lockspace, name, pid) = ("clvmd".to_owned(), "volume".to_owned(), std::process::id());
@@ -71,7 +20,8 @@ fn lock(locks: &Locks, mode: Mode) -> Result<u64, Trouble> {
 
 #[test]
 fn a_right_beside_others_becomes_one_alone_without_a_gap() {
-    let locks = Locks::start(Arc::new(Alone)).unwrap();
+    let nodes = Nodes::start(1).unwrap();
+    let locks = nodes.node(1);
     let convert =
         |lock: u64, mode: Mode, patience: Duration| locks.convert(("clvmd", lock), "volume", mode, patience);
     let modes = || {
@@ -80,7 +30,7 @@ fn a_right_beside_others_becomes_one_alone_without_a_gap() {
         all.sort_unstable();
         all
     };
-    let (one, other) = (lock(&locks, Mode::Cr).unwrap(), lock(&locks, Mode::Cr).unwrap());
+    let (one, other) = (lock(locks, Mode::Cr).unwrap(), lock(locks, Mode::Cr).unwrap());
     for patience in [Duration::ZERO, Duration::from_millis(20)] {
         assert!(matches!(convert(one, Mode::Ex, patience), Err(Trouble::Busy(_))));
         assert_eq!(modes(), [Some(Mode::Cr); 2], "it stays what it was");
@@ -88,9 +38,145 @@ fn a_right_beside_others_becomes_one_alone_without_a_gap() {
     let gives = |lock| GivesUp { lockspace: "clvmd".into(), lock, value: None };
     locks.unlock(&gives(other)).unwrap();
     convert(one, Mode::Ex, Duration::ZERO).unwrap();
-    assert!(matches!(lock(&locks, Mode::Cr), Err(Trouble::Busy(_))));
+    assert!(matches!(lock(locks, Mode::Cr), Err(Trouble::Busy(_))));
     convert(one, Mode::Cr, Duration::ZERO).unwrap();
-    lock(&locks, Mode::Cr).unwrap();
+    lock(locks, Mode::Cr).unwrap();
     locks.unlock(&gives(one)).unwrap();
     assert!(matches!(convert(one, Mode::Ex, Duration::ZERO), Err(Trouble::Refused(_))), "it is gone");
+}
+
+/// A session whose locks become NL, and leave a value, when they are in the way and have that token.
+struct User(Session, Receiver<Heard>);
+
+const GIVES_WAY: u64 = TOKEN_MAX;
+
+impl User {
+    fn new(locks: &Locks) -> User {
+        let (tell, told) = channel();
+        let hear = move |all: &[Heard], asks: &mut Vec<Ask>| {
+            for heard in all {
+                if let Heard::Blocks { lock, token: GIVES_WAY, .. } = *heard {
+                    asks.push(Ask::Convert {
+                        lock,
+                        mode: Mode::Nl,
+                        flags: Flags::VALBLK,
+                        token: 0,
+                        value: Some([7; 32]),
+                    });
+                }
+                drop(tell.send(heard.clone()));
+            }
+        };
+        User(locks.open("fs", 0, hear).unwrap(), told)
+    }
+
+    fn next(&self) -> Heard {
+        self.1.recv_timeout(PATIENCE).unwrap()
+    }
+
+    fn done(&self) -> Completion {
+        loop {
+            match self.next() {
+                Heard::Done(done) => return done,
+                Heard::Waits { .. } | Heard::Blocks { .. } => {}
+                other => panic!("{other:?}"),
+            }
+        }
+    }
+
+    fn wants(&self, number: u64, token: u64) {
+        self.0.submit(vec![exclusive(number, token)]).unwrap();
+    }
+
+    fn tries(&self, number: u64, flags: Flags) -> Option<Completion> {
+        self.0.try_lock(name(number), Mode::Ex, flags, 1).unwrap()
+    }
+}
+
+fn name(number: u64) -> Name {
+    Name::new(format!("inode{number}").as_bytes()).unwrap()
+}
+
+fn exclusive(number: u64, token: u64) -> Ask {
+    Ask::Lock { name: name(number), mode: Mode::Ex, flags: Flags::VALBLK, token }
+}
+
+fn until<T>(mut look: impl FnMut() -> Option<T>) -> T {
+    let began = Instant::now();
+    loop {
+        match look() {
+            Some(found) => return found,
+            None => assert!(began.elapsed() < PATIENCE, "it never happens"),
+        }
+        std::thread::sleep(Duration::from_millis(5));
+    }
+}
+
+#[test]
+fn batches_are_answered_and_holders_called_back() {
+    let nodes = Nodes::start(2).unwrap();
+    let [one, other] = [1, 2].map(|node| User::new(nodes.node(node)));
+    // On the master, and away from it.
+    for (holder, waiter, first) in [(&one, &other, 0), (&other, &one, 100)] {
+        holder.0.submit((first..first + 100).map(|number| exclusive(number, GIVES_WAY)).collect()).unwrap();
+        assert!((0..100).all(|_| holder.done().status == Status::Granted));
+        assert_eq!(waiter.tries(first, Flags::NONE), None);
+        waiter.0.submit((first..first + 100).map(|number| exclusive(number, number)).collect()).unwrap();
+        let mut all: Vec<_> = (0..100).map(|_| waiter.done()).map(|done| (done.token, done.value)).collect();
+        all.sort_unstable();
+        assert!(all.into_iter().eq((first..first + 100).map(|token| (token, Some([7; 32])))));
+        assert!((0..100).all(|_| holder.done().mode == Some(Mode::Nl)));
+    }
+    one.wants(0, 5);
+    let Heard::Waits { lock, token: 5 } = one.next() else { panic!("the other one has it") };
+    let unlock = Ask::Unlock { lock, flags: Flags::NONE, token: 6, value: None };
+    one.0.submit(vec![unlock, exclusive(1, TOKEN_MAX + 1), Ask::Cancel { lock }]).unwrap();
+    assert_eq!(one.next(), Heard::Refused { token: 6, why: Refusal::Busy });
+    assert!(matches!(one.next(), Heard::Refused { why: Refusal::Invalid(_), .. }));
+    assert!(matches!(one.done(), Completion { token: 5, status: Status::Cancelled, .. }));
+}
+
+#[test]
+fn locks_end_with_their_session_unless_they_are_persistent() {
+    let nodes = Nodes::start(1).unwrap();
+    let [goes, stays] = [1, 1].map(|node| User::new(nodes.node(node)));
+    assert!(goes.tries(1, Flags::NONE).is_some() && stays.tries(3, Flags::NONE).is_some());
+    let left = goes.tries(2, Flags::PERSISTENT).unwrap();
+    drop(goes);
+    assert_eq!([1, 2, 3].map(|number| stays.tries(number, Flags::NONE).is_some()), [true, false, false]);
+    assert_eq!(stays.tries(2, Flags::ORPHAN).map(|done| done.lock), Some(left.lock));
+}
+
+#[test]
+fn all_nodes_explain_what_a_lost_one_holds_up() {
+    let nodes = Nodes::start(3).unwrap();
+    let [lost, waiter, _] = [3, 2, 1].map(|node| User::new(nodes.node(node)));
+    lost.wants(1, 1);
+    lost.done();
+    waiter.wants(1, 2);
+    let explained = || nodes.node(1).explain().unwrap().remove(0);
+    let (resource, why) = until(|| explained().contended.pop());
+    assert_eq!((&*resource, why.holders[0].node, why.waiters[0].node), ("inode1", 3, 2));
+    assert!(!why.holders[0].command.is_empty() && why.holders[0].pid == std::process::id());
+    nodes.lose(3);
+    until(|| explained().waits_for.into_iter().find(|what| what.starts_with("the fencing of node 3")));
+    nodes.evict(3);
+    until(|| (lost.next() == Heard::Lost).then_some(()));
+    assert_eq!(lost.0.try_lock(name(9), Mode::Nl, Flags::NONE, 1), Err(Refusal::NoMember.into()));
+    assert!(!nodes.has_released(3), "its session may still use what it had");
+    drop(lost);
+    until(|| nodes.has_released(3).then_some(()));
+    assert!(waiter.1.try_iter().all(|heard| matches!(heard, Heard::Waits { .. })));
+    nodes.fence(3);
+    assert!(matches!(
+        waiter.done(),
+        Completion { token: 2, status: Status::Granted, is_value_lost: true, .. }
+    ));
+    until(|| Some(explained()).filter(|all| all.waits_for.is_empty() && all.contended.is_empty()));
+    let diary: Vec<String> = nodes.node(1).diary().unwrap().into_iter().map(|line| line.text).collect();
+    for part in
+        ["members 1 2; joined; left 3; to be fenced 3", "node 3 is harmless", "change 2 is over after"]
+    {
+        assert!(diary.iter().any(|line| line.starts_with(part)), "{diary:#?}");
+    }
 }

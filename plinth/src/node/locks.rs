@@ -181,18 +181,20 @@ impl Part for Locks {
             api::LIST,
             api::WHY,
             api::DUMP,
+            api::EXPLAIN,
+            api::DIARY,
             api::JOIN,
             api::LEAVE,
         ]
     }
 
     fn views(&self) -> &'static [&'static str] {
-        &[api::LIST, api::WHY, api::DUMP]
+        &[api::LIST, api::WHY, api::DUMP, api::EXPLAIN, api::DIARY]
     }
 
     fn answer(&self, context: &Arc<Context>, question: &mut Question<'_>) -> Result<Value, Failure> {
-        if question.op == api::LIST && !self.is_running(context) {
-            return answer(Vec::<api::Lockspace>::new());
+        if [api::LIST, api::EXPLAIN, api::DIARY].contains(&question.op) && !self.is_running(context) {
+            return Ok(Value::Array(Vec::new()));
         }
         let locks = manager(context)?;
         match question.op {
@@ -217,6 +219,8 @@ impl Part for Locks {
                 answer(locks.why(&lockspace, &name).map_err(|e| refused(&e))?)
             }
             api::DUMP => answer(locks.dump(&question.body::<About>()?.lockspace).map_err(|e| refused(&e))?),
+            api::EXPLAIN => answer(locks.explain().map_err(|e| refused(&e))?),
+            api::DIARY => answer(locks.diary().map_err(|e| refused(&e))?),
             api::JOIN => {
                 locks.join(&question.body::<About>()?.lockspace).map(|()| done()).map_err(|e| refused(&e))
             }

@@ -90,6 +90,12 @@ fn crosswise(cluster: &Cluster<'_>, dir: &Path) -> Result<()> {
     }
     codes.sort_unstable();
     ensure!(codes == [Some(0), Some(75)], "one of two gives way: {codes:?}");
+    let said = cluster
+        .member(3)
+        .ok("dlm_tool join plinth")
+        .and_then(|_| cluster.member(3).ok("plinth dlm explain"))?;
+    let names = ["a deadlock: process", "wants left as EX", "wants right as EX", "gives way"];
+    ensure!(names.iter().all(|part| said.contains(part)), "a third node does not name the circle: {said}");
     Ok(())
 }
 

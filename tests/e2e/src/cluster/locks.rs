@@ -68,8 +68,10 @@ fn outlived(cluster: &mut Cluster<'_>) -> Result<()> {
         let early = one.run("plinth lock -t 1 vg -- true")?;
         ensure!(early.code == Some(75), "the lock was taken before its holder was fenced: {early:?}");
         has(&cluster.show(1, "plinth dlm why vg")?, &["the fencing of node 3"])?;
+        has(&cluster.show(2, "plinth dlm explain")?, &["Recovery waits for the fencing of node 3"])?;
         cluster.answer(true)?;
         one.ok("plinth lock -t 50 vg -- true")?;
+        has(&cluster.show(1, "dlm_tool dump")?, &["left 3; to be fenced 3", "plinth node 3 is harmless"])?;
         Ok(())
     })
 }

@@ -1,0 +1,180 @@
+//! For tests and measurements: lock managers of several nodes in one process, with their threads and encrypted connections, on addresses of
+//! the loopback device. In place of a cluster, the caller says who is lost, and who is fenced.
+#![allow(clippy::disallowed_methods, clippy::disallowed_types)]
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, Ipv4Addr};
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
+use std::sync::mpsc::{Receiver, Sender, channel};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use base::{Epoch, Incarnation, Life, Mono, NodeId};
+use ha_link::ClusterKey;
+use ha_locks::{Cluster, Locks, Member};
+use ha_node::group::{Members, News};
+use ha_stream::{Card, Cipher, Terms};
+
+/// Addresses that this process has used: a lock manager listens until it ends.
+static USED: AtomicU32 = AtomicU32::new(1);
+
+fn lock<T>(of: &Mutex<T>) -> MutexGuard<'_, T> {
+    of.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+fn life(node: NodeId) -> Life {
+    Life { cluster: "kit".into(), node, incarnation: Incarnation(1), epoch: Epoch(1) }
+}
+
+/// The one order of all groups.
+#[derive(Default)]
+struct Order {
+    place: u64,
+    groups: BTreeMap<String, BTreeMap<NodeId, Sender<News>>>,
+    /// Those that are lost, and do not know.
+    lost: Vec<(NodeId, Sender<News>)>,
+    feared: BTreeSet<NodeId>,
+}
+
+impl Order {
+    fn publish(&self, group: &str, news: &News) {
+        for member in self.groups.get(group).into_iter().flat_map(BTreeMap::values) {
+            // Who has left hears nothing.
+            drop(member.send(news.clone()));
+        }
+    }
+
+    fn regroup(&mut self, group: &str, joined: Vec<Life>, left: Vec<NodeId>) {
+        self.place += 1;
+        let all = self.groups[group].keys().copied().collect();
+        let feared = self.feared.iter().copied().map(life).collect();
+        self.publish(group, &News::Members(Members { place: self.place, all, joined, left, feared }));
+    }
+}
+
+struct Node {
+    me: NodeId,
+    first_address: u32,
+    order: Arc<Mutex<Order>>,
+    has_released: Arc<AtomicBool>,
+}
+
+struct Joined {
+    me: NodeId,
+    group: String,
+    news: Mutex<Receiver<News>>,
+    order: Arc<Mutex<Order>>,
+    has_released: Arc<AtomicBool>,
+}
+
+impl Member for Joined {
+    fn next(&self, patience: Duration) -> Option<News> {
+        lock(&self.news).recv_timeout(patience).ok()
+    }
+
+    fn send(&self, bytes: &[u8]) -> Result<(), String> {
+        let order = lock(&self.order);
+        if order.groups[&self.group].contains_key(&self.me) {
+            order.publish(&self.group, &News::Message { from: self.me, bytes: bytes.to_vec().into() });
+        }
+        Ok(())
+    }
+
+    fn released(&self) {
+        self.has_released.store(true, Ordering::Release);
+    }
+
+    fn acts_until(&self) -> Mono {
+        if lock(&self.order).groups[&self.group].contains_key(&self.me) { Mono::NEVER } else { Mono::ZERO }
+    }
+}
+
+impl Cluster for Node {
+    fn me(&self) -> Result<NodeId, String> {
+        Ok(self.me)
+    }
+
+    fn join(&self, group: &str) -> Result<Arc<dyn Member>, String> {
+        let (me, (tell, news), mut order) = (self.me, channel(), lock(&self.order));
+        order.groups.entry(group.to_owned()).or_default().insert(me, tell.clone());
+        order.regroup(group, vec![life(me)], Vec::new());
+        tell.send(News::Active { life: life(me), epoch: Epoch(1) }).map_err(|e| e.to_string())?;
+        let (order, has_released) = (Arc::clone(&self.order), Arc::clone(&self.has_released));
+        Ok(Arc::new(Joined { me, group: group.to_owned(), news: Mutex::new(news), order, has_released }))
+    }
+
+    fn terms(&self, peer: NodeId) -> Result<Terms, String> {
+        Ok(Terms {
+            key: ClusterKey([1; 32]),
+            own: Card { life: life(self.me), name: format!("node{}", self.me) },
+            peer: (peer, format!("node{peer}")),
+            ended: None,
+            ciphers: Cipher::of_this_machine().to_vec(),
+        })
+    }
+
+    fn addresses(&self, node: NodeId) -> Vec<IpAddr> {
+        // Other processes of this machine have others.
+        let [high, low] = (std::process::id() as u16).to_be_bytes();
+        vec![Ipv4Addr::new(127, (self.first_address + node.0) as u8, high, low).into()]
+    }
+}
+
+/// See the crate. Nodes count from 1 on.
+pub struct Nodes {
+    all: Vec<(Locks, Arc<AtomicBool>)>,
+    order: Arc<Mutex<Order>>,
+}
+
+impl Nodes {
+    /// So many, in no lockspace yet.
+    pub fn start(count: u32) -> Result<Nodes, String> {
+        let (first_address, order) = (USED.fetch_add(count, Ordering::Relaxed), Arc::default());
+        if first_address + count >= u32::from(u8::MAX) {
+            return Err("this process has used all of its addresses".into());
+        }
+        let start = |node| {
+            let has_released = Arc::<AtomicBool>::default();
+            let (me, order) = (NodeId(node), Arc::clone(&order));
+            let node = Node { me, first_address, order, has_released: Arc::clone(&has_released) };
+            Ok((Locks::start(Arc::new(node))?, has_released))
+        };
+        Ok(Nodes { all: (1..=count).map(start).collect::<Result<_, String>>()?, order })
+    }
+
+    /// The lock manager of one.
+    pub fn node(&self, node: u32) -> &Locks {
+        &self.all[node as usize - 1].0
+    }
+
+    /// The others go on without it. It hears nothing of that.
+    pub fn lose(&self, node: u32) {
+        let (node, mut order) = (NodeId(node), lock(&self.order));
+        order.feared.insert(node);
+        for group in order.groups.keys().cloned().collect::<Vec<_>>() {
+            if let Some(member) = order.groups.get_mut(&group).and_then(|all| all.remove(&node)) {
+                order.lost.push((node, member));
+                order.regroup(&group, Vec::new(), vec![node]);
+            }
+        }
+    }
+
+    /// One that was lost hears of it.
+    pub fn evict(&self, node: u32) {
+        for (_, member) in lock(&self.order).lost.iter().filter(|(lost, _)| lost.0 == node) {
+            drop(member.send(News::Evicted { why: "the others went on without it".into() }));
+        }
+    }
+
+    /// Whether it has said since that nothing of it uses its locks.
+    pub fn has_released(&self, node: u32) -> bool {
+        self.all[node as usize - 1].1.load(Ordering::Acquire)
+    }
+
+    /// One that was lost is harmless.
+    pub fn fence(&self, node: u32) {
+        let mut order = lock(&self.order);
+        order.feared.remove(&NodeId(node));
+        order.groups.keys().for_each(|group| order.publish(group, &News::Harmless(life(NodeId(node)))));
+    }
+}

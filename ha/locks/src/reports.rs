@@ -1,0 +1,180 @@
+//! What the lock manager tells people.
+
+use std::collections::BTreeSet;
+use std::sync::mpsc::{Receiver, sync_channel};
+use std::time::{Duration, Instant};
+
+use base::NodeId;
+
+use crate::api::{Explained, Known, Line, Lockspace, Party, Why};
+use crate::links::Kind;
+use crate::locks::{Locks, Trouble};
+use crate::questions::{Answer, Question, party};
+
+/// How long other nodes may take for an answer.
+const ANSWER: Duration = Duration::from_secs(4);
+
+impl Locks {
+    /// The lockspaces of this node.
+    pub fn lockspaces(&self) -> Result<Vec<Lockspace>, Trouble> {
+        self.ask(|driver, _| {
+            let all: Vec<(String, u32, ha_dlm::Change)> = driver
+                .dlm
+                .list()
+                .into_iter()
+                .map(|(name, id, change)| (name.to_owned(), id, change))
+                .collect();
+            let ids = |nodes: &[NodeId]| nodes.iter().map(|node| node.0).collect::<Vec<u32>>();
+            let one = |(name, id, change): (String, u32, ha_dlm::Change)| {
+                let counts = driver.dlm.lockspace(&name).map_or((0, 0, 0), |space| space.counts());
+                Lockspace {
+                    is_joined: driver.spaces.get(&name).is_some_and(|space| space.is_joined),
+                    is_quorate: driver.spaces.get(&name).is_some_and(|space| space.is_quorate),
+                    name,
+                    id,
+                    members: ids(&change.members),
+                    joined: change.joined,
+                    removed: change.removed,
+                    failed: change.failed,
+                    changes: change.sequence,
+                    fencing: ids(&change.fencing),
+                    locks: counts.0,
+                    own_locks: counts.1,
+                    resources: counts.2,
+                }
+            };
+            all.into_iter().map(one).collect()
+        })
+    }
+
+    /// All locks of a lockspace that this node knows of.
+    pub fn dump(&self, lockspace: &str) -> Result<Vec<Known>, Trouble> {
+        let name = lockspace.to_owned();
+        let missing = format!("this node is not in lockspace {lockspace}");
+        self.ask(move |driver, now| {
+            let space = driver.dlm.lockspace(&name)?;
+            let one = |(name, holder): (ha_dlm::Name, ha_dlm::Holder)| Known {
+                master: space.master(name.as_bytes()).0,
+                name: name.to_string(),
+                party: party(&holder),
+            };
+            Some(space.dump(now).map(one).collect())
+        })?
+        .ok_or(Trouble::Failed(missing))
+    }
+
+    /// Who has a resource, and who waits for it: from its master, with the names of all processes.
+    pub fn why(&self, lockspace: &str, name: &str) -> Result<Why, Trouble> {
+        let (space, resource) = (lockspace.to_owned(), name.to_owned());
+        let missing = || Trouble::Failed(format!("this node is not in lockspace {lockspace}"));
+        let mut found =
+            self.ask(move |driver, now| driver.why(now, &space, &resource))?.ok_or_else(missing)?;
+        if found.master != self.me().0 {
+            let question = Question::Why { lockspace: lockspace.to_owned(), name: name.to_owned() };
+            match self.questions(vec![(found.master, question)])?.pop().flatten() {
+                Some(Answer::Why(Some(why))) => found = why,
+                _ => found.is_partial = true,
+            }
+        }
+        self.name_processes(found.holders.iter_mut().chain(&mut found.waiters).collect())?;
+        Ok(found)
+    }
+
+    /// What is waited for in each lockspace of this node, as all of its members say.
+    pub fn explain(&self) -> Result<Vec<Explained>, Trouble> {
+        let spaces = self.lockspaces()?;
+        let question =
+            |space: &Lockspace, node: &u32| (*node, Question::Explain { lockspace: space.name.clone() });
+        let questions =
+            spaces.iter().flat_map(|space| space.members.iter().map(|node| question(space, node)));
+        let mut answers = self.questions(questions.collect())?.into_iter();
+        let mut all = Vec::new();
+        for space in spaces {
+            let mut whole = Explained { lockspace: space.name, ..Explained::default() };
+            if !space.is_joined {
+                whole.waits_for.push("its members, which have not said yet what they have".into());
+            }
+            for node in space.members {
+                let Some(Answer::Explain(Some(part))) = answers.next().flatten() else {
+                    whole.silent.push(node);
+                    continue;
+                };
+                whole.waits_for.extend(part.waits_for);
+                whole.contended.extend(part.contended);
+                whole.more += part.more;
+                whole.deadlocks.extend(part.deadlocks);
+            }
+            whole.waits_for.sort_unstable();
+            whole.waits_for.dedup();
+            let longest = |why: &Why| why.waiters.iter().map(|party| party.seconds).fold(0.0, f64::max);
+            whole.contended.sort_by(|(_, one), (_, other)| longest(other).total_cmp(&longest(one)));
+            whole.deadlocks.sort_by_key(|line| std::cmp::Reverse(line.unix));
+            all.push(whole);
+        }
+        let silent: BTreeSet<u32> = all.iter().flat_map(|whole| &whole.silent).copied().collect();
+        let resources = all.iter_mut().flat_map(|whole| &mut whole.contended);
+        let parties = resources.flat_map(|(_, why)| why.holders.iter_mut().chain(&mut why.waiters));
+        self.name_processes(parties.filter(|party| !silent.contains(&party.node)).collect())?;
+        Ok(all)
+    }
+
+    /// What it did last, oldest first.
+    pub fn diary(&self) -> Result<Vec<Line>, Trouble> {
+        self.ask(|driver, _| driver.diary.lines())
+    }
+
+    /// Asks each node what its processes are called.
+    fn name_processes(&self, mut parties: Vec<&mut Party>) -> Result<(), Trouble> {
+        parties.retain(|party| !party.is_lost);
+        parties.sort_by_key(|party| party.node);
+        let is_beside = |one: &&mut Party, other: &&mut Party| one.node == other.node;
+        let question = |its: &[&mut Party]| {
+            (its[0].node, Question::Commands(its.iter().map(|party| party.pid).collect()))
+        };
+        let answers = self.questions(parties.chunk_by(is_beside).map(question).collect())?;
+        for (its, answer) in parties.chunk_by_mut(is_beside).zip(answers) {
+            if let Some(Answer::Commands(commands)) = answer {
+                its.iter_mut().zip(commands).for_each(|(party, command)| party.command = command);
+            }
+        }
+        Ok(())
+    }
+
+    /// Asks nodes, this one too, all at a time. None where one does not answer.
+    fn questions(&self, all: Vec<(u32, Question)>) -> Result<Vec<Option<Answer>>, Trouble> {
+        let asked: Vec<(u64, Receiver<Vec<u8>>)> = self.ask(move |driver, now| {
+            let one = |(node, question): (u32, Question)| {
+                let (number, (tell, told)) = (driver.number(), sync_channel(1));
+                if NodeId(node) == driver.me {
+                    drop(
+                        tell.try_send(serde_json::to_vec(&driver.answer(now, question)).unwrap_or_default()),
+                    );
+                    return (number, told);
+                }
+                let body =
+                    [&number.to_be_bytes()[..], &serde_json::to_vec(&question).unwrap_or_default()].concat();
+                if driver.say(now, NodeId(node), Kind::Question, &body) {
+                    driver.answers.insert(number, tell);
+                }
+                (number, told)
+            };
+            all.into_iter().map(one).collect()
+        })?;
+        let until = Instant::now() + ANSWER;
+        let hear = |(_, told): &(u64, Receiver<Vec<u8>>)| {
+            serde_json::from_slice(&told.recv_timeout(until.saturating_duration_since(Instant::now())).ok()?)
+                .ok()
+        };
+        let answers: Vec<Option<Answer>> = asked.iter().map(hear).collect();
+        if answers.iter().any(Option::is_none) {
+            let numbers: Vec<u64> = asked.into_iter().map(|(number, _)| number).collect();
+            self.ask(move |driver, _| driver.answers.retain(|number, _| !numbers.contains(number)))?;
+        }
+        Ok(answers)
+    }
+
+    /// Members whose lock managers cannot be reached, and why.
+    pub fn unreached(&self) -> Vec<(NodeId, String)> {
+        self.ask(|driver, _| driver.unreached()).unwrap_or_default()
+    }
+}

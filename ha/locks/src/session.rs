@@ -1,0 +1,331 @@
+//! Locks for a part of the daemon that has many, and does not wait for any: a file system.
+//!
+//! What it asks for goes to the lock manager's thread in batches, and to other nodes in as few frames as there are masters. What becomes of it
+//! comes back in batches, too: a callback on that thread hears of each end (cast) and of each lock that is in somebody's way (bast).
+
+use std::collections::{BTreeMap, HashMap};
+use std::sync::atomic::AtomicBool;
+use std::sync::mpsc::{SyncSender, sync_channel};
+use std::sync::{Arc, Weak};
+
+use base::Mono;
+use ha_dlm::{
+    Completion, Event, Flags, LockId, Lockspace, Mode, Name, Refusal, Reply, Request, Status, VALUE_BYTES,
+};
+
+use crate::cluster::Member;
+use crate::driver::{Driver, Input};
+use crate::locks::{Locks, QUICK, Trouble, call};
+
+/// Bits of a token that are its caller's. Those above name the session; the driver's own tokens have none there.
+const TOKEN_BITS: u32 = 48;
+/// The greatest token.
+pub const TOKEN_MAX: u64 = (1 << TOKEN_BITS) - 1;
+/// Sessions of one node.
+const SESSIONS_MAX: usize = 1024;
+/// The daemon does many things at a time: that it waits for one lock while it has another one is no deadlock.
+const BUSY: Flags = Flags::NODLCKWT.with(Flags::NODLCKBLK);
+
+/// What a session wants. The token comes back with what becomes of it; it is [`TOKEN_MAX`] at most.
+#[derive(Clone, Copy, Debug)]
+#[allow(missing_docs, reason = "the fields are those of `ha_dlm::Lockspace`")]
+pub enum Ask {
+    /// A new lock.
+    Lock { name: Name, mode: Mode, flags: Flags, token: u64 },
+    /// Another mode.
+    Convert { lock: LockId, mode: Mode, flags: Flags, token: u64, value: Option<[u8; VALUE_BYTES]> },
+    /// It is given up.
+    Unlock { lock: LockId, flags: Flags, token: u64, value: Option<[u8; VALUE_BYTES]> },
+    /// What it waits for is not wanted any more. That ends as cancelled, or as it would have; nothing else follows.
+    Cancel { lock: LockId },
+}
+
+/// What a session hears. Each [`Ask`] with a token ends once, as [`Heard::Done`] or [`Heard::Refused`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[allow(missing_docs, reason = "the fields are those of `ha_dlm::Event`")]
+pub enum Heard {
+    /// A new lock has to wait. By this it can be cancelled.
+    Waits { lock: LockId, token: u64 },
+    /// Something ended.
+    Done(Completion),
+    /// It was not even begun.
+    Refused { token: u64, why: Refusal },
+    /// Somebody wants `mode`, and this lock is in the way.
+    Blocks { lock: LockId, token: u64, mode: Mode },
+    /// All of its locks are gone, and it gets no more. Other nodes have them once the session is dropped.
+    Lost,
+}
+
+/// Hears what happened, and says what is to be asked for because of it.
+type Callback = Box<dyn FnMut(&[Heard], &mut Vec<Ask>) + Send>;
+
+/// Locks in one lockspace. They are given up when it is dropped, but for PERSISTENT ones, which become orphans.
+#[derive(Debug)]
+pub struct Session {
+    inbox: SyncSender<Input>,
+    number: u16,
+    member: Weak<dyn Member>,
+    _relies: Arc<AtomicBool>,
+}
+
+/// A session as the driver has it.
+struct Open {
+    lockspace: String,
+    is_lost: bool,
+    relies: Weak<AtomicBool>,
+    callback: Callback,
+    heard: Vec<Heard>,
+    /// What the callback has asked for.
+    next: Vec<Ask>,
+    /// Who waits for the end of a try, by its token.
+    tries: HashMap<u64, SyncSender<Result<Completion, Refusal>>>,
+}
+
+#[derive(Default)]
+pub(crate) struct Sessions {
+    all: BTreeMap<u16, Open>,
+    last: u16,
+}
+
+impl Open {
+    fn end(&mut self, token: u64, end: Result<Completion, Refusal>) {
+        let end = end.map(|done| Completion { token, ..done });
+        let is_tried = !self.tries.is_empty()
+            && self.tries.remove(&token).is_some_and(|tell| tell.try_send(end).is_ok());
+        if !is_tried {
+            self.heard.push(end.map_or_else(|why| Heard::Refused { token, why }, Heard::Done));
+        }
+    }
+}
+
+impl Sessions {
+    /// Gives back what is for no session.
+    pub fn take(&mut self, event: Event) -> Option<Event> {
+        let token = match &event {
+            Event::Done(Completion { token, .. }) | Event::Blocks { token, .. } if *token > TOKEN_MAX => {
+                *token
+            }
+            _ => return Some(event),
+        };
+        let (open, token) = (self.all.get_mut(&((token >> TOKEN_BITS) as u16))?, token & TOKEN_MAX);
+        match event {
+            Event::Done(done) => open.end(token, Ok(done)),
+            Event::Blocks { lock, mode, .. } => open.heard.push(Heard::Blocks { lock, token, mode }),
+            _ => {}
+        }
+        None
+    }
+
+    /// Callbacks hear what happened since they did last.
+    pub fn call_back(&mut self) {
+        for open in self.all.values_mut().filter(|open| !open.heard.is_empty()) {
+            (open.callback)(&open.heard, &mut open.next);
+            open.heard.clear();
+        }
+    }
+
+    /// Whether a callback has asked for something.
+    pub fn have_asked(&self) -> bool {
+        self.all.values().any(|open| !open.next.is_empty())
+    }
+
+    /// A lockspace is over for this node. Gives what is there as long as its sessions are.
+    pub fn lose(&mut self, lockspace: &str) -> Vec<Weak<AtomicBool>> {
+        let its = self.all.values_mut().filter(|open| open.lockspace == lockspace);
+        its.map(|open| {
+            if !std::mem::replace(&mut open.is_lost, true) {
+                open.heard.push(Heard::Lost);
+            }
+            open.relies.clone()
+        })
+        .collect()
+    }
+
+    fn add(&mut self, open: Open) -> Result<u16, Trouble> {
+        if self.all.len() >= SESSIONS_MAX {
+            return Err(Trouble::Failed(format!("this node has {SESSIONS_MAX} sessions of locks already")));
+        }
+        // Not the number of one that has just ended: answers may be on their way to it.
+        loop {
+            self.last = self.last.wrapping_add(1);
+            if self.last != 0 && !self.all.contains_key(&self.last) {
+                self.all.insert(self.last, open);
+                return Ok(self.last);
+            }
+        }
+    }
+}
+
+impl Ask {
+    fn token(&self) -> Option<u64> {
+        match *self {
+            Ask::Lock { token, .. } | Ask::Convert { token, .. } | Ask::Unlock { token, .. } => Some(token),
+            Ask::Cancel { .. } => None,
+        }
+    }
+
+    /// None: nothing follows from it by itself.
+    fn begin(
+        &self,
+        space: &mut Lockspace,
+        now: Mono,
+        (pid, number): (u32, u16),
+    ) -> Option<Result<Reply, Refusal>> {
+        if self.token().is_some_and(|token| token > TOKEN_MAX) {
+            return Some(Err(Refusal::Invalid("a token has 48 bits")));
+        }
+        let token = u64::from(number) << TOKEN_BITS | self.token().unwrap_or_default();
+        Some(match *self {
+            Ask::Lock { ref name, mode, flags, .. } => {
+                space.lock(now, &Request { name: name.as_bytes(), mode, flags: flags | BUSY, pid, token })
+            }
+            Ask::Convert { lock, mode, flags, ref value, .. } => {
+                space.convert(now, lock, (mode, flags | BUSY), token, value.as_ref())
+            }
+            Ask::Unlock { lock, flags, ref value, .. } => {
+                space.unlock(now, lock, flags, token, value.as_ref())
+            }
+            Ask::Cancel { lock } => {
+                // What has ended meanwhile has nothing to cancel.
+                let _ = space.cancel(now, lock);
+                return None;
+            }
+        })
+    }
+}
+
+impl Driver {
+    fn begin_all(&mut self, now: Mono, number: u16, asks: &[Ask]) {
+        // What happened before is heard before.
+        self.take_events();
+        let Some(open) = self.sessions.all.get_mut(&number) else { return };
+        let Some(space) = self.dlm.lockspace(&open.lockspace).filter(|_| !open.is_lost) else {
+            asks.iter().filter_map(Ask::token).for_each(|token| open.end(token, Err(Refusal::NoMember)));
+            return;
+        };
+        let (name, pid, mut others) = (open.lockspace.clone(), std::process::id(), Vec::new());
+        let mut take_events = |space: &mut Lockspace, sessions: &mut Sessions| {
+            while let Some(event) = space.poll_event() {
+                others.extend(sessions.take(event));
+            }
+        };
+        for ask in asks {
+            let reply = ask.begin(space, now, (pid, number));
+            // What a lock waited for ends before its unlock does; that it is in the way, it hears after its grant.
+            if matches!(ask, Ask::Unlock { .. }) {
+                take_events(space, &mut self.sessions);
+            }
+            if let (Some(reply), Some(token), Some(open)) =
+                (reply, ask.token(), self.sessions.all.get_mut(&number))
+            {
+                match reply {
+                    Ok(Reply::Done(done)) => open.end(token, Ok(done)),
+                    Err(why) => open.end(token, Err(why)),
+                    Ok(Reply::Waits(lock)) if matches!(ask, Ask::Lock { flags, .. } if !flags.has(Flags::NOQUEUE)) =>
+                    {
+                        open.heard.push(Heard::Waits { lock, token });
+                    }
+                    Ok(Reply::Waits(_)) => {}
+                }
+            }
+            take_events(space, &mut self.sessions);
+        }
+        others.into_iter().for_each(|event| self.event(&name, event));
+    }
+
+    /// Begins what callbacks have asked for.
+    pub fn follow_callbacks(&mut self, now: Mono) {
+        let asked = self.sessions.all.iter_mut().filter(|(_, open)| !open.next.is_empty());
+        let asked: Vec<_> = asked.map(|(number, open)| (*number, std::mem::take(&mut open.next))).collect();
+        asked.into_iter().for_each(|(number, asks)| self.begin_all(now, number, &asks));
+    }
+
+    fn close(&mut self, now: Mono, number: u16) {
+        let Some(open) = self.sessions.all.remove(&number) else { return };
+        if let Some(space) = self.dlm.lockspace(&open.lockspace) {
+            space.abandon(now, |_, token| token >> TOKEN_BITS == u64::from(number));
+        }
+    }
+}
+
+impl Locks {
+    /// Comes to a lockspace, and waits until it can be used. For `tail` see [`ha_dlm::Config::tail`].
+    ///
+    /// `callback` runs on the lock manager's thread, so it waits for nothing, and does not use the session: what it wants, such as a weaker mode
+    /// for a lock that is in the way, it adds to its second argument.
+    pub fn open(
+        &self,
+        lockspace: &str,
+        tail: u8,
+        callback: impl FnMut(&[Heard], &mut Vec<Ask>) + Send + 'static,
+    ) -> Result<Session, Trouble> {
+        self.join_with(lockspace, tail)?;
+        let relies = Arc::default();
+        let open = Open {
+            lockspace: lockspace.to_owned(),
+            is_lost: false,
+            relies: Arc::downgrade(&relies),
+            callback: Box::new(callback),
+            heard: Vec::new(),
+            next: Vec::new(),
+            tries: HashMap::new(),
+        };
+        let (number, member) = self.ask(move |driver, _| {
+            let space = driver.spaces.get(&open.lockspace).filter(|space| space.is_joined);
+            let member = Arc::downgrade(&space.ok_or(Refusal::NoMember)?.member);
+            Ok::<_, Trouble>((driver.sessions.add(open)?, member))
+        })??;
+        Ok(Session { inbox: self.inbox.clone(), number, member, _relies: relies })
+    }
+}
+
+impl Session {
+    /// Asks for all of that, in order, and waits for none of it.
+    pub fn submit(&self, asks: Vec<Ask>) -> Result<(), Trouble> {
+        let number = self.number;
+        let begin = Input::Call(Box::new(move |driver, now| driver.begin_all(now, number, &asks)));
+        self.inbox.send(begin).map_err(|_| Trouble::silent())
+    }
+
+    /// A lock that is to be had at once; none: others are in the way. It waits for its master's answer, and for no holder. Where that does not
+    /// come in time, this fails, and the callback hears the end. Nothing else that is under way may have that token.
+    pub fn try_lock(
+        &self,
+        name: Name,
+        mode: Mode,
+        flags: Flags,
+        token: u64,
+    ) -> Result<Option<Completion>, Trouble> {
+        let (number, (tell, told)) = (self.number, sync_channel(1));
+        let ask = Ask::Lock { name, mode, flags: flags | Flags::NOQUEUE, token };
+        let begin = move |driver: &mut Driver, now| {
+            driver.take_events();
+            driver.sessions.all.get_mut(&number).and_then(|open| open.tries.insert(token, tell));
+            driver.begin_all(now, number, &[ask]);
+        };
+        self.inbox.send(Input::Call(Box::new(begin))).map_err(|_| Trouble::silent())?;
+        let end = told.recv_timeout(QUICK).or_else(|_| {
+            call(&self.inbox, move |driver, _| {
+                driver.sessions.all.get_mut(&number).and_then(|open| open.tries.remove(&token)).is_some()
+            })?;
+            told.try_recv().map_err(|_| Trouble::Failed(format!("{name}: its master does not answer")))
+        })??;
+        match end.status {
+            Status::Again => Ok(None),
+            _ => crate::locks::held(&name.to_string(), &end).map(|_| Some(end)),
+        }
+    }
+
+    /// Until when nobody else has what excludes its locks. Whoever is about to rely on one looks at this first.
+    pub fn acts_until(&self) -> Mono {
+        self.member.upgrade().map_or(Mono::ZERO, |member| member.acts_until())
+    }
+}
+
+impl Drop for Session {
+    fn drop(&mut self) {
+        let number = self.number;
+        // Without that thread there are no locks.
+        let _ = self.inbox.send(Input::Call(Box::new(move |driver, now| driver.close(now, number))));
+    }
+}
