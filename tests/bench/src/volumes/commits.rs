@@ -18,8 +18,8 @@ use clvm_volume::{Amount, Occasion};
 use interop::lvm::Twin;
 
 const COUNTS: [u32; 3] = [100, 1_000, 10_000];
-/// Commands of which the fastest counts.
-const TIMES: u32 = 10;
+/// Commands of each round. The median of all counts.
+const TIMES: u32 = 3;
 /// What the commit of the largest group may take.
 const MOST: Duration = Duration::from_millis(20);
 
@@ -34,24 +34,29 @@ pub fn run(rounds: u32) -> Result<()> {
         let mut twin = Twin::new(&[2048])?;
         let bytes = fill(&twin, count)?;
         let times = rounds.max(1) * TIMES;
-        let (mut report, mut change) = ([Duration::MAX; 2], [Duration::MAX; 2]);
-        last = Duration::MAX;
+        let (mut report, mut change, mut commits) = ([vec![], vec![]], [vec![], vec![]], vec![]);
         for _ in 0..times {
             for (who, is_ours) in [(0, true), (1, false)] {
-                report[who] = report[who].min(does(&mut twin, is_ours, "vgs vg")?);
+                report[who].push(does(&mut twin, is_ours, "vgs vg")?);
                 for line in ["vgchange --addtag a vg", "vgchange --deltag a vg"] {
-                    change[who] = change[who].min(does(&mut twin, is_ours, line)?);
+                    change[who].push(does(&mut twin, is_ours, line)?);
                 }
             }
-            last = last.min(alone(&twin)?);
+            commits.push(alone(&twin)?);
         }
-        let [report, change] =
-            [report, change].map(|[ours, lvm2]| format!("{:.1}, {:.1} ms", ms(ours), ms(lvm2)));
+        last = median(commits);
+        let [report, change] = [report, change]
+            .map(|[ours, lvm2]| format!("{:.1}, {:.1} ms", ms(median(ours)), ms(median(lvm2))));
         println!("| {count} | {} | {report} | {change} | {:.1} ms |", bytes >> 10, ms(last));
     }
     let judged = if last <= MOST { "met" } else { "**missed**" };
     println!("\nA commit of {} LVs in at most {:.0} ms: {judged}.\n", COUNTS[2], ms(MOST));
     Ok(())
+}
+
+fn median(mut all: Vec<Duration>) -> Duration {
+    all.sort_unstable();
+    all[all.len() / 2]
 }
 
 fn ms(time: Duration) -> f64 {
@@ -92,14 +97,14 @@ fn fill(twin: &Twin, count: u32) -> Result<usize> {
     Ok(twin.rig.group()?.text.len())
 }
 
-/// From the next text to all devices: what a command does once it has decided, or the node daemon for it.
+/// What follows once a command has decided: the next text is printed, read again and checked, and written with its three flushes.
 fn alone(twin: &Twin) -> Result<Duration> {
     let open = |device: &interop::lvm::Device| clvm_store::open(device.path.as_ref());
     let looked = look(twin.rig.devices.iter().map(open).collect::<Result<_, _>>()?, look::LIMIT);
     let group: &VolumeGroup = &looked.named("vg").next().context("the group")?.group;
     let next = tag_group(group, &["b"], &[])?;
-    let text = text_for(&next, &Made::default(), &targets(&next, &looked.found));
     let began = Instant::now();
+    let text = text_for(&next, &Made::default(), &targets(&next, &looked.found));
     commit(&looked, &Change { uuid: group.uuid, from: group.seqno, text: &text })?;
     Ok(began.elapsed())
 }

@@ -2,11 +2,14 @@
 
 use std::time::Duration;
 
+use anyhow::Result;
 use base::{Epoch, Incarnation, Life, Mono, NodeId};
 use bytes::Bytes;
 use ha_dlm::{Config, Event, Flags, LockId, Lockspace, Mode, Reply, Request};
 use ha_node::group::{Members, News};
 use rustix::time::{ClockId, clock_gettime};
+
+use super::sessions;
 
 const LOCKS: u32 = 1_000_000;
 /// Of a lockspace that loses a node.
@@ -99,7 +102,7 @@ impl Nodes {
     }
 }
 
-fn name(n: u32) -> [u8; 24] {
+pub fn name(n: u32) -> [u8; 24] {
     let mut name = *b"       2                ";
     let digits = format!("{n:>16x}");
     name[8..].copy_from_slice(digits.as_bytes());
@@ -210,19 +213,24 @@ fn recovery(locks: u32) -> (f64, f64) {
 }
 
 /// Prints the tables.
-pub fn run(rounds: u32) {
+pub fn run(rounds: u32) -> Result<()> {
     println!("| locks | a second | ns |\n|---|---:|---:|");
     let rate = local();
     remote();
-    println!("| locks of three nodes | rebuilt, s | after the fence, s |\n|---:|---:|---:|");
+    sessions::rates(rounds)?;
+    println!("| locks of three nodes | rebuilt, s | after the fence, s | with threads and connections, s |");
+    println!("|---:|---:|---:|---:|");
     let mut last = f64::MAX;
     for locks in HELD {
         let all = (0..rounds.max(1)).map(|_| recovery(locks));
         let best = all.min_by(|a, b| (a.0 + a.1).total_cmp(&(b.0 + b.1))).unwrap_or_default();
-        println!("| {locks} | {:.3} | {:.3} |", best.0, best.1);
-        last = best.0 + best.1;
+        let whole = (0..rounds.max(1)).map(|_| sessions::recovery(locks)).collect::<Result<Vec<_>>>()?;
+        let whole = whole.into_iter().fold(0.0, f64::max);
+        println!("| {locks} | {:.3} | {:.3} | {whole:.3} |", best.0, best.1);
+        last = whole.max(best.0 + best.1);
     }
     let judged = |is_met| if is_met { "met" } else { "**missed**" };
     println!("\nMore than 1 M local locks a second: {}.", judged(rate > AIMS.0));
     println!("1 M locks recovered in less than 2 s: {}.\n", judged(last < AIMS.1));
+    Ok(())
 }

@@ -2,6 +2,7 @@
 
 mod commits;
 mod locks;
+mod sessions;
 mod throughput;
 
 use std::path::Path;
@@ -28,7 +29,7 @@ pub fn run(wishes: &Wishes, dir: &Path, time: Duration, rounds: u32) -> Result<(
         throughput::run(dir, time, rounds)?;
     }
     if wants("locks") {
-        locks::run(rounds);
+        locks::run(rounds)?;
     }
     Ok(())
 }

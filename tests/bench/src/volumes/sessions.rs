@@ -1,0 +1,159 @@
+//! What locks cost their users: lock managers as the daemon has them, with their threads and encrypted connections over the loopback device.
+//! All nodes share this machine's processors, and times are those of the clock.
+
+use std::sync::mpsc::{Receiver, channel};
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, anyhow, ensure};
+use ha_dlm::{Flags, LockId, Mode, Name, Status};
+use ha_kit::Nodes;
+use ha_locks::session::{Ask, Heard, Session};
+
+/// After which a lock manager has not answered.
+const PATIENCE: Duration = Duration::from_secs(60);
+/// Locks that are asked for at a time, where many are.
+const BATCH: u32 = 1000;
+/// For how long a rate is measured.
+const TIME: Duration = Duration::from_millis(500);
+const LOCKSPACE: &str = "rates";
+
+/// A session, and what ended of it: the lock, where that went well.
+struct User(Session, Receiver<Vec<Option<LockId>>>);
+
+impl User {
+    fn new(nodes: &Nodes, node: u32) -> Result<User> {
+        let (tell, told) = channel();
+        let end = |heard: &Heard| match heard {
+            Heard::Done(done) => {
+                Some(matches!(done.status, Status::Granted | Status::Unlocked).then_some(done.lock))
+            }
+            Heard::Refused { .. } | Heard::Lost => Some(None),
+            Heard::Waits { .. } | Heard::Blocks { .. } => None,
+        };
+        let hear = move |all: &[Heard], _: &mut Vec<Ask>| {
+            let ends: Vec<_> = all.iter().filter_map(end).collect();
+            if !ends.is_empty() {
+                drop(tell.send(ends));
+            }
+        };
+        Ok(User(nodes.node(node).open(LOCKSPACE, 0, hear)?, told))
+    }
+
+    /// Asks for all of that, and waits for the end.
+    fn does(&self, asks: Vec<Ask>) -> Result<Vec<LockId>> {
+        let count = asks.len();
+        self.0.submit(asks)?;
+        self.hears(count)
+    }
+
+    fn hears(&self, count: usize) -> Result<Vec<LockId>> {
+        let mut locks = Vec::with_capacity(count);
+        while locks.len() < count {
+            for end in self.1.recv_timeout(PATIENCE)? {
+                locks.push(end.context("a lock was not granted")?);
+            }
+        }
+        Ok(locks)
+    }
+}
+
+fn lock(number: u32, mode: Mode) -> Ask {
+    let name = Name::new(&super::locks::name(number)).expect("it is short enough");
+    Ask::Lock { name, mode, flags: Flags::NONE, token: 0 }
+}
+
+/// The numbers of names that a node decides on, as node 1 knows.
+fn mastered(nodes: &Nodes, master: u32, count: u32) -> Result<Vec<u32>> {
+    let mut all = Vec::new();
+    for number in 0..count * 20 + 100 {
+        let why = nodes.node(1).why(LOCKSPACE, &String::from_utf8_lossy(&super::locks::name(number)))?;
+        all.extend((why.master == master && why.waits_for.is_empty()).then_some(number));
+        if all.len() == count as usize {
+            return Ok(all);
+        }
+    }
+    Err(anyhow!("node {master} is master of too little"))
+}
+
+/// Nodes with a user each, of which each is master of its share.
+fn cluster(count: u32) -> Result<(Nodes, Vec<User>)> {
+    let nodes = Nodes::start(count).map_err(|why| anyhow!(why))?;
+    let users = (1..=count).map(|node| User::new(&nodes, node)).collect::<Result<_>>()?;
+    // Masters look once a second whom to give something.
+    std::thread::sleep(Duration::from_millis(1500));
+    Ok((nodes, users))
+}
+
+/// Locks, conversions and unlocks a second, so many at a time, of names that `master` decides on.
+fn rate((nodes, users): &(Nodes, Vec<User>), master: u32, batch: u32) -> Result<f64> {
+    let (user, names) = (&users[0], mastered(nodes, master, batch)?);
+    let (began, mut count) = (Instant::now(), 0);
+    while began.elapsed() < TIME {
+        let locks = user.does(names.iter().map(|number| lock(*number, Mode::Pr)).collect())?;
+        let (flags, token, value) = (Flags::NONE, 0, None);
+        user.does(
+            locks.iter().map(|&lock| Ask::Convert { lock, mode: Mode::Ex, flags, token, value }).collect(),
+        )?;
+        user.does(locks.iter().map(|&lock| Ask::Unlock { lock, flags, token, value }).collect())?;
+        count += 3 * batch;
+    }
+    let rate = f64::from(count) / began.elapsed().as_secs_f64();
+    ensure!(mastered(nodes, master, batch)? == names, "names got another master while they were measured");
+    Ok(rate)
+}
+
+/// Prints the table of rates.
+pub fn rates(rounds: u32) -> Result<()> {
+    println!("| at a time | its own master, a second | another node is, a second |\n|---:|---:|---:|");
+    let cluster = cluster(3)?;
+    // A master would give names to who uses them most. While a node is to be fenced it does not, and grants as ever.
+    cluster.0.lose(3);
+    std::thread::sleep(TIME);
+    for batch in [1, 100, BATCH] {
+        let best = |master| {
+            (0..rounds.max(1))
+                .try_fold(0.0, |best, _| Ok::<_, anyhow::Error>(rate(&cluster, master, batch)?.max(best)))
+        };
+        println!("| {batch} | {:.0} | {:.0} |", best(1)?, best(2)?);
+    }
+    println!();
+    Ok(())
+}
+
+/// Three nodes have so many locks. One is lost, and fenced at once: seconds until both others have been granted names that it held.
+pub fn recovery(locks: u32) -> Result<f64> {
+    let (nodes, users) = cluster(3)?;
+    for first in (0..locks).step_by(3 * BATCH as usize) {
+        for (at, user) in (0..).zip(&users) {
+            let numbers = (first + at..locks.min(first + 3 * BATCH)).step_by(3);
+            user.does(numbers.map(|number| lock(number, Mode::Pr)).collect())?;
+        }
+    }
+    let began = Instant::now();
+    nodes.lose(3);
+    nodes.fence(3);
+    // Of all masters: the lost one, and those who had to take its locks away.
+    let asks = |at: u32| (0..BATCH).map(|n| lock(6 * n + 3 * at + 2, Mode::Ex)).collect();
+    (0..).zip(&users[..2]).try_for_each(|(at, user)| user.0.submit(asks(at)))?;
+    users[..2].iter().try_for_each(|user| user.hears(BATCH as usize).map(drop))?;
+    let took = began.elapsed().as_secs_f64();
+    let mut own = 0;
+    for node in [1, 2] {
+        let space = nodes.node(node).lockspaces()?.remove(0);
+        ensure!(space.changes.0 == space.changes.1 && space.fencing.is_empty(), "it is not over: {space:?}");
+        own += space.own_locks;
+    }
+    ensure!(own == (locks - locks / 3 + 2 * BATCH) as usize, "{own} locks are left");
+    let theirs = Name::new(&super::locks::name(0)).context("a name")?;
+    ensure!(
+        users[1].0.try_lock(theirs, Mode::Ex, Flags::NONE, 1)?.is_none(),
+        "a lock of node 1 was forgotten"
+    );
+    // All of them forget their locks now, and not while something else is measured.
+    for node in 1..=3 {
+        nodes.lose(node);
+        nodes.evict(node);
+    }
+    users.iter().try_for_each(|user| user.1.recv_timeout(PATIENCE).map(drop))?;
+    Ok(took)
+}
