@@ -288,7 +288,7 @@ fn removing_always_fits() {
     group.tags = vec!["t".repeat(most - 1 - full.len() - "tags = [\"\"]\n".len())];
     full = group.print(&terse, Form::Disk);
     assert_eq!(full.len() + 1, most);
-    let place = Place::after(None, &SMALL, &[full.as_bytes(), b"\0"].concat());
+    let place = Place::after(None, &SMALL, (most as u64, 0));
     assert_eq!(fill_percent(place.bytes, &[target(None)]), 100);
     // Whoever removes something says more, on a machine with a longer name, and the seqno has another digit.
     let wordy = Made { description: "Write from lvremove. ".repeat(90), host: "h".repeat(64), ..made() };
