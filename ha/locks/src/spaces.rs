@@ -68,7 +68,7 @@ impl Driver {
                 self.spaces.get_mut(name).map(|space| space.recovers.get_or_insert(now));
             }
             News::Harmless(life) => {
-                self.diary.note(name, format!("node {} is harmless: its locks are free", life.node))
+                self.diary.note(name, format!("node {} is harmless: its locks are free", life.node));
             }
             _ => {}
         }

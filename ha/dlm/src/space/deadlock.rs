@@ -49,6 +49,8 @@ pub(super) struct Search {
     gone: BTreeSet<(NodeId, u64)>,
     /// The master of a victim.
     judges: Option<NodeId>,
+    /// This node was that itself, and another search follows.
+    is_due: bool,
 }
 
 impl Lockspace {
@@ -76,10 +78,20 @@ impl Lockspace {
 
     /// Begins to search, if nothing is searched.
     pub(super) fn suspect(&mut self, now: Mono) {
-        if self.first() == Some(self.me) && self.search.asked.is_empty() && self.search.judges.is_none() {
+        while self.first() == Some(self.me) && self.search.asked.is_empty() && self.search.judges.is_none() {
             let number = self.search.number;
             self.search = Search { number, ..Search::default() };
             self.ask_all(now);
+            if !self.search.is_due {
+                return;
+            }
+        }
+    }
+
+    /// What another member has answered may have ended a search.
+    pub(super) fn search_on(&mut self, now: Mono) {
+        if std::mem::take(&mut self.search.is_due) {
+            self.suspect(now);
         }
     }
 
@@ -201,11 +213,13 @@ impl Lockspace {
         let Wait { name, waits, .. } = cycle[0].clone();
         self.events.push_back(Event::Deadlock(cycle));
         let master = self.families[usize::from(family(&name, self.tail))].master;
-        self.search.judges = Some(master);
         if master == self.me {
+            let waiting = self.core.waiting_count;
             self.judge(now, &name, waits);
-            self.judged(now, self.me);
+            // A victim may have to stay until its family is rebuilt. Who is alone would find it again at once, for ever.
+            self.search.is_due = self.core.waiting_count < waiting || self.members.knowing().len() > 1;
         } else {
+            self.search.judges = Some(master);
             self.tell(master, &Message::Victim { name: &name, waits });
         }
     }

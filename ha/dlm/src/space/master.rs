@@ -56,6 +56,7 @@ impl Lockspace {
             Message::Search { number } => self.tell_waits(now, from.1, number),
             Message::Waits { number, is_last, waits, gone } => {
                 self.hear_waits(now, from.1, number, is_last, (waits, gone));
+                self.search_on(now);
             }
             Message::Victim { name, waits } => self.hear_victim(now, from.1, name, waits),
             Message::Judged => self.judged(now, from.1),

@@ -70,7 +70,10 @@ fn nodes_lose_their_power() {
 
 #[test]
 fn nodes_are_cut_off_and_stand_still() {
-    each(25, |plan| Plan { cuts: 3, pauses: 2, ..plan });
+    // In this one, a node that is alone finds a deadlock whose victim cannot give way yet.
+    each_seed_and(25, &[1352], |seed| {
+        run(Plan { cuts: 3, pauses: 2, ..Plan::new(seed) });
+    });
 }
 
 #[test]
