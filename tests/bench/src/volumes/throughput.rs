@@ -21,7 +21,7 @@ const UNITS: [(&str, &str); 6] = [
     ("linear", "/dev/vg/linear"),
     ("striped over two", "/dev/vg/striped"),
     ("with a snapshot", "/dev/vg/origin"),
-    ("that snapshot", "/dev/vg/snapshot"),
+    ("that snapshot", "/dev/vg/snapcopy"),
     ("thin", "/dev/vg/thin"),
 ];
 
@@ -72,7 +72,9 @@ fn serve(dir: &Path, memory: &Path) -> Result<(Node, SocketAddr)> {
     std::fs::create_dir_all(memory.join("disks"))?;
     // There is a target, too.
     std::fs::write(etc.join("tgt/targets.conf"), "")?;
-    let scan = memory.join("disks");
+    // Below /dev, files are no disks.
+    let scan = dir.join("disks");
+    std::os::unix::fs::symlink(memory.join("disks"), &scan)?;
     std::fs::write(etc.join("lvm/lvm.conf"), format!("devices {{ scan = [ \"{}\" ] }}\n", scan.display()))?;
     for disk in ["disks/a", "disks/b"] {
         sparse_file(&memory.join(disk), (6 * SIZE_MIB) << 20)?;
@@ -90,7 +92,7 @@ fn serve(dir: &Path, memory: &Path) -> Result<(Node, SocketAddr)> {
         format!("lvcreate -L {SIZE_MIB}m -n linear vg"),
         format!("lvcreate -L {SIZE_MIB}m -i 2 -n striped vg"),
         format!("lvcreate -L {SIZE_MIB}m -n origin vg"),
-        format!("lvcreate -L {}m -s -n snapshot vg/origin", 2 * SIZE_MIB),
+        format!("lvcreate -L {}m -s -n snapcopy vg/origin", 2 * SIZE_MIB),
         format!("lvcreate -L {}m -T vg/pool", SIZE_MIB + 64),
         format!("lvcreate -V {SIZE_MIB}m --thinpool vg/pool -n thin"),
         format!("tgtadm --lld iscsi --mode portal --op new --param portal={portal}"),
