@@ -1,5 +1,5 @@
 //! Lock managers with their threads and connections.
-#![allow(clippy::unwrap_used, clippy::disallowed_methods)]
+#![allow(clippy::unwrap_used, clippy::disallowed_methods, clippy::disallowed_types)]
 
 use std::sync::mpsc::{Receiver, channel};
 use std::time::{Duration, Instant};
