@@ -419,8 +419,11 @@ fn check_left(world: &World, old: &VolumeGroup, next: Option<&VolumeGroup>) -> D
         };
         next.is_some_and(is_same) && (!moved.contains(&lv.uuid) || grows(lv))
     };
-    let left = |lv: &LogicalVolume| Some((lv.name.clone(), world.states.left(old, lv)?.path.clone()));
-    let Some((name, path)) = old.lvs.iter().filter(|lv| !stays(lv)).find_map(left) else { return Ok(()) };
+    let left = |lv: &LogicalVolume| {
+        let left = world.states.left(old, lv).filter(|_| !stays(lv))?;
+        Some((lv.name.clone(), left.path.clone()))
+    };
+    let Some((name, path)) = old.lvs.iter().find_map(left) else { return Ok(()) };
     Err(Fail::failed(format!(
         "Logical volume {}/{name} is attached as {}, and its users wait for the node daemon: start plinthd first.",
         old.name,

@@ -111,7 +111,9 @@ pub(crate) fn gone_back(before: &VolumeGroup, next: &VolumeGroup) -> Vec<Uuid> {
     let was = |lv: &LogicalVolume| {
         before.lvs.iter().find(|old| old.uuid == lv.uuid).is_some_and(|old| goes_back(before, old))
     };
-    next.lvs.iter().filter(|lv| goes_back(next, lv) && !was(lv)).map(|lv| lv.uuid).collect()
+    let merging: Vec<_> = clvm_volume::snapshot::all(next).filter(|snapshot| snapshot.is_merging).collect();
+    let goes = |lv: &LogicalVolume| merging.iter().any(|snapshot| snapshot.origin == lv.name);
+    next.lvs.iter().filter(|lv| goes(lv) && !was(lv)).map(|lv| lv.uuid).collect()
 }
 
 /// Whether a group is to have other locks than those that the users of its volumes hold, or no users at all.
@@ -127,10 +129,8 @@ pub fn is_recast(before: &VolumeGroup, next: &VolumeGroup) -> bool {
 fn cut(before: &VolumeGroup, next: Option<&VolumeGroup>) -> Vec<Uuid> {
     let next = next.filter(|next| !is_recast(before, next));
     let extents = |lv: &LogicalVolume| lv.segments.iter().map(|s| u64::from(s.extent_count)).sum::<u64>();
-    let stays = |lv: &LogicalVolume| {
-        let after = next.and_then(|next| next.lvs.iter().find(|other| other.uuid == lv.uuid));
-        after.is_some_and(|after| extents(after) >= extents(lv))
-    };
+    let after = next.map(VolumeGroup::by_uuid).unwrap_or_default();
+    let stays = |lv: &LogicalVolume| after.get(&lv.uuid).is_some_and(|after| extents(after) >= extents(lv));
     let back = next.map(|next| gone_back(before, next)).unwrap_or_default();
     let all = before.lvs.iter().zip(before.visible());
     all.filter(|(lv, is_visible)| *is_visible && (!stays(lv) || back.contains(&lv.uuid)))
@@ -140,12 +140,11 @@ fn cut(before: &VolumeGroup, next: Option<&VolumeGroup>) -> Vec<Uuid> {
 
 /// LVs whose extents are elsewhere in `next`, or not there any more, with all that lie on them.
 pub fn moved(old: &VolumeGroup, next: &VolumeGroup) -> Vec<Uuid> {
+    let by_uuid = next.by_uuid();
     let is_same = |lv: &LogicalVolume| {
-        next.lvs.iter().any(|other| {
+        by_uuid.get(&lv.uuid).is_some_and(|other| {
             let grew = other.segments.len() >= lv.segments.len();
-            other.uuid == lv.uuid
-                && grew
-                && other.segments.iter().zip(&lv.segments).all(|(new, old)| new == old)
+            grew && other.segments.iter().zip(&lv.segments).all(|(new, old)| new == old)
         })
     };
     let mut moved: Vec<&str> = old.lvs.iter().filter(|lv| !is_same(lv)).map(|lv| lv.name.as_str()).collect();
