@@ -116,6 +116,7 @@ static COMMANDS: &[Command] = &[
     tool("vgrename", "gives a group another name", clvm_ctl::vgrename),
     tool("vgs", "reports groups", clvm_ctl::vgs),
     tool("vgscan", "lists groups", clvm_ctl::vgscan),
+    own("dmsetup", "tells Pacemaker's LVM-activate which volumes are active", clvm_ctl::dmsetup),
     own(
         "replica",
         "replicated devices, how far a resync is, and why each state is so",

@@ -66,6 +66,11 @@ pub fn lvm(args: &[OsString]) -> i32 {
     Terminal::run("lvm", args, misc::shell::lvm)
 }
 
+/// `plinth dmsetup`
+pub fn dmsetup(args: &[OsString]) -> i32 {
+    Terminal::run("dmsetup", args, misc::dmsetup::run)
+}
+
 /// The names of all commands.
 pub fn names() -> impl Iterator<Item = &'static str> {
     commands::COMMANDS.iter().map(|command| command.name)

@@ -1,6 +1,7 @@
 //! What is about no volume: settings, versions, and `lvm` itself.
 
 pub mod config;
+pub mod dmsetup;
 pub mod locking;
 pub mod shell;
 
