@@ -28,6 +28,10 @@ impl Case {
     }
 }
 
+/// A PV of the group with a second metadata area, which is not at the end of its disk.
+const TWO_AREAS: &[&str] =
+    &["pvcreate -y --metadatacopies 2 --setphysicalvolumesize 20m %4", "vgextend vg %4"];
+
 /// What is there before each case: of five disks, three in a group, the last of which has nothing on it, one without a group, and one that
 /// is no PV.
 pub const FIRST: &[&str] = &[
@@ -84,6 +88,8 @@ pub const LINES: &[Case] = &[
     line("pvresize -y --setphysicalvolumesize 20m %2"),
     after(&["pvresize -y --setphysicalvolumesize 20m %2"], "pvresize %2"),
     line("pvresize -y --setphysicalvolumesize 20m %3"),
+    after(TWO_AREAS, "pvresize -y --setphysicalvolumesize 16m %4"),
+    after(TWO_AREAS, "pvresize %4"),
     Case { between: 1, ..line("pvmove %0 %2") },
     after(&["pvmove %0 %2"], "vgreduce vg %0"),
     line("vgcreate other %3"),

@@ -220,6 +220,27 @@ impl Label {
         Ok(Label { sector: 1, uuid, device_bytes, data, metadata, extension })
     }
 
+    /// The same on a device of another size: a second metadata area goes with the end.
+    ///
+    /// # Errors
+    /// That leaves no room for data.
+    pub fn resized(&self, device_bytes: u64) -> Result<Label, PlanError> {
+        let (mut label, start) = (Label { device_bytes, ..self.clone() }, self.data_area().offset);
+        let last = label.metadata.iter_mut().find(|area| area.offset > start);
+        if let Some(area) = last.filter(|area| area.end() != device_bytes) {
+            let offset = device_bytes.saturating_sub(area.bytes);
+            let offset = offset - offset % Plan::default().alignment;
+            if offset <= start {
+                return Err(PlanError::DeviceSize {
+                    found: device_bytes,
+                    least: start.saturating_add(area.bytes),
+                });
+            }
+            *area = Area { offset, bytes: device_bytes - offset };
+        }
+        Ok(label)
+    }
+
     /// Where data may be: up to the second metadata area, or the end of the device.
     pub fn data_area(&self) -> Area {
         let offset = self.data.first().map_or(0, |area| area.offset);

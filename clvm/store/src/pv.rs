@@ -4,6 +4,7 @@ use std::io;
 
 use clvm_metadata::area::AreaHeader;
 use clvm_metadata::label::{LABEL_SECTORS_MAX, Label, Plan, PlanError};
+use clvm_metadata::scan::{FoundArea, FoundPv};
 use clvm_metadata::{SECTOR_BYTES, Uuid};
 
 use crate::Device;
@@ -49,6 +50,31 @@ pub fn write(device: &dyn Device, label: &Label) -> io::Result<()> {
 pub fn update(device: &dyn Device, label: &Label) -> io::Result<()> {
     device.write(label.sector * SECTOR_BYTES, &label.encode())?;
     device.flush()
+}
+
+/// `pvresize`: replaces the label by one that was [`Label::resized`]. An area that moves is empty afterwards; no extent may lie where it goes.
+///
+/// # Errors
+/// The device did not take it, or the area that would move has the PV's only text.
+pub fn resize(device: &dyn Device, found: &FoundPv, label: &Label) -> io::Result<()> {
+    let old = found.areas.iter().find(|old| !label.metadata.contains(&old.area));
+    let new = label.metadata.iter().find(|new| !found.label.metadata.contains(new));
+    if let (Some(old), Some(new)) = (old, new) {
+        let has_text = |area: &FoundArea| matches!(area.committed, Some(Ok(_)));
+        if has_text(old) && found.areas.iter().filter(|area| has_text(area)).count() == 1 {
+            return Err(io::Error::other(
+                "its only metadata lie at its end, and would have to move: pvchange --metadataignore n, or vgck --updatemetadata, first",
+            ));
+        }
+        if (old.area.offset..old.area.end()).contains(&new.offset) {
+            let metadata = label.metadata.iter().copied().filter(|area| area != new).collect();
+            update(device, &Label { metadata, ..found.label.clone() })?;
+        }
+        let is_ignored = old.header.as_ref().is_ok_and(|header| header.is_ignored);
+        device.write(new.offset, &AreaHeader { is_ignored, ..AreaHeader::default() }.encode(new))?;
+        device.flush()?;
+    }
+    update(device, label)
 }
 
 /// `pvremove`: sectors that look like a label are empty.

@@ -71,15 +71,28 @@ fn resize_one(session: &mut Session<'_, '_>, name: &str) -> Done {
             real / 512
         ));
     }
-    let label = Label { device_bytes: bytes, ..found.label.clone() };
+    let label = found.label.resized(bytes - bytes % 512).map_err(|e| Fail::failed(format!("{name}: {e}")))?;
+    let moves = label.metadata != found.label.metadata;
+    let moves_away = moves && label.data_area().end() >= found.label.data_area().end();
     let owner = world.looked.owner(label.uuid).map(|group| group.name.clone());
     if let Some(owner) = owner {
         drop(world);
         let (_locks, world) = session.begin(&[&owner])?;
         let group = session.group(&world, &owner)?;
         let next = resize_pv(group, name, bytes / 512, label.data_area().end() / 512)?;
-        session.commit(&world, Some(group), Some(&next))?;
-        write(session, &world, name, &label)?;
+        // Extents and a metadata area never lie on each other, wherever the power goes.
+        if moves_away {
+            write(session, &world, name, &label)?;
+            let world = session.look()?;
+            session.commit(&world, Some(group), Some(&next))?;
+        } else {
+            session.commit(&world, Some(group), Some(&next))?;
+            write(session, &world, name, &label)?;
+            if moves && !session.is_test() {
+                let filled = clvm_store::commit::repair(&session.look()?.looked, next.uuid);
+                filled.map_err(|e| Fail::failed(format!("{name}: {e}")))?;
+            }
+        }
     } else {
         write(session, &world, name, &label)?;
     }
@@ -89,6 +102,8 @@ fn resize_one(session: &mut Session<'_, '_>, name: &str) -> Done {
 
 fn write(session: &Session<'_, '_>, world: &crate::world::World, name: &str, label: &Label) -> Done {
     let Some(at) = world.looked.device(name).filter(|_| !session.is_test()) else { return Ok(()) };
-    clvm_store::pv::update(&*world.looked.devices[at], label)
+    let found = world.looked.found[at].as_ref();
+    let found = found.ok_or_else(|| Fail::failed(format!("Failed to find physical volume \"{name}\".")))?;
+    clvm_store::pv::resize(&*world.looked.devices[at], found, label)
         .map_err(|e| Fail::failed(format!("{name}: {e}")))
 }
