@@ -96,6 +96,10 @@ pub fn create(group: &VolumeGroup, wish: &Create<'_>, occasion: &mut Occasion<'_
     lv.tags.clone_from(&wish.tags);
     match wish.layout {
         Layout::Virtual(kind) => {
+            // As lvm2 has it, although it takes none of them.
+            let free =
+                u32::try_from(Choice::all(group).free(&crate::space::Space::of(group))).unwrap_or(u32::MAX);
+            let extents = if wish.size.is_at_most() && free > 0 { extents.min(free) } else { extents };
             lv.segments = vec![Segment::new(0, extents, SegmentKind::Other(kind.to_owned()))];
             next.lvs.push(lv);
         }
