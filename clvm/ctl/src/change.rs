@@ -9,7 +9,7 @@ use clvm_metadata::survey::{Group, targets};
 use clvm_metadata::vg::{Flags, Segment, SegmentKind};
 use clvm_metadata::{LogicalVolume, VolumeGroup};
 use clvm_store::backup::{Backups, Stamp};
-use clvm_store::commit::{Change, commit};
+use clvm_store::commit::{Change, commit_group};
 use clvm_store::{Looked, lock, owner};
 use control::{CallError, Failure};
 use ha_dlm::Mode;
@@ -361,7 +361,9 @@ impl Session<'_, '_> {
             let remarks = said.as_array().into_iter().flatten().filter_map(|remark| remark.as_str());
             remarks.for_each(|remark| self.warn(&format!("WARNING: {remark}")));
         } else {
-            let written = commit(&world.looked, &change);
+            let checked = next.iter().try_for_each(VolumeGroup::check);
+            checked.map_err(|e| Fail::failed(format!("Failed to write VG {}: {e}", group.name)))?;
+            let written = commit_group(&world.looked, &change, next.as_ref());
             let remarks =
                 written.map_err(|e| Fail::failed(format!("Failed to write VG {}: {e}", group.name)))?;
             remarks.iter().for_each(|remark| self.warn(&format!("WARNING: {remark}")));

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use clvm_metadata::{Uuid, VolumeGroup};
 use clvm_store::Looked;
-use clvm_store::commit::{Change, CommitError, commit};
+use clvm_store::commit::{Change, CommitError, commit_group};
 use clvm_volume::mapping;
 
 use crate::api::Commit;
@@ -68,11 +68,14 @@ impl Volumes {
     /// Nothing was changed.
     pub fn commit(&self, wish: &Commit) -> Result<Vec<String>, Refused> {
         let uuid: Uuid = wish.group.parse().map_err(|e| Refused::new(format!("{}: {e}", wish.group)))?;
-        let _agreed = self.change_alone(uuid, wish)?;
+        let next = (!wish.text.is_empty()).then(|| VolumeGroup::parse(&wish.text)).transpose();
+        let next =
+            next.map_err(|e| Refused::new(format!("the text cannot be used: {e}")))?.map(|(next, _)| next);
+        let _agreed = self.change_alone(uuid, wish, next.as_ref())?;
         let mut asked = Asked::default();
         let committed = {
             let _alone = lock(&self.changes);
-            self.commit_alone(uuid, wish, &mut asked)
+            self.commit_alone(uuid, wish, next, &mut asked)
         };
         // Also after a failure: they may hold volumes for it. Each may be changing another group, and needs to be let in here for that.
         let troubles = self.tell_others(uuid, &asked, committed.is_ok());
@@ -80,26 +83,33 @@ impl Volumes {
     }
 
     /// Where other nodes may change the group, too: keeps them from it.
-    fn change_alone(&self, uuid: Uuid, wish: &Commit) -> Result<Option<Box<dyn Send>>, Refused> {
-        let text = match &wish.text[..] {
-            "" => {
-                let names = self.names(Some(uuid), &wish.devices)?;
-                self.devices.look(names.values()).group(uuid).map(|found| found.group.clone())
-            }
-            text => VolumeGroup::parse(text).ok().map(|(next, _)| next),
-        };
+    fn change_alone(
+        &self,
+        uuid: Uuid,
+        wish: &Commit,
+        next: Option<&VolumeGroup>,
+    ) -> Result<Option<Box<dyn Send>>, Refused> {
+        let alone =
+            |group: &VolumeGroup| self.others_of(group)?.map(|others| others.alone(group)).transpose();
+        if let Some(next) = next {
+            return alone(next);
+        }
+        let names = self.names(Some(uuid), &wish.devices)?;
+        let group = self.devices.look(names.values()).group(uuid).map(|found| found.group.clone());
         // What is no group is refused later.
-        let Some(text) = text else { return Ok(None) };
-        self.others_of(&text)?.map(|others| others.alone(&text)).transpose()
+        group.as_ref().map_or(Ok(None), alone)
     }
 
-    fn commit_alone(&self, uuid: Uuid, wish: &Commit, asked: &mut Asked) -> Result<Vec<String>, Refused> {
+    fn commit_alone(
+        &self,
+        uuid: Uuid,
+        wish: &Commit,
+        next: Option<VolumeGroup>,
+        asked: &mut Asked,
+    ) -> Result<Vec<String>, Refused> {
         let names = self.names(Some(uuid), &wish.devices)?;
         let looked = self.devices.look(names.values());
         let change = Change { uuid, from: wish.from, text: &wish.text };
-        let next = (!wish.text.is_empty()).then(|| VolumeGroup::parse(&wish.text)).transpose();
-        let next =
-            next.map_err(|e| Refused::new(format!("the text cannot be used: {e}")))?.map(|(next, _)| next);
         let before = looked.group(uuid).map(|found| &found.group);
         if let Some(group) = before.or(next.as_ref()) {
             asked.others = self.others_of(group)?;
@@ -115,7 +125,7 @@ impl Volumes {
             (Some(others), Some(before)) => Volumes::suspend_there(&**others, before, next.as_ref()),
             _ => Ok(()),
         };
-        let write = || match suspend().map(|()| commit(&looked, &change))? {
+        let write = || match suspend().map(|()| commit_group(&looked, &change, next.as_ref()))? {
             // The last write may have been made all the same.
             Err(CommitError::Unsure { device, source }) => {
                 let now = self.devices.look(names.values());

@@ -88,7 +88,21 @@ pub type Remarks = Vec<String>;
 /// # Errors
 /// See [`CommitError`].
 pub fn commit(looked: &Looked, change: &Change<'_>) -> Result<Remarks, CommitError> {
+    let next = (!change.text.is_empty()).then(|| VolumeGroup::parse(change.text)).transpose()?;
+    commit_group(looked, change, next.as_ref().map(|(next, _)| next))
+}
+
+/// The same for whoever has the group of the text, read from it or checked and printed to it; none where the group goes.
+///
+/// # Errors
+/// See [`CommitError`].
+pub fn commit_group(
+    looked: &Looked,
+    change: &Change<'_>,
+    next: Option<&VolumeGroup>,
+) -> Result<Remarks, CommitError> {
     let &Change { uuid, from, text } = change;
+    debug_assert_eq!(VolumeGroup::parse(text).ok().map(|(read, _)| read.seqno), next.map(|next| next.seqno));
     let current = looked.group(uuid);
     let found = current.map_or(0, |current| current.group.seqno);
     if found != from {
@@ -99,10 +113,7 @@ pub fn commit(looked: &Looked, change: &Change<'_>) -> Result<Remarks, CommitErr
         let pvs = current.iter().flat_map(|current| &current.group.pvs);
         pvs.filter(|pv| is_left(pv.uuid)).filter_map(|pv| looked.place(pv.uuid)).collect()
     };
-    if text.is_empty() {
-        return free(looked, &left(None));
-    }
-    let (next, _) = VolumeGroup::parse(text)?;
+    let Some(next) = next else { return free(looked, &left(None)) };
     if next.uuid != uuid || next.seqno <= from {
         return Err(CommitError::Other { found: next.uuid, seqno: next.seqno, expected: uuid, from });
     }
@@ -111,7 +122,7 @@ pub fn commit(looked: &Looked, change: &Change<'_>) -> Result<Remarks, CommitErr
             return Err(CommitError::Taken(pv.device.clone(), owner.name.clone()));
         }
     }
-    let targets = targets(&next, &looked.found);
+    let targets = targets(next, &looked.found);
     let mut remarks = Remarks::new();
     let percent = fill_percent(text.len() as u64 + 1, &targets);
     if percent >= FILL_WARNING_PERCENT {
@@ -125,7 +136,7 @@ pub fn commit(looked: &Looked, change: &Change<'_>) -> Result<Remarks, CommitErr
     for at in joined {
         mark(looked, at, true, &mut remarks);
     }
-    remarks.extend(free(looked, &left(Some(&next)))?);
+    remarks.extend(free(looked, &left(Some(next)))?);
     Ok(remarks)
 }
 

@@ -10,7 +10,7 @@ use clvm_metadata::commit::text_for;
 use clvm_metadata::survey::targets;
 use clvm_metadata::vg::{Made, Part};
 use clvm_metadata::{Uuid, VolumeGroup};
-use clvm_store::commit::{Change, commit};
+use clvm_store::commit::{Change, commit_group};
 use clvm_store::look;
 use clvm_volume::create::{Create, create};
 use clvm_volume::group::tag_group;
@@ -104,7 +104,8 @@ fn alone(twin: &Twin) -> Result<Duration> {
     let group: &VolumeGroup = &looked.named("vg").next().context("the group")?.group;
     let next = tag_group(group, &["b"], &[])?;
     let began = Instant::now();
+    next.check()?;
     let text = text_for(&next, &Made::default(), &targets(&next, &looked.found));
-    commit(&looked, &Change { uuid: group.uuid, from: group.seqno, text: &text })?;
+    commit_group(&looked, &Change { uuid: group.uuid, from: group.seqno, text: &text }, Some(&next))?;
     Ok(began.elapsed())
 }
