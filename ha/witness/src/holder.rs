@@ -55,6 +55,8 @@ pub struct Holder {
     side: Side,
     until: Option<Mono>,
     due: Mono,
+    /// A node that is refused gives up its view, which is another side again: if it asked at once, it would never get to the next view.
+    refused_until: Mono,
     /// The last question.
     asked: Option<(Mono, Claim)>,
 }
@@ -72,6 +74,7 @@ impl Holder {
             side: Side::default(),
             until: None,
             due: Mono::ZERO,
+            refused_until: Mono::ZERO,
             asked: None,
         }
     }
@@ -80,7 +83,7 @@ impl Holder {
     pub fn side(&mut self, now: Mono, side: Side) {
         self.side = side;
         match self.until {
-            None => self.due = now + self.head_start,
+            None => self.due = self.refused_until.max(now + self.head_start),
             // Somebody is there that could take over: it should not have to wait for the lease of a node that was alone.
             Some(until) if until > now + self.present_lease() => self.due = now,
             Some(_) => {}
@@ -160,7 +163,7 @@ impl Holder {
                 News::Taken(by)
             }
             Answer::Refused(why) => {
-                self.until = None;
+                (self.until, self.refused_until) = (None, now + RETRY);
                 self.due = now + self.lease;
                 News::Refused(why)
             }
@@ -221,6 +224,16 @@ mod tests {
             holder.answered(at(now + 2 * way), answer);
         }
         holder.holds(at(now + 2 * way))
+    }
+
+    #[test]
+    fn a_node_that_was_refused_has_time_for_its_next_view() {
+        let mut one = node(1);
+        one.side(at(0), side(&[1, 2], true));
+        one.claim(at(0), who(1));
+        assert_eq!(one.answered(at(1), Answer::Refused("fenced".into())), News::Refused("fenced".into()));
+        one.side(at(2), side(&[1], true));
+        assert_eq!(one.next(at(2)), Next::Wait(at(1) + RETRY));
     }
 
     #[test]
