@@ -23,6 +23,10 @@ const LULL: Duration = Duration::from_secs(1);
 const QUEUE_MAX: Duration = Duration::from_millis(50);
 const QUEUE_PART: u32 = 4;
 const QUEUE_MIN: Duration = Duration::from_micros(25);
+/// A window that is larger than this has to be of use: what waits in a queue leaves the processor's cache. Then the queue is so many times as
+/// long as an answer and a flush take.
+const WINDOW_CACHED: u64 = 2 << 20;
+const QUEUE_TIMES: u32 = 8;
 /// How often nothing is under way for a moment although nobody else is there.
 const PROBE_IDLE: Duration = Duration::from_secs(10);
 
@@ -44,7 +48,9 @@ pub(super) struct Window {
     /// How long an answer takes without a queue, and since when that is known.
     alone: Option<Duration>,
     probed: Mono,
-    /// The next answer tells it.
+    /// How long the disk's last flush took: what it covers is under way until then.
+    flush: Duration,
+    /// The next answer tells how long one takes without a queue.
     is_probing: bool,
     /// Of a window that goes out beside users: when it began, and what of it was not asked for yet.
     turn: Option<(Mono, u64)>,
@@ -67,7 +73,16 @@ pub(super) enum Others {
 impl Default for Window {
     fn default() -> Self {
         let (alone, turn, rests, due) = (None, None, None, None);
-        Window { bytes: WINDOW_FIRST, alone, probed: Mono::ZERO, is_probing: false, turn, rests, due }
+        Window {
+            bytes: WINDOW_FIRST,
+            alone,
+            flush: Duration::ZERO,
+            probed: Mono::ZERO,
+            is_probing: false,
+            turn,
+            rests,
+            due,
+        }
     }
 }
 
@@ -123,6 +138,11 @@ impl Window {
         Some(WINDOW_MIN)
     }
 
+    /// A flush of what was written took so long.
+    pub fn flushed(&mut self, took: Duration) {
+        self.flush = took;
+    }
+
     /// The answer to a request for so many bytes came after so long.
     pub fn answered(&mut self, now: Mono, others: Others, bytes: u64, took: Duration, bytes_max: u64) {
         if std::mem::take(&mut self.is_probing) {
@@ -130,6 +150,9 @@ impl Window {
         }
         let alone = self.alone.unwrap_or(took);
         let (queue, least) = match others {
+            Others::Nobody if took < QUEUE_MAX && self.bytes >= WINDOW_CACHED => {
+                (((alone + self.flush) * QUEUE_TIMES).min(QUEUE_MAX), WINDOW_CACHED)
+            }
             Others::Nobody => (QUEUE_MAX, 0),
             Others::Users { bytes_per_second } => {
                 let least = took.as_micros().saturating_mul(bytes_per_second.into()) / 1_000_000;
@@ -222,6 +245,17 @@ mod tests {
             let piece = Duration::from_nanos(WINDOW_MIN * 1_000_000_000 / bytes_per_second);
             assert!(queue <= (delay + piece).min(QUEUE_MAX) * 4, "{queue:?} beside {delay:?}");
             assert!(speed > most / 20, "{speed} of {most} beside users");
+        }
+    }
+
+    #[test]
+    fn a_quick_way_has_a_small_window_unless_its_disk_flushes_slowly() {
+        let way = Way { bytes_per_second: 2_000 << 20, delay: Duration::from_micros(100) };
+        for (flush, wanted) in [(Duration::ZERO, WINDOW_CACHED), (Duration::from_millis(5), MAX)] {
+            let mut window = Window::default();
+            window.flushed(flush);
+            run(&mut window, &way, Others::Nobody, Mono::from_nanos(1), Duration::from_secs(1));
+            assert!((wanted..wanted * 3 / 2).contains(&window.bytes), "{} with {flush:?}", window.bytes);
         }
     }
 

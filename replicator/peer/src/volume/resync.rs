@@ -91,6 +91,7 @@ impl Speed {
 #[derive(Debug)]
 pub(super) struct ResyncFlush {
     covers: usize,
+    began: Mono,
     /// Of the resync.
     serial: u32,
 }
@@ -531,7 +532,7 @@ impl Volume {
             return;
         }
         resync.is_flushing = true;
-        let flush = ResyncFlush { covers: resync.written.len(), serial: resync.serial };
+        let flush = ResyncFlush { covers: resync.written.len(), began: env.cx.now, serial: resync.serial };
         let key = self.works.insert(Work::ResyncFlush(flush));
         self.ask_disk(env, key, Request::flush());
     }
@@ -543,6 +544,7 @@ impl Volume {
         }
         if let Some(resync) = self.resync.as_mut().filter(|r| r.serial == flush.serial) {
             resync.is_flushing = false;
+            resync.window.flushed(env.cx.now.since(flush.began));
             self.written_is_durable(env, flush.covers);
         }
     }
