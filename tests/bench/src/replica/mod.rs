@@ -190,7 +190,8 @@ fn during_resync(pair: &Pair, writes: Pattern, time: Duration, rounds: u32) -> R
 fn log_cost(pair: &Pair, time: Duration, rounds: u32) -> Result<()> {
     let with = |extents: u32| -> Result<Row> {
         pair.own.run("drbdadm detach r0")?;
-        pair.own.run(&format!("drbdadm attach --al-extents={extents} r0"))?;
+        let disk = pair.own.disk.display();
+        pair.own.run(&format!("drbdsetup attach 0 {disk} {disk} internal --al-extents={extents}"))?;
         pair.settles()?;
         let pattern = Pattern { write: true, random: false, bytes: 64 << 10, depth: 8 };
         // Once over all of it.
