@@ -75,7 +75,7 @@ impl Volumes {
         let mut asked = Asked::default();
         let committed = {
             let _alone = lock(&self.changes);
-            self.commit_alone(uuid, wish, next, &mut asked)
+            self.commit_alone(uuid, wish, next.as_ref(), &mut asked)
         };
         // Also after a failure: they may hold volumes for it. Each may be changing another group, and needs to be let in here for that.
         let troubles = self.tell_others(uuid, &asked, committed.is_ok());
@@ -104,28 +104,28 @@ impl Volumes {
         &self,
         uuid: Uuid,
         wish: &Commit,
-        next: Option<VolumeGroup>,
+        next: Option<&VolumeGroup>,
         asked: &mut Asked,
     ) -> Result<Vec<String>, Refused> {
         let names = self.names(Some(uuid), &wish.devices)?;
         let looked = self.devices.look(names.values());
         let change = Change { uuid, from: wish.from, text: &wish.text };
         let before = looked.group(uuid).map(|found| &found.group);
-        if let Some(group) = before.or(next.as_ref()) {
+        if let Some(group) = before.or(next) {
             asked.others = self.others_of(group)?;
         }
         // Who makes a group says what is active of it.
         next.iter().filter(|_| before.is_none()).for_each(|next| self.note_started(next));
-        let _changed = self.reserve_changed(&looked, before, next.as_ref())?;
+        let _changed = self.reserve_changed(&looked, before, next)?;
         let others = asked.others.clone();
         if let (Some(before), true) = (before, others.is_some()) {
-            self.claim_alone(before, next.as_ref(), asked)?;
+            self.claim_alone(before, next, asked)?;
         }
         let suspend = || match (&others, before) {
-            (Some(others), Some(before)) => Volumes::suspend_there(&**others, before, next.as_ref()),
+            (Some(others), Some(before)) => Volumes::suspend_there(&**others, before, next),
             _ => Ok(()),
         };
-        let write = || match suspend().map(|()| commit_group(&looked, &change, next.as_ref()))? {
+        let write = || match suspend().map(|()| commit_group(&looked, &change, next))? {
             // The last write may have been made all the same.
             Err(CommitError::Unsure { device, source }) => {
                 let now = self.devices.look(names.values());
@@ -133,7 +133,7 @@ impl Volumes {
                 if is_there { Ok(Vec::new()) } else { Err(Refused::new(format!("{device}: {source}"))) }
             }
             written => written.map_err(|e| {
-                let name = before.or(next.as_ref()).map_or(&*wish.group, |group| &group.name);
+                let name = before.or(next).map_or(&*wish.group, |group| &group.name);
                 Refused::new(format!("VG {name}: {e}"))
             }),
         };
@@ -147,7 +147,7 @@ impl Volumes {
             );
             return Err(Refused::new(format!("{words}: read it again")));
         }
-        let Some(text) = next.clone() else {
+        let Some(text) = next.cloned() else {
             let nothing = Wish { text: group.text.clone(), pvs: group.pvs.clone(), wanted: BTreeMap::new() };
             return self.turn(Some(group), nothing, write);
         };
