@@ -115,8 +115,10 @@ pub fn settle(mut state: State, rules: &Rules) -> State {
         (other, _) => other,
     };
     if (Conn::Connected..Conn::Ahead).contains(&state.connection) {
+        // Data that are known to be old stay that beside a node without a disk. DRBD takes them for UpToDate.
+        let has_two = state.disk >= Disk::Inconsistent && state.peer_disk >= Disk::Inconsistent;
         for disk in [&mut state.disk, &mut state.peer_disk] {
-            if matches!(disk, Disk::Consistent | Disk::Outdated) {
+            if *disk == Disk::Consistent || *disk == Disk::Outdated && has_two {
                 *disk = Disk::UpToDate;
             }
         }
@@ -253,6 +255,14 @@ mod tests {
         );
         assert_eq!(settled(Conn::PausedSyncS, Disk::Failed, whole), (Conn::Connected, Disk::Failed, part));
         assert_eq!(settled(Conn::SyncSource, Disk::Failed, part), (Conn::Connected, Disk::Failed, part));
+    }
+
+    #[test]
+    fn old_data_get_no_newer_by_a_peer_that_has_none() {
+        for (disk, peer) in [(Disk::Outdated, Disk::Diskless), (Disk::Failed, Disk::Outdated)] {
+            let state = settle(connected(Role::Primary, Conn::Connected, disk, peer), &RULES);
+            assert_eq!((state.disk, state.peer_disk), (disk, peer));
+        }
     }
 
     #[test]

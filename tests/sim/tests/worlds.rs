@@ -8,6 +8,13 @@ use plinth_sim::{cluster, host, target};
 /// Seeds that are tried for a mutation.
 const SEEDS: u64 = 150;
 
+/// Both disks fail, and the one with the old data is back first.
+#[test]
+fn seeds_that_showed_a_fault_pass() {
+    let scenario = Plan::by_name("cluster-replica").expect("a scenario");
+    assert_eq!(first_failure(scenario, [514], None), None);
+}
+
 #[test]
 fn some_seeds_of_every_scenario_pass() {
     for scenario in Plan::all() {
