@@ -45,8 +45,8 @@ pub fn change(
     if wanted == Wanted::Inactive {
         // Only the other nodes know what is active there.
         let is_shared = clvm_engine::is_clustered(group);
-        let active =
-            |name: &&String| is_shared || group.lv(name).is_some_and(|lv| world.states.active(lv).is_some());
+        let is_used = |lv| world.states.active(lv).is_some() || world.states.left(group, lv).is_some();
+        let active = |name: &&String| is_shared || group.lv(name).is_some_and(is_used);
         let active: Vec<String> = lvs.iter().filter(active).cloned().collect();
         return deactivate(session, world, group, &active);
     }
@@ -179,6 +179,10 @@ pub fn activate_as(
 /// # Errors
 /// Somebody has one of them open.
 pub fn deactivate(session: &Session<'_, '_>, world: &World, group: &VolumeGroup, lvs: &[String]) -> Done {
+    let mut named = group.lvs.iter().filter_map(|lv| Some((lv, world.states.left(group, lv)?)));
+    if let Some((lv, left)) = named.find(|(lv, _)| lvs.contains(&lv.name)) {
+        return Err(crate::change::is_left(group, &lv.name, &left.path));
+    }
     if lvs.is_empty() || session.is_test() || !world.states.daemon.runs() {
         return Ok(());
     }

@@ -426,11 +426,16 @@ fn check_left(world: &World, old: &VolumeGroup, next: Option<&VolumeGroup>) -> D
         Some((lv.name.clone(), left.path.clone()))
     };
     let Some((name, path)) = old.lvs.iter().find_map(left) else { return Ok(()) };
-    Err(Fail::failed(format!(
+    Err(is_left(old, &name, &path))
+}
+
+/// Why nothing is taken from an LV that was attached when its daemon ended.
+pub fn is_left(group: &VolumeGroup, name: &str, path: &std::path::Path) -> Fail {
+    Fail::failed(format!(
         "Logical volume {}/{name} is attached as {}, and its users wait for the node daemon: start plinthd first.",
-        old.name,
+        group.name,
         path.display()
-    )))
+    ))
 }
 
 /// Refuses what would take extents from under a volume that device-mapper has: it would go on writing there.

@@ -169,9 +169,14 @@ fn who_waits_for_the_next_daemon_keeps_the_volume() {
     let record = r#"{"id":"a","name":"/dev/vg/data","backend":"fuse","read_only":false,"block":512,"path":"/dev/loop7","resends":true}"#;
     machine.folder.put("/run/plinth/attach/a.json", record);
     assert_eq!(machine.does("lvs --noheadings -o lv_attr vg"), "  -wi-Xo----\n");
-    for line in
-        ["lvremove -f vg/data", "lvreduce -f -L 4m vg/data", "vgremove -f vg", "lvrename vg data other"]
-    {
+    for line in [
+        "lvremove -f vg/data",
+        "lvreduce -f -L 4m vg/data",
+        "vgremove -f vg",
+        "lvrename vg data other",
+        "lvchange -an vg/data",
+        "vgchange -an vg",
+    ] {
         let (code, out, err) = machine.says(line, "");
         assert_eq!(
             (code, err.contains("vg/data is attached as /dev/loop7")),
@@ -179,6 +184,11 @@ fn who_waits_for_the_next_daemon_keeps_the_volume() {
             "{line}: {out}{err}"
         );
     }
+    let asked =
+        "dmsetup info -c --noheadings -S vg_name=vg".split(' ').map(str::to_owned).collect::<Vec<_>>();
+    let (_, listed, _) =
+        Terminal::capture(machine.folder.root(), "", |t| crate::misc::dmsetup::run(&asked, t));
+    assert!(listed.starts_with("vg-data:"), "{listed}");
     machine.does("lvextend -L 12m vg/data");
     std::fs::remove_file(machine.folder.path("/run/plinth/attach/a.json")).unwrap();
     machine.does("lvremove vg/data");
@@ -378,6 +388,28 @@ fn a_machine_with_tags_activates_what_has_one_of_them() {
     assert!(!is_left_out(&format!("{any} tags {{ web1 {{ }} }}")));
     assert!(is_left_out("tags { hosttags = 1 }") && !is_left_out("tags { web1 { } }"));
     assert!(is_left_out("tags { other { } web1 { host_list = [ \"elsewhere\" ] } }"));
+}
+
+#[test]
+fn remarks_in_any_encoding_are_read_and_kept() {
+    let machine = Machine::new(0);
+    let path = machine.folder.put("/etc/lvm/lvm.conf", b"# M\xfcller\n");
+    machine.does("lvmconf --enable-cluster");
+    assert!(std::fs::read(path).unwrap().starts_with(b"# M\xfcller\nglobal {"));
+    assert_eq!(machine.does("lvmconfig global/locking_type"), "locking_type=3\n");
+}
+
+#[test]
+fn a_pv_with_two_metadata_areas_follows_its_disk() {
+    let machine = Machine::new(1);
+    machine.does("pvcreate --metadatacopies 2 %0");
+    machine.does("vgcreate -s 1m vg %0");
+    for (mib, said) in [(80, "  78;2\n"), (40, "  39;1\n")] {
+        std::fs::File::options().write(true).open(machine.disk(0)).unwrap().set_len(mib << 20).unwrap();
+        let (code, _, err) = machine.says("pvresize %0", "");
+        assert_eq!(code, 0, "{err}");
+        assert_eq!(machine.does("pvs --noheadings --separator ; -o pv_pe_count,pv_mda_count"), said);
+    }
 }
 
 #[test]

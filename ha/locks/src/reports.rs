@@ -66,7 +66,11 @@ impl Locks {
     /// Who has a resource, and who waits for it: from its master, with the names of all processes.
     pub fn why(&self, lockspace: &str, name: &str) -> Result<Why, Trouble> {
         let (space, resource) = (lockspace.to_owned(), name.to_owned());
-        let missing = || Trouble::Failed(format!("this node is not in lockspace {lockspace}"));
+        let missing = || {
+            Trouble::Failed(format!(
+                "this node is not in lockspace {lockspace}: ask on one that has taken a lock there"
+            ))
+        };
         let mut found =
             self.ask(move |driver, now| driver.why(now, &space, &resource))?.ok_or_else(missing)?;
         if found.master != self.me().0 {

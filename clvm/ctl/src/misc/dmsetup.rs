@@ -5,6 +5,7 @@ use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::process::Command;
 
+use attach::Attachment;
 use clvm_engine::api::Active;
 use tool::Terminal;
 
@@ -37,9 +38,10 @@ fn question(args: &[String]) -> Option<Question<'_>> {
     let (mut group, mut volume) = (None, None);
     for condition in select.filter(|_| is_info && has_columns && is_bare)?.split("&&") {
         let (field, name) = condition.split_once('=')?;
+        let name = Some(name.trim().trim_matches(['"', '\''])).filter(|name| !name.starts_with('~'))?;
         match field.trim() {
-            "vg_name" | "vgname" => group = Some(name.trim()),
-            "lv_name" | "lvname" => volume = Some(name.trim()),
+            "vg_name" | "vgname" => group = Some(name),
+            "lv_name" | "lvname" => volume = Some(name),
             _ => return None,
         }
     }
@@ -51,6 +53,12 @@ fn line(volume: &Active) -> String {
     let name = [&volume.group, &volume.name].map(|part| part.replace('-', "--")).join("-");
     let uuid = [&volume.group_uuid, &volume.uuid].map(|uuid| uuid.replace('-', "")).concat();
     format!("{name}:-1:-1:L---:{}:::LVM-{uuid}\n", volume.users.len())
+}
+
+/// A volume whose users wait for the next node daemon is still in use here.
+fn waiting(left: &Attachment) -> Option<Active> {
+    let (group, name) = left.name.strip_prefix("/dev/")?.split_once('/')?;
+    Some(Active { group: group.to_owned(), name: name.to_owned(), ..Active::default() })
 }
 
 pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
@@ -65,7 +73,8 @@ pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
                 t.complain(&format!("dmsetup: nobody knows what is active: {why}\n"));
                 return 1;
             }
-            Ok((_, active, _)) => active,
+            Ok((Daemon::Runs(_), active, _)) => active,
+            Ok(_) => attach::left(&t.root).iter().filter_map(waiting).collect(),
         };
         let is_meant = |found: &&Active| found.group == group && volume.is_none_or(|name| found.name == name);
         let lines: String = active.iter().filter(is_meant).map(line).collect();
@@ -107,7 +116,7 @@ mod tests {
     #[test]
     fn only_what_is_understood_whole_is_answered() {
         let args = |line: &str| line.split(';').map(str::to_owned).collect::<Vec<_>>();
-        let asked = args("info;--noheadings;--noflush;-c;-S;vg_name=a-b && lv_name=c");
+        let asked = args("info;--noheadings;--noflush;-c;-S;vg_name='a-b' && lv_name=c");
         assert_eq!(question(&asked), Some(Question { group: "a-b", volume: Some("c") }));
         for other in ["ls", "remove;a", "info;-c;-S;vg_name=a", "info;-c;--noheadings;-S;vg_name=a && open=0"]
         {

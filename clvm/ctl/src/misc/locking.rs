@@ -25,22 +25,22 @@ pub fn run(session: &mut Session<'_, '_>) -> Done {
         |why: &dyn std::fmt::Display| Fail::failed(format!("{} is not changed: {why}", path.display()));
     // A link stays one.
     let real = path.canonicalize().unwrap_or_else(|_| path.clone());
-    let (old, mode) = match std::fs::read_to_string(&real)
-        .and_then(|text| Ok((text, real.metadata()?.permissions().mode())))
-    {
-        Err(e) if e.kind() == io::ErrorKind::NotFound => (String::new(), 0o644),
-        read => read.map_err(|e| failed(&e))?,
-    };
-    let new = with_type(&old, kind).map_err(|e| failed(&e))?;
+    let (old, mode) =
+        match std::fs::read(&real).and_then(|text| Ok((text, real.metadata()?.permissions().mode()))) {
+            Err(e) if e.kind() == io::ErrorKind::NotFound => (Vec::new(), 0o644),
+            read => read.map_err(|e| failed(&e))?,
+        };
+    // Byte for byte, in whatever encoding.
+    let new = with_type(&old.iter().copied().map(char::from).collect::<String>(), kind);
+    let new: Vec<u8> = new.map_err(|e| failed(&e))?.chars().map(|byte| byte as u8).collect();
     let mut conf = Conf::default();
-    conf.add(&path.to_string_lossy(), &new).map_err(|e| failed(&e))?;
+    conf.add(&path.to_string_lossy(), &String::from_utf8_lossy(&new)).map_err(|e| failed(&e))?;
     if conf.text("global/locking_type") != kind.to_string() {
         return Err(failed(&format!("write locking_type = {kind} into its section global with an editor")));
     }
     if new != old && !session.is_test() {
         let made = real.parent().map_or(Ok(()), state::make_dir);
-        made.and_then(|()| state::write_durably(&real, new.as_bytes(), mode & 0o7777))
-            .map_err(|e| failed(&e))?;
+        made.and_then(|()| state::write_durably(&real, &new, mode & 0o7777)).map_err(|e| failed(&e))?;
     }
     Ok(())
 }

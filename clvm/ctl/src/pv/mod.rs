@@ -52,6 +52,15 @@ fn resize_one(session: &mut Session<'_, '_>, name: &str) -> Done {
     let found = world.looked.found[at].as_ref();
     let found = found.ok_or_else(|| Fail::failed(format!("Failed to find physical volume \"{name}\".")))?;
     let real = world.looked.devices[at].size_bytes();
+    let (metadata, lost): (Vec<_>, Vec<_>) = found.label.metadata.iter().partition(|area| area.end() <= real);
+    if !lost.is_empty() && !metadata.is_empty() && !session.is_test() {
+        // No change of the group could be written there.
+        write(session, &world, name, &Label { metadata, ..found.label.clone() })?;
+        session
+            .warn(&format!("WARNING: {name}: its second metadata area lay beyond its end, and is given up."));
+        drop(world);
+        return resize_one(session, name);
+    }
     let asked = session.given.sectors("setphysicalvolumesize", 'm').map(|sectors| sectors * 512);
     let bytes = asked.unwrap_or(real);
     if bytes != real {

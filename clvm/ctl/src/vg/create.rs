@@ -70,7 +70,8 @@ pub fn lock_args(session: &Session<'_, '_>, kind: &str) -> Done<String> {
     if kind != "dlm" {
         return Err(Fail::failed(format!("Lock type {kind} is not supported: dlm or none would be right.")));
     }
-    let text = std::fs::read_to_string(session.t.root.join("/etc/cluster/cluster.conf"));
+    let text = std::fs::read(session.t.root.join("/etc/cluster/cluster.conf"));
+    let text = text.map(|bytes| String::from_utf8_lossy(&bytes).into_owned());
     let text = text.map_err(|e| {
         Fail::failed(format!(
             "A shared VG needs a cluster, and /etc/cluster/cluster.conf cannot be read: {e}"

@@ -114,13 +114,14 @@ impl Conf {
         for name in ["lvm.conf", "lvmlocal.conf"] {
             let path = conf.dir.join(name);
             let io = |source| ConfError::Io { path: path.clone(), source };
-            let mut text = String::new();
+            let mut text = Vec::new();
             match fs::File::open(&path) {
-                Ok(file) => file.take(BYTES_MAX).read_to_string(&mut text).map_err(io)?,
+                Ok(file) => file.take(BYTES_MAX).read_to_end(&mut text).map_err(io)?,
                 Err(e) if e.kind() == io::ErrorKind::NotFound => continue,
                 Err(e) => return Err(io(e)),
             };
-            conf.add(&path.to_string_lossy(), &text)?;
+            // Remarks are in whatever encoding their authors had.
+            conf.add(&path.to_string_lossy(), &String::from_utf8_lossy(&text))?;
         }
         over.iter().try_for_each(|text| conf.add("--config", text))?;
         Ok(conf)
