@@ -42,6 +42,7 @@ struct Shared {
     disk_number: AtomicU64,
     disk: Mutex<Readers>,
     read_bytes: AtomicU64,
+    under_way: AtomicU64,
 }
 
 /// A disk, and the threads that have opened it.
@@ -97,6 +98,7 @@ impl Shortcut {
             disk_number: AtomicU64::new(0),
             disk: Mutex::default(),
             read_bytes: AtomicU64::new(0),
+            under_way: AtomicU64::new(0),
         });
         Arc::new(Shortcut { served, shared })
     }
@@ -133,6 +135,11 @@ impl Shortcut {
         if changes_data(request) {
             self.shared.slots(request).for_each(|slot| _ = slot.fetch_sub(1, SeqCst));
         }
+    }
+
+    /// Reads that the disk has this way.
+    pub fn under_way(&self) -> u64 {
+        self.shared.under_way.load(Relaxed)
     }
 
     /// What was read this way.
@@ -230,6 +237,7 @@ impl Channel for ShortChannel {
         read.bufs = std::mem::take(&mut request.bufs);
         let key = reader.reads.borrow_mut().insert((request, version));
         read.push_frame(Rc::<Reader>::clone(reader), key as u64);
+        reader.shared.under_way.fetch_add(1, Relaxed);
         disk.submit(read);
     }
 }
@@ -239,6 +247,7 @@ impl Complete for Reader {
         let Some((mut request, version)) = self.reads.borrow_mut().try_remove(key as usize) else { return };
         request.bufs = read.bufs;
         let shared = &self.shared;
+        shared.under_way.fetch_sub(1, Relaxed);
         let holds = read.result.is_ok() && shared.version(&request) == Some(version);
         if holds && (!shared.is_guarded.load(SeqCst) || shared.cluster.may_act()) {
             shared.read_bytes.fetch_add(request.len, Relaxed);

@@ -73,8 +73,8 @@ impl Engine {
                 out_of_sync_bytes: left.map(|blocks| blocks * 4096),
                 asks_to_return: resource.machine.asks_to_return(number),
                 pending: api::Pending {
-                    upper: pending.users,
-                    lower,
+                    upper: pending.users + v.shortcut.under_way(),
+                    lower: lower + v.shortcut.under_way(),
                     peer: pending.peer,
                     unacknowledged: pending.for_peer,
                 },

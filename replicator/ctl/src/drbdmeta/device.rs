@@ -2,9 +2,10 @@
 
 use std::path::Path;
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use block::{IoError, Op};
-use reactor::{Blocking, FileDevice, FileError, FileOptions};
+use reactor::{Blocking, FileDevice, FileError, FileOptions, TAKEOVER_WAIT};
 use replicator_ondisk::BLOCK_BYTES;
 use replicator_ondisk::change::Step;
 use tool::Stop;
@@ -13,6 +14,8 @@ use super::code;
 
 /// The sectors of most devices.
 const SECTOR: u32 = 512;
+/// Threads that read a disk which was detached just now close it once it has answered them.
+const LETTING_GO: Duration = Duration::from_millis(500);
 
 pub struct Device {
     pub path: String,
@@ -42,8 +45,10 @@ impl Device {
             block_bytes,
             exclusive,
         };
-        let device = match FileDevice::open(file, options(SECTOR)) {
-            Err(FileError::BlockSize { own, .. }) => FileDevice::open(file, options(own)),
+        let since =
+            Instant::now().checked_sub(TAKEOVER_WAIT.saturating_sub(LETTING_GO)).unwrap_or_else(Instant::now);
+        let device = match FileDevice::take_over(file, &options(SECTOR), since) {
+            Err(FileError::BlockSize { own, .. }) => FileDevice::take_over(file, &options(own), since),
             opened => opened,
         };
         let device = device.map_err(|e| failed(e.to_string()))?;

@@ -124,6 +124,7 @@ fn a_read_that_the_disk_had_meanwhile_waits_with_all_others() {
     let [(a, near), (b, _)] = behind_gates(folder.path());
     let user = User::of(&a);
     assert!(near.set(GateState::Frozen { epoch: 1 }) && user.asks(0).waits());
+    assert_eq!(a.replicator.view().unwrap()[0].volumes[0].pending.upper, 1);
     std::thread::scope(|scope| {
         scope.spawn(|| a.device(Action::SuspendIo));
         a.wait_for("requests wait", |s| s.contains("suspended:user"));
