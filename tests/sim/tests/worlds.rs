@@ -8,11 +8,11 @@ use plinth_sim::{cluster, host, target};
 /// Seeds that are tried for a mutation.
 const SEEDS: u64 = 150;
 
-/// Both disks fail, and the one with the old data is back first.
+/// Both disks fail, and the old one is back first; the source of a resync fails a write of the other node, and one of its own.
 #[test]
 fn seeds_that_showed_a_fault_pass() {
     let scenario = Plan::by_name("cluster-replica").expect("a scenario");
-    assert_eq!(first_failure(scenario, [514], None), None);
+    assert_eq!(first_failure(scenario, [514, 6554, 7048], None), None);
 }
 
 #[test]

@@ -477,8 +477,17 @@ impl Volume {
         if stays && let Some(disk) = &mut self.disk {
             // Its page is there: the log has the extent.
             let _ = disk.metadata.set(blocks(&write.sectors));
+            // Or the target would end its resync with what this disk does not have.
+            if matches!(self.state.connection, Conn::SyncSource | Conn::PausedSyncS)
+                && env.line.as_ref().is_some_and(|line| line.agreed.dialect.has_out_of_sync())
+                && let Some(extent) = extent(&write.sectors)
+            {
+                self.send(env, DataPacket::OutOfSync(extent));
+            }
         }
-        let ok = write.disk == Side::Done || write.peer == Side::Done && !stays;
+        // Nor does what this disk alone has, where that is to get the peer's data.
+        let is_overruled = write.peer == Side::Failed && self.state.disk != DiskState::UpToDate;
+        let ok = write.disk == Side::Done && !is_overruled || write.peer == Side::Done && !stays;
         let result = if ok {
             Ok(())
         } else {
