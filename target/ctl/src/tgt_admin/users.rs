@@ -4,12 +4,11 @@
 //! then waits for ever. What /proc says of an open file (its inode, and the mount that it was opened through) needs no
 //! file system.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::HashMap;
 use std::fs;
 use std::os::fd::AsRawFd;
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::{Path, PathBuf};
-use std::rc::Rc;
 
 use rustix::fs::{Mode, OFlags};
 
@@ -37,20 +36,26 @@ impl Users {
     /// Looks at all processes but these.
     pub fn look(except: &[u32]) -> Users {
         let mut users = Users { except: except.to_vec(), open: HashMap::new() };
-        let mut tables: BTreeMap<PathBuf, Rc<Mounts>> = BTreeMap::new();
+        // Ids are those of the whole machine; a process shows only the mounts below its root, a thread of the kernel maybe none.
+        let mut table = Mounts::new();
         let numbers = fs::read_dir("/proc").into_iter().flatten().flatten();
         let pids = numbers.filter_map(|entry| entry.file_name().to_str()?.parse::<u32>().ok());
         for pid in pids.filter(|pid| !except.contains(pid)) {
             let process = PathBuf::from(format!("/proc/{pid}"));
             let Ok(files) = fs::read_dir(process.join("fd")) else { continue };
-            let namespace = fs::read_link(process.join("ns/mnt")).unwrap_or_else(|_| process.clone());
-            let table = tables.entry(namespace).or_insert_with(|| Rc::new(mounts(&process)));
-            let table = Rc::clone(table);
+            let mut is_known = false;
             for file in files.flatten() {
                 // Sockets, pipes and their like have no path.
-                let is_path = fs::read_link(file.path()).is_ok_and(|link| link.is_absolute());
+                if !fs::read_link(file.path()).is_ok_and(|link| link.is_absolute()) {
+                    continue;
+                }
                 let info = process.join("fdinfo").join(file.file_name());
-                if let Some(identity) = is_path.then(|| identity(&file.path(), &info, &table)).flatten() {
+                let mut found = identity(&file.path(), &info, &table);
+                if found.is_none() && !std::mem::replace(&mut is_known, true) {
+                    table.extend(mounts(&process));
+                    found = identity(&file.path(), &info, &table);
+                }
+                if let Some(identity) = found {
                     users.open.entry(identity).or_insert(pid);
                 }
             }
