@@ -3,6 +3,7 @@
 use std::io;
 
 use clvm_metadata::area::AreaHeader;
+use clvm_metadata::commit::{Commit, Phase, Target};
 use clvm_metadata::label::{LABEL_SECTORS_MAX, Label, Plan, PlanError};
 use clvm_metadata::scan::{FoundArea, FoundPv};
 use clvm_metadata::{SECTOR_BYTES, Uuid};
@@ -52,7 +53,7 @@ pub fn update(device: &dyn Device, label: &Label) -> io::Result<()> {
     device.flush()
 }
 
-/// `pvresize`: replaces the label by one that was [`Label::resized`]. An area that moves is empty afterwards; no extent may lie where it goes.
+/// `pvresize`: replaces the label by one that was [`Label::resized`]. An area that moves takes its text along; no extent may lie where it goes.
 ///
 /// # Errors
 /// The device did not take it, or the area that would move has the PV's only text.
@@ -73,6 +74,15 @@ pub fn resize(device: &dyn Device, found: &FoundPv, label: &Label) -> io::Result
         let is_ignored = old.header.as_ref().is_ok_and(|header| header.is_ignored);
         device.write(new.offset, &AreaHeader { is_ignored, ..AreaHeader::default() }.encode(new))?;
         device.flush()?;
+        // Before the label names it: lvm2 cannot fill a second area that is empty.
+        if let Some(Ok(copy)) = &old.committed {
+            let target = Target { device: 0, area: *new, kept: None };
+            let mut commit = Commit::new(&copy.text, vec![target]).map_err(io::Error::other)?;
+            while commit.phase() != Phase::Done {
+                commit.next_step().iter().try_for_each(|write| device.write(write.offset, &write.bytes))?;
+            }
+            device.flush()?;
+        }
     }
     update(device, label)
 }

@@ -96,11 +96,9 @@ fn resize_one(session: &mut Session<'_, '_>, name: &str) -> Done {
             session.commit(&world, Some(group), Some(&next))?;
         } else {
             session.commit(&world, Some(group), Some(&next))?;
-            write(session, &world, name, &label)?;
-            if moves && !session.is_test() {
-                let filled = clvm_store::commit::repair(&session.look()?.looked, next.uuid);
-                filled.map_err(|e| Fail::failed(format!("{name}: {e}")))?;
-            }
+            // With the new text.
+            let fresh = moves.then(|| session.look()).transpose()?;
+            write(session, fresh.as_ref().unwrap_or(&world), name, &label)?;
         }
     } else {
         write(session, &world, name, &label)?;
