@@ -254,7 +254,8 @@ fn call(rig: &Rig, node: &Node, line: &str, expected: &[&str]) -> Result<()> {
     };
     let words: Vec<String> = line.split_whitespace().map(with_devices).collect();
     let (program, arguments) = words.split_first().context("an empty line")?;
-    let said = node.command(program).args(arguments).env("LC_ALL", "C").output()?;
+    let command = if program == "plinth" { node.plinth(&[])? } else { node.command(program) };
+    let said = command.args(arguments).env("LC_ALL", "C").output()?;
     let is_refused = expected.first().is_some_and(|first| first.starts_with('!'));
     ensure!(said.code == Some(if is_refused { 5 } else { 0 }), "exit code {:?}: {}", said.code, said.text());
     // lvm2 says so, too.
