@@ -70,6 +70,9 @@ struct Values {
     used: Mono,
     /// So many may have been forgotten, since nobody had one for long.
     forgotten: usize,
+    /// The last lock that was granted with a mode that relies on the value, and what its holder left after it was fenced.
+    granted: u64,
+    late: Option<u64>,
 }
 
 /// See the module.
@@ -166,7 +169,7 @@ impl Volumes {
         else {
             return;
         };
-        // What a node writes that was fenced and does not know it is for nobody.
+        // What a node writes that was fenced and does not know it is for nobody, unless it reaches a master that does not know either.
         let is_over = self.is_over(cluster, (node, own.incarnation, &own.life));
         let Some(own) = self.locks.all.get_mut(&token) else { return };
         own.state = State::GivenUp;
@@ -176,6 +179,9 @@ impl Volumes {
         cluster.trace.say(now, format_args!("{node}: {token} is given up, {value:?}"));
         let values = self.locks.values.entry(own.name.clone()).or_default();
         values.all.extend(value.filter(|_| !is_over).map(|value| (value, Some(by))));
+        if is_over && values.granted == token {
+            values.late = value;
+        }
         let value = value.map(bytes);
         let asked = self.ask_locks(cluster, node, |space, now| {
             space.unlock(now, id, Flags::VALBLK, token, value.as_ref())
@@ -215,6 +221,11 @@ impl Volumes {
                 } else {
                     self.locks.uses(now, &name);
                     self.excludes(cluster, &own)?;
+                    if let Some(values) = self.locks.values.get_mut(&name).filter(|_| own.mode > Mode::Cr) {
+                        let came = values.late.take().filter(|late| done.value == Some(bytes(*late)));
+                        values.all.extend(came.map(|late| (late, None)));
+                        values.granted = token;
+                    }
                     Told::Granted(self.value(cluster, &own, done)?)
                 }
             }
