@@ -273,7 +273,7 @@ fn a_group_that_was_made_anew_gets_its_backup_and_another_one_is_left_alone() {
     machine.does("vgcreate vg %0 %1");
     let restore = format!("vgcfgrestore -f {file} vg");
     machine.does(&restore);
-    assert_eq!(machine.does("pvs --noheadings -o pv_name,vg_name -S pv_name=~1").trim(), "/disks/1");
+    assert_eq!(machine.does("pvs --noheadings -o pv_name,vg_name -S pv_name=~disks/1").trim(), "/disks/1");
     assert_eq!(machine.does("lvs --noheadings -o lv_name"), "  data\n");
     machine.does("vgremove -f vg");
     machine.does("vgcreate vg %1");

@@ -48,6 +48,8 @@ impl Load {
             "--rw=randwrite",
             "--verify=crc32c",
             "--verify_backlog=256",
+            // While a write waits on a lost path, fio goes round, and would read a block that it is writing again.
+            "--serialize_overlap=1",
             "--verify_fatal=1",
             "--verify_state_save=0",
             "--time_based",
