@@ -14,7 +14,10 @@ fn seeds_that_showed_a_fault_pass() {
     let scenario = Plan::by_name("cluster-replica").expect("a scenario");
     assert_eq!(first_failure(scenario, [514, 6554, 7048], None), None);
     // The last holder of a lock is fenced, and gives it up before the master hears of that.
-    assert_eq!(first_failure(Plan::by_name("cluster-volumes").expect("a scenario"), [6133], None), None);
+    let scenario = Plan::by_name("cluster-volumes").expect("a scenario");
+    assert_eq!(first_failure(scenario, [6133], None), None);
+    // A volume's lock is granted to a node that has begun to leave.
+    assert_eq!(first_failure(scenario, [7103], None), None);
 }
 
 #[test]

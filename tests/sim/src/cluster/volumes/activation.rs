@@ -78,6 +78,10 @@ impl Volumes {
                     self.end_activation(cluster, node, &mut activation);
                 }
             }
+            // As the engine does: it looks again once it has the lock.
+            (Step::LocksVolume, Told::Granted(..)) if self.nodes.get(&node)?.has_ended() => {
+                self.end_activation(cluster, node, &mut activation);
+            }
             (Step::LocksVolume, Told::Granted(..)) => self.activate(cluster, (node, who), &mut activation),
             (Step::LocksVolume, Told::Refused) => {
                 if cluster.mutation == Some(Mutation::ActivateBusy) {

@@ -48,6 +48,13 @@ pub(super) struct Live {
     turns: BTreeMap<Who, u64>,
 }
 
+impl Live {
+    /// Its volumes were given up for good.
+    pub fn has_ended(&self) -> bool {
+        self.ends[Thread::Volumes as usize]
+    }
+}
+
 impl Volumes {
     pub fn start(&mut self, cluster: &mut Cluster, node: NodeId) {
         let incarnation = cluster.machines[&node].incarnation;
