@@ -81,6 +81,10 @@ impl Accounts {
         self.quotas.get(&owner).map_or(0, |(_, change)| *change)
     }
 
+    pub fn has_quotas(&self) -> bool {
+        !self.quotas.is_empty()
+    }
+
     /// All that the file does not know yet.
     pub fn quotas(&self) -> Vec<(Owner, i64)> {
         let mut all: Vec<_> = self.quotas.iter().map(|(owner, (_, change))| (*owner, *change)).collect();

@@ -42,7 +42,7 @@ fn blocks(view: &dyn View, inode: &Dinode) -> Step<Vec<u64>> {
         0 => Ok(Vec::new()),
         first if !inode.has(Flags::EA_INDIRECT) => Ok(vec![first]),
         first => {
-            let pointers = &view.metadata(first, Kind::Indirect)?[HEADER_BYTES..];
+            let pointers = &view.metadata(inode.inum.addr, first, Kind::Indirect)?[HEADER_BYTES..];
             let pointers = pointers.as_chunks::<8>().0.iter().map(|pointer| u64::from_be_bytes(*pointer));
             Ok(pointers.filter(|block| *block != 0).collect())
         }
@@ -56,7 +56,7 @@ fn search<T>(
     mut each: impl FnMut(u64, Space, &Entry<'_>) -> Step<Option<T>>,
 ) -> Step<Option<T>> {
     for block in blocks(view, inode)? {
-        for entry in attributes::entries(block, view.metadata(block, Kind::Attributes)?, format(view)) {
+        for entry in attributes::entries(block, view.metadata(inode.inum.addr, block, Kind::Attributes)?, format(view)) {
             let entry = entry?;
             let Some(space) = entry.space else { continue };
             let found = each(block, space, &entry)?;
@@ -68,7 +68,7 @@ fn search<T>(
     Ok(None)
 }
 
-fn value(view: &dyn View, block: u64, entry: &Entry<'_>) -> Step<Vec<u8>> {
+fn value(view: &dyn View, inode: u64, block: u64, entry: &Entry<'_>) -> Step<Vec<u8>> {
     if let Some(value) = entry.value() {
         return Ok(value.to_vec());
     }
@@ -76,10 +76,10 @@ fn value(view: &dyn View, block: u64, entry: &Entry<'_>) -> Step<Vec<u8>> {
     if length > VALUE_BYTES_MAX {
         return Err(damaged(block, "ea_data_len", length as u64, "can be up to 65536"));
     }
-    gather(view, &entry.blocks().collect::<Vec<_>>())?;
+    gather(view, inode, &entry.blocks().collect::<Vec<_>>())?;
     let mut value = Vec::with_capacity(length);
     for at in entry.blocks() {
-        value.extend_from_slice(&view.metadata(at, Kind::AttributeData)?[HEADER_BYTES..]);
+        value.extend_from_slice(&view.metadata(inode, at, Kind::AttributeData)?[HEADER_BYTES..]);
     }
     if value.len() < length {
         return Err(damaged(
@@ -98,7 +98,7 @@ pub fn get(view: &dyn View, at: u64, name: &[u8]) -> Step<Vec<u8>> {
     let (space, name) = split(view, name)?;
     let found = search(view, &view.inode(at)?, |block, found, entry| {
         let is_it = found == space && entry.name == name;
-        if is_it { value(view, block, entry).map(Some) } else { Ok(None) }
+        if is_it { value(view, at, block, entry).map(Some) } else { Ok(None) }
     })?;
     found.ok_or_else(|| Refused::NoAttribute.into())
 }
@@ -124,7 +124,7 @@ fn take(change: &mut Change<'_>, inode: &mut Dinode, space: Space, name: &[u8]) 
         change.give_back(inode, value)?;
     }
     let format = format(change);
-    attributes::remove(change.edit_metadata(block, Kind::Attributes)?, format, at);
+    attributes::remove(change.edit_metadata(inode.inum.addr, block, Kind::Attributes)?, format, at);
     Ok(true)
 }
 
@@ -167,7 +167,7 @@ pub fn set(change: &mut Change<'_>, at: u64, name: &[u8], value: &[u8], expect: 
     if attributes::value_blocks(geometry, name.len(), value.len()) > 0 {
         for part in value.chunks(each) {
             let block = change.provide_metadata(&mut inode, Kind::AttributeData)?;
-            change.edit_headed(block, Kind::AttributeData)?[..part.len()].copy_from_slice(part);
+            change.edit_headed(inode.inum.addr, block, Kind::AttributeData)?[..part.len()].copy_from_slice(part);
             values.push(block);
         }
     }
@@ -189,14 +189,14 @@ fn place(
 ) -> Step<()> {
     let format = format(change);
     for block in blocks(change, inode)? {
-        let mut bytes = change.metadata(block, Kind::Attributes)?.to_vec();
+        let mut bytes = change.metadata(inode.inum.addr, block, Kind::Attributes)?.to_vec();
         if attributes::insert(&mut bytes, format, space, name, content) {
-            change.edit(block, Class::Metadata)?.copy_from_slice(&bytes);
+            change.edit(inode.inum.addr, block, Class::Metadata)?.copy_from_slice(&bytes);
             return Ok(());
         }
     }
     let block = change.provide_metadata(inode, Kind::Attributes)?;
-    let bytes = change.edit_metadata(block, Kind::Attributes)?;
+    let bytes = change.edit_metadata(inode.inum.addr, block, Kind::Attributes)?;
     attributes::clear(bytes);
     // Pointers to a value have to fit into one block.
     if !attributes::insert(bytes, format, space, name, content) {
@@ -208,11 +208,11 @@ fn place(
     }
     if !inode.has(Flags::EA_INDIRECT) {
         let pointers = change.provide_metadata(inode, Kind::Indirect)?;
-        change.edit_headed(pointers, Kind::Indirect)?[..8].copy_from_slice(&inode.attributes.to_be_bytes());
+        change.edit_headed(inode.inum.addr, pointers, Kind::Indirect)?[..8].copy_from_slice(&inode.attributes.to_be_bytes());
         inode.attributes = pointers;
         inode.flags |= Flags::EA_INDIRECT;
     }
-    let pointers = change.edit_headed(inode.attributes, Kind::Indirect)?;
+    let pointers = change.edit_headed(inode.inum.addr, inode.attributes, Kind::Indirect)?;
     let free = pointers.chunks_exact_mut(8).find(|pointer| pointer.iter().all(|byte| *byte == 0));
     free.ok_or(Refused::NoSpace)?.copy_from_slice(&block.to_be_bytes());
     Ok(())
@@ -224,7 +224,7 @@ pub(crate) fn free_some(change: &mut Change<'_>, inode: &mut Dinode) -> Step<boo
     if let Some(last) = blocks.last().copied() {
         let format = format(change);
         let mut values = Vec::new();
-        for entry in attributes::entries(last, change.metadata(last, Kind::Attributes)?, format) {
+        for entry in attributes::entries(last, change.metadata(inode.inum.addr, last, Kind::Attributes)?, format) {
             values.extend(entry?.blocks().filter(|value| *value != 0));
         }
         for value in values {
@@ -232,7 +232,7 @@ pub(crate) fn free_some(change: &mut Change<'_>, inode: &mut Dinode) -> Step<boo
         }
         change.give_back(inode, last)?;
         if inode.has(Flags::EA_INDIRECT) {
-            let pointers = change.edit_headed(inode.attributes, Kind::Indirect)?;
+            let pointers = change.edit_headed(inode.inum.addr, inode.attributes, Kind::Indirect)?;
             let place = pointers.chunks_exact_mut(8).find(|pointer| **pointer == last.to_be_bytes());
             place.into_iter().for_each(|pointer| pointer.fill(0));
         }

@@ -1,5 +1,6 @@
 //! One step of the file system: seen by its operation alone, and then taken over as a whole or not at all.
 
+use std::collections::hash_map::Entry;
 use std::collections::{BTreeSet, HashMap};
 use std::ops::Range;
 use std::sync::Arc;
@@ -7,10 +8,14 @@ use std::sync::Arc;
 use gfs2_ondisk::{Dinode, Flags, HEADER_BYTES, Kind, Owner, StatfsChange};
 
 use crate::accounts::Quotas;
+use crate::glock::{Glock, Map, Mode};
 use crate::mount::FileSystem;
 use crate::stop::{Refused, Step, Stop};
 use crate::store::Class;
-use crate::view::{Time, View};
+use crate::view::{Reading, Time, View, owner};
+
+/// What an owner with a limit gets on one node before the other nodes hear of it.
+const UNTOLD_BYTES_MAX: u64 = 16 << 20;
 
 /// Where content that goes to the disk comes from.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -40,7 +45,9 @@ pub struct Change<'a> {
     pub now: Time,
     /// Limits of quotas do not count for who asks.
     pub is_privileged: bool,
-    made: HashMap<u64, (Arc<[u8]>, Class)>,
+    made: Map<u64, (Arc<[u8]>, Class, Glock)>,
+    /// The glocks of all that it changes.
+    owners: Vec<Glock>,
     pub(crate) freed: BTreeSet<u64>,
     pub(crate) totals: StatfsChange,
     pub(crate) quotas: HashMap<Owner, i64>,
@@ -52,11 +59,16 @@ impl View for Change<'_> {
         self.fs
     }
 
-    fn block(&self, at: u64) -> Step<&Arc<[u8]>> {
+    fn owned(&self, owner: Glock, at: u64, wanted: Mode) -> Step<&Arc<[u8]>> {
+        self.fs.require(owner, Mode::Shared, wanted)?;
         match self.made.get(&at) {
-            Some((block, _)) => Ok(block),
-            None => self.fs.store.block(at),
+            Some((block, ..)) => Ok(block),
+            None => self.fs.store.block(owner, at),
         }
+    }
+
+    fn wants(&self) -> Mode {
+        Mode::Exclusive
     }
 }
 
@@ -66,7 +78,8 @@ impl<'a> Change<'a> {
             fs,
             now,
             is_privileged: false,
-            made: HashMap::new(),
+            made: Map::default(),
+            owners: Vec::new(),
             freed: BTreeSet::new(),
             totals: StatfsChange::default(),
             quotas: HashMap::new(),
@@ -76,9 +89,9 @@ impl<'a> Change<'a> {
 
     /// Takes it over, if the journal has room for it; what content goes to the disk.
     pub(crate) fn finish(self) -> Step<Vec<Put>> {
-        let Change { fs, made, freed, totals, quotas, puts, .. } = self;
+        let Change { fs, made, owners, freed, totals, quotas, puts, .. } = self;
         let (mut metadata, mut content) = fs.pending_blocks();
-        for (at, (_, class)) in &made {
+        for (at, (_, class, _)) in &made {
             if !fs.store.pending.contains_key(at) {
                 *(if *class == Class::Metadata { &mut metadata } else { &mut content }) += 1;
             }
@@ -97,10 +110,13 @@ impl<'a> Change<'a> {
             fs.store.free(at, number);
             fs.groups.hold(at);
         }
-        for (at, (bytes, class)) in made {
-            fs.groups.look(at, &bytes);
-            fs.store.put(at, bytes, class);
+        for (at, (bytes, class, owner)) in made {
+            if owner == Glock::Group(at) {
+                fs.groups.look(at, &bytes);
+            }
+            fs.store.put(owner, at, bytes, class);
         }
+        owners.into_iter().for_each(|owner| fs.dirty(owner, number));
         Ok(puts)
     }
 
@@ -109,39 +125,63 @@ impl<'a> Change<'a> {
         self.made.len() > self.fs.log.len() / 8
     }
 
-    /// A block, to be changed.
-    pub(crate) fn edit(&mut self, at: u64, class: Class) -> Step<&mut [u8]> {
-        if !self.made.contains_key(&at) {
-            let block = Arc::clone(self.fs.store.block(at)?);
-            self.made.insert(at, (block, class));
+    /// Whether it gives blocks to anybody, or takes them.
+    pub fn moves_blocks(&self) -> bool {
+        self.totals.free != 0 || !self.freed.is_empty()
+    }
+
+    /// Whether it has changed that block.
+    pub(crate) fn has(&self, at: u64) -> bool {
+        self.made.contains_key(&at)
+    }
+
+    /// Something of a glock is about to change.
+    pub fn own(&mut self, owner: Glock) -> Step<()> {
+        if self.fs.options.is_shared && !self.owners.contains(&owner) {
+            self.fs.require(owner, Mode::Exclusive, Mode::Exclusive)?;
+            self.owners.push(owner);
         }
-        match self.made.get_mut(&at) {
-            Some((block, _)) => Ok(Arc::make_mut(block)),
-            None => Err(Stop::Missing(vec![at])),
-        }
+        Ok(())
+    }
+
+    fn edit_owned(&mut self, owner: Glock, at: u64, class: Class) -> Step<&mut [u8]> {
+        self.own(owner)?;
+        let made = match self.made.entry(at) {
+            Entry::Occupied(made) => made.into_mut(),
+            Entry::Vacant(place) => place.insert((Arc::clone(self.fs.store.block(owner, at)?), class, owner)),
+        };
+        Ok(Arc::make_mut(&mut made.0))
+    }
+
+    /// A block of an inode, to be changed.
+    pub(crate) fn edit(&mut self, inode: u64, at: u64, class: Class) -> Step<&mut [u8]> {
+        self.edit_owned(Glock::Inode(inode), at, class)
     }
 
     /// Metadata, to be changed.
-    pub(crate) fn edit_metadata(&mut self, at: u64, kind: Kind) -> Step<&mut [u8]> {
-        self.metadata(at, kind)?;
-        self.edit(at, Class::Metadata)
+    pub(crate) fn edit_metadata(&mut self, of: u64, at: u64, kind: Kind) -> Step<&mut [u8]> {
+        self.metadata(of, at, kind)?;
+        self.edit_owned(owner(of, kind), at, Class::Metadata)
     }
 
     /// A new block of metadata in a place that nobody has.
-    pub(crate) fn make(&mut self, at: u64, kind: Kind) -> Step<&mut [u8]> {
-        let mut block = vec![0; self.geometry().block_bytes];
-        kind.begin(&mut block);
-        self.make_with(at, block, Class::Metadata);
-        self.edit(at, Class::Metadata)
+    pub(crate) fn make(&mut self, of: u64, at: u64, kind: Kind) -> Step<&mut [u8]> {
+        let block = std::iter::repeat_n(0, self.geometry().block_bytes).collect();
+        self.made.insert(at, (block, Class::Metadata, owner(of, kind)));
+        let block = self.edit_owned(owner(of, kind), at, Class::Metadata)?;
+        kind.begin(block);
+        Ok(block)
     }
 
-    pub(crate) fn make_with(&mut self, at: u64, block: Vec<u8>, class: Class) {
-        self.made.insert(at, (block.into(), class));
+    /// A new block of an inode.
+    pub(crate) fn make_with(&mut self, inode: u64, at: u64, block: Vec<u8>, class: Class) -> Step<()> {
+        self.made.insert(at, (block.into(), class, Glock::Inode(inode)));
+        self.own(Glock::Inode(inode))
     }
 
     /// Writes an inode's fields into its block.
     pub(crate) fn put_inode(&mut self, inode: &Dinode) -> Step<()> {
-        inode.write(self.edit(inode.inum.addr, Class::Metadata)?);
+        inode.write(self.edit(inode.inum.addr, inode.inum.addr, Class::Metadata)?);
         Ok(())
     }
 
@@ -159,6 +199,7 @@ impl<'a> Change<'a> {
 
     /// Gives back a block that an inode has.
     pub(crate) fn give_back(&mut self, inode: &mut Dinode, at: u64) -> Step<()> {
+        self.own(Glock::Inode(inode.inum.addr))?;
         self.free(at)?;
         self.made.remove(&at);
         inode.blocks = inode.blocks.saturating_sub(1);
@@ -179,11 +220,20 @@ impl<'a> Change<'a> {
 
     pub(crate) fn charge_owner(&mut self, owner: Owner, blocks: i64) -> Step<()> {
         if blocks > 0 && self.fs.options.quotas == Quotas::On && !self.is_privileged {
-            let quota = crate::quota::of(self, owner)?;
+            let quota = crate::quota::of(&Reading(self), owner)?;
             let here = self.quotas.get(&owner).copied().unwrap_or(0);
             let value = quota.value.saturating_add(here).saturating_add(blocks);
             if quota.limit > 0 && value > quota.limit.min(i64::MAX as u64) as i64 {
                 return Err(Refused::Quota.into());
+            }
+            // Other nodes have to know in time: the nearer the limit is, the less is kept from them.
+            let untold = self.fs.accounts.quota(owner);
+            if quota.limit > 0 && self.fs.options.is_shared && untold > 0 {
+                let left = quota.limit.saturating_sub(value.max(0) as u64);
+                let share = left / (2 * self.fs.system.journals.len() as u64);
+                if untold as u64 > share.min(UNTOLD_BYTES_MAX / self.geometry().bytes()) {
+                    return Err(Stop::Quotas);
+                }
             }
         }
         let here = self.quotas.entry(owner).or_default();
@@ -192,7 +242,7 @@ impl<'a> Change<'a> {
     }
 
     /// Bytes of a block behind its header, to be changed.
-    pub(crate) fn edit_headed(&mut self, at: u64, kind: Kind) -> Step<&mut [u8]> {
-        Ok(&mut self.edit_metadata(at, kind)?[HEADER_BYTES..])
+    pub(crate) fn edit_headed(&mut self, of: u64, at: u64, kind: Kind) -> Step<&mut [u8]> {
+        Ok(&mut self.edit_metadata(of, at, kind)?[HEADER_BYTES..])
     }
 }

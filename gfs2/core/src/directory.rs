@@ -53,14 +53,14 @@ pub(crate) fn leaf(view: &dyn View, inode: &Dinode, index: u64) -> Step<u64> {
 }
 
 /// A leaf and those that follow it.
-pub(crate) fn chain(view: &dyn View, first: u64) -> Step<Vec<u64>> {
+pub(crate) fn chain(view: &dyn View, inode: u64, first: u64) -> Step<Vec<u64>> {
     let (mut all, mut next) = (Vec::new(), first);
     while next != 0 || all.is_empty() {
         if all.len() >= CHAIN_MAX {
             return Err(damaged(next, "lf_next", next, "has to end: the leaves go on for ever"));
         }
         all.push(next);
-        next = Leaf::read(view.metadata(next, Kind::Leaf)?).next;
+        next = Leaf::read(view.metadata(inode, next, Kind::Leaf)?).next;
     }
     Ok(all)
 }
@@ -75,14 +75,14 @@ fn blocks(view: &dyn View, inode: &Dinode, hash: u32) -> Step<(Vec<u64>, usize)>
     if !inode.has(Flags::EXHASH) {
         return Ok((vec![inode.inum.addr], Dinode::BYTES));
     }
-    Ok((chain(view, leaf(view, inode, index(inode, hash))?)?, Leaf::BYTES))
+    Ok((chain(view, inode.inum.addr, leaf(view, inode, index(inode, hash))?)?, Leaf::BYTES))
 }
 
 fn spot(view: &dyn View, inode: &Dinode, name: &[u8]) -> Step<Option<Spot>> {
     let hash = dirents::hash(name);
     let (blocks, start) = blocks(view, inode, hash)?;
     for block in blocks {
-        for entry in dirents::entries(block, view.block(block)?, start) {
+        for entry in dirents::entries(block, view.block(inode.inum.addr, block)?, start) {
             let entry = entry?;
             if entry.dirent.hash == hash && entry.name == name && entry.is_used() {
                 let (inum, kind) = (entry.dirent.inum, kind(&entry, block)?);
@@ -106,15 +106,15 @@ pub fn read(view: &dyn View, at: u64, cookie: u64, wanted: usize) -> Step<Vec<Na
     let inode = directory(view, at)?;
     let mut names = Vec::new();
     if !inode.has(Flags::EXHASH) {
-        collect(view, &[at], Dinode::BYTES, cookie, &mut names)?;
+        collect(view, at, &[at], Dinode::BYTES, cookie, &mut names)?;
         return Ok(names);
     }
     let mut next = index(&inode, (cookie.saturating_sub(1) >> 16).min(u32::MAX.into()) as u32);
     while next < 1 << inode.depth && names.len() < wanted {
         let first = leaf(view, &inode, next)?;
-        let leaves = chain(view, first)?;
-        collect(view, &leaves, Leaf::BYTES, cookie, &mut names)?;
-        let depth = Leaf::read(view.block(first)?).depth.min(inode.depth);
+        let leaves = chain(view, at, first)?;
+        collect(view, at, &leaves, Leaf::BYTES, cookie, &mut names)?;
+        let depth = Leaf::read(view.block(at, first)?).depth.min(inode.depth);
         let places = 1u64 << (inode.depth - depth);
         next = next / places * places + places;
     }
@@ -122,10 +122,10 @@ pub fn read(view: &dyn View, at: u64, cookie: u64, wanted: usize) -> Step<Vec<Na
 }
 
 /// Adds the names of some blocks in the order of their hashes.
-fn collect(view: &dyn View, blocks: &[u64], start: usize, cookie: u64, names: &mut Vec<Named>) -> Step<()> {
+fn collect(view: &dyn View, at: u64, blocks: &[u64], start: usize, cookie: u64, names: &mut Vec<Named>) -> Step<()> {
     let mut here = Vec::new();
     for block in blocks {
-        for entry in dirents::entries(*block, view.block(*block)?, start) {
+        for entry in dirents::entries(*block, view.block(at, *block)?, start) {
             let entry = entry?;
             if entry.is_used() {
                 let kind = kind(&entry, *block)?;
@@ -160,8 +160,8 @@ pub(crate) fn add(
 ) -> Step<()> {
     let (hash, addr) = (dirents::hash(name), inode.inum.addr);
     while !inode.has(Flags::EXHASH) {
-        if dirents::has_room(change.block(addr)?, Dinode::BYTES, name.len()) {
-            dirents::insert(change.edit(addr, Class::Metadata)?, Dinode::BYTES, inum, kind, name);
+        if dirents::has_room(change.block(addr, addr)?, Dinode::BYTES, name.len()) {
+            dirents::insert(change.edit(addr, addr, Class::Metadata)?, Dinode::BYTES, inum, kind, name);
             inode.entries = inode.entries.saturating_add(1);
             return Ok(());
         }
@@ -169,7 +169,7 @@ pub(crate) fn add(
     }
     let block = change.leaf_with_room(inode, hash, name.len())?;
     let now = change.now;
-    let leaf = change.edit_metadata(block, Kind::Leaf)?;
+    let leaf = change.edit_metadata(addr, block, Kind::Leaf)?;
     dirents::insert(leaf, Leaf::BYTES, inum, kind, name);
     let mut head = Leaf::read(leaf);
     head.entries = head.entries.saturating_add(1);
@@ -183,7 +183,7 @@ pub(crate) fn add(
 pub(crate) fn remove(change: &mut Change<'_>, inode: &mut Dinode, name: &[u8]) -> Step<()> {
     let spot = spot(change, inode, name)?.ok_or(Refused::NotFound)?;
     let now = change.now;
-    let block = change.edit(spot.block, Class::Metadata)?;
+    let block = change.edit(inode.inum.addr, spot.block, Class::Metadata)?;
     dirents::remove(block, spot.start, spot.at);
     if spot.start == Leaf::BYTES {
         let mut head = Leaf::read(block);
@@ -204,6 +204,6 @@ pub(crate) fn replace(
     kind: Type,
 ) -> Step<()> {
     let spot = spot(change, inode, name)?.ok_or(Refused::NotFound)?;
-    dirents::replace(change.edit(spot.block, Class::Metadata)?, spot.at, inum, kind);
+    dirents::replace(change.edit(inode.inum.addr, spot.block, Class::Metadata)?, spot.at, inum, kind);
     Ok(())
 }

@@ -62,7 +62,7 @@ pub fn read(view: &dyn View, at: u64, offset: u64, len: u64) -> Step<Vec<Piece>>
         if offset >= end {
             return Ok(Vec::new());
         }
-        let from = From::Memory(Arc::clone(view.block(at)?), Dinode::BYTES + offset as usize);
+        let from = From::Memory(Arc::clone(view.block(at, at)?), Dinode::BYTES + offset as usize);
         return Ok(vec![Piece { len: end - offset, from }]);
     }
     let mut pieces = Vec::new();
@@ -74,7 +74,7 @@ pub fn read(view: &dyn View, at: u64, offset: u64, len: u64) -> Step<Vec<Piece>>
         let (len, from) = match extent.block {
             None => (len, From::Zeroes),
             Some(block) if inode.has(Flags::JDATA) => {
-                let from = From::Memory(Arc::clone(view.block(block)?), within as usize);
+                let from = From::Memory(Arc::clone(view.block(at, block)?), within as usize);
                 (len.min(bytes - within), from)
             }
             Some(block) => (len, From::Disk(block * bytes + within)),
@@ -110,7 +110,7 @@ pub fn seek(view: &dyn View, at: u64, offset: u64, is_data: bool) -> Step<Option
 pub(crate) fn read_bytes(view: &dyn View, inode: &Dinode, offset: u64, len: usize) -> Step<Vec<u8>> {
     let mut out = vec![0; len];
     if inode.is_stuffed() {
-        let content = &view.metadata(inode.inum.addr, Kind::Dinode)?[Dinode::BYTES..];
+        let content = &view.metadata(inode.inum.addr, inode.inum.addr, Kind::Dinode)?[Dinode::BYTES..];
         let there = content.get(offset as usize..).unwrap_or_default();
         let len = there.len().min(len);
         out[..len].copy_from_slice(&there[..len]);
@@ -126,9 +126,9 @@ pub(crate) fn read_bytes(view: &dyn View, inode: &Dinode, offset: u64, len: usiz
         let now = (each as usize - within).min(len - done);
         if let Some(block) = map::find(view, inode, at / each)?.block {
             let block = if payload == Payload::Table {
-                view.metadata(block, Kind::Table)?
+                view.metadata(inode.inum.addr, block, Kind::Table)?
             } else {
-                view.block(block)?
+                view.block(inode.inum.addr, block)?
             };
             out[done..done + now].copy_from_slice(&block[header + within..header + within + now]);
         }
@@ -151,7 +151,7 @@ pub(crate) fn write_bytes(
     }
     if inode.is_stuffed() {
         let start = Dinode::BYTES + offset as usize;
-        let block = change.edit(inode.inum.addr, Class::Metadata)?;
+        let block = change.edit(inode.inum.addr, inode.inum.addr, Class::Metadata)?;
         block[start..start + bytes.len()].copy_from_slice(bytes);
     }
     let payload = Payload::of(inode);
@@ -164,13 +164,13 @@ pub(crate) fn write_bytes(
         let now = (each as usize - within).min(bytes.len() - done);
         let place = change.ensure(inode, at / each, 1)?;
         let block = match (payload, place.is_new) {
-            (Payload::Table, true) => change.make(place.block, Kind::Table)?,
-            (Payload::Table, false) => change.edit_metadata(place.block, Kind::Table)?,
+            (Payload::Table, true) => change.make(inode.inum.addr, place.block, Kind::Table)?,
+            (Payload::Table, false) => change.edit_metadata(inode.inum.addr, place.block, Kind::Table)?,
             (_, true) => {
-                change.make_with(place.block, vec![0; geometry.block_bytes], Class::Content);
-                change.edit(place.block, Class::Content)?
+                change.make_with(inode.inum.addr, place.block, vec![0; geometry.block_bytes], Class::Content)?;
+                change.edit(inode.inum.addr, place.block, Class::Content)?
             }
-            (_, false) => change.edit(place.block, Class::Content)?,
+            (_, false) => change.edit(inode.inum.addr, place.block, Class::Content)?,
         };
         block[header + within..header + within + now].copy_from_slice(&bytes[done..done + now]);
         done += now;
@@ -203,10 +203,23 @@ pub(crate) fn touch(inode: &mut Dinode, now: Time) {
 
 /// Writes `bytes` at `offset`; how many of them, since one change is not endless.
 pub fn write(change: &mut Change<'_>, at: u64, offset: u64, bytes: &[u8]) -> Step<usize> {
+    write_from(change, at, offset, bytes.len(), |len| bytes[..len].to_vec())
+}
+
+/// The same for `len` bytes that are not in one piece: `first` gives so many of them, where they go through the journal.
+pub fn write_from(
+    change: &mut Change<'_>,
+    at: u64,
+    offset: u64,
+    len: usize,
+    first: impl FnOnce(usize) -> Vec<u8>,
+) -> Step<usize> {
     let mut inode = writable(change, at, Some(offset))?;
     let geometry = change.geometry();
     let most = BLOCKS_MAX as usize / 4 * geometry.block_bytes;
-    let mut len = bytes.len().min(most);
+    // A change has a part of the journal.
+    let most = if inode.has(Flags::JDATA) { most.min(change.fs.log.len() / 8 * geometry.block_bytes) } else { most };
+    let mut len = len.min(most);
     let end =
         offset.checked_add(len as u64).filter(|end| *end <= i64::MAX as u64).ok_or(Refused::TooLarge)?;
     fill_gap(change, &mut inode, offset)?;
@@ -214,7 +227,7 @@ pub fn write(change: &mut Change<'_>, at: u64, offset: u64, bytes: &[u8]) -> Ste
         change.unstuff(&mut inode)?;
     }
     if inode.is_stuffed() || inode.has(Flags::JDATA) {
-        write_bytes(change, &mut inode, offset, &bytes[..len])?;
+        write_bytes(change, &mut inode, offset, &first(len))?;
     } else {
         len = write_plain(change, &mut inode, offset, len as u64)? as usize;
         inode.size = inode.size.max(offset + len as u64);
@@ -241,7 +254,7 @@ fn zero(change: &mut Change<'_>, inode: &Dinode, from: u64, to: u64) -> Step<()>
         return Ok(());
     }
     if inode.is_stuffed() {
-        let block = change.edit(inode.inum.addr, Class::Metadata)?;
+        let block = change.edit(inode.inum.addr, inode.inum.addr, Class::Metadata)?;
         let end = (Dinode::BYTES + to as usize).min(block.len());
         block[(Dinode::BYTES + from as usize).min(end)..end].fill(0);
         return Ok(());
@@ -250,7 +263,7 @@ fn zero(change: &mut Change<'_>, inode: &Dinode, from: u64, to: u64) -> Step<()>
     match inode.has(Flags::JDATA) {
         true => {
             let start = (from % bytes) as usize;
-            change.edit(block, Class::Content)?[start..start + (to - from) as usize].fill(0);
+            change.edit(inode.inum.addr, block, Class::Content)?[start..start + (to - from) as usize].fill(0);
         }
         false => change.put(block * bytes + from % bytes, Source::Zeroes(to - from)),
     }
@@ -300,7 +313,7 @@ pub fn allocate(
         let place = change.ensure(&mut inode, index, want)?;
         if place.is_new && inode.has(Flags::JDATA) {
             for block in place.block..place.block + place.count {
-                change.make_with(block, vec![0; geometry.block_bytes], Class::Content);
+                change.make_with(at, block, vec![0; geometry.block_bytes], Class::Content)?;
             }
         } else if place.is_new {
             change.put(place.block * bytes, Source::Zeroes(place.count * bytes));

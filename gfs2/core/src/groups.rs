@@ -1,14 +1,17 @@
 //! Who gets which blocks.
 //!
 //! Files stay near their directory, and content near its inode; directories of the root, and of those that are marked for it, go
-//! where there is room. Each node begins at another place, so that nodes do not meet in one group.
+//! where there is room. Each node has a share of the groups, so that nodes do not meet in one: beyond it, it takes those that it has anyway, then
+//! those that nobody took from it, and last the one that it lost longest ago.
 
+use std::ops::Range;
 use std::sync::Arc;
 
 use gfs2_ondisk::group::{self, Group, Index, State};
 use gfs2_ondisk::{Dinode, Flags, Kind};
 
 use crate::change::Change;
+use crate::glock::{Glock, Mode};
 use crate::stop::{Refused, Step, Stop};
 use crate::view::{View, damaged};
 
@@ -20,6 +23,8 @@ struct Known {
     free: Option<u32>,
     /// Of these, those that are so only after the next commit.
     held: u32,
+    /// When another node took it, by the count of such; 0: none did since this one got it.
+    lost: u64,
 }
 
 /// All groups, by their places.
@@ -28,17 +33,27 @@ pub struct Groups {
     list: Vec<Known>,
     /// Where this node's next directory goes that may go anywhere.
     next: usize,
+    /// This node's share.
+    own: Range<usize>,
+    losses: u64,
 }
+
+/// Free blocks behind a new inode whose glocks are asked for with its own: the next ones will go there.
+const AHEAD: u32 = 32;
 
 impl Groups {
     pub fn new(groups: &[Index], jid: usize, journals: usize) -> Self {
-        let list: Vec<_> = groups.iter().map(|index| Known { index: *index, free: None, held: 0 }).collect();
-        Groups { next: list.len() * jid / journals.max(1), list }
+        let list: Vec<_> = groups.iter().map(|index| Known { index: *index, free: None, held: 0, lost: 0 }).collect();
+        // The first groups are those of the journals, and full.
+        let first = if list.len() >= 2 * journals { journals } else { 0 };
+        let begin = |jid: usize| first + (list.len() - first) * jid / journals.max(1);
+        let own = begin(jid)..begin(jid + 1).max(begin(jid) + 1);
+        Groups { next: own.start, own, losses: 0, list }
     }
 
     /// Takes a group behind all others.
     pub fn push(&mut self, index: Index) {
-        self.list.push(Known { index, free: None, held: 0 });
+        self.list.push(Known { index, free: None, held: 0, lost: 0 });
     }
 
     pub fn len(&self) -> usize {
@@ -78,53 +93,113 @@ impl Groups {
         }
     }
 
-    /// Forgets what headers say: somebody else may have changed them.
-    pub fn forget(&mut self) {
+    /// The group that has that block among those for files.
+    pub fn around(&self, at: u64) -> Option<Index> {
+        self.index(self.number(at)).filter(|index| (index.data0..index.end()).contains(&at)).copied()
+    }
+
+    /// This node has a group's glock.
+    pub fn granted(&mut self, at: u64) {
+        self.of(at).into_iter().for_each(|known| (known.free, known.lost) = (None, 0));
+    }
+
+    /// Another node wants it.
+    pub fn lost(&mut self, at: u64) {
+        self.losses += 1;
+        let losses = self.losses;
+        self.of(at).into_iter().for_each(|known| known.lost = losses);
+    }
+
+    /// Forgets which groups are full: somebody else may have freed blocks there.
+    pub fn doubt(&mut self) {
         self.list.iter_mut().for_each(|known| known.free = None);
     }
 }
 
 impl Change<'_> {
     fn group(&self, at: u64) -> Step<Index> {
-        let number = self.fs.groups.number(at);
-        let index = self.fs.groups.index(number).filter(|index| (index.data0..index.end()).contains(&at));
-        index.copied().ok_or_else(|| damaged(at, "a pointer", at, "has to name a block of a resource group"))
+        let index = self.fs.groups.around(at);
+        index.ok_or_else(|| damaged(at, "a pointer", at, "has to name a block of a resource group"))
     }
 
     fn is_held(&self, at: u64) -> bool {
         self.freed.contains(&at) || self.fs.store.held.contains_key(&at)
     }
 
-    /// Up to `want` blocks that follow each other, as near behind `goal` as there are any.
-    pub(crate) fn allocate(&mut self, goal: u64, want: u32, state: State) -> Step<(u64, u32)> {
+    /// Groups in the order in which they are tried where the goal's has no room.
+    fn order(&self, first: usize) -> Vec<usize> {
+        let (groups, count) = (&self.fs.groups, self.fs.groups.len());
+        let is_shared = self.fs.options.is_shared;
+        let from = if is_shared && !groups.own.contains(&first) { groups.own.start } else { first };
+        let mut all: Vec<usize> = (from..from + count).map(|number| number % count).collect();
+        all.retain(|number| groups.list[*number].free != Some(0));
+        if is_shared {
+            all.sort_by_key(|number| (!self.is_ours(*number), groups.list[*number].lost));
+        }
+        all
+    }
+
+    /// Whether to take blocks of a group is in no other node's way, as far as this one knows.
+    fn is_ours(&self, number: usize) -> bool {
+        self.fs.groups.list.get(number).is_some_and(|known| {
+            self.fs.right(Glock::Group(known.index.addr)) == Some(Mode::Exclusive)
+                || known.lost == 0 && self.fs.groups.own.contains(&number)
+        })
+    }
+
+    /// Up to `want` free blocks that follow each other, as near behind `goal` as there are any.
+    fn find(&mut self, goal: u64, want: u32) -> Step<(Index, u64, u32)> {
         let first = self.fs.groups.number(goal);
-        let count = self.fs.groups.len();
         let mut is_waiting = false;
-        for distance in 0..count {
-            let known = self.fs.groups.list[(first + distance) % count].clone();
-            let index = known.index;
-            if known.free == Some(0) {
-                continue;
+        if self.is_ours(first)
+            && let Some(found) = self.find_in(first, goal, want, &mut is_waiting)?
+        {
+            return Ok(found);
+        }
+        for number in self.order(first) {
+            if let Some(found) = self.find_in(number, goal, want, &mut is_waiting)? {
+                return Ok(found);
             }
-            let header = Group::read(self.metadata(index.addr, Kind::Group)?);
-            let held = known.held + self.freed.range(index.data0..index.end()).count() as u32;
-            is_waiting |= held > 0;
-            if header.free <= held || header.flags & group::NO_ALLOCATION != 0 {
-                continue;
-            }
-            let from = if distance == 0 { goal.clamp(index.data0, index.end()) } else { index.data0 };
-            let found = match self.search(&index, from, index.end(), want)? {
-                None => self.search(&index, index.data0, from, want)?,
-                found => found,
-            };
-            let Some((at, count)) = found else {
-                let right = "has to be as many as the bitmap has";
-                return Err(damaged(index.addr, "rg_free", header.free.into(), right));
-            };
-            self.take(&index, at, count, state)?;
-            return Ok((at, count));
         }
         Err(if is_waiting { Stop::Commit } else { Refused::NoSpace.into() })
+    }
+
+    fn find_in(
+        &mut self,
+        number: usize,
+        goal: u64,
+        want: u32,
+        is_waiting: &mut bool,
+    ) -> Step<Option<(Index, u64, u32)>> {
+        let Known { index, free, held, .. } = self.fs.groups.list[number];
+        if free == Some(0) {
+            return Ok(None);
+        }
+        let header = Group::read(self.metadata(index.addr, index.addr, Kind::Group)?);
+        let is_closed = header.flags & group::NO_ALLOCATION != 0;
+        if (header.free == 0 || is_closed) && !self.has(index.addr) {
+            self.fs.groups.list[number].free = Some(0);
+        }
+        let held = held + self.freed.range(index.data0..index.end()).count() as u32;
+        *is_waiting |= held > 0;
+        if header.free <= held || is_closed {
+            return Ok(None);
+        }
+        let from = if (index.data0..index.end()).contains(&goal) { goal } else { index.data0 };
+        let found = match self.search(&index, from, index.end(), want)? {
+            None => self.search(&index, index.data0, from, want)?,
+            found => found,
+        };
+        let right = "has to be as many as the bitmap has";
+        let (at, count) = found.ok_or_else(|| damaged(index.addr, "rg_free", header.free.into(), right))?;
+        Ok(Some((index, at, count)))
+    }
+
+    /// Takes such blocks.
+    pub(crate) fn allocate(&mut self, goal: u64, want: u32, state: State) -> Step<(u64, u32)> {
+        let (index, at, count) = self.find(goal, want)?;
+        self.take(&index, at, count, state)?;
+        Ok((at, count))
     }
 
     fn search(&self, index: &Index, from: u64, to: u64, want: u32) -> Step<Option<(u64, u32)>> {
@@ -134,7 +209,7 @@ impl Change<'_> {
             let part = (block - index.addr) as u32;
             let kind = if part == 0 { Kind::Group } else { Kind::Bitmap };
             let (first, count) = index.part(geometry, part);
-            let bitmap = group::bitmap(self.metadata(block, kind)?, part == 0);
+            let bitmap = group::bitmap(self.metadata(index.addr, block, kind)?, part == 0);
             let end = u64::from(count).min(to - first) as u32;
             let mut place = place;
             while let Some(free) = group::find_free(bitmap, place, end) {
@@ -156,13 +231,16 @@ impl Change<'_> {
     fn mark(&mut self, index: &Index, at: u64, count: u32, state: State) -> Step<Option<State>> {
         let geometry = self.geometry();
         let mut before = None;
-        for at in at..at + u64::from(count) {
-            let Some((block, place)) = index.place(geometry, at) else { break };
+        let (mut at, end) = (at, at + u64::from(count));
+        while let Some((block, first)) = index.place(geometry, at).filter(|_| at < end) {
             let is_first = block == index.addr;
             let kind = if is_first { Kind::Group } else { Kind::Bitmap };
-            let bitmap = group::bitmap_mut(self.edit_metadata(block, kind)?, is_first);
-            before = Some(group::state(bitmap, place));
-            group::set_state(bitmap, place, state);
+            let (_, places) = index.part(geometry, (block - index.addr) as u32);
+            let last = u64::from(places).min(u64::from(first) + end - at) as u32;
+            let bitmap = group::bitmap_mut(self.edit_metadata(index.addr, block, kind)?, is_first);
+            before = Some(group::state(bitmap, first));
+            (first..last).for_each(|place| group::set_state(bitmap, place, state));
+            at += u64::from(last.saturating_sub(first).max(1));
         }
         Ok(before)
     }
@@ -170,7 +248,7 @@ impl Change<'_> {
     fn take(&mut self, index: &Index, at: u64, count: u32, state: State) -> Step<()> {
         self.mark(index, at, count, state)?;
         let is_inode = state == State::Dinode;
-        let block = self.edit_metadata(index.addr, Kind::Group)?;
+        let block = self.edit_metadata(index.addr, index.addr, Kind::Group)?;
         let mut header = Group::read(block);
         header.free = header.free.saturating_sub(count);
         header.dinodes = header.dinodes.saturating_add(is_inode.into());
@@ -193,7 +271,7 @@ impl Change<'_> {
                 "has to be another one: the block is in use",
             ));
         }
-        let block = self.edit_metadata(index.addr, Kind::Group)?;
+        let block = self.edit_metadata(index.addr, index.addr, Kind::Group)?;
         let mut header = Group::read(block);
         header.free = header.free.saturating_add(1);
         header.dinodes = header.dinodes.saturating_sub(is_inode.into());
@@ -216,10 +294,15 @@ impl Change<'_> {
         let root = self.fs.system.superblock.root.addr;
         let is_top = parent.inum.addr == root || parent.has(Flags::TOP_DIRECTORY);
         let goal =
-            if is_directory && is_top { self.spread()? } else { parent.goal_data.max(parent.inum.addr) };
-        let (at, _) = self.allocate(goal, 1, State::Dinode)?;
-        let index = self.group(at)?;
-        let block = self.edit_metadata(index.addr, Kind::Group)?;
+            if is_directory && is_top { self.spread(parent)? } else { parent.goal_data.max(parent.inum.addr) };
+        let (index, at, _) = self.find(goal, 1)?;
+        if self.fs.right(Glock::Inode(at)) != Some(Mode::Exclusive) {
+            let (_, _, count) = self.find(at, AHEAD)?;
+            let next = (at..at + u64::from(count)).map(|at| (Glock::Inode(at), Mode::Exclusive));
+            return Err(Stop::Lock(next.collect()));
+        }
+        self.take(&index, at, 1, State::Dinode)?;
+        let block = self.edit_metadata(index.addr, index.addr, Kind::Group)?;
         let mut header = Group::read(block);
         let generation = header.generation.max(1);
         header.generation = generation.wrapping_add(1);
@@ -228,13 +311,19 @@ impl Change<'_> {
     }
 
     /// The first block of a group with more room than most: the best one of a few.
-    fn spread(&mut self) -> Step<u64> {
+    fn spread(&mut self, parent: &Dinode) -> Step<u64> {
         const TRIED: usize = 4;
         let count = self.fs.groups.len();
+        if self.fs.options.is_shared {
+            // To compare groups would take their glocks. The choice has to be the same when the operation begins again.
+            let own = self.fs.groups.own.clone();
+            let number = own.start + parent.entries as usize % own.len();
+            return Ok(self.fs.groups.index(number % count.max(1)).map_or(0, |index| index.data0));
+        }
         let (mut best, next) = ((0, 0), self.fs.groups.next);
         for number in (next..next + TRIED.min(count)).map(|number| number % count) {
             let Some(index) = self.fs.groups.index(number).copied() else { continue };
-            let header = Group::read(self.metadata(index.addr, Kind::Group)?);
+            let header = Group::read(self.metadata(index.addr, index.addr, Kind::Group)?);
             if header.free > best.0 {
                 best = (header.free, index.data0);
                 self.fs.groups.next = (number + 1) % count;

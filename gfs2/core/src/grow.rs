@@ -1,5 +1,6 @@
 //! More room and more journals, while the file system is mounted.
 
+use gfs2_journal::System;
 use gfs2_ondisk::group::{Group, Index};
 use gfs2_ondisk::log::{self, LogHeader};
 use gfs2_ondisk::{Dinode, Flags, InumRange, Kind, QuotaChange, StatfsChange};
@@ -39,11 +40,25 @@ impl FileSystem {
         self.groups.push(index);
         Ok(false)
     }
+
+    /// Takes the groups and journals that `system` has beside those that are known.
+    pub fn adopt(&mut self, system: &System) {
+        self.store.grow(system.blocks);
+        self.system.blocks = self.system.blocks.max(system.blocks);
+        for index in system.groups.iter().skip(self.system.groups.len()) {
+            self.system.groups.push(*index);
+            self.groups.push(*index);
+        }
+        if system.journals.len() > self.system.journals.len() {
+            self.system.journals.clone_from(&system.journals);
+            self.system.nodes.clone_from(&system.nodes);
+        }
+    }
 }
 
 fn add_group(change: &mut Change<'_>, last: &Index, index: &Index) -> Step<()> {
     for part in 1..index.length {
-        change.make(index.addr + u64::from(part), Kind::Bitmap)?;
+        change.make(index.addr, index.addr + u64::from(part), Kind::Bitmap)?;
     }
     let header = Group {
         free: index.data,
@@ -52,8 +67,8 @@ fn add_group(change: &mut Change<'_>, last: &Index, index: &Index) -> Step<()> {
         bitmap_bytes: index.bitmap_bytes,
         ..Group::default()
     };
-    header.seal(change.make(index.addr, Kind::Group)?);
-    let before = change.edit_metadata(last.addr, Kind::Group)?;
+    header.seal(change.make(index.addr, index.addr, Kind::Group)?);
+    let before = change.edit_metadata(last.addr, last.addr, Kind::Group)?;
     let skip = (index.addr - last.addr) as u32;
     Group { skip, ..Group::read(before) }.seal(before);
     let mut rindex = change.inode(change.file_system().system.rindex.addr)?;
@@ -157,7 +172,7 @@ pub fn finish_journal(change: &mut Change<'_>) -> Step<usize> {
             let mut block = vec![0; geometry.block_bytes];
             Kind::QuotaChange.begin(&mut block);
             QuotaChange::default().write(&mut block[gfs2_ondisk::HEADER_BYTES..]);
-            change.make_with(at, block, Class::Metadata);
+            change.make_with(quota.inum.addr, at, block, Class::Metadata)?;
         }
         next += place.count;
     }

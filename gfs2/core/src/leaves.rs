@@ -17,9 +17,9 @@ const LEAVES_MAX: usize = 1024;
 /// The names of a block.
 type Names = Vec<(Inum, Type, Vec<u8>)>;
 
-fn names(view: &dyn View, block: u64, start: usize) -> Step<Names> {
+fn names(view: &dyn View, inode: u64, block: u64, start: usize) -> Step<Names> {
     let mut names = Vec::new();
-    for entry in dirents::entries(block, view.block(block)?, start) {
+    for entry in dirents::entries(block, view.block(inode, block)?, start) {
         let entry = entry?;
         let kind = Type::ALL.into_iter().find(|kind| *kind as u16 == entry.dirent.kind);
         if let (true, Some(kind)) = (entry.is_used(), kind) {
@@ -31,8 +31,8 @@ fn names(view: &dyn View, block: u64, start: usize) -> Step<Names> {
 
 impl Change<'_> {
     /// Makes a leaf have these names.
-    fn fill_leaf(&mut self, at: u64, head: Leaf, names: &Names) -> Step<()> {
-        let block = self.edit_metadata(at, Kind::Leaf)?;
+    fn fill_leaf(&mut self, inode: u64, at: u64, head: Leaf, names: &Names) -> Step<()> {
+        let block = self.edit_metadata(inode, at, Kind::Leaf)?;
         dirents::clear(block, Leaf::BYTES);
         for (inum, kind, name) in names {
             dirents::insert(block, Leaf::BYTES, *inum, *kind, name);
@@ -47,17 +47,17 @@ impl Change<'_> {
         let inode = inode.inum.addr;
         let head =
             Leaf { depth, dirent_format: 1200, inode, distance, changed, changed_ns, ..Leaf::default() };
-        self.fill_leaf(at, head, names)?;
+        self.fill_leaf(inode, at, head, names)?;
         Ok(at)
     }
 
     /// Moves the names beside the dinode to a leaf, which all of a new table leads to.
     pub(crate) fn make_hashed(&mut self, inode: &mut Dinode) -> Step<()> {
         let addr = inode.inum.addr;
-        let names = names(self, addr, Dinode::BYTES)?;
+        let names = names(self, addr, addr, Dinode::BYTES)?;
         let leaf = self.new_leaf(inode, 0, 1, &names)?;
         let pointers = self.geometry().table_pointers();
-        let block = self.edit_metadata(addr, Kind::Dinode)?;
+        let block = self.edit_metadata(addr, addr, Kind::Dinode)?;
         block[Dinode::BYTES..].fill(0);
         for pointer in block[Dinode::BYTES..].chunks_exact_mut(8).take(pointers) {
             pointer.copy_from_slice(&leaf.to_be_bytes());
@@ -73,13 +73,13 @@ impl Change<'_> {
     pub(crate) fn leaf_with_room(&mut self, inode: &mut Dinode, hash: u32, name_len: usize) -> Step<u64> {
         loop {
             let first = leaf(self, inode, index(inode, hash))?;
-            let leaves = chain(self, first)?;
+            let leaves = chain(self, inode.inum.addr, first)?;
             for at in &leaves {
-                if dirents::has_room(self.block(*at)?, Leaf::BYTES, name_len) {
+                if dirents::has_room(self.block(inode.inum.addr, *at)?, Leaf::BYTES, name_len) {
                     return Ok(*at);
                 }
             }
-            let depth = Leaf::read(self.block(first)?).depth;
+            let depth = Leaf::read(self.block(inode.inum.addr, first)?).depth;
             if depth < inode.depth {
                 self.split(inode, index(inode, hash), first)?;
             } else if inode.depth < DEPTH_MAX {
@@ -87,7 +87,7 @@ impl Change<'_> {
             } else {
                 let last = leaves.last().copied().unwrap_or(first);
                 let next = self.new_leaf(inode, depth, leaves.len() as u32 + 1, &Names::new())?;
-                let block = self.edit_metadata(last, Kind::Leaf)?;
+                let block = self.edit_metadata(inode.inum.addr, last, Kind::Leaf)?;
                 Leaf { next, ..Leaf::read(block) }.write(block);
             }
         }
@@ -95,15 +95,15 @@ impl Change<'_> {
 
     /// Gives a leaf's lower half of the table, with the names there, to a new one.
     fn split(&mut self, inode: &mut Dinode, index: u64, old: u64) -> Step<()> {
-        let head = Leaf::read(self.metadata(old, Kind::Leaf)?);
+        let head = Leaf::read(self.metadata(inode.inum.addr, old, Kind::Leaf)?);
         let places = 1u64 << (inode.depth - head.depth);
         let start = index / places * places;
         let middle = start + places / 2;
-        let all = names(self, old, Leaf::BYTES)?;
+        let all = names(self, inode.inum.addr, old, Leaf::BYTES)?;
         let is_low = |name: &[u8]| crate::directory::index(inode, dirents::hash(name)) < middle;
         let (low, high): (Names, Names) = all.into_iter().partition(|(_, _, name)| is_low(name));
         let new = self.new_leaf(inode, head.depth + 1, 1, &low)?;
-        self.fill_leaf(old, Leaf { depth: head.depth + 1, ..head }, &high)?;
+        self.fill_leaf(inode.inum.addr, old, Leaf { depth: head.depth + 1, ..head }, &high)?;
         let pointers = new.to_be_bytes().repeat((places / 2) as usize);
         write_bytes(self, inode, start * 8, &pointers)
     }
@@ -130,12 +130,12 @@ impl Change<'_> {
             }
         }
         leaves.retain(|(leaf, ..)| *leaf != 0);
-        gather(self, &leaves.iter().take(LEAVES_MAX).map(|(leaf, ..)| *leaf).collect::<Vec<_>>())?;
+        gather(self, inode.inum.addr, &leaves.iter().take(LEAVES_MAX).map(|(leaf, ..)| *leaf).collect::<Vec<_>>())?;
         for (leaf, place, count) in leaves.iter().take(LEAVES_MAX) {
             if self.is_large() {
                 return Ok(false);
             }
-            for at in chain(self, *leaf)? {
+            for at in chain(self, inode.inum.addr, *leaf)? {
                 self.give_back(inode, at)?;
             }
             write_bytes(self, inode, place * 8, &vec![0; *count as usize * 8])?;

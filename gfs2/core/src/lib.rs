@@ -3,14 +3,14 @@
 //! ```text
 //!   user ─▶ an operation ─▶ Look: reads blocks that are in memory ─▶ answer, and where on the disk content is
 //!                        └▶ Change: new blocks over the old ones ─▶ taken over as a whole, or not at all
-//!                                          │ a block is missing: it is read, and the operation begins again
+//!                                          │ a block or its glock is missing: it is fetched, and the operation begins again
 //!                                          ▼
 //!   FileSystem::commit ─▶ the journal ─▶ FileSystem::checkpoint ─▶ the blocks' own places
 //! ```
 //!
 //! # How an engine uses this
 //! 1. [`Mount::open`] finds the file system, replays its journals and takes one. [`Mount`] does what the steps below say on one [`Disk`], one after
-//!    the other; an engine with threads does the same with a [`FileSystem`].
+//!    the other; gfs2/node does the same with a [`FileSystem`].
 //! 2. [`FileSystem::look`] and [`FileSystem::change`] run an operation: functions of [`files`], [`names`], [`directory`] and [`attributes`]. [`Stop`] says what
 //!    has to happen before it can be run again.
 //! 3. A change says what content goes where on the disk ([`Put`]). That is written before the next commit begins, and before anybody reads there.
@@ -27,18 +27,20 @@
 //! [`Disk`]: gfs2_ondisk::Disk
 
 mod accounts;
+pub mod acl;
 pub mod attributes;
 mod change;
 pub mod directory;
 pub mod files;
+mod glock;
 mod groups;
-mod grow;
+pub mod grow;
 mod leaves;
 mod log;
 mod map;
 mod mount;
 pub mod names;
-mod orphans;
+pub mod orphans;
 mod perform;
 pub mod quota;
 mod stop;
@@ -49,8 +51,9 @@ mod view;
 
 pub use accounts::Quotas;
 pub use change::{Change, Put, Source};
+pub use glock::{Glock, Map, Mode};
 pub use log::{Commit, Why, Write};
 pub use mount::{FileSystem, Options, Replays, Unmountable};
 pub use perform::{Failure, Mount};
 pub use stop::{Refused, Step, Stop};
-pub use view::{Look, Time, View};
+pub use view::{Look, Reading, Time, View};

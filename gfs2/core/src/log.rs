@@ -6,6 +6,7 @@ use std::sync::Arc;
 use gfs2_journal::{Journal, Transaction, needed};
 use gfs2_ondisk::log::{self, LogHeader};
 
+use crate::glock::Glock;
 use crate::mount::FileSystem;
 use crate::store::{Class, Live};
 use crate::view::Time;
@@ -48,6 +49,8 @@ struct UnderWay {
     number: u64,
     first: u32,
     tail: u32,
+    /// The last commit that a replay from that tail does not meet.
+    settled: u64,
     revokes: Vec<u64>,
 }
 
@@ -65,6 +68,8 @@ pub struct Log {
     number: u64,
     /// The last one that is on the medium.
     done: u64,
+    /// The last one that is in its places, and that no replay meets.
+    settled: u64,
     under_way: Option<UnderWay>,
     /// Of the commits that have blocks which are not in their places: the first block, and how many.
     commits: BTreeMap<u64, (u32, usize)>,
@@ -83,6 +88,7 @@ impl Log {
             tail: last.blkno,
             number: 0,
             done: 0,
+            settled: 0,
             under_way: None,
             commits: BTreeMap::new(),
             checkpoint: Vec::new(),
@@ -100,7 +106,7 @@ impl Log {
     }
 
     fn used(&self) -> usize {
-        ((self.head + self.journal.len() - self.tail) % self.journal.len()) as usize
+        ((self.head + self.journal.len() - self.tail) % self.journal.len().max(1)) as usize
     }
 
     /// A commit has one block less that is not in its place.
@@ -142,6 +148,31 @@ impl FileSystem {
         !self.store.pending.is_empty() || !self.store.revokes.is_empty() || self.accounts.unwritten() > 0
     }
 
+    /// The commit that has, or will have, all that was done so far.
+    pub fn newest(&self) -> u64 {
+        self.log.number + u64::from(self.is_changed())
+    }
+
+    /// The last commit that is on the medium.
+    pub fn done(&self) -> u64 {
+        self.log.done
+    }
+
+    /// The last commit of which the journal has nothing to replay, nor of any before it.
+    pub fn settled(&self) -> u64 {
+        self.log.settled
+    }
+
+    /// Whether the journal says that it has nothing to replay.
+    pub fn is_clean(&self) -> bool {
+        !self.is_changed() && self.log.under_way.is_none() && self.log.last.flags & log::CLEAN != 0
+    }
+
+    /// Blocks of the journal that are in use, and all of them.
+    pub fn journal_use(&self) -> (usize, usize) {
+        (self.log.used(), self.log.len())
+    }
+
     /// Begins a commit of all that changed: what is to be written. None where there is nothing to do, or one is under way.
     pub fn commit(&mut self, now: Time, why: Why) -> Option<Commit> {
         let is_needed = match why {
@@ -154,12 +185,12 @@ impl FileSystem {
         }
         let geometry = self.system.geometry;
         for (at, bytes) in self.accounts.blocks(geometry) {
-            self.store.put(at, bytes, Class::Metadata);
+            self.store.put(Glock::Journal(self.options.jid as u32), at, bytes, Class::Metadata);
         }
         let mut transaction = Transaction::default();
         self.store.pending_content = 0;
         for (at, class) in std::mem::take(&mut self.store.pending) {
-            let Ok(bytes) = self.store.block(at).map(Arc::clone) else { continue };
+            let Some(bytes) = self.store.changed(at) else { continue };
             self.store.committing.insert(at, Arc::clone(&bytes));
             match class {
                 Class::Metadata => transaction.metadata.push((at, bytes)),
@@ -177,8 +208,10 @@ impl FileSystem {
         let blocks = blocks.collect();
         let tail = log.commits.values().next().map_or(first, |(first, _)| *first);
         log.number += 1;
+        let is_empty = log.head == first;
+        let settled = log.commits.keys().next().map_or(log.number - u64::from(!is_empty), |oldest| oldest - 1);
         let revokes = transaction.revokes;
-        log.under_way = Some(UnderWay { number: log.number, first, tail, revokes });
+        log.under_way = Some(UnderWay { number: log.number, first, tail, settled, revokes });
         Some(Commit { blocks, header: self.header(now, why, tail) })
     }
 
@@ -215,7 +248,7 @@ impl FileSystem {
 
     /// The commit that is under way is on the medium.
     pub fn committed(&mut self) {
-        let Some(UnderWay { number, first, tail, revokes }) = self.log.under_way.take() else { return };
+        let Some(UnderWay { number, first, tail, settled, revokes }) = self.log.under_way.take() else { return };
         let committing = std::mem::take(&mut self.store.committing);
         if !committing.is_empty() {
             self.log.commits.insert(number, (first, committing.len()));
@@ -230,7 +263,7 @@ impl FileSystem {
                 self.log.settle(old.commit);
             }
         }
-        (self.log.tail, self.log.done) = (tail, number);
+        (self.log.tail, self.log.done, self.log.settled) = (tail, number, settled);
         self.release();
     }
 

@@ -78,7 +78,7 @@ pub fn find(view: &dyn View, inode: &Dinode, index: u64) -> Step<Extent> {
     let mut at = inode.inum.addr;
     for level in (0..inode.height).rev() {
         let kind = if level + 1 == inode.height { Kind::Dinode } else { Kind::Indirect };
-        let block = view.metadata(at, kind)?;
+        let block = view.metadata(inode.inum.addr, at, kind)?;
         let place = place(geometry, inode, level, index);
         at = pointer(block, place);
         let run = |next: &dyn Fn(u64) -> u64| {
@@ -129,15 +129,15 @@ impl Change<'_> {
     /// One block of metadata for an inode.
     pub(crate) fn provide_metadata(&mut self, inode: &mut Dinode, kind: Kind) -> Step<u64> {
         let (at, _) = self.provide(inode, 1)?;
-        self.make(at, kind)?;
+        self.make(inode.inum.addr, at, kind)?;
         Ok(at)
     }
 
     /// Gives content that is in the dinode a block of its own.
     pub(crate) fn unstuff(&mut self, inode: &mut Dinode) -> Step<()> {
         let (addr, size) = (inode.inum.addr, inode.size as usize);
-        let content = self.metadata(addr, Kind::Dinode)?[Dinode::BYTES..].to_vec();
-        self.edit(addr, Class::Metadata)?[Dinode::BYTES..].fill(0);
+        let content = self.metadata(addr, addr, Kind::Dinode)?[Dinode::BYTES..].to_vec();
+        self.edit(addr, addr, Class::Metadata)?[Dinode::BYTES..].fill(0);
         inode.height = 1;
         if size == 0 {
             return Ok(());
@@ -147,14 +147,14 @@ impl Change<'_> {
         let (at, _) = self.provide(inode, 1)?;
         match Payload::of(inode) {
             Payload::Plain => self.put(at * self.geometry().bytes(), Source::Bytes(bytes)),
-            Payload::Journaled => self.make_with(at, bytes, Class::Content),
+            Payload::Journaled => self.make_with(addr, at, bytes, Class::Content)?,
             Payload::Table => {
                 let len = size.min(bytes.len() - HEADER_BYTES);
-                self.make(at, Kind::Table)?[HEADER_BYTES..HEADER_BYTES + len]
+                self.make(addr, at, Kind::Table)?[HEADER_BYTES..HEADER_BYTES + len]
                     .copy_from_slice(&content[..len]);
             }
         }
-        set_pointer(self.edit(addr, Class::Metadata)?, Dinode::BYTES, at);
+        set_pointer(self.edit(addr, addr, Class::Metadata)?, Dinode::BYTES, at);
         Ok(())
     }
 
@@ -164,12 +164,12 @@ impl Change<'_> {
             return Err(Refused::TooLarge.into());
         }
         let addr = inode.inum.addr;
-        let pointers = self.metadata(addr, Kind::Dinode)?[Dinode::BYTES..].to_vec();
+        let pointers = self.metadata(addr, addr, Kind::Dinode)?[Dinode::BYTES..].to_vec();
         if pointers.iter().any(|byte| *byte != 0) {
             let below = self.provide_metadata(inode, Kind::Indirect)?;
             let len = self.geometry().dinode_pointers() * 8;
-            self.edit_headed(below, Kind::Indirect)?[..len].copy_from_slice(&pointers[..len]);
-            let block = self.edit(addr, Class::Metadata)?;
+            self.edit_headed(addr, below, Kind::Indirect)?[..len].copy_from_slice(&pointers[..len]);
+            let block = self.edit(addr, addr, Class::Metadata)?;
             block[Dinode::BYTES..].fill(0);
             set_pointer(block, Dinode::BYTES, below);
         }
@@ -186,14 +186,14 @@ impl Change<'_> {
         let mut at = inode.inum.addr;
         for level in (1..inode.height).rev() {
             let place = place(geometry, inode, level, index);
-            let next = pointer(self.block(at)?, place);
+            let next = pointer(self.block(inode.inum.addr, at)?, place);
             if next != 0 {
-                self.metadata(next, Kind::Indirect)?;
+                self.metadata(inode.inum.addr, next, Kind::Indirect)?;
                 at = next;
                 continue;
             }
             let new = self.provide_metadata(inode, Kind::Indirect)?;
-            set_pointer(self.edit(at, Class::Metadata)?, place, new);
+            set_pointer(self.edit(inode.inum.addr, at, Class::Metadata)?, place, new);
             at = new;
         }
         let found = find(self, inode, index)?;
@@ -203,7 +203,7 @@ impl Change<'_> {
         }
         let (block, count) = self.provide(inode, want as u32)?;
         let place = place(geometry, inode, 0, index);
-        let pointers = self.edit(at, Class::Metadata)?;
+        let pointers = self.edit(inode.inum.addr, at, Class::Metadata)?;
         for number in 0..count as usize {
             set_pointer(pointers, place + number * 8, block + number as u64);
         }
@@ -232,12 +232,12 @@ impl Change<'_> {
             if is_top { (Kind::Dinode, Dinode::BYTES) } else { (Kind::Indirect, HEADER_BYTES) };
         let span = span(geometry, level);
         let pointers: Vec<u64> =
-            self.metadata(at, kind)?[start..].chunks_exact(8).map(|p| pointer(p, 0)).collect();
+            self.metadata(inode.inum.addr, at, kind)?[start..].chunks_exact(8).map(|p| pointer(p, 0)).collect();
         let from = (range.start.saturating_sub(first) / span).min(pointers.len() as u64) as usize;
         let to = range.end.saturating_sub(first).div_ceil(span).min(pointers.len() as u64) as usize;
         if level > 0 {
             let there = pointers[from..to.max(from)].iter().copied().filter(|to| *to != 0);
-            gather(self, &there.take(GATHERED).collect::<Vec<_>>())?;
+            gather(self, inode.inum.addr, &there.take(GATHERED).collect::<Vec<_>>())?;
         }
         let mut rest = pointers.iter().filter(|to| **to != 0).count();
         for (place, below) in
@@ -252,7 +252,7 @@ impl Change<'_> {
                 continue;
             }
             self.give_back(inode, *below)?;
-            set_pointer(self.edit(at, Class::Metadata)?, start + place * 8, 0);
+            set_pointer(self.edit(inode.inum.addr, at, Class::Metadata)?, start + place * 8, 0);
             *left = left.saturating_sub(1);
             rest -= 1;
         }

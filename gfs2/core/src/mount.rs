@@ -2,17 +2,22 @@
 
 use std::sync::Arc;
 
-use gfs2_journal::{Files, Journal, Replayed, System, Trouble, replay};
-use gfs2_ondisk::{Disk, text};
+use gfs2_journal::{Files, Journal, Replayed, System, Trouble, bring_in};
+use gfs2_ondisk::log::{self, LogHeader};
+use gfs2_ondisk::{Disk, StatfsChange, text};
 
 use crate::accounts::{Accounts, Quotas};
 use crate::change::{Change, Put};
+use crate::glock::{Glock, Map, Mode, Right};
 use crate::groups::Groups;
 use crate::log::Log;
 use crate::stop::{Refused, Step};
 use crate::store::Store;
 use crate::view::{Look, Time, View};
 use crate::{files, orphans};
+
+/// Blocks that are kept in memory at least.
+const CACHED_MIN: usize = 64;
 
 /// How it is mounted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -21,6 +26,8 @@ pub struct Options {
     pub jid: usize,
     /// Nobody else has the file system mounted: all journals are replayed.
     pub is_first: bool,
+    /// Other nodes may have it mounted: blocks are used under glocks.
+    pub is_shared: bool,
     /// Nothing changes.
     pub is_read_only: bool,
     /// What quotas do.
@@ -32,7 +39,7 @@ pub struct Options {
 impl Default for Options {
     fn default() -> Self {
         let quotas = Quotas::default();
-        Options { jid: 0, is_first: true, is_read_only: false, quotas, cached_bytes: 64 << 20 }
+        Options { jid: 0, is_first: true, is_shared: false, is_read_only: false, quotas, cached_bytes: 64 << 20 }
     }
 }
 
@@ -69,6 +76,7 @@ pub struct FileSystem {
     pub(crate) groups: Groups,
     pub(crate) log: Log,
     pub(crate) accounts: Accounts,
+    pub(crate) rights: Map<Glock, Right>,
     is_withdrawn: bool,
     is_frozen: bool,
 }
@@ -80,12 +88,7 @@ impl FileSystem {
         options: Options,
         now: Time,
     ) -> Result<(FileSystem, Replays), Unmountable> {
-        let (superblock, _, _) = System::superblock(disk)?;
-        let protocol = text(&superblock.lock_protocol);
-        if protocol.starts_with("fsck_") {
-            return Err(Unmountable::Checked(protocol));
-        }
-        let before = System::find(disk)?;
+        let before = FileSystem::find(disk)?;
         let journals = before.journals.len();
         if options.jid >= journals {
             return Err(Unmountable::NoJournal { jid: options.jid, journals });
@@ -94,12 +97,29 @@ impl FileSystem {
         for (jid, inum) in before.journals.iter().enumerate() {
             if options.is_first || jid == options.jid {
                 let journal = Journal::open(disk, before.geometry, inum.addr)?;
-                let done = replay(disk, &before, &journal, jid, (now.0, now.1))?;
+                let done = bring_in(disk, &before, &journal, (now.0, now.1))?;
                 replayed.extend(done.map(|done| (jid, done)));
             }
         }
-        // What was replayed may be the index of the groups.
+        Ok((FileSystem::take(disk, options)?, replayed))
+    }
+
+    /// Finds a file system that may be mounted.
+    pub fn find(disk: &mut dyn Disk) -> Result<System, Unmountable> {
+        let (superblock, _, _) = System::superblock(disk)?;
+        let protocol = text(&superblock.lock_protocol);
+        if protocol.starts_with("fsck_") {
+            return Err(Unmountable::Checked(protocol));
+        }
+        Ok(System::find(disk)?)
+    }
+
+    /// Goes on with a journal that has nothing to replay.
+    pub fn take(disk: &mut dyn Disk, options: Options) -> Result<FileSystem, Unmountable> {
         let system = System::find(disk)?;
+        if options.jid >= system.journals.len() {
+            return Err(Unmountable::NoJournal { jid: options.jid, journals: system.journals.len() });
+        }
         let geometry = system.geometry;
         let journal = Journal::open(disk, geometry, system.journals[options.jid].addr)?;
         let last = journal.head(disk, geometry)?;
@@ -112,17 +132,35 @@ impl FileSystem {
             changes.push((at, files.block(at).map_err(Trouble::from)?));
         }
         let accounts = Accounts::new(geometry, (node.statfs_change.addr, Arc::from(statfs)), &changes);
-        let file_system = FileSystem {
-            store: Store::new(system.blocks, (options.cached_bytes / geometry.block_bytes).max(64)),
-            groups: Groups::new(&system.groups, options.jid, journals),
-            log: Log::new(journal, last),
-            accounts,
-            options,
+        Ok(FileSystem { log: Log::new(journal, last), accounts, options, ..FileSystem::watch(system, options) })
+    }
+
+    /// For who only reads, and has no journal.
+    pub fn watch(system: System, options: Options) -> FileSystem {
+        let geometry = system.geometry;
+        let last = LogHeader { flags: log::CLEAN, ..LogHeader::default() };
+        let cached = (options.cached_bytes / geometry.block_bytes).max(CACHED_MIN);
+        FileSystem {
+            store: Store::new(system.blocks, cached, options.is_shared),
+            groups: Groups::new(&system.groups, options.jid, system.journals.len()),
+            log: Log::new(Journal { addr: 0, blocks: Vec::new() }, last),
+            accounts: Accounts::new(geometry, (0, vec![0; geometry.block_bytes].into()), &[]),
+            options: Options { is_read_only: true, ..options },
             system,
+            rights: Map::default(),
             is_withdrawn: false,
             is_frozen: false,
-        };
-        Ok((file_system, replayed))
+        }
+    }
+
+    /// What quotas do from now on.
+    pub fn set_quotas(&mut self, quotas: Quotas) {
+        self.options.quotas = quotas;
+    }
+
+    /// Whether this node has changes of the totals, and of quotas, that others do not know.
+    pub fn has_sums(&self) -> (bool, bool) {
+        (self.accounts.local() != StatfsChange::default(), self.accounts.has_quotas())
     }
 
     /// What is known of the file system as a whole.
@@ -158,6 +196,7 @@ impl FileSystem {
         if self.is_frozen {
             return Err(Refused::Frozen.into());
         }
+        self.require(Glock::Freeze, Mode::Shared, Mode::Shared)?;
         let mut change = Change::new(self, now);
         let value = operation(&mut change)?;
         Ok((value, change.finish()?))
@@ -168,8 +207,18 @@ impl FileSystem {
         self.store.tidy();
     }
 
-    /// Takes a block that an operation missed.
-    pub fn load(&mut self, at: u64, bytes: Arc<[u8]>) {
+    /// A block that an operation missed is about to be read. False: it is being read already.
+    pub fn expect(&mut self, owner: Glock, at: u64) -> bool {
+        self.store.expect(owner, at)
+    }
+
+    /// Whether it still is.
+    pub fn is_expected(&self, at: u64) -> bool {
+        self.store.is_expected(at)
+    }
+
+    /// Takes it, unless it has changed meanwhile; none: it could not be read.
+    pub fn load(&mut self, at: u64, bytes: Option<Arc<[u8]>>) {
         self.store.load(at, bytes);
     }
 
@@ -178,10 +227,9 @@ impl FileSystem {
         self.store.cached()
     }
 
-    /// Forgets what somebody else may have changed meanwhile.
-    pub fn forget(&mut self) {
-        self.store.forget();
-        self.groups.forget();
+    /// Looks at full groups again before it says that there is no room: other nodes may have freed blocks.
+    pub fn doubt_full_groups(&mut self) {
+        self.groups.doubt();
     }
 
     /// Gives up the file system on this node: nothing more is read or written, until it is mounted anew.

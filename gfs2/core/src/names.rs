@@ -8,7 +8,7 @@ use crate::directory::{self, directory};
 use crate::files::touch;
 use crate::stop::{Refused, Step};
 use crate::store::Class;
-use crate::view::{View, damaged};
+use crate::view::{Reading, View, damaged};
 
 /// Directories between a directory and the root, at most: more would go in a circle.
 const LEVELS_MAX: usize = 1 << 20;
@@ -105,7 +105,7 @@ pub(crate) fn create_with(
     touch(&mut inode, change.now);
     (inode.atime, inode.atime_ns) = (inode.mtime, inode.mtime_ns);
     change.charge(&inode, 1)?;
-    let block = change.make(addr, Kind::Dinode)?;
+    let block = change.make(addr, addr, Kind::Dinode)?;
     if is_directory {
         dirents::clear(block, Dinode::BYTES);
         dirents::insert(block, Dinode::BYTES, inum, Type::Directory, b".");
@@ -238,7 +238,7 @@ pub fn rename(
         return Err(Refused::Immutable.into());
     }
     if inode.is_directory() && from != to {
-        no_circle(change, inode.inum.addr, to)?;
+        no_circle(&Reading(change), inode.inum.addr, to)?;
     }
     let there = match directory::lookup(change, to, new)? {
         Some(_) if taken == Taken::Refuse => return Err(Refused::Exists.into()),
@@ -299,7 +299,7 @@ fn exchange(
     (to, new, there): (u64, &[u8], &Dinode),
 ) -> Step<()> {
     if there.is_directory() && from != to {
-        no_circle(change, there.inum.addr, from)?;
+        no_circle(&Reading(change), there.inum.addr, from)?;
     }
     for (at, name, inode) in [(from, old, there), (to, new, inode)] {
         let kind = inode.kind().ok_or(Refused::Invalid)?;
@@ -319,6 +319,6 @@ pub(crate) fn is_unlinked(view: &dyn View, at: u64) -> Step<bool> {
 pub fn accessed(change: &mut Change<'_>, at: u64) -> Step<()> {
     let mut inode = change.inode(at)?;
     (inode.atime, inode.atime_ns) = (change.now.0, change.now.1);
-    inode.write(change.edit(at, Class::Metadata)?);
+    inode.write(change.edit(at, at, Class::Metadata)?);
     Ok(())
 }

@@ -1,11 +1,12 @@
 //! Inodes without a name: freed once nobody has them open.
 
-use gfs2_ondisk::{Flags, Kind, group};
+use gfs2_ondisk::group::{self, State};
+use gfs2_ondisk::{Flags, Kind};
 
 use crate::change::Change;
 use crate::names::is_unlinked;
 use crate::stop::{Refused, Step};
-use crate::view::View;
+use crate::view::{View, damaged};
 use crate::{attributes, files};
 
 /// Frees an inode that has no name, or a part of it; whether nothing is left. Only whoever knows that nobody has it open may ask for that.
@@ -22,6 +23,9 @@ pub fn reap(change: &mut Change<'_>, at: u64) -> Step<bool> {
         is_done = files::empty(change, &mut inode)?;
     }
     match is_done {
+        true if inode.blocks != 1 => {
+            return Err(damaged(at, "di_blocks", inode.blocks, "has to be 1 once all other blocks are free"));
+        }
         true => change.give_back(&mut inode, at)?,
         false => change.put_inode(&inode)?,
     }
@@ -34,7 +38,7 @@ pub fn unlinked(view: &dyn View, number: usize) -> Step<Vec<u64>> {
     let mut found = Vec::new();
     for part in 0..index.length {
         let kind = if part == 0 { Kind::Group } else { Kind::Bitmap };
-        let block = view.metadata(index.addr + u64::from(part), kind)?;
+        let block = view.metadata(index.addr, index.addr + u64::from(part), kind)?;
         let (first, count) = index.part(view.geometry(), part);
         let mut next = 0;
         while let Some(place) = group::find_unlinked(group::bitmap(block, part == 0), next, count) {
@@ -43,4 +47,13 @@ pub fn unlinked(view: &dyn View, number: usize) -> Step<Vec<u64>> {
         }
     }
     Ok(found)
+}
+
+/// Whether the bitmap has an inode in that block: one that was freed looks as before, and a file's content can look like one.
+pub fn is_inode(view: &dyn View, at: u64) -> Step<bool> {
+    let Some(index) = view.file_system().groups.around(at) else { return Ok(false) };
+    let Some((block, place)) = index.place(view.geometry(), at) else { return Ok(false) };
+    let is_first = block == index.addr;
+    let bytes = view.metadata(index.addr, block, if is_first { Kind::Group } else { Kind::Bitmap })?;
+    Ok(matches!(group::state(group::bitmap(bytes, is_first), place), State::Dinode | State::Unlinked))
 }

@@ -5,6 +5,7 @@ use gfs2_ondisk::{Disk, Fault};
 
 use crate::change::{Change, Put, Source};
 use crate::files::{self, From as Place};
+use crate::glock::Glock;
 use crate::log::{Commit, Why, Write};
 use crate::mount::{FileSystem, Options, Replays, Unmountable};
 use crate::stop::{Refused, Step, Stop};
@@ -43,7 +44,16 @@ impl<D: Disk> Mount<D> {
     /// Mounts what is on `disk`.
     pub fn open(mut disk: D, options: Options, now: Time) -> Result<(Mount<D>, Replays), Unmountable> {
         let (fs, replayed) = FileSystem::open(&mut disk, options, now)?;
-        Ok((Mount { fs, disk, now, is_privileged: false }, replayed))
+        let mut mount = Mount { fs, disk, now, is_privileged: false };
+        for (jid, _) in replayed.iter().filter(|(jid, _)| *jid != options.jid && !options.is_read_only) {
+            match mount.until_done(|change| quota::fold_node(change, *jid)) {
+                Err(Failure::Io(e)) => return Err(Unmountable::Trouble(e.into())),
+                Err(Failure::Damaged(fault)) => return Err(Unmountable::Trouble(fault.into())),
+                // Without room for them, the sums stay where they are.
+                Ok(()) | Err(Failure::Refused(_)) => {}
+            }
+        }
+        Ok((mount, replayed))
     }
 
     /// The file system.
@@ -56,12 +66,13 @@ impl<D: Disk> Mount<D> {
         self.disk
     }
 
-    fn load(&mut self, blocks: &[u64]) -> Result<(), Failure> {
+    fn load(&mut self, blocks: &[(Glock, u64)]) -> Result<(), Failure> {
         let geometry = self.fs.system().geometry;
-        for at in blocks {
+        for (owner, at) in blocks {
             let mut bytes = vec![0; geometry.block_bytes];
             self.disk.read(at * geometry.bytes(), &mut bytes)?;
-            self.fs.load(*at, bytes.into());
+            self.fs.expect(*owner, *at);
+            self.fs.load(*at, Some(bytes.into()));
         }
         Ok(())
     }
@@ -117,6 +128,8 @@ impl<D: Disk> Mount<D> {
     fn heed(&mut self, stop: Stop) -> Result<(), Failure> {
         match stop {
             Stop::Missing(blocks) => self.load(&blocks),
+            // There is nobody to ask.
+            Stop::Lock(_) => Err(Refused::Unsupported.into()),
             Stop::Commit => self.make_room(),
             Stop::Truncating(at) => self.until_done(|change| files::go_on(change, at)),
             Stop::Quotas => self.until_done(quota::fold),

@@ -1,14 +1,19 @@
 //! Blocks that users and groups have and may have, and those of the whole file system.
 
-use gfs2_ondisk::{Dinode, Kind, Owner, Quota, StatfsChange};
+use gfs2_ondisk::{Dinode, HEADER_BYTES, Kind, Owner, Quota, QuotaChange, StatfsChange};
 
 use crate::change::Change;
 use crate::files::{read_bytes, write_bytes};
-use crate::stop::Step;
-use crate::view::View;
+use crate::map;
+use crate::stop::{Refused, Step};
+use crate::view::{View, gather};
 
 /// Owners whose changes one change brings into the file.
 const OWNERS_MAX: usize = 64;
+/// Of a node's file of changes, as mkfs.gfs2 makes it at most.
+const CHANGES_BYTES_MAX: u64 = 64 << 20;
+/// Blocks of it that are read together.
+const GATHERED: usize = 4096;
 
 fn record(view: &dyn View, owner: Owner) -> Step<Quota> {
     let file = view.inode(view.file_system().system.quota.addr)?;
@@ -39,6 +44,28 @@ pub fn set(change: &mut Change<'_>, owner: Owner, limit: u64, warn: u64) -> Step
     write(change, owner, &Quota { limit, warn, ..quota })
 }
 
+/// Says how many blocks an owner has, where the file is wrong about that.
+pub fn set_value(change: &mut Change<'_>, owner: Owner, value: i64) -> Step<()> {
+    let quota = record(change, owner)?;
+    let value = value.saturating_sub(change.fs.accounts.quota(owner));
+    write(change, owner, &Quota { value, ..quota })
+}
+
+/// Owners that have blocks or limits, among those of the next block of the file from byte `from` on; and where to go on.
+pub fn list(view: &dyn View, from: u64) -> Step<(Vec<(Owner, Quota)>, Option<u64>)> {
+    let at = view.file_system().system.quota.addr;
+    let Some(data) = crate::files::seek(view, at, from, true)? else { return Ok((Vec::new(), None)) };
+    let each = Quota::BYTES as u64;
+    let (first, end) = (data / each, (data + view.geometry().bytes()).div_ceil(each));
+    let mut found = Vec::new();
+    for number in first..end.min(2 << 32) {
+        let id = (number / 2) as u32;
+        let owner = if number % 2 == 0 { Owner::User(id) } else { Owner::Group(id) };
+        found.extend(Some((owner, of(view, owner)?)).filter(|(_, quota)| *quota != Quota::default()));
+    }
+    Ok((found, Some(end * each).filter(|_| end < 2 << 32)))
+}
+
 /// Brings this node's changes into the file that all nodes read; whether that is done.
 pub fn fold(change: &mut Change<'_>) -> Step<bool> {
     let changes = change.fs.accounts.quotas();
@@ -53,7 +80,7 @@ pub fn fold(change: &mut Change<'_>) -> Step<bool> {
 
 fn totals(view: &dyn View) -> Step<StatfsChange> {
     let at = view.file_system().system.statfs.addr;
-    Ok(StatfsChange::read(&view.metadata(at, Kind::Dinode)?[Dinode::BYTES..]))
+    Ok(StatfsChange::read(&view.metadata(at, at, Kind::Dinode)?[Dinode::BYTES..]))
 }
 
 /// All blocks that files can have, those that are free, and inodes, as far as this node knows.
@@ -66,8 +93,44 @@ pub fn fold_totals(change: &mut Change<'_>) -> Step<()> {
     let local = change.file_system().accounts.local();
     let all = totals(change)?.plus(local);
     let at = change.file_system().system.statfs.addr;
-    all.write(&mut change.edit_metadata(at, Kind::Dinode)?[Dinode::BYTES..]);
+    all.write(&mut change.edit_metadata(at, at, Kind::Dinode)?[Dinode::BYTES..]);
     let [total, free, dinodes] = [local.total, local.free, local.dinodes].map(i64::wrapping_neg);
     change.totals = change.totals.plus(StatfsChange { total, free, dinodes });
     Ok(())
+}
+
+/// Does both for a node that is gone, whose journal nobody has and is replayed; whether that is done.
+pub fn fold_node(change: &mut Change<'_>, jid: usize) -> Step<bool> {
+    let system = &change.fs.system;
+    let (node, master) = (*system.nodes.get(jid).ok_or(Refused::NotFound)?, system.statfs.addr);
+    let (file, at) = (change.inode(node.quota_change.addr)?, node.statfs_change.addr);
+    let mut blocks = Vec::new();
+    for index in 0..if file.is_stuffed() { 0 } else { file.size.min(CHANGES_BYTES_MAX) / change.geometry().bytes() } {
+        blocks.extend(map::find(change, &file, index)?.block);
+    }
+    let mut left = OWNERS_MAX;
+    for some in blocks.chunks(GATHERED) {
+        gather(change, file.inum.addr, some)?;
+    }
+    for block in blocks {
+        let records = &change.metadata(file.inum.addr, block, Kind::QuotaChange)?[HEADER_BYTES..];
+        let records = records.chunks_exact(QuotaChange::BYTES).map(QuotaChange::read).enumerate();
+        for (place, noted) in records.filter(|(_, noted)| noted.change != 0).collect::<Vec<_>>() {
+            if left == 0 {
+                return Ok(false);
+            }
+            left -= 1;
+            let quota = record(change, noted.owner())?;
+            write(change, noted.owner(), &Quota { value: quota.value.saturating_add(noted.change), ..quota })?;
+            let records = change.edit_headed(file.inum.addr, block, Kind::QuotaChange)?;
+            QuotaChange::default().write(&mut records[place * QuotaChange::BYTES..]);
+        }
+    }
+    let local = StatfsChange::read(&change.metadata(at, at, Kind::Dinode)?[Dinode::BYTES..]);
+    if local != StatfsChange::default() {
+        let all = totals(change)?.plus(local);
+        all.write(&mut change.edit_metadata(master, master, Kind::Dinode)?[Dinode::BYTES..]);
+        StatfsChange::default().write(&mut change.edit_metadata(at, at, Kind::Dinode)?[Dinode::BYTES..]);
+    }
+    Ok(true)
 }

@@ -2,6 +2,8 @@
 
 use gfs2_ondisk::Fault;
 
+use crate::glock::{Glock, Mode};
+
 /// What the user is told.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Refused {
@@ -67,8 +69,10 @@ pub enum Refused {
 /// What has to happen before the operation can be run again, or why it cannot be.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Stop {
-    /// These blocks have to be given to [`crate::FileSystem::load`].
-    Missing(Vec<u64>),
+    /// These blocks of these glocks have to be given to [`crate::FileSystem::load`].
+    Missing(Vec<(Glock, u64)>),
+    /// The first of these has to be given to [`crate::FileSystem::grant`]; the others will be needed soon.
+    Lock(Vec<(Glock, Mode)>),
     /// What was changed has to be committed and brought to its place: the journal has no room, or what is free is so only then.
     Commit,
     /// [`crate::files::go_on`] has to be called until this file is cut: blocks behind its end are still there.

@@ -6,7 +6,7 @@ use gfs2_ondisk::{Disk, Fault, Geometry, Kind};
 use crate::files::{Files, Trouble};
 
 /// Bytes that are read at a time, where they lie together.
-const PIECE_BYTES: usize = 1 << 20;
+pub(crate) const PIECE_BYTES: usize = 1 << 20;
 
 /// Where a journal is.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -17,5 +17,5 @@ mod system;
 pub use encode::{Transaction, needed};
 pub use files::{Files, SYSTEM_BYTES_MAX, Trouble};
 pub use head::{Journal, write_clean};
-pub use replay::{Replayed, replay};
+pub use replay::{Replayed, bring_in, replay};
 pub use system::{Node, System};

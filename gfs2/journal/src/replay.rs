@@ -7,7 +7,7 @@ use gfs2_ondisk::{Dinode, Disk, Fault, Kind, MAGIC, StatfsChange};
 
 use crate::encode::Transaction;
 use crate::files::{Files, Trouble};
-use crate::head::{Journal, write_clean, write_header};
+use crate::head::{Journal, PIECE_BYTES, write_clean, write_header};
 use crate::system::System;
 
 /// What a replay did, counted as the kernel does.
@@ -138,6 +138,31 @@ pub fn replay(
     jid: usize,
     now: (i64, u32),
 ) -> Result<Option<Replayed>, Trouble> {
+    let Some((head, replayed)) = copy(disk, system, journal)? else { return Ok(None) };
+    let head =
+        fold_statfs(disk, system, journal, jid, LogHeader { seconds: now.0, nanoseconds: now.1, ..head })?;
+    write_clean(disk, system.geometry, journal, &head, log::RECOVERY, now)?;
+    Ok(Some(replayed))
+}
+
+/// The same, but that the node's changes of the totals stay in its own file: the file of all may be in use, or live in another journal.
+pub fn bring_in(
+    disk: &mut dyn Disk,
+    system: &System,
+    journal: &Journal,
+    now: (i64, u32),
+) -> Result<Option<Replayed>, Trouble> {
+    let Some((head, replayed)) = copy(disk, system, journal)? else { return Ok(None) };
+    write_clean(disk, system.geometry, journal, &head, log::RECOVERY, now)?;
+    Ok(Some(replayed))
+}
+
+/// Writes what is live to its places; the newest header, unless that is a clean one.
+fn copy(
+    disk: &mut dyn Disk,
+    system: &System,
+    journal: &Journal,
+) -> Result<Option<(LogHeader, Replayed)>, Trouble> {
     let geometry = system.geometry;
     let head = journal.head(disk, geometry)?;
     if head.flags & log::CLEAN != 0 {
@@ -155,17 +180,23 @@ pub fn replay(
             last.insert(target, (distance, is_escaped));
         }
     }
+    // Blocks that follow each other in their places are written together.
+    let (mut first, mut run) = (0, Vec::new());
     for (target, (distance, is_escaped)) in last {
+        if !run.is_empty() && (first + run.len() as u64 / geometry.bytes() != target || run.len() >= PIECE_BYTES) {
+            walk.disk.write(first * geometry.bytes(), &std::mem::take(&mut run))?;
+        }
         let mut block = walk.read(distance)?;
         if is_escaped {
             block[..4].copy_from_slice(&MAGIC.to_be_bytes());
         }
-        walk.disk.write(target * geometry.bytes(), &block)?;
+        first = if run.is_empty() { target } else { first };
+        run.extend(block);
     }
-    let head =
-        fold_statfs(disk, system, journal, jid, LogHeader { seconds: now.0, nanoseconds: now.1, ..head })?;
-    write_clean(disk, geometry, journal, &head, log::RECOVERY, now)?;
-    Ok(Some(replayed))
+    if !run.is_empty() {
+        walk.disk.write(first * geometry.bytes(), &run)?;
+    }
+    Ok(Some((head, replayed)))
 }
 
 /// Gives the node's changes of the totals to all; the newest header has them. Returns the header that is the newest one then.
