@@ -88,7 +88,8 @@ pub fn set_access(change: &mut Change<'_>, at: u64, value: &[u8], loses: u32) ->
         attributes::remove(change, at, ACCESS)?;
     }
     let mode = change.inode(at)?.mode & !0o777 & !loses | acl.permissions();
-    crate::files::set(change, at, &crate::files::Settings { mode: Some(mode), ..Default::default() }).map(drop)
+    crate::files::set(change, at, &crate::files::Settings { mode: Some(mode), ..Default::default() })
+        .map(drop)
 }
 
 /// Has an inode's [`ACCESS`] say what its mode says.

@@ -56,7 +56,9 @@ fn search<T>(
     mut each: impl FnMut(u64, Space, &Entry<'_>) -> Step<Option<T>>,
 ) -> Step<Option<T>> {
     for block in blocks(view, inode)? {
-        for entry in attributes::entries(block, view.metadata(inode.inum.addr, block, Kind::Attributes)?, format(view)) {
+        for entry in
+            attributes::entries(block, view.metadata(inode.inum.addr, block, Kind::Attributes)?, format(view))
+        {
             let entry = entry?;
             let Some(space) = entry.space else { continue };
             let found = each(block, space, &entry)?;
@@ -167,7 +169,8 @@ pub fn set(change: &mut Change<'_>, at: u64, name: &[u8], value: &[u8], expect: 
     if attributes::value_blocks(geometry, name.len(), value.len()) > 0 {
         for part in value.chunks(each) {
             let block = change.provide_metadata(&mut inode, Kind::AttributeData)?;
-            change.edit_headed(inode.inum.addr, block, Kind::AttributeData)?[..part.len()].copy_from_slice(part);
+            change.edit_headed(inode.inum.addr, block, Kind::AttributeData)?[..part.len()]
+                .copy_from_slice(part);
             values.push(block);
         }
     }
@@ -208,7 +211,8 @@ fn place(
     }
     if !inode.has(Flags::EA_INDIRECT) {
         let pointers = change.provide_metadata(inode, Kind::Indirect)?;
-        change.edit_headed(inode.inum.addr, pointers, Kind::Indirect)?[..8].copy_from_slice(&inode.attributes.to_be_bytes());
+        change.edit_headed(inode.inum.addr, pointers, Kind::Indirect)?[..8]
+            .copy_from_slice(&inode.attributes.to_be_bytes());
         inode.attributes = pointers;
         inode.flags |= Flags::EA_INDIRECT;
     }
@@ -224,7 +228,9 @@ pub(crate) fn free_some(change: &mut Change<'_>, inode: &mut Dinode) -> Step<boo
     if let Some(last) = blocks.last().copied() {
         let format = format(change);
         let mut values = Vec::new();
-        for entry in attributes::entries(last, change.metadata(inode.inum.addr, last, Kind::Attributes)?, format) {
+        for entry in
+            attributes::entries(last, change.metadata(inode.inum.addr, last, Kind::Attributes)?, format)
+        {
             values.extend(entry?.blocks().filter(|value| *value != 0));
         }
         for value in values {

@@ -122,7 +122,14 @@ pub fn read(view: &dyn View, at: u64, cookie: u64, wanted: usize) -> Step<Vec<Na
 }
 
 /// Adds the names of some blocks in the order of their hashes.
-fn collect(view: &dyn View, at: u64, blocks: &[u64], start: usize, cookie: u64, names: &mut Vec<Named>) -> Step<()> {
+fn collect(
+    view: &dyn View,
+    at: u64,
+    blocks: &[u64],
+    start: usize,
+    cookie: u64,
+    names: &mut Vec<Named>,
+) -> Step<()> {
     let mut here = Vec::new();
     for block in blocks {
         for entry in dirents::entries(*block, view.block(at, *block)?, start) {

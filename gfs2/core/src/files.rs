@@ -167,7 +167,12 @@ pub(crate) fn write_bytes(
             (Payload::Table, true) => change.make(inode.inum.addr, place.block, Kind::Table)?,
             (Payload::Table, false) => change.edit_metadata(inode.inum.addr, place.block, Kind::Table)?,
             (_, true) => {
-                change.make_with(inode.inum.addr, place.block, vec![0; geometry.block_bytes], Class::Content)?;
+                change.make_with(
+                    inode.inum.addr,
+                    place.block,
+                    vec![0; geometry.block_bytes],
+                    Class::Content,
+                )?;
                 change.edit(inode.inum.addr, place.block, Class::Content)?
             }
             (_, false) => change.edit(inode.inum.addr, place.block, Class::Content)?,
@@ -218,7 +223,8 @@ pub fn write_from(
     let geometry = change.geometry();
     let most = BLOCKS_MAX as usize / 4 * geometry.block_bytes;
     // A change has a part of the journal.
-    let most = if inode.has(Flags::JDATA) { most.min(change.fs.log.len() / 8 * geometry.block_bytes) } else { most };
+    let most =
+        if inode.has(Flags::JDATA) { most.min(change.fs.log.len() / 8 * geometry.block_bytes) } else { most };
     let mut len = len.min(most);
     let end =
         offset.checked_add(len as u64).filter(|end| *end <= i64::MAX as u64).ok_or(Refused::TooLarge)?;

@@ -43,7 +43,8 @@ const AHEAD: u32 = 32;
 
 impl Groups {
     pub fn new(groups: &[Index], jid: usize, journals: usize) -> Self {
-        let list: Vec<_> = groups.iter().map(|index| Known { index: *index, free: None, held: 0, lost: 0 }).collect();
+        let list: Vec<_> =
+            groups.iter().map(|index| Known { index: *index, free: None, held: 0, lost: 0 }).collect();
         // The first groups are those of the journals, and full.
         let first = if list.len() >= 2 * journals { journals } else { 0 };
         let begin = |jid: usize| first + (list.len() - first) * jid / journals.max(1);
@@ -293,8 +294,11 @@ impl Change<'_> {
     pub(crate) fn allocate_inode(&mut self, parent: &Dinode, is_directory: bool) -> Step<(u64, u64)> {
         let root = self.fs.system.superblock.root.addr;
         let is_top = parent.inum.addr == root || parent.has(Flags::TOP_DIRECTORY);
-        let goal =
-            if is_directory && is_top { self.spread(parent)? } else { parent.goal_data.max(parent.inum.addr) };
+        let goal = if is_directory && is_top {
+            self.spread(parent)?
+        } else {
+            parent.goal_data.max(parent.inum.addr)
+        };
         let (index, at, _) = self.find(goal, 1)?;
         if self.fs.right(Glock::Inode(at)) != Some(Mode::Exclusive) {
             let (_, _, count) = self.find(at, AHEAD)?;

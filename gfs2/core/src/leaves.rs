@@ -130,7 +130,11 @@ impl Change<'_> {
             }
         }
         leaves.retain(|(leaf, ..)| *leaf != 0);
-        gather(self, inode.inum.addr, &leaves.iter().take(LEAVES_MAX).map(|(leaf, ..)| *leaf).collect::<Vec<_>>())?;
+        gather(
+            self,
+            inode.inum.addr,
+            &leaves.iter().take(LEAVES_MAX).map(|(leaf, ..)| *leaf).collect::<Vec<_>>(),
+        )?;
         for (leaf, place, count) in leaves.iter().take(LEAVES_MAX) {
             if self.is_large() {
                 return Ok(false);

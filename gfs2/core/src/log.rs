@@ -209,7 +209,8 @@ impl FileSystem {
         let tail = log.commits.values().next().map_or(first, |(first, _)| *first);
         log.number += 1;
         let is_empty = log.head == first;
-        let settled = log.commits.keys().next().map_or(log.number - u64::from(!is_empty), |oldest| oldest - 1);
+        let settled =
+            log.commits.keys().next().map_or(log.number - u64::from(!is_empty), |oldest| oldest - 1);
         let revokes = transaction.revokes;
         log.under_way = Some(UnderWay { number: log.number, first, tail, settled, revokes });
         Some(Commit { blocks, header: self.header(now, why, tail) })
@@ -248,7 +249,9 @@ impl FileSystem {
 
     /// The commit that is under way is on the medium.
     pub fn committed(&mut self) {
-        let Some(UnderWay { number, first, tail, settled, revokes }) = self.log.under_way.take() else { return };
+        let Some(UnderWay { number, first, tail, settled, revokes }) = self.log.under_way.take() else {
+            return;
+        };
         let committing = std::mem::take(&mut self.store.committing);
         if !committing.is_empty() {
             self.log.commits.insert(number, (first, committing.len()));

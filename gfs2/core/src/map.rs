@@ -231,8 +231,10 @@ impl Change<'_> {
         let (kind, start) =
             if is_top { (Kind::Dinode, Dinode::BYTES) } else { (Kind::Indirect, HEADER_BYTES) };
         let span = span(geometry, level);
-        let pointers: Vec<u64> =
-            self.metadata(inode.inum.addr, at, kind)?[start..].chunks_exact(8).map(|p| pointer(p, 0)).collect();
+        let pointers: Vec<u64> = self.metadata(inode.inum.addr, at, kind)?[start..]
+            .chunks_exact(8)
+            .map(|p| pointer(p, 0))
+            .collect();
         let from = (range.start.saturating_sub(first) / span).min(pointers.len() as u64) as usize;
         let to = range.end.saturating_sub(first).div_ceil(span).min(pointers.len() as u64) as usize;
         if level > 0 {

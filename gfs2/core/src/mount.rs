@@ -39,7 +39,14 @@ pub struct Options {
 impl Default for Options {
     fn default() -> Self {
         let quotas = Quotas::default();
-        Options { jid: 0, is_first: true, is_shared: false, is_read_only: false, quotas, cached_bytes: 64 << 20 }
+        Options {
+            jid: 0,
+            is_first: true,
+            is_shared: false,
+            is_read_only: false,
+            quotas,
+            cached_bytes: 64 << 20,
+        }
     }
 }
 
@@ -132,7 +139,12 @@ impl FileSystem {
             changes.push((at, files.block(at).map_err(Trouble::from)?));
         }
         let accounts = Accounts::new(geometry, (node.statfs_change.addr, Arc::from(statfs)), &changes);
-        Ok(FileSystem { log: Log::new(journal, last), accounts, options, ..FileSystem::watch(system, options) })
+        Ok(FileSystem {
+            log: Log::new(journal, last),
+            accounts,
+            options,
+            ..FileSystem::watch(system, options)
+        })
     }
 
     /// For who only reads, and has no journal.

@@ -105,7 +105,9 @@ pub fn fold_node(change: &mut Change<'_>, jid: usize) -> Step<bool> {
     let (node, master) = (*system.nodes.get(jid).ok_or(Refused::NotFound)?, system.statfs.addr);
     let (file, at) = (change.inode(node.quota_change.addr)?, node.statfs_change.addr);
     let mut blocks = Vec::new();
-    for index in 0..if file.is_stuffed() { 0 } else { file.size.min(CHANGES_BYTES_MAX) / change.geometry().bytes() } {
+    for index in
+        0..if file.is_stuffed() { 0 } else { file.size.min(CHANGES_BYTES_MAX) / change.geometry().bytes() }
+    {
         blocks.extend(map::find(change, &file, index)?.block);
     }
     let mut left = OWNERS_MAX;
@@ -121,7 +123,11 @@ pub fn fold_node(change: &mut Change<'_>, jid: usize) -> Step<bool> {
             }
             left -= 1;
             let quota = record(change, noted.owner())?;
-            write(change, noted.owner(), &Quota { value: quota.value.saturating_add(noted.change), ..quota })?;
+            write(
+                change,
+                noted.owner(),
+                &Quota { value: quota.value.saturating_add(noted.change), ..quota },
+            )?;
             let records = change.edit_headed(file.inum.addr, block, Kind::QuotaChange)?;
             QuotaChange::default().write(&mut records[place * QuotaChange::BYTES..]);
         }

@@ -183,7 +183,9 @@ fn copy(
     // Blocks that follow each other in their places are written together.
     let (mut first, mut run) = (0, Vec::new());
     for (target, (distance, is_escaped)) in last {
-        if !run.is_empty() && (first + run.len() as u64 / geometry.bytes() != target || run.len() >= PIECE_BYTES) {
+        if !run.is_empty()
+            && (first + run.len() as u64 / geometry.bytes() != target || run.len() >= PIECE_BYTES)
+        {
             walk.disk.write(first * geometry.bytes(), &std::mem::take(&mut run))?;
         }
         let mut block = walk.read(distance)?;

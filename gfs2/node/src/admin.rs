@@ -1,0 +1,178 @@
+//! What admins do to a mounted file system.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use gfs2_core::{Change, Glock, Mode, Quotas, Refused, View, directory, grow, quota};
+use gfs2_ondisk::{Owner, Quota, Type};
+
+use crate::glocks::Pins;
+use crate::known::FileId;
+use crate::node::{Doer, Error, Node};
+use crate::tasks::Topic;
+
+/// Names that are read at a time where all files are counted.
+const COUNTED: usize = 256;
+
+impl Node {
+    /// Returns when the disk is as after an unmount on all nodes, and stays so until [`Node::thaw`]. Who changes anything waits.
+    pub async fn freeze(&self) -> Result<(), Error> {
+        self.writable()?;
+        if self.is_frozen.get() {
+            return Err(Error::Other("it is frozen already; `gfs2_tool unfreeze` thaws it".into()));
+        }
+        self.fold_sums().await?;
+        self.is_frozen.set(true);
+        self.fs.borrow_mut().freeze(true);
+        self.clean_journal().await?;
+        if self.is_shared() {
+            self.acquire(&mut Pins::new(self), &[(Glock::Freeze, Mode::Exclusive)], None).await?;
+            self.entry(Glock::Freeze, |entry| entry.is_kept = self.is_frozen.get());
+        }
+        Ok(())
+    }
+
+    /// Ends a freeze of this node's; whether there was one.
+    pub fn thaw(&self) -> bool {
+        self.fs.borrow_mut().freeze(false);
+        if self.is_shared() {
+            self.entry(Glock::Freeze, |entry| entry.is_kept = false);
+        }
+        self.tasks.wake(Topic::Glock(Glock::Freeze));
+        self.tasks.wake(Topic::State);
+        self.is_frozen.replace(false)
+    }
+
+    fn writable(&self) -> Result<(), Error> {
+        if self.settings.is_read_only { Err(Refused::ReadOnly.into()) } else { self.alive() }
+    }
+
+    /// Does `work` so that other nodes use nothing new before they have read again what the file system is made of.
+    async fn rebuilding<T>(&self, work: impl Future<Output = Result<T, Error>>) -> Result<T, Error> {
+        self.writable()?;
+        let whole = async {
+            self.roll_call().await?;
+            self.until(Topic::State, || !self.recovery.borrow().bars() && !self.recovery.borrow().grows)
+                .await?;
+            self.recovery.borrow_mut().grows = true;
+            let done = work.await;
+            let settled = self.settle_all().await;
+            self.recovery.borrow_mut().grows = false;
+            self.tasks.wake(Topic::State);
+            settled?;
+            let system = self.job(gfs2_journal::System::find).await??;
+            self.fs.borrow_mut().adopt(&system);
+            done
+        };
+        self.controlling(whole).await
+    }
+
+    /// Gives the file system the first `blocks` blocks of its device; how many it had before, and has now. `tell` hears where it ends so far.
+    pub async fn grow(&self, blocks: u64, mut tell: impl FnMut(u64)) -> Result<(u64, u64), Error> {
+        let end = || self.fs.borrow().system().groups.last().map_or(0, |last| last.end());
+        let work = async {
+            let before = end();
+            while !self.attempt(Doer::OWN, |fs| fs.grow(self.host.time(), blocks)).await? {
+                self.changed();
+                tell(end());
+            }
+            Ok((before, end()))
+        };
+        let grown = self.rebuilding(work).await?;
+        self.fold_sums().await.map(|()| grown)
+    }
+
+    /// Adds a journal of so many bytes; its number.
+    pub async fn add_journal(&self, bytes: u64) -> Result<usize, Error> {
+        let work = async {
+            self.until_done(Doer::OWN, grow::clear_away).await?;
+            self.change(Doer::OWN, grow::begin_journal).await?;
+            self.until_done(Doer::OWN, |change| grow::fill_journal(change, bytes)).await?;
+            self.change(Doer::OWN, grow::finish_journal).await
+        };
+        let added = async {
+            let added = work.await;
+            if added.is_err() {
+                self.until_done(Doer::OWN, grow::clear_away).await?;
+            }
+            added
+        };
+        self.rebuilding(added).await
+    }
+
+    /// Bytes of each journal.
+    pub async fn journals(&self) -> Result<Vec<u64>, Error> {
+        self.look(|view| {
+            view.file_system().system().journals.iter().map(|j| Ok(view.inode(j.addr)?.size)).collect()
+        })
+        .await
+    }
+
+    /// What an owner has and may have, in blocks.
+    pub async fn quota(&self, owner: Owner) -> Result<Quota, Error> {
+        self.look(|view| quota::of(view, owner)).await
+    }
+
+    /// The same for all that have anything.
+    pub async fn quotas(&self) -> Result<BTreeMap<Owner, Quota>, Error> {
+        self.fold_sums().await?;
+        let (mut all, mut next) = (BTreeMap::new(), Some(0));
+        while let Some(from) = next {
+            let (found, more) = self.look(|view| quota::list(view, from)).await?;
+            all.extend(found);
+            next = more;
+        }
+        Ok(all)
+    }
+
+    /// Changes an owner's limit, the level of its warning, or what it is said to have.
+    pub async fn set_quota(&self, owner: Owner, [limit, warn, value]: [Option<u64>; 3]) -> Result<(), Error> {
+        self.writable()?;
+        let set = |change: &mut Change<'_>| {
+            let old = quota::of(change, owner)?;
+            quota::set(change, owner, limit.unwrap_or(old.limit), warn.unwrap_or(old.warn))?;
+            value.map_or(Ok(()), |value| quota::set_value(change, owner, value as i64))
+        };
+        self.change(Doer::OWN, set).await?;
+        self.commit().await
+    }
+
+    /// What quotas do on this node from now on.
+    pub fn set_quotas(&self, quotas: Quotas) {
+        self.fs.borrow_mut().set_quotas(quotas);
+    }
+
+    /// Counts the blocks of all files that have a name, by their owners. It is exact where nobody changes anything meanwhile.
+    pub async fn usage(&self) -> Result<BTreeMap<Owner, u64>, Error> {
+        let (mut usage, mut seen) = (BTreeMap::new(), BTreeSet::new());
+        let mut count = |inode: &gfs2_ondisk::Dinode| {
+            let is_new = inode.links < 2 || seen.insert(inode.inum.addr);
+            for owner in [Owner::User(inode.uid), Owner::Group(inode.gid)].into_iter().filter(|_| is_new) {
+                *usage.entry(owner).or_default() += inode.blocks;
+            }
+            is_new
+        };
+        count(&self.stat(self.root()).await?);
+        let mut directories = vec![(self.root(), 0)];
+        while let Some((at, cookie)) = directories.pop() {
+            let names = match self.list(at, cookie, COUNTED, true).await {
+                Err(Error::Refused(Refused::Stale)) => continue,
+                names => names?,
+            };
+            directories.extend(names.last().map(|(last, _)| (at, last.cookie)));
+            for (named, inode) in names.iter().filter(|(named, _)| named.name != b"." && named.name != b"..")
+            {
+                let find = |view: &dyn View| {
+                    self.inode(view, at)?;
+                    directory::lookup(view, at.block(), &named.name)?
+                        .map(|(inum, _)| view.inode(inum.addr))
+                        .transpose()
+                };
+                let inode = if inode.is_some() { *inode } else { self.look(find).await? };
+                if inode.as_ref().is_some_and(&mut count) && named.kind == Type::Directory {
+                    directories.push((FileId::of(named.inum), 0));
+                }
+            }
+        }
+        Ok(usage)
+    }
+}

@@ -1,0 +1,226 @@
+//! Content of files on its way to and from the disk, in the order in which its operations ran.
+
+use std::collections::BTreeMap;
+use std::ops::{Deref, Range};
+use std::sync::Arc;
+
+use block::{Buf, Bufs, Op, Request};
+use gfs2_core::files::{From as Place, Piece};
+use gfs2_core::{Put, Source};
+
+use crate::node::{Error, Node};
+use crate::tasks::Topic;
+
+/// A piece of what was read.
+#[derive(Debug)]
+pub enum Chunk {
+    /// From the disk, or a hole.
+    Read(Buf),
+    /// These bytes of a block in memory.
+    Cached(Arc<[u8]>, Range<usize>),
+}
+
+impl Deref for Chunk {
+    type Target = [u8];
+
+    fn deref(&self) -> &[u8] {
+        match self {
+            Chunk::Read(buf) => buf,
+            Chunk::Cached(block, range) => &block[range.clone()],
+        }
+    }
+}
+
+/// The bytes of the disk that operations are at, by their turns; and whether they write.
+#[derive(Debug, Default)]
+pub(crate) struct Spans {
+    next: u64,
+    all: BTreeMap<u64, (Vec<Range<u64>>, bool)>,
+}
+
+impl Spans {
+    fn is_free(&self, turn: u64) -> bool {
+        let Some((own, writes)) = self.all.get(&turn) else { return true };
+        let meets = |other: &Range<u64>| own.iter().any(|own| own.start < other.end && other.start < own.end);
+        !self.all.range(..turn).any(|(_, (other, also))| (*writes || *also) && other.iter().any(meets))
+    }
+}
+
+/// Whole sectors that one request writes, and what goes there, in order.
+struct Run {
+    span: Range<u64>,
+    puts: Vec<Put>,
+}
+
+fn len(put: &Put) -> u64 {
+    match &put.source {
+        Source::Given(range) => range.len() as u64,
+        Source::Zeroes(len) => *len,
+        Source::Bytes(bytes) => bytes.len() as u64,
+    }
+}
+
+/// Copies from buffers that follow each other.
+pub(crate) fn copy_out(bufs: &Bufs, mut from: usize, mut to: &mut [u8]) {
+    for buf in bufs {
+        let there = buf.get(from..).unwrap_or_default();
+        let (now, rest) = to.split_at_mut(there.len().min(to.len()));
+        now.copy_from_slice(&there[..now.len()]);
+        (from, to) = (from.saturating_sub(buf.len()), rest);
+    }
+}
+
+impl Run {
+    /// Whether nothing stays of what the disk has there.
+    fn covers(&self, sector: &Range<u64>) -> bool {
+        let mut spans: Vec<_> = self.puts.iter().map(|put| put.at..put.at + len(put)).collect();
+        spans.sort_by_key(|span| span.start);
+        let reach =
+            spans.iter().fold(sector.start, |at, span| if span.start <= at { at.max(span.end) } else { at });
+        reach >= sector.end
+    }
+}
+
+impl Node {
+    fn sectors(&self, at: u64, len: u64) -> Range<u64> {
+        at / self.sector * self.sector..(at + len).next_multiple_of(self.sector)
+    }
+
+    /// Does `work` when all that came before is done with these bytes.
+    async fn in_turn<T>(&self, spans: Vec<Range<u64>>, writes: bool, work: impl Future<Output = T>) -> T {
+        let turn = {
+            let all = &mut *self.spans.borrow_mut();
+            all.next += 1;
+            all.all.insert(all.next, (spans, writes));
+            all.next
+        };
+        self.wait(Topic::Content, || self.spans.borrow().is_free(turn)).await;
+        let value = work.await;
+        self.spans.borrow_mut().all.remove(&turn);
+        self.tasks.wake(Topic::Content);
+        value
+    }
+
+    /// Returns when the disk has done with all content of the operations that have run so far.
+    pub(crate) async fn content_done(&self) -> Result<(), Error> {
+        let last = self.spans.borrow().next;
+        self.until(Topic::Content, || self.spans.borrow().all.range(..=last).next().is_none()).await
+    }
+
+    /// Fetches what a read has found.
+    pub(crate) async fn fetch(&self, pieces: Vec<Piece>) -> Result<Vec<Chunk>, Error> {
+        let on_disk = |piece: &Piece| match piece.from {
+            Place::Disk(at) => Some(self.sectors(at, piece.len)),
+            _ => None,
+        };
+        let spans: Vec<Range<u64>> = pieces.iter().filter_map(on_disk).collect();
+        let mut read = Vec::new();
+        if !spans.is_empty() {
+            let requests =
+                spans.iter().map(|span| self.read_request(span.start, (span.end - span.start) as usize));
+            let requests = requests.collect();
+            read = self.in_turn(spans, false, self.perform(requests)).await?;
+        }
+        let mut read = read.into_iter().filter_map(|mut request| request.bufs.pop());
+        let chunk = |Piece { len, from }| match from {
+            Place::Zeroes => Some(Chunk::Read(self.pool.get_zeroed(len as usize))),
+            Place::Memory(block, from) => Some(Chunk::Cached(block, from..from + len as usize)),
+            Place::Disk(at) => read.next().map(|mut buf| {
+                let within = (at % self.sector) as usize;
+                buf.narrow(within..within + len as usize);
+                Chunk::Read(buf)
+            }),
+        };
+        Ok(pieces.into_iter().filter_map(chunk).collect())
+    }
+
+    fn runs(&self, puts: Vec<Put>) -> Vec<Run> {
+        let mut puts: Vec<(usize, Put)> = puts.into_iter().enumerate().collect();
+        puts.sort_by_key(|(_, put)| put.at);
+        let mut runs: Vec<(Range<u64>, Vec<(usize, Put)>)> = Vec::new();
+        for (order, put) in puts {
+            let span = self.sectors(put.at, len(&put));
+            match runs.last_mut().filter(|(last, _)| span.start <= last.end) {
+                Some((last, puts)) => {
+                    last.end = last.end.max(span.end);
+                    puts.push((order, put));
+                }
+                None => runs.push((span, vec![(order, put)])),
+            }
+        }
+        let run = |(span, mut puts): (Range<u64>, Vec<(usize, Put)>)| {
+            puts.sort_by_key(|(order, _)| *order);
+            Run { span, puts: puts.into_iter().map(|(_, put)| put).collect() }
+        };
+        runs.into_iter().map(run).collect()
+    }
+
+    /// Writes what a change has said. `given` is taken where all of it goes in one piece.
+    pub(crate) async fn put(&self, puts: Vec<Put>, given: &mut Bufs, is_new: bool) -> Result<(), Error> {
+        if puts.is_empty() {
+            return Ok(());
+        }
+        let runs = self.runs(puts);
+        let spans = runs.iter().map(|run| run.span.clone()).collect();
+        let work = async {
+            let written = self.write_runs(runs, given).await;
+            if let (Err(Error::Io(e)), true) = (&written, is_new) {
+                // No commit may give a file blocks that have what somebody else left there.
+                self.withdraw(&format!("content cannot be written to new blocks: {e}"));
+            }
+            written
+        };
+        self.in_turn(spans, true, work).await
+    }
+
+    async fn write_runs(&self, runs: Vec<Run>, given: &mut Bufs) -> Result<(), Error> {
+        let all: usize = given.iter().map(|buf| buf.len()).sum();
+        let is_aligned = given.iter().all(|buf| (buf.view().start | buf.len()) % self.sector as usize == 0);
+        let (mut requests, is_one) = (Vec::new(), runs.len() == 1);
+        for run in runs {
+            let (at, bytes) = (run.span.start, run.span.end - run.span.start);
+            requests.push(match &run.puts[..] {
+                [Put { source: Source::Zeroes(len), .. }] if *len == bytes => {
+                    Request::new(Op::WriteZeroes { unmap: false }, at, bytes)
+                }
+                [Put { source: Source::Given(range), .. }]
+                    if is_one && is_aligned && range.len() == all && all as u64 == bytes =>
+                {
+                    Request::write(at, std::mem::take(given), false)
+                }
+                _ => Request::write(at, std::iter::once(self.compose(&run, given).await?).collect(), false),
+            });
+        }
+        self.perform(requests).await.map(drop)
+    }
+
+    /// All that a run is to be, with what stays around and between its puts.
+    async fn compose(&self, run: &Run, given: &Bufs) -> Result<Buf, Error> {
+        let mut buf = self.pool.get((run.span.end - run.span.start) as usize);
+        let ends = run.puts.iter().flat_map(|put| [put.at, put.at + len(put)]);
+        let mut edges: Vec<_> =
+            ends.filter(|at| at % self.sector != 0).map(|at| self.sectors(at, 1)).collect();
+        edges.sort_by_key(|edge| edge.start);
+        edges.dedup();
+        edges.retain(|edge| !run.covers(edge));
+        if !edges.is_empty() {
+            let requests = edges.iter().map(|edge| self.read_request(edge.start, self.sector as usize));
+            for read in self.perform(requests.collect()).await? {
+                copy_out(
+                    &read.bufs,
+                    0,
+                    &mut buf[(read.offset - run.span.start) as usize..][..read.len as usize],
+                );
+            }
+        }
+        for put in &run.puts {
+            let to = &mut buf[(put.at - run.span.start) as usize..][..len(put) as usize];
+            match &put.source {
+                Source::Given(range) => copy_out(given, range.start, to),
+                Source::Zeroes(_) => to.fill(0),
+                Source::Bytes(bytes) => to.copy_from_slice(bytes),
+            }
+        }
+        Ok(buf)
+    }
+}

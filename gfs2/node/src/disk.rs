@@ -1,0 +1,155 @@
+//! Requests to the disk, and jobs on it.
+
+use std::cell::{Cell, RefCell};
+use std::rc::Rc;
+use std::sync::{Arc, Mutex, PoisonError};
+
+use block::{Buf, Complete, Request};
+use gfs2_core::{Glock, Map, Write};
+use gfs2_ondisk::Disk;
+
+use crate::node::{Error, Node};
+use crate::tasks::{Tasks, Topic};
+
+/// Bytes of blocks that follow each other and go in one request.
+const RUN_BYTES_MAX: usize = 1 << 20;
+/// Requests for metadata that one task has with the disk at a time.
+const DEPTH: usize = 64;
+
+/// What has come back.
+pub(crate) struct Returns {
+    tasks: Rc<Tasks>,
+    ended: RefCell<Map<u64, Option<Request>>>,
+    /// Requests and jobs that have not.
+    pub out: Cell<usize>,
+}
+
+impl Returns {
+    pub fn new(tasks: Rc<Tasks>) -> Returns {
+        Returns { tasks, ended: RefCell::default(), out: Cell::new(0) }
+    }
+
+    pub fn end(&self, number: u64, request: Option<Request>) {
+        self.ended.borrow_mut().insert(number, request);
+        self.out.set(self.out.get() - 1);
+        self.tasks.wake(Topic::Number(number));
+        if self.out.get() == 0 {
+            self.tasks.wake(Topic::Number(0));
+        }
+    }
+}
+
+impl Complete for Returns {
+    fn complete(&self, token: u64, request: Request) {
+        self.end(token, Some(request));
+    }
+}
+
+impl Node {
+    fn begin_one(&self) -> u64 {
+        self.returns.out.set(self.returns.out.get() + 1);
+        self.number()
+    }
+
+    async fn end_of(&self, number: u64) -> Option<Request> {
+        self.wait(Topic::Number(number), || self.returns.ended.borrow().contains_key(&number)).await;
+        self.returns.ended.borrow_mut().remove(&number).flatten()
+    }
+
+    /// Has the disk do all of these side by side; returns when it has none of them any more.
+    pub(crate) async fn perform(&self, requests: Vec<Request>) -> Result<Vec<Request>, Error> {
+        self.acting().await?;
+        let submit = |mut request: Request| {
+            let number = self.begin_one();
+            request.push_frame(Rc::clone(&self.returns) as Rc<dyn Complete>, number);
+            self.channel.submit(request);
+            number
+        };
+        let numbers: Vec<u64> = requests.into_iter().map(submit).collect();
+        let mut done = Vec::with_capacity(numbers.len());
+        for number in numbers {
+            done.extend(self.end_of(number).await);
+        }
+        done.iter().try_for_each(|request| request.result)?;
+        self.alive().map(|()| done)
+    }
+
+    pub(crate) async fn flush(&self) -> Result<(), Error> {
+        self.perform(vec![Request::flush()]).await.map(drop)
+    }
+
+    pub(crate) fn read_request(&self, at: u64, len: usize) -> Request {
+        Request::read(at, std::iter::once(self.pool.get(len)).collect())
+    }
+
+    fn block_bytes(&self) -> usize {
+        self.fs.borrow().system().geometry.block_bytes
+    }
+
+    /// Reads blocks into the cache, or waits for who does.
+    pub(crate) async fn load(&self, blocks: &[(Glock, u64)]) -> Result<(), Error> {
+        let bytes = self.block_bytes();
+        let is_new = |(owner, at): &&(Glock, u64)| self.fs.borrow_mut().expect(*owner, *at);
+        let mut own: Vec<u64> = blocks.iter().filter(is_new).map(|(_, at)| *at).collect();
+        own.sort_unstable();
+        self.counts.borrow_mut().blocks_read += own.len() as u64;
+        let runs = own.chunk_by(|a, b| a + 1 == *b).flat_map(|run| run.chunks(RUN_BYTES_MAX / bytes));
+        let mut result = Ok(());
+        for runs in runs.collect::<Vec<_>>().chunks(DEPTH) {
+            let requests = runs.iter().map(|run| self.read_request(run[0] * bytes as u64, run.len() * bytes));
+            let read = self.perform(requests.collect()).await.unwrap_or_else(|e| {
+                result = Err(e);
+                Vec::new()
+            });
+            for (number, run) in runs.iter().enumerate() {
+                let all = read.get(number).and_then(|request| request.bufs.first());
+                for (place, at) in run.iter().enumerate() {
+                    self.fs.borrow_mut().load(*at, all.map(|all| all[place * bytes..][..bytes].into()));
+                    self.tasks.wake(Topic::Block(*at));
+                }
+            }
+        }
+        result?;
+        for (_, at) in blocks {
+            self.until(Topic::Block(*at), || !self.fs.borrow().is_expected(*at)).await?;
+        }
+        Ok(())
+    }
+
+    /// Writes blocks; with `fua`, to the medium.
+    pub(crate) async fn write_blocks(&self, writes: &[Write], fua: bool) -> Result<(), Error> {
+        let bytes = self.block_bytes();
+        let runs =
+            writes.chunk_by(|a, b| a.block + 1 == b.block).flat_map(|run| run.chunks(RUN_BYTES_MAX / bytes));
+        for runs in runs.collect::<Vec<_>>().chunks(DEPTH) {
+            let request = |run: &&[Write]| {
+                let mut buf: Buf = self.pool.get(run.len() * bytes);
+                buf.chunks_exact_mut(bytes)
+                    .zip(*run)
+                    .for_each(|(to, write)| to.copy_from_slice(&write.bytes));
+                Request::write(run[0].block * bytes as u64, std::iter::once(buf).collect(), fua)
+            };
+            self.perform(runs.iter().map(request).collect()).await?;
+        }
+        Ok(())
+    }
+
+    /// Runs work that waits for the disk.
+    pub(crate) async fn job<T: Send + 'static>(
+        &self,
+        work: impl FnOnce(&mut dyn Disk) -> T + Send + 'static,
+    ) -> Result<T, Error> {
+        self.acting().await?;
+        let (number, result) = (self.begin_one(), Arc::new(Mutex::new(None)));
+        let theirs = Arc::clone(&result);
+        let job = move |disk: &mut dyn Disk| {
+            let value = work(disk);
+            *theirs.lock().unwrap_or_else(PoisonError::into_inner) = Some(value);
+        };
+        self.host.start(number, Box::new(job));
+        self.end_of(number).await;
+        self.alive()?;
+        let value = result.lock().unwrap_or_else(PoisonError::into_inner).take();
+        value.ok_or_else(|| Error::Other("the device cannot be opened once more; the log says why".into()))
+    }
+}

@@ -1,0 +1,314 @@
+//! The glocks that this node has or waits for, and how it gets them.
+//!
+//! One that was granted stays until another node wants it, or until there are too many.
+
+use std::time::Duration;
+
+use base::Mono;
+use gfs2_core::{FileSystem, Glock, Map, Mode, Step};
+
+use crate::host::{Level, Value, Wish};
+use crate::node::{Error, Node};
+use crate::rules::{Rule, holds};
+use crate::tasks::Topic;
+
+/// A wait that is told in the log.
+const LONG: Duration = Duration::from_secs(10);
+
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Entry {
+    /// At the lock manager.
+    pub held: Option<Mode>,
+    /// Operations may use it: no journal has anything of it to replay.
+    pub is_usable: bool,
+    /// What was asked for and is not answered, and since when.
+    pub asked: Option<(Mode, Mono)>,
+    /// What another node waits for.
+    pub wanted: Option<Mode>,
+    /// A task sees to that.
+    pub has_task: bool,
+    /// Its time is over: who has not begun waits for the next turn.
+    pub is_due: bool,
+    /// The kernel is writing its file's pages for the last time.
+    pub launders: bool,
+    /// It stays, whoever wants it.
+    pub is_kept: bool,
+    /// Operations that have it, and wait for something else.
+    pub pins: u32,
+    /// Those that wait for it.
+    pub waiters: u32,
+    /// Wishes to drop it that are not answered.
+    pub drops: u32,
+    /// Since when it is held.
+    pub since: Mono,
+    /// For how long it stays at least: twice what it took to give it up.
+    pub hold: Duration,
+    /// How often it went to another node, and when last.
+    pub moves: (u32, Mono),
+    /// Until when the kernel may go by names of its directory.
+    pub leased: Mono,
+    pub value: Option<Value>,
+    /// Another one where its inode may have been freed.
+    pub era: u64,
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct Glocks {
+    pub all: Map<Glock, Entry>,
+    /// Some are being dropped, since there are too many.
+    pub shrinks: bool,
+}
+
+/// Whether it stays after its use, until somebody else wants it. Others are taken and given up by who needs them.
+pub(crate) fn is_cached(glock: Glock) -> bool {
+    matches!(glock, Glock::Inode(_) | Glock::Group(_) | Glock::Freeze | Glock::Ranges(_))
+}
+
+/// Glocks that one operation has while it waits for more. They go all the same where that takes long.
+pub(crate) struct Pins<'a> {
+    node: &'a Node,
+    all: Vec<Glock>,
+}
+
+impl<'a> Pins<'a> {
+    pub fn new(node: &'a Node) -> Self {
+        Pins { node, all: Vec::new() }
+    }
+
+    pub fn add(&mut self, glock: Glock) {
+        let mut glocks = self.node.glocks.borrow_mut();
+        if let Some(entry) = glocks.all.get_mut(&glock).filter(|e| !e.is_due && !self.all.contains(&glock)) {
+            entry.pins += 1;
+            self.all.push(glock);
+        }
+    }
+
+    /// Lets go of `first` and of those behind it in the order of all.
+    fn keep_before(&mut self, first: Glock) {
+        for glock in self.all.extract_if(.., |glock| *glock >= first) {
+            if self.node.with(glock, |entry| entry.pins -= 1, |entry| entry.has_task) {
+                self.node.tasks.wake(Topic::Glock(glock));
+            }
+        }
+    }
+
+    pub fn clear(&mut self) {
+        self.keep_before(Glock::Control);
+    }
+}
+
+impl Drop for Pins<'_> {
+    fn drop(&mut self) {
+        self.clear();
+    }
+}
+
+impl Node {
+    /// Changes a glock's entry.
+    pub(crate) fn entry<T>(&self, glock: Glock, change: impl FnOnce(&mut Entry) -> T) -> T {
+        change(self.glocks.borrow_mut().all.entry(glock).or_default())
+    }
+
+    fn with<T>(&self, glock: Glock, change: impl FnOnce(&mut Entry), look: impl FnOnce(&Entry) -> T) -> T {
+        self.entry(glock, |entry| {
+            change(entry);
+            look(entry)
+        })
+    }
+
+    /// Looks at one, which need not be there.
+    pub(crate) fn peek<T>(&self, glock: Glock, look: impl FnOnce(&Entry) -> T) -> T {
+        match self.glocks.borrow().all.get(&glock) {
+            Some(entry) => look(entry),
+            None => look(&Entry::default()),
+        }
+    }
+
+    fn ask(&self, glock: Glock, mode: Mode, wish: fn(Glock, Mode) -> Wish) {
+        self.entry(glock, |entry| entry.asked = Some((mode, self.host.now())));
+        self.counts.borrow_mut().requests += 1;
+        self.host.ask(wish(glock, mode));
+    }
+
+    /// Asks for a glock unless that is done or has to wait; whether operations have it.
+    pub(crate) fn request(&self, glock: Glock, mode: Mode) -> bool {
+        let Entry { held, asked, is_usable, is_due, .. } = self.peek(glock, Entry::clone);
+        if held < Some(mode) && asked.is_none() && !is_due {
+            // Two nodes that waited with a shared glock for more would wait for each other.
+            self.ask(glock, mode, if held.is_some() { Wish::Try } else { Wish::Get });
+        }
+        held >= Some(mode) && is_usable && !is_due
+    }
+
+    /// Waits for the first of these glocks, and asks for the others that this node has nothing of.
+    pub(crate) async fn acquire(
+        &self,
+        pins: &mut Pins<'_>,
+        glocks: &[(Glock, Mode)],
+        launders: Option<Glock>,
+    ) -> Result<(), Error> {
+        let Some(&(glock, mode)) = glocks.first() else { return Ok(()) };
+        pins.keep_before(glock);
+        self.request(glock, mode);
+        for (more, mode) in &glocks[1..] {
+            if self.peek(*more, |entry| entry.held.is_none()) {
+                self.request(*more, *mode);
+            }
+        }
+        let began = self.host.now();
+        self.entry(glock, |entry| entry.waiters += 1);
+        let is_there =
+            || self.request(glock, mode) || launders == Some(glock) && self.peek(glock, |e| e.launders);
+        let mut waited = self.before(Topic::Glock(glock), began + LONG, is_there).await;
+        if waited == Ok(false) {
+            let why = self.waits_for().unwrap_or_else(|| "`gfs2_tool glock why` tells who has it".into());
+            self.log(
+                Level::Warning,
+                format!("glock {glock} has been waited for {} s: {why}", LONG.as_secs()),
+            );
+            waited = self.before(Topic::Glock(glock), Mono::NEVER, is_there).await;
+        }
+        self.entry(glock, |entry| entry.waiters -= 1);
+        self.counts.borrow_mut().waits.record(self.host.now().since(began));
+        pins.add(glock);
+        self.shrink();
+        waited.map(drop)
+    }
+
+    /// Runs an operation; one that writes pages of a glock that is about to go still has that.
+    pub(crate) fn laundering<T>(
+        &self,
+        glock: Option<Glock>,
+        once: impl FnOnce(&mut FileSystem) -> Step<T>,
+    ) -> Step<T> {
+        let fs = &mut *self.fs.borrow_mut();
+        let Some(glock) = glock.filter(|glock| self.peek(*glock, |entry| entry.launders)) else {
+            return once(fs);
+        };
+        let before = fs.right(glock);
+        fs.grant(glock, Mode::Exclusive, fs.era(glock));
+        let done = once(fs);
+        fs.restrict(glock, before);
+        done
+    }
+
+    pub(crate) fn granted(&self, glock: Glock, mode: Mode, value: Option<Value>) {
+        let (now, era) = (self.host.now(), self.number());
+        let has_it = self.entry(glock, |entry| {
+            if entry.held.is_none() {
+                if value.is_none() || value != entry.value {
+                    entry.era = era;
+                }
+                entry.value = value;
+            }
+            (entry.held, entry.asked, entry.since) = (Some(mode), None, now);
+            entry.is_usable
+        });
+        if has_it
+            || !self.recovery.borrow().bars()
+            || matches!(glock, Glock::Ranges(_))
+            || !holds(Rule::Barrier)
+        {
+            self.admit(glock);
+        }
+        self.tasks.wake(Topic::Glock(glock));
+    }
+
+    /// Operations may use a glock that is held.
+    pub(crate) fn admit(&self, glock: Glock) {
+        let Entry { held: Some(mode), era, .. } = self.peek(glock, Entry::clone) else { return };
+        if is_cached(glock) {
+            self.entry(glock, |entry| (entry.is_usable, entry.since) = (true, self.host.now()));
+            self.fs.borrow_mut().grant(glock, mode, era);
+        }
+        self.tasks.wake(Topic::Glock(glock));
+    }
+
+    pub(crate) fn refused(&self, glock: Glock) {
+        let is_shared = self.entry(glock, |entry| {
+            entry.asked = None;
+            entry.held.is_some()
+        });
+        if is_shared && is_cached(glock) {
+            self.entry(glock, |entry| entry.is_due = true);
+            self.wanted(glock, Mode::Exclusive);
+        }
+        self.tasks.wake(Topic::Glock(glock));
+    }
+
+    pub(crate) fn gone(&self, glock: Glock) {
+        let mut glocks = self.glocks.borrow_mut();
+        let Some(entry) = glocks.all.get_mut(&glock) else { return };
+        entry.drops = entry.drops.saturating_sub(1);
+        let is_idle = entry.drops + entry.pins + entry.waiters == 0 && !entry.has_task;
+        if is_idle && entry.held.is_none() && entry.asked.is_none() {
+            glocks.all.remove(&glock);
+        }
+        self.tasks.wake(Topic::Glock(glock));
+    }
+
+    /// Takes a glock that is not cached, in its turn or where nobody is in the way; whether it has it.
+    pub(crate) async fn take(
+        &self,
+        glock: Glock,
+        mode: Mode,
+        wish: fn(Glock, Mode) -> Wish,
+    ) -> Result<bool, Error> {
+        self.until(Topic::Glock(glock), || self.peek(glock, |entry| entry.asked.is_none())).await?;
+        if self.peek(glock, |entry| entry.held < Some(mode)) {
+            self.ask(glock, mode, wish);
+            self.until(Topic::Glock(glock), || self.peek(glock, |entry| entry.asked.is_none())).await?;
+        }
+        let has_it = self.peek(glock, |entry| entry.held >= Some(mode));
+        if !has_it {
+            self.gone(glock);
+        }
+        Ok(has_it)
+    }
+
+    /// Asks for such a glock also where the mount is withdrawn.
+    pub(crate) fn ask_for(&self, glock: Glock, mode: Mode) {
+        self.ask(glock, mode, Wish::Get);
+    }
+
+    /// Has less of a glock at the lock manager.
+    pub(crate) fn give(&self, glock: Glock, to: Option<Mode>) {
+        let value = self.entry(glock, |entry| {
+            let was_alone = entry.held == Some(Mode::Exclusive);
+            entry.held = to;
+            entry.wanted.take_if(|wanted| to.is_none() || *wanted == Mode::Shared || !holds(Rule::KeepWish));
+            entry.is_usable &= to.is_some();
+            entry.value.filter(|_| was_alone)
+        });
+        self.host.ask(Wish::Lower(glock, to, value));
+    }
+
+    /// Has nothing of it there, not even an interest in its value.
+    pub(crate) fn drop_glock(&self, glock: Glock) {
+        self.entry(glock, |entry| {
+            (entry.held, entry.wanted, entry.value, entry.is_usable) = (None, None, None, false);
+            entry.drops += 1;
+        });
+        self.host.ask(Wish::Drop(glock));
+    }
+
+    /// The inode of a glock that this node has alone is freed: who knew it has to look at the bitmap.
+    pub(crate) fn say_freed(&self, glock: Glock) {
+        if self.is_shared() && holds(Rule::SayFreed) {
+            let (value, era) = (self.new_value(), self.number());
+            self.entry(glock, |entry| (entry.value, entry.era) = (Some(value), era));
+            self.admit(glock);
+        }
+    }
+
+    /// A value that no glock had before: a version, the time, a count, the node.
+    pub(crate) fn new_value(&self) -> Value {
+        let (mut value, time) = ([0; 32], self.host.time());
+        value[0] = 1;
+        value[24..28].copy_from_slice(&self.settings.node.map_or(0, |node| node.0).to_be_bytes());
+        value[4..8].copy_from_slice(&time.1.to_be_bytes());
+        value[8..16].copy_from_slice(&time.0.to_be_bytes());
+        value[16..24].copy_from_slice(&self.number().to_be_bytes());
+        value
+    }
+}

@@ -1,0 +1,184 @@
+//! Commits and checkpoints: one of each at a time, which all who wait share.
+
+use std::cell::Cell;
+use std::time::Duration;
+
+use gfs2_core::{Commit, Quotas, Why, quota};
+
+use crate::node::{Doer, Error, Node};
+use crate::rules::{Rule, holds};
+use crate::tasks::Topic;
+
+/// Between two looks at what only this node knows of totals and quotas.
+const SUMS: Duration = Duration::from_secs(1);
+
+#[derive(Debug, Default)]
+pub(crate) struct Journal {
+    commits: Cell<bool>,
+    checkpoints: Cell<bool>,
+    /// The last commit with more than new times for content that was overwritten.
+    shape: Cell<u64>,
+    /// The journal's own task knows that there are changes.
+    is_timed: Cell<bool>,
+}
+
+impl Node {
+    /// After each change.
+    pub(crate) fn changed(&self) {
+        let fs = self.fs.borrow();
+        if !self.journal.is_timed.replace(true) || fs.wants_commit() || fs.wants_checkpoint() {
+            self.tasks.wake(Topic::Chores);
+        }
+    }
+
+    /// After each change that is needed to find content again.
+    pub(crate) fn reshaped(&self) {
+        self.journal.shape.set(self.fs.borrow().newest());
+    }
+
+    /// Does `work` while nobody else does its like. What the disk has after it failed, nobody knows.
+    async fn alone(
+        &self,
+        flag: &Cell<bool>,
+        work: impl Future<Output = Result<(), Error>>,
+    ) -> Result<(), Error> {
+        flag.set(true);
+        let done = work.await;
+        flag.set(false);
+        self.tasks.wake(Topic::Journal);
+        done.inspect_err(|e| self.withdraw(&format!("fatal: I/O error: {e}")))
+    }
+
+    /// One commit, unless another one has done what it is for.
+    async fn commit_for(&self, why: Why, is_over: impl Fn() -> bool) -> Result<(), Error> {
+        self.until(Topic::Journal, || is_over() || !self.journal.commits.get()).await?;
+        if is_over() {
+            return Ok(());
+        }
+        let work = async {
+            let begun = self.fs.borrow_mut().commit(self.host.time(), why);
+            let Some(Commit { blocks, header }) = begun else { return Ok(()) };
+            if !blocks.is_empty() {
+                self.write_blocks(&blocks, false).await?;
+                if holds(Rule::ContentFirst) {
+                    self.content_done().await?;
+                }
+                if holds(Rule::FlushFirst) {
+                    self.flush().await?;
+                }
+            }
+            self.write_blocks(std::slice::from_ref(&header), true).await?;
+            self.fs.borrow_mut().committed();
+            self.counts.borrow_mut().commits += 1;
+            Ok(())
+        };
+        self.alone(&self.journal.commits, work).await
+    }
+
+    async fn commit_to(&self, number: u64) -> Result<(), Error> {
+        self.commit_for(Why::Changes, || self.fs.borrow().done() >= number).await
+    }
+
+    /// Returns when all that was done is on the medium.
+    pub async fn commit(&self) -> Result<(), Error> {
+        let newest = self.fs.borrow().newest();
+        self.commit_to(newest).await
+    }
+
+    /// The same without times of content that was overwritten.
+    pub async fn commit_content(&self) -> Result<(), Error> {
+        let (shape, done) = (self.journal.shape.get(), self.fs.borrow().done());
+        if done < shape {
+            return self.commit().await;
+        }
+        self.flush().await
+    }
+
+    /// Returns when that commit is in its places, and no replay would meet it.
+    pub(crate) async fn settle(&self, number: u64) -> Result<(), Error> {
+        let is_over = || self.fs.borrow().settled() >= number;
+        while !is_over() {
+            self.commit_to(number).await?;
+            self.until(Topic::Journal, || is_over() || !self.journal.checkpoints.get()).await?;
+            if is_over() {
+                break;
+            }
+            let work = async {
+                let writes = self.fs.borrow_mut().checkpoint();
+                if !writes.is_empty() {
+                    self.write_blocks(&writes, false).await?;
+                    self.flush().await?;
+                    self.fs.borrow_mut().checkpointed();
+                    self.counts.borrow_mut().checkpoints += 1;
+                }
+                Ok(())
+            };
+            self.alone(&self.journal.checkpoints, work).await?;
+            if !holds(Rule::MoveTail) && !self.fs.borrow().wants_checkpoint() {
+                break;
+            }
+            self.commit_for(Why::Room, is_over).await?;
+        }
+        self.alive()
+    }
+
+    pub(crate) async fn settle_all(&self) -> Result<(), Error> {
+        let newest = self.fs.borrow().newest();
+        self.settle(newest).await
+    }
+
+    /// Has the journal say that there is nothing to replay. Nothing may change meanwhile.
+    pub(crate) async fn clean_journal(&self) -> Result<(), Error> {
+        self.settle_all().await?;
+        self.commit_for(Why::End, || self.fs.borrow().is_clean()).await
+    }
+
+    /// Commits what nobody asks for; and once nothing changes any more, brings it to its places, so that glocks can go without a wait.
+    pub(crate) async fn keep_journal(&self) -> Result<(), Error> {
+        let is_due = || self.fs.borrow().wants_commit() || self.fs.borrow().wants_checkpoint();
+        loop {
+            self.until(Topic::Chores, || self.journal.is_timed.get()).await?;
+            let before = self.fs.borrow().done();
+            self.before(Topic::Chores, self.host.now() + self.settings.commit, is_due).await?;
+            let is_idle = self.fs.borrow().newest() == before;
+            if is_idle {
+                self.journal.is_timed.set(false);
+            }
+            if is_idle || self.fs.borrow().wants_checkpoint() {
+                self.settle_all().await?;
+            } else {
+                self.commit().await?;
+            }
+        }
+    }
+
+    /// Tells other nodes of this one's changes of totals and quotas.
+    pub(crate) async fn keep_sums(&self) -> Result<(), Error> {
+        let (mut totals_at, mut quotas_at) = (self.host.now(), self.host.now());
+        loop {
+            self.sleep(SUMS).await?;
+            let (now, (totals, quotas)) = (self.host.now(), self.fs.borrow().has_sums());
+            let is_enforced = self.is_shared() && self.fs.borrow().options().quotas == Quotas::On;
+            // What fails here fails for users, too, who are told; the sums stay in the node's own files.
+            if quotas && (is_enforced || now.since(quotas_at) >= self.settings.quota_quantum) {
+                quotas_at = now;
+                let _ = self.fold_quotas().await;
+            }
+            if totals && now.since(totals_at) >= self.settings.statfs_quantum {
+                totals_at = now;
+                let _ = self.change(Doer::OWN, quota::fold_totals).await;
+            }
+        }
+    }
+
+    /// Both, now.
+    pub async fn fold_sums(&self) -> Result<(), Error> {
+        if self.fs.borrow().has_sums().1 {
+            self.fold_quotas().await?;
+        }
+        if self.fs.borrow().has_sums().0 {
+            self.change(Doer::OWN, quota::fold_totals).await?;
+        }
+        Ok(())
+    }
+}

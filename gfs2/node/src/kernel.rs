@@ -1,0 +1,138 @@
+//! What the kernel keeps of files and names, and how it is made to forget that before a glock goes.
+//!
+//! Attributes are forgotten at once. Pages are forgotten by a call that waits for each locked one; and a page stays locked while its request
+//! waits for the next turn with the glock. Such a page has nothing old in it, so another call goes around it. Names cannot be taken back without
+//! the directory's lock in the kernel, which is held by who waits for its glock: they are lent for a short time, and that is waited out.
+
+use std::ops::Range;
+use std::time::Duration;
+
+use gfs2_core::{Glock, Mode};
+
+use crate::known::FileId;
+use crate::node::{Error, Node};
+use crate::rules::{Rule, holds};
+use crate::tasks::Topic;
+
+/// For how long the kernel may go by a name.
+const LEASE: Duration = Duration::from_millis(100);
+/// It counts from when the asking process runs again, in ticks.
+const LEASE_MARGIN: Duration = Duration::from_millis(30);
+/// Names of a directory that another node wanted are not lent for so long.
+const CONTENDED: Duration = Duration::from_secs(5);
+/// Until pages are forgotten once more, around those that are locked.
+const STUCK: Duration = Duration::from_millis(2);
+/// Times that the kernel may say that it does not know a file which it was told of.
+const UNKNOWN_MAX: u32 = 500;
+const PAGE: u64 = 4096;
+const ALL: Range<u64> = 0..u64::MAX;
+
+/// All bytes but these.
+fn around(mut held: Vec<Range<u64>>) -> Vec<Range<u64>> {
+    held.sort_by_key(|range| range.start);
+    let (mut free, mut next) = (Vec::new(), 0);
+    for range in held {
+        free.extend(Some(next..range.start).filter(|range| !range.is_empty()));
+        next = next.max(range.end);
+    }
+    free.push(next..u64::MAX);
+    free
+}
+
+impl Node {
+    /// For how long a name that was just found in that directory is good.
+    pub(crate) fn lease(&self, directory: FileId) -> Option<Duration> {
+        let now = self.is_shared().then(|| self.host.now())?;
+        Some(self.entry(directory.glock(), |entry| {
+            if entry.wanted.is_some() || entry.moves.0 > 0 && now.since(entry.moves.1) < CONTENDED {
+                return Duration::ZERO;
+            }
+            entry.leased = now + LEASE + LEASE_MARGIN;
+            LEASE
+        }))
+    }
+
+    /// Does a request for which the kernel may have locked the pages of these bytes.
+    pub(crate) async fn with_pages<T>(
+        &self,
+        file: FileId,
+        bytes: Range<u64>,
+        work: impl Future<Output = T>,
+    ) -> T {
+        if !self.is_shared() {
+            return work.await;
+        }
+        let (number, pages) = (self.number(), bytes.start / PAGE * PAGE..bytes.end.next_multiple_of(PAGE));
+        self.known(file, |known| known.held.push((number, pages)));
+        let value = work.await;
+        self.known(file, |known| {
+            known.held.retain(|(other, _)| *other != number);
+            known.has_pages = true;
+        });
+        value
+    }
+
+    /// Has the kernel forget pages; the number by which that is told.
+    pub(crate) fn pass(&self, file: FileId, ranges: Vec<Range<u64>>) -> u64 {
+        let number = self.number();
+        self.files.borrow_mut().passes.insert(number, file);
+        self.host.forget_pages(number, file, ranges);
+        number
+    }
+
+    /// The same for all pages of a file, and nobody waits for it.
+    pub(crate) fn pass_all(&self, file: FileId) -> u64 {
+        self.pass(file, std::iter::once(ALL).collect())
+    }
+
+    pub(crate) fn forgotten(&self, number: u64) {
+        if let Some(file) = self.files.borrow_mut().passes.remove(&number) {
+            self.tasks.wake(Topic::Glock(file.glock()));
+        }
+    }
+
+    /// Lets the kernel keep nothing of the inode in that block that needs more than `to`.
+    pub(crate) async fn empty_kernel(&self, at: u64, to: Option<Mode>) -> Result<(), Error> {
+        let glock = Glock::Inode(at);
+        let files = self.files.borrow().at(at);
+        for file in files.into_iter().filter(|_| holds(Rule::ForgetPages)) {
+            self.known(file, |known| known.is_private = false);
+            // A page that is mapped is written to without a word to the file system.
+            let may_be_dirty = self.known(file, |known| known.mappers > 0) == Some(true);
+            if to.is_none() || may_be_dirty {
+                self.entry(glock, |entry| entry.launders = entry.held == Some(Mode::Exclusive));
+                self.tasks.wake(Topic::Glock(glock));
+                let emptied = self.empty_pages(file).await;
+                self.entry(glock, |entry| entry.launders = false);
+                emptied?;
+                self.content_done().await?;
+            }
+            // The answer that tells it of the file may still be on its way to who asked.
+            for _ in (0..UNKNOWN_MAX).filter(|_| to.is_none()) {
+                if self.known(file, |_| ()).is_none() || self.host.forget_attributes(file) {
+                    break;
+                }
+                self.sleep(STUCK).await?;
+            }
+        }
+        Ok(())
+    }
+
+    async fn empty_pages(&self, file: FileId) -> Result<(), Error> {
+        if self.known(file, |known| std::mem::take(&mut known.has_pages)) != Some(true) {
+            return Ok(());
+        }
+        let (mut passes, mut passed) = (vec![self.pass_all(file)], Vec::new());
+        loop {
+            let is_over = || passes.iter().any(|pass| !self.files.borrow().passes.contains_key(pass));
+            if self.before(Topic::Glock(file.glock()), self.host.now() + STUCK, is_over).await? {
+                return Ok(());
+            }
+            let held = self.known(file, |known| known.held.clone()).unwrap_or_default();
+            if held.iter().any(|one| !passed.contains(one)) && holds(Rule::PassHeldPages) {
+                passes.push(self.pass(file, around(held.iter().map(|(_, pages)| pages.clone()).collect())));
+                passed = held;
+            }
+        }
+    }
+}

@@ -1,0 +1,140 @@
+//! How a glock goes to another node.
+//!
+//! ```text
+//!   wanted ─▶ its least time ─▶ operations that have begun ─▶ no more use ─▶ the kernel's caches ─▶ the journal ─▶ the lock manager
+//! ```
+
+use std::time::Duration;
+
+use gfs2_core::{Glock, Mode};
+
+use crate::glocks::{Entry, is_cached};
+use crate::known::FileId;
+use crate::node::{Error, Node};
+use crate::rules::{Rule, holds};
+use crate::tasks::Topic;
+
+/// How long a glock stays against ping-pong, at least and at most.
+const HOLD_MIN: Duration = Duration::from_micros(200);
+const HOLD_MAX: Duration = Duration::from_millis(200);
+/// How long it waits for operations that have it and wait for something else.
+const PINNED_MAX: Duration = Duration::from_millis(500);
+/// Glocks that are dropped side by side where there are too many.
+const DROPS: usize = 1024;
+
+impl Node {
+    /// Another node waits for a glock.
+    pub(crate) fn wanted(&self, glock: Glock, mode: Mode) {
+        if !self.peek(glock, |entry| entry.held.is_some_and(|held| held.max(mode) == Mode::Exclusive)) {
+            return;
+        }
+        let has_task = self.entry(glock, |entry| {
+            entry.wanted = entry.wanted.max(Some(mode));
+            let needs_one = is_cached(glock) || glock == Glock::Live;
+            std::mem::replace(&mut entry.has_task, needs_one) || !needs_one
+        });
+        if has_task {
+            return self.tasks.wake(Topic::Glock(glock));
+        }
+        self.start(async move |node| {
+            // Only a mount that is over fails, and that gives up all of them.
+            let _ =
+                if glock == Glock::Live { node.answer_roll_call().await } else { node.lower(glock).await };
+            node.entry(glock, |entry| entry.has_task = false);
+            node.tasks.wake(Topic::Glock(glock));
+        });
+    }
+
+    /// Gives a glock up as if another node wanted it.
+    pub(crate) async fn let_go(&self, glock: Glock) -> Result<(), Error> {
+        self.wanted(glock, Mode::Exclusive);
+        self.until(Topic::Glock(glock), || !self.peek(glock, |entry| entry.has_task)).await
+    }
+
+    async fn lower(&self, glock: Glock) -> Result<(), Error> {
+        let topic = Topic::Glock(glock);
+        while self.peek(glock, |entry| entry.wanted.is_some()) {
+            self.until(topic, || !self.peek(glock, |entry| entry.is_kept)).await?;
+            // One that waits for a replay has not been of use yet.
+            let is_usable = || self.peek(glock, |entry| entry.is_usable);
+            self.before(topic, self.host.now() + HOLD_MAX, is_usable).await?;
+            let end = self.peek(glock, |entry| entry.since + entry.hold.max(HOLD_MIN));
+            self.before(topic, end, || self.peek(glock, |entry| entry.is_due)).await?;
+            self.entry(glock, |entry| entry.is_due = true);
+            self.before(topic, self.host.now() + PINNED_MAX, || self.peek(glock, |e| e.pins == 0)).await?;
+            self.until(topic, || self.peek(glock, |entry| entry.asked.is_none() && !entry.is_kept)).await?;
+            let began = self.host.now();
+            let to = self
+                .peek(glock, |entry| entry.wanted.filter(|mode| *mode == Mode::Shared && entry.is_usable));
+            self.fs.borrow_mut().restrict(glock, to);
+            if self.entry(glock, |entry| std::mem::replace(&mut entry.is_usable, to.is_some())) {
+                self.write_out(glock, to).await?;
+            }
+            let (now, leased) = (self.host.now(), self.peek(glock, |entry| entry.leased));
+            if to.is_none() {
+                self.before(Topic::Time, leased, || false).await?;
+                if holds(Rule::ForgetBlocks) {
+                    self.fs.borrow_mut().give_up(glock);
+                }
+            }
+            let value = self.new_value();
+            self.entry(glock, |entry| {
+                if entry.held == Some(Mode::Exclusive) {
+                    entry.value.get_or_insert(value);
+                }
+                (entry.is_due, entry.moves) = (false, (entry.moves.0.saturating_add(1), now));
+                entry.hold = (now.since(began) * 2).min(HOLD_MAX);
+            });
+            self.give(glock, to);
+            self.counts.borrow_mut().moves += 1;
+            self.tasks.wake(topic);
+        }
+        Ok(())
+    }
+
+    /// Lets nothing stay in memory that may only be there with more of the glock than `to`.
+    async fn write_out(&self, glock: Glock, to: Option<Mode>) -> Result<(), Error> {
+        match glock {
+            Glock::Freeze if holds(Rule::FreezeAll) => return self.clean_journal().await,
+            Glock::Ranges(file) => return self.publish_before_moving(FileId(file)).await,
+            Glock::Inode(at) => {
+                self.content_done().await?;
+                self.empty_kernel(at, to).await?;
+                if to.is_none() {
+                    self.say_open(at).await?;
+                }
+            }
+            _ => {}
+        }
+        let dirtied = self.fs.borrow().dirtied(glock);
+        if holds(Rule::WriteBack) { self.settle(dirtied).await } else { self.commit().await }
+    }
+
+    /// Drops the glocks that came longest ago, where there are too many.
+    pub(crate) fn shrink(&self) {
+        let glocks = &mut *self.glocks.borrow_mut();
+        if glocks.all.len() <= self.settings.glocks || std::mem::replace(&mut glocks.shrinks, true) {
+            return;
+        }
+        let of_files =
+            glocks.all.iter().filter(|(glock, _)| matches!(glock, Glock::Inode(_) | Glock::Ranges(_)));
+        let mut all: Vec<_> = of_files.map(|(glock, entry)| (entry.since, *glock)).collect();
+        all.sort_unstable();
+        all.truncate(glocks.all.len() - self.settings.glocks / 8 * 7);
+        self.start(async move |node| {
+            for some in all.chunks(DROPS) {
+                some.iter().for_each(|(_, glock)| node.wanted(*glock, Mode::Exclusive));
+                for (_, glock) in some {
+                    if node.until(Topic::Glock(*glock), || !node.peek(*glock, |e| e.has_task)).await.is_err()
+                    {
+                        return;
+                    }
+                    if node.peek(*glock, |e: &Entry| e.held.is_none() && e.asked.is_none()) {
+                        node.drop_glock(*glock);
+                    }
+                }
+            }
+            node.glocks.borrow_mut().shrinks = false;
+        });
+    }
+}

@@ -1,0 +1,229 @@
+//! How a mount begins, and how it ends: cleanly, or withdrawn.
+
+use std::time::Duration;
+
+use gfs2_core::{FileSystem, Glock, Mode, Unmountable};
+
+use crate::host::{Level, Wish};
+use crate::known::Known;
+use crate::node::{Error, Node, State};
+use crate::rules::{Rule, holds};
+use crate::tasks::Topic;
+
+/// Times that all journals are found taken: another node has a dead one's for a moment.
+const JOURNAL_TRIES: u32 = 4;
+const JOURNAL_PAUSE: Duration = Duration::from_millis(250);
+
+impl Node {
+    /// Takes a journal, and replays all that nobody has. The node has left where this fails.
+    pub async fn mount(&self) -> Result<(), Error> {
+        let mounted = self.begin_mount().await;
+        if let Err(e) = &mounted {
+            self.end(State::Withdrawn(e.to_string()));
+            self.left().await;
+        }
+        mounted
+    }
+
+    async fn begin_mount(&self) -> Result<(), Error> {
+        self.files.borrow_mut().known.insert(self.root(), Known { lookups: 1, ..Known::default() });
+        let (mut kept, mut tries) = (Vec::new(), 0);
+        loop {
+            let work = async || {
+                let Some(more) = self.round(true).await? else {
+                    let words = "a journal has to be replayed, which a spectator does not: mount it for writing first";
+                    return Err(Error::Other(words.into()));
+                };
+                kept.extend(more);
+                if self.recovery.borrow().jid.is_none() && !self.settings.is_spectator {
+                    self.choose_journal(&mut kept).await?;
+                }
+                Ok(true)
+            };
+            self.undisturbed(work).await?;
+            if self.recovery.borrow().jid.is_some() || self.settings.is_spectator {
+                break;
+            }
+            tries += 1;
+            if tries == JOURNAL_TRIES || !self.is_shared() {
+                return Err(self.no_journal());
+            }
+            self.sleep(JOURNAL_PAUSE).await?;
+        }
+        let jid = self.recovery.borrow().jid;
+        if let Some(jid) = jid {
+            let options = self.settings.options(jid);
+            let taken = self.controlling(self.job(move |disk| FileSystem::take(disk, options))).await?;
+            *self.fs.borrow_mut() = taken.map_err(|e: Unmountable| Error::Other(e.to_string()))?;
+            self.log(Level::Info, format!("jid={jid}, already locked for use"));
+            self.start(async |node| node.or_withdraw(node.keep_journal().await));
+            self.start(async |node| node.or_withdraw(node.keep_sums().await));
+        }
+        if self.is_shared() {
+            self.start(async |node| node.or_withdraw(node.keep_telling().await));
+            self.controlling(self.roll_call()).await?;
+            self.start(async |node| node.or_withdraw(node.keep_watch().await));
+            self.until(Topic::State, || !self.recovery.borrow().bars()).await?;
+        }
+        if !self.settings.is_spectator {
+            self.start(async |node| node.or_withdraw(node.see_to(kept).await));
+        }
+        Ok(())
+    }
+
+    /// One of those that this node has replayed, or any that nobody has.
+    async fn choose_journal(&self, kept: &mut Vec<usize>) -> Result<(), Error> {
+        let journals = self.fs.borrow().system().journals.len();
+        for jid in (0..journals).filter(|jid| self.settings.jid.is_none_or(|wanted| wanted == *jid)) {
+            let was_kept = kept.contains(&jid);
+            if was_kept || self.try_journal(jid).await? {
+                if !was_kept && self.is_shared() {
+                    // Its node may have let go of it since the round.
+                    self.recover(jid).await?;
+                }
+                kept.retain(|other| *other != jid);
+                self.note_journal(jid, true);
+                self.recovery.borrow_mut().jid = Some(jid);
+                break;
+            }
+        }
+        Ok(())
+    }
+
+    fn no_journal(&self) -> Error {
+        let journals = self.fs.borrow().system().journals.len();
+        Error::Other(match self.settings.jid {
+            Some(jid) if jid >= journals => Unmountable::NoJournal { jid, journals }.to_string(),
+            Some(jid) => format!("another node has journal {jid}; without hostdata=jid= a free one is taken"),
+            None => format!(
+                "all {journals} journals are in use, and each node needs one: run `gfs2_jadd -j1 MOUNTPOINT` on a node that has it mounted"
+            ),
+        })
+    }
+
+    /// What the node does for itself has failed.
+    pub(crate) fn or_withdraw(&self, done: Result<(), Error>) {
+        if let Err(e) = done {
+            self.withdraw(&e.to_string());
+        }
+    }
+
+    /// Takes the mount away from this node: all that users ask for fails. Others replay its journal, and it can be mounted again.
+    pub fn withdraw(&self, why: &str) {
+        if self.alive().is_ok() {
+            self.log(Level::Error, why);
+            self.log(Level::Error, "about to withdraw this file system; unmount it here, and mount it again");
+            self.end(State::Withdrawn(why.to_owned()));
+        }
+    }
+
+    pub(crate) fn lost(&self) {
+        self.recovery.borrow_mut().is_lost = true;
+        self.withdraw("this node has lost its place in the cluster, and all of its glocks");
+        self.tasks.wake_all();
+    }
+
+    fn end(&self, state: State) {
+        if self.alive().is_err() {
+            return;
+        }
+        let is_clean = state == State::Closed;
+        *self.state.borrow_mut() = state;
+        self.fs.borrow_mut().withdraw();
+        self.tasks.wake_all();
+        let files: Vec<_> =
+            self.files.borrow().known.iter().map(|(file, known)| (*file, known.has_pages)).collect();
+        for (file, has_pages) in files.into_iter().filter(|_| !is_clean) {
+            if self.host.forget_attributes(file) && has_pages {
+                self.pass_all(file);
+            }
+        }
+        self.start(async move |node| {
+            node.wait(Topic::Number(0), || node.returns.out.get() == 0).await;
+            if node.is_shared() && !is_clean && holds(Rule::RollCall) {
+                node.hand_over().await;
+            }
+            if node.is_shared() {
+                node.say_leaving();
+            }
+            node.host.leave();
+            node.recovery.borrow_mut().has_left = true;
+            node.tasks.wake(Topic::State);
+        });
+    }
+
+    /// Returns when no other node would use a glock of this one before its journal is replayed.
+    async fn hand_over(&self) {
+        let answered = async |glock: Glock| {
+            let is_idle = || self.peek(glock, |entry| entry.asked.is_none() && entry.drops == 0);
+            self.wait(Topic::Glock(glock), || self.recovery.borrow().is_lost || is_idle()).await;
+        };
+        let mut journals: Vec<Glock> = self.glocks.borrow().all.keys().copied().collect();
+        journals.retain(|glock| matches!(glock, Glock::Journal(_)));
+        journals.sort_unstable();
+        let had_any = !journals.is_empty();
+        for glock in journals.into_iter().chain([Glock::Live]) {
+            answered(glock).await;
+            self.drop_glock(glock);
+            answered(glock).await;
+        }
+        if had_any {
+            self.ask_for(Glock::Live, Mode::Exclusive);
+            answered(Glock::Live).await;
+        }
+    }
+
+    /// Returns when the node has done with the disk and the lock manager.
+    pub async fn left(&self) {
+        self.wait(Topic::State, || self.recovery.borrow().has_left).await;
+    }
+
+    /// Unmounts, when no user is left: the journal has nothing to replay then. The node has left, whatever this gives.
+    pub async fn close(&self) -> Result<(), Error> {
+        let closed = self.settle_for_good().await;
+        match &closed {
+            Ok(()) => self.end(State::Closed),
+            Err(e) => self.withdraw(&e.to_string()),
+        }
+        self.left().await;
+        closed
+    }
+
+    async fn settle_for_good(&self) -> Result<(), Error> {
+        self.thaw();
+        let known = std::mem::take(&mut self.files.borrow_mut().known);
+        for (file, known) in known {
+            self.closed(file);
+            if known.is_orphan && !known.is_gone {
+                self.orphan(file, known.is_private);
+            }
+        }
+        let Some(jid) = self.recovery.borrow().jid else { return self.alive() };
+        self.commit().await?;
+        // What may have to wait for a fence or a thaw is left to others: the bitmaps and the node's files tell of it.
+        let may_wait = || {
+            let is_frozen = self.peek(Glock::Freeze, |entry| entry.held.is_none() && entry.moves.0 > 0);
+            !self.recovery.borrow().feared.is_empty() || is_frozen && self.fs.borrow().is_clean()
+        };
+        if !may_wait() {
+            self.until(Topic::Orphans, || self.orphans.freeing.get() == 0).await?;
+            match self.fold_sums().await {
+                Err(Error::Refused(e)) => {
+                    self.log(Level::Warning, format!("this node's sums stay in its files: {e}"))
+                }
+                folded => folded?,
+            }
+        }
+        self.is_frozen.set(true);
+        self.fs.borrow_mut().freeze(true);
+        self.clean_journal().await?;
+        let is_free = self.is_shared()
+            && self.peek(Glock::Control, |entry| entry.held.is_none() && entry.asked.is_none());
+        let is_done = self.fs.borrow().has_sums() == (false, false) && self.orphans.freeing.get() == 0;
+        if is_free && is_done && self.take(Glock::Control, Mode::Exclusive, Wish::Try).await? {
+            // Others need not read the journal then.
+            self.controlling(async { Ok(self.note_journal(jid, false)) }).await?;
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,185 @@
+//! What users do with names.
+
+use std::time::Duration;
+
+use gfs2_core::directory::{self, Named};
+use gfs2_core::names::{self, New, Taken};
+use gfs2_core::{Change, Glock, Mode, Refused, Step, Stop, View, acl};
+use gfs2_ondisk::{Dinode, Fault, Inum};
+
+use crate::known::{FileId, Found};
+use crate::node::{Doer, Error, Node};
+use crate::tasks::Topic;
+
+/// How long a listing waits for the glocks of its files. Who wants more of one that did not come asks for it.
+const LISTED: Duration = Duration::from_millis(20);
+const SET_USER: u32 = 0o4000;
+
+/// What is to be made, and by whom.
+#[derive(Clone, Debug, Default)]
+pub struct Making {
+    /// What it is to be; the owner is who asks.
+    pub new: New,
+    /// Permissions that it does not get, unless an ACL decides.
+    pub umask: u32,
+}
+
+/// A name of a directory, with its inode where that was at hand.
+pub type Listed = (Named, Option<Dinode>);
+
+/// The inode that a directory names.
+fn named(view: &dyn View, directory: u64, inum: Inum) -> Step<Dinode> {
+    let inode = view.inode(inum.addr)?;
+    let (field, right) = ("de_inum.no_formal_ino", "has to be that of the inode");
+    let fault = || Fault { block: directory, field, found: inum.formal, right: right.into() };
+    if inode.inum == inum { Ok(inode) } else { Err(fault().into()) }
+}
+
+fn by(uid: u32) -> Doer {
+    Doer { is_privileged: uid == 0, ..Doer::default() }
+}
+
+impl Node {
+    /// What a name stands for. `.` finds a file by its number alone, as handles of NFS have it.
+    pub async fn lookup(&self, directory: FileId, name: &[u8]) -> Result<Option<Found>, Error> {
+        let found = self.look(|view| {
+            let parent = self.inode(view, directory)?;
+            if name == b"." {
+                let is_known = self.known(directory, |_| ()).is_some();
+                return if parent.links > 0 || is_known {
+                    Ok(Some(parent))
+                } else {
+                    Err(Refused::Stale.into())
+                };
+            }
+            let found = directory::lookup(view, directory.block(), name)?;
+            found.map(|(inum, _)| named(view, directory.block(), inum)).transpose()
+        });
+        Ok(found.await?.map(|inode| self.meet(inode, self.lease(directory))))
+    }
+
+    /// Makes a file, a directory, a link or a special file.
+    pub async fn create(&self, directory: FileId, name: &[u8], making: &Making) -> Result<Found, Error> {
+        let made = self.change(by(making.new.uid), |change| {
+            let (parent, mut new) = (self.inode(change, directory)?, making.new.clone());
+            if self.settings.is_suiddir && parent.mode & SET_USER != 0 && parent.uid != 0 {
+                let is_directory = gfs2_ondisk::Type::of(new.mode) == Some(gfs2_ondisk::Type::Directory);
+                let loses = if parent.uid == new.uid { 0 } else { 0o7111 };
+                new.mode = if is_directory { new.mode | SET_USER } else { new.mode & !loses };
+                new.uid = parent.uid;
+            }
+            if self.settings.has_acls {
+                return acl::create(change, directory.block(), name, &new, making.umask);
+            }
+            names::create(change, directory.block(), name, &New { mode: new.mode & !making.umask, ..new })
+        });
+        let found = self.meet(made.await?, self.lease(directory));
+        self.known(FileId::of(found.inode.inum), |known| known.is_private = true);
+        Ok(found)
+    }
+
+    /// Gives a file another name.
+    pub async fn link(&self, directory: FileId, name: &[u8], file: FileId, uid: u32) -> Result<Found, Error> {
+        let linked = self.change(by(uid), |change| {
+            self.inode(change, directory)?;
+            self.inode(change, file)?;
+            names::link(change, directory.block(), name, file.block())
+        });
+        Ok(self.meet(linked.await?, self.lease(directory)))
+    }
+
+    /// Runs an operation by which an inode may lose its last name.
+    async fn unname(
+        &self,
+        uid: u32,
+        operation: impl Fn(&mut Change<'_>) -> Step<Option<u64>>,
+    ) -> Result<(), Error> {
+        self.room_for_orphans().await?;
+        let gone = self.change(by(uid), |change| operation(change)?.map(|at| change.inode(at)).transpose());
+        if let Some(file) = gone.await?.map(|inode| FileId::of(inode.inum))
+            && self.known(file, |known| known.is_orphan = true).is_none()
+        {
+            self.orphan(file, false);
+        }
+        Ok(())
+    }
+
+    /// Removes a name: with `is_directory` that of an empty directory, else any other.
+    pub async fn remove(&self, directory: FileId, name: &[u8], is_directory: bool) -> Result<(), Error> {
+        let remove = |change: &mut Change<'_>| {
+            self.inode(change, directory)?;
+            names::remove(change, directory.block(), name, is_directory)
+        };
+        self.unname(0, remove).await
+    }
+
+    /// Renames, at one moment for all nodes.
+    pub async fn rename(
+        &self,
+        (from, old): (FileId, &[u8]),
+        (to, new): (FileId, &[u8]),
+        taken: Taken,
+        uid: u32,
+    ) -> Result<(), Error> {
+        let rename = |change: &mut Change<'_>| {
+            self.inode(change, from)?;
+            self.inode(change, to)?;
+            names::rename(change, (from.block(), old), (to.block(), new), taken)
+        };
+        self.unname(uid, rename).await
+    }
+
+    /// Names behind `cookie`: `wanted`, a few more, or fewer at the end. With `plus`, glocks and blocks of their inodes are fetched together.
+    /// Who tells the kernel of one of these calls [`Node::listed`] at once.
+    pub async fn list(
+        &self,
+        directory: FileId,
+        cookie: u64,
+        wanted: usize,
+        plus: bool,
+    ) -> Result<Vec<Listed>, Error> {
+        let read = |view: &dyn View| {
+            self.inode(view, directory)?;
+            directory::read(view, directory.block(), cookie, wanted)
+        };
+        let mut names = self.look(read).await?;
+        if plus && self.gather(&names).await? {
+            names = self.look(read).await?;
+        }
+        self.accessed(directory);
+        let fs = self.fs.borrow();
+        let inode = |one: &Named| fs.look(|view| named(view, directory.block(), one.inum)).ok();
+        let is_own = |one: &Named| plus && one.name != b"." && one.name != b"..";
+        Ok(names
+            .into_iter()
+            .map(|one| (is_own(&one).then(|| inode(&one)).flatten(), one))
+            .map(|(i, n)| (n, i))
+            .collect())
+    }
+
+    /// The kernel is about to hear of an inode of a listing.
+    pub fn listed(&self, directory: FileId, inode: Dinode) -> Found {
+        self.meet(inode, self.lease(directory))
+    }
+
+    /// Fetches the inodes of names; whether anything else may have run meanwhile.
+    async fn gather(&self, names: &[Named]) -> Result<bool, Error> {
+        let inodes = || names.iter().filter(|one| one.name != b"..").map(|one| one.inum.addr);
+        let lacks = |at: &u64| self.fs.borrow().right(Glock::Inode(*at)).is_none();
+        let asked: Vec<Glock> = inodes().filter(lacks).map(Glock::Inode).collect();
+        asked.iter().for_each(|glock| _ = self.request(*glock, Mode::Shared));
+        let limit = self.host.now() + LISTED;
+        for glock in &asked {
+            self.before(Topic::Glock(*glock), limit, || self.peek(*glock, |entry| entry.is_usable)).await?;
+        }
+        self.shrink();
+        let missing =
+            inodes().filter_map(|at| match self.fs.borrow().look(|view| view.block(at, at).map(drop)) {
+                Err(Stop::Missing(blocks)) => Some(blocks),
+                _ => None,
+            });
+        let missing: Vec<_> = missing.flatten().collect();
+        self.load(&missing).await?;
+        Ok(!(asked.is_empty() && missing.is_empty()))
+    }
+}

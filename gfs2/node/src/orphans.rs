@@ -1,0 +1,161 @@
+//! Inodes without a name, and who frees them.
+//!
+//! A node that gives up the glock of a file which it has open takes [`Glock::Open`] first. Who would free the file waits for that, alone: it
+//! comes when the last one has closed the file, or is fenced. What a node had not freed at its end is found in the bitmaps.
+
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeSet;
+
+use gfs2_core::{Change, Glock, Mode, Refused, View, orphans};
+use gfs2_ondisk::group::{self, Index};
+use gfs2_ondisk::{Disk, Geometry};
+
+use crate::host::{Level, Wish};
+use crate::known::FileId;
+use crate::node::{Doer, Error, Node};
+use crate::rules::{Rule, holds};
+use crate::tasks::Topic;
+
+/// Inodes that are being freed: who removes more waits.
+const FREEING_MAX: usize = 1024;
+/// Groups whose bitmaps one job reads.
+const SWEPT: usize = 256;
+
+#[derive(Debug, Default)]
+pub(crate) struct Orphans {
+    /// Those that a task sees to.
+    taken: RefCell<BTreeSet<FileId>>,
+    /// How many of them wait for no other node's users.
+    pub freeing: Cell<usize>,
+}
+
+/// What is unlinked in these groups as their places say: a hint, which no glock is needed for.
+fn unlinked(disk: &mut dyn Disk, geometry: Geometry, groups: &[Index]) -> Result<Vec<u64>, block::IoError> {
+    let mut found = Vec::new();
+    for index in groups {
+        let mut bytes = vec![0; index.length as usize * geometry.block_bytes];
+        disk.read(index.addr * geometry.bytes(), &mut bytes)?;
+        for (part, block) in (0..).zip(bytes.chunks_exact(geometry.block_bytes)) {
+            let (first, count) = index.part(geometry, part);
+            let next = |from| group::find_unlinked(group::bitmap(block, part == 0), from, count);
+            found.extend(
+                std::iter::successors(next(0), |last| next(last + 1)).map(|place| first + u64::from(place)),
+            );
+        }
+    }
+    Ok(found)
+}
+
+impl Node {
+    fn count_freeing(&self, more: isize) {
+        self.orphans.freeing.set(self.orphans.freeing.get().saturating_add_signed(more));
+        self.tasks.wake(Topic::Orphans);
+    }
+
+    pub(crate) async fn room_for_orphans(&self) -> Result<(), Error> {
+        self.until(Topic::Orphans, || self.orphans.freeing.get() < FREEING_MAX).await
+    }
+
+    /// Returns when nothing is being freed, or after as many turns as there can be such.
+    pub(crate) async fn reaped(&self) -> Result<(), Error> {
+        let mut left = 2 * FREEING_MAX;
+        let is_over = || {
+            left = left.saturating_sub(1);
+            left == 0 || self.orphans.freeing.get() == 0
+        };
+        self.until(Topic::Orphans, is_over).await
+    }
+
+    /// Frees a file that this node's kernel does not know, if it has no name, once no node has it open.
+    pub(crate) fn orphan(&self, file: FileId, is_private: bool) {
+        if self.settings.is_read_only || !self.orphans.taken.borrow_mut().insert(file) {
+            return;
+        }
+        self.count_freeing(1);
+        self.start(async move |node| {
+            match node.free(file, is_private).await {
+                Ok(()) | Err(Error::Refused(Refused::Stale | Refused::Withdrawn)) => {}
+                Err(e) => node.log(Level::Error, format!("inode {} is not freed: {e}", file.block())),
+            }
+            node.orphans.taken.borrow_mut().remove(&file);
+            node.count_freeing(-1);
+        });
+    }
+
+    async fn free(&self, file: FileId, is_private: bool) -> Result<(), Error> {
+        let open = Glock::Open(file.0);
+        if self.is_shared() && !is_private {
+            if !self.take(open, Mode::Exclusive, Wish::Try).await? {
+                self.count_freeing(-1);
+                let taken = self.take(open, Mode::Exclusive, Wish::Get).await;
+                self.count_freeing(1);
+                taken?;
+            }
+            // Nobody opens a file without a name anew.
+            self.drop_glock(open);
+        }
+        loop {
+            let step = |change: &mut Change<'_>| {
+                let is_known = self.known(file, |known| known.is_orphan = true).is_some();
+                let is_wanted = is_known || self.inode(change, file)?.links > 0;
+                if is_wanted { Ok(None) } else { orphans::reap(change, file.block()).map(Some) }
+            };
+            match self.change(Doer::OWN, step).await? {
+                Some(false) => {}
+                Some(true) => break self.say_freed(file.glock()),
+                None => break,
+            }
+        }
+        Ok(())
+    }
+
+    /// Before the glock of the inode in that block goes.
+    pub(crate) async fn say_open(&self, at: u64) -> Result<(), Error> {
+        let files = self.files.borrow().at(at);
+        let is_open = |file| self.known(file, |known| known.opens > 0 && !known.is_gone) == Some(true);
+        for file in files.into_iter().filter(|file| is_open(*file) && holds(Rule::SayOpen)) {
+            self.take(Glock::Open(file.0), Mode::Shared, Wish::Get).await?;
+            if !is_open(file) {
+                self.closed(file);
+            }
+        }
+        Ok(())
+    }
+
+    /// This node has a file open no more.
+    pub(crate) fn closed(&self, file: FileId) {
+        let open = Glock::Open(file.0);
+        let (held, wanted) = self.peek(open, |entry| (entry.held, entry.wanted));
+        if held != Some(Mode::Shared) {
+            return;
+        }
+        self.drop_glock(open);
+        // Who waits for it may be gone before it has freed the file.
+        if wanted.is_some() && self.known(file, |known| known.is_orphan = true).is_none() {
+            self.orphan(file, false);
+        }
+    }
+
+    /// Frees what nodes have left that are gone.
+    pub(crate) async fn sweep(&self) -> Result<(), Error> {
+        let (geometry, groups) = {
+            let fs = self.fs.borrow();
+            (fs.system().geometry, fs.system().groups.clone())
+        };
+        for some in groups.chunks(SWEPT).map(<[Index]>::to_vec) {
+            for at in self.job(move |disk| unlinked(disk, geometry, &some)).await?? {
+                self.room_for_orphans().await?;
+                let look =
+                    |view: &dyn View| match view.block(at, at).and_then(|_| orphans::is_inode(view, at))? {
+                        true => view.inode(at).map(Some),
+                        false => Ok(None),
+                    };
+                let Some(inode) = self.look(look).await?.filter(|inode| inode.links == 0) else { continue };
+                if self.known(FileId::of(inode.inum), |known| known.is_orphan = true).is_none() {
+                    self.orphan(FileId::of(inode.inum), false);
+                }
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,332 @@
+//! Locks of fcntl(2) and flock(2) across nodes.
+//!
+//! Each node has its own locks, and what the others have said of theirs. Who has a file's [`Glock::Ranges`] decides without a word to anybody; before
+//! that goes, it tells all what it has. What was told and is given up is told at once, for those who wait. A node's locks end with it.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use base::NodeId;
+use gfs2_core::{Glock, Mode, Stop};
+use serde::{Deserialize, Serialize};
+
+use crate::host::Level;
+use crate::known::FileId;
+use crate::node::{Doer, Error, Node};
+use crate::rules::{Rule, holds};
+use crate::tasks::Topic;
+
+/// The first byte of what nodes say.
+const VERSION: u8 = 1;
+/// Locks of one node on one file, and in one word: a word has room for twice as many.
+const RANGES_MAX: usize = 1024;
+
+/// Whose a lock is.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Holder {
+    /// Its own locks stand against nobody.
+    pub owner: u64,
+    /// The open file that it was taken through.
+    pub handle: u64,
+    /// The process; 0 for one of another node.
+    pub pid: u32,
+    /// By flock(2): those and fcntl(2)'s know nothing of each other.
+    pub is_flock: bool,
+}
+
+/// A lock.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Range {
+    /// Whose.
+    pub holder: Holder,
+    /// First byte.
+    pub start: u64,
+    /// Last byte.
+    pub end: u64,
+    /// Nobody else may have one beside it.
+    pub is_exclusive: bool,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+enum Word {
+    /// All that the node has of these files.
+    Has(u64, Vec<(u64, Vec<Range>)>),
+    /// It has nothing any more.
+    Leaves,
+}
+
+#[derive(Debug, Default)]
+struct Locks {
+    own: Vec<Range>,
+    /// What the others think that is.
+    told: Vec<Range>,
+    others: BTreeMap<NodeId, Vec<Range>>,
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct Ranges {
+    files: BTreeMap<FileId, Locks>,
+    /// What is still to be told.
+    untold: BTreeSet<FileId>,
+    /// The last word of this node, and the last one that came back.
+    said: u64,
+    heard: u64,
+    /// Requests that wait, and whether they are to end.
+    waiting: BTreeMap<u64, (FileId, bool)>,
+}
+
+impl Range {
+    fn is_of(&self, holder: &Holder) -> bool {
+        (self.holder.owner, self.holder.is_flock) == (holder.owner, holder.is_flock)
+    }
+
+    fn excludes(&self, other: &Range) -> bool {
+        let meets = self.start <= other.end && other.start <= self.end;
+        meets && self.holder.is_flock == other.holder.is_flock && (self.is_exclusive || other.is_exclusive)
+    }
+}
+
+impl Locks {
+    fn conflict(&self, wanted: &Range) -> Option<Range> {
+        let own = self.own.iter().find(|own| !own.is_of(&wanted.holder) && own.excludes(wanted)).copied();
+        let other = || self.others.values().flatten().find(|other| other.excludes(wanted));
+        own.or_else(|| other().map(|other| Range { holder: Holder { pid: 0, ..other.holder }, ..*other }))
+    }
+
+    /// This node's locks once a holder has nothing in a range, or with `takes` that lock.
+    fn after(&self, range: &Range, takes: bool) -> Vec<Range> {
+        let (mut all, mut new) = (Vec::new(), *range);
+        for old in &self.own {
+            let touches =
+                old.start <= range.end.saturating_add(1) && range.start <= old.end.saturating_add(1);
+            if !old.is_of(&range.holder) || !touches {
+                all.push(*old);
+            } else if takes && old.is_exclusive == range.is_exclusive {
+                (new.start, new.end) = (new.start.min(old.start), new.end.max(old.end));
+            } else {
+                all.extend(
+                    (old.start < range.start).then(|| Range { end: old.end.min(range.start - 1), ..*old }),
+                );
+                all.extend(
+                    (old.end > range.end).then(|| Range { start: old.start.max(range.end + 1), ..*old }),
+                );
+            }
+        }
+        all.extend(takes.then_some(new));
+        all
+    }
+}
+
+impl Ranges {
+    fn tidy(&mut self, file: FileId) {
+        if self.files.get(&file).is_some_and(|l| l.own.is_empty() && l.told.is_empty() && l.others.is_empty())
+        {
+            self.files.remove(&file);
+        }
+    }
+
+    fn conflict(&self, file: FileId, wanted: &Range) -> Option<Range> {
+        self.files.get(&file)?.conflict(wanted)
+    }
+}
+
+fn decode(bytes: &[u8]) -> Option<Word> {
+    postcard::from_bytes(bytes.strip_prefix(&[VERSION])?).ok()
+}
+
+/// For the fuzzer: what another node says.
+pub fn fuzz(bytes: &[u8]) {
+    if let Some(Word::Has(_, files)) = decode(&[&[VERSION], bytes].concat()) {
+        for (_, own) in files {
+            let locks = Locks { own, ..Locks::default() };
+            locks.own.iter().take(8).for_each(|range| _ = (locks.conflict(range), locks.after(range, true)));
+        }
+    }
+}
+
+impl Node {
+    /// Returns at a moment at which this node decides on a file's locks.
+    async fn deciding(&self, file: FileId) -> Result<(), Error> {
+        let glock = Glock::Ranges(file.0);
+        let lacks = || Stop::Lock(vec![(glock, Mode::Exclusive)]);
+        self.attempt(Doer::default(), |fs| {
+            fs.right(glock).filter(|mode| *mode == Mode::Exclusive).ok_or_else(lacks)
+        })
+        .await
+        .map(drop)
+    }
+
+    fn set_own(&self, file: FileId, change: impl FnOnce(&Locks) -> Vec<Range>) -> Result<(), Error> {
+        let ranges = &mut *self.ranges.borrow_mut();
+        let locks = ranges.files.entry(file).or_default();
+        let own = change(locks);
+        let fits = own.len() <= RANGES_MAX;
+        if fits {
+            locks.own = own;
+        }
+        if locks.told.iter().any(|told| !locks.own.contains(told)) {
+            ranges.untold.insert(file);
+            self.tasks.wake(Topic::Words);
+        }
+        ranges.tidy(file);
+        self.tasks.wake(Topic::Ranges(file.0));
+        if fits { Ok(()) } else { Err(Error::TooManyLocks) }
+    }
+
+    /// A lock that stands against this one.
+    pub async fn test_lock(&self, file: FileId, wanted: &Range) -> Result<Option<Range>, Error> {
+        self.deciding(file).await?;
+        Ok(self.ranges.borrow().conflict(file, wanted))
+    }
+
+    /// Takes a lock. With `waits` it is waited for, until [`Node::interrupt`] names that number.
+    pub async fn lock(&self, file: FileId, wanted: &Range, waits: Option<u64>) -> Result<(), Error> {
+        waits.map(|number| self.ranges.borrow_mut().waiting.insert(number, (file, false)));
+        let taken = self.lock_in_turn(file, wanted, waits).await;
+        waits.map(|number| self.ranges.borrow_mut().waiting.remove(&number));
+        taken
+    }
+
+    async fn lock_in_turn(&self, file: FileId, wanted: &Range, waits: Option<u64>) -> Result<(), Error> {
+        let is_free = || self.ranges.borrow().conflict(file, wanted).is_none();
+        loop {
+            self.deciding(file).await?;
+            if is_free() {
+                return self.set_own(file, |locks| locks.after(wanted, true));
+            }
+            if wanted.holder.is_flock {
+                // As the kernel does: two that share a lock and want it alone would wait for each other.
+                self.set_own(file, |locks| locks.after(wanted, false))?;
+            }
+            let number = waits.ok_or(Error::Busy)?;
+            let ends = || self.ranges.borrow().waiting.get(&number).is_none_or(|(_, ends)| *ends);
+            self.until(Topic::Ranges(file.0), || ends() || is_free()).await?;
+            if ends() {
+                return Err(Error::Interrupted);
+            }
+        }
+    }
+
+    /// Nobody waits any more for the lock that was asked for by that number.
+    pub fn interrupt(&self, number: u64) {
+        if let Some((file, ends)) = self.ranges.borrow_mut().waiting.get_mut(&number) {
+            *ends = true;
+            self.tasks.wake(Topic::Ranges(file.0));
+        }
+    }
+
+    /// Gives up what a holder has in a range.
+    pub async fn unlock(&self, file: FileId, range: &Range) -> Result<(), Error> {
+        self.give_up_ranges(file, |own| own.is_of(&range.holder), |locks| locks.after(range, false)).await
+    }
+
+    /// Gives up all that was taken through an open file.
+    pub async fn unlock_handle(&self, file: FileId, handle: u64) -> Result<(), Error> {
+        let is_it = |own: &Range| own.holder.handle == handle;
+        self.give_up_ranges(file, is_it, |locks| {
+            locks.own.iter().filter(|own| !is_it(own)).copied().collect()
+        })
+        .await
+    }
+
+    async fn give_up_ranges(
+        &self,
+        file: FileId,
+        concerns: impl Fn(&Range) -> bool,
+        change: impl FnOnce(&Locks) -> Vec<Range>,
+    ) -> Result<(), Error> {
+        if !self.ranges.borrow().files.get(&file).is_some_and(|locks| locks.own.iter().any(concerns)) {
+            return Ok(());
+        }
+        // Whoever asks after this has to hear of it first.
+        self.deciding(file).await?;
+        self.set_own(file, change)
+    }
+
+    /// Returns when all nodes will hear, before any later grant, what is to be told of these files.
+    async fn publish(&self, files: &[FileId]) -> Result<(), Error> {
+        self.ranges.borrow_mut().untold.extend(files);
+        self.tasks.wake(Topic::Words);
+        self.until(Topic::Words, || !files.iter().any(|file| self.ranges.borrow().untold.contains(file)))
+            .await?;
+        let said = self.ranges.borrow().said;
+        self.until(Topic::Words, || self.ranges.borrow().heard >= said).await
+    }
+
+    pub(crate) async fn publish_before_moving(&self, file: FileId) -> Result<(), Error> {
+        let differs = self.ranges.borrow().files.get(&file).is_some_and(|locks| locks.own != locks.told);
+        self.publish(differs.then_some(file).filter(|_| holds(Rule::Publish)).as_slice()).await
+    }
+
+    /// For a node that has just come.
+    pub(crate) async fn publish_again(&self) -> Result<(), Error> {
+        let told = |(file, locks): (&FileId, &Locks)| (!locks.told.is_empty()).then_some(*file);
+        let files: Vec<FileId> = self.ranges.borrow().files.iter().filter_map(told).collect();
+        self.publish(&files).await
+    }
+
+    /// Tells what is to be told, a word at a time.
+    pub(crate) async fn keep_telling(&self) -> Result<(), Error> {
+        loop {
+            let is_due = |ranges: &Ranges| !ranges.untold.is_empty() && ranges.heard >= ranges.said;
+            self.until(Topic::Words, || is_due(&self.ranges.borrow())).await?;
+            let ranges = &mut *self.ranges.borrow_mut();
+            let (mut files, mut count) = (Vec::new(), 0);
+            while let Some(file) = (count < RANGES_MAX).then(|| ranges.untold.pop_first()).flatten() {
+                let locks = ranges.files.entry(file).or_default();
+                locks.told.clone_from(&locks.own);
+                count += locks.own.len() + 1;
+                files.push((file.0, locks.own.clone()));
+                ranges.tidy(file);
+            }
+            ranges.said += 1;
+            self.say(&Word::Has(ranges.said, files));
+            self.tasks.wake(Topic::Words);
+        }
+    }
+
+    fn say(&self, word: &Word) {
+        self.host.say(postcard::to_extend(word, vec![VERSION]).unwrap_or_default());
+    }
+
+    /// This node's locks are over.
+    pub(crate) fn say_leaving(&self) {
+        if self.ranges.borrow().said > 0 {
+            self.say(&Word::Leaves);
+        }
+    }
+
+    pub(crate) fn heard(&self, from: NodeId, bytes: &[u8]) {
+        match decode(bytes) {
+            Some(Word::Has(number, _)) if Some(from) == self.settings.node => {
+                self.ranges.borrow_mut().heard = number;
+                self.tasks.wake(Topic::Words);
+            }
+            Some(Word::Has(_, files)) => {
+                let ranges = &mut *self.ranges.borrow_mut();
+                for (file, locks) in files {
+                    let others = &mut ranges.files.entry(FileId(file)).or_default().others;
+                    if locks.is_empty() {
+                        others.remove(&from)
+                    } else {
+                        others.insert(from, locks)
+                    };
+                    ranges.tidy(FileId(file));
+                    self.tasks.wake(Topic::Ranges(file));
+                }
+            }
+            Some(Word::Leaves) => self.forget_ranges_of(from),
+            None => {
+                self.log(Level::Error, format!("node {from} tells of locks in a form that is not known here"))
+            }
+        }
+    }
+
+    pub(crate) fn forget_ranges_of(&self, node: NodeId) {
+        let ranges = &mut *self.ranges.borrow_mut();
+        let had = |(file, locks): (&FileId, &mut Locks)| locks.others.remove(&node).map(|_| *file);
+        for file in ranges.files.iter_mut().filter_map(had).collect::<Vec<_>>() {
+            ranges.tidy(file);
+            self.tasks.wake(Topic::Ranges(file.0));
+        }
+    }
+}

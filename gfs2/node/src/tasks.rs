@@ -1,0 +1,117 @@
+//! Futures on one thread, which wait for conditions: whoever changes one names its topic, and those who wait look again, the oldest first.
+
+use std::cell::{Cell, RefCell};
+use std::collections::{BTreeSet, VecDeque};
+use std::future::poll_fn;
+use std::pin::Pin;
+use std::task::{Context, Poll, Waker};
+
+use base::Mono;
+use gfs2_core::{Glock, Map};
+
+/// What a condition is about.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Topic {
+    /// Only time passes.
+    Time,
+    /// A request to the disk, a job, or pages that are being forgotten.
+    Number(u64),
+    Block(u64),
+    Glock(Glock),
+    Content,
+    Journal,
+    /// Something is there for the journal's own task.
+    Chores,
+    Orphans,
+    Ranges(u64),
+    Words,
+    /// Of the mount as a whole.
+    State,
+}
+
+type Task = Pin<Box<dyn Future<Output = ()>>>;
+
+#[derive(Default)]
+pub(crate) struct Tasks {
+    all: RefCell<Map<u64, Task>>,
+    count: Cell<u64>,
+    current: Cell<u64>,
+    ready: RefCell<VecDeque<u64>>,
+    waiting: RefCell<BTreeSet<(Topic, u64)>>,
+    timers: RefCell<BTreeSet<(Mono, u64)>>,
+}
+
+impl Tasks {
+    pub fn spawn(&self, task: impl Future<Output = ()> + 'static) {
+        let number = self.count.get() + 1;
+        self.count.set(number);
+        self.all.borrow_mut().insert(number, Box::pin(task));
+        self.ready.borrow_mut().push_back(number);
+    }
+
+    /// Runs what can go on; whether there was anything.
+    pub fn run(&self, now: Mono) -> bool {
+        let mut any = false;
+        while self.deadline() <= now {
+            let due = self.timers.borrow_mut().pop_first();
+            self.ready.borrow_mut().extend(due.map(|(_, number)| number));
+        }
+        loop {
+            let Some(number) = self.ready.borrow_mut().pop_front() else { return any };
+            let Some(mut task) = self.all.borrow_mut().remove(&number) else { continue };
+            any = true;
+            self.current.set(number);
+            if task.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_pending() {
+                self.all.borrow_mut().insert(number, task);
+            }
+        }
+    }
+
+    pub fn deadline(&self) -> Mono {
+        self.timers.borrow().first().map_or(Mono::NEVER, |(at, _)| *at)
+    }
+
+    pub fn wake(&self, topic: Topic) {
+        let (mut waiting, mut ready) = (self.waiting.borrow_mut(), self.ready.borrow_mut());
+        while let Some(&(_, number)) = waiting.range((topic, 0)..=(topic, u64::MAX)).next() {
+            waiting.remove(&(topic, number));
+            ready.push_back(number);
+        }
+    }
+
+    pub fn wake_all(&self) {
+        self.ready.borrow_mut().extend(self.waiting.take().into_iter().map(|(_, number)| number));
+    }
+
+    /// Drops all of them, wherever they are.
+    pub fn clear(&self) {
+        drop(self.all.take());
+    }
+
+    /// Waits until `holds`, or until `limit` by the clock `now`; whether it holds.
+    pub async fn until(
+        &self,
+        topic: Topic,
+        (limit, now): (Mono, impl Fn() -> Mono),
+        mut holds: impl FnMut() -> bool,
+    ) -> bool {
+        let (me, is_timed, mut has_waited) = (self.current.get(), limit != Mono::NEVER, false);
+        poll_fn(|_| {
+            let holds = holds();
+            if holds || is_timed && now() >= limit {
+                if has_waited {
+                    self.waiting.borrow_mut().remove(&(topic, me));
+                    self.timers.borrow_mut().remove(&(limit, me));
+                }
+                return Poll::Ready(holds);
+            }
+            has_waited = true;
+            self.waiting.borrow_mut().insert((topic, me));
+            if is_timed {
+                self.timers.borrow_mut().insert((limit, me));
+            }
+            Poll::Pending
+        })
+        .await
+    }
+}
