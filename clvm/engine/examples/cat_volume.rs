@@ -20,7 +20,11 @@ impl Around for Nobody {
     fn stacked(&self) -> Vec<Stacked> {
         Vec::new()
     }
-    fn reserve(&self, _: &str) -> Result<(), String> {
+    fn meet(&self, _: std::time::Duration) -> Result<bool, String> {
+        Ok(false)
+    }
+
+    fn reserve(&self, _: &str, _: std::time::Duration) -> Result<(), String> {
         Ok(())
     }
     fn give_back(&self, _: &str) {}

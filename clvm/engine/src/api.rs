@@ -23,6 +23,10 @@ pub const DEACTIVATE: &str = "volumes.deactivate";
 pub const LIST: &str = "volumes.list";
 /// For how many milliseconds this node has not been allowed to act in its cluster; null: it may, or has none.
 pub const SUSPENDED: &str = "volumes.suspended";
+/// Whether the volumes are part of a cluster; false: this node is in none. Waits for one that is about to be, and fails for one that has no quorum.
+pub const MEET: &str = "volumes.meet";
+/// The devices that an active volume lies on, by their names: asked with the names of its group and its own. Null: it is not active.
+pub const BELOW: &str = "volumes.below";
 
 /// Bytes of one [`READ`] or [`WRITE`].
 pub const PIECE_BYTES_MAX: u64 = 1 << 20;

@@ -71,11 +71,20 @@ impl Volumes {
         let next = (!wish.text.is_empty()).then(|| VolumeGroup::parse(&wish.text)).transpose();
         let next =
             next.map_err(|e| Refused::new(format!("the text cannot be used: {e}")))?.map(|(next, _)| next);
-        let _agreed = self.change_alone(uuid, wish, next.as_ref())?;
+        self.once_met(|| self.commit_together(uuid, wish, next.as_ref()))
+    }
+
+    fn commit_together(
+        &self,
+        uuid: Uuid,
+        wish: &Commit,
+        next: Option<&VolumeGroup>,
+    ) -> Result<Vec<String>, Refused> {
+        let _agreed = self.change_alone(uuid, wish, next)?;
         let mut asked = Asked::default();
         let committed = {
             let _alone = lock(&self.changes);
-            self.commit_alone(uuid, wish, next.as_ref(), &mut asked)
+            self.commit_alone(uuid, wish, next, &mut asked)
         };
         // Also after a failure: they may hold volumes for it. Each may be changing another group, and needs to be let in here for that.
         let troubles = self.tell_others(uuid, &asked, committed.is_ok());
@@ -108,7 +117,12 @@ impl Volumes {
         asked: &mut Asked,
     ) -> Result<Vec<String>, Refused> {
         let names = self.names(Some(uuid), &wish.devices)?;
-        let looked = self.devices.look(names.values());
+        let mut looked = self.devices.look(names.values());
+        let written = self.reserve_text(&looked, uuid)?;
+        if written.is_some() {
+            // What another node wrote until then.
+            looked = self.devices.look(names.values());
+        }
         let change = Change { uuid, from: wish.from, text: &wish.text };
         let before = looked.group(uuid).map(|found| &found.group);
         if let Some(group) = before.or(next) {

@@ -9,6 +9,8 @@ use clvm_volume::Refusal;
 pub struct Refused {
     /// Somebody uses it.
     pub is_busy: bool,
+    /// The other nodes are needed, and cannot be asked: nothing was done.
+    pub is_early: bool,
     /// What, where, and what would be right.
     pub words: String,
 }
@@ -16,12 +18,12 @@ pub struct Refused {
 impl Refused {
     /// With these words.
     pub fn new(words: impl Into<String>) -> Refused {
-        Refused { is_busy: false, words: words.into() }
+        Refused { is_busy: false, is_early: false, words: words.into() }
     }
 
     /// Somebody uses it.
     pub fn busy(words: impl Into<String>) -> Refused {
-        Refused { is_busy: true, words: words.into() }
+        Refused { is_busy: true, is_early: false, words: words.into() }
     }
 
     pub(crate) fn kind(group: &VolumeGroup, lv: &LogicalVolume, kind: &str) -> Refused {

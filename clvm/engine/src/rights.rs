@@ -1,10 +1,13 @@
 //! Groups without locks on disks that other nodes of a cluster have, too: what is active on one node is refused to the others.
 //!
+//! One of them at a time writes such a group's text.
+//!
 //! A right is a name that all of these nodes make of the volume and its disk: copies of one disk have the same UUIDs.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 
 use clvm_metadata::vg::SegmentKind;
 use clvm_metadata::{LogicalVolume, Uuid, VolumeGroup};
@@ -16,6 +19,9 @@ use crate::group::Group;
 use crate::refused::Refused;
 use crate::together::{is_recast, moved};
 use crate::volumes::{Volumes, lock};
+
+/// How long another node may take to write a group's text.
+const WRITTEN: Duration = Duration::from_secs(20);
 
 /// Names of rights, each with the volume that it is for.
 pub(crate) type Rights = BTreeMap<String, String>;
@@ -97,6 +103,22 @@ impl Volumes {
         )
     }
 
+    /// Takes the right to write the text of a group, where other nodes could at the same time. Both would begin with one seqno, and the change
+    /// of one of them would be lost.
+    ///
+    /// # Errors
+    /// Another node has it for long, or nobody can be asked.
+    pub(crate) fn reserve_text(&self, looked: &Looked, uuid: Uuid) -> Result<Option<Reserved<'_>>, Refused> {
+        let is_common =
+            || looked.devices.iter().any(|device| self.devices.common_name(device.name()).is_some());
+        let group = looked.group(uuid).map(|found| &found.group);
+        let Some(group) = group.filter(|group| !group.is_shared() && is_common()) else { return Ok(None) };
+        let name = format!("V_{uuid}");
+        let taken = self.around.reserve(&name, WRITTEN);
+        taken.map_err(|who| Refused::busy(format!("VG {} is {who}", group.name)))?;
+        Ok(Some(Reserved(self, Rights::from([(name, group.name.clone())]))))
+    }
+
     /// Takes rights.
     ///
     /// # Errors
@@ -104,7 +126,7 @@ impl Volumes {
     pub(crate) fn reserve(&self, rights: Rights) -> Result<Reserved<'_>, Refused> {
         let reserved = Reserved(self, rights);
         for (name, volume) in &reserved.1 {
-            let taken = self.around.reserve(name);
+            let taken = self.around.reserve(name, Duration::ZERO);
             taken.map_err(|who| Refused::busy(format!("Logical volume {volume} is {who}")))?;
         }
         Ok(reserved)
@@ -134,7 +156,7 @@ impl Volumes {
         let (volumes, is_renewing) = (Arc::clone(self), Arc::clone(is_renewing));
         std::thread::spawn(move || {
             for (name, volume) in &rights {
-                let taken = volumes.around.reserve(name);
+                let taken = volumes.around.reserve(name, Duration::ZERO);
                 let mut contested = lock(&volumes.contested);
                 match taken {
                     Ok(()) => drop(contested.remove(name)),

@@ -24,6 +24,10 @@ use crate::volumes::{Volumes, lock};
 /// How long requests to volumes that are given up may take before that is told.
 pub(crate) const SILENT: Duration = Duration::from_secs(10);
 
+/// How long a request waits for a node of a quorate cluster to be let in among the others.
+const MEET: Duration = Duration::from_secs(20);
+const NO_CLUSTER: &str = "this node is in no cluster; `cman_tool join` brings it in";
+
 /// The other nodes.
 pub trait Others: Send + Sync {
     /// Has requests for these volumes of a group wait there until [`Others::reload`].
@@ -176,19 +180,52 @@ impl Volumes {
         *lock(&self.others) = others;
     }
 
+    /// The other nodes, as soon as they can be asked. None: this node is in no cluster.
+    fn meet(&self, patience: Duration) -> Result<Option<Arc<dyn Others>>, String> {
+        let known = || lock(&self.others).clone();
+        if let Some(others) = known() {
+            return Ok(Some(others));
+        }
+        let is_in = self.around.meet(patience)?;
+        is_in
+            .then(|| known().ok_or_else(|| "this node was put out of its cluster just now".to_owned()))
+            .transpose()
+    }
+
+    /// [`crate::api::MEET`]
+    ///
+    /// # Errors
+    /// The node is in a cluster, and its volumes are not: why.
+    pub fn is_together(&self) -> Result<bool, Refused> {
+        self.meet(MEET).map(|others| others.is_some()).map_err(Refused::new)
+    }
+
+    /// Does what somebody asks for. Where that needs the other nodes a moment before this one is among them, it waits for that, and keeps
+    /// no other change waiting meanwhile.
+    pub(crate) fn once_met<T>(&self, request: impl Fn() -> Result<T, Refused>) -> Result<T, Refused> {
+        match request() {
+            Err(e) if e.is_early => {
+                // Where they do not come, the second refusal says why.
+                drop(self.meet(MEET));
+                request()
+            }
+            done => done,
+        }
+    }
+
     /// The others, where they may use a group.
     ///
     /// # Errors
-    /// It is clustered, and this node is in no cluster.
+    /// It is clustered, and they cannot be asked at this moment.
     pub(crate) fn others_of(&self, group: &VolumeGroup) -> Result<Option<Arc<dyn Others>>, Refused> {
         if !is_clustered(group) {
             return Ok(None);
         }
-        let alone = || {
-            let words = "it is clustered, and this node is in no cluster; `cman_tool join` brings it in";
-            Refused::new(format!("VG {}: {words}", group.name))
-        };
-        lock(&self.others).clone().map(Some).ok_or_else(alone)
+        let others = self.meet(Duration::ZERO).and_then(|others| others.ok_or_else(|| NO_CLUSTER.to_owned()));
+        others.map(Some).map_err(|why| Refused {
+            is_early: true,
+            ..Refused::new(format!("VG {}: it is clustered, and {why}", group.name))
+        })
     }
 
     /// Has the other nodes hold what a change moves.
@@ -351,12 +388,9 @@ impl Volumes {
     /// # Errors
     /// An LV cannot be used here, or not on another node.
     pub fn activate_together(&self, wish: &Activate) -> Result<(), Refused> {
-        self.activate(wish)?;
-        let text = self.text(&wish.group);
-        let Some((text, others)) = text.and_then(|text| Some((text.clone(), self.others_of(&text).ok()??)))
-        else {
-            return Ok(());
-        };
+        self.once_met(|| self.activate(wish))?;
+        let Some(text) = self.text(&wish.group) else { return Ok(()) };
+        let Some(others) = self.others_of(&text)? else { return Ok(()) };
         let (shared, alone): (Vec<String>, Vec<String>) =
             wish.volumes.iter().cloned().partition(|name| can_be_shared(&text, name));
         match wish.share {
@@ -376,12 +410,16 @@ impl Volumes {
     /// [`crate::api::DEACTIVATE`], on all nodes where the group is clustered and this one alone is not meant.
     ///
     /// # Errors
-    /// Somebody uses one of them.
+    /// Somebody uses one of them, or the other nodes cannot be asked.
     pub fn deactivate_together(&self, wish: &Deactivate) -> Result<Vec<String>, Refused> {
-        let others = lock(&self.others).clone();
         let is_shared = self.text(&wish.group).is_none_or(|text| is_clustered(&text));
         let left = self.deactivate(wish)?;
-        let Some(others) = others.filter(|_| is_shared && !wish.is_local) else { return Ok(left) };
+        if !is_shared || wish.is_local {
+            return Ok(left);
+        }
+        let unasked =
+            |why| Refused::new(format!("VG {}: its volumes stay active on other nodes: {why}", wish.group));
+        let Some(others) = self.meet(MEET).map_err(unasked)? else { return Ok(left) };
         let troubles = others.deactivate(&wish.group, &wish.volumes);
         troubles.first().map_or(Ok(left), |why| Err(Refused::busy(why.clone())))
     }
@@ -447,7 +485,7 @@ impl Volumes {
 
     /// Makes the rights to use LVs what they were.
     pub(crate) fn give_back(&self, text: &VolumeGroup, before: &Rights) {
-        let Ok(Some(others)) = self.others_of(text) else { return };
+        let Some(others) = lock(&self.others).clone().filter(|_| is_clustered(text)) else { return };
         for (uuid, was) in before {
             let lv = text.lvs.iter().find(|lv| lv.uuid == *uuid);
             match (was, lv) {
@@ -500,9 +538,8 @@ impl Volumes {
 
     /// This node does not use them any more.
     pub(crate) fn release(&self, text: &VolumeGroup, lvs: &[Uuid]) {
-        if let Ok(Some(others)) = self.others_of(text) {
-            lvs.iter().for_each(|lv| others.release(text.uuid, *lv));
-        }
+        let Some(others) = lock(&self.others).clone().filter(|_| is_clustered(text)) else { return };
+        lvs.iter().for_each(|lv| others.release(text.uuid, *lv));
     }
 
     /// Others may use the volumes of clustered groups without this node: whoever has one open here is refused for good, and nothing is under way

@@ -32,11 +32,17 @@ const PAUSE: Duration = Duration::from_millis(50);
 pub trait Around: Send + Sync {
     /// Devices that lie on others without a sign of it that volumes could see.
     fn stacked(&self) -> Vec<Stacked>;
-    /// Takes a right that one node of the cluster can have at a time; nothing where it is there already.
+    /// Waits until the volumes have got the other nodes ([`Volumes::set_others`]), where that is to be expected within `patience`. False: this
+    /// node is in no cluster.
+    ///
+    /// # Errors
+    /// It is in one, and they have not: why, as in `this node has no quorum`.
+    fn meet(&self, patience: Duration) -> Result<bool, String>;
+    /// Takes a right that one node of the cluster can have at a time, and waits so long for it; nothing where it is there already.
     ///
     /// # Errors
     /// Who has it: `in use on node 2`.
-    fn reserve(&self, name: &str) -> Result<(), String>;
+    fn reserve(&self, name: &str, patience: Duration) -> Result<(), String>;
     /// Gives it up.
     fn give_back(&self, name: &str);
     /// Who uses the device called `name`, in words.
@@ -400,6 +406,18 @@ impl Volumes {
             .filter(|one| one.metadata.is_some())
             .for_each(|pool| pool.outlook = Some(grows.clone()));
         all
+    }
+
+    /// [`api::BELOW`]
+    pub fn below(&self, group: &str, volume: &str) -> Option<Vec<String>> {
+        let groups = lock(&self.groups);
+        let group = groups.iter().find(|known| known.text.name == group)?;
+        group.parts.node(group.text.lv(volume)?.uuid)?;
+        let pvs = mapping::pvs(&group.text, volume);
+        let mut names: Vec<String> =
+            pvs.iter().filter_map(|pv| Some(group.pvs.get(pv)?.name.clone())).collect();
+        names.sort_unstable();
+        Some(names)
     }
 
     /// Tells the node of all devices again: some of those who want them may not have been there.

@@ -56,10 +56,11 @@ pub enum Action {
 }
 
 /// See the module.
-#[derive(Debug, Default)]
+#[derive(Default)]
 pub struct Membership {
     state: Mutex<State>,
     more: Condvar,
+    followers: Mutex<Vec<Box<dyn Fn() + Send>>>,
 }
 
 /// Of the same start of the same node.
@@ -87,8 +88,18 @@ impl Membership {
         }
     }
 
+    /// Has `came` called whenever the node comes to its cluster, or is on its way there. It waits for nothing.
+    pub fn follow(&self, came: impl Fn() + Send + 'static) {
+        lock(&self.followers).push(Box::new(came));
+    }
+
     /// The node is in its cluster, or on its way there with epoch 0.
     pub fn begin(&self, life: &Life) {
+        self.note(life);
+        lock(&self.followers).iter().for_each(|came| came());
+    }
+
+    fn note(&self, life: &Life) {
         let mut state = self.state();
         let over = state.ended.as_ref().is_some_and(|last| life.is_within(last));
         if over || state.present.as_ref().is_some_and(|p| is_same_start(p, life) && p.epoch >= life.epoch) {

@@ -1,7 +1,6 @@
 //! Rights of this node to volumes of groups that have no locks of their own: locks of the cluster, while the node is in one.
 
 use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
@@ -9,6 +8,7 @@ use ha_dlm::{Mode, Refusal};
 use ha_locks::api::{GivesUp, Wanted};
 use ha_locks::{Locks, Trouble};
 
+use super::cluster::{self, Seat};
 use super::context::{Context, lock};
 use super::locks;
 use super::membership::Membership;
@@ -17,60 +17,72 @@ use super::membership::Membership;
 const LOCKSPACE: &str = "plinth_volumes";
 /// Each change of members suspends a node for a moment.
 const SUSPENDED_MAX: Duration = Duration::from_secs(5);
+/// How long the members of a quorate cluster may take to say what they have.
+const JOIN: Duration = Duration::from_secs(10);
 const PAUSE: Duration = Duration::from_millis(50);
 
 #[derive(Default)]
 struct Rights {
     /// The locks, by the names of the rights.
     locks: Mutex<BTreeMap<String, u64>>,
-    /// Somebody waits for the lockspace: that may take as long as the cluster has no quorum.
-    is_joining: AtomicBool,
+    /// Since when a thread waits for the lockspace: that may take as long as the cluster has no quorum.
+    joining: Mutex<Option<Instant>>,
 }
 
 fn gives(lock: u64) -> GivesUp {
     GivesUp { lockspace: LOCKSPACE.to_owned(), lock, value: None }
 }
 
-/// Comes to the lockspace. Only who is the first one waits for that, and not for long: volumes of other groups wait behind it.
-fn join(manager: &Arc<Locks>, rights: &Arc<Rights>) -> Result<(), String> {
-    let is_ready = || {
-        let spaces = manager.lockspaces().unwrap_or_default();
-        spaces.iter().any(|space| space.name == LOCKSPACE && space.is_joined && space.is_quorate)
-    };
-    if is_ready() {
+/// Comes to the lockspace. Volumes of other groups wait behind that: so it is waited for only while it is to be expected.
+fn join(context: &Context, manager: &Arc<Locks>, rights: &Arc<Rights>) -> Result<(), String> {
+    let space = || manager.lockspaces().unwrap_or_default().into_iter().find(|space| space.name == LOCKSPACE);
+    if space().is_some_and(|space| space.is_joined && space.is_quorate) {
         return Ok(());
     }
-    if !rights.is_joining.swap(true, Ordering::AcqRel) {
+    let since = *lock(&rights.joining).get_or_insert_with(|| {
         let (manager, rights) = (Arc::clone(manager), Arc::clone(rights));
         std::thread::spawn(move || {
             if let Err(e) = manager.join(LOCKSPACE) {
                 tracing::info!("{e}");
             }
-            rights.is_joining.store(false, Ordering::Release);
+            *lock(&rights.joining) = None;
         });
-        let began = Instant::now();
-        while began.elapsed() < SUSPENDED_MAX {
-            if is_ready() {
-                return Ok(());
+        Instant::now()
+    });
+    let began = Instant::now();
+    loop {
+        let space = space();
+        if space.as_ref().is_some_and(|space| space.is_joined && space.is_quorate) {
+            return Ok(());
+        }
+        let is_late = since.elapsed() >= SUSPENDED_MAX;
+        match cluster::seat(context) {
+            Seat::Out => return Err("not to be had: this node has left its cluster".to_owned()),
+            Seat::NoQuorum(why) if is_late || space.is_some_and(|space| !space.is_quorate) => {
+                return Err(format!("not to be had: this node has {why}"));
             }
-            std::thread::sleep(PAUSE);
+            Seat::Waits if is_late => {
+                return Err("not to be had: this node is not let in yet; `fence_tool ls` says which fencing that waits for".to_owned());
+            }
+            _ if began.elapsed() >= JOIN => {
+                return Err("not to be had: the other nodes have not said yet what they use".to_owned());
+            }
+            _ => std::thread::sleep(PAUSE),
         }
     }
-    Err("not to be had: this node has no quorum, or the other nodes have not said yet what they use"
-        .to_owned())
 }
 
-/// Takes a right, unless this node has it. Out of a cluster there is nobody to ask.
+/// Takes a right, unless this node has it, and waits so long for who has. Out of a cluster there is nobody to ask.
 ///
 /// # Errors
 /// Who has it, in words.
-pub fn take(context: &Arc<Context>, name: &str) -> Result<(), String> {
+pub fn take(context: &Arc<Context>, name: &str, patience: Duration) -> Result<(), String> {
     if matches!(context.state::<Membership>().for_session(), Ok(None)) {
         return Ok(());
     }
     let manager = locks::manager(context).map_err(|e| format!("not to be had: {}", e.message))?;
     let rights = context.state::<Rights>();
-    join(&manager, &rights)?;
+    join(context, &manager, &rights)?;
     let known = lock(&rights.locks).get(name).copied();
     if let Some(known) = known {
         if matches!(manager.wait_for_loss(&gives(known), Duration::ZERO), Ok(false)) {
@@ -81,7 +93,7 @@ pub fn take(context: &Arc<Context>, name: &str) -> Result<(), String> {
         lock(&rights.locks).remove(name);
     }
     let (lockspace, name, pid) = (LOCKSPACE.to_owned(), name.to_owned(), std::process::id());
-    let wanted = Wanted { lockspace, name, mode: Mode::Ex, patience_ms: 0, pid };
+    let wanted = Wanted { lockspace, name, mode: Mode::Ex, patience_ms: patience.as_millis() as u64, pid };
     let began = Instant::now();
     let held = loop {
         match manager.lock(&wanted) {

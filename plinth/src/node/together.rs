@@ -10,7 +10,7 @@
 //! Two, since a change here may wait until others have their volumes wait, while a change of theirs waits for the same of this node.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender, TrySendError, sync_channel};
 use std::sync::{Arc, Mutex, PoisonError, RwLock, Weak};
 use std::thread::JoinHandle;
@@ -27,10 +27,11 @@ use ha_locks::api::{GivesUp, Party, Wanted};
 use ha_locks::{Locks, Relies, Trouble};
 use ha_node::group::{MESSAGE_BYTES_MAX, News};
 
+use super::cluster::Seat;
 use super::context::{Context, lock};
 use super::{cluster, locks};
 
-/// Until a cluster that is not there yet is looked for again.
+/// Until a group that could not be joined is tried again.
 const AGAIN: Duration = Duration::from_secs(1);
 /// How long the cluster's thread may take for a message.
 const SEND: Duration = Duration::from_secs(5);
@@ -49,12 +50,17 @@ const INPUTS_MAX: usize = 1024;
 /// Tasks of other nodes that wait: as many as all of them may have open.
 const JOBS_MAX: usize = NODES_MAX * QUESTIONS_MAX;
 
+const NOT_LET_IN: &str =
+    "this node is not let in among the others yet; `fence_tool ls` says which fencing that waits for";
+
 type Troubles = Vec<(NodeId, String)>;
 
 enum Input {
     News(News),
     Ask(Task, SyncSender<Result<Troubles, String>>),
     Done(Asker, Result<(), String>),
+    /// The node has come to its cluster.
+    Came,
     Stop,
 }
 
@@ -71,6 +77,8 @@ struct Link {
     inbox: SyncSender<Input>,
     /// None: nobody can be asked.
     group: RwLock<Option<Arc<Group>>>,
+    /// The volumes have got the other nodes.
+    is_met: AtomicBool,
     /// Counts the stays in the group: what was asked for in an earlier one is over.
     stay: AtomicU64,
     claims: Mutex<BTreeMap<(Uuid, Uuid), Claim>>,
@@ -84,6 +92,12 @@ impl Link {
     fn put(&self, input: Input) {
         // Without the thread nobody listens.
         let _ = self.inbox.send(input);
+    }
+
+    /// Has the thread join the group now, unless it is in it.
+    fn ring(&self) {
+        // One that has so much to do looks anyway.
+        let _ = self.inbox.try_send(Input::Came);
     }
 
     fn is_out(&self) -> bool {
@@ -313,7 +327,7 @@ impl Others for ThroughLink {
         });
         let taken = taken.map_err(|e: Refused| {
             let words = format!("Logical volume {}/{} is {}", group.name, volume.name, e.words);
-            Refused { is_busy: e.is_busy, words }
+            Refused { words, ..e }
         })?;
         lock(&self.0.claims).insert(key, Claim { lock: taken, is_exclusive });
         Ok(before)
@@ -350,6 +364,34 @@ impl Together {
     pub fn suspended(&self) -> Option<Duration> {
         lock(&self.link.suspended).map(|since| since.elapsed())
     }
+
+    /// The node has come to its cluster: the volumes are among the others as soon as it is let in.
+    pub fn came(&self) {
+        self.link.ring();
+    }
+
+    /// What [`clvm_engine::Around::meet`] does; it may be called while this is not borrowed any more.
+    pub fn meeting(&self) -> impl FnOnce(&Context, Duration) -> Result<bool, String> + use<> {
+        let link = Arc::clone(&self.link);
+        move |context, patience| {
+            let began = Instant::now();
+            while !link.is_met.load(Ordering::Acquire) {
+                let is_lasting = lock(&link.suspended).is_some_and(|since| since.elapsed() >= SUSPENDED_MAX);
+                let why = match cluster::seat(context) {
+                    Seat::Out => return Ok(false),
+                    Seat::NoQuorum(why) if is_lasting => return Err(format!("this node has {why}")),
+                    Seat::NoQuorum(why) => format!("this node has {why}"),
+                    Seat::Waits | Seat::In => NOT_LET_IN.to_owned(),
+                };
+                link.ring();
+                if began.elapsed() >= patience {
+                    return Err(why);
+                }
+                std::thread::sleep(PAUSE);
+            }
+            Ok(true)
+        }
+    }
 }
 
 impl Drop for Together {
@@ -370,6 +412,7 @@ pub fn start(context: &Arc<Context>, volumes: &Arc<Volumes>) -> std::io::Result<
         context: Arc::downgrade(context),
         inbox,
         group: RwLock::default(),
+        is_met: AtomicBool::default(),
         stay: AtomicU64::default(),
         claims: Mutex::default(),
         relies: Mutex::default(),
@@ -483,7 +526,7 @@ impl Driver {
                     .and_then(|(machine, ..)| machine.done(asker, result))
                     .into_iter()
                     .collect(),
-                Err(RecvTimeoutError::Timeout) => Vec::new(),
+                Ok(Input::Came) | Err(RecvTimeoutError::Timeout) => Vec::new(),
                 Ok(Input::Stop) | Err(RecvTimeoutError::Disconnected) => break,
             };
             self.act(acts);
@@ -493,6 +536,12 @@ impl Driver {
                 let _ = self.starts.try_send(());
             }
         }
+        self.part();
+    }
+
+    /// Nobody can be asked any more.
+    fn part(&self) {
+        self.link.is_met.store(false, Ordering::Release);
         self.volumes.set_others(None);
         self.link.set_group(None);
     }
@@ -532,6 +581,7 @@ impl Driver {
             News::Active { .. } => {
                 self.link.set_group(Some(Arc::clone(group)));
                 self.volumes.set_others(Some(Arc::new(ThroughLink(Arc::clone(&self.link)))));
+                self.link.is_met.store(true, Ordering::Release);
                 return acts.into_iter().chain(self.pay()).collect();
             }
             News::Ended { .. } => {
@@ -625,8 +675,7 @@ impl Driver {
     /// Others may use the volumes without this node.
     fn give_up(&mut self, why: &str) {
         let Some((_, group, _)) = &self.machine else { return };
-        self.volumes.set_others(None);
-        self.link.set_group(None);
+        self.part();
         self.link.stay.fetch_add(1, Ordering::AcqRel);
         // The others go on by themselves once this node is harmless.
         self.owed.clear();

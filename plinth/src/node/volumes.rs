@@ -11,6 +11,7 @@ use prometheus_client::encoding::DescriptorEncoder;
 use serde_json::Value;
 
 use super::context::{Context, lock, names_of};
+use super::membership::Membership;
 use super::metrics::{Labels, gauge};
 use super::part::Part;
 use super::question::{Question, answer, done};
@@ -40,8 +41,14 @@ impl Around for Surroundings {
         self.0.upgrade().map(|context| replicas::stacked(&context)).unwrap_or_default()
     }
 
-    fn reserve(&self, name: &str) -> Result<(), String> {
-        self.0.upgrade().map_or(Ok(()), |context| rights::take(&context, name))
+    fn meet(&self, patience: Duration) -> Result<bool, String> {
+        let context = self.0.upgrade().ok_or("the node daemon ends")?;
+        let meeting = lock(&context.state::<State>()).together.as_ref().map(Together::meeting);
+        meeting.map_or(Ok(false), |meeting| meeting(&context, patience))
+    }
+
+    fn reserve(&self, name: &str, patience: Duration) -> Result<(), String> {
+        self.0.upgrade().map_or(Ok(()), |context| rights::take(&context, name, patience))
     }
 
     fn give_back(&self, name: &str) {
@@ -125,6 +132,18 @@ pub fn staff(context: &Context, volumes: &Arc<Volumes>) {
     }
 }
 
+/// Has the volumes be part of the node's cluster, at once where it is in one.
+fn join(context: &Arc<Context>) -> std::io::Result<()> {
+    let state = context.state::<State>();
+    let mut running = lock(&state);
+    match (&running.together, &running.volumes) {
+        (Some(together), _) => together.came(),
+        (None, Some(volumes)) => running.together = Some(together::start(context, volumes)?),
+        (None, None) => {}
+    }
+    Ok(())
+}
+
 /// A volume at a glance.
 fn line(active: &Active) -> String {
     let percent = |share: u32| format!("{}.{:02}%", share / 100, share % 100);
@@ -152,17 +171,21 @@ impl Part for LogicalVolumes {
         let volumes = Arc::new(Volumes::new(context.root.clone(), Arc::clone(&context.registry), around));
         volumes.restore();
         lock(&context.state::<State>()).volumes = Some(volumes);
+        // Also to one whose cluster.conf is younger than this daemon.
+        let node = Arc::downgrade(context);
+        context.state::<Membership>().follow(move || {
+            if let Some(Err(e)) = node.upgrade().map(|context| join(&context)) {
+                tracing::error!("volumes of the cluster cannot be used: {e}");
+            }
+        });
     }
 
     fn start(&self, context: &Arc<Context>) -> anyhow::Result<()> {
         if let Some(volumes) = running(context) {
             volumes.tell_again();
-            let state = context.state::<State>();
-            let mut running = lock(&state);
-            if running.together.is_none() && cluster::is_configured(&context.root) {
-                running.together = Some(together::start(context, &volumes)?);
+            if cluster::is_configured(&context.root) {
+                join(context)?;
             }
-            drop(running);
             // What lies on devices of other parts comes when these do.
             staff(context, &volumes);
         }
@@ -183,12 +206,14 @@ impl Part for LogicalVolumes {
             api::DEACTIVATE,
             api::LIST,
             api::SUSPENDED,
+            api::MEET,
+            api::BELOW,
         ]
     }
 
     /// Reports read which PVs there are, and of what groups: that, and no data.
     fn views(&self) -> &'static [&'static str] {
-        &[api::DEVICES, api::LIST, api::READ]
+        &[api::DEVICES, api::LIST, api::READ, api::BELOW]
     }
 
     fn answer(&self, context: &Arc<Context>, question: &mut Question<'_>) -> Result<Value, Failure> {
@@ -200,6 +225,11 @@ impl Part for LogicalVolumes {
                 let suspended =
                     lock(&context.state::<State>()).together.as_ref().and_then(Together::suspended);
                 return answer(suspended.map(|time| time.as_millis() as u64));
+            }
+            api::MEET => return answer(volumes.is_together().map_err(|e| refused(&e))?),
+            api::BELOW => {
+                let (group, volume): (String, String) = question.body()?;
+                return answer(volumes.below(&group, &volume));
             }
             api::READ => {
                 let piece = question.body()?;

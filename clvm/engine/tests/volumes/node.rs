@@ -31,6 +31,18 @@ pub struct Surroundings {
     /// Rights of this node, and a part of the names of those that another one has.
     pub rights: Mutex<BTreeSet<String>>,
     pub taken: Mutex<Option<String>>,
+    /// What happens while the node waits next: for the others, or for a right.
+    pub meanwhile: Mutex<Option<Box<dyn FnOnce() + Send>>>,
+    /// Why the others cannot be asked, on a node that is in a cluster.
+    pub absence: Mutex<Option<String>>,
+}
+
+impl Surroundings {
+    /// Whether something happened.
+    fn wait(&self, patience: Duration) -> bool {
+        let happens = self.meanwhile.lock().unwrap().take_if(|_| !patience.is_zero());
+        happens.map(|happens| happens()).is_some()
+    }
 }
 
 impl Around for Surroundings {
@@ -38,7 +50,15 @@ impl Around for Surroundings {
         self.stacked.lock().unwrap().clone()
     }
 
-    fn reserve(&self, name: &str) -> Result<(), String> {
+    fn meet(&self, patience: Duration) -> Result<bool, String> {
+        if self.wait(patience) {
+            return Ok(true);
+        }
+        self.absence.lock().unwrap().clone().map_or(Ok(false), Err)
+    }
+
+    fn reserve(&self, name: &str, patience: Duration) -> Result<(), String> {
+        self.wait(patience);
         let taken = self.taken.lock().unwrap().clone();
         if taken.as_ref().is_some_and(|part| name.contains(part)) {
             return Err("in use on node 2".into());

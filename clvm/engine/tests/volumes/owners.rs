@@ -131,6 +131,33 @@ fn what_another_node_uses_on_a_common_disk_is_refused() {
 }
 
 #[test]
+fn of_two_changes_at_once_on_a_common_disk_none_is_lost() {
+    let node = with_volume(&["one"]);
+    let group = node.group("vgx");
+    let disk = reactor::FileDevice::open(Path::new(&node.disks[0]), reactor::FileOptions::default()).unwrap();
+    node.registry.insert(LUN, Arc::new(disk)).unwrap();
+    let tagged =
+        |from: &VolumeGroup, tag| tag_group(from, &[tag], &[]).unwrap().print(&Made::default(), Form::Disk);
+    let change = |from: &VolumeGroup| {
+        let devices = [(from.pvs[0].uuid.to_string(), LUN.to_owned())].into();
+        let (group, text) = (from.uuid.to_string(), tagged(from, "here"));
+        node.volumes.commit(&Commit { group, from: from.seqno, text, devices })
+    };
+    // The other node has the right first.
+    let (looked, text, uuid, from) = (node.look(), tagged(&group, "there"), group.uuid, group.seqno);
+    let writes = move || drop(commit(&looked, &Change { uuid, from, text: &text }).unwrap());
+    *node.around.meanwhile.lock().unwrap() = Some(Box::new(writes));
+    assert!(change(&group).unwrap_err().words.ends_with("read it again"));
+    assert_eq!(node.group("vgx").tags, ["there"]);
+    *node.around.taken.lock().unwrap() = Some(uuid.to_string());
+    assert_eq!(change(&node.group("vgx")).unwrap_err().words, "VG vgx is in use on node 2");
+    *node.around.taken.lock().unwrap() = None;
+    change(&node.group("vgx")).unwrap();
+    assert_eq!(node.group("vgx").tags.len(), 2);
+    assert!(node.around.rights.lock().unwrap().is_empty());
+}
+
+#[test]
 fn a_pool_grows_before_it_is_full() {
     let mut node = Node::new(&[32, 100]);
     let policy = "activation { thin_pool_autoextend_threshold=70 thin_pool_autoextend_percent=50 }\n";

@@ -124,6 +124,7 @@ impl Others for Line {
 
 struct Pair {
     nodes: [(Arc<Registry>, Arc<Volumes>, Arc<Line>); 2],
+    around: [Arc<Surroundings>; 2],
     label: Label,
     group: VolumeGroup,
     random: SeededRandom,
@@ -140,10 +141,12 @@ impl Pair {
         for folder in &folders {
             folder.put("/etc/lvm/lvm.conf", "devices { scan = [] }\n");
         }
-        let nodes = folders.each_ref().map(|folder| {
+        let around = [(); 2].map(|()| Arc::<Surroundings>::default());
+        let nodes = [0, 1].map(|node| {
+            let folder = &folders[node];
             let registry = Arc::<Registry>::default();
             assert!(registry.insert(DISK, Arc::clone(&disk)).is_ok());
-            let around = Arc::<Surroundings>::default();
+            let around = Arc::clone(&around[node]);
             let volumes = Arc::new(Volumes::new(folder.root().clone(), Arc::clone(&registry), around));
             (registry, volumes, Arc::<Line>::default())
         });
@@ -156,7 +159,7 @@ impl Pair {
         let mut occasion = Occasion::new(&mut random, 1_800_000_000, "node1");
         let wish = CreateGroup { is_clustered: true, ..CreateGroup::new("vg") };
         let group = create_group(&wish, &[NewPv::of(&label, DISK)], &mut occasion).unwrap();
-        let mut pair = Pair { nodes, label, group: group.clone(), random, _folders: folders };
+        let mut pair = Pair { nodes, around, label, group: group.clone(), random, _folders: folders };
         pair.commit(0, 0, group).unwrap();
         pair
     }
@@ -266,6 +269,35 @@ fn a_change_that_somebody_cannot_follow_is_not_made() {
     pair.nodes[0].1.set_others(None);
     let alone = pair.change(0, linear("three", 1)).unwrap_err().words;
     assert!(alone.contains("in no cluster"), "{alone}");
+}
+
+#[test]
+fn a_node_that_is_on_its_way_to_the_others_is_waited_for() {
+    let mut pair = Pair::new();
+    let on_its_way = |pair: &Pair| {
+        let (_, volumes, line) = pair.nodes[0].clone();
+        volumes.set_others(None);
+        *pair.around[0].absence.lock().unwrap() = Some("this node has no quorum".into());
+        *pair.around[0].meanwhile.lock().unwrap() = Some(Box::new(move || volumes.set_others(Some(line))));
+    };
+    let there = |pair: &Pair| [0, 1].map(|node| pair.nodes[node].0.get("/dev/vg/one").is_some());
+    on_its_way(&pair);
+    pair.change(0, linear("one", 4)).unwrap();
+    on_its_way(&pair);
+    let (group, volumes, devices) = ("vg".to_owned(), vec!["one".to_owned()], pair.devices());
+    pair.nodes[0].1.activate_together(&Activate { group, volumes, devices, ..Activate::default() }).unwrap();
+    assert_eq!(there(&pair), [true; 2]);
+    // One that does not get there says why, and does not pretend to have told the others.
+    pair.nodes[0].1.set_others(None);
+    let refused = pair.change(0, linear("two", 1)).unwrap_err();
+    assert_eq!(refused.words, "VG vg: it is clustered, and this node has no quorum");
+    let go = Deactivate { group: "vg".into(), ..Deactivate::default() };
+    let refused = pair.nodes[0].1.deactivate_together(&go).unwrap_err();
+    assert_eq!(refused.words, "VG vg: its volumes stay active on other nodes: this node has no quorum");
+    assert_eq!(there(&pair), [false, true]);
+    on_its_way(&pair);
+    pair.nodes[0].1.deactivate_together(&go).unwrap();
+    assert_eq!(there(&pair), [false; 2]);
 }
 
 #[test]

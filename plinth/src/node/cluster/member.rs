@@ -6,7 +6,7 @@ use std::time::Duration;
 use base::NodeId;
 use control::Failure;
 use ha_engine::{Engine, Gone, Group, Surroundings, Watcher};
-use ha_node::api::{About, Configured, Leave, NOT_JOINED, NodeVotes, Proposal, Votes, Whom};
+use ha_node::api::{About, Configured, Leave, NOT_JOINED, NodeVotes, Proposal, Standing, Votes, Whom};
 use ha_node::{Cx, Event, Node, Objection, Report, explain};
 use serde_json::Value;
 
@@ -33,6 +33,19 @@ enum State {
     Running(Arc<Engine>),
     /// Somebody wanted it to leave: only `cluster.join` brings it back.
     Left,
+}
+
+/// What a node is to its cluster.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Seat {
+    /// It is in none.
+    Out,
+    /// Its side may not go on, in words that begin with "no quorum".
+    NoQuorum(String),
+    /// There is quorum, and it is not let in yet: a fencing, or its own unfencing, is not over.
+    Waits,
+    /// It is a member of a quorate view.
+    In,
 }
 
 /// See the module.
@@ -133,6 +146,25 @@ impl Member {
         let engine = self.engine().map_err(|failure| failure.message)?;
         let joined = engine.join(group, ANSWER).map_err(|gone| gone.to_string())?;
         joined.map_err(|why| why.to_string())
+    }
+
+    /// See [`Seat`].
+    pub fn seat(&self) -> Seat {
+        match self.ask(|node, report, _| report.cluster(node)) {
+            Err(failure) if failure.kind == NOT_JOINED => Seat::Out,
+            Err(failure) => Seat::NoQuorum(format!("no quorum that it knows of: {}", failure.message)),
+            Ok(cluster) if !cluster.quorum.quorate => {
+                Seat::NoQuorum(format!("no quorum: {}", cluster.quorum.why))
+            }
+            Ok(cluster) if cluster.nodes.iter().any(|node| node.id == cluster.me && node.usable) => Seat::In,
+            Ok(_) => Seat::Waits,
+        }
+    }
+
+    /// The nodes of its view.
+    pub fn members(&self) -> Vec<NodeId> {
+        let nodes = self.ask(|node, report, _| report.cluster(node).nodes).unwrap_or_default();
+        nodes.iter().filter(|node| node.standing == Standing::Member).map(|node| node.id).collect()
     }
 
     fn join(&self, context: &Arc<Context>) -> Result<(), Failure> {

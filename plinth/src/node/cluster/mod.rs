@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Error;
-use base::Root;
+use base::{NodeId, Root};
 use control::Failure;
 use ha_engine::{CONFIGURATION, Group, KEY};
 use prometheus_client::encoding::DescriptorEncoder;
@@ -24,6 +24,7 @@ use super::part::{Configuration, Part};
 use super::question::Question;
 use super::status::{Problems, Status};
 use member::Member;
+pub use member::Seat;
 
 /// The part.
 pub struct Cluster;
@@ -31,6 +32,16 @@ pub struct Cluster;
 /// Makes this node a member of a group of its cluster; an error while it is in none.
 pub fn join(context: &Context, group: &str) -> Result<Group, String> {
     context.state::<Member>().join_group(group)
+}
+
+/// What this node is to its cluster at this moment.
+pub fn seat(context: &Context) -> Seat {
+    context.state::<Member>().seat()
+}
+
+/// The nodes that it is together with, itself among them; none while it is in no cluster.
+pub fn members(context: &Context) -> Vec<NodeId> {
+    context.state::<Member>().members()
 }
 
 /// Whether this node is to be in a cluster.

@@ -13,6 +13,8 @@ use super::storage::{DATA, Storage};
 use super::volumes::is_refused;
 
 const NODES: [u8; 3] = [1, 2, 3];
+/// Changes of each node while the other one makes as many.
+const STORM: u32 = 10;
 
 /// Each has a system ID, and a disk of its own.
 fn settings(dir: &Path) -> Result<()> {
@@ -59,6 +61,29 @@ fn unshared(cluster: &Cluster<'_>, lun: &str) -> Result<()> {
     is_refused(one, "vgchange -ay ha", "ha/data is in use on node 2")?;
     two.ok("vgchange -an ha")?;
     one.ok("lvremove -f ha/pool").map(drop)
+}
+
+/// Both change that group at once. Who is too late hears so, and what the other one did stays.
+fn at_once(cluster: &Cluster<'_>) -> Result<()> {
+    let storm = |member: &Member| {
+        let mut made = Vec::new();
+        for tag in (0..STORM).map(|n| format!("t{}{n}", member.id)) {
+            let said = member.run(&format!("vgchange --addtag {tag} ha"))?;
+            ensure!(said.ok() || said.stderr.contains("read it again"), "{tag}: {}", said.text());
+            made.extend(said.ok().then_some(tag));
+        }
+        Ok(made)
+    };
+    let made = std::thread::scope(|scope| {
+        let other = scope.spawn(|| storm(cluster.member(2)));
+        let own = storm(cluster.member(1));
+        anyhow::Ok([own?, other.join().ok().context("a storm panicked")??].concat())
+    })?;
+    let tags = cluster.member(1).ok("vgs --noheadings -o vg_tags ha")?;
+    let mut tags: Vec<&str> = tags.trim().split(',').collect();
+    tags.sort_unstable();
+    ensure!(tags == made, "{made:?} were added, and the group has {tags:?}");
+    Ok(())
 }
 
 /// The owner dies, the other node takes the group over, and the first one does not come back to it.
@@ -108,6 +133,19 @@ fn not_seen_by_all(cluster: &Cluster<'_>, dir: &Path, lun: &str) -> Result<()> {
     one.ok("lvchange -an vg/data")?;
     one.ok("lvreduce -f -l -1 vg/data")?;
     one.ok(&format!("vgreduce vg {}", own(1))).map(drop)
+}
+
+/// A node that is in no cluster says so; one that has quorum can be used at that moment.
+fn just_joined(cluster: &Cluster<'_>, dir: &Path) -> Result<()> {
+    let three = cluster.member(3);
+    let create = format!("vgcreate -cy -s 1M own {}", dir.join("3/disks/own").display());
+    three.ok("cman_tool leave")?;
+    is_refused(three, &create, "in no cluster")?;
+    three.ok("cman_tool join -w -q")?;
+    three.ok(&create)?;
+    three.ok("lvcreate -y -l1 -n data own")?;
+    three.ok("vgremove -f own")?;
+    cluster.settles(&NODES)
 }
 
 /// As with lvmlockd: each node says for itself what is active on it.
@@ -160,8 +198,10 @@ pub fn all(world: &World) -> Result<()> {
     let lun =
         devices.split_whitespace().find(|word| word.starts_with("/dev/disk/by-id/")).context("no LUN")?;
     unshared(&cluster, lun).context("a group without locks")?;
+    at_once(&cluster).context("two changes at once")?;
     taken_over(&mut cluster).context("a takeover")?;
     not_seen_by_all(&cluster, &dir, lun).context("a group that one node does not see")?;
+    just_joined(&cluster, &dir).context("a node that has just joined")?;
     node_by_node(&cluster).context("a shared group")?;
     without_quorum(&cluster).context("without quorum")
 }
