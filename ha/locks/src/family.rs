@@ -106,6 +106,13 @@ impl Family {
     }
 }
 
+/// Held by a test that starts processes: until it runs its program, each has the pipes of all other tests, and would be ended for that.
+#[cfg(test)]
+pub(crate) fn alone() -> std::sync::MutexGuard<'static, ()> {
+    static STARTS: std::sync::Mutex<()> = std::sync::Mutex::new(());
+    STARTS.lock().unwrap_or_else(std::sync::PoisonError::into_inner)
+}
+
 #[cfg(test)]
 mod tests {
     use std::process::Command;
@@ -114,6 +121,7 @@ mod tests {
 
     #[test]
     fn who_writes_into_the_pipe_belongs_to_it_and_who_reads_does_not() {
+        let _alone = alone();
         let (reads, writes) = std::io::pipe().unwrap();
         let family = Family::of(&writes, None).unwrap();
         let mut heir = Command::new("sleep").arg("60").stdout(writes).spawn().unwrap();

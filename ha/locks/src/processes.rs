@@ -91,6 +91,7 @@ mod tests {
 
     #[test]
     fn the_end_of_a_process_is_heard() {
+        let _alone = crate::family::alone();
         let (piped, mut echo) = (std::process::Stdio::piped, [0]);
         let mut child = std::process::Command::new("cat").stdin(piped()).stdout(piped()).spawn().unwrap();
         // It has its name once it runs, which is a moment after it was started.
@@ -112,6 +113,7 @@ mod tests {
 
     #[test]
     fn pipes_end_with_the_last_process_that_has_one() {
+        let _alone = crate::family::alone();
         let (own, others) = (std::io::pipe().unwrap(), std::io::pipe().unwrap());
         let open = |end: &std::io::PipeReader| pipe(std::process::id(), end.as_raw_fd());
         let (tell, told) = channel();

@@ -94,7 +94,6 @@ fn users_go_on_while_their_volume_grows_and_moves() {
         create(group, &Create { name: Some("lin"), choice: choice(group, 0), ..wish }, occasion)
     });
     node.activate("vgx", &["lin"]).unwrap();
-    node.employ();
     let writer = Writer::start(&node, "/dev/vgx/lin");
     node.change("vgx", |group, occasion| {
         let (size, choice) = (Amount::Extents(2), choice(group, 1));
@@ -107,6 +106,8 @@ fn users_go_on_while_their_volume_grows_and_moves() {
         begin(group, &Relocate { from, lv: None, choice: Choice::all(group), allocation: None }, occasion)
     });
     assert!(node.active("pvmove0").sync.is_some());
+    // Not before: it would end the move whenever that is done.
+    node.employ();
     node.until("the move is over", |node| node.group("vgx").lv("pvmove0").is_none());
     let group = node.change("vgx", |group, _| rename::rename(group, "lin", "other"));
     let round = writer.end();

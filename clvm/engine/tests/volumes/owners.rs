@@ -186,6 +186,8 @@ fn a_pool_grows_before_it_is_full() {
     let extents = |node: &Node| node.group("vgx").lv("pool").unwrap().extents();
     node.until("the pool has grown", |node| extents(node) == 6);
     assert!(node.active("pool").outlook.unwrap().contains("grows by 50% when it is 70% full"));
+    // One disk has that text before the other one. This comes after the clerk's change.
+    node.activate("vgx", &["thin"]).unwrap();
     write_elsewhere(&node, &tag_group(&node.group("vgx"), &["elsewhere"], &[]).unwrap());
     // Whoever writes more than there is waits until there is more.
     (14..40).for_each(|mib| user.write(mib * MIB, &vec![7; MIB as usize], false).unwrap());

@@ -219,12 +219,12 @@ fn a_volume_that_is_extended_on_one_node_is_used_at_once_on_the_other() {
         let writes = scope.spawn(move || {
             let user = Blocking::open(device).unwrap();
             let mut rounds = 0u32;
-            while !stop.load(Ordering::Relaxed) {
+            // Once at least, however late this thread begins.
+            while rounds == 0 || !stop.load(Ordering::Relaxed) {
                 rounds += 1;
                 user.write(0, &[rounds as u8; 4096], false).unwrap();
                 assert_eq!(user.read(0, 4096).unwrap()[..], [rounds as u8; 4096]);
             }
-            rounds
         });
         for extents in 5..12 {
             let size = Amount::Extents(extents);
@@ -246,7 +246,7 @@ fn a_volume_that_is_extended_on_one_node_is_used_at_once_on_the_other() {
             assert_eq!(there.read(last, 4096).unwrap()[..], [extents as u8; 4096]);
         }
         stop.store(true, Ordering::Relaxed);
-        assert!(writes.join().unwrap() > 0);
+        writes.join().unwrap();
     });
 }
 

@@ -25,7 +25,8 @@ impl Writer {
         let body = move || {
             let user = Blocking::open(device).unwrap();
             let mut round = 0;
-            while !stopped.load(Ordering::Relaxed) {
+            // Once at least, however late this thread begins.
+            while round == 0 || !stopped.load(Ordering::Relaxed) {
                 round = round % 250 + 1;
                 for at in (0..size).step_by(STEP as usize) {
                     user.write(at, &[round; 4096], false).unwrap();

@@ -56,9 +56,10 @@ fn outlived(cluster: &mut Cluster<'_>) -> Result<()> {
         let holds = scope.spawn(move || held.output());
         let one = cluster.member(1);
         until(PATIENCE, "node 3 has the lock", || {
-            let busy = one.run("plinth lock -t 0 vg -- true")?;
-            Ok((busy.code == Some(75)).then_some(()))
+            Ok(one.ok("plinth dlm why vg")?.contains("vg is held").then_some(()))
         })?;
+        let busy = one.run("plinth lock -t 0 vg -- true")?;
+        ensure!(busy.code == Some(75), "the lock was taken from a command that runs: {busy:?}");
         has(&cluster.show(1, "plinth dlm why vg")?, &["vg is held as EX by process", "(sleep) on node 3"])?;
         let since = cluster.mark("kill -9 of web3, which holds the lock")?;
         kill(cluster.member(3).node.pid()?)?;

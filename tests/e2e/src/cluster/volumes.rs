@@ -199,12 +199,12 @@ fn dies_with_the_lock(cluster: &mut Cluster<'_>, dir: &Path) -> Result<()> {
             Ok(why.stdout.contains(words).then_some(()))
         })
     };
-    names("on node 1")?;
+    names("(sleep) on node 1")?;
     let at_once = "lvcreate --config global/wait_for_locks=0 -an -l1 -n no vg0";
     is_refused(cluster.member(2), at_once, "VG vg0: in use on node 1 (sleep")?;
     let (line, log) = ("-an -l1 --setautoactivation n -n after vg0".split(' '), dir.join("waiter.log"));
     let mut waiter = cluster.member(2).node.command("lvcreate").args(line).background(&log)?;
-    names("on node 2")?;
+    names("(lvcreate) on node 2")?;
     let since = cluster.kill(1)?;
     let (status, _) = waiter.wait(PATIENCE)?;
     ensure!(status.success(), "the command that waited: {status}: {}", tail(&log, 10));
