@@ -9,6 +9,7 @@ use tool::{SLOW, Stop, Terminal, arguments};
 use crate::cluster::failed;
 
 const NO_LOCKSPACE: &str = "This node is in no lockspace. The first lock makes one: `plinth lock --help`.\n";
+const NOWHERE: &str = "No node that answers is in a lockspace: nobody waits for anything.\n";
 
 /// Who has a lock of the cluster, and who waits for it.
 #[derive(Debug, Parser)]
@@ -28,6 +29,7 @@ enum Command {
     /// who has a resource, who waits for it, and what nothing is granted for
     Why {
         /// the resource
+        #[arg(value_parser = crate::lock::name)]
         name: String,
         /// where
         #[arg(short, long, default_value = "plinth")]
@@ -101,14 +103,14 @@ fn explain(lockspace: Option<&str>, as_json: bool, t: &mut Terminal<'_>) -> Resu
     if let Some(name) = lockspace {
         all.retain(|space| space.lockspace == name);
         if all.is_empty() {
-            return Err(format!("this node is not in lockspace {name}").into());
+            return Err(format!("no node that answers is in lockspace {name}").into());
         }
     }
     if as_json {
         return Ok(t.json(&all)?);
     }
     if all.is_empty() {
-        t.print(NO_LOCKSPACE);
+        t.print(NOWHERE);
     }
     all.iter().for_each(|space| t.print(&explained(space, tool::time::now())));
     Ok(())
@@ -172,7 +174,7 @@ fn text(name: &str, why: &Why) -> String {
     }
     for party in &why.waiters {
         let mode = party.wanted.map_or("", |mode| mode.name());
-        let _ = writeln!(text, "{mode} is waited for by {}, for {}.", who(party), age(party));
+        let _ = writeln!(text, "{name} is waited for as {mode} by {}, for {}.", who(party), age(party));
     }
     if why.more > 0 {
         let _ = writeln!(text, "{} more have it, or wait for it.", why.more);
@@ -225,7 +227,7 @@ mod tests {
         let said = text("vg0", &why);
         for part in [
             "vg0 is held as EX by process 7 (backup) on node 2, which is lost and not fenced yet, for ",
-            "PR is waited for by process 7 (backup) on node 3, for ",
+            "vg0 is waited for as PR by process 7 (backup) on node 3, for ",
             "before: the fencing of node 2.",
             "Node 1 decides",
         ] {
@@ -245,7 +247,9 @@ mod tests {
         ] {
             assert!(said.contains(part), "{said}");
         }
-        why = Why { holders: Vec::new(), waiters: Vec::new(), waits_for: Vec::new(), ..why };
+        why.holders.clear();
+        assert!(text("vg0", &why).starts_with("vg0 is waited for as PR by process 7"));
+        why = Why { waiters: Vec::new(), waits_for: Vec::new(), ..why };
         assert!(text("vg0", &why).starts_with("Nobody has vg0"));
         let unsure = text("vg0", &Why { is_partial: true, ..why });
         assert!(unsure.starts_with("Node 1 decides on it, and does not answer"), "{unsure}");

@@ -4,7 +4,7 @@ use std::fmt::Write;
 
 use ha_locks::api::{self, About, Known, Line, Lockspace};
 use serde_json::json;
-use tool::getopt::Grammar;
+use tool::getopt::{Grammar, JSON};
 use tool::{Given, SLOW, Stop, Terminal};
 
 use crate::ask;
@@ -30,11 +30,14 @@ Options:
   -m <mode>, -e <0|1>, -f <0|1>
                    Accepted by join, and without meaning here
   -v               Show processes in lockdebug
+  --json           Print JSON
   -h               Print this help, then exit
   -V               Print program version information, then exit
 
 For fence_ack there is fence_ack_manual.
 ";
+
+const NO_NAME: &str = "lockspace name required";
 
 /// Runs the command; gives its exit code.
 pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
@@ -53,11 +56,14 @@ pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
     }
     let mut words = given.operands.iter().map(String::as_str);
     let (command, name) = (words.next(), words.next());
-    let named = || name.ok_or_else(|| Stop::from("lockspace name required"));
+    let named = || name.ok_or_else(|| Stop::from(NO_NAME));
     let result = match command {
         None => {
             t.print(USAGE);
             return 1;
+        }
+        Some(command @ ("ls" | "status" | "dump" | "lockdump" | "lockdebug")) if given.has(JSON) => {
+            as_json(command, name, given.has('M'), t)
         }
         Some("ls") => list(name, given.has('n'), t),
         Some("status") => status(t),
@@ -72,18 +78,38 @@ pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
     t.end("dlm_tool", result.map(|()| 0))
 }
 
-fn spaces(t: &Terminal<'_>) -> Result<Vec<Lockspace>, Stop> {
-    t.ask(api::LIST, &json!({}), SLOW).map_err(|e| e.to_string().into())
+/// What a command shows, as the daemon says it.
+fn as_json(command: &str, name: Option<&str>, with_others: bool, t: &mut Terminal<'_>) -> Result<(), Stop> {
+    let shown = match command {
+        "ls" => json!(spaces(name, t)?),
+        "status" => {
+            let cluster = ask::cluster(&t.root).map_err(|e| e.to_string())?;
+            json!({ "cluster": cluster, "fencing": ask::fencing(&t.root).map_err(|e| e.to_string())? })
+        }
+        "dump" => t.ask(api::DIARY, &json!({}), SLOW).map_err(|e| e.to_string())?,
+        _ => {
+            let (mut all, me) = (known(name.ok_or(NO_NAME)?, t)?, me(t)?);
+            all.retain(|lock| command == "lockdebug" || with_others || lock.party.node == me);
+            json!(all)
+        }
+    };
+    Ok(t.json(&shown)?)
 }
 
-fn list(name: Option<&str>, with_nodes: bool, t: &mut Terminal<'_>) -> Result<(), Stop> {
-    let mut all = spaces(t)?;
+/// All of this node, or the one that is named.
+fn spaces(name: Option<&str>, t: &Terminal<'_>) -> Result<Vec<Lockspace>, Stop> {
+    let mut all: Vec<Lockspace> = t.ask(api::LIST, &json!({}), SLOW).map_err(|e| e.to_string())?;
     if let Some(name) = name {
         all.retain(|space| space.name == name);
         if all.is_empty() {
             return Err(format!("this node is not in lockspace {name}").into());
         }
     }
+    Ok(all)
+}
+
+fn list(name: Option<&str>, with_nodes: bool, t: &mut Terminal<'_>) -> Result<(), Stop> {
+    let all = spaces(name, t)?;
     if !all.is_empty() {
         t.print("dlm lockspaces\n");
     }
@@ -267,6 +293,13 @@ fn order(op: &str, name: &str, t: &Terminal<'_>) -> Result<(), Stop> {
 
 fn come(name: &str, t: &mut Terminal<'_>) -> Result<(), Stop> {
     t.print(&format!("Joining lockspace \"{name}\" permission 600 \n"));
+    // Who cannot ask that hears why in a moment.
+    if let Some(cluster) = ask::cluster(&t.root).ok().filter(|cluster| !cluster.quorum.quorate) {
+        t.complain(&format!(
+            "dlm_tool: no quorum: {}; it is waited for, a minute at most\n",
+            cluster.quorum.why
+        ));
+    }
     order(api::JOIN, name, t)?;
     t.print("done\n");
     Ok(())

@@ -21,7 +21,7 @@ pub const LIST: &str = "lock.spaces";
 pub const WHY: &str = "lock.why";
 /// All locks that this node knows of in a lockspace: [`About`] without a name, answered by [`Known`].
 pub const DUMP: &str = "lock.dump";
-/// What is waited for, on all members of this node's lockspaces: [`Explained`] for each.
+/// What is waited for, in the lockspaces of all nodes: [`Explained`] for each.
 pub const EXPLAIN: &str = "lock.explain";
 /// What the lock manager did last: [`Line`]s.
 pub const DIARY: &str = "lock.diary";

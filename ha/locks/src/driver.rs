@@ -374,6 +374,12 @@ impl Driver {
         }
     }
 
+    /// Whether there is no connection to another node, and none is to come.
+    pub fn is_stranger(&self, node: NodeId) -> bool {
+        let is_member = self.dlm.list().iter().any(|(.., change)| change.members.contains(&node));
+        node != self.me && !is_member && !self.links.contains_key(&node)
+    }
+
     /// Members that are not connected, and why.
     pub fn unreached(&self) -> Vec<(NodeId, String)> {
         self.calling.iter().filter(|(_, why)| !why.is_empty()).map(|(id, why)| (*id, why.clone())).collect()

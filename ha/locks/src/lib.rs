@@ -7,7 +7,8 @@
 //! ```
 //!
 //! Between two members there is one connection, made by the one with the lower number, and encrypted by the cluster's key ([`ha_stream`]).
-//! Where it breaks, the machine tells the other end anew what it has.
+//! Where it breaks, the machine tells the other end anew what it has. A node that wants to know of a lockspace that it is not in
+//! makes one, too.
 //!
 //! Locks belong to processes ([`Locks::lock`]), or to a command and all that it has started ([`Locks::claim`]). Whoever ends gives up what it held,
 //! however it ended; a lockspace that this node loses takes all of its locks along, and whoever held one hears of it ([`Locks::wait_for_loss`]).

@@ -64,7 +64,7 @@ pub(crate) fn call<T: Send + 'static>(
 /// The lock manager of this node. Its threads end with the process.
 pub struct Locks {
     pub(crate) inbox: SyncSender<Input>,
-    cluster: Arc<dyn Cluster>,
+    pub(crate) cluster: Arc<dyn Cluster>,
     me: NodeId,
     /// One at a time comes to a lockspace, or leaves one.
     doors: Mutex<()>,

@@ -4,7 +4,7 @@ use base::{Mono, NodeId};
 use ha_dlm::{Holder, Obstacle};
 use serde::{Deserialize, Serialize};
 
-use crate::api::{Explained, Party, Why};
+use crate::api::{Explained, Lockspace, Party, Why};
 use crate::driver::Driver;
 use crate::processes;
 
@@ -24,6 +24,8 @@ pub(crate) enum Question {
     Commands(Vec<u32>),
     /// What is waited for, of all that the asked node decides on.
     Explain { lockspace: String },
+    /// Which lockspaces the asked node is in.
+    Spaces,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -31,6 +33,7 @@ pub(crate) enum Answer {
     Why(Option<Why>),
     Commands(Vec<String>),
     Explain(Option<Explained>),
+    Spaces(Vec<Lockspace>),
 }
 
 impl Driver {
@@ -42,7 +45,34 @@ impl Driver {
                 Answer::Commands(pids.into_iter().take(PROCESSES_MAX).map(processes::command).collect())
             }
             Question::Explain { lockspace } => Answer::Explain(self.explain(now, lockspace)),
+            Question::Spaces => Answer::Spaces(self.lockspaces()),
         }
+    }
+
+    /// Those of this node.
+    pub fn lockspaces(&mut self) -> Vec<Lockspace> {
+        let all: Vec<(String, u32, ha_dlm::Change)> =
+            self.dlm.list().into_iter().map(|(name, id, change)| (name.to_owned(), id, change)).collect();
+        let ids = |nodes: &[NodeId]| nodes.iter().map(|node| node.0).collect::<Vec<u32>>();
+        let one = |(name, id, change): (String, u32, ha_dlm::Change)| {
+            let counts = self.dlm.lockspace(&name).map_or((0, 0, 0), |space| space.counts());
+            Lockspace {
+                is_joined: self.spaces.get(&name).is_some_and(|space| space.is_joined),
+                is_quorate: self.spaces.get(&name).is_some_and(|space| space.is_quorate),
+                name,
+                id,
+                members: ids(&change.members),
+                joined: change.joined,
+                removed: change.removed,
+                failed: change.failed,
+                changes: change.sequence,
+                fencing: ids(&change.fencing),
+                locks: counts.0,
+                own_locks: counts.1,
+                resources: counts.2,
+            }
+        };
+        all.into_iter().map(one).collect()
     }
 
     /// What this node knows of a resource; none: it is not in the lockspace.

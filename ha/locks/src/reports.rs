@@ -1,13 +1,15 @@
 //! What the lock manager tells people.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::sync::mpsc::{Receiver, sync_channel};
 use std::time::{Duration, Instant};
 
 use base::NodeId;
 
 use crate::api::{Explained, Known, Line, Lockspace, Party, Why};
-use crate::links::Kind;
+use crate::driver::Input;
+use crate::links::{self, Kind};
 use crate::locks::{Locks, Trouble};
 use crate::questions::{Answer, Question, party};
 
@@ -17,34 +19,43 @@ const ANSWER: Duration = Duration::from_secs(4);
 impl Locks {
     /// The lockspaces of this node.
     pub fn lockspaces(&self) -> Result<Vec<Lockspace>, Trouble> {
-        self.ask(|driver, _| {
-            let all: Vec<(String, u32, ha_dlm::Change)> = driver
-                .dlm
-                .list()
-                .into_iter()
-                .map(|(name, id, change)| (name.to_owned(), id, change))
-                .collect();
-            let ids = |nodes: &[NodeId]| nodes.iter().map(|node| node.0).collect::<Vec<u32>>();
-            let one = |(name, id, change): (String, u32, ha_dlm::Change)| {
-                let counts = driver.dlm.lockspace(&name).map_or((0, 0, 0), |space| space.counts());
-                Lockspace {
-                    is_joined: driver.spaces.get(&name).is_some_and(|space| space.is_joined),
-                    is_quorate: driver.spaces.get(&name).is_some_and(|space| space.is_quorate),
-                    name,
-                    id,
-                    members: ids(&change.members),
-                    joined: change.joined,
-                    removed: change.removed,
-                    failed: change.failed,
-                    changes: change.sequence,
-                    fencing: ids(&change.fencing),
-                    locks: counts.0,
-                    own_locks: counts.1,
-                    resources: counts.2,
-                }
-            };
-            all.into_iter().map(one).collect()
-        })
+        self.ask(|driver, _| driver.lockspaces())
+    }
+
+    /// The same, and then those that only others of these nodes are in. This node joins none of them.
+    fn lockspaces_of(&self, nodes: &[NodeId]) -> Result<Vec<Lockspace>, Trouble> {
+        self.reach(nodes)?;
+        let mut all = self.lockspaces()?;
+        let others = nodes.iter().filter(|node| **node != self.me());
+        for answer in self.questions(others.map(|node| (node.0, Question::Spaces)).collect())? {
+            let Some(Answer::Spaces(mut spaces)) = answer else { continue };
+            spaces.retain(|space| all.iter().all(|known| known.name != space.name));
+            all.extend(spaces);
+        }
+        Ok(all)
+    }
+
+    /// Connects to those that this node has no lockspace in common with. Who has never had one does not listen.
+    fn reach(&self, nodes: &[NodeId]) -> Result<(), Trouble> {
+        let mut strangers = nodes.to_vec();
+        let strangers = self.ask(move |driver, _| {
+            strangers.retain(|node| driver.is_stranger(*node));
+            strangers
+        })?;
+        let (tell, told) = sync_channel(strangers.len());
+        for peer in strangers {
+            let (cluster, tell) = (Arc::clone(&self.cluster), tell.clone());
+            let body = move || drop(tell.try_send(links::call(&*cluster, peer)));
+            let thread = std::thread::Builder::new().name("lock-call".into());
+            thread.spawn(body).map_err(|e| Trouble::Failed(format!("node {peer} cannot be asked: {e}")))?;
+        }
+        drop(tell);
+        let until = Instant::now() + ANSWER;
+        while let Ok(made) = told.recv_timeout(until.saturating_duration_since(Instant::now())) {
+            let Ok(made) = made else { continue };
+            self.inbox.send(Input::Made(made)).map_err(|_| Trouble::silent())?;
+        }
+        Ok(())
     }
 
     /// All locks of a lockspace that this node knows of.
@@ -66,14 +77,31 @@ impl Locks {
     /// Who has a resource, and who waits for it: from its master, with the names of all processes.
     pub fn why(&self, lockspace: &str, name: &str) -> Result<Why, Trouble> {
         let (space, resource) = (lockspace.to_owned(), name.to_owned());
-        let missing = || {
-            Trouble::Failed(format!(
-                "this node is not in lockspace {lockspace}: ask on one that has taken a lock there"
-            ))
-        };
-        let mut found =
-            self.ask(move |driver, now| driver.why(now, &space, &resource))?.ok_or_else(missing)?;
-        if found.master != self.me().0 {
+        let missing = || Trouble::Failed(format!("this node is not in lockspace {lockspace}"));
+        let found = self.ask(move |driver, now| driver.why(now, &space, &resource))?.ok_or_else(missing)?;
+        self.complete((self.me().0, found), lockspace, name)
+    }
+
+    /// The same where only others of these nodes may be in the lockspace.
+    pub fn why_among(&self, nodes: &[NodeId], lockspace: &str, name: &str) -> Result<Why, Trouble> {
+        let is_it = |space: &Lockspace| space.name == lockspace;
+        if self.lockspaces()?.iter().any(is_it) {
+            return self.why(lockspace, name);
+        }
+        let members = self.lockspaces_of(nodes)?.into_iter().find(is_it).map(|space| space.members);
+        for member in members.unwrap_or_default() {
+            let question = Question::Why { lockspace: lockspace.to_owned(), name: name.to_owned() };
+            if let Some(Answer::Why(Some(found))) = self.questions(vec![(member, question)])?.pop().flatten()
+            {
+                return self.complete((member, found), lockspace, name);
+            }
+        }
+        Err(Trouble::Failed(format!("no node that answers is in lockspace {lockspace}")))
+    }
+
+    /// Adds what only its master knows, and each node of its processes, to what a node has said of a resource.
+    fn complete(&self, (by, mut found): (u32, Why), lockspace: &str, name: &str) -> Result<Why, Trouble> {
+        if found.master != by {
             let question = Question::Why { lockspace: lockspace.to_owned(), name: name.to_owned() };
             match self.questions(vec![(found.master, question)])?.pop().flatten() {
                 Some(Answer::Why(Some(why))) => found = why,
@@ -84,9 +112,9 @@ impl Locks {
         Ok(found)
     }
 
-    /// What is waited for in each lockspace of this node, as all of its members say.
-    pub fn explain(&self) -> Result<Vec<Explained>, Trouble> {
-        let spaces = self.lockspaces()?;
+    /// What is waited for in each lockspace of this node and of these others, as all of its members say.
+    pub fn explain(&self, nodes: &[NodeId]) -> Result<Vec<Explained>, Trouble> {
+        let spaces = self.lockspaces_of(nodes)?;
         let question =
             |space: &Lockspace, node: &u32| (*node, Question::Explain { lockspace: space.name.clone() });
         let questions =

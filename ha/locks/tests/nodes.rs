@@ -148,13 +148,40 @@ fn locks_end_with_their_session_unless_they_are_persistent() {
 }
 
 #[test]
+fn a_node_that_is_in_no_lockspace_asks_the_others_and_joins_none() {
+    let nodes = Nodes::start(4).unwrap();
+    let all = [1, 2, 3, 4].map(base::NodeId);
+    let [holder, waiter] = [2, 3].map(|node| User::new(nodes.node(node)));
+    holder.wants(1, 1);
+    holder.done();
+    waiter.wants(1, 2);
+    until(|| nodes.node(2).why("fs", "inode1").unwrap().waiters.pop());
+    for stranger in [1, 4].map(|node| nodes.node(node)) {
+        let why = stranger.why_among(&all, "fs", "inode1").unwrap();
+        assert_eq!((why.holders[0].node, why.waiters[0].node, why.is_partial), (2, 3, false));
+        let explained = stranger.explain(&all).unwrap();
+        assert_eq!(
+            (explained.len(), &*explained[0].lockspace, &*explained[0].contended[0].0),
+            (1, "fs", "inode1")
+        );
+        let nowhere = stranger.why_among(&all, "other", "inode1").unwrap_err().to_string();
+        assert_eq!(nowhere, "no node that answers is in lockspace other");
+        assert_eq!(stranger.lockspaces().unwrap(), []);
+    }
+    // The connections are as good as any.
+    let late = User::new(nodes.node(4));
+    late.wants(2, 3);
+    assert_eq!(late.done().status, Status::Granted);
+}
+
+#[test]
 fn all_nodes_explain_what_a_lost_one_holds_up() {
     let nodes = Nodes::start(3).unwrap();
     let [lost, waiter, _] = [3, 2, 1].map(|node| User::new(nodes.node(node)));
     lost.wants(1, 1);
     lost.done();
     waiter.wants(1, 2);
-    let explained = || nodes.node(1).explain().unwrap().remove(0);
+    let explained = || nodes.node(1).explain(&[]).unwrap().remove(0);
     let (resource, why) = until(|| explained().contended.pop());
     assert_eq!((&*resource, why.holders[0].node, why.waiters[0].node), ("inode1", 3, 2));
     assert!(!why.holders[0].command.is_empty() && why.holders[0].pid == std::process::id());

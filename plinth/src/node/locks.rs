@@ -8,14 +8,14 @@ use std::time::Duration;
 use base::{Incarnation, Life, Mono, NodeId, Root};
 use control::Failure;
 use ha_engine::Group;
-use ha_locks::api::{self, About, Asks, GivesUp, Ticket, Wanted};
+use ha_locks::api::{self, About, Asked, Asks, GivesUp, Ticket, Wanted};
 use ha_locks::{Cluster, Member, Refusal, Trouble};
 use ha_node::api::NOT_JOINED;
 use ha_node::group::News;
 use ha_stream::{Card, Cipher, Terms};
 use serde_json::Value;
 
-use super::cluster;
+use super::cluster::{self, Seat};
 use super::context::{Context, lock};
 use super::membership::Membership;
 use super::part::Part;
@@ -140,6 +140,14 @@ fn refused(trouble: &Trouble) -> Failure {
     Failure::new(kind, trouble.to_string())
 }
 
+/// Nobody comes to a lockspace without it.
+fn check_quorum(context: &Context) -> Result<(), Failure> {
+    match cluster::seat(context) {
+        Seat::NoQuorum(why) => Err(Failure::new(api::SUSPENDED, why)),
+        Seat::Out | Seat::Waits | Seat::In => Ok(()),
+    }
+}
+
 /// The lock manager, started if need be.
 pub fn manager(context: &Arc<Context>) -> Result<Arc<ha_locks::Locks>, Failure> {
     match context.state::<Membership>().for_session() {
@@ -193,7 +201,7 @@ impl Part for Locks {
     }
 
     fn answer(&self, context: &Arc<Context>, question: &mut Question<'_>) -> Result<Value, Failure> {
-        if [api::LIST, api::EXPLAIN, api::DIARY].contains(&question.op) && !self.is_running(context) {
+        if [api::LIST, api::DIARY].contains(&question.op) && !self.is_running(context) {
             return Ok(Value::Array(Vec::new()));
         }
         let locks = manager(context)?;
@@ -203,7 +211,11 @@ impl Part for Locks {
                 let mut asks: Asks = question.body()?;
                 // By its own count it may be another one, in a container for instance.
                 asks.wanted.pid = u32::try_from(question.pid).unwrap_or_default();
-                answer(locks.claim(&asks).map_err(|e| refused(&e))?)
+                let asked = locks.claim(&asks).map_err(|e| refused(&e))?;
+                if matches!(asked, Asked::Later(_)) {
+                    check_quorum(context)?;
+                }
+                answer(asked)
             }
             api::HEAR => answer(locks.hear(question.body::<Ticket>()?).map_err(|e| refused(&e))?),
             api::UNLOCK => {
@@ -216,13 +228,20 @@ impl Part for Locks {
             api::LIST => answer(locks.lockspaces().map_err(|e| refused(&e))?),
             api::WHY => {
                 let About { lockspace, name } = question.body()?;
-                answer(locks.why(&lockspace, &name).map_err(|e| refused(&e))?)
+                answer(
+                    locks
+                        .why_among(&cluster::members(context), &lockspace, &name)
+                        .map_err(|e| refused(&e))?,
+                )
             }
             api::DUMP => answer(locks.dump(&question.body::<About>()?.lockspace).map_err(|e| refused(&e))?),
-            api::EXPLAIN => answer(locks.explain().map_err(|e| refused(&e))?),
+            api::EXPLAIN => answer(locks.explain(&cluster::members(context)).map_err(|e| refused(&e))?),
             api::DIARY => answer(locks.diary().map_err(|e| refused(&e))?),
             api::JOIN => {
-                locks.join(&question.body::<About>()?.lockspace).map(|()| done()).map_err(|e| refused(&e))
+                let joined = locks.join(&question.body::<About>()?.lockspace);
+                joined
+                    .map(|()| done())
+                    .map_err(|e| check_quorum(context).err().unwrap_or_else(|| refused(&e)))
             }
             api::LEAVE => {
                 locks.leave(&question.body::<About>()?.lockspace).map(|()| done()).map_err(|e| refused(&e))

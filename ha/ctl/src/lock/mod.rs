@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use clap::Parser;
 use control::{CallError, Failure};
 use ha_dlm::Mode;
-use ha_locks::api::{self, Asks, GivesUp, Held, Wanted};
+use ha_locks::api::{self, About, Asks, GivesUp, Held, Wanted, Why};
 use ha_locks::waiter::{Round, Waiter};
 use tool::{QUICK, Stop, Terminal, arguments};
 
@@ -29,6 +29,8 @@ const JOIN: Duration = Duration::from_secs(60);
 const CHANGE: Duration = Duration::from_secs(1);
 /// After which time it is told what is waited for, where that is not another holder.
 const SILENT: Duration = Duration::from_secs(3);
+/// Between two looks at that while others have the lock.
+const LOOK: Duration = Duration::from_secs(10);
 /// Patience without an end, renewed with each question.
 const FOREVER_MS: u64 = 86_400_000;
 /// The variable with the value block, as text; not set where nobody knows it any more.
@@ -42,7 +44,7 @@ const WITHIN: &str = "PLINTH_LOCK_PID";
 #[command(name = "plinth lock", version)]
 struct Arguments {
     /// what is locked: 1 to 64 bytes
-    #[arg(value_parser = text)]
+    #[arg(value_parser = name)]
     name: String,
     /// NL, CR, CW, PR (shared), PW or EX (exclusive)
     #[arg(short, long, default_value = "EX", value_parser = mode)]
@@ -54,7 +56,7 @@ struct Arguments {
     #[arg(short = 'x', visible_short_alias = 'e', long, conflicts_with_all = ["mode", "shared"])]
     exclusive: bool,
     /// where: locks of other lockspaces have nothing to do with it
-    #[arg(short, long, default_value = "plinth", value_parser = text)]
+    #[arg(short, long, default_value = "plinth", value_parser = lockspace)]
     lockspace: String,
     /// how long others are waited for; 0 does not wait. Without it there is no limit
     #[arg(short, long, visible_short_alias = 'w', value_name = "SECONDS", value_parser = seconds)]
@@ -82,10 +84,20 @@ fn unavailable(why: &impl ToString) -> Stop {
     Stop::new(UNAVAILABLE, why.to_string())
 }
 
+pub(crate) fn name(word: &str) -> Result<String, String> {
+    text(word, ha_dlm::NAME_BYTES_MAX)
+}
+
+fn lockspace(word: &str) -> Result<String, String> {
+    text(word, ha_dlm::LOCKSPACE_BYTES_MAX)
+}
+
 /// Two names that are no text would be one.
-fn text(word: &str) -> Result<String, String> {
+fn text(word: &str, most: usize) -> Result<String, String> {
     if word.contains(char::REPLACEMENT_CHARACTER) {
         Err("it has to be UTF-8".into())
+    } else if !(1..=most).contains(&word.len()) {
+        Err(format!("it has {} bytes, and 1 to {most} would be right", word.len()))
     } else {
         Ok(word.into())
     }
@@ -132,11 +144,19 @@ impl Arguments {
         left.map_or(FOREVER_MS, |left| u64::try_from(left).map_or(FOREVER_MS, |left| left.min(FOREVER_MS)))
     }
 
-    fn refused(&self, e: &CallError) -> Stop {
+    /// What nothing is granted before, where that is not another holder's end: a fencing, say.
+    fn obstacle(&self, t: &Terminal<'_>) -> Option<String> {
+        let about = About { lockspace: self.lockspace.clone(), name: self.name.clone() };
+        let why: Why = t.ask(api::WHY, &about, QUICK).ok()?;
+        Some(format!("{} is not granted before {}", self.name, why.waits_for.first()?))
+    }
+
+    fn refused(&self, e: &CallError, t: &Terminal<'_>) -> Stop {
         match e {
-            CallError::Refused(Failure { kind, message })
-                if kind == Failure::BUSY || kind == api::DEADLOCK =>
-            {
+            CallError::Refused(Failure { kind, message }) if kind == Failure::BUSY => {
+                Stop::new(self.conflict_exit_code, self.obstacle(t).unwrap_or_else(|| message.clone()))
+            }
+            CallError::Refused(Failure { kind, message }) if kind == api::DEADLOCK => {
                 Stop::new(self.conflict_exit_code, message.clone())
             }
             other => {
@@ -149,15 +169,22 @@ impl Arguments {
     /// Waits for the lock.
     fn take(&self, pipes: [i32; 2], t: &mut Terminal<'_>) -> Result<Held, Stop> {
         let (began, mut waiter, mut is_told) = (Instant::now(), Waiter::default(), false);
+        let mut look = SILENT;
         let within = t.variable(WITHIN).and_then(|pid| pid.parse().ok());
         loop {
             let (lockspace, name) = (self.lockspace.clone(), self.name.clone());
             let (mode, patience_ms, pid) = (self.mode(), self.patience(began), std::process::id());
             let wanted = Wanted { lockspace, name, mode, patience_ms, pid };
             let asks = Asks { wanted, pipes, within, writes: self.set_value.is_some() };
-            let (why, limit) = match waiter.ask(&t.root, &asks).map_err(|e| self.refused(&e))? {
+            let (why, limit) = match waiter.ask(&t.root, &asks).map_err(|e| self.refused(&e, t))? {
                 Round::Held(held) => return Ok(held),
-                Round::Waits => continue,
+                Round::Waits if is_told || began.elapsed() < look => continue,
+                Round::Waits => {
+                    look = began.elapsed() + LOOK;
+                    let Some(why) = self.obstacle(t) else { continue };
+                    // The daemon says when its patience is over.
+                    (why, Duration::MAX)
+                }
                 Round::Joins(why) => (why, JOIN),
                 Round::Suspended(why) => (why, CHANGE),
             };
@@ -258,6 +285,9 @@ mod tests {
             (&["-t", "nan", "a", "--", "true"], "seconds from 0 on"),
             (&["-n", "-w", "1", "a", "--", "true"], "cannot be used with"),
             (&["a\u{fffd}", "--", "true"], "UTF-8"),
+            (&["", "--", "true"], "it has 0 bytes, and 1 to 64"),
+            (&[&"x".repeat(65), "--", "true"], "it has 65 bytes, and 1 to 64"),
+            (&["-l", "", "a", "--", "true"], "it has 0 bytes, and 1 to 64"),
             (&["a"], "<COMMAND>"),
         ] {
             let (code, text) = said(words);

@@ -3,6 +3,7 @@
 mod configuration;
 mod disks;
 mod fencing;
+mod locks;
 mod members;
 
 use std::collections::BTreeMap;

@@ -90,10 +90,8 @@ fn crosswise(cluster: &Cluster<'_>, dir: &Path) -> Result<()> {
     }
     codes.sort_unstable();
     ensure!(codes == [Some(0), Some(75)], "one of two gives way: {codes:?}");
-    let said = cluster
-        .member(3)
-        .ok("dlm_tool join plinth")
-        .and_then(|_| cluster.member(3).ok("plinth dlm explain"))?;
+    // It is in no lockspace.
+    let said = cluster.member(3).ok("plinth dlm explain")?;
     let names = ["a deadlock: process", "wants left as EX", "wants right as EX", "gives way"];
     ensure!(names.iter().all(|part| said.contains(part)), "a third node does not name the circle: {said}");
     Ok(())
@@ -132,5 +130,7 @@ fn cut_off(cluster: &Cluster<'_>, dir: &Path) -> Result<()> {
     let (status, _) = lost.wait(PATIENCE)?;
     ensure!(status.code() == Some(75), "a command without quorum ended with {status}");
     ensure!(!runs(child), "what it had started still runs");
+    let fresh = cluster.member(3).run("plinth lock -n -l fresh a -- true")?;
+    ensure!(fresh.code == Some(75) && fresh.stderr.contains("no quorum"), "{fresh:?}");
     cluster.heal()
 }

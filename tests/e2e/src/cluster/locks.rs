@@ -68,6 +68,7 @@ fn outlived(cluster: &mut Cluster<'_>) -> Result<()> {
         one.says(since.at, &["fencing node \"web3\""])?;
         let early = one.run("plinth lock -t 1 vg -- true")?;
         ensure!(early.code == Some(75), "the lock was taken before its holder was fenced: {early:?}");
+        has(&early.stderr, &["vg is not granted before the fencing of node 3"])?;
         has(&cluster.show(1, "plinth dlm why vg")?, &["the fencing of node 3"])?;
         has(&cluster.show(2, "plinth dlm explain")?, &["Recovery waits for the fencing of node 3"])?;
         cluster.answer(true)?;

@@ -1,0 +1,45 @@
+//! `plinth lock` and `dlm_tool`: what they say of a cluster in trouble.
+
+use control::Failure;
+use ha_locks::api;
+use serde_json::{Value, json};
+
+use super::{Machine, bad, domain, four};
+
+#[test]
+fn who_does_not_get_a_lock_hears_of_the_fencing_that_it_waits_for() {
+    let machine = Machine::refusing(&[api::ASK], Failure::BUSY, "vg is in use");
+    for waits_for in [json!(["the fencing of node 3"]), json!([])] {
+        machine
+            .answer(api::WHY, json!({ "master": 1, "holders": [], "waiters": [], "waits_for": waits_for }));
+    }
+    let lock = || machine.run(crate::lock::run, "lock -n vg -- true");
+    assert_eq!(lock(), bad(75, "plinth lock: vg is not granted before the fencing of node 3\n"));
+    assert_eq!(lock(), bad(75, "plinth lock: vg is in use\n"));
+}
+
+#[test]
+fn who_joins_a_lockspace_without_quorum_hears_of_that() {
+    let mut cluster = four();
+    (cluster.quorum.quorate, cluster.quorum.why) = (false, "1 of 4 votes".into());
+    let machine = Machine::of(&cluster, &domain());
+    machine.answer(api::JOIN, json!({}));
+    let (code, _, err) = machine.run(crate::dlm_tool::run, "dlm_tool join a");
+    assert_eq!((code, &*err), (0, "dlm_tool: no quorum: 1 of 4 votes; it is waited for, a minute at most\n"));
+}
+
+#[test]
+fn lockspaces_are_listed_as_json() {
+    let machine = Machine::of(&four(), &domain());
+    let space = |name: &str| {
+        json!({
+            "name": name, "id": 7, "is_joined": true, "is_quorate": true, "members": [1], "joined": 1, "removed": 0, "failed": 0,
+            "changes": [1, 1], "fencing": [], "locks": 0, "own_locks": 0, "resources": 0,
+        })
+    };
+    machine.answer(api::LIST, json!([space("a"), space("b")]));
+    let shown = |line| serde_json::from_str::<Value>(&machine.run(crate::dlm_tool::run, line).1).unwrap();
+    assert_eq!(shown("dlm_tool ls --json"), json!([space("a"), space("b")]));
+    assert_eq!(shown("dlm_tool ls b --json"), json!([space("b")]));
+    assert_eq!(shown("dlm_tool status --json")["cluster"]["me"], 1);
+}
