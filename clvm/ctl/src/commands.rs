@@ -94,7 +94,7 @@ commands! {
     "lvdisplay", "shows LVs in full", "[VG/LV/Tag ...]" 0, displayed!("all history maps segments"), lv::display::run;
     "lvextend", "adds room to an LV", "-L [+]Size LV [PV...]" 0, RESIZE, lv::resize::extend;
     "lvmconf", "sets the type of locking in lvm.conf", "--enable-cluster|--disable-cluster" 0,
-        "enable-cluster disable-cluster enable-halvm disable-halvm file services mirrorservice startstopservices", misc::locking::run;
+        "enable-cluster disable-cluster enable-halvm disable-halvm file lockinglib lockinglibdir services mirrorservice startstopservices", misc::locking::run;
     "lvmconfig", "shows settings", "[section/name ...]" 0,
         "file list atversion typeconfig type ignoreadvanced ignoreunsupported ignorelocal mergedconfig metadataprofile sinceversion \
          showdeprecated showunsupported validate withsummary withcomments withgeneralpreamble withlocalpreamble withspaces unconfigured \

@@ -400,6 +400,31 @@ fn remarks_in_any_encoding_are_read_and_kept() {
 }
 
 #[test]
+fn lvmconf_keeps_the_owner_and_changes_nothing_in_vain() {
+    use std::os::unix::fs::{MetadataExt, PermissionsExt};
+    let machine = Machine::new(0);
+    let path = machine.folder.path("/etc/lvm/lvm.conf");
+    // Only root can give a file away.
+    if path.metadata().unwrap().uid() == 0 {
+        std::os::unix::fs::chown(&path, Some(12), Some(34)).unwrap();
+    }
+    std::fs::set_permissions(&path, std::fs::Permissions::from_mode(0o660)).unwrap();
+    let owner = || path.metadata().map(|file| (file.uid(), file.gid(), file.mode())).unwrap();
+    let before = owner();
+    machine.does("lvmconf --enable-cluster --lockinglibdir /usr/lib --lockinglib liblvm2clusterlock.so");
+    assert_eq!((owner(), &*machine.does("lvmconfig global/locking_type")), (before, "locking_type=3\n"));
+    let local = machine.folder.put("/etc/lvm/lvmlocal.conf", "global { locking_type = 3 }\n");
+    let (code, _, err) = machine.says("lvmconf --disable-cluster", "");
+    assert_eq!((code, err.contains("/etc/lvm/lvmlocal.conf says locking_type = 3")), (5, true), "{err}");
+    assert!(machine.folder.text("/etc/lvm/lvm.conf").contains("locking_type = 3"));
+    machine.does(&format!("lvmconf --disable-cluster --file {}", local.display()));
+    assert_eq!(machine.does("lvmconfig global/locking_type"), "locking_type=1\n");
+    let none = machine.folder.path("none.conf");
+    let (code, _, err) = machine.says(&format!("lvmconf --enable-cluster --file {}", none.display()), "");
+    assert_eq!((code, err.contains("No such file"), none.exists()), (5, true, false), "{err}");
+}
+
+#[test]
 fn a_pv_with_two_metadata_areas_follows_its_disk() {
     let machine = Machine::new(1);
     machine.does("pvcreate --metadatacopies 2 %0");

@@ -1,13 +1,16 @@
 //! `lvmconf`: the type of locking in lvm.conf. All else of the file stays as it is, with its remarks.
 
+use std::fs::Metadata;
 use std::io;
-use std::os::unix::fs::PermissionsExt;
-use std::path::PathBuf;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
 
 use clvm_store::Conf;
 use regex_lite::Regex;
 
 use crate::session::{Done, Fail, Session};
+
+const TYPE: &str = "global/locking_type";
 
 /// `lvmconf`
 pub fn run(session: &mut Session<'_, '_>) -> Done {
@@ -25,24 +28,58 @@ pub fn run(session: &mut Session<'_, '_>) -> Done {
         |why: &dyn std::fmt::Display| Fail::failed(format!("{} is not changed: {why}", path.display()));
     // A link stays one.
     let real = path.canonicalize().unwrap_or_else(|_| path.clone());
-    let (old, mode) =
-        match std::fs::read(&real).and_then(|text| Ok((text, real.metadata()?.permissions().mode()))) {
-            Err(e) if e.kind() == io::ErrorKind::NotFound => (Vec::new(), 0o644),
-            read => read.map_err(|e| failed(&e))?,
-        };
+    let (old, before) = match std::fs::read(&real).and_then(|text| Ok((text, Some(real.metadata()?)))) {
+        // A machine needs no lvm.conf. A name that was typed may be wrong.
+        Err(e) if e.kind() == io::ErrorKind::NotFound && !session.given.has("file") => (Vec::new(), None),
+        read => read.map_err(|e| failed(&e))?,
+    };
+    let own = session.conf.dir().join("lvm.conf");
+    if real == own.canonicalize().unwrap_or(own) {
+        check_local(&session.conf.dir().join("lvmlocal.conf"), kind).map_err(|why| failed(&why))?;
+    }
     // Byte for byte, in whatever encoding.
     let new = with_type(&old.iter().copied().map(char::from).collect::<String>(), kind);
     let new: Vec<u8> = new.map_err(|e| failed(&e))?.chars().map(|byte| byte as u8).collect();
     let mut conf = Conf::default();
     conf.add(&path.to_string_lossy(), &String::from_utf8_lossy(&new)).map_err(|e| failed(&e))?;
-    if conf.text("global/locking_type") != kind.to_string() {
+    if conf.text(TYPE) != kind.to_string() {
         return Err(failed(&format!("write locking_type = {kind} into its section global with an editor")));
     }
     if new != old && !session.is_test() {
         let made = real.parent().map_or(Ok(()), state::make_dir);
-        made.and_then(|()| state::write_durably(&real, &new, mode & 0o7777)).map_err(|e| failed(&e))?;
+        made.and_then(|()| replace(&real, &new, before.as_ref())).map_err(|e| failed(&e))?;
     }
     Ok(())
+}
+
+/// Refuses a change of lvm.conf that would have no effect: what lvmlocal.conf says counts before it.
+fn check_local(path: &Path, kind: u8) -> Result<(), String> {
+    let text = match std::fs::read(path) {
+        Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(()),
+        read => read.map_err(|e| format!("{}: {e}", path.display()))?,
+    };
+    let (mut conf, name) = (Conf::default(), path.display());
+    conf.add(&name.to_string(), &String::from_utf8_lossy(&text)).map_err(|e| e.to_string())?;
+    let said = conf.text(TYPE);
+    if conf.set().iter().any(|(set, _)| set == TYPE) && said != kind.to_string() {
+        return Err(format!(
+            "{name} says locking_type = {said}, and counts before it. --file {name} changes that one."
+        ));
+    }
+    Ok(())
+}
+
+/// In one step, with the owner and the permissions that the file had `before`.
+fn replace(path: &Path, bytes: &[u8], before: Option<&Metadata>) -> io::Result<()> {
+    let Some(before) = before else { return state::write_durably(path, bytes, 0o644) };
+    let next = path.with_extension("lvmconf");
+    state::write_durably(&next, bytes, 0o600)?;
+    let replaced = std::os::unix::fs::chown(&next, Some(before.uid()), Some(before.gid()))
+        .and_then(|()| std::fs::set_permissions(&next, before.permissions()))
+        .and_then(|()| std::fs::File::open(&next)?.sync_all())
+        .and_then(|()| std::fs::rename(&next, path));
+    replaced.inspect_err(|_| drop(std::fs::remove_file(&next)))?;
+    std::fs::File::open(path.parent().unwrap_or(path))?.sync_all()
 }
 
 fn with_type(text: &str, kind: u8) -> Result<String, regex_lite::Error> {

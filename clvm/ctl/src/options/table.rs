@@ -115,6 +115,8 @@ options! {
     "list" 'l' Nothing, "shows the copies that there are";
     "listlvs" ' ' Nothing, "";
     "listvg" ' ' Nothing, "";
+    "lockinglib" ' ' Text, "";
+    "lockinglibdir" ' ' Text, "";
     "lockopt" ' ' Text, "";
     "lockstart" ' ' Nothing, "begins to use the group's locks";
     "lockstop" ' ' Nothing, "ends that";
