@@ -18,6 +18,7 @@ mod ask;
 mod demo;
 mod iscsi;
 mod links;
+mod lock_daemons;
 mod node;
 mod tgtd;
 
@@ -116,6 +117,12 @@ static COMMANDS: &[Command] = &[
     tool("vgrename", "gives a group another name", clvm_ctl::vgrename),
     tool("vgs", "reports groups", clvm_ctl::vgs),
     tool("vgscan", "lists groups", clvm_ctl::vgscan),
+    tool(
+        "clvmd",
+        "runs while the node's volumes are in the cluster, for who looks for clvmd",
+        lock_daemons::clvmd,
+    ),
+    tool("lvmlockd", "the same for who looks for lvmlockd", lock_daemons::lvmlockd),
     own("dmsetup", "tells Pacemaker's LVM-activate which volumes are active", clvm_ctl::dmsetup),
     own(
         "replica",

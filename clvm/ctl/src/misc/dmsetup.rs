@@ -1,19 +1,20 @@
-//! `plinth dmsetup`: the one question that Pacemaker's LVM-activate asks device-mapper, answered for the node daemon's volumes without a look at
-//! any disk. All else goes to the machine's own dmsetup, so that this one may stand before it in `PATH`.
+//! `plinth dmsetup`: what Pacemaker's LVM-activate asks device-mapper, and what a volume lies on, answered for the node daemon's volumes without a
+//! look at any disk. All else goes to the machine's own dmsetup, so that this one may stand before it in `PATH`.
 
 use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::process::Command;
 
 use attach::Attachment;
-use clvm_engine::api::Active;
+use clvm_engine::api::{self, Active};
 use tool::Terminal;
 
 use crate::daemon::Daemon;
 
 const PLACES: [&str; 2] = ["/usr/sbin/dmsetup", "/sbin/dmsetup"];
 const USAGE: &str = "usage: plinth dmsetup info -c --noheadings [--noflush] -S 'vg_name=VG [&& lv_name=LV]'\n\
-    Lists active volumes as dmsetup does. Other calls, and those that name no such volume, go to the machine's dmsetup.\n";
+    \x20      plinth dmsetup deps -o blkdevname VG-LV\n\
+    Lists active volumes, or the disks below one, as dmsetup does. Other calls, and those that name no such volume, go to the machine's dmsetup.\n";
 
 /// The volumes that are asked for.
 #[derive(Debug, PartialEq, Eq)]
@@ -48,6 +49,33 @@ fn question(args: &[String]) -> Option<Question<'_>> {
     Some(Question { group: group?, volume })
 }
 
+/// The group and the volume of `deps -o blkdevname NAME`. Disks of the daemon have names, and no device numbers.
+fn dependent(args: &[String]) -> Option<(String, String)> {
+    let (mut words, mut operands, mut by) = (args.iter().map(String::as_str), Vec::new(), None);
+    while let Some(word) = words.next() {
+        match word {
+            "-o" | "--options" => by = words.next(),
+            _ if word.starts_with('-') => by = Some(word.strip_prefix("-o")?),
+            _ => operands.push(word),
+        }
+    }
+    let (["deps", name], Some("blkdevname" | "devname")) = (&operands[..], by) else { return None };
+    let path = if name.starts_with('/') { (*name).to_owned() } else { format!("/dev/mapper/{name}") };
+    let (group, volume) = crate::chosen::split(&path).ok()?;
+    Some((group, volume?))
+}
+
+/// What a volume lies on; none: the daemon has no such volume.
+fn dependencies(volume: &(String, String), t: &Terminal<'_>) -> Result<Option<String>, control::CallError> {
+    if matches!(Daemon::find(&t.root)?.0, Daemon::Absent) {
+        return Ok(None);
+    }
+    let below: Option<Vec<String>> =
+        control::Client::connect_to_view(&t.root)?.call(api::BELOW, volume, tool::QUICK)?;
+    let one = |name: &String| format!(" ({})", name.rsplit('/').next().unwrap_or(name));
+    Ok(below.map(|all| format!("{} dependencies\t:{}\n", all.len(), all.iter().map(one).collect::<String>())))
+}
+
 /// Name, device numbers (none), state, users, targets and events (not counted), UUID.
 fn line(volume: &Active) -> String {
     let name = [&volume.group, &volume.name].map(|part| part.replace('-', "--")).join("-");
@@ -65,6 +93,17 @@ pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
     if args[1..] == ["--help"] {
         t.print(USAGE);
         return 0;
+    }
+    match dependent(&args[1..]).map_or(Ok(None), |volume| dependencies(&volume, t)) {
+        Ok(None) => {}
+        Ok(Some(line)) => {
+            t.print(&line);
+            return 0;
+        }
+        Err(why) => {
+            t.complain(&format!("dmsetup: nobody knows what is active: {why}\n"));
+            return 1;
+        }
     }
     let question = question(&args[1..]);
     if let Some(Question { group, volume }) = question {
@@ -121,6 +160,14 @@ mod tests {
         for other in ["ls", "remove;a", "info;-c;-S;vg_name=a", "info;-c;--noheadings;-S;vg_name=a && open=0"]
         {
             assert_eq!(question(&args(other)), None, "{other}");
+        }
+        for line in
+            ["deps;-o;blkdevname;a--b-c", "deps;/dev/mapper/a--b-c;-odevname", "deps;-o;devname;/dev/a-b/c"]
+        {
+            assert_eq!(dependent(&args(line)), Some(("a-b".into(), "c".into())), "{line}");
+        }
+        for other in ["deps;a-b", "deps;-o;devno;a-b", "deps;-o;blkdevname", "deps;-o;blkdevname;-v;a-b"] {
+            assert_eq!(dependent(&args(other)), None, "{other}");
         }
     }
 }

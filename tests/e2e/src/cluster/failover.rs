@@ -148,10 +148,45 @@ fn just_joined(cluster: &Cluster<'_>, dir: &Path) -> Result<()> {
     cluster.settles(&NODES)
 }
 
+/// The processes that Pacemaker's LVM-activate looks for, started as their agents do it: they are there while the node is in its cluster.
+fn looked_for(cluster: &Cluster<'_>) -> Result<()> {
+    let three = cluster.member(3);
+    let run = three.node.root().join("run");
+    let lvmlockd = format!(
+        "lvmlockd -p {}/lvmlockd.pid -s /run/lvm/lvmlockd.socket -S warning -A 1 -g dlm",
+        run.display()
+    );
+    let files = ["clvmd", "lvmlockd"].map(|name| (name, run.join(format!("{name}.pid"))));
+    for (command, (name, file)) in ["clvmd -T90 -d0", &lvmlockd].into_iter().zip(&files) {
+        three.ok(command)?;
+        let called =
+            std::fs::read_to_string(format!("/proc/{}/comm", std::fs::read_to_string(file)?.trim()))?;
+        ensure!(called.trim() == *name, "pgrep would find {name} as {called}");
+    }
+    three.ok("cman_tool leave")?;
+    until(PATIENCE, "both have ended", || Ok(files.iter().all(|(_, file)| !file.exists()).then_some(())))?;
+    let refused = three.run("clvmd")?;
+    ensure!(refused.code == Some(1) && refused.stderr.contains("in no cluster"), "{}", refused.text());
+    three.ok("cman_tool join -w -q")?;
+    cluster.settles(&NODES)
+}
+
+/// What that agent takes a group for.
+fn has_kind(member: &Member, kind: &str) -> Result<()> {
+    let said = member.ok(
+        "vgs --foreign --nolocking --noheadings --nameprefixes --rows --config report/compact_output=0 -o \
+         name,clustered,lock_type,systemid,tags vg",
+    )?;
+    ensure!(said.contains(kind), "{kind} is not in\n{said}");
+    Ok(())
+}
+
 /// As with lvmlockd: each node says for itself what is active on it.
 fn node_by_node(cluster: &Cluster<'_>) -> Result<()> {
     let (one, two) = (cluster.member(1), cluster.member(2));
+    has_kind(one, "LVM2_VG_CLUSTERED='clustered'")?;
     one.ok("vgchange -cn --locktype dlm vg")?;
+    has_kind(one, "LVM2_VG_LOCK_TYPE='dlm'")?;
     [one, two].iter().try_for_each(|member| member.ok("vgchange --lockstart vg").map(drop))?;
     one.ok("lvchange -ay vg/data")?;
     is_refused(two, "lvchange -asy vg/data", "in use on node 1")?;
@@ -202,6 +237,7 @@ pub fn all(world: &World) -> Result<()> {
     taken_over(&mut cluster).context("a takeover")?;
     not_seen_by_all(&cluster, &dir, lun).context("a group that one node does not see")?;
     just_joined(&cluster, &dir).context("a node that has just joined")?;
+    looked_for(&cluster).context("clvmd and lvmlockd")?;
     node_by_node(&cluster).context("a shared group")?;
     without_quorum(&cluster).context("without quorum")
 }
