@@ -129,7 +129,7 @@ pub(crate) struct Devices {
     started: Instant,
     /// Volumes are brought back: all of them together wait for files only as long as a daemon does at its start.
     pub is_starting: AtomicBool,
-    /// Files and kernel devices that were opened. A user's thread keeps the table that it saw last until its next request, and with it a
+    /// Files and kernel devices that were opened. A user's thread keeps the table that it saw last until its next turn, and with it a
     /// disk that the volume has left, and that disk's lock.
     opened: Mutex<BTreeMap<Identity, Weak<dyn BlockDevice>>>,
 }

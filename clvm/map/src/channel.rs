@@ -6,8 +6,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use block::{
-    Channel, ChannelContext, Complete, Extent, ExtentState, Features, IoError, IoErrorKind, Op, Request,
-    check,
+    Called, Channel, ChannelContext, Complete, Extent, ExtentState, Features, IoError, IoErrorKind, Op,
+    Request, check,
 };
 
 use crate::join::Join;
@@ -132,11 +132,14 @@ pub(crate) struct TableChannel {
 }
 
 impl TableChannel {
-    pub fn open(current: &Arc<Current>, context: &ChannelContext) -> Result<TableChannel, IoError> {
+    pub fn open(current: &Arc<Current>, context: &ChannelContext) -> Result<Rc<TableChannel>, IoError> {
         let view = View::new(current);
         (0..view.lanes.len()).try_for_each(|lane| view.lane(lane, context).map(drop))?;
-        let (current, context) = (Arc::clone(current), context.clone());
-        Ok(TableChannel { current, context, view: RefCell::new(Rc::new(view)) })
+        let (current, view) = (Arc::clone(current), RefCell::new(Rc::new(view)));
+        let channel = Rc::new(TableChannel { current, context: context.clone(), view });
+        let called = Rc::downgrade(&channel);
+        context.calls.add(called);
+        Ok(channel)
     }
 
     #[cold]
@@ -159,6 +162,15 @@ impl TableChannel {
             None => return Join::split(view, &self.context, request),
         };
         self.context.completions.push(request, result);
+    }
+}
+
+/// The volume's gate calls when it opens again. A user without requests lets go of the old table then, and of disks that the volume has left.
+impl Called for TableChannel {
+    fn called(self: Rc<Self>) {
+        if self.current.number() != self.view.borrow().number {
+            self.look();
+        }
     }
 }
 

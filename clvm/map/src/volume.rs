@@ -164,7 +164,7 @@ impl BlockDevice for Parts {
     }
 
     fn open(&self, context: &ChannelContext) -> Result<Rc<dyn Channel>, IoError> {
-        Ok(Rc::new(TableChannel::open(&self.current, context)?))
+        Ok(TableChannel::open(&self.current, context)?)
     }
 
     fn lost(&self) -> Option<IoError> {

@@ -53,6 +53,25 @@ fn a_file_system_stays_mounted_while_its_volume_moves_and_the_daemon_is_killed()
 }
 
 #[test]
+fn a_volume_is_attached_by_its_mapper_name_and_leaves_a_disk_while_nobody_asks_for_anything() {
+    let (mut rig, disks) = start();
+    rig.run(&["lvcreate", "-n", "at-rest", "-L", "4M", "vgx", &disks[0]]);
+    let device = rig.run(&["attach", "/dev/mapper/vgx-at--rest"]);
+    for name in ["/dev/vgx/at-rest", "/dev/mapper/vgx-at--rest"] {
+        assert_eq!(rig.run(&["attach", name]), device);
+    }
+    let deps = || rig.run(&["dmsetup", "deps", "-o", "blkdevname", "vgx-at--rest"]);
+    assert_eq!(deps(), "1 dependencies\t: (a)\n");
+    let is_free = || std::fs::File::open(&disks[0]).unwrap().try_lock().is_ok();
+    assert!(!is_free());
+    rig.run(&["pvmove", &disks[0], &disks[1]]);
+    assert_eq!(deps(), "1 dependencies\t: (b)\n");
+    until("the end of the old disk's lock", || is_free().then_some(()));
+    rig.run(&["detach", "/dev/mapper/vgx-at--rest"]);
+    assert_eq!(rig.end("TERM"), Some(0), "{}", rig.log());
+}
+
+#[test]
 fn a_unit_has_its_volume_again_after_a_restart() {
     let (mut rig, _) = start();
     rig.run(&["lvcreate", "--type", "raid1", "-m", "1", "-n", "unit", "-L", "16M", "vgx"]);

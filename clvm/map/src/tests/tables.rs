@@ -337,3 +337,20 @@ fn of_another_size_watchers_hear() {
     [4096, 8192, 8192, 512].into_iter().for_each(|bytes| volume.exchange(table(bytes)));
     assert_eq!(*heard.0.lock().unwrap(), [8192, 512]);
 }
+
+#[test]
+fn a_user_without_requests_lets_go_of_a_disk_that_the_volume_has_left() {
+    let table = |device: Arc<dyn BlockDevice>| {
+        Table::new(&[Part { bytes: 4096, kind: Kind::Linear(At { device, offset: 0 }) }], false).unwrap()
+    };
+    let old = Arc::new(MemoryDevice::new(4096, 512));
+    let left = Arc::downgrade(&old);
+    let volume = Volume::new(table(old));
+    let user = User::of(&(Arc::clone(&volume) as Arc<dyn BlockDevice>));
+    volume.suspend(|| {});
+    user.turn();
+    volume.exchange(table(Arc::new(MemoryDevice::new(4096, 512))));
+    volume.resume();
+    user.turn();
+    assert_eq!(left.strong_count(), 0);
+}

@@ -102,11 +102,11 @@ impl Part for Attachments {
             "attachments" => answer(attached.list()),
             "attach" => {
                 let Attach { name, backend, read_only } = question.body()?;
-                answer(attached.attach(&name, Options { backend, read_only })?)
+                answer(attached.attach(&registered(context, name), Options { backend, read_only })?)
             }
             "detach" => {
                 let Detach { name, force } = question.body()?;
-                answer(attached.detach(&name, force)?)
+                answer(attached.detach(&registered(context, name), force)?)
             }
             _ => Err(question.unknown()),
         }
@@ -149,6 +149,16 @@ impl Part for Attachments {
             attached.stop(limit);
         }
     }
+}
+
+/// `/dev/VG/LV` for the `/dev/mapper/VG-LV` of one of the node's volumes. Any other name stays.
+fn registered(context: &Context, name: String) -> String {
+    let Some(mapped) = name.strip_prefix("/dev/mapper/") else { return name };
+    let is_it = |own: &String| {
+        let parts = own.strip_prefix("/dev/").and_then(|rest| rest.split_once('/'));
+        parts.is_some_and(|(group, lv)| [group, lv].map(|part| part.replace('-', "--")).join("-") == mapped)
+    };
+    context.registry.names().into_iter().find(is_it).unwrap_or(name)
 }
 
 /// The registry, with who uses what of it.
