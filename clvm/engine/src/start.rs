@@ -26,7 +26,9 @@ const AGAIN: Duration = Duration::from_secs(5);
 
 /// UUIDs of clustered groups of which it is decided what is active here.
 #[derive(Default, Serialize, Deserialize)]
-pub(crate) struct Started(BTreeSet<String>);
+pub(crate) struct Started {
+    groups: BTreeSet<String>,
+}
 
 impl Stored for Started {
     const VERSION: u32 = 1;
@@ -56,7 +58,7 @@ impl Volumes {
     pub(crate) fn note_started(&self, text: &VolumeGroup) {
         let mut started = lock(&self.started);
         if text.flags.has(&Flags::CLUSTERED)
-            && started.0.insert(text.uuid.to_string())
+            && started.groups.insert(text.uuid.to_string())
             && let Err(e) = state::write(&self.root.join(FILE), &*started, 0o600)
         {
             tracing::error!("{e}: the next daemon activates all volumes of VG {}", text.name);
@@ -65,7 +67,7 @@ impl Volumes {
 
     fn is_started(&self, group: Uuid) -> bool {
         let uuid = group.to_string();
-        lock(&self.started).0.contains(&uuid) || lock(&self.awaited).iter().any(|kept| kept.uuid == uuid)
+        lock(&self.started).groups.contains(&uuid) || lock(&self.awaited).iter().any(|kept| kept.uuid == uuid)
     }
 
     /// See the module; to be called now and then while the node may act. Whether it has looked at the disks.

@@ -18,7 +18,7 @@ use clvm_volume::resize::{Extend, extend};
 use clvm_volume::snapshot::{CreateSnapshot, create_snapshot};
 use clvm_volume::{Amount, Occasion, remove};
 use plinth_clvm_engine::api::{Activate, Commit, Deactivate, Piece, Share};
-use plinth_clvm_engine::{Others, Refused, Volumes};
+use plinth_clvm_engine::{Others, Refused, Start, Volumes};
 use reactor::Blocking;
 use world::Folder;
 
@@ -128,7 +128,7 @@ struct Pair {
     label: Label,
     group: VolumeGroup,
     random: SeededRandom,
-    _folders: [Folder; 2],
+    folders: [Folder; 2],
 }
 
 impl Pair {
@@ -159,7 +159,7 @@ impl Pair {
         let mut occasion = Occasion::new(&mut random, 1_800_000_000, "node1");
         let wish = CreateGroup { is_clustered: true, ..CreateGroup::new("vg") };
         let group = create_group(&wish, &[NewPv::of(&label, DISK)], &mut occasion).unwrap();
-        let mut pair = Pair { nodes, around, label, group: group.clone(), random, _folders: folders };
+        let mut pair = Pair { nodes, around, label, group: group.clone(), random, folders };
         pair.commit(0, 0, group).unwrap();
         pair
     }
@@ -298,6 +298,24 @@ fn a_node_that_is_on_its_way_to_the_others_is_waited_for() {
     on_its_way(&pair);
     pair.nodes[0].1.deactivate_together(&go).unwrap();
     assert_eq!(there(&pair), [false; 2]);
+}
+
+/// With lvm.conf as `lvmconf --enable-cluster` leaves it.
+const STARTS: &str = "devices { scan = [] }\nglobal { locking_type = 3 }\n";
+
+#[test]
+fn groups_are_activated_once_after_a_start_of_the_machine_and_not_by_the_next_daemon() {
+    let mut pair = Pair::new();
+    pair.change(0, linear("one", 4)).unwrap();
+    pair.folders[1].put("/etc/lvm/lvm.conf", STARTS);
+    let (registry, volumes, line) = pair.nodes[1].clone();
+    volumes.start_groups(&mut Start::default());
+    let left = volumes.deactivate(&Deactivate { group: "vg".into(), ..Deactivate::default() }).unwrap();
+    assert_eq!(left, ["/dev/vg/one"]);
+    let next = Volumes::new(pair.folders[1].root().clone(), registry, Arc::<Surroundings>::default());
+    next.set_others(Some(line));
+    next.start_groups(&mut Start::default());
+    assert_eq!(next.list(), []);
 }
 
 #[test]
