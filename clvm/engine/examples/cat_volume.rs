@@ -20,6 +20,10 @@ impl Around for Nobody {
     fn stacked(&self) -> Vec<Stacked> {
         Vec::new()
     }
+    fn promised(&self) -> Result<Vec<String>, String> {
+        Ok(Vec::new())
+    }
+
     fn meet(&self, _: std::time::Duration) -> Result<bool, String> {
         Ok(false)
     }

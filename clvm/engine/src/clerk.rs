@@ -173,8 +173,10 @@ impl Volumes {
         for mut kept in awaited {
             let mut back = Vec::new();
             // A PV that was not there has no name yet.
-            if kept.lacks_pvs {
-                let looked = self.look_at_all();
+            let unsought = |e: &Refused| tracing::debug!("VG {}: no PV is looked for: {e}", kept.name);
+            if kept.lacks_pvs
+                && let Ok(looked) = self.look_at_all().inspect_err(unsought)
+            {
                 let found = kept.uuid.parse().ok().and_then(|uuid| looked.group(uuid));
                 kept.devices.extend(found.into_iter().flat_map(|found| here(&looked, &found.group).devices));
             }

@@ -94,7 +94,7 @@ impl Volumes {
         if conf.text("global/locking_type") != "3" {
             return Ok(());
         }
-        let looked = self.look_at_all();
+        let looked = self.look_at_all()?;
         let mut done = looked
             .remarks
             .iter()

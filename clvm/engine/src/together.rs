@@ -11,6 +11,7 @@ use std::time::Duration;
 use clvm_metadata::vg::{Flags, PhysicalVolume as Pv, SegmentKind};
 use clvm_metadata::{LogicalVolume, Uuid, VolumeGroup};
 use clvm_store::lists::{self, List};
+use clvm_store::places::Below;
 use clvm_store::{Conf, Looked};
 use clvm_volume::mapping::{self, Role};
 
@@ -293,19 +294,25 @@ impl Volumes {
         lacks.map_or(Ok(()), |words| Err(Refused::new(words)))
     }
 
-    /// Devices of the registry that may be PVs of a group, and where lvm.conf has others looked for.
-    fn candidates(&self) -> [Vec<String>; 2] {
+    /// Devices of the registry that may be PVs of a group, and where lvm.conf has others looked for. None of them is the disk of a
+    /// replicated device: also before that is up, what is written there does not reach its peer.
+    fn candidates(&self) -> Result<[Vec<String>; 2], Refused> {
+        let unknown =
+            |why| Refused::new(format!("nobody knows which disks are those of replicated devices: {why}"));
+        let promised = Below::new(self.around.promised().map_err(unknown)?);
         let registered = self.devices().into_iter().filter(|device| device.passed_over.is_none());
         let places = Conf::read(&self.root, None, &[])
             .and_then(|conf| clvm_store::places::places(&conf, &[], &self.devices.below()))
             .inspect_err(|e| tracing::warn!("{e}: only devices of this daemon are looked at"));
         let paths = places.into_iter().flatten().map(|place| place.path.to_string_lossy().into_owned());
-        [registered.map(|device| device.name).collect(), paths.collect()]
+        let mut all: [Vec<String>; 2] = [registered.map(|device| device.name).collect(), paths.collect()];
+        all.iter_mut().for_each(|names| names.retain(|name| !promised.has(name)));
+        Ok(all)
     }
 
     /// What all devices of this machine say.
-    pub(crate) fn look_at_all(&self) -> Looked {
-        self.devices.look(self.candidates().iter().flatten())
+    pub(crate) fn look_at_all(&self) -> Result<Looked, Refused> {
+        Ok(self.devices.look(self.candidates()?.iter().flatten()))
     }
 
     /// What the PVs of a group in use say, also those that nothing of it lies on here. It may have got some, and other machines have other
@@ -318,7 +325,10 @@ impl Volumes {
         let mut names: Vec<String> = KeptGroup::of(known).devices.into_values().collect();
         let mut looked = self.devices.look(names.iter());
         if !is_whole(&looked) {
-            for more in self.candidates() {
+            let candidates = self
+                .candidates()
+                .inspect_err(|e| tracing::warn!("VG {}: no PV is looked for: {e}", known.text.name));
+            for more in candidates.into_iter().flatten() {
                 names.extend(more);
                 looked = self.devices.look(names.iter());
                 if is_whole(&looked) {
@@ -435,7 +445,7 @@ impl Volumes {
     /// # Errors
     /// An LV cannot be used here.
     pub fn activate_too(&self, group: &str, volumes: &[String]) -> Result<(), Refused> {
-        let looked = self.look_at_all();
+        let looked = self.look_at_all()?;
         let Some(text) = looked.named(group).map(|found| &found.group).find(|text| is_clustered(text)) else {
             return Ok(());
         };

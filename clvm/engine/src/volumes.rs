@@ -32,6 +32,11 @@ const PAUSE: Duration = Duration::from_millis(50);
 pub trait Around: Send + Sync {
     /// Devices that lie on others without a sign of it that volumes could see.
     fn stacked(&self) -> Vec<Stacked>;
+    /// Disks that such devices are to lie on, whether they are there yet or not. May read files.
+    ///
+    /// # Errors
+    /// Nobody knows: why.
+    fn promised(&self) -> Result<Vec<String>, String>;
     /// Waits until the volumes have got the other nodes ([`Volumes::set_others`]), where that is to be expected within `patience`. False: this
     /// node is in no cluster.
     ///

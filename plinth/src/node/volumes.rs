@@ -41,6 +41,10 @@ impl Around for Surroundings {
         self.0.upgrade().map(|context| replicas::stacked(&context)).unwrap_or_default()
     }
 
+    fn promised(&self) -> Result<Vec<String>, String> {
+        replicator_ctl::own_disks(&self.0.upgrade().ok_or("the node daemon ends")?.root)
+    }
+
     fn meet(&self, patience: Duration) -> Result<bool, String> {
         let context = self.0.upgrade().ok_or("the node daemon ends")?;
         let meeting = lock(&context.state::<State>()).together.as_ref().map(Together::meeting);

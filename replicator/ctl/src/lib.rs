@@ -28,6 +28,14 @@ pub fn host_names(root: &Root, resource: &str, address: &Address) -> [Vec<String
     drbdadm::host_names(root, resource, address)
 }
 
+/// The disks that drbd.conf names for this machine; none where there is no such file.
+///
+/// # Errors
+/// It cannot be read, or has a problem.
+pub fn own_disks(root: &Root) -> Result<Vec<String>, String> {
+    drbdadm::own_disks(root)
+}
+
 /// Remembers how large the disk of a device is, so that its metadata are found after it has grown: `drbdmeta ... check-resize`.
 ///
 /// # Errors

@@ -28,6 +28,7 @@ pub struct Surroundings {
     pub users: Mutex<Vec<(String, String)>>,
     pub heard: Mutex<Vec<String>>,
     pub stacked: Mutex<Vec<Stacked>>,
+    pub promised: Mutex<Option<Result<Vec<String>, String>>>,
     /// Rights of this node, and a part of the names of those that another one has.
     pub rights: Mutex<BTreeSet<String>>,
     pub taken: Mutex<Option<String>>,
@@ -48,6 +49,10 @@ impl Surroundings {
 impl Around for Surroundings {
     fn stacked(&self) -> Vec<Stacked> {
         self.stacked.lock().unwrap().clone()
+    }
+
+    fn promised(&self) -> Result<Vec<String>, String> {
+        self.promised.lock().unwrap().clone().unwrap_or(Ok(Vec::new()))
     }
 
     fn meet(&self, patience: Duration) -> Result<bool, String> {

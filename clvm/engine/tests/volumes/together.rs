@@ -319,6 +319,24 @@ fn groups_are_activated_once_after_a_start_of_the_machine_and_not_by_the_next_da
 }
 
 #[test]
+fn nothing_is_activated_on_the_disk_of_a_replicated_device_that_is_not_up_yet() {
+    let mut pair = Pair::new();
+    pair.change(0, linear("one", 4)).unwrap();
+    pair.folders[1].put("/etc/lvm/lvm.conf", STARTS);
+    let volumes = &pair.nodes[1].1;
+    for (promised, active) in
+        [(Ok(vec![DISK.to_owned()]), 0), (Err("drbd.conf: line 3".to_owned()), 0), (Ok(Vec::new()), 1)]
+    {
+        let is_known = promised.is_ok();
+        *pair.around[1].promised.lock().unwrap() = Some(promised);
+        volumes.start_groups(&mut Start::default());
+        assert_eq!(volumes.list().len(), active);
+        assert_eq!(volumes.activate_too("vg", &["one".to_owned()]).is_ok(), is_known);
+        assert_eq!(volumes.list().len(), active);
+    }
+}
+
+#[test]
 fn what_only_one_node_can_use_is_not_made_of_what_two_do() {
     let mut pair = Pair::new();
     pair.change(0, linear("one", 4)).unwrap();

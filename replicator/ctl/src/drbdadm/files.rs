@@ -57,6 +57,11 @@ pub(super) fn of_device(root: &Root, names: &[String]) -> Option<String> {
     Some(std::fs::read_link(link(root, minor)).ok()?.to_string_lossy().into_owned())
 }
 
+/// Whether the machine has a drbd.conf.
+pub(super) fn is_there(root: &Root) -> bool {
+    PLACES.iter().any(|place| root.join(place).exists())
+}
+
 /// Notes the file that a device is made from, as drbd-utils do: handlers are looked for there.
 pub(super) fn note_device(root: &Root, minor: u32, named: Option<&str>) -> std::io::Result<()> {
     let link = link(root, minor);

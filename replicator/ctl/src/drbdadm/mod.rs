@@ -51,6 +51,23 @@ pub(crate) fn host_names(root: &Root, resource: &str, address: &Address) -> [Vec
     [there, elsewhere].map(|hosts| hosts.into_iter().flat_map(handler::names).collect())
 }
 
+/// See [`crate::own_disks`].
+pub(crate) fn own_disks(root: &Root) -> Result<Vec<String>, String> {
+    if !files::is_there(root) {
+        return Ok(Vec::new());
+    }
+    let reading = files::read(root, None, &[]).map_err(|stop| stop.message)?;
+    let reading =
+        reading.map_err(|problems| problems.first().map(ToString::to_string).unwrap_or_default())?;
+    let me = std::env::var(NODE_VARIABLE).or_else(|_| files::host_name()).map_err(|stop| stop.message)?;
+    let own = files::addresses();
+    let has_address = |address: &str| own.contains(&files::plain(address));
+    let node = Node { name: &me, has_address: &has_address };
+    let configuration = reading.configuration.seen_by(&me);
+    let hosts = configuration.resources.iter().filter_map(|resource| node.host(resource));
+    Ok(hosts.flat_map(|host| &host.volumes).map(|volume| volume.disk.clone()).collect())
+}
+
 /// Runs the command; gives its exit code.
 pub(crate) fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
     let done =
