@@ -20,7 +20,15 @@ impl Around for Nobody {
     fn stacked(&self) -> Vec<Stacked> {
         Vec::new()
     }
-    fn reserve(&self, _: &str) -> Result<(), String> {
+    fn promised(&self) -> Result<Vec<String>, String> {
+        Ok(Vec::new())
+    }
+
+    fn meet(&self, _: std::time::Duration) -> Result<bool, String> {
+        Ok(false)
+    }
+
+    fn reserve(&self, _: &str, _: std::time::Duration) -> Result<(), String> {
         Ok(())
     }
     fn give_back(&self, _: &str) {}

@@ -11,6 +11,7 @@ use std::time::Duration;
 use clvm_metadata::vg::{Flags, PhysicalVolume as Pv, SegmentKind};
 use clvm_metadata::{LogicalVolume, Uuid, VolumeGroup};
 use clvm_store::lists::{self, List};
+use clvm_store::places::Below;
 use clvm_store::{Conf, Looked};
 use clvm_volume::mapping::{self, Role};
 
@@ -23,6 +24,10 @@ use crate::volumes::{Volumes, lock};
 
 /// How long requests to volumes that are given up may take before that is told.
 pub(crate) const SILENT: Duration = Duration::from_secs(10);
+
+/// How long a request waits for a node of a quorate cluster to be let in among the others.
+const MEET: Duration = Duration::from_secs(20);
+const NO_CLUSTER: &str = "this node is in no cluster; `cman_tool join` brings it in";
 
 /// The other nodes.
 pub trait Others: Send + Sync {
@@ -176,19 +181,52 @@ impl Volumes {
         *lock(&self.others) = others;
     }
 
+    /// The other nodes, as soon as they can be asked. None: this node is in no cluster.
+    fn meet(&self, patience: Duration) -> Result<Option<Arc<dyn Others>>, String> {
+        let known = || lock(&self.others).clone();
+        if let Some(others) = known() {
+            return Ok(Some(others));
+        }
+        let is_in = self.around.meet(patience)?;
+        is_in
+            .then(|| known().ok_or_else(|| "this node was put out of its cluster just now".to_owned()))
+            .transpose()
+    }
+
+    /// [`crate::api::MEET`]
+    ///
+    /// # Errors
+    /// The node is in a cluster, and its volumes are not: why.
+    pub fn is_together(&self) -> Result<bool, Refused> {
+        self.meet(MEET).map(|others| others.is_some()).map_err(Refused::new)
+    }
+
+    /// Does what somebody asks for. Where that needs the other nodes a moment before this one is among them, it waits for that, and keeps
+    /// no other change waiting meanwhile.
+    pub(crate) fn once_met<T>(&self, request: impl Fn() -> Result<T, Refused>) -> Result<T, Refused> {
+        match request() {
+            Err(e) if e.is_early => {
+                // Where they do not come, the second refusal says why.
+                drop(self.meet(MEET));
+                request()
+            }
+            done => done,
+        }
+    }
+
     /// The others, where they may use a group.
     ///
     /// # Errors
-    /// It is clustered, and this node is in no cluster.
+    /// It is clustered, and they cannot be asked at this moment.
     pub(crate) fn others_of(&self, group: &VolumeGroup) -> Result<Option<Arc<dyn Others>>, Refused> {
         if !is_clustered(group) {
             return Ok(None);
         }
-        let alone = || {
-            let words = "it is clustered, and this node is in no cluster; `cman_tool join` brings it in";
-            Refused::new(format!("VG {}: {words}", group.name))
-        };
-        lock(&self.others).clone().map(Some).ok_or_else(alone)
+        let others = self.meet(Duration::ZERO).and_then(|others| others.ok_or_else(|| NO_CLUSTER.to_owned()));
+        others.map(Some).map_err(|why| Refused {
+            is_early: true,
+            ..Refused::new(format!("VG {}: it is clustered, and {why}", group.name))
+        })
     }
 
     /// Has the other nodes hold what a change moves.
@@ -256,19 +294,25 @@ impl Volumes {
         lacks.map_or(Ok(()), |words| Err(Refused::new(words)))
     }
 
-    /// Devices of the registry that may be PVs of a group, and where lvm.conf has others looked for.
-    fn candidates(&self) -> [Vec<String>; 2] {
+    /// Devices of the registry that may be PVs of a group, and where lvm.conf has others looked for. None of them is the disk of a
+    /// replicated device: also before that is up, what is written there does not reach its peer.
+    fn candidates(&self) -> Result<[Vec<String>; 2], Refused> {
+        let unknown =
+            |why| Refused::new(format!("nobody knows which disks are those of replicated devices: {why}"));
+        let promised = Below::new(self.around.promised().map_err(unknown)?);
         let registered = self.devices().into_iter().filter(|device| device.passed_over.is_none());
         let places = Conf::read(&self.root, None, &[])
             .and_then(|conf| clvm_store::places::places(&conf, &[], &self.devices.below()))
             .inspect_err(|e| tracing::warn!("{e}: only devices of this daemon are looked at"));
         let paths = places.into_iter().flatten().map(|place| place.path.to_string_lossy().into_owned());
-        [registered.map(|device| device.name).collect(), paths.collect()]
+        let mut all: [Vec<String>; 2] = [registered.map(|device| device.name).collect(), paths.collect()];
+        all.iter_mut().for_each(|names| names.retain(|name| !promised.has(name)));
+        Ok(all)
     }
 
     /// What all devices of this machine say.
-    pub(crate) fn look_at_all(&self) -> Looked {
-        self.devices.look(self.candidates().iter().flatten())
+    pub(crate) fn look_at_all(&self) -> Result<Looked, Refused> {
+        Ok(self.devices.look(self.candidates()?.iter().flatten()))
     }
 
     /// What the PVs of a group in use say, also those that nothing of it lies on here. It may have got some, and other machines have other
@@ -281,7 +325,10 @@ impl Volumes {
         let mut names: Vec<String> = KeptGroup::of(known).devices.into_values().collect();
         let mut looked = self.devices.look(names.iter());
         if !is_whole(&looked) {
-            for more in self.candidates() {
+            let candidates = self
+                .candidates()
+                .inspect_err(|e| tracing::warn!("VG {}: no PV is looked for: {e}", known.text.name));
+            for more in candidates.into_iter().flatten() {
                 names.extend(more);
                 looked = self.devices.look(names.iter());
                 if is_whole(&looked) {
@@ -351,12 +398,9 @@ impl Volumes {
     /// # Errors
     /// An LV cannot be used here, or not on another node.
     pub fn activate_together(&self, wish: &Activate) -> Result<(), Refused> {
-        self.activate(wish)?;
-        let text = self.text(&wish.group);
-        let Some((text, others)) = text.and_then(|text| Some((text.clone(), self.others_of(&text).ok()??)))
-        else {
-            return Ok(());
-        };
+        self.once_met(|| self.activate(wish))?;
+        let Some(text) = self.text(&wish.group) else { return Ok(()) };
+        let Some(others) = self.others_of(&text)? else { return Ok(()) };
         let (shared, alone): (Vec<String>, Vec<String>) =
             wish.volumes.iter().cloned().partition(|name| can_be_shared(&text, name));
         match wish.share {
@@ -376,12 +420,16 @@ impl Volumes {
     /// [`crate::api::DEACTIVATE`], on all nodes where the group is clustered and this one alone is not meant.
     ///
     /// # Errors
-    /// Somebody uses one of them.
+    /// Somebody uses one of them, or the other nodes cannot be asked.
     pub fn deactivate_together(&self, wish: &Deactivate) -> Result<Vec<String>, Refused> {
-        let others = lock(&self.others).clone();
         let is_shared = self.text(&wish.group).is_none_or(|text| is_clustered(&text));
         let left = self.deactivate(wish)?;
-        let Some(others) = others.filter(|_| is_shared && !wish.is_local) else { return Ok(left) };
+        if !is_shared || wish.is_local {
+            return Ok(left);
+        }
+        let unasked =
+            |why| Refused::new(format!("VG {}: its volumes stay active on other nodes: {why}", wish.group));
+        let Some(others) = self.meet(MEET).map_err(unasked)? else { return Ok(left) };
         let troubles = others.deactivate(&wish.group, &wish.volumes);
         troubles.first().map_or(Ok(left), |why| Err(Refused::busy(why.clone())))
     }
@@ -397,7 +445,7 @@ impl Volumes {
     /// # Errors
     /// An LV cannot be used here.
     pub fn activate_too(&self, group: &str, volumes: &[String]) -> Result<(), Refused> {
-        let looked = self.look_at_all();
+        let looked = self.look_at_all()?;
         let Some(text) = looked.named(group).map(|found| &found.group).find(|text| is_clustered(text)) else {
             return Ok(());
         };
@@ -447,7 +495,7 @@ impl Volumes {
 
     /// Makes the rights to use LVs what they were.
     pub(crate) fn give_back(&self, text: &VolumeGroup, before: &Rights) {
-        let Ok(Some(others)) = self.others_of(text) else { return };
+        let Some(others) = lock(&self.others).clone().filter(|_| is_clustered(text)) else { return };
         for (uuid, was) in before {
             let lv = text.lvs.iter().find(|lv| lv.uuid == *uuid);
             match (was, lv) {
@@ -500,9 +548,8 @@ impl Volumes {
 
     /// This node does not use them any more.
     pub(crate) fn release(&self, text: &VolumeGroup, lvs: &[Uuid]) {
-        if let Ok(Some(others)) = self.others_of(text) {
-            lvs.iter().for_each(|lv| others.release(text.uuid, *lv));
-        }
+        let Some(others) = lock(&self.others).clone().filter(|_| is_clustered(text)) else { return };
+        lvs.iter().for_each(|lv| others.release(text.uuid, *lv));
     }
 
     /// Others may use the volumes of clustered groups without this node: whoever has one open here is refused for good, and nothing is under way

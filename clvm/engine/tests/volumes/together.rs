@@ -18,7 +18,7 @@ use clvm_volume::resize::{Extend, extend};
 use clvm_volume::snapshot::{CreateSnapshot, create_snapshot};
 use clvm_volume::{Amount, Occasion, remove};
 use plinth_clvm_engine::api::{Activate, Commit, Deactivate, Piece, Share};
-use plinth_clvm_engine::{Others, Refused, Volumes};
+use plinth_clvm_engine::{Others, Refused, Start, Volumes};
 use reactor::Blocking;
 use world::Folder;
 
@@ -124,10 +124,11 @@ impl Others for Line {
 
 struct Pair {
     nodes: [(Arc<Registry>, Arc<Volumes>, Arc<Line>); 2],
+    around: [Arc<Surroundings>; 2],
     label: Label,
     group: VolumeGroup,
     random: SeededRandom,
-    _folders: [Folder; 2],
+    folders: [Folder; 2],
 }
 
 impl Pair {
@@ -140,10 +141,12 @@ impl Pair {
         for folder in &folders {
             folder.put("/etc/lvm/lvm.conf", "devices { scan = [] }\n");
         }
-        let nodes = folders.each_ref().map(|folder| {
+        let around = [(); 2].map(|()| Arc::<Surroundings>::default());
+        let nodes = [0, 1].map(|node| {
+            let folder = &folders[node];
             let registry = Arc::<Registry>::default();
             assert!(registry.insert(DISK, Arc::clone(&disk)).is_ok());
-            let around = Arc::<Surroundings>::default();
+            let around = Arc::clone(&around[node]);
             let volumes = Arc::new(Volumes::new(folder.root().clone(), Arc::clone(&registry), around));
             (registry, volumes, Arc::<Line>::default())
         });
@@ -156,7 +159,7 @@ impl Pair {
         let mut occasion = Occasion::new(&mut random, 1_800_000_000, "node1");
         let wish = CreateGroup { is_clustered: true, ..CreateGroup::new("vg") };
         let group = create_group(&wish, &[NewPv::of(&label, DISK)], &mut occasion).unwrap();
-        let mut pair = Pair { nodes, label, group: group.clone(), random, _folders: folders };
+        let mut pair = Pair { nodes, around, label, group: group.clone(), random, folders };
         pair.commit(0, 0, group).unwrap();
         pair
     }
@@ -216,12 +219,12 @@ fn a_volume_that_is_extended_on_one_node_is_used_at_once_on_the_other() {
         let writes = scope.spawn(move || {
             let user = Blocking::open(device).unwrap();
             let mut rounds = 0u32;
-            while !stop.load(Ordering::Relaxed) {
+            // Once at least, however late this thread begins.
+            while rounds == 0 || !stop.load(Ordering::Relaxed) {
                 rounds += 1;
                 user.write(0, &[rounds as u8; 4096], false).unwrap();
                 assert_eq!(user.read(0, 4096).unwrap()[..], [rounds as u8; 4096]);
             }
-            rounds
         });
         for extents in 5..12 {
             let size = Amount::Extents(extents);
@@ -243,7 +246,7 @@ fn a_volume_that_is_extended_on_one_node_is_used_at_once_on_the_other() {
             assert_eq!(there.read(last, 4096).unwrap()[..], [extents as u8; 4096]);
         }
         stop.store(true, Ordering::Relaxed);
-        assert!(writes.join().unwrap() > 0);
+        writes.join().unwrap();
     });
 }
 
@@ -266,6 +269,71 @@ fn a_change_that_somebody_cannot_follow_is_not_made() {
     pair.nodes[0].1.set_others(None);
     let alone = pair.change(0, linear("three", 1)).unwrap_err().words;
     assert!(alone.contains("in no cluster"), "{alone}");
+}
+
+#[test]
+fn a_node_that_is_on_its_way_to_the_others_is_waited_for() {
+    let mut pair = Pair::new();
+    let on_its_way = |pair: &Pair| {
+        let (_, volumes, line) = pair.nodes[0].clone();
+        volumes.set_others(None);
+        *pair.around[0].absence.lock().unwrap() = Some("this node has no quorum".into());
+        *pair.around[0].meanwhile.lock().unwrap() = Some(Box::new(move || volumes.set_others(Some(line))));
+    };
+    let there = |pair: &Pair| [0, 1].map(|node| pair.nodes[node].0.get("/dev/vg/one").is_some());
+    on_its_way(&pair);
+    pair.change(0, linear("one", 4)).unwrap();
+    on_its_way(&pair);
+    let (group, volumes, devices) = ("vg".to_owned(), vec!["one".to_owned()], pair.devices());
+    pair.nodes[0].1.activate_together(&Activate { group, volumes, devices, ..Activate::default() }).unwrap();
+    assert_eq!(there(&pair), [true; 2]);
+    // One that does not get there says why, and does not pretend to have told the others.
+    pair.nodes[0].1.set_others(None);
+    let refused = pair.change(0, linear("two", 1)).unwrap_err();
+    assert_eq!(refused.words, "VG vg: it is clustered, and this node has no quorum");
+    let go = Deactivate { group: "vg".into(), ..Deactivate::default() };
+    let refused = pair.nodes[0].1.deactivate_together(&go).unwrap_err();
+    assert_eq!(refused.words, "VG vg: its volumes stay active on other nodes: this node has no quorum");
+    assert_eq!(there(&pair), [false, true]);
+    on_its_way(&pair);
+    pair.nodes[0].1.deactivate_together(&go).unwrap();
+    assert_eq!(there(&pair), [false; 2]);
+}
+
+/// With lvm.conf as `lvmconf --enable-cluster` leaves it.
+const STARTS: &str = "devices { scan = [] }\nglobal { locking_type = 3 }\n";
+
+#[test]
+fn groups_are_activated_once_after_a_start_of_the_machine_and_not_by_the_next_daemon() {
+    let mut pair = Pair::new();
+    pair.change(0, linear("one", 4)).unwrap();
+    pair.folders[1].put("/etc/lvm/lvm.conf", STARTS);
+    let (registry, volumes, line) = pair.nodes[1].clone();
+    volumes.start_groups(&mut Start::default());
+    let left = volumes.deactivate(&Deactivate { group: "vg".into(), ..Deactivate::default() }).unwrap();
+    assert_eq!(left, ["/dev/vg/one"]);
+    let next = Volumes::new(pair.folders[1].root().clone(), registry, Arc::<Surroundings>::default());
+    next.set_others(Some(line));
+    next.start_groups(&mut Start::default());
+    assert_eq!(next.list(), []);
+}
+
+#[test]
+fn nothing_is_activated_on_the_disk_of_a_replicated_device_that_is_not_up_yet() {
+    let mut pair = Pair::new();
+    pair.change(0, linear("one", 4)).unwrap();
+    pair.folders[1].put("/etc/lvm/lvm.conf", STARTS);
+    let volumes = &pair.nodes[1].1;
+    for (promised, active) in
+        [(Ok(vec![DISK.to_owned()]), 0), (Err("drbd.conf: line 3".to_owned()), 0), (Ok(Vec::new()), 1)]
+    {
+        let is_known = promised.is_ok();
+        *pair.around[1].promised.lock().unwrap() = Some(promised);
+        volumes.start_groups(&mut Start::default());
+        assert_eq!(volumes.list().len(), active);
+        assert_eq!(volumes.activate_too("vg", &["one".to_owned()]).is_ok(), is_known);
+        assert_eq!(volumes.list().len(), active);
+    }
 }
 
 #[test]
