@@ -6,6 +6,7 @@ use gfs2_ondisk::{FORMAT_OLD, FORMAT_XATTR, Geometry, LOCK_PROTOCOLS};
 pub const JOURNALS_MAX: u32 = 256;
 const CLUSTER_BYTES_MAX: usize = 32;
 const NAME_BYTES_MAX: usize = 30;
+const STRIPE_BYTES_MAX: u64 = 1 << 30;
 const MIB: u64 = 1 << 20;
 
 /// What a file system is to be.
@@ -21,6 +22,8 @@ pub struct Options {
     pub journal_mib: Option<u64>,
     /// MiB of a resource group; none: 256, or more for very large file systems.
     pub group_mib: Option<u64>,
+    /// Blocks of the unit and of the width of the stripes below: groups begin with a unit, each on the next disk.
+    pub stripe: Option<(u64, u64)>,
     /// MiB in which a node notes changes of quotas.
     pub quota_change_mib: u64,
     /// `lock_dlm` or `lock_nolock`.
@@ -45,6 +48,7 @@ impl Default for Options {
             journals: 1,
             journal_mib: None,
             group_mib: None,
+            stripe: None,
             quota_change_mib: 1,
             lock_protocol: LOCK_PROTOCOLS[0].into(),
             lock_table: String::new(),
@@ -113,6 +117,10 @@ impl Options {
         self.group_mib.map_or(Ok(()), |mib| within("the size of a resource group in MiB", mib, 32, 2048))?;
         within("the size of the quota change file in MiB", self.quota_change_mib, 1, 64)?;
         within("the format", self.format.into(), FORMAT_OLD.into(), FORMAT_XATTR.into())?;
+        if let Some((unit, width)) = self.stripe {
+            within("the stripe unit in blocks", unit, 1, STRIPE_BYTES_MAX / geometry.bytes())?;
+            within("the stripe width in blocks", width, unit, STRIPE_BYTES_MAX / geometry.bytes())?;
+        }
         if !LOCK_PROTOCOLS.contains(&self.lock_protocol.as_str()) {
             return Err(Refused::Protocol(self.lock_protocol.clone()));
         }

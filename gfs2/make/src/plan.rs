@@ -115,15 +115,19 @@ impl Plan {
 
     fn place_groups(&mut self) -> Result<(), Refused> {
         let geometry = self.geometry;
-        let mut at = SUPERBLOCK_AT / geometry.bytes() + 1;
+        let stripe = self.options.stripe;
+        let aligned = |size: u64| stripe.map_or(size, |(unit, width)| size.next_multiple_of(width) + unit);
+        let mut at =
+            (SUPERBLOCK_AT / geometry.bytes() + 1).next_multiple_of(stripe.map_or(1, |(unit, _)| unit));
         let journal = Tree::new(geometry, 0, self.journal_blocks()).blocks().next_multiple_of(4) as u32;
         for _ in 0..self.options.journals {
             // As small as it can be with the journal in it.
             let others = geometry.bitmap_blocks(false);
             let length = 1 + journal.saturating_sub(geometry.bitmap_blocks(true)).div_ceil(others);
-            let index = Index::plan(geometry, at, journal + length).filter(|index| index.data >= journal);
+            let size = aligned((journal + length).into());
+            let index = Index::plan(geometry, at, size as u32).filter(|index| index.data >= journal);
             let index = index.filter(|index| index.end() <= self.blocks).ok_or_else(|| self.small())?;
-            at = index.end();
+            at += size;
             self.groups.push(Planned { index, runs: Vec::new() });
         }
         let rest = self.blocks.saturating_sub(at);
@@ -134,9 +138,17 @@ impl Plan {
         {
             mib *= 2;
         }
-        let count = rest.div_ceil(mib * MIB / geometry.bytes()).max(1);
+        let wished = mib * MIB / geometry.bytes();
+        let count = rest.div_ceil(wished).max(1);
+        // The stock mkfs.gfs2 leaves a block over where its groups are smaller than wished.
+        let shared = if rest.is_multiple_of(wished) { rest } else { rest - 1 };
         for number in 0..count {
-            let size = rest / count + u64::from(number < rest % count);
+            let size = shared / count + u64::from(number < shared % count);
+            let size = match stripe {
+                None => size,
+                Some(_) if number + 1 == count => self.blocks.saturating_sub(at),
+                Some((unit, width)) => size.saturating_sub(unit) / width * width + unit,
+            };
             let index = u32::try_from(size).ok().and_then(|size| Index::plan(geometry, at, size));
             self.groups.push(Planned { index: index.ok_or_else(|| self.small())?, runs: Vec::new() });
             at += size;

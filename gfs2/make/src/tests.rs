@@ -33,6 +33,15 @@ fn what_was_made_is_found() {
     }
 }
 
+#[test]
+fn groups_begin_on_one_disk_of_a_stripe_after_the_other() {
+    let options = Options { journals: 2, group_mib: Some(32), stripe: Some((16, 64)), ..Options::default() };
+    let (mut disk, plan) = made(200, options);
+    let starts: Vec<u64> = plan.groups().map(|group| group.addr % 64).collect();
+    assert_eq!(starts, [32, 48, 0, 16, 32, 48, 0, 16]);
+    assert!(System::find(&mut disk).unwrap().groups.into_iter().eq(plan.groups()));
+}
+
 /// The sizes that mkfs.gfs2 of gfs2-utils 3.5.0 chooses.
 #[test]
 fn sizes_of_journals() {
