@@ -116,6 +116,8 @@ static COMMANDS: &[Command] = &[
     tool("vgrename", "gives a group another name", clvm_ctl::vgrename),
     tool("vgs", "reports groups", clvm_ctl::vgs),
     tool("vgscan", "lists groups", clvm_ctl::vgscan),
+    tool("mkfs.gfs2", "makes a GFS2 file system", gfs2_ctl::mkfs),
+    tool("tunegfs2", "shows and changes the superblock of a GFS2", gfs2_ctl::tunegfs2),
     own("dmsetup", "tells Pacemaker's LVM-activate which volumes are active", clvm_ctl::dmsetup),
     own(
         "replica",

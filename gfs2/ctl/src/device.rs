@@ -1,0 +1,368 @@
+//! A device that a command works on: a file, a block device of the kernel, or a device of the node's registry.
+//!
+//! Block devices are read and written past the page cache, since another node may have written to them. A device of the registry is
+//! reached through its block device where it is attached, and through the node daemon's control socket where it is not.
+
+use std::fs::{self, File};
+use std::io::{self, Seek, SeekFrom};
+use std::os::unix::fs::{FileExt, FileTypeExt, MetadataExt};
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use base::Root;
+use block::{IoError, IoErrorKind};
+use clvm_engine::api::{self, PIECE_BYTES_MAX, Piece};
+use control::{CallError, Client};
+use gfs2_ondisk::Disk;
+use rustix::fs::{FallocateFlags, FlockOperation, Mode, OFlags};
+use rustix::io::Errno;
+
+/// How long the daemon may take to read or write a piece.
+const PIECE: Duration = Duration::from_secs(60);
+/// What buffers of direct input and output are aligned to.
+const PAGE_BYTES: usize = 4096;
+
+/// What a command does with a device.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Access {
+    /// Reads it, whoever else uses it.
+    Look,
+    /// Reads it while nobody on this node uses it.
+    Check,
+    /// Changes it while nobody on this node uses it.
+    Change,
+}
+
+/// Why a device cannot be had.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Unopened {
+    /// Somebody uses it.
+    pub is_busy: bool,
+    /// Without the device's name.
+    pub why: String,
+}
+
+impl Unopened {
+    fn busy(who: &str) -> Unopened {
+        Unopened {
+            is_busy: true,
+            why: format!(
+                "Device or resource busy: {who}; unmount it on all nodes, and end what else uses it"
+            ),
+        }
+    }
+
+    fn other(why: impl Into<String>) -> Unopened {
+        Unopened { is_busy: false, why: why.into() }
+    }
+}
+
+impl From<io::Error> for Unopened {
+    fn from(error: io::Error) -> Unopened {
+        let text = error.to_string();
+        Unopened::other(text.split(" (os error").next().unwrap_or(&text))
+    }
+}
+
+/// What the node daemon says of a device.
+#[derive(Debug, serde::Deserialize)]
+struct Known {
+    name: String,
+    aliases: Vec<String>,
+    size_bytes: u64,
+    block_bytes: u32,
+    read_only: bool,
+    attached: Option<PathBuf>,
+    #[serde(default)]
+    links: Vec<PathBuf>,
+    users: Vec<String>,
+}
+
+impl Known {
+    fn is_named(&self, name: &str) -> bool {
+        let real = fs::canonicalize(name).ok();
+        self.name == name
+            || self.aliases.iter().any(|alias| alias == name)
+            || self.links.iter().any(|link| link == Path::new(name))
+            || self.attached.is_some() && self.attached == real
+    }
+}
+
+enum Way {
+    File(File),
+    /// With the folder of its queue in sysfs.
+    Direct(File, PathBuf),
+    Daemon(Client, String),
+}
+
+/// See the module.
+pub struct Device {
+    way: Way,
+    size_bytes: u64,
+    sector_bytes: u32,
+    /// What the daemon said of the last request that failed.
+    said: Option<String>,
+}
+
+impl Device {
+    /// Opens what `name` names. The daemon of `root` is asked first, if one runs.
+    pub fn open(root: &Root, name: &str, access: Access) -> Result<Device, Unopened> {
+        let known = match tool::view::<Vec<Known>>(root, "devices") {
+            Ok(all) => all.into_iter().find(|known| known.is_named(name)),
+            Err(CallError::NoDaemon { .. } | CallError::Refused(_)) => None,
+            Err(silent) => {
+                return Err(Unopened::other(format!("the node daemon does not say who uses it: {silent}")));
+            }
+        };
+        if access != Access::Look
+            && let Some(place) = mounted_at(name)
+        {
+            return Err(Unopened::busy(&format!("it is mounted at {place}")));
+        }
+        let Some(known) = known else { return Device::of_path(Path::new(name), access) };
+        if access != Access::Look && !known.users.is_empty() {
+            return Err(Unopened::busy(&format!("it is used by {}", known.users.join(", "))));
+        }
+        if access == Access::Change && known.read_only {
+            return Err(Unopened::other(
+                "it is read-only on this node, as a replica in the secondary role is",
+            ));
+        }
+        if let Some(path) = &known.attached {
+            return Device::of_path(path, access);
+        }
+        let client = Client::connect(root).map_err(|error| Unopened::other(error.to_string()))?;
+        let way = Way::Daemon(client, known.name);
+        Ok(Device { way, size_bytes: known.size_bytes, sector_bytes: known.block_bytes, said: None })
+    }
+
+    fn of_path(path: &Path, access: Access) -> Result<Device, Unopened> {
+        let known = fs::metadata(path)?;
+        let is_block = known.file_type().is_block_device();
+        if known.is_dir() {
+            return Err(io::Error::from(Errno::ISDIR).into());
+        }
+        if !is_block && !known.is_file() {
+            return Err(Unopened::other("it is neither a block device nor a file"));
+        }
+        let is_alone = access != Access::Look;
+        let mut flags =
+            OFlags::CLOEXEC | if access == Access::Change { OFlags::RDWR } else { OFlags::RDONLY };
+        flags.set(OFlags::DIRECT, is_block);
+        flags.set(OFlags::EXCL, is_block && is_alone);
+        let mut file =
+            File::from(rustix::fs::open(path, flags, Mode::empty()).map_err(|errno| match errno {
+                Errno::BUSY => Unopened::busy("it is mounted, or another device lies on it"),
+                other => io::Error::from(other).into(),
+            })?);
+        if is_alone {
+            rustix::fs::flock(&file, FlockOperation::NonBlockingLockExclusive).or_else(
+                |errno| match errno {
+                    // udev holds a shared lock while it looks at a disk; O_EXCL is what counts there.
+                    Errno::WOULDBLOCK if is_block && is_looked_at(&file) => Ok(()),
+                    Errno::WOULDBLOCK => {
+                        Err(Unopened::busy("it is mounted, or another program has locked it"))
+                    }
+                    other => Err(io::Error::from(other).into()),
+                },
+            )?;
+        }
+        if is_alone
+            && !is_block
+            && let Some(device) = used_loop(&known)
+        {
+            return Err(Unopened::busy(&format!("{} lies on it, and is in use", device.display())));
+        }
+        let size_bytes = file.seek(SeekFrom::End(0))?;
+        if !is_block {
+            return Ok(Device { way: Way::File(file), size_bytes, sector_bytes: 1, said: None });
+        }
+        let sector_bytes = rustix::fs::ioctl_blksszget(&file).map_err(io::Error::from)?;
+        let (major, minor) = (rustix::fs::major(known.rdev()), rustix::fs::minor(known.rdev()));
+        let own = PathBuf::from(format!("/sys/dev/block/{major}:{minor}"));
+        let queue = own.join(if own.join("partition").exists() { "../queue" } else { "queue" });
+        Ok(Device { way: Way::Direct(file, queue), size_bytes, sector_bytes, said: None })
+    }
+
+    /// The least that it writes at a time; 1 for a file.
+    pub fn sector_bytes(&self) -> u32 {
+        self.sector_bytes
+    }
+
+    fn queue(&self, name: &str) -> Option<u64> {
+        let Way::Direct(_, queue) = &self.way else { return None };
+        fs::read_to_string(queue.join(name)).ok()?.trim().parse().ok()
+    }
+
+    /// Bytes of the unit and of the width of its stripes, where the kernel knows of any.
+    pub fn stripe(&self) -> Option<(u64, u64)> {
+        let (unit, width) = (self.queue("minimum_io_size")?, self.queue("optimal_io_size")?);
+        (unit > self.queue("physical_block_size")? && width >= unit).then_some((unit, width))
+    }
+
+    /// Whether [`Device::discard`] is of use.
+    pub fn discards(&self) -> bool {
+        self.queue("discard_max_bytes").is_some_and(|most| most > 0)
+    }
+
+    /// Gives its first `bytes` back to what is below it.
+    pub fn discard(&mut self, bytes: u64) -> io::Result<()> {
+        let Way::Direct(file, _) = &self.way else { return Err(io::ErrorKind::Unsupported.into()) };
+        let bytes = bytes - bytes % u64::from(self.sector_bytes);
+        Ok(rustix::fs::fallocate(file, FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE, 0, bytes)?)
+    }
+
+    /// `error`, with what the node daemon said of it.
+    pub fn explain(&self, error: &dyn std::fmt::Display) -> String {
+        self.said.as_ref().map_or_else(|| error.to_string(), |said| format!("{error}: {said}"))
+    }
+
+    fn within(&self, at: u64, bytes: usize) -> Result<(), IoError> {
+        let is_within = at.checked_add(bytes as u64).is_some_and(|end| end <= self.size_bytes);
+        if is_within { Ok(()) } else { Err(IoError::at(IoErrorKind::OutOfRange, at)) }
+    }
+
+    fn refused(&mut self, at: u64, said: String) -> IoError {
+        self.said = Some(said);
+        IoError::at(IoErrorKind::Other, at)
+    }
+}
+
+/// Whether the lock of a block device is given up soon, and is ours then.
+fn is_looked_at(file: &File) -> bool {
+    (0..20).any(|_| {
+        std::thread::sleep(Duration::from_millis(50));
+        rustix::fs::flock(file, FlockOperation::NonBlockingLockExclusive).is_ok()
+    })
+}
+
+/// Where a GFS2 with this source is mounted.
+fn mounted_at(name: &str) -> Option<String> {
+    let real = fs::canonicalize(name).ok();
+    let mounts = fs::read_to_string("/proc/self/mounts").ok()?;
+    mounts.lines().find_map(|line| {
+        let mut words = line.split(' ').map(|word| word.replace("\\040", " "));
+        let (source, place, kind) = (words.next()?, words.next()?, words.next()?);
+        let is_it =
+            source.starts_with('/') && (source == name || real.as_deref() == Some(Path::new(&source)));
+        (is_it && kind.ends_with("gfs2")).then_some(place)
+    })
+}
+
+/// A loop device on this file that the kernel uses.
+fn used_loop(file: &fs::Metadata) -> Option<PathBuf> {
+    fs::read_dir("/sys/block").ok()?.flatten().find_map(|entry| {
+        let below = fs::read_to_string(entry.path().join("loop/backing_file")).ok()?;
+        let below = fs::metadata(below.trim_end_matches('\n')).ok()?;
+        let device = Path::new("/dev").join(entry.file_name());
+        let is_it = (below.dev(), below.ino()) == (file.dev(), file.ino());
+        (is_it && clvm_store::is_used(&device).ok()?).then_some(device)
+    })
+}
+
+fn failed(at: u64) -> impl FnOnce(io::Error) -> IoError {
+    move |error| {
+        let kind = match error.kind() {
+            io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => IoErrorKind::NoSpace,
+            io::ErrorKind::ReadOnlyFilesystem => IoErrorKind::ReadOnly,
+            _ => IoErrorKind::Other,
+        };
+        IoError { kind, offset: Some(at), errno: error.raw_os_error() }
+    }
+}
+
+/// Runs `work` with the whole sectors that some bytes lie in: their place, an aligned buffer, and where the bytes begin in it.
+fn in_sectors(
+    sector: u32,
+    at: u64,
+    bytes: usize,
+    work: impl FnOnce(u64, &mut [u8], usize) -> io::Result<()>,
+) -> io::Result<()> {
+    let skip = (at % u64::from(sector)) as usize;
+    let whole = (skip + bytes).next_multiple_of(sector as usize);
+    let mut room = vec![0; whole + PAGE_BYTES];
+    let first = room.as_ptr().addr().wrapping_neg() % PAGE_BYTES;
+    work(at - skip as u64, &mut room[first..first + whole], skip)
+}
+
+fn from_digits(digits: &str, bytes: &mut [u8]) -> Option<()> {
+    if digits.len() != 2 * bytes.len() {
+        return None;
+    }
+    for (byte, [high, low]) in bytes.iter_mut().zip(digits.as_bytes().as_chunks::<2>().0) {
+        *byte = (char::from(*high).to_digit(16)? * 16 + char::from(*low).to_digit(16)?) as u8;
+    }
+    Some(())
+}
+
+fn to_digits(bytes: &[u8]) -> String {
+    let digit = |half: u8| char::from(b"0123456789abcdef"[usize::from(half)]);
+    bytes.iter().flat_map(|byte| [digit(byte >> 4), digit(byte & 15)]).collect()
+}
+
+impl Disk for Device {
+    fn size_bytes(&self) -> u64 {
+        self.size_bytes
+    }
+
+    fn read(&mut self, mut at: u64, bytes: &mut [u8]) -> Result<(), IoError> {
+        self.within(at, bytes.len())?;
+        let said = match &mut self.way {
+            Way::File(file) => return file.read_exact_at(bytes, at).map_err(failed(at)),
+            Way::Direct(file, _) => {
+                let read = in_sectors(self.sector_bytes, at, bytes.len(), |start, sectors, skip| {
+                    file.read_exact_at(sectors, start)?;
+                    bytes.copy_from_slice(&sectors[skip..skip + bytes.len()]);
+                    Ok(())
+                });
+                return read.map_err(failed(at));
+            }
+            Way::Daemon(client, name) => bytes.chunks_mut(PIECE_BYTES_MAX as usize).try_for_each(|part| {
+                let wanted =
+                    Piece { device: name.clone(), offset: at, bytes: part.len() as u64, data: String::new() };
+                let piece: Piece = client.call(api::READ, &wanted, PIECE).map_err(|e| e.to_string())?;
+                from_digits(&piece.data, part).ok_or("the node daemon's answer has not these bytes")?;
+                at += wanted.bytes;
+                Ok(())
+            }),
+        };
+        said.map_err(|said| self.refused(at, said))
+    }
+
+    fn write(&mut self, mut at: u64, bytes: &[u8]) -> Result<(), IoError> {
+        self.within(at, bytes.len())?;
+        let said = match &mut self.way {
+            Way::File(file) => return file.write_all_at(bytes, at).map_err(failed(at)),
+            Way::Direct(file, _) => {
+                let written = in_sectors(self.sector_bytes, at, bytes.len(), |start, sectors, skip| {
+                    if sectors.len() != bytes.len() {
+                        file.read_exact_at(sectors, start)?;
+                    }
+                    sectors[skip..skip + bytes.len()].copy_from_slice(bytes);
+                    file.write_all_at(sectors, start)
+                });
+                return written.map_err(failed(at));
+            }
+            Way::Daemon(client, name) => bytes.chunks(PIECE_BYTES_MAX as usize).try_for_each(|part| {
+                let piece = Piece {
+                    device: name.clone(),
+                    offset: at,
+                    bytes: part.len() as u64,
+                    data: to_digits(part),
+                };
+                client.call::<serde_json::Value>(api::WRITE, &piece, PIECE).map_err(|e| e.to_string())?;
+                at += piece.bytes;
+                Ok(())
+            }),
+        };
+        said.map_err(|said| self.refused(at, said))
+    }
+
+    fn flush(&mut self) -> Result<(), IoError> {
+        match &self.way {
+            Way::File(file) | Way::Direct(file, _) => file.sync_data().map_err(failed(0)),
+            // What the daemon wrote is durable.
+            Way::Daemon(..) => Ok(()),
+        }
+    }
+}

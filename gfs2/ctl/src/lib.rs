@@ -1,0 +1,27 @@
+//! GFS2's commands, with the options, texts and exit codes of gfs2-utils (docs/gfs2-tools.md has the differences).
+//!
+//! Each is a module, and a function from its arguments (the first is the name it was called by) to its exit code; the one binary calls it.
+//! Those that work on a file system that is not mounted reach it through [`device`].
+#![allow(clippy::disallowed_methods, clippy::disallowed_types)]
+
+pub mod device;
+mod mkfs;
+pub mod sb;
+#[cfg(test)]
+mod tests;
+mod tune;
+mod words;
+
+use std::ffi::OsString;
+
+use tool::Terminal;
+
+/// `mkfs.gfs2`
+pub fn mkfs(args: &[OsString]) -> i32 {
+    Terminal::run("mkfs.gfs2", args, mkfs::run)
+}
+
+/// `tunegfs2`
+pub fn tunegfs2(args: &[OsString]) -> i32 {
+    Terminal::run("tunegfs2", args, tune::run)
+}

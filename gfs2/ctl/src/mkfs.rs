@@ -1,0 +1,373 @@
+//! `mkfs.gfs2`
+
+use std::io;
+
+use base::Entropy;
+use gfs2_make::{Options, Plan, Step};
+use gfs2_ondisk::{Disk, FORMAT_OLD, FORMAT_XATTR, Geometry};
+use reactor::SystemEntropy;
+use tool::getopt::{Grammar, JSON};
+use tool::size::Size;
+use tool::{Given, Progress, Stop, Terminal};
+
+use crate::device::{Access, Device};
+use crate::words;
+
+const GRAMMAR: Grammar = Grammar::short("b:c:DhJ:j:KOo:p:qr:t:U:u:V");
+const FAILED: i32 = 255;
+/// Blocks that each journal asks of a file system.
+const BLOCKS_MIN: u64 = 8192;
+
+const HELP: &str = "Usage: mkfs.gfs2 [options] <device> [blocks]
+
+Makes a GFS2 file system on a file, a block device or a device of the node; on all of it, or on its first blocks.
+
+Options:
+  -b <bytes>          size of a block: 512 to 4096 (4096)
+  -c <MiB>            size of each node's quota change file: 1 to 64 (1)
+  -D                  prints what is planned
+  -h                  prints this
+  -J <MiB>            size of each journal: 8 to 1024 (by the size of the device)
+  -j <number>         journals: one for each node that mounts it (1)
+  -K                  does not discard what is on the device
+  -O                  does not ask
+  -o <key=value,...>  see -o help
+  -p <protocol>       lock_dlm for a cluster, lock_nolock for one node (lock_dlm)
+  -q                  prints warnings and errors alone
+  -r <MiB>            size of a resource group: 32 to 2048 (256)
+  -t <cluster:name>   the lock table, which lock_dlm needs
+  -U <UUID>           instead of a random one
+  -u <MiB>            taken for old scripts; the format has no unlinked tag file
+  -V                  prints the version
+  --json              prints the summary as JSON
+";
+
+const EXTENDED: &str = "Extended options:
+  help         prints this
+  sunit=N      bytes of a stripe unit, instead of what the device says
+  swidth=N     bytes of a whole stripe
+  align=[0|1]  whether resource groups begin with a stripe unit (1)
+  format=N     1801, or 1802 with trusted.* attributes (1802)
+";
+
+fn refuse<T>(message: impl Into<String>) -> Result<T, Stop> {
+    Err(Stop::new(FAILED, message))
+}
+
+/// What the command line says.
+struct Wishes {
+    options: Options,
+    stripe_bytes: Option<(u64, u64)>,
+    is_aligned: bool,
+}
+
+pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
+    let done = match Given::read(&words::with_letters(args), &GRAMMAR, t) {
+        Some(given) => make(&given, t),
+        None => refuse("Please use '-h' for help."),
+    };
+    words::end(t, done)
+}
+
+fn number(given: &Given, letter: char, range: (u64, u64), bad: &str) -> Result<Option<u64>, Stop> {
+    let Some(text) = given.option(letter) else { return Ok(None) };
+    match text.parse().ok().filter(|number| (range.0..=range.1).contains(number)) {
+        None => refuse(format!("{bad}\n-{letter} takes {} to {}, not {text}.", range.0, range.1)),
+        number => Ok(number),
+    }
+}
+
+fn extended(given: &Given, wishes: &mut Wishes) -> Result<(), Stop> {
+    let (mut unit, mut width) = (None, None);
+    let lists = given.options.iter().filter(|(letter, _)| *letter == 'o');
+    for option in lists.flat_map(|(_, list)| list.split(',')) {
+        let (key, value) = option.split_once('=').unwrap_or((option, ""));
+        let bytes = || {
+            let sectors = value.strip_suffix('s').and_then(|n| n.parse::<u64>().ok()?.checked_mul(512));
+            sectors
+                .map_or_else(|| value.parse().map(|Size(bytes)| bytes), Ok)
+                .map_err(|why| Stop::new(FAILED, format!("Value of '{key}' is invalid\n{why}")))
+        };
+        match (key, value) {
+            ("sunit" | "swidth" | "align" | "format", "") => {
+                return refuse(format!("Missing argument to '{key}'"));
+            }
+            ("sunit", _) => unit = Some(bytes()?),
+            ("swidth", _) => width = Some(bytes()?),
+            ("align", "0" | "1") => wishes.is_aligned = value == "1",
+            ("align", _) => return refuse("Option 'align' must be either 1 or 0"),
+            ("format", "1801") => wishes.options.format = FORMAT_OLD,
+            ("format", "1802") => wishes.options.format = FORMAT_XATTR,
+            ("format", _) => {
+                return refuse(format!("Invalid filesystem format: {value}\nThere are 1801 and 1802."));
+            }
+            _ => {
+                return refuse(format!(
+                    "Invalid extended option (specified with -o): '{key}'\n-o help lists them."
+                ));
+            }
+        }
+    }
+    if unit.is_some() != width.is_some() {
+        return refuse("Stripe unit and stripe width must be specified together");
+    }
+    wishes.stripe_bytes = unit.zip(width);
+    Ok(())
+}
+
+fn wishes(given: &Given) -> Result<Wishes, Stop> {
+    let failed = |message| Stop::new(FAILED, message);
+    let mut wishes = Wishes { options: Options::default(), stripe_bytes: None, is_aligned: true };
+    extended(given, &mut wishes)?;
+    let options = &mut wishes.options;
+    let blocks = given.operands.get(1).map(|blocks| blocks.parse());
+    if given.operands.len() > 2 || blocks.as_ref().is_some_and(Result::is_err) {
+        return refuse("More than one device specified (try -h for help)");
+    }
+    if given.operands.is_empty() {
+        return refuse("No device specified. Use -h for help");
+    }
+    options.blocks = blocks.and_then(Result::ok);
+    options.lock_protocol = given.option('p').unwrap_or("lock_dlm").into();
+    words::check_protocol(&options.lock_protocol).map_err(failed)?;
+    options.lock_table = given.option('t').unwrap_or_default().into();
+    match (options.lock_table.as_str(), options.lock_protocol.as_str()) {
+        ("", "lock_dlm") => {
+            return refuse(
+                "No lock table specified.\nA cluster needs -t CLUSTER:NAME; one node alone -p lock_nolock.",
+            );
+        }
+        ("", _) => {}
+        (table, _) => words::check_table(table).map_err(failed)?,
+    }
+    options.group_mib = number(given, 'r', (32, 2048), "Bad resource group size")?;
+    let journals = number(given, 'j', (1, gfs2_make::JOURNALS_MAX.into()), "No journals specified")?;
+    options.journals = journals.unwrap_or(1) as u32;
+    options.journal_mib = number(given, 'J', (8, 1024), "Bad journal size")?;
+    options.quota_change_mib = number(given, 'c', (1, 64), "Bad quota change size")?.unwrap_or(1);
+    number(given, 'u', (1, 1024), "Bad unlinked size")?;
+    Ok(wishes)
+}
+
+/// What of the wishes depends on the device.
+fn plan(given: &Given, wishes: Wishes, device: &Device) -> Result<Plan, Stop> {
+    let Wishes { mut options, stripe_bytes, is_aligned } = wishes;
+    let page = rustix::param::page_size() as u32;
+    let block = given.option('b').map_or(Some(4096), |bytes| bytes.parse().ok());
+    let Some(geometry) = block.filter(|bytes| *bytes <= page).and_then(Geometry::new) else {
+        return refuse(format!("Block size must be a power of two between 512 and {page}"));
+    };
+    let (block, sector) = (geometry.bytes(), u64::from(device.sector_bytes()));
+    if block < sector {
+        return refuse(format!(
+            "Error: Block size {block} is less than minimum logical block size ({sector})."
+        ));
+    }
+    options.block_bytes = block as u32;
+    options.uuid = match given.option('U') {
+        Some(text) => {
+            words::uuid(text).or_else(|why| refuse(format!("Failed to parse UUID option.\n{why}")))?
+        }
+        None => {
+            let mut uuid = [0; 16];
+            SystemEntropy.fill(&mut uuid);
+            // RFC 9562 5.4
+            (uuid[6], uuid[8]) = (uuid[6] & 0x0f | 0x40, uuid[8] & 0x3f | 0x80);
+            uuid
+        }
+    };
+    let there = device.size_bytes() / block;
+    let blocks = options.blocks.unwrap_or(there);
+    if blocks > there {
+        return refuse(format!(
+            "Specified size is bigger than the device.Device size: {}",
+            size(there, block)
+        ));
+    }
+    let each = blocks / u64::from(options.journals);
+    let most = (each * block / 2) >> 20;
+    match options.journal_mib {
+        None if each < BLOCKS_MIN => {
+            return refuse(format!(
+                "gfs2 will not fit on this device.\nIt has {each} blocks for each journal, and needs {BLOCKS_MIN}."
+            ));
+        }
+        Some(mib) if mib > most && most >= 8 => {
+            let journals = options.journals;
+            return refuse(format!(
+                "gfs2 will not fit on this device.\nMaximum size for {journals} journals on this device is {most}MB."
+            ));
+        }
+        Some(mib) if mib > most => {
+            return refuse(
+                "gfs2 will not fit on this device.\nJournals may take half of it, and have 8 MiB at least.",
+            );
+        }
+        _ => {}
+    }
+    match stripe_bytes {
+        Some((unit, _)) if unit == 0 || !unit.is_multiple_of(block) => {
+            return refuse(format!("Stripe unit ({unit}) must be a multiple of block size ({block})"));
+        }
+        Some((unit, width)) if !width.is_multiple_of(unit) => {
+            return refuse(format!("Stripe width ({width}) must be a multiple of stripe unit ({unit})"));
+        }
+        _ => {}
+    }
+    let told =
+        device.stripe().filter(|(unit, width)| unit.is_multiple_of(block) && width.is_multiple_of(*unit));
+    let stripe = stripe_bytes.or(told).filter(|_| is_aligned);
+    options.stripe = stripe.map(|(unit, width)| (unit / block, width / block));
+    options.now = tool::time::now() as i64;
+    options.sequence = SystemEntropy.below(1 << 32) + 1;
+    Plan::new(device.size_bytes(), options)
+        .or_else(|why| refuse(format!("gfs2 will not fit on this device.\n{why}")))
+}
+
+fn size(blocks: u64, block_bytes: u64) -> String {
+    format!("{:.2} GB ({blocks} blocks)", (blocks * block_bytes) as f64 / f64::from(1 << 30))
+}
+
+/// The first bytes of a device, for who looks for signatures.
+struct Start(Vec<u8>);
+
+impl clvm_store::Device for Start {
+    fn name(&self) -> &str {
+        "the start of the device"
+    }
+
+    fn size_bytes(&self) -> u64 {
+        self.0.len() as u64
+    }
+
+    fn read(&self, offset: u64, bytes: &mut [u8]) -> io::Result<()> {
+        let found = self.0.get(offset as usize..offset as usize + bytes.len());
+        bytes.copy_from_slice(found.ok_or(io::ErrorKind::UnexpectedEof)?);
+        Ok(())
+    }
+
+    fn write(&self, _: u64, _: &[u8]) -> io::Result<()> {
+        Err(io::ErrorKind::ReadOnlyFilesystem.into())
+    }
+
+    fn flush(&self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+/// A line on what the device seems to have; none where nothing is known of it.
+fn content(device: &mut Device) -> Result<String, String> {
+    let mut start = vec![0; device.size_bytes().min(128 << 10) as usize];
+    device.read(0, &mut start).map_err(|error| device.explain(&error))?;
+    let found = clvm_store::signatures::find(&Start(start)).map_err(|error| error.to_string())?;
+    Ok(match found.last().map(|signature| signature.name) {
+        Some(name @ ("dos" | "gpt")) => format!("It appears to contain a partition table ({name}).\n"),
+        Some(name) => format!("It appears to contain an existing filesystem ({name})\n"),
+        None => String::new(),
+    })
+}
+
+fn make(given: &Given, t: &mut Terminal<'_>) -> Result<i32, Stop> {
+    let asked = [(given.has('h'), HELP.into()), (given.has('V'), words::version("mkfs.gfs2"))];
+    let mut asked = asked.into_iter().chain([(given.option('o') == Some("help"), EXTENDED.into())]);
+    if let Some((_, text)) = asked.find(|(is_asked, _)| *is_asked) {
+        t.print(&text);
+        return Ok(0);
+    }
+    let wishes = wishes(given)?;
+    let name = &given.operands[0];
+    let opened = Device::open(&t.root, name, Access::Change);
+    let mut device = opened.map_err(|unopened| Stop::new(1, format!("{name}: {}", unopened.why)))?;
+    // Standard output is the summary's alone where a program reads it.
+    let warn =
+        |t: &mut Terminal<'_>, text: &str| if given.has(JSON) { t.complain(text) } else { t.print(text) };
+    warn(t, &content(&mut device).or_else(|why| refuse(format!("{name}: {why}")))?);
+    let plan = plan(given, wishes, &device)?;
+    if given.has('D') {
+        warn(t, &planned(&plan));
+    }
+    let real = std::fs::read_link(name).and_then(|_| std::fs::canonicalize(name)).ok();
+    let real = real.map(|real| real.display().to_string());
+    if let Some(real) = &real {
+        warn(t, &format!("{name} is a symbolic link to {real}\n"));
+    }
+    warn(t, &format!("This will destroy any data on {}\n", real.as_ref().unwrap_or(name)));
+    if !given.has('O') && words::is_sure(t, "Are you sure you want to proceed? [y/n] ") != Some(true) {
+        return Err(Stop::said(FAILED));
+    }
+    let is_quiet = given.has('q') || given.has(JSON);
+    let say = |t: &mut Terminal<'_>, text: &str| t.print(if is_quiet { "" } else { text });
+    if !given.has('K') && device.discards() {
+        say(t, "Discarding device contents (may take a while on large devices): ");
+        let done = device.discard(plan.blocks * plan.geometry.bytes());
+        say(t, &done.map_or_else(|error| format!("left out: {error}\n"), |()| "Done\n".into()));
+    }
+    let bar = Progress::steps("pieces written", is_quiet);
+    let written = plan.write(&mut device, &mut |step| {
+        let (Step::Files(done, all) | Step::Groups(done, all)) = step;
+        bar.of(all as u64);
+        bar.at(done as u64);
+    });
+    bar.done();
+    if let Err(error) = written {
+        return refuse(format!("{name}: {}; it has no file system now", device.explain(&error)));
+    }
+    for step in [
+        "Adding journals",
+        "Building resource groups",
+        "Creating quota file",
+        "Writing superblock and syncing",
+    ] {
+        say(t, &format!("{step}: Done\n"));
+    }
+    summary(t, given, &plan, device.size_bytes() / plan.geometry.bytes())?;
+    Ok(0)
+}
+
+fn planned(plan: &Plan) -> String {
+    let Options { block_bytes, quota_change_mib, journals, lock_protocol, lock_table, format, .. } =
+        &plan.options;
+    let align =
+        plan.options.stripe.map_or("(disabled)".into(), |(unit, width)| format!("{width}+{unit} blocks"));
+    let mut text = format!(
+        "File system options:\n  bsize = {block_bytes}\n  qcsize = {quota_change_mib}\n  jsize = {}\n  journals = {journals}\n  \
+         proto = {lock_protocol}\n  table = {lock_table}\n  format = {format}\n  rgrp align = {align}\n",
+        plan.journal_mib
+    );
+    for group in plan.groups() {
+        text += &format!(
+            "  ri_addr: {}  ri_length: {}  ri_data0: {}  ri_data: {}  ri_bitbytes: {}\n",
+            group.addr, group.length, group.data0, group.data, group.bitmap_bytes
+        );
+    }
+    text
+}
+
+fn summary(t: &mut Terminal<'_>, given: &Given, plan: &Plan, there: u64) -> Result<(), Stop> {
+    let (options, name, block) = (&plan.options, &given.operands[0], plan.geometry.bytes());
+    let uuid = words::uuid_text(&options.uuid);
+    if given.has(JSON) {
+        return Ok(t.json(&serde_json::json!({
+            "device": name, "block_bytes": block, "device_blocks": there, "blocks": plan.blocks,
+            "journals": options.journals, "journal_mib": plan.journal_mib, "resource_groups": plan.groups().len(),
+            "lock_protocol": options.lock_protocol, "lock_table": options.lock_table, "uuid": uuid,
+        }))?);
+    }
+    let lines = [
+        ("Device:", name.clone()),
+        ("Block size:", block.to_string()),
+        ("Device size:", size(there, block)),
+        ("Filesystem size:", size(plan.blocks, block)),
+        ("Journals:", options.journals.to_string()),
+        ("Journal size:", format!("{}MB", plan.journal_mib)),
+        ("Resource groups:", plan.groups().len().to_string()),
+        ("Locking protocol:", format!("\"{}\"", options.lock_protocol)),
+        ("Lock table:", format!("\"{}\"", options.lock_table)),
+        ("UUID:", uuid),
+    ];
+    lines
+        .iter()
+        .filter(|_| !given.has('q'))
+        .for_each(|(label, value)| t.print(&format!("{label:<27}{value}\n")));
+    Ok(())
+}

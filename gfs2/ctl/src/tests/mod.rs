@@ -1,0 +1,54 @@
+//! The commands on files; each module has those of one command.
+
+mod mkfs;
+mod superblock;
+
+use std::fs::File;
+
+use tool::Terminal;
+use world::Folder;
+
+use crate::device::{Access, Device};
+
+type Command = fn(&[String], &mut Terminal<'_>) -> i32;
+
+/// A file in a folder of its own.
+struct Image {
+    folder: Folder,
+    path: String,
+}
+
+impl Image {
+    fn empty(mib: u64) -> Image {
+        let folder = Folder::new();
+        let path = folder.path("image");
+        File::create(&path).unwrap().set_len(mib << 20).unwrap();
+        Image { path: path.display().to_string(), folder }
+    }
+
+    fn made(options: &str) -> Image {
+        let image = Image::empty(40);
+        let (code, _, err) = image.run(crate::mkfs::run, &format!("-O {options} IMAGE"), "");
+        assert_eq!((code, err.as_str()), (0, ""));
+        image
+    }
+
+    /// `IMAGE` stands for its path, in `line` and in what is printed.
+    fn run(&self, command: Command, line: &str, input: &str) -> (i32, String, String) {
+        let words = std::iter::once("command").chain(line.split_whitespace());
+        let args: Vec<String> = words.map(|word| word.replace("IMAGE", &self.path)).collect();
+        let (code, out, err) = Terminal::capture(self.folder.root(), input, |t| command(&args, t));
+        (code, out.replace(&self.path, "IMAGE"), err.replace(&self.path, "IMAGE"))
+    }
+
+    fn open(&self, access: Access) -> Device {
+        Device::open(self.folder.root(), &self.path, access).unwrap()
+    }
+
+    /// Locked as by a mount.
+    fn in_use(&self) -> File {
+        let file = File::open(&self.path).unwrap();
+        rustix::fs::flock(&file, rustix::fs::FlockOperation::LockShared).unwrap();
+        file
+    }
+}

@@ -1,0 +1,127 @@
+//! `tunegfs2`
+
+use gfs2_ondisk::{FORMAT_OLD, FORMAT_XATTR, MAGIC, Superblock, text};
+use tool::getopt::{Grammar, JSON};
+use tool::{Given, Stop, Terminal};
+
+use crate::device::Access;
+use crate::sb::Opened;
+use crate::words;
+
+const GRAMMAR: Grammar = Grammar::short("hL:U:lo:Vr:");
+/// Exit codes of sysexits.h.
+const USAGE: i32 = 64;
+const DATA: i32 = 65;
+const IO: i32 = 74;
+
+const SYNOPSIS: &str =
+    "Usage: tunegfs2 [-hlV] [-L <label>] [-U <UUID>] [-o <mount options>] [-r <version>] <device>\n";
+const HELP: &str = "
+Shows and changes the superblock of a GFS2 file system. For a change it is mounted nowhere.
+
+Options:
+  -h                  prints this
+  -l                  lists the superblock, after the changes
+  -L <cluster:name>   sets the lock table, which is the label
+  -o <key=value,...>  sets lockproto and locktable
+  -r <version>        raises the format from 1801 to 1802
+  -U <UUID>           sets the UUID
+  -V                  prints the version
+  --json              lists the superblock as JSON
+";
+
+pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
+    let done = match Given::read(&words::with_letters(args), &GRAMMAR, t) {
+        Some(given) => tune(&given, t),
+        None => Err(Stop::said(USAGE)),
+    };
+    if done.as_ref().is_err_and(|stop| stop.code == USAGE) {
+        t.print(SYNOPSIS);
+    }
+    words::end(t, done)
+}
+
+fn tune(given: &Given, t: &mut Terminal<'_>) -> Result<i32, Stop> {
+    if given.has('h') || given.has('V') {
+        t.print(&if given.has('h') { format!("{SYNOPSIS}{HELP}") } else { words::version("tunegfs2") });
+        return Ok(0);
+    }
+    let [name] = given.operands.as_slice() else {
+        return Err(Stop::new(USAGE, "Incorrect number of arguments"));
+    };
+    let (mut protocol, mut table) = (None, given.option('L'));
+    let lists = given.options.iter().filter(|(letter, _)| *letter == 'o');
+    for option in lists.flat_map(|(_, list)| list.split(',')) {
+        match option.split_once('=') {
+            Some(("lockproto", value)) => protocol = Some(value),
+            Some(("locktable", _)) if given.has('L') => {
+                return Err(Stop::new(USAGE, "The -L argument cannot be used with the 'locktable' option"));
+            }
+            Some(("locktable", value)) => table = Some(value),
+            _ => {
+                return Err(Stop::new(
+                    USAGE,
+                    format!("-o takes lockproto=NAME and locktable=CLUSTER:NAME, not {option}"),
+                ));
+            }
+        }
+    }
+    let is_change = protocol.is_some() || table.is_some() || given.has('U') || given.has('r');
+    let access = if is_change { Access::Change } else { Access::Look };
+    let mut opened = Opened::open(t, name, access).map_err(|why| Stop::new(IO, why))?;
+    let superblock = &mut opened.superblock;
+    if let Some(uuid) = given.option('U') {
+        superblock.uuid = words::uuid(uuid).map_err(|why| Stop::new(255, why))?;
+    }
+    if let Some(protocol) = protocol {
+        words::check_protocol(protocol).map_err(|why| Stop::new(DATA, why))?;
+        superblock.lock_protocol = words::field(protocol);
+    }
+    if let Some(table) = table {
+        if !table.is_empty() || text(&superblock.lock_protocol) != "lock_nolock" {
+            words::check_table(table).map_err(|why| Stop::new(DATA, why))?;
+        }
+        superblock.lock_table = words::field(table);
+    }
+    if let Some(wished) = given.option('r') {
+        superblock.format = match wished.parse() {
+            Ok(FORMAT_OLD) if superblock.format == FORMAT_XATTR => {
+                return Err(Stop::new(DATA, "Regressing the filesystem format is not supported"));
+            }
+            Ok(format @ (FORMAT_OLD | FORMAT_XATTR)) => format,
+            _ => {
+                return Err(Stop::new(
+                    DATA,
+                    format!("Invalid format option '{wished}'\nThere are 1801 and 1802."),
+                ));
+            }
+        };
+    }
+    if is_change {
+        opened.write().map_err(|why| Stop::new(IO, why))?;
+    }
+    if given.has('l') || given.has(JSON) {
+        list(t, &opened.superblock, given.has(JSON))?;
+    }
+    Ok(0)
+}
+
+fn list(t: &mut Terminal<'_>, superblock: &Superblock, is_json: bool) -> Result<(), Stop> {
+    let Superblock { format, block_bytes, block_shift, master, root, .. } = superblock;
+    let (protocol, table) = (text(&superblock.lock_protocol), text(&superblock.lock_table));
+    let uuid = words::uuid_text(&superblock.uuid);
+    if is_json {
+        return Ok(t.json(&serde_json::json!({
+            "uuid": uuid, "format": format, "block_bytes": block_bytes, "root": root.addr, "master": master.addr,
+            "lock_protocol": protocol, "lock_table": table,
+        }))?);
+    }
+    let (protocol, table) = (protocol.escape_debug(), table.escape_debug());
+    t.print(&format!(
+        "File system volume name: {table}\nFile system UUID: {uuid}\nFile system magic number: {MAGIC:#X}\n\
+         File system format version: {format}\nBlock size: {block_bytes}\nBlock shift: {block_shift}\nRoot inode: {}\n\
+         Master inode: {}\nLock protocol: {protocol}\nLock table: {table}\n",
+        root.addr, master.addr
+    ));
+    Ok(())
+}
