@@ -123,6 +123,8 @@ static COMMANDS: &[Command] = &[
         lock_daemons::clvmd,
     ),
     tool("lvmlockd", "the same for who looks for lvmlockd", lock_daemons::lvmlockd),
+    tool("mkfs.gfs2", "makes a GFS2 file system", gfs2_ctl::mkfs),
+    tool("tunegfs2", "shows and changes the superblock of a GFS2", gfs2_ctl::tunegfs2),
     own("dmsetup", "tells Pacemaker's LVM-activate which volumes are active", clvm_ctl::dmsetup),
     own(
         "replica",

@@ -555,18 +555,23 @@ impl Volumes {
     /// Others may use the volumes of clustered groups without this node: whoever has one open here is refused for good, and nothing is under way
     /// when this returns. They come back by themselves once the node is in its cluster again.
     pub fn give_up(&self, why: &str) {
-        // Nobody waits for a change that is under way: it may wait for the others.
-        let groups: Vec<Group> =
-            lock(&self.groups).iter().filter(|group| is_clustered(&group.text)).cloned().collect();
         let (settles, settled) = channel::<()>();
-        for node in groups.iter().flat_map(|group| &group.parts.nodes) {
-            for volume in [&node.outer, &node.base] {
-                let one = settles.clone();
-                volume.fence(move || drop(one));
+        let fence = || {
+            let groups: Vec<Group> =
+                lock(&self.groups).iter().filter(|group| is_clustered(&group.text)).cloned().collect();
+            for node in groups.iter().flat_map(|group| &group.parts.nodes) {
+                for volume in [&node.outer, &node.base] {
+                    let one = settles.clone();
+                    volume.fence(move || drop(one));
+                }
             }
-        }
-        drop(settles);
+            groups
+        };
+        // Nobody waits for a change that is under way: it may wait for the others. It may also end with more volumes.
+        fence();
         let alone = lock(&self.changes);
+        let groups = fence();
+        drop(settles);
         for group in groups {
             tracing::error!("VG {}: its volumes are given up: {why}", group.text.name);
             let kept = KeptGroup { why: why.to_owned(), ..KeptGroup::of(&group) };
