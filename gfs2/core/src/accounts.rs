@@ -1,6 +1,6 @@
 //! What this node changed of totals and quotas, and the files in which it notes that.
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 
 use gfs2_ondisk::{Dinode, Geometry, HEADER_BYTES, Kind, Owner, QuotaChange, StatfsChange};
@@ -27,16 +27,22 @@ pub struct Accounts {
     statfs: (u64, Arc<[u8]>),
     /// The place that an owner has in `quota_change`, and its blocks.
     quotas: HashMap<Owner, (usize, i64)>,
-    /// Places that nobody has.
+    /// Places that nobody has: these, and all from `unused` on.
     free: BTreeSet<usize>,
+    unused: usize,
     blocks: Vec<u64>,
     each: usize,
     /// Blocks that do not say what is so.
     touched: BTreeSet<usize>,
 }
 
-fn records(block: &[u8]) -> impl Iterator<Item = QuotaChange> {
-    block[HEADER_BYTES..].chunks_exact(QuotaChange::BYTES).map(QuotaChange::read)
+/// The changes that a block of a node's `quota_change` has, with their places in it.
+pub fn noted_changes(block: &[u8]) -> impl Iterator<Item = (usize, QuotaChange)> {
+    let all = &block[HEADER_BYTES..];
+    // Nearly all blocks have nothing but zeroes.
+    let is_empty = all[0] == 0 && all[1..] == all[..all.len() - 1];
+    let records = if is_empty { &[] } else { all }.chunks_exact(QuotaChange::BYTES);
+    records.map(QuotaChange::read).enumerate().filter(|(_, record)| record.change != 0)
 }
 
 impl Accounts {
@@ -50,15 +56,19 @@ impl Accounts {
             statfs,
             quotas: HashMap::new(),
             free: BTreeSet::new(),
+            unused: 0,
             blocks: changes.iter().map(|(at, _)| *at).collect(),
             each,
             touched: BTreeSet::new(),
         };
-        let all = changes.iter().flat_map(|(_, block)| records(block));
-        for (place, record) in all.enumerate() {
+        let all = changes.iter().enumerate().flat_map(|(number, (_, block))| {
+            noted_changes(block).map(move |(place, record)| (number * each + place, record))
+        });
+        for (place, record) in all {
+            accounts.free.extend(accounts.unused..place);
+            accounts.unused = place + 1;
             // Two records of one owner: the first one takes it all.
             match accounts.quotas.get_mut(&record.owner()) {
-                _ if record.change == 0 => {}
                 Some((first, change)) => {
                     *change = change.saturating_add(record.change);
                     accounts.touched.extend([*first / each, place / each]);
@@ -93,18 +103,22 @@ impl Accounts {
     }
 
     /// Whether there is a place for each of these.
-    pub fn have_room(&self, quotas: &HashMap<Owner, i64>) -> bool {
-        quotas.keys().filter(|owner| !self.quotas.contains_key(owner)).count() <= self.free.len()
+    pub fn have_room(&self, quotas: &BTreeMap<Owner, i64>) -> bool {
+        let free = self.free.len() + (self.blocks.len() * self.each).saturating_sub(self.unused);
+        quotas.keys().filter(|owner| !self.quotas.contains_key(owner)).count() <= free
     }
 
     /// Counts what an operation changed.
-    pub fn count(&mut self, totals: StatfsChange, quotas: HashMap<Owner, i64>) {
+    pub fn count(&mut self, totals: StatfsChange, quotas: BTreeMap<Owner, i64>) {
         self.local = self.local.plus(totals);
         for (owner, blocks) in quotas {
             let place = match self.quotas.get(&owner) {
                 Some((place, _)) => *place,
                 None if blocks == 0 => continue,
-                None => self.free.pop_first().unwrap_or(0),
+                None => self.free.pop_first().unwrap_or_else(|| {
+                    self.unused += 1;
+                    self.unused - 1
+                }),
             };
             let change = self.quota(owner).saturating_add(blocks);
             self.touched.insert(place / self.each);
@@ -132,7 +146,7 @@ impl Accounts {
             out.push((*at, Arc::clone(block)));
         }
         let touched = std::mem::take(&mut self.touched);
-        let mut blocks: HashMap<usize, Vec<u8>> = HashMap::new();
+        let mut blocks: BTreeMap<usize, Vec<u8>> = BTreeMap::new();
         for number in &touched {
             let mut block = vec![0; geometry.block_bytes];
             Kind::QuotaChange.begin(&mut block);

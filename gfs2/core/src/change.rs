@@ -1,7 +1,7 @@
 //! One step of the file system: seen by its operation alone, and then taken over as a whole or not at all.
 
 use std::collections::hash_map::Entry;
-use std::collections::{BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::sync::Arc;
 
@@ -50,7 +50,7 @@ pub struct Change<'a> {
     owners: Vec<Glock>,
     pub(crate) freed: BTreeSet<u64>,
     pub(crate) totals: StatfsChange,
-    pub(crate) quotas: HashMap<Owner, i64>,
+    pub(crate) quotas: BTreeMap<Owner, i64>,
     puts: Vec<Put>,
 }
 
@@ -82,7 +82,7 @@ impl<'a> Change<'a> {
             owners: Vec::new(),
             freed: BTreeSet::new(),
             totals: StatfsChange::default(),
-            quotas: HashMap::new(),
+            quotas: BTreeMap::new(),
             puts: Vec::new(),
         }
     }

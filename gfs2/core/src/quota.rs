@@ -1,7 +1,8 @@
 //! Blocks that users and groups have and may have, and those of the whole file system.
 
-use gfs2_ondisk::{Dinode, HEADER_BYTES, Kind, Owner, Quota, QuotaChange, StatfsChange};
+use gfs2_ondisk::{Dinode, Kind, Owner, Quota, QuotaChange, StatfsChange};
 
+pub use crate::accounts::noted_changes;
 use crate::change::Change;
 use crate::files::{read_bytes, write_bytes};
 use crate::map;
@@ -115,9 +116,8 @@ pub fn fold_node(change: &mut Change<'_>, jid: usize) -> Step<bool> {
         gather(change, file.inum.addr, some)?;
     }
     for block in blocks {
-        let records = &change.metadata(file.inum.addr, block, Kind::QuotaChange)?[HEADER_BYTES..];
-        let records = records.chunks_exact(QuotaChange::BYTES).map(QuotaChange::read).enumerate();
-        for (place, noted) in records.filter(|(_, noted)| noted.change != 0).collect::<Vec<_>>() {
+        let records = noted_changes(change.metadata(file.inum.addr, block, Kind::QuotaChange)?);
+        for (place, noted) in records.collect::<Vec<_>>() {
             if left == 0 {
                 return Ok(false);
             }

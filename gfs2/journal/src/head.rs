@@ -1,5 +1,7 @@
 //! A journal's blocks, and its newest header.
 
+use std::collections::BinaryHeap;
+
 use gfs2_ondisk::log::{self, LogHeader};
 use gfs2_ondisk::{Disk, Fault, Geometry, Kind};
 
@@ -87,22 +89,20 @@ impl Journal {
 
     /// The newest header that is whole.
     pub fn head(&self, disk: &mut dyn Disk, geometry: Geometry) -> Result<LogHeader, Trouble> {
-        let mut head: Option<LogHeader> = None;
+        let mut claims = BinaryHeap::new();
         self.scan(disk, geometry, |blkno, block| {
-            if !Kind::LogHeader.is(block) {
-                return;
-            }
-            let header = LogHeader::read(block);
-            let at = self.blocks[blkno as usize];
-            let is_newer = head.is_none_or(|head| header.sequence >= head.sequence);
-            if is_newer && header.check(at, block, blkno, self.len()).first().is_ok() {
-                head = Some(header);
-            }
+            claims.extend(Kind::LogHeader.is(block).then(|| (LogHeader::read(block).sequence, blkno)));
         })?;
-        let right =
-            || "has to be followed by a journal with a whole header; fsck.gfs2 makes a new one".into();
-        let fault = || Fault { block: self.addr, field: "di_num.no_addr", found: self.addr, right: right() };
-        Ok(head.ok_or_else(fault)?)
+        // Sums are what takes time, and the newest one is whole unless a crash tore it.
+        while let Some((_, blkno)) = claims.pop() {
+            let block = self.read(disk, geometry, blkno)?;
+            let header = LogHeader::read(&block);
+            if header.check(self.blocks[blkno as usize], &block, blkno, self.len()).first().is_ok() {
+                return Ok(header);
+            }
+        }
+        let right = "has to be followed by a journal with a whole header; fsck.gfs2 makes a new one".into();
+        Err(Fault { block: self.addr, field: "di_num.no_addr", found: self.addr, right }.into())
     }
 }
 

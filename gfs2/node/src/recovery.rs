@@ -10,7 +10,7 @@
 use base::{Mono, NodeId};
 use gfs2_core::{Glock, Mode, quota};
 use gfs2_journal::{Files, Journal, Replayed, System, Trouble, bring_in};
-use gfs2_ondisk::{Dinode, Disk, HEADER_BYTES, QuotaChange, StatfsChange, log};
+use gfs2_ondisk::{Dinode, Disk, StatfsChange, log};
 
 use crate::host::{Level, Value, Wish};
 use crate::node::{Doer, Error, Node};
@@ -62,12 +62,8 @@ fn look_at(disk: &mut dyn Disk, system: &System, jid: usize, now: (i64, u32)) ->
     let (node, mut files) = (system.nodes[jid], Files { disk, geometry: system.geometry });
     let totals = StatfsChange::read(&files.dinode(node.statfs_change.addr)?.1[Dinode::BYTES..]);
     let changes = files.content(node.quota_change.addr)?;
-    let blocks = changes.chunks_exact(system.geometry.block_bytes);
-    let mut records = blocks.flat_map(|block| block[HEADER_BYTES..].chunks_exact(QuotaChange::BYTES));
-    Ok((
-        replayed,
-        totals != StatfsChange::default() || records.any(|record| QuotaChange::read(record).change != 0),
-    ))
+    let mut records = changes.chunks_exact(system.geometry.block_bytes).flat_map(quota::noted_changes);
+    Ok((replayed, totals != StatfsChange::default() || records.next().is_some()))
 }
 
 fn is_clean(disk: &mut dyn Disk, system: &System, jid: usize) -> Result<bool, Trouble> {
