@@ -155,7 +155,7 @@ impl Node {
         runs.into_iter().map(run).collect()
     }
 
-    /// Writes what a change has said. `given` is taken where all of it goes in one piece.
+    /// Writes what a change has said. `given` is taken where all of it goes in one piece; `is_new`: the file did not have these bytes before.
     pub(crate) async fn put(&self, puts: Vec<Put>, given: &mut Bufs, is_new: bool) -> Result<(), Error> {
         if puts.is_empty() {
             return Ok(());
@@ -165,8 +165,8 @@ impl Node {
         let work = async {
             let written = self.write_runs(runs, given).await;
             if let (Err(Error::Io(e)), true) = (&written, is_new) {
-                // No commit may give a file blocks that have what somebody else left there.
-                self.withdraw(&format!("content cannot be written to new blocks: {e}"));
+                // No commit may give a file bytes that somebody else left there.
+                self.withdraw(&format!("new content cannot be written: {e}"));
             }
             written
         };

@@ -220,7 +220,7 @@ impl Node {
             if grows || moves || puts.is_empty() {
                 self.reshaped();
             }
-            self.put(puts, &mut data, moves).await?;
+            self.put(puts, &mut data, moves || grows).await?;
             if lost_bits.get() {
                 self.host.forget_attributes(file);
             }

@@ -405,9 +405,9 @@ impl Node {
         doer: Doer,
         operation: impl Fn(&mut Change<'_>) -> Step<T>,
     ) -> Result<T, Error> {
-        let (value, puts, moves) = self.begin(doer, operation).await?;
+        let (value, puts, _) = self.begin(doer, operation).await?;
         self.reshaped();
-        self.put(puts, &mut block::Bufs::new(), moves).await?;
+        self.put(puts, &mut block::Bufs::new(), true).await?;
         Ok(value)
     }
 
