@@ -106,7 +106,7 @@ impl Node {
     /// Opens a file; with `maps` so that it can be mapped and written to. It stays, whoever removes it, until [`Node::release`].
     pub async fn open(&self, file: FileId, maps: bool) -> Result<Dinode, Error> {
         let opened = self.look(|view| {
-            let has_pages = self.known(file, |known| known.has_pages) == Some(true);
+            let has_pages = self.known(file, |known| known.has_pages || !known.held.is_empty()) == Some(true);
             if maps && has_pages && view.file_system().right(file.glock()) != Some(Mode::Exclusive) {
                 return Err(Stop::Lock(vec![(file.glock(), Mode::Exclusive)]));
             }
