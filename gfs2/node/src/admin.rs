@@ -17,16 +17,23 @@ impl Node {
     /// Returns when the disk is as after an unmount on all nodes, and stays so until [`Node::thaw`]. Who changes anything waits.
     pub async fn freeze(&self) -> Result<(), Error> {
         self.writable()?;
-        if self.is_frozen.get() {
+        if !self.is_frozen.get() {
+            self.fold_sums().await?;
+        }
+        if self.is_frozen.replace(true) {
             return Err(Error::Other("it is frozen already; `gfs2_tool unfreeze` thaws it".into()));
         }
-        self.fold_sums().await?;
-        self.is_frozen.set(true);
         self.fs.borrow_mut().freeze(true);
         self.clean_journal().await?;
-        if self.is_shared() {
+        let bars = || self.recovery.borrow().bars();
+        while self.is_shared() {
             self.acquire(&mut Pins::new(self), &[(Glock::Freeze, Mode::Exclusive)], None).await?;
-            self.entry(Glock::Freeze, |entry| entry.is_kept = self.is_frozen.get());
+            // Who shared it with this node may be gone, and its journal still to be replayed.
+            if !bars() {
+                self.entry(Glock::Freeze, |entry| entry.is_kept = self.is_frozen.get());
+                break;
+            }
+            self.until(Topic::State, || !bars()).await?;
         }
         Ok(())
     }
