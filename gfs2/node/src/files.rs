@@ -113,7 +113,7 @@ impl Node {
             let inode = self.inode(view, file)?;
             // Its name was lent to the kernel before another node removed it: the kernel looks again.
             let is_late = inode.links == 0
-                && self.known(file, |known| known.is_orphan || known.opens > 0) != Some(true);
+                && self.known(file, |known| known.may_reopen || known.opens > 0) != Some(true);
             if is_late { Err(Refused::Stale.into()) } else { Ok(inode) }
         });
         opened.await.inspect(|_| self.opened(file, maps))

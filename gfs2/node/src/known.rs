@@ -48,6 +48,8 @@ pub(crate) struct Known {
     pub is_gone: bool,
     /// It may have no name.
     pub is_orphan: bool,
+    /// This node took its last name and has had its glock since: nobody has begun to free it.
+    pub may_reopen: bool,
     /// Nobody else can have it open: this node made it, and has had its glock since.
     pub is_private: bool,
     pub opens: u32,

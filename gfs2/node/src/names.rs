@@ -97,7 +97,7 @@ impl Node {
         self.room_for_orphans().await?;
         let gone = self.change(by(uid), |change| operation(change)?.map(|at| change.inode(at)).transpose());
         if let Some(file) = gone.await?.map(|inode| FileId::of(inode.inum))
-            && self.known(file, |known| known.is_orphan = true).is_none()
+            && self.known(file, |known| (known.is_orphan, known.may_reopen) = (true, true)).is_none()
         {
             self.orphan(file, false);
         }

@@ -85,13 +85,20 @@ impl Node {
     async fn free(&self, file: FileId, is_private: bool) -> Result<(), Error> {
         let open = Glock::Open(file.0);
         if self.is_shared() && !is_private {
+            // Who has it open says so when it gives up the inode, and nobody opens it anew after that.
+            let is_wanted = |change: &mut Change<'_>| {
+                change.own(file.glock())?;
+                Ok(self.inode(change, file)?.links > 0)
+            };
+            if self.change(Doer::OWN, is_wanted).await? {
+                return Ok(());
+            }
             if !self.take(open, Mode::Exclusive, Wish::Try).await? {
                 self.count_freeing(-1);
                 let taken = self.take(open, Mode::Exclusive, Wish::Get).await;
                 self.count_freeing(1);
                 taken?;
             }
-            // Nobody opens a file without a name anew.
             self.drop_glock(open);
         }
         loop {
@@ -112,6 +119,7 @@ impl Node {
     /// Before the glock of the inode in that block goes.
     pub(crate) async fn say_open(&self, at: u64) -> Result<(), Error> {
         let files = self.files.borrow().at(at);
+        files.iter().for_each(|file| _ = self.known(*file, |known| known.may_reopen = false));
         let is_open = |file| self.known(file, |known| known.opens > 0 && !known.is_gone) == Some(true);
         for file in files.into_iter().filter(|file| is_open(*file) && holds(Rule::SayOpen)) {
             self.take(Glock::Open(file.0), Mode::Shared, Wish::Get).await?;
