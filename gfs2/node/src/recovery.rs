@@ -38,6 +38,8 @@ pub(crate) struct Recovery {
     pub grows: bool,
     /// The journal that is being looked at.
     pub looks_at: Option<usize>,
+    /// One was: also a clean one's node may have had files open.
+    has_looked: bool,
     /// This node's.
     pub jid: Option<usize>,
     /// All glocks are gone.
@@ -59,6 +61,8 @@ type Looked = (Option<Replayed>, bool);
 fn look_at(disk: &mut dyn Disk, system: &System, jid: usize, now: (i64, u32)) -> Result<Looked, Trouble> {
     let journal = Journal::open(disk, system.geometry, system.journals[jid].addr)?;
     let replayed = bring_in(disk, system, &journal, now)?;
+    // Content that its node overwrote is about to be seen, whether or not the journal knows of it.
+    disk.flush()?;
     let (node, mut files) = (system.nodes[jid], Files { disk, geometry: system.geometry });
     let totals = StatfsChange::read(&files.dinode(node.statfs_change.addr)?.1[Dinode::BYTES..]);
     let changes = files.content(node.quota_change.addr)?;
@@ -202,6 +206,7 @@ impl Node {
             }
             let has_left_something = self.recover(jid).await?;
             self.note_journal(jid, has_left_something);
+            self.recovery.borrow_mut().has_looked |= !of_all && !self.settings.is_spectator;
             is_whole &= !(has_left_something && self.settings.is_spectator);
             if has_left_something && !self.settings.is_spectator {
                 kept.push(jid);
@@ -276,7 +281,7 @@ impl Node {
             self.until(Topic::Glock(Glock::Live), shares).await?;
             let round = async || {
                 let Some(kept) = self.round(false).await? else { return Ok(false) };
-                if !kept.is_empty() {
+                if std::mem::take(&mut self.recovery.borrow_mut().has_looked) {
                     self.start(async |node| node.or_withdraw(node.see_to(kept).await));
                 }
                 Ok(true)
