@@ -122,7 +122,7 @@ impl Node {
     /// The same for a file that was just made.
     pub fn opened(&self, file: FileId, maps: bool) {
         self.known(file, |known| {
-            (known.opens, known.mappers) = (known.opens + 1, known.mappers + u32::from(maps))
+            (known.opens, known.mappers) = (known.opens + 1, known.mappers + u32::from(maps));
         });
     }
 

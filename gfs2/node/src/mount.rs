@@ -66,7 +66,7 @@ impl Node {
             self.until(Topic::State, || !self.recovery.borrow().bars()).await?;
         }
         if !self.settings.is_spectator {
-            self.start(async |node| node.or_withdraw(node.see_to(kept).await));
+            self.begin_chores(kept);
         }
         Ok(())
     }
@@ -142,6 +142,9 @@ impl Node {
             node.wait(Topic::Number(0), || node.returns.out.get() == 0).await;
             if node.is_shared() && !is_clean && holds(Rule::RollCall) {
                 node.hand_over().await;
+            } else if node.is_shared() && node.recovery.borrow().leaves_chores {
+                node.drop_journals().await;
+                node.say_chores();
             }
             if node.is_shared() {
                 node.say_leaving();
@@ -152,24 +155,35 @@ impl Node {
         });
     }
 
-    /// Returns when no other node would use a glock of this one before its journal is replayed.
-    async fn hand_over(&self) {
-        let answered = async |glock: Glock| {
-            let is_idle = || self.peek(glock, |entry| entry.asked.is_none() && entry.drops == 0);
-            self.wait(Topic::Glock(glock), || self.recovery.borrow().is_lost || is_idle()).await;
-        };
+    async fn answered(&self, glock: Glock) {
+        let is_idle = || self.peek(glock, |entry| entry.asked.is_none() && entry.drops == 0);
+        self.wait(Topic::Glock(glock), || self.recovery.borrow().is_lost || is_idle()).await;
+    }
+
+    async fn drop_for_good(&self, glock: Glock) {
+        self.answered(glock).await;
+        self.drop_glock(glock);
+        self.answered(glock).await;
+    }
+
+    /// Whether it had any.
+    async fn drop_journals(&self) -> bool {
         let mut journals: Vec<Glock> = self.glocks.borrow().all.keys().copied().collect();
         journals.retain(|glock| matches!(glock, Glock::Journal(_)));
         journals.sort_unstable();
-        let had_any = !journals.is_empty();
-        for glock in journals.into_iter().chain([Glock::Live]) {
-            answered(glock).await;
-            self.drop_glock(glock);
-            answered(glock).await;
+        for glock in &journals {
+            self.drop_for_good(*glock).await;
         }
+        !journals.is_empty()
+    }
+
+    /// Returns when no other node would use a glock of this one before its journal is replayed.
+    async fn hand_over(&self) {
+        let had_any = self.drop_journals().await;
+        self.drop_for_good(Glock::Live).await;
         if had_any {
             self.ask_for(Glock::Live, Mode::Exclusive);
-            answered(Glock::Live).await;
+            self.answered(Glock::Live).await;
         }
     }
 
@@ -209,7 +223,7 @@ impl Node {
             self.until(Topic::Orphans, || self.orphans.freeing.get() == 0).await?;
             match self.fold_sums().await {
                 Err(Error::Refused(e)) => {
-                    self.log(Level::Warning, format!("this node's sums stay in its files: {e}"))
+                    self.log(Level::Warning, format!("this node's sums stay in its files: {e}"));
                 }
                 folded => folded?,
             }
@@ -219,11 +233,20 @@ impl Node {
         self.clean_journal().await?;
         let is_free = self.is_shared()
             && self.peek(Glock::Control, |entry| entry.held.is_none() && entry.asked.is_none());
-        let is_done = self.fs.borrow().has_sums() == (false, false) && self.orphans.freeing.get() == 0;
-        if is_free && is_done && self.take(Glock::Control, Mode::Exclusive, Wish::Try).await? {
+        let is_done = || {
+            let has_sums = self.fs.borrow().has_sums() != (false, false);
+            !has_sums && self.orphans.are_freed() && !self.recovery.borrow().has_chores()
+        };
+        if is_free && is_done() && self.take(Glock::Control, Mode::Exclusive, Wish::Try).await? {
             // Others need not read the journal then.
-            self.controlling(async { Ok(self.note_journal(jid, false)) }).await?;
+            let note = async {
+                self.note_journal(jid, !is_done());
+                Ok(())
+            };
+            self.controlling(note).await?;
         }
+        let leaves_chores = !is_done();
+        self.recovery.borrow_mut().leaves_chores = leaves_chores;
         Ok(())
     }
 }

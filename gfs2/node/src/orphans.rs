@@ -29,6 +29,12 @@ pub(crate) struct Orphans {
     pub freeing: Cell<usize>,
 }
 
+impl Orphans {
+    pub fn are_freed(&self) -> bool {
+        self.taken.borrow().is_empty()
+    }
+}
+
 /// What is unlinked in these groups as their places say: a hint, which no glock is needed for.
 fn unlinked(disk: &mut dyn Disk, geometry: Geometry, groups: &[Index]) -> Result<Vec<u64>, block::IoError> {
     let mut found = Vec::new();

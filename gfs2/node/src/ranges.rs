@@ -52,6 +52,8 @@ enum Word {
     Has(u64, Vec<(u64, Vec<Range>)>),
     /// It has nothing any more.
     Leaves,
+    /// It has unmounted, and left sums or orphans.
+    Chores,
 }
 
 #[derive(Debug, Default)]
@@ -295,6 +297,10 @@ impl Node {
         }
     }
 
+    pub(crate) fn say_chores(&self) {
+        self.say(&Word::Chores);
+    }
+
     pub(crate) fn heard(&self, from: NodeId, bytes: &[u8]) {
         match decode(bytes) {
             Some(Word::Has(number, _)) if Some(from) == self.settings.node => {
@@ -315,8 +321,12 @@ impl Node {
                 }
             }
             Some(Word::Leaves) => self.forget_ranges_of(from),
+            Some(Word::Chores) => self.inherit_chores(),
             None => {
-                self.log(Level::Error, format!("node {from} tells of locks in a form that is not known here"))
+                self.log(
+                    Level::Error,
+                    format!("node {from} tells of locks in a form that is not known here"),
+                );
             }
         }
     }

@@ -40,6 +40,10 @@ pub(crate) struct Recovery {
     pub looks_at: Option<usize>,
     /// One was: also a clean one's node may have had files open.
     has_looked: bool,
+    /// Tasks that see to what other nodes have left.
+    chores: u32,
+    /// This node unmounts, and others have to see to something.
+    pub leaves_chores: bool,
     /// This node's.
     pub jid: Option<usize>,
     /// All glocks are gone.
@@ -52,6 +56,10 @@ impl Recovery {
     /// Whether grants wait.
     pub fn bars(&self) -> bool {
         self.doubts != self.cleared
+    }
+
+    pub fn has_chores(&self) -> bool {
+        self.has_round || self.chores > 0
     }
 }
 
@@ -228,13 +236,30 @@ impl Node {
         self.until(Topic::Glock(glock), || self.peek(glock, |entry| entry.drops == 0)).await
     }
 
+    pub(crate) fn begin_chores(&self, journals: Vec<usize>) {
+        self.recovery.borrow_mut().chores += 1;
+        self.start(async |node| {
+            node.or_withdraw(node.see_to(journals).await);
+            node.recovery.borrow_mut().chores -= 1;
+        });
+    }
+
+    /// A node has unmounted and left some. Its journal is clean: so no grant has to wait for a fence because of it.
+    pub(crate) fn inherit_chores(&self) {
+        self.start(async |node| {
+            if node.until(Topic::State, || node.recovery.borrow().feared.is_empty()).await.is_ok() {
+                node.doubt();
+            }
+        });
+    }
+
     /// Brings the sums of nodes that are gone to the totals, and frees what they had open.
-    pub(crate) async fn see_to(&self, journals: Vec<usize>) -> Result<(), Error> {
+    async fn see_to(&self, journals: Vec<usize>) -> Result<(), Error> {
         for jid in journals {
             if holds(Rule::FoldSums) {
                 match self.until_done(Doer::OWN, |change| quota::fold_node(change, jid)).await {
                     Err(Error::Refused(e)) => {
-                        self.log(Level::Warning, format!("jid={jid}: its sums stay there: {e}"))
+                        self.log(Level::Warning, format!("jid={jid}: its sums stay there: {e}"));
                     }
                     done => done?,
                 }
@@ -282,7 +307,7 @@ impl Node {
             let round = async || {
                 let Some(kept) = self.round(false).await? else { return Ok(false) };
                 if std::mem::take(&mut self.recovery.borrow_mut().has_looked) {
-                    self.start(async |node| node.or_withdraw(node.see_to(kept).await));
+                    self.begin_chores(kept);
                 }
                 Ok(true)
             };
