@@ -157,6 +157,8 @@ impl Node {
         let (mut totals_at, mut quotas_at) = (self.host.now(), self.host.now());
         loop {
             self.sleep(SUMS).await?;
+            // To ask for more of the common files would cost users their share of them until the fence.
+            self.until(Topic::State, || self.recovery.borrow().feared.is_empty()).await?;
             let (now, (totals, quotas)) = (self.host.now(), self.fs.borrow().has_sums());
             let is_enforced = self.is_shared() && self.fs.borrow().options().quotas == Quotas::On;
             // What fails here fails for users, too, who are told; the sums stay in the node's own files.
