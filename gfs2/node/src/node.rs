@@ -139,10 +139,13 @@ pub(crate) struct Doer {
     /// The kernel writes pages of that glock's file, perhaps since the glock is about to go.
     pub launders: Option<Glock>,
     pub is_change: bool,
+    /// It tidies up after another node: damage that took that one's mount does not take all others, too.
+    pub is_heir: bool,
 }
 
 impl Doer {
-    pub const OWN: Doer = Doer { is_privileged: true, is_own: true, launders: None, is_change: true };
+    pub const OWN: Doer =
+        Doer { is_privileged: true, is_own: true, launders: None, is_change: true, is_heir: false };
 }
 
 /// See the crate.
@@ -361,7 +364,7 @@ impl Node {
 
     /// Who only reads something that is damaged gets an error. Who would build on it takes the mount away.
     fn damaged(&self, doer: Doer, fault: Fault) -> Error {
-        if doer.is_change {
+        if doer.is_change && !doer.is_heir {
             let why = format!("{fault}; unmount it on all nodes and run fsck.gfs2");
             self.start(async move |node| {
                 // What others did is right, and need not be lost.

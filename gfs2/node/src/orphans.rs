@@ -74,12 +74,16 @@ impl Node {
 
     /// Frees a file that this node's kernel does not know, if it has no name, once no node has it open.
     pub(crate) fn orphan(&self, file: FileId, is_private: bool) {
+        self.orphan_by(Doer::OWN, file, is_private);
+    }
+
+    fn orphan_by(&self, doer: Doer, file: FileId, is_private: bool) {
         if self.settings.is_read_only || !self.orphans.taken.borrow_mut().insert(file) {
             return;
         }
         self.count_freeing(1);
         self.start(async move |node| {
-            match node.free(file, is_private).await {
+            match node.free(doer, file, is_private).await {
                 Ok(()) | Err(Error::Refused(Refused::Stale | Refused::Withdrawn)) => {}
                 Err(e) => node.log(Level::Error, format!("inode {} is not freed: {e}", file.block())),
             }
@@ -88,7 +92,7 @@ impl Node {
         });
     }
 
-    async fn free(&self, file: FileId, is_private: bool) -> Result<(), Error> {
+    async fn free(&self, doer: Doer, file: FileId, is_private: bool) -> Result<(), Error> {
         let open = Glock::Open(file.0);
         if self.is_shared() && !is_private {
             // Who has it open says so when it gives up the inode, and nobody opens it anew after that.
@@ -96,7 +100,7 @@ impl Node {
                 change.own(file.glock())?;
                 Ok(self.inode(change, file)?.links > 0)
             };
-            if self.change(Doer::OWN, is_wanted).await? {
+            if self.change(doer, is_wanted).await? {
                 return Ok(());
             }
             if !self.take(open, Mode::Exclusive, Wish::Try).await? {
@@ -113,7 +117,7 @@ impl Node {
                 let is_wanted = is_known || self.inode(change, file)?.links > 0;
                 if is_wanted { Ok(None) } else { orphans::reap(change, file.block()).map(Some) }
             };
-            match self.change(Doer::OWN, step).await? {
+            match self.change(doer, step).await? {
                 Some(false) => {}
                 Some(true) => break self.say_freed(file.glock()),
                 None => break,
@@ -164,9 +168,13 @@ impl Node {
                         true => view.inode(at).map(Some),
                         false => Ok(None),
                     };
-                let Some(inode) = self.look(look).await?.filter(|inode| inode.links == 0) else { continue };
+                let inode = match self.look(look).await {
+                    Err(Error::Damaged(_)) => None,
+                    inode => inode?,
+                };
+                let Some(inode) = inode.filter(|inode| inode.links == 0) else { continue };
                 if self.known(FileId::of(inode.inum), |known| known.is_orphan = true).is_none() {
-                    self.orphan(FileId::of(inode.inum), false);
+                    self.orphan_by(Doer { is_heir: true, ..Doer::OWN }, FileId::of(inode.inum), false);
                 }
             }
         }
