@@ -116,7 +116,9 @@ impl<'a> Change<'a> {
             }
             fs.store.put(owner, at, bytes, class);
         }
-        owners.into_iter().for_each(|owner| fs.dirty(owner, number));
+        // Where nothing has changed, there may never be another commit to wait for.
+        let newest = fs.newest();
+        owners.into_iter().for_each(|owner| fs.dirty(owner, newest));
         Ok(puts)
     }
 
