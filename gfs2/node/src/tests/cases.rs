@@ -1,0 +1,423 @@
+//! What users of GFS2 have run into, each as a short story.
+
+use std::cell::Cell;
+use std::rc::Rc;
+use std::time::Duration;
+
+use base::NodeId;
+use block::{BlockDevice, Buf, Request};
+use gfs2_core::names::New;
+use gfs2_ondisk::{Dinode, Flags, Owner};
+
+use super::cluster::World;
+use super::content::bufs;
+use super::image::{Shape, checked};
+use super::life::Life;
+use super::stories::{PLAIN, conclude};
+use super::users::{DIRECTORY, Done, FILE, User};
+use crate::{Error, FileId, Glock, Making, Quotas, Refused, Settings, Writing};
+
+const BLOCK: usize = 4096;
+const SECOND: u64 = 1_000_000;
+
+fn cluster(seed: u64, journals: u32) -> Rc<World> {
+    let settings =
+        Settings { node: Some(NodeId(0)), has_acls: true, quotas: Quotas::On, ..Settings::default() };
+    World::new(seed, Shape { block_bytes: BLOCK as u32, journals, groups: 6 }, settings)
+}
+
+fn pair(seed: u64) -> (Rc<World>, Rc<Life>, Rc<Life>) {
+    let world = cluster(seed, 2);
+    let (a, b) = (world.mount(1), world.mount(2));
+    (world, a, b)
+}
+
+/// Has a user do something that succeeds.
+fn by<T: 'static>(life: &Rc<Life>, work: impl AsyncFnOnce(&mut User<'_>) -> Done<T> + 'static) -> T {
+    let done = life.world().on(life, async |life| {
+        let mut user = User::new(life, PLAIN);
+        let done = work(&mut user).await;
+        user.put_all();
+        done.ok()
+    });
+    done.expect("it was given up")
+}
+
+fn key(user: &User<'_>, name: &str) -> (FileId, Vec<u8>) {
+    (user.node.root(), name.into())
+}
+
+/// Past the oracle: a file of user 1 with so many blocks of content, or as many as there is room for; and why it has no more.
+async fn fill(life: &Life, name: &str, blocks: usize) -> (Option<FileId>, Option<Error>) {
+    let (node, new) = (life.node(), New { mode: FILE, uid: 1, gid: 1, ..New::default() });
+    let file = match node.create(node.root(), name.as_bytes(), &Making { new, umask: 0 }).await {
+        Ok(found) => FileId::of(found.inode.inum),
+        Err(e) => return (None, Some(e)),
+    };
+    let mut refusal = None;
+    for index in 0..blocks {
+        refusal = node.write(file, (index * BLOCK) as u64, bufs(&[7; BLOCK]), Writing::default()).await.err();
+        if refusal.is_some() {
+            break;
+        }
+    }
+    node.forget(file, 1);
+    (Some(file), refusal)
+}
+
+async fn remove(life: &Life, name: &str) -> Result<(), Error> {
+    life.node().remove(life.node().root(), name.as_bytes(), false).await
+}
+
+fn free(life: &Rc<Life>) -> i64 {
+    let totals = async |life: &Life| life.node().fold_sums().await.and(life.node().statfs().await);
+    life.world().on(life, totals).unwrap().free
+}
+
+#[test]
+fn a_reader_has_its_turn_beside_a_busy_writer() {
+    let (world, a, b) = pair(2);
+    let (rounds, ends) = (Rc::new(Cell::new(0)), Rc::new(Cell::new(false)));
+    let (counted, ended) = (Rc::clone(&rounds), Rc::clone(&ends));
+    world.begin(&a, async move |life| {
+        while !ended.get() {
+            assert_eq!((fill(life, "f", 0).await.1, remove(life, "f").await), (None, Ok(())));
+            counted.set(counted.get() + 1);
+            life.node().sleep(Duration::from_micros(300)).await.unwrap();
+        }
+    });
+    for _ in 0..20 {
+        world.pass(5000);
+        let began = world.now();
+        world.on(&b, async |life| life.node().list(life.node().root(), 0, 100, true).await).unwrap();
+        assert!(world.now() - began < Duration::from_secs(1));
+    }
+    assert!(rounds.get() >= 10, "the writer has made {} names", rounds.get());
+    ends.set(true);
+    world.pass(SECOND);
+}
+
+#[test]
+fn the_first_node_after_a_power_cut_replays_all_journals() {
+    let world = cluster(8, 3);
+    for life in [1, 2, 3].map(|id| world.mount(id)) {
+        world.begin(&life, async |life| User::new(life, PLAIN).work(1000).await);
+    }
+    world.pass(SECOND);
+    world.cut_power();
+    let first = world.mount(2);
+    assert!(first.node().status().counts.replays >= 2);
+    world.on(&first, async |life| User::new(life, PLAIN).work(200).await);
+    conclude(&world);
+}
+
+#[test]
+fn a_wrong_count_of_blocks_takes_one_mount_away_and_no_more() {
+    let (world, a, b) = pair(9);
+    let file = world.on(&b, async |life| fill(life, "bad", 3).await).0.unwrap();
+    world.unmount(&b);
+    let (mut block, at) = (vec![0; BLOCK], file.block() * BLOCK as u64);
+    world.device.visible(at, &mut block);
+    Dinode { blocks: 9, ..Dinode::read(&block) }.write(&mut block);
+    let channel = world.device.open(&block::ChannelContext::hostless()).unwrap();
+    channel.submit(Request::write(at, std::iter::once(Buf::copy_of(&block)).collect(), true));
+    world.pass(SECOND);
+    let b = world.mount(2);
+    a.is_hurt.set(true);
+    b.is_hurt.set(true);
+    world.on(&a, async |life| remove(life, "bad").await).unwrap();
+    world.reach("the withdrawal", || a.is_out.get());
+    let words = a.node().status().withdrawn.unwrap();
+    assert!(
+        [&format!("block {}", file.block()), "di_blocks", "fsck.gfs2"]
+            .iter()
+            .all(|word| words.contains(word)),
+        "{words}"
+    );
+    world.pass(SECOND);
+    let a = world.boot(1);
+    a.is_hurt.set(true);
+    world.on(&a, async |life| life.mount().await).unwrap();
+    for (life, name) in [(b, "b"), (a, "a")] {
+        world.pass(SECOND);
+        assert_eq!(world.on(&life, async |life| fill(life, name, 2).await).1, None);
+    }
+}
+
+#[test]
+fn a_fence_that_fails_holds_up_only_what_the_lost_node_had() {
+    let (world, a, b) = pair(12);
+    let [theirs, own] = [(&a, "d0"), (&b, "d1")].map(|(life, name)| {
+        by(life, async move |user| {
+            let at = user.provide(&key(user, name), DIRECTORY).await?;
+            let file = user.provide(&(at, b"f".into()), FILE).await?;
+            user.write(file, 0, vec![1; 9000], false).await?;
+            user.commit().await.map(|()| (at, file))
+        })
+    });
+    world.kill(&a, None);
+    world.pass(SECOND);
+    let held_up = world.begin(&b, async move |life| life.node().stat(theirs.1).await);
+    by(&b, async move |user| {
+        let file = user.provide(&(own.0, b"f2".into()), FILE).await?;
+        user.write(file, 0, vec![2; 9000], false).await?;
+        user.sync(file).await
+    });
+    world.pass(11 * SECOND);
+    assert!(held_up.borrow().is_none());
+    assert!(b.node().waits_for().unwrap().starts_with("the fencing of node 1, lost 1"));
+    assert!(
+        b.lines.borrow().iter().any(|line| line.contains("has been waited for 10 s: the fencing of node 1"))
+    );
+    world.after(0, super::cluster::Event::Fence(a.who));
+    assert_eq!(world.finish(&held_up).unwrap().size, 9000);
+    conclude(&world);
+}
+
+#[test]
+fn no_wish_for_a_glock_is_lost_in_any_order() {
+    world::each_seed(10, |seed| {
+        let world = cluster(seed, 3);
+        let lives = [1, 2, 3].map(|id| world.mount(id));
+        let file = by(&lives[0], async |user| user.provide(&key(user, "log"), FILE).await);
+        for life in lives.iter().chain(&lives) {
+            world.begin(life, async move |life| {
+                let user = User::new(life, PLAIN);
+                for _ in 0..30 {
+                    let done = if user.world.one_in(2) {
+                        user.append(file).await
+                    } else {
+                        user.read_log(file).await.map(drop)
+                    };
+                    assert!(done.is_ok() && user.rest(1000).await.is_ok());
+                }
+            });
+        }
+        conclude(&world);
+    });
+}
+
+#[test]
+fn nodes_keep_to_their_own_groups_of_a_disk_that_fills() {
+    let (world, a, b) = pair(14);
+    let before = free(&a) as usize;
+    let fills = [(&a, "a"), (&b, "b")]
+        .map(|(life, name)| world.begin(life, async move |life| fill(life, name, before * 485 / 1000).await));
+    assert_eq!(fills.map(|fill| world.finish(&fill).1), [None, None]);
+    let moves = |life: &Rc<Life>| {
+        life.node()
+            .glocks(|view| matches!(view.glock, Glock::Group(_)))
+            .iter()
+            .map(|view| view.moves)
+            .sum::<u32>()
+    };
+    assert!(moves(&a) + moves(&b) < before as u32 / 20, "groups moved {} and {} times", moves(&a), moves(&b));
+}
+
+#[test]
+fn the_last_free_block_can_be_used() {
+    let (world, a, b) = pair(15);
+    world.on(&a, async |life| {
+        let mut count = 0;
+        while fill(life, &format!("f{count}"), 1).await.1.is_none() {
+            count += 1;
+        }
+        for number in (0..count).step_by(2) {
+            remove(life, &format!("f{number}")).await.unwrap();
+        }
+    });
+    world.pass(SECOND);
+    assert_eq!(
+        world.on(&b, async |life| fill(life, "large", usize::MAX).await).1,
+        Some(Refused::NoSpace.into())
+    );
+    free(&a);
+    assert!(free(&b) <= 1);
+}
+
+#[test]
+fn totals_are_right_after_a_crash() {
+    let (world, a, b) = pair(16);
+    let before = free(&b);
+    world.on(&a, async |life| fill(life, "f", 300).await);
+    assert!(free(&a) < before - 300);
+    world.on(&a, async |life| remove(life, "f").await).unwrap();
+    world.pass(SECOND / 2);
+    world.on(&a, async |life| life.node().commit().await).unwrap();
+    world.kill(&a, Some(0));
+    world.pass(SECOND);
+    assert_eq!(free(&b), before);
+}
+
+#[test]
+fn a_file_that_a_dead_node_had_open_is_freed_once() {
+    let (world, a, b) = pair(17);
+    let before = free(&b);
+    world.on(&a, async |life| fill(life, "f", 300).await);
+    let file = world.on(&a, async |life| {
+        let found = life.node().lookup(life.node().root(), b"f").await.unwrap().unwrap();
+        FileId::of(life.node().open(FileId::of(found.inode.inum), false).await.unwrap().inum)
+    });
+    world.on(&b, async |life| remove(life, "f").await).unwrap();
+    world.pass(2 * SECOND);
+    assert_eq!(
+        world.on(&a, async move |life| life.node().read(file, 0, 1, false).await).unwrap()[0][..],
+        [7]
+    );
+    world.kill(&a, Some(0));
+    world.pass(SECOND);
+    assert_eq!(free(&b), before);
+    conclude(&world);
+}
+
+#[test]
+fn two_nodes_pass_a_quota_by_a_quarter_at_most() {
+    let (world, a, b) = pair(18);
+    world.on(&a, async |life| life.node().set_quota(Owner::User(1), [Some(400), None, None]).await).unwrap();
+    let fills = [(&a, "a"), (&b, "b")]
+        .map(|(life, name)| world.begin(life, async move |life| fill(life, name, usize::MAX).await));
+    assert_eq!(
+        fills.map(|fill| world.finish(&fill).1),
+        [Some(Refused::Quota.into()), Some(Refused::Quota.into())]
+    );
+    world.unmount(&b);
+    let counted = world.on(&a, async |life| life.node().quota(Owner::User(1)).await).unwrap().value;
+    world.unmount(&a);
+    assert_eq!(checked(&world.device, false).usage[&Owner::User(1)], counted as u64);
+    assert!((399..=500).contains(&counted), "{counted}");
+}
+
+#[test]
+fn a_node_without_a_journal_gets_one_once_the_disk_has_grown() {
+    let (world, a, b) = pair(19);
+    assert!(world.try_mount(3).err().unwrap().to_string().contains("gfs2_jadd"));
+    let add = || world.on(&a, async |life| life.node().add_journal(8 << 20).await);
+    assert_eq!(add(), Err(Refused::NoSpace.into()));
+    by(&b, async |user| user.grow(2048).await);
+    assert_eq!(add(), Ok(2));
+    let c = world.mount(3);
+    assert_eq!(c.node().status().jid, Some(2));
+    world.on(&c, async |life| User::new(life, PLAIN).work(30).await);
+    world.kill(&c, Some(0));
+    conclude(&world);
+}
+
+#[test]
+fn appends_of_two_nodes_are_all_there_and_whole() {
+    let (world, a, b) = pair(21);
+    let file = by(&a, async |user| user.provide(&key(user, "log"), FILE).await);
+    let appends = [&a, &a, &b, &b].map(|life| {
+        world.begin(life, async move |life| {
+            for _ in 0..250 {
+                assert!(User::new(life, PLAIN).append(file).await.is_ok());
+            }
+        })
+    });
+    appends.iter().for_each(|append| world.finish(append));
+    assert_eq!(by(&b, async move |user| user.read_log(file).await), 1000);
+}
+
+#[test]
+fn content_that_goes_through_the_journal_fills_it_many_times() {
+    world::each_seed(3, |seed| {
+        let (world, a, _b) = pair(seed);
+        for name in ["f0", "f1", "f2", "f3", "f4"] {
+            world.begin(&a, async move |life| {
+                let mut user = User::new(life, PLAIN);
+                let file = user.provide(&key(&user, name), FILE).await?;
+                user.judge(user.node.set_flags(file, Flags::JDATA).await, &[])?;
+                assert!(user.oracle()?.claim(user.who, file));
+                for byte in 1..=12 {
+                    user.write(file, 0, vec![byte; 700_000], false).await?;
+                    user.sync(file).await?;
+                }
+                Done::Ok(())
+            });
+        }
+        world.reach("three checkpoints", || a.node().status().counts.checkpoints >= 3);
+        world.pass(world.below(3000));
+        world.cut_power();
+        conclude(&world);
+    });
+}
+
+#[test]
+fn a_spectator_sees_what_others_write_and_writes_nothing() {
+    let (world, a, b) = pair(3);
+    let file = by(&a, async |user| user.provide(&key(user, "log"), FILE).await);
+    let spectator =
+        world.boot_with(3, Settings { is_spectator: true, is_read_only: true, ..world.settings.clone() });
+    world.on(&spectator, async |life| life.mount().await).unwrap();
+    for (count, life) in [(1, &b), (2, &a)] {
+        by(life, async move |user| user.append(file).await.and(user.commit().await));
+        world.kill(life, Some(0));
+        world.pass(SECOND);
+        let read =
+            world.begin(&spectator, async move |life| User::new(life, PLAIN).read_log(file).await.ok());
+        if count == 2 {
+            world.pass(5 * SECOND);
+            assert!(read.borrow().is_none(), "nobody has replayed the journal");
+            world.mount(1);
+        }
+        assert_eq!(world.finish(&read), Some(count));
+    }
+    assert_eq!(world.on(&spectator, async |life| fill(life, "f", 1).await).1, Some(Refused::ReadOnly.into()));
+}
+
+/// Two nodes that hand a directory and a file to each other.
+async fn short_story(mut user: User<'_>) -> Done {
+    let (name, byte) = (key(&user, "f"), user.who as u8 + 1);
+    let own = user.provide(&key(&user, &format!("f{byte}")), FILE).await?;
+    assert!(user.oracle()?.claim(user.who, own));
+    user.write(own, 100, vec![byte; 9000], false).await?;
+    user.sync(own).await?;
+    user.provide(&name, FILE).await?;
+    user.write(own, 8000, vec![byte + 2; 5000], false).await?;
+    user.remove(&name, false).await?;
+    user.commit().await
+}
+
+/// Ends one node, or all, at that write, and the one who replays at a later one; whether the story has as many writes.
+fn crash_at(write: u64, is_total: bool) -> bool {
+    let (world, a, b) = pair(4);
+    for life in [&a, &b] {
+        world.begin(life, async |life| short_story(User::new(life, PLAIN)).await.is_ok());
+    }
+    let until = |more: u64| {
+        let last = world.writes.get() + more;
+        world.run_until(world.now() + Duration::from_secs(1), || world.writes.get() >= last)
+    };
+    let is_cut = until(write);
+    if is_total {
+        world.cut_power();
+        world.begin(&world.boot(1), async |life| life.mount().await);
+    } else {
+        world.kill(&a, Some(0));
+    }
+    until(1 + write % 9);
+    world.cut_power();
+    conclude(&world);
+    is_cut
+}
+
+#[test]
+fn a_crash_at_each_write_loses_nothing_that_was_synced_or_seen() {
+    let writes = (1..).take_while(|write| crash_at(*write, true) & crash_at(*write, false)).count();
+    assert!(writes > 10, "{writes}");
+}
+
+#[test]
+fn a_replay_can_be_cut_off_at_each_of_its_writes() {
+    let cut_at = |write: u64| {
+        let (world, a, _) = pair(5);
+        assert!(world.on(&a, async |life| short_story(User::new(life, PLAIN)).await.is_ok()));
+        world.cut_power();
+        let last = world.writes.get() + write;
+        world.begin(&world.boot(2), async |life| life.mount().await);
+        let is_cut = world.run_until(world.now() + Duration::from_secs(1), || world.writes.get() >= last);
+        world.cut_power();
+        conclude(&world);
+        is_cut
+    };
+    assert!((1..).take_while(|write| cut_at(*write)).count() > 2);
+}

@@ -1,0 +1,412 @@
+//! Nodes on one disk, what goes between them, and what befalls them.
+
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
+use std::fmt;
+use std::ops::Range;
+use std::rc::Rc;
+use std::time::Duration;
+
+use base::random::SeededRandom;
+use base::{Entropy, Mono, NodeId};
+use block::{BlockDevice, Buf, ChannelContext, Request};
+use gfs2_core::FileSystem;
+use world::disk::{CrashPolicy, InFlight, Latency, Tear, Timing};
+use world::{Dice, FaultConfig, FaultDevice, Timeline, Trace, Turn};
+
+use super::image::{Shape, Visible, image};
+use super::kernel::{Kernel, Pass};
+use super::life::Life;
+use super::manager::{Manager, Who, about};
+use super::oracle::Oracle;
+use crate::node::State;
+use crate::{Error, FileId, Glock, Job, Node, Settings, Told, Wish};
+
+/// Microseconds after which the disk has done with all that a node gave it.
+pub const DRAINED: u64 = 70_000;
+/// For how long anything is waited for.
+const PATIENCE: Duration = Duration::from_secs(90);
+
+pub enum Event {
+    Wish(Who, Wish),
+    Say(Who, Vec<u8>),
+    Leave(Who),
+    Tell(Who, Told),
+    Job(Who, u64, Job),
+    Step(Who, u64),
+    Pass(Who, u64, FileId, Vec<Range<u64>>),
+    Fear(Who, u8),
+    Fence(Who),
+    Resume(Who),
+}
+
+pub struct World {
+    pub shape: Shape,
+    pub settings: Settings,
+    pub device: FaultDevice,
+    pub lives: RefCell<Vec<Rc<Life>>>,
+    pub oracle: RefCell<Oracle>,
+    pub frozen: Cell<Option<Who>>,
+    pub writes: Cell<u64>,
+    pub trace: RefCell<Trace>,
+    random: RefCell<SeededRandom>,
+    time: RefCell<Timeline<Event>>,
+    manager: RefCell<Manager>,
+    /// When the last message about a glock arrives, to the lock manager and from it.
+    wires: RefCell<BTreeMap<(Who, Glock, bool), Mono>>,
+    /// One message in so many is late.
+    late_one_in: u64,
+}
+
+impl Drop for World {
+    fn drop(&mut self) {
+        self.device.crash_with(CrashPolicy::LoseAll, InFlight::Die);
+        for life in self.lives.take() {
+            life.context.completions.abandon();
+            life.node().abandon();
+            life.node.take();
+        }
+    }
+}
+
+impl World {
+    /// With `settings.node`, each mount has a number of its own there.
+    pub fn new(seed: u64, shape: Shape, settings: Settings) -> Rc<World> {
+        let (mut random, image) = (SeededRandom::new(seed), image(shape));
+        let sector = if random.one_in(2) { 512 } else { shape.block_bytes };
+        let crash = CrashPolicy::Any(random.pick(&[Tear::Logical, Tear::Physical]));
+        let timing =
+            Timing::Timed(Latency { slow_one_in: random.pick(&[12, 100, 1000]), ..Latency::default() });
+        let device =
+            FaultDevice::new(FaultConfig { crash, timing, ..FaultConfig::harsh(image.0, sector, seed) });
+        let context = ChannelContext::hostless();
+        let channel = device.open(&context).unwrap();
+        for (at, bytes) in &image.1 {
+            channel.submit(Request::write(*at, std::iter::once(Buf::copy_of(bytes)).collect(), true));
+        }
+        device.release_all();
+        context.completions.abandon();
+        Rc::new(World {
+            shape,
+            settings,
+            device,
+            lives: RefCell::default(),
+            oracle: RefCell::default(),
+            frozen: Cell::new(None),
+            writes: Cell::new(0),
+            trace: RefCell::new(Trace::as_asked()),
+            late_one_in: random.pick(&[5, 30, 1000]),
+            random: RefCell::new(random),
+            time: RefCell::default(),
+            manager: RefCell::default(),
+            wires: RefCell::default(),
+        })
+    }
+
+    pub fn now(&self) -> Mono {
+        self.time.borrow().now()
+    }
+
+    pub fn block(&self) -> u64 {
+        self.shape.block_bytes.into()
+    }
+
+    pub fn below(&self, bound: u64) -> u64 {
+        self.random.borrow_mut().below(bound)
+    }
+
+    pub fn one_in(&self, n: u64) -> bool {
+        self.below(n) == 0
+    }
+
+    pub fn pick<T: Copy>(&self, of: &[T]) -> T {
+        self.random.borrow_mut().pick(of)
+    }
+
+    /// Microseconds that a message takes.
+    pub fn delay(&self) -> u64 {
+        self.below(if self.one_in(self.late_one_in) { 8000 } else { 200 })
+    }
+
+    pub fn note(&self, who: Who, text: fmt::Arguments<'_>) {
+        self.trace.borrow_mut().say(self.now(), format_args!("[{who}] {text}"));
+    }
+
+    pub fn after(&self, micros: u64, event: Event) {
+        self.time.borrow_mut().after(Duration::from_micros(micros), event);
+    }
+
+    fn life(&self, who: Who) -> Rc<Life> {
+        Rc::clone(&self.lives.borrow()[who])
+    }
+
+    /// Those that are run.
+    pub fn running(&self) -> Vec<Rc<Life>> {
+        self.lives.borrow().iter().filter(|life| !life.is_dead.get()).cloned().collect()
+    }
+
+    /// Plans an arrival, not before `least`; when that is.
+    fn carry(&self, least: Mono, event: Event) -> Mono {
+        let at = least.max(self.now() + Duration::from_micros(self.delay()));
+        self.time.borrow_mut().at(at, event);
+        at
+    }
+
+    fn on_wire(&self, wire: (Who, Glock, bool), least: Mono, event: Event) -> Mono {
+        let mut wires = self.wires.borrow_mut();
+        let last = wires.entry(wire).or_default();
+        *last = self.carry(least.max(*last), event);
+        *last
+    }
+
+    pub fn wish(&self, life: &Life, wish: Wish) {
+        self.note(life.who, format_args!("asks {}", short(&wish)));
+        let at = self.on_wire((life.who, about(wish), true), Mono::ZERO, Event::Wish(life.who, wish));
+        life.wishes_at.set(life.wishes_at.get().max(at));
+    }
+
+    /// Behind all that the node has sent.
+    pub fn send(&self, life: &Life, event: Event) {
+        life.wishes_at.set(self.carry(life.wishes_at.get(), event));
+    }
+
+    fn is_member(&self, life: &Life) -> bool {
+        !life.is_out.get() && !self.manager.borrow().feared.contains(&life.who)
+    }
+
+    fn announce(&self, told: &Told) {
+        for life in self.running().iter().filter(|life| self.is_member(life) && life.node().is_shared()) {
+            life.news_at.set(self.carry(life.news_at.get(), Event::Tell(life.who, told.clone())));
+        }
+    }
+
+    fn feared(&self) -> Told {
+        Told::Feared(self.manager.borrow().feared.iter().map(|who| self.life(*who).id).collect())
+    }
+
+    fn happen(&self, event: Event) {
+        let free = |who: Who| {
+            self.life(who).is_out.set(true);
+            self.manager.borrow_mut().free(who, &mut self.random.borrow_mut());
+        };
+        match event {
+            Event::Wish(who, _)
+            | Event::Say(who, _)
+            | Event::Leave(who)
+            | Event::Fear(who, _)
+            | Event::Resume(who)
+                if !self.is_member(&self.life(who)) => {}
+            Event::Wish(who, wish) => {
+                self.manager.borrow_mut().take(who, wish, &mut self.random.borrow_mut())
+            }
+            Event::Say(who, bytes) => self.announce(&Told::Said(self.life(who).id, bytes)),
+            Event::Leave(who) => free(who),
+            Event::Fear(who, families) => {
+                self.manager.borrow_mut().fear(who, families, &mut self.random.borrow_mut());
+                self.announce(&self.feared());
+            }
+            Event::Fence(who) if self.life(who).is_out.get() => {}
+            Event::Fence(who) => {
+                free(who);
+                self.announce(&Told::Harmless(self.life(who).id));
+                self.announce(&self.feared());
+            }
+            Event::Resume(who) => self.life(who).has_lease.set(!self.life(who).is_over.get()),
+            Event::Tell(who, _) | Event::Job(who, ..) | Event::Step(who, _) | Event::Pass(who, ..)
+                if self.life(who).is_dead.get() => {}
+            Event::Tell(who, told) => {
+                self.note(who, format_args!("hears {}", short(&told)));
+                self.life(who).node().hear(told);
+            }
+            Event::Job(who, number, job) => self.life(who).run_job(number, job),
+            Event::Step(who, number) => self.life(who).step_job(number),
+            Event::Pass(who, number, file, ranges) => {
+                self.life(who).kernel.borrow_mut().passes.push(Pass { number, file, ranges, next: 0 });
+            }
+        }
+        let out = std::mem::take(&mut self.manager.borrow_mut().out);
+        for (who, glock, told) in out {
+            let life = self.life(who);
+            if self.is_member(&life) {
+                self.on_wire((who, glock, false), life.news_at.get(), Event::Tell(who, told));
+            }
+        }
+    }
+
+    /// Runs the world until `is_done`, or until `end`; whether it is done.
+    pub fn run_until(&self, end: Mono, mut is_done: impl FnMut() -> bool) -> bool {
+        loop {
+            let mut deadline = Mono::NEVER;
+            for life in self.running() {
+                let node = life.node();
+                while (life.context.completions.run() > 0) | node.run() | life.go_on_with_passes() {}
+                if node.alive().is_err() {
+                    if *node.state.borrow() == State::Closed && !life.is_over.get() {
+                        self.oracle.borrow_mut().synced(life.who, u64::MAX, None);
+                    }
+                    self.write_off(&life);
+                }
+                if node.recovery.borrow().has_left && life.users.get() == 0 {
+                    self.stop(&life);
+                } else {
+                    deadline = deadline.min(node.deadline());
+                }
+            }
+            if is_done() {
+                return true;
+            }
+            let turn =
+                self.time.borrow_mut().next(deadline.min(self.device.next_due().unwrap_or(Mono::NEVER)), end);
+            self.device.advance(self.now());
+            match turn {
+                Turn::Event(event) => self.happen(event),
+                Turn::Deadline => {}
+                Turn::Over => return false,
+            }
+        }
+    }
+
+    pub fn pass(&self, micros: u64) {
+        self.run_until(self.now() + Duration::from_micros(micros), || false);
+    }
+
+    /// Runs it until something is so, which it has to come to.
+    pub fn reach(&self, what: &str, is_done: impl FnMut() -> bool) {
+        if !self.run_until(self.now() + PATIENCE, is_done) {
+            let state = |life: &Rc<Life>| {
+                let glocks = life
+                    .node()
+                    .glocks(|view| view.waiters > 0 || view.asked.is_some() || view.wanted.is_some());
+                format!(
+                    "{}: {} users, {:?}, {glocks:?}\n",
+                    life.who,
+                    life.users.get(),
+                    life.node().waits_for()
+                )
+            };
+            let nodes: String = self.running().iter().map(state).collect();
+            panic!("{what} does not end\n{}{nodes}", self.manager.borrow().waits());
+        }
+    }
+
+    /// Begins something on a node; its result will be there.
+    pub fn begin<T: 'static>(
+        &self,
+        life: &Rc<Life>,
+        work: impl AsyncFnOnce(&Life) -> T + 'static,
+    ) -> Rc<RefCell<Option<T>>> {
+        let (result, theirs) = (Rc::new(RefCell::new(None)), Rc::clone(life));
+        let place = Rc::clone(&result);
+        life.users.set(life.users.get() + 1);
+        life.node().spawn(async move {
+            let value = work(&theirs).await;
+            place.replace(Some(value));
+            theirs.users.set(theirs.users.get() - 1);
+        });
+        result
+    }
+
+    pub fn finish<T>(&self, result: &RefCell<Option<T>>) -> T {
+        self.reach("an operation", || result.borrow().is_some());
+        result.take().unwrap()
+    }
+
+    pub fn on<T: 'static>(&self, life: &Rc<Life>, work: impl AsyncFnOnce(&Life) -> T + 'static) -> T {
+        self.finish(&self.begin(life, work))
+    }
+
+    /// A node that is about to mount.
+    pub fn boot(self: &Rc<Self>, id: u32) -> Rc<Life> {
+        self.boot_with(id, self.settings.clone())
+    }
+
+    pub fn boot_with(self: &Rc<Self>, id: u32, settings: Settings) -> Rc<Life> {
+        let (context, who) = (ChannelContext::hostless(), self.lives.borrow().len());
+        let channel = self.device.open(&context).unwrap();
+        let life = Rc::new(Life::new(Rc::downgrade(self), (who, NodeId(id)), context, channel));
+        let system = FileSystem::find(&mut Visible(self.device.clone())).unwrap();
+        let disk =
+            (Rc::clone(&life) as _, life.context.pool.clone(), self.device.geometry().logical_block_bytes);
+        let settings = Settings { node: settings.node.map(|_| life.id), ..settings };
+        let node = Node::new(Rc::clone(&life) as _, disk, system, settings);
+        node.hear(self.feared());
+        life.inode(node.root(), |root| root.users = 1);
+        life.node.replace(Some(node));
+        self.lives.borrow_mut().push(Rc::clone(&life));
+        self.note(who, format_args!("is node {id}"));
+        life
+    }
+
+    pub fn try_mount(self: &Rc<Self>, id: u32) -> Result<Rc<Life>, Error> {
+        let life = self.boot(id);
+        self.on(&life, async |life| life.mount().await).map(|()| life)
+    }
+
+    pub fn mount(self: &Rc<Self>, id: u32) -> Rc<Life> {
+        self.try_mount(id).unwrap()
+    }
+
+    pub fn unmount(&self, life: &Rc<Life>) {
+        self.on(life, async |life| life.unmount().await).unwrap();
+        self.reach("leaving", || life.is_out.get());
+    }
+
+    pub fn write_off(&self, life: &Life) {
+        if !life.is_over.replace(true) {
+            self.note(life.who, format_args!("is over"));
+            self.oracle.borrow_mut().end(life.who);
+            self.frozen.set(self.frozen.get().filter(|who| *who != life.who));
+        }
+    }
+
+    fn stop(&self, life: &Life) {
+        self.write_off(life);
+        life.is_dead.set(true);
+        life.node().abandon();
+        life.kernel.replace(Kernel::default());
+    }
+
+    /// Others lose a node, and fence it after so many microseconds, or never.
+    fn lose(&self, life: &Life, fence: Option<u64>) {
+        let (noticed, families) =
+            (self.below(20_000), self.pick(&[0, 0xff, self.below(256) as u8, self.below(256) as u8]));
+        self.after(noticed, Event::Fear(life.who, if fence.is_some() { families } else { 0 }));
+        fence.into_iter().for_each(|fence| self.after(DRAINED + fence, Event::Fence(life.who)));
+    }
+
+    pub fn kill(&self, life: &Life, fence: Option<u64>) {
+        self.note(life.who, format_args!("is killed"));
+        self.stop(life);
+        self.lose(life, fence);
+    }
+
+    /// A node goes on without its lease, and hears only later that it was fenced.
+    pub fn cut_off(&self, life: &Life, fence: u64) {
+        self.note(life.who, format_args!("is cut off"));
+        life.has_lease.set(false);
+        life.is_hurt.set(true);
+        self.write_off(life);
+        self.lose(life, Some(fence));
+        self.after(DRAINED + self.below(2 * fence + 1), Event::Tell(life.who, Told::Lost));
+    }
+
+    /// All nodes end, and the disk loses its cache.
+    pub fn cut_power(&self) {
+        self.note(0, format_args!("the power goes"));
+        self.running().iter().for_each(|life| self.stop(life));
+        self.lives.borrow().iter().for_each(|life| life.is_out.set(true));
+        self.device.crash(InFlight::Die);
+        self.manager.take();
+    }
+}
+
+/// Without the bytes of values and words.
+fn short<T: fmt::Debug>(message: &T) -> impl fmt::Display {
+    struct Short<'a, T>(&'a T);
+    impl<T: fmt::Debug> fmt::Display for Short<'_, T> {
+        fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+            write!(f, "{:.70}", format!("{:?}", self.0))
+        }
+    }
+    Short(message)
+}

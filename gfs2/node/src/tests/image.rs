@@ -1,0 +1,160 @@
+//! File systems that worlds begin with, and the disk as jobs and the checker see it.
+
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::rc::Rc;
+
+use block::{BlockDevice, IoError, IoErrorKind, SparseBytes};
+use gfs2_check::Report;
+use gfs2_core::{Mount, Options, Time};
+use gfs2_journal::{Journal, System, bring_in};
+use gfs2_make::Plan;
+use gfs2_ondisk::log::LogHeader;
+use gfs2_ondisk::{Disk, Overlay};
+use world::FaultDevice;
+
+const PAGE: usize = 4096;
+/// Blocks of the groups that are added to the smallest file system.
+pub const GROUP: u64 = 256;
+
+/// What a file system is like.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Shape {
+    pub block_bytes: u32,
+    pub journals: u32,
+    pub groups: u64,
+}
+
+/// Its size, and the runs of it that are not zeroes.
+pub type Image = (u64, Vec<(u64, Vec<u8>)>);
+
+thread_local! {
+    static MADE: RefCell<BTreeMap<Shape, Rc<Image>>> = RefCell::default();
+}
+
+pub fn image(shape: Shape) -> Rc<Image> {
+    MADE.with_borrow_mut(|made| Rc::clone(made.entry(shape).or_insert_with(|| Rc::new(make(shape)))))
+}
+
+fn make(Shape { block_bytes, journals, groups }: Shape) -> Image {
+    let wishes = gfs2_make::Options { block_bytes, journals, ..Default::default() };
+    let mut sizes = (u64::from(journals) * 9 * 16..).map(|steps| steps << 16);
+    let (size, plan) = sizes.find_map(|size| Some((size, Plan::new(size, wishes.clone()).ok()?))).unwrap();
+    let mut disk = (size, SparseBytes::default());
+    plan.write(&mut disk, &mut |_| ()).unwrap();
+    for _ in 0..groups {
+        disk.0 += (GROUP + 8) * u64::from(block_bytes);
+        let mut mount =
+            Mount::open(disk, Options { is_first: false, ..Options::default() }, Time(1, 0)).unwrap().0;
+        mount.grow().unwrap();
+        disk = mount.close().unwrap();
+    }
+    thin_out(&mut disk);
+    let mut runs: Vec<(u64, Vec<u8>)> = Vec::new();
+    for at in (0..disk.0).step_by(PAGE) {
+        let mut page = vec![0; PAGE];
+        disk.1.read(at, &mut page);
+        match runs.last_mut() {
+            _ if page == [0; PAGE] => {}
+            Some((first, run)) if *first + run.len() as u64 == at => run.extend(page),
+            _ => runs.push((at, page)),
+        }
+    }
+    (disk.0, runs)
+}
+
+/// Leaves one header in each journal, so that it is quick to load; and that near the end, so that short stories go around it.
+fn thin_out(disk: &mut (u64, SparseBytes)) {
+    let system = System::find(disk).unwrap();
+    let bytes = system.geometry.bytes();
+    for inum in &system.journals {
+        let journal = Journal::open(disk, system.geometry, inum.addr).unwrap();
+        let (head, blkno) = (journal.head(disk, system.geometry).unwrap(), journal.len() - 30);
+        journal.blocks.iter().for_each(|at| disk.1.zero(at * bytes, bytes));
+        let (addr, mut block) = (journal.blocks[blkno as usize], vec![0; bytes as usize]);
+        LogHeader { blkno, tail: blkno, addr, ..head }.seal(&mut block);
+        disk.1.write(addr * bytes, &block);
+    }
+}
+
+/// What reads of a device give at this moment.
+pub struct Visible(pub FaultDevice);
+
+impl Disk for Visible {
+    fn size_bytes(&self) -> u64 {
+        self.0.geometry().size_bytes
+    }
+
+    fn read(&mut self, at: u64, bytes: &mut [u8]) -> Result<(), IoError> {
+        if at.saturating_add(bytes.len() as u64) > self.size_bytes() {
+            return Err(IoError::at(IoErrorKind::OutOfRange, at));
+        }
+        self.0.visible(at, bytes);
+        Ok(())
+    }
+
+    fn write(&mut self, at: u64, _: &[u8]) -> Result<(), IoError> {
+        Err(IoError::at(IoErrorKind::ReadOnly, at))
+    }
+
+    fn flush(&mut self) -> Result<(), IoError> {
+        Ok(())
+    }
+}
+
+/// A write; none: a flush.
+pub type Deed = Option<(u64, Vec<u8>)>;
+
+/// Notes what a job does, so that the device can be given one step after the other.
+pub struct Noting {
+    pub disk: Overlay<Visible>,
+    pub deeds: Vec<Deed>,
+    /// So many requests succeed before one fails.
+    pub good: Option<u64>,
+}
+
+impl Noting {
+    fn tries(&mut self) -> Result<(), IoError> {
+        let fails = self.good == Some(0);
+        self.good = self.good.and_then(|good| good.checked_sub(1));
+        if fails { Err(IoError::new(IoErrorKind::Medium)) } else { Ok(()) }
+    }
+}
+
+impl Disk for Noting {
+    fn size_bytes(&self) -> u64 {
+        self.disk.size_bytes()
+    }
+
+    fn read(&mut self, at: u64, bytes: &mut [u8]) -> Result<(), IoError> {
+        self.tries()?;
+        self.disk.read(at, bytes)
+    }
+
+    fn write(&mut self, at: u64, bytes: &[u8]) -> Result<(), IoError> {
+        self.tries()?;
+        self.deeds.push(Some((at, bytes.to_vec())));
+        self.disk.write(at, bytes)
+    }
+
+    fn flush(&mut self) -> Result<(), IoError> {
+        self.tries()?;
+        self.deeds.push(None);
+        Ok(())
+    }
+}
+
+/// The checker has nothing against a device, with `replays` once its journals are replayed. The device stays as it is.
+pub fn checked(device: &FaultDevice, replays: bool) -> Report {
+    let mut disk = Overlay::new(Visible(device.clone()));
+    if replays {
+        let system = System::find(&mut disk).unwrap();
+        for inum in &system.journals {
+            let journal = Journal::open(&mut disk, system.geometry, inum.addr).unwrap();
+            bring_in(&mut disk, &system, &journal, (0, 0)).unwrap();
+        }
+    }
+    let report = gfs2_check::check(&mut disk).unwrap();
+    assert!(report.is_clean(), "the checker finds {:?}", &report.faults[..report.faults.len().min(4)]);
+    report
+}

@@ -1,0 +1,153 @@
+//! A lock manager with the rules of ha/dlm. It knows no time: the world carries what it says.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+
+use base::random::SeededRandom;
+use world::Dice;
+
+use crate::{Glock, Mode, Told, Value, Wish};
+
+/// One mount of one node, by its number.
+pub type Who = usize;
+
+#[derive(Debug, Default)]
+struct Resource {
+    /// What each has, and the most that it was told of since its grant.
+    holders: BTreeMap<Who, (Option<Mode>, Option<Mode>)>,
+    queue: VecDeque<(Who, Mode)>,
+    is_spoilt: bool,
+    value: Value,
+}
+
+fn excludes(held: Option<Mode>, wanted: Mode) -> bool {
+    held.is_some_and(|held| held.max(wanted) == Mode::Exclusive)
+}
+
+impl Resource {
+    fn is_free(&self, who: Who, mode: Mode) -> bool {
+        !self.holders.iter().any(|(other, (held, _))| *other != who && excludes(*held, mode))
+    }
+
+    fn grant(&mut self, who: Who, glock: Glock, mode: Mode) -> (Who, Glock, Told) {
+        self.holders.insert(who, (Some(mode), None));
+        (who, glock, Told::Granted(glock, mode, Some(self.value).filter(|_| !self.is_spoilt)))
+    }
+}
+
+#[derive(Debug, Default)]
+pub struct Manager {
+    resources: BTreeMap<Glock, Resource>,
+    pub feared: BTreeSet<Who>,
+    /// A bit for each family of glocks whose master is among these.
+    stalled: u8,
+    pub out: Vec<(Who, Glock, Told)>,
+}
+
+impl Manager {
+    fn is_stalled(&self, glock: Glock) -> bool {
+        let (kind, number) = glock.numbers();
+        self.stalled >> ((u64::from(kind) + number) % 8) & 1 == 1
+    }
+
+    pub fn take(&mut self, who: Who, wish: Wish, random: &mut SeededRandom) {
+        let glock = about(wish);
+        let is_stalled = self.is_stalled(glock);
+        let resource = self.resources.entry(glock).or_default();
+        let held = resource.holders.get(&who).and_then(|(held, _)| *held);
+        assert!(resource.queue.iter().all(|(other, _)| *other != who), "{who}: {wish:?} while it waits");
+        match wish {
+            Wish::Get(_, mode) => {
+                assert_eq!(held, None, "{who}: {wish:?}");
+                resource.queue.push_back((who, mode));
+            }
+            Wish::Try(_, mode) => {
+                let is_next = resource.queue.is_empty() || held.is_some() && random.one_in(2);
+                let is_free = !is_stalled && is_next && resource.is_free(who, mode);
+                self.out.push(if is_free {
+                    resource.grant(who, glock, mode)
+                } else {
+                    (who, glock, Told::Busy(glock))
+                });
+            }
+            Wish::Lower(_, to, value) => {
+                assert!(held.is_some() && to <= held, "{who}: {wish:?} with {held:?}");
+                if let Some(value) = value {
+                    assert_eq!(held, Some(Mode::Exclusive), "{who}: {wish:?}");
+                    (resource.value, resource.is_spoilt) = (value, false);
+                }
+                resource.holders.entry(who).and_modify(|(held, _)| *held = to);
+            }
+            Wish::Drop(_) => {
+                resource.holders.remove(&who);
+                self.out.push((who, glock, Told::Gone(glock)));
+            }
+        }
+        self.settle(glock, random);
+    }
+
+    fn settle(&mut self, glock: Glock, random: &mut SeededRandom) {
+        if self.is_stalled(glock) {
+            return;
+        }
+        let resource = self.resources.entry(glock).or_default();
+        while let Some((who, mode)) =
+            resource.queue.front().copied().filter(|(who, mode)| resource.is_free(*who, *mode))
+        {
+            resource.queue.pop_front();
+            self.out.push(resource.grant(who, glock, mode));
+        }
+        for (_, mode) in &resource.queue {
+            for (who, (held, told)) in &mut resource.holders {
+                if excludes(*held, *mode) && *told < Some(*mode) {
+                    *told = Some(*mode);
+                    self.out.push((*who, glock, Told::Wanted(glock, *mode)));
+                }
+            }
+        }
+        if resource.holders.is_empty() && resource.queue.is_empty() && random.one_in(2) {
+            self.resources.remove(&glock);
+        }
+    }
+
+    /// A node is lost, and was the master of those families.
+    pub fn fear(&mut self, who: Who, families: u8, random: &mut SeededRandom) {
+        self.feared.insert(who);
+        self.stalled |= families;
+        self.resources.values_mut().for_each(|resource| resource.queue.retain(|(other, _)| *other != who));
+        self.settle_all(random);
+    }
+
+    /// It has left, or is fenced.
+    pub fn free(&mut self, who: Who, random: &mut SeededRandom) {
+        self.feared.remove(&who);
+        if self.feared.is_empty() {
+            self.stalled = 0;
+        }
+        for resource in self.resources.values_mut() {
+            resource.queue.retain(|(other, _)| *other != who);
+            let had = resource.holders.remove(&who);
+            resource.is_spoilt |= matches!(had, Some((Some(Mode::Exclusive), _)));
+        }
+        self.settle_all(random);
+    }
+
+    fn settle_all(&mut self, random: &mut SeededRandom) {
+        self.resources
+            .keys()
+            .copied()
+            .collect::<Vec<_>>()
+            .into_iter()
+            .for_each(|glock| self.settle(glock, random));
+    }
+
+    /// Who waits for whom, in words.
+    pub fn waits(&self) -> String {
+        let waited = self.resources.iter().filter(|(_, resource)| !resource.queue.is_empty());
+        waited.map(|(glock, r)| format!("{glock:?}: {:?} wait for {:?}\n", r.queue, r.holders)).collect()
+    }
+}
+
+pub fn about(wish: Wish) -> Glock {
+    let (Wish::Get(glock, _) | Wish::Try(glock, _) | Wish::Lower(glock, ..) | Wish::Drop(glock)) = wish;
+    glock
+}

@@ -1,0 +1,286 @@
+//! What users may see of one file system, whose nodes can lose what they have neither synced nor handed on.
+//!
+//! An operation on names or attributes answers in the turn in which it takes effect, so these are checked in the order of the answers. The content of a
+//! file is changed by one user at a time, and read by any: each byte has to be that of a state which the file may have had meanwhile.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::rc::Rc;
+
+use base::Mono;
+
+use super::manager::Who;
+use crate::{FileId, Range};
+
+/// What something may be, and what it may be again if a node ends: since which turn.
+#[derive(Debug)]
+struct Maybe<T> {
+    now: Vec<T>,
+    unsure: Vec<(Who, u64, Vec<T>)>,
+}
+
+impl<T: Clone + PartialEq> Maybe<T> {
+    fn new(value: T) -> Self {
+        Maybe { now: vec![value], unsure: Vec::new() }
+    }
+
+    fn add(&mut self, more: Vec<T>) {
+        for one in more {
+            if !self.now.contains(&one) {
+                self.now.push(one);
+            }
+        }
+    }
+
+    fn seen(&mut self, by: Who, turn: u64) {
+        self.unsure.retain(|(who, since, _)| *who == by || *since > turn);
+    }
+
+    fn synced(&mut self, by: Who, turn: u64) {
+        self.unsure.retain(|(who, since, _)| *who != by || *since > turn);
+    }
+
+    fn set(&mut self, by: Who, turn: u64, values: Vec<T>) {
+        self.seen(by, turn);
+        self.unsure.push((by, turn, std::mem::take(&mut self.now)));
+        self.add(values);
+    }
+
+    fn end(&mut self, of: Who) {
+        let lost: Vec<_> = self.unsure.extract_if(.., |(who, ..)| *who == of).collect();
+        lost.into_iter().for_each(|(.., values)| self.add(values));
+    }
+}
+
+pub type Bytes = Rc<Vec<u8>>;
+
+#[derive(Clone, Debug)]
+pub enum Edit {
+    Write(usize, Vec<u8>),
+    Size(usize),
+    AtLeast(usize),
+    Punch(usize, usize),
+}
+
+impl Edit {
+    pub fn of(&self, old: &Bytes) -> Bytes {
+        let mut new = old.to_vec();
+        match self {
+            Edit::Write(at, bytes) => {
+                new.resize(old.len().max(at + bytes.len()), 0);
+                new[*at..at + bytes.len()].copy_from_slice(bytes);
+            }
+            Edit::Size(size) => new.resize(*size, 0),
+            Edit::AtLeast(size) => new.resize(old.len().max(*size), 0),
+            Edit::Punch(from, to) => new[old.len().min(*from)..old.len().min(*to)].fill(0),
+        }
+        Rc::new(new)
+    }
+}
+
+#[derive(Debug)]
+struct Content {
+    states: Maybe<Bytes>,
+    editor: Option<Who>,
+    edit: Option<Edit>,
+    /// States that became possible, for reads that are under way.
+    history: Vec<Bytes>,
+}
+
+impl Content {
+    fn edited(&self) -> Vec<Bytes> {
+        self.edit.iter().flat_map(|edit| self.states.now.iter().map(|old| edit.of(old))).collect()
+    }
+
+    fn possible(&self) -> Vec<Bytes> {
+        [self.states.now.clone(), self.edited()].concat()
+    }
+}
+
+/// A read that has begun.
+pub struct Watch {
+    file: FileId,
+    states: Vec<Bytes>,
+    from: usize,
+    turn: u64,
+}
+
+/// A name in a directory, or an attribute of a file.
+pub type Key = (FileId, Vec<u8>);
+
+#[derive(Debug, Default)]
+pub struct Oracle {
+    turn: u64,
+    facts: BTreeMap<Key, Maybe<Option<u64>>>,
+    contents: BTreeMap<FileId, Content>,
+    /// Until when kernels go by names.
+    pub leases: BTreeMap<(Key, Who), Mono>,
+    /// Records of the common log whose appends were answered; by whom, where they may still be lost.
+    pub records: BTreeMap<u64, (Option<Who>, u64)>,
+    pub locks: Vec<(Who, FileId, Range)>,
+}
+
+impl Oracle {
+    pub fn turn(&mut self) -> u64 {
+        self.turn += 1;
+        self.turn
+    }
+
+    fn fact(&mut self, key: &Key) -> &mut Maybe<Option<u64>> {
+        self.facts.entry(key.clone()).or_insert_with(|| Maybe::new(None))
+    }
+
+    /// A node has found something that `fits`; what that may be.
+    pub fn found(&mut self, by: Who, key: &Key, fits: impl Fn(Option<u64>) -> bool) -> Vec<Option<u64>> {
+        let fact = self.fact(key);
+        let before = fact.now.clone();
+        fact.now.retain(|value| fits(*value));
+        assert!(
+            !fact.now.is_empty(),
+            "{by} finds something else than {before:?} as {:?} of {:?}",
+            String::from_utf8_lossy(&key.1),
+            key.0
+        );
+        fact.seen(by, u64::MAX);
+        fact.now.clone()
+    }
+
+    pub fn set(&mut self, by: Who, key: &Key, values: Vec<Option<u64>>, now: Mono) {
+        let mut leases = self.leases.range((key.clone(), 0)..=(key.clone(), Who::MAX));
+        assert!(leases.all(|((_, who), until)| *who == by || *until <= now), "a name changes that is lent");
+        self.leases.remove(&(key.clone(), by));
+        let turn = self.turn();
+        self.fact(key).set(by, turn, values);
+    }
+
+    /// The names, or attributes, that were ever asked for there.
+    pub fn keys(&self, of: FileId, are_attributes: bool) -> BTreeSet<Vec<u8>> {
+        let all = self.facts.range((of, Vec::new())..).take_while(|((file, _), _)| *file == of);
+        all.map(|((_, name), _)| name.clone())
+            .filter(|name| name.starts_with(b"user.") == are_attributes)
+            .collect()
+    }
+
+    pub fn has_name(&self, file: FileId) -> bool {
+        self.facts.values().any(|fact| fact.now == [Some(file.0)])
+    }
+
+    /// Its number may be that of a file which a crash took.
+    pub fn made(&mut self, file: FileId) {
+        self.facts.retain(|(of, _), _| *of != file);
+        let states = Maybe::new(Bytes::default());
+        self.contents.insert(file, Content { states, editor: None, edit: None, history: Vec::new() });
+    }
+
+    fn content(&mut self, file: FileId) -> &mut Content {
+        self.contents.get_mut(&file).expect("a file that nobody made")
+    }
+
+    /// Makes a user the one who changes a file, unless another one is.
+    pub fn claim(&mut self, by: Who, file: FileId) -> bool {
+        let editor = &mut self.content(file).editor;
+        editor.is_none() && editor.replace(by).is_none()
+    }
+
+    pub fn unclaim(&mut self, file: FileId) {
+        self.content(file).editor = None;
+    }
+
+    pub fn certain(&mut self, file: FileId) -> Option<Bytes> {
+        let now = &self.content(file).states.now;
+        (now.len() == 1).then(|| Rc::clone(&now[0]))
+    }
+
+    /// The one who may change a file has read all of it.
+    pub fn resolve(&mut self, file: FileId, bytes: Vec<u8>) {
+        let content = self.content(file);
+        content.states.now = vec![Rc::new(bytes)];
+        content.history.extend(content.possible());
+    }
+
+    pub fn begin(&mut self, file: FileId, edit: Edit) {
+        let content = self.content(file);
+        content.edit = Some(edit);
+        content.history.extend(content.edited());
+    }
+
+    pub fn finish(&mut self, by: Who, file: FileId, is_whole: bool) {
+        let turn = self.turn();
+        let content = self.content(file);
+        if is_whole {
+            content.states.set(by, turn, content.edited());
+        } else {
+            content.states.unsure.push((by, turn, content.possible()));
+            content.states.add(content.edited());
+        }
+        content.edit = None;
+    }
+
+    pub fn watch(&mut self, file: FileId) -> Watch {
+        let turn = self.turn();
+        let content = self.content(file);
+        Watch { file, states: content.possible(), from: content.history.len(), turn }
+    }
+
+    /// A read has given `bytes` for `len` bytes at `at`.
+    pub fn read(&mut self, by: Who, watch: Watch, (at, len): (usize, usize), bytes: &[u8]) {
+        let Watch { file, mut states, from, turn } = watch;
+        let content = self.content(file);
+        states.extend_from_slice(&content.history[from..]);
+        let part = |state: &Bytes| state.len().min(at)..state.len().min(at + len);
+        if !states.iter().any(|state| state[part(state)] == *bytes) {
+            let lens = || states.iter().map(|state| part(state).len());
+            let fits = lens().min() <= Some(bytes.len()) && lens().max() >= Some(bytes.len());
+            assert!(
+                fits,
+                "{by} reads {} bytes at {at} of {file:?}, not {:?}",
+                bytes.len(),
+                lens().collect::<Vec<_>>()
+            );
+            for (place, byte) in (at..).zip(bytes) {
+                let all = || states.iter().map(|state| state.get(place).copied().unwrap_or(0));
+                assert!(
+                    all().any(|one| one == *byte),
+                    "{by} reads {byte} at {place} of {file:?}, not {:?}",
+                    all().collect::<Vec<_>>()
+                );
+            }
+        }
+        content.states.seen(by, turn);
+    }
+
+    pub fn size(&mut self, by: Who, file: FileId, size: u64) {
+        let sizes: Vec<u64> = self.content(file).possible().iter().map(|state| state.len() as u64).collect();
+        let fits = sizes.iter().min() <= Some(&size) && sizes.iter().max() >= Some(&size);
+        assert!(fits, "{by} finds {file:?} with {size} bytes, not {sizes:?}");
+    }
+
+    /// What a node did until that turn is on the medium: to the content of one file, or to anything.
+    pub fn synced(&mut self, by: Who, turn: u64, file: Option<FileId>) {
+        if let Some(file) = file {
+            return self.content(file).states.synced(by, turn);
+        }
+        self.contents.values_mut().for_each(|content| content.states.synced(by, turn));
+        self.facts.values_mut().for_each(|fact| fact.synced(by, turn));
+        for (who, since) in self.records.values_mut() {
+            who.take_if(|who| *who == by && *since <= turn);
+        }
+    }
+
+    /// Nothing that a mount says counts any more.
+    pub fn end(&mut self, of: Who) {
+        self.facts.values_mut().for_each(|fact| fact.end(of));
+        for content in self.contents.values_mut() {
+            content.states.end(of);
+            if content.editor == Some(of) {
+                content.states.add(content.edited());
+                (content.editor, content.edit) = (None, None);
+            }
+            if content.states.now.len() > 1 {
+                content.history.extend(content.possible());
+            }
+        }
+        self.leases.retain(|(_, who), _| *who != of);
+        self.records.retain(|_, (who, _)| *who != Some(of));
+        self.locks.retain(|(who, ..)| *who != of);
+    }
+}

@@ -1,0 +1,189 @@
+//! Whole worlds from one seed.
+
+use std::rc::Rc;
+use std::time::Duration;
+
+use base::NodeId;
+use base::random::SeededRandom;
+use gfs2_ondisk::Owner;
+use world::Dice;
+
+use super::cluster::{Event, World};
+use super::image::{Shape, checked};
+use super::life::Life;
+use super::users::{Habits, User};
+use crate::{Atime, Error, Quotas, Settings};
+
+pub const PLAIN: Habits = Habits { names: 4, weights: [4, 6, 1, 1, 1], pause: 500, memory: 3 };
+
+struct Story {
+    world: Rc<World>,
+    habits: Habits,
+    nodes: u32,
+}
+
+impl Story {
+    fn new(seed: u64) -> Story {
+        let random = &mut SeededRandom::new(!seed);
+        let nodes = random.pick(&[1, 2, 2, 2, 3, 3, 4]);
+        let (block_bytes, groups) = random.pick(&[(4096, 1), (4096, 6), (4096, 6), (1024, 3), (512, 4)]);
+        let settings = Settings {
+            node: (nodes > 1).then_some(NodeId(0)),
+            has_acls: true,
+            quotas: random.pick(&[Quotas::Off, Quotas::Account, Quotas::On, Quotas::On]),
+            atime: random.pick(&[Atime::Relative, Atime::Always, Atime::Never]),
+            commit: Duration::from_millis(random.pick(&[5, 50, 5000])),
+            statfs_quantum: Duration::from_secs(random.pick(&[0, 30])),
+            cached_bytes: random.pick(&[0, 1 << 24]),
+            glocks: random.pick(&[8, 60, 10_000]),
+            ..Settings::default()
+        };
+        let weights =
+            [[1, 4, 12], [1, 6, 12], [0, 1, 4], [0, 1, 4], [0, 1, 2]].map(|some| random.pick(&some));
+        let habits = Habits {
+            names: random.pick(&[1, 3, 20]),
+            weights,
+            pause: random.pick(&[100, 3000, 20_000]),
+            memory: random.pick(&[1, 4, 50]),
+        };
+        let world = World::new(seed, Shape { block_bytes, journals: nodes, groups }, settings);
+        world.note(0, format_args!("{:?} {habits:?} {:?}", world.shape, world.settings));
+        Story { world, habits, nodes }
+    }
+
+    /// Mounts where a node has no mount, and gives users to those that have none.
+    fn populate(&self) {
+        let (world, habits) = (&self.world, self.habits);
+        for id in 1..=self.nodes {
+            let last = world.lives.borrow().iter().rfind(|life| life.id == NodeId(id)).cloned();
+            match last {
+                Some(life) if is_up(&life) && life.users.get() == 0 => {
+                    for _ in 0..=world.below(3) {
+                        world.begin(&life, async move |life| User::new(life, habits).work(12).await);
+                    }
+                }
+                Some(life) if !life.is_out.get() || !life.is_dead.get() => {}
+                _ if world.one_in(4) => {}
+                _ => drop(world.begin(&world.boot(id), async move |life| match life.mount().await {
+                    Ok(()) => User::new(life, habits).work(12).await,
+                    // Another node may be seeing to what was left in the only free journal.
+                    Err(Error::Other(words)) if words.contains("gfs2_jadd") => {}
+                    Err(e) => assert!(life.is_hurt.get(), "{} does not mount: {e}", life.who),
+                })),
+            }
+        }
+    }
+
+    fn accident(&self) {
+        let world = &self.world;
+        let lives: Vec<_> = world.running().into_iter().filter(|life| life.has_lease.get()).collect();
+        let Some(life) = lives.get(world.below(lives.len().max(1) as u64) as usize) else { return };
+        let (fence, is_shared) = (world.below(world.pick(&[1000, 50_000, 800_000])), self.nodes > 1);
+        match world.below(12) {
+            0..3 => world.kill(life, Some(fence)),
+            11 if lives.len() > 2 => {
+                world.kill(&lives[0], Some(0));
+                world.kill(&lives[1], Some(fence));
+            }
+            3 if is_shared => world.cut_off(life, fence),
+            4 if is_shared => {
+                life.has_lease.set(false);
+                world.after(fence, Event::Resume(life.who));
+            }
+            5 => {
+                life.is_hurt.set(true);
+                life.errors.set(1 + world.below(3) as u32);
+            }
+            6 => {
+                life.is_hurt.set(true);
+                life.node().withdraw("the admin wants it");
+            }
+            7 => {
+                world.cut_power();
+                checked(&world.device, true);
+            }
+            8..11 => {
+                world.run_until(world.now() + Duration::from_secs(2), || {
+                    life.users.get() == 0 || life.is_dead.get()
+                });
+                if is_up(life) && life.users.get() == 0 {
+                    life.is_closing.set(true);
+                    world.begin(life, async |life| {
+                        assert!(life.unmount().await.is_ok() || life.is_hurt.get())
+                    });
+                }
+            }
+            _ => {}
+        }
+    }
+}
+
+fn is_up(life: &Life) -> bool {
+    life.is_mounted.get() && !life.is_over.get() && !life.is_closing.get() && life.node().alive().is_ok()
+}
+
+/// Lets all come to rest, looks at everything, and unmounts: nothing may be left over.
+pub fn conclude(world: &Rc<World>) {
+    world.running().iter().for_each(|life| life.errors.set(0));
+    let is_calm = |life: &Rc<Life>| {
+        if life.is_over.get() { life.is_out.get() && life.is_dead.get() } else { life.users.get() == 0 }
+    };
+    world.reach("what users do", || world.lives.borrow().iter().all(is_calm));
+    if world.running().is_empty() {
+        world.mount(1);
+    }
+    for life in world.running() {
+        let surveyed = world.on(&life, async |life| {
+            let mut user = User::new(life, PLAIN);
+            user.survey().await.map(|()| user.forget(|| true))
+        });
+        assert!(surveyed.is_ok(), "{} cannot look at everything", life.who);
+    }
+    world.pass(3_000_000);
+    let lives = world.running();
+    lives[1..].iter().for_each(|life| world.unmount(life));
+    let quotas = world.on(&lives[0], async |life| life.node().quotas().await);
+    let totals = world.on(&lives[0], async |life| life.node().statfs().await).unwrap();
+    world.unmount(&lives[0]);
+    let report = checked(&world.device, false);
+    // What a disk error kept from being freed is found by the next mount.
+    let has_erred = |life: &Rc<Life>| life.lines.borrow().iter().any(|line| line.contains("is not freed"));
+    assert!(
+        report.unlinked.is_empty() || world.lives.borrow().iter().any(has_erred),
+        "orphans stay: {:?}",
+        report.unlinked
+    );
+    let has_kept = |life: &Rc<Life>| life.lines.borrow().iter().any(|line| line.contains("sums stay"));
+    if world.lives.borrow().iter().any(has_kept) {
+        return;
+    }
+    assert_eq!(totals.dinodes as u64, report.inodes, "the totals do not add up");
+    for owner in [Owner::User(1), Owner::User(2), Owner::Group(1), Owner::Group(2)] {
+        let counted = quotas.as_ref().unwrap().get(&owner).map_or(0, |quota| quota.value);
+        let used = report.usage.get(&owner).copied().unwrap_or(0);
+        assert!(
+            world.settings.quotas == Quotas::Off || counted == used as i64,
+            "{owner:?} has {used} blocks, not {counted}"
+        );
+    }
+}
+
+/// Runs one; how often the disk was written to, and when it was over.
+pub fn story(seed: u64) -> (u64, base::Mono) {
+    let story = Story::new(seed);
+    let (world, calm) = (&story.world, story.world.pick(&[1, 2, 2, 6]));
+    for _ in 0..14 {
+        story.populate();
+        world.pass(world.below(world.pick(&[5000, 60_000, 300_000])));
+        if world.one_in(calm) {
+            let writes = world.writes.get();
+            // Most of what can go wrong does so between two writes.
+            if world.one_in(2) {
+                world.run_until(world.now() + Duration::from_millis(200), || world.writes.get() > writes);
+            }
+            story.accident();
+        }
+    }
+    conclude(world);
+    (world.writes.get(), world.now())
+}
