@@ -12,7 +12,7 @@ use crate::names::{self, New, Taken};
 use crate::stop::{Refused, Step};
 use crate::store::Class;
 use crate::view::{Time, View};
-use crate::{directory, orphans};
+use crate::{directory, files, orphans};
 
 /// The smallest group that is worth a header.
 const GROUP_BLOCKS_MIN: u64 = 256;
@@ -97,6 +97,13 @@ pub fn clear_away(change: &mut Change<'_>) -> Step<bool> {
     match directory::lookup(change, jindex, UNFINISHED)? {
         None => Ok(true),
         Some((inum, _)) => {
+            // Its name goes last: nobody would find it again without one.
+            let mut inode = change.inode(inum.addr)?;
+            let is_empty = files::empty(change, &mut inode)?;
+            change.put_inode(&inode)?;
+            if !is_empty {
+                return Ok(false);
+            }
             names::remove(change, jindex, UNFINISHED, false)?;
             orphans::reap(change, inum.addr)
         }
