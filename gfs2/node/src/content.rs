@@ -119,7 +119,12 @@ impl Node {
             let requests =
                 spans.iter().map(|span| self.read_request(span.start, (span.end - span.start) as usize));
             let requests = requests.collect();
-            read = self.in_turn(spans, false, self.perform(requests)).await?;
+            let work = async {
+                let read = self.perform(requests).await?;
+                // Where the lease ran out meanwhile, the blocks may have become another file's.
+                self.acting().await.map(|()| read)
+            };
+            read = self.in_turn(spans, false, work).await?;
         }
         let mut read = read.into_iter().filter_map(|mut request| request.bufs.pop());
         let chunk = |Piece { len, from }| match from {
