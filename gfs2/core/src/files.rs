@@ -244,6 +244,7 @@ pub fn write_from(
 }
 
 /// What is behind a file's end in its last block reads as zeroes once the file is longer. Whoever wrote there before may have left anything.
+/// Blocks that were allocated behind that are not zeroed once more: at worst they have a write to this file of which a crash took the new size.
 fn fill_gap(change: &mut Change<'_>, inode: &mut Dinode, offset: u64) -> Step<()> {
     if offset > inode.size {
         let end_of_block = inode.size.next_multiple_of(change.geometry().bytes());

@@ -9,10 +9,11 @@ use block::{BlockDevice, Buf, Request};
 use gfs2_core::names::New;
 use gfs2_ondisk::{Dinode, Flags, Owner};
 
-use super::cluster::World;
+use super::cluster::{DRAINED, Event, World};
 use super::content::bufs;
 use super::image::{Shape, checked};
 use super::life::Life;
+use super::manager::family;
 use super::stories::{PLAIN, conclude};
 use super::users::{DIRECTORY, Done, FILE, User};
 use crate::{Error, FileId, Glock, Making, Quotas, Refused, Settings, Writing};
@@ -169,32 +170,52 @@ fn a_fence_that_fails_holds_up_only_what_the_lost_node_had() {
     assert!(
         b.lines.borrow().iter().any(|line| line.contains("has been waited for 10 s: the fencing of node 1"))
     );
-    world.after(0, super::cluster::Event::Fence(a.who));
+    world.after(0, Event::Fence(a.who));
     assert_eq!(world.finish(&held_up).unwrap().size, 9000);
+    conclude(&world);
+}
+
+/// Each node wants a file once, at about the same time, and then does nothing that would make up for a wish that was lost.
+pub fn wishes_cross(seed: u64) {
+    let world = cluster(seed, 3);
+    let lives = [1, 2, 3].map(|id| world.mount(id));
+    let file = by(&lives[0], async |user| user.provide(&key(user, "log"), FILE).await);
+    for _ in 0..100 {
+        let once = async move |life: &Life| {
+            let user = User::new(life, PLAIN);
+            user.rest(1500).await?;
+            if user.world.one_in(2) { user.append(file).await } else { user.read_log(file).await.map(drop) }
+        };
+        let all = lives.each_ref().map(|life| world.begin(life, once));
+        assert!(all.iter().all(|one| world.finish(one).is_ok()));
+    }
     conclude(&world);
 }
 
 #[test]
 fn no_wish_for_a_glock_is_lost_in_any_order() {
-    world::each_seed(10, |seed| {
-        let world = cluster(seed, 3);
-        let lives = [1, 2, 3].map(|id| world.mount(id));
-        let file = by(&lives[0], async |user| user.provide(&key(user, "log"), FILE).await);
-        for life in lives.iter().chain(&lives) {
-            world.begin(life, async move |life| {
-                let user = User::new(life, PLAIN);
-                for _ in 0..30 {
-                    let done = if user.world.one_in(2) {
-                        user.append(file).await
-                    } else {
-                        user.read_log(file).await.map(drop)
-                    };
-                    assert!(done.is_ok() && user.rest(1000).await.is_ok());
-                }
-            });
-        }
-        conclude(&world);
-    });
+    world::each_seed(5, wishes_cross);
+}
+
+/// One node is fenced while the master of its journal's glock is not.
+pub fn two_are_lost(seed: u64) {
+    let world = cluster(seed, 3);
+    let [a, b, c] = [1, 2, 3].map(|id| world.mount(id));
+    let file = by(&a, async |user| user.provide(&key(user, "log"), FILE).await);
+    by(&c, async move |user| user.read_log(file).await);
+    by(&a, async move |user| user.append(file).await.and(user.commit().await));
+    world.after(0, Event::Fear(b.who, family(Glock::Journal(0))));
+    world.pass(1);
+    world.kill(&b, Some(2 * SECOND));
+    world.kill(&a, None);
+    world.after(DRAINED, Event::Fence(a.who));
+    assert_eq!(by(&c, async move |user| user.read_log(file).await), 1);
+    conclude(&world);
+}
+
+#[test]
+fn a_journal_is_replayed_although_its_glock_was_refused() {
+    two_are_lost(0);
 }
 
 #[test]
@@ -299,6 +320,20 @@ fn a_node_without_a_journal_gets_one_once_the_disk_has_grown() {
     assert_eq!(c.node().status().jid, Some(2));
     world.on(&c, async |life| User::new(life, PLAIN).work(30).await);
     world.kill(&c, Some(0));
+    conclude(&world);
+}
+
+#[test]
+fn a_journal_without_room_gives_back_all_that_it_took() {
+    let world = World::new(19, Shape { block_bytes: 512, journals: 1, groups: 1 }, Settings::default());
+    let life = world.mount(1);
+    by(&life, async |user| user.grow(6000).await);
+    let before = free(&life);
+    assert_eq!(
+        world.on(&life, async |life| life.node().add_journal(8 << 20).await),
+        Err(Refused::NoSpace.into())
+    );
+    assert_eq!(free(&life), before);
     conclude(&world);
 }
 

@@ -45,8 +45,7 @@ pub struct Manager {
 
 impl Manager {
     fn is_stalled(&self, glock: Glock) -> bool {
-        let (kind, number) = glock.numbers();
-        self.stalled >> ((u64::from(kind) + number) % 8) & 1 == 1
+        self.stalled & family(glock) != 0
     }
 
     pub fn take(&mut self, who: Who, wish: Wish, random: &mut SeededRandom) {
@@ -145,6 +144,12 @@ impl Manager {
         let waited = self.resources.iter().filter(|(_, resource)| !resource.queue.is_empty());
         waited.map(|(glock, r)| format!("{glock:?}: {:?} wait for {:?}\n", r.queue, r.holders)).collect()
     }
+}
+
+/// Glocks with the same bit have the same master.
+pub fn family(glock: Glock) -> u8 {
+    let (kind, number) = glock.numbers();
+    1 << ((u64::from(kind) + number) % 8)
 }
 
 pub fn about(wish: Wish) -> Glock {

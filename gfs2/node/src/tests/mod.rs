@@ -15,6 +15,8 @@ mod users;
 
 use stories::story;
 
+use crate::rules::{BROKEN, Rule};
+
 #[test]
 fn worlds_are_one_file_system() {
     world::each_seed(150, |seed| _ = story(seed));
@@ -23,4 +25,55 @@ fn worlds_are_one_file_system() {
 #[test]
 fn a_seed_is_the_same_world_each_time() {
     (0..3).for_each(|seed| assert_eq!(story(seed), story(seed)));
+}
+
+/// A world that fails without a rule.
+fn witness(rule: Rule) -> (fn(u64), u64) {
+    let story = |seed| _ = story(seed);
+    match rule {
+        Rule::AwaitFence => (cases::two_are_lost, 0),
+        Rule::KeepWish => (cases::wishes_cross, 0),
+        Rule::PassHeldPages => (story, 8),
+        Rule::Barrier => (story, 33),
+        Rule::ContentFirst => (story, 55),
+        Rule::FlushFirst => (story, 17),
+        Rule::Lease => (story, 10),
+        Rule::SayOpen | Rule::SayFreed => (story, 11),
+        Rule::FoldSums | Rule::FreezeAll => (story, 2),
+        Rule::RollCall | Rule::Publish => (story, 1),
+        Rule::WriteBack | Rule::MoveTail | Rule::ForgetBlocks | Rule::ForgetPages => (story, 0),
+    }
+}
+
+#[test]
+fn each_rule_is_missed_where_it_is_broken() {
+    use Rule::*;
+    let rules = [
+        WriteBack,
+        MoveTail,
+        ForgetBlocks,
+        ForgetPages,
+        PassHeldPages,
+        Barrier,
+        AwaitFence,
+        ContentFirst,
+        FlushFirst,
+        Lease,
+        SayOpen,
+        SayFreed,
+        FoldSums,
+        RollCall,
+        FreezeAll,
+        KeepWish,
+        Publish,
+    ];
+    for rule in rules {
+        let (world, first) = witness(rule);
+        BROKEN.set(Some(rule));
+        // Any change of a node gives a seed another story: those behind it are tried then.
+        let seed = (first..first + 300).find(|seed| world::caught(|| world(*seed)).is_err());
+        BROKEN.set(None);
+        println!("{rule:?}: {seed:?}");
+        world(seed.unwrap_or_else(|| panic!("no world misses {rule:?}")));
+    }
 }

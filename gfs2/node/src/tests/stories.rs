@@ -142,6 +142,7 @@ pub fn conclude(world: &Rc<World>) {
     world.pass(3_000_000);
     let lives = world.running();
     lives[1..].iter().for_each(|life| world.unmount(life));
+    world.pass(1_000_000);
     let quotas = world.on(&lives[0], async |life| life.node().quotas().await);
     let totals = world.on(&lives[0], async |life| life.node().statfs().await).unwrap();
     world.unmount(&lives[0]);
