@@ -211,7 +211,7 @@ impl World {
                 self.announce(&Told::Harmless(self.life(who).id));
                 self.announce(&self.feared());
             }
-            Event::Resume(who) => self.life(who).has_lease.set(!self.life(who).is_over.get()),
+            Event::Resume(who) => self.life(who).has_lease.set(true),
             Event::Tell(who, _) | Event::Job(who, ..) | Event::Step(who, _) | Event::Pass(who, ..)
                 if self.life(who).is_dead.get() => {}
             Event::Tell(who, told) => {
