@@ -125,6 +125,17 @@ static COMMANDS: &[Command] = &[
     tool("lvmlockd", "the same for who looks for lvmlockd", lock_daemons::lvmlockd),
     tool("mkfs.gfs2", "makes a GFS2 file system", gfs2_ctl::mkfs),
     tool("tunegfs2", "shows and changes the superblock of a GFS2", gfs2_ctl::tunegfs2),
+    tool("mount.gfs2", "mounts a GFS2, for mount -t gfs2", gfs2_ctl::online::mount),
+    tool(
+        "umount.fuse.gfs2",
+        "unmounts it and waits until it is closed, for umount",
+        gfs2_ctl::online::umount,
+    ),
+    tool("gfs2_tool", "looks into a GFS2, freezes it, tells who has a glock", gfs2_ctl::online::tool),
+    tool("gfs2_grow", "gives a mounted GFS2 what its device has grown by", gfs2_ctl::online::grow),
+    tool("gfs2_jadd", "adds journals to a mounted GFS2, for more nodes", gfs2_ctl::online::jadd),
+    tool("gfs2_quota", "shows and sets quotas of a mounted GFS2", gfs2_ctl::online::quota),
+    own("gfs2", "mounted file systems: journals, glocks, what they wait for", gfs2_ctl::online::status),
     own("dmsetup", "tells Pacemaker's LVM-activate which volumes are active", clvm_ctl::dmsetup),
     own(
         "replica",
@@ -141,6 +152,7 @@ static COMMANDS: &[Command] = &[
     own("links", "makes a link for each command in a directory", links::main),
     // For the node daemon alone, so that it has nothing to say about itself.
     own(attach::helper::COMMAND, "", attach::helper::main),
+    own(gfs2_fs::forgetter::COMMAND, "", gfs2_fs::forgetter::main),
 ];
 
 fn main() -> ExitCode {

@@ -170,6 +170,11 @@ impl Reply {
         self.value(&LockOut::from(lock));
     }
 
+    /// An ioctl(2) went well, and gives this.
+    pub fn ioctl(self, output: &[u8]) {
+        self.pieces(&[&[0; 16][..], output], 16 + output.len());
+    }
+
     /// Free space.
     pub fn space(self, space: &Space) {
         self.value(space);

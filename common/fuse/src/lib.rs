@@ -13,9 +13,10 @@
 
 mod connection;
 mod mount;
+pub mod notify;
 mod server;
 pub mod wire;
 
 pub use connection::{Connection, Reply};
-pub use mount::{MountError, Mounted, mount, open};
+pub use mount::{MountError, Mounted, abort, mount, mount_as, open};
 pub use server::{FileSystem, Server};

@@ -35,20 +35,31 @@ pub struct MountError {
 /// is (`libc::S_IFDIR`, or `S_IFREG` for a file system of one file) and who may do what with it; `options` are those of FUSE without a
 /// value, as `default_permissions`.
 pub fn mount(source: &str, root_mode: u32, options: &[&str]) -> Result<Mounted, MountError> {
+    let attributes = MountAttrFlags::MOUNT_ATTR_NODEV
+        | MountAttrFlags::MOUNT_ATTR_NOSUID
+        | MountAttrFlags::MOUNT_ATTR_NOEXEC;
+    mount_as((source, None), root_mode, options, attributes)
+}
+
+/// The same for one that is to be moved to a folder: with its type, which the kernel shows behind `fuse.`, and what the mount allows.
+pub fn mount_as(
+    (source, kind): (&str, Option<&str>),
+    root_mode: u32,
+    options: &[&str],
+    attributes: MountAttrFlags,
+) -> Result<Mounted, MountError> {
     let failed = |what| move |source| MountError { what, source };
     let fuse = open().map_err(failed("open /dev/fuse (is the fuse module there?)"))?;
     let mounted = || -> io::Result<OwnedFd> {
         let context = fsopen("fuse", FsOpenFlags::FSOPEN_CLOEXEC)?;
         fsconfig_set_string(&context, "source", source)?;
+        kind.map_or(Ok(()), |kind| fsconfig_set_string(&context, "subtype", kind))?;
         fsconfig_set_string(&context, "fd", fuse.as_raw_fd().to_string())?;
         fsconfig_set_string(&context, "rootmode", format!("{root_mode:o}"))?;
         fsconfig_set_string(&context, "user_id", rustix::process::getuid().as_raw().to_string())?;
         fsconfig_set_string(&context, "group_id", rustix::process::getgid().as_raw().to_string())?;
         options.iter().try_for_each(|option| fsconfig_set_flag(&context, *option))?;
         fsconfig_create(&context)?;
-        let attributes = MountAttrFlags::MOUNT_ATTR_NODEV
-            | MountAttrFlags::MOUNT_ATTR_NOSUID
-            | MountAttrFlags::MOUNT_ATTR_NOEXEC;
         Ok(fsmount(&context, FsMountFlags::FSMOUNT_CLOEXEC, attributes)?)
     };
     let root = mounted().map_err(failed("mount a FUSE file system (this takes root)"))?;
@@ -68,21 +79,20 @@ impl Mounted {
         if self.has_ended()? {
             return Ok(());
         }
-        let flags = AtFlags::EMPTY_PATH | AtFlags::STATX_DONT_SYNC;
-        let stat = rustix::fs::statx(&self.root, "", flags, StatxFlags::INO)?;
-        let context = fsopen("fusectl", FsOpenFlags::FSOPEN_CLOEXEC)?;
-        fsconfig_create(&context)?;
-        let control = fsmount(&context, FsMountFlags::FSMOUNT_CLOEXEC, MountAttrFlags::empty())?;
-        let abort = format!("{}/abort", connection(stat.stx_dev_major, stat.stx_dev_minor));
-        let flags = OFlags::WRONLY | OFlags::CLOEXEC;
-        let file = rustix::fs::openat(control.as_fd(), &abort, flags, Mode::empty());
-        let file = file.map_err(|e| io::Error::other(format!("FUSE connection {abort}: {e}")))?;
-        rustix::io::write(file, b"1")?;
+        let device = self.device()?;
+        abort(device)?;
         if self.has_ended()? {
             Ok(())
         } else {
-            Err(io::Error::other(format!("FUSE connection {abort} goes on")))
+            Err(io::Error::other(format!("FUSE connection {device:?} goes on")))
         }
+    }
+
+    /// The major and minor number that its files have.
+    pub fn device(&self) -> io::Result<(u32, u32)> {
+        let flags = AtFlags::EMPTY_PATH | AtFlags::STATX_DONT_SYNC;
+        let stat = rustix::fs::statx(&self.root, "", flags, StatxFlags::INO)?;
+        Ok((stat.stx_dev_major, stat.stx_dev_minor))
     }
 
     /// Whether the kernel sends no more requests: it says so at the server's end.
@@ -91,6 +101,18 @@ impl Mounted {
         poll(&mut end, Some(&Timespec { tv_sec: 0, tv_nsec: 0 }))?;
         Ok(end[0].revents().contains(PollFlags::ERR))
     }
+}
+
+/// Ends the file system of that [`Mounted::device`].
+pub fn abort((major, minor): (u32, u32)) -> io::Result<()> {
+    let context = fsopen("fusectl", FsOpenFlags::FSOPEN_CLOEXEC)?;
+    fsconfig_create(&context)?;
+    let control = fsmount(&context, FsMountFlags::FSMOUNT_CLOEXEC, MountAttrFlags::empty())?;
+    let abort = format!("{}/abort", connection(major, minor));
+    let file = rustix::fs::openat(control.as_fd(), &abort, OFlags::WRONLY | OFlags::CLOEXEC, Mode::empty());
+    let file = file.map_err(|e| io::Error::other(format!("FUSE connection {abort}: {e}")))?;
+    rustix::io::write(file, b"1")?;
+    Ok(())
 }
 
 /// What the kernel calls a connection: the device number as it has it itself (MKDEV in include/linux/kdev_t.h), which programs see

@@ -51,6 +51,11 @@ pub trait FileSystem {
         0
     }
 
+    /// How many of its requests may be without an answer. One whose requests wait for each other needs room for all of them.
+    fn in_flight_max(&self) -> u32 {
+        IN_FLIGHT_MAX
+    }
+
     /// The kernel has begun; this is what it offered.
     fn begun(&self, _: &Offer) {}
 
@@ -150,7 +155,7 @@ impl Server {
     fn serve(&mut self, served: &Served) -> Outcome {
         let connection = &served.connection;
         for _ in 0..TURN_MAX {
-            if connection.in_flight() >= IN_FLIGHT_MAX {
+            if connection.in_flight() >= served.file_system.in_flight_max() {
                 return Outcome::Full;
             }
             let total = match self.landing.receive(connection.fuse()) {

@@ -6,6 +6,7 @@
 
 pub mod device;
 mod mkfs;
+pub mod online;
 pub mod sb;
 #[cfg(test)]
 mod tests;

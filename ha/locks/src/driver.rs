@@ -148,6 +148,7 @@ impl Driver {
                     _ => {}
                 }
                 self.note_news(now, &name, &news);
+                self.tell_sessions(&name, &news);
                 self.dlm.handle_news(now, &group_name(&name), &news);
                 self.call_members();
             }

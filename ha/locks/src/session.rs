@@ -8,10 +8,11 @@ use std::sync::atomic::AtomicBool;
 use std::sync::mpsc::{SyncSender, sync_channel};
 use std::sync::{Arc, Weak};
 
-use base::Mono;
+use base::{Life, Mono, NodeId};
 use ha_dlm::{
     Completion, Event, Flags, LockId, Lockspace, Mode, Name, Refusal, Reply, Request, Status, VALUE_BYTES,
 };
+use ha_node::group::News;
 
 use crate::cluster::Member;
 use crate::driver::{Driver, Input};
@@ -21,6 +22,8 @@ use crate::locks::{Locks, QUICK, Trouble, call};
 const TOKEN_BITS: u32 = 48;
 /// The greatest token.
 pub const TOKEN_MAX: u64 = (1 << TOKEN_BITS) - 1;
+/// What a session's words begin with, and none of the lock manager's own.
+const SAID: u8 = 0xff;
 /// Sessions of one node.
 const SESSIONS_MAX: usize = 1024;
 /// The daemon does many things at a time: that it waits for one lock while it has another one is no deadlock.
@@ -52,6 +55,12 @@ pub enum Heard {
     Refused { token: u64, why: Refusal },
     /// Somebody wants `mode`, and this lock is in the way.
     Blocks { lock: LockId, token: u64, mode: Mode },
+    /// These nodes are lost and not fenced yet; heard at first where there are any, and before any answer that depends on it.
+    Feared(Vec<NodeId>),
+    /// A node has left or is fenced; heard before any grant of what it had.
+    Harmless(NodeId),
+    /// What a session of that node has said; heard before any grant of what that gave up after it had heard it itself.
+    Said(NodeId, Vec<u8>),
     /// All of its locks are gone, and it gets no more. Other nodes have them once the session is dropped.
     Lost,
 }
@@ -194,7 +203,48 @@ impl Ask {
     }
 }
 
+fn feared(lives: &[Life]) -> Heard {
+    Heard::Feared(lives.iter().map(|life| life.node).collect())
+}
+
 impl Driver {
+    /// Sessions hear what the group says, before anything follows from it.
+    pub fn tell_sessions(&mut self, lockspace: &str, news: &News) {
+        let Some(space) = self.spaces.get_mut(lockspace) else { return };
+        let heard = match news {
+            News::Members(group) => {
+                space.feared.clone_from(&group.feared);
+                vec![feared(&space.feared)]
+            }
+            News::Harmless(life) => {
+                space.feared.retain(|feared| !feared.is_within(life));
+                vec![Heard::Harmless(life.node), feared(&space.feared)]
+            }
+            News::Message { from, bytes } if bytes.first() == Some(&SAID) => {
+                vec![Heard::Said(*from, bytes[1..].to_vec())]
+            }
+            _ => return,
+        };
+        self.take_events();
+        let its = self.sessions.all.values_mut().filter(|open| open.lockspace == lockspace && !open.is_lost);
+        its.for_each(|open| open.heard.extend(heard.iter().cloned()));
+    }
+
+    fn say_for(&mut self, number: u16, bytes: &[u8]) {
+        let Some(open) = self.sessions.all.get(&number).filter(|open| !open.is_lost) else { return };
+        let name = open.lockspace.clone();
+        if self
+            .spaces
+            .get(&name)
+            .is_some_and(|space| space.words.try_send([&[SAID], bytes].concat()).is_err())
+        {
+            tracing::error!(
+                "lockspace {name}: its members do not hear this node: its locks on this node are gone"
+            );
+            self.part(&name);
+        }
+    }
+
     fn begin_all(&mut self, now: Mono, number: u16, asks: &[Ask]) {
         // What happened before is heard before.
         self.take_events();
@@ -261,7 +311,7 @@ impl Locks {
     ) -> Result<Session, Trouble> {
         self.join_with(lockspace, tail)?;
         let relies = Arc::default();
-        let open = Open {
+        let mut open = Open {
             lockspace: lockspace.to_owned(),
             is_lost: false,
             relies: Arc::downgrade(&relies),
@@ -272,7 +322,9 @@ impl Locks {
         };
         let (number, member) = self.ask(move |driver, _| {
             let space = driver.spaces.get(&open.lockspace).filter(|space| space.is_joined);
-            let member = Arc::downgrade(&space.ok_or(Refusal::NoMember)?.member);
+            let space = space.ok_or(Refusal::NoMember)?;
+            let member = Arc::downgrade(&space.member);
+            open.heard.extend((!space.feared.is_empty()).then(|| feared(&space.feared)));
             Ok::<_, Trouble>((driver.sessions.add(open)?, member))
         })??;
         Ok(Session { inbox: self.inbox.clone(), number, member, _relies: relies })
@@ -285,6 +337,13 @@ impl Session {
         let number = self.number;
         let begin = Input::Call(Box::new(move |driver, now| driver.begin_all(now, number, &asks)));
         self.inbox.send(begin).map_err(|_| Trouble::silent())
+    }
+
+    /// Says something to the sessions of all members, this one included, in one order. Who says more waits until it has heard the last.
+    pub fn say(&self, bytes: Vec<u8>) -> Result<(), Trouble> {
+        let number = self.number;
+        let say = Input::Call(Box::new(move |driver, _| driver.say_for(number, &bytes)));
+        self.inbox.send(say).map_err(|_| Trouble::silent())
     }
 
     /// A lock that is to be had at once; none: others are in the way. It waits for its master's answer, and for no holder. Where that does not

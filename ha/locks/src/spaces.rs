@@ -26,6 +26,8 @@ pub(crate) struct Space {
     pub member: Arc<dyn Member>,
     pub words: SyncSender<Vec<u8>>,
     pub is_joined: bool,
+    /// Who may still hold something, and is to be fenced.
+    pub feared: Vec<base::Life>,
     /// Since when its side of the cluster may not act.
     suspended: Option<Mono>,
     /// Since when a change of members is not over.
@@ -212,6 +214,7 @@ impl Driver {
             member,
             words,
             is_joined: false,
+            feared: Vec::new(),
             suspended: None,
             recovers: None,
             is_quorate: true,

@@ -22,6 +22,7 @@ mod cluster;
 mod context;
 mod control;
 mod daemon;
+mod file_systems;
 mod initiator;
 mod locks;
 mod membership;

@@ -14,6 +14,7 @@ use serde_json::Value;
 use super::attachments::Attachments;
 use super::cluster::Cluster;
 use super::context::{Context, Settings, lock};
+use super::file_systems::FileSystems;
 use super::initiator::Initiator;
 use super::locks::Locks;
 use super::metrics::{gauge, written};
@@ -27,8 +28,17 @@ use super::witness::Witness;
 
 /// All of them, in the order in which they end: who uses devices before who has them, and the cluster once nothing is left of
 /// what it protects. They start in this order, too: a device that comes later is waited for.
-pub static PARTS: &[&dyn Part] =
-    &[&Attachments, &Target, &LogicalVolumes, &Replicas, &Initiator, &Locks, &Cluster, &Witness];
+pub static PARTS: &[&dyn Part] = &[
+    &FileSystems,
+    &Attachments,
+    &Target,
+    &LogicalVolumes,
+    &Replicas,
+    &Initiator,
+    &Locks,
+    &Cluster,
+    &Witness,
+];
 
 /// How much of the time for a clean end one part may take: this part of it.
 const SHARE: u32 = 3;

@@ -18,6 +18,8 @@ fn seeds_that_showed_a_fault_pass() {
     assert_eq!(first_failure(scenario, [6133], None), None);
     // A volume's lock is granted to a node that has begun to leave.
     assert_eq!(first_failure(scenario, [7103], None), None);
+    // A node reads the answers to its change after it was fenced, in the middle of the next one.
+    assert_eq!(first_failure(scenario, [7_024_367_313_874_792], None), None);
 }
 
 #[test]

@@ -26,6 +26,11 @@ impl OutHeader {
         OutHeader { len: size_of::<OutHeader>() as u32, error: -errno, unique }
     }
 
+    /// Has the kernel forget something of a node, which `payload` bytes say (FUSE_NOTIFY_INVAL_INODE).
+    pub(crate) fn forget(payload: usize) -> Self {
+        OutHeader { error: 2, ..OutHeader::ok(0, payload) }
+    }
+
     /// Asks the kernel to send again what was read from it and not answered (FUSE_NOTIFY_RESEND).
     pub fn resend() -> Self {
         OutHeader { len: size_of::<OutHeader>() as u32, error: 7, unique: 0 }
@@ -68,6 +73,8 @@ pub struct Entry {
     pub attributes: Attributes,
     /// How long the kernel may go by it without another question.
     pub valid: Duration,
+    /// The same for the name, where that is another time.
+    pub name_valid: Option<Duration>,
 }
 
 #[derive(Clone, Copy, Debug, Default, FromBytes, IntoBytes, Immutable, KnownLayout)]
@@ -108,9 +115,9 @@ impl From<&Entry> for EntryOut {
         EntryOut {
             node: e.node,
             generation: e.generation,
-            entry_valid: seconds,
+            entry_valid: e.name_valid.map_or(seconds, |valid| valid.as_secs()),
             attr_valid: seconds,
-            entry_valid_nsec: nanos,
+            entry_valid_nsec: e.name_valid.map_or(nanos, |valid| valid.subsec_nanos()),
             attr_valid_nsec: nanos,
             attributes: e.attributes,
         }

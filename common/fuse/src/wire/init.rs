@@ -14,12 +14,24 @@ const MINOR_MIN: u32 = 28;
 pub mod feature {
     /// fcntl(2)'s locks are the file system's.
     pub const POSIX_LOCKS: u64 = 1 << 1;
+    /// Files are found by their numbers, through `.` and `..`: NFS can export them.
+    pub const EXPORT_SUPPORT: u64 = 1 << 4;
+    /// The file system applies the umask itself.
+    pub const DONT_MASK: u64 = 1 << 6;
     /// flock(2)'s locks are the file system's.
     pub const FLOCK_LOCKS: u64 = 1 << 10;
+    /// A read looks whether the attributes still hold; with another time or size, the pages are forgotten.
+    pub const AUTO_INVAL_DATA: u64 = 1 << 12;
     /// Entries of a folder come with what a lookup would say.
     pub const READDIRPLUS: u64 = 1 << 13;
+    /// Only where somebody seems to want that.
+    pub const READDIRPLUS_AUTO: u64 = 1 << 14;
     /// Lookups and reads of a folder side by side.
     pub const PARALLEL_DIROPS: u64 = 1 << 18;
+    /// The kernel goes by ACLs, which are extended attributes.
+    pub const POSIX_ACL: u64 = 1 << 20;
+    /// Targets of symbolic links are kept.
+    pub const CACHE_SYMLINKS: u64 = 1 << 23;
     /// No question about a file's privileges with each write: the file system takes them away itself, or nobody runs its files.
     pub const HANDLE_KILLPRIV_V2: u64 = 1 << 28;
 }

@@ -39,6 +39,7 @@ const ACCESS: u32 = 34;
 const CREATE: u32 = 35;
 const INTERRUPT: u32 = 36;
 const DESTROY: u32 = 38;
+const IOCTL: u32 = 39;
 const BATCH_FORGET: u32 = 42;
 const FALLOCATE: u32 = 43;
 const READDIRPLUS: u32 = 44;
@@ -90,6 +91,19 @@ pub struct Range {
     pub offset: u64,
     /// How many.
     pub len: u32,
+    /// [`Range::MAPPED`] and its like.
+    pub how: u32,
+    /// O_* of the open file.
+    pub flags: u32,
+}
+
+impl Range {
+    /// A write of pages that were mapped.
+    pub const MAPPED: u32 = 1;
+    /// Past the page cache.
+    pub const DIRECT: u32 = 1 << 1;
+    /// A write by which the file loses its set-ID bits.
+    pub const TAKES_PRIVILEGES: u32 = 1 << 2;
 }
 
 /// What is asked for. Names are bytes without a zero.
@@ -163,6 +177,8 @@ pub enum Operation<'a> {
     Listxattr { size: u32 },
     /// One goes.
     Removexattr { name: &'a [u8] },
+    /// An ioctl(2) whose number says what goes in and out.
+    Ioctl { command: u32, input: &'a [u8], size: u32 },
     /// The kernel forgets so many lookups of the node. No reply is expected.
     Forget { lookups: u64 },
     /// The same for many nodes.
@@ -188,6 +204,8 @@ pub struct Changes {
     pub ctime: Option<When>,
     /// Of an open file.
     pub handle: Option<u64>,
+    /// The file loses its set-ID bits.
+    pub takes_privileges: bool,
 }
 
 /// A time that a file gets.
@@ -277,7 +295,9 @@ impl<'a> Arguments<'a> {
     }
 
     fn range(&mut self) -> Option<Range> {
-        let range = Range { handle: self.u64()?, offset: self.u64()?, len: self.u32()? };
+        let (handle, offset, len, how) = (self.u64()?, self.u64()?, self.u32()?, self.u32()?);
+        self.skip(8)?;
+        let range = Range { handle, offset, len, how, flags: self.u32()? };
         (range.len as usize <= TRANSFER_BYTES_MAX).then_some(range)
     }
 
@@ -316,6 +336,7 @@ impl<'a> Arguments<'a> {
             // There is no bit that asks for the present time.
             ctime: time(2, 10, 31),
             handle: has(6).then_some(handle),
+            takes_privileges: has(11),
         })
     }
 }
@@ -404,6 +425,13 @@ fn of_open(opcode: u32, mut a: Arguments<'_>, total: usize) -> Option<Operation<
             Operation::Fallocate { handle: a.u64()?, offset: a.u64()?, len: a.u64()?, mode: a.u32()? }
         }
         LSEEK => Operation::Lseek { handle: a.u64()?, offset: a.u64()?, whence: a.u32()? },
+        IOCTL => {
+            a.skip(12)?;
+            let command = a.u32()?;
+            a.skip(8)?;
+            let (given, size) = (a.u32()? as usize, a.u32()?);
+            Operation::Ioctl { command, input: a.0.get(..given)?, size }
+        }
         other => Operation::Other(other),
     })
 }

@@ -31,7 +31,7 @@ fn a_write_has_its_data_behind_the_head() {
     let arguments = [8192, 512].map(u64::to_ne_bytes).concat();
     let bytes = request(WRITE, 7, &[&[0; 8][..], &arguments, &[0; 16], &[9; 512]].concat());
     let head = parse(&bytes[..HEAD_BYTES], bytes.len()).unwrap();
-    let range = Range { handle: 0, offset: 8192, len: 512 };
+    let range = Range { handle: 0, offset: 8192, len: 512, how: 0, flags: 0 };
     assert_eq!((head.unique, head.operation), (7, Operation::Write(range)));
     assert!(is_write(&bytes) && !is_write(&request(INIT, 7, &[])) && !is_write(&[]));
     assert!(parse(&bytes[..HEAD_BYTES], bytes.len() - 1).is_err(), "its length is not what came");

@@ -152,7 +152,7 @@ impl Part for Attachments {
 }
 
 /// `/dev/VG/LV` for the `/dev/mapper/VG-LV` of one of the node's volumes. Any other name stays.
-fn registered(context: &Context, name: String) -> String {
+pub fn registered(context: &Context, name: String) -> String {
     let Some(mapped) = name.strip_prefix("/dev/mapper/") else { return name };
     let is_it = |own: &String| {
         let parts = own.strip_prefix("/dev/").and_then(|rest| rest.split_once('/'));
@@ -182,7 +182,7 @@ fn devices(context: &Context, attached: &Attached) -> Vec<DeviceView> {
             discard: features.discard,
             links: path.as_ref().map(|path| attached.links(path)).unwrap_or_default(),
             attached: path,
-            users: target.users(&names),
+            users: [target.users(&names), context.state::<gfs2_fs::Mounts>().users(&names)].concat(),
             aliases: aliases.to_vec(),
             name,
         })

@@ -175,8 +175,14 @@ impl Member {
         self.start(context).map_err(refused)
     }
 
-    fn leave(&self, wish: Leave) -> Result<(), Failure> {
+    fn leave(&self, context: &Context, wish: Leave) -> Result<(), Failure> {
         let engine = self.engine()?;
+        let mounted = context.state::<gfs2_fs::Mounts>().shared();
+        if !mounted.is_empty() && !wish.force {
+            let words =
+                format!("a GFS2 of the cluster is mounted at {}; unmount it first", mounted.join(", "));
+            return Err(Failure::new(Failure::BUSY, words));
+        }
         if wish.remove { engine.resign(LEAVE) } else { engine.leave(LEAVE) }.map_err(gone)?;
         *self.state() = State::Left;
         Ok(())
@@ -229,7 +235,7 @@ impl Member {
         let ok = |()| done();
         match question.op {
             "cluster.join" => self.join(context).map(ok),
-            "cluster.leave" => self.leave(question.body()?).map(ok),
+            "cluster.leave" => self.leave(context, question.body()?).map(ok),
             "cluster.status" => answer(self.ask(|node, report, _| report.cluster(node))?),
             "cluster.expected" => {
                 let Votes { votes } = question.body()?;

@@ -28,7 +28,11 @@ impl User {
                 Some(matches!(done.status, Status::Granted | Status::Unlocked).then_some(done.lock))
             }
             Heard::Refused { .. } | Heard::Lost => Some(None),
-            Heard::Waits { .. } | Heard::Blocks { .. } => None,
+            Heard::Waits { .. }
+            | Heard::Blocks { .. }
+            | Heard::Feared(_)
+            | Heard::Harmless(_)
+            | Heard::Said(..) => None,
         };
         let hear = move |all: &[Heard], _: &mut Vec<Ask>| {
             let ends: Vec<_> = all.iter().filter_map(end).collect();

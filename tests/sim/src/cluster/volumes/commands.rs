@@ -149,7 +149,7 @@ impl Volumes {
             }
             (Step::Reloads, Told::Answered(question, true)) if command.question == Some(*question) => {
                 if command.is_made {
-                    let legal = self.all_have(cluster);
+                    let legal = self.all_have(cluster, &command);
                     cluster.check(legal);
                     self.changes += 1;
                 }
@@ -289,8 +289,12 @@ impl Volumes {
     }
 
     /// Whoever may write has the tables that the disks say.
-    fn all_have(&self, cluster: &Cluster) -> Result<(), Failure> {
+    fn all_have(&self, cluster: &Cluster, command: &Command) -> Result<(), Failure> {
         let group = &self.disks.read().group;
+        if command.next.as_ref().is_some_and(|next| next.seqno < group.seqno) {
+            // Its node stood still before it read the answers, and was fenced: the disks say what a later change is about to tell.
+            return Ok(());
+        }
         for (node, live) in &self.nodes {
             if live.life.as_ref().is_none_or(|life| cluster.devices.refuses(life)) {
                 continue;

@@ -1,0 +1,32 @@
+//! Has the kernel forget what it knows of a node.
+
+use std::io::IoSlice;
+use std::ops::Range;
+use std::os::fd::AsFd;
+
+use rustix::io::Errno;
+use zerocopy::IntoBytes;
+
+use crate::wire::OutHeader;
+
+fn forget(fuse: impl AsFd, node: u64, offset: i64, len: i64) -> Result<bool, Errno> {
+    let what = [node as i64, offset, len];
+    let header = OutHeader::forget(what.as_bytes().len());
+    match rustix::io::writev(fuse, &[IoSlice::new(header.as_bytes()), IoSlice::new(what.as_bytes())]) {
+        Ok(_) => Ok(true),
+        Err(Errno::NOENT) => Ok(false),
+        Err(e) => Err(e),
+    }
+}
+
+/// Its attributes and ACLs; this waits for no request. False: the kernel does not know the node.
+pub fn forget_attributes(fuse: impl AsFd, node: u64) -> Result<bool, Errno> {
+    forget(fuse, node, -1, 0)
+}
+
+/// Those, and the pages of these bytes, of which the dirty ones are written first. This waits for requests, and cannot be killed meanwhile: it is
+/// not for the process that answers them.
+pub fn forget_pages(fuse: impl AsFd, node: u64, bytes: &Range<u64>) -> Result<bool, Errno> {
+    let Ok(offset) = i64::try_from(bytes.start) else { return Ok(true) };
+    forget(fuse, node, offset, i64::try_from(bytes.end).map_or(0, |end| end - offset))
+}

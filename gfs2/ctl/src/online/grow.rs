@@ -1,0 +1,143 @@
+//! gfs2_grow and gfs2_jadd.
+
+use gfs2_fs::api::Order;
+use tool::getopt::Grammar;
+use tool::{Given, Progress, Stop, Terminal};
+
+use super::place::Place;
+use crate::words;
+
+const GROW: &str = "Usage:
+    gfs2_grow [options] <device|mount point>
+
+Gives a mounted file system what its device has grown by. Other nodes follow by themselves.
+
+Options:
+    -h  Display this usage information
+    -q  Quiet, reduce verbosity
+    -T  Do everything except update file system
+    -V  Display version information
+";
+const JADD: &str = "Usage:
+    gfs2_jadd [options] <device|mount point>
+
+Adds journals to a mounted file system: each node needs one.
+
+Options:
+    -c <size>    Size of quota change file, in megabytes (1)
+    -h           Display this help, then exit
+    -J <size>    Size of journals, in megabytes (8 to 1024; as the others)
+    -j <number>  Number of journals (1)
+    -q           Don't print anything
+    -V           Display version information, then exit
+";
+/// A group that is smaller is not worth its header, in blocks.
+const GROUP_MIN: u64 = 256;
+const MIB: u64 = 1 << 20;
+
+type Work = fn(&Given, &str, &mut Terminal<'_>) -> Result<(), Stop>;
+
+fn run(
+    args: &[String],
+    (name, letters, help): (&str, &'static str, &str),
+    work: Work,
+    t: &mut Terminal<'_>,
+) -> i32 {
+    let Some(given) = Given::read(&words::with_letters(args), &Grammar::short(letters), t) else { return 1 };
+    if given.has('h') || given.has('V') {
+        t.print(&if given.has('h') { help.to_owned() } else { words::version(name) });
+        return 0;
+    }
+    let done = match &given.operands[..] {
+        [] => Err(format!("no path specified (try {name} -h for help)").into()),
+        paths => paths.iter().try_for_each(|path| work(&given, path, t)),
+    };
+    t.end(name, done.map(|()| 0))
+}
+
+pub fn grow(args: &[String], t: &mut Terminal<'_>) -> i32 {
+    run(args, ("gfs2_grow", "DhKqTV", GROW), grow_one, t)
+}
+
+pub fn jadd(args: &[String], t: &mut Terminal<'_>) -> i32 {
+    run(args, ("gfs2_jadd", "c:DhJ:j:qV", JADD), add, t)
+}
+
+fn grow_one(given: &Given, path: &str, t: &mut Terminal<'_>) -> Result<(), Stop> {
+    let (place, _) = Place::of(path)?;
+    let mount = place.mount(t)?;
+    let (bytes, blocks) = (u64::from(mount.superblock.block_bytes), mount.device_blocks);
+    let is_quiet = given.has('q');
+    let line = |label: &str, value: String| format!("{label:<27}{value}\n");
+    if !is_quiet {
+        t.print(&line("FS: Mount point:", place.at.display().to_string()));
+        t.print(&line("FS: Device:", mount.options.device.clone()));
+        t.print(&line("FS: Size:", format!("{0} ({0:#x})", mount.end)));
+        t.print(&line("DEV: Length:", format!("{blocks} ({blocks:#x})")));
+    }
+    let (before, after): (u64, u64) = match given.has('T') {
+        true => (mount.end, if blocks >= mount.end + GROUP_MIN { blocks } else { mount.end }),
+        false => {
+            let bar = Progress::bytes(Some(blocks.saturating_sub(mount.end) * bytes), is_quiet);
+            let grown = place.order_with(t, Order::Grow, |end| bar.at(end.saturating_sub(mount.end * bytes)));
+            bar.done();
+            grown?
+        }
+    };
+    if after == before {
+        return Err(format!(
+            "the device has no room behind the file system; extend {} first",
+            mount.options.device
+        )
+        .into());
+    }
+    if !is_quiet {
+        let (will, test) = if given.has('T') {
+            ("would grow", " (Test mode - file system not changed)")
+        } else {
+            ("grew", "")
+        };
+        t.print(&format!(
+            "The file system {will} by {}MB.\ngfs2_grow complete.{test}\n",
+            (after - before) * bytes / MIB
+        ));
+    }
+    Ok(())
+}
+
+fn add(given: &Given, path: &str, t: &mut Terminal<'_>) -> Result<(), Stop> {
+    let number = |letter: char, range: std::ops::RangeInclusive<u64>| {
+        let read = |text: &str| {
+            let wrong =
+                || format!("-{letter} cannot be {text:?}; it can be {} to {}", range.start(), range.end());
+            text.parse().ok().filter(|number| range.contains(number)).ok_or_else(wrong)
+        };
+        given.option(letter).map(read).transpose()
+    };
+    let (count, mib) = (number('j', 1..=256)?.unwrap_or(1), number('J', 8..=1024)?);
+    number('c', 1..=1)?;
+    let (place, _) = Place::of(path)?;
+    let (mount, old) = (place.mount(t)?, place.order::<Vec<u64>>(t, Order::Journals)?);
+    let mib = mib.unwrap_or_else(|| old.last().map_or(128, |bytes| bytes / MIB));
+    place.order::<()>(t, Order::Sync)?;
+    let [_, free, _]: [i64; 3] = place.order(t, Order::Totals)?;
+    let free = free.max(0) as u64 * u64::from(mount.superblock.block_bytes) / MIB;
+    // Beside the journal, its pointers and the node's other files.
+    let needed = count * (mib + mib / 32 + 2);
+    if free < needed {
+        let way = format!("extend {}, then run `gfs2_grow {}`", mount.options.device, place.at.display());
+        return Err(format!("not enough space: {needed} MB are needed and {free} MB are free; {way}").into());
+    }
+    let mut journals = old.len();
+    for _ in 0..count {
+        journals = place.order::<usize>(t, Order::AddJournal(mib))? + 1;
+    }
+    if !given.has('q') {
+        t.print(&format!(
+            "Filesystem: {}\nOld journals: {}\nNew journals: {journals}\n",
+            place.at.display(),
+            old.len()
+        ));
+    }
+    Ok(())
+}

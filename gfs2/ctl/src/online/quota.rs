@@ -1,0 +1,186 @@
+//! gfs2_quota.
+
+use std::collections::BTreeMap;
+
+use gfs2_fs::api::{Order, Owner, Quota, Quotas};
+use tool::getopt::{Grammar, JSON};
+use tool::{Given, Stop, Terminal};
+
+use super::place::Place;
+use crate::words;
+
+const HELP: &str = "Usage: gfs2_quota ACTION [OPTION...] -f DIRECTORY
+
+  list              all users and groups that have blocks or limits
+  get               the one that -u or -g names
+  limit, warn       sets its limit, or the level of a warning, to -l; 0 for none
+  sync              tells other nodes what this one has counted
+  check             compares the quotas with the files, while nobody changes any
+  init              makes them say what the files have
+  reset             removes all limits and counts
+
+  -u USER, -g GROUP  by name or number
+  -l SIZE           in MiB (-m), KiB (-k), sectors (-s) or blocks of the file system (-b)
+  -n                numbers instead of names
+  --json            list and get, in blocks
+
+Quotas count on a mount with -o quota=account, and limits hold with -o quota=on.
+";
+
+/// Names and numbers, as /etc/passwd and /etc/group have them; other sources are asked through getent(1).
+fn entry(is_user: bool, key: &str) -> Option<(String, u32)> {
+    let getent = std::process::Command::new("getent")
+        .args([if is_user { "passwd" } else { "group" }, "--", key])
+        .output();
+    let line = String::from_utf8(getent.ok()?.stdout).ok()?;
+    let mut fields = line.split(':');
+    Some((fields.next()?.to_owned(), fields.nth(1)?.trim().parse().ok()?))
+}
+
+fn owner(given: &Given) -> Result<Owner, Stop> {
+    let id = |is_user: bool, name: &str| {
+        let unknown = || format!("can't find {} {name}", if is_user { "user" } else { "group" });
+        name.parse().ok().or_else(|| Some(entry(is_user, name)?.1)).ok_or_else(unknown)
+    };
+    match (given.option('u'), given.option('g')) {
+        (Some(user), None) => Ok(Owner::User(id(true, user)?)),
+        (None, Some(group)) => Ok(Owner::Group(id(false, group)?)),
+        _ => Err("name one user (-u) or one group (-g)".into()),
+    }
+}
+
+struct Asked<'a> {
+    given: &'a Given,
+    place: Place,
+    block_bytes: u64,
+    /// Of the unit that sizes are given in.
+    unit_bytes: u64,
+}
+
+impl Asked<'_> {
+    fn size(&self, blocks: i128) -> String {
+        let bytes = blocks * i128::from(self.block_bytes);
+        match self.unit_bytes {
+            0x10_0000 => format!("{:.1}", bytes as f64 / self.unit_bytes as f64),
+            unit => (bytes / i128::from(unit)).to_string(),
+        }
+    }
+
+    fn line(&self, quota: &Quota) -> String {
+        let (kind, id) = match quota.owner {
+            Owner::User(id) => ("user ", id),
+            Owner::Group(id) => ("group", id),
+        };
+        let known = (!self.given.has('n')).then(|| entry(kind == "user ", &id.to_string())).flatten();
+        let name = known.map_or_else(|| id.to_string(), |(name, _)| name);
+        let [limit, warn, value] =
+            [quota.limit.into(), quota.warn.into(), quota.value.into()].map(|n| self.size(n));
+        format!("{kind} {name:>10}:  limit: {limit:<10} warn: {warn:<10} value: {value:<10}\n")
+    }
+
+    fn show(&self, quotas: &[Quota], t: &mut Terminal<'_>) -> Result<(), Stop> {
+        if self.given.has(JSON) {
+            return Ok(t.json(&quotas)?);
+        }
+        quotas.iter().for_each(|quota| t.print(&self.line(quota)));
+        Ok(())
+    }
+
+    fn level(&self) -> Result<u64, Stop> {
+        let text = self.given.option('l').ok_or("need a new value: -l SIZE")?;
+        let bytes = text.parse::<u64>().ok().and_then(|size| size.checked_mul(self.unit_bytes));
+        let blocks =
+            bytes.ok_or_else(|| format!("-l: {text:?} is no size; it is a whole number of units"))?;
+        Ok(blocks.div_ceil(self.block_bytes))
+    }
+
+    /// Owners of which the file says something else than their files: what it says, and what is so.
+    fn mismatches(&self, t: &Terminal<'_>) -> Result<Vec<(Owner, i64, u64)>, Stop> {
+        let mut all: BTreeMap<Owner, (i64, u64)> = BTreeMap::new();
+        for (owner, blocks) in self.place.order::<Vec<(Owner, u64)>>(t, Order::Usage)? {
+            all.entry(owner).or_default().1 = blocks;
+        }
+        for quota in self.place.order::<Vec<Quota>>(t, Order::Quotas)? {
+            all.entry(quota.owner).or_default().0 = quota.value;
+        }
+        Ok(all
+            .into_iter()
+            .filter(|(_, (said, has))| *said != *has as i64)
+            .map(|(of, (said, has))| (of, said, has))
+            .collect())
+    }
+
+    fn act(&self, action: &str, t: &mut Terminal<'_>) -> Result<i32, Stop> {
+        let set =
+            |t: &Terminal<'_>, owner, numbers| self.place.order::<()>(t, Order::SetQuota(owner, numbers));
+        match action {
+            "list" => self.show(&self.place.order::<Vec<Quota>>(t, Order::Quotas)?, t)?,
+            "get" => self.show(&[self.place.order(t, Order::Quota(owner(self.given)?))?], t)?,
+            "limit" => set(t, owner(self.given)?, [Some(self.level()?), None, None])?,
+            "warn" => set(t, owner(self.given)?, [None, Some(self.level()?), None])?,
+            "sync" => self.place.order(t, Order::Sync)?,
+            "init" => self
+                .mismatches(t)?
+                .into_iter()
+                .try_for_each(|(of, _, has)| set(t, of, [None, None, Some(has)]))?,
+            "check" => {
+                let wrong = self.mismatches(t)?;
+                for (owner, said, has) in &wrong {
+                    let owner = match owner {
+                        Owner::User(id) => format!("user {id}"),
+                        Owner::Group(id) => format!("group {id}"),
+                    };
+                    t.print(&format!("mismatch: {owner}: scan = {has}, quotafile = {said}\n"));
+                }
+                return Ok((!wrong.is_empty()).into());
+            }
+            _ => {
+                if words::is_sure(t, "This removes all limits and counts of quotas. Continue? [y/n] ")
+                    != Some(true)
+                {
+                    return Ok(1);
+                }
+                let all: Vec<Quota> = self.place.order(t, Order::Quotas)?;
+                all.into_iter().try_for_each(|quota| set(t, quota.owner, [Some(0); 3]))?;
+            }
+        }
+        Ok(0)
+    }
+}
+
+pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
+    let Some(given) = Given::read(&words::with_letters(args), &Grammar::short("bf:g:hkl:mnsu:V"), t) else {
+        return 1;
+    };
+    if given.has('h') || given.has('V') {
+        t.print(&if given.has('h') { HELP.to_owned() } else { words::version("gfs2_quota") });
+        return 0;
+    }
+    let done = work(&given, t);
+    t.end("gfs2_quota", done)
+}
+
+fn work(given: &Given, t: &mut Terminal<'_>) -> Result<i32, Stop> {
+    const ACTIONS: [&str; 8] = ["list", "sync", "get", "limit", "warn", "check", "init", "reset"];
+    let action = match &given.operands[..] {
+        [action] if ACTIONS.contains(&action.as_str()) => action,
+        _ => return Err(format!("name one action of {}; -h tells more", ACTIONS.join(", ")).into()),
+    };
+    let (place, _) = Place::of(given.option('f').ok_or("need a filesystem to work on: -f DIRECTORY")?)?;
+    let mount = place.mount(t)?;
+    if mount.options.quota != Quotas::On && ["limit", "warn"].contains(&action.as_str()) {
+        t.complain(
+            "gfs2_quota: warning: limits do not hold on this node: it is not mounted with -o quota=on\n",
+        );
+    }
+    let block_bytes = mount.superblock.block_bytes.into();
+    let unit = |(letter, _): &(char, String)| match letter {
+        'b' => Some(block_bytes),
+        'k' => Some(1 << 10),
+        'm' => Some(1 << 20),
+        's' => Some(512),
+        _ => None,
+    };
+    let unit_bytes = given.options.iter().rev().find_map(unit).unwrap_or(1 << 20);
+    Asked { given, place, block_bytes, unit_bytes }.act(action, t)
+}

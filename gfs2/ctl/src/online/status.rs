@@ -1,0 +1,99 @@
+//! `plinth gfs2 status`.
+
+use gfs2_fs::api::{self, Mount};
+use tool::getopt::{Grammar, JSON, Long};
+use tool::{Given, Stop, Terminal};
+
+const GRAMMAR: Grammar =
+    Grammar { long: &[Long::flag("watch", 'w'), Long::flag("help", 'h')], ..Grammar::short("hw") };
+const HELP: &str = "Usage: plinth gfs2 status [--watch] [--json]
+
+The file systems that are mounted on this node: journals, glocks, times, and what they wait for.
+";
+const WATCH: std::time::Duration = std::time::Duration::from_secs(1);
+
+/// What a state means, and the way on from it.
+fn explain(mount: &Mount) -> Option<String> {
+    let path = &mount.options.path;
+    Some(match &*mount.state {
+        "withdrawn" => format!(
+            "{}; all requests fail here, other nodes go on: `umount {path}`, and mount it again",
+            mount.why.as_ref()?
+        ),
+        "frozen" => {
+            format!("who changes anything waits, on all nodes, until `gfs2_tool unfreeze {path}` on this one")
+        }
+        "mounting" => "it takes a journal, and replays those that nobody has".into(),
+        "unmounting" => "all that it has in memory goes to the device".into(),
+        _ => return None,
+    })
+}
+
+fn text(mount: &Mount) -> String {
+    let (options, counts) = (&mount.options, &mount.counts);
+    let locking =
+        [&options.lockproto, &options.locktable].map(|text| text.as_deref().unwrap_or_default()).join(" ");
+    let hits =
+        |misses: u64| 100.0 - 100.0 * misses.min(counts.requests) as f64 / counts.requests.max(1) as f64;
+    let times = |(usual, long): (u64, u64)| format!("half within {usual} us, 99% within {long} us");
+    let journal = mount.jid.map_or_else(
+        || format!("none of {}", mount.journals),
+        |jid| {
+            let used = 100 * mount.journal_blocks.0 / mount.journal_blocks.1.max(1);
+            format!(
+                "{jid} of {}, {used}% in use; {} commits, {} journals replayed",
+                mount.journals, counts.commits, counts.replays
+            )
+        },
+    );
+    let glocks = format!(
+        "{}, given up {} times; {:.1}% of requests without a wait",
+        mount.glocks,
+        counts.lock_moves,
+        hits(counts.lock_waits)
+    );
+    let is_shared = options.lockproto.as_deref() == Some("lock_dlm");
+    let lines = [
+        ("state", explain(mount)),
+        ("waits for", mount.waits_for.clone()),
+        ("journal", Some(journal)),
+        ("requests", Some(format!("{}, {}", counts.requests, times(counts.request_us)))),
+        ("glocks", is_shared.then_some(glocks)),
+        ("their waits", is_shared.then(|| format!("{}, {}", counts.lock_waits, times(counts.lock_wait_us)))),
+        ("metadata", Some(format!("{} blocks in memory, {} read", mount.cached_blocks, counts.blocks_read))),
+        ("files", Some(format!("{} known to the kernel, {} open", mount.inodes, mount.open_files))),
+    ];
+    let lines: String =
+        lines.iter().filter_map(|(name, line)| Some(format!("  {name:<12}{}\n", line.as_ref()?))).collect();
+    format!("{} on {} ({}): {}\n{lines}", options.device, options.path, locking.trim_end(), mount.state)
+}
+
+fn show(given: &Given, t: &mut Terminal<'_>) -> Result<(), Stop> {
+    loop {
+        let all: Vec<Mount> = tool::view(&t.root, api::LIST)?;
+        match &all[..] {
+            _ if given.has(JSON) => t.json(&all)?,
+            [] => t.print("No GFS2 is mounted on this node.\n"),
+            all => t.print(&all.iter().map(text).collect::<Vec<_>>().join("\n")),
+        }
+        if !given.has('w') || t.out.flush().is_err() || tool::output::is_unread() {
+            return Ok(());
+        }
+        std::thread::sleep(WATCH);
+        t.print(if given.has(JSON) { "" } else { "\n" });
+    }
+}
+
+pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
+    let Some(given) = Given::read(args, &GRAMMAR, t) else { return 2 };
+    if given.has('h') {
+        t.print(HELP);
+        return 0;
+    }
+    let done = match &given.operands[..] {
+        [] => show(&given, t),
+        [action] if action == "status" => show(&given, t),
+        _ => Err(Stop::new(2, HELP.lines().next().unwrap_or_default())),
+    };
+    t.end("plinth gfs2", done.map(|()| 0))
+}

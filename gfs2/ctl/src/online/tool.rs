@@ -1,0 +1,265 @@
+//! gfs2_tool.
+
+use std::fmt::Write as _;
+
+use gfs2_fs::api::{self, Glock, Mount, Order, Quotas, Why};
+use rustix::fs::{IFlags, Mode, OFlags};
+use tool::getopt::{Grammar, JSON};
+use tool::{Given, Stop, Terminal};
+
+use super::place::Place;
+use crate::{sb, words};
+
+const HELP: &str = "Usage: gfs2_tool ACTION ... [--json]
+
+  df DIRECTORY                  locking, journals and space
+  journals DIRECTORY            the journals and their sizes
+  list                          the file systems that are mounted
+  getargs DIRECTORY             the options of a mount
+  gettune DIRECTORY             its times
+  settune DIRECTORY NAME VALUE  quota_account and quota_enforce
+  freeze DIRECTORY              stops changes on all nodes: the device can be copied
+  unfreeze DIRECTORY            on the node that froze it
+  sync DIRECTORY                returns when this node's changes are on the device
+  glock why PATH                who has the glock of a file, and who waits for it
+  lockdump DIRECTORY            this node's glocks
+  withdraw DIRECTORY            takes the mount away from this node
+  setflag FLAG FILE...          also clearflag: jdata, immutable, appendonly, noatime, sync, topdir
+  sb DEVICE FIELD [VALUE]       proto, table, ondisk, multihost, uuid or all; -O does not ask
+  version
+";
+
+pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
+    let Some(given) = Given::read(&words::with_letters(args), &Grammar::short("cDhHkOVX"), t) else {
+        return 1;
+    };
+    let done = work(&given, t);
+    t.end("gfs2_tool", done.map(|()| 0))
+}
+
+fn show<T: serde::Serialize>(
+    given: &Given,
+    value: &T,
+    text: impl FnOnce(&T) -> String,
+    t: &mut Terminal<'_>,
+) -> Result<(), Stop> {
+    if given.has(JSON) {
+        return Ok(t.json(value)?);
+    }
+    t.print(&text(value));
+    Ok(())
+}
+
+fn work(given: &Given, t: &mut Terminal<'_>) -> Result<(), Stop> {
+    let operands: Vec<&str> = given.operands.iter().map(String::as_str).collect();
+    let place = |path: &str| Place::of(path).map(|(place, _)| place);
+    match operands[..] {
+        _ if given.has('h') => t.print(HELP),
+        _ if given.has('V') => t.print(&sb::version()),
+        ["version"] => t.print(&sb::version()),
+        ["sb", ..] => sb::run(&given.operands[1..], given.has('O'), t)?,
+        ["list"] => {
+            let all: Vec<Mount> = tool::view(&t.root, api::LIST).map_err(|e| e.to_string())?;
+            let line = |m: &Mount| {
+                format!("{} {}\n", m.options.device, m.options.locktable.as_deref().unwrap_or_default())
+            };
+            show(given, &all, |all| all.iter().map(line).collect(), t)?;
+        }
+        ["df", path] => {
+            let place = place(path)?;
+            let all = (place.mount(t)?, place.order::<[i64; 3]>(t, Order::Totals)?);
+            show(given, &all, |(mount, totals)| df(&place, mount, *totals), t)?;
+        }
+        ["journals", path] => {
+            let line = |(jid, bytes): (usize, &u64)| format!("journal{jid} - {}MB\n", bytes >> 20);
+            let text = |all: &Vec<u64>| {
+                format!(
+                    "{}{} journal(s) found.\n",
+                    all.iter().enumerate().map(line).collect::<String>(),
+                    all.len()
+                )
+            };
+            show(given, &place(path)?.order(t, Order::Journals)?, text, t)?;
+        }
+        ["getargs", path] => show(given, &place(path)?.mount(t)?.options, arguments, t)?,
+        ["gettune", path] => show(given, &place(path)?.mount(t)?.options, times, t)?,
+        ["settune", path, name, value] => tune(&place(path)?, name, value, t)?,
+        ["freeze", path] => place(path)?.order(t, Order::Freeze)?,
+        ["unfreeze", path] => {
+            if !place(path)?.order::<bool>(t, Order::Thaw)? {
+                return Err(
+                    format!("{path}: this node has not frozen it; it is thawed where it was frozen").into()
+                );
+            }
+        }
+        ["sync", path] => place(path)?.order(t, Order::Sync)?,
+        ["withdraw", path] => place(path)?.order(t, Order::Withdraw)?,
+        ["lockdump", path] => show(
+            given,
+            &place(path)?.order(t, Order::Glocks)?,
+            |all: &Vec<Glock>| all.iter().map(dump).collect(),
+            t,
+        )?,
+        ["glock", "why", path] => {
+            let (place, names) = Place::of(path)?;
+            show(given, &place.order(t, Order::Why(names))?, why, t)?;
+        }
+        [action @ ("setflag" | "clearflag"), flag, _, ..] => {
+            operands[2..].iter().try_for_each(|path| set_flag(path, flag, action == "setflag"))?;
+        }
+        _ => {
+            return Err(
+                format!("{:?} is no action with what it needs; -h lists them", operands.join(" ")).into()
+            );
+        }
+    }
+    Ok(())
+}
+
+fn df(place: &Place, mount: &Mount, [total, free, inodes]: [i64; 3]) -> String {
+    let (sb, options) = (&mount.superblock, &mount.options);
+    let quoted = |text: &Option<String>| format!("{:?}", text.as_deref().unwrap_or_default());
+    let flag = |is_set: bool| if is_set { "TRUE" } else { "FALSE" }.to_owned();
+    let is_alone = options.lockproto.as_deref() == Some("lock_nolock");
+    let lines = [
+        ("SB lock proto", format!("{:?}", sb.lockproto)),
+        ("SB lock table", format!("{:?}", sb.locktable)),
+        ("SB ondisk format", sb.format.to_string()),
+        ("SB multihost format", gfs2_ondisk::MULTIHOST_FORMAT.to_string()),
+        ("Block size", sb.block_bytes.to_string()),
+        ("Journals", mount.journals.to_string()),
+        ("Resource Groups", mount.groups.to_string()),
+        ("Mounted lock proto", quoted(&options.lockproto)),
+        ("Mounted lock table", quoted(&options.locktable)),
+        ("Mounted host data", quoted(&mount.jid.map(|jid| format!("jid={jid}")))),
+        ("Journal number", mount.jid.map_or_else(|| "-1".into(), |jid| jid.to_string())),
+        ("Lock module flags", "0".into()),
+        ("Local flocks", flag(options.localflocks || is_alone)),
+        ("Local caching", flag(is_alone)),
+    ];
+    let row = |kind: &str, all: i64, used: i64| {
+        let percent = (i128::from(used) * 100 + i128::from(all) / 2).checked_div(all.into()).unwrap_or(0);
+        format!("  {kind:<15}{all:<15}{used:<15}{:<15}{percent}%\n", all - used)
+    };
+    let lines: String = lines.iter().map(|(name, value)| format!("  {name} = {value}\n")).collect();
+    let heading = format!(
+        "  {:<15}{:<15}{:<15}{:<15}{:<15}\n  {}\n",
+        "Type",
+        "Total Blocks",
+        "Used Blocks",
+        "Free Blocks",
+        "use%",
+        "-".repeat(72)
+    );
+    format!(
+        "{}:\n{lines}\n{heading}{}{}",
+        place.at.display(),
+        row("data", total, total - free),
+        row("inodes", inodes + free, inodes)
+    )
+}
+
+fn arguments(options: &api::Wish) -> String {
+    let text = |text: &Option<String>| text.clone().unwrap_or_default();
+    let flags = [
+        ("spectator", options.spectator.into()),
+        ("localflocks", options.localflocks.into()),
+        ("posix_acl", options.acl.into()),
+        ("suiddir", options.suiddir.into()),
+        ("quota", options.quota as u8),
+        ("data", 2),
+    ];
+    let flags: String = flags.iter().map(|(name, value)| format!("{name} {value}\n")).collect();
+    format!("lockproto {}\nlocktable {}\n{flags}", text(&options.lockproto), text(&options.locktable))
+}
+
+fn times(options: &api::Wish) -> String {
+    let lines = [
+        ("quota_account", (options.quota != Quotas::Off).into()),
+        ("quota_enforce", (options.quota == Quotas::On).into()),
+        ("quota_quantum", options.quota_quantum.unwrap_or(60)),
+        ("statfs_quantum", options.statfs_quantum.unwrap_or(30)),
+        ("log_flush_secs", options.commit.unwrap_or(5)),
+    ];
+    lines.iter().map(|(name, value)| format!("{name} = {value}\n")).collect()
+}
+
+fn tune(place: &Place, name: &str, value: &str, t: &Terminal<'_>) -> Result<(), Stop> {
+    let now = place.mount(t)?.options.quota;
+    let quotas =
+        match (name, value) {
+            ("quota_account", "0") => Quotas::Off,
+            ("quota_enforce", "1") => Quotas::On,
+            ("quota_account", "1") if now == Quotas::Off => Quotas::Account,
+            ("quota_enforce", "0") if now == Quotas::On => Quotas::Account,
+            ("quota_account", "1") | ("quota_enforce", "0") => now,
+            ("quota_account" | "quota_enforce", _) => return Err(format!("{name} can be 0 or 1").into()),
+            _ => return Err(format!(
+                "{name} cannot be set: commit=, statfs_quantum= and quota_quantum= are options of the mount"
+            )
+            .into()),
+        };
+    place.order(t, Order::SetQuotas(quotas))
+}
+
+fn dump(glock: &Glock) -> String {
+    let (target, demote) =
+        (glock.target.as_ref().unwrap_or(&glock.state), glock.demote.as_deref().unwrap_or("-"));
+    format!(
+        "G:  s:{} n:{} t:{target} d:{demote} w:{} m:{}\n",
+        glock.state, glock.name, glock.waiters, glock.moves
+    )
+}
+
+fn why(why: &Why) -> String {
+    let glock = &why.glock;
+    let mut text = format!("{}: glock {}\n", why.path, glock.name);
+    let Some(cluster) = &why.cluster else {
+        return text + "  no other node has this file system (lock_nolock)\n";
+    };
+    let mode = |mode: Option<&'static str>| mode.map_or("UN", |name| if name == "PR" { "SH" } else { name });
+    let mut line = |words: String| _ = writeln!(text, "  {words}");
+    match &glock.target {
+        Some(target) => line(format!(
+            "this node has waited for {target} for {:.0} s, with {} requests",
+            glock.seconds, glock.waiters
+        )),
+        None => line(format!("this node has it {}, and has given it up {} times", glock.state, glock.moves)),
+    }
+    let holders = cluster.holders.iter().filter(|party| party.mode.is_some_and(|mode| mode.name() != "NL"));
+    holders.for_each(|party| line(format!("held {} by {party}", mode(party.mode.map(|mode| mode.name())))));
+    cluster
+        .waiters
+        .iter()
+        .for_each(|party| line(format!("wanted {} by {party}", mode(party.wanted.map(|mode| mode.name())))));
+    cluster
+        .waits_for
+        .iter()
+        .for_each(|what| line(format!("its master, node {}, waits for {what}", cluster.master)));
+    why.waits_for.iter().for_each(|what| line(format!("the file system waits for {what}")));
+    text
+}
+
+fn set_flag(path: &str, name: &str, is_set: bool) -> Result<(), Stop> {
+    let flag =
+        match name {
+            "jdata" | "inherit_jdata" => IFlags::JOURNALING,
+            "immutable" => IFlags::IMMUTABLE,
+            "appendonly" => IFlags::APPEND,
+            "noatime" => IFlags::NOATIME,
+            "sync" => IFlags::SYNC,
+            "topdir" => IFlags::TOPDIR,
+            _ => return Err(format!(
+                "unrecognized flag {name}; there are jdata, immutable, appendonly, noatime, sync and topdir"
+            )
+            .into()),
+        };
+    let set = || {
+        let file =
+            rustix::fs::open(path, OFlags::RDONLY | OFlags::NONBLOCK | OFlags::CLOEXEC, Mode::empty())?;
+        let mut flags = rustix::fs::ioctl_getflags(&file)?;
+        flags.set(flag, is_set);
+        rustix::fs::ioctl_setflags(&file, flags)
+    };
+    set().map_err(|e| format!("can't change the flag {name} of {path}: {e}").into())
+}

@@ -1,0 +1,129 @@
+//! What GFS2 has, as the kernel's FUSE says it.
+
+use std::time::Duration;
+
+use block::IoErrorKind;
+use fuse::wire::{self, Attributes, Entry, ROOT, When};
+use gfs2_node::{Error, FileId, Found, Refused, Time};
+use gfs2_ondisk::{Dinode, Flags};
+
+/// For how long the kernel goes by what it is made to forget in time.
+pub const LONG: Duration = Duration::from_secs(24 * 60 * 60);
+
+/// Flags of an inode, those of FS_IOC_GETFLAGS, and those of FS_IOC_FSGETXATTR.
+const FLAGS: [(u32, u32, u32); 5] = [
+    (Flags::SYNC, 0x8, 0x20),
+    (Flags::IMMUTABLE, 0x10, 0x8),
+    (Flags::APPEND_ONLY, 0x20, 0x10),
+    (Flags::NO_ATIME, 0x80, 0x40),
+    (Flags::TOP_DIRECTORY, 0x2_0000, 0),
+];
+const JOURNAL_DATA: u32 = 0x4000;
+/// A directory is hashed; nobody sets that.
+const INDEX: u32 = 0x1000;
+
+/// What is the same for all files of a mount.
+#[derive(Clone, Copy, Debug)]
+pub struct Numbers {
+    pub root: FileId,
+    pub block_bytes: u32,
+}
+
+impl Numbers {
+    pub fn node(&self, file: FileId) -> u64 {
+        if file == self.root { ROOT } else { file.0 }
+    }
+
+    pub fn file(&self, node: u64) -> FileId {
+        if node == ROOT { self.root } else { FileId(node) }
+    }
+
+    pub fn attributes(&self, inode: &Dinode) -> Attributes {
+        let nanos = |nanos: u32| nanos.min(999_999_999);
+        Attributes {
+            ino: inode.inum.addr,
+            size: inode.size,
+            blocks: inode.blocks.saturating_mul((self.block_bytes / 512).into()),
+            atime: inode.atime as u64,
+            mtime: inode.mtime as u64,
+            ctime: inode.ctime as u64,
+            atimensec: nanos(inode.atime_ns),
+            mtimensec: nanos(inode.mtime_ns),
+            ctimensec: nanos(inode.ctime_ns),
+            mode: inode.mode,
+            nlink: inode.links,
+            uid: inode.uid,
+            gid: inode.gid,
+            rdev: inode.minor & 0xff | (inode.major & 0xfff) << 8 | (inode.minor & !0xff) << 12,
+            blksize: self.block_bytes,
+            flags: 0,
+        }
+    }
+
+    pub fn entry(&self, Found { inode, lease }: &Found) -> Entry {
+        let (node, attributes) = (self.node(FileId::of(inode.inum)), self.attributes(inode));
+        Entry { node, generation: inode.inum.formal, attributes, valid: LONG, name_valid: *lease }
+    }
+}
+
+/// The major and the minor number.
+pub fn device(rdev: u32) -> (u32, u32) {
+    (rdev >> 8 & 0xfff, rdev & 0xff | rdev >> 12 & 0xf_ff00)
+}
+
+pub fn time(when: Option<When>, now: Time) -> Option<Time> {
+    when.map(|when| match when {
+        When::Now => now,
+        When::At(wire::Time { seconds, nanos }) => Time(seconds as i64, nanos),
+    })
+}
+
+fn journals_data(inode: &Dinode) -> u32 {
+    if inode.is_directory() { Flags::INHERIT_JDATA } else { Flags::JDATA }
+}
+
+/// An inode's flags as lsattr(1) has them, and as FS_IOC_FSGETXATTR does.
+pub fn flags(inode: &Dinode) -> (u32, u32) {
+    let more = [(journals_data(inode), JOURNAL_DATA, 0), (Flags::EXHASH, INDEX, 0)];
+    let set = FLAGS.into_iter().chain(more).filter(|(own, ..)| inode.has(*own));
+    set.fold((0, 0), |all, (_, flag, other)| (all.0 | flag, all.1 | other))
+}
+
+/// The first of these back; none where one is not known.
+pub fn own_flags(inode: &Dinode, flags: u32) -> Option<u32> {
+    let all = || FLAGS.into_iter().chain([(journals_data(inode), JOURNAL_DATA, 0), (0, INDEX, 0)]);
+    let unknown = all().fold(flags, |left, (_, flag, _)| left & !flag);
+    (unknown == 0)
+        .then(|| all().filter(|(_, flag, _)| flags & flag != 0).fold(0, |own, (flag, ..)| own | flag))
+}
+
+pub fn errno(error: &Error) -> i32 {
+    let refused = match error {
+        Error::Refused(refused) => refused,
+        Error::Io(e) if e.kind == IoErrorKind::NoSpace => return libc::ENOSPC,
+        Error::Busy => return libc::EAGAIN,
+        Error::Interrupted => return libc::EINTR,
+        Error::TooManyLocks => return libc::ENOLCK,
+        _ => return libc::EIO,
+    };
+    match refused {
+        Refused::NotFound => libc::ENOENT,
+        Refused::Exists => libc::EEXIST,
+        Refused::NotEmpty => libc::ENOTEMPTY,
+        Refused::NotDirectory => libc::ENOTDIR,
+        Refused::IsDirectory => libc::EISDIR,
+        Refused::Invalid => libc::EINVAL,
+        Refused::NoSpace => libc::ENOSPC,
+        Refused::Quota => libc::EDQUOT,
+        Refused::NameTooLong => libc::ENAMETOOLONG,
+        Refused::TooLarge => libc::EFBIG,
+        Refused::TooManyLinks => libc::EMLINK,
+        Refused::NoAttribute => libc::ENODATA,
+        Refused::ValueTooLarge => libc::E2BIG,
+        Refused::Immutable => libc::EPERM,
+        Refused::Unsupported => libc::EOPNOTSUPP,
+        Refused::Stale => libc::ESTALE,
+        Refused::ReadOnly => libc::EROFS,
+        Refused::Frozen | Refused::Withdrawn => libc::EIO,
+    }
+}

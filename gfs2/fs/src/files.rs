@@ -1,0 +1,203 @@
+//! The kernel's requests about open files, and locks on them.
+
+use std::rc::Rc;
+
+use block::Bufs;
+use fuse::Reply;
+use fuse::wire::{Lock, Opened, Operation, Range, Request};
+use gfs2_core::names::New;
+use gfs2_node::{Error, FileId, Holder, Making, Refused, Writing};
+use gfs2_ondisk::Flags;
+
+use crate::calls::{Calls, done, end};
+
+/// Bits of a handle: its file can be mapped and written to; root opened it; the kernel passes its pages by.
+const MAPS: u64 = 1;
+const PRIVILEGED: u64 = 1 << 1;
+const DIRECT: u64 = 1 << 2;
+const HANDLE_BITS: u32 = 3;
+/// Pieces of one answer: a system call takes 1024.
+const PIECES_MAX: usize = 512;
+
+fn has(flags: u32, flag: i32) -> bool {
+    flags & flag as u32 != 0
+}
+
+fn range(lock: &Lock) -> gfs2_node::Range {
+    let holder = Holder { owner: lock.owner, handle: lock.handle, pid: lock.pid, is_flock: lock.whole_file };
+    gfs2_node::Range {
+        holder,
+        start: lock.start,
+        end: lock.end,
+        is_exclusive: lock.kind == libc::F_WRLCK as u32,
+    }
+}
+
+impl Calls {
+    /// In a cluster, who only writes has no use for pages, and who appends does not know where they would be.
+    fn opening(&self, flags: u32, uid: u32) -> Opened {
+        let access = flags as i32 & libc::O_ACCMODE;
+        let passes_by = access == libc::O_WRONLY
+            || has(flags, libc::O_DIRECT)
+            || access == libc::O_RDWR && has(flags, libc::O_APPEND);
+        let is_direct = self.is_shared() && passes_by;
+        let maps = self.is_shared() && access == libc::O_RDWR && !is_direct;
+        self.handles.set(self.handles.get() + 1);
+        let bits = [(maps, MAPS), (uid == 0, PRIVILEGED), (is_direct, DIRECT)];
+        let handle =
+            bits.iter().filter(|bit| bit.0).fold(self.handles.get() << HANDLE_BITS, |all, bit| all | bit.1);
+        let more = [
+            (is_direct || has(flags, libc::O_DIRECT), Opened::DIRECT_IO | Opened::PARALLEL_DIRECT_WRITES),
+            (!self.has_locks, Opened::NOFLUSH),
+        ];
+        let flags = more.iter().filter(|more| more.0).fold(Opened::KEEP_CACHE, |all, more| all | more.1);
+        Opened { handle, flags, backing: 0 }
+    }
+
+    async fn open(&self, file: FileId, flags: u32, opened: Opened) -> Result<Opened, Error> {
+        let maps = opened.handle & MAPS != 0;
+        let inode = self.node.open(file, maps).await?;
+        let writes = flags as i32 & libc::O_ACCMODE != libc::O_RDONLY;
+        if writes
+            && (inode.has(Flags::IMMUTABLE) || inode.has(Flags::APPEND_ONLY) && !has(flags, libc::O_APPEND))
+        {
+            self.node.release(file, maps);
+            return Err(Refused::Immutable.into());
+        }
+        Ok(opened)
+    }
+
+    async fn create(&self, directory: FileId, name: &[u8], making: &Making, flags: u32, reply: Reply) {
+        let made = self.node.create(directory, name, making).await.map_err(|e| match e {
+            // Another node was quicker. The kernel looks again, and asks who may open that file.
+            Error::Refused(Refused::Exists) if !has(flags, libc::O_EXCL) => Refused::Stale.into(),
+            e => e,
+        });
+        end(reply, made, |reply, found| {
+            let opened = self.opening(flags, making.new.uid);
+            self.node.opened(FileId::of(found.inode.inum), opened.handle & MAPS != 0);
+            reply.created(&self.numbers.entry(&found), &opened);
+        });
+    }
+
+    async fn read(&self, file: FileId, range: Range, reply: Reply) {
+        let read = self.node.read(file, range.offset, range.len.into(), range.how & Range::DIRECT == 0).await;
+        end(reply, read, |reply, chunks| match chunks.len() {
+            ..=PIECES_MAX => reply.pieces(&chunks, chunks.iter().map(|chunk| chunk.len()).sum()),
+            _ => reply.bytes(&chunks.iter().flat_map(|chunk| chunk.iter().copied()).collect::<Vec<u8>>()),
+        });
+    }
+
+    pub async fn write(&self, file: FileId, range: Range, data: Bufs, reply: Reply) {
+        let is_mapped = range.how & Range::MAPPED != 0;
+        let how = Writing {
+            appends: has(range.flags, libc::O_APPEND) && !is_mapped && self.is_shared(),
+            is_cached: range.how & Range::DIRECT == 0,
+            is_mapped,
+            takes_privileges: range.how & Range::TAKES_PRIVILEGES != 0,
+            is_privileged: range.handle & PRIVILEGED != 0,
+        };
+        let written = async {
+            let written = self.node.write(file, range.offset, data, how).await?;
+            // The kernel asks for that itself only after a write to its pages.
+            if !how.is_cached && has(range.flags, libc::O_DSYNC) {
+                self.node.sync(file, range.flags as i32 & libc::O_SYNC != libc::O_SYNC).await?;
+            }
+            Ok(written)
+        };
+        end(reply, written.await, |reply, written| reply.written(written as u32));
+    }
+
+    async fn fallocate(
+        &self,
+        file: FileId,
+        (offset, len): (u64, u64),
+        mode: u32,
+        uid: u32,
+    ) -> Result<(), Error> {
+        let keeps_size = has(mode, libc::FALLOC_FL_KEEP_SIZE);
+        match mode as i32 & !libc::FALLOC_FL_KEEP_SIZE {
+            0 => {}
+            libc::FALLOC_FL_PUNCH_HOLE => return self.node.punch(file, offset, len).await,
+            libc::FALLOC_FL_ZERO_RANGE => self.node.punch(file, offset, len).await?,
+            _ => return Err(Refused::Unsupported.into()),
+        }
+        self.node.allocate(file, (offset, len), keeps_size, uid).await
+    }
+
+    async fn lock(&self, file: FileId, lock: Lock, waits: Option<u64>) -> Result<(), Error> {
+        match lock.kind as i32 {
+            libc::F_UNLCK => self.node.unlock(file, &range(&lock)).await,
+            _ => self.node.lock(file, &range(&lock), waits).await,
+        }
+    }
+
+    pub fn of_files(self: &Rc<Self>, request: &Request<'_>, reply: Reply) {
+        let (file, Request { uid, gid, unique, .. }) = (self.numbers.file(request.node), *request);
+        match request.operation {
+            Operation::Open { flags } => self.task(async move |c| {
+                end(reply, c.open(file, flags, c.opening(flags, uid)).await, |reply, opened| {
+                    reply.opened(&opened)
+                });
+            }),
+            Operation::Create { name, flags, mode, umask } => {
+                let (name, making) =
+                    (name.to_vec(), Making { new: New { mode, uid, gid, ..New::default() }, umask });
+                self.task(async move |c| c.create(file, &name, &making, flags, reply).await);
+            }
+            // Alone, the kernel needs no word for that, and keeps what it has listed.
+            Operation::Opendir { .. } if self.is_shared() => reply.opened(&Opened::default()),
+            Operation::Releasedir { .. } => reply.done(),
+            Operation::Read(range) => self.task(async move |c| c.read(file, range, reply).await),
+            Operation::Flush { owner, .. } if self.has_locks => self.task(async move |c| {
+                let all = gfs2_node::Range {
+                    holder: Holder { owner, ..Holder::default() },
+                    start: 0,
+                    end: u64::MAX,
+                    is_exclusive: false,
+                };
+                done(reply, c.node.unlock(file, &all).await);
+            }),
+            Operation::Release { handle, .. } => self.task(async move |c| {
+                c.node.release(file, handle & MAPS != 0);
+                done(reply, c.node.unlock_handle(file, handle).await);
+            }),
+            Operation::Fsync { data, .. } => {
+                self.task(async move |c| done(reply, c.node.sync(file, data).await))
+            }
+            Operation::Fsyncdir { .. } => self.task(async move |c| done(reply, c.node.commit().await)),
+            Operation::Fallocate { offset, len, mode, .. } => {
+                self.task(async move |c| done(reply, c.fallocate(file, (offset, len), mode, uid).await));
+            }
+            Operation::Lseek { offset, whence, .. } => self.task(async move |c| {
+                end(
+                    reply,
+                    c.node.seek(file, offset, whence as i32 == libc::SEEK_DATA).await,
+                    |reply, found| match found {
+                        Some(offset) => reply.offset(offset),
+                        None => reply.error(libc::ENXIO),
+                    },
+                );
+            }),
+            Operation::Getlk(lock) => self.task(async move |c| {
+                end(reply, c.node.test_lock(file, &range(&lock)).await, |reply, found| {
+                    let kind = found.map_or(libc::F_UNLCK, |found| {
+                        if found.is_exclusive { libc::F_WRLCK } else { libc::F_RDLCK }
+                    });
+                    let found = found.unwrap_or_else(|| range(&lock));
+                    reply.lock(&Lock {
+                        start: found.start,
+                        end: found.end,
+                        kind: kind as u32,
+                        pid: found.holder.pid,
+                        ..lock
+                    });
+                });
+            }),
+            Operation::Setlk { lock, wait } => {
+                self.task(async move |c| done(reply, c.lock(file, lock, wait.then_some(unique)).await));
+            }
+            _ => reply.error(libc::ENOSYS),
+        }
+    }
+}

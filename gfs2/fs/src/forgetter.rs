@@ -1,0 +1,139 @@
+//! The process that has the kernel forget pages: the daemon's own program under the name [`COMMAND`].
+//!
+//! That call waits for requests, and no signal ends it. In the daemon it would outlive a kill -9, and with it the connection whose end it waits for.
+//! This process ends the connection when the daemon is gone. Both are one build: what they say to each other has no version.
+
+use std::collections::VecDeque;
+use std::ffi::OsString;
+use std::io::{self, stdin, stdout};
+use std::ops::Range;
+use std::os::fd::{AsFd, OwnedFd};
+use std::os::unix::process::CommandExt;
+use std::process::Command;
+use std::sync::{Arc, Condvar, Mutex, PoisonError};
+
+use rustix::io::retry_on_intr;
+use rustix::net::{AddressFamily, SendFlags, Shutdown, SocketFlags, SocketType, send, socketpair};
+
+use crate::api::Number;
+
+/// Its name among the commands of the binary.
+pub const COMMAND: &str = "gfs2-helper";
+/// Calls at a time; more wait.
+const THREADS_MAX: usize = 1024;
+/// Of one packet: its number, the node, and two for each range.
+const WORDS_MAX: usize = 8192;
+
+fn receive(socket: impl AsFd, bytes: &mut [u8]) -> Option<Vec<u64>> {
+    let len = retry_on_intr(|| rustix::io::read(&socket, &mut *bytes)).ok().filter(|len| *len > 0)?;
+    Some(bytes[..len].as_chunks().0.iter().map(|word| u64::from_ne_bytes(*word)).collect())
+}
+
+fn say(socket: impl AsFd, words: &[u64]) -> io::Result<()> {
+    let bytes: Vec<u8> = words.iter().flat_map(|word| word.to_ne_bytes()).collect();
+    retry_on_intr(|| send(&socket, &bytes, SendFlags::NOSIGNAL))?;
+    Ok(())
+}
+
+/// The daemon's side. The process ends with it.
+pub(crate) struct Forgetter(Arc<OwnedFd>);
+
+impl Forgetter {
+    /// Starts the process. `hear` gets the number of each call that is over, on a thread of its own; none when the process is gone.
+    pub fn start(
+        fuse: &OwnedFd,
+        number: Number,
+        hear: impl Fn(Option<u64>) + Send + 'static,
+    ) -> io::Result<Self> {
+        let (ours, theirs) =
+            socketpair(AddressFamily::UNIX, SocketType::SEQPACKET, SocketFlags::CLOEXEC, None)?;
+        let mut command = Command::new("/proc/self/exe");
+        command
+            .args([COMMAND, &number.0.to_string(), &number.1.to_string()])
+            .current_dir("/")
+            .process_group(0);
+        let mut child = command.stdin(theirs).stdout(fuse.try_clone()?).spawn()?;
+        let ours = Arc::new(ours);
+        let socket = Arc::clone(&ours);
+        std::thread::Builder::new().name("gfs2-pages".into()).spawn(move || {
+            while let Some(words) = receive(&socket, &mut [0; 8]) {
+                hear(words.first().copied());
+            }
+            hear(None);
+            // It has no more to say.
+            let _ = child.wait();
+        })?;
+        Ok(Forgetter(ours))
+    }
+
+    pub fn forget(&self, number: u64, node: u64, ranges: &[Range<u64>]) -> io::Result<()> {
+        let mut words = vec![number, node];
+        words.extend(ranges.iter().flat_map(|range| [range.start, range.end]));
+        if words.len() > WORDS_MAX {
+            // Too much is forgotten rather than too little.
+            words.truncate(WORDS_MAX);
+            words[WORDS_MAX - 1] = u64::MAX;
+        }
+        say(&self.0, &words)
+    }
+}
+
+impl Drop for Forgetter {
+    fn drop(&mut self) {
+        // A process that is gone needs no word.
+        let _ = rustix::net::shutdown(&self.0, Shutdown::Write);
+    }
+}
+
+#[derive(Default)]
+struct Calls {
+    waiting: VecDeque<Vec<u64>>,
+    threads: usize,
+    busy: usize,
+}
+
+fn work((calls, more): &(Mutex<Calls>, Condvar)) {
+    loop {
+        let all = calls.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut all =
+            more.wait_while(all, |all| all.waiting.is_empty()).unwrap_or_else(PoisonError::into_inner);
+        let words = all.waiting.pop_front().unwrap_or_default();
+        all.busy += 1;
+        drop(all);
+        if let [number, node, ranges @ ..] = &words[..] {
+            for [start, end] in ranges.as_chunks().0 {
+                // A file system that has ended has no pages.
+                let _ = fuse::notify::forget_pages(stdout(), *node, &(*start..*end));
+            }
+            // Without the daemon, the first thread ends all.
+            let _ = say(stdin(), &[*number]);
+        }
+        calls.lock().unwrap_or_else(PoisonError::into_inner).busy -= 1;
+    }
+}
+
+/// Runs the process with its arguments (the first is its name); gives its exit code. For the binary's main function.
+pub fn main(arguments: &[OsString]) -> i32 {
+    let numbers: Option<Vec<u32>> =
+        arguments.iter().skip(1).map(|word| word.to_str()?.parse().ok()).collect();
+    let Some(&[major, minor]) = numbers.as_deref() else {
+        eprintln!("{COMMAND}: the node daemon runs this for a mounted GFS2; it is of no use by hand");
+        return 2;
+    };
+    let shared = Arc::new((Mutex::<Calls>::default(), Condvar::new()));
+    let mut bytes = vec![0; WORDS_MAX * 8];
+    while let Some(words) = receive(stdin(), &mut bytes) {
+        let mut calls = shared.0.lock().unwrap_or_else(PoisonError::into_inner);
+        calls.waiting.push_back(words);
+        if calls.busy + calls.waiting.len() > calls.threads && calls.threads < THREADS_MAX {
+            let theirs = Arc::clone(&shared);
+            let thread = std::thread::Builder::new().stack_size(64 << 10).spawn(move || work(&theirs));
+            calls.threads += usize::from(thread.is_ok());
+        }
+        shared.1.notify_one();
+    }
+    let mut calls = shared.0.lock().unwrap_or_else(PoisonError::into_inner);
+    calls.waiting.clear();
+    // A call that is under way keeps the file system, and so its number.
+    i32::from(calls.busy > 0 && fuse::abort((major, minor)).is_err())
+}

@@ -1,0 +1,69 @@
+//! How the kernel's connection gets from mount.gfs2 to the node daemon: one datagram with its descriptor.
+
+use std::io::{self, IoSlice, IoSliceMut};
+use std::mem::MaybeUninit;
+use std::os::fd::{AsFd, OwnedFd};
+use std::os::unix::fs::DirBuilderExt;
+use std::os::unix::net::UnixDatagram;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use rustix::net::{
+    RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer, SendAncillaryMessage,
+    SendFlags, recvmsg, sendmsg,
+};
+
+use crate::api::Number;
+
+const VERSION: u32 = 1;
+
+/// Gives the connection of the mount of that number to who waits at `socket`.
+pub fn send(socket: &Path, fuse: impl AsFd, (major, minor): Number) -> io::Result<()> {
+    let to = UnixDatagram::unbound()?;
+    to.connect(socket)?;
+    let (mut space, fds) = ([MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))], [fuse.as_fd()]);
+    let mut control = SendAncillaryBuffer::new(&mut space);
+    control.push(SendAncillaryMessage::ScmRights(&fds));
+    let bytes = [VERSION, major, minor].map(u32::to_le_bytes).concat();
+    sendmsg(&to, &[IoSlice::new(&bytes)], &mut control, SendFlags::NOSIGNAL)?;
+    Ok(())
+}
+
+/// A socket that waits for one, in a folder that is root's alone.
+pub(crate) struct Receiver {
+    socket: UnixDatagram,
+    pub path: PathBuf,
+}
+
+impl Receiver {
+    pub fn bind(folder: &Path, name: u64) -> io::Result<Receiver> {
+        std::fs::DirBuilder::new().recursive(true).mode(0o700).create(folder)?;
+        let path = folder.join(name.to_string());
+        // A daemon that was killed may have left it.
+        let _ = std::fs::remove_file(&path);
+        Ok(Receiver { socket: UnixDatagram::bind(&path)?, path })
+    }
+
+    pub fn receive(&self, limit: Duration) -> io::Result<(OwnedFd, Number)> {
+        self.socket.set_read_timeout(Some(limit))?;
+        let (mut bytes, mut space) = ([0; 12], [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))]);
+        let mut control = RecvAncillaryBuffer::new(&mut space);
+        rustix::io::retry_on_intr(|| {
+            recvmsg(&self.socket, &mut [IoSliceMut::new(&mut bytes)], &mut control, RecvFlags::CMSG_CLOEXEC)
+        })?;
+        let fuse = control.drain().find_map(|message| match message {
+            RecvAncillaryMessage::ScmRights(mut fds) => fds.next(),
+            _ => None,
+        });
+        let word = |place: usize| u32::from_le_bytes(bytes.as_chunks().0[place]);
+        let fuse = fuse.filter(|_| word(0) == VERSION);
+        Ok((fuse.ok_or_else(|| io::Error::other("what came is no connection of FUSE"))?, (word(1), word(2))))
+    }
+}
+
+impl Drop for Receiver {
+    fn drop(&mut self) {
+        // What is left is removed by the next one of its name.
+        let _ = std::fs::remove_file(&self.path);
+    }
+}

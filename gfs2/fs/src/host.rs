@@ -1,0 +1,237 @@
+//! What stands around a node on its thread.
+
+use std::cell::RefCell;
+use std::collections::VecDeque;
+use std::ops::Range;
+use std::os::fd::OwnedFd;
+use std::rc::Rc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::{SystemTime, UNIX_EPOCH};
+
+use base::Mono;
+use block::BlockDevice;
+use gfs2_node::{FileId, Job, Level, Node, Time, Told, Wish};
+use ha_locks::session::{Heard, Session};
+use reactor::{Event, Home, Resident, clock};
+
+use crate::convert::Numbers;
+use crate::device::Waiting;
+use crate::forgetter::Forgetter;
+use crate::locks::Locks;
+
+/// What other threads have for a node.
+pub enum Mail {
+    Heard(Heard),
+    Told(Told),
+    /// The mount cannot go on, for this reason.
+    Broken(String),
+}
+
+/// Holds no more than an answer to each thing that the node asked for, and a word of each other node.
+#[derive(Clone)]
+pub struct Inbox {
+    mail: Arc<Mutex<Vec<Mail>>>,
+    home: Home,
+    /// The node's glocks are gone.
+    is_lost: Arc<AtomicBool>,
+}
+
+impl Inbox {
+    pub fn new(home: Home) -> Inbox {
+        Inbox { mail: Arc::default(), home, is_lost: Arc::default() }
+    }
+
+    pub fn put(&self, more: impl IntoIterator<Item = Mail>) {
+        let mut mail = self.mail.lock().unwrap_or_else(PoisonError::into_inner);
+        let was_empty = mail.is_empty();
+        mail.extend(more);
+        drop(mail);
+        // A thread whose own mailbox is full is awake.
+        let _ = was_empty && self.home.run(|_| ());
+    }
+
+    pub fn hear(&self, heard: &[Heard]) {
+        self.is_lost.fetch_or(heard.contains(&Heard::Lost), Ordering::AcqRel);
+        self.put(heard.iter().filter(|one| !matches!(one, Heard::Waits { .. })).cloned().map(Mail::Heard));
+    }
+
+    fn take(&self) -> Vec<Mail> {
+        std::mem::take(&mut *self.mail.lock().unwrap_or_else(PoisonError::into_inner))
+    }
+}
+
+/// The kernel's side of a mount.
+pub struct Kernel {
+    pub fuse: Arc<OwnedFd>,
+    /// None where no other node changes anything.
+    pub forgetter: Option<Forgetter>,
+}
+
+pub struct Host {
+    /// What lines of the log begin with.
+    name: String,
+    device: Arc<dyn BlockDevice>,
+    numbers: Numbers,
+    pub inbox: Inbox,
+    session: RefCell<Option<Arc<Session>>>,
+    locks: RefCell<Locks>,
+    /// What the node is to hear from this thread.
+    told: RefCell<VecDeque<Told>>,
+    pub kernel: RefCell<Option<Kernel>>,
+}
+
+impl Host {
+    pub fn new(
+        name: String,
+        device: Arc<dyn BlockDevice>,
+        numbers: Numbers,
+        inbox: Inbox,
+        session: Option<Session>,
+    ) -> Host {
+        let (session, locks, told, kernel) =
+            (RefCell::new(session.map(Arc::new)), RefCell::default(), RefCell::default(), RefCell::default());
+        Host { name, device, numbers, inbox, session, locks, told, kernel }
+    }
+
+    fn with_session(&self, call: impl FnOnce(&Session) -> Result<(), ha_locks::Trouble>) {
+        if self.session.borrow().as_deref().is_none_or(|session| call(session).is_err()) {
+            self.told.borrow_mut().push_back(Told::Lost);
+        }
+    }
+
+    /// Sends what was asked for in this turn, together.
+    fn submit(&self, now: Mono) {
+        let asks = self.locks.borrow_mut().take(now);
+        if !asks.is_empty() {
+            self.with_session(|session| session.submit(asks));
+        }
+    }
+}
+
+impl gfs2_node::Host for Host {
+    fn now(&self) -> Mono {
+        clock::now()
+    }
+
+    fn time(&self) -> Time {
+        let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+        Time(since.as_secs() as i64, since.subsec_nanos())
+    }
+
+    fn may_act(&self) -> bool {
+        let is_in = |session: &Arc<Session>| clock::now() < session.acts_until();
+        !self.inbox.is_lost.load(Ordering::Acquire) && self.session.borrow().as_ref().is_some_and(is_in)
+    }
+
+    fn ask(&self, wish: Wish) {
+        self.told.borrow_mut().extend(self.locks.borrow_mut().wish(wish));
+    }
+
+    fn say(&self, bytes: Vec<u8>) {
+        self.submit(clock::now());
+        self.with_session(|session| session.say(bytes));
+    }
+
+    fn leave(&self) {
+        if self.session.borrow().is_some() {
+            self.submit(clock::now());
+        }
+        self.session.take();
+        self.locks.take();
+    }
+
+    fn start(&self, number: u64, job: Job) {
+        let (device, inbox, session) =
+            (Arc::clone(&self.device), self.inbox.clone(), self.session.borrow().clone());
+        let name = self.name.clone();
+        let body = move || {
+            let may_write = || {
+                let may = session.as_ref().is_none_or(|session| clock::now() < session.acts_until());
+                (!inbox.is_lost.load(Ordering::Acquire)).then_some(may)
+            };
+            // Another node may have added groups to a device that has grown.
+            let opened = device
+                .refresh()
+                .map_err(std::io::Error::other)
+                .and_then(|_| Waiting::open(device, may_write));
+            match opened {
+                Ok(mut disk) => job(&mut disk),
+                Err(e) => tracing::error!("{name}: {e}"),
+            }
+            drop(session);
+            inbox.put([Mail::Told(Told::Done(number))]);
+        };
+        if let Err(e) = std::thread::Builder::new().name("gfs2-job".into()).spawn(body) {
+            tracing::error!("{}: {e}", self.name);
+            self.told.borrow_mut().push_back(Told::Done(number));
+        }
+    }
+
+    fn forget_attributes(&self, file: FileId) -> bool {
+        let forget = |kernel: &Kernel| fuse::notify::forget_attributes(&kernel.fuse, self.numbers.node(file));
+        // A connection that has ended has nothing to forget.
+        self.kernel.borrow().as_ref().is_none_or(|kernel| forget(kernel).unwrap_or(true))
+    }
+
+    fn forget_pages(&self, number: u64, file: FileId, ranges: Vec<Range<u64>>) {
+        let kernel = self.kernel.borrow();
+        match kernel.as_ref().and_then(|kernel| kernel.forgetter.as_ref()) {
+            // The end of the process is told by its thread.
+            Some(forgetter) => _ = forgetter.forget(number, self.numbers.node(file), &ranges),
+            None => self.told.borrow_mut().push_back(Told::Forgotten(number)),
+        }
+    }
+
+    fn log(&self, level: Level, line: &str) {
+        match level {
+            Level::Info => tracing::info!("{}: {line}", self.name),
+            Level::Warning => tracing::warn!("{}: {line}", self.name),
+            Level::Error => tracing::error!("{}: {line}", self.name),
+        }
+    }
+}
+
+/// Runs a node on its home.
+pub struct Runner {
+    pub node: Rc<Node>,
+    pub host: Rc<Host>,
+    pub calls: Rc<crate::calls::Calls>,
+}
+
+impl Resident for Runner {
+    fn event(&mut self, _: Mono, _: Event) {}
+
+    fn turn(&mut self, now: Mono) -> bool {
+        let mail = self.host.inbox.take();
+        let mut any = !mail.is_empty();
+        for mail in mail {
+            let told = match mail {
+                Mail::Heard(heard) => self.host.locks.borrow_mut().hear(now, heard),
+                Mail::Told(told) => Some(told),
+                Mail::Broken(why) => {
+                    self.node.withdraw(&why);
+                    None
+                }
+            };
+            told.into_iter().for_each(|told| self.node.hear(told));
+        }
+        for told in self.host.told.take() {
+            self.node.hear(told);
+        }
+        any |= self.node.run();
+        self.host.submit(now);
+        any || !self.host.told.borrow().is_empty()
+    }
+
+    fn deadline(&self) -> Mono {
+        self.node.deadline().min(self.host.locks.borrow().deadline())
+    }
+}
+
+impl Drop for Runner {
+    fn drop(&mut self) {
+        self.node.abandon();
+        self.host.kernel.take();
+    }
+}

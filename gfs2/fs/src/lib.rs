@@ -1,0 +1,25 @@
+//! GFS2 file systems that are mounted on this machine: gfs2/node with a thread, the kernel's FUSE, a device and the lock manager.
+//!
+//! ```text
+//!   kernel ─ /dev/fuse ─▶ ┌─ a Home for each mount: fuse::Server ─▶ calls ─▶ gfs2_node::Node ─▶ block::Channel ─┐
+//!      ▲                  └──────────────── locks ◀─▶ ha_locks::Session ──── jobs: a thread each ───────────────┘
+//!      └─ pages are forgotten by a process of its own, which can wait for this one
+//! ```
+//!
+//! mount.gfs2 makes the kernel's mount, in its own namespace, and hands the connection over. The file system is closed when the kernel ends that.
+#![allow(clippy::disallowed_methods, clippy::disallowed_types)]
+
+pub mod api;
+mod calls;
+mod convert;
+mod device;
+mod files;
+pub mod forgetter;
+pub mod handover;
+mod host;
+mod locks;
+mod mounted;
+mod mounts;
+mod orders;
+
+pub use mounts::{Mounts, Surroundings};

@@ -1,0 +1,330 @@
+//! One mount, from any thread: how it comes about, and how it ends.
+
+use std::fs::File;
+use std::io;
+use std::os::fd::OwnedFd;
+use std::rc::Rc;
+use std::sync::mpsc::{Receiver, RecvTimeoutError, sync_channel};
+use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use block::BlockDevice;
+use gfs2_core::FileSystem;
+use gfs2_node::{Atime, Error, FileId, Node, Settings, Told};
+use gfs2_ondisk::text;
+use ha_locks::Locks;
+use reactor::{Home, ResidentRef};
+
+use crate::api::{self, Number, Wish};
+use crate::calls::{Calls, Door};
+use crate::convert::Numbers;
+use crate::device::Waiting;
+use crate::forgetter::Forgetter;
+use crate::host::{Host, Inbox, Kernel, Mail, Runner};
+use crate::locks::TAIL;
+
+/// How long the mount's thread may take for what needs no disk.
+const QUICK: Duration = Duration::from_secs(10);
+/// Between two signs of life to who waits.
+const BEAT: Duration = Duration::from_secs(1);
+
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub enum Phase {
+    #[default]
+    Mounting,
+    Mounted,
+    Unmounting,
+    /// With what went wrong at its end.
+    Over(Option<String>),
+}
+
+#[derive(Default)]
+pub struct State {
+    pub phase: Phase,
+    pub number: Option<Number>,
+    fuse: Option<(Arc<OwnedFd>, ResidentRef<fuse::Server>)>,
+    /// The device, and the lock on its file.
+    device: Option<(Arc<dyn BlockDevice>, Option<File>)>,
+}
+
+pub struct Mounted {
+    /// With the lock protocol and table that count.
+    pub wish: Wish,
+    /// The lock manager, and the lockspace there.
+    pub lockspace: Option<(Arc<Locks>, String)>,
+    runner: ResidentRef<Runner>,
+    state: Mutex<State>,
+    ended: Condvar,
+}
+
+pub fn quotas(quotas: api::Quotas) -> gfs2_node::Quotas {
+    match quotas {
+        api::Quotas::Off => gfs2_node::Quotas::Off,
+        api::Quotas::Account => gfs2_node::Quotas::Account,
+        api::Quotas::On => gfs2_node::Quotas::On,
+    }
+}
+
+fn settings(wish: &Wish, node: Option<base::NodeId>) -> Settings {
+    let usual = Settings::default();
+    let seconds = |given: Option<u32>, usual| given.map_or(usual, |given| Duration::from_secs(given.into()));
+    Settings {
+        node,
+        jid: wish.jid,
+        is_read_only: wish.ro || wish.spectator,
+        is_spectator: wish.spectator,
+        has_acls: wish.acl,
+        is_suiddir: wish.suiddir,
+        quotas: quotas(wish.quota),
+        atime: match (wish.noatime, wish.strictatime) {
+            (true, _) => Atime::Never,
+            (_, true) => Atime::Always,
+            _ => Atime::Relative,
+        },
+        commit: seconds(wish.commit.filter(|seconds| *seconds > 0), usual.commit),
+        statfs_quantum: seconds(wish.statfs_quantum, usual.statfs_quantum),
+        quota_quantum: seconds(wish.quota_quantum, usual.quota_quantum),
+        ..usual
+    }
+}
+
+impl Mounted {
+    /// Starts the thread of a mount, and comes to its lockspace.
+    pub fn start(
+        wish: Wish,
+        (device, lock): (Arc<dyn BlockDevice>, Option<File>),
+        lockspace: Option<(Arc<Locks>, String)>,
+    ) -> Result<Arc<Mounted>, String> {
+        let mut disk = Waiting::open(Arc::clone(&device), || None).map_err(|e| e.to_string())?;
+        let system = FileSystem::find(&mut disk).map_err(|e| e.to_string())?;
+        let (sector, block_bytes) = (device.geometry().logical_block_bytes, system.superblock.block_bytes);
+        if sector > block_bytes {
+            return Err(format!(
+                "its blocks have {block_bytes} bytes, and the device cannot write less than {sector}"
+            ));
+        }
+        let home = Home::start("gfs2").map_err(|e| format!("its thread cannot be started: {e}"))?;
+        let (inbox, own) = (Inbox::new(home.clone()), Arc::clone(&device));
+        let open = |(locks, name): &(Arc<Locks>, String)| {
+            let inbox = inbox.clone();
+            locks
+                .open(name, TAIL, move |heard, _| inbox.hear(heard))
+                .map_err(|e| format!("lockspace {name}: {e}"))
+        };
+        let session = lockspace.as_ref().map(open).transpose().inspect_err(|_| home.stop())?;
+        let settings = settings(&wish, lockspace.as_ref().map(|(locks, _)| locks.me()));
+        let table = wish.locktable.as_deref().filter(|table| !table.is_empty());
+        let name = format!("GFS2: fsid={}", table.unwrap_or(&wish.device));
+        let has_locks = session.is_some() && !wish.localflocks;
+        let runner = home.install(QUICK, move |context, _| {
+            let numbers = Numbers { root: FileId::of(system.superblock.root), block_bytes };
+            let channel = own.open(&context.ring().channel_context()).map_err(io::Error::other)?;
+            let host = Rc::new(Host::new(name, own, numbers, inbox, session));
+            let node =
+                Node::new(host.clone(), (channel, context.ring().pool().clone(), sector), system, settings);
+            let (handles, times) = Default::default();
+            let calls = Rc::new(Calls {
+                node: Rc::clone(&node),
+                host: Rc::clone(&host),
+                numbers,
+                has_locks,
+                handles,
+                times,
+            });
+            Ok(Runner { node, host, calls })
+        });
+        let runner = runner.map_err(|e| e.to_string()).inspect_err(|_| home.stop())?;
+        let state = Mutex::new(State { device: Some((device, lock)), ..State::default() });
+        Ok(Arc::new(Mounted { wish, lockspace, runner, state, ended: Condvar::new() }))
+    }
+
+    pub fn state(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub fn device(&self) -> Option<Arc<dyn BlockDevice>> {
+        self.state().device.as_ref().map(|(device, _)| Arc::clone(device))
+    }
+
+    /// Has the node do something; where the result comes.
+    pub fn begin<T: Send + 'static>(
+        &self,
+        work: impl AsyncFnOnce(&Node) -> T + Send + 'static,
+    ) -> Receiver<T> {
+        let (tell, told) = sync_channel(1);
+        // Where the thread is gone, so is the sender.
+        let _ = self.runner.tell(move |runner| {
+            let node = Rc::clone(&runner.node);
+            // Who asked may have gone.
+            runner.node.spawn(async move { _ = tell.try_send(work(&node).await) });
+        });
+        told
+    }
+
+    /// The same to its end; `beat` is called now and then meanwhile.
+    pub fn run<T: Send + 'static>(
+        &self,
+        beat: &mut dyn FnMut(),
+        work: impl AsyncFnOnce(&Node) -> Result<T, Error> + Send + 'static,
+    ) -> Result<T, String> {
+        let told = self.begin(work);
+        loop {
+            match told.recv_timeout(BEAT) {
+                Ok(done) => return done.map_err(|e| e.to_string()),
+                Err(RecvTimeoutError::Timeout) => beat(),
+                Err(RecvTimeoutError::Disconnected) => return Err("it is not mounted any more".into()),
+            }
+        }
+    }
+
+    /// Looks at the node.
+    pub fn look<T: Send + 'static>(
+        &self,
+        look: impl FnOnce(&Node) -> T + Send + 'static,
+    ) -> Result<T, String> {
+        self.runner.ask(QUICK, move |runner| look(&runner.node)).map_err(|e| e.to_string())
+    }
+
+    /// Answers the kernel from now on, until that ends the connection.
+    pub fn serve(self: &Arc<Self>, fuse: OwnedFd, number: Number) -> io::Result<()> {
+        let (fuse, me) = (Arc::new(fuse), Arc::clone(self));
+        let inbox = self.runner.ask(QUICK, |runner| runner.host.inbox.clone()).map_err(io::Error::other)?;
+        let hear = move |number: Option<u64>| {
+            let gone = || Mail::Broken("the process that has the kernel forget pages has ended".into());
+            inbox.put([number.map_or_else(gone, |number| Mail::Told(Told::Forgotten(number)))]);
+        };
+        let forgetter = self.lockspace.as_ref().map(|_| Forgetter::start(&fuse, number, hear)).transpose()?;
+        let server =
+            self.runner.home().install(QUICK, |context, lane| Ok(fuse::Server::new(context, lane)))?;
+        let mut state = self.state();
+        (state.phase, state.number, state.fuse) =
+            (Phase::Mounted, Some(number), Some((Arc::clone(&fuse), server.clone())));
+        drop(state);
+        let add = move |runner: &mut Runner| {
+            runner.host.kernel.replace(Some(Kernel { fuse: Arc::clone(&fuse), forgetter }));
+            DOOR.set(Some(Door(Rc::clone(&runner.calls), Some(Box::new(move || me.close())))));
+            server.tell(move |server| {
+                if let Some(door) = DOOR.take() {
+                    let Ok(()) =
+                        server.add::<std::convert::Infallible>(fuse, false, |_, _| Ok(Rc::new(door)));
+                }
+            })
+        };
+        let is_added = self.runner.ask(QUICK, add).map_err(io::Error::other)?;
+        if is_added { Ok(()) } else { Err(io::Error::other("its thread does not answer")) }
+    }
+
+    /// Closes the file system, on a thread of its own. Who still uses the mount gets errors from now on.
+    pub fn close(self: &Arc<Self>) {
+        let mut state = self.state();
+        if matches!(state.phase, Phase::Unmounting | Phase::Over(_)) {
+            return;
+        }
+        state.phase = Phase::Unmounting;
+        let (fuse, me) = (state.fuse.take(), Arc::clone(self));
+        drop(state);
+        if let Err(e) = std::thread::Builder::new().name("gfs2-unmount".into()).spawn(move || me.end(fuse)) {
+            tracing::error!("{}: it is not closed: {e}", self.wish.device);
+        }
+    }
+
+    fn end(&self, fuse: Option<(Arc<OwnedFd>, ResidentRef<fuse::Server>)>) {
+        if let Some((fuse, server)) = fuse {
+            // A thread that is gone reads nothing.
+            let _ = server.ask(QUICK, move |server| server.retire(&fuse));
+        }
+        let was_withdrawn = self.look(|node| node.status().withdrawn.is_some()).unwrap_or(true);
+        let closed = self.run(&mut || (), async |node| node.close().await);
+        self.runner.home().stop();
+        self.runner.home().join();
+        if let Some((locks, name)) = &self.lockspace
+            && let Err(e) = locks.leave(name)
+        {
+            tracing::info!("lockspace {name} is not left: {e}");
+        }
+        let (device, failed) = (self.state().device.take(), closed.err().filter(|_| !was_withdrawn));
+        drop(device);
+        tracing::info!("GFS2: {} is not mounted any more", self.wish.device);
+        self.state().phase = Phase::Over(failed);
+        self.ended.notify_all();
+    }
+
+    /// Waits until it is closed; what went wrong with that. None: not within `limit`.
+    pub fn await_end(&self, limit: Duration) -> Option<Result<(), String>> {
+        let is_there = |state: &mut State| !matches!(state.phase, Phase::Over(_));
+        let (state, _) = self
+            .ended
+            .wait_timeout_while(self.state(), limit, is_there)
+            .unwrap_or_else(PoisonError::into_inner);
+        let Phase::Over(failed) = &state.phase else { return None };
+        Some(failed.clone().map_or(Ok(()), Err))
+    }
+
+    /// As it is now.
+    pub fn view(&self) -> api::Mount {
+        let seen = self.runner.ask(QUICK, |runner| view(&runner.node, &runner.calls));
+        let (state, mut view) = (self.state(), seen.unwrap_or_default());
+        let size = state.device.as_ref().map_or(0, |(device, _)| device.geometry().size_bytes);
+        view.device_blocks = size / u64::from(view.superblock.block_bytes.max(1));
+        (view.options, view.number) = (Wish { quota: view.options.quota, ..self.wish.clone() }, state.number);
+        match state.phase {
+            Phase::Mounting => view.state = "mounting".into(),
+            Phase::Mounted => {}
+            _ => view.state = "unmounting".into(),
+        }
+        view
+    }
+}
+
+thread_local! {
+    /// On its way from one resident of a home to the other.
+    static DOOR: std::cell::RefCell<Option<Door>> = const { std::cell::RefCell::new(None) };
+}
+
+fn view(node: &Node, calls: &Calls) -> api::Mount {
+    let (status, times) = (node.status(), calls.times.borrow());
+    let (own, usual) =
+        (&status.counts, |times: &base::Histogram| (times.quantile_us(0.5), times.quantile_us(0.99)));
+    let counts = api::Counts {
+        requests: times.count(),
+        request_us: usual(&times),
+        blocks_read: own.blocks_read,
+        commits: own.commits,
+        checkpoints: own.checkpoints,
+        lock_requests: own.requests,
+        lock_waits: own.waits.count(),
+        lock_wait_us: usual(&own.waits),
+        lock_moves: own.moves,
+        replays: own.replays,
+    };
+    let state = match (&status.withdrawn, status.is_frozen) {
+        (Some(_), _) => "withdrawn",
+        (_, true) => "frozen",
+        _ => "mounted",
+    };
+    let quota =
+        [api::Quotas::Account, api::Quotas::On].into_iter().find(|quota| quotas(*quota) == status.quotas);
+    node.system(|system| api::Mount {
+        options: Wish { quota: quota.unwrap_or_default(), ..Wish::default() },
+        state: state.into(),
+        why: status.withdrawn.clone(),
+        waits_for: status.waits_for.clone(),
+        superblock: api::Superblock {
+            lockproto: text(&system.superblock.lock_protocol),
+            locktable: text(&system.superblock.lock_table),
+            format: system.superblock.format,
+            block_bytes: system.superblock.block_bytes,
+        },
+        jid: status.jid,
+        journals: system.journals.len(),
+        groups: system.groups.len(),
+        end: system.groups.last().map_or(0, |last| last.end()),
+        journal_blocks: status.journal,
+        glocks: status.glocks,
+        cached_blocks: status.cached,
+        inodes: status.files.0,
+        open_files: status.files.1,
+        counts,
+        ..api::Mount::default()
+    })
+}

@@ -1,0 +1,218 @@
+//! All mounts of a node.
+
+use std::path::PathBuf;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+use block::BlockDevice;
+use gfs2_core::FileSystem;
+use gfs2_ondisk::text;
+use ha_locks::Locks;
+use serde_json::Value;
+
+use crate::api::{self, Ordered, Step, Wish};
+use crate::device::{self, Others, Waiting};
+use crate::handover::Receiver;
+use crate::mounted::{Mounted, Phase};
+
+/// Mounts of one node: each has a thread, and a group of the cluster.
+const MOUNTS_MAX: usize = 48;
+/// How long mount.gfs2 may take to make the kernel's mount.
+const HANDOVER: Duration = Duration::from_secs(10);
+/// How long a mount waits for the end of the last one of its device.
+const UNMOUNTING: Duration = Duration::from_secs(30);
+
+/// What mounts need of their node.
+pub trait Surroundings {
+    /// The device of the registry that a name or a path stands for, with the name that it has there.
+    fn device(&self, name: &str) -> Option<(String, Arc<dyn BlockDevice>)>;
+    /// The lock manager, and the name of its cluster; or why there is none.
+    fn locks(&self) -> Result<(Arc<Locks>, String), String>;
+    /// A folder for sockets.
+    fn folder(&self) -> PathBuf;
+}
+
+/// See the module.
+#[derive(Default)]
+pub struct Mounts {
+    all: Mutex<Vec<Arc<Mounted>>>,
+    /// Devices and lock tables that are about to be among these.
+    coming: Mutex<Vec<String>>,
+    count: AtomicU64,
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// The lockspace of a lock table.
+fn lockspace(around: &dyn Surroundings, table: &str) -> Result<(Arc<Locks>, String), String> {
+    let (cluster, name) = table.split_once(':').filter(|(_, name)| !name.is_empty()).ok_or_else(|| {
+        format!(
+            "its lock table is {table:?}, and has to be CLUSTER:NAME; `tunegfs2 -o locktable=` changes it"
+        )
+    })?;
+    let alone = "on one node alone, `-o lockproto=lock_nolock` mounts it without a cluster";
+    let (locks, own) = around.locks().map_err(|why| format!("it is a cluster's, and {why}; {alone}"))?;
+    if own != cluster {
+        return Err(format!(
+            "it is of the cluster {cluster:?}, and this node is in {own:?}; `tunegfs2 -o locktable={own}:{name}` changes that"
+        ));
+    }
+    Ok((locks, name.to_owned()))
+}
+
+impl Mounts {
+    /// Those that are not over.
+    fn all(&self) -> Vec<Arc<Mounted>> {
+        lock(&self.all).iter().filter(|one| !matches!(one.state().phase, Phase::Over(_))).cloned().collect()
+    }
+
+    /// As they are now.
+    pub fn list(&self) -> Vec<api::Mount> {
+        self.all().iter().map(|one| one.view()).collect()
+    }
+
+    /// Where a device is mounted that has one of these names.
+    pub fn users(&self, names: &[String]) -> Vec<String> {
+        let on_it = self.all().into_iter().filter(|one| names.contains(&one.wish.device));
+        on_it.map(|one| format!("the GFS2 at {}", one.wish.path)).collect()
+    }
+
+    /// Where file systems of the cluster are mounted.
+    pub fn shared(&self) -> Vec<String> {
+        self.all().iter().filter(|one| one.lockspace.is_some()).map(|one| one.wish.path.clone()).collect()
+    }
+
+    /// Mounts, and takes the kernel's connection from who hears the steps.
+    pub fn mount(
+        &self,
+        around: &dyn Surroundings,
+        wish: Wish,
+        tell: &mut dyn FnMut(Step),
+    ) -> Result<(), String> {
+        let mounted = self.start(around, wish)?;
+        let served = self.serve(around, &mounted, tell);
+        if served.is_err() {
+            mounted.close();
+            mounted.await_end(UNMOUNTING);
+        }
+        served
+    }
+
+    fn start(&self, around: &dyn Surroundings, mut wish: Wish) -> Result<Arc<Mounted>, String> {
+        let known = around.device(&wish.device);
+        let seen = match &known {
+            Some((_, device)) => Arc::clone(device),
+            None => device::open(&wish.device, Others::Unknown, true)?.0,
+        };
+        let real = || Some(std::fs::canonicalize(&wish.device).ok()?.to_str()?.to_owned());
+        wish.device = known.as_ref().map(|(name, _)| name.clone()).or_else(real).unwrap_or(wish.device);
+        let mut disk = Waiting::open(seen, || None).map_err(|e| e.to_string())?;
+        let superblock =
+            FileSystem::find(&mut disk).map_err(|e| format!("there is no GFS2 to mount: {e}"))?.superblock;
+        drop(disk);
+        let protocol = wish.lockproto.get_or_insert_with(|| text(&superblock.lock_protocol)).clone();
+        let table = wish.locktable.get_or_insert_with(|| text(&superblock.lock_table)).clone();
+        let lockspace = match &*protocol {
+            "lock_nolock" => None,
+            "lock_dlm" => Some(lockspace(around, &table)?),
+            other => {
+                return Err(format!(
+                    "there is no lock protocol {other:?}; there are lock_dlm and lock_nolock"
+                ));
+            }
+        };
+        let names: Vec<String> =
+            [wish.device.clone()].into_iter().chain(lockspace.as_ref().map(|_| table)).collect();
+        self.reserve(&names)?;
+        let device = match known {
+            Some((_, device)) if device.features().read_only && !wish.spectator => {
+                Err("the device is read-only on this node, as a replica in the secondary role is; `-o spectator` writes nothing".into())
+            }
+            Some((_, device)) => Ok((device, None)),
+            None => device::open(&wish.device, if lockspace.is_some() { Others::Nodes } else { Others::None }, wish.spectator),
+        };
+        let mounted = device.and_then(|device| Mounted::start(wish, device, lockspace));
+        let mut all = lock(&self.all);
+        all.retain(|one| !matches!(one.state().phase, Phase::Over(_)));
+        all.extend(mounted.iter().cloned());
+        drop(all);
+        lock(&self.coming).retain(|name| !names.contains(name));
+        mounted
+    }
+
+    /// A device is mounted once, and so is a lock table.
+    fn reserve(&self, names: &[String]) -> Result<(), String> {
+        let is_in_the_way = |one: &Arc<Mounted>| {
+            let table = one.wish.locktable.as_ref().filter(|_| one.lockspace.is_some());
+            names.contains(&one.wish.device) || table.is_some_and(|table| names.contains(table))
+        };
+        for one in self.all().iter().filter(|one| is_in_the_way(one)) {
+            // The kernel has ended the connection before umount returns; the mount's thread may not have seen that yet.
+            if one.await_end(Duration::from_millis(200)).is_none() && one.state().phase == Phase::Unmounting {
+                one.await_end(UNMOUNTING);
+            }
+        }
+        let (mut coming, all) = (lock(&self.coming), self.all());
+        match all.iter().find(|one| is_in_the_way(one)).map(|one| &one.wish) {
+            Some(other) if names.contains(&other.device) => Err(format!(
+                "it is mounted at {} already; `mount --bind` shows it in another place, too",
+                other.path
+            )),
+            Some(other) => {
+                Err(format!("{} has the same lock table, and is mounted at {}", other.device, other.path))
+            }
+            None if names.iter().any(|name| coming.contains(name)) => {
+                Err("it is being mounted already".into())
+            }
+            None if all.len() >= MOUNTS_MAX => {
+                Err(format!("this node has {MOUNTS_MAX} file systems mounted already"))
+            }
+            None => {
+                coming.extend_from_slice(names);
+                Ok(())
+            }
+        }
+    }
+
+    fn serve(
+        &self,
+        around: &dyn Surroundings,
+        mounted: &Arc<Mounted>,
+        tell: &mut dyn FnMut(Step),
+    ) -> Result<(), String> {
+        let mut beat = || tell(Step::Waits(mounted.look(gfs2_node::Node::waits_for).ok().flatten()));
+        mounted.run(&mut beat, async |node| node.mount().await)?;
+        let handed = Receiver::bind(&around.folder(), self.count.fetch_add(1, Ordering::Relaxed)).and_then(
+            |receiver| {
+                tell(Step::Ready(receiver.path.clone()));
+                let (fuse, number) = receiver.receive(HANDOVER)?;
+                mounted.serve(fuse, number)
+            },
+        );
+        handed.map_err(|e| format!("the kernel's connection did not come: {e}"))?;
+        tracing::info!("GFS2: {} is mounted at {}", mounted.wish.device, mounted.wish.path);
+        Ok(())
+    }
+
+    /// Does what a command wants of a mount. `tell` hears how far that is.
+    pub fn order(&self, ordered: Ordered, tell: &mut dyn FnMut(u64)) -> Result<Value, String> {
+        // The kernel gives the number of a mount that has ended to the next one.
+        let mounted = lock(&self.all).iter().rfind(|one| one.state().number == Some(ordered.number)).cloned();
+        let gone = "the node daemon does not know this mount: it was restarted since; unmount it, and mount it again";
+        crate::orders::carry_out(mounted.as_ref().ok_or(gone)?, ordered.order, tell)
+    }
+
+    /// Closes all of them, within about `limit`.
+    pub fn close(&self, limit: Duration) {
+        let (all, began) = (self.all(), Instant::now());
+        all.iter().for_each(Mounted::close);
+        for one in all.iter().filter(|one| one.await_end(limit.saturating_sub(began.elapsed())).is_none()) {
+            tracing::error!("GFS2: {} is not closed in time; its journal will be replayed", one.wish.device);
+            // Its glocks may not go before its last write has ended.
+            let _ = one.look(|node| node.withdraw("the node daemon ends"));
+        }
+    }
+}

@@ -1,0 +1,159 @@
+//! What commands want of a mount.
+
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use gfs2_node::{Error, FileId, GlockView, Mode, Node, Refused};
+use gfs2_ondisk::dirents;
+use serde_json::{Value, json};
+
+use crate::api::{self, Order};
+use crate::mounted::{Mounted, Phase, quotas};
+
+/// Glocks that are listed.
+const GLOCKS_MAX: usize = 50_000;
+/// How long the way along a path may take before it is told where it waits.
+const WALK: Duration = Duration::from_secs(1);
+/// How long after an unmount the kernel's connection ends, unless the file system is mounted elsewhere, too.
+const ENDS: Duration = Duration::from_millis(500);
+
+fn owner(owner: api::Owner) -> gfs2_ondisk::Owner {
+    match owner {
+        api::Owner::User(id) => gfs2_ondisk::Owner::User(id),
+        api::Owner::Group(id) => gfs2_ondisk::Owner::Group(id),
+    }
+}
+
+fn told(owner: gfs2_ondisk::Owner) -> api::Owner {
+    match owner {
+        gfs2_ondisk::Owner::User(id) => api::Owner::User(id),
+        gfs2_ondisk::Owner::Group(id) => api::Owner::Group(id),
+    }
+}
+
+fn quota((owner, quota): (gfs2_ondisk::Owner, gfs2_ondisk::Quota)) -> api::Quota {
+    api::Quota { owner: told(owner), limit: quota.limit, warn: quota.warn, value: quota.value }
+}
+
+fn glock(view: &GlockView) -> api::Glock {
+    let name = |mode: Mode| if mode == Mode::Shared { "SH" } else { "EX" }.to_owned();
+    api::Glock {
+        name: view.glock.to_string(),
+        state: view.held.map_or_else(|| "UN".into(), |(mode, _)| name(mode)),
+        seconds: view.asked.or(view.held).map_or(0.0, |(_, since)| since.as_secs_f64()),
+        target: view.asked.map(|(mode, _)| name(mode)),
+        demote: view.wanted.map(name),
+        waiters: view.waiters,
+        moves: view.moves,
+    }
+}
+
+/// Follows names from the root on, without the glock of the last one; `at` says how far it is.
+async fn walk(node: &Node, names: Vec<String>, at: Arc<Mutex<(usize, FileId)>>) -> Result<(), Error> {
+    let mut file = node.root();
+    for (place, name) in names.iter().enumerate() {
+        let near = node.list(file, u64::from(dirents::hash(name.as_bytes())) << 16, 1, false).await?;
+        let (named, _) =
+            near.iter().find(|(named, _)| named.name == name.as_bytes()).ok_or(Refused::NotFound)?;
+        file = FileId::of(named.inum);
+        *at.lock().unwrap_or_else(PoisonError::into_inner) = (place + 1, file);
+    }
+    Ok(())
+}
+
+fn why(mounted: &Mounted, names: Vec<String>) -> Result<api::Why, String> {
+    let at = Arc::new(Mutex::new((0, mounted.look(Node::root)?)));
+    let (theirs, way) = (Arc::clone(&at), names.clone());
+    if let Ok(Err(e)) = mounted.begin(async move |node| walk(node, way, theirs).await).recv_timeout(WALK) {
+        return Err(e.to_string());
+    }
+    let (count, file) = *at.lock().unwrap_or_else(PoisonError::into_inner);
+    let (own, waits_for) =
+        mounted.look(move |node| (node.glocks(|view| view.glock == file.glock()), node.waits_for()))?;
+    let unknown =
+        || api::Glock { name: file.glock().to_string(), state: "UN".into(), ..api::Glock::default() };
+    let cluster = mounted.lockspace.as_ref().map(|(locks, space)| locks.why(space, &file.glock().name()));
+    Ok(api::Why {
+        path: format!("/{}", names[..count].join("/")),
+        glock: own.first().map_or_else(unknown, glock),
+        cluster: cluster.transpose().map_err(|e| e.to_string())?,
+        waits_for,
+    })
+}
+
+fn grow(mounted: &Mounted, tell: &mut dyn FnMut(u64)) -> Result<(u64, u64), String> {
+    let device = mounted.device().ok_or("it is not mounted any more")?;
+    let size = device.refresh().map_err(|e| e.to_string())?.size_bytes;
+    let bytes = mounted.look(|node| node.system(|system| system.geometry.bytes()))?;
+    let done = Arc::new(AtomicU64::new(0));
+    let theirs = Arc::clone(&done);
+    let mut beat = || tell(done.load(Ordering::Relaxed) * bytes);
+    mounted.run(&mut beat, async move |node| {
+        node.grow(size / bytes, |end| theirs.store(end, Ordering::Relaxed)).await
+    })
+}
+
+fn await_end(mounted: &Mounted, beat: &mut dyn FnMut()) -> Result<(), String> {
+    loop {
+        match mounted.await_end(ENDS) {
+            Some(ended) => return ended,
+            // It is mounted in another place or namespace, too.
+            None if mounted.state().phase == Phase::Mounted => {
+                return mounted.run(beat, async |node| node.commit().await);
+            }
+            None => beat(),
+        }
+    }
+}
+
+pub fn carry_out(mounted: &Mounted, order: Order, tell: &mut dyn FnMut(u64)) -> Result<Value, String> {
+    if order == Order::Grow {
+        return grow(mounted, tell).map(|ends| json!(ends));
+    }
+    let beat = &mut || tell(0);
+    match order {
+        Order::Await => await_end(mounted, beat).map(|()| Value::Null),
+        Order::Why(names) => why(mounted, names).map(|why| json!(why)),
+        order => mounted.run(beat, async move |node| on_node(node, order).await),
+    }
+}
+
+async fn on_node(node: &Node, order: Order) -> Result<Value, Error> {
+    match order {
+        Order::Freeze => node.freeze().await?,
+        Order::Thaw => return Ok(json!(node.thaw())),
+        Order::Withdraw => {
+            // What cannot be written any more is lost either way.
+            let _ = node.commit().await;
+            node.withdraw("withdrawing from cluster at user's request");
+            node.left().await;
+        }
+        Order::Sync => {
+            node.commit().await?;
+            if !node.status().is_frozen {
+                node.fold_sums().await?;
+                node.commit().await?;
+            }
+        }
+        Order::Totals => return node.statfs().await.map(|all| json!([all.total, all.free, all.dinodes])),
+        Order::AddJournal(mib) => return node.add_journal(mib << 20).await.map(|jid| json!(jid)),
+        Order::Journals => return node.journals().await.map(|bytes| json!(bytes)),
+        Order::Quotas => return Ok(json!(node.quotas().await?.into_iter().map(quota).collect::<Vec<_>>())),
+        Order::Quota(of) => return Ok(json!(quota((owner(of), node.quota(owner(of)).await?)))),
+        Order::SetQuota(of, numbers) => node.set_quota(owner(of), numbers).await?,
+        Order::Usage => {
+            return Ok(json!(
+                node.usage().await?.into_iter().map(|(of, has)| (told(of), has)).collect::<Vec<_>>()
+            ));
+        }
+        Order::SetQuotas(given) => node.set_quotas(quotas(given)),
+        Order::Glocks => {
+            let mut all = node.glocks(|view| view.held.is_some() || view.asked.is_some());
+            all.sort_by_key(|view| view.asked.is_none() && view.wanted.is_none());
+            return Ok(json!(all.iter().take(GLOCKS_MAX).map(glock).collect::<Vec<_>>()));
+        }
+        Order::Grow | Order::Await | Order::Why(_) => return Err(Refused::Invalid.into()),
+    }
+    Ok(Value::Null)
+}

@@ -1,0 +1,144 @@
+//! The GFS2 file systems that are mounted on this node (gfs2_fs).
+
+use std::fmt;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use block::BlockDevice;
+use control::Failure;
+use gfs2_fs::{Mounts, Surroundings, api};
+use prometheus_client::encoding::DescriptorEncoder;
+use serde_json::Value;
+
+use super::context::{Context, names_of};
+use super::membership::Membership;
+use super::metrics::{counter, gauge};
+use super::part::Part;
+use super::question::{Question, answer, done};
+use super::status::{Problems, Status};
+use super::{attachments, locks};
+
+/// The part.
+pub struct FileSystems;
+
+struct Around<'a>(&'a Arc<Context>);
+
+impl Surroundings for Around<'_> {
+    /// A device that is attached is used itself, not through the kernel.
+    fn device(&self, name: &str) -> Option<(String, Arc<dyn BlockDevice>)> {
+        let (registry, real) = (&self.0.registry, std::fs::canonicalize(name).ok());
+        let attached = attachments::attached(self.0).map(|attached| attached.list()).unwrap_or_default();
+        let by_path = attached.into_iter().find(|one| Some(&one.path) == real.as_ref()).map(|one| one.name);
+        let name = by_path.unwrap_or_else(|| attachments::registered(self.0, name.to_owned()));
+        Some((names_of(registry, &name).into_iter().next()?, registry.get(&name)?))
+    }
+
+    fn locks(&self) -> Result<(Arc<ha_locks::Locks>, String), String> {
+        let locks = locks::manager(self.0).map_err(|e| e.message)?;
+        let life = self.0.state::<Membership>().for_session().ok().flatten();
+        Ok((locks, life.ok_or("this node has just left its cluster")?.cluster))
+    }
+
+    fn folder(&self) -> PathBuf {
+        self.0.root.join("/run/plinth/gfs2")
+    }
+}
+
+fn line(mount: &api::Mount) -> String {
+    let jid = mount.jid.map(|jid| format!(", journal {jid}")).unwrap_or_default();
+    format!("{} at {}, {}{jid}", mount.options.device, mount.options.path, mount.state)
+}
+
+impl Part for FileSystems {
+    fn name(&self) -> &'static str {
+        "gfs2"
+    }
+
+    fn start(&self, _: &Arc<Context>) -> anyhow::Result<()> {
+        Ok(())
+    }
+
+    fn is_running(&self, context: &Context) -> bool {
+        !context.state::<Mounts>().list().is_empty()
+    }
+
+    fn operations(&self) -> &'static [&'static str] {
+        &[api::MOUNT, api::LIST, api::ORDER]
+    }
+
+    fn views(&self) -> &'static [&'static str] {
+        &[api::LIST]
+    }
+
+    fn answer(&self, context: &Arc<Context>, question: &mut Question<'_>) -> Result<Value, Failure> {
+        let (mounts, refused) = (context.state::<Mounts>(), |why: String| Failure::new("gfs2", why));
+        match question.op {
+            api::MOUNT => {
+                let wish = question.body()?;
+                mounts.mount(&Around(context), wish, &mut |step| question.tell(step)).map_err(refused)?;
+                Ok(done())
+            }
+            api::LIST => answer(mounts.list()),
+            api::ORDER => mounts.order(question.body()?, &mut |bytes| question.tell(bytes)).map_err(refused),
+            _ => Err(question.unknown()),
+        }
+    }
+
+    fn status(&self, context: &Context, status: &mut Status, problems: &mut Problems) {
+        for mount in context.state::<Mounts>().list() {
+            status.more.entry("File systems".into()).or_default().push(line(&mount));
+            let path = &mount.options.path;
+            problems.lost.extend(mount.why.map(|why| format!("the GFS2 at {path} is withdrawn: {why}")));
+            problems
+                .missing
+                .extend(mount.waits_for.map(|what| format!("the GFS2 at {path} waits for {what}")));
+        }
+    }
+
+    fn metrics_prefix(&self) -> &'static str {
+        "plinth_gfs2"
+    }
+
+    fn metrics(&self, context: &Context, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {
+        type Of = fn(&api::Mount) -> u64;
+        let gauges: [(&str, &str, Of); 7] = [
+            ("withdrawn", "Whether the mount is withdrawn", |m| m.why.is_some().into()),
+            ("frozen", "Whether this node has frozen it", |m| (m.state == "frozen").into()),
+            ("waiting", "Whether new glocks wait for a fence, a replay, a thaw or quorum", |m| {
+                m.waits_for.is_some().into()
+            }),
+            ("glocks", "Glocks that the node has an entry for", |m| m.glocks as u64),
+            ("cached_blocks", "Blocks of metadata in memory", |m| m.cached_blocks as u64),
+            ("journal_used_blocks", "Blocks of the node's journal that are in use", |m| {
+                m.journal_blocks.0 as u64
+            }),
+            ("open_files", "Files that are open", |m| m.open_files),
+        ];
+        let counters: [(&str, &str, Of); 7] = [
+            ("requests", "Requests of the kernel", |m| m.counts.requests),
+            ("blocks_read", "Blocks of metadata that were not in memory", |m| m.counts.blocks_read),
+            ("commits", "Transactions", |m| m.counts.commits),
+            ("lock_requests", "Questions to the lock manager", |m| m.counts.lock_requests),
+            ("lock_waits", "Times that a request waited for a glock", |m| m.counts.lock_waits),
+            ("lock_moves", "Glocks that were given up", |m| m.counts.lock_moves),
+            ("replays", "Journals that were replayed", |m| m.counts.replays),
+        ];
+        let mounts = context.state::<Mounts>().list();
+        let rows =
+            |of: Of| mounts.iter().map(move |mount| (vec![("path", mount.options.path.clone())], of(mount)));
+        for (name, help, of) in gauges.into_iter().filter(|_| !mounts.is_empty()) {
+            gauge(&mut encoder, name, help, rows(of).map(|(labels, value)| (labels, value as i64)))?;
+        }
+        let mut counters = counters.into_iter().filter(|_| !mounts.is_empty());
+        counters.try_for_each(|(name, help, of)| counter(&mut encoder, name, help, rows(of)))
+    }
+
+    fn ending(&self) -> String {
+        "the file systems".into()
+    }
+
+    fn stop(&self, context: &Context, limit: Duration) {
+        context.state::<Mounts>().close(limit);
+    }
+}
