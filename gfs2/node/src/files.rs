@@ -106,14 +106,14 @@ impl Node {
     /// Opens a file; with `maps` so that it can be mapped and written to. It stays, whoever removes it, until [`Node::release`].
     pub async fn open(&self, file: FileId, maps: bool) -> Result<Dinode, Error> {
         let opened = self.look(|view| {
-            let has_pages = self.known(file, |known| known.has_pages) == Some(true);
+            let has_pages = self.known(file, |known| known.has_pages || !known.held.is_empty()) == Some(true);
             if maps && has_pages && view.file_system().right(file.glock()) != Some(Mode::Exclusive) {
                 return Err(Stop::Lock(vec![(file.glock(), Mode::Exclusive)]));
             }
             let inode = self.inode(view, file)?;
             // Its name was lent to the kernel before another node removed it: the kernel looks again.
             let is_late = inode.links == 0
-                && self.known(file, |known| known.is_orphan || known.opens > 0) != Some(true);
+                && self.known(file, |known| known.may_reopen || known.opens > 0) != Some(true);
             if is_late { Err(Refused::Stale.into()) } else { Ok(inode) }
         });
         opened.await.inspect(|_| self.opened(file, maps))
@@ -220,7 +220,7 @@ impl Node {
             if grows || moves || puts.is_empty() {
                 self.reshaped();
             }
-            self.put(puts, &mut data, moves).await?;
+            self.put(puts, &mut data, moves || grows).await?;
             if lost_bits.get() {
                 self.host.forget_attributes(file);
             }
