@@ -2,6 +2,8 @@
 //!
 //! Who waits, waits with a new lock: the lock manager serves conversions before new locks, so two nodes that handed a glock back and forth by
 //! conversions would keep a third one out for ever. A glock that is given up stays as an NL lock until then, which keeps its value.
+//!
+//! Only who shares a glock and wants it alone waits with a conversion, so as to keep what it has cached; that ends as soon as it is in anybody's way.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -43,10 +45,16 @@ pub struct Locks {
     open: Map<u64, (Ask, Then)>,
     /// Locks with something under way, and what is to follow.
     busy: Map<LockId, VecDeque<Ask>>,
+    /// Locks that want more than they have, and whether they have been in somebody's way since.
+    upgrades: Map<LockId, bool>,
     token: u64,
     again: Vec<Ask>,
     again_at: Mono,
     asks: Vec<Ask>,
+}
+
+fn is_kept(glock: Glock) -> bool {
+    matches!(glock, Glock::Inode(_) | Glock::Group(_) | Glock::Freeze)
 }
 
 fn lock_of(ask: &Ask) -> Option<LockId> {
@@ -85,6 +93,8 @@ impl Locks {
                 };
                 let (then, mode) = (Then::Granted(glock, wanted), mode(Some(wanted)));
                 if let Some(&(lock, true)) = self.locks.get(&glock) {
+                    let flags = if is_kept(glock) { Flags::VALBLK } else { flags };
+                    self.upgrades.insert(lock, false);
                     self.begin(then, |token| Ask::Convert { lock, mode, flags, token, value: None });
                 } else {
                     let name = Name::new(glock.name().as_bytes())?;
@@ -110,6 +120,11 @@ impl Locks {
         match heard {
             Heard::Waits { .. } => None,
             Heard::Done(Completion { status: Status::Lost, .. }) | Heard::Lost => Some(Told::Lost),
+            Heard::Done(done @ Completion { status: Status::Deadlock | Status::Cancelled, lock, .. })
+                if self.upgrades.contains_key(&lock) =>
+            {
+                self.end(&Completion { status: Status::Again, ..done })
+            }
             Heard::Refused { token, why: Refusal::NoQuorum | Refusal::Full }
             | Heard::Done(Completion {
                 token,
@@ -129,6 +144,12 @@ impl Locks {
             Heard::Done(done) => self.end(&done),
             Heard::Blocks { lock, mode, .. } => {
                 let glock = *self.glocks.get(&lock)?;
+                if let Some(is_in_the_way) = self.upgrades.get_mut(&lock).filter(|_| mode == ha_dlm::Mode::Ex)
+                {
+                    *is_in_the_way = true;
+                    // Where a wish before it is under way, this has no effect.
+                    self.asks.push(Ask::Cancel { lock });
+                }
                 let wanted = if mode == ha_dlm::Mode::Pr { Mode::Shared } else { Mode::Exclusive };
                 (self.locks.get(&glock) == Some(&(lock, true))).then_some(Told::Wanted(glock, wanted))
             }
@@ -145,6 +166,9 @@ impl Locks {
                 Some(next) => self.asks.push(next),
                 None => _ = self.busy.remove(&lock),
             }
+        }
+        if matches!(then, Then::Granted(..)) {
+            self.upgrades.remove(&done.lock);
         }
         match then {
             Then::Granted(glock, _) if done.status == Status::Again => Some(Told::Busy(glock)),
@@ -166,6 +190,16 @@ impl Locks {
     pub fn take(&mut self, now: Mono) -> Vec<Ask> {
         if self.deadline() <= now {
             self.asks.append(&mut self.again);
+        }
+        for ask in &mut self.asks {
+            match ask {
+                Ask::Convert { lock, mode: ha_dlm::Mode::Ex, flags, .. }
+                    if self.upgrades.get(lock) == Some(&true) =>
+                {
+                    *flags = *flags | Flags::NOQUEUE;
+                }
+                _ => {}
+            }
         }
         std::mem::take(&mut self.asks)
     }
@@ -221,6 +255,20 @@ mod tests {
         assert!(locks.take(NOW).is_empty(), "the old one is still busy");
         assert_eq!(end(&mut locks, lower, 1, Status::Granted), None);
         assert!(matches!(only(&mut locks, NOW), Ask::Unlock { lock: LockId(1), .. }));
+    }
+
+    #[test]
+    fn who_wants_more_waits_until_it_is_in_the_way() {
+        let mut locks = Locks::default();
+        locks.wish(Wish::Get(GLOCK, Mode::Shared));
+        let first = only(&mut locks, NOW);
+        end(&mut locks, first, 1, Status::Granted);
+        locks.wish(Wish::Try(GLOCK, Mode::Exclusive));
+        let more = only(&mut locks, NOW);
+        assert!(matches!(more, Ask::Convert { flags: Flags::VALBLK, .. }));
+        locks.hear(NOW, Heard::Blocks { lock: LockId(1), token: 0, mode: ha_dlm::Mode::Ex });
+        assert!(matches!(only(&mut locks, NOW), Ask::Cancel { lock: LockId(1) }));
+        assert_eq!(end(&mut locks, more, 1, Status::Cancelled), Some(Told::Busy(GLOCK)));
     }
 
     #[test]

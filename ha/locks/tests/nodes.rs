@@ -64,7 +64,9 @@ impl User {
                         value: Some([7; 32]),
                     });
                 }
-                drop(tell.send(heard.clone()));
+                if !matches!(heard, Heard::Feared(_) | Heard::Harmless(_)) {
+                    drop(tell.send(heard.clone()));
+                }
             }
         };
         User(locks.open("fs", 0, hear).unwrap(), told)
