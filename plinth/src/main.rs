@@ -126,6 +126,7 @@ static COMMANDS: &[Command] = &[
     tool("mkfs.gfs2", "makes a GFS2 file system", gfs2_ctl::mkfs),
     tool("tunegfs2", "shows and changes the superblock of a GFS2", gfs2_ctl::tunegfs2),
     tool("mount.gfs2", "mounts a GFS2, for mount -t gfs2", gfs2_ctl::online::mount),
+    tool("mount.fuse.gfs2", "the same for mount -t fuse.gfs2, and for a remount", gfs2_ctl::online::mount),
     tool(
         "umount.fuse.gfs2",
         "unmounts it and waits until it is closed, for umount",

@@ -63,9 +63,8 @@ impl Around for Surroundings {
 
     fn users(&self, name: &str) -> Vec<String> {
         let Some(context) = self.0.upgrade() else { return Vec::new() };
-        let mut users = context.state::<target::Running>().users(&names_of(&context.registry, name));
+        let mut users = super::users::of(&context, name);
         users.extend(replicas::on(&context, name));
-        users.extend(context.state::<gfs2_fs::Mounts>().users(&names_of(&context.registry, name)));
         if let Some(attached) = attachments::attached(&context) {
             let attachments = attached.list().into_iter().filter(|one| one.name == name);
             let used = attachments.filter_map(|one| {

@@ -16,6 +16,7 @@ mod bare;
 mod cases;
 mod cluster;
 mod cpu;
+mod gfs2;
 mod initiator;
 mod load;
 mod replica;
@@ -79,6 +80,8 @@ enum Part {
     Cluster(cluster::Wishes),
     /// What a change of a volume group costs beside lvm2, what volumes cost their users, and locks. Needs root.
     Volumes(volumes::Wishes),
+    /// GFS2 beside fuse2fs, FUSE's floor and ext4; two nodes; a journal's replay. Needs root.
+    Gfs2(gfs2::Wishes),
     /// The bare ring server alone.
     #[command(hide = true)]
     Bare {
@@ -137,6 +140,9 @@ fn main() -> Result<()> {
     }
     if let Some(Part::Volumes(wishes)) = &arguments.command {
         return volumes::run(wishes, dir.path(), Duration::from_secs(arguments.seconds), arguments.rounds);
+    }
+    if let Some(Part::Gfs2(wishes)) = &arguments.command {
+        return gfs2::run(wishes, dir.path(), Duration::from_secs(arguments.seconds));
     }
     if let Some(Part::Replica { only }) = &arguments.command {
         interop::packages::require(&[("fio", "fio"), ("qemu-system-common", "qemu-storage-daemon")])?;

@@ -163,8 +163,7 @@ pub fn registered(context: &Context, name: String) -> String {
 
 /// The registry, with who uses what of it.
 fn devices(context: &Context, attached: &Attached) -> Vec<DeviceView> {
-    let (registry, target) = (&context.registry, context.state::<target::Running>());
-    let list = attached.list();
+    let (registry, list) = (&context.registry, attached.list());
     let view = |name: String| {
         let names = names_of(registry, &name);
         // An alias is shown with its device.
@@ -182,7 +181,7 @@ fn devices(context: &Context, attached: &Attached) -> Vec<DeviceView> {
             discard: features.discard,
             links: path.as_ref().map(|path| attached.links(path)).unwrap_or_default(),
             attached: path,
-            users: [target.users(&names), context.state::<gfs2_fs::Mounts>().users(&names)].concat(),
+            users: super::users::of(context, &name),
             aliases: aliases.to_vec(),
             name,
         })

@@ -41,6 +41,7 @@ pub struct Sessions {
     attached: Arc<Attached>,
     /// Its units may stand on disks of these sessions.
     target: Arc<target::Running>,
+    mounts: Arc<gfs2_fs::Mounts>,
     /// As whom they log in.
     membership: Arc<Membership>,
     /// What becomes of the disks of a session; by what makes a session another one.
@@ -106,6 +107,7 @@ impl Sessions {
             registry: Arc::clone(&context.registry),
             attached,
             target: context.state(),
+            mounts: context.state(),
             membership,
             policies: Mutex::default(),
             stopping: AtomicBool::new(false),
@@ -276,7 +278,8 @@ impl Sessions {
 
     fn refuse_used(&self, disks: &[DiskView]) -> Result<(), Error> {
         for device in disks.iter().map(|d| &d.device) {
-            let unit = self.target.users(&names_of(&self.registry, device)).into_iter().next();
+            let names = names_of(&self.registry, device);
+            let unit = self.target.users(&names).into_iter().chain(self.mounts.users(&names)).next();
             let by = self.attached.in_use(device).or_else(|| unit.map(|u| format!("is used by {u}")));
             if let Some(by) = by {
                 return Err(Error { kind: ErrorKind::Busy, message: format!("{device} {by}") });

@@ -24,6 +24,7 @@ use service::program::Program;
 use super::context::{Context, lock, names_of};
 use super::part::{Configuration, Part};
 use super::question::{Question, answer};
+use super::users;
 use super::status::{Problems, Status};
 use super::{attachments, target};
 use cluster::Watch;
@@ -116,7 +117,7 @@ fn held_open(context: &Context, replicator: &Replicator, request: &Request) -> O
     let holder = |minor: &u32| {
         let name = format!("/dev/drbd{minor}");
         let unit =
-            context.state::<target::Running>().users(&names_of(&context.registry, &name)).into_iter().next();
+            users::of(context, &name).into_iter().next();
         let attached = attachments::attached(context).and_then(|attached| attached.in_use(&name));
         let by = attached.or_else(|| unit.map(|unit| format!("is used by {unit}")))?;
         Some((*minor, format!("{name} {by}")))
@@ -265,8 +266,7 @@ fn drop_version(context: &Context, id: u32) -> Result<Value, Failure> {
                 format!("{name} is attached; `plinth detach {name}` comes first"),
             ));
         }
-        let users = context.state::<target::Running>().users(&names_of(&context.registry, name));
-        if let Some(unit) = users.into_iter().next() {
+        if let Some(unit) = users::of(context, name).into_iter().next() {
             return Err(Failure::new(Failure::BUSY, format!("{name} is used by {unit}")));
         }
     }

@@ -1,0 +1,153 @@
+//! GFS2 beside fuse2fs, a FUSE file system that only passes one file through, and the kernel's ext4: all on files in the same folder.
+
+mod loads;
+mod subjects;
+mod through;
+
+use std::path::Path;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result};
+
+use subjects::{Bench, Kind, Subject};
+
+/// What to measure.
+#[derive(Clone, Debug, clap::Args)]
+pub struct Wishes {
+    /// Only these: alone, two, recovery
+    only: Vec<String>,
+    /// Files of the tree
+    #[arg(long, default_value_t = 100_000)]
+    files: usize,
+    /// MiB of the large file
+    #[arg(long, default_value_t = 512)]
+    file_mib: u64,
+}
+
+/// The tables: what it prints for docs/performance.md.
+pub fn run(wishes: &Wishes, dir: &Path, time: Duration) -> Result<()> {
+    interop::packages::require(&[
+        ("fuse2fs", "fuse2fs"),
+        ("e2fsprogs", "mkfs.ext4"),
+        ("psmisc", "fuser"),
+        ("iproute2", "ip"),
+        ("nftables", "nft"),
+    ])?;
+    let wants = |name: &str| wishes.only.is_empty() || wishes.only.iter().any(|only| only == name);
+    let bench = Bench::start(dir)?;
+    if wants("alone") {
+        alone(&bench, wishes, time)?;
+    }
+    if wants("two") {
+        two(&bench, wishes, time)?;
+    }
+    if wants("recovery") {
+        recovery(bench, wishes)?;
+    }
+    Ok(())
+}
+
+const ROWS: [&str; 10] = [
+    "create, a second",
+    "stat, a second",
+    "readdir + stat after a new mount, a second",
+    "unlink, a second",
+    "1 MiB writes and an fsync, MB/s",
+    "1 MiB reads, MB/s",
+    "4 KiB random writes, a second",
+    "4 KiB random reads past the cache, a second",
+    "append + fsync, a second",
+    "create + write + fsync, a second",
+];
+
+fn column(subject: &mut Subject<'_>, wishes: &Wishes, time: Duration) -> Result<[Option<f64>; 10]> {
+    let (at, files, mib) = (subject.at(0).to_owned(), wishes.files, wishes.file_mib);
+    let has_names = subject.kind != Kind::Through;
+    let mut all = [None; 10];
+    if has_names {
+        all[0] = Some(loads::create(&at.join("tree"), files)?);
+        all[1] = Some(loads::stat(&at.join("tree"), files)?);
+        subject.mount_again()?;
+        all[2] = Some(loads::walk(&at.join("tree"))?);
+        all[3] = Some(loads::unlink(&at.join("tree"), files)?);
+    }
+    let large = at.join(through::NAME);
+    all[4] = Some(loads::write(&large, mib)?);
+    all[5] = Some(loads::read(&large)?);
+    all[6] = Some(loads::random(&large, true, time)?);
+    all[7] = Some(loads::random(&large, false, time)?);
+    if has_names {
+        all[8] = Some(loads::append(&at.join("log"), true, time)?);
+        all[9] = Some(loads::small(&at.join("small"), true, time)?);
+    }
+    Ok(all)
+}
+
+fn alone(bench: &Bench, wishes: &Wishes, time: Duration) -> Result<()> {
+    let kinds = [Kind::Ext4, Kind::Through, Kind::Fuse2fs, Kind::Nolock, Kind::Cluster(1)];
+    let measure = |kind| column(&mut bench.subject(kind)?, wishes, time).with_context(|| format!("{kind:?}"));
+    let columns = kinds.into_iter().map(measure).collect::<Result<Vec<_>>>()?;
+    println!(
+        "| | ext4 on a loop device | FUSE, passed through | fuse2fs | lock_nolock | lock_dlm, alone |\n|---|---:|---:|---:|---:|---:|"
+    );
+    for (row, name) in ROWS.iter().enumerate() {
+        let cells = columns
+            .iter()
+            .map(|column| column[row].map_or_else(|| " |".into(), |value| format!(" {value:.0} |")));
+        println!("| {name} |{}", cells.collect::<String>());
+    }
+    Ok(())
+}
+
+/// The sum of what both do at the same time.
+fn both(work: impl Fn(usize) -> Result<f64> + Sync) -> Result<f64> {
+    std::thread::scope(|scope| {
+        let other = scope.spawn(|| work(1));
+        Ok(work(0)? + other.join().ok().context("a load panicked")??)
+    })
+}
+
+fn two(bench: &Bench, wishes: &Wishes, time: Duration) -> Result<()> {
+    let mut subject = bench.subject(Kind::Cluster(2))?;
+    let at = [0, 1].map(|node| subject.at(node).to_owned());
+    let tree = |node: usize| at[node].join("tree");
+    let row = |name: &str, value: f64| println!("| {name} | {value:.0} |");
+    println!("\n| two nodes | a second |\n|---|---:|");
+    loads::create(&tree(0), wishes.files)?;
+    row("readdir + stat on one node of what the other one has just made", loads::walk(&tree(1))?);
+    row("the same again, alone", loads::walk(&tree(1))?);
+    row("the same on both, each", both(|node| loads::walk(&tree(node)))? / 2.0);
+    subject.mount_again()?;
+    let is_over = AtomicBool::new(false);
+    let cold = std::thread::scope(|scope| {
+        let writer = scope.spawn(|| loads::stir(&tree(0), wishes.files, &is_over));
+        let walked = loads::walk(&tree(1));
+        is_over.store(true, Ordering::Relaxed);
+        anyhow::Ok((walked?, writer.join().ok().context("a load panicked")??))
+    })?;
+    row("the same after a new mount, while the other one writes all over that tree", cold.0);
+    row("its writes meanwhile", cold.1);
+    row("create + write, one node", loads::small(&at[0].join("alone"), false, time)?);
+    row(
+        "the same on both, each in a folder of its own, together",
+        both(|node| loads::small(&at[node].join(format!("own{node}")), false, time))?,
+    );
+    row("appends to one file, one node", loads::append(&at[0].join("one"), false, time)?);
+    let (before, began) = (subject.moves()?, Instant::now());
+    row("the same on both, together", both(|node| loads::append(&at[node].join("one"), false, time))?);
+    row("glocks that move meanwhile", (subject.moves()? - before) as f64 / began.elapsed().as_secs_f64());
+    row("fcntl locks and unlocks of one range, one node", loads::lock(&at[0].join("one"), time)?);
+    row("the same on both, together", both(|node| loads::lock(&at[node].join("one"), time))?);
+    Ok(())
+}
+
+fn recovery(mut bench: Bench, wishes: &Wishes) -> Result<()> {
+    let (line, mounted) =
+        bench.crash(|at| loads::create(&at.join("tree"), wishes.files.min(15_000)).map(drop))?;
+    println!(
+        "\nAfter a kill -9 with a journal of 128 MiB: {line}; the whole mount takes {} ms.",
+        mounted.as_millis()
+    );
+    Ok(())
+}

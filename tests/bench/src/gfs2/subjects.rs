@@ -1,0 +1,189 @@
+//! The file systems that are compared, each made anew and mounted.
+
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result};
+use interop::command::{Run, until};
+use interop::node::Node;
+use interop::star::{Host, Star};
+use interop::target::{self, Programs, sparse_file};
+use reactor::Home;
+
+use super::through;
+
+const IMAGE_BYTES: u64 = 8 << 30;
+const PATIENCE: Duration = Duration::from_secs(60);
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Kind {
+    Ext4,
+    Through,
+    Fuse2fs,
+    Nolock,
+    /// Mounted on so many nodes.
+    Cluster(usize),
+}
+
+/// A cluster of two nodes, and a node on its own.
+pub struct Bench {
+    programs: Programs,
+    nodes: Vec<Node>,
+    alone: Node,
+    dir: PathBuf,
+    _star: Star,
+}
+
+pub struct Subject<'a> {
+    bench: &'a Bench,
+    pub kind: Kind,
+    image: PathBuf,
+    places: Vec<PathBuf>,
+    home: Option<Home>,
+}
+
+impl Bench {
+    pub fn start(dir: &Path) -> Result<Bench> {
+        let (programs, star) = (Programs::locate(target::Kind::Ours, dir)?, Star::make(2)?);
+        let (addresses, first) = ([1, 2].map(|id| Host(id).address().to_string()), dir.join("1/root"));
+        let init = Run::new(programs.dir.join("plinth")).args(["cluster", "init", "bench"]).args(&addresses);
+        init.env("PLINTH_ROOT", &first).success()?;
+        let mut nodes = Vec::new();
+        for (id, address) in (1..).zip(&addresses) {
+            let etc = dir.join(format!("{id}/root/etc/cluster"));
+            std::fs::create_dir_all(&etc)?;
+            for file in ["cluster.conf", "key"].into_iter().filter(|_| id > 1) {
+                std::fs::copy(first.join("etc/cluster").join(file), etc.join(file))?;
+            }
+            std::fs::write(etc.join("nodename"), address)?;
+            nodes.push(Node::start(&programs, &dir.join(id.to_string()), Some(&star.namespace(Host(id))))?);
+        }
+        for node in &nodes {
+            until(PATIENCE, "the cluster is quorate", || {
+                Ok(node.plinth(&["cluster", "status"])?.output()?.ok().then_some(()))
+            })?;
+        }
+        let alone = Node::start(&programs, &dir.join("alone"), None)?;
+        Ok(Bench { programs, nodes, alone, dir: dir.to_owned(), _star: star })
+    }
+
+    /// One of our commands, where this program sees its mounts.
+    fn ours(&self, node: &Node, name: &str) -> Run {
+        Run::new(self.programs.dir.join(name)).env("PLINTH_ROOT", node.root())
+    }
+
+    pub fn subject(&self, kind: Kind) -> Result<Subject<'_>> {
+        let (image, count) =
+            (self.dir.join("image"), if let Kind::Cluster(count) = kind { count } else { 1 });
+        sparse_file(&image, IMAGE_BYTES)?;
+        let mkfs = self.ours(&self.alone, "mkfs.gfs2").args(["-O", "-q", "-J128"]);
+        match kind {
+            Kind::Through => None,
+            Kind::Ext4 | Kind::Fuse2fs => {
+                Some(Run::new("mkfs.ext4").args(["-q", "-E", "lazy_itable_init=0,lazy_journal_init=0"]))
+            }
+            Kind::Nolock => Some(mkfs.args(["-p", "lock_nolock"])),
+            Kind::Cluster(_) => Some(mkfs.args(["-j2", "-t", "bench:fs"])),
+        }
+        .map(|mkfs| mkfs.arg(&image).success())
+        .transpose()?;
+        let places: Vec<PathBuf> = (0..count).map(|node| self.dir.join(format!("mount{node}"))).collect();
+        places.iter().try_for_each(std::fs::create_dir_all)?;
+        let mut subject = Subject { bench: self, kind, image, places, home: None };
+        subject.mount()?;
+        Ok(subject)
+    }
+
+    /// Kills the daemon of a mount after `load`; what the next one's log says of the replay, and how long its mount takes.
+    pub fn crash(&mut self, load: impl FnOnce(&Path) -> Result<()>) -> Result<(String, Duration)> {
+        let mut subject = self.subject(Kind::Nolock)?;
+        load(subject.at(0))?;
+        std::fs::File::open(subject.at(0))?.sync_all()?;
+        let (at, image) = (std::mem::take(&mut subject.places).remove(0), std::mem::take(&mut subject.image));
+        drop(subject);
+        self.alone.kill()?;
+        Run::new("umount").args(["-i", "-l"]).arg(&at).success()?;
+        self.alone.launch()?;
+        let mut subject = Subject { bench: self, kind: Kind::Nolock, image, places: vec![at], home: None };
+        let began = Instant::now();
+        subject.mount()?;
+        let (time, log) = (began.elapsed(), std::fs::read_to_string(self.alone.log())?);
+        let lines =
+            log.lines().filter(|line| line.contains("eplayed")).filter_map(|line| line.rsplit(": ").next());
+        Ok((lines.collect::<Vec<_>>().join(", "), time))
+    }
+}
+
+impl Subject<'_> {
+    pub fn at(&self, node: usize) -> &Path {
+        &self.places[node]
+    }
+
+    fn node(&self, number: usize) -> &Node {
+        if self.kind == Kind::Nolock { &self.bench.alone } else { &self.bench.nodes[number] }
+    }
+
+    fn mount(&mut self) -> Result<()> {
+        for (number, at) in self.places.iter().enumerate() {
+            let run = match self.kind {
+                Kind::Through => {
+                    self.home = Some(through::mount(&self.image, at)?);
+                    continue;
+                }
+                Kind::Ext4 => Run::new("mount").args(["-o", "loop"]),
+                Kind::Fuse2fs => Run::new("fuse2fs"),
+                _ => self.bench.ours(self.node(number), "mount.gfs2"),
+            };
+            run.arg(&self.image).arg(at).success()?;
+        }
+        Ok(())
+    }
+
+    fn unmount(&mut self) -> Result<()> {
+        for (number, at) in self.places.iter().enumerate() {
+            let is_ours = matches!(self.kind, Kind::Nolock | Kind::Cluster(_));
+            if is_ours { self.bench.ours(self.node(number), "umount.fuse.gfs2") } else { Run::new("umount") }
+                .arg(at)
+                .success()?;
+        }
+        self.home.take().iter().for_each(Home::stop);
+        if self.kind == Kind::Fuse2fs {
+            // It goes on writing after the unmount.
+            let is_over = || Ok((!Run::new("fuser").arg("-s").arg(&self.image).output()?.ok()).then_some(()));
+            until(PATIENCE, "fuse2fs has ended", is_over)?;
+        }
+        Ok(())
+    }
+
+    /// Nothing of it is in memory then, but the file below it.
+    pub fn mount_again(&mut self) -> Result<()> {
+        self.unmount()?;
+        self.mount()
+    }
+
+    /// Glocks that all nodes have given up.
+    pub fn moves(&self) -> Result<u64> {
+        let of = |number| {
+            let text = self
+                .bench
+                .ours(self.node(number), "plinth")
+                .args(["gfs2", "status", "--json"])
+                .success()?
+                .stdout;
+            serde_json::from_str::<serde_json::Value>(&text)?[0]["counts"]["lock_moves"]
+                .as_u64()
+                .context("no lock_moves")
+        };
+        (0..self.places.len()).map(of).sum()
+    }
+}
+
+impl Drop for Subject<'_> {
+    fn drop(&mut self) {
+        if let Err(e) = self.unmount() {
+            eprintln!("{e:#}");
+        }
+        // The folder goes anyway.
+        let _ = std::fs::remove_file(&self.image);
+    }
+}
