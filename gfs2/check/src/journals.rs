@@ -1,8 +1,8 @@
 //! Journals: whole, clean, and in order.
 
 use gfs2_journal::{Journal, Trouble};
-use gfs2_ondisk::Kind;
 use gfs2_ondisk::log::{self, LogHeader};
+use gfs2_ondisk::{Disk, Fault, Geometry, Kind};
 
 use crate::walk::Walk;
 
@@ -27,41 +27,58 @@ impl Walk<'_> {
     fn journal(&mut self, jid: usize, addr: u64) -> Result<(), Trouble> {
         let journal = Journal::open(self.files.disk, self.files.geometry, addr);
         let Some(journal) = self.heed(journal)? else { return Ok(()) };
-        let head = journal.head(self.files.disk, self.files.geometry);
-        let Some(head) = self.heed(head)? else { return Ok(()) };
-        let mut headers = Vec::new();
-        let mut wrong = Vec::new();
-        journal.scan(self.files.disk, self.files.geometry, |blkno, block| {
-            // Whatever else there is may be half overwritten: it counts no more.
-            if Kind::of(block) != Some(Kind::LogHeader) {
-                return;
-            }
-            let (header, at) = (LogHeader::read(block), journal.blocks[blkno as usize]);
-            let faults = header.check(at, block, blkno, journal.len()).list();
-            // A transaction that was cut off leaves half a header, and half of something else.
-            let is_torn = faults.iter().all(|fault| fault.field == "lh_crc")
-                && block.iter().skip(SECTOR).any(|byte| *byte != 0);
-            match faults.is_empty() {
-                true => headers.push((blkno, header.sequence)),
-                false if is_torn => {}
-                false => wrong.extend(faults),
-            }
-        })?;
-        self.report.add(wrong);
-        // From behind the head once around: from the oldest header to the newest.
-        headers.sort_by_key(|(blkno, _)| (*blkno + journal.len() - head.blkno - 1) % journal.len());
-        for pair in headers.windows(2).filter(|pair| pair[0].1 >= pair[1].1) {
-            let right = format!("has to be above {}, that of the header before it", pair[0].1);
-            self.fault(journal.blocks[pair[1].0 as usize], "lh_sequence", pair[1].1, right);
-        }
+        let judged = judge_journal(self.files.disk, self.files.geometry, &journal, jid);
+        let Some((head, faults)) = self.heed(judged)? else { return Ok(()) };
+        self.report.add(faults);
         if head.flags & log::CLEAN == 0 {
-            let at = journal.blocks[head.blkno as usize];
-            let right = format!(
-                "has to have 1: journal {jid} has transactions that are not in their places; replay it"
-            );
-            self.fault(at, "lh_flags", head.flags.into(), right);
             self.report.dirty.push(jid);
         }
         Ok(())
     }
+}
+
+/// The newest header of journal `jid`, and what is wrong with its headers; that there is something to replay is among it.
+pub fn judge_journal(
+    disk: &mut dyn Disk,
+    geometry: Geometry,
+    journal: &Journal,
+    jid: usize,
+) -> Result<(LogHeader, Vec<Fault>), Trouble> {
+    let head = journal.head(disk, geometry)?;
+    let mut headers = Vec::new();
+    let mut wrong = Vec::new();
+    journal.scan(disk, geometry, |blkno, block| {
+        // Whatever else there is may be half overwritten: it counts no more.
+        if Kind::of(block) != Some(Kind::LogHeader) {
+            return;
+        }
+        let (header, at) = (LogHeader::read(block), journal.blocks[blkno as usize]);
+        let faults = header.check(at, block, blkno, journal.len()).list();
+        // A transaction that was cut off leaves half a header, and half of something else.
+        let is_torn = faults.iter().all(|fault| fault.field == "lh_crc")
+            && block.iter().skip(SECTOR).any(|byte| *byte != 0);
+        match faults.is_empty() {
+            true => headers.push((blkno, header.sequence)),
+            false if is_torn => {}
+            false => wrong.extend(faults),
+        }
+    })?;
+    // From behind the head once around: from the oldest header to the newest.
+    headers.sort_by_key(|(blkno, _)| (*blkno + journal.len() - head.blkno - 1) % journal.len());
+    for pair in headers.windows(2).filter(|pair| pair[0].1 >= pair[1].1) {
+        let right = format!("has to be above {}, that of the header before it", pair[0].1);
+        wrong.push(Fault {
+            block: journal.blocks[pair[1].0 as usize],
+            field: "lh_sequence",
+            found: pair[1].1,
+            right,
+        });
+    }
+    if head.flags & log::CLEAN == 0 {
+        let at = journal.blocks[head.blkno as usize];
+        let right =
+            format!("has to have 1: journal {jid} has transactions that are not in their places; replay it");
+        wrong.push(Fault { block: at, field: "lh_flags", found: head.flags.into(), right });
+    }
+    Ok((head, wrong))
 }

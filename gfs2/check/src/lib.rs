@@ -26,6 +26,8 @@ use std::collections::BTreeMap;
 use gfs2_journal::Trouble;
 use gfs2_ondisk::{Disk, Fault, Owner};
 
+pub use journals::judge_journal;
+
 /// Faults that are kept; of more, only the number is.
 pub const FAULTS_MAX: usize = 1000;
 

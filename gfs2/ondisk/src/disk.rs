@@ -48,6 +48,16 @@ impl<D: Disk> Overlay<D> {
     pub fn new(below: D) -> Self {
         Overlay { below, pages: BTreeMap::new() }
     }
+
+    /// The disk without what was written here.
+    pub fn below(&mut self) -> &mut D {
+        &mut self.below
+    }
+
+    /// Bytes that it keeps in memory.
+    pub fn held_bytes(&self) -> u64 {
+        (self.pages.len() * PAGE) as u64
+    }
 }
 
 impl<D: Disk> Disk for Overlay<D> {
