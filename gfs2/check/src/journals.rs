@@ -55,11 +55,13 @@ pub fn judge_journal(
         let (header, at) = (LogHeader::read(block), journal.blocks[blkno as usize]);
         let faults = header.check(at, block, blkno, journal.len()).list();
         // A transaction that was cut off leaves half a header, and half of something else.
-        let is_torn = faults.iter().all(|fault| fault.field == "lh_crc")
-            && block.iter().skip(SECTOR).any(|byte| *byte != 0);
+        let is_torn = || {
+            faults.iter().all(|fault| fault.field == "lh_crc")
+                && block.iter().skip(SECTOR).any(|byte| *byte != 0)
+        };
         match faults.is_empty() {
             true => headers.push((blkno, header.sequence)),
-            false if is_torn => {}
+            false if is_torn() => {}
             false => wrong.extend(faults),
         }
     })?;

@@ -106,7 +106,7 @@ fn exercise<D: Disk>(mount: &mut Mount<D>) -> Result<(), Failure> {
     mount.sync()
 }
 
-/// Changes words of a file system that is right as `input` says; checks what that is, or mounts and uses it.
+/// Changes words of a file system that is right as `input` says; checks or repairs what that is, or mounts and uses it.
 ///
 /// # Panics
 /// Something was taken for granted that a disk may say otherwise.
@@ -121,9 +121,11 @@ pub fn fuzz(input: &[u8]) {
         let at = block * BLOCK as u64 + u64::from(place) % (BLOCK as u64 - 4);
         disk.write(at, &patch[4..]).expect("memory can be written");
     }
-    // One of both, by the place of the first change: each takes its time.
-    if input.first().is_some_and(|byte| byte & 1 == 1) {
+    // One of three, by the place of the first change: each takes its time.
+    if input.first().is_some_and(|byte| byte & 3 == 1) {
         drop(gfs2_check::check(&mut disk));
+    } else if input.first().is_some_and(|byte| byte & 3 == 3) {
+        drop(crate::mend(&mut disk, input.get(1).is_some_and(|byte| byte & 0x80 != 0)));
     } else if let Ok((mut mount, _)) = Mount::open(disk, options(), Time(10, 10)) {
         drop(exercise(&mut mount));
         drop(mount.close());

@@ -11,7 +11,7 @@ pub const BLOCKS: Target = Target {
 
 pub const MOUNT: Target = Target {
     name: "gfs2-mount",
-    about: "damaged GFS2 file systems, checked, or mounted and used",
+    about: "damaged GFS2 file systems, checked, repaired, or mounted and used",
     input_bytes_max: 128,
     run: gfs2_kit::fuzz,
 };

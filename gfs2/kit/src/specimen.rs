@@ -1,0 +1,240 @@
+//! File systems that are right, with all that is known of them: what damage is done to, and what a repair is held against.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+use std::sync::OnceLock;
+
+use anyhow::{Context, Result, anyhow, ensure};
+use block::{IoError, IoErrorKind, SparseBytes};
+use gfs2_core::{Mount, Options, Quotas, Time, quota};
+use gfs2_journal::System;
+use gfs2_make::{Options as Wishes, Plan};
+use gfs2_ondisk::{Dinode, Disk, HEADER_BYTES, Kind, Leaf, Overlay, Owner, attributes};
+use gfs2_repair::{Answer, Failure, Finding, Judge, Outcome, Pass};
+
+use crate::{Damage, FileDisk, Line, fill, tree};
+
+const SIZE: u64 = 200 << 20;
+
+/// A block of a user's inode.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Owned {
+    pub at: u64,
+    /// None for content.
+    pub kind: Option<Kind>,
+    pub inode: u64,
+    /// The byte of the disk that points to it.
+    pub pointer: u64,
+}
+
+/// See the module. Nobody writes to it.
+pub struct Specimen {
+    bytes: SparseBytes,
+    pub(crate) system: System,
+    pub(crate) lines: Vec<Line>,
+    pub(crate) owned: Vec<Owned>,
+}
+
+impl Disk for &Specimen {
+    fn size_bytes(&self) -> u64 {
+        SIZE
+    }
+
+    fn read(&mut self, at: u64, bytes: &mut [u8]) -> Result<(), IoError> {
+        if at.saturating_add(bytes.len() as u64) > SIZE {
+            return Err(IoError::at(IoErrorKind::OutOfRange, at));
+        }
+        self.bytes.read(at, bytes);
+        Ok(())
+    }
+
+    fn write(&mut self, at: u64, _: &[u8]) -> Result<(), IoError> {
+        Err(IoError::at(IoErrorKind::ReadOnly, at))
+    }
+
+    fn flush(&mut self) -> Result<(), IoError> {
+        Ok(())
+    }
+}
+
+/// Says yes to everything.
+struct Willing(Vec<Finding>);
+
+impl Judge for Willing {
+    fn ask(&mut self, finding: &Finding) -> Answer {
+        self.tell(finding);
+        Answer::Yes
+    }
+
+    fn tell(&mut self, finding: &Finding) {
+        self.0.push(finding.clone());
+    }
+
+    fn progress(&mut self, _: Pass, _: u64, _: u64) {}
+}
+
+/// `fsck.gfs2 -y`, or `-n`: how it ended, and what it found.
+pub fn mend(disk: &mut dyn Disk, is_dry: bool) -> Result<(Outcome, Vec<Finding>), Failure> {
+    let mut judge = Willing(Vec::new());
+    let options = gfs2_repair::Options { is_dry, now: (99, 0), uuid: [9; 16] };
+    Ok((gfs2_repair::repair(disk, options, &mut judge)?, judge.0))
+}
+
+fn lines(disk: impl Disk) -> Result<Vec<Line>> {
+    let (mut mount, _) = Mount::open(Overlay::new(disk), Options::default(), Time(10, 10))?;
+    Ok(tree(&mut mount)?)
+}
+
+/// What has to stay of an inode. How a directory keeps its names is its own affair.
+fn essence(line: &Line) -> String {
+    let mut line = line.clone();
+    line.path.clear();
+    if line.inode.is_directory() {
+        (line.inode.size, line.inode.links, line.blocks) = (0, 0, 0);
+    }
+    line.to_string()
+}
+
+impl Specimen {
+    /// One of two: with blocks of 1 KiB and one journal, or of 4 KiB and two.
+    ///
+    /// # Panics
+    /// It cannot be made.
+    pub fn get(is_small: bool) -> &'static Specimen {
+        static BOTH: [OnceLock<Specimen>; 2] = [OnceLock::new(), OnceLock::new()];
+        BOTH[usize::from(is_small)].get_or_init(|| Specimen::make(is_small).expect("a specimen can be made"))
+    }
+
+    fn make(is_small: bool) -> Result<Specimen> {
+        let (block_bytes, journals, names) = if is_small { (1024, 1, 700) } else { (4096, 2, 300) };
+        let mut disk = (SIZE, SparseBytes::default());
+        let wishes =
+            Wishes { block_bytes, journals, journal_mib: Some(8), group_mib: Some(32), ..Wishes::default() };
+        Plan::new(SIZE, wishes)?.write(&mut disk, &mut |_| ())?;
+        let (mut mount, _) =
+            Mount::open(disk, Options { quotas: Quotas::Account, ..Options::default() }, Time(9, 9))?;
+        fill(&mut mount, b"all", names)?;
+        let root = mount.file_system().system().superblock.root.addr;
+        let new = |mode| gfs2_core::names::New { mode, ..Default::default() };
+        // Directories of the root go to other groups.
+        for top in 0..4 {
+            let name = format!("top-{top}").into_bytes();
+            let at = mount
+                .change(&[], |change| gfs2_core::names::create(change, root, &name, &new(0o40_755)))?
+                .inum
+                .addr;
+            for number in 0..if top == 0 { 120 } else { 3 } {
+                let name = format!("file-{number:030}").into_bytes();
+                let file = mount
+                    .change(&[], |change| gfs2_core::names::create(change, at, &name, &new(0o100_644)))?;
+                mount.write(file.inum.addr, 0, &name.repeat(if number < 3 { 300 } else { 1 }))?;
+            }
+        }
+        mount.change(&[], |change| quota::set(change, Owner::User(1000), 5000, 4000))?;
+        let mut disk = mount.close()?;
+        let (system, lines) = (System::find(&mut disk)?, lines(&mut disk)?);
+        let mut specimen = Specimen { bytes: disk.1, system, lines, owned: Vec::new() };
+        let inodes: BTreeMap<u64, Dinode> =
+            specimen.lines.iter().map(|line| (line.inode.inum.addr, line.inode)).collect();
+        inodes.values().for_each(|inode| specimen.list(inode));
+        Ok(specimen)
+    }
+
+    pub(crate) fn block(&self, at: u64) -> Vec<u8> {
+        let mut block = vec![0; self.system.geometry.block_bytes];
+        self.bytes.read(at * self.system.geometry.bytes(), &mut block);
+        block
+    }
+
+    /// The pointers of a block from byte `start` on, each with its byte of the disk.
+    pub(crate) fn pointers(&self, at: u64, start: usize) -> Vec<(u64, u64)> {
+        let block = self.block(at);
+        let all = block[start..].as_chunks::<8>().0.iter().map(|to| u64::from_be_bytes(*to));
+        (at * self.system.geometry.bytes() + start as u64..)
+            .step_by(8)
+            .zip(all)
+            .filter(|(_, to)| *to != 0)
+            .collect()
+    }
+
+    fn list(&mut self, dinode: &Dinode) {
+        let (inode, bytes) = (dinode.inum.addr, self.system.geometry.bytes());
+        let is_hashed = dinode.has(gfs2_ondisk::Flags::EXHASH);
+        let mut todo: Vec<_> = match dinode.height > 0 || is_hashed {
+            true => self
+                .pointers(inode, Dinode::BYTES)
+                .into_iter()
+                .map(|pointer| (pointer, dinode.height == 1 && !is_hashed))
+                .collect(),
+            false => Vec::new(),
+        };
+        todo.extend((dinode.attributes != 0).then_some(((inode * bytes + 168, dinode.attributes), false)));
+        while let Some(((pointer, at), is_content)) = todo.pop() {
+            let block = self.block(at);
+            let kind = Kind::of(&block).filter(|_| !is_content);
+            if self.owned.last().is_some_and(|last| last.at == at) {
+                continue;
+            }
+            self.owned.push(Owned { at, kind, inode, pointer });
+            match kind {
+                Some(Kind::Indirect | Kind::Table) => {
+                    todo.extend(self.pointers(at, HEADER_BYTES).into_iter().map(|to| (to, false)))
+                }
+                Some(Kind::Leaf) if Leaf::read(&block).next != 0 => {
+                    todo.push(((at * bytes + 32, Leaf::read(&block).next), false))
+                }
+                Some(Kind::Attributes) => {
+                    let entries = attributes::entries(at, &block, self.system.superblock.format).flatten();
+                    todo.extend(
+                        entries
+                            .flat_map(|entry| entry.blocks().collect::<Vec<_>>())
+                            .map(|to| ((0, to), false)),
+                    );
+                }
+                _ => {}
+            }
+        }
+    }
+
+    /// Writes `disk`, which is as large as a specimen, to a file with holes.
+    pub fn export(disk: &mut dyn Disk, path: &Path) -> Result<()> {
+        let mut file = FileDisk::create(path, SIZE)?;
+        let (mut piece, zeroes) = (vec![0; 64 << 10], vec![0; 64 << 10]);
+        for at in (0..SIZE).step_by(piece.len()) {
+            disk.read(at, &mut piece)?;
+            if piece != zeroes {
+                file.write(at, &piece)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Whether `disk`, which was this with `damage` and was repaired, is right and has all that the damage did not touch.
+    pub fn judge(&self, disk: &mut dyn Disk, damage: &Damage) -> Result<()> {
+        let (again, findings) = mend(disk, true)?;
+        ensure!(again.left == 0, "a second pass finds {findings:#?}");
+        let after = lines(disk)?;
+        let by_path: BTreeMap<&str, &Line> = after.iter().map(|line| (line.path.as_str(), line)).collect();
+        let by_inode: BTreeMap<u64, &Line> = after.iter().map(|line| (line.inode.inum.addr, line)).collect();
+        let moved = self.lines.iter().filter(|line| damage.renamed.contains(&line.inode.inum.addr));
+        let moved: Vec<String> = moved
+            .map(|line| if line.path == "." { String::new() } else { format!("{}/", line.path) })
+            .collect();
+        for line in self.lines.iter().filter(|line| !damage.touched.contains(&line.inode.inum.addr)) {
+            let may_move = moved.iter().any(|top| format!("{}/", line.path).starts_with(top));
+            let found =
+                if may_move { by_inode.get(&line.inode.inum.addr) } else { by_path.get(line.path.as_str()) };
+            let mut found = (*found.with_context(|| format!("{} is gone", line.path))?).clone();
+            // A file's other name may have been in what is lost.
+            if !damage.renamed.is_empty() && found.inode.links < line.inode.links {
+                found.inode.links = line.inode.links;
+            }
+            ensure!(essence(&found) == essence(line), "{line}\nbecame\n{found}");
+        }
+        let is_lossless = damage.touched.is_empty() && damage.renamed.is_empty();
+        match after.len() == self.lines.len() || !is_lossless {
+            true => Ok(()),
+            false => Err(anyhow!("{} names became {}", self.lines.len(), after.len())),
+        }
+    }
+}

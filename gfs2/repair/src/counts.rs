@@ -1,0 +1,107 @@
+//! Counts that follow from everything else: links, the next inode numbers, the totals.
+
+use std::collections::HashMap;
+
+use gfs2_ondisk::{Dinode, InumRange, StatfsChange, Type};
+
+use crate::inode::NUMBER_MAX;
+use crate::run::{Done, Run, differences, fault, pointers};
+use crate::system::Own;
+
+impl Run<'_> {
+    fn small(&mut self, at: u64) -> Done<Vec<u8>> {
+        Ok(self.store.block(at)?.split_off(Dinode::BYTES))
+    }
+
+    pub fn mend_links(&mut self) -> Done {
+        let mut below: HashMap<u64, u32> = HashMap::new();
+        for known in self.inodes.values().filter(|known| known.kind == Type::Directory && known.names > 0) {
+            *below.entry(known.parent.0).or_default() += 1;
+        }
+        let mut after = 0;
+        while let Some((at, known)) = self.next_inode(after) {
+            after = at;
+            // One that is still lost keeps a link, or the next run would free it.
+            let links = if known.kind == Type::Directory {
+                2 + below.get(&at).unwrap_or(&0)
+            } else {
+                known.names.max(1)
+            };
+            if links != known.links
+                && self.offer(fault(at, "di_nlink", known.links, format!("has to be {links}")))?
+            {
+                self.change_dinode(at, |dinode, _| dinode.links = links)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Numbers that are still to be given out are above all that were, and no two nodes have the same ones.
+    pub fn mend_numbers(&mut self, own: &Own) -> Done {
+        let Some(inum) = own.inum else { return Ok(()) };
+        let numbered = self.inodes.values().filter(|known| known.formal != known.generation);
+        let mut used: Vec<u64> = numbered.map(|known| known.formal).collect();
+        used.sort_unstable();
+        let found = pointers(&self.small(inum)?).next().unwrap_or(0);
+        let least = used.last().unwrap_or(&0) + 1;
+        let next = if (least..=NUMBER_MAX).contains(&found) { found } else { least };
+        if next != found
+            && self.offer(fault(
+                inum,
+                "the next inode number",
+                found,
+                format!("has to be {least} or some more"),
+            ))?
+        {
+            self.change_dinode(inum, |_, content| content[..8].copy_from_slice(&next.to_be_bytes()))?;
+        }
+        let mut ranges = Vec::new();
+        for at in &own.inum_ranges {
+            ranges.push((InumRange::read(&self.small(*at)?), *at));
+        }
+        ranges.retain(|(range, _)| range.length > 0);
+        ranges.sort_by_key(|(range, _)| range.start);
+        let mut free = 0;
+        for (range, at) in ranges {
+            let end = range.start.saturating_add(range.length);
+            let is_used = used
+                .get(used.partition_point(|number| *number < range.start))
+                .is_some_and(|number| *number < end);
+            if range.start >= free && end <= next && !is_used {
+                free = end;
+            } else if self.offer(fault(
+                at,
+                "ir_length",
+                range.length,
+                "has to be 0: others have these numbers, or will get them",
+            ))? {
+                self.change_dinode(at, |_, content| InumRange::default().write(content))?;
+            }
+        }
+        Ok(())
+    }
+
+    pub fn mend_totals(&mut self, own: &Own) -> Done {
+        let Some(statfs) = own.statfs else { return Ok(()) };
+        let mut sums = StatfsChange::default();
+        for at in own.statfs_changes.iter().chain([&statfs]) {
+            sums = sums.plus(StatfsChange::read(&self.small(*at)?));
+        }
+        let totals = self.outcome.totals;
+        let (mut found, mut right) = ([0; StatfsChange::BYTES], [0; StatfsChange::BYTES]);
+        sums.write(&mut found);
+        totals.write(&mut right);
+        let Some(wrong) = differences(statfs, StatfsChange::FIELDS, &found, &right).into_iter().next() else {
+            return Ok(());
+        };
+        if !self.offer(wrong)? {
+            return Ok(());
+        }
+        for at in &own.statfs_changes {
+            if StatfsChange::read(&self.small(*at)?) != StatfsChange::default() {
+                self.change_dinode(*at, |_, content| StatfsChange::default().write(content))?;
+            }
+        }
+        self.change_dinode(statfs, |_, content| totals.write(content))
+    }
+}

@@ -1,0 +1,340 @@
+//! Reads a directory, however damaged: all names that can be made out, and what is wrong.
+
+use std::collections::{BTreeSet, HashSet};
+
+use gfs2_ondisk::dirents::{self, Dirent, NAME_BYTES_MAX};
+use gfs2_ondisk::{Dinode, Fault, Flags, HEADER_BYTES, HEIGHT_MAX, Inum, Kind, Leaf, Type};
+
+use crate::inode::Inode;
+use crate::run::{Done, Run, fault, pointers, resembles};
+
+/// Bits of a hash that a table looks at, at most.
+pub const DEPTH_MAX: u16 = 17;
+/// Faults of one directory that are told; one repair ends all of them.
+const FAULTS_MAX: usize = 20;
+
+#[derive(Clone, Debug)]
+pub struct Name {
+    pub name: Vec<u8>,
+    pub inum: Inum,
+    pub kind: u16,
+    /// The block that it is in; 0 for a new one.
+    pub home: u64,
+    /// No chain led to it: it may be one that was removed.
+    pub is_salvaged: bool,
+}
+
+pub struct Directory {
+    pub dinode: Dinode,
+    pub block: Vec<u8>,
+    pub names: Vec<Name>,
+    /// Those of its table and its leaves.
+    pub blocks: Vec<u64>,
+    /// Each leaf, the bits that its hashes begin with, and how many these are.
+    pub leaves: Vec<(u64, u32, u16)>,
+    pub faults: Vec<Fault>,
+    /// Blocks whose names are to be written again.
+    pub dirty: BTreeSet<u64>,
+    /// It has to be built anew.
+    pub is_broken: bool,
+}
+
+pub fn prefix(hash: u32, bits: u16) -> u32 {
+    hash.checked_shr(32 - u32::from(bits)).unwrap_or(0)
+}
+
+/// The name that the record at byte `at` has the hash of. With `tries_all` its length is not believed.
+fn hashed_name(block: &[u8], at: usize, tries_all: bool) -> Option<&[u8]> {
+    let dirent = Dirent::read(&block[at..]);
+    let rest = block.get(at + Dirent::BYTES..).filter(|_| dirent.inum.addr != 0)?;
+    let lengths =
+        std::iter::once(dirent.name_len.into()).chain(1..=if tries_all { NAME_BYTES_MAX } else { 0 });
+    let mut names = lengths
+        .filter(|length| (1..=NAME_BYTES_MAX).contains(length))
+        .filter_map(|length| rest.get(..length));
+    names.find(|name| dirents::hash(name) == dirent.hash)
+}
+
+/// Records from byte `from` on whose hashes fit their names; with `follows`, lengths of records that can be right are believed.
+fn salvage(block: &[u8], from: usize, doubted: Option<usize>, follows: bool) -> Vec<(usize, &[u8])> {
+    let (mut found, mut at) = (Vec::new(), from);
+    while at + Dirent::BYTES < block.len() {
+        let Some(name) = hashed_name(block, at, doubted == Some(at)) else {
+            at += 8;
+            continue;
+        };
+        found.push((at, name));
+        let (least, said) = (dirents::needed(name.len()), usize::from(Dirent::read(&block[at..]).record_len));
+        at += if follows && said.is_multiple_of(8) && (least..=block.len() - at).contains(&said) {
+            said
+        } else {
+            least
+        };
+    }
+    found
+}
+
+impl Directory {
+    pub fn at(&self) -> u64 {
+        self.dinode.inum.addr
+    }
+
+    pub fn find(&self, name: &[u8]) -> Option<Inum> {
+        self.names.iter().find(|found| found.name == name).map(|found| found.inum)
+    }
+
+    pub fn remove(&mut self, name: &[u8]) {
+        self.dirty.extend(self.names.iter().filter(|found| found.name == name).map(|found| found.home));
+        self.names.retain(|found| found.name != name);
+    }
+
+    pub fn add(&mut self, name: &[u8], inum: Inum, kind: Type) {
+        self.names.push(Name { name: name.to_vec(), inum, kind: kind as u16, home: 0, is_salvaged: false });
+    }
+
+    fn note(&mut self, home: u64, wrong: Fault) {
+        self.dirty.insert(home);
+        if self.faults.len() < FAULTS_MAX {
+            self.faults.push(wrong);
+        }
+    }
+
+    pub fn broken(&mut self, wrong: Fault) {
+        self.is_broken = true;
+        self.note(self.at(), wrong);
+    }
+
+    /// Takes the names of block `home` from byte `start` on, where `expected` are said to be; how many there are.
+    pub fn records(&mut self, home: u64, block: &[u8], start: usize, expected: usize) -> usize {
+        let (mut chained, mut next, mut doubted) = (Vec::new(), start, None);
+        for entry in dirents::entries(home, block, start) {
+            let entry = match entry {
+                Ok(entry) => entry,
+                Err(wrong) => {
+                    self.note(home, wrong);
+                    doubted = Some(next);
+                    break;
+                }
+            };
+            next = entry.at + usize::from(entry.dirent.record_len);
+            if !entry.is_used() {
+                continue;
+            }
+            let mut name = &entry.name[..entry.name.len().min(NAME_BYTES_MAX)];
+            let hash = dirents::hash(name);
+            if hash != entry.dirent.hash || name != entry.name {
+                self.note(
+                    home,
+                    fault(
+                        home,
+                        "de_hash",
+                        entry.dirent.hash,
+                        format!("has to be {hash} (record at byte {})", entry.at),
+                    ),
+                );
+                name = hashed_name(block, entry.at, true).unwrap_or(name);
+            }
+            chained.push((entry.at, name));
+        }
+        let mut more = Vec::new();
+        if doubted.is_some() || chained.len() < expected {
+            more = salvage(block, start, doubted, false);
+            more.retain(|(at, _)| chained.iter().all(|(other, _)| at != other));
+            if chained.len() + more.len() != expected {
+                more = doubted.map_or_else(Vec::new, |at| salvage(block, at, doubted, true));
+            } else if let Some((at, _)) = more.first().filter(|_| doubted.is_none()) {
+                self.note(
+                    home,
+                    fault(
+                        home,
+                        "the place of a name that no record leads to",
+                        *at as u64,
+                        "has to be in the chain",
+                    ),
+                );
+            }
+        }
+        let count = chained.len() + more.len();
+        let all = chained
+            .into_iter()
+            .map(|found| (found, false))
+            .chain(more.into_iter().map(|found| (found, true)));
+        for ((at, name), is_salvaged) in all {
+            let dirent = Dirent::read(&block[at..]);
+            let plain: Vec<u8> =
+                name.iter().map(|byte| if [b'/', 0].contains(byte) { b'_' } else { *byte }).collect();
+            if plain != name {
+                self.note(
+                    home,
+                    fault(home, "a name", dirent.hash, "can have no / and no byte 0, and gets _ for them"),
+                );
+            }
+            self.names.push(Name { name: plain, inum: dirent.inum, kind: dirent.kind, home, is_salvaged });
+        }
+        count
+    }
+}
+
+impl Run<'_> {
+    /// The directory at `at`, if there is one, whether the survey has been there or not.
+    pub fn peek_directory(&mut self, at: u64) -> Done<Option<Directory>> {
+        let formal = if self.is_inside(at) { Dinode::read(&self.store.block(at)?).inum.formal } else { 0 };
+        let inode = self.inode_at(at, Some((formal, Type::Directory as u16)))?;
+        inode
+            .filter(|inode| inode.known.kind == Type::Directory)
+            .map(|inode| self.read_directory(inode))
+            .transpose()
+    }
+
+    pub fn read_directory(&mut self, Inode { dinode, block, .. }: Inode) -> Done<Directory> {
+        let at = dinode.inum.addr;
+        let (names, blocks, leaves, faults) = Default::default();
+        let mut directory = Directory {
+            dinode,
+            block,
+            names,
+            blocks,
+            leaves,
+            faults,
+            dirty: BTreeSet::new(),
+            is_broken: false,
+        };
+        if !dinode.has(Flags::EXHASH) {
+            let block = directory.block.clone();
+            directory.records(at, &block, Dinode::BYTES, dinode.entries as usize);
+            return Ok(directory);
+        }
+        let table = self.table(&mut directory)?;
+        let (mut visited, mut place) = (HashSet::new(), 0);
+        for run in table.chunk_by(|a, b| a == b) {
+            let (mut from, mut next) = (at, run[0]);
+            while next != 0 || from == at {
+                let Some(head) = self.leaf(&mut directory, from, next, (place, run.len()), &mut visited)?
+                else {
+                    break;
+                };
+                (from, next) = (next, head.next);
+            }
+            place += run.len();
+        }
+        if directory.is_broken {
+            for leaf in self.strays.get(&at).cloned().unwrap_or_default() {
+                self.stray(&mut directory, leaf)?;
+            }
+        }
+        Ok(directory)
+    }
+
+    /// Takes the names of a leaf that no table names.
+    pub fn stray(&mut self, directory: &mut Directory, leaf: u64) -> Done {
+        let block = self.store.block(leaf)?;
+        let before = directory.names.len();
+        directory.records(leaf, &block, Leaf::BYTES, Leaf::read(&block).entries.into());
+        directory.names[before..].iter_mut().for_each(|name| name.is_salvaged = true);
+        Ok(())
+    }
+
+    /// The pointers of a table; where it is not what its inode says, all that may be some.
+    fn table(&mut self, directory: &mut Directory) -> Done<Vec<u64>> {
+        let (at, dinode) = (directory.at(), directory.dinode);
+        for wrong in dinode.check_shape(at, &directory.block, self.geometry).list() {
+            if wrong.field.starts_with("di_") {
+                directory.broken(wrong);
+            }
+        }
+        let mut table: Vec<u64> = Vec::new();
+        if dinode.is_stuffed() || dinode.height > HEIGHT_MAX {
+            table.extend(pointers(&directory.block[Dinode::BYTES..]));
+        } else {
+            let walk = self.list(&dinode, &directory.block)?;
+            let each = self.geometry.headed_bytes();
+            let count = walk.content.len();
+            if walk.is_flawed || walk.unbroken() != count || count as u64 != dinode.size.div_ceil(each) {
+                let right = format!(
+                    "has to be {}, without holes and with pointers that are right",
+                    dinode.size.div_ceil(each)
+                );
+                directory.broken(fault(at, "the number of blocks of its table", count as u64, right));
+            }
+            directory.blocks.extend(walk.indirect);
+            for (_, part) in walk.content.into_iter().take((8u64 << DEPTH_MAX).div_ceil(each) as usize) {
+                let block = self.store.block(part)?;
+                Kind::Table
+                    .check(part, &block)
+                    .list()
+                    .into_iter()
+                    .take(1)
+                    .for_each(|wrong| directory.broken(wrong));
+                if resembles(Kind::Table, &block) {
+                    directory.blocks.push(part);
+                    table.extend(pointers(&block[HEADER_BYTES..]));
+                } else if Kind::Leaf.is(&block) {
+                    table.push(part);
+                }
+            }
+        }
+        if !directory.is_broken {
+            table.truncate(1 << dinode.depth);
+        }
+        Ok(table)
+    }
+
+    /// Takes the leaf at `at`, which block `from` names, and which stands for so many places of the table.
+    fn leaf(
+        &mut self,
+        directory: &mut Directory,
+        from: u64,
+        at: u64,
+        (place, count): (usize, usize),
+        visited: &mut HashSet<u64>,
+    ) -> Done<Option<Leaf>> {
+        let is_new = self.is_inside(at) && visited.insert(at);
+        let block = if is_new { self.store.block(at)? } else { self.store.empty() };
+        let head = Leaf::read(&block);
+        if !resembles(Kind::Leaf, &block) || self.is_foreign(&head, directory.at())? {
+            let field = if from == directory.at() { "a pointer to a leaf" } else { "lf_next" };
+            if !directory.is_broken {
+                directory.broken(fault(
+                    from,
+                    field,
+                    at,
+                    "has to name a leaf of this directory that has no other place in it",
+                ));
+            }
+            return Ok(None);
+        }
+        let depth = directory.dinode.depth.min(DEPTH_MAX);
+        let bits = head.depth.min(depth);
+        let wanted = 1 << (depth - bits);
+        if !directory.is_broken && (head.depth > depth || count != wanted || place % wanted != 0) {
+            directory.broken(fault(
+                at,
+                "lf_depth",
+                head.depth,
+                format!("has to fit its {count} places in the table, from {place} on"),
+            ));
+        }
+        head.check(at, &block, u16::MAX, u64::MAX)
+            .list()
+            .into_iter()
+            .for_each(|wrong| directory.note(at, wrong));
+        let (before, first) = (directory.names.len(), (place / wanted) as u32);
+        let here = directory.records(at, &block, Leaf::BYTES, head.entries.into());
+        if here != usize::from(head.entries) {
+            directory.note(at, fault(at, "lf_entries", head.entries, format!("has to be {here}")));
+        }
+        let mut hashes = directory.names[before..].iter().map(|name| dirents::hash(&name.name));
+        if let Some(hash) = hashes.find(|hash| prefix(*hash, bits) != first).filter(|_| !directory.is_broken)
+        {
+            directory.broken(fault(
+                at,
+                "the hash of a name",
+                hash,
+                format!("has to begin with the {bits} bits of its leaf, {first:#x}"),
+            ));
+        }
+        directory.blocks.push(at);
+        directory.leaves.push((at, first, bits));
+        Ok(Some(head))
+    }
+}

@@ -1,0 +1,300 @@
+//! Whether a block is an inode, what its fields have to say, and its repair.
+
+use gfs2_ondisk::group::State;
+use gfs2_ondisk::{Dinode, Flags, HEIGHT_MAX, Inum, Kind, Leaf, Owner, Type, dirents, height_for};
+
+use crate::Pass;
+use crate::run::{Done, Run, differences, fault, resembles};
+use crate::tree::{Mode, Walk};
+
+/// Numbers and generations that leave room for more.
+pub const NUMBER_MAX: u64 = 1 << 62;
+pub const DIRENT_FORMAT: u32 = 1200;
+pub const RINDEX_FORMAT: u32 = 1100;
+pub const QUOTA_FORMAT: u32 = 1500;
+
+/// What is known of an inode: as it has to be, but for `links`.
+#[derive(Clone, Copy, Debug)]
+pub struct Known {
+    pub formal: u64,
+    pub generation: u64,
+    pub kind: Type,
+    pub height: u16,
+    pub is_system: bool,
+    pub owner: (u32, u32),
+    pub blocks: u64,
+    /// Of these, those of attributes.
+    pub attribute_blocks: u32,
+    /// Names that it says it has.
+    pub links: u32,
+    /// Names of it that the survey found, and that are beyond doubt.
+    pub sure: u32,
+    /// Names that stay, without `.` and `..`.
+    pub names: u32,
+    /// Of a directory: the one that it is in, and the hash of its name there.
+    pub parent: (u64, u32),
+    /// Of a directory: what its `..` says.
+    pub dots: u64,
+}
+
+/// An inode that was read.
+pub struct Inode {
+    pub known: Known,
+    /// With its fields as they have to be.
+    pub dinode: Dinode,
+    /// As it is on the disk.
+    pub block: Vec<u8>,
+}
+
+fn names_itself(at: u64, block: &[u8]) -> bool {
+    let mut entries = dirents::entries(at, block, Dinode::BYTES).flatten();
+    entries.any(|entry| entry.name == b"." && entry.dirent.inum.addr == at)
+}
+
+/// What it is: a directory where most of it says so, else what its mode or its name says.
+fn kind_of(at: u64, raw: &Dinode, block: &[u8], named: Option<Type>) -> Type {
+    let (by_mode, by_count) = (raw.is_directory(), raw.entries != 0);
+    let is_directory =
+        if by_mode == by_count { by_mode } else { raw.has(Flags::EXHASH) || names_itself(at, block) };
+    let plain = |kind: &Type| *kind != Type::Directory;
+    if is_directory {
+        Type::Directory
+    } else {
+        raw.kind().filter(plain).or(named.filter(plain)).unwrap_or(Type::File)
+    }
+}
+
+impl Run<'_> {
+    /// Whether files can have this block; before the groups are known, whether the device has it.
+    pub fn is_inside(&mut self, at: u64) -> bool {
+        if self.map.parts.is_empty() { at > self.first() && at < self.blocks } else { self.map.holds(at) }
+    }
+
+    /// The living inode at `at`, if there is one. `named` is what a name says of it: its number and its type.
+    pub fn inode_at(&mut self, at: u64, named: Option<(u64, u16)>) -> Done<Option<Inode>> {
+        if !self.is_inside(at) {
+            return Ok(None);
+        }
+        let block = self.store.block(at)?;
+        let raw = Dinode::read(&block);
+        let is_marked =
+            self.map.found(at).is_none_or(|state| matches!(state, State::Dinode | State::Unlinked));
+        let is_named = named.is_some_and(|(formal, _)| formal == raw.inum.formal);
+        let signs = [Kind::Dinode.is(&block), raw.inum.addr == at];
+        let is_alive = match (is_marked, named) {
+            (true, _) => {
+                resembles(Kind::Dinode, &block) && signs.contains(&true) && (raw.links > 0 || is_named)
+            }
+            (false, _) => signs == [true; 2] && raw.links > 0 && (is_named || named.is_none()),
+        };
+        if !is_alive {
+            return Ok(None);
+        }
+        let named_kind =
+            named.and_then(|(_, kind)| Type::ALL.into_iter().find(|known| *known as u16 == kind));
+        let (formal, generation) = self.numbers(at, &raw, named.map_or(0, |(formal, _)| formal));
+        let mut known = Known {
+            formal,
+            generation,
+            kind: kind_of(at, &raw, &block, named_kind),
+            height: raw.height,
+            is_system: raw.has(Flags::SYSTEM),
+            owner: (raw.uid, raw.gid),
+            blocks: raw.blocks,
+            attribute_blocks: 0,
+            links: raw.links,
+            sure: 0,
+            names: 0,
+            parent: (0, 0),
+            dots: 0,
+        };
+        if known.kind != Type::Directory {
+            known.height = self.height(at, &raw, &block)?;
+        }
+        Ok(Some(Inode { dinode: self.normal(at, &raw, &block, &known), known, block }))
+    }
+
+    /// Its number and its generation.
+    fn numbers(&self, at: u64, raw: &Dinode, named: u64) -> (u64, u64) {
+        let is_possible = |number: &u64| (1..NUMBER_MAX).contains(number);
+        let formal = if named == raw.generation {
+            [named, raw.inum.formal, 1]
+        } else {
+            [raw.inum.formal, raw.generation, named]
+        };
+        let formal = formal.into_iter().find(is_possible).unwrap_or(1);
+        let given = self.map.part(at).and_then(|part| part.generation).unwrap_or(NUMBER_MAX).min(NUMBER_MAX);
+        (formal, if raw.generation == 0 || raw.generation < given { raw.generation } else { formal })
+    }
+
+    /// The height that fits its count of blocks, where the one that it has does not.
+    fn height(&mut self, at: u64, raw: &Dinode, block: &[u8]) -> Done<u16> {
+        let least = height_for(self.geometry, raw.size, self.geometry.bytes());
+        if raw.height == least || raw.height <= HEIGHT_MAX && raw.has(Flags::TRUNCATING) {
+            return Ok(raw.height);
+        }
+        for height in
+            [raw.height, least].into_iter().chain(0..=HEIGHT_MAX).filter(|height| *height <= HEIGHT_MAX)
+        {
+            let mut walk = Walk::new(Mode::Count);
+            self.content(&mut walk, at, height, &mut block.to_vec())?;
+            self.attributes(&mut walk, at, &mut { *raw })?;
+            if walk.blocks + 1 == raw.blocks && !walk.is_flawed {
+                return Ok(height);
+            }
+        }
+        Ok(if raw.height <= HEIGHT_MAX { raw.height } else { least })
+    }
+
+    /// All that can be set without a look at another block.
+    fn normal(&self, at: u64, raw: &Dinode, block: &[u8], known: &Known) -> Dinode {
+        let stuffed = self.geometry.stuffed_bytes();
+        let end = self.map.parts.last().map_or(self.blocks, |last| last.index.end());
+        let goal =
+            |goal: u64| if goal > self.first() && goal <= end && goal < self.blocks { goal } else { at };
+        let nanoseconds = |found: u32| if found < 1_000_000_000 { found } else { 0 };
+        let is_device = matches!(known.kind, Type::Character | Type::Block);
+        let mut dinode = Dinode {
+            inum: Inum { formal: known.formal, addr: at },
+            generation: known.generation,
+            mode: raw.mode & 0o7777 | (known.kind as u32) << 12,
+            flags: raw.flags & Flags::KNOWN & !if known.kind == Type::File { 0 } else { Flags::TRUNCATING },
+            major: if is_device { raw.major } else { 0 },
+            minor: if is_device { raw.minor } else { 0 },
+            goal_meta: goal(raw.goal_meta),
+            goal_data: goal(raw.goal_data),
+            atime_ns: nanoseconds(raw.atime_ns),
+            mtime_ns: nanoseconds(raw.mtime_ns),
+            ctime_ns: nanoseconds(raw.ctime_ns),
+            height: known.height,
+            ..*raw
+        };
+        if known.kind == Type::Directory {
+            let signs = [raw.has(Flags::EXHASH), raw.depth > 0, raw.size != stuffed];
+            if signs.iter().filter(|sign| **sign).count() < 2 || names_itself(at, block) {
+                let flags = dinode.flags & !Flags::EXHASH;
+                return Dinode {
+                    flags,
+                    size: stuffed,
+                    depth: 0,
+                    height: 0,
+                    payload_format: DIRENT_FORMAT,
+                    ..dinode
+                };
+            }
+            let payload_format = if raw.payload_format == DIRENT_FORMAT { DIRENT_FORMAT } else { 0 };
+            return Dinode { flags: dinode.flags | Flags::EXHASH, payload_format, ..dinode };
+        }
+        if !known.is_system || ![RINDEX_FORMAT, QUOTA_FORMAT].contains(&raw.payload_format) {
+            dinode.payload_format = 0;
+        }
+        if dinode.is_stuffed() && raw.size > stuffed {
+            dinode.size =
+                block[Dinode::BYTES..].iter().rposition(|byte| *byte != 0).map_or(0, |last| last as u64 + 1);
+        }
+        Dinode { flags: dinode.flags & !Flags::EXHASH, entries: 0, depth: 0, ..dinode }
+    }
+
+    /// An inode that the survey found, as it is now.
+    pub fn inode(&mut self, at: u64, known: Known) -> Done<Inode> {
+        let block = self.store.block(at)?;
+        Ok(Inode { dinode: self.normal(at, &Dinode::read(&block), &block, &known), known, block })
+    }
+
+    /// Whether a leaf says that it is another hashed directory's.
+    pub fn is_foreign(&mut self, leaf: &Leaf, directory: u64) -> Done<bool> {
+        if leaf.inode == directory || leaf.inode == 0 || leaf.inode >= self.blocks {
+            return Ok(false);
+        }
+        let block = self.store.block(leaf.inode)?;
+        let other = Dinode::read(&block);
+        Ok(Kind::Dinode.is(&block) && other.inum.addr == leaf.inode && other.has(Flags::EXHASH))
+    }
+
+    /// The inode behind block `after`.
+    pub fn next_inode(&self, after: u64) -> Option<(u64, Known)> {
+        self.inodes.range(after + 1..).next().map(|(at, known)| (*at, *known))
+    }
+
+    pub fn change_known(&mut self, at: u64, change: impl FnOnce(&mut Known)) {
+        self.inodes.get_mut(&at).map(change);
+    }
+
+    /// Changes fields of an inode that was repaired.
+    pub fn change_dinode(&mut self, at: u64, change: impl FnOnce(&mut Dinode, &mut [u8])) -> Done {
+        let mut block = self.store.block(at)?;
+        let mut dinode = Dinode::read(&block);
+        change(&mut dinode, &mut block[Dinode::BYTES..]);
+        self.put_inode(&dinode, block)
+    }
+
+    pub fn put_inode(&mut self, dinode: &Dinode, mut block: Vec<u8>) -> Done {
+        let at = dinode.inum.addr;
+        if Dinode::read(&block).blocks != dinode.blocks {
+            self.touched.extend([Owner::User(dinode.uid), Owner::Group(dinode.gid)]);
+        }
+        self.change_known(at, |known| {
+            (known.blocks, known.height, known.links) = (dinode.blocks, dinode.height, dinode.links);
+            known.is_system = dinode.has(Flags::SYSTEM);
+        });
+        Kind::Dinode.begin(&mut block);
+        dinode.write(&mut block);
+        Ok(self.store.put(at, &block)?)
+    }
+
+    pub fn mend_inodes(&mut self) -> Done {
+        let (mut after, mut done) = (0, 0);
+        while let Some((at, known)) = self.next_inode(after) {
+            self.progress(Pass::Inodes, done, self.inodes.len());
+            self.mend_inode(at, known)?;
+            (after, done) = (at, done + 1);
+        }
+        Ok(())
+    }
+
+    fn mend_inode(&mut self, at: u64, known: Known) -> Done {
+        let Inode { mut dinode, mut block, .. } = self.inode(at, known)?;
+        self.map.keep(at, State::Dinode);
+        let before = self.outcome;
+        let mut faults = Kind::Dinode.check(at, &block).list();
+        let mut right = block.clone();
+        dinode.write(&mut right);
+        faults.extend(differences(at, Dinode::FIELDS, &block, &right));
+        self.settle_all(faults)?;
+        let mut walk = Walk::new(Mode::Mend);
+        self.attributes(&mut walk, at, &mut dinode)?;
+        let attribute_blocks = walk.blocks as u32;
+        self.change_known(at, |known| known.attribute_blocks = attribute_blocks);
+        if known.kind != Type::Directory {
+            let is_cut = dinode.has(Flags::TRUNCATING);
+            if is_cut {
+                self.settle(
+                    fault(at, "di_flags", dinode.flags, "says that a truncate was cut off"),
+                    "Finish it",
+                )?;
+                walk.end = Some(dinode.size.div_ceil(self.geometry.bytes()));
+            }
+            self.content(&mut walk, at, dinode.height, &mut block)?;
+            dinode.flags &= !Flags::TRUNCATING;
+            if is_cut && dinode.size == 0 {
+                dinode.height = 0;
+            }
+            if dinode.size > i64::MAX as u64 {
+                let size = walk.reached.saturating_mul(self.geometry.bytes()).min(i64::MAX as u64);
+                self.settle(
+                    fault(at, "di_size", dinode.size, format!("can be {size}, where its blocks end")),
+                    "Set it",
+                )?;
+                dinode.size = size;
+            }
+            if dinode.blocks != walk.blocks + 1 && !walk.is_flawed && !is_cut {
+                self.settle(
+                    fault(at, "di_blocks", dinode.blocks, format!("has to be {}", walk.blocks + 1)),
+                    "Set it",
+                )?;
+            }
+            dinode.blocks = walk.blocks + 1;
+        }
+        if self.outcome != before { self.put_inode(&dinode, block) } else { Ok(()) }
+    }
+}

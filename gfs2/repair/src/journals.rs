@@ -1,0 +1,178 @@
+//! Journals: replayed before anything is judged, and written anew at the end where they are damaged.
+
+use gfs2_journal::{Journal, Node, SYSTEM_BYTES_MAX, System, Trouble};
+use gfs2_ondisk::log::{self, LogHeader};
+use gfs2_ondisk::{Dinode, Fault, Inum, StatfsChange, Type};
+
+use crate::Pass;
+use crate::directory::Directory;
+use crate::inode::NUMBER_MAX;
+use crate::run::{Done, Run, fault};
+use crate::system::JOURNALS_MAX;
+use crate::tree::Walk;
+
+const MIB: u64 = 1 << 20;
+const BYTES_MIN: u64 = 8 * MIB;
+
+/// Damage as a value; only the disk's errors end a run.
+fn heed<T>(at: u64, done: Result<T, Trouble>) -> Done<Result<T, Fault>> {
+    match done {
+        Ok(value) => Ok(Ok(value)),
+        Err(Trouble::Io(error)) => Err(error.into()),
+        Err(Trouble::Damaged(wrong)) => Ok(Err(wrong)),
+        Err(other) => Ok(Err(fault(at, "a name", 0u64, other.to_string()))),
+    }
+}
+
+impl Run<'_> {
+    fn peek_below_master(&mut self, name: &[u8]) -> Done<Option<Directory>> {
+        let master = self.peek_directory(self.superblock.master.addr)?;
+        master.and_then(|master| master.find(name)).map_or(Ok(None), |inum| self.peek_directory(inum.addr))
+    }
+
+    /// The journals that have names: their numbers and their inodes.
+    pub fn peek_journals(&mut self) -> Done<Vec<(usize, u64)>> {
+        let names = self.peek_below_master(b"jindex")?.map_or_else(Vec::new, |jindex| jindex.names);
+        let number = |name: &[u8]| {
+            str::from_utf8(name).ok()?.strip_prefix("journal")?.parse().ok().filter(|jid| *jid < JOURNALS_MAX)
+        };
+        let mut all: Vec<_> =
+            names.iter().filter_map(|name| Some((number(&name.name)?, name.inum.addr))).collect();
+        all.sort_unstable();
+        Ok(all)
+    }
+
+    /// Its blocks, if they can be those of a journal.
+    fn journal(&self, addr: u64, walk: &Walk) -> Option<Journal> {
+        let bytes = walk.content.len() as u64 * self.geometry.bytes();
+        let is_whole =
+            walk.unbroken() == walk.content.len() && (BYTES_MIN..=SYSTEM_BYTES_MAX).contains(&bytes);
+        is_whole.then(|| Journal { addr, blocks: walk.content.iter().map(|(_, at)| *at).collect() })
+    }
+
+    /// What a replay has to know. Where a file of totals is not right it leaves them alone: they are computed later.
+    fn for_replay(&mut self, jid: usize) -> Done<System> {
+        let master = self.peek_directory(self.superblock.master.addr)?;
+        let statfs = master.and_then(|master| master.find(b"statfs")).unwrap_or_default();
+        let per_node = self.peek_below_master(b"per_node")?;
+        let changes = per_node
+            .and_then(|per_node| per_node.find(format!("statfs_change{jid}").as_bytes()))
+            .unwrap_or_default();
+        let mut count = jid + 1;
+        for inum in [statfs, changes] {
+            let is_right = self.inode_at(inum.addr, None)?.is_some_and(|inode| {
+                let dinode = Dinode::read(&inode.block);
+                dinode.check_shape(inum.addr, &inode.block, self.geometry).first().is_ok()
+                    && (dinode.inum, dinode.size, dinode.height) == (inum, StatfsChange::BYTES as u64, 0)
+            });
+            count = if is_right { count } else { 0 };
+        }
+        let none = Inum::default();
+        Ok(System {
+            superblock: self.superblock,
+            geometry: self.geometry,
+            blocks: self.blocks,
+            journals: Vec::new(),
+            nodes: vec![Node { inum_range: none, statfs_change: changes, quota_change: none }; count],
+            inum: none,
+            statfs,
+            rindex: none,
+            quota: none,
+            groups: Vec::new(),
+        })
+    }
+
+    pub fn replay(&mut self) -> Done {
+        let all = self.peek_journals()?;
+        for (number, (jid, at)) in all.iter().copied().enumerate() {
+            self.progress(Pass::Replay, number, all.len());
+            let Some(inode) = self.inode_at(at, None)?.filter(|inode| inode.known.kind == Type::File) else {
+                continue;
+            };
+            let walk = self.list(&inode.dinode, &inode.block)?;
+            // What cannot be replayed is asked about when the journal can be written anew.
+            let Some(journal) = self.journal(at, &walk) else { continue };
+            let Ok(head) = heed(at, journal.head(&mut self.store, self.geometry))? else { continue };
+            if head.flags & log::CLEAN == 0 {
+                let right =
+                    format!("has to have 1: journal {jid} has transactions that may not be in their places");
+                self.settle(
+                    fault(journal.blocks[head.blkno as usize], "lh_flags", head.flags, right),
+                    "Replay it",
+                )?;
+                let system = self.for_replay(jid)?;
+                let done = gfs2_journal::replay(&mut self.store, &system, &journal, jid, self.options.now);
+                if let Err(wrong) = heed(at, done)? {
+                    self.risk(wrong, "Go on without what the journal has")?;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Gives its size; `usual` is that of another journal.
+    pub fn mend_journal(&mut self, at: u64, jid: usize, usual: Option<u64>) -> Done<u64> {
+        let block = self.store.block(at)?;
+        let (dinode, bytes) = (Dinode::read(&block), self.geometry.bytes());
+        let walk = self.list(&dinode, &block)?;
+        let whole = self.journal(at, &walk);
+        let is_possible = |size: &u64| {
+            (BYTES_MIN..=SYSTEM_BYTES_MAX).contains(size)
+                && size.is_multiple_of(bytes)
+                && *size < self.blocks * bytes / 2
+        };
+        // mkfs makes the first group just as large as a journal needs.
+        let first = self.map.parts.first().map_or(1, |part| u64::from(part.index.data) * bytes);
+        let fresh = usual.unwrap_or((1 << first.ilog2()).clamp(BYTES_MIN, 128 * MIB));
+        let size = match &whole {
+            Some(journal) if dinode.size == u64::from(journal.len()) * bytes => dinode.size,
+            _ => [dinode.size, walk.reached.saturating_mul(bytes)]
+                .into_iter()
+                .find(is_possible)
+                .unwrap_or(fresh),
+        };
+        let judged =
+            whole.map(|journal| gfs2_check::judge_journal(&mut self.store, self.geometry, &journal, jid));
+        let (head, mut faults) = match judged.map(|judged| heed(at, judged)).transpose()? {
+            Some(Ok((head, faults))) => (Some(head), faults),
+            Some(Err(wrong)) => (None, vec![wrong]),
+            None => (None, Vec::new()),
+        };
+        let count = walk.content.len() as u64;
+        if dinode.size != size || count * bytes != size || walk.unbroken() as u64 != count {
+            let right = format!("has to be {size} for journal {jid}, without holes; it has {count} blocks");
+            faults.insert(0, fault(at, "di_size", dinode.size, right));
+        }
+        let Some(wrong) = faults.into_iter().next() else { return Ok(size) };
+        match head.is_some_and(|head| head.flags & log::CLEAN != 0) {
+            true => self.settle(wrong, "Write the journal anew")?,
+            false => self.risk(wrong, "Write the journal anew; what it may have had to replay is lost")?,
+        }
+        // Any new header is newer than all old ones, so that half of this is a clean journal, too.
+        let mut newest = 0;
+        for (_, part) in walk.content.iter().filter(|_| head.is_none()) {
+            let old = self.store.block(*part)?;
+            let sequence = gfs2_ondisk::Kind::LogHeader.is(&old).then(|| LogHeader::read(&old).sequence);
+            newest = sequence
+                .filter(|sequence| *sequence < NUMBER_MAX)
+                .map_or(newest, |sequence| sequence.max(newest));
+        }
+        let sequence = head.map_or(newest, |head| head.sequence) % NUMBER_MAX + 1;
+        let (flags, seconds) = (log::CLEAN | log::USERSPACE, self.options.now.0);
+        self.remake(at, size, &|place, addr, block| {
+            let (blkno, sequence) = (place as u32, sequence + place);
+            LogHeader {
+                sequence,
+                flags,
+                tail: blkno,
+                blkno,
+                seconds,
+                addr,
+                journal: at,
+                ..LogHeader::default()
+            }
+            .seal(block);
+        })?;
+        Ok(size)
+    }
+}

@@ -1,0 +1,125 @@
+//! Inodes without a name: freed where they were unlinked, else given one in lost+found.
+
+use std::collections::HashSet;
+
+use gfs2_ondisk::group::{Index, State};
+use gfs2_ondisk::{Dinode, Flags, Kind, Owner, StatfsChange, Type};
+
+use crate::inode::RINDEX_FORMAT;
+use crate::run::{Done, Run, fault};
+
+impl Run<'_> {
+    /// Nobody claimed their blocks, so that the bitmaps will have them as free.
+    pub fn free_unlinked(&mut self) -> Done {
+        for number in 0..self.map.parts.len() {
+            for at in self.map.unseen(number, &[State::Dinode, State::Unlinked]) {
+                let block = self.store.block(at)?;
+                let dinode = Dinode::read(&block);
+                if Kind::Dinode.is(&block) && dinode.inum.addr == at {
+                    let right =
+                        "says that the inode was unlinked while it was open, and its blocks are still in use";
+                    self.settle(fault(at, "di_nlink", dinode.links, right), "Free them")?;
+                    self.touched.extend([Owner::User(dinode.uid), Owner::Group(dinode.gid)]);
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Inodes that are to have a name, and have none.
+    pub fn lost(&self) -> Vec<u64> {
+        self.inodes
+            .iter()
+            .filter(|(at, known)| known.names == 0 && !self.is_top(**at))
+            .map(|(at, _)| *at)
+            .collect()
+    }
+
+    /// Frees a file that said no more than what is computed; whether it is such a one.
+    fn discard(&mut self, at: u64) -> Done<bool> {
+        let block = self.store.block(at)?;
+        let dinode = Dinode::read(&block);
+        let is_index = dinode.payload_format == RINDEX_FORMAT
+            || dinode.size == (self.map.parts.len() * Index::BYTES) as u64;
+        let is_computed = dinode.size <= StatfsChange::BYTES as u64 || is_index;
+        if !dinode.has(Flags::SYSTEM) || dinode.is_directory() || dinode.attributes != 0 || !is_computed {
+            return Ok(false);
+        }
+        self.settle(
+            fault(at, "the number of its names", 0u64, "has to be 1 for a file of the file system's own"),
+            "Free it",
+        )?;
+        let walk = self.list(&dinode, &block)?;
+        let content = walk.content.iter().map(|(_, to)| to);
+        content.chain(&walk.indirect).chain([&at]).for_each(|gone| self.map.keep(*gone, State::Free));
+        self.put_inode(&Dinode { links: 0, ..dinode }, block)?;
+        self.inodes.remove(&at);
+        Ok(true)
+    }
+
+    pub fn adopt_lost(&mut self) -> Done {
+        let mut lost = Vec::new();
+        for at in self.lost() {
+            if !self.discard(at)? {
+                self.settle(
+                    fault(at, "the number of its names", 0u64, "has to be 1 or more"),
+                    "Give it one in lost+found",
+                )?;
+                lost.push(at);
+            }
+        }
+        let Some(first) = lost.first().copied() else { return Ok(()) };
+        let done = self.adopt(&lost);
+        self.unless_full(first, done).map(drop)
+    }
+
+    /// The directory lost+found of the root; where that name is something else's, one with a number behind it.
+    fn lost_and_found(&mut self) -> Done<u64> {
+        let root = self.superblock.root.addr;
+        let directory = self.directory(root)?;
+        let mut name = b"lost+found".to_vec();
+        for number in 1u64.. {
+            let Some(inum) = directory.find(&name) else { break };
+            if self.inodes.get(&inum.addr).is_some_and(|known| known.kind == Type::Directory) {
+                return Ok(inum.addr);
+            }
+            name = format!("lost+found.{number}").into_bytes();
+        }
+        let at = self.create(0o40_700, Flags::JDATA, root)?.addr;
+        self.link(root, &[(name, at)])?;
+        Ok(at)
+    }
+
+    fn adopt(&mut self, lost: &[u64]) -> Done {
+        let home = self.lost_and_found()?;
+        let taken: HashSet<Vec<u8>> = self.directory(home)?.names.into_iter().map(|name| name.name).collect();
+        let mut names = Vec::new();
+        for (at, known) in lost.iter().filter_map(|at| Some((*at, *self.inodes.get(at)?))).collect::<Vec<_>>()
+        {
+            if known.is_system {
+                self.change_dinode(at, |dinode, _| {
+                    dinode.flags &= !Flags::SYSTEM;
+                    dinode.payload_format = if dinode.is_directory() { dinode.payload_format } else { 0 };
+                })?;
+            }
+            let kind = match known.kind {
+                Type::Directory => "dir",
+                Type::File => "file",
+                Type::Link => "link",
+                Type::Block => "blkdev",
+                Type::Character => "chrdev",
+                Type::Fifo => "fifo",
+                Type::Socket => "socket",
+            };
+            let mut name = format!("lost_{kind}_{at}").into_bytes();
+            for number in 1..=taken.len() {
+                if !taken.contains(&name) {
+                    break;
+                }
+                name = format!("lost_{kind}_{at}.{number}").into_bytes();
+            }
+            names.push((name, at));
+        }
+        self.link(home, &names)
+    }
+}

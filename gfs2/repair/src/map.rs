@@ -1,0 +1,126 @@
+//! Three bitmaps of each group: what the disk says, what the survey saw, and what stays in use.
+
+use std::ops::Range;
+
+use gfs2_ondisk::group::{self, Index, State};
+
+use crate::Failure;
+
+pub struct Part {
+    pub index: Index,
+    /// Neither its header nor the index said where it is.
+    pub is_guessed: bool,
+    /// The next generation, if its header is whole.
+    pub generation: Option<u64>,
+    pub takes_more: bool,
+    /// Blocks whose part of the bitmap is gone; they count as free there.
+    pub unknown: Vec<Range<u64>>,
+    pub found: Vec<u8>,
+    pub seen: Vec<u8>,
+    pub kept: Vec<u8>,
+}
+
+#[derive(Default)]
+pub struct Map {
+    pub parts: Vec<Part>,
+    /// Where the next block is looked for: the round, the group, the place in it.
+    cursor: (u8, usize, u32),
+    /// A block that somebody names, and where a group's header was guessed to be.
+    pub misplaced: Option<u64>,
+}
+
+impl Map {
+    fn place(&self, at: u64) -> Option<(usize, u32)> {
+        let number = self.parts.partition_point(|part| part.index.data0 <= at).checked_sub(1)?;
+        let index = &self.parts[number].index;
+        (at < index.end()).then(|| (number, (at - index.data0) as u32))
+    }
+
+    pub fn part(&self, at: u64) -> Option<&Part> {
+        self.place(at).map(|(number, _)| &self.parts[number])
+    }
+
+    /// Whether a block that somebody names is one that files can have.
+    pub fn holds(&mut self, at: u64) -> bool {
+        let is_held = self.place(at).is_some();
+        if !is_held {
+            let next = self.parts.get(self.parts.partition_point(|part| part.index.data0 <= at));
+            if next.is_some_and(|part| part.is_guessed && part.index.addr <= at) {
+                self.misplaced = Some(at);
+            }
+        }
+        is_held
+    }
+
+    pub fn found(&self, at: u64) -> Option<State> {
+        self.place(at).map(|(number, place)| group::state(&self.parts[number].found, place))
+    }
+
+    pub fn is_seen(&self, at: u64) -> bool {
+        self.place(at)
+            .is_some_and(|(number, place)| group::state(&self.parts[number].seen, place) != State::Free)
+    }
+
+    pub fn is_kept(&self, at: u64) -> bool {
+        self.place(at)
+            .is_some_and(|(number, place)| group::state(&self.parts[number].kept, place) != State::Free)
+    }
+
+    /// Somebody claims it; whether nobody did before.
+    pub fn see(&mut self, at: u64) -> bool {
+        let Some((number, place)) = self.place(at) else { return true };
+        let seen = &mut self.parts[number].seen;
+        let is_new = group::state(seen, place) == State::Free;
+        group::set_state(seen, place, State::Used);
+        is_new
+    }
+
+    pub fn keep(&mut self, at: u64, state: State) {
+        if let Some((number, place)) = self.place(at) {
+            group::set_state(&mut self.parts[number].kept, place, state);
+        }
+    }
+
+    /// Blocks of a group that are in one of these states on the disk, and that nobody claimed.
+    pub fn unseen(&self, number: usize, states: &[State]) -> Vec<u64> {
+        let Part { index, found, seen, .. } = &self.parts[number];
+        let bytes = (0u32..).zip(found).filter(|(_, byte)| **byte != 0);
+        let places = bytes.flat_map(|(byte, _)| byte * 4..(byte * 4 + 4).min(index.data));
+        let is_it = |place: &u32| {
+            states.contains(&group::state(found, *place)) && group::state(seen, *place) == State::Free
+        };
+        places.filter(is_it).map(|place| index.data0 + u64::from(place)).collect()
+    }
+
+    /// So many blocks that nobody claimed, or none. Those that the disk calls free go first.
+    pub fn allocate(&mut self, count: u64) -> Result<Vec<u64>, Failure> {
+        let before = self.cursor;
+        let mut taken = Vec::new();
+        while (taken.len() as u64) < count {
+            let (round, number, from) = self.cursor;
+            let Some(part) = self.parts.get_mut(number) else {
+                if round == 0 {
+                    self.cursor = (1, 0, 0);
+                    continue;
+                }
+                for (number, place) in taken.iter().filter_map(|at| self.place(*at)).collect::<Vec<_>>() {
+                    group::set_state(&mut self.parts[number].seen, place, State::Free);
+                }
+                self.cursor = before;
+                return Err(Failure::Full(count));
+            };
+            let Some(place) = group::find_free(&part.seen, from, part.index.data).filter(|_| part.takes_more)
+            else {
+                self.cursor = (round, number + 1, 0);
+                continue;
+            };
+            self.cursor.2 = place + 1;
+            if round > 0 || group::state(&part.found, place) == State::Free {
+                group::set_state(&mut part.seen, place, State::Used);
+                taken.push(part.index.data0 + u64::from(place));
+            }
+        }
+        taken.iter().for_each(|at| self.keep(*at, State::Used));
+        Ok(taken)
+    }
+}

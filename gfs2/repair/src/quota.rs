@@ -1,0 +1,103 @@
+//! What the quota file says that users and groups have.
+//!
+//! A file system that is mounted without quotas counts nothing, and a kernel does not count what root writes: a count that differs is no
+//! damage by itself. It is set where a limit depends on it, where it cannot be, and where it was kept and a repair changed what it counts.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use gfs2_ondisk::{Dinode, Disk, HEADER_BYTES, Owner, Quota, QuotaChange};
+
+use crate::run::{Done, Run, fault};
+use crate::system::Own;
+
+const RECORD: u64 = Quota::BYTES as u64;
+/// Where `qu_value` is in a record, behind the two limits. No such field lies in two blocks.
+const VALUE_AT: u64 = 16;
+
+/// What the nodes have not told yet: for each owner the sum, and where the records are.
+type Pending = BTreeMap<Owner, (i64, Vec<u64>)>;
+
+impl Run<'_> {
+    fn pending(&mut self, own: &Own) -> Done<Pending> {
+        let mut pending = Pending::new();
+        for file in &own.quota_changes {
+            let block = self.store.block(*file)?;
+            for (_, at) in self.list(&Dinode::read(&block), &block)?.content {
+                let block = self.store.block(at)?;
+                let places = (at * self.geometry.bytes() + HEADER_BYTES as u64..).step_by(QuotaChange::BYTES);
+                for (place, bytes) in places.zip(block[HEADER_BYTES..].chunks_exact(QuotaChange::BYTES)) {
+                    if bytes[..8] != [0; 8] {
+                        let record = QuotaChange::read(bytes);
+                        let (sum, places) = pending.entry(record.owner()).or_default();
+                        *sum = sum.saturating_add(record.change);
+                        places.push(place);
+                    }
+                }
+            }
+        }
+        Ok(pending)
+    }
+
+    pub fn mend_quotas(&mut self, own: &Own) -> Done {
+        let Some(file) = own.quota else { return Ok(()) };
+        let block = self.store.block(file)?;
+        let (dinode, bytes) = (Dinode::read(&block), self.geometry.bytes());
+        let blocks: BTreeMap<u64, u64> = self.list(&dinode, &block)?.content.into_iter().collect();
+        // Where a byte of the file is on the disk.
+        let place = |byte: u64| match dinode.is_stuffed() {
+            true => Some(file * bytes + Dinode::BYTES as u64 + byte),
+            false => blocks.get(&(byte / bytes)).map(|at| at * bytes + byte % bytes),
+        };
+        let count = (dinode.size / RECORD).min(2 << 32);
+        let in_block = |number: &u64| {
+            number.saturating_mul(bytes) / RECORD
+                ..(number.saturating_mul(bytes) / RECORD + bytes / RECORD + 2).min(count)
+        };
+        let records: BTreeSet<u64> = if dinode.is_stuffed() {
+            (0..count).collect()
+        } else {
+            blocks.keys().flat_map(in_block).collect()
+        };
+        let mut usage: BTreeMap<Owner, i64> = BTreeMap::new();
+        for known in self.inodes.values().filter(|known| !known.is_system) {
+            for owner in [Owner::User(known.owner.0), Owner::Group(known.owner.1)] {
+                let sum = usage.entry(owner).or_default();
+                *sum = sum.saturating_add_unsigned(known.blocks);
+            }
+        }
+        let pending = self.pending(own)?;
+        let mut last = (0, Vec::new());
+        for number in records {
+            let Some(value_at) = place(number * RECORD + VALUE_AT) else { continue };
+            let mut fields = [0; 24];
+            for (offset, field) in (0..).step_by(8).zip(fields.chunks_exact_mut(8)) {
+                let Some(byte) = place(number * RECORD + offset) else { continue };
+                if last.0 != byte / bytes {
+                    last = (byte / bytes, self.store.block(byte / bytes)?);
+                }
+                field.copy_from_slice(&last.1[(byte % bytes) as usize..][..8]);
+            }
+            let (id, quota) = ((number / 2) as u32, Quota::read(&fields));
+            let (owner, word) =
+                if number % 2 == 0 { (Owner::User(id), "user") } else { (Owner::Group(id), "group") };
+            let (more, places) = pending.get(&owner).map_or((0, &[][..]), |(sum, places)| (*sum, places));
+            let (found, right) = (quota.value.saturating_add(more), usage.get(&owner).copied().unwrap_or(0));
+            let matters = quota.limit != 0 || quota.warn != 0 || found != 0 && self.touched.contains(&owner);
+            let is_wrong = found != right && (id != 0 && matters || found.unsigned_abs() > self.blocks);
+            if is_wrong
+                && self.offer(fault(
+                    value_at / bytes,
+                    "qu_value",
+                    found as u64,
+                    format!("has to be {right} for {word} {id}"),
+                ))?
+            {
+                for place in places {
+                    self.store.write(*place, &[0; QuotaChange::BYTES])?;
+                }
+                self.store.write(value_at, &right.to_be_bytes())?;
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,315 @@
+//! Writes directories and files: in their places where that will do, else into new blocks that one write of the inode puts in use.
+
+use std::collections::BTreeMap;
+
+use gfs2_ondisk::group::State;
+use gfs2_ondisk::{Dinode, Flags, HEADER_BYTES, Inum, Kind, Leaf, Type, dirents};
+
+use crate::directory::{DEPTH_MAX, Directory, Name, prefix};
+use crate::inode::{DIRENT_FORMAT, Known};
+use crate::run::{Done, PIECE_BYTES, Run};
+
+/// Writes the names from byte `start` on; whether they fit.
+fn fill(block: &mut [u8], start: usize, names: &[&Name]) -> bool {
+    dirents::clear(block, start);
+    names.iter().all(|name| {
+        let kind = Type::ALL.into_iter().find(|kind| *kind as u16 == name.kind).unwrap_or(Type::File);
+        dirents::insert(block, start, name.inum, kind, &name.name)
+    })
+}
+
+fn bytes_of(names: &[&Name]) -> usize {
+    names.iter().map(|name| dirents::needed(name.name.len())).sum()
+}
+
+/// Leaves for names that are sorted by their hashes and have so many `bits` of them in common: for each place a chain.
+fn split<'n>(names: &'n [&'n Name], bits: u16, room: usize, chains: &mut Vec<(u16, Vec<&'n [&'n Name]>)>) {
+    if bytes_of(names) > room && bits < DEPTH_MAX {
+        let (low, high) = names
+            .split_at(names.partition_point(|name| prefix(dirents::hash(&name.name), bits + 1) & 1 == 0));
+        split(low, bits + 1, room, chains);
+        return split(high, bits + 1, room, chains);
+    }
+    let (mut chain, mut rest) = (Vec::new(), names);
+    while chain.is_empty() || !rest.is_empty() {
+        let count = (1..=rest.len()).take_while(|count| bytes_of(&rest[..*count]) <= room).count();
+        chain.push(&rest[..count]);
+        rest = &rest[count..];
+    }
+    chains.push((bits, chain));
+}
+
+fn list(place: &mut [u8], pointers: &[u64]) {
+    place.fill(0);
+    place.as_chunks_mut::<8>().0.iter_mut().zip(pointers).for_each(|(place, to)| *place = to.to_be_bytes());
+}
+
+impl Run<'_> {
+    /// Blocks of pointers that so many blocks of content need.
+    fn indirect_for(&self, mut count: usize) -> usize {
+        let mut all = 0;
+        while count > self.geometry.dinode_pointers() {
+            count = count.div_ceil(self.geometry.pointers());
+            all += count;
+        }
+        all
+    }
+
+    /// Writes pointers to `level` into `spare` blocks, and the topmost into the inode's `block`; the height.
+    fn point(&mut self, mut level: Vec<u64>, spare: &mut Vec<u64>, block: &mut [u8]) -> Done<u16> {
+        let mut height = 1;
+        while level.len() > self.geometry.dinode_pointers() {
+            let above = spare.split_off(spare.len() - level.len().div_ceil(self.geometry.pointers()));
+            for (at, part) in above.iter().zip(level.chunks(self.geometry.pointers())) {
+                let mut new = self.store.empty();
+                Kind::Indirect.begin(&mut new);
+                list(&mut new[HEADER_BYTES..], part);
+                self.store.put_new(*at, &new)?;
+            }
+            (level, height) = (above, height + 1);
+        }
+        list(&mut block[Dinode::BYTES..], &level);
+        Ok(height)
+    }
+
+    /// Blocks of an inode that are not those of its content.
+    pub fn overhead(&self, at: u64) -> u64 {
+        1 + self.inodes.get(&at).map_or(0, |known| u64::from(known.attribute_blocks))
+    }
+
+    /// Whether a block of a directory is not somebody else's, too.
+    pub fn is_own(&self, directory: u64, block: u64) -> bool {
+        !self.shared.0.contains(&block) || self.held.get(&block) == Some(&directory)
+    }
+
+    pub fn write_directory(&mut self, mut directory: Directory) -> Done {
+        let at = directory.at();
+        directory.names.sort_by_key(|name| (name.name != b".", name.name != b".."));
+        directory.dinode.entries = directory.names.len() as u32;
+        if !directory.is_broken && directory.dinode.has(Flags::EXHASH) && self.write_leaves(&mut directory)? {
+            let blocks = self.overhead(at) + directory.blocks.len() as u64;
+            return self.put_inode(&Dinode { blocks, ..directory.dinode }, directory.block);
+        }
+        let Directory { mut dinode, mut block, names, blocks: old, .. } = directory;
+        let mut names: Vec<&Name> = names.iter().collect();
+        let mut blocks = self.overhead(at);
+        if bytes_of(&names) as u64 <= self.geometry.stuffed_bytes() && fill(&mut block, Dinode::BYTES, &names)
+        {
+            let (flags, size) = (dinode.flags & !Flags::EXHASH, self.geometry.stuffed_bytes());
+            dinode = Dinode { flags, size, depth: 0, height: 0, payload_format: DIRENT_FORMAT, ..dinode };
+        } else {
+            names.sort_by_cached_key(|name| dirents::hash(&name.name));
+            blocks += self.write_hashed(&names, &mut dinode, &mut block)?;
+        }
+        for gone in old {
+            if self.is_own(at, gone) {
+                self.map.keep(gone, State::Free);
+            }
+        }
+        self.strays.remove(&at);
+        self.put_inode(&Dinode { blocks, ..dinode }, block)
+    }
+
+    /// Writes the leaves that changed, if the new names fit into them.
+    fn write_leaves(&mut self, directory: &mut Directory) -> Done<bool> {
+        for name in directory.names.iter_mut().filter(|name| name.home == 0) {
+            let hash = dirents::hash(&name.name);
+            let place = directory.leaves.partition_point(|(_, first, bits)| *first < prefix(hash, *bits));
+            let Some((leaf, ..)) = directory.leaves.get(place) else { return Ok(false) };
+            name.home = *leaf;
+            directory.dirty.insert(*leaf);
+        }
+        let at = directory.at();
+        let mut homes: BTreeMap<u64, Vec<&Name>> = directory
+            .dirty
+            .iter()
+            .filter(|home| ![0, at].contains(home))
+            .map(|home| (*home, Vec::new()))
+            .collect();
+        for name in &directory.names {
+            homes.entry(name.home).and_modify(|names| names.push(name));
+        }
+        if homes.values().any(|names| bytes_of(names) > self.geometry.block_bytes - Leaf::BYTES) {
+            return Ok(false);
+        }
+        for (home, names) in homes {
+            let mut block = self.store.block(home)?;
+            let old = Leaf::read(&block);
+            Kind::Leaf.begin(&mut block);
+            let changed_ns = old.changed_ns % 1_000_000_000;
+            Leaf { entries: names.len() as u16, dirent_format: DIRENT_FORMAT, changed_ns, ..old }
+                .write(&mut block);
+            fill(&mut block, Leaf::BYTES, &names);
+            self.store.put(home, &block)?;
+        }
+        Ok(true)
+    }
+
+    /// Writes new leaves and a new table; how many blocks they are.
+    fn write_hashed(&mut self, names: &[&Name], dinode: &mut Dinode, block: &mut [u8]) -> Done<u64> {
+        let mut chains = Vec::new();
+        split(names, 0, self.geometry.block_bytes - Leaf::BYTES, &mut chains);
+        let least = self.geometry.table_pointers().trailing_zeros() as u16;
+        let depth = chains.iter().map(|(bits, _)| *bits).fold(least, u16::max);
+        let parts = if depth == least { 0 } else { (1usize << depth).div_ceil(self.geometry.pointers()) };
+        let count =
+            chains.iter().map(|(_, chain)| chain.len()).sum::<usize>() + parts + self.indirect_for(parts);
+        let mut spare = self.map.allocate(count as u64)?;
+        let mut table = Vec::new();
+        for (bits, chain) in chains {
+            let places = spare.split_off(spare.len() - chain.len());
+            table.resize(table.len() + (1 << (depth - bits)), places[0]);
+            for (number, names) in chain.into_iter().enumerate() {
+                let mut leaf = self.store.empty();
+                Kind::Leaf.begin(&mut leaf);
+                let head = Leaf {
+                    depth: bits,
+                    entries: names.len() as u16,
+                    dirent_format: DIRENT_FORMAT,
+                    next: places.get(number + 1).copied().unwrap_or(0),
+                    inode: dinode.inum.addr,
+                    distance: number as u32 + 1,
+                    changed: self.options.now.0,
+                    changed_ns: self.options.now.1,
+                };
+                head.write(&mut leaf);
+                fill(&mut leaf, Leaf::BYTES, names);
+                self.store.put_new(places[number], &leaf)?;
+            }
+        }
+        *dinode = Dinode {
+            flags: dinode.flags | Flags::EXHASH,
+            size: 8 << depth,
+            depth,
+            height: 0,
+            payload_format: 0,
+            ..*dinode
+        };
+        if parts == 0 {
+            list(&mut block[Dinode::BYTES..], &table);
+            return Ok(count as u64);
+        }
+        let places = spare.split_off(spare.len() - parts);
+        for (at, part) in places.iter().zip(table.chunks(self.geometry.pointers())) {
+            let mut new = self.store.empty();
+            Kind::Table.begin(&mut new);
+            list(&mut new[HEADER_BYTES..], part);
+            self.store.put_new(*at, &new)?;
+        }
+        dinode.height = self.point(places, &mut spare, block)?;
+        Ok(count as u64)
+    }
+
+    /// Gives a file of the file system's own this size, no holes, and what `content` makes of each block, by its place in the file and
+    /// on the disk. A dry run leaves out large content, which nothing behind it reads.
+    pub fn remake(&mut self, at: u64, size: u64, content: &dyn Fn(u64, u64, &mut [u8])) -> Done {
+        let mut block = self.store.block(at)?;
+        let mut dinode = Dinode::read(&block);
+        let old = self.list(&dinode, &block)?;
+        let count = if size <= self.geometry.stuffed_bytes() {
+            0
+        } else {
+            size.div_ceil(self.geometry.bytes()) as usize
+        };
+        let mut places = vec![0; count];
+        let (stay, go): (Vec<_>, Vec<_>) = old.content.iter().partition(|(place, _)| *place < count as u64);
+        stay.iter().for_each(|(place, to)| places[*place as usize] = *to);
+        let is_same = stay.len() == count && go.is_empty() && count > 0;
+        let indirect = if is_same { old.indirect.len() } else { self.indirect_for(count) };
+        let mut spare =
+            self.map.allocate((count - stay.len() + if is_same { 0 } else { indirect }) as u64)?;
+        let mut new = spare.split_off(spare.len() - (count - stay.len())).into_iter();
+        places.iter_mut().filter(|to| **to == 0).zip(&mut new).for_each(|(place, to)| *place = to);
+        let (each, mut place) = (self.geometry.block_bytes, 0);
+        let written = if self.store.is_dry && size >= 8 << 20 { &[][..] } else { &places };
+        for run in written.chunk_by(|a, b| a + 1 == *b).flat_map(|run| run.chunks(PIECE_BYTES / each)) {
+            let mut piece = vec![0; run.len() * each];
+            for (to, part) in run.iter().zip(piece.chunks_exact_mut(each)) {
+                content(place, *to, part);
+                place += 1;
+            }
+            self.store.put_new(run[0], &piece)?;
+        }
+        if count == 0 {
+            block[Dinode::BYTES..].fill(0);
+            content(0, at, &mut block[Dinode::BYTES..]);
+            dinode.height = 0;
+        } else if !is_same {
+            dinode.height = self.point(places, &mut spare, &mut block)?;
+        }
+        if !is_same {
+            go.iter()
+                .map(|(_, to)| to)
+                .chain(&old.indirect)
+                .for_each(|gone| self.map.keep(*gone, State::Free));
+        }
+        let blocks = self.overhead(at) + (count + indirect) as u64;
+        self.put_inode(&Dinode { size, blocks, ..dinode }, block)
+    }
+
+    /// Makes an inode that has no name yet: an empty file, or a directory in `parent`; 0 for one that is its own.
+    pub fn create(&mut self, mode: u32, flags: u32, parent: u64) -> Done<Inum> {
+        let at = self.map.allocate(1)?[0];
+        self.map.keep(at, State::Dinode);
+        let index =
+            self.map.part(at).map(|part| (part.generation.unwrap_or(0), part.index.data0..part.index.end()));
+        let (given, range) = index.unwrap_or((0, 0..0));
+        let generation = self
+            .inodes
+            .range(range)
+            .map(|(_, known)| known.generation + 1)
+            .fold(given.clamp(1, 1 << 61), u64::max);
+        let (inum, kind) = (Inum { formal: generation, addr: at }, Type::of(mode).unwrap_or(Type::File));
+        let (now, links) = (self.options.now.0, 1 + u32::from(kind == Type::Directory));
+        let mut dinode = Dinode {
+            inum,
+            mode,
+            links,
+            blocks: 1,
+            generation,
+            flags,
+            goal_meta: at,
+            goal_data: at,
+            ..Dinode::default()
+        };
+        (dinode.atime, dinode.mtime, dinode.ctime) = (now, now, now);
+        let mut block = self.store.empty();
+        if kind == Type::Directory {
+            dinode = Dinode {
+                size: self.geometry.stuffed_bytes(),
+                entries: 2,
+                payload_format: DIRENT_FORMAT,
+                ..dinode
+            };
+            dirents::clear(&mut block, Dinode::BYTES);
+            dirents::insert(&mut block, Dinode::BYTES, inum, kind, b".");
+            dirents::insert(
+                &mut block,
+                Dinode::BYTES,
+                if parent == 0 { inum } else { self.inum(parent) },
+                kind,
+                b"..",
+            );
+        }
+        Kind::Dinode.begin(&mut block);
+        dinode.write(&mut block);
+        self.store.put_new(at, &block)?;
+        let known = Known {
+            formal: generation,
+            generation,
+            kind,
+            height: 0,
+            is_system: dinode.has(Flags::SYSTEM),
+            owner: (0, 0),
+            blocks: 1,
+            attribute_blocks: 0,
+            links,
+            sure: 0,
+            names: 0,
+            parent: (0, 0),
+            dots: if parent == 0 { at } else { parent },
+        };
+        self.inodes.insert(at, known);
+        Ok(inum)
+    }
+}

@@ -1,0 +1,225 @@
+//! What a run knows, the order of its steps, and its questions.
+
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
+
+use gfs2_journal::Trouble;
+use gfs2_ondisk::{Disk, Fault, Field, Geometry, Kind, MAGIC, Owner, Superblock};
+
+use crate::inode::Known;
+use crate::map::Map;
+use crate::store::{FSCK, LOCK, Store};
+use crate::{Answer, Failure, Finding, Judge, Options, Outcome, Pass, superblock};
+
+pub type Done<T = ()> = Result<T, Failure>;
+
+/// Bytes that are read or written at a time, where they lie together.
+pub const PIECE_BYTES: usize = 1 << 20;
+
+pub struct Run<'a> {
+    pub store: Store<'a>,
+    pub geometry: Geometry,
+    pub options: Options,
+    judge: &'a mut dyn Judge,
+    pub superblock: Superblock,
+    /// An earlier run was cut off.
+    pub was_marked: bool,
+    /// Whole blocks of the device.
+    pub blocks: u64,
+    pub map: Map,
+    pub inodes: BTreeMap<u64, Known>,
+    /// Blocks that were claimed more than once, and how often that happened.
+    pub shared: (HashSet<u64>, usize),
+    /// Those of them that a directory keeps, and which one.
+    pub held: HashMap<u64, u64>,
+    /// Leaves that no table names, by the directory that they say they are of.
+    pub strays: HashMap<u64, Vec<u64>>,
+    /// Whose inodes have other blocks than before.
+    pub touched: BTreeSet<Owner>,
+    pub outcome: Outcome,
+}
+
+pub fn fault(block: u64, field: &'static str, found: impl Into<u64>, right: impl Into<String>) -> Fault {
+    Fault { block, field, found: found.into(), right: right.into() }
+}
+
+pub fn pointers(bytes: &[u8]) -> impl Iterator<Item = u64> {
+    bytes.as_chunks::<8>().0.iter().map(|pointer| u64::from_be_bytes(*pointer))
+}
+
+/// Whether two of the three fields of a block's header say that it is of this kind.
+pub fn resembles(kind: Kind, block: &[u8]) -> bool {
+    let says = |at: usize, word: u32| u8::from(block[at..].starts_with(&word.to_be_bytes()));
+    says(0, MAGIC) + says(4, kind as u32) + says(16, kind.format()) >= 2
+}
+
+/// Where a structure in block `at` differs from what it has to be.
+pub fn differences(at: u64, fields: &[Field], found: &[u8], right: &[u8]) -> Vec<Fault> {
+    let number = |bytes: &[u8]| bytes.iter().fold(0, |all, byte| all << 8 | u64::from(*byte));
+    let mut faults = Vec::new();
+    for field in fields {
+        let range = field.at..field.at + field.bytes;
+        let mut words = found[range.clone()].chunks(8).zip(right[range].chunks(8));
+        if let Some((found, right)) = words.find(|(found, right)| found != right) {
+            faults.push(fault(at, field.name, number(found), format!("has to be {}", number(right))));
+        }
+    }
+    faults
+}
+
+impl<'a> Run<'a> {
+    pub fn new(disk: &'a mut dyn Disk, options: Options, judge: &'a mut dyn Judge) -> Done<Self> {
+        let (superblock, geometry) = superblock::find(disk)?;
+        Ok(Run {
+            blocks: disk.size_bytes() / geometry.bytes(),
+            store: Store::new(disk, geometry, options.is_dry),
+            geometry,
+            options,
+            judge,
+            was_marked: superblock.lock_protocol.starts_with(FSCK),
+            superblock,
+            map: Map::default(),
+            inodes: BTreeMap::new(),
+            shared: Default::default(),
+            held: HashMap::new(),
+            strays: HashMap::new(),
+            touched: BTreeSet::new(),
+            outcome: Outcome::default(),
+        })
+    }
+
+    pub fn finish(mut self) -> Done<Outcome> {
+        let done = self.steps();
+        match done {
+            Err(Failure::Io(_)) if self.store.is_overfull() => return Err(Failure::TooMuch),
+            Err(Failure::Io(error)) => return Err(error.into()),
+            _ => {}
+        }
+        self.store.flush()?;
+        self.outcome.is_marked =
+            self.store.is_half_done || self.was_marked && (done.is_err() || self.store.is_dry);
+        if self.outcome.repaired > 0 && !self.outcome.is_marked {
+            self.store.mark(FSCK, LOCK)?;
+        }
+        done?;
+        if self.outcome.left == 0 {
+            self.verify()?;
+        }
+        Ok(self.outcome)
+    }
+
+    fn steps(&mut self) -> Done {
+        self.find_master()?;
+        self.replay()?;
+        self.load_groups()?;
+        self.find_root()?;
+        self.survey()?;
+        self.mend_superblock()?;
+        self.free_unlinked()?;
+        self.hold_directories()?;
+        self.mend_inodes()?;
+        // Copies are in their owners' hands before anything of which they are copies changes.
+        self.store.flush()?;
+        self.mend_directories()?;
+        self.progress(Pass::System, 0, 1);
+        self.make_tops()?;
+        let own = self.mend_system()?;
+        self.adopt_lost()?;
+        self.mend_links()?;
+        self.mend_numbers(&own)?;
+        self.mend_quotas(&own)?;
+        self.mend_bitmaps()?;
+        self.mend_totals(&own)
+    }
+
+    fn verify(&mut self) -> Done {
+        self.progress(Pass::Verify, 0, 1);
+        let faults = match gfs2_check::check(&mut self.store) {
+            Ok(report) => report.faults,
+            Err(Trouble::Io(error)) => return Err(error.into()),
+            Err(Trouble::Damaged(fault)) => vec![fault],
+            Err(missing) => vec![fault(self.superblock.block(), "a name", 0u64, missing.to_string())],
+        };
+        faults.into_iter().for_each(|fault| self.give_up(fault, "Run fsck.gfs2 again"));
+        Ok(())
+    }
+
+    pub fn progress(&mut self, pass: Pass, done: usize, all: usize) {
+        self.judge.progress(pass, done as u64, all as u64);
+    }
+
+    /// Whether it is to be repaired on the disk.
+    fn ask(&mut self, finding: &Finding) -> Done<bool> {
+        let answer = if self.store.is_dry {
+            self.judge.tell(finding);
+            Answer::No
+        } else {
+            self.judge.ask(finding)
+        };
+        match answer {
+            Answer::Stop => return Err(Failure::Stopped),
+            Answer::No => self.outcome.left += 1,
+            Answer::Yes => {
+                if self.outcome.repaired == 0 {
+                    self.store.mark(LOCK, FSCK)?;
+                }
+                self.outcome.repaired += 1;
+            }
+        }
+        Ok(answer == Answer::Yes)
+    }
+
+    /// Asks about a repair that the caller makes in any case: after a no, in memory.
+    pub fn settle(&mut self, fault: Fault, remedy: &'static str) -> Done {
+        self.store.is_dry |= !self.ask(&Finding { fault, remedy, is_risky: false })?;
+        Ok(())
+    }
+
+    /// The same for one that gives something up.
+    pub fn risk(&mut self, fault: Fault, remedy: &'static str) -> Done {
+        self.store.is_dry |= !self.ask(&Finding { fault, remedy, is_risky: true })?;
+        Ok(())
+    }
+
+    /// The same for fields that get what their faults say.
+    pub fn settle_all(&mut self, faults: Vec<Fault>) -> Done {
+        faults.into_iter().try_for_each(|fault| self.settle(fault, "Set it"))
+    }
+
+    /// Asks about a count that nothing depends on; whether to set it.
+    pub fn offer(&mut self, fault: Fault) -> Done<bool> {
+        self.ask(&Finding { fault, remedy: "Set it", is_risky: false })
+    }
+
+    pub fn give_up(&mut self, fault: Fault, remedy: &'static str) {
+        self.outcome.left += 1;
+        self.judge.tell(&Finding { fault, remedy, is_risky: false });
+    }
+
+    /// Goes on where a repair at block `at` had no room.
+    pub fn unless_full<T>(&mut self, at: u64, done: Done<T>) -> Done<Option<T>> {
+        let Err(Failure::Full(needed)) = done else { return done.map(Some) };
+        let wrong = fault(at, "the need of its repair for blocks", needed, "can be no more than are free");
+        self.give_up(wrong, "Remove files or grow the file system, and run fsck.gfs2 again");
+        Ok(None)
+    }
+
+    /// Calls `each` with the blocks from `from` on and before `end`, until it gives something.
+    pub fn scan<T>(
+        &mut self,
+        from: u64,
+        end: u64,
+        mut each: impl FnMut(u64, &[u8]) -> Option<T>,
+    ) -> Done<Option<T>> {
+        let bytes = self.geometry.block_bytes;
+        let mut piece = vec![0; PIECE_BYTES.min(end.saturating_sub(from).min(1 << 20) as usize * bytes)];
+        for first in (from..end).step_by(PIECE_BYTES / bytes) {
+            let count = (end - first).min((PIECE_BYTES / bytes) as u64) as usize;
+            self.store.read(first * self.geometry.bytes(), &mut piece[..count * bytes])?;
+            let mut blocks = (first..).zip(piece[..count * bytes].chunks_exact(bytes));
+            if let Some(found) = blocks.find_map(|(at, block)| each(at, block)) {
+                return Ok(Some(found));
+            }
+        }
+        Ok(None)
+    }
+}

@@ -1,0 +1,190 @@
+//! The superblock: the size of a block, the two directories that it names, and its other fields.
+
+use gfs2_ondisk::group::State;
+use gfs2_ondisk::{
+    Dinode, Disk, FORMAT_OLD, FORMAT_XATTR, Flags, Geometry, Inum, Kind, LOCK_PROTOCOLS, MULTIHOST_FORMAT,
+    SUPERBLOCK_AT, Superblock, text,
+};
+
+use crate::Failure;
+use crate::run::{Done, PIECE_BYTES, Run, differences, fault, resembles};
+use crate::store::FSCK;
+
+/// How far an inode is looked for that tells the size of a block; the first journal's is at the start.
+const SEARCHED_BYTES_MAX: u64 = 64 << 20;
+
+/// The size of a block, if these bytes at this place begin an inode that knows where it is.
+fn told_by(place: u64, bytes: &[u8]) -> Option<Geometry> {
+    let addr = Kind::Dinode.is(bytes).then(|| Dinode::read(bytes).inum.addr)?;
+    let size = place.checked_div(addr).filter(|size| size * addr == place)?;
+    Geometry::new(size.try_into().ok()?)
+}
+
+/// What the superblock says, and the size of a block by the inodes that there are.
+pub fn find(disk: &mut dyn Disk) -> Done<(Superblock, Geometry)> {
+    let size = disk.size_bytes() / 512 * 512;
+    if size < 4 * SUPERBLOCK_AT {
+        return Err(Failure::NoFileSystem);
+    }
+    let mut sector = [0; 512];
+    disk.read(SUPERBLOCK_AT, &mut sector)?;
+    let superblock = Superblock::read(&sector);
+    for inum in [superblock.master, superblock.root] {
+        let place = inum.addr.saturating_mul(superblock.block_bytes.into());
+        if place <= size - 512 {
+            disk.read(place, &mut sector)?;
+            if let Some(geometry) = told_by(place, &sector) {
+                return Ok((superblock, geometry));
+            }
+        }
+    }
+    let end = size.min(SEARCHED_BYTES_MAX);
+    for first in (SUPERBLOCK_AT..end).step_by(PIECE_BYTES) {
+        let mut piece = vec![0; (end - first).min(PIECE_BYTES as u64) as usize];
+        disk.read(first, &mut piece)?;
+        let mut sectors = (first..).step_by(512).zip(piece.chunks_exact(512));
+        if let Some(geometry) = sectors.find_map(|(place, sector)| told_by(place, sector)) {
+            return Ok((superblock, geometry));
+        }
+    }
+    Err(Failure::NoFileSystem)
+}
+
+fn field(text: &[u8]) -> [u8; 64] {
+    let mut field = [0; 64];
+    let printable = text.iter().take_while(|byte| (0x20..0x7f).contains(*byte));
+    field.iter_mut().take(63).zip(printable).for_each(|(place, byte)| *place = *byte);
+    field
+}
+
+impl Run<'_> {
+    /// The block of the superblock.
+    pub fn first(&self) -> u64 {
+        SUPERBLOCK_AT / self.geometry.bytes()
+    }
+
+    /// If there is a directory at `at`: whether it is its own parent, and whether it is the file system's own.
+    fn top(&mut self, at: u64) -> Done<Option<(bool, bool)>> {
+        let Some(directory) = self.peek_directory(at)? else { return Ok(None) };
+        let marks = [
+            directory.dinode.has(Flags::SYSTEM),
+            directory.find(b"jindex").is_some(),
+            directory.find(b"per_node").is_some(),
+        ];
+        let is_system = marks[0] && (marks[1] || marks[2] || at != self.superblock.root.addr)
+            || marks[1] && marks[2] && at == self.superblock.master.addr;
+        Ok(Some((directory.find(b"..").is_some_and(|parent| parent.addr == at), is_system)))
+    }
+
+    /// The master directory or the root: the one that the superblock names, or a better one of the bitmaps; 0 for none.
+    fn find_top(&mut self, named: u64, is_master: bool) -> Done<u64> {
+        let said = self.top(named)?;
+        if said == Some((true, is_master)) {
+            return Ok(named);
+        }
+        if self.map.parts.is_empty() {
+            self.read_groups(&[], None)?;
+        }
+        for number in 0..self.map.parts.len() {
+            for at in self.map.unseen(number, &[State::Dinode]) {
+                if self.top(at)? == Some((true, is_master)) {
+                    return Ok(at);
+                }
+            }
+        }
+        Ok(if said.is_some_and(|(_, is_system)| is_system == is_master) { named } else { 0 })
+    }
+
+    pub fn find_master(&mut self) -> Done {
+        self.superblock.master.addr = self.find_top(self.superblock.master.addr, true)?;
+        self.map.parts.clear();
+        Ok(())
+    }
+
+    pub fn find_root(&mut self) -> Done {
+        let root = self.find_top(self.superblock.root.addr, false)?;
+        self.superblock.root.addr = if root == self.superblock.master.addr { 0 } else { root };
+        Ok(())
+    }
+
+    pub fn mend_superblock(&mut self) -> Done {
+        let at = self.first();
+        let found = self.store.block(at)?;
+        let old = Superblock::read(&found);
+        let inum = |addr: u64| Inum { formal: self.inodes.get(&addr).map_or(0, |known| known.formal), addr };
+        let protocol = text(&old.lock_protocol).replacen("fsck_", "lock_", 1);
+        let table = field(&old.lock_table);
+        let is_known = LOCK_PROTOCOLS.contains(&protocol.as_str());
+        let (master, root) = (inum(self.superblock.master.addr), inum(self.superblock.root.addr));
+        // In doubt, nodes that do not know of each other are worse than a mount that asks for a cluster.
+        let is_alone = match is_known {
+            true => protocol == LOCK_PROTOCOLS[0],
+            false => {
+                old.lock_protocol[5..].starts_with(b"nolock")
+                    || !table.contains(&b':') && self.peek_journals()?.len() < 2
+            }
+        };
+        let is_lost = !resembles(Kind::Superblock, &found);
+        self.superblock = Superblock {
+            format: if old.format == FORMAT_OLD { FORMAT_OLD } else { FORMAT_XATTR },
+            multihost_format: MULTIHOST_FORMAT,
+            block_bytes: self.geometry.block_bytes as u32,
+            block_shift: self.geometry.block_bytes.trailing_zeros(),
+            master,
+            root,
+            lock_protocol: field(LOCK_PROTOCOLS[usize::from(!is_alone)].as_bytes()),
+            lock_table: if is_lost && !is_known { [0; 64] } else { table },
+            uuid: if is_lost && !is_known { self.options.uuid } else { old.uuid },
+        };
+        let before = self.outcome;
+        if is_lost {
+            let wrong = fault(
+                at,
+                "the number of superblocks",
+                0u64,
+                "has to be 1; tunegfs2 sets the lock table of a new one",
+            );
+            self.risk(wrong, "Make one")?;
+            return self.put_superblock();
+        }
+        let mut right = found.clone();
+        // A directory that is missing is asked about when one can be made.
+        let named = |new: Inum, old| if new.addr == 0 { old } else { new };
+        Superblock { master: named(master, old.master), root: named(root, old.root), ..self.superblock }
+            .write(&mut right);
+        let mut faults = Kind::Superblock.check(at, &found).list();
+        faults.extend(differences(at, &Superblock::FIELDS[..6], &found, &right));
+        self.settle_all(faults)?;
+        // The mark may be this run's own by now.
+        let lock_protocol = if self.was_marked { old.lock_protocol } else { field(protocol.as_bytes()) };
+        let is_padded = old.lock_protocol[protocol.len().min(64)..].iter().all(|byte| *byte == 0);
+        let seen = Superblock {
+            lock_protocol: if is_padded { lock_protocol } else { old.lock_protocol },
+            lock_table: old.lock_table,
+            ..self.superblock
+        };
+        for wrong in seen.check(&found, self.blocks).list() {
+            match (wrong.field, is_known, is_alone) {
+                ("sb_lockproto", true, _) => self.settle(wrong, "Set it back when this run is over")?,
+                ("sb_lockproto", _, true) => self.risk(wrong, "Set it to lock_nolock")?,
+                ("sb_lockproto", ..) => self.risk(wrong, "Set it to lock_dlm")?,
+                ("sb_locktable", ..) => self.risk(wrong, "Keep what is text of it")?,
+                _ => {}
+            }
+        }
+        if self.outcome != before { self.put_superblock() } else { Ok(()) }
+    }
+
+    pub fn put_superblock(&mut self) -> Done {
+        let mut block = self.store.block(self.first())?;
+        if !resembles(Kind::Superblock, &block) {
+            block.fill(0);
+        }
+        let mut marked = self.superblock;
+        marked.lock_protocol[..FSCK.len()].copy_from_slice(FSCK);
+        Kind::Superblock.begin(&mut block);
+        marked.write(&mut block);
+        self.store.put(self.first(), &block)?;
+        Ok(self.store.flush()?)
+    }
+}

@@ -1,0 +1,211 @@
+//! Finds every inode, every name and every claim of a block. It writes nothing and asks nothing.
+
+use std::collections::HashMap;
+
+use gfs2_ondisk::group::State;
+use gfs2_ondisk::{Dinode, Kind, Leaf, Type, dirents};
+
+use crate::directory::Name;
+use crate::inode::Inode;
+use crate::run::{Done, Run, fault};
+use crate::tree::{Mode, Walk};
+use crate::{Failure, Pass};
+
+/// Second names of directories that are weighed against their first ones; more are just removed.
+const RIVALS_MAX: usize = 1 << 20;
+
+/// A name of a directory.
+#[derive(Clone, Copy)]
+struct Claim {
+    of: u64,
+    /// Where it is, and its hash.
+    parent: (u64, u32),
+    is_sure: bool,
+}
+
+#[derive(Default)]
+struct Survey {
+    /// Directories whose names are still to be read.
+    todo: Vec<u64>,
+    /// Directories that have to be built anew.
+    broken: Vec<u64>,
+    /// Names may be gone.
+    is_lacking: bool,
+    rivals: Vec<Claim>,
+    /// Inodes by the bitmaps.
+    expected: usize,
+}
+
+impl Run<'_> {
+    pub fn survey(&mut self) -> Done {
+        let inodes =
+            |part: &crate::map::Part| gfs2_ondisk::group::count(&part.found, part.index.data)[3] as usize;
+        let mut survey = Survey { expected: self.map.parts.iter().map(inodes).sum(), ..Survey::default() };
+        for top in [self.superblock.master, self.superblock.root] {
+            let formal = if self.is_inside(top.addr) {
+                Dinode::read(&self.store.block(top.addr)?).inum.formal
+            } else {
+                0
+            };
+            let inode = self.inode_at(top.addr, Some((formal, Type::Directory as u16)))?;
+            survey.is_lacking |= inode.is_none();
+            self.enter(&mut survey, inode)?;
+        }
+        for top in [&mut self.superblock.master, &mut self.superblock.root] {
+            if self.inodes.get(&top.addr).is_none_or(|known| known.kind != Type::Directory) {
+                top.addr = 0;
+            }
+        }
+        self.drain(&mut survey)?;
+        for number in 0..self.map.parts.len() {
+            for at in self.map.unseen(number, &[State::Dinode, State::Unlinked]) {
+                self.nameless(&mut survey, at)?;
+            }
+        }
+        if survey.is_lacking {
+            self.gather_strays(&mut survey)?;
+        }
+        if let Some(at) = self.map.misplaced {
+            let right = "has to be 0: the index and the header of a resource group are gone, and where its neighbours say that it begins is in use";
+            return Err(Failure::Hopeless(fault(at, "the number of its users", 1u64, right)));
+        }
+        survey.rivals.into_iter().for_each(|claim| self.weigh(claim));
+        self.part_numbers();
+        Ok(())
+    }
+
+    fn nameless(&mut self, survey: &mut Survey, at: u64) -> Done {
+        if !self.inodes.contains_key(&at) {
+            let inode = self.inode_at(at, None)?;
+            self.enter(survey, inode)?;
+        }
+        self.drain(survey)
+    }
+
+    fn enter(&mut self, survey: &mut Survey, inode: Option<Inode>) -> Done {
+        let Some(Inode { known, mut dinode, mut block }) = inode else { return Ok(()) };
+        let at = dinode.inum.addr;
+        self.progress(Pass::Survey, self.inodes.len(), survey.expected);
+        self.inodes.insert(at, known);
+        self.see(at)?;
+        let mut walk = Walk::new(Mode::Survey);
+        self.attributes(&mut walk, at, &mut dinode)?;
+        match known.kind {
+            Type::Directory => survey.todo.push(at),
+            _ => self.content(&mut walk, at, dinode.height, &mut block)?,
+        }
+        Ok(())
+    }
+
+    fn drain(&mut self, survey: &mut Survey) -> Done {
+        while let Some(at) = survey.todo.pop() {
+            let directory = self.directory(at)?;
+            directory.blocks.iter().try_for_each(|block| self.see(*block))?;
+            survey.is_lacking |= !directory.faults.is_empty();
+            survey.broken.extend(directory.is_broken.then_some(at));
+            directory.names.iter().try_for_each(|name| self.reach(survey, at, name))?;
+        }
+        Ok(())
+    }
+
+    fn reach(&mut self, survey: &mut Survey, directory: u64, name: &Name) -> Done {
+        let at = name.inum.addr;
+        match &name.name[..] {
+            b"." => return Ok(()),
+            b".." => {
+                self.change_known(directory, |known| known.dots = at);
+                return Ok(());
+            }
+            _ => {}
+        }
+        let is_new = !self.inodes.contains_key(&at);
+        if is_new {
+            let inode = self.inode_at(at, Some((name.inum.formal, name.kind)))?;
+            self.enter(survey, inode)?;
+        }
+        let Some(known) = self.inodes.get_mut(&at) else {
+            survey.is_lacking = true;
+            return Ok(());
+        };
+        let is_same = known.formal == name.inum.formal;
+        let claim = Claim {
+            of: at,
+            parent: (directory, dirents::hash(&name.name)),
+            is_sure: is_same && !name.is_salvaged,
+        };
+        survey.is_lacking |= !is_same;
+        match known.kind {
+            _ if name.is_salvaged && !is_same => {}
+            Type::Directory if is_new => (known.parent, known.sure) = (claim.parent, claim.is_sure.into()),
+            Type::Directory => survey.rivals.extend((survey.rivals.len() < RIVALS_MAX).then_some(claim)),
+            _ => known.sure = known.sure.saturating_add(claim.is_sure.into()),
+        }
+        Ok(())
+    }
+
+    /// Looks at what nobody claims: leaves that know their directory, and inodes where there is no bitmap to tell of them.
+    fn gather_strays(&mut self, survey: &mut Survey) -> Done {
+        let mut leaves: HashMap<u64, Vec<u64>> = HashMap::new();
+        for number in 0..self.map.parts.len() {
+            let mut others = Vec::new();
+            for range in self.map.parts[number].unknown.clone() {
+                self.scan(range.start, range.end, |at, block| {
+                    others.extend(matches!(Kind::of(block), Some(Kind::Dinode | Kind::Leaf)).then_some(at));
+                    None::<()>
+                })?;
+            }
+            for at in others.iter().filter(|at| !self.map.is_seen(**at)).copied().collect::<Vec<_>>() {
+                self.nameless(survey, at)?;
+            }
+            if !survey.broken.is_empty() {
+                others.extend(self.map.unseen(number, &[State::Used]));
+            }
+            for at in others {
+                let block = self.store.block(at)?;
+                if Kind::Leaf.is(&block) {
+                    leaves.entry(Leaf::read(&block).inode).or_default().push(at);
+                }
+            }
+        }
+        while let Some(at) = survey.broken.pop() {
+            let mut own = leaves.remove(&at).unwrap_or_default();
+            own.retain(|leaf| self.map.see(*leaf));
+            let mut directory = self.directory(at)?;
+            directory.names.clear();
+            own.iter().try_for_each(|leaf| self.stray(&mut directory, *leaf))?;
+            self.strays.insert(at, own);
+            directory.names.iter().try_for_each(|name| self.reach(survey, at, name))?;
+            self.drain(survey)?;
+        }
+        Ok(())
+    }
+
+    /// Has a directory be where its best name is, unless that is below itself.
+    fn weigh(&mut self, claim: Claim) {
+        let Some(known) = self.inodes.get(&claim.of) else { return };
+        let weight = |parent: u64, is_sure: bool| (parent != 0, is_sure, parent == known.dots);
+        let is_better = weight(claim.parent.0, claim.is_sure) > weight(known.parent.0, known.sure > 0);
+        let mut above =
+            std::iter::successors(Some(claim.parent.0), |at| self.inodes.get(at).map(|known| known.parent.0));
+        if is_better && !self.is_top(claim.of) && above.all(|at| at != claim.of) {
+            self.change_known(claim.of, |known| {
+                (known.parent, known.sure) = (claim.parent, claim.is_sure.into())
+            });
+        }
+    }
+
+    pub fn is_top(&self, at: u64) -> bool {
+        at == self.superblock.master.addr || at == self.superblock.root.addr
+    }
+
+    /// A number that two inodes have becomes the generation of one of them: numbers of that sort need not differ.
+    fn part_numbers(&mut self) {
+        let numbered = self.inodes.iter().filter(|(_, known)| known.formal != known.generation);
+        let mut numbered: Vec<_> =
+            numbered.map(|(at, known)| (known.formal, known.generation, *at)).collect();
+        numbered.sort_unstable();
+        for pair in numbered.windows(2).filter(|pair| pair[0].0 == pair[1].0) {
+            self.change_known(pair[1].2, |known| known.generation = known.formal);
+        }
+    }
+}

@@ -1,0 +1,216 @@
+//! The pointers of an inode: one way through them for counting, for the survey and for the repair.
+
+use std::collections::HashSet;
+
+use gfs2_ondisk::group::State;
+use gfs2_ondisk::{Dinode, Fault, HEADER_BYTES, Kind};
+
+use crate::run::{Done, Run, fault, resembles};
+use crate::{Failure, SHARED_MAX};
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Mode {
+    Count,
+    /// Also notes where they are.
+    List,
+    /// Claims them.
+    Survey,
+    /// Asks, writes, and keeps them.
+    Mend,
+}
+
+pub struct Walk {
+    pub mode: Mode,
+    /// Content from this block on is given up.
+    pub end: Option<u64>,
+    /// Metadata that it came by: no way leads to one twice.
+    visited: HashSet<u64>,
+    pub blocks: u64,
+    /// The block of the content behind the last one that it has.
+    pub reached: u64,
+    /// Something was left out.
+    pub is_flawed: bool,
+    /// Of [`Mode::List`]: blocks of the content, each with its place, and those of pointers.
+    pub content: Vec<(u64, u64)>,
+    pub indirect: Vec<u64>,
+}
+
+impl Walk {
+    pub fn new(mode: Mode) -> Walk {
+        let (content, indirect) = (Vec::new(), Vec::new());
+        Walk {
+            mode,
+            end: None,
+            visited: HashSet::new(),
+            blocks: 0,
+            reached: 0,
+            is_flawed: false,
+            content,
+            indirect,
+        }
+    }
+
+    /// How many blocks of the content there are before the first hole.
+    pub fn unbroken(&self) -> usize {
+        (0..).zip(&self.content).take_while(|(wanted, (place, _))| wanted == place).count()
+    }
+}
+
+impl Run<'_> {
+    /// Leaves something out of a walk.
+    pub fn leave_out(&mut self, walk: &mut Walk, wrong: Fault, remedy: &'static str) -> Done {
+        walk.is_flawed = true;
+        if walk.mode == Mode::Mend { self.risk(wrong, remedy) } else { Ok(()) }
+    }
+
+    pub fn see(&mut self, at: u64) -> Done {
+        if !self.map.see(at) {
+            self.shared.0.insert(at);
+            self.shared.1 += 1;
+        }
+        if self.shared.1 > SHARED_MAX {
+            let right = format!("can be up to {SHARED_MAX}: nobody can tell whose all these are");
+            return Err(Failure::Hopeless(fault(
+                at,
+                "the number of second claims of blocks",
+                self.shared.1 as u64,
+                right,
+            )));
+        }
+        Ok(())
+    }
+
+    /// The block that a pointer names, if it is of this kind, and whether its header had to be set; or what the pointer has to name.
+    pub fn metadata(
+        &mut self,
+        walk: &mut Walk,
+        to: u64,
+        kind: Kind,
+    ) -> Done<Result<(Vec<u8>, bool), String>> {
+        if !self.is_inside(to) {
+            return Ok(Err("has to name a block of a resource group".into()));
+        }
+        let mut block = self.store.block(to)?;
+        if !resembles(kind, &block) {
+            return Ok(Err(format!("has to name a block whose mh_type is {}", kind as u32)));
+        }
+        if !walk.visited.insert(to) {
+            return Ok(Err("has to name a block that its inode does not have already".into()));
+        }
+        let faults = kind.check(to, &block).list();
+        let is_changed = !faults.is_empty();
+        if is_changed {
+            kind.begin(&mut block);
+            walk.is_flawed = true;
+            if walk.mode == Mode::Mend {
+                self.settle_all(faults)?;
+            }
+        }
+        Ok(Ok((block, is_changed)))
+    }
+
+    /// Takes block `at`, which block `from` names, for the inode; `changed` is what it has to say, if that is something else than it
+    /// does. Gives where it is then; 0 if it is given up.
+    pub fn take(&mut self, walk: &mut Walk, from: u64, at: u64, changed: Option<&[u8]>) -> Done<u64> {
+        walk.blocks += 1;
+        match walk.mode {
+            Mode::Count | Mode::List => return Ok(at),
+            Mode::Survey => return self.see(at).map(|()| at),
+            Mode::Mend => {}
+        }
+        let is_taken = self.map.is_kept(at);
+        if !is_taken && (changed.is_none() || !self.shared.0.contains(&at)) {
+            self.map.keep(at, State::Used);
+            changed.map_or(Ok(()), |block| self.store.put(at, block))?;
+            return Ok(at);
+        }
+        let wrong = fault(from, "a pointer", at, "has to name a block that nobody else has");
+        let Ok(new) = self.map.allocate(1) else {
+            walk.blocks -= 1;
+            return self.leave_out(walk, wrong, "Clear it, since there is no room for a copy").map(|()| 0);
+        };
+        self.risk(wrong, "Give it a copy; one of the two inodes has what is not its own")?;
+        let block = changed.map_or_else(|| self.store.block(at), |block| Ok(block.to_vec()))?;
+        self.store.put_new(new[0], &block)?;
+        Ok(new[0])
+    }
+
+    /// Goes through the content of the inode in `block`, which is block `at`.
+    pub fn content(&mut self, walk: &mut Walk, at: u64, height: u16, block: &mut [u8]) -> Done {
+        if height > 0 {
+            self.branches(walk, at, &mut block[Dinode::BYTES..], height - 1, 0)?;
+        }
+        Ok(())
+    }
+
+    /// Where the blocks of an inode are.
+    pub fn list(&mut self, dinode: &Dinode, block: &[u8]) -> Done<Walk> {
+        let mut walk = Walk::new(Mode::List);
+        self.content(&mut walk, dinode.inum.addr, dinode.height, &mut block.to_vec())?;
+        Ok(walk)
+    }
+
+    /// Goes through pointers that have so many levels of others `below` them, and the content from block `first` on; whether any changed.
+    fn branches(
+        &mut self,
+        walk: &mut Walk,
+        from: u64,
+        pointers: &mut [u8],
+        below: u16,
+        first: u64,
+    ) -> Done<bool> {
+        let span = (self.geometry.pointers() as u64).saturating_pow(below.into());
+        let mut is_changed = false;
+        for (number, pointer) in (0u64..).zip(pointers.as_chunks_mut::<8>().0) {
+            let to = u64::from_be_bytes(*pointer);
+            if to == 0 {
+                continue;
+            }
+            let place = first.saturating_add(number.saturating_mul(span));
+            let new = match below {
+                _ if walk.end.is_some_and(|end| place >= end) => 0,
+                0 => self.leaf_of_tree(walk, from, to, place)?,
+                _ => self.branch(walk, from, to, below - 1, place)?,
+            };
+            is_changed |= new != to;
+            *pointer = new.to_be_bytes();
+        }
+        Ok(is_changed)
+    }
+
+    fn branch(&mut self, walk: &mut Walk, from: u64, to: u64, below: u16, place: u64) -> Done<u64> {
+        let (mut block, mut is_changed) = match self.metadata(walk, to, Kind::Indirect)? {
+            Ok(found) => found,
+            Err(right) => {
+                let remedy = "Clear it; what was below it reads as zeroes";
+                return self.leave_out(walk, fault(from, "a pointer", to, right), remedy).map(|()| 0);
+            }
+        };
+        is_changed |= self.branches(walk, to, &mut block[HEADER_BYTES..], below, place)?;
+        if walk.mode == Mode::List {
+            walk.indirect.push(to);
+        }
+        self.take(walk, from, to, is_changed.then_some(&block))
+    }
+
+    fn leaf_of_tree(&mut self, walk: &mut Walk, from: u64, to: u64, place: u64) -> Done<u64> {
+        let is_others = walk.mode == Mode::Mend
+            && self.shared.0.contains(&to)
+            && (self.inodes.contains_key(&to) || self.held.contains_key(&to));
+        if is_others || !self.is_inside(to) {
+            let right = if is_others {
+                "can name no inode and no block of a directory"
+            } else {
+                "has to name a block of a resource group"
+            };
+            return self
+                .leave_out(walk, fault(from, "a pointer", to, right), "Clear it; the block reads as zeroes")
+                .map(|()| 0);
+        }
+        walk.reached = place.saturating_add(1);
+        if walk.mode == Mode::List {
+            walk.content.push((place, to));
+        }
+        self.take(walk, from, to, None)
+    }
+}
