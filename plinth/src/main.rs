@@ -117,6 +117,9 @@ static COMMANDS: &[Command] = &[
     tool("vgs", "reports groups", clvm_ctl::vgs),
     tool("vgscan", "lists groups", clvm_ctl::vgscan),
     tool("mkfs.gfs2", "makes a GFS2 file system", gfs2_ctl::mkfs),
+    tool("fsck.gfs2", "checks and repairs a GFS2 that is not mounted", gfs2_ctl::fsck),
+    tool("gfs2_fsck", "fsck.gfs2 by its older name", gfs2_ctl::gfs2_fsck),
+    tool("gfs2_edit", "prints the structures of a GFS2", gfs2_ctl::gfs2_edit),
     tool("tunegfs2", "shows and changes the superblock of a GFS2", gfs2_ctl::tunegfs2),
     own("dmsetup", "tells Pacemaker's LVM-activate which volumes are active", clvm_ctl::dmsetup),
     own(

@@ -212,6 +212,14 @@ impl Device {
         Ok(rustix::fs::fallocate(file, FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE, 0, bytes)?)
     }
 
+    /// What its start looks like: `ext4`, `gpt`, `gfs2`.
+    pub fn signatures(&mut self) -> Result<Vec<&'static str>, String> {
+        let mut start = vec![0; self.size_bytes.min(128 << 10) as usize];
+        self.read(0, &mut start).map_err(|error| self.explain(&error))?;
+        let found = clvm_store::signatures::find(&Start(start)).map_err(|error| error.to_string())?;
+        Ok(found.into_iter().map(|signature| signature.name).collect())
+    }
+
     /// `error`, with what the node daemon said of it.
     pub fn explain(&self, error: &dyn std::fmt::Display) -> String {
         self.said.as_ref().map_or_else(|| error.to_string(), |said| format!("{error}: {said}"))
@@ -225,6 +233,33 @@ impl Device {
     fn refused(&mut self, at: u64, said: String) -> IoError {
         self.said = Some(said);
         IoError::at(IoErrorKind::Other, at)
+    }
+}
+
+/// The first bytes of a device, for who looks for signatures.
+struct Start(Vec<u8>);
+
+impl clvm_store::Device for Start {
+    fn name(&self) -> &str {
+        "the start of the device"
+    }
+
+    fn size_bytes(&self) -> u64 {
+        self.0.len() as u64
+    }
+
+    fn read(&self, offset: u64, bytes: &mut [u8]) -> io::Result<()> {
+        let found = self.0.get(offset as usize..offset as usize + bytes.len());
+        bytes.copy_from_slice(found.ok_or(io::ErrorKind::UnexpectedEof)?);
+        Ok(())
+    }
+
+    fn write(&self, _: u64, _: &[u8]) -> io::Result<()> {
+        Err(io::ErrorKind::ReadOnlyFilesystem.into())
+    }
+
+    fn flush(&self) -> io::Result<()> {
+        Ok(())
     }
 }
 

@@ -5,6 +5,8 @@
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 
 pub mod device;
+mod edit;
+mod fsck;
 mod mkfs;
 pub mod sb;
 #[cfg(test)]
@@ -19,6 +21,21 @@ use tool::Terminal;
 /// `mkfs.gfs2`
 pub fn mkfs(args: &[OsString]) -> i32 {
     Terminal::run("mkfs.gfs2", args, mkfs::run)
+}
+
+/// `fsck.gfs2`
+pub fn fsck(args: &[OsString]) -> i32 {
+    Terminal::run("fsck.gfs2", args, fsck::run)
+}
+
+/// `gfs2_fsck`, its older name
+pub fn gfs2_fsck(args: &[OsString]) -> i32 {
+    Terminal::run("gfs2_fsck", args, fsck::run)
+}
+
+/// `gfs2_edit`
+pub fn gfs2_edit(args: &[OsString]) -> i32 {
+    Terminal::run("gfs2_edit", args, edit::run)
 }
 
 /// `tunegfs2`

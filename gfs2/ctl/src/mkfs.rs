@@ -1,7 +1,5 @@
 //! `mkfs.gfs2`
 
-use std::io;
-
 use base::Entropy;
 use gfs2_make::{Options, Plan, Step};
 use gfs2_ondisk::{Disk, FORMAT_OLD, FORMAT_XATTR, Geometry};
@@ -228,39 +226,9 @@ fn size(blocks: u64, block_bytes: u64) -> String {
     format!("{:.2} GB ({blocks} blocks)", (blocks * block_bytes) as f64 / f64::from(1 << 30))
 }
 
-/// The first bytes of a device, for who looks for signatures.
-struct Start(Vec<u8>);
-
-impl clvm_store::Device for Start {
-    fn name(&self) -> &str {
-        "the start of the device"
-    }
-
-    fn size_bytes(&self) -> u64 {
-        self.0.len() as u64
-    }
-
-    fn read(&self, offset: u64, bytes: &mut [u8]) -> io::Result<()> {
-        let found = self.0.get(offset as usize..offset as usize + bytes.len());
-        bytes.copy_from_slice(found.ok_or(io::ErrorKind::UnexpectedEof)?);
-        Ok(())
-    }
-
-    fn write(&self, _: u64, _: &[u8]) -> io::Result<()> {
-        Err(io::ErrorKind::ReadOnlyFilesystem.into())
-    }
-
-    fn flush(&self) -> io::Result<()> {
-        Ok(())
-    }
-}
-
 /// A line on what the device seems to have; none where nothing is known of it.
 fn content(device: &mut Device) -> Result<String, String> {
-    let mut start = vec![0; device.size_bytes().min(128 << 10) as usize];
-    device.read(0, &mut start).map_err(|error| device.explain(&error))?;
-    let found = clvm_store::signatures::find(&Start(start)).map_err(|error| error.to_string())?;
-    Ok(match found.last().map(|signature| signature.name) {
+    Ok(match device.signatures()?.last().copied() {
         Some(name @ ("dos" | "gpt")) => format!("It appears to contain a partition table ({name}).\n"),
         Some(name) => format!("It appears to contain an existing filesystem ({name})\n"),
         None => String::new(),

@@ -1,5 +1,7 @@
 //! The commands on files; each module has those of one command.
 
+mod edit;
+mod fsck;
 mod mkfs;
 mod superblock;
 

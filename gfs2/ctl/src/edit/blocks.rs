@@ -1,0 +1,346 @@
+//! Blocks as text.
+
+use std::collections::{BTreeMap, HashSet};
+
+use gfs2_ondisk::attributes::{self, Attribute};
+use gfs2_ondisk::group::{Group, Index};
+use gfs2_ondisk::log::{Descriptor, LogHeader};
+use gfs2_ondisk::{
+    Dinode, FORMAT_XATTR, Field, Flags, HEADER_BYTES, HEIGHT_MAX, Inum, Kind, Leaf, Quota, QuotaChange,
+    StatfsChange, Superblock, dirents, text,
+};
+
+use super::target::{Done, Target, WHAT};
+use crate::words;
+
+pub const RULE: &str = "------------------------------------------------------\n";
+pub const HEADER: [Field; 3] = [
+    Field { name: "mh_magic", at: 0, bytes: 4 },
+    Field { name: "mh_type", at: 4, bytes: 4 },
+    Field { name: "mh_format", at: 16, bytes: 4 },
+];
+/// Fields that the stock tool does not print; `field` has them.
+const UNSHOWN: [&str; 4] = ["di_generation", "di_atime_nsec", "di_mtime_nsec", "di_ctime_nsec"];
+const TITLES: [(&str, &str); 8] = [
+    ("root", "--------------- Root directory ------------------"),
+    ("master", "-------------- Master directory -----------------"),
+    ("jindex", "--------------- Journal Index ------------------"),
+    ("per_node", "--------------- Per-node Dir -------------------"),
+    ("inum", "---------------- Inum file ---------------------"),
+    ("statfs", "---------------- statfs file -------------------"),
+    ("rindex", "---------------- rindex file -------------------"),
+    ("quota", "---------------- Quota file --------------------"),
+];
+
+pub fn fields_of(kind: Kind) -> &'static [Field] {
+    match kind {
+        Kind::Superblock => Superblock::FIELDS,
+        Kind::Group => Group::FIELDS,
+        Kind::Dinode => Dinode::FIELDS,
+        Kind::Leaf => Leaf::FIELDS,
+        Kind::LogHeader => LogHeader::FIELDS,
+        Kind::LogDescriptor => Descriptor::FIELDS,
+        _ => &[],
+    }
+}
+
+pub fn value(bytes: &[u8]) -> u64 {
+    bytes.iter().fold(0, |all, byte| all << 8 | u64::from(*byte))
+}
+
+fn line(name: &str, number: u64) -> String {
+    match name {
+        "mh_magic" | "di_flags" | "lh_flags" | "qc_flags" | "lh_hash" | "lh_crc" => {
+            format!("  {name:<22}{number:#010X}(hex)\n")
+        }
+        "di_mode" => format!("  {name:<22}0{number:o}(decimal)\n"),
+        "sc_total" | "sc_free" | "sc_dinodes" | "qu_value" | "qc_change" | "lh_local_total"
+        | "lh_local_free" | "lh_local_dinodes" => {
+            format!("  {name:<22}{:<19} {number:#x}\n", number as i64)
+        }
+        _ => format!("  {name:<22}{number:<19} {number:#x}\n"),
+    }
+}
+
+fn fields(all: &[Field], bytes: &[u8]) -> String {
+    let one = |field: &Field| {
+        let bytes = &bytes[field.at..field.at + field.bytes];
+        match (bytes.first_chunk::<64>(), bytes.first_chunk::<16>()) {
+            (Some(words), _) => format!("  {:<22}{}\n", field.name, text(words).escape_debug()),
+            (_, Some(uuid)) if field.name == "sb_uuid" => {
+                format!("  {:<22}{}\n", "uuid", words::uuid_text(uuid))
+            }
+            (_, Some(inum)) => line("no_formal_ino", value(&inum[..8])) + &line("no_addr", value(&inum[8..])),
+            _ => line(field.name, value(bytes)),
+        }
+    };
+    all.iter().filter(|field| !UNSHOWN.contains(&field.name)).map(one).collect()
+}
+
+fn headed(kind: Kind, block: &[u8]) -> String {
+    fields(&HEADER, block) + &fields(fields_of(kind), block)
+}
+
+fn hex(start: u64, block: &[u8]) -> String {
+    let row = |(at, row): (u64, &[u8])| {
+        let words: String = row.chunks(4).map(|word| format!("{:08x} ", value(word))).collect();
+        let letters: String = row
+            .iter()
+            .map(|byte| if (0x20..0x7f).contains(byte) { char::from(*byte) } else { '.' })
+            .collect();
+        format!("{at:08x} {words}[{letters}] \n")
+    };
+    (start..).step_by(16).zip(block.chunks(16)).map(row).collect()
+}
+
+fn entry(number: usize, hash: u32, Inum { formal, addr }: Inum, ahead: u16, kind: u16, name: &str) -> String {
+    let kinds = [
+        (1, "Fifo"),
+        (2, "Chr Dev"),
+        (4, "Dir"),
+        (6, "Blk Dev"),
+        (8, "File"),
+        (10, "Symlink"),
+        (12, "Socket"),
+    ];
+    let kind = kinds.iter().find(|(known, _)| *known == kind).map_or("Unknown", |(_, word)| word);
+    format!(
+        "   {number}/{number} [{hash:08X}] {formal}/{addr} ({formal:#x}/{addr:#x}) +{ahead}: {kind:<7} {name}\n"
+    )
+}
+
+fn names(at: u64, block: &[u8], start: usize, leaf: Leaf) -> String {
+    let (mut lines, mut count) = (String::new(), 0);
+    for found in dirents::entries(at, block, start) {
+        match found {
+            Ok(found) if found.is_used() => {
+                count += 1;
+                let (dirent, name) =
+                    (found.dirent, String::from_utf8_lossy(found.name).replace(char::is_control, "?"));
+                lines += &entry(count, dirent.hash, dirent.inum, dirent.ahead, dirent.kind, &name);
+            }
+            Ok(_) => {}
+            Err(fault) => lines += &format!("   {fault}\n"),
+        }
+    }
+    let Leaf { depth, entries, dirent_format, next, inode, distance, changed_ns, changed } = leaf;
+    format!(
+        "Directory block: lf_depth:{depth}, lf_entries:{entries}, lf_inode: {inode:#x}, lf_dist: {distance}, lf_nsec: {changed_ns}, \
+         lf_sec: {changed}, fmt:{dirent_format} next={next:#x} ({count} dirents).\n{lines}"
+    )
+}
+
+/// Those that are not 0, each with its place.
+fn pointers(bytes: &[u8]) -> Vec<(u64, u64)> {
+    (0..).zip(bytes.chunks_exact(8).map(value)).filter(|(_, to)| *to != 0).collect()
+}
+
+/// A way through the pointers of an inode.
+struct Tree {
+    height: u16,
+    visited: HashSet<u64>,
+    /// Where the content is, by its blocks; gathered for those alone who print it.
+    content: Option<BTreeMap<u64, u64>>,
+}
+
+fn branches(target: &mut Target<'_, '_>, tree: &mut Tree, bytes: &[u8], level: u16, first: u64) -> Done {
+    let span = (target.geometry.pointers() as u64).saturating_pow((tree.height - level - 1).into());
+    for (number, (slot, to)) in pointers(bytes).into_iter().enumerate() {
+        let place = first.saturating_add(slot.saturating_mul(span));
+        let (byte, indent) = (place.saturating_mul(target.geometry.bytes()), "   ".repeat(level.into()));
+        let (unit, shift) = [('T', 40), ('G', 30), ('M', 20)]
+            .into_iter()
+            .find(|(_, shift)| byte > 1 << shift)
+            .unwrap_or(('K', 10));
+        let size = byte as f64 / (1u64 << shift) as f64;
+        target.say(&format!("{indent}{number}: {slot:#x} => {to:#x} / {to}     (data offset {byte:#x} / {byte} / {size:6.2}{unit})   \n"));
+        if level + 1 == tree.height {
+            tree.content.iter_mut().for_each(|content| _ = content.insert(place, to));
+        } else if to < target.blocks && tree.visited.insert(to) {
+            let block = target.block(to)?;
+            if Kind::Indirect.is(&block) {
+                branches(target, tree, &block[HEADER_BYTES..], level + 1, place)?;
+            }
+        }
+    }
+    Ok(())
+}
+
+fn leaves(target: &mut Target<'_, '_>, at: u64) -> Done {
+    let mut table = pointers(&target.read(|files| files.content(at))?);
+    table.dedup_by_key(|(_, to)| *to);
+    target.say(&format!("This directory contains {} indirect blocks\nIndirect blocks:\n", table.len()));
+    let mut visited = HashSet::new();
+    for (number, (slot, mut next)) in table.into_iter().enumerate() {
+        while next != 0 && visited.insert(next) {
+            target.say(&format!("{number}: {slot:#x} => {next:#x} / {next}\n"));
+            let block = if next < target.blocks { target.block(next)? } else { Vec::new() };
+            if !Kind::Leaf.is(&block) {
+                target.say("   this is no leaf\n");
+                break;
+            }
+            target.say(&names(next, &block, Leaf::BYTES, Leaf::read(&block)));
+            next = Leaf::read(&block).next;
+        }
+    }
+    target.say("\n");
+    Ok(())
+}
+
+/// The records that lie in blocks, each by its number from 1 on.
+fn quotas(target: &mut Target<'_, '_>, dinode: &Dinode, block: &[u8], content: &BTreeMap<u64, u64>) -> Done {
+    let (each, bytes) = (Quota::BYTES as u64, target.geometry.bytes());
+    target.say(&format!("quota file contents:\nquota entries found: {}.\n", dinode.size / each));
+    let print = |target: &mut Target<'_, '_>, number: u64, record: &[u8]| {
+        if number < dinode.size / each && (number < 2 || record[..24] != [0; 24]) {
+            target.say(&format!("Entry #{}\n{}", number + 1, fields(Quota::FIELDS, record)));
+        }
+    };
+    if dinode.is_stuffed() {
+        (0..)
+            .zip(block[Dinode::BYTES..].chunks_exact(Quota::BYTES))
+            .for_each(|(number, record)| print(target, number, record));
+    }
+    let mut next = 0;
+    for place in content.keys().filter(|place| **place < 1 << 40) {
+        let mut three = Vec::new();
+        for near in [place.wrapping_sub(1), *place, place + 1] {
+            three.extend(
+                content.get(&near).map_or_else(|| Ok(vec![0; bytes as usize]), |at| target.block(*at))?,
+            );
+        }
+        for number in next.max(place * bytes / each)..((place + 1) * bytes).div_ceil(each) {
+            print(target, number, &three[(number * each + bytes - place * bytes) as usize..]);
+            next = number + 1;
+        }
+    }
+    Ok(())
+}
+
+fn inode(target: &mut Target<'_, '_>, at: u64, block: &[u8], role: &str) -> Done {
+    let (dinode, inside) = (Dinode::read(block), &block[Dinode::BYTES..]);
+    target.say(&format!("Dinode:\n{}", headed(Kind::Dinode, block)));
+    let mut tree = Tree {
+        height: dinode.height,
+        visited: HashSet::new(),
+        content: (role == "quota").then(BTreeMap::new),
+    };
+    if dinode.is_directory() && dinode.has(Flags::EXHASH) {
+        return leaves(target, at);
+    } else if dinode.is_directory() {
+        target.say(&format!("\n{}", names(at, block, Dinode::BYTES, Leaf::default())));
+    } else if (1..=HEIGHT_MAX).contains(&dinode.height) {
+        let count = pointers(inside).len();
+        target.say(&format!(
+            "This inode contains {count} indirect blocks  (at height 0 of {})\nIndirect blocks:\n",
+            dinode.height
+        ));
+        branches(target, &mut tree, inside, 0, 0)?;
+        target.say("\n");
+    }
+    match role {
+        "inum" => target.say(&format!("Next inode num = {0} ({0:#x})\n", value(&inside[..8]))),
+        "statfs" => target.say(&format!("statfs file contents:\n{}", fields(StatfsChange::FIELDS, inside))),
+        "quota" => quotas(target, &dinode, block, &tree.content.unwrap_or_default())?,
+        "rindex" => {
+            let all = target.groups()?;
+            target.say(&format!("RG index entries found: {}.\n", all.len()));
+            for (number, index) in all.iter().enumerate() {
+                let mut bytes = [0; Index::BYTES];
+                index.write(&mut bytes);
+                target.say(&format!("RG #{number}\n{}", fields(Index::FIELDS, &bytes)));
+            }
+        }
+        _ => {}
+    }
+    Ok(())
+}
+
+fn plain(target: &Target<'_, '_>, at: u64, kind: Kind, block: &[u8]) -> String {
+    let head = |title: &str| format!("{title}:\n{}", headed(kind, block));
+    match kind {
+        Kind::Superblock => {
+            let Superblock { root, master, .. } = target.superblock;
+            let both = entry(1, 0, root, 0, 4, "root") + &entry(2, 0, master, 0, 4, "master");
+            format!("{}\nThe superblock has 2 directories\n{both}", head("Superblock"))
+        }
+        Kind::Indirect => {
+            let all = pointers(&block[HEADER_BYTES..]);
+            let lines: String = all
+                .iter()
+                .enumerate()
+                .map(|(number, (slot, to))| format!("{number}: {slot:#x} => {to:#x} / {to}\n"))
+                .collect();
+            format!(
+                "{}This indirect block contains {} indirect blocks\nIndirect blocks:\n{lines}\n",
+                head("Indirect Block"),
+                all.len()
+            )
+        }
+        Kind::Leaf => format!("{}\n{}", head("Leaf"), names(at, block, Leaf::BYTES, Leaf::read(block))),
+        Kind::Attributes => {
+            let one = |found: Result<attributes::Entry<'_>, _>| match found {
+                Ok(found) => format!(
+                    "\n{}  {:<22}{}\n",
+                    fields(Attribute::FIELDS, &block[found.at..]),
+                    "name",
+                    found.name.escape_ascii()
+                ),
+                Err(fault) => format!("\n  {fault}\n"),
+            };
+            format!(
+                "Ext. attrib:\n\nEattr Entries:\n{}",
+                attributes::entries(at, block, FORMAT_XATTR).map(one).collect::<String>()
+            )
+        }
+        Kind::QuotaChange => {
+            let used =
+                block[HEADER_BYTES..].chunks_exact(QuotaChange::BYTES).filter(|record| record[..8] != [0; 8]);
+            head("Quota Change") + &used.map(|record| fields(QuotaChange::FIELDS, record)).collect::<String>()
+        }
+        Kind::Group => head("Resource Group Header"),
+        Kind::Bitmap => head("Resource Group Bitmap"),
+        Kind::Dinode => head("Dinode"),
+        Kind::Table => head("Journaled Data"),
+        Kind::LogHeader => head("Log Header"),
+        Kind::LogDescriptor => head("Log descriptor"),
+        Kind::AttributeData => head("Eattr Data"),
+        Kind::LogBlock => head("Log Buffer"),
+    }
+}
+
+pub fn show(target: &mut Target<'_, '_>, at: u64) -> Done {
+    let block = target.block(at)?;
+    let kind = Kind::of(&block);
+    // Blocks can be looked at where the master directory cannot.
+    let (role, title) =
+        TITLES.into_iter().find(|(word, _)| target.place(word) == Ok(Some(at))).unwrap_or_default();
+    let what = kind.map_or(String::new(), |kind| format!("({})", WHAT[kind as usize]));
+    target.say(&format!("Block #{at}    ({at:#x}) of {0} ({0:#x}) {what}\n{title}\n", target.blocks));
+    match kind {
+        _ if target.is_brief => return Ok(()),
+        _ if target.is_hex => target.say(&hex(at * target.geometry.bytes(), &block)),
+        Some(Kind::Dinode) => inode(target, at, &block, role)?,
+        Some(kind) => target.say(&plain(target, at, kind, &block)),
+        None => target.say("Unknown block type\n"),
+    }
+    target.say(RULE);
+    Ok(())
+}
+
+pub fn group(target: &mut Target<'_, '_>, number: u64, at: u64) -> Done {
+    let block = target.block(at)?;
+    target.say(&format!("RG #{number} located at: {at} ({at:#x})\n{}", headed(Kind::Group, &block)));
+    Ok(())
+}
+
+pub fn groups(target: &mut Target<'_, '_>) -> Done {
+    let (all, rindex) = (target.groups()?, target.named(target.superblock.master.addr, "rindex")?);
+    let dinode = headed(Kind::Dinode, &target.block(rindex)?);
+    let title = "------------------ RG List ----------------------";
+    target.say(&format!("Block #RG List        of {0} ({0:#x}) \n{title}\nDinode:\n{dinode}", target.blocks));
+    target.say(&format!("RG index entries found: {}.\n", all.len()));
+    (0..).zip(all).try_for_each(|(number, index)| group(target, number, index.addr))?;
+    target.say(RULE);
+    Ok(())
+}

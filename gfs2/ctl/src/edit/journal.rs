@@ -1,0 +1,104 @@
+//! Journals as text.
+
+use gfs2_journal::Journal;
+use gfs2_ondisk::log::{self, Descriptor, LogHeader};
+use gfs2_ondisk::{HEADER_BYTES, Kind};
+
+use super::blocks::{RULE, value};
+use super::target::{Done, Target};
+
+/// Why a header was written, by the bits of `lh_flags`.
+#[rustfmt::skip]
+const WHY: [&str; 32] = [
+    "UNMOUNT", "NORMAL", "SYNC", "SHUTDOWN", "FREEZE", "RECOVERY", "", "", "SHUTDOWN", "JDATA_WPAGES", "SET_FLAGS", "AIL_EMPTY_GL", "AIL_FLUSH",
+    "RGRP_GO_SYNC", "INODE_GO_SYNC", "INODE_GO_INVAL", "FREEZE_GO_SYNC", "KILL_SB", "DO_SYNC", "INPLACE_RESERVE", "WRITE_INODE", "MAKE_FS_RO",
+    "SYNC_FS", "EVICT_INODE", "TRANS_END", "LOGD_JFLUSH_REQD", "LOGD_AIL_FLUSH_REQD", "", "", "", "", "USERSPACE",
+];
+/// What blocks are, by `mh_type`.
+const SHORT: [&str; 15] =
+    ["", "sb", "rg", "rb", "di", "in", "lf", "jd", "lh", "ld", "ea", "ed", "lb", "", "qc"];
+
+fn open(target: &mut Target<'_, '_>, jid: u64) -> Done<Journal> {
+    let jindex = target.named(target.superblock.master.addr, "jindex")?;
+    let at = target.named(jindex, &format!("journal{jid}"))?;
+    target.read(|files| Journal::open(files.disk, files.geometry, at))
+}
+
+pub fn list(target: &mut Target<'_, '_>) -> Done {
+    let title = "-------------------- Journal List --------------------";
+    target.say(&format!("Block #Journal Status:       of {0} ({0:#x}) \n{title}\n", target.blocks));
+    let jindex = target.named(target.superblock.master.addr, "jindex")?;
+    for jid in 0..target.read(|files| files.names(jindex))?.len().saturating_sub(2) as u64 {
+        let journal = open(target, jid)?;
+        let head = target.read(|files| journal.head(files.disk, files.geometry))?;
+        let mib = (u64::from(journal.len()) * target.geometry.bytes()) >> 20;
+        let state = if head.flags & log::CLEAN == 0 { "dirty" } else { "clean" };
+        target.say(&format!("journal{jid}: {:<#7x} {mib}MB {state}.\n", journal.addr));
+    }
+    target.say(RULE);
+    Ok(())
+}
+
+/// Four to a line.
+fn rows(entries: &[String]) -> String {
+    entries
+        .chunks(4)
+        .map(|row| {
+            format!("{:20}{}\n", "", row.iter().map(|entry| format!("{entry:<18} ")).collect::<String>())
+        })
+        .collect()
+}
+
+pub fn dump(target: &mut Target<'_, '_>, jid: u64) -> Done {
+    let journal = open(target, jid)?;
+    target.say(&format!("Dumping journal #{jid}.\n"));
+    let mut last = 0;
+    for (blkno, at) in journal.blocks.iter().enumerate() {
+        let block = target.block(*at)?;
+        let place = format!("{at:#x} (j+{blkno:4x})");
+        let numbers =
+            |start: usize| block[start..].chunks_exact(8).map(value).take_while(|number| *number != 0);
+        match Kind::of(&block) {
+            Some(Kind::LogHeader) => {
+                let LogHeader { sequence, tail, blkno, flags, .. } = LogHeader::read(&block);
+                if sequence < std::mem::replace(&mut last, sequence) {
+                    target.say(&format!("{0:-<96}\nJournal wrapped here.\n{0:-<96}\n", ""));
+                }
+                let why: Vec<&str> = (0..)
+                    .zip(WHY)
+                    .filter(|(bit, _)| flags >> bit & 1u32 == 1)
+                    .map(|(_, word): (u32, _)| word)
+                    .collect();
+                target.say(&format!(
+                    "{place}: Log header: Seq: {sequence:#x}, tail: {tail:#x}, blk: {blkno:#x} [{}]\n",
+                    why.join("/")
+                ));
+            }
+            Some(Kind::LogDescriptor) => {
+                let Descriptor { kind, length, count } = Descriptor::read(&block);
+                let words = [(log::METADATA, "Metadata"), (log::REVOKES, "Revoke"), (log::CONTENT, "Jdata")];
+                let word = words.iter().find(|(known, _)| *known == kind).map_or("Unknown", |(_, word)| word);
+                let most = (count as usize).saturating_mul(if kind == log::CONTENT { 2 } else { 1 });
+                let mut entries = Vec::new();
+                for (index, number) in
+                    block[Descriptor::BYTES..].chunks_exact(8).map(value).take(most).enumerate()
+                {
+                    let copy = journal.blocks[(blkno + 1 + index) % journal.blocks.len()];
+                    let of = if kind == log::METADATA { Kind::of(&target.block(copy)?) } else { None };
+                    entries.push(format!("{number:#x} {}", of.map_or("", |kind| SHORT[kind as usize])));
+                }
+                target.say(&format!(
+                    "{place}: Log descriptor, type {kind} ({word}) len:{length}, data1: {count}\n{}",
+                    rows(&entries)
+                ));
+            }
+            Some(Kind::LogBlock) => {
+                let entries: Vec<String> =
+                    numbers(HEADER_BYTES).map(|number| format!("{number:#x}")).collect();
+                target.say(&format!("{place}: Log descriptor continuation block\n{}", rows(&entries)));
+            }
+            _ => {}
+        }
+    }
+    Ok(())
+}

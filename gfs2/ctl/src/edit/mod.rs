@@ -1,0 +1,172 @@
+//! `gfs2_edit -p`: looks at the structures of a file system, mounted or not. It changes nothing.
+
+mod blocks;
+mod journal;
+mod target;
+
+use gfs2_ondisk::group::{self, Group, State};
+use gfs2_ondisk::{Kind, Superblock, text};
+use tool::{Stop, Terminal};
+
+use crate::device::{Access, Device};
+use crate::words;
+use target::{Done, Target, WHAT};
+
+const HELP: &str = "Usage: gfs2_edit [-x] [identify] -p <what>... [<question>] <device>
+
+Prints structures of a GFS2 file system. <what> is a block's number, or one of sb, size, master, root, jindex, journals,
+journalN, per_node, inum, statfs, rindex, rg N, rgs, rgcount, rgflags N, quota.
+
+Options:
+  -h  prints this
+  -p  prints what follows
+  -V  prints the version
+  -x  prints blocks in hexadecimal digits
+
+Questions about a block:
+  blocktype    what its header says it is
+  blockalloc   its state in the bitmap
+  blockrg      the first block of its resource group
+  blockbits    the block that has its state
+  field NAME   one of its fields
+";
+const ABSENT: [&str; 8] =
+    ["savemeta", "savemetaslow", "savergs", "restoremeta", "printsavedmeta", "rgrepair", "rgbitmaps", "find"];
+const QUESTIONS: [&str; 5] = ["blocktype", "blockalloc", "blockrg", "blockbits", "field"];
+
+pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
+    let done = edit(&words::with_letters(&args[1..]), t);
+    words::end(t, done.map(|()| 0))
+}
+
+fn number(word: &str) -> Option<u64> {
+    word.strip_prefix("0x").map_or_else(|| word.parse().ok(), |digits| u64::from_str_radix(digits, 16).ok())
+}
+
+fn edit(args: &[String], t: &mut Terminal<'_>) -> Done {
+    let has = |word: &str| args.iter().any(|arg| arg == word);
+    if has("-h") || has("-V") {
+        t.print(&if has("-h") { HELP.into() } else { words::version("gfs2_edit") });
+        return Ok(());
+    }
+    if let Some(absent) = ABSENT.into_iter().find(|word| has(word)) {
+        return Err(format!("gfs2_edit: {absent} is not there; that of gfs2-utils works on the same disks, and fsck.gfs2 repairs").into());
+    }
+    let words: Vec<&str> =
+        args.iter().map(String::as_str).filter(|arg| !["-p", "-x", "identify"].contains(arg)).collect();
+    let Some((name, mut rest)) = words.split_last().filter(|(_, rest)| !rest.is_empty()) else {
+        return Err(format!(
+            "gfs2_edit: there is no editor for a screen; say what to print with -p, and a device\n\n{HELP}"
+        )
+        .into());
+    };
+    let device = Device::open(&t.root, name, Access::Look)
+        .map_err(|unopened| Stop::new(255, format!("can't open {name}: {}", unopened.why)))?;
+    let mut target = Target::new(device, t, has("-x"), has("identify"))?;
+    while let Some((what, after)) = rest.split_first() {
+        let (group, after) = match (*what, after) {
+            ("rg" | "rgflags", [digits, after @ ..]) if number(digits).is_some() => (number(digits), after),
+            _ => (None, after),
+        };
+        let at = match group {
+            Some(group) => Some(target.group(group)?.addr),
+            None => number(what).map_or_else(|| target.place(what), |at| Ok(Some(at)))?,
+        };
+        rest = after;
+        match (*what, at, after) {
+            (_, Some(at), [question, more @ ..]) if QUESTIONS.contains(question) => {
+                return ask(&mut target, at, question, more);
+            }
+            ("rg", Some(at), _) => blocks::group(&mut target, group.unwrap_or(0), at)?,
+            ("rgflags", Some(at), []) => {
+                let flags = Group::read(&target.block(at)?).flags;
+                target.say(&format!(
+                    "RG #{} (block {at} / {at:#x}) rg_flags = {flags:#010x}\n",
+                    group.unwrap_or(0)
+                ));
+            }
+            ("rgflags", Some(_), _) => return Err(no_change()),
+            (_, Some(at), _) => blocks::show(&mut target, at)?,
+            ("size", ..) => target.say(&format!("Device size: {} blocks\n", target.blocks)),
+            ("rgcount", ..) => {
+                let count = target.groups()?.len();
+                target.say(&format!("{count} RGs in this file system.\n"));
+            }
+            ("rgs", ..) => blocks::groups(&mut target)?,
+            ("journals", ..) => journal::list(&mut target)?,
+            _ => match what.strip_prefix("journal").and_then(number) {
+                Some(jid) => journal::dump(&mut target, jid)?,
+                None => return Err(format!("I don't know what '{what}' means.\n\n{HELP}").into()),
+            },
+        }
+    }
+    Ok(())
+}
+
+fn no_change() -> Stop {
+    "gfs2_edit: this one takes no new values; tunegfs2 changes the superblock, and fsck.gfs2 repairs".into()
+}
+
+fn ask(target: &mut Target<'_, '_>, at: u64, question: &str, more: &[&str]) -> Done {
+    let block = target.block(at)?;
+    let answer = match (question, more) {
+        ("field", [name]) => field(&block, name)
+            .ok_or_else(|| format!("block {at} has no field {name}; -p {at} lists its fields"))?,
+        ("field", []) => return Err("gfs2_edit: field needs the name of one, such as di_size".into()),
+        (_, [_, ..]) => return Err(no_change()),
+        ("blocktype", _) => match Kind::of(&block) {
+            Some(kind) => format!("{0} (Block {at} is type {0}: {1})", kind as u32, WHAT[kind as usize]),
+            None => format!("0 (Block {at} has no header)"),
+        },
+        _ if at == target.superblock.block() => {
+            format!("{} (the superblock is not in the bitmap)", if question == "blockalloc" { 3 } else { 0 })
+        }
+        _ => {
+            let index = target.groups()?.into_iter().find(|index| (index.addr..index.end()).contains(&at));
+            match (question, index, index.and_then(|index| index.place(target.geometry, at))) {
+                ("blockrg", Some(index), _) => index.addr.to_string(),
+                ("blockbits", _, Some((part, _))) => part.to_string(),
+                ("blockalloc", Some(index), Some((part, place))) => {
+                    let state = group::state(group::bitmap(&target.block(part)?, part == index.addr), place);
+                    let word = match state {
+                        State::Free => "Free ",
+                        State::Used => "Data ",
+                        State::Unlinked => "Unlnk",
+                        State::Dinode => "Meta ",
+                    };
+                    format!("{} ({word})", state as u8)
+                }
+                _ => {
+                    target.say("-1 (block invalid or part of an rgrp).\n");
+                    return Err(Stop::said(255));
+                }
+            }
+        }
+    };
+    target.say(&format!("{answer}\n"));
+    Ok(())
+}
+
+fn field(block: &[u8], name: &str) -> Option<String> {
+    let kind = Kind::of(block)?;
+    let superblock = Superblock::read(block);
+    match (kind, name) {
+        (Kind::Superblock, "sb_lockproto") => {
+            return Some(text(&superblock.lock_protocol).escape_debug().to_string());
+        }
+        (Kind::Superblock, "sb_locktable") => {
+            return Some(text(&superblock.lock_table).escape_debug().to_string());
+        }
+        (Kind::Superblock, "sb_uuid") => return Some(words::uuid_text(&superblock.uuid)),
+        _ => {}
+    }
+    let (name, part) = name.split_once('.').unwrap_or((name, ""));
+    let found = blocks::HEADER.iter().chain(blocks::fields_of(kind)).find(|field| field.name == name)?;
+    let (at, bytes) = match (found.bytes, part) {
+        (16, "no_formal_ino") => (found.at, 8),
+        (16, "no_addr") => (found.at + 8, 8),
+        (..=8, "") => (found.at, found.bytes),
+        _ => return None,
+    };
+    Some(blocks::value(&block[at..at + bytes]).to_string())
+}

@@ -1,0 +1,84 @@
+use gfs2_journal::{Journal, System};
+use gfs2_ondisk::log::LogHeader;
+use gfs2_ondisk::{Dinode, Disk};
+
+use super::*;
+use crate::fsck::run;
+
+impl Image {
+    fn change_root(&self, change: impl FnOnce(&mut Dinode)) {
+        let mut device = self.open(Access::Change);
+        let at = System::find(&mut device).unwrap().superblock.root.addr * 4096;
+        let mut block = [0; 512];
+        device.read(at, &mut block).unwrap();
+        let mut dinode = Dinode::read(&block);
+        change(&mut dinode);
+        dinode.write(&mut block);
+        device.write(at, &block).unwrap();
+    }
+
+    fn soil_journal(&self) {
+        let mut device = self.open(Access::Change);
+        let system = System::find(&mut device).unwrap();
+        let journal = Journal::open(&mut device, system.geometry, system.journals[0].addr).unwrap();
+        let head = journal.head(&mut device, system.geometry).unwrap();
+        let mut block = [0; 4096];
+        LogHeader { flags: 2, ..head }.seal(&mut block);
+        device.write(head.addr * 4096, &block).unwrap();
+    }
+
+    fn protocol(&self) -> String {
+        gfs2_ondisk::text(&System::superblock(&mut self.open(Access::Look)).unwrap().0.lock_protocol)
+    }
+}
+
+#[test]
+fn answers_decide_what_is_repaired() {
+    let image = Image::made("-p lock_nolock");
+    assert_eq!(image.run(run, "-q IMAGE", ""), (0, String::new(), String::new()));
+    image.change_root(|root| (root.links, root.entries) = (7, 9));
+    let (code, out, _) = image.run(run, "-n IMAGE", "");
+    assert!(code == 4 && out.contains("di_nlink is 7; it has to be 2.\n  Set it: not done\n"), "{out}");
+    assert_eq!(image.run(run, "IMAGE", "").0, 32);
+    let (code, out, _) = image.run(run, "IMAGE", "n\n");
+    assert!(code == 4 && out.contains("0 repaired, 2 left") && out.contains("was declined"), "{out}");
+    let (code, out, _) = image.run(run, "IMAGE", "y\nn\n");
+    assert!(code == 4 && out.contains("1 repaired, 1 left"), "{out}");
+    assert_eq!(image.protocol(), "lock_nolock");
+    let (code, out, _) = image.run(run, "-y --json IMAGE", "");
+    let said: serde_json::Value = serde_json::from_str(&out).unwrap();
+    assert_eq!((code, &said["findings"][0]["field"], &said["left"]), (1, &"di_nlink".into(), &0.into()));
+    assert_eq!(image.run(run, "-n IMAGE", "").0, 0);
+}
+
+#[test]
+fn preening_leaves_a_cluster_alone_and_gives_nothing_up() {
+    let image = Image::made("-t c:f");
+    assert_eq!(image.run(run, "-p IMAGE", ""), (0, "Initializing fsck\n".into(), "IMAGE: clean.\n".into()));
+    image.soil_journal();
+    let (code, _, err) = image.run(run, "-a IMAGE", "");
+    assert!(code == 8 && err.contains("unmount it on all nodes"), "{err}");
+    assert_eq!([image.run(run, "-n IMAGE", "").0, image.run(run, "-pf IMAGE", "").0], [4, 1]);
+    image.change_root(|root| root.attributes = 3);
+    assert_eq!([image.run(run, "-pf IMAGE", "").0, image.run(run, "-y IMAGE", "").0], [4, 1]);
+    assert_eq!(image.protocol(), "lock_dlm");
+}
+
+#[test]
+fn what_is_in_use_or_something_else_is_refused() {
+    let image = Image::made("-p lock_nolock");
+    for line in ["", "-n -y IMAGE", "-z IMAGE", "--json IMAGE", "-n IMAGE IMAGE", "-n IMAGE.not"] {
+        assert_eq!(image.run(run, line, "").0, 16, "{line}");
+    }
+    let mount = image.in_use();
+    assert_eq!(image.run(run, "-n IMAGE", "").0, 8);
+    drop(mount);
+    let mut device = image.open(Access::Change);
+    device.write(65536, &[0; 512]).unwrap();
+    device.write(0, b"XFSB").unwrap();
+    drop(device);
+    let (code, _, err) = image.run(run, "-y IMAGE", "");
+    assert!(code == 8 && err.contains("looks like xfs"), "{err}");
+    let (code, _, err) = Image::empty(2).run(run, "-y IMAGE", "");
+    assert!(code == 8 && err.contains("no GFS2 file system"), "{err}");
+}
