@@ -1,6 +1,7 @@
 //! Our GFS2 and others on the same file systems: fsck.gfs2 and mkfs.gfs2 of gfs2-utils, and a stock kernel in qemu.
 
 mod kernel;
+mod tools;
 
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -21,6 +22,9 @@ pub struct Args {
     /// Where the guest's console goes
     #[arg(long, default_value = "build/logs/gfs2")]
     logs: PathBuf,
+    /// How many damaged file systems are repaired for the stock fsck.gfs2 to look at; 200 has each sort twice
+    #[arg(long, default_value_t = 8)]
+    repairs: u64,
     /// Only cases whose name contains one of these
     names: Vec<String>,
 }
@@ -32,6 +36,12 @@ pub fn main(args: &Args) -> Result<bool> {
     let cases = Cases::new(&args.names);
     cases.run("ours: new and filled ones are clean to fsck.gfs2", || ours(scratch.path()));
     cases.run("mkfs.gfs2: what it made is filled, and clean", || theirs(scratch.path()));
+    cases.run("tools: mkfs.gfs2 says what the stock one does", || tools::mkfs(scratch.path()));
+    cases.run("tools: tunegfs2 and fsck.gfs2 end as the stock ones do", || tools::tune(scratch.path()));
+    cases.run("tools: gfs2_edit prints what the stock one does", || tools::edit(scratch.path()));
+    cases.run("tools: what we repaired is clean to fsck.gfs2", || {
+        tools::repairs(scratch.path(), args.repairs)
+    });
     cases.run("kernel: it reads ours, replays our journal, writes and dies", || {
         kernel::run(&image::prepare()?, scratch.path(), &args.logs)
     });
