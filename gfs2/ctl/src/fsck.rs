@@ -251,6 +251,12 @@ fn check(command: &str, given: &Given, t: &mut Terminal<'_>) -> Result<i32, Stop
     SystemEntropy.fill(&mut options.uuid);
     let done = gfs2_repair::repair(&mut device, options, &mut user);
     user.end_pass();
+    let protocol = System::superblock(&mut device).map(|(superblock, ..)| superblock.lock_protocol);
+    if manner != Manner::No && protocol.is_ok_and(|protocol| protocol.starts_with(b"fsck_")) {
+        user.t.complain(&format!(
+            "{name} is half repaired, and cannot be mounted until fsck.gfs2 has made all of its repairs.\n"
+        ));
+    }
     let ended = match &done {
         Ok(outcome) => Ok(conclude(&mut user, name, outcome)),
         Err(Failure::Stopped) if manner == Manner::Preen => {
@@ -272,16 +278,11 @@ fn check(command: &str, given: &Given, t: &mut Terminal<'_>) -> Result<i32, Stop
 }
 
 fn conclude(user: &mut User<'_, '_>, name: &str, outcome: &Outcome) -> i32 {
-    let Outcome { repaired, left, totals, is_marked } = *outcome;
+    let Outcome { repaired, left, totals, .. } = *outcome;
     let (inodes, used, total) = (totals.dinodes, totals.total - totals.free, totals.total);
     user.say(&format!(
         "{name}: {inodes} inodes, {used} of {total} blocks in use; {repaired} repaired, {left} left\n"
     ));
-    if is_marked {
-        user.t.complain(&format!(
-            "{name} is half repaired, and cannot be mounted until fsck.gfs2 has made all of its repairs.\n"
-        ));
-    }
     user.say("fsck.gfs2 complete\n");
     match (left, repaired) {
         (0, 0) => 0,

@@ -5,6 +5,7 @@ use base::Entropy;
 use base::random::SeededRandom;
 use block::IoError;
 use gfs2_core::{Mount, Options, Time};
+use gfs2_ondisk::group::{Group, NO_ALLOCATION};
 use gfs2_ondisk::{Disk, Kind, Overlay, SUPERBLOCK_AT};
 use gfs2_repair::Failure;
 
@@ -110,6 +111,24 @@ fn a_device_that_lost_its_end_is_refused() {
     }
     let failure = mend(&mut Short(Specimen::get(false)), false).unwrap_err();
     assert!(matches!(&failure, Failure::Hopeless(fault) if fault.right.contains("smaller")), "{failure}");
+}
+
+#[test]
+fn without_room_it_says_so_and_leaves_a_file_system_that_can_be_mounted() {
+    let mut damage = Damage::by_name("de_inum.no_addr", false, 1);
+    for index in &damage.specimen.system.groups {
+        let mut block = damage.specimen.block(index.addr);
+        Group { flags: NO_ALLOCATION, ..Group::read(&block) }.seal(&mut block);
+        damage.disk.write(index.addr * 4096, &block).unwrap();
+    }
+    let (outcome, findings) = mend(&mut damage.disk, false).unwrap();
+    assert_eq!((outcome.left, outcome.is_marked), (1, false));
+    assert!(findings.iter().any(|finding| finding.remedy.starts_with("Remove files")), "{findings:#?}");
+    let faults = gfs2_check::check(&mut damage.disk).unwrap().faults;
+    assert!(
+        faults.iter().all(|fault| ["names of the inode", "di_nlink"].contains(&fault.field)),
+        "{faults:#?}"
+    );
 }
 
 #[test]

@@ -86,3 +86,41 @@ fn a_unit_has_its_volume_again_after_a_restart() {
     assert_eq!(rig.json(&["status"])["more"]["Volumes"], serde_json::Value::Null);
     assert_eq!(rig.end("TERM"), Some(0), "{}", rig.log());
 }
+
+#[test]
+fn the_tools_of_gfs2_reach_a_volume_attached_or_not_unless_it_is_in_use() {
+    let (mut rig, _) = start();
+    rig.run(&["lvcreate", "-n", "shared", "-L", "40M", "vgx"]);
+    rig.run(&["mkfs.gfs2", "-O", "-t", "c:f", "/dev/vgx/shared"]);
+    assert!(rig.run(&["tunegfs2", "-l", "/dev/vgx/shared"]).ends_with("Lock table: c:f\n"));
+    let device = rig.run(&["attach", "/dev/vgx/shared"]);
+    rig.run(&["tunegfs2", "-L", "c:g", device.trim()]);
+    rig.run(&["fsck.gfs2", "-n", "/dev/vgx/shared"]);
+    let exclusive = rustix::fs::OFlags::RDONLY | rustix::fs::OFlags::EXCL | rustix::fs::OFlags::CLOEXEC;
+    let user = rustix::fs::open(device.trim(), exclusive, rustix::fs::Mode::empty()).unwrap();
+    let busy = rig.try_run(&["fsck.gfs2", "-y", "/dev/vgx/shared"]);
+    assert!(busy.status.code() == Some(8) && text(&busy).contains("busy"), "{}", text(&busy));
+    drop(user);
+    until("the block device's end", || {
+        rig.try_run(&["detach", "/dev/vgx/shared"]).status.success().then_some(())
+    });
+    assert_eq!(rig.run(&["gfs2_edit", "-p", "sb", "field", "sb_locktable", "/dev/vgx/shared"]), "c:g\n");
+    rig.run(&["tgtadm", "--mode", "target", "--op", "new", "--tid", "1", "-T", IQN]);
+    let unit = [
+        "tgtadm",
+        "--mode",
+        "logicalunit",
+        "--op",
+        "new",
+        "--tid",
+        "1",
+        "--lun",
+        "1",
+        "-b",
+        "/dev/vgx/shared",
+    ];
+    rig.run(&unit);
+    let busy = rig.try_run(&["mkfs.gfs2", "-O", "-t", "c:f", "/dev/vgx/shared"]);
+    assert!(!busy.status.success() && text(&busy).contains(&format!("{IQN} LUN 1")), "{}", text(&busy));
+    assert_eq!(rig.end("TERM"), Some(0), "{}", rig.log());
+}
