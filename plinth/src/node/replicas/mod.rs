@@ -24,8 +24,8 @@ use service::program::Program;
 use super::context::{Context, lock, names_of};
 use super::part::{Configuration, Part};
 use super::question::{Question, answer};
-use super::users;
 use super::status::{Problems, Status};
+use super::users;
 use super::{attachments, target};
 use cluster::Watch;
 
@@ -116,8 +116,7 @@ fn held_open(context: &Context, replicator: &Replicator, request: &Request) -> O
     };
     let holder = |minor: &u32| {
         let name = format!("/dev/drbd{minor}");
-        let unit =
-            users::of(context, &name).into_iter().next();
+        let unit = users::of(context, &name).into_iter().next();
         let attached = attachments::attached(context).and_then(|attached| attached.in_use(&name));
         let by = attached.or_else(|| unit.map(|unit| format!("is used by {unit}")))?;
         Some((*minor, format!("{name} {by}")))
