@@ -21,7 +21,6 @@ use super::metrics::gauge;
 use super::part::Part;
 use super::question::{Question, answer};
 use super::status::{DeviceView, Problems, Status};
-use super::target;
 
 /// The part.
 pub struct Attachments;

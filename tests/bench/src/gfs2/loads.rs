@@ -8,7 +8,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::Result;
-use base::{Entropy, SeededRandom};
+use base::Entropy;
+use base::random::SeededRandom;
 use rustix::fs::{Advice, FlockOperation, fadvise, fcntl_lock};
 
 /// Files of one folder.
