@@ -91,7 +91,8 @@ impl Files<'_> {
         let (dinode, block) = self.dinode(at)?;
         let size = dinode.size as usize;
         if dinode.is_stuffed() {
-            return Ok(block[Dinode::BYTES..Dinode::BYTES + size].to_vec());
+            // A file that is being cut may say more than a dinode has room for.
+            return Ok(block[Dinode::BYTES..].iter().copied().take(size).collect());
         }
         let header = if dinode.is_directory() { HEADER_BYTES } else { 0 };
         let each = self.geometry.block_bytes - header;

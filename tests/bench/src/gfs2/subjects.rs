@@ -46,7 +46,7 @@ impl Bench {
     pub fn start(dir: &Path) -> Result<Bench> {
         let (programs, star) = (Programs::locate(target::Kind::Ours, dir)?, Star::make(2)?);
         let (addresses, first) = ([1, 2].map(|id| Host(id).address().to_string()), dir.join("1/root"));
-        let init = Run::new(programs.dir.join("plinth")).args(["cluster", "init", "bench"]).args(&addresses);
+        let init = Run::new(target::our_binary()?).args(["cluster", "init", "bench"]).args(&addresses);
         init.env("PLINTH_ROOT", &first).success()?;
         let mut nodes = Vec::new();
         for (id, address) in (1..).zip(&addresses) {
@@ -164,12 +164,7 @@ impl Subject<'_> {
     /// Glocks that all nodes have given up.
     pub fn moves(&self) -> Result<u64> {
         let of = |number| {
-            let text = self
-                .bench
-                .ours(self.node(number), "plinth")
-                .args(["gfs2", "status", "--json"])
-                .success()?
-                .stdout;
+            let text = self.node(number).plinth(&["gfs2", "status", "--json"])?.success()?.stdout;
             serde_json::from_str::<serde_json::Value>(&text)?[0]["counts"]["lock_moves"]
                 .as_u64()
                 .context("no lock_moves")
