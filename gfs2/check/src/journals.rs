@@ -44,7 +44,7 @@ pub fn judge_journal(
     journal: &Journal,
     jid: usize,
 ) -> Result<(LogHeader, Vec<Fault>), Trouble> {
-    let head = journal.head(disk, geometry)?;
+    let mut head: Option<LogHeader> = None;
     let mut headers = Vec::new();
     let mut wrong = Vec::new();
     journal.scan(disk, geometry, |blkno, block| {
@@ -60,11 +60,16 @@ pub fn judge_journal(
                 && block.iter().skip(SECTOR).any(|byte| *byte != 0)
         };
         match faults.is_empty() {
-            true => headers.push((blkno, header.sequence)),
+            true => {
+                headers.push((blkno, header.sequence));
+                head = head.filter(|head| head.sequence > header.sequence).or(Some(header));
+            }
             false if is_torn() => {}
             false => wrong.extend(faults),
         }
     })?;
+    // Where there is none, the journal says so in its own words.
+    let head = head.map_or_else(|| journal.head(disk, geometry), Ok)?;
     // From behind the head once around: from the oldest header to the newest.
     headers.sort_by_key(|(blkno, _)| (*blkno + journal.len() - head.blkno - 1) % journal.len());
     for pair in headers.windows(2).filter(|pair| pair[0].1 >= pair[1].1) {

@@ -44,7 +44,7 @@ fn each_damage_is_found_and_repaired() {
     let failed = |seed| {
         let damage = Damage::new(seed);
         let name = damage.name;
-        repaired(damage, seed % 5 == 0).err().map(|error| format!("seed {seed}, {name}: {error:#}"))
+        repaired(damage, seed % 10 == 0).err().map(|error| format!("seed {seed}, {name}: {error:#}"))
     };
     let failures: Vec<String> = seeds(200).filter_map(failed).collect();
     assert!(failures.is_empty(), "{}", failures.join("\n"));

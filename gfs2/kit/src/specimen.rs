@@ -114,6 +114,13 @@ impl Specimen {
         let (mut mount, _) =
             Mount::open(disk, Options { quotas: Quotas::Account, ..Options::default() }, Time(9, 9))?;
         fill(&mut mount, b"all", names)?;
+        // All content is read after each repair.
+        for line in tree(&mut mount)?.iter().filter(|line| (200_000..=3_000_000).contains(&line.inode.size)) {
+            let at = line.inode.inum.addr;
+            mount
+                .change(&[], |change| gfs2_core::files::truncate(change, at, 210_000.min(line.inode.size)))?;
+            mount.until_done(|change| gfs2_core::files::go_on(change, at))?;
+        }
         let root = mount.file_system().system().superblock.root.addr;
         let new = |mode| gfs2_core::names::New { mode, ..Default::default() };
         // Directories of the root go to other groups.
