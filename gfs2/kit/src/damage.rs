@@ -376,7 +376,7 @@ impl Damage {
         let (directory, at) = (self.named("all/sizes"), self.named("all/sizes/size-3000000"));
         self.rename(directory, b"size-3000000", 0);
         self.edit(directory, |block| {
-            Dinode { entries: Dinode::read(block).entries - 1, ..Dinode::read(block) }.write(block)
+            Dinode { entries: Dinode::read(block).entries - 1, ..Dinode::read(block) }.write(block);
         });
         self.dinode(|inode| inode.inum.addr == at, |inode| inode.links = 0);
         self.state(at, State::Unlinked);

@@ -185,10 +185,10 @@ impl Specimen {
             self.owned.push(Owned { at, kind, inode, pointer });
             match kind {
                 Some(Kind::Indirect | Kind::Table) => {
-                    todo.extend(self.pointers(at, HEADER_BYTES).into_iter().map(|to| (to, false)))
+                    todo.extend(self.pointers(at, HEADER_BYTES).into_iter().map(|to| (to, false)));
                 }
                 Some(Kind::Leaf) if Leaf::read(&block).next != 0 => {
-                    todo.push(((at * bytes + 32, Leaf::read(&block).next), false))
+                    todo.push(((at * bytes + 32, Leaf::read(&block).next), false));
                 }
                 Some(Kind::Attributes) => {
                     let entries = attributes::entries(at, &block, self.system.superblock.format).flatten();

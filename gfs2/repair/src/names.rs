@@ -186,7 +186,7 @@ impl Run<'_> {
         self.write_directory(directory)?;
         for (name, inode) in new {
             self.change_known(*inode, |known| {
-                (known.names, known.parent) = (known.names + 1, (at, dirents::hash(name)))
+                (known.names, known.parent) = (known.names + 1, (at, dirents::hash(name)));
             });
             if self.inodes.get(inode).is_some_and(|known| known.kind == Type::Directory) {
                 let (mut below, parent) = (self.directory(*inode)?, self.inum(at));
@@ -207,7 +207,7 @@ impl Run<'_> {
         directory.remove(name);
         self.write_directory(directory)?;
         self.change_known(inum.addr, |known| {
-            (known.names, known.parent) = (known.names.saturating_sub(1), (0, 0))
+            (known.names, known.parent) = (known.names.saturating_sub(1), (0, 0));
         });
         Ok(())
     }

@@ -189,7 +189,7 @@ impl Run<'_> {
             std::iter::successors(Some(claim.parent.0), |at| self.inodes.get(at).map(|known| known.parent.0));
         if is_better && !self.is_top(claim.of) && above.all(|at| at != claim.of) {
             self.change_known(claim.of, |known| {
-                (known.parent, known.sure) = (claim.parent, claim.is_sure.into())
+                (known.parent, known.sure) = (claim.parent, claim.is_sure.into());
             });
         }
     }
