@@ -93,7 +93,7 @@ pub fn edit(scratch: &Path) -> Result<()> {
     let dir = tempfile::tempdir_in(scratch)?;
     empty(dir.path())?;
     ensure!(run(dir.path(), false, "mkfs.gfs2 -O -J 8 -j 2 -t c:f image")?.ok(), "mkfs.gfs2 failed");
-    let all = "sb|size|master|root|jindex|per_node|journals|journal1|inum|statfs|rindex|quota|rg 1|rgs|rgcount|rgflags 1|17|2075|19|30|0xea60|sb master\
+    let all = "sb|size|master|root|jindex|per_node|journals|journal1|inum|statfs|rindex|quota|rg 1|rgs|rgcount|rgflags 1|17|4132|19|30|0xea60|sb master\
         |root blocktype|root blockalloc|root blockrg|root blockbits|30 blockalloc|60000 blockalloc|17 blockalloc|16 blockrg\
         |root field di_size|root field di_num.no_addr|sb field sb_lockproto|root identify";
     let mut differences = Vec::new();
