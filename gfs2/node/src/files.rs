@@ -169,7 +169,7 @@ impl Node {
     pub async fn write(&self, file: FileId, offset: u64, data: Bufs, how: Writing) -> Result<usize, Error> {
         let len: usize = data.iter().map(|buf| buf.len()).sum();
         let (end, work) = (offset.saturating_add(len as u64), self.write_all(file, offset, data, how));
-        match how {
+        let written = match how {
             // Who launders is waited for; any other write leaves its last page locked.
             Writing { is_mapped: true, .. }
                 if self.peek(file.glock(), |e| e.held == Some(Mode::Exclusive)) =>
@@ -179,20 +179,27 @@ impl Node {
             Writing { is_mapped: true, .. } => self.with_pages(file, offset..end, work).await,
             Writing { is_cached: true, .. } => self.with_pages(file, end.saturating_sub(1)..end, work).await,
             _ => work.await,
+        };
+        let (written, is_sync) = written?;
+        // Its page has content by now: a glock that goes meanwhile has to wait for it.
+        if is_sync {
+            self.commit().await?;
         }
+        Ok(written)
     }
 
+    /// Also whether the file asks for a commit.
     async fn write_all(
         &self,
         file: FileId,
         offset: u64,
         mut data: Bufs,
         how: Writing,
-    ) -> Result<usize, Error> {
+    ) -> Result<(usize, bool), Error> {
         let launders = how.is_mapped.then(|| file.glock());
         let doer = Doer { is_privileged: how.is_privileged || how.is_mapped, launders, ..Doer::default() };
         let len: usize = data.iter().map(|buf| buf.len()).sum();
-        let (mut done, mut most) = (0, len);
+        let (mut done, mut most, mut commits) = (0, len, false);
         while done < len {
             let (lost_bits, is_elsewhere) = (Cell::new(false), Cell::new(false));
             let step = self.begin(doer, |change| {
@@ -224,12 +231,11 @@ impl Node {
             if lost_bits.get() {
                 self.host.forget_attributes(file);
             }
-            if is_elsewhere.get() && how.is_cached {
+            // Between two steps, another node may have written over the first one.
+            if how.is_cached && (is_elsewhere.get() || done > 0 && self.is_shared()) {
                 self.pass_all(file);
             }
-            if is_sync {
-                self.commit().await?;
-            }
+            commits |= is_sync;
             let mut gone = written;
             data.retain(|buf| {
                 let now = gone.min(buf.len());
@@ -239,7 +245,7 @@ impl Node {
             });
             done += written;
         }
-        Ok(done)
+        Ok((done, commits))
     }
 
     /// Changes what a file says of itself, and its size.
