@@ -16,6 +16,9 @@ const CHANGES_BYTES_MAX: u64 = 64 << 20;
 /// Blocks of it that are read together.
 const GATHERED: usize = 4096;
 
+/// Owners, with what they have and may have.
+pub type Records = Vec<(Owner, Quota)>;
+
 fn record(view: &dyn View, owner: Owner) -> Step<Quota> {
     let file = view.inode(view.file_system().system.quota.addr)?;
     let end = owner.place() + Quota::BYTES as u64;
@@ -53,7 +56,7 @@ pub fn set_value(change: &mut Change<'_>, owner: Owner, value: i64) -> Step<()> 
 }
 
 /// Owners that have blocks or limits, among those of the next block of the file from byte `from` on; and where to go on.
-pub fn list(view: &dyn View, from: u64) -> Step<(Vec<(Owner, Quota)>, Option<u64>)> {
+pub fn list(view: &dyn View, from: u64) -> Step<(Records, Option<u64>)> {
     let at = view.file_system().system.quota.addr;
     let Some(data) = crate::files::seek(view, at, from, true)? else { return Ok((Vec::new(), None)) };
     let each = Quota::BYTES as u64;

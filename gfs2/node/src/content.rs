@@ -142,7 +142,7 @@ impl Node {
     fn runs(&self, puts: Vec<Put>) -> Vec<Run> {
         let mut puts: Vec<(usize, Put)> = puts.into_iter().enumerate().collect();
         puts.sort_by_key(|(_, put)| put.at);
-        let mut runs: Vec<(Range<u64>, Vec<(usize, Put)>)> = Vec::new();
+        let mut runs: Vec<(Range<u64>, Vec<_>)> = Vec::new();
         for (order, put) in puts {
             let span = self.sectors(put.at, len(&put));
             match runs.last_mut().filter(|(last, _)| span.start <= last.end) {

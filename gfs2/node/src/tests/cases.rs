@@ -381,7 +381,7 @@ fn a_spectator_sees_what_others_write_and_writes_nothing() {
     let (world, a, b) = pair(3);
     let file = by(&a, async |user| user.provide(&key(user, "log"), FILE).await);
     let spectator =
-        world.boot_with(3, Settings { is_spectator: true, is_read_only: true, ..world.settings.clone() });
+        world.boot_with(3, &Settings { is_spectator: true, is_read_only: true, ..world.settings.clone() });
     world.on(&spectator, async |life| life.mount().await).unwrap();
     for (count, life) in [(1, &b), (2, &a)] {
         by(life, async move |user| user.append(file).await.and(user.commit().await));

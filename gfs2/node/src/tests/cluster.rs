@@ -197,7 +197,7 @@ impl World {
             | Event::Resume(who)
                 if !self.is_member(&self.life(who)) => {}
             Event::Wish(who, wish) => {
-                self.manager.borrow_mut().take(who, wish, &mut self.random.borrow_mut())
+                self.manager.borrow_mut().take(who, wish, &mut self.random.borrow_mut());
             }
             Event::Say(who, bytes) => self.announce(&Told::Said(self.life(who).id, bytes)),
             Event::Leave(who) => free(who),
@@ -317,17 +317,17 @@ impl World {
 
     /// A node that is about to mount.
     pub fn boot(self: &Rc<Self>, id: u32) -> Rc<Life> {
-        self.boot_with(id, self.settings.clone())
+        self.boot_with(id, &self.settings)
     }
 
-    pub fn boot_with(self: &Rc<Self>, id: u32, settings: Settings) -> Rc<Life> {
+    pub fn boot_with(self: &Rc<Self>, id: u32, settings: &Settings) -> Rc<Life> {
         let (context, who) = (ChannelContext::hostless(), self.lives.borrow().len());
         let channel = self.device.open(&context).unwrap();
         let life = Rc::new(Life::new(Rc::downgrade(self), (who, NodeId(id)), context, channel));
         let system = FileSystem::find(&mut Visible(self.device.clone())).unwrap();
         let disk =
             (Rc::clone(&life) as _, life.context.pool.clone(), self.device.geometry().logical_block_bytes);
-        let settings = Settings { node: settings.node.map(|_| life.id), ..settings };
+        let settings = Settings { node: settings.node.map(|_| life.id), ..settings.clone() };
         let node = Node::new(Rc::clone(&life) as _, disk, system, settings);
         node.hear(self.feared());
         life.inode(node.root(), |root| root.users = 1);

@@ -146,11 +146,7 @@ impl User<'_> {
                 };
                 self.edit(file, Edit::AtLeast(if keeps { 0 } else { at + len }), work).await
             }
-            18 => match self
-                .node
-                .set_flags(file, self.world.pick(&[Flags::JDATA, Flags::JDATA, Flags::SYNC]))
-                .await
-            {
+            18 => match self.node.set_flags(file, self.world.pick(&[Flags::JDATA, Flags::SYNC])).await {
                 Err(Error::Refused(Refused::Invalid)) => Ok(()),
                 set => self.judge(set, &[]),
             },
@@ -175,7 +171,7 @@ impl User<'_> {
     ) -> Done {
         match &edit {
             Edit::Write(at, bytes) => {
-                self.world.note(self.who, format_args!("{file:?}: Write({at}, {})", bytes.len()))
+                self.world.note(self.who, format_args!("{file:?}: Write({at}, {})", bytes.len()));
             }
             edit => self.world.note(self.who, format_args!("{file:?}: {edit:?}")),
         }
@@ -199,6 +195,10 @@ impl User<'_> {
         }
         self.life.lock_page(file, last).await;
         let done = self.edit(file, Edit::Write(at, bytes), work).await;
+        if let (Ok(()), Some(all)) = (&done, self.oracle().ok().and_then(|mut oracle| oracle.certain(file))) {
+            let page = all.chunks(PAGE).nth(last).map(|page| (last, page.to_vec()));
+            self.life.inode(file, |inode| inode.pages.extend(page));
+        }
         self.life.unlock_page(file, last);
         done
     }

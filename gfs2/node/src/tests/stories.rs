@@ -109,7 +109,7 @@ impl Story {
                 if is_up(life) && life.users.get() == 0 {
                     life.is_closing.set(true);
                     world.begin(life, async |life| {
-                        assert!(life.unmount().await.is_ok() || life.is_hurt.get())
+                        assert!(life.unmount().await.is_ok() || life.is_hurt.get());
                     });
                 }
             }

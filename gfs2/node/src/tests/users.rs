@@ -323,7 +323,7 @@ impl<'a> User<'a> {
         if self.world.one_in(3) {
             let time = Duration::from_micros(self.world.below(5000));
             self.node.start(async move |node| {
-                node.sleep(time).await.into_iter().for_each(|()| node.interrupt(owner))
+                node.sleep(time).await.into_iter().for_each(|()| node.interrupt(owner));
             });
         }
         match self.node.lock(file, &range, waits).await {
