@@ -8,16 +8,20 @@ use std::ops::Range;
 use std::time::Duration;
 
 use gfs2_core::{Glock, Mode};
+use gfs2_ondisk::Dinode;
 
+use crate::glocks::Entry;
 use crate::known::FileId;
 use crate::node::{Error, Node};
 use crate::rules::{Rule, holds};
 use crate::tasks::Topic;
 
 /// For how long the kernel may go by a name.
-const LEASE: Duration = Duration::from_millis(100);
-/// It counts from when the asking process runs again, in ticks.
-const LEASE_MARGIN: Duration = Duration::from_millis(30);
+const LEASE: Duration = Duration::from_millis(25);
+/// It counts in ticks: so long after a call has returned, the names that it was lent are over.
+pub(crate) const LEASE_OVER: Duration = Duration::from_millis(50);
+/// It counts from when the asking process runs again, which may be so much later.
+const LATE: Duration = Duration::from_secs(1);
 /// Names of a directory that another node wanted are not lent for so long.
 const CONTENDED: Duration = Duration::from_secs(5);
 /// Until pages are forgotten once more, around those that are locked.
@@ -40,16 +44,19 @@ fn around(mut held: Vec<Range<u64>>) -> Vec<Range<u64>> {
 }
 
 impl Node {
-    /// For how long a name that was just found in that directory is good.
-    pub(crate) fn lease(&self, directory: FileId) -> Option<Duration> {
+    /// For how long a name that was just found in that directory is good. The file's glock counts, too: the kernel goes by the owner that
+    /// the name's lookup told of, without a question, when it decides on chmod(2) and the sticky bit.
+    pub(crate) fn lease(&self, directory: FileId, inode: &Dinode) -> Option<Duration> {
         let now = self.is_shared().then(|| self.host.now())?;
-        Some(self.entry(directory.glock(), |entry| {
-            if entry.wanted.is_some() || entry.moves.0 > 0 && now.since(entry.moves.1) < CONTENDED {
-                return Duration::ZERO;
-            }
-            entry.leased = now + LEASE + LEASE_MARGIN;
-            LEASE
-        }))
+        let glocks = [directory.glock(), Glock::Inode(inode.inum.addr)];
+        let is_contended = |entry: &Entry| {
+            entry.wanted.is_some() || entry.moves.0 > 0 && now.since(entry.moves.1) < CONTENDED
+        };
+        if glocks.into_iter().any(|glock| self.peek(glock, is_contended)) {
+            return Some(Duration::ZERO);
+        }
+        glocks.into_iter().for_each(|glock| self.entry(glock, |entry| entry.leased = now + LATE));
+        Some(LEASE)
     }
 
     /// Does a request for which the kernel may have locked the pages of these bytes.

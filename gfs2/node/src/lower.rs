@@ -9,6 +9,7 @@ use std::time::Duration;
 use gfs2_core::{Glock, Mode};
 
 use crate::glocks::{Entry, is_cached};
+use crate::kernel::LEASE_OVER;
 use crate::known::FileId;
 use crate::node::{Error, Node};
 use crate::rules::{Rule, holds};
@@ -72,7 +73,7 @@ impl Node {
             }
             let (now, leased) = (self.host.now(), self.peek(glock, |entry| entry.leased));
             if to.is_none() {
-                self.before(Topic::Time, leased, || false).await?;
+                self.before(Topic::Time, leased.min(began + LEASE_OVER), || false).await?;
                 if holds(Rule::ForgetBlocks) {
                     self.fs.borrow_mut().give_up(glock);
                 }

@@ -55,7 +55,7 @@ impl Node {
             let found = directory::lookup(view, directory.block(), name)?;
             found.map(|(inum, _)| named(view, directory.block(), inum)).transpose()
         });
-        Ok(found.await?.map(|inode| self.meet(inode, self.lease(directory))))
+        Ok(found.await?.map(|inode| self.listed(directory, inode)))
     }
 
     /// Makes a file, a directory, a link or a special file.
@@ -73,7 +73,7 @@ impl Node {
             }
             names::create(change, directory.block(), name, &New { mode: new.mode & !making.umask, ..new })
         });
-        let found = self.meet(made.await?, self.lease(directory));
+        let found = self.listed(directory, made.await?);
         self.known(FileId::of(found.inode.inum), |known| known.is_private = true);
         Ok(found)
     }
@@ -85,7 +85,7 @@ impl Node {
             self.inode(change, file)?;
             names::link(change, directory.block(), name, file.block())
         });
-        Ok(self.meet(linked.await?, self.lease(directory)))
+        Ok(self.listed(directory, linked.await?))
     }
 
     /// Runs an operation by which an inode may lose its last name.
@@ -157,9 +157,9 @@ impl Node {
             .collect())
     }
 
-    /// The kernel is about to hear of an inode of a listing.
+    /// The kernel is about to hear of an inode by a name in that directory.
     pub fn listed(&self, directory: FileId, inode: Dinode) -> Found {
-        self.meet(inode, self.lease(directory))
+        self.meet(inode, self.lease(directory, &inode))
     }
 
     /// Fetches the inodes of names; whether anything else may have run meanwhile.
