@@ -63,6 +63,7 @@ fn run(cli: &Cli) -> Result<bool> {
         ("libiscsi-bin", "iscsi-ls"),
         ("fio", "fio"),
         ("e2fsprogs", "mkfs.ext4"),
+        ("gfs2-utils", "fsck.gfs2"),
         ("fuse3", "fusermount3"),
     ])?;
     let scratch = tempfile::Builder::new().prefix("plinth-e2e-").tempdir()?;

@@ -3,6 +3,7 @@
 mod dual;
 mod failover;
 mod fencing;
+mod gfs2;
 mod holders;
 mod hostile;
 mod lacks;
@@ -37,7 +38,7 @@ use story::Story;
 /// How the cases of clusters are run.
 #[derive(Clone, Debug, clap::Args)]
 pub struct Options {
-    /// How often a node of a cluster is killed, and how often each partition happens
+    /// How often a node of a cluster is killed, how often each partition happens, and how long the loads of GFS2 are
     #[arg(long, default_value_t = 1)]
     pub runs: u32,
     /// Where the logs of the clusters' nodes are put
@@ -63,7 +64,12 @@ pub struct World {
 impl World {
     /// A storage server with its files in `name`.
     fn storage(&self, name: &str) -> Result<Storage> {
-        Storage::start(&self.star, &self.programs, &self.scratch.at().join(name))
+        self.storage_of(name, storage::DATA_BYTES)
+    }
+
+    /// The same with so many bytes for data.
+    fn storage_of(&self, name: &str, bytes: u64) -> Result<Storage> {
+        Storage::start(&self.star, &self.programs, &self.scratch.at().join(name), bytes)
     }
 
     /// A cluster with its files in `name`.
@@ -111,13 +117,14 @@ const CASES: &[Case] = &[
 
 /// All of them.
 pub fn all(programs: &Programs, scratch: &Path, options: &Options, cases: &Cases) -> Result<()> {
-    if !CASES.iter().any(|(name, _)| cases.wants(name)) {
+    let all = || CASES.iter().chain(gfs2::CASES);
+    if !all().any(|(name, _)| cases.wants(name)) {
         return Ok(());
     }
     let (programs, scratch) = (programs.clone(), Tmpfs::mount(&scratch.join("cluster"), SCRATCH_MIB)?);
     let (star, story) = (Star::make(NODES_MAX)?, Story::default());
     let world = World { star, programs, scratch, options: options.clone(), story };
-    for (name, case) in CASES {
+    for (name, case) in all() {
         cases.run(name, || {
             let result = case(&world);
             let kept = logs(&world).and_then(|logs| {

@@ -47,8 +47,9 @@ exit "$(cat "$0.code")"
 const AGENT: &str = "fence_switch";
 
 /// Becomes the daemon with mounts of its own, and with metrics: its arguments are the folder with `hosts` and `agents`, and the
-/// command line.
-const AROUND: &str = "mount --bind \"$0/hosts\" /etc/hosts && mount --bind \"$0/agents\" /usr/local/sbin && \
+/// command line. Its copies of what the nodes have mounted would keep these file systems open.
+const AROUND: &str = "for home in \"$0\"/[1-9]; do umount -cil \"$home/mnt\" 2>/dev/null; done; \
+                      mount --bind \"$0/hosts\" /etc/hosts && mount --bind \"$0/agents\" /usr/local/sbin && \
                       exec \"$@\" --metrics 127.0.0.1:9260";
 
 /// How a cluster is made.
@@ -62,12 +63,14 @@ pub struct Plan {
     pub more: String,
     /// Seconds that nodes have to come at the start until they are fenced.
     pub join: u32,
+    /// Milliseconds after which a silent node is dead.
+    pub dead_ms: u64,
 }
 
 impl Plan {
     /// Nodes that the test's own device fences.
     pub fn nodes(nodes: u8) -> Self {
-        Self { nodes, device: format!("agent=\"{AGENT}\""), more: String::new(), join: 20 }
+        Self { nodes, device: format!("agent=\"{AGENT}\""), more: String::new(), join: 20, dead_ms: TOKEN_MS }
     }
 
     fn configuration(&self) -> String {
@@ -82,10 +85,10 @@ impl Plan {
         }
         format!(
             "<?xml version=\"1.0\"?>\n<cluster name=\"mycluster\" config_version=\"1\">\n  \
-             <heartbeat deadtime=\"{TOKEN_MS}ms\"/>\n  <fence_daemon post_join_delay=\"{}\"/>\n  \
+             <heartbeat deadtime=\"{}ms\"/>\n  <fence_daemon post_join_delay=\"{}\"/>\n  \
              <clusternodes>\n{nodes}  </clusternodes>\n  \
              <fencedevices><fencedevice name=\"device\" {}/></fencedevices>\n  {}\n</cluster>\n",
-            self.join, self.device, self.more
+            self.dead_ms, self.join, self.device, self.more
         )
     }
 }

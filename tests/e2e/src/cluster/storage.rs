@@ -18,7 +18,8 @@ pub const DATA: &str = "iqn.2026-11.org.plinth.e2e:data";
 /// The quorum disk's label.
 pub const LABEL: &str = "mycluster";
 const QUORUM_BYTES: u64 = 1 << 20;
-const DATA_BYTES: u64 = 32 << 20;
+/// The usual size of the disk for data.
+pub const DATA_BYTES: u64 = 32 << 20;
 /// A lost target is noticed within seconds.
 const PINGS: [(&str, &str); 2] =
     [("node.conn[0].timeo.noop_out_interval", "1"), ("node.conn[0].timeo.noop_out_timeout", "2")];
@@ -33,7 +34,7 @@ pub struct Storage {
 
 impl Storage {
     /// Starts it, with files in `dir`.
-    pub fn start(star: &Star, programs: &Programs, dir: &Path) -> Result<Self> {
+    pub fn start(star: &Star, programs: &Programs, dir: &Path, data_bytes: u64) -> Result<Self> {
         let etc = dir.join("root/etc");
         let keys = etc.join("cluster/keys");
         std::fs::create_dir_all(etc.join("tgt"))?;
@@ -43,7 +44,7 @@ impl Storage {
         std::fs::set_permissions(&key, std::fs::Permissions::from_mode(0o600))?;
         let (quorum, data) = (dir.join("quorum.img"), dir.join("data.img"));
         sparse_file(&quorum, QUORUM_BYTES)?;
-        sparse_file(&data, DATA_BYTES)?;
+        sparse_file(&data, data_bytes)?;
         let make = Run::new(programs.dir.join("mkqdisk")).env("PLINTH_ROOT", dir.join("root"));
         make.arg("-c").arg(&quorum).args(["-l", LABEL]).input("y\n").success()?;
         let target =

@@ -1,0 +1,178 @@
+//! One file that is read and changed in all ways, beside a model of it.
+
+use std::fs::File;
+use std::io::Write;
+use std::os::unix::fs::{FileExt, OpenOptionsExt};
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context, Result, ensure};
+use rustix::fs::{FallocateFlags, fallocate};
+
+use super::rig::{CALM, Shared, at_once, open, pattern};
+use super::sys::Mapping;
+use crate::cluster::World;
+
+/// For each run.
+const STEPS: u32 = 500;
+const PAGE: usize = 4096;
+/// Steps stay below one of these for a while: about what a dinode holds, some blocks, and more than a dinode points to.
+const SIZES: [usize; 4] = [5000, 70_000, 300_000, 2_300_000];
+
+/// Numbers from a seed.
+pub struct Dice(u64);
+
+impl Dice {
+    pub fn new(seed: u64) -> Dice {
+        Dice(seed)
+    }
+
+    pub fn below(&mut self, end: usize) -> usize {
+        let mut hasher = std::hash::DefaultHasher::new();
+        std::hash::Hasher::write_u64(&mut hasher, self.0);
+        self.0 = std::hash::Hasher::finish(&hasher);
+        (self.0 % end as u64) as usize
+    }
+}
+
+#[derive(Clone, Copy, Debug)]
+enum Kind {
+    Read,
+    ReadMapped,
+    ReadDirect,
+    ReadAll,
+    Write,
+    WriteOnly,
+    WriteMapped,
+    WriteDirect,
+    Append,
+    Truncate,
+    Punch,
+    Zero,
+    Allocate,
+    Reserve,
+    Reopen,
+}
+
+const KINDS: [Kind; 18] = {
+    use Kind::*;
+    [
+        Read, Read, ReadMapped, ReadMapped, ReadDirect, ReadAll, Write, Write, WriteOnly, WriteMapped, WriteDirect, Append,
+        Truncate, Punch, Zero, Allocate, Reserve, Reopen,
+    ]
+};
+
+/// The file as one node has it.
+struct Open {
+    path: PathBuf,
+    file: File,
+}
+
+fn same(found: &[u8], model: &[u8], at: usize) -> Result<()> {
+    ensure!(found.len() == model.len(), "{} bytes, not {}", found.len(), model.len());
+    if found != model {
+        let place = found.iter().zip(model).take_while(|(found, model)| found == model).count();
+        anyhow::bail!("byte {} is {}, not {}", at + place, found[place], model[place]);
+    }
+    Ok(())
+}
+
+fn direct(path: &Path) -> Result<File> {
+    Ok(File::options().read(true).write(true).custom_flags(libc::O_DIRECT).open(path)?)
+}
+
+fn put(model: &mut Vec<u8>, at: usize, bytes: &[u8]) {
+    model.resize(model.len().max(at + bytes.len()), 0);
+    model[at..at + bytes.len()].copy_from_slice(bytes);
+}
+
+impl Open {
+    /// As programs do, it asks for the size first.
+    fn map(&self, model: &[u8], writes: bool) -> Result<Mapping> {
+        let size = self.file.metadata()?.len();
+        ensure!(size == model.len() as u64, "its size is {size}, not {}", model.len());
+        Ok(Mapping::new(&self.file, model.len(), writes)?)
+    }
+
+    fn step(&mut self, model: &mut Vec<u8>, kind: Kind, at: usize, bytes: &[u8]) -> Result<()> {
+        let (len, size) = (bytes.len(), model.len());
+        let there = at.min(size)..(at + len).min(size);
+        let space = |how| fallocate(&self.file, how, at as u64, len as u64);
+        let mut room = vec![0; len + PAGE];
+        let skip = room.as_ptr().align_offset(PAGE);
+        let room = &mut room[skip..skip + len];
+        match kind {
+            Kind::Read | Kind::ReadDirect => {
+                let other = matches!(kind, Kind::ReadDirect).then(|| direct(&self.path)).transpose()?;
+                let read = other.as_ref().unwrap_or(&self.file).read_at(room, at as u64)?;
+                same(&room[..read], &model[there], at)?;
+            }
+            Kind::ReadMapped | Kind::WriteMapped if there.is_empty() => {}
+            Kind::ReadMapped => same(&self.map(model, false)?.read(at, there.len())?, &model[there], at)?,
+            Kind::ReadAll => same(&std::fs::read(&self.path)?, model, 0)?,
+            Kind::WriteMapped => {
+                self.map(model, true)?.write(at, &bytes[..there.len()])?;
+                put(model, at, &bytes[..there.len()]);
+            }
+            Kind::Write | Kind::WriteOnly | Kind::WriteDirect => {
+                let other = match kind {
+                    Kind::Write => None,
+                    Kind::WriteOnly => Some(File::options().write(true).open(&self.path)?),
+                    _ => Some(direct(&self.path)?),
+                };
+                room.copy_from_slice(bytes);
+                other.as_ref().unwrap_or(&self.file).write_all_at(room, at as u64)?;
+                put(model, at, bytes);
+            }
+            Kind::Append => {
+                File::options().append(true).open(&self.path)?.write_all(bytes)?;
+                model.extend(bytes);
+            }
+            Kind::Truncate => {
+                self.file.set_len(at as u64)?;
+                model.resize(at, 0);
+            }
+            Kind::Punch => {
+                space(FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE)?;
+                model[there].fill(0);
+            }
+            Kind::Zero => space(FallocateFlags::ZERO_RANGE).map(|()| put(model, at, room))?,
+            Kind::Allocate => space(FallocateFlags::empty()).map(|()| model.resize(size.max(at + len), 0))?,
+            Kind::Reserve => space(FallocateFlags::KEEP_SIZE)?,
+            Kind::Reopen => self.file = open(&self.path)?,
+        }
+        Ok(())
+    }
+}
+
+/// Each step on one of these mounts; in the end the file is its model on all of `readers`.
+fn exercise(seed: u64, steps: u32, mounts: &[PathBuf], readers: &[PathBuf]) -> Result<()> {
+    let (name, mut dice, mut model, mut past) = (format!("file{seed}"), Dice::new(seed), Vec::new(), Vec::new());
+    let opened = |at: &PathBuf| Ok(Open { path: at.join(&name), file: open(&at.join(&name))? });
+    let mut all = mounts.iter().map(opened).collect::<Result<Vec<_>>>()?;
+    for step in 0..steps {
+        let (size, kind) = (SIZES[step as usize / 125 % SIZES.len()], KINDS[dice.below(KINDS.len())]);
+        let (node, mut at, mut len) = (dice.below(all.len()), dice.below(size), 1 + dice.below((size / 4).min(150_000)));
+        if matches!(kind, Kind::ReadDirect | Kind::WriteDirect) || dice.below(8) == 0 {
+            (at, len) = (at / PAGE * PAGE, len.next_multiple_of(PAGE));
+        }
+        past.push(format!("{step}: mount {node}: {kind:?} {at}+{len} of {}", model.len()));
+        let done = all[node].step(&mut model, kind, at, &pattern(step.into(), len));
+        done.with_context(|| format!("seed {seed}:\n{}\n", past[past.len().saturating_sub(25)..].join("\n")))?;
+    }
+    readers.iter().try_for_each(|at| same(&std::fs::read(at.join(&name))?, &model, 0).context(at.display().to_string()))
+}
+
+pub fn all(world: &World) -> Result<()> {
+    let shared = Shared::on_file(world, 3, CALM)?;
+    let (places, steps) = (shared.places(), STEPS * world.options.runs);
+    shared.mount(&[1], "lockproto=lock_nolock")?;
+    exercise(1, steps, &places[..1], &places[..1]).context("without a cluster")?;
+    shared.unmount(&[1])?;
+    shared.mount(&[1, 2, 3], "rw")?;
+    world.story.mark("each node has a file");
+    at_once((2..).zip(places.chunks(1)), |(seed, own)| exercise(seed, steps, own, &places))?;
+    world.story.mark("all nodes have the same files");
+    at_once(5..7, |seed| exercise(seed, steps, &places, &places))?;
+    world.story.mark("all files are their models");
+    shared.end(&[1, 2, 3])
+}

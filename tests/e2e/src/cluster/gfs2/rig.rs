@@ -1,0 +1,230 @@
+//! A cluster with one GFS2, which each node mounts in a folder of its own.
+
+use std::fs::File;
+use std::io::{self, Seek, SeekFrom};
+use std::path::{Path, PathBuf};
+use std::sync::mpsc::{RecvTimeoutError, channel};
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, anyhow, ensure};
+use interop::command::{Output, Run, until};
+use interop::target::sparse_file;
+
+use super::sys;
+use crate::cluster::rig::{Cluster, Member, PATIENCE, Plan};
+use crate::cluster::storage::{DATA, QUORUM, Storage};
+use crate::cluster::{NODES_MAX, World};
+
+/// The cluster's folder.
+const NAME: &str = "gfs2";
+pub const MIB: u64 = 1 << 20;
+/// Where the only volume of a group begins.
+const VOLUME_AT: u64 = MIB;
+/// After which a silent node is dead, in milliseconds: where nobody dies, and where that is waited for.
+pub const CALM: u64 = 10_000;
+pub const DEADLY: u64 = 2500;
+/// After which a case is taken to hang, for each of its runs.
+const HANGS: Duration = Duration::from_secs(180);
+
+fn mount_point(dir: &Path, id: u8) -> PathBuf {
+    dir.join(format!("{id}/mnt"))
+}
+
+/// Runs a case with mounts of its own. They are torn off at its end, and where it hangs.
+pub fn apart(world: &World, case: fn(&World) -> Result<()>) -> Result<()> {
+    let (dir, began) = (world.scratch.at().join(NAME), Instant::now());
+    // Most are not mounted.
+    let tear_off = || (1..=NODES_MAX).for_each(|id| _ = sys::tear_off(&mount_point(&dir, id)));
+    let watched = || {
+        sys::own_mounts()?;
+        let (runs, ended) = channel::<()>();
+        let (done, hung) = std::thread::scope(|scope| {
+            let thread = scope.spawn(move || (case(world), drop(runs)).0);
+            let mut hung = false;
+            while ended.recv_timeout(Duration::from_secs(1)) == Err(RecvTimeoutError::Timeout) {
+                if began.elapsed() > HANGS * world.options.runs || interop::interrupt::asked() {
+                    hung = true;
+                    tear_off();
+                }
+            }
+            (thread.join().unwrap_or_else(|_| Err(anyhow!("the case panicked"))), hung)
+        });
+        tear_off();
+        ensure!(!hung, "it had no end, and its mounts were torn off: {done:?}");
+        done
+    };
+    at_once([()], |()| watched()).map(drop)
+}
+
+/// Does `work` for all of them, each on a thread of its own.
+pub fn at_once<T: Send, R: Send>(
+    all: impl IntoIterator<Item = T>,
+    work: impl Fn(T) -> Result<R> + Sync,
+) -> Result<Vec<R>> {
+    let work = &work;
+    std::thread::scope(|scope| {
+        let threads: Vec<_> = all.into_iter().map(|one| scope.spawn(move || work(one))).collect();
+        threads.into_iter().map(|thread| thread.join().map_err(|_| anyhow!("a thread panicked"))?).collect()
+    })
+}
+
+/// Waits until it is so.
+pub fn comes(what: &str, mut is_so: impl FnMut() -> Result<bool>) -> Result<()> {
+    until(PATIENCE, what, || Ok(is_so()?.then_some(())))
+}
+
+/// Demands that a call fails with that number.
+pub fn fails<T, E: Into<io::Error>>(what: &str, done: Result<T, E>, errno: i32) -> Result<()> {
+    let error = done.err().map(Into::into);
+    let right = io::Error::from_raw_os_error(errno);
+    ensure!(error.as_ref().and_then(io::Error::raw_os_error) == Some(errno), "{what}: {error:?}, not {right}");
+    Ok(())
+}
+
+/// Demands that a command fails, with these words.
+pub fn refuses(said: &Output, words: &str) -> Result<()> {
+    ensure!(!said.ok() && said.text().contains(words), "no refusal with {words:?}: {}", said.text());
+    Ok(())
+}
+
+/// Opens a file for reading and writing; it is made where there is none.
+pub fn open(path: &Path) -> Result<File> {
+    let file = File::options().read(true).write(true).create(true).truncate(false).open(path);
+    file.with_context(|| path.display().to_string())
+}
+
+/// Bytes without a zero, others for each seed.
+pub fn pattern(seed: u64, len: usize) -> Vec<u8> {
+    let turn: Vec<u8> = (0..251).map(|place| ((seed + place * (seed / 251 % 250 + 1)) % 251 + 1) as u8).collect();
+    let mut bytes = turn.repeat(len.div_ceil(turn.len()));
+    bytes.truncate(len);
+    bytes
+}
+
+/// See the module.
+pub struct Shared<'a> {
+    pub cluster: Cluster<'a>,
+    pub dir: PathBuf,
+    /// What the nodes mount.
+    pub device: String,
+    /// The file that has it, and where in it.
+    pub image: (PathBuf, u64),
+    _storage: Option<Storage>,
+}
+
+impl<'a> Shared<'a> {
+    /// On a file that all nodes open, with a journal for each. Nobody has mounted it.
+    pub fn on_file(world: &'a World, nodes: u8, dead_ms: u64) -> Result<Self> {
+        let cluster = world.cluster(NAME, &Plan { dead_ms, ..Plan::nodes(nodes) })?;
+        let dir = world.scratch.at().join(NAME);
+        let image = dir.join("image");
+        sparse_file(&image, 96 * MIB)?;
+        cluster.settles(&cluster.ids())?;
+        Shared { cluster, dir, device: image.display().to_string(), image: (image, 0), _storage: None }.make(nodes)
+    }
+
+    /// On a clustered volume of 48 MiB, half of a LUN whose target fences.
+    pub fn on_volume(world: &'a World, plan: Plan, journals: u8) -> Result<Self> {
+        let (dir, storage) = (world.scratch.at().join(NAME), world.storage_of("san-gfs2", 97 * MIB)?);
+        for id in 1..=plan.nodes {
+            let etc = dir.join(format!("{id}/root/etc/lvm"));
+            std::fs::create_dir_all(&etc)?;
+            std::fs::write(etc.join("lvm.conf"), format!("devices {{ scan = [ \"{}\" ] }}\n", etc.display()))?;
+        }
+        let has_quorum_disk = plan.more.contains("quorumd");
+        let cluster = world.cluster(NAME, &Plan { device: Storage::fences(), ..plan })?;
+        cluster.settles(&cluster.ids())?;
+        at_once(&cluster.members, |member| {
+            member.ok("lvmconf --enable-cluster")?;
+            has_quorum_disk.then(|| Storage::import(member, QUORUM, false)).transpose()?;
+            Storage::import(member, DATA, false)
+        })?;
+        let one = cluster.member(1);
+        let devices = one.ok("plinth devices")?;
+        let lun = devices.split_whitespace().find(|word| word.contains(DATA)).context(devices.clone())?;
+        one.ok(&format!("vgcreate -cy -s 1M vg {lun}"))?;
+        one.ok("lvcreate -y -L 48M -n data vg")?;
+        let image = (storage.data.clone(), VOLUME_AT);
+        Shared { cluster, dir, device: "/dev/vg/data".into(), image, _storage: Some(storage) }.make(journals)
+    }
+
+    fn make(self, journals: u8) -> Result<Self> {
+        self.on(1).ok(&format!("mkfs.gfs2 -O -q -t mycluster:data -j {journals} -J 8 -r 32 {}", self.device))?;
+        self.cluster.ids().into_iter().try_for_each(|id| std::fs::create_dir(self.at(id)))?;
+        Ok(self)
+    }
+
+    pub fn on(&self, id: u8) -> &Member {
+        self.cluster.member(id)
+    }
+
+    /// Where a node mounts it.
+    pub fn at(&self, id: u8) -> PathBuf {
+        mount_point(&self.dir, id)
+    }
+
+    /// Where each of them does.
+    pub fn places(&self) -> Vec<PathBuf> {
+        self.cluster.ids().into_iter().map(|id| self.at(id)).collect()
+    }
+
+    /// A command on a node, with its mount point as the last word.
+    pub fn run(&self, id: u8, command: &str) -> Result<Output> {
+        self.on(id).run(&format!("{command} {}", self.at(id).display()))
+    }
+
+    /// The same, which has to succeed.
+    pub fn ok(&self, id: u8, command: &str) -> Result<String> {
+        self.on(id).ok(&format!("{command} {}", self.at(id).display()))
+    }
+
+    pub fn mount(&self, ids: &[u8], options: &str) -> Result<()> {
+        ids.iter().try_for_each(|id| self.ok(*id, &format!("mount.gfs2 -o {options} {}", self.device)).map(drop))
+    }
+
+    pub fn unmount(&self, ids: &[u8]) -> Result<()> {
+        for &id in ids {
+            self.ok(id, "umount.fuse.gfs2")?;
+            comes("it is closed", || Ok(self.on(id).ok("gfs2_tool list")?.is_empty()))?;
+        }
+        Ok(())
+    }
+
+    /// Starts daemons that have ended, whose mounts are still there; returns when they have the device.
+    pub fn revive(&mut self, ids: &[u8]) -> Result<()> {
+        for &id in ids {
+            self.ok(id, "umount.fuse.gfs2")?;
+            self.cluster.launch(id)?;
+        }
+        self.cluster.settles(&self.cluster.ids())?;
+        for &id in ids.iter().filter(|_| self.image.1 == VOLUME_AT) {
+            comes("the volume is back", || Ok(self.on(id).ok("plinth devices")?.contains(&self.device)))?;
+        }
+        Ok(())
+    }
+
+    /// Demands that our checker finds no fault in a copy of the device, and no journal to replay. Inodes may wait to be freed.
+    pub fn is_replayed(&self) -> Result<Vec<u64>> {
+        let (copy, mut device) = (self.dir.join("copy"), File::open(&self.image.0)?);
+        device.seek(SeekFrom::Start(self.image.1))?;
+        io::copy(&mut device, &mut File::create(&copy)?)?;
+        let report = gfs2_check::check(&mut gfs2_kit::FileDisk::open(&copy, false)?)?;
+        ensure!(report.is_clean(), "{report:?}");
+        Ok(report.unlinked)
+    }
+
+    /// These nodes unmount it, and both checkers find nothing.
+    pub fn end(&self, ids: &[u8]) -> Result<()> {
+        self.unmount(ids)?;
+        // What a node had not freed at its end is left to the next mount, and fsck.gfs2 takes that for a fault.
+        comes("all inodes without a name are freed", || {
+            if self.is_replayed()?.is_empty() {
+                return Ok(true);
+            }
+            self.cluster.story.mark("inodes without a name are left to the next mount");
+            self.mount(&ids[..1], "rw")?;
+            self.unmount(&ids[..1]).map(|()| false)
+        })?;
+        Run::new("fsck.gfs2").arg("-n").arg(self.dir.join("copy")).limit(PATIENCE).success().map(drop)
+    }
+}

@@ -1,0 +1,173 @@
+//! What users of shared file systems run into.
+
+use std::fs::{self, File};
+use std::io::{Read, Write};
+use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt, PermissionsExt};
+
+use anyhow::{Context, Result, ensure};
+
+use super::calls::within;
+use super::rig::{CALM, MIB, Shared, at_once, fails, open, pattern};
+use super::sys::{Handle, Mapping};
+use crate::cluster::World;
+
+const BOTH: [u8; 2] = [1, 2];
+const OPTIONS: &str = "quota=on";
+/// Of each node, for each run.
+const LINES: u32 = 1000;
+
+fn numbers(shared: &Shared<'_>, id: u8) -> Result<Vec<u64>> {
+    (0..100).map(|n| Ok(fs::metadata(shared.at(id).join(format!("many/{n}")))?.ino())).collect()
+}
+
+/// Inode numbers and handles are the same on all nodes, and with another daemon.
+fn identities(shared: &mut Shared<'_>) -> Result<()> {
+    let folder = shared.at(1).join("many");
+    fs::create_dir(&folder)?;
+    (0..100).try_for_each(|n| fs::write(folder.join(n.to_string()), n.to_string()))?;
+    let (first, handle, gone) = (numbers(shared, 1)?, Handle::of(&folder.join("7"))?, Handle::of(&folder.join("8"))?);
+    let of_folder = Handle::of(&folder)?;
+    let opens = |shared: &Shared<'_>, id| {
+        let mut text = String::new();
+        ensure!(of_folder.open(&shared.at(id))?.metadata()?.is_dir(), "the folder is none on web{id}");
+        handle.open(&shared.at(id))?.read_to_string(&mut text)?;
+        ensure!(text == "7" && numbers(shared, id)? == first, "other files on web{id}");
+        Ok(())
+    };
+    opens(shared, 2)?;
+    ensure!(Handle::of(&shared.at(2).join("many/7"))? == handle, "the other node has another handle");
+    shared.cluster.member_mut(1).node.stop()?;
+    shared.revive(&[1])?;
+    shared.mount(&[1], OPTIONS)?;
+    opens(shared, 1).context("after a restart")?;
+    fs::remove_file(shared.at(2).join("many/8"))?;
+    (0..20).try_for_each(|n| fs::write(shared.at(2).join(format!("many/new{n}")), "new"))?;
+    fails("the handle of a file that is gone", gone.open(&shared.at(1)), libc::ESTALE)
+}
+
+fn appends(shared: &Shared<'_>, lines: u32) -> Result<()> {
+    let line = |id: u8, n: u32| format!("{id} {n} {}\n", "x".repeat(n as usize % 90));
+    at_once(BOTH, |id| {
+        let mut file = File::options().read(id == 2).append(true).create(true).open(shared.at(id).join("log"))?;
+        Ok((0..lines).try_for_each(|n| file.write_all(line(id, n).as_bytes()))?)
+    })?;
+    for (id, other) in [(1, 2), (2, 1)] {
+        let text = fs::read_to_string(shared.at(other).join("log"))?;
+        let own = text.split_inclusive('\n').filter(|line| !line.starts_with(&format!("{other} ")));
+        ensure!(own.eq((0..lines).map(|n| line(id, n))), "the lines of web{id} are not whole, once and in order");
+    }
+    Ok(())
+}
+
+/// Of those who make a name at the same time, one does; and a name that is renamed over is always there.
+fn races(shared: &Shared<'_>) -> Result<()> {
+    let made = at_once(BOTH, |id| {
+        let make = |n| match File::create_new(shared.at(id).join(format!("many/once{n}"))) {
+            Ok(_) => Ok(1),
+            refused => fails("O_EXCL", refused, libc::EEXIST).map(|()| 0),
+        };
+        (0..50).map(make).sum::<Result<u32>>()
+    })?;
+    ensure!(made.iter().sum::<u32>() == 50, "50 names were made {made:?} times");
+    fs::write(shared.at(1).join("current"), "whole")?;
+    at_once(BOTH, |id| {
+        let (new, current) = (shared.at(id).join(format!("new{id}")), shared.at(id).join("current"));
+        for _ in 0..40 {
+            fs::write(&new, "whole")?;
+            fs::rename(&new, &current).context("rename")?;
+            ensure!(fs::read(&current).context("a name that is replaced")? == b"whole", "half a file");
+        }
+        Ok(())
+    })
+    .map(drop)
+}
+
+/// What is written to a mapping that stays is seen in the other node's, without msync(2).
+fn mappings(shared: &Shared<'_>) -> Result<()> {
+    fs::write(shared.at(1).join("mapped"), [0; 9000])?;
+    let map = |id| anyhow::Ok(Mapping::new(&open(&shared.at(id).join("mapped"))?, 9000, true)?);
+    let mut both = [map(1)?, map(2)?];
+    for turn in 0..20 {
+        let bytes = pattern(turn as u64, 5000);
+        both[turn % 2].write(turn * 100, &bytes)?;
+        ensure!(both[1 - turn % 2].read(turn * 100, 5000)? == bytes, "turn {turn} is not seen");
+    }
+    Ok(())
+}
+
+/// A file is read into its own mapping while the other node writes to it.
+fn into_itself(shared: &Shared<'_>) -> Result<()> {
+    const HALF: usize = 1 << 16;
+    let (path, first) = (shared.at(1).join("itself"), pattern(1, HALF));
+    fs::write(&path, [&first[..], &[0; 2 * HALF]].concat())?;
+    at_once(BOTH, |id| {
+        let file = open(&shared.at(id).join("itself"))?;
+        if id == 2 {
+            return Ok((0..40).try_for_each(|n| file.write_all_at(&pattern(n, 100), 2 * HALF as u64))?);
+        }
+        let direct = File::options().read(true).custom_flags(libc::O_DIRECT).open(&path)?;
+        let mut mapping = Mapping::new(&file, 2 * HALF, true)?;
+        for from in [&file, &direct].repeat(10) {
+            from.read_exact_at(&mut mapping.bytes()[HALF..], 0)?;
+        }
+        Ok(mapping.sync()?)
+    })?;
+    ensure!(fs::read(shared.at(2).join("itself"))?[..2 * HALF] == first.repeat(2), "it has other bytes");
+    Ok(())
+}
+
+/// One user writes on both nodes: neither lets it have more than the limit, whatever it knows of the other one.
+fn quotas(shared: &Shared<'_>) -> Result<()> {
+    fs::set_permissions(shared.at(1), fs::Permissions::from_mode(0o777))?;
+    shared.ok(1, "gfs2_quota limit -u 1001 -l 4 -f")?;
+    let fill = |id: u8| {
+        within(&shared.at(id), "@a", || {
+            let mut file = File::options().append(true).open(format!("quota{id}"))?;
+            fails("beyond the limit", (0..200).try_for_each(|_| file.write_all(&[1; 1 << 16])), libc::EDQUOT)?;
+            Ok(file.metadata()?.len())
+        })
+    };
+    for id in BOTH {
+        within(&shared.at(id), "@a", || Ok(File::create(format!("quota{id}"))?))?;
+    }
+    let sizes = at_once(BOTH, fill)?;
+    let sum: u64 = sizes.iter().sum();
+    ensure!(sum > 3 * MIB && sizes.iter().all(|size| *size <= 4 * MIB), "a limit of 4 MiB gave {sizes:?}");
+    BOTH.into_iter().try_for_each(|id| shared.ok(id, "gfs2_quota sync -f").map(drop))?;
+    shared.ok(2, "gfs2_quota check -f").map(drop)
+}
+
+pub fn all(world: &World) -> Result<()> {
+    let mut shared = Shared::on_file(world, 3, CALM)?;
+    shared.mount(&BOTH, OPTIONS)?;
+    quotas(&shared).context("quotas")?;
+    identities(&mut shared).context("numbers and handles")?;
+    appends(&shared, LINES * world.options.runs).context("appends")?;
+    races(&shared).context("races")?;
+    mappings(&shared).context("mappings")?;
+    into_itself(&shared).context("a read into the file's own mapping")?;
+    shared.end(&BOTH)
+}
+
+/// A file has more blocks than its inode says, which is found when it is removed.
+pub fn damaged(world: &World) -> Result<()> {
+    const BLOCKS_AT: u64 = 64;
+    let shared = Shared::on_file(world, 2, CALM)?;
+    shared.mount(&[1], "rw")?;
+    fs::write(shared.at(1).join("bad"), pattern(1, 40_000))?;
+    let block = fs::metadata(shared.at(1).join("bad"))?.ino();
+    shared.unmount(&[1])?;
+    let (image, at, mut right) = (open(&shared.image.0)?, block * 4096 + BLOCKS_AT, [0; 8]);
+    image.read_exact_at(&mut right, at)?;
+    image.write_all_at(&3u64.to_be_bytes(), at)?;
+    shared.mount(&BOTH, "rw")?;
+    let since = world.story.mark("web1 removes the file");
+    fs::remove_file(shared.at(1).join("bad"))?;
+    shared.on(1).says(since, &[&block.to_string(), "di_blocks"])?;
+    fs::write(shared.at(2).join("good"), "good")?;
+    shared.unmount(&BOTH)?;
+    image.write_all_at(&right, at)?;
+    shared.mount(&[1], "rw")?;
+    ensure!(fs::read(shared.at(1).join("good"))? == b"good", "what the other node wrote is not there");
+    shared.end(&[1])
+}

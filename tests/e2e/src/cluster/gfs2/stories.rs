@@ -1,0 +1,184 @@
+//! What is done to a mounted file system, and what happens to its nodes.
+
+use std::fs::{self, File};
+use std::io::Write;
+
+use anyhow::{Context, Result, ensure};
+use rustix::fs::{FlockOperation, flock};
+
+use super::load::Writer;
+use super::locks::Waiter;
+use super::rig::{CALM, DEADLY, MIB, Shared, comes, fails, open, pattern, refuses};
+use crate::cluster::World;
+use crate::cluster::quorum_disk::THREE;
+use crate::cluster::rig::Plan;
+use crate::cluster::storage::LABEL;
+
+const ALL: [u8; 3] = [1, 2, 3];
+
+/// Bytes of the file system and those that are free, once these nodes have told of theirs.
+fn space(shared: &Shared<'_>, ids: &[u8]) -> Result<(u64, u64)> {
+    ids.iter().try_for_each(|id| shared.ok(*id, "gfs2_tool sync").map(drop))?;
+    let all = rustix::fs::statvfs(shared.at(ids[0]))?;
+    Ok((all.f_blocks * all.f_frsize, all.f_bfree * all.f_frsize))
+}
+
+/// A third node and two journals, on a file system that is full: each refusal names the next step.
+fn grows(shared: &Shared<'_>) -> Result<()> {
+    refuses(&shared.run(3, &format!("mount.gfs2 {}", shared.device))?, "gfs2_jadd")?;
+    let (mut file, piece) = (File::create(shared.at(2).join("fill"))?, pattern(1, MIB as usize));
+    fails("more than there is", (0..48).try_for_each(|_| file.write_all(&piece)), libc::ENOSPC)?;
+    let (before, free) = space(shared, &[1, 2])?;
+    ensure!(free < MIB / 4, "it is full with {free} bytes free");
+    refuses(&shared.run(1, "gfs2_jadd -j1")?, "gfs2_grow")?;
+    refuses(&shared.run(1, "gfs2_grow")?, "extend /dev/vg/data")?;
+    shared.on(3).ok("lvextend -L 96M vg/data")?;
+    shared.ok(1, "gfs2_grow")?;
+    (0..4).try_for_each(|_| file.write_all(&piece)).context("the other node has no room")?;
+    shared.ok(2, "gfs2_jadd -j1")?;
+    shared.mount(&[3], "rw")?;
+    let (after, _) = space(shared, &[3, 2, 1])?;
+    ensure!(after > before + 46 * MIB, "{before} bytes have become {after}");
+    ensure!(fs::read(shared.at(3).join("fill"))?.ends_with(&piece.repeat(4)), "the new room has other bytes");
+    ensure!(shared.ok(1, "gfs2_tool journals")?.contains("3 journal(s) found."), "the journal is not known");
+    Ok(())
+}
+
+fn frozen(shared: &Shared<'_>, writers: &mut [Writer]) -> Result<()> {
+    shared.ok(1, "gfs2_tool freeze")?;
+    let (path, device) = (shared.at(2).join("thawed"), fs::read(&shared.image.0)?);
+    let waiter = Waiter::begin(move || fs::create_dir(path))?;
+    shared.is_replayed()?;
+    refuses(&shared.run(2, "gfs2_tool unfreeze")?, "it is thawed where it was frozen")?;
+    ensure!(fs::read(&shared.image.0)? == device, "the device was written to");
+    waiter.waits()?;
+    shared.ok(1, "gfs2_tool unfreeze")?;
+    waiter.end()??;
+    writers.iter_mut().try_for_each(|writer| writer.goes_on(2))
+}
+
+pub fn kept(world: &World) -> Result<()> {
+    let mut shared = Shared::on_volume(world, Plan { dead_ms: CALM, ..Plan::nodes(3) }, 2)?;
+    shared.mount(&[1, 2], "rw")?;
+    grows(&shared).context("it grows")?;
+    refuses(&shared.on(2).run("cman_tool leave")?, "unmount it first")?;
+    let mut writers = Writer::start(&shared, &ALL, "load")?;
+    world.story.mark("web1 freezes");
+    frozen(&shared, &mut writers).context("a freeze")?;
+
+    world.story.mark("web2 withdraws");
+    shared.ok(2, "gfs2_tool withdraw")?;
+    fails("on a withdrawn mount", fs::write(shared.at(2).join("late"), "late"), libc::EIO)?;
+    ensure!(shared.on(2).ok("plinth gfs2 status")?.contains("withdrawn"), "its status does not say so");
+    writers[1].is_whole(&shared.at(1), true)?;
+    writers[0].goes_on(2)?;
+    shared.unmount(&[2])?;
+    shared.mount(&[2], "rw")?;
+
+    world.story.mark("web3 is stopped");
+    fs::write(shared.at(3).join("unsynced"), "unsynced")?;
+    shared.cluster.member_mut(3).node.stop()?;
+    ensure!(fs::read(shared.at(2).join("unsynced"))? == b"unsynced", "what it had in memory is lost");
+    writers[2].is_whole(&shared.at(2), true)?;
+    shared.revive(&[3])?;
+    shared.mount(&[3], "rw")?;
+    writers[0].goes_on(2)?;
+    writers[0].is_whole(&shared.at(3), false)?;
+    shared.end(&ALL)
+}
+
+/// The first node dies under load, with a lock and with a file that has no name any more.
+fn one_dies(shared: &mut Shared<'_>) -> Result<()> {
+    let mut large = open(&shared.at(1).join("large"))?;
+    large.write_all(&pattern(1, 8 * MIB as usize))?;
+    let (held, wanted) = (open(&shared.at(1).join("lock"))?, open(&shared.at(2).join("lock"))?);
+    flock(&held, FlockOperation::LockExclusive)?;
+    fs::remove_file(shared.at(2).join("large"))?;
+    let waiter = Waiter::begin(move || Ok(flock(&wanted, FlockOperation::LockExclusive)?))?;
+    let (_, before) = space(shared, &ALL)?;
+    let mut writers = Writer::start(shared, &ALL, "first")?;
+    waiter.waits()?;
+    let since = shared.cluster.kill(1)?.at;
+    waiter.end()??;
+    shared.on(2).says(since, &["fence \"web1\" success"])?;
+    for (writer, id) in writers.iter_mut().zip(ALL).rev() {
+        if id != 1 {
+            writer.goes_on(2)?;
+        }
+        writer.is_whole(&shared.at(2), id == 1)?;
+    }
+    comes("the file's room is back", || Ok(space(shared, &[2, 3])?.1 > before + 6 * MIB))
+}
+
+pub fn killed(world: &World) -> Result<()> {
+    let mut shared = Shared::on_volume(world, Plan { dead_ms: DEADLY, ..Plan::nodes(3) }, 3)?;
+    shared.mount(&ALL, "rw")?;
+    one_dies(&mut shared)?;
+    shared.revive(&[1])?;
+    shared.mount(&[1], "rw")?;
+    for run in 0..world.options.runs {
+        let mut writers = Writer::start(&shared, &ALL, &format!("run{run}-"))?;
+        ALL.into_iter().try_for_each(|id| shared.cluster.kill(id).map(drop))?;
+        writers.iter_mut().try_for_each(|writer| writer.end().map(drop))?;
+        shared.revive(&ALL)?;
+        shared.mount(&[2], "rw")?;
+        writers.iter_mut().try_for_each(|writer| writer.is_whole(&shared.at(2), true))?;
+        shared.unmount(&[2])?;
+        shared.is_replayed()?;
+        shared.mount(&ALL, "rw")?;
+    }
+    for mut writer in Writer::start(&shared, &ALL, "last")? {
+        writer.is_whole(&shared.at(1), false)?;
+    }
+    shared.end(&ALL)
+}
+
+pub fn unfenced(world: &World) -> Result<()> {
+    let mut shared = Shared::on_file(world, 3, DEADLY)?;
+    shared.mount(&ALL, "rw")?;
+    for id in [1, 2] {
+        fs::create_dir(shared.at(id).join(format!("of{id}")))?;
+    }
+    for id in [1, 2] {
+        let mut file = File::create(shared.at(id).join(format!("of{id}/file")))?;
+        file.write_all(&pattern(id.into(), 9000))?;
+        file.sync_all()?;
+    }
+    shared.cluster.answer(false)?;
+    let since = shared.cluster.kill(1)?.at;
+    let theirs = shared.at(2).join("of1/file");
+    let waiter = Waiter::begin(move || fs::read(theirs))?;
+    shared.on(2).says(since, &["fence \"web1\" failed"])?;
+    let mut own = File::options().append(true).open(shared.at(2).join("of2/file"))?;
+    own.write_all(&pattern(3, 9000))?;
+    own.sync_all()?;
+    fs::rename(shared.at(2).join("of2/file"), shared.at(2).join("of2/renamed"))?;
+    fs::write(shared.at(2).join("of2/new"), pattern(4, 9000))?;
+    let why = shared.cluster.show(2, &format!("gfs2_tool glock why {}/of1/file", shared.at(2).display()))?;
+    ensure!(["has waited for SH", "fenc", "node 1"].iter().all(|words| why.contains(words)), "{why}");
+    waiter.waits()?;
+    shared.cluster.answer(true)?;
+    ensure!(waiter.end()?? == pattern(1, 9000), "the dead node's file has other bytes");
+    drop(own);
+    shared.end(&[2, 3])
+}
+
+pub fn last_one(world: &World) -> Result<()> {
+    let more = format!("<quorumd interval=\"1\" tko=\"3\" votes=\"2\" label=\"{LABEL}\"/>");
+    let mut shared = Shared::on_volume(world, Plan { dead_ms: DEADLY, more, ..Plan::nodes(4) }, 4)?;
+    let mut left = shared.cluster.ids();
+    shared.mount(&left, "rw")?;
+    let mut writers = Writer::start(&shared, &left, "load")?;
+    for victim in THREE {
+        for &id in &left {
+            comes("the disk has its votes", || Ok(shared.on(id).ok("cman_tool status")?.contains("Quorum device votes: 2")))?;
+        }
+        left.retain(|id| *id != victim);
+        shared.cluster.kill(victim)?;
+        shared.cluster.settles(&left)?;
+        writers[usize::from(victim) - 1].is_whole(&shared.at(left[0]), true)?;
+        left.iter().try_for_each(|id| writers[usize::from(*id) - 1].goes_on(3))?;
+    }
+    writers[usize::from(left[0]) - 1].is_whole(&shared.at(left[0]), false)?;
+    shared.end(&left)
+}

@@ -1,0 +1,162 @@
+//! System calls that have no safe form.
+#![allow(unsafe_code)]
+
+use std::ffi::CString;
+use std::fs::File;
+use std::io;
+use std::os::fd::{AsRawFd, FromRawFd};
+use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::FileExt;
+use std::os::unix::process::CommandExt;
+use std::path::Path;
+use std::process::Command;
+use std::ptr::{null, null_mut};
+
+use interop::command::Guard;
+use rustix::fs::{MemfdFlags, memfd_create};
+use rustix::mm::{MapFlags, MsyncFlags, ProtFlags};
+
+fn checked(result: impl Into<i64>) -> io::Result<i32> {
+    i32::try_from(result.into()).ok().filter(|result| *result >= 0).ok_or_else(io::Error::last_os_error)
+}
+
+fn text(path: &Path) -> io::Result<CString> {
+    Ok(CString::new(path.as_os_str().as_bytes())?)
+}
+
+/// The calling thread gets a working directory and a umask of its own.
+pub fn own_folder() -> io::Result<()> {
+    // SAFETY: descriptors stay shared.
+    checked(unsafe { libc::unshare(libc::CLONE_FS) }).map(drop)
+}
+
+/// What the calling thread and its children mount from now on is seen by nobody else, and ends with them.
+pub fn own_mounts() -> io::Result<()> {
+    // SAFETY: descriptors stay shared.
+    checked(unsafe { libc::unshare(libc::CLONE_FS | libc::CLONE_NEWNS) })?;
+    // SAFETY: a change of propagation reads the target alone.
+    checked(unsafe { libc::mount(null(), c"/".as_ptr(), null(), libc::MS_REC | libc::MS_PRIVATE, null()) }).map(drop)
+}
+
+/// Takes a mount away, and ends all that waits for it.
+pub fn tear_off(at: &Path) -> io::Result<()> {
+    let at = text(at)?;
+    // SAFETY: the text outlives the call.
+    checked(unsafe { libc::umount2(at.as_ptr(), libc::MNT_FORCE | libc::MNT_DETACH) }).map(drop)
+}
+
+/// truncate(2), which opens nothing.
+pub fn truncate(path: &Path, size: i64) -> io::Result<()> {
+    let path = text(path)?;
+    // SAFETY: the text outlives the call.
+    checked(unsafe { libc::truncate(path.as_ptr(), size) }).map(drop)
+}
+
+/// A lock of fcntl(2): its kind, its first byte and its length.
+pub type Lock = (i32, i64, i64);
+
+/// One of fcntl(2)'s commands for locks; what the kernel leaves in its argument.
+pub fn fcntl(file: &File, command: i32, (kind, l_start, l_len): Lock) -> io::Result<Lock> {
+    let mut lock = libc::flock { l_type: kind as i16, l_whence: 0, l_start, l_len, l_pid: 0 };
+    // SAFETY: these commands read and write one `flock`.
+    checked(unsafe { libc::fcntl(file.as_raw_fd(), command, &raw mut lock) })?;
+    Ok((lock.l_type.into(), lock.l_start, lock.l_len))
+}
+
+/// A process that has a lock of each sort on all of a file, until it is killed.
+pub fn holder(path: &Path) -> io::Result<Guard> {
+    let (path, mut command) = (text(path)?, Command::new("sleep"));
+    let take = move || {
+        let lock = libc::flock { l_type: libc::F_WRLCK as i16, l_whence: 0, l_start: 0, l_len: 0, l_pid: 0 };
+        // SAFETY: the text and the lock outlive the calls.
+        unsafe {
+            let fd = checked(libc::open(path.as_ptr(), libc::O_RDWR))?;
+            checked(libc::flock(fd, libc::LOCK_EX))?;
+            // That of a process would end with the descriptors of this file that exec closes.
+            checked(libc::fcntl(fd, libc::F_OFD_SETLKW, &raw const lock)).map(drop)
+        }
+    };
+    // SAFETY: it makes system calls and nothing else.
+    unsafe { command.pre_exec(take) }.arg("600").spawn().map(Guard)
+}
+
+/// Sends a thread of this process a signal that ends its call and does nothing else.
+pub fn interrupt(thread: i32) -> io::Result<()> {
+    extern "C" fn nothing(_: i32) {}
+    // SAFETY: zeroes are an action without flags, and the handler does nothing.
+    unsafe {
+        let mut action: libc::sigaction = std::mem::zeroed();
+        action.sa_sigaction = nothing as *const () as usize;
+        checked(libc::sigaction(libc::SIGUSR1, &raw const action, null_mut()))?;
+        checked(libc::syscall(libc::SYS_tgkill, libc::getpid(), thread, libc::SIGUSR1)).map(drop)
+    }
+}
+
+/// What name_to_handle_at(2) gives.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[repr(C)]
+pub struct Handle {
+    len: u32,
+    kind: i32,
+    bytes: [u8; 32],
+}
+
+impl Handle {
+    pub fn of(path: &Path) -> io::Result<Handle> {
+        let (path, mut handle, mut mount) = (text(path)?, Handle { len: 32, kind: 0, bytes: [0; 32] }, 0i32);
+        let call = libc::SYS_name_to_handle_at;
+        // SAFETY: the handle says how much room it has.
+        checked(unsafe { libc::syscall(call, libc::AT_FDCWD, path.as_ptr(), &raw mut handle, &raw mut mount, 0) })?;
+        Ok(handle)
+    }
+
+    pub fn open(&self, mount: &Path) -> io::Result<File> {
+        let (mount, flags) = (File::open(mount)?, libc::O_RDONLY | libc::O_CLOEXEC);
+        // SAFETY: the handle is only read, and the descriptor is a new one.
+        unsafe {
+            let fd = libc::syscall(libc::SYS_open_by_handle_at, mount.as_raw_fd(), &raw const *self, flags);
+            Ok(File::from_raw_fd(checked(fd)?))
+        }
+    }
+}
+
+/// The first bytes of a file, shared. Only system calls touch them: a page that does not come is an error then, and no SIGBUS.
+pub struct Mapping(*mut libc::c_void, usize);
+
+impl Mapping {
+    pub fn new(file: &File, len: usize, writes: bool) -> io::Result<Mapping> {
+        let rights = if writes { ProtFlags::READ | ProtFlags::WRITE } else { ProtFlags::READ };
+        // SAFETY: the kernel chooses a place where nothing is.
+        Ok(Mapping(unsafe { rustix::mm::mmap(null_mut(), len, rights, MapFlags::SHARED, file, 0) }?, len))
+    }
+
+    /// For a system call.
+    pub fn bytes(&mut self) -> &mut [u8] {
+        // SAFETY: they are mapped as long as this lives.
+        unsafe { std::slice::from_raw_parts_mut(self.0.cast(), self.1) }
+    }
+
+    pub fn read(&mut self, at: usize, len: usize) -> io::Result<Vec<u8>> {
+        let (between, mut bytes) = (File::from(memfd_create("read", MemfdFlags::CLOEXEC)?), vec![0; len]);
+        between.write_all_at(&self.bytes()[at..at + len], 0)?;
+        between.read_exact_at(&mut bytes, 0).map(|()| bytes)
+    }
+
+    pub fn write(&mut self, at: usize, bytes: &[u8]) -> io::Result<()> {
+        let between = File::from(memfd_create("written", MemfdFlags::CLOEXEC)?);
+        between.write_all_at(bytes, 0)?;
+        between.read_exact_at(&mut self.bytes()[at..at + bytes.len()], 0)
+    }
+
+    pub fn sync(&self) -> io::Result<()> {
+        // SAFETY: it is this mapping.
+        Ok(unsafe { rustix::mm::msync(self.0, self.1, MsyncFlags::SYNC) }?)
+    }
+}
+
+impl Drop for Mapping {
+    fn drop(&mut self) {
+        // SAFETY: nothing borrows it any more. It cannot fail for a whole mapping.
+        let _ = unsafe { rustix::mm::munmap(self.0, self.1) };
+    }
+}
