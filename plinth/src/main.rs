@@ -124,8 +124,12 @@ static COMMANDS: &[Command] = &[
     ),
     tool("lvmlockd", "the same for who looks for lvmlockd", lock_daemons::lvmlockd),
     tool("mkfs.gfs2", "makes a GFS2 file system", gfs2_ctl::mkfs),
+    tool("fsck.gfs2", "checks and repairs a GFS2 that is not mounted", gfs2_ctl::fsck),
+    tool("gfs2_fsck", "fsck.gfs2 by its older name", gfs2_ctl::gfs2_fsck),
+    tool("gfs2_edit", "prints the structures of a GFS2", gfs2_ctl::gfs2_edit),
     tool("tunegfs2", "shows and changes the superblock of a GFS2", gfs2_ctl::tunegfs2),
     tool("mount.gfs2", "mounts a GFS2, for mount -t gfs2", gfs2_ctl::online::mount),
+    tool("mount.fuse.gfs2", "the same for mount -t fuse.gfs2, and for a remount", gfs2_ctl::online::mount),
     tool(
         "umount.fuse.gfs2",
         "unmounts it and waits until it is closed, for umount",
