@@ -70,7 +70,8 @@ impl Writer {
         let end = self.synced() + rounds;
         comes(&format!("{} goes on", self.name), || {
             if self.thread.as_ref().is_none_or(JoinHandle::is_finished) {
-                anyhow::bail!("{} has ended: {:?}", self.name, self.end()?);
+                let ended = self.end()?;
+anyhow::bail!("{} has ended: {ended:?}", self.name);
             }
             Ok(self.synced() >= end)
         })
