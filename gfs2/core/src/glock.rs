@@ -1,5 +1,6 @@
 //! Locks of the cluster as operations see them: each block belongs to one, and is read and changed only by who has that.
 
+use std::cell::Cell;
 use std::collections::HashMap;
 use std::fmt;
 use std::hash::{BuildHasherDefault, Hasher};
@@ -67,13 +68,14 @@ pub enum Mode {
 }
 
 /// What operations may do under a glock.
-#[derive(Clone, Copy, Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub(crate) struct Right {
     /// None: it is being given up.
     mode: Option<Mode>,
     era: u64,
     /// The last commit with something of it.
     dirtied: u64,
+    uses: Cell<u32>,
 }
 
 /// Hashes numbers quickly, and alike in each run.
@@ -104,7 +106,17 @@ pub type Map<K, V> = HashMap<K, V, BuildHasherDefault<Mix>>;
 impl FileSystem {
     /// What operations may do under it. Who has the file system alone may do everything.
     pub fn right(&self, glock: Glock) -> Option<Mode> {
-        if self.options.is_shared { self.rights.get(&glock)?.mode } else { Some(Mode::Exclusive) }
+        if !self.options.is_shared {
+            return Some(Mode::Exclusive);
+        }
+        let right = self.rights.get(&glock)?;
+        right.uses.set(right.uses.get().wrapping_add(1));
+        right.mode
+    }
+
+    /// Another number whenever an operation has asked for a glock.
+    pub fn uses(&self, glock: Glock) -> u32 {
+        self.rights.get(&glock).map_or(0, |right| right.uses.get())
     }
 
     /// Stops an operation that lacks `needed`, to ask for `wanted`.

@@ -41,8 +41,9 @@ pub(crate) struct Entry {
     pub drops: u32,
     /// Since when it is held.
     pub since: Mono,
-    /// For how long it stays at least: twice what it took to give it up.
+    /// For how long it stays while it is in use: twice what it took to give it up, or as long as it was waited for.
     pub hold: Duration,
+    pub waited: Duration,
     /// How often it went to another node, and when last.
     pub moves: (u32, Mono),
     /// Until when the kernel may go by names of its directory.
@@ -201,6 +202,7 @@ impl Node {
                 }
                 entry.value = value;
             }
+            entry.waited = entry.asked.map_or(Duration::ZERO, |(_, since)| now.since(since));
             (entry.held, entry.asked, entry.since) = (Some(mode), None, now);
             entry.is_usable
         });

@@ -15,8 +15,11 @@ use crate::node::{Error, Node};
 use crate::rules::{Rule, holds};
 use crate::tasks::Topic;
 
-/// How long a glock stays against ping-pong, at least and at most.
-const HOLD_MIN: Duration = Duration::from_micros(200);
+/// A glock that is not used for so long is not in use.
+const IDLE: Duration = Duration::from_micros(500);
+/// How much of its own wait a node makes up for: two that are busy would take ever longer turns.
+const WAITED_MAX: Duration = Duration::from_millis(20);
+/// How long a glock stays against ping-pong at most.
 const HOLD_MAX: Duration = Duration::from_millis(200);
 /// How long it waits for operations that have it and wait for something else.
 const PINNED_MAX: Duration = Duration::from_millis(500);
@@ -52,6 +55,27 @@ impl Node {
         self.until(Topic::Glock(glock), || !self.peek(glock, |entry| entry.has_task)).await
     }
 
+    /// Lets operations go on with a glock that is wanted: while they use it and its time is not over, and while its names are lent anyway.
+    async fn finish_turn(&self, glock: Glock) -> Result<(), Error> {
+        let (topic, is_due) = (Topic::Glock(glock), || self.peek(glock, |entry| entry.is_due));
+        let Entry { since, hold, waited, wanted, leased, .. } = self.peek(glock, Entry::clone);
+        if wanted == Some(Mode::Exclusive) {
+            self.before(topic, leased.min(self.host.now() + LEASE_OVER), is_due).await?;
+        }
+        let (end, mut seen) = (since + hold.max(waited.min(WAITED_MAX)).max(IDLE), None);
+        loop {
+            let uses = Some(self.fs.borrow().uses(glock));
+            let is_idle =
+                std::mem::replace(&mut seen, uses) == uses && self.peek(glock, |entry| entry.pins == 0);
+            if is_idle
+                || self.host.now() >= end
+                || self.before(topic, end.min(self.host.now() + IDLE), is_due).await?
+            {
+                return Ok(());
+            }
+        }
+    }
+
     async fn lower(&self, glock: Glock) -> Result<(), Error> {
         let topic = Topic::Glock(glock);
         while self.peek(glock, |entry| entry.wanted.is_some()) {
@@ -59,8 +83,7 @@ impl Node {
             // One that waits for a replay has not been of use yet.
             let is_usable = || self.peek(glock, |entry| entry.is_usable);
             self.before(topic, self.host.now() + HOLD_MAX, is_usable).await?;
-            let end = self.peek(glock, |entry| entry.since + entry.hold.max(HOLD_MIN));
-            self.before(topic, end, || self.peek(glock, |entry| entry.is_due)).await?;
+            self.finish_turn(glock).await?;
             self.entry(glock, |entry| entry.is_due = true);
             self.before(topic, self.host.now() + PINNED_MAX, || self.peek(glock, |e| e.pins == 0)).await?;
             self.until(topic, || self.peek(glock, |entry| entry.asked.is_none() && !entry.is_kept)).await?;

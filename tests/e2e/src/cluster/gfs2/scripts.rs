@@ -221,7 +221,8 @@ open d r; chattr none; unlink d/f
 /// The steps of each script.
 pub fn all() -> Vec<Vec<String>> {
     let texts = KINDS.map(|kind| OF_EACH_KIND.replace("KIND", kind)).into_iter();
-    let texts = texts.chain([NAMES, RIGHTS, CONTENT, ATTRIBUTES].map(|text| text.replace("LONGEST", &"n".repeat(255))));
+    let texts = texts
+        .chain([NAMES, RIGHTS, CONTENT, ATTRIBUTES].map(|text| text.replace("LONGEST", &"n".repeat(255))));
     let steps = |script: &str| script.trim().lines().map(str::to_owned).collect();
     texts.flat_map(|text| text.split("\n\n").map(steps).collect::<Vec<_>>()).collect()
 }
