@@ -8,6 +8,7 @@ use base::NodeId;
 use block::{BlockDevice, Buf, Request};
 use gfs2_core::names::New;
 use gfs2_ondisk::{Dinode, Flags, Owner};
+use world::disk::{Effect, Fault, On};
 
 use super::cluster::{DRAINED, Event, World};
 use super::content::bufs;
@@ -216,6 +217,31 @@ pub fn two_are_lost(seed: u64) {
 #[test]
 fn a_journal_is_replayed_although_its_glock_was_refused() {
     two_are_lost(0);
+}
+
+/// The disk sits on an append while somebody asks for a commit, and then the power goes.
+pub fn content_is_late(seed: u64) {
+    let world = cluster(seed, 2);
+    let life = world.mount(1);
+    let file = by(&life, async |user| {
+        let file = user.provide(&key(user, "log"), FILE).await?;
+        for _ in 0..50 {
+            user.append(file).await?;
+        }
+        user.commit().await.map(|()| file)
+    });
+    world.device.inject(Fault::everywhere(On::Writes, Effect::Stall).times(1));
+    world.begin(&life, async move |life| User::new(life, PLAIN).append(file).await);
+    world.pass(DRAINED);
+    world.begin(&life, async |life| life.node().commit().await);
+    world.pass(SECOND);
+    world.cut_power();
+    assert_eq!(by(&world.mount(2), async move |user| user.read_log(file).await), 50);
+}
+
+#[test]
+fn a_commit_waits_for_the_content_that_it_speaks_of() {
+    world::each_seed(3, content_is_late);
 }
 
 #[test]

@@ -19,7 +19,7 @@ use crate::rules::{BROKEN, Rule};
 
 #[test]
 fn worlds_are_one_file_system() {
-    world::each_seed(150, |seed| _ = story(seed));
+    world::each_seed(200, |seed| _ = story(seed));
 }
 
 #[test]
@@ -33,12 +33,13 @@ fn witness(rule: Rule) -> (fn(u64), u64) {
     match rule {
         Rule::AwaitFence => (cases::two_are_lost, 0),
         Rule::KeepWish => (cases::wishes_cross, 0),
-        Rule::PassHeldPages => (story, 8),
+        Rule::PassHeldPages => (story, 24),
         Rule::Barrier => (story, 33),
-        Rule::ContentFirst => (story, 55),
-        Rule::FlushFirst => (story, 17),
+        Rule::ContentFirst => (cases::content_is_late, 0),
+        Rule::FlushFirst => (story, 28),
         Rule::Lease => (story, 10),
-        Rule::SayOpen | Rule::SayFreed => (story, 11),
+        Rule::SayOpen => (story, 11),
+        Rule::SayFreed => (story, 75),
         Rule::FoldSums | Rule::FreezeAll => (story, 2),
         Rule::RollCall | Rule::Publish => (story, 1),
         Rule::WriteBack | Rule::MoveTail | Rule::ForgetBlocks | Rule::ForgetPages => (story, 0),
@@ -73,7 +74,6 @@ fn each_rule_is_missed_where_it_is_broken() {
         // Any change of a node gives a seed another story: those behind it are tried then.
         let seed = (first..first + 300).find(|seed| world::caught(|| world(*seed)).is_err());
         BROKEN.set(None);
-        println!("{rule:?}: {seed:?}");
         world(seed.unwrap_or_else(|| panic!("no world misses {rule:?}")));
     }
 }
