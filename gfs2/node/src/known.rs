@@ -117,6 +117,11 @@ impl Node {
         Found { inode, lease }
     }
 
+    /// Whether the kernel knows a file.
+    pub fn is_known(&self, file: FileId) -> bool {
+        self.known(file, |_| ()).is_some()
+    }
+
     /// The kernel forgets so many of the times that it found a file.
     pub fn forget(&self, file: FileId, lookups: u64) {
         let is_over = self.known(file, |known| {

@@ -294,7 +294,8 @@ impl Node {
         self.before(topic, Mono::NEVER, holds).await.map(drop)
     }
 
-    pub(crate) async fn sleep(&self, time: Duration) -> Result<(), Error> {
+    /// Returns after that time, or fails at the end of the mount.
+    pub async fn sleep(&self, time: Duration) -> Result<(), Error> {
         self.before(Topic::Time, self.host.now() + time, || false).await.map(drop)
     }
 
