@@ -93,8 +93,10 @@ pub fn flags(inode: &Dinode) -> (u32, u32) {
 pub fn own_flags(inode: &Dinode, flags: u32) -> Option<u32> {
     let all = || FLAGS.into_iter().chain([(journals_data(inode), JOURNAL_DATA, 0), (0, INDEX, 0)]);
     let unknown = all().fold(flags, |left, (_, flag, _)| left & !flag);
+    // A directory's own content is always journaled.
+    let kept = if inode.is_directory() { inode.flags & Flags::JDATA } else { 0 };
     (unknown == 0)
-        .then(|| all().filter(|(_, flag, _)| flags & flag != 0).fold(0, |own, (flag, ..)| own | flag))
+        .then(|| all().filter(|(_, flag, _)| flags & flag != 0).fold(kept, |own, (flag, ..)| own | flag))
 }
 
 pub fn errno(error: &Error) -> i32 {

@@ -6,7 +6,7 @@ use block::Bufs;
 use fuse::Reply;
 use fuse::wire::{Lock, Opened, Operation, Range, Request};
 use gfs2_core::names::New;
-use gfs2_node::{Error, FileId, Holder, Making, Refused, Writing};
+use gfs2_node::{Changes, Error, FileId, Holder, Host as _, Making, Refused, Writing};
 use gfs2_ondisk::Flags;
 
 use crate::calls::{Calls, done, end};
@@ -116,6 +116,11 @@ impl Calls {
         uid: u32,
     ) -> Result<(), Error> {
         let keeps_size = has(mode, libc::FALLOC_FL_KEEP_SIZE);
+        // The kernel leaves that to the file system, and does not say so as it does with a write.
+        if uid != 0 && self.node.stat(file).await?.mode & (libc::S_ISUID | libc::S_ISGID) != 0 {
+            self.node.set(file, &Changes { takes_privileges: true, ..Changes::default() }).await?;
+            self.host.forget_attributes(file);
+        }
         match mode as i32 & !libc::FALLOC_FL_KEEP_SIZE {
             0 => {}
             libc::FALLOC_FL_PUNCH_HOLE => return self.node.punch(file, offset, len).await,
