@@ -11,8 +11,11 @@ use crate::wire::OutHeader;
 
 fn forget(fuse: impl AsFd, node: u64, offset: i64, len: i64) -> Result<bool, Errno> {
     let what = [node as i64, offset, len];
-    let header = OutHeader::forget(what.as_bytes().len());
-    match rustix::io::writev(fuse, &[IoSlice::new(header.as_bytes()), IoSlice::new(what.as_bytes())]) {
+    tell(fuse, OutHeader::forget(what.as_bytes().len()), what.as_bytes())
+}
+
+fn tell(fuse: impl AsFd, header: OutHeader, what: &[u8]) -> Result<bool, Errno> {
+    match rustix::io::writev(fuse, &[IoSlice::new(header.as_bytes()), IoSlice::new(what)]) {
         Ok(_) => Ok(true),
         Err(Errno::NOENT) => Ok(false),
         Err(e) => Err(e),
@@ -29,4 +32,10 @@ pub fn forget_attributes(fuse: impl AsFd, node: u64) -> Result<bool, Errno> {
 pub fn forget_pages(fuse: impl AsFd, node: u64, bytes: &Range<u64>) -> Result<bool, Errno> {
     let Ok(offset) = i64::try_from(bytes.start) else { return Ok(true) };
     forget(fuse, node, offset, i64::try_from(bytes.end).map_or(0, |end| end - offset))
+}
+
+/// A name in a folder, with all below it that nobody uses. This waits for the folder's lock, and so for requests, as [`forget_pages`] does.
+pub fn forget_name(fuse: impl AsFd, folder: u64, name: &[u8]) -> Result<bool, Errno> {
+    let what = [folder.as_bytes(), [name.len() as u32, 0].as_bytes(), name, &[0]].concat();
+    tell(fuse, OutHeader::forget_name(what.len()), &what)
 }

@@ -2,15 +2,17 @@
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
+use std::time::Duration;
 
 use base::Histogram;
 use block::Bufs;
 use fuse::Reply;
-use fuse::wire::{Attributes, Entry, Folder, Operation, Range, Request, Space, feature};
+use fuse::wire::{Attributes, Entry, Folder, Operation, Range, Request, Space, When, feature};
 use gfs2_core::attributes::Expect;
 use gfs2_core::files::Settings;
 use gfs2_core::names::{New, Taken};
-use gfs2_node::{Changes, Error, FileId, Host as _, Making, Node, Refused};
+use gfs2_node::{Changes, Error, FileId, Found, Host as _, Making, Node, Refused};
+use gfs2_ondisk::{Dinode, Flags};
 use reactor::clock;
 
 use crate::convert::{self, LONG, Numbers, errno};
@@ -20,6 +22,9 @@ use crate::host::Host;
 const IN_FLIGHT_MAX: u32 = 1 << 16;
 /// Bytes of an entry of a folder with a short name, without and with its attributes.
 const ENTRY_BYTES: [u32; 2] = [32, 160];
+/// How long a lookup waits for the kernel to forget a directory's old name, and between two looks. A rename that has the old parent locked
+/// waits in vain; it fails once, and the kernel tries it again.
+const LEAVING: [Duration; 2] = [Duration::from_millis(500), Duration::from_millis(1)];
 
 /// What the tasks share.
 pub struct Calls {
@@ -90,14 +95,53 @@ impl Calls {
         let making = Making { new: New { uid: request.uid, gid: request.gid, ..new }, umask };
         self.task(async move |c| {
             end(reply, c.node.create(directory, &name, &making).await, |r, found| {
-                r.entry(&c.numbers.entry(&found))
+                r.entry(&c.entry(directory, &name, &found));
             });
         });
     }
 
+    /// Whether the kernel keeps this name as that of a directory which another node may move.
+    fn is_place(&self, name: &[u8], found: &Found) -> bool {
+        found.inode.is_directory() && self.is_shared() && name != b"." && name != b".."
+    }
+
+    fn is_elsewhere(&self, directory: FileId, name: &[u8], found: &Found) -> bool {
+        self.is_place(name, found)
+            && self.host.places.borrow().is_elsewhere(FileId::of(found.inode.inum), directory)
+    }
+
+    /// The kernel is about to hear of a name.
+    fn entry(&self, directory: FileId, name: &[u8], found: &Found) -> Entry {
+        if self.is_place(name, found) {
+            self.host.places.borrow_mut().put(FileId::of(found.inode.inum), (directory, name.to_vec()));
+        }
+        self.numbers.entry(found)
+    }
+
+    fn forget(&self, file: FileId, lookups: u64) {
+        self.node.forget(file, lookups);
+        if self.is_shared() && !self.node.is_known(file) {
+            self.host.places.borrow_mut().remove(file);
+        }
+    }
+
+    async fn find(&self, directory: FileId, name: &[u8]) -> Result<Option<Found>, Error> {
+        let found = self.node.lookup(directory, name).await?;
+        let Some(moved) = found.filter(|found| self.is_elsewhere(directory, name, found)) else {
+            return Ok(found);
+        };
+        let (file, limit) = (FileId::of(moved.inode.inum), clock::now() + LEAVING[0]);
+        self.host.forget_place(file);
+        self.forget(file, 1);
+        while self.host.places.borrow().is_leaving(file) && clock::now() < limit {
+            self.node.sleep(LEAVING[1]).await?;
+        }
+        self.node.lookup(directory, name).await
+    }
+
     async fn lookup(&self, directory: FileId, name: &[u8], reply: Reply) {
-        end(reply, self.node.lookup(directory, name).await, |reply, found| match found {
-            Some(found) => reply.entry(&self.numbers.entry(&found)),
+        end(reply, self.find(directory, name).await, |reply, found| match found {
+            Some(found) => reply.entry(&self.entry(directory, name, &found)),
             None if self.is_shared() => reply.error(libc::ENOENT),
             None => reply.entry(&Entry { valid: LONG, ..Entry::default() }),
         });
@@ -114,10 +158,16 @@ impl Calls {
                     ..Attributes::default()
                 };
                 let found = inode.map(|inode| self.node.listed(directory, inode));
-                let entry = found
-                    .map_or(Entry { attributes, ..Entry::default() }, |found| self.numbers.entry(&found));
-                if !folder.push(&named.name, named.cookie, &entry) {
-                    found.into_iter().for_each(|found| self.node.forget(FileId::of(found.inode.inum), 1));
+                let told = found.filter(|found| !self.is_elsewhere(directory, &named.name, found));
+                let entry =
+                    told.map_or(Entry { attributes, ..Entry::default() }, |told| self.numbers.entry(&told));
+                let fits = folder.push(&named.name, named.cookie, &entry);
+                match (found, told) {
+                    (_, Some(told)) if fits => _ = self.entry(directory, &named.name, &told),
+                    (Some(found), _) => self.forget(FileId::of(found.inode.inum), 1),
+                    _ => {}
+                }
+                if !fits {
                     break;
                 }
             }
@@ -182,7 +232,15 @@ impl Calls {
                 };
                 let (old, to, new) = (name.to_vec(), self.numbers.file(to), new_name.to_vec());
                 self.task(async move |c| {
-                    done(reply, c.node.rename((file, &old), (to, &new), taken, uid).await)
+                    let renamed = c.node.rename((file, &old), (to, &new), taken, uid).await;
+                    if renamed.is_ok() {
+                        c.host.places.borrow_mut().renamed(
+                            (file, old),
+                            (to, new),
+                            flags == libc::RENAME_EXCHANGE,
+                        );
+                    }
+                    done(reply, renamed);
                 });
             }
             Operation::Link { of, name } => {
@@ -200,6 +258,20 @@ impl Calls {
         }
     }
 
+    async fn set(&self, file: FileId, given: &fuse::wire::Changes, uid: u32) -> Result<Dinode, Error> {
+        let times = [given.atime, given.mtime];
+        if times.iter().any(|when| matches!(when, Some(When::At(_))))
+            && self.node.stat(file).await?.has(Flags::APPEND_ONLY)
+        {
+            return Err(Refused::Immutable.into());
+        }
+        let now = self.host.time();
+        let [atime, mtime] = times.map(|when| convert::time(when, now));
+        let settings = Settings { mode: given.mode, uid: given.uid, gid: given.gid, atime, mtime };
+        let (size, takes_privileges) = (given.size, given.takes_privileges);
+        self.node.set(file, &Changes { settings, size, takes_privileges, is_privileged: uid == 0 }).await
+    }
+
     fn of_attributes(self: &Rc<Self>, request: &Request<'_>, reply: Reply) {
         let (file, Request { uid, gid, pid, .. }) = (self.numbers.file(request.node), *request);
         let numbers = self.numbers;
@@ -207,12 +279,7 @@ impl Calls {
         match request.operation {
             Operation::Getattr => self.task(async move |c| end(reply, c.node.stat(file).await, attributes)),
             Operation::Setattr(given) => {
-                let [atime, mtime] =
-                    [given.atime, given.mtime].map(|when| convert::time(when, self.host.time()));
-                let settings = Settings { mode: given.mode, uid: given.uid, gid: given.gid, atime, mtime };
-                let (size, takes_privileges) = (given.size, given.takes_privileges);
-                let changes = Changes { settings, size, takes_privileges, is_privileged: uid == 0 };
-                self.task(async move |c| end(reply, c.node.set(file, &changes).await, attributes));
+                self.task(async move |c| end(reply, c.set(file, &given, uid).await, attributes));
             }
             Operation::Readlink => {
                 self.task(async move |c| end(reply, c.node.read_link(file).await, |r, to| r.bytes(&to)))
@@ -320,7 +387,7 @@ impl fuse::FileSystem for Door {
     }
 
     fn forget(&self, node: u64, lookups: u64) {
-        self.0.node.forget(self.0.numbers.file(node), lookups);
+        self.0.forget(self.0.numbers.file(node), lookups);
     }
 
     fn interrupt(&self, unique: u64) {

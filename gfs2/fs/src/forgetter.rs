@@ -23,6 +23,8 @@ pub const COMMAND: &str = "gfs2-helper";
 const THREADS_MAX: usize = 1024;
 /// Of one packet: its number, the node, and two for each range.
 const WORDS_MAX: usize = 8192;
+/// A packet whose number has this bit is about a name in the node, and has a word for each byte of it.
+pub(crate) const OF_NAME: u64 = 1 << 63;
 
 fn receive(socket: impl AsFd, bytes: &mut [u8]) -> Option<Vec<u64>> {
     let len = retry_on_intr(|| rustix::io::read(&socket, &mut *bytes)).ok().filter(|len| *len > 0)?;
@@ -76,6 +78,13 @@ impl Forgetter {
         }
         say(&self.0, &words)
     }
+
+    pub fn forget_name(&self, number: u64, node: u64, name: &[u8]) -> io::Result<()> {
+        say(
+            &self.0,
+            &[number, node].into_iter().chain(name.iter().copied().map(u64::from)).collect::<Vec<_>>(),
+        )
+    }
 }
 
 impl Drop for Forgetter {
@@ -100,10 +109,15 @@ fn work((calls, more): &(Mutex<Calls>, Condvar)) {
         let words = all.waiting.pop_front().unwrap_or_default();
         all.busy += 1;
         drop(all);
-        if let [number, node, ranges @ ..] = &words[..] {
-            for [start, end] in ranges.as_chunks().0 {
-                // A file system that has ended has no pages.
-                let _ = fuse::notify::forget_pages(stdout(), *node, &(*start..*end));
+        if let [number, node, what @ ..] = &words[..] {
+            // A file system that has ended has neither names nor pages.
+            if number & OF_NAME != 0 {
+                let name: Vec<u8> = what.iter().map(|byte| *byte as u8).collect();
+                let _ = fuse::notify::forget_name(stdout(), *node, &name);
+            } else {
+                for [start, end] in what.as_chunks().0 {
+                    let _ = fuse::notify::forget_pages(stdout(), *node, &(*start..*end));
+                }
             }
             // Without the daemon, the first thread ends all.
             let _ = say(stdin(), &[*number]);

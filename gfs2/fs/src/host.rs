@@ -1,6 +1,6 @@
 //! What stands around a node on its thread.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
 use std::ops::Range;
 use std::os::fd::OwnedFd;
@@ -17,8 +17,9 @@ use reactor::{Event, Home, Resident, clock};
 
 use crate::convert::Numbers;
 use crate::device::Waiting;
-use crate::forgetter::Forgetter;
+use crate::forgetter::{Forgetter, OF_NAME};
 use crate::locks::Locks;
+use crate::places::Places;
 
 /// What other threads have for a node.
 pub enum Mail {
@@ -79,6 +80,9 @@ pub struct Host {
     /// What the node is to hear from this thread.
     told: RefCell<VecDeque<Told>>,
     pub kernel: RefCell<Option<Kernel>>,
+    pub places: RefCell<Places>,
+    /// Counts the names that the kernel was to forget.
+    names: Cell<u64>,
 }
 
 impl Host {
@@ -91,7 +95,19 @@ impl Host {
     ) -> Host {
         let (session, locks, told, kernel) =
             (RefCell::new(session.map(Arc::new)), RefCell::default(), RefCell::default(), RefCell::default());
-        Host { name, device, numbers, inbox, session, locks, told, kernel }
+        let (places, names) = Default::default();
+        Host { name, device, numbers, inbox, session, locks, told, kernel, places, names }
+    }
+
+    /// Has the kernel forget the name that it has for a directory.
+    pub fn forget_place(&self, file: FileId) {
+        let (number, kernel) = (self.names.replace(self.names.get() + 1) | OF_NAME, self.kernel.borrow());
+        if let Some(forgetter) = kernel.as_ref().and_then(|kernel| kernel.forgetter.as_ref())
+            && let Some((parent, name)) = self.places.borrow_mut().leave(file, number)
+        {
+            // The end of the process is told by its thread.
+            let _ = forgetter.forget_name(number, self.numbers.node(parent), &name);
+        }
     }
 
     fn with_session(&self, call: impl FnOnce(&Session) -> Result<(), ha_locks::Trouble>) {
@@ -208,6 +224,10 @@ impl Resident for Runner {
         for mail in mail {
             let told = match mail {
                 Mail::Heard(heard) => self.host.locks.borrow_mut().hear(now, heard),
+                Mail::Told(Told::Forgotten(number)) if number & OF_NAME != 0 => {
+                    self.host.places.borrow_mut().left(number);
+                    None
+                }
                 Mail::Told(told) => Some(told),
                 Mail::Broken(why) => {
                     self.node.withdraw(&why);

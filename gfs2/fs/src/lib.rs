@@ -21,5 +21,6 @@ mod locks;
 mod mounted;
 mod mounts;
 mod orders;
+mod places;
 
 pub use mounts::{Mounts, Surroundings};

@@ -31,6 +31,11 @@ impl OutHeader {
         OutHeader { error: 2, ..OutHeader::ok(0, payload) }
     }
 
+    /// The same for a name (FUSE_NOTIFY_INVAL_ENTRY).
+    pub(crate) fn forget_name(payload: usize) -> Self {
+        OutHeader { error: 3, ..OutHeader::ok(0, payload) }
+    }
+
     /// Asks the kernel to send again what was read from it and not answered (FUSE_NOTIFY_RESEND).
     pub fn resend() -> Self {
         OutHeader { len: size_of::<OutHeader>() as u32, error: 7, unique: 0 }
