@@ -85,7 +85,14 @@ fn digest(bytes: &[u8]) -> String {
 
 fn describe(of: &Metadata) -> String {
     let size = if of.is_dir() { 0 } else { of.size() };
-    format!("{:o} {}:{} links {} size {size} device {:x}", of.mode(), of.uid(), of.gid(), of.nlink(), of.rdev())
+    format!(
+        "{:o} {}:{} links {} size {size} device {:x}",
+        of.mode(),
+        of.uid(),
+        of.gid(),
+        of.nlink(),
+        of.rdev()
+    )
 }
 
 fn make(kind: &str, path: &str, mode: Mode) -> io::Result<()> {
@@ -182,7 +189,8 @@ fn of_attributes(words: &[&str], file: Option<&File>) -> io::Result<String> {
         }
         ["listx", path] => {
             let len = fs::llistxattr(path, &mut room[..])?;
-            let mut names: Vec<_> = room[..len].split(|byte| *byte == 0).map(String::from_utf8_lossy).collect();
+            let mut names: Vec<_> =
+                room[..len].split(|byte| *byte == 0).map(String::from_utf8_lossy).collect();
             names.sort();
             return Ok(names.join(" "));
         }
@@ -196,7 +204,8 @@ fn of_attributes(words: &[&str], file: Option<&File>) -> io::Result<String> {
 }
 
 fn of_file(words: &[&str], mut file: &File) -> io::Result<String> {
-    const FLAGS: [(&str, i32); 5] = [("none", 0), ("sync", 8), ("immutable", 0x10), ("append", 0x20), ("noatime", 0x80)];
+    const FLAGS: [(&str, i32); 5] =
+        [("none", 0), ("sync", 8), ("immutable", 0x10), ("append", 0x20), ("noatime", 0x80)];
     let ours = fs::IFlags::from_bits_retain(FLAGS.iter().fold(0, |all, flag| all | flag.1 as u32));
     let bytes = |len| number(len).map(|len| pattern(len as u64, len as usize));
     match *words {
@@ -223,7 +232,12 @@ fn of_file(words: &[&str], mut file: &File) -> io::Result<String> {
         ["fstat"] => return Ok(describe(&file.metadata()?)),
         ["fallocate", how, at, len] => {
             let how = flags(how, &[("grow", 0), ("keep", 1), ("punch", 2), ("zero", 0x10)])?;
-            fs::fallocate(file, fs::FallocateFlags::from_bits_retain(how), number(at)? as u64, number(len)? as u64)?;
+            fs::fallocate(
+                file,
+                fs::FallocateFlags::from_bits_retain(how),
+                number(at)? as u64,
+                number(len)? as u64,
+            )?;
         }
         ["data", at] => return Ok(fs::seek(file, fs::SeekFrom::Data(number(at)? as u64))?.to_string()),
         ["hole", at] => return Ok(fs::seek(file, fs::SeekFrom::Hole(number(at)? as u64))?.to_string()),
@@ -238,7 +252,8 @@ fn of_file(words: &[&str], mut file: &File) -> io::Result<String> {
 }
 
 fn names(folder: &Path) -> io::Result<Vec<std::ffi::OsString>> {
-    let mut names = std::fs::read_dir(folder)?.map(|entry| Ok(entry?.file_name())).collect::<io::Result<Vec<_>>>()?;
+    let mut names =
+        std::fs::read_dir(folder)?.map(|entry| Ok(entry?.file_name())).collect::<io::Result<Vec<_>>>()?;
     names.sort();
     Ok(names)
 }
@@ -259,7 +274,8 @@ fn tree(folder: &Path) -> Result<Vec<(PathBuf, Metadata)>> {
 /// A line for each file below a folder, with what is in it.
 pub fn contents(folder: &Path) -> Result<Vec<String>> {
     let line = |(path, of): (PathBuf, Metadata)| {
-        let bytes = if of.is_file() && of.len() < 1 << 24 { std::fs::read(folder.join(&path))? } else { Vec::new() };
+        let bytes =
+            if of.is_file() && of.len() < 1 << 24 { std::fs::read(folder.join(&path))? } else { Vec::new() };
         Ok(format!("{} {} {}", path.display(), describe(&of), digest(&bytes)))
     };
     tree(folder)?.into_iter().map(line).collect()
@@ -276,7 +292,9 @@ impl Watcher {
         let line = |(path, of): (PathBuf, Metadata)| {
             let times = [(of.mtime(), of.mtime_nsec()), (of.ctime(), of.ctime_nsec())];
             self.0.insert(of.ino(), times);
-            let changed = |place: usize, word| before.get(&of.ino()).filter(|old| old[place] != times[place]).map_or("", |_| word);
+            let changed = |place: usize, word| {
+                before.get(&of.ino()).filter(|old| old[place] != times[place]).map_or("", |_| word)
+            };
             format!("{} {}{}{}", path.display(), describe(&of), changed(0, " mtime"), changed(1, " ctime"))
         };
         Ok(tree(folder)?.into_iter().map(line).collect())

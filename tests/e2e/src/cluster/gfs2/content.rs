@@ -6,6 +6,8 @@ use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, ensure};
+use base::Entropy;
+use base::random::SeededRandom;
 use rustix::fs::{FallocateFlags, fallocate};
 
 use super::rig::{CALM, Shared, at_once, open, pattern};
@@ -19,18 +21,15 @@ const PAGE: usize = 4096;
 const SIZES: [usize; 4] = [5000, 70_000, 300_000, 2_300_000];
 
 /// Numbers from a seed.
-pub struct Dice(u64);
+pub struct Dice(SeededRandom);
 
 impl Dice {
     pub fn new(seed: u64) -> Dice {
-        Dice(seed)
+        Dice(SeededRandom::new(seed))
     }
 
     pub fn below(&mut self, end: usize) -> usize {
-        let mut hasher = std::hash::DefaultHasher::new();
-        std::hash::Hasher::write_u64(&mut hasher, self.0);
-        self.0 = std::hash::Hasher::finish(&hasher);
-        (self.0 % end as u64) as usize
+        self.0.below(end as u64) as usize
     }
 }
 
@@ -56,8 +55,24 @@ enum Kind {
 const KINDS: [Kind; 18] = {
     use Kind::*;
     [
-        Read, Read, ReadMapped, ReadMapped, ReadDirect, ReadAll, Write, Write, WriteOnly, WriteMapped, WriteDirect, Append,
-        Truncate, Punch, Zero, Allocate, Reserve, Reopen,
+        Read,
+        Read,
+        ReadMapped,
+        ReadMapped,
+        ReadDirect,
+        ReadAll,
+        Write,
+        Write,
+        WriteOnly,
+        WriteMapped,
+        WriteDirect,
+        Append,
+        Truncate,
+        Punch,
+        Zero,
+        Allocate,
+        Reserve,
+        Reopen,
     ]
 };
 
@@ -146,20 +161,26 @@ impl Open {
 
 /// Each step on one of these mounts; in the end the file is its model on all of `readers`.
 fn exercise(seed: u64, steps: u32, mounts: &[PathBuf], readers: &[PathBuf]) -> Result<()> {
-    let (name, mut dice, mut model, mut past) = (format!("file{seed}"), Dice::new(seed), Vec::new(), Vec::new());
+    let (name, mut dice, mut model, mut past) =
+        (format!("file{seed}"), Dice::new(seed), Vec::new(), Vec::new());
     let opened = |at: &PathBuf| Ok(Open { path: at.join(&name), file: open(&at.join(&name))? });
     let mut all = mounts.iter().map(opened).collect::<Result<Vec<_>>>()?;
     for step in 0..steps {
         let (size, kind) = (SIZES[step as usize / 125 % SIZES.len()], KINDS[dice.below(KINDS.len())]);
-        let (node, mut at, mut len) = (dice.below(all.len()), dice.below(size), 1 + dice.below((size / 4).min(150_000)));
+        let (node, mut at, mut len) =
+            (dice.below(all.len()), dice.below(size), 1 + dice.below((size / 4).min(150_000)));
         if matches!(kind, Kind::ReadDirect | Kind::WriteDirect) || dice.below(8) == 0 {
             (at, len) = (at / PAGE * PAGE, len.next_multiple_of(PAGE));
         }
         past.push(format!("{step}: mount {node}: {kind:?} {at}+{len} of {}", model.len()));
         let done = all[node].step(&mut model, kind, at, &pattern(step.into(), len));
-        done.with_context(|| format!("seed {seed}:\n{}\n", past[past.len().saturating_sub(25)..].join("\n")))?;
+        done.with_context(|| {
+            format!("seed {seed}:\n{}\n", past[past.len().saturating_sub(25)..].join("\n"))
+        })?;
     }
-    readers.iter().try_for_each(|at| same(&std::fs::read(at.join(&name))?, &model, 0).context(at.display().to_string()))
+    readers
+        .iter()
+        .try_for_each(|at| same(&std::fs::read(at.join(&name))?, &model, 0).context(at.display().to_string()))
 }
 
 pub fn all(world: &World) -> Result<()> {

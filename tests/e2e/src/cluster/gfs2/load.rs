@@ -71,7 +71,7 @@ impl Writer {
         comes(&format!("{} goes on", self.name), || {
             if self.thread.as_ref().is_none_or(JoinHandle::is_finished) {
                 let ended = self.end()?;
-anyhow::bail!("{} has ended: {ended:?}", self.name);
+                anyhow::bail!("{} has ended: {ended:?}", self.name);
             }
             Ok(self.synced() >= end)
         })
@@ -80,7 +80,9 @@ anyhow::bail!("{} has ended: {ended:?}", self.name);
     /// Ends it; how it went.
     pub fn end(&mut self) -> Result<io::Result<()>> {
         self.progress.ends.store(true, Ordering::Release);
-        self.thread.take().map_or(Ok(Ok(())), |thread| thread.join().map_err(|_| anyhow!("a writer panicked")))
+        self.thread
+            .take()
+            .map_or(Ok(Ok(())), |thread| thread.join().map_err(|_| anyhow!("a writer panicked")))
     }
 
     /// Ends it, and demands that this mount has all that it synced. It has met no error, unless it `has_lost` its mount.
@@ -93,7 +95,10 @@ anyhow::bail!("{} has ended: {ended:?}", self.name);
         ensure!(has_all, "{}: a log of {} bytes is not that of {synced} rounds", self.name, log.len());
         for round in synced.saturating_sub(KEPT)..synced {
             let name = format!("{}-{round}", self.name);
-            ensure!(fs::read(at.join(&name)).context(name.clone())? == content(round), "{name} has other bytes");
+            ensure!(
+                fs::read(at.join(&name)).context(name.clone())? == content(round),
+                "{name} has other bytes"
+            );
         }
         Ok(())
     }

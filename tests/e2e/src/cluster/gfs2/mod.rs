@@ -19,7 +19,9 @@ pub const CASES: &[Case] = &[
     ("gfs2: random names end as on ext4: on one node, on any, on all at once", |w| apart(w, posix::random)),
     ("gfs2: random content is its model's: on one node, on any, on all at once", |w| apart(w, content::all)),
     ("gfs2: locks of fcntl and flock count on all nodes", |w| apart(w, locks::all)),
-    ("gfs2: inode numbers, handles, appends, mappings and quotas of two nodes", |w| apart(w, situations::all)),
+    ("gfs2: inode numbers, handles, appends, mappings and quotas of two nodes", |w| {
+        apart(w, situations::all)
+    }),
     ("gfs2: a damaged inode costs no other node anything", |w| apart(w, situations::damaged)),
     ("gfs2: a volume grows, is frozen and copied; nodes withdraw and stop", |w| apart(w, stories::kept)),
     ("gfs2: kill -9 of one node and of all: what was synced is there", |w| apart(w, stories::killed)),

@@ -55,7 +55,13 @@ fn tick() {
 }
 
 /// What each step said and left behind, and what the files have in the end. The mounts take turns, and another one may watch.
-fn follow(script: &[String], folder: &str, turns: &[PathBuf], watching: &Path, ticks: bool) -> Result<Vec<Vec<String>>> {
+fn follow(
+    script: &[String],
+    folder: &str,
+    turns: &[PathBuf],
+    watching: &Path,
+    ticks: bool,
+) -> Result<Vec<Vec<String>>> {
     make_folder(&turns[0].join(folder))?;
     let (mut watcher, watched, mut all) = (Watcher::default(), watching.join(folder), Vec::new());
     watcher.look(&watched)?;
@@ -76,8 +82,14 @@ fn difference(script: &[String], ours: &[Vec<String>], right: &[Vec<String>]) ->
     let only = |one: &[String], other: &[String]| -> Vec<String> {
         one.iter().filter(|line| !other.contains(line)).cloned().collect()
     };
-    let (line, ours, right) = (script.get(place).map_or("the end", String::as_str), &ours[place], &right[place]);
-    Some(format!("step {place} of `{}`: `{line}`\n  GFS2: {:?}\n  ext4: {:?}", script[0], only(ours, right), only(right, ours)))
+    let (line, ours, right) =
+        (script.get(place).map_or("the end", String::as_str), &ours[place], &right[place]);
+    Some(format!(
+        "step {place} of `{}`: `{line}`\n  GFS2: {:?}\n  ext4: {:?}",
+        script[0],
+        only(ours, right),
+        only(right, ours)
+    ))
 }
 
 pub fn suite(world: &World) -> Result<()> {
@@ -85,7 +97,9 @@ pub fn suite(world: &World) -> Result<()> {
     let (oracle, scripts) = (Oracle::mount(&shared.dir)?, scripts::all());
     let run = |name: &str, turns: &[PathBuf], watching: &Path| {
         let some = |first: usize| -> Result<Vec<_>> {
-            let one = |n: usize| Ok((n, follow(&scripts[n], &format!("{name}{n}"), turns, watching, watching == oracle.0)?));
+            let one = |n: usize| {
+                Ok((n, follow(&scripts[n], &format!("{name}{n}"), turns, watching, watching == oracle.0)?))
+            };
             (first..scripts.len()).step_by(THREADS).map(one).collect()
         };
         let mut all = at_once(0..THREADS, some).context(name.to_owned())?.concat();

@@ -77,7 +77,10 @@ pub fn comes(what: &str, mut is_so: impl FnMut() -> Result<bool>) -> Result<()> 
 pub fn fails<T, E: Into<io::Error>>(what: &str, done: Result<T, E>, errno: i32) -> Result<()> {
     let error = done.err().map(Into::into);
     let right = io::Error::from_raw_os_error(errno);
-    ensure!(error.as_ref().and_then(io::Error::raw_os_error) == Some(errno), "{what}: {error:?}, not {right}");
+    ensure!(
+        error.as_ref().and_then(io::Error::raw_os_error) == Some(errno),
+        "{what}: {error:?}, not {right}"
+    );
     Ok(())
 }
 
@@ -95,7 +98,8 @@ pub fn open(path: &Path) -> Result<File> {
 
 /// Bytes without a zero, others for each seed.
 pub fn pattern(seed: u64, len: usize) -> Vec<u8> {
-    let turn: Vec<u8> = (0..251).map(|place| ((seed + place * (seed / 251 % 250 + 1)) % 251 + 1) as u8).collect();
+    let turn: Vec<u8> =
+        (0..251).map(|place| ((seed + place * (seed / 251 % 250 + 1)) % 251 + 1) as u8).collect();
     let mut bytes = turn.repeat(len.div_ceil(turn.len()));
     bytes.truncate(len);
     bytes
@@ -120,7 +124,8 @@ impl<'a> Shared<'a> {
         let image = dir.join("image");
         sparse_file(&image, 96 * MIB)?;
         cluster.settles(&cluster.ids())?;
-        Shared { cluster, dir, device: image.display().to_string(), image: (image, 0), _storage: None }.make(nodes)
+        Shared { cluster, dir, device: image.display().to_string(), image: (image, 0), _storage: None }
+            .make(nodes)
     }
 
     /// On a clustered volume of 48 MiB, half of a LUN whose target fences.
@@ -129,19 +134,24 @@ impl<'a> Shared<'a> {
         for id in 1..=plan.nodes {
             let etc = dir.join(format!("{id}/root/etc/lvm"));
             std::fs::create_dir_all(&etc)?;
-            std::fs::write(etc.join("lvm.conf"), format!("devices {{ scan = [ \"{}\" ] }}\n", etc.display()))?;
+            std::fs::write(
+                etc.join("lvm.conf"),
+                format!("devices {{ scan = [ \"{}\" ] }}\n", etc.display()),
+            )?;
         }
         let has_quorum_disk = plan.more.contains("quorumd");
         let cluster = world.cluster(NAME, &Plan { device: Storage::fences(), ..plan })?;
         cluster.settles(&cluster.ids())?;
-        at_once(&cluster.members, |member| {
+        let luns = at_once(&cluster.members, |member| {
             member.ok("lvmconf --enable-cluster")?;
             has_quorum_disk.then(|| Storage::import(member, QUORUM, false)).transpose()?;
-            Storage::import(member, DATA, false)
+            let before = member.ok("plinth devices")?;
+            Storage::import(member, DATA, false)?;
+            let devices = member.ok("plinth devices")?;
+            let is_it = |word: &&str| word.starts_with("/dev/disk/by-id/") && !before.contains(word);
+            Ok(devices.split_whitespace().find(is_it).context("no LUN")?.to_owned())
         })?;
-        let one = cluster.member(1);
-        let devices = one.ok("plinth devices")?;
-        let lun = devices.split_whitespace().find(|word| word.contains(DATA)).context(devices.clone())?;
+        let (one, lun) = (cluster.member(1), &luns[0]);
         one.ok(&format!("vgcreate -cy -s 1M vg {lun}"))?;
         one.ok("lvcreate -y -L 48M -n data vg")?;
         let image = (storage.data.clone(), VOLUME_AT);
@@ -149,7 +159,8 @@ impl<'a> Shared<'a> {
     }
 
     fn make(self, journals: u8) -> Result<Self> {
-        self.on(1).ok(&format!("mkfs.gfs2 -O -q -t mycluster:data -j {journals} -J 8 -r 32 {}", self.device))?;
+        self.on(1)
+            .ok(&format!("mkfs.gfs2 -O -q -t mycluster:data -j {journals} -J 8 -r 32 {}", self.device))?;
         self.cluster.ids().into_iter().try_for_each(|id| std::fs::create_dir(self.at(id)))?;
         Ok(self)
     }
@@ -179,7 +190,8 @@ impl<'a> Shared<'a> {
     }
 
     pub fn mount(&self, ids: &[u8], options: &str) -> Result<()> {
-        ids.iter().try_for_each(|id| self.ok(*id, &format!("mount.gfs2 -o {options} {}", self.device)).map(drop))
+        ids.iter()
+            .try_for_each(|id| self.ok(*id, &format!("mount.gfs2 -o {options} {}", self.device)).map(drop))
     }
 
     pub fn unmount(&self, ids: &[u8]) -> Result<()> {

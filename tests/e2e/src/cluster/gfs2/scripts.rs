@@ -59,6 +59,18 @@ rename empty full/f exchange; ls full/f/..
 rename d full noreplace; rename d no exchange; rename d new noreplace
 open new r,directory; rmdir new; fstat
 
+make dir p 0777; make dir q 0777; make dir r 0777; make dir p/d 0777; make file p/d/f 0644
+rename p/d q/d; cat q/d/f
+rename q/d r/d; cat r/d/f
+rename r/d q/d; make dir r/d 0700
+rename q/d r/d exchange; ls q; ls r/d
+
+make file f 0644
+chown f 1001 1001
+@a chmod f 0600
+chown f 1002 1002
+@a chmod f 0666
+
 make dir p 0777; make dir q 0777; make dir p/d 0755
 @a rename p/d q/d; rename p/d p/e
 chown p/e 1001 1001
@@ -221,7 +233,8 @@ open d r; chattr none; unlink d/f
 /// The steps of each script.
 pub fn all() -> Vec<Vec<String>> {
     let texts = KINDS.map(|kind| OF_EACH_KIND.replace("KIND", kind)).into_iter();
-    let texts = texts.chain([NAMES, RIGHTS, CONTENT, ATTRIBUTES].map(|text| text.replace("LONGEST", &"n".repeat(255))));
+    let texts = texts
+        .chain([NAMES, RIGHTS, CONTENT, ATTRIBUTES].map(|text| text.replace("LONGEST", &"n".repeat(255))));
     let steps = |script: &str| script.trim().lines().map(str::to_owned).collect();
     texts.flat_map(|text| text.split("\n\n").map(steps).collect::<Vec<_>>()).collect()
 }

@@ -7,7 +7,7 @@ use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt, PermissionsExt};
 use anyhow::{Context, Result, ensure};
 
 use super::calls::within;
-use super::rig::{CALM, MIB, Shared, at_once, fails, open, pattern};
+use super::rig::{CALM, MIB, Shared, at_once, comes, fails, open, pattern};
 use super::sys::{Handle, Mapping};
 use crate::cluster::World;
 
@@ -25,7 +25,8 @@ fn identities(shared: &mut Shared<'_>) -> Result<()> {
     let folder = shared.at(1).join("many");
     fs::create_dir(&folder)?;
     (0..100).try_for_each(|n| fs::write(folder.join(n.to_string()), n.to_string()))?;
-    let (first, handle, gone) = (numbers(shared, 1)?, Handle::of(&folder.join("7"))?, Handle::of(&folder.join("8"))?);
+    let (first, handle, gone) =
+        (numbers(shared, 1)?, Handle::of(&folder.join("7"))?, Handle::of(&folder.join("8"))?);
     let of_folder = Handle::of(&folder)?;
     let opens = |shared: &Shared<'_>, id| {
         let mut text = String::new();
@@ -48,13 +49,17 @@ fn identities(shared: &mut Shared<'_>) -> Result<()> {
 fn appends(shared: &Shared<'_>, lines: u32) -> Result<()> {
     let line = |id: u8, n: u32| format!("{id} {n} {}\n", "x".repeat(n as usize % 90));
     at_once(BOTH, |id| {
-        let mut file = File::options().read(id == 2).append(true).create(true).open(shared.at(id).join("log"))?;
+        let mut file =
+            File::options().read(id == 2).append(true).create(true).open(shared.at(id).join("log"))?;
         Ok((0..lines).try_for_each(|n| file.write_all(line(id, n).as_bytes()))?)
     })?;
     for (id, other) in [(1, 2), (2, 1)] {
         let text = fs::read_to_string(shared.at(other).join("log"))?;
         let own = text.split_inclusive('\n').filter(|line| !line.starts_with(&format!("{other} ")));
-        ensure!(own.eq((0..lines).map(|n| line(id, n))), "the lines of web{id} are not whole, once and in order");
+        ensure!(
+            own.eq((0..lines).map(|n| line(id, n))),
+            "the lines of web{id} are not whole, once and in order"
+        );
     }
     Ok(())
 }
@@ -123,7 +128,11 @@ fn quotas(shared: &Shared<'_>) -> Result<()> {
     let fill = |id: u8| {
         within(&shared.at(id), "@a", || {
             let mut file = File::options().append(true).open(format!("quota{id}"))?;
-            fails("beyond the limit", (0..200).try_for_each(|_| file.write_all(&[1; 1 << 16])), libc::EDQUOT)?;
+            fails(
+                "beyond the limit",
+                (0..200).try_for_each(|_| file.write_all(&[1; 1 << 16])),
+                libc::EDQUOT,
+            )?;
             Ok(file.metadata()?.len())
         })
     };
@@ -163,7 +172,9 @@ pub fn damaged(world: &World) -> Result<()> {
     shared.mount(&BOTH, "rw")?;
     let since = world.story.mark("web1 removes the file");
     fs::remove_file(shared.at(1).join("bad"))?;
-    shared.on(1).says(since, &[&block.to_string(), "di_blocks"])?;
+    shared.on(1).says(since, &[&block.to_string(), "di_blocks", "fsck.gfs2"])?;
+    comes("it withdraws", || Ok(shared.on(1).ok("plinth gfs2 status")?.contains("withdrawn")))?;
+    fails("on the withdrawn mount", fs::write(shared.at(1).join("late"), "late"), libc::EIO)?;
     fs::write(shared.at(2).join("good"), "good")?;
     shared.unmount(&BOTH)?;
     image.write_all_at(&right, at)?;

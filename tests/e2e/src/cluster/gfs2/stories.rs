@@ -171,7 +171,9 @@ pub fn last_one(world: &World) -> Result<()> {
     let mut writers = Writer::start(&shared, &left, "load")?;
     for victim in THREE {
         for &id in &left {
-            comes("the disk has its votes", || Ok(shared.on(id).ok("cman_tool status")?.contains("Quorum device votes: 2")))?;
+            comes("the disk has its votes", || {
+                Ok(shared.on(id).ok("cman_tool status")?.contains("Quorum device votes: 2"))
+            })?;
         }
         left.retain(|id| *id != victim);
         shared.cluster.kill(victim)?;

@@ -35,7 +35,8 @@ pub fn own_mounts() -> io::Result<()> {
     // SAFETY: descriptors stay shared.
     checked(unsafe { libc::unshare(libc::CLONE_FS | libc::CLONE_NEWNS) })?;
     // SAFETY: a change of propagation reads the target alone.
-    checked(unsafe { libc::mount(null(), c"/".as_ptr(), null(), libc::MS_REC | libc::MS_PRIVATE, null()) }).map(drop)
+    checked(unsafe { libc::mount(null(), c"/".as_ptr(), null(), libc::MS_REC | libc::MS_PRIVATE, null()) })
+        .map(drop)
 }
 
 /// Takes a mount away, and ends all that waits for it.
@@ -106,7 +107,9 @@ impl Handle {
         let (path, mut handle, mut mount) = (text(path)?, Handle { len: 32, kind: 0, bytes: [0; 32] }, 0i32);
         let call = libc::SYS_name_to_handle_at;
         // SAFETY: the handle says how much room it has.
-        checked(unsafe { libc::syscall(call, libc::AT_FDCWD, path.as_ptr(), &raw mut handle, &raw mut mount, 0) })?;
+        checked(unsafe {
+            libc::syscall(call, libc::AT_FDCWD, path.as_ptr(), &raw mut handle, &raw mut mount, 0)
+        })?;
         Ok(handle)
     }
 
