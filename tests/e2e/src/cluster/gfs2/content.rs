@@ -6,6 +6,8 @@ use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, ensure};
+use base::Entropy;
+use base::random::SeededRandom;
 use rustix::fs::{FallocateFlags, fallocate};
 
 use super::rig::{CALM, Shared, at_once, open, pattern};
@@ -19,18 +21,15 @@ const PAGE: usize = 4096;
 const SIZES: [usize; 4] = [5000, 70_000, 300_000, 2_300_000];
 
 /// Numbers from a seed.
-pub struct Dice(u64);
+pub struct Dice(SeededRandom);
 
 impl Dice {
     pub fn new(seed: u64) -> Dice {
-        Dice(seed)
+        Dice(SeededRandom::new(seed))
     }
 
     pub fn below(&mut self, end: usize) -> usize {
-        let mut hasher = std::hash::DefaultHasher::new();
-        std::hash::Hasher::write_u64(&mut hasher, self.0);
-        self.0 = std::hash::Hasher::finish(&hasher);
-        (self.0 % end as u64) as usize
+        self.0.below(end as u64) as usize
     }
 }
 

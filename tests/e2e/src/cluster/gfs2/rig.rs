@@ -142,14 +142,16 @@ impl<'a> Shared<'a> {
         let has_quorum_disk = plan.more.contains("quorumd");
         let cluster = world.cluster(NAME, &Plan { device: Storage::fences(), ..plan })?;
         cluster.settles(&cluster.ids())?;
-        at_once(&cluster.members, |member| {
+        let luns = at_once(&cluster.members, |member| {
             member.ok("lvmconf --enable-cluster")?;
             has_quorum_disk.then(|| Storage::import(member, QUORUM, false)).transpose()?;
-            Storage::import(member, DATA, false)
+            let before = member.ok("plinth devices")?;
+            Storage::import(member, DATA, false)?;
+            let devices = member.ok("plinth devices")?;
+            let is_it = |word: &&str| word.starts_with("/dev/disk/by-id/") && !before.contains(word);
+            Ok(devices.split_whitespace().find(is_it).context("no LUN")?.to_owned())
         })?;
-        let one = cluster.member(1);
-        let devices = one.ok("plinth devices")?;
-        let lun = devices.split_whitespace().find(|word| word.contains(DATA)).context(devices.clone())?;
+        let (one, lun) = (cluster.member(1), &luns[0]);
         one.ok(&format!("vgcreate -cy -s 1M vg {lun}"))?;
         one.ok("lvcreate -y -L 48M -n data vg")?;
         let image = (storage.data.clone(), VOLUME_AT);

@@ -7,7 +7,7 @@ use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt, PermissionsExt};
 use anyhow::{Context, Result, ensure};
 
 use super::calls::within;
-use super::rig::{CALM, MIB, Shared, at_once, fails, open, pattern};
+use super::rig::{CALM, MIB, Shared, at_once, comes, fails, open, pattern};
 use super::sys::{Handle, Mapping};
 use crate::cluster::World;
 
@@ -172,7 +172,9 @@ pub fn damaged(world: &World) -> Result<()> {
     shared.mount(&BOTH, "rw")?;
     let since = world.story.mark("web1 removes the file");
     fs::remove_file(shared.at(1).join("bad"))?;
-    shared.on(1).says(since, &[&block.to_string(), "di_blocks"])?;
+    shared.on(1).says(since, &[&block.to_string(), "di_blocks", "fsck.gfs2"])?;
+    comes("it withdraws", || Ok(shared.on(1).ok("plinth gfs2 status")?.contains("withdrawn")))?;
+    fails("on the withdrawn mount", fs::write(shared.at(1).join("late"), "late"), libc::EIO)?;
     fs::write(shared.at(2).join("good"), "good")?;
     shared.unmount(&BOTH)?;
     image.write_all_at(&right, at)?;
