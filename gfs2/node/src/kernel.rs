@@ -44,15 +44,16 @@ fn around(mut held: Vec<Range<u64>>) -> Vec<Range<u64>> {
 }
 
 impl Node {
-    /// For how long a name that was just found in that directory is good. The file's glock counts, too: the kernel goes by the owner that
-    /// the name's lookup told of, without a question, when it decides on chmod(2) and the sticky bit.
+    /// For how long a name that was just found in that directory is good. The inode's glock counts, too: the kernel goes by the owner that
+    /// the name's lookup told of, without a question, when it decides on chmod(2) and the sticky bit. Only names of directories are lent, which
+    /// most paths go through: else whoever wrote to a file that another node had looked at would wait.
     pub(crate) fn lease(&self, directory: FileId, inode: &Dinode) -> Option<Duration> {
         let now = self.is_shared().then(|| self.host.now())?;
         let glocks = [directory.glock(), Glock::Inode(inode.inum.addr)];
         let is_contended = |entry: &Entry| {
             entry.wanted.is_some() || entry.moves.0 > 0 && now.since(entry.moves.1) < CONTENDED
         };
-        if glocks.into_iter().any(|glock| self.peek(glock, is_contended)) {
+        if !inode.is_directory() || glocks.into_iter().any(|glock| self.peek(glock, is_contended)) {
             return Some(Duration::ZERO);
         }
         glocks.into_iter().for_each(|glock| self.entry(glock, |entry| entry.leased = now + LATE));

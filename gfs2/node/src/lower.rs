@@ -33,6 +33,8 @@ impl Node {
             return;
         }
         let has_task = self.entry(glock, |entry| {
+            // No name is lent from now on.
+            entry.leased = entry.leased.min(self.host.now() + LEASE_OVER);
             entry.wanted = entry.wanted.max(Some(mode));
             let needs_one = is_cached(glock) || glock == Glock::Live;
             std::mem::replace(&mut entry.has_task, needs_one) || !needs_one
@@ -60,7 +62,7 @@ impl Node {
         let (topic, is_due) = (Topic::Glock(glock), || self.peek(glock, |entry| entry.is_due));
         let Entry { since, hold, waited, wanted, leased, .. } = self.peek(glock, Entry::clone);
         if wanted == Some(Mode::Exclusive) {
-            self.before(topic, leased.min(self.host.now() + LEASE_OVER), is_due).await?;
+            self.before(topic, leased, is_due).await?;
         }
         let (end, mut seen) = (since + hold.max(waited.min(WAITED_MAX)).max(IDLE), None);
         loop {
@@ -96,7 +98,7 @@ impl Node {
             }
             let (now, leased) = (self.host.now(), self.peek(glock, |entry| entry.leased));
             if to.is_none() {
-                self.before(Topic::Time, leased.min(began + LEASE_OVER), || false).await?;
+                self.before(Topic::Time, leased, || false).await?;
                 if holds(Rule::ForgetBlocks) {
                     self.fs.borrow_mut().give_up(glock);
                 }
