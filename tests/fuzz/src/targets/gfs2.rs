@@ -1,4 +1,4 @@
-//! What GFS2 has on disks.
+//! What GFS2 has on disks, and what its nodes say.
 
 use crate::Target;
 
@@ -14,4 +14,12 @@ pub const MOUNT: Target = Target {
     about: "damaged GFS2 file systems, checked, repaired, or mounted and used",
     input_bytes_max: 128,
     run: gfs2_kit::fuzz,
+};
+
+pub const RANGES: Target = Target {
+    name: "gfs2-ranges",
+    about: "what another node tells of its locks of fcntl and flock",
+    input_bytes_max: 256,
+    // Digits stand for small numbers, so that seeds are text.
+    run: |input| gfs2_node::fuzz(&input.iter().map(|byte| byte.wrapping_sub(b'0')).collect::<Vec<u8>>()),
 };

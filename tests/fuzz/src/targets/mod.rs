@@ -69,6 +69,7 @@ pub const TARGETS: &[Target] = &[
     drbd_conf::TARGET,
     gfs2::BLOCKS,
     gfs2::MOUNT,
+    gfs2::RANGES,
 ];
 
 /// Has a bug that only a fuzzer which sees comparisons and coverage finds soon: shows that the runner does.
