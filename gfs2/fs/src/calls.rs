@@ -247,12 +247,12 @@ impl Calls {
                 let (of, name) = (self.numbers.file(of), name.to_vec());
                 self.task(async move |c| {
                     end(reply, c.node.link(file, &name, of, uid).await, |r, found| {
-                        r.entry(&c.numbers.entry(&found))
+                        r.entry(&c.numbers.entry(&found));
                     });
                 });
             }
             Operation::Readdir { range, plus } => {
-                self.task(async move |c| c.list(file, range, plus, reply).await)
+                self.task(async move |c| c.list(file, range, plus, reply).await);
             }
             _ => self.of_attributes(request, reply),
         }
@@ -282,13 +282,13 @@ impl Calls {
                 self.task(async move |c| end(reply, c.set(file, &given, uid).await, attributes));
             }
             Operation::Readlink => {
-                self.task(async move |c| end(reply, c.node.read_link(file).await, |r, to| r.bytes(&to)))
+                self.task(async move |c| end(reply, c.node.read_link(file).await, |r, to| r.bytes(&to)));
             }
             Operation::Statfs => self.task(async move |c| c.statfs(reply).await),
             Operation::Getxattr { name, size } => {
                 let name = name.to_vec();
                 self.task(async move |c| {
-                    end(reply, c.node.attribute(file, &name).await, |r, value| sized(r, size, &value))
+                    end(reply, c.node.attribute(file, &name).await, |r, value| sized(r, size, &value));
                 });
             }
             Operation::Listxattr { size } => self.task(async move |c| {
@@ -342,7 +342,7 @@ impl Calls {
                     output[..4]
                         .copy_from_slice(&if get == GET_FLAGS { flags.0 } else { flags.1 }.to_ne_bytes());
                     reply.ioctl(&output);
-                })
+                });
             }
             (SET_FLAGS, Some(flags)) => {
                 let set = async {

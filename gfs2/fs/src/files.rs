@@ -142,7 +142,7 @@ impl Calls {
         match request.operation {
             Operation::Open { flags } => self.task(async move |c| {
                 end(reply, c.open(file, flags, c.opening(flags, uid)).await, |reply, opened| {
-                    reply.opened(&opened)
+                    reply.opened(&opened);
                 });
             }),
             Operation::Create { name, flags, mode, umask } => {
@@ -168,7 +168,7 @@ impl Calls {
                 done(reply, c.node.unlock_handle(file, handle).await);
             }),
             Operation::Fsync { data, .. } => {
-                self.task(async move |c| done(reply, c.node.sync(file, data).await))
+                self.task(async move |c| done(reply, c.node.sync(file, data).await));
             }
             Operation::Fsyncdir { .. } => self.task(async move |c| done(reply, c.node.commit().await)),
             Operation::Fallocate { offset, len, mode, .. } => {

@@ -62,9 +62,9 @@ async fn walk(node: &Node, names: Vec<String>, at: Arc<Mutex<(usize, FileId)>>) 
     Ok(())
 }
 
-fn why(mounted: &Mounted, names: Vec<String>) -> Result<api::Why, String> {
+fn why(mounted: &Mounted, names: &[String]) -> Result<api::Why, String> {
     let at = Arc::new(Mutex::new((0, mounted.look(Node::root)?)));
-    let (theirs, way) = (Arc::clone(&at), names.clone());
+    let (theirs, way) = (Arc::clone(&at), names.to_vec());
     if let Ok(Err(e)) = mounted.begin(async move |node| walk(node, way, theirs).await).recv_timeout(WALK) {
         return Err(e.to_string());
     }
@@ -114,7 +114,7 @@ pub fn carry_out(mounted: &Mounted, order: Order, tell: &mut dyn FnMut(u64)) -> 
     let beat = &mut || tell(0);
     match order {
         Order::Await => await_end(mounted, beat).map(|()| Value::Null),
-        Order::Why(names) => why(mounted, names).map(|why| json!(why)),
+        Order::Why(names) => why(mounted, &names).map(|why| json!(why)),
         order => mounted.run(beat, async move |node| on_node(node, order).await),
     }
 }

@@ -88,9 +88,10 @@ pub fn write(path: &Path, mib: u64) -> Result<f64> {
         (File::options().write(true).create(true).truncate(false).open(path)?, vec![7; MIB]);
     let one = |number: usize| {
         file.write_all(&bytes)?;
-        Ok(if number as u64 + 1 == mib {
-            file.sync_all()?
-        })
+        if number as u64 + 1 == mib {
+            file.sync_all()?;
+        }
+        Ok(())
     };
     Ok(counted(mib as usize, one)? * MIB as f64 / 1e6)
 }
@@ -114,7 +115,7 @@ pub fn random(path: &Path, writes: bool, time: Duration) -> Result<f64> {
     let one = |number: usize| {
         let at = (number * 40_503 % pages * PAGE) as u64;
         count.set(number + 1);
-        Ok(if writes { file.write_all_at(&bytes, at)? } else { file.read_exact_at(&mut bytes, at)? })
+        Ok(if writes { file.write_all_at(&bytes, at) } else { file.read_exact_at(&mut bytes, at) }?)
     };
     until(|| began.elapsed() >= time || count.get() == pages, one)
 }
@@ -123,9 +124,10 @@ pub fn append(path: &Path, syncs: bool, time: Duration) -> Result<f64> {
     let mut file = File::options().append(true).create(true).open(path)?;
     timed(time, |_| {
         file.write_all(&[b'x'; 200])?;
-        Ok(if syncs {
-            file.sync_all()?
-        })
+        if syncs {
+            file.sync_all()?;
+        }
+        Ok(())
     })
 }
 
@@ -133,9 +135,10 @@ pub fn small(tree: &Path, syncs: bool, time: Duration) -> Result<f64> {
     timed(time, |number| {
         let mut file = make(tree, number)?;
         file.write_all(&[1; PAGE])?;
-        Ok(if syncs {
-            file.sync_all()?
-        })
+        if syncs {
+            file.sync_all()?;
+        }
+        Ok(())
     })
 }
 

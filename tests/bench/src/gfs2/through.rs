@@ -56,13 +56,13 @@ impl FileSystem for Through {
             Operation::Lookup { name } if name == NAME.as_bytes() => {
                 end(reply, self.attributes(2), |reply, attributes| {
                     reply.entry(&Entry { node: 2, attributes, valid: LONG, ..Entry::default() });
-                })
+                });
             }
             Operation::Getattr => {
-                end(reply, self.attributes(request.node), |reply, found| reply.attributes(&found, LONG))
+                end(reply, self.attributes(request.node), |reply, found| reply.attributes(&found, LONG));
             }
             Operation::Open { .. } => {
-                reply.opened(&Opened { flags: Opened::KEEP_CACHE, ..Opened::default() })
+                reply.opened(&Opened { flags: Opened::KEEP_CACHE, ..Opened::default() });
             }
             Operation::Read(range) => {
                 let room = &mut self.room.borrow_mut()[..range.len as usize];
