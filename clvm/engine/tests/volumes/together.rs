@@ -62,6 +62,8 @@ struct Line {
     held: Mutex<Vec<Uuid>>,
     /// What this node may use, and whether alone.
     rights: Mutex<BTreeMap<Uuid, bool>>,
+    /// What happens while it gets the next right.
+    meanwhile: Mutex<Option<Box<dyn FnOnce() + Send>>>,
 }
 
 impl Line {
@@ -98,6 +100,7 @@ impl Others for Line {
         if there && is_exclusive {
             return Err(Refused::busy(format!("{} is in use on the other node", volume.name)));
         }
+        self.meanwhile.lock().unwrap().take().into_iter().for_each(|happen| happen());
         Ok(self.rights.lock().unwrap().insert(volume.uuid, is_exclusive))
     }
 
@@ -476,6 +479,27 @@ fn who_is_out_of_the_cluster_does_not_write_any_more() {
     assert_eq!(awaited, [("/dev/vg/one".to_owned(), "this node was fenced".to_owned())]);
     pair.activate(0, "one");
     assert_eq!(Blocking::open(pair.device(0, "one")).unwrap().read(0, 4096).unwrap()[..], [1; 4096]);
+}
+
+#[test]
+fn what_becomes_active_while_a_node_gives_up_is_given_up_too() {
+    let mut pair = Pair::new();
+    for name in ["one", "two"] {
+        pair.change(0, linear(name, 4)).unwrap();
+    }
+    pair.activate(1, "one");
+    let (volumes, first) = (Arc::clone(&pair.nodes[1].1), pair.device(1, "one"));
+    let (tell, told) = std::sync::mpsc::channel();
+    let meanwhile = move || {
+        let user = Blocking::open(first).unwrap();
+        tell.send(std::thread::spawn(move || volumes.give_up("this node was fenced"))).unwrap();
+        while user.write(0, &[1; 4096], true).is_ok() {}
+    };
+    *pair.nodes[1].2.meanwhile.lock().unwrap() = Some(Box::new(meanwhile));
+    pair.activate(1, "two");
+    told.recv().unwrap().join().unwrap();
+    assert!(pair.nodes[1].0.get("/dev/vg/two").is_none() && pair.nodes[1].1.list().is_empty());
+    assert_eq!(pair.nodes[1].1.awaited().len(), 2);
 }
 
 #[test]
