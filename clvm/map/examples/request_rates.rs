@@ -1,4 +1,4 @@
-//! What a volume costs a request: `cargo run --release -p plinth-clvm-map --example rates`.
+//! What a volume costs a request: `cargo run --release -p plinth-clvm-map --example request_rates`.
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 
 use std::cell::RefCell;
