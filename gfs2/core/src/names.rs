@@ -246,6 +246,9 @@ pub fn rename(
         None if taken == Taken::Exchange => return Err(Refused::NotFound.into()),
         None => None,
     };
+    if there.is_some() {
+        open(change, to, new, true)?;
+    }
     let mut gone = None;
     match there {
         // Two names of one inode: POSIX has nothing happen.
@@ -298,6 +301,9 @@ fn exchange(
     (from, old, inode): (u64, &[u8], &Dinode),
     (to, new, there): (u64, &[u8], &Dinode),
 ) -> Step<()> {
+    if there.has(Flags::IMMUTABLE | Flags::APPEND_ONLY) {
+        return Err(Refused::Immutable.into());
+    }
     if there.is_directory() && from != to {
         no_circle(&Reading(change), there.inum.addr, from)?;
     }
