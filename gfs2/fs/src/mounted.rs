@@ -27,6 +27,9 @@ use crate::locks::TAIL;
 const QUICK: Duration = Duration::from_secs(10);
 /// Between two signs of life to who waits.
 const BEAT: Duration = Duration::from_secs(1);
+/// Times that the lockspace cannot be left yet, and what lies between two.
+const LEAVE_TRIES: u32 = 50;
+const LEAVE_PAUSE: Duration = Duration::from_millis(20);
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub enum Phase {
@@ -86,6 +89,17 @@ fn settings(wish: &Wish, node: Option<base::NodeId>) -> Settings {
         quota_quantum: seconds(wish.quota_quantum, usual.quota_quantum),
         ..usual
     }
+}
+
+/// The masters of the last glocks have to answer first. A node that stayed would go on deciding on glocks, and be waited for at its death.
+fn leave(locks: &Locks, name: &str) -> Result<(), ha_locks::Trouble> {
+    for _ in 0..LEAVE_TRIES {
+        if locks.leave(name).is_ok() {
+            return Ok(());
+        }
+        std::thread::sleep(LEAVE_PAUSE);
+    }
+    locks.leave(name)
 }
 
 impl Mounted {
@@ -238,7 +252,7 @@ impl Mounted {
         self.runner.home().stop();
         self.runner.home().join();
         if let Some((locks, name)) = &self.lockspace
-            && let Err(e) = locks.leave(name)
+            && let Err(e) = leave(locks, name)
         {
             tracing::info!("lockspace {name} is not left: {e}");
         }
