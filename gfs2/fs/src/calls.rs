@@ -17,14 +17,17 @@ use reactor::clock;
 
 use crate::convert::{self, LONG, Numbers, errno};
 use crate::host::Host;
+use crate::places::Places;
 
 /// Requests without an answer: each is a process that waits, and some wait for those that come later.
 const IN_FLIGHT_MAX: u32 = 1 << 16;
 /// Bytes of an entry of a folder with a short name, without and with its attributes.
 const ENTRY_BYTES: [u32; 2] = [32, 160];
-/// How long a lookup waits for the kernel to forget a directory's old name, and between two looks. A rename that has the old parent locked
-/// waits in vain; it fails once, and the kernel tries it again.
-const LEAVING: [Duration; 2] = [Duration::from_millis(500), Duration::from_millis(1)];
+/// How long it is waited for that the kernel forgets a directory's old name: by a lookup of the new one, by a question about the old parent,
+/// and between two looks.
+const NEW_NAME: Duration = Duration::from_millis(200);
+const OLD_PARENT: Duration = Duration::from_secs(2);
+const LOOKS: Duration = Duration::from_millis(1);
 
 /// What the tasks share.
 pub struct Calls {
@@ -125,16 +128,36 @@ impl Calls {
         }
     }
 
+    async fn wait_while(&self, limit: Duration, waits: impl Fn(&Places) -> bool) -> Result<(), Error> {
+        let end = clock::now() + limit;
+        while waits(&self.host.places.borrow()) && clock::now() < end {
+            self.node.sleep(LOOKS).await?;
+        }
+        Ok(())
+    }
+
+    async fn stat(&self, file: FileId) -> Result<Dinode, Error> {
+        if self.host.places.borrow().loses_a_name(file) {
+            self.wait_while(OLD_PARENT, |places| places.loses_a_name(file)).await?;
+        }
+        self.node.stat(file).await
+    }
+
     async fn find(&self, directory: FileId, name: &[u8]) -> Result<Option<Found>, Error> {
-        let found = self.node.lookup(directory, name).await?;
-        let Some(moved) = found.filter(|found| self.is_elsewhere(directory, name, found)) else {
-            return Ok(found);
-        };
-        let (file, limit) = (FileId::of(moved.inode.inum), clock::now() + LEAVING[0]);
-        self.host.forget_place(file);
-        self.forget(file, 1);
-        while self.host.places.borrow().is_leaving(file) && clock::now() < limit {
-            self.node.sleep(LEAVING[1]).await?;
+        let Some(found) = self.node.lookup(directory, name).await? else { return Ok(None) };
+        let file = FileId::of(found.inode.inum);
+        if self.is_elsewhere(directory, name, &found) {
+            self.host.forget_place(file);
+            self.forget(file, 1);
+            self.wait_while(NEW_NAME, |places| places.leaves(file).is_some()).await?;
+            if let Some(parent) = self.host.places.borrow().leaves(file) {
+                self.host.forget_attributes(parent);
+            }
+        } else if self.host.places.borrow().loses_a_name(file) {
+            self.forget(file, 1);
+            self.wait_while(OLD_PARENT, |places| places.loses_a_name(file)).await?;
+        } else {
+            return Ok(Some(found));
         }
         self.node.lookup(directory, name).await
     }
@@ -277,7 +300,7 @@ impl Calls {
         let numbers = self.numbers;
         let attributes = move |reply: Reply, inode| reply.attributes(&numbers.attributes(&inode), LONG);
         match request.operation {
-            Operation::Getattr => self.task(async move |c| end(reply, c.node.stat(file).await, attributes)),
+            Operation::Getattr => self.task(async move |c| end(reply, c.stat(file).await, attributes)),
             Operation::Setattr(given) => {
                 self.task(async move |c| end(reply, c.set(file, &given, uid).await, attributes));
             }

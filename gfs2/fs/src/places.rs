@@ -2,6 +2,9 @@
 //!
 //! It keeps one name for each, and cannot move that to another parent while any rename is under way: a lookup of the new name ends with
 //! ESTALE then, each time where it is that rename's own. So the old name is taken from it before it hears of the new one.
+//!
+//! That needs the old parent's lock. A rename that has it fails once, and the kernel tries again: on its way there it asks about that
+//! parent, without the lock, and has its answer when the name is gone.
 
 use std::collections::BTreeMap;
 
@@ -14,8 +17,8 @@ pub type Place = (FileId, Vec<u8>);
 pub struct Places {
     of: BTreeMap<FileId, Place>,
     at: BTreeMap<Place, FileId>,
-    /// Directories whose old name is being taken, by the number of that call.
-    leaving: BTreeMap<FileId, u64>,
+    /// Directories whose old name is being taken, with the number of that call and their old parent.
+    leaving: BTreeMap<FileId, (u64, FileId)>,
 }
 
 impl Places {
@@ -46,20 +49,26 @@ impl Places {
 
     /// Whether the kernel may have it below another parent.
     pub fn is_elsewhere(&self, file: FileId, parent: FileId) -> bool {
-        self.of.get(&file).is_some_and(|place| place.0 != parent) || self.is_leaving(file)
+        self.of.get(&file).is_some_and(|place| place.0 != parent) || self.leaves(file).is_some()
     }
 
     /// The name that is to be taken by the call of that number; none where that is under way.
     pub fn leave(&mut self, file: FileId, number: u64) -> Option<Place> {
-        self.remove(file).inspect(|_| _ = self.leaving.insert(file, number))
+        self.remove(file).inspect(|place| _ = self.leaving.insert(file, (number, place.0)))
     }
 
-    pub fn is_leaving(&self, file: FileId) -> bool {
-        self.leaving.contains_key(&file)
+    /// The parent that a directory's name is being taken from.
+    pub fn leaves(&self, file: FileId) -> Option<FileId> {
+        self.leaving.get(&file).map(|(_, parent)| *parent)
+    }
+
+    /// Whether a name is being taken from that directory.
+    pub fn loses_a_name(&self, parent: FileId) -> bool {
+        self.leaving.values().any(|(_, own)| *own == parent)
     }
 
     pub fn left(&mut self, number: u64) {
-        self.leaving.retain(|_, own| *own != number);
+        self.leaving.retain(|_, (own, _)| *own != number);
     }
 }
 
