@@ -128,7 +128,7 @@ impl<'a> Shared<'a> {
             .make(nodes)
     }
 
-    /// On a clustered volume of 48 MiB, half of a LUN whose target fences.
+    /// On a clustered volume of 24 MiB for each journal, on a LUN of 96 MiB whose target fences.
     pub fn on_volume(world: &'a World, plan: Plan, journals: u8) -> Result<Self> {
         let (dir, storage) = (world.scratch.at().join(NAME), world.storage_of("san-gfs2", 97 * MIB)?);
         for id in 1..=plan.nodes {
@@ -153,9 +153,14 @@ impl<'a> Shared<'a> {
         })?;
         let (one, lun) = (cluster.member(1), &luns[0]);
         one.ok(&format!("vgcreate -cy -s 1M vg {lun}"))?;
-        one.ok("lvcreate -y -L 48M -n data vg")?;
+        one.ok(&format!("lvcreate -y -L {}M -n data vg", 24 * journals))?;
         let image = (storage.data.clone(), VOLUME_AT);
-        Shared { cluster, dir, device: "/dev/vg/data".into(), image, _storage: Some(storage) }.make(journals)
+        // Through the daemon's control socket, mkfs.gfs2 is slow.
+        one.ok("plinth attach /dev/vg/data")?;
+        let shared = Shared { cluster, dir, device: "/dev/vg/data".into(), image, _storage: Some(storage) }
+            .make(journals)?;
+        shared.on(1).ok("plinth detach /dev/vg/data")?;
+        Ok(shared)
     }
 
     fn make(self, journals: u8) -> Result<Self> {

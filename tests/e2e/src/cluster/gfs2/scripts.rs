@@ -214,7 +214,7 @@ removex d system.posix_acl_default
 open f rw,creat 0666; write 10; make file g 0644
 open f r; chattr immutable; lsattr
 open f w; truncate f 0; unlink f; rename f h; rename g f; link f h; chmod f 0600; chown f 1 1; utimes f 1 1; utimes f now now
-setx f user.a 1 any; cat f
+setx f user.a 1 any; cat f; rename g f exchange
 @a open f r; chattr none
 open f r; chattr append; lsattr
 open f w; open f w,append,trunc; truncate f 0; unlink f; rename f h; link f h; chmod f 0600; utimes f 1 1; setx f user.a 1 any
@@ -226,7 +226,7 @@ make dir d 0777; make file d/f 0644; make file g 0644
 open d r; chattr immutable; lsattr
 make file d/g 0644; make dir d/g 0755; unlink d/f; rename d/f h; rename g d/g; link g d/g; rename d e; open d/f w; write 1
 open d r; chattr append
-make file d/g 0644; unlink d/f; rename d/f d/h; rename g d/f
+make file d/g 0644; unlink d/f; rename d/f d/h; rename g d/f; rename g d/f exchange
 open d r; chattr none; unlink d/f
 ";
 

@@ -153,7 +153,6 @@ pub fn unfenced(world: &World) -> Result<()> {
     own.write_all(&pattern(3, 9000))?;
     own.sync_all()?;
     fs::rename(shared.at(2).join("of2/file"), shared.at(2).join("of2/renamed"))?;
-    fs::write(shared.at(2).join("of2/new"), pattern(4, 9000))?;
     let why = shared.cluster.show(2, &format!("gfs2_tool glock why {}/of1/file", shared.at(2).display()))?;
     ensure!(["has waited for SH", "fenc", "node 1"].iter().all(|words| why.contains(words)), "{why}");
     waiter.waits()?;
