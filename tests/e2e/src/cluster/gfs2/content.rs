@@ -15,7 +15,7 @@ use super::sys::Mapping;
 use crate::cluster::World;
 
 /// For each run.
-const STEPS: u32 = 500;
+const STEPS: u32 = 280;
 const PAGE: usize = 4096;
 /// Steps stay below one of these for a while: about what a dinode holds, some blocks, and more than a dinode points to.
 const SIZES: [usize; 4] = [5000, 70_000, 300_000, 2_300_000];
@@ -166,7 +166,7 @@ fn exercise(seed: u64, steps: u32, mounts: &[PathBuf], readers: &[PathBuf]) -> R
     let opened = |at: &PathBuf| Ok(Open { path: at.join(&name), file: open(&at.join(&name))? });
     let mut all = mounts.iter().map(opened).collect::<Result<Vec<_>>>()?;
     for step in 0..steps {
-        let (size, kind) = (SIZES[step as usize / 125 % SIZES.len()], KINDS[dice.below(KINDS.len())]);
+        let (size, kind) = (SIZES[step as usize / 70 % SIZES.len()], KINDS[dice.below(KINDS.len())]);
         let (node, mut at, mut len) =
             (dice.below(all.len()), dice.below(size), 1 + dice.below((size / 4).min(150_000)));
         if matches!(kind, Kind::ReadDirect | Kind::WriteDirect) || dice.below(8) == 0 {

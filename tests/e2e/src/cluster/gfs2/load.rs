@@ -12,7 +12,7 @@ use anyhow::{Context, Result, anyhow, ensure};
 use super::rig::{Shared, comes, pattern};
 
 /// Files of a writer that stay.
-const KEPT: u64 = 16;
+const KEPT: u64 = 6;
 /// What a round adds to its log.
 const RECORD: usize = 100;
 

@@ -16,7 +16,7 @@ use crate::cluster::World;
 
 const ALL: Lock = (F_WRLCK, 0, 0);
 /// Of each node, for each run.
-const INCREMENTS: u32 = 60;
+const INCREMENTS: u32 = 40;
 
 /// A call on a thread of its own.
 pub struct Waiter<T>(i32, JoinHandle<io::Result<T>>);

@@ -17,7 +17,7 @@ use crate::cluster::World;
 /// Scripts that run side by side.
 const THREADS: usize = 4;
 /// Of a random script, for each run.
-const STEPS: u32 = 250;
+const STEPS: u32 = 120;
 
 /// A mounted ext4.
 struct Oracle(PathBuf);

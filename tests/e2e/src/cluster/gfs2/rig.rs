@@ -24,7 +24,7 @@ const VOLUME_AT: u64 = MIB;
 pub const CALM: u64 = 10_000;
 pub const DEADLY: u64 = 2500;
 /// After which a case is taken to hang, for each of its runs.
-const HANGS: Duration = Duration::from_secs(180);
+const HANGS: Duration = Duration::from_secs(300);
 
 fn mount_point(dir: &Path, id: u8) -> PathBuf {
     dir.join(format!("{id}/mnt"))

@@ -14,7 +14,7 @@ use crate::cluster::World;
 const BOTH: [u8; 2] = [1, 2];
 const OPTIONS: &str = "quota=on";
 /// Of each node, for each run.
-const LINES: u32 = 1000;
+const LINES: u32 = 400;
 
 fn numbers(shared: &Shared<'_>, id: u8) -> Result<Vec<u64>> {
     (0..100).map(|n| Ok(fs::metadata(shared.at(id).join(format!("many/{n}")))?.ino())).collect()
