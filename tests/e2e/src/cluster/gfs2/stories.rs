@@ -115,8 +115,8 @@ pub fn killed(world: &World) -> Result<()> {
     shared.mount(&ALL, "rw")?;
     one_dies(&mut shared)?;
     shared.revive(&[1])?;
-    shared.mount(&[1], "rw")?;
     for run in 0..world.options.runs {
+        shared.mount(if run == 0 { &[1] } else { &[1, 3] }, "rw")?;
         let mut writers = Writer::start(&shared, &ALL, &format!("run{run}-"))?;
         ALL.into_iter().try_for_each(|id| shared.cluster.kill(id).map(drop))?;
         writers.iter_mut().try_for_each(|writer| writer.end().map(drop))?;
@@ -125,12 +125,13 @@ pub fn killed(world: &World) -> Result<()> {
         writers.iter_mut().try_for_each(|writer| writer.is_whole(&shared.at(2), true))?;
         shared.unmount(&[2])?;
         shared.is_replayed()?;
-        shared.mount(&ALL, "rw")?;
+        shared.mount(&[2], "rw")?;
     }
-    for mut writer in Writer::start(&shared, &ALL, "last")? {
-        writer.is_whole(&shared.at(1), false)?;
+    for mut writer in Writer::start(&shared, &[2], "last")? {
+        writer.goes_on(20)?;
+        writer.is_whole(&shared.at(2), false)?;
     }
-    shared.end(&ALL)
+    shared.end(&[2])
 }
 
 pub fn unfenced(world: &World) -> Result<()> {
