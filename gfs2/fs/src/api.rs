@@ -56,8 +56,13 @@ pub struct Wish {
 pub enum Step {
     /// It waits for this, if for anything that has a name.
     Waits(Option<String>),
-    /// It is there; the kernel's connection is to be sent to this socket.
-    Ready(PathBuf),
+    /// It is there.
+    Ready {
+        /// Where the kernel's connection is to be sent.
+        socket: PathBuf,
+        /// The name that the device is known by.
+        device: String,
+    },
 }
 
 /// A mount.
@@ -191,8 +196,12 @@ pub struct Why {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Order {
-    /// Nothing, when all nodes have stopped.
+    /// Nothing, when all nodes have stopped. They go on by themselves unless [`Order::StayFrozen`] follows: who asked may be gone.
     Freeze,
+    /// Nothing.
+    StayFrozen,
+    /// Nothing, when the device was asked for its size.
+    Measure,
     /// Whether it was frozen.
     Thaw,
     /// Nothing.

@@ -1,8 +1,8 @@
 //! The device of a mount: one of the node's registry or a path; and as a disk for jobs.
 
 use std::fs::File;
-use std::os::unix::fs::FileTypeExt;
-use std::path::Path;
+use std::os::unix::fs::{FileTypeExt, MetadataExt};
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -27,6 +27,38 @@ pub enum Others {
     Nodes,
 }
 
+/// What sysfs says of a block device.
+fn about(path: &Path, name: &str) -> Option<String> {
+    let device = std::fs::metadata(path).ok().filter(|known| known.file_type().is_block_device())?.rdev();
+    let (major, minor) = (rustix::fs::major(device), rustix::fs::minor(device));
+    Some(
+        std::fs::read_to_string(format!("/sys/dev/block/{major}:{minor}/{name}"))
+            .ok()?
+            .trim_end_matches('\n')
+            .to_owned(),
+    )
+}
+
+/// The file that a loop device shows from its first byte on.
+fn file_of(path: &Path) -> Option<PathBuf> {
+    let file = PathBuf::from(
+        about(path, "loop/backing_file").filter(|_| about(path, "loop/offset").as_deref() == Some("0"))?,
+    );
+    Some(file).filter(|file| file.is_file())
+}
+
+/// The file of a loop device that mount(8) has made for it, and that goes with its last user: the file itself is mounted.
+pub fn lent_file(path: &Path) -> Option<PathBuf> {
+    let is_lent = about(path, "loop/autoclear")? == "1" && about(path, "loop/sizelimit")? == "0";
+    file_of(path).filter(|_| is_lent)
+}
+
+/// Whether nothing can be written there.
+pub fn is_protected(path: &str) -> bool {
+    let is_fixed = || rustix::fs::access(path, rustix::fs::Access::WRITE_OK) == Err(rustix::io::Errno::ROFS);
+    about(Path::new(path), "ro").map_or_else(is_fixed, |is_protected| is_protected == "1")
+}
+
 /// Opens a file or a block device of the kernel. What comes with it keeps mkfs.gfs2 and fsck.gfs2 away.
 pub fn open(
     path: &str,
@@ -42,8 +74,19 @@ pub fn open(
     }
     let file = File::open(path).map_err(|e| failed(&e))?;
     let sector = if is_block { rustix::fs::ioctl_blksszget(&file).map_err(|e| failed(&e))? } else { 512 };
-    if others == Others::Nodes && rustix::fs::flock(&file, FlockOperation::NonBlockingLockShared).is_err() {
-        return Err(failed(&"in use by another process"));
+    // Whoever else uses a loop device's file locks that.
+    let below = file_of(Path::new(path))
+        .filter(|_| others != Others::Unknown)
+        .map(File::open)
+        .transpose()
+        .map_err(|e| failed(&e))?;
+    let locked = below.or(Some(file).filter(|_| others == Others::Nodes));
+    let how = match others {
+        Others::None if !is_read_only => FlockOperation::NonBlockingLockExclusive,
+        _ => FlockOperation::NonBlockingLockShared,
+    };
+    if locked.as_ref().is_some_and(|file| rustix::fs::flock(file, how).is_err()) {
+        return Err(failed(&"it is mounted already, or another program uses it"));
     }
     let options = FileOptions {
         // What other nodes write does not come through this machine's page cache.
@@ -54,7 +97,7 @@ pub fn open(
         sync: false,
     };
     let device = FileDevice::open(Path::new(path), options).map_err(|e| e.to_string())?;
-    Ok((Arc::new(device), Some(file).filter(|_| others == Others::Nodes)))
+    Ok((Arc::new(device), locked))
 }
 
 /// A device for work that waits. `may_write` says whether it may now; none: never again.

@@ -1,7 +1,8 @@
 //! The process that has the kernel forget pages: the daemon's own program under the name [`COMMAND`].
 //!
 //! That call waits for requests, and no signal ends it. In the daemon it would outlive a kill -9, and with it the connection whose end it waits for.
-//! This process ends the connection when the daemon is gone. Both are one build: what they say to each other has no version.
+//! This process ends the connection when the daemon is gone, also where a thread of that still waits for a file of its own mount.
+//! Both are one build: what they say to each other has no version.
 
 use std::collections::VecDeque;
 use std::ffi::OsString;
@@ -21,6 +22,8 @@ use crate::api::Number;
 pub const COMMAND: &str = "gfs2-helper";
 /// Calls at a time; more wait.
 const THREADS_MAX: usize = 1024;
+/// Between two looks whether the daemon was killed.
+const LOOK: std::time::Duration = std::time::Duration::from_millis(500);
 /// Of one packet: its number, the node, and two for each range.
 const WORDS_MAX: usize = 8192;
 /// A packet whose number has this bit is about a name in the node, and has a word for each byte of it.
@@ -126,6 +129,27 @@ fn work((calls, more): &(Mutex<Calls>, Condvar)) {
     }
 }
 
+/// A process whose first thread has ended keeps its files until its last one has.
+fn watch(daemon: u32, number: Number) {
+    let state = || {
+        Some(
+            std::fs::read_to_string(format!("/proc/{daemon}/stat"))
+                .ok()?
+                .rsplit_once(") ")?
+                .1
+                .starts_with('Z'),
+        )
+    };
+    while state() == Some(false) {
+        std::thread::sleep(LOOK);
+    }
+    // One that is gone as a whole has closed its socket.
+    std::thread::sleep(LOOK);
+    if let Some(Err(e)) = (state() == Some(true)).then(|| fuse::abort(number)) {
+        eprintln!("{COMMAND}: {e}");
+    }
+}
+
 /// Runs the process with its arguments (the first is its name); gives its exit code. For the binary's main function.
 pub fn main(arguments: &[OsString]) -> i32 {
     let numbers: Option<Vec<u32>> =
@@ -134,6 +158,8 @@ pub fn main(arguments: &[OsString]) -> i32 {
         eprintln!("{COMMAND}: the node daemon runs this for a mounted GFS2; it is of no use by hand");
         return 2;
     };
+    let daemon = std::os::unix::process::parent_id();
+    std::thread::spawn(move || watch(daemon, (major, minor)));
     let shared = Arc::new((Mutex::<Calls>::default(), Condvar::new()));
     let mut bytes = vec![0; WORDS_MAX * 8];
     while let Some(words) = receive(stdin(), &mut bytes) {

@@ -65,8 +65,7 @@ impl Inbox {
 /// The kernel's side of a mount.
 pub struct Kernel {
     pub fuse: Arc<OwnedFd>,
-    /// None where no other node changes anything.
-    pub forgetter: Option<Forgetter>,
+    pub forgetter: Forgetter,
 }
 
 pub struct Host {
@@ -102,7 +101,7 @@ impl Host {
     /// Has the kernel forget the name that it has for a directory.
     pub fn forget_place(&self, file: FileId) {
         let (number, kernel) = (self.names.replace(self.names.get() + 1) | OF_NAME, self.kernel.borrow());
-        if let Some(forgetter) = kernel.as_ref().and_then(|kernel| kernel.forgetter.as_ref())
+        if let Some(forgetter) = kernel.as_ref().map(|kernel| &kernel.forgetter)
             && let Some((parent, name)) = self.places.borrow_mut().leave(file, number)
         {
             // The end of the process is told by its thread.
@@ -192,7 +191,7 @@ impl gfs2_node::Host for Host {
 
     fn forget_pages(&self, number: u64, file: FileId, ranges: Vec<Range<u64>>) {
         let kernel = self.kernel.borrow();
-        match kernel.as_ref().and_then(|kernel| kernel.forgetter.as_ref()) {
+        match kernel.as_ref().map(|kernel| &kernel.forgetter) {
             // The end of the process is told by its thread.
             Some(forgetter) => _ = forgetter.forget(number, self.numbers.node(file), &ranges),
             None => self.told.borrow_mut().push_back(Told::Forgotten(number)),

@@ -23,4 +23,5 @@ mod mounts;
 mod orders;
 mod places;
 
+pub use device::lent_file;
 pub use mounts::{Mounts, Surroundings};

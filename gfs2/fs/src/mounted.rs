@@ -45,6 +45,8 @@ pub enum Phase {
 pub struct State {
     pub phase: Phase,
     pub number: Option<Number>,
+    /// Counts freezes, and the words that followed them.
+    pub freezes: u64,
     fuse: Option<(Arc<OwnedFd>, ResidentRef<fuse::Server>)>,
     /// The device, and the lock on its file.
     device: Option<(Arc<dyn BlockDevice>, Option<File>)>,
@@ -207,7 +209,7 @@ impl Mounted {
             let gone = || Mail::Broken("the process that has the kernel forget pages has ended".into());
             inbox.put([number.map_or_else(gone, |number| Mail::Told(Told::Forgotten(number)))]);
         };
-        let forgetter = self.lockspace.as_ref().map(|_| Forgetter::start(&fuse, number, hear)).transpose()?;
+        let forgetter = Forgetter::start(&fuse, number, hear)?;
         let server =
             self.runner.home().install(QUICK, |context, lane| Ok(fuse::Server::new(context, lane)))?;
         let mut state = self.state();

@@ -6,8 +6,8 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use block::BlockDevice;
-use gfs2_core::FileSystem;
-use gfs2_ondisk::text;
+use gfs2_core::{FileSystem, Unmountable};
+use gfs2_ondisk::{Disk, Kind, SUPERBLOCK_AT, Superblock, text};
 use ha_locks::Locks;
 use serde_json::Value;
 
@@ -63,6 +63,21 @@ fn lockspace(around: &dyn Surroundings, table: &str) -> Result<(Arc<Locks>, Stri
     Ok((locks, name.to_owned()))
 }
 
+fn superblock(disk: &mut dyn Disk) -> Result<Superblock, String> {
+    let mut bytes = [0; 512];
+    if disk.read(SUPERBLOCK_AT, &mut bytes).is_ok() && !Kind::Superblock.is(&bytes) {
+        return Err(format!(
+            "there is no GFS2 on it: no superblock at byte {SUPERBLOCK_AT}; mkfs.gfs2 makes one"
+        ));
+    }
+    FileSystem::find(disk).map(|system| system.superblock).map_err(|e| match e {
+        Unmountable::Trouble(e) => format!(
+            "it cannot be read, is damaged, or is larger than its device, which `fsck.gfs2 -n` tells: {e}"
+        ),
+        e => e.to_string(),
+    })
+}
+
 impl Mounts {
     /// Those that are not over.
     fn all(&self) -> Vec<Arc<Mounted>> {
@@ -110,9 +125,17 @@ impl Mounts {
         let real = || Some(std::fs::canonicalize(&wish.device).ok()?.to_str()?.to_owned());
         wish.device = known.as_ref().map(|(name, _)| name.clone()).or_else(real).unwrap_or(wish.device);
         let mut disk = Waiting::open(seen, || None).map_err(|e| e.to_string())?;
-        let superblock =
-            FileSystem::find(&mut disk).map_err(|e| format!("there is no GFS2 to mount: {e}"))?.superblock;
+        let superblock = superblock(&mut disk)?;
         drop(disk);
+        if known
+            .as_ref()
+            .map_or_else(|| device::is_protected(&wish.device), |(_, device)| device.features().read_only)
+        {
+            if !wish.ro && !wish.spectator {
+                return Err("the device is read-only on this node, as a replica in the secondary role is; mount it with `-o ro`".into());
+            }
+            wish.spectator = true;
+        }
         let protocol = wish.lockproto.get_or_insert_with(|| text(&superblock.lock_protocol)).clone();
         let table = wish.locktable.get_or_insert_with(|| text(&superblock.lock_table)).clone();
         let lockspace = match &*protocol {
@@ -128,11 +151,12 @@ impl Mounts {
             [wish.device.clone()].into_iter().chain(lockspace.as_ref().map(|_| table)).collect();
         self.reserve(&names)?;
         let device = match known {
-            Some((_, device)) if device.features().read_only && !wish.spectator => {
-                Err("the device is read-only on this node, as a replica in the secondary role is; `-o spectator` writes nothing".into())
-            }
             Some((_, device)) => Ok((device, None)),
-            None => device::open(&wish.device, if lockspace.is_some() { Others::Nodes } else { Others::None }, wish.spectator),
+            None => device::open(
+                &wish.device,
+                if lockspace.is_some() { Others::Nodes } else { Others::None },
+                wish.spectator,
+            ),
         };
         let mounted = device.and_then(|device| Mounted::start(wish, device, lockspace));
         let mut all = lock(&self.all);
@@ -158,7 +182,7 @@ impl Mounts {
         let (mut coming, all) = (lock(&self.coming), self.all());
         match all.iter().find(|one| is_in_the_way(one)).map(|one| &one.wish) {
             Some(other) if names.contains(&other.device) => Err(format!(
-                "it is mounted at {} already; `mount --bind` shows it in another place, too",
+                "it is mounted at {} already, or still in use after `umount -l`; `mount --bind` shows a mount in another place, too",
                 other.path
             )),
             Some(other) => {
@@ -187,7 +211,7 @@ impl Mounts {
         mounted.run(&mut beat, async |node| node.mount().await)?;
         let handed = Receiver::bind(&around.folder(), self.count.fetch_add(1, Ordering::Relaxed)).and_then(
             |receiver| {
-                tell(Step::Ready(receiver.path.clone()));
+                tell(Step::Ready { socket: receiver.path.clone(), device: mounted.wish.device.clone() });
                 let (fuse, number) = receiver.receive(HANDOVER)?;
                 mounted.serve(fuse, number)
             },
@@ -208,8 +232,12 @@ impl Mounts {
     /// Closes all of them, within about `limit`.
     pub fn close(&self, limit: Duration) {
         let (all, began) = (self.all(), Instant::now());
-        all.iter().for_each(Mounted::close);
-        for one in all.iter().filter(|one| one.await_end(limit.saturating_sub(began.elapsed())).is_none()) {
+        // One may lie on a file of an earlier one.
+        let is_closed = |one: &Arc<Mounted>| {
+            one.close();
+            one.await_end(limit.saturating_sub(began.elapsed())).is_some()
+        };
+        for one in all.iter().rev().filter(|one| !is_closed(one)) {
             tracing::error!("GFS2: {} is not closed in time; its journal will be replayed", one.wish.device);
             // Its glocks may not go before its last write has ended.
             let _ = one.look(|node| node.withdraw("the node daemon ends"));

@@ -17,6 +17,8 @@ const GLOCKS_MAX: usize = 50_000;
 const WALK: Duration = Duration::from_secs(1);
 /// How long after an unmount the kernel's connection ends, unless the file system is mounted elsewhere, too.
 const ENDS: Duration = Duration::from_millis(500);
+/// How long a freeze lasts whose command says no more.
+const UNHEARD: Duration = Duration::from_secs(10);
 
 fn owner(owner: api::Owner) -> gfs2_ondisk::Owner {
     match owner {
@@ -66,7 +68,7 @@ fn why(mounted: &Mounted, names: &[String]) -> Result<api::Why, String> {
     let at = Arc::new(Mutex::new((0, mounted.look(Node::root)?)));
     let (theirs, way) = (Arc::clone(&at), names.to_vec());
     if let Ok(Err(e)) = mounted.begin(async move |node| walk(node, way, theirs).await).recv_timeout(WALK) {
-        return Err(e.to_string());
+        return Err(format!("{}: {e}", base::text::shown(&names.join("/"))));
     }
     let (count, file) = *at.lock().unwrap_or_else(PoisonError::into_inner);
     let (own, waits_for) =
@@ -107,12 +109,36 @@ fn await_end(mounted: &Mounted, beat: &mut dyn FnMut()) -> Result<(), String> {
     }
 }
 
-pub fn carry_out(mounted: &Mounted, order: Order, tell: &mut dyn FnMut(u64)) -> Result<Value, String> {
+fn freeze(mounted: &Arc<Mounted>, beat: &mut dyn FnMut()) -> Result<(), String> {
+    mounted.run(beat, async |node| node.freeze().await)?;
+    mounted.state().freezes += 1;
+    let (count, mounted) = (mounted.state().freezes, Arc::clone(mounted));
+    let body = move || {
+        std::thread::sleep(UNHEARD);
+        let is_unheard = mounted.state().freezes == count;
+        if is_unheard && mounted.look(Node::thaw) == Ok(true) {
+            tracing::warn!("GFS2: {} is thawed: who froze it has gone", mounted.wish.path);
+        }
+    };
+    std::thread::Builder::new().name("gfs2-freeze".into()).spawn(body).map(drop).map_err(|e| e.to_string())
+}
+
+pub fn carry_out(mounted: &Arc<Mounted>, order: Order, tell: &mut dyn FnMut(u64)) -> Result<Value, String> {
     if order == Order::Grow {
         return grow(mounted, tell).map(|ends| json!(ends));
     }
     let beat = &mut || tell(0);
     match order {
+        Order::Freeze => freeze(mounted, beat).map(|()| Value::Null),
+        Order::StayFrozen => {
+            mounted.state().freezes += 1;
+            let is_frozen = mounted.look(|node| node.status().is_frozen)?;
+            if is_frozen { Ok(Value::Null) } else { Err("it was thawed meanwhile".into()) }
+        }
+        Order::Measure => {
+            let device = mounted.device().ok_or("it is not mounted any more")?;
+            device.refresh().map(|_| Value::Null).map_err(|e| e.to_string())
+        }
         Order::Await => await_end(mounted, beat).map(|()| Value::Null),
         Order::Why(names) => why(mounted, &names).map(|why| json!(why)),
         order => mounted.run(beat, async move |node| on_node(node, order).await),
@@ -121,7 +147,6 @@ pub fn carry_out(mounted: &Mounted, order: Order, tell: &mut dyn FnMut(u64)) -> 
 
 async fn on_node(node: &Node, order: Order) -> Result<Value, Error> {
     match order {
-        Order::Freeze => node.freeze().await?,
         Order::Thaw => return Ok(json!(node.thaw())),
         Order::Withdraw => {
             // What cannot be written any more is lost either way.
@@ -153,7 +178,9 @@ async fn on_node(node: &Node, order: Order) -> Result<Value, Error> {
             all.sort_by_key(|view| view.asked.is_none() && view.wanted.is_none());
             return Ok(json!(all.iter().take(GLOCKS_MAX).map(glock).collect::<Vec<_>>()));
         }
-        Order::Grow | Order::Await | Order::Why(_) => return Err(Refused::Invalid.into()),
+        Order::Grow | Order::Await | Order::Why(_) | Order::Freeze | Order::StayFrozen | Order::Measure => {
+            return Err(Refused::Invalid.into());
+        }
     }
     Ok(Value::Null)
 }

@@ -29,9 +29,9 @@ use super::witness::Witness;
 /// All of them, in the order in which they end: who uses devices before who has them, and the cluster once nothing is left of
 /// what it protects. They start in this order, too: a device that comes later is waited for.
 pub static PARTS: &[&dyn Part] = &[
-    &FileSystems,
     &Attachments,
     &Target,
+    &FileSystems,
     &LogicalVolumes,
     &Replicas,
     &Initiator,

@@ -65,6 +65,7 @@ pub fn jadd(args: &[String], t: &mut Terminal<'_>) -> i32 {
 
 fn grow_one(given: &Given, path: &str, t: &mut Terminal<'_>) -> Result<(), Stop> {
     let (place, _) = Place::of(path)?;
+    place.order::<()>(t, Order::Measure)?;
     let mount = place.mount(t)?;
     let (bytes, blocks) = (u64::from(mount.superblock.block_bytes), mount.device_blocks);
     let is_quiet = given.has('q');

@@ -7,6 +7,7 @@ mod place;
 mod quota;
 mod status;
 mod tool;
+mod utab;
 
 use std::ffi::OsString;
 

@@ -1,8 +1,9 @@
 //! mount.gfs2 and umount.fuse.gfs2, as mount(8) and umount(8) call them.
 
 use std::io;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
+use base::text::shown;
 use control::{CallError, Client};
 use gfs2_fs::api::{self, Order, Step, Wish};
 use rustix::fs::CWD;
@@ -12,6 +13,7 @@ use tool::{Given, SLOW, Stop, Terminal};
 
 use super::options::Options;
 use super::place::Place;
+use super::utab;
 use crate::words;
 
 /// mount(8)'s exit codes: for a wrong call, and for a mount that failed.
@@ -19,6 +21,8 @@ const USAGE: i32 = 1;
 const FAILED: i32 = 32;
 /// What the kernel reads ahead, KiB: one request.
 const READ_AHEAD: &str = "1024";
+/// Seconds of a wait that are not worth a word.
+const TOLD_AFTER: u32 = 3;
 
 const HELP: &str = "Usage: mount.gfs2 DEVICE DIRECTORY [-fnrsvw] [-o OPTION,...]
 
@@ -71,19 +75,28 @@ fn mount_at(given: &Given, device: &str, at: &str, t: &mut Terminal<'_>) -> Resu
         return remount(&options, at, t).map_err(|stop| failed(stop.message));
     }
     let path = std::fs::canonicalize(at).map_err(|e| failed(format!("mount point {at}: {e}")))?;
-    if !path.is_dir() {
-        return Err(failed(format!("mount point {at} is not a directory")));
+    match std::fs::metadata(&path) {
+        Ok(known) if known.is_dir() => {}
+        Ok(_) => return Err(failed(format!("mount point {at} is not a directory"))),
+        Err(e) => return Err(failed(format!("mount point {at}: {e}; unmount what is there first"))),
     }
-    let source =
-        std::path::absolute(device).map_err(|e| failed(format!("{device}: {e}")))?.display().to_string();
+    let source = std::path::absolute(device).map_err(|e| failed(format!("{device}: {e}")))?;
+    let (source, device) = (gfs2_fs::lent_file(&source).unwrap_or(source), shown(device));
     let flags: Vec<&str> =
         ["default_permissions", "allow_other"].into_iter().chain(options.flags.clone()).collect();
-    let mounted = fuse::mount_as((&source, Some("gfs2")), 0o40_000, &flags, options.attributes)
-        .map_err(|e| failed(e.to_string()))?;
-    let number = mounted.device().map_err(|e| failed(e.to_string()))?;
-    let wish = Wish { device: source, path: path.display().to_string(), ..options.wish };
-    ask(&wish, t, |socket| gfs2_fs::handover::send(socket, &mounted.fuse, number))
-        .map_err(|e| failed(format!("{device}: {e}")))?;
+    let wish =
+        Wish { device: source.display().to_string(), path: path.display().to_string(), ..options.wish };
+    let hand_over = |socket: &Path, name: &str| {
+        let mounted = fuse::mount_as((name, Some("gfs2")), 0o40_000, &flags, options.attributes)
+            .map_err(io::Error::other)?;
+        let number = mounted.device()?;
+        gfs2_fs::handover::send(socket, &mounted.fuse, number)?;
+        Ok((mounted, number, PathBuf::from(name)))
+    };
+    let (mounted, number, source) = ask(&wish, t, hand_over).map_err(|e| {
+        // The daemon names the device where that is what it cannot open.
+        failed(if e.starts_with(&wish.device) { e } else { format!("{device}: {e}") })
+    })?;
     // Without the daemon, nothing may keep the connection.
     let fuse::Mounted { fuse, root } = mounted;
     drop(fuse);
@@ -91,6 +104,11 @@ fn mount_at(given: &Given, device: &str, at: &str, t: &mut Terminal<'_>) -> Resu
         rustix::mount::move_mount(&root, "", CWD, &path, MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH)
     });
     placed.map_err(|e| failed(format!("{device} cannot be put at {at}: {e}")))?;
+    if let Err(e) = utab::note(&t.root, &path, Some(&source)) {
+        t.complain(&format!(
+            "mount.gfs2: warning: /run/mount/utab: {e}; `umount {at}` may return before all is written\n"
+        ));
+    }
     // Where sysfs is not to be written, reads go in smaller pieces.
     let _ = std::fs::write(format!("/sys/class/bdi/{}:{}/read_ahead_kb", number.0, number.1), READ_AHEAD);
     if given.has('v') {
@@ -100,19 +118,27 @@ fn mount_at(given: &Given, device: &str, at: &str, t: &mut Terminal<'_>) -> Resu
 }
 
 /// Has the daemon mount it, and says what that waits for.
-fn ask(wish: &Wish, t: &mut Terminal<'_>, hand_over: impl Fn(&Path) -> io::Result<()>) -> Result<(), String> {
+fn ask<T>(
+    wish: &Wish,
+    t: &mut Terminal<'_>,
+    hand_over: impl Fn(&Path, &str) -> io::Result<T>,
+) -> Result<T, String> {
     let mut client = Client::connect(&t.root).map_err(|e| e.to_string())?;
-    let (mut has_told, mut handed) = (false, Ok(()));
+    let (mut waits, mut handed) = (0, None);
     let progress = |step| match serde_json::from_value(step) {
-        Ok(Step::Ready(socket)) => handed = hand_over(&socket),
-        Ok(Step::Waits(Some(what))) if !std::mem::replace(&mut has_told, true) => {
-            t.complain(&format!("mount.gfs2: waiting for {what}\n"));
+        Ok(Step::Ready { socket, device }) => handed = Some(hand_over(&socket, &device)),
+        Ok(Step::Waits(Some(what))) => {
+            waits += 1;
+            if waits == TOLD_AFTER {
+                t.complain(&format!("mount.gfs2: waiting for {what}\n"));
+            }
         }
         _ => {}
     };
     let mounted: Result<serde_json::Value, CallError> = client.call_with(api::MOUNT, wish, SLOW, progress);
-    handed.map_err(|e| format!("the node daemon does not take the kernel's connection: {e}"))?;
-    mounted.map(drop).map_err(|e| e.to_string())
+    let handed = handed.transpose().map_err(|e| e.to_string())?;
+    mounted.map_err(|e| e.to_string())?;
+    handed.ok_or_else(|| "the node daemon did not ask for the kernel's connection".into())
 }
 
 /// What the kernel sees to can change, and what quotas do.
@@ -121,6 +147,8 @@ fn remount(options: &Options, at: &str, t: &mut Terminal<'_>) -> Result<(), Stop
     let (old, new) = (place.mount(t)?.options, &options.wish);
     let fixed = [
         ("ro", (old.ro || old.spectator) && !(new.ro || new.spectator)),
+        ("noatime", new.noatime && !old.noatime),
+        ("strictatime", new.strictatime && !old.strictatime),
         ("acl", new.acl && !old.acl),
         ("suiddir", new.suiddir && !old.suiddir),
         ("localflocks", new.localflocks && !old.localflocks),
@@ -172,7 +200,8 @@ fn unmount(given: &Given, at: &str, t: &mut Terminal<'_>) -> Result<(), Stop> {
     let known = place.mount(t).ok();
     let mut flags = UnmountFlags::empty();
     flags.set(UnmountFlags::FORCE, given.has('f'));
-    flags.set(UnmountFlags::DETACH, given.has('l'));
+    // Force ends the connection, whoever uses it: nothing is left to keep.
+    flags.set(UnmountFlags::DETACH, given.has('l') || given.has('f'));
     let target = if Path::new(at) == place.source { place.at.as_path() } else { Path::new(at) };
     rustix::mount::unmount(target, flags).map_err(|e| match (e, &known) {
         (rustix::io::Errno::BUSY, Some(mount)) if mount.open_files > 0 => {
@@ -184,6 +213,8 @@ fn unmount(given: &Given, at: &str, t: &mut Terminal<'_>) -> Result<(), Stop> {
         (rustix::io::Errno::BUSY, _) => format!("{at}: target is busy."),
         _ => format!("{at}: {}.", io::Error::from(e)),
     })?;
+    // A note that stays is replaced by the next mount.
+    let _ = utab::note(&t.root, &place.at, None);
     // A daemon that has ended has nothing to close.
     known.map_or(Ok(()), |_| place.order(t, Order::Await))
 }

@@ -3,10 +3,10 @@
 use gfs2_fs::api::{Quotas, Wish};
 use rustix::mount::MountAttrFlags as Attributes;
 
-/// Those that are for mount(8) and systemd, or that say what is so anyway.
+/// Those that are for mount(8) and systemd, that a remount repeats from /proc/mounts, or that say what is so anyway.
 const SILENT: &str = "defaults auto noauto nofail _netdev user users nouser owner group async diratime iversion noiversion \
     lazytime nolazytime silent loud nomand ignore_local_fs localcaching upgrade barrier nodiscard rgrplvb norgrplvb loccookie \
-    nodebug debug data=ordered errors=withdraw";
+    nodebug debug data=ordered errors=withdraw default_permissions allow_other";
 /// Those that have no effect here, with what is so instead.
 const TOLD: [(&str, &str); 6] = [
     ("data=writeback", "content is always written before the transaction that speaks of it"),
@@ -51,7 +51,10 @@ impl Options {
             let is_silent = SILENT.split_whitespace().any(|silent| silent == option);
             if let Some((_, instead)) = TOLD.iter().find(|(told, _)| [option, name].contains(told)) {
                 options.warnings.push(format!("{option} has no effect: {instead}"));
-            } else if is_silent || name == "comment" || name.to_ascii_lowercase().starts_with("x-") {
+            } else if is_silent
+                || ["comment", "user_id", "group_id"].contains(&name)
+                || name.to_ascii_lowercase().starts_with("x-")
+            {
             } else if !options.take_general(option) && !options.take(option)? && !is_sloppy {
                 return Err(format!("there is no option {option:?}; `mount.gfs2 -h` lists them"));
             }
@@ -140,6 +143,8 @@ mod tests {
         );
         assert_eq!(read.attributes, Attributes::MOUNT_ATTR_NODEV | Attributes::MOUNT_ATTR_NOATIME);
         assert!(read.warnings.is_empty());
+        let listed = "rw,relatime,user_id=0,group_id=0,default_permissions,allow_other,remount";
+        assert!(Options::read(listed, false).unwrap().is_remount);
         assert_eq!(Options::read("nobarrier,statfs_percent=5,localflocks", false).unwrap().warnings.len(), 3);
     }
 

@@ -70,7 +70,7 @@ impl Place {
             places(&std::fs::read("/proc/self/mountinfo").map_err(|e| format!("/proc/self/mountinfo: {e}"))?);
         let plain = std::path::absolute(path).ok().and_then(|path| within(&all, &path));
         let found = plain.or_else(|| within(&all, &std::fs::canonicalize(path).ok()?));
-        found.ok_or_else(|| format!("{path} is not a mounted gfs2 file system").into())
+        found.ok_or_else(|| format!("{} is not a mounted gfs2 file system", base::text::shown(path)).into())
     }
 
     /// Has the daemon do something with it; `tell` hears how far that is.

@@ -9,6 +9,9 @@ use tool::{Given, Stop, Terminal};
 use super::place::Place;
 use crate::words;
 
+/// Until other nodes with quota=on have told what they counted: they do each second.
+const TOLD: std::time::Duration = std::time::Duration::from_secs(3);
+
 const HELP: &str = "Usage: gfs2_quota ACTION [OPTION...] -f DIRECTORY
 
   list              all users and groups that have blocks or limits
@@ -172,6 +175,10 @@ fn work(given: &Given, t: &mut Terminal<'_>) -> Result<i32, Stop> {
         t.complain(
             "gfs2_quota: warning: limits do not hold on this node: it is not mounted with -o quota=on\n",
         );
+    }
+    if mount.options.lockproto.as_deref() == Some("lock_dlm") && ["check", "init"].contains(&action.as_str())
+    {
+        std::thread::sleep(TOLD);
     }
     let block_bytes = mount.superblock.block_bytes.into();
     let unit = |(letter, _): &(char, String)| match letter {

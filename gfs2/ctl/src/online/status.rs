@@ -1,5 +1,6 @@
 //! `plinth gfs2 status`.
 
+use base::text::shown;
 use gfs2_fs::api::{self, Mount};
 use tool::getopt::{Grammar, JSON, Long};
 use tool::{Given, Stop, Terminal};
@@ -65,7 +66,13 @@ fn text(mount: &Mount) -> String {
     ];
     let lines: String =
         lines.iter().filter_map(|(name, line)| Some(format!("  {name:<12}{}\n", line.as_ref()?))).collect();
-    format!("{} on {} ({}): {}\n{lines}", options.device, options.path, locking.trim_end(), mount.state)
+    format!(
+        "{} on {} ({}): {}\n{lines}",
+        shown(&options.device),
+        shown(&options.path),
+        shown(locking.trim_end()),
+        mount.state
+    )
 }
 
 fn show(given: &Given, t: &mut Terminal<'_>) -> Result<(), Stop> {

@@ -2,6 +2,7 @@
 
 use std::fmt::Write as _;
 
+use base::text::shown;
 use gfs2_fs::api::{self, Glock, Mount, Order, Quotas, Why};
 use rustix::fs::{IFlags, Mode, OFlags};
 use tool::getopt::{Grammar, JSON};
@@ -61,7 +62,11 @@ fn work(given: &Given, t: &mut Terminal<'_>) -> Result<(), Stop> {
         ["list"] => {
             let all: Vec<Mount> = tool::view(&t.root, api::LIST).map_err(|e| e.to_string())?;
             let line = |m: &Mount| {
-                format!("{} {}\n", m.options.device, m.options.locktable.as_deref().unwrap_or_default())
+                format!(
+                    "{} {}\n",
+                    shown(&m.options.device),
+                    shown(m.options.locktable.as_deref().unwrap_or_default())
+                )
             };
             show(given, &all, |all| all.iter().map(line).collect(), t)?;
         }
@@ -84,7 +89,11 @@ fn work(given: &Given, t: &mut Terminal<'_>) -> Result<(), Stop> {
         ["getargs", path] => show(given, &place(path)?.mount(t)?.options, arguments, t)?,
         ["gettune", path] => show(given, &place(path)?.mount(t)?.options, times, t)?,
         ["settune", path, name, value] => tune(&place(path)?, name, value, t)?,
-        ["freeze", path] => place(path)?.order(t, Order::Freeze)?,
+        ["freeze", path] => {
+            let place = place(path)?;
+            place.order::<()>(t, Order::Freeze)?;
+            place.order::<()>(t, Order::StayFrozen)?;
+        }
         ["unfreeze", path] => {
             if !place(path)?.order::<bool>(t, Order::Thaw)? {
                 return Err(
@@ -213,7 +222,7 @@ fn dump(glock: &Glock) -> String {
 
 fn why(why: &Why) -> String {
     let glock = &why.glock;
-    let mut text = format!("{}: glock {}\n", why.path, glock.name);
+    let mut text = format!("{}: glock {}\n", shown(&why.path), glock.name);
     let Some(cluster) = &why.cluster else {
         return text + "  no other node has this file system (lock_nolock)\n";
     };

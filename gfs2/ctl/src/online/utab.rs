@@ -1,0 +1,55 @@
+//! util-linux's notes on mounts. With one, systemd unmounts the file system before it ends the daemon; and umount(8) asks for the mount's
+//! type, and so finds our helper, where it would go by statfs(2), which says `fuse`.
+
+use std::fs::{self, File};
+use std::io;
+use std::os::unix::ffi::OsStrExt;
+use std::path::Path;
+
+use base::Root;
+
+const FILE: &str = "/run/mount/utab";
+
+fn escaped(path: &Path) -> Vec<u8> {
+    let one = |byte: &u8| {
+        if b" \t\n\\".contains(byte) { format!("\\{byte:03o}").into_bytes() } else { vec![*byte] }
+    };
+    path.as_os_str().as_bytes().iter().flat_map(one).collect()
+}
+
+/// Has the notes say that `source` is mounted at `at`; none: that nothing is.
+pub fn note(root: &Root, at: &Path, source: Option<&Path>) -> io::Result<()> {
+    let path = root.join(FILE);
+    path.parent().map_or(Ok(()), fs::create_dir_all)?;
+    let lock = File::options().append(true).create(true).open(path.with_extension("lock"))?;
+    lock.lock()?;
+    let old = fs::read(&path)
+        .or_else(|e| if e.kind() == io::ErrorKind::NotFound { Ok(Vec::new()) } else { Err(e) })?;
+    let target = [b" TARGET=", &escaped(at)[..], b" "].concat();
+    let is_other = |line: &&[u8]| !line.windows(target.len()).any(|part| part == target);
+    let mut new = old.split_inclusive(|byte| *byte == b'\n').filter(is_other).collect::<Vec<_>>().concat();
+    if let Some(source) = source {
+        new.extend([b"SRC=", &escaped(source)[..], &target, b"ROOT=/ OPTS=_netdev\n"].concat());
+    }
+    let next = path.with_extension("gfs2");
+    fs::write(&next, new)?;
+    fs::rename(next, path)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn notes_of_other_mounts_stay() {
+        let (folder, other) = (world::Folder::new(), "SRC=server:/a TARGET=/mnt/a ROOT=/ OPTS=user\n");
+        let (path, at) = (folder.put(FILE, other), Path::new("/mnt/a b"));
+        for device in ["/dev/old", "/dev/vg/lv"] {
+            note(folder.root(), at, Some(Path::new(device))).unwrap();
+        }
+        let own = "SRC=/dev/vg/lv TARGET=/mnt/a\\040b ROOT=/ OPTS=_netdev\n";
+        assert_eq!(fs::read_to_string(&path).unwrap(), [other, own].concat());
+        note(folder.root(), at, None).unwrap();
+        assert_eq!(fs::read_to_string(&path).unwrap(), other);
+    }
+}
