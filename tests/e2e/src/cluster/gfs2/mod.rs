@@ -2,6 +2,7 @@
 
 mod calls;
 mod content;
+mod guards;
 mod load;
 mod locks;
 mod posix;
@@ -21,6 +22,9 @@ pub const CASES: &[Case] = &[
     ("gfs2: locks of fcntl and flock count on all nodes", |w| apart(w, locks::all)),
     ("gfs2: inode numbers, handles, appends, mappings and quotas of two nodes", |w| {
         apart(w, situations::all)
+    }),
+    ("gfs2: an image is mounted once, read-only where it is that, and closed before what it lies on", |w| {
+        apart(w, guards::all)
     }),
     ("gfs2: a damaged inode costs no other node anything", |w| apart(w, situations::damaged)),
     ("gfs2: a volume grows, is frozen and copied; nodes withdraw and stop", |w| apart(w, stories::kept)),

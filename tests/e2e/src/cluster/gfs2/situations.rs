@@ -104,7 +104,7 @@ fn mappings(shared: &Shared<'_>) -> Result<()> {
 fn into_itself(shared: &Shared<'_>) -> Result<()> {
     const HALF: usize = 1 << 16;
     let (path, first) = (shared.at(1).join("itself"), pattern(1, HALF));
-    fs::write(&path, [&first[..], &[0; 2 * HALF]].concat())?;
+    fs::write(&path, [&first[..], &vec![0; 2 * HALF]].concat())?;
     at_once(BOTH, |id| {
         let file = open(&shared.at(id).join("itself"))?;
         if id == 2 {
@@ -130,7 +130,7 @@ fn quotas(shared: &Shared<'_>) -> Result<()> {
             let mut file = File::options().append(true).open(format!("quota{id}"))?;
             fails(
                 "beyond the limit",
-                (0..200).try_for_each(|_| file.write_all(&[1; 1 << 16])),
+                (0..200).try_for_each(|_| file.write_all(&vec![1; 1 << 16])),
                 libc::EDQUOT,
             )?;
             Ok(file.metadata()?.len())
