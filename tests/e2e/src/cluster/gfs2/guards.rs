@@ -5,6 +5,8 @@ use std::path::Path;
 
 use anyhow::{Result, ensure};
 use interop::command::Run;
+use interop::node::Node;
+use interop::target::sparse_file;
 
 use super::rig::{CALM, MIB, Shared, comes, fails, refuses};
 use crate::cluster::World;
@@ -55,35 +57,37 @@ fn protected(shared: &Shared<'_>) -> Result<()> {
     shared.unmount(&[1])
 }
 
-/// The inner one is closed first.
-fn nested(shared: &mut Shared<'_>) -> Result<()> {
-    let inner = shared.at(1).join("inner");
-    let mount = |shared: &Shared<'_>| {
-        shared.on(1).ok(&format!("mount.gfs2 {} {}", inner.display(), shared.at(2).display()))
+/// The inner one is closed first. The daemon is one that sees the mounts.
+fn nested(world: &World, shared: &Shared<'_>) -> Result<()> {
+    let mut node = Node::start(&world.programs, &shared.dir.join("alone"), None)?;
+    let (outer, inner, file) = (shared.at(1), shared.at(2), shared.at(1).join("inner"));
+    let mount = |node: &Node, device: &Path, at: &Path| {
+        node.command("mount.gfs2").args(["-o", ALONE]).args([device, at]).success()
     };
-    shared.mount(&[1], ALONE)?;
-    interop::target::sparse_file(&inner, 40 * MIB)?;
-    shared.on(1).ok(&format!("mkfs.gfs2 -O -q -p lock_nolock -J 8 {}", inner.display()))?;
-    mount(shared)?;
-    fs::write(shared.at(2).join("late"), "late")?;
-    shared.cluster.member_mut(1).node.stop()?;
-    shared.ok(2, "umount.fuse.gfs2")?;
-    shared.revive(&[1])?;
-    shared.mount(&[1], ALONE)?;
-    mount(shared)?;
-    ensure!(
-        fs::read(shared.at(2).join("late"))? == b"late",
-        "what was written before the daemon's end is lost"
-    );
-    shared.on(1).ok(&format!("umount.fuse.gfs2 {}", shared.at(2).display()))?;
-    comes("the inner one is closed", || Ok(shared.on(1).ok("gfs2_tool list")?.lines().count() == 1))?;
-    comes("the outer one is not in use", || Ok(shared.run(1, "umount.fuse.gfs2")?.ok()))
+    let unmount = |node: &Node, at: &Path| {
+        // The kernel closes the files of a ring a moment after its process has ended.
+        comes("it is not in use", || Ok(node.command("umount.fuse.gfs2").arg(at).output()?.ok()))
+    };
+    mount(&node, &shared.image.0, &outer)?;
+    sparse_file(&file, 40 * MIB)?;
+    node.command("mkfs.gfs2").args(["-O", "-q", "-p", "lock_nolock", "-J", "8"]).arg(&file).success()?;
+    mount(&node, &file, &inner)?;
+    fs::write(inner.join("late"), "late")?;
+    node.stop()?;
+    [&inner, &outer].into_iter().try_for_each(|at| unmount(&node, at))?;
+    node.launch()?;
+    mount(&node, &shared.image.0, &outer)?;
+    mount(&node, &file, &inner)?;
+    ensure!(fs::read(inner.join("late"))? == b"late", "what was written before the daemon's end is lost");
+    // Its files on its own mount are closed when nobody answers any more.
+    node.kill()?;
+    [&inner, &outer].into_iter().try_for_each(|at| unmount(&node, at))
 }
 
 /// All of it.
 pub fn all(world: &World) -> Result<()> {
-    let mut shared = Shared::on_file(world, 2, CALM)?;
+    let shared = Shared::on_file(world, 2, CALM)?;
     twice(&shared)?;
     protected(&shared)?;
-    nested(&mut shared)
+    nested(world, &shared)
 }
