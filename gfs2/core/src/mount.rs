@@ -14,7 +14,6 @@ use crate::log::Log;
 use crate::stop::{Refused, Step};
 use crate::store::Store;
 use crate::view::{Look, Time, View};
-use crate::{files, orphans};
 
 /// Blocks that are kept in memory at least.
 const CACHED_MIN: usize = 64;
@@ -252,20 +251,5 @@ impl FileSystem {
     /// Refuses changes, or takes them again. A disk is a copy to mount once all is in its place, and the journal says so.
     pub fn freeze(&mut self, is_frozen: bool) {
         self.is_frozen = is_frozen;
-    }
-
-    /// Frees an inode that has no name and that nobody has open: see [`orphans::reap`].
-    pub fn reap(&mut self, now: Time, at: u64) -> Step<bool> {
-        self.change(now, |change| orphans::reap(change, at)).map(|(is_done, _)| is_done)
-    }
-
-    /// Inodes without a name in group `number` of [`System::groups`].
-    pub fn unlinked(&self, number: usize) -> Step<Vec<u64>> {
-        self.look(|view| orphans::unlinked(view, number))
-    }
-
-    /// Goes on with cutting a file: see [`files::go_on`].
-    pub fn go_on(&mut self, now: Time, at: u64) -> Step<bool> {
-        self.change(now, |change| files::go_on(change, at)).map(|(is_done, _)| is_done)
     }
 }

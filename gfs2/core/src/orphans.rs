@@ -39,12 +39,7 @@ pub fn unlinked(view: &dyn View, number: usize) -> Step<Vec<u64>> {
     for part in 0..index.length {
         let kind = if part == 0 { Kind::Group } else { Kind::Bitmap };
         let block = view.metadata(index.addr, index.addr + u64::from(part), kind)?;
-        let (first, count) = index.part(view.geometry(), part);
-        let mut next = 0;
-        while let Some(place) = group::find_unlinked(group::bitmap(block, part == 0), next, count) {
-            found.push(first + u64::from(place));
-            next = place + 1;
-        }
+        found.extend(index.unlinked(view.geometry(), part, block));
     }
     Ok(found)
 }

@@ -87,7 +87,8 @@ impl<'a> Pins<'a> {
     /// Lets go of `first` and of those behind it in the order of all.
     fn keep_before(&mut self, first: Glock) {
         for glock in self.all.extract_if(.., |glock| *glock >= first) {
-            if self.node.with(glock, |entry| entry.pins -= 1, |entry| entry.has_task) {
+            self.node.entry(glock, |entry| entry.pins -= 1);
+            if self.node.peek(glock, |entry| entry.has_task) {
                 self.node.tasks.wake(Topic::Glock(glock));
             }
         }
@@ -108,13 +109,6 @@ impl Node {
     /// Changes a glock's entry.
     pub(crate) fn entry<T>(&self, glock: Glock, change: impl FnOnce(&mut Entry) -> T) -> T {
         change(self.glocks.borrow_mut().all.entry(glock).or_default())
-    }
-
-    fn with<T>(&self, glock: Glock, change: impl FnOnce(&mut Entry), look: impl FnOnce(&Entry) -> T) -> T {
-        self.entry(glock, |entry| {
-            change(entry);
-            look(entry)
-        })
     }
 
     /// Looks at one, which need not be there.

@@ -7,7 +7,7 @@ use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
 
 use gfs2_core::{Change, Glock, Mode, Refused, View, orphans};
-use gfs2_ondisk::group::{self, Index};
+use gfs2_ondisk::group::Index;
 use gfs2_ondisk::{Disk, Geometry};
 
 use crate::host::{Level, Wish};
@@ -42,11 +42,7 @@ fn unlinked(disk: &mut dyn Disk, geometry: Geometry, groups: &[Index]) -> Result
         let mut bytes = vec![0; index.length as usize * geometry.block_bytes];
         disk.read(index.addr * geometry.bytes(), &mut bytes)?;
         for (part, block) in (0..).zip(bytes.chunks_exact(geometry.block_bytes)) {
-            let (first, count) = index.part(geometry, part);
-            let next = |from| group::find_unlinked(group::bitmap(block, part == 0), from, count);
-            found.extend(
-                std::iter::successors(next(0), |last| next(last + 1)).map(|place| first + u64::from(place)),
-            );
+            found.extend(index.unlinked(geometry, part, block));
         }
     }
     Ok(found)

@@ -178,6 +178,13 @@ impl Index {
         (self.data0 + u64::from(skip), self.data.saturating_sub(skip).min(room))
     }
 
+    /// The inodes without a name that one block of its bitmap has.
+    pub fn unlinked(&self, geometry: Geometry, part: u32, block: &[u8]) -> Vec<u64> {
+        let (first, count) = self.part(geometry, part);
+        let next = |from| find_unlinked(bitmap(block, part == 0), from, count);
+        std::iter::successors(next(0), |last| next(last + 1)).map(|place| first + u64::from(place)).collect()
+    }
+
     /// The first block behind the group.
     pub fn end(&self) -> u64 {
         self.data0.saturating_add(self.data.into())
