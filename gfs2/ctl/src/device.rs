@@ -115,9 +115,9 @@ impl Device {
             }
         };
         if access != Access::Look
-            && let Some(place) = mounted_at(name)
+            && let Some(place) = crate::mounts::of_device(name)
         {
-            return Err(Unopened::busy(&format!("it is mounted at {place}")));
+            return Err(Unopened::busy(&format!("it is mounted at {}", place.display())));
         }
         let Some(known) = known else { return Device::of_path(Path::new(name), access) };
         if access != Access::Look && !known.users.is_empty() {
@@ -268,19 +268,6 @@ fn is_looked_at(file: &File) -> bool {
     (0..20).any(|_| {
         std::thread::sleep(Duration::from_millis(50));
         rustix::fs::flock(file, FlockOperation::NonBlockingLockExclusive).is_ok()
-    })
-}
-
-/// Where a GFS2 with this source is mounted.
-fn mounted_at(name: &str) -> Option<String> {
-    let real = fs::canonicalize(name).ok();
-    let mounts = fs::read_to_string("/proc/self/mounts").ok()?;
-    mounts.lines().find_map(|line| {
-        let mut words = line.split(' ').map(|word| word.replace("\\040", " "));
-        let (source, place, kind) = (words.next()?, words.next()?, words.next()?);
-        let is_it =
-            source.starts_with('/') && (source == name || real.as_deref() == Some(Path::new(&source)));
-        (is_it && kind.ends_with("gfs2")).then_some(place)
     })
 }
 

@@ -8,6 +8,7 @@ pub mod device;
 mod edit;
 mod fsck;
 mod mkfs;
+mod mounts;
 pub mod online;
 pub mod sb;
 #[cfg(test)]

@@ -1,55 +1,17 @@
 //! Which mount a path lies in, found without a question to that file system: it may be waiting, or withdrawn.
 
-use std::ffi::OsString;
-use std::os::unix::ffi::OsStringExt;
-use std::path::{Component, Path, PathBuf};
+use std::path::{Component, Path};
 
 use control::Client;
-use gfs2_fs::api::{self, Number, Order, Ordered};
+use gfs2_fs::api::{self, Order, Ordered};
 use serde::de::DeserializeOwned;
 use tool::{SLOW, Stop, Terminal};
 
+pub use crate::mounts::Place;
+use crate::mounts::all;
+
 /// What the kernel calls our mounts.
 const TYPE: &str = "fuse.gfs2";
-
-/// A line of mountinfo.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Place {
-    pub number: Number,
-    /// The directory of the file system that is shown.
-    root: PathBuf,
-    pub at: PathBuf,
-    kind: String,
-    pub source: PathBuf,
-}
-
-/// Blanks and backslashes are written as three octal digits.
-fn unescaped(word: &[u8]) -> PathBuf {
-    let (mut bytes, mut rest) = (Vec::new(), word);
-    while let [first, more @ ..] = rest {
-        let digits = more.get(..3).filter(|_| *first == b'\\');
-        let byte = digits.and_then(|digits| u8::from_str_radix(std::str::from_utf8(digits).ok()?, 8).ok());
-        bytes.push(byte.unwrap_or(*first));
-        rest = &more[if byte.is_some() { 3 } else { 0 }..];
-    }
-    OsString::from_vec(bytes).into()
-}
-
-fn places(mountinfo: &[u8]) -> Vec<Place> {
-    let place = |line: &[u8]| {
-        let words: Vec<&[u8]> = line.split(|byte| *byte == b' ').collect();
-        let (major, minor) = std::str::from_utf8(words.get(2)?).ok()?.split_once(':')?;
-        let more = &words[words.iter().position(|word| word == b"-")?..];
-        Some(Place {
-            number: (major.parse().ok()?, minor.parse().ok()?),
-            root: unescaped(words.get(3)?),
-            at: unescaped(words.get(4)?),
-            kind: String::from_utf8_lossy(more.get(1)?).into_owned(),
-            source: unescaped(more.get(2)?),
-        })
-    };
-    mountinfo.split(|byte| *byte == b'\n').filter_map(place).collect()
-}
 
 /// The mount that a path lies in, or that has it as its device, with the names from the file system's root to it.
 fn within(all: &[Place], path: &Path) -> Option<(Place, Vec<String>)> {
@@ -66,8 +28,7 @@ fn within(all: &[Place], path: &Path) -> Option<(Place, Vec<String>)> {
 impl Place {
     /// See [`within`].
     pub fn of(path: &str) -> Result<(Place, Vec<String>), Stop> {
-        let all =
-            places(&std::fs::read("/proc/self/mountinfo").map_err(|e| format!("/proc/self/mountinfo: {e}"))?);
+        let all = all().map_err(|e| format!("/proc/self/mountinfo: {e}"))?;
         let plain = std::path::absolute(path).ok().and_then(|path| within(&all, &path));
         let found = plain.or_else(|| within(&all, &std::fs::canonicalize(path).ok()?));
         found.ok_or_else(|| format!("{} is not a mounted gfs2 file system", base::text::shown(path)).into())
@@ -103,6 +64,7 @@ impl Place {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::mounts::places;
 
     #[test]
     fn a_path_is_of_the_mount_that_lies_uppermost() {
