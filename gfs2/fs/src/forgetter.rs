@@ -13,7 +13,7 @@ use std::os::unix::process::CommandExt;
 use std::process::Command;
 use std::sync::{Arc, Condvar, Mutex, PoisonError};
 
-use rustix::io::retry_on_intr;
+use rustix::io::{Errno, retry_on_intr};
 use rustix::net::{AddressFamily, SendFlags, Shutdown, SocketFlags, SocketType, send, socketpair};
 
 use crate::api::Number;
@@ -104,6 +104,19 @@ struct Calls {
     busy: usize,
 }
 
+/// Pages that stay would be read after their glock has gone: the end of its answers withdraws the mount.
+fn forget_pages(node: u64, bytes: &Range<u64>) {
+    match fuse::notify::forget_pages(stdout(), node, bytes) {
+        // What kernels say of a connection that has ended, and has no pages.
+        Ok(_) | Err(Errno::NODEV | Errno::INVAL | Errno::PERM) => {}
+        Err(e) => {
+            eprintln!("{COMMAND}: the kernel does not forget pages: {e}");
+            // The daemon hears of it, though a thread here may still wait for its answer.
+            let _ = rustix::net::shutdown(stdin(), Shutdown::Write);
+        }
+    }
+}
+
 fn work((calls, more): &(Mutex<Calls>, Condvar)) {
     loop {
         let all = calls.lock().unwrap_or_else(PoisonError::into_inner);
@@ -113,13 +126,13 @@ fn work((calls, more): &(Mutex<Calls>, Condvar)) {
         all.busy += 1;
         drop(all);
         if let [number, node, what @ ..] = &words[..] {
-            // A file system that has ended has neither names nor pages.
             if number & OF_NAME != 0 {
                 let name: Vec<u8> = what.iter().map(|byte| *byte as u8).collect();
+                // A name that stays costs a rename one more try.
                 let _ = fuse::notify::forget_name(stdout(), *node, &name);
             } else {
                 for [start, end] in what.as_chunks().0 {
-                    let _ = fuse::notify::forget_pages(stdout(), *node, &(*start..*end));
+                    forget_pages(*node, &(*start..*end));
                 }
             }
             // Without the daemon, the first thread ends all.

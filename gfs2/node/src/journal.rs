@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use gfs2_core::{Commit, Quotas, Why, quota};
 
+use crate::host::Level;
 use crate::node::{Doer, Error, Node};
 use crate::rules::{Rule, holds};
 use crate::tasks::Topic;
@@ -154,6 +155,18 @@ impl Node {
 
     /// Tells other nodes of this one's changes of totals and quotas.
     pub(crate) async fn keep_sums(&self) -> Result<(), Error> {
+        let mut fails = [false; 2];
+        let mut tell = |which: usize, folded: Result<(), Error>| {
+            if let (false, Err(e), Ok(())) =
+                (std::mem::replace(&mut fails[which], folded.is_err()), folded, self.alive())
+            {
+                let what = ["quotas", "totals"][which];
+                self.log(
+                    Level::Warning,
+                    format!("other nodes do not hear of this one's changes of {what}: {e}"),
+                );
+            }
+        };
         let (mut totals_at, mut quotas_at) = (self.host.now(), self.host.now());
         loop {
             self.sleep(SUMS).await?;
@@ -161,14 +174,13 @@ impl Node {
             self.until(Topic::State, || self.recovery.borrow().feared.is_empty()).await?;
             let (now, (totals, quotas)) = (self.host.now(), self.fs.borrow().has_sums());
             let is_enforced = self.is_shared() && self.fs.borrow().options().quotas == Quotas::On;
-            // What fails here fails for users, too, who are told; the sums stay in the node's own files.
             if quotas && (is_enforced || now.since(quotas_at) >= self.settings.quota_quantum) {
                 quotas_at = now;
-                let _ = self.fold_quotas().await;
+                tell(0, self.fold_quotas().await);
             }
             if totals && now.since(totals_at) >= self.settings.statfs_quantum {
                 totals_at = now;
-                let _ = self.change(Doer::OWN, quota::fold_totals).await;
+                tell(1, self.change(Doer::OWN, quota::fold_totals).await);
             }
         }
     }
