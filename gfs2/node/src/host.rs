@@ -19,7 +19,8 @@ pub type Job = Box<dyn FnOnce(&mut dyn Disk) + Send>;
 pub enum Wish {
     /// A glock that this node does not have, in its turn: [`Told::Granted`].
     Get(Glock, Mode),
-    /// The same if nobody is in the way, also for one that this node shares: [`Told::Granted`] or [`Told::Busy`].
+    /// The same if nobody is in the way, also for one that this node shares: [`Told::Granted`] or [`Told::Busy`]. For such a one the host may wait
+    /// as long as no other node wants it alone.
     Try(Glock, Mode),
     /// Less of it, and the value that an exclusive holder leaves. Who keeps nothing still keeps the value from being forgotten.
     Lower(Glock, Option<Mode>, Option<Value>),
