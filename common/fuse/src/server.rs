@@ -63,7 +63,7 @@ pub trait FileSystem {
     fn call(&self, request: &Request<'_>, reply: Reply);
 
     /// The same for a write, whose `data` may be kept.
-    fn write(&self, _node: u64, _range: Range, _data: Bufs, reply: Reply) {
+    fn write(&self, _request: &Request<'_>, _range: Range, _data: Bufs, reply: Reply) {
         reply.error(libc::EROFS);
     }
 
@@ -170,10 +170,11 @@ impl Server {
                 }
             };
             if is_write(&self.landing.head) {
-                match parse(&self.landing.head, total) {
-                    Ok(Request { operation: Operation::Write(range), unique, node, .. }) => {
+                let head = self.landing.head;
+                match parse(&head, total) {
+                    Ok(request @ Request { operation: Operation::Write(range), .. }) => {
                         let data = self.landing.take(range.len as usize, self.context.ring().pool());
-                        served.file_system.write(node, range, data, connection.begin(unique));
+                        served.file_system.write(&request, range, data, connection.begin(request.unique));
                     }
                     Ok(_) => {}
                     Err(e) => tracing::error!("{e}"),

@@ -232,9 +232,9 @@ impl FileSystem for Tree {
         }
     }
 
-    fn write(&self, node: u64, range: Range, data: Bufs, reply: Reply) {
+    fn write(&self, request: &Request<'_>, range: Range, data: Bufs, reply: Reply) {
         let mut state = self.state.borrow_mut();
-        let Ok(node) = state.node(node) else { return reply.error(libc::ESTALE) };
+        let Ok(node) = state.node(request.node) else { return reply.error(libc::ESTALE) };
         let mut at = range.offset as usize;
         node.bytes.resize(node.bytes.len().max(at + range.len as usize), 0);
         for buf in &data {

@@ -16,6 +16,8 @@ use crate::view::{Reading, Time, View, owner};
 
 /// What an owner with a limit gets on one node before the other nodes hear of it.
 const UNTOLD_BYTES_MAX: u64 = 16 << 20;
+/// Files that it is kept of how far they have zeroes behind their ends.
+const ZEROED_MAX: usize = 4096;
 
 /// Where content that goes to the disk comes from.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -26,6 +28,8 @@ pub enum Source {
     Zeroes(u64),
     /// These bytes.
     Bytes(Vec<u8>),
+    /// So many bytes that nobody needs: they are discarded.
+    Nothing(u64),
 }
 
 /// Content that goes to the disk.
@@ -52,6 +56,8 @@ pub struct Change<'a> {
     pub(crate) totals: StatfsChange,
     pub(crate) quotas: BTreeMap<Owner, i64>,
     puts: Vec<Put>,
+    /// See [`FileSystem::zeroed`].
+    pub(crate) zeroed: Option<(u64, u64)>,
 }
 
 impl View for Change<'_> {
@@ -84,12 +90,13 @@ impl<'a> Change<'a> {
             totals: StatfsChange::default(),
             quotas: BTreeMap::new(),
             puts: Vec::new(),
+            zeroed: None,
         }
     }
 
     /// Takes it over, if the journal has room for it; what content goes to the disk.
     pub(crate) fn finish(self) -> Step<Vec<Put>> {
-        let Change { fs, made, owners, freed, totals, quotas, puts, .. } = self;
+        let Change { fs, made, owners, freed, totals, quotas, puts, zeroed, .. } = self;
         let (mut metadata, mut content) = fs.pending_blocks();
         for (at, (_, class, _)) in &made {
             if !fs.store.pending.contains_key(at) {
@@ -105,6 +112,10 @@ impl<'a> Change<'a> {
             return Err(Stop::Commit);
         }
         fs.accounts.count(totals, quotas);
+        if zeroed.is_some() && fs.zeroed.len() >= ZEROED_MAX {
+            fs.zeroed.clear();
+        }
+        fs.zeroed.extend(zeroed);
         let number = fs.log.next();
         for at in freed {
             fs.store.free(at, number);
@@ -191,7 +202,7 @@ impl<'a> Change<'a> {
     pub(crate) fn put(&mut self, at: u64, source: Source) {
         let is_empty = match &source {
             Source::Given(range) => range.is_empty(),
-            Source::Zeroes(len) => *len == 0,
+            Source::Zeroes(len) | Source::Nothing(len) => *len == 0,
             Source::Bytes(bytes) => bytes.is_empty(),
         };
         if !is_empty {
@@ -225,7 +236,11 @@ impl<'a> Change<'a> {
             let quota = crate::quota::of(&Reading(self), owner)?;
             let here = self.quotas.get(&owner).copied().unwrap_or(0);
             let value = quota.value.saturating_add(here).saturating_add(blocks);
-            if quota.limit > 0 && value > quota.limit.min(i64::MAX as u64) as i64 {
+            let is_beyond = |level: u64| level > 0 && value > level.min(i64::MAX as u64) as i64;
+            if is_beyond(quota.limit) || is_beyond(quota.warn) {
+                self.fs.beyond = Some((owner, is_beyond(quota.limit)));
+            }
+            if is_beyond(quota.limit) {
                 return Err(Refused::Quota.into());
             }
             // Other nodes have to know in time: the nearer the limit is, the less is kept from them.

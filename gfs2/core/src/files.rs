@@ -5,6 +5,7 @@ use std::sync::Arc;
 use gfs2_ondisk::{Dinode, Flags, Inum, Kind, Type};
 
 use crate::change::{Change, Source};
+use crate::glock::Glock;
 use crate::map::{self, Payload};
 use crate::stop::{Refused, Step, Stop};
 use crate::store::Class;
@@ -12,6 +13,8 @@ use crate::view::{Time, View, damaged};
 
 /// Blocks that one change gives to a file, or takes from it, at most: so much of the journal is enough.
 const BLOCKS_MAX: u32 = 4096;
+/// Extents behind a file's end that one change looks at.
+const EXTENTS_MAX: usize = 64;
 
 /// Where a piece of content is.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -243,15 +246,40 @@ pub fn write_from(
     Ok(len)
 }
 
-/// What is behind a file's end in its last block reads as zeroes once the file is longer. Whoever wrote there before may have left anything.
-/// Blocks that were allocated behind that are not zeroed once more: at worst they have a write to this file of which a crash took the new size.
+/// What is behind a file's end reads as zeroes once the file is longer. Its blocks there may have a write of which a crash took the new size.
 fn fill_gap(change: &mut Change<'_>, inode: &mut Dinode, offset: u64) -> Step<()> {
     if offset > inode.size {
         let end_of_block = inode.size.next_multiple_of(change.geometry().bytes());
         let until = if inode.is_stuffed() { offset } else { offset.min(end_of_block) };
         zero(change, inode, inode.size, until)?;
+        if !zero_gap(change, inode.inum.addr, offset)? {
+            return Err(Stop::Gap(inode.inum.addr, offset));
+        }
     }
     Ok(())
+}
+
+/// Puts zeroes into the blocks that were allocated behind a file's last one, up to `until`; whether that is done.
+pub fn zero_gap(change: &mut Change<'_>, at: u64, until: u64) -> Step<bool> {
+    let (inode, bytes) = (change.inode(at)?, change.geometry().bytes());
+    let known = change.fs.zeroed.get(&at).copied().unwrap_or(0);
+    let mut next = known.max(inode.size.next_multiple_of(bytes));
+    // Content that goes through the journal comes with its size.
+    let is_plain = !inode.is_stuffed() && Payload::of(&inode) == Payload::Plain;
+    for _ in 0..EXTENTS_MAX {
+        if next >= until {
+            break;
+        }
+        let extent = if is_plain { map::find(change, &inode, next / bytes)? } else { map::Extent::ENDLESS };
+        let end = (next / bytes).saturating_add(extent.count).saturating_mul(bytes).min(until);
+        if let Some(block) = extent.block {
+            change.own(Glock::Inode(at))?;
+            change.put(block * bytes + next % bytes, Source::Zeroes(end - next));
+        }
+        next = end;
+        change.zeroed = Some((at, next));
+    }
+    Ok(next >= until)
 }
 
 /// Makes bytes of content zeroes where there are blocks for them. They are in one block, or all in the dinode.

@@ -17,6 +17,10 @@ pub enum Glock {
     Live,
     /// Shared by who changes anything.
     Freeze,
+    /// Shared by who lets its kernel go by the owners of files for a while; who has it alone changes one without a wait.
+    Owners,
+    /// Shared by all that have a file system with such a UUID mounted; 0: with any.
+    Mounted(u64),
     /// A journal by its number, with the files in which its node notes sums.
     Journal(u32),
     /// The dinode in that block, and all blocks that it has.
@@ -36,11 +40,13 @@ impl Glock {
             Glock::Live => (1, 1),
             Glock::Freeze => (1, 2),
             Glock::Control => (1, 4),
+            Glock::Owners => (1, 0x100),
             Glock::Inode(at) => (2, at),
             Glock::Group(at) => (3, at),
             Glock::Open(file) => (5, file),
             Glock::Ranges(file) => (7, file),
             Glock::Journal(jid) => (9, jid.into()),
+            Glock::Mounted(which) => (0x10, which),
         }
     }
 
@@ -114,6 +120,11 @@ impl FileSystem {
         right.mode
     }
 
+    /// Glocks that the next new inodes will need.
+    pub fn take_ahead(&mut self) -> Vec<Glock> {
+        self.groups.ahead.drain(..).map(Glock::Inode).collect()
+    }
+
     /// Another number whenever an operation has asked for a glock.
     pub fn uses(&self, glock: Glock) -> u32 {
         self.rights.get(&glock).map_or(0, |right| right.uses.get())
@@ -121,7 +132,7 @@ impl FileSystem {
 
     /// Stops an operation that lacks `needed`, to ask for `wanted`.
     pub(crate) fn require(&self, glock: Glock, needed: Mode, wanted: Mode) -> Step<()> {
-        if self.right(glock) >= Some(needed) { Ok(()) } else { Err(Stop::Lock(vec![(glock, wanted)])) }
+        if self.right(glock) >= Some(needed) { Ok(()) } else { Err(Stop::Lock(glock, wanted)) }
     }
 
     /// Operations may use a glock from now on. `era` is another one where its inode may have been freed since the last time.

@@ -3,14 +3,18 @@
 //! Files stay near their directory, and content near its inode; directories of the root, and of those that are marked for it, go
 //! where there is room. Each node has a share of the groups, so that nodes do not meet in one: beyond it, it takes those that it has anyway, then
 //! those that nobody took from it, and last the one that it lost longest ago.
+//!
+//! A few free blocks of a group are *spare*: the next inodes go there, and content only where nothing else is left. So their glocks can be
+//! asked for in time and together, and inodes that are listed together are read in one piece.
 
+use std::collections::BTreeSet;
 use std::ops::Range;
 use std::sync::Arc;
 
 use gfs2_ondisk::group::{self, Group, Index, State};
 use gfs2_ondisk::{Dinode, Flags, Kind};
 
-use crate::change::Change;
+use crate::change::{Change, Source};
 use crate::glock::{Glock, Mode};
 use crate::stop::{Refused, Step, Stop};
 use crate::view::{View, damaged};
@@ -25,6 +29,23 @@ struct Known {
     held: u32,
     /// When another node took it, by the count of such; 0: none did since this one got it.
     lost: u64,
+    spare: BTreeSet<u64>,
+    /// How many became spare last time.
+    spared: u32,
+}
+
+impl Known {
+    fn new(index: Index) -> Known {
+        Known { index, free: None, held: 0, lost: 0, spare: BTreeSet::new(), spared: 0 }
+    }
+}
+
+/// What blocks are looked for.
+#[derive(Clone, Copy, Debug)]
+enum Want {
+    Inode,
+    /// Up to so many that follow each other.
+    Blocks(u32),
 }
 
 /// All groups, by their places.
@@ -36,25 +57,29 @@ pub struct Groups {
     /// This node's share.
     own: Range<usize>,
     losses: u64,
+    /// Blocks that have become spare, and whose glocks nobody has asked for yet.
+    pub ahead: Vec<u64>,
 }
 
-/// Free blocks behind a new inode whose glocks are asked for with its own: the next ones will go there.
-const AHEAD: u32 = 32;
+/// Blocks that become spare at a time: twice as many each time.
+const SPARED_MIN: u32 = 4;
+const SPARED_MAX: u32 = 128;
+/// Runs of free blocks that the disk is told of at a time.
+const TRIMMED_MAX: usize = 64;
 
 impl Groups {
     pub fn new(groups: &[Index], jid: usize, journals: usize) -> Self {
-        let list: Vec<_> =
-            groups.iter().map(|index| Known { index: *index, free: None, held: 0, lost: 0 }).collect();
+        let list: Vec<_> = groups.iter().copied().map(Known::new).collect();
         // The first groups are those of the journals, and full.
         let first = if list.len() >= 2 * journals { journals } else { 0 };
         let begin = |jid: usize| first + (list.len() - first) * jid / journals.max(1);
         let own = begin(jid)..begin(jid + 1).max(begin(jid) + 1);
-        Groups { next: own.start, own, losses: 0, list }
+        Groups { next: own.start, own, losses: 0, list, ahead: Vec::new() }
     }
 
     /// Takes a group behind all others.
     pub fn push(&mut self, index: Index) {
-        self.list.push(Known { index, free: None, held: 0, lost: 0 });
+        self.list.push(Known::new(index));
     }
 
     pub fn len(&self) -> usize {
@@ -108,7 +133,10 @@ impl Groups {
     pub fn lost(&mut self, at: u64) {
         self.losses += 1;
         let losses = self.losses;
-        self.of(at).into_iter().for_each(|known| known.lost = losses);
+        self.of(at).into_iter().for_each(|known| {
+            (known.lost, known.spared) = (losses, 0);
+            known.spare.clear();
+        });
     }
 
     /// Forgets which groups are full: somebody else may have freed blocks there.
@@ -148,8 +176,8 @@ impl Change<'_> {
         })
     }
 
-    /// Up to `want` free blocks that follow each other, as near behind `goal` as there are any.
-    fn find(&mut self, goal: u64, want: u32) -> Step<(Index, u64, u32)> {
+    /// Free blocks, as near behind `goal` as there are any.
+    fn find(&mut self, goal: u64, want: Want) -> Step<(Index, u64, u32)> {
         let first = self.fs.groups.number(goal);
         let mut is_waiting = false;
         if self.is_ours(first)
@@ -169,7 +197,7 @@ impl Change<'_> {
         &mut self,
         number: usize,
         goal: u64,
-        want: u32,
+        want: Want,
         is_waiting: &mut bool,
     ) -> Step<Option<(Index, u64, u32)>> {
         let Known { index, free, held, .. } = self.fs.groups.list[number];
@@ -187,8 +215,15 @@ impl Change<'_> {
             return Ok(None);
         }
         let from = if (index.data0..index.end()).contains(&goal) { goal } else { index.data0 };
-        let found = match self.search(&index, from, index.end(), want)? {
-            None => self.search(&index, index.data0, from, want)?,
+        let found = match want {
+            Want::Inode => {
+                self.spare_more(number, from)?;
+                None
+            }
+            Want::Blocks(want) => self.search_around(number, from, want)?,
+        };
+        let found = match found {
+            None => self.first_spare(number, from)?.map(|at| (at, 1)),
             found => found,
         };
         let right = "has to be as many as the bitmap has";
@@ -196,16 +231,61 @@ impl Change<'_> {
         Ok(Some((index, at, count)))
     }
 
-    /// Takes such blocks.
+    /// Blocks that are not spare.
+    fn search_around(&self, number: usize, from: u64, want: u32) -> Step<Option<(u64, u32)>> {
+        let Known { index, spare, .. } = &self.fs.groups.list[number];
+        match self.search(index, from..index.end(), want, spare)? {
+            None => self.search(index, index.data0..from, want, spare),
+            found => Ok(found),
+        }
+    }
+
+    /// Has more blocks be spare, once half of the last ones are taken.
+    fn spare_more(&mut self, number: usize, mut from: u64) -> Step<()> {
+        let Known { spare, spared, .. } = &self.fs.groups.list[number];
+        if spare.len() > *spared as usize / 2 {
+            return Ok(());
+        }
+        let mut left = (spared * 2).clamp(SPARED_MIN, SPARED_MAX);
+        self.fs.groups.list[number].spared = left;
+        while left > 0
+            && let Some((at, count)) = self.search_around(number, from, left)?
+        {
+            (from, left) = (at + u64::from(count), left - count);
+            self.fs.groups.list[number].spare.extend(at..from);
+            self.fs.groups.ahead.extend((at..from).filter(|_| self.fs.options.is_shared));
+        }
+        Ok(())
+    }
+
+    /// Some are not free any more: content has taken them, or this change.
+    fn first_spare(&mut self, number: usize, from: u64) -> Step<Option<u64>> {
+        let index = self.fs.groups.list[number].index;
+        while let Some(&at) = self.fs.groups.list[number].spare.first() {
+            if self.search(&index, at..at + 1, 1, &BTreeSet::new())?.is_some() {
+                return Ok(Some(at));
+            }
+            self.fs.groups.list[number].spare.remove(&at);
+        }
+        Ok(self.search_around(number, from, 1)?.map(|(at, _)| at))
+    }
+
+    /// Takes up to `want` blocks that follow each other.
     pub(crate) fn allocate(&mut self, goal: u64, want: u32, state: State) -> Step<(u64, u32)> {
-        let (index, at, count) = self.find(goal, want)?;
+        let (index, at, count) = self.find(goal, Want::Blocks(want))?;
         self.take(&index, at, count, state)?;
         Ok((at, count))
     }
 
-    fn search(&self, index: &Index, from: u64, to: u64, want: u32) -> Step<Option<(u64, u32)>> {
+    fn search(
+        &self,
+        index: &Index,
+        among: Range<u64>,
+        want: u32,
+        but: &BTreeSet<u64>,
+    ) -> Step<Option<(u64, u32)>> {
         let geometry = self.geometry();
-        let mut at = from;
+        let Range { start: mut at, end: to } = among;
         while let Some((block, place)) = index.place(geometry, at).filter(|_| at < to) {
             let part = (block - index.addr) as u32;
             let kind = if part == 0 { Kind::Group } else { Kind::Bitmap };
@@ -215,7 +295,8 @@ impl Change<'_> {
             let mut place = place;
             while let Some(free) = group::find_free(bitmap, place, end) {
                 let is_ours = |place: &u32| {
-                    group::state(bitmap, *place) == State::Free && !self.is_held(first + u64::from(*place))
+                    let at = first + u64::from(*place);
+                    group::state(bitmap, *place) == State::Free && !self.is_held(at) && !but.contains(&at)
                 };
                 let count = (free..end.min(free.saturating_add(want))).take_while(is_ours).count() as u32;
                 if count > 0 {
@@ -284,6 +365,33 @@ impl Change<'_> {
         Ok(())
     }
 
+    /// Tells the disk of the free blocks from `from` on that are in one group and before `end`, where `least` or more follow each other. How many
+    /// these are, and where to go on.
+    pub fn trim(&mut self, from: u64, end: u64, least: u64) -> Step<(u64, Option<u64>)> {
+        let number = self.fs.groups.number(from);
+        let Some(index) = self.fs.groups.index(number).copied() else { return Ok((0, None)) };
+        self.own(Glock::Group(index.addr))?;
+        let (mut at, last, bytes) = (from.max(index.data0), end.min(index.end()), self.geometry().bytes());
+        let mut runs: Vec<Range<u64>> = Vec::new();
+        while runs.len() < TRIMMED_MAX
+            && let Some((first, count)) = self.search(&index, at..last, u32::MAX, &BTreeSet::new())?
+        {
+            at = first + u64::from(count);
+            match runs.last_mut().filter(|run| run.end == first) {
+                Some(run) => run.end = at,
+                None => runs.push(first..at),
+            }
+        }
+        let next = match runs.len() {
+            TRIMMED_MAX => runs.pop().map(|run| run.start),
+            _ => self.fs.groups.index(number + 1).map(|next| next.addr).filter(|next| *next < end),
+        };
+        runs.retain(|run| run.end - run.start >= least);
+        runs.iter()
+            .for_each(|run| self.put(run.start * bytes, Source::Nothing((run.end - run.start) * bytes)));
+        Ok((runs.iter().map(|run| run.end - run.start).sum(), next))
+    }
+
     /// Says in the bitmap that an inode has no name any more.
     pub(crate) fn mark_unlinked(&mut self, at: u64) -> Step<()> {
         let index = self.group(at)?;
@@ -299,12 +407,8 @@ impl Change<'_> {
         } else {
             parent.goal_data.max(parent.inum.addr)
         };
-        let (index, at, _) = self.find(goal, 1)?;
-        if self.fs.right(Glock::Inode(at)) != Some(Mode::Exclusive) {
-            let (_, _, count) = self.find(at, AHEAD)?;
-            let next = (at..at + u64::from(count)).map(|at| (Glock::Inode(at), Mode::Exclusive));
-            return Err(Stop::Lock(next.collect()));
-        }
+        let (index, at, _) = self.find(goal, Want::Inode)?;
+        self.fs.require(Glock::Inode(at), Mode::Exclusive, Mode::Exclusive)?;
         self.take(&index, at, 1, State::Dinode)?;
         let block = self.edit_metadata(index.addr, index.addr, Kind::Group)?;
         let mut header = Group::read(block);

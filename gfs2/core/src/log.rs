@@ -1,6 +1,7 @@
 //! Commits and checkpoints: how changes get into the journal, and from there to their places.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 use std::sync::Arc;
 
 use gfs2_journal::{Journal, Transaction, needed};
@@ -30,6 +31,8 @@ pub struct Commit {
     pub blocks: Vec<Write>,
     /// Makes them count.
     pub header: Write,
+    /// What it frees. Between the header and [`FileSystem::committed`] nobody needs these blocks, and nobody gets them.
+    pub freed: Vec<Range<u64>>,
 }
 
 /// Why there is a commit.
@@ -213,7 +216,14 @@ impl FileSystem {
             log.commits.keys().next().map_or(log.number - u64::from(!is_empty), |oldest| oldest - 1);
         let revokes = transaction.revokes;
         log.under_way = Some(UnderWay { number: log.number, first, tail, settled, revokes });
-        Some(Commit { blocks, header: self.header(now, why, tail) })
+        let mut freed: Vec<Range<u64>> = Vec::new();
+        for (at, _) in self.store.held.iter().filter(|(_, number)| **number == log.number) {
+            match freed.last_mut().filter(|run| run.end == *at) {
+                Some(run) => run.end += 1,
+                None => freed.push(*at..at + 1),
+            }
+        }
+        Some(Commit { blocks, header: self.header(now, why, tail), freed })
     }
 
     fn header(&mut self, now: Time, why: Why, tail: u32) -> Write {

@@ -22,6 +22,11 @@ pub struct Extent {
     pub count: u64,
 }
 
+impl Extent {
+    /// A hole behind which there is nothing.
+    pub const ENDLESS: Extent = Extent { block: None, count: u64::MAX };
+}
+
 /// What the content of an inode is to the journal.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Payload {

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use gfs2_journal::{Files, Journal, Replayed, System, Trouble, bring_in};
 use gfs2_ondisk::log::{self, LogHeader};
-use gfs2_ondisk::{Disk, StatfsChange, text};
+use gfs2_ondisk::{Disk, Owner, StatfsChange, text};
 
 use crate::accounts::{Accounts, Quotas};
 use crate::change::{Change, Put};
@@ -83,6 +83,10 @@ pub struct FileSystem {
     pub(crate) log: Log,
     pub(crate) accounts: Accounts,
     pub(crate) rights: Map<Glock, Right>,
+    /// Files by their dinodes, and up to where their blocks behind the end are known to have zeroes.
+    pub(crate) zeroed: Map<u64, u64>,
+    /// An owner that has gone beyond the level of its warning; and whether it would have gone beyond its limit.
+    pub(crate) beyond: Option<(Owner, bool)>,
     is_withdrawn: bool,
     is_frozen: bool,
 }
@@ -159,6 +163,8 @@ impl FileSystem {
             options: Options { is_read_only: true, ..options },
             system,
             rights: Map::default(),
+            zeroed: Map::default(),
+            beyond: None,
             is_withdrawn: false,
             is_frozen: false,
         }
@@ -241,6 +247,16 @@ impl FileSystem {
     /// Looks at full groups again before it says that there is no room: other nodes may have freed blocks.
     pub fn doubt_full_groups(&mut self) {
         self.groups.doubt();
+    }
+
+    /// A node may have gone in the middle of a write.
+    pub fn doubt_zeroes(&mut self) {
+        self.zeroed.clear();
+    }
+
+    /// An owner that an operation has found beyond the level of its warning; and whether beyond its limit, too.
+    pub fn take_beyond(&mut self) -> Option<(Owner, bool)> {
+        self.beyond.take()
     }
 
     /// Gives up the file system on this node: nothing more is read or written, until it is mounted anew.

@@ -129,9 +129,10 @@ impl<D: Disk> Mount<D> {
         match stop {
             Stop::Missing(blocks) => self.load(&blocks),
             // There is nobody to ask.
-            Stop::Lock(_) => Err(Refused::Unsupported.into()),
+            Stop::Lock(..) => Err(Refused::Unsupported.into()),
             Stop::Commit => self.make_room(),
             Stop::Truncating(at) => self.until_done(|change| files::go_on(change, at)),
+            Stop::Gap(at, until) => self.until_done(|change| files::zero_gap(change, at, until)),
             Stop::Quotas => self.until_done(quota::fold),
             Stop::Refused(refused) => Err(refused.into()),
             Stop::Damaged(fault) => Err(Failure::Damaged(fault)),
@@ -148,6 +149,8 @@ impl<D: Disk> Mount<D> {
         match put.source {
             Source::Given(range) => self.disk.write(put.at, &given[range])?,
             Source::Bytes(bytes) => self.disk.write(put.at, &bytes)?,
+            // A disk of this kind has no way to say so.
+            Source::Nothing(_) => {}
             Source::Zeroes(len) => {
                 let zeroes = vec![0; ZEROES.min(len as usize)];
                 let mut done = 0;
@@ -168,7 +171,7 @@ impl<D: Disk> Mount<D> {
     }
 
     fn commit(&mut self, why: Why) -> Result<(), Failure> {
-        let Some(Commit { blocks, header }) = self.fs.commit(self.now, why) else { return Ok(()) };
+        let Some(Commit { blocks, header, .. }) = self.fs.commit(self.now, why) else { return Ok(()) };
         let done = self.write_all(&blocks).and_then(|()| {
             self.disk.flush()?;
             self.write_all(std::slice::from_ref(&header))?;

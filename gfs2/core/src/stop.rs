@@ -47,6 +47,9 @@ pub enum Refused {
     #[error("the value of an attribute can have 65536 bytes, and less where blocks are small")]
     ValueTooLarge,
     /// EPERM
+    #[error("the file has another owner by now")]
+    NotOwner,
+    /// EPERM
     #[error("the file is marked as immutable or append-only")]
     Immutable,
     /// EOPNOTSUPP
@@ -71,12 +74,14 @@ pub enum Refused {
 pub enum Stop {
     /// These blocks of these glocks have to be given to [`crate::FileSystem::load`].
     Missing(Vec<(Glock, u64)>),
-    /// The first of these has to be given to [`crate::FileSystem::grant`]; the others will be needed soon.
-    Lock(Vec<(Glock, Mode)>),
+    /// This has to be given to [`crate::FileSystem::grant`].
+    Lock(Glock, Mode),
     /// What was changed has to be committed and brought to its place: the journal has no room, or what is free is so only then.
     Commit,
     /// [`crate::files::go_on`] has to be called until this file is cut: blocks behind its end are still there.
     Truncating(u64),
+    /// [`crate::files::zero_gap`] has to be called for this file and offset until it is done: it has many blocks behind its end.
+    Gap(u64, u64),
     /// [`crate::quota::fold`] has to be called until it is done: the node has noted as many changes of quotas as it can.
     Quotas,
     /// It cannot be done.

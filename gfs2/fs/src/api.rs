@@ -42,6 +42,8 @@ pub struct Wish {
     pub localflocks: bool,
     pub acl: bool,
     pub suiddir: bool,
+    pub dirsync: bool,
+    pub discard: bool,
     pub noatime: bool,
     pub strictatime: bool,
     pub quota: Quotas,

@@ -1,4 +1,4 @@
-//! The kernel's requests, each a task of the node; here those about names and attributes.
+//! The kernel's requests, each a task of the node; here those about names.
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
@@ -7,17 +7,17 @@ use std::time::Duration;
 use base::Histogram;
 use block::Bufs;
 use fuse::Reply;
-use fuse::wire::{Attributes, Entry, Folder, Operation, Range, Request, Space, When, feature};
-use gfs2_core::attributes::Expect;
-use gfs2_core::files::Settings;
+use fuse::wire::{Attributes, Entry, Folder, Operation, Range, Request, Space, feature};
+use gfs2_core::Map;
 use gfs2_core::names::{New, Taken};
-use gfs2_node::{Changes, Error, FileId, Found, Host as _, Making, Node, Refused};
-use gfs2_ondisk::{Dinode, Flags};
+use gfs2_node::{Error, FileId, Found, Host as _, Making, Node};
+use gfs2_ondisk::Dinode;
 use reactor::clock;
 
 use crate::convert::{self, LONG, Numbers, errno};
 use crate::host::Host;
 use crate::places::Places;
+use crate::process;
 
 /// Requests without an answer: each is a process that waits, and some wait for those that come later.
 const IN_FLIGHT_MAX: u32 = 1 << 16;
@@ -28,6 +28,8 @@ const ENTRY_BYTES: [u32; 2] = [32, 160];
 const NEW_NAME: Duration = Duration::from_millis(200);
 const OLD_PARENT: Duration = Duration::from_secs(2);
 const LOOKS: Duration = Duration::from_millis(1);
+/// Between two looks whether a process that has got a signal is to end: the kernel tells of its first signal alone.
+const SIGNALS: Duration = Duration::from_millis(100);
 
 /// What the tasks share.
 pub struct Calls {
@@ -36,6 +38,11 @@ pub struct Calls {
     pub numbers: Numbers,
     /// Locks of fcntl(2) and flock(2) are the cluster's, not the kernel's.
     pub has_locks: bool,
+    pub can_discard: bool,
+    /// The request that is being read and its thread, if it need not be done once that is killed.
+    pub asker: Cell<Option<(u64, u32)>>,
+    /// Such requests that wait: their tasks and threads.
+    pub waiting: RefCell<Map<u64, (u64, u32)>>,
     /// Counts what was opened.
     pub handles: Cell<u64>,
     pub times: RefCell<Histogram>,
@@ -62,22 +69,6 @@ pub fn done<T>(reply: Reply, result: Result<T, Error>) {
     end(reply, result, |reply, _| reply.done());
 }
 
-/// Answers a question for an attribute or for their names.
-fn sized(reply: Reply, size: u32, bytes: &[u8]) {
-    match size {
-        0 => reply.size(bytes.len() as u32),
-        _ if bytes.len() > size as usize => reply.error(libc::ERANGE),
-        _ => reply.bytes(bytes),
-    }
-}
-
-/// Whether a process has that group beside its first one.
-fn is_member(pid: u32, gid: u32) -> bool {
-    let status = std::fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
-    let groups = status.lines().find_map(|line| line.strip_prefix("Groups:")).unwrap_or_default();
-    groups.split_whitespace().any(|group| group.parse() == Ok(gid))
-}
-
 impl Calls {
     pub fn is_shared(&self) -> bool {
         self.node.settings().node.is_some()
@@ -85,12 +76,28 @@ impl Calls {
 
     /// Runs a request as far as it gets now.
     pub fn task(self: &Rc<Self>, task: impl AsyncFnOnce(&Calls) + 'static) {
-        let (calls, began) = (Rc::clone(self), clock::now());
-        self.node.spawn(async move {
+        let (calls, began, asker) = (Rc::clone(self), clock::now(), self.asker.take());
+        let number = self.node.spawn(async move {
             task(&calls).await;
+            asker.map(|(unique, _)| calls.waiting.borrow_mut().remove(&unique));
             calls.times.borrow_mut().record(clock::now().since(began));
         });
         self.node.run();
+        if let Some((unique, pid)) = asker.filter(|_| self.node.has_task(number)) {
+            self.waiting.borrow_mut().insert(unique, (number, pid));
+        }
+    }
+
+    /// Programs do not expect EINTR of a file system: a request ends early only with its process.
+    async fn watch(&self, unique: u64) {
+        while let Some((task, pid)) = { self.waiting.borrow().get(&unique).copied() } {
+            if process::is_killed(pid) {
+                return self.node.kill(task);
+            }
+            if self.node.sleep(SIGNALS).await.is_err() {
+                return;
+            }
+        }
     }
 
     fn make(self: &Rc<Self>, request: &Request<'_>, name: &[u8], (new, umask): (New, u32), reply: Reply) {
@@ -136,7 +143,7 @@ impl Calls {
         Ok(())
     }
 
-    async fn stat(&self, file: FileId) -> Result<Dinode, Error> {
+    pub async fn stat(&self, file: FileId) -> Result<Dinode, Error> {
         if self.host.places.borrow().loses_a_name(file) {
             self.wait_while(OLD_PARENT, |places| places.loses_a_name(file)).await?;
         }
@@ -198,7 +205,7 @@ impl Calls {
         });
     }
 
-    async fn statfs(&self, reply: Reply) {
+    pub async fn statfs(&self, reply: Reply) {
         end(reply, self.node.statfs().await, |reply, totals| {
             let [blocks, inodes] = [totals.total, totals.dinodes].map(|count| count.max(0) as u64);
             let (free, bytes) = ((totals.free.max(0) as u64).min(blocks), self.numbers.block_bytes);
@@ -280,107 +287,6 @@ impl Calls {
             _ => self.of_attributes(request, reply),
         }
     }
-
-    async fn set(&self, file: FileId, given: &fuse::wire::Changes, uid: u32) -> Result<Dinode, Error> {
-        let times = [given.atime, given.mtime];
-        if times.iter().any(|when| matches!(when, Some(When::At(_))))
-            && self.node.stat(file).await?.has(Flags::APPEND_ONLY)
-        {
-            return Err(Refused::Immutable.into());
-        }
-        let now = self.host.time();
-        let [atime, mtime] = times.map(|when| convert::time(when, now));
-        let settings = Settings { mode: given.mode, uid: given.uid, gid: given.gid, atime, mtime };
-        let (size, takes_privileges) = (given.size, given.takes_privileges);
-        self.node.set(file, &Changes { settings, size, takes_privileges, is_privileged: uid == 0 }).await
-    }
-
-    fn of_attributes(self: &Rc<Self>, request: &Request<'_>, reply: Reply) {
-        let (file, Request { uid, gid, pid, .. }) = (self.numbers.file(request.node), *request);
-        let numbers = self.numbers;
-        let attributes = move |reply: Reply, inode| reply.attributes(&numbers.attributes(&inode), LONG);
-        match request.operation {
-            Operation::Getattr => self.task(async move |c| end(reply, c.stat(file).await, attributes)),
-            Operation::Setattr(given) => {
-                self.task(async move |c| end(reply, c.set(file, &given, uid).await, attributes));
-            }
-            Operation::Readlink => {
-                self.task(async move |c| end(reply, c.node.read_link(file).await, |r, to| r.bytes(&to)));
-            }
-            Operation::Statfs => self.task(async move |c| c.statfs(reply).await),
-            Operation::Getxattr { name, size } => {
-                let name = name.to_vec();
-                self.task(async move |c| {
-                    end(reply, c.node.attribute(file, &name).await, |r, value| sized(r, size, &value));
-                });
-            }
-            Operation::Listxattr { size } => self.task(async move |c| {
-                end(reply, c.node.attributes(file).await, |reply, names| {
-                    let shown = names.into_iter().filter(|name| uid == 0 || !name.starts_with(b"trusted."));
-                    sized(
-                        reply,
-                        size,
-                        &shown.flat_map(|name| name.into_iter().chain([0])).collect::<Vec<u8>>(),
-                    );
-                });
-            }),
-            Operation::Setxattr { name, value, flags } => {
-                let expect = match flags as i32 {
-                    libc::XATTR_CREATE => Expect::None,
-                    libc::XATTR_REPLACE => Expect::Some,
-                    _ => Expect::Any,
-                };
-                let (name, value) = (name.to_vec(), value.to_vec());
-                self.task(async move |c| {
-                    let set = async {
-                        let inode = c.node.stat(file).await?;
-                        let matters = uid != 0 && inode.mode & libc::S_ISGID != 0;
-                        let is_stranger = matters && inode.gid != gid && !is_member(pid, inode.gid);
-                        c.node.set_attribute(file, (&name, &value), expect, (uid, is_stranger)).await
-                    };
-                    done(reply, set.await);
-                });
-            }
-            Operation::Removexattr { name } => {
-                let name = name.to_vec();
-                self.task(async move |c| done(reply, c.node.remove_attribute(file, &name).await));
-            }
-            Operation::Ioctl { command, input, size } => {
-                let flags = input.first_chunk().map(|bytes| u32::from_ne_bytes(*bytes));
-                self.task(async move |c| c.ioctl(file, command, (flags, size), reply).await);
-            }
-            _ => self.of_files(request, reply),
-        }
-    }
-
-    /// What lsattr(1) and chattr(1) ask for.
-    async fn ioctl(&self, file: FileId, command: u32, (given, size): (Option<u32>, u32), reply: Reply) {
-        const GET_FLAGS: u32 = 0x6601;
-        const SET_FLAGS: u32 = 0x6602;
-        const GET_XFLAGS: u32 = 0x581f;
-        match (command & 0xffff, given) {
-            (get @ (GET_FLAGS | GET_XFLAGS), _) if size >= 4 => {
-                end(reply, self.node.stat(file).await, |reply, inode| {
-                    let (flags, mut output) = (convert::flags(&inode), vec![0; size.min(64) as usize]);
-                    output[..4]
-                        .copy_from_slice(&if get == GET_FLAGS { flags.0 } else { flags.1 }.to_ne_bytes());
-                    reply.ioctl(&output);
-                });
-            }
-            (SET_FLAGS, Some(flags)) => {
-                let set = async {
-                    let flags = convert::own_flags(&self.node.stat(file).await?, flags)
-                        .ok_or(Refused::Unsupported)?;
-                    self.node.set_flags(file, flags).await
-                };
-                end(reply, set.await, |reply, ()| {
-                    self.host.forget_attributes(file);
-                    reply.ioctl(&[]);
-                });
-            }
-            _ => reply.error(libc::ENOTTY),
-        }
-    }
 }
 
 impl fuse::FileSystem for Door {
@@ -402,10 +308,14 @@ impl fuse::FileSystem for Door {
     }
 
     fn call(&self, request: &Request<'_>, reply: Reply) {
+        let gives_up = matches!(request.operation, Operation::Flush { .. } | Operation::Release { .. });
+        self.0.asker.set((!gives_up).then_some((request.unique, request.pid)));
         self.0.of_names(request, reply);
     }
 
-    fn write(&self, node: u64, range: Range, data: Bufs, reply: Reply) {
+    fn write(&self, request: &Request<'_>, range: Range, data: Bufs, reply: Reply) {
+        let node = request.node;
+        self.0.asker.set(Some((request.unique, request.pid)));
         self.0.task(async move |c| c.write(c.numbers.file(node), range, data, reply).await);
     }
 
@@ -414,6 +324,8 @@ impl fuse::FileSystem for Door {
     }
 
     fn interrupt(&self, unique: u64) {
-        self.0.node.interrupt(unique);
+        let calls = Rc::clone(&self.0);
+        calls.node.interrupt(unique);
+        self.0.node.spawn(async move { calls.watch(unique).await });
     }
 }

@@ -122,7 +122,7 @@ pub fn errno(error: &Error) -> i32 {
         Refused::TooManyLinks => libc::EMLINK,
         Refused::NoAttribute => libc::ENODATA,
         Refused::ValueTooLarge => libc::E2BIG,
-        Refused::Immutable => libc::EPERM,
+        Refused::Immutable | Refused::NotOwner => libc::EPERM,
         Refused::Unsupported => libc::EOPNOTSUPP,
         Refused::Stale => libc::ESTALE,
         Refused::ReadOnly => libc::EROFS,

@@ -10,6 +10,7 @@
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 
 pub mod api;
+mod attributes;
 mod calls;
 mod convert;
 mod device;
@@ -22,6 +23,7 @@ mod mounted;
 mod mounts;
 mod orders;
 mod places;
+mod process;
 
 pub use device::lent_file;
 pub use mounts::{Mounts, Surroundings};

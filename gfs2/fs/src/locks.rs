@@ -54,7 +54,7 @@ pub struct Locks {
 }
 
 fn is_kept(glock: Glock) -> bool {
-    matches!(glock, Glock::Inode(_) | Glock::Group(_) | Glock::Freeze)
+    matches!(glock, Glock::Inode(_) | Glock::Group(_) | Glock::Freeze | Glock::Owners)
 }
 
 fn lock_of(ask: &Ask) -> Option<LockId> {

@@ -80,6 +80,8 @@ fn settings(wish: &Wish, node: Option<base::NodeId>) -> Settings {
         is_spectator: wish.spectator,
         has_acls: wish.acl,
         is_suiddir: wish.suiddir,
+        is_dirsync: wish.dirsync,
+        discards: wish.discard,
         quotas: quotas(wish.quota),
         atime: match (wish.noatime, wish.strictatime) {
             (true, _) => Atime::Never,
@@ -128,9 +130,14 @@ impl Mounted {
                 .map_err(|e| format!("lockspace {name}: {e}"))
         };
         let session = lockspace.as_ref().map(open).transpose().inspect_err(|_| home.stop())?;
-        let settings = settings(&wish, lockspace.as_ref().map(|(locks, _)| locks.me()));
+        let mut settings = settings(&wish, lockspace.as_ref().map(|(locks, _)| locks.me()));
+        let can_discard = device.features().discard;
         let table = wish.locktable.as_deref().filter(|table| !table.is_empty());
         let name = format!("GFS2: fsid={}", table.unwrap_or(&wish.device));
+        if settings.discards && !can_discard {
+            tracing::warn!("{name}: discard has no effect: the device does not take that");
+            settings.discards = false;
+        }
         let has_locks = session.is_some() && !wish.localflocks;
         let runner = home.install(QUICK, move |context, _| {
             let numbers = Numbers { root: FileId::of(system.superblock.root), block_bytes };
@@ -138,14 +145,17 @@ impl Mounted {
             let host = Rc::new(Host::new(name, own, numbers, inbox, session));
             let node =
                 Node::new(host.clone(), (channel, context.ring().pool().clone(), sector), system, settings);
-            let (handles, times) = Default::default();
+            let (handles, times, asker, waiting) = Default::default();
             let calls = Rc::new(Calls {
                 node: Rc::clone(&node),
                 host: Rc::clone(&host),
                 numbers,
                 has_locks,
+                can_discard,
                 handles,
                 times,
+                asker,
+                waiting,
             });
             Ok(Runner { node, host, calls })
         });

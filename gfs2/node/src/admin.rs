@@ -1,14 +1,16 @@
 //! What admins do to a mounted file system.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 
 use gfs2_core::{Change, Glock, Mode, Quotas, Refused, View, directory, grow, quota};
 use gfs2_ondisk::{Owner, Quota, Type};
 
+use crate::attempt::Doer;
 use crate::glocks::Pins;
 use crate::known::FileId;
-use crate::node::{Doer, Error, Node};
-use crate::tasks::Topic;
+use crate::node::{Error, Node};
+use crate::tasks::{Fate, Topic};
 
 /// Names that are read at a time where all files are counted.
 const COUNTED: usize = 256;
@@ -27,7 +29,7 @@ impl Node {
         self.clean_journal().await?;
         let bars = || self.recovery.borrow().bars();
         while self.is_shared() {
-            self.acquire(&mut Pins::new(self), &[(Glock::Freeze, Mode::Exclusive)], None).await?;
+            self.acquire(&mut Pins::new(self), Glock::Freeze, Mode::Exclusive, None).await?;
             // Who shared it with this node may be gone, and its journal still to be replayed.
             if !bars() {
                 self.entry(Glock::Freeze, |entry| entry.is_kept = self.is_frozen.get());
@@ -104,6 +106,20 @@ impl Node {
             added
         };
         self.rebuilding(added).await
+    }
+
+    /// Tells the disk of the free blocks among these bytes, where `least` bytes or more follow each other; how many bytes these are.
+    pub async fn trim(&self, bytes: Range<u64>, least: u64) -> Result<u64, Error> {
+        let each = self.system(|system| system.geometry.bytes());
+        let (mut next, mut blocks) = (Some(bytes.start.div_ceil(each)), 0);
+        while let Some(from) = next {
+            let trim = |change: &mut Change<'_>| change.trim(from, bytes.end / each, least.div_ceil(each));
+            let ((count, more), puts, _) = self.begin(Doer::default(), trim).await?;
+            self.put(puts, &mut block::Bufs::new(), false).await?;
+            self.tasks.fate.set(Fate::Open);
+            (next, blocks) = (more, blocks + count);
+        }
+        Ok(blocks * each)
     }
 
     /// Bytes of each journal.

@@ -3,10 +3,22 @@
 use gfs2_core::attributes::{self, Expect};
 use gfs2_core::{Change, Refused, acl};
 
+use crate::attempt::Doer;
 use crate::known::FileId;
-use crate::node::{Doer, Error, Node};
+use crate::node::{Error, Node};
 
 const SET_GROUP: u32 = 0o2000;
+
+/// Who changes an attribute.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Setter {
+    /// Limits of quotas do not count.
+    pub is_privileged: bool,
+    /// A stranger to the file's group: by an ACL the file loses its set-group-ID bit.
+    pub is_stranger: bool,
+    /// It is refused unless the file is this user's.
+    pub owner: Option<u32>,
+}
 
 impl Node {
     fn is_offered(&self, name: &[u8]) -> bool {
@@ -30,17 +42,17 @@ impl Node {
         Ok(names.await?.into_iter().filter(|name| self.is_offered(name)).collect())
     }
 
-    /// Gives one a value. An ACL changes the mode, which loses its set-group-ID bit where `uid` is a stranger to the file's group.
+    /// Gives one a value. An ACL changes the mode.
     pub async fn set_attribute(
         &self,
         file: FileId,
         (name, value): (&[u8], &[u8]),
         expect: Expect,
-        (uid, is_stranger): (u32, bool),
+        Setter { is_privileged, is_stranger, owner }: Setter,
     ) -> Result<(), Error> {
         self.offered(name)?;
         let set = |change: &mut Change<'_>| {
-            self.inode(change, file)?;
+            self.owned(change, file, owner)?;
             match name {
                 acl::ACCESS => {
                     acl::set_access(change, file.block(), value, if is_stranger { SET_GROUP } else { 0 })
@@ -48,14 +60,14 @@ impl Node {
                 _ => attributes::set(change, file.block(), name, value, expect),
             }
         };
-        self.change(Doer { is_privileged: uid == 0, ..Doer::default() }, set).await
+        self.change(Doer { is_privileged, ..Doer::default() }, set).await
     }
 
-    /// Removes one.
-    pub async fn remove_attribute(&self, file: FileId, name: &[u8]) -> Result<(), Error> {
+    /// Removes one; for `owner` see [`Setter`].
+    pub async fn remove_attribute(&self, file: FileId, name: &[u8], owner: Option<u32>) -> Result<(), Error> {
         self.offered(name)?;
         let remove = |change: &mut Change<'_>| {
-            self.inode(change, file)?;
+            self.owned(change, file, owner)?;
             attributes::remove(change, file.block(), name)
         };
         match self.change(Doer::default(), remove).await {

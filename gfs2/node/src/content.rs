@@ -11,6 +11,9 @@ use gfs2_core::{Put, Source};
 use crate::node::{Error, Node};
 use crate::tasks::Topic;
 
+/// Zeroes that go to the disk in one request with what is beside them.
+const ZEROES_MAX: u64 = 64 << 10;
+
 /// A piece of what was read.
 #[derive(Debug)]
 pub enum Chunk {
@@ -55,7 +58,7 @@ struct Run {
 fn len(put: &Put) -> u64 {
     match &put.source {
         Source::Given(range) => range.len() as u64,
-        Source::Zeroes(len) => *len,
+        Source::Zeroes(len) | Source::Nothing(len) => *len,
         Source::Bytes(bytes) => bytes.len() as u64,
     }
 }
@@ -145,7 +148,13 @@ impl Node {
         let mut runs: Vec<(Range<u64>, Vec<_>)> = Vec::new();
         for (order, put) in puts {
             let span = self.sectors(put.at, len(&put));
-            match runs.last_mut().filter(|(last, _)| span.start <= last.end) {
+            // Many zeroes are not put together in memory.
+            let is_apart = |put: &Put| matches!(put.source, Source::Zeroes(len) if len > ZEROES_MAX);
+            let joins = |(last, puts): &&mut (Range<u64>, Vec<(usize, Put)>)| {
+                let has_many = || is_apart(&put) || puts.last().is_some_and(|(_, put)| is_apart(put));
+                span.start < last.end || span.start == last.end && !has_many()
+            };
+            match runs.last_mut().filter(joins) {
                 Some((last, puts)) => {
                     last.end = last.end.max(span.end);
                     puts.push((order, put));
@@ -188,6 +197,7 @@ impl Node {
                 [Put { source: Source::Zeroes(len), .. }] if *len == bytes => {
                     Request::new(Op::WriteZeroes { unmap: false }, at, bytes)
                 }
+                [Put { source: Source::Nothing(_), .. }] => Request::new(Op::Discard, at, bytes),
                 [Put { source: Source::Given(range), .. }]
                     if is_one && is_aligned && range.len() == all && all as u64 == bytes =>
                 {
@@ -222,7 +232,7 @@ impl Node {
             let to = &mut buf[(put.at - run.span.start) as usize..][..len(put) as usize];
             match &put.source {
                 Source::Given(range) => copy_out(given, range.start, to),
-                Source::Zeroes(_) => to.fill(0),
+                Source::Zeroes(_) | Source::Nothing(_) => to.fill(0),
                 Source::Bytes(bytes) => to.copy_from_slice(bytes),
             }
         }

@@ -1,13 +1,15 @@
 //! Requests to the disk, and jobs on it.
 
 use std::cell::{Cell, RefCell};
+use std::ops::Range;
 use std::rc::Rc;
 use std::sync::{Arc, Mutex, PoisonError};
 
-use block::{Buf, Complete, Request};
+use block::{Buf, Complete, Op, Request};
 use gfs2_core::{Glock, Map, Write};
 use gfs2_ondisk::Disk;
 
+use crate::host::Level;
 use crate::node::{Error, Node};
 use crate::tasks::{Tasks, Topic};
 
@@ -76,6 +78,23 @@ impl Node {
 
     pub(crate) async fn flush(&self) -> Result<(), Error> {
         self.perform(vec![Request::flush()]).await.map(drop)
+    }
+
+    /// Tells the disk of blocks that nobody needs. Where it does not take that, it keeps them.
+    pub(crate) async fn discard(&self, runs: &[Range<u64>]) -> Result<(), Error> {
+        let bytes = self.block_bytes() as u64;
+        let request =
+            |run: &Range<u64>| Request::new(Op::Discard, run.start * bytes, (run.end - run.start) * bytes);
+        for some in runs.chunks(DEPTH) {
+            match self.perform(some.iter().map(request).collect()).await {
+                Err(Error::Io(e)) => {
+                    self.log(Level::Warning, format!("blocks that were freed are not discarded: {e}"));
+                    break;
+                }
+                done => drop(done?),
+            }
+        }
+        Ok(())
     }
 
     pub(crate) fn read_request(&self, at: u64, len: usize) -> Request {

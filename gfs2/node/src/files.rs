@@ -6,9 +6,10 @@ use block::Bufs;
 use gfs2_core::{Change, Glock, Mode, Refused, Step, Stop, Time, View, acl, attributes, files, names, quota};
 use gfs2_ondisk::{Dinode, Flags, StatfsChange};
 
+use crate::attempt::Doer;
 use crate::content::{Chunk, copy_out};
 use crate::known::FileId;
-use crate::node::{Atime, Doer, Error, Node};
+use crate::node::{Atime, Error, Node};
 
 const SET_USER: u32 = 0o4000;
 const SET_GROUP: u32 = 0o2000;
@@ -39,6 +40,8 @@ pub struct Changes {
     pub settings: files::Settings,
     /// The size.
     pub size: Option<u64>,
+    /// It is refused unless the file is this user's.
+    pub owner: Option<u32>,
     /// The file loses its set-ID bits.
     pub takes_privileges: bool,
     /// Limits of quotas do not count.
@@ -98,7 +101,7 @@ impl Node {
     fn mapped(&self, view: &dyn View, file: FileId) -> Step<()> {
         let lacks = view.file_system().right(file.glock()) != Some(Mode::Exclusive);
         if lacks && self.known(file, |known| known.mappers > 0) == Some(true) {
-            return Err(Stop::Lock(vec![(file.glock(), Mode::Exclusive)]));
+            return Err(Stop::Lock(file.glock(), Mode::Exclusive));
         }
         Ok(())
     }
@@ -108,7 +111,7 @@ impl Node {
         let opened = self.look(|view| {
             let has_pages = self.known(file, |known| known.has_pages || !known.held.is_empty()) == Some(true);
             if maps && has_pages && view.file_system().right(file.glock()) != Some(Mode::Exclusive) {
-                return Err(Stop::Lock(vec![(file.glock(), Mode::Exclusive)]));
+                return Err(Stop::Lock(file.glock(), Mode::Exclusive));
             }
             let inode = self.inode(view, file)?;
             // Its name was lent to the kernel before another node removed it: the kernel looks again.
@@ -252,8 +255,9 @@ impl Node {
     pub async fn set(&self, file: FileId, changes: &Changes) -> Result<Dinode, Error> {
         let (at, settings) = (file.block(), &changes.settings);
         let doer = Doer { is_privileged: changes.is_privileged, ..Doer::default() };
+        let has_new_owner = Cell::new(false);
         let is_done = self.change(doer, |change| {
-            let inode = self.inode(change, file)?;
+            let inode = self.owned(change, file, changes.owner)?;
             let is_given = settings.uid.is_some() || settings.gid.is_some();
             if inode.has(Flags::APPEND_ONLY) && (is_given || settings.mode.is_some()) {
                 return Err(Refused::Immutable.into());
@@ -262,14 +266,18 @@ impl Node {
                 take_privileges(change, &inode, changes.takes_privileges)?;
             }
             let is_done = changes.size.map_or(Ok(true), |size| files::truncate(change, at, size))?;
-            files::set(change, at, settings)?;
+            let set = files::set(change, at, settings)?;
+            has_new_owner.set((set.uid, set.gid) != (inode.uid, inode.gid) && !inode.is_directory());
             if settings.mode.is_some() && self.settings.has_acls {
                 acl::follow_mode(change, at)?;
             }
             Ok(is_done)
         });
         if !is_done.await? {
-            self.go_on(doer, at).await?;
+            self.go_on(doer, at, None).await?;
+        }
+        if has_new_owner.get() {
+            self.owner_is_known(file).await?;
         }
         self.stat(file).await
     }
@@ -312,9 +320,9 @@ impl Node {
     }
 
     /// Changes the flags that chattr(1) does.
-    pub async fn set_flags(&self, file: FileId, flags: u32) -> Result<(), Error> {
+    pub async fn set_flags(&self, file: FileId, flags: u32, owner: Option<u32>) -> Result<(), Error> {
         let set = |change: &mut Change<'_>| {
-            self.inode(change, file)?;
+            self.owned(change, file, owner)?;
             files::set_flags(change, file.block(), flags)
         };
         self.change(Doer::default(), set).await

@@ -14,6 +14,8 @@ use crate::tasks::Topic;
 
 /// A wait that is told in the log.
 const LONG: Duration = Duration::from_secs(10);
+/// For so long after it went to another node, nothing is done with a glock that only saves time.
+const CONTENDED: Duration = Duration::from_secs(5);
 
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Entry {
@@ -62,7 +64,7 @@ pub(crate) struct Glocks {
 
 /// Whether it stays after its use, until somebody else wants it. Others are taken and given up by who needs them.
 pub(crate) fn is_cached(glock: Glock) -> bool {
-    matches!(glock, Glock::Inode(_) | Glock::Group(_) | Glock::Freeze | Glock::Ranges(_))
+    matches!(glock, Glock::Inode(_) | Glock::Group(_) | Glock::Freeze | Glock::Owners | Glock::Ranges(_))
 }
 
 /// Glocks that one operation has while it waits for more. They go all the same where that takes long.
@@ -135,25 +137,40 @@ impl Node {
         held >= Some(mode) && is_usable && !is_due
     }
 
-    /// Waits for the first of these glocks, and asks for the others that this node has nothing of.
+    /// Asks for the glocks that the next new inodes will need.
+    pub(crate) fn ask_for_spares(&self) {
+        let spares = self.fs.borrow_mut().take_ahead();
+        for glock in spares.iter().filter(|glock| self.peek(**glock, |entry| entry.held.is_none())) {
+            self.request(*glock, Mode::Exclusive);
+        }
+        if !spares.is_empty() {
+            self.shrink();
+        }
+    }
+
+    /// Whether another node wants it, or did a moment ago.
+    pub(crate) fn is_contended(&self, glock: Glock, now: Mono) -> bool {
+        self.peek(glock, |entry| {
+            entry.wanted.is_some() || entry.moves.0 > 0 && now.since(entry.moves.1) < CONTENDED
+        })
+    }
+
+    /// Waits for a glock, unless the task is killed.
     pub(crate) async fn acquire(
         &self,
         pins: &mut Pins<'_>,
-        glocks: &[(Glock, Mode)],
+        glock: Glock,
+        mode: Mode,
         launders: Option<Glock>,
     ) -> Result<(), Error> {
-        let Some(&(glock, mode)) = glocks.first() else { return Ok(()) };
         pins.keep_before(glock);
-        self.request(glock, mode);
-        for (more, mode) in &glocks[1..] {
-            if self.peek(*more, |entry| entry.held.is_none()) {
-                self.request(*more, *mode);
-            }
-        }
         let began = self.host.now();
         self.entry(glock, |entry| entry.waiters += 1);
-        let is_there =
-            || self.request(glock, mode) || launders == Some(glock) && self.peek(glock, |e| e.launders);
+        let is_there = || {
+            self.request(glock, mode)
+                || self.is_killed()
+                || launders == Some(glock) && self.peek(glock, |e| e.launders)
+        };
         let mut waited = self.before(Topic::Glock(glock), began + LONG, is_there).await;
         if waited == Ok(false) {
             let why = self.waits_for().unwrap_or_else(|| "`gfs2_tool glock why` tells who has it".into());

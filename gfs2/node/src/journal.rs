@@ -1,17 +1,12 @@
 //! Commits and checkpoints: one of each at a time, which all who wait share.
 
 use std::cell::Cell;
-use std::time::Duration;
 
-use gfs2_core::{Commit, Quotas, Why, quota};
+use gfs2_core::{Commit, Why};
 
-use crate::host::Level;
-use crate::node::{Doer, Error, Node};
+use crate::node::{Error, Node};
 use crate::rules::{Rule, holds};
 use crate::tasks::Topic;
-
-/// Between two looks at what only this node knows of totals and quotas.
-const SUMS: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Default)]
 pub(crate) struct Journal {
@@ -58,7 +53,7 @@ impl Node {
         }
         let work = async {
             let begun = self.fs.borrow_mut().commit(self.host.time(), why);
-            let Some(Commit { blocks, header }) = begun else { return Ok(()) };
+            let Some(Commit { blocks, header, freed }) = begun else { return Ok(()) };
             if !blocks.is_empty() {
                 self.write_blocks(&blocks, false).await?;
                 if holds(Rule::ContentFirst) {
@@ -69,6 +64,9 @@ impl Node {
                 }
             }
             self.write_blocks(std::slice::from_ref(&header), true).await?;
+            if self.settings.discards {
+                self.discard(&freed).await?;
+            }
             self.fs.borrow_mut().committed();
             self.counts.borrow_mut().commits += 1;
             Ok(())
@@ -151,48 +149,5 @@ impl Node {
                 self.commit().await?;
             }
         }
-    }
-
-    /// Tells other nodes of this one's changes of totals and quotas.
-    pub(crate) async fn keep_sums(&self) -> Result<(), Error> {
-        let mut fails = [false; 2];
-        let mut tell = |which: usize, folded: Result<(), Error>| {
-            if let (false, Err(e), Ok(())) =
-                (std::mem::replace(&mut fails[which], folded.is_err()), folded, self.alive())
-            {
-                let what = ["quotas", "totals"][which];
-                self.log(
-                    Level::Warning,
-                    format!("other nodes do not hear of this one's changes of {what}: {e}"),
-                );
-            }
-        };
-        let (mut totals_at, mut quotas_at) = (self.host.now(), self.host.now());
-        loop {
-            self.sleep(SUMS).await?;
-            // To ask for more of the common files would cost users their share of them until the fence.
-            self.until(Topic::State, || self.recovery.borrow().feared.is_empty()).await?;
-            let (now, (totals, quotas)) = (self.host.now(), self.fs.borrow().has_sums());
-            let is_enforced = self.is_shared() && self.fs.borrow().options().quotas == Quotas::On;
-            if quotas && (is_enforced || now.since(quotas_at) >= self.settings.quota_quantum) {
-                quotas_at = now;
-                tell(0, self.fold_quotas().await);
-            }
-            if totals && now.since(totals_at) >= self.settings.statfs_quantum {
-                totals_at = now;
-                tell(1, self.change(Doer::OWN, quota::fold_totals).await);
-            }
-        }
-    }
-
-    /// Both, now.
-    pub async fn fold_sums(&self) -> Result<(), Error> {
-        if self.fs.borrow().has_sums().1 {
-            self.fold_quotas().await?;
-        }
-        if self.fs.borrow().has_sums().0 {
-            self.change(Doer::OWN, quota::fold_totals).await?;
-        }
-        Ok(())
     }
 }

@@ -10,7 +10,6 @@ use std::time::Duration;
 use gfs2_core::{Glock, Mode};
 use gfs2_ondisk::Dinode;
 
-use crate::glocks::Entry;
 use crate::known::FileId;
 use crate::node::{Error, Node};
 use crate::rules::{Rule, holds};
@@ -22,8 +21,6 @@ const LEASE: Duration = Duration::from_millis(25);
 pub(crate) const LEASE_OVER: Duration = Duration::from_millis(50);
 /// It counts from when the asking process runs again, which may be so much later.
 const LATE: Duration = Duration::from_secs(1);
-/// Names of a directory that another node wanted are not lent for so long.
-const CONTENDED: Duration = Duration::from_secs(5);
 /// Until pages are forgotten once more, around those that are locked.
 const STUCK: Duration = Duration::from_millis(2);
 /// Times that the kernel may say that it does not know a file which it was told of.
@@ -44,20 +41,32 @@ fn around(mut held: Vec<Range<u64>>) -> Vec<Range<u64>> {
 }
 
 impl Node {
-    /// For how long a name that was just found in that directory is good. The inode's glock counts, too: the kernel goes by the owner that
-    /// the name's lookup told of, without a question, when it decides on chmod(2) and the sticky bit. Only names of directories are lent, which
-    /// most paths go through: else whoever wrote to a file that another node had looked at would wait.
+    /// For how long a name that was just found in that directory is good. With it the kernel goes by the owner that the lookup told of, without a
+    /// question, when it decides on chmod(2) and the sticky bit. A directory's own glock stands for that; a file's does not, or whoever wrote to a
+    /// file that another node had looked at would wait: see [`Node::owner_is_known`].
     pub(crate) fn lease(&self, directory: FileId, inode: &Dinode) -> Option<Duration> {
         let now = self.is_shared().then(|| self.host.now())?;
-        let glocks = [directory.glock(), Glock::Inode(inode.inum.addr)];
-        let is_contended = |entry: &Entry| {
-            entry.wanted.is_some() || entry.moves.0 > 0 && now.since(entry.moves.1) < CONTENDED
-        };
-        if !inode.is_directory() || glocks.into_iter().any(|glock| self.peek(glock, is_contended)) {
+        let of_owner = if inode.is_directory() { Glock::Inode(inode.inum.addr) } else { Glock::Owners };
+        let glocks = [directory.glock(), of_owner];
+        if glocks.into_iter().any(|glock| self.is_contended(glock, now))
+            || !self.request(of_owner, Mode::Shared)
+        {
             return Some(Duration::ZERO);
         }
         glocks.into_iter().for_each(|glock| self.entry(glock, |entry| entry.leased = now + LATE));
         Some(LEASE)
+    }
+
+    /// Returns when no other node's kernel goes by the owner that a file has had until now: once names are over that were lent before its glock
+    /// came, or once no other node lends any. So the first of many changes waits for a moment, and none for a node that is lost.
+    pub(crate) async fn owner_is_known(&self, file: FileId) -> Result<(), Error> {
+        let is_private = self.known(file, |known| known.is_private) == Some(true);
+        let over = self.peek(file.glock(), |entry| entry.since) + LEASE_OVER;
+        if self.is_shared() && !is_private && self.host.now() < over && holds(Rule::AwaitOwner) {
+            self.before(Topic::Glock(Glock::Owners), over, || self.request(Glock::Owners, Mode::Exclusive))
+                .await?;
+        }
+        Ok(())
     }
 
     /// Does a request for which the kernel may have locked the pages of these bytes.

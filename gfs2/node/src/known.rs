@@ -95,7 +95,7 @@ impl Node {
             return Err(stale);
         }
         if fs.right(file.glock()).is_none() {
-            return Err(Stop::Lock(vec![(file.glock(), view.wants())]));
+            return Err(Stop::Lock(file.glock(), view.wants()));
         }
         let era = fs.era(file.glock());
         if checked == Some(era) || file == FileId::of(fs.system().superblock.root) {
@@ -105,6 +105,12 @@ impl Node {
         let inode = inode.filter(|inode| FileId::of(inode.inum) == file && !inode.has(Flags::SYSTEM));
         self.known(file, |known| (known.checked, known.is_gone) = (Some(era), inode.is_none()));
         inode.ok_or(stale)
+    }
+
+    /// The same where only its owner may do something: the kernel has judged by what it knew before this node had the glock.
+    pub(crate) fn owned(&self, view: &dyn View, file: FileId, owner: Option<u32>) -> Step<Dinode> {
+        let inode = self.inode(view, file)?;
+        if owner.is_some_and(|owner| owner != inode.uid) { Err(Refused::NotOwner.into()) } else { Ok(inode) }
     }
 
     /// The kernel is about to hear of an inode whose glock this node has.

@@ -20,6 +20,7 @@
 //! 7. No node writes between the answer to a freeze and the thaw.
 
 mod admin;
+mod attempt;
 mod attributes;
 mod content;
 mod disk;
@@ -38,10 +39,12 @@ mod ranges;
 mod recovery;
 mod rules;
 mod status;
+mod sums;
 mod tasks;
 #[cfg(test)]
 mod tests;
 
+pub use attributes::Setter;
 pub use content::Chunk;
 pub use files::{Changes, Writing};
 pub use gfs2_core::{Glock, Mode, Quotas, Refused, Time};

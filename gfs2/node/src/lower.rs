@@ -130,6 +130,8 @@ impl Node {
                     self.say_open(at).await?;
                 }
             }
+            // Its free blocks may be being discarded.
+            Glock::Group(_) => self.content_done().await?,
             _ => {}
         }
         let dirtied = self.fs.borrow().dirtied(glock);

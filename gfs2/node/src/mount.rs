@@ -27,6 +27,9 @@ impl Node {
 
     async fn begin_mount(&self) -> Result<(), Error> {
         self.files.borrow_mut().known.insert(self.root(), Known { lookups: 1, ..Known::default() });
+        if self.is_shared() {
+            self.join_its_likes().await?;
+        }
         let (mut kept, mut tries) = (Vec::new(), 0);
         loop {
             let work = async || {
@@ -69,6 +72,37 @@ impl Node {
             self.begin_chores(kept);
         }
         Ok(())
+    }
+
+    /// Fails where other nodes have another file system mounted in this lockspace: each would take the other's journals for its own.
+    async fn join_its_likes(&self) -> Result<(), Error> {
+        let uuid = u128::from_be_bytes(self.system(|system| system.superblock.uuid));
+        let glocks = [0, ((uuid >> 64) ^ uuid) as u64 | 1].map(Glock::Mounted);
+        let is_in = || self.peek(glocks[1], |entry| entry.held.is_some());
+        // A node that leaves gives up one before the other.
+        for _ in 0..JOURNAL_TRIES {
+            let work = async || {
+                let mut is_free = [false; 2];
+                for (glock, is_free) in glocks.into_iter().zip(&mut is_free) {
+                    self.drop_for_good(glock).await;
+                    *is_free = self.take(glock, Mode::Exclusive, Wish::Try).await?;
+                    self.drop_for_good(glock).await;
+                }
+                for glock in glocks.into_iter().filter(|_| is_free != [false, true]) {
+                    self.take(glock, Mode::Shared, Wish::Get).await?;
+                }
+                Ok(true)
+            };
+            self.undisturbed(work).await?;
+            if is_in() {
+                return Ok(());
+            }
+            self.sleep(JOURNAL_PAUSE).await?;
+        }
+        Err(Error::Other(
+            "another node has a file system with the same lock table and another UUID mounted; `tunegfs2 -o locktable=` gives this one its own"
+                .into(),
+        ))
     }
 
     /// One of those that this node has replayed, or any that nobody has.

@@ -2,18 +2,29 @@
 
 use std::time::Duration;
 
+use base::Mono;
 use gfs2_core::directory::{self, Named};
 use gfs2_core::names::{self, New, Taken};
 use gfs2_core::{Change, Glock, Mode, Refused, Step, Stop, View, acl};
-use gfs2_ondisk::{Dinode, Fault, Inum};
+use gfs2_ondisk::{Dinode, Fault, Inum, Type, dirents};
 
+use crate::attempt::Doer;
 use crate::known::{FileId, Found};
-use crate::node::{Doer, Error, Node};
+use crate::node::{Error, Node};
 use crate::tasks::Topic;
 
 /// How long a listing waits for the glocks of its files. Who wants more of one that did not come asks for it.
 const LISTED: Duration = Duration::from_millis(20);
 const SET_USER: u32 = 0o4000;
+/// Removals with no longer a pause between them are taken for those of a whole directory, once there are so many.
+const STREAK: Duration = Duration::from_millis(100);
+const STREAK_MIN: usize = 8;
+/// Glocks that are asked for ahead of them at a time.
+const AHEAD_MAX: usize = 1024;
+
+/// Names that were removed one after the other, and when the last one was.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Streak(usize, Mono);
 
 /// What is to be made, and by whom.
 #[derive(Clone, Debug, Default)]
@@ -75,7 +86,7 @@ impl Node {
         });
         let found = self.listed(directory, made.await?);
         self.known(FileId::of(found.inode.inum), |known| known.is_private = true);
-        Ok(found)
+        self.answer_with(found).await
     }
 
     /// Gives a file another name.
@@ -85,7 +96,23 @@ impl Node {
             self.inode(change, file)?;
             names::link(change, directory.block(), name, file.block())
         });
-        Ok(self.listed(directory, linked.await?))
+        self.answer_with(self.listed(directory, linked.await?)).await
+    }
+
+    /// After each change of names.
+    async fn named_for_good(&self) -> Result<(), Error> {
+        if self.settings.is_dirsync { self.commit().await } else { Ok(()) }
+    }
+
+    /// The same for a new name. Its glocks may go during a commit: the kernel is told what is so afterwards, and is not lent the name.
+    async fn answer_with(&self, found: Found) -> Result<Found, Error> {
+        if !self.settings.is_dirsync {
+            return Ok(found);
+        }
+        let file = FileId::of(found.inode.inum);
+        let inode = async { self.commit().await.and(self.stat(file).await) };
+        let inode = inode.await.inspect_err(|_| self.forget(file, 1))?;
+        Ok(Found { inode, lease: found.lease.map(|_| Duration::ZERO) })
     }
 
     /// Runs an operation by which an inode may lose its last name.
@@ -101,7 +128,7 @@ impl Node {
         {
             self.orphan(file, false);
         }
-        Ok(())
+        self.named_for_good().await
     }
 
     /// Removes a name: with `is_directory` that of an empty directory, else any other.
@@ -110,7 +137,33 @@ impl Node {
             self.inode(change, directory)?;
             names::remove(change, directory.block(), name, is_directory)
         };
-        self.unname(0, remove).await
+        let (Streak(count, last), began) = (self.streak.get(), self.host.now());
+        let (count, requests) =
+            (if began.since(last) < STREAK { count + 1 } else { 1 }, self.counts.borrow().requests);
+        self.unname(0, remove).await?;
+        self.streak.set(Streak(count, self.host.now()));
+        if count >= STREAK_MIN && self.counts.borrow().requests != requests {
+            self.ask_ahead(directory, name, count.min(AHEAD_MAX));
+        }
+        Ok(())
+    }
+
+    /// Asks for the glocks of so many files that are listed behind `name`, or else before it: they are about to be removed.
+    fn ask_ahead(&self, directory: FileId, name: &[u8], count: usize) {
+        let read =
+            |cookie| self.fs.borrow().look(|view| directory::read(view, directory.block(), cookie, count));
+        // What is not in memory is left to its turn.
+        let mut names = read(u64::from(dirents::hash(name)) << 16).unwrap_or_default();
+        if names.len() < count {
+            names.extend(read(0).unwrap_or_default());
+        }
+        let (now, files) = (self.host.now(), names.iter().filter(|one| one.kind != Type::Directory));
+        for glock in files.take(count).map(|one| Glock::Inode(one.inum.addr)) {
+            if !self.is_contended(glock, now) {
+                self.request(glock, Mode::Exclusive);
+            }
+        }
+        self.shrink();
     }
 
     /// Renames, at one moment for all nodes.

@@ -1,36 +1,32 @@
-//! The node, and how an operation gets what it lacks.
+//! The node, how it is mounted, and how its tasks wait.
 
 use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
 use std::rc::{Rc, Weak};
 use std::time::Duration;
 
 use base::{Mono, NodeId};
 use block::{Channel, IoError, Pool};
-use gfs2_core::{
-    Change, FileSystem, Glock, Mode, Options, Put, Quotas, Refused, Step, Stop, View, files, quota,
-};
+use gfs2_core::{FileSystem, Glock, Mode, Options, Quotas, Refused};
 use gfs2_journal::System;
-use gfs2_ondisk::Fault;
+use gfs2_ondisk::{Fault, Owner};
 
 use crate::content::Spans;
 use crate::disk::Returns;
-use crate::glocks::{Glocks, Pins};
+use crate::glocks::Glocks;
 use crate::host::{Host, Level, Told};
 use crate::journal::Journal;
 use crate::known::Files;
+use crate::names::Streak;
 use crate::orphans::Orphans;
 use crate::ranges::Ranges;
 use crate::recovery::Recovery;
 use crate::rules::{Rule, holds};
 use crate::status::Counts;
-use crate::tasks::{Tasks, Topic};
+use crate::tasks::{Fate, Tasks, Topic};
 
 /// Between two looks whether a node may act again.
-const SUSPENDED: Duration = Duration::from_millis(20);
-/// Times that an operation finds the journal or the disk without room, though all was written meanwhile.
-const ROOM_TRIES_MAX: u32 = 16;
-/// Times that it reads blocks with nothing else in between: on a damaged disk two inodes can take one from each other for ever.
-const READS_MAX: u32 = 1 << 17;
+pub(crate) const SUSPENDED: Duration = Duration::from_millis(20);
 
 /// When the time of a file's last access is noted.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -59,6 +55,10 @@ pub struct Settings {
     pub has_acls: bool,
     /// What is made in a directory with the set-user-ID bit is its owner's.
     pub is_suiddir: bool,
+    /// Changes of names are on the medium before they are answered.
+    pub is_dirsync: bool,
+    /// The disk is told of blocks that are freed.
+    pub discards: bool,
     /// What quotas do.
     pub quotas: Quotas,
     /// See [`Atime`].
@@ -84,6 +84,8 @@ impl Default for Settings {
             is_spectator: false,
             has_acls: false,
             is_suiddir: false,
+            is_dirsync: false,
+            discards: false,
             quotas: Quotas::Off,
             atime: Atime::Relative,
             commit: Duration::from_secs(5),
@@ -129,25 +131,6 @@ pub(crate) enum State {
     Closed,
 }
 
-/// Who an operation is for.
-#[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Doer {
-    /// Limits of quotas do not count.
-    pub is_privileged: bool,
-    /// The node itself, which others may be waiting for.
-    pub is_own: bool,
-    /// The kernel writes pages of that glock's file, perhaps since the glock is about to go.
-    pub launders: Option<Glock>,
-    pub is_change: bool,
-    /// It tidies up after another node: damage that took that one's mount does not take all others, too.
-    pub is_heir: bool,
-}
-
-impl Doer {
-    pub const OWN: Doer =
-        Doer { is_privileged: true, is_own: true, launders: None, is_change: true, is_heir: false };
-}
-
 /// See the crate.
 pub struct Node {
     pub(crate) me: Weak<Node>,
@@ -170,6 +153,9 @@ pub struct Node {
     pub(crate) recovery: RefCell<Recovery>,
     pub(crate) counts: RefCell<Counts>,
     pub(crate) is_frozen: Cell<bool>,
+    pub(crate) streak: Cell<Streak>,
+    /// When the log has last told of an owner's quota, and whether of its limit.
+    pub(crate) warned: RefCell<BTreeMap<(Owner, bool), Mono>>,
     numbers: Cell<u64>,
 }
 
@@ -202,13 +188,30 @@ impl Node {
             recovery: RefCell::default(),
             counts: RefCell::default(),
             is_frozen: Cell::new(false),
+            streak: Cell::default(),
+            warned: RefCell::default(),
             numbers: Cell::new(0),
         })
     }
 
     /// Has `task` run beside all others, from the next [`Node::run`] on. Operations are awaited in such tasks alone, and to their end.
-    pub fn spawn(&self, task: impl Future<Output = ()> + 'static) {
-        self.tasks.spawn(task);
+    /// Gives its number.
+    pub fn spawn(&self, task: impl Future<Output = ()> + 'static) -> u64 {
+        self.tasks.spawn(task)
+    }
+
+    /// Whether a task has not ended yet.
+    pub fn has_task(&self, task: u64) -> bool {
+        self.tasks.is_there(task)
+    }
+
+    /// A task that has changed nothing so far waits no longer for a glock, a thaw or quorum: its operation ends with [`Error::Interrupted`].
+    pub fn kill(&self, task: u64) {
+        self.tasks.kill(task);
+    }
+
+    pub(crate) fn is_killed(&self) -> bool {
+        self.tasks.fate.get() == Fate::Killed
     }
 
     pub(crate) fn start(&self, task: impl AsyncFnOnce(&Node) + 'static) {
@@ -301,150 +304,14 @@ impl Node {
 
     /// Returns at a moment at which nobody else can have this node's glocks.
     pub(crate) async fn acting(&self) -> Result<(), Error> {
-        while self.is_shared() && !self.host.may_act() && holds(Rule::Lease) {
+        while self.is_suspended() {
             self.sleep(SUSPENDED).await?;
         }
         self.alive()
     }
 
-    /// Runs an operation as often as it lacks something. Nothing else runs between its last time and what the caller does next.
-    pub(crate) async fn attempt<T>(
-        &self,
-        doer: Doer,
-        mut once: impl FnMut(&mut FileSystem) -> Step<T>,
-    ) -> Result<T, Error> {
-        let mut pins = Pins::new(self);
-        let (mut room_tries, mut reads, mut has_looked) = (0, 0, doer.is_own);
-        loop {
-            self.acting().await?;
-            let done = self.laundering(doer.launders, &mut once);
-            let stop = match done {
-                Ok(value) => {
-                    self.fs.borrow_mut().tidy();
-                    return Ok(value);
-                }
-                Err(stop) => stop,
-            };
-            match stop {
-                Stop::Missing(blocks) if reads >= READS_MAX => {
-                    let (block, right) = (blocks.first().map_or(0, |b| b.1), "has to be one inode's alone");
-                    return Err(self.damaged(
-                        doer,
-                        Fault { block, field: "a pointer", found: block, right: right.into() },
-                    ));
-                }
-                Stop::Missing(blocks) => {
-                    reads += 1;
-                    blocks.first().into_iter().for_each(|(owner, _)| pins.add(*owner));
-                    self.load(&blocks).await?;
-                }
-                Stop::Lock(glocks) => self.acquire(&mut pins, &glocks, doer.launders).await?,
-                Stop::Commit if room_tries >= ROOM_TRIES_MAX => return Err(Refused::NoSpace.into()),
-                Stop::Commit => {
-                    room_tries += 1;
-                    self.settle_all().await?;
-                }
-                Stop::Truncating(at) => Box::pin(self.go_on(doer, at)).await?,
-                Stop::Quotas => Box::pin(self.fold_quotas()).await?,
-                Stop::Refused(Refused::Frozen) => {
-                    pins.clear();
-                    self.until(Topic::State, || !self.is_frozen.get()).await?;
-                }
-                // What was removed may be about to be free, here or elsewhere.
-                Stop::Refused(Refused::NoSpace | Refused::Quota) if !has_looked => {
-                    has_looked = true;
-                    pins.clear();
-                    self.reaped().await?;
-                    self.fs.borrow_mut().doubt_full_groups();
-                }
-                Stop::Refused(refused) => return Err(refused.into()),
-                Stop::Damaged(fault) => return Err(self.damaged(doer, fault)),
-            }
-        }
-    }
-
-    /// Who only reads something that is damaged gets an error. Who would build on it takes the mount away.
-    fn damaged(&self, doer: Doer, fault: Fault) -> Error {
-        if doer.is_change && !doer.is_heir {
-            let why = format!("{fault}; unmount it on all nodes and run fsck.gfs2");
-            self.start(async move |node| {
-                // What others did is right, and need not be lost.
-                let _ = node.commit().await;
-                node.withdraw(&why);
-            });
-        } else {
-            self.log(Level::Error, format!("fatal: invalid metadata block: {fault}; run fsck.gfs2"));
-        }
-        fault.into()
-    }
-
-    /// An operation that changes nothing.
-    pub(crate) async fn look<T>(&self, operation: impl Fn(&dyn View) -> Step<T>) -> Result<T, Error> {
-        self.attempt(Doer::default(), |fs| fs.look(&operation)).await
-    }
-
-    /// An operation that changes something: also what goes to the disk now, and whether blocks changed their owners.
-    pub(crate) async fn begin<T>(
-        &self,
-        doer: Doer,
-        operation: impl Fn(&mut Change<'_>) -> Step<T>,
-    ) -> Result<(T, Vec<Put>, bool), Error> {
-        if self.settings.is_read_only && !doer.is_own {
-            return Err(Refused::ReadOnly.into());
-        }
-        let once = |fs: &mut FileSystem| {
-            fs.change(self.host.time(), |change| {
-                change.is_privileged = doer.is_privileged;
-                Ok((operation(change)?, change.moves_blocks()))
-            })
-        };
-        let ((value, moves), puts) = self.attempt(Doer { is_change: true, ..doer }, once).await?;
-        self.changed();
-        Ok((value, puts, moves))
-    }
-
-    /// The same with all that follows from it, where the user gives no content.
-    pub(crate) async fn change<T>(
-        &self,
-        doer: Doer,
-        operation: impl Fn(&mut Change<'_>) -> Step<T>,
-    ) -> Result<T, Error> {
-        let (value, puts, _) = self.begin(doer, operation).await?;
-        self.reshaped();
-        self.put(puts, &mut block::Bufs::new(), true).await?;
-        Ok(value)
-    }
-
-    /// Runs an operation until it says that it is done.
-    pub(crate) async fn until_done(
-        &self,
-        doer: Doer,
-        operation: impl Fn(&mut Change<'_>) -> Step<bool>,
-    ) -> Result<(), Error> {
-        while !self.change(doer, &operation).await? {
-            // Others have their turn in between.
-            self.sleep(Duration::from_micros(1)).await?;
-        }
-        Ok(())
-    }
-
-    /// Cuts a file to its size, unless it is freed meanwhile.
-    pub(crate) async fn go_on(&self, doer: Doer, at: u64) -> Result<(), Error> {
-        let era = self.fs.borrow().era(Glock::Inode(at));
-        self.until_done(doer, |change| {
-            change.own(Glock::Inode(at))?;
-            let is_sure = change.file_system().era(Glock::Inode(at)) == era;
-            if is_sure || gfs2_core::orphans::is_inode(change, at)? {
-                files::go_on(change, at)
-            } else {
-                Ok(true)
-            }
-        })
-        .await
-    }
-
-    pub(crate) async fn fold_quotas(&self) -> Result<(), Error> {
-        self.until_done(Doer::OWN, quota::fold).await
+    pub(crate) fn is_suspended(&self) -> bool {
+        self.is_shared() && !self.host.may_act() && holds(Rule::Lease)
     }
 
     /// Whether operations may change what a glock covers at this moment.

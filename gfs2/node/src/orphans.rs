@@ -5,19 +5,23 @@
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use gfs2_core::{Change, Glock, Mode, Refused, View, orphans};
 use gfs2_ondisk::group::Index;
 use gfs2_ondisk::{Disk, Geometry};
 
+use crate::attempt::Doer;
 use crate::host::{Level, Wish};
 use crate::known::FileId;
-use crate::node::{Doer, Error, Node};
+use crate::node::{Error, Node};
 use crate::rules::{Rule, holds};
 use crate::tasks::Topic;
 
 /// Inodes that are being freed: who removes more waits.
 const FREEING_MAX: usize = 1024;
+/// The lock manager is asked about all files at once that lose their names within such a time.
+const TOGETHER: Duration = Duration::from_millis(4);
 /// Groups whose bitmaps one job reads.
 const SWEPT: usize = 256;
 
@@ -91,6 +95,8 @@ impl Node {
     async fn free(&self, doer: Doer, file: FileId, is_private: bool) -> Result<(), Error> {
         let open = Glock::Open(file.0);
         if self.is_shared() && !is_private {
+            let turn = TOGETHER.as_nanos() as u64;
+            self.sleep(Duration::from_nanos(turn - self.host.now().as_nanos() % turn)).await?;
             // Who has it open says so when it gives up the inode, and nobody opens it anew after that.
             let is_wanted = |change: &mut Change<'_>| {
                 change.own(file.glock())?;

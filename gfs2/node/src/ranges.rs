@@ -9,9 +9,10 @@ use base::NodeId;
 use gfs2_core::{Glock, Mode, Stop};
 use serde::{Deserialize, Serialize};
 
+use crate::attempt::Doer;
 use crate::host::Level;
 use crate::known::FileId;
-use crate::node::{Doer, Error, Node};
+use crate::node::{Error, Node};
 use crate::rules::{Rule, holds};
 use crate::tasks::Topic;
 
@@ -149,7 +150,7 @@ impl Node {
     /// Returns at a moment at which this node decides on a file's locks.
     async fn deciding(&self, file: FileId) -> Result<(), Error> {
         let glock = Glock::Ranges(file.0);
-        let lacks = || Stop::Lock(vec![(glock, Mode::Exclusive)]);
+        let lacks = || Stop::Lock(glock, Mode::Exclusive);
         self.attempt(Doer::default(), |fs| {
             fs.right(glock).filter(|mode| *mode == Mode::Exclusive).ok_or_else(lacks)
         })

@@ -12,8 +12,9 @@ use gfs2_core::{Glock, Mode, quota};
 use gfs2_journal::{Files, Journal, Replayed, System, Trouble, bring_in};
 use gfs2_ondisk::{Dinode, Disk, StatfsChange, log};
 
+use crate::attempt::Doer;
 use crate::host::{Level, Value, Wish};
-use crate::node::{Doer, Error, Node};
+use crate::node::{Error, Node};
 use crate::rules::{Rule, holds};
 use crate::tasks::Topic;
 
@@ -114,6 +115,7 @@ impl Node {
             recovery.since = self.host.now();
         }
         recovery.doubts += 1;
+        self.fs.borrow_mut().doubt_zeroes();
         self.tasks.wake(Topic::State);
     }
 

@@ -37,6 +37,8 @@ pub(crate) enum Rule {
     KeepWish,
     /// Locks on ranges are told before the right to decide on them goes.
     Publish,
+    /// A change of a file's owner is not answered while another node's kernel goes by the old one.
+    AwaitOwner,
 }
 
 #[cfg(test)]

@@ -29,24 +29,49 @@ pub(crate) enum Topic {
     State,
 }
 
-type Task = Pin<Box<dyn Future<Output = ()>>>;
+/// Whether a task may be cut short.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) enum Fate {
+    #[default]
+    Open,
+    /// Nobody waits for it any more.
+    Killed,
+    /// It has changed something, and goes on to its end.
+    Bound,
+}
+
+type Task = (Pin<Box<dyn Future<Output = ()>>>, Fate);
 
 #[derive(Default)]
 pub(crate) struct Tasks {
     all: RefCell<Map<u64, Task>>,
     count: Cell<u64>,
     current: Cell<u64>,
+    /// Of the one that runs.
+    pub fate: Cell<Fate>,
     ready: RefCell<VecDeque<u64>>,
     waiting: RefCell<BTreeSet<(Topic, u64)>>,
     timers: RefCell<BTreeSet<(Mono, u64)>>,
 }
 
 impl Tasks {
-    pub fn spawn(&self, task: impl Future<Output = ()> + 'static) {
+    pub fn spawn(&self, task: impl Future<Output = ()> + 'static) -> u64 {
         let number = self.count.get() + 1;
         self.count.set(number);
-        self.all.borrow_mut().insert(number, Box::pin(task));
+        self.all.borrow_mut().insert(number, (Box::pin(task), Fate::Open));
         self.ready.borrow_mut().push_back(number);
+        number
+    }
+
+    pub fn is_there(&self, number: u64) -> bool {
+        self.all.borrow().contains_key(&number)
+    }
+
+    pub fn kill(&self, number: u64) {
+        if let Some((_, fate @ Fate::Open)) = self.all.borrow_mut().get_mut(&number) {
+            *fate = Fate::Killed;
+            self.ready.borrow_mut().push_back(number);
+        }
     }
 
     /// Runs what can go on; whether there was anything.
@@ -58,11 +83,12 @@ impl Tasks {
         }
         loop {
             let Some(number) = self.ready.borrow_mut().pop_front() else { return any };
-            let Some(mut task) = self.all.borrow_mut().remove(&number) else { continue };
+            let Some((mut task, fate)) = self.all.borrow_mut().remove(&number) else { continue };
             any = true;
             self.current.set(number);
+            self.fate.set(fate);
             if task.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_pending() {
-                self.all.borrow_mut().insert(number, task);
+                self.all.borrow_mut().insert(number, (task, self.fate.get()));
             }
         }
     }

@@ -64,15 +64,6 @@ pub const TIERS: &[Tier] = &[
         place: Place::InTurn,
     },
     Tier {
-        name: "lint",
-        about: "clippy finds nothing",
-        command: &["cargo", "clippy", "-q", "--workspace", "--all-targets", "--", "-D", "warnings"],
-        limit_s: 1800,
-        count: Count::Whole,
-        needs: &[],
-        place: Place::InTurn,
-    },
-    Tier {
         name: "build",
         about: "everything builds",
         command: &["cargo", "build", "-q", "--workspace"],
@@ -114,13 +105,22 @@ pub const TIERS: &[Tier] = &[
         place: Place::InTurn,
     },
     Tier {
+        name: "lint",
+        about: "clippy finds nothing",
+        command: &["cargo", "clippy", "-q", "--workspace", "--all-targets", "--", "-D", "warnings"],
+        limit_s: 1800,
+        count: Count::Whole,
+        needs: &[],
+        place: Place::Beside { nice: 15 },
+    },
+    Tier {
         name: "simulator",
         about: "simulated targets, disks and networks: seeds that are always the same",
         command: &["plinth-sim", "--seed", "1", "--seeds", "200"],
         limit_s: 1200,
         count: Count::Whole,
         needs: &[],
-        place: Place::InTurn,
+        place: Place::Beside { nice: 15 },
     },
     Tier {
         name: "fresh-seeds",
@@ -129,7 +129,7 @@ pub const TIERS: &[Tier] = &[
         limit_s: 900,
         count: Count::Whole,
         needs: &[],
-        place: Place::InTurn,
+        place: Place::Beside { nice: 15 },
     },
     Tier {
         name: "conformance",

@@ -105,7 +105,7 @@ impl FileSystem for File {
         }
     }
 
-    fn write(&self, _: u64, range: Range, data: Bufs, reply: Reply) {
+    fn write(&self, _: &fuse::wire::Request<'_>, range: Range, data: Bufs, reply: Reply) {
         if self.0.read_only {
             return reply.error(libc::EROFS);
         }

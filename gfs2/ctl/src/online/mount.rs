@@ -36,7 +36,8 @@ Mounts a GFS2; plinthd has to run. DEVICE is a file, a block device, or one of `
   quota=off|account|on  and quota_quantum=SECONDS (60)
   commit=SECONDS        how long changes may be in memory alone (5)
   statfs_quantum=SECONDS  until other nodes' df knows of them (30)
-  ro, noatime, strictatime, nodev, nosuid, noexec, sync, remount
+  discard               tells the device of blocks that are freed
+  ro, noatime, strictatime, nodev, nosuid, noexec, sync, dirsync, remount
 ";
 
 fn failed(words: impl Into<String>) -> Stop {
@@ -151,6 +152,8 @@ fn remount(options: &Options, at: &str, t: &mut Terminal<'_>) -> Result<(), Stop
         ("strictatime", new.strictatime && !old.strictatime),
         ("acl", new.acl && !old.acl),
         ("suiddir", new.suiddir && !old.suiddir),
+        ("dirsync", new.dirsync && !old.dirsync),
+        ("discard", new.discard && !old.discard),
         ("localflocks", new.localflocks && !old.localflocks),
         ("commit", new.commit.is_some() && new.commit != old.commit),
         ("statfs_quantum", new.statfs_quantum.is_some() && new.statfs_quantum != old.statfs_quantum),

@@ -5,13 +5,12 @@ use rustix::mount::MountAttrFlags as Attributes;
 
 /// Those that are for mount(8) and systemd, that a remount repeats from /proc/mounts, or that say what is so anyway.
 const SILENT: &str = "defaults auto noauto nofail _netdev user users nouser owner group async diratime iversion noiversion \
-    lazytime nolazytime silent loud nomand ignore_local_fs localcaching upgrade barrier nodiscard rgrplvb norgrplvb loccookie \
+    lazytime nolazytime silent loud nomand ignore_local_fs localcaching upgrade barrier rgrplvb norgrplvb loccookie \
     nodebug debug data=ordered errors=withdraw default_permissions allow_other";
 /// Those that have no effect here, with what is so instead.
-const TOLD: [(&str, &str); 6] = [
+const TOLD: [(&str, &str); 5] = [
     ("data=writeback", "content is always written before the transaction that speaks of it"),
     ("nobarrier", "the device's cache is always flushed"),
-    ("discard", "blocks that are freed are not discarded"),
     ("errors=panic", "an error withdraws this mount, and other nodes go on without a fence"),
     ("statfs_percent", "totals are told to other nodes each statfs_quantum"),
     ("loop", "a file is mounted as it is"),
@@ -81,7 +80,10 @@ impl Options {
             "atime" | "noatime" | "relatime" | "strictatime" | "norelatime" | "nostrictatime" => {
                 (self.wish.noatime, self.wish.strictatime) = (option == "noatime", option == "strictatime");
             }
-            "sync" => self.flags.push("sync"),
+            "sync" | "dirsync" => {
+                self.wish.dirsync = true;
+                self.flags.push(if option == "sync" { "sync" } else { "dirsync" });
+            }
             "remount" => self.is_remount = true,
             _ => return false,
         }
@@ -102,6 +104,7 @@ impl Options {
             ("localflocks", None) => wish.localflocks = true,
             ("acl" | "noacl", None) => wish.acl = option == "acl",
             ("suiddir" | "nosuiddir", None) => wish.suiddir = option == "suiddir",
+            ("discard" | "nodiscard", None) => wish.discard = option == "discard",
             ("quota", None | Some("on" | "quiet")) => wish.quota = Quotas::On,
             ("quota", Some("account")) => wish.quota = Quotas::Account,
             ("quota", Some("off")) | ("noquota", None) => wish.quota = Quotas::Off,
@@ -113,11 +116,6 @@ impl Options {
                 return Err(
                     "meta: the file system's own files are not shown; `gfs2_edit -p master` prints them"
                         .into(),
-                );
-            }
-            ("dirsync", None) => {
-                return Err(
-                    "dirsync is not supported; `commit=1` bounds what a crash takes to a second".into()
                 );
             }
             _ => return Ok(false),

@@ -19,8 +19,8 @@ use super::stories::{PLAIN, conclude};
 use super::users::{DIRECTORY, Done, FILE, User};
 use crate::{Error, FileId, Glock, Making, Quotas, Refused, Settings, Writing};
 
-const BLOCK: usize = 4096;
-const SECOND: u64 = 1_000_000;
+pub const BLOCK: usize = 4096;
+pub const SECOND: u64 = 1_000_000;
 
 fn cluster(seed: u64, journals: u32) -> Rc<World> {
     let settings =
@@ -28,14 +28,14 @@ fn cluster(seed: u64, journals: u32) -> Rc<World> {
     World::new(seed, Shape { block_bytes: BLOCK as u32, journals, groups: 6 }, settings)
 }
 
-fn pair(seed: u64) -> (Rc<World>, Rc<Life>, Rc<Life>) {
+pub fn pair(seed: u64) -> (Rc<World>, Rc<Life>, Rc<Life>) {
     let world = cluster(seed, 2);
     let (a, b) = (world.mount(1), world.mount(2));
     (world, a, b)
 }
 
 /// Has a user do something that succeeds.
-fn by<T: 'static>(life: &Rc<Life>, work: impl AsyncFnOnce(&mut User<'_>) -> Done<T> + 'static) -> T {
+pub fn by<T: 'static>(life: &Rc<Life>, work: impl AsyncFnOnce(&mut User<'_>) -> Done<T> + 'static) -> T {
     let done = life.world().on(life, async |life| {
         let mut user = User::new(life, PLAIN);
         let done = work(&mut user).await;
@@ -45,12 +45,12 @@ fn by<T: 'static>(life: &Rc<Life>, work: impl AsyncFnOnce(&mut User<'_>) -> Done
     done.expect("it was given up")
 }
 
-fn key(user: &User<'_>, name: &str) -> (FileId, Vec<u8>) {
+pub fn key(user: &User<'_>, name: &str) -> (FileId, Vec<u8>) {
     (user.node.root(), name.into())
 }
 
 /// Past the oracle: a file of user 1 with so many blocks of content, or as many as there is room for; and why it has no more.
-async fn fill(life: &Life, name: &str, blocks: usize) -> (Option<FileId>, Option<Error>) {
+pub async fn fill(life: &Life, name: &str, blocks: usize) -> (Option<FileId>, Option<Error>) {
     let (node, new) = (life.node(), New { mode: FILE, uid: 1, gid: 1, ..New::default() });
     let file = match node.create(node.root(), name.as_bytes(), &Making { new, umask: 0 }).await {
         Ok(found) => FileId::of(found.inode.inum),
@@ -67,11 +67,11 @@ async fn fill(life: &Life, name: &str, blocks: usize) -> (Option<FileId>, Option
     (Some(file), refusal)
 }
 
-async fn remove(life: &Life, name: &str) -> Result<(), Error> {
+pub async fn remove(life: &Life, name: &str) -> Result<(), Error> {
     life.node().remove(life.node().root(), name.as_bytes(), false).await
 }
 
-fn free(life: &Rc<Life>) -> i64 {
+pub fn free(life: &Rc<Life>) -> i64 {
     let totals = async |life: &Life| life.node().fold_sums().await.and(life.node().statfs().await);
     life.world().on(life, totals).unwrap().free
 }
@@ -327,6 +327,9 @@ fn two_nodes_pass_a_quota_by_a_quarter_at_most() {
         fills.map(|fill| world.finish(&fill).1),
         [Some(Refused::Quota.into()), Some(Refused::Quota.into())]
     );
+    for life in [&a, &b] {
+        assert_eq!(life.lines.borrow().iter().filter(|line| *line == "quota exceeded for user 1").count(), 1);
+    }
     world.unmount(&b);
     let counted = world.on(&a, async |life| life.node().quota(Owner::User(1)).await).unwrap().value;
     world.unmount(&a);
@@ -386,7 +389,7 @@ fn content_that_goes_through_the_journal_fills_it_many_times() {
             world.begin(&a, async move |life| {
                 let mut user = User::new(life, PLAIN);
                 let file = user.provide(&key(&user, name), FILE).await?;
-                user.judge(user.node.set_flags(file, Flags::JDATA).await, &[])?;
+                user.judge(user.node.set_flags(file, Flags::JDATA, None).await, &[])?;
                 assert!(user.oracle()?.claim(user.who, file));
                 for byte in 1..=12 {
                     user.write(file, 0, vec![byte; 700_000], false).await?;

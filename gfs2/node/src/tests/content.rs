@@ -146,20 +146,26 @@ impl User<'_> {
                 };
                 self.edit(file, Edit::AtLeast(if keeps { 0 } else { at + len }), work).await
             }
-            18 => match self.node.set_flags(file, self.world.pick(&[Flags::JDATA, Flags::SYNC])).await {
-                Err(Error::Refused(Refused::Invalid)) => Ok(()),
-                set => self.judge(set, &[]),
-            },
-            _ => {
-                let settings = Settings {
-                    uid: Some(self.world.below(3) as u32),
-                    mode: Some(0o640),
-                    ..Settings::default()
-                };
-                self.judge(self.node.set(file, &Changes { settings, ..Changes::default() }).await, &[])
-                    .map(drop)
+            18 => {
+                match self.node.set_flags(file, self.world.pick(&[Flags::JDATA, Flags::SYNC]), None).await {
+                    Err(Error::Refused(Refused::Invalid)) => Ok(()),
+                    set => self.judge(set, &[]),
+                }
             }
+            _ => self.give_away(file, self.world.below(3) as u32).await,
         }
+    }
+
+    pub async fn give_away(&self, file: FileId, uid: u32) -> Done {
+        let old = self.judge(self.node.stat(file).await, &[])?.uid;
+        let settings = Settings { uid: Some(uid), mode: Some(0o640), ..Settings::default() };
+        self.judge(self.node.set(file, &Changes { settings, ..Changes::default() }).await, &[])?;
+        for life in self.world.running().iter().filter(|life| life.who != self.who && !life.is_over.get()) {
+            let owner = life.kernel.borrow().inodes.get(&file).and_then(|inode| inode.owner);
+            let is_wrong = |(told, until)| old != uid && told != uid && until > self.world.now();
+            assert!(!owner.is_some_and(is_wrong), "{} goes by the old owner of {file:?}", life.who);
+        }
+        Ok(())
     }
 
     /// `work` says whether it has done all of it.

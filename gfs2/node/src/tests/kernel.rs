@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::rc::Rc;
 
+use base::Mono;
 use block::Buf;
 
 use super::life::Life;
@@ -20,6 +21,8 @@ pub struct Inode {
     /// Users that are at it: it is not forgotten meanwhile.
     pub users: u32,
     pub size: Option<u64>,
+    /// That it goes by without a question, and until when.
+    pub owner: Option<(u32, Mono)>,
     pub pages: BTreeMap<usize, Vec<u8>>,
     pub locked: BTreeSet<usize>,
     pub dirty: BTreeSet<usize>,

@@ -42,6 +42,7 @@ pub struct Life {
     pub wishes_at: Cell<Mono>,
     pub jobs: RefCell<Vec<(u64, VecDeque<Deed>)>>,
     pub lines: RefCell<Vec<String>>,
+    pub discarded: RefCell<Vec<Range<u64>>>,
 }
 
 impl Life {
@@ -71,6 +72,7 @@ impl Life {
             kernel: RefCell::default(),
             jobs: RefCell::default(),
             lines: RefCell::default(),
+            discarded: RefCell::default(),
             has_lease: Cell::new(true),
         }
     }
@@ -133,6 +135,9 @@ impl Life {
             assert_eq!(world.frozen.get(), None, "{} writes while it is frozen", self.who);
             assert!(!self.node().settings().is_spectator, "a spectator writes");
             world.writes.set(world.writes.get() + 1);
+        }
+        if request.op == Op::Discard {
+            self.discarded.borrow_mut().push(request.offset..request.offset + request.len);
         }
         self.channel.submit(request);
     }

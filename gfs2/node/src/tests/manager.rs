@@ -15,6 +15,8 @@ struct Resource {
     /// What each has, and the most that it was told of since its grant.
     holders: BTreeMap<Who, (Option<Mode>, Option<Mode>)>,
     queue: VecDeque<(Who, Mode)>,
+    /// Who shares it and waits to have it alone, before all others; no longer than until another node wants that, too.
+    upgrade: Option<Who>,
     is_spoilt: bool,
     value: Value,
 }
@@ -26,6 +28,11 @@ fn excludes(held: Option<Mode>, wanted: Mode) -> bool {
 impl Resource {
     fn is_free(&self, who: Who, mode: Mode) -> bool {
         !self.holders.iter().any(|(other, (held, _))| *other != who && excludes(*held, mode))
+    }
+
+    fn waits_no_more(&mut self, who: Who) {
+        self.queue.retain(|(other, _)| *other != who);
+        self.upgrade.take_if(|other| *other == who);
     }
 
     fn grant(&mut self, who: Who, glock: Glock, mode: Mode) -> (Who, Glock, Told) {
@@ -54,14 +61,19 @@ impl Manager {
         let resource = self.resources.entry(glock).or_default();
         let held = resource.holders.get(&who).and_then(|(held, _)| *held);
         assert!(resource.queue.iter().all(|(other, _)| *other != who), "{who}: {wish:?} while it waits");
+        assert_ne!(resource.upgrade, Some(who), "{wish:?} while it waits");
         match wish {
             Wish::Get(_, mode) => {
                 assert_eq!(held, None, "{who}: {wish:?}");
                 resource.queue.push_back((who, mode));
             }
+            Wish::Try(..) if held.is_some() && resource.upgrade.is_none() && !random.one_in(3) => {
+                resource.upgrade = Some(who);
+            }
             Wish::Try(_, mode) => {
                 let is_next = resource.queue.is_empty() || held.is_some() && random.one_in(2);
-                let is_free = !is_stalled && is_next && resource.is_free(who, mode);
+                let is_free =
+                    !is_stalled && is_next && resource.upgrade.is_none() && resource.is_free(who, mode);
                 self.out.push(if is_free {
                     resource.grant(who, glock, mode)
                 } else {
@@ -89,15 +101,28 @@ impl Manager {
             return;
         }
         let resource = self.resources.entry(glock).or_default();
-        while let Some((who, mode)) =
-            resource.queue.front().copied().filter(|(who, mode)| resource.is_free(*who, *mode))
+        if let Some(who) = resource.upgrade.take() {
+            if resource.is_free(who, Mode::Exclusive) {
+                self.out.push(resource.grant(who, glock, Mode::Exclusive));
+            } else if resource.queue.iter().any(|(_, mode)| *mode == Mode::Exclusive) {
+                self.out.push((who, glock, Told::Busy(glock)));
+            } else {
+                resource.upgrade = Some(who);
+            }
+        }
+        while let Some((who, mode)) = resource
+            .queue
+            .front()
+            .copied()
+            .filter(|(who, mode)| resource.upgrade.is_none() && resource.is_free(*who, *mode))
         {
             resource.queue.pop_front();
             self.out.push(resource.grant(who, glock, mode));
         }
-        for (_, mode) in &resource.queue {
+        let upgrade = resource.upgrade.map(|who| (who, Mode::Exclusive));
+        for (asker, mode) in upgrade.iter().chain(&resource.queue) {
             for (who, (held, told)) in &mut resource.holders {
-                if excludes(*held, *mode) && *told < Some(*mode) {
+                if who != asker && excludes(*held, *mode) && *told < Some(*mode) {
                     *told = Some(*mode);
                     self.out.push((*who, glock, Told::Wanted(glock, *mode)));
                 }
@@ -112,7 +137,7 @@ impl Manager {
     pub fn fear(&mut self, who: Who, families: u8, random: &mut SeededRandom) {
         self.feared.insert(who);
         self.stalled |= families;
-        self.resources.values_mut().for_each(|resource| resource.queue.retain(|(other, _)| *other != who));
+        self.resources.values_mut().for_each(|resource| resource.waits_no_more(who));
         self.settle_all(random);
     }
 
@@ -123,7 +148,7 @@ impl Manager {
             self.stalled = 0;
         }
         for resource in self.resources.values_mut() {
-            resource.queue.retain(|(other, _)| *other != who);
+            resource.waits_no_more(who);
             let had = resource.holders.remove(&who);
             resource.is_spoilt |= matches!(had, Some((Some(Mode::Exclusive), _)));
         }

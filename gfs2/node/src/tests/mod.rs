@@ -10,6 +10,7 @@ mod kernel;
 mod life;
 mod manager;
 mod oracle;
+mod promises;
 mod stories;
 mod users;
 
@@ -33,15 +34,17 @@ fn witness(rule: Rule) -> (fn(u64), u64) {
     match rule {
         Rule::AwaitFence => (cases::two_are_lost, 0),
         Rule::KeepWish => (cases::wishes_cross, 0),
-        Rule::PassHeldPages => (story, 24),
+        Rule::AwaitOwner => (promises::a_file_is_given_away, 0),
+        Rule::PassHeldPages => (story, 40),
         Rule::Barrier => (story, 33),
         Rule::ContentFirst => (cases::content_is_late, 0),
-        Rule::FlushFirst => (story, 28),
-        Rule::Lease => (story, 10),
-        Rule::SayOpen => (story, 11),
-        Rule::SayFreed => (story, 75),
+        Rule::FlushFirst => (story, 33),
+        Rule::Lease => (story, 11),
+        Rule::SayOpen => (story, 24),
+        Rule::SayFreed => (story, 154),
         Rule::FoldSums | Rule::FreezeAll => (story, 2),
-        Rule::RollCall | Rule::Publish => (story, 1),
+        Rule::RollCall => (story, 56),
+        Rule::Publish => (story, 2),
         Rule::WriteBack | Rule::MoveTail | Rule::ForgetBlocks | Rule::ForgetPages => (story, 0),
     }
 }
@@ -67,6 +70,7 @@ fn each_rule_is_missed_where_it_is_broken() {
         FreezeAll,
         KeepWish,
         Publish,
+        AwaitOwner,
     ];
     for rule in rules {
         let (world, first) = witness(rule);

@@ -84,8 +84,6 @@ struct Content {
     edit: Option<Edit>,
     /// States that became possible, for reads that are under way.
     history: Vec<Bytes>,
-    /// Where it has blocks behind its end: what crashes took, which may show again in a gap.
-    lost: Option<Vec<Bytes>>,
 }
 
 impl Content {
@@ -170,8 +168,7 @@ impl Oracle {
     pub fn made(&mut self, file: FileId) {
         self.facts.retain(|(of, _), _| *of != file);
         let states = Maybe::new(Bytes::default());
-        self.contents
-            .insert(file, Content { states, editor: None, edit: None, history: Vec::new(), lost: None });
+        self.contents.insert(file, Content { states, editor: None, edit: None, history: Vec::new() });
     }
 
     fn content(&mut self, file: FileId) -> &mut Content {
@@ -202,9 +199,6 @@ impl Oracle {
 
     pub fn begin(&mut self, file: FileId, edit: Edit) {
         let content = self.content(file);
-        if matches!(edit, Edit::AtLeast(0)) {
-            content.lost.get_or_insert_default();
-        }
         content.edit = Some(edit);
         content.history.extend(content.edited());
     }
@@ -243,10 +237,9 @@ impl Oracle {
                 lens().collect::<Vec<_>>()
             );
             for (place, byte) in (at..).zip(bytes) {
-                let was_lost = || content.lost.iter().flatten().any(|lost| lost.get(place) == Some(byte));
                 let all = || states.iter().map(|state| state.get(place).copied().unwrap_or(0));
                 assert!(
-                    all().any(|one| one == *byte || one == 0 && was_lost()),
+                    all().any(|one| one == *byte),
                     "{by} reads {byte} at {place} of {file:?}, not {:?}",
                     all().collect::<Vec<_>>()
                 );
@@ -284,8 +277,6 @@ impl Oracle {
             }
             if content.states.now.len() > 1 {
                 content.history.extend(content.possible());
-                let states = content.possible();
-                content.lost.iter_mut().for_each(|lost| lost.extend_from_slice(&states));
             }
         }
         self.leases.retain(|(_, who), _| *who != of);

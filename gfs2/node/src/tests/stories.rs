@@ -30,6 +30,7 @@ impl Story {
         let settings = Settings {
             node: (nodes > 1).then_some(NodeId(0)),
             has_acls: true,
+            discards: random.one_in(2),
             quotas: random.pick(&[Quotas::Off, Quotas::Account, Quotas::On, Quotas::On]),
             atime: random.pick(&[Atime::Relative, Atime::Always, Atime::Never]),
             commit: Duration::from_millis(random.pick(&[5, 50, 5000])),

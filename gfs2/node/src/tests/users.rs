@@ -15,7 +15,7 @@ use super::image::{GROUP, checked};
 use super::life::Life;
 use super::manager::Who;
 use super::oracle::{Key, Oracle};
-use crate::{Error, FileId, Found, Holder, Making, Node, Range, Refused};
+use crate::{Error, FileId, Found, Holder, Making, Node, Range, Refused, Setter};
 
 pub const FILE: u32 = 0o100_644;
 pub const DIRECTORY: u32 = 0o40_755;
@@ -126,6 +126,7 @@ impl<'a> User<'a> {
         });
         self.held.push(file);
         if let Some(lease) = found.lease {
+            self.life.inode(file, |inode| inode.owner = Some((found.inode.uid, self.world.now() + lease)));
             self.oracle()?.leases.insert((key.clone(), self.who), self.world.now() + lease);
         }
         Ok(file)
@@ -211,7 +212,7 @@ impl<'a> User<'a> {
         assert_eq!(FileId::of(inode.inum), file, "{} is given another file", self.who);
         let name = (file, b"user.0".to_vec());
         self.judge(
-            self.node.set_attribute(file, (&name.1, &value(0)), Expect::Any, (1, false)).await,
+            self.node.set_attribute(file, (&name.1, &value(0)), Expect::Any, Setter::default()).await,
             &[file],
         )?;
         self.set(&name, vec![Some(0)])
@@ -293,11 +294,14 @@ impl<'a> User<'a> {
         let file = self.provide(of, if is_directory { DIRECTORY } else { FILE }).await?;
         let key = (file, format!("user.{}", self.world.below(3)).into_bytes());
         let set = async |name: &[u8], value: &[u8]| {
-            self.judge(self.node.set_attribute(file, (name, value), Expect::Any, (1, false)).await, &[file])
+            self.judge(
+                self.node.set_attribute(file, (name, value), Expect::Any, Setter::default()).await,
+                &[file],
+            )
         };
         match self.world.below(6) {
             0 | 1 => self.attribute(&key).await,
-            2 => match self.node.remove_attribute(file, &key.1).await {
+            2 => match self.node.remove_attribute(file, &key.1, None).await {
                 Err(Error::Refused(Refused::NoAttribute)) => self.expect(&key, false).map(drop),
                 removed => self.judge(removed, &[file]).and_then(|()| self.set(&key, vec![None])),
             },
@@ -359,7 +363,8 @@ impl<'a> User<'a> {
     async fn admin(&mut self) -> Done {
         let (world, node) = (&self.world, &self.node);
         match world.below(200) {
-            0..80 => self.commit().await,
+            0..70 => self.commit().await,
+            70..80 => self.judge(node.trim(0..u64::MAX, world.pick(&[0, 1 << 16])).await, &[]).map(drop),
             80..110 => self.judge(node.statfs().await, &[]).map(drop),
             110..140 => {
                 let limits = [Some(world.pick(&[0, 20, 100])), None, None];

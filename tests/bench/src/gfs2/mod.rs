@@ -48,7 +48,7 @@ pub fn run(wishes: &Wishes, dir: &Path, time: Duration) -> Result<()> {
     Ok(())
 }
 
-const ROWS: [&str; 10] = [
+const ROWS: [&str; 11] = [
     "create, a second",
     "stat, a second",
     "readdir + stat after a new mount, a second",
@@ -59,12 +59,13 @@ const ROWS: [&str; 10] = [
     "4 KiB random reads past the cache, a second",
     "append + fsync, a second",
     "create + write + fsync, a second",
+    "the daemon's memory at most, MiB",
 ];
 
-fn column(subject: &mut Subject<'_>, wishes: &Wishes, time: Duration) -> Result<[Option<f64>; 10]> {
+fn column(subject: &mut Subject<'_>, wishes: &Wishes, time: Duration) -> Result<[Option<f64>; 11]> {
     let (at, files, mib) = (subject.at(0).to_owned(), wishes.files, wishes.file_mib);
     let has_names = subject.kind != Kind::Through;
-    let mut all = [None; 10];
+    let mut all = [None; 11];
     if has_names {
         all[0] = Some(loads::create(&at.join("tree"), files)?);
         all[1] = Some(loads::stat(&at.join("tree"), files)?);
@@ -80,6 +81,9 @@ fn column(subject: &mut Subject<'_>, wishes: &Wishes, time: Duration) -> Result<
     if has_names {
         all[8] = Some(loads::append(&at.join("log"), true, time)?);
         all[9] = Some(loads::small(&at.join("small"), true, time)?);
+    }
+    if matches!(subject.kind, Kind::Nolock | Kind::Cluster(_)) {
+        all[10] = Some(subject.memory()?);
     }
     Ok(all)
 }
@@ -133,6 +137,11 @@ fn two(bench: &Bench, wishes: &Wishes, time: Duration) -> Result<()> {
         "the same on both, each in a folder of its own, together",
         both(|node| loads::small(&at[node].join(format!("own{node}")), false, time))?,
     );
+    let pinned = |node: usize, name: &str| {
+        subject.pinned(node, || loads::small(&at[node].join(format!("{name}{node}")), false, time))
+    };
+    row("one node that has one processor", pinned(0, "pinned")?);
+    row("both, each with a processor of its own, together", both(|node| pinned(node, "beside"))?);
     row("appends to one file, one node", loads::append(&at[0].join("one"), false, time)?);
     let (before, began) = (subject.moves()?, Instant::now());
     row("the same on both, together", both(|node| loads::append(&at[node].join("one"), false, time))?);

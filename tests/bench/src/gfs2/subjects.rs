@@ -9,6 +9,7 @@ use interop::node::Node;
 use interop::star::{Host, Star};
 use interop::target::{self, Programs, sparse_file};
 use reactor::Home;
+use rustix::thread::{CpuSet, Pid, sched_getaffinity, sched_setaffinity};
 
 use super::through;
 
@@ -159,6 +160,31 @@ impl Subject<'_> {
     pub fn mount_again(&mut self) -> Result<()> {
         self.unmount()?;
         self.mount()
+    }
+
+    /// Does `work` with a node's daemon and this thread on one processor, as if that were the node's machine.
+    pub fn pinned<T>(&self, number: usize, work: impl FnOnce() -> Result<T>) -> Result<T> {
+        let (all, mut own) = (sched_getaffinity(None)?, CpuSet::new());
+        own.set(
+            (0..CpuSet::MAX_CPU).filter(|cpu| all.is_set(*cpu)).nth(number).context("too few processors")?,
+        );
+        let pin = |to: &CpuSet| {
+            for thread in std::fs::read_dir(format!("/proc/{}/task", self.node(number).pid()?))? {
+                // It may have ended.
+                let _ = sched_setaffinity(Pid::from_raw(thread?.file_name().to_string_lossy().parse()?), to);
+            }
+            anyhow::Ok(sched_setaffinity(None, to)?)
+        };
+        pin(&own)?;
+        let done = work();
+        pin(&all).and(done)
+    }
+
+    /// MiB that the first node's daemon has had in memory at most.
+    pub fn memory(&self) -> Result<f64> {
+        let status = std::fs::read_to_string(format!("/proc/{}/status", self.node(0).pid()?))?;
+        let kib = status.lines().find_map(|line| line.strip_prefix("VmHWM:")?.split_whitespace().next());
+        Ok(kib.context("no VmHWM")?.parse::<f64>()? / 1024.0)
     }
 
     /// Glocks that all nodes have given up.

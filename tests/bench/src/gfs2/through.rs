@@ -73,7 +73,7 @@ impl FileSystem for Through {
         }
     }
 
-    fn write(&self, _: u64, range: Range, data: Bufs, reply: Reply) {
+    fn write(&self, _: &Request<'_>, range: Range, data: Bufs, reply: Reply) {
         let parts: Vec<IoSlice<'_>> = data.iter().map(|buf| IoSlice::new(buf)).collect();
         let written = rustix::io::pwritev(&self.below, &parts, range.offset);
         end(reply, written.map_err(Into::into), |reply, len| reply.written(len as u32));

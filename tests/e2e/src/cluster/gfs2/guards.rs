@@ -1,15 +1,18 @@
 //! What keeps a device from being used twice, and a daemon from waiting for itself.
 
 use std::fs;
+use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
 use anyhow::{Result, ensure};
 use interop::command::Run;
 use interop::node::Node;
 use interop::target::sparse_file;
+use serde_json::{Value, json};
 
 use super::rig::{CALM, MIB, Shared, comes, fails, refuses};
 use crate::cluster::World;
+use crate::cluster::rig::PATIENCE;
 
 const ALONE: &str = "lockproto=lock_nolock";
 
@@ -57,6 +60,23 @@ fn protected(shared: &Shared<'_>) -> Result<()> {
     shared.unmount(&[1])
 }
 
+/// Another file system with the same lock table; and a freeze whose command has gone before it heard the answer.
+fn in_the_cluster(shared: &Shared<'_>) -> Result<()> {
+    let other = shared.dir.join("other");
+    sparse_file(&other, 40 * MIB)?;
+    shared.on(2).ok(&format!("mkfs.gfs2 -O -q -t mycluster:data -j 2 -J 8 -r 32 {}", other.display()))?;
+    shared.mount(&[1], "rw")?;
+    let (device, root) = (fs::metadata(shared.at(1))?.dev(), base::Root::new(shared.on(1).node.root()));
+    let order = json!({"number": [rustix::fs::major(device), rustix::fs::minor(device)], "order": "freeze"});
+    control::Client::connect(&root)?.call::<_, Value>("gfs2.order", &order, PATIENCE)?;
+    let is_frozen = || anyhow::Ok(shared.on(1).ok("plinth gfs2 status")?.contains("frozen"));
+    ensure!(is_frozen()?, "it is not frozen");
+    refuses(&shared.run(2, &format!("mount.gfs2 {}", other.display()))?, "another UUID")?;
+    comes("it thaws by itself", || Ok(!is_frozen()?))?;
+    fs::write(shared.at(1).join("thawed"), "thawed")?;
+    shared.unmount(&[1])
+}
+
 /// The inner one is closed first. The daemon is one that sees the mounts.
 fn nested(world: &World, shared: &Shared<'_>) -> Result<()> {
     let mut node = Node::start(&world.programs, &shared.dir.join("alone"), None)?;
@@ -89,5 +109,6 @@ pub fn all(world: &World) -> Result<()> {
     let shared = Shared::on_file(world, 2, CALM)?;
     twice(&shared)?;
     protected(&shared)?;
+    in_the_cluster(&shared)?;
     nested(world, &shared)
 }

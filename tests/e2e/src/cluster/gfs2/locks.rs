@@ -43,6 +43,13 @@ impl<T: Send + 'static> Waiter<T> {
         Ok(())
     }
 
+    /// One that its program handles.
+    pub fn outlasts_a_signal(&self) -> Result<()> {
+        super::sys::interrupt(self.0)?;
+        std::thread::sleep(std::time::Duration::from_millis(300));
+        self.waits()
+    }
+
     pub fn end(self) -> Result<io::Result<T>> {
         comes("the call ends", || Ok(self.1.is_finished()))?;
         self.1.join().map_err(|_| anyhow!("the call panicked"))

@@ -1,10 +1,11 @@
 //! What users of shared file systems run into.
 
-use std::fs::{self, File};
+use std::fs::{self, File, Permissions};
 use std::io::{Read, Write};
-use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt, PermissionsExt};
+use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt, PermissionsExt, chown, fchown};
 
 use anyhow::{Context, Result, ensure};
+use interop::command::Run;
 
 use super::calls::within;
 use super::rig::{CALM, MIB, Shared, at_once, comes, fails, open, pattern};
@@ -146,10 +147,42 @@ fn quotas(shared: &Shared<'_>) -> Result<()> {
     shared.ok(2, "gfs2_quota check -f").map(drop)
 }
 
+/// The kernel of the first node knows the old owner, and would let that make a program of root's.
+fn owners(shared: &Shared<'_>) -> Result<()> {
+    let file = open(&shared.at(1).join("given"))?;
+    fchown(&file, Some(1001), Some(1001))?;
+    chown(shared.at(2).join("given"), Some(0), Some(0))?;
+    within(&shared.at(1), "@a", || {
+        fails("fchmod by the old owner", file.set_permissions(Permissions::from_mode(0o4755)), libc::EPERM)?;
+        fails("fchown by the old owner", fchown(&file, Some(1001), None), libc::EPERM)
+    })
+}
+
+/// The image gets its room back: by `fstrim` on one node, and at once on another one.
+fn discards(shared: &Shared<'_>) -> Result<()> {
+    let taken = || anyhow::Ok(fs::metadata(&shared.image.0)?.blocks() * 512);
+    shared.mount(&[3], "quota=on,discard,dirsync")?;
+    for id in [1, 3] {
+        let path = shared.at(id).join("large");
+        fs::write(&path, pattern(1, 8 * MIB as usize))?;
+        shared.ok(id, "gfs2_tool sync")?;
+        let before = taken()?;
+        fs::remove_file(path)?;
+        comes("the image is smaller", || {
+            shared.ok(id, "gfs2_tool sync")?;
+            (id == 1).then(|| Run::new("fstrim").arg(shared.at(id)).success()).transpose()?;
+            Ok(taken()? < before - 7 * MIB)
+        })?;
+    }
+    shared.unmount(&[3])
+}
+
 pub fn all(world: &World) -> Result<()> {
     let mut shared = Shared::on_file(world, 3, CALM)?;
     shared.mount(&BOTH, OPTIONS)?;
     quotas(&shared).context("quotas")?;
+    owners(&shared).context("owners")?;
+    discards(&shared).context("discards")?;
     identities(&mut shared).context("numbers and handles")?;
     appends(&shared, LINES * world.options.runs).context("appends")?;
     races(&shared).context("races")?;

@@ -4,7 +4,9 @@ use std::fs::{self, File};
 use std::io::Write;
 
 use anyhow::{Context, Result, ensure};
+use interop::command::Run;
 use rustix::fs::{FlockOperation, flock};
+use rustix::process::{Pid, Signal, kill_process};
 
 use super::load::Writer;
 use super::locks::Waiter;
@@ -148,8 +150,13 @@ pub fn unfenced(world: &World) -> Result<()> {
     shared.cluster.answer(false)?;
     let since = shared.cluster.kill(1)?.at;
     let theirs = shared.at(2).join("of1/file");
-    let waiter = Waiter::begin(move || fs::read(theirs))?;
+    let mut reader = Run::new("cat").arg(&theirs).background(&shared.dir.join("cat.log"))?;
     shared.on(2).says(since, &["fence \"web1\" failed"])?;
+    ensure!(reader.runs(), "cat does not wait");
+    kill_process(Pid::from_child(&reader.0), Signal::TERM)?;
+    comes("a signal ends cat", || Ok(!reader.runs()))?;
+    let waiter = Waiter::begin(move || fs::read(theirs))?;
+    waiter.outlasts_a_signal()?;
     let mut own = File::options().append(true).open(shared.at(2).join("of2/file"))?;
     own.write_all(&pattern(3, 9000))?;
     own.sync_all()?;

@@ -1,0 +1,207 @@
+//! How an operation of gfs2/core gets what it lacks, and begins again.
+
+use std::time::Duration;
+
+use gfs2_core::{Change, FileSystem, Glock, Put, Refused, Step, Stop, View, files};
+use gfs2_ondisk::Fault;
+
+use crate::glocks::Pins;
+use crate::host::Level;
+use crate::node::{Error, Node, SUSPENDED};
+use crate::tasks::{Fate, Topic};
+
+/// Times that an operation finds the journal or the disk without room, though all was written meanwhile.
+const ROOM_TRIES_MAX: u32 = 16;
+/// Times that it reads blocks with nothing else in between: on a damaged disk two inodes can take one from each other for ever.
+const READS_MAX: u32 = 1 << 17;
+
+/// Who an operation is for.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Doer {
+    /// Limits of quotas do not count.
+    pub is_privileged: bool,
+    /// The node itself, which others may be waiting for.
+    pub is_own: bool,
+    /// The kernel writes pages of that glock's file, perhaps since the glock is about to go.
+    pub launders: Option<Glock>,
+    pub is_change: bool,
+    /// It tidies up after another node: damage that took that one's mount does not take all others, too.
+    pub is_heir: bool,
+}
+
+impl Doer {
+    pub const OWN: Doer =
+        Doer { is_privileged: true, is_own: true, launders: None, is_change: true, is_heir: false };
+}
+
+/// What an operation has been through.
+struct Attempt<'a> {
+    doer: Doer,
+    pins: Pins<'a>,
+    room_tries: u32,
+    reads: u32,
+    /// For room that is about to be free.
+    has_looked: bool,
+}
+
+impl Node {
+    /// Runs an operation as often as it lacks something. Nothing else runs between its last time and what the caller does next.
+    pub(crate) async fn attempt<T>(
+        &self,
+        doer: Doer,
+        mut once: impl FnMut(&mut FileSystem) -> Step<T>,
+    ) -> Result<T, Error> {
+        let mut attempt =
+            Attempt { doer, pins: Pins::new(self), room_tries: 0, reads: 0, has_looked: doer.is_own };
+        loop {
+            self.alive()?;
+            if self.is_killed() {
+                return Err(Error::Interrupted);
+            }
+            let mut stop = None;
+            if !self.is_suspended() {
+                let done = self.laundering(doer.launders, &mut once);
+                if doer.is_change {
+                    self.ask_for_spares();
+                    self.warn_of_quota(done.as_ref().err());
+                }
+                match done {
+                    Ok(value) => {
+                        self.fs.borrow_mut().tidy();
+                        return Ok(value);
+                    }
+                    Err(Stop::Refused(refused))
+                        if !matches!(refused, Refused::Frozen | Refused::NoSpace | Refused::Quota) =>
+                    {
+                        return Err(refused.into());
+                    }
+                    Err(why) => stop = Some(why),
+                }
+            }
+            // Most operations lack nothing, and their futures stay small.
+            Box::pin(self.heed(&mut attempt, stop)).await?;
+        }
+    }
+
+    /// Gets what an operation lacks; none: the node may not act.
+    async fn heed(&self, attempt: &mut Attempt<'_>, stop: Option<Stop>) -> Result<(), Error> {
+        let (doer, pins) = (attempt.doer, &mut attempt.pins);
+        let Some(stop) = stop else { return self.sleep(SUSPENDED).await };
+        match stop {
+            Stop::Missing(blocks) if attempt.reads >= READS_MAX => {
+                let (block, right) = (blocks.first().map_or(0, |b| b.1), "has to be one inode's alone");
+                Err(self
+                    .damaged(doer, Fault { block, field: "a pointer", found: block, right: right.into() }))
+            }
+            Stop::Missing(blocks) => {
+                attempt.reads += 1;
+                blocks.first().into_iter().for_each(|(owner, _)| pins.add(*owner));
+                self.load(&blocks).await
+            }
+            Stop::Lock(glock, mode) => self.acquire(pins, glock, mode, doer.launders).await,
+            Stop::Commit if attempt.room_tries >= ROOM_TRIES_MAX => Err(Refused::NoSpace.into()),
+            Stop::Commit => {
+                attempt.room_tries += 1;
+                self.settle_all().await
+            }
+            Stop::Truncating(at) => self.go_on(doer, at, None).await,
+            Stop::Gap(at, until) => self.go_on(doer, at, Some(until)).await,
+            Stop::Quotas => self.fold_quotas().await,
+            Stop::Refused(Refused::Frozen) => {
+                pins.clear();
+                self.until(Topic::State, || !self.is_frozen.get() || self.is_killed()).await
+            }
+            // What was removed may be about to be free, here or elsewhere.
+            Stop::Refused(Refused::NoSpace | Refused::Quota) if !attempt.has_looked => {
+                attempt.has_looked = true;
+                pins.clear();
+                self.reaped().await?;
+                self.fs.borrow_mut().doubt_full_groups();
+                Ok(())
+            }
+            Stop::Refused(refused) => Err(refused.into()),
+            Stop::Damaged(fault) => Err(self.damaged(doer, fault)),
+        }
+    }
+
+    /// Who only reads something that is damaged gets an error. Who would build on it takes the mount away.
+    fn damaged(&self, doer: Doer, fault: Fault) -> Error {
+        if doer.is_change && !doer.is_heir {
+            let why = format!("{fault}; unmount it on all nodes and run fsck.gfs2");
+            self.start(async move |node| {
+                // What others did is right, and need not be lost.
+                let _ = node.commit().await;
+                node.withdraw(&why);
+            });
+        } else {
+            self.log(Level::Error, format!("fatal: invalid metadata block: {fault}; run fsck.gfs2"));
+        }
+        fault.into()
+    }
+
+    /// An operation that changes nothing.
+    pub(crate) async fn look<T>(&self, operation: impl Fn(&dyn View) -> Step<T>) -> Result<T, Error> {
+        self.attempt(Doer::default(), |fs| fs.look(&operation)).await
+    }
+
+    /// An operation that changes something: also what goes to the disk now, and whether blocks changed their owners.
+    pub(crate) async fn begin<T>(
+        &self,
+        doer: Doer,
+        operation: impl Fn(&mut Change<'_>) -> Step<T>,
+    ) -> Result<(T, Vec<Put>, bool), Error> {
+        if self.settings.is_read_only && !doer.is_own {
+            return Err(Refused::ReadOnly.into());
+        }
+        let once = |fs: &mut FileSystem| {
+            fs.change(self.host.time(), |change| {
+                change.is_privileged = doer.is_privileged;
+                Ok((operation(change)?, change.moves_blocks()))
+            })
+        };
+        let ((value, moves), puts) = self.attempt(Doer { is_change: true, ..doer }, once).await?;
+        self.tasks.fate.set(Fate::Bound);
+        self.changed();
+        Ok((value, puts, moves))
+    }
+
+    /// The same with all that follows from it, where the user gives no content.
+    pub(crate) async fn change<T>(
+        &self,
+        doer: Doer,
+        operation: impl Fn(&mut Change<'_>) -> Step<T>,
+    ) -> Result<T, Error> {
+        let (value, puts, _) = self.begin(doer, operation).await?;
+        self.reshaped();
+        self.put(puts, &mut block::Bufs::new(), true).await?;
+        Ok(value)
+    }
+
+    /// Runs an operation until it says that it is done.
+    pub(crate) async fn until_done(
+        &self,
+        doer: Doer,
+        operation: impl Fn(&mut Change<'_>) -> Step<bool>,
+    ) -> Result<(), Error> {
+        while !self.change(doer, &operation).await? {
+            // Others have their turn in between.
+            self.sleep(Duration::from_micros(1)).await?;
+        }
+        Ok(())
+    }
+
+    /// Cuts a file to its size, or puts zeroes into its gap up to that byte; unless it is freed meanwhile.
+    pub(crate) async fn go_on(&self, doer: Doer, at: u64, gap: Option<u64>) -> Result<(), Error> {
+        let era = self.fs.borrow().era(Glock::Inode(at));
+        self.until_done(doer, |change| {
+            change.own(Glock::Inode(at))?;
+            let is_sure = change.file_system().era(Glock::Inode(at)) == era;
+            match gap {
+                _ if !is_sure && !gfs2_core::orphans::is_inode(change, at)? => Ok(true),
+                Some(until) => files::zero_gap(change, at, until),
+                None => files::go_on(change, at),
+            }
+        })
+        .await
+    }
+}

@@ -1,0 +1,214 @@
+//! What the manual promises beside the content of files, each as a short story.
+
+use std::cell::RefCell;
+use std::rc::Rc;
+use std::time::Duration;
+
+use base::NodeId;
+use block::BlockDevice;
+use gfs2_core::FileSystem;
+use gfs2_core::files::Settings as Inode;
+use gfs2_ondisk::Owner;
+
+use super::cases::{BLOCK, SECOND, by, fill, free, key, pair, remove};
+use super::cluster::{Event, World};
+use super::content::bufs;
+use super::image::Shape;
+use super::life::Life;
+use super::stories::conclude;
+use super::users::FILE;
+use crate::{Changes, Error, FileId, Refused, Settings, Writing};
+
+fn alone(settings: Settings) -> (Rc<World>, Rc<Life>) {
+    let world = World::new(1, Shape { block_bytes: BLOCK as u32, journals: 2, groups: 6 }, settings);
+    let life = world.mount(1);
+    (world, life)
+}
+
+fn made(life: &Rc<Life>, name: &'static str, blocks: usize) -> FileId {
+    life.world().on(life, async move |life| fill(life, name, blocks).await).0.unwrap()
+}
+
+fn lookup(life: &Rc<Life>, name: &'static str) -> Option<crate::Found> {
+    life.world().on(life, async |life| life.node().lookup(life.node().root(), name.as_bytes()).await).unwrap()
+}
+
+/// Also where a node that lends names is lost, and not fenced.
+pub fn a_file_is_given_away(seed: u64) {
+    let (world, a, b) = pair(seed);
+    let file = by(&a, async |user| user.provide(&key(user, "f"), FILE).await);
+    by(&b, async |user| user.lookup(&key(user, "f")).await);
+    world.pass(6 * SECOND);
+    assert!(lookup(&b, "f").unwrap().lease > Some(Duration::ZERO));
+    b.inode(file, |inode| inode.owner = Some((3, world.now() + Duration::from_millis(25))));
+    by(&a, async move |user| user.give_away(file, 7).await);
+    assert_eq!(lookup(&b, "f").unwrap().lease, Some(Duration::ZERO));
+    world.pass(6 * SECOND);
+    lookup(&b, "f");
+    by(&a, async move |user| user.give_away(file, 7).await);
+    world.kill(&b, None);
+    by(&a, async move |user| user.give_away(file, 8).await);
+}
+
+#[test]
+fn no_kernel_goes_by_an_old_owner() {
+    world::each_seed(3, a_file_is_given_away);
+}
+
+#[test]
+fn who_was_the_owner_a_moment_ago_changes_no_mode() {
+    let (world, a, b) = pair(1);
+    let file = made(&a, "f", 0);
+    let set = |life, settings, owner| {
+        let changes = Changes { settings, owner, ..Changes::default() };
+        world.on(life, async move |life| life.node().set(file, &changes).await).map(|inode| inode.mode)
+    };
+    let runs_as_owner = Inode { mode: Some(0o4755), ..Inode::default() };
+    assert_eq!(set(&b, Inode { uid: Some(0), ..Inode::default() }, None), Ok(FILE));
+    assert_eq!(set(&a, runs_as_owner, Some(1)), Err(Refused::NotOwner.into()));
+    assert_eq!(set(&a, runs_as_owner, Some(0)), Ok(0o104_755));
+}
+
+#[test]
+fn who_is_killed_waits_neither_for_a_fence_nor_for_a_thaw_nor_for_quorum() {
+    let (world, a, b) = pair(1);
+    let (theirs, own) = (made(&a, "theirs", 1), made(&b, "own", 1));
+    let is_let_go = |file| {
+        let (node, result) = (b.node(), Rc::new(RefCell::new(None)));
+        let place = Rc::clone(&result);
+        let write =
+            async move { _ = place.replace(Some(node.write(file, 0, bufs(&[9]), Writing::default()).await)) };
+        let task = b.node().spawn(write);
+        world.pass(SECOND);
+        assert!(b.node().has_task(task));
+        b.node().kill(task);
+        assert_eq!(world.finish(&result), Err(Error::Interrupted));
+    };
+    world.on(&b, async |life| life.node().freeze().await).unwrap();
+    is_let_go(own);
+    b.node().thaw();
+    b.has_lease.set(false);
+    is_let_go(own);
+    b.has_lease.set(true);
+    world.on(&a, async move |life| life.node().set(theirs, &Changes::default()).await).unwrap();
+    world.kill(&a, None);
+    is_let_go(theirs);
+    world.after(0, Event::Fence(a.who));
+    for file in [theirs, own] {
+        assert_eq!(
+            world.on(&b, async move |life| life.node().read(file, 0, 1, false).await).unwrap()[0][..],
+            [7]
+        );
+    }
+}
+
+#[test]
+fn a_write_that_a_crash_took_does_not_show_in_a_gap() {
+    const PIECES: u64 = 100;
+    let (world, a, b) = pair(1);
+    let (file, block) = (made(&a, "f", 1), BLOCK as u64);
+    world.on(&b, async move |life| {
+        for piece in 1..=PIECES {
+            life.node().allocate(file, (2 * piece * block, block), true, 0).await.unwrap();
+        }
+    });
+    world.on(&a, async move |life| {
+        life.node().set(file, &Changes::default()).await.unwrap();
+        for piece in 1..=PIECES {
+            life.node().write(file, 2 * piece * block, bufs(&[9; BLOCK]), Writing::default()).await.unwrap();
+        }
+    });
+    world.kill(&a, Some(0));
+    let read = world.on(&b, async move |life| {
+        assert_eq!(life.node().stat(file).await.unwrap().size, block);
+        life.node().write(file, 2 * PIECES * block + 100, bufs(&[0]), Writing::default()).await.unwrap();
+        life.node().read(file, block, 2 * PIECES * block, false).await.unwrap()
+    });
+    assert!(read.len() > PIECES as usize && read.iter().all(|chunk| chunk.iter().all(|byte| *byte == 0)));
+}
+
+/// Blocks of the disk that have what [`fill`] writes, and were not discarded: the disk may keep those.
+fn filled(life: &Life) -> usize {
+    let world = life.world();
+    let is_filled = |at: &u64| {
+        let mut block = [0; BLOCK];
+        world.device.visible(*at, &mut block);
+        block == [7; BLOCK] && !life.discarded.borrow().iter().any(|bytes| bytes.contains(at))
+    };
+    (0..world.device.geometry().size_bytes).step_by(BLOCK).filter(is_filled).count()
+}
+
+#[test]
+fn the_disk_is_told_of_free_blocks_at_once_or_when_asked() {
+    for discards in [true, false] {
+        let (world, life) = alone(Settings { discards, ..Settings::default() });
+        for (name, blocks) in [("stays", 30), ("goes", 300)] {
+            made(&life, name, blocks);
+        }
+        world.on(&life, async |life| remove(life, "goes").await).unwrap();
+        world.pass(20 * SECOND);
+        assert_eq!(filled(&life), if discards { 30 } else { 330 });
+        let trim = |least| world.on(&life, async move |life| life.node().trim(0..u64::MAX, least).await);
+        assert_eq!(trim(u64::MAX), Ok(0));
+        assert_eq!(trim(0), Ok(free(&life) as u64 * BLOCK as u64));
+        assert_eq!(filled(&life), 30);
+    }
+}
+
+#[test]
+fn with_dirsync_names_outlive_the_power() {
+    let (world, life) = alone(Settings { is_dirsync: true, ..Settings::default() });
+    made(&life, "f", 0);
+    world.cut_power();
+    let life = world.mount(1);
+    assert!(lookup(&life, "f").is_some());
+    world.on(&life, async |life| remove(life, "f").await).unwrap();
+    world.cut_power();
+    assert!(lookup(&world.mount(1), "f").is_none());
+}
+
+#[test]
+fn the_log_tells_once_of_an_owner_beyond_the_warning() {
+    let (world, a, _b) = pair(1);
+    world.on(&a, async |life| life.node().set_quota(Owner::Group(1), [None, Some(20), None]).await).unwrap();
+    let warnings = || a.lines.borrow().iter().filter(|line| *line == "quota warning for group 1").count();
+    made(&a, "f", 19);
+    assert_eq!(warnings(), 0);
+    made(&a, "g", 19);
+    assert_eq!(warnings(), 1);
+}
+
+#[test]
+fn another_file_system_does_not_get_into_the_lockspace() {
+    let (world, a) = alone(Settings { node: Some(NodeId(0)), ..Settings::default() });
+    let mount_another = || {
+        let life = world.boot(2);
+        let (mut system, options) = (life.node().system(Clone::clone), life.node().settings().options(0));
+        system.superblock.uuid[3] ^= 2;
+        life.node().fs.replace(FileSystem::watch(system, options));
+        world.on(&life, async |life| life.mount().await)
+    };
+    assert!(mount_another().unwrap_err().to_string().contains("the same lock table and another UUID"));
+    world.unmount(&a);
+    assert_eq!(mount_another(), Ok(()));
+}
+
+#[test]
+fn few_of_many_new_files_and_few_of_many_removals_wait_for_a_glock() {
+    const FILES: u64 = 600;
+    let (world, a, b) = pair(1);
+    let waits = |life: &Life| life.node().status().counts.waits.count();
+    world.on(&a, async |life| {
+        for number in 0..FILES {
+            assert_eq!(fill(life, &format!("f{number}"), 0).await.1, None);
+            life.node().sleep(Duration::from_micros(100)).await.unwrap();
+        }
+    });
+    world.on(&b, async |life| {
+        for number in 0..FILES {
+            remove(life, &format!("f{number}")).await.unwrap();
+        }
+    });
+    assert!(waits(&a) < FILES / 10 && waits(&b) < FILES / 4, "{} and {}", waits(&a), waits(&b));
+    conclude(&world);
+}
