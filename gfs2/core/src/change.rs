@@ -161,7 +161,7 @@ impl<'a> Change<'a> {
         self.own(owner)?;
         let made = match self.made.entry(at) {
             Entry::Occupied(made) => made.into_mut(),
-            Entry::Vacant(place) => place.insert((Arc::clone(self.fs.store.block(owner, at)?), class, owner)),
+            Entry::Vacant(place) => place.insert((self.fs.store.copy(owner, at)?, class, owner)),
         };
         Ok(Arc::make_mut(&mut made.0))
     }

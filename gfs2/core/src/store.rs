@@ -8,6 +8,9 @@ use crate::glock::{Glock, Map};
 use crate::stop::{Step, Stop};
 use crate::view::damaged;
 
+/// Blocks whose memory is kept for the next copies.
+const UNUSED_MAX: usize = 64;
+
 /// How the journal has a block.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Class {
@@ -45,6 +48,8 @@ pub struct Store {
     cached: Map<u64, Cached>,
     /// The same by their owners, where it is shared; without dinodes, which are found by their glocks.
     owned: BTreeSet<(Glock, u64)>,
+    /// Memory of blocks that nobody needs any more: each change copies those that it changes.
+    unused: Vec<Arc<[u8]>>,
     /// Counts the blocks that came.
     clock: u64,
     /// Those that are being read, and for whom; for nobody where what comes is old by now.
@@ -71,6 +76,7 @@ impl Store {
             tidy_at: cached_max,
             cached: Map::default(),
             owned: BTreeSet::new(),
+            unused: Vec::new(),
             clock: 0,
             expected: Map::default(),
             pending: BTreeMap::new(),
@@ -112,7 +118,7 @@ impl Store {
     fn insert(&mut self, owner: Glock, at: u64, bytes: Arc<[u8]>) {
         self.clock += 1;
         let old = self.cached.insert(at, Cached { bytes, owner, used: Cell::new(self.clock) });
-        let old = old.map(|old| old.owner);
+        let old = old.map(|old| self.recycle(old));
         if self.is_shared && old != Some(owner) {
             old.map(|old| self.owned.remove(&(old, at)));
             if owner != Glock::Inode(at) {
@@ -123,8 +129,23 @@ impl Store {
 
     fn remove(&mut self, at: u64) {
         if let Some(old) = self.cached.remove(&at) {
-            self.owned.remove(&(old.owner, at));
+            let owner = self.recycle(old);
+            self.owned.remove(&(owner, at));
         }
+    }
+
+    fn recycle(&mut self, Cached { bytes, owner, .. }: Cached) -> Glock {
+        if self.unused.len() < UNUSED_MAX && Arc::strong_count(&bytes) == 1 {
+            self.unused.push(bytes);
+        }
+        owner
+    }
+
+    /// A copy of a block that nobody else has.
+    pub fn copy(&mut self, owner: Glock, at: u64) -> Step<Arc<[u8]>> {
+        let (mut unused, block) = (self.unused.pop(), self.block(owner, at)?);
+        unused.as_mut().into_iter().for_each(|copy| Arc::make_mut(copy).copy_from_slice(block));
+        Ok(unused.unwrap_or_else(|| block[..].into()))
     }
 
     /// A block is about to be read. False: it is already.

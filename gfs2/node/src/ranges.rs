@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use base::NodeId;
+use base::{Mono, NodeId};
 use gfs2_core::{Glock, Mode, Stop};
 use serde::{Deserialize, Serialize};
 
@@ -201,6 +201,8 @@ impl Node {
                 self.set_own(file, |locks| locks.after(wanted, false))?;
             }
             let number = waits.ok_or(Error::Busy)?;
+            // Who is waited for needs the glock to give the lock up.
+            self.entry(Glock::Ranges(file.0), |entry| entry.since = Mono::ZERO);
             let ends = || self.ranges.borrow().waiting.get(&number).is_none_or(|(_, ends)| *ends);
             self.until(Topic::Ranges(file.0), || ends() || is_free()).await?;
             if ends() {

@@ -79,6 +79,7 @@ pub fn entries(number: u64, block: &[u8], start: usize) -> Entries<'_> {
 impl<'a> Iterator for Entries<'a> {
     type Item = Result<Entry<'a>, Fault>;
 
+    #[inline]
     fn next(&mut self) -> Option<Self::Item> {
         let at = self.next;
         let rest = self.block.get(at..).filter(|rest| !rest.is_empty())?;
@@ -86,26 +87,47 @@ impl<'a> Iterator for Entries<'a> {
         let (length, name_len) = (usize::from(dirent.record_len), usize::from(dirent.name_len));
         let name = rest.get(Dirent::BYTES..Dirent::BYTES + name_len);
         let entry = Entry { at, dirent, name: name.unwrap_or_default() };
-        let fault = |field, found: u64, right: String| {
-            Some(Err(Fault {
-                block: self.number,
-                field,
-                found,
-                right: format!("{right} (record at byte {at})"),
-            }))
-        };
-        let result = if length < Dirent::BYTES || !length.is_multiple_of(8) || length > rest.len() {
-            let right = format!("has to be a multiple of 8 from 40 to {}", rest.len());
-            fault("de_rec_len", length as u64, right)
+        let flaw = if length < Dirent::BYTES || !length.is_multiple_of(8) || length > rest.len() {
+            Flaw::Length
         } else if at > self.start && !entry.is_used() {
-            fault("de_inum.no_addr", dirent.inum.addr, "can be 0 in a block's first record alone".into())
+            Flaw::Unused
         } else if entry.is_used() && (name.is_none() || entry.used_bytes() > length || name_len == 0) {
-            fault("de_name_len", name_len as u64, format!("can be 1 to {}", length - Dirent::BYTES))
+            Flaw::Name
         } else {
-            Some(Ok(entry))
+            self.next = at + length;
+            return Some(Ok(entry));
         };
-        self.next = if let Some(Ok(_)) = result { at + length } else { self.block.len() };
-        result
+        Some(Err(self.end(flaw)))
+    }
+}
+
+/// What is wrong with a record.
+#[derive(Clone, Copy)]
+enum Flaw {
+    Length,
+    Unused,
+    Name,
+}
+
+impl Entries<'_> {
+    #[cold]
+    fn end(&mut self, flaw: Flaw) -> Fault {
+        let at = std::mem::replace(&mut self.next, self.block.len());
+        let Dirent { record_len, name_len, inum, .. } = Dirent::read(&self.block[at..]);
+        let (field, found, right) = match flaw {
+            Flaw::Length => (
+                "de_rec_len",
+                record_len.into(),
+                format!("has to be a multiple of 8 from 40 to {}", self.block.len() - at),
+            ),
+            Flaw::Unused => ("de_inum.no_addr", inum.addr, "can be 0 in a block's first record alone".into()),
+            Flaw::Name => (
+                "de_name_len",
+                name_len.into(),
+                format!("can be 1 to {}", usize::from(record_len) - Dirent::BYTES),
+            ),
+        };
+        Fault { block: self.number, field, found, right: format!("{right} (record at byte {at})") }
     }
 }
 

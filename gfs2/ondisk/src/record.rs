@@ -21,6 +21,7 @@ pub(crate) trait Value: Copy {
 impl<const N: usize> Value for [u8; N] {
     const BYTES: usize = N;
 
+    #[inline]
     fn read(bytes: &[u8], at: usize) -> Self {
         bytes.get(at..).and_then(|rest| rest.first_chunk()).copied().unwrap_or([0; N])
     }
@@ -37,6 +38,7 @@ macro_rules! numbers {
         impl Value for $number {
             const BYTES: usize = size_of::<$number>();
 
+            #[inline]
             fn read(bytes: &[u8], at: usize) -> Self {
                 <$number>::from_be_bytes(Value::read(bytes, at))
             }
@@ -62,6 +64,7 @@ pub struct Inum {
 impl Value for Inum {
     const BYTES: usize = 16;
 
+    #[inline]
     fn read(bytes: &[u8], at: usize) -> Self {
         Inum { formal: Value::read(bytes, at), addr: Value::read(bytes, at + 8) }
     }
@@ -95,6 +98,7 @@ macro_rules! record {
             }),*];
 
             /// Reads it from the beginning of `bytes`; what is missing there counts as 0.
+            #[inline]
             pub fn read(bytes: &[u8]) -> Self {
                 Self { $($field: $crate::record::Value::read(bytes, $at)),* }
             }
