@@ -68,7 +68,7 @@ fn in_the_cluster(shared: &Shared<'_>) -> Result<()> {
     shared.mount(&[1], "rw")?;
     let (device, root) = (fs::metadata(shared.at(1))?.dev(), base::Root::new(shared.on(1).node.root()));
     let order = json!({"number": [rustix::fs::major(device), rustix::fs::minor(device)], "order": "freeze"});
-    control::Client::connect(&root)?.call::<_, Value>("gfs2.order", &order, PATIENCE)?;
+    control::Client::connect(&root)?.call::<Value>("gfs2.order", &order, PATIENCE)?;
     let is_frozen = || anyhow::Ok(shared.on(1).ok("plinth gfs2 status")?.contains("frozen"));
     ensure!(is_frozen()?, "it is not frozen");
     refuses(&shared.run(2, &format!("mount.gfs2 {}", other.display()))?, "another UUID")?;
