@@ -60,14 +60,12 @@ impl Parts {
     }
 }
 
-/// proc_pid_mountinfo(5): `36 35 98:0 /root /mnt options - ext4 /dev/x ...`.
 fn mounted(parts: &Parts) -> Option<Usage> {
-    let table = fs::read_to_string("/proc/self/mountinfo").ok()?;
-    table.lines().find_map(|line| {
-        let fields: Vec<&str> = line.split(' ').collect();
-        let source = line.split_once(" - ")?.1.split(' ').nth(1)?;
-        let ours = parts.0.contains_key(*fields.get(2)?) || parts.has(source);
-        ours.then(|| Usage::Mounted((*fields.get(4).unwrap_or(&"?")).to_owned()))
+    service::mounts::all().ok()?.into_iter().find_map(|place| {
+        let (major, minor) = place.number;
+        let ours = parts.0.contains_key(&format!("{major}:{minor}"))
+            || parts.0.values().any(|part| *part == place.source);
+        ours.then(|| Usage::Mounted(base::text::shown(&place.at.to_string_lossy()).to_string()))
     })
 }
 

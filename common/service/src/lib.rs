@@ -15,6 +15,7 @@ pub mod listeners;
 pub mod lock;
 pub mod logging;
 pub mod metrics;
+pub mod mounts;
 pub mod notify;
 mod pid_file;
 pub mod program;

@@ -1,6 +1,7 @@
 //! The commands for a file system that is mounted, or is to be: they ask the node daemon, which has it.
 
 mod grow;
+mod minor;
 mod mount;
 mod options;
 mod place;

@@ -36,6 +36,7 @@ Mounts a GFS2; plinthd has to run. DEVICE is a file, a block device, or one of `
   quota=off|account|on  and quota_quantum=SECONDS (60)
   commit=SECONDS        how long changes may be in memory alone (5)
   statfs_quantum=SECONDS  until other nodes' df knows of them (30)
+  minor=N               its files have the device number 0:N, as NFS handles need it on all nodes
   discard               tells the device of blocks that are freed
   ro, noatime, strictatime, nodev, nosuid, noexec, sync, dirsync, remount
 ";
@@ -88,8 +89,11 @@ fn mount_at(given: &Given, device: &str, at: &str, t: &mut Terminal<'_>) -> Resu
     let wish =
         Wish { device: source.display().to_string(), path: path.display().to_string(), ..options.wish };
     let hand_over = |socket: &Path, name: &str| {
-        let mounted = fuse::mount_as((name, Some("gfs2")), 0o40_000, &flags, options.attributes)
-            .map_err(io::Error::other)?;
+        let mount = || {
+            fuse::mount_as((name, Some("gfs2")), 0o40_000, &flags, options.attributes)
+                .map_err(io::Error::other)
+        };
+        let mounted = options.minor.map_or_else(mount, |minor| super::minor::mount_with(minor, mount))?;
         let number = mounted.device()?;
         gfs2_fs::handover::send(socket, &mounted.fuse, number)?;
         Ok((mounted, number, PathBuf::from(name)))
@@ -152,6 +156,7 @@ fn remount(options: &Options, at: &str, t: &mut Terminal<'_>) -> Result<(), Stop
         ("strictatime", new.strictatime && !old.strictatime),
         ("acl", new.acl && !old.acl),
         ("suiddir", new.suiddir && !old.suiddir),
+        ("minor", options.minor.is_some_and(|minor| minor != place.number.1)),
         ("dirsync", new.dirsync && !old.dirsync),
         ("discard", new.discard && !old.discard),
         ("localflocks", new.localflocks && !old.localflocks),

@@ -3,6 +3,8 @@
 use gfs2_fs::api::{Quotas, Wish};
 use rustix::mount::MountAttrFlags as Attributes;
 
+use super::minor::MINOR_MAX;
+
 /// Those that are for mount(8) and systemd, that a remount repeats from /proc/mounts, or that say what is so anyway.
 const SILENT: &str = "defaults auto noauto nofail _netdev user users nouser owner group async diratime iversion noiversion \
     lazytime nolazytime silent loud nomand ignore_local_fs localcaching upgrade barrier rgrplvb norgrplvb loccookie \
@@ -23,6 +25,8 @@ pub struct Options {
     /// What the kernel sees to for the mount, and for the file system.
     pub attributes: Attributes,
     pub flags: Vec<&'static str>,
+    /// Of the device number that its files are to have.
+    pub minor: Option<u32>,
     pub is_remount: bool,
     /// Whether any says what quotas do.
     pub has_quota: bool,
@@ -41,6 +45,7 @@ impl Options {
             wish,
             attributes: Attributes::empty(),
             flags,
+            minor: None,
             is_remount: false,
             has_quota: false,
             warnings,
@@ -109,6 +114,10 @@ impl Options {
             ("quota", Some("account")) => wish.quota = Quotas::Account,
             ("quota", Some("off")) | ("noquota", None) => wish.quota = Quotas::Off,
             ("quota", Some(_)) => return Err(format!("{option}: it can be off, account or on")),
+            ("minor", Some(value)) => {
+                let minor = Some(number(option, value)?).filter(|minor| (1..=MINOR_MAX).contains(minor));
+                self.minor = Some(minor.ok_or_else(|| format!("{option}: it can be 1 to {MINOR_MAX}"))?);
+            }
             ("commit", Some(value)) => wish.commit = Some(number(option, value)?),
             ("statfs_quantum", Some(value)) => wish.statfs_quantum = Some(number(option, value)?),
             ("quota_quantum", Some(value)) => wish.quota_quantum = Some(number(option, value)?),

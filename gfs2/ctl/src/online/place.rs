@@ -7,22 +7,29 @@ use gfs2_fs::api::{self, Order, Ordered};
 use serde::de::DeserializeOwned;
 use tool::{SLOW, Stop, Terminal};
 
-pub use crate::mounts::Place;
-use crate::mounts::all;
+use crate::mounts::{self, TYPE, all};
 
-/// What the kernel calls our mounts.
-const TYPE: &str = "fuse.gfs2";
+/// One of our mounts.
+pub struct Place(mounts::Place);
+
+impl std::ops::Deref for Place {
+    type Target = mounts::Place;
+
+    fn deref(&self) -> &mounts::Place {
+        &self.0
+    }
+}
 
 /// The mount that a path lies in, or that has it as its device, with the names from the file system's root to it.
-fn within(all: &[Place], path: &Path) -> Option<(Place, Vec<String>)> {
+fn within(all: &[mounts::Place], path: &Path) -> Option<(Place, Vec<String>)> {
     if let Some(place) = all.iter().rfind(|place| place.kind == TYPE && place.source == path) {
-        return Some((place.clone(), Vec::new()));
+        return Some((Place(place.clone()), Vec::new()));
     }
     let above = all.iter().filter(|place| path.starts_with(&place.at));
     let place = above.max_by_key(|place| place.at.components().count()).filter(|place| place.kind == TYPE)?;
     let inside = place.root.join(path.strip_prefix(&place.at).ok()?);
     let names = inside.components().filter(|part| !matches!(part, Component::RootDir | Component::CurDir));
-    Some((place.clone(), names.map(|name| name.as_os_str().to_string_lossy().into_owned()).collect()))
+    Some((Place(place.clone()), names.map(|name| name.as_os_str().to_string_lossy().into_owned()).collect()))
 }
 
 impl Place {
@@ -63,8 +70,9 @@ impl Place {
 
 #[cfg(test)]
 mod tests {
+    use service::mounts::places;
+
     use super::*;
-    use crate::mounts::places;
 
     #[test]
     fn a_path_is_of_the_mount_that_lies_uppermost() {

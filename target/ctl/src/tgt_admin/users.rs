@@ -99,16 +99,9 @@ fn identity(file: &Path, info: &Path, mounts: &Mounts) -> Option<Identity> {
     Some(Identity::File(device.clone(), number("ino:")?))
 }
 
-/// `id parent major:minor root point options ... - type source options`
 fn mounts(process: &Path) -> Mounts {
-    let table = fs::read_to_string(process.join("mountinfo")).unwrap_or_default();
-    let line = |line: &str| {
-        let (mount, rest) = line.split_once(" - ")?;
-        let mut words = mount.split(' ');
-        let id = words.next()?.parse().ok()?;
-        Some((id, (words.nth(1)?.to_owned(), rest.split(' ').next()?.to_owned())))
-    };
-    table.lines().filter_map(line).collect()
+    let all = service::mounts::of_process(process).unwrap_or_default().into_iter();
+    all.map(|place| (place.id, (format!("{}:{}", place.number.0, place.number.1), place.kind))).collect()
 }
 
 #[cfg(test)]

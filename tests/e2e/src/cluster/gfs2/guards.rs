@@ -77,6 +77,21 @@ fn in_the_cluster(shared: &Shared<'_>) -> Result<()> {
     shared.unmount(&[1])
 }
 
+/// The device number is the same on one node after the other; on one machine, they cannot both have it.
+fn numbered(shared: &Shared<'_>) -> Result<()> {
+    let mount = |id| shared.run(id, &format!("mount.gfs2 -o minor=1234 {}", shared.device));
+    for (id, other) in [(1, 2), (2, 1)] {
+        comes("the number is free", || Ok(mount(id)?.ok()))?;
+        ensure!(
+            fs::metadata(shared.at(id).join("kept"))?.dev() == rustix::fs::makedev(0, 1234),
+            "another number"
+        );
+        refuses(&mount(other)?, "take a higher one")?;
+        shared.unmount(&[id])?;
+    }
+    Ok(())
+}
+
 /// The inner one is closed first. The daemon is one that sees the mounts.
 fn nested(world: &World, shared: &Shared<'_>) -> Result<()> {
     let mut node = Node::start(&world.programs, &shared.dir.join("alone"), None)?;
@@ -110,5 +125,6 @@ pub fn all(world: &World) -> Result<()> {
     twice(&shared)?;
     protected(&shared)?;
     in_the_cluster(&shared)?;
+    numbered(&shared)?;
     nested(world, &shared)
 }

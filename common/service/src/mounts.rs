@@ -1,0 +1,74 @@
+//! What is mounted where, as the kernel lists it.
+
+use std::ffi::OsString;
+use std::os::unix::ffi::OsStringExt;
+use std::path::{Path, PathBuf};
+
+/// A line of proc_pid_mountinfo(5).
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Place {
+    /// Of the mount, on the whole machine.
+    pub id: u64,
+    /// The major and minor number that its files have.
+    pub number: (u32, u32),
+    /// The directory of the file system that is shown.
+    pub root: PathBuf,
+    /// Where.
+    pub at: PathBuf,
+    /// The type of the file system.
+    pub kind: String,
+    /// Its device, as a rule.
+    pub source: PathBuf,
+}
+
+/// Blanks and backslashes are written as three octal digits.
+fn unescaped(word: &[u8]) -> PathBuf {
+    let (mut bytes, mut rest) = (Vec::new(), word);
+    while let [first, more @ ..] = rest {
+        let digits = more.get(..3).filter(|_| *first == b'\\');
+        let byte = digits.and_then(|digits| u8::from_str_radix(std::str::from_utf8(digits).ok()?, 8).ok());
+        bytes.push(byte.unwrap_or(*first));
+        rest = &more[if byte.is_some() { 3 } else { 0 }..];
+    }
+    OsString::from_vec(bytes).into()
+}
+
+/// Reads such a table. Paths are any bytes.
+pub fn places(mountinfo: &[u8]) -> Vec<Place> {
+    let place = |line: &[u8]| {
+        let words: Vec<&[u8]> = line.split(|byte| *byte == b' ').collect();
+        let (major, minor) = std::str::from_utf8(words.get(2)?).ok()?.split_once(':')?;
+        let more = &words[words.iter().position(|word| word == b"-")?..];
+        Some(Place {
+            id: std::str::from_utf8(words.first()?).ok()?.parse().ok()?,
+            number: (major.parse().ok()?, minor.parse().ok()?),
+            root: unescaped(words.get(3)?),
+            at: unescaped(words.get(4)?),
+            kind: String::from_utf8_lossy(more.get(1)?).into_owned(),
+            source: unescaped(more.get(2)?),
+        })
+    };
+    mountinfo.split(|byte| *byte == b'\n').filter_map(place).collect()
+}
+
+/// Those that this process sees.
+pub fn all() -> std::io::Result<Vec<Place>> {
+    of_process(Path::new("/proc/self"))
+}
+
+/// Those that another one sees, by its folder in /proc.
+pub fn of_process(process: &Path) -> std::io::Result<Vec<Place>> {
+    std::fs::read(process.join("mountinfo")).map(|table| places(&table))
+}
+
+#[test]
+fn a_name_that_is_no_text_hides_no_mount() {
+    let all = places(
+        b"1 0 8:1 / /m\xe4rz rw - ext4 /dev/sda1 rw\n7 1 7:3 / /a\\040b rw shared:4 - xfs /dev/loop3 rw\n",
+    );
+    assert_eq!(
+        all.iter().map(|place| (place.id, place.number)).collect::<Vec<_>>(),
+        [(1, (8, 1)), (7, (7, 3))]
+    );
+    assert_eq!((all[1].at.to_str(), all[1].source.to_str()), (Some("/a b"), Some("/dev/loop3")));
+}
