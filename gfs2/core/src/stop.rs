@@ -47,7 +47,7 @@ pub enum Refused {
     #[error("the value of an attribute can have 65536 bytes, and less where blocks are small")]
     ValueTooLarge,
     /// EPERM
-    #[error("the file has another owner by now")]
+    #[error("only the owner of the file may do that")]
     NotOwner,
     /// EPERM
     #[error("the file is marked as immutable or append-only")]

@@ -6,19 +6,12 @@ use fuse::Reply;
 use fuse::wire::{Operation, Request, When};
 use gfs2_core::attributes::Expect;
 use gfs2_core::files::Settings;
-use gfs2_node::{Changes, Error, FileId, Host as _, Refused, Setter};
-use gfs2_ondisk::{Dinode, Flags};
+use gfs2_node::{Changes, Error, FileId, Host as _, Refused};
+use gfs2_ondisk::Dinode;
 
 use crate::calls::{Calls, done, end};
 use crate::convert::{self, LONG};
-use crate::process::{self, CHOWN, FOWNER};
-
-const SET_IDS: u32 = libc::S_ISUID | libc::S_ISGID;
-/// What the names of ACLs begin with.
-const SYSTEM: &[u8] = b"system.";
-
-/// The user and the thread that ask.
-type Who = (u32, u32);
+use crate::process::Process;
 
 /// Answers a question for an attribute or for their names.
 fn sized(reply: Reply, size: u32, bytes: &[u8]) {
@@ -30,56 +23,23 @@ fn sized(reply: Reply, size: u32, bytes: &[u8]) {
 }
 
 impl Calls {
-    /// Whose a file has to be for somebody to do what takes its owner, or a capability. The kernel may have judged by an owner that another node
-    /// has changed since.
-    async fn owner(&self, file: FileId, (uid, pid): Who, capability: u32) -> Result<Option<u32>, Error> {
-        if uid == 0 || !self.is_shared() {
-            return Ok(None);
-        }
-        let owner = self.node.stat(file).await?.uid;
-        Ok(Some(if owner != uid && process::is_capable(pid, capability, owner) { owner } else { uid }))
-    }
-
-    async fn owner_for(&self, file: FileId, name: &[u8], who: Who) -> Result<Option<u32>, Error> {
-        if name.starts_with(SYSTEM) { self.owner(file, who, FOWNER).await } else { Ok(None) }
-    }
-
-    async fn set(&self, file: FileId, given: &fuse::wire::Changes, who: Who) -> Result<Dinode, Error> {
-        let times = [given.atime, given.mtime];
-        let (inode, has_times) =
-            (self.node.stat(file).await?, times.iter().any(|when| matches!(when, Some(When::At(_)))));
-        if has_times && inode.has(Flags::APPEND_ONLY) {
-            return Err(Refused::Immutable.into());
-        }
-        // Older kernels take set-ID bits away like that, for whoever writes.
-        let loses_bits = |mode: u32| {
-            let lost = (mode ^ inode.mode) & 0o7777;
-            lost != 0 && lost & (mode | !SET_IDS) == 0
-        };
-        let owner = match given.uid.or(given.gid) {
-            Some(_) => self.owner(file, who, CHOWN).await?,
-            None if has_times || given.mode.is_some_and(|mode| !loses_bits(mode)) => {
-                self.owner(file, who, FOWNER).await?
-            }
-            None => given.mode.map(|_| inode.uid),
-        };
-        let now = self.host.time();
+    async fn set(&self, file: FileId, given: &fuse::wire::Changes, who: Process) -> Result<Dinode, Error> {
+        let (times, now) = ([given.atime, given.mtime], self.host.time());
+        let names_times = times.iter().any(|when| matches!(when, Some(When::At(_))));
         let [atime, mtime] = times.map(|when| convert::time(when, now));
         let settings = Settings { mode: given.mode, uid: given.uid, gid: given.gid, atime, mtime };
         let (size, takes_privileges) = (given.size, given.takes_privileges);
-        self.node
-            .set(file, &Changes { settings, size, owner, takes_privileges, is_privileged: who.0 == 0 })
-            .await
+        self.node.set(file, &Changes { settings, size, names_times, takes_privileges }, &who).await
     }
 
     pub fn of_attributes(self: &Rc<Self>, request: &Request<'_>, reply: Reply) {
-        let (file, Request { uid, gid, pid, .. }) = (self.numbers.file(request.node), *request);
-        let numbers = self.numbers;
+        let (file, uid) = (self.numbers.file(request.node), request.uid);
+        let (numbers, who) = (self.numbers, Process::of(request));
         let attributes = move |reply: Reply, inode| reply.attributes(&numbers.attributes(&inode), LONG);
         match request.operation {
             Operation::Getattr => self.task(async move |c| end(reply, c.stat(file).await, attributes)),
             Operation::Setattr(given) => {
-                self.task(async move |c| end(reply, c.set(file, &given, (uid, pid)).await, attributes));
+                self.task(async move |c| end(reply, c.set(file, &given, who).await, attributes));
             }
             Operation::Readlink => {
                 self.task(async move |c| end(reply, c.node.read_link(file).await, |r, to| r.bytes(&to)));
@@ -109,37 +69,16 @@ impl Calls {
                 };
                 let (name, value) = (name.to_vec(), value.to_vec());
                 self.task(async move |c| {
-                    let set = async {
-                        let inode = c.node.stat(file).await?;
-                        let matters = uid != 0 && inode.mode & libc::S_ISGID != 0;
-                        let is_stranger = matters && inode.gid != gid && !process::is_member(pid, inode.gid);
-                        let owner = c.owner_for(file, &name, (uid, pid)).await?;
-                        c.node
-                            .set_attribute(
-                                file,
-                                (&name, &value),
-                                expect,
-                                Setter { is_privileged: uid == 0, is_stranger, owner },
-                            )
-                            .await
-                    };
-                    done(reply, set.await);
+                    done(reply, c.node.set_attribute(file, (&name, &value), expect, &who).await)
                 });
             }
             Operation::Removexattr { name } => {
                 let name = name.to_vec();
-                self.task(async move |c| {
-                    let remove = async {
-                        c.node
-                            .remove_attribute(file, &name, c.owner_for(file, &name, (uid, pid)).await?)
-                            .await
-                    };
-                    done(reply, remove.await);
-                });
+                self.task(async move |c| done(reply, c.node.remove_attribute(file, &name, &who).await));
             }
             Operation::Ioctl { command, input, size } => {
                 let input = input.to_vec();
-                self.task(async move |c| c.ioctl(file, command, (&input, size), (uid, pid), reply).await);
+                self.task(async move |c| c.ioctl(file, command, (&input, size), who, reply).await);
             }
             _ => self.of_files(request, reply),
         }
@@ -154,13 +93,20 @@ impl Calls {
     }
 
     /// What lsattr(1), chattr(1) and fstrim(8) ask for.
-    async fn ioctl(&self, file: FileId, command: u32, (input, size): (&[u8], u32), who: Who, reply: Reply) {
+    async fn ioctl(
+        &self,
+        file: FileId,
+        command: u32,
+        (input, size): (&[u8], u32),
+        who: Process,
+        reply: Reply,
+    ) {
         const GET_FLAGS: u32 = 0x6601;
         const SET_FLAGS: u32 = 0x6602;
         const GET_XFLAGS: u32 = 0x581f;
         const TRIM: u32 = 0x5879;
         match (command & 0xffff, input.first_chunk().map(|bytes| u32::from_ne_bytes(*bytes))) {
-            (TRIM, _) if who.0 != 0 => reply.error(libc::EPERM),
+            (TRIM, _) if !who.is_admin() => reply.error(libc::EPERM),
             (TRIM, _) if !self.can_discard => reply.error(libc::EOPNOTSUPP),
             (TRIM, _) => match input.as_chunks().0 {
                 [start, len, least] => self.trim([*start, *len, *least].map(u64::from_ne_bytes), reply).await,
@@ -178,7 +124,7 @@ impl Calls {
                 let set = async {
                     let flags = convert::own_flags(&self.node.stat(file).await?, flags)
                         .ok_or(Refused::Unsupported)?;
-                    self.node.set_flags(file, flags, self.owner(file, who, FOWNER).await?).await
+                    self.node.set_flags(file, flags, &who).await
                 };
                 end(reply, set.await, |reply, ()| {
                     self.host.forget_attributes(file);

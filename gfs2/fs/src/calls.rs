@@ -17,7 +17,7 @@ use reactor::clock;
 use crate::convert::{self, LONG, Numbers, errno};
 use crate::host::Host;
 use crate::places::Places;
-use crate::process;
+use crate::process::Process;
 
 /// Requests without an answer: each is a process that waits, and some wait for those that come later.
 const IN_FLIGHT_MAX: u32 = 1 << 16;
@@ -40,9 +40,9 @@ pub struct Calls {
     pub has_locks: bool,
     pub can_discard: bool,
     /// The request that is being read and its thread, if it need not be done once that is killed.
-    pub asker: Cell<Option<(u64, u32)>>,
+    pub asker: Cell<Option<(u64, Process)>>,
     /// Such requests that wait: their tasks and threads.
-    pub waiting: RefCell<Map<u64, (u64, u32)>>,
+    pub waiting: RefCell<Map<u64, (u64, Process)>>,
     /// Counts what was opened.
     pub handles: Cell<u64>,
     pub times: RefCell<Histogram>,
@@ -83,15 +83,15 @@ impl Calls {
             calls.times.borrow_mut().record(clock::now().since(began));
         });
         self.node.run();
-        if let Some((unique, pid)) = asker.filter(|_| self.node.has_task(number)) {
-            self.waiting.borrow_mut().insert(unique, (number, pid));
+        if let Some((unique, process)) = asker.filter(|_| self.node.has_task(number)) {
+            self.waiting.borrow_mut().insert(unique, (number, process));
         }
     }
 
     /// Programs do not expect EINTR of a file system: a request ends early only with its process.
     async fn watch(&self, unique: u64) {
-        while let Some((task, pid)) = { self.waiting.borrow().get(&unique).copied() } {
-            if process::is_killed(pid) {
+        while let Some((task, process)) = { self.waiting.borrow().get(&unique).copied() } {
+            if process.is_killed() {
                 return self.node.kill(task);
             }
             if self.node.sleep(SIGNALS).await.is_err() {
@@ -309,13 +309,13 @@ impl fuse::FileSystem for Door {
 
     fn call(&self, request: &Request<'_>, reply: Reply) {
         let gives_up = matches!(request.operation, Operation::Flush { .. } | Operation::Release { .. });
-        self.0.asker.set((!gives_up).then_some((request.unique, request.pid)));
+        self.0.asker.set((!gives_up).then_some((request.unique, Process::of(request))));
         self.0.of_names(request, reply);
     }
 
     fn write(&self, request: &Request<'_>, range: Range, data: Bufs, reply: Reply) {
         let node = request.node;
-        self.0.asker.set(Some((request.unique, request.pid)));
+        self.0.asker.set(Some((request.unique, Process::of(request))));
         self.0.task(async move |c| c.write(c.numbers.file(node), range, data, reply).await);
     }
 

@@ -6,7 +6,7 @@ use block::Bufs;
 use fuse::Reply;
 use fuse::wire::{Lock, Opened, Operation, Range, Request};
 use gfs2_core::names::New;
-use gfs2_node::{Changes, Error, FileId, Holder, Host as _, Making, Refused, Writing};
+use gfs2_node::{Changes, Error, FileId, Holder, Host as _, Making, Refused, Root, Writing};
 use gfs2_ondisk::Flags;
 
 use crate::calls::{Calls, done, end};
@@ -118,7 +118,7 @@ impl Calls {
         let keeps_size = has(mode, libc::FALLOC_FL_KEEP_SIZE);
         // The kernel leaves that to the file system, and does not say so as it does with a write.
         if uid != 0 && self.node.stat(file).await?.mode & (libc::S_ISUID | libc::S_ISGID) != 0 {
-            self.node.set(file, &Changes { takes_privileges: true, ..Changes::default() }).await?;
+            self.node.set(file, &Changes { takes_privileges: true, ..Changes::default() }, &Root).await?;
             self.host.forget_attributes(file);
         }
         match mode as i32 & !libc::FALLOC_FL_KEEP_SIZE {

@@ -1,50 +1,130 @@
 //! What the kernel's requests do not say of who asks.
 
-use std::fs::read_to_string;
+use fuse::wire::Request;
+use gfs2_node::{Caller, Capability};
+use gfs2_ondisk::Dinode;
 
-/// Capabilities, by their bits: to give files away, and to do what their owners may.
-pub const CHOWN: u32 = 0;
-pub const FOWNER: u32 = 3;
+/// CAP_SYS_ADMIN
+const ADMIN: u32 = 21;
+/// Those that end a process with a core, where it does not handle them.
+const DUMPING: [i32; 10] = {
+    use libc::*;
+    [SIGQUIT, SIGILL, SIGTRAP, SIGABRT, SIGBUS, SIGFPE, SIGSEGV, SIGXCPU, SIGXFSZ, SIGSYS]
+};
 
-/// What /proc says of a thread; nothing where it is gone, or in no namespace of the daemon's.
-fn about(pid: u32, key: &str) -> String {
-    let status = read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
-    status.lines().find_map(|line| line.strip_prefix(key)).unwrap_or_default().trim().to_owned()
+/// The thread that a request is of, and whose rights it has for that.
+#[derive(Clone, Copy, Debug)]
+pub struct Process {
+    uid: u32,
+    gid: u32,
+    pid: u32,
 }
 
-fn has_bit(pid: u32, key: &str, bit: u32) -> bool {
-    u64::from_str_radix(&about(pid, key), 16).is_ok_and(|bits| bits >> bit & 1 == 1)
+fn field<'a>(status: &'a str, key: &str) -> &'a str {
+    status.lines().find_map(|line| line.strip_prefix(key)).unwrap_or_default().trim()
 }
 
-/// Whether it has that group beside its first one.
-pub fn is_member(pid: u32, gid: u32) -> bool {
-    about(pid, "Groups:").split_whitespace().any(|group| group.parse() == Ok(gid))
+fn bits(status: &str, key: &str) -> u64 {
+    u64::from_str_radix(field(status, key), 16).unwrap_or(0)
 }
 
-/// Whether a signal has come that ends it: each of these shows as SIGKILL.
-pub fn is_killed(pid: u32) -> bool {
-    has_bit(pid, "SigPnd:", libc::SIGKILL as u32 - 1)
-}
-
-/// Whether it has a capability for the files of a user: that one is known in its user namespace.
-pub fn is_capable(pid: u32, capability: u32, uid: u32) -> bool {
-    has_bit(pid, "CapEff:", capability)
-        && is_mapped(&read_to_string(format!("/proc/{pid}/uid_map")).unwrap_or_default(), uid)
-}
-
-fn is_mapped(map: &str, uid: u32) -> bool {
+fn is_mapped(map: &str, id: u32) -> bool {
     map.lines().any(|line| {
         let numbers: Vec<u64> = line.split_whitespace().filter_map(|word| word.parse().ok()).collect();
-        matches!(numbers[..], [_, first, count] if (first..first + count).contains(&uid.into()))
+        matches!(numbers[..], [_, first, count] if (first..first + count).contains(&id.into()))
     })
 }
 
-#[test]
-fn root_of_a_container_has_no_say_in_the_files_of_others() {
-    let map = "         0       1000          1\n         1     100000      65536\n";
-    assert_eq!(
-        [0, 1000, 1001, 165_535, 165_536].map(|uid| is_mapped(map, uid)),
-        [false, true, false, true, false]
-    );
-    assert!(is_mapped("0 0 4294967295\n", 7));
+/// Signals that end a process without a core all show as SIGKILL.
+fn is_ending(status: &str) -> bool {
+    let of = |key| bits(status, key);
+    let unhandled = (of("SigPnd:") | of("ShdPnd:")) & !(of("SigBlk:") | of("SigIgn:") | of("SigCgt:"));
+    DUMPING.into_iter().chain([libc::SIGKILL]).any(|signal| unhandled >> (signal - 1) & 1 == 1)
+}
+
+impl Process {
+    pub fn of(&Request { uid, gid, pid, .. }: &Request<'_>) -> Process {
+        Process { uid, gid, pid }
+    }
+
+    /// A file of /proc; nothing where the thread is gone, or in no namespace of the daemon's. Its name may be any bytes.
+    fn read(&self, name: &str) -> String {
+        String::from_utf8_lossy(&std::fs::read(format!("/proc/{}/{name}", self.pid)).unwrap_or_default())
+            .into_owned()
+    }
+
+    /// Whether a signal has come that ends it.
+    pub fn is_killed(&self) -> bool {
+        is_ending(&self.read("status"))
+    }
+
+    /// A capability counts for those users and groups that the thread's namespace knows.
+    fn has(&self, capability: u32, uid: u32, gid: u32) -> bool {
+        bits(&self.read("status"), "CapEff:") >> capability & 1 == 1
+            && is_mapped(&self.read("uid_map"), uid)
+            && is_mapped(&self.read("gid_map"), gid)
+    }
+
+    pub fn is_admin(&self) -> bool {
+        self.has(ADMIN, 0, 0)
+    }
+}
+
+impl Caller for Process {
+    fn uid(&self) -> u32 {
+        self.uid
+    }
+
+    fn is_member(&self, gid: u32) -> bool {
+        gid == self.gid || {
+            let status = self.read("status");
+            // The kernel's NFS server works with its clients' rights, which /proc does not show: there its own judgement stands.
+            let is_borrowed = field(&status, "Uid:")
+                .split_whitespace()
+                .nth(3)
+                .is_some_and(|own| own.parse() != Ok(self.uid));
+            is_borrowed || field(&status, "Groups:").split_whitespace().any(|group| group.parse() == Ok(gid))
+        }
+    }
+
+    fn is_capable(&self, capability: Capability, inode: &Dinode) -> bool {
+        // For this one the kernel does not look at the group.
+        let gid = if capability == Capability::Fowner { self.gid } else { inode.gid };
+        self.has(capability as u32, inode.uid, gid)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn root_of_a_container_has_no_say_in_the_files_of_others() {
+        let map = "         0       1000          1\n         1     100000      65536\n";
+        assert_eq!(
+            [0, 1000, 1001, 165_535, 165_536].map(|uid| is_mapped(map, uid)),
+            [false, true, false, true, false]
+        );
+        assert!(is_mapped("0 0 4294967295\n", 7));
+    }
+
+    #[test]
+    fn only_signals_that_are_not_handled_end_a_process() {
+        let all = [
+            "SigPnd:\t100",
+            "ShdPnd:\t4",
+            "ShdPnd:\t4\nSigCgt:\t4",
+            "SigPnd:\t20\nSigBlk:\t20",
+            "ShdPnd:\t80000",
+            "",
+        ];
+        assert_eq!(all.map(is_ending), [true, true, false, false, false, false]);
+    }
+
+    #[test]
+    fn the_name_of_a_thread_may_be_no_text() {
+        rustix::thread::set_name(c"\xd1\x80\xd0").unwrap();
+        let me = Process { uid: 0, gid: 0, pid: rustix::thread::gettid().as_raw_nonzero().get() as u32 };
+        assert_eq!(field(&me.read("status"), "Pid:"), me.pid.to_string());
+    }
 }

@@ -111,6 +111,9 @@ impl Node {
     /// Tells the disk of the free blocks among these bytes, where `least` bytes or more follow each other; how many bytes these are.
     pub async fn trim(&self, bytes: Range<u64>, least: u64) -> Result<u64, Error> {
         let each = self.system(|system| system.geometry.bytes());
+        if bytes.start / each >= self.system(|system| system.blocks) || bytes.end - bytes.start < each {
+            return Err(Refused::Invalid.into());
+        }
         let (mut next, mut blocks) = (Some(bytes.start.div_ceil(each)), 0);
         while let Some(from) = next {
             let trim = |change: &mut Change<'_>| change.trim(from, bytes.end / each, least.div_ceil(each));

@@ -1,28 +1,20 @@
 //! What users do with extended attributes.
 
 use gfs2_core::attributes::{self, Expect};
-use gfs2_core::{Change, Refused, acl};
+use gfs2_core::{Change, Refused, Step, View, acl};
+use gfs2_ondisk::Dinode;
 
 use crate::attempt::Doer;
 use crate::known::FileId;
 use crate::node::{Error, Node};
+use crate::rights::{Caller, SET_GROUP, keeps_group};
 
-const SET_GROUP: u32 = 0o2000;
-
-/// Who changes an attribute.
-#[derive(Clone, Copy, Debug, Default)]
-pub struct Setter {
-    /// Limits of quotas do not count.
-    pub is_privileged: bool,
-    /// A stranger to the file's group: by an ACL the file loses its set-group-ID bit.
-    pub is_stranger: bool,
-    /// It is refused unless the file is this user's.
-    pub owner: Option<u32>,
-}
+/// What the names of ACLs begin with.
+const SYSTEM: &[u8] = b"system.";
 
 impl Node {
     fn is_offered(&self, name: &[u8]) -> bool {
-        !name.starts_with(b"system.") || self.settings.has_acls && [acl::ACCESS, acl::DEFAULT].contains(&name)
+        !name.starts_with(SYSTEM) || self.settings.has_acls && [acl::ACCESS, acl::DEFAULT].contains(&name)
     }
 
     fn offered(&self, name: &[u8]) -> Result<(), Error> {
@@ -42,17 +34,33 @@ impl Node {
         Ok(names.await?.into_iter().filter(|name| self.is_offered(name)).collect())
     }
 
+    /// The inode of which an attribute is to change.
+    fn with_attribute(
+        &self,
+        view: &dyn View,
+        file: FileId,
+        name: &[u8],
+        caller: &dyn Caller,
+    ) -> Step<Dinode> {
+        let inode = self.inode(view, file)?;
+        if name.starts_with(SYSTEM) {
+            self.as_owner(caller, &inode)?;
+        }
+        Ok(inode)
+    }
+
     /// Gives one a value. An ACL changes the mode.
     pub async fn set_attribute(
         &self,
         file: FileId,
         (name, value): (&[u8], &[u8]),
         expect: Expect,
-        Setter { is_privileged, is_stranger, owner }: Setter,
+        caller: &dyn Caller,
     ) -> Result<(), Error> {
         self.offered(name)?;
         let set = |change: &mut Change<'_>| {
-            self.owned(change, file, owner)?;
+            let inode = self.with_attribute(change, file, name, caller)?;
+            let is_stranger = inode.mode & SET_GROUP != 0 && !keeps_group(caller, inode.gid, &inode);
             match name {
                 acl::ACCESS => {
                     acl::set_access(change, file.block(), value, if is_stranger { SET_GROUP } else { 0 })
@@ -60,18 +68,23 @@ impl Node {
                 _ => attributes::set(change, file.block(), name, value, expect),
             }
         };
-        self.change(Doer { is_privileged, ..Doer::default() }, set).await
+        self.change(Doer { is_privileged: caller.uid() == 0, ..Doer::default() }, set).await
     }
 
-    /// Removes one; for `owner` see [`Setter`].
-    pub async fn remove_attribute(&self, file: FileId, name: &[u8], owner: Option<u32>) -> Result<(), Error> {
+    /// Removes one.
+    pub async fn remove_attribute(
+        &self,
+        file: FileId,
+        name: &[u8],
+        caller: &dyn Caller,
+    ) -> Result<(), Error> {
         self.offered(name)?;
         let remove = |change: &mut Change<'_>| {
-            self.owned(change, file, owner)?;
+            self.with_attribute(change, file, name, caller)?;
             attributes::remove(change, file.block(), name)
         };
         match self.change(Doer::default(), remove).await {
-            Err(Error::Refused(Refused::NoAttribute)) if name.starts_with(b"system.") => Ok(()),
+            Err(Error::Refused(Refused::NoAttribute)) if name.starts_with(SYSTEM) => Ok(()),
             removed => removed,
         }
     }

@@ -10,9 +10,9 @@ use crate::attempt::Doer;
 use crate::content::{Chunk, copy_out};
 use crate::known::FileId;
 use crate::node::{Atime, Error, Node};
+use crate::rights::{Caller, SET_GROUP};
 
 const SET_USER: u32 = 0o4000;
-const SET_GROUP: u32 = 0o2000;
 const GROUP_RUNS: u32 = 0o010;
 /// Privileges of who runs a file.
 const CAPABILITIES: &[u8] = b"security.capability";
@@ -40,12 +40,10 @@ pub struct Changes {
     pub settings: files::Settings,
     /// The size.
     pub size: Option<u64>,
-    /// It is refused unless the file is this user's.
-    pub owner: Option<u32>,
+    /// A time is another one than now.
+    pub names_times: bool,
     /// The file loses its set-ID bits.
     pub takes_privileges: bool,
-    /// Limits of quotas do not count.
-    pub is_privileged: bool,
 }
 
 /// Takes from a file that somebody changes what it would give to who runs it; whether its mode is another one.
@@ -119,7 +117,12 @@ impl Node {
                 && self.known(file, |known| known.may_reopen || known.opens > 0) != Some(true);
             if is_late { Err(Refused::Stale.into()) } else { Ok(inode) }
         });
-        opened.await.inspect(|_| self.opened(file, maps))
+        let inode = opened.await?;
+        if self.may_be_misnamed(file) {
+            return Err(Refused::Stale.into());
+        }
+        self.opened(file, maps);
+        Ok(inode)
     }
 
     /// The same for a file that was just made.
@@ -252,14 +255,14 @@ impl Node {
     }
 
     /// Changes what a file says of itself, and its size.
-    pub async fn set(&self, file: FileId, changes: &Changes) -> Result<Dinode, Error> {
-        let (at, settings) = (file.block(), &changes.settings);
-        let doer = Doer { is_privileged: changes.is_privileged, ..Doer::default() };
+    pub async fn set(&self, file: FileId, changes: &Changes, caller: &dyn Caller) -> Result<Dinode, Error> {
+        let (at, doer) = (file.block(), Doer { is_privileged: caller.uid() == 0, ..Doer::default() });
         let has_new_owner = Cell::new(false);
         let is_done = self.change(doer, |change| {
-            let inode = self.owned(change, file, changes.owner)?;
+            let inode = self.inode(change, file)?;
+            let settings = &self.judge(caller, &inode, changes)?;
             let is_given = settings.uid.is_some() || settings.gid.is_some();
-            if inode.has(Flags::APPEND_ONLY) && (is_given || settings.mode.is_some()) {
+            if inode.has(Flags::APPEND_ONLY) && (is_given || settings.mode.is_some() || changes.names_times) {
                 return Err(Refused::Immutable.into());
             }
             if is_given || changes.size.is_some() || changes.takes_privileges {
@@ -320,9 +323,9 @@ impl Node {
     }
 
     /// Changes the flags that chattr(1) does.
-    pub async fn set_flags(&self, file: FileId, flags: u32, owner: Option<u32>) -> Result<(), Error> {
+    pub async fn set_flags(&self, file: FileId, flags: u32, caller: &dyn Caller) -> Result<(), Error> {
         let set = |change: &mut Change<'_>| {
-            self.owned(change, file, owner)?;
+            self.as_owner(caller, &self.inode(change, file)?)?;
             files::set_flags(change, file.block(), flags)
         };
         self.change(Doer::default(), set).await

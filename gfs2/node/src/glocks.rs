@@ -305,6 +305,12 @@ impl Node {
         self.host.ask(Wish::Drop(glock));
     }
 
+    /// The same, and returns when others can have it.
+    pub(crate) async fn give_back(&self, glock: Glock) -> Result<(), Error> {
+        self.drop_glock(glock);
+        self.until(Topic::Glock(glock), || self.peek(glock, |entry| entry.drops == 0)).await
+    }
+
     /// The inode of a glock that this node has alone is freed: who knew it has to look at the bitmap.
     pub(crate) fn say_freed(&self, glock: Glock) {
         if self.is_shared() && holds(Rule::SayFreed) {

@@ -57,6 +57,28 @@ impl Node {
         Some(LEASE)
     }
 
+    /// The kernel takes the time for which a name is good along to where it is moved.
+    pub(crate) fn move_leases(&self, from: FileId, to: FileId) {
+        if self.is_shared() {
+            let (leased, soon) =
+                (self.peek(from.glock(), |entry| entry.leased), self.host.now() + LEASE_OVER);
+            self.entry(to.glock(), |entry| {
+                entry.leased =
+                    entry.leased.max(if entry.wanted.is_some() { leased.min(soon) } else { leased });
+            });
+        }
+    }
+
+    /// Whether the kernel may have come to a file by a name that another node has changed: its time began when a process ran again that was kept
+    /// from running. Said once, and not of a name that is looked up after that: none is lent then.
+    pub(crate) fn may_be_misnamed(&self, file: FileId) -> bool {
+        let Some(Some((directory, since))) = self.known(file, |known| known.lent) else { return false };
+        let has_moved = self.peek(directory, |entry| entry.moves.0 > 0 && entry.moves.1 >= since);
+        let may_be = has_moved && self.host.now() < since + LATE;
+        self.known(file, |known| known.lent.take_if(|_| may_be));
+        may_be
+    }
+
     /// Returns when no other node's kernel goes by the owner that a file has had until now: once names are over that were lent before its glock
     /// came, or once no other node lends any. So the first of many changes waits for a moment, and none for a node that is lost.
     pub(crate) async fn owner_is_known(&self, file: FileId) -> Result<(), Error> {

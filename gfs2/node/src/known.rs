@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 use std::time::Duration;
 
+use base::Mono;
 use gfs2_core::{Glock, Reading, Refused, Step, Stop, View, orphans};
 use gfs2_ondisk::{Dinode, Flags, Inum};
 
@@ -52,6 +53,8 @@ pub(crate) struct Known {
     pub may_reopen: bool,
     /// Nobody else can have it open: this node made it, and has had its glock since.
     pub is_private: bool,
+    /// The directory by a name of which the kernel was last lent it, and when.
+    pub lent: Option<(Glock, Mono)>,
     pub opens: u32,
     /// Those of them that can be mapped and written to.
     pub mappers: u32,
@@ -105,12 +108,6 @@ impl Node {
         let inode = inode.filter(|inode| FileId::of(inode.inum) == file && !inode.has(Flags::SYSTEM));
         self.known(file, |known| (known.checked, known.is_gone) = (Some(era), inode.is_none()));
         inode.ok_or(stale)
-    }
-
-    /// The same where only its owner may do something: the kernel has judged by what it knew before this node had the glock.
-    pub(crate) fn owned(&self, view: &dyn View, file: FileId, owner: Option<u32>) -> Step<Dinode> {
-        let inode = self.inode(view, file)?;
-        if owner.is_some_and(|owner| owner != inode.uid) { Err(Refused::NotOwner.into()) } else { Ok(inode) }
     }
 
     /// The kernel is about to hear of an inode whose glock this node has.

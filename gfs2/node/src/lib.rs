@@ -37,6 +37,7 @@ mod node;
 mod orphans;
 mod ranges;
 mod recovery;
+mod rights;
 mod rules;
 mod status;
 mod sums;
@@ -44,7 +45,6 @@ mod tasks;
 #[cfg(test)]
 mod tests;
 
-pub use attributes::Setter;
 pub use content::Chunk;
 pub use files::{Changes, Writing};
 pub use gfs2_core::{Glock, Mode, Quotas, Refused, Time};
@@ -53,4 +53,5 @@ pub use known::{FileId, Found};
 pub use names::{Listed, Making};
 pub use node::{Atime, Error, Node, Settings};
 pub use ranges::{Holder, Range, fuzz};
+pub use rights::{Caller, Capability, Root};
 pub use status::{Counts, GlockView, Status};

@@ -84,9 +84,9 @@ impl Node {
             let work = async || {
                 let mut is_free = [false; 2];
                 for (glock, is_free) in glocks.into_iter().zip(&mut is_free) {
-                    self.drop_for_good(glock).await;
+                    self.give_back(glock).await?;
                     *is_free = self.take(glock, Mode::Exclusive, Wish::Try).await?;
-                    self.drop_for_good(glock).await;
+                    self.give_back(glock).await?;
                 }
                 for glock in glocks.into_iter().filter(|_| is_free != [false, true]) {
                     self.take(glock, Mode::Shared, Wish::Get).await?;

@@ -11,6 +11,7 @@ use gfs2_ondisk::{Dinode, Fault, Inum, Type, dirents};
 use crate::attempt::Doer;
 use crate::known::{FileId, Found};
 use crate::node::{Error, Node};
+use crate::rules::{Rule, holds};
 use crate::tasks::Topic;
 
 /// How long a listing waits for the glocks of its files. Who wants more of one that did not come asks for it.
@@ -177,7 +178,14 @@ impl Node {
         let rename = |change: &mut Change<'_>| {
             self.inode(change, from)?;
             self.inode(change, to)?;
-            names::rename(change, (from.block(), old), (to.block(), new), taken)
+            let gone = names::rename(change, (from.block(), old), (to.block(), new), taken)?;
+            if holds(Rule::MoveLeases) {
+                self.move_leases(from, to);
+            }
+            if taken == Taken::Exchange {
+                self.move_leases(to, from);
+            }
+            Ok(gone)
         };
         self.unname(uid, rename).await
     }
@@ -212,7 +220,10 @@ impl Node {
 
     /// The kernel is about to hear of an inode by a name in that directory.
     pub fn listed(&self, directory: FileId, inode: Dinode) -> Found {
-        self.meet(inode, self.lease(directory, &inode))
+        let found = self.meet(inode, self.lease(directory, &inode));
+        let lent = (found.lease > Some(Duration::ZERO)).then(|| (directory.glock(), self.host.now()));
+        self.known(FileId::of(inode.inum), |known| known.lent = lent);
+        found
     }
 
     /// Fetches the inodes of names; whether anything else may have run meanwhile.

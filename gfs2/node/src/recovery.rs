@@ -231,11 +231,7 @@ impl Node {
     }
 
     pub(crate) async fn release_journal(&self, jid: usize) -> Result<(), Error> {
-        let glock = Glock::Journal(jid as u32);
-        if self.is_shared() {
-            self.drop_glock(glock);
-        }
-        self.until(Topic::Glock(glock), || self.peek(glock, |entry| entry.drops == 0)).await
+        if self.is_shared() { self.give_back(Glock::Journal(jid as u32)).await } else { self.alive() }
     }
 
     pub(crate) fn begin_chores(&self, journals: Vec<usize>) {

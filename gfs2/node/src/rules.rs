@@ -39,6 +39,8 @@ pub(crate) enum Rule {
     Publish,
     /// A change of a file's owner is not answered while another node's kernel goes by the old one.
     AwaitOwner,
+    /// A name that is lent stays so in the directory that it is moved to.
+    MoveLeases,
 }
 
 #[cfg(test)]

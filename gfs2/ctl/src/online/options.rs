@@ -30,6 +30,8 @@ pub struct Options {
     pub is_remount: bool,
     /// Whether any says what quotas do.
     pub has_quota: bool,
+    /// And whether freed blocks are discarded.
+    pub has_discard: bool,
     pub warnings: Vec<String>,
 }
 
@@ -48,6 +50,7 @@ impl Options {
             minor: None,
             is_remount: false,
             has_quota: false,
+            has_discard: false,
             warnings,
         };
         for option in text.split(',').filter(|option| !option.is_empty()) {
@@ -109,7 +112,7 @@ impl Options {
             ("localflocks", None) => wish.localflocks = true,
             ("acl" | "noacl", None) => wish.acl = option == "acl",
             ("suiddir" | "nosuiddir", None) => wish.suiddir = option == "suiddir",
-            ("discard" | "nodiscard", None) => wish.discard = option == "discard",
+            ("discard" | "nodiscard", None) => (wish.discard, self.has_discard) = (option == "discard", true),
             ("quota", None | Some("on" | "quiet")) => wish.quota = Quotas::On,
             ("quota", Some("account")) => wish.quota = Quotas::Account,
             ("quota", Some("off")) | ("noquota", None) => wish.quota = Quotas::Off,

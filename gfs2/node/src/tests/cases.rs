@@ -17,7 +17,7 @@ use super::life::Life;
 use super::manager::family;
 use super::stories::{PLAIN, conclude};
 use super::users::{DIRECTORY, Done, FILE, User};
-use crate::{Error, FileId, Glock, Making, Quotas, Refused, Settings, Writing};
+use crate::{Error, FileId, Glock, Making, Quotas, Refused, Root, Settings, Writing};
 
 pub const BLOCK: usize = 4096;
 pub const SECOND: u64 = 1_000_000;
@@ -106,9 +106,15 @@ fn the_first_node_after_a_power_cut_replays_all_journals() {
         world.begin(&life, async |life| User::new(life, PLAIN).work(1000).await);
     }
     world.pass(SECOND);
+    let is_live = |life: &Rc<Life>| {
+        let (node, status) = (life.node(), life.node().status());
+        let fs = node.fs.borrow();
+        fs.done() > fs.settled() && !status.is_frozen
+    };
+    world.reach("three journals with something to replay", || world.running().iter().all(is_live));
     world.cut_power();
     let first = world.mount(2);
-    assert!(first.node().status().counts.replays >= 2);
+    assert!(first.node().status().counts.replays == 3);
     world.on(&first, async |life| User::new(life, PLAIN).work(200).await);
     conclude(&world);
 }
@@ -389,7 +395,7 @@ fn content_that_goes_through_the_journal_fills_it_many_times() {
             world.begin(&a, async move |life| {
                 let mut user = User::new(life, PLAIN);
                 let file = user.provide(&key(&user, name), FILE).await?;
-                user.judge(user.node.set_flags(file, Flags::JDATA, None).await, &[])?;
+                user.judge(user.node.set_flags(file, Flags::JDATA, &Root).await, &[])?;
                 assert!(user.oracle()?.claim(user.who, file));
                 for byte in 1..=12 {
                     user.write(file, 0, vec![byte; 700_000], false).await?;

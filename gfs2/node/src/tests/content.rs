@@ -9,7 +9,7 @@ use gfs2_ondisk::Flags;
 use super::kernel::PAGE;
 use super::oracle::{Bytes, Edit};
 use super::users::{Done, Ended, FILE, User};
-use crate::{Changes, Error, FileId, Refused, Writing};
+use crate::{Changes, Error, FileId, Refused, Root, Writing};
 
 /// More than any file has.
 const ALL: usize = 1 << 22;
@@ -66,7 +66,11 @@ impl User<'_> {
     pub async fn content(&mut self) -> Done {
         let (key, maps) = (self.key(false).await?, self.world.one_in(4));
         let file = self.provide(&key, FILE).await?;
-        self.judge(self.node.open(file, maps).await, &[file])?;
+        match self.node.open(file, maps).await {
+            // The kernel would look the name up again.
+            Err(Error::Refused(Refused::Stale)) => self.judge(self.node.open(file, maps).await, &[file])?,
+            opened => self.judge(opened, &[file])?,
+        };
         self.world.note(self.who, format_args!("opens {file:?}"));
         for _ in 0..=self.world.below(6) {
             let _ = match self.world.below(20) {
@@ -131,8 +135,10 @@ impl User<'_> {
             2..12 if maps => self.write_mapped(file, &old).await,
             2..12 => self.write(file, at, self.bytes(len), false).await,
             12..15 => {
-                self.edit(file, Edit::Size(at), async { self.node.set(file, &size).await.map(|_| true) })
-                    .await
+                self.edit(file, Edit::Size(at), async {
+                    self.node.set(file, &size, &Root).await.map(|_| true)
+                })
+                .await
             }
             15 | 16 => {
                 let punch = async { self.node.punch(file, at as u64, len as u64).await.map(|()| true) };
@@ -147,7 +153,7 @@ impl User<'_> {
                 self.edit(file, Edit::AtLeast(if keeps { 0 } else { at + len }), work).await
             }
             18 => {
-                match self.node.set_flags(file, self.world.pick(&[Flags::JDATA, Flags::SYNC]), None).await {
+                match self.node.set_flags(file, self.world.pick(&[Flags::JDATA, Flags::SYNC]), &Root).await {
                     Err(Error::Refused(Refused::Invalid)) => Ok(()),
                     set => self.judge(set, &[]),
                 }
@@ -159,7 +165,7 @@ impl User<'_> {
     pub async fn give_away(&self, file: FileId, uid: u32) -> Done {
         let old = self.judge(self.node.stat(file).await, &[])?.uid;
         let settings = Settings { uid: Some(uid), mode: Some(0o640), ..Settings::default() };
-        self.judge(self.node.set(file, &Changes { settings, ..Changes::default() }).await, &[])?;
+        self.judge(self.node.set(file, &Changes { settings, ..Changes::default() }, &Root).await, &[])?;
         for life in self.world.running().iter().filter(|life| life.who != self.who && !life.is_over.get()) {
             let owner = life.kernel.borrow().inodes.get(&file).and_then(|inode| inode.owner);
             let is_wrong = |(told, until)| old != uid && told != uid && until > self.world.now();

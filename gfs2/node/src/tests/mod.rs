@@ -35,6 +35,7 @@ fn witness(rule: Rule) -> (fn(u64), u64) {
         Rule::AwaitFence => (cases::two_are_lost, 0),
         Rule::KeepWish => (cases::wishes_cross, 0),
         Rule::AwaitOwner => (promises::a_file_is_given_away, 0),
+        Rule::MoveLeases => (promises::a_lent_name_is_moved, 0),
         Rule::PassHeldPages => (story, 40),
         Rule::Barrier => (story, 33),
         Rule::ContentFirst => (cases::content_is_late, 0),
@@ -71,6 +72,7 @@ fn each_rule_is_missed_where_it_is_broken() {
         KeepWish,
         Publish,
         AwaitOwner,
+        MoveLeases,
     ];
     for rule in rules {
         let (world, first) = witness(rule);

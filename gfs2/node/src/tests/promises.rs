@@ -8,7 +8,8 @@ use base::NodeId;
 use block::BlockDevice;
 use gfs2_core::FileSystem;
 use gfs2_core::files::Settings as Inode;
-use gfs2_ondisk::Owner;
+use gfs2_core::names::Taken;
+use gfs2_ondisk::{Dinode, Owner};
 
 use super::cases::{BLOCK, SECOND, by, fill, free, key, pair, remove};
 use super::cluster::{Event, World};
@@ -16,8 +17,8 @@ use super::content::bufs;
 use super::image::Shape;
 use super::life::Life;
 use super::stories::conclude;
-use super::users::FILE;
-use crate::{Changes, Error, FileId, Refused, Settings, Writing};
+use super::users::{DIRECTORY, FILE};
+use crate::{Caller, Capability, Changes, Error, FileId, Refused, Root, Settings, Time, Writing};
 
 fn alone(settings: Settings) -> (Rc<World>, Rc<Life>) {
     let world = World::new(1, Shape { block_bytes: BLOCK as u32, journals: 2, groups: 6 }, settings);
@@ -55,18 +56,92 @@ fn no_kernel_goes_by_an_old_owner() {
     world::each_seed(3, a_file_is_given_away);
 }
 
+/// As mail is delivered and fetched.
+pub fn a_lent_name_is_moved(seed: u64) {
+    let (world, a, b) = pair(seed);
+    let [from, to] =
+        ["d0", "d1"].map(|name| by(&a, async |user| user.provide(&key(user, name), DIRECTORY).await));
+    by(&a, async |user| user.provide(&key(user, "f"), FILE).await);
+    world.pass(6 * SECOND);
+    let key = |at, name: &str| (at, name.as_bytes().to_vec());
+    by(&a, async move |user| {
+        user.provide(&key(from, "f"), FILE).await?;
+        user.rename_to(&key(from, "f"), key(to, "f"), Taken::Replace, false).await
+    });
+    by(&b, async move |user| user.rename_to(&key(to, "f"), key(to, "f1"), Taken::Replace, false).await);
+}
+
 #[test]
-fn who_was_the_owner_a_moment_ago_changes_no_mode() {
+fn no_kernel_goes_by_a_name_that_it_has_moved_and_another_node_changed() {
+    world::each_seed(3, a_lent_name_is_moved);
+}
+
+#[test]
+fn a_file_is_not_opened_by_a_name_that_a_starved_process_has_kept_good() {
     let (world, a, b) = pair(1);
-    let file = made(&a, "f", 0);
-    let set = |life, settings, owner| {
-        let changes = Changes { settings, owner, ..Changes::default() };
-        world.on(life, async move |life| life.node().set(file, &changes).await).map(|inode| inode.mode)
-    };
-    let runs_as_owner = Inode { mode: Some(0o4755), ..Inode::default() };
-    assert_eq!(set(&b, Inode { uid: Some(0), ..Inode::default() }, None), Ok(FILE));
-    assert_eq!(set(&a, runs_as_owner, Some(1)), Err(Refused::NotOwner.into()));
-    assert_eq!(set(&a, runs_as_owner, Some(0)), Ok(0o104_755));
+    let file = by(&a, async |user| user.provide(&key(user, "f"), FILE).await);
+    world.pass(6 * SECOND);
+    assert!(lookup(&a, "f").unwrap().lease > Some(Duration::ZERO));
+    let open = || world.on(&a, async move |life| life.node().open(file, false).await.map(drop));
+    assert_eq!(open(), Ok(()));
+    by(&b, async |user| user.rename_to(&key(user, "f"), key(user, "f1"), Taken::Replace, false).await);
+    assert_eq!([open(), open()], [Err(Refused::Stale.into()), Ok(())]);
+}
+
+/// User 1, in group 1 alone, and with this capability.
+struct User(Option<Capability>);
+
+impl Caller for User {
+    fn uid(&self) -> u32 {
+        1
+    }
+
+    fn is_member(&self, gid: u32) -> bool {
+        gid == 1
+    }
+
+    fn is_capable(&self, capability: Capability, _: &Dinode) -> bool {
+        self.0 == Some(capability)
+    }
+}
+
+#[test]
+fn a_change_is_judged_by_the_owner_and_the_group_that_a_file_has_now() {
+    let (world, a, b) = pair(1);
+    let (file, same) = (made(&a, "f", 0), Inode::default());
+    let [chmod, chown, chgrp] = [
+        Inode { mode: Some(0o6755), ..same },
+        Inode { uid: Some(1), ..same },
+        Inode { gid: Some(1), ..same },
+    ];
+    let touch = Inode { atime: Some(Time(5, 0)), mtime: Some(Time(5, 0)), ..same };
+    let cases = [
+        ((1, 1), chmod, None, Some(0o6755)),
+        ((0, 1), chmod, None, None),
+        ((0, 1), chmod, Some(Capability::Fowner), Some(0o6755)),
+        ((1, 42), chmod, None, Some(0o4755)),
+        ((1, 42), chmod, Some(Capability::Fsetid), Some(0o6755)),
+        ((0, 1), chown, None, None),
+        ((0, 1), chown, Some(Capability::Chown), Some(0o644)),
+        ((1, 42), chgrp, None, Some(0o644)),
+        ((1, 43), Inode { gid: Some(42), ..same }, None, None),
+        ((0, 1), touch, None, None),
+        ((0, 1), touch, Some(Capability::DacOverride), Some(0o644)),
+    ];
+    for ((uid, gid), settings, capability, right) in cases {
+        let given = Changes {
+            settings: Inode { uid: Some(uid), gid: Some(gid), mode: Some(0o644), ..same },
+            ..Changes::default()
+        };
+        world.on(&b, async move |life| life.node().set(file, &given, &Root).await).unwrap();
+        let changes = Changes { settings, ..Changes::default() };
+        let set = world.on(&a, async move |life| life.node().set(file, &changes, &User(capability)).await);
+        assert_eq!(
+            set.map(|inode| inode.mode & 0o7777),
+            right.ok_or(Refused::NotOwner.into()),
+            "{uid}:{gid} {settings:?}"
+        );
+    }
 }
 
 #[test]
@@ -90,7 +165,7 @@ fn who_is_killed_waits_neither_for_a_fence_nor_for_a_thaw_nor_for_quorum() {
     b.has_lease.set(false);
     is_let_go(own);
     b.has_lease.set(true);
-    world.on(&a, async move |life| life.node().set(theirs, &Changes::default()).await).unwrap();
+    world.on(&a, async move |life| life.node().set(theirs, &Changes::default(), &Root).await).unwrap();
     world.kill(&a, None);
     is_let_go(theirs);
     world.after(0, Event::Fence(a.who));
@@ -113,7 +188,7 @@ fn a_write_that_a_crash_took_does_not_show_in_a_gap() {
         }
     });
     world.on(&a, async move |life| {
-        life.node().set(file, &Changes::default()).await.unwrap();
+        life.node().set(file, &Changes::default(), &Root).await.unwrap();
         for piece in 1..=PIECES {
             life.node().write(file, 2 * piece * block, bufs(&[9; BLOCK]), Writing::default()).await.unwrap();
         }

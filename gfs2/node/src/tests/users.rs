@@ -15,7 +15,7 @@ use super::image::{GROUP, checked};
 use super::life::Life;
 use super::manager::Who;
 use super::oracle::{Key, Oracle};
-use crate::{Error, FileId, Found, Holder, Making, Node, Range, Refused, Setter};
+use crate::{Error, FileId, Found, Holder, Making, Node, Range, Refused, Root};
 
 pub const FILE: u32 = 0o100_644;
 pub const DIRECTORY: u32 = 0o40_755;
@@ -211,10 +211,7 @@ impl<'a> User<'a> {
         let inode = self.judge(self.node.stat(file).await, &[file])?;
         assert_eq!(FileId::of(inode.inum), file, "{} is given another file", self.who);
         let name = (file, b"user.0".to_vec());
-        self.judge(
-            self.node.set_attribute(file, (&name.1, &value(0)), Expect::Any, Setter::default()).await,
-            &[file],
-        )?;
+        self.judge(self.node.set_attribute(file, (&name.1, &value(0)), Expect::Any, &Root).await, &[file])?;
         self.set(&name, vec![Some(0)])
     }
 
@@ -237,6 +234,10 @@ impl<'a> User<'a> {
         self.lookup(from).await?.ok_or(Ended)?;
         self.lookup(&to).await?;
         let taken = self.world.pick(&[Taken::Replace, Taken::Replace, Taken::Refuse, Taken::Exchange]);
+        self.rename_to(from, to, taken, is_directory).await
+    }
+
+    pub async fn rename_to(&mut self, from: &Key, to: Key, taken: Taken, is_directory: bool) -> Done {
         match self.node.rename((from.0, &from.1), (to.0, &to.1), taken, 1).await {
             Err(Error::Refused(Refused::Exists)) => return self.expect(&to, true).map(drop),
             Err(Error::Refused(Refused::NotFound)) => return Ok(()),
@@ -250,8 +251,14 @@ impl<'a> User<'a> {
         if same.len() == 1 && moved.len() + there.len() == 2 {
             return Ok(());
         }
+        let lent = |key: &Key| Ok(self.oracle()?.leases.get(&(key.clone(), self.who)).copied());
+        let leases = [(&to, lent(from)?), (from, lent(&to)?.filter(|_| taken == Taken::Exchange))];
         self.set(from, if taken == Taken::Exchange { there } else { [same, vec![None]].concat() })?;
-        self.set(&to, moved)
+        self.set(&to, moved)?;
+        for (key, until) in leases {
+            self.oracle()?.leases.extend(until.map(|until| ((key.clone(), self.who), until)));
+        }
+        Ok(())
     }
 
     async fn link(&mut self, from: &Key) -> Done {
@@ -294,14 +301,11 @@ impl<'a> User<'a> {
         let file = self.provide(of, if is_directory { DIRECTORY } else { FILE }).await?;
         let key = (file, format!("user.{}", self.world.below(3)).into_bytes());
         let set = async |name: &[u8], value: &[u8]| {
-            self.judge(
-                self.node.set_attribute(file, (name, value), Expect::Any, Setter::default()).await,
-                &[file],
-            )
+            self.judge(self.node.set_attribute(file, (name, value), Expect::Any, &Root).await, &[file])
         };
         match self.world.below(6) {
             0 | 1 => self.attribute(&key).await,
-            2 => match self.node.remove_attribute(file, &key.1, None).await {
+            2 => match self.node.remove_attribute(file, &key.1, &Root).await {
                 Err(Error::Refused(Refused::NoAttribute)) => self.expect(&key, false).map(drop),
                 removed => self.judge(removed, &[file]).and_then(|()| self.set(&key, vec![None])),
             },

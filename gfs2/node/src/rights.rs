@@ -1,0 +1,102 @@
+//! What takes a file's owner, or its group. The kernel has judged that by what it knew; another node may have changed both before this one had the
+//! glock. So it is judged once more, in the step that makes the change.
+
+use gfs2_core::files::Settings;
+use gfs2_core::{Refused, Step};
+use gfs2_ondisk::Dinode;
+
+use crate::files::Changes;
+use crate::node::Node;
+
+pub(crate) const SET_GROUP: u32 = 0o2000;
+/// Without these nobody but the owner may write, whatever an ACL says.
+const OTHERS_WRITE: u32 = 0o022;
+
+/// Those of capabilities(7), by their numbers.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[expect(missing_docs, reason = "the kernel's names")]
+pub enum Capability {
+    Chown = 0,
+    DacOverride = 1,
+    Fowner = 3,
+    Fsetid = 4,
+}
+
+/// Who asks for a change.
+pub trait Caller {
+    /// The user. Root's changes are not judged again, and limits of quotas do not count for them.
+    fn uid(&self) -> u32;
+    /// Whether it is in a group.
+    fn is_member(&self, gid: u32) -> bool;
+    /// Whether it has a capability for that file.
+    fn is_capable(&self, capability: Capability, inode: &Dinode) -> bool;
+}
+
+/// The superuser.
+#[derive(Clone, Copy, Debug)]
+pub struct Root;
+
+impl Caller for Root {
+    fn uid(&self) -> u32 {
+        0
+    }
+
+    fn is_member(&self, _: u32) -> bool {
+        true
+    }
+
+    fn is_capable(&self, _: Capability, _: &Dinode) -> bool {
+        true
+    }
+}
+
+/// Whether a file of that group may have the set-group-ID bit after a change of its mode.
+pub(crate) fn keeps_group(caller: &dyn Caller, gid: u32, inode: &Dinode) -> bool {
+    caller.uid() == 0 || caller.is_member(gid) || caller.is_capable(Capability::Fsetid, inode)
+}
+
+fn demand(is_so: bool) -> Step<()> {
+    if is_so { Ok(()) } else { Err(Refused::NotOwner.into()) }
+}
+
+impl Node {
+    fn is_judged(&self, caller: &dyn Caller) -> bool {
+        caller.uid() == 0 || !self.is_shared()
+    }
+
+    /// Refuses who may not do what the owner may.
+    pub(crate) fn as_owner(&self, caller: &dyn Caller, inode: &Dinode) -> Step<()> {
+        demand(
+            self.is_judged(caller)
+                || caller.uid() == inode.uid
+                || caller.is_capable(Capability::Fowner, inode),
+        )
+    }
+
+    /// What becomes of an inode by these changes, as chown(2), chmod(2) and utimensat(2) have it.
+    pub(crate) fn judge(&self, caller: &dyn Caller, inode: &Dinode, changes: &Changes) -> Step<Settings> {
+        let Settings { mode, uid, gid, atime, .. } = changes.settings;
+        if self.is_judged(caller) {
+            return Ok(changes.settings);
+        }
+        if uid.is_some() || gid.is_some() {
+            let stays = caller.uid() == inode.uid && uid.is_none_or(|uid| uid == inode.uid);
+            let is_own = stays && gid.is_none_or(|gid| gid == inode.gid || caller.is_member(gid));
+            demand(is_own || caller.is_capable(Capability::Chown, inode))?;
+        }
+        let may_touch =
+            || inode.mode & OTHERS_WRITE != 0 || caller.is_capable(Capability::DacOverride, inode);
+        if mode.is_some()
+            || changes.names_times
+            || atime.is_some() && caller.uid() != inode.uid && !may_touch()
+        {
+            self.as_owner(caller, inode)?;
+        }
+        let loses =
+            |mode: u32| mode & SET_GROUP != 0 && !keeps_group(caller, gid.unwrap_or(inode.gid), inode);
+        Ok(Settings {
+            mode: mode.map(|mode| if loses(mode) { mode & !SET_GROUP } else { mode }),
+            ..changes.settings
+        })
+    }
+}
