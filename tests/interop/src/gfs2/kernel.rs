@@ -1,127 +1,145 @@
-//! A stock kernel's GFS2: what we wrote is there for it, and what it wrote for us, also where either one was cut off.
+//! A stock kernel's GFS2 and our mount: what one wrote is there for the other, also where either one was cut off.
 
-use std::collections::BTreeMap;
+use std::collections::BTreeSet;
 use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use gfs2_core::Mount;
-use gfs2_kit::{FileDisk, Line, fill, tree};
-use gfs2_ondisk::Type;
 
-use super::{clean, make, mounted};
+use super::served::{FRIEND, LINES, OPTIONS, OWNER, Served};
+use super::{clean, make};
+use crate::command::{Run, find_program, until};
 use crate::kernel::guest::Machine;
 use crate::kernel::image::Image;
 use crate::kernel::shell::Shell;
+use crate::node::Node;
+use crate::target::{Kind, Programs};
 
-const LIFE: Duration = Duration::from_secs(400);
-/// The guest is emulated: digests of more take too long.
-const READ_MAX: u64 = 4 << 20;
+/// Names in the largest directory, unless more are asked for.
+pub const ENTRIES: usize = 300;
 
-/// What the guest's kernel says of each name: what `stat` does, and the MD5 of files that are not too large.
-fn seen(shell: &mut Shell, directory: &str) -> Result<BTreeMap<String, String>> {
-    let names = format!("cd {directory} && find . -print0 | xargs -0 stat -c '%i %f %h %u %g %s %b %Y %n'");
-    let sums = format!("cd {directory} && find . -type f -size -{READ_MAX}c -print0 | xargs -0 md5sum");
-    let mut found = BTreeMap::new();
-    for line in shell.run(&names)?.lines() {
-        let (words, path) = line.rsplit_once(" .").with_context(|| format!("stat said: {line}"))?;
-        found.insert(path.trim_start_matches('/').to_owned(), words.to_owned());
-    }
-    for line in shell.run(&sums)?.lines() {
-        let (sum, path) = line.split_once("  ./").with_context(|| format!("md5sum said: {line}"))?;
-        found
-            .get_mut(path)
-            .with_context(|| format!("stat did not name {path}"))?
-            .push_str(&format!(" {sum}"));
-    }
-    Ok(found)
+/// What both sides are asked of the tree below `.`. The guest is emulated and its console slow: of large files it reads the end, and
+/// of large directories it prints a digest. Numbers of devices are left out: Linux 6.1 reads them as 0:0, its own too.
+const SEEN: &str = "facts='%i %f %h %u %g %s %b %Y %Z %n' && \
+    find . ! -path '*/many/*' -print0 | xargs -0 stat -c \"$facts\" && \
+    find . ! -path '*/many/*' -type f -size -4096k -print0 | xargs -0 md5sum && \
+    for f in $(find . -name many -prune -o -type f -size +4095k -print); do echo $f $(tail -c 8192 $f | md5sum); done && \
+    for f in $(find . -name many -prune -o -type l -print); do echo $f $(readlink $f); done && \
+    for f in $(find . -name many -prune -o -name special -print); do echo $f $(getfattr -hRd -m - -e hex $f | sort | md5sum); done && \
+    for f in $(find . -name many -prune -print); do \
+    echo $f $(find $f -print0 | xargs -0 stat -c \"$facts\" | sort | md5sum) $(find $f -type f -print0 | xargs -0 md5sum | sort | md5sum); done";
+
+/// What the kernel does to a file system: files of all sizes, many names, some of them gone, attributes, and what inherits an ACL.
+const WORK: &str = "mkdir theirs && cd theirs && mkdir many deep special && \
+    for i in $(seq 400); do echo $i > many/a-rather-long-name-$i; done && \
+    rm many/*7 && seq 300000 > large && seq 9 > small && mkdir -p deep/a/b/c && mv large deep/a/b/c && ln small deep/second && \
+    ln -s ../small deep/link && echo end | dd of=sparse bs=1 seek=9000000000 2>/dev/null && truncate -s 5000 deep/a/b/c/large && \
+    setfattr -n user.small -v 1 special && setfattr -n user.large -v \"$(seq 3000)\" special && \
+    cd ../ours && mv many/0 sizes && rm many/*77 && echo more >> sizes/size-3864 && mkdir special/theirs && cd .. && sync";
+
+/// A line that succeeds if the ACL and the limit that we set hold.
+fn rights() -> String {
+    let stranger = FRIEND + 1;
+    let write = "dd if=/dev/zero of=ours/special/large bs=256k count=16 conv=fsync";
+    format!(
+        "for id in {OWNER} {FRIEND} {stranger}; do echo u$id:x:$id:$id::/:/bin/sh >> /etc/passwd; echo u$id:x:$id: >> /etc/group; done && \
+         su u{FRIEND} -c 'echo friend >> ours/special/owned' && \
+         [[ $(su u{stranger} -c 'cat ours/special/owned' 2>&1) = *denied* ]] && \
+         [[ $(su u{OWNER} -c '{write}' 2>&1) = *'quota exceeded'* ]]"
+    )
 }
 
-/// The same as we read it.
-fn known(lines: &[Line]) -> BTreeMap<String, String> {
-    let known = |line: &Line| {
-        let inode = &line.inode;
-        let mut words = format!(
-            "{} {:x} {} {} {} {} {} {}",
-            inode.inum.addr,
-            inode.mode,
-            inode.links,
-            inode.uid,
-            inode.gid,
-            inode.size,
-            line.blocks,
-            inode.mtime
-        );
-        if inode.kind() == Some(Type::File) && inode.size < READ_MAX {
-            words.push_str(&format!(" {}", line.digest));
-        }
-        (line.path.trim_start_matches('.').replace("%20", " "), words)
-    };
-    lines.iter().map(known).collect()
-}
-
-fn same(ours: &BTreeMap<String, String>, theirs: &BTreeMap<String, String>) -> Result<()> {
-    for path in ours.keys().chain(theirs.keys()) {
-        let (ours, theirs) = (ours.get(path), theirs.get(path));
-        ensure!(ours == theirs, "{path:?}: we say {ours:?}, and the kernel {theirs:?}");
-    }
+fn same(ours: &str, theirs: &str) -> Result<()> {
+    let [ours, theirs] = [ours, theirs].map(|text| text.lines().collect::<BTreeSet<_>>());
+    let only =
+        |one: &BTreeSet<&str>, other| format!("{:#?}", one.difference(other).take(10).collect::<Vec<_>>());
+    ensure!(ours == theirs, "we say {}, and the kernel {}", only(&ours, &theirs), only(&theirs, &ours));
     Ok(())
 }
 
-/// Reads a file system without a change to it, as the kernel will find it.
-fn before(mut mount: Mount<FileDisk>) -> Result<BTreeMap<String, String>> {
-    Ok(known(&tree(&mut mount)?))
+/// Demands that the first `synced` files of a load are in `directory`, for who runs the line.
+fn has_load(directory: &str, synced: usize, run: impl FnOnce(&str) -> Result<String>) -> Result<()> {
+    let written = format!("for i in $(seq {synced}); do seq $i $((i * {LINES})); done | md5sum");
+    let written = Run::new("sh").args(["-c", &written]).success()?.stdout;
+    let read = run(&format!("cd {directory} && cat $(seq {synced}) | md5sum"))?;
+    ensure!(read == written, "the {synced} files that were synced in {directory} are not what was written");
+    Ok(())
 }
 
-/// What the kernel does to a file system: files of all sizes, many names, and some of them gone.
-const WORK: &str = "mkdir many deep && for i in $(seq 400); do echo $i > many/a-rather-long-name-$i; done && \
-    rm many/*7 && seq 300000 > large && seq 9 > small && mkdir -p deep/a/b/c && mv large deep/a/b/c && ln small deep/second && \
-    ln -s ../small deep/link && dd if=/dev/zero of=sparse bs=1 count=1 seek=9000000000 2>/dev/null && truncate -s 5000 deep/a/b/c/large";
+/// Takes the guest's power while it writes to `cut`. Gives how many files of `their-load` were synced.
+fn cut_off(mut shell: Shell) -> Result<usize> {
+    let synced = format!(
+        "for i in $(seq 9999); do seq $i $((i * {LINES})) > their-load/$i && sync their-load/$i their-load && echo $i >> /tmp/synced; done"
+    );
+    let churn = "for i in $(seq 9999); do echo $i > churn/new-$i; rm -f churn/new-$((i - 5)); done";
+    shell.run("cd /mnt/cut && mkdir their-load && sync . && : > /tmp/synced")?;
+    shell.run(&format!("({synced}) &> /dev/null & ({churn}) &> /dev/null &"))?;
+    until(Duration::from_secs(90), "the guest has synced files", || {
+        Ok(Some(shell.run("sleep 0.5; wc -l < /tmp/synced")?.trim().parse()?).filter(|synced| *synced >= 10))
+    })
+}
+
+fn boot(image: &Image, logs: &Path, machine: &Machine) -> Result<Shell> {
+    let [get, set] = ["getfattr", "setfattr"].map(|name| find_program(name).context(name));
+    let (get, set) = (get?, set?);
+    let script = "for m in virtio_blk gfs2; do modprobe $m; done; mkdir /mnt/whole /mnt/cut";
+    Shell::boot_with(image, &[("getfattr", &get), ("setfattr", &set)], logs, &[], script, machine)
+}
 
 /// See the module.
-pub fn run(image: &Image, scratch: &Path, logs: &Path) -> Result<()> {
-    let [whole, cut] = ["whole", "cut"].map(|name| scratch.join(name));
-    for (disk, is_cut) in [(&whole, false), (&cut, true)] {
-        make(disk, 120, 4096, 1)?;
-        let mut mount = mounted(disk)?;
-        fill(&mut mount, b"ours", 500)?;
-        mount.sync()?;
-        if !is_cut {
-            mount.close()?;
-        }
+pub fn run(image: &Image, scratch: &Path, logs: &Path, entries: usize) -> Result<()> {
+    let patience = Duration::from_secs(90) + Duration::from_millis(20) * entries.try_into()?;
+    let mut node = Node::start(&Programs::locate(Kind::Ours, scratch)?, &scratch.join("node"), None)?;
+    let [whole, cut, copy] = ["whole", "cut", "copy"].map(|name| scratch.join(name));
+
+    make(&whole, 120 + entries as u64 / 150, 4096, 1)?;
+    let served = Served::mount(&mut node, &whole)?;
+    served.fill("ours", entries)?;
+    let written = served.run(SEEN, patience)?;
+    served.has_counted(&[])?;
+    served.unmount()?;
+    clean(&whole).context("after we wrote to it")?;
+
+    make(&cut, 120, 4096, 1)?;
+    let served = Served::mount(&mut node, &cut)?;
+    served.fill("ours", ENTRIES)?;
+    let ours_synced = served.kill()?;
+    // Its own journal is replayed by the kernel, and a copy's by us.
+    std::fs::copy(&cut, &copy)?;
+    let served = Served::mount(&mut node, &copy)?;
+    let replayed = served.run(SEEN, patience)?;
+    served.has_counted(&[]).context("after a kill")?;
+    served.unmount()?;
+
+    let machine = Machine { kept_disks: vec![whole.clone(), cut.clone()], ..Machine::new(patience * 5) };
+    let mut shell = boot(image, logs, &machine)?;
+    for (name, device, ours) in [("whole", "vda", written), ("cut", "vdb", replayed)] {
+        shell.run(&format!("mount -t gfs2 -o {OPTIONS} /dev/{device} /mnt/{name} && cd /mnt/{name}"))?;
+        same(&ours, &shell.run_for(SEEN, patience)?)
+            .with_context(|| format!("{name}, as the kernel reads it"))?;
     }
-    let machine = Machine { kept_disks: vec![whole.clone(), cut.clone()], ..Machine::new(LIFE) };
-    let modules = "for m in virtio_blk gfs2; do modprobe $m; done; mkdir /mnt/whole /mnt/cut";
-    let mut shell = Shell::boot(image, logs, &[], modules, &machine)?;
-    let mut noted = Vec::new();
-    for (disk, name, device) in [(&whole, "whole", "vda"), (&cut, "cut", "vdb")] {
-        // Its own journal is replayed by the kernel, and a copy's by us.
-        let copy = scratch.join("copy");
-        std::fs::copy(disk, &copy)?;
-        let ours = before(mounted(&copy)?)?;
-        shell.run(&format!("mount -t gfs2 /dev/{device} /mnt/{name}"))?;
-        let theirs = seen(&mut shell, &format!("/mnt/{name}"))?;
-        same(&ours, &theirs).with_context(|| format!("{name}, as the kernel reads it"))?;
-        shell.run(&format!("mkdir /mnt/{name}/theirs && cd /mnt/{name}/theirs && {WORK}"))?;
-        shell.run("sync")?;
-        noted.push(seen(&mut shell, &format!("/mnt/{name}"))?);
-    }
-    shell.run("cd / && umount /mnt/whole")?;
-    // The other one loses its power while it writes.
-    shell.run("cd /mnt/cut && (for i in $(seq 9999); do echo $i > new-$i; rm -f new-$((i - 5)); done) > /dev/null 2>&1 & sleep 3")?;
-    drop(shell);
+    shell.run("dmesg | grep 'vdb.*Replayed [1-9]'").context("the kernel had nothing to replay")?;
+    has_load("load", ours_synced, |line| shell.run(line))?;
+    shell.run(&format!("cd /mnt/whole && {} && {WORK}", rights()))?;
+    let whole_seen = shell.run_for(SEEN, patience)?;
+    shell.run(&format!("cd /mnt/cut && umount /mnt/whole && {WORK}"))?;
+    let of_theirs = format!("cd theirs && {SEEN}");
+    let cut_seen = shell.run(&of_theirs)?;
+    let theirs_synced = cut_off(shell)?;
     clean(&whole).context("after the kernel wrote to it")?;
-    for (disk, noted) in [&whole, &cut].into_iter().zip(noted) {
-        let mut mount = mounted(disk)?;
-        mount.reap()?;
-        let mut found = known(&tree(&mut mount)?);
-        // The root has changed since, by what was under way.
-        found.retain(|path, _| !path.starts_with("new-") && !path.is_empty());
-        let noted = noted.into_iter().filter(|(path, _)| !path.is_empty()).collect();
-        same(&found, &noted).with_context(|| format!("{}, as we read it", disk.display()))?;
-        fill(&mut mount, b"ours again", 500)?;
-        mount.close()?;
-        clean(disk).context("after both wrote to it")?;
+
+    for (disk, line, theirs) in [(&whole, SEEN, whole_seen), (&cut, &of_theirs, cut_seen)] {
+        let served = Served::mount(&mut node, disk)?;
+        same(&served.run(line, patience)?, &theirs)
+            .with_context(|| format!("{}, as we read it", disk.display()))?;
+        if *disk == cut {
+            has_load("their-load", theirs_synced, |line| served.run(line, patience))?;
+        }
+        // The kernel does not count what root takes.
+        served.has_counted(&[0])?;
+        served.fill("ours-again", ENTRIES)?;
+        served.unmount()?;
+        clean(disk).with_context(|| format!("{}, after both wrote to it", disk.display()))?;
     }
-    Ok(())
+    node.stop()
 }

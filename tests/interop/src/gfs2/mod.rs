@@ -1,6 +1,7 @@
 //! Our GFS2 and others on the same file systems: fsck.gfs2 and mkfs.gfs2 of gfs2-utils, and a stock kernel in qemu.
 
 mod kernel;
+mod served;
 mod tools;
 
 use std::path::{Path, PathBuf};
@@ -25,13 +26,16 @@ pub struct Args {
     /// How many damaged file systems are repaired for the stock fsck.gfs2 to look at; 200 has each sort twice
     #[arg(long, default_value_t = 8)]
     repairs: u64,
+    /// Names in the largest directory that the kernel reads
+    #[arg(long, default_value_t = kernel::ENTRIES)]
+    entries: usize,
     /// Only cases whose name contains one of these
     names: Vec<String>,
 }
 
 /// Runs the round; true if all is well.
 pub fn main(args: &Args) -> Result<bool> {
-    packages::require(&[("gfs2-utils", "fsck.gfs2")])?;
+    packages::require(&[("gfs2-utils", "fsck.gfs2"), ("attr", "getfattr")])?;
     let scratch = tempfile::Builder::new().prefix("plinth-gfs2-").tempdir()?;
     let cases = Cases::new(&args.names);
     cases.run("ours: new and filled ones are clean to fsck.gfs2", || ours(scratch.path()));
@@ -42,8 +46,8 @@ pub fn main(args: &Args) -> Result<bool> {
     cases.run("tools: what we repaired is clean to fsck.gfs2", || {
         tools::repairs(scratch.path(), args.repairs)
     });
-    cases.run("kernel: it reads ours, replays our journal, writes and dies", || {
-        kernel::run(&image::prepare()?, scratch.path(), &args.logs)
+    cases.run("kernel: it and our mount read what the other wrote, also after a kill", || {
+        kernel::run(&image::prepare()?, scratch.path(), &args.logs, args.entries)
     });
     Ok(cases.finish())
 }

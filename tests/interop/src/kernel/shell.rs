@@ -25,17 +25,34 @@ impl Shell {
         script: &str,
         machine: &Machine,
     ) -> Result<Self> {
+        Self::boot_with(image, &[], logs, values, script, machine)
+    }
+
+    /// The same with `programs`, each under its name in the guest.
+    pub fn boot_with(
+        image: &Image,
+        programs: &[(&str, &Path)],
+        logs: &Path,
+        values: &[(&str, String)],
+        script: &str,
+        machine: &Machine,
+    ) -> Result<Self> {
         let script = format!("{script}\n{}", include_str!("../../guest/shell.sh"));
-        let mut guest = Guest::boot(image, logs, values, &script, machine)?;
+        let mut guest = Guest::boot_with(image, programs, logs, values, &script, machine)?;
         guest.mark("ready", BOOT)?;
         Ok(Self(guest))
     }
 
     /// Runs a line; what it printed. It has to end with status 0.
     pub fn run(&mut self, line: &str) -> Result<String> {
+        self.run_for(line, LINE)
+    }
+
+    /// The same for one that may take that long.
+    pub fn run_for(&mut self, line: &str, limit: Duration) -> Result<String> {
         ensure!(!line.contains('\n'), "one line at a time: {line:?}");
         self.0.say(line)?;
-        let until = Instant::now() + LINE;
+        let until = Instant::now() + limit;
         let mut said = String::new();
         while let Some(heard) = self.0.next(until).with_context(|| format!("in the guest: {line}"))? {
             if let Some((_, text)) = heard.split_once("peer-said: ") {
