@@ -44,6 +44,7 @@
 
 mod ask;
 pub mod getopt;
+pub mod ocf;
 mod options;
 pub mod output;
 mod progress;

@@ -9,20 +9,17 @@ use replicator_engine::Kept;
 use replicator_engine::api::Resource;
 use replicator_wire::{DiskState, Role};
 use serde_json::{Value, json};
+use tool::ocf::{self, Code, Failed, generic};
 use tool::{SLOW, Terminal};
 
 use super::manager::{knows_another_primary, set_score};
 use super::parameters::Parameters;
 use super::score::{Score, score};
-use super::{Code, Failed};
 use crate::wait::Wait;
 use crate::{drbdadm, node};
 
 /// Between two tries of the same thing.
 const PAUSE: Duration = Duration::from_secs(1);
-/// How long an action tries where Pacemaker does not say how long it waits, and what it leaves for the end.
-const LIMIT_MS: u64 = 90_000;
-const RESERVE_MS: u64 = 2_000;
 /// How long a daemon may take to restart before its resources count as gone.
 const RESTART: Duration = Duration::from_secs(10);
 /// What `drbdadm primary` ends with where no current data can be reached: another try is of no use.
@@ -37,10 +34,6 @@ pub(super) struct Agent<'a, 't> {
     stacked: bool,
     devices: Vec<String>,
     me: String,
-}
-
-fn generic(why: impl Into<String>) -> Failed {
-    Failed(Code::Generic, why.into())
 }
 
 /// Runs drbdadm; gives its exit code and what it said.
@@ -78,9 +71,7 @@ impl<'a, 't> Agent<'a, 't> {
 
     /// Finds the resource in its file.
     fn new(p: Parameters, t: &'a mut Terminal<'t>) -> Result<Agent<'a, 't>, Failed> {
-        let limit =
-            t.variable("OCF_RESKEY_CRM_meta_timeout").and_then(|ms| ms.parse().ok()).unwrap_or(LIMIT_MS);
-        let limit = Duration::from_millis(limit.saturating_sub(RESERVE_MS).max(limit / 2));
+        let limit = ocf::limit(t);
         let is_probe = t.variable("OCF_RESKEY_CRM_meta_interval").is_none_or(|interval| interval == "0");
         let me = drbdadm::own_name(t).map_err(|stop| Failed(Code::Installed, stop.message))?;
         let mut agent =

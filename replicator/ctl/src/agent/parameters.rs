@@ -1,78 +1,100 @@
 //! The agent's parameters: what they are for, how they are read, and what Pacemaker is told of them.
 
-use std::fmt::Write;
-
 use tool::Terminal;
+use tool::ocf::{Code, Description, Failed, Parameter, is_true, meta};
 
-use super::{Code, Failed};
+const USAGE: &str = "usage: drbd ACTION
 
-struct Parameter {
-    name: &'static str,
-    kind: &'static str,
-    default: &'static str,
-    about: &'static str,
-}
+The resource agent ocf:plinth:drbd. Pacemaker calls it, with its parameters in OCF_RESKEY_... variables.
 
-const fn flag(name: &'static str, about: &'static str) -> Parameter {
-    Parameter { name, kind: "boolean", default: "false", about }
-}
+start makes the resource, attaches its disks and connects it; stop takes it down.
 
-const fn text(name: &'static str, default: &'static str, about: &'static str) -> Parameter {
-    Parameter { name, kind: "string", default, about }
-}
+promote makes it writable here, as a block device of the machine; demote leaves writing to the other node.
+
+monitor says whether it runs, and in which role. notify looks after it when something happened on the other node, and reload
+brings it to what drbd.conf says.
+
+validate-all checks the parameters, and meta-data describes them.
+";
+
+pub(super) const DESCRIPTION: Description = Description {
+    name: "drbd",
+    short: "A replicated device of Plinth",
+    long: "A disk that two nodes mirror, as a promotable clone. To be safe against two nodes that lose each other, drbd.conf needs fencing\n\
+           (resource-and-stonith, with the handlers fence-peer and unfence-peer), and Pacemaker stonith.",
+    usage: USAGE,
+    parameters: PARAMETERS,
+    actions: &[
+        "name=\"start\" timeout=\"240\"",
+        "name=\"reload\" timeout=\"30\"",
+        "name=\"promote\" timeout=\"90\"",
+        "name=\"demote\" timeout=\"90\"",
+        "name=\"notify\" timeout=\"90\"",
+        "name=\"stop\" timeout=\"100\"",
+        "name=\"monitor\" timeout=\"20\" interval=\"20\" role=\"Slave\"",
+        "name=\"monitor\" timeout=\"20\" interval=\"10\" role=\"Master\"",
+        "name=\"meta-data\" timeout=\"5\"",
+        "name=\"validate-all\" timeout=\"20\"",
+    ],
+};
 
 const PARAMETERS: &[Parameter] = &[
-    text("drbd_resource", "", "The resource, as drbd.conf calls it."),
-    text("drbdconf", "/etc/drbd.conf", "The configuration file."),
-    text(
+    Parameter::required("drbd_resource", "The resource, as drbd.conf calls it.").unique(),
+    Parameter::text("drbdconf", "/etc/drbd.conf", "The configuration file."),
+    Parameter::text(
         "adjust_master_score",
         "0 10 1000 10000",
         "Four scores for promotion, none lower than the one before: where only data are there that may be old; where only the peer has current \
          data; where this node has them and does not know about the peer; and where it has them and is primary, or knows about the peer.",
     ),
-    flag(
+    Parameter::flag(
         "stop_outdates_secondary",
+        false,
         "A node that is stopped while another one is primary notes that its data are old.",
     ),
-    flag("ignore_missing_notifications", "Works without the clone's meta attribute notify=true."),
-    Parameter {
-        name: "wfc_timeout",
-        kind: "integer",
-        default: "5",
-        about: "Seconds for which a start waits for the connection. Anything else than a number: it does not wait.",
-    },
-    text(
+    Parameter::flag(
+        "ignore_missing_notifications",
+        false,
+        "Works without the clone's meta attribute notify=true.",
+    ),
+    Parameter::number(
+        "wfc_timeout",
+        "5",
+        "Seconds for which a start waits for the connection. Anything else than a number: it does not wait.",
+    ),
+    Parameter::text(
         "remove_master_score_if_peer_primary",
         "false",
         "No promotion is proposed while the peer is primary and well. With the word unexpected: only where Pacemaker knows of no primary.",
     ),
-    flag(
+    Parameter::flag(
         "fail_promote_early_if_peer_primary",
+        false,
         "A promotion is tried once where the peer is primary and Pacemaker does not know of it.",
     ),
-    flag(
+    Parameter::flag(
         "unfence_if_all_uptodate",
+        false,
         "Calls the handler unfence-peer whenever a primary finds all disks up to date.",
     ),
-    text("unfence_extra_args", "", "For that handler, which finds it in its environment."),
-    text(
+    Parameter::text("unfence_extra_args", "", "For that handler, which finds it in its environment."),
+    Parameter::text(
         "require_drbd_module_version_ge",
         "8.0.0",
         "The least release of DRBD whose ways are expected. This agent has those of 8.4.11.",
     ),
-    text(
+    Parameter::text(
         "require_drbd_module_version_lt",
         "10.0.0",
         "The first release whose ways are not expected any more.",
     ),
-    flag("connect_only_after_promote", "Connects only once the resource is promoted."),
-    Parameter {
-        name: "attach_devices",
-        kind: "boolean",
-        default: "true",
-        about: "A promoted resource has its devices as block devices of the machine, at the names that drbd.conf gives them: /dev/drbd0. \
+    Parameter::flag("connect_only_after_promote", false, "Connects only once the resource is promoted."),
+    Parameter::flag(
+        "attach_devices",
+        true,
+        "A promoted resource has its devices as block devices of the machine, at the names that drbd.conf gives them: /dev/drbd0. \
                 Without it they are for this node's target and for plinth attach alone.",
-    },
+    ),
 ];
 
 /// The release whose ways this agent has.
@@ -96,25 +118,11 @@ pub(super) struct Parameters {
     pub primaries_max: u32,
 }
 
-fn is_true(text: &str) -> bool {
-    ["yes", "true", "1", "on", "ja"].iter().any(|word| text.eq_ignore_ascii_case(word))
-}
-
-/// A meta attribute of the clone, by its name or by the one that Pacemaker 2.1 gave it.
-fn meta<'t>(t: &'t Terminal<'_>, names: &[&str]) -> Option<&'t str> {
-    let found = names.iter().find_map(|name| t.variable(&format!("OCF_RESKEY_CRM_meta_{name}")));
-    found.filter(|value| !value.is_empty())
-}
-
 impl Parameters {
     /// Reads those of the environment, for `action`.
     pub fn read(action: &str, t: &mut Terminal<'_>) -> Result<Parameters, Failed> {
         let wrong = |why: String| Failed(Code::Configured, why);
-        let given = |name: &str| {
-            let parameter = PARAMETERS.iter().find(|parameter| parameter.name == name);
-            let default = parameter.map_or("", |parameter| parameter.default);
-            t.variable(&format!("OCF_RESKEY_{name}")).unwrap_or(default).to_owned()
-        };
+        let given = |name: &str| DESCRIPTION.given(t, name);
         let is_plain = |c: char| c.is_ascii_alphanumeric() || "-%+./:=@_".contains(c);
         let (resource, file) = (given("drbd_resource"), given("drbdconf"));
         for (name, value) in [("drbd_resource", &resource), ("drbdconf", &file)] {
@@ -162,11 +170,7 @@ impl Parameters {
         if scores.is_none() {
             t.complain("adjust_master_score: four numbers, none lower than the one before, are right; 0 10 1000 10000 count\n");
         }
-        let given = |name: &str| {
-            let parameter = PARAMETERS.iter().find(|parameter| parameter.name == name);
-            let default = parameter.map_or("", |parameter| parameter.default);
-            t.variable(&format!("OCF_RESKEY_{name}")).unwrap_or(default).to_owned()
-        };
+        let given = |name: &str| DESCRIPTION.given(t, name);
         Ok(Parameters {
             resource,
             file,
@@ -199,48 +203,4 @@ fn clone_is_right(t: &Terminal<'_>, primaries_max: u32) -> Result<(), String> {
         }
     }
     Ok(())
-}
-
-fn escaped(text: &str) -> String {
-    text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;")
-}
-
-/// What Pacemaker and its shells know of the agent.
-pub(super) fn meta_data() -> String {
-    let mut out = String::from(
-        "<?xml version=\"1.0\"?>\n<!DOCTYPE resource-agent SYSTEM \"ra-api-1.dtd\">\n<resource-agent name=\"drbd\" version=\"1.0\">\n\
-         <version>1.0</version>\n<longdesc lang=\"en\">\nA disk that two nodes mirror, as a promotable clone. To be safe against two nodes that lose each \
-         other, drbd.conf needs fencing\n(resource-and-stonith, with the handlers fence-peer and unfence-peer), and Pacemaker stonith.\n</longdesc>\n\
-         <shortdesc lang=\"en\">A replicated device of Plinth</shortdesc>\n<parameters>\n",
-    );
-    for parameter in PARAMETERS {
-        let must = if parameter.name == "drbd_resource" { " unique=\"1\" required=\"1\"" } else { "" };
-        let about = escaped(parameter.about);
-        let short = about.split(['.', ':']).next().unwrap_or_default();
-        let default =
-            if must.is_empty() { format!(" default=\"{}\"", parameter.default) } else { String::new() };
-        let _ = write!(
-            out,
-            "<parameter name=\"{}\"{must}>\n<longdesc lang=\"en\">{about}</longdesc>\n<shortdesc lang=\"en\">{short}</shortdesc>\n\
-             <content type=\"{}\"{default}/>\n</parameter>\n",
-            parameter.name, parameter.kind
-        );
-    }
-    out.push_str("</parameters>\n<actions>\n");
-    for action in [
-        "name=\"start\" timeout=\"240\"",
-        "name=\"reload\" timeout=\"30\"",
-        "name=\"promote\" timeout=\"90\"",
-        "name=\"demote\" timeout=\"90\"",
-        "name=\"notify\" timeout=\"90\"",
-        "name=\"stop\" timeout=\"100\"",
-        "name=\"monitor\" timeout=\"20\" interval=\"20\" role=\"Slave\"",
-        "name=\"monitor\" timeout=\"20\" interval=\"10\" role=\"Master\"",
-        "name=\"meta-data\" timeout=\"5\"",
-        "name=\"validate-all\" timeout=\"20\"",
-    ] {
-        let _ = writeln!(out, "<action {action}/>");
-    }
-    out.push_str("</actions>\n</resource-agent>\n");
-    out
 }

@@ -1,0 +1,178 @@
+//! What resource agents of Pacemaker share (OCF 1.0): parameters in the environment, return codes, and how they describe themselves.
+
+use std::fmt::Write;
+use std::time::Duration;
+
+use crate::Terminal;
+
+/// How long an action tries where Pacemaker does not say how long it waits, and what it leaves for the end.
+const LIMIT_MS: u64 = 90_000;
+const RESERVE_MS: u64 = 2_000;
+
+/// What Pacemaker is told.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[expect(missing_docs, reason = "the standard's names")]
+pub enum Code {
+    Success = 0,
+    Generic = 1,
+    Arguments = 2,
+    Unimplemented = 3,
+    Installed = 5,
+    Configured = 6,
+    NotRunning = 7,
+    RunningPromoted = 8,
+}
+
+/// Why an action failed: for Pacemaker, and for people.
+#[derive(Debug)]
+pub struct Failed(pub Code, pub String);
+
+/// A failure after which the same node may try again.
+pub fn generic(why: impl Into<String>) -> Failed {
+    Failed(Code::Generic, why.into())
+}
+
+/// A parameter of an agent.
+#[derive(Debug)]
+pub struct Parameter {
+    name: &'static str,
+    kind: &'static str,
+    /// None where it is required.
+    default: Option<&'static str>,
+    is_unique: bool,
+    about: &'static str,
+}
+
+impl Parameter {
+    /// One of any text.
+    pub const fn text(name: &'static str, default: &'static str, about: &'static str) -> Parameter {
+        Parameter { name, kind: "string", default: Some(default), is_unique: false, about }
+    }
+
+    /// One that has to be given.
+    pub const fn required(name: &'static str, about: &'static str) -> Parameter {
+        Parameter { default: None, ..Parameter::text(name, "", about) }
+    }
+
+    /// One that is true or not.
+    pub const fn flag(name: &'static str, default: bool, about: &'static str) -> Parameter {
+        Parameter { kind: "boolean", ..Parameter::text(name, if default { "true" } else { "false" }, about) }
+    }
+
+    /// A whole number.
+    pub const fn number(name: &'static str, default: &'static str, about: &'static str) -> Parameter {
+        Parameter { kind: "integer", ..Parameter::text(name, default, about) }
+    }
+
+    /// No two resources have the same value.
+    pub const fn unique(self) -> Parameter {
+        Parameter { is_unique: true, ..self }
+    }
+}
+
+/// What people, Pacemaker and its shells are told of an agent.
+#[derive(Debug)]
+pub struct Description {
+    /// That of its file.
+    pub name: &'static str,
+    /// What it is for, in a line.
+    pub short: &'static str,
+    /// And in full.
+    pub long: &'static str,
+    /// Its help.
+    pub usage: &'static str,
+    /// All that it reads.
+    pub parameters: &'static [Parameter],
+    /// The attributes of each, as XML has them.
+    pub actions: &'static [&'static str],
+}
+
+/// Whether the value of a flag says yes.
+pub fn is_true(text: &str) -> bool {
+    ["yes", "true", "1", "on", "ja"].iter().any(|word| text.eq_ignore_ascii_case(word))
+}
+
+/// A meta attribute, by the first of its names that has a value.
+pub fn meta<'t>(t: &'t Terminal<'_>, names: &[&str]) -> Option<&'t str> {
+    let found = names.iter().find_map(|name| t.variable(&format!("OCF_RESKEY_CRM_meta_{name}")));
+    found.filter(|value| !value.is_empty())
+}
+
+/// How long the action may try, so that it ends before Pacemaker ends it.
+pub fn limit(t: &Terminal<'_>) -> Duration {
+    let limit = meta(t, &["timeout"]).and_then(|ms| ms.parse().ok()).unwrap_or(LIMIT_MS);
+    Duration::from_millis(limit.saturating_sub(RESERVE_MS).max(limit / 2))
+}
+
+fn escaped(text: &str) -> String {
+    text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;")
+}
+
+impl Description {
+    /// The value of a parameter, or its default.
+    pub fn given(&self, t: &Terminal<'_>, name: &str) -> String {
+        let default = self.parameters.iter().find(|parameter| parameter.name == name).and_then(|p| p.default);
+        t.variable(&format!("OCF_RESKEY_{name}")).or(default).unwrap_or_default().to_owned()
+    }
+
+    /// Answers what asks for the description, and has `act` do all other actions. Gives the return code.
+    pub fn run(
+        &self,
+        args: &[String],
+        t: &mut Terminal<'_>,
+        act: impl FnOnce(&str, &mut Terminal<'_>) -> Result<Code, Failed>,
+    ) -> i32 {
+        let asks = args.iter().any(|arg| matches!(arg.as_str(), "--help" | "-h"));
+        let done = match if asks { "usage" } else { args.get(1).map_or("", String::as_str) } {
+            "meta-data" => {
+                t.print(&self.meta_data());
+                Ok(Code::Success)
+            }
+            "usage" | "help" => {
+                t.print(self.usage);
+                Ok(Code::Success)
+            }
+            "" => {
+                t.complain(self.usage);
+                Ok(Code::Arguments)
+            }
+            action => act(action, t),
+        };
+        done.unwrap_or_else(|Failed(code, why)| {
+            // Pacemaker shows what stands behind this with the failed action.
+            let prefix = t.variable("OCF_EXIT_REASON_PREFIX").unwrap_or("ocf-exit-reason:").to_owned();
+            if !why.is_empty() {
+                t.complain(&format!("{prefix}{why}\n"));
+            }
+            code
+        }) as i32
+    }
+
+    fn meta_data(&self) -> String {
+        let mut out = format!(
+            "<?xml version=\"1.0\"?>\n<!DOCTYPE resource-agent SYSTEM \"ra-api-1.dtd\">\n<resource-agent name=\"{}\" version=\"1.0\">\n\
+             <version>1.0</version>\n<longdesc lang=\"en\">\n{}\n</longdesc>\n<shortdesc lang=\"en\">{}</shortdesc>\n<parameters>\n",
+            self.name,
+            escaped(self.long),
+            escaped(self.short)
+        );
+        for Parameter { name, kind, default, is_unique, about } in self.parameters {
+            let unique = if *is_unique { " unique=\"1\"" } else { "" };
+            let must = if default.is_none() { " required=\"1\"" } else { "" };
+            let about = escaped(about);
+            let short = about.split(['.', ':']).next().unwrap_or_default();
+            let default = default.map(|default| format!(" default=\"{default}\"")).unwrap_or_default();
+            let _ = write!(
+                out,
+                "<parameter name=\"{name}\"{unique}{must}>\n<longdesc lang=\"en\">{about}</longdesc>\n<shortdesc lang=\"en\">{short}</shortdesc>\n\
+                 <content type=\"{kind}\"{default}/>\n</parameter>\n"
+            );
+        }
+        out.push_str("</parameters>\n<actions>\n");
+        for action in self.actions {
+            let _ = writeln!(out, "<action {action}/>");
+        }
+        out.push_str("</actions>\n</resource-agent>\n");
+        out
+    }
+}
