@@ -21,13 +21,13 @@ pub const ENTRIES: usize = 300;
 /// What both sides are asked of the tree below `.`. The guest is emulated and its console slow: of large files it reads the end, and
 /// of large directories it prints a digest. Numbers of devices are left out: Linux 6.1 reads them as 0:0, its own too.
 const SEEN: &str = "facts='%i %f %h %u %g %s %b %Y %Z %n' && \
-    find . ! -path '*/many/*' -print0 | xargs -0 stat -c \"$facts\" && \
-    find . ! -path '*/many/*' -type f -size -4096k -print0 | xargs -0 md5sum && \
+    find . -print0 -name many -prune | xargs -0 stat -c \"$facts\" && \
+    find . -name many -prune -o -type f -size -4096k -print0 | xargs -0 md5sum && \
     for f in $(find . -name many -prune -o -type f -size +4095k -print); do echo $f $(tail -c 8192 $f | md5sum); done && \
     for f in $(find . -name many -prune -o -type l -print); do echo $f $(readlink $f); done && \
     for f in $(find . -name many -prune -o -name special -print); do echo $f $(getfattr -hRd -m - -e hex $f | sort | md5sum); done && \
     for f in $(find . -name many -prune -print); do \
-    echo $f $(find $f -print0 | xargs -0 stat -c \"$facts\" | sort | md5sum) $(find $f -type f -print0 | xargs -0 md5sum | sort | md5sum); done";
+    echo $f $(printf '%s\\0' $f/* | xargs -0 stat -c \"$facts\" | sort | md5sum) $(printf '%s\\0' $f/* | xargs -0 md5sum | sort | md5sum); done";
 
 /// What the kernel does to a file system: files of all sizes, many names, some of them gone, attributes, and what inherits an ACL.
 const WORK: &str = "mkdir theirs && cd theirs && mkdir many deep special && \
