@@ -78,8 +78,10 @@ pub fn make(repository: &Path, program: &Path, revision: u32, out: &Path) -> Res
         tree.link(&format!("usr/lib/plinth/{tool}"), "../../bin/plinth")?;
     }
     // Pacemaker calls a resource agent by its file.
-    let agent = "#!/bin/sh\nexec /usr/bin/plinth ocf-drbd \"$@\"\n";
-    tree.write("usr/lib/ocf/resource.d/plinth/drbd", 0o755, agent)?;
+    for agent in ["drbd", "Filesystem"] {
+        let script = format!("#!/bin/sh\nexec /usr/bin/plinth ocf-{} \"$@\"\n", agent.to_lowercase());
+        tree.write(&format!("usr/lib/ocf/resource.d/plinth/{agent}"), 0o755, script)?;
+    }
     for (from, to) in FILES {
         let name = Path::new(from).file_name().unwrap_or_default().to_string_lossy();
         tree.copy(&repository.join(from), &format!("{to}/{name}"), 0o644)?;

@@ -147,6 +147,7 @@ static COMMANDS: &[Command] = &[
         replicator_ctl::replica,
     ),
     own("ocf-drbd", "the resource agent for Pacemaker (ocf:plinth:drbd)", replicator_ctl::agent),
+    own("ocf-filesystem", "the resource agent for a GFS2 (ocf:plinth:Filesystem)", gfs2_ctl::agent::main),
     own("keygen", "makes the cluster's key", ha_ctl::keygen),
     own("cluster", "makes a cluster, shows it, and says why it is as it is", ha_ctl::cluster),
     own("lock", "runs a command under a lock of the cluster", ha_ctl::lock),

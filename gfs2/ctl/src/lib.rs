@@ -4,6 +4,7 @@
 //! Those that work on a file system that is not mounted reach it through [`device`].
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 
+pub mod agent;
 pub mod device;
 mod edit;
 mod fsck;

@@ -1,5 +1,6 @@
 //! GFS2 with real daemons and real mounts.
 
+mod agent;
 mod calls;
 mod content;
 mod guards;
@@ -26,6 +27,7 @@ pub const CASES: &[Case] = &[
     ("gfs2: an image is mounted once, read-only where it is that, and closed before what it lies on", |w| {
         apart(w, guards::all)
     }),
+    ("gfs2: Pacemaker's agent starts a clone, and stops it in spite of users", |w| apart(w, agent::all)),
     ("gfs2: a damaged inode costs no other node anything", |w| apart(w, situations::damaged)),
     ("gfs2: a volume grows, is frozen and copied; nodes withdraw and stop", |w| apart(w, stories::kept)),
     ("gfs2: kill -9 of one node and of all: what was synced is there", |w| apart(w, stories::killed)),

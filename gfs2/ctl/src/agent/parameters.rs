@@ -1,0 +1,206 @@
+//! The agent's parameters: what they are for, how they are read, and what Pacemaker is told of them.
+
+use std::path::{Path, PathBuf};
+
+use tool::Terminal;
+use tool::ocf::{Code, Description, Failed, Parameter, is_true, meta};
+
+const USAGE: &str = "usage: Filesystem ACTION
+
+The resource agent ocf:plinth:Filesystem. Pacemaker calls it, with its parameters in OCF_RESKEY_... variables.
+
+start mounts a GFS2; stop ends the processes that use it, and unmounts it.
+
+monitor says whether it is mounted, and fails where it is withdrawn or its daemon has ended. With OCF_CHECK_LEVEL=10 it also reads
+the device; with 20 it writes a file.
+
+validate-all checks the parameters, and meta-data describes them.
+";
+
+pub const DESCRIPTION: Description = Description {
+    name: "Filesystem",
+    short: "A GFS2 that Plinth mounts",
+    long: "A GFS2 on one node, or as a clone on all. plinthd has to run, and for lock_dlm to be in its cluster.",
+    usage: USAGE,
+    parameters: &[
+        Parameter::required(
+            "device",
+            "What has the file system: one of `plinth devices`, a block device, a file, -U UUID or -L LABEL.",
+        ),
+        Parameter::required("directory", "Where it is mounted. A start makes it."),
+        Parameter::text("fstype", "gfs2", "The type: gfs2 and fuse.gfs2 are the same here."),
+        Parameter::text("options", "", "Options of the mount, with commas between them."),
+        Parameter::text(
+            "statusfile_prefix",
+            ".Filesystem_status/",
+            "How the name of the file begins that a monitor of depth 20 writes, from the directory on.",
+        ),
+        Parameter::text(
+            "run_fsck",
+            "auto",
+            "Whether a start checks it first: with force it does, with auto and no it does not. A clone cannot have force.",
+        ),
+        Parameter::flag("fast_stop", false, "A stop gives users six seconds, and not its whole timeout."),
+        Parameter::flag(
+            "force_clones",
+            false,
+            "Lets a clone write with lock_nolock: right only where each node has a device of its own.",
+        ),
+        Parameter::text(
+            "force_unmount",
+            "true",
+            "What a stop does to users: with true or safe they get SIGTERM, then SIGKILL, and then lose the mount. With false it waits for them.",
+        ),
+    ],
+    actions: &[
+        "name=\"start\" timeout=\"60s\"",
+        "name=\"stop\" timeout=\"60s\"",
+        "name=\"monitor\" timeout=\"40s\" interval=\"20s\" depth=\"0\"",
+        "name=\"meta-data\" timeout=\"5s\"",
+        "name=\"validate-all\" timeout=\"5s\"",
+    ],
+};
+
+/// A whole set of them.
+#[derive(Debug)]
+pub struct Parameters {
+    pub device: String,
+    /// As the table of mounts has it.
+    pub directory: PathBuf,
+    pub options: String,
+    pub status_file: PathBuf,
+    pub depth: String,
+    pub run_fsck: String,
+    pub stops_fast: bool,
+    pub ends_users: bool,
+    /// Other nodes mount the same device.
+    is_shared: bool,
+}
+
+fn wrong(why: String) -> Failed {
+    Failed(Code::Configured, why)
+}
+
+/// What mount(8) takes in the place of a device is a link that udev has made.
+fn device_of(given: &str) -> String {
+    let kinds = [("--uuid", "uuid"), ("-U", "uuid"), ("--label", "label"), ("-L", "label")];
+    let link = |(option, kind)| {
+        Some(format!("/dev/disk/by-{kind}/{}", given.strip_prefix(option)?.trim_start_matches([' ', '='])))
+    };
+    kinds.into_iter().find_map(link).unwrap_or_else(|| given.to_owned())
+}
+
+/// Without links, as far as it is there.
+fn real(path: &Path) -> PathBuf {
+    std::fs::canonicalize(path).unwrap_or_else(|_| match (path.parent(), path.file_name()) {
+        (Some(parent), Some(name)) => real(parent).join(name),
+        _ => path.to_owned(),
+    })
+}
+
+impl Parameters {
+    /// Those of the environment, with no more demands than a stop has: Pacemaker fences a node for one that fails.
+    pub fn read(t: &Terminal<'_>) -> Result<Parameters, Failed> {
+        let given = |name: &str| DESCRIPTION.given(t, name);
+        let directory = given("directory");
+        if directory.is_empty() {
+            return Err(wrong("directory is not given".into()));
+        }
+        // With a slash at its end, the mount would be asked whether it is a directory.
+        let directory = real(&Path::new("/").join(directory).components().collect::<PathBuf>());
+        let node = match meta(t, &["on_node"]) {
+            Some(node) => node.to_owned(),
+            None => std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default().trim().into(),
+        };
+        let instance = t.variable("OCF_RESOURCE_INSTANCE").unwrap_or(DESCRIPTION.name);
+        let status_file = format!("{}{instance}_{node}", given("statusfile_prefix").trim_start_matches('/'));
+        let is_clone = meta(t, &["clone_max"]).is_some_and(|most| most != "0");
+        Ok(Parameters {
+            device: device_of(&given("device")),
+            status_file: directory.join(status_file),
+            directory,
+            options: given("options"),
+            depth: t.variable("OCF_CHECK_LEVEL").unwrap_or_default().to_owned(),
+            run_fsck: given("run_fsck"),
+            stops_fast: is_true(&given("fast_stop")),
+            ends_users: ["", "safe"].contains(&given("force_unmount").as_str())
+                || is_true(&given("force_unmount")),
+            is_shared: is_clone && !is_true(&given("force_clones")),
+        })
+    }
+
+    /// The same for a start.
+    pub fn checked(t: &Terminal<'_>) -> Result<Parameters, Failed> {
+        let (p, kind) = (Parameters::read(t)?, DESCRIPTION.given(t, "fstype"));
+        for (name, path) in [("device", p.device.clone()), ("directory", DESCRIPTION.given(t, "directory"))] {
+            if !path.starts_with('/') {
+                return Err(wrong(format!("{name} is '{path}'; a whole path is right")));
+            }
+        }
+        if !["", "gfs2", super::TYPE].contains(&kind.as_str()) {
+            return Err(wrong(format!("fstype is '{kind}'; all but gfs2 are for ocf:heartbeat:Filesystem")));
+        }
+        match p.run_fsck.as_str() {
+            "force" if p.is_shared => {
+                return Err(wrong("run_fsck=force would check what other nodes have mounted".into()));
+            }
+            "" | "auto" | "no" | "force" => {}
+            other => return Err(wrong(format!("run_fsck is '{other}'; auto, force and no are right"))),
+        }
+        super::command(&["mount.gfs2", "-f", "-o", &p.options, &p.device], &p.directory, 1)
+            .map_err(|Failed(_, why)| wrong(why))?;
+        Ok(p)
+    }
+
+    /// Refuses a clone whose nodes would write without locks. `lockproto` is the superblock's.
+    pub fn suits(&self, lockproto: &str) -> Result<(), Failed> {
+        let options = || self.options.rsplit(',');
+        let lockproto = options().find_map(|option| option.strip_prefix("lockproto=")).unwrap_or(lockproto);
+        let only_reads = options().find(|option| ["ro", "rw"].contains(option)) == Some("ro")
+            || options().any(|option| option == "spectator");
+        if self.is_shared && lockproto != "lock_dlm" && !only_reads {
+            return Err(wrong(format!(
+                "a clone with {lockproto} would destroy {}; it needs lock_dlm",
+                self.device
+            )));
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn read(pairs: &[(&str, &str)]) -> Parameters {
+        let mut read = None;
+        Terminal::capture(&base::Root::new("/nonexistent"), "", |t| {
+            let all = [("directory", "/nonexistent//a/")].iter().chain(pairs);
+            t.variables = all.map(|(name, value)| (format!("OCF_RESKEY_{name}"), (*value).into())).collect();
+            read = Parameters::read(t).ok();
+            0
+        });
+        read.unwrap()
+    }
+
+    #[test]
+    fn what_the_stock_agent_is_given_is_read() {
+        let p = read(&[("device", "-U 12-34"), ("force_unmount", "safe"), ("CRM_meta_on_node", "web1")]);
+        assert_eq!((p.device.as_str(), p.ends_users), ("/dev/disk/by-uuid/12-34", true));
+        assert_eq!(p.status_file.to_str(), Some("/nonexistent/a/.Filesystem_status/Filesystem_web1"));
+        assert_eq!(read(&[("device", "--label=c:home")]).device, "/dev/disk/by-label/c:home");
+        assert!(!read(&[("force_unmount", "no")]).ends_users);
+    }
+
+    #[test]
+    fn a_clone_writes_only_with_locks() {
+        let suits = |on_disk, more| read(&[("CRM_meta_clone_max", "2"), more]).suits(on_disk).is_ok();
+        assert!(suits("lock_dlm", ("options", "noatime")));
+        assert!(!suits("lock_dlm", ("options", "lockproto=lock_nolock")));
+        assert!(!suits("lock_nolock", ("options", "ro,rw")));
+        assert!(suits("lock_nolock", ("options", "lockproto=lock_dlm")));
+        assert!(suits("lock_nolock", ("options", "ro")));
+        assert!(suits("lock_nolock", ("force_clones", "true")));
+        assert!(read(&[]).suits("lock_nolock").is_ok());
+    }
+}

@@ -1,0 +1,126 @@
+//! A stop: over when the daemon has closed the file system, so that what lies below it can be stopped next.
+
+use std::collections::BTreeSet;
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+use control::CallError;
+use gfs2_fs::api::{self, Number};
+use rustix::mount::UnmountFlags;
+use rustix::process::Signal;
+use tool::ocf::{self, Code, Failed, generic};
+use tool::{PAUSE, Terminal};
+
+use super::parameters::Parameters;
+use super::{TYPE, command, place_at, places, users};
+use crate::mounts::Place;
+
+/// What fast_stop leaves to users.
+const FAST: Duration = Duration::from_secs(6);
+
+/// How far the file system of a directory is from being closed.
+enum Left {
+    /// The kernel has it, under this number; and whether it answers.
+    Open {
+        number: Number,
+        answers: bool,
+    },
+    /// Its number may be another file system's by now.
+    Closing(String),
+    Nothing,
+}
+
+fn left(directory: &Path, t: &Terminal<'_>) -> Result<Left, Failed> {
+    let listed = match tool::view::<Vec<api::Mount>>(&t.root, api::LIST) {
+        Err(CallError::NoDaemon { .. }) => Ok(Vec::new()),
+        listed => listed,
+    };
+    let known = listed.iter().flatten().rfind(|mount| directory == Path::new(&mount.options.path));
+    let answers = known.is_some_and(|mount| mount.state == "mounted");
+    let held = known.filter(|mount| mount.state != "unmounting").and_then(|mount| mount.number);
+    Ok(match (place_at(directory)?.map(|place| place.number).or(held), known, &listed) {
+        (Some(number), ..) => Left::Open { number, answers },
+        (None, Some(mount), _) => Left::Closing(format!("{} is still {}", directory.display(), mount.state)),
+        (None, None, Err(silent)) => Left::Closing(silent.to_string()),
+        (None, None, Ok(_)) => Left::Nothing,
+    })
+}
+
+pub fn stop(p: &Parameters, t: &mut Terminal<'_>) -> Result<Code, Failed> {
+    let (began, limit) = (Instant::now(), ocf::limit(t));
+    // The rest of the time is for the daemon.
+    let patience = if p.stops_fast { FAST.min(limit * 3 / 4) } else { limit * 3 / 4 };
+    if p.depth == "20" && matches!(left(&p.directory, t)?, Left::Open { answers: true, .. }) {
+        // The next monitor writes it anew.
+        let _ = std::fs::remove_file(&p.status_file);
+    }
+    let mut told = BTreeSet::new();
+    loop {
+        let is_late = began.elapsed() > patience;
+        let why = match left(&p.directory, t)? {
+            Left::Nothing => return Ok(Code::Success),
+            Left::Closing(why) => why,
+            Left::Open { number, .. } => {
+                let mounts = in_the_way(&p.directory, number)?;
+                let done = unmount(&mounts, p.ends_users && is_late);
+                if !mounts.is_empty() && places()?.iter().all(|place| !mounts.contains(place)) {
+                    // A withdrawn one is gone, though it could not be closed.
+                    done.unwrap_or_else(|Failed(_, why)| t.complain(&format!("{why}\n")));
+                    continue;
+                }
+                let elsewhere =
+                    || format!("{} is still mounted in another namespace.", p.directory.display());
+                let why = done.map_or_else(|Failed(_, why)| why, |()| elsewhere());
+                let users = users::of(number, &mounts, &t.root);
+                let (signal, name) = if began.elapsed() < patience / 2 {
+                    (Signal::TERM, "TERM")
+                } else {
+                    (Signal::KILL, "KILL")
+                };
+                for user in users.iter().filter(|user| p.ends_users && told.insert((user.pid, name))) {
+                    t.complain(&format!("{}: sending SIG{name} to process {user}\n", p.directory.display()));
+                    user.signal(signal);
+                }
+                if p.ends_users && mounts.is_empty() && (users.is_empty() || is_late) {
+                    // Where this fails, the end of the time says so.
+                    let _ = std::fs::write(format!("/sys/fs/fuse/connections/{}/abort", number.1), "1");
+                }
+                users.iter().fold(why, |why, user| format!("{why} Process {user} uses it."))
+            }
+        };
+        if began.elapsed() > limit {
+            return Err(generic(why));
+        }
+        std::thread::sleep(PAUSE);
+    }
+}
+
+/// All mounts of the file system and all below its directory, the latest first.
+fn in_the_way(directory: &Path, number: Number) -> Result<Vec<Place>, Failed> {
+    let all = places()?;
+    let own = all.iter().position(|place| place.number == number && place.at == directory);
+    let is_on_it =
+        |index: usize, place: &Place| own.is_some_and(|own| index > own) && place.at.starts_with(directory);
+    let found = all.into_iter().enumerate().rev();
+    Ok(found
+        .filter(|(index, place)| place.number == number || is_on_it(*index, place))
+        .map(|(_, place)| place)
+        .collect())
+}
+
+fn unmount(all: &[Place], by_force: bool) -> Result<(), Failed> {
+    for (index, place) in all.iter().enumerate() {
+        if place.kind == TYPE && all[index + 1..].iter().all(|other| other.number != place.number) {
+            command(
+                if by_force { &["umount.fuse.gfs2", "-f"] } else { &["umount.fuse.gfs2"] },
+                &place.at,
+                1,
+            )?;
+        } else {
+            let flags = if by_force { UnmountFlags::DETACH } else { UnmountFlags::empty() };
+            rustix::mount::unmount(&place.at, flags)
+                .map_err(|e| generic(format!("{}: {}.", place.at.display(), std::io::Error::from(e))))?;
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,138 @@
+//! ocf:plinth:Filesystem as Pacemaker calls it: a clone on a volume that is no block device.
+
+use std::fs;
+use std::os::unix::process::ExitStatusExt;
+
+use anyhow::{Result, ensure};
+use interop::command::{Guard, Run};
+
+use super::rig::{CALM, Shared, comes};
+use crate::cluster::World;
+use crate::cluster::rig::{PATIENCE, Plan};
+
+const GENERIC: i32 = 1;
+const INSTALLED: i32 = 5;
+const CONFIGURED: i32 = 6;
+const NOT_RUNNING: i32 = 7;
+
+/// Demands that an action ends with `code`, and gives what it said. `more` are variables without their `OCF_`.
+fn ends(shared: &Shared<'_>, id: u8, action: &str, more: &[(&str, &str)], code: i32) -> Result<String> {
+    let run = shared.on(id).node.plinth(&["ocf-filesystem", action])?;
+    let run = run.env("OCF_RESKEY_directory", shared.at(id).join(""));
+    let usual =
+        [("RESKEY_device", &*shared.device), ("RESKEY_fstype", "gfs2"), ("RESKEY_CRM_meta_clone_max", "2")];
+    let said =
+        usual.iter().chain(more).fold(run, |run, (name, value)| run.env(&format!("OCF_{name}"), value));
+    let said = said.output()?;
+    ensure!(
+        said.code == Some(code),
+        "{action} with {more:?} on node {id}: {:?}, not {code}: {}",
+        said.code,
+        said.text()
+    );
+    Ok(said.stderr)
+}
+
+fn stops(shared: &Shared<'_>, id: u8, more: &[(&str, &str)]) -> Result<()> {
+    ends(shared, id, "stop", more, 0)?;
+    ensure!(shared.on(id).ok("gfs2_tool list")?.is_empty(), "it is stopped, and not closed");
+    ends(shared, id, "monitor", &[], NOT_RUNNING).map(drop)
+}
+
+/// A process that has run `script` with node 1's mount as `$0`, and sleeps.
+fn user(shared: &Shared<'_>, script: &str) -> Result<Guard> {
+    let run = Run::new("sh").args(["-ec", &format!("{script} sleep 600")]).arg(shared.at(1));
+    let user = run.background(&shared.dir.join("users.log"))?;
+    comes(script, || Ok(fs::read_to_string(format!("/proc/{}/comm", user.pid()))? == "sleep\n"))?;
+    Ok(user)
+}
+
+fn ended_by(mut user: Guard, signals: &[i32]) -> Result<()> {
+    let (status, is_late) = user.wait(PATIENCE)?;
+    ensure!(
+        !is_late && status.signal().is_some_and(|by| signals.contains(&by)),
+        "a user ended with {status}"
+    );
+    Ok(())
+}
+
+fn starts(shared: &Shared<'_>) -> Result<()> {
+    fs::remove_dir(shared.at(1))?;
+    stops(shared, 1, &[])?;
+    ends(shared, 1, "start", &[("RESKEY_device", "/dev/vg/none")], INSTALLED)?;
+    for wrong in [
+        ("RESKEY_options", "lockproto=lock_nolock"),
+        ("RESKEY_options", "acls"),
+        ("RESKEY_fstype", "xfs"),
+        ("RESKEY_run_fsck", "force"),
+    ] {
+        ends(shared, 1, "start", &[wrong], CONFIGURED)?;
+    }
+    for id in [1, 1, 2] {
+        ends(shared, id, "start", &[], 0)?;
+    }
+    for depth in ["0", "10", "20"] {
+        ends(shared, 1, "monitor", &[("CHECK_LEVEL", depth)], 0)?;
+    }
+    ensure!(fs::read_dir(shared.at(2).join(".Filesystem_status"))?.count() == 1, "no status file");
+    Ok(())
+}
+
+fn in_use(shared: &Shared<'_>) -> Result<()> {
+    fs::copy("/bin/sleep", shared.at(1).join("sleep"))?;
+    let mut writer = user(shared, "exec > $0/log; echo unsynced; exec")?;
+    let waits = [("RESKEY_force_unmount", "false"), ("RESKEY_CRM_meta_timeout", "1000")];
+    let said = ends(shared, 1, "stop", &waits, GENERIC)?;
+    ensure!(writer.runs() && said.contains(&format!("Process {} (sleep)", writer.pid())), "it said: {said}");
+    let (program, deaf) = (user(shared, "PATH=$0; exec")?, user(shared, "trap '' TERM; cd $0; exec")?);
+    let below = user(shared, "mkdir $0/below; mount -t tmpfs none $0/below; cd $0/below; exec")?;
+    let mut neighbour = user(shared, "cd $0/../../2/mnt; exec")?;
+    stops(shared, 1, &[("RESKEY_fast_stop", "true")])?;
+    [writer, program, below]
+        .into_iter()
+        .try_for_each(|user| ended_by(user, &[libc::SIGTERM, libc::SIGKILL]))?;
+    ended_by(deaf, &[libc::SIGKILL])?;
+    ensure!(neighbour.runs(), "a user of another mount was ended");
+    ensure!(fs::read(shared.at(2).join("log"))? == b"unsynced\n", "what a user wrote is lost");
+    Ok(())
+}
+
+/// As that of a container, the copy does not go with the mount.
+fn copied(shared: &Shared<'_>) -> Result<()> {
+    if !fs::read_to_string("/proc/thread-self/mounts")?.contains(" fusectl ") {
+        Run::new("mount").args(["-t", "fusectl", "none", "/sys/fs/fuse/connections"]).success()?;
+    }
+    ends(shared, 1, "start", &[], 0)?;
+    let mut bystander = user(shared, "exec unshare --mount")?;
+    stops(shared, 1, &[])?;
+    ensure!(bystander.runs(), "a process that used nothing was ended");
+    Ok(())
+}
+
+fn broken(shared: &mut Shared<'_>) -> Result<()> {
+    ends(shared, 1, "start", &[], 0)?;
+    let inside = user(shared, "cd $0; exec")?;
+    shared.ok(1, "gfs2_tool withdraw")?;
+    let said = ends(shared, 1, "monitor", &[], GENERIC)?;
+    ensure!(said.starts_with("ocf-exit-reason:") && said.contains("withdrawn"), "it said: {said}");
+    stops(shared, 1, &[])?;
+    ended_by(inside, &[libc::SIGTERM])?;
+
+    ends(shared, 1, "start", &[], 0)?;
+    let reader = user(shared, "exec < $0/log; exec")?;
+    shared.cluster.member_mut(1).node.stop()?;
+    for (action, code) in [("monitor", GENERIC), ("stop", 0), ("monitor", NOT_RUNNING), ("start", GENERIC)] {
+        ends(shared, 1, action, &[], code)?;
+    }
+    ended_by(reader, &[libc::SIGTERM])
+}
+
+/// All of it.
+pub fn all(world: &World) -> Result<()> {
+    let mut shared = Shared::on_volume(world, Plan { dead_ms: CALM, ..Plan::nodes(3) }, 2)?;
+    starts(&shared)?;
+    in_use(&shared)?;
+    copied(&shared)?;
+    broken(&mut shared)?;
+    shared.end(&[2])
+}
