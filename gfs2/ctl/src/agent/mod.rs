@@ -20,6 +20,7 @@ use tool::ocf::{Code, Failed, generic};
 use self::parameters::{DESCRIPTION, Parameters};
 use crate::device::Access;
 use crate::mounts::{self, Place, TYPE};
+use crate::online;
 use crate::sb::Opened;
 
 /// The exit codes of fsck(8) from which on faults are left.
@@ -85,7 +86,7 @@ fn start(p: &Parameters, t: &mut Terminal<'_>) -> Result<Code, Failed> {
 
 /// What the daemon says of a mount that can still be used.
 fn working(place: &Place, t: &Terminal<'_>) -> Result<api::Mount, Failed> {
-    let mount = place.mount(t).map_err(|stop| generic(stop.message))?;
+    let mount = online::place::Place(place.clone()).mount(t).map_err(|stop| generic(stop.message))?;
     match mount.state.as_str() {
         "mounted" | "frozen" => Ok(mount),
         "" => Err(generic(format!("{}: its thread in the daemon does not answer", place.at.display()))),

@@ -4,7 +4,7 @@ mod grow;
 mod minor;
 mod mount;
 mod options;
-mod place;
+pub(crate) mod place;
 mod quota;
 mod status;
 mod tool;

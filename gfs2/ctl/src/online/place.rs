@@ -10,7 +10,7 @@ use tool::{SLOW, Stop, Terminal};
 use crate::mounts::{self, TYPE, all};
 
 /// One of our mounts.
-pub struct Place(mounts::Place);
+pub struct Place(pub mounts::Place);
 
 impl std::ops::Deref for Place {
     type Target = mounts::Place;
