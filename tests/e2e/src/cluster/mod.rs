@@ -41,6 +41,9 @@ pub struct Options {
     /// How often a node of a cluster is killed, how often each partition happens, and how long the loads of GFS2 are
     #[arg(long, default_value_t = 1)]
     pub runs: u32,
+    /// The POSIX suite, the random loads and the locks of GFS2 run on a clustered volume of a shared LUN, not on a file
+    #[arg(long)]
+    pub on_volume: bool,
     /// Where the logs of the clusters' nodes are put
     #[arg(long, default_value = "build/logs/cluster")]
     pub logs: PathBuf,

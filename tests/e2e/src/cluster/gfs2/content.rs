@@ -10,7 +10,7 @@ use base::Entropy;
 use base::random::SeededRandom;
 use rustix::fs::{FallocateFlags, fallocate};
 
-use super::rig::{CALM, Shared, at_once, open, pattern};
+use super::rig::{Shared, at_once, open, pattern};
 use super::sys::Mapping;
 use crate::cluster::World;
 
@@ -184,7 +184,7 @@ fn exercise(seed: u64, steps: u32, mounts: &[PathBuf], readers: &[PathBuf]) -> R
 }
 
 pub fn all(world: &World) -> Result<()> {
-    let shared = Shared::on_file(world, 3, CALM)?;
+    let shared = Shared::of_three(world)?;
     let (places, steps) = (shared.places(), STEPS * world.options.runs);
     shared.mount(&[1], "lockproto=lock_nolock")?;
     exercise(1, steps, &places[..1], &places[..1]).context("without a cluster")?;

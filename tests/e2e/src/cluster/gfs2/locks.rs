@@ -10,7 +10,7 @@ use anyhow::{Context, Result, anyhow, ensure};
 use libc::{EAGAIN, F_GETLK, F_OFD_SETLK, F_RDLCK, F_SETLK, F_SETLKW, F_UNLCK, F_WRLCK};
 use rustix::fs::{FlockOperation as Flock, flock};
 
-use super::rig::{CALM, Shared, at_once, comes, fails, open};
+use super::rig::{Shared, at_once, comes, fails, open};
 use super::sys::{self, Lock, fcntl};
 use crate::cluster::World;
 
@@ -175,7 +175,7 @@ fn local(shared: &Shared<'_>) -> Result<()> {
 }
 
 pub fn all(world: &World) -> Result<()> {
-    let shared = Shared::on_file(world, 3, CALM)?;
+    let shared = Shared::of_three(world)?;
     shared.mount(&[1, 2, 3], "rw")?;
     ranges(&shared).context("ranges")?;
     waits(&shared).context("waits")?;

@@ -10,7 +10,7 @@ use rustix::time::{ClockId, clock_gettime};
 
 use super::calls::{Watcher, contents, step};
 use super::content::Dice;
-use super::rig::{CALM, MIB, Shared, at_once};
+use super::rig::{MIB, Shared, at_once};
 use super::{scripts, sys};
 use crate::cluster::World;
 
@@ -93,7 +93,7 @@ fn difference(script: &[String], ours: &[Vec<String>], right: &[Vec<String>]) ->
 }
 
 pub fn suite(world: &World) -> Result<()> {
-    let shared = Shared::on_file(world, 3, CALM)?;
+    let shared = Shared::of_three(world)?;
     let (oracle, scripts) = (Oracle::mount(&shared.dir)?, scripts::all());
     let run = |name: &str, turns: &[PathBuf], watching: &Path| {
         let some = |first: usize| -> Result<Vec<_>> {
@@ -159,7 +159,7 @@ fn play(script: &[String], folders: &[PathBuf]) -> Result<Vec<Vec<String>>> {
 }
 
 pub fn random(world: &World) -> Result<()> {
-    let shared = Shared::on_file(world, 3, CALM)?;
+    let shared = Shared::of_three(world)?;
     let (oracle, places) = (Oracle::mount(&shared.dir)?, shared.places());
     shared.mount(&[1, 2, 3], "rw")?;
     // The scripts that run side by side in one folder, each with its mounts.

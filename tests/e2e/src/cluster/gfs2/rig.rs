@@ -163,6 +163,14 @@ impl<'a> Shared<'a> {
         Ok(shared)
     }
 
+    /// Of three nodes that stay, on what the options say.
+    pub fn of_three(world: &'a World) -> Result<Self> {
+        match world.options.on_volume {
+            true => Shared::on_volume(world, Plan { dead_ms: CALM, ..Plan::nodes(3) }, 4),
+            false => Shared::on_file(world, 3, CALM),
+        }
+    }
+
     fn make(self, journals: u8) -> Result<Self> {
         self.on(1)
             .ok(&format!("mkfs.gfs2 -O -q -t mycluster:data -j {journals} -J 8 -r 32 {}", self.device))?;
