@@ -2,6 +2,7 @@
 //!
 //! - cluster.conf, RHCS's XML, as types ([`parse`], [`write`]). Every unknown or contradictory setting is a problem with its
 //!   line and column, all of them at once; what has no effect here is said ([`read`]); the `rm` section is kept as it is.
+//! - The services in that section ([`rm`]).
 //! - Its changes as text, by ccs_tool's rules ([`add_node`], [`update`]).
 //! - The quorum disk ([`qdisk`]), and what it remembers for the cluster ([`memory`]).
 //! - The API of fence agents ([`agent`]).
@@ -17,6 +18,7 @@ mod model;
 mod parse;
 pub mod qdisk;
 mod request;
+pub mod rm;
 mod rules;
 mod schema;
 mod server;

@@ -1,0 +1,160 @@
+//! What services have to do with nodes and with each other: `location`, `colocation`, `order`, and rgmanager's `depend`.
+
+use std::ops::Range;
+
+use roxmltree::Node as Xml;
+
+use super::reader::{Reader, tag};
+use super::{CONSTRAINTS_MAX, Colocation, Location, Order, OrderKind, Role, Score};
+use crate::findings::{place, shown, start};
+
+const ROLES: [(&str, Role); 3] =
+    [("Started", Role::Started), ("Promoted", Role::Promoted), ("Master", Role::Promoted)];
+const ACTIONS: [(&str, Role); 2] = [("start", Role::Started), ("promote", Role::Promoted)];
+
+/// Reads one, once all services are known.
+pub(super) fn constraint(reader: &mut Reader, node: Xml) {
+    reader.children(node, &[]);
+    let have = reader.rm.locations.len() + reader.rm.colocations.len() + reader.rm.orders.len();
+    if !reader.has_room(node, have, CONSTRAINTS_MAX, "constraints") {
+        return;
+    }
+    match tag(node) {
+        "location" => location(reader, node).into_iter().for_each(|new| reader.rm.locations.push(new)),
+        "colocation" => colocation(reader, node).into_iter().for_each(|new| reader.rm.colocations.push(new)),
+        _ => order(reader, node).into_iter().for_each(|new| reader.rm.orders.push(new)),
+    }
+}
+
+fn location(reader: &mut Reader, node: Xml) -> Option<Location> {
+    reader.only(node, &[&["id", "rsc", "node", "score", "role"]]);
+    let (resources, host, score) =
+        (named(reader, node, "rsc"), reader.host(node, "node"), score(reader, node));
+    let resource = resources?.start;
+    let role = reader.choice(node, "role", ROLES);
+    let role = possible(reader, node, "role", role, resource)?;
+    Some(Location { line: reader.line(start(node)), resource, role, host: host?, score: score? })
+}
+
+fn colocation(reader: &mut Reader, node: Xml) -> Option<Colocation> {
+    reader.only(node, &[&["id", "rsc", "with-rsc", "score", "rsc-role", "with-rsc-role"]]);
+    let (resources, with, score) =
+        (named(reader, node, "rsc"), named(reader, node, "with-rsc"), score(reader, node));
+    let (resource, with, score) = (resources?.start, with?, score?);
+    let [role, with_role] = ["rsc-role", "with-rsc-role"].map(|name| reader.choice(node, name, ROLES));
+    let role = possible(reader, node, "rsc-role", role, resource)?;
+    let with_role = possible(reader, node, "with-rsc-role", with_role, with.start)?;
+    let with = if score == Score::ALWAYS { needed(reader, &with) } else { with.start };
+    if reader.rm.resources[resource].service == reader.rm.resources[with].service {
+        let service = &reader.rm.service_of(with).name;
+        let message =
+            format!("both are of {}, which is on one node anyway: take this colocation out", shown(service));
+        reader.found.problem(start(node), message);
+        return None;
+    }
+    Some(Colocation { line: reader.line(start(node)), resource, role, with, with_role, score })
+}
+
+fn order(reader: &mut Reader, node: Xml) -> Option<Order> {
+    reader.only(node, &[&["id", "first", "then", "first-action", "then-action", "kind", "symmetrical"]]);
+    let (first, then) = (named(reader, node, "first"), named(reader, node, "then"));
+    let (first, then) = (first?, then?);
+    let [first_role, then_role] =
+        ["first-action", "then-action"].map(|name| reader.choice(node, name, ACTIONS));
+    let kinds = [
+        ("Mandatory", OrderKind::Mandatory),
+        ("Optional", OrderKind::Optional),
+        ("Serialize", OrderKind::Serialize),
+    ];
+    let order = Order {
+        line: reader.line(start(node)),
+        needed: needed(reader, &first),
+        first_role: possible(reader, node, "first-action", first_role, first.start)?,
+        then_role: possible(reader, node, "then-action", then_role, then.start)?,
+        first,
+        then,
+        kind: reader.choice(node, "kind", kinds).unwrap_or(OrderKind::Mandatory),
+        symmetrical: reader.found.flag(node, "symmetrical").unwrap_or(true),
+    };
+    let (first, then) = (reader.rm.service_of(order.first.start), reader.rm.service_of(order.then.start));
+    let restarts =
+        order.kind == OrderKind::Mandatory && order.symmetrical && order.then_role == Role::Started;
+    if restarts && first.clone.is_some() && then.clone.is_some_and(|clone| !clone.interleave) {
+        let (first, then) = (&first.name, &then.name);
+        let message = format!(
+            "{then} restarts on all nodes whenever one instance of {first} comes or goes; interleave=\"1\" on {then} keeps that to one node"
+        );
+        reader.found.warn(start(node), message);
+    }
+    Some(order)
+}
+
+/// `depend` of the `service` whose attributes `node` has: it names one service, or several with commas between them.
+pub(super) fn depend(reader: &mut Reader, node: Xml, service: usize) {
+    let symmetrical = reader.choice(node, "depend_mode", [("hard", true), ("soft", false)]).unwrap_or(true);
+    for name in reader.found.optional(node, "depend").into_iter().flat_map(|names| names.split(',')) {
+        let Some(first) = find(reader, place(node, "depend"), name.trim()) else { continue };
+        if !reader.has_room(node, reader.rm.orders.len(), CONSTRAINTS_MAX, "constraints") {
+            return;
+        }
+        let order = Order {
+            line: reader.line(place(node, "depend")),
+            needed: needed(reader, &first),
+            first,
+            first_role: Role::Started,
+            then: reader.rm.services[service].resources.clone(),
+            then_role: Role::Started,
+            kind: OrderKind::Mandatory,
+            symmetrical,
+        };
+        reader.rm.orders.push(order);
+    }
+}
+
+fn score(reader: &mut Reader, node: Xml) -> Option<Score> {
+    reader.found.required(node, "score")?;
+    reader.score(node, "score")
+}
+
+fn named(reader: &mut Reader, node: Xml, attribute: &str) -> Option<Range<usize>> {
+    let name = reader.found.required(node, attribute)?;
+    find(reader, place(node, attribute), name)
+}
+
+fn find(reader: &mut Reader, at: usize, name: &str) -> Option<Range<usize>> {
+    let Some(resources) = reader.rm.named(name) else {
+        let hint = reader.found.hint(name, reader.rm.names.keys().map(String::as_str));
+        reader.found.problem(at, format!("there is no service or resource {}{hint}", shown(name)));
+        return None;
+    };
+    let service = reader.rm.service_of(resources.start);
+    if service.clone.is_some() && service.name != name {
+        let message = format!("{} is in a clone; the clone's id, {}, is right", shown(name), service.name);
+        reader.found.problem(at, message);
+        return None;
+    }
+    Some(resources)
+}
+
+/// A group runs when its last member does; a tree with its root, as parts of it may be given up.
+fn needed(reader: &Reader, resources: &Range<usize>) -> usize {
+    if reader.rm.service_of(resources.start).tree.is_some() { resources.start } else { resources.end - 1 }
+}
+
+/// The role that `attribute` gave, if `resource` can have it.
+fn possible(
+    reader: &mut Reader,
+    node: Xml,
+    attribute: &str,
+    role: Option<Role>,
+    resource: usize,
+) -> Option<Role> {
+    let service = reader.rm.service_of(resource);
+    if role == Some(Role::Promoted) && service.clone.is_none_or(|clone| clone.promoted_max.is_none()) {
+        let message =
+            format!("{} is never promoted: it is no clone with promotable=\"1\"", shown(&service.name));
+        reader.found.problem(place(node, attribute), message);
+        return None;
+    }
+    Some(role.unwrap_or(Role::Started))
+}

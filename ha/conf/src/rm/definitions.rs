@@ -1,0 +1,203 @@
+//! rgmanager's words that trees are made of: failover domains, and resources as they are written.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use roxmltree::Node as Xml;
+
+use super::kinds::{KINDS, Kind, OTHER};
+use super::reader::{Reader, tag};
+use super::{DOMAINS_MAX, Definition, Domain, OPS_MAX, Op, Operation, RESOURCES_MAX, Role};
+use crate::findings::{place, shown, start};
+use crate::xml::{elements, named};
+
+/// The definitions so far.
+#[derive(Default)]
+pub(super) struct Catalog<'a, 'i> {
+    /// Where each is written.
+    pub nodes: Vec<Xml<'a, 'i>>,
+    /// By element and name.
+    pub index: BTreeMap<(&'a str, &'a str), usize>,
+    /// Element, attribute and value of what has to be unique.
+    taken: BTreeSet<(&'a str, &'a str, &'a str)>,
+}
+
+pub(super) fn domains(reader: &mut Reader, section: Xml) {
+    for node in reader.children(section, &["failoverdomain"]) {
+        reader.only(node, &[&["name", "ordered", "restricted", "nofailback"]]);
+        let Some(name) = reader.name(node, "name") else { continue };
+        if !reader.has_room(node, reader.rm.domains.len(), DOMAINS_MAX, "failover domains") {
+            return;
+        }
+        if reader.rm.domains.iter().any(|domain| domain.name == name) {
+            reader.found.problem(place(node, "name"), format!("a second failoverdomain {}", shown(name)));
+        }
+        let [ordered, restricted, nofailback] = ["ordered", "restricted", "nofailback"]
+            .map(|flag| reader.found.flag(node, flag).unwrap_or_default());
+        if nofailback && !ordered {
+            reader.unused(node, "nofailback", "without ordered=\"1\" no member is better than another one");
+        }
+        let members = members(reader, node, ordered);
+        if restricted && members.is_empty() {
+            reader.found.warn(
+                start(node),
+                format!("{} is restricted to no node: its services never run", shown(name)),
+            );
+        }
+        reader.rm.domains.push(Domain { name: name.to_owned(), ordered, restricted, nofailback, members });
+    }
+}
+
+fn members(reader: &mut Reader, domain: Xml, ordered: bool) -> Vec<(usize, Option<u32>)> {
+    let mut members: Vec<(usize, Option<u32>)> = Vec::new();
+    for node in reader.children(domain, &["failoverdomainnode"]) {
+        reader.only(node, &[&["name", "priority"]]);
+        let Some(name) = reader.found.required(node, "name") else { continue };
+        // A node that was taken out of the cluster stays behind in its domains, and rgmanager goes on.
+        let Some(host) = reader.rm.host(name) else {
+            let hint = reader.found.hint(name, reader.rm.hosts.iter().map(|host| host.name.as_str()));
+            reader.found.warn(
+                place(node, "name"),
+                format!("{} is left out: it is no clusternode{hint}", shown(name)),
+            );
+            continue;
+        };
+        if members.iter().any(|(other, _)| *other == host) {
+            reader.found.problem(place(node, "name"), format!("{} is in this domain already", shown(name)));
+            continue;
+        }
+        let priority =
+            node.attribute("priority").and_then(|p| p.trim().parse().ok()).filter(|p| (1..=100).contains(p));
+        if ordered && priority.is_none() {
+            let message = format!(
+                "{} has no priority from 1 (the best) to 100: it comes after all that have one",
+                shown(name)
+            );
+            reader.found.note(place(node, "priority"), message);
+        }
+        if !ordered && priority.is_some() && members.first().is_some_and(|(_, first)| *first != priority) {
+            reader.unused(node, "priority", "the domain lacks ordered=\"1\"");
+        }
+        members.push((host, priority));
+    }
+    members
+}
+
+/// `resources`: by type, as rgmanager lists them.
+pub(super) fn shared<'a, 'i>(reader: &mut Reader, catalog: &mut Catalog<'a, 'i>, section: Xml<'a, 'i>) {
+    let mut all: Vec<Xml> = elements(section).collect();
+    all.sort_by_key(|node| tag(*node));
+    for node in all {
+        if let Some(child) = elements(node).find(|child| tag(*child) != "action") {
+            reader.found.warn(
+                start(child),
+                format!("{} has no effect here: trees are built in a service", shown(tag(child))),
+            );
+        }
+        define(reader, catalog, node, false);
+    }
+}
+
+/// Reads `node` as a resource; its index among the definitions.
+pub(super) fn define<'a, 'i>(
+    reader: &mut Reader,
+    catalog: &mut Catalog<'a, 'i>,
+    node: Xml<'a, 'i>,
+    inline: bool,
+) -> Option<usize> {
+    let (element, index) = (tag(node), catalog.nodes.len());
+    if ["primitive", "group", "clone", "master"].contains(&element) {
+        reader.found.problem(
+            start(node),
+            format!("{element} has no place among rgmanager's resources: it belongs directly into rm"),
+        );
+        return None;
+    }
+    let kind = kind_of(reader, node);
+    let name = reader.name(node, kind.primary())?;
+    if !reader.has_room(node, index, RESOURCES_MAX, "resources") {
+        return None;
+    }
+    if catalog.index.contains_key(&(element, name)) {
+        let message =
+            format!("a second {element} {}: one in resources can be named by ref=\"...\"", shown(name));
+        reader.found.problem(start(node), message);
+        return None;
+    }
+    for &attribute in kind.required {
+        reader.found.required(node, attribute);
+    }
+    for &attribute in kind.unique {
+        if let Some(value) =
+            node.attribute(attribute).filter(|value| !catalog.taken.insert((element, attribute, value)))
+        {
+            let message = format!("another {element} has the {attribute} {} already", shown(value));
+            reader.found.problem(place(node, attribute), message);
+        }
+    }
+    let (attributes, ops) = (attributes(reader, node, kind), actions(reader, node));
+    let (written, named) = (element.to_owned(), name.to_owned());
+    reader.rm.definitions.push(Definition {
+        element: written,
+        kind,
+        name: named,
+        attributes,
+        ops,
+        inline,
+        uses: 0,
+    });
+    catalog.nodes.push(node);
+    catalog.index.insert((element, name), index);
+    Some(index)
+}
+
+fn kind_of(reader: &mut Reader, node: Xml) -> &'static Kind {
+    KINDS.iter().find(|kind| kind.name == tag(node)).unwrap_or_else(|| {
+        let hint = reader.found.hint(tag(node), KINDS.iter().map(|kind| kind.name));
+        let message = format!(
+            "{} is none of rgmanager's types, and is taken for an agent of your own{hint}",
+            shown(tag(node))
+        );
+        reader.found.warn(start(node), message);
+        &OTHER
+    })
+}
+
+/// Those that begin with `__` are about a place in a tree, and not for the agent.
+fn attributes(reader: &mut Reader, node: Xml, kind: &Kind) -> Vec<(String, String)> {
+    let position = |name: &str| kind.attributes().position(|known| known == name);
+    let mut all = reader.parameters(node);
+    all.retain(|(name, _)| {
+        let is_known = kind.open || position(name).is_some();
+        if !is_known && !name.starts_with("__") {
+            let hint = reader.found.hint(name, kind.attributes());
+            reader.found.warn(
+                place(node, name),
+                format!("{} has no effect: {} has no such attribute{hint}", shown(name), kind.name),
+            );
+        }
+        is_known && !name.starts_with("__")
+    });
+    all.sort_by_key(|(name, _)| position(name).unwrap_or(usize::MAX));
+    all
+}
+
+pub(super) fn actions(reader: &mut Reader, resource: Xml) -> Vec<Op> {
+    let mut ops = Vec::new();
+    for node in named(resource, "action") {
+        reader.only(node, &[&["name", "interval", "timeout", "depth"]]);
+        reader.found.required(node, "name");
+        let names = [
+            ("start", Operation::Start),
+            ("stop", Operation::Stop),
+            ("status", Operation::Monitor),
+            ("monitor", Operation::Monitor),
+        ];
+        let Some(operation) = reader.choice(node, "name", names) else { continue };
+        reader.unused(node, "depth", "there is one depth of checks");
+        let [interval_ms, timeout_ms] = ["interval", "timeout"].map(|time| reader.duration(node, time));
+        if reader.has_room(node, ops.len(), OPS_MAX, "actions of one resource") {
+            ops.push(Op { operation, role: Role::Started, interval_ms, timeout_ms, on_fail: None });
+        }
+    }
+    ops
+}

@@ -1,0 +1,164 @@
+//! The `rm` section of cluster.conf: services in rgmanager's words and in pacemaker's, as one model ([`Rm`]).
+//!
+//! It is read apart from the rest: a mistake in a service keeps no node from its cluster. What rgmanager passes over in its own
+//! words (an attribute that it does not know, a domain that is not there) is a warning, so that files which work there are read.
+//! In pacemaker's words every unknown name is a problem.
+
+mod circles;
+mod constraints;
+mod definitions;
+mod kinds;
+mod model;
+mod primitives;
+mod reader;
+mod score;
+mod stages;
+mod trees;
+
+use roxmltree::Node as Xml;
+
+use self::definitions::Catalog;
+pub use self::kinds::Kind;
+pub use self::model::*;
+use self::reader::{Reader, tag};
+pub use self::score::Score;
+use crate::Problem;
+use crate::findings::start;
+use crate::xml::{named, open};
+
+/// Resources of all services together.
+pub const RESOURCES_MAX: usize = 4096;
+/// Resources of one service.
+pub const SERVICE_RESOURCES_MAX: usize = 256;
+/// Resources in each other, the service counted.
+pub const DEPTH_MAX: usize = 16;
+/// Locations, colocations, orders and `depend`s together.
+pub const CONSTRAINTS_MAX: usize = 8192;
+/// Failover domains.
+pub const DOMAINS_MAX: usize = 1024;
+/// Instances of one clone.
+pub const INSTANCES_MAX: usize = 64;
+/// `op`s or `action`s in one element.
+pub const OPS_MAX: usize = 16;
+/// Failures that `migration-threshold` and `max_restarts` can ask for.
+pub const COUNT_MAX: usize = 100;
+
+const POLICY: &[&str] =
+    &["symmetric-cluster", "maintenance-mode", "start-failure-is-fatal", "no-quorum-policy"];
+const LOGGING: &[&str] = &["log_level", "log_facility"];
+const TUNING: &[&str] = &["status_poll_interval", "status_child_max", "transition_throttling"];
+const ELEMENTS: &[&str] = &[
+    "failoverdomains",
+    "resources",
+    "service",
+    "vm",
+    "events",
+    "resource-defaults",
+    "node",
+    "primitive",
+    "group",
+    "clone",
+    "master",
+    "location",
+    "colocation",
+    "order",
+];
+
+/// An `rm` that is in order.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Reading {
+    /// What it says.
+    pub rm: Rm,
+    /// Settings that are accepted and have no effect here, with the reason.
+    pub notes: Vec<Problem>,
+    /// What is accepted, and most likely not what was meant.
+    pub warnings: Vec<Problem>,
+}
+
+/// Reads the services of the cluster.conf `text`; all of their problems, or those of the rest of the file, where there are any.
+pub fn read(text: &str) -> Result<Reading, Vec<Problem>> {
+    let host =
+        |node: crate::ClusterNode| Host { id: node.id, name: node.name, standby: false, maintenance: false };
+    let mut hosts: Vec<Host> = crate::parse(text)?.nodes.into_iter().map(host).collect();
+    hosts.sort_by(|a, b| a.name.cmp(&b.name));
+    let document = open(text).map_err(|problem| vec![problem])?;
+    let mut reader = Reader::new(text, Rm { hosts, ..Rm::default() });
+    if let Some(node) = named(document.root_element(), "rm").next() {
+        section(&mut reader, node);
+    }
+    let Reader { found, rm, .. } = reader;
+    found.finish(text).map(|(notes, warnings)| Reading { rm, notes, warnings })
+}
+
+fn section(reader: &mut Reader, rm: Xml) {
+    policy(reader, rm);
+    let defaults = primitives::meta(reader, rm, Meta::default());
+    let children = reader.children(rm, ELEMENTS);
+    let mut catalog = Catalog::default();
+    // Nothing has to be written before what names it.
+    for &node in &children {
+        match tag(node) {
+            "failoverdomains" => definitions::domains(reader, node),
+            "resources" => definitions::shared(reader, &mut catalog, node),
+            "node" => host(reader, node),
+            name @ ("events" | "resource-defaults") if node.first_element_child().is_some() => {
+                reader.found.warn(start(node), format!("{name} has no effect: nothing in it is read"));
+            }
+            _ => {}
+        }
+    }
+    let mut trees = Vec::new();
+    for &node in &children {
+        let index = reader.rm.services.len();
+        match tag(node) {
+            "service" | "vm" => {
+                trees.extend(trees::service(reader, &mut catalog, node).map(|written| (written, index)))
+            }
+            "primitive" | "group" | "clone" | "master" => {
+                primitives::service(reader, node, defaults, rm.has_attribute("resource-stickiness"));
+            }
+            _ => {}
+        }
+    }
+    trees.into_iter().for_each(|(written, service)| constraints::depend(reader, written, service));
+    for &node in children.iter().filter(|node| matches!(tag(**node), "location" | "colocation" | "order")) {
+        constraints::constraint(reader, node);
+    }
+    circles::check(reader);
+}
+
+fn policy(reader: &mut Reader, rm: Xml) {
+    reader.only(rm, &[POLICY, primitives::DEFAULTS, LOGGING, TUNING, &["central_processing", "disabled"]]);
+    LOGGING.iter().for_each(|name| reader.unused(rm, name, "the node daemon has one log for everything"));
+    TUNING.iter().for_each(|name| reader.unused(rm, name, "it was about a process that is not here"));
+    reader.unused(rm, "central_processing", "event scripts are not run");
+    let answers = [
+        ("stop", NoQuorum::Stop),
+        ("freeze", NoQuorum::Freeze),
+        ("ignore", NoQuorum::Ignore),
+        ("demote", NoQuorum::Demote),
+        ("suicide", NoQuorum::Suicide),
+        ("fence", NoQuorum::Suicide),
+    ];
+    let [symmetric, maintenance, fatal, disabled] =
+        ["symmetric-cluster", "maintenance-mode", "start-failure-is-fatal", "disabled"]
+            .map(|name| reader.found.flag(rm, name));
+    reader.rm.policy = Policy {
+        opt_in: symmetric == Some(false),
+        // `disabled` keeps rgmanager from running: services are somebody else's then.
+        maintenance: maintenance == Some(true) || disabled == Some(true),
+        retries_starts: fatal == Some(false),
+        no_quorum: reader.choice(rm, "no-quorum-policy", answers).unwrap_or_default(),
+    };
+}
+
+fn host(reader: &mut Reader, node: Xml) {
+    reader.only(node, &[&["name", "standby", "maintenance"]]);
+    reader.children(node, &[]);
+    let [standby, maintenance] =
+        ["standby", "maintenance"].map(|name| reader.found.flag(node, name).unwrap_or_default());
+    if let Some(host) = reader.host(node, "name") {
+        reader.rm.hosts[host].standby |= standby;
+        reader.rm.hosts[host].maintenance |= maintenance;
+    }
+}

@@ -1,0 +1,239 @@
+//! pacemaker's resources: `primitive`, `group`, `clone` and `master`, with meta attributes as their attributes.
+
+use roxmltree::Node as Xml;
+
+use super::reader::{Reader, tag};
+use super::stages::{Branch, staged};
+use super::{
+    COUNT_MAX, INSTANCES_MAX, Instances, Meta, OPS_MAX, OnFail, Op, Operation, Resource, Role, Score,
+    Sequence, Service,
+};
+use crate::findings::{place, shown, start};
+
+/// Meta attributes that `rm` may have for all resources.
+pub(super) const DEFAULTS: &[&str] = &["resource-stickiness", "migration-threshold", "failure-timeout"];
+const META: &[&str] = &["id", "description", "priority", "target-role", "is-managed", "maintenance"];
+const CLONE: &[&str] =
+    &["clone-max", "clone-node-max", "globally-unique", "interleave", "ordered", "notify", "promotable"];
+const PROMOTABLE: &[&str] = &["promoted-max", "promoted-node-max", "master-max", "master-node-max"];
+
+/// Reads an element of `rm` as a service. `defaults`: the meta attributes of `rm`, and whether stickiness is among them.
+pub(super) fn service(reader: &mut Reader, node: Xml, defaults: Meta, has_stickiness: bool) {
+    let first = reader.rm.resources.len();
+    let is_clone = matches!(tag(node), "clone" | "master");
+    let clone = is_clone.then(|| instances(reader, node));
+    // Instances stay where they are unless the file says otherwise.
+    let stickiness = if is_clone && !has_stickiness { Score::new(1) } else { defaults.stickiness };
+    element(reader, node, Meta { stickiness, ..defaults }, first);
+    let resources = first..reader.rm.resources.len();
+    if resources.is_empty() {
+        return;
+    }
+    if clone.is_none_or(|clone| clone.promoted_max.is_none())
+        && reader.rm.resources[first..].iter().any(|r| r.meta.unpromoted)
+    {
+        reader.found.problem(
+            start(node),
+            "target-role Unpromoted is for a clone with promotable=\"1\"; Started or Stopped is right",
+        );
+    }
+    let branch = |resource| Branch { resource, sequence: Sequence::One(resource) };
+    let service = Service {
+        name: node.attribute("id").unwrap_or_default().to_owned(),
+        start: Sequence::InTurn(staged(&reader.rm.resources, resources.clone().map(branch).collect())),
+        stop: Sequence::InTurn(staged(&reader.rm.resources, resources.clone().rev().map(branch).collect())),
+        resources,
+        priority: reader.score(node, "priority").unwrap_or_default(),
+        clone,
+        tree: None,
+    };
+    reader.rm.services.push(service);
+}
+
+/// Adds the resources of `node` to the service that begins with the resource `first`.
+fn element(reader: &mut Reader, node: Xml, around: Meta, first: usize) {
+    let (own, inner): (&[&[&str]], &[&str]) = match tag(node) {
+        "primitive" => (&[&["agent"]], &["params", "op"]),
+        "group" => (&[], &["primitive"]),
+        _ => (&[CLONE, PROMOTABLE], &["primitive", "group"]),
+    };
+    reader.only(node, &[own, &[META, DEFAULTS]].concat());
+    if node.parent_element().is_some_and(|parent| tag(parent) != "rm") {
+        reader.unused(node, "priority", "that of the outermost element counts");
+    }
+    let (id, meta, children) = (id(reader, node), meta(reader, node, around), reader.children(node, inner));
+    let begin = reader.rm.resources.len();
+    match (tag(node), children.as_slice()) {
+        ("primitive", _) => primitive(reader, node, &children, meta, first),
+        ("group", [_, ..]) | (_, [_]) => {
+            children.iter().for_each(|child| element(reader, *child, meta, first))
+        }
+        ("group", []) => reader.found.problem(start(node), "group needs a primitive"),
+        (clone, _) => reader.found.problem(start(node), format!("{clone} needs one primitive or one group")),
+    }
+    if let Some(id) = id.filter(|_| begin < reader.rm.resources.len()) {
+        reader.declare(place(node, "id"), id, begin..reader.rm.resources.len());
+    }
+}
+
+fn id<'a>(reader: &mut Reader, node: Xml<'a, '_>) -> Option<&'a str> {
+    let id = reader.name(node, "id")?;
+    if !crate::xml::is_name(id) {
+        reader.wrong(node, "id", "a letter or _, then letters, digits, _, - and dots,");
+    }
+    Some(id)
+}
+
+/// What `node` says, and else what holds `around` it. What is stopped or unmanaged there is so in all of its parts.
+pub(super) fn meta(reader: &mut Reader, node: Xml, around: Meta) -> Meta {
+    let roles = ["Stopped", "Unpromoted", "Slave", "Started", "Promoted", "Master"];
+    let role = reader.word(node, "target-role", &roles).map(|which| roles[which]);
+    let threshold = node.attribute("migration-threshold").map(|value| {
+        let count = value.trim().parse().ok().filter(|count| (1..=COUNT_MAX).contains(count));
+        if count.is_none() && !matches!(Score::parse(value), Some(Score::ALWAYS | Score::ZERO)) {
+            reader.wrong(node, "migration-threshold", &format!("a number up to {COUNT_MAX}, or INFINITY"));
+        }
+        count
+    });
+    let stickiness = reader.score(node, "resource-stickiness");
+    if stickiness.is_some_and(|score| score < Score::ZERO) {
+        reader.wrong(node, "resource-stickiness", "0 or more");
+    }
+    let (managed, maintenance) =
+        (reader.found.flag(node, "is-managed"), reader.found.flag(node, "maintenance"));
+    let timeout = reader.duration(node, "failure-timeout");
+    Meta {
+        stickiness: stickiness.unwrap_or(around.stickiness),
+        threshold: threshold.unwrap_or(around.threshold),
+        failure_timeout_ms: timeout.or(around.failure_timeout_ms).filter(|ms| *ms > 0),
+        stopped: around.stopped || role == Some("Stopped"),
+        unpromoted: around.unpromoted || matches!(role, Some("Unpromoted" | "Slave")),
+        unmanaged: around.unmanaged || managed == Some(false) || maintenance == Some(true),
+    }
+}
+
+fn primitive(reader: &mut Reader, node: Xml, children: &[Xml], meta: Meta, first: usize) {
+    let (mut parameters, mut ops) = (None, Vec::new());
+    for &child in children {
+        reader.children(child, &[]);
+        if tag(child) == "params" {
+            if parameters.replace(reader.parameters(child)).is_some() {
+                reader.found.problem(start(child), "a second params: everything belongs into the first");
+            }
+        } else if reader.has_room(child, ops.len(), OPS_MAX, "ops of one resource") {
+            ops.extend(op(reader, child));
+        }
+    }
+    let agent = agent(reader, node).unwrap_or_default().to_owned();
+    if reader.has_room_for_resource(node, first) {
+        let index = reader.rm.resources.len();
+        reader.rm.resources.push(Resource {
+            name: node.attribute("id").unwrap_or_default().to_owned(),
+            service: reader.rm.services.len(),
+            agent,
+            parameters: parameters.unwrap_or_default(),
+            needs: (index > first).then(|| index - 1),
+            ops,
+            meta,
+            definition: None,
+            subtree: None,
+        });
+    }
+}
+
+fn agent<'a>(reader: &mut Reader, node: Xml<'a, '_>) -> Option<&'a str> {
+    let agent = reader.name(node, "agent")?;
+    // Its parts become names of files.
+    let is_plain = |part: &&str| {
+        !part.is_empty()
+            && !part.starts_with(['.', '-'])
+            && part.chars().all(|c| c.is_ascii_alphanumeric() || "_-.@+".contains(c))
+    };
+    let parts: Vec<&str> = agent.split(':').collect();
+    if !matches!(parts[..], ["ocf", _, _] | ["lsb" | "systemd" | "service", _]) || !parts.iter().all(is_plain)
+    {
+        reader.wrong(node, "agent", "ocf:PROVIDER:NAME, lsb:NAME, systemd:NAME or service:NAME");
+    }
+    Some(agent)
+}
+
+fn op(reader: &mut Reader, node: Xml) -> Option<Op> {
+    use Operation::{Demote, Monitor, Promote, Start, Stop};
+    reader.only(node, &[&["name", "interval", "timeout", "on-fail", "role"]]);
+    reader.found.required(node, "name")?;
+    let operation =
+        reader.choice(node, "name", [Start, Stop, Monitor, Promote, Demote].map(|op| (op.word(), op)))?;
+    let (started, promoted) = (Role::Started, Role::Promoted);
+    let roles = [
+        ("Started", started),
+        ("Promoted", promoted),
+        ("Unpromoted", started),
+        ("Master", promoted),
+        ("Slave", started),
+    ];
+    let role = reader.choice(node, "role", roles).unwrap_or(started);
+    let answers = [
+        ("restart", OnFail::Restart),
+        ("ignore", OnFail::Ignore),
+        ("block", OnFail::Block),
+        ("demote", OnFail::Demote),
+        ("stop", OnFail::Stop),
+        ("standby", OnFail::Standby),
+        ("fence", OnFail::Fence),
+    ];
+    let on_fail = reader.choice(node, "on-fail", answers);
+    match (operation, role, on_fail) {
+        (Stop, _, None | Some(OnFail::Fence | OnFail::Block)) => {}
+        (Stop, ..) => reader.wrong(node, "on-fail", "what did not stop may still run: fence or block"),
+        (Demote, _, Some(OnFail::Ignore)) => {
+            reader.wrong(node, "on-fail", "what was not demoted may still be promoted: restart")
+        }
+        (Promote, ..) | (Monitor, Role::Promoted, _) => {}
+        (.., Some(OnFail::Demote)) => {
+            let message = format!(
+                "on-fail is {}, which is for promote, and for monitor with role=\"Promoted\"",
+                shown("demote")
+            );
+            reader.found.problem(place(node, "on-fail"), message);
+        }
+        _ => {}
+    }
+    let [interval_ms, timeout_ms] = ["interval", "timeout"].map(|time| reader.duration(node, time));
+    Some(Op { operation, role, interval_ms, timeout_ms, on_fail })
+}
+
+fn instances(reader: &mut Reader, node: Xml) -> Instances {
+    let mut number =
+        |name, least, most: usize| reader.found.number(node, name, least..=most as u32).map(|n| n as usize);
+    let (max, node_max) = (number("clone-max", 0, INSTANCES_MAX), number("clone-node-max", 1, INSTANCES_MAX));
+    let promoted_max =
+        number("promoted-max", 0, base::NODES_MAX).or(number("master-max", 0, base::NODES_MAX));
+    for name in ["promoted-node-max", "master-node-max"] {
+        reader.word(node, name, &["1"]);
+    }
+    let [unique, interleave, ordered, promotable, notify] =
+        ["globally-unique", "interleave", "ordered", "promotable", "notify"]
+            .map(|flag| reader.found.flag(node, flag));
+    let (node_max, promotable) = (node_max.unwrap_or(1), promotable.unwrap_or(tag(node) == "master"));
+    if node_max > 1 && unique == Some(false) {
+        reader.wrong(
+            node,
+            "clone-node-max",
+            "instances that are not globally-unique cannot be told apart on a node: 1",
+        );
+    }
+    if notify == Some(true) {
+        reader.unused(node, "notify", "instances are not told of each other");
+    }
+    if !promotable {
+        PROMOTABLE.iter().for_each(|name| reader.unused(node, name, "the clone lacks promotable=\"1\""));
+    }
+    Instances {
+        max: max.unwrap_or(reader.rm.hosts.len()),
+        node_max,
+        unique: unique.unwrap_or(node_max > 1),
+        interleave: interleave.unwrap_or_default(),
+        ordered: ordered.unwrap_or_default(),
+        promoted_max: promotable.then(|| promoted_max.unwrap_or(1)),
+    }
+}

@@ -1,0 +1,208 @@
+//! What the readers of both vocabularies share: the model so far, its limits, and the values that only `rm` has.
+
+use std::ops::Range;
+
+use roxmltree::Node as Xml;
+
+use super::{RESOURCES_MAX, Rm, SERVICE_RESOURCES_MAX, Score};
+use crate::findings::{Findings, place, shown, start};
+use crate::xml::elements;
+
+/// Bytes of a value that names something or goes to an agent.
+const VALUE_BYTES_MAX: usize = 4096;
+/// Bytes of a name.
+const NAME_BYTES_MAX: usize = 128;
+
+pub(super) struct Reader {
+    pub found: Findings,
+    pub rm: Rm,
+    /// Where lines begin.
+    lines: Vec<usize>,
+}
+
+impl Reader {
+    pub fn new(text: &str, rm: Rm) -> Reader {
+        let lines = std::iter::once(0).chain(text.match_indices('\n').map(|(at, _)| at + 1)).collect();
+        Reader { found: Findings::default(), rm, lines }
+    }
+
+    pub fn line(&self, at: usize) -> u32 {
+        self.lines.partition_point(|&begin| begin <= at) as u32
+    }
+
+    /// Where a line begins that [`Reader::line`] gave.
+    pub fn begin(&self, line: u32) -> usize {
+        self.lines[line as usize - 1]
+    }
+
+    /// Whether a list of `have` may take `node` as one more.
+    pub fn has_room(&mut self, node: Xml, have: usize, most: usize, what: &str) -> bool {
+        if have >= most {
+            self.found.problem(start(node), format!("more than {most} {what}"));
+        }
+        have < most
+    }
+
+    /// The same for a resource of the service that begins with the resource `first`.
+    pub fn has_room_for_resource(&mut self, node: Xml, first: usize) -> bool {
+        let have = self.rm.resources.len();
+        self.has_room(node, have, RESOURCES_MAX, "resources")
+            && self.has_room(node, have - first, SERVICE_RESOURCES_MAX, "resources in one service")
+    }
+
+    /// Attributes other than the `known` are problems.
+    pub fn only(&mut self, node: Xml, known: &[&[&str]]) {
+        let all = || known.iter().flat_map(|names| names.iter().copied());
+        for a in node.attributes().filter(|a| all().all(|name| name != a.name())) {
+            let hint = self.found.hint(a.name(), all());
+            let hint = if hint.is_empty() { format!("; it has {}", list(all(), "and")) } else { hint };
+            self.found.problem(a.range().start, format!("{} has no {}{hint}", tag(node), shown(a.name())));
+        }
+    }
+
+    /// The elements in `node`; those that are not `known` are problems.
+    pub fn children<'a, 'i>(&mut self, node: Xml<'a, 'i>, known: &[&str]) -> Vec<Xml<'a, 'i>> {
+        let (good, bad): (Vec<_>, Vec<_>) = elements(node).partition(|child| known.contains(&tag(*child)));
+        for child in bad {
+            let right = if known.is_empty() { "nothing".into() } else { list(known.iter().copied(), "or") };
+            let message =
+                format!("there is no {} in {}; {right} belongs there", shown(tag(child)), tag(node));
+            self.found.problem(start(child), message);
+        }
+        good
+    }
+
+    /// An attribute that has to be there and names something.
+    pub fn name<'a>(&mut self, node: Xml<'a, '_>, attribute: &str) -> Option<&'a str> {
+        let name = self.found.required(node, attribute)?;
+        if name.len() > NAME_BYTES_MAX {
+            let message = format!("{attribute} has {} bytes; {NAME_BYTES_MAX} is the most", name.len());
+            self.found.problem(place(node, attribute), message);
+            return None;
+        }
+        Some(name)
+    }
+
+    /// Gives `resources` their name.
+    pub fn declare(&mut self, at: usize, name: &str, resources: Range<usize>) {
+        if self.rm.names.insert(name.to_owned(), resources).is_some() {
+            self.found.problem(at, format!("a second {}: each name is used once", shown(name)));
+        }
+    }
+
+    /// The attributes of `node` as they go to an agent.
+    pub fn parameters(&mut self, node: Xml) -> Vec<(String, String)> {
+        let mut all = Vec::new();
+        for a in node.attributes() {
+            if a.value().len() > VALUE_BYTES_MAX || a.value().chars().any(char::is_control) {
+                let name = shown(a.name());
+                let message =
+                    format!("{name} has control characters in it, or more than {VALUE_BYTES_MAX} bytes");
+                self.found.problem(a.range().start, message);
+            } else {
+                all.push((a.name().to_owned(), a.value().to_owned()));
+            }
+        }
+        all
+    }
+
+    /// Which of `words` an attribute is, where it is there.
+    pub fn word(&mut self, node: Xml, name: &str, words: &[&str]) -> Option<usize> {
+        let value = node.attribute(name)?;
+        let which = words.iter().position(|word| word.eq_ignore_ascii_case(value.trim()));
+        if which.is_none() {
+            self.wrong(node, name, &list(words.iter().copied(), "or"));
+        }
+        which
+    }
+
+    /// What an attribute means by `table`, where it is there.
+    pub fn choice<T: Copy, const N: usize>(
+        &mut self,
+        node: Xml,
+        name: &str,
+        table: [(&str, T); N],
+    ) -> Option<T> {
+        self.word(node, name, &table.map(|(word, _)| word)).map(|which| table[which].1)
+    }
+
+    pub fn score(&mut self, node: Xml, name: &str) -> Option<Score> {
+        let score = Score::parse(node.attribute(name)?);
+        if score.is_none() {
+            self.wrong(node, name, "a whole number, INFINITY or -INFINITY");
+        }
+        score
+    }
+
+    /// A time in milliseconds, where it is there; it may be 0.
+    pub fn duration(&mut self, node: Xml, name: &str) -> Option<u64> {
+        let ms = duration_ms(node.attribute(name)?.trim());
+        if ms.is_none() {
+            self.wrong(
+                node,
+                name,
+                "a time such as \"30\" (seconds), \"500ms\", \"10s\", \"5min\" or \"1h30m\"",
+            );
+        }
+        ms
+    }
+
+    /// The node that an attribute names.
+    pub fn host(&mut self, node: Xml, attribute: &str) -> Option<usize> {
+        let name = self.found.required(node, attribute)?;
+        let host = self.rm.host(name);
+        if host.is_none() {
+            let hint = self.found.hint(name, self.rm.hosts.iter().map(|host| host.name.as_str()));
+            self.found
+                .problem(place(node, attribute), format!("there is no clusternode {}{hint}", shown(name)));
+        }
+        host
+    }
+
+    pub fn wrong(&mut self, node: Xml, name: &str, right: &str) {
+        let value = shown(node.attribute(name).unwrap_or_default());
+        self.found.problem(place(node, name), format!("{name} is {value}; {right} is right"));
+    }
+
+    /// Says that an attribute has no effect, where it is there.
+    pub fn unused(&mut self, node: Xml, name: &str, why: &str) {
+        if node.has_attribute(name) {
+            self.found.note(place(node, name), format!("{name} has no effect: {why}"));
+        }
+    }
+}
+
+pub(super) fn tag<'a>(node: Xml<'a, '_>) -> &'a str {
+    node.tag_name().name()
+}
+
+/// `a, b or c`
+fn list<'a>(words: impl Iterator<Item = &'a str>, joint: &str) -> String {
+    match words.collect::<Vec<_>>().as_slice() {
+        [] => "none".to_owned(),
+        [only] => (*only).to_owned(),
+        [others @ .., last] => format!("{} {joint} {last}", others.join(", ")),
+    }
+}
+
+fn duration_ms(mut rest: &str) -> Option<u64> {
+    let mut sum: u64 = 0;
+    loop {
+        let (number, after) = rest.split_at(rest.find(|c: char| !c.is_ascii_digit()).unwrap_or(rest.len()));
+        let (unit, after) = after.split_at(after.find(|c: char| c.is_ascii_digit()).unwrap_or(after.len()));
+        let factor = match unit.to_ascii_lowercase().as_str() {
+            "ms" | "msec" => 1,
+            "" | "s" | "sec" => 1000,
+            "m" | "min" => 60_000,
+            "h" | "hr" => 3_600_000,
+            "d" => 86_400_000,
+            "w" => 7 * 86_400_000,
+            _ => return None,
+        };
+        sum = sum.checked_add(u64::from(number.parse::<u32>().ok()?) * factor)?;
+        if after.is_empty() {
+            return Some(sum);
+        }
+        rest = after;
+    }
+}

@@ -1,0 +1,66 @@
+//! How much something is wanted, with pacemaker's arithmetic.
+
+use std::fmt;
+use std::ops::Add;
+
+use serde::Serialize;
+
+/// From [`Score::NEVER`] to [`Score::ALWAYS`].
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+pub struct Score(i32);
+
+impl Score {
+    /// `INFINITY`.
+    pub const ALWAYS: Score = Score(1_000_000);
+    /// `-INFINITY`: nothing that is added changes it.
+    pub const NEVER: Score = Score(-1_000_000);
+    /// No opinion. Less than this keeps a service from a node.
+    pub const ZERO: Score = Score(0);
+
+    /// What lies beyond an infinity is that infinity.
+    pub fn new(points: i64) -> Score {
+        Score(points.clamp(Score::NEVER.0.into(), Score::ALWAYS.0.into()) as i32)
+    }
+
+    /// A whole number, `INFINITY` or `inf`, with or without a sign.
+    pub fn parse(word: &str) -> Option<Score> {
+        match word.trim().to_ascii_lowercase().as_str() {
+            "infinity" | "+infinity" | "inf" | "+inf" => Some(Score::ALWAYS),
+            "-infinity" | "-inf" => Some(Score::NEVER),
+            number => number.parse().ok().map(Score::new),
+        }
+    }
+
+    /// Whether it is a rule, and not a preference.
+    pub fn is_infinite(self) -> bool {
+        self == Score::ALWAYS || self == Score::NEVER
+    }
+
+    /// The share of it that `weight` is of `INFINITY`. An opinion is never rounded away.
+    pub fn weighted(self, weight: Score) -> Score {
+        let (product, whole) = (i64::from(self.0) * i64::from(weight.0), i64::from(Score::ALWAYS.0));
+        Score::new(product.signum() * ((product.abs() + whole / 2) / whole).max(1))
+    }
+}
+
+impl Add for Score {
+    type Output = Score;
+
+    fn add(self, other: Score) -> Score {
+        match (self.min(other), self.max(other)) {
+            (Score::NEVER, _) => Score::NEVER,
+            (_, Score::ALWAYS) => Score::ALWAYS,
+            _ => Score::new((self.0 + other.0).into()),
+        }
+    }
+}
+
+impl fmt::Display for Score {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match *self {
+            Score::ALWAYS => f.pad("INFINITY"),
+            Score::NEVER => f.pad("-INFINITY"),
+            Score(points) => points.fmt(f),
+        }
+    }
+}

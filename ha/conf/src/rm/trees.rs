@@ -1,0 +1,248 @@
+//! rgmanager's services: trees of resources, and the order in which these start and stop.
+
+use std::cmp::Reverse;
+
+use roxmltree::Node as Xml;
+
+use super::definitions::{Catalog, actions, define};
+use super::reader::{Reader, tag};
+use super::stages::{Branch, staged};
+use super::{
+    COUNT_MAX, DEPTH_MAX, Definition, Meta, Recovery, Resource, Restarts, Score, Sequence, Service, Subtree,
+    Tree,
+};
+use crate::findings::{place, shown, start};
+use crate::xml::elements;
+
+/// Attributes of a place in a tree.
+const OF_A_PLACE: &[&str] = &[
+    "__independent_subtree",
+    "__max_restarts",
+    "__restart_expire_time",
+    "__enforce_timeouts",
+    "__max_failures",
+    "__failure_expire_time",
+];
+
+/// A resource with all that is in it: how that starts, and how it stops.
+struct Grown {
+    resource: usize,
+    start: Sequence,
+    stop: Sequence,
+}
+
+/// Reads a `service` or `vm`; the element that has its attributes.
+pub(super) fn service<'a, 'i>(
+    reader: &mut Reader,
+    catalog: &mut Catalog<'a, 'i>,
+    node: Xml<'a, 'i>,
+) -> Option<Xml<'a, 'i>> {
+    let first = reader.rm.resources.len();
+    let Grown { start: up, stop: down, .. } = grow(reader, catalog, node, &mut Vec::new())?;
+    let written = catalog.nodes[reader.rm.resources[first].definition?];
+    let (name, resources) = (reader.rm.resources[first].name.clone(), first..reader.rm.resources.len());
+    // A service that runs is not moved for the sake of an even load.
+    reader.rm.resources[first].meta.stickiness = Score::new(1);
+    reader.rm.names.insert(name.clone(), resources.clone());
+    let tree = Some(policies(reader, written));
+    let service =
+        Service { name, resources, start: up, stop: down, priority: Score::ZERO, clone: None, tree };
+    reader.rm.services.push(service);
+    Some(written)
+}
+
+fn policies(reader: &mut Reader, node: Xml) -> Tree {
+    let domain = reader.found.optional(node, "domain").and_then(|name| {
+        let domain = reader.rm.domains.iter().position(|domain| domain.name == name);
+        if domain.is_none() {
+            let hint = reader.found.hint(name, reader.rm.domains.iter().map(|domain| domain.name.as_str()));
+            let message = format!(
+                "there is no failoverdomain {}, so the service may run on any node{hint}",
+                shown(name)
+            );
+            reader.found.warn(place(node, "domain"), message);
+        }
+        domain
+    });
+    let recoveries = [
+        ("restart", Recovery::Restart),
+        ("restart-disable", Recovery::RestartDisable),
+        ("relocate", Recovery::Relocate),
+        ("disable", Recovery::Disable),
+    ];
+    let recovery = reader.choice(node, "recovery", recoveries).unwrap_or(Recovery::Restart);
+    let restarts = restarts(reader, node, "max_restarts", "restart_expire_time");
+    if restarts.max.is_some() && matches!(recovery, Recovery::Relocate | Recovery::Disable) {
+        reader.unused(node, "max_restarts", "this recovery restarts nothing");
+    }
+    reader.unused(node, "hardrecovery", "a node on which a stop fails is always fenced");
+    reader.unused(node, "priority", "it was for event scripts, which are not run");
+    reader.unused(node, "migrate", "what moves is stopped, and then started");
+    Tree {
+        domain,
+        autostart: reader.found.flag(node, "autostart").unwrap_or(true),
+        exclusive: reader.found.flag(node, "exclusive").unwrap_or_default(),
+        recovery,
+        restarts,
+    }
+}
+
+fn restarts(reader: &mut Reader, node: Xml, max: &str, expire: &str) -> Restarts {
+    Restarts {
+        max: reader.found.number(node, max, 0..=COUNT_MAX as u32).filter(|n| *n > 0).map(|n| n as usize),
+        expire_ms: reader.duration(node, expire).filter(|ms| *ms > 0),
+    }
+}
+
+/// Adds `node` below the resources `above`, of which the first is the service.
+fn grow<'a, 'i>(
+    reader: &mut Reader,
+    catalog: &mut Catalog<'a, 'i>,
+    node: Xml<'a, 'i>,
+    above: &mut Vec<usize>,
+) -> Option<Grown> {
+    let resource = reader.rm.resources.len();
+    if !reader.has_room(node, above.len(), DEPTH_MAX, "resources in each other")
+        || !reader.has_room_for_resource(node, above.first().copied().unwrap_or(resource))
+    {
+        return None;
+    }
+    let definition = resolve(reader, catalog, node)?;
+    add(reader, node, definition, above)?;
+    let kind = reader.rm.definitions[definition].kind;
+    let mut children: Vec<Xml> = elements(node).filter(|child| tag(*child) != "action").collect();
+    children.sort_by_key(|child| kind.levels_of(tag(*child)).0);
+    above.push(resource);
+    let grown: Vec<Grown> =
+        children.into_iter().filter_map(|child| grow(reader, catalog, child, above)).collect();
+    above.pop();
+    let own = Sequence::One(resource);
+    if grown.is_empty() {
+        return Some(Grown { resource, start: own.clone(), stop: own });
+    }
+    let resources = &reader.rm.resources;
+    let (up, mut down): (Vec<Branch>, Vec<Branch>) = grown
+        .into_iter()
+        .map(|Grown { resource, start, stop }| {
+            (Branch { resource, sequence: start }, Branch { resource, sequence: stop })
+        })
+        .unzip();
+    down.sort_by_key(|branch| {
+        (kind.levels_of(&resources[branch.resource].agent).1, Reverse(branch.resource))
+    });
+    let (mut up, mut down) = (staged(resources, up), staged(resources, down));
+    up.insert(0, own.clone());
+    down.push(own);
+    Some(Grown { resource, start: Sequence::InTurn(up), stop: Sequence::InTurn(down) })
+}
+
+/// The definition that `node` is, or names.
+fn resolve<'a, 'i>(reader: &mut Reader, catalog: &mut Catalog<'a, 'i>, node: Xml<'a, 'i>) -> Option<usize> {
+    let Some(name) = node.attribute("ref") else { return define(reader, catalog, node, true) };
+    let element = tag(node);
+    for a in node.attributes().filter(|a| a.name() != "ref" && !a.name().starts_with("__")) {
+        let message =
+            format!("{} has no effect beside ref: it belongs to the {element} in resources", shown(a.name()));
+        reader.found.warn(a.range().start, message);
+    }
+    let definitions = &reader.rm.definitions;
+    let Some(&index) = catalog.index.get(&(element, name)).filter(|&&index| !definitions[index].inline)
+    else {
+        let alike = definitions.iter().filter(|d| d.element == element && !d.inline).map(|d| d.name.as_str());
+        let hint = reader.found.hint(name, alike);
+        reader
+            .found
+            .problem(place(node, "ref"), format!("there is no {element} {} in resources{hint}", shown(name)));
+        return None;
+    };
+    if definitions[index].kind.once && definitions[index].uses > 0 {
+        let message = format!("the {element} {} is used already, and must not run twice", shown(name));
+        reader.found.problem(place(node, "ref"), message);
+        return None;
+    }
+    Some(index)
+}
+
+fn add(reader: &mut Reader, node: Xml, definition: usize, above: &[usize]) -> Option<()> {
+    reader.rm.definitions[definition].uses += 1;
+    let mut ops = if node.has_attribute("ref") { actions(reader, node) } else { Vec::new() };
+    let subtree = subtree(reader, node, above.is_empty());
+    let (rm, needs) = (&reader.rm, above.last().copied());
+    let written = &rm.definitions[definition];
+    let own = format!("{}:{}", written.element, written.name);
+    let name = needs.map_or_else(|| own.clone(), |parent| format!("{}/{own}", rm.resources[parent].name));
+    if rm.resources[needs.unwrap_or(rm.resources.len())..].iter().any(|other| other.name == name) {
+        reader.found.problem(start(node), format!("{} is in this place already", shown(&own)));
+        return None;
+    }
+    let replaced: Vec<_> = ops.iter().map(|op| op.operation).collect();
+    ops.extend(written.ops.iter().filter(|op| !replaced.contains(&op.operation)));
+    let resource = Resource {
+        name,
+        service: rm.services.len(),
+        agent: written.element.clone(),
+        parameters: parameters(written, &rm.resources, above),
+        needs,
+        ops,
+        meta: Meta::default(),
+        definition: Some(definition),
+        subtree,
+    };
+    reader.rm.resources.push(resource);
+    Some(())
+}
+
+/// What is given, and what is inherited from the resources `above`.
+fn parameters(written: &Definition, resources: &[Resource], above: &[usize]) -> Vec<(String, String)> {
+    let mut all = written.attributes.clone();
+    for (name, source) in written.kind.inherited {
+        let mut nearest = above.iter().rev().map(|&index| &resources[index]);
+        let (ancestor, attribute) = match source.split_once('%') {
+            Some((element, attribute)) => (nearest.find(|other| other.agent == element), attribute),
+            None => (nearest.next(), *source),
+        };
+        let inherited =
+            ancestor.and_then(|other| other.parameters.iter().find(|(name, _)| name == attribute));
+        if let Some((_, value)) = inherited.filter(|_| all.iter().all(|(given, _)| given != name)) {
+            all.push(((*name).to_owned(), value.clone()));
+        }
+    }
+    all.sort_by_key(|(name, _)| {
+        written.kind.attributes().position(|known| known == name).unwrap_or(usize::MAX)
+    });
+    all
+}
+
+fn subtree(reader: &mut Reader, node: Xml, is_root: bool) -> Option<Subtree> {
+    for a in node.attributes().filter(|a| a.name().starts_with("__") && !OF_A_PLACE.contains(&a.name())) {
+        let hint = reader.found.hint(a.name(), OF_A_PLACE.iter().copied());
+        reader.found.warn(
+            a.range().start,
+            format!("{} has no effect: there is no such attribute{hint}", shown(a.name())),
+        );
+    }
+    reader.unused(node, "__enforce_timeouts", "what is late has always failed");
+    for name in ["__max_failures", "__failure_expire_time"] {
+        reader.unused(node, name, "each failed check counts");
+    }
+    let sorts = [
+        ("0", None),
+        ("1", Some(true)),
+        ("2", Some(false)),
+        ("no", None),
+        ("yes", Some(true)),
+        ("non-critical", Some(false)),
+    ];
+    let critical = reader.choice(node, "__independent_subtree", sorts).flatten();
+    let restarts = restarts(reader, node, "__max_restarts", "__restart_expire_time");
+    if is_root {
+        reader.unused(node, "__independent_subtree", "it is for resources in a service");
+    }
+    let subtree = critical.filter(|_| !is_root).map(|critical| Subtree { critical, restarts });
+    if subtree.is_none() {
+        for name in ["__max_restarts", "__restart_expire_time"] {
+            reader.unused(node, name, "it is for a resource with __independent_subtree");
+        }
+    }
+    subtree
+}
