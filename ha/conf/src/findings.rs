@@ -73,9 +73,13 @@ impl Findings {
         }
     }
 
+    pub fn has_room_for_warning(&self) -> bool {
+        self.warnings.len() < PROBLEMS_MAX
+    }
+
     /// What is at the byte `at` is accepted, and does not do what it is there for.
     pub fn warn(&mut self, at: usize, message: impl Into<String>) {
-        if self.warnings.len() < PROBLEMS_MAX {
+        if self.has_room_for_warning() {
             self.warnings.push((at, message.into()));
         }
     }

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use roxmltree::Node as Xml;
 
 use super::kinds::{KINDS, Kind, OTHER};
-use super::reader::{Reader, tag};
+use super::reader::{NAME_BYTES_MAX, Reader, tag};
 use super::{DOMAINS_MAX, Definition, Domain, OPS_MAX, Op, Operation, RESOURCES_MAX, Role};
 use crate::findings::{place, shown, start};
 use crate::xml::{elements, named};
@@ -54,7 +54,7 @@ fn members(reader: &mut Reader, domain: Xml, ordered: bool) -> Vec<(usize, Optio
         let Some(name) = reader.found.required(node, "name") else { continue };
         // A node that was taken out of the cluster stays behind in its domains, and rgmanager goes on.
         let Some(host) = reader.rm.host(name) else {
-            let hint = reader.found.hint(name, reader.rm.hosts.iter().map(|host| host.name.as_str()));
+            let hint = reader.near(name, reader.rm.hosts.iter().map(|host| host.name.as_str()));
             reader.found.warn(
                 place(node, "name"),
                 format!("{} is left out: it is no clusternode{hint}", shown(name)),
@@ -112,6 +112,9 @@ pub(super) fn define<'a, 'i>(
         );
         return None;
     }
+    if !reader.has_room(node, element.len() - 1, NAME_BYTES_MAX, "bytes in the name of an element") {
+        return None;
+    }
     let kind = kind_of(reader, node);
     let name = reader.name(node, kind.primary())?;
     if !reader.has_room(node, index, RESOURCES_MAX, "resources") {
@@ -152,7 +155,7 @@ pub(super) fn define<'a, 'i>(
 
 fn kind_of(reader: &mut Reader, node: Xml) -> &'static Kind {
     KINDS.iter().find(|kind| kind.name == tag(node)).unwrap_or_else(|| {
-        let hint = reader.found.hint(tag(node), KINDS.iter().map(|kind| kind.name));
+        let hint = reader.near(tag(node), KINDS.iter().map(|kind| kind.name));
         let message = format!(
             "{} is none of rgmanager's types, and is taken for an agent of your own{hint}",
             shown(tag(node))
@@ -169,7 +172,7 @@ fn attributes(reader: &mut Reader, node: Xml, kind: &Kind) -> Vec<(String, Strin
     all.retain(|(name, _)| {
         let is_known = kind.open || position(name).is_some();
         if !is_known && !name.starts_with("__") {
-            let hint = reader.found.hint(name, kind.attributes());
+            let hint = reader.near(name, kind.attributes());
             reader.found.warn(
                 place(node, name),
                 format!("{} has no effect: {} has no such attribute{hint}", shown(name), kind.name),

@@ -8,10 +8,10 @@ use super::{RESOURCES_MAX, Rm, SERVICE_RESOURCES_MAX, Score};
 use crate::findings::{Findings, place, shown, start};
 use crate::xml::elements;
 
-/// Bytes of a value that names something or goes to an agent.
-const VALUE_BYTES_MAX: usize = 4096;
+/// Bytes of all that one agent is given: each `ref` has a copy.
+const PARAMETERS_BYTES_MAX: usize = 8192;
 /// Bytes of a name.
-const NAME_BYTES_MAX: usize = 128;
+pub(super) const NAME_BYTES_MAX: usize = 128;
 
 pub(super) struct Reader {
     pub found: Findings,
@@ -92,18 +92,22 @@ impl Reader {
 
     /// The attributes of `node` as they go to an agent.
     pub fn parameters(&mut self, node: Xml) -> Vec<(String, String)> {
-        let mut all = Vec::new();
-        for a in node.attributes() {
-            if a.value().len() > VALUE_BYTES_MAX || a.value().chars().any(char::is_control) {
-                let name = shown(a.name());
-                let message =
-                    format!("{name} has control characters in it, or more than {VALUE_BYTES_MAX} bytes");
-                self.found.problem(a.range().start, message);
-            } else {
-                all.push((a.name().to_owned(), a.value().to_owned()));
-            }
+        let bytes: usize = node.attributes().map(|a| a.name().len() + a.value().len()).sum();
+        if bytes > PARAMETERS_BYTES_MAX {
+            let message = format!("attributes of {bytes} bytes; {PARAMETERS_BYTES_MAX} is the most");
+            self.found.problem(start(node), message);
+            return Vec::new();
         }
-        all
+        for a in node.attributes().filter(|a| a.value().chars().any(char::is_control)) {
+            let message = format!("{} has line ends or control characters in it", shown(a.name()));
+            self.found.problem(a.range().start, message);
+        }
+        node.attributes().map(|a| (a.name().to_owned(), a.value().to_owned())).collect()
+    }
+
+    /// As [`Findings::hint`], for a warning: there may be many more of those than are told.
+    pub fn near<'a>(&self, name: &str, known: impl Iterator<Item = &'a str>) -> String {
+        if self.found.has_room_for_warning() { self.found.hint(name, known) } else { String::new() }
     }
 
     /// Which of `words` an attribute is, where it is there.

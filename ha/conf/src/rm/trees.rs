@@ -55,7 +55,7 @@ fn policies(reader: &mut Reader, node: Xml) -> Tree {
     let domain = reader.found.optional(node, "domain").and_then(|name| {
         let domain = reader.rm.domains.iter().position(|domain| domain.name == name);
         if domain.is_none() {
-            let hint = reader.found.hint(name, reader.rm.domains.iter().map(|domain| domain.name.as_str()));
+            let hint = reader.near(name, reader.rm.domains.iter().map(|domain| domain.name.as_str()));
             let message = format!(
                 "there is no failoverdomain {}, so the service may run on any node{hint}",
                 shown(name)
@@ -215,7 +215,7 @@ fn parameters(written: &Definition, resources: &[Resource], above: &[usize]) -> 
 
 fn subtree(reader: &mut Reader, node: Xml, is_root: bool) -> Option<Subtree> {
     for a in node.attributes().filter(|a| a.name().starts_with("__") && !OF_A_PLACE.contains(&a.name())) {
-        let hint = reader.found.hint(a.name(), OF_A_PLACE.iter().copied());
+        let hint = reader.near(a.name(), OF_A_PLACE.iter().copied());
         reader.found.warn(
             a.range().start,
             format!("{} has no effect: there is no such attribute{hint}", shown(a.name())),
