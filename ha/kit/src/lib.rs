@@ -1,6 +1,9 @@
 //! For tests and measurements: lock managers of several nodes in one process, with their threads and encrypted connections, on addresses of
-//! the loopback device. In place of a cluster, the caller says who is lost, and who is fenced.
+//! the loopback device. In place of a cluster, the caller says who is lost, and who is fenced. And [`services`]: random
+//! configurations of services.
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
+
+pub mod services;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};

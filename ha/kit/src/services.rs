@@ -1,0 +1,244 @@
+//! cluster.confs with services that are in order, from a seed.
+
+use base::Entropy;
+use base::random::SeededRandom;
+
+/// A cluster.conf with the nodes `n1` to `nN`; `rm` is its `rm` element, and begins on line 2.
+pub fn cluster(nodes: usize, rm: &str) -> String {
+    let nodes: String = (1..=nodes).map(|n| format!("<clusternode name=\"n{n}\" nodeid=\"{n}\"/>")).collect();
+    format!(
+        "<cluster name=\"c\" config_version=\"1\"><clusternodes>{nodes}</clusternodes>\n{rm}\n</cluster>\n"
+    )
+}
+
+/// What a configuration may have in it.
+#[derive(Clone, Copy, Debug)]
+pub struct Mix {
+    /// Of so many nodes.
+    pub nodes: usize,
+    /// So many services, with about as many constraints.
+    pub services: usize,
+    /// rgmanager's words beside pacemaker's.
+    pub trees: bool,
+    /// What keeps resources from being touched: maintenance, `is-managed`, `block`, `freeze`.
+    pub holds: bool,
+}
+
+/// A service that was written.
+struct Made {
+    /// Its name, and those of its members that constraints may name.
+    names: Vec<String>,
+    is_promotable: bool,
+}
+
+struct Writer {
+    random: SeededRandom,
+    mix: Mix,
+    text: String,
+    made: Vec<Made>,
+    /// For names that are used once.
+    serial: usize,
+}
+
+/// The configuration of `seed`.
+pub fn random(seed: u64, mix: Mix) -> String {
+    let mut w =
+        Writer { random: SeededRandom::new(seed), mix, text: String::new(), made: Vec::new(), serial: 0 };
+    let is_opt_in = w.one_in(8);
+    let policies = ["stop", "demote", "ignore", "suicide", "freeze"];
+    let policy = [
+        if is_opt_in { " symmetric-cluster=\"0\"".to_owned() } else { String::new() },
+        w.maybe(2, "resource-stickiness", &["1", "100", "INFINITY"]),
+        w.maybe(2, "no-quorum-policy", &policies[..4 + usize::from(mix.holds)]),
+        w.maybe(6, "start-failure-is-fatal", &["0"]),
+        w.hold(20, "maintenance-mode", "1"),
+    ];
+    w.line(format!("<rm{}>", policy.concat()));
+    for node in 1..=mix.nodes {
+        let state = w.maybe(12, "standby", &["1"]) + &w.hold(10, "maintenance", "1");
+        w.line(format!("<node name=\"n{node}\"{state}/>"));
+    }
+    for index in 0..mix.services {
+        if mix.trees && w.one_in(2) { w.tree(index) } else { w.pacemaker(index) }
+    }
+    w.constraints(is_opt_in);
+    cluster(mix.nodes, &(w.text + "</rm>"))
+}
+
+impl Writer {
+    fn below(&mut self, bound: usize) -> usize {
+        self.random.below(bound as u64) as usize
+    }
+
+    fn one_in(&mut self, times: usize) -> bool {
+        self.below(times) == 0
+    }
+
+    /// An attribute with one of `values`, once in so many `times`.
+    fn maybe(&mut self, times: usize, name: &str, values: &[&str]) -> String {
+        if self.one_in(times) {
+            format!(" {name}=\"{}\"", values[self.below(values.len())])
+        } else {
+            String::new()
+        }
+    }
+
+    fn hold(&mut self, times: usize, name: &str, value: &str) -> String {
+        if self.mix.holds { self.maybe(times, name, &[value]) } else { String::new() }
+    }
+
+    fn line(&mut self, line: String) {
+        self.text.extend([line, "\n".to_owned()]);
+    }
+
+    fn tree(&mut self, index: usize) {
+        let flags = ["ordered", "restricted", "nofailback"].map(|flag| self.maybe(2, flag, &["1"])).concat();
+        self.line(format!("<failoverdomains><failoverdomain name=\"d{index}\"{flags}>"));
+        for node in 1..=self.mix.nodes {
+            if !self.one_in(3) {
+                let priority = self.maybe(1, "priority", &["1", "2", "3", "100", "0"]);
+                self.line(format!("<failoverdomainnode name=\"n{node}\"{priority}/>"));
+            }
+        }
+        let mut attributes = [
+            self.maybe(2, "domain", &[&format!("d{index}")]),
+            self.maybe(10, "autostart", &["0"]),
+            self.maybe(3 * self.mix.services, "exclusive", &["1"]),
+            self.maybe(2, "recovery", &["restart", "relocate", "disable", "restart-disable"]),
+            self.maybe(2, "max_restarts", &["1", "2"]),
+            self.maybe(2, "restart_expire_time", &["5", "1m"]),
+        ]
+        .concat();
+        if index > 0 && self.one_in(3) {
+            let first = self.below(index);
+            attributes += &format!(" depend=\"{}\"", self.made[first].names[0]);
+            attributes += &self.maybe(2, "depend_mode", &["hard", "soft"]);
+        }
+        self.line(format!("</failoverdomain></failoverdomains>\n<service name=\"s{index}\"{attributes}>"));
+        self.branches(2);
+        self.line("</service>".into());
+        self.made.push(Made { names: vec![format!("service:s{index}")], is_promotable: false });
+    }
+
+    fn branches(&mut self, depth: usize) {
+        for _ in 0..self.below(2 * depth + 1) {
+            self.serial += 1;
+            let n = self.serial;
+            let (element, attributes) = match self.below(4) {
+                0 => ("ip", format!("address=\"10.0.{}.{}\"", n / 256, n % 256)),
+                1 => ("fs", format!("name=\"f{n}\" mountpoint=\"/m{n}\" device=\"/dev/d{n}\"")),
+                2 => ("smb", format!("name=\"w{n}\"")),
+                _ => ("script", format!("name=\"x{n}\" file=\"/x{n}\"")),
+            };
+            let subtree = self.maybe(4, "__independent_subtree", &["1", "2"])
+                + &self.maybe(4, "__max_restarts", &["1"]);
+            self.line(format!("<{element} {attributes}{subtree}>"));
+            let below = if self.one_in(2) { depth - 1 } else { 0 };
+            self.branches(below);
+            self.line(format!("</{element}>"));
+        }
+    }
+
+    fn pacemaker(&mut self, index: usize) {
+        let (is_clone, is_group) = (self.one_in(3), self.one_in(3));
+        let is_promotable = is_clone && self.one_in(2);
+        let (mut names, mut priority) = (Vec::new(), self.maybe(6, "priority", &["1", "10"]));
+        if is_clone {
+            let attributes = [
+                std::mem::take(&mut priority),
+                self.maybe(2, "clone-max", &["1", "2", "3", "5"]),
+                self.maybe(8, "clone-node-max", &["2"]),
+                self.maybe(2, "interleave", &["1"]),
+                self.maybe(4, "ordered", &["1"]),
+                if is_promotable {
+                    self.maybe(4, "promoted-max", &["2"]) + " promotable=\"1\""
+                } else {
+                    String::new()
+                },
+            ];
+            self.line(format!("<clone id=\"c{index}\"{}>", attributes.concat()));
+            names.push(format!("c{index}"));
+        }
+        if is_group {
+            self.line(format!("<group id=\"g{index}\"{}>", std::mem::take(&mut priority)));
+            names.push(format!("g{index}"));
+        }
+        for member in 0..if is_group { 2 + self.below(2) } else { 1 } {
+            names.push(format!("p{index}-{member}"));
+            self.primitive(&format!("id=\"p{index}-{member}\"{priority}"), is_promotable);
+        }
+        self.line(format!(
+            "{}{}",
+            if is_group { "</group>" } else { "" },
+            if is_clone { "</clone>" } else { "" }
+        ));
+        names.truncate(if is_clone { 1 } else { names.len() });
+        self.made.push(Made { names, is_promotable });
+    }
+
+    fn primitive(&mut self, id: &str, is_promotable: bool) {
+        let attributes = [
+            self.maybe(1, "agent", &["ocf:heartbeat:Dummy", "ocf:heartbeat:IPaddr2"]),
+            self.maybe(5, "resource-stickiness", &["0", "30", "200"]),
+            self.maybe(3, "migration-threshold", &["1", "2"]),
+            self.maybe(3, "failure-timeout", &["10s"]),
+            self.maybe(25, "target-role", &["Stopped"]),
+            self.hold(15, "is-managed", "0"),
+        ];
+        let answers = ["restart", "ignore", "stop", "standby", "fence", "block"];
+        let answer = self.maybe(3, "on-fail", &answers[..5 + usize::from(self.mix.holds)]);
+        let mut ops = format!("<op name=\"monitor\" interval=\"10s\"{answer}/>");
+        ops += &format!("<op name=\"stop\"{}/>", self.hold(6, "on-fail", "block"));
+        if is_promotable {
+            let answer = self.maybe(2, "on-fail", &["demote"]);
+            ops += &format!("<op name=\"monitor\" interval=\"9s\" role=\"Promoted\"{answer}/>");
+        }
+        self.line(format!("<primitive {id}{}>{ops}</primitive>", attributes.concat()));
+    }
+
+    /// An attribute that names `service` or, now and then, a member; and one that may give it the role of being promoted.
+    fn side(&mut self, service: usize, name: &str, role: &str, promoted: &str) -> String {
+        let member = if self.one_in(5) { self.below(self.made[service].names.len()) } else { 0 };
+        let role =
+            if self.made[service].is_promotable { self.maybe(2, role, &[promoted]) } else { String::new() };
+        format!(" {name}=\"{}\"{role}", self.made[service].names[member])
+    }
+
+    fn constraints(&mut self, is_opt_in: bool) {
+        let count = self.made.len();
+        for service in 0..count {
+            for _ in 0..self.below(3) + if is_opt_in { 2 } else { 0 } {
+                let (side, node) =
+                    (self.side(service, "rsc", "role", "Promoted"), 1 + self.below(self.mix.nodes));
+                let points = (1 + self.below(300)).to_string();
+                let score = self.maybe(
+                    1,
+                    "score",
+                    &[&points, &points, &points, &points, "-50", "INFINITY", "-INFINITY"],
+                );
+                self.line(format!("<location{side} node=\"n{node}\"{score}/>"));
+            }
+        }
+        // Colocations follow another order of the services than orders do, and neither has a circle.
+        let mut shuffled: Vec<usize> = (0..count).collect();
+        (1..count).for_each(|at| shuffled.swap(at, self.below(at + 1)));
+        for later in 1..count {
+            while self.one_in(3) {
+                let with = shuffled[self.below(later)];
+                let sides = self.side(shuffled[later], "rsc", "rsc-role", "Promoted")
+                    + &self.side(with, "with-rsc", "with-rsc-role", "Promoted");
+                let score =
+                    self.maybe(1, "score", &["INFINITY", "INFINITY", "INFINITY", "-INFINITY", "500", "-70"]);
+                self.line(format!("<colocation{sides}{score}/>"));
+            }
+            while self.one_in(4) {
+                let first = self.below(later);
+                let sides = self.side(first, "first", "first-action", "promote")
+                    + &self.side(later, "then", "then-action", "promote");
+                let kind =
+                    self.maybe(4, "kind", &["Optional", "Serialize"]) + &self.maybe(6, "symmetrical", &["0"]);
+                self.line(format!("<order{sides}{kind}/>"));
+            }
+        }
+    }
+}

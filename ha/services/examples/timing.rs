@@ -1,0 +1,50 @@
+//! How long a plan for 500 services on 16 nodes takes: `cargo run --release -p plinth-ha-services --example timing`.
+#![allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "a measurement reads the clock")]
+
+use std::time::{Duration, Instant};
+
+use base::NodeId;
+use ha_kit::services::{Mix, random};
+use plinth_ha_services::{State, plan};
+
+const CONFIGURATIONS: u64 = 20;
+/// The best of so many counts: others use the machine too.
+const TRIES: usize = 3;
+
+fn main() {
+    let mut cases = ["all start", "nothing to do", "a node is lost"].map(|name| (name, Vec::new()));
+    let (mut resources, mut constraints) = (0, 0);
+    for seed in 0..CONFIGURATIONS {
+        let text = random(seed, Mix { nodes: 16, services: 500, trees: true, holds: false });
+        let rm = ha_conf::rm::read(&text).expect("a random configuration is in order").rm;
+        resources += rm.resources.len() as u64;
+        constraints += (rm.locations.len() + rm.colocations.len() + rm.orders.len()) as u64;
+        let mut state = State::empty(&rm);
+        for (case, (_, times)) in cases.iter_mut().enumerate() {
+            if case == 2 {
+                state.lost(NodeId(1));
+            }
+            let timed = |_| {
+                let began = Instant::now();
+                std::hint::black_box(plan(&rm, &state));
+                began.elapsed()
+            };
+            times.extend((0..TRIES).map(timed).min());
+            state.carry_out(&plan(&rm, &state));
+        }
+    }
+    println!(
+        "{} resources and {} constraints on average",
+        resources / CONFIGURATIONS,
+        constraints / CONFIGURATIONS
+    );
+    for (name, mut times) in cases {
+        times.sort();
+        let ms = |time: Duration| time.as_secs_f64() * 1000.0;
+        println!(
+            "{name}: median {:.1} ms, worst {:.1} ms",
+            ms(times[times.len() / 2]),
+            ms(times[times.len() - 1])
+        );
+    }
+}

@@ -1,0 +1,298 @@
+//! Why a service is where it is, and not elsewhere: the decision itself, with what it noted on the way.
+
+use std::fmt;
+
+use ha_conf::rm::{Rm, Role, Score, Service};
+use serde::Serialize;
+
+use crate::decide::{Decision, decide};
+use crate::facts::Facts;
+use crate::graph::graph;
+use crate::seats::{Fault, Seat, beside, has, nodes};
+use crate::why::Why;
+use crate::{Action, Plan, State};
+
+/// One service's part in a plan.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+pub struct Explanation {
+    /// Its name.
+    pub service: String,
+    /// Where it runs.
+    pub now: Vec<Spot>,
+    /// Where it is to run.
+    pub planned: Vec<Spot>,
+    /// It was the how-manieth to choose, from 1 on.
+    pub turn: usize,
+    /// Each node as a place to run.
+    pub nodes: Vec<Candidate>,
+    /// Each node on which it is to run, as a place to be promoted.
+    pub promotion: Vec<Candidate>,
+    /// What restarts, is not touched, or does not run with the rest.
+    pub remarks: Vec<String>,
+    /// Its steps and all that they wait for; those of one list go at once.
+    pub steps: Vec<Vec<String>>,
+}
+
+/// An instance of a service.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+pub struct Spot {
+    /// The node's name.
+    pub node: String,
+    /// Whether it is promoted.
+    pub promoted: bool,
+}
+
+/// A node that was looked at.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+pub struct Candidate {
+    /// Its name.
+    pub node: String,
+    /// The sum of the terms that are counted.
+    pub score: Score,
+    /// Whether it was taken.
+    pub chosen: bool,
+    /// Why, or why not.
+    pub verdict: String,
+    /// In the order in which they were added.
+    pub terms: Vec<Term>,
+}
+
+/// A part of a score.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+pub struct Term {
+    /// How much.
+    pub score: Score,
+    /// For what.
+    pub why: String,
+    /// A preference that would have left no node is not counted.
+    pub counted: bool,
+}
+
+/// What the plan for `state` does with `service`, an index of `rm.services`.
+pub fn explain(rm: &Rm, state: &State, service: usize) -> Explanation {
+    let facts = Facts::of(rm, state);
+    let decision = decide(&facts, Some(service));
+    let view = View { facts: &facts, decision: &decision, index: service, service: &rm.services[service] };
+    let leader = view.service.resources.start;
+    let spot =
+        |seat: &Seat| Spot { node: rm.hosts[seat.node].name.clone(), promoted: seat.role == Role::Promoted };
+    let running = nodes(&decision.next[leader], Role::Started, |_| true);
+    let promotable = (0..rm.hosts.len()).filter(|&node| has(running, node) && decision.trace.sums.len() > 1);
+    Explanation {
+        service: view.service.name.clone(),
+        now: decision.now[leader].iter().map(spot).collect(),
+        planned: decision.next[leader].iter().map(spot).collect(),
+        turn: decision.trace.turn + 1,
+        nodes: (0..rm.hosts.len()).map(|node| view.candidate(node, Role::Started)).collect(),
+        promotion: promotable.map(|node| view.candidate(node, Role::Promoted)).collect(),
+        remarks: view.remarks(),
+        steps: view.steps(&graph(&facts, &decision)),
+    }
+}
+
+struct View<'a> {
+    facts: &'a Facts<'a>,
+    decision: &'a Decision,
+    index: usize,
+    service: &'a Service,
+}
+
+impl View<'_> {
+    fn candidate(&self, node: usize, role: Role) -> Candidate {
+        let (rm, leader, trace) = (self.facts.rm, self.service.resources.start, &self.decision.trace);
+        let mut terms: Vec<Term> = Vec::new();
+        for &(_, resource, part, counted) in
+            trace.parts.iter().filter(|(of, _, part, _)| *of == role && has(part.nodes, node))
+        {
+            // What is wrong with the node is said once, and what a later member lacks among the remarks.
+            let is_said = resource != leader && (!counted || self.facts.closed[node] == Some(part.why));
+            if part.score != Score::ZERO && !is_said {
+                let whose = if resource == leader {
+                    String::new()
+                } else {
+                    format!("{}: ", rm.resources[resource].name)
+                };
+                terms.push(Term { score: part.score, why: whose + &part.why.text(rm), counted });
+            }
+        }
+        let chosen = has(nodes(&self.decision.next[leader], role, |_| true), node);
+        let score = trace.sums[usize::from(role == Role::Promoted)].0.0[node];
+        Candidate {
+            node: rm.hosts[node].name.clone(),
+            score,
+            chosen,
+            verdict: self.verdict(node, role),
+            terms,
+        }
+    }
+
+    /// By the same keys as nodes are ranked.
+    fn verdict(&self, node: usize, role: Role) -> String {
+        let (rm, trace, leader) = (self.facts.rm, &self.decision.trace, self.service.resources.start);
+        let (sum, open) = trace.sums[usize::from(role == Role::Promoted)];
+        let (seats, name) = (&self.decision.next[leader], |node: usize| &rm.hosts[node].name);
+        let shunned = |node: usize| self.facts.verdicts.shunned.get(&(self.index, node));
+        if let Some(why) = seats.iter().filter(|seat| seat.node == node).find_map(|seat| seat.held) {
+            return format!("left as it is: {}", why.text(rm));
+        }
+        let chosen = nodes(seats, role, |_| true);
+        if has(chosen, node) {
+            return "chosen".into();
+        }
+        if !has(open, node) {
+            return if sum.0[node] == Score::NEVER {
+                "not allowed"
+            } else {
+                "not allowed: its score is below 0"
+            }
+            .into();
+        }
+        let winners = (0..rm.hosts.len()).filter(|&other| has(chosen & open, other));
+        let Some(winner) = winners.min_by_key(|&other| sum.0[other]) else {
+            return "no instance is left for it".into();
+        };
+        let was_there = has(nodes(&self.decision.now[leader], role, Seat::is_at_home), winner);
+        let (load, other) = (trace.load, name(winner));
+        match () {
+            () if role == Role::Started && shunned(node) > shunned(winner) => {
+                "it has failed there, and is relocated".into()
+            }
+            () if sum.0[node] < sum.0[winner] => format!("{other} has a higher score"),
+            () if sum.0[node] > sum.0[winner] => format!("it must not be moved from {other}"),
+            () if was_there
+                && (role == Role::Promoted || sum.0[node] > Score::ZERO || load[winner] == load[node]) =>
+            {
+                format!("as good as {other}, where it is already")
+            }
+            () if role == Role::Started && load[winner] < load[node] => {
+                format!("as good as {other}, which had less to do ({} against {})", load[winner], load[node])
+            }
+            () => format!("as good as {other}, which comes first"),
+        }
+    }
+
+    fn remarks(&self) -> Vec<String> {
+        let (rm, Decision { now, next, trace, .. }) = (self.facts.rm, self.decision);
+        let (leader, mut remarks) = (self.service.resources.start, Vec::new());
+        for resource in self.service.resources.clone() {
+            let (name, on) = (&rm.resources[resource].name, |seat: &Seat| &rm.hosts[seat.node].name);
+            for seat in &next[resource] {
+                let verb = if seat.kept.is_some() { "is promoted anew" } else { "restarts" };
+                let own = seat.redone.filter(|why| !matches!(why, Why::RestartsWith(_)));
+                remarks.extend(own.map(|why| format!("{name} {verb} on {}: {}", on(seat), why.text(rm))));
+                let own = seat.held.filter(|_| {
+                    resource != leader && beside(&next[leader], seat).is_none_or(|s| s.held != seat.held)
+                });
+                remarks.extend(
+                    own.map(|why| format!("{name} is left as it is on {}: {}", on(seat), why.text(rm))),
+                );
+            }
+            for seat in now[resource]
+                .iter()
+                .filter(|seat| seat.fault == Some(Fault::Twice) && beside(&next[resource], seat).is_none())
+            {
+                remarks.push(format!("{name} stops on {}: {}", on(seat), Why::Twice.text(rm)));
+            }
+            let offered = rm.resources[resource].needs.map_or(&[][..], |needs| &next[needs]);
+            for seat in offered.iter().filter(|seat| beside(&next[resource], seat).is_none()) {
+                let mut parts =
+                    trace.parts.iter().filter(|(role, of, ..)| (*role, *of) == (Role::Started, resource));
+                let ban =
+                    parts.find(|(_, _, part, _)| part.score == Score::NEVER && has(part.nodes, seat.node));
+                let why =
+                    ban.map_or("it is left as it is elsewhere".into(), |(_, _, part, _)| part.why.text(rm));
+                remarks.push(format!("{name} does not run on {}, nor does what needs it: {why}", on(seat)));
+            }
+        }
+        let is_sticky = self
+            .service
+            .resources
+            .clone()
+            .any(|resource| rm.resources[resource].meta.stickiness > Score::ZERO);
+        if !is_sticky && !next[leader].is_empty() {
+            remarks.push("resource-stickiness is 0: it is stopped and moved whenever another node is better, or has less to do".into());
+        }
+        if self.decision.is_second_thought {
+            remarks.push(
+                "the scores are those after a first placement of all services, which would not have lasted"
+                    .into(),
+            );
+        }
+        remarks
+    }
+
+    fn steps(&self, plan: &Plan) -> Vec<Vec<String>> {
+        let rm = self.facts.rm;
+        let is_own = |step: &usize| match &plan.steps[*step].action {
+            Action::Agent(_, instance) => {
+                rm.resources[self.service.resources.clone()].iter().any(|r| r.name == instance.resource)
+            }
+            _ => false,
+        };
+        let mut waiting: Vec<usize> = (0..plan.steps.len()).filter(is_own).collect();
+        let mut is_told = vec![false; plan.steps.len()];
+        while let Some(step) = waiting.pop() {
+            if !std::mem::replace(&mut is_told[step], true) {
+                waiting.extend(&plan.steps[step].after);
+            }
+        }
+        let texts = |wave: Vec<usize>| -> Vec<String> {
+            wave.into_iter()
+                .filter(|&step| is_told[step])
+                .map(|step| plan.steps[step].action.text(rm))
+                .collect()
+        };
+        plan.waves().into_iter().map(texts).filter(|wave| !wave.is_empty()).collect()
+    }
+}
+
+impl Explanation {
+    /// `on n1 (promoted), n2`, or `nowhere`: where it is to run.
+    pub fn whereabouts(&self) -> String {
+        whereabouts(&self.planned)
+    }
+}
+
+fn whereabouts(spots: &[Spot]) -> String {
+    let all: Vec<String> = spots
+        .iter()
+        .map(|spot| format!("{}{}", spot.node, if spot.promoted { " (promoted)" } else { "" }))
+        .collect();
+    if all.is_empty() { "nowhere".into() } else { format!("on {}", all.join(", ")) }
+}
+
+impl fmt::Display for Explanation {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} would run {}", self.service, self.whereabouts())?;
+        if !self.now.is_empty() {
+            write!(f, "; before, it ran {}", whereabouts(&self.now))?;
+        }
+        writeln!(f, ".")?;
+        for (title, candidates) in [("Nodes", &self.nodes), ("Promotion", &self.promotion)] {
+            if !candidates.is_empty() {
+                writeln!(f, "\n{title}:")?;
+            }
+            for Candidate { node, score, verdict, terms, .. } in candidates {
+                writeln!(f, "  {node}, score {score}: {verdict}")?;
+                for Term { score, why, counted } in terms {
+                    writeln!(
+                        f,
+                        "    {score:>9}  {why}{}",
+                        if *counted { "" } else { "; not counted, as no node would be left" }
+                    )?;
+                }
+            }
+        }
+        if !self.remarks.is_empty() {
+            writeln!(f, "\nRemarks:")?;
+        }
+        self.remarks.iter().try_for_each(|remark| writeln!(f, "  {remark}"))?;
+        if !self.steps.is_empty() {
+            writeln!(f, "\nSteps (those of one number go at once):")?;
+        }
+        for (number, wave) in (1..).zip(&self.steps) {
+            wave.iter().try_for_each(|step| writeln!(f, "  {number:>2}  {step}"))?;
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,232 @@
+//! The state in the configuration's terms: all that is so wherever services are placed.
+
+use std::collections::BTreeMap;
+
+use base::NodeId;
+use ha_conf::rm::{NoQuorum, OnFail, Operation, Rm, Role, Score};
+
+use crate::failures::{Verdicts, judge, scope};
+use crate::seats::{ALL, Fault, Nodes, Placement, Seat};
+use crate::why::Why;
+use crate::{Instance, Presence, Run, State};
+
+pub(crate) struct Facts<'a> {
+    pub rm: &'a Rm,
+    pub state: &'a State,
+    /// There is quorum, or it is not asked for.
+    pub may_start: bool,
+    /// Nodes that have to be made harmless.
+    pub fences: BTreeMap<NodeId, Why>,
+    /// By node: why it takes nothing.
+    pub closed: Vec<Option<Why>>,
+    /// By resource: where it may not run.
+    pub bans: Vec<Vec<(Nodes, Why)>>,
+    /// By resource: why it is neither started nor stopped.
+    pub untouched: Vec<Option<Why>>,
+    pub verdicts: Verdicts,
+    /// What runs.
+    pub now: Placement,
+    /// What runs and is to be stopped, though the configuration knows nothing of it.
+    pub orphans: Vec<(&'a Instance, &'a Run)>,
+    pub links: Links,
+}
+
+/// Constraints by what they are about.
+pub(crate) struct Links {
+    /// By resource.
+    pub locations: Vec<Vec<usize>>,
+    /// By the resource that follows or avoids.
+    pub colocations: Vec<Vec<usize>>,
+    /// By the service that is followed or avoided; the dependent of the highest priority first.
+    pub dependents: Vec<Vec<usize>>,
+    /// By the first resource of what comes second.
+    pub orders: Vec<Vec<usize>>,
+}
+
+impl Links {
+    fn of(rm: &Rm) -> Links {
+        let by = |count: usize, keys: &mut dyn Iterator<Item = usize>| {
+            let mut lists = vec![Vec::new(); count];
+            keys.enumerate().for_each(|(index, key)| lists[key].push(index));
+            lists
+        };
+        let resources = rm.resources.len();
+        let mut dependents =
+            by(rm.services.len(), &mut rm.colocations.iter().map(|c| rm.resources[c.with].service));
+        for list in &mut dependents {
+            // Rules before preferences, which must not get in their way.
+            list.sort_by_key(|&index| {
+                let c = &rm.colocations[index];
+                (c.score != Score::ALWAYS, std::cmp::Reverse(rm.service_of(c.resource).priority))
+            });
+        }
+        Links {
+            locations: by(resources, &mut rm.locations.iter().map(|location| location.resource)),
+            colocations: by(resources, &mut rm.colocations.iter().map(|colocation| colocation.resource)),
+            dependents,
+            orders: by(resources, &mut rm.orders.iter().map(|order| order.then.start)),
+        }
+    }
+}
+
+impl<'a> Facts<'a> {
+    pub fn of(rm: &'a Rm, state: &'a State) -> Facts<'a> {
+        let index: BTreeMap<&str, usize> =
+            rm.resources.iter().enumerate().map(|(i, r)| (r.name.as_str(), i)).collect();
+        let mut facts = Facts {
+            rm,
+            state,
+            may_start: state.quorate || rm.policy.no_quorum == NoQuorum::Ignore,
+            fences: BTreeMap::new(),
+            closed: Vec::new(),
+            bans: vec![Vec::new(); rm.resources.len()],
+            untouched: Vec::new(),
+            verdicts: judge(rm, state, &index),
+            now: vec![Vec::new(); rm.resources.len()],
+            orphans: Vec::new(),
+            links: Links::of(rm),
+        };
+        facts.untouched =
+            (0..rm.resources.len()).map(|resource| facts.why_untouched(Some(resource))).collect();
+        let known = |(instance, run): (&'a Instance, &'a Run)| {
+            (index.get(instance.resource.as_str()).copied(), instance, run)
+        };
+        let running: Vec<_> = state.running.iter().map(known).collect();
+        facts.find_fences(&running);
+        facts.closed = (0..rm.hosts.len()).map(|node| facts.why_closed(node)).collect();
+        facts.find_bans();
+        running.iter().for_each(|&(resource, instance, run)| facts.seat(resource, instance, run));
+        facts.now.iter_mut().for_each(|seats| seats.sort_by_key(Seat::place));
+        facts.spread_failures();
+        facts
+    }
+
+    fn node(&self, id: NodeId) -> Option<usize> {
+        self.rm.hosts.iter().position(|host| host.id == id)
+    }
+
+    fn why_untouched(&self, resource: Option<usize>) -> Option<Why> {
+        let (rm, policy) = (self.rm, self.rm.policy);
+        [
+            (policy.maintenance, Why::Maintenance),
+            (!self.may_start && policy.no_quorum == NoQuorum::Freeze, Why::NoQuorum),
+            (resource.is_some_and(|r| rm.resources[r].meta.unmanaged), Why::Unmanaged),
+            (resource.is_some_and(|r| self.state.frozen.contains(&rm.service_of(r).name)), Why::Frozen),
+        ]
+        .into_iter()
+        .find_map(|(holds, why)| holds.then_some(why))
+    }
+
+    fn is_left_alone(&self, resource: Option<usize>, node: NodeId) -> bool {
+        self.why_untouched(resource).is_some()
+            || self.node(node).is_some_and(|node| self.rm.hosts[node].maintenance)
+    }
+
+    fn answer(&self, resource: Option<usize>, run: &Run) -> Option<OnFail> {
+        let (operation, role) = run.failed?;
+        let usual = if operation == Operation::Stop { OnFail::Fence } else { OnFail::Restart };
+        Some(resource.map_or(usual, |resource| self.rm.resources[resource].on_fail(operation, role)))
+    }
+
+    fn find_fences(&mut self, running: &[(Option<usize>, &Instance, &Run)]) {
+        let is_suicide = !self.may_start && self.rm.policy.no_quorum == NoQuorum::Suicide;
+        for (&node, &presence) in &self.state.nodes {
+            match presence {
+                // A side without quorum fences no other one.
+                Presence::Lost if self.may_start => drop(self.fences.insert(node, Why::Lost)),
+                Presence::Lost => {}
+                _ if is_suicide => drop(self.fences.insert(node, Why::NoQuorum)),
+                _ => {}
+            }
+        }
+        for &(resource, instance, run) in running {
+            let Some((operation, _)) = run.failed.filter(|_| self.is_here(instance.node)) else { continue };
+            if self.answer(resource, run) == Some(OnFail::Fence)
+                && !self.is_left_alone(resource, instance.node)
+            {
+                self.fences.insert(instance.node, Why::FencedAfter(operation));
+            }
+        }
+    }
+
+    fn is_here(&self, node: NodeId) -> bool {
+        self.state.nodes.get(&node).is_some_and(|presence| *presence != Presence::Lost)
+    }
+
+    fn why_closed(&self, node: usize) -> Option<Why> {
+        let host = &self.rm.hosts[node];
+        let after_failure = self.verdicts.standby.iter().find(|(there, _)| *there == node);
+        self.fences.get(&host.id).copied().or(match self.state.nodes.get(&host.id) {
+            None => Some(Why::Away),
+            Some(Presence::Lost) => Some(Why::Lost),
+            _ if host.maintenance => Some(Why::NodeMaintenance),
+            Some(Presence::Leaving) => Some(Why::Leaving),
+            _ if host.standby => Some(Why::Standby),
+            _ => after_failure.map(|&(_, resource)| Why::StandbyAfter(resource)),
+        })
+    }
+
+    fn find_bans(&mut self) {
+        let rm = self.rm;
+        for &(resource, nodes, why) in &self.verdicts.bans {
+            self.bans[resource].push((nodes, why));
+        }
+        for (index, resource) in rm.resources.iter().enumerate() {
+            let everywhere = self.untouched[index].or(resource.meta.stopped.then_some(Why::Stopped));
+            self.bans[index].extend(everywhere.map(|why| (ALL, why)));
+        }
+        for service in &rm.services {
+            let is_promotable = service.clone.is_some_and(|clone| clone.promoted_max.is_some());
+            let goes_on = self.may_start
+                || rm.policy.no_quorum == NoQuorum::Freeze
+                || rm.policy.no_quorum == NoQuorum::Demote && is_promotable;
+            let why = match self.state.enabled.get(&service.name) {
+                _ if !goes_on => Some(Why::NoQuorum),
+                Some(false) => Some(Why::Disabled),
+                None if service.tree.is_some_and(|tree| !tree.autostart) => Some(Why::NoAutostart),
+                _ => None,
+            };
+            self.bans[service.resources.start].extend(why.map(|why| (ALL, why)));
+        }
+    }
+
+    fn seat(&mut self, resource: Option<usize>, instance: &'a Instance, run: &'a Run) {
+        let is_fenced = self.fences.contains_key(&instance.node);
+        if !is_fenced && !self.is_here(instance.node) {
+            return;
+        }
+        let Some((resource, node)) = resource.zip(self.node(instance.node)) else {
+            if !is_fenced && !self.is_left_alone(None, instance.node) {
+                self.orphans.push((instance, run));
+            }
+            return;
+        };
+        let fault = match self.answer(Some(resource), run) {
+            _ if is_fenced => Some(Fault::Lost),
+            None | Some(OnFail::Ignore) => None,
+            Some(OnFail::Demote) => (run.role == Role::Promoted).then_some(Fault::Role),
+            Some(OnFail::Block) => Some(Fault::Blocked),
+            Some(_) if matches!(run.failed, Some((Operation::Demote | Operation::Stop, _))) => {
+                Some(Fault::Stuck)
+            }
+            Some(_) => Some(Fault::Failed),
+        };
+        self.now[resource].push(Seat { role: run.role, fault, ..Seat::new(node, instance.number) });
+    }
+
+    /// In a tree, more is restarted than what has failed.
+    fn spread_failures(&mut self) {
+        let rm = self.rm;
+        for resource in (0..rm.resources.len()).filter(|&resource| rm.service_of(resource).tree.is_some()) {
+            let failed = self.now[resource].iter().filter(|seat| seat.fault == Some(Fault::Failed));
+            for node in failed.map(|seat| seat.node).collect::<Vec<_>>() {
+                let near = scope(rm, resource);
+                let is_escalated = self.verdicts.escalated.contains(&(near, node));
+                let restarted = if is_escalated { rm.service_of(resource).resources.start } else { near };
+                for seat in self.now[restarted].iter_mut().filter(|seat| seat.node == node) {
+                    seat.fault.get_or_insert(Fault::Failed);
+                }
+            }
+        }
+    }
+}

@@ -1,0 +1,140 @@
+//! What follows from the failures of the past: by pacemaker's rules for its resources, by rgmanager's for trees.
+
+use std::collections::BTreeMap;
+
+use ha_conf::rm::{OnFail, Operation, Recovery, Restarts, Rm};
+
+use crate::seats::{ALL, Nodes, only};
+use crate::why::Why;
+use crate::{Failure, State};
+
+/// All of it.
+#[derive(Default)]
+pub(crate) struct Verdicts {
+    /// Resources, and where they may not run.
+    pub bans: Vec<(usize, Nodes, Why)>,
+    /// Nodes that take nothing, with the resource that failed there.
+    pub standby: Vec<(usize, usize)>,
+    /// By service and node: since when it would rather be anywhere else.
+    pub shunned: BTreeMap<(usize, usize), u64>,
+    /// Independent subtrees and nodes: the last failure was one too many, and is the service's.
+    pub escalated: Vec<(usize, usize)>,
+    pub recheck_ms: Option<u64>,
+}
+
+/// The resource of a tree that is restarted for `resource`: the nearest independent one above it, or the root.
+pub(crate) fn scope(rm: &Rm, mut resource: usize) -> usize {
+    while let Some(parent) = rm.resources[resource].needs.filter(|_| rm.resources[resource].subtree.is_none())
+    {
+        resource = parent;
+    }
+    resource
+}
+
+/// `index`: resources by name.
+pub(crate) fn judge(rm: &Rm, state: &State, index: &BTreeMap<&str, usize>) -> Verdicts {
+    let mut verdicts = Verdicts::default();
+    let mut scopes: BTreeMap<(usize, usize), Vec<Failure>> = BTreeMap::new();
+    for ((name, id), failures) in &state.failures {
+        let node = rm.hosts.iter().position(|host| host.id == *id);
+        let Some((&resource, node)) = index.get(name.as_str()).zip(node) else { continue };
+        if rm.service_of(resource).tree.is_some() {
+            let counted = failures.iter().filter(|failure| failure.operation != Operation::Stop);
+            scopes.entry((scope(rm, resource), node)).or_default().extend(counted);
+        } else {
+            verdicts.primitive(rm, resource, node, failures, state.now_ms);
+        }
+    }
+    // The last first: a subtree stands behind its root, to which it passes failures on.
+    while let Some(((resource, node), mut failures)) = scopes.pop_last() {
+        failures.sort_by_key(|failure| failure.at_ms);
+        let root = rm.service_of(resource).resources.start;
+        if resource == root {
+            verdicts.tree(rm, root, node, &failures);
+        } else {
+            scopes.entry((root, node)).or_default().extend(verdicts.subtree(rm, resource, node, &failures));
+        }
+    }
+    verdicts
+}
+
+/// Whether the last of `failures` asks for one restart more than there may be.
+fn is_one_too_many(failures: &[Failure], restarts: Restarts) -> bool {
+    let Some((last, max)) = failures.last().zip(restarts.max) else { return false };
+    let counts = |failure: &&Failure| {
+        failure.forgiven == last.forgiven
+            && restarts.expire_ms.is_none_or(|ms| last.at_ms - failure.at_ms < ms)
+    };
+    failures.iter().rev().take_while(counts).nth(max).is_some()
+}
+
+impl Verdicts {
+    fn primitive(&mut self, rm: &Rm, index: usize, node: usize, mut failures: &[Failure], now_ms: u64) {
+        let resource = &rm.resources[index];
+        if let Some((timeout, last)) = resource.meta.failure_timeout_ms.zip(failures.last()) {
+            let ends_ms = last.at_ms.saturating_add(timeout);
+            if ends_ms <= now_ms {
+                return;
+            }
+            self.recheck_ms = Some(self.recheck_ms.map_or(ends_ms, |other| other.min(ends_ms)));
+            let pause =
+                failures.windows(2).rposition(|pair| pair[1].at_ms.saturating_sub(pair[0].at_ms) >= timeout);
+            failures = &failures[pause.map_or(0, |before| before + 1)..];
+        }
+        let answer = |failure: &Failure| resource.on_fail(failure.operation, failure.role);
+        if failures.iter().any(|failure| answer(failure) == OnFail::Stop) {
+            self.bans.push((index, ALL, Why::SwitchedOff));
+        }
+        let counted =
+            || failures.iter().filter(|failure| !failure.forgiven && answer(failure) != OnFail::Ignore);
+        if counted().any(|failure| answer(failure) == OnFail::Standby) {
+            self.standby.push((node, index));
+        }
+        if !rm.policy.retries_starts && counted().any(|failure| failure.operation == Operation::Start) {
+            self.bans.push((index, only(node), Why::StartFailed));
+        } else if resource.meta.threshold.is_some_and(|threshold| counted().count() >= threshold) {
+            self.bans.push((index, only(node), Why::Threshold { failures: counted().count() }));
+        }
+    }
+
+    /// Those of its `failures` that are the service's.
+    fn subtree(&mut self, rm: &Rm, resource: usize, node: usize, failures: &[Failure]) -> Vec<Failure> {
+        let Some(subtree) = rm.resources[resource].subtree else { return Vec::new() };
+        let is_too_bad = |&at: &usize| {
+            failures[at].operation == Operation::Start
+                || is_one_too_many(&failures[..=at], subtree.restarts)
+                || !subtree.critical && subtree.restarts.max.is_none()
+        };
+        let bad: Vec<usize> = (0..failures.len()).filter(is_too_bad).collect();
+        if !subtree.critical {
+            if bad.iter().any(|&at| !failures[at].forgiven) {
+                self.bans.push((resource, only(node), Why::GivenUp));
+            }
+            return Vec::new();
+        }
+        if bad.last().is_some_and(|at| at + 1 == failures.len()) {
+            self.escalated.push((resource, node));
+        }
+        bad.into_iter().map(|at| failures[at]).collect()
+    }
+
+    fn tree(&mut self, rm: &Rm, root: usize, node: usize, failures: &[Failure]) {
+        let Some((tree, last)) = rm.service_of(root).tree.zip(failures.last()) else { return };
+        if failures.iter().any(|failure| failure.operation == Operation::Start && !failure.forgiven) {
+            self.bans.push((root, only(node), Why::StartFailed));
+        }
+        let used_up = is_one_too_many(failures, tree.restarts);
+        let (leaves, ends) = match tree.recovery {
+            Recovery::Restart => (used_up, false),
+            Recovery::Relocate => (true, false),
+            Recovery::RestartDisable => (false, used_up),
+            Recovery::Disable => (false, last.operation != Operation::Start),
+        };
+        if ends {
+            self.bans.push((root, ALL, Why::SwitchedOff));
+        }
+        if leaves && !last.forgiven {
+            self.shunned.insert((rm.resources[root].service, node), last.at_ms);
+        }
+    }
+}

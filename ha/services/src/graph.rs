@@ -1,0 +1,275 @@
+//! From what runs and what is to run, the steps between them and what each waits for.
+//!
+//! Steps on the way up (start, promote) wait for others in the order of the configuration's events, those on the way down (demote,
+//! stop) in the reverse of it, and no step down waits for one up. So no step waits for itself.
+
+use std::cmp::Reverse;
+use std::ops::Range;
+
+use ha_conf::rm::Operation::{self, Demote, Promote, Start, Stop};
+use ha_conf::rm::{OrderKind, Rm, Role, Score, Sequence, Service};
+
+use crate::decide::{Decision, decide};
+use crate::facts::Facts;
+use crate::seats::{ALL, Fault, Nodes, Seat, beside, has, only};
+use crate::{Action, Instance, Plan, Presence, State, Step};
+
+const DOWN: &[Operation] = &[Demote, Stop];
+
+/// What is to be done in `state`.
+pub fn plan(rm: &Rm, state: &State) -> Plan {
+    let facts = Facts::of(rm, state);
+    graph(&facts, &decide(&facts, None))
+}
+
+/// A step of a resource.
+#[derive(Clone, Copy)]
+struct Mark {
+    operation: Operation,
+    /// Node and number.
+    place: (usize, usize),
+    step: usize,
+}
+
+struct Graph<'a> {
+    rm: &'a Rm,
+    steps: Vec<Step>,
+    /// By resource.
+    marks: Vec<Vec<Mark>>,
+}
+
+pub(crate) fn graph(facts: &Facts, decision: &Decision) -> Plan {
+    let rm = facts.rm;
+    let mut graph = Graph { rm, steps: Vec::new(), marks: vec![Vec::new(); rm.resources.len()] };
+    let fences: Vec<usize> =
+        facts.fences.keys().map(|&node| graph.add(Action::Fence(node), Vec::new())).collect();
+    let joining = facts
+        .state
+        .nodes
+        .iter()
+        .filter(|(node, is)| **is == Presence::Joining && !facts.fences.contains_key(node));
+    let probes: Vec<usize> = joining.map(|(&node, _)| graph.add(Action::Probe(node), Vec::new())).collect();
+    let first = graph.orphans(facts, probes);
+    for (resource, (now, next)) in decision.now.iter().zip(&decision.next).enumerate() {
+        for seat in now {
+            let fence =
+                facts.fences.keys().position(|&node| node == rm.hosts[seat.node].id).map(|at| fences[at]);
+            graph.down(resource, seat, beside(next, seat), fence);
+        }
+        for seat in next {
+            for (role, operation) in [(Role::Started, Start), (Role::Promoted, Promote)] {
+                if seat.role >= role && !seat.is_kept(role) {
+                    graph.mark(resource, operation, seat, None);
+                }
+            }
+        }
+    }
+    let all = 0..rm.resources.len();
+    graph.link(&first, &graph.of(all.clone(), DOWN, ALL));
+    graph.link(&[first, fences].concat(), &graph.of(all, &[Start, Promote], ALL));
+    rm.services.iter().for_each(|service| graph.service(service));
+    graph.orders();
+    graph.colocations();
+    graph.exclusions();
+    for step in &mut graph.steps {
+        step.after.sort_unstable();
+        step.after.dedup();
+    }
+    Plan { steps: graph.steps, recheck_ms: facts.verdicts.recheck_ms }
+}
+
+fn up(role: Role) -> &'static [Operation] {
+    if role == Role::Promoted { &[Promote] } else { &[Start] }
+}
+
+fn down(role: Role) -> &'static [Operation] {
+    if role == Role::Promoted { &[Demote] } else { &[Stop] }
+}
+
+impl Graph<'_> {
+    fn add(&mut self, action: Action, after: Vec<usize>) -> usize {
+        self.steps.push(Step { action, after });
+        self.steps.len() - 1
+    }
+
+    /// What is lost ends with its `fence`, and keeps its place in all orders as a barrier.
+    fn mark(&mut self, resource: usize, operation: Operation, seat: &Seat, fence: Option<usize>) {
+        let (name, node) = (&self.rm.resources[resource].name, self.rm.hosts[seat.node].id);
+        let action = match fence {
+            Some(_) => Action::Barrier,
+            None => Action::Agent(operation, Instance { resource: name.clone(), number: seat.number, node }),
+        };
+        let step = self.add(action, fence.into_iter().collect());
+        self.marks[resource].push(Mark { operation, place: seat.place(), step });
+    }
+
+    fn down(&mut self, resource: usize, seat: &Seat, wanted: Option<&Seat>, fence: Option<usize>) {
+        let is_kept = |role| wanted.is_some_and(|wanted| wanted.is_kept(role));
+        if seat.role == Role::Promoted && !is_kept(Role::Promoted) && seat.fault != Some(Fault::Stuck) {
+            self.mark(resource, Demote, seat, fence);
+        }
+        if !is_kept(Role::Started) {
+            self.mark(resource, Stop, seat, fence);
+        }
+    }
+
+    /// Stops them after the `probes`, one at a time on each node; the steps that all others wait for.
+    fn orphans(&mut self, facts: &Facts, probes: Vec<usize>) -> Vec<usize> {
+        let mut orphans = facts.orphans.clone();
+        orphans.sort_by_key(|(instance, run)| (instance.node, Reverse(run.serial)));
+        let mut ends = probes.clone();
+        for on_node in orphans.chunk_by(|a, b| a.0.node == b.0.node) {
+            let mut after = probes.clone();
+            for (instance, run) in on_node {
+                let is_promoted = run.role == Role::Promoted && !matches!(run.failed, Some((Demote, _)));
+                for &operation in if is_promoted { DOWN } else { &[Stop] } {
+                    after = vec![self.add(Action::Agent(operation, (*instance).clone()), after)];
+                }
+            }
+            ends.extend(after);
+        }
+        ends
+    }
+
+    /// The steps of `resources` on `nodes` that are one of `operations`.
+    fn of(&self, resources: Range<usize>, operations: &[Operation], nodes: Nodes) -> Vec<usize> {
+        let marks = self.marks[resources].iter().flatten();
+        marks
+            .filter(|mark| operations.contains(&mark.operation) && has(nodes, mark.place.0))
+            .map(|mark| mark.step)
+            .collect()
+    }
+
+    /// All of `later` wait for all of `earlier`.
+    fn link(&mut self, earlier: &[usize], later: &[usize]) {
+        let earlier = if earlier.len() > 1 && later.len() > 1 {
+            &[self.add(Action::Barrier, earlier.to_vec())]
+        } else {
+            earlier
+        };
+        later.iter().for_each(|&step| self.steps[step].after.extend(earlier));
+    }
+
+    fn service(&mut self, service: &Service) {
+        let all = &service.resources;
+        let mut earlier = Vec::new();
+        for (operation, sequence) in [
+            (Demote, &service.stop),
+            (Stop, &service.stop),
+            (Start, &service.start),
+            (Promote, &service.start),
+        ] {
+            let marks = self.marks[all.clone()].iter().flatten().filter(|mark| mark.operation == operation);
+            let (mut places, steps): (Vec<_>, Vec<_>) = marks.map(|mark| (mark.place, mark.step)).unzip();
+            if steps.is_empty() {
+                continue;
+            }
+            self.link(&earlier, &steps);
+            earlier = steps;
+            places.sort_unstable_by_key(|&(node, number)| (number, node));
+            places.dedup();
+            if DOWN.contains(&operation) {
+                places.reverse();
+            }
+            let mut before = Vec::new();
+            for place in places {
+                let ends = self.thread(sequence, operation, place, std::mem::take(&mut before));
+                if service.clone.is_some_and(|clone| clone.ordered) {
+                    before = ends;
+                }
+            }
+        }
+    }
+
+    /// Has the steps of one instance follow `before` and each other as `sequence` says; the last ones.
+    fn thread(
+        &mut self,
+        sequence: &Sequence,
+        operation: Operation,
+        place: (usize, usize),
+        before: Vec<usize>,
+    ) -> Vec<usize> {
+        match sequence {
+            Sequence::One(resource) => {
+                let mark = self.marks[*resource]
+                    .iter()
+                    .find(|mark| (mark.operation, mark.place) == (operation, place));
+                let Some(&Mark { step, .. }) = mark else { return before };
+                self.steps[step].after.extend(before);
+                vec![step]
+            }
+            Sequence::InTurn(all) => {
+                all.iter().fold(before, |before, next| self.thread(next, operation, place, before))
+            }
+            Sequence::AtOnce(all) => {
+                let mut ends: Vec<usize> =
+                    all.iter().flat_map(|one| self.thread(one, operation, place, before.clone())).collect();
+                ends.sort_unstable();
+                ends.dedup();
+                ends
+            }
+        }
+    }
+
+    /// Each node by itself, or all as one.
+    fn scopes(&self, is_local: bool) -> Vec<Nodes> {
+        if is_local { (0..self.rm.hosts.len()).map(only).collect() } else { vec![ALL] }
+    }
+
+    fn orders(&mut self) {
+        for order in &self.rm.orders {
+            for nodes in self.scopes(self.rm.is_interleaved(order)) {
+                let first = |graph: &Graph, operations| graph.of(order.first.clone(), operations, nodes);
+                let then = |graph: &Graph, operations| graph.of(order.then.clone(), operations, nodes);
+                self.link(&first(self, up(order.first_role)), &then(self, up(order.then_role)));
+                if order.symmetrical {
+                    self.link(&then(self, down(order.then_role)), &first(self, down(order.first_role)));
+                }
+                if order.kind == OrderKind::Serialize {
+                    self.link(&then(self, DOWN), &first(self, up(order.first_role)));
+                    self.link(&first(self, DOWN), &then(self, up(order.then_role)));
+                }
+            }
+        }
+    }
+
+    /// Two that belong together are never apart, and two that must not meet never do: neither comes before the other has gone.
+    fn colocations(&mut self) {
+        for c in self.rm.colocations.iter().filter(|c| c.score.is_infinite()) {
+            let is_everywhere =
+                |resource, role| role == Role::Started && self.rm.service_of(resource).clone.is_some();
+            if c.score == Score::ALWAYS && is_everywhere(c.with, c.with_role) {
+                continue;
+            }
+            let (one, other) = (c.resource..c.resource + 1, c.with..c.with + 1);
+            for nodes in self.scopes(c.score == Score::NEVER) {
+                self.link(
+                    &self.of(one.clone(), DOWN, nodes),
+                    &self.of(other.clone(), up(c.with_role), nodes),
+                );
+                self.link(&self.of(other.clone(), DOWN, nodes), &self.of(one.clone(), up(c.role), nodes));
+            }
+        }
+    }
+
+    fn exclusions(&mut self) {
+        let is_exclusive = |service: &Service| service.tree.is_some_and(|tree| tree.exclusive);
+        if !self.rm.services.iter().any(is_exclusive) {
+            return;
+        }
+        for nodes in self.scopes(true) {
+            let steps = |graph: &Graph, operation, only_exclusive: bool| -> Vec<usize> {
+                let services = graph
+                    .rm
+                    .services
+                    .iter()
+                    .filter(|s| s.clone.is_none() && (!only_exclusive || is_exclusive(s)));
+                services
+                    .flat_map(|service| graph.of(service.resources.clone(), &[operation], nodes))
+                    .collect()
+            };
+            self.link(&steps(self, Stop, true), &steps(self, Start, false));
+            self.link(&steps(self, Stop, false), &steps(self, Start, true));
+        }
+    }
+}

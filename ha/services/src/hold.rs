@@ -1,0 +1,69 @@
+//! What must not be touched, with all that it needs; and what runs twice.
+
+use std::ops::Range;
+
+use ha_conf::rm::{OrderKind, Score};
+
+use crate::facts::Facts;
+use crate::seats::{Fault, Placement};
+use crate::why::Why;
+
+/// `now` with these marks.
+pub(crate) fn marked(facts: &Facts, mut now: Placement) -> Placement {
+    let rm = facts.rm;
+    let mut held: Vec<(usize, usize)> = Vec::new();
+    for (resource, seats) in now.iter_mut().enumerate() {
+        for seat in seats.iter_mut().filter(|seat| seat.fault != Some(Fault::Lost)) {
+            seat.held = facts.untouched[resource]
+                .or(rm.hosts[seat.node].maintenance.then_some(Why::NodeMaintenance))
+                .or((seat.fault == Some(Fault::Blocked)).then_some(Why::Blocked));
+            held.extend(seat.held.map(|_| (resource, seat.node)));
+        }
+    }
+    while let Some((resource, node)) = held.pop() {
+        for (needed, is_local) in needs(facts, resource) {
+            for other in needed {
+                // Of a clone, the instance beside it is enough.
+                let is_local = is_local || now[other].iter().any(|seat| seat.node == node);
+                let free = now[other]
+                    .iter_mut()
+                    .filter(|seat| seat.held.is_none() && seat.fault != Some(Fault::Lost));
+                for seat in free.filter(|seat| !is_local || seat.node == node) {
+                    seat.held = Some(Why::HeldBy(resource));
+                    held.push((other, seat.node));
+                }
+            }
+        }
+    }
+    for (resource, seats) in now.iter_mut().enumerate() {
+        if seats.len() < 2 || rm.service_of(resource).clone.is_some_and(|clone| !clone.unique) {
+            continue;
+        }
+        let alive: Vec<usize> =
+            seats.iter().filter(|s| s.fault != Some(Fault::Lost)).map(|seat| seat.number).collect();
+        for seat in seats.iter_mut().filter(|seat| seat.held.is_none()) {
+            let is_twice = alive.iter().filter(|number| **number == seat.number).count() > 1;
+            if is_twice && !matches!(seat.fault, Some(Fault::Lost | Fault::Stuck)) {
+                seat.fault = Some(Fault::Twice);
+            }
+        }
+    }
+    now
+}
+
+/// The resources that `resource` cannot do without, and whether that is so only of those on its node.
+fn needs(facts: &Facts, resource: usize) -> Vec<(Range<usize>, bool)> {
+    let rm = facts.rm;
+    let whole = |other: usize| {
+        let service = rm.service_of(other);
+        if service.tree.is_some() { service.resources.clone() } else { other..other + 1 }
+    };
+    let orders = facts.links.orders[resource].iter().map(|&index| &rm.orders[index]);
+    let colocations = facts.links.colocations[resource].iter().map(|&index| &rm.colocations[index]);
+    orders
+        .filter(|order| order.kind == OrderKind::Mandatory && order.symmetrical)
+        .map(|order| (order.first.clone(), rm.is_interleaved(order)))
+        .chain(colocations.filter(|c| c.score == Score::ALWAYS).map(|c| (whole(c.with), true)))
+        .chain(rm.resources[resource].needs.map(|parent| (parent..parent + 1, true)))
+        .collect()
+}

@@ -1,0 +1,92 @@
+//! What is to be done, as a graph.
+
+use base::NodeId;
+use ha_conf::rm::{Operation, Rm};
+
+use crate::Instance;
+
+/// From a state to the one that the configuration asks for.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Plan {
+    /// No step waits for itself, by whatever way.
+    pub steps: Vec<Step>,
+    /// When a failure is forgotten next: a plan is due then, even if nothing has happened.
+    pub recheck_ms: Option<u64>,
+}
+
+/// An action in a plan.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Step {
+    /// What.
+    pub action: Action,
+    /// It begins when all of these steps have succeeded.
+    pub after: Vec<usize>,
+}
+
+/// Something to be done.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Action {
+    /// The node looks what runs on it.
+    Probe(NodeId),
+    /// The node is made harmless.
+    Fence(NodeId),
+    /// A resource's agent is run.
+    Agent(Operation, Instance),
+    /// Nothing: many steps wait for many others through it.
+    Barrier,
+}
+
+impl Action {
+    /// `start web on n1`
+    pub fn text(&self, rm: &Rm) -> String {
+        let name = |node: &NodeId| {
+            rm.hosts
+                .iter()
+                .find(|host| host.id == *node)
+                .map_or_else(|| format!("node {node}"), |host| host.name.clone())
+        };
+        match self {
+            Action::Probe(node) => format!("probe {}", name(node)),
+            Action::Fence(node) => format!("fence {}", name(node)),
+            Action::Agent(operation, Instance { resource, number, node }) => {
+                let clone = rm.names.get(resource).and_then(|all| rm.service_of(all.start).clone);
+                let number = if clone.is_some_and(|clone| clone.unique) {
+                    format!(":{number}")
+                } else {
+                    String::new()
+                };
+                format!("{} {resource}{number} on {}", operation.word(), name(node))
+            }
+            Action::Barrier => "wait".to_owned(),
+        }
+    }
+}
+
+impl Plan {
+    /// The steps that go at once if all take the same time, wave after wave; without barriers.
+    pub fn waves(&self) -> Vec<Vec<usize>> {
+        let mut waits: Vec<usize> = self.steps.iter().map(|step| step.after.len()).collect();
+        let mut next = vec![Vec::new(); self.steps.len()];
+        for (index, step) in self.steps.iter().enumerate() {
+            step.after.iter().for_each(|&before| next[before].push(index));
+        }
+        let mut ready: Vec<usize> = (0..waits.len()).filter(|&step| waits[step] == 0).collect();
+        let (mut wave_of, mut waves) = (vec![0; waits.len()], Vec::<Vec<usize>>::new());
+        while let Some(step) = ready.pop() {
+            let takes_time = self.steps[step].action != Action::Barrier;
+            if takes_time {
+                waves.resize(waves.len().max(wave_of[step] + 1), Vec::new());
+                waves[wave_of[step]].push(step);
+            }
+            for &later in &next[step] {
+                wave_of[later] = wave_of[later].max(wave_of[step] + usize::from(takes_time));
+                waits[later] -= 1;
+                if waits[later] == 0 {
+                    ready.push(later);
+                }
+            }
+        }
+        waves.iter_mut().for_each(|wave| wave.sort_unstable());
+        waves
+    }
+}

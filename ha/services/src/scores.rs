@@ -1,0 +1,152 @@
+//! What a resource thinks of each node by itself, whatever others do.
+
+use base::NODES_MAX;
+use ha_conf::rm::{Role, Score};
+
+use crate::facts::Facts;
+use crate::seats::{ALL, Nodes, Placement, Seat, has, nodes, only};
+use crate::settle::Bars;
+use crate::why::Why;
+
+/// For being in a failover domain.
+const MEMBER: i64 = 1000;
+/// For each step of a priority, from 100 to 1.
+const STEP: i64 = 10;
+/// For staying: as much as priorities can differ.
+const NO_FAILBACK: i64 = 100 * STEP;
+
+/// A score for each node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Scores(pub [Score; NODES_MAX]);
+
+/// A part of a score.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Part {
+    pub nodes: Nodes,
+    pub score: Score,
+    pub why: Why,
+}
+
+impl Part {
+    pub fn never(nodes: Nodes, why: Why) -> Part {
+        Part { nodes, score: Score::NEVER, why }
+    }
+}
+
+impl Scores {
+    /// No opinion of the cluster's `hosts`.
+    pub fn zero(hosts: usize) -> Scores {
+        Scores(std::array::from_fn(|node| if node < hosts { Score::ZERO } else { Score::NEVER }))
+    }
+
+    pub fn with(mut self, parts: &[Part]) -> Scores {
+        for part in parts {
+            for node in (0..NODES_MAX).filter(|&node| has(part.nodes, node)) {
+                self.0[node] = self.0[node] + part.score;
+            }
+        }
+        self
+    }
+
+    /// The nodes that are good enough to run on.
+    pub fn open(&self) -> Nodes {
+        (0..NODES_MAX).filter(|&node| self.0[node] >= Score::ZERO).fold(0, |all, node| all | only(node))
+    }
+
+    /// Adds somebody's preferences, unless no node would be left; whether it did.
+    pub fn consider(&mut self, other: &Scores) -> bool {
+        let sum = Scores(std::array::from_fn(|node| self.0[node] + other.0[node]));
+        let is_possible = sum.open() != 0;
+        if is_possible {
+            *self = sum;
+        }
+        is_possible
+    }
+
+    /// What these wishes are worth to one that is followed or avoided with `weight`. That a dependent dislikes a node is no
+    /// reason to go there for one that it avoids.
+    pub fn weighted(&self, weight: Score) -> Scores {
+        Scores(self.0.map(|wish| {
+            if weight < Score::ZERO && wish < Score::ZERO { Score::ZERO } else { wish.weighted(weight) }
+        }))
+    }
+}
+
+/// The parts of the scores for running `resource`.
+pub(crate) fn to_run(facts: &Facts, now: &Placement, bars: &Bars, resource: usize, parts: &mut Vec<Part>) {
+    let (rm, service) = (facts.rm, facts.rm.service_of(resource));
+    let home = nodes(&now[resource], Role::Started, Seat::is_at_home);
+    parts.extend(
+        facts.closed.iter().enumerate().filter_map(|(node, why)| Some(Part::never(only(node), (*why)?))),
+    );
+    parts.extend(facts.bans[resource].iter().map(|&(nodes, why)| Part::never(nodes, why)));
+    constrained(facts, bars, resource, Role::Started, parts);
+    if resource == service.resources.start && service.tree.is_none() && rm.policy.opt_in {
+        let locations = service.resources.clone().flat_map(|member| &facts.links.locations[member]);
+        let named =
+            locations.map(|&index| &rm.locations[index]).filter(|location| location.role == Role::Started);
+        parts.push(Part::never(named.fold(ALL, |rest, location| rest & !only(location.host)), Why::OptIn));
+    }
+    if let Some(index) =
+        service.tree.and_then(|tree| tree.domain).filter(|_| resource == service.resources.start)
+    {
+        let (domain, mut members) = (&rm.domains[index], 0);
+        for &(node, priority) in &domain.members {
+            let priority = priority.filter(|_| domain.ordered);
+            let score = Score::new(MEMBER + priority.map_or(0, |p| STEP * (101 - i64::from(p))));
+            parts.push(Part { nodes: only(node), score, why: Why::Member { domain: index, priority } });
+            members |= only(node);
+        }
+        if domain.restricted {
+            parts.push(Part::never(ALL & !members, Why::Restricted(index)));
+        }
+        if domain.ordered && domain.nofailback {
+            parts.push(Part {
+                nodes: home & members,
+                score: Score::new(NO_FAILBACK),
+                why: Why::NoFailback(index),
+            });
+        }
+    }
+    parts.push(Part { nodes: home, score: rm.resources[resource].meta.stickiness, why: Why::Stickiness });
+}
+
+/// The parts of the scores for promoting the service that begins with `resource`.
+pub(crate) fn to_promote(facts: &Facts, bars: &Bars, resource: usize, parts: &mut Vec<Part>) {
+    let (rm, service) = (facts.rm, facts.rm.service_of(resource));
+    for (node, host) in rm.hosts.iter().enumerate() {
+        parts.push(match facts.state.promotion.get(&(service.name.clone(), host.id)) {
+            Some(&score) => Part { nodes: only(node), score, why: Why::Fitness },
+            None => Part::never(only(node), Why::NoFitness),
+        });
+    }
+    if rm.resources[resource].meta.unpromoted {
+        parts.push(Part::never(ALL, Why::Unpromoted));
+    }
+    if !facts.may_start {
+        parts.push(Part::never(ALL, Why::NoQuorum));
+    }
+    constrained(facts, bars, resource, Role::Promoted, parts);
+}
+
+/// Locations of `resource` in `role`.
+pub(crate) fn located(facts: &Facts, resource: usize, role: Role, parts: &mut Vec<Part>) {
+    for &index in &facts.links.locations[resource] {
+        let location = &facts.rm.locations[index];
+        if location.role == role {
+            parts.push(Part { nodes: only(location.host), score: location.score, why: Why::Location(index) });
+        }
+    }
+}
+
+fn constrained(facts: &Facts, bars: &Bars, resource: usize, role: Role, parts: &mut Vec<Part>) {
+    located(facts, resource, role, parts);
+    for &index in
+        facts.links.orders[resource].iter().filter(|&&index| facts.rm.orders[index].then_role == role)
+    {
+        parts.push(Part::never(bars.by_order[index], Why::Order(index)));
+    }
+    if role == Role::Started {
+        parts.extend(bars.unfit[resource].iter().map(|&(node, why)| Part::never(only(node), why)));
+    }
+}

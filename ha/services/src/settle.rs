@@ -1,0 +1,148 @@
+//! What orders make of a placement: which instances stay as they are, which start anew, and which cannot be where they were put.
+
+use ha_conf::rm::{Order, OrderKind, Rm, Role};
+
+use crate::facts::Facts;
+use crate::seats::{ALL, Fault, Nodes, Placement, Seat, beside, has, nodes};
+use crate::why::Why;
+
+/// Where resources were put in vain. The next pass keeps them from there.
+pub(crate) struct Bars {
+    /// By order: where its second part lacks the first.
+    pub by_order: Vec<Nodes>,
+    /// By order: it was given a second chance.
+    is_lifted: Vec<bool>,
+    /// By resource: nodes on which it may not start for another reason.
+    pub unfit: Vec<Vec<(usize, Why)>>,
+}
+
+impl Bars {
+    pub fn none(rm: &Rm) -> Bars {
+        let orders = rm.orders.len();
+        Bars {
+            by_order: vec![0; orders],
+            is_lifted: vec![false; orders],
+            unfit: vec![Vec::new(); rm.resources.len()],
+        }
+    }
+
+    /// Lifts bars whose first part has found a place since, each once; whether there was one.
+    pub fn lift(&mut self, rm: &Rm, next: &Placement) -> bool {
+        let mut any = false;
+        for (index, order) in rm.orders.iter().enumerate() {
+            let open = self.by_order[index] & served(rm, order, next, |seat| seat.fault.is_none());
+            if open != 0 && !std::mem::replace(&mut self.is_lifted[index], true) {
+                self.by_order[index] &= !open;
+                any = true;
+            }
+        }
+        any
+    }
+}
+
+/// The nodes on which the second part of `order` has its first, by the seats that count.
+fn served(rm: &Rm, order: &Order, next: &Placement, counts: fn(&Seat) -> bool) -> Nodes {
+    let there = nodes(&next[order.needed], order.first_role, counts);
+    if there == 0 || rm.is_interleaved(order) { there } else { ALL }
+}
+
+/// Marks what is kept of `next`, and takes out what cannot be; whether all of it can.
+pub(crate) fn settle(facts: &Facts, now: &Placement, next: &mut Placement, bars: &mut Bars) -> bool {
+    let (rm, mut is_whole) = (facts.rm, true);
+    for &(resource, role) in &rm.events {
+        if next[resource].iter().all(|seat| seat.role < role) {
+            continue;
+        }
+        let orders = facts.links.orders[resource].iter().map(|&index| (index, &rm.orders[index]));
+        let orders =
+            orders.filter(|(_, order)| order.kind == OrderKind::Mandatory && order.then_role == role);
+        let restarts: Vec<(Nodes, Why)> = orders
+            .clone()
+            .filter(|(_, order)| order.symmetrical)
+            .map(|(index, order)| (disturbed(rm, order, now, next), Why::RestartsAfter(index)))
+            .collect();
+        let mut seats = std::mem::take(&mut next[resource]);
+        let needs = rm.resources[resource].needs.map(|needs| (needs, next[needs].as_slice()));
+        for seat in seats.iter_mut().filter(|seat| seat.role >= role) {
+            keep(seat, role, &now[resource], needs, &restarts);
+        }
+        let is_free = |seat: &Seat| seat.role >= role && seat.held.is_none();
+        // Where it could go on without a start.
+        let stays = nodes(&now[resource], role, |seat| seat.fault.is_none())
+            & !nodes(&seats, role, |seat| !seat.is_kept(role));
+        let mut barred = 0;
+        for (index, order) in orders {
+            let to_stay = if order.symmetrical { served(rm, order, next, |_| true) } else { ALL };
+            let lacking = ALL & !(served(rm, order, next, |seat| seat.fault.is_none()) | stays & to_stay);
+            if nodes(&seats, role, is_free) & lacking != 0 {
+                bars.by_order[index] |= lacking;
+                barred |= lacking;
+            }
+        }
+        seats.retain_mut(|seat| {
+            if !is_free(seat) {
+                return true;
+            }
+            let needed =
+                needs.map(|(needs, seats)| (needs, beside(seats, seat).filter(|other| other.role >= role)));
+            let unfit = match needed {
+                _ if role == Role::Promoted || seat.is_kept(role) => None,
+                _ if !facts.may_start => Some(Why::NoQuorum),
+                Some((needs, Some(other))) if other.fault.is_some() => Some(Why::NeedsFailed(needs)),
+                _ => None,
+            };
+            bars.unfit[resource].extend(unfit.map(|why| (seat.node, why)));
+            if unfit.is_none() && !has(barred, seat.node) && !matches!(needed, Some((_, None))) {
+                return true;
+            }
+            is_whole = false;
+            seat.role = Role::Started;
+            role == Role::Promoted
+        });
+        next[resource] = seats;
+    }
+    is_whole
+}
+
+/// Notes whether `seat` has `role` already and keeps it. `needs`: the resource that it needs, with its seats.
+fn keep(
+    seat: &mut Seat,
+    role: Role,
+    now: &[Seat],
+    needs: Option<(usize, &[Seat])>,
+    restarts: &[(Nodes, Why)],
+) {
+    let there = beside(now, seat).filter(|there| there.role >= role);
+    if role == Role::Started {
+        (seat.kept, seat.redone, seat.held) = (None, None, there.and_then(|there| there.held));
+    }
+    let Some(there) = there.filter(|_| role == Role::Started || seat.kept.is_some()) else { return };
+    let why = match there.fault {
+        _ if there.held.is_some() => None,
+        Some(Fault::Twice) => Some(Why::Twice),
+        Some(fault) if fault != Fault::Role || role == Role::Promoted => Some(Why::Failed),
+        _ => needs
+            .filter(|(_, seats)| beside(seats, seat).is_none_or(|needed| !needed.is_kept(role)))
+            .map(|(needs, _)| Why::RestartsWith(needs))
+            .or_else(|| restarts.iter().find(|(nodes, _)| has(*nodes, seat.node)).map(|(_, why)| *why)),
+    };
+    match why {
+        None => seat.kept = Some(role),
+        Some(_) => seat.redone = why,
+    }
+}
+
+/// The nodes on which the second part of `order` has to make way for what happens to the first.
+fn disturbed(rm: &Rm, order: &Order, now: &Placement, next: &Placement) -> Nodes {
+    let (role, now, next) = (order.first_role, &now[order.needed], &next[order.needed]);
+    let steady = nodes(next, role, |seat| seat.is_kept(role));
+    let coming = nodes(next, role, |seat| !seat.is_kept(role));
+    let going = nodes(now, role, |seat| beside(next, seat).is_none_or(|wanted| !wanted.is_kept(role)));
+    let is_between_clones =
+        rm.service_of(order.needed).clone.is_some() && rm.service_of(order.then.start).clone.is_some();
+    match () {
+        () if rm.is_interleaved(order) => going | !steady,
+        () if steady == 0 || is_between_clones && coming | going != 0 => ALL,
+        () => going,
+    }
+}

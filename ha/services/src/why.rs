@@ -1,0 +1,175 @@
+//! Reasons: cheap to note while deciding, and put into words only for who asks.
+
+use ha_conf::rm::{NoQuorum, Operation, Rm, Role, Score};
+
+/// Numbers are indices of the configuration's lists, unless they have a name.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Why {
+    Away,
+    Lost,
+    Leaving,
+    Standby,
+    /// A failure of this resource put the node into standby.
+    StandbyAfter(usize),
+    /// This operation failed there.
+    FencedAfter(Operation),
+    NodeMaintenance,
+    Maintenance,
+    NoQuorum,
+    Unmanaged,
+    Frozen,
+    Blocked,
+    /// This resource is not touched, and needs it.
+    HeldBy(usize),
+    Stopped,
+    Unpromoted,
+    Disabled,
+    NoAutostart,
+    StartFailed,
+    Threshold {
+        failures: usize,
+    },
+    SwitchedOff,
+    GivenUp,
+    Failed,
+    Twice,
+    OptIn,
+    Location(usize),
+    Member {
+        domain: usize,
+        priority: Option<u32>,
+    },
+    Restricted(usize),
+    NoFailback(usize),
+    Stickiness,
+    Colocation(usize),
+    /// What the dependent of this colocation wants.
+    Dependent(usize),
+    /// The dependent of this colocation is not touched, and must not be met.
+    Avoided(usize),
+    /// What has to come first by this order does not.
+    Order(usize),
+    /// What comes first by this order starts or stops.
+    RestartsAfter(usize),
+    /// This resource, which it needs, starts.
+    RestartsWith(usize),
+    /// This resource, which it needs, has failed and stays so.
+    NeedsFailed(usize),
+    Occupied,
+    Exclusive,
+    Fitness,
+    NoFitness,
+    Partial,
+    RoleHeld,
+}
+
+impl Why {
+    pub fn text(self, rm: &Rm) -> String {
+        let name = |resource: usize| &rm.resources[resource].name;
+        let domain = |domain: usize| &rm.domains[domain].name;
+        match self {
+            Why::Away => "the node is not in the cluster".into(),
+            Why::Lost => "the node is lost".into(),
+            Why::Leaving => "the node is leaving".into(),
+            Why::Standby => "the node is in standby".into(),
+            Why::StandbyAfter(resource) => {
+                format!("the node is in standby since {} failed there (on-fail)", name(resource))
+            }
+            Why::FencedAfter(operation) => {
+                format!("the node is fenced, as a {} failed there", operation.word())
+            }
+            Why::NodeMaintenance => "the node is in maintenance".into(),
+            Why::Maintenance => "the cluster is in maintenance".into(),
+            Why::NoQuorum => {
+                format!("there is no quorum, and no-quorum-policy is {}", policy(rm.policy.no_quorum))
+            }
+            Why::Unmanaged => "it is not managed".into(),
+            Why::Frozen => "it is frozen".into(),
+            Why::Blocked => "it has failed, and on-fail is block".into(),
+            Why::HeldBy(resource) => format!("{} needs it, and must not be touched", name(resource)),
+            Why::Stopped => "target-role is Stopped".into(),
+            Why::Unpromoted => "target-role is Unpromoted".into(),
+            Why::Disabled => "it is disabled".into(),
+            Why::NoAutostart => "autostart is 0, and nobody has enabled it".into(),
+            Why::StartFailed => "its start has failed there".into(),
+            Why::Threshold { failures } => {
+                format!("it has failed there {failures} times (migration-threshold)")
+            }
+            Why::SwitchedOff => "it has failed, and is not to be recovered (on-fail, recovery)".into(),
+            Why::GivenUp => "it is not critical, and has failed there more often than it may".into(),
+            Why::Failed => "it has failed".into(),
+            Why::Twice => "it was found running on more than one node".into(),
+            Why::OptIn => "symmetric-cluster is 0, and no location names the node".into(),
+            Why::Location(location) => format!("location (line {})", rm.locations[location].line),
+            Why::Member { domain: d, priority: Some(p) } => {
+                format!("priority {p} in failover domain {}", domain(d))
+            }
+            Why::Member { domain: d, priority: None } => format!("member of failover domain {}", domain(d)),
+            Why::Restricted(d) => format!("no member of the restricted failover domain {}", domain(d)),
+            Why::NoFailback(d) => format!("it runs there, and failover domain {} has nofailback", domain(d)),
+            Why::Stickiness => "it runs there (stickiness)".into(),
+            Why::Colocation(index) | Why::Dependent(index) | Why::Avoided(index) => {
+                self.of_colocation(rm, index)
+            }
+            Why::Order(index) | Why::RestartsAfter(index) => self.of_order(rm, index),
+            Why::RestartsWith(resource) => format!("it needs {}, which starts anew", name(resource)),
+            Why::NeedsFailed(resource) => format!("it needs {}, which has failed", name(resource)),
+            Why::Occupied => "it is exclusive, and another service has the node".into(),
+            Why::Exclusive => "an exclusive service has the node".into(),
+            Why::Partial => "not all of its members run there".into(),
+            Why::RoleHeld => "it must not be touched there, and keeps its role".into(),
+            Why::Fitness => "what its agent says".into(),
+            Why::NoFitness => "its agent has given no promotion score".into(),
+        }
+    }
+
+    fn of_colocation(self, rm: &Rm, index: usize) -> String {
+        let c = &rm.colocations[index];
+        let (dependent, primary) = (&rm.service_of(c.resource).name, &rm.service_of(c.with).name);
+        let state = if c.with_role == Role::Promoted { "is promoted" } else { "runs" };
+        let text = match self {
+            Why::Dependent(_) if c.score < Score::ZERO => {
+                format!("what {dependent} wants, which avoids {primary}")
+            }
+            Why::Dependent(_) => format!("what {dependent} wants, which follows {primary}"),
+            Why::Avoided(_) => format!("{dependent} is there and must not be touched"),
+            _ if c.score == Score::ALWAYS => format!("it has to be where {primary} {state}"),
+            _ => format!("{primary} {state} there"),
+        };
+        format!("{text} (colocation, line {})", c.line)
+    }
+
+    fn of_order(self, rm: &Rm, index: usize) -> String {
+        let order = &rm.orders[index];
+        let service = rm.service_of(order.needed);
+        let first =
+            if order.first == service.resources { &service.name } else { &rm.resources[order.needed].name };
+        let (state, line) =
+            (if order.first_role == Role::Promoted { "promoted" } else { "running" }, order.line);
+        let is_between_clones = service.clone.is_some() && rm.service_of(order.then.start).clone.is_some();
+        match (self, rm.is_interleaved(order)) {
+            (Why::Order(_), true) => {
+                format!("it comes after {first}, which would not be {state} there (line {line})")
+            }
+            (Why::Order(_), false) => {
+                format!("it comes after {first}, which would not be {state} (line {line})")
+            }
+            (_, false) if is_between_clones => {
+                format!(
+                    "it comes after {first}, of which an instance comes or goes, and lacks interleave=\"1\" (line {line})"
+                )
+            }
+            _ => format!("it comes after {first}, which is {state} anew (line {line})"),
+        }
+    }
+}
+
+fn policy(policy: NoQuorum) -> &'static str {
+    match policy {
+        NoQuorum::Stop => "stop",
+        NoQuorum::Freeze => "freeze",
+        NoQuorum::Ignore => "ignore",
+        NoQuorum::Demote => "demote",
+        NoQuorum::Suicide => "suicide",
+    }
+}

@@ -1,0 +1,279 @@
+//! Plans as they are written down: steps of one wave with commas between them, waves with `|`.
+
+use base::NodeId;
+use ha_conf::rm::{Operation, Rm, Role};
+use ha_kit::services::cluster;
+use plinth_ha_services::{Presence, State, explain, plan};
+
+struct Cluster {
+    rm: Rm,
+    state: State,
+}
+
+impl Cluster {
+    fn new(nodes: usize, rm: &str) -> Cluster {
+        let rm = ha_conf::rm::read(&cluster(nodes, rm)).unwrap().rm;
+        Cluster { state: State::empty(&rm), rm }
+    }
+
+    fn running(nodes: usize, rm: &str) -> Cluster {
+        let mut cluster = Cluster::new(nodes, rm);
+        cluster.go();
+        cluster
+    }
+
+    /// Carries the next plan out.
+    fn go(&mut self) -> String {
+        let plan = plan(&self.rm, &self.state);
+        self.state.carry_out(&plan);
+        let text = |step: &usize| plan.steps[*step].action.text(&self.rm).replace("service:s/", "");
+        plan.waves()
+            .iter()
+            .map(|wave| wave.iter().map(text).collect::<Vec<_>>().join(", "))
+            .collect::<Vec<_>>()
+            .join(" | ")
+    }
+
+    /// An operation of the resource whose name ends so fails, a second after what was before.
+    fn fail(&mut self, name: &str, operation: Operation) -> String {
+        self.state.now_ms += 1000;
+        let instance =
+            self.state.running.keys().find(|instance| instance.resource.ends_with(name)).unwrap().clone();
+        self.state.failed(&instance, operation);
+        self.go()
+    }
+
+    fn lose(&mut self, node: u32) -> String {
+        self.state.lost(NodeId(node));
+        self.go()
+    }
+
+    fn join(&mut self, node: u32) -> String {
+        self.state.joined(NodeId(node));
+        self.go()
+    }
+
+    fn told(&self, service: usize) -> String {
+        explain(&self.rm, &self.state, service).to_string()
+    }
+}
+
+fn in_domain(flags: &str, attributes: &str, inner: &str) -> String {
+    format!(
+        "<rm><failoverdomains><failoverdomain name='d' {flags}><failoverdomainnode name='n2' priority='1'/>
+         <failoverdomainnode name='n1' priority='2'/></failoverdomain></failoverdomains>
+         <service name='s' domain='d' {attributes}>{inner}</service></rm>"
+    )
+}
+
+const REPLICA: &str = r#"<clone id="m" promotable="1"><primitive id="r" agent="ocf:plinth:drbd"/></clone>
+    <group id="g"><primitive id="t" agent="systemd:tgt"/><primitive id="ip" agent="ocf:heartbeat:IPaddr2"/></group>
+    <colocation rsc="g" with-rsc="m" with-rsc-role="Promoted" score="INFINITY"/>
+    <order first="m" first-action="promote" then="g"/><location rsc="g" node="n2" score="50"/>"#;
+
+#[test]
+fn a_service_fails_over_after_the_fence_and_back_unless_told_not_to() {
+    let mut c = Cluster::new(3, &in_domain("ordered='1' restricted='1'", "", ""));
+    assert_eq!(c.go(), "start service:s on n2");
+    assert_eq!(c.lose(2), "fence n2 | start service:s on n1");
+    assert_eq!(c.join(2), "probe n2 | stop service:s on n1 | start service:s on n2");
+    assert_eq!((c.lose(1), c.lose(2)), ("fence n1".into(), "fence n2".into()));
+    let mut c = Cluster::running(3, &in_domain("ordered='1' nofailback='1'", "", ""));
+    c.lose(2);
+    assert_eq!(c.join(2), "probe n2");
+    c.lose(2);
+    assert_eq!(c.lose(1), "fence n1 | start service:s on n3");
+    assert_eq!(c.join(1), "probe n1 | stop service:s on n3 | start service:s on n1");
+}
+
+#[test]
+fn recovery_restarts_relocates_or_disables() {
+    let (restart, relocate) =
+        ("stop service:s on n2 | start service:s on n2", "stop service:s on n2 | start service:s on n1");
+    let of = |attributes| Cluster::running(2, &in_domain("ordered='1'", attributes, ""));
+    let thrice = |mut c: Cluster| [(); 3].map(|()| c.fail("s", Operation::Monitor));
+    assert_eq!(thrice(of("max_restarts='2'")), [restart, restart, relocate]);
+    assert_eq!(thrice(of("max_restarts='2' restart_expire_time='2'")), [restart; 3]);
+    assert_eq!(
+        thrice(of("max_restarts='2' recovery='restart-disable'")),
+        [restart, restart, "stop service:s on n2"]
+    );
+    assert_eq!(
+        thrice(of("recovery='relocate'")),
+        [relocate, "stop service:s on n1 | start service:s on n2", relocate]
+    );
+    let mut c = of("recovery='disable'");
+    assert_eq!(c.fail("s", Operation::Monitor), "stop service:s on n2");
+    assert_eq!((c.lose(2), c.join(2)), ("fence n2".into(), "probe n2".into()));
+}
+
+#[test]
+fn an_independent_subtree_restarts_alone() {
+    let inner =
+        "<ip address='1'/><smb name='a' __independent_subtree='1' __max_restarts='1'><smb name='b'/></smb>
+                 <smb name='c' __independent_subtree='2'/>";
+    let mut c = Cluster::running(2, &in_domain("", "", inner));
+    assert_eq!(c.fail("smb:c", Operation::Monitor), "stop smb:c on n1");
+    assert!(c.told(0).contains("smb:c does not run on n1, nor does what needs it: it is not critical"));
+    let alone = "stop smb:a/smb:b on n1 | stop smb:a on n1 | start smb:a on n1 | start smb:a/smb:b on n1";
+    assert_eq!(c.fail("smb:b", Operation::Monitor), alone);
+    assert!(c.fail("smb:b", Operation::Monitor).contains("stop service:s on n1 | start service:s on n1"));
+}
+
+#[test]
+fn addresses_and_file_systems_go_at_once_unless_one_lies_in_another() {
+    let fs = |name, at| format!("<fs name='{name}' mountpoint='{at}' device='/dev/{name}'/>");
+    let inner = [fs("a", "/a"), fs("b", "/ab"), fs("c", "/a/c"), "<ip address='1'/><ip address='2'/>".into()]
+        .concat();
+    let mut c = Cluster::new(1, &format!("<rm><service name='s'>{inner}</service></rm>"));
+    let up = "start service:s | start fs:a, start fs:b | start fs:c | start ip:1, start ip:2";
+    assert_eq!(c.go().replace(" on n1", ""), up);
+    c.state.enabled.insert("service:s".into(), false);
+    assert_eq!(
+        c.go().replace(" on n1", ""),
+        "stop ip:1, stop ip:2 | stop fs:b, stop fs:c | stop fs:a | stop service:s"
+    );
+}
+
+#[test]
+fn dependents_stop_first_and_start_last_and_soft_ones_go_on() {
+    let rm = "<rm><service name='a'/><service name='b' depend='service:a'/><service name='c' depend='a' depend_mode='soft'/></rm>";
+    let mut c = Cluster::new(3, rm);
+    assert_eq!(c.go().replace("service:", ""), "start a on n1 | start b on n2, start c on n3");
+    assert_eq!(c.lose(1).replace("service:", ""), "fence n1, stop b on n2 | start a on n2 | start b on n2");
+    c.state.enabled.insert("service:a".into(), false);
+    assert_eq!(c.go().replace("service:", ""), "stop b on n2 | stop a on n2");
+    assert_eq!(c.lose(3), "fence n3");
+}
+
+#[test]
+fn an_exclusive_service_has_its_node_and_drives_nobody_away() {
+    let mut c =
+        Cluster::new(2, "<rm><service name='a'/><service name='b'/><service name='x' exclusive='1'/></rm>");
+    assert_eq!(c.go().replace("service:", ""), "start a on n2, start b on n2, start x on n1");
+    assert_eq!(c.lose(1), "fence n1");
+}
+
+#[test]
+fn the_replica_is_promoted_where_its_user_wants_to_be() {
+    let mut c = Cluster::new(2, &format!("<rm>{REPLICA}</rm>"));
+    assert_eq!(c.go(), "start r on n1, start r on n2 | promote r on n2 | start t on n2 | start ip on n2");
+    c.state.nodes.insert(NodeId(2), Presence::Leaving);
+    let moved = "stop ip on n2 | stop t on n2 | demote r on n2 | stop r on n2 | promote r on n1 | start t on n1 | start ip on n1";
+    assert_eq!(c.go(), moved);
+}
+
+#[test]
+fn a_failed_stop_fences_or_blocks() {
+    let of = |op| Cluster::running(2, &format!("<rm><primitive id='p' agent='lsb:p'>{op}</primitive></rm>"));
+    assert_eq!(of("").fail("p", Operation::Stop), "fence n1 | start p on n2");
+    assert_eq!(of("<op name='stop' on-fail='block'/>").fail("p", Operation::Stop), "");
+}
+
+#[test]
+fn on_fail_says_what_follows() {
+    let moved = "stop p on n1 | start p on n2";
+    let restarted = "stop p on n1 | start p on n1";
+    for (answer, steps) in [
+        ("restart", restarted),
+        ("ignore", ""),
+        ("block", ""),
+        ("stop", "stop p on n1"),
+        ("standby", moved),
+        ("fence", "fence n1 | start p on n2"),
+    ] {
+        let rm = format!(
+            "<rm><primitive id='p' agent='lsb:p'><op name='monitor' on-fail='{answer}'/></primitive></rm>"
+        );
+        assert_eq!(Cluster::running(2, &rm).fail("p", Operation::Monitor), steps, "{answer}");
+    }
+    let rm = "<rm><master id='m'><primitive id='p' agent='lsb:p'><op name='monitor' role='Master' on-fail='demote'/></primitive></master></rm>";
+    assert_eq!(Cluster::running(2, rm).fail("p", Operation::Monitor), "demote p on n1 | promote p on n1");
+}
+
+#[test]
+fn failures_drive_away_until_their_time_is_over() {
+    let rm = "<rm><primitive id='p' agent='lsb:p' migration-threshold='2' failure-timeout='10s'/><location rsc='p' node='n1' score='5'/></rm>";
+    let mut c = Cluster::running(2, rm);
+    assert_eq!(c.fail("p", Operation::Monitor), "stop p on n1 | start p on n1");
+    assert_eq!(c.fail("p", Operation::Monitor), "stop p on n1 | start p on n2");
+    assert_eq!(plan(&c.rm, &c.state).recheck_ms, Some(12_000));
+    c.state.now_ms = 12_000;
+    assert_eq!(c.go(), "stop p on n2 | start p on n1");
+    assert_eq!(c.fail("p", Operation::Monitor), "stop p on n1 | start p on n1");
+    assert_eq!(c.fail("p", Operation::Start), "stop p on n1 | start p on n2");
+}
+
+#[test]
+fn what_is_found_twice_is_stopped_everywhere_first() {
+    let mut c = Cluster::running(2, "<rm><primitive id='p' agent='systemd:p'/></rm>");
+    c.state.joined(NodeId(2));
+    c.state.probed(NodeId(2), &[("p".into(), 0, Role::Started)]);
+    assert!(c.told(0).contains("p stops on n2: it was found running on more than one node"));
+    assert_eq!(c.go(), "stop p on n1, stop p on n2 | start p on n1");
+}
+
+#[test]
+fn a_new_instance_restarts_dependent_clones_unless_they_interleave() {
+    let of = |interleave| {
+        let clones = format!(
+            "<rm><clone id='a'><primitive id='p' agent='lsb:p'/></clone><order first='a' then='b'/>
+             <clone id='b' interleave='{interleave}'><primitive id='q' agent='lsb:q'/></clone></rm>"
+        );
+        let mut c = Cluster::new(2, &clones);
+        c.state.harmless(NodeId(2));
+        c.go();
+        c.state.joined(NodeId(2));
+        c
+    };
+    assert_eq!(of(1).go(), "probe n2 | start p on n2 | start q on n2");
+    assert_eq!(of(0).go(), "probe n2 | start p on n2, stop q on n1 | start q on n1, start q on n2");
+    assert!(of(0).told(1).contains(
+        "q restarts on n1: it comes after a, of which an instance comes or goes, and lacks interleave"
+    ));
+}
+
+#[test]
+fn what_must_not_be_touched_holds_what_it_needs_and_is_not_taken_over() {
+    let rm = |managed| {
+        format!(
+            "<rm><group id='g'><primitive id='a' agent='lsb:a'/><primitive id='b' agent='lsb:b' is-managed='{managed}'/></group></rm>"
+        )
+    };
+    let mut c = Cluster { rm: Cluster::new(2, &rm(0)).rm, ..Cluster::running(2, &rm(1)) };
+    c.state.nodes.insert(NodeId(1), Presence::Leaving);
+    assert_eq!(c.go(), "");
+    assert!(c.told(0).contains("left as it is: b needs it, and must not be touched"));
+    let mut c = Cluster::running(2, &in_domain("", "", ""));
+    c.state.frozen.insert("service:s".into());
+    assert_eq!(c.lose(1), "fence n1");
+    c.state.frozen.clear();
+    assert_eq!(c.go(), "start service:s on n2");
+}
+
+#[test]
+fn without_quorum_the_policy_decides() {
+    let down = "stop ip on n2 | stop t on n2 | demote r on n2";
+    let all = format!("{down} | stop r on n2");
+    for (policy, steps) in [
+        ("stop", all.as_str()),
+        ("demote", down),
+        ("freeze", ""),
+        ("ignore", "fence n1"),
+        ("suicide", "fence n2"),
+    ] {
+        let mut c = Cluster::running(2, &format!("<rm no-quorum-policy='{policy}'>{REPLICA}</rm>"));
+        c.state.quorate = false;
+        assert_eq!(c.lose(1), steps, "{policy}");
+    }
+}
+
+#[test]
+fn what_leaves_the_configuration_stops_first_in_reverse() {
+    let mut c = Cluster::running(
+        1,
+        "<rm><group id='g'><primitive id='b' agent='lsb:b'/><primitive id='a' agent='lsb:a'/></group></rm>",
+    );
+    c.rm = Cluster::new(1, "<rm><primitive id='c' agent='lsb:c'/></rm>").rm;
+    assert_eq!(c.go(), "stop a on n1 | stop b on n1 | start c on n1");
+}

@@ -1,0 +1,7 @@
+//! From the text of a cluster.conf to plans: its reading, cases that hurt people, and random configurations.
+#![allow(clippy::unwrap_used)]
+
+mod cases;
+mod oracle;
+mod properties;
+mod reading;

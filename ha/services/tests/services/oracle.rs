@@ -1,0 +1,249 @@
+//! What has to hold, said of a state alone and without a look at how plans are made.
+
+use base::NodeId;
+use ha_conf::rm::{Operation, Order, OrderKind, Rm, Role, Score};
+use plinth_ha_services::{Instance, Presence, State};
+
+pub struct Oracle<'a> {
+    pub rm: &'a Rm,
+    pub state: &'a State,
+}
+
+impl Oracle<'_> {
+    /// The node of each instance of `resource` that has `role`.
+    pub fn on(&self, resource: usize, role: Role) -> Vec<NodeId> {
+        let name = &self.rm.resources[resource].name;
+        let all = self
+            .state
+            .running
+            .iter()
+            .filter(|(instance, run)| instance.resource == *name && run.role >= role);
+        all.map(|(instance, _)| instance.node).collect()
+    }
+
+    fn has(&self, resource: usize, role: Role, like: &Instance) -> bool {
+        let instance = Instance { resource: self.rm.resources[resource].name.clone(), ..like.clone() };
+        self.state.running.get(&instance).is_some_and(|run| run.role >= role)
+    }
+
+    fn serves(&self, order: &Order, node: NodeId) -> bool {
+        let first = self.on(order.needed, order.first_role);
+        if self.rm.is_interleaved(order) { first.contains(&node) } else { !first.is_empty() }
+    }
+
+    fn mandatory(&self) -> impl Iterator<Item = &Order> {
+        self.rm.orders.iter().filter(|order| order.kind == OrderKind::Mandatory)
+    }
+
+    /// Panics unless `operation` may begin now.
+    pub fn admit(&self, operation: Operation, instance: &Instance) {
+        let rm = self.rm;
+        let presence = self.state.nodes.get(&instance.node);
+        assert!(matches!(presence, Some(Presence::Online | Presence::Leaving)), "its node is {presence:?}");
+        let Some(resource) = rm.resources.iter().position(|resource| resource.name == instance.resource)
+        else {
+            return assert!(matches!(operation, Operation::Demote | Operation::Stop), "it is not configured");
+        };
+        let host = rm.hosts.iter().find(|host| host.id == instance.node).unwrap();
+        let is_frozen = self.state.frozen.contains(&rm.service_of(resource).name);
+        let is_held =
+            rm.policy.maintenance || host.maintenance || rm.resources[resource].meta.unmanaged || is_frozen;
+        assert!(!is_held, "it must not be touched");
+        match operation {
+            Operation::Start => self.may_rise(resource, Role::Started, instance),
+            Operation::Promote => self.may_rise(resource, Role::Promoted, instance),
+            Operation::Demote => self.may_fall(resource, Role::Promoted, instance),
+            Operation::Stop => self.may_fall(resource, Role::Started, instance),
+            Operation::Monitor => panic!("monitors are not planned"),
+        }
+    }
+
+    fn may_rise(&self, resource: usize, role: Role, instance: &Instance) {
+        let (rm, node, service) = (self.rm, instance.node, self.rm.service_of(resource));
+        let is_known = |presence: &Presence| matches!(presence, Presence::Online | Presence::Leaving);
+        assert!(self.state.nodes.values().all(is_known), "a node is not fenced or not probed");
+        assert!(!self.has(resource, role, instance), "it is so already");
+        let others = self.on(resource, role);
+        if role == Role::Started {
+            let is_same =
+                |other: &Instance| (&other.resource, other.number) == (&instance.resource, instance.number);
+            let is_anonymous = service.clone.is_some_and(|clone| !clone.unique);
+            assert!(is_anonymous || !self.state.running.keys().any(is_same), "it would run twice");
+            assert!(others.len() < service.clone.map_or(1, |clone| clone.max), "one instance too many");
+        } else {
+            assert!(self.has(resource, Role::Started, instance), "it does not run");
+            assert!(others.len() < service.clone.unwrap().promoted_max.unwrap(), "one promoted too many");
+        }
+        assert!(
+            rm.resources[resource]
+                .needs
+                .is_none_or(|needs| self.is_on_its_way(needs, resource, role, instance))
+        );
+        for order in self.mandatory().filter(|order| (order.then.start, order.then_role) == (resource, role))
+        {
+            assert!(self.serves(order, node), "the order of line {}", order.line);
+        }
+        for c in &rm.colocations {
+            let sides = [
+                ((c.resource, c.role), (c.with, c.with_role)),
+                ((c.with, c.with_role), (c.resource, c.role)),
+            ];
+            for (_, (other, other_role)) in sides.into_iter().filter(|(own, _)| *own == (resource, role)) {
+                let meets = self.on(other, other_role).contains(&node);
+                assert!(c.score != Score::NEVER || !meets, "the colocation of line {}", c.line);
+            }
+            if c.score == Score::ALWAYS
+                && (c.resource, c.role) == (resource, role)
+                && rm.service_of(c.with).clone.is_none()
+            {
+                let with = self.on(c.with, c.with_role);
+                assert!(with.is_empty() || with.contains(&node), "apart, against line {}", c.line);
+            }
+        }
+        if resource == service.resources.start {
+            self.keeps_exclusive(resource, node);
+        }
+    }
+
+    /// Addresses and file systems of a group start beside the one before them.
+    fn is_on_its_way(&self, needs: usize, resource: usize, role: Role, instance: &Instance) -> bool {
+        let is_address = |r: usize| self.rm.resources[r].agent == "ocf:heartbeat:IPaddr2";
+        self.has(needs, role, instance) || is_address(needs) && is_address(resource)
+    }
+
+    fn keeps_exclusive(&self, resource: usize, node: NodeId) {
+        let own = self.rm.service_of(resource);
+        for other in self.rm.services.iter().filter(|other| other.name != own.name) {
+            let excludes = [own, other].iter().any(|service| service.tree.is_some_and(|tree| tree.exclusive));
+            let meets = other.resources.clone().any(|member| self.on(member, Role::Started).contains(&node));
+            assert!(
+                !(excludes && meets && own.clone.is_none() && other.clone.is_none()),
+                "it meets {}",
+                other.name
+            );
+        }
+    }
+
+    fn may_fall(&self, resource: usize, role: Role, instance: &Instance) {
+        assert!(self.has(resource, role, instance), "it is not so");
+        for (follower, _) in
+            self.rm.resources.iter().enumerate().filter(|(_, other)| other.needs == Some(resource))
+        {
+            let is_address = |r: usize| self.rm.resources[r].agent == "ocf:heartbeat:IPaddr2";
+            let is_left = self.has(follower, role, instance) && !self.is_stuck(follower, role);
+            assert!(
+                !is_left || is_address(follower) && is_address(resource),
+                "{} needs it",
+                self.rm.resources[follower].name
+            );
+        }
+        let is_last = self.on(resource, role).len() == 1;
+        for order in
+            self.mandatory().filter(|o| o.symmetrical && (o.needed, o.first_role) == (resource, role))
+        {
+            let mut then = self.on(order.then.start, order.then_role);
+            // Without quorum, what a lost node has is the other side's business.
+            then.retain(|node| self.state.quorate || self.state.nodes[node] != Presence::Lost);
+            let is_last_here =
+                self.on(resource, role).iter().filter(|node| **node == instance.node).count() == 1;
+            let is_needed = if self.rm.is_interleaved(order) {
+                is_last_here && then.contains(&instance.node)
+            } else {
+                is_last && !then.is_empty()
+            };
+            assert!(
+                !is_needed || self.is_stuck(order.then.start, order.then_role),
+                "the order of line {}",
+                order.line
+            );
+        }
+    }
+
+    /// What could not be demoted stays promoted until its stop.
+    fn is_stuck(&self, resource: usize, role: Role) -> bool {
+        let mut runs = self
+            .state
+            .running
+            .iter()
+            .filter(|(instance, _)| instance.resource == self.rm.resources[resource].name);
+        role == Role::Promoted && runs.any(|(_, run)| matches!(run.failed, Some((Operation::Demote, _))))
+    }
+
+    /// Panics unless all is as the configuration says. For a quorate cluster at rest in which everything may be touched.
+    pub fn at_rest(&self) {
+        let rm = self.rm;
+        for (instance, run) in &self.state.running {
+            let index = rm.resources.iter().position(|resource| resource.name == instance.resource).unwrap();
+            let (resource, service, node) = (&rm.resources[index], rm.service_of(index), instance.node);
+            let host = rm.hosts.iter().position(|host| host.id == node).unwrap();
+            let all = self.on(index, Role::Started);
+            let (max, node_max) = service.clone.map_or((1, 1), |clone| (clone.max, clone.node_max));
+            assert!(
+                all.len() <= max && all.iter().filter(|other| **other == node).count() <= node_max,
+                "{instance:?}"
+            );
+            let promoted_max = service.clone.and_then(|clone| clone.promoted_max).unwrap_or_default();
+            assert!(self.on(index, Role::Promoted).len() <= promoted_max, "{instance:?}");
+            assert!(self.state.nodes[&node] == Presence::Online && !rm.hosts[host].standby, "{instance:?}");
+            assert!(
+                !resource.meta.stopped && self.state.enabled.get(&service.name) != Some(&false),
+                "{instance:?}"
+            );
+            assert!(resource.needs.is_none_or(|needs| self.has(needs, run.role, instance)), "{instance:?}");
+            let domain = service.tree.and_then(|tree| tree.domain).map(|domain| &rm.domains[domain]);
+            assert!(
+                domain.is_none_or(|d| !d.restricted || d.members.iter().any(|(member, _)| *member == host))
+            );
+            for location in
+                rm.locations.iter().filter(|l| (l.resource, l.host) == (index, host) && l.role <= run.role)
+            {
+                assert!(location.score != Score::NEVER, "{instance:?}, line {}", location.line);
+            }
+            for c in rm
+                .colocations
+                .iter()
+                .filter(|c| c.resource == index && c.role <= run.role && c.score.is_infinite())
+            {
+                let meets = self.on(c.with, c.with_role).contains(&node);
+                assert_eq!(meets, c.score == Score::ALWAYS, "{instance:?}, line {}", c.line);
+            }
+            for order in
+                self.mandatory().filter(|o| o.symmetrical && o.then.start == index && o.then_role <= run.role)
+            {
+                assert!(self.serves(order, node), "{instance:?}, line {}", order.line);
+            }
+            self.keeps_exclusive(index, node);
+        }
+        self.nothing_is_forgotten();
+    }
+
+    /// What nothing speaks against runs.
+    fn nothing_is_forgotten(&self) {
+        let (rm, state) = (self.rm, self.state);
+        let is_exclusive = rm.services.iter().any(|service| service.tree.is_some_and(|tree| tree.exclusive));
+        for service in rm.services.iter().filter(|_| !rm.policy.opt_in && !is_exclusive) {
+            let leader = service.resources.start;
+            let is_bound = rm.colocations.iter().any(|c| c.resource == leader && c.score.is_infinite())
+                || self.mandatory().any(|order| order.then.start == leader)
+                || rm.resources[leader].meta.stopped
+                || service.tree.is_some_and(|tree| {
+                    !tree.autostart || tree.domain.is_some_and(|d| rm.domains[d].restricted)
+                })
+                || state.enabled.contains_key(&service.name)
+                || rm.resources[service.resources.clone()]
+                    .iter()
+                    .any(|r| state.failures.keys().any(|(name, _)| *name == r.name));
+            let is_open = |(index, host): (usize, &ha_conf::rm::Host)| {
+                state.nodes.get(&host.id) == Some(&Presence::Online)
+                    && !host.standby
+                    && !state.failures.keys().any(|(_, node)| *node == host.id)
+                    && !rm
+                        .locations
+                        .iter()
+                        .any(|l| (l.resource, l.host) == (leader, index) && l.score < Score::ZERO)
+            };
+            let may_run = !is_bound && rm.hosts.iter().enumerate().any(is_open);
+            assert!(!may_run || !self.on(leader, Role::Started).is_empty(), "{} does not run", service.name);
+        }
+    }
+}

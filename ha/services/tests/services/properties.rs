@@ -1,0 +1,180 @@
+//! Random configurations, one accident after the other. Each plan is carried out in a random order that it allows, and steps fail.
+
+use base::random::SeededRandom;
+use base::{Entropy, NodeId};
+use ha_conf::rm::{Operation, Rm, Role};
+use ha_kit::services::{Mix, random};
+use plinth_ha_services::{Action, Plan, Presence, State, explain, plan};
+
+use crate::oracle::Oracle;
+
+/// Accidents of one seed.
+const ACCIDENTS: usize = 12;
+
+struct World {
+    random: SeededRandom,
+    mix: Mix,
+    text: String,
+    rm: Rm,
+    state: State,
+    /// What has happened, for who reads a failure.
+    log: Vec<String>,
+}
+
+impl Drop for World {
+    fn drop(&mut self) {
+        if std::thread::panicking() {
+            eprintln!("{}{}", self.text, self.log.join("\n"));
+        }
+    }
+}
+
+impl World {
+    fn new(seed: u64) -> World {
+        let mut dice = SeededRandom::new(!seed);
+        let nodes = if dice.below(8) == 0 { 16 } else { 2 + dice.below(4) as usize };
+        let mix =
+            Mix { nodes, services: 1 + dice.below(8) as usize, trees: true, holds: seed.is_multiple_of(3) };
+        let text = random(seed, mix);
+        let rm = ha_conf::rm::read(&text).unwrap().rm;
+        World { random: dice, mix, text, state: State::empty(&rm), rm, log: Vec::new() }
+    }
+
+    fn below(&mut self, bound: usize) -> usize {
+        self.random.below(bound as u64) as usize
+    }
+
+    fn accident(&mut self) {
+        let (node, service) =
+            (NodeId(1 + self.below(self.mix.nodes) as u32), self.below(self.rm.services.len()));
+        let (name, is_there) = (self.rm.services[service].name.clone(), self.state.nodes.contains_key(&node));
+        let sort = self.below(13);
+        self.log.push(format!("accident {sort}: n{node}, {name}"));
+        self.state.now_ms += self.below(6000) as u64;
+        match sort {
+            0..=3 if !is_there => self.join(node),
+            0 | 1 => self.state.lost(node),
+            2 if self.state.nodes[&node] == Presence::Online => {
+                self.state.nodes.insert(node, Presence::Leaving);
+            }
+            4 if !self.state.quorate || self.below(2) == 0 => self.state.quorate ^= true,
+            5 => {
+                let is_enabled = self.below(2) == 0;
+                self.state.enabled.insert(name, is_enabled);
+            }
+            6 if self.mix.holds && !self.state.frozen.remove(&name) => drop(self.state.frozen.insert(name)),
+            7 if self.below(2) == 0 => {
+                // Another configuration, in which names mean other things.
+                self.text = random(self.random.next_u64(), self.mix);
+                self.rm = ha_conf::rm::read(&self.text).unwrap().rm;
+                self.state.promotion = State::empty(&self.rm).promotion;
+            }
+            _ => {
+                let which = self.below(self.state.running.len().max(1));
+                if let Some(instance) = self.state.running.keys().nth(which).cloned() {
+                    self.log.push(format!("{instance:?} fails"));
+                    self.state.failed(&instance, Operation::Monitor);
+                }
+            }
+        }
+    }
+
+    fn join(&mut self, node: NodeId) {
+        self.state.joined(node);
+        self.state.promotion = State::empty(&self.rm).promotion;
+        if self.below(2) == 0 {
+            let resource = self.below(self.rm.resources.len());
+            self.log.push(format!("it runs {}", self.rm.resources[resource].name));
+            self.state.probed(node, &[(self.rm.resources[resource].name.clone(), 0, Role::Started)]);
+        }
+    }
+
+    /// Whether all of it succeeded.
+    fn carry_out(&mut self, plan: &Plan) -> bool {
+        let mut is_done = vec![false; plan.steps.len()];
+        for _ in 0..plan.steps.len() {
+            let is_ready = |&step: &usize| {
+                !is_done[step] && plan.steps[step].after.iter().all(|&before| is_done[before])
+            };
+            let ready: Vec<usize> = (0..plan.steps.len()).filter(is_ready).collect();
+            assert!(!ready.is_empty(), "steps wait for each other");
+            let step = ready[self.below(ready.len())];
+            let action = &plan.steps[step].action;
+            self.log.push(format!("  {}", action.text(&self.rm)));
+            if let Action::Agent(operation, instance) = action {
+                Oracle { rm: &self.rm, state: &self.state }.admit(*operation, instance);
+                if self.below(60) == 0 {
+                    self.log.push("  which fails".into());
+                    self.state.failed(instance, *operation);
+                    return false;
+                }
+            }
+            self.state.done(action);
+            is_done[step] = true;
+        }
+        true
+    }
+
+    fn come_to_rest(&mut self) {
+        loop {
+            let plan = plan(&self.rm, &self.state);
+            if self.carry_out(&plan) {
+                break;
+            }
+        }
+        let again: Vec<String> =
+            plan(&self.rm, &self.state).steps.iter().map(|step| step.action.text(&self.rm)).collect();
+        assert!(again.is_empty(), "a second plan: {again:?}");
+        if self.state.quorate && !self.mix.holds {
+            Oracle { rm: &self.rm, state: &self.state }.at_rest();
+        }
+    }
+}
+
+#[test]
+fn plans_keep_all_constraints_all_the_way_and_come_to_rest() {
+    world::each_seed(300, |seed| {
+        let mut world = World::new(seed);
+        world.come_to_rest();
+        for _ in 0..ACCIDENTS {
+            (0..=world.below(2)).for_each(|_| world.accident());
+            world.come_to_rest();
+        }
+    });
+}
+
+#[test]
+fn an_explanation_tells_what_the_plan_does_and_its_terms_add_up() {
+    world::each_seed(100, |seed| {
+        let mut world = World::new(seed);
+        world.come_to_rest();
+        (0..3).for_each(|_| world.accident());
+        let (rm, mut after) = (&world.rm, world.state.clone());
+        after.carry_out(&plan(rm, &world.state));
+        after.running.retain(|instance, _| after.nodes[&instance.node] != Presence::Lost);
+        for (index, service) in rm.services.iter().enumerate() {
+            let told = explain(rm, &world.state, index);
+            for role in [Role::Started, Role::Promoted] {
+                let mut told: Vec<&str> = told
+                    .planned
+                    .iter()
+                    .filter(|spot| spot.promoted || role == Role::Started)
+                    .map(|spot| &spot.node[1..])
+                    .collect();
+                let nodes = Oracle { rm, state: &after }.on(service.resources.start, role);
+                let mut nodes: Vec<String> = nodes.iter().map(NodeId::to_string).collect();
+                told.sort_unstable();
+                nodes.sort_unstable();
+                assert_eq!(told, nodes, "{}", service.name);
+            }
+            for candidate in told.nodes.iter().chain(&told.promotion) {
+                let counted = candidate.terms.iter().filter(|term| term.counted).map(|term| term.score);
+                assert_eq!(
+                    counted.fold(ha_conf::rm::Score::ZERO, |sum, term| sum + term),
+                    candidate.score,
+                    "{told}"
+                );
+            }
+        }
+    });
+}
