@@ -72,6 +72,7 @@ static COMMANDS: &[Command] = &[
     tool("fence_ack_manual", "says that a node is off", ha_ctl::fence_ack_manual),
     tool("dlm_tool", "lockspaces and locks of the cluster", ha_ctl::dlm_tool),
     tool("mkqdisk", "makes and shows quorum disks", ha_ctl::mkqdisk),
+    tool("rg_test", "checks the services of a cluster's configuration", ha_ctl::rg_test),
     tool("drbdadm", "administers replicated devices", replicator_ctl::drbdadm),
     tool("drbdsetup", "single calls to the replicator", replicator_ctl::drbdsetup),
     tool("drbdmeta", "the metadata of replicated devices", replicator_ctl::drbdmeta),
@@ -152,6 +153,7 @@ static COMMANDS: &[Command] = &[
     own("lock", "runs a command under a lock of the cluster", ha_ctl::lock),
     own("dlm", "who has a lock of the cluster, and who waits for it", ha_ctl::dlm),
     own("fence", "tries all fence devices, without fencing anybody", ha_ctl::fence),
+    own("service", "where a service of the cluster would run, and why", ha_ctl::service),
     own("demo", "a target with a disk, in a folder of its own", demo::main),
     own("links", "makes a link for each command in a directory", links::main),
     // For the node daemon alone, so that it has nothing to say about itself.

@@ -3,7 +3,8 @@
 //! * `cman_tool`, `clustat`, `fence_tool`, `fence_node` and `fence_ack_manual` ask plinthd (`ha_node::api`);
 //! * `ccs_tool` changes cluster.conf, and gives it to the cluster; `ccs_config_validate` checks one;
 //! * `mkqdisk` makes and shows quorum disks;
-//! * `plinth cluster`, `plinth fence` and `plinth keygen` are Plinth's own.
+//! * `rg_test` checks the services of a cluster.conf;
+//! * `plinth cluster`, `plinth fence`, `plinth service` and `plinth keygen` are Plinth's own.
 //!
 //! Each is a function from its arguments (the first is the name it was called by) to its exit code; the one binary calls it.
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
@@ -23,6 +24,8 @@ mod fence_tool;
 mod keygen;
 mod lock;
 mod mkqdisk;
+mod rg_test;
+mod service;
 #[cfg(test)]
 mod tests;
 
@@ -83,6 +86,16 @@ pub fn fence_tool(args: &[OsString]) -> i32 {
 /// `mkqdisk`
 pub fn mkqdisk(args: &[OsString]) -> i32 {
     Terminal::run("mkqdisk", args, mkqdisk::run)
+}
+
+/// `rg_test`
+pub fn rg_test(args: &[OsString]) -> i32 {
+    Terminal::run("rg_test", args, rg_test::run)
+}
+
+/// `plinth service`
+pub fn service(args: &[OsString]) -> i32 {
+    Terminal::run("plinth service", args, service::run)
 }
 
 /// `plinth cluster`

@@ -5,6 +5,7 @@ mod disks;
 mod fencing;
 mod locks;
 mod members;
+mod services;
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;

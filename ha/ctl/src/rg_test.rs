@@ -1,0 +1,226 @@
+//! `rg_test`: the services of a cluster.conf as they are read, and the order in which one would start or stop. No agent is run.
+
+use std::ops::Range;
+use std::path::PathBuf;
+
+use clap::{Args, Parser, Subcommand, ValueEnum};
+use ha_conf::rm::{Definition, Domain, Resource, Rm, Service};
+use serde_json::{Map, Value, json};
+use tool::{Stop, Terminal, arguments};
+
+use crate::service::{find, services};
+
+/// Checks the services of a cluster.conf, without a cluster and without running anything.
+#[derive(Debug, Parser)]
+#[command(
+    name = "rg_test",
+    version,
+    after_help = "Exit code 1: the file has problems, or lacks the service."
+)]
+struct Arguments {
+    #[command(subcommand)]
+    mode: Mode,
+    /// print JSON
+    #[arg(long, global = true)]
+    json: bool,
+}
+
+#[derive(Debug, Subcommand)]
+enum Mode {
+    /// show resources, trees and failover domains as they are read
+    Test(Wanted),
+    /// show what a start or a stop would do, step by step
+    Noop(Wanted),
+}
+
+#[derive(Debug, Args)]
+struct Wanted {
+    /// a cluster.conf
+    file: PathBuf,
+    /// what to pretend, with noop
+    #[arg(requires_all = ["kind", "name"])]
+    operation: Option<Operation>,
+    /// service or vm; pacemaker's groups, clones and primitives are services
+    #[arg(value_parser = ["service", "vm"], hide_possible_values = true)]
+    kind: Option<String>,
+    /// its name
+    name: Option<String>,
+}
+
+#[derive(Clone, Copy, Debug, ValueEnum)]
+enum Operation {
+    Start,
+    Stop,
+}
+
+/// Runs the command; gives its exit code.
+pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
+    let done = match arguments::<Arguments>(args, t) {
+        Ok(Arguments { mode: Mode::Test(Wanted { operation: Some(_), .. }), .. }) => {
+            Err("agents are not run; `rg_test noop` shows what they would be asked".into())
+        }
+        Ok(Arguments { mode: Mode::Test(wanted) | Mode::Noop(wanted), json }) => show(&wanted, json, t),
+        Err(code) => return code,
+    };
+    t.end("rg_test", done.map(|()| 0))
+}
+
+fn show(wanted: &Wanted, as_json: bool, t: &mut Terminal<'_>) -> Result<(), Stop> {
+    if !as_json {
+        t.complain("Running in test mode.\n");
+    }
+    let (rm, mut all) = services(&wanted.file, as_json, t)?;
+    let (Some(operation), Some(kind), Some(name)) = (wanted.operation, &wanted.kind, &wanted.name) else {
+        if as_json {
+            all["services"] = rm.services.iter().map(|service| service_json(&rm, service)).collect();
+            all["domains"] = rm.domains.iter().map(|domain| domain_json(&rm, domain)).collect();
+            return Ok(t.json(&all)?);
+        }
+        t.print(&listing(&rm));
+        return Ok(());
+    };
+    let whole = format!("{kind}:{name}");
+    let service = &rm.services[find(&rm, if rm.names.contains_key(&whole) { &whole } else { name })?];
+    let (word, doing, noun, sequence) = match operation {
+        Operation::Start => ("start", "Starting", "Start", &service.start),
+        Operation::Stop => ("stop", "Stopping", "Stop", &service.stop),
+    };
+    let steps: Vec<String> =
+        sequence.flat().into_iter().map(|index| label(&rm, &rm.resources[index])).collect();
+    if as_json {
+        (all["service"], all["operation"], all["steps"]) = (json!(service.name), json!(word), json!(steps));
+        return Ok(t.json(&all)?);
+    }
+    let steps: String = steps.iter().map(|step| format!("[{word}] {step}\n")).collect();
+    t.print(&format!("{doing} {name}...\n{steps}{noun} of {name} complete\n"));
+    Ok(())
+}
+
+/// `fs:data`
+fn label(rm: &Rm, resource: &Resource) -> String {
+    match resource.definition.map(|index| &rm.definitions[index]) {
+        Some(definition) => format!("{}:{}", definition.element, definition.name),
+        None => format!("primitive:{}", resource.name),
+    }
+}
+
+fn listing(rm: &Rm) -> String {
+    let sections: [(&str, String); 3] = [
+        ("Resources List", rm.definitions.iter().map(definition).collect()),
+        ("Resource Tree", rm.services.iter().map(|service| tree(rm, service)).collect()),
+        ("Failover Domains", rm.domains.iter().map(|each| domain(rm, each)).collect()),
+    ];
+    sections
+        .iter()
+        .filter(|(_, text)| !text.is_empty())
+        .map(|(title, text)| format!("=== {title} ===\n{text}"))
+        .collect()
+}
+
+fn definition(definition: &Definition) -> String {
+    let Definition { element, kind, attributes, uses, .. } = definition;
+    let mut text = format!("Resource type: {element}{}\n", if definition.inline { " [INLINE]" } else { "" });
+    if kind.once {
+        text += &format!("Instances: {uses}/1\n");
+    }
+    text += &format!("Agent: {element}.sh\nAttributes:\n");
+    let others = attributes
+        .iter()
+        .map(|(name, _)| name.as_str())
+        .filter(|name| kind.attributes().all(|known| known != *name));
+    for name in kind.attributes().map(|name| -> &str { name }).chain(others) {
+        let given = attributes.iter().find(|(given, _)| given == name);
+        let flags = [
+            (" primary", name == kind.primary()),
+            (" unique", kind.unique.contains(&name)),
+            (" required", kind.required.contains(&name)),
+        ];
+        let flags: String = flags.iter().filter(|(_, holds)| *holds).map(|(flag, _)| *flag).collect();
+        text += &match (given, kind.inherited.iter().find(|(inherited, _)| *inherited == name)) {
+            (Some((_, value)), _) if flags.is_empty() => format!("  {name} = {value}\n"),
+            (Some((_, value)), _) => format!("  {name} = {value} [{flags} ]\n"),
+            (None, Some((_, source))) => format!("  {name} [ inherit(\"{source}\") ]\n"),
+            (None, None) => continue,
+        };
+    }
+    text + "\n"
+}
+
+/// `title { name = "value"; inner }`, on lines of their own.
+fn block(title: &str, attributes: &[(String, String)], inner: &str) -> String {
+    let attributes: String =
+        attributes.iter().map(|(name, value)| format!("  {name} = \"{value}\";\n")).collect();
+    let inner: String = inner.lines().map(|line| format!("  {line}\n")).collect();
+    format!("{title} {{\n{attributes}{inner}}}\n")
+}
+
+fn tree(rm: &Rm, service: &Service) -> String {
+    if service.tree.is_some() {
+        return branch(rm, service.resources.clone());
+    }
+    let id = |name: &str| vec![("id".to_owned(), name.to_owned())];
+    let members = &rm.resources[service.resources.clone()];
+    let primitive = |r: &Resource| {
+        block(
+            "primitive",
+            &[id(&r.name), vec![("agent".into(), r.agent.clone())], r.parameters.clone()].concat(),
+            "",
+        )
+    };
+    let inner: String = members.iter().map(primitive).collect();
+    match service.clone {
+        Some(_) => block("clone", &id(&service.name), &inner),
+        None if members[0].name != service.name => block("group", &id(&service.name), &inner),
+        None => inner,
+    }
+}
+
+/// The first of `resources`, with those of the others that are in it.
+fn branch(rm: &Rm, resources: Range<usize>) -> String {
+    let (top, end) = (&rm.resources[resources.start], resources.end);
+    let children = resources.clone().filter(|&index| rm.resources[index].needs == Some(resources.start));
+    let flags = match top.subtree {
+        Some(subtree) if subtree.critical => " [ INDEPENDENT ]",
+        Some(_) => " [ INDEPENDENT NON-CRITICAL ]",
+        None => "",
+    };
+    let inner: String = children.map(|child| branch(rm, child..end)).collect();
+    block(&format!("{}{flags}", top.agent), &top.parameters, &inner)
+}
+
+fn domain(rm: &Rm, domain: &Domain) -> String {
+    let flags = [
+        ("Ordered ", domain.ordered),
+        ("Restricted ", domain.restricted),
+        ("No Failback", domain.nofailback),
+    ];
+    let flags: String = flags.iter().filter(|(_, holds)| *holds).map(|(flag, _)| *flag).collect();
+    let mut text = format!(
+        "Failover domain: {}\nFlags: {}\n",
+        domain.name,
+        if flags.is_empty() { "none" } else { &flags }
+    );
+    for (host, priority) in domain.members.iter().map(|(host, priority)| (&rm.hosts[*host], priority)) {
+        text +=
+            &format!("  Node {} (id {}, priority {})\n", host.name, host.id, priority.unwrap_or_default());
+    }
+    text
+}
+
+fn service_json(rm: &Rm, service: &Service) -> Value {
+    let resource = |r: &Resource| {
+        let parameters: Map<String, Value> =
+            r.parameters.iter().map(|(name, value)| (name.clone(), json!(value))).collect();
+        let needs = r.needs.map(|needs| &rm.resources[needs].name);
+        json!({ "name": r.name, "agent": r.agent, "parameters": parameters, "needs": needs })
+    };
+    let resources: Vec<Value> = rm.resources[service.resources.clone()].iter().map(resource).collect();
+    json!({ "name": service.name, "resources": resources })
+}
+
+fn domain_json(rm: &Rm, domain: &Domain) -> Value {
+    let member = |(host, priority): &(usize, Option<u32>)| json!({ "node": rm.hosts[*host].name, "priority": priority });
+    let mut all = json!(domain);
+    all["members"] = domain.members.iter().map(member).collect();
+    all
+}

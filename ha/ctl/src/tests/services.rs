@@ -1,0 +1,127 @@
+//! `rg_test` and `plinth service explain`.
+
+use serde_json::{Value, json};
+
+use super::{Machine, Said, bad};
+use crate::{rg_test, service};
+
+const CONF: &str = r#"<cluster name="c" config_version="1">
+<clusternodes><clusternode name="n1" nodeid="1"/><clusternode name="n2" nodeid="2"/><clusternode name="n3" nodeid="3"/></clusternodes>
+<rm>
+<failoverdomains><failoverdomain name="d" ordered="1" restricted="1">
+<failoverdomainnode name="n1" priority="2"/><failoverdomainnode name="n2" priority="1"/></failoverdomain></failoverdomains>
+<resources><script name="tgt" file="/etc/init.d/tgt"/></resources>
+<service name="san" domain="d"><script ref="tgt"/><ip address="10.9.0.5"/></service>
+</rm></cluster>"#;
+
+/// `FILE` in `line` and in what is said is a file with `conf`.
+fn run(command: super::Command, conf: &str, line: &str) -> Said {
+    let machine = Machine::quiet();
+    machine.put("/tmp/c.conf", conf);
+    let path = machine.path("/tmp/c.conf").display().to_string();
+    let (code, out, err) = machine.run(command, &line.replace("FILE", &path));
+    (code, out, err.replace(&path, "FILE"))
+}
+
+#[test]
+fn a_file_is_listed() {
+    let listing = r#"=== Resources List ===
+Resource type: script
+Agent: script.sh
+Attributes:
+  name = tgt [ primary unique ]
+  file = /etc/init.d/tgt [ unique required ]
+  service_name [ inherit("service%name") ]
+
+Resource type: service [INLINE]
+Instances: 1/1
+Agent: service.sh
+Attributes:
+  name = san [ primary unique required ]
+  domain = d
+
+Resource type: ip [INLINE]
+Instances: 1/1
+Agent: ip.sh
+Attributes:
+  address = 10.9.0.5 [ primary unique ]
+  nfslock [ inherit("service%nfslock") ]
+
+=== Resource Tree ===
+service {
+  name = "san";
+  domain = "d";
+  ip {
+    address = "10.9.0.5";
+  }
+  script {
+    name = "tgt";
+    file = "/etc/init.d/tgt";
+    service_name = "san";
+  }
+}
+=== Failover Domains ===
+Failover domain: d
+Flags: Ordered Restricted"#;
+    let members = " \n  Node n1 (id 1, priority 2)\n  Node n2 (id 2, priority 1)\n";
+    assert_eq!(
+        run(rg_test::run, CONF, "rg_test test FILE"),
+        (0, [listing, members].concat(), "Running in test mode.\n".into())
+    );
+    let all: Value = serde_json::from_str(&run(rg_test::run, CONF, "rg_test test FILE --json").1).unwrap();
+    assert_eq!(all["services"][0]["resources"][2]["parameters"]["service_name"], "san");
+    assert_eq!(all["domains"][0]["members"][1], json!({ "node": "n2", "priority": 1 }));
+}
+
+#[test]
+fn a_start_and_a_stop_are_pretended_and_never_done() {
+    let up = "Starting san...\n[start] service:san\n[start] ip:10.9.0.5\n[start] script:tgt\nStart of san complete\n";
+    assert_eq!(run(rg_test::run, CONF, "rg_test noop FILE start service san").1, up);
+    let down: Value =
+        serde_json::from_str(&run(rg_test::run, CONF, "rg_test --json noop FILE stop service san").1)
+            .unwrap();
+    assert_eq!(down["steps"], json!(["script:tgt", "ip:10.9.0.5", "service:san"]));
+    let refused = "rg_test: agents are not run; `rg_test noop` shows what they would be asked\n";
+    assert_eq!(run(rg_test::run, CONF, "rg_test test FILE start service san"), bad(1, refused));
+}
+
+#[test]
+fn problems_are_told_with_their_place() {
+    let wrong = CONF.replace("ref=\"tgt\"", "ref=\"tgd\"");
+    let said = "FILE: line 7, column 40: there is no script \"tgd\" in resources; is it tgt?\n";
+    assert_eq!(run(service::run, &wrong, "service explain san --config FILE"), bad(1, said));
+    let (code, out, _) = run(rg_test::run, &wrong, "rg_test test FILE --json");
+    assert_eq!((code, &serde_json::from_str::<Value>(&out).unwrap()["problems"][0]["line"]), (1, &json!(7)));
+    let said = "plinth service: there is no service \"sam\"; is it san?\n";
+    assert_eq!(run(service::run, CONF, "service explain sam --config FILE"), bad(1, said));
+    let said = "plinth service: there is no node \"n4\"; there are n1, n2, n3\n";
+    assert_eq!(run(service::run, CONF, "service explain san --config FILE --without n4"), bad(1, said));
+}
+
+#[test]
+fn a_placement_is_explained_and_so_is_a_death() {
+    let told = "service:san would run on n2.
+
+Nodes:
+  n1, score 1990: n2 has a higher score
+         1990  priority 2 in failover domain d
+  n2, score 2000: chosen
+         2000  priority 1 in failover domain d
+  n3, score -INFINITY: not allowed
+    -INFINITY  no member of the restricted failover domain d
+
+Steps (those of one number go at once):
+   1  start service:san on n2
+   2  start service:san/ip:10.9.0.5 on n2
+   3  start service:san/script:tgt on n2
+
+If a node died then, and the others kept quorum:
+  without n2 it would run on n1
+";
+    assert_eq!(run(service::run, CONF, "service explain san --config FILE"), super::ok(told));
+    let out = run(service::run, CONF, "service explain san --config FILE --without n2 --json").1;
+    let all: Value = serde_json::from_str(&out).unwrap();
+    assert_eq!(all["explanation"]["steps"][0], json!(["fence n2"]));
+    assert_eq!(all["explanation"]["planned"], json!([{ "node": "n1", "promoted": false }]));
+    assert_eq!(all["deaths"], json!([{ "node": "n1", "planned": [] }]));
+}
