@@ -168,6 +168,15 @@ pub const TIERS: &[Tier] = &[
         place: Place::InTurn,
     },
     Tier {
+        name: "services",
+        about: "where services are placed, by us and by pacemaker's crm_simulate",
+        command: &[INTEROP, "services"],
+        limit_s: 300,
+        count: Count::Tally,
+        needs: &[],
+        place: Place::InTurn,
+    },
+    Tier {
         name: "drbd",
         about: "drbdadm and drbdmeta, ours and stock, on the same files and disks",
         command: &[INTEROP, "drbd"],

@@ -25,6 +25,7 @@ pub mod package;
 pub mod packages;
 pub mod pattern;
 pub mod qemu_img;
+pub mod services;
 pub mod star;
 pub mod target;
 pub mod transcript;

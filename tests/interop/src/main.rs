@@ -42,6 +42,8 @@ enum Round {
     Packages { needs: Vec<String> },
     /// qemu-img convert and compare through qemu's iSCSI driver
     QemuImg(interop::qemu_img::Args),
+    /// Where services are placed, by us and by pacemaker's crm_simulate
+    Services(interop::services::Args),
     /// tgtadm, tgt-admin and tgtimg, call by call, against stock tgt's
     Transcript(interop::transcript::Args),
 }
@@ -66,6 +68,7 @@ fn main() -> ExitCode {
         Round::Package(args) => interop::package::main(&args),
         Round::Packages { needs } => packages(&needs),
         Round::QemuImg(args) => interop::qemu_img::main(&args),
+        Round::Services(args) => interop::services::main(&args),
         Round::Transcript(args) => interop::transcript::main(&args),
     };
     match good {

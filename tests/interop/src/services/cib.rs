@@ -1,0 +1,109 @@
+//! A configuration in pacemaker's words as a CIB, of a cluster that has all nodes and runs nothing.
+//!
+//! It is translated from the text, element by element, so that our reading has no part in what pacemaker is given.
+
+use anyhow::{Context, Result};
+use roxmltree::{Document, Node};
+
+/// Instances that a clone of the round has at most.
+const NUMBERS: usize = 5;
+
+fn elements<'a, 'i>(node: Node<'a, 'i>) -> impl Iterator<Item = Node<'a, 'i>> {
+    node.children().filter(Node::is_element)
+}
+
+/// A set of pairs, of those attributes of `node` that `counts`.
+fn pairs(set: &str, id: &str, node: Node, counts: impl Fn(&str) -> bool) -> String {
+    let pair = |a: roxmltree::Attribute| {
+        format!("<nvpair id=\"{id}-{0}\" name=\"{0}\" value=\"{1}\"/>", a.name(), a.value())
+    };
+    let all: String = node.attributes().filter(|a| counts(a.name())).map(pair).collect();
+    format!("<{set} id=\"{id}-set\">{all}</{set}>")
+}
+
+fn resource(node: Node) -> Result<String> {
+    let (element, id) = (node.tag_name().name(), node.attribute("id").context("a resource without an id")?);
+    let mut meta = pairs("meta_attributes", id, node, |name| !["id", "agent"].contains(&name));
+    if node.has_attribute("clone-node-max") {
+        // We take that for said.
+        let unique = format!("<nvpair id=\"{id}-unique\" name=\"globally-unique\" value=\"1\"/></meta");
+        meta = meta.replace("</meta", &unique);
+    }
+    Ok(match node.attribute("agent").and_then(|agent| agent.rsplit(':').next()) {
+        Some(agent) => format!(
+            "<primitive id=\"{id}\" class=\"ocf\" provider=\"heartbeat\" type=\"{agent}\">{meta}</primitive>"
+        ),
+        None => format!(
+            "<{element} id=\"{id}\">{meta}{}</{element}>",
+            elements(node).map(resource).collect::<Result<String>>()?
+        ),
+    })
+}
+
+fn constraint(node: Node) -> String {
+    let attribute = |a: roxmltree::Attribute| {
+        format!(
+            " {}=\"{}\"",
+            a.name(),
+            if a.name() == "symmetrical" && a.value() == "0" { "false" } else { a.value() }
+        )
+    };
+    format!(
+        "<rsc_{} id=\"at{}\"{}/>",
+        node.tag_name().name(),
+        node.range().start,
+        node.attributes().map(attribute).collect::<String>()
+    )
+}
+
+/// `text` is one of `ha_kit::services`, which has a `node` for each node.
+pub fn of(text: &str) -> Result<String> {
+    let document = Document::parse(text)?;
+    let rm = document.descendants().find(|node| node.has_tag_name("rm")).context("there is no rm")?;
+    let (mut nodes, mut states, mut resources, mut constraints) =
+        (String::new(), String::new(), String::new(), String::new());
+    let promotable =
+        rm.children().filter(|node| node.has_attribute("promotable")).flat_map(|clone| clone.descendants());
+    let promotable: Vec<&str> = promotable
+        .filter(|node| node.has_tag_name("primitive"))
+        .filter_map(|node| node.attribute("id"))
+        .collect();
+    for node in elements(rm) {
+        match (node.tag_name().name(), node.attribute("name")) {
+            ("node", Some(n)) => {
+                let attributes = pairs("instance_attributes", n, node, |name| name != "name");
+                nodes += &format!("<node id=\"{n}\" uname=\"{n}\">{attributes}</node>");
+                // Agents of unique clones give a score for each number.
+                let score = |id: &&str| -> String {
+                    let pair = |name: String| {
+                        format!(
+                            "<nvpair id=\"{n}-{}\" name=\"master-{name}\" value=\"1\"/>",
+                            name.replace(':', ".")
+                        )
+                    };
+                    (0..NUMBERS)
+                        .map(|number| format!("{id}:{number}"))
+                        .chain([(*id).to_owned()])
+                        .map(pair)
+                        .collect()
+                };
+                states += &format!(
+                    "<node_state id=\"{n}\" uname=\"{n}\" in_ccm=\"true\" crmd=\"online\" join=\"member\" expected=\"member\">\
+                     <transient_attributes id=\"{n}\"><instance_attributes id=\"{n}-status\">{}</instance_attributes>\
+                     </transient_attributes></node_state>",
+                    promotable.iter().map(score).collect::<String>()
+                );
+            }
+            ("primitive" | "group" | "clone", _) => resources += &resource(node)?,
+            _ => constraints += &constraint(node),
+        }
+    }
+    let properties = pairs("cluster_property_set", "policy", rm, |name| name != "resource-stickiness")
+        .replace("</cluster", "<nvpair id=\"fencing\" name=\"stonith-enabled\" value=\"false\"/></cluster");
+    let defaults = pairs("meta_attributes", "defaults", rm, |name| name == "resource-stickiness");
+    Ok(format!(
+        "<cib validate-with=\"pacemaker-3.7\" crm_feature_set=\"3.16.1\" admin_epoch=\"0\" epoch=\"1\" num_updates=\"0\" have-quorum=\"1\">\
+         <configuration><crm_config>{properties}</crm_config><nodes>{nodes}</nodes><resources>{resources}</resources>\
+         <constraints>{constraints}</constraints><rsc_defaults>{defaults}</rsc_defaults></configuration><status>{states}</status></cib>"
+    ))
+}

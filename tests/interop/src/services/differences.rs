@@ -1,0 +1,70 @@
+//! Why a placement of ours is not pacemaker's. All that chooses after a service that differs may differ with it, so the first one counts.
+
+use ha_conf::rm::{Rm, Score};
+use ha_services::{Candidate, Explanation, State, explain};
+
+use super::simulator::Placement;
+
+const TIE: &str = "nodes of the same score: which has less to do depends on who chose before";
+const STACKED: &str = "pacemaker puts several instances of a clone on one node while another one has none; we spread them first";
+const LIFTED: &str = "pacemaker lets a dependent's wish open a node whose own score is below 0; we do not";
+const APART: &str = "pacemaker promotes where a colocation of INFINITY is not met; we do not";
+const WISHES: &str =
+    "what dependents want is weighed otherwise: we hear each once, rules first, and it closes no node";
+const RAISED: &str =
+    "for us a finite colocation can outweigh a clone's location below 0; pacemaker keeps the node closed";
+const LAST: &str = "pacemaker runs a service nowhere where we do not count a preference that leaves no node";
+const GROUP: &str =
+    "for us the locations of a cloned group count for its promotion, as those of a cloned primitive do";
+
+/// The reason; or, where none is known, our explanation of the first service that differs.
+pub fn reason(rm: &Rm, ours: &Placement, theirs: &Placement) -> Result<&'static str, String> {
+    let differs = |service: &usize| {
+        rm.resources[rm.services[*service].resources.clone()]
+            .iter()
+            .any(|r| ours.get(&r.name) != theirs.get(&r.name))
+    };
+    let state = State::empty(rm);
+    let all = (0..rm.services.len()).filter(differs).map(|service| (service, explain(rm, &state, service)));
+    let (service, told) =
+        all.min_by_key(|(_, told)| told.turn).ok_or("pacemaker has resources that we lack")?;
+    let members = &rm.resources[rm.services[service].resources.clone()];
+    let theirs = theirs.get(&members[0].name).map_or(&[][..], Vec::as_slice);
+    let has = |candidate: &Candidate, why: &str| candidate.terms.iter().any(|term| term.why.contains(why));
+    let dislikes =
+        |c: &Candidate| c.terms.iter().any(|t| t.score < Score::ZERO && t.why.starts_with("location"));
+    let count = |candidate: &Candidate| theirs.iter().filter(|(node, _)| *node == candidate.node).count();
+    let is_promoted = |candidate: &Candidate| theirs.contains(&(candidate.node.clone(), true));
+    let moved: Vec<&Candidate> = told.nodes.iter().filter(|c| c.chosen != (count(c) > 0)).collect();
+    let promoted: Vec<&Candidate> =
+        told.promotion.iter().filter(|c| moved.is_empty() && c.chosen != is_promoted(c)).collect();
+    let kinds = [
+        (TIE, is_tie(&told, theirs)),
+        (STACKED, moved.iter().any(|c| c.chosen) && told.nodes.iter().any(|c| count(c) > 1)),
+        (LIFTED, moved.iter().any(|c| c.verdict.contains("below 0") && has(c, " wants, "))),
+        (RAISED, moved.iter().any(|c| c.chosen && dislikes(c) && has(c, "there (colocation"))),
+        (LAST, theirs.is_empty() && moved.iter().any(|c| c.terms.iter().any(|term| !term.counted))),
+        (APART, promoted.iter().any(|c| !c.chosen && has(c, "it has to be where"))),
+        (WISHES, moved.iter().chain(&promoted).any(|c| has(c, " wants, "))),
+        (GROUP, members.len() > 1 && promoted.iter().any(|c| c.chosen && has(c, "location"))),
+    ];
+    kinds.into_iter().find_map(|(kind, shows)| shows.then_some(kind)).ok_or_else(|| told.to_string())
+}
+
+/// Whether pacemaker's nodes have the scores of ours, by our count.
+fn is_tie(told: &Explanation, theirs: &[(String, bool)]) -> bool {
+    let ours: Vec<(String, bool)> =
+        told.planned.iter().map(|spot| (spot.node.clone(), spot.promoted)).collect();
+    let has_same_nodes = ours.iter().map(|(node, _)| node).eq(theirs.iter().map(|(node, _)| node));
+    let candidates = if has_same_nodes { &told.promotion } else { &told.nodes };
+    let scores = |instances: &[(String, bool)]| {
+        let counted = instances.iter().filter(|(_, is_promoted)| *is_promoted || !has_same_nodes);
+        let of = |(node, _): &(String, bool)| {
+            candidates.iter().find(|c: &&Candidate| c.node == *node).map(|c| c.score)
+        };
+        let mut scores: Vec<_> = counted.map(of).collect();
+        scores.sort();
+        scores
+    };
+    ours != theirs && scores(&ours) == scores(theirs)
+}

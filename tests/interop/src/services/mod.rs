@@ -1,0 +1,85 @@
+//! Where services are placed, by us and by pacemaker's scheduler, for the same random configurations.
+//!
+//! Both may differ only in the ways of [`differences`], each of which is recognised by what shows it, not by its seed.
+
+mod cib;
+mod differences;
+mod simulator;
+
+use std::collections::BTreeMap;
+use std::path::Path;
+
+use anyhow::{Result, anyhow, bail, ensure};
+use ha_conf::rm::{Rm, Role};
+use ha_kit::services::{Mix, random};
+use ha_services::{State, plan};
+
+use self::simulator::{Placement, Simulator};
+use crate::cases::Cases;
+
+const SAME: &str = "the same";
+const INVALID: &str = "crm_simulate calls its own transition invalid";
+
+/// What to run.
+#[derive(Clone, Debug, clap::Args)]
+pub struct Args {
+    /// So many configurations
+    #[arg(long, default_value_t = 100)]
+    configurations: u64,
+}
+
+/// Runs the round.
+pub fn main(args: &Args) -> Result<bool> {
+    let (simulator, folder, cases) = (Simulator::prepare()?, tempfile::tempdir()?, Cases::new(&[]));
+    cases.run("placements are those of crm_simulate, or differ for a known reason", || {
+        let (mut outcomes, mut unknown) = (BTreeMap::<&str, Vec<u64>>::new(), 0);
+        for seed in 0..args.configurations {
+            match compare(&simulator, seed, &folder.path().join("cib.xml")) {
+                Ok(outcome) => outcomes.entry(outcome).or_default().push(seed),
+                Err(error) => {
+                    println!("seed {seed}: {error:#}");
+                    unknown += 1;
+                }
+            }
+        }
+        for (outcome, seeds) in &outcomes {
+            let which = if *outcome == SAME { String::new() } else { format!(" {seeds:?}") };
+            println!("{:4}  {outcome}{which}", seeds.len());
+        }
+        ensure!(unknown == 0, "{unknown} differ for no known reason");
+        let same = outcomes.get(SAME).map_or(0, Vec::len) as u64;
+        ensure!(3 * same >= 2 * args.configurations, "only {same} are the same");
+        Ok(())
+    });
+    Ok(cases.finish())
+}
+
+fn compare(simulator: &Simulator, seed: u64, file: &Path) -> Result<&'static str> {
+    let (nodes, services) = (2 + seed as usize % 4, 2 + seed as usize % 5);
+    let text = random(seed, Mix { nodes, services, trees: false, holds: false });
+    let rm = ha_conf::rm::read(&text).map_err(|problems| anyhow!("{problems:?}"))?.rm;
+    let ours = placement(&rm);
+    std::fs::write(file, cib::of(&text)?)?;
+    let Some(theirs) = simulator.transition(file)? else { return Ok(INVALID) };
+    if theirs == ours {
+        return Ok(SAME);
+    }
+    match differences::reason(&rm, &ours, &theirs) {
+        Ok(reason) => Ok(reason),
+        Err(explanation) => bail!("{text}ours:   {ours:?}\ntheirs: {theirs:?}\n{explanation}"),
+    }
+}
+
+fn placement(rm: &Rm) -> Placement {
+    let mut state = State::empty(rm);
+    state.carry_out(&plan(rm, &state));
+    let mut placement = Placement::new();
+    for (instance, run) in state.running {
+        placement
+            .entry(instance.resource)
+            .or_default()
+            .push((format!("n{}", instance.node), run.role == Role::Promoted));
+    }
+    placement.values_mut().for_each(|instances| instances.sort());
+    placement
+}

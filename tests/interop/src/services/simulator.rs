@@ -1,0 +1,108 @@
+//! Debian's `crm_simulate`. Its package depends on those of the daemons, which start when they are installed: so it is only unpacked,
+//! with the libraries that the machine lacks, into the user's cache.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+
+use crate::command::{Run, find_program};
+use crate::kernel::image::cache;
+use crate::packages;
+
+const PACKAGE: &str = "pacemaker-cli-utils";
+
+/// By primitive: the node of each instance, and whether it is promoted there; sorted.
+pub type Placement = BTreeMap<String, Vec<(String, bool)>>;
+
+pub struct Simulator {
+    /// What it was unpacked into; none where the machine has it.
+    root: Option<PathBuf>,
+}
+
+impl Simulator {
+    pub fn prepare() -> Result<Simulator> {
+        if find_program("crm_simulate").is_some() {
+            return Ok(Simulator { root: None });
+        }
+        let (cache, root) = (cache()?, cache()?.join(PACKAGE));
+        let simulator = Simulator { root: Some(root.clone()) };
+        // A library that the machine had then may be gone.
+        if !root.is_dir() || !simulator.program()?.arg("--version").output()?.ok() {
+            std::fs::create_dir_all(&cache).with_context(|| format!("cannot create {}", cache.display()))?;
+            // Made beside and moved in place at the end, so that what is there is whole.
+            let work = tempfile::Builder::new().prefix("making-").tempdir_in(&cache)?;
+            if download(work.path()).is_err() {
+                packages::update()?;
+                download(work.path())?;
+            }
+            for deb in std::fs::read_dir(work.path())?.collect::<Result<Vec<_>, _>>()? {
+                Run::new("dpkg").arg("-x").arg(deb.path()).arg(work.path().join("root")).success()?;
+            }
+            if root.is_dir() {
+                std::fs::rename(&root, work.path().join("old"))?;
+            }
+            std::fs::rename(work.path().join("root"), &root)?;
+        }
+        Ok(simulator)
+    }
+
+    fn program(&self) -> Result<Run> {
+        Ok(match &self.root {
+            None => Run::new("crm_simulate"),
+            Some(root) => {
+                let folders = ["usr/lib", "lib"].map(|lib| root.join(lib));
+                let of_machine =
+                    folders.clone().map(|lib| lib.join(format!("{}-linux-gnu", std::env::consts::ARCH)));
+                Run::new(root.join("usr/sbin/crm_simulate"))
+                    .env("LD_LIBRARY_PATH", std::env::join_paths(folders.iter().chain(&of_machine))?)
+                    .env("PCMK_schema_directory", root.join("usr/share/pacemaker"))
+            }
+        })
+    }
+
+    /// Where everything is after the next transition of the CIB in `file`; none where pacemaker cannot carry out its own plan.
+    pub fn transition(&self, file: &Path) -> Result<Option<Placement>> {
+        let run = self.program()?.env("CIB_shadow_dir", file.parent().context("a CIB lies in a folder")?);
+        let said = run.args(["--simulate", "--output-as=xml", "--xml-file"]).arg(file).output()?;
+        if !said.ok() {
+            ensure!(
+                said.text().contains("An invalid transition was produced"),
+                "crm_simulate: {}",
+                said.text()
+            );
+            return Ok(None);
+        }
+        let document = roxmltree::Document::parse(&said.stdout)?;
+        let after = document.descendants().find(|node| node.has_tag_name("revised_cluster_status"));
+        let mut placement = Placement::new();
+        for resource in after
+            .context("crm_simulate tells no state")?
+            .descendants()
+            .filter(|node| node.has_tag_name("resource"))
+        {
+            let id = resource
+                .attribute("id")
+                .and_then(|id| id.split(':').next())
+                .context("a resource without an id")?;
+            let is_promoted = matches!(resource.attribute("role"), Some("Promoted" | "Master"));
+            for node in resource.children().filter_map(|child| child.attribute("name")) {
+                placement.entry(id.to_owned()).or_default().push((node.to_owned(), is_promoted));
+            }
+        }
+        placement.values_mut().for_each(|instances| instances.sort());
+        Ok(Some(placement))
+    }
+}
+
+fn download(folder: &Path) -> Result<()> {
+    let planned = Run::new("apt-get")
+        .args(["install", "--simulate", "--no-install-recommends", PACKAGE])
+        .success()?
+        .stdout;
+    let lacking = planned.lines().filter_map(|line| line.strip_prefix("Inst ")?.split(' ').next());
+    let libraries = lacking.filter(|name| name.starts_with("lib") && !name.ends_with("-dev"));
+    let get = Run::new("apt-get").args(["download", "-q", PACKAGE, "pacemaker-common"]).args(libraries);
+    get.dir(folder).limit(Duration::from_secs(300)).success().map(drop)
+}
