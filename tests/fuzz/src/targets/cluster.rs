@@ -49,7 +49,7 @@ fn run(input: &[u8]) {
     }
 }
 
-fn placed(text: &str, problem: &Problem) {
+pub(super) fn placed(text: &str, problem: &Problem) {
     let line = text.split('\n').nth(problem.line as usize - 1);
     let inside = line.is_some_and(|line| problem.column as usize <= line.chars().count() + 1);
     assert!(inside && !problem.message.is_empty(), "{problem}");

@@ -20,6 +20,7 @@ mod pdu;
 mod qdisk;
 mod records;
 mod replica;
+mod services;
 mod session;
 mod snapshot;
 mod text;
@@ -37,6 +38,7 @@ pub const TARGETS: &[Target] = &[
     config::TARGET,
     mgmt::TARGET,
     cluster::TARGET,
+    services::TARGET,
     initiator::TARGET,
     unit::TARGET,
     records::TARGET,

@@ -1,0 +1,44 @@
+//! The services of a cluster.conf: any text is read or refused at a place in it, and what was read can be planned, explained, and
+//! planned again after a failure and the loss of a node.
+
+use ha_conf::rm::{Operation, Rm};
+use ha_services::{Action, State, explain, plan};
+
+use super::cluster::placed;
+use crate::Target;
+
+/// A file.
+pub const TARGET: Target = Target {
+    name: "services",
+    about: "the services of cluster.conf, and plans for them",
+    input_bytes_max: 8192,
+    run,
+};
+
+fn run(input: &[u8]) {
+    let text = String::from_utf8_lossy(input);
+    let rm = match ha_conf::rm::read(&text) {
+        Ok(read) => {
+            read.notes.iter().chain(&read.warnings).for_each(|note| placed(&text, note));
+            read.rm
+        }
+        Err(problems) => return problems.iter().for_each(|problem| placed(&text, problem)),
+    };
+    let mut state = State::empty(&rm);
+    carry_out(&rm, &mut state);
+    if let Some(instance) = state.running.keys().next_back().cloned() {
+        state.failed(&instance, Operation::Monitor);
+    }
+    state.lost(rm.hosts[0].id);
+    if let Some(last) = rm.services.len().checked_sub(1) {
+        assert!(explain(&rm, &state, last).to_string().starts_with(&rm.services[last].name));
+    }
+    carry_out(&rm, &mut state);
+}
+
+fn carry_out(rm: &Rm, state: &mut State) {
+    let plan = plan(rm, state);
+    let actions = plan.steps.iter().filter(|step| step.action != Action::Barrier).count();
+    assert_eq!(plan.waves().concat().len(), actions, "steps wait for each other");
+    state.carry_out(&plan);
+}
