@@ -112,7 +112,7 @@ fn section(reader: &mut Reader, rm: Xml) {
         let index = reader.rm.services.len();
         match tag(node) {
             "service" | "vm" => {
-                trees.extend(trees::service(reader, &mut catalog, node).map(|written| (written, index)))
+                trees.extend(trees::service(reader, &mut catalog, node).map(|written| (written, index)));
             }
             "primitive" | "group" | "clone" | "master" => {
                 primitives::service(reader, node, defaults, rm.has_attribute("resource-stickiness"));

@@ -48,6 +48,7 @@ impl Rm {
     }
 
     /// The service that a resource is part of.
+    #[inline]
     pub fn service_of(&self, resource: usize) -> &Service {
         &self.services[self.resources[resource].service]
     }

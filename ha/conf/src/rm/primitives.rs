@@ -66,7 +66,7 @@ fn element(reader: &mut Reader, node: Xml, around: Meta, first: usize) {
     match (tag(node), children.as_slice()) {
         ("primitive", _) => primitive(reader, node, &children, meta, first),
         ("group", [_, ..]) | (_, [_]) => {
-            children.iter().for_each(|child| element(reader, *child, meta, first))
+            children.iter().for_each(|child| element(reader, *child, meta, first));
         }
         ("group", []) => reader.found.problem(start(node), "group needs a primitive"),
         (clone, _) => reader.found.problem(start(node), format!("{clone} needs one primitive or one group")),
@@ -186,7 +186,7 @@ fn op(reader: &mut Reader, node: Xml) -> Option<Op> {
         (Stop, _, None | Some(OnFail::Fence | OnFail::Block)) => {}
         (Stop, ..) => reader.wrong(node, "on-fail", "what did not stop may still run: fence or block"),
         (Demote, _, Some(OnFail::Ignore)) => {
-            reader.wrong(node, "on-fail", "what was not demoted may still be promoted: restart")
+            reader.wrong(node, "on-fail", "what was not demoted may still be promoted: restart");
         }
         (Promote, ..) | (Monitor, Role::Promoted, _) => {}
         (.., Some(OnFail::Demote)) => {

@@ -18,6 +18,7 @@ impl Score {
     pub const ZERO: Score = Score(0);
 
     /// What lies beyond an infinity is that infinity.
+    #[inline]
     pub fn new(points: i64) -> Score {
         Score(points.clamp(Score::NEVER.0.into(), Score::ALWAYS.0.into()) as i32)
     }
@@ -32,11 +33,13 @@ impl Score {
     }
 
     /// Whether it is a rule, and not a preference.
+    #[inline]
     pub fn is_infinite(self) -> bool {
         self == Score::ALWAYS || self == Score::NEVER
     }
 
     /// The share of it that `weight` is of `INFINITY`. An opinion is never rounded away.
+    #[inline]
     pub fn weighted(self, weight: Score) -> Score {
         let (product, whole) = (i64::from(self.0) * i64::from(weight.0), i64::from(Score::ALWAYS.0));
         Score::new(product.signum() * ((product.abs() + whole / 2) / whole).max(1))
@@ -46,6 +49,7 @@ impl Score {
 impl Add for Score {
     type Output = Score;
 
+    #[inline]
     fn add(self, other: Score) -> Score {
         match (self.min(other), self.max(other)) {
             (Score::NEVER, _) => Score::NEVER,

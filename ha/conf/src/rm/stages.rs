@@ -22,7 +22,7 @@ pub(super) fn staged(resources: &[Resource], branches: Vec<Branch>) -> Vec<Seque
     for branch in branches {
         match stages.last_mut() {
             Some(stage) if stage.iter().all(|other| are_apart(resources, other, &branch)) => {
-                stage.push(branch)
+                stage.push(branch);
             }
             _ => stages.push(vec![branch]),
         }
