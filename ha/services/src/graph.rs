@@ -49,7 +49,7 @@ pub(crate) fn graph(facts: &Facts, decision: &Decision) -> Plan {
         .iter()
         .filter(|(node, is)| **is == Presence::Joining && !facts.fences.contains_key(node));
     let probes: Vec<usize> = joining.map(|(&node, _)| graph.add(Action::Probe(node), Vec::new())).collect();
-    let first = graph.orphans(facts, probes);
+    let first = graph.orphans(facts, &probes);
     for (resource, (now, next)) in decision.now.iter().zip(&decision.next).enumerate() {
         for seat in now {
             let fence =
@@ -114,12 +114,12 @@ impl Graph<'_> {
     }
 
     /// Stops them after the `probes`, one at a time on each node; the steps that all others wait for.
-    fn orphans(&mut self, facts: &Facts, probes: Vec<usize>) -> Vec<usize> {
+    fn orphans(&mut self, facts: &Facts, probes: &[usize]) -> Vec<usize> {
         let mut orphans = facts.orphans.clone();
         orphans.sort_by_key(|(instance, run)| (instance.node, Reverse(run.serial)));
-        let mut ends = probes.clone();
+        let mut ends = probes.to_vec();
         for on_node in orphans.chunk_by(|a, b| a.0.node == b.0.node) {
-            let mut after = probes.clone();
+            let mut after = probes.to_vec();
             for (instance, run) in on_node {
                 let is_promoted = run.role == Role::Promoted && !matches!(run.failed, Some((Demote, _)));
                 for &operation in if is_promoted { DOWN } else { &[Stop] } {
