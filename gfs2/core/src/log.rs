@@ -42,7 +42,7 @@ pub enum Why {
     Changes,
     /// The journal has to have room, also where nothing changed.
     Room,
-    /// The file system is let go of.
+    /// The file system is let go of: the journal says that it is clean, if it is.
     End,
 }
 
@@ -214,6 +214,8 @@ impl FileSystem {
         let is_empty = log.head == first;
         let settled =
             log.commits.keys().next().map_or(log.number - u64::from(!is_empty), |oldest| oldest - 1);
+        // A header that says "clean" before something live would keep that from its replay.
+        let why = if why == Why::End && !(is_empty && log.commits.is_empty()) { Why::Room } else { why };
         let revokes = transaction.revokes;
         log.under_way = Some(UnderWay { number: log.number, first, tail, settled, revokes });
         let mut freed: Vec<Range<u64>> = Vec::new();

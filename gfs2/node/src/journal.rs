@@ -128,8 +128,12 @@ impl Node {
 
     /// Has the journal say that there is nothing to replay. Nothing may change meanwhile.
     pub(crate) async fn clean_journal(&self) -> Result<(), Error> {
-        self.settle_all().await?;
-        self.commit_for(Why::End, || self.fs.borrow().is_clean()).await
+        let is_clean = || self.fs.borrow().is_clean();
+        while !is_clean() {
+            self.settle_all().await?;
+            self.commit_for(Why::End, is_clean).await?;
+        }
+        self.alive()
     }
 
     /// Commits what nobody asks for; and once nothing changes any more, brings it to its places, so that glocks can go without a wait.

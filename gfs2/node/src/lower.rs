@@ -121,6 +121,8 @@ impl Node {
     /// Lets nothing stay in memory that may only be there with more of the glock than `to`.
     async fn write_out(&self, glock: Glock, to: Option<Mode>) -> Result<(), Error> {
         match glock {
+            // After a thaw: this node goes on with its changes.
+            Glock::Freeze if to.is_some() => return Ok(()),
             Glock::Freeze if holds(Rule::FreezeAll) => return self.clean_journal().await,
             Glock::Ranges(file) => return self.publish_before_moving(FileId(file)).await,
             Glock::Inode(at) => {

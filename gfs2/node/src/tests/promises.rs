@@ -16,9 +16,9 @@ use super::cluster::{Event, World};
 use super::content::bufs;
 use super::image::Shape;
 use super::life::Life;
-use super::stories::conclude;
+use super::stories::{PLAIN, conclude};
 use super::users::{DIRECTORY, FILE};
-use crate::{Caller, Capability, Changes, Error, FileId, Refused, Root, Settings, Time, Writing};
+use crate::{Caller, Capability, Changes, Error, FileId, Glock, Refused, Root, Settings, Time, Writing};
 
 fn alone(settings: Settings) -> (Rc<World>, Rc<Life>) {
     let world = World::new(1, Shape { block_bytes: BLOCK as u32, journals: 2, groups: 6 }, settings);
@@ -86,6 +86,26 @@ fn a_file_is_not_opened_by_a_name_that_a_starved_process_has_kept_good() {
     assert_eq!(open(), Ok(()));
     by(&b, async |user| user.rename_to(&key(user, "f"), key(user, "f1"), Taken::Replace, false).await);
     assert_eq!([open(), open()], [Err(Refused::Stale.into()), Ok(())]);
+}
+
+#[test]
+fn what_is_committed_right_after_a_thaw_outlives_the_power() {
+    world::each_seed(20, |seed| {
+        let (world, a, b) = pair(seed);
+        let file = by(&a, async |user| user.provide(&key(user, "log"), FILE).await);
+        world.on(&a, async |life| life.node().freeze().await).unwrap();
+        world.begin(&b, async |life| fill(life, "waits", 0).await);
+        a.node().thaw();
+        for _ in 0..3 {
+            world.begin(&a, async move |life| {
+                let user = super::users::User::new(life, PLAIN);
+                while user.append(file).await.and(user.commit().await).is_ok() {}
+            });
+        }
+        world.reach("the glock's move", || b.node().fs.borrow().right(Glock::Freeze).is_some());
+        world.cut_power();
+        by(&world.mount(1), async move |user| user.read_log(file).await);
+    });
 }
 
 /// User 1, in group 1 alone, and with this capability.
