@@ -69,7 +69,7 @@ impl Calls {
                 };
                 let (name, value) = (name.to_vec(), value.to_vec());
                 self.task(async move |c| {
-                    done(reply, c.node.set_attribute(file, (&name, &value), expect, &who).await)
+                    done(reply, c.node.set_attribute(file, (&name, &value), expect, &who).await);
                 });
             }
             Operation::Removexattr { name } => {
@@ -88,7 +88,7 @@ impl Calls {
     async fn trim(&self, [start, len, least]: [u64; 3], reply: Reply) {
         let trimmed = self.node.trim(start..start.saturating_add(len), least).await;
         end(reply, trimmed, |reply, len| {
-            reply.ioctl([start, len, least].map(u64::to_ne_bytes).as_flattened())
+            reply.ioctl([start, len, least].map(u64::to_ne_bytes).as_flattened());
         });
     }
 
