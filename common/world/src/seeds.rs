@@ -11,7 +11,7 @@ fn variable(name: &str) -> Option<u64> {
 pub fn seeds(usual: u64) -> Range<u64> {
     match variable("SEED") {
         Some(seed) => seed..seed + 1,
-        None => 0..variable("SEEDS").unwrap_or(usual),
+        None => variable("FIRST_SEED").unwrap_or(0)..variable("SEEDS").unwrap_or(usual),
     }
 }
 

@@ -49,7 +49,7 @@ impl FileSystem {
             self.system.groups.push(*index);
             self.groups.push(*index);
         }
-        if system.journals.len() > self.system.journals.len() {
+        if system.nodes.len() > self.system.nodes.len() {
             self.system.journals.clone_from(&system.journals);
             self.system.nodes.clone_from(&system.nodes);
         }

@@ -114,14 +114,14 @@ impl FileSystem {
         Ok((FileSystem::take(disk, options)?, replayed))
     }
 
-    /// Finds a file system that may be mounted.
+    /// Finds a file system that may be mounted, as far as that is possible before its journals are replayed.
     pub fn find(disk: &mut dyn Disk) -> Result<System, Unmountable> {
         let (superblock, _, _) = System::superblock(disk)?;
         let protocol = text(&superblock.lock_protocol);
         if protocol.starts_with("fsck_") {
             return Err(Unmountable::Checked(protocol));
         }
-        Ok(System::find(disk)?)
+        Ok(System::find_for_replay(disk)?)
     }
 
     /// Goes on with a journal that has nothing to replay.

@@ -69,36 +69,54 @@ impl System {
 
     /// Reads all of that.
     pub fn find(disk: &mut dyn Disk) -> Result<System, Trouble> {
+        let (system, rest) = System::read(disk)?;
+        rest.map(|()| system)
+    }
+
+    /// What a replay needs. Groups, and the files of nodes, are left out where they cannot be read: what was being added to them may be half in
+    /// its place until then.
+    pub fn find_for_replay(disk: &mut dyn Disk) -> Result<System, Trouble> {
+        match System::read(disk)? {
+            (_, Err(e @ Trouble::Io(_))) => Err(e),
+            (system, _) => Ok(system),
+        }
+    }
+
+    fn read(disk: &mut dyn Disk) -> Result<(System, Result<(), Trouble>), Trouble> {
         let (superblock, geometry, blocks) = System::superblock(disk)?;
         let mut files = Files { disk, geometry };
         let master = Directory::read(&mut files, superblock.master.addr)?;
         let jindex = Directory::read(&mut files, master.get("jindex")?.addr)?;
-        let per_node = Directory::read(&mut files, master.get("per_node")?.addr)?;
         let count = jindex.names.iter().filter(|(name, _)| name.starts_with(b"journal")).count();
         let journals =
             (0..count).map(|jid| jindex.get(&format!("journal{jid}"))).collect::<Result<_, _>>()?;
-        let node = |jid: usize| {
-            Ok::<_, Trouble>(Node {
-                inum_range: per_node.get(&format!("inum_range{jid}"))?,
-                statfs_change: per_node.get(&format!("statfs_change{jid}"))?,
-                quota_change: per_node.get(&format!("quota_change{jid}"))?,
-            })
-        };
-        let rindex = master.get("rindex")?;
         let mut system = System {
             superblock,
             geometry,
             blocks,
             journals,
-            nodes: (0..count).map(node).collect::<Result<_, _>>()?,
+            nodes: Vec::new(),
             inum: master.get("inum")?,
             statfs: master.get("statfs")?,
-            rindex,
+            rindex: master.get("rindex")?,
             quota: master.get("quota")?,
             groups: Vec::new(),
         };
-        system.groups = system.index(&mut files)?;
-        Ok(system)
+        let nodes = Directory::read(&mut files, master.get("per_node")?.addr).and_then(|per_node| {
+            let node = |jid: usize| {
+                Ok(Node {
+                    inum_range: per_node.get(&format!("inum_range{jid}"))?,
+                    statfs_change: per_node.get(&format!("statfs_change{jid}"))?,
+                    quota_change: per_node.get(&format!("quota_change{jid}"))?,
+                })
+            };
+            (0..count).map(node).collect()
+        });
+        let rest = nodes.and_then(|nodes| {
+            (system.nodes, system.groups) = (nodes, system.index(&mut files)?);
+            Ok(())
+        });
+        Ok((system, rest))
     }
 
     /// Reads the index of the groups: in order, and none over another.

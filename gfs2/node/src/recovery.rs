@@ -72,7 +72,9 @@ fn look_at(disk: &mut dyn Disk, system: &System, jid: usize, now: (i64, u32)) ->
     let replayed = bring_in(disk, system, &journal, now)?;
     // Content that its node overwrote is about to be seen, whether or not the journal knows of it.
     disk.flush()?;
-    let (node, mut files) = (system.nodes[jid], Files { disk, geometry: system.geometry });
+    // Its files are known once all journals are replayed.
+    let Some(node) = system.nodes.get(jid) else { return Ok((replayed, true)) };
+    let mut files = Files { disk, geometry: system.geometry };
     let totals = StatfsChange::read(&files.dinode(node.statfs_change.addr)?.1[Dinode::BYTES..]);
     let changes = files.content(node.quota_change.addr)?;
     let mut records = changes.chunks_exact(system.geometry.block_bytes).flat_map(quota::noted_changes);

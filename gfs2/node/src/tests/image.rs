@@ -148,7 +148,7 @@ impl Disk for Noting {
 pub fn checked(device: &FaultDevice, replays: bool) -> Report {
     let mut disk = Overlay::new(Visible(device.clone()));
     if replays {
-        let system = System::find(&mut disk).unwrap();
+        let system = System::find_for_replay(&mut disk).unwrap();
         for inum in &system.journals {
             let journal = Journal::open(&mut disk, system.geometry, inum.addr).unwrap();
             bring_in(&mut disk, &system, &journal, (0, 0)).unwrap();

@@ -108,6 +108,29 @@ fn what_is_committed_right_after_a_thaw_outlives_the_power() {
     });
 }
 
+#[test]
+fn it_is_mounted_again_where_the_power_went_in_the_checkpoint_of_new_groups_or_a_new_journal() {
+    for (seed, adds_journal) in (0..16).map(|seed| (seed, seed % 4 == 0)) {
+        let world = World::new(seed, Shape { block_bytes: 512, journals: 1, groups: 4 }, Settings::default());
+        let life = world.mount(1);
+        let grow = async |life: &Life| super::users::User::new(life, PLAIN).grow(60_000).await.is_ok();
+        if adds_journal {
+            assert!(world.on(&life, grow));
+            world.begin(&life, async |life| life.node().add_journal(8 << 20).await);
+        } else {
+            world.begin(&life, grow);
+        }
+        let node = life.node();
+        let is_committed = || node.fs.borrow().newest() == node.fs.borrow().done();
+        let is_written = || node.fs.borrow().settled() < node.fs.borrow().done();
+        world.reach("its beginning", || node.recovery.borrow().grows);
+        world.reach("its last commit", || !node.recovery.borrow().grows || is_committed() && is_written());
+        world.pass(world.below(200));
+        world.cut_power();
+        conclude(&world);
+    }
+}
+
 /// User 1, in group 1 alone, and with this capability.
 struct User(Option<Capability>);
 
