@@ -64,6 +64,15 @@ pub const TIERS: &[Tier] = &[
         place: Place::InTurn,
     },
     Tier {
+        name: "lint",
+        about: "clippy finds nothing",
+        command: &["cargo", "clippy", "-q", "--workspace", "--all-targets", "--", "-D", "warnings"],
+        limit_s: 1800,
+        count: Count::Whole,
+        needs: &[],
+        place: Place::InTurn,
+    },
+    Tier {
         name: "build",
         about: "everything builds",
         command: &["cargo", "build", "-q", "--workspace"],
@@ -103,15 +112,6 @@ pub const TIERS: &[Tier] = &[
             ("thin-provisioning-tools", "thin_check"),
         ],
         place: Place::InTurn,
-    },
-    Tier {
-        name: "lint",
-        about: "clippy finds nothing",
-        command: &["cargo", "clippy", "-q", "--workspace", "--all-targets", "--", "-D", "warnings"],
-        limit_s: 1800,
-        count: Count::Whole,
-        needs: &[],
-        place: Place::Beside { nice: 15 },
     },
     Tier {
         name: "simulator",
