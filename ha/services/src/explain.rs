@@ -3,7 +3,7 @@
 use std::fmt;
 
 use ha_conf::rm::{Rm, Role, Score, Service};
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 
 use crate::decide::{Decision, decide};
 use crate::facts::Facts;
@@ -13,7 +13,7 @@ use crate::why::Why;
 use crate::{Action, Plan, State};
 
 /// One service's part in a plan.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Explanation {
     /// Its name.
     pub service: String,
@@ -34,7 +34,7 @@ pub struct Explanation {
 }
 
 /// An instance of a service.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Spot {
     /// The node's name.
     pub node: String,
@@ -43,7 +43,7 @@ pub struct Spot {
 }
 
 /// A node that was looked at.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Candidate {
     /// Its name.
     pub node: String,
@@ -58,7 +58,7 @@ pub struct Candidate {
 }
 
 /// A part of a score.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Term {
     /// How much.
     pub score: Score,

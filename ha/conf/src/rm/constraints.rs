@@ -27,13 +27,25 @@ pub(super) fn constraint(reader: &mut Reader, node: Xml) {
 }
 
 fn location(reader: &mut Reader, node: Xml) -> Option<Location> {
-    reader.only(node, &[&["id", "rsc", "node", "score", "role"]]);
+    reader.only(node, &[&["id", "rsc", "node", "score", "role", "expires"]]);
     let (resources, host, score) =
         (named(reader, node, "rsc"), reader.host(node, "node"), score(reader, node));
     let resource = resources?.start;
     let role = reader.choice(node, "role", ROLES);
     let role = possible(reader, node, "role", role, resource)?;
-    Some(Location { line: reader.line(start(node)), resource, role, host: host?, score: score? })
+    let expires_unix = node.attribute("expires").map(|text| text.trim().parse());
+    if matches!(expires_unix, Some(Err(_))) {
+        reader.wrong(node, "expires", "seconds since 1970");
+    }
+    let expires_unix = expires_unix.transpose().ok()?;
+    Some(Location {
+        line: reader.line(start(node)),
+        resource,
+        role,
+        host: host?,
+        score: score?,
+        expires_unix,
+    })
 }
 
 fn colocation(reader: &mut Reader, node: Xml) -> Option<Colocation> {

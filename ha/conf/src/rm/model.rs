@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 
 use base::NodeId;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 
 use super::Score;
 use super::kinds::Kind;
@@ -306,7 +306,8 @@ pub struct Op {
 }
 
 /// What an agent is asked for.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
 #[allow(missing_docs)]
 pub enum Operation {
     Start,
@@ -349,7 +350,8 @@ pub enum OnFail {
 }
 
 /// How far an instance has come. One that is promoted is started, too.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
 #[allow(missing_docs)]
 pub enum Role {
     Started,
@@ -369,6 +371,8 @@ pub struct Location {
     pub host: usize,
     /// `@score`.
     pub score: Score,
+    /// `@expires`: from then on it does not count, seconds since 1970.
+    pub expires_unix: Option<u64>,
 }
 
 /// `colocation`: `with` chooses first, and has an ear for what `resource` wants.

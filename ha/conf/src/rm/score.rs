@@ -3,11 +3,18 @@
 use std::fmt;
 use std::ops::Add;
 
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 
 /// From [`Score::NEVER`] to [`Score::ALWAYS`].
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(from = "i32")]
 pub struct Score(i32);
+
+impl From<i32> for Score {
+    fn from(points: i32) -> Score {
+        Score::new(points.into())
+    }
+}
 
 impl Score {
     /// `INFINITY`.
