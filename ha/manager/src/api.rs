@@ -75,6 +75,8 @@ pub enum Wish {
     /// Nothing starts anywhere.
     Lock,
     Unlock,
+    /// A node that was detached is switched off, on an admin's word: its services may be taken over.
+    Release { node: String },
 }
 
 /// Why a wish is not taken.
@@ -164,8 +166,8 @@ pub struct Fitness {
 /// `services.detach`: when this daemon ends next, its services go on running.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Detach {
-    /// How long the others wait for the next daemon before they fence the node; 0 takes it back.
-    pub for_ms: u64,
+    /// False takes it back.
+    pub wanted: bool,
 }
 
 /// Services as this node sees them. What the configuration says of them is not repeated here.

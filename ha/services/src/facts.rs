@@ -6,9 +6,9 @@ use base::NodeId;
 use ha_conf::rm::{NoQuorum, OnFail, Operation, Rm, Role, Score};
 
 use crate::failures::{Verdicts, judge, scope};
-use crate::seats::{ALL, Fault, Nodes, Placement, Seat};
+use crate::seats::{ALL, Fault, Nodes, Placement, Seat, nodes};
 use crate::why::Why;
-use crate::{Instance, Presence, Run, State};
+use crate::{Flaw, Instance, Presence, Run, State};
 
 pub(crate) struct Facts<'a> {
     pub rm: &'a Rm,
@@ -26,7 +26,7 @@ pub(crate) struct Facts<'a> {
     pub verdicts: Verdicts,
     /// What runs.
     pub now: Placement,
-    /// What runs and is to be stopped, though the configuration knows nothing of it.
+    /// What runs and is to be stopped, as the configuration knows nothing of it or it is left over.
     pub orphans: Vec<(&'a Instance, &'a Run)>,
     pub links: Links,
 }
@@ -89,7 +89,9 @@ impl<'a> Facts<'a> {
         facts.untouched =
             (0..rm.resources.len()).map(|resource| facts.why_untouched(Some(resource))).collect();
         let known = |(instance, run): (&'a Instance, &'a Run)| {
-            (index.get(instance.resource.as_str()).copied(), instance, run)
+            let resource = index.get(instance.resource.as_str()).copied();
+            let is_touched = |&resource: &usize| !facts.is_left_alone(Some(resource), instance.node);
+            (resource.filter(|resource| run.flaw != Some(Flaw::LeftOver) || !is_touched(resource)), instance, run)
         };
         let running: Vec<_> = state.running.iter().map(known).collect();
         facts.find_fences(&running);
@@ -98,6 +100,11 @@ impl<'a> Facts<'a> {
         running.iter().for_each(|&(resource, instance, run)| facts.seat(resource, instance, run));
         facts.now.iter_mut().for_each(|seats| seats.sort_by_key(Seat::place));
         facts.spread_failures();
+        if state.locked {
+            for (bans, seats) in facts.bans.iter_mut().zip(&facts.now) {
+                bans.push((ALL & !nodes(seats, Role::Started, Seat::is_at_home), Why::Locked));
+            }
+        }
         facts
     }
 
@@ -183,6 +190,7 @@ impl<'a> Facts<'a> {
             let why = match self.state.enabled.get(&service.name) {
                 _ if !goes_on => Some(Why::NoQuorum),
                 Some(false) => Some(Why::Disabled),
+                _ if self.state.stopped.contains(&service.name) => Some(Why::StoppedForNow),
                 None if service.tree.is_some_and(|tree| !tree.autostart) => Some(Why::NoAutostart),
                 _ => None,
             };
@@ -203,7 +211,10 @@ impl<'a> Facts<'a> {
         };
         let fault = match self.answer(Some(resource), run) {
             _ if is_fenced => Some(Fault::Lost),
-            None | Some(OnFail::Ignore) => None,
+            None | Some(OnFail::Ignore) => {
+                let is_touched = || !self.is_left_alone(Some(resource), instance.node);
+                (run.flaw == Some(Flaw::Outdated) && is_touched()).then_some(Fault::Outdated)
+            }
             Some(OnFail::Demote) => (run.role == Role::Promoted).then_some(Fault::Role),
             Some(OnFail::Block) => Some(Fault::Blocked),
             Some(_) if matches!(run.failed, Some((Operation::Demote | Operation::Stop, _))) => {

@@ -6,7 +6,7 @@ use ha_conf::rm::{OnFail, Operation, Recovery, Restarts, Rm};
 
 use crate::seats::{ALL, Nodes, only};
 use crate::why::Why;
-use crate::{Failure, State};
+use crate::{Failure, Severity, State};
 
 /// All of it.
 #[derive(Default)]
@@ -58,6 +58,13 @@ pub(crate) fn judge(rm: &Rm, state: &State, index: &BTreeMap<&str, usize>) -> Ve
     verdicts
 }
 
+/// The resources that run nowhere until an admin says so, for their failures.
+pub fn switched_off(rm: &Rm, state: &State) -> Vec<usize> {
+    let index = rm.resources.iter().enumerate().map(|(at, resource)| (resource.name.as_str(), at)).collect();
+    let bans = judge(rm, state, &index).bans.into_iter();
+    bans.filter(|(_, _, why)| *why == Why::SwitchedOff).map(|(resource, ..)| resource).collect()
+}
+
 /// Whether the last of `failures` asks for one restart more than there may be.
 fn is_one_too_many(failures: &[Failure], restarts: Restarts) -> bool {
     let Some((last, max)) = failures.last().zip(restarts.max) else { return false };
@@ -90,7 +97,11 @@ impl Verdicts {
         if counted().any(|failure| answer(failure) == OnFail::Standby) {
             self.standby.push((node, index));
         }
-        if !rm.policy.retries_starts && counted().any(|failure| failure.operation == Operation::Start) {
+        if counted().any(|failure| failure.severity == Severity::Fatal) {
+            self.bans.push((index, ALL, Why::NotConfigured));
+        } else if counted().any(|failure| failure.severity == Severity::Hard) {
+            self.bans.push((index, only(node), Why::Unfit));
+        } else if !rm.policy.retries_starts && counted().any(|failure| failure.operation == Operation::Start) {
             self.bans.push((index, only(node), Why::StartFailed));
         } else if resource.meta.threshold.is_some_and(|threshold| counted().count() >= threshold) {
             self.bans.push((index, only(node), Why::Threshold { failures: counted().count() }));

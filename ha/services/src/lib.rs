@@ -33,6 +33,7 @@ mod state;
 mod why;
 
 pub use explain::{Candidate, Explanation, Spot, Term, explain};
+pub use failures::switched_off;
 pub use graph::plan;
 pub use plan::{Action, Plan, Step};
-pub use state::{Failure, Instance, Presence, Run, State};
+pub use state::{Failure, Flaw, Instance, Move, Presence, Run, Severity, State};

@@ -139,8 +139,23 @@ pub(crate) fn located(facts: &Facts, resource: usize, role: Role, parts: &mut Ve
     }
 }
 
+fn moved(facts: &Facts, resource: usize, role: Role, parts: &mut Vec<Part>) {
+    let service = facts.rm.service_of(resource);
+    let is_promotable = service.clone.is_some_and(|clone| clone.promoted_max.is_some());
+    let counts = resource == service.resources.start && is_promotable == (role == Role::Promoted);
+    let Some(wish) = facts.state.moves.get(&service.name).filter(|_| counts) else { return };
+    for (node, host) in facts.rm.hosts.iter().enumerate() {
+        if wish.from.contains(&host.id) {
+            parts.push(Part::never(only(node), Why::MovedFrom));
+        } else if wish.to == Some(host.id) {
+            parts.push(Part { nodes: only(node), score: Score::ALWAYS, why: Why::MovedTo });
+        }
+    }
+}
+
 fn constrained(facts: &Facts, bars: &Bars, resource: usize, role: Role, parts: &mut Vec<Part>) {
     located(facts, resource, role, parts);
+    moved(facts, resource, role, parts);
     for &index in
         facts.links.orders[resource].iter().filter(|&&index| facts.rm.orders[index].then_role == role)
     {

@@ -44,6 +44,8 @@ pub(crate) enum Fault {
     Failed,
     /// The same, and demoting it was tried in vain.
     Stuck,
+    /// It has to be started anew, and has not failed.
+    Outdated,
     /// It runs on another node too.
     Twice,
     /// It failed, and is left alone.

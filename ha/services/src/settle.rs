@@ -120,6 +120,7 @@ fn keep(
     let why = match there.fault {
         _ if there.held.is_some() => None,
         Some(Fault::Twice) => Some(Why::Twice),
+        Some(Fault::Outdated) => Some(Why::Outdated),
         Some(fault) if fault != Fault::Role || role == Role::Promoted => Some(Why::Failed),
         _ => needs
             .filter(|(_, seats)| beside(seats, seat).is_none_or(|needed| !needed.is_kept(role)))

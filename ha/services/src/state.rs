@@ -6,6 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use base::NodeId;
 use ha_conf::rm::{COUNT_MAX, Operation, Rm, Role, Score};
+use serde::{Deserialize, Serialize};
 
 use crate::{Action, Plan};
 
@@ -13,7 +14,7 @@ use crate::{Action, Plan};
 const FAILURES_MAX: usize = COUNT_MAX + 1;
 
 /// All that a plan follows from, beside the configuration.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct State {
     /// A time that all nodes agree on, and that never goes back.
     pub now_ms: u64,
@@ -31,10 +32,25 @@ pub struct State {
     pub enabled: BTreeMap<String, bool>,
     /// Services that an admin froze: they are not touched, and not taken over.
     pub frozen: BTreeSet<String>,
+    /// Services that an admin stopped for the time being.
+    pub stopped: BTreeSet<String>,
+    /// Services that an admin sends somewhere.
+    pub moves: BTreeMap<String, Move>,
+    /// Nothing starts where it does not run already.
+    pub locked: bool,
+}
+
+/// Where an admin wants a service, or the promoted role of a promotable clone.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Move {
+    /// There, if it can.
+    pub to: Option<NodeId>,
+    /// Not there.
+    pub from: Vec<NodeId>,
 }
 
 /// How a node takes part.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Presence {
     /// It has not said yet what runs on it.
     Joining,
@@ -47,7 +63,7 @@ pub enum Presence {
 }
 
 /// A resource on a node.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Instance {
     /// [`ha_conf::rm::Resource::name`].
     pub resource: String,
@@ -58,7 +74,7 @@ pub struct Instance {
 }
 
 /// How an instance runs.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Run {
     /// The highest that it may have.
     pub role: Role,
@@ -66,15 +82,39 @@ pub struct Run {
     pub failed: Option<(Operation, Role)>,
     /// Greater than that of all that ran before its start: what leaves the configuration is stopped by it, the last first.
     pub serial: u64,
+    /// Why it cannot stay as it is, though nothing has failed.
+    pub flaw: Option<Flaw>,
+}
+
+/// See [`Run::flaw`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Flaw {
+    /// It was started with other parameters, or an admin wants it restarted.
+    Outdated,
+    /// Its node was fenced, and it was started elsewhere: it is stopped, and the other one goes on.
+    LeftOver,
+}
+
+/// How far a failure reaches, by its agent's word.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Severity {
+    /// Another try may help.
+    Soft,
+    /// Not on this node.
+    Hard,
+    /// Not on any.
+    Fatal,
 }
 
 /// Something that went wrong.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Failure {
     /// What.
     pub operation: Operation,
     /// Of an instance in which role.
     pub role: Role,
+    /// How bad.
+    pub severity: Severity,
     /// When.
     pub at_ms: u64,
     /// Its node has joined anew since: it speaks no more against the node, but a service that it switched off stays off.
@@ -104,7 +144,7 @@ impl State {
             Action::Probe(node) => self.probed(*node, &[]),
             Action::Fence(node) => self.harmless(*node),
             Action::Agent(Operation::Start, instance) => {
-                let run = Run { role: Role::Started, failed: None, serial: self.next_serial() };
+                let run = Run { role: Role::Started, failed: None, serial: self.next_serial(), flaw: None };
                 self.running.insert(instance.clone(), run);
             }
             Action::Agent(Operation::Stop, instance) => drop(self.running.remove(instance)),
@@ -122,7 +162,7 @@ impl State {
     }
 
     /// `operation` failed, or was late. What it was to bring about may be so or not.
-    pub fn failed(&mut self, instance: &Instance, operation: Operation) {
+    pub fn failed(&mut self, instance: &Instance, operation: Operation, severity: Severity) {
         if operation == Operation::Start {
             self.done(&Action::Agent(operation, instance.clone()));
         }
@@ -141,7 +181,7 @@ impl State {
         if failures.len() == FAILURES_MAX {
             failures.remove(0);
         }
-        failures.push(Failure { operation, role: run.role, at_ms: self.now_ms, forgiven: false });
+        failures.push(Failure { operation, role: run.role, severity, at_ms: self.now_ms, forgiven: false });
     }
 
     /// `node` came, or came back.
@@ -158,7 +198,7 @@ impl State {
         self.running.retain(|instance, _| instance.node != node);
         for (serial, (resource, number, role)) in (self.next_serial()..).zip(found) {
             let instance = Instance { resource: resource.clone(), number: *number, node };
-            self.running.insert(instance, Run { role: *role, failed: None, serial });
+            self.running.insert(instance, Run { role: *role, failed: None, serial, flaw: None });
         }
     }
 
@@ -174,7 +214,8 @@ impl State {
         self.promotion.retain(|(_, on), _| *on != node);
     }
 
-    fn next_serial(&self) -> u64 {
+    /// The [`Run::serial`] of what starts next.
+    pub fn next_serial(&self) -> u64 {
         self.running.values().map(|run| run.serial + 1).max().unwrap_or_default()
     }
 }

@@ -25,6 +25,13 @@ pub(crate) enum Why {
     Unpromoted,
     Disabled,
     NoAutostart,
+    StoppedForNow,
+    Locked,
+    MovedTo,
+    MovedFrom,
+    Outdated,
+    Unfit,
+    NotConfigured,
     StartFailed,
     Threshold {
         failures: usize,
@@ -91,6 +98,13 @@ impl Why {
             Why::Unpromoted => "target-role is Unpromoted".into(),
             Why::Disabled => "it is disabled".into(),
             Why::NoAutostart => "autostart is 0, and nobody has enabled it".into(),
+            Why::StoppedForNow => "it is stopped until a node comes or goes".into(),
+            Why::Locked => "services are locked".into(),
+            Why::MovedTo => "an admin has sent it there".into(),
+            Why::MovedFrom => "an admin sends it away from there".into(),
+            Why::Outdated => "its parameters have changed, or an admin has asked for that".into(),
+            Why::Unfit => "its agent says that it cannot run there".into(),
+            Why::NotConfigured => "its agent says that it is not configured right".into(),
             Why::StartFailed => "its start has failed there".into(),
             Why::Threshold { failures } => {
                 format!("it has failed there {failures} times (migration-threshold)")

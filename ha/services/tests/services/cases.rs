@@ -3,7 +3,7 @@
 use base::NodeId;
 use ha_conf::rm::{Operation, Rm, Role};
 use ha_kit::services::cluster;
-use plinth_ha_services::{Presence, State, explain, plan};
+use plinth_ha_services::{Severity, Presence, State, explain, plan};
 
 struct Cluster {
     rm: Rm,
@@ -39,7 +39,7 @@ impl Cluster {
         self.state.now_ms += 1000;
         let instance =
             self.state.running.keys().find(|instance| instance.resource.ends_with(name)).unwrap().clone();
-        self.state.failed(&instance, operation);
+        self.state.failed(&instance, operation, Severity::Soft);
         self.go()
     }
 

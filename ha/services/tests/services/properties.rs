@@ -4,7 +4,7 @@ use base::random::SeededRandom;
 use base::{Entropy, NodeId};
 use ha_conf::rm::{Operation, Rm, Role};
 use ha_kit::services::{Mix, random};
-use plinth_ha_services::{Action, Plan, Presence, State, explain, plan};
+use plinth_ha_services::{Severity, Action, Plan, Presence, State, explain, plan};
 
 use crate::oracle::Oracle;
 
@@ -73,7 +73,7 @@ impl World {
                 let which = self.below(self.state.running.len().max(1));
                 if let Some(instance) = self.state.running.keys().nth(which).cloned() {
                     self.log.push(format!("{instance:?} fails"));
-                    self.state.failed(&instance, Operation::Monitor);
+                    self.state.failed(&instance, Operation::Monitor, Severity::Soft);
                 }
             }
         }
@@ -105,7 +105,7 @@ impl World {
                 Oracle { rm: &self.rm, state: &self.state }.admit(*operation, instance);
                 if self.below(60) == 0 {
                     self.log.push("  which fails".into());
-                    self.state.failed(instance, *operation);
+                    self.state.failed(instance, *operation, Severity::Soft);
                     return false;
                 }
             }

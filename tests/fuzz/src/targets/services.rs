@@ -2,7 +2,7 @@
 //! planned again after a failure and the loss of a node.
 
 use ha_conf::rm::{Operation, Rm};
-use ha_services::{Action, State, explain, plan};
+use ha_services::{Severity, Action, State, explain, plan};
 
 use super::cluster::placed;
 use crate::Target;
@@ -27,7 +27,7 @@ fn run(input: &[u8]) {
     let mut state = State::empty(&rm);
     carry_out(&rm, &mut state);
     if let Some(instance) = state.running.keys().next_back().cloned() {
-        state.failed(&instance, Operation::Monitor);
+        state.failed(&instance, Operation::Monitor, Severity::Soft);
     }
     state.lost(rm.hosts[0].id);
     if let Some(last) = rm.services.len().checked_sub(1) {

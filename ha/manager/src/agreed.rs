@@ -1,0 +1,432 @@
+//! What all managers know alike. It changes by the group's news alone, and needs no configuration: nodes get that at different moments.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use base::NodeId;
+use ha_conf::rm::{INSTANCES_MAX, Operation, RESOURCES_MAX, Resource};
+use ha_node::group::Members;
+use ha_services::{Action, Flaw, Instance, Move, Run, Severity, State};
+use serde::{Deserialize, Serialize};
+
+use crate::agent::Code;
+use crate::stored::Kept;
+use crate::wire::{Change, Message, Sight, Trouble};
+
+/// Of each table: a member that says more is not believed.
+const ENTRIES_MAX: usize = RESOURCES_MAX * INSTANCES_MAX;
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Agreed {
+    /// [`Members::place`].
+    pub place: u64,
+    /// Moves with everything that makes a plan void.
+    pub turn: u64,
+    /// After each of them all nodes look again what runs.
+    pub cleanups: u64,
+    /// The oldest first.
+    pub members: Vec<Member>,
+    /// Nodes that are no members, and on which something may run.
+    pub absent: BTreeMap<NodeId, Absence>,
+    /// Nodes that went with nothing running: nobody waits for their word.
+    pub excused: BTreeSet<NodeId>,
+    /// Nodes that left by their own wish: the [`Agreed::harmless`] that follows says nothing of their services.
+    parted: BTreeSet<NodeId>,
+    pub kept: Kept,
+    /// Without nodes, and without what `kept` has.
+    pub state: State,
+    /// Orders that are not answered.
+    pub under_way: BTreeMap<Instance, Operation>,
+    /// Of what runs.
+    pub notes: BTreeMap<Instance, Note>,
+    /// By resource and node: the last failure, and when.
+    pub troubles: BTreeMap<(String, NodeId), (Trouble, u64)>,
+    /// By resource.
+    pub pasts: BTreeMap<String, Past>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Member {
+    pub node: NodeId,
+    /// It has this state.
+    pub is_informed: bool,
+    /// For which `config_version` it has said what runs on it.
+    pub probed: Option<u64>,
+    /// It has said that for any.
+    pub has_reported: bool,
+    pub is_leaving: bool,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum Absence {
+    /// It is not fenced yet.
+    Lost,
+    /// Its daemon can do no harm. Where that is so because another one was started, its services still run.
+    Fenced,
+    /// It left with its services running; which these are may have been forgotten since.
+    Detached { is_known: bool },
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Note {
+    /// Of the parameters that it was started with.
+    pub digest: u32,
+    pub took_ms: u64,
+}
+
+/// A resource's last start or stop.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Past {
+    pub at_ms: u64,
+    /// Its last start.
+    pub started_ms: u64,
+    /// Where it ran before, and how that ended.
+    pub before: Option<(NodeId, End)>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum End {
+    Stopped,
+    Fenced,
+}
+
+impl Agreed {
+    /// Of a group in which nobody has one.
+    pub fn founded(members: &Members, now_ms: u64) -> Agreed {
+        let mut agreed = Agreed::default();
+        agreed.state.now_ms = now_ms;
+        agreed.regroup(members, &members.all);
+        agreed.inform();
+        agreed
+    }
+
+    pub fn coordinator(&self) -> Option<NodeId> {
+        self.members.iter().find(|member| member.is_informed).map(|member| member.node)
+    }
+
+    pub fn member(&self, node: NodeId) -> Option<&Member> {
+        self.members.iter().find(|member| member.node == node)
+    }
+
+    pub fn runs_something(&self, node: NodeId) -> bool {
+        self.state.running.keys().any(|instance| instance.node == node)
+    }
+
+    pub fn inform(&mut self) {
+        self.members.iter_mut().for_each(|member| member.is_informed = true);
+    }
+
+    pub fn regroup(&mut self, members: &Members, joined: &[NodeId]) {
+        self.place = members.place;
+        self.turn = self.turn.wrapping_add(1);
+        self.state.stopped.clear();
+        self.state.moves.retain(|_, wish| !wish.from.is_empty());
+        for &node in &members.left {
+            if self.member(node).is_some() {
+                self.dismiss(node, false);
+            }
+            self.parted.insert(node);
+        }
+        for node in members.feared.iter().map(|life| life.node).filter(|node| !members.all.contains(node)) {
+            self.parted.remove(&node);
+            self.absent.insert(node, Absence::Lost);
+        }
+        for &node in joined {
+            self.members.retain(|member| member.node != node);
+            self.members.push(Member { node, is_informed: false, probed: None, has_reported: false, is_leaving: false });
+            self.absent.remove(&node);
+            self.excused.remove(&node);
+            self.parted.remove(&node);
+            self.state.harmless(node);
+            self.notes.retain(|instance, _| instance.node != node);
+            self.state.joined(node);
+        }
+        self.state.nodes.clear();
+    }
+
+    /// `node` is no member any more. What it was asked to do may be half done.
+    fn dismiss(&mut self, node: NodeId, runs_nothing: bool) {
+        let is_known = self.member(node).is_some_and(|member| member.has_reported);
+        self.members.retain(|member| member.node != node);
+        let (open, others) = std::mem::take(&mut self.under_way).into_iter().partition(|(one, _)| one.node == node);
+        self.under_way = others;
+        for (instance, operation) in BTreeMap::into_iter(open) {
+            if matches!(operation, Operation::Start | Operation::Promote) {
+                self.state.done(&Action::Agent(operation, instance));
+            }
+        }
+        if runs_nothing {
+            self.vacate(node, End::Stopped);
+        } else {
+            self.absent.insert(node, Absence::Detached { is_known });
+        }
+    }
+
+    fn vacate(&mut self, node: NodeId, end: End) {
+        for instance in self.state.running.keys().filter(|instance| instance.node == node) {
+            let past = self.pasts.entry(instance.resource.clone()).or_default();
+            (past.at_ms, past.before) = (self.state.now_ms, Some((node, end)));
+        }
+        self.state.harmless(node);
+        self.notes.retain(|instance, _| instance.node != node);
+        self.absent.remove(&node);
+        self.excused.insert(node);
+        if self.kept.detached.remove(&node) {
+            self.revise();
+        }
+    }
+
+    pub fn harmless(&mut self, node: NodeId) {
+        if !self.parted.remove(&node) && self.absent.contains_key(&node) {
+            self.absent.insert(node, Absence::Fenced);
+            self.turn = self.turn.wrapping_add(1);
+        }
+    }
+
+    /// By the time as well: of two clusters that went on from the same wishes one after the other, the later one counts.
+    fn revise(&mut self) {
+        self.kept.serial = self.kept.serial.saturating_add(1).max(self.state.now_ms);
+    }
+
+    /// Whether it counts.
+    pub fn hear(&mut self, from: NodeId, at_ms: u64, message: &Message) -> bool {
+        let may_speak = |member: &Member| member.is_informed || matches!(message, Message::Parting { .. });
+        let Some(at) = self.members.iter().position(|member| member.node == from && may_speak(member)) else {
+            return false;
+        };
+        let sizes = [self.state.running.len(), self.state.promotion.len(), self.troubles.len(), self.pasts.len()];
+        let adds = matches!(message, Message::Found { .. } | Message::Failed { .. } | Message::Score { .. });
+        if adds && sizes.iter().any(|&size| size >= ENTRIES_MAX) {
+            return false;
+        }
+        self.state.now_ms = self.state.now_ms.max(at_ms);
+        match message {
+            Message::Nothing { .. } | Message::Piece { .. } => return false,
+            Message::Orders { turn, .. }
+            | Message::Arrived { turn, .. }
+            | Message::Vacant { turn, .. }
+            | Message::Forget { turn, .. }
+                if *turn != self.turn || self.coordinator() != Some(from) =>
+            {
+                return false;
+            }
+            Message::Orders { orders, .. } => return self.order(orders),
+            Message::Done { key, operation, digest, took_ms } => {
+                if self.done(&key.on(from), *operation, Note { digest: *digest, took_ms: *took_ms }) {
+                    return true;
+                }
+            }
+            Message::Failed { key, digest, trouble } => self.failed(&key.on(from), *digest, trouble),
+            Message::Declined(key) => drop(self.under_way.remove(&key.on(from))),
+            Message::Well(key) => self.state.running.get_mut(&key.on(from)).into_iter().for_each(|run| run.failed = None),
+            Message::Hello(kept) => self.hello(kept),
+            Message::Probing => self.members[at].probed = None,
+            Message::Found { key, sight } => self.found(key.on(from), sight.as_ref()),
+            Message::Probed { version, cleanups } => {
+                self.members[at].probed = (*cleanups == self.cleanups).then_some(*version);
+                self.members[at].has_reported = true;
+                self.all_are_back();
+            }
+            Message::Score { service, score } => {
+                let place = (service.clone(), from);
+                match score {
+                    Some(score) => self.state.promotion.insert(place, *score),
+                    None => self.state.promotion.remove(&place),
+                };
+            }
+            Message::Wish { change, .. } => self.wish(change),
+            Message::Arrived { service, stays, .. } => self.pin(service, *stays),
+            Message::Vacant { node, .. } if self.absent.get(node) == Some(&Absence::Fenced) => {
+                self.vacate(*node, End::Fenced);
+            }
+            Message::Vacant { .. } => return false,
+            Message::Forget { names, .. } => self.forget(&names.iter().collect()),
+            Message::Leaving => self.members[at].is_leaving = true,
+            Message::Parting { runs_nothing } => self.parting(from, *runs_nothing),
+        }
+        self.turn = self.turn.wrapping_add(1);
+        true
+    }
+
+    fn order(&mut self, orders: &[(Operation, Instance)]) -> bool {
+        let is_possible = |(operation, instance): &(Operation, Instance)| {
+            *operation != Operation::Monitor && self.member(instance.node).is_some() && !self.under_way.contains_key(instance)
+        };
+        let is_taken = orders.iter().all(is_possible) && self.under_way.len() < ENTRIES_MAX;
+        if is_taken {
+            self.under_way.extend(orders.iter().map(|(operation, instance)| (instance.clone(), *operation)));
+        }
+        is_taken
+    }
+
+    /// Whether that was ordered, so that the plan goes on.
+    fn done(&mut self, instance: &Instance, operation: Operation, note: Note) -> bool {
+        let is_ordered = self.under_way.get(instance) == Some(&operation);
+        if is_ordered {
+            self.under_way.remove(instance);
+        } else if operation == Operation::Start {
+            return false;
+        }
+        self.state.done(&Action::Agent(operation, instance.clone()));
+        let at_ms = self.state.now_ms;
+        if self.state.running.contains_key(instance) {
+            self.notes.insert(instance.clone(), note);
+            if operation == Operation::Start {
+                let past = self.pasts.entry(instance.resource.clone()).or_default();
+                (past.at_ms, past.started_ms) = (at_ms, at_ms);
+            }
+        } else if self.notes.remove(instance).is_some() {
+            let past = self.pasts.entry(instance.resource.clone()).or_default();
+            (past.at_ms, past.before) = (at_ms, Some((instance.node, End::Stopped)));
+        }
+        is_ordered
+    }
+
+    fn failed(&mut self, instance: &Instance, digest: u32, trouble: &Trouble) {
+        if self.under_way.get(instance) == Some(&trouble.operation) {
+            self.under_way.remove(instance);
+        }
+        let severity = match trouble.code {
+            Code::NotConfigured => Severity::Fatal,
+            Code::InvalidParameter | Code::Unimplemented | Code::NoPermission | Code::NotInstalled => Severity::Hard,
+            _ => Severity::Soft,
+        };
+        self.state.failed(instance, trouble.operation, severity);
+        if self.state.running.contains_key(instance) {
+            self.notes.insert(instance.clone(), Note { digest, took_ms: trouble.took_ms });
+            self.troubles.insert((instance.resource.clone(), instance.node), (trouble.clone(), self.state.now_ms));
+        }
+    }
+
+    fn found(&mut self, instance: Instance, sight: Option<&Sight>) {
+        let Some(sight) = sight else {
+            self.state.running.remove(&instance);
+            self.notes.remove(&instance);
+            return;
+        };
+        let was_taken_over = |past: &Past| past.before == Some((instance.node, End::Fenced));
+        let is_left_over = sight.is_ours && self.pasts.get(&instance.resource).is_some_and(was_taken_over);
+        let new = Run { role: sight.role, failed: None, serial: sight.serial, flaw: is_left_over.then_some(Flaw::LeftOver) };
+        let run = self.state.running.entry(instance.clone()).or_insert(new);
+        (run.role, run.failed) = (sight.role, None);
+        self.notes.entry(instance).or_default().digest = sight.digest;
+    }
+
+    fn hello(&mut self, kept: &Kept) {
+        if kept.serial <= self.kept.serial {
+            return;
+        }
+        self.kept = kept.clone();
+        for &node in &kept.detached {
+            if self.member(node).is_none() && !self.excused.contains(&node) {
+                self.absent.entry(node).or_insert(Absence::Detached { is_known: false });
+            }
+        }
+    }
+
+    fn all_are_back(&mut self) {
+        let is_back = |node: &NodeId| self.member(*node).is_some_and(|member| member.has_reported);
+        if !self.kept.detached.is_empty() && self.kept.detached.iter().all(is_back) {
+            self.kept.detached.clear();
+            self.revise();
+        }
+    }
+
+    fn parting(&mut self, node: NodeId, runs_nothing: bool) {
+        self.dismiss(node, runs_nothing);
+        if !runs_nothing {
+            // It hears no more who else goes like this, and may be the first one back.
+            let others = self.members.iter().map(|member| member.node);
+            self.kept.detached.extend(others.chain([node]));
+            self.revise();
+        }
+    }
+
+    fn pin(&mut self, service: &str, to: Option<NodeId>) {
+        match to {
+            Some(_) => self.state.moves.insert(service.to_owned(), Move { to, from: Vec::new() }),
+            None => self.state.moves.remove(service),
+        };
+    }
+
+    fn forgive(&mut self, is_meant: impl Fn(&String, NodeId) -> bool) {
+        self.state.failures.retain(|(resource, node), _| !is_meant(resource, *node));
+        self.troubles.retain(|(resource, node), _| !is_meant(resource, *node));
+    }
+
+    fn look_again(&mut self) {
+        self.cleanups = self.cleanups.wrapping_add(1);
+        self.members.iter_mut().for_each(|member| member.probed = None);
+    }
+
+    fn wish(&mut self, change: &Change) {
+        let before = self.kept.clone();
+        match change {
+            Change::Enable { service, resources, to } => {
+                self.kept.enabled.insert(service.clone(), true);
+                self.state.stopped.remove(service);
+                self.forgive(|resource, _| resources.contains(resource));
+                self.pin(service, *to);
+            }
+            Change::Disable { service, resources } => {
+                self.kept.enabled.insert(service.clone(), false);
+                self.forgive(|resource, _| resources.contains(resource));
+                self.pin(service, None);
+            }
+            Change::Stop { service } => drop(self.state.stopped.insert(service.clone())),
+            Change::Move { service, wish } => {
+                self.state.stopped.remove(service);
+                self.state.moves.insert(service.clone(), wish.clone());
+            }
+            Change::Restart { service, resource, stays } => {
+                let all = self.state.running.iter_mut().filter(|(instance, _)| instance.resource == *resource);
+                all.for_each(|(_, run)| run.flaw = run.flaw.or(Some(Flaw::Outdated)));
+                self.pin(service, *stays);
+            }
+            Change::Freeze { service, is_frozen: true } => drop(self.kept.frozen.insert(service.clone())),
+            Change::Freeze { service, is_frozen: false } => {
+                self.kept.frozen.remove(service);
+                self.look_again();
+            }
+            Change::Cleanup { resources, node } => {
+                self.forgive(|resource, on| {
+                    resources.as_ref().is_none_or(|all| all.contains(resource)) && node.is_none_or(|node| node == on)
+                });
+                self.look_again();
+            }
+            Change::Lock(is_locked) => self.kept.locked = *is_locked,
+            Change::Release(node) => {
+                if matches!(self.absent.get(node), Some(Absence::Detached { .. })) {
+                    self.vacate(*node, End::Fenced);
+                }
+            }
+        }
+        if self.kept != before {
+            self.revise();
+        }
+    }
+
+    /// Whether one of `resources` has failed since the last start of the first one.
+    pub fn is_recovering(&self, resources: &[Resource]) -> bool {
+        let past = resources.first().and_then(|root| self.pasts.get(&root.name));
+        let of = |name: &String| self.troubles.range((name.clone(), NodeId(0))..=(name.clone(), NodeId(u32::MAX)));
+        let mut troubles = resources.iter().flat_map(|resource| of(&resource.name));
+        troubles.any(|(_, (_, at_ms))| past.is_none_or(|past| *at_ms > past.started_ms))
+    }
+
+    /// Names of services and resources of which something is remembered.
+    pub fn names(&self) -> impl Iterator<Item = &String> {
+        let (kept, state) = (&self.kept, &self.state);
+        let pairs = state.failures.keys().map(|(name, _)| name);
+        kept.enabled.keys().chain(&kept.frozen).chain(&state.stopped).chain(state.moves.keys()).chain(pairs).chain(self.pasts.keys())
+    }
+
+    fn forget(&mut self, names: &BTreeSet<&String>) {
+        self.kept.enabled.retain(|name, _| !names.contains(name));
+        self.kept.frozen.retain(|name| !names.contains(name));
+        self.revise();
+        self.state.stopped.retain(|name| !names.contains(name));
+        self.state.moves.retain(|name, _| !names.contains(name));
+        self.pasts.retain(|name, _| !names.contains(name));
+        self.forgive(|resource, _| names.contains(resource));
+    }
+}

@@ -1,0 +1,257 @@
+//! The configuration, with what the manager derives from it once: how each agent is called, and which services bear on each other.
+
+use std::collections::BTreeMap;
+
+use base::NodeId;
+use ha_conf::rm::{Operation, Resource, Rm, Role, Service};
+use serde::{Deserialize, Serialize};
+
+use crate::agent::Call;
+use crate::wire::Key;
+
+/// pacemaker's, for an operation without a timeout.
+const TIMEOUT_MS: u64 = 20_000;
+/// rgmanager waits for ever; a stop that hangs has to end in a fence some time.
+const TREE_TIMEOUT_MS: u64 = 300_000;
+
+/// The services of one cluster.conf.
+#[derive(Clone, Debug, Default)]
+pub struct Catalog {
+    /// `config_version`.
+    pub(crate) version: u64,
+    pub(crate) rm: Rm,
+    /// What is wrong with `rm`: nothing is touched then.
+    pub(crate) mistake: Option<String>,
+    resources: BTreeMap<String, usize>,
+    services: BTreeMap<String, usize>,
+    /// By service: the first of those that it is tied to by constraints, directly or not.
+    families: Vec<usize>,
+}
+
+/// How a resource is run.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Job {
+    pub service: String,
+    agent: String,
+    parameters: Vec<(String, String)>,
+    meta: Vec<(String, String)>,
+    /// Of start, stop, monitor, promote and demote.
+    timeouts_ms: [u64; 5],
+    /// Of monitors, for each role.
+    intervals_ms: [Option<u64>; 2],
+    /// Of what it has to be restarted for.
+    pub digest: u32,
+    /// One of rgmanager's resources that several services have: it runs as long as one of them does.
+    pub shared: Option<String>,
+    /// The first resource of its service.
+    pub root: String,
+}
+
+impl Job {
+    pub fn interval_ms(&self, role: Role) -> Option<u64> {
+        self.intervals_ms[role as usize]
+    }
+
+    pub fn call(&self, key: &Key, operation: Operation, interval_ms: u64) -> Call {
+        Call {
+            operation,
+            resource: key.resource.clone(),
+            agent: self.agent.clone(),
+            parameters: self.parameters.clone(),
+            meta: self.meta.clone(),
+            timeout_ms: self.timeouts_ms[operation as usize],
+            interval_ms,
+        }
+    }
+
+    /// The same resource as it was started, with the times of `newer`: a stop that needs longer can be given that.
+    pub fn take_times(&mut self, newer: &Job) {
+        (self.timeouts_ms, self.intervals_ms) = (newer.timeouts_ms, newer.intervals_ms);
+    }
+}
+
+impl Catalog {
+    /// Of the text of a cluster.conf that the cluster goes by.
+    pub fn read(text: &str) -> Result<Catalog, String> {
+        let first = |problems: Vec<ha_conf::Problem>| problems.first().map(ToString::to_string).unwrap_or_default();
+        let conf = ha_conf::parse(text).map_err(first)?;
+        let (rm, mistake) = match ha_conf::rm::read(text) {
+            Ok(reading) => (reading.rm, None),
+            Err(problems) => {
+                let host = |node: &ha_conf::ClusterNode| ha_conf::rm::Host {
+                    id: node.id,
+                    name: node.name.clone(),
+                    standby: false,
+                    maintenance: false,
+                };
+                let mut rm = Rm { hosts: conf.nodes.iter().map(host).collect(), ..Rm::default() };
+                rm.policy.maintenance = true;
+                (rm, Some(first(problems)))
+            }
+        };
+        Ok(Catalog {
+            version: conf.version,
+            resources: rm.resources.iter().enumerate().map(|(at, one)| (one.name.clone(), at)).collect(),
+            services: rm.services.iter().enumerate().map(|(at, one)| (one.name.clone(), at)).collect(),
+            families: families(&rm),
+            rm,
+            mistake,
+        })
+    }
+
+    /// Whether it has any.
+    pub fn has_services(&self) -> bool {
+        !self.rm.services.is_empty()
+    }
+
+    /// What is wrong with its `rm` section.
+    pub fn mistake(&self) -> Option<&str> {
+        self.mistake.as_deref()
+    }
+
+    pub(crate) fn resource(&self, name: &str) -> Option<usize> {
+        self.resources.get(name).copied()
+    }
+
+    pub(crate) fn service(&self, name: &str) -> Option<usize> {
+        self.services.get(name).copied()
+    }
+
+    pub(crate) fn family(&self, service: usize) -> usize {
+        self.families[service]
+    }
+
+    /// None: the configuration does not have it.
+    pub(crate) fn family_of(&self, resource: &str) -> Option<usize> {
+        Some(self.family(self.rm.resources[self.resource(resource)?].service))
+    }
+
+    /// Whether it must not run on two nodes with the same number.
+    pub(crate) fn is_single(&self, resource: &str) -> bool {
+        self.resource(resource).is_some_and(|at| self.rm.service_of(at).clone.is_none_or(|clone| clone.unique))
+    }
+
+    pub(crate) fn node_name(&self, node: NodeId) -> String {
+        let host = self.rm.hosts.iter().find(|host| host.id == node);
+        host.map_or_else(|| format!("node {node}"), |host| host.name.clone())
+    }
+
+    /// Everything that could run on a node.
+    pub(crate) fn keys(&self) -> impl Iterator<Item = Key> {
+        self.rm.resources.iter().flat_map(|resource| {
+            let clone = self.rm.services[resource.service].clone.filter(|clone| clone.unique);
+            (0..clone.map_or(1, |clone| clone.max)).map(|number| Key { resource: resource.name.clone(), number })
+        })
+    }
+
+    /// Whether admins have the resource to themselves on that node, so that it may come and go unseen.
+    pub(crate) fn is_unmanaged(&self, resource: &str, node: NodeId) -> bool {
+        self.is_in_maintenance(node) || self.resource(resource).is_some_and(|at| self.rm.resources[at].meta.unmanaged)
+    }
+
+    pub(crate) fn is_in_maintenance(&self, node: NodeId) -> bool {
+        self.rm.policy.maintenance || self.rm.hosts.iter().any(|host| host.id == node && host.maintenance)
+    }
+
+    pub(crate) fn digest(&self, resource: &str) -> Option<u32> {
+        Some(digest(&self.rm.resources[self.resource(resource)?]))
+    }
+
+    pub(crate) fn job(&self, key: &Key, me: NodeId) -> Option<Job> {
+        let resource = &self.rm.resources[self.resource(&key.resource)?];
+        let service = &self.rm.services[resource.service];
+        let ops = |operation| resource.ops.iter().filter(move |op| op.operation == operation);
+        let usual_ms = if service.tree.is_some() { TREE_TIMEOUT_MS } else { TIMEOUT_MS };
+        let timeout = |operation| ops(operation).filter_map(|op| op.timeout_ms).max().unwrap_or(usual_ms);
+        let interval = |role| {
+            let given = ops(Operation::Monitor).filter(|op| op.role == role).filter_map(|op| op.interval_ms);
+            // An interval of 0 switches the monitor off.
+            given.min_by_key(|&ms| (ms == 0, ms)).or_else(|| usual_interval_ms(resource)).filter(|&ms| ms > 0)
+        };
+        let definition = resource.definition.map(|at| &self.rm.definitions[at]);
+        Some(Job {
+            service: service.name.clone(),
+            agent: resource.agent.clone(),
+            parameters: resource.parameters.clone(),
+            meta: self.meta(service, key, me),
+            timeouts_ms: [Operation::Start, Operation::Stop, Operation::Monitor, Operation::Promote, Operation::Demote]
+                .map(timeout),
+            intervals_ms: [Role::Started, Role::Promoted].map(interval),
+            digest: digest(resource),
+            shared: definition.filter(|one| one.uses > 1).map(|one| format!("{}:{}", one.element, one.name)),
+            root: self.rm.resources[service.resources.start].name.clone(),
+        })
+    }
+
+    fn meta(&self, service: &Service, key: &Key, me: NodeId) -> Vec<(String, String)> {
+        let mut meta = vec![("on_node", self.node_name(me)), ("on_node_uuid", me.to_string())];
+        if let Some(clone) = service.clone {
+            meta.extend([
+                ("clone", key.number.to_string()),
+                ("clone_max", clone.max.to_string()),
+                ("clone_node_max", clone.node_max.to_string()),
+                ("globally_unique", clone.unique.to_string()),
+            ]);
+            if let Some(max) = clone.promoted_max {
+                meta.push(("promotable", true.to_string()));
+                meta.extend(["promoted_max", "master_max"].map(|name| (name, max.to_string())));
+                meta.extend(["promoted_node_max", "master_node_max"].map(|name| (name, 1.to_string())));
+            }
+        }
+        meta.into_iter().map(|(name, value)| (name.to_owned(), value)).collect()
+    }
+}
+
+/// rgmanager's agents name one each; pacemaker monitors only what has an `op`.
+fn usual_interval_ms(resource: &Resource) -> Option<u64> {
+    resource.definition?;
+    match resource.agent.as_str() {
+        "service" => None,
+        "ip" => Some(20_000),
+        "fs" | "clusterfs" | "netfs" | "lvm" => Some(60_000),
+        _ => Some(30_000),
+    }
+}
+
+fn digest(resource: &Resource) -> u32 {
+    /// Attributes of a `service` or `vm` that say where it runs, and not what it is.
+    const PLACING: &[&str] = &[
+        "domain",
+        "autostart",
+        "exclusive",
+        "recovery",
+        "depend",
+        "depend_mode",
+        "max_restarts",
+        "restart_expire_time",
+        "priority",
+    ];
+    let is_root = resource.definition.is_some() && resource.needs.is_none();
+    let mut parameters: Vec<_> =
+        resource.parameters.iter().filter(|(name, _)| !(is_root && PLACING.contains(&name.as_str()))).collect();
+    parameters.sort();
+    let words = parameters.into_iter().flat_map(|(name, value)| [name, value]);
+    let add = |sum, word: &String| crc32c::crc32c_append(crc32c::crc32c_append(sum, word.as_bytes()), &[0]);
+    words.fold(add(0, &resource.agent), add)
+}
+
+fn families(rm: &Rm) -> Vec<usize> {
+    fn head(heads: &mut [usize], mut at: usize) -> usize {
+        while heads[at] != at {
+            heads[at] = heads[heads[at]];
+            at = heads[at];
+        }
+        at
+    }
+    // An exclusive service has a say in where all others are.
+    if rm.services.iter().any(|service| service.tree.is_some_and(|tree| tree.exclusive)) {
+        return vec![0; rm.services.len()];
+    }
+    let mut heads: Vec<usize> = (0..rm.services.len()).collect();
+    let colocations = rm.colocations.iter().map(|c| (c.resource, c.with));
+    for (one, other) in colocations.chain(rm.orders.iter().map(|order| (order.needed, order.then.start))) {
+        let [one, other] = [one, other].map(|resource| head(&mut heads, rm.resources[resource].service));
+        heads[one.max(other)] = one.min(other);
+    }
+    (0..heads.len()).map(|service| head(&mut heads, service)).collect()
+}

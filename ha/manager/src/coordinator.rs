@@ -1,0 +1,161 @@
+//! The oldest member's job: it plans, and gives the orders whose turn it is.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use base::{Mono, NodeId};
+use ha_services::{Action, Instance};
+
+use crate::agreed::Agreed;
+use crate::catalog::Catalog;
+use crate::course::Course;
+use crate::event::{Event, Level};
+use crate::machine::{Act, Out};
+use crate::view::{Moment, Outlook, Signs};
+use crate::wire::{BATCH_BYTES_MAX, Message};
+
+/// Until a fence that has not come is asked for again.
+const FENCE_AGAIN: Duration = Duration::from_secs(10);
+/// Of an order, beside its resource's name.
+const ORDER_BYTES: usize = 24;
+/// Steps of one plan that the log is told.
+const LOGGED_MAX: usize = 64;
+
+#[derive(Default)]
+pub(crate) struct Coordinator {
+    /// With the turn that it was made at, and until when it holds.
+    course: Option<(Course, u64, Mono)>,
+    /// Something that it has said is not back yet: the state does not have it.
+    awaits: bool,
+    /// When which fence was asked for.
+    fences: BTreeMap<NodeId, Mono>,
+    /// The steps of the last plan: only others are news for the log.
+    logged: BTreeSet<Action>,
+}
+
+impl Coordinator {
+    pub fn deadline(&self) -> Mono {
+        self.course.as_ref().filter(|_| !self.awaits).map_or(Mono::NEVER, |(_, _, until)| *until)
+    }
+
+    /// Something has changed that the state does not show.
+    pub fn think_again(&mut self) {
+        self.course = None;
+    }
+
+    /// What it has said is back.
+    pub fn heard_itself(&mut self, counts: bool) {
+        self.awaits = false;
+        if !counts {
+            self.course = None;
+        }
+    }
+
+    pub fn done(&mut self, instance: &Instance) {
+        self.course.take_if(|(course, ..)| !course.ended(instance, true) || course.is_over());
+    }
+
+    pub fn turn(&mut self, agreed: &Agreed, catalog: &Catalog, signs: &Signs, at: Moment, out: &mut Out) {
+        if self.awaits {
+            return;
+        }
+        self.course.take_if(|(_, turn, until)| *turn != agreed.turn || *until <= at.mono);
+        let message = if self.course.is_none() { self.plan(agreed, catalog, signs, at, out) } else { None };
+        let message = message.or_else(|| self.orders(agreed.turn, catalog.version));
+        self.awaits = message.is_some();
+        message.into_iter().for_each(|message| out.say(message));
+    }
+
+    fn orders(&mut self, turn: u64, version: u64) -> Option<Message> {
+        let (course, ..) = self.course.as_mut()?;
+        let (mut orders, mut bytes) = (Vec::new(), 0);
+        while bytes < BATCH_BYTES_MAX
+            && let Some(order) = course.next()
+        {
+            bytes += order.1.resource.len() + ORDER_BYTES;
+            orders.push(order);
+        }
+        (!orders.is_empty()).then_some(Message::Orders { turn, version, orders })
+    }
+
+    /// Makes a course, or says what has to be settled before.
+    fn plan(&mut self, agreed: &Agreed, catalog: &Catalog, signs: &Signs, at: Moment, out: &mut Out) -> Option<Message> {
+        let outlook = Outlook::of(agreed, catalog, signs, at);
+        let turn = agreed.turn;
+        if let Some(&node) = outlook.vacant.first() {
+            return Some(Message::Vacant { turn, node });
+        }
+        if let Some(message) = arrival(agreed, catalog, &outlook).or_else(|| leavings(agreed, catalog, &outlook)) {
+            return Some(message);
+        }
+        let mut until = outlook.until;
+        self.fences.retain(|_, asked| at.mono < *asked + FENCE_AGAIN);
+        for step in &outlook.plan.steps {
+            // The cluster fences by itself who is lost. Another configuration may not ask for it.
+            let is_current = |node| agreed.member(node).is_some_and(|member| member.probed == Some(catalog.version));
+            if let Action::Fence(node) = step.action
+                && is_current(node)
+            {
+                let asked = *self.fences.entry(node).or_insert_with(|| {
+                    let line = format!("Cluster node {} will be fenced: a resource has failed there", catalog.node_name(node));
+                    out.tell(Event::Line(Level::Warning, line));
+                    out.acts.push(Act::Fence(node));
+                    at.mono
+                });
+                until = until.min(asked + FENCE_AGAIN);
+            }
+        }
+        self.log(catalog, &outlook, out);
+        let course = Course::new(&outlook.plan, |_, instance| outlook.may_begin(catalog, instance));
+        self.course = Some((course, turn, until));
+        None
+    }
+
+    fn log(&mut self, catalog: &Catalog, outlook: &Outlook, out: &mut Out) {
+        let actions = outlook.plan.steps.iter().map(|step| &step.action).filter(|action| matches!(action, Action::Agent(..)));
+        let actions: Vec<&Action> = actions.collect();
+        let is_known = !outlook.plan.steps.iter().any(|step| matches!(step.action, Action::Probe(_)));
+        if !is_known {
+            return;
+        }
+        if actions.iter().any(|action| !self.logged.contains(action)) {
+            let mut texts: Vec<String> = actions.iter().take(LOGGED_MAX).map(|action| action.text(&catalog.rm)).collect();
+            texts.extend((actions.len() > LOGGED_MAX).then(|| format!("{} more", actions.len() - LOGGED_MAX)));
+            out.tell(Event::Line(Level::Info, format!("Actions: {}", texts.join(", "))));
+        }
+        self.logged = actions.into_iter().cloned().collect();
+    }
+}
+
+/// The services whose moves are not over.
+pub(crate) fn travellers<'a>(agreed: &'a Agreed, catalog: &'a Catalog) -> impl Iterator<Item = usize> {
+    agreed.state.moves.iter().filter_map(|(name, wish)| {
+        let service = catalog.service(name)?;
+        (catalog.rm.services[service].tree.is_none() || !wish.from.is_empty()).then_some(service)
+    })
+}
+
+/// A move ends when nothing more can be done for it, whatever has become of it.
+fn arrival(agreed: &Agreed, catalog: &Catalog, outlook: &Outlook) -> Option<Message> {
+    let service = travellers(agreed, catalog).find(|&service| outlook.is_settled(Some(catalog.family(service))))?;
+    let service = &catalog.rm.services[service];
+    let root = &catalog.rm.resources[service.resources.start].name;
+    let owner = agreed.state.running.keys().find(|instance| instance.resource == *root);
+    let stays = owner.filter(|_| service.tree.is_some()).map(|instance| instance.node);
+    Some(Message::Arrived { turn: agreed.turn, service: service.name.clone(), stays })
+}
+
+/// What is remembered of names that the configuration has no more must not meet the next thing of that name.
+fn leavings(agreed: &Agreed, catalog: &Catalog, outlook: &Outlook) -> Option<Message> {
+    if catalog.mistake.is_some() || !outlook.is_settled(None) {
+        return None;
+    }
+    let gone: BTreeSet<&String> = agreed.names().filter(|name| catalog.resource(name).or(catalog.service(name)).is_none()).collect();
+    let mut bytes = 0;
+    let fits = |name: &&String| {
+        bytes += name.len() + ORDER_BYTES;
+        bytes < BATCH_BYTES_MAX
+    };
+    let names: Vec<String> = gone.into_iter().take_while(fits).cloned().collect();
+    (!names.is_empty()).then_some(Message::Forget { turn: agreed.turn, names })
+}

@@ -1,0 +1,508 @@
+//! One node's manager: news, answers of agents and time go in; [`Act`]s come out.
+
+mod questions;
+mod telling;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use base::{Mono, NodeId};
+use ha_node::group::{Members, News};
+use ha_services::Action;
+
+use crate::agent::{Call, Outcome};
+use crate::agreed::Agreed;
+use crate::api::Refusal;
+use crate::catalog::Catalog;
+use crate::coordinator::Coordinator;
+use crate::event::{Event, Level};
+use crate::newcomer::{Newcomer, pieces};
+use crate::retreat::{Reason, Retreat};
+use crate::stored::{Kept, Ledger};
+use crate::view::{Moment, Outlook, Sign, Signs};
+use crate::wire::{self, Key, Message};
+use crate::worker::{Around, Order, Worker};
+
+/// How long a daemon that has found services running waits for its cluster before `no-quorum-policy` counts.
+const START_GRACE: Duration = Duration::from_secs(60);
+/// A node that wants to leave, and for which nothing has happened for so long, stops its services by itself.
+const LEAVE_PATIENCE: Duration = Duration::from_secs(20);
+
+/// When it is.
+#[derive(Clone, Copy, Debug)]
+pub struct Now {
+    /// By the clock that never jumps.
+    pub mono: Mono,
+    /// By the wall's.
+    pub unix_ms: u64,
+    /// The group's `may_act`.
+    pub may_act: bool,
+}
+
+/// What a manager begins with.
+#[derive(Debug)]
+pub struct Setup {
+    /// Its node.
+    pub me: NodeId,
+    /// The cluster's configuration.
+    pub catalog: Catalog,
+    /// What was last given to [`Act::Keep`].
+    pub kept: Kept,
+    /// What was last given to [`Act::Note`] since the machine started.
+    pub ledger: Ledger,
+    /// For how long quorum may be missing before `no-quorum-policy` counts: each new view takes some time, a quorum disk more.
+    pub grace: Duration,
+}
+
+/// Names a run of an agent, or a wish.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Ticket(pub(crate) u64);
+
+/// What is to be done, in this order.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Act {
+    /// Send it to the group. None may be left out, unless the node is evicted.
+    Say(Vec<u8>),
+    /// Run an agent, and tell [`Manager::answered`].
+    Run(Ticket, Call),
+    /// Write it where the next daemon finds it, before any agent is run.
+    Note(Ledger),
+    /// Write it for good.
+    Keep(Kept),
+    /// Have the cluster fence a member.
+    Fence(NodeId),
+    /// The network may have healed: addresses are announced again.
+    Announce,
+    /// Log it.
+    Tell(Event),
+    /// The group's `released`.
+    Release,
+    /// Leave the group. Nothing follows.
+    Part,
+}
+
+/// Why a question has no answer.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Refused {
+    /// For programs.
+    pub refusal: Refusal,
+    /// For people.
+    pub words: String,
+}
+
+#[derive(Default)]
+pub(crate) struct Out {
+    messages: Vec<Message>,
+    pub acts: Vec<Act>,
+}
+
+impl Out {
+    pub fn say(&mut self, message: Message) {
+        self.messages.push(message);
+    }
+
+    pub fn tell(&mut self, event: Event) {
+        self.acts.push(Act::Tell(event));
+    }
+}
+
+enum Seat {
+    /// Not in the group.
+    Out,
+    New(Newcomer),
+    In(Box<Agreed>),
+    Evicted,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Way {
+    Stays,
+    /// The others take its services. Something has happened for it last then.
+    Leaves(Mono),
+    /// It stops them by itself.
+    Ends,
+    /// They go on running.
+    Detaches,
+    Gone,
+}
+
+/// See the crate.
+pub struct Manager {
+    me: NodeId,
+    catalog: Catalog,
+    kept: Kept,
+    grace: Duration,
+    seat: Seat,
+    way: Way,
+    /// None: the node is active. Otherwise when the grace is over.
+    inactive: Option<Mono>,
+    /// The agreed time, and when it was that.
+    clock: Option<(u64, Mono)>,
+    signs: Signs,
+    worker: Worker,
+    coordinator: Coordinator,
+    retreat: Retreat,
+    /// The version and the number of cleanups for which the group was told that all is probed.
+    probed: Option<(u64, u64)>,
+    /// Wishes that somebody waits for: the service, and whether the group has heard it.
+    wishes: BTreeMap<Ticket, (Option<String>, bool)>,
+    last_wish: u64,
+    telling: telling::Telling,
+    deadline: Mono,
+    out: Out,
+}
+
+impl Manager {
+    /// It begins to probe at the first [`Manager::poll`].
+    pub fn new(now: Now, setup: Setup) -> Manager {
+        let Setup { me, catalog, kept, ledger, grace } = setup;
+        let mut worker = Worker::new(me, ledger);
+        worker.configure(&catalog);
+        let mut manager = Manager {
+            me,
+            catalog,
+            kept,
+            grace,
+            seat: Seat::Out,
+            way: Way::Stays,
+            inactive: Some(now.mono + START_GRACE.max(grace)),
+            clock: None,
+            signs: Signs::default(),
+            worker,
+            coordinator: Coordinator::default(),
+            retreat: Retreat::default(),
+            probed: None,
+            wishes: BTreeMap::new(),
+            // Wishes of an earlier daemon may still be on their way.
+            last_wish: now.unix_ms << 16,
+            telling: telling::Telling::default(),
+            deadline: now.mono,
+            out: Out::default(),
+        };
+        manager.tell_mistake();
+        manager
+    }
+
+    /// The cluster goes by another cluster.conf.
+    pub fn configure(&mut self, catalog: Catalog, grace: Duration) {
+        (self.catalog, self.grace) = (catalog, grace);
+        self.worker.configure(&self.catalog);
+        self.coordinator.think_again();
+        self.begin_to_probe();
+        self.tell_mistake();
+    }
+
+    /// What the cluster knows of its nodes. After news it is looked up anew, and given before [`Manager::poll`].
+    pub fn see(&mut self, now: Now, signs: &BTreeMap<NodeId, Sign>) {
+        if self.signs.set(now.mono, signs) {
+            self.coordinator.think_again();
+        }
+    }
+
+    /// An agent has ended. `is_strained`: the machine is so busy that anything may be late.
+    pub fn answered(&mut self, now: Now, ticket: Ticket, outcome: &Outcome, is_strained: bool) {
+        let around = Around { now: now.mono, may_act: now.may_act, frozen: &self.kept.frozen, catalog: &self.catalog };
+        self.worker.answered(ticket, outcome, is_strained, &around, &mut self.out);
+        if self.out.messages.iter().any(|message| matches!(message, Message::Probing)) {
+            self.probed = None;
+        }
+    }
+
+    /// The daemon is to end: [`Act::Part`] follows once its services are stopped, or with `detach` once no agent changes anything.
+    pub fn leave(&mut self, now: Now, detach: bool) {
+        if self.way == Way::Stays {
+            self.way = if detach { Way::Detaches } else { Way::Leaves(now.mono) };
+            self.out.messages.extend((!detach).then_some(Message::Leaving));
+        }
+    }
+
+    /// What the group has heard.
+    pub fn hear(&mut self, now: Now, news: &News) {
+        match news {
+            News::Members(members) => self.regroup(members),
+            News::Message { from, bytes } => match wire::decode(bytes) {
+                Ok((at_ms, message)) => self.message(now, *from, at_ms, message),
+                Err(why) => self.line(Level::Error, format!("A message of {} is not understood: {why}", self.catalog.node_name(*from))),
+            },
+            News::Harmless(life) => match &mut self.seat {
+                Seat::In(agreed) => agreed.harmless(life.node),
+                Seat::New(newcomer) => newcomer.harmless(life.node),
+                Seat::Out | Seat::Evicted => {}
+            },
+            News::Active { .. } => {
+                self.inactive = None;
+                self.out.acts.push(Act::Announce);
+            }
+            News::Suspended => self.inactive = self.inactive.or(Some(now.mono + self.grace)),
+            News::Evicted { why } => {
+                self.line(Level::Warning, format!("This node is evicted ({why}): it stops its services"));
+                (self.seat, self.inactive, self.probed) = (Seat::Evicted, Some(now.mono), None);
+                self.coordinator = Coordinator::default();
+                self.wishes.clear();
+            }
+            News::Ended { .. } if matches!(self.way, Way::Stays | Way::Leaves(_)) => self.way = Way::Ends,
+            News::Ended { .. } => {}
+        }
+    }
+
+    fn regroup(&mut self, members: &Members) {
+        let joined: Vec<NodeId> = members.joined.iter().map(|life| life.node).collect();
+        for (nodes, is_member) in [(&members.left, false), (&joined, true)] {
+            nodes.iter().for_each(|&id| self.out.tell(Event::Node { id, name: self.catalog.node_name(id), is_member }));
+        }
+        self.out.acts.push(Act::Announce);
+        match &mut self.seat {
+            Seat::In(agreed) => {
+                agreed.regroup(members, &joined);
+                if agreed.coordinator() == Some(self.me) && agreed.members.iter().any(|member| !member.is_informed) {
+                    self.out.messages.extend(pieces(agreed));
+                }
+            }
+            Seat::Evicted => {}
+            Seat::Out | Seat::New(_) => {
+                self.seat = Seat::New(Newcomer::new(members));
+                self.out.say(Message::Nothing { place: members.place });
+            }
+        }
+    }
+
+    fn message(&mut self, now: Now, from: NodeId, at_ms: u64, message: Message) {
+        let agreed = match &mut self.seat {
+            Seat::In(agreed) => agreed,
+            Seat::New(newcomer) => {
+                match newcomer.hear(from, at_ms, message) {
+                    Ok(Some(agreed)) => self.come_in(now, agreed),
+                    Ok(None) => {}
+                    Err(why) => {
+                        self.seat = Seat::Out;
+                        self.line(Level::Error, format!("The state of the services is not understood: {why}"));
+                    }
+                }
+                return;
+            }
+            Seat::Out | Seat::Evicted => return,
+        };
+        let cleanups = agreed.cleanups;
+        let counts = agreed.hear(from, at_ms, &message);
+        if matches!(message, Message::Piece { place, is_last: true, .. } if place == agreed.place) {
+            agreed.inform();
+        }
+        let (now_ms, is_cleaned) = (agreed.state.now_ms, agreed.cleanups != cleanups);
+        if now_ms > self.moment(now).agreed_ms {
+            self.clock = Some((now_ms, now.mono));
+        }
+        if is_cleaned {
+            self.worker.forget();
+            self.probed = None;
+        }
+        if let Way::Leaves(last) = &mut self.way
+            && matches!(message, Message::Orders { .. } | Message::Done { .. })
+        {
+            *last = now.mono;
+        }
+        self.follow(from, &message, counts);
+    }
+
+    fn follow(&mut self, from: NodeId, message: &Message, counts: bool) {
+        use Message::{Arrived, Forget, Orders, Vacant};
+        if from == self.me && matches!(message, Orders { .. } | Arrived { .. } | Vacant { .. } | Forget { .. }) {
+            self.coordinator.heard_itself(counts);
+        }
+        match message {
+            Orders { version, orders, .. } if counts => {
+                for (operation, instance) in orders.iter().filter(|(_, instance)| instance.node == self.me) {
+                    let order = Order { operation: *operation, version: Some(*version) };
+                    // What it has begun by itself may undo what the plan counts on.
+                    match self.probed {
+                        Some(_) => self.worker.order(Key::of(instance), order, &mut self.out),
+                        None => self.out.say(Message::Declined(Key::of(instance))),
+                    }
+                }
+            }
+            Message::Done { key, .. } if counts => self.coordinator.done(&key.on(from)),
+            Message::Found { key, sight: Some(_) } if counts => self.tell_if_twice(key),
+            Message::Wish { ticket, .. } if from == self.me => {
+                self.wishes.entry(Ticket(*ticket)).and_modify(|(_, is_heard)| *is_heard = true);
+            }
+            _ => {}
+        }
+    }
+
+    fn come_in(&mut self, now: Now, agreed: Agreed) {
+        self.clock = Some((agreed.state.now_ms, now.mono));
+        (self.seat, self.probed) = (Seat::In(Box::new(agreed)), None);
+        // What was said before was for nobody.
+        self.out.messages.retain(|message| matches!(message, Message::Nothing { .. }));
+        self.out.say(Message::Hello(self.kept.clone()));
+        self.worker.report(&mut self.out);
+        self.out.messages.extend(matches!(self.way, Way::Leaves(_)).then_some(Message::Leaving));
+    }
+
+    fn moment(&self, now: Now) -> Moment {
+        let since = |(ms, mono): (u64, Mono)| ms.saturating_add(now.mono.since(mono).as_millis() as u64);
+        Moment { mono: now.mono, unix_ms: now.unix_ms, agreed_ms: self.clock.map_or(now.unix_ms, since) }
+    }
+
+    fn begin_to_probe(&mut self) {
+        if self.probed.take().is_some() {
+            self.out.say(Message::Probing);
+        }
+    }
+
+    /// When [`Manager::poll`] is due if nothing happens.
+    pub fn deadline(&self) -> Mono {
+        self.deadline
+    }
+
+    /// What follows from all that has happened.
+    pub fn poll(&mut self, now: Now) -> Vec<Act> {
+        if self.way == Way::Gone {
+            self.out = Out::default();
+            return Vec::new();
+        }
+        self.deadline = Mono::NEVER;
+        if let Seat::In(agreed) = &self.seat
+            && agreed.kept.serial > self.kept.serial
+        {
+            self.kept = agreed.kept.clone();
+            self.out.acts.push(Act::Keep(self.kept.clone()));
+        }
+        self.take_ends(now);
+        let reason = self.reason_to_retreat(now);
+        let has_retreated = self.go_back(now, reason);
+        if self.way == Way::Detaches {
+            self.worker.decline(&mut self.out);
+        }
+        let frozen: &BTreeSet<String> = &self.kept.frozen;
+        let around = Around { now: now.mono, may_act: now.may_act, frozen, catalog: &self.catalog };
+        self.worker.turn(&around, &mut self.out);
+        self.deadline = self.deadline.min(self.worker.deadline);
+        self.tell_doings();
+        if reason.is_none() {
+            self.take_part(now);
+        }
+        let end = self.end(now, has_retreated);
+        let at_ms = self.moment(now).agreed_ms;
+        let is_in = matches!(self.seat, Seat::In(_));
+        let is_heard = |message: &Message| is_in || matches!(message, Message::Nothing { .. } | Message::Parting { .. });
+        let said = self.out.messages.drain(..).filter(is_heard).map(|message| Act::Say(wire::encode(at_ms, &message)));
+        self.out.acts.drain(..).chain(said).chain(end).collect()
+    }
+
+    fn take_ends(&mut self, now: Now) {
+        for (key, order, is_success) in std::mem::take(&mut self.worker.ended) {
+            if order.version.is_none() {
+                self.retreat.ended(&key, self.me, is_success, now.mono);
+            }
+            if is_success {
+                self.tell_end(&key, order.operation);
+            }
+        }
+    }
+
+    fn reason_to_retreat(&mut self, now: Now) -> Option<Reason> {
+        let is_alone = self.inactive.is_some_and(|until| until <= now.mono);
+        self.deadline = self.deadline.min(self.inactive.filter(|_| !is_alone).unwrap_or(Mono::NEVER));
+        if let Way::Leaves(last) = self.way {
+            let is_waiting = matches!(&self.seat, Seat::In(agreed) if !agreed.under_way.is_empty());
+            let is_over = last + LEAVE_PATIENCE <= now.mono;
+            if is_alone || matches!(self.seat, Seat::Out) || is_over && !is_waiting {
+                self.way = Way::Ends;
+            } else if !is_over {
+                self.deadline = self.deadline.min(last + LEAVE_PATIENCE);
+            }
+        }
+        match self.way {
+            _ if matches!(self.seat, Seat::Evicted) => Some(Reason::Evicted),
+            Way::Ends => Some(Reason::Ends),
+            Way::Detaches => None,
+            _ => is_alone.then_some(Reason::NoQuorum),
+        }
+    }
+
+    /// Whether there is a retreat, and it is over.
+    fn go_back(&mut self, now: Now, reason: Option<Reason>) -> bool {
+        let Some(reason) = reason else {
+            self.retreat.end();
+            self.telling.is_retreating = false;
+            return false;
+        };
+        self.begin_to_probe();
+        let sides = (&self.catalog, &self.kept.frozen);
+        let is_over = self.retreat.turn(reason, (self.me, now.mono), sides, &mut self.worker, &mut self.out);
+        if reason == Reason::NoQuorum && !is_over && !std::mem::replace(&mut self.telling.is_retreating, true) {
+            self.line(Level::Warning, "#1: Quorum Dissolved: this node gives its services up".into());
+        }
+        if self.retreat.rests_until > now.mono {
+            self.deadline = self.deadline.min(self.retreat.rests_until);
+        }
+        is_over && self.worker.knows_all()
+    }
+
+    fn take_part(&mut self, now: Now) {
+        if !self.worker.knows_all() {
+            self.begin_to_probe();
+        }
+        let at = self.moment(now);
+        let Seat::In(agreed) = &self.seat else { return };
+        if self.probed.is_none() && self.worker.knows_all() && !self.worker.is_on_its_own() {
+            self.worker.attribute(&mut self.out);
+            let (version, cleanups) = *self.probed.insert((self.catalog.version, agreed.cleanups));
+            self.out.say(Message::Probed { version, cleanups });
+        }
+        if self.inactive.is_none() && agreed.coordinator() == Some(self.me) {
+            self.coordinator.turn(agreed, &self.catalog, &self.signs, at, &mut self.out);
+            self.deadline = self.deadline.min(self.coordinator.deadline());
+        }
+    }
+
+    /// The last acts of a life in the group, where it is time for them.
+    fn end(&mut self, now: Now, has_retreated: bool) -> Vec<Act> {
+        let mut acts = Vec::new();
+        if matches!(self.seat, Seat::Evicted) && has_retreated {
+            self.seat = Seat::Out;
+            self.out.messages.clear();
+            acts.push(Act::Release);
+        }
+        let runs_nothing = self.worker.entries().next().is_none();
+        let is_calm = self.worker.is_idle() && self.worker.knows_all();
+        let is_ready = match self.way {
+            Way::Stays | Way::Gone => false,
+            Way::Ends => has_retreated,
+            Way::Detaches => is_calm && !matches!(self.seat, Seat::Evicted),
+            Way::Leaves(_) => is_calm && (runs_nothing || self.is_held(now)),
+        };
+        if !is_ready {
+            return acts;
+        }
+        if !runs_nothing {
+            self.tell_what_stays();
+            if let Seat::In(agreed) = &self.seat {
+                // As the others do once they hear it.
+                self.kept.detached.extend(agreed.members.iter().map(|member| member.node));
+                self.kept.serial = self.kept.serial.saturating_add(1);
+                self.out.acts.push(Act::Keep(self.kept.clone()));
+            }
+        }
+        self.out.say(Message::Parting { runs_nothing });
+        (self.way, self.deadline) = (Way::Gone, Mono::NEVER);
+        acts.push(Act::Part);
+        acts
+    }
+
+    /// Whether the group knows that this node leaves, and has nothing more for it to stop.
+    fn is_held(&self, now: Now) -> bool {
+        let Seat::In(agreed) = &self.seat else { return false };
+        if !agreed.member(self.me).is_some_and(|me| me.is_leaving) || !agreed.under_way.is_empty() {
+            return false;
+        }
+        let outlook = Outlook::of(agreed, &self.catalog, &self.signs, self.moment(now));
+        let is_known = self.worker.entries().all(|(key, _)| agreed.state.running.contains_key(&key.on(self.me)));
+        is_known
+            && outlook.plan.steps.iter().all(|step| match &step.action {
+                Action::Agent(_, instance) => instance.node != self.me,
+                Action::Fence(node) | Action::Probe(node) => *node != self.me,
+                Action::Barrier => true,
+            })
+    }
+}

@@ -1,0 +1,177 @@
+//! What admins and agents ask of a manager.
+
+use ha_conf::rm::Score;
+use ha_services::{Action, Presence, explain, plan};
+
+use super::{Manager, Now, Refused, Seat, Ticket, Way};
+use crate::agreed::Agreed;
+use crate::api::{About, Explained, NodeState, Refusal, Status, Wish};
+use crate::catalog::Catalog;
+use crate::coordinator::travellers;
+use crate::status::Teller;
+use crate::view::{Outlook, View};
+use crate::wire::Message;
+use crate::wishes::{Judge, with};
+
+/// Wishes that are waited for at once.
+const WISHES_MAX: usize = 256;
+
+impl Manager {
+    /// The `config_version` that it goes by.
+    pub fn config_version(&self) -> u64 {
+        self.catalog.version
+    }
+
+    /// The services of which something runs on this node.
+    pub fn own_services(&self) -> Vec<String> {
+        let all: std::collections::BTreeSet<_> = self.worker.entries().map(|(_, entry)| &entry.job.service).collect();
+        all.into_iter().cloned().collect()
+    }
+
+    fn agreed(&self) -> Result<&Agreed, Refused> {
+        let no = |refusal, words: &str| Err(Refused { refusal, words: words.to_owned() });
+        match &self.seat {
+            _ if matches!(self.way, Way::Ends | Way::Gone) => no(Refusal::Pending, "this node is leaving the cluster"),
+            Seat::Evicted => no(Refusal::NoQuorum, "this node was evicted, and stops its services before it comes back"),
+            _ if self.inactive.is_some() => no(Refusal::NoQuorum, "this node has no quorum, or waits for a fence (`plinth cluster explain`)"),
+            Seat::In(agreed) => Ok(agreed),
+            Seat::Out | Seat::New(_) => no(Refusal::Pending, "this node has not heard yet what runs in the cluster"),
+        }
+    }
+
+    fn is_settled_by(&self, agreed: &Agreed, outlook: &Outlook, family: Option<usize>) -> bool {
+        let is_meant = |service| family.is_none_or(|family| self.catalog.family(service) == family);
+        self.probed.is_some() && outlook.is_settled(family) && !travellers(agreed, &self.catalog).any(is_meant)
+    }
+
+    /// All but `configured_unix`.
+    pub fn status(&self, now: Now) -> Status {
+        let (at, catalog) = (self.moment(now), &self.catalog);
+        let known = self.agreed();
+        let alone;
+        let agreed = match known {
+            Ok(agreed) => agreed,
+            Err(_) => {
+                alone = self.alone();
+                &alone
+            }
+        };
+        let mut outlook = Outlook::of(agreed, catalog, &self.signs, at);
+        if known.is_err() {
+            outlook.plan.steps.clear();
+        }
+        let mut status = Teller { agreed, catalog, outlook: &outlook, at }.status();
+        status.quorate = self.inactive.is_none();
+        status.settled = known.is_ok() && self.is_settled_by(agreed, &outlook, None);
+        if let Err(why) = known {
+            status.coordinator = None;
+            status.notices = vec![format!("{}: only what runs here is shown", why.words)];
+            for node in &mut status.nodes {
+                node.state = match node.state {
+                    _ if node.id == self.me => NodeState::Online,
+                    NodeState::Offline if !status.quorate => NodeState::Unclean,
+                    other => other,
+                };
+            }
+        }
+        status.notices.splice(0..0, self.mistake());
+        status
+    }
+
+    /// What a node knows without the group.
+    fn alone(&self) -> Agreed {
+        let mut agreed = Agreed::default();
+        agreed.kept = self.kept.clone();
+        agreed.state.running = self.worker.runs().map(|(key, run)| (key.on(self.me), ha_services::Run { failed: None, ..run })).collect();
+        agreed
+    }
+
+    /// Tells the group. Who waits for its end says [`Manager::forget`] afterwards.
+    pub fn wish(&mut self, now: Now, wish: &Wish) -> Result<Ticket, Refused> {
+        let agreed = self.agreed()?;
+        let pending = |words: &str| Err(Refused { refusal: Refusal::Pending, words: words.to_owned() });
+        if self.wishes.len() >= WISHES_MAX {
+            return pending("too many commands wait for their end");
+        }
+        if agreed.members.iter().any(|member| !member.has_reported) {
+            // Its word on what admins have wished may be the latest.
+            return pending("a node has not said yet what runs on it");
+        }
+        let (change, service) = Judge { agreed, catalog: &self.catalog, signs: &self.signs, at: self.moment(now) }.change(wish)?;
+        self.last_wish = self.last_wish.wrapping_add(1);
+        let service = service.map(|service| self.catalog.rm.services[service].name.clone());
+        self.wishes.insert(Ticket(self.last_wish), (service, false));
+        self.out.say(Message::Wish { ticket: self.last_wish, change });
+        Ok(Ticket(self.last_wish))
+    }
+
+    /// Whether all that follows from a wish is done, or waits for what may never come: a fence.
+    pub fn is_granted(&self, now: Now, ticket: Ticket) -> Result<bool, Refused> {
+        if self.inactive.is_some_and(|until| now.mono < until) {
+            return Ok(false);
+        }
+        let agreed = self.agreed()?;
+        let Some((service, is_heard)) = self.wishes.get(&ticket) else {
+            return Err(Refused { refusal: Refusal::NoQuorum, words: "this node was evicted meanwhile".into() });
+        };
+        let family = service.as_ref().and_then(|name| self.catalog.service(name)).map(|service| self.catalog.family(service));
+        let is_busy = |instance: &ha_services::Instance| family.is_none() || self.catalog.family_of(&instance.resource) == family;
+        if !is_heard || agreed.under_way.keys().any(is_busy) {
+            return Ok(false);
+        }
+        let outlook = Outlook::of(agreed, &self.catalog, &self.signs, self.moment(now));
+        let steps = || outlook.plan.steps.iter().map(|step| &step.action);
+        let is_stuck = steps().any(|action| matches!(action, Action::Fence(_))) && !outlook.can_go_on(&self.catalog, family);
+        Ok(is_stuck || self.is_settled_by(agreed, &outlook, family))
+    }
+
+    /// Nobody waits for it any more.
+    pub fn forget(&mut self, ticket: Ticket) {
+        self.wishes.remove(&ticket);
+    }
+
+    /// Why a service is where it is.
+    pub fn explain(&self, now: Now, about: &About) -> Result<Explained, Refused> {
+        let service = self.catalog.service_named(&about.service)?;
+        let View { rm, mut state, .. } = View::of(self.agreed()?, &self.catalog, &self.signs, self.moment(now));
+        for name in &about.without {
+            state.nodes.entry(self.catalog.node_named(name)?).and_modify(|presence| *presence = Presence::Lost);
+        }
+        let explanation = explain(&rm, &state, service);
+        state.carry_out(&plan(&rm, &state));
+        let is_planned = |host: &&ha_conf::rm::Host| explanation.planned.iter().any(|spot| spot.node == host.name);
+        let death = |host: &ha_conf::rm::Host| {
+            let mut after = state.clone();
+            after.lost(host.id);
+            (host.name.clone(), explain(&rm, &after, service))
+        };
+        let deaths = rm.hosts.iter().filter(is_planned).map(death).collect();
+        Ok(Explained { explanation, deaths })
+    }
+
+    /// The steps that would follow from another configuration and a wish, wave by wave.
+    pub fn preview(&self, now: Now, catalog: Option<&Catalog>, wish: Option<&Wish>) -> Result<Vec<Vec<String>>, Refused> {
+        let (mut agreed, catalog, at) = (self.agreed()?.clone(), catalog.unwrap_or(&self.catalog), self.moment(now));
+        // As if probes had found nothing new.
+        agreed.members.iter_mut().for_each(|member| member.probed = Some(catalog.version));
+        if let Some(wish) = wish {
+            agreed = with(&agreed, &Judge { agreed: &agreed, catalog, signs: &self.signs, at }.change(wish)?.0);
+        }
+        let plan = Outlook::of(&agreed, catalog, &self.signs, at).plan;
+        let texts = |wave: Vec<usize>| wave.into_iter().map(|step| plan.steps[step].action.text(&catalog.rm)).collect();
+        Ok(plan.waves().into_iter().map(texts).collect())
+    }
+
+    /// Sets the promotion score of this node's instance, where one is given; what it is then.
+    pub fn score(&mut self, resource: &str, score: Option<Score>) -> Result<Option<Score>, Refused> {
+        let own = self.worker.entries().find(|(key, _)| key.resource == resource).map(|(_, entry)| entry.job.service.clone());
+        let service = match own {
+            Some(service) => service,
+            None => self.catalog.rm.services[self.catalog.service_named(resource)?].name.clone(),
+        };
+        if let Some(score) = score {
+            self.worker.set_score(&service, score, &mut self.out);
+        }
+        Ok(self.worker.score(&service))
+    }
+}

@@ -1,0 +1,87 @@
+//! How a node that joins the group comes by the state: the coordinator sends it as it was at the group's last change, and the
+//! newcomer goes through all news since. Where nobody has one, all begin with the same empty one.
+
+use std::collections::BTreeSet;
+
+use base::NodeId;
+use ha_node::group::Members;
+
+use crate::agreed::Agreed;
+use crate::wire::{BATCH_BYTES_MAX, Message};
+
+/// Of a state.
+const STATE_BYTES_MAX: usize = 64 << 20;
+/// News that wait for it.
+const MISSED_MAX: usize = 64 * 1024;
+
+enum Missed {
+    Said(NodeId, u64, Message),
+    Harmless(NodeId),
+}
+
+pub(crate) struct Newcomer {
+    members: Members,
+    /// Who has no state, and the latest time that one of them has.
+    empty_handed: (BTreeSet<NodeId>, u64),
+    pieces: Vec<u8>,
+    missed: Vec<Missed>,
+}
+
+/// The state in messages.
+pub(crate) fn pieces(agreed: &Agreed) -> Vec<Message> {
+    // Nothing in it is a thing that postcard cannot write.
+    let bytes = postcard::to_stdvec(agreed).unwrap_or_default();
+    let count = bytes.len().div_ceil(BATCH_BYTES_MAX);
+    let piece = |(at, bytes): (usize, &[u8])| Message::Piece { place: agreed.place, bytes: bytes.to_vec(), is_last: at + 1 == count };
+    bytes.chunks(BATCH_BYTES_MAX).enumerate().map(piece).collect()
+}
+
+impl Newcomer {
+    /// Begins anew at each change of the group.
+    pub fn new(members: &Members) -> Newcomer {
+        Newcomer { members: members.clone(), empty_handed: Default::default(), pieces: Vec::new(), missed: Vec::new() }
+    }
+
+    pub fn harmless(&mut self, node: NodeId) {
+        self.missed.push(Missed::Harmless(node));
+    }
+
+    /// The state, once it is whole. After an error there is none until the group changes.
+    pub fn hear(&mut self, from: NodeId, at_ms: u64, message: Message) -> Result<Option<Agreed>, String> {
+        let mut agreed = match message {
+            Message::Nothing { place } if place == self.members.place => {
+                let (who, latest_ms) = &mut self.empty_handed;
+                who.insert(from);
+                *latest_ms = at_ms.max(*latest_ms);
+                if !self.members.all.iter().all(|node| who.contains(node)) {
+                    return Ok(None);
+                }
+                Agreed::founded(&self.members, *latest_ms)
+            }
+            Message::Piece { place, bytes, is_last } if place == self.members.place => {
+                self.pieces.extend(bytes);
+                if self.pieces.len() > STATE_BYTES_MAX {
+                    return Err(format!("it has more than {STATE_BYTES_MAX} bytes"));
+                }
+                if !is_last {
+                    return Ok(None);
+                }
+                postcard::from_bytes(&self.pieces).map_err(|e| e.to_string())?
+            }
+            Message::Nothing { .. } | Message::Piece { .. } => return Ok(None),
+            _ if self.missed.len() >= MISSED_MAX => return Err("too much has happened while it was on its way".into()),
+            other => {
+                self.missed.push(Missed::Said(from, at_ms, other));
+                return Ok(None);
+            }
+        };
+        for missed in std::mem::take(&mut self.missed) {
+            match missed {
+                Missed::Said(from, at_ms, message) => drop(agreed.hear(from, at_ms, &message)),
+                Missed::Harmless(node) => agreed.harmless(node),
+            }
+        }
+        agreed.inform();
+        Ok(Some(agreed))
+    }
+}

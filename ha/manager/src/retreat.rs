@@ -1,0 +1,81 @@
+//! A node gives its services up without a word from others: it has no quorum, is evicted, or ends.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use base::{Mono, NodeId};
+use ha_conf::rm::{NoQuorum, OnFail, Operation};
+use ha_services::{Presence, State, plan};
+
+use crate::catalog::Catalog;
+use crate::course::Course;
+use crate::machine::Out;
+use crate::wire::Key;
+use crate::worker::{Order, Worker};
+
+/// Until a stop that has failed is tried again.
+const AGAIN: Duration = Duration::from_secs(5);
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Reason {
+    /// As `no-quorum-policy` says.
+    NoQuorum,
+    /// All that admins do not have to themselves.
+    Ends,
+    /// Also what it has in maintenance: the others take that over.
+    Evicted,
+}
+
+#[derive(Default)]
+pub(crate) struct Retreat {
+    course: Course,
+    /// No new plan before.
+    pub rests_until: Mono,
+}
+
+impl Retreat {
+    pub fn ended(&mut self, key: &Key, me: NodeId, is_success: bool, now: Mono) {
+        self.course.ended(&key.on(me), is_success);
+        if !is_success {
+            self.rests_until = now + AGAIN;
+        }
+    }
+
+    /// It begins nothing more.
+    pub fn end(&mut self) {
+        *self = Retreat::default();
+    }
+
+    /// Gives the orders that are next; whether there is nothing left to do.
+    pub fn turn(&mut self, reason: Reason, at: (NodeId, Mono), sides: (&Catalog, &BTreeSet<String>), worker: &mut Worker, out: &mut Out) -> bool {
+        let ((me, now), (catalog, frozen)) = (at, sides);
+        worker.decline(out);
+        if self.course.is_over() {
+            if now < self.rests_until {
+                return false;
+            }
+            let mut rm = catalog.rm.clone();
+            rm.policy.no_quorum = match (reason, rm.policy.no_quorum) {
+                // Nothing starts without the group.
+                (Reason::NoQuorum, NoQuorum::Freeze | NoQuorum::Ignore) => NoQuorum::Freeze,
+                (Reason::NoQuorum, NoQuorum::Demote) => NoQuorum::Demote,
+                _ => NoQuorum::Stop,
+            };
+            rm.hosts.iter_mut().for_each(|host| host.maintenance &= reason != Reason::Evicted);
+            // There is nobody to fence, and nothing else may hold a stop up.
+            rm.resources.iter_mut().flat_map(|resource| &mut resource.ops).for_each(|op| op.on_fail = Some(OnFail::Restart));
+            let state = State {
+                nodes: [(me, Presence::Online)].into(),
+                running: worker.runs().map(|(key, run)| (key.on(me), run)).collect(),
+                promotion: Default::default(),
+                frozen: frozen.clone(),
+                ..State::default()
+            };
+            self.course = Course::new(&plan(&rm, &state), |operation, _| matches!(operation, Operation::Demote | Operation::Stop));
+        }
+        while let Some((operation, instance)) = self.course.next() {
+            worker.order(Key::of(&instance), Order { operation, version: None }, out);
+        }
+        self.course.is_over() && worker.is_idle()
+    }
+}

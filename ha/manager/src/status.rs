@@ -1,0 +1,202 @@
+//! What admins are told of the state.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use base::NodeId;
+use ha_conf::rm::{Operation, Service};
+use ha_services::{Action, Instance, Presence, switched_off};
+
+use crate::agreed::{Absence, Agreed};
+use crate::api::{FailureStatus, InstanceStatus, NodeState, NodeStatus, ServiceState, ServiceStatus, Status};
+use crate::catalog::Catalog;
+use crate::view::{Moment, Outlook};
+
+pub(crate) struct Teller<'a> {
+    pub agreed: &'a Agreed,
+    pub catalog: &'a Catalog,
+    pub outlook: &'a Outlook,
+    pub at: Moment,
+}
+
+/// Of one service.
+#[derive(Default)]
+struct Doings {
+    owners: BTreeSet<NodeId>,
+    failed: BTreeSet<Operation>,
+    /// Under way, and planned.
+    begun: BTreeSet<Operation>,
+    planned: BTreeSet<Operation>,
+}
+
+impl Teller<'_> {
+    pub fn status(&self) -> Status {
+        let (agreed, catalog) = (self.agreed, self.catalog);
+        let node = |host: &ha_conf::rm::Host| NodeStatus { id: host.id, name: host.name.clone(), state: self.node(host.id) };
+        let mut nodes: Vec<NodeStatus> = catalog.rm.hosts.iter().map(node).collect();
+        nodes.sort_by_key(|node| node.id);
+        Status {
+            config_version: catalog.version,
+            coordinator: agreed.coordinator().map(|node| catalog.node_name(node)),
+            locked: agreed.kept.locked,
+            services: self.services(),
+            instances: self.instances(),
+            failures: self.failures(),
+            notices: self.notices(&nodes),
+            nodes,
+            ..Status::default()
+        }
+    }
+
+    fn unix(&self, ms: u64) -> u64 {
+        self.at.unix_ms.saturating_sub(self.at.agreed_ms.saturating_sub(ms)) / 1000
+    }
+
+    fn node(&self, node: NodeId) -> NodeState {
+        match self.outlook.nodes.get(&node) {
+            _ if matches!(self.agreed.absent.get(&node), Some(Absence::Detached { .. })) => NodeState::Detached,
+            // One that looks at a new configuration has been there all along.
+            Some(Presence::Joining) if self.agreed.member(node).is_some_and(|member| member.has_reported) => NodeState::Online,
+            Some(Presence::Joining) => NodeState::Pending,
+            Some(Presence::Online) => NodeState::Online,
+            Some(Presence::Leaving) => NodeState::Leaving,
+            Some(Presence::Lost) => NodeState::Unclean,
+            None => NodeState::Offline,
+        }
+    }
+
+    fn doings(&self) -> BTreeMap<usize, Doings> {
+        let mut all: BTreeMap<usize, Doings> = BTreeMap::new();
+        let of = |instance: &Instance| self.catalog.resource(&instance.resource).map(|at| self.catalog.rm.resources[at].service);
+        for (instance, run) in &self.agreed.state.running {
+            let Some(doings) = of(instance).map(|service| all.entry(service).or_default()) else { continue };
+            doings.owners.insert(instance.node);
+            doings.failed.extend(run.failed.map(|(operation, _)| operation));
+        }
+        for (instance, operation) in &self.agreed.under_way {
+            let Some(doings) = of(instance).map(|service| all.entry(service).or_default()) else { continue };
+            doings.owners.insert(instance.node);
+            doings.begun.insert(*operation);
+        }
+        for step in &self.outlook.plan.steps {
+            if let Action::Agent(operation, instance) = &step.action {
+                of(instance).into_iter().for_each(|service| _ = all.entry(service).or_default().planned.insert(*operation));
+            }
+        }
+        all
+    }
+
+    fn services(&self) -> Vec<ServiceStatus> {
+        let (agreed, rm) = (self.agreed, &self.catalog.rm);
+        let (mut doings, off) = (self.doings(), switched_off(rm, &agreed.state));
+        let one = |(index, service): (usize, &Service)| {
+            let (doings, resources) = (doings.remove(&index).unwrap_or_default(), &rm.resources[service.resources.clone()]);
+            let past = agreed.pasts.get(&resources[0].name);
+            let places = resources.iter().flat_map(|one| doings.owners.iter().map(|&node| (one.name.clone(), node)));
+            let failures = places.filter_map(|place| agreed.state.failures.get(&place)).flatten();
+            ServiceStatus {
+                name: service.name.clone(),
+                state: self.state(service, &doings, off.contains(&service.resources.start)),
+                owners: doings.owners.iter().map(|&node| self.catalog.node_name(node)).collect(),
+                last_owner: past.and_then(|past| past.before).map(|(node, _)| self.catalog.node_name(node)),
+                frozen: agreed.kept.frozen.contains(&service.name),
+                restarts: failures.filter(|failure| !failure.forgiven).count(),
+                changed_unix: past.map_or(0, |past| self.unix(past.at_ms)),
+            }
+        };
+        rm.services.iter().enumerate().map(one).collect()
+    }
+
+    fn state(&self, service: &Service, doings: &Doings, is_switched_off: bool) -> ServiceState {
+        let resources = &self.catalog.rm.resources[service.resources.clone()];
+        let is_lost = |node: &NodeId| self.outlook.nodes.get(node) == Some(&Presence::Lost);
+        let runs = !doings.owners.is_empty();
+        let is_changing = !doings.begun.is_empty() || runs && !doings.planned.is_empty();
+        let enabled = self.agreed.kept.enabled.get(&service.name).copied();
+        let is_disabled = !enabled.unwrap_or(service.tree.is_none_or(|tree| tree.autostart)) || resources[0].meta.stopped;
+        let has = |operation| doings.begun.contains(&operation) || doings.begun.is_empty() && doings.planned.contains(&operation);
+        match () {
+            () if doings.failed.contains(&Operation::Stop) => ServiceState::Failed,
+            () if runs && doings.owners.iter().all(is_lost) => ServiceState::Recoverable,
+            () if is_changing && (!doings.failed.is_empty() || has(Operation::Start) && self.agreed.is_recovering(resources)) => {
+                ServiceState::Recovering
+            }
+            () if is_changing && has(Operation::Stop) => ServiceState::Stopping,
+            () if is_changing && has(Operation::Start) => ServiceState::Starting,
+            () if runs => ServiceState::Started,
+            () if is_disabled || is_switched_off => ServiceState::Disabled,
+            () => ServiceState::Stopped,
+        }
+    }
+
+    fn instances(&self) -> Vec<InstanceStatus> {
+        let agreed = self.agreed;
+        let all: BTreeSet<&Instance> = agreed.state.running.keys().chain(agreed.under_way.keys()).collect();
+        let one = |instance: &Instance| {
+            let run = agreed.state.running.get(instance);
+            InstanceStatus {
+                resource: instance.resource.clone(),
+                number: instance.number,
+                node: self.catalog.node_name(instance.node),
+                role: run.map(|run| run.role),
+                under_way: agreed.under_way.get(instance).copied(),
+                failed: run.and_then(|run| run.failed).map(|(operation, _)| operation),
+                took_ms: agreed.notes.get(instance).map_or(0, |note| note.took_ms),
+            }
+        };
+        all.into_iter().map(one).collect()
+    }
+
+    fn failures(&self) -> Vec<FailureStatus> {
+        let mut all = Vec::new();
+        for (place @ (resource, node), (trouble, at_ms)) in &self.agreed.troubles {
+            let timeout_ms = self.catalog.resource(resource).and_then(|at| self.catalog.rm.resources[at].meta.failure_timeout_ms);
+            let failures = self.agreed.state.failures.get(place).into_iter().flatten();
+            let count = failures.filter(|failure| !failure.forgiven).count();
+            if count > 0 && timeout_ms.is_none_or(|ms| self.at.agreed_ms < at_ms.saturating_add(ms)) {
+                all.push(FailureStatus {
+                    resource: resource.clone(),
+                    node: self.catalog.node_name(*node),
+                    count,
+                    operation: trouble.operation,
+                    interval_ms: trouble.interval_ms,
+                    code: trouble.code,
+                    reason: trouble.reason.clone(),
+                    unix: self.unix(*at_ms),
+                    took_ms: trouble.took_ms,
+                });
+            }
+        }
+        all.sort_by_key(|failure| failure.unix);
+        all
+    }
+
+    fn notices(&self, nodes: &[NodeStatus]) -> Vec<String> {
+        let (agreed, catalog) = (self.agreed, self.catalog);
+        let mut all = Vec::new();
+        for NodeStatus { id, name, state } in nodes {
+            let is_fenced = self.outlook.plan.steps.iter().any(|step| step.action == Action::Fence(*id));
+            all.extend(match state {
+                NodeState::Unclean => Some(format!("nothing starts until {name} is fenced (`plinth cluster explain {name}`)")),
+                _ if is_fenced => Some(format!("a resource has failed on {name}: nothing starts until that node is fenced")),
+                NodeState::Pending => Some(format!("nothing starts or stops until {name} has said what runs on it")),
+                NodeState::Detached => Some(format!(
+                    "{name} has left with services running, which nobody watches; if it is switched off: `plinth service release {name}`"
+                )),
+                _ => None,
+            });
+        }
+        let frozen = agreed.kept.frozen.iter();
+        all.extend(frozen.map(|name| format!("{name} is frozen: it is neither watched nor taken over until `clusvcadm -U {name}`")));
+        all.extend(agreed.kept.locked.then(|| "services are locked: nothing is taken over until `clusvcadm -u`".to_owned()));
+        let mut places: BTreeMap<(&String, usize), Vec<String>> = BTreeMap::new();
+        for instance in agreed.state.running.keys().filter(|instance| agreed.member(instance.node).is_some()) {
+            places.entry((&instance.resource, instance.number)).or_default().push(catalog.node_name(instance.node));
+        }
+        for ((resource, _), nodes) in places.into_iter().filter(|(_, nodes)| nodes.len() > 1) {
+            if catalog.is_single(resource) {
+                all.push(format!("{resource} is active on {} nodes: {}", nodes.len(), nodes.join(", ")));
+            }
+        }
+        all
+    }
+}

@@ -1,0 +1,353 @@
+//! What runs on this node: it carries orders out, probes and monitors. One agent at a time for each instance.
+
+mod answers;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use base::{Mono, NodeId};
+use ha_conf::rm::{Operation, Role, Score};
+use ha_services::Run;
+
+use crate::agent::{Code, Outcome};
+use crate::catalog::{Catalog, Job};
+use crate::machine::{Act, Out, Ticket};
+use crate::stored::{Entry, Ledger};
+use crate::wire::{Key, Message, Sight, Trouble};
+
+/// Agents that change something at once.
+const CHANGES_MAX: usize = 64;
+/// Probes and monitors at once: those that hang keep no service from starting.
+const LOOKS_MAX: usize = 32;
+/// Until it is asked again whether the node may act.
+const MOMENT: Duration = Duration::from_millis(10);
+
+#[derive(Default)]
+struct Slot {
+    /// It runs, or may.
+    entry: Option<Entry>,
+    order: Option<Order>,
+    run: Option<Running>,
+    /// With which digest it was last known here, and whether it was unmanaged then. None: it has to be probed.
+    known: Option<(u32, bool)>,
+    /// Of the next monitor.
+    due: Mono,
+    /// Since when monitors are late, and how many were.
+    late: Option<(Mono, u32)>,
+    /// What the others were told last, until it is well.
+    trouble: Option<Trouble>,
+}
+
+#[derive(Clone, Copy)]
+pub(crate) struct Order {
+    pub operation: Operation,
+    /// The `config_version` that it was planned by. None: this node has, by itself.
+    pub version: Option<u64>,
+}
+
+struct Running {
+    job: Job,
+    since: Mono,
+    /// None: a probe or monitor.
+    order: Option<Order>,
+    /// Of a probe, 0.
+    interval_ms: u64,
+    /// Something has asked for a probe since it began.
+    is_void: bool,
+}
+
+/// What a turn goes by.
+pub(crate) struct Around<'a> {
+    pub now: Mono,
+    pub may_act: bool,
+    /// No monitors for these services.
+    pub frozen: &'a BTreeSet<String>,
+    pub catalog: &'a Catalog,
+}
+
+pub(crate) struct Worker {
+    me: NodeId,
+    slots: BTreeMap<Key, Slot>,
+    scores: BTreeMap<String, Score>,
+    tickets: BTreeMap<Ticket, Key>,
+    next_ticket: u64,
+    /// The ledger has changed since it was written.
+    is_changed: bool,
+    /// Orders that have begun, and those that have ended: whether well.
+    pub begun: Vec<(Key, Operation)>,
+    pub ended: Vec<(Key, Order, bool)>,
+    pub deadline: Mono,
+}
+
+impl Slot {
+    fn is_idle(&self) -> bool {
+        self.order.is_none() && self.run.as_ref().is_none_or(|run| run.order.is_none())
+    }
+
+    fn forget(&mut self) {
+        self.known = None;
+        self.run.iter_mut().for_each(|run| run.is_void = true);
+    }
+}
+
+impl Worker {
+    pub fn new(me: NodeId, ledger: Ledger) -> Worker {
+        let slot = |entry: Entry| {
+            let reason = "the daemon has ended before its agent succeeded".into();
+            let trouble = Trouble { operation: Operation::Monitor, code: Code::Killed, reason, interval_ms: 0, took_ms: 0 };
+            let (known, trouble) = entry.is_torn.then_some(((entry.job.digest, false), trouble)).unzip();
+            Slot { known, trouble, entry: Some(entry), ..Slot::default() }
+        };
+        Worker {
+            me,
+            slots: ledger.entries.into_iter().map(|(key, entry)| (key, slot(entry))).collect(),
+            scores: ledger.scores,
+            tickets: BTreeMap::new(),
+            next_ticket: 0,
+            is_changed: false,
+            begun: Vec::new(),
+            ended: Vec::new(),
+            deadline: Mono::NEVER,
+        }
+    }
+
+    pub fn entries(&self) -> impl Iterator<Item = (&Key, &Entry)> {
+        self.slots.iter().filter_map(|(key, slot)| Some((key, slot.entry.as_ref()?)))
+    }
+
+    /// Whether the last change of that instance has succeeded, and it runs.
+    pub fn is_up(&self, key: &Key) -> bool {
+        self.slots.get(key).and_then(|slot| slot.entry.as_ref()).is_some_and(|entry| !entry.is_torn)
+    }
+
+    /// For a plan of this node alone, in which a stop that has failed is tried again.
+    pub fn runs(&self) -> impl Iterator<Item = (&Key, Run)> {
+        self.slots.iter().filter_map(|(key, slot)| {
+            let entry = slot.entry.as_ref()?;
+            let is_stuck = |trouble: &&Trouble| matches!(trouble.operation, Operation::Demote | Operation::Stop);
+            let failed = slot.trouble.as_ref().filter(is_stuck).map(|_| (Operation::Demote, entry.role));
+            Some((key, Run { role: entry.role, failed, serial: entry.serial, flaw: None }))
+        })
+    }
+
+    /// No order waits or runs.
+    pub fn is_idle(&self) -> bool {
+        self.slots.values().all(Slot::is_idle)
+    }
+
+    /// Whether an order that the node has given itself waits or runs.
+    pub fn is_on_its_own(&self) -> bool {
+        let orders = |slot: &Slot| slot.order.into_iter().chain(slot.run.as_ref().and_then(|run| run.order));
+        self.slots.values().flat_map(orders).any(|order| order.version.is_none())
+    }
+
+    /// Nothing is left to probe.
+    pub fn knows_all(&self) -> bool {
+        self.slots.values().all(|slot| slot.known.is_some())
+    }
+
+    pub fn configure(&mut self, catalog: &Catalog) {
+        catalog.keys().for_each(|key| _ = self.slots.entry(key).or_default());
+        for (key, slot) in &mut self.slots {
+            let (job, is_unmanaged) = (catalog.job(key, self.me), catalog.is_unmanaged(&key.resource, self.me));
+            if let Some((entry, job)) = slot.entry.as_mut().zip(job.as_ref()) {
+                let before = entry.job.clone();
+                if entry.job.digest == job.digest {
+                    entry.job = job.clone();
+                } else {
+                    entry.job.take_times(job);
+                }
+                if entry.job != before {
+                    (self.is_changed, slot.due) = (true, Mono::ZERO);
+                }
+            }
+            let digest = slot.entry.as_ref().map(|entry| &entry.job).or(job.as_ref()).map(|job| job.digest);
+            match &mut slot.known {
+                Some((known, was_unmanaged)) if Some(*known) == digest && (is_unmanaged || !*was_unmanaged) => {
+                    *was_unmanaged = is_unmanaged;
+                }
+                _ => slot.forget(),
+            }
+        }
+        let is_gone = |service: &String| catalog.mistake.is_none() && catalog.service(service).is_none();
+        self.scores.retain(|service, _| !is_gone(service));
+    }
+
+    /// Everything is probed again.
+    pub fn forget(&mut self) {
+        self.slots.values_mut().for_each(Slot::forget);
+    }
+
+    /// Tells all that is known, to a group that knows nothing of this node.
+    pub fn report(&self, out: &mut Out) {
+        for (key, slot) in &self.slots {
+            let Some(entry) = &slot.entry else { continue };
+            out.say(found(key, Some(entry)));
+            if let Some(trouble) = &slot.trouble {
+                // A stop that has failed has had its fence.
+                let trouble = Trouble { operation: Operation::Monitor, ..trouble.clone() };
+                out.say(Message::Failed { key: key.clone(), digest: entry.job.digest, trouble });
+            }
+        }
+        for (service, score) in &self.scores {
+            out.say(Message::Score { service: service.clone(), score: Some(*score) });
+        }
+    }
+
+    pub fn order(&mut self, key: Key, order: Order, out: &mut Out) {
+        let slot = self.slots.entry(key.clone()).or_default();
+        if slot.order.replace(order).is_some_and(|earlier| earlier.version.is_some()) {
+            out.say(Message::Declined(key));
+        }
+    }
+
+    /// Gives back the orders of others that have not begun.
+    pub fn decline(&mut self, out: &mut Out) {
+        for (key, slot) in &mut self.slots {
+            if slot.order.take_if(|order| order.version.is_some()).is_some() {
+                out.say(Message::Declined(key.clone()));
+            }
+        }
+    }
+
+    pub fn score(&self, service: &str) -> Option<Score> {
+        self.scores.get(service).copied()
+    }
+
+    pub fn set_score(&mut self, service: &str, score: Score, out: &mut Out) {
+        let score = (score != Score::NEVER).then_some(score);
+        if self.score(service) != score {
+            match score {
+                Some(score) => self.scores.insert(service.to_owned(), score),
+                None => self.scores.remove(service),
+            };
+            self.is_changed = true;
+            out.say(Message::Score { service: service.to_owned(), score });
+        }
+    }
+
+    /// Begins what can begin.
+    pub fn turn(&mut self, around: &Around, out: &mut Out) {
+        let catalog = around.catalog;
+        self.slots.retain(|key, slot| {
+            slot.entry.is_some() || slot.order.is_some() || slot.run.is_some() || catalog.resource(&key.resource).is_some()
+        });
+        let changes = self.slots.values().filter(|slot| slot.run.as_ref().is_some_and(|run| run.order.is_some())).count();
+        let mut room = [CHANGES_MAX.saturating_sub(changes), LOOKS_MAX.saturating_sub(self.tickets.len() - changes)];
+        let wants = |slot: &Slot| slot.order.is_some() || slot.known.is_none() || slot.entry.is_some();
+        let mut free: Vec<_> = self.slots.iter().filter(|(_, slot)| slot.run.is_none() && wants(slot)).collect();
+        // Probes hold everybody up, and monitors that are always due must not starve the others.
+        free.sort_by_key(|(_, slot)| (slot.known.is_some(), slot.due));
+        let free: Vec<Key> = free.into_iter().map(|(key, _)| key.clone()).collect();
+        let mut calls = Vec::new();
+        self.deadline = Mono::NEVER;
+        for key in free {
+            let is_look = self.slots[&key].order.is_none();
+            if room[usize::from(is_look)] == 0 {
+                continue;
+            }
+            let run = if is_look { self.look(&key, around) } else { self.change(&key, around, out) };
+            if let Some((run, slot)) = run.zip(self.slots.get_mut(&key)) {
+                let operation = run.order.map_or(Operation::Monitor, |order| order.operation);
+                self.next_ticket += 1;
+                calls.push(Act::Run(Ticket(self.next_ticket), run.job.call(&key, operation, run.interval_ms)));
+                slot.run = Some(run);
+                self.tickets.insert(Ticket(self.next_ticket), key);
+                room[usize::from(is_look)] -= 1;
+            }
+        }
+        if std::mem::take(&mut self.is_changed) {
+            let entries = self.entries().map(|(key, entry)| (key.clone(), entry.clone())).collect();
+            out.acts.push(Act::Note(Ledger { entries, scores: self.scores.clone() }));
+        }
+        out.acts.extend(calls);
+    }
+
+    fn look(&mut self, key: &Key, around: &Around) -> Option<Running> {
+        let slot = &self.slots[key];
+        let running = |job, interval_ms| Running { job, since: around.now, order: None, interval_ms, is_void: false };
+        if slot.known.is_none() {
+            let job = slot.entry.as_ref().map(|entry| entry.job.clone());
+            return Some(running(job.or_else(|| around.catalog.job(key, self.me))?, 0));
+        }
+        let entry = slot.entry.as_ref().filter(|entry| !entry.is_torn)?;
+        let is_watched = !around.frozen.contains(&entry.job.service) && !around.catalog.is_in_maintenance(self.me);
+        let interval_ms = entry.job.interval_ms(entry.role).filter(|_| is_watched)?;
+        if slot.due > around.now {
+            self.deadline = self.deadline.min(slot.due);
+            return None;
+        }
+        Some(running(entry.job.clone(), interval_ms))
+    }
+
+    fn change(&mut self, key: &Key, around: &Around, out: &mut Out) -> Option<Running> {
+        let (catalog, slot) = (around.catalog, &self.slots[key]);
+        let order = slot.order?;
+        let rises = matches!(order.operation, Operation::Start | Operation::Promote);
+        if rises && !around.may_act {
+            self.deadline = self.deadline.min(around.now + MOMENT);
+            return None;
+        }
+        let job = slot.entry.as_ref().map(|entry| entry.job.clone());
+        let job = job.or_else(|| catalog.job(key, self.me).filter(|_| order.operation == Operation::Start));
+        let sharers: Vec<&Slot> = job.as_ref().map_or(Vec::new(), |job| self.sharers(key, job).collect());
+        if sharers.iter().any(|other| other.run.as_ref().is_some_and(|run| run.order.is_some())) {
+            return None;
+        }
+        let is_needed = order.operation == Operation::Stop && !sharers.is_empty();
+        let serial = self.entries().map(|(_, entry)| entry.serial.saturating_add(1)).max().unwrap_or_default();
+        let slot = self.slots.get_mut(key)?;
+        slot.order = None;
+        let Some(job) = job.filter(|_| order.version.is_none_or(|version| version == catalog.version)) else {
+            if order.version.is_some() {
+                out.say(Message::Declined(key.clone()));
+            }
+            self.ended.push((key.clone(), order, order.version.is_none()));
+            self.deadline = around.now;
+            return None;
+        };
+        let new = Entry { job: job.clone(), role: Role::Started, is_ours: true, is_torn: true, serial };
+        let entry = slot.entry.get_or_insert(new);
+        entry.is_torn = true;
+        if order.operation == Operation::Promote {
+            entry.role = Role::Promoted;
+        }
+        self.is_changed = true;
+        self.begun.push((key.clone(), order.operation));
+        let run = Running { job, since: around.now, order: Some(order), interval_ms: 0, is_void: false };
+        if is_needed {
+            self.changed(key, &run, &Outcome::because(Code::Ok, "another service still has it"), around, out);
+            self.deadline = around.now;
+            return None;
+        }
+        Some(run)
+    }
+
+    /// The other services' instances of the same resource of rgmanager's.
+    fn sharers<'a>(&'a self, key: &'a Key, job: &'a Job) -> impl Iterator<Item = &'a Slot> {
+        let others = job.shared.iter().flat_map(|_| &self.slots).filter(move |(other, _)| *other != key);
+        others.map(|(_, slot)| slot).filter(|slot| slot.entry.as_ref().is_some_and(|entry| entry.job.shared == job.shared))
+    }
+
+    /// Once all is probed: what services share is found for each of them, and belongs to those that run.
+    pub fn attribute(&mut self, out: &mut Out) {
+        let has_root = |entry: &Entry| self.is_up(&Key { resource: entry.job.root.clone(), number: 0 });
+        let is_anothers = |(key, entry): &(&Key, &Entry)| {
+            !entry.is_ours
+                && !has_root(entry)
+                && self.slots[*key].is_idle()
+                && self.sharers(key, &entry.job).filter_map(|slot| slot.entry.as_ref()).any(has_root)
+        };
+        let keys: Vec<Key> = self.entries().filter(is_anothers).map(|(key, _)| key.clone()).collect();
+        for key in keys {
+            self.slots.entry(key.clone()).and_modify(|slot| (slot.entry, slot.trouble) = (None, None));
+            self.is_changed = true;
+            out.say(found(&key, None));
+        }
+    }
+}
+
+fn found(key: &Key, entry: Option<&Entry>) -> Message {
+    let sight = |entry: &Entry| Sight { role: entry.role, digest: entry.job.digest, is_ours: entry.is_ours, serial: entry.serial };
+    Message::Found { key: key.clone(), sight: entry.map(sight) }
+}
