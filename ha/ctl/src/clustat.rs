@@ -1,17 +1,22 @@
-//! `clustat`: the members, and whether they are enough.
+//! `clustat`: the members, whether they are enough, and the services.
 
 use std::fmt::Write;
 use std::time::Duration;
 
+use base::text::shown;
+use ha_manager::api::NodeState;
 use ha_node::api::{Cluster, NodeStatus, QuorumDisk, Standing, Way};
 use tool::getopt::{Grammar, JSON};
 use tool::{Given, Terminal, time};
 
 use crate::ask;
+use crate::element::escape;
+use crate::groups::{self, Group};
+use crate::mon::Seen;
 
 /// Letters of a member's name that are shown: half of a terminal that is 80 wide.
 const NAME_WIDTH: usize = 40;
-/// The exit code where the member is not known.
+/// The exit code where the member or the service is not known.
 const UNKNOWN: i32 = 255;
 
 const USAGE: &str = "usage: clustat <options>
@@ -19,12 +24,13 @@ const USAGE: &str = "usage: clustat <options>
                        with -x.
     -I                 Display local node ID and exit
     -m <member>        Display status of <member> and exit
+    -s <service>       Display status of <service> and exit
     -v                 Display version & cluster plugin and exit
     -x                 Dump information as XML
     -Q                 Return 0 if quorate, 1 if not (no output)
     --json             Dump information as JSON
-    -f, -l             Taken, and without effect: they are about services,
-                       which this version does not have
+    -l                 Use long format for services
+    -f                 Taken, and without effect
 
 ";
 
@@ -32,6 +38,8 @@ const USAGE: &str = "usage: clustat <options>
 struct Options {
     every: Option<u64>,
     member: Option<String>,
+    service: Option<String>,
+    long: bool,
     xml: bool,
     json: bool,
     only: Option<char>,
@@ -77,7 +85,7 @@ fn read(args: &[String], t: &mut Terminal<'_>) -> Result<Options, i32> {
         t.print(USAGE);
         return Err(0);
     }
-    let Some(given) = Given::read(args, &Grammar::short("fIlm:i:xvQh?"), t) else {
+    let Some(given) = Given::read(args, &Grammar::short("fIls:m:i:xvQh?"), t) else {
         t.print(USAGE);
         return Err(1);
     };
@@ -86,6 +94,8 @@ fn read(args: &[String], t: &mut Terminal<'_>) -> Result<Options, i32> {
         match letter {
             'i' => options.every = Some(value.parse().unwrap_or(1).max(1)),
             'm' => options.member = Some(value),
+            's' => options.service = Some(value),
+            'l' => options.long = true,
             'x' => options.xml = true,
             'Q' | 'I' => options.only = Some(letter),
             'v' => {
@@ -97,7 +107,6 @@ fn read(args: &[String], t: &mut Terminal<'_>) -> Result<Options, i32> {
                 return Err(0);
             }
             JSON => options.json = true,
-            // They are about services.
             _ => {}
         }
     }
@@ -117,97 +126,144 @@ struct Row<'a> {
     /// It is there, and cluster.conf does not know it.
     estranged: bool,
     disk: bool,
+    /// It takes part in running services.
+    manager: bool,
 }
 
-fn node<'a>(c: &Cluster, n: &'a NodeStatus) -> Row<'a> {
+fn node<'a>(c: &Cluster, seen: &Seen, n: &'a NodeStatus) -> Row<'a> {
+    let takes_part =
+        seen.node(&n.name).is_some_and(|n| matches!(n.state, NodeState::Online | NodeState::Leaving));
     let up = n.standing == Standing::Member;
-    Row { name: &n.name, id: n.id.0, up, local: n.id == c.me, estranged: !n.configured, disk: false }
+    Row {
+        name: &n.name,
+        id: n.id.0,
+        up,
+        local: n.id == c.me,
+        estranged: !n.configured,
+        disk: false,
+        manager: up && takes_part && !seen.status.services.is_empty(),
+    }
 }
 
 fn disk(d: &QuorumDisk) -> Row<'_> {
-    Row { name: &d.device, id: 0, up: d.online, local: false, estranged: false, disk: true }
+    Row { name: &d.device, id: 0, up: d.online, local: false, estranged: false, disk: true, manager: false }
 }
 
-fn rows(c: &Cluster) -> Vec<Row<'_>> {
-    let all = c.nodes.iter().map(|n| node(c, n)).chain(c.disk.iter().map(disk));
+fn rows<'a>(c: &'a Cluster, seen: &Seen) -> Vec<Row<'a>> {
+    let all = c.nodes.iter().map(|n| node(c, seen, n)).chain(c.disk.iter().map(disk));
     // What is away and not in cluster.conf is nobody's concern.
     all.filter(|row| row.up || !row.estranged).collect()
 }
 
+/// None of them where the daemon runs none, or cannot say.
+fn services(t: &mut Terminal<'_>) -> Seen {
+    Seen::call(&t.root).unwrap_or_else(|e| {
+        if !ask::is_absent(&e) {
+            t.complain(&format!("Service information unavailable: {}\n", shown(&e.to_string())));
+        }
+        Seen::default()
+    })
+}
+
 fn show(options: &Options, cluster: &Cluster, t: &mut Terminal<'_>) -> i32 {
-    let rows = rows(cluster);
-    let member = options.member.as_deref();
-    let shown: Vec<&Row> = rows.iter().filter(|r| member.is_none_or(|m| m == r.name)).collect();
-    let code = match (member, shown.first()) {
-        (None, _) => 0,
-        (Some(_), Some(row)) => i32::from(!row.up),
-        (Some(_), None) => UNKNOWN,
+    let (member, service, seen) = (options.member.as_deref(), options.service.as_deref(), services(t));
+    let whole = member.is_none() && service.is_none();
+    let mut rows = rows(cluster, &seen);
+    rows.retain(|row| whole || member == Some(row.name));
+    let told = if whole {
+        seen.status.services.iter().collect()
+    } else {
+        Vec::from_iter(service.and_then(|name| seen.service(name)))
     };
+    let groups: Vec<Group> = told.iter().map(|told| Group::of(&seen, told)).collect();
+    if let Some(name) = service.filter(|_| groups.is_empty()) {
+        t.complain(&format!("clustat: there is no service {name:?}\n"));
+    }
+    let of_member = member.map(|_| rows.first().map_or(UNKNOWN, |row| i32::from(!row.up)));
+    let of_service = service.map(|_| groups.first().map_or(UNKNOWN, Group::exit_code));
+    let code = of_member.filter(|code| *code != 0).or(of_service).unwrap_or(0);
     if options.json {
-        return t.json(cluster).map_or(1, |()| code);
+        if seen.status.services.is_empty() {
+            return t.json(cluster).map_or(1, |()| code);
+        }
+        let mut all = serde_json::json!(cluster);
+        all["services"] = serde_json::json!(told);
+        all["notices"] = seen.notices().into();
+        return t.json(&all).map_or(1, |()| code);
     }
     if options.xml {
-        t.print(&xml(cluster, &shown, member.is_none()));
+        t.print(&xml(cluster, (whole || member.is_some()).then_some(&rows), &groups, whole));
         return code;
     }
-    if member.is_none() {
+    if whole {
+        // Not among the lines in which scripts look for the name of a service.
+        seen.notices().iter().for_each(|notice| t.complain(&format!("Notice: {notice}\n")));
         let now = time::ctime(time::now());
         t.print(&format!("Cluster Status for {} @ {now}\n", cluster.name));
         let state = if cluster.quorum.quorate { "Quorate" } else { "Inquorate" };
-        t.print(&format!("Member Status: {state}\n\n"));
+        t.print(&format!("Member Status: {state}\n\n{}\n", list(&rows)));
+    } else if !rows.is_empty() {
+        t.print(&list(&rows));
     }
-    if code != UNKNOWN {
-        t.print(&list(&shown));
-    }
-    if member.is_none() {
-        t.print("\n");
+    if !groups.is_empty() {
+        t.print(&if options.long { groups::long(&groups) } else { groups::list(&groups) });
     }
     code
 }
 
-fn list(rows: &[&Row]) -> String {
+fn list(rows: &[Row]) -> String {
     let w = NAME_WIDTH;
     let mut text =
         format!(" {:w$.w$}{:4} Status\n {:w$.w$}{:4} ------\n", "Member Name", "ID", "------ ----", "----");
     for row in rows {
         let _ =
             write!(text, " {:w$.w$} {:>4} {}", row.name, row.id, if row.up { "Online" } else { "Offline" });
-        let notes = [(row.local, ", Local"), (row.estranged, ", Estranged"), (row.disk, ", Quorum Disk")];
+        let notes = [
+            (row.local, ", Local"),
+            (row.estranged, ", Estranged"),
+            (row.manager, ", rgmanager"),
+            (row.disk, ", Quorum Disk"),
+        ];
         text.extend(notes.iter().filter(|(so, _)| *so).map(|(_, note)| *note));
         text.push('\n');
     }
     text
 }
 
-fn escape(text: &str) -> String {
-    text.replace('&', "&amp;").replace('<', "&lt;").replace('"', "&quot;")
-}
-
-fn xml(c: &Cluster, rows: &[&Row], whole: bool) -> String {
+fn xml(c: &Cluster, rows: Option<&[Row]>, groups: &[Group], whole: bool) -> String {
     let mut text = String::from("<?xml version=\"1.0\"?>\n<clustat version=\"4.1.1\">\n");
     if whole {
         let name = escape(&c.name);
         let quorate = u8::from(c.quorum.quorate && c.way == Way::Member);
+        let member = quorate & u8::from(rows.into_iter().flatten().any(|row| row.local && row.manager));
         let _ = write!(
             text,
-            "  <cluster name=\"{name}\" id=\"{}\" generation=\"{}\"/>\n  <quorum quorate=\"{quorate}\" groupmember=\"0\"/>\n",
+            "  <cluster name=\"{name}\" id=\"{}\" generation=\"{}\"/>\n  <quorum quorate=\"{quorate}\" groupmember=\"{member}\"/>\n",
             c.id, c.generation
         );
     }
-    text.push_str("  <nodes>\n");
+    text.extend(rows.map(nodes_xml));
+    if !groups.is_empty() {
+        text.push_str(&groups::xml(groups));
+    }
+    text + "</clustat>\n"
+}
+
+fn nodes_xml(rows: &[Row]) -> String {
+    let mut text = String::from("  <nodes>\n");
     for row in rows {
         let _ = writeln!(
             text,
-            "    <node name=\"{}\" state=\"{}\" local=\"{}\" estranged=\"{}\" rgmanager=\"0\" rgmanager_master=\"0\" \
+            "    <node name=\"{}\" state=\"{}\" local=\"{}\" estranged=\"{}\" rgmanager=\"{}\" rgmanager_master=\"0\" \
              qdisk=\"{}\" nodeid=\"0x{:08x}\"/>",
             escape(row.name),
             u8::from(row.up),
             u8::from(row.local),
             u8::from(row.estranged),
+            u8::from(row.manager),
             u8::from(row.disk),
             row.id
         );
     }
-    text.push_str("  </nodes>\n</clustat>\n");
-    text
+    text + "  </nodes>\n"
 }

@@ -2,6 +2,7 @@
 //!
 //! * `cman_tool`, `clustat`, `fence_tool`, `fence_node` and `fence_ack_manual` ask plinthd (`ha_node::api`);
 //! * `ccs_tool` changes cluster.conf, and gives it to the cluster; `ccs_config_validate` checks one;
+//! * `clusvcadm`, `clustat` and pacemaker's `crm_mon` ask it about services (`ha_manager::api`);
 //! * `mkqdisk` makes and shows quorum disks;
 //! * `rg_test` checks the services of a cluster.conf;
 //! * `plinth cluster`, `plinth fence`, `plinth service` and `plinth keygen` are Plinth's own.
@@ -14,16 +15,21 @@ mod ccs_tool;
 mod check;
 mod clustat;
 mod cluster;
+mod clusvcadm;
 mod cman_tool;
+mod crm_mon;
 mod dlm;
 mod dlm_tool;
+mod element;
 mod fence;
 mod fence_ack;
 mod fence_node;
 mod fence_tool;
+mod groups;
 mod keygen;
 mod lock;
 mod mkqdisk;
+pub mod mon;
 mod rg_test;
 mod service;
 #[cfg(test)]
@@ -46,6 +52,16 @@ pub fn ccs_config_validate(args: &[OsString]) -> i32 {
 /// `clustat`
 pub fn clustat(args: &[OsString]) -> i32 {
     Terminal::run("clustat", args, clustat::run)
+}
+
+/// `clusvcadm`
+pub fn clusvcadm(args: &[OsString]) -> i32 {
+    Terminal::run("clusvcadm", args, clusvcadm::run)
+}
+
+/// `crm_mon`
+pub fn crm_mon(args: &[OsString]) -> i32 {
+    Terminal::run("crm_mon", args, crm_mon::run)
 }
 
 /// `cman_tool`

@@ -1,10 +1,13 @@
 //! The commands as whole programs, below a root of their own, against a played plinthd.
 
+mod administration;
 mod configuration;
 mod disks;
 mod fencing;
 mod locks;
 mod members;
+mod monitor;
+mod running;
 mod services;
 
 use std::collections::BTreeMap;
@@ -35,6 +38,10 @@ impl Handler for Play {
     fn handle(&self, _: Peer, op: &str, body: Value, _: &mut dyn FnMut(Value)) -> Result<Value, Failure> {
         self.asked.lock().unwrap().push((op.to_owned(), body));
         let mut all = self.answers.lock().unwrap();
+        if op == ha_manager::api::op::STATUS && !all.contains_key(op) {
+            // A daemon of the time before services.
+            return Err(Failure::new(Failure::UNKNOWN_OP, op));
+        }
         let answers = all.get_mut(op).unwrap_or_else(|| panic!("nobody expected {op}"));
         if answers.len() > 1 { answers.remove(0) } else { answers[0].clone() }
     }
@@ -87,7 +94,7 @@ impl Machine {
     /// What was asked, without questions about the state.
     fn asked(&self) -> Vec<(String, Value)> {
         let mut all = std::mem::take(&mut *self.play.asked.lock().unwrap());
-        all.retain(|(op, _)| !op.ends_with(".status"));
+        all.retain(|(op, _)| !op.ends_with(".status") && op != ha_manager::api::op::CONFIGURATION);
         all
     }
 

@@ -1,0 +1,341 @@
+//! `clusvcadm`: enables, disables, moves and freezes services, and waits until it is known how that ended.
+
+use std::time::Duration;
+
+use base::text::{same_name, shown};
+use control::CallError;
+use ha_conf::rm::Role;
+use ha_manager::api::{Refusal, ServiceState, ServiceStatus, Status, Wish, op};
+use serde_json::json;
+use tool::getopt::{Grammar, JSON};
+use tool::{Given, Terminal};
+
+use crate::ask;
+use crate::groups::state_words;
+use crate::mon::{self, Seen};
+
+/// Between two words of the daemon: agents may take as long as cluster.conf lets them.
+const PATIENCE: Duration = Duration::from_secs(24 * 3600);
+
+const USAGE: &str = "usage: clusvcadm [command]
+
+Services:
+  -e <service>           Enable it, on this node if that can take it
+  -e <service> -F        Enable it where its failover domain wants it
+  -e <service> -m <node> Enable it on <node>
+  -d <service>           Disable it: it stays stopped until it is enabled
+  -s <service>           Stop it until it is enabled, or a node comes or goes
+  -r <service>           Relocate it to another node; with -m <node>, to that one
+  -R <service>           Restart it in its place
+  -Z <service>           Freeze it: it is neither touched nor taken over
+  -U <service>           Unfreeze it
+  -c <service>           Convalesce: forget its failures, and start what it lacks
+
+All services:
+  -l                     Lock: nothing starts on any node
+  -u                     Unlock
+  -S                     Show whether they are locked
+
+Options:
+  -q                     Print nothing but errors
+  --json                 Print JSON
+  -v                     Show the version
+";
+
+/// How it ended: rgmanager's exit code and words.
+#[derive(Clone, Copy, PartialEq, Eq)]
+struct End(i32, &'static str);
+
+const SUCCESS: End = End(0, "Success");
+const RUNNING: End = End(0, "Service is already running");
+const FAILURE: End = End(255, "Failure");
+const ABORTED: End = End(254, "Aborted; service failed");
+const NO_SERVICE: End = End(252, "Service does not exist");
+const INVALID: End = End(248, "Invalid operation for resource");
+const NO_NODE: End = End(244, "Target node dead / nonexistent");
+const NOT_RUNNABLE: End = End(241, "Service not runnable");
+const STAYED: End = End(239, "Failed; service running on original owner");
+
+const REFUSALS: [(Refusal, End); 7] = [
+    (Refusal::NoQuorum, End(247, "Operation requires quorum")),
+    (Refusal::UnknownService, NO_SERVICE),
+    (Refusal::UnknownNode, NO_NODE),
+    (Refusal::Running, RUNNING),
+    (Refusal::Frozen, End(245, "Failure: Service is frozen")),
+    (Refusal::Impossible, NOT_RUNNABLE),
+    (Refusal::Pending, End(243, "Fencing operation pending; try again later")),
+];
+
+/// The options that name a service, with what is said while they are carried out.
+const ACTIONS: [(char, &str); 9] = [
+    ('e', "trying to enable"),
+    ('d', "disabling"),
+    ('s', "stopping"),
+    ('r', "relocate"),
+    ('M', "migrate"),
+    ('R', "trying to restart"),
+    ('Z', "freezing"),
+    ('U', "unfreezing"),
+    ('c', "convalescing"),
+];
+
+/// A call of the command.
+struct Call<'a, 't> {
+    given: Given,
+    t: &'a mut Terminal<'t>,
+}
+
+/// Runs the command; gives its exit code.
+pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
+    if args.iter().any(|a| a == "--help") {
+        t.print(USAGE);
+        return 0;
+    }
+    let Some(given) = Given::read(args, &Grammar::short("lSue:M:d:r:n:c:m:FvR:s:Z:U:qh?"), t) else {
+        t.print(USAGE);
+        return 1;
+    };
+    if given.has('h') || given.has('?') {
+        t.print(USAGE);
+        return 0;
+    }
+    if given.has('v') {
+        t.print(&format!("clusvcadm (plinth {})\n", env!("CARGO_PKG_VERSION")));
+        return 0;
+    }
+    if given.has('F') && (given.has('m') || given.has('n')) {
+        t.complain("Cannot use '-F' with '-n' or '-m'\n");
+        return 1;
+    }
+    let commands: Vec<_> =
+        given.options.iter().filter(|(letter, _)| "edsrMRZUcluS".contains(*letter)).cloned().collect();
+    let ([(letter, name)], []) = (&commands[..], &given.operands[..]) else {
+        match given.operands.first() {
+            Some(operand) => t.complain(&format!("clusvcadm: {operand:?} is too much; a node follows -m\n")),
+            None if commands.len() > 1 => t.complain("clusvcadm: one command at a time\n"),
+            None => {}
+        }
+        t.print(USAGE);
+        return 1;
+    };
+    let mut call = Call { given, t };
+    let seen = match Seen::call(&call.t.root) {
+        Ok(seen) => seen,
+        Err(e) => return call.gives_up("Could not connect to cluster service", &e.to_string()),
+    };
+    match ACTIONS.iter().find(|(known, _)| known == letter) {
+        Some(&action) => call.service(seen, action, name),
+        None => call.lock(seen.status, *letter),
+    }
+}
+
+impl Call<'_, '_> {
+    fn say(&mut self, text: &str) {
+        if !self.given.has('q') && !self.given.has(JSON) {
+            self.t.print(text);
+            let _ = self.t.out.flush();
+        }
+    }
+
+    /// Says `reasons`, or prints `all` with them as JSON.
+    fn finish(&mut self, End(code, result): End, reasons: &[String], mut all: serde_json::Value) -> i32 {
+        if self.given.has(JSON) {
+            (all["code"], all["result"], all["reasons"]) = (code.into(), result.into(), reasons.into());
+            return self.t.json(&all).map_or(1, |()| code);
+        }
+        reasons.iter().for_each(|reason| self.t.complain(&format!("clusvcadm: {}\n", shown(reason))));
+        code
+    }
+
+    fn gives_up(&mut self, words: &'static str, reason: &str) -> i32 {
+        self.say(&format!("{words}\n"));
+        self.finish(End(1, words), &[reason.to_owned()], json!({}))
+    }
+
+    fn wish(&self, wish: &Wish) -> Result<Status, CallError> {
+        self.t.ask(op::WISH, wish, PATIENCE)
+    }
+
+    fn lock(&mut self, before: Status, letter: char) -> i32 {
+        let (after, failed) = match letter {
+            'l' => (self.wish(&Wish::Lock), "Lock operation failed"),
+            'u' => (self.wish(&Wish::Unlock), "Unlock operation failed"),
+            _ => (Ok(before), "Query operation failed"),
+        };
+        match after {
+            Ok(Status { locked, .. }) if letter == 'S' || locked == (letter == 'l') => {
+                self.say(if locked { "Resource groups locked\n" } else { "Resource groups unlocked\n" });
+                self.finish(SUCCESS, &[], json!({ "locked": locked }))
+            }
+            Ok(_) => self.gives_up(failed, "somebody has asked for the opposite at the same time"),
+            Err(e) => self.gives_up(failed, &e.to_string()),
+        }
+    }
+
+    /// The node that `-m` names: in full, by its beginning, or with a domain that cluster.conf leaves out.
+    fn member(&mut self, seen: &Seen) -> Result<Option<String>, i32> {
+        let Some(name) = self.given.option('m').or(self.given.option('n')).map(str::to_owned) else {
+            return Ok(None);
+        };
+        let all: Vec<&str> = seen.status.nodes.iter().map(|node| node.name.as_str()).collect();
+        if let Some(found) = all.iter().find(|other| same_name(other, &name)) {
+            return Ok(Some((*found).to_owned()));
+        }
+        self.say(&format!("'{}' not in membership list\n", shown(&name)));
+        let is_near = |other: &&&str| {
+            (!name.is_empty() && other.starts_with(&name)) || name.split('.').next() == Some(other)
+        };
+        let words = match all.iter().filter(is_near).collect::<Vec<_>>()[..] {
+            [found] => {
+                self.say(&format!("Closest match: '{}'\n", shown(found)));
+                return Ok(Some((*found).to_owned()));
+            }
+            [] => "No matches",
+            _ => "More than one possible match",
+        };
+        self.say(&format!("{words} for '{}' found\n", shown(&name)));
+        Err(self.finish(End(1, NO_NODE.1), &[format!("the nodes are {}", all.join(", "))], json!({})))
+    }
+
+    fn service(&mut self, mut seen: Seen, (letter, doing): (char, &str), given: &str) -> i32 {
+        let node = match self.member(&seen) {
+            Ok(node) => node,
+            Err(code) => return code,
+        };
+        let name = match seen.service(given) {
+            // A member of a group is restarted alone.
+            Some(_) if letter == 'R' && seen.rm.names.contains_key(given) => given.to_owned(),
+            Some(service) => service.name.clone(),
+            None if given.contains(':') => given.to_owned(),
+            None => format!("service:{given}"),
+        };
+        let begin = match (letter, &node) {
+            ('r' | 'M', None) => format!("Trying to {doing} {name}"),
+            ('r' | 'M', Some(node)) => format!("Trying to {doing} {name} to {node}"),
+            (_, None) => format!("Local machine {doing} {name}"),
+            (_, Some(node)) => format!("Member {node} {doing} {name}"),
+        };
+        self.say(&format!("{}...", shown(&begin)));
+        let (before, known) = (places(&seen, &name), seen.status.failures.clone());
+        let (end, reasons) = match self.carry_out(&seen, letter, &name, node.clone()) {
+            Ok(status) => {
+                seen.status = status;
+                let end = judge(&seen, letter, &name, &before);
+                let is_detour = node.as_ref().is_some_and(|node| !places(&seen, &name).contains(node));
+                seen.status.failures.retain(|one| end != SUCCESS || !known.contains(one));
+                let explained = end != SUCCESS || (is_detour && "er".contains(letter));
+                (end, if explained { reasons(&seen, &name) } else { Vec::new() })
+            }
+            Err(refused) => refused,
+        };
+        self.say(&format!("{}\n", end.1));
+        if end == SUCCESS && "er".contains(letter) {
+            let now = places(&seen, &name);
+            let warning = if node.is_some_and(|node| !now.contains(&node)) { "Warning: " } else { "" };
+            self.say(&format!("{warning}{} is now running on {}\n", shown(&name), shown(&now.join(", "))));
+        }
+        self.finish(end, &reasons, json!({ "service": seen.service(&name) }))
+    }
+
+    fn carry_out(
+        &self,
+        seen: &Seen,
+        letter: char,
+        name: &str,
+        node: Option<String>,
+    ) -> Result<Status, (End, Vec<String>)> {
+        let service = name.to_owned();
+        let answer = match letter {
+            'e' if node.is_none() && !self.given.has('F') => self.enable_here(seen, service),
+            'e' => self.wish(&Wish::Enable { service, node }),
+            'd' => self.wish(&Wish::Disable { service }),
+            's' => self.wish(&Wish::Stop { service }),
+            'r' => self.wish(&Wish::Move { service, node }),
+            'R' => self.wish(&Wish::Restart { resource: service }),
+            'Z' => self.wish(&Wish::Freeze { service }),
+            'U' => self.wish(&Wish::Unfreeze { service }),
+            'c' => self.wish(&Wish::Cleanup { resource: Some(service), node }),
+            _ => {
+                return Err((
+                    INVALID,
+                    vec!["nothing is moved while it runs; -r stops it, and starts it there".into()],
+                ));
+            }
+        };
+        match answer {
+            Ok(status) => Ok(status),
+            Err(CallError::Refused(failure))
+                if letter == 's' && failure.kind == Refusal::NotRunning.kind() =>
+            {
+                Ok(seen.status.clone())
+            }
+            Err(e) => {
+                let end = end_of(&e);
+                Err((end, if end == RUNNING { Vec::new() } else { vec![e.to_string()] }))
+            }
+        }
+    }
+
+    /// One of rgmanager's services is enabled where the command is typed, if it can run there.
+    fn enable_here(&self, seen: &Seen, service: String) -> Result<Status, CallError> {
+        if seen.rm.named(&service).is_some_and(|all| seen.rm.service_of(all.start).tree.is_some())
+            && seen.service(&service).is_some_and(|told| told.owners.is_empty())
+        {
+            let me = ask::cluster(&self.t.root)?.me;
+            let node = seen.status.nodes.iter().find(|node| node.id == me).map(|node| node.name.clone());
+            match self.wish(&Wish::Enable { service: service.clone(), node }) {
+                Err(e) if matches!(end_of(&e), NOT_RUNNABLE | NO_NODE) => {}
+                answer => return answer,
+            }
+        }
+        self.wish(&Wish::Enable { service, node: None })
+    }
+}
+
+fn end_of(e: &CallError) -> End {
+    let CallError::Refused(failure) = e else { return FAILURE };
+    REFUSALS.iter().find(|(refusal, _)| refusal.kind() == failure.kind).map_or(FAILURE, |(_, end)| *end)
+}
+
+/// Where it runs; a promotable clone, where it is promoted if it is anywhere.
+fn places(seen: &Seen, name: &str) -> Vec<String> {
+    let Some(service) = seen.service(name) else { return Vec::new() };
+    let first = seen.rm.named(&service.name).map(|all| &seen.rm.resources[all.start].name);
+    let promoted = seen
+        .status
+        .instances
+        .iter()
+        .filter(|one| Some(&one.resource) == first && one.role == Some(Role::Promoted));
+    let promoted: Vec<String> = promoted.map(|one| one.node.clone()).collect();
+    if promoted.is_empty() { service.owners.clone() } else { promoted }
+}
+
+/// Whether the service is now as it was asked to be.
+fn judge(seen: &Seen, letter: char, name: &str, before: &[String]) -> End {
+    let Some(service @ ServiceStatus { state, frozen, .. }) = seen.service(name) else { return NO_SERVICE };
+    let (is_up, is_down) = (*state == ServiceState::Started, service.owners.is_empty());
+    let is_so = match letter {
+        'r' if is_up && places(seen, name) == before => return STAYED,
+        'Z' => *frozen,
+        'U' => !frozen,
+        'd' => is_down && *state == ServiceState::Disabled,
+        's' => is_down && matches!(state, ServiceState::Stopped | ServiceState::Disabled),
+        'c' => is_up && !seen.is_partial(service),
+        _ => is_up,
+    };
+    match (is_so, state) {
+        (true, _) => SUCCESS,
+        (false, ServiceState::Failed) => ABORTED,
+        (false, _) => FAILURE,
+    }
+}
+
+/// What is known about why it is not.
+fn reasons(seen: &Seen, name: &str) -> Vec<String> {
+    let Some(service) = seen.service(name) else { return Vec::new() };
+    let own = seen.rm.named(&service.name).map_or(&[][..], |all| &seen.rm.resources[all]);
+    let failures = seen.status.failures.iter().filter(|one| own.iter().any(|r| r.name == one.resource));
+    let (name, state) = (&service.name, state_words(service.state).1);
+    let last = format!("{name} is {state}; `plinth service explain {name}` says why");
+    failures.map(mon::failure).chain(seen.notices()).chain([last]).collect()
+}

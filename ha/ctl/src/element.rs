@@ -1,0 +1,68 @@
+//! XML that the commands print.
+
+use std::fmt::{self, Display};
+
+use base::text::shown;
+
+/// An element with all that is in it.
+pub struct Element {
+    name: &'static str,
+    attributes: String,
+    text: Option<String>,
+    children: Vec<Element>,
+}
+
+/// Any text, as the value of an attribute or the content of an element.
+pub fn escape(text: &str) -> String {
+    let text = shown(text).replace(['\u{fffe}', '\u{ffff}'], "\u{fffd}");
+    text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;").replace('"', "&quot;")
+}
+
+impl Element {
+    pub fn new(name: &'static str) -> Element {
+        Element { name, attributes: String::new(), text: None, children: Vec::new() }
+    }
+
+    pub fn text(name: &'static str, text: &str) -> Element {
+        Element { text: Some(escape(text)), ..Element::new(name) }
+    }
+
+    pub fn with(mut self, name: &str, value: impl Display) -> Element {
+        self.attributes += &format!(" {name}=\"{}\"", escape(&value.to_string()));
+        self
+    }
+
+    pub fn maybe(self, name: &str, value: Option<impl Display>) -> Element {
+        value.into_iter().fold(self, |element, value| element.with(name, value))
+    }
+
+    pub fn holding(mut self, children: impl IntoIterator<Item = Element>) -> Element {
+        self.children.extend(children);
+        self
+    }
+
+    /// None where nothing is in it.
+    pub fn filled(self) -> Option<Element> {
+        (!self.children.is_empty()).then_some(self)
+    }
+
+    fn write(&self, f: &mut fmt::Formatter<'_>, indent: usize) -> fmt::Result {
+        let Element { name, attributes, text, children } = self;
+        write!(f, "{:indent$}<{name}{attributes}", "")?;
+        if let Some(text) = text {
+            return writeln!(f, ">{text}</{name}>");
+        }
+        if children.is_empty() {
+            return writeln!(f, "/>");
+        }
+        writeln!(f, ">")?;
+        children.iter().try_for_each(|child| child.write(f, indent + 2))?;
+        writeln!(f, "{:indent$}</{name}>", "")
+    }
+}
+
+impl Display for Element {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.write(f, 0)
+    }
+}

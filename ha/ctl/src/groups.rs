@@ -1,0 +1,140 @@
+//! Services as `clustat` lists them; rgmanager's XML calls them groups.
+
+use std::fmt::Write;
+
+use base::text::shown;
+use ha_manager::api::{ServiceState, ServiceStatus};
+use tool::time;
+
+use crate::element::Element;
+use crate::mon::Seen;
+
+/// Of names and owners at least. rgmanager cuts what is longer; here the column grows.
+const WIDTH: usize = 30;
+const STATE_WIDTH: usize = 14;
+
+/// rgmanager's number and word.
+pub fn state_words(state: ServiceState) -> (i32, &'static str) {
+    match state {
+        ServiceState::Stopped => (110, "stopped"),
+        ServiceState::Starting => (111, "starting"),
+        ServiceState::Started => (112, "started"),
+        ServiceState::Stopping => (113, "stopping"),
+        ServiceState::Failed => (114, "failed"),
+        ServiceState::Recoverable => (117, "recoverable"),
+        ServiceState::Recovering => (118, "recovering"),
+        ServiceState::Disabled => (119, "disabled"),
+    }
+}
+
+/// A line of the list.
+pub struct Group<'a> {
+    told: &'a ServiceStatus,
+    /// Bit, letter and word of each.
+    flags: Vec<(u8, char, &'static str)>,
+}
+
+impl<'a> Group<'a> {
+    pub fn of(seen: &Seen, told: &'a ServiceStatus) -> Group<'a> {
+        let frozen = told.frozen.then_some((1, 'Z', "frozen"));
+        let partial = seen.is_partial(told).then_some((2, 'P', "partial"));
+        Group { told, flags: frozen.into_iter().chain(partial).collect() }
+    }
+
+    /// Of `clustat -s`.
+    pub fn exit_code(&self) -> i32 {
+        match self.told.state {
+            ServiceState::Starting | ServiceState::Started | ServiceState::Stopping => 0,
+            other => state_words(other).0,
+        }
+    }
+
+    /// Nobody looks after it.
+    fn is_idle(&self) -> bool {
+        use ServiceState::{Disabled, Failed, Recoverable, Stopped};
+        matches!(self.told.state, Stopped | Disabled | Recoverable | Failed)
+    }
+
+    fn owner(&self) -> String {
+        let is_owned = !self.is_idle() && !self.told.owners.is_empty();
+        if is_owned { shown(&self.told.owners.join(",")).into_owned() } else { "none".into() }
+    }
+
+    fn last_owner(&self) -> String {
+        // Where it has failed or was lost.
+        let left = (self.is_idle() && !self.told.owners.is_empty()).then(|| self.told.owners.join(","));
+        shown(left.as_deref().or(self.told.last_owner.as_deref()).unwrap_or("none")).into_owned()
+    }
+
+    fn bits(&self) -> u8 {
+        self.flags.iter().map(|flag| flag.0).sum()
+    }
+
+    fn words(&self, between: &str) -> String {
+        self.flags.iter().map(|flag| flag.2).collect::<Vec<_>>().join(between)
+    }
+
+    fn cells(&self) -> [String; 3] {
+        let owner = if self.is_idle() { format!("({})", self.last_owner()) } else { self.owner() };
+        let letters: String = self.flags.iter().map(|flag| flag.1).collect();
+        let flags = if letters.is_empty() { letters } else { format!("[{letters}]") };
+        let (word, w) = (state_words(self.told.state).1, STATE_WIDTH - flags.len());
+        [shown(&self.told.name).into_owned(), owner, format!("{word:w$}{flags}")]
+    }
+}
+
+/// The table.
+pub fn list(groups: &[Group]) -> String {
+    let heading = [["Service Name", "Owner (Last)", "State"], ["------- ----", "----- ------", "-----"]];
+    let rows: Vec<[String; 3]> = heading
+        .map(|row| row.map(str::to_owned))
+        .into_iter()
+        .chain(groups.iter().map(Group::cells))
+        .collect();
+    let [names, owners] =
+        [0, 1].map(|n| rows.iter().map(|row| row[n].chars().count()).fold(WIDTH, usize::max));
+    let line =
+        |[name, owner, state]: &[String; 3]| format!(" {name:names$} {owner:owners$} {state:STATE_WIDTH$}\n");
+    rows.iter().map(line).collect()
+}
+
+/// `-l`
+pub fn long(groups: &[Group]) -> String {
+    let mut text = String::from("Service Information\n------- -----------\n\n");
+    for group in groups {
+        let (number, word) = state_words(group.told.state);
+        let flags = if group.flags.is_empty() { "none".into() } else { group.words(", ") };
+        let _ = writeln!(text, "Service Name      : {}", shown(&group.told.name));
+        for (what, value) in [
+            ("Current State", format!("{word} ({number})")),
+            ("Flags", format!("{flags} ({})", group.bits())),
+            ("Owner", group.owner()),
+            ("Last Owner", group.last_owner()),
+            ("Last Transition", time::ctime(group.told.changed_unix)),
+        ] {
+            let _ = writeln!(text, "  {what:15} : {value}");
+        }
+        text.push('\n');
+    }
+    text
+}
+
+/// `-x`
+pub fn xml(groups: &[Group]) -> String {
+    let line = |group: &Group| {
+        let (number, word) = state_words(group.told.state);
+        let element = Element::new("group")
+            .with("name", &group.told.name)
+            .with("state", number)
+            .with("state_str", word)
+            .with("flags", group.bits())
+            .with("flags_str", group.words(" "))
+            .with("owner", group.owner())
+            .with("last_owner", group.last_owner())
+            .with("restarts", group.told.restarts)
+            .with("last_transition", group.told.changed_unix)
+            .with("last_transition_str", time::ctime(group.told.changed_unix));
+        format!("    {element}")
+    };
+    format!("  <groups>\n{}  </groups>\n", groups.iter().map(line).collect::<String>())
+}

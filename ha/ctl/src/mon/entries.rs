@@ -1,0 +1,251 @@
+//! Resources, groups and clones with their instances, as both the text and the XML list them.
+
+use std::collections::BTreeMap;
+
+use ha_conf::rm::{Instances, OnFail, Operation, Resource, Role, Service};
+use ha_manager::api::{InstanceStatus, NodeState, ServiceState, ServiceStatus};
+
+use super::Seen;
+
+/// A resource, or one instance of a cloned one.
+#[derive(Clone, Debug, Default)]
+pub struct Line {
+    pub id: String,
+    pub agent: String,
+    /// More than one is a fault.
+    pub nodes: Vec<String>,
+    /// In pacemaker's words, which also have what is under way.
+    pub role: &'static str,
+    pub target_role: Option<&'static str>,
+    pub failed: bool,
+    pub unmanaged: bool,
+    /// It has failed, and is left as it is.
+    pub blocked: bool,
+    /// Its node is lost.
+    pub unclean: bool,
+    /// The configuration has it no more.
+    pub orphan: bool,
+}
+
+impl Line {
+    pub fn is_active(&self) -> bool {
+        !self.nodes.is_empty()
+    }
+
+    pub fn is_disabled(&self) -> bool {
+        self.target_role == Some("Stopped")
+    }
+}
+
+/// A primitive, or a group.
+#[derive(Clone, Debug)]
+pub struct Unit {
+    pub group: Option<String>,
+    pub lines: Vec<Line>,
+}
+
+/// A service.
+#[derive(Clone, Debug)]
+pub struct Entry<'a> {
+    /// Its index; none for an orphan.
+    pub service: Option<usize>,
+    pub set: Option<Set<'a>>,
+    /// One, unless it is a clone.
+    pub units: Vec<Unit>,
+    pub disabled: bool,
+    pub unmanaged: bool,
+}
+
+/// What a clone has beside its instances.
+#[derive(Clone, Debug)]
+pub struct Set<'a> {
+    pub id: &'a str,
+    /// The id of what is cloned.
+    pub of: &'a str,
+    pub instances: Instances,
+    /// Nodes that could have an instance and have none, as long as instances are missing.
+    pub stopped: Vec<&'a str>,
+}
+
+impl Unit {
+    pub fn is_active(&self) -> bool {
+        self.lines.iter().any(Line::is_active)
+    }
+}
+
+impl Entry<'_> {
+    pub fn lines(&self) -> impl Iterator<Item = &Line> {
+        self.units.iter().flat_map(|unit| &unit.lines)
+    }
+}
+
+/// In the order of the file, and orphans last.
+pub fn entries(seen: &Seen) -> Vec<Entry<'_>> {
+    let mut running: BTreeMap<&str, Vec<&InstanceStatus>> = BTreeMap::new();
+    seen.status.instances.iter().for_each(|one| running.entry(&one.resource).or_default().push(one));
+    running.values_mut().for_each(|all| all.sort_by_key(|one| seen.node(&one.node).map(|node| node.id)));
+    let told: BTreeMap<&str, &ServiceStatus> = seen.status.services.iter().map(|s| (&*s.name, s)).collect();
+    let mut all = Vec::new();
+    for (index, service) in seen.rm.services.iter().enumerate() {
+        let resources = seen.rm.resources[service.resources.clone()].iter();
+        let members = resources.map(|r| (r, running.remove(&*r.name).unwrap_or_default())).collect();
+        all.push(Lister { seen, service, told: told.get(&*service.name).copied(), members }.entry(index));
+    }
+    for (name, instances) in running {
+        let line =
+            Line { id: name.into(), agent: "unknown".into(), orphan: true, ..line(seen, &instances, false) };
+        let units = vec![Unit { group: None, lines: vec![line] }];
+        all.push(Entry { service: None, set: None, units, disabled: false, unmanaged: false });
+    }
+    all
+}
+
+/// What the instances alone tell.
+fn line(seen: &Seen, instances: &[&InstanceStatus], promotable: bool) -> Line {
+    let foremost = instances.iter().max_by_key(|one| one.role);
+    let role = foremost.map_or("Stopped", |one| match (one.under_way, one.role) {
+        (Some(Operation::Stop), _) => "Stopping",
+        (Some(Operation::Start), _) => "Starting",
+        (Some(Operation::Promote), _) => "Promoting",
+        (Some(Operation::Demote), _) => "Demoting",
+        (_, Some(Role::Promoted)) => "Promoted",
+        (_, None) if one.failed.is_none() => "Starting",
+        _ if promotable => "Unpromoted",
+        _ => "Started",
+    });
+    let is_lost = |name: &str| seen.node(name).is_some_and(|node| node.state == NodeState::Unclean);
+    Line {
+        nodes: instances.iter().map(|one| one.node.clone()).collect(),
+        role,
+        failed: instances.iter().any(|one| one.failed.is_some()),
+        unclean: matches!(instances, [one] if is_lost(&one.node)),
+        ..Line::default()
+    }
+}
+
+struct Lister<'a> {
+    seen: &'a Seen,
+    service: &'a Service,
+    told: Option<&'a ServiceStatus>,
+    members: Vec<(&'a Resource, Vec<&'a InstanceStatus>)>,
+}
+
+impl<'a> Lister<'a> {
+    fn entry(mut self, index: usize) -> Entry<'a> {
+        let group = self.group();
+        if self.service.tree.is_some() && group.is_some() && self.members[0].0.agent == "service" {
+            // It is the group.
+            self.members.remove(0);
+        }
+        let disabled = self.members.iter().all(|(resource, _)| self.is_disabled(resource));
+        let unmanaged = self.members.iter().all(|(resource, _)| self.is_unmanaged(resource));
+        let (set, units) = match self.service.clone {
+            None => (None, vec![self.unit(group.map(str::to_owned), None, |_| true)]),
+            Some(instances) => {
+                let (units, stopped) = self.instances(instances, group);
+                let of = group.unwrap_or(&self.members[0].0.name);
+                (Some(Set { id: &self.service.name, of, instances, stopped }), units)
+            }
+        };
+        Entry { service: Some(index), set, units, disabled, unmanaged }
+    }
+
+    /// The id of the group that it is, or that it clones.
+    fn group(&self) -> Option<&'a str> {
+        let (service, first) = (self.service, &self.members[0].0.name);
+        if service.clone.is_none() {
+            return (service.name != *first || self.members.len() > 1).then_some(&service.name);
+        }
+        let mut alike = self.seen.rm.names.iter().filter(|(_, resources)| **resources == service.resources);
+        alike.find(|(name, _)| **name != service.name && *name != first).map(|(name, _)| name.as_str())
+    }
+
+    fn instances(&self, clone: Instances, group: Option<&str>) -> (Vec<Unit>, Vec<&'a str>) {
+        let numbered = |n: usize| group.map(|id| format!("{id}:{n}"));
+        let all = || self.members.iter().flat_map(|(_, instances)| instances);
+        if clone.unique {
+            let count = all().map(|one| one.number.saturating_add(1)).fold(clone.max, usize::max);
+            let unit = |n| self.unit(numbered(n), Some(n), |one| one.number == n);
+            return ((0..count.min(ha_conf::rm::INSTANCES_MAX)).map(unit).collect(), Vec::new());
+        }
+        let mut nodes: Vec<&str> = all().map(|one| one.node.as_str()).collect();
+        nodes.sort_by_key(|name| (self.seen.node(name).map(|node| node.id), *name));
+        nodes.dedup();
+        let unit = |n| self.unit(numbered(n), None, |one| nodes.get(n) == Some(&one.node.as_str()));
+        let units = (0..clone.max.max(nodes.len())).map(unit).collect();
+        let rm = &self.seen.rm;
+        let is_named = |host| {
+            rm.locations.iter().any(|l| l.host == host && self.service.resources.contains(&l.resource))
+        };
+        let allowed = rm.hosts.iter().enumerate().filter(|(host, _)| !rm.policy.opt_in || is_named(*host));
+        let free = allowed.map(|(_, host)| host.name.as_str()).filter(|name| !nodes.contains(name));
+        (units, free.filter(|_| nodes.len() < clone.max).collect())
+    }
+
+    fn unit(
+        &self,
+        group: Option<String>,
+        number: Option<usize>,
+        is_in: impl Fn(&InstanceStatus) -> bool,
+    ) -> Unit {
+        let promotable = self.service.clone.is_some_and(|clone| clone.promoted_max.is_some());
+        let rm = &self.seen.rm;
+        let member = |(resource, all): &(&Resource, Vec<&InstanceStatus>)| {
+            let own: Vec<&InstanceStatus> = all.iter().copied().filter(|one| is_in(one)).collect();
+            let is_kept =
+                |one: &&InstanceStatus| rm.host(&one.node).is_some_and(|host| rm.hosts[host].maintenance);
+            let is_blocked = |one: &&InstanceStatus| {
+                one.failed.is_some_and(|op| {
+                    resource.on_fail(op, one.role.unwrap_or(Role::Started)) == OnFail::Block
+                })
+            };
+            let unpromoted = resource.meta.unpromoted.then_some("Unpromoted");
+            Line {
+                id: number.map_or_else(|| resource.name.clone(), |n| format!("{}:{n}", resource.name)),
+                agent: resource.agent.clone(),
+                target_role: self.is_disabled(resource).then_some("Stopped").or(unpromoted),
+                unmanaged: self.is_unmanaged(resource) || own.iter().any(is_kept),
+                blocked: own.iter().any(is_blocked),
+                ..line(self.seen, &own, promotable)
+            }
+        };
+        Unit { group, lines: self.members.iter().map(member).collect() }
+    }
+
+    fn is_disabled(&self, resource: &Resource) -> bool {
+        // A group whose first member is stopped is disabled as a whole, and its other members are not.
+        let by_wish = self.told.is_some_and(|told| told.state == ServiceState::Disabled);
+        resource.meta.stopped || (by_wish && !self.members[0].0.meta.stopped)
+    }
+
+    fn is_unmanaged(&self, resource: &Resource) -> bool {
+        resource.meta.unmanaged
+            || self.seen.rm.policy.maintenance
+            || self.told.is_some_and(|told| told.frozen)
+    }
+}
+
+/// How many instances are configured, how many of them disabled, and how many blocked.
+pub fn counts(entries: &[Entry]) -> (usize, usize, usize) {
+    let count =
+        |which: fn(&Line) -> bool| entries.iter().flat_map(Entry::lines).filter(|line| which(line)).count();
+    (count(|_| true), count(Line::is_disabled), count(|line| line.blocked))
+}
+
+/// What runs on `node`, as if it ran nowhere else.
+pub fn on(entries: &[Entry], node: &str) -> Vec<Line> {
+    let here =
+        entries.iter().flat_map(Entry::lines).filter(|line| line.nodes.iter().any(|name| name == node));
+    here.map(|line| Line { nodes: vec![node.to_owned()], ..line.clone() }).collect()
+}
+
+/// Whether a list by nodes leaves something of it out.
+pub fn is_lacking(entry: &Entry) -> bool {
+    !entry.lines().all(Line::is_active)
+}
+
+/// `migration-threshold` of a resource.
+pub fn threshold(seen: &Seen, resource: &str) -> usize {
+    let found = seen.rm.resources.iter().find(|other| other.name == resource);
+    found.and_then(|resource| resource.meta.threshold).unwrap_or(super::INFINITY)
+}

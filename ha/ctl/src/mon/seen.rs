@@ -1,0 +1,131 @@
+//! What the daemon says of services, together with the configuration that it says it of.
+
+use base::Root;
+use base::text::shown;
+use control::CallError;
+use ha_conf::rm::{Location, Rm, Role, Score};
+use ha_manager::api::{NodeStatus, ServiceState, ServiceStatus, Status, op};
+use serde_json::json;
+use tool::{QUICK, Stop, time};
+
+use crate::ask;
+
+/// pacemaker's exit code where there is no cluster to ask.
+pub const NOT_CONNECTED: i32 = 102;
+/// How often both are asked for while the configuration changes between the two questions.
+const TRIES: usize = 3;
+
+/// Services at one moment.
+#[derive(Clone, Debug, Default)]
+pub struct Seen {
+    /// What there should be.
+    pub rm: Rm,
+    /// What there is.
+    pub status: Status,
+    /// When, seconds since 1970.
+    pub now_unix: u64,
+    /// `@id` of each of [`Rm::locations`]; empty where it has none.
+    pub location_ids: Vec<String>,
+}
+
+impl Seen {
+    /// Asks the daemon; [`NOT_CONNECTED`] where there is none that runs services.
+    pub fn ask(root: &Root) -> Result<Seen, Stop> {
+        Seen::call(root).map_err(|e| {
+            let code = if ask::is_absent(&e) { NOT_CONNECTED } else { 1 };
+            Stop::new(code, format!("Connection to cluster failed: {}", shown(&e.to_string())))
+        })
+    }
+
+    pub(crate) fn call(root: &Root) -> Result<Seen, CallError> {
+        let mut tries = 1;
+        loop {
+            let status: Status = tool::ask(root, op::STATUS, &json!({}), QUICK)?;
+            let text: String = tool::ask(root, op::CONFIGURATION, &json!({}), QUICK)?;
+            let differs = ha_conf::parse(&text).is_ok_and(|conf| conf.version != status.config_version);
+            if !differs || tries == TRIES {
+                return Ok(Seen::of(&text, status));
+            }
+            tries += 1;
+        }
+    }
+
+    /// Now, with the cluster.conf `text`. Where that has mistakes, there are no resources, and a notice says so.
+    pub fn of(text: &str, mut status: Status) -> Seen {
+        let now_unix = time::now();
+        match ha_conf::rm::read(text) {
+            Ok(reading) => Seen { rm: reading.rm, status, now_unix, location_ids: location_ids(text) },
+            Err(problems) => {
+                let first = problems.first().map(ToString::to_string).unwrap_or_default();
+                status.notices.push(format!("The services of cluster.conf cannot be listed: {first}"));
+                Seen { status, now_unix, ..Seen::default() }
+            }
+        }
+    }
+
+    /// What an admin should know first: what the daemon says, and what moves have left behind. Each stays on its line.
+    pub fn notices(&self) -> Vec<String> {
+        let is_of_a_move = |(id, location): &(&str, &Location)| {
+            location.expires_unix.is_some() || id.starts_with("cli-prefer-") || id.starts_with("cli-ban-")
+        };
+        let moves = self.locations().filter(is_of_a_move).map(|(id, location)| self.left(id, location));
+        self.status.notices.iter().cloned().chain(moves).map(|text| shown(&text).into_owned()).collect()
+    }
+
+    /// Those that count now, with their ids.
+    pub(super) fn locations(&self) -> impl Iterator<Item = (&str, &Location)> {
+        let id = |n: usize| self.location_ids.get(n).map_or("", String::as_str);
+        let all = self.rm.locations.iter().enumerate().map(move |(n, location)| (id(n), location));
+        all.filter(|(_, location)| location.expires_unix.is_none_or(|end| end > self.now_unix))
+    }
+
+    /// The name that a constraint has for what begins with `resource`.
+    pub(super) fn subject(&self, resource: usize) -> &str {
+        let service = self.rm.service_of(resource);
+        if service.resources.start == resource { &service.name } else { &self.rm.resources[resource].name }
+    }
+
+    fn left(&self, id: &str, location: &Location) -> String {
+        let (name, node) = (self.subject(location.resource), &self.rm.hosts[location.host].name);
+        let what = if location.role == Role::Promoted {
+            format!("The promoted role of {name}")
+        } else {
+            name.into()
+        };
+        let how = if location.score < Score::ZERO { "away from" } else { "on" };
+        let by = if id.is_empty() { format!("the location in line {}", location.line) } else { id.into() };
+        match location.expires_unix {
+            Some(end) => format!("{what} is kept {how} {node} by {by} until {}", time::ctime(end)),
+            None => format!(
+                "{what} is kept {how} {node} by {by}, left by a move; `pcs resource clear {name}` ends that"
+            ),
+        }
+    }
+
+    pub(crate) fn node(&self, name: &str) -> Option<&NodeStatus> {
+        self.status.nodes.iter().find(|node| node.name == name)
+    }
+
+    /// The service that `name` is, or is part of.
+    pub(crate) fn service(&self, name: &str) -> Option<&ServiceStatus> {
+        let find = |name: &str| self.status.services.iter().find(|service| service.name == name);
+        let whole = ["", "service:", "vm:"].iter().find_map(|kind| find(&format!("{kind}{name}")));
+        whole.or_else(|| find(&self.rm.service_of(self.rm.named(name)?.start).name))
+    }
+
+    /// Whether a service goes on without some of its resources that are wanted.
+    pub(crate) fn is_partial(&self, service: &ServiceStatus) -> bool {
+        let runs = |name: &str| self.status.instances.iter().any(|instance| instance.resource == name);
+        let all = self.rm.named(&service.name).map_or(&[][..], |range| &self.rm.resources[range]);
+        let mut wanted = all.iter().take_while(|resource| !resource.meta.stopped);
+        service.state == ServiceState::Started && wanted.any(|resource| !runs(&resource.name))
+    }
+}
+
+fn location_ids(text: &str) -> Vec<String> {
+    let Ok(document) = roxmltree::Document::parse(text) else { return Vec::new() };
+    let rm = document.root_element().children().find(|node| node.has_tag_name("rm"));
+    let locations =
+        rm.iter().flat_map(roxmltree::Node::children).filter(|node| node.has_tag_name("location"));
+    locations.map(|node| node.attribute("id").unwrap_or_default().to_owned()).collect()
+}

@@ -1,0 +1,313 @@
+//! The layout of pacemaker 2.1.
+
+use std::fmt::Write;
+
+use base::text::shown;
+use ha_conf::rm::Operation;
+use ha_manager::agent::Code;
+use ha_manager::api::{FailureStatus, NodeState, NodeStatus};
+use tool::time;
+
+use super::entries::{self, Entry, Line, Set, Unit, entries};
+use super::{STACK, Seen, Show, VERSION};
+
+const MAINTENANCE: &str = "
+              *** Resource management is DISABLED ***
+  The cluster will not attempt to start, stop or recover services
+";
+
+/// Items below a heading.
+#[derive(Default)]
+struct List(String);
+
+impl List {
+    /// The tabs between `columns` are the only control characters that get through.
+    fn columns(&mut self, depth: usize, columns: &[&str]) {
+        let columns: Vec<_> = columns.iter().map(|text| shown(text)).collect();
+        let _ = writeln!(self.0, "{:1$}* {2}", "", 2 * depth, columns.join("\t"));
+    }
+
+    fn item(&mut self, depth: usize, text: &str) {
+        self.columns(depth, &[text]);
+    }
+
+    fn names(&mut self, depth: usize, what: &str, mut names: Vec<&str>) {
+        if !names.is_empty() {
+            names.sort_by_cached_key(|name| naturally(name));
+            self.item(depth, &format!("{what}: [ {} ]", names.join(" ")));
+        }
+    }
+}
+
+/// A key by which `n9` comes before `n10`.
+fn naturally(name: &str) -> Vec<(usize, Vec<u8>)> {
+    let parts = name.as_bytes().chunk_by(|a, b| a.is_ascii_digit() && b.is_ascii_digit());
+    let rank = |part: &[u8]| if part[0].is_ascii_digit() { b'0' } else { part[0].to_ascii_lowercase() };
+    parts.map(|part| (usize::from(rank(part)) << 16 | part.len(), part.to_ascii_lowercase())).collect()
+}
+
+/// All of `crm_mon -1`.
+pub fn text(seen: &Seen, show: Show) -> String {
+    let all = entries(seen);
+    let mut notices = List::default();
+    seen.notices().iter().for_each(|notice| notices.item(1, notice));
+    let mut text = if notices.0.is_empty() { String::new() } else { format!("Notices:\n{}\n", notices.0) };
+    text += &header(seen, &all);
+    text += &if show.by_node { by_node(seen, &all) } else { nodes(seen, &all) };
+    let section = match (show.by_node, show.inactive) {
+        (false, false) => Some(("Active Resources", "No active resources")),
+        (false, true) => Some(("Full List of Resources", "No resources")),
+        (true, true) => Some(("Inactive Resources", "No inactive resources")),
+        (true, false) => None,
+    };
+    if let Some((heading, none)) = section {
+        let mut list =
+            listed(all.iter().filter(|entry| !show.by_node || entries::is_lacking(entry)), show.inactive);
+        if list.0.is_empty() {
+            list.item(1, none);
+        }
+        let _ = write!(text, "\n{heading}:\n{}", list.0);
+    }
+    if show.failcounts {
+        let _ = write!(text, "\nMigration Summary:\n{}", failcounts(seen).0);
+    }
+    if !seen.status.failures.is_empty() {
+        let mut list = List::default();
+        seen.status.failures.iter().for_each(|one| list.item(1, &failure(one)));
+        let _ = write!(text, "\nFailed Resource Actions:\n{}", list.0);
+    }
+    text
+}
+
+/// `Cluster Summary` and `Node List`.
+pub fn summary(seen: &Seen) -> String {
+    let all = entries(seen);
+    header(seen, &all) + &nodes(seen, &all)
+}
+
+/// The items of the list of resources: of all services, or of the one with that index.
+pub fn resources(seen: &Seen, inactive: bool, only: Option<usize>) -> String {
+    listed(entries(seen).iter().filter(|entry| only.is_none() || entry.service == only), inactive).0
+}
+
+fn plural(count: usize, what: &str) -> String {
+    format!("{count} {what}{}", if count == 1 { "" } else { "s" })
+}
+
+/// ` (a, b)` of those that hold.
+fn flags(all: &[(bool, &str)]) -> String {
+    let words: Vec<&str> = all.iter().filter(|(holds, _)| *holds).map(|(_, word)| *word).collect();
+    if words.is_empty() { String::new() } else { format!(" ({})", words.join(", ")) }
+}
+
+fn header(seen: &Seen, all: &[Entry]) -> String {
+    let (status, mut list) = (&seen.status, List::default());
+    list.item(1, &format!("Stack: {STACK}"));
+    let with = if status.quorate { "with" } else { "WITHOUT" };
+    let dc = status
+        .coordinator
+        .as_ref()
+        .map(|name| format!("{name} (version {VERSION}) - partition {with} quorum"));
+    list.item(1, &format!("Current DC: {}", dc.as_deref().unwrap_or("NONE")));
+    list.item(1, &format!("Last updated: {}", time::ctime(seen.now_unix)));
+    list.item(1, &format!("Last change:  {}", time::ctime(status.configured_unix)));
+    list.item(1, &format!("{} configured", plural(status.nodes.len(), "node")));
+    let (instances, disabled, blocked) = entries::counts(all);
+    let notes = flags(&[
+        (disabled > 0, &format!("{disabled} DISABLED")),
+        (blocked > 0, &format!("{blocked} BLOCKED from further action due to failure")),
+    ]);
+    list.item(1, &format!("{} configured{notes}", plural(instances, "resource instance")));
+    let maintenance = if seen.rm.policy.maintenance { MAINTENANCE } else { "" };
+    format!("Cluster Summary:\n{}{maintenance}\nNode List:\n", list.0)
+}
+
+fn condition(seen: &Seen, all: &[Entry], node: &NodeStatus) -> &'static str {
+    let host = seen.rm.host(&node.name).map(|host| &seen.rm.hosts[host]);
+    let (standby, maintenance) = host.map_or((false, false), |host| (host.standby, host.maintenance));
+    match node.state {
+        NodeState::Unclean => "UNCLEAN (offline)",
+        NodeState::Pending => "pending",
+        NodeState::Detached => "detached",
+        NodeState::Offline if standby => "OFFLINE (standby)",
+        NodeState::Offline if maintenance => "OFFLINE (maintenance)",
+        NodeState::Offline => "OFFLINE",
+        _ if standby && entries::on(all, &node.name).is_empty() => "standby",
+        _ if standby => "standby (with active resources)",
+        _ if maintenance => "maintenance",
+        NodeState::Online | NodeState::Leaving => "online",
+    }
+}
+
+fn by_name(seen: &Seen) -> Vec<&NodeStatus> {
+    let mut all: Vec<&NodeStatus> = seen.status.nodes.iter().collect();
+    all.sort_by_cached_key(|node| naturally(&node.name));
+    all
+}
+
+fn nodes(seen: &Seen, all: &[Entry]) -> String {
+    let (mut list, mut online, mut offline) = (List::default(), Vec::new(), Vec::new());
+    for node in by_name(seen) {
+        match condition(seen, all, node) {
+            "online" => online.push(node.name.as_str()),
+            "OFFLINE" => offline.push(node.name.as_str()),
+            other => list.item(1, &format!("Node {}: {other}", node.name)),
+        }
+    }
+    list.names(1, "Online", online);
+    list.names(1, "OFFLINE", offline);
+    list.0
+}
+
+fn by_node(seen: &Seen, all: &[Entry]) -> String {
+    let mut list = List::default();
+    for node in by_name(seen) {
+        list.item(1, &format!("Node {}: {}:", node.name, condition(seen, all, node)));
+        list.item(2, "Resources:");
+        for one in entries::on(all, &node.name) {
+            line(&mut list, 3, &Line { nodes: Vec::new(), unclean: false, ..one });
+        }
+    }
+    list.0
+}
+
+fn listed<'a>(all: impl Iterator<Item = &'a Entry<'a>>, inactive: bool) -> List {
+    let mut list = List::default();
+    for entry in all.filter(|entry| inactive || entry.units.iter().any(Unit::is_active)) {
+        match &entry.set {
+            Some(set) => clone(&mut list, entry, set, inactive),
+            None => entry.units.iter().for_each(|one| unit(&mut list, 1, entry, one, inactive)),
+        }
+    }
+    list
+}
+
+fn line(list: &mut List, depth: usize, line: &Line) {
+    let mut state = String::from(if line.orphan { " ORPHANED" } else { "" });
+    let _ = match (line.failed, line.role) {
+        (true, "Promoted") => write!(state, " FAILED Promoted"),
+        (true, _) => write!(state, " FAILED"),
+        (false, role) => write!(state, " {role}"),
+    };
+    if let [node] = &line.nodes[..] {
+        let _ = write!(state, " {node}");
+    }
+    state += &flags(&[
+        (line.unclean, "UNCLEAN"),
+        (line.is_disabled(), "disabled"),
+        (line.target_role == Some("Unpromoted"), "target-role:Unpromoted"),
+        (line.blocked, "blocked"),
+        (line.unmanaged && !line.blocked, "unmanaged"),
+    ]);
+    if line.nodes.len() > 1 {
+        let _ = write!(state, " [ {} ]", line.nodes.join(" "));
+    }
+    list.columns(depth, &[&line.id, &format!("({}):", line.agent), &state]);
+}
+
+fn unit(list: &mut List, depth: usize, entry: &Entry, unit: &Unit, inactive: bool) {
+    let Some(group) = &unit.group else { return unit.lines.iter().for_each(|one| line(list, depth, one)) };
+    let visible: Vec<&Line> = unit.lines.iter().filter(|one| inactive || one.is_active()).collect();
+    let hidden = unit.lines.len() - visible.len();
+    let notes = flags(&[
+        (hidden > 0, &format!("{} inactive", plural(hidden, "member"))),
+        (entry.unmanaged, "unmanaged"),
+        (entry.disabled, "disabled"),
+    ]);
+    list.item(depth, &format!("Resource Group: {group}{notes}:"));
+    visible.into_iter().for_each(|one| line(list, depth + 1, one));
+}
+
+/// The role of an instance about which there is nothing else to say.
+fn plain_role(unit: &Unit) -> Option<&'static str> {
+    let role = unit.lines.first()?.role;
+    let is_plain = |one: &Line| one.role == role && !(one.failed || one.unmanaged || one.unclean);
+    (matches!(role, "Started" | "Promoted" | "Unpromoted") && unit.lines.iter().all(is_plain)).then_some(role)
+}
+
+fn clone(list: &mut List, entry: &Entry, set: &Set, inactive: bool) {
+    let unique = set.instances.unique;
+    let notes = flags(&[
+        (set.instances.promoted_max.is_some(), "promotable"),
+        (unique, "unique"),
+        (entry.unmanaged, "unmanaged"),
+        (entry.disabled, "disabled"),
+    ]);
+    list.item(1, &format!("Clone Set: {} [{}]{notes}:", set.id, set.of));
+    for one in entry.units.iter().filter(|one| unique || (one.is_active() && plain_role(one).is_none())) {
+        if inactive || one.group.is_none() || one.is_active() {
+            unit(list, 2, entry, one, inactive);
+        }
+    }
+    if unique {
+        return;
+    }
+    let is_held_down = entry.lines().all(|one| one.target_role == Some("Unpromoted"));
+    for role in ["Promoted", "Unpromoted", "Started"] {
+        let alike = entry.units.iter().filter(|one| plain_role(one) == Some(role));
+        let nodes = alike.flat_map(|one| &one.lines[0].nodes).map(String::as_str).collect();
+        let note = flags(&[(is_held_down && role == "Unpromoted", "target-role")]);
+        list.names(2, &format!("{role}{note}"), nodes);
+    }
+    if inactive {
+        list.names(2, &format!("Stopped{}", flags(&[(entry.disabled, "disabled")])), set.stopped.clone());
+    }
+}
+
+fn failcounts(seen: &Seen) -> List {
+    let mut list = List::default();
+    for node in by_name(seen) {
+        for (n, one) in seen.status.failures.iter().filter(|one| one.node == node.name).enumerate() {
+            if n == 0 {
+                list.item(1, &format!("Node: {}:", node.name));
+            }
+            let (threshold, last) = (entries::threshold(seen, &one.resource), time::ctime(one.unix));
+            let counts = format!("migration-threshold={threshold} fail-count={}", one.count);
+            list.item(2, &format!("{}: {counts} last-failure='{last}'", one.resource));
+        }
+    }
+    list
+}
+
+/// pacemaker's word for an end without an exit code.
+pub(super) fn unfinished(code: Code) -> Option<&'static str> {
+    match code {
+        Code::Late => Some("Timed Out"),
+        Code::Killed => Some("Error"),
+        _ => None,
+    }
+}
+
+/// What has failed where, how and when. It has the agent's words as they came.
+pub fn failure(one: &FailureStatus) -> String {
+    let what = match (one.operation, one.interval_ms) {
+        (Operation::Monitor, 0) => "probe".to_owned(),
+        (operation, 0) => operation.word().to_owned(),
+        (operation, ms) => format!("{}-interval {}", interval(ms), operation.word()),
+    };
+    let how = match (unfinished(one.code), one.reason.as_str()) {
+        (None, "") => format!("returned '{}'", one.code.words()),
+        (None, reason) => format!("returned '{}' ({reason})", one.code.words()),
+        (Some(end), "") => format!("could not be executed ({end})"),
+        (Some(end), reason) => format!("could not be executed ({end}: {reason})"),
+    };
+    let after = if one.took_ms > 0 { format!(" after {}", interval(one.took_ms)) } else { String::new() };
+    format!("{} {what} on {} {how} at {}{after}", one.resource, one.node, time::ctime(one.unix))
+}
+
+/// `1m30.500s`
+fn interval(mut ms: u64) -> String {
+    let mut text = String::new();
+    for (letter, each) in [('d', 86_400_000), ('h', 3_600_000), ('m', 60_000)] {
+        if ms >= each {
+            let _ = write!(text, "{}{letter}", ms / each);
+            ms %= each;
+        }
+    }
+    match (ms / 1000, ms % 1000) {
+        (0, 0) => text,
+        (0, ms) => format!("{text}{ms}ms"),
+        (seconds, 0) => format!("{text}{seconds}s"),
+        (seconds, ms) => format!("{text}{seconds}.{ms:03}s"),
+    }
+}

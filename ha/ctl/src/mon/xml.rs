@@ -1,0 +1,221 @@
+//! The XML of pacemaker 2.1, which exporters read. It always has inactive resources and fail counts.
+
+use std::collections::BTreeMap;
+
+use ha_conf::rm::{NoQuorum, Role, Score};
+use ha_manager::api::{FailureStatus, NodeState, NodeStatus};
+use tool::{Stop, time};
+
+use super::entries::{self, Entry, Line, Unit, entries};
+use super::text::unfinished;
+use super::{NOT_CONNECTED, STACK, Seen, Show, VERSION};
+use crate::element::Element;
+
+/// Of the schema that it keeps to.
+const API_VERSION: &str = "2.25";
+
+/// `crm_mon --output-as=xml`
+pub fn xml(seen: &Seen, show: Show) -> String {
+    result_xml(seen, show, "crm_mon --output-as=xml")
+}
+
+/// The same, as the answer to the command line `request`.
+pub fn result_xml(seen: &Seen, show: Show, request: &str) -> String {
+    let status = Element::new("status").with("code", 0).with("message", "OK");
+    result(request).holding(sections(seen, show)).holding([status]).to_string()
+}
+
+/// `crm_mon -X`
+pub fn legacy_xml(seen: &Seen, show: Show) -> String {
+    Element::new("crm_mon").with("version", VERSION).holding(sections(seen, show)).to_string()
+}
+
+/// The answer to `request` where there is no state to show.
+pub fn failed_xml(stop: &Stop, request: &str) -> String {
+    let message = if stop.code == NOT_CONNECTED { "Not connected" } else { "Error occurred" };
+    let errors =
+        Element::new("errors").holding([Element::text("error", &format!("crm_mon: {}", stop.message))]);
+    let status = Element::new("status").with("code", stop.code).with("message", message);
+    result(request).holding([status.holding([errors])]).to_string()
+}
+
+fn result(request: &str) -> Element {
+    Element::new("pacemaker-result").with("api-version", API_VERSION).with("request", request)
+}
+
+fn sections(seen: &Seen, show: Show) -> impl Iterator<Item = Element> {
+    let all = entries(seen);
+    let nodes = seen.status.nodes.iter().map(|one| node(seen, &all, one, show.by_node));
+    let listed = all.iter().filter(|entry| !show.by_node || entries::is_lacking(entry));
+    let histories = seen.status.nodes.iter().filter_map(|one| history(seen, &all, &one.name));
+    let sections = [
+        Some(summary(seen, &all)),
+        Some(Element::new("nodes").holding(nodes)),
+        Element::new("resources").holding(listed.flat_map(|one| entry(seen, one))).filled(),
+        Some(Element::new("node_history").holding(histories)),
+        Element::new("failures").holding(seen.status.failures.iter().map(failure)).filled(),
+        bans(seen).filled(),
+    ];
+    sections.into_iter().flatten()
+}
+
+fn summary(seen: &Seen, all: &[Entry]) -> Element {
+    let (status, policy) = (&seen.status, seen.rm.policy);
+    let dc = match status.coordinator.as_ref().and_then(|name| seen.node(name)) {
+        None => Element::new("current_dc").with("present", false),
+        Some(node) => Element::new("current_dc")
+            .with("present", true)
+            .with("version", VERSION)
+            .with("name", &node.name)
+            .with("id", node.id.0)
+            .with("with_quorum", status.quorate)
+            .with("mixed_version", false),
+    };
+    let no_quorum = match policy.no_quorum {
+        NoQuorum::Stop => "stop",
+        NoQuorum::Freeze => "freeze",
+        NoQuorum::Ignore => "ignore",
+        NoQuorum::Demote => "demote",
+        NoQuorum::Suicide => "suicide",
+    };
+    let (instances, disabled, blocked) = entries::counts(all);
+    let change = Element::new("last_change").with("time", time::ctime(status.configured_unix));
+    Element::new("summary").holding([
+        Element::new("stack").with("type", STACK),
+        dc,
+        Element::new("last_update").with("time", time::ctime(seen.now_unix)),
+        change.with("user", "").with("client", "").with("origin", ""),
+        Element::new("nodes_configured").with("number", status.nodes.len()),
+        Element::new("resources_configured")
+            .with("number", instances)
+            .with("disabled", disabled)
+            .with("blocked", blocked),
+        Element::new("cluster_options")
+            .with("stonith-enabled", true)
+            .with("symmetric-cluster", !policy.opt_in)
+            .with("no-quorum-policy", no_quorum)
+            .with("maintenance-mode", policy.maintenance)
+            .with("stop-all-resources", false)
+            .with("stonith-timeout-ms", 60_000)
+            .with("priority-fencing-delay-ms", 0),
+    ])
+}
+
+fn is_online(node: &NodeStatus) -> bool {
+    !matches!(node.state, NodeState::Offline | NodeState::Unclean)
+}
+
+fn node(seen: &Seen, all: &[Entry], node: &NodeStatus, with_resources: bool) -> Element {
+    let host = seen.rm.host(&node.name).map(|host| &seen.rm.hosts[host]);
+    let here = entries::on(all, &node.name);
+    Element::new("node")
+        .with("name", &node.name)
+        .with("id", node.id.0)
+        .with("online", is_online(node))
+        .with("standby", host.is_some_and(|host| host.standby))
+        .with("standby_onfail", false)
+        .with("maintenance", host.is_some_and(|host| host.maintenance) || node.state == NodeState::Detached)
+        .with("pending", node.state == NodeState::Pending)
+        .with("unclean", node.state == NodeState::Unclean)
+        .with("health", "green")
+        .with("shutdown", node.state == NodeState::Leaving)
+        .with("expected_up", !matches!(node.state, NodeState::Offline | NodeState::Pending))
+        .with("is_dc", seen.status.coordinator.as_ref() == Some(&node.name))
+        .with("resources_running", here.len())
+        .with("type", "member")
+        .holding(here.iter().filter(|_| with_resources).map(|line| resource(seen, line)))
+}
+
+fn entry(seen: &Seen, entry: &Entry) -> Vec<Element> {
+    let units = entry.units.iter().flat_map(|one| unit(seen, entry, one));
+    let Some(set) = &entry.set else { return units.collect() };
+    let clone = Element::new("clone")
+        .with("id", set.id)
+        .with("multi_state", set.instances.promoted_max.is_some())
+        .with("unique", set.instances.unique)
+        .with("managed", !entry.unmanaged)
+        .with("disabled", entry.disabled)
+        .with("failed", entry.lines().any(|line| line.failed))
+        .with("failure_ignored", false)
+        .maybe("target_role", entry.lines().next().and_then(|line| line.target_role));
+    vec![clone.holding(units)]
+}
+
+fn unit(seen: &Seen, entry: &Entry, unit: &Unit) -> Vec<Element> {
+    let members = unit.lines.iter().map(|line| resource(seen, line));
+    let Some(id) = &unit.group else { return members.collect() };
+    let group = Element::new("group").with("id", id).with("number_resources", unit.lines.len());
+    vec![group.with("managed", !entry.unmanaged).with("disabled", entry.disabled).holding(members)]
+}
+
+fn resource(seen: &Seen, line: &Line) -> Element {
+    let place = |name: &String| {
+        let node = seen.node(name);
+        let element = Element::new("node").with("name", name).with("id", node.map_or(0, |node| node.id.0));
+        element.with("cached", node.is_some_and(is_online))
+    };
+    Element::new("resource")
+        .with("id", &line.id)
+        .with("resource_agent", &line.agent)
+        .with("role", line.role)
+        .maybe("target_role", line.target_role)
+        .with("active", line.is_active())
+        .with("orphaned", line.orphan)
+        .with("blocked", line.blocked)
+        .with("managed", !line.unmanaged && !line.blocked)
+        .with("failed", line.failed)
+        .with("failure_ignored", false)
+        .with("nodes_running_on", line.nodes.len())
+        .holding(line.nodes.iter().map(place))
+}
+
+/// What runs on a node or has failed there. Single operations are not kept.
+fn history(seen: &Seen, all: &[Entry], node: &str) -> Option<Element> {
+    let here = entries::on(all, node);
+    let running = seen.status.instances.iter().filter(|one| one.node == node);
+    let mut known: BTreeMap<&str, Option<&FailureStatus>> =
+        running.map(|one| (&*one.resource, None)).collect();
+    known.extend(
+        seen.status.failures.iter().filter(|one| one.node == node).map(|one| (&*one.resource, Some(one))),
+    );
+    let resources = known.into_iter().map(|(name, failed)| {
+        Element::new("resource_history")
+            .with("id", name)
+            .with("orphan", here.iter().any(|line| line.orphan && line.id == name))
+            .with("migration-threshold", entries::threshold(seen, name))
+            .maybe("fail-count", failed.map(|one| one.count))
+            .maybe("last-failure", failed.map(|one| time::ctime(one.unix)))
+    });
+    Element::new("node").with("name", node).holding(resources).filled()
+}
+
+fn failure(one: &FailureStatus) -> Element {
+    let (task, end) = (one.operation.word(), unfinished(one.code));
+    Element::new("failure")
+        .with("op_key", format!("{}_{task}_{}", one.resource, one.interval_ms))
+        .with("node", &one.node)
+        .with("exitstatus", if end.is_some() { "error" } else { one.code.words() })
+        .with("exitreason", &one.reason)
+        .with("exitcode", one.code.number())
+        .with("call", 0)
+        .with("status", end.unwrap_or("complete"))
+        .with("last-rc-change", time::iso(one.unix))
+        .with("queued", 0)
+        .with("exec", one.took_ms)
+        .with("interval", one.interval_ms)
+        .with("task", task)
+}
+
+fn bans(seen: &Seen) -> Element {
+    let bans = seen.locations().filter(|(_, location)| location.score < Score::ZERO).map(|(id, location)| {
+        let promoted = location.role == Role::Promoted;
+        Element::new("ban")
+            .with("id", if id.is_empty() { format!("line-{}", location.line) } else { id.to_owned() })
+            .with("resource", seen.subject(location.resource))
+            .with("node", &seen.rm.hosts[location.host].name)
+            .with("weight", serde_json::json!(location.score))
+            .with("promoted-only", promoted)
+            .with("master_only", promoted)
+    });
+    Element::new("bans").holding(bans)
+}
