@@ -48,6 +48,8 @@ pub enum Protocol {
     Route,
     /// Packet filters.
     Netfilter,
+    /// The sockets of the machine.
+    Sockets,
     /// Drivers: see [`crate::Family`].
     Generic,
 }
@@ -66,6 +68,7 @@ impl Socket {
             // Its number is 0.
             Protocol::Route => None,
             Protocol::Netfilter => Some(netlink::NETFILTER),
+            Protocol::Sockets => Some(netlink::SOCK_DIAG),
             Protocol::Generic => Some(netlink::GENERIC),
         };
         let fd = socket_with(AddressFamily::NETLINK, SocketType::RAW, SocketFlags::CLOEXEC, protocol)?;

@@ -1,0 +1,12 @@
+<?xml version="1.0"?>
+<resource-agent name="controld" version="1.0">
+  <version>1.1</version>
+  <shortdesc lang="en">The lock manager, which is part of plinthd</shortdesc>
+  <longdesc lang="en">Does nothing: the lock manager runs wherever plinthd is in its cluster. Configurations that order file systems and volumes after it keep working.</longdesc>
+  <parameters/>
+  <actions>
+    <action name="start" timeout="90s"/>
+    <action name="stop" timeout="100s"/>
+    <action name="monitor" timeout="20s" interval="10s"/>
+  </actions>
+</resource-agent>

@@ -1,0 +1,140 @@
+//! The addresses that this node has for its services: their leases, and when each is announced.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::net::IpAddr;
+use std::time::{Duration, Instant};
+
+use super::announcer::Announcer;
+use super::kernel::{Address, FOREVER, Kernel, Link};
+use super::wanted::Wanted;
+
+/// The kernel looks once a second, so it may be a second more.
+const LEASE_S: u32 = 3;
+/// Every renewal is news to all programs that watch addresses.
+const RENEWAL: Duration = Duration::from_millis(400);
+const NOW_AND_THEN: Duration = Duration::from_secs(30);
+/// What is due so soon is not left for the next round.
+const EARLY: Duration = Duration::from_millis(50);
+
+struct One {
+    wanted: Wanted,
+    link: u32,
+    renewed: Instant,
+    /// Of the link, when it last carried.
+    carrier_changes: Option<u32>,
+    /// The next one last.
+    due: Vec<Instant>,
+    has_complained: bool,
+}
+
+#[derive(Default)]
+pub struct Held {
+    all: BTreeMap<IpAddr, One>,
+    announcer: Announcer,
+}
+
+impl One {
+    fn begin_anew(&mut self) {
+        let now = Instant::now();
+        self.due = self.wanted.announcements.iter().rev().map(|after| now + *after).collect();
+    }
+
+    fn announce_if_due(&mut self, link: &Link, announcer: &mut Announcer) {
+        let carried =
+            std::mem::replace(&mut self.carrier_changes, link.carries.then_some(link.carrier_changes));
+        if !link.carries {
+            return;
+        }
+        if carried != self.carrier_changes {
+            self.begin_anew();
+        }
+        let now = Instant::now();
+        if self.due.last().is_some_and(|due| *due > now + EARLY) {
+            return;
+        }
+        match announcer.send(link, self.wanted.ip) {
+            Ok(()) => {
+                self.due.pop();
+                self.has_complained = false;
+                if self.due.is_empty() {
+                    self.due.push(now + NOW_AND_THEN);
+                }
+            }
+            Err(_) if self.has_complained => {}
+            Err(e) => {
+                tracing::warn!("{} cannot be announced on {}: {e}", self.wanted.ip, link.name);
+                self.has_complained = true;
+            }
+        }
+    }
+}
+
+pub fn put(kernel: &Kernel, address: &Address, wanted: &Wanted) -> io::Result<()> {
+    kernel.put(address, if wanted.is_leased { LEASE_S } else { FOREVER }, wanted.preferred_s)
+}
+
+impl Held {
+    pub fn has(&self, ip: IpAddr) -> bool {
+        self.all.contains_key(&ip)
+    }
+
+    /// One that was found is not announced at once: another node may have it as well.
+    pub fn adopt(&mut self, wanted: Wanted, link: &Link) {
+        let now = Instant::now();
+        let (carrier_changes, due) = (link.carries.then_some(link.carrier_changes), vec![now + NOW_AND_THEN]);
+        let one = One { wanted, link: link.index, renewed: now, carrier_changes, due, has_complained: false };
+        self.all.insert(one.wanted.ip, one);
+    }
+
+    pub fn started(&mut self, wanted: Wanted, link: &Link) {
+        let ip = wanted.ip;
+        self.adopt(wanted, link);
+        if let Some(one) = self.all.get_mut(&ip) {
+            one.begin_anew();
+            one.announce_if_due(link, &mut self.announcer);
+        }
+    }
+
+    pub fn forget(&mut self, ip: IpAddr) {
+        self.all.remove(&ip);
+    }
+
+    pub fn begin_anew(&mut self) {
+        self.all.values_mut().for_each(One::begin_anew);
+    }
+
+    /// Renews and announces, while `may` holds. What is gone is never put back: its service may be elsewhere by now.
+    pub fn tend(&mut self, may: impl Fn() -> bool) -> io::Result<()> {
+        if self.all.is_empty() {
+            return Ok(());
+        }
+        let kernel = Kernel::open()?;
+        let (present, mut links) = (kernel.addresses()?, BTreeMap::new());
+        let mut done = Ok(());
+        self.all.retain(|ip, one| {
+            let Some(address) = present.iter().find(|found| found.ip == *ip && found.link == one.link) else {
+                let why = if one.wanted.is_leased {
+                    "its lease has run out, or it was removed"
+                } else {
+                    "it was removed"
+                };
+                tracing::warn!("the address {ip} is gone: {why}");
+                return false;
+            };
+            if one.wanted.is_leased && one.renewed.elapsed() >= RENEWAL && may() {
+                match put(&kernel, address, &one.wanted) {
+                    Ok(()) => one.renewed = Instant::now(),
+                    failed => done = failed,
+                }
+            }
+            // An interface that has just gone has taken the address along.
+            if let (Ok(link), true) = (links.entry(one.link).or_insert_with(|| kernel.link(one.link)), may())
+            {
+                one.announce_if_due(link, &mut self.announcer);
+            }
+            true
+        });
+        done
+    }
+}

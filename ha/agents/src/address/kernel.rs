@@ -1,0 +1,152 @@
+//! Interfaces and their addresses, by rtnetlink(7).
+
+use std::io;
+use std::net::{IpAddr, Ipv4Addr};
+
+use netlink::{Attributes, Message, Protocol, Socket, flag};
+
+use super::wanted::bits;
+
+/// struct ifinfomsg, struct ifaddrmsg
+const LINK_BYTES: usize = 16;
+const ADDRESS_BYTES: usize = 8;
+const IFLA_ADDRESS: u16 = 1;
+const IFLA_IFNAME: u16 = 3;
+const IFLA_CARRIER_CHANGES: u16 = 35;
+const IFA_ADDRESS: u16 = 1;
+const IFA_LOCAL: u16 = 2;
+const IFA_LABEL: u16 = 3;
+const IFA_BROADCAST: u16 = 4;
+const IFA_CACHEINFO: u16 = 6;
+const IFA_FLAGS: u16 = 8;
+pub const FOREVER: u32 = u32::MAX;
+
+#[derive(Clone, Debug)]
+pub struct Link {
+    pub index: u32,
+    pub name: String,
+    /// Of Ethernet.
+    pub mac: Option<[u8; 6]>,
+    pub is_loopback: bool,
+    pub carries: bool,
+    pub carrier_changes: u32,
+}
+
+#[derive(Clone, Debug)]
+pub struct Address {
+    pub link: u32,
+    pub ip: IpAddr,
+    pub prefix: u8,
+    pub brings_route: bool,
+    pub broadcast: Option<Ipv4Addr>,
+    pub label: Option<String>,
+}
+
+pub fn octets(ip: IpAddr) -> Vec<u8> {
+    match ip {
+        IpAddr::V4(ip) => ip.octets().into(),
+        IpAddr::V6(ip) => ip.octets().into(),
+    }
+}
+
+fn ip_of(bytes: &[u8]) -> Option<IpAddr> {
+    <[u8; 4]>::try_from(bytes).map(IpAddr::from).or(<[u8; 16]>::try_from(bytes).map(IpAddr::from)).ok()
+}
+
+fn u32_at(bytes: &[u8], at: usize) -> Option<u32> {
+    bytes.get(at..)?.first_chunk().copied().map(u32::from_ne_bytes)
+}
+
+impl Link {
+    fn of(message: &Message) -> Option<Link> {
+        let (fields, flags) = (message.attributes(LINK_BYTES), u32_at(&message.body, 8)? as i32);
+        let is_ethernet = message.body[2..4] == libc::ARPHRD_ETHER.to_ne_bytes();
+        Some(Link {
+            index: u32_at(&message.body, 4)?,
+            name: fields.text(IFLA_IFNAME)?.to_owned(),
+            mac: fields.get(IFLA_ADDRESS).filter(|_| is_ethernet).and_then(|mac| mac.try_into().ok()),
+            is_loopback: flags & libc::IFF_LOOPBACK != 0,
+            carries: flags & libc::IFF_LOWER_UP != 0 && flags & libc::IFF_DORMANT == 0,
+            carrier_changes: fields.u32(IFLA_CARRIER_CHANGES).unwrap_or(0),
+        })
+    }
+}
+
+impl Address {
+    fn of(message: &Message) -> Option<Address> {
+        let fields = message.attributes(ADDRESS_BYTES);
+        Some(Address {
+            link: u32_at(&message.body, 4)?,
+            ip: ip_of(fields.get(IFA_LOCAL).or(fields.get(IFA_ADDRESS))?)?,
+            prefix: message.body[1],
+            brings_route: fields.u32(IFA_FLAGS).unwrap_or(0) & libc::IFA_F_NOPREFIXROUTE == 0,
+            broadcast: fields
+                .get(IFA_BROADCAST)
+                .and_then(|ip| <[u8; 4]>::try_from(ip).ok())
+                .map(Ipv4Addr::from),
+            label: fields.text(IFA_LABEL).map(str::to_owned),
+        })
+    }
+
+    /// Whether `other` is in its subnet.
+    pub fn covers(&self, other: IpAddr) -> bool {
+        let differing = match (self.ip, other) {
+            (IpAddr::V4(a), IpAddr::V4(b)) => u128::from(a.to_bits() ^ b.to_bits()),
+            (IpAddr::V6(a), IpAddr::V6(b)) => a.to_bits() ^ b.to_bits(),
+            _ => return false,
+        };
+        differing.checked_shr(bits(other).saturating_sub(self.prefix).into()).unwrap_or(0) == 0
+    }
+
+    fn body(&self, more: Attributes) -> Vec<u8> {
+        let family = if self.ip.is_ipv4() { libc::AF_INET } else { libc::AF_INET6 };
+        let scope = if self.ip.is_loopback() { libc::RT_SCOPE_HOST } else { libc::RT_SCOPE_UNIVERSE };
+        let all = more.bytes(IFA_LOCAL, &octets(self.ip)).bytes(IFA_ADDRESS, &octets(self.ip));
+        [&[family as u8, self.prefix, 0, scope], &self.link.to_ne_bytes(), all.as_bytes()].concat()
+    }
+}
+
+pub struct Kernel(Socket);
+
+impl Kernel {
+    pub fn open() -> io::Result<Kernel> {
+        Socket::open(Protocol::Route).map(Kernel)
+    }
+
+    pub fn links(&self) -> io::Result<Vec<Link>> {
+        Ok(self.0.dump(libc::RTM_GETLINK, &[0; LINK_BYTES])?.iter().filter_map(Link::of).collect())
+    }
+
+    pub fn link(&self, index: u32) -> io::Result<Link> {
+        let mut body = [0; LINK_BYTES];
+        body[4..8].copy_from_slice(&index.to_ne_bytes());
+        let found = self.0.ask(libc::RTM_GETLINK, 0, &body)?.iter().find_map(Link::of);
+        found.ok_or_else(|| io::Error::from_raw_os_error(libc::ENODEV))
+    }
+
+    pub fn addresses(&self) -> io::Result<Vec<Address>> {
+        Ok(self.0.dump(libc::RTM_GETADDR, &[0; ADDRESS_BYTES])?.iter().filter_map(Address::of).collect())
+    }
+
+    /// Adds it, or gives it new lifetimes. A search for duplicates would take a second, and find the node that has just died.
+    pub fn put(&self, address: &Address, valid_s: u32, preferred_s: u32) -> io::Result<()> {
+        let flags = if address.ip.is_ipv6() { libc::IFA_F_NODAD } else { 0 }
+            | if address.brings_route { 0 } else { libc::IFA_F_NOPREFIXROUTE };
+        let lifetimes = [preferred_s.min(valid_s), valid_s, 0, 0].map(u32::to_ne_bytes).concat();
+        let mut more = Attributes::new().u32(IFA_FLAGS, flags).bytes(IFA_CACHEINFO, &lifetimes);
+        if let Some(broadcast) = address.broadcast {
+            more = more.bytes(IFA_BROADCAST, &broadcast.octets());
+        }
+        if let Some(label) = &address.label {
+            more = more.text(IFA_LABEL, label);
+        }
+        self.0.ask(libc::RTM_NEWADDR, flag::CREATE | flag::REPLACE, &address.body(more)).map(drop)
+    }
+
+    pub fn remove(&self, address: &Address) -> io::Result<()> {
+        match self.0.ask(libc::RTM_DELADDR, 0, &address.body(Attributes::new())) {
+            Err(e) if matches!(e.raw_os_error(), Some(libc::EADDRNOTAVAIL | libc::ENODEV)) => Ok(()),
+            done => done.map(drop),
+        }
+    }
+}

@@ -1,0 +1,262 @@
+//! Virtual addresses: rgmanager's `ip`, and `ocf:plinth:IPaddr2`.
+//!
+//! A thread tends them, since the kernel may keep who asks for interfaces waiting. It has no clock of its own: a node that may not act
+//! does not wake it, and so neither renews nor announces.
+
+mod announcer;
+mod connections;
+mod held;
+mod kernel;
+mod wanted;
+
+use std::io;
+use std::net::{IpAddr, Ipv4Addr};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::mpsc::{SyncSender, sync_channel};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::time::{Duration, Instant};
+
+use ha_conf::rm::Operation;
+use ha_manager::agent::{Call, Code, Outcome};
+
+use self::held::Held;
+use self::kernel::{Address, Kernel, Link};
+use self::wanted::{Wanted, bits};
+use crate::parameters::{Done, error, given, is_probe, no_roles, wrong};
+
+/// For how long the word that the node may act is good.
+const WORD: Duration = Duration::from_secs(1);
+/// IFNAMSIZ, without the zero.
+const LABEL_BYTES_MAX: usize = 15;
+
+#[derive(Default)]
+struct Shared {
+    /// Also held while addresses are changed: a renewal must not follow a removal.
+    held: Mutex<Held>,
+    is_healed: AtomicBool,
+}
+
+#[derive(Default)]
+pub struct Addresses {
+    shared: Arc<Shared>,
+    /// The way to the thread, which comes with the first address.
+    tender: OnceLock<SyncSender<Instant>>,
+}
+
+impl Shared {
+    fn held(&self) -> MutexGuard<'_, Held> {
+        self.held.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn tend(&self, told: Instant) -> io::Result<()> {
+        let mut held = self.held();
+        if self.is_healed.swap(false, Ordering::Relaxed) {
+            held.begin_anew();
+        }
+        held.tend(|| told.elapsed() < WORD)
+    }
+}
+
+impl Addresses {
+    pub fn renew(&self) {
+        // Where it is behind, a round is waiting for it already.
+        let _ = self.tender.get().map(|tender| tender.try_send(Instant::now()));
+    }
+
+    pub fn announce(&self) {
+        self.shared.is_healed.store(self.tender.get().is_some(), Ordering::Relaxed);
+        self.renew();
+    }
+
+    pub fn run(&self, call: &Call) -> Done {
+        match call.operation {
+            Operation::Start => self.start(Wanted::of(call)?),
+            Operation::Monitor => self.monitor(Wanted::of(call)?, is_probe(call)),
+            // What is no address was never started.
+            Operation::Stop => wanted::address(call)
+                .map_or(Ok(Outcome::of(Code::Ok)), |(ip, _)| self.stop(ip, given(call, "nic"))),
+            Operation::Promote | Operation::Demote => Ok(no_roles(call)),
+        }
+    }
+
+    /// To be called under the lock.
+    fn have_tender(&self) -> Done<()> {
+        if self.tender.get().is_none() {
+            let ((tell, told), shared) = (sync_channel(1), self.shared.clone());
+            let work = move || {
+                let mut has_failed = false;
+                for done in told.iter().map(|at| shared.tend(at)) {
+                    if let (Err(e), false) = (&done, std::mem::replace(&mut has_failed, done.is_err())) {
+                        tracing::warn!("addresses cannot be renewed and announced: {e}");
+                    }
+                }
+            };
+            let spawned = std::thread::Builder::new().name("addresses".into()).spawn(work);
+            spawned.map_err(|e| error(format!("no thread for addresses: {e}")))?;
+            self.tender.get_or_init(|| tell);
+        }
+        Ok(())
+    }
+
+    fn start(&self, wanted: Wanted) -> Done {
+        let ip = wanted.ip;
+        // Of an earlier stay that ended with its lease: the other ends have long given them up.
+        if Seen::now()?.of(ip, None).next().is_none() {
+            reset(ip);
+        }
+        let mut held = self.shared.held();
+        let seen = Seen::now()?;
+        let found = seen.of(ip, wanted.nic.as_deref()).next().map(|(address, link)| (address.clone(), link));
+        let (address, link) = found.map_or_else(|| seen.place(&wanted), Ok)?;
+        carrier(&wanted, link)?;
+        self.have_tender()?;
+        if ip.is_ipv4() && !seen.has_subnet(&address) {
+            keep_others(link)?;
+        }
+        let added = held::put(&seen.kernel, &address, &wanted);
+        added.map_err(|e| error(format!("{ip}/{} cannot be added to {}: {e}", address.prefix, link.name)))?;
+        held.started(wanted, link);
+        Ok(Outcome::of(Code::Ok))
+    }
+
+    fn monitor(&self, wanted: Wanted, is_probe: bool) -> Done {
+        let (mut held, ip) = (self.shared.held(), wanted.ip);
+        let seen = Seen::now()?;
+        let Some((address, link)) = seen.of(ip, wanted.nic.as_deref()).next() else {
+            held.forget(ip);
+            let why = if is_probe { String::new() } else { format!("no interface has {ip}") };
+            return Ok(Outcome::because(Code::NotRunning, &why));
+        };
+        let carries = carrier(&wanted, link);
+        if !held.has(ip) {
+            self.have_tender()?;
+            if wanted.is_leased {
+                held::put(&seen.kernel, address, &wanted)
+                    .map_err(|e| error(format!("the lease of {ip}: {e}")))?;
+            }
+            held.adopt(wanted, link);
+        }
+        carries.map(|()| Outcome::of(Code::Ok))
+    }
+
+    fn stop(&self, ip: IpAddr, nic: Option<&str>) -> Done {
+        if Seen::now()?.of(ip, nic).next().is_some() {
+            reset(ip);
+        }
+        let mut held = self.shared.held();
+        held.forget(ip);
+        let seen = Seen::now()?;
+        for (address, link) in seen.of(ip, nic) {
+            let removed = seen.kernel.remove(address);
+            removed.map_err(|e| error(format!("{ip} cannot be removed from {}: {e}", link.name)))?;
+        }
+        drop(held);
+        // Who came in between; unless another interface has the address, too.
+        if seen.of(ip, None).count() == seen.of(ip, nic).count() {
+            reset(ip);
+        }
+        Ok(Outcome::of(Code::Ok))
+    }
+}
+
+/// A kernel may be built without it, which is no reason to fence its node.
+fn reset(ip: IpAddr) {
+    if let Err(e) = connections::reset(ip) {
+        tracing::warn!("the connections of {ip} cannot be reset (CONFIG_INET_DIAG_DESTROY): {e}");
+    }
+}
+
+fn carrier(wanted: &Wanted, link: &Link) -> Done<()> {
+    if wanted.needs_carrier && !link.carries {
+        Err(error(format!("{} has no carrier", link.name)))
+    } else {
+        Ok(())
+    }
+}
+
+/// The first IPv4 address of a subnet would take all later ones along when it goes.
+fn keep_others(link: &Link) -> Done<()> {
+    let path = format!("/proc/sys/net/ipv4/conf/{}/promote_secondaries", link.name);
+    if std::fs::read(&path).is_ok_and(|value| value == b"1\n") {
+        return Ok(());
+    }
+    std::fs::write(&path, "1").map_err(|e| error(format!("{path}: {e}")))
+}
+
+/// What the machine has.
+struct Seen {
+    kernel: Kernel,
+    links: Vec<Link>,
+    addresses: Vec<Address>,
+}
+
+impl Seen {
+    fn now() -> Done<Seen> {
+        let look =
+            |kernel: Kernel| Ok(Seen { addresses: kernel.addresses()?, links: kernel.links()?, kernel });
+        Kernel::open()
+            .and_then(look)
+            .map_err(|e| error(format!("the kernel does not tell its addresses: {e}")))
+    }
+
+    fn on<'s>(&'s self, nic: Option<&str>) -> impl Iterator<Item = (&'s Address, &'s Link)> + use<'s> {
+        let link = |address: &'s Address| {
+            Some((address, self.links.iter().find(|link| link.index == address.link)?))
+        };
+        let all = self.addresses.iter().filter_map(link);
+        all.filter(|(_, link)| nic.is_none_or(|name| link.name == name)).collect::<Vec<_>>().into_iter()
+    }
+
+    fn of<'s>(
+        &'s self,
+        ip: IpAddr,
+        nic: Option<&str>,
+    ) -> impl Iterator<Item = (&'s Address, &'s Link)> + use<'s> {
+        self.on(nic).filter(move |(address, _)| address.ip == ip)
+    }
+
+    /// Whether its interface has another address of the same subnet.
+    fn has_subnet(&self, new: &Address) -> bool {
+        let is_beside = |old: &&Address| old.link == new.link && old.prefix == new.prefix && old.ip != new.ip;
+        self.addresses.iter().filter(is_beside).any(|old| old.covers(new.ip))
+    }
+
+    /// Where a new address goes: beside the one whose subnet fits best.
+    fn place(&self, wanted: &Wanted) -> Done<(Address, &Link)> {
+        let (ip, nic) = (wanted.ip, wanted.nic.as_deref());
+        let fitting = self
+            .on(nic)
+            .filter(|(old, link)| old.covers(ip) && (nic.is_some() || link.is_loopback == ip.is_loopback()));
+        let best = fitting.max_by_key(|(old, link)| {
+            (wanted.better_nic.as_ref() == Some(&link.name), old.prefix, link.carries)
+        });
+        let link = match nic {
+            Some(name) => self
+                .links
+                .iter()
+                .find(|link| link.name == name)
+                .ok_or_else(|| format!("there is no interface {name}")),
+            None => best
+                .map(|(_, link)| link)
+                .ok_or_else(|| format!("no interface is in the subnet of {ip}; IPaddr2's nic names one")),
+        };
+        let link = link.map_err(|why| Outcome::because(Code::InvalidParameter, &why))?;
+        let prefix = wanted.prefix.or(best.map(|(old, _)| old.prefix)).unwrap_or(bits(ip));
+        let broadcast = match ip {
+            IpAddr::V4(ip) if prefix < 31 => {
+                wanted.broadcast.or(Some(ip | Ipv4Addr::from_bits(u32::MAX >> prefix)))
+            }
+            _ => None,
+        };
+        let label =
+            wanted.label.as_ref().filter(|_| ip.is_ipv4()).map(|label| format!("{}:{label}", link.name));
+        if let Some(label) = label.as_ref().filter(|label| label.len() > LABEL_BYTES_MAX) {
+            return Err(wrong(format!("the label {label} has more than {LABEL_BYTES_MAX} bytes")));
+        }
+        let mut address =
+            Address { link: link.index, ip, prefix, brings_route: wanted.brings_route, broadcast, label };
+        // IPv6 has one route for a subnet, which would get the lifetime of this address.
+        address.brings_route &= !(ip.is_ipv6() && wanted.is_leased && self.has_subnet(&address));
+        Ok((address, link))
+    }
+}

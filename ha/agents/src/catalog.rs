@@ -1,0 +1,160 @@
+//! Which agents a node has, and what they say of themselves.
+
+use std::collections::BTreeSet;
+use std::io::Read;
+use std::os::unix::fs::PermissionsExt;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::time::{Duration, Instant};
+
+use base::Root;
+
+use crate::kind::{Dialect, INIT, Kind, OCF_ROOT, is_name};
+use crate::metadata::{Action, Metadata};
+use crate::process::{self, Work};
+use crate::surroundings::Surroundings;
+use crate::{filesystem, scripts, systemd};
+
+const PROVIDER: &str = "plinth";
+/// The agents of that provider which are part of the daemon.
+const BUILT_IN: &[(&str, &str)] = &[
+    ("IPaddr2", include_str!("../metadata/IPaddr2.xml")),
+    ("LVM-activate", include_str!("../metadata/LVM-activate.xml")),
+];
+const LIMIT: Duration = Duration::from_secs(30);
+/// Of an init script, in which its header is looked for.
+const HEADER_BYTES: u64 = 16 << 10;
+
+/// The kinds of agents.
+pub fn standards() -> &'static [&'static str] {
+    &["lsb", "ocf", "service", "systemd"]
+}
+
+fn entries(folder: &Path, counts: fn(&Path) -> bool) -> impl Iterator<Item = String> + use<> {
+    let all =
+        std::fs::read_dir(folder).into_iter().flatten().flatten().filter(move |entry| counts(&entry.path()));
+    all.filter_map(|entry| entry.file_name().into_string().ok()).filter(|name| is_name(name))
+}
+
+fn is_program(path: &Path) -> bool {
+    path.metadata().is_ok_and(|file| file.is_file() && file.permissions().mode() & 0o111 != 0)
+}
+
+fn ocf(root: &Root) -> PathBuf {
+    root.join(OCF_ROOT).join("resource.d")
+}
+
+/// Of OCF agents, sorted.
+pub fn providers(root: &Root) -> Vec<String> {
+    let all: BTreeSet<String> = entries(&ocf(root), Path::is_dir).chain([PROVIDER.to_owned()]).collect();
+    all.into_iter().collect()
+}
+
+/// The names of the agents of a standard, sorted; of OCF, those of one provider or of all.
+pub fn list(root: &Root, standard: &str, provider: Option<&str>) -> Vec<String> {
+    let mut all = BTreeSet::new();
+    let is_wanted = |name: &String| standard == "ocf" && provider.is_none_or(|wanted| wanted == name);
+    for provider in providers(root).into_iter().filter(is_wanted) {
+        all.extend(entries(&ocf(root).join(&provider), is_program));
+        if provider == PROVIDER {
+            all.extend(
+                BUILT_IN.iter().map(|(name, _)| *name).chain(["Filesystem", "drbd"]).map(str::to_owned),
+            );
+        }
+    }
+    if matches!(standard, "lsb" | "service") {
+        all.extend(entries(&root.join(INIT), is_program));
+    }
+    if matches!(standard, "systemd" | "service") {
+        let units = systemd::FOLDERS.iter().flat_map(|folder| entries(&root.join(folder), Path::is_file));
+        all.extend(units.filter_map(|unit| match unit.rsplit_once('.')? {
+            (name, "service") => Some(name.to_owned()),
+            (_, "socket" | "mount" | "timer" | "path") => Some(unit),
+            _ => None,
+        }));
+    }
+    all.into_iter().collect()
+}
+
+/// Asks `agent`, which is written as in a `primitive`.
+pub fn describe(root: &Root, agent: &str) -> Result<Metadata, String> {
+    let parse = |xml: &str| Metadata::parse(xml).map_err(|why| format!("the meta-data of {agent}: {why}"));
+    if let Some((_, xml)) = BUILT_IN.iter().find(|(name, _)| agent == format!("ocf:{PROVIDER}:{name}")) {
+        return parse(xml);
+    }
+    let around = Surroundings::new(root);
+    match agent {
+        "ocf:pacemaker:controld" => return parse(include_str!("../metadata/controld.xml")),
+        "ocf:linbit:drbd" | "ocf:plinth:drbd" => {
+            return parse(&printed(around.own("ocf-drbd").arg("meta-data"), agent)?);
+        }
+        _ => {}
+    }
+    match Kind::of(&around.root, agent)? {
+        Kind::Program(_, path) if !path.exists() => Err(scripts::not_there(agent, &path)),
+        Kind::Program(Dialect::Lsb, path) => of_script(agent, &path),
+        Kind::Program(_, path) => {
+            let mut command = around.command(path);
+            around.tell_of_ocf(&mut command, agent);
+            parse(&printed(command.arg("meta-data"), agent)?)
+        }
+        Kind::Filesystem if agent.contains(':') => {
+            parse(&printed(around.own(filesystem::COMMAND).arg("meta-data"), agent)?)
+        }
+        Kind::Unit(unit) => {
+            let mut command = around.command(systemd::systemctl(&around.root)?);
+            let state = systemd::State(printed(command.args(systemd::SHOW).args(["--", &unit]), agent)?);
+            match state.get("LoadState") {
+                "loaded" => {
+                    Ok(plain(agent, &format!("systemd unit {unit}"), state.get("Description"), "100s"))
+                }
+                load => Err(format!("{unit} is {load}")),
+            }
+        }
+        _ => Err(format!("{agent} is an element of rgmanager's; `rg_test test` checks its attributes")),
+    }
+}
+
+fn printed(command: &mut Command, agent: &str) -> Result<String, String> {
+    let ended = process::run(command, Instant::now() + LIMIT, Work::Look);
+    let ended = ended.map_err(|e| format!("{}: {e}", command.get_program().display()))?;
+    let said = base::text::shown(ended.err.trim_end().lines().last().unwrap_or_default());
+    match ended.status {
+        Some(status) if status.success() => Ok(ended.out),
+        Some(status) => Err(format!("{agent} does not describe itself ({status}): {said}")),
+        None => Err(format!("{agent} does not describe itself within {} s", LIMIT.as_secs())),
+    }
+}
+
+/// By its comment, LSB Core 5.0, 22.3.
+fn of_script(agent: &str, path: &Path) -> Result<Metadata, String> {
+    let mut header = Vec::new();
+    let read = std::fs::File::open(path).and_then(|file| file.take(HEADER_BYTES).read_to_end(&mut header));
+    read.map_err(|e| format!("{}: {e}", path.display()))?;
+    let header = String::from_utf8_lossy(&header);
+    let field = |name: &str| {
+        let mut lines = header.lines();
+        let first = lines.find_map(|line| line.strip_prefix("# ")?.strip_prefix(name))?;
+        let more = lines.map_while(|line| line.strip_prefix("#  ").or(line.strip_prefix("#\t")));
+        Some([first].into_iter().chain(more).map(str::trim).collect::<Vec<_>>().join(" "))
+    };
+    let short = field("Short-Description:").unwrap_or_else(|| path.display().to_string());
+    Ok(plain(agent, &short, &field("Description:").unwrap_or_else(|| short.clone()), "15s"))
+}
+
+/// Of one that has no parameters.
+fn plain(agent: &str, short: &str, long: &str, timeout: &str) -> Metadata {
+    let action = |name: &str| Action {
+        name: name.to_owned(),
+        timeout: Some(timeout.to_owned()),
+        interval: (name == "monitor").then(|| "60s".to_owned()),
+        ..Action::default()
+    };
+    Metadata {
+        name: agent.split_once(':').map_or(agent, |(_, name)| name).to_owned(),
+        short: short.to_owned(),
+        long: long.to_owned(),
+        parameters: Vec::new(),
+        actions: ["start", "stop", "monitor"].map(action).into(),
+    }
+}

@@ -1,0 +1,133 @@
+//! Resource agents: what starts, watches and stops one resource on this node.
+//!
+//! ```text
+//!   Call ─▶ its resource's turn ─▶ a thread ─┬─▶ built in: those of the daemon's parts, address, volume group
+//!                                            └─▶ a program: OCF, LSB, systemctl, rgmanager's scripts, `plinth ocf-filesystem`
+//! ```
+//!
+//! - A call is answered in time, whatever its agent does. One that is late keeps its resource's turn until it is over, so that no stop
+//!   says "stopped" beside a start that may still succeed.
+//! - The daemon makes no call that could wait for a device that it serves: mounts and volume groups are the work of processes.
+//! - What an agent has started outlives the daemon.
+
+#![allow(clippy::disallowed_methods, clippy::disallowed_types)]
+
+mod address;
+mod catalog;
+mod filesystem;
+mod kind;
+mod metadata;
+mod parameters;
+mod process;
+mod scripts;
+mod started;
+mod surroundings;
+mod sys;
+mod systemd;
+mod turns;
+mod volumes;
+
+use std::sync::Arc;
+use std::sync::mpsc::{RecvTimeoutError, sync_channel};
+use std::time::{Duration, Instant};
+
+use base::Root;
+pub use catalog::{describe, list, providers, standards};
+pub use ha_manager::agent::{Call, Code, Outcome};
+pub use metadata::{Action, Metadata, Parameter};
+
+use crate::address::Addresses;
+use crate::kind::Kind;
+use crate::surroundings::Surroundings;
+use crate::turns::Turns;
+
+/// How long after its timeout a call is answered at the latest.
+const GRACE: Duration = Duration::from_millis(1500);
+/// A longer timeout is this one.
+const TIMEOUT_MAX: Duration = Duration::from_secs(365 * 24 * 3600);
+
+/// An agent that is part of the daemon.
+pub trait BuiltIn: Send + Sync {
+    /// Whether it is the one for [`Call::agent`].
+    fn serves(&self, agent: &str) -> bool;
+    /// On a thread of its own, and never beside another call for the same instance.
+    fn run(&self, call: &Call) -> Outcome;
+}
+
+/// All agents of a node.
+pub struct Agents {
+    all: Arc<All>,
+    turns: Arc<Turns>,
+}
+
+struct All {
+    built_in: Vec<Arc<dyn BuiltIn>>,
+    addresses: Addresses,
+    surroundings: Surroundings,
+}
+
+impl Agents {
+    /// Those of `built_in` are asked first.
+    pub fn new(root: &Root, built_in: Vec<Arc<dyn BuiltIn>>) -> Agents {
+        sys::keep_descriptors();
+        let all = All { built_in, addresses: Addresses::default(), surroundings: Surroundings::new(root) };
+        Agents { all: Arc::new(all), turns: Arc::default() }
+    }
+
+    /// Waits for the agent, until the call's timeout and a short grace.
+    pub fn run(&self, call: &Call) -> Outcome {
+        let timeout = Duration::from_millis(call.timeout_ms).min(TIMEOUT_MAX);
+        let began = Instant::now();
+        let Some(turn) = self.turns.take(parameters::instance(call), timeout) else {
+            return Outcome::because(Code::Late, "an earlier call of its agent has not ended");
+        };
+        // A moment's wait does not show in what agents are told.
+        let waited_ms = began.elapsed().as_millis() as u64 / 100 * 100;
+        let call = Call { timeout_ms: call.timeout_ms.saturating_sub(waited_ms), ..call.clone() };
+        let (all, until, (tell, told)) = (self.all.clone(), began + timeout, sync_channel(1));
+        let work = move || {
+            let outcome = all.run(&call, until);
+            drop(turn);
+            // Nobody waits for one that is late.
+            let _ = tell.send(outcome);
+        };
+        if let Err(e) = std::thread::Builder::new().name("agent".into()).spawn(work) {
+            return Outcome::because(Code::Error, &format!("no thread for its agent: {e}"));
+        }
+        match told.recv_timeout((timeout + GRACE).saturating_sub(began.elapsed())) {
+            Ok(outcome) => outcome,
+            Err(RecvTimeoutError::Timeout) => Outcome::because(Code::Late, "its agent is still at work"),
+            Err(RecvTimeoutError::Disconnected) => Outcome::because(Code::Error, "its agent has panicked"),
+        }
+    }
+
+    /// The node may still act: leases of addresses are extended, and announcements that are due are made. To be called about every 250 ms.
+    pub fn renew(&self) {
+        self.all.addresses.renew();
+    }
+
+    /// The network may have changed: all addresses are announced as after their start.
+    pub fn announce(&self) {
+        self.all.addresses.announce();
+    }
+}
+
+impl All {
+    fn run(&self, call: &Call, until: Instant) -> Outcome {
+        if let Some(agent) = self.built_in.iter().find(|agent| agent.serves(&call.agent)) {
+            return agent.run(call);
+        }
+        let around = &self.surroundings;
+        let done = match Kind::of(&around.root, &call.agent) {
+            Err(why) => scripts::missing(around, call, &why),
+            Ok(Kind::Address) => self.addresses.run(call),
+            Ok(Kind::Filesystem) => filesystem::run(around, call, until),
+            Ok(Kind::Volumes) => volumes::run(around, call, until),
+            Ok(Kind::Service) => scripts::service(around, call),
+            Ok(Kind::Script) => scripts::script(around, call, until),
+            Ok(Kind::Program(dialect, path)) => scripts::run(around, dialect, &path, call, until),
+            Ok(Kind::Unit(unit)) => systemd::run(around, &unit, call, until),
+        };
+        done.unwrap_or_else(|early| early)
+    }
+}

@@ -1,0 +1,64 @@
+//! What a call says, and the ways in which it ends early.
+
+use std::fmt::Display;
+use std::str::FromStr;
+
+use ha_conf::rm::Operation;
+use ha_manager::agent::{Call, Code, Outcome};
+
+/// Either way it is the answer.
+pub type Done<T = Outcome> = Result<T, Outcome>;
+
+pub fn error(why: impl Display) -> Outcome {
+    Outcome::because(Code::Error, &why.to_string())
+}
+
+/// It is wrong on all nodes.
+pub fn wrong(why: impl Display) -> Outcome {
+    Outcome::because(Code::NotConfigured, &why.to_string())
+}
+
+pub fn no_roles(call: &Call) -> Outcome {
+    Outcome::because(Code::Unimplemented, &format!("{} cannot be promoted or demoted", call.agent))
+}
+
+pub fn is_probe(call: &Call) -> bool {
+    call.operation == Operation::Monitor && call.interval_ms == 0
+}
+
+fn value<'c>(all: &'c [(String, String)], name: &str) -> Option<&'c str> {
+    all.iter().rfind(|(known, _)| known == name).map(|(_, value)| value.as_str()).filter(|v| !v.is_empty())
+}
+
+/// One that is empty is not given.
+pub fn given<'c>(call: &'c Call, name: &str) -> Option<&'c str> {
+    value(&call.parameters, name)
+}
+
+pub fn meta<'c>(call: &'c Call, name: &str) -> Option<&'c str> {
+    value(&call.meta, name)
+}
+
+pub fn required<'c>(call: &'c Call, name: &str) -> Done<&'c str> {
+    given(call, name).ok_or_else(|| wrong(format!("{name} is not given")))
+}
+
+pub fn flag(call: &Call, name: &str, default: bool) -> Done<bool> {
+    let read =
+        |word| base::switch(word).ok_or_else(|| wrong(format!("{name} is '{word}'; true or false is right")));
+    given(call, name).map_or(Ok(default), read)
+}
+
+pub fn number<T: FromStr>(call: &Call, name: &str, default: T) -> Done<T> {
+    let read = |word: &str| word.parse().map_err(|_| wrong(format!("{name} is '{word}'; a number is right")));
+    given(call, name).map_or(Ok(default), read)
+}
+
+/// The resource's name, and its number where several of a clone may run on one node.
+pub fn instance(call: &Call) -> String {
+    let is_unique = meta(call, "globally_unique").and_then(base::switch) == Some(true);
+    match meta(call, "clone").filter(|_| is_unique) {
+        Some(number) => format!("{}:{number}", call.resource),
+        None => call.resource.clone(),
+    }
+}

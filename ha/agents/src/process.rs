@@ -1,0 +1,166 @@
+//! An agent's process. Unlike with [`service::program`], one that is late may tidy up, one that says much goes on, and what it leaves
+//! behind is meant to stay.
+
+use std::fs::File;
+use std::io::{self, Read};
+use std::os::fd::OwnedFd;
+use std::os::unix::process::CommandExt;
+use std::process::{Child, Command, ExitStatus, Stdio};
+use std::time::{Duration, Instant};
+
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use rustix::fs::{OFlags, fcntl_setfl};
+use rustix::io::Errno;
+use rustix::process::{
+    Pid, PidfdFlags, Resource, Rlimit, Signal, getrlimit, kill_process_group, pidfd_open, prlimit,
+};
+
+/// The last bytes of each output that are kept; also what a pipe holds at most.
+const KEPT_BYTES: usize = 1 << 20;
+/// Between SIGTERM and SIGKILL.
+const FAREWELL: Duration = Duration::from_secs(1);
+/// The soft limit of open files that programs count on, for select(2).
+const FILES: u64 = 1024;
+
+pub struct Ended {
+    /// None: it was late.
+    pub status: Option<ExitStatus>,
+    pub out: String,
+    pub err: String,
+}
+
+/// What a process is run for.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Work {
+    Look,
+    /// It must not happen after its time: the process ends with the daemon, and one that hangs in the kernel is waited for.
+    Change,
+}
+
+/// A member of the agent's process group that ends all of it when the daemon's end of a pipe closes.
+struct Guard(Child);
+
+impl Guard {
+    fn of(group: Pid) -> io::Result<Guard> {
+        let mut sh = Command::new("/bin/sh");
+        sh.args(["-c", "trap '' TERM; read never; kill -KILL 0"]).process_group(group.as_raw_nonzero().get());
+        sh.current_dir("/")
+            .stdin(Stdio::piped())
+            .stdout(Stdio::null())
+            .stderr(Stdio::null())
+            .spawn()
+            .map(Guard)
+    }
+}
+
+impl Drop for Guard {
+    fn drop(&mut self) {
+        // Before its pipe closes.
+        let _ = self.0.kill().and_then(|()| self.0.wait());
+    }
+}
+
+struct Output {
+    /// None once nobody can write to it.
+    pipe: Option<File>,
+    said: Vec<u8>,
+}
+
+impl Output {
+    fn of(pipe: Option<impl Into<OwnedFd>>) -> io::Result<Output> {
+        let pipe = pipe.map(|pipe| File::from(pipe.into()));
+        pipe.iter().try_for_each(|pipe| fcntl_setfl(pipe, OFlags::NONBLOCK))?;
+        Ok(Output { pipe, said: Vec::new() })
+    }
+
+    fn read(&mut self) {
+        let Some(pipe) = &self.pipe else { return };
+        // While there is a writer, the end of what is there comes as `WouldBlock`.
+        if pipe.take(KEPT_BYTES as u64).read_to_end(&mut self.said).is_ok_and(|bytes| bytes < KEPT_BYTES) {
+            self.pipe = None;
+        }
+        if self.said.len() > 2 * KEPT_BYTES {
+            self.said.drain(..self.said.len() - KEPT_BYTES);
+        }
+    }
+
+    /// A daemon that still has the pipe would get SIGPIPE without a reader. That has to outlive us, and ends with the last writer.
+    fn end(mut self) -> String {
+        self.read();
+        if let Some(pipe) = self.pipe {
+            let reader = fcntl_setfl(&pipe, OFlags::empty()).map_err(io::Error::from).and_then(|()| {
+                let mut cat = Command::new("cat");
+                cat.stdin(pipe).stdout(Stdio::null()).stderr(Stdio::null());
+                cat.process_group(0).current_dir("/").spawn()
+            });
+            match reader {
+                Ok(reader) => service::program::leave(reader),
+                Err(e) => tracing::warn!("nobody reads what the children of an agent print: cat: {e}"),
+            }
+        }
+        String::from_utf8_lossy(&self.said).into_owned()
+    }
+}
+
+/// Runs `command` in a process group of its own, which is ended where its leader is still there at `until`.
+pub fn run(command: &mut Command, until: Instant, work: Work) -> io::Result<Ended> {
+    command.process_group(0).current_dir("/");
+    let mut child = command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn()?;
+    let pid = Pid::from_child(&child);
+    let guard = (work == Work::Change).then(|| Guard::of(pid)).transpose();
+    make_ordinary(pid);
+    let watched = guard.and_then(|_guard| watch(&mut child, until));
+    let status = if matches!(watched, Ok((true, _))) {
+        Some(child.wait()?)
+    } else {
+        // The leader is not reaped yet, so the number is still its group's.
+        let _ = kill_process_group(pid, Signal::KILL);
+        if work == Work::Change {
+            child.wait()?;
+        }
+        None
+    };
+    service::program::leave(child);
+    let [out, err] = watched?.1.map(Output::end);
+    Ok(Ended { status, out, err })
+}
+
+/// Services do not share the daemon's protection from the kernel's search for memory, nor its many files. This is done from outside,
+/// since code between fork and exec would have the daemon's whole address space copied. Real-time priority is never inherited.
+fn make_ordinary(pid: Pid) {
+    // It may have ended already.
+    let _ = std::fs::write(format!("/proc/{}/oom_score_adj", pid.as_raw_nonzero()), "0");
+    let files = getrlimit(Resource::Nofile);
+    let _ = prlimit(Some(pid), Resource::Nofile, Rlimit { current: files.current.min(Some(FILES)), ..files });
+}
+
+/// Whether it has ended in time, and its outputs.
+fn watch(child: &mut Child, until: Instant) -> io::Result<(bool, [Output; 2])> {
+    let pid = Pid::from_child(child);
+    let end = pidfd_open(pid, PidfdFlags::empty())?;
+    let mut outputs = [Output::of(child.stdout.take())?, Output::of(child.stderr.take())?];
+    let in_time = ends(&end, &mut outputs, until)?;
+    if !in_time {
+        let _ = kill_process_group(pid, Signal::TERM);
+        ends(&end, &mut outputs, Instant::now() + FAREWELL)?;
+    }
+    Ok((in_time, outputs))
+}
+
+fn ends(end: &OwnedFd, outputs: &mut [Output; 2], until: Instant) -> io::Result<bool> {
+    loop {
+        let left = until.saturating_duration_since(Instant::now());
+        let pipes = outputs.iter().filter_map(|output| output.pipe.as_ref());
+        let mut all = vec![PollFd::new(end, PollFlags::IN)];
+        all.extend(pipes.map(|pipe| PollFd::new(pipe, PollFlags::IN)));
+        match poll(&mut all, Some(&Timespec::try_from(left).map_err(io::Error::other)?)) {
+            Ok(_) | Err(Errno::INTR) => {}
+            Err(e) => return Err(e.into()),
+        }
+        let has_ended = !all[0].revents().is_empty();
+        if has_ended || left.is_zero() {
+            return Ok(has_ended);
+        }
+        outputs.iter_mut().for_each(Output::read);
+    }
+}

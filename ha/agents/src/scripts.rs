@@ -1,0 +1,114 @@
+//! Agents that are programs: OCF's, init scripts, rgmanager's.
+
+use std::path::Path;
+use std::time::Instant;
+
+use ha_conf::rm::Operation;
+use ha_manager::agent::{Call, Code, Outcome};
+
+use crate::kind::Dialect;
+use crate::parameters::{Done, given, is_probe, no_roles};
+use crate::started::Started;
+use crate::surroundings::{Surroundings, exit_of};
+
+/// What has never run here is stopped, also without an agent: a typing error must not have the node fenced.
+pub fn missing(around: &Surroundings, call: &Call, why: &str) -> Done {
+    if call.operation == Operation::Stop && !Started::of(&around.root, call).is() {
+        return Ok(Outcome::of(Code::Ok));
+    }
+    Ok(Outcome::because(Code::NotInstalled, why))
+}
+
+pub fn not_there(agent: &str, path: &Path) -> String {
+    let ours = match agent.strip_prefix("ocf:heartbeat:") {
+        Some(name @ ("IPaddr2" | "Filesystem" | "LVM-activate")) => {
+            format!("; ocf:plinth:{name} is built in, and takes its parameters")
+        }
+        _ => String::new(),
+    };
+    format!("the agent {agent} is not installed: there is no {}{ours}", path.display())
+}
+
+/// Does `work`, and keeps in mind whether the instance may run afterwards.
+pub fn remembering(around: &Surroundings, call: &Call, work: impl FnOnce() -> Done) -> Done {
+    let started = Started::of(&around.root, call);
+    if call.operation == Operation::Start {
+        started.set(true)?;
+    }
+    let outcome = work()?;
+    let noted = match (call.operation, outcome.code) {
+        (Operation::Stop, Code::Ok) => started.set(false),
+        (Operation::Monitor, Code::Ok | Code::Promoted | Code::Degraded | Code::PromotedDegraded) => {
+            started.set(true)
+        }
+        _ => Ok(()),
+    };
+    if let Err(failed) = noted {
+        tracing::warn!("{}: {}", call.resource, failed.reason);
+    }
+    Ok(outcome)
+}
+
+/// The root of a tree does nothing, and runs from its start to its stop.
+pub fn service(around: &Surroundings, call: &Call) -> Done {
+    let started = Started::of(&around.root, call);
+    match call.operation {
+        Operation::Start => started.set(true)?,
+        Operation::Stop => started.set(false)?,
+        Operation::Monitor if started.is() => {}
+        Operation::Monitor => return Ok(Outcome::of(Code::NotRunning)),
+        Operation::Promote | Operation::Demote => return Ok(no_roles(call)),
+    }
+    Ok(Outcome::of(Code::Ok))
+}
+
+pub fn script(around: &Surroundings, call: &Call, until: Instant) -> Done {
+    let file = Path::new(given(call, "file").unwrap_or_default());
+    if !file.is_absolute() {
+        return missing(around, call, &format!("file is '{}'; a whole path is right", file.display()));
+    }
+    // It may lie on a file system of its own service.
+    if is_probe(call) && !file.exists() && !Started::of(&around.root, call).is() {
+        return Ok(Outcome::of(Code::NotRunning));
+    }
+    run(around, Dialect::Lsb, file, call, until)
+}
+
+pub fn run(around: &Surroundings, dialect: Dialect, path: &Path, call: &Call, until: Instant) -> Done {
+    let action = match (call.operation, dialect) {
+        (operation, Dialect::Ocf) | (operation @ (Operation::Start | Operation::Stop), _) => operation.word(),
+        (Operation::Monitor, _) => "status",
+        (Operation::Promote | Operation::Demote, _) => return Ok(no_roles(call)),
+    };
+    if rustix::fs::access(path, rustix::fs::Access::EXEC_OK).is_err() {
+        let unusable = || format!("{} is not executable", path.display());
+        return missing(around, call, &if path.exists() { unusable() } else { not_there(&call.agent, path) });
+    }
+    around.prepare()?;
+    let mut command = around.command(path);
+    around.tell(command.arg(action), call);
+    remembering(around, call, || {
+        let exit = exit_of(&mut command, call, until)?;
+        let code = match (dialect, Code::of(exit.code)) {
+            (Dialect::Lsb, _) => of_lsb(call.operation, exit.code),
+            // rgmanager has no probes, and its agents have one code for "does not run" and "has failed".
+            (Dialect::Rgmanager, Code::Error) if is_probe(call) && !Started::of(&around.root, call).is() => {
+                Code::NotRunning
+            }
+            (_, code) => code,
+        };
+        let is_stopped = call.operation == Operation::Stop && code == Code::NotRunning;
+        Ok(exit.outcome(call, if is_stopped { Code::Ok } else { code }))
+    })
+}
+
+/// LSB Core 5.0, 22.2. `status` has codes of its own, to which pacemaker has added 150 and 151.
+fn of_lsb(operation: Operation, exit: i32) -> Code {
+    match (operation, exit) {
+        (Operation::Monitor, 1..=3) => Code::NotRunning,
+        (Operation::Monitor, 150) => Code::NotInstalled,
+        (Operation::Monitor, 151) => Code::NoPermission,
+        (Operation::Monitor, 4..) | (_, 8..) => Code::Error,
+        _ => Code::of(exit),
+    }
+}

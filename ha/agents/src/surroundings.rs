@@ -1,0 +1,197 @@
+//! What an agent's program finds around it, and how its end is read.
+
+use std::ffi::{OsStr, OsString};
+use std::os::unix::process::{CommandExt, ExitStatusExt};
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::sync::{Mutex, PoisonError};
+use std::time::Instant;
+use std::{env, fs, io};
+
+use base::Root;
+use base::root::ROOT_VARIABLE;
+use ha_conf::rm::Operation;
+use ha_manager::agent::{Call, Code, Outcome};
+
+use crate::kind::OCF_ROOT;
+use crate::parameters::{Done, error, instance};
+use crate::process::{self, Ended, Work};
+
+/// Where agents find pacemaker's commands: ours, also on a machine that has pacemaker's own.
+const COMMANDS: &str = "/run/plinth/agents/bin";
+const LINKED: &[&str] = &["crm_attribute", "crm_master", "crm_mon", "crm_node"];
+const SCRATCH: &str = "/run/resource-agents";
+const PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
+/// That of pacemaker 2.1.5. Agents choose their commands by it.
+const FEATURE_SET: &str = "3.16.2";
+/// How variables begin that were meant for the daemon alone.
+const OWN: &[&str] = &[
+    "OCF_",
+    "NOTIFY_SOCKET",
+    "WATCHDOG_",
+    "LISTEN_",
+    "INVOCATION_ID",
+    "JOURNAL_STREAM",
+    "PLINTH_BACKGROUND",
+];
+const REASON: &str = "ocf-exit-reason:";
+/// Of what one call has said.
+const LOGGED_LINES: usize = 20;
+const LOGGED_CHARS: usize = 400;
+
+pub struct Surroundings {
+    pub root: Root,
+    /// Its name, which an upgrade gives to another file.
+    program: io::Result<PathBuf>,
+    is_prepared: Mutex<bool>,
+}
+
+/// The end of a program that has ended by itself.
+pub struct Exit {
+    pub code: i32,
+    pub out: String,
+    pub err: String,
+}
+
+impl Surroundings {
+    pub fn new(root: &Root) -> Surroundings {
+        // Agents work in `/`.
+        let root = std::path::absolute(root.dir()).map_or_else(|_| root.clone(), Root::new);
+        Surroundings { root, program: env::current_exe(), is_prepared: Mutex::new(false) }
+    }
+
+    /// Makes the folders that OCF agents count on.
+    pub fn prepare(&self) -> Done<()> {
+        let mut is_prepared = self.is_prepared.lock().unwrap_or_else(PoisonError::into_inner);
+        if *is_prepared {
+            return Ok(());
+        }
+        let program = self.program.as_ref().map_err(|e| error(format!("the daemon's own file: {e}")))?;
+        let failed = |path: &Path, e: io::Error| error(format!("{}: {e}", path.display()));
+        for folder in [COMMANDS, SCRATCH].map(|folder| self.root.join(folder)) {
+            fs::create_dir_all(&folder).map_err(|e| failed(&folder, e))?;
+        }
+        for link in LINKED.iter().map(|name| self.root.join(COMMANDS).join(name)) {
+            // Where an old one stays, making the new one says so.
+            let _ = fs::remove_file(&link);
+            std::os::unix::fs::symlink(program, &link).map_err(|e| failed(&link, e))?;
+        }
+        *is_prepared = true;
+        Ok(())
+    }
+
+    pub fn command(&self, program: impl AsRef<OsStr>) -> Command {
+        let mut command = Command::new(program);
+        let is_own =
+            |name: &OsString| OWN.iter().any(|own| name.as_encoded_bytes().starts_with(own.as_bytes()));
+        for (name, _) in env::vars_os().filter(|(name, _)| is_own(name)) {
+            command.env_remove(name);
+        }
+        let mut path = self.root.join(COMMANDS).into_os_string();
+        path.extend([":".into(), env::var_os("PATH").unwrap_or_else(|| PATH.into())]);
+        command.env("PATH", path);
+        if !self.root.is_system() {
+            command.env(ROOT_VARIABLE, self.root.dir());
+        }
+        command
+    }
+
+    /// A command of this very program.
+    pub fn own(&self, name: &str) -> Command {
+        let mut command = self.command("/proc/self/exe");
+        command.arg0("plinth").arg(name);
+        command
+    }
+
+    /// What an OCF agent is told also where it only describes itself.
+    pub fn tell_of_ocf(&self, command: &mut Command, agent: &str) {
+        let mut words = agent.rsplit(':');
+        command.env("OCF_RESOURCE_TYPE", words.next().unwrap_or_default());
+        command.envs(words.next().map(|provider| ("OCF_RESOURCE_PROVIDER", provider)));
+        command.env("OCF_ROOT", self.root.join(OCF_ROOT));
+        command.envs([("OCF_RA_VERSION_MAJOR", "1"), ("OCF_RA_VERSION_MINOR", "1")]);
+        command.envs([("OCF_EXIT_REASON_PREFIX", REASON), ("OCF_RESKEY_crm_feature_set", FEATURE_SET)]);
+        command.envs([("HA_cluster_type", "corosync"), ("HA_quorum_type", "corosync")]);
+        for (name, folder) in [("HA_SBIN_DIR", COMMANDS), ("HA_RSCTMP", SCRATCH), ("HA_VARRUN", "/run")] {
+            command.env(name, self.root.join(folder));
+        }
+    }
+
+    pub fn tell(&self, command: &mut Command, call: &Call) {
+        self.tell_of_ocf(command, &call.agent);
+        let own = [
+            ("globally_unique", "false".to_owned()),
+            ("name", call.operation.word().to_owned()),
+            ("timeout", call.timeout_ms.to_string()),
+            ("interval", call.interval_ms.to_string()),
+        ];
+        for (name, value) in own.iter().map(|(n, v)| (*n, v)).chain(call.meta.iter().map(|(n, v)| (&**n, v)))
+        {
+            command.env(format!("OCF_RESKEY_CRM_meta_{}", name.replace('-', "_")), value);
+        }
+        for (name, value) in &call.parameters {
+            let prefix = if name == "OCF_CHECK_LEVEL" { "" } else { "OCF_RESKEY_" };
+            command.env(format!("{prefix}{name}"), value);
+        }
+        command.env("OCF_RESOURCE_INSTANCE", instance(call));
+    }
+}
+
+/// Runs a program for `call`.
+pub fn exit_of(command: &mut Command, call: &Call, until: Instant) -> Done<Exit> {
+    let work = if call.operation == Operation::Monitor { Work::Look } else { Work::Change };
+    let Ended { status, out, err } = process::run(command, until, work).map_err(|e| {
+        let code = match e.kind() {
+            io::ErrorKind::NotFound => Code::NotInstalled,
+            io::ErrorKind::PermissionDenied => Code::NoPermission,
+            _ => Code::Error,
+        };
+        Outcome::because(code, &format!("{}: {e}", command.get_program().display()))
+    })?;
+    let exit = Exit { code: status.and_then(|status| status.code()).unwrap_or(-1), out, err };
+    let early = match status.map(|status| status.signal()) {
+        Some(None) => return Ok(exit),
+        Some(Some(signal)) => Outcome::because(Code::Killed, &format!("signal {signal} has ended its agent")),
+        None => Outcome::because(Code::Late, exit.reason().unwrap_or_default()),
+    };
+    exit.log(call, true);
+    Err(early)
+}
+
+impl Exit {
+    fn reason(&self) -> Option<&str> {
+        self.err.lines().rev().find_map(|line| line.strip_prefix(REASON))
+    }
+
+    /// The last thing that it has complained of, or else printed.
+    pub fn last_words(&self) -> &str {
+        self.out.lines().chain(self.err.lines()).rfind(|line| !line.trim().is_empty()).unwrap_or_default()
+    }
+
+    /// With the agent's reason; a failure without one has its last words.
+    pub fn outcome(&self, call: &Call, code: Code) -> Outcome {
+        let is_state =
+            call.operation == Operation::Monitor && matches!(code, Code::NotRunning | Code::Promoted);
+        let has_failed = code != Code::Ok && !is_state;
+        self.log(call, has_failed);
+        let reason = self.reason().or(has_failed.then(|| self.last_words()));
+        Outcome::because(code, reason.filter(|_| code != Code::Ok).unwrap_or_default())
+    }
+
+    fn log(&self, call: &Call, has_failed: bool) {
+        let lines = self.out.lines().chain(self.err.lines()).filter(|line| !line.trim().is_empty());
+        let last: Vec<&str> = lines.rev().take(LOGGED_LINES).collect();
+        for line in last.into_iter().rev() {
+            let line: String = line.chars().take(LOGGED_CHARS).collect();
+            let line =
+                format!("{} of {}: {}", call.operation.word(), call.resource, base::text::shown(&line));
+            if has_failed {
+                tracing::warn!("{line}");
+            } else if call.operation == Operation::Monitor {
+                tracing::debug!("{line}");
+            } else {
+                tracing::info!("{line}");
+            }
+        }
+    }
+}

@@ -1,0 +1,283 @@
+//! Volume groups: rgmanager's `lvm`, and `ocf:plinth:LVM-activate`, by our own lvm commands.
+//!
+//! A start changes who owns a group and nothing else, and that only once all of its disks are there.
+
+use std::time::Instant;
+
+use ha_conf::rm::Operation;
+use ha_manager::agent::{Call, Code, Outcome};
+
+use crate::parameters::{Done, error, flag, given, is_probe, meta, no_roles, required, wrong};
+use crate::surroundings::{Exit, Surroundings, exit_of};
+
+/// How other nodes are kept from a group.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Access {
+    Lvmlockd,
+    Clvmd,
+    SystemId,
+    Tagging,
+}
+
+const ACCESS: [(&str, Access); 4] = [
+    ("lvmlockd", Access::Lvmlockd),
+    ("clvmd", Access::Clvmd),
+    ("system_id", Access::SystemId),
+    ("tagging", Access::Tagging),
+];
+
+/// What the disks say of a group.
+struct Group {
+    access: Access,
+    owner: String,
+    tags: Vec<String>,
+    is_partial: bool,
+    /// What lvm has warned of, which names the disks that are missing.
+    warnings: String,
+}
+
+struct Volumes<'a> {
+    around: &'a Surroundings,
+    call: &'a Call,
+    until: Instant,
+    group: &'a str,
+    volume: Option<&'a str>,
+    is_rgmanagers: bool,
+}
+
+/// As lvm has names and tags: it is no option, and ends no quotes.
+fn name<'n>(what: &str, name: &'n str) -> Done<&'n str> {
+    if name.starts_with('-') || !name.bytes().all(|b| b.is_ascii_alphanumeric() || b"+_.-".contains(&b)) {
+        return Err(wrong(format!("{what} is '{name}'; letters, digits and +_.- are right")));
+    }
+    Ok(name)
+}
+
+fn words(list: &str) -> Vec<String> {
+    list.split(',').map(str::trim).filter(|word| !word.is_empty()).map(str::to_owned).collect()
+}
+
+pub fn run(around: &Surroundings, call: &Call, until: Instant) -> Done {
+    let is_rgmanagers = call.agent == "lvm";
+    let (group, volume) = if is_rgmanagers { ("vg_name", "lv_name") } else { ("vgname", "lvname") };
+    let read = || {
+        let volume = given(call, volume).map(|word| name(volume, word)).transpose()?;
+        Ok(Volumes {
+            around,
+            call,
+            until,
+            group: name(group, required(call, group)?)?,
+            volume,
+            is_rgmanagers,
+        })
+    };
+    match (call.operation, read()) {
+        (Operation::Promote | Operation::Demote, _) => return Ok(no_roles(call)),
+        // What has no name was never started.
+        (Operation::Stop, Err(_)) => {}
+        (_, Err(why)) => return Err(why),
+        (Operation::Start, Ok(volumes)) => volumes.start()?,
+        (Operation::Stop, Ok(volumes)) => volumes.stop()?,
+        (Operation::Monitor, Ok(volumes)) if volumes.is_active()? => {}
+        (Operation::Monitor, Ok(_)) if is_probe(call) => return Ok(Outcome::of(Code::NotRunning)),
+        (Operation::Monitor, Ok(volumes)) => {
+            return Ok(Outcome::because(Code::NotRunning, &format!("{} is not active", volumes.path())));
+        }
+    }
+    Ok(Outcome::of(Code::Ok))
+}
+
+impl Volumes<'_> {
+    fn path(&self) -> String {
+        self.volume.map_or_else(|| self.group.to_owned(), |volume| format!("{}/{volume}", self.group))
+    }
+
+    fn lvm(&self, command: &str, words: &[&str]) -> Done<Exit> {
+        let exit = exit_of(self.around.own(command).args(words), self.call, self.until)?;
+        if exit.code == 0 {
+            return Ok(exit);
+        }
+        let said = exit.err.lines().map(str::trim).filter(|line| !line.starts_with("WARNING"));
+        Err(error(format!("{command}: {}", said.collect::<Vec<_>>().join(" "))))
+    }
+
+    /// No disk is asked: that of a group that is elsewhere may not answer.
+    fn is_active(&self) -> Done<bool> {
+        let volume = self.volume.map(|volume| format!(" && lv_name={volume}")).unwrap_or_default();
+        let select = format!("vg_name={}{volume}", self.group);
+        let exit = exit_of(
+            self.around.own("dmsetup").args(["info", "--noheadings", "--noflush", "-c", "-S", &select]),
+            self.call,
+            self.until,
+        )?;
+        // All other failures are those of the machine's own dmsetup, which is asked once the daemon has no such volume.
+        if exit.err.contains("nobody knows what is active") {
+            return Err(error(exit.last_words()));
+        }
+        Ok(exit.code == 0 && exit.out.contains(":LVM-"))
+    }
+
+    fn look(&self) -> Done<Group> {
+        let fields = "vg_attr,vg_lock_type,vg_systemid,vg_tags";
+        let exit =
+            self.lvm("vgs", &["--foreign", "--noheadings", "--separator", "|", "-o", fields, self.group])?;
+        let [attributes, locks, owner, tags] = exit.out.trim().split('|').collect::<Vec<_>>()[..] else {
+            return Err(error(format!("vgs says of {}: {}", self.group, exit.out)));
+        };
+        let access = match (attributes.ends_with('c'), locks, owner) {
+            (true, ..) => Access::Clvmd,
+            (_, "dlm" | "sanlock", _) => Access::Lvmlockd,
+            (.., "") => Access::Tagging,
+            _ => Access::SystemId,
+        };
+        let missing =
+            exit.err.lines().filter_map(|line| line.split_once("is missing PV ")).map(|(_, disk)| disk);
+        Ok(Group {
+            access,
+            owner: owner.to_owned(),
+            tags: words(tags),
+            is_partial: attributes.get(3..4) == Some("p"),
+            warnings: missing.collect::<Vec<_>>().join(" "),
+        })
+    }
+
+    /// rgmanager's agent goes by the group.
+    fn check_access(&self, group: &Group) -> Done<()> {
+        if self.is_rgmanagers {
+            return Ok(());
+        }
+        let word = required(self.call, "vg_access_mode")?;
+        let fitting = ACCESS.iter().find(|(_, access)| *access == group.access).map_or("", |(word, _)| word);
+        if word != fitting {
+            return Err(wrong(format!(
+                "vg_access_mode is '{word}'; for {} as it is, {fitting} is right",
+                self.group
+            )));
+        }
+        Ok(())
+    }
+
+    /// rgmanager's is the node's name.
+    fn tag(&self) -> Done<&str> {
+        match self.is_rgmanagers {
+            true => name(
+                "the node",
+                meta(self.call, "on_node").ok_or_else(|| error("the node's name is not known"))?,
+            ),
+            false => name("tag", given(self.call, "tag").unwrap_or("pacemaker")),
+        }
+    }
+
+    /// The command that tags, what it tags, and the tags that this has: rgmanager tags a single volume itself.
+    fn tagged(&self, group: &Group) -> Done<(&'static str, String, Vec<String>)> {
+        if self.is_rgmanagers && self.volume.is_some() {
+            let tags = self.lvm("lvs", &["--noheadings", "-o", "lv_tags", &self.path()])?.out;
+            return Ok(("lvchange", self.path(), words(&tags)));
+        }
+        Ok(("vgchange", self.group.to_owned(), group.tags.clone()))
+    }
+
+    fn take_tag(&self, group: &Group) -> Done<()> {
+        let (own, (command, what, tags)) = (self.tag()?, self.tagged(group)?);
+        let mut change: Vec<&str> =
+            tags.iter().filter(|tag| *tag != own).flat_map(|tag| ["--deltag", tag]).collect();
+        if !tags.iter().any(|tag| tag == own) {
+            change.extend(["--addtag", own]);
+        }
+        if change.is_empty() {
+            Ok(())
+        } else {
+            self.lvm(command, &[&change[..], &[&what]].concat()).map(drop)
+        }
+    }
+
+    fn take_system_id(&self, group: &Group) -> Done<()> {
+        let said = self.lvm("lvm", &["systemid"])?.out;
+        let own = said.split_once(':').map_or("", |(_, id)| id.trim());
+        if own.is_empty() {
+            let why = "this node has no system ID; global/system_id_source of lvm.conf gives it one";
+            return Err(Outcome::because(Code::InvalidParameter, why));
+        }
+        if own == group.owner {
+            return Ok(());
+        }
+        let config = format!("local/extra_system_ids=[\"{}\"]", name("the group's system ID", &group.owner)?);
+        let partial: &[&str] = if group.is_partial { &["--majoritypvs"] } else { &[] };
+        self.lvm("vgchange", &[&["-y", "--config", &config, "--systemid", own, self.group], partial].concat())
+            .map(drop)
+    }
+
+    fn start(&self) -> Done<()> {
+        let is_shared = match given(self.call, "activation_mode") {
+            None | Some("exclusive") => false,
+            Some("shared") => true,
+            Some(other) => {
+                return Err(wrong(format!("activation_mode is '{other}'; exclusive or shared is right")));
+            }
+        };
+        let (may_be_partial, group) = (flag(self.call, "partial_activation", false)?, self.look()?);
+        self.check_access(&group)?;
+        if group.is_partial && !may_be_partial {
+            return Err(error(format!(
+                "a disk of {} is missing on this node: {}",
+                self.group, group.warnings
+            )));
+        }
+        let has_locks = matches!(group.access, Access::Lvmlockd | Access::Clvmd);
+        let is_clone = meta(self.call, "clone_max").is_some_and(|most| !["0", "1"].contains(&most));
+        if !has_locks && (is_shared || is_clone) {
+            return Err(wrong(format!("{} has no locks, and cannot be active on several nodes", self.group)));
+        }
+        let (path, list) = (self.path(), format!("activation{{volume_list=[\"@{}\"]}}", self.tag()?));
+        let mut change = match (group.access, is_shared) {
+            // With -asy it would be activated on all nodes, also on those that the clone does not run on.
+            (Access::Clvmd, true) => vec!["-aly"],
+            (Access::Lvmlockd, true) => vec!["-asy"],
+            (Access::Clvmd | Access::Lvmlockd, false) => vec!["-aey"],
+            (Access::SystemId, _) => self.take_system_id(&group).map(|()| vec!["-ay"])?,
+            (Access::Tagging, _) => {
+                self.take_tag(&group)?;
+                vec!["-ay", "--config", &list]
+            }
+        };
+        if group.access == Access::Lvmlockd {
+            self.lvm("vgchange", &["--lockstart", self.group])?;
+        }
+        change.extend(group.is_partial.then_some("--partial").into_iter().chain([path.as_str()]));
+        let exit = self.lvm("lvchange", &change)?;
+        if self.is_active()? {
+            Ok(())
+        } else {
+            Err(error(format!("nothing of {path} is active. {}", exit.last_words())))
+        }
+    }
+
+    fn stop(&self) -> Done<()> {
+        if !self.is_active()? {
+            return Ok(());
+        }
+        let done =
+            self.lvm(if self.volume.is_some() { "lvchange" } else { "vgchange" }, &["-aln", &self.path()]);
+        if self.is_active()? {
+            return Err(done.err().unwrap_or_else(|| error(format!("{} is still active", self.path()))));
+        }
+        // The next start takes a tag that stays, and disks that are lost must not have the node fenced.
+        if let Err(failed) = self.give_tag_up() {
+            tracing::warn!("{} may have kept its tag: {}", self.path(), failed.reason);
+        }
+        Ok(())
+    }
+
+    fn give_tag_up(&self) -> Done<()> {
+        let group = self.look()?;
+        if group.access != Access::Tagging {
+            return Ok(());
+        }
+        let (own, (command, what, tags)) = (self.tag()?, self.tagged(&group)?);
+        let is_needed = command == "vgchange" && Volumes { volume: None, ..*self }.is_active()?;
+        if tags.iter().any(|tag| tag == own) && !is_needed {
+            self.lvm(command, &["--deltag", own, &what])?;
+        }
+        Ok(())
+    }
+}
