@@ -14,6 +14,11 @@ pub fn stopping() {
     say("STOPPING=1");
 }
 
+/// Its end takes longer than the supervisor allows, and goes on: it is to wait for so long from now.
+pub fn extend(time: Duration) {
+    say(&format!("EXTEND_TIMEOUT_USEC={}", time.as_micros()));
+}
+
 /// What it does, in a line, for `systemctl status`.
 pub fn status(text: &str) {
     say(&format!("STATUS={}", text.replace('\n', " ")));

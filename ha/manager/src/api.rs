@@ -268,6 +268,13 @@ pub enum ServiceState {
     Disabled,
 }
 
+impl ServiceState {
+    /// As rgmanager says it.
+    pub fn word(self) -> &'static str {
+        ["stopped", "starting", "started", "stopping", "failed", "recoverable", "recovering", "disabled"][self as usize]
+    }
+}
+
 /// A resource on a node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct InstanceStatus {

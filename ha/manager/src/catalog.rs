@@ -1,6 +1,7 @@
 //! The configuration, with what the manager derives from it once: how each agent is called, and which services bear on each other.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use base::NodeId;
 use ha_conf::rm::{Operation, Resource, Rm, Role, Service};
@@ -9,6 +10,8 @@ use serde::{Deserialize, Serialize};
 use crate::agent::Call;
 use crate::wire::Key;
 
+/// At least: there is no quorum while a view is replaced, and while a witness or a quorum disk changes sides.
+const GRACE: Duration = Duration::from_secs(3);
 /// pacemaker's, for an operation without a timeout.
 const TIMEOUT_MS: u64 = 20_000;
 /// rgmanager waits for ever; a stop that hangs has to end in a fence some time.
@@ -20,6 +23,8 @@ pub struct Catalog {
     /// `config_version`.
     pub(crate) version: u64,
     pub(crate) rm: Rm,
+    /// For how long quorum may be missing before `no-quorum-policy` counts.
+    pub(crate) grace: Duration,
     /// What is wrong with `rm`: nothing is touched then.
     pub(crate) mistake: Option<String>,
     resources: BTreeMap<String, usize>,
@@ -91,6 +96,7 @@ impl Catalog {
         };
         Ok(Catalog {
             version: conf.version,
+            grace: GRACE.max(Duration::from_millis(conf.timers.dead_after().into()) * 4),
             resources: rm.resources.iter().enumerate().map(|(at, one)| (one.name.clone(), at)).collect(),
             services: rm.services.iter().enumerate().map(|(at, one)| (one.name.clone(), at)).collect(),
             families: families(&rm),

@@ -50,8 +50,6 @@ pub struct Setup {
     pub kept: Kept,
     /// What was last given to [`Act::Note`] since the machine started.
     pub ledger: Ledger,
-    /// For how long quorum may be missing before `no-quorum-policy` counts: each new view takes some time, a quorum disk more.
-    pub grace: Duration,
 }
 
 /// Names a run of an agent, or a wish.
@@ -131,7 +129,6 @@ pub struct Manager {
     me: NodeId,
     catalog: Catalog,
     kept: Kept,
-    grace: Duration,
     seat: Seat,
     way: Way,
     /// None: the node is active. Otherwise when the grace is over.
@@ -155,14 +152,14 @@ pub struct Manager {
 impl Manager {
     /// It begins to probe at the first [`Manager::poll`].
     pub fn new(now: Now, setup: Setup) -> Manager {
-        let Setup { me, catalog, kept, ledger, grace } = setup;
+        let Setup { me, catalog, kept, ledger } = setup;
+        let grace = catalog.grace;
         let mut worker = Worker::new(me, ledger);
         worker.configure(&catalog);
         let mut manager = Manager {
             me,
             catalog,
             kept,
-            grace,
             seat: Seat::Out,
             way: Way::Stays,
             inactive: Some(now.mono + START_GRACE.max(grace)),
@@ -184,19 +181,22 @@ impl Manager {
     }
 
     /// The cluster goes by another cluster.conf.
-    pub fn configure(&mut self, catalog: Catalog, grace: Duration) {
-        (self.catalog, self.grace) = (catalog, grace);
+    pub fn configure(&mut self, catalog: Catalog) {
+        self.catalog = catalog;
         self.worker.configure(&self.catalog);
         self.coordinator.think_again();
         self.begin_to_probe();
         self.tell_mistake();
     }
 
-    /// What the cluster knows of its nodes. After news it is looked up anew, and given before [`Manager::poll`].
-    pub fn see(&mut self, now: Now, signs: &BTreeMap<NodeId, Sign>) {
-        if self.signs.set(now.mono, signs) {
+    /// What the cluster knows of its nodes. After news it is looked up anew, and given before [`Manager::poll`]. Whether
+    /// anything has changed.
+    pub fn see(&mut self, now: Now, signs: &BTreeMap<NodeId, Sign>) -> bool {
+        let is_news = self.signs.set(now.mono, signs);
+        if is_news {
             self.coordinator.think_again();
         }
+        is_news
     }
 
     /// An agent has ended. `is_strained`: the machine is so busy that anything may be late.
@@ -233,7 +233,7 @@ impl Manager {
                 self.inactive = None;
                 self.out.acts.push(Act::Announce);
             }
-            News::Suspended => self.inactive = self.inactive.or(Some(now.mono + self.grace)),
+            News::Suspended => self.inactive = self.inactive.or(Some(now.mono + self.catalog.grace)),
             News::Evicted { why } => {
                 self.line(Level::Warning, format!("This node is evicted ({why}): it stops its services"));
                 (self.seat, self.inactive, self.probed) = (Seat::Evicted, Some(now.mono), None);

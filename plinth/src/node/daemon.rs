@@ -68,9 +68,10 @@ impl Daemon {
         Ok(Daemon { parts, servers, pid_file })
     }
 
-    /// Ends it within `limit`, or says what it still waited for.
+    /// Hands its services over, which have limits of their own; then ends it within `limit`, or says what it still waited for.
     pub fn stop(self, limit: Duration) -> Result<()> {
         let Daemon { parts, servers, pid_file } = self;
+        parts.hand_over();
         let waits_for = Arc::new(Mutex::new("the control socket".to_owned()));
         let (done, ended) = sync_channel(1);
         let stage = Arc::clone(&waits_for);

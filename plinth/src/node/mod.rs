@@ -31,6 +31,7 @@ mod part;
 mod parts;
 mod question;
 mod replicas;
+mod services;
 mod rights;
 pub(crate) mod status;
 mod supervisor;

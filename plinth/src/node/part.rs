@@ -69,6 +69,9 @@ pub trait Part: Sync {
         Ok(())
     }
 
+    /// The daemon is to end, and all of it still works, its control socket too: the part gives to other nodes what it must not take along.
+    fn hand_over(&self, _context: &Context) {}
+
     /// The daemon is about to end: from now on the part begins nothing by itself.
     fn quiesce(&self, _context: &Context) {}
 

@@ -21,6 +21,7 @@ use super::metrics::{gauge, written};
 use super::part::Part;
 use super::question::{Question, answer, done};
 use super::replicas::Replicas;
+use super::services::Services;
 use super::status::{EngineView, Problems, Status};
 use super::target::Target;
 use super::volumes::LogicalVolumes;
@@ -29,6 +30,7 @@ use super::witness::Witness;
 /// All of them, in the order in which they end: who uses devices before who has them, and the cluster once nothing is left of
 /// what it protects. They start in this order, too: a device that comes later is waited for.
 pub static PARTS: &[&dyn Part] = &[
+    &Services,
     &Attachments,
     &Target,
     &FileSystems,
@@ -204,6 +206,11 @@ impl Parts {
         });
         registry.sub_registry_with_prefix("plinth").register_collector(degraded);
         registry
+    }
+
+    /// See [`Part::hand_over`].
+    pub fn hand_over(&self) {
+        PARTS.iter().for_each(|part| part.hand_over(&self.context));
     }
 
     /// Ends them within about `limit`; `waits_for` is told for what that waits.

@@ -1,15 +1,19 @@
 //! What admins and agents ask of a manager.
 
+use std::collections::{BTreeMap, BTreeSet};
+
+use base::NodeId;
 use ha_conf::rm::Score;
+use ha_node::group::Members;
 use ha_services::{Action, Presence, explain, plan};
 
-use super::{Manager, Now, Refused, Seat, Ticket, Way};
+use super::{Manager, Now, Refused, Seat, Setup, Ticket, Way};
 use crate::agreed::Agreed;
 use crate::api::{About, Explained, NodeState, Refusal, Status, Wish};
 use crate::catalog::Catalog;
 use crate::coordinator::travellers;
 use crate::status::Teller;
-use crate::view::{Outlook, View};
+use crate::view::{Outlook, Sign, View};
 use crate::wire::Message;
 use crate::wishes::{Judge, with};
 
@@ -17,6 +21,19 @@ use crate::wishes::{Judge, with};
 const WISHES_MAX: usize = 256;
 
 impl Manager {
+    /// For questions alone, on a node without services: as if all members of the cluster were in the group, and ran nothing.
+    pub fn idle(now: Now, setup: Setup, signs: &BTreeMap<NodeId, Sign>, is_quorate: bool) -> Manager {
+        let mut manager = Manager::new(now, setup);
+        let all = signs.iter().filter(|(_, sign)| **sign == Sign::Member).map(|(node, _)| *node).collect();
+        let mut agreed = Agreed::founded(&Members { all, ..Members::default() }, now.unix_ms);
+        let version = manager.catalog.version;
+        agreed.members.iter_mut().for_each(|member| (member.probed, member.has_reported) = (Some(version), true));
+        manager.see(now, signs);
+        (manager.seat, manager.probed) = (Seat::In(Box::new(agreed)), Some((version, 0)));
+        manager.inactive = (!is_quorate).then_some(now.mono);
+        manager
+    }
+
     /// The `config_version` that it goes by.
     pub fn config_version(&self) -> u64 {
         self.catalog.version
@@ -24,7 +41,7 @@ impl Manager {
 
     /// The services of which something runs on this node.
     pub fn own_services(&self) -> Vec<String> {
-        let all: std::collections::BTreeSet<_> = self.worker.entries().map(|(_, entry)| &entry.job.service).collect();
+        let all: BTreeSet<_> = self.worker.entries().map(|(_, entry)| &entry.job.service).collect();
         all.into_iter().cloned().collect()
     }
 

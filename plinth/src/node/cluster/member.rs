@@ -132,7 +132,8 @@ impl Member {
         }
     }
 
-    fn engine(&self) -> Result<Arc<Engine>, Failure> {
+    /// The engine, while this node is in a cluster.
+    pub fn engine(&self) -> Result<Arc<Engine>, Failure> {
         match &*self.state() {
             State::Running(engine) => Ok(Arc::clone(engine)),
             State::Never | State::Left => {
@@ -181,6 +182,11 @@ impl Member {
         if !mounted.is_empty() && !wish.force {
             let words =
                 format!("a GFS2 of the cluster is mounted at {}; unmount it first", mounted.join(", "));
+            return Err(Failure::new(Failure::BUSY, words));
+        }
+        let running = context.state::<ha_runner::Slot>().get().map(|runner| runner.own()).unwrap_or_default();
+        if !running.is_empty() && !wish.force {
+            let words = format!("services run on this node: {}; move them first (`pcs node standby`)", running.join(", "));
             return Err(Failure::new(Failure::BUSY, words));
         }
         if wish.remove { engine.resign(LEAVE) } else { engine.leave(LEAVE) }.map_err(gone)?;
@@ -250,6 +256,8 @@ impl Member {
             }
             "cluster.configure" => {
                 let Proposal { text } = question.body()?;
+                let checked = context.state::<ha_runner::Slot>().get().map(|runner| runner.check(&text));
+                checked.transpose().map_err(|why| Failure::new("invalid", why))?;
                 answer(self.configure(|_| Ok(text))?)
             }
             "cluster.votes" => {

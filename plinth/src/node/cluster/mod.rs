@@ -34,6 +34,11 @@ pub fn join(context: &Context, group: &str) -> Result<Group, String> {
     context.state::<Member>().join_group(group)
 }
 
+/// The cluster's engine, while this node is in one.
+pub fn engine(context: &Context) -> Result<Arc<ha_engine::Engine>, Failure> {
+    context.state::<Member>().engine()
+}
+
 /// What this node is to its cluster at this moment.
 pub fn seat(context: &Context) -> Seat {
     context.state::<Member>().seat()

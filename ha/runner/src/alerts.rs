@@ -1,0 +1,87 @@
+//! Programs that are told of events, with the variables that pacemaker gives its alert agents.
+
+use std::ffi::OsStr;
+use std::os::unix::fs::PermissionsExt;
+use std::path::{Path, PathBuf};
+use std::sync::mpsc::{SyncSender, TrySendError, sync_channel};
+use std::time::Duration;
+
+use base::Root;
+use ha_manager::Event;
+use service::program::Program;
+
+const FOLDER: &str = "/etc/plinth/alerts.d";
+/// Events that wait for slow programs.
+const WAITING_MAX: usize = 1024;
+const LIMIT: Duration = Duration::from_secs(30);
+const OUTPUT_BYTES_MAX: u64 = 64 << 10;
+
+type Variables = Vec<(&'static str, String)>;
+
+pub(crate) struct Alerts {
+    queue: SyncSender<Variables>,
+    is_full: bool,
+}
+
+impl Alerts {
+    pub fn start(root: &Root) -> Result<Alerts, String> {
+        let ((queue, waiting), folder) = (sync_channel::<Variables>(WAITING_MAX), root.join(FOLDER));
+        crate::spawn("services-alert", move || {
+            for variables in waiting {
+                programs(&folder).iter().for_each(|path| run(path, &variables));
+            }
+        })?;
+        Ok(Alerts { queue, is_full: false })
+    }
+
+    pub fn tell(&mut self, event: &Event) {
+        let mut variables = match event {
+            Event::Result { resource, node, operation, interval_ms, code, expected, took_ms, .. } => vec![
+                ("CRM_alert_kind", "resource".into()),
+                ("CRM_alert_node", node.clone()),
+                ("CRM_alert_rsc", resource.clone()),
+                ("CRM_alert_task", operation.word().into()),
+                ("CRM_alert_interval", interval_ms.to_string()),
+                ("CRM_alert_rc", code.number().to_string()),
+                ("CRM_alert_target_rc", expected.number().to_string()),
+                ("CRM_alert_desc", code.words().into()),
+                ("CRM_alert_exec_time", took_ms.to_string()),
+            ],
+            Event::Node { id, name, is_member } => vec![
+                ("CRM_alert_kind", "node".into()),
+                ("CRM_alert_node", name.clone()),
+                ("CRM_alert_nodeid", id.to_string()),
+                ("CRM_alert_desc", if *is_member { "member" } else { "lost" }.into()),
+            ],
+            Event::Line(..) => return,
+        };
+        variables.push(("CRM_alert_timestamp_epoch", (crate::unix_ms() / 1000).to_string()));
+        let is_full = matches!(self.queue.try_send(variables), Err(TrySendError::Full(_)));
+        if !std::mem::replace(&mut self.is_full, is_full) && is_full {
+            tracing::warn!("the programs in {FOLDER} are too slow: they miss events");
+        }
+    }
+}
+
+/// By name, and as run-parts does: what editors and packages leave behind is not run.
+fn programs(folder: &Path) -> Vec<PathBuf> {
+    let is_program = |path: &PathBuf| {
+        let name = path.file_name().and_then(OsStr::to_str).unwrap_or(".");
+        let is_litter = name.starts_with('.') || name.ends_with('~') || name.contains(".dpkg-");
+        !is_litter && path.metadata().is_ok_and(|file| file.is_file() && file.permissions().mode() & 0o111 != 0)
+    };
+    let entries = std::fs::read_dir(folder).into_iter().flatten().flatten();
+    let mut all: Vec<PathBuf> = entries.map(|entry| entry.path()).filter(is_program).collect();
+    all.sort();
+    all
+}
+
+fn run(path: &Path, variables: &Variables) {
+    let variables: Vec<(&str, &OsStr)> = variables.iter().map(|(name, value)| (*name, OsStr::new(value))).collect();
+    let program = Program { path, arguments: &[], variables: &variables, input: "", limit: LIMIT, output_bytes_max: OUTPUT_BYTES_MAX };
+    match program.run() {
+        Ok(ended) if ended.status.success() => {}
+        Ok(ended) => tracing::warn!("alert {}: {}: {}", path.display(), ended.status, ended.last(200)),
+        Err(e) => tracing::warn!("alert {e}"),
+    }
+}

@@ -1,0 +1,162 @@
+//! A node's manager of services ([`ha_manager`]) with threads, files and agents around it.
+//!
+//! ```text
+//!   the group ─▶ "services-news" ─▶ ┌ Manager, behind a mutex ┐ ◀─ control operations
+//!                                   └──────────┬──────────────┘ ◀─ a thread for each agent that runs
+//!                      "services": its acts ───┼─▶ "services-say" ─▶ the group
+//!                                              ├─▶ "services-keep" ─▶ /var/lib/plinth/services/wishes
+//!                                              ├─▶ /run/plinth/services/running
+//!                                              └─▶ the log; "services-alert" ─▶ /etc/plinth/alerts.d
+//! ```
+//!
+//! The thread "services" waits for no disk and no program. A node is in the group only once it has services, or has had some.
+#![allow(clippy::disallowed_methods, clippy::disallowed_types)]
+
+mod alerts;
+mod questions;
+mod session;
+mod sight;
+
+use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+
+use base::Root;
+use ha_agents::Agents;
+use ha_engine::Engine;
+use ha_manager::Catalog;
+
+use crate::session::{Session, Shared};
+use crate::sight::Sight;
+
+/// Between two looks at a cluster that has no services, or is not there.
+const IDLE: Duration = Duration::from_millis(250);
+/// Until a start that has failed is tried again.
+const AGAIN: Duration = Duration::from_secs(5);
+/// How long a daemon that ends goes on trying after a stop has failed: until then the others have fenced its node, if they can.
+const HOPE: Duration = Duration::from_secs(30);
+
+/// Gives the cluster's engine while this node is in one.
+pub type Cluster = Box<dyn Fn() -> Option<Arc<Engine>> + Send + Sync>;
+
+/// Where a daemon keeps its runner.
+pub type Slot = std::sync::OnceLock<Arc<Runner>>;
+
+#[derive(Default)]
+struct Standing {
+    session: Option<Arc<Shared>>,
+    /// Why there is none, though there should be.
+    problem: Option<String>,
+    /// The version of cluster.conf that was seen last, and when it was written.
+    configured: (u64, u64),
+    is_ending: bool,
+    is_to_detach: bool,
+    /// Somebody waits for a look at the cluster.
+    is_asked: bool,
+}
+
+/// See the crate.
+pub struct Runner {
+    root: Root,
+    cluster: Cluster,
+    agents: Arc<Agents>,
+    standing: Mutex<Standing>,
+    changed: Condvar,
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+fn unix_ms() -> u64 {
+    SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |time| time.as_millis() as u64)
+}
+
+fn spawn(name: &str, body: impl FnOnce() + Send + 'static) -> Result<std::thread::JoinHandle<()>, String> {
+    std::thread::Builder::new().name(name.into()).spawn(body).map_err(|e| format!("no thread for {name}: {e}"))
+}
+
+impl Runner {
+    /// Starts the thread that waits for a cluster with services.
+    pub fn start(root: &Root, cluster: Cluster, agents: Agents) -> Result<Arc<Runner>, String> {
+        let (standing, changed) = Default::default();
+        let runner = Arc::new(Runner { root: root.clone(), cluster, agents: Arc::new(agents), standing, changed });
+        let own = Arc::clone(&runner);
+        spawn("services", move || own.watch())?;
+        Ok(runner)
+    }
+
+    fn watch(&self) {
+        let mut seen = 0;
+        while !lock(&self.standing).is_ending {
+            let engine = (self.cluster)();
+            let sight = engine.as_ref().and_then(|engine| Sight::of(engine, seen));
+            let mut pause = IDLE;
+            if let Some((engine, sight)) = engine.zip(sight).filter(|(_, sight)| sight.text.is_some()) {
+                let version = sight.version;
+                let result = self.serve(engine, &sight);
+                seen = if result == Ok(false) { version } else { 0 };
+                let mut standing = lock(&self.standing);
+                if let Some(why) = result.as_ref().err().filter(|why| standing.problem.as_ref() != Some(why)) {
+                    tracing::error!("services are not run: {why}");
+                }
+                pause = if result.is_err() { AGAIN } else { IDLE };
+                (standing.session, standing.problem) = (None, result.err());
+                drop(standing);
+                self.note_configuration(version);
+            }
+            let waits = |standing: &mut Standing| !standing.is_ending && !std::mem::take(&mut standing.is_asked);
+            drop(self.changed.wait_timeout_while(lock(&self.standing), pause, waits));
+        }
+    }
+
+    /// Until the node leaves the group; false where it has no reason to be in it.
+    fn serve(&self, engine: Arc<Engine>, sight: &Sight) -> Result<bool, String> {
+        let catalog = Catalog::read(sight.text.as_deref().unwrap_or_default())?;
+        let Some(session) = Session::begin(self, engine, sight.me, catalog)? else { return Ok(false) };
+        let mut standing = lock(&self.standing);
+        (standing.session, standing.problem) = (Some(Arc::clone(&session.shared)), None);
+        if standing.is_ending {
+            session.shared.leave(standing.is_to_detach);
+        }
+        drop(standing);
+        self.note_configuration(sight.version);
+        session.run();
+        Ok(true)
+    }
+
+    fn note_configuration(&self, version: u64) {
+        let mut standing = lock(&self.standing);
+        if standing.configured.0 != version {
+            standing.configured = (version, unix_ms() / 1000);
+        }
+        self.changed.notify_all();
+    }
+
+    /// Whether the services of this node go on running when the daemon ends.
+    pub fn detach(&self, is_wanted: bool) {
+        lock(&self.standing).is_to_detach = is_wanted;
+    }
+
+    /// The daemon ends: gives the services up. `waits` is told each second for which it still waits.
+    pub fn hand_over(&self, waits: impl Fn(&[String])) {
+        let mut standing = lock(&self.standing);
+        standing.is_ending = true;
+        self.changed.notify_all();
+        let Some(shared) = standing.session.clone() else { return };
+        shared.leave(standing.is_to_detach);
+        let mut hopeless: Option<Instant> = None;
+        loop {
+            let waited = self.changed.wait_timeout_while(standing, Duration::from_secs(1), |now| now.session.is_some());
+            if waited.unwrap_or_else(PoisonError::into_inner).0.session.is_none() {
+                return;
+            }
+            let (services, is_stuck) = shared.what_is_left();
+            if is_stuck && hopeless.get_or_insert_with(Instant::now).elapsed() > HOPE {
+                let services = services.join(", ");
+                return tracing::error!("the daemon ends though these could not be stopped: {services}; no other node takes them over");
+            }
+            waits(&services);
+            standing = lock(&self.standing);
+        }
+    }
+}

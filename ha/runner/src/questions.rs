@@ -1,0 +1,187 @@
+//! The operations of [`ha_manager::api`].
+
+use std::sync::{Arc, PoisonError};
+use std::time::{Duration, Instant};
+
+use ha_manager::api::{About, Explained, Fitness, Preview, Refusal, Status, Wait, Wish};
+use ha_manager::{Catalog, Kept, Ledger, Manager, Now, Refused, Setup};
+use reactor::clock;
+
+use crate::session::{Inner, Shared};
+use crate::sight::{ANSWER, Sight};
+use crate::{Runner, lock, unix_ms};
+
+/// Between two looks of who waits: each may cost a plan.
+const PAUSE: Duration = Duration::from_millis(10);
+/// Between two words on how far it is.
+const PROGRESS: Duration = Duration::from_millis(500);
+/// Whoever has asked may have gone long ago.
+const WAIT_MAX: Duration = Duration::from_secs(3600);
+
+fn pending(words: impl Into<String>) -> Refused {
+    Refused { refusal: Refusal::Pending, words: words.into() }
+}
+
+impl Runner {
+    fn running(&self) -> Option<Arc<Shared>> {
+        lock(&self.standing).session.clone()
+    }
+
+    /// The session, once it goes by the cluster.conf that the node has now; none where that has no services.
+    fn current(&self) -> Result<(Option<Arc<Shared>>, Sight), Refused> {
+        let sight = (self.cluster)().and_then(|engine| Sight::of(&engine, 0));
+        let sight = sight.ok_or_else(|| pending("this node is not in its cluster"))?;
+        let mut standing = lock(&self.standing);
+        if standing.configured.0 < sight.version {
+            standing.is_asked = true;
+            standing.session.iter().for_each(|shared| shared.feed(|inner, _| inner.must_look = true));
+            self.changed.notify_all();
+            let waited = self.changed.wait_timeout_while(standing, ANSWER, |now| now.configured.0 < sight.version);
+            standing = waited.unwrap_or_else(PoisonError::into_inner).0;
+        }
+        match &standing.problem {
+            Some(why) => Err(pending(format!("services are not run on this node: {why}"))),
+            None => Ok((standing.session.clone(), sight)),
+        }
+    }
+
+    /// Asks the manager, or where there is none one that is made for the question.
+    fn ask<T>(&self, question: impl FnOnce(&Manager, Now) -> T) -> Result<T, Refused> {
+        let (shared, sight) = self.current()?;
+        if let Some(shared) = shared {
+            return Ok(question(&shared.inner().manager, shared.now()));
+        }
+        let catalog = Catalog::read(sight.text.as_deref().unwrap_or_default()).map_err(pending)?;
+        let now = Now { mono: clock::now(), unix_ms: unix_ms(), may_act: false };
+        let setup = Setup { me: sight.me, catalog, kept: Kept::default(), ledger: Ledger::default() };
+        Ok(question(&Manager::idle(now, setup, &sight.signs, sight.is_quorate), now))
+    }
+
+    /// Whether this node takes part in services.
+    pub fn is_running(&self) -> bool {
+        self.running().is_some()
+    }
+
+    /// Why it does not, though it should.
+    pub fn problem(&self) -> Option<String> {
+        lock(&self.standing).problem.clone()
+    }
+
+    /// The services of which something runs on this node.
+    pub fn own(&self) -> Vec<String> {
+        self.running().map(|shared| shared.what_is_left().0).unwrap_or_default()
+    }
+
+    /// As the node knows it without a question to its cluster; none where it takes no part.
+    pub fn glance(&self) -> Option<Status> {
+        self.running().map(|shared| shared.inner().manager.status(shared.now()))
+    }
+
+    /// A mistake in `rm` would end the care for all services: no such cluster.conf takes the place of one that has some.
+    pub fn check(&self, text: &str) -> Result<(), String> {
+        let has_services = self.glance().is_some_and(|status| !status.services.is_empty());
+        let catalog = Catalog::read(text).ok().filter(|_| has_services);
+        let mistake = catalog.as_ref().and_then(Catalog::mistake);
+        mistake.map_or(Ok(()), |mistake| Err(format!("its services have a mistake (`rg_test test` names all): {mistake}")))
+    }
+
+    /// `services.status`
+    pub fn status(&self) -> Result<Status, Refused> {
+        let status = self.ask(Manager::status)?;
+        Ok(Status { configured_unix: lock(&self.standing).configured.1, ..status })
+    }
+
+    /// `services.configuration`
+    pub fn configuration(&self) -> Result<String, Refused> {
+        let sight = (self.cluster)().and_then(|engine| Sight::of(&engine, 0));
+        sight.and_then(|sight| sight.text).ok_or_else(|| pending("this node is not in its cluster"))
+    }
+
+    /// `services.explain`
+    pub fn explain(&self, about: &About) -> Result<Explained, Refused> {
+        self.ask(|manager, now| manager.explain(now, about))?
+    }
+
+    /// `services.preview`
+    pub fn preview(&self, preview: &Preview) -> Result<Vec<Vec<String>>, Refused> {
+        let impossible = |words| Refused { refusal: Refusal::Impossible, words };
+        let catalog = preview.text.as_deref().map(Catalog::read).transpose().map_err(impossible)?;
+        if let Some(mistake) = catalog.as_ref().and_then(Catalog::mistake) {
+            return Err(impossible(mistake.to_owned()));
+        }
+        self.ask(|manager, now| manager.preview(now, catalog.as_ref(), preview.wish.as_ref()))?
+    }
+
+    /// `services.score`
+    pub fn score(&self, fitness: Fitness) -> Result<Fitness, Refused> {
+        let shared = self.running().ok_or_else(|| pending("this node runs no services"))?;
+        let score = shared.feed(|inner, _| inner.manager.score(&fitness.resource, fitness.score))?;
+        Ok(Fitness { score, ..fitness })
+    }
+
+    /// `services.wish`
+    pub fn wish(&self, wish: &Wish, progress: &mut dyn FnMut(Status)) -> Result<Status, Refused> {
+        let Some(shared) = self.current()?.0 else {
+            self.preview(&Preview { text: None, wish: Some(wish.clone()) })?;
+            return match wish {
+                Wish::Cleanup { .. } | Wish::Unlock => self.status(),
+                _ => Err(Refused { refusal: Refusal::UnknownService, words: "cluster.conf has no services".into() }),
+            };
+        };
+        let ticket = shared.feed(|inner, now| inner.manager.wish(now, wish))?;
+        let is_granted = |inner: &Inner, now| {
+            let is_kept = !inner.is_due && inner.keeping.0.is_none() && !inner.keeping.1;
+            Ok(is_kept && inner.manager.is_granted(now, ticket)?)
+        };
+        let waited = follow(&shared, WAIT_MAX, is_granted, progress);
+        shared.inner().manager.forget(ticket);
+        if !waited? {
+            return Err(pending("it is still under way"));
+        }
+        let unkept = shared.inner().keeping.2.clone();
+        let mut status = self.status()?;
+        status.notices.extend(unkept.map(|why| format!("this node could not write down what admins have asked for: {why}")));
+        Ok(status)
+    }
+
+    /// `services.wait`
+    pub fn wait(&self, wait: Wait, progress: &mut dyn FnMut(Status)) -> Result<Status, Refused> {
+        let limit = Duration::from_millis(wait.limit_ms).min(WAIT_MAX);
+        let is_settled = |status: &Status| status.settled && status.config_version >= wait.config_version;
+        if let Some(shared) = self.current()?.0 {
+            follow(&shared, limit, |inner, now| Ok(is_settled(&inner.manager.status(now))), progress)?;
+        }
+        let status = self.status()?;
+        Ok(Status { settled: is_settled(&status), ..status })
+    }
+}
+
+/// Whether `is_reached` came true in time.
+fn follow(
+    shared: &Shared,
+    limit: Duration,
+    is_reached: impl Fn(&Inner, Now) -> Result<bool, Refused>,
+    progress: &mut dyn FnMut(Status),
+) -> Result<bool, Refused> {
+    let (began, mut told) = (Instant::now(), Instant::now());
+    loop {
+        let (inner, looked) = (shared.inner(), Instant::now());
+        if inner.is_over {
+            return Err(pending("this node has left the cluster meanwhile"));
+        }
+        let is_reached = is_reached(&inner, shared.now())?;
+        if is_reached || began.elapsed() >= limit {
+            return Ok(is_reached);
+        }
+        // The manager has the larger part of the time.
+        let (turn, pause) = (inner.turns, PAUSE.max(looked.elapsed() * 4));
+        let inner = shared.wait(inner, PROGRESS.min(limit.saturating_sub(began.elapsed())), |inner| inner.turns == turn);
+        let status = (told.elapsed() >= PROGRESS).then(|| inner.manager.status(shared.now()));
+        drop(inner);
+        if let Some(status) = status {
+            progress(status);
+            told = Instant::now();
+        }
+        std::thread::sleep(pause.saturating_sub(looked.elapsed()));
+    }
+}

@@ -1,0 +1,57 @@
+//! What the manager needs to know of the cluster and the machine, beside its group's news.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use base::NodeId;
+use ha_engine::Engine;
+use ha_manager::Sign;
+use ha_node::api::Standing;
+
+/// How long the cluster's thread may take for a question.
+pub(crate) const ANSWER: Duration = Duration::from_secs(5);
+/// Per cent of the last minute for which some task has waited for processors, memory or disks.
+const PRESSURE_MAX: f64 = 40.0;
+
+pub(crate) struct Sight {
+    pub me: NodeId,
+    /// `config_version`.
+    pub version: u64,
+    /// Of cluster.conf, where its version is not the known one.
+    pub text: Option<String>,
+    pub is_quorate: bool,
+    pub signs: BTreeMap<NodeId, Sign>,
+}
+
+impl Sight {
+    /// None where the node does not answer.
+    pub fn of(engine: &Engine, known: u64) -> Option<Sight> {
+        let look = move |node: &mut ha_node::Node, report: &ha_node::Report, cx: &mut ha_node::Cx<'_>| {
+            let sign = |one: &ha_node::api::NodeStatus| match one.standing {
+                Standing::Member => Some((one.id, Sign::Member)),
+                Standing::Stale => Some((one.id, Sign::Stale)),
+                Standing::Away => None,
+            };
+            let cluster = report.cluster(node);
+            let mut signs: BTreeMap<NodeId, Sign> = cluster.nodes.iter().filter_map(sign).collect();
+            signs.extend(report.fencing(cx, node).victims.iter().map(|victim| (victim.node, Sign::Victim)));
+            let version = node.conf().version;
+            Sight { me: node.me(), version, text: (version != known).then(|| node.text().to_owned()), is_quorate: cluster.quorum.quorate, signs }
+        };
+        engine.ask(ANSWER, look).ok()
+    }
+}
+
+/// Whether the machine is so busy that anything may be late.
+pub(crate) fn is_strained() -> bool {
+    let read = |path: &str| std::fs::read_to_string(path).unwrap_or_default();
+    let pressure = |of: &str| {
+        let text = read(&format!("/proc/pressure/{of}"));
+        text.split_whitespace().find_map(|word| word.strip_prefix("avg60=")?.parse::<f64>().ok())
+    };
+    // Not every kernel counts pressure.
+    let load = read("/proc/loadavg").split_whitespace().next().and_then(|word| word.parse::<f64>().ok());
+    let processors = std::thread::available_parallelism().map_or(1, usize::from) as f64;
+    ["cpu", "memory", "io"].into_iter().filter_map(pressure).any(|share| share > PRESSURE_MAX)
+        || load.is_some_and(|load| load > 2.0 * processors)
+}

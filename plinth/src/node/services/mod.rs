@@ -1,0 +1,121 @@
+//! The services of the cluster (ha_runner). They are handed over before any other part ends: their agents need those.
+
+mod figures;
+
+use std::fmt;
+use std::sync::Arc;
+use std::time::Duration;
+
+use control::Failure;
+use ha_agents::{Agents, BuiltIn};
+use ha_manager::api::{self, Detach, ServiceState, op};
+use ha_manager::Refused;
+use ha_runner::{Runner, Slot};
+use prometheus_client::encoding::DescriptorEncoder;
+use serde_json::Value;
+use service::notify;
+
+use super::context::Context;
+use super::part::Part;
+use super::question::{Question, answer, done};
+use super::status::{Problems, Status};
+
+/// What systemd is asked for again and again while services stop.
+const EXTENSION: Duration = Duration::from_secs(60);
+
+/// The part.
+pub struct Services;
+
+/// The agents that are part of this daemon.
+fn built_in(_context: &Arc<Context>) -> Vec<Arc<dyn BuiltIn>> {
+    Vec::new()
+}
+
+fn runner(context: &Context) -> Option<Arc<Runner>> {
+    context.state::<Slot>().get().cloned()
+}
+
+fn refused(Refused { refusal, words }: Refused) -> Failure {
+    Failure::new(refusal.kind(), words)
+}
+
+impl Part for Services {
+    fn name(&self) -> &'static str {
+        "services"
+    }
+
+    fn start(&self, context: &Arc<Context>) -> anyhow::Result<()> {
+        let state = context.state::<Slot>();
+        if state.get().is_none() && super::cluster::is_configured(&context.root) {
+            let weak = Arc::downgrade(context);
+            let cluster = Box::new(move || super::cluster::engine(&*weak.upgrade()?).ok());
+            let agents = Agents::new(&context.root, built_in(context));
+            let runner = Runner::start(&context.root, cluster, agents).map_err(anyhow::Error::msg)?;
+            state.get_or_init(|| runner);
+        }
+        Ok(())
+    }
+
+    fn is_running(&self, context: &Context) -> bool {
+        runner(context).is_some_and(|runner| runner.is_running())
+    }
+
+    fn operations(&self) -> &'static [&'static str] {
+        &["services."]
+    }
+
+    fn views(&self) -> &'static [&'static str] {
+        &[op::STATUS, op::EXPLAIN]
+    }
+
+    fn answer(&self, context: &Arc<Context>, question: &mut Question<'_>) -> Result<Value, Failure> {
+        let out = || Failure::new(ha_node::api::NOT_JOINED, "this node is in no cluster; `cman_tool join` brings it in");
+        let runner = runner(context).filter(|_| super::cluster::seat(context) != super::cluster::Seat::Out).ok_or_else(out)?;
+        match question.op {
+            op::STATUS => answer(runner.status().map_err(refused)?),
+            op::CONFIGURATION => answer(runner.configuration().map_err(refused)?),
+            op::WISH => answer(runner.wish(&question.body()?, &mut |now| question.tell(now)).map_err(refused)?),
+            op::WAIT => answer(runner.wait(question.body()?, &mut |now| question.tell(now)).map_err(refused)?),
+            op::EXPLAIN => answer(runner.explain(&question.body()?).map_err(refused)?),
+            op::PREVIEW => answer(runner.preview(&question.body()?).map_err(refused)?),
+            op::SCORE => answer(runner.score(question.body()?).map_err(refused)?),
+            op::DETACH => {
+                runner.detach(question.body::<Detach>()?.wanted);
+                Ok(done())
+            }
+            _ => Err(question.unknown()),
+        }
+    }
+
+    fn status(&self, context: &Context, status: &mut Status, problems: &mut Problems) {
+        let Some(runner) = runner(context) else { return };
+        problems.lost.extend(runner.problem().map(|why| format!("services are not run: {why}")));
+        let Some(api::Status { services, notices, .. }) = runner.glance() else { return };
+        problems.missing.extend(notices);
+        for service in services {
+            let owners = if service.owners.is_empty() { String::new() } else { format!(" on {}", service.owners.join(", ")) };
+            let line = format!("{} {}{owners}", service.name, service.state.word());
+            problems.lost.extend((service.state == ServiceState::Failed).then(|| line.clone()));
+            status.more.entry("Services".into()).or_default().push(line);
+        }
+    }
+
+    fn metrics_prefix(&self) -> &'static str {
+        "plinth_service"
+    }
+
+    fn metrics(&self, context: &Context, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {
+        let status = runner(context).and_then(|runner| runner.glance());
+        status.map_or(Ok(()), |status| figures::encode(&status, &mut encoder))
+    }
+
+    fn hand_over(&self, context: &Context) {
+        let Some(runner) = runner(context) else { return };
+        runner.hand_over(|services| {
+            notify::status(&format!("stopping {}", services.join(", ")));
+            notify::extend(EXTENSION);
+        });
+    }
+
+    fn stop(&self, _: &Context, _: Duration) {}
+}
