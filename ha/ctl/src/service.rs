@@ -1,17 +1,18 @@
-//! `plinth service explain`: where a service of a cluster.conf would run, and why.
+//! `plinth service`: where a service runs or would run, and why; restarts of the daemon that leave services alone.
 
 use std::path::{Path, PathBuf};
 
 use clap::{Parser, Subcommand};
 use ha_conf::Problem;
 use ha_conf::rm::{Reading, Rm};
+use ha_manager::api::{About, Detach, Explained, Preview, Status, Wish, op};
 use ha_services::{State, explain, plan};
 use serde_json::{Value, json};
-use tool::{Stop, Terminal, arguments};
+use tool::{QUICK, SLOW, Stop, Terminal, arguments};
 
-use crate::ccs_tool::{CONFIG, read};
+use crate::ccs_tool::read;
 
-/// Services of the cluster. The node daemon does not run them yet.
+/// Services of the cluster. `clusvcadm`, `pcs` and `crm` change them; `clustat` and `crm_mon` show them.
 #[derive(Debug, Parser)]
 #[command(name = "plinth service", version)]
 struct Arguments {
@@ -24,28 +25,95 @@ struct Arguments {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// where a service would run in a cluster that has all of its nodes, why there, and why not elsewhere
+    /// where a service runs, why there, why not elsewhere, and where it would go if its node died
     Explain {
         /// a service, group, clone or primitive
         name: String,
-        /// the cluster.conf; without it, this machine's
+        /// not in the running cluster, but in one of this cluster.conf that has all of its nodes and runs nothing yet
         #[arg(long, value_name = "FILE")]
         config: Option<PathBuf>,
         /// what would happen if this node died then, and the others kept quorum; may be given several times
         #[arg(long, value_name = "NODE")]
         without: Vec<String>,
     },
+    /// the steps that would follow if the running cluster went by another cluster.conf; nothing is changed
+    Plan {
+        /// that cluster.conf; without it, the steps that are left to do now
+        #[arg(long, value_name = "FILE")]
+        config: Option<PathBuf>,
+    },
+    /// when this node's daemon ends next, its services go on running, and nobody takes them over: for a restart or an upgrade
+    Detach {
+        /// take that back
+        #[arg(long)]
+        cancel: bool,
+    },
+    /// a node that has left with services running is switched off, or they are stopped: they may be taken over
+    Release {
+        /// its name
+        node: String,
+    },
 }
 
 /// Runs the command; gives its exit code.
 pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
-    let Arguments { command: Command::Explain { name, config, without }, json } = match arguments(args, t) {
+    let Arguments { command, json } = match arguments(args, t) {
         Ok(arguments) => arguments,
         Err(code) => return code,
     };
-    let path = config.unwrap_or_else(|| t.root.join(CONFIG));
-    let done = tell(&path, &name, &without, json, t);
+    let done = match command {
+        Command::Explain { name, config: Some(path), without } => tell(&path, &name, &without, json, t),
+        Command::Explain { name, config: None, without } => ask(&About { service: name, without }, json, t),
+        Command::Plan { config } => preview(config.as_deref(), json, t),
+        Command::Detach { cancel } => detach(!cancel, json, t),
+        Command::Release { node } => release(node, json, t),
+    };
     t.end("plinth service", done.map(|()| 0))
+}
+
+fn ask(about: &About, as_json: bool, t: &mut Terminal<'_>) -> Result<(), Stop> {
+    let explained = t.ask(op::EXPLAIN, about, QUICK).map_err(|e| {
+        let hint = if crate::ask::is_absent(&e) { "; `--config FILE` needs no cluster" } else { "" };
+        format!("{e}{hint}")
+    })?;
+    show(&explained, json!({}), as_json, t)
+}
+
+fn preview(path: Option<&Path>, as_json: bool, t: &mut Terminal<'_>) -> Result<(), Stop> {
+    let preview = Preview { text: path.map(read).transpose()?, wish: None };
+    let steps: Vec<Vec<String>> = t.ask(op::PREVIEW, &preview, QUICK)?;
+    if as_json {
+        return Ok(t.json(&json!({ "steps": steps }))?);
+    }
+    if steps.is_empty() {
+        t.print("There is nothing to do.\n");
+    }
+    steps.iter().zip(1..).for_each(|(wave, number)| t.print(&format!("{number:3}. {}\n", wave.join(", "))));
+    Ok(())
+}
+
+fn detach(wanted: bool, as_json: bool, t: &mut Terminal<'_>) -> Result<(), Stop> {
+    t.ask::<Value>(op::DETACH, &Detach { wanted }, QUICK)?;
+    if as_json {
+        return Ok(t.json(&Detach { wanted })?);
+    }
+    let fate = if wanted {
+        "go on running; nobody watches them until the next one starts"
+    } else {
+        "move to other nodes"
+    };
+    t.print(&format!("When this node's daemon ends, its services {fate}.\n"));
+    Ok(())
+}
+
+fn release(node: String, as_json: bool, t: &mut Terminal<'_>) -> Result<(), Stop> {
+    let line = format!("Nothing runs on {node} any more, by your word.\n");
+    let status: Status = t.ask(op::WISH, &Wish::Release { node }, SLOW)?;
+    if as_json {
+        return Ok(t.json(&status)?);
+    }
+    t.print(&line);
+    Ok(())
 }
 
 fn tell(
@@ -55,7 +123,7 @@ fn tell(
     as_json: bool,
     t: &mut Terminal<'_>,
 ) -> Result<(), Stop> {
-    let (rm, mut all) = services(path, as_json, t)?;
+    let (rm, all) = services(path, as_json, t)?;
     let service = find(&rm, name)?;
     let mut state = State::empty(&rm);
     if !without.is_empty() {
@@ -66,8 +134,16 @@ fn tell(
     nodes.dedup();
     let mut deaths = Vec::new();
     for node in nodes {
-        deaths.push((node, explain(&rm, &after_death(&rm, &state, std::slice::from_ref(node))?, service)));
+        deaths.push((
+            node.clone(),
+            explain(&rm, &after_death(&rm, &state, std::slice::from_ref(node))?, service),
+        ));
     }
+    show(&Explained { explanation, deaths }, all, as_json, t)
+}
+
+fn show(explained: &Explained, mut all: Value, as_json: bool, t: &mut Terminal<'_>) -> Result<(), Stop> {
+    let Explained { explanation, deaths } = explained;
     if as_json {
         all["explanation"] = json!(explanation);
         all["deaths"] =

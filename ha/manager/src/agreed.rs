@@ -132,7 +132,13 @@ impl Agreed {
         }
         for &node in joined {
             self.members.retain(|member| member.node != node);
-            self.members.push(Member { node, is_informed: false, probed: None, has_reported: false, is_leaving: false });
+            self.members.push(Member {
+                node,
+                is_informed: false,
+                probed: None,
+                has_reported: false,
+                is_leaving: false,
+            });
             self.absent.remove(&node);
             self.excused.remove(&node);
             self.parted.remove(&node);
@@ -147,7 +153,8 @@ impl Agreed {
     fn dismiss(&mut self, node: NodeId, runs_nothing: bool) {
         let is_known = self.member(node).is_some_and(|member| member.has_reported);
         self.members.retain(|member| member.node != node);
-        let (open, others) = std::mem::take(&mut self.under_way).into_iter().partition(|(one, _)| one.node == node);
+        let (open, others) =
+            std::mem::take(&mut self.under_way).into_iter().partition(|(one, _)| one.node == node);
         self.under_way = others;
         for (instance, operation) in BTreeMap::into_iter(open) {
             if matches!(operation, Operation::Start | Operation::Promote) {
@@ -193,7 +200,8 @@ impl Agreed {
         let Some(at) = self.members.iter().position(|member| member.node == from && may_speak(member)) else {
             return false;
         };
-        let sizes = [self.state.running.len(), self.state.promotion.len(), self.troubles.len(), self.pasts.len()];
+        let sizes =
+            [self.state.running.len(), self.state.promotion.len(), self.troubles.len(), self.pasts.len()];
         let adds = matches!(message, Message::Found { .. } | Message::Failed { .. } | Message::Score { .. });
         if adds && sizes.iter().any(|&size| size >= ENTRIES_MAX) {
             return false;
@@ -217,7 +225,9 @@ impl Agreed {
             }
             Message::Failed { key, digest, trouble } => self.failed(&key.on(from), *digest, trouble),
             Message::Declined(key) => drop(self.under_way.remove(&key.on(from))),
-            Message::Well(key) => self.state.running.get_mut(&key.on(from)).into_iter().for_each(|run| run.failed = None),
+            Message::Well(key) => {
+                self.state.running.get_mut(&key.on(from)).into_iter().for_each(|run| run.failed = None)
+            }
             Message::Hello(kept) => self.hello(kept),
             Message::Probing => self.members[at].probed = None,
             Message::Found { key, sight } => self.found(key.on(from), sight.as_ref()),
@@ -249,7 +259,9 @@ impl Agreed {
 
     fn order(&mut self, orders: &[(Operation, Instance)]) -> bool {
         let is_possible = |(operation, instance): &(Operation, Instance)| {
-            *operation != Operation::Monitor && self.member(instance.node).is_some() && !self.under_way.contains_key(instance)
+            *operation != Operation::Monitor
+                && self.member(instance.node).is_some()
+                && !self.under_way.contains_key(instance)
         };
         let is_taken = orders.iter().all(is_possible) && self.under_way.len() < ENTRIES_MAX;
         if is_taken {
@@ -287,13 +299,16 @@ impl Agreed {
         }
         let severity = match trouble.code {
             Code::NotConfigured => Severity::Fatal,
-            Code::InvalidParameter | Code::Unimplemented | Code::NoPermission | Code::NotInstalled => Severity::Hard,
+            Code::InvalidParameter | Code::Unimplemented | Code::NoPermission | Code::NotInstalled => {
+                Severity::Hard
+            }
             _ => Severity::Soft,
         };
         self.state.failed(instance, trouble.operation, severity);
         if self.state.running.contains_key(instance) {
             self.notes.insert(instance.clone(), Note { digest, took_ms: trouble.took_ms });
-            self.troubles.insert((instance.resource.clone(), instance.node), (trouble.clone(), self.state.now_ms));
+            self.troubles
+                .insert((instance.resource.clone(), instance.node), (trouble.clone(), self.state.now_ms));
         }
     }
 
@@ -305,7 +320,12 @@ impl Agreed {
         };
         let was_taken_over = |past: &Past| past.before == Some((instance.node, End::Fenced));
         let is_left_over = sight.is_ours && self.pasts.get(&instance.resource).is_some_and(was_taken_over);
-        let new = Run { role: sight.role, failed: None, serial: sight.serial, flaw: is_left_over.then_some(Flaw::LeftOver) };
+        let new = Run {
+            role: sight.role,
+            failed: None,
+            serial: sight.serial,
+            flaw: is_left_over.then_some(Flaw::LeftOver),
+        };
         let run = self.state.running.entry(instance.clone()).or_insert(new);
         (run.role, run.failed) = (sight.role, None);
         self.notes.entry(instance).or_default().digest = sight.digest;
@@ -378,7 +398,8 @@ impl Agreed {
                 self.state.moves.insert(service.clone(), wish.clone());
             }
             Change::Restart { service, resource, stays } => {
-                let all = self.state.running.iter_mut().filter(|(instance, _)| instance.resource == *resource);
+                let all =
+                    self.state.running.iter_mut().filter(|(instance, _)| instance.resource == *resource);
                 all.for_each(|(_, run)| run.flaw = run.flaw.or(Some(Flaw::Outdated)));
                 self.pin(service, *stays);
             }
@@ -389,7 +410,8 @@ impl Agreed {
             }
             Change::Cleanup { resources, node } => {
                 self.forgive(|resource, on| {
-                    resources.as_ref().is_none_or(|all| all.contains(resource)) && node.is_none_or(|node| node == on)
+                    resources.as_ref().is_none_or(|all| all.contains(resource))
+                        && node.is_none_or(|node| node == on)
                 });
                 self.look_again();
             }
@@ -408,7 +430,8 @@ impl Agreed {
     /// Whether one of `resources` has failed since the last start of the first one.
     pub fn is_recovering(&self, resources: &[Resource]) -> bool {
         let past = resources.first().and_then(|root| self.pasts.get(&root.name));
-        let of = |name: &String| self.troubles.range((name.clone(), NodeId(0))..=(name.clone(), NodeId(u32::MAX)));
+        let of =
+            |name: &String| self.troubles.range((name.clone(), NodeId(0))..=(name.clone(), NodeId(u32::MAX)));
         let mut troubles = resources.iter().flat_map(|resource| of(&resource.name));
         troubles.any(|(_, (_, at_ms))| past.is_none_or(|past| *at_ms > past.started_ms))
     }
@@ -417,7 +440,13 @@ impl Agreed {
     pub fn names(&self) -> impl Iterator<Item = &String> {
         let (kept, state) = (&self.kept, &self.state);
         let pairs = state.failures.keys().map(|(name, _)| name);
-        kept.enabled.keys().chain(&kept.frozen).chain(&state.stopped).chain(state.moves.keys()).chain(pairs).chain(self.pasts.keys())
+        kept.enabled
+            .keys()
+            .chain(&kept.frozen)
+            .chain(&state.stopped)
+            .chain(state.moves.keys())
+            .chain(pairs)
+            .chain(self.pasts.keys())
     }
 
     fn forget(&mut self, names: &BTreeSet<&String>) {

@@ -76,7 +76,9 @@ pub enum Wish {
     Lock,
     Unlock,
     /// A node that was detached is switched off, on an admin's word: its services may be taken over.
-    Release { node: String },
+    Release {
+        node: String,
+    },
 }
 
 /// Why a wish is not taken.
@@ -271,7 +273,8 @@ pub enum ServiceState {
 impl ServiceState {
     /// As rgmanager says it.
     pub fn word(self) -> &'static str {
-        ["stopped", "starting", "started", "stopping", "failed", "recoverable", "recovering", "disabled"][self as usize]
+        ["stopped", "starting", "started", "stopping", "failed", "recoverable", "recovering", "disabled"]
+            [self as usize]
     }
 }
 

@@ -78,7 +78,8 @@ impl Job {
 impl Catalog {
     /// Of the text of a cluster.conf that the cluster goes by.
     pub fn read(text: &str) -> Result<Catalog, String> {
-        let first = |problems: Vec<ha_conf::Problem>| problems.first().map(ToString::to_string).unwrap_or_default();
+        let first =
+            |problems: Vec<ha_conf::Problem>| problems.first().map(ToString::to_string).unwrap_or_default();
         let conf = ha_conf::parse(text).map_err(first)?;
         let (rm, mistake) = match ha_conf::rm::read(text) {
             Ok(reading) => (reading.rm, None),
@@ -134,7 +135,8 @@ impl Catalog {
 
     /// Whether it must not run on two nodes with the same number.
     pub(crate) fn is_single(&self, resource: &str) -> bool {
-        self.resource(resource).is_some_and(|at| self.rm.service_of(at).clone.is_none_or(|clone| clone.unique))
+        self.resource(resource)
+            .is_some_and(|at| self.rm.service_of(at).clone.is_none_or(|clone| clone.unique))
     }
 
     pub(crate) fn node_name(&self, node: NodeId) -> String {
@@ -146,13 +148,15 @@ impl Catalog {
     pub(crate) fn keys(&self) -> impl Iterator<Item = Key> {
         self.rm.resources.iter().flat_map(|resource| {
             let clone = self.rm.services[resource.service].clone.filter(|clone| clone.unique);
-            (0..clone.map_or(1, |clone| clone.max)).map(|number| Key { resource: resource.name.clone(), number })
+            (0..clone.map_or(1, |clone| clone.max))
+                .map(|number| Key { resource: resource.name.clone(), number })
         })
     }
 
     /// Whether admins have the resource to themselves on that node, so that it may come and go unseen.
     pub(crate) fn is_unmanaged(&self, resource: &str, node: NodeId) -> bool {
-        self.is_in_maintenance(node) || self.resource(resource).is_some_and(|at| self.rm.resources[at].meta.unmanaged)
+        self.is_in_maintenance(node)
+            || self.resource(resource).is_some_and(|at| self.rm.resources[at].meta.unmanaged)
     }
 
     pub(crate) fn is_in_maintenance(&self, node: NodeId) -> bool {
@@ -180,8 +184,14 @@ impl Catalog {
             agent: resource.agent.clone(),
             parameters: resource.parameters.clone(),
             meta: self.meta(service, key, me),
-            timeouts_ms: [Operation::Start, Operation::Stop, Operation::Monitor, Operation::Promote, Operation::Demote]
-                .map(timeout),
+            timeouts_ms: [
+                Operation::Start,
+                Operation::Stop,
+                Operation::Monitor,
+                Operation::Promote,
+                Operation::Demote,
+            ]
+            .map(timeout),
             intervals_ms: [Role::Started, Role::Promoted].map(interval),
             digest: digest(resource),
             shared: definition.filter(|one| one.uses > 1).map(|one| format!("{}:{}", one.element, one.name)),
@@ -233,8 +243,11 @@ fn digest(resource: &Resource) -> u32 {
         "priority",
     ];
     let is_root = resource.definition.is_some() && resource.needs.is_none();
-    let mut parameters: Vec<_> =
-        resource.parameters.iter().filter(|(name, _)| !(is_root && PLACING.contains(&name.as_str()))).collect();
+    let mut parameters: Vec<_> = resource
+        .parameters
+        .iter()
+        .filter(|(name, _)| !(is_root && PLACING.contains(&name.as_str())))
+        .collect();
     parameters.sort();
     let words = parameters.into_iter().flat_map(|(name, value)| [name, value]);
     let add = |sum, word: &String| crc32c::crc32c_append(crc32c::crc32c_append(sum, word.as_bytes()), &[0]);

@@ -79,25 +79,38 @@ impl Coordinator {
     }
 
     /// Makes a course, or says what has to be settled before.
-    fn plan(&mut self, agreed: &Agreed, catalog: &Catalog, signs: &Signs, at: Moment, out: &mut Out) -> Option<Message> {
+    fn plan(
+        &mut self,
+        agreed: &Agreed,
+        catalog: &Catalog,
+        signs: &Signs,
+        at: Moment,
+        out: &mut Out,
+    ) -> Option<Message> {
         let outlook = Outlook::of(agreed, catalog, signs, at);
         let turn = agreed.turn;
         if let Some(&node) = outlook.vacant.first() {
             return Some(Message::Vacant { turn, node });
         }
-        if let Some(message) = arrival(agreed, catalog, &outlook).or_else(|| leavings(agreed, catalog, &outlook)) {
+        if let Some(message) =
+            arrival(agreed, catalog, &outlook).or_else(|| leavings(agreed, catalog, &outlook))
+        {
             return Some(message);
         }
         let mut until = outlook.until;
         self.fences.retain(|_, asked| at.mono < *asked + FENCE_AGAIN);
         for step in &outlook.plan.steps {
             // The cluster fences by itself who is lost. Another configuration may not ask for it.
-            let is_current = |node| agreed.member(node).is_some_and(|member| member.probed == Some(catalog.version));
+            let is_current =
+                |node| agreed.member(node).is_some_and(|member| member.probed == Some(catalog.version));
             if let Action::Fence(node) = step.action
                 && is_current(node)
             {
                 let asked = *self.fences.entry(node).or_insert_with(|| {
-                    let line = format!("Cluster node {} will be fenced: a resource has failed there", catalog.node_name(node));
+                    let line = format!(
+                        "Cluster node {} will be fenced: a resource has failed there",
+                        catalog.node_name(node)
+                    );
                     out.tell(Event::Line(Level::Warning, line));
                     out.acts.push(Act::Fence(node));
                     at.mono
@@ -112,15 +125,22 @@ impl Coordinator {
     }
 
     fn log(&mut self, catalog: &Catalog, outlook: &Outlook, out: &mut Out) {
-        let actions = outlook.plan.steps.iter().map(|step| &step.action).filter(|action| matches!(action, Action::Agent(..)));
+        let actions = outlook
+            .plan
+            .steps
+            .iter()
+            .map(|step| &step.action)
+            .filter(|action| matches!(action, Action::Agent(..)));
         let actions: Vec<&Action> = actions.collect();
         let is_known = !outlook.plan.steps.iter().any(|step| matches!(step.action, Action::Probe(_)));
         if !is_known {
             return;
         }
         if actions.iter().any(|action| !self.logged.contains(action)) {
-            let mut texts: Vec<String> = actions.iter().take(LOGGED_MAX).map(|action| action.text(&catalog.rm)).collect();
-            texts.extend((actions.len() > LOGGED_MAX).then(|| format!("{} more", actions.len() - LOGGED_MAX)));
+            let mut texts: Vec<String> =
+                actions.iter().take(LOGGED_MAX).map(|action| action.text(&catalog.rm)).collect();
+            texts
+                .extend((actions.len() > LOGGED_MAX).then(|| format!("{} more", actions.len() - LOGGED_MAX)));
             out.tell(Event::Line(Level::Info, format!("Actions: {}", texts.join(", "))));
         }
         self.logged = actions.into_iter().cloned().collect();
@@ -137,7 +157,8 @@ pub(crate) fn travellers<'a>(agreed: &'a Agreed, catalog: &'a Catalog) -> impl I
 
 /// A move ends when nothing more can be done for it, whatever has become of it.
 fn arrival(agreed: &Agreed, catalog: &Catalog, outlook: &Outlook) -> Option<Message> {
-    let service = travellers(agreed, catalog).find(|&service| outlook.is_settled(Some(catalog.family(service))))?;
+    let service =
+        travellers(agreed, catalog).find(|&service| outlook.is_settled(Some(catalog.family(service))))?;
     let service = &catalog.rm.services[service];
     let root = &catalog.rm.resources[service.resources.start].name;
     let owner = agreed.state.running.keys().find(|instance| instance.resource == *root);
@@ -150,7 +171,8 @@ fn leavings(agreed: &Agreed, catalog: &Catalog, outlook: &Outlook) -> Option<Mes
     if catalog.mistake.is_some() || !outlook.is_settled(None) {
         return None;
     }
-    let gone: BTreeSet<&String> = agreed.names().filter(|name| catalog.resource(name).or(catalog.service(name)).is_none()).collect();
+    let gone: BTreeSet<&String> =
+        agreed.names().filter(|name| catalog.resource(name).or(catalog.service(name)).is_none()).collect();
     let mut bytes = 0;
     let fits = |name: &&String| {
         bytes += name.len() + ORDER_BYTES;

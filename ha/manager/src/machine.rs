@@ -201,7 +201,8 @@ impl Manager {
 
     /// An agent has ended. `is_strained`: the machine is so busy that anything may be late.
     pub fn answered(&mut self, now: Now, ticket: Ticket, outcome: &Outcome, is_strained: bool) {
-        let around = Around { now: now.mono, may_act: now.may_act, frozen: &self.kept.frozen, catalog: &self.catalog };
+        let around =
+            Around { now: now.mono, may_act: now.may_act, frozen: &self.kept.frozen, catalog: &self.catalog };
         self.worker.answered(ticket, outcome, is_strained, &around, &mut self.out);
         if self.out.messages.iter().any(|message| matches!(message, Message::Probing)) {
             self.probed = None;
@@ -222,7 +223,10 @@ impl Manager {
             News::Members(members) => self.regroup(members),
             News::Message { from, bytes } => match wire::decode(bytes) {
                 Ok((at_ms, message)) => self.message(now, *from, at_ms, message),
-                Err(why) => self.line(Level::Error, format!("A message of {} is not understood: {why}", self.catalog.node_name(*from))),
+                Err(why) => self.line(
+                    Level::Error,
+                    format!("A message of {} is not understood: {why}", self.catalog.node_name(*from)),
+                ),
             },
             News::Harmless(life) => match &mut self.seat {
                 Seat::In(agreed) => agreed.harmless(life.node),
@@ -248,13 +252,17 @@ impl Manager {
     fn regroup(&mut self, members: &Members) {
         let joined: Vec<NodeId> = members.joined.iter().map(|life| life.node).collect();
         for (nodes, is_member) in [(&members.left, false), (&joined, true)] {
-            nodes.iter().for_each(|&id| self.out.tell(Event::Node { id, name: self.catalog.node_name(id), is_member }));
+            nodes.iter().for_each(|&id| {
+                self.out.tell(Event::Node { id, name: self.catalog.node_name(id), is_member })
+            });
         }
         self.out.acts.push(Act::Announce);
         match &mut self.seat {
             Seat::In(agreed) => {
                 agreed.regroup(members, &joined);
-                if agreed.coordinator() == Some(self.me) && agreed.members.iter().any(|member| !member.is_informed) {
+                if agreed.coordinator() == Some(self.me)
+                    && agreed.members.iter().any(|member| !member.is_informed)
+                {
                     self.out.messages.extend(pieces(agreed));
                 }
             }
@@ -275,7 +283,10 @@ impl Manager {
                     Ok(None) => {}
                     Err(why) => {
                         self.seat = Seat::Out;
-                        self.line(Level::Error, format!("The state of the services is not understood: {why}"));
+                        self.line(
+                            Level::Error,
+                            format!("The state of the services is not understood: {why}"),
+                        );
                     }
                 }
                 return;
@@ -305,7 +316,9 @@ impl Manager {
 
     fn follow(&mut self, from: NodeId, message: &Message, counts: bool) {
         use Message::{Arrived, Forget, Orders, Vacant};
-        if from == self.me && matches!(message, Orders { .. } | Arrived { .. } | Vacant { .. } | Forget { .. }) {
+        if from == self.me
+            && matches!(message, Orders { .. } | Arrived { .. } | Vacant { .. } | Forget { .. })
+        {
             self.coordinator.heard_itself(counts);
         }
         match message {
@@ -384,8 +397,14 @@ impl Manager {
         let end = self.end(now, has_retreated);
         let at_ms = self.moment(now).agreed_ms;
         let is_in = matches!(self.seat, Seat::In(_));
-        let is_heard = |message: &Message| is_in || matches!(message, Message::Nothing { .. } | Message::Parting { .. });
-        let said = self.out.messages.drain(..).filter(is_heard).map(|message| Act::Say(wire::encode(at_ms, &message)));
+        let is_heard =
+            |message: &Message| is_in || matches!(message, Message::Nothing { .. } | Message::Parting { .. });
+        let said = self
+            .out
+            .messages
+            .drain(..)
+            .filter(is_heard)
+            .map(|message| Act::Say(wire::encode(at_ms, &message)));
         self.out.acts.drain(..).chain(said).chain(end).collect()
     }
 
@@ -430,7 +449,8 @@ impl Manager {
         self.begin_to_probe();
         let sides = (&self.catalog, &self.kept.frozen);
         let is_over = self.retreat.turn(reason, (self.me, now.mono), sides, &mut self.worker, &mut self.out);
-        if reason == Reason::NoQuorum && !is_over && !std::mem::replace(&mut self.telling.is_retreating, true) {
+        if reason == Reason::NoQuorum && !is_over && !std::mem::replace(&mut self.telling.is_retreating, true)
+        {
             self.line(Level::Warning, "#1: Quorum Dissolved: this node gives its services up".into());
         }
         if self.retreat.rests_until > now.mono {
@@ -497,7 +517,8 @@ impl Manager {
             return false;
         }
         let outlook = Outlook::of(agreed, &self.catalog, &self.signs, self.moment(now));
-        let is_known = self.worker.entries().all(|(key, _)| agreed.state.running.contains_key(&key.on(self.me)));
+        let is_known =
+            self.worker.entries().all(|(key, _)| agreed.state.running.contains_key(&key.on(self.me)));
         is_known
             && outlook.plan.steps.iter().all(|step| match &step.action {
                 Action::Agent(_, instance) => instance.node != self.me,

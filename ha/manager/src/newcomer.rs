@@ -32,14 +32,23 @@ pub(crate) fn pieces(agreed: &Agreed) -> Vec<Message> {
     // Nothing in it is a thing that postcard cannot write.
     let bytes = postcard::to_stdvec(agreed).unwrap_or_default();
     let count = bytes.len().div_ceil(BATCH_BYTES_MAX);
-    let piece = |(at, bytes): (usize, &[u8])| Message::Piece { place: agreed.place, bytes: bytes.to_vec(), is_last: at + 1 == count };
+    let piece = |(at, bytes): (usize, &[u8])| Message::Piece {
+        place: agreed.place,
+        bytes: bytes.to_vec(),
+        is_last: at + 1 == count,
+    };
     bytes.chunks(BATCH_BYTES_MAX).enumerate().map(piece).collect()
 }
 
 impl Newcomer {
     /// Begins anew at each change of the group.
     pub fn new(members: &Members) -> Newcomer {
-        Newcomer { members: members.clone(), empty_handed: Default::default(), pieces: Vec::new(), missed: Vec::new() }
+        Newcomer {
+            members: members.clone(),
+            empty_handed: Default::default(),
+            pieces: Vec::new(),
+            missed: Vec::new(),
+        }
     }
 
     pub fn harmless(&mut self, node: NodeId) {
@@ -69,7 +78,9 @@ impl Newcomer {
                 postcard::from_bytes(&self.pieces).map_err(|e| e.to_string())?
             }
             Message::Nothing { .. } | Message::Piece { .. } => return Ok(None),
-            _ if self.missed.len() >= MISSED_MAX => return Err("too much has happened while it was on its way".into()),
+            _ if self.missed.len() >= MISSED_MAX => {
+                return Err("too much has happened while it was on its way".into());
+            }
             other => {
                 self.missed.push(Missed::Said(from, at_ms, other));
                 return Ok(None);

@@ -47,7 +47,14 @@ impl Retreat {
     }
 
     /// Gives the orders that are next; whether there is nothing left to do.
-    pub fn turn(&mut self, reason: Reason, at: (NodeId, Mono), sides: (&Catalog, &BTreeSet<String>), worker: &mut Worker, out: &mut Out) -> bool {
+    pub fn turn(
+        &mut self,
+        reason: Reason,
+        at: (NodeId, Mono),
+        sides: (&Catalog, &BTreeSet<String>),
+        worker: &mut Worker,
+        out: &mut Out,
+    ) -> bool {
         let ((me, now), (catalog, frozen)) = (at, sides);
         worker.decline(out);
         if self.course.is_over() {
@@ -63,7 +70,10 @@ impl Retreat {
             };
             rm.hosts.iter_mut().for_each(|host| host.maintenance &= reason != Reason::Evicted);
             // There is nobody to fence, and nothing else may hold a stop up.
-            rm.resources.iter_mut().flat_map(|resource| &mut resource.ops).for_each(|op| op.on_fail = Some(OnFail::Restart));
+            rm.resources
+                .iter_mut()
+                .flat_map(|resource| &mut resource.ops)
+                .for_each(|op| op.on_fail = Some(OnFail::Restart));
             let state = State {
                 nodes: [(me, Presence::Online)].into(),
                 running: worker.runs().map(|(key, run)| (key.on(me), run)).collect(),
@@ -71,7 +81,9 @@ impl Retreat {
                 frozen: frozen.clone(),
                 ..State::default()
             };
-            self.course = Course::new(&plan(&rm, &state), |operation, _| matches!(operation, Operation::Demote | Operation::Stop));
+            self.course = Course::new(&plan(&rm, &state), |operation, _| {
+                matches!(operation, Operation::Demote | Operation::Stop)
+            });
         }
         while let Some((operation, instance)) = self.course.next() {
             worker.order(Key::of(&instance), Order { operation, version: None }, out);

@@ -31,7 +31,11 @@ struct Doings {
 impl Teller<'_> {
     pub fn status(&self) -> Status {
         let (agreed, catalog) = (self.agreed, self.catalog);
-        let node = |host: &ha_conf::rm::Host| NodeStatus { id: host.id, name: host.name.clone(), state: self.node(host.id) };
+        let node = |host: &ha_conf::rm::Host| NodeStatus {
+            id: host.id,
+            name: host.name.clone(),
+            state: self.node(host.id),
+        };
         let mut nodes: Vec<NodeStatus> = catalog.rm.hosts.iter().map(node).collect();
         nodes.sort_by_key(|node| node.id);
         Status {
@@ -53,9 +57,13 @@ impl Teller<'_> {
 
     fn node(&self, node: NodeId) -> NodeState {
         match self.outlook.nodes.get(&node) {
-            _ if matches!(self.agreed.absent.get(&node), Some(Absence::Detached { .. })) => NodeState::Detached,
+            _ if matches!(self.agreed.absent.get(&node), Some(Absence::Detached { .. })) => {
+                NodeState::Detached
+            }
             // One that looks at a new configuration has been there all along.
-            Some(Presence::Joining) if self.agreed.member(node).is_some_and(|member| member.has_reported) => NodeState::Online,
+            Some(Presence::Joining) if self.agreed.member(node).is_some_and(|member| member.has_reported) => {
+                NodeState::Online
+            }
             Some(Presence::Joining) => NodeState::Pending,
             Some(Presence::Online) => NodeState::Online,
             Some(Presence::Leaving) => NodeState::Leaving,
@@ -66,7 +74,9 @@ impl Teller<'_> {
 
     fn doings(&self) -> BTreeMap<usize, Doings> {
         let mut all: BTreeMap<usize, Doings> = BTreeMap::new();
-        let of = |instance: &Instance| self.catalog.resource(&instance.resource).map(|at| self.catalog.rm.resources[at].service);
+        let of = |instance: &Instance| {
+            self.catalog.resource(&instance.resource).map(|at| self.catalog.rm.resources[at].service)
+        };
         for (instance, run) in &self.agreed.state.running {
             let Some(doings) = of(instance).map(|service| all.entry(service).or_default()) else { continue };
             doings.owners.insert(instance.node);
@@ -79,7 +89,9 @@ impl Teller<'_> {
         }
         for step in &self.outlook.plan.steps {
             if let Action::Agent(operation, instance) = &step.action {
-                of(instance).into_iter().for_each(|service| _ = all.entry(service).or_default().planned.insert(*operation));
+                of(instance)
+                    .into_iter()
+                    .for_each(|service| _ = all.entry(service).or_default().planned.insert(*operation));
             }
         }
         all
@@ -89,9 +101,11 @@ impl Teller<'_> {
         let (agreed, rm) = (self.agreed, &self.catalog.rm);
         let (mut doings, off) = (self.doings(), switched_off(rm, &agreed.state));
         let one = |(index, service): (usize, &Service)| {
-            let (doings, resources) = (doings.remove(&index).unwrap_or_default(), &rm.resources[service.resources.clone()]);
+            let (doings, resources) =
+                (doings.remove(&index).unwrap_or_default(), &rm.resources[service.resources.clone()]);
             let past = agreed.pasts.get(&resources[0].name);
-            let places = resources.iter().flat_map(|one| doings.owners.iter().map(|&node| (one.name.clone(), node)));
+            let places =
+                resources.iter().flat_map(|one| doings.owners.iter().map(|&node| (one.name.clone(), node)));
             let failures = places.filter_map(|place| agreed.state.failures.get(&place)).flatten();
             ServiceStatus {
                 name: service.name.clone(),
@@ -112,12 +126,19 @@ impl Teller<'_> {
         let runs = !doings.owners.is_empty();
         let is_changing = !doings.begun.is_empty() || runs && !doings.planned.is_empty();
         let enabled = self.agreed.kept.enabled.get(&service.name).copied();
-        let is_disabled = !enabled.unwrap_or(service.tree.is_none_or(|tree| tree.autostart)) || resources[0].meta.stopped;
-        let has = |operation| doings.begun.contains(&operation) || doings.begun.is_empty() && doings.planned.contains(&operation);
+        let is_disabled =
+            !enabled.unwrap_or(service.tree.is_none_or(|tree| tree.autostart)) || resources[0].meta.stopped;
+        let has = |operation| {
+            doings.begun.contains(&operation)
+                || doings.begun.is_empty() && doings.planned.contains(&operation)
+        };
         match () {
             () if doings.failed.contains(&Operation::Stop) => ServiceState::Failed,
             () if runs && doings.owners.iter().all(is_lost) => ServiceState::Recoverable,
-            () if is_changing && (!doings.failed.is_empty() || has(Operation::Start) && self.agreed.is_recovering(resources)) => {
+            () if is_changing
+                && (!doings.failed.is_empty()
+                    || has(Operation::Start) && self.agreed.is_recovering(resources)) =>
+            {
                 ServiceState::Recovering
             }
             () if is_changing && has(Operation::Stop) => ServiceState::Stopping,
@@ -149,7 +170,10 @@ impl Teller<'_> {
     fn failures(&self) -> Vec<FailureStatus> {
         let mut all = Vec::new();
         for (place @ (resource, node), (trouble, at_ms)) in &self.agreed.troubles {
-            let timeout_ms = self.catalog.resource(resource).and_then(|at| self.catalog.rm.resources[at].meta.failure_timeout_ms);
+            let timeout_ms = self
+                .catalog
+                .resource(resource)
+                .and_then(|at| self.catalog.rm.resources[at].meta.failure_timeout_ms);
             let failures = self.agreed.state.failures.get(place).into_iter().flatten();
             let count = failures.filter(|failure| !failure.forgiven).count();
             if count > 0 && timeout_ms.is_none_or(|ms| self.at.agreed_ms < at_ms.saturating_add(ms)) {
@@ -186,11 +210,22 @@ impl Teller<'_> {
             });
         }
         let frozen = agreed.kept.frozen.iter();
-        all.extend(frozen.map(|name| format!("{name} is frozen: it is neither watched nor taken over until `clusvcadm -U {name}`")));
-        all.extend(agreed.kept.locked.then(|| "services are locked: nothing is taken over until `clusvcadm -u`".to_owned()));
+        all.extend(frozen.map(|name| {
+            format!("{name} is frozen: it is neither watched nor taken over until `clusvcadm -U {name}`")
+        }));
+        all.extend(
+            agreed
+                .kept
+                .locked
+                .then(|| "services are locked: nothing is taken over until `clusvcadm -u`".to_owned()),
+        );
         let mut places: BTreeMap<(&String, usize), Vec<String>> = BTreeMap::new();
-        for instance in agreed.state.running.keys().filter(|instance| agreed.member(instance.node).is_some()) {
-            places.entry((&instance.resource, instance.number)).or_default().push(catalog.node_name(instance.node));
+        for instance in agreed.state.running.keys().filter(|instance| agreed.member(instance.node).is_some())
+        {
+            places
+                .entry((&instance.resource, instance.number))
+                .or_default()
+                .push(catalog.node_name(instance.node));
         }
         for ((resource, _), nodes) in places.into_iter().filter(|(_, nodes)| nodes.len() > 1) {
             if catalog.is_single(resource) {

@@ -33,7 +33,8 @@ pub(crate) struct Signs(BTreeMap<NodeId, (Sign, Mono)>);
 impl Signs {
     /// Whether they are others than before.
     pub fn set(&mut self, now: Mono, signs: &BTreeMap<NodeId, Sign>) -> bool {
-        let since = |node, sign| self.0.get(&node).filter(|(old, _)| *old == sign).map_or(now, |(_, since)| *since);
+        let since =
+            |node, sign| self.0.get(&node).filter(|(old, _)| *old == sign).map_or(now, |(_, since)| *since);
         let new = signs.iter().map(|(&node, &sign)| (node, (sign, since(node, sign)))).collect();
         std::mem::replace(&mut self.0, new) != self.0
     }
@@ -116,7 +117,8 @@ impl<'a> View<'a> {
                 let on = |node| Instance { node: NodeId(node), ..instance.clone() };
                 let mut all = agreed.state.running.range(on(0)..=on(u32::MAX));
                 let is_single = catalog.is_single(&instance.resource);
-                run.flaw = run.flaw.filter(|_| is_single && all.any(|(_, run)| run.flaw != Some(Flaw::LeftOver)));
+                run.flaw =
+                    run.flaw.filter(|_| is_single && all.any(|(_, run)| run.flaw != Some(Flaw::LeftOver)));
             }
             let digest = agreed.notes.get(instance).map(|note| note.digest);
             if run.flaw.is_none() && digest.is_some() && digest != catalog.digest(&instance.resource) {
@@ -127,7 +129,8 @@ impl<'a> View<'a> {
 
     fn expire(&mut self, at: Moment) {
         let left_ms = |unix: u64| unix.saturating_mul(1000).saturating_sub(at.unix_ms);
-        let ends: Vec<u64> = self.rm.locations.iter().filter_map(|one| one.expires_unix).map(left_ms).collect();
+        let ends: Vec<u64> =
+            self.rm.locations.iter().filter_map(|one| one.expires_unix).map(left_ms).collect();
         if ends.contains(&0) {
             self.rm.to_mut().locations.retain(|one| one.expires_unix.is_none_or(|unix| left_ms(unix) > 0));
         }
@@ -161,7 +164,8 @@ impl Outlook {
         let View { rm, mut state, vacant, until } = View::of(agreed, catalog, signs, at);
         // All steps wait for the end of what is in no family.
         let family = |state: &State, instance: &Instance| {
-            let is_left_over = state.running.get(instance).is_some_and(|run| run.flaw == Some(Flaw::LeftOver));
+            let is_left_over =
+                state.running.get(instance).is_some_and(|run| run.flaw == Some(Flaw::LeftOver));
             catalog.family_of(&instance.resource).filter(|_| !is_left_over)
         };
         let busy: BTreeSet<_> = agreed.under_way.keys().map(|instance| family(&state, instance)).collect();
@@ -174,8 +178,16 @@ impl Outlook {
             Action::Probe(_) | Action::Fence(_) => Some(None),
             Action::Barrier => None,
         });
-        let recheck = plan.recheck_ms.map_or(Mono::NEVER, |ms| after(at.mono, ms.saturating_sub(at.agreed_ms)));
-        Outlook { restless: steps.chain(busy.clone()).collect(), busy, plan, vacant, nodes: state.nodes, until: until.min(recheck) }
+        let recheck =
+            plan.recheck_ms.map_or(Mono::NEVER, |ms| after(at.mono, ms.saturating_sub(at.agreed_ms)));
+        Outlook {
+            restless: steps.chain(busy.clone()).collect(),
+            busy,
+            plan,
+            vacant,
+            nodes: state.nodes,
+            until: until.min(recheck),
+        }
     }
 
     /// Whether nothing is left to do for a family, or for all.
@@ -189,7 +201,8 @@ impl Outlook {
     /// Whether a step of that family, or of any, waits for nothing.
     pub fn can_go_on(&self, catalog: &Catalog, family: Option<usize>) -> bool {
         let mut course = Course::new(&self.plan, |_, _| true);
-        std::iter::from_fn(|| course.next()).any(|(_, one)| family.is_none() || catalog.family_of(&one.resource) == family)
+        std::iter::from_fn(|| course.next())
+            .any(|(_, one)| family.is_none() || catalog.family_of(&one.resource) == family)
     }
 
     pub fn may_begin(&self, catalog: &Catalog, instance: &Instance) -> bool {

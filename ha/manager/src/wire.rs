@@ -71,34 +71,77 @@ pub(crate) enum Change {
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) enum Message {
     /// The sender has no state.
-    Nothing { place: u64 },
+    Nothing {
+        place: u64,
+    },
     /// A piece of the state as it was at that place.
-    Piece { place: u64, bytes: Vec<u8>, is_last: bool },
+    Piece {
+        place: u64,
+        bytes: Vec<u8>,
+        is_last: bool,
+    },
     /// What the sender has kept of admins' wishes.
     Hello(Kept),
     /// What runs on the sender is not known until it says `Probed`.
     Probing,
-    Found { key: Key, sight: Option<Sight> },
-    Probed { version: u64, cleanups: u64 },
-    Orders { turn: u64, version: u64, orders: Vec<(Operation, Instance)> },
-    Done { key: Key, operation: Operation, digest: u32, took_ms: u64 },
-    Failed { key: Key, digest: u32, trouble: Trouble },
+    Found {
+        key: Key,
+        sight: Option<Sight>,
+    },
+    Probed {
+        version: u64,
+        cleanups: u64,
+    },
+    Orders {
+        turn: u64,
+        version: u64,
+        orders: Vec<(Operation, Instance)>,
+    },
+    Done {
+        key: Key,
+        operation: Operation,
+        digest: u32,
+        took_ms: u64,
+    },
+    Failed {
+        key: Key,
+        digest: u32,
+        trouble: Trouble,
+    },
     /// An order is not carried out.
     Declined(Key),
     /// What had failed answers its monitor again.
     Well(Key),
-    Score { service: String, score: Option<Score> },
-    Wish { ticket: u64, change: Change },
+    Score {
+        service: String,
+        score: Option<Score>,
+    },
+    Wish {
+        ticket: u64,
+        change: Change,
+    },
     /// A move is over.
-    Arrived { turn: u64, service: String, stays: Option<NodeId> },
+    Arrived {
+        turn: u64,
+        service: String,
+        stays: Option<NodeId>,
+    },
     /// Nothing runs on a node that was fenced, and it is not about to come back.
-    Vacant { turn: u64, node: NodeId },
+    Vacant {
+        turn: u64,
+        node: NodeId,
+    },
     /// The configuration has these names no more.
-    Forget { turn: u64, names: Vec<String> },
+    Forget {
+        turn: u64,
+        names: Vec<String>,
+    },
     /// The sender gives its services up.
     Leaving,
     /// It takes no more orders.
-    Parting { runs_nothing: bool },
+    Parting {
+        runs_nothing: bool,
+    },
 }
 
 pub(crate) fn encode(at_ms: u64, message: &Message) -> Vec<u8> {

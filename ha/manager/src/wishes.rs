@@ -29,9 +29,13 @@ impl Catalog {
     pub(crate) fn named(&self, name: &str) -> Result<std::ops::Range<usize>, Refused> {
         let direct = self.resource(name).map(|at| at..at + 1);
         self.rm.named(name).or(direct).ok_or_else(|| {
-            let known = self.rm.names.keys().map(|name| name.split_once(':').map_or(name.as_str(), |(_, own)| own));
+            let known =
+                self.rm.names.keys().map(|name| name.split_once(':').map_or(name.as_str(), |(_, own)| own));
             let hint = base::nearest(name, known).map_or(String::new(), |near| format!("; is it {near}?"));
-            let why = self.mistake.as_ref().map_or(hint, |mistake| format!("; cluster.conf has a mistake: {mistake}"));
+            let why = self
+                .mistake
+                .as_ref()
+                .map_or(hint, |mistake| format!("; cluster.conf has a mistake: {mistake}"));
             Refused { refusal: Refusal::UnknownService, words: format!("there is no service {name:?}{why}") }
         })
     }
@@ -43,7 +47,10 @@ impl Catalog {
     pub(crate) fn node_named(&self, name: &str) -> Result<NodeId, Refused> {
         self.rm.host(name).map(|host| self.rm.hosts[host].id).ok_or_else(|| {
             let all: Vec<&str> = self.rm.hosts.iter().map(|host| host.name.as_str()).collect();
-            Refused { refusal: Refusal::UnknownNode, words: format!("there is no node {name:?}; there are {}", all.join(", ")) }
+            Refused {
+                refusal: Refusal::UnknownNode,
+                words: format!("there is no node {name:?}; there are {}", all.join(", ")),
+            }
         })
     }
 }
@@ -64,7 +71,10 @@ impl Judge<'_> {
                 let resources = resource.as_ref().map(|name| catalog.named(name)).transpose()?;
                 let service = resources.as_ref().map(|all| catalog.rm.resources[all.start].service);
                 let node = node.as_ref().map(|name| catalog.node_named(name)).transpose()?;
-                return Ok((Change::Cleanup { resources: resources.map(|all| self.names(all)), node }, service));
+                return Ok((
+                    Change::Cleanup { resources: resources.map(|all| self.names(all)), node },
+                    service,
+                ));
             }
             Wish::Lock | Wish::Unlock => return Ok((Change::Lock(*wish == Wish::Lock), None)),
             Wish::Release { node: name } => {
@@ -89,7 +99,8 @@ impl Judge<'_> {
         let is_new = !kept.enabled.contains_key(&service) && !kept.frozen.contains(&service);
         let bytes: usize = kept.enabled.keys().chain(&kept.frozen).map(|name| name.len() + 4).sum();
         if is_new && bytes > BATCH_BYTES_MAX {
-            let words = "too many services are enabled, disabled or frozen by hand: use autostart or target-role";
+            let words =
+                "too many services are enabled, disabled or frozen by hand: use autostart or target-role";
             return no(Refusal::Impossible, words.into());
         }
         if let Wish::Freeze { .. } | Wish::Unfreeze { .. } = wish {
@@ -101,7 +112,9 @@ impl Judge<'_> {
         match wish {
             Wish::Disable { .. } => return Ok(Change::Disable { service, resources }),
             Wish::Stop { .. } => return Ok(Change::Stop { service }),
-            _ if kept.locked => return no(Refusal::Locked, "services are locked; `clusvcadm -u` ends that".into()),
+            _ if kept.locked => {
+                return no(Refusal::Locked, "services are locked; `clusvcadm -u` ends that".into());
+            }
             _ => {}
         }
         let view = View::of(self.agreed, self.catalog, self.signs, self.at);
@@ -111,14 +124,19 @@ impl Judge<'_> {
         let owners = self.owners(of, &view.state);
         match wish {
             Wish::Enable { node, .. } => {
-                let is_off = kept.enabled.get(&service) == Some(&false) || view.state.stopped.contains(&service);
-                let is_whole = resources.iter().all(|name| view.state.running.iter().any(|(one, run)| one.resource == *name && run.failed.is_none()));
+                let is_off =
+                    kept.enabled.get(&service) == Some(&false) || view.state.stopped.contains(&service);
+                let is_whole = resources.iter().all(|name| {
+                    view.state.running.iter().any(|(one, run)| one.resource == *name && run.failed.is_none())
+                });
                 if is_whole && !is_off {
                     return no(Refusal::Running, format!("{service} is already running"));
                 }
                 Ok(Change::Enable { service, resources, to: self.member(node.as_deref())? })
             }
-            Wish::Move { node, .. } => self.journey(index, &owners, self.member(node.as_deref())?, &view.state),
+            Wish::Move { node, .. } => {
+                self.journey(index, &owners, self.member(node.as_deref())?, &view.state)
+            }
             Wish::Restart { resource } if !owners.is_empty() => {
                 let resource = self.catalog.rm.resources[self.catalog.named(resource)?.start].name.clone();
                 let stays = owners.first().copied().filter(|_| owners.len() == 1);
@@ -140,12 +158,26 @@ impl Judge<'_> {
     /// Where it runs, or is promoted if it can be.
     fn owners(&self, service: &Service, state: &State) -> BTreeSet<NodeId> {
         let is_promotable = service.clone.is_some_and(|clone| clone.promoted_max.is_some());
-        let (root, role) = (&self.catalog.rm.resources[service.resources.start].name, if is_promotable { Role::Promoted } else { Role::Started });
-        state.running.iter().filter(|(one, run)| one.resource == *root && run.role >= role).map(|(one, _)| one.node).collect()
+        let (root, role) = (
+            &self.catalog.rm.resources[service.resources.start].name,
+            if is_promotable { Role::Promoted } else { Role::Started },
+        );
+        state
+            .running
+            .iter()
+            .filter(|(one, run)| one.resource == *root && run.role >= role)
+            .map(|(one, _)| one.node)
+            .collect()
     }
 
     /// Nothing is stopped for a move that would not arrive.
-    fn journey(&self, index: usize, owners: &BTreeSet<NodeId>, to: Option<NodeId>, state: &State) -> Result<Change, Refused> {
+    fn journey(
+        &self,
+        index: usize,
+        owners: &BTreeSet<NodeId>,
+        to: Option<NodeId>,
+        state: &State,
+    ) -> Result<Change, Refused> {
         let (catalog, service) = (self.catalog, &self.catalog.rm.services[index]);
         let name = &service.name;
         if let Some(to) = to.filter(|to| owners.contains(to)) {
@@ -155,9 +187,13 @@ impl Judge<'_> {
             return no(Refusal::NotRunning, format!("{name} is not currently running"));
         }
         if owners.len() > 1 {
-            return no(Refusal::Impossible, format!("{name} is on {} nodes: ban it from the one that it is to leave", owners.len()));
+            return no(
+                Refusal::Impossible,
+                format!("{name} is on {} nodes: ban it from the one that it is to leave", owners.len()),
+            );
         }
-        let change = Change::Move { service: name.clone(), wish: Move { to, from: owners.iter().copied().collect() } };
+        let change =
+            Change::Move { service: name.clone(), wish: Move { to, from: owners.iter().copied().collect() } };
         let after = with(self.agreed, &change);
         let View { rm, mut state, .. } = View::of(&after, catalog, self.signs, self.at);
         let told = explain(&rm, &state, index);
@@ -171,9 +207,15 @@ impl Judge<'_> {
             None => owners.iter().all(|&owner| catalog.node_name(owner) != node),
         };
         let promoting = told.promotion.iter().map(|one| &one.node).collect::<Vec<_>>();
-        let candidates = told.nodes.iter().filter(|one| !promoting.contains(&&one.node)).chain(&told.promotion);
-        let whys = candidates.filter(|one| is_meant(&one.node)).map(|one| format!("; {}: {}", one.node, one.verdict));
-        no(Refusal::Impossible, format!("{name} cannot move, and is left where it is{}", whys.collect::<String>()))
+        let candidates =
+            told.nodes.iter().filter(|one| !promoting.contains(&&one.node)).chain(&told.promotion);
+        let whys = candidates
+            .filter(|one| is_meant(&one.node))
+            .map(|one| format!("; {}: {}", one.node, one.verdict));
+        no(
+            Refusal::Impossible,
+            format!("{name} cannot move, and is left where it is{}", whys.collect::<String>()),
+        )
     }
 }
 

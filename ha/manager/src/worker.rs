@@ -94,7 +94,13 @@ impl Worker {
     pub fn new(me: NodeId, ledger: Ledger) -> Worker {
         let slot = |entry: Entry| {
             let reason = "the daemon has ended before its agent succeeded".into();
-            let trouble = Trouble { operation: Operation::Monitor, code: Code::Killed, reason, interval_ms: 0, took_ms: 0 };
+            let trouble = Trouble {
+                operation: Operation::Monitor,
+                code: Code::Killed,
+                reason,
+                interval_ms: 0,
+                took_ms: 0,
+            };
             let (known, trouble) = entry.is_torn.then_some(((entry.job.digest, false), trouble)).unzip();
             Slot { known, trouble, entry: Some(entry), ..Slot::default() }
         };
@@ -124,7 +130,8 @@ impl Worker {
     pub fn runs(&self) -> impl Iterator<Item = (&Key, Run)> {
         self.slots.iter().filter_map(|(key, slot)| {
             let entry = slot.entry.as_ref()?;
-            let is_stuck = |trouble: &&Trouble| matches!(trouble.operation, Operation::Demote | Operation::Stop);
+            let is_stuck =
+                |trouble: &&Trouble| matches!(trouble.operation, Operation::Demote | Operation::Stop);
             let failed = slot.trouble.as_ref().filter(is_stuck).map(|_| (Operation::Demote, entry.role));
             Some((key, Run { role: entry.role, failed, serial: entry.serial, flaw: None }))
         })
@@ -149,7 +156,8 @@ impl Worker {
     pub fn configure(&mut self, catalog: &Catalog) {
         catalog.keys().for_each(|key| _ = self.slots.entry(key).or_default());
         for (key, slot) in &mut self.slots {
-            let (job, is_unmanaged) = (catalog.job(key, self.me), catalog.is_unmanaged(&key.resource, self.me));
+            let (job, is_unmanaged) =
+                (catalog.job(key, self.me), catalog.is_unmanaged(&key.resource, self.me));
             if let Some((entry, job)) = slot.entry.as_mut().zip(job.as_ref()) {
                 let before = entry.job.clone();
                 if entry.job.digest == job.digest {
@@ -163,7 +171,9 @@ impl Worker {
             }
             let digest = slot.entry.as_ref().map(|entry| &entry.job).or(job.as_ref()).map(|job| job.digest);
             match &mut slot.known {
-                Some((known, was_unmanaged)) if Some(*known) == digest && (is_unmanaged || !*was_unmanaged) => {
+                Some((known, was_unmanaged))
+                    if Some(*known) == digest && (is_unmanaged || !*was_unmanaged) =>
+                {
                     *was_unmanaged = is_unmanaged;
                 }
                 _ => slot.forget(),
@@ -230,12 +240,21 @@ impl Worker {
     pub fn turn(&mut self, around: &Around, out: &mut Out) {
         let catalog = around.catalog;
         self.slots.retain(|key, slot| {
-            slot.entry.is_some() || slot.order.is_some() || slot.run.is_some() || catalog.resource(&key.resource).is_some()
+            slot.entry.is_some()
+                || slot.order.is_some()
+                || slot.run.is_some()
+                || catalog.resource(&key.resource).is_some()
         });
-        let changes = self.slots.values().filter(|slot| slot.run.as_ref().is_some_and(|run| run.order.is_some())).count();
-        let mut room = [CHANGES_MAX.saturating_sub(changes), LOOKS_MAX.saturating_sub(self.tickets.len() - changes)];
+        let changes = self
+            .slots
+            .values()
+            .filter(|slot| slot.run.as_ref().is_some_and(|run| run.order.is_some()))
+            .count();
+        let mut room =
+            [CHANGES_MAX.saturating_sub(changes), LOOKS_MAX.saturating_sub(self.tickets.len() - changes)];
         let wants = |slot: &Slot| slot.order.is_some() || slot.known.is_none() || slot.entry.is_some();
-        let mut free: Vec<_> = self.slots.iter().filter(|(_, slot)| slot.run.is_none() && wants(slot)).collect();
+        let mut free: Vec<_> =
+            self.slots.iter().filter(|(_, slot)| slot.run.is_none() && wants(slot)).collect();
         // Probes hold everybody up, and monitors that are always due must not starve the others.
         free.sort_by_key(|(_, slot)| (slot.known.is_some(), slot.due));
         let free: Vec<Key> = free.into_iter().map(|(key, _)| key.clone()).collect();
@@ -250,7 +269,8 @@ impl Worker {
             if let Some((run, slot)) = run.zip(self.slots.get_mut(&key)) {
                 let operation = run.order.map_or(Operation::Monitor, |order| order.operation);
                 self.next_ticket += 1;
-                calls.push(Act::Run(Ticket(self.next_ticket), run.job.call(&key, operation, run.interval_ms)));
+                calls
+                    .push(Act::Run(Ticket(self.next_ticket), run.job.call(&key, operation, run.interval_ms)));
                 slot.run = Some(run);
                 self.tickets.insert(Ticket(self.next_ticket), key);
                 room[usize::from(is_look)] -= 1;
@@ -265,13 +285,15 @@ impl Worker {
 
     fn look(&mut self, key: &Key, around: &Around) -> Option<Running> {
         let slot = &self.slots[key];
-        let running = |job, interval_ms| Running { job, since: around.now, order: None, interval_ms, is_void: false };
+        let running =
+            |job, interval_ms| Running { job, since: around.now, order: None, interval_ms, is_void: false };
         if slot.known.is_none() {
             let job = slot.entry.as_ref().map(|entry| entry.job.clone());
             return Some(running(job.or_else(|| around.catalog.job(key, self.me))?, 0));
         }
         let entry = slot.entry.as_ref().filter(|entry| !entry.is_torn)?;
-        let is_watched = !around.frozen.contains(&entry.job.service) && !around.catalog.is_in_maintenance(self.me);
+        let is_watched =
+            !around.frozen.contains(&entry.job.service) && !around.catalog.is_in_maintenance(self.me);
         let interval_ms = entry.job.interval_ms(entry.role).filter(|_| is_watched)?;
         if slot.due > around.now {
             self.deadline = self.deadline.min(slot.due);
@@ -295,7 +317,8 @@ impl Worker {
             return None;
         }
         let is_needed = order.operation == Operation::Stop && !sharers.is_empty();
-        let serial = self.entries().map(|(_, entry)| entry.serial.saturating_add(1)).max().unwrap_or_default();
+        let serial =
+            self.entries().map(|(_, entry)| entry.serial.saturating_add(1)).max().unwrap_or_default();
         let slot = self.slots.get_mut(key)?;
         slot.order = None;
         let Some(job) = job.filter(|_| order.version.is_none_or(|version| version == catalog.version)) else {
@@ -326,7 +349,9 @@ impl Worker {
     /// The other services' instances of the same resource of rgmanager's.
     fn sharers<'a>(&'a self, key: &'a Key, job: &'a Job) -> impl Iterator<Item = &'a Slot> {
         let others = job.shared.iter().flat_map(|_| &self.slots).filter(move |(other, _)| *other != key);
-        others.map(|(_, slot)| slot).filter(|slot| slot.entry.as_ref().is_some_and(|entry| entry.job.shared == job.shared))
+        others
+            .map(|(_, slot)| slot)
+            .filter(|slot| slot.entry.as_ref().is_some_and(|entry| entry.job.shared == job.shared))
     }
 
     /// Once all is probed: what services share is found for each of them, and belongs to those that run.
@@ -348,6 +373,11 @@ impl Worker {
 }
 
 fn found(key: &Key, entry: Option<&Entry>) -> Message {
-    let sight = |entry: &Entry| Sight { role: entry.role, digest: entry.job.digest, is_ours: entry.is_ours, serial: entry.serial };
+    let sight = |entry: &Entry| Sight {
+        role: entry.role,
+        digest: entry.job.digest,
+        is_ours: entry.is_ours,
+        serial: entry.serial,
+    };
     Message::Found { key: key.clone(), sight: entry.map(sight) }
 }

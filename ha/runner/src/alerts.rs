@@ -68,7 +68,8 @@ fn programs(folder: &Path) -> Vec<PathBuf> {
     let is_program = |path: &PathBuf| {
         let name = path.file_name().and_then(OsStr::to_str).unwrap_or(".");
         let is_litter = name.starts_with('.') || name.ends_with('~') || name.contains(".dpkg-");
-        !is_litter && path.metadata().is_ok_and(|file| file.is_file() && file.permissions().mode() & 0o111 != 0)
+        !is_litter
+            && path.metadata().is_ok_and(|file| file.is_file() && file.permissions().mode() & 0o111 != 0)
     };
     let entries = std::fs::read_dir(folder).into_iter().flatten().flatten();
     let mut all: Vec<PathBuf> = entries.map(|entry| entry.path()).filter(is_program).collect();
@@ -77,8 +78,16 @@ fn programs(folder: &Path) -> Vec<PathBuf> {
 }
 
 fn run(path: &Path, variables: &Variables) {
-    let variables: Vec<(&str, &OsStr)> = variables.iter().map(|(name, value)| (*name, OsStr::new(value))).collect();
-    let program = Program { path, arguments: &[], variables: &variables, input: "", limit: LIMIT, output_bytes_max: OUTPUT_BYTES_MAX };
+    let variables: Vec<(&str, &OsStr)> =
+        variables.iter().map(|(name, value)| (*name, OsStr::new(value))).collect();
+    let program = Program {
+        path,
+        arguments: &[],
+        variables: &variables,
+        input: "",
+        limit: LIMIT,
+        output_bytes_max: OUTPUT_BYTES_MAX,
+    };
     match program.run() {
         Ok(ended) if ended.status.success() => {}
         Ok(ended) => tracing::warn!("alert {}: {}: {}", path.display(), ended.status, ended.last(200)),

@@ -72,14 +72,18 @@ fn unix_ms() -> u64 {
 }
 
 fn spawn(name: &str, body: impl FnOnce() + Send + 'static) -> Result<std::thread::JoinHandle<()>, String> {
-    std::thread::Builder::new().name(name.into()).spawn(body).map_err(|e| format!("no thread for {name}: {e}"))
+    std::thread::Builder::new()
+        .name(name.into())
+        .spawn(body)
+        .map_err(|e| format!("no thread for {name}: {e}"))
 }
 
 impl Runner {
     /// Starts the thread that waits for a cluster with services.
     pub fn start(root: &Root, cluster: Cluster, agents: Agents) -> Result<Arc<Runner>, String> {
         let (standing, changed) = Default::default();
-        let runner = Arc::new(Runner { root: root.clone(), cluster, agents: Arc::new(agents), standing, changed });
+        let runner =
+            Arc::new(Runner { root: root.clone(), cluster, agents: Arc::new(agents), standing, changed });
         let own = Arc::clone(&runner);
         spawn("services", move || own.watch())?;
         Ok(runner)
@@ -96,7 +100,8 @@ impl Runner {
                 let result = self.serve(engine, &sight);
                 seen = if result == Ok(false) { version } else { 0 };
                 let mut standing = lock(&self.standing);
-                if let Some(why) = result.as_ref().err().filter(|why| standing.problem.as_ref() != Some(why)) {
+                if let Some(why) = result.as_ref().err().filter(|why| standing.problem.as_ref() != Some(why))
+                {
                     tracing::error!("services are not run: {why}");
                 }
                 pause = if result.is_err() { AGAIN } else { IDLE };
@@ -104,7 +109,8 @@ impl Runner {
                 drop(standing);
                 self.note_configuration(version);
             }
-            let waits = |standing: &mut Standing| !standing.is_ending && !std::mem::take(&mut standing.is_asked);
+            let waits =
+                |standing: &mut Standing| !standing.is_ending && !std::mem::take(&mut standing.is_asked);
             drop(self.changed.wait_timeout_while(lock(&self.standing), pause, waits));
         }
     }
@@ -146,14 +152,18 @@ impl Runner {
         shared.leave(standing.is_to_detach);
         let mut hopeless: Option<Instant> = None;
         loop {
-            let waited = self.changed.wait_timeout_while(standing, Duration::from_secs(1), |now| now.session.is_some());
+            let waited = self
+                .changed
+                .wait_timeout_while(standing, Duration::from_secs(1), |now| now.session.is_some());
             if waited.unwrap_or_else(PoisonError::into_inner).0.session.is_none() {
                 return;
             }
             let (services, is_stuck) = shared.what_is_left();
             if is_stuck && hopeless.get_or_insert_with(Instant::now).elapsed() > HOPE {
                 let services = services.join(", ");
-                return tracing::error!("the daemon ends though these could not be stopped: {services}; no other node takes them over");
+                return tracing::error!(
+                    "the daemon ends though these could not be stopped: {services}; no other node takes them over"
+                );
             }
             waits(&services);
             standing = lock(&self.standing);

@@ -36,7 +36,8 @@ impl Runner {
             standing.is_asked = true;
             standing.session.iter().for_each(|shared| shared.feed(|inner, _| inner.must_look = true));
             self.changed.notify_all();
-            let waited = self.changed.wait_timeout_while(standing, ANSWER, |now| now.configured.0 < sight.version);
+            let waited =
+                self.changed.wait_timeout_while(standing, ANSWER, |now| now.configured.0 < sight.version);
             standing = waited.unwrap_or_else(PoisonError::into_inner).0;
         }
         match &standing.problem {
@@ -82,7 +83,9 @@ impl Runner {
         let has_services = self.glance().is_some_and(|status| !status.services.is_empty());
         let catalog = Catalog::read(text).ok().filter(|_| has_services);
         let mistake = catalog.as_ref().and_then(Catalog::mistake);
-        mistake.map_or(Ok(()), |mistake| Err(format!("its services have a mistake (`rg_test test` names all): {mistake}")))
+        mistake.map_or(Ok(()), |mistake| {
+            Err(format!("its services have a mistake (`rg_test test` names all): {mistake}"))
+        })
     }
 
     /// `services.status`
@@ -125,7 +128,10 @@ impl Runner {
             self.preview(&Preview { text: None, wish: Some(wish.clone()) })?;
             return match wish {
                 Wish::Cleanup { .. } | Wish::Unlock => self.status(),
-                _ => Err(Refused { refusal: Refusal::UnknownService, words: "cluster.conf has no services".into() }),
+                _ => Err(Refused {
+                    refusal: Refusal::UnknownService,
+                    words: "cluster.conf has no services".into(),
+                }),
             };
         };
         let ticket = shared.feed(|inner, now| inner.manager.wish(now, wish))?;
@@ -140,7 +146,9 @@ impl Runner {
         }
         let unkept = shared.inner().keeping.2.clone();
         let mut status = self.status()?;
-        status.notices.extend(unkept.map(|why| format!("this node could not write down what admins have asked for: {why}")));
+        status.notices.extend(
+            unkept.map(|why| format!("this node could not write down what admins have asked for: {why}")),
+        );
         Ok(status)
     }
 
@@ -175,7 +183,8 @@ fn follow(
         }
         // The manager has the larger part of the time.
         let (turn, pause) = (inner.turns, PAUSE.max(looked.elapsed() * 4));
-        let inner = shared.wait(inner, PROGRESS.min(limit.saturating_sub(began.elapsed())), |inner| inner.turns == turn);
+        let inner = shared
+            .wait(inner, PROGRESS.min(limit.saturating_sub(began.elapsed())), |inner| inner.turns == turn);
         let status = (told.elapsed() >= PROGRESS).then(|| inner.manager.status(shared.now()));
         drop(inner);
         if let Some(status) = status {

@@ -70,7 +70,12 @@ impl Shared {
         result
     }
 
-    pub fn wait<'a>(&self, inner: MutexGuard<'a, Inner>, limit: Duration, waits: impl FnMut(&mut Inner) -> bool) -> MutexGuard<'a, Inner> {
+    pub fn wait<'a>(
+        &self,
+        inner: MutexGuard<'a, Inner>,
+        limit: Duration,
+        waits: impl FnMut(&mut Inner) -> bool,
+    ) -> MutexGuard<'a, Inner> {
         self.changed.wait_timeout_while(inner, limit, waits).unwrap_or_else(PoisonError::into_inner).0
     }
 
@@ -98,7 +103,9 @@ impl Shared {
             let Some(first) = self.group.next(BEAT / 4) else { continue };
             let is_last = self.feed(|inner, now| {
                 let mut is_last = false;
-                for news in std::iter::once(first).chain(std::iter::from_fn(|| self.group.next(Duration::ZERO))) {
+                for news in
+                    std::iter::once(first).chain(std::iter::from_fn(|| self.group.next(Duration::ZERO)))
+                {
                     inner.must_look |= !matches!(news, News::Message { .. });
                     is_last = matches!(news, News::Ended { .. });
                     inner.manager.hear(now, &news);
@@ -135,7 +142,9 @@ impl Shared {
             inner.keeping.1 = true;
             drop(inner);
             let error = write(path, &kept).err();
-            error.iter().for_each(|why| tracing::error!("what admins have asked of services is lost when all nodes restart: {why}"));
+            error.iter().for_each(|why| {
+                tracing::error!("what admins have asked of services is lost when all nodes restart: {why}")
+            });
             let mut inner = self.inner();
             (inner.keeping.1, inner.keeping.2, inner.turns) = (false, error, inner.turns + 1);
             self.changed.notify_all();
@@ -172,23 +181,48 @@ pub(crate) struct Session<'a> {
 
 impl<'a> Session<'a> {
     /// None where the node has nothing to do with services.
-    pub fn begin(runner: &'a Runner, engine: Arc<Engine>, me: NodeId, catalog: Catalog) -> Result<Option<Session<'a>>, String> {
+    pub fn begin(
+        runner: &'a Runner,
+        engine: Arc<Engine>,
+        me: NodeId,
+        catalog: Catalog,
+    ) -> Result<Option<Session<'a>>, String> {
         let (ledger_path, kept_path) = (runner.root.join(LEDGER), runner.root.join(KEPT));
         let ledger: Ledger = state::read(&ledger_path).map_err(|e| e.to_string())?.unwrap_or_default();
         if !catalog.has_services() && ledger.is_empty() {
-            catalog.mistake().into_iter().for_each(|mistake| tracing::warn!("no service is run, as cluster.conf has a mistake: {mistake}"));
+            catalog.mistake().into_iter().for_each(|mistake| {
+                tracing::warn!("no service is run, as cluster.conf has a mistake: {mistake}")
+            });
             return Ok(None);
         }
-        let kept = state::read(&kept_path).map_err(|e| format!("{e}; take it away, and this node learns it from the others"))?;
+        let kept = state::read(&kept_path)
+            .map_err(|e| format!("{e}; take it away, and this node learns it from the others"))?;
         let group = engine.join(GROUP, ANSWER).map_err(|e| e.to_string())?.map_err(|e| e.to_string())?;
         let now = Now { mono: clock::now(), unix_ms: unix_ms(), may_act: false };
         let manager = Manager::new(now, Setup { me, catalog, kept: kept.unwrap_or_default(), ledger });
-        let inner = Inner { manager, is_due: true, must_look: true, keeping: Default::default(), turns: 0, is_over: false, is_stuck: false };
+        let inner = Inner {
+            manager,
+            is_due: true,
+            must_look: true,
+            keeping: Default::default(),
+            turns: 0,
+            is_over: false,
+            is_stuck: false,
+        };
         let shared = Arc::new(Shared { inner: Mutex::new(inner), changed: Condvar::new(), group });
         let (unsaid, queue) = sync_channel(UNSAID_MAX);
         let alerts = Alerts::start(&runner.root)?;
         let notices = Notices { told: Vec::new(), repeated: Instant::now(), looked: Instant::now(), turn: 0 };
-        let mut session = Session { shared, runner, engine, ledger: ledger_path, unsaid, alerts, threads: Vec::new(), notices };
+        let mut session = Session {
+            shared,
+            runner,
+            engine,
+            ledger: ledger_path,
+            unsaid,
+            alerts,
+            threads: Vec::new(),
+            notices,
+        };
         let agents = Arc::clone(&runner.agents);
         session.beside("services-news", Shared::listen)?;
         session.beside("services-say", move |shared| shared.say(queue))?;
@@ -214,7 +248,8 @@ impl<'a> Session<'a> {
         let (shared, mut looked) = (Arc::clone(&self.shared), Instant::now());
         loop {
             let inner = shared.inner();
-            let limit = inner.manager.deadline().since(clock::now()).min(BEAT.saturating_sub(looked.elapsed()));
+            let limit =
+                inner.manager.deadline().since(clock::now()).min(BEAT.saturating_sub(looked.elapsed()));
             let mut inner = shared.wait(inner, limit, |inner| !inner.is_due);
             if std::mem::take(&mut inner.must_look) || looked.elapsed() >= BEAT {
                 let version = inner.manager.config_version();
@@ -250,7 +285,9 @@ impl<'a> Session<'a> {
             return;
         };
         let catalog = sight.text.as_deref().map(Catalog::read).transpose();
-        let catalog = catalog.inspect_err(|why| tracing::error!("cluster.conf of the cluster is not understood: {why}")).unwrap_or_default();
+        let catalog = catalog
+            .inspect_err(|why| tracing::error!("cluster.conf of the cluster is not understood: {why}"))
+            .unwrap_or_default();
         let mut inner = self.shared.inner();
         inner.is_due |= inner.manager.see(self.shared.now(), &sight.signs) || catalog.is_some();
         catalog.into_iter().for_each(|catalog| inner.manager.configure(catalog));
@@ -272,7 +309,9 @@ impl<'a> Session<'a> {
         let all = inner.manager.status(self.shared.now()).notices;
         (notices.looked, notices.turn) = (Instant::now(), inner.turns);
         drop(inner);
-        all.iter().filter(|one| !notices.told.contains(one)).for_each(|one| tracing::warn!("Services: {one}"));
+        all.iter()
+            .filter(|one| !notices.told.contains(one))
+            .for_each(|one| tracing::warn!("Services: {one}"));
         notices.told = all;
     }
 
@@ -284,11 +323,14 @@ impl<'a> Session<'a> {
             Act::Run(ticket, call) => self.run_agent(ticket, call),
             Act::Note(ledger) => {
                 if let Err(why) = write(&self.ledger, &ledger) {
-                    tracing::error!("the next daemon will find only those services that are still configured: {why}");
+                    tracing::error!(
+                        "the next daemon will find only those services that are still configured: {why}"
+                    );
                 }
             }
             Act::Fence(node) => {
-                let asked = self.engine.ask(ANSWER, move |own, _, cx| own.fence(cx, node).map_err(|e| e.to_string()));
+                let asked =
+                    self.engine.ask(ANSWER, move |own, _, cx| own.fence(cx, node).map_err(|e| e.to_string()));
                 if let Err(why) = asked.map_err(|e| e.to_string()).and_then(|result| result) {
                     tracing::error!("node {node} is not fenced: {why}");
                 }
@@ -312,7 +354,9 @@ impl<'a> Session<'a> {
         let (shared, agents) = (Arc::downgrade(&self.shared), Arc::clone(&self.runner.agents));
         let answer = move |outcome: &Outcome| {
             let is_strained = outcome.code == Code::Late && is_strained();
-            shared.upgrade().inspect(|shared| shared.feed(|inner, now| inner.manager.answered(now, ticket, outcome, is_strained)));
+            shared.upgrade().inspect(|shared| {
+                shared.feed(|inner, now| inner.manager.answered(now, ticket, outcome, is_strained))
+            });
         };
         let (other, is_look) = (answer.clone(), call.operation == Operation::Monitor);
         if let Err(why) = spawn("agent", move || answer(&agents.run(&call))) {
@@ -329,7 +373,9 @@ impl<'a> Session<'a> {
             Level::Error => tracing::error!("{event}"),
         }
         match event {
-            Event::Result { operation: Operation::Stop, code, expected, .. } if code != expected => self.shared.inner().is_stuck = true,
+            Event::Result { operation: Operation::Stop, code, expected, .. } if code != expected => {
+                self.shared.inner().is_stuck = true
+            }
             // What was said long ago may just have come to matter.
             Event::Node { is_member: false, .. } => self.notices.told.clear(),
             _ => {}

@@ -36,7 +36,13 @@ impl Sight {
             let mut signs: BTreeMap<NodeId, Sign> = cluster.nodes.iter().filter_map(sign).collect();
             signs.extend(report.fencing(cx, node).victims.iter().map(|victim| (victim.node, Sign::Victim)));
             let version = node.conf().version;
-            Sight { me: node.me(), version, text: (version != known).then(|| node.text().to_owned()), is_quorate: cluster.quorum.quorate, signs }
+            Sight {
+                me: node.me(),
+                version,
+                text: (version != known).then(|| node.text().to_owned()),
+                is_quorate: cluster.quorum.quorate,
+                signs,
+            }
         };
         engine.ask(ANSWER, look).ok()
     }

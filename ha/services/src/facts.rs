@@ -91,7 +91,11 @@ impl<'a> Facts<'a> {
         let known = |(instance, run): (&'a Instance, &'a Run)| {
             let resource = index.get(instance.resource.as_str()).copied();
             let is_touched = |&resource: &usize| !facts.is_left_alone(Some(resource), instance.node);
-            (resource.filter(|resource| run.flaw != Some(Flaw::LeftOver) || !is_touched(resource)), instance, run)
+            (
+                resource.filter(|resource| run.flaw != Some(Flaw::LeftOver) || !is_touched(resource)),
+                instance,
+                run,
+            )
         };
         let running: Vec<_> = state.running.iter().map(known).collect();
         facts.find_fences(&running);

@@ -101,7 +101,8 @@ impl Verdicts {
             self.bans.push((index, ALL, Why::NotConfigured));
         } else if counted().any(|failure| failure.severity == Severity::Hard) {
             self.bans.push((index, only(node), Why::Unfit));
-        } else if !rm.policy.retries_starts && counted().any(|failure| failure.operation == Operation::Start) {
+        } else if !rm.policy.retries_starts && counted().any(|failure| failure.operation == Operation::Start)
+        {
             self.bans.push((index, only(node), Why::StartFailed));
         } else if resource.meta.threshold.is_some_and(|threshold| counted().count() >= threshold) {
             self.bans.push((index, only(node), Why::Threshold { failures: counted().count() }));

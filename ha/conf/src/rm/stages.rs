@@ -13,8 +13,9 @@ pub(super) struct Branch {
     pub sequence: Sequence,
 }
 
-const APART: &[&str] = &["ip", "nfsclient", "ocf:heartbeat:IPaddr2", "ocf:heartbeat:IPv6addr"];
-const MOUNTS: &[&str] = &["fs", "clusterfs", "netfs", "ocf:heartbeat:Filesystem"];
+const APART: &[&str] =
+    &["ip", "nfsclient", "ocf:heartbeat:IPaddr2", "ocf:heartbeat:IPv6addr", "ocf:plinth:IPaddr2"];
+const MOUNTS: &[&str] = &["fs", "clusterfs", "netfs", "ocf:heartbeat:Filesystem", "ocf:plinth:Filesystem"];
 
 /// `branches` in their order, those at once that can.
 pub(super) fn staged(resources: &[Resource], branches: Vec<Branch>) -> Vec<Sequence> {

@@ -27,7 +27,10 @@ impl Manager {
         let all = signs.iter().filter(|(_, sign)| **sign == Sign::Member).map(|(node, _)| *node).collect();
         let mut agreed = Agreed::founded(&Members { all, ..Members::default() }, now.unix_ms);
         let version = manager.catalog.version;
-        agreed.members.iter_mut().for_each(|member| (member.probed, member.has_reported) = (Some(version), true));
+        agreed
+            .members
+            .iter_mut()
+            .for_each(|member| (member.probed, member.has_reported) = (Some(version), true));
         manager.see(now, signs);
         (manager.seat, manager.probed) = (Seat::In(Box::new(agreed)), Some((version, 0)));
         manager.inactive = (!is_quorate).then_some(now.mono);
@@ -48,17 +51,28 @@ impl Manager {
     fn agreed(&self) -> Result<&Agreed, Refused> {
         let no = |refusal, words: &str| Err(Refused { refusal, words: words.to_owned() });
         match &self.seat {
-            _ if matches!(self.way, Way::Ends | Way::Gone) => no(Refusal::Pending, "this node is leaving the cluster"),
-            Seat::Evicted => no(Refusal::NoQuorum, "this node was evicted, and stops its services before it comes back"),
-            _ if self.inactive.is_some() => no(Refusal::NoQuorum, "this node has no quorum, or waits for a fence (`plinth cluster explain`)"),
+            _ if matches!(self.way, Way::Ends | Way::Gone) => {
+                no(Refusal::Pending, "this node is leaving the cluster")
+            }
+            Seat::Evicted => {
+                no(Refusal::NoQuorum, "this node was evicted, and stops its services before it comes back")
+            }
+            _ if self.inactive.is_some() => no(
+                Refusal::NoQuorum,
+                "this node has no quorum, or waits for a fence (`plinth cluster explain`)",
+            ),
             Seat::In(agreed) => Ok(agreed),
-            Seat::Out | Seat::New(_) => no(Refusal::Pending, "this node has not heard yet what runs in the cluster"),
+            Seat::Out | Seat::New(_) => {
+                no(Refusal::Pending, "this node has not heard yet what runs in the cluster")
+            }
         }
     }
 
     fn is_settled_by(&self, agreed: &Agreed, outlook: &Outlook, family: Option<usize>) -> bool {
         let is_meant = |service| family.is_none_or(|family| self.catalog.family(service) == family);
-        self.probed.is_some() && outlook.is_settled(family) && !travellers(agreed, &self.catalog).any(is_meant)
+        self.probed.is_some()
+            && outlook.is_settled(family)
+            && !travellers(agreed, &self.catalog).any(is_meant)
     }
 
     /// All but `configured_unix`.
@@ -99,7 +113,11 @@ impl Manager {
     fn alone(&self) -> Agreed {
         let mut agreed = Agreed::default();
         agreed.kept = self.kept.clone();
-        agreed.state.running = self.worker.runs().map(|(key, run)| (key.on(self.me), ha_services::Run { failed: None, ..run })).collect();
+        agreed.state.running = self
+            .worker
+            .runs()
+            .map(|(key, run)| (key.on(self.me), ha_services::Run { failed: None, ..run }))
+            .collect();
         agreed
     }
 
@@ -114,7 +132,9 @@ impl Manager {
             // Its word on what admins have wished may be the latest.
             return pending("a node has not said yet what runs on it");
         }
-        let (change, service) = Judge { agreed, catalog: &self.catalog, signs: &self.signs, at: self.moment(now) }.change(wish)?;
+        let (change, service) =
+            Judge { agreed, catalog: &self.catalog, signs: &self.signs, at: self.moment(now) }
+                .change(wish)?;
         self.last_wish = self.last_wish.wrapping_add(1);
         let service = service.map(|service| self.catalog.rm.services[service].name.clone());
         self.wishes.insert(Ticket(self.last_wish), (service, false));
@@ -129,16 +149,25 @@ impl Manager {
         }
         let agreed = self.agreed()?;
         let Some((service, is_heard)) = self.wishes.get(&ticket) else {
-            return Err(Refused { refusal: Refusal::NoQuorum, words: "this node was evicted meanwhile".into() });
+            return Err(Refused {
+                refusal: Refusal::NoQuorum,
+                words: "this node was evicted meanwhile".into(),
+            });
         };
-        let family = service.as_ref().and_then(|name| self.catalog.service(name)).map(|service| self.catalog.family(service));
-        let is_busy = |instance: &ha_services::Instance| family.is_none() || self.catalog.family_of(&instance.resource) == family;
+        let family = service
+            .as_ref()
+            .and_then(|name| self.catalog.service(name))
+            .map(|service| self.catalog.family(service));
+        let is_busy = |instance: &ha_services::Instance| {
+            family.is_none() || self.catalog.family_of(&instance.resource) == family
+        };
         if !is_heard || agreed.under_way.keys().any(is_busy) {
             return Ok(false);
         }
         let outlook = Outlook::of(agreed, &self.catalog, &self.signs, self.moment(now));
         let steps = || outlook.plan.steps.iter().map(|step| &step.action);
-        let is_stuck = steps().any(|action| matches!(action, Action::Fence(_))) && !outlook.can_go_on(&self.catalog, family);
+        let is_stuck = steps().any(|action| matches!(action, Action::Fence(_)))
+            && !outlook.can_go_on(&self.catalog, family);
         Ok(is_stuck || self.is_settled_by(agreed, &outlook, family))
     }
 
@@ -150,13 +179,18 @@ impl Manager {
     /// Why a service is where it is.
     pub fn explain(&self, now: Now, about: &About) -> Result<Explained, Refused> {
         let service = self.catalog.service_named(&about.service)?;
-        let View { rm, mut state, .. } = View::of(self.agreed()?, &self.catalog, &self.signs, self.moment(now));
+        let View { rm, mut state, .. } =
+            View::of(self.agreed()?, &self.catalog, &self.signs, self.moment(now));
         for name in &about.without {
-            state.nodes.entry(self.catalog.node_named(name)?).and_modify(|presence| *presence = Presence::Lost);
+            state
+                .nodes
+                .entry(self.catalog.node_named(name)?)
+                .and_modify(|presence| *presence = Presence::Lost);
         }
         let explanation = explain(&rm, &state, service);
         state.carry_out(&plan(&rm, &state));
-        let is_planned = |host: &&ha_conf::rm::Host| explanation.planned.iter().any(|spot| spot.node == host.name);
+        let is_planned =
+            |host: &&ha_conf::rm::Host| explanation.planned.iter().any(|spot| spot.node == host.name);
         let death = |host: &ha_conf::rm::Host| {
             let mut after = state.clone();
             after.lost(host.id);
@@ -167,21 +201,34 @@ impl Manager {
     }
 
     /// The steps that would follow from another configuration and a wish, wave by wave.
-    pub fn preview(&self, now: Now, catalog: Option<&Catalog>, wish: Option<&Wish>) -> Result<Vec<Vec<String>>, Refused> {
-        let (mut agreed, catalog, at) = (self.agreed()?.clone(), catalog.unwrap_or(&self.catalog), self.moment(now));
+    pub fn preview(
+        &self,
+        now: Now,
+        catalog: Option<&Catalog>,
+        wish: Option<&Wish>,
+    ) -> Result<Vec<Vec<String>>, Refused> {
+        let (mut agreed, catalog, at) =
+            (self.agreed()?.clone(), catalog.unwrap_or(&self.catalog), self.moment(now));
         // As if probes had found nothing new.
         agreed.members.iter_mut().for_each(|member| member.probed = Some(catalog.version));
         if let Some(wish) = wish {
-            agreed = with(&agreed, &Judge { agreed: &agreed, catalog, signs: &self.signs, at }.change(wish)?.0);
+            agreed =
+                with(&agreed, &Judge { agreed: &agreed, catalog, signs: &self.signs, at }.change(wish)?.0);
         }
         let plan = Outlook::of(&agreed, catalog, &self.signs, at).plan;
-        let texts = |wave: Vec<usize>| wave.into_iter().map(|step| plan.steps[step].action.text(&catalog.rm)).collect();
+        let texts = |wave: Vec<usize>| {
+            wave.into_iter().map(|step| plan.steps[step].action.text(&catalog.rm)).collect()
+        };
         Ok(plan.waves().into_iter().map(texts).collect())
     }
 
     /// Sets the promotion score of this node's instance, where one is given; what it is then.
     pub fn score(&mut self, resource: &str, score: Option<Score>) -> Result<Option<Score>, Refused> {
-        let own = self.worker.entries().find(|(key, _)| key.resource == resource).map(|(_, entry)| entry.job.service.clone());
+        let own = self
+            .worker
+            .entries()
+            .find(|(key, _)| key.resource == resource)
+            .map(|(_, entry)| entry.job.service.clone());
         let service = match own {
             Some(service) => service,
             None => self.catalog.rm.services[self.catalog.service_named(resource)?].name.clone(),

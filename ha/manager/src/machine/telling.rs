@@ -23,7 +23,9 @@ impl Manager {
 
     pub(super) fn mistake(&self) -> Option<String> {
         let mistake = self.catalog.mistake.as_ref()?;
-        Some(format!("no service is started, stopped or watched, as cluster.conf has a mistake (`rg_test test`): {mistake}"))
+        Some(format!(
+            "no service is started, stopped or watched, as cluster.conf has a mistake (`rg_test test`): {mistake}"
+        ))
     }
 
     pub(super) fn tell_mistake(&mut self) {
@@ -46,13 +48,18 @@ impl Manager {
                     let resources = &self.catalog.rm.resources[service.resources.clone()];
                     match agreed.pasts.get(&key.resource).and_then(|past| past.before) {
                         Some((node, End::Fenced)) => {
-                            format!("Taking over service {name} from down member {}", self.catalog.node_name(node))
+                            format!(
+                                "Taking over service {name} from down member {}",
+                                self.catalog.node_name(node)
+                            )
                         }
                         _ if agreed.is_recovering(resources) => format!("Recovering failed service {name}"),
                         _ => format!("Starting stopped service {name}"),
                     }
                 }
-                (Operation::Stop, _) if self.telling.stopping.insert(name.clone()) => format!("Stopping service {name}"),
+                (Operation::Stop, _) if self.telling.stopping.insert(name.clone()) => {
+                    format!("Stopping service {name}")
+                }
                 _ => continue,
             };
             self.line(Level::Info, line);
@@ -62,7 +69,8 @@ impl Manager {
     pub(super) fn tell_end(&mut self, key: &Key, operation: Operation) {
         let Some((service, is_root)) = self.tree(key) else { return };
         let (name, all) = (service.name.clone(), &self.catalog.rm.resources[service.resources.clone()]);
-        let is_up = || all.iter().all(|one| self.worker.is_up(&Key { resource: one.name.clone(), number: 0 }));
+        let is_up =
+            || all.iter().all(|one| self.worker.is_up(&Key { resource: one.name.clone(), number: 0 }));
         let line = match operation {
             Operation::Start if is_up() => format!("Service {name} started"),
             Operation::Stop if is_root => format!("Service {name} is stopped"),
@@ -85,7 +93,8 @@ impl Manager {
     }
 
     pub(super) fn tell_what_stays(&mut self) {
-        let services: BTreeSet<&str> = self.worker.entries().map(|(_, entry)| entry.job.service.as_str()).collect();
+        let services: BTreeSet<&str> =
+            self.worker.entries().map(|(_, entry)| entry.job.service.as_str()).collect();
         let services = services.into_iter().collect::<Vec<_>>().join(", ");
         let node = self.catalog.node_name(self.me);
         if self.way == Way::Detaches {

@@ -46,7 +46,14 @@ fn trouble(run: &Running, outcome: &Outcome, now: Mono) -> Trouble {
 
 impl Worker {
     /// An agent has ended.
-    pub fn answered(&mut self, ticket: Ticket, outcome: &Outcome, is_strained: bool, around: &Around, out: &mut Out) {
+    pub fn answered(
+        &mut self,
+        ticket: Ticket,
+        outcome: &Outcome,
+        is_strained: bool,
+        around: &Around,
+        out: &mut Out,
+    ) {
         let Some(key) = self.tickets.remove(&ticket) else { return };
         let Some(run) = self.slots.get_mut(&key).and_then(|slot| slot.run.take()) else { return };
         if let Some(score) = outcome.promotion {
@@ -67,11 +74,19 @@ impl Worker {
         out.tell(Event::Result { resource, node, operation, interval_ms, code, expected, reason, took_ms });
     }
 
-    pub(super) fn changed(&mut self, key: &Key, run: &Running, outcome: &Outcome, around: &Around, out: &mut Out) {
+    pub(super) fn changed(
+        &mut self,
+        key: &Key,
+        run: &Running,
+        outcome: &Outcome,
+        around: &Around,
+        out: &mut Out,
+    ) {
         let (what, digest) = (trouble(run, outcome, around.now), run.job.digest);
         let (Some(order), Some(slot)) = (run.order, self.slots.get_mut(key)) else { return };
         // A mistake in a parameter is no reason to fence one node after the other.
-        let never_ran = slot.trouble.as_ref().is_some_and(|t| t.operation == Operation::Start && is_refusal(t.code));
+        let never_ran =
+            slot.trouble.as_ref().is_some_and(|t| t.operation == Operation::Start && is_refusal(t.code));
         let is_success = match (order.operation, outcome.code) {
             (_, Code::Ok) => true,
             (Operation::Stop, code) => code == Code::NotRunning || never_ran && is_refusal(code),
@@ -99,11 +114,24 @@ impl Worker {
             (_, None) => {}
         }
         self.tell(key, &what, outcome.code, around, out);
-        out.say(Message::Done { key: key.clone(), operation: order.operation, digest, took_ms: what.took_ms });
+        out.say(Message::Done {
+            key: key.clone(),
+            operation: order.operation,
+            digest,
+            took_ms: what.took_ms,
+        });
     }
 
     /// Whether a look that was late is tried again.
-    fn is_patient(&mut self, key: &Key, run: &Running, outcome: &Outcome, is_strained: bool, around: &Around, out: &mut Out) -> bool {
+    fn is_patient(
+        &mut self,
+        key: &Key,
+        run: &Running,
+        outcome: &Outcome,
+        is_strained: bool,
+        around: &Around,
+        out: &mut Out,
+    ) -> bool {
         let Some(slot) = self.slots.get_mut(key) else { return false };
         let (since, count) = slot.late.take().unwrap_or((run.since, 0));
         if outcome.code != Code::Late || slot.trouble.is_some() {
@@ -111,9 +139,14 @@ impl Worker {
         }
         let silence = if is_strained { SILENCE_UNDER_STRAIN } else { SILENCE };
         // All services wait for a probe.
-        let is_over = if run.interval_ms == 0 { count > 0 } else { count + 1 >= LATE_MAX && around.now.since(since) >= silence };
+        let is_over = if run.interval_ms == 0 {
+            count > 0
+        } else {
+            count + 1 >= LATE_MAX && around.now.since(since) >= silence
+        };
         if count == 0 {
-            let line = format!("The monitor of {} is late; that is no failure yet, it is asked again", key.resource);
+            let line =
+                format!("The monitor of {} is late; that is no failure yet, it is asked again", key.resource);
             out.tell(Event::Line(Level::Warning, line));
         }
         slot.late = (!is_over).then_some((since, count.saturating_add(1)));
@@ -121,13 +154,17 @@ impl Worker {
     }
 
     fn probed(&mut self, key: &Key, run: &Running, outcome: &Outcome, around: &Around, out: &mut Out) {
-        let serial = self.entries().map(|(_, entry)| entry.serial.saturating_add(1)).max().unwrap_or_default();
+        let serial =
+            self.entries().map(|(_, entry)| entry.serial.saturating_add(1)).max().unwrap_or_default();
         let Some(slot) = self.slots.get_mut(key) else { return };
         let (what, catalog) = (trouble(run, outcome, around.now), around.catalog);
-        let never_ran = slot.trouble.as_ref().is_some_and(|t| t.operation == Operation::Start && is_refusal(t.code));
-        let is_absent = outcome.code == Code::NotRunning || is_refusal(outcome.code) && (slot.entry.is_none() || never_ran);
+        let never_ran =
+            slot.trouble.as_ref().is_some_and(|t| t.operation == Operation::Start && is_refusal(t.code));
+        let is_absent = outcome.code == Code::NotRunning
+            || is_refusal(outcome.code) && (slot.entry.is_none() || never_ran);
         let is_outdated = catalog.digest(&key.resource).is_some_and(|new| new != run.job.digest);
-        slot.known = (!(is_absent && is_outdated)).then_some((run.job.digest, catalog.is_unmanaged(&key.resource, self.me)));
+        slot.known = (!(is_absent && is_outdated))
+            .then_some((run.job.digest, catalog.is_unmanaged(&key.resource, self.me)));
         (slot.trouble, slot.due) = (None, Mono::ZERO);
         if is_absent {
             if slot.entry.take().is_some() {
@@ -141,7 +178,8 @@ impl Worker {
         let new = Entry { job: run.job.clone(), role: Role::Started, is_ours: false, is_torn: false, serial };
         let is_new = slot.entry.is_none();
         let entry = slot.entry.get_or_insert(new);
-        entry.role = well.unwrap_or(if outcome.code == Code::PromotedFailed { Role::Promoted } else { entry.role });
+        entry.role =
+            well.unwrap_or(if outcome.code == Code::PromotedFailed { Role::Promoted } else { entry.role });
         entry.is_torn = false;
         slot.due = after(around.now, entry.job.interval_ms(entry.role).unwrap_or_default());
         self.is_changed = true;
@@ -149,7 +187,7 @@ impl Worker {
         if well.is_none() {
             fail(slot, key, &what, out);
         }
-        if is_new || well.is_none() {
+        if is_new || well.is_none() || !what.reason.is_empty() {
             self.tell(key, &what, if well.is_some() { outcome.code } else { Code::NotRunning }, around, out);
         }
     }

@@ -3,7 +3,7 @@
 use base::NodeId;
 use ha_conf::rm::{Operation, Rm, Role};
 use ha_kit::services::cluster;
-use plinth_ha_services::{Severity, Presence, State, explain, plan};
+use plinth_ha_services::{Presence, Severity, State, explain, plan};
 
 struct Cluster {
     rm: Rm,

@@ -4,7 +4,7 @@ use base::random::SeededRandom;
 use base::{Entropy, NodeId};
 use ha_conf::rm::{Operation, Rm, Role};
 use ha_kit::services::{Mix, random};
-use plinth_ha_services::{Severity, Action, Plan, Presence, State, explain, plan};
+use plinth_ha_services::{Action, Plan, Presence, Severity, State, explain, plan};
 
 use crate::oracle::Oracle;
 

@@ -186,7 +186,10 @@ impl Member {
         }
         let running = context.state::<ha_runner::Slot>().get().map(|runner| runner.own()).unwrap_or_default();
         if !running.is_empty() && !wish.force {
-            let words = format!("services run on this node: {}; move them first (`pcs node standby`)", running.join(", "));
+            let words = format!(
+                "services run on this node: {}; move them first (`pcs node standby`)",
+                running.join(", ")
+            );
             return Err(Failure::new(Failure::BUSY, words));
         }
         if wish.remove { engine.resign(LEAVE) } else { engine.leave(LEAVE) }.map_err(gone)?;

@@ -19,9 +19,20 @@ pub fn encode(status: &Status, encoder: &mut DescriptorEncoder<'_>) -> fmt::Resu
     for (metric, help, of) in gauges {
         gauge(encoder, metric, help, status.services.iter().map(|one| (vec![name(one)], of(one))))?;
     }
-    let owners = status.services.iter().flat_map(|one| one.owners.iter().map(move |node| vec![name(one), ("node", node.clone())]));
+    let owners = status
+        .services
+        .iter()
+        .flat_map(|one| one.owners.iter().map(move |node| vec![name(one), ("node", node.clone())]));
     gauge(encoder, "owner", "Where something of it runs", owners.map(|labels| (labels, 1)))?;
-    let failures = status.failures.iter().map(|one| (vec![("resource", one.resource.clone()), ("node", one.node.clone())], one.count as i64));
+    let failures = status
+        .failures
+        .iter()
+        .map(|one| (vec![("resource", one.resource.clone()), ("node", one.node.clone())], one.count as i64));
     gauge(encoder, "failures", "Failures of a resource that are not forgotten yet", failures)?;
-    gauge(encoder, "settled", "Whether nothing is under way or left to do", [(Vec::new(), i64::from(status.settled))])
+    gauge(
+        encoder,
+        "settled",
+        "Whether nothing is under way or left to do",
+        [(Vec::new(), i64::from(status.settled))],
+    )
 }

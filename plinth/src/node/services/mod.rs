@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use control::Failure;
 use ha_agents::{Agents, BuiltIn};
-use ha_manager::api::{self, Detach, ServiceState, op};
 use ha_manager::Refused;
+use ha_manager::api::{self, Detach, ServiceState, op};
 use ha_runner::{Runner, Slot};
 use prometheus_client::encoding::DescriptorEncoder;
 use serde_json::Value;
@@ -69,13 +69,24 @@ impl Part for Services {
     }
 
     fn answer(&self, context: &Arc<Context>, question: &mut Question<'_>) -> Result<Value, Failure> {
-        let out = || Failure::new(ha_node::api::NOT_JOINED, "this node is in no cluster; `cman_tool join` brings it in");
-        let runner = runner(context).filter(|_| super::cluster::seat(context) != super::cluster::Seat::Out).ok_or_else(out)?;
+        let out = || {
+            Failure::new(
+                ha_node::api::NOT_JOINED,
+                "this node is in no cluster; `cman_tool join` brings it in",
+            )
+        };
+        let runner = runner(context)
+            .filter(|_| super::cluster::seat(context) != super::cluster::Seat::Out)
+            .ok_or_else(out)?;
         match question.op {
             op::STATUS => answer(runner.status().map_err(refused)?),
             op::CONFIGURATION => answer(runner.configuration().map_err(refused)?),
-            op::WISH => answer(runner.wish(&question.body()?, &mut |now| question.tell(now)).map_err(refused)?),
-            op::WAIT => answer(runner.wait(question.body()?, &mut |now| question.tell(now)).map_err(refused)?),
+            op::WISH => {
+                answer(runner.wish(&question.body()?, &mut |now| question.tell(now)).map_err(refused)?)
+            }
+            op::WAIT => {
+                answer(runner.wait(question.body()?, &mut |now| question.tell(now)).map_err(refused)?)
+            }
             op::EXPLAIN => answer(runner.explain(&question.body()?).map_err(refused)?),
             op::PREVIEW => answer(runner.preview(&question.body()?).map_err(refused)?),
             op::SCORE => answer(runner.score(question.body()?).map_err(refused)?),
@@ -93,7 +104,11 @@ impl Part for Services {
         let Some(api::Status { services, notices, .. }) = runner.glance() else { return };
         problems.missing.extend(notices);
         for service in services {
-            let owners = if service.owners.is_empty() { String::new() } else { format!(" on {}", service.owners.join(", ")) };
+            let owners = if service.owners.is_empty() {
+                String::new()
+            } else {
+                format!(" on {}", service.owners.join(", "))
+            };
             let line = format!("{} {}{owners}", service.name, service.state.word());
             problems.lost.extend((service.state == ServiceState::Failed).then(|| line.clone()));
             status.more.entry("Services".into()).or_default().push(line);

@@ -2,7 +2,7 @@
 //! planned again after a failure and the loss of a node.
 
 use ha_conf::rm::{Operation, Rm};
-use ha_services::{Severity, Action, State, explain, plan};
+use ha_services::{Action, Severity, State, explain, plan};
 
 use super::cluster::placed;
 use crate::Target;
