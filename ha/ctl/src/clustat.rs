@@ -4,7 +4,7 @@ use std::fmt::Write;
 use std::time::Duration;
 
 use base::text::shown;
-use ha_manager::api::NodeState;
+use ha_manager::api::{NodeState, ServiceStatus};
 use ha_node::api::{Cluster, NodeStatus, QuorumDisk, Standing, Way};
 use tool::getopt::{Grammar, JSON};
 use tool::{Given, Terminal, time};
@@ -175,9 +175,15 @@ fn show(options: &Options, cluster: &Cluster, t: &mut Terminal<'_>) -> i32 {
     } else {
         Vec::from_iter(service.and_then(|name| seen.service(name)))
     };
+    // Without the others, a node knows only what runs on itself.
+    let is_known = |told: &&ServiceStatus| seen.status.coordinator.is_some() || !told.owners.is_empty();
+    let told: Vec<&ServiceStatus> = told.into_iter().filter(is_known).collect();
     let groups: Vec<Group> = told.iter().map(|told| Group::of(&seen, told)).collect();
     if let Some(name) = service.filter(|_| groups.is_empty()) {
-        t.complain(&format!("clustat: there is no service {name:?}\n"));
+        t.complain(&match seen.service(name) {
+            Some(_) => format!("Service states unavailable: {}\n", seen.notices().join("; ")),
+            None => format!("clustat: there is no service {name:?}\n"),
+        });
     }
     let of_member = member.map(|_| rows.first().map_or(UNKNOWN, |row| i32::from(!row.up)));
     let of_service = service.map(|_| groups.first().map_or(UNKNOWN, Group::exit_code));

@@ -1,8 +1,9 @@
 //! Resources, groups and clones with their instances, as both the text and the XML list them.
 
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
-use ha_conf::rm::{Instances, OnFail, Operation, Resource, Role, Service};
+use ha_conf::rm::{Instances, OnFail, Operation, Resource, Rm, Role, Service};
 use ha_manager::api::{InstanceStatus, NodeState, ServiceState, ServiceStatus};
 
 use super::Seen;
@@ -42,6 +43,8 @@ impl Line {
 pub struct Unit {
     pub group: Option<String>,
     pub lines: Vec<Line>,
+    /// Of a group: as a whole.
+    pub disabled: bool,
 }
 
 /// A service.
@@ -63,7 +66,9 @@ pub struct Set<'a> {
     /// The id of what is cloned.
     pub of: &'a str,
     pub instances: Instances,
-    /// Nodes that could have an instance and have none, as long as instances are missing.
+    /// Its own, or that of what is cloned.
+    pub target_role: Option<&'static str>,
+    /// Nodes that have no instance, as long as instances are missing.
     pub stopped: Vec<&'a str>,
 }
 
@@ -79,7 +84,7 @@ impl Entry<'_> {
     }
 }
 
-/// In the order of the file, and orphans last.
+/// By priority, then in the order of the file, and orphans last.
 pub fn entries(seen: &Seen) -> Vec<Entry<'_>> {
     let mut running: BTreeMap<&str, Vec<&InstanceStatus>> = BTreeMap::new();
     seen.status.instances.iter().for_each(|one| running.entry(&one.resource).or_default().push(one));
@@ -89,12 +94,15 @@ pub fn entries(seen: &Seen) -> Vec<Entry<'_>> {
     for (index, service) in seen.rm.services.iter().enumerate() {
         let resources = seen.rm.resources[service.resources.clone()].iter();
         let members = resources.map(|r| (r, running.remove(&*r.name).unwrap_or_default())).collect();
-        all.push(Lister { seen, service, told: told.get(&*service.name).copied(), members }.entry(index));
+        let (told, group) = (told.get(&*service.name).copied(), group(&seen.rm, service));
+        all.push(Lister { seen, service, told, members, group }.entry(index));
     }
+    all.sort_by_key(|entry| entry.service.map(|index| Reverse(seen.rm.services[index].priority)));
+    // Without a configuration that can be read, nobody can tell.
+    let orphan = !seen.rm.hosts.is_empty();
     for (name, instances) in running {
-        let line =
-            Line { id: name.into(), agent: "unknown".into(), orphan: true, ..line(seen, &instances, false) };
-        let units = vec![Unit { group: None, lines: vec![line] }];
+        let line = Line { id: name.into(), agent: "unknown".into(), orphan, ..line(seen, &instances, false) };
+        let units = vec![Unit { group: None, lines: vec![line], disabled: false }];
         all.push(Entry { service: None, set: None, units, disabled: false, unmanaged: false });
     }
     all
@@ -123,41 +131,46 @@ fn line(seen: &Seen, instances: &[&InstanceStatus], promotable: bool) -> Line {
     }
 }
 
+/// The id of the group that it is, or that it clones.
+fn group<'a>(rm: &'a Rm, service: &'a Service) -> Option<&'a str> {
+    let first = &rm.resources[service.resources.start].name;
+    if service.clone.is_none() {
+        return (service.name != *first || service.resources.len() > 1).then_some(&service.name);
+    }
+    let mut alike = rm.names.iter().filter(|(_, resources)| **resources == service.resources);
+    alike.find(|(name, _)| **name != service.name && *name != first).map(|(name, _)| name.as_str())
+}
+
 struct Lister<'a> {
     seen: &'a Seen,
     service: &'a Service,
     told: Option<&'a ServiceStatus>,
     members: Vec<(&'a Resource, Vec<&'a InstanceStatus>)>,
+    group: Option<&'a str>,
 }
 
 impl<'a> Lister<'a> {
     fn entry(mut self, index: usize) -> Entry<'a> {
-        let group = self.group();
+        let group = self.group;
         if self.service.tree.is_some() && group.is_some() && self.members[0].0.agent == "service" {
             // It is the group.
             self.members.remove(0);
         }
-        let disabled = self.members.iter().all(|(resource, _)| self.is_disabled(resource));
+        let disabled = self.is_off(&self.service.name);
         let unmanaged = self.members.iter().all(|(resource, _)| self.is_unmanaged(resource));
         let (set, units) = match self.service.clone {
             None => (None, vec![self.unit(group.map(str::to_owned), None, |_| true)]),
             Some(instances) => {
                 let (units, stopped) = self.instances(instances, group);
                 let of = group.unwrap_or(&self.members[0].0.name);
-                (Some(Set { id: &self.service.name, of, instances, stopped }), units)
+                let target_role = match (self.is_off(of) || disabled, self.members[0].0.meta.unpromoted) {
+                    (true, _) => Some("Stopped"),
+                    (false, unpromoted) => unpromoted.then_some("Unpromoted"),
+                };
+                (Some(Set { id: &self.service.name, of, instances, target_role, stopped }), units)
             }
         };
         Entry { service: Some(index), set, units, disabled, unmanaged }
-    }
-
-    /// The id of the group that it is, or that it clones.
-    fn group(&self) -> Option<&'a str> {
-        let (service, first) = (self.service, &self.members[0].0.name);
-        if service.clone.is_none() {
-            return (service.name != *first || self.members.len() > 1).then_some(&service.name);
-        }
-        let mut alike = self.seen.rm.names.iter().filter(|(_, resources)| **resources == service.resources);
-        alike.find(|(name, _)| **name != service.name && *name != first).map(|(name, _)| name.as_str())
     }
 
     fn instances(&self, clone: Instances, group: Option<&str>) -> (Vec<Unit>, Vec<&'a str>) {
@@ -173,12 +186,8 @@ impl<'a> Lister<'a> {
         nodes.dedup();
         let unit = |n| self.unit(numbered(n), None, |one| nodes.get(n) == Some(&one.node.as_str()));
         let units = (0..clone.max.max(nodes.len())).map(unit).collect();
-        let rm = &self.seen.rm;
-        let is_named = |host| {
-            rm.locations.iter().any(|l| l.host == host && self.service.resources.contains(&l.resource))
-        };
-        let allowed = rm.hosts.iter().enumerate().filter(|(host, _)| !rm.policy.opt_in || is_named(*host));
-        let free = allowed.map(|(_, host)| host.name.as_str()).filter(|name| !nodes.contains(name));
+        let free =
+            self.seen.rm.hosts.iter().map(|host| host.name.as_str()).filter(|name| !nodes.contains(name));
         (units, free.filter(|_| nodes.len() < clone.max).collect())
     }
 
@@ -209,13 +218,21 @@ impl<'a> Lister<'a> {
                 ..line(self.seen, &own, promotable)
             }
         };
-        Unit { group, lines: self.members.iter().map(member).collect() }
+        let disabled = self.is_off(&self.service.name) || self.group.is_some_and(|id| self.is_off(id));
+        Unit { group, lines: self.members.iter().map(member).collect(), disabled }
+    }
+
+    /// By a wish, `autostart` or `recovery`. The daemon also calls it disabled where only its first member is.
+    fn is_switched_off(&self) -> bool {
+        self.told.is_some_and(|told| told.state == ServiceState::Disabled) && !self.members[0].0.meta.stopped
+    }
+
+    fn is_off(&self, id: &str) -> bool {
+        self.is_switched_off() || self.seen.stopped_ids.contains(id)
     }
 
     fn is_disabled(&self, resource: &Resource) -> bool {
-        // A group whose first member is stopped is disabled as a whole, and its other members are not.
-        let by_wish = self.told.is_some_and(|told| told.state == ServiceState::Disabled);
-        resource.meta.stopped || (by_wish && !self.members[0].0.meta.stopped)
+        resource.meta.stopped || self.is_switched_off()
     }
 
     fn is_unmanaged(&self, resource: &Resource) -> bool {

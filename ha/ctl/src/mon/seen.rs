@@ -1,5 +1,7 @@
 //! What the daemon says of services, together with the configuration that it says it of.
 
+use std::collections::BTreeSet;
+
 use base::Root;
 use base::text::shown;
 use control::CallError;
@@ -26,6 +28,8 @@ pub struct Seen {
     pub now_unix: u64,
     /// `@id` of each of [`Rm::locations`]; empty where it has none.
     pub location_ids: Vec<String>,
+    /// Ids of the elements that have `target-role="Stopped"` themselves; [`Rm`] has it in their primitives alone.
+    pub stopped_ids: BTreeSet<String>,
 }
 
 impl Seen {
@@ -54,7 +58,10 @@ impl Seen {
     pub fn of(text: &str, mut status: Status) -> Seen {
         let now_unix = time::now();
         match ha_conf::rm::read(text) {
-            Ok(reading) => Seen { rm: reading.rm, status, now_unix, location_ids: location_ids(text) },
+            Ok(reading) => {
+                let (location_ids, stopped_ids) = ids(text).unwrap_or_default();
+                Seen { rm: reading.rm, status, now_unix, location_ids, stopped_ids }
+            }
             Err(problems) => {
                 let first = problems.first().map(ToString::to_string).unwrap_or_default();
                 status.notices.push(format!("The services of cluster.conf cannot be listed: {first}"));
@@ -122,10 +129,13 @@ impl Seen {
     }
 }
 
-fn location_ids(text: &str) -> Vec<String> {
-    let Ok(document) = roxmltree::Document::parse(text) else { return Vec::new() };
-    let rm = document.root_element().children().find(|node| node.has_tag_name("rm"));
-    let locations =
-        rm.iter().flat_map(roxmltree::Node::children).filter(|node| node.has_tag_name("location"));
-    locations.map(|node| node.attribute("id").unwrap_or_default().to_owned()).collect()
+fn ids(text: &str) -> Option<(Vec<String>, BTreeSet<String>)> {
+    let document = roxmltree::Document::parse(text).ok()?;
+    let rm = document.root_element().children().find(|node| node.has_tag_name("rm"))?;
+    let id = |node: roxmltree::Node| node.attribute("id").unwrap_or_default().to_owned();
+    let is_stopped = |node: &roxmltree::Node| {
+        node.attribute("target-role").is_some_and(|role| role.trim().eq_ignore_ascii_case("stopped"))
+    };
+    let locations = rm.children().filter(|node| node.has_tag_name("location"));
+    Some((locations.map(id).collect(), rm.descendants().filter(is_stopped).map(id).collect()))
 }

@@ -212,7 +212,7 @@ fn unit(list: &mut List, depth: usize, entry: &Entry, unit: &Unit, inactive: boo
     let notes = flags(&[
         (hidden > 0, &format!("{} inactive", plural(hidden, "member"))),
         (entry.unmanaged, "unmanaged"),
-        (entry.disabled, "disabled"),
+        (unit.disabled, "disabled"),
     ]);
     list.item(depth, &format!("Resource Group: {group}{notes}:"));
     visible.into_iter().for_each(|one| line(list, depth + 1, one));
@@ -242,7 +242,7 @@ fn clone(list: &mut List, entry: &Entry, set: &Set, inactive: bool) {
     if unique {
         return;
     }
-    let is_held_down = entry.lines().all(|one| one.target_role == Some("Unpromoted"));
+    let is_held_down = set.target_role == Some("Unpromoted");
     for role in ["Promoted", "Unpromoted", "Started"] {
         let alike = entry.units.iter().filter(|one| plain_role(one) == Some(role));
         let nodes = alike.flat_map(|one| &one.lines[0].nodes).map(String::as_str).collect();
@@ -250,7 +250,11 @@ fn clone(list: &mut List, entry: &Entry, set: &Set, inactive: bool) {
         list.names(2, &format!("{role}{note}"), nodes);
     }
     if inactive {
-        list.names(2, &format!("Stopped{}", flags(&[(entry.disabled, "disabled")])), set.stopped.clone());
+        list.names(
+            2,
+            &format!("Stopped{}", flags(&[(set.target_role == Some("Stopped"), "disabled")])),
+            set.stopped.clone(),
+        );
     }
 }
 

@@ -137,7 +137,7 @@ fn entry(seen: &Seen, entry: &Entry) -> Vec<Element> {
         .with("disabled", entry.disabled)
         .with("failed", entry.lines().any(|line| line.failed))
         .with("failure_ignored", false)
-        .maybe("target_role", entry.lines().next().and_then(|line| line.target_role));
+        .maybe("target_role", set.target_role);
     vec![clone.holding(units)]
 }
 
@@ -145,7 +145,7 @@ fn unit(seen: &Seen, entry: &Entry, unit: &Unit) -> Vec<Element> {
     let members = unit.lines.iter().map(|line| resource(seen, line));
     let Some(id) = &unit.group else { return members.collect() };
     let group = Element::new("group").with("id", id).with("number_resources", unit.lines.len());
-    vec![group.with("managed", !entry.unmanaged).with("disabled", entry.disabled).holding(members)]
+    vec![group.with("managed", !entry.unmanaged).with("disabled", unit.disabled).holding(members)]
 }
 
 fn resource(seen: &Seen, line: &Line) -> Element {

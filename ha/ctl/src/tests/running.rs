@@ -170,6 +170,17 @@ fn clustat_shows_what_is_frozen_partial_or_lost() {
 }
 
 #[test]
+fn a_node_by_itself_does_not_call_stopped_what_may_run_elsewhere() {
+    let notices = vec!["this node has no quorum".into()];
+    let alone = machine(TREES, &Status { coordinator: None, notices, ..web(ServiceState::Stopped, &[]) });
+    assert!(!alone.run(clustat::run, "clustat").1.contains("service:web"));
+    assert_eq!(
+        alone.run(clustat::run, "clustat -s web"),
+        super::bad(255, "Service states unavailable: this node has no quorum\n")
+    );
+}
+
+#[test]
 fn clustat_without_services_is_as_with_a_daemon_that_knows_none() {
     let (new, old) = (machine("", &idle()), Machine::of(&four(), &domain()));
     for line in ["clustat -x", "clustat --json", "clustat -m web1", "clustat -l"] {

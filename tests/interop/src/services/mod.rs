@@ -4,6 +4,7 @@
 
 mod cib;
 mod differences;
+mod monitor;
 mod simulator;
 
 use std::collections::BTreeMap;
@@ -49,6 +50,21 @@ pub fn main(args: &Args) -> Result<bool> {
         ensure!(unknown == 0, "{unknown} differ for no known reason");
         let same = outcomes.get(SAME).map_or(0, Vec::len) as u64;
         ensure!(3 * same >= 2 * args.configurations, "only {same} are the same");
+        Ok(())
+    });
+    cases.run("crm_mon shows a state as pacemaker's does, in its text and its XML", || {
+        let (states, mut compared, mut different) = (args.configurations.div_ceil(5), 0, 0);
+        for seed in 0..states {
+            match monitor::compare(&simulator, seed, folder.path()) {
+                Ok(was_there) => compared += u64::from(was_there),
+                Err(error) => {
+                    println!("seed {seed}: {error:#}");
+                    different += 1;
+                }
+            }
+        }
+        println!("{compared:4}  are shown alike");
+        ensure!(different == 0 && 2 * compared >= states, "{different} of {states} differ");
         Ok(())
     });
     Ok(cases.finish())

@@ -49,17 +49,32 @@ impl Simulator {
     }
 
     fn program(&self) -> Result<Run> {
+        self.tool("crm_simulate")
+    }
+
+    fn tool(&self, name: &str) -> Result<Run> {
         Ok(match &self.root {
-            None => Run::new("crm_simulate"),
+            None => Run::new(name),
             Some(root) => {
                 let folders = ["usr/lib", "lib"].map(|lib| root.join(lib));
                 let of_machine =
                     folders.clone().map(|lib| lib.join(format!("{}-linux-gnu", std::env::consts::ARCH)));
-                Run::new(root.join("usr/sbin/crm_simulate"))
+                Run::new(root.join("usr/sbin").join(name))
                     .env("LD_LIBRARY_PATH", std::env::join_paths(folders.iter().chain(&of_machine))?)
                     .env("PCMK_schema_directory", root.join("usr/share/pacemaker"))
             }
         })
+    }
+
+    /// Writes the CIB that follows from the next transition of `file`; false where pacemaker cannot carry out its own plan.
+    pub fn carry_out(&self, file: &Path, after: &Path) -> Result<bool> {
+        let run = self.program()?.env("CIB_shadow_dir", file.parent().context("a CIB lies in a folder")?);
+        Ok(run.args(["--simulate", "--xml-file"]).arg(file).arg("--save-output").arg(after).output()?.ok())
+    }
+
+    /// What `crm_mon` shows of the CIB in `file`.
+    pub fn monitor(&self, file: &Path, options: &str) -> Result<String> {
+        Ok(self.tool("crm_mon")?.env("CIB_file", file).arg(options).success()?.stdout)
     }
 
     /// Where everything is after the next transition of the CIB in `file`; none where pacemaker cannot carry out its own plan.

@@ -1,0 +1,107 @@
+//! The same state, shown by pacemaker's `crm_mon` and by ours.
+//!
+//! The state is the one that pacemaker's scheduler brings a random configuration to.
+
+use std::path::Path;
+
+use anyhow::{Context, Result, ensure};
+use ha_conf::rm::Role;
+use ha_ctl::mon::{self, Seen, Show};
+use ha_kit::services::{Mix, random};
+use ha_manager::api::{InstanceStatus, NodeState, NodeStatus, Status};
+use roxmltree::Document;
+
+use super::cib;
+use super::simulator::Simulator;
+
+/// Lines of the summary that are about the program, or the time.
+const OWN: [&str; 4] = ["Stack:", "Current DC:", "Last updated:", "Last change:"];
+
+/// Whether there was a state to compare; an error where the two differ.
+pub fn compare(simulator: &Simulator, seed: u64, folder: &Path) -> Result<bool> {
+    let text = random(
+        seed,
+        Mix { nodes: 2 + seed as usize % 4, services: 2 + seed as usize % 5, trees: false, holds: false },
+    );
+    let (before, after) = (folder.join("before.xml"), folder.join("after.xml"));
+    std::fs::write(&before, cib::of(&text)?)?;
+    if !simulator.carry_out(&before, &after)? {
+        return Ok(false);
+    }
+    let xml = simulator.monitor(&after, "--output-as=xml")?;
+    let mut seen =
+        Seen::of(&text, Status { quorate: true, instances: instances(&xml)?, ..Status::default() });
+    let online = |host: &ha_conf::rm::Host| NodeStatus {
+        id: host.id,
+        name: host.name.clone(),
+        state: NodeState::Online,
+    };
+    seen.status.nodes = seen.rm.hosts.iter().map(online).collect();
+    let inactive = Show { inactive: true, ..Show::default() };
+    for (options, show) in
+        [("-1", Show::default()), ("-1r", inactive), ("-1n", Show { by_node: true, ..Show::default() })]
+    {
+        let (ours, theirs) = (mon::text(&seen, show), simulator.monitor(&after, options)?);
+        ensure!(lines(&ours) == lines(&theirs), "{text}crm_mon {options}, ours:\n{ours}theirs:\n{theirs}");
+    }
+    let (ours, theirs) = (elements(&mon::xml(&seen, inactive))?, elements(&xml)?);
+    let lacking = |all: &[String], other: &[String]| {
+        all.iter().filter(|e| !other.contains(e)).cloned().collect::<Vec<_>>()
+    };
+    ensure!(
+        ours == theirs,
+        "{text}XML, ours: {:#?}\ntheirs: {:#?}",
+        lacking(&ours, &theirs),
+        lacking(&theirs, &ours)
+    );
+    Ok(true)
+}
+
+fn instances(xml: &str) -> Result<Vec<InstanceStatus>> {
+    let mut all = Vec::new();
+    for resource in Document::parse(xml)?.descendants().filter(|node| node.has_tag_name("resource")) {
+        let id = resource.attribute("id").context("a resource without an id")?;
+        let (name, number) = id.split_once(':').unwrap_or((id, "0"));
+        let role =
+            Some(if resource.attribute("role") == Some("Promoted") { Role::Promoted } else { Role::Started });
+        for node in resource.children().filter_map(|child| child.attribute("name")) {
+            let (resource, number, node) = (name.into(), number.parse()?, node.into());
+            all.push(InstanceStatus {
+                resource,
+                number,
+                node,
+                role,
+                under_way: None,
+                failed: None,
+                took_ms: 0,
+            });
+        }
+    }
+    Ok(all)
+}
+
+fn lines(text: &str) -> Vec<&str> {
+    text.lines().filter(|line| !OWN.iter().any(|own| line.contains(own))).collect()
+}
+
+/// Those of resources, nodes and counts, each with its attributes, but for what names the nodes' ids or the program.
+fn elements(xml: &str) -> Result<Vec<String>> {
+    let document = Document::parse(xml)?;
+    // pacemaker makes up stopped instances for the probes on nodes beyond `clone-max`.
+    let is_made_up =
+        |node: &roxmltree::Node| node.attribute("orphaned") == Some("true") && !node.has_children();
+    let is_compared = |node: &roxmltree::Node| {
+        let inner = node.first_element_child().filter(|_| node.has_tag_name("group"));
+        !is_made_up(&inner.unwrap_or(*node))
+            && node.ancestors().any(|n| {
+                ["resources", "nodes", "resources_configured"].iter().any(|name| n.has_tag_name(*name))
+            })
+    };
+    let element = |node: roxmltree::Node| {
+        let name = node.tag_name().name();
+        let kept =
+            node.attributes().filter(|a| !(name == "node" && ["id", "feature_set"].contains(&a.name())));
+        kept.fold(name.to_owned(), |text, a| format!("{text} {}={}", a.name(), a.value()))
+    };
+    Ok(document.descendants().filter(|node| node.is_element() && is_compared(node)).map(element).collect())
+}
