@@ -78,6 +78,7 @@ fn run(arguments: &Arguments) -> Result<()> {
         root: Root::new(&dir),
         registry: Arc::default(),
         home: None,
+        services: std::sync::Arc::default(),
     };
     let daemon = Daemon::start(options, ending.teller())?;
     ending.serve_signals(|| ())?;

@@ -90,6 +90,7 @@ pub fn main(arguments: &[OsString]) -> i32 {
         root: parsed.root.map_or_else(tool::root, Root::new),
         registry: Arc::default(),
         home: None,
+        services: std::sync::Arc::default(),
     };
     match target_daemon::tgtd::run(options, arguments.get(1..).unwrap_or_default()) {
         Ok(()) => 0,

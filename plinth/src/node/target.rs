@@ -27,8 +27,13 @@ pub struct Target;
 #[derive(Default)]
 pub struct Running(Mutex<Option<Daemon>>);
 
+/// Held while it starts: a service may ask for that at any moment.
+#[derive(Default)]
+struct Starting(Mutex<()>);
+
 impl Running {
-    fn handle(&self) -> Option<Handle> {
+    /// The way to its control plane.
+    pub fn handle(&self) -> Option<Handle> {
         lock(&self.0).as_ref().map(Daemon::handle)
     }
 
@@ -90,7 +95,8 @@ impl Part for Target {
     }
 
     fn start(&self, context: &Arc<Context>) -> Result<()> {
-        let running = context.state::<Running>();
+        let (running, starting) = (context.state::<Running>(), context.state::<Starting>());
+        let _alone = lock(&starting.0);
         if !self.is_running(context) {
             let daemon = self.start_daemon(context).context("the target cannot be started")?;
             *lock(&running.0) = Some(daemon);
@@ -150,6 +156,7 @@ impl Target {
             root: context.root.clone(),
             registry: Arc::clone(&context.registry),
             home: Some(context.home.clone()),
+            services: context.state(),
         };
         let daemon = Daemon::start(options, ending.teller())?;
         let (name, context) = (self.name(), Arc::downgrade(context));

@@ -134,8 +134,13 @@ impl Control {
         let at = self.conf.accounts.iter().position(|a| a.user == user).ok_or(TgtError::NoUser)?;
         self.conf.accounts.remove(at);
         self.conf.discovery.forget(user);
-        let bound: Vec<Tid> =
-            self.conf.targets.values().filter(|t| t.bindings.has(user)).map(|t| t.tid).collect();
+        let bound: Vec<Tid> = self
+            .conf
+            .targets
+            .values()
+            .filter(|t| t.served.is_none() && t.bindings.has(user))
+            .map(|t| t.tid)
+            .collect();
         for tid in bound {
             self.target_mut(tid)?.bindings.forget(user);
         }

@@ -86,6 +86,11 @@ impl Acl {
     }
 }
 
+/// Whether an address rule can match anybody.
+pub fn is_address_rule(text: &str) -> bool {
+    Matcher::parse(text) != Matcher::Nobody
+}
+
 impl Matcher {
     fn parse(text: &str) -> Matcher {
         if text == "ALL" {

@@ -173,6 +173,9 @@ pub struct LunSpec {
     pub mode_pages: Vec<ModePage>,
     /// Limits.
     pub limits: LunLimits,
+    /// Its target is a service of the cluster, and so in no file.
+    #[serde(skip)]
+    pub served: bool,
 }
 
 impl LunSpec {
@@ -379,6 +382,8 @@ pub struct TargetSnapshot {
     pub redirect: Option<Redirect>,
     /// Units by number; LUN 0, the controller, is one of them.
     pub luns: Vec<(u64, LunHandle)>,
+    /// It is a service of the cluster: it has no sessions while it is not `ready`.
+    pub served: Option<Arc<crate::served::ServedTarget>>,
 }
 
 /// A listening address.

@@ -191,7 +191,9 @@ impl Control {
     /// Remembers which targets are those of targets.conf.
     fn list(&mut self, names: &[String]) {
         let names: std::collections::BTreeSet<&str> = names.iter().map(String::as_str).collect();
-        let new = |t: &&mut Arc<super::Target>| !t.from_file && names.contains(t.name.as_str());
+        let new = |t: &&mut Arc<super::Target>| {
+            !t.from_file && t.served.is_none() && names.contains(t.name.as_str())
+        };
         for target in self.conf.targets.values_mut().filter(new) {
             Arc::make_mut(target).from_file = true;
         }

@@ -31,6 +31,11 @@ pub(super) fn of_common(name: &str) -> String {
     hex16(&[b"common", name.as_bytes()])
 }
 
+/// The serial number of a unit whose target is a service: no node, path or order has a part in it.
+pub(super) fn of_service(target: &str, lun: u64) -> String {
+    hex16(&[b"service", target.to_lowercase().as_bytes(), &lun.to_be_bytes()])
+}
+
 /// Fills in what the administrator did not give: serial number, SCSI id, and what NAA designators are made from.
 pub(super) fn complete(spec: &mut LunSpec, instance: &[u8; 16], target: &str) {
     if !spec.scsi_sn_given && spec.scsi_sn.is_empty() {

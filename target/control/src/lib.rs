@@ -37,6 +37,7 @@ pub mod parameters;
 pub mod params;
 mod portals;
 mod saved;
+pub mod served;
 mod show;
 mod stat;
 pub mod summary;
@@ -129,6 +130,8 @@ struct Target {
     changed: u64,
     /// targets.conf has it, or had it: it goes when it is not there any more. What tgtadm made stays.
     from_file: bool,
+    /// It is a service of the cluster.
+    served: Option<Arc<served::ServedTarget>>,
     ready: bool,
     /// What `ready` is after a restart: a service that ends takes everything offline, the system first, and the next one
     /// is to be as this one was.
@@ -293,6 +296,7 @@ impl Control {
     /// The target, to be changed: its own copy, where a state before this change still has it.
     fn target_mut(&mut self, tid: Tid) -> Result<&mut Target, Refusal> {
         let target = self.conf.targets.get_mut(&tid).ok_or_else(|| no_target(tid))?;
+        served::check_own(target)?;
         self.work.check_seen(target, self.revision)?;
         let target = Arc::make_mut(target);
         target.changed = self.revision + 1;
@@ -334,7 +338,8 @@ impl Control {
             name: t.name.clone(),
             ready: t.ready,
             params: t.params.clone(),
-            auth: self.auth(&t.bindings),
+            auth: t.served.as_ref().map_or_else(|| self.auth(&t.bindings), |served| served.auth.clone()),
+            served: t.served.clone(),
             acl: Arc::new(t.acl.clone()),
             redirect: (!t.redirect.address.is_empty() && t.redirect.permanent.is_some())
                 .then(|| t.redirect.clone()),

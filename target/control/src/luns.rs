@@ -84,6 +84,7 @@ impl Control {
     fn update_lun(&mut self, request: &Request, backend: &mut dyn Backend) -> Result<(), Refusal> {
         let number = request.lun;
         let target = self.target(request.tid)?;
+        super::served::check_own(target)?;
         let name = target.name.clone();
         let lun = target.luns.get(&number).cloned();
         let lun = lun.ok_or_else(|| Refusal::new(TgtError::NoLun, format!("no LUN {number}")))?;
@@ -170,7 +171,7 @@ pub(super) fn check_spec(spec: &LunSpec) -> Result<(), Refusal> {
 }
 
 /// `path=...,bstype=...,bsopts=...,bsoflags=...,blocksize=...`
-fn parse_new(lun: u64, payload: &str) -> Result<LunSpec, Refusal> {
+pub(super) fn parse_new(lun: u64, payload: &str) -> Result<LunSpec, Refusal> {
     let mut spec = LunSpec::new(lun, DeviceType::Disk);
     let mut flags = None;
     for word in payload.split(',').filter(|w| !w.is_empty()) {
@@ -244,7 +245,7 @@ fn parameters(payload: &str) -> impl Iterator<Item = &str> {
     payload.strip_prefix("targetOps ").unwrap_or(payload).split(',').filter(|w| !w.is_empty())
 }
 
-fn parse_change(word: &str, spec: &LunSpec) -> Result<LunChange, Refusal> {
+pub(super) fn parse_change(word: &str, spec: &LunSpec) -> Result<LunChange, Refusal> {
     let unknown = || Refusal::invalid(format!("{word}: no such parameter of a unit"));
     let (key, value) = word.split_once('=').filter(|(_, v)| !v.is_empty()).ok_or_else(unknown)?;
     Ok(match key {
@@ -255,7 +256,7 @@ fn parse_change(word: &str, spec: &LunSpec) -> Result<LunChange, Refusal> {
     })
 }
 
-fn check_change(change: &LunChange, spec: &LunSpec) -> Result<(), Refusal> {
+pub(super) fn check_change(change: &LunChange, spec: &LunSpec) -> Result<(), Refusal> {
     let disk = spec.device_type == DeviceType::Disk;
     match change {
         LunChange::Path(_) if spec.path.is_some() && spec.online => {

@@ -333,7 +333,7 @@ impl Configured {
 
     /// With the units of those targets that `of` wants.
     pub(super) fn saved_with_units(&self, moment: Moment, of: impl Fn(&Target) -> bool) -> SavedState {
-        let mut targets: Vec<_> = self.targets.values().collect();
+        let mut targets: Vec<_> = self.targets.values().filter(|t| t.served.is_none()).collect();
         targets.sort_by_key(|t| t.created);
         let all = |t: &&Arc<Target>| t.saved(moment, t.luns.values().filter(|_| of(t)));
         SavedState {

@@ -82,6 +82,7 @@ impl Control {
     }
 
     fn delete_target(&mut self, tid: Tid, force: bool, backend: &dyn Backend) -> Result<(), Refusal> {
+        super::served::check_own(self.target(tid)?)?;
         self.work.check_seen(self.target(tid)?, self.revision)?;
         let sessions = backend.sessions(tid).len();
         if sessions > 0 && !force {
@@ -165,7 +166,7 @@ impl Control {
     }
 }
 
-fn set_parameter(target: &mut Target, name: &str, value: &str) -> Result<(), Refusal> {
+pub(super) fn set_parameter(target: &mut Target, name: &str, value: &str) -> Result<(), Refusal> {
     match name {
         "state" => {
             target.ready = match value {
@@ -226,13 +227,14 @@ pub fn check_target_name(name: &str) -> Result<(), Refusal> {
 }
 
 impl Target {
-    fn empty(tid: Tid, name: &str, params: TargetParams) -> Target {
+    pub(super) fn empty(tid: Tid, name: &str, params: TargetParams) -> Target {
         Target {
             tid,
             name: name.to_owned(),
             created: 0,
             changed: 0,
             from_file: false,
+            served: None,
             ready: true,
             ready_next: true,
             params,

@@ -8,4 +8,4 @@ pub mod persist;
 pub mod socket;
 pub mod tgtd;
 
-pub use engine::Admission;
+pub use engine::{Admission, Cluster, Services};

@@ -13,7 +13,7 @@ use prometheus_client::collector::Collector;
 use prometheus_client::registry::Registry;
 use service::{End, Ending, How, Teller, notify};
 
-use crate::engine::Admission;
+use crate::engine::{Admission, Services};
 use crate::engine::{Engine, EngineBackend, EngineConfig};
 use crate::metrics::Units;
 use crate::persist::{self, Manager, Store};
@@ -21,6 +21,7 @@ use crate::socket::{self, PATH_VARIABLE, Socket};
 use target_control::backend::Backend as _;
 use target_control::error::{Refusal, TgtError};
 use target_control::mgmt::{Mode, Op, Request, Response};
+use target_control::served::{Serve, ServedView};
 use target_control::summary::Summary;
 
 /// What the names of the target's metrics begin with.
@@ -58,6 +59,8 @@ pub struct Options {
     pub registry: Arc<block::Registry>,
     /// The thread that has these, where there is one.
     pub home: Option<reactor::Home>,
+    /// What its node's cluster has to do with it.
+    pub services: Arc<Services>,
 }
 
 /// Runs the daemon as `options` say; `arguments` are those that made them, for the daemon in the background. Returns when
@@ -119,6 +122,7 @@ impl Daemon {
             registry: Arc::clone(&options.registry),
             control_port: options.control_port,
             home: options.home.clone(),
+            services: Arc::clone(&options.services),
         })
         .context("the engine cannot be started")?;
         let mut backend = engine.backend();
@@ -209,6 +213,37 @@ impl Handle {
         let plane =
             self.plane.upgrade().ok_or_else(|| Refusal::new(TgtError::Unknown, "the target has ended"))?;
         apply(&plane, request).0
+    }
+
+    /// Does something with the target called `name`, which is a service of the cluster.
+    pub fn serve(&self, name: &str, what: &Serve) -> Result<(), Refusal> {
+        let plane =
+            self.plane.upgrade().ok_or_else(|| Refusal::new(TgtError::Unknown, "the target has ended"))?;
+        let mut guard = lock(&plane);
+        let Plane { manager, backend } = &mut *guard;
+        manager.serve(name, what, backend)?;
+        if !matches!(what, Serve::Target(_) | Serve::NoTarget) {
+            return Ok(());
+        }
+        let listen = |manager: &Manager, backend: &mut EngineBackend| {
+            let served = manager.control().served();
+            backend.listen_for_services(
+                &served.iter().flat_map(|s| s.target.portals.clone()).collect::<Vec<_>>(),
+            )
+        };
+        match (listen(manager, backend), what) {
+            (Err(refusal), Serve::Target(_)) => {
+                manager.serve(name, &Serve::NoTarget, backend)?;
+                listen(manager, backend).and(Err(refusal))
+            }
+            // What cannot be listened at then is another target's portal.
+            _ => Ok(()),
+        }
+    }
+
+    /// The targets that are services of the cluster, and run here.
+    pub fn served(&self) -> Vec<ServedView> {
+        self.plane.upgrade().map(|plane| lock(&plane).manager.control().served()).unwrap_or_default()
     }
 
     /// The management socket's path.

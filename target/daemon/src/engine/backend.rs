@@ -40,7 +40,9 @@ const TAKEOVER_PAUSE: Duration = Duration::from_millis(50);
 pub struct EngineBackend {
     started: Instant,
     pub(super) shared: Arc<Shared>,
-    listening: Vec<SocketAddr>,
+    pub(super) listening: Vec<SocketAddr>,
+    /// Where it listens for services alone.
+    pub(super) for_services: Vec<SocketAddr>,
     carriers: HashMap<LunHandle, Arc<SizeCarrier>>,
     /// Since when media are being closed, and when the last one was.
     putting_away: (Instant, Instant),
@@ -53,6 +55,7 @@ impl EngineBackend {
             started: now,
             shared,
             listening: Vec::new(),
+            for_services: Vec::new(),
             carriers: HashMap::new(),
             putting_away: (now, now),
         }
@@ -226,7 +229,12 @@ impl EngineBackend {
 
 /// The unit is what its device lets it be.
 fn follow(unit: &Unit, device: &dyn BlockDevice) {
-    if let Err(e) = unit.lu.update(&convert::of_device(device)) {
+    let mut change = convert::of_device(device);
+    if unit.served && change.at_once == Some(false) {
+        // One node at a time has it: its port is the service's.
+        change.place = Some(0);
+    }
+    if let Err(e) = unit.lu.update(&change) {
         tracing::error!("{}: {e}", unit.name());
     }
 }
@@ -269,6 +277,7 @@ impl Backend for EngineBackend {
             past: Past::default(),
             identity: Mutex::default(),
             target: target.to_owned(),
+            served: spec.served,
         };
         unit.throttle.set(spec.limits.iops, spec.limits.bytes_per_second);
         if let Some(device) = &device {
@@ -453,7 +462,7 @@ impl EngineBackend {
     }
 
     /// The first worker accepts for all: it gives each connection to the worker with the fewest.
-    fn listen_on_first(&self, socket: std::os::fd::OwnedFd, address: SocketAddr, tag: u16) {
+    pub(super) fn listen_on_first(&self, socket: std::os::fd::OwnedFd, address: SocketAddr, tag: u16) {
         let Some(post) = self.shared.posts().first() else { return };
         let (answer, done) = sync_channel(1);
         let mut mail = Mail::Listen { socket, address, tag, answer };

@@ -10,8 +10,9 @@ use target_session::{
 };
 
 use super::convert;
+use super::served::PORTAL_GROUP;
 use super::shared::Shared;
-use target_control::backend::{AuthSnapshot, Redirect, Snapshot};
+use target_control::backend::{AuthSnapshot, Portal, Redirect, Snapshot, TargetSnapshot};
 
 /// See the module.
 pub(crate) struct SharedDirectory(pub Arc<Shared>);
@@ -27,7 +28,7 @@ impl Directory for SharedDirectory {
             return Vec::new();
         }
         let visible = snapshot.targets.iter().filter(|t| t.acl.admits(who.initiator.as_str(), who.peer.ip()));
-        visible.map(|t| TargetListing { name: t.name.clone(), portals: portals(&snapshot, who) }).collect()
+        visible.map(|t| TargetListing { name: t.name.clone(), portals: portals(&snapshot, t, who) }).collect()
     }
 
     fn login(&self, who: &Who, target: &str) -> Result<TargetLogin, LoginRefusal> {
@@ -37,7 +38,9 @@ impl Directory for SharedDirectory {
             // their disks up after "not found".
             return Err(LoginRefusal::Unavailable);
         }
-        let found = snapshot.target_by_name(target).ok_or(LoginRefusal::NotFound)?;
+        let services = &self.0.config.services;
+        let absent = || if services.has(target) { LoginRefusal::Unavailable } else { LoginRefusal::NotFound };
+        let found = snapshot.target_by_name(target).ok_or_else(absent)?;
         if !found.acl.admits(who.initiator.as_str(), who.peer.ip()) {
             let (initiator, ip) = (&who.initiator, who.peer.ip());
             tracing::warn!("{}: {initiator} at {ip} is not in the access list", found.name);
@@ -48,7 +51,9 @@ impl Directory for SharedDirectory {
             tracing::warn!("{}: its last account was deleted, and nobody can log in without one", found.name);
             return Err(LoginRefusal::NotAuthorized);
         }
-        if !found.ready {
+        let is_elsewhere =
+            found.served.as_ref().is_some_and(|s| !s.is_reached_at(who.local) || !services.may_act());
+        if !found.ready || is_elsewhere {
             return Err(LoginRefusal::Unavailable);
         }
         if let Some(refusal) = found.redirect.as_ref().and_then(redirect) {
@@ -96,9 +101,11 @@ fn policy(auth: &AuthSnapshot) -> AuthPolicy {
 }
 
 /// The portals that `who` can use: a wildcard portal is reached at the address that the connection came to.
-fn portals(snapshot: &Snapshot, who: &Who) -> Vec<(PortalAddress, u16)> {
+fn portals(snapshot: &Snapshot, target: &TargetSnapshot, who: &Who) -> Vec<(PortalAddress, u16)> {
     let mut found: Vec<(PortalAddress, u16)> = Vec::new();
-    for portal in &snapshot.portals {
+    let own = target.served.iter().flat_map(|served| &served.portals);
+    let own: Vec<Portal> = own.map(|&address| Portal { address, tag: PORTAL_GROUP }).collect();
+    for portal in if own.is_empty() { &snapshot.portals } else { &own } {
         let at = portal.address;
         let address = if at.ip().is_unspecified() {
             if at.is_ipv4() != who.local.ip().to_canonical().is_ipv4() {

@@ -74,17 +74,28 @@ impl Worker {
             target: Arc::new(TargetPort { name: key.target.clone(), portal_group: key.portal_group }),
         };
         let party = Rc::new(Party { initiator: Arc::clone(&nexus.initiator), life: info.life.clone() });
-        let mut state = SessionState { tid: info.tid, nexus, tsih: info.tsih, party, places: Vec::new() };
-        match state.target(&self.shared.snapshot()) {
+        let (snapshot, services) = (self.shared.snapshot(), &self.shared.config.services);
+        let served = snapshot
+            .target_by_name(&key.target)
+            .map_or_else(|| services.has(&key.target), |t| t.served.is_some());
+        if let Some(first) = info.connections.first().filter(|_| served) {
+            services.note(nexus.id, &key.target, Some((first.peer.local, first.peer.peer)));
+        }
+        let mut state =
+            SessionState { tid: info.tid, nexus, tsih: info.tsih, served, party, places: Vec::new() };
+        match state.target(&snapshot) {
             Some(target) => self.update_places(&mut state, target),
             // The target went away while the login was on its way; another one may have its number.
-            None => with_machine!(self, close_session, id, CloseHow::DropNow),
+            None => self.end_session(id, served, CloseHow::DropNow),
         }
         self.sessions.insert(id, state);
     }
 
     pub fn session_down(&mut self, id: SessionId, logged_out: bool) {
         let Some(state) = self.sessions.remove(&id) else { return };
+        if state.served {
+            self.shared.config.services.note(state.nexus.id, &state.nexus.target.name, None);
+        }
         for place in &state.places {
             if logged_out {
                 place.unit.lu.logged_out(state.nexus.id);
@@ -342,7 +353,7 @@ impl Worker {
         for id in ids {
             // One alone is that of a host that was shut out: it goes whether that still reads or not.
             let how = if sid.is_some() { CloseHow::Cut } else { CloseHow::DropNow };
-            with_machine!(self, close_session, id, how);
+            self.end_session(id, self.sessions.get(&id).is_some_and(|state| state.served), how);
         }
         self.jobs.closing_targets.push((tid, sid, answer));
         self.check_target_closings();

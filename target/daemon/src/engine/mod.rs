@@ -24,6 +24,7 @@ mod identity;
 mod mail;
 mod manage;
 mod publish;
+mod served;
 mod shared;
 mod state_writer;
 mod tasks;
@@ -41,6 +42,7 @@ use block::Registry;
 pub use admission::Admission;
 pub use backend::EngineBackend;
 use reactor::{AskError, Home, ResidentRef};
+pub use served::{Cluster, Services};
 use shared::Shared;
 use state_writer::StateWriter;
 use worker::Worker;
@@ -67,6 +69,8 @@ pub struct EngineConfig {
     pub control_port: i16,
     /// The thread that has devices of the registry. The first worker lives there: its sessions reach them without a change of threads.
     pub home: Option<Home>,
+    /// What its node's cluster has to do with it.
+    pub services: Arc<Services>,
 }
 
 impl Default for EngineConfig {
@@ -79,6 +83,7 @@ impl Default for EngineConfig {
             registry: Arc::default(),
             control_port: 0,
             home: None,
+            services: Arc::default(),
         }
     }
 }

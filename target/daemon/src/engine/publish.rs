@@ -6,7 +6,7 @@ use target_session::{CloseHow, SessionId};
 
 use super::backend::EngineBackend;
 use super::mail::Mail;
-use super::worker::{Worker, with_machine};
+use super::worker::Worker;
 use target_control::backend::{Snapshot, TargetSnapshot, Tid};
 
 impl EngineBackend {
@@ -62,7 +62,7 @@ impl Worker {
             let Some(mut state) = self.sessions.remove(&id) else { continue };
             match state.target(&snapshot) {
                 Some(target) => self.update_places(&mut state, target),
-                None => with_machine!(self, close_session, id, CloseHow::DropNow),
+                None => self.end_session(id, state.served, CloseHow::DropNow),
             }
             self.sessions.insert(id, state);
         }

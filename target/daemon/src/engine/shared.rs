@@ -36,6 +36,8 @@ pub(crate) struct Unit {
     /// Which disk it is to initiators; none while there is nothing behind it.
     pub identity: Mutex<Option<Identity>>,
     pub target: String,
+    /// Its target is a service of the cluster.
+    pub served: bool,
 }
 
 impl Unit {

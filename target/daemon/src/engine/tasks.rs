@@ -53,15 +53,18 @@ pub(super) struct SessionState {
     pub tid: Tid,
     pub nexus: Nexus,
     pub tsih: u16,
+    /// Its target is a service of the cluster.
+    pub served: bool,
     pub party: Rc<Party>,
     /// By LUN.
     pub places: Vec<Rc<Place>>,
 }
 
 impl SessionState {
-    /// The target that it logged in to; none where that is gone, whoever has its number now.
+    /// The target that it logged in to; none where that is gone, whoever has its number now, and where it is a service that is closed.
     pub fn target<'a>(&self, snapshot: &'a Snapshot) -> Option<&'a Arc<TargetSnapshot>> {
-        snapshot.target(self.tid).filter(|target| target.name == self.nexus.target.name)
+        let target = snapshot.target(self.tid).filter(|target| target.name == self.nexus.target.name);
+        target.filter(|target| target.ready || target.served.is_none())
     }
 
     pub fn place(&self, lun: u64) -> Option<&Rc<Place>> {
@@ -249,6 +252,11 @@ impl Worker {
 
     /// Steps the task at `key` until it waits for something or is over.
     fn drive(&mut self, key: usize, input: Input) {
+        if let Input::Io { result: Err(error), .. } | Input::Persisted(Err(error)) = input
+            && self.withholds(key, error)
+        {
+            return;
+        }
         let mut input = input;
         loop {
             let Some(running) = self.tasks.get_mut(key) else { return };

@@ -16,6 +16,7 @@ use state::{Damage, StateError};
 use target_control::backend::Backend;
 use target_control::error::{Refusal, TgtError};
 use target_control::mgmt::{Request, Response};
+use target_control::served::Serve;
 use target_control::{Control, RestoreError};
 
 pub use instance::instance_id;
@@ -110,6 +111,11 @@ impl Manager {
         });
         self.keeper.iter_mut().for_each(|keeper| keeper.holds(&self.control));
         (outcome.response, outcome.shutdown)
+    }
+
+    /// Does something with a target that is a service, of which nothing is kept.
+    pub fn serve(&mut self, name: &str, what: &Serve, backend: &mut dyn Backend) -> Result<(), Refusal> {
+        self.control.serve(name, what, backend)
     }
 
     /// The control state.

@@ -2,6 +2,7 @@
 #![allow(clippy::disallowed_methods, clippy::disallowed_types, clippy::unwrap_used)]
 
 mod client;
+mod served;
 mod units;
 
 use std::net::{Ipv4Addr, SocketAddr, TcpListener};
@@ -19,8 +20,8 @@ use iscsi::pdu::LoginStatus;
 use reactor::Blocking;
 use service::Ending;
 use target_control::mgmt::{Answer, Mode, Op, Request as Ask};
-use target_daemon::socket;
 use target_daemon::tgtd::{Daemon, Options};
+use target_daemon::{Services, socket};
 use world::disk::{Effect, Fault, FaultConfig, FaultDevice, On};
 
 use client::{BLOCK, Client, Refused};
@@ -43,6 +44,10 @@ impl Rig {
 
     /// A daemon that keeps what is configured.
     fn try_start(dir: &Path, registry: &Arc<Registry>) -> anyhow::Result<Rig> {
+        Rig::in_cluster(dir, registry, Arc::default())
+    }
+
+    fn in_cluster(dir: &Path, registry: &Arc<Registry>, services: Arc<Services>) -> anyhow::Result<Rig> {
         let free = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
         let at = free.local_addr().unwrap();
         drop(free);
@@ -60,6 +65,7 @@ impl Rig {
             root: Root::new(dir),
             registry: Arc::clone(registry),
             home: None,
+            services,
         };
         Ok(Rig { daemon: Daemon::start(options, Ending::default().teller())?, at })
     }

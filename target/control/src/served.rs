@@ -1,0 +1,327 @@
+//! Targets that are services of a cluster: cluster.conf says what they are, and the cluster where they run.
+//!
+//! They are in no saved state, so that no restart brings one back beside the node that has it now, and tgt-admin does not know of
+//! them. tgtadm shows them, and changes nothing of them. Nothing of their units' identities comes from this installation.
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use base::limits::{LUNS_PER_TARGET_MAX, TARGETS_MAX};
+use base::text::same_name;
+
+use super::backend::{AuthSnapshot, Backend, DeviceType, LunSpec, Tid};
+use super::error::{Refusal, TgtError};
+use super::params::TargetParams;
+use super::{Control, Lun, Target, identity, luns, targets};
+
+/// Their ids begin here, where none is asked for: tgt-admin counts from 1, and does not see them.
+const FIRST_TID: Tid = 100_001;
+
+/// A target, without its units.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct ServedTarget {
+    /// Its iSCSI name.
+    pub name: String,
+    /// Its id; none: any.
+    pub tid: Option<Tid>,
+    /// Address rules.
+    pub addresses: Vec<String>,
+    /// Name rules.
+    pub initiators: Vec<String>,
+    /// Its accounts, which are no other target's.
+    pub auth: AuthSnapshot,
+    /// Where it is reached; none: wherever the daemon listens.
+    pub portals: Vec<SocketAddr>,
+    /// As `tgtadm --mode target --op update` takes them.
+    pub parameters: Vec<(String, String)>,
+}
+
+impl ServedTarget {
+    /// Whether it would be taken, as far as can be said without a daemon.
+    pub fn check(&self) -> Result<(), Refusal> {
+        targets::check_target_name(&self.name)?;
+        if let Some(tid) = self.tid.filter(|tid| *tid <= 0) {
+            return Err(Refusal::invalid(format!("tid {tid}; a target id is greater than 0")));
+        }
+        self.shape(&mut Target::empty(1, &self.name, TargetParams::new(0, 0)))
+    }
+
+    /// Whether a connection that came to `local` may log in.
+    pub fn is_reached_at(&self, local: SocketAddr) -> bool {
+        self.portals.is_empty() || self.portals.iter().any(|portal| covers(*portal, local))
+    }
+
+    fn shape(&self, target: &mut Target) -> Result<(), Refusal> {
+        let twice = |rule: &str| Refusal::invalid(format!("the access rule {rule} is there twice"));
+        self.addresses.iter().try_for_each(|rule| target.acl.add_address(rule).map_err(|_| twice(rule)))?;
+        self.initiators.iter().try_for_each(|rule| target.acl.add_name(rule).map_err(|_| twice(rule)))?;
+        for (name, value) in &self.parameters {
+            if matches!(name.as_str(), "state" | "AuthMethod") {
+                return Err(Refusal::invalid(format!("{name} follows from the service, and cannot be set")));
+            }
+            targets::set_parameter(target, name, value)?;
+        }
+        target.bindings.incoming = self.auth.incoming.iter().map(|account| account.user.clone()).collect();
+        target.bindings.outgoing = self.auth.outgoing.as_ref().map(|account| account.user.clone());
+        (target.ready, target.ready_next) = (false, false);
+        target.served = Some(Arc::new(self.clone()));
+        Ok(())
+    }
+}
+
+/// Whether who listens at `portal` is reached at `address`.
+pub fn covers(portal: SocketAddr, address: SocketAddr) -> bool {
+    let (own, asked) = (portal.ip(), address.ip().to_canonical());
+    portal.port() == address.port()
+        && (own == asked || own.is_unspecified() && own.is_ipv4() == asked.is_ipv4())
+}
+
+/// A unit of the target called `target`, by tgtadm's options of a new one (`path=...,bstype=...`) and its parameters (`key=value`).
+pub fn served_unit(target: &str, lun: u64, options: &str, parameters: &[String]) -> Result<LunSpec, Refusal> {
+    if lun == 0 || lun >= LUNS_PER_TARGET_MAX as u64 {
+        let why = format!("lun {lun}; 0 is the controller, and a disk has 1 to {}", LUNS_PER_TARGET_MAX - 1);
+        return Err(Refusal::invalid(why));
+    }
+    let mut spec = luns::parse_new(lun, options)?;
+    for word in parameters {
+        let change = luns::parse_change(word, &spec)?;
+        luns::check_change(&change, &spec)?;
+        change.apply(&mut spec);
+    }
+    Ok(of_service(spec, target))
+}
+
+fn of_service(mut spec: LunSpec, target: &str) -> LunSpec {
+    spec.served = true;
+    if !spec.scsi_sn_given {
+        spec.scsi_sn = identity::of_service(target, spec.lun);
+    }
+    identity::complete(&mut spec, &[0; 16], target);
+    spec
+}
+
+/// What is done with such a target. Each of it may be asked for again, and then changes nothing.
+#[derive(Clone, Debug)]
+pub enum Serve {
+    /// It is there as this says. A new one is closed, and has no units.
+    Target(Box<ServedTarget>),
+    /// It is not there; its media are free.
+    NoTarget,
+    /// It has this unit, which is of [`served_unit`].
+    Unit(Box<LunSpec>),
+    /// It has no unit of this number; its medium is free.
+    NoUnit(u64),
+    /// Initiators may log in.
+    Open,
+    /// They are told to come again, and have no sessions.
+    Closed,
+}
+
+/// Such a target as it is.
+#[derive(Clone, Debug)]
+pub struct ServedView {
+    /// What it was made by.
+    pub target: Arc<ServedTarget>,
+    /// Initiators may log in.
+    pub is_open: bool,
+    /// Without the controller.
+    pub units: BTreeMap<u64, LunSpec>,
+}
+
+/// The refusal of a request for such a target.
+pub(super) fn check_own(target: &Target) -> Result<(), Refusal> {
+    if target.served.is_none() {
+        return Ok(());
+    }
+    Err(Refusal::invalid(format!(
+        "{} is a service of the cluster: it is changed in cluster.conf",
+        target.name
+    )))
+}
+
+impl Control {
+    /// All that this daemon has.
+    pub fn served(&self) -> Vec<ServedView> {
+        let view = |target: &Arc<Target>| {
+            let units = target.luns.range(1..).map(|(number, lun)| (*number, lun.spec.clone()));
+            Some(ServedView { target: target.served.clone()?, is_open: target.ready, units: units.collect() })
+        };
+        self.conf.targets.values().filter_map(view).collect()
+    }
+
+    /// Does something with the one called `name`.
+    pub fn serve(&mut self, name: &str, what: &Serve, backend: &mut dyn Backend) -> Result<(), Refusal> {
+        let is_it = |t: &&Arc<Target>| t.served.is_some() && same_name(&t.name, name);
+        let there = self.conf.targets.values().find(is_it).cloned();
+        self.change(backend, &mut |_| Ok(()), |control, backend| match (what, there.as_deref()) {
+            (Serve::Target(wanted), Some(target)) if target.served.as_deref() == Some(&**wanted) => Ok(()),
+            (Serve::Target(wanted), before) => {
+                before.into_iter().for_each(|target| control.end_served(target));
+                control.make_served(wanted, backend)
+            }
+            (Serve::NoTarget | Serve::NoUnit(_) | Serve::Closed, None) => Ok(()),
+            (Serve::Unit(_) | Serve::Open, None) => {
+                Err(Refusal::new(TgtError::NoTarget, format!("the target {name} does not run on this node")))
+            }
+            (Serve::NoTarget, Some(target)) => {
+                control.end_served(target);
+                Ok(())
+            }
+            (Serve::Unit(spec), Some(target)) => control.add_served(target, spec, backend),
+            (Serve::NoUnit(number), Some(target)) => {
+                if let Some(lun) = target.luns.get(number).filter(|_| *number != 0) {
+                    control.close_unit_later(lun.handle);
+                    control.change_served(target.tid, |target| drop(target.luns.remove(number)));
+                }
+                Ok(())
+            }
+            (Serve::Open | Serve::Closed, Some(target)) => {
+                let ready = matches!(what, Serve::Open);
+                if target.ready != ready {
+                    control.change_served(target.tid, |t| (t.ready, t.ready_next) = (ready, ready));
+                }
+                Ok(())
+            }
+        })?;
+        if let (Serve::Closed, Some(target)) = (what, there) {
+            backend.drop_sessions(target.tid, None);
+        }
+        Ok(())
+    }
+
+    fn change_served(&mut self, tid: Tid, change: impl FnOnce(&mut Target)) {
+        self.conf.targets.get_mut(&tid).map(Arc::make_mut).map(change);
+    }
+
+    fn end_served(&mut self, target: &Target) {
+        self.conf.targets.remove(&target.tid);
+        self.end_target_later(target);
+    }
+
+    fn make_served(&mut self, wanted: &ServedTarget, backend: &mut dyn Backend) -> Result<(), Refusal> {
+        wanted.check()?;
+        let (name, all) = (&wanted.name, &self.conf.targets);
+        let in_the_way = |t: &&Arc<Target>| same_name(&t.name, name) || wanted.tid == Some(t.tid);
+        if let Some(other) = all.values().find(in_the_way) {
+            let why =
+                format!("{name}: target {} of this node, {}, has that name or id", other.tid, other.name);
+            return Err(Refusal::new(TgtError::TargetExists, why));
+        }
+        let tid = wanted.tid.or_else(|| (FIRST_TID..).find(|tid| !all.contains_key(tid)));
+        let Some(tid) = tid.filter(|_| all.len() < TARGETS_MAX) else {
+            return Err(Refusal::new(TgtError::NoMemory, format!("there are {TARGETS_MAX} targets already")));
+        };
+        let mut target = self.empty_target(tid, name);
+        wanted.shape(&mut target)?;
+        let spec = of_service(LunSpec::new(0, DeviceType::Controller), name);
+        let handle = self.open_unit(tid, name, &spec, backend)?;
+        target.luns.insert(0, Arc::new(Lun { spec, handle, missing: false }));
+        self.conf.targets.insert(tid, Arc::new(target));
+        Ok(())
+    }
+
+    fn add_served(
+        &mut self,
+        target: &Target,
+        spec: &LunSpec,
+        backend: &mut dyn Backend,
+    ) -> Result<(), Refusal> {
+        match target.luns.get(&spec.lun) {
+            Some(lun) if lun.spec == *spec => return Ok(()),
+            Some(lun) => {
+                let path = lun.spec.path.as_deref().unwrap_or("nothing");
+                let why = format!("{} has another LUN {} already, on {path}", target.name, spec.lun);
+                return Err(Refusal::new(TgtError::LunExists, why));
+            }
+            None => {}
+        }
+        let handle = self.open_unit(target.tid, &target.name, spec, backend)?;
+        let lun = Arc::new(Lun { spec: spec.clone(), handle, missing: false });
+        self.change_served(target.tid, |target| drop(target.luns.insert(spec.lun, lun)));
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::backend::{Account, Secret};
+    use crate::mgmt::{Mode, Op, Request};
+    use crate::testing::FakeBackend;
+
+    const NAME: &str = "iqn.2026-01.com.example:san";
+
+    fn target() -> Serve {
+        let account = Account { user: "joe".into(), password: Secret("a secret of the service".into()) };
+        let auth = AuthSnapshot { incoming: vec![account], ..AuthSnapshot::default() };
+        let target = ServedTarget { name: NAME.into(), auth, ..ServedTarget::default() };
+        Serve::Target(Box::new(ServedTarget { addresses: vec!["ALL".into()], ..target }))
+    }
+
+    fn unit(lun: u64, path: &str) -> Serve {
+        Serve::Unit(Box::new(served_unit(NAME, lun, &format!("path={path}"), &[]).unwrap()))
+    }
+
+    fn node(instance: u8, steps: &[Serve]) -> (Control, FakeBackend) {
+        let (mut control, mut backend) = (Control::new([instance; 16]), FakeBackend::default());
+        steps.iter().for_each(|step| control.serve(NAME, step, &mut backend).unwrap());
+        (control, backend)
+    }
+
+    #[test]
+    fn units_are_the_same_on_each_node_in_any_order() {
+        let ids = |(_, backend): (Control, FakeBackend)| {
+            let of = |s: &LunSpec| (s.lun, (s.scsi_sn.clone(), s.scsi_id.clone(), s.identity));
+            backend.units.values().map(of).collect::<BTreeMap<_, _>>()
+        };
+        let one = ids(node(1, &[target(), unit(1, "/a"), unit(2, "/b"), unit(3, "/c")]));
+        let other = ids(node(2, &[target(), unit(3, "/z"), unit(1, "/x"), unit(2, "/y")]));
+        assert_eq!(one, other);
+        let serials: std::collections::BTreeSet<_> = one.values().map(|(serial, ..)| serial).collect();
+        assert_eq!(serials.len(), 4, "the controller and three disks");
+    }
+
+    #[test]
+    fn each_step_may_be_taken_again() {
+        let up = [target(), unit(1, "/a"), Serve::Open];
+        let (mut control, mut backend) = node(1, &up);
+        let published = backend.published;
+        up.iter().for_each(|step| control.serve(NAME, step, &mut backend).unwrap());
+        assert_eq!((backend.published, backend.units.len()), (published, 2));
+        for wrong in [unit(1, "/b"), unit(2, "/missing")] {
+            assert!(control.serve(NAME, &wrong, &mut backend).is_err());
+        }
+        assert!(control.served()[0].is_open && control.served()[0].units.len() == 1);
+        for step in [Serve::Closed, Serve::NoUnit(1), Serve::NoTarget].iter().cycle().take(6) {
+            control.serve(NAME, step, &mut backend).unwrap();
+        }
+        assert!(backend.units.is_empty() && control.served().is_empty());
+        assert_eq!(control.serve(NAME, &unit(1, "/a"), &mut backend).unwrap_err().error, TgtError::NoTarget);
+    }
+
+    #[test]
+    fn it_is_not_saved_and_not_tgtadms() {
+        let (mut control, mut backend) = node(1, &[target(), unit(1, "/a")]);
+        assert_eq!(control.saved_for_next_start(), Control::new([1; 16]).saved());
+        let mut ask = |mode, op, payload: &str| {
+            let request =
+                Request { tid: FIRST_TID, lun: 1, payload: payload.into(), ..Request::new(mode, op) };
+            control.apply(&request, &mut backend).response
+        };
+        for (mode, op, payload) in [
+            (Mode::Target, Op::Delete, ""),
+            (Mode::Target, Op::Update, "state=ready"),
+            (Mode::Device, Op::Delete, ""),
+            (Mode::Device, Op::Update, "readonly=1"),
+        ] {
+            assert!(ask(mode, op, payload).unwrap_err().detail.contains("cluster.conf"), "{mode:?} {op:?}");
+        }
+        // An account of the node with the same name is another one.
+        ask(Mode::Account, Op::New, "user=joe,password=that of the node").unwrap();
+        ask(Mode::Account, Op::Delete, "user=joe").unwrap();
+        let snapshot = backend.snapshot.unwrap();
+        assert_eq!(snapshot.targets[0].auth.incoming[0].password.0, "a secret of the service");
+        assert!(!snapshot.targets[0].ready);
+    }
+}
