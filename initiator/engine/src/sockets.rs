@@ -24,6 +24,8 @@ const SEGMENTS_MAX: usize = 512;
 const SEND_BYTES_MAX: usize = 1 << 20;
 /// How long a peer may leave data unacknowledged where no pings watch it.
 const SILENCE_MAX: Duration = Duration::from_secs(60);
+/// So many attempts follow a loss within moments, about: the log has a few of them.
+const EAGER_ATTEMPTS: u32 = 56;
 /// Bits of a token that are the socket's place; the serial is above them.
 const PLACE_BITS: u32 = 24;
 
@@ -207,9 +209,10 @@ impl Engine {
             return;
         }
         if let Err(e) = result {
-            let peer =
-                self.sessions.get(socket.session as usize).map(|s| s.machine.info().current.to_string());
-            tracing::warn!("connect to {} failed ({e})", peer.unwrap_or_default());
+            let is_told = |attempts: u32| attempts.is_power_of_two() || attempts > EAGER_ATTEMPTS;
+            if let Some(entry) = self.sessions.get(socket.session as usize).filter(|s| is_told(s.attempts)) {
+                tracing::warn!("connect to {} failed ({e})", entry.machine.info().current);
+            }
             self.dial(place, &e.to_string());
             return;
         }

@@ -70,7 +70,8 @@ pub struct Timeouts {
     /// `node.session.timeo.replacement_timeout`: a session that is lost for so long is told to be
     /// ([`Action::ReplacementTimedOut`]), and goes on trying; zero: at once.
     pub replacement: Duration,
-    /// First and longest pause between two attempts to come back; it doubles, with some randomness.
+    /// First and longest pause between two attempts to come back; it doubles, with some randomness. A session that was well is
+    /// tried at half of the first one for two seconds.
     pub retry: (Duration, Duration),
 }
 

@@ -26,6 +26,10 @@ use crate::{Action, ConnId, Cx, End, LoginFailure, Session};
 
 /// Redirections in a row; more are a loop.
 const REDIRECTS_MAX: u32 = 8;
+/// A session that was up for so long was well.
+const WELL: Duration = Duration::from_millis(500);
+/// For so long after its loss its pauses do not grow: a cluster moves a target within that.
+const EAGER: Duration = Duration::from_secs(2);
 
 impl Session {
     /// It is not; `why` in the system's words.
@@ -183,12 +187,19 @@ impl Session {
         true
     }
 
+    /// For how long it is lost, while its target may be on the way to another machine.
+    pub(crate) fn eager(&self, now: Mono) -> Option<Duration> {
+        self.lost_at.map(|at| now.since(at)).filter(|since| *since < EAGER)
+    }
+
     /// Waits before the next attempt: longer each time, and not in step with others who lost the same target.
     fn pause(&mut self, cx: &mut Cx<'_>) {
         let (first, longest) = self.config.timeouts.retry;
         let ns = u64::try_from(self.pause.as_nanos()).unwrap_or(u64::MAX);
         let pause = Duration::from_nanos(ns / 2 + cx.entropy.below((ns / 2).max(1)));
-        self.pause = self.pause.saturating_mul(2).clamp(first, longest.max(first));
+        if self.eager(cx.now).is_none() {
+            self.pause = self.pause.saturating_mul(2).clamp(first, longest.max(first));
+        }
         self.stage = Stage::Pausing;
         self.retry_at = (cx.now + pause).max(self.wait_until);
         self.current = self.config.portal.clone();
@@ -214,9 +225,10 @@ impl Session {
             self.discovery_lost(cx, LoginFailure::Lost);
             return;
         }
-        if cx.now.since(self.up_since) > self.config.timeouts.retry.1 {
+        if cx.now.since(self.up_since) > WELL.min(self.config.timeouts.retry.1) {
             // It had been well: this is no failure of the last way back.
-            self.pause = self.config.timeouts.retry.0;
+            self.pause = self.config.timeouts.retry.0 / 2;
+            self.lost_at = Some(cx.now);
         }
         self.close_all();
         self.actions.push_back(Action::Down { why: why.clone() });

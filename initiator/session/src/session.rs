@@ -78,6 +78,8 @@ pub struct Session {
     pub(crate) attempts: u32,
     pub(crate) redirects: u32,
     pub(crate) pause: Duration,
+    /// When it was lost after it had been well.
+    pub(crate) lost_at: Option<Mono>,
     /// When the next attempt is due, while pausing.
     pub(crate) retry_at: Mono,
     /// Not before: the target's wish.
@@ -98,6 +100,8 @@ pub struct Session {
     /// Why it is not logged in.
     pub(crate) why: Option<String>,
 
+    /// The last connection that was asked for has less than a login's time to come about.
+    is_brief: bool,
     next_conn: u32,
     next_cid: u16,
     next_job: u16,
@@ -135,6 +139,8 @@ impl Session {
             up_since: Mono::ZERO,
             attempts: 0,
             redirects: 0,
+            lost_at: None,
+            is_brief: false,
             retry_at: Mono::NEVER,
             wait_until: Mono::ZERO,
             replacement_at: Mono::NEVER,
@@ -159,7 +165,14 @@ impl Session {
         let id = ConnId(self.next_conn);
         self.next_conn = self.next_conn.wrapping_add(1);
         self.next_cid = if leading { 0 } else { self.next_cid.wrapping_add(1) };
-        let by = cx.now + self.config.timeouts.login;
+        let login = self.config.timeouts.login;
+        // TCP sends a SYN again only after a second, and this one may go to the machine that had the address before.
+        let brief = self
+            .eager(cx.now)
+            .filter(|_| leading)
+            .map(|since| (since / 2).max(self.config.timeouts.retry.0 / 2));
+        let by = cx.now + brief.map_or(login, |brief| brief.min(login));
+        self.is_brief = brief.is_some();
         self.conns.push(Conn::new(id, self.next_cid, leading, by));
         self.actions.push_back(Action::Connect { conn: id, to: self.current.clone() });
     }
@@ -172,6 +185,9 @@ impl Session {
 
     /// The connection that [`Action::Connect`] asked for is there.
     pub fn connected(&mut self, cx: &mut Cx<'_>, conn: ConnId) {
+        if let Some(c) = self.conns.iter_mut().find(|c| c.id == conn && self.is_brief) {
+            c.login_by = cx.now + self.config.timeouts.login;
+        }
         self.begin_login(cx, conn);
     }
 
