@@ -11,6 +11,8 @@ use crate::{Answer, Claim, LEASE_MS_MAX, Who};
 const ALONE: Duration = Duration::from_secs(10);
 /// No lease is shorter.
 const LEASE_MIN: Duration = Duration::from_secs(1);
+/// But that of one of two nodes.
+const LEASE_OF_TWO_MIN: Duration = Duration::from_millis(500);
 /// Part of a lease after which it is renewed.
 const PART: u32 = 4;
 /// Of two that ask at a time, the lower one has this head start; of more, each has it before the next.
@@ -65,9 +67,12 @@ impl Holder {
     /// Of one of `nodes`. A silent node is dead after `deadtime`.
     pub fn new(me: NodeId, nodes: &[NodeId], deadtime: Duration) -> Holder {
         let before = u32::try_from(nodes.iter().filter(|n| **n < me).count()).unwrap_or(u32::MAX);
+        // As long as others need to notice that this node died, and once more. Two nodes need the vote only when one of them is gone, and
+        // then each time: it is over when the survivor asks.
+        let lease =
+            if nodes.len() > 2 { (deadtime * 2).max(LEASE_MIN) } else { deadtime.max(LEASE_OF_TWO_MIN) };
         Holder {
-            // As long as others need to notice that this node died, and once more: the failover does not wait long for it.
-            lease: (deadtime * 2).clamp(LEASE_MIN, Duration::from_millis(LEASE_MS_MAX.into())),
+            lease: lease.min(Duration::from_millis(LEASE_MS_MAX.into())),
             // Of two nodes, the one that takes over is all that is left of the other one's side.
             several: nodes.len() > 2,
             head_start: HEAD_START * before.min(TURNS_MAX),
@@ -202,9 +207,9 @@ mod tests {
         Side { members, enough, handover: Duration::ZERO }
     }
 
-    /// One of two nodes; the other one is dead after half a second.
+    /// One of two nodes; the other one is dead after a second.
     fn node(me: u32) -> Holder {
-        Holder::new(NodeId(me), &[NodeId(1), NodeId(2)], Duration::from_millis(500))
+        Holder::new(NodeId(me), &[NodeId(1), NodeId(2)], Duration::from_secs(1))
     }
 
     fn who(node: u32) -> Who {
@@ -265,6 +270,17 @@ mod tests {
         two.side(at(5700), side(&[2], true));
         let got = (5700..).find(|&ms| turn(&mut two, &mut lease, 2, ms, 0)).unwrap();
         assert!(got <= 6100, "{got}");
+    }
+
+    #[test]
+    fn of_two_nodes_the_survivor_has_it_when_it_has_noticed_the_death() {
+        let nodes = [NodeId(1), NodeId(2)];
+        let [mut one, mut two] = nodes.map(|me| Holder::new(me, &nodes, Duration::from_millis(500)));
+        let mut lease = Lease::new(at(0), Kept::default());
+        one.side(at(0), side(&[1, 2], true));
+        assert!((0..=5000).all(|ms| turn(&mut one, &mut lease, 1, ms, 0)));
+        two.side(at(5500), side(&[2], true));
+        assert_eq!((5500..).find(|&ms| turn(&mut two, &mut lease, 2, ms, 0)), Some(5550));
     }
 
     #[test]
