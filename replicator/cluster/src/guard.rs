@@ -34,6 +34,8 @@ pub struct Guard {
     pub two_primaries: bool,
     may_connect: bool,
     is_harmless: bool,
+    /// The last word was to withdraw, or to stay apart after that; and whether all data were here then.
+    withdrawn: Option<bool>,
     /// Volumes that are to be primary again.
     returns: BTreeSet<u16>,
     /// Requests that are over, and whose users may not know it yet.
@@ -57,12 +59,17 @@ impl Guard {
         // It counts for a connection that is just being made, too.
         self.may_connect = word == Word::Together;
         self.is_harmless = word == Word::Harmless;
+        self.withdrawn = match word {
+            Word::Withdraw(_) => self.withdrawn.or(Some(false)),
+            Word::Apart | Word::Harmless => self.withdrawn,
+            Word::Together | Word::GiveUp(_) => None,
+        };
         let steps = match word {
             Word::Apart => vec![Step::Separate("the peer is no member of the cluster".to_owned())],
             Word::Harmless => {
                 vec![Step::Separate("the peer was fenced, or has left the cluster".to_owned()), Step::GoOn]
             }
-            Word::GiveUp(why) => vec![Step::Separate(why.clone()), Step::GiveUp(why)],
+            Word::GiveUp(why) | Word::Withdraw(why) => vec![Step::Separate(why.clone()), Step::GiveUp(why)],
             Word::Together => Vec::new(),
         };
         self.steps.extend(steps.into_iter().filter(|_| is_guarded));
@@ -72,8 +79,13 @@ impl Guard {
     pub fn step(&mut self, states: &[(u16, State)]) -> Option<Step> {
         let step = self.steps.pop_front()?;
         match &step {
-            Step::GoOn if !goes_on(states) => return self.step(states),
+            // Who had all data when it withdrew has them still: the peer could go on only by this node's eviction, or by its word.
+            Step::GoOn if self.withdrawn.take() != Some(true) && !goes_on(states) => {
+                return self.step(states);
+            }
             Step::GiveUp(_) => {
+                let whole = states.iter().all(|(_, state)| state.disk == DiskState::UpToDate);
+                self.withdrawn = self.withdrawn.map(|before| before || whole);
                 let primaries = states.iter().filter(|(_, state)| state.role == Role::Primary);
                 self.returns.extend(primaries.map(|(number, _)| *number));
             }
@@ -202,6 +214,27 @@ mod tests {
             let states = [(0, State { disk, ..APART })];
             assert!(matches!(guard.step(&states), Some(Step::Separate(_))));
             assert_eq!(guard.step(&states), goes_on.then_some(Step::GoOn));
+        }
+    }
+
+    #[test]
+    fn who_only_lacked_quorum_goes_on_once_the_peer_is_harmless() {
+        let doubted =
+            State { role: Secondary, disk: DiskState::Consistent, suspended_fencing: false, ..APART };
+        for (before, between, goes_on) in [
+            (APART, Word::Apart, true),
+            (doubted, Word::Apart, false),
+            (APART, Word::GiveUp("evicted".into()), false),
+            (APART, Word::Together, false),
+        ] {
+            let mut guard = Guard::default();
+            let mut steps = |word: Word, state: State| {
+                guard.heed(word, true);
+                std::iter::from_fn(|| guard.step(&[(0, state)])).collect::<Vec<_>>()
+            };
+            assert!(matches!(steps(Word::Withdraw("no quorum".into()), before)[..], [_, Step::GiveUp(_)]));
+            steps(between.clone(), doubted);
+            assert_eq!(steps(Word::Harmless, doubted).contains(&Step::GoOn), goes_on, "{between:?}");
         }
     }
 

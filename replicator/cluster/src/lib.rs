@@ -27,4 +27,6 @@ pub enum Word {
     Harmless,
     /// Others may go on without this node: it does not. With the reason.
     GiveUp(String),
+    /// The same for lack of quorum: nobody has gone on without this node, unless [`Word::GiveUp`] follows.
+    Withdraw(String),
 }

@@ -80,7 +80,7 @@ impl Referee {
         self.apart.retain(|resource| waits(resource));
         if !self.gave_up && self.suspended.is_some_and(|since| now.since(since) > PATIENCE) {
             self.gave_up = true;
-            return self.rules.give_up("this node may not act: its side of the cluster has no quorum");
+            return self.rules.withdraw("this node may not act: its side of the cluster has no quorum");
         }
         self.apart.iter().flat_map(|resource| self.rules.is_apart(resource)).collect()
     }
@@ -103,7 +103,7 @@ mod tests {
         assert_eq!((referee.due(), referee.know(at(0), "r0", NodeId(2))), (Mono::NEVER, Vec::new()));
         assert_eq!((referee.due(), referee.tick(at(3), |_| true)), (at(1), Vec::new()));
         let acts = referee.tick(at(4), |_| true);
-        assert!(matches!(&acts[..], [Act::Tell(_, Word::GiveUp(_))]), "{acts:?}");
+        assert!(matches!(&acts[..], [Act::Tell(_, Word::Withdraw(_))]), "{acts:?}");
         assert_eq!(referee.due(), Mono::NEVER);
         let life =
             Life { cluster: "c".into(), node: NodeId(1), incarnation: Incarnation(1), epoch: Epoch(1) };

@@ -100,6 +100,11 @@ impl Rules {
         self.resources.keys().map(tell).collect()
     }
 
+    /// This node may not act, and has not heard that others went on.
+    pub fn withdraw(&self, why: &str) -> Vec<Act> {
+        self.resources.keys().map(|name| Act::Tell(name.clone(), Word::Withdraw(why.to_owned()))).collect()
+    }
+
     /// What follows from the group's news.
     pub fn hear(&mut self, news: &News) -> Vec<Act> {
         match news {

@@ -291,7 +291,7 @@ impl Pair {
         let now = cluster.time.now();
         let word = match (word, cluster.mutation) {
             (Word::Harmless, Some(Mutation::LoseWord)) => return,
-            (Word::GiveUp(_), Some(Mutation::KeepPrimary)) => Word::Harmless,
+            (Word::GiveUp(_) | Word::Withdraw(_), Some(Mutation::KeepPrimary)) => Word::Harmless,
             (word, _) => word,
         };
         cluster.trace.say(now, format_args!("replica {node}: is told {word:?}"));
