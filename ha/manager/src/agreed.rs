@@ -354,9 +354,7 @@ impl Agreed {
     fn parting(&mut self, node: NodeId, runs_nothing: bool) {
         self.dismiss(node, runs_nothing);
         if !runs_nothing {
-            // It hears no more who else goes like this, and may be the first one back.
-            let others = self.members.iter().map(|member| member.node);
-            self.kept.detached.extend(others.chain([node]));
+            self.kept.detached.insert(node);
             self.revise();
         }
     }

@@ -16,6 +16,7 @@ const GRACE: Duration = Duration::from_secs(3);
 const TIMEOUT_MS: u64 = 20_000;
 /// rgmanager waits for ever; a stop that hangs has to end in a fence some time.
 const TREE_TIMEOUT_MS: u64 = 300_000;
+const STATUS_TIMEOUT_MS: u64 = 60_000;
 
 /// The services of one cluster.conf.
 #[derive(Clone, Debug, Default)]
@@ -153,6 +154,12 @@ impl Catalog {
         })
     }
 
+    /// Whether it is one of [`Catalog::keys`].
+    pub(crate) fn has(&self, key: &Key) -> bool {
+        let clone = |at| self.rm.service_of(at).clone.filter(|clone| clone.unique);
+        self.resource(&key.resource).is_some_and(|at| key.number < clone(at).map_or(1, |clone| clone.max))
+    }
+
     /// Whether admins have the resource to themselves on that node, so that it may come and go unseen.
     pub(crate) fn is_unmanaged(&self, resource: &str, node: NodeId) -> bool {
         self.is_in_maintenance(node)
@@ -168,11 +175,16 @@ impl Catalog {
     }
 
     pub(crate) fn job(&self, key: &Key, me: NodeId) -> Option<Job> {
-        let resource = &self.rm.resources[self.resource(&key.resource)?];
+        let resource = &self.rm.resources[self.resource(&key.resource).filter(|_| self.has(key))?];
         let service = &self.rm.services[resource.service];
         let ops = |operation| resource.ops.iter().filter(move |op| op.operation == operation);
-        let usual_ms = if service.tree.is_some() { TREE_TIMEOUT_MS } else { TIMEOUT_MS };
-        let timeout = |operation| ops(operation).filter_map(|op| op.timeout_ms).max().unwrap_or(usual_ms);
+        let usual_ms = |operation| match (service.tree, operation) {
+            (None, _) => TIMEOUT_MS,
+            (Some(_), Operation::Monitor) => STATUS_TIMEOUT_MS,
+            (Some(_), _) => TREE_TIMEOUT_MS,
+        };
+        let timeout =
+            |operation| ops(operation).filter_map(|op| op.timeout_ms).max().unwrap_or(usual_ms(operation));
         let interval = |role| {
             let given = ops(Operation::Monitor).filter(|op| op.role == role).filter_map(|op| op.interval_ms);
             // An interval of 0 switches the monitor off.

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use base::{Mono, NodeId};
+use ha_conf::rm::Operation;
 use ha_services::{Action, Instance};
 
 use crate::agreed::Agreed;
@@ -118,13 +119,13 @@ impl Coordinator {
                 until = until.min(asked + FENCE_AGAIN);
             }
         }
-        self.log(catalog, &outlook, out);
+        self.log(agreed, catalog, &outlook, out);
         let course = Course::new(&outlook.plan, |_, instance| outlook.may_begin(catalog, instance));
         self.course = Some((course, turn, until));
         None
     }
 
-    fn log(&mut self, catalog: &Catalog, outlook: &Outlook, out: &mut Out) {
+    fn log(&mut self, agreed: &Agreed, catalog: &Catalog, outlook: &Outlook, out: &mut Out) {
         let actions = outlook
             .plan
             .steps
@@ -143,8 +144,31 @@ impl Coordinator {
                 .extend((actions.len() > LOGGED_MAX).then(|| format!("{} more", actions.len() - LOGGED_MAX)));
             out.tell(Event::Line(Level::Info, format!("Actions: {}", texts.join(", "))));
         }
+        for action in actions.iter().filter(|action| !self.logged.contains(action)) {
+            relocation(agreed, catalog, action)
+                .into_iter()
+                .for_each(|line| out.tell(Event::Line(Level::Info, line)));
+        }
         self.logged = actions.into_iter().cloned().collect();
     }
+}
+
+/// Where `action` starts one of rgmanager's services that runs well on a node that stays, and nobody has asked for that.
+fn relocation(agreed: &Agreed, catalog: &Catalog, action: &Action) -> Option<String> {
+    let Action::Agent(Operation::Start, instance) = action else { return None };
+    let resource = catalog.resource(&instance.resource)?;
+    let service = catalog.rm.service_of(resource);
+    let resources = &catalog.rm.resources[service.resources.clone()];
+    let is_root = service.tree.is_some() && resource == service.resources.start;
+    let has_it = |node| {
+        node != instance.node && agreed.state.running.contains_key(&Instance { node, ..instance.clone() })
+    };
+    let is_free_choice = is_root
+        && agreed.members.iter().any(|member| !member.is_leaving && has_it(member.node))
+        && agreed.state.moves.get(&service.name).is_none_or(|wish| wish.from.is_empty())
+        && !agreed.is_recovering(resources);
+    is_free_choice
+        .then(|| format!("Relocating {} to better node {}", service.name, catalog.node_name(instance.node)))
 }
 
 /// The services whose moves are not over.

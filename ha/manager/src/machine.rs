@@ -20,7 +20,7 @@ use crate::newcomer::{Newcomer, pieces};
 use crate::retreat::{Reason, Retreat};
 use crate::stored::{Kept, Ledger};
 use crate::view::{Moment, Outlook, Sign, Signs};
-use crate::wire::{self, Key, Message};
+use crate::wire::{self, Change, Key, Message};
 use crate::worker::{Around, Order, Worker};
 
 /// How long a daemon that has found services running waits for its cluster before `no-quorum-policy` counts.
@@ -293,18 +293,13 @@ impl Manager {
             }
             Seat::Out | Seat::Evicted => return,
         };
-        let cleanups = agreed.cleanups;
         let counts = agreed.hear(from, at_ms, &message);
         if matches!(message, Message::Piece { place, is_last: true, .. } if place == agreed.place) {
             agreed.inform();
         }
-        let (now_ms, is_cleaned) = (agreed.state.now_ms, agreed.cleanups != cleanups);
+        let now_ms = agreed.state.now_ms;
         if now_ms > self.moment(now).agreed_ms {
             self.clock = Some((now_ms, now.mono));
-        }
-        if is_cleaned {
-            self.worker.forget();
-            self.probed = None;
         }
         if let Way::Leaves(last) = &mut self.way
             && matches!(message, Message::Orders { .. } | Message::Done { .. })
@@ -334,11 +329,33 @@ impl Manager {
             }
             Message::Done { key, .. } if counts => self.coordinator.done(&key.on(from)),
             Message::Found { key, sight: Some(_) } if counts => self.tell_if_twice(key),
-            Message::Wish { ticket, .. } if from == self.me => {
-                self.wishes.entry(Ticket(*ticket)).and_modify(|(_, is_heard)| *is_heard = true);
+            Message::Wish { ticket, change } if counts => {
+                if from == self.me {
+                    self.wishes.entry(Ticket(*ticket)).and_modify(|(_, is_heard)| *is_heard = true);
+                }
+                self.look_again(change);
+            }
+            Message::Leaving if counts => {
+                self.line(Level::Info, format!("Member {} shutting down", self.catalog.node_name(from)));
             }
             _ => {}
         }
+    }
+
+    /// Only at what an admin may have touched: all services wait for a probe.
+    fn look_again(&mut self, change: &Change) {
+        let catalog = &self.catalog;
+        match change {
+            Change::Cleanup { resources, node } => self.worker.forget(|resource| {
+                node.is_none_or(|node| node == self.me)
+                    && resources.as_ref().is_none_or(|all| all.contains(resource))
+            }),
+            Change::Freeze { service, is_frozen: false } => self.worker.forget(|resource| {
+                catalog.resource(resource).is_some_and(|at| catalog.rm.service_of(at).name == *service)
+            }),
+            _ => return,
+        }
+        self.probed = None;
     }
 
     fn come_in(&mut self, now: Now, agreed: Agreed) {
@@ -495,14 +512,22 @@ impl Manager {
         if !is_ready {
             return acts;
         }
+        if let Seat::In(agreed) = &self.seat
+            && (!runs_nothing || self.way == Way::Detaches)
+        {
+            // One that has just come may be the only one left to know.
+            if let Some(until) = self.signs.awaited(agreed, now.mono).filter(|_| self.way != Way::Ends) {
+                self.deadline = self.deadline.min(until);
+                return acts;
+            }
+            // This node hears no more who else detaches, and may be the first one back.
+            let nodes = agreed.members.iter().map(|member| member.node);
+            self.kept.detached.extend(nodes.filter(|&node| agreed.runs_something(node)));
+            self.kept.serial = self.kept.serial.saturating_add(1);
+            self.out.acts.push(Act::Keep(self.kept.clone()));
+        }
         if !runs_nothing {
             self.tell_what_stays();
-            if let Seat::In(agreed) = &self.seat {
-                // As the others do once they hear it.
-                self.kept.detached.extend(agreed.members.iter().map(|member| member.node));
-                self.kept.serial = self.kept.serial.saturating_add(1);
-                self.out.acts.push(Act::Keep(self.kept.clone()));
-            }
         }
         self.out.say(Message::Parting { runs_nothing });
         (self.way, self.deadline) = (Way::Gone, Mono::NEVER);

@@ -38,6 +38,13 @@ impl Signs {
         let new = signs.iter().map(|(&node, &sign)| (node, (sign, since(node, sign)))).collect();
         std::mem::replace(&mut self.0, new) != self.0
     }
+
+    /// Until when a member of the cluster is waited for that has no state yet.
+    pub fn awaited(&self, agreed: &Agreed, now: Mono) -> Option<Mono> {
+        let is_new = |node| !agreed.member(node).is_some_and(|member| member.is_informed);
+        let new = self.0.iter().filter(|(node, (sign, _))| *sign == Sign::Member && is_new(**node));
+        new.map(|(_, (_, since))| *since + PATIENCE).filter(|&ends| ends > now).max()
+    }
 }
 
 /// When it is.

@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 
 use base::NodeId;
-use ha_conf::rm::{Role, Service};
-use ha_services::{Move, Presence, State, explain, plan};
+use ha_conf::rm::{Role, Score, Service};
+use ha_services::{Candidate, Instance, Move, Presence, State, explain, plan};
 
 use crate::agreed::{Absence, Agreed};
 use crate::api::{Refusal, Wish};
@@ -139,6 +139,17 @@ impl Judge<'_> {
             }
             Wish::Restart { resource } if !owners.is_empty() => {
                 let resource = self.catalog.rm.resources[self.catalog.named(resource)?.start].name.clone();
+                let is_held = |one: &Instance| {
+                    one.resource == resource
+                        && (self.catalog.is_unmanaged(&resource, one.node)
+                            || self.agreed.member(one.node).is_none())
+                };
+                if view.state.running.keys().any(is_held) {
+                    return no(
+                        Refusal::Impossible,
+                        format!("{resource} is unmanaged, in maintenance, or on a node that is detached"),
+                    );
+                }
                 let stays = owners.first().copied().filter(|_| owners.len() == 1);
                 Ok(Change::Restart { service, resource, stays })
             }
@@ -209,9 +220,11 @@ impl Judge<'_> {
         let promoting = told.promotion.iter().map(|one| &one.node).collect::<Vec<_>>();
         let candidates =
             told.nodes.iter().filter(|one| !promoting.contains(&&one.node)).chain(&told.promotion);
-        let whys = candidates
-            .filter(|one| is_meant(&one.node))
-            .map(|one| format!("; {}: {}", one.node, one.verdict));
+        let why = |one: &Candidate| {
+            let against = one.terms.iter().find(|term| term.counted && term.score < Score::ZERO);
+            format!("; {}: {}", one.node, against.map_or(&one.verdict, |term| &term.why))
+        };
+        let whys = candidates.filter(|one| is_meant(&one.node)).map(why);
         no(
             Refusal::Impossible,
             format!("{name} cannot move, and is left where it is{}", whys.collect::<String>()),

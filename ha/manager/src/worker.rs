@@ -183,9 +183,9 @@ impl Worker {
         self.scores.retain(|service, _| !is_gone(service));
     }
 
-    /// Everything is probed again.
-    pub fn forget(&mut self) {
-        self.slots.values_mut().for_each(Slot::forget);
+    /// These resources are probed again.
+    pub fn forget(&mut self, is_meant: impl Fn(&String) -> bool) {
+        self.slots.iter_mut().filter(|(key, _)| is_meant(&key.resource)).for_each(|(_, slot)| slot.forget());
     }
 
     /// Tells all that is known, to a group that knows nothing of this node.
@@ -240,10 +240,7 @@ impl Worker {
     pub fn turn(&mut self, around: &Around, out: &mut Out) {
         let catalog = around.catalog;
         self.slots.retain(|key, slot| {
-            slot.entry.is_some()
-                || slot.order.is_some()
-                || slot.run.is_some()
-                || catalog.resource(&key.resource).is_some()
+            slot.entry.is_some() || slot.order.is_some() || slot.run.is_some() || catalog.has(key)
         });
         let changes = self
             .slots

@@ -216,6 +216,6 @@ impl State {
 
     /// The [`Run::serial`] of what starts next.
     pub fn next_serial(&self) -> u64 {
-        self.running.values().map(|run| run.serial + 1).max().unwrap_or_default()
+        self.running.values().map(|run| run.serial.saturating_add(1)).max().unwrap_or_default()
     }
 }

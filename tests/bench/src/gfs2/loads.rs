@@ -99,8 +99,10 @@ pub fn write(path: &Path, mib: u64) -> Result<f64> {
 /// What the file system's own pages have is forgotten before; the file below it stays in memory.
 pub fn read(path: &Path) -> Result<f64> {
     let (mut file, mut bytes) = (File::open(path)?, vec![0; MIB]);
-    fadvise(&file, 0, None, Advice::DontNeed)?;
     let mib = file.metadata()?.len() as usize / MIB;
+    // A virtual machine pays its host for each page that it has not used lately: all subjects get pages that were just freed.
+    std::io::copy(&mut File::open(path)?, &mut std::io::sink())?;
+    fadvise(&file, 0, None, Advice::DontNeed)?;
     Ok(counted(mib, |_| Ok(file.read_exact(&mut bytes)?))? * MIB as f64 / 1e6)
 }
 

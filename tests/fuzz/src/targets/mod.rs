@@ -14,6 +14,7 @@ mod initiator;
 mod kept;
 mod kernel;
 mod lvm;
+mod managers;
 mod mgmt;
 mod nodes;
 mod pdu;
@@ -39,6 +40,7 @@ pub const TARGETS: &[Target] = &[
     mgmt::TARGET,
     cluster::TARGET,
     services::TARGET,
+    managers::TARGET,
     initiator::TARGET,
     unit::TARGET,
     records::TARGET,

@@ -1,0 +1,208 @@
+//! Stories of their own.
+
+use std::time::Duration;
+
+use base::random::SeededRandom;
+use ha_kit::services::{Mix, cluster};
+use plinth_ha_manager::agent::Code;
+use plinth_ha_manager::api::{NodeState, Refusal, ServiceState, Wish};
+
+use crate::world::{Happening, World, ms};
+
+const MINUTE: Duration = Duration::from_secs(60);
+const WEB: &str = r#"<service name="web"><script name="a" file="/a"/></service>"#;
+const SCRIPT: &str = "service:web/script:a";
+
+fn primitive(id: &str, more: &str) -> String {
+    format!(r#"<primitive id="{id}" agent="ocf:x:y" {more}><op name="monitor" interval="10s"/></primitive>"#)
+}
+
+fn text(nodes: usize, rm: &str) -> String {
+    cluster(nodes, &format!("<rm resource-stickiness=\"1\">{rm}</rm>"))
+}
+
+fn start(nodes: usize, rm: &str) -> World {
+    let mix = Mix { nodes, services: 0, trees: true, holds: false };
+    let mut world = World::new(SeededRandom::new(1), mix, &text(nodes, rm), None);
+    world.come_to_rest(MINUTE);
+    world
+}
+
+impl World {
+    /// The nodes that really have it, from 1 on.
+    fn places(&self, resource: &str) -> Vec<usize> {
+        (1..=self.mix.nodes)
+            .filter(|node| self.machines[node - 1].real.contains_key(&(resource.into(), 0)))
+            .collect()
+    }
+
+    fn count(&self, words: &str) -> usize {
+        self.log.iter().filter(|line| line.contains(words)).count()
+    }
+
+    fn answers(&mut self, resource: &str, operation: &'static str, code: Code, took_ms: u64) {
+        self.script.insert((resource.into(), operation), (code, took_ms));
+    }
+
+    fn again(&mut self, node: usize) {
+        self.soon(node, (100, 101), Happening::Boots);
+        self.pass(ms(200));
+        self.come_to_rest(MINUTE);
+    }
+}
+
+#[test]
+fn a_daemon_that_is_killed_and_back_at_once_touches_nothing() {
+    let mut world = start(3, WEB);
+    world.kill(0);
+    world.again(0);
+    assert_eq!((world.places(SCRIPT), world.count("begins")), (vec![1], 2));
+}
+
+#[test]
+fn all_daemons_restart_under_a_service_and_the_first_one_back_waits() {
+    let mut world = start(2, WEB);
+    world.fences_at_start = false;
+    world.leave(1, true);
+    world.leave(0, true);
+    world.pass(MINUTE);
+    world.soon(1, (0, 1), Happening::Boots);
+    world.pass(MINUTE);
+    world.again(0);
+    assert_eq!((world.places(SCRIPT), world.count("begins")), (vec![1], 2));
+}
+
+#[test]
+fn a_detached_node_keeps_its_services_until_an_admin_says_that_it_is_off() {
+    let mut world = start(2, WEB);
+    world.leave(0, true);
+    world.pass(10 * MINUTE);
+    assert_eq!((world.places(SCRIPT), world.status(1).nodes[0].state), (vec![1], NodeState::Detached));
+    world.power_off(0);
+    world.grant(1, &Wish::Release { node: "n1".into() }).unwrap();
+    assert_eq!(world.places(SCRIPT), [2]);
+}
+
+#[test]
+fn a_slow_start_keeps_no_other_service_from_being_taken_over() {
+    let slow = r#"<service name="db" autostart="0"><script name="d" file="/d"/></service>"#;
+    let mut world = start(3, &[WEB, slow].concat());
+    world.answers("service:db/script:d", "start", Code::Ok, 200_000);
+    world.wish(1, &Wish::Enable { service: "db".into(), node: Some("n3".into()) });
+    world.pass(ms(1000));
+    world.crash(0);
+    world.pass(ms(3000));
+    let states: Vec<_> = world.status(1).services.iter().map(|service| service.state).collect();
+    assert_eq!(
+        (world.places(SCRIPT), states),
+        (vec![2], vec![ServiceState::Started, ServiceState::Starting])
+    );
+    assert_eq!(world.count("Taking over service service:web from down member n1"), 1);
+}
+
+#[test]
+fn a_late_monitor_is_no_failure_until_it_stays_so() {
+    let mut world = start(2, &primitive("p", ""));
+    world.answers("p", "monitor", Code::Late, 20_000);
+    world.pass(ms(35_000));
+    world.script.clear();
+    world.pass(MINUTE);
+    assert_eq!((world.count("is late"), world.count("stop")), (1, 0));
+    world.answers("p", "monitor", Code::Late, 20_000);
+    world.pass(ms(75_000));
+    assert_eq!((world.status(1).failures[0].code, world.count("stop (\"p\"")), (Code::Late, 1));
+}
+
+#[test]
+fn a_failure_is_forgotten_by_a_timer_of_its_own() {
+    let home = r#"<location rsc="p" node="n1" score="100"/>"#;
+    let mut world = start(2, &(primitive("p", r#"migration-threshold="1" failure-timeout="30s""#) + home));
+    world.machines[0].real.values_mut().for_each(|real| real.is_broken = true);
+    world.pass(ms(25_000));
+    assert_eq!(world.places("p"), [2]);
+    world.pass(ms(20_000));
+    assert_eq!((world.places("p"), world.status(0).failures), (vec![1], vec![]));
+}
+
+#[test]
+fn a_wrong_parameter_fences_nobody_and_is_tried_once() {
+    let mut world = start(3, "");
+    ["start", "stop", "monitor"]
+        .into_iter()
+        .for_each(|operation| world.answers("p", operation, Code::NotConfigured, 5));
+    world.configure(&text(3, &primitive("p", "")));
+    world.come_to_rest(MINUTE);
+    assert_eq!(
+        (world.count("start (\"p\""), world.count("fenced"), world.status(2).instances),
+        (1, 0, vec![])
+    );
+}
+
+#[test]
+fn a_move_that_cannot_arrive_stops_nothing_and_one_that_fails_leaves_nothing() {
+    let mut world = start(3, &(primitive("p", "") + r#"<location rsc="p" node="n3" score="-INFINITY"/>"#));
+    let to = |node: &str| Wish::Move { service: "p".into(), node: Some(node.into()) };
+    let refused = world.grant(1, &to("n3")).unwrap_err();
+    assert!(refused.refusal == Refusal::Impossible && refused.words.contains("location"), "{refused:?}");
+    assert_eq!(world.count("stop"), 0);
+    world.answers("p", "start", Code::Error, 5);
+    world.wish(1, &to("n2"));
+    while world.count("start (\"p\"") < 2 {
+        world.pass(ms(1));
+    }
+    world.script.clear();
+    world.come_to_rest(MINUTE);
+    assert_eq!(world.places("p"), [1]);
+}
+
+#[test]
+fn wishes_outlive_a_power_cut_of_all_nodes_and_the_latest_counts() {
+    let mut world = start(2, WEB);
+    world.crash(0);
+    world.come_to_rest(MINUTE);
+    world.grant(1, &Wish::Disable { service: "web".into() }).unwrap();
+    world.crash(1);
+    world.pass(MINUTE);
+    (0..2).for_each(|node| world.boot(node));
+    world.come_to_rest(MINUTE);
+    assert_eq!((world.places(SCRIPT), world.status(0).services[0].state), (vec![], ServiceState::Disabled));
+}
+
+#[test]
+fn other_parameters_restart_only_what_has_them_and_a_mistake_touches_nothing() {
+    let with = |file: &str| {
+        format!(r#"<service name="web"><ip address="10.0.0.1"/><script name="a" file="{file}"/></service>"#)
+    };
+    let mut world = start(2, &with("/a"));
+    world.configure(&text(2, &with("/b")));
+    world.come_to_rest(MINUTE);
+    assert_eq!((world.count("stop (\""), world.count(&format!("start (\"{SCRIPT}"))), (1, 2));
+    world.configure(&text(2, "<primitive/>"));
+    world.come_to_rest(MINUTE);
+    assert!(world.status(0).notices[0].contains("has a mistake") && world.places(SCRIPT) == [1]);
+    world.configure(&text(2, ""));
+    world.come_to_rest(MINUTE);
+    assert!(world.machines.iter().all(|machine| machine.real.is_empty()));
+}
+
+#[test]
+fn a_ban_ends_by_itself() {
+    let ban = r#"<location rsc="p" node="n1" score="-INFINITY" expires="1800000300"/><location rsc="p" node="n1" score="9"/>"#;
+    let mut world = start(2, &(primitive("p", "") + ban));
+    assert_eq!(world.places("p"), [2]);
+    world.pass(6 * MINUTE);
+    assert_eq!(world.places("p"), [1]);
+}
+
+#[test]
+fn what_two_services_share_runs_until_the_last_one_stops() {
+    let shared = r#"<resources><clusterfs name="g" mountpoint="/g" device="/dev/g"/></resources>
+        <service name="a"><clusterfs ref="g"/></service><service name="b"><clusterfs ref="g"/></service>"#;
+    let mut world = start(1, shared);
+    // The machine has one mount, and not one for each service.
+    world.machines[0].real.retain(|(name, _), _| !name.starts_with("service:a/"));
+    world.grant(0, &Wish::Disable { service: "a".into() }).unwrap();
+    assert_eq!((world.count("another service still has it"), world.count("stop (\"service:a/")), (1, 0));
+    world.grant(0, &Wish::Disable { service: "b".into() }).unwrap();
+    assert_eq!(world.count("stop (\"service:b/"), 1);
+}

@@ -1,0 +1,252 @@
+//! The cluster below the managers: one order, a fence that switches off, and nodes that prove their own end by coming back.
+
+use std::collections::BTreeMap;
+
+use base::{Epoch, Incarnation, Life, Mono, NodeId};
+use ha_node::group::{Members, News};
+use plinth_ha_manager::Sign;
+
+use crate::world::{Happening, Lie, World, id, ms};
+
+/// A node that is silent acts for so long, and is missed after a little more.
+pub const LEASE_MS: u64 = 400;
+pub const MISSED_MS: u64 = 500;
+/// How long a fence takes at most, outside of a storm.
+pub const FENCE_MS: u64 = 1000;
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Standing {
+    #[default]
+    Away,
+    /// In the cluster, and not in the group.
+    Outside,
+    In,
+    Victim,
+}
+
+#[derive(Default)]
+pub struct Group {
+    place: u64,
+}
+
+fn life(node: usize) -> Life {
+    Life { cluster: "c".into(), node: id(node), incarnation: Incarnation(1), epoch: Epoch(1) }
+}
+
+impl World {
+    pub fn those(&self, standing: Standing) -> Vec<usize> {
+        (0..self.machines.len()).filter(|&node| self.machines[node].standing == standing).collect()
+    }
+
+    pub fn signs(&self) -> BTreeMap<NodeId, Sign> {
+        let sign = |standing| match standing {
+            Standing::Away => None,
+            Standing::Outside if self.lie == Some(Lie::RestartIsNotSeen) => None,
+            Standing::Victim if self.lie == Some(Lie::FencedBeforeItIs) => None,
+            Standing::Outside | Standing::In => Some(Sign::Member),
+            Standing::Victim => Some(Sign::Victim),
+        };
+        self.machines
+            .iter()
+            .enumerate()
+            .filter_map(|(node, machine)| Some((id(node), sign(machine.standing)?)))
+            .collect()
+    }
+
+    fn tell(&mut self, node: usize, news: News) {
+        if let Some(daemon) = &mut self.machines[node].daemon {
+            daemon.inbox.push_back(news);
+            self.soon(node, (0, 3), Happening::News);
+        }
+    }
+
+    fn tell_all(&mut self, news: &News) {
+        self.those(Standing::In).into_iter().for_each(|node| self.tell(node, news.clone()));
+    }
+
+    fn regroup(&mut self, joined: Option<usize>, left: Option<usize>) {
+        self.group.place += 1;
+        let members = Members {
+            place: self.group.place,
+            all: self.those(Standing::In).into_iter().map(id).collect(),
+            joined: joined.map(life).into_iter().collect(),
+            left: left.map(id).into_iter().collect(),
+            feared: self.those(Standing::Victim).into_iter().map(life).collect(),
+        };
+        // No quorum while the view is replaced.
+        self.tell_all(&News::Suspended);
+        self.tell_all(&News::Members(members));
+        self.tell_all(&News::Active { life: life(0), epoch: Epoch(1) });
+    }
+
+    /// Signs have changed.
+    fn wake_all(&mut self) {
+        (0..self.machines.len()).for_each(|node| self.soon(node, (0, 3), Happening::News));
+    }
+
+    pub fn deliver(&mut self, node: usize) {
+        let (now, machine) = (self.now(node), &mut self.machines[node]);
+        let Some(daemon) = machine.daemon.as_mut().filter(|_| machine.cut.is_none()) else { return };
+        let Some(news) = daemon.inbox.pop_front() else { return };
+        match news {
+            News::Active { .. } if machine.standing == Standing::In => {
+                (daemon.lease, daemon.healed) = (Mono::NEVER, now.mono)
+            }
+            News::Suspended | News::Evicted { .. } => daemon.lease = Mono::ZERO,
+            _ => {}
+        }
+        daemon.manager.hear(now, &news);
+    }
+
+    pub fn order(&mut self, node: usize) {
+        let machine = &mut self.machines[node];
+        let daemon = machine.daemon.as_mut().filter(|_| machine.cut.is_none());
+        match (daemon.and_then(|daemon| daemon.outbox.pop_front()), machine.standing) {
+            (Some(Some(bytes)), Standing::In) => {
+                self.tell_all(&News::Message { from: id(node), bytes: bytes.into() })
+            }
+            (Some(None), _) => {
+                self.note(node, "has given up what it had");
+                self.comes_back(node);
+            }
+            _ => {}
+        }
+    }
+
+    /// It is in the cluster without state: that proves the end of its life before.
+    pub fn comes_back(&mut self, node: usize) {
+        if matches!(self.machines[node].standing, Standing::In | Standing::Outside) {
+            self.lose(node);
+        }
+        if self.fences_at_start
+            && self.those(Standing::In).is_empty()
+            && self.those(Standing::Outside).is_empty()
+        {
+            for other in self.those(Standing::Away).into_iter().filter(|&other| other != node) {
+                self.machines[other].real.clear();
+                self.machines[other].ledger = Default::default();
+            }
+        }
+        if std::mem::replace(&mut self.machines[node].standing, Standing::Outside) == Standing::Victim {
+            self.tell_all(&News::Harmless(life(node)));
+        }
+        self.wake_all();
+        self.soon(node, (0, 1), Happening::Configured);
+        self.soon(node, (1, 300), Happening::Joins);
+    }
+
+    pub fn join(&mut self, node: usize) {
+        let machine = &mut self.machines[node];
+        if machine.standing == Standing::Outside && machine.cut.is_none() && machine.daemon.is_some() {
+            machine.standing = Standing::In;
+            self.regroup(Some(node), None);
+        }
+    }
+
+    fn lose(&mut self, node: usize) {
+        self.note(node, "is lost");
+        self.upset = Some(self.time.now());
+        if std::mem::replace(&mut self.machines[node].standing, Standing::Victim) == Standing::In {
+            self.regroup(None, Some(node));
+        }
+        if self.lie == Some(Lie::FencedBeforeItIs) {
+            self.tell_all(&News::Harmless(life(node)));
+        }
+        self.wake_all();
+    }
+
+    /// It falls silent.
+    pub fn silence(&mut self, node: usize) {
+        let (now, machine) = (self.time.now(), &mut self.machines[node]);
+        machine.cut = Some(now);
+        machine.daemon.iter_mut().for_each(|daemon| daemon.lease = daemon.lease.min(now + ms(LEASE_MS)));
+        self.soon(node, (LEASE_MS, LEASE_MS + 1), Happening::Suspended);
+        self.soon(node, (MISSED_MS, MISSED_MS + 1), Happening::Missed);
+    }
+
+    pub fn suspend(&mut self, node: usize) {
+        let now = self.now(node);
+        if self.machines[node].cut.is_some() {
+            self.manager(node).into_iter().for_each(|manager| manager.hear(now, &News::Suspended));
+        }
+    }
+
+    pub fn missed(&mut self, node: usize) {
+        if self.machines[node].cut.is_some_and(|since| since + ms(MISSED_MS) <= self.time.now()) {
+            self.expel(node);
+        }
+    }
+
+    /// The cluster goes on without it, and fences it.
+    pub fn expel(&mut self, node: usize) {
+        if matches!(self.machines[node].standing, Standing::In | Standing::Outside) {
+            self.lose(node);
+            if self.machines[node].cut.is_none() {
+                self.evict(node);
+            }
+        }
+        if self.machines[node].standing == Standing::Victim {
+            let bound = if self.is_storm && self.below(3) == 0 { 60_000 } else { FENCE_MS };
+            self.soon(node, (10, bound), Happening::Fenced);
+        }
+    }
+
+    fn evict(&mut self, node: usize) {
+        if let Some(daemon) = &mut self.machines[node].daemon {
+            daemon.lease = Mono::ZERO;
+        }
+        self.tell(node, News::Evicted { why: "others went on".into() });
+    }
+
+    pub fn fenced(&mut self, node: usize) {
+        if self.machines[node].standing == Standing::Victim {
+            self.note(node, "is switched off");
+            self.power_off(node);
+            self.machines[node].standing = Standing::Away;
+            self.tell_all(&News::Harmless(life(node)));
+            self.wake_all();
+            if self.is_storm {
+                self.soon(node, (1000, 30_000), Happening::Boots);
+            }
+        }
+    }
+
+    pub fn heal(&mut self, node: usize) {
+        self.note(node, "is heard again");
+        self.upset = Some(self.time.now());
+        let machine = &mut self.machines[node];
+        let Some(daemon) = &mut machine.daemon else { return };
+        (machine.cut, daemon.is_paused) = (None, false);
+        let (held, news, said) = (std::mem::take(&mut daemon.held), daemon.inbox.len(), daemon.outbox.len());
+        match machine.standing {
+            Standing::In => self.tell(node, News::Active { life: life(node), epoch: Epoch(1) }),
+            Standing::Outside => self.soon(node, (1, 300), Happening::Joins),
+            Standing::Victim | Standing::Away => self.evict(node),
+        }
+        (0..news).for_each(|_| self.soon(node, (0, 3), Happening::News));
+        (0..said).for_each(|_| self.soon(node, (0, 3), Happening::Said));
+        self.soon(node, (0, 1), Happening::Configured);
+        held.into_iter().for_each(|what| self.soon(node, (0, 3), what));
+    }
+
+    /// Its manager has left the group, and the daemon ends.
+    pub fn part(&mut self, node: usize) {
+        self.note(node, "ends");
+        let (standing, is_heard) = (self.machines[node].standing, self.machines[node].cut.is_none());
+        let said = self.machines[node].daemon.as_mut().map(|daemon| std::mem::take(&mut daemon.outbox));
+        self.end_daemon(node);
+        if standing == Standing::In && is_heard {
+            for bytes in said.into_iter().flatten().flatten() {
+                self.tell_all(&News::Message { from: id(node), bytes: bytes.into() });
+            }
+            self.machines[node].standing = Standing::Away;
+            self.regroup(None, Some(node));
+            self.tell_all(&News::Harmless(life(node)));
+        } else {
+            self.silence(node);
+        }
+        if self.is_storm {
+            self.soon(node, (100, 20_000), Happening::Boots);
+        }
+    }
+}

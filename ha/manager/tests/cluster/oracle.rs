@@ -1,0 +1,224 @@
+//! The invariants, said of what really runs.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use ha_conf::rm::{Operation, OrderKind, Rm, Role, Score};
+use ha_services::{Action, Instance, Presence, Run, State, plan};
+
+use crate::agents::{Name, Real};
+use crate::group::Standing;
+use crate::world::{World, id, ms};
+
+/// An order may wait for so long behind a monitor that hangs, while what it counts on is lost.
+const UPSET: Duration = Duration::from_secs(130);
+
+/// Neighbours of these kinds go at once.
+fn are_apart(rm: &Rm, one: usize, other: usize) -> bool {
+    [one, other].iter().all(|&resource| rm.resources[resource].agent == "ocf:heartbeat:IPaddr2")
+}
+
+impl World {
+    fn everywhere<'a>(&'a self, resource: &'a str) -> impl Iterator<Item = (usize, usize, &'a Real)> {
+        self.machines.iter().enumerate().flat_map(move |(node, machine)| {
+            machine
+                .real
+                .iter()
+                .filter(move |((name, _), _)| name == resource)
+                .map(move |((_, number), real)| (node, *number, real))
+        })
+    }
+
+    /// Panics unless that agent may begin.
+    pub fn admit(&self, node: usize, operation: Operation, name: &Name) {
+        let rm = &self.confs[self.machines[node].daemon.as_ref().unwrap().version].2;
+        let Some(resource) = rm.resources.iter().position(|resource| resource.name == name.0) else { return };
+        let role = if matches!(operation, Operation::Start | Operation::Stop) {
+            Role::Started
+        } else {
+            Role::Promoted
+        };
+        if matches!(operation, Operation::Start | Operation::Promote) {
+            self.is_not_too_many(rm, (node, resource, role), name);
+        }
+        // In another configuration names mean other things.
+        if self.confs.len() == 1 {
+            self.keeps_constraints(rm, (node, resource, role), operation, name.1);
+        }
+    }
+
+    fn is_not_too_many(&self, rm: &Rm, (node, resource, role): (usize, usize, Role), name: &Name) {
+        let clone = rm.service_of(resource).clone;
+        let most = if role == Role::Started {
+            clone.map_or(1, |clone| clone.max)
+        } else {
+            clone.unwrap().promoted_max.unwrap()
+        };
+        let others: Vec<_> = self
+            .everywhere(&name.0)
+            .filter(|(on, number, real)| (*on, *number) != (node, name.1) && real.role >= role)
+            .collect();
+        let is_twice = role == Role::Started
+            && clone.is_some_and(|clone| clone.unique)
+            && others.iter().any(|other| other.1 == name.1);
+        if others.len() < most && !is_twice {
+            return;
+        }
+        let invariant = match () {
+            () if others.iter().any(|(_, _, real)| real.is_stuck || real.doing == Some(Operation::Stop)) => {
+                "I4"
+            }
+            () if others.iter().any(|(on, ..)| self.machines[*on].standing == Standing::Victim) => "I3",
+            () => "I2",
+        };
+        panic!("{invariant}: {name:?} becomes {role:?} on n{}, and is so at {others:?}", node + 1);
+    }
+
+    fn keeps_constraints(
+        &self,
+        rm: &Rm,
+        (node, resource, role): (usize, usize, Role),
+        operation: Operation,
+        number: usize,
+    ) {
+        let here = |other: usize| self.machines[node].real.get(&(rm.resources[other].name.clone(), number));
+        let (name, host) =
+            (&rm.resources[resource].name, rm.hosts.iter().position(|host| host.id == id(node)).unwrap());
+        if operation == Operation::Stop {
+            let follows = |&other: &usize| {
+                rm.resources[other].needs == Some(resource) && !are_apart(rm, other, resource)
+            };
+            let left = (0..rm.resources.len()).filter(follows).find(|&other| here(other).is_some());
+            // A look that fails takes something for running that is not.
+            return assert!(
+                left.is_none() || here(resource).is_none(),
+                "I11: {name} stops on n{} under {left:?}",
+                node + 1
+            );
+        }
+        if operation == Operation::Demote {
+            return;
+        }
+        let is_up = |real: &Real| real.doing != Some(Operation::Start);
+        if let Some(needs) = rm.resources[resource].needs.filter(|&needs| !are_apart(rm, needs, resource)) {
+            assert!(here(needs).is_none_or(is_up), "I11: {name} rises on n{} before its parent", node + 1);
+        }
+        let is_banned = |l: &ha_conf::rm::Location| {
+            (l.resource, l.host, l.score) == (resource, host, Score::NEVER) && l.role <= role
+        };
+        assert!(
+            !rm.locations.iter().filter(|l| l.expires_unix.is_none()).any(is_banned),
+            "I11: {name} rises on n{} against a ban",
+            node + 1
+        );
+        let domain =
+            rm.service_of(resource).tree.and_then(|tree| tree.domain).map(|domain| &rm.domains[domain]);
+        let is_member = |domain: &ha_conf::rm::Domain| {
+            !domain.restricted || domain.members.iter().any(|(member, _)| *member == host)
+        };
+        assert!(domain.is_none_or(is_member), "I11: {name} rises outside of its domain");
+        let is_calm = self.upset.is_none_or(|at| at + UPSET < self.time.now()) && !self.is_storm;
+        let orders = rm.orders.iter().filter(|order| {
+            order.kind == OrderKind::Mandatory && (order.then.start, order.then_role) == (resource, role)
+        });
+        for order in orders.filter(|_| is_calm) {
+            let mut first = self.everywhere(&rm.resources[order.needed].name);
+            assert!(
+                first.any(|(_, _, real)| real.role >= order.first_role && is_up(real)),
+                "I11: {name}, the order of line {}",
+                order.line
+            );
+        }
+        if let Some(needs) =
+            rm.resources[resource].needs.filter(|&needs| is_calm && !are_apart(rm, needs, resource))
+        {
+            assert!(here(needs).is_some(), "I11: {name} rises on n{} without its parent", node + 1);
+        }
+    }
+
+    /// Waits until all members say that all is settled, for `limit` at most; then all of them have to be right.
+    pub fn come_to_rest(&mut self, limit: Duration) {
+        let until = self.time.now() + limit;
+        let is_settled = |world: &World| {
+            let is_there = |node: usize| {
+                (world.machines[node].standing == Standing::In) == world.machines[node].daemon.is_some()
+            };
+            let is_current = |node: usize| {
+                world.status(node).settled && world.status(node).config_version == world.confs.len() as u64
+            };
+            (0..world.machines.len()).all(is_there)
+                && world.those(Standing::Victim).is_empty()
+                && world.those(Standing::In).into_iter().all(is_current)
+        };
+        let mut step = ms(50);
+        loop {
+            self.pass(step.min(until.since(self.time.now())));
+            if is_settled(self) {
+                break;
+            }
+            assert!(
+                self.time.now() < until,
+                "I14: no rest: {:#?}",
+                self.those(Standing::In).first().map(|&node| self.status(node))
+            );
+            step = step * 3 / 2;
+        }
+    }
+
+    /// At rest, and after all resources were looked at.
+    pub fn all_are_right(&self) {
+        let mut truth = BTreeSet::new();
+        for (node, machine) in self.machines.iter().enumerate() {
+            truth.extend(machine.real.iter().map(|((name, number), real)| {
+                (name.clone(), *number, format!("n{}", node + 1), Some(real.role))
+            }));
+            let daemon = machine.daemon.as_ref();
+            assert!(
+                daemon.is_none_or(|daemon| daemon.announced >= daemon.healed),
+                "I12: n{} has not announced",
+                node + 1
+            );
+        }
+        for node in self.those(Standing::In) {
+            let told: BTreeSet<_> = self
+                .status(node)
+                .instances
+                .into_iter()
+                .map(|one| (one.resource, one.number, one.node, one.role))
+                .collect();
+            let wrong: Vec<_> = told.symmetric_difference(&truth).collect();
+            assert!(wrong.is_empty(), "I14: n{} is wrong about {wrong:?}", node + 1);
+        }
+    }
+
+    /// With all services enabled and all failures forgotten: what runs nowhere cannot run.
+    pub fn nothing_is_missing(&self) {
+        let (rm, members) = (self.rm(), self.those(Standing::In));
+        let mut state = State::empty(rm);
+        state.nodes = members.iter().map(|&node| (id(node), Presence::Online)).collect();
+        state.enabled = rm.services.iter().map(|service| (service.name.clone(), true)).collect();
+        for &node in &members {
+            for ((resource, number), real) in &self.machines[node].real {
+                let run = Run { role: real.role, failed: None, serial: 0, flaw: None };
+                state
+                    .running
+                    .insert(Instance { resource: resource.clone(), number: *number, node: id(node) }, run);
+            }
+        }
+        // Where one goes decides for others whether they can; and admins have sent some elsewhere.
+        let is_free = |resource: &str| {
+            let at = rm.resources.iter().position(|one| one.name == resource).unwrap();
+            let service = rm.resources[at].service;
+            !rm.colocations.iter().any(|c| rm.resources[c.resource].service == service)
+                && !rm.orders.iter().any(|order| rm.resources[order.then.start].service == service)
+                && !rm.services.iter().any(|service| service.tree.is_some_and(|tree| tree.exclusive))
+                && at == rm.services[service].resources.start
+        };
+        for step in plan(rm, &state).steps {
+            if let Action::Agent(Operation::Start, instance) = step.action {
+                let runs = self.everywhere(&instance.resource).next().is_some();
+                assert!(runs || !is_free(&instance.resource), "I14: {} does not run", instance.resource);
+            }
+        }
+    }
+}

@@ -1,0 +1,316 @@
+//! Machines, their daemons, and whose turn it is.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::time::Duration;
+
+use base::random::SeededRandom;
+use base::{Entropy, Mono, NodeId};
+use ha_conf::rm::Rm;
+use ha_kit::services::{Mix, random};
+use ha_node::group::News;
+use plinth_ha_manager::api::Status;
+use plinth_ha_manager::{Act, Catalog, Kept, Ledger, Manager, Now, Setup};
+use world::{Timeline, Turn};
+
+use crate::agents::{Name, Real, Run};
+use crate::group::{Group, Standing};
+
+pub fn ms(ms: u64) -> Duration {
+    Duration::from_millis(ms)
+}
+
+/// Ways in which what is around a manager could be wrong.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Lie {
+    RestartIsNotSeen,
+    FencedBeforeItIs,
+    LateStopIsAStop,
+    StartedBeforeItIs,
+    NothingIsAnnounced,
+    NoLedger,
+    NobodyFences,
+}
+
+/// Each is about a node, and void where that has another daemon or standing by then.
+pub enum Happening {
+    /// Its daemon's next news are due.
+    News,
+    /// Its next message comes to its place in the order.
+    Said,
+    Ended(Run),
+    /// The others take it for dead.
+    Missed,
+    Fenced,
+    Boots,
+    Joins,
+    Heals,
+    Suspended,
+    Configured,
+}
+
+pub struct Daemon {
+    pub manager: Manager,
+    pub version: usize,
+    pub inbox: VecDeque<News>,
+    /// None: it has released.
+    pub outbox: VecDeque<Option<Vec<u8>>>,
+    /// It acts until then.
+    pub lease: Mono,
+    pub is_paused: bool,
+    /// What has happened while it was.
+    pub held: Vec<Happening>,
+    pub is_ending: bool,
+    pub healed: Mono,
+    pub announced: Mono,
+}
+
+#[derive(Default)]
+pub struct Machine {
+    pub daemon: Option<Daemon>,
+    /// Counts its daemons.
+    pub life: u64,
+    pub standing: Standing,
+    /// Since when it reaches nobody.
+    pub cut: Option<Mono>,
+    pub real: BTreeMap<Name, Real>,
+    pub ledger: Ledger,
+    pub kept: Kept,
+    /// Its clock is wrong by so much.
+    pub skew_ms: u64,
+}
+
+pub struct World {
+    pub random: SeededRandom,
+    pub time: Timeline<(usize, u64, Happening)>,
+    pub mix: Mix,
+    pub lie: Option<Lie>,
+    /// Each cluster.conf so far.
+    pub confs: Vec<(String, Catalog, Rm)>,
+    pub machines: Vec<Machine>,
+    pub group: Group,
+    /// Agents fail and hang, and fences are slow.
+    pub is_storm: bool,
+    /// A cluster that begins switches off who is missing.
+    pub fences_at_start: bool,
+    /// Agents that answer as a story wants it: by resource and operation, the code, and after how long.
+    pub script: BTreeMap<(String, &'static str), (plinth_ha_manager::agent::Code, u64)>,
+    /// When a node has last gone, or stopped something by itself.
+    pub upset: Option<Mono>,
+    pub log: Vec<String>,
+}
+
+impl Drop for World {
+    fn drop(&mut self) {
+        if std::thread::panicking() && self.lie.is_none() {
+            self.confs.iter().for_each(|(text, ..)| eprintln!("{text}"));
+            eprintln!("{}", self.log.join("\n"));
+        }
+    }
+}
+
+pub fn id(node: usize) -> NodeId {
+    NodeId(node as u32 + 1)
+}
+
+impl World {
+    pub fn random(seed: u64, lie: Option<Lie>) -> World {
+        let mut dice = SeededRandom::new(!seed);
+        let nodes = if dice.below(12) == 0 { 16 } else { 2 + dice.below(4) as usize };
+        let mix =
+            Mix { nodes, services: 1 + dice.below(6) as usize, trees: true, holds: seed.is_multiple_of(3) };
+        World::new(dice, mix, &random(seed, mix), lie)
+    }
+
+    pub fn new(random: SeededRandom, mix: Mix, text: &str, lie: Option<Lie>) -> World {
+        let mut world = World {
+            random,
+            time: Timeline::default(),
+            mix,
+            lie,
+            confs: Vec::new(),
+            machines: (0..mix.nodes).map(|_| Machine::default()).collect(),
+            group: Group::default(),
+            is_storm: false,
+            fences_at_start: true,
+            script: BTreeMap::new(),
+            upset: None,
+            log: Vec::new(),
+        };
+        world.configure(text);
+        for node in 0..mix.nodes {
+            world.machines[node].skew_ms = world.below(100_000);
+            world.boot(node);
+        }
+        world
+    }
+
+    pub fn below(&mut self, bound: u64) -> u64 {
+        self.random.below(bound)
+    }
+
+    pub fn note(&mut self, node: usize, what: impl std::fmt::Display) {
+        self.log.push(format!("{:9.3} n{}: {what}", self.time.now().as_nanos() as f64 / 1e9, node + 1));
+    }
+
+    /// After at least and less than so many milliseconds.
+    pub fn soon(&mut self, node: usize, (least, bound): (u64, u64), what: Happening) {
+        let delay = ms(least + self.below(bound - least));
+        self.time.after(delay, (node, self.machines[node].life, what));
+    }
+
+    pub fn rm(&self) -> &Rm {
+        &self.confs[self.confs.len() - 1].2
+    }
+
+    /// Nodes get it at different moments.
+    pub fn configure(&mut self, text: &str) {
+        let text =
+            text.replace("config_version=\"1\"", &format!("config_version=\"{}\"", self.confs.len() + 1));
+        let rm = ha_conf::rm::read(&text).map(|reading| reading.rm).unwrap_or_default();
+        self.confs.push((text.clone(), Catalog::read(&text).unwrap(), rm));
+        (0..self.machines.len()).for_each(|node| self.soon(node, (0, 200), Happening::Configured));
+    }
+
+    pub fn now(&self, node: usize) -> Now {
+        let (mono, machine) = (self.time.now(), &self.machines[node]);
+        let unix_ms = 1_800_000_000_000 + mono.as_nanos() / 1_000_000 + machine.skew_ms;
+        Now { mono, unix_ms, may_act: machine.daemon.as_ref().is_some_and(|daemon| mono < daemon.lease) }
+    }
+
+    pub fn manager(&mut self, node: usize) -> Option<&mut Manager> {
+        self.machines[node]
+            .daemon
+            .as_mut()
+            .filter(|daemon| !daemon.is_paused)
+            .map(|daemon| &mut daemon.manager)
+    }
+
+    pub fn status(&self, node: usize) -> Status {
+        self.machines[node]
+            .daemon
+            .as_ref()
+            .map(|daemon| daemon.manager.status(self.now(node)))
+            .unwrap_or_default()
+    }
+
+    /// A daemon starts on a machine that has none.
+    pub fn boot(&mut self, node: usize) {
+        self.note(node, "starts");
+        let (now, version, machine) = (self.now(node), self.confs.len() - 1, &mut self.machines[node]);
+        let (catalog, kept, ledger) =
+            (self.confs[version].1.clone(), machine.kept.clone(), machine.ledger.clone());
+        machine.life += 1;
+        machine.cut = None;
+        machine.daemon = Some(Daemon {
+            manager: Manager::new(now, Setup { me: id(node), catalog, kept, ledger }),
+            version,
+            inbox: VecDeque::new(),
+            outbox: VecDeque::new(),
+            lease: Mono::ZERO,
+            is_paused: false,
+            held: Vec::new(),
+            is_ending: false,
+            healed: Mono::ZERO,
+            announced: Mono::ZERO,
+        });
+        self.comes_back(node);
+        self.turn(node);
+    }
+
+    /// The daemon is gone, and its agents with it.
+    pub fn end_daemon(&mut self, node: usize) {
+        let machine = &mut self.machines[node];
+        machine.daemon = None;
+        machine.life += 1;
+        machine.real.values_mut().for_each(|real| real.is_broken |= real.doing.take().is_some());
+        self.upset = Some(self.time.now());
+    }
+
+    pub fn power_off(&mut self, node: usize) {
+        self.end_daemon(node);
+        let machine = &mut self.machines[node];
+        (machine.real, machine.ledger) = Default::default();
+    }
+
+    pub fn turn(&mut self, node: usize) {
+        let (now, signs) = (self.now(node), self.signs());
+        let Some(manager) = self.manager(node) else { return };
+        manager.see(now, &signs);
+        for act in manager.poll(now) {
+            self.carry_out(node, act);
+        }
+    }
+
+    fn carry_out(&mut self, node: usize, act: Act) {
+        let (now, lie, machine) = (self.time.now(), self.lie, &mut self.machines[node]);
+        let Some(daemon) = &mut machine.daemon else { return };
+        match act {
+            Act::Say(_) | Act::Release => {
+                daemon.outbox.push_back(if let Act::Say(bytes) = act { Some(bytes) } else { None });
+                self.soon(node, (0, 4), Happening::Said);
+            }
+            Act::Run(ticket, call) => self.begin(node, ticket, call),
+            Act::Note(ledger) if lie != Some(Lie::NoLedger) => machine.ledger = ledger,
+            Act::Keep(kept) => machine.kept = kept,
+            Act::Announce if lie != Some(Lie::NothingIsAnnounced) => daemon.announced = now,
+            Act::Fence(victim) if lie != Some(Lie::NobodyFences) => self.expel(victim.0 as usize - 1),
+            Act::Tell(event) => self.note(node, event),
+            Act::Part => self.part(node),
+            Act::Note(_) | Act::Announce | Act::Fence(_) => {}
+        }
+    }
+
+    pub fn happen(&mut self, node: usize, what: Happening) {
+        let is_its_own = matches!(
+            what,
+            Happening::News | Happening::Ended(_) | Happening::Suspended | Happening::Configured
+        );
+        if let Some(daemon) =
+            self.machines[node].daemon.as_mut().filter(|daemon| daemon.is_paused && is_its_own)
+        {
+            return daemon.held.push(what);
+        }
+        match what {
+            Happening::News => self.deliver(node),
+            Happening::Said => self.order(node),
+            Happening::Ended(run) => self.ended(node, run),
+            Happening::Missed => self.missed(node),
+            Happening::Fenced => self.fenced(node),
+            Happening::Boots if self.machines[node].daemon.is_none() => self.boot(node),
+            Happening::Boots => {}
+            Happening::Joins => self.join(node),
+            Happening::Heals => self.heal(node),
+            Happening::Suspended => self.suspend(node),
+            Happening::Configured => {
+                let (version, machine) = (self.confs.len() - 1, &mut self.machines[node]);
+                if let Some(daemon) =
+                    machine.daemon.as_mut().filter(|daemon| machine.cut.is_none() && daemon.version < version)
+                {
+                    daemon.version = version;
+                    daemon.manager.configure(self.confs[version].1.clone());
+                }
+            }
+        }
+        self.turn(node);
+    }
+
+    pub fn pass(&mut self, time: Duration) {
+        let until = self.time.now() + time;
+        loop {
+            let due = |machine: &Machine| {
+                let daemon = machine.daemon.as_ref().filter(|daemon| !daemon.is_paused);
+                daemon.map_or(Mono::NEVER, |daemon| daemon.manager.deadline())
+            };
+            let (deadline, first) = self.machines.iter().map(due).zip(0..).min().unwrap();
+            match self.time.next(deadline, until) {
+                Turn::Deadline => self.turn(first),
+                Turn::Event((node, life, what)) if life == self.machines[node].life => {
+                    self.happen(node, what)
+                }
+                Turn::Event(_) => {}
+                Turn::Over => return,
+            }
+            assert!(self.time.turns() < 100_000, "I14: time stands still");
+        }
+    }
+}

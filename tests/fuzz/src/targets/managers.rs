@@ -1,0 +1,125 @@
+//! Two managers of services whose messages, and the state that one gives the other, are changed on their way: neither panics, and each
+//! still answers questions.
+
+use std::collections::VecDeque;
+use std::time::Duration;
+
+use base::{Epoch, Incarnation, Life, Mono, NodeId, stored};
+use ha_conf::rm::{Operation, Score};
+use ha_manager::agent::{Code, Outcome};
+use ha_manager::api::{About, Wish};
+use ha_manager::{Act, Catalog, Manager, Now, Setup};
+use ha_node::group::{Members, News};
+
+use crate::Target;
+
+/// Four bytes for each change: which message, where in it, how, and with what. The same bytes are tried as the node's files.
+pub const TARGET: Target = Target {
+    name: "managers",
+    about: "what the managers of services say to each other, and their files",
+    input_bytes_max: 1024,
+    run,
+};
+
+/// A lie may keep them talking for ever.
+const MESSAGES_MAX: u8 = 200;
+const CONF: &str = r#"<cluster name="c" config_version="1"><clusternodes>
+<clusternode name="n1" nodeid="1"/><clusternode name="n2" nodeid="2"/></clusternodes><rm>
+<service name="s" max_restarts="1" restart_expire_time="9"><ip address="10.0.0.1"/></service>
+<clone id="c" promotable="1"><primitive id="p" agent="ocf:a:b" failure-timeout="5s"/></clone>
+<order first="c" first-action="promote" then="service:s"/></rm></cluster>"#;
+
+thread_local! {
+    static CATALOG: Catalog = Catalog::read(CONF).expect("it is in order");
+}
+
+struct Pair<'a> {
+    input: &'a [u8],
+    managers: Vec<Manager>,
+    news: VecDeque<News>,
+    said: u8,
+    now: Now,
+}
+
+fn life(node: u32) -> Life {
+    Life { cluster: "c".into(), node: NodeId(node), incarnation: Incarnation(1), epoch: Epoch(1) }
+}
+
+fn run(input: &[u8]) {
+    let now = Now { mono: Mono::ZERO, unix_ms: 1 << 40, may_act: true };
+    let mut pair = Pair { input, managers: Vec::new(), news: VecDeque::new(), said: 0, now };
+    for node in 1..=2 {
+        let (kept, ledger) =
+            (stored::from_bytes(input).unwrap_or_default(), stored::from_bytes(input).unwrap_or_default());
+        pair.managers.push(Manager::new(
+            now,
+            Setup { me: NodeId(node), catalog: CATALOG.with(Clone::clone), kept, ledger },
+        ));
+        let members = Members {
+            place: node.into(),
+            all: (1..=node).map(NodeId).collect(),
+            joined: vec![life(node)],
+            ..Members::default()
+        };
+        pair.news.extend([News::Members(members), News::Active { life: life(node), epoch: Epoch(1) }]);
+        pair.talk();
+    }
+    let service = || "s".to_owned();
+    for wish in [
+        Wish::Move { service: "c".into(), node: None },
+        Wish::Restart { resource: service() },
+        Wish::Cleanup { resource: None, node: None },
+    ] {
+        let _ = pair.managers[1].wish(pair.now, &wish);
+        pair.talk();
+    }
+    pair.managers[0].leave(pair.now, false);
+    pair.talk();
+    for manager in &pair.managers {
+        assert_eq!(manager.status(pair.now).services.len(), 2);
+        let _ = manager.explain(pair.now, &About { service: service(), without: Vec::new() });
+    }
+}
+
+impl Pair<'_> {
+    fn talk(&mut self) {
+        for _ in 0..MESSAGES_MAX {
+            self.now.mono = self.now.mono + Duration::from_millis(100);
+            let news = self.news.pop_front();
+            let mut is_quiet = news.is_none();
+            for node in 0..self.managers.len() {
+                news.iter().for_each(|news| self.managers[node].hear(self.now, news));
+                for act in self.managers[node].poll(self.now) {
+                    is_quiet = false;
+                    self.carry_out(node, act);
+                }
+            }
+            if is_quiet {
+                return;
+            }
+        }
+    }
+
+    fn carry_out(&mut self, node: usize, act: Act) {
+        match act {
+            Act::Say(mut bytes) if self.said < MESSAGES_MAX => {
+                for change in self.input.chunks_exact(4).filter(|change| change[0] == self.said) {
+                    let at = usize::from(change[1]) % (bytes.len() + 1);
+                    match change[2] % 4 {
+                        0 => bytes.truncate(at),
+                        1 => bytes.insert(at, change[3]),
+                        _ => bytes.iter_mut().skip(at).take(1).for_each(|byte| *byte = change[3]),
+                    }
+                }
+                self.said += 1;
+                self.news.push_back(News::Message { from: NodeId(node as u32 + 1), bytes: bytes.into() });
+            }
+            Act::Run(ticket, call) => {
+                let code = if call.operation == Operation::Monitor { Code::NotRunning } else { Code::Ok };
+                let outcome = Outcome { promotion: Some(Score::new(1)), ..Outcome::of(code) };
+                self.managers[node].answered(self.now, ticket, &outcome, false);
+            }
+            _ => {}
+        }
+    }
+}
