@@ -226,7 +226,7 @@ impl Agreed {
             Message::Failed { key, digest, trouble } => self.failed(&key.on(from), *digest, trouble),
             Message::Declined(key) => drop(self.under_way.remove(&key.on(from))),
             Message::Well(key) => {
-                self.state.running.get_mut(&key.on(from)).into_iter().for_each(|run| run.failed = None)
+                self.state.running.get_mut(&key.on(from)).into_iter().for_each(|run| run.failed = None);
             }
             Message::Hello(kept) => self.hello(kept),
             Message::Probing => self.members[at].probed = None,

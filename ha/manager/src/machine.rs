@@ -253,7 +253,7 @@ impl Manager {
         let joined: Vec<NodeId> = members.joined.iter().map(|life| life.node).collect();
         for (nodes, is_member) in [(&members.left, false), (&joined, true)] {
             nodes.iter().for_each(|&id| {
-                self.out.tell(Event::Node { id, name: self.catalog.node_name(id), is_member })
+                self.out.tell(Event::Node { id, name: self.catalog.node_name(id), is_member });
             });
         }
         self.out.acts.push(Act::Announce);

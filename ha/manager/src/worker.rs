@@ -190,7 +190,7 @@ impl Worker {
 
     /// Tells all that is known, to a group that knows nothing of this node.
     pub fn report(&self, out: &mut Out) {
-        for (key, slot) in &self.slots {
+        for (key, slot) in self.slots.iter().filter(|(_, slot)| slot.known.is_some()) {
             let Some(entry) = &slot.entry else { continue };
             out.say(found(key, Some(entry)));
             if let Some(trouble) = &slot.trouble {

@@ -49,6 +49,8 @@ struct Standing {
     /// The version of cluster.conf that was seen last, and when it was written.
     configured: (u64, u64),
     is_ending: bool,
+    /// Commands that take the node out of its cluster.
+    leavers: usize,
     is_to_detach: bool,
     /// Somebody waits for a look at the cluster.
     is_asked: bool,
@@ -92,7 +94,8 @@ impl Runner {
     fn watch(&self) {
         let mut seen = 0;
         while !lock(&self.standing).is_ending {
-            let engine = (self.cluster)();
+            let is_wanted = lock(&self.standing).leavers == 0;
+            let engine = (self.cluster)().filter(|_| is_wanted);
             let sight = engine.as_ref().and_then(|engine| Sight::of(engine, seen));
             let mut pause = IDLE;
             if let Some((engine, sight)) = engine.zip(sight).filter(|(_, sight)| sight.text.is_some()) {
@@ -121,7 +124,7 @@ impl Runner {
         let Some(session) = Session::begin(self, engine, sight.me, catalog)? else { return Ok(false) };
         let mut standing = lock(&self.standing);
         (standing.session, standing.problem) = (Some(Arc::clone(&session.shared)), None);
-        if standing.is_ending {
+        if standing.is_ending || standing.leavers > 0 {
             session.shared.leave(standing.is_to_detach);
         }
         drop(standing);
@@ -145,10 +148,24 @@ impl Runner {
 
     /// The daemon ends: gives the services up. `waits` is told each second for which it still waits.
     pub fn hand_over(&self, waits: impl Fn(&[String])) {
+        lock(&self.standing).is_ending = true;
+        if let Err(why) = self.step_down(waits) {
+            tracing::error!("the daemon ends though {why}; no other node takes them over");
+        }
+    }
+
+    /// Gives the services up, and takes none while `leave` runs: that takes the node out of its cluster, or fails.
+    pub fn without_services<T>(&self, leave: impl FnOnce() -> T) -> Result<T, String> {
+        lock(&self.standing).leavers += 1;
+        let result = self.step_down(|_| ()).map(|()| leave());
+        lock(&self.standing).leavers -= 1;
+        result
+    }
+
+    fn step_down(&self, waits: impl Fn(&[String])) -> Result<(), String> {
         let mut standing = lock(&self.standing);
-        standing.is_ending = true;
         self.changed.notify_all();
-        let Some(shared) = standing.session.clone() else { return };
+        let Some(shared) = standing.session.clone() else { return Ok(()) };
         shared.leave(standing.is_to_detach);
         let mut hopeless: Option<Instant> = None;
         loop {
@@ -156,14 +173,11 @@ impl Runner {
                 .changed
                 .wait_timeout_while(standing, Duration::from_secs(1), |now| now.session.is_some());
             if waited.unwrap_or_else(PoisonError::into_inner).0.session.is_none() {
-                return;
+                return Ok(());
             }
             let (services, is_stuck) = shared.what_is_left();
             if is_stuck && hopeless.get_or_insert_with(Instant::now).elapsed() > HOPE {
-                let services = services.join(", ");
-                return tracing::error!(
-                    "the daemon ends though these could not be stopped: {services}; no other node takes them over"
-                );
+                return Err(format!("these services could not be stopped: {}", services.join(", ")));
             }
             waits(&services);
             standing = lock(&self.standing);

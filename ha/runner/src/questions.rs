@@ -68,11 +68,6 @@ impl Runner {
         lock(&self.standing).problem.clone()
     }
 
-    /// The services of which something runs on this node.
-    pub fn own(&self) -> Vec<String> {
-        self.running().map(|shared| shared.what_is_left().0).unwrap_or_default()
-    }
-
     /// As the node knows it without a question to its cluster; none where it takes no part.
     pub fn glance(&self) -> Option<Status> {
         self.running().map(|shared| shared.inner().manager.status(shared.now()))

@@ -143,7 +143,7 @@ impl Shared {
             drop(inner);
             let error = write(path, &kept).err();
             error.iter().for_each(|why| {
-                tracing::error!("what admins have asked of services is lost when all nodes restart: {why}")
+                tracing::error!("what admins have asked of services is lost when all nodes restart: {why}");
             });
             let mut inner = self.inner();
             (inner.keeping.1, inner.keeping.2, inner.turns) = (false, error, inner.turns + 1);
@@ -191,7 +191,7 @@ impl<'a> Session<'a> {
         let ledger: Ledger = state::read(&ledger_path).map_err(|e| e.to_string())?.unwrap_or_default();
         if !catalog.has_services() && ledger.is_empty() {
             catalog.mistake().into_iter().for_each(|mistake| {
-                tracing::warn!("no service is run, as cluster.conf has a mistake: {mistake}")
+                tracing::warn!("no service is run, as cluster.conf has a mistake: {mistake}");
             });
             return Ok(None);
         }
@@ -355,7 +355,7 @@ impl<'a> Session<'a> {
         let answer = move |outcome: &Outcome| {
             let is_strained = outcome.code == Code::Late && is_strained();
             shared.upgrade().inspect(|shared| {
-                shared.feed(|inner, now| inner.manager.answered(now, ticket, outcome, is_strained))
+                shared.feed(|inner, now| inner.manager.answered(now, ticket, outcome, is_strained));
             });
         };
         let (other, is_look) = (answer.clone(), call.operation == Operation::Monitor);
@@ -374,7 +374,7 @@ impl<'a> Session<'a> {
         }
         match event {
             Event::Result { operation: Operation::Stop, code, expected, .. } if code != expected => {
-                self.shared.inner().is_stuck = true
+                self.shared.inner().is_stuck = true;
             }
             // What was said long ago may just have come to matter.
             Event::Node { is_member: false, .. } => self.notices.told.clear(),

@@ -2,7 +2,9 @@
 
 use std::collections::BTreeSet;
 
+use base::NodeId;
 use ha_conf::rm::{Operation, Service};
+use ha_services::Flaw;
 
 use super::{Manager, Seat, Way};
 use crate::agreed::End;
@@ -82,7 +84,9 @@ impl Manager {
 
     pub(super) fn tell_if_twice(&mut self, key: &Key) {
         let Seat::In(agreed) = &self.seat else { return };
-        let has = |node: &base::NodeId| agreed.state.running.contains_key(&key.on(*node));
+        let has = |node: &NodeId| {
+            agreed.state.running.get(&key.on(*node)).is_some_and(|run| run.flaw != Some(Flaw::LeftOver))
+        };
         let nodes = agreed.members.iter().map(|member| member.node).filter(has);
         let nodes: Vec<String> = nodes.map(|node| self.catalog.node_name(node)).collect();
         if nodes.len() > 1 && self.catalog.is_single(&key.resource) {

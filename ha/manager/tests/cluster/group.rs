@@ -90,7 +90,7 @@ impl World {
         let Some(news) = daemon.inbox.pop_front() else { return };
         match news {
             News::Active { .. } if machine.standing == Standing::In => {
-                (daemon.lease, daemon.healed) = (Mono::NEVER, now.mono)
+                (daemon.lease, daemon.healed) = (Mono::NEVER, now.mono);
             }
             News::Suspended | News::Evicted { .. } => daemon.lease = Mono::ZERO,
             _ => {}
@@ -103,7 +103,7 @@ impl World {
         let daemon = machine.daemon.as_mut().filter(|_| machine.cut.is_none());
         match (daemon.and_then(|daemon| daemon.outbox.pop_front()), machine.standing) {
             (Some(Some(bytes)), Standing::In) => {
-                self.tell_all(&News::Message { from: id(node), bytes: bytes.into() })
+                self.tell_all(&News::Message { from: id(node), bytes: bytes.into() });
             }
             (Some(None), _) => {
                 self.note(node, "has given up what it had");

@@ -9,6 +9,7 @@
 //! | I11: parents, mandatory orders, bans and restricted domains hold all the way | as any change begins |
 //! | I12: addresses are announced after each heal | at rest |
 //! | I14: with a fence that works all comes to rest, as all nodes say, and a crash costs no more than its budget | at rest |
+#![allow(clippy::unwrap_used, reason = "a test")]
 
 mod accidents;
 mod agents;

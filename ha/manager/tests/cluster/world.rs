@@ -305,7 +305,7 @@ impl World {
             match self.time.next(deadline, until) {
                 Turn::Deadline => self.turn(first),
                 Turn::Event((node, life, what)) if life == self.machines[node].life => {
-                    self.happen(node, what)
+                    self.happen(node, what);
                 }
                 Turn::Event(_) => {}
                 Turn::Over => return,

@@ -176,20 +176,20 @@ impl Member {
         self.start(context).map_err(refused)
     }
 
+    /// Its services move first; with `force` they are stopped as the node goes.
     fn leave(&self, context: &Context, wish: Leave) -> Result<(), Failure> {
+        let Some(runner) = context.state::<ha_runner::Slot>().get().filter(|_| !wish.force).cloned() else {
+            return self.go(context, wish);
+        };
+        runner.without_services(|| self.go(context, wish)).map_err(|why| Failure::new(Failure::BUSY, why))?
+    }
+
+    fn go(&self, context: &Context, wish: Leave) -> Result<(), Failure> {
         let engine = self.engine()?;
         let mounted = context.state::<gfs2_fs::Mounts>().shared();
         if !mounted.is_empty() && !wish.force {
             let words =
                 format!("a GFS2 of the cluster is mounted at {}; unmount it first", mounted.join(", "));
-            return Err(Failure::new(Failure::BUSY, words));
-        }
-        let running = context.state::<ha_runner::Slot>().get().map(|runner| runner.own()).unwrap_or_default();
-        if !running.is_empty() && !wish.force {
-            let words = format!(
-                "services run on this node: {}; move them first (`pcs node standby`)",
-                running.join(", ")
-            );
             return Err(Failure::new(Failure::BUSY, words));
         }
         if wish.remove { engine.resign(LEAVE) } else { engine.leave(LEAVE) }.map_err(gone)?;
