@@ -10,10 +10,15 @@ use crate::mgmt::{Op, Request, Response};
 pub const PORT_DEFAULT: u16 = 3260;
 const PORTALS_MAX: usize = 256;
 
-/// One word of `portal=host:port,nop_interval=5,...`.
+/// The portal group of a portal that names none.
+const TAG_DEFAULT: u16 = 1;
+/// The bits above tell the nodes of a cluster apart in the numbers of ports.
+const TAG_MAX: u16 = 4095;
+
+/// One word of `portal=host:port[,tag],nop_interval=5,...`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Word {
-    Portal { host: String, port: u16 },
+    Portal { host: String, port: u16, tag: u16 },
     NopInterval(i32),
     NopCount(i32),
 }
@@ -42,7 +47,7 @@ impl Control {
     /// Where there is no portal yet, opens the iSCSI port on every address. Publishes.
     pub fn start_default_portal(&mut self, backend: &mut dyn Backend) -> Result<(), Refusal> {
         self.change(backend, &mut |_| Ok(()), |control, backend| match control.conf.portals.is_empty() {
-            true => control.open_portal(None, PORT_DEFAULT, backend),
+            true => control.open_portal(None, PORT_DEFAULT, TAG_DEFAULT, backend),
             false => Ok(()),
         })?;
         self.publish(backend);
@@ -55,7 +60,7 @@ impl Control {
             match word {
                 Word::NopInterval(n) => self.conf.system.nop_interval = n,
                 Word::NopCount(n) => self.conf.system.nop_count = n,
-                Word::Portal { host, port } => self.open_portal(Some(&host), port, backend)?,
+                Word::Portal { host, port, tag } => self.open_portal(Some(&host), port, tag, backend)?,
             }
         }
         Ok(())
@@ -65,12 +70,12 @@ impl Control {
         &mut self,
         host: Option<&str>,
         port: u16,
+        tag: u16,
         backend: &mut dyn Backend,
     ) -> Result<(), Refusal> {
         if self.conf.portals.len() >= PORTALS_MAX {
             return Err(Refusal::invalid(format!("there are {PORTALS_MAX} portals already")));
         }
-        let tag = 1;
         let opened = self.listen(host, port, tag, backend)?;
         opened.into_iter().for_each(|address| self.conf.portals.insert(0, Portal { address, tag }));
         Ok(())
@@ -78,7 +83,7 @@ impl Control {
 
     fn delete_portals(&mut self, text: &str) -> Result<(), Refusal> {
         for word in parse(text)? {
-            let Word::Portal { host, port } = word else { continue };
+            let Word::Portal { host, port, .. } = word else { continue };
             let same = |p: &Portal| p.address.port() == port && p.address.ip().to_string() == host;
             if let Some(at) = self.conf.absent_portals.iter().position(same) {
                 self.conf.absent_portals.remove(at);
@@ -109,6 +114,13 @@ fn parse(text: &str) -> Result<Vec<Word>, Refusal> {
     let mut words = Vec::new();
     for word in text.split(',').filter(|w| !w.is_empty()) {
         let (key, value) = word.split_once('=').unwrap_or((word, ""));
+        if let Some(Word::Portal { tag, .. }) = words.last_mut()
+            && word.bytes().all(|b| b.is_ascii_digit())
+        {
+            let wrong = || Refusal::invalid(format!("portal group tag {word}: 1 to {TAG_MAX} is right"));
+            *tag = word.parse().ok().filter(|tag| (1..=TAG_MAX).contains(tag)).ok_or_else(wrong)?;
+            continue;
+        }
         match key {
             "portal" => words.push(portal(value)?),
             "nop_interval" => words.push(Word::NopInterval(atoi(value))),
@@ -146,7 +158,7 @@ fn portal(text: &str) -> Result<Word, Refusal> {
     if host.is_empty() {
         return Err(wrong("no address"));
     }
-    Ok(Word::Portal { host: host.to_owned(), port })
+    Ok(Word::Portal { host: host.to_owned(), port, tag: TAG_DEFAULT })
 }
 
 #[cfg(test)]
@@ -156,7 +168,7 @@ mod tests {
     #[test]
     fn portals_in_every_form() {
         let one = |text: &str| match parse(text).map(|mut w| w.remove(0)) {
-            Ok(Word::Portal { host, port }) => Some((host, port)),
+            Ok(Word::Portal { host, port, .. }) => Some((host, port)),
             _ => None,
         };
         let is = |host: &str, port| Some((host.to_owned(), port));
@@ -170,6 +182,11 @@ mod tests {
         {
             assert!(parse(wrong).is_err(), "{wrong}");
         }
+        let tags = |text| {
+            parse(text).map(|all| all.into_iter().map(|w| matches!(w, Word::Portal { tag: 2, .. })).collect())
+        };
+        assert_eq!(tags("portal=a:1,2,portal=b"), Ok(vec![true, false]));
+        assert!(["portal=a,0", "portal=a,4096", "2,portal=a"].into_iter().all(|wrong| tags(wrong).is_err()));
         let all = parse("portal=a:1,nop_interval=5,nop_count=3,").unwrap();
         assert_eq!(all.get(1..), Some(&[Word::NopInterval(5), Word::NopCount(3)][..]));
     }

@@ -58,7 +58,8 @@ fn globals(out: &mut String, saved: &SavedState) {
         let _ = writeln!(out, "iSNSAccessControl On");
     }
     for p in saved.portals.iter().rev() {
-        let _ = writeln!(out, "portal {}", p.address);
+        let tag = if p.tag == 1 { String::new() } else { format!(",{}", p.tag) };
+        let _ = writeln!(out, "portal {}{tag}", p.address);
     }
     // Every account, since the order and those that nobody is bound to count as well.
     for a in saved.accounts.iter().rev() {

@@ -445,12 +445,12 @@ impl Planner<'_> {
 }
 
 fn portal(v: &Value) -> Option<Portal> {
-    let text = &v.text;
+    let (text, tag) = v.text.split_once(',').unwrap_or((&v.text, "1"));
     let address = text.parse::<SocketAddr>().ok().or_else(|| {
         let ip: IpAddr = text.trim_start_matches('[').trim_end_matches(']').parse().ok()?;
         Some(SocketAddr::new(ip, 3260))
     })?;
-    Some(Portal { address, tag: 1 })
+    Some(Portal { address, tag: tag.parse().ok()? })
 }
 
 /// Target ids that are free.
