@@ -36,6 +36,7 @@ pub(crate) mod status;
 mod supervisor;
 mod target;
 mod together;
+mod units;
 mod users;
 mod view;
 mod volumes;

@@ -23,6 +23,7 @@ use super::question::{Question, answer, done};
 use super::replicas::Replicas;
 use super::status::{EngineView, Problems, Status};
 use super::target::Target;
+use super::units::Units;
 use super::volumes::LogicalVolumes;
 use super::witness::Witness;
 
@@ -35,6 +36,7 @@ pub static PARTS: &[&dyn Part] = &[
     &LogicalVolumes,
     &Replicas,
     &Initiator,
+    &Units,
     &Locks,
     &Cluster,
     &Witness,

@@ -158,7 +158,7 @@ impl Target {
             home: Some(context.home.clone()),
             services: context.state(),
         };
-        let daemon = Daemon::start(options, ending.teller())?;
+        let daemon = Daemon::start_in(Some(super::units::keeper(context)), options, ending.teller())?;
         let (name, context) = (self.name(), Arc::downgrade(context));
         let body = move || {
             let why = match ending.wait() {

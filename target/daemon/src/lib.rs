@@ -3,6 +3,7 @@
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 
 pub mod engine;
+pub mod keeper;
 mod metrics;
 pub mod persist;
 pub mod socket;

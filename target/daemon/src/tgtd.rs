@@ -15,6 +15,7 @@ use service::{End, Ending, How, Teller, notify};
 
 use crate::engine::{Admission, Services};
 use crate::engine::{Engine, EngineBackend, EngineConfig};
+use crate::keeper::Keeper;
 use crate::metrics::Units;
 use crate::persist::{self, Manager, Store};
 use crate::socket::{self, PATH_VARIABLE, Socket};
@@ -105,6 +106,11 @@ pub struct Daemon {
 impl Daemon {
     /// Starts engine, portals, management socket and, where asked for, metrics. `end` is told when `tgtadm` ends it.
     pub fn start(options: Options, end: Teller) -> Result<Daemon> {
+        Daemon::start_in(None, options, end)
+    }
+
+    /// The same on a node that may be in a cluster.
+    pub fn start_in(keeper: Option<Arc<Keeper>>, options: Options, end: Teller) -> Result<Daemon> {
         let variable = std::env::var(PATH_VARIABLE).ok();
         let socket_path = socket::path(&options.root, variable.as_deref(), options.control_port);
         let socket = Socket::bind(&socket_path).with_context(|| "the management socket cannot be opened")?;
@@ -122,6 +128,7 @@ impl Daemon {
             registry: Arc::clone(&options.registry),
             control_port: options.control_port,
             home: options.home.clone(),
+            keeper,
             services: Arc::clone(&options.services),
         })
         .context("the engine cannot be started")?;

@@ -98,13 +98,15 @@ struct Group {
 #[derive(Debug)]
 pub(crate) struct Alua {
     groups: BTreeMap<u16, Group>,
+    /// Where several nodes serve the unit: the ports of all of them, and whether each can be used.
+    all: Vec<(u16, bool)>,
     implicit: bool,
     explicit: bool,
 }
 
 impl Default for Alua {
     fn default() -> Self {
-        Alua { groups: BTreeMap::new(), implicit: true, explicit: true }
+        Alua { groups: BTreeMap::new(), all: Vec::new(), implicit: true, explicit: true }
     }
 }
 
@@ -116,6 +118,16 @@ impl Alua {
         }
     }
 
+    /// This node's groups.
+    pub(crate) fn groups(&self) -> Vec<u16> {
+        self.groups.keys().copied().collect()
+    }
+
+    /// The ports of all nodes; says whether that is news.
+    pub(crate) fn set_all(&mut self, all: Vec<(u16, bool)>) -> bool {
+        std::mem::replace(&mut self.all, all) != self.all
+    }
+
     /// The state of a group.
     pub(crate) fn state(&self, group: u16) -> AccessState {
         self.groups.get(&group).map_or(AccessState::ActiveOptimized, |g| g.state)
@@ -123,7 +135,7 @@ impl Alua {
 
     /// TPGS of standard INQUIRY data (SPC-4 table 145), in bits 5 and 4 of byte 5.
     pub(crate) fn tpgs(&self, config: &LuConfig) -> u8 {
-        u8::from(self.explicit && !config.at_once) << 5 | u8::from(self.implicit) << 4
+        u8::from(self.explicit && !config.at_once && !config.is_tied) << 5 | u8::from(self.implicit) << 4
     }
 
     fn set(&mut self, group: u16, state: AccessState, cause: Cause) -> bool {
@@ -145,8 +157,11 @@ impl Alua {
         if extended {
             b.bytes(&[0x10, 0, 0, 0]);
         }
-        for (&group, g) in &self.groups {
-            let id = config.port_number(group);
+        let own = self.groups.iter().map(|(&group, g)| (config.port_number(group), *g));
+        let down = Group { state: AccessState::Unavailable, preferred: false, cause: Cause::Implicit };
+        let all =
+            self.all.iter().map(|&(id, is_usable)| (id, if is_usable { Group::default() } else { down }));
+        for (id, g) in all.chain(own.filter(|_| self.all.is_empty())) {
             b.u8(u8::from(g.preferred) << 7 | g.state as u8);
             b.u8(SUPPORTED);
             b.u16(id);
@@ -200,6 +215,7 @@ impl LogicalUnit {
             state.alua.know(g);
         }
         drop(state);
+        self.ask(crate::cluster::Wish::Look);
         self.moved();
     }
 

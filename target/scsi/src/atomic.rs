@@ -4,6 +4,7 @@
 use block::{Buf, Bufs, Pool};
 
 use crate::cdb::{be16, be64, u8_at};
+use crate::cluster::{Lock, Verdict, again};
 use crate::inquiry::atomic_unit;
 use crate::limits::ATOMIC_BLOCKS_MAX;
 use crate::opcodes::{Access, Entry, WRITES};
@@ -179,11 +180,31 @@ struct Atomic {
     fua: bool,
     then: Then,
     under_way: Option<AtomicWrite>,
+    /// In the place of the range, where other nodes write too.
+    lock: Option<Lock>,
 }
 
 impl Atomic {
     fn job(range: Range, fua: bool, then: Then) -> Outcome {
-        Outcome::Job(Box::new(Atomic { range, fua, then, under_way: None }))
+        Outcome::Job(Box::new(Atomic { range, fua, then, under_way: None, lock: None }))
+    }
+
+    fn acquire(&mut self, call: &mut Call<'_>) -> Step {
+        self.lock = Lock::ask(call.unit(), call.cx, self.range);
+        if self.lock.is_none() && call.hold(self.range, true) { self.begin(call) } else { Step::Wait }
+    }
+
+    fn woken(&mut self, call: &mut Call<'_>) -> Step {
+        match self.lock.as_ref().map(|lock| lock.asked.verdict()) {
+            Some(Some(Verdict::Agreed)) => self.begin(call),
+            Some(Some(Verdict::Again | Verdict::Full)) => {
+                self.lock = None;
+                again(call.cx)
+            }
+            None if call.held.is_none() => self.acquire(call),
+            None if call.holds() => self.begin(call),
+            None | Some(None) => Step::Wait,
+        }
     }
 
     fn begin(&mut self, call: &Call<'_>) -> Step {
@@ -208,8 +229,7 @@ impl Job for Atomic {
     fn step(&mut self, call: &mut Call<'_>, input: Input) -> Result<Step, Refusal> {
         let shift = call.unit().shift;
         match input {
-            Input::Start if !call.hold(self.range, true) => Ok(Step::Wait),
-            Input::Woken if !call.holds() => Ok(Step::Wait),
+            Input::Start => Ok(self.acquire(call)),
             Input::Io { result, mut bufs, .. } => match std::mem::replace(&mut self.then, Then::Finish) {
                 Then::Finish => {
                     self.under_way = None;
@@ -232,7 +252,7 @@ impl Job for Atomic {
                 }
                 Then::Write(data) => Ok(self.write(call, data)),
             },
-            _ => Ok(self.begin(call)),
+            _ => Ok(self.woken(call)),
         }
     }
 }

@@ -76,8 +76,10 @@ pub struct LuConfig {
     pub write_cache: bool,
     /// Mode pages given by hand.
     pub mode_pages: Vec<ModePage>,
-    /// Other nodes serve the disk at the same time, and know nothing of this unit's state: commands that would need that are unknown.
+    /// Other nodes serve the disk at the same time: commands are unknown that leave something of which these would not hear.
     pub at_once: bool,
+    /// Its memory is a cluster's ([`crate::LogicalUnit::tie`]).
+    pub is_tied: bool,
     /// Which of these nodes this one is, from 0: its ports have numbers of their own.
     pub place: u16,
 }
@@ -109,6 +111,7 @@ impl Default for LuConfig {
             write_cache: true,
             mode_pages: Vec::new(),
             at_once: false,
+            is_tied: false,
             place: 0,
         }
     }
@@ -211,11 +214,21 @@ fn text(field: &'static str, value: &str, max: usize) -> Result<(), ConfigError>
     Err(ConfigError::Text { field, max, got: value.to_owned() })
 }
 
+/// See [`LuConfig::port_number`].
+pub(crate) fn port_number(place: u16, portal_group: u16) -> u16 {
+    portal_group ^ place.reverse_bits()
+}
+
 impl LuConfig {
     /// The number by which initiators know a portal group: a target port, and a target port group. Two nodes that serve one disk have
     /// different ones, though both call their first portal group 1.
     pub(crate) fn port_number(&self, portal_group: u16) -> u16 {
-        portal_group ^ if self.place % 2 == 1 { 0x8000 } else { 0 }
+        port_number(self.place, portal_group)
+    }
+
+    /// Whether other nodes write to the disk, and no lock or reservation reaches them.
+    pub(crate) fn is_out_of_touch(&self) -> bool {
+        self.at_once && !self.is_tied
     }
 
     /// Whether all values fit their fields.
@@ -255,7 +268,10 @@ impl LuConfig {
         }
         take!(vendor, product, revision, serial, scsi_id, naa, la_lba, optimal_transfer_granularity);
         take!(optimal_transfer_len, thin, removable, online, read_only, swp, descriptor_sense, write_cache);
-        take!(at_once, place, is_protected);
+        take!(is_protected);
+        if !self.is_tied {
+            take!(at_once, place);
+        }
         if change.lbppbe.is_some() {
             new.lbppbe = change.lbppbe;
         }

@@ -205,7 +205,7 @@ fn block_limits(unit: &LogicalUnit, state: &State, b: &mut Builder) {
         n => n,
     };
     b.u8(u8::from(c.thin)); // WSNZ
-    b.u8(if c.at_once { 0 } else { COMPARE_AND_WRITE_BLOCKS_MAX });
+    b.u8(if c.is_out_of_touch() { 0 } else { COMPARE_AND_WRITE_BLOCKS_MAX });
     b.u16(granularity);
     b.u32(transfer_max);
     b.u32(optimal.min(transfer_max));
@@ -219,7 +219,7 @@ fn block_limits(unit: &LogicalUnit, state: &State, b: &mut Builder) {
         b.zeroes(16);
     }
     b.u64(WRITE_SAME_BLOCKS_MAX);
-    if c.at_once {
+    if c.is_out_of_touch() {
         return b.zeroes(20);
     }
     b.u32(ATOMIC_BLOCKS_MAX);

@@ -16,6 +16,7 @@ mod attention;
 mod cache;
 mod capacity;
 mod cdb;
+pub mod cluster;
 mod commands;
 mod config;
 mod copy;

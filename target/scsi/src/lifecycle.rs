@@ -57,6 +57,7 @@ impl LogicalUnit {
         state.alua.know(nexus.target.portal_group);
         drop(state);
         self.moved();
+        self.ask(crate::cluster::Wish::Look);
         ItNexusLun { attached: Arc::new(Attached::new(Arc::clone(self), nexus.clone(), told)) }
     }
 
@@ -78,6 +79,7 @@ impl LogicalUnit {
         drop(state);
         reservations.lock().detach(nexus);
         reservations.moved();
+        self.ask(crate::cluster::Wish::Look);
     }
 
     /// Changes a unit that runs. Nothing is changed where it is refused. Where the write cache is turned off, the caller
@@ -86,7 +88,12 @@ impl LogicalUnit {
         let mut state = self.lock();
         let before = state.config.clone();
         state.config.apply(change)?;
-        state.defaults = state.config.clone();
+        if before.is_tied {
+            // What initiators have selected stays theirs: the next node has to hear of it.
+            state.defaults.apply(change)?;
+        } else {
+            state.defaults = state.config.clone();
+        }
         let (new, old) = (state.config.clone(), before);
         if identity(&new) != identity(&old) {
             state.raise(Asc::INQUIRY_DATA_CHANGED, None);
@@ -103,6 +110,7 @@ impl LogicalUnit {
         self.set_write_through(!new.write_cache);
         drop(state);
         self.moved();
+        self.ask(crate::cluster::Wish::Look);
         Ok(())
     }
 
@@ -156,6 +164,12 @@ impl LogicalUnit {
             }
         }
         drop(state);
+        self.moved();
+    }
+
+    /// Another node has cleared the task set.
+    pub fn tasks_cleared_elsewhere(&self) {
+        self.lock().raise(Asc::COMMANDS_CLEARED, None);
         self.moved();
     }
 

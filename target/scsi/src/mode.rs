@@ -6,10 +6,10 @@ use crate::limits::PARAMETER_BYTES_MAX;
 use crate::mode_pages::{self, PageId, Rejected, Values};
 use crate::opcodes::{Access, Entry, Needs, UNIT, UNIT_ANY_TIME};
 use crate::range_lock::Range;
-use crate::sense::{Asc, Refusal, Sense};
+use crate::sense::{Asc, Key, Refusal, Sense};
 use crate::task::{Call, Job, Outcome};
 use crate::unit::State;
-use crate::{DataIn, Input, IoOp, LogicalUnit, LuKind, Reply, Status, Step};
+use crate::{Input, IoOp, LogicalUnit, LuKind, Step};
 
 /// SBC-3 4.11.2 lets MODE SENSE through during a sanitize operation.
 const SENSE_NEEDS: Needs = UNIT_ANY_TIME;
@@ -254,14 +254,15 @@ impl Job for Select {
             (Stage::Flush, Input::Io { result: Err(e), .. }) => {
                 Err(Sense::from_io(&e, true, call.unit().shift).into())
             }
+            (_, Input::Persisted(result)) => {
+                result.map_err(|_| Sense::new(Key::HardwareError, Asc::INTERNAL_TARGET_FAILURE))?;
+                Ok(Step::Done(call.good()))
+            }
             _ => {
                 call.unit().select(&self.change, call.at.nexus.id);
-                Ok(Step::Done(Reply {
-                    status: Status::Good,
-                    sense: None,
-                    data_in: DataIn::None,
-                    transfer_len: call.transfer_len.unwrap_or(0),
-                }))
+                call.let_go();
+                // To initiators a failover is no loss of power.
+                Ok(if call.unit().tie.get().is_some() { Step::Persist } else { Step::Done(call.good()) })
             }
         }
     }

@@ -83,19 +83,20 @@ impl Entry {
         let needs = self.needs;
         (needs.any_kind || config.kind == LuKind::Disk)
             && (config.thin || !needs.thin)
-            && !(config.at_once && self.is_for_one_node())
+            && !self.is_for_one_node(config)
     }
 
-    /// Whether the command leaves something that only this node would know and go by: a reservation, exclusion of other writes, the state
-    /// of a format, mode parameters, states of ports.
-    fn is_for_one_node(&self) -> bool {
-        matches!(
-            (self.opcode, self.service_action),
-            (0x16 | 0x17 | 0x56 | 0x57 | 0x5e | 0x5f, _)
-                | (0x89 | 0x8b | 0x9c, _)
-                | (0x04 | 0x48 | 0x15 | 0x55, _)
-                | (0xa4, Some(0x0a))
-        )
+    /// Whether the command leaves something that only this node would know and go by, where others have to.
+    fn is_for_one_node(&self, config: &LuConfig) -> bool {
+        match (self.opcode, self.service_action) {
+            // A reservation, exclusion of other writes.
+            (0x16 | 0x17 | 0x56 | 0x57 | 0x5e | 0x5f | 0x89 | 0x8b | 0x9c, _) => config.is_out_of_touch(),
+            // The state of a format, mode parameters.
+            (0x04 | 0x48 | 0x15 | 0x55, _) => config.at_once,
+            // States of ports.
+            (0xa4, Some(0x0a)) => config.at_once || config.is_tied,
+            _ => false,
+        }
     }
 
     /// Whether the command is an ordinary read (false) or write (true) of the medium: all of a class pass the same checks.

@@ -101,7 +101,7 @@ pub(crate) enum Activity {
 }
 
 /// Work that a stop of the daemon interrupted, as it is kept over a restart.
-#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct Interrupted {
     kind: Kind,

@@ -12,6 +12,7 @@ use std::sync::Arc;
 
 use block::IoError;
 
+use crate::cluster::Tether;
 use crate::forcing::Forcing;
 use crate::nexus::{Attached, ItNexusLun};
 use crate::opcodes::{self, Entry};
@@ -174,6 +175,7 @@ pub struct Task {
     replied: bool,
     /// What the operation that runs puts on the medium.
     forcing: Option<Forcing>,
+    tether: Option<Box<Tether>>,
     transfer_len: Option<u64>,
 }
 
@@ -208,6 +210,7 @@ impl Task {
             stage: Stage::Start,
             replied: false,
             forcing: None,
+            tether: None,
             transfer_len: None,
         }
     }
@@ -217,6 +220,13 @@ impl Task {
         let input = match self.forcing.take() {
             None => input,
             Some(forcing) => forcing.judge(&self.at, input),
+        };
+        let input = match self.at.unit.tie.get() {
+            None => input,
+            Some(tie) => match Tether::before(&mut self.tether, tie, cx, input) {
+                Ok(input) => input,
+                Err(instead) => return instead,
+            },
         };
         let mut call = Call {
             at: &self.at,
@@ -229,6 +239,9 @@ impl Task {
         let result = advance(&mut self.stage, &mut call, input);
         self.transfer_len = call.transfer_len;
         let step = self.settle(result);
+        if let (Step::Persist, Some(tie)) = (&step, self.at.unit.tie.get()) {
+            return Tether::keep(&mut self.tether, tie, cx);
+        }
         self.forcing = Forcing::of(&self.at, &step);
         step
     }

@@ -6,12 +6,13 @@
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 
 use block::{Features, Geometry};
 
 use crate::alua::Alua;
 use crate::attention::Attentions;
+use crate::cluster::Tie;
 use crate::copy::Copies;
 use crate::forcing::{Failures, Heard, Telling};
 use crate::range_lock::RangeLock;
@@ -34,6 +35,8 @@ pub struct LogicalUnit {
     atomics: Arc<Atomics>,
     pub(crate) ranges: Arc<RangeLock>,
     pub(crate) failures: Failures,
+    /// Where its memory is a cluster's.
+    pub(crate) tie: OnceLock<Tie>,
     pub(crate) state: Mutex<State>,
 }
 
@@ -165,6 +168,7 @@ impl LogicalUnit {
             atomics,
             ranges,
             failures: Failures::default(),
+            tie: OnceLock::new(),
             state: Mutex::new(State {
                 defaults: config.clone(),
                 config,

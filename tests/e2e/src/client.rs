@@ -168,6 +168,11 @@ impl Client {
         &self.stream
     }
 
+    /// The number of the next command.
+    pub fn cmd_sn(&self) -> u32 {
+        self.cmd_sn
+    }
+
     /// The next PDU.
     pub fn receive(&mut self) -> Result<Pdu> {
         let mut head = [0; 48];

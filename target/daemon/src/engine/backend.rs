@@ -137,6 +137,7 @@ impl EngineBackend {
         self.follow(name);
         for unit in self.units_on(name) {
             self.ask(|answer| Mail::ReopenUnit { unit: unit.handle, answer });
+            unit.lu.renewed();
         }
     }
 
@@ -145,6 +146,7 @@ impl EngineBackend {
         if spec.device_type == DeviceType::Controller {
             return Ok(None);
         }
+        self.shared.check_cache(spec)?;
         if spec.store == StoreType::Null {
             return Ok(Some(Arc::new(NullDevice::new(NULL_BYTES, spec.block_size))));
         }
@@ -277,8 +279,10 @@ impl Backend for EngineBackend {
             past: Past::default(),
             identity: Mutex::default(),
             target: target.to_owned(),
+            tied: Mutex::default(),
             served: spec.served,
         };
+        self.shared.tie(&unit, spec)?;
         unit.throttle.set(spec.limits.iops, spec.limits.bytes_per_second);
         if let Some(device) = &device {
             self.shared.identify(&unit, spec)?;
@@ -339,6 +343,7 @@ impl Backend for EngineBackend {
         self.shared.forget(&unit);
         self.shared.remove_unit(handle);
         unit.device().iter().for_each(|device| self.put_away(&**device));
+        unit.untie();
         self.carriers.remove(&handle);
         Ok(())
     }

@@ -92,6 +92,7 @@ pub(super) fn lu_config(spec: &LunSpec) -> LuConfig {
         mode_pages: spec.mode_pages.iter().map(mode_page).collect(),
         is_protected: false,
         at_once: false,
+        is_tied: false,
         place: 0,
     }
 }

@@ -229,6 +229,15 @@ impl Shared {
         if before.as_ref().is_some_and(|before| now.is(before)) {
             return Ok(());
         }
+        if unit.tied().is_some() {
+            // The cluster keeps what it remembers: it has no file, and no twin.
+            (now.serial, now.file) = (String::new(), format!("none for {}", unit.name()));
+            let mut index = self.identities.lock();
+            before.iter().for_each(|before| index.remove(unit.handle, before));
+            index.add(unit, now.clone());
+            *unit.identity() = Some(now);
+            return Ok(());
+        }
         // Under another name the disk would seem whole, and be read, while it is written over.
         if before.as_ref().is_some_and(|before| before.disk == now.disk) && unit.lu.is_being_sanitized() {
             let name = unit.name();

@@ -10,6 +10,7 @@ use scsi::NexusId;
 use target_session::{PeerInfo, Transfer};
 
 use super::admission::{Closing, Swept};
+use crate::keeper::{Order, Underway};
 use target_control::backend::{LunHandle, NexusStats, SessionView, Tid};
 
 /// Where the answer to a control-plane question goes.
@@ -46,6 +47,10 @@ pub(crate) enum Mail {
     Abort(AbortOrder),
     /// Another worker is done with its part of a job.
     AbortDone { job: u64 },
+    /// The other nodes of the cluster have done their part of a job, or will not.
+    Elsewhere { job: u64, is_done: bool },
+    /// Do something with a unit for the cluster.
+    Order { unit: LunHandle, order: Order, underway: Arc<Underway> },
     /// The snapshot has these targets new, changed, or not any more: bring their sessions up to it.
     Refresh { targets: Arc<[Tid]>, answer: Answer<()> },
     /// Listen.

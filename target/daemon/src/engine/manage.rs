@@ -10,26 +10,31 @@ use std::collections::HashMap;
 use std::rc::Rc;
 use std::sync::Arc;
 
+use scsi::cluster::{Verdict, Wish};
 use scsi::{InitiatorPort, Nexus, NexusId, ResetKind, TargetPort, Victims};
 use target_session::{CloseHow, SessionId, SessionInfo, TmfFunction, TmfId, TmfResponse};
 
 use super::convert;
 use super::mail::{AbortOrder, Answer, Mail};
+use super::shared::Unit;
 use super::tasks::{Party, Place, SessionState};
 use super::worker::{Worker, with_machine};
+use crate::keeper::Underway;
 use target_control::backend::{LunHandle, NexusStats, SessionView, TargetSnapshot, Tid};
 
 /// What happens at the end of a job.
 enum After {
     /// Answer a task management function.
-    Tmf { tmf: TmfId },
+    Tmf { tmf: TmfId, response: TmfResponse },
     /// Go on with a task of this worker.
     Task { key: usize, serial: u64 },
+    /// Tell the cluster, by dropping this.
+    Cluster(Arc<Underway>),
 }
 
 /// A job that this worker started.
 struct AbortJob {
-    /// Workers that have not answered.
+    /// Workers that have not answered, and units whose cluster has not.
     open: usize,
     after: After,
 }
@@ -49,6 +54,8 @@ pub(super) struct Jobs {
     own: HashMap<u64, AbortJob>,
     parts: HashMap<u64, Part>,
     closing_units: Vec<(LunHandle, Answer<()>)>,
+    /// Units whose sessions were cut, and whose tasks are not gone yet.
+    pub cuts: Vec<(LunHandle, Arc<Underway>)>,
     closing_targets: Vec<(Tid, Option<u64>, Answer<()>)>,
 }
 
@@ -159,7 +166,36 @@ impl Worker {
                 }
             }
         }
-        self.start_job(After::Tmf { tmf }, units, None, Some(by), close);
+        let job = self.jobs.number();
+        let wish = if function == TmfFunction::ClearTaskSet { Wish::Clear } else { Wish::Reset };
+        let asks_cluster = |unit: &Arc<Unit>| {
+            let post = self.post.clone();
+            unit.lu.ask(wish(Box::new(move |verdict| {
+                if post.send(Mail::Elsewhere { job, is_done: verdict == Verdict::Agreed }).is_err() {
+                    tracing::error!("the end of a reset got lost: the reactor's mailbox is full");
+                }
+            })))
+        };
+        let asked = units.iter().filter_map(|&handle| self.shared.unit(handle)).filter(asks_cluster).count();
+        let after = After::Tmf { tmf, response: TmfResponse::Complete };
+        self.start_job((job, AbortJob { open: asked, after }), units, None, Some(by), close);
+    }
+
+    /// The other nodes have reset a unit too, or will not.
+    pub fn done_elsewhere(&mut self, job: u64, is_done: bool) {
+        if let Some(AbortJob { after: After::Tmf { response, .. }, .. }) = self.jobs.own.get_mut(&job)
+            && !is_done
+        {
+            *response = TmfResponse::Rejected;
+        }
+        self.job_part_done(job);
+    }
+
+    /// Aborts what a command or a reset of any node wants aborted.
+    pub fn abort_for_cluster(&mut self, unit: LunHandle, victims: Victims, underway: Arc<Underway>) {
+        let nexuses = if let Victims::Nexuses(list) = victims { Some(list.into()) } else { None };
+        let job = (self.jobs.number(), AbortJob { open: 0, after: After::Cluster(underway) });
+        self.start_job(job, [unit].into(), nexuses, None, None);
     }
 
     /// Aborts what a reservation command wants aborted, but never the tasks' own nexus, whose command it is.
@@ -174,20 +210,21 @@ impl Worker {
         let spare = self.sessions.get(&session).map(|s| s.nexus.id);
         // The victims of a reservation may have come by another target.
         let units = self.shared.paths_to(unit);
-        self.start_job(After::Task { key, serial }, units, nexuses, spare, None);
+        let job = (self.jobs.number(), AbortJob { open: 0, after: After::Task { key, serial } });
+        self.start_job(job, units, nexuses, spare, None);
     }
 
     fn start_job(
         &mut self,
-        after: After,
+        (job, mut own): (u64, AbortJob),
         units: Arc<[LunHandle]>,
         nexuses: Option<Arc<[NexusId]>>,
         spare: Option<NexusId>,
         close: Option<Tid>,
     ) {
-        let job = self.jobs.number();
         let workers = self.shared.posts().len();
-        self.jobs.own.insert(job, AbortJob { open: workers, after });
+        own.open += workers;
+        self.jobs.own.insert(job, own);
         let order = AbortOrder { from: self.index, job, units, nexuses, spare, close };
         for to in (0..workers as u32).filter(|&to| to != self.index) {
             self.send(to, Mail::Abort(order.clone()));
@@ -248,7 +285,8 @@ impl Worker {
         }
         let Some(job) = self.jobs.own.remove(&number) else { return };
         match job.after {
-            After::Tmf { tmf } => with_machine!(self, tmf_done, tmf, TmfResponse::Complete),
+            After::Tmf { tmf, response } => with_machine!(self, tmf_done, tmf, response),
+            After::Cluster(underway) => drop(underway),
             After::Task { key, serial } => self.aborted_for(key, serial),
         }
     }
@@ -276,6 +314,8 @@ impl Worker {
 
     /// Answers for units that nothing here holds any more.
     pub fn check_unit_closings(&mut self) {
+        let tasks = &self.tasks;
+        self.jobs.cuts.retain(|(unit, _)| tasks.iter().any(|(_, t)| t.is_on(*unit)));
         if self.jobs.closing_units.is_empty() {
             return;
         }

@@ -29,6 +29,7 @@ mod shared;
 mod state_writer;
 mod tasks;
 mod throttle;
+mod tied;
 mod worker;
 
 use std::io;
@@ -69,6 +70,8 @@ pub struct EngineConfig {
     pub control_port: i16,
     /// The thread that has devices of the registry. The first worker lives there: its sessions reach them without a change of threads.
     pub home: Option<Home>,
+    /// What units have whose memory is the cluster's.
+    pub keeper: Option<Arc<crate::keeper::Keeper>>,
     /// What its node's cluster has to do with it.
     pub services: Arc<Services>,
 }
@@ -83,6 +86,7 @@ impl Default for EngineConfig {
             registry: Arc::default(),
             control_port: 0,
             home: None,
+            keeper: None,
             services: Arc::default(),
         }
     }
@@ -162,6 +166,7 @@ impl Engine {
         own.iter().for_each(Home::stop);
         self.guest.iter().for_each(take_leave);
         own.iter().for_each(Home::join);
+        self.shared.units().iter().for_each(|unit| unit.untie());
         self.shared.admission.let_go();
     }
 }

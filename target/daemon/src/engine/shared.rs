@@ -18,6 +18,7 @@ use super::identity::{Identities, Identity};
 use super::mail::Mail;
 use super::state_writer::StateWriter;
 use super::throttle::Throttle;
+use crate::keeper::Tied;
 use target_control::backend::{LunHandle, Snapshot};
 
 /// How often sizes of backing files are looked at, so that a grown file is a grown unit without anybody's asking.
@@ -36,6 +37,8 @@ pub(crate) struct Unit {
     /// Which disk it is to initiators; none while there is nothing behind it.
     pub identity: Mutex<Option<Identity>>,
     pub target: String,
+    /// Where its memory is the cluster's.
+    pub tied: Mutex<Option<Tied>>,
     /// Its target is a service of the cluster.
     pub served: bool,
 }

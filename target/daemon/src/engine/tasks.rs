@@ -314,8 +314,8 @@ impl Worker {
         let unit = match on {
             None => Arc::clone(&running.place.unit),
             Some(lu) => match self.shared.units().into_iter().find(|u| Arc::ptr_eq(&u.lu, lu)) {
-                Some(unit) => unit,
-                None => return self.drive(key, failed(IoErrorKind::Gone)),
+                Some(unit) if unit.lu.is_served() => unit,
+                _ => return self.drive(key, failed(IoErrorKind::Gone)),
             },
         };
         running.busy = true;

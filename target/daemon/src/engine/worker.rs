@@ -183,6 +183,8 @@ impl Worker {
             Mail::Persisted { key, serial, result } => self.wake(key, serial, scsi::Input::Persisted(result)),
             Mail::Abort(order) => self.abort_part(&order),
             Mail::AbortDone { job } => self.job_part_done(job),
+            Mail::Elsewhere { job, is_done } => self.done_elsewhere(job, is_done),
+            Mail::Order { unit, order, underway } => self.carry_out(unit, order, underway),
             Mail::Refresh { targets, answer } => {
                 self.refresh_sessions(&targets);
                 let _ = answer.send(());

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use block::IoError;
 use serde::{Deserialize, Serialize};
 
+use super::agreed::Agree;
 use super::shared::Shared;
 use super::{Effect, Image, Refusal as Refused, Reservations, TransportId};
 use crate::cdb::{be16, be32};
@@ -129,11 +130,17 @@ fn reservations(call: &Call<'_>) -> Arc<Shared> {
 }
 
 fn reserve(call: &mut Call<'_>) -> Result<Outcome, Refusal> {
+    if call.unit().tie.get().is_some() {
+        return Ok(Agree::job(|r, call, _| r.reserve(&call.at.nexus, call.cdb()), Vec::new()));
+    }
     let done = change(call, |r| r.reserve(&call.at.nexus, call.cdb()))?;
     Ok(done.map_or(Outcome::Wait, |()| Outcome::Good))
 }
 
 fn release(call: &mut Call<'_>) -> Result<Outcome, Refusal> {
+    if call.unit().tie.get().is_some() {
+        return Ok(Agree::job(|r, call, _| r.release(&call.at.nexus, call.cdb()), Vec::new()));
+    }
     let done = change(call, |r| r.release(&call.at.nexus, call.cdb()))?;
     Ok(done.map_or(Outcome::Wait, |()| Outcome::Good))
 }
@@ -182,6 +189,12 @@ fn not_written(error: IoError) -> Refusal {
 fn persistent_out(call: &mut Call<'_>) -> Result<Outcome, Refusal> {
     let len = be32(call.cdb(), 5) as usize;
     let data = call.parameter_list(len, PARAMETERS_MAX)?;
+    if call.unit().tie.get().is_some() {
+        return Ok(Agree::job(
+            |r, call, data| r.persistent_out(&call.at.nexus, call.cdb(), data).map(drop),
+            data,
+        ));
+    }
     let (who, cdb) = (&call.at.nexus, call.cdb());
     let shared = reservations(call);
     let Some(effect) = change_of(&shared, call, |r| r.propose(|r| r.persistent_out(who, cdb, &data)))? else {

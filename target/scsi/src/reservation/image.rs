@@ -133,10 +133,14 @@ impl Reservations {
     }
 }
 
+pub(super) fn is_name(name: &str) -> bool {
+    !name.is_empty() && name.len() <= NAME_BYTES_MAX && !name.chars().any(char::is_control)
+}
+
 impl RegistrationImage {
     fn check(&self, target: usize) -> Result<Registrant, &'static str> {
         let name = &self.initiator;
-        if name.is_empty() || name.len() > NAME_BYTES_MAX || name.chars().any(char::is_control) {
+        if !is_name(name) {
             return Err("the initiator's name is not an iSCSI name");
         }
         let hex = |s: &str, digits: usize| {

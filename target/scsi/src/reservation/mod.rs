@@ -23,6 +23,7 @@
 //! outlives the session and applies again when the same port comes back (SPC-4 5.12.4). A disk may be exported by several
 //! targets, which share its reservations ([`shared`]).
 
+pub(crate) mod agreed;
 mod commands;
 mod image;
 mod out;
@@ -243,6 +244,8 @@ pub struct Reservations {
     /// The medium holds registrations (so that the end of APTPL must be written too).
     medium_holds: bool,
     pending: pending::Pending,
+    /// Where they are a cluster's.
+    tied: Option<agreed::Tied>,
 }
 
 impl Default for Reservations {
@@ -269,6 +272,7 @@ impl Reservations {
             durable: 0,
             medium_holds: false,
             pending: pending::Pending::default(),
+            tied: None,
         }
     }
 
@@ -281,7 +285,12 @@ impl Reservations {
     }
 
     fn via(&self, who: &Nexus) -> Via {
-        Via { target: number_of(&self.targets, &who.target.name), group: who.target.portal_group }
+        let group = who.target.portal_group;
+        match &self.tied {
+            // Whatever its target is called on this node: the number tells the port.
+            Some(tied) => Via { target: 0, group: crate::config::port_number(tied.place, group) },
+            None => Via { target: number_of(&self.targets, &who.target.name), group },
+        }
     }
 
     /// A nexus came. Its registration, if its ports have one, applies from now on.
@@ -434,8 +443,9 @@ impl Reservations {
     /// Every target port that is known.
     fn known_vias(&self) -> Vec<Via> {
         let targets = 0..self.targets.len().max(1);
+        let groups = self.tied.as_ref().map(|t| &t.ports).filter(|p| !p.is_empty()).unwrap_or(&self.groups);
         let mut all: Vec<Via> =
-            targets.flat_map(|target| self.groups.iter().map(move |&group| Via { target, group })).collect();
+            targets.flat_map(|target| groups.iter().map(move |&group| Via { target, group })).collect();
         all.extend(self.present.iter().map(|n| self.via(n)));
         all.extend(self.registrants.iter().map(|r| r.via));
         all.sort_unstable();

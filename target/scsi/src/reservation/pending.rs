@@ -43,7 +43,7 @@ impl Reservations {
 
     /// Whether a change is on its way. Then `waker` is called at its end.
     pub(super) fn busy(&mut self, waker: &dyn Fn() -> Waker) -> bool {
-        let busy = self.pending.next.is_some();
+        let busy = self.pending.next.is_some() || self.tied.as_ref().is_some_and(|tied| tied.is_unsettled);
         if busy {
             self.pending.waiting.push(waker());
         }

@@ -23,8 +23,8 @@ use crate::daemon::{Stopped, Tmpfs};
 use crate::initiator::load::Load;
 use crate::initiator::stage::{only, paths};
 
-const NODES: [u8; 2] = [1, 2];
-const INITIATOR: Host = Host(4);
+pub const NODES: [u8; 2] = [1, 2];
+pub const INITIATOR: Host = Host(4);
 pub const DISK_MIB: u64 = 48;
 pub const BLOCK: usize = 4096;
 /// Blocks that are written to, in places that lie apart.
@@ -38,25 +38,25 @@ const FIO_SECONDS: u64 = 3;
 const AWAY: Duration = Duration::from_secs(2);
 /// Where the nodes' replicators talk to each other.
 const PORT: u16 = 7789;
-const PINGS: [(&str, &str); 2] =
+pub const PINGS: [(&str, &str); 2] =
     [("node.conn[0].timeo.noop_out_interval", "1"), ("node.conn[0].timeo.noop_out_timeout", "1")];
 
 /// Programs on the initiator: each writes to blocks of its own and reads back what it wrote before, past the page cache, until they end.
 /// Beside them fio writes and verifies.
-struct Writers {
+pub struct Writers {
     ends: Arc<AtomicBool>,
     threads: Vec<JoinHandle<Result<Written>>>,
     fio: JoinHandle<Result<()>>,
 }
 
 /// What blocks were last, and when each request was answered.
-struct Written {
+pub struct Written {
     last: BTreeMap<u64, u64>,
     answers: Vec<Instant>,
 }
 
 impl Writers {
-    fn start(device: &Path, log_dir: PathBuf) -> Self {
+    pub fn start(device: &Path, log_dir: PathBuf) -> Self {
         let ends = Arc::new(AtomicBool::new(false));
         let start = |first: u64| {
             let (device, ends) = (device.to_owned(), Arc::clone(&ends));
@@ -73,7 +73,7 @@ impl Writers {
         Self { ends, threads, fio }
     }
 
-    fn end(self) -> Result<Vec<Written>> {
+    pub fn end(self) -> Result<Vec<Written>> {
         self.ends.store(true, Ordering::Release);
         let ended = self.threads.into_iter().map(|t| t.join().map_err(|_| anyhow!("a writer panicked"))?);
         let written: Result<Vec<Written>> = ended.collect();
@@ -224,7 +224,7 @@ fn iqn(id: u8) -> String {
     format!("iqn.2026-11.org.plinth.e2e:web{id}")
 }
 
-fn both_paths(initiator: &Node) -> Result<()> {
+pub fn both_paths(initiator: &Node) -> Result<()> {
     until(PATIENCE, "both paths are there", || {
         let paths = paths(initiator)?;
         Ok((paths.len() == 2 && paths.iter().all(|path| path.1 == "active")).then_some(()))
@@ -368,7 +368,7 @@ pub fn lost(world: &World) -> Result<()> {
 }
 
 /// Both disks are equal, and have every write that was answered.
-fn same(dir: &Path, written: &[Written]) -> Result<()> {
+pub fn same(dir: &Path, written: &[Written]) -> Result<()> {
     let data = |id: u8| -> Result<Vec<u8>> {
         let mut all = std::fs::read(disk(dir, id))?;
         // What follows are metadata.

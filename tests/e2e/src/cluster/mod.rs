@@ -19,6 +19,7 @@ mod rig;
 mod storage;
 mod story;
 mod two;
+mod units;
 mod volumes;
 mod watch;
 mod wire;
@@ -109,6 +110,14 @@ const CASES: &[Case] = &[
     (
         "replica: two primaries with one LUN lose each other: no write is lost, and nobody does anything",
         dual::lost,
+    ),
+    (
+        "units: reservations outlive a crash, a pause and a power cut, and no older ones come back",
+        units::travel,
+    ),
+    (
+        "units: two nodes serve one LUN: reservations, resets and COMPARE AND WRITE hold across both",
+        units::shared,
     ),
     ("volumes: two nodes use one group, and change it at once; one dies with its lock", volumes::shared),
     ("volumes: groups on a LUN fail over, are shared, and stay as they are without quorum", failover::all),

@@ -60,6 +60,7 @@ pub const TARGETS: &[Target] = &[
     nodes::CONFIGURATION,
     nodes::QUESTIONS,
     nodes::LOCKS,
+    nodes::UNITS,
     lvm::TARGET,
     lvm::SNAPSHOT,
     lvm::THIN,

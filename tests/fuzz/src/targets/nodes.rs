@@ -29,6 +29,9 @@ pub const CONFIGURATION: Target =
     target("configuration", "what a member says about cluster.conf", ha_node::fuzz_configuration);
 /// Frames of the lock manager.
 pub const LOCKS: Target = target("locks", "what a member says about locks", ha_dlm::fuzz);
+/// Messages about logical units, and their file.
+pub const UNITS: Target =
+    target("units", "what a member says about logical units, and stores of them", target_cluster::fuzz);
 /// Questions about the cluster.
 pub const QUESTIONS: Target =
     target("questions", "what plinthd is asked about the cluster", ha_engine::fuzz_questions);

@@ -1,0 +1,83 @@
+//! `plinth unit`: logical units whose reservations the cluster remembers.
+
+use std::ffi::OsString;
+
+use clap::{Parser, Subcommand};
+use serde_json::{Value, json};
+use target_cluster::Report;
+use tool::{SLOW, Stop, Table, Terminal, arguments, ask};
+
+/// Answers a [`Report`].
+pub const LIST: &str = "unit.list";
+/// `plinth unit accept`.
+pub const ACCEPT: &str = "unit.accept";
+/// `plinth unit forget`, with the name.
+pub const FORGET: &str = "unit.forget";
+
+/// Logical units whose reservations the cluster remembers: LUNs with the bsopts cluster=NAME or shared=NAME.
+#[derive(Debug, Parser)]
+#[command(name = "plinth unit", version)]
+struct Arguments {
+    #[command(subcommand)]
+    command: Option<Command>,
+    /// print JSON
+    #[arg(long, global = true)]
+    json: bool,
+}
+
+#[derive(Debug, Subcommand)]
+enum Command {
+    /// who serves each, its reservations, and what it waits for
+    List,
+    /// go on with the latest that the nodes here have stored, though one that is missing may have later reservations
+    Accept,
+    /// drop all that is remembered of a unit that no node serves
+    Forget {
+        /// as in cluster=NAME
+        name: String,
+    },
+}
+
+/// Runs the command; gives its exit code.
+pub fn main(args: &[OsString]) -> i32 {
+    Terminal::run("plinth unit", args, |args, t| match arguments::<Arguments>(args, t) {
+        Ok(arguments) => {
+            let done = run(arguments, t);
+            t.end("plinth unit", done.map(|()| 0))
+        }
+        Err(code) => code,
+    })
+}
+
+fn run(Arguments { command, json }: Arguments, t: &mut Terminal<'_>) -> Result<(), Stop> {
+    let (op, body) = match command {
+        None | Some(Command::List) => (LIST, json!({})),
+        Some(Command::Accept) => (ACCEPT, json!({})),
+        Some(Command::Forget { name }) => (FORGET, json!(name)),
+    };
+    let answer: Value = ask(&t.root, op, &body, SLOW)?;
+    if json {
+        t.json(&answer)?;
+    } else if op == LIST {
+        t.print(&text(&serde_json::from_value(answer)?));
+    }
+    Ok(())
+}
+
+fn text(report: &Report) -> String {
+    let mut table = Table::new(["UNIT", "NODES", "GENERATION", "RESERVATION", "KEYS"]);
+    let list = |words: Vec<String>| if words.is_empty() { "-".into() } else { words.join(", ") };
+    let mut notes = String::new();
+    for unit in &report.units {
+        let nodes = unit.nodes.iter().map(|node| format!("{} ({})", node.node, node.state)).collect();
+        let reservation = unit.reservation.map_or("-".into(), |kind| format!("type {kind}"));
+        let generation = unit.generation.to_string();
+        table.row([unit.name.clone(), list(nodes), generation, reservation, list(unit.keys.clone())]);
+        notes.extend(unit.waits.iter().map(|why| format!("{} is not served here: {why}\n", unit.name)));
+    }
+    notes.extend(report.trouble.iter().map(|trouble| format!("{trouble}\n")));
+    match &report.unknown {
+        Some(why) => format!("What the cluster remembers is not known here: {why}\n"),
+        None => format!("{table}{notes}"),
+    }
+}

@@ -1,0 +1,98 @@
+//! Any bytes as a node's file, and as what other nodes say to one that serves a unit.
+
+use std::sync::{Arc, Mutex, PoisonError};
+
+use base::{Epoch, Incarnation, Life, NodeId};
+use ha_node::group::{Members, News};
+use scsi::cluster::{Cluster, Wish};
+use scsi::{LogicalUnit, LuConfig};
+
+use crate::wire::Message;
+use crate::{Event, File, Kept, Machine, Opening, Output, Seat};
+
+#[derive(Debug)]
+struct Silent;
+
+impl Cluster for Silent {
+    fn serves(&self) -> bool {
+        true
+    }
+
+    fn ask(&self, _: Wish) {}
+}
+
+fn life(node: u32) -> Life {
+    Life { cluster: "c".into(), node: NodeId(node), incarnation: Incarnation(1), epoch: Epoch(1) }
+}
+
+/// Has everything done that the machine asks for, its own messages heard.
+fn run(machine: &mut Machine, posted: &Mutex<Vec<Event>>, event: Event) {
+    let mut events = vec![event];
+    while let Some(event) = events.pop() {
+        machine.handle(event);
+        let mut next = std::mem::take(&mut *posted.lock().unwrap_or_else(PoisonError::into_inner));
+        while let Some(output) = machine.poll() {
+            next.extend(match output {
+                Output::Send(bytes) => {
+                    assert!(Message::decode(&bytes).is_some(), "it says what nobody understands");
+                    Some(Event::News(News::Message { from: NodeId(1), bytes: bytes.into() }))
+                }
+                Output::Store(kept) => {
+                    assert_eq!(kept.check(), Ok(()), "it stores what it would not read");
+                    Some(Event::Stored)
+                }
+                Output::Abort(seat, _, round) => Some(Event::Done(seat, round)),
+                Output::Cut(_) => Some(Event::Cut),
+                Output::Released | Output::Part => None,
+            });
+        }
+        events.splice(0..0, next.into_iter().rev());
+    }
+}
+
+/// Never panics. The bytes are tried as a file; then they are pieces of a kind, a length and so many bytes.
+pub fn fuzz(data: &[u8]) {
+    let kept = base::stored::from_bytes::<Kept>(data).ok().filter(|kept| kept.check().is_ok());
+    let posted = Arc::new(Mutex::new(Vec::new()));
+    let to = Arc::clone(&posted);
+    let post = move |event| to.lock().unwrap_or_else(PoisonError::into_inner).push(event);
+    let mut machine = Machine::new(kept.map_or(File::Missing, File::Whole), Arc::new(post));
+    machine.configure(NodeId(1), [NodeId(1)].into());
+    let unit = LogicalUnit::controller(LuConfig::default());
+    unit.tie(Box::new(Silent), true);
+    let (seat, is_served, told) = (Seat(1), Arc::default(), Box::new(drop));
+    run(
+        &mut machine,
+        &posted,
+        Event::Open(Opening { seat, name: "u".into(), is_shared: true, unit, is_served, told }),
+    );
+    let members = |place, all: &[u32], joined: &[u32], left: &[u32]| {
+        let [all, left] = [all, left].map(|ids| ids.iter().copied().map(NodeId).collect());
+        let joined = joined.iter().copied().map(life).collect();
+        News::Members(Members { place, all, joined, left, feared: Vec::new() })
+    };
+    // The other node is there first, and this one has no ledger; or it comes second, and is given it.
+    if data.first().is_some_and(|kind| kind & 0x80 != 0) {
+        run(&mut machine, &posted, Event::News(members(1, &[1, 2], &[1], &[])));
+    } else {
+        run(&mut machine, &posted, Event::News(members(0, &[1], &[1], &[])));
+        run(&mut machine, &posted, Event::News(members(1, &[1, 2], &[2], &[])));
+    }
+    let mut rest = data;
+    while let [kind, length, more @ ..] = rest {
+        let bytes;
+        (bytes, rest) = more.split_at(usize::from(*length).min(more.len()));
+        let say = |head: &[u8]| News::Message { from: NodeId(2), bytes: [head, bytes].concat().into() };
+        let news = match kind & 7 {
+            0 => say(&[]),
+            1 => say(&[1]),
+            2 => members(2, &[1], &[], &[2]),
+            3 => News::Harmless(life(2)),
+            4 => members(3, &[1, 2], &[2], &[]),
+            // About the unit that is served.
+            _ => say(&[1, 5, 1, b'u', 0]),
+        };
+        run(&mut machine, &posted, Event::News(news));
+    }
+    machine.report();
+}

@@ -1,0 +1,132 @@
+//! What a node tells of the cluster's units.
+
+use std::collections::BTreeSet;
+
+use base::NodeId;
+use serde::{Deserialize, Serialize};
+
+use crate::Machine;
+use crate::ledger::{Ledger, Unit};
+use crate::server::{Local, Stage};
+
+/// All of it.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Report {
+    /// Why this node does not know what the cluster remembers; none where it does.
+    pub unknown: Option<String>,
+    /// `plinth unit accept` would end that.
+    pub can_accept: bool,
+    /// Why this node cannot store it; its driver knows.
+    pub trouble: Option<String>,
+    /// The nodes that store it.
+    pub keepers: Vec<u32>,
+    /// Units that are remembered, served, or wanted here.
+    pub units: Vec<UnitReport>,
+}
+
+/// One unit.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct UnitReport {
+    /// Its name in the cluster.
+    pub name: String,
+    /// Who serves it.
+    pub nodes: Vec<NodeReport>,
+    /// PRGENERATION.
+    pub generation: u32,
+    /// Registered keys, hexadecimal.
+    pub keys: Vec<String>,
+    /// The type of its persistent reservation.
+    pub reservation: Option<u8>,
+    /// Why this node does not serve it, though it has a LUN for it.
+    pub waits: Option<String>,
+}
+
+/// A node that serves a unit.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NodeReport {
+    /// Its id.
+    pub node: u32,
+    /// `alone`, `shared`, `unavailable` (its device is) or `lost` (and not fenced yet).
+    pub state: String,
+}
+
+fn nodes<'a>(ids: impl IntoIterator<Item = &'a NodeId>) -> String {
+    let ids: Vec<String> = ids.into_iter().map(NodeId::to_string).collect();
+    format!("{} {}", if ids.len() == 1 { "node" } else { "nodes" }, ids.join(", "))
+}
+
+fn unit_report(name: &str, unit: &Unit) -> UnitReport {
+    let node = |(id, server): (&NodeId, &crate::ledger::Server)| {
+        let state = match server {
+            _ if server.is_lost => "lost",
+            _ if !server.is_shared => "alone",
+            _ if server.is_usable => "shared",
+            _ => "unavailable",
+        };
+        NodeReport { node: id.0, state: state.into() }
+    };
+    let registry = &unit.record.registry;
+    UnitReport {
+        name: name.to_owned(),
+        nodes: unit.servers.iter().map(node).collect(),
+        generation: registry.generation(),
+        keys: registry.keys().map(|key| format!("{key:#x}")).collect(),
+        reservation: registry.reservation(),
+        waits: None,
+    }
+}
+
+impl Machine {
+    /// As it is now.
+    pub fn report(&self) -> Report {
+        let ledger = self.stay.ledger.as_ref();
+        let locals = || self.servers.locals.values();
+        let known = ledger.into_iter().flat_map(|ledger| ledger.units.keys());
+        let names: BTreeSet<&String> = known.chain(locals().map(|local| &local.name)).collect();
+        let unknown = ledger.is_none().then(|| self.why_unknown());
+        let unit = |name: &String| {
+            let known = ledger.and_then(|ledger| ledger.units.get(name));
+            let local = locals().find(|local| local.name == *name && local.stage != Stage::Served);
+            let waits =
+                local.and_then(|local| ledger.map(|l| self.why_waits(l, local)).or_else(|| unknown.clone()));
+            UnitReport { waits, ..unit_report(name, known.unwrap_or(&Unit::default())) }
+        };
+        Report {
+            units: names.into_iter().map(unit).collect(),
+            can_accept: self.stay.finding().is_some_and(|finding| !finding.is_certain()),
+            keepers: ledger.into_iter().flat_map(|ledger| ledger.keepers.keys().map(|id| id.0)).collect(),
+            unknown,
+            trouble: None,
+        }
+    }
+
+    fn why_unknown(&self) -> String {
+        let advice = "`plinth unit accept` goes on with the latest that the others have";
+        match self.stay.finding() {
+            _ if self.stay.members.is_none() => "this node is not in its cluster".into(),
+            Some(finding) if !finding.absent.is_empty() => {
+                format!("{} may have later reservations, and is waited for; {advice}", nodes(&finding.absent))
+            }
+            Some(finding) if !finding.damaged.is_empty() => {
+                format!(
+                    "the file of {} is damaged, and may have had later reservations; {advice}",
+                    nodes(&finding.damaged)
+                )
+            }
+            Some(_) if !self.stay.feared.is_empty() => {
+                format!("the fencing of {} is waited for", nodes(&self.stay.feared))
+            }
+            _ => "the other nodes have not told this one yet".into(),
+        }
+    }
+
+    fn why_waits(&self, ledger: &Ledger, local: &Local) -> String {
+        let servers = ledger.units.get(&local.name).into_iter().flat_map(|unit| &unit.servers);
+        let lost: Vec<&NodeId> = servers.filter(|(_, server)| server.is_lost).map(|(id, _)| id).collect();
+        match (local.stage, ledger.admits(&local.name, self.me, local.is_shared)) {
+            (Stage::Wanted, Err(refusal)) => refusal.to_string(),
+            _ if !lost.is_empty() => format!("the fencing of {} is waited for", nodes(lost)),
+            _ => "the other nodes have not agreed, or not stored it yet".into(),
+        }
+    }
+}

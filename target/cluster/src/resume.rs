@@ -1,0 +1,92 @@
+//! Whose file counts where no member has the ledger: invariant 3 of the crate.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use base::NodeId;
+
+use crate::wire::Have;
+
+/// What follows from the files of all members.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Finding {
+    /// Who has the latest.
+    pub latest: NodeId,
+    /// Nodes that may have a later one, and are not there.
+    pub absent: BTreeSet<NodeId>,
+    /// Those that are there, and whose file cannot be read.
+    pub damaged: BTreeSet<NodeId>,
+}
+
+impl Finding {
+    /// None without members.
+    pub fn of(files: &BTreeMap<NodeId, Have>) -> Option<Finding> {
+        let rank = |have: &Have| match have {
+            Have::Damaged => None,
+            Have::Missing(_) => Some(None),
+            Have::Whole(stamp, _) => Some(Some(*stamp)),
+        };
+        let (&latest, have) = files.iter().rev().max_by_key(|(_, have)| rank(have))?;
+        let mut needed: BTreeSet<NodeId> = match have {
+            Have::Whole(_, keepers) => keepers.clone(),
+            Have::Missing(_) | Have::Damaged => files.keys().copied().collect(),
+        };
+        // One of them that has lost its file may have let anybody in.
+        for id in needed.clone() {
+            if let Some(Have::Missing(all)) = files.get(&id) {
+                needed.extend(all);
+            }
+        }
+        Some(Finding {
+            latest,
+            absent: needed.iter().copied().filter(|id| !files.contains_key(id)).collect(),
+            damaged: needed.iter().copied().filter(|id| files.get(id) == Some(&Have::Damaged)).collect(),
+        })
+    }
+
+    /// Nobody can have a later one.
+    pub fn is_certain(&self) -> bool {
+        self.absent.is_empty() && self.damaged.is_empty()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::wire::Stamp;
+
+    fn ids(of: &[u32]) -> BTreeSet<NodeId> {
+        of.iter().copied().map(NodeId).collect()
+    }
+
+    fn whole(count: u64, keepers: &[u32]) -> Have {
+        Have::Whole(Stamp { era: 1, count }, ids(keepers))
+    }
+
+    #[track_caller]
+    fn finds(files: &[(u32, Have)], latest: u32, absent: &[u32], damaged: &[u32]) {
+        let files = files.iter().map(|(id, have)| (NodeId(*id), have.clone())).collect();
+        let expected = Finding { latest: NodeId(latest), absent: ids(absent), damaged: ids(damaged) };
+        assert_eq!(Finding::of(&files), Some(expected));
+    }
+
+    #[test]
+    fn those_are_waited_for_whom_the_latest_file_names() {
+        finds(&[(1, whole(4, &[1, 2]))], 1, &[2], &[]);
+        finds(&[(2, whole(5, &[2]))], 2, &[], &[]);
+        finds(&[(1, whole(4, &[1, 2])), (2, whole(6, &[2, 3]))], 2, &[3], &[]);
+        finds(&[(1, whole(4, &[1, 2, 3])), (2, whole(6, &[2]))], 2, &[], &[]);
+        finds(&[(1, whole(4, &[1, 2])), (2, whole(4, &[1, 2]))], 1, &[], &[]);
+    }
+
+    #[test]
+    fn a_file_that_is_missing_or_damaged_proves_nothing() {
+        let missing = || Have::Missing(ids(&[1, 2, 3]));
+        finds(&[(1, missing()), (2, missing())], 1, &[3], &[]);
+        finds(&[(1, whole(4, &[1, 2])), (2, missing())], 1, &[3], &[]);
+        finds(&[(1, whole(4, &[1])), (2, missing())], 1, &[], &[]);
+        finds(&[(1, Have::Damaged), (2, whole(4, &[1, 2]))], 2, &[], &[1]);
+        finds(&[(1, Have::Damaged), (2, whole(4, &[2]))], 2, &[], &[]);
+        finds(&[(1, Have::Damaged), (2, missing()), (3, missing())], 2, &[], &[1]);
+        finds(&[(1, Have::Damaged)], 1, &[], &[1]);
+    }
+}

@@ -1,0 +1,414 @@
+//! The units that this node serves: their wishes become messages, and the ledger becomes true in them.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use base::NodeId;
+use scsi::cluster::{Answer, Cause, Hold, Path, Proposal, Reserver, Verdict, Wish};
+use scsi::{LogicalUnit, NexusId, ResetKind, Victims, Waker};
+
+use crate::ledger::{Ledger, Lock, Refusal, Unit};
+use crate::machine::{Event, Output, Post, Told};
+use crate::wire::{GROUPS_MAX, Message, Op};
+
+/// A unit of this node, from its opening to its closing. The driver chooses the number, and never the same one twice.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct Seat(pub u64);
+
+/// A unit that this node is to serve.
+pub struct Opening {
+    /// What it is called in events and outputs.
+    pub seat: Seat,
+    /// What it is called in the cluster. No other unit of this node has that name.
+    pub name: String,
+    /// Other nodes may serve it at the same time.
+    pub is_shared: bool,
+    /// It is tied already ([`LogicalUnit::tie`]).
+    pub unit: Arc<LogicalUnit>,
+    /// Set while it has its memory and the right to answer.
+    pub is_served: Arc<AtomicBool>,
+    /// Told once: it is served, it has to wait for that, or it is refused. One that is refused, too, waits until it is closed.
+    pub told: Told,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Stage {
+    Wanted,
+    /// By the message of that id.
+    Asked(u64),
+    /// It is a server, and waits for the end of that round.
+    Opening(u64),
+    Served,
+}
+
+pub(crate) struct Local {
+    pub name: String,
+    pub is_shared: bool,
+    unit: Arc<LogicalUnit>,
+    is_served: Arc<AtomicBool>,
+    told: Option<Told>,
+    pub stage: Stage,
+    /// Of the reservations that it has.
+    number: u64,
+    /// Its proposals that are not delivered.
+    proposals: usize,
+    /// By round.
+    holds: BTreeMap<u64, Hold>,
+    /// What the others were told last, and what the unit was.
+    said: Option<Path>,
+    paths: Vec<Path>,
+    /// The reservations whose reserver was said to be lost.
+    released: Option<u64>,
+}
+
+impl Local {
+    fn is_server(&self) -> bool {
+        matches!(self.stage, Stage::Opening(_) | Stage::Served)
+    }
+
+    fn tell(&mut self, result: Result<(), Refusal>) {
+        self.told.take().into_iter().for_each(|told| told(result));
+    }
+
+    fn path(&self) -> Path {
+        let mut path = self.unit.path();
+        path.groups.truncate(GROUPS_MAX);
+        path
+    }
+
+    fn install(&mut self, me: NodeId, unit: &Unit, change: Option<(Cause, Option<NexusId>)>) -> Vec<NexusId> {
+        let reserver =
+            |(node, nexus)| if node == me { Reserver::Here(NexusId(nexus)) } else { Reserver::Elsewhere };
+        self.number = unit.number;
+        self.unit.install(unit.number, (&unit.record.registry, unit.reserver.map(reserver)), change)
+    }
+
+    /// Queues for a lock's bytes. True: they are held; otherwise [`Event::Done`] follows.
+    fn hold(&mut self, seat: Seat, lock: &Lock, post: &Post) -> bool {
+        let waker = || -> Waker {
+            let (post, round) = (Arc::clone(post), lock.round);
+            Box::new(move || post(Event::Done(seat, round)))
+        };
+        let (hold, is_held) = self.unit.hold(lock.start..lock.end, &waker);
+        self.holds.insert(lock.round, hold);
+        is_held
+    }
+}
+
+/// Who waits for a message of this node.
+enum Asker {
+    Task(Answer),
+    /// For a change of reservations by that nexus.
+    Proposer(Seat, NexusId, Answer),
+    Administrator(Told),
+}
+
+impl Asker {
+    fn tell(self, result: Result<(), Refusal>) {
+        match self {
+            Asker::Administrator(told) => told(result),
+            Asker::Task(answer) | Asker::Proposer(_, _, answer) => answer(match result {
+                Ok(()) => Verdict::Agreed,
+                Err(Refusal::Full) => Verdict::Full,
+                Err(_) => Verdict::Again,
+            }),
+        }
+    }
+}
+
+/// See the module.
+pub(crate) struct Servers {
+    pub me: NodeId,
+    post: Post,
+    pub outputs: VecDeque<Output>,
+    pub locals: BTreeMap<Seat, Local>,
+    seats: BTreeMap<String, Seat>,
+    last_id: u64,
+    /// By the id of a message that is not delivered.
+    sent: BTreeMap<u64, Asker>,
+    /// By the round that it began.
+    waiting: BTreeMap<u64, Asker>,
+    /// [`Output::Cut`] that are not done.
+    pub cuts: usize,
+    /// The ledger is not of this moment yet.
+    pub is_catching_up: bool,
+}
+
+impl Servers {
+    pub fn new(post: Post) -> Servers {
+        let (outputs, locals, seats, sent, waiting) = Default::default();
+        let me = NodeId(0);
+        Servers {
+            me,
+            post,
+            outputs,
+            locals,
+            seats,
+            last_id: 0,
+            sent,
+            waiting,
+            cuts: 0,
+            is_catching_up: false,
+        }
+    }
+
+    fn send(&mut self, name: &str, op: Op, asker: Option<Asker>) -> u64 {
+        self.last_id += 1;
+        self.sent.extend(asker.map(|asker| (self.last_id, asker)));
+        self.outputs
+            .push_back(Output::Send(Message::Unit { name: name.to_owned(), id: self.last_id, op }.encode()));
+        self.last_id
+    }
+
+    pub fn open(&mut self, opening: Opening, ledger: Option<&Ledger>) {
+        let Opening { seat, name, is_shared, unit, is_served, told } = opening;
+        self.seats.insert(name.clone(), seat);
+        let mut local = Local {
+            name,
+            is_shared,
+            unit,
+            is_served,
+            told: Some(told),
+            stage: Stage::Wanted,
+            number: 0,
+            proposals: 0,
+            holds: BTreeMap::new(),
+            said: None,
+            paths: Vec::new(),
+            released: None,
+        };
+        if ledger.is_none() {
+            local.tell(Ok(()));
+        }
+        self.locals.insert(seat, local);
+        // Whatever the ledger says now: the one order may have another node's Close before this.
+        ledger.into_iter().for_each(|_| self.ask_to_serve(seat));
+    }
+
+    fn ask_to_serve(&mut self, seat: Seat) {
+        let Some(local) = self.locals.get_mut(&seat) else { return };
+        let (name, path) = (local.name.clone(), local.path());
+        (local.stage, local.said) = (Stage::Asked(self.last_id + 1), Some(path.clone()));
+        let op = Op::Open { is_shared: local.is_shared, path };
+        self.send(&name, op, None);
+    }
+
+    pub fn close(&mut self, seat: Seat, told: Told) {
+        let Some(local) = self.locals.remove(&seat) else { return told(Ok(())) };
+        local.is_served.store(false, Ordering::Release);
+        self.seats.remove(&local.name);
+        if local.stage == Stage::Wanted {
+            return told(Ok(()));
+        }
+        self.send(&local.name, Op::Close, Some(Asker::Administrator(told)));
+    }
+
+    pub fn forget(&mut self, name: &str, told: Told) {
+        if !crate::is_name(name) {
+            return told(Err(Refusal::Unknown));
+        }
+        self.send(name, Op::Forget, Some(Asker::Administrator(told)));
+    }
+
+    pub fn wish(&mut self, seat: Seat, wish: Wish, ledger: Option<&Ledger>) {
+        let Some(local) = self.locals.get_mut(&seat).filter(|local| local.is_server()) else {
+            if let Wish::Reserve(_, a)
+            | Wish::Keep(a)
+            | Wish::Reset(a)
+            | Wish::Clear(a)
+            | Wish::Lock(_, _, a) = wish
+            {
+                a(Verdict::Again);
+            }
+            return;
+        };
+        let name = local.name.clone();
+        let (op, asker) = match wish {
+            Wish::Reserve(Proposal { base, by, cause, registry, reserves }, answer) => {
+                local.proposals += 1;
+                let op = Op::Change { base, cause, registry, reserver: reserves.then_some(by.0) };
+                (op, Some(Asker::Proposer(seat, by, answer)))
+            }
+            // As they are now, so that the last message has the last state.
+            Wish::Keep(answer) => (Op::Keep(local.unit.settings()), Some(Asker::Task(answer))),
+            Wish::Reset(answer) => (Op::Reset(local.unit.settings()), Some(Asker::Task(answer))),
+            Wish::Clear(answer) => (Op::Clear, Some(Asker::Task(answer))),
+            Wish::Lock(number, bytes, answer) => {
+                (Op::Lock { number, start: bytes.start, end: bytes.end }, Some(Asker::Task(answer)))
+            }
+            Wish::Unlock(number) => (Op::Unlock(number), None),
+            Wish::Look => {
+                return ledger
+                    .and_then(|ledger| ledger.units.get(&name))
+                    .into_iter()
+                    .for_each(|u| self.look(seat, u));
+            }
+            Wish::Cut => {
+                self.cuts += 1;
+                return self.outputs.push_back(Output::Cut(seat));
+            }
+        };
+        self.send(&name, op, asker);
+    }
+
+    pub fn done(&mut self, seat: Seat, round: u64) {
+        if let Some(local) = self.locals.get(&seat).filter(|local| local.is_server()) {
+            self.send(&local.name.clone(), Op::Done(round), None);
+        }
+    }
+
+    /// Tells the others what has become of this node's path, and of its reserver.
+    fn look(&mut self, seat: Seat, unit: &Unit) {
+        let Some(local) = self.locals.get_mut(&seat) else { return };
+        let lost =
+            unit.reserver.filter(|&(node, nexus)| node == self.me && !local.unit.knows(NexusId(nexus)));
+        let release = lost.filter(|_| local.released.replace(unit.number) != Some(unit.number));
+        let path = local.is_shared.then(|| local.path());
+        let path = path.filter(|path| local.said.replace(path.clone()).as_ref() != Some(path));
+        let name = local.name.clone();
+        for op in release.map(|(_, nexus)| Op::Release(nexus)).into_iter().chain(path.map(Op::Path)) {
+            self.send(&name, op, None);
+        }
+    }
+
+    /// The ledger has taken an operation, or refused it.
+    pub fn applied(
+        &mut self,
+        ledger: &Ledger,
+        (from, id): (NodeId, u64),
+        (name, op): (&str, &Op),
+        applied: Result<Option<u64>, Refusal>,
+    ) {
+        if self.is_catching_up {
+            return;
+        }
+        let (is_own, mut by) = (from == self.me, None);
+        if let Some(asker) = is_own.then(|| self.sent.remove(&id)).flatten() {
+            if let Asker::Proposer(seat, nexus, _) = &asker {
+                self.locals
+                    .get_mut(seat)
+                    .into_iter()
+                    .for_each(|l| l.proposals = l.proposals.saturating_sub(1));
+                by = Some(*nexus);
+            }
+            match applied {
+                Ok(Some(round)) => drop(self.waiting.insert(round, asker)),
+                _ => asker.tell(applied.map(drop)),
+            }
+        }
+        let Some(&seat) = self.seats.get(name) else { return };
+        let Some(local) = self.locals.get_mut(&seat) else { return };
+        let opens = is_own && local.stage == Stage::Asked(id);
+        let (Ok(Some(round)), Some(unit)) = (applied, ledger.units.get(name)) else {
+            if opens {
+                local.stage = Stage::Wanted;
+                local.tell(applied.map(drop));
+            }
+            return;
+        };
+        if opens {
+            (local.stage, local.released) = (Stage::Opening(round), None);
+            let place = unit.place(self.me).filter(|_| local.is_shared).unwrap_or(0);
+            local.unit.adopt(unit.record.settings, place as u16);
+            local.install(self.me, unit, None);
+            for lock in &unit.locks {
+                local.hold(seat, lock, &self.post);
+            }
+            if unit.servers.values().any(|server| server.is_lost) {
+                local.tell(Ok(()));
+            }
+        }
+        if !local.is_server() {
+            return;
+        }
+        let victims = match op {
+            Op::Change { cause, .. } => {
+                let victims = local.install(self.me, unit, Some((*cause, by)));
+                (!victims.is_empty()).then_some(Victims::Nexuses(victims))
+            }
+            Op::Reset(_) if !is_own => {
+                local.unit.reset(ResetKind::LogicalUnit);
+                Some(Victims::All)
+            }
+            Op::Clear if !is_own => {
+                local.unit.tasks_cleared_elsewhere();
+                Some(Victims::All)
+            }
+            Op::Lock { .. } if !unit.locks.last().is_some_and(|lock| local.hold(seat, lock, &self.post)) => {
+                return;
+            }
+            _ => None,
+        };
+        match victims {
+            Some(victims) => self.outputs.push_back(Output::Abort(seat, victims, round)),
+            None => self.done(seat, round),
+        }
+    }
+
+    /// [`Servers::follow`] for all units.
+    pub fn follow_all(&mut self, ledger: &mut Ledger) {
+        let new = self.seats.keys().filter(|name| !ledger.units.contains_key(*name));
+        let names: Vec<String> = ledger.units.keys().chain(new).cloned().collect();
+        names.iter().for_each(|name| self.follow(ledger, name));
+    }
+
+    /// Ends the rounds of a unit that are over, and makes this node's unit what the ledger says.
+    pub fn follow(&mut self, ledger: &mut Ledger, name: &str) {
+        let over = ledger.settle(name);
+        if self.is_catching_up {
+            return;
+        }
+        if let Some(&seat) = self.seats.get(name) {
+            self.follow_seat(seat, ledger, &over);
+        }
+        over.iter().filter_map(|round| self.waiting.remove(round)).for_each(|asker| asker.tell(Ok(())));
+    }
+
+    fn follow_seat(&mut self, seat: Seat, ledger: &Ledger, over: &[u64]) {
+        let Some(local) = self.locals.get_mut(&seat) else { return };
+        if local.stage == Stage::Wanted && ledger.admits(&local.name, self.me, local.is_shared).is_ok() {
+            return self.ask_to_serve(seat);
+        }
+        let Some(unit) = ledger.units.get(&local.name).filter(|_| local.is_server()) else { return };
+        if local.number != unit.number {
+            local.install(self.me, unit, None);
+        }
+        local.holds.retain(|round, _| unit.locks.iter().any(|lock| lock.round == *round));
+        let paths = unit.paths();
+        if local.is_shared && paths != local.paths {
+            local.unit.set_paths(&paths);
+            local.paths = paths;
+        }
+        if local.proposals == 0 && !unit.is_unsettled() {
+            local.unit.settled();
+        }
+        if matches!(local.stage, Stage::Opening(round) if over.contains(&round)) {
+            local.stage = Stage::Served;
+            local.is_served.store(true, Ordering::Release);
+            local.tell(Ok(()));
+        }
+        self.look(seat, unit);
+    }
+
+    /// Others may take the units over: they answer nothing from here on.
+    pub fn cut_all(&mut self) {
+        for (&seat, local) in &mut self.locals {
+            local.is_served.store(false, Ordering::Release);
+            local.tell(Ok(()));
+            if std::mem::replace(&mut local.stage, Stage::Wanted) == Stage::Served {
+                self.cuts += 1;
+                self.outputs.push_back(Output::Cut(seat));
+            }
+        }
+    }
+
+    /// Their tasks are gone.
+    pub fn give_up(&mut self) {
+        self.locals.values_mut().for_each(|local| (local.holds, local.proposals) = Default::default());
+        let askers = std::mem::take(&mut self.sent)
+            .into_values()
+            .chain(std::mem::take(&mut self.waiting).into_values());
+        askers.for_each(|asker| asker.tell(Err(Refusal::Again)));
+    }
+}

@@ -1,0 +1,288 @@
+//! Initiators that reserve, fence each other and count by COMPARE AND WRITE, while nodes crash, are cut off and lose their power.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex};
+
+use base::Entropy;
+use scsi::Status;
+use scsi::cluster::Verdict;
+use target_cluster::Event;
+use world::Dice;
+
+use crate::cdb::{self, Cmd};
+use crate::cluster::{Mutation, Seen, World, number};
+
+const STEPS: usize = 12_000;
+/// The initiator that is fenced again and again, and its key.
+const VICTIM: u8 = 2;
+const VICTIM_KEY: u64 = 0xdead;
+
+/// A node and an initiator.
+type Who = (usize, u8);
+
+#[derive(Clone, Copy, Debug, PartialEq)]
+enum Kind {
+    Register(u64),
+    Reserve,
+    /// With the count of the victim's registrations at its begin, unless one was under way.
+    Preempt(Option<u64>),
+    Keys,
+    Read,
+    Write,
+    Swap(u64),
+    /// RESERVE(6), with the count of resets at its begin, unless one was under way.
+    Take(Option<u64>),
+    Give,
+}
+
+struct Command {
+    who: Who,
+    kind: Kind,
+    /// What was known when it began.
+    generation: u32,
+    keys: BTreeMap<u64, u64>,
+}
+
+/// What the initiators know.
+#[derive(Default)]
+pub struct Users {
+    is_shared: bool,
+    /// They use RESERVE(6) in the place of persistent reservations.
+    is_legacy: bool,
+    commands: BTreeMap<u64, Command>,
+    serial: u64,
+    /// The least that the generation can be, and the last key of each port that had GOOD.
+    generation: u32,
+    keys: BTreeMap<u64, u64>,
+    answered: u32,
+    reports: BTreeMap<u32, Vec<u8>>,
+    is_reserved: bool,
+    registrations: u64,
+    is_fenced: bool,
+    block: u64,
+    holder: Option<Who>,
+    resets: Vec<Arc<Mutex<Option<Verdict>>>>,
+    /// Commands that had GOOD, by their kind.
+    pub good: BTreeMap<&'static str, u64>,
+}
+
+impl Users {
+    fn port(&self, (node, initiator): Who) -> u64 {
+        (if self.is_shared { node as u64 + 1 } else { 1 }) << 8 | u64::from(initiator)
+    }
+
+    fn choose(&mut self, world: &mut World, who: Who) -> (Kind, Cmd) {
+        self.serial += 1;
+        let own = self.keys.get(&self.port(who)).copied().unwrap_or(1);
+        let registers = self.commands.values().any(|c| c.kind == Kind::Register(VICTIM_KEY));
+        let resets = self.resets.iter().any(|reset| Arc::strong_count(reset) > 1);
+        match (world.random.below(12), who.1) {
+            (0..4, _) if self.is_legacy => {
+                (Kind::Take((!resets).then_some(self.resets.len() as u64)), cdb::six(0x16))
+            }
+            (4..7, _) if self.is_legacy => {
+                self.holder.take_if(|holder| *holder == who);
+                (Kind::Give, cdb::six(0x17))
+            }
+            (0..2, VICTIM) => {
+                (self.registrations, self.is_fenced) = (self.registrations + 1, false);
+                (Kind::Register(VICTIM_KEY), cdb::out(cdb::REGISTER, 0, VICTIM_KEY))
+            }
+            (_, VICTIM) if self.is_reserved => (Kind::Write, cdb::write(1, self.serial)),
+            (0, _) => {
+                let key = self.port(who) << 32 | self.serial;
+                (Kind::Register(key), cdb::out(cdb::REGISTER, 0, key))
+            }
+            (1..4, 0 | 1) if !self.is_reserved => (Kind::Reserve, cdb::out(cdb::RESERVE, own, 0)),
+            (1..4, 0 | 1) => {
+                let kind = Kind::Preempt((!registers).then_some(self.registrations));
+                (kind, cdb::out(cdb::PREEMPT_AND_ABORT, own, VICTIM_KEY))
+            }
+            (0..7, _) | (_, VICTIM) if !self.is_legacy => (Kind::Keys, cdb::report(0)),
+            (7, _) => (Kind::Read, cdb::read()),
+            (8, _) => (Kind::Write, cdb::write(0, self.serial)),
+            _ => (Kind::Swap(self.block), cdb::compare_and_write(self.block, self.serial)),
+        }
+    }
+
+    fn begin(&mut self, world: &mut World, who: Who, (kind, (cdb, out)): (Kind, Cmd)) {
+        let command =
+            Command { who, kind, generation: self.generation.max(self.answered), keys: self.keys.clone() };
+        self.commands.extend(world.command(who, &cdb, &out).map(|id| (id, command)));
+    }
+
+    fn act(&mut self, world: &mut World) {
+        let who = (world.random.below(world.nodes.len() as u64) as usize, world.random.below(3) as u8);
+        if world.lun(who.0).is_some() && self.commands.values().all(|command| command.who != who) {
+            let chosen = self.choose(world, who);
+            self.begin(world, who, chosen);
+        }
+    }
+
+    fn judge(&mut self, world: &mut World) {
+        // Whose node is cut off or cuts its sessions has no reservation any more.
+        self.holder.take_if(|holder| !world.has_session(*holder) || !world.members.contains(&holder.0));
+        while let Some(seen) = world.seen.pop_front() {
+            match seen {
+                Seen::Gone(id) => drop(self.commands.remove(&id)),
+                Seen::Write { id, over } => {
+                    let Command { who, kind, .. } = self.commands[&id];
+                    assert!(!(who.1 == VICTIM && self.is_fenced), "a preempted initiator writes");
+                    assert!(
+                        !matches!(kind, Kind::Swap(old) if old != over),
+                        "COMPARE AND WRITE is not atomic"
+                    );
+                }
+                Seen::Answer { id, node, status, sense, data } => {
+                    assert!(world.serves(node), "a node answers that may not act");
+                    let others = (0..world.nodes.len()).filter(|&other| other != node && world.serves(other));
+                    assert!(self.is_shared || others.count() == 0, "two nodes serve one unit");
+                    let is_harmless = status != Status::CheckCondition || [6, 0xe].contains(&sense[2]);
+                    assert!(
+                        is_harmless || (self.is_shared && sense[12..14] == [4, 0xc]),
+                        "an error: {sense:x?}"
+                    );
+                    let command = self.commands.remove(&id).unwrap();
+                    if status == Status::Good {
+                        self.take_good(&command, &data, world.members.contains(&node));
+                        let is_change = matches!(command.kind, Kind::Register(_) | Kind::Preempt(_));
+                        match world.random.below(60) {
+                            0 if is_change => world.power_cut(),
+                            1 if is_change => world.crash(node),
+                            _ => {}
+                        }
+                    } else if matches!(command.kind, Kind::Swap(_)) {
+                        self.block = world.first_block();
+                    }
+                }
+            }
+        }
+    }
+
+    fn take_good(&mut self, command: &Command, data: &[u8], is_member: bool) {
+        let name = match command.kind {
+            Kind::Register(key) => {
+                self.keys.extend((key != VICTIM_KEY).then_some((key >> 32, key)));
+                self.answered += 1;
+                "register"
+            }
+            Kind::Reserve => {
+                self.is_reserved = true;
+                "reserve"
+            }
+            Kind::Preempt(registrations) => {
+                self.is_fenced |= registrations == Some(self.registrations);
+                self.answered += 1;
+                "preempt"
+            }
+            Kind::Keys => {
+                let generation = u32::from_be_bytes(data[..4].try_into().unwrap());
+                let keys: Vec<u64> = data[8..].chunks(8).map(number).collect();
+                let has = |(port, key): (&u64, &u64)| keys.iter().any(|k| k >> 32 == *port && k >= key);
+                let first = self.reports.entry(generation).or_insert_with(|| data.to_vec());
+                let is_later =
+                    generation >= command.generation && command.keys.iter().all(has) && first == data;
+                assert!(
+                    is_later,
+                    "an older state is back: {generation}, not {}: {keys:x?}",
+                    command.generation
+                );
+                self.generation = self.generation.max(generation);
+                "keys"
+            }
+            Kind::Read => {
+                self.block = number(data);
+                "read"
+            }
+            Kind::Take(resets) => {
+                let is_sure = resets == Some(self.resets.len() as u64) && is_member;
+                let is_free = self.holder.is_none_or(|holder| holder == command.who);
+                assert!(is_free || !is_sure, "two initiators have the unit by RESERVE(6)");
+                self.holder = self.holder.or(is_sure.then_some(command.who));
+                "take"
+            }
+            Kind::Swap(_) => "swap",
+            Kind::Write | Kind::Give => "other",
+        };
+        *self.good.entry(name).or_default() += 1;
+    }
+
+    fn accident(&mut self, world: &mut World) {
+        let node = world.random.below(world.nodes.len() as u64) as usize;
+        match world.random.below(4000) {
+            0 => world.crash(node),
+            1 => world.lose(node),
+            2 if world.random.one_in(2) => world.power_cut(),
+            3 => world.leave(node),
+            4 => world.close(node),
+            5 | 6 => world.suspend(node),
+            7 => world.lun(node).into_iter().for_each(|lun| lun.end_session(self.serial as u8 % 3)),
+            8 if world.serves(node) => {
+                self.holder = None;
+                self.resets.extend(world.lun(node).map(|lun| lun.reset()));
+            }
+            10..50 => world.fence(node),
+            50..150 => world.start(node),
+            150..300 => world.open(node, "u", self.is_shared),
+            300..400
+                if world.mutation == Some(Mutation::AcceptedWithoutAWord)
+                    && world.members.contains(&node) =>
+            {
+                world.post(node, Event::Accept);
+            }
+            400..1400 => self.act(world),
+            _ => {}
+        }
+    }
+
+    fn settle(&mut self, world: &mut World) {
+        let mut is_quiet = |_| {
+            self.judge(world);
+            !world.advance()
+        };
+        assert!((0..1_000_000).any(&mut is_quiet), "it never comes to rest");
+    }
+}
+
+/// One world, from its seed.
+pub fn run(seed: u64, mutation: Option<Mutation>) -> Users {
+    let nodes = 2 + (seed % 3) as usize;
+    let mut world = World::new(seed, nodes, mutation);
+    let mut users = Users { is_shared: seed % 2 == 1, is_legacy: seed % 10 >= 8, ..Users::default() };
+    (0..nodes).for_each(|node| world.start(node));
+    for _ in 0..STEPS {
+        users.accident(&mut world);
+        users.judge(&mut world);
+        for _ in 0..nodes {
+            world.stir();
+            users.judge(&mut world);
+        }
+    }
+    // With all nodes back, each of them can have the unit, and has all that was ever answered.
+    for node in 0..nodes {
+        world.fence(node);
+        world.start(node);
+        world.close(node);
+    }
+    users.settle(&mut world);
+    for node in 0..nodes {
+        world.open(node, "u", users.is_shared);
+        users.settle(&mut world);
+        let before = users.good.get("keys").copied();
+        // The first one meets a unit attention.
+        for _ in 0..2 {
+            users.begin(&mut world, (node, 0), (Kind::Keys, cdb::report(0)));
+            users.settle(&mut world);
+        }
+        assert!(
+            users.good.get("keys").copied() > before,
+            "no answer: {:?}",
+            world.daemon(node).machine.report()
+        );
+        if !users.is_shared {
+            world.close(node);
+            users.settle(&mut world);
+        }
+    }
+    users
+}

@@ -1,0 +1,604 @@
+//! Nodes with real machines, units and tasks on one disk. The group is a list of who hears what; any set of nodes counts as quorate, so
+//! that nothing here leans on majorities.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex};
+
+use base::random::SeededRandom;
+use base::{Entropy, Epoch, Incarnation, Life, Mono, NodeId};
+use block::{Buf, Bufs, Features, Geometry, Pool};
+use ha_node::group::{MESSAGE_BYTES_MAX, Members, News};
+use scsi::cluster::{Verdict, Wish};
+use scsi::*;
+use target_cluster::{Event, File, Kept, Machine, Opening, Output, Refusal, Seat};
+use world::Dice;
+
+pub const BLOCK: usize = 512;
+
+/// A way in which what stands around the machine lies.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Mutation {
+    StoredBeforeDurable,
+    FileNamesNobodyElse,
+    AcceptedWithoutAWord,
+    HarmlessBeforeFenced,
+    ActsWithoutLease,
+    AbortedWithoutWaiting,
+    LockedOnOneNode,
+}
+
+type Events = Arc<Mutex<VecDeque<Event>>>;
+
+struct Link {
+    seat: Seat,
+    events: Events,
+    is_served: Arc<AtomicBool>,
+    may_act: Arc<AtomicBool>,
+    mutation: Option<Mutation>,
+}
+
+impl std::fmt::Debug for Link {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        self.seat.fmt(f)
+    }
+}
+
+impl cluster::Cluster for Link {
+    fn serves(&self) -> bool {
+        self.is_served.load(Ordering::Relaxed)
+            && (self.may_act.load(Ordering::Relaxed) || self.mutation == Some(Mutation::ActsWithoutLease))
+    }
+
+    fn ask(&self, wish: Wish) {
+        match wish {
+            Wish::Lock(_, _, answer) if self.mutation == Some(Mutation::LockedOnOneNode) => {
+                answer(Verdict::Agreed)
+            }
+            wish => self.events.lock().unwrap().push_back(Event::Wish(self.seat, wish)),
+        }
+    }
+}
+
+struct NoOthers;
+
+impl Inventory for NoOthers {
+    fn luns(&self) -> Vec<u64> {
+        Vec::new()
+    }
+
+    fn unit_by_designator(&self, _: &dyn Fn(&LogicalUnit) -> bool) -> Option<Arc<LogicalUnit>> {
+        None
+    }
+}
+
+struct Running {
+    id: u64,
+    nexus: NexusId,
+    task: Task,
+    is_woken: Arc<AtomicBool>,
+    io: Option<IoOp>,
+    next: Option<Input>,
+    is_aborted: bool,
+}
+
+pub struct Lun {
+    seat: Seat,
+    pub unit: Arc<LogicalUnit>,
+    is_served: Arc<AtomicBool>,
+    pub told: Arc<Mutex<Option<Result<(), Refusal>>>>,
+    /// By initiator.
+    sessions: BTreeMap<u8, ItNexusLun>,
+    tasks: Vec<Running>,
+    /// What follows once no aborted task is left.
+    after: Vec<After>,
+}
+
+enum After {
+    Event(Event),
+    Detach(NexusId),
+    Close,
+}
+
+pub struct Daemon {
+    pub machine: Machine,
+    events: Events,
+    may_act: Arc<AtomicBool>,
+    inbox: VecDeque<News>,
+    outbox: VecDeque<Vec<u8>>,
+    storing: Option<Kept>,
+    /// It is in the group, or thinks so.
+    has_joined: bool,
+    /// It was lost, and is not told yet.
+    is_outside: bool,
+    pub lun: Option<Lun>,
+}
+
+#[derive(Default)]
+pub struct Node {
+    pub daemon: Option<Daemon>,
+    pub file: Option<Vec<u8>>,
+}
+
+/// What an initiator or the disk sees.
+pub enum Seen {
+    Answer {
+        id: u64,
+        node: usize,
+        status: Status,
+        sense: Vec<u8>,
+        data: Vec<u8>,
+    },
+    /// The command ends without one.
+    Gone(u64),
+    /// The command's write replaces a block that began with this number.
+    Write {
+        id: u64,
+        over: u64,
+    },
+}
+
+pub struct World {
+    pub random: SeededRandom,
+    pub nodes: Vec<Node>,
+    pub mutation: Option<Mutation>,
+    pub members: BTreeSet<usize>,
+    pub feared: BTreeSet<usize>,
+    pub seen: VecDeque<Seen>,
+    disk: Vec<u8>,
+    /// Of files, beside messages.
+    slowness: u64,
+    /// Counts places, seats, nexuses and commands.
+    count: u64,
+    pool: Pool,
+}
+
+fn id(node: usize) -> NodeId {
+    NodeId(node as u32 + 1)
+}
+
+fn life(node: usize) -> Life {
+    Life { cluster: "c".into(), node: id(node), incarnation: Incarnation(1), epoch: Epoch(1) }
+}
+
+pub fn number(block: &[u8]) -> u64 {
+    u64::from_be_bytes(block[..8].try_into().unwrap())
+}
+
+impl World {
+    pub fn new(seed: u64, nodes: usize, mutation: Option<Mutation>) -> World {
+        let (members, feared, seen, pool) = Default::default();
+        let (random, nodes) = (SeededRandom::new(seed), (0..nodes).map(|_| Node::default()).collect());
+        World {
+            random,
+            nodes,
+            mutation,
+            members,
+            feared,
+            seen,
+            disk: vec![0; 8 * BLOCK],
+            slowness: [2, 4, 8, 30][seed as usize / 2 % 4],
+            count: 0,
+            pool,
+        }
+    }
+
+    fn next(&mut self) -> u64 {
+        self.count += 1;
+        self.count
+    }
+
+    pub fn daemon(&mut self, node: usize) -> &mut Daemon {
+        self.nodes[node].daemon.as_mut().unwrap()
+    }
+
+    pub fn lun(&mut self, node: usize) -> Option<&mut Lun> {
+        self.nodes[node].daemon.as_mut()?.lun.as_mut()
+    }
+
+    pub fn post(&mut self, node: usize, event: Event) {
+        self.daemon(node).events.lock().unwrap().push_back(event);
+    }
+
+    /// Whether it has the unit and the right to answer, whatever it believes.
+    pub fn serves(&self, node: usize) -> bool {
+        let Some(Daemon { lun: Some(lun), may_act, .. }) = &self.nodes[node].daemon else { return false };
+        lun.is_served.load(Ordering::Relaxed) && may_act.load(Ordering::Relaxed)
+    }
+
+    pub fn has_session(&mut self, (node, initiator): (usize, u8)) -> bool {
+        self.lun(node).is_some_and(|lun| lun.sessions.contains_key(&initiator))
+    }
+
+    pub fn first_block(&self) -> u64 {
+        number(&self.disk)
+    }
+
+    fn publish(&mut self, news: &News) {
+        for node in self.members.clone() {
+            self.daemon(node).inbox.push_back(news.clone());
+        }
+    }
+
+    fn regroup(&mut self, joined: Option<usize>, left: Option<usize>) {
+        let members = Members {
+            place: self.next(),
+            all: self.members.iter().copied().map(id).collect(),
+            joined: joined.map(life).into_iter().collect(),
+            left: left.map(id).into_iter().collect(),
+            feared: self.feared.iter().copied().map(life).collect(),
+        };
+        self.publish(&News::Members(members));
+    }
+
+    pub fn start(&mut self, node: usize) {
+        if self.nodes[node].daemon.is_some() {
+            return;
+        }
+        let file = match self.nodes[node].file.as_deref().map(base::stored::from_bytes::<Kept>) {
+            None => File::Missing,
+            Some(Err(_)) => File::Damaged,
+            Some(Ok(mut kept)) => {
+                kept.check().unwrap();
+                if self.mutation == Some(Mutation::FileNamesNobodyElse) {
+                    kept.keepers = [id(node)].into();
+                }
+                File::Whole(kept)
+            }
+        };
+        let (events, may_act, inbox, outbox) = <(Events, _, _, _)>::default();
+        let to = Arc::clone(&events);
+        let mut machine = Machine::new(file, Arc::new(move |event| to.lock().unwrap().push_back(event)));
+        machine.configure(id(node), (0..self.nodes.len()).map(id).collect());
+        let (storing, has_joined, is_outside, lun) = Default::default();
+        self.nodes[node].daemon =
+            Some(Daemon { machine, events, may_act, inbox, outbox, storing, has_joined, is_outside, lun });
+    }
+
+    /// The others go on without it. It goes on, too, until its lease ends.
+    pub fn lose(&mut self, node: usize) {
+        if self.members.remove(&node) {
+            self.daemon(node).is_outside = true;
+            self.feared.insert(node);
+            self.regroup(None, Some(node));
+            if self.mutation == Some(Mutation::HarmlessBeforeFenced) {
+                self.publish(&News::Harmless(life(node)));
+            }
+        }
+    }
+
+    /// Its lease ends; a member's comes back.
+    pub fn suspend(&mut self, node: usize) {
+        self.nodes[node].daemon.iter().for_each(|daemon| daemon.may_act.store(false, Ordering::Relaxed));
+    }
+
+    pub fn fence(&mut self, node: usize) {
+        if self.feared.remove(&node) {
+            self.suspend(node);
+            let tasks = self.lun(node).into_iter().flat_map(|lun| &mut lun.tasks);
+            for task in tasks.filter(|task| task.io.is_some()) {
+                let result = Err(block::IoErrorKind::Fenced.into());
+                (task.io, task.next) =
+                    (None, Some(Input::Io { result, bufs: Bufs::new(), extents: Vec::new() }));
+            }
+            self.publish(&News::Harmless(life(node)));
+        }
+    }
+
+    pub fn crash(&mut self, node: usize) {
+        self.lose(node);
+        let Some(daemon) = self.nodes[node].daemon.take() else { return };
+        if let Some(kept) = daemon.storing.filter(|_| self.random.one_in(2)) {
+            self.nodes[node].file = Some(base::stored::to_bytes(&kept).unwrap());
+        }
+        self.seen.extend(daemon.lun.iter().flat_map(|lun| &lun.tasks).map(|task| Seen::Gone(task.id)));
+    }
+
+    /// All at one moment: nobody hears of another one's end.
+    pub fn power_cut(&mut self) {
+        self.members.clear();
+        (0..self.nodes.len()).for_each(|node| self.crash(node));
+    }
+
+    /// It leaves by its own wish.
+    pub fn leave(&mut self, node: usize) {
+        if self.members.contains(&node) {
+            self.daemon(node).inbox.push_back(News::Ended { why: String::new() });
+        }
+    }
+
+    pub fn open(&mut self, node: usize, name: &str, is_shared: bool) {
+        let (seat, mutation) = (Seat(self.next()), self.mutation);
+        let Some(daemon) = self.nodes[node].daemon.as_mut().filter(|daemon| daemon.lun.is_none()) else {
+            return;
+        };
+        let geometry = Geometry {
+            size_bytes: self.disk.len() as u64,
+            logical_block_bytes: BLOCK as u32,
+            physical_block_bytes: BLOCK as u32,
+            optimal_io_bytes: 0,
+            discard_granularity_bytes: 0,
+        };
+        let unit = LogicalUnit::new(LuConfig::default(), geometry, Features::default());
+        let (is_served, told, sessions, tasks, after) =
+            <(Arc<AtomicBool>, Arc<Mutex<_>>, _, _, _)>::default();
+        let (events, may_act) = (Arc::clone(&daemon.events), Arc::clone(&daemon.may_act));
+        unit.tie(
+            Box::new(Link { seat, events, is_served: Arc::clone(&is_served), may_act, mutation }),
+            is_shared,
+        );
+        unit.set_port_groups(&[1]);
+        let lun = daemon.lun.insert(Lun { seat, unit, is_served, told, sessions, tasks, after });
+        let (unit, is_served, to) =
+            (Arc::clone(&lun.unit), Arc::clone(&lun.is_served), Arc::clone(&lun.told));
+        let told = Box::new(move |result| *to.lock().unwrap() = Some(result));
+        self.post(node, Event::Open(Opening { seat, name: name.into(), is_shared, unit, is_served, told }));
+    }
+
+    pub fn close(&mut self, node: usize) {
+        if let Some(lun) = self.lun(node) {
+            lun.cut();
+            lun.after.push(After::Close);
+        }
+    }
+
+    /// Starts a command of an initiator, which logs in where it has no session; gives its number.
+    pub fn command(&mut self, (node, initiator): (usize, u8), cdb: &[u8], out: &[u8]) -> Option<u64> {
+        let id = self.next();
+        let lun =
+            self.lun(node).filter(|lun| !lun.after.iter().any(|after| matches!(after, After::Close)))?;
+        let session = lun.sessions.entry(initiator).or_insert_with(|| {
+            lun.unit.attach(&Nexus {
+                id: NexusId(id),
+                initiator: Arc::new(InitiatorPort {
+                    name: format!("iqn.2026-01.test:{initiator}"),
+                    isid: [1; 6],
+                }),
+                target: Arc::new(TargetPort { name: format!("iqn.2026-01.test:t{node}"), portal_group: 1 }),
+            })
+        });
+        let data_out = (!out.is_empty()).then(|| Buf::copy_of(out)).into_iter().collect();
+        let (expected_in, expected_out) = (if out.is_empty() { 0xffff } else { 0 }, out.len() as u32);
+        let command = Command { cdb: cdb.into(), expected_in, expected_out, data_out, ..Command::default() };
+        let (nexus, task) = (session.nexus().id, Task::new(session, command, &NoOthers));
+        let (is_woken, next) = (Arc::default(), Some(Input::Start));
+        lun.tasks.push(Running { id, nexus, task, is_woken, io: None, next, is_aborted: false });
+        Some(id)
+    }
+
+    /// One thing happens on a node; false where there was nothing of that kind.
+    fn turn(&mut self, node: usize, kind: u64) -> bool {
+        let is_member = self.members.contains(&node);
+        let Some(daemon) = &mut self.nodes[node].daemon else { return false };
+        let event = match kind {
+            0 => daemon.events.lock().unwrap().pop_front(),
+            1 => daemon.inbox.pop_front().map(Event::News),
+            2 if is_member => {
+                let Some(bytes) = daemon.outbox.pop_front() else { return false };
+                self.publish(&News::Message { from: id(node), bytes: bytes.into() });
+                return true;
+            }
+            3 => {
+                let Some(kept) = daemon.storing.take() else { return false };
+                self.nodes[node].file = Some(base::stored::to_bytes(&kept).unwrap());
+                if self.mutation == Some(Mutation::StoredBeforeDurable) {
+                    return true;
+                }
+                Some(Event::Stored)
+            }
+            4 if !self.feared.contains(&node) => return self.join(node),
+            5 => return self.step(node),
+            6 => return self.reap(node),
+            _ => None,
+        };
+        let Some(event) = event else { return false };
+        self.daemon(node).machine.handle(event);
+        while let Some(output) = self.daemon(node).machine.poll() {
+            self.carry_out(node, output);
+        }
+        true
+    }
+
+    /// It joins, hears that it was evicted, or may act again.
+    pub fn join(&mut self, node: usize) -> bool {
+        let (is_member, epoch) = (self.members.contains(&node), Epoch(self.count));
+        let daemon = self.daemon(node);
+        if std::mem::take(&mut daemon.is_outside) {
+            daemon.inbox.push_back(News::Evicted { why: String::new() });
+        } else if !std::mem::replace(&mut daemon.has_joined, true) {
+            self.members.insert(node);
+            self.regroup(Some(node), None);
+            self.daemon(node).inbox.push_back(News::Active { life: life(node), epoch });
+        } else {
+            return is_member && !daemon.may_act.swap(true, Ordering::Relaxed);
+        }
+        true
+    }
+
+    fn carry_out(&mut self, node: usize, output: Output) {
+        let mutation = self.mutation;
+        let daemon = self.daemon(node);
+        let (seat, then) = match output {
+            Output::Send(bytes) => {
+                assert!(bytes.len() <= MESSAGE_BYTES_MAX);
+                return daemon.outbox.push_back(bytes);
+            }
+            Output::Store(kept) => {
+                daemon.storing = Some(kept);
+                if mutation == Some(Mutation::StoredBeforeDurable) {
+                    self.post(node, Event::Stored);
+                }
+                return;
+            }
+            Output::Released | Output::Part => {
+                (daemon.has_joined, daemon.is_outside, daemon.inbox, daemon.outbox) = Default::default();
+                self.suspend(node);
+                if self.members.remove(&node) {
+                    self.regroup(None, Some(node));
+                    self.publish(&News::Harmless(life(node)));
+                }
+                return;
+            }
+            Output::Abort(seat, _, round) if mutation == Some(Mutation::AbortedWithoutWaiting) => {
+                return self.post(node, Event::Done(seat, round));
+            }
+            Output::Abort(seat, victims, round) => {
+                daemon.lun.iter_mut().filter(|lun| lun.seat == seat).for_each(|lun| lun.abort(&victims));
+                (seat, Event::Done(seat, round))
+            }
+            Output::Cut(seat) => {
+                daemon.lun.iter_mut().filter(|lun| lun.seat == seat).for_each(Lun::cut);
+                (seat, Event::Cut)
+            }
+        };
+        match self.lun(node).filter(|lun| lun.seat == seat) {
+            Some(lun) => lun.after.push(After::Event(then)),
+            None => self.post(node, then),
+        }
+    }
+
+    /// Aborted tasks go where the disk has nothing of them.
+    fn reap(&mut self, node: usize) -> bool {
+        let Some(lun) = self.nodes[node].daemon.as_mut().and_then(|daemon| daemon.lun.as_mut()) else {
+            return false;
+        };
+        let gone = lun.tasks.extract_if(.., |task| task.is_aborted && task.io.is_none());
+        let gone: Vec<Seen> = gone.map(|task| Seen::Gone(task.id)).collect();
+        let is_clear = !lun.tasks.iter().any(|task| task.is_aborted);
+        let after = if is_clear { std::mem::take(&mut lun.after) } else { Vec::new() };
+        let (any, seat, unit) = (!gone.is_empty() || !after.is_empty(), lun.seat, Arc::clone(&lun.unit));
+        self.seen.extend(gone);
+        for after in after {
+            match after {
+                After::Event(event) => self.post(node, event),
+                After::Detach(nexus) => unit.detach(nexus),
+                After::Close => {
+                    self.daemon(node).lun = None;
+                    self.post(node, Event::Close(seat, Box::new(drop)));
+                }
+            }
+        }
+        any
+    }
+
+    /// A task takes a step, or the disk does what one has asked for.
+    fn step(&mut self, node: usize) -> bool {
+        let Some(lun) = self.nodes[node].daemon.as_mut().and_then(|daemon| daemon.lun.as_mut()) else {
+            return false;
+        };
+        let wants = |task: &Running| {
+            !task.is_aborted && (task.next.is_some() || task.is_woken.load(Ordering::Relaxed))
+        };
+        let ready: Vec<usize> =
+            (0..lun.tasks.len()).filter(|&i| lun.tasks[i].io.is_some() || wants(&lun.tasks[i])).collect();
+        if ready.is_empty() {
+            return false;
+        }
+        let at = self.random.pick(&ready);
+        let running = &mut lun.tasks[at];
+        // The disk is slow beside the cluster, now and then very slow.
+        if let Some(op) = running.io.take_if(|_| self.random.one_in(if running.id % 4 == 0 { 40 } else { 3 }))
+        {
+            let mut read = Bufs::new();
+            match op {
+                IoOp::Read { offset, len } => {
+                    read.push(Buf::copy_of(&self.disk[offset as usize..][..len as usize]))
+                }
+                IoOp::Write { offset, bufs, .. } => {
+                    let (to, bytes) = (&mut self.disk[offset as usize..], bufs.iter().flat_map(|b| b.iter()));
+                    self.seen.push_back(Seen::Write { id: running.id, over: number(to) });
+                    to.iter_mut().zip(bytes).for_each(|(to, from)| *to = *from);
+                }
+                _ => {}
+            }
+            running.next = Some(Input::Io { result: Ok(()), bufs: read, extents: Vec::new() });
+            return true;
+        }
+        if running.io.is_some() {
+            return true;
+        }
+        let is_woken = &running.is_woken;
+        let input = running.next.take().unwrap_or_else(|| {
+            is_woken.store(false, Ordering::Relaxed);
+            Input::Woken
+        });
+        let waker = || -> Waker {
+            let is_woken = Arc::clone(is_woken);
+            Box::new(move || is_woken.store(true, Ordering::Relaxed))
+        };
+        match running.task.step(&StepContext { now: Mono::ZERO, pool: &self.pool, waker: &waker }, input) {
+            Step::Io { op, .. } => running.io = Some(op),
+            Step::Wait => {}
+            Step::Pause(_) => {
+                running.next = Some(Input::Woken);
+                return lun.unit.is_served();
+            }
+            Step::Done(Reply { status, sense, data_in, .. }) => {
+                let data = match data_in {
+                    DataIn::None => Vec::new(),
+                    DataIn::Bytes(bytes) => bytes,
+                    DataIn::Bufs(bufs) => bufs.iter().flat_map(|b| b.iter().copied()).collect(),
+                };
+                let id = lun.tasks.remove(at).id;
+                self.seen.push_back(Seen::Answer {
+                    id,
+                    node,
+                    status,
+                    sense: sense.unwrap_or_default(),
+                    data,
+                });
+            }
+            other => panic!("a unit of a cluster asks its engine for {other:?}"),
+        }
+        true
+    }
+
+    /// Anything happens, or nothing.
+    pub fn stir(&mut self) {
+        let (node, kind) = (self.random.below(self.nodes.len() as u64) as usize, self.random.below(7));
+        if kind != 3 || self.random.one_in(self.slowness) {
+            self.turn(node, kind);
+        }
+    }
+
+    /// One thing happens, where there is any.
+    pub fn advance(&mut self) -> bool {
+        let (nodes, first) = (self.nodes.len() as u64, self.random.below(1 << 20));
+        // Twice: a task that is parked may have been chosen beside one that is not.
+        (first..first + 14 * nodes).any(|n| self.turn((n % nodes) as usize, n / nodes % 7))
+    }
+
+    pub fn settle(&mut self) {
+        assert!((0..1_000_000).any(|_| !self.advance()), "it never comes to rest");
+    }
+}
+
+impl Lun {
+    fn abort(&mut self, victims: &Victims) {
+        let is_meant =
+            |task: &&mut Running| !matches!(victims, Victims::Nexuses(ids) if !ids.contains(&task.nexus));
+        self.tasks.iter_mut().filter(is_meant).for_each(|task| task.is_aborted = true);
+    }
+
+    pub fn end_session(&mut self, initiator: u8) {
+        let Some(session) = self.sessions.remove(&initiator) else { return };
+        self.abort(&Victims::Nexuses(vec![session.nexus().id]));
+        self.after.push(After::Detach(session.nexus().id));
+    }
+
+    fn cut(&mut self) {
+        while let Some(&initiator) = self.sessions.keys().next() {
+            self.end_session(initiator);
+        }
+    }
+
+    /// LOGICAL UNIT RESET; gives what is set at its end.
+    pub fn reset(&mut self) -> Arc<Mutex<Option<Verdict>>> {
+        let verdict = Arc::new(Mutex::new(None));
+        let to = Arc::clone(&verdict);
+        self.unit.reset(ResetKind::LogicalUnit);
+        self.abort(&Victims::All);
+        self.unit.ask(Wish::Reset(Box::new(move |said| *to.lock().unwrap() = Some(said))));
+        verdict
+    }
+}

@@ -1,0 +1,48 @@
+//! The invariants of the crate in seeded worlds, and single situations.
+#![allow(clippy::unwrap_used)]
+
+mod accidents;
+mod cdb;
+mod cluster;
+mod situations;
+
+use std::collections::BTreeMap;
+
+use cluster::Mutation;
+use world::{caught, each_seed};
+
+#[test]
+fn nothing_that_was_answered_is_lost_or_contradicted() {
+    let mut good = BTreeMap::<&str, u64>::new();
+    let mut seeds = 0;
+    each_seed(40, |seed| {
+        seeds += 1;
+        accidents::run(seed, None).good.into_iter().for_each(|(kind, n)| *good.entry(kind).or_default() += n);
+    });
+    println!("{good:?}");
+    let kinds = ["register", "reserve", "preempt", "keys", "swap", "take"];
+    assert!(
+        seeds < 30 || kinds.iter().all(|kind| good.get(kind) >= Some(&(seeds / 2))),
+        "too little happens: {good:?}"
+    );
+}
+
+#[test]
+fn each_lie_is_found() {
+    // The search begins at the seed that showed it last.
+    for (mutation, first, words) in [
+        (Mutation::StoredBeforeDurable, 15, "an older state is back"),
+        (Mutation::FileNamesNobodyElse, 31, "an older state is back"),
+        (Mutation::AcceptedWithoutAWord, 36, "an older state is back"),
+        (Mutation::HarmlessBeforeFenced, 0, "two nodes serve one unit"),
+        (Mutation::ActsWithoutLease, 0, "a node answers that may not act"),
+        (Mutation::AbortedWithoutWaiting, 0, "a preempted initiator writes"),
+        (Mutation::LockedOnOneNode, 1, "COMPARE AND WRITE is not atomic"),
+    ] {
+        let is_found =
+            |seed: &u64| caught(|| accidents::run(*seed, Some(mutation))).is_err_and(|e| e.contains(words));
+        let seed = (first..300).find(is_found);
+        println!("{mutation:?}: seed {seed:?}");
+        assert!(seed.is_some(), "{mutation:?} is not found");
+    }
+}

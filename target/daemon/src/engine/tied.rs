@@ -1,0 +1,139 @@
+//! Units whose memory is the cluster's ([`crate::keeper`]): how a LUN says so, and what workers do for other nodes.
+
+use std::sync::{Arc, MutexGuard, PoisonError, Weak};
+use std::time::Duration;
+
+use target_cluster::{NAME_BYTES_MAX, is_name};
+use target_session::{CloseHow, SessionId};
+
+use super::mail::Mail;
+use super::shared::{Shared, Unit};
+use super::worker::Worker;
+use crate::keeper::{Order, Tied, Underway};
+use target_control::backend::{LunHandle, LunSpec, StoreType, TargetSnapshot};
+use target_control::error::Refusal;
+
+/// The unit's name in the cluster, and whether several nodes serve it at once: `cluster=NAME` or `shared=NAME` among its bsopts.
+fn wanted(spec: &LunSpec) -> Result<Option<(&str, bool)>, Refusal> {
+    let words = spec.bsopts.iter().flat_map(|options| options.split([':', ';']));
+    let mut named = words.map(|word| word.split_once('=').unwrap_or((word, "")));
+    let mut named = named.by_ref().filter(|(key, _)| ["cluster", "shared"].contains(key));
+    match (named.next(), named.next()) {
+        (None, _) => Ok(None),
+        (Some((key, name)), None) if is_name(name) => Ok(Some((name, key == "shared"))),
+        (Some((key, name)), None) => Err(Refusal::invalid(format!(
+            "bsopts {key}={name}: a name of 1 to {NAME_BYTES_MAX} letters, digits, dots, dashes and underscores is right"
+        ))),
+        (Some(_), Some(_)) => Err(Refusal::invalid("bsopts: one cluster=NAME or one shared=NAME is right")),
+    }
+}
+
+impl Unit {
+    pub fn tied(&self) -> MutexGuard<'_, Option<Tied>> {
+        self.tied.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// None of its tasks runs any more: another node may have it.
+    pub fn untie(&self) {
+        let tied = self.tied().take();
+        drop(tied);
+    }
+}
+
+impl Shared {
+    /// Makes a new unit the cluster's, where its specification says so.
+    pub fn tie(self: &Arc<Self>, unit: &Unit, spec: &LunSpec) -> Result<(), Refusal> {
+        let Some((name, is_shared)) = wanted(spec)? else { return Ok(()) };
+        let refusal = |why: &str| {
+            let key = if is_shared { "shared" } else { "cluster" };
+            Refusal::invalid(format!("bsopts {key}={name}: {why}"))
+        };
+        let keeper =
+            self.config.keeper.as_ref().ok_or_else(|| refusal("tgtd is in no cluster; plinthd can be"))?;
+        let engine = (Arc::downgrade(self), unit.handle);
+        let engine = Box::new(move |order, underway| give(&engine, &order, &underway));
+        let tied =
+            keeper.tie((name, is_shared), (&unit.lu, unit.name()), engine).map_err(|why| refusal(&why))?;
+        *unit.tied() = Some(tied);
+        Ok(())
+    }
+
+    /// Refuses a medium of which this machine's page cache would have what another node has overwritten, or never got.
+    pub fn check_cache(&self, spec: &LunSpec) -> Result<(), Refusal> {
+        let is_file =
+            |path: &&String| spec.store != StoreType::Null && self.config.registry.get(path).is_none();
+        match (wanted(spec)?, spec.path.as_ref().filter(is_file)) {
+            (Some((name, true)), Some(path)) if !spec.flags.direct => Err(Refusal::invalid(format!(
+                "bsopts shared={name}: {path} would go through this node's page cache; bsoflags direct is right"
+            ))),
+            _ => Ok(()),
+        }
+    }
+
+    /// Whether a target has a unit of the cluster whose commands this node would not answer.
+    pub fn waits_for_cluster(&self, target: &TargetSnapshot) -> bool {
+        let mut units = target.luns.iter().filter_map(|&(_, handle)| self.unit(handle));
+        self.config.keeper.as_ref().is_some_and(|keeper| keeper.is_used())
+            && units.any(|unit| unit.tied().as_ref().is_some_and(|tied| !tied.takes_logins()))
+    }
+}
+
+/// Hands an order to the workers. Those that have ended have nothing of the unit.
+fn give((shared, unit): &(Weak<Shared>, LunHandle), order: &Order, underway: &Arc<Underway>) {
+    let Some(shared) = shared.upgrade() else { return };
+    // An abort is one worker's job, who has the others do their parts.
+    let workers = if matches!(order, Order::Cut) { usize::MAX } else { 1 };
+    for post in shared.posts().iter().take(workers) {
+        let mut mail = Mail::Order { unit: *unit, order: order.clone(), underway: Arc::clone(underway) };
+        while let Some(full) = post.send(mail).err().filter(|_| post.is_open()) {
+            mail = full.0;
+            std::thread::sleep(Duration::from_millis(1));
+        }
+    }
+}
+
+impl Worker {
+    pub fn carry_out(&mut self, unit: LunHandle, order: Order, underway: Arc<Underway>) {
+        match order {
+            Order::Abort(victims) => self.abort_for_cluster(unit, victims, underway),
+            Order::Cut => {
+                let have_it =
+                    self.sessions.iter().filter(|(_, s)| s.places.iter().any(|p| p.unit.handle == unit));
+                for id in have_it.map(|(id, _)| *id).collect::<Vec<SessionId>>() {
+                    self.end_session(id, true, CloseHow::Cut);
+                }
+                // Also what goes on without its command.
+                let tasks: Vec<usize> =
+                    self.tasks.iter().filter(|(_, t)| t.is_on(unit)).map(|(key, _)| key).collect();
+                self.end_tasks(&tasks);
+                self.jobs.cuts.push((unit, underway));
+                self.check_unit_closings();
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn bsopts_name_a_unit_of_the_cluster() {
+        let read = |options: &str| {
+            let spec = LunSpec { bsopts: Some(options.into()), ..LunSpec::default() };
+            wanted(&spec).map(|found| found.map(|(name, is_shared)| (name.to_owned(), is_shared)))
+        };
+        assert_eq!(read("allow-in-use:clusters=x"), Ok(None));
+        assert_eq!(read("cluster=a-1"), Ok(Some(("a-1".into(), false))));
+        assert_eq!(read("allow-in-use:shared=b"), Ok(Some(("b".into(), true))));
+        for wrong in [
+            "cluster",
+            "shared=",
+            "cluster=a b",
+            "cluster=a:shared=a",
+            &format!("cluster={}", "x".repeat(65)),
+        ] {
+            assert!(read(wrong).unwrap_err().detail.ends_with(" is right"), "{wrong}");
+        }
+    }
+}

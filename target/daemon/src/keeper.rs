@@ -1,0 +1,496 @@
+//! The threads and the file around [`target_cluster::Machine`]. They outlive the target: a node keeps what the cluster's units must
+//! remember whether it serves any or not.
+//!
+//! ```text
+//!   workers, control plane ── Input ──▶ "units" ──▶ "units-send" ──▶ the group
+//!                                        ▲   └────▶ "units-store" ─▶ the file
+//!                      "units-hear" ─────┘
+//! ```
+//!
+//! "units" waits for nothing but input. So what is queued for it is bounded by those who wait for its answers: tasks, and other nodes.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+use std::path::PathBuf;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, SyncSender, channel, sync_channel};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
+use std::time::{Duration, Instant};
+
+use base::{Mono, NodeId, Root};
+use ha_node::group::{News, SendError};
+use scsi::cluster::Wish;
+use scsi::{LogicalUnit, Victims};
+use target_cluster::{Event, File, Kept, Machine, Opening, Output, Refusal, Report, Seat, Told};
+
+/// Where it is kept, below the root.
+const FILE: &str = "/var/lib/plinth/cluster/units.json";
+/// Until a group that could not be joined, or a write that failed, is tried again.
+const AGAIN: Duration = Duration::from_secs(1);
+/// How long the control plane waits for the other nodes.
+const PATIENCE: Duration = Duration::from_secs(5);
+/// A node that may not act for longer has lost its quorum, and its initiators are to look for another way.
+const SUSPENDED_MAX: Duration = Duration::from_secs(3);
+/// A message that finds no room for so long ends the stay in the group.
+const SEND_MAX: Duration = Duration::from_secs(600);
+/// Between two looks whether the group was left.
+const HEAR_MAX: Duration = Duration::from_secs(10);
+
+/// The node's cluster.
+pub trait Cluster: Send + Sync {
+    /// Whether the node is to be in one.
+    fn is_configured(&self) -> bool;
+    /// This node, and all that cluster.conf names.
+    fn nodes(&self) -> Result<(NodeId, BTreeSet<NodeId>), String>;
+    /// Becomes a member of a group, until that is dropped.
+    fn join(&self, group: &str) -> Result<Arc<dyn Member>, String>;
+}
+
+/// A membership in a group: see [`ha_node::group`].
+pub trait Member: Send + Sync {
+    /// The next thing that it hears; none where nothing came in that time.
+    fn next(&self, patience: Duration) -> Option<News>;
+    /// Sends to all members; waits for room.
+    fn send(&self, message: &[u8], limit: Duration) -> Result<(), SendError>;
+    /// All is given up after an eviction.
+    fn released(&self);
+    /// Until when this node may act.
+    fn acts_until(&self) -> Mono;
+}
+
+/// What the engine is to do with a unit.
+#[derive(Clone, Debug)]
+pub(crate) enum Order {
+    /// Abort these tasks.
+    Abort(Victims),
+    /// End its sessions without a word, and all of its tasks.
+    Cut,
+}
+
+/// An order is done when the last one who works on it drops this.
+pub(crate) struct Underway(Sender<Input>, Mutex<Option<Event>>);
+
+impl Drop for Underway {
+    fn drop(&mut self) {
+        if let Some(event) = lock(&self.1).take() {
+            put(&self.0, Input::Event(event));
+        }
+    }
+}
+
+/// Has the engine carry out orders for one unit.
+pub(crate) type Engine = Box<dyn Fn(Order, Arc<Underway>) + Send>;
+
+enum Input {
+    Event(Event),
+    Open(Opening, Engine),
+    /// Of the stay of that number; none: a message of it was not sent.
+    Heard(u64, Option<News>),
+    /// Why the file is not written.
+    Trouble(Option<String>),
+    Report(SyncSender<Report>),
+    /// The node has come to its cluster.
+    Came,
+}
+
+fn put(inbox: &Sender<Input>, input: Input) {
+    // Without the thread there is nobody who could be told.
+    let _ = inbox.send(input);
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+fn spawn(name: &str, body: impl FnOnce() + Send + 'static) -> Result<(), String> {
+    let thread = std::thread::Builder::new().name(name.into()).spawn(body);
+    thread.map(drop).map_err(|e| format!("no thread for the cluster's units: {e}"))
+}
+
+/// See the module.
+pub struct Keeper {
+    cluster: Box<dyn Cluster>,
+    path: PathBuf,
+    inbox: Sender<Input>,
+    /// Until the thread has it.
+    inputs: Mutex<Option<Receiver<Input>>>,
+    member: RwLock<Option<Arc<dyn Member>>>,
+    /// The node may act until then at least, nanoseconds: commands look here first.
+    until: AtomicU64,
+    /// It has been suspended for longer than [`SUSPENDED_MAX`].
+    is_shut: AtomicBool,
+    /// The units of this node by their names in the cluster, and what they are called here.
+    names: Mutex<BTreeMap<String, String>>,
+    seats: AtomicU64,
+}
+
+impl fmt::Debug for Keeper {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "Keeper({})", self.path.display())
+    }
+}
+
+impl Keeper {
+    /// Nothing runs before [`Keeper::came`].
+    pub fn new(root: &Root, cluster: Box<dyn Cluster>) -> Arc<Keeper> {
+        let (inbox, inputs) = channel();
+        let (member, until, is_shut, names, seats) = Default::default();
+        let (path, inputs) = (root.join(FILE), Mutex::new(Some(inputs)));
+        Arc::new(Keeper { cluster, path, inbox, inputs, member, until, is_shut, names, seats })
+    }
+
+    /// The node is in its cluster, or on its way there.
+    pub fn came(self: &Arc<Self>) -> Result<(), String> {
+        if let Some(inputs) = lock(&self.inputs).take() {
+            let keeper = Arc::clone(self);
+            spawn("units", move || Driver::new(keeper).run(&inputs))?;
+        }
+        put(&self.inbox, Input::Came);
+        Ok(())
+    }
+
+    /// What this node knows; none where it has never been in a cluster.
+    pub fn report(&self) -> Option<Report> {
+        if lock(&self.inputs).is_some() {
+            return None;
+        }
+        let (tell, told) = sync_channel(1);
+        put(&self.inbox, Input::Report(tell));
+        told.recv_timeout(PATIENCE).ok()
+    }
+
+    /// Has the latest file of the nodes that are there count, and waits until it does.
+    pub fn accept(&self) -> Result<(), String> {
+        let report = || self.report().ok_or("this node is in no cluster");
+        let first = report()?;
+        if !first.can_accept {
+            let why = first.unknown.unwrap_or_else(|| "this node knows what the cluster remembers".into());
+            return Err(format!("there is nothing to accept: {why}"));
+        }
+        put(&self.inbox, Input::Event(Event::Accept));
+        let began = Instant::now();
+        while let Some(why) = report()?.unknown {
+            if began.elapsed() > PATIENCE {
+                return Err(format!("it has not taken effect yet: {why}"));
+            }
+            std::thread::sleep(Duration::from_millis(20));
+        }
+        Ok(())
+    }
+
+    /// Has the cluster forget a unit that nobody serves.
+    pub fn forget(&self, name: &str) -> Result<(), String> {
+        if let Some(why) = self.report().map_or(Some("this node is in no cluster".into()), |r| r.unknown) {
+            return Err(why);
+        }
+        match self.ask(|told| Input::Event(Event::Forget(name.to_owned(), told))) {
+            Some(result) => result.map_err(|refusal| format!("{name}: {refusal}")),
+            None => Err(format!("{name}: the other nodes have not agreed yet; they may still")),
+        }
+    }
+
+    /// None: there is no answer yet. Without quorum none is waited for.
+    fn ask(&self, input: impl FnOnce(Told) -> Input) -> Option<Result<(), Refusal>> {
+        let (tell, told) = sync_channel(1);
+        // Who asked may have given up.
+        put(&self.inbox, input(Box::new(move |result| tell.send(result).unwrap_or_default())));
+        let is_in = self.member.read().unwrap_or_else(PoisonError::into_inner).is_some();
+        told.recv_timeout(PATIENCE * u32::from(is_in && !self.is_shut.load(Ordering::Acquire))).ok()
+    }
+
+    fn may_act(&self) -> bool {
+        let now = reactor::clock::now().as_nanos();
+        if now < self.until.load(Ordering::Acquire) {
+            return true;
+        }
+        let member = self.member.read().unwrap_or_else(PoisonError::into_inner);
+        let until = member.as_ref().map_or(0, |member| member.acts_until().as_nanos());
+        self.until.store(until, Ordering::Release);
+        now < until
+    }
+
+    /// Whether this node has any unit of the cluster.
+    pub(crate) fn is_used(&self) -> bool {
+        !lock(&self.names).is_empty()
+    }
+
+    /// Makes a new unit, which is called `own` here, the cluster's unit `name`. Where the cluster can say so at once, it is served or refused
+    /// afterwards; otherwise its commands wait.
+    pub(crate) fn tie(
+        self: &Arc<Self>,
+        (name, is_shared): (&str, bool),
+        (unit, own): (&Arc<LogicalUnit>, String),
+        engine: Engine,
+    ) -> Result<Tied, String> {
+        if !self.cluster.is_configured() {
+            return Err("this node is in no cluster".into());
+        }
+        self.came()?;
+        match lock(&self.names).entry(name.to_owned()) {
+            std::collections::btree_map::Entry::Occupied(other) => {
+                return Err(format!("that is {}", other.get()));
+            }
+            std::collections::btree_map::Entry::Vacant(place) => place.insert(own),
+        };
+        let (seat, is_served) =
+            (Seat(self.seats.fetch_add(1, Ordering::Relaxed)), Arc::<AtomicBool>::default());
+        let link = || Link { keeper: Arc::clone(self), seat, is_served: Arc::clone(&is_served) };
+        unit.tie(Box::new(link()), is_shared);
+        let tied = Tied { link: link(), name: name.to_owned() };
+        let (name, unit) = (name.to_owned(), Arc::clone(unit));
+        match self.ask(|told| Input::Open(Opening { seat, name, is_shared, unit, is_served, told }, engine)) {
+            Some(Err(refusal)) => Err(refusal.to_string()),
+            Some(Ok(())) | None => Ok(tied),
+        }
+    }
+}
+
+/// What a unit has of the keeper.
+#[derive(Debug)]
+struct Link {
+    keeper: Arc<Keeper>,
+    seat: Seat,
+    is_served: Arc<AtomicBool>,
+}
+
+impl scsi::cluster::Cluster for Link {
+    fn serves(&self) -> bool {
+        self.is_served.load(Ordering::Acquire) && self.keeper.may_act()
+    }
+
+    fn ask(&self, wish: Wish) {
+        put(&self.keeper.inbox, Input::Event(Event::Wish(self.seat, wish)));
+    }
+}
+
+/// A unit is the cluster's. It is dropped once none of its tasks runs, and then another node may have the unit.
+pub(crate) struct Tied {
+    link: Link,
+    name: String,
+}
+
+impl Tied {
+    /// Whether a session would have its commands answered, at once or in a moment.
+    pub fn takes_logins(&self) -> bool {
+        self.link.is_served.load(Ordering::Acquire) && !self.link.keeper.is_shut.load(Ordering::Acquire)
+    }
+}
+
+impl Drop for Tied {
+    fn drop(&mut self) {
+        let Link { keeper, seat, .. } = &self.link;
+        // Without an answer the others hear of it later, or lose this node.
+        keeper.ask(|told| Input::Event(Event::Close(*seat, told)));
+        lock(&keeper.names).remove(&self.name);
+    }
+}
+
+/// What is said to the group, in order.
+enum Word {
+    Message(Vec<u8>),
+    Released,
+}
+
+/// A stay in the group.
+struct Stay {
+    number: u64,
+    words: Sender<Word>,
+    is_over: Arc<AtomicBool>,
+}
+
+/// The thread "units".
+struct Driver {
+    keeper: Arc<Keeper>,
+    machine: Machine,
+    engines: BTreeMap<Seat, Engine>,
+    stay: Option<Stay>,
+    stays: u64,
+    /// When the group is joined, or the sessions of a suspended node end.
+    due: Option<Instant>,
+    trouble: Option<String>,
+}
+
+impl Driver {
+    fn new(keeper: Arc<Keeper>) -> Driver {
+        let read = state::read::<Kept>(&keeper.path).map_err(|e| e.to_string());
+        let check = |kept: Kept| {
+            kept.check().map(|()| kept).map_err(|why| format!("{}: {why}", keeper.path.display()))
+        };
+        let file = match read.and_then(|kept| kept.map(check).transpose()) {
+            Ok(kept) => kept.map_or(File::Missing, File::Whole),
+            Err(why) => {
+                tracing::error!("{why}; what the cluster's units remember is taken from other nodes");
+                File::Damaged
+            }
+        };
+        let inbox = keeper.inbox.clone();
+        let machine = Machine::new(file, Arc::new(move |event| put(&inbox, Input::Event(event))));
+        Driver { keeper, machine, engines: BTreeMap::new(), stay: None, stays: 0, due: None, trouble: None }
+    }
+
+    fn run(mut self, inputs: &Receiver<Input>) {
+        loop {
+            let patience =
+                self.due.map_or(Duration::MAX, |due| due.saturating_duration_since(Instant::now()));
+            match inputs.recv_timeout(patience) {
+                Ok(input) => self.take(input),
+                Err(RecvTimeoutError::Timeout) if self.stay.is_none() => self.join(),
+                Err(RecvTimeoutError::Timeout) => self.shut(),
+                Err(RecvTimeoutError::Disconnected) => return,
+            }
+            while let Some(output) = self.machine.poll() {
+                self.carry_out(output);
+            }
+        }
+    }
+
+    fn take(&mut self, input: Input) {
+        match input {
+            Input::Event(event) => {
+                if let Event::Close(seat, _) = &event {
+                    self.engines.remove(seat);
+                }
+                self.machine.handle(event);
+            }
+            Input::Open(opening, engine) => {
+                self.engines.insert(opening.seat, engine);
+                self.machine.handle(Event::Open(opening));
+            }
+            Input::Heard(number, _) if self.stay.as_ref().is_none_or(|stay| stay.number != number) => {}
+            Input::Heard(_, Some(news)) => self.hear(news),
+            Input::Heard(_, None) => self.machine.leave(),
+            Input::Trouble(trouble) => self.trouble = trouble,
+            // Who asked may have given up.
+            Input::Report(tell) => {
+                drop(tell.send(Report { trouble: self.trouble.clone(), ..self.machine.report() }))
+            }
+            Input::Came if self.stay.is_none() => self.join(),
+            Input::Came => {}
+        }
+    }
+
+    fn hear(&mut self, news: News) {
+        match &news {
+            News::Active { .. } => {
+                self.due = None;
+                self.keeper.is_shut.store(false, Ordering::Release);
+            }
+            News::Suspended | News::Evicted { .. } | News::Ended { .. } => {
+                self.keeper.until.store(0, Ordering::Release);
+                self.due = Some(Instant::now() + SUSPENDED_MAX);
+            }
+            // Nodes may have been added to cluster.conf.
+            News::Members(_) if !self.machine.has_ledger() => {
+                self.keeper.cluster.nodes().into_iter().for_each(|(me, all)| self.machine.configure(me, all));
+            }
+            _ => {}
+        }
+        self.machine.handle(Event::News(news));
+    }
+
+    fn shut(&mut self) {
+        self.due = None;
+        self.keeper.is_shut.store(true, Ordering::Release);
+        if !self.engines.is_empty() {
+            tracing::warn!("this node may not act: sessions with the cluster's units end");
+        }
+        self.engines.keys().for_each(|&seat| self.machine.handle(Event::Wish(seat, Wish::Cut)));
+    }
+
+    fn join(&mut self) {
+        self.due = self.enter().err().map(|why| {
+            tracing::debug!("the cluster's units are not kept yet: {why}");
+            Instant::now() + AGAIN
+        });
+    }
+
+    fn enter(&mut self) -> Result<(), String> {
+        let (me, all) = self.keeper.cluster.nodes()?;
+        let member = self.keeper.cluster.join(target_cluster::GROUP)?;
+        self.machine.configure(me, all);
+        self.stays += 1;
+        let (number, is_over, (words, to_say)) = (self.stays, Arc::<AtomicBool>::default(), channel());
+        let share = || (Arc::clone(&member), self.keeper.inbox.clone(), Arc::clone(&is_over));
+        let (speaker, hearer) = (share(), share());
+        spawn("units-send", move || speak(number, &to_say, &speaker))?;
+        spawn("units-hear", move || listen(number, &hearer))?;
+        *self.keeper.member.write().unwrap_or_else(PoisonError::into_inner) = Some(member);
+        self.stay = Some(Stay { number, words, is_over });
+        Ok(())
+    }
+
+    fn carry_out(&mut self, output: Output) {
+        let say = |word| self.stay.as_ref().map(|stay| stay.words.send(word));
+        let order = |seat, order, then| {
+            let underway = Arc::new(Underway(self.keeper.inbox.clone(), Mutex::new(Some(then))));
+            self.engines.get(&seat).map(|engine| engine(order, underway))
+        };
+        match output {
+            Output::Send(bytes) => drop(say(Word::Message(bytes))),
+            Output::Released => drop(say(Word::Released)),
+            Output::Abort(seat, victims, round) => {
+                order(seat, Order::Abort(victims), Event::Done(seat, round));
+            }
+            Output::Cut(seat) => {
+                order(seat, Order::Cut, Event::Cut);
+            }
+            Output::Store(kept) => {
+                let (keeper, kept) = (Arc::clone(&self.keeper), Arc::new(kept));
+                let copy = Arc::clone(&kept);
+                if spawn("units-store", move || store(&keeper, &copy)).is_err() {
+                    store(&self.keeper, &kept);
+                }
+            }
+            Output::Part => {
+                self.stay.take().into_iter().for_each(|stay| stay.is_over.store(true, Ordering::Release));
+                *self.keeper.member.write().unwrap_or_else(PoisonError::into_inner) = None;
+                self.due = Some(Instant::now() + AGAIN);
+            }
+        }
+    }
+}
+
+/// What the threads of a stay have: the group, the way to the driver, and whether the stay is over.
+type Ends = (Arc<dyn Member>, Sender<Input>, Arc<AtomicBool>);
+
+fn speak(stay: u64, words: &Receiver<Word>, (member, inbox, is_over): &Ends) {
+    for word in words.iter().take_while(|_| !is_over.load(Ordering::Acquire)) {
+        match word {
+            Word::Released => member.released(),
+            Word::Message(bytes) => match member.send(&bytes, SEND_MAX) {
+                // News say why.
+                Ok(()) | Err(SendError::NoMember) => {}
+                Err(e) => {
+                    tracing::error!("the cluster's units are given up on this node: {e}");
+                    return put(inbox, Input::Heard(stay, None));
+                }
+            },
+        }
+    }
+}
+
+fn listen(stay: u64, (member, inbox, is_over): &Ends) {
+    while !is_over.load(Ordering::Acquire) {
+        let Some(news) = member.next(HEAR_MAX) else { continue };
+        let is_last = matches!(news, News::Ended { .. });
+        put(inbox, Input::Heard(stay, Some(news)));
+        if is_last {
+            return;
+        }
+    }
+}
+
+/// Nothing is answered in its place: changes of reservations wait, on all nodes, until the file is written.
+fn store(keeper: &Keeper, kept: &Kept) {
+    let mut has_failed = false;
+    while let Err(e) = state::write(&keeper.path, kept, 0o600) {
+        if !std::mem::replace(&mut has_failed, true) {
+            let trouble = format!("{e}; changes of reservations in the cluster wait for that");
+            tracing::error!("{trouble}");
+            put(&keeper.inbox, Input::Trouble(Some(trouble)));
+        }
+        std::thread::sleep(AGAIN);
+    }
+    put(&keeper.inbox, Input::Trouble(None));
+    put(&keeper.inbox, Input::Event(Event::Stored));
+}

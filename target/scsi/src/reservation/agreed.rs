@@ -1,0 +1,302 @@
+//! Reservations of a unit that is a cluster's ([`crate::cluster`]). A command works out what they would be, and proposes that with the
+//! number of the state that it began from. Of several proposals for one number the first counts, and the others begin again. Each node
+//! that serves the unit installs it, tells its own nexuses, and aborts their tasks.
+
+use std::sync::Arc;
+
+use serde::{Deserialize, Serialize};
+
+use super::{Attention, Held, Kind, Refusal as Refused, Registrant, Reservations, Via};
+use crate::cluster::{Asked, Verdict, Wish, again};
+use crate::sense::Refusal;
+use crate::task::{Call, Job, Outcome};
+use crate::{InitiatorPort, Input, LogicalUnit, NexusId, Step};
+
+/// Registrations of such a unit: with the longest names they fit one message of a cluster.
+pub const REGISTRATIONS_MAX: usize = 512;
+
+/// Stands for a nexus of another node.
+const ELSEWHERE: NexusId = NexusId(u64::MAX);
+
+/// Persistent reservations with their generation, whether APTPL is set or not.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Registry {
+    generation: u32,
+    aptpl: bool,
+    registrations: Vec<Registration>,
+    /// The type, and which registration holds it.
+    reservation: Option<(u8, u16)>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Registration {
+    initiator: String,
+    isid: [u8; 6],
+    /// Relative target port identifier.
+    port: u16,
+    key: u64,
+}
+
+impl Registry {
+    /// PRGENERATION.
+    pub fn generation(&self) -> u32 {
+        self.generation
+    }
+
+    /// The keys that are registered.
+    pub fn keys(&self) -> impl ExactSizeIterator<Item = u64> {
+        self.registrations.iter().map(|r| r.key)
+    }
+
+    /// The type of the reservation, where there is one.
+    pub fn reservation(&self) -> Option<u8> {
+        self.reservation.map(|(kind, _)| kind)
+    }
+
+    /// Whether commands could have led to it; the text says why not.
+    pub fn check(&self) -> Result<(), &'static str> {
+        if self.registrations.len() > REGISTRATIONS_MAX {
+            return Err("more registrations than a unit has");
+        }
+        if !self.registrations.iter().all(|r| super::image::is_name(&r.initiator)) {
+            return Err("an initiator's name is not an iSCSI name");
+        }
+        let mut trial = Reservations::default();
+        trial.take(self);
+        if trial.held.is_some() != self.reservation.is_some() {
+            return Err("a reservation of an unknown type, or whose holder is not registered");
+        }
+        trial.check()
+    }
+}
+
+/// Who has the unit by RESERVE(6) or RESERVE(10).
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Reserver {
+    /// A nexus of this node.
+    Here(NexusId),
+    /// One of another node.
+    Elsewhere,
+}
+
+/// The command behind a change, as far as others hear of it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Cause {
+    /// None of the following.
+    Other,
+    /// CLEAR.
+    Clear,
+    /// PREEMPT.
+    Preempt,
+    /// PREEMPT AND ABORT.
+    PreemptAndAbort,
+}
+
+/// What a command would make of the reservations.
+#[derive(Clone, Debug)]
+pub struct Proposal {
+    /// The number of the state that it began from.
+    pub base: u64,
+    /// Whose command it is.
+    pub by: NexusId,
+    /// Which command.
+    pub cause: Cause,
+    /// The persistent ones.
+    pub registry: Registry,
+    /// That nexus has the unit by RESERVE(6) or RESERVE(10); otherwise nobody has.
+    pub reserves: bool,
+}
+
+/// What reservations know of their cluster.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Tied {
+    /// Of the state that was installed last.
+    number: u64,
+    /// A change is not durable yet, or not known to all: nothing is told, and nothing proposed.
+    pub(super) is_unsettled: bool,
+    pub(super) place: u16,
+    /// Target ports of all nodes, where several serve the unit.
+    pub(super) ports: Vec<u16>,
+}
+
+impl Reservations {
+    pub(crate) fn tie(&mut self) {
+        (self.tied, self.capacity) = (Some(Tied::default()), REGISTRATIONS_MAX);
+    }
+
+    pub(crate) fn set_place(&mut self, place: u16) {
+        self.tied.iter_mut().for_each(|tied| tied.place = place);
+    }
+
+    pub(crate) fn set_all_ports(&mut self, ports: Vec<u16>) {
+        if let Some(tied) = &mut self.tied {
+            tied.ports = ports;
+        }
+    }
+
+    fn registry(&self) -> Registry {
+        let registration = |r: &Registrant| Registration {
+            initiator: r.initiator.name.clone(),
+            isid: r.initiator.isid,
+            port: r.via.group,
+            key: r.key,
+        };
+        // The one who reserved may have left an all registrants reservation; then any registrant names it.
+        let holder = |h: &Held| self.position(&h.initiator, h.via).unwrap_or(0) as u16;
+        Registry {
+            generation: self.generation,
+            aptpl: self.aptpl,
+            registrations: self.registrants.iter().map(registration).collect(),
+            reservation: self.held.as_ref().map(|h| (h.kind as u8, holder(h))),
+        }
+    }
+
+    fn take(&mut self, registry: &Registry) {
+        let registrant = |r: &Registration| Registrant {
+            initiator: Arc::new(InitiatorPort { name: r.initiator.clone(), isid: r.isid }),
+            via: Via { target: 0, group: r.port },
+            key: r.key,
+        };
+        self.registrants = registry.registrations.iter().map(registrant).collect();
+        self.held = registry.reservation.and_then(|(kind, holder)| {
+            let r = self.registrants.get(usize::from(holder))?;
+            Some(Held { kind: Kind::from_code(kind)?, initiator: Arc::clone(&r.initiator), via: r.via })
+        });
+        (self.generation, self.aptpl) = (registry.generation, registry.aptpl);
+        self.epoch += 1;
+    }
+
+    /// A copy to try a command on.
+    fn trial(&self) -> Reservations {
+        Reservations {
+            registrants: self.registrants.clone(),
+            held: self.held.clone(),
+            present: self.present.clone(),
+            targets: self.targets.clone(),
+            groups: self.groups.clone(),
+            tied: self.tied.clone(),
+            pending: super::pending::Pending::default(),
+            ..*self
+        }
+    }
+
+    /// Who hears what of the step to `registry` (SPC-4 5.12.11), which is made.
+    fn step_to(&mut self, registry: &Registry, cause: Cause) -> Vec<(NexusId, Attention)> {
+        let (before, held) = (std::mem::take(&mut self.registrants), self.held.as_ref().map(|h| h.kind));
+        self.take(registry);
+        let preempts = matches!(cause, Cause::Preempt | Cause::PreemptAndAbort);
+        let is_released = match (held, self.held.as_ref().map(|h| h.kind)) {
+            (Some(old), None) => cause == Cause::Other && old.registrants_pass(),
+            (Some(old), Some(new)) => preempts && old != new,
+            (None, _) => false,
+        };
+        let mut attentions = Vec::new();
+        for r in &before {
+            let what = match self.position(&r.initiator, r.via) {
+                None if cause == Cause::Clear => Attention::ReservationsPreempted,
+                None if preempts => Attention::RegistrationsPreempted,
+                Some(_) if is_released => Attention::ReservationsReleased,
+                _ => continue,
+            };
+            attentions.extend(self.session_of(r).map(|id| (id, what)));
+        }
+        attentions
+    }
+}
+
+impl LogicalUnit {
+    /// Makes true what the cluster has agreed on under `number`. `change` is the command that led there, and its nexus where that is
+    /// this node's. Gives the nexuses whose tasks are to be aborted.
+    pub fn install(
+        &self,
+        number: u64,
+        (registry, reserver): (&Registry, Option<Reserver>),
+        change: Option<(Cause, Option<NexusId>)>,
+    ) -> Vec<NexusId> {
+        let shared = Arc::clone(&self.lock().reservations);
+        let mut r = shared.lock();
+        let (cause, by) = change.unwrap_or((Cause::Other, None));
+        let mut attentions = r.step_to(registry, cause);
+        attentions.retain(|&(id, _)| change.is_some() && Some(id) != by);
+        r.legacy = match reserver {
+            Some(Reserver::Here(id)) => r.present.iter().any(|n| n.id == id).then_some(id),
+            Some(Reserver::Elsewhere) => Some(ELSEWHERE),
+            None => None,
+        };
+        r.tied.iter_mut().for_each(|tied| (tied.number, tied.is_unsettled) = (number, true));
+        drop(r);
+        shared.moved();
+        shared.tell(&attentions);
+        attentions.retain(|&(_, what)| {
+            cause == Cause::PreemptAndAbort && what == Attention::RegistrationsPreempted
+        });
+        attentions.into_iter().map(|(id, _)| id).collect()
+    }
+
+    /// All that was installed is durable, and known to all nodes.
+    pub fn settled(&self) {
+        let shared = Arc::clone(&self.lock().reservations);
+        shared.lock().tied.iter_mut().for_each(|tied| tied.is_unsettled = false);
+        shared.give_up();
+    }
+}
+
+/// A reservation command, from its CDB and its parameter list.
+pub(super) type Command = fn(&mut Reservations, &Call<'_>, &[u8]) -> Result<(), Refused>;
+
+/// Proposes what a command makes of the reservations until the cluster agrees, or it is refused.
+pub(super) struct Agree {
+    command: Command,
+    data: Vec<u8>,
+    asked: Option<Asked>,
+}
+
+impl Agree {
+    pub(super) fn job(command: Command, data: Vec<u8>) -> Outcome {
+        Outcome::Job(Box::new(Agree { command, data, asked: None }))
+    }
+
+    fn propose(&mut self, call: &Call<'_>) -> Result<Step, Refusal> {
+        let shared = Arc::clone(&call.unit().lock().reservations);
+        let mut now = shared.lock();
+        if now.busy(call.cx.waker) {
+            return Ok(Step::Wait);
+        }
+        let mut next = now.trial();
+        (self.command)(&mut next, call, &self.data)?;
+        let registry = next.registry();
+        let changes = next.legacy != now.legacy || registry != now.registry();
+        let (true, Some(tie), Some(tied)) = (changes, call.unit().tie.get(), &mut now.tied) else {
+            return Ok(Step::Done(call.good()));
+        };
+        tied.is_unsettled = true;
+        let cause = match call.cdb() {
+            [0x5f, action, ..] if action & 0x1f == 0x03 => Cause::Clear,
+            [0x5f, action, ..] if action & 0x1f == 0x04 => Cause::Preempt,
+            [0x5f, action, ..] if action & 0x1f == 0x05 => Cause::PreemptAndAbort,
+            _ => Cause::Other,
+        };
+        let (base, by, reserves) = (tied.number, call.at.nexus.id, next.legacy.is_some());
+        drop(now);
+        let proposal = Proposal { base, by, cause, registry, reserves };
+        self.asked = Some(tie.ask(call.cx, |answer| Wish::Reserve(proposal, answer)));
+        Ok(Step::Wait)
+    }
+}
+
+impl Job for Agree {
+    fn step(&mut self, call: &mut Call<'_>, _: Input) -> Result<Step, Refusal> {
+        let Some(asked) = &self.asked else { return self.propose(call) };
+        match asked.verdict() {
+            None => Ok(Step::Wait),
+            Some(Verdict::Agreed) => Ok(Step::Done(call.good())),
+            Some(Verdict::Full) => Err(Refused::NoRegistrationResources.into()),
+            Some(Verdict::Again) => {
+                self.asked = None;
+                Ok(again(call.cx))
+            }
+        }
+    }
+}
