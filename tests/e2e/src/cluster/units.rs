@@ -152,6 +152,10 @@ pub fn travel(world: &World) -> Result<()> {
     delete_lun(cluster.member(2))?;
     cluster.kill(2)?;
     cluster.launch(1)?;
+    // By itself the cluster would not let it go on.
+    until(PATIENCE, "web1 takes one vote for enough", || {
+        Ok(cluster.member(1).run("cman_tool expected -e 1")?.ok().then_some(()))
+    })?;
     cluster.settles(&[1])?;
     says(cluster.member(1), "node 2 may have later reservations")?;
     ensure!(connect(&cluster, 1, 1).is_err(), "web1 serves reservations of before its crash");
