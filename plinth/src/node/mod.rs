@@ -37,6 +37,7 @@ pub(crate) mod status;
 mod supervisor;
 mod target;
 mod together;
+mod units;
 mod users;
 mod view;
 mod volumes;

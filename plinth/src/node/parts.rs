@@ -24,6 +24,7 @@ use super::replicas::Replicas;
 use super::services::Services;
 use super::status::{EngineView, Problems, Status};
 use super::target::Target;
+use super::units::Units;
 use super::volumes::LogicalVolumes;
 use super::witness::Witness;
 
@@ -37,6 +38,7 @@ pub static PARTS: &[&dyn Part] = &[
     &LogicalVolumes,
     &Replicas,
     &Initiator,
+    &Units,
     &Locks,
     &Cluster,
     &Witness,
