@@ -11,7 +11,7 @@ use tool::getopt::{Grammar, JSON};
 use tool::{Given, Terminal};
 
 use crate::ask;
-use crate::groups::state_words;
+
 use crate::mon::{self, Seen};
 
 /// Between two words of the daemon: agents may take as long as cluster.conf lets them.
@@ -335,7 +335,7 @@ fn reasons(seen: &Seen, name: &str) -> Vec<String> {
     let Some(service) = seen.service(name) else { return Vec::new() };
     let own = seen.rm.named(&service.name).map_or(&[][..], |all| &seen.rm.resources[all]);
     let failures = seen.status.failures.iter().filter(|one| own.iter().any(|r| r.name == one.resource));
-    let (name, state) = (&service.name, state_words(service.state).1);
+    let (name, state) = (&service.name, service.state.word());
     let last = format!("{name} is {state}; `plinth service explain {name}` says why");
     failures.map(mon::failure).chain(seen.notices()).chain([last]).collect()
 }

@@ -119,8 +119,7 @@ fn watch(show: Show, pause: Duration, t: &mut Terminal<'_>) {
             Err(stop) => format!("{stop}\nWaiting until the cluster is available on this node ...\n"),
         };
         // To the top left, and everything from there on away.
-        t.print(&format!("\x1b[H\x1b[J{text}"));
-        if t.out.flush().is_err() {
+        if write!(t.out, "\x1b[H\x1b[J{text}").and_then(|()| t.out.flush()).is_err() {
             return;
         }
         std::thread::sleep(pause);

@@ -13,17 +13,17 @@ use crate::mon::Seen;
 const WIDTH: usize = 30;
 const STATE_WIDTH: usize = 14;
 
-/// rgmanager's number and word.
-pub fn state_words(state: ServiceState) -> (i32, &'static str) {
+/// rgmanager's.
+fn number(state: ServiceState) -> i32 {
     match state {
-        ServiceState::Stopped => (110, "stopped"),
-        ServiceState::Starting => (111, "starting"),
-        ServiceState::Started => (112, "started"),
-        ServiceState::Stopping => (113, "stopping"),
-        ServiceState::Failed => (114, "failed"),
-        ServiceState::Recoverable => (117, "recoverable"),
-        ServiceState::Recovering => (118, "recovering"),
-        ServiceState::Disabled => (119, "disabled"),
+        ServiceState::Stopped => 110,
+        ServiceState::Starting => 111,
+        ServiceState::Started => 112,
+        ServiceState::Stopping => 113,
+        ServiceState::Failed => 114,
+        ServiceState::Recoverable => 117,
+        ServiceState::Recovering => 118,
+        ServiceState::Disabled => 119,
     }
 }
 
@@ -45,7 +45,7 @@ impl<'a> Group<'a> {
     pub fn exit_code(&self) -> i32 {
         match self.told.state {
             ServiceState::Starting | ServiceState::Started | ServiceState::Stopping => 0,
-            other => state_words(other).0,
+            other => number(other),
         }
     }
 
@@ -78,7 +78,7 @@ impl<'a> Group<'a> {
         let owner = if self.is_idle() { format!("({})", self.last_owner()) } else { self.owner() };
         let letters: String = self.flags.iter().map(|flag| flag.1).collect();
         let flags = if letters.is_empty() { letters } else { format!("[{letters}]") };
-        let (word, w) = (state_words(self.told.state).1, STATE_WIDTH - flags.len());
+        let (word, w) = (self.told.state.word(), STATE_WIDTH - flags.len());
         [shown(&self.told.name).into_owned(), owner, format!("{word:w$}{flags}")]
     }
 }
@@ -102,7 +102,7 @@ pub fn list(groups: &[Group]) -> String {
 pub fn long(groups: &[Group]) -> String {
     let mut text = String::from("Service Information\n------- -----------\n\n");
     for group in groups {
-        let (number, word) = state_words(group.told.state);
+        let (number, word) = (number(group.told.state), group.told.state.word());
         let flags = if group.flags.is_empty() { "none".into() } else { group.words(", ") };
         let _ = writeln!(text, "Service Name      : {}", shown(&group.told.name));
         for (what, value) in [
@@ -122,7 +122,7 @@ pub fn long(groups: &[Group]) -> String {
 /// `-x`
 pub fn xml(groups: &[Group]) -> String {
     let line = |group: &Group| {
-        let (number, word) = state_words(group.told.state);
+        let (number, word) = (number(group.told.state), group.told.state.word());
         let element = Element::new("group")
             .with("name", &group.told.name)
             .with("state", number)
