@@ -16,6 +16,7 @@ mod partitions;
 mod pause;
 mod quorum_disk;
 mod rig;
+mod services;
 mod storage;
 mod story;
 mod two;
@@ -129,7 +130,7 @@ const CASES: &[Case] = &[
 
 /// All of them.
 pub fn all(programs: &Programs, scratch: &Path, options: &Options, cases: &Cases) -> Result<()> {
-    let all = || CASES.iter().chain(gfs2::CASES);
+    let all = || CASES.iter().chain(services::CASES).chain(gfs2::CASES);
     if !all().any(|(name, _)| cases.wants(name)) {
         return Ok(());
     }

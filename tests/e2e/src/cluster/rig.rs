@@ -73,7 +73,8 @@ impl Plan {
         Self { nodes, device: format!("agent=\"{AGENT}\""), more: String::new(), join: 20, dead_ms: TOKEN_MS }
     }
 
-    fn configuration(&self) -> String {
+    /// Its first cluster.conf.
+    pub fn configuration(&self) -> String {
         let mut nodes = String::new();
         for id in 1..=self.nodes {
             let name = name(id);

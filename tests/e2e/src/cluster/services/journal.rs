@@ -1,0 +1,43 @@
+//! What agents and the power switch have done, in their own words: the daemons have no part in it.
+
+use std::collections::BTreeSet;
+
+use anyhow::{Context, Result, bail};
+
+/// Names of resources that are cloned begin with it.
+const CLONED: &str = "each-";
+
+/// `up web 1`, `down web 1`, `off - 1`, `stuck - 1`; the parameter `value` may follow.
+pub type Lines = Vec<String>;
+
+/// Demands that no resource began to start while it was not known to be down on all other nodes.
+pub fn never_twice(lines: &[String]) -> Result<()> {
+    let mut running: BTreeSet<(&str, &str)> = BTreeSet::new();
+    for (n, line) in lines.iter().enumerate() {
+        let words: Vec<&str> = line.split(' ').collect();
+        let &[what, name, node] = words.first_chunk().with_context(|| format!("the journal has {line:?}"))?;
+        match what {
+            "up" if !name.starts_with(CLONED) && running.iter().any(|&(r, on)| r == name && on != node) => {
+                bail!("{name} runs twice:\n{}", lines[n.saturating_sub(30)..=n].join("\n"))
+            }
+            "up" => drop(running.insert((name, node))),
+            "down" => drop(running.remove(&(name, node))),
+            "off" => running.retain(|&(_, on)| on != node),
+            _ => {}
+        }
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_second_start_is_found() {
+        let judge = |text: &str| never_twice(&text.split(", ").map(str::to_owned).collect::<Lines>()).is_ok();
+        assert!(judge("up a 1, up a 1, down a 1, up a 2, off - 2, up a 3, up each-b 1, up each-b 2"));
+        assert!(!judge("up a 1, up a 2"));
+        assert!(!judge("up a 1, down a 2, off - 3, stuck - 1, up a 2"));
+    }
+}

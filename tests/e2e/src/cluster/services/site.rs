@@ -1,0 +1,272 @@
+//! A cluster with the test's agent and power switch, and what a case does to it.
+
+use std::cell::Cell;
+use std::io::Write;
+use std::os::unix::fs::PermissionsExt;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use base::Root;
+use control::Client;
+use ha_manager::api::{NodeState, Status, Wait, op};
+use interop::command::{Output, until};
+use interop::target::tail;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
+use super::journal::{Lines, never_twice};
+use crate::cluster::World;
+use crate::cluster::rig::{Cluster, PATIENCE, Plan};
+
+const AGENT: &str = include_str!("agent.sh");
+const POWER: &str = include_str!("power.sh");
+/// Names for [`service`]: no two scripts may have the same file.
+const SERVICES: [&str; 6] = ["web", "cold", "back", "a", "b", "c"];
+
+/// See the module.
+pub struct Site<'a> {
+    pub cluster: Cluster<'a>,
+    plan: Plan,
+    dir: PathBuf,
+    version: Cell<u64>,
+    /// Lines of the journal that a step has looked at.
+    read: Cell<usize>,
+}
+
+/// A resource of pacemaker's that the test's agent runs.
+pub fn primitive(id: &str, attributes: &str, inner: &str) -> String {
+    format!("<primitive id=\"{id}\" agent=\"ocf:test:Agent\" {attributes}>{inner}</primitive>")
+}
+
+/// One of rgmanager's services with a script of the same name, for [`Site::configure`].
+pub fn service(name: &str, attributes: &str) -> String {
+    format!(
+        "<service name=\"{name}\" {attributes}><script name=\"{name}\" file=\"@SCRIPTS@/{name}\"/></service>"
+    )
+}
+
+/// `rsc` would rather run on these nodes, in this order.
+pub fn prefers(rsc: &str, nodes: &[u8]) -> String {
+    let one = |(n, id): (usize, &u8)| {
+        format!("<location rsc=\"{rsc}\" node=\"web{id}\" score=\"{}\"/>", 50 - 10 * n)
+    };
+    nodes.iter().enumerate().map(one).collect()
+}
+
+/// Ordered domains of these nodes: `back`, and `stay` with `nofailback`.
+pub fn domains(nodes: &[u8]) -> String {
+    let member =
+        |(n, id): (usize, &u8)| format!("<failoverdomainnode name=\"web{id}\" priority=\"{}\"/>", n + 1);
+    let members: String = nodes.iter().enumerate().map(member).collect();
+    format!(
+        "<failoverdomains><failoverdomain name=\"back\" ordered=\"1\" restricted=\"1\">{members}</failoverdomain>\
+         <failoverdomain name=\"stay\" ordered=\"1\" nofailback=\"1\">{members}</failoverdomain></failoverdomains>"
+    )
+}
+
+fn install(path: &Path, text: &str) -> Result<()> {
+    std::fs::create_dir_all(path.parent().context("a program lies in a folder")?)?;
+    std::fs::write(path, text)?;
+    Ok(std::fs::set_permissions(path, std::fs::Permissions::from_mode(0o755))?)
+}
+
+impl<'a> Site<'a> {
+    /// Nodes without services. `more`: other elements of cluster.conf.
+    pub fn start(world: &'a World, name: &str, nodes: u8, more: &str) -> Result<Site<'a>> {
+        let dir = world.scratch.at().join(name);
+        install(&dir.join("agents/fence_power"), &POWER.replace("@ALL@", &dir.display().to_string()))?;
+        SERVICES.iter().try_for_each(|name| install(&dir.join("scripts").join(name), AGENT))?;
+        for id in 1..=nodes {
+            for path in ["usr/lib/ocf/resource.d/test/Agent", "usr/bin/systemctl"] {
+                install(&dir.join(format!("{id}/root/{path}")), AGENT)?;
+            }
+        }
+        std::fs::create_dir(dir.join("faults"))?;
+        std::fs::write(dir.join("journal"), "")?;
+        let plan = Plan { device: "agent=\"fence_power\"".into(), more: more.into(), ..Plan::nodes(nodes) };
+        let cluster = world.cluster(name, &plan)?;
+        cluster.settles(&cluster.ids())?;
+        Ok(Site { cluster, plan, dir, version: Cell::new(1), read: Cell::new(0) })
+    }
+
+    /// A step of the case, after which nothing may have run twice.
+    pub fn step(&mut self, what: &str, step: impl FnOnce(&mut Self) -> Result<()>) -> Result<()> {
+        self.cluster.story.mark(format!("== {what}"));
+        let done = step(self).and(never_twice(&self.journal()?));
+        let journal = self.journal()?;
+        done.with_context(|| {
+            format!("{what}; the journal ends with {:?}", &journal[journal.len().saturating_sub(20)..])
+        })
+    }
+
+    /// The next cluster.conf, with `inner` in its `rm`.
+    pub fn text(&self, inner: &str) -> String {
+        let inner =
+            inner.replace("@SCRIPTS@", &self.dir.join("scripts").display().to_string()).replace("><", ">\n<");
+        let plan = Plan { more: format!("{}\n<rm>\n{inner}\n</rm>", self.plan.more), ..self.plan.clone() };
+        let version = format!("config_version=\"{}\"", self.version.get() + 1);
+        plan.configuration().replace("config_version=\"1\"", &version)
+    }
+
+    /// Where [`Site::text`] is to be found as a file.
+    pub fn draft(&self, inner: &str) -> Result<String> {
+        let path = self.dir.join("next.conf");
+        std::fs::write(&path, self.text(inner))?;
+        Ok(path.display().to_string())
+    }
+
+    /// Gives that to the cluster at a node.
+    pub fn update(&self, at: u8, inner: &str) -> Result<()> {
+        self.cluster.member(at).ok(&format!("ccs_tool update {}", self.draft(inner)?))?;
+        self.version.set(self.version.get() + 1);
+        Ok(())
+    }
+
+    /// The same, and waits for all that follows.
+    pub fn configure(&self, at: u8, inner: &str) -> Result<Status> {
+        self.update(at, inner)?;
+        self.rests(at)
+    }
+
+    /// The same, after all that there was has stopped, and with no faults and no news.
+    pub fn begin(&self, inner: &str) -> Result<()> {
+        std::fs::read_dir(self.dir.join("faults"))?.try_for_each(|e| std::fs::remove_file(e?.path()))?;
+        self.configure(1, "")?;
+        let notices = self.configure(1, inner)?.notices;
+        ensure!(notices.is_empty(), "{notices:?}");
+        self.news().map(drop)
+    }
+
+    pub fn ask<T: DeserializeOwned>(&self, at: u8, op: &str, body: &impl Serialize) -> Result<T> {
+        let root = Root::new(self.cluster.member(at).node.root());
+        Client::connect(&root)?.call(op, body, 2 * PATIENCE).with_context(|| format!("{op} on web{at}"))
+    }
+
+    fn told(&self, at: u8, status: &Status) -> String {
+        format!("{status:?}\nits log:\n{}", tail(self.cluster.member(at).node.log(), 30))
+    }
+
+    /// Waits until nothing is left to do.
+    pub fn rests(&self, at: u8) -> Result<Status> {
+        let wait = Wait { config_version: self.version.get(), limit_ms: PATIENCE.as_millis() as u64 };
+        let status: Status = self.ask(at, op::WAIT, &wait)?;
+        ensure!(status.settled, "web{at} does not come to rest: {}", self.told(at, &status));
+        Ok(status)
+    }
+
+    /// Waits until a node's status is like that.
+    pub fn shows(&self, at: u8, what: &str, is_so: impl Fn(&Status) -> bool) -> Result<Status> {
+        let mut last = Status::default();
+        let found = until(PATIENCE, what, || {
+            // A daemon that has just started is in no cluster yet.
+            let Ok(status) = self.ask(at, op::STATUS, &serde_json::json!({})) else { return Ok(None) };
+            last = status;
+            Ok(is_so(&last).then_some(()))
+        });
+        found.with_context(|| self.told(at, &last)).map(|()| last)
+    }
+
+    /// The file that stands for a resource that runs.
+    pub fn sign(&self, name: &str, id: u8) -> PathBuf {
+        self.dir.join(format!("{id}/root/run/runs-{name}"))
+    }
+
+    /// Waits until it runs on exactly these nodes, by the agent's files.
+    pub fn runs(&self, name: &str, nodes: &[u8]) -> Result<()> {
+        let now =
+            || self.cluster.ids().into_iter().filter(|&id| self.sign(name, id).exists()).collect::<Vec<_>>();
+        let found =
+            until(PATIENCE, &format!("{name} runs on {nodes:?}"), || Ok((now() == nodes).then_some(())));
+        let logs =
+            || self.cluster.members.iter().map(|m| format!("\n{}:\n{}", m.name(), tail(m.node.log(), 15)));
+        found.with_context(|| format!("it runs on {:?}{}", now(), logs().collect::<String>()))
+    }
+
+    fn journal(&self) -> Result<Lines> {
+        let text = std::fs::read_to_string(self.dir.join("journal"))?;
+        Ok(text.lines().map(|line| line.trim_end().to_owned()).collect())
+    }
+
+    /// What was done since the last look.
+    pub fn news(&self) -> Result<Lines> {
+        let mut all = self.journal()?;
+        let before = self.read.replace(all.len());
+        Ok(all.split_off(before))
+    }
+
+    /// Waits for rest, and demands that exactly this was done since the last look.
+    pub fn did(&self, at: u8, wanted: &[&str]) -> Result<()> {
+        self.rests(at)?;
+        let news = self.news()?;
+        ensure!(news == wanted, "agents and the switch did {news:?}, and not {wanted:?}");
+        Ok(())
+    }
+
+    /// Waits for a line that no look has seen yet.
+    pub fn notes(&self, line: &str) -> Result<()> {
+        let is_there = || Ok(self.journal()?[self.read.get()..].iter().any(|l| l == line).then_some(()));
+        until(PATIENCE, &format!("the journal has {line:?}"), is_there)
+    }
+
+    /// From now on the agent begins with `code` for `NAME.NODE.ACTION`; any code for `switch` breaks the power switch.
+    pub fn fault(&self, of: &str, code: &str) -> Result<()> {
+        std::fs::write(self.dir.join("fault.new"), code)?;
+        Ok(std::fs::rename(self.dir.join("fault.new"), self.dir.join("faults").join(of))?)
+    }
+
+    /// Whether a fault is still there: one may remove itself.
+    pub fn has_fault(&self, of: &str) -> bool {
+        self.dir.join("faults").join(of).exists()
+    }
+
+    pub fn mend(&self, of: &str) -> Result<()> {
+        Ok(std::fs::remove_file(self.dir.join("faults").join(of))?)
+    }
+
+    /// A command that has to end with `code`.
+    pub fn ends(&self, at: u8, command: &str, code: i32) -> Result<Output> {
+        let said = self.cluster.member(at).run(command)?;
+        self.cluster
+            .story
+            .mark(format!("web{at}# {command}\n      | {}", said.text().trim().replace('\n', "\n      | ")));
+        ensure!(
+            said.code == Some(code),
+            "`{command}` ended with {:?}, not {code}: {}",
+            said.code,
+            said.text()
+        );
+        Ok(said)
+    }
+
+    /// SIGTERM, and its end.
+    pub fn stop(&mut self, id: u8) -> Result<Duration> {
+        let since = self.cluster.story.mark(format!("web{id} is stopped"));
+        self.cluster.member_mut(id).node.stop().map(|()| since)
+    }
+
+    /// Starts the daemons of `ids`, and waits until all of these take services.
+    pub fn boot(&mut self, ids: &[u8]) -> Result<()> {
+        for &id in ids {
+            let node = &mut self.cluster.member_mut(id).node;
+            until(PATIENCE, "the daemon before has ended", || Ok((!node.runs()).then_some(())))?;
+            self.cluster.launch(id)?;
+        }
+        ids.iter().try_for_each(|&id| self.takes_part(id))
+    }
+
+    pub fn takes_part(&self, id: u8) -> Result<()> {
+        let is_online = |node: &ha_manager::api::NodeStatus| {
+            node.id.0 == u32::from(id) && node.state == NodeState::Online
+        };
+        self.shows(id, &format!("web{id} takes services"), |s| s.quorate && s.nodes.iter().any(is_online))
+            .map(drop)
+    }
+
+    /// A machine whose daemon has ended loses power: nothing of it runs any more.
+    pub fn power_off(&self, id: u8) -> Result<()> {
+        std::fs::remove_dir_all(self.dir.join(format!("{id}/root/run")))?;
+        let mut journal = std::fs::File::options().append(true).open(self.dir.join("journal"))?;
+        Ok(journal.write_all(format!("off - {id}\n").as_bytes())?)
+    }
+}
