@@ -125,7 +125,7 @@ fn tell(
 ) -> Result<(), Stop> {
     let (rm, all) = services(path, as_json, t)?;
     let service = find(&rm, name)?;
-    let mut state = State::empty(&rm);
+    let mut state = State { stays_put: true, ..State::empty(&rm) };
     if !without.is_empty() {
         state = after_death(&rm, &state, without)?;
     }

@@ -122,9 +122,12 @@ impl Agreed {
         self.state.moves.retain(|_, wish| !wish.from.is_empty());
         for &node in &members.left {
             if self.member(node).is_some() {
+                // It went without a word. One that was fenced before it was missed is feared no more.
                 self.dismiss(node, false);
+                self.absent.insert(node, Absence::Lost);
+            } else {
+                self.parted.insert(node);
             }
-            self.parted.insert(node);
         }
         for node in members.feared.iter().map(|life| life.node).filter(|node| !members.all.contains(node)) {
             self.parted.remove(&node);
@@ -385,9 +388,8 @@ impl Agreed {
                 self.forgive(|resource, _| resources.contains(resource));
                 self.pin(service, *to);
             }
-            Change::Disable { service, resources } => {
+            Change::Disable { service } => {
                 self.kept.enabled.insert(service.clone(), false);
-                self.forgive(|resource, _| resources.contains(resource));
                 self.pin(service, None);
             }
             Change::Stop { service } => drop(self.state.stopped.insert(service.clone())),

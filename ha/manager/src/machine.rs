@@ -27,6 +27,8 @@ use crate::worker::{Around, Order, Worker};
 const START_GRACE: Duration = Duration::from_secs(60);
 /// A node that wants to leave, and for which nothing has happened for so long, stops its services by itself.
 const LEAVE_PATIENCE: Duration = Duration::from_secs(20);
+/// So does one that has had no quorum for so long.
+const LEAVE_GRACE: Duration = Duration::from_secs(1);
 
 /// When it is.
 #[derive(Clone, Copy, Debug)]
@@ -121,6 +123,8 @@ enum Way {
     Ends,
     /// They go on running.
     Detaches,
+    /// They cannot be stopped.
+    Abandons,
     Gone,
 }
 
@@ -214,6 +218,13 @@ impl Manager {
         if self.way == Way::Stays {
             self.way = if detach { Way::Detaches } else { Way::Leaves(now.mono) };
             self.out.messages.extend((!detach).then_some(Message::Leaving));
+        }
+    }
+
+    /// It leaves now, whatever still runs: the others take nothing of that over.
+    pub fn abandon(&mut self) {
+        if self.way != Way::Gone {
+            self.way = Way::Abandons;
         }
     }
 
@@ -442,7 +453,12 @@ impl Manager {
         if let Way::Leaves(last) = self.way {
             let is_waiting = matches!(&self.seat, Seat::In(agreed) if !agreed.under_way.is_empty());
             let is_over = last + LEAVE_PATIENCE <= now.mono;
-            if is_alone || matches!(self.seat, Seat::Out) || is_over && !is_waiting {
+            let is_given_up =
+                self.inactive.is_some_and(|until| until.since(now.mono) + LEAVE_GRACE <= self.catalog.grace);
+            if self.inactive.is_some() {
+                self.deadline = self.deadline.min(now.mono + LEAVE_GRACE / 4);
+            }
+            if is_given_up || matches!(self.seat, Seat::Out) || is_over && !is_waiting {
                 self.way = Way::Ends;
             } else if !is_over {
                 self.deadline = self.deadline.min(last + LEAVE_PATIENCE);
@@ -451,7 +467,7 @@ impl Manager {
         match self.way {
             _ if matches!(self.seat, Seat::Evicted) => Some(Reason::Evicted),
             Way::Ends => Some(Reason::Ends),
-            Way::Detaches => None,
+            Way::Detaches | Way::Abandons => None,
             _ => is_alone.then_some(Reason::NoQuorum),
         }
     }
@@ -506,6 +522,7 @@ impl Manager {
         let is_ready = match self.way {
             Way::Stays | Way::Gone => false,
             Way::Ends => has_retreated,
+            Way::Abandons => true,
             Way::Detaches => is_calm && !matches!(self.seat, Seat::Evicted),
             Way::Leaves(_) => is_calm && (runs_nothing || self.is_held(now)),
         };
@@ -516,7 +533,11 @@ impl Manager {
             && (!runs_nothing || self.way == Way::Detaches)
         {
             // One that has just come may be the only one left to know.
-            if let Some(until) = self.signs.awaited(agreed, now.mono).filter(|_| self.way != Way::Ends) {
+            if let Some(until) = self
+                .signs
+                .awaited(agreed, now.mono)
+                .filter(|_| !matches!(self.way, Way::Ends | Way::Abandons))
+            {
                 self.deadline = self.deadline.min(until);
                 return acts;
             }

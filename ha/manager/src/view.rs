@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use base::{Mono, NodeId};
 use ha_conf::rm::Rm;
-use ha_services::{Action, Flaw, Instance, Plan, Presence, State, plan};
+use ha_services::{Action, Flaw, Instance, Plan, Presence, Run, State, plan};
 
 use crate::agreed::{Absence, Agreed};
 use crate::catalog::Catalog;
@@ -71,6 +71,7 @@ impl<'a> View<'a> {
         let state = State {
             now_ms: at.agreed_ms,
             quorate: true,
+            stays_put: true,
             enabled: kept.enabled,
             frozen: kept.frozen,
             locked: kept.locked,
@@ -120,12 +121,18 @@ impl<'a> View<'a> {
 
     fn flaws(&mut self, agreed: &Agreed, catalog: &Catalog) {
         for (instance, run) in &mut self.state.running {
-            if run.flaw == Some(Flaw::LeftOver) {
+            // A probe that fails is no reason to restart what runs well elsewhere.
+            let is_doubtful = |run: &Run| run.flaw == Some(Flaw::LeftOver) || run.failed.is_some();
+            if is_doubtful(run) {
                 let on = |node| Instance { node: NodeId(node), ..instance.clone() };
                 let mut all = agreed.state.running.range(on(0)..=on(u32::MAX));
-                let is_single = catalog.is_single(&instance.resource);
-                run.flaw =
-                    run.flaw.filter(|_| is_single && all.any(|(_, run)| run.flaw != Some(Flaw::LeftOver)));
+                let has_other = catalog.is_single(&instance.resource)
+                    && all.any(|(other, run)| !is_doubtful(run) && agreed.member(other.node).is_some());
+                run.flaw = if has_other {
+                    Some(Flaw::LeftOver)
+                } else {
+                    run.flaw.filter(|&flaw| flaw != Flaw::LeftOver)
+                };
             }
             let digest = agreed.notes.get(instance).map(|note| note.digest);
             if run.flaw.is_none() && digest.is_some() && digest != catalog.digest(&instance.resource) {

@@ -57,7 +57,7 @@ pub(crate) struct Trouble {
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) enum Change {
     Enable { service: String, resources: Vec<String>, to: Option<NodeId> },
-    Disable { service: String, resources: Vec<String> },
+    Disable { service: String },
     Stop { service: String },
     Move { service: String, wish: Move },
     Restart { service: String, resource: String, stays: Option<NodeId> },

@@ -110,7 +110,7 @@ impl Judge<'_> {
             return no(Refusal::Frozen, format!("{service} is frozen; `clusvcadm -U` ends that"));
         }
         match wish {
-            Wish::Disable { .. } => return Ok(Change::Disable { service, resources }),
+            Wish::Disable { .. } => return Ok(Change::Disable { service }),
             Wish::Stop { .. } => return Ok(Change::Stop { service }),
             _ if kept.locked => {
                 return no(Refusal::Locked, "services are locked; `clusvcadm -u` ends that".into());
@@ -211,6 +211,14 @@ impl Judge<'_> {
         state.carry_out(&plan(&rm, &state));
         let reached = self.owners(service, &state);
         if to.map_or_else(|| reached.difference(owners).next().is_some(), |to| reached.contains(&to)) {
+            state.moves.remove(name);
+            state.carry_out(&plan(&rm, &state));
+            if service.tree.is_none() && self.owners(service, &state) == *owners {
+                let words = format!(
+                    "{name} would come back at once, by its scores (`plinth service explain {name}`): ban it, or give it more stickiness"
+                );
+                return no(Refusal::Impossible, words);
+            }
             return Ok(change);
         }
         let is_meant = |node: &str| match to {

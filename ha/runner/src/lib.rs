@@ -150,6 +150,9 @@ impl Runner {
     pub fn hand_over(&self, waits: impl Fn(&[String])) {
         lock(&self.standing).is_ending = true;
         if let Err(why) = self.step_down(waits) {
+            let standing = lock(&self.standing);
+            standing.session.iter().for_each(|shared| shared.feed(|inner, _| inner.manager.abandon()));
+            drop(self.changed.wait_timeout_while(standing, HOPE, |now| now.session.is_some()));
             tracing::error!("the daemon ends though {why}; no other node takes them over");
         }
     }

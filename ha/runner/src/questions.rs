@@ -73,14 +73,14 @@ impl Runner {
         self.running().map(|shared| shared.inner().manager.status(shared.now()))
     }
 
-    /// A mistake in `rm` would end the care for all services: no such cluster.conf takes the place of one that has some.
-    pub fn check(&self, text: &str) -> Result<(), String> {
+    /// A mistake in `rm` would end the care for all services: no such cluster.conf takes the place of one that has some. Where there
+    /// are none, it is only a word for the admin.
+    pub fn check(&self, text: &str) -> Result<Option<String>, String> {
+        let catalog = Catalog::read(text).ok();
+        let Some(mistake) = catalog.as_ref().and_then(Catalog::mistake) else { return Ok(None) };
+        let words = format!("its services have a mistake (`rg_test test` names all): {mistake}");
         let has_services = self.glance().is_some_and(|status| !status.services.is_empty());
-        let catalog = Catalog::read(text).ok().filter(|_| has_services);
-        let mistake = catalog.as_ref().and_then(Catalog::mistake);
-        mistake.map_or(Ok(()), |mistake| {
-            Err(format!("its services have a mistake (`rg_test test` names all): {mistake}"))
-        })
+        if has_services { Err(words) } else { Ok(Some(format!("no service is run, as {words}"))) }
     }
 
     /// `services.status`

@@ -160,7 +160,10 @@ impl View<'_> {
             () if sum.0[node] < sum.0[winner] => format!("{other} has a higher score"),
             () if sum.0[node] > sum.0[winner] => format!("it must not be moved from {other}"),
             () if was_there
-                && (role == Role::Promoted || sum.0[node] > Score::ZERO || load[winner] == load[node]) =>
+                && (role == Role::Promoted
+                    || self.facts.state.stays_put
+                    || sum.0[node] > Score::ZERO
+                    || load[winner] == load[node]) =>
             {
                 format!("as good as {other}, where it is already")
             }

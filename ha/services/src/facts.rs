@@ -90,7 +90,10 @@ impl<'a> Facts<'a> {
             (0..rm.resources.len()).map(|resource| facts.why_untouched(Some(resource))).collect();
         let known = |(instance, run): (&'a Instance, &'a Run)| {
             let resource = index.get(instance.resource.as_str()).copied();
-            let is_touched = |&resource: &usize| !facts.is_left_alone(Some(resource), instance.node);
+            let is_touched = |&resource: &usize| {
+                !facts.is_left_alone(Some(resource), instance.node)
+                    && facts.answer(Some(resource), run) != Some(OnFail::Block)
+            };
             (
                 resource.filter(|resource| run.flaw != Some(Flaw::LeftOver) || !is_touched(resource)),
                 instance,

@@ -325,7 +325,7 @@ impl Pass<'_> {
         ranked.sort_by_cached_key(|&node| {
             let (score, is_home) = (sum.0[node], has(home, node));
             // As in pacemaker, one that has no reason at all to be anywhere goes where least is.
-            let stays = is_home && score > Score::ZERO;
+            let stays = is_home && (score > Score::ZERO || self.facts.state.stays_put);
             (
                 self.facts.verdicts.shunned.get(&(index, node)),
                 Reverse(score),

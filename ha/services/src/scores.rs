@@ -144,6 +144,13 @@ fn moved(facts: &Facts, resource: usize, role: Role, parts: &mut Vec<Part>) {
     let is_promotable = service.clone.is_some_and(|clone| clone.promoted_max.is_some());
     let counts = resource == service.resources.start && is_promotable == (role == Role::Promoted);
     let Some(wish) = facts.state.moves.get(&service.name).filter(|_| counts) else { return };
+    // Where it has failed at its goal, the way back is better than a third node and the way back from there.
+    let goal = facts.rm.hosts.iter().position(|host| wish.to == Some(host.id));
+    let mut bans = facts.bans[service.resources.clone()].iter().flatten();
+    let has_failed = |why| matches!(why, Why::StartFailed | Why::Unfit | Why::Threshold { .. });
+    if goal.is_some_and(|goal| bans.any(|&(nodes, why)| has(nodes, goal) && has_failed(why))) {
+        return;
+    }
     for (node, host) in facts.rm.hosts.iter().enumerate() {
         if wish.from.contains(&host.id) {
             parts.push(Part::never(only(node), Why::MovedFrom));

@@ -38,6 +38,9 @@ pub struct State {
     pub moves: BTreeMap<String, Move>,
     /// Nothing starts where it does not run already.
     pub locked: bool,
+    /// Nothing moves for an even load alone, as it does in pacemaker: that is an outage, and each plan that is cut short would
+    /// choose other services for it.
+    pub stays_put: bool,
 }
 
 /// Where an admin wants a service, or the promoted role of a promotable clone.

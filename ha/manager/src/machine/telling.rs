@@ -105,7 +105,7 @@ impl Manager {
             return self.line(Level::Info, format!("This node detaches; these go on running: {services}"));
         }
         let line = format!(
-            "These go on running, as something of them is unmanaged, frozen or blocked: {services}. Start the daemon again and \
+            "These go on running, as something of them is unmanaged, frozen or does not stop: {services}. Start the daemon again and \
              have them managed, or stop them by hand and say `plinth service release {node}` on another node"
         );
         self.line(Level::Warning, line);

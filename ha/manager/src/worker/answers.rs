@@ -22,7 +22,14 @@ const SILENCE_UNDER_STRAIN: Duration = Duration::from_secs(300);
 
 /// The agent did not get as far as to look, or to begin.
 fn is_refusal(code: Code) -> bool {
-    matches!(code, Code::InvalidParameter | Code::Unimplemented | Code::NotInstalled | Code::NotConfigured)
+    matches!(
+        code,
+        Code::InvalidParameter
+            | Code::Unimplemented
+            | Code::NoPermission
+            | Code::NotInstalled
+            | Code::NotConfigured
+    )
 }
 
 /// The role in which a monitor has found it well.

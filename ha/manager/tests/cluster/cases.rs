@@ -206,3 +206,33 @@ fn what_two_services_share_runs_until_the_last_one_stops() {
     world.grant(0, &Wish::Disable { service: "b".into() }).unwrap();
     assert_eq!(world.count("stop (\"service:b/"), 1);
 }
+
+#[test]
+fn a_node_whose_stop_has_failed_is_fenced_and_taken_over_however_quick_the_switch() {
+    for delay in 0..8 {
+        let mut world = start(3, WEB);
+        (0..delay).for_each(|_| _ = world.below(2));
+        world.answers(SCRIPT, "stop", Code::Error, 5);
+        world.wish(1, &Wish::Move { service: "web".into(), node: Some("n3".into()) });
+        world.pass(MINUTE);
+        assert_eq!((world.places(SCRIPT), world.status(1).nodes[0].state), (vec![3], NodeState::Offline));
+    }
+}
+
+#[test]
+fn only_the_services_of_a_node_that_leaves_move() {
+    let all: String =
+        (0..60).map(|number| primitive(&format!("p{number}"), r#"resource-stickiness="0""#)).collect();
+    let mut world = start(3, &all);
+    world.leave(1, false);
+    world.come_to_rest(MINUTE);
+    world.again(1);
+    assert_eq!((world.count("stop (\""), world.count("start (\"")), (20, 80));
+}
+
+#[test]
+fn a_move_that_would_not_last_is_refused() {
+    let mut world = start(2, &(primitive("p", "") + r#"<location rsc="p" node="n1" score="50"/>"#));
+    let refused = world.grant(1, &Wish::Move { service: "p".into(), node: None }).unwrap_err();
+    assert!(refused.words.contains("would come back at once") && world.count("stop") == 0, "{refused:?}");
+}

@@ -179,6 +179,20 @@ impl World {
 
     /// The cluster goes on without it, and fences it.
     pub fn expel(&mut self, node: usize) {
+        if self.machines[node].standing == Standing::In
+            && self.machines[node].cut.is_none()
+            && self.below(2) == 0
+        {
+            self.note(node, "is switched off before it is missed");
+            self.power_off(node);
+            self.machines[node].standing = Standing::Away;
+            self.regroup(None, Some(node));
+            self.tell_all(&News::Harmless(life(node)));
+            if self.is_storm {
+                self.soon(node, (1000, 30_000), Happening::Boots);
+            }
+            return;
+        }
         if matches!(self.machines[node].standing, Standing::In | Standing::Outside) {
             self.lose(node);
             if self.machines[node].cut.is_none() {

@@ -37,7 +37,14 @@ impl World {
             Mix { nodes, services: 1 + dice.below(8) as usize, trees: true, holds: seed.is_multiple_of(3) };
         let text = random(seed, mix);
         let rm = ha_conf::rm::read(&text).unwrap().rm;
-        World { random: dice, mix, text, state: State::empty(&rm), rm, log: Vec::new() }
+        World {
+            random: dice,
+            mix,
+            text,
+            state: State { stays_put: seed.is_multiple_of(2), ..State::empty(&rm) },
+            rm,
+            log: Vec::new(),
+        }
     }
 
     fn below(&mut self, bound: usize) -> usize {

@@ -260,8 +260,10 @@ impl Member {
             "cluster.configure" => {
                 let Proposal { text } = question.body()?;
                 let checked = context.state::<ha_runner::Slot>().get().map(|runner| runner.check(&text));
-                checked.transpose().map_err(|why| Failure::new("invalid", why))?;
-                answer(self.configure(|_| Ok(text))?)
+                let remark = checked.transpose().map_err(|why| Failure::new("invalid", why))?;
+                let mut configured = self.configure(|_| Ok(text))?;
+                configured.later.extend(remark.flatten());
+                answer(configured)
             }
             "cluster.votes" => {
                 let wish: NodeVotes = question.body()?;
