@@ -88,10 +88,12 @@ impl Node {
         for some in runs.chunks(DEPTH) {
             match self.perform(some.iter().map(request).collect()).await {
                 Err(Error::Io(e)) => {
-                    self.log(Level::Warning, format!("blocks that were freed are not discarded: {e}"));
+                    if !self.keeps_blocks.replace(true) {
+                        self.log(Level::Warning, format!("blocks that were freed are not discarded: {e}"));
+                    }
                     break;
                 }
-                done => drop(done?),
+                done => self.keeps_blocks.set(done.map(|_| false)?),
             }
         }
         Ok(())

@@ -153,6 +153,8 @@ pub struct Node {
     pub(crate) recovery: RefCell<Recovery>,
     pub(crate) counts: RefCell<Counts>,
     pub(crate) is_frozen: Cell<bool>,
+    /// The disk has refused the last discard, and the log has that.
+    pub(crate) keeps_blocks: Cell<bool>,
     pub(crate) streak: Cell<Streak>,
     /// When the log has last told of an owner's quota, and whether of its limit.
     pub(crate) warned: RefCell<BTreeMap<(Owner, bool), Mono>>,
@@ -188,6 +190,7 @@ impl Node {
             recovery: RefCell::default(),
             counts: RefCell::default(),
             is_frozen: Cell::new(false),
+            keeps_blocks: Cell::new(false),
             streak: Cell::default(),
             warned: RefCell::default(),
             numbers: Cell::new(0),

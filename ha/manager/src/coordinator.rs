@@ -99,7 +99,8 @@ impl Coordinator {
             return Some(message);
         }
         let mut until = outlook.until;
-        self.fences.retain(|_, asked| at.mono < *asked + FENCE_AGAIN);
+        let is_there = |node| agreed.member(node).is_some_and(|member| member.has_reported);
+        self.fences.retain(|node, asked| is_there(*node) && at.mono < *asked + FENCE_AGAIN);
         for step in &outlook.plan.steps {
             // The cluster fences by itself who is lost. Another configuration may not ask for it.
             let is_current =
