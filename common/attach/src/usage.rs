@@ -5,6 +5,8 @@ use std::fmt;
 use std::fs;
 use std::path::{Path, PathBuf};
 
+use users::Process;
+
 /// What a device is used for. Its text is the end of a sentence: "is mounted at /mnt".
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Usage {
@@ -84,13 +86,7 @@ fn swapped(parts: &Parts) -> Option<Usage> {
 }
 
 fn open(parts: &Parts) -> Option<Usage> {
-    let numbers = fs::read_dir("/proc").ok()?.flatten().filter_map(|e| e.file_name().into_string().ok());
-    numbers.filter(|n| n.bytes().all(|b| b.is_ascii_digit())).find_map(|pid| {
-        let links = fs::read_dir(format!("/proc/{pid}/fd")).ok()?.flatten();
-        let ours = links
-            .filter_map(|l| fs::read_link(l.path()).ok())
-            .any(|to| to.to_str().is_some_and(|p| parts.has(p)));
-        let name = fs::read_to_string(format!("/proc/{pid}/comm")).unwrap_or_default();
-        ours.then(|| Usage::Open { pid, name: name.trim_end().to_owned() })
-    })
+    let is_part = |to: PathBuf| to.to_str().is_some_and(|path| parts.has(path));
+    let user = Process::all().find(|process| process.files().filter_map(|link| fs::read_link(link).ok()).any(is_part))?;
+    Some(Usage::Open { pid: user.0.to_string(), name: user.name() })
 }

@@ -7,11 +7,11 @@ use tool::ocf::{Code, Description, Failed, Parameter, is_true, meta};
 
 const USAGE: &str = "usage: Filesystem ACTION
 
-The resource agent ocf:plinth:Filesystem. Pacemaker calls it, with its parameters in OCF_RESKEY_... variables.
+The resource agent ocf:plinth:Filesystem. The cluster manager calls it, with its parameters in OCF_RESKEY_... variables.
 
-start mounts a GFS2; stop ends the processes that use it, and unmounts it.
+start mounts a file system; stop ends the processes that use it, and unmounts it.
 
-monitor says whether it is mounted, and fails where it is withdrawn or its daemon has ended. With OCF_CHECK_LEVEL=10 it also reads
+monitor says whether it is mounted, and fails where a GFS2 is withdrawn or its daemon has ended. With OCF_CHECK_LEVEL=10 it also reads
 the device; with 20 it writes a file.
 
 validate-all checks the parameters, and meta-data describes them.
@@ -19,16 +19,16 @@ validate-all checks the parameters, and meta-data describes them.
 
 pub const DESCRIPTION: Description = Description {
     name: "Filesystem",
-    short: "A GFS2 that Plinth mounts",
-    long: "A GFS2 on one node, or as a clone on all. plinthd has to run, and for lock_dlm to be in its cluster.",
+    short: "A mounted file system",
+    long: "A file system of any type, or a bind mount. A GFS2 may be a clone on all nodes; for it plinthd has to run, and for lock_dlm to be in its cluster.",
     usage: USAGE,
     parameters: &[
         Parameter::required(
             "device",
-            "What has the file system: one of `plinth devices`, a block device, a file, -U UUID or -L LABEL.",
+            "What has the file system: one of `plinth devices`, a block device, a file, -U UUID, -L LABEL, what a server exports, or the folder of a bind mount.",
         ),
         Parameter::required("directory", "Where it is mounted. A start makes it."),
-        Parameter::text("fstype", "gfs2", "The type: gfs2 and fuse.gfs2 are the same here."),
+        Parameter::text("fstype", "auto", "The type: with auto the device tells it. gfs2 and fuse.gfs2 are the same here."),
         Parameter::text("options", "", "Options of the mount, with commas between them."),
         Parameter::text(
             "statusfile_prefix",
@@ -38,13 +38,13 @@ pub const DESCRIPTION: Description = Description {
         Parameter::text(
             "run_fsck",
             "auto",
-            "Whether a start checks it first: with force it does, with auto and no it does not. A clone cannot have force.",
+            "Whether a start checks it first: with force it does, with auto only where it has no journal, with no never. A clone cannot have force.",
         ),
         Parameter::flag("fast_stop", false, "A stop gives users six seconds, and not its whole timeout."),
         Parameter::flag(
             "force_clones",
             false,
-            "Lets a clone write with lock_nolock: right only where each node has a device of its own.",
+            "Lets a clone write without locks: right only where each node has a device of its own.",
         ),
         Parameter::text(
             "force_unmount",
@@ -67,6 +67,7 @@ pub struct Parameters {
     pub device: String,
     /// As the table of mounts has it.
     pub directory: PathBuf,
+    pub kind: String,
     pub options: String,
     pub status_file: PathBuf,
     pub depth: String,
@@ -74,10 +75,10 @@ pub struct Parameters {
     pub stops_fast: bool,
     pub ends_users: bool,
     /// Other nodes mount the same device.
-    is_shared: bool,
+    pub is_shared: bool,
 }
 
-fn wrong(why: String) -> Failed {
+pub fn wrong(why: String) -> Failed {
     Failed(Code::Configured, why)
 }
 
@@ -119,6 +120,7 @@ impl Parameters {
             device: device_of(&given("device")),
             status_file: directory.join(status_file),
             directory,
+            kind: given("fstype"),
             options: given("options"),
             depth: t.variable("OCF_CHECK_LEVEL").unwrap_or_default().to_owned(),
             run_fsck: given("run_fsck"),
@@ -131,14 +133,9 @@ impl Parameters {
 
     /// The same for a start.
     pub fn checked(t: &Terminal<'_>) -> Result<Parameters, Failed> {
-        let (p, kind) = (Parameters::read(t)?, DESCRIPTION.given(t, "fstype"));
-        for (name, path) in [("device", p.device.clone()), ("directory", DESCRIPTION.given(t, "directory"))] {
-            if !path.starts_with('/') {
-                return Err(wrong(format!("{name} is '{path}'; a whole path is right")));
-            }
-        }
-        if !["", "gfs2", super::TYPE].contains(&kind.as_str()) {
-            return Err(wrong(format!("fstype is '{kind}'; all but gfs2 are for ocf:heartbeat:Filesystem")));
+        let (p, directory) = (Parameters::read(t)?, DESCRIPTION.given(t, "directory"));
+        if !directory.starts_with('/') {
+            return Err(wrong(format!("directory is '{directory}'; a whole path is right")));
         }
         match p.run_fsck.as_str() {
             "force" if p.is_shared => {
@@ -147,18 +144,41 @@ impl Parameters {
             "" | "auto" | "no" | "force" => {}
             other => return Err(wrong(format!("run_fsck is '{other}'; auto, force and no are right"))),
         }
-        super::command(&["mount.gfs2", "-f", "-o", &p.options, &p.device], &p.directory, 1)
-            .map_err(|Failed(_, why)| wrong(why))?;
         Ok(p)
+    }
+
+    pub fn check_gfs2(&self) -> Result<(), Failed> {
+        if !self.device.starts_with('/') {
+            return Err(wrong(format!("device is '{}'; a whole path is right", self.device)));
+        }
+        let tried = super::command(&["mount.gfs2", "-f", "-o", &self.options, &self.device], &self.directory, 1);
+        tried.map(drop).map_err(|Failed(_, why)| wrong(why))
+    }
+
+    /// How deep a monitor looks.
+    pub fn depth(&self) -> Result<u8, Failed> {
+        match self.depth.as_str() {
+            "" | "0" => Ok(0),
+            "10" => Ok(10),
+            "20" => Ok(20),
+            other => Err(wrong(format!("OCF_CHECK_LEVEL is {other}; 0, 10 and 20 are right"))),
+        }
+    }
+
+    pub fn is_bind(&self) -> bool {
+        self.options.split(',').any(|option| ["bind", "rbind"].contains(&option))
+    }
+
+    pub fn only_reads(&self) -> bool {
+        let options = || self.options.rsplit(',');
+        options().find(|option| ["ro", "rw"].contains(option)) == Some("ro") || options().any(|option| option == "spectator")
     }
 
     /// Refuses a clone whose nodes would write without locks. `lockproto` is the superblock's.
     pub fn suits(&self, lockproto: &str) -> Result<(), Failed> {
-        let options = || self.options.rsplit(',');
-        let lockproto = options().find_map(|option| option.strip_prefix("lockproto=")).unwrap_or(lockproto);
-        let only_reads = options().find(|option| ["ro", "rw"].contains(option)) == Some("ro")
-            || options().any(|option| option == "spectator");
-        if self.is_shared && lockproto != "lock_dlm" && !only_reads {
+        let given = self.options.rsplit(',').find_map(|option| option.strip_prefix("lockproto="));
+        let lockproto = given.unwrap_or(lockproto);
+        if self.is_shared && lockproto != "lock_dlm" && !self.only_reads() {
             return Err(wrong(format!(
                 "a clone with {lockproto} would destroy {}; it needs lock_dlm",
                 self.device

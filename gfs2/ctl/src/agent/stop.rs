@@ -1,22 +1,17 @@
 //! A stop: over when the daemon has closed the file system, so that what lies below it can be stopped next.
 
-use std::collections::BTreeSet;
 use std::path::Path;
-use std::time::{Duration, Instant};
 
 use control::CallError;
 use gfs2_fs::api::{self, Number};
 use rustix::mount::UnmountFlags;
-use rustix::process::Signal;
-use tool::ocf::{self, Code, Failed, generic};
+use tool::ocf::{Code, Failed, generic};
 use tool::{PAUSE, Terminal};
 
+use super::eviction::Eviction;
 use super::parameters::Parameters;
-use super::{TYPE, command, place_at, places, users};
+use super::{TYPE, command, place_at, places};
 use crate::mounts::Place;
-
-/// What fast_stop leaves to users.
-const FAST: Duration = Duration::from_secs(6);
 
 /// How far the file system of a directory is from being closed.
 enum Left {
@@ -47,16 +42,13 @@ fn left(directory: &Path, t: &Terminal<'_>) -> Result<Left, Failed> {
 }
 
 pub fn stop(p: &Parameters, t: &mut Terminal<'_>) -> Result<Code, Failed> {
-    let (began, limit) = (Instant::now(), ocf::limit(t));
-    // The rest of the time is for the daemon.
-    let patience = if p.stops_fast { FAST.min(limit * 3 / 4) } else { limit * 3 / 4 };
+    let mut eviction = Eviction::begin(p, t);
     if p.depth == "20" && matches!(left(&p.directory, t)?, Left::Open { answers: true, .. }) {
         // The next monitor writes it anew.
         let _ = std::fs::remove_file(&p.status_file);
     }
-    let mut told = BTreeSet::new();
     loop {
-        let is_late = began.elapsed() > patience;
+        let is_late = eviction.is_out_of_patience();
         let why = match left(&p.directory, t)? {
             Left::Nothing => return Ok(Code::Success),
             Left::Closing(why) => why,
@@ -71,24 +63,16 @@ pub fn stop(p: &Parameters, t: &mut Terminal<'_>) -> Result<Code, Failed> {
                 let elsewhere =
                     || format!("{} is still mounted in another namespace.", p.directory.display());
                 let why = done.map_or_else(|Failed(_, why)| why, |()| elsewhere());
-                let users = users::of(number, &mounts, &t.root);
-                let (signal, name) = if began.elapsed() < patience / 2 {
-                    (Signal::TERM, "TERM")
-                } else {
-                    (Signal::KILL, "KILL")
-                };
-                for user in users.iter().filter(|user| p.ends_users && told.insert((user.pid, name))) {
-                    t.complain(&format!("{}: sending SIG{name} to process {user}\n", p.directory.display()));
-                    user.signal(signal);
-                }
-                if p.ends_users && mounts.is_empty() && (users.is_empty() || is_late) {
+                let users = users::of_mounts(Some(number), &mounts);
+                let (are_gone, why) = (!users.iter().any(|user| eviction.may_end(user)), eviction.evict(&users, why, t));
+                if p.ends_users && mounts.is_empty() && (are_gone || is_late) {
                     // Where this fails, the end of the time says so.
                     let _ = std::fs::write(format!("/sys/fs/fuse/connections/{}/abort", number.1), "1");
                 }
-                users.iter().fold(why, |why, user| format!("{why} Process {user} uses it."))
+                why
             }
         };
-        if began.elapsed() > limit {
+        if eviction.is_out_of_time() {
             return Err(generic(why));
         }
         std::thread::sleep(PAUSE);

@@ -1,5 +1,6 @@
 //! From a plan to what became of it: as one change where the daemon can do that, else step by step.
 
+use users::OpenFiles;
 use target_control::Control;
 use target_control::batch::{Batch, BatchDone, Excluded, Failed};
 use target_control::dry::DryBackend;
@@ -11,7 +12,6 @@ use super::current::{Current, Way};
 use super::devices;
 use super::plan::{Group, Plan};
 use super::step::Step;
-use super::users::Users;
 use super::{Run, Stop, error_text};
 use crate::tgtadm::EINVAL;
 
@@ -267,7 +267,7 @@ fn remove_files(made: &Made) {
     if made.is_empty() {
         return;
     }
-    let users = Users::look(&[]);
+    let users = OpenFiles::look(&[]);
     for path in made.iter().filter(|path| users.of(path).is_none()) {
         // One that stays is empty.
         let _ = std::fs::remove_file(path);

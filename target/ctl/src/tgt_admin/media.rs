@@ -2,13 +2,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use users::OpenFiles;
 use target_control::SavedTarget;
 use target_control::config::StoreConf;
 
 use super::add::Forced;
 use super::current::{Current, Way};
 use super::devices;
-use super::users::Users;
 
 /// What is known of media while a plan is made.
 pub(super) struct Media<'a> {
@@ -19,7 +19,7 @@ pub(super) struct Media<'a> {
     /// By path, where the unit stands that has it.
     taken: BTreeMap<String, String>,
     /// Looked at when the first unit is to be made.
-    users: Option<Users>,
+    users: Option<OpenFiles>,
     /// In use, and taken all the same.
     pub forced: Forced,
 }
@@ -72,7 +72,7 @@ impl<'a> Media<'a> {
         let daemon = self.current.pid;
         let users = self.users.get_or_insert_with(|| {
             let except: Vec<u32> = daemon.into_iter().chain([std::process::id()]).collect();
-            Users::look(&except)
+            OpenFiles::look(&except)
         });
         users.of(path)
     }

@@ -19,7 +19,6 @@ mod plan;
 mod step;
 #[cfg(test)]
 mod tests;
-mod users;
 
 use std::io::IsTerminal;
 use std::path::PathBuf;

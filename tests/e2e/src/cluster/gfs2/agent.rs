@@ -63,6 +63,7 @@ fn starts(shared: &Shared<'_>) -> Result<()> {
     for wrong in [
         ("RESKEY_options", "lockproto=lock_nolock"),
         ("RESKEY_options", "acls"),
+        // No clone may have it.
         ("RESKEY_fstype", "xfs"),
         ("RESKEY_run_fsck", "force"),
     ] {

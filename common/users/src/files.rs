@@ -12,6 +12,8 @@ use std::path::{Path, PathBuf};
 
 use rustix::fs::{Mode, OFlags};
 
+use crate::Process;
+
 /// What makes two open files one.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 enum Identity {
@@ -26,34 +28,31 @@ type Mounts = HashMap<u64, (String, String)>;
 
 /// All files that other processes have open.
 #[derive(Debug, Default)]
-pub(super) struct Users {
+pub struct OpenFiles {
     except: Vec<u32>,
     /// The process that has it.
     open: HashMap<Identity, u32>,
 }
 
-impl Users {
+impl OpenFiles {
     /// Looks at all processes but these.
-    pub fn look(except: &[u32]) -> Users {
-        let mut users = Users { except: except.to_vec(), open: HashMap::new() };
+    pub fn look(except: &[u32]) -> OpenFiles {
+        let mut users = OpenFiles { except: except.to_vec(), open: HashMap::new() };
         // Ids are those of the whole machine; a process shows only the mounts below its root, a thread of the kernel maybe none.
         let mut table = Mounts::new();
-        let numbers = fs::read_dir("/proc").into_iter().flatten().flatten();
-        let pids = numbers.filter_map(|entry| entry.file_name().to_str()?.parse::<u32>().ok());
-        for pid in pids.filter(|pid| !except.contains(pid)) {
-            let process = PathBuf::from(format!("/proc/{pid}"));
-            let Ok(files) = fs::read_dir(process.join("fd")) else { continue };
+        for process in Process::all().filter(|process| !except.contains(&process.0)) {
+            let (pid, folder) = (process.0, process.folder());
             let mut is_known = false;
-            for file in files.flatten() {
+            for file in process.files() {
                 // Sockets, pipes and their like have no path.
-                if !fs::read_link(file.path()).is_ok_and(|link| link.is_absolute()) {
+                if !fs::read_link(&file).is_ok_and(|link| link.is_absolute()) {
                     continue;
                 }
-                let info = process.join("fdinfo").join(file.file_name());
-                let mut found = identity(&file.path(), &info, &table);
+                let info = folder.join("fdinfo").join(file.file_name().unwrap_or_default());
+                let mut found = identity(&file, &info, &table);
                 if found.is_none() && !std::mem::replace(&mut is_known, true) {
-                    table.extend(mounts(&process));
-                    found = identity(&file.path(), &info, &table);
+                    table.extend(mounts(&folder));
+                    found = identity(&file, &info, &table);
                 }
                 if let Some(identity) = found {
                     users.open.entry(identity).or_insert(pid);
@@ -68,10 +67,9 @@ impl Users {
         let identity = of_path(path)?;
         self.open.get(&identity)?;
         // A file made since then may have got the inode of one that was open and is gone.
-        let users = Users::look(&self.except);
+        let users = OpenFiles::look(&self.except);
         let pid = users.open.get(&identity)?;
-        let command = fs::read_to_string(format!("/proc/{pid}/comm")).unwrap_or_default();
-        Some(format!("process {pid} ({})", command.trim()))
+        Some(format!("process {}", Process(*pid)))
     }
 }
 
@@ -118,9 +116,9 @@ mod tests {
         let open = fs::File::open(&file).unwrap();
         let mut holder = std::process::Command::new("sleep").arg("60").stdin(open).spawn().unwrap();
         let pid = holder.id();
-        let users = Users::look(&[]);
+        let users = OpenFiles::look(&[]);
         let found = [&file, &link, &other, &"/nosuch".to_owned()].map(|path| users.of(path));
-        let without = Users::look(&[pid, std::process::id()]).of(&file);
+        let without = OpenFiles::look(&[pid, std::process::id()]).of(&file);
         holder.kill().unwrap();
         holder.wait().unwrap();
         let held = Some(format!("process {pid} (sleep)"));

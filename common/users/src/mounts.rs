@@ -1,0 +1,40 @@
+//! Who keeps a mount busy: by an open or mapped file, its program, its working or its root directory.
+
+use std::fs;
+use std::path::Path;
+
+use rustix::fs::{AtFlags, CWD, StatxFlags};
+use service::mounts::Place;
+
+use crate::Process;
+
+/// The users of the file system with the number `whole`, through whatever mount of whatever namespace; and those of the mounts `parts`
+/// alone, which may show a piece of a file system that the whole machine uses.
+pub fn of_mounts(whole: Option<(u32, u32)>, parts: &[Place]) -> Vec<Process> {
+    let leads_there = |link: &Path| {
+        rustix::fs::statx(CWD, link, AtFlags::STATX_DONT_SYNC, StatxFlags::empty()).is_ok_and(|file| {
+            whole == Some((file.stx_dev_major, file.stx_dev_minor)) || parts.iter().any(|part| part.id == file.stx_mnt_id)
+        })
+    };
+    let uses = |process: &Process| {
+        let folder = process.folder();
+        let links = ["cwd", "root", "exe"].map(|name| folder.join(name));
+        let is_mapped = |(number, range): (_, String)| {
+            whole == Some(number)
+                || parts.iter().any(|part| part.number == number) && leads_there(&folder.join("map_files").join(range))
+        };
+        links.into_iter().chain(process.files()).any(|link| leads_there(&link)) || mapped(&folder).into_iter().any(is_mapped)
+    };
+    Process::all().filter(uses).collect()
+}
+
+/// The file system of each mapping, and its name in `map_files`.
+fn mapped(process: &Path) -> Vec<((u32, u32), String)> {
+    let file = |line: &str| {
+        let mut words = line.split(' ');
+        let ((from, to), (major, minor)) = (words.next()?.split_once('-')?, words.nth(2)?.split_once(':')?);
+        let number = (u32::from_str_radix(major, 16).ok()?, u32::from_str_radix(minor, 16).ok()?);
+        Some((number, format!("{}-{}", from.trim_start_matches('0'), to.trim_start_matches('0'))))
+    };
+    String::from_utf8_lossy(&fs::read(process.join("maps")).unwrap_or_default()).lines().filter_map(file).collect()
+}

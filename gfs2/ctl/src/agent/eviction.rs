@@ -1,0 +1,69 @@
+//! What a stop does to the users of a mount: SIGTERM, and after half of its patience SIGKILL.
+
+use std::collections::BTreeSet;
+use std::path::PathBuf;
+use std::time::{Duration, Instant};
+
+use rustix::process::Signal;
+use tool::{Terminal, ocf};
+use users::Process;
+
+use super::parameters::Parameters;
+
+const PID_FILE: &str = "/run/plinth/plinthd.pid";
+/// What fast_stop leaves to users.
+const FAST: Duration = Duration::from_secs(6);
+
+pub struct Eviction {
+    directory: PathBuf,
+    ends_users: bool,
+    began: Instant,
+    limit: Duration,
+    patience: Duration,
+    /// Init, the daemon, the agent and all who wait for it.
+    spared: Vec<Process>,
+    told: BTreeSet<(Process, &'static str)>,
+}
+
+impl Eviction {
+    pub fn begin(p: &Parameters, t: &Terminal<'_>) -> Eviction {
+        let limit = ocf::limit(t);
+        let daemon = std::fs::read_to_string(t.root.join(PID_FILE)).ok().and_then(|pid| pid.trim().parse().ok());
+        Eviction {
+            directory: p.directory.clone(),
+            ends_users: p.ends_users,
+            began: Instant::now(),
+            limit,
+            // The rest of the time is for what the file system has to write.
+            patience: if p.stops_fast { FAST.min(limit * 3 / 4) } else { limit * 3 / 4 },
+            spared: Process::ancestry().chain([1].into_iter().chain(daemon).map(Process)).collect(),
+            told: BTreeSet::new(),
+        }
+    }
+
+    pub fn is_out_of_patience(&self) -> bool {
+        self.began.elapsed() > self.patience
+    }
+
+    pub fn is_out_of_time(&self) -> bool {
+        self.began.elapsed() > self.limit
+    }
+
+    pub fn may_end(&self, user: &Process) -> bool {
+        !self.spared.contains(user)
+    }
+
+    /// Signals those that have not had this signal yet. Gives `why` with all of their names.
+    pub fn evict(&mut self, users: &[Process], why: String, t: &mut Terminal<'_>) -> String {
+        let why = users.iter().fold(why, |why, user| format!("{why} Process {user} uses it."));
+        let is_early = self.began.elapsed() < self.patience / 2;
+        let (signal, name) = if is_early { (Signal::TERM, "TERM") } else { (Signal::KILL, "KILL") };
+        for user in users {
+            if self.ends_users && self.may_end(user) && self.told.insert((*user, name)) {
+                t.complain(&format!("{}: sending SIG{name} to process {user}\n", self.directory.display()));
+                user.signal(signal);
+            }
+        }
+        why
+    }
+}

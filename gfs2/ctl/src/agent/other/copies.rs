@@ -1,0 +1,64 @@
+//! Other mounts of a file system that is stopped: bind mounts, and those that containers and other namespaces took along when they began.
+
+use std::collections::BTreeSet;
+use std::fs::{self, File};
+use std::io::{self, Read};
+use std::os::fd::AsFd;
+use std::path::Path;
+
+use gfs2_fs::api::Number;
+use rustix::fs::{AtFlags, CWD, Mode, OFlags, StatxFlags};
+use rustix::mount::UnmountFlags;
+use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
+use users::Process;
+
+use crate::agent::programs::command;
+
+/// The action by which the agent calls itself, since there is no way back from a namespace.
+pub const ACTION: &str = "unmount-copies";
+
+/// One process of each namespace that has it mounted, and where.
+fn holders((major, minor): Number) -> Vec<(Process, String)> {
+    let mut seen = BTreeSet::new();
+    // A process shows only what is below its root.
+    let view = |process: &Process| ["ns/mnt", "root"].map(|link| fs::read_link(process.folder().join(link)).ok());
+    let holder = |process: Process| {
+        let all = service::mounts::of_process(&process.folder()).ok()?;
+        Some((process, all.iter().find(|place| place.number == (major, minor))?.at.display().to_string()))
+    };
+    Process::all().filter(|process| seen.insert(view(process))).filter_map(holder).collect()
+}
+
+/// Says who has one; `takes` them away, too.
+pub fn of(number: Number, takes: bool) -> String {
+    let mut said = String::new();
+    for (process, at) in holders(number) {
+        said.push_str(&format!(" Process {process} has it mounted at {at}."));
+        let (pid, number) = (process.0.to_string(), format!("{}:{}", number.0, number.1));
+        if let Some(Err(failed)) = takes.then(|| command(&["ocf-filesystem", ACTION, &pid], number, 1)) {
+            said.push_str(&format!(" {}.", failed.1));
+        }
+    }
+    said
+}
+
+/// [`ACTION`]: in the namespace of the process `pid`.
+pub fn unmount(pid: &str, number: &str) -> io::Result<()> {
+    let pid = pid.parse().map_err(io::Error::other)?;
+    // The /proc over there may not know this process.
+    let (own, namespace) = (File::open("/proc/self")?, File::open(Process(pid).folder().join("ns/mnt"))?);
+    move_into_link_name_space(namespace.as_fd(), Some(LinkNameSpaceType::Mount))?;
+    let mut table = Vec::new();
+    File::from(rustix::fs::openat(own, "mountinfo", OFlags::RDONLY, Mode::empty())?).read_to_end(&mut table)?;
+    for place in service::mounts::places(&table).iter().rev() {
+        if format!("{}:{}", place.number.0, place.number.1) != number || place.at == Path::new("/") {
+            continue;
+        }
+        // Its path may lead to another mount, which hides it.
+        let flags = AtFlags::STATX_DONT_SYNC | AtFlags::NO_AUTOMOUNT | AtFlags::SYMLINK_NOFOLLOW;
+        if rustix::fs::statx(CWD, &place.at, flags, StatxFlags::empty()).is_ok_and(|top| top.stx_mnt_id == place.id) {
+            rustix::mount::unmount(&place.at, UnmountFlags::DETACH | UnmountFlags::NOFOLLOW)?;
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,58 @@
+//! What the agent does alike for all types.
+
+use std::ffi::OsStr;
+use std::fs::{self, File};
+use std::io::{self, Write};
+use std::path::Path;
+use std::process::{Command, Stdio};
+
+use tool::ocf::{Code, Failed, generic};
+
+use crate::mounts::{self, Place};
+
+/// The exit codes of fsck(8) from which on faults are left.
+pub const FAULTS_LEFT: i32 = 4;
+
+pub fn places() -> Result<Vec<Place>, Failed> {
+    mounts::all().map_err(|e| generic(format!("/proc/self/mountinfo: {e}")))
+}
+
+pub fn hides_nothing(directory: &Path) -> Result<(), Failed> {
+    let Some(other) = places()?.into_iter().find(|place| place.at.starts_with(directory)) else { return Ok(()) };
+    Err(Failed(Code::Installed, format!("{} is mounted at {}, and would be hidden", other.kind, other.at.display())))
+}
+
+/// Runs another command of this binary, which has to end with a code below `bad`. Gives its warnings.
+pub fn command(words: &[&str], last: impl AsRef<OsStr>, bad: i32) -> Result<String, Failed> {
+    program(words[0], Command::new("/proc/self/exe").args(words).arg(last), bad)
+}
+
+/// The same for any program. It says them into a file: a helper of mount(8) that stays would keep a pipe open.
+pub fn program(name: &str, command: &mut Command, bad: i32) -> Result<String, Failed> {
+    let mut run = || {
+        let mut file = service::program::scratch("")?;
+        let status = command.current_dir("/").stdin(Stdio::null()).stdout(Stdio::null()).stderr(file.try_clone()?).status()?;
+        let mut said = Vec::new();
+        io::Seek::rewind(&mut file).and_then(|()| io::Read::read_to_end(&mut file, &mut said))?;
+        io::Result::Ok((status, String::from_utf8_lossy(&said).into_owned()))
+    };
+    let (status, said) = run().map_err(|e| generic(format!("{name}: {e}")))?;
+    if status.code().is_some_and(|code| code < bad) {
+        return Ok(said);
+    }
+    // The reason is one line.
+    let said = said.lines().map(str::trim).collect::<Vec<_>>().join(" ");
+    Err(generic(if said.is_empty() { format!("{name}: {status}") } else { said }))
+}
+
+pub fn write_and_read(path: &Path) -> Result<(), Failed> {
+    const TEXT: &[u8] = b"written by the monitor of ocf:plinth:Filesystem\n";
+    let check = || {
+        path.parent().map_or(Ok(()), fs::create_dir_all)?;
+        let mut file = File::create(path)?;
+        file.write_all(TEXT)?;
+        file.sync_all()?;
+        if fs::read(path)? == TEXT { Ok(()) } else { Err(io::Error::other("it is not what was written")) }
+    };
+    check().map_err(|e| generic(format!("{}: {e}", path.display())))
+}
