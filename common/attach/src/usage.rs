@@ -87,6 +87,7 @@ fn swapped(parts: &Parts) -> Option<Usage> {
 
 fn open(parts: &Parts) -> Option<Usage> {
     let is_part = |to: PathBuf| to.to_str().is_some_and(|path| parts.has(path));
-    let user = Process::all().find(|process| process.files().filter_map(|link| fs::read_link(link).ok()).any(is_part))?;
+    let user = Process::all()
+        .find(|process| process.files().filter_map(|link| fs::read_link(link).ok()).any(is_part))?;
     Some(Usage::Open { pid: user.0.to_string(), name: user.name() })
 }

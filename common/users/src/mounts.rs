@@ -13,7 +13,8 @@ use crate::Process;
 pub fn of_mounts(whole: Option<(u32, u32)>, parts: &[Place]) -> Vec<Process> {
     let leads_there = |link: &Path| {
         rustix::fs::statx(CWD, link, AtFlags::STATX_DONT_SYNC, StatxFlags::empty()).is_ok_and(|file| {
-            whole == Some((file.stx_dev_major, file.stx_dev_minor)) || parts.iter().any(|part| part.id == file.stx_mnt_id)
+            whole == Some((file.stx_dev_major, file.stx_dev_minor))
+                || parts.iter().any(|part| part.id == file.stx_mnt_id)
         })
     };
     let uses = |process: &Process| {
@@ -21,9 +22,11 @@ pub fn of_mounts(whole: Option<(u32, u32)>, parts: &[Place]) -> Vec<Process> {
         let links = ["cwd", "root", "exe"].map(|name| folder.join(name));
         let is_mapped = |(number, range): (_, String)| {
             whole == Some(number)
-                || parts.iter().any(|part| part.number == number) && leads_there(&folder.join("map_files").join(range))
+                || parts.iter().any(|part| part.number == number)
+                    && leads_there(&folder.join("map_files").join(range))
         };
-        links.into_iter().chain(process.files()).any(|link| leads_there(&link)) || mapped(&folder).into_iter().any(is_mapped)
+        links.into_iter().chain(process.files()).any(|link| leads_there(&link))
+            || mapped(&folder).into_iter().any(is_mapped)
     };
     Process::all().filter(uses).collect()
 }
@@ -36,5 +39,8 @@ fn mapped(process: &Path) -> Vec<((u32, u32), String)> {
         let number = (u32::from_str_radix(major, 16).ok()?, u32::from_str_radix(minor, 16).ok()?);
         Some((number, format!("{}-{}", from.trim_start_matches('0'), to.trim_start_matches('0'))))
     };
-    String::from_utf8_lossy(&fs::read(process.join("maps")).unwrap_or_default()).lines().filter_map(file).collect()
+    String::from_utf8_lossy(&fs::read(process.join("maps")).unwrap_or_default())
+        .lines()
+        .filter_map(file)
+        .collect()
 }

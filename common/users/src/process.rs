@@ -22,7 +22,8 @@ fn entries(folder: &Path) -> impl Iterator<Item = PathBuf> + use<> {
 impl Process {
     /// Those that this one sees.
     pub fn all() -> impl Iterator<Item = Process> {
-        entries(Path::new("/proc")).filter_map(|folder| folder.file_name()?.to_str()?.parse().ok().map(Process))
+        entries(Path::new("/proc"))
+            .filter_map(|folder| folder.file_name()?.to_str()?.parse().ok().map(Process))
     }
 
     /// This one, its parent, and so on up to init.
@@ -41,7 +42,9 @@ impl Process {
 
     /// Of its command.
     pub fn name(self) -> String {
-        String::from_utf8_lossy(&fs::read(self.folder().join("comm")).unwrap_or_default()).trim_end().to_owned()
+        String::from_utf8_lossy(&fs::read(self.folder().join("comm")).unwrap_or_default())
+            .trim_end()
+            .to_owned()
     }
 
     /// The links to what it has open.

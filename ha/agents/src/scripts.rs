@@ -85,6 +85,9 @@ pub fn run(around: &Surroundings, dialect: Dialect, path: &Path, call: &Call, un
         return missing(around, call, &if path.exists() { unusable() } else { not_there(&call.agent, path) });
     }
     around.prepare()?;
+    if call.operation == Operation::Start && dialect == Dialect::Ocf {
+        attach(around, call, until)?;
+    }
     let mut command = around.command(path);
     around.tell(command.arg(action), call);
     remembering(around, call, || {
@@ -100,6 +103,18 @@ pub fn run(around: &Surroundings, dialect: Dialect, path: &Path, call: &Call, un
         let is_stopped = call.operation == Operation::Stop && code == Code::NotRunning;
         Ok(exit.outcome(call, if is_stopped { Code::Ok } else { code }))
     })
+}
+
+/// Agents look for a volume in /dev, where it is only once it is attached. If that fails, they say what they lack.
+fn attach(around: &Surroundings, call: &Call, until: Instant) -> Done<()> {
+    let devices = ["device", "path"].into_iter().filter_map(|name| given(call, name));
+    for device in devices.filter(|device| device.starts_with("/dev/") && !Path::new(device).exists()) {
+        let exit = exit_of(around.own("attach").arg(device), call, until)?;
+        if exit.code != 0 {
+            tracing::warn!("{}: {}", call.resource, exit.last_words());
+        }
+    }
+    Ok(())
 }
 
 /// LSB Core 5.0, 22.2. `status` has codes of its own, to which pacemaker has added 150 and 151.

@@ -25,6 +25,7 @@ mod fence;
 mod fence_ack;
 mod fence_node;
 mod fence_tool;
+mod for_agents;
 mod groups;
 mod keygen;
 mod lock;
@@ -127,4 +128,19 @@ pub fn fence(args: &[OsString]) -> i32 {
 /// `plinth keygen`
 pub fn keygen(args: &[OsString]) -> i32 {
     Terminal::run("plinth keygen", args, keygen::run)
+}
+
+/// `crm_attribute`
+pub fn crm_attribute(args: &[OsString]) -> i32 {
+    Terminal::run("crm_attribute", args, for_agents::crm_attribute)
+}
+
+/// `crm_master`
+pub fn crm_master(args: &[OsString]) -> i32 {
+    Terminal::run("crm_master", args, for_agents::crm_master)
+}
+
+/// `crm_node`
+pub fn crm_node(args: &[OsString]) -> i32 {
+    Terminal::run("crm_node", args, for_agents::crm_node)
 }

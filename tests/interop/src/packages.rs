@@ -1,13 +1,16 @@
 //! Debian packages that a round needs: looked for by the programs that they bring, installed when we are root, and otherwise
 //! named in the error. Nothing is skipped because a tool is missing.
 
+use std::ffi::OsString;
 use std::fs::File;
 use std::io::ErrorKind;
+use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
 
 use crate::command::{Run, find_program};
+use crate::kernel::image::cache;
 
 /// apt's own folder: whoever of the tests' processes holds its lock installs, and the others wait.
 const APT: &str = "/var/lib/apt";
@@ -59,6 +62,45 @@ pub fn require(needs: &[Need<'_>]) -> Result<()> {
         None => Ok(()),
         Some((package, shown_by)) => bail!("{package} was installed, but {shown_by} is still not there"),
     }
+}
+
+/// The folder, in the user's cache, into which packages are unpacked that would start daemons if they were installed; with the libraries
+/// that the machine lacks. It has the name of the first, and is made anew unless it `works`: a library that the machine had then may be gone.
+pub fn unpacked(names: &[&str], works: impl Fn(&Path) -> Result<bool>) -> Result<PathBuf> {
+    let cache = cache()?;
+    let root = cache.join(names.first().context("no package is named")?);
+    if root.is_dir() && works(&root)? {
+        return Ok(root);
+    }
+    std::fs::create_dir_all(&cache).with_context(|| format!("cannot create {}", cache.display()))?;
+    // Made beside and moved in place at the end, so that what is there is whole.
+    let work = tempfile::Builder::new().prefix("making-").tempdir_in(&cache)?;
+    if download(names, work.path()).is_err() {
+        update()?;
+        download(names, work.path())?;
+    }
+    for deb in std::fs::read_dir(work.path())?.collect::<Result<Vec<_>, _>>()? {
+        Run::new("dpkg").arg("-x").arg(deb.path()).arg(work.path().join("root")).success()?;
+    }
+    if root.is_dir() {
+        std::fs::rename(&root, work.path().join("old"))?;
+    }
+    std::fs::rename(work.path().join("root"), &root)?;
+    Ok(root)
+}
+
+/// `LD_LIBRARY_PATH` for what was [`unpacked`].
+pub fn libraries(root: &Path) -> Result<OsString> {
+    let folders = ["usr/lib", "lib"].map(|lib| root.join(lib));
+    let of_machine = folders.clone().map(|lib| lib.join(format!("{}-linux-gnu", std::env::consts::ARCH)));
+    Ok(std::env::join_paths(folders.iter().chain(&of_machine))?)
+}
+
+fn download(names: &[&str], folder: &Path) -> Result<()> {
+    let planned = apt(&["install", "--simulate", "--no-install-recommends"]).args(names).success()?.stdout;
+    let lacking = planned.lines().filter_map(|line| line.strip_prefix("Inst ")?.split(' ').next());
+    let libraries = lacking.filter(|name| name.starts_with("lib") && !name.ends_with("-dev"));
+    apt(&["download", "-q"]).args(names).args(libraries).dir(folder).success().map(drop)
 }
 
 fn apt(args: &[&str]) -> Run {

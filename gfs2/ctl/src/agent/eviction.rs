@@ -28,7 +28,8 @@ pub struct Eviction {
 impl Eviction {
     pub fn begin(p: &Parameters, t: &Terminal<'_>) -> Eviction {
         let limit = ocf::limit(t);
-        let daemon = std::fs::read_to_string(t.root.join(PID_FILE)).ok().and_then(|pid| pid.trim().parse().ok());
+        let daemon =
+            std::fs::read_to_string(t.root.join(PID_FILE)).ok().and_then(|pid| pid.trim().parse().ok());
         Eviction {
             directory: p.directory.clone(),
             ends_users: p.ends_users,

@@ -28,7 +28,11 @@ pub const DESCRIPTION: Description = Description {
             "What has the file system: one of `plinth devices`, a block device, a file, -U UUID, -L LABEL, what a server exports, or the folder of a bind mount.",
         ),
         Parameter::required("directory", "Where it is mounted. A start makes it."),
-        Parameter::text("fstype", "auto", "The type: with auto the device tells it. gfs2 and fuse.gfs2 are the same here."),
+        Parameter::text(
+            "fstype",
+            "auto",
+            "The type: with auto the device tells it. gfs2 and fuse.gfs2 are the same here.",
+        ),
         Parameter::text("options", "", "Options of the mount, with commas between them."),
         Parameter::text(
             "statusfile_prefix",
@@ -151,7 +155,8 @@ impl Parameters {
         if !self.device.starts_with('/') {
             return Err(wrong(format!("device is '{}'; a whole path is right", self.device)));
         }
-        let tried = super::command(&["mount.gfs2", "-f", "-o", &self.options, &self.device], &self.directory, 1);
+        let tried =
+            super::command(&["mount.gfs2", "-f", "-o", &self.options, &self.device], &self.directory, 1);
         tried.map(drop).map_err(|Failed(_, why)| wrong(why))
     }
 
@@ -171,7 +176,8 @@ impl Parameters {
 
     pub fn only_reads(&self) -> bool {
         let options = || self.options.rsplit(',');
-        options().find(|option| ["ro", "rw"].contains(option)) == Some("ro") || options().any(|option| option == "spectator")
+        options().find(|option| ["ro", "rw"].contains(option)) == Some("ro")
+            || options().any(|option| option == "spectator")
     }
 
     /// Refuses a clone whose nodes would write without locks. `lockproto` is the superblock's.

@@ -18,8 +18,13 @@ pub fn places() -> Result<Vec<Place>, Failed> {
 }
 
 pub fn hides_nothing(directory: &Path) -> Result<(), Failed> {
-    let Some(other) = places()?.into_iter().find(|place| place.at.starts_with(directory)) else { return Ok(()) };
-    Err(Failed(Code::Installed, format!("{} is mounted at {}, and would be hidden", other.kind, other.at.display())))
+    let Some(other) = places()?.into_iter().find(|place| place.at.starts_with(directory)) else {
+        return Ok(());
+    };
+    Err(Failed(
+        Code::Installed,
+        format!("{} is mounted at {}, and would be hidden", other.kind, other.at.display()),
+    ))
 }
 
 /// Runs another command of this binary, which has to end with a code below `bad`. Gives its warnings.
@@ -31,7 +36,12 @@ pub fn command(words: &[&str], last: impl AsRef<OsStr>, bad: i32) -> Result<Stri
 pub fn program(name: &str, command: &mut Command, bad: i32) -> Result<String, Failed> {
     let mut run = || {
         let mut file = service::program::scratch("")?;
-        let status = command.current_dir("/").stdin(Stdio::null()).stdout(Stdio::null()).stderr(file.try_clone()?).status()?;
+        let status = command
+            .current_dir("/")
+            .stdin(Stdio::null())
+            .stdout(Stdio::null())
+            .stderr(file.try_clone()?)
+            .status()?;
         let mut said = Vec::new();
         io::Seek::rewind(&mut file).and_then(|()| io::Read::read_to_end(&mut file, &mut said))?;
         io::Result::Ok((status, String::from_utf8_lossy(&said).into_owned()))

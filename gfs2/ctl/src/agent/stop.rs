@@ -64,7 +64,8 @@ pub fn stop(p: &Parameters, t: &mut Terminal<'_>) -> Result<Code, Failed> {
                     || format!("{} is still mounted in another namespace.", p.directory.display());
                 let why = done.map_or_else(|Failed(_, why)| why, |()| elsewhere());
                 let users = users::of_mounts(Some(number), &mounts);
-                let (are_gone, why) = (!users.iter().any(|user| eviction.may_end(user)), eviction.evict(&users, why, t));
+                let (are_gone, why) =
+                    (!users.iter().any(|user| eviction.may_end(user)), eviction.evict(&users, why, t));
                 if p.ends_users && mounts.is_empty() && (are_gone || is_late) {
                     // Where this fails, the end of the time says so.
                     let _ = std::fs::write(format!("/sys/fs/fuse/connections/{}/abort", number.1), "1");

@@ -1,11 +1,11 @@
 //! From a plan to what became of it: as one change where the daemon can do that, else step by step.
 
-use users::OpenFiles;
 use target_control::Control;
 use target_control::batch::{Batch, BatchDone, Excluded, Failed};
 use target_control::dry::DryBackend;
 use target_control::error::TgtError;
 use target_control::mgmt::{Answer, Mode, Request};
+use users::OpenFiles;
 
 use super::add::Forced;
 use super::current::{Current, Way};

@@ -2,9 +2,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use users::OpenFiles;
 use target_control::SavedTarget;
 use target_control::config::StoreConf;
+use users::OpenFiles;
 
 use super::add::Forced;
 use super::current::{Current, Way};

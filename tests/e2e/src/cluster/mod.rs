@@ -1,5 +1,6 @@
 //! Clusters of real nodes, killed, paused and cut off from each other.
 
+mod agents;
 mod dual;
 mod failover;
 mod fencing;
@@ -120,7 +121,7 @@ const CASES: &[Case] = &[
 
 /// All of them.
 pub fn all(programs: &Programs, scratch: &Path, options: &Options, cases: &Cases) -> Result<()> {
-    let all = || CASES.iter().chain(gfs2::CASES);
+    let all = || CASES.iter().chain(gfs2::CASES).chain(agents::CASES);
     if !all().any(|(name, _)| cases.wants(name)) {
         return Ok(());
     }

@@ -1,5 +1,6 @@
 //! The targets.
 
+mod agents;
 mod cdb;
 mod chap;
 mod cluster;
@@ -39,6 +40,7 @@ pub const TARGETS: &[Target] = &[
     mgmt::TARGET,
     cluster::TARGET,
     services::TARGET,
+    agents::TARGET,
     initiator::TARGET,
     unit::TARGET,
     records::TARGET,

@@ -21,7 +21,8 @@ pub const ACTION: &str = "unmount-copies";
 fn holders((major, minor): Number) -> Vec<(Process, String)> {
     let mut seen = BTreeSet::new();
     // A process shows only what is below its root.
-    let view = |process: &Process| ["ns/mnt", "root"].map(|link| fs::read_link(process.folder().join(link)).ok());
+    let view =
+        |process: &Process| ["ns/mnt", "root"].map(|link| fs::read_link(process.folder().join(link)).ok());
     let holder = |process: Process| {
         let all = service::mounts::of_process(&process.folder()).ok()?;
         Some((process, all.iter().find(|place| place.number == (major, minor))?.at.display().to_string()))
@@ -49,14 +50,17 @@ pub fn unmount(pid: &str, number: &str) -> io::Result<()> {
     let (own, namespace) = (File::open("/proc/self")?, File::open(Process(pid).folder().join("ns/mnt"))?);
     move_into_link_name_space(namespace.as_fd(), Some(LinkNameSpaceType::Mount))?;
     let mut table = Vec::new();
-    File::from(rustix::fs::openat(own, "mountinfo", OFlags::RDONLY, Mode::empty())?).read_to_end(&mut table)?;
+    File::from(rustix::fs::openat(own, "mountinfo", OFlags::RDONLY, Mode::empty())?)
+        .read_to_end(&mut table)?;
     for place in service::mounts::places(&table).iter().rev() {
         if format!("{}:{}", place.number.0, place.number.1) != number || place.at == Path::new("/") {
             continue;
         }
         // Its path may lead to another mount, which hides it.
         let flags = AtFlags::STATX_DONT_SYNC | AtFlags::NO_AUTOMOUNT | AtFlags::SYMLINK_NOFOLLOW;
-        if rustix::fs::statx(CWD, &place.at, flags, StatxFlags::empty()).is_ok_and(|top| top.stx_mnt_id == place.id) {
+        if rustix::fs::statx(CWD, &place.at, flags, StatxFlags::empty())
+            .is_ok_and(|top| top.stx_mnt_id == place.id)
+        {
             rustix::mount::unmount(&place.at, UnmountFlags::DETACH | UnmountFlags::NOFOLLOW)?;
         }
     }

@@ -27,7 +27,7 @@ pub struct Leaving {
     sequence: String,
     /// While it is open, no other disk gets the number.
     #[serde(skip)]
-    open: Option<OwnedFd>,
+    _open: Option<OwnedFd>,
 }
 
 fn open(device: &Path, more: OFlags) -> rustix::io::Result<OwnedFd> {
@@ -42,7 +42,9 @@ fn sequence((major, minor): Number) -> String {
 /// What is written down of the directory, with its file.
 fn records(p: &Parameters, t: &Terminal<'_>) -> Vec<(PathBuf, Leaving)> {
     let files = fs::read_dir(t.root.join(FOLDER)).into_iter().flatten().flatten().map(|entry| entry.path());
-    let all = files.filter_map(|file| Some((file.clone(), serde_json::from_slice::<Leaving>(&fs::read(file).ok()?).ok()?)));
+    let all = files.filter_map(|file| {
+        Some((file.clone(), serde_json::from_slice::<Leaving>(&fs::read(file).ok()?).ok()?))
+    });
     all.filter(|(_, leaving)| leaving.directory == p.directory).collect()
 }
 
@@ -50,7 +52,7 @@ impl Leaving {
     /// None where the mount is not on a block device that can be asked.
     pub fn of(place: &Place) -> Option<Leaving> {
         let (directory, device, number) = (place.at.clone(), place.source.clone(), place.number);
-        Leaving { directory, device, number, sequence: sequence(number), open: None }.opened()
+        Leaving { directory, device, number, sequence: sequence(number), _open: None }.opened()
     }
 
     pub fn find(p: &Parameters, t: &Terminal<'_>) -> Option<Leaving> {
@@ -60,7 +62,7 @@ impl Leaving {
     fn opened(self) -> Option<Leaving> {
         super::number_of(&self.device).filter(|number| *number == self.number)?;
         let open = open(&self.device, OFlags::empty()).ok();
-        (open.is_some() && self.sequence == sequence(self.number)).then_some(Leaving { open, ..self })
+        (open.is_some() && self.sequence == sequence(self.number)).then_some(Leaving { _open: open, ..self })
     }
 
     pub fn note(&self, t: &Terminal<'_>) -> Result<(), Failed> {
@@ -71,7 +73,9 @@ impl Leaving {
     }
 
     pub fn forget(p: &Parameters, t: &Terminal<'_>) -> Result<(), Failed> {
-        let remove = |(file, _): (PathBuf, _)| fs::remove_file(&file).map_err(|e| generic(format!("{}: {e}", file.display())));
+        let remove = |(file, _): (PathBuf, _)| {
+            fs::remove_file(&file).map_err(|e| generic(format!("{}: {e}", file.display())))
+        };
         records(p, t).into_iter().try_for_each(remove)
     }
 

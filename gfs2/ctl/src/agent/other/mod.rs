@@ -39,7 +39,8 @@ fn is_local(p: &Parameters) -> bool {
 fn mounted(p: &Parameters) -> Result<Option<Place>, Failed> {
     let wanted = is_local(p).then(|| number_of(Path::new(&p.device))).flatten();
     // The number of a btrfs is not that of its device.
-    let fits = |place: &Place| wanted.is_none() || [Some(place.number), number_of(&place.source)].contains(&wanted);
+    let fits =
+        |place: &Place| wanted.is_none() || [Some(place.number), number_of(&place.source)].contains(&wanted);
     Ok(places()?.into_iter().rfind(|place| place.at == p.directory && fits(place)))
 }
 
@@ -48,7 +49,10 @@ pub fn validate(p: &Parameters) -> Result<(), Failed> {
         return Err(wrong("device is not given".into()));
     }
     if p.is_shared && is_local(p) && !p.only_reads() && !SHARED.contains(&p.kind.as_str()) {
-        return Err(wrong(format!("a clone would destroy {}: several nodes cannot write to its file system", p.device)));
+        return Err(wrong(format!(
+            "a clone would destroy {}: several nodes cannot write to its file system",
+            p.device
+        )));
     }
     Ok(())
 }
@@ -59,9 +63,13 @@ fn source(p: &Parameters, t: &Terminal<'_>) -> Result<PathBuf, Failed> {
         return Ok(PathBuf::from(&p.device));
     }
     let absent = |why: String| Failed(Code::Installed, format!("there is no {}: {why}", p.device));
-    let attached: serde_json::Value =
-        t.ask("attach", &serde_json::json!({ "name": p.device }), tool::SLOW).map_err(|e| absent(e.to_string()))?;
-    attached["path"].as_str().map(PathBuf::from).ok_or_else(|| absent("the daemon names no block device".into()))
+    let attached: serde_json::Value = t
+        .ask("attach", &serde_json::json!({ "name": p.device }), tool::SLOW)
+        .map_err(|e| absent(e.to_string()))?;
+    attached["path"]
+        .as_str()
+        .map(PathBuf::from)
+        .ok_or_else(|| absent("the daemon names no block device".into()))
 }
 
 pub fn start(p: &Parameters, t: &mut Terminal<'_>) -> Result<Code, Failed> {
@@ -78,13 +86,20 @@ pub fn start(p: &Parameters, t: &mut Terminal<'_>) -> Result<Code, Failed> {
     let kind = Some(p.kind.as_str()).filter(|kind| !["", "auto"].contains(kind)).map(|kind| ["-t", kind]);
     let checks = p.run_fsck == "force" || (p.run_fsck != "no" && UNJOURNALED.contains(&p.kind.as_str()));
     if checks && is_local(p) && Leaving::find(p, t).is_none() {
-        t.complain(&program("fsck", Command::new("fsck").args(kind.iter().flatten()).arg("-p").arg(&source), FAULTS_LEFT)?);
+        t.complain(&program(
+            "fsck",
+            Command::new("fsck").args(kind.iter().flatten()).arg("-p").arg(&source),
+            FAULTS_LEFT,
+        )?);
     }
     if !p.directory.exists() {
-        fs::create_dir_all(&p.directory).map_err(|e| Failed(Code::Installed, format!("{}: {e}", p.directory.display())))?;
+        fs::create_dir_all(&p.directory)
+            .map_err(|e| Failed(Code::Installed, format!("{}: {e}", p.directory.display())))?;
     }
     let mut mount = Command::new("mount");
-    mount.args(kind.iter().flatten()).args((!p.options.is_empty()).then_some(["-o", &p.options]).iter().flatten());
+    mount
+        .args(kind.iter().flatten())
+        .args((!p.options.is_empty()).then_some(["-o", &p.options]).iter().flatten());
     t.complain(&program("mount", mount.arg("--source").arg(&source).arg("--target").arg(&p.directory), 1)?);
     // With `nofail` or `bg`, it ends well all the same.
     mounted(p)?.ok_or_else(|| generic(format!("mount has left nothing at {}", p.directory.display())))?;
@@ -94,12 +109,16 @@ pub fn start(p: &Parameters, t: &mut Terminal<'_>) -> Result<Code, Failed> {
 pub fn monitor(p: &Parameters, t: &Terminal<'_>) -> Result<Code, Failed> {
     let Some(place) = mounted(p)? else {
         return match Leaving::find(p, t).filter(Leaving::is_held) {
-            Some(_) => Err(generic(format!("{} is unmounted, and still in use: its stop has not ended", p.device))),
+            Some(_) => {
+                Err(generic(format!("{} is unmounted, and still in use: its stop has not ended", p.device)))
+            }
             None => Ok(Code::NotRunning),
         };
     };
     match p.depth()? {
-        10 if number_of(&place.source).is_some() => read(&place.source).map_err(|e| generic(format!("{}: {e}", p.device)))?,
+        10 if number_of(&place.source).is_some() => {
+            read(&place.source).map_err(|e| generic(format!("{}: {e}", p.device)))?;
+        }
         20 => write_and_read(&p.status_file)?,
         _ => {}
     }

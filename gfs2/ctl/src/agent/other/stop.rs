@@ -54,7 +54,13 @@ pub fn stop(p: &Parameters, t: &mut Terminal<'_>) -> Result<Code, Failed> {
 }
 
 /// One mount. Where it `may_linger`, it is taken from users that do not go, or that keep coming.
-fn take_away(place: &Place, may_linger: bool, p: &Parameters, eviction: &mut Eviction, t: &mut Terminal<'_>) -> Result<(), Failed> {
+fn take_away(
+    place: &Place,
+    may_linger: bool,
+    p: &Parameters,
+    eviction: &mut Eviction,
+    t: &mut Terminal<'_>,
+) -> Result<(), Failed> {
     let (one, may_linger) = (std::slice::from_ref(place), may_linger && p.ends_users);
     let mut first = None;
     while places()?.contains(place) {

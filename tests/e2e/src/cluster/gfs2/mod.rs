@@ -14,7 +14,9 @@ mod stories;
 mod sys;
 
 use super::Case;
+pub use rig::CALM;
 use rig::apart;
+pub use sys::own_mounts;
 
 pub const CASES: &[Case] = &[
     ("gfs2: POSIX calls do what they do on ext4: alone, on one node, in turns", |w| apart(w, posix::suite)),

@@ -1,0 +1,107 @@
+//! Agents that are late, say much, and leave daemons behind.
+
+use std::process::Command;
+use std::sync::mpsc::{Receiver, channel};
+use std::sync::{Arc, Mutex};
+
+use base::Root;
+use ha_conf::rm::Operation::{Monitor, Start, Stop};
+use plinth_ha_agents::{Agents, BuiltIn, Call, Code, Outcome};
+
+use crate::{AGENT, Node, OCF, call, comes};
+
+#[test]
+fn a_late_one_is_asked_to_end_and_then_ended_with_its_children() {
+    let node = Node::new();
+    node.write(OCF, "trap 'echo asked >term' TERM\n(trap '' TERM; exec sleep 600) &\necho $! >child\nwhile :; do wait; done");
+    // Until it had the time to set its traps.
+    let mut timeout_ms = 100;
+    while node.read("term").is_empty() || node.read("child").is_empty() {
+        timeout_ms *= 2;
+        assert!(timeout_ms < 60_000, "it never gets SIGTERM");
+        assert_eq!(node.agents.run(&Call { timeout_ms, ..call(Stop, AGENT, &[]) }).code, Code::Late);
+    }
+    comes("its child ends", || !node.runs("child"));
+}
+
+#[test]
+fn one_that_says_much_is_heard_to_its_end() {
+    let node = Node::new();
+    node.write(OCF, "head -c 20000000 /dev/zero >&2; printf '\\nocf-exit-reason:enough\\n' >&2; exit 6");
+    assert_eq!(node.ask(Start, AGENT, &[]), (Code::NotConfigured, "enough".into()));
+}
+
+#[test]
+fn a_service_inherits_no_descriptors() {
+    let inherited = rustix::io::dup(std::fs::File::open("/dev/full").unwrap()).unwrap();
+    let node = Node::new();
+    node.write(OCF, "ls -l /proc/$$/fd >open");
+    assert_eq!(node.code(Start, AGENT, &[]), Code::Ok);
+    assert!(
+        node.read("open").contains("/dev/null") && !node.read("open").contains("/dev/full"),
+        "{inherited:?}"
+    );
+}
+
+/// The first start leaves a daemon that talks without end; the second one has no end.
+const TWO_STARTS: &str = "env >told
+if [ -f daemon ]; then sleep 600 & echo $! >work; echo $$ >agent; wait; fi
+(while [ ! -f enough ]; do head -c 100000 /dev/zero && echo >&2 && echo >>beats && sleep 0.01 || exit; done) &
+echo $! >daemon";
+
+#[test]
+fn what_was_started_outlives_the_daemon_and_a_start_does_not() {
+    const NAME: &str = "processes::what_was_started_outlives_the_daemon_and_a_start_does_not";
+    if let Some(root) = std::env::var_os("AS_DAEMON_OF") {
+        let agents = Agents::new(&Root::new(root), Vec::new());
+        return (0..2).for_each(|_| assert_eq!(agents.run(&call(Start, AGENT, &[])).code, Code::Ok));
+    }
+    let node = Node::new();
+    node.write(OCF, TWO_STARTS);
+    let mut daemon = Command::new(std::env::current_exe().unwrap());
+    daemon.args(["--exact", NAME]).env("AS_DAEMON_OF", node.root.dir()).env("NOTIFY_SOCKET", "/nonexistent");
+    let mut daemon = daemon.stdout(std::process::Stdio::null()).spawn().unwrap();
+    let beats = || node.read("beats").len();
+    comes("the second start", || !node.read("agent").is_empty());
+    let before = beats();
+    comes("the service is heard", || beats() > before + 20);
+    daemon.kill().and_then(|()| daemon.wait()).unwrap();
+    comes("the start ends", || !node.runs("agent") && !node.runs("work"));
+    let before = beats();
+    comes("the service goes on", || beats() > before + 20);
+    assert!(!node.read("told").contains("NOTIFY_SOCKET"));
+    node.write("enough", "");
+    comes("the service ends", || !node.runs("daemon"));
+}
+
+/// Its starts wait for a word.
+struct Slow(Mutex<Receiver<()>>);
+
+impl BuiltIn for Slow {
+    fn serves(&self, agent: &str) -> bool {
+        agent == "service"
+    }
+
+    fn run(&self, call: &Call) -> Outcome {
+        assert!(call.operation != Monitor, "a fault of this agent");
+        if call.operation == Start {
+            self.0.lock().unwrap().recv().unwrap();
+        }
+        Outcome::because(Code::Ok, "built in")
+    }
+}
+
+#[test]
+fn no_stop_overtakes_a_late_start() {
+    let (node, (word, waiting)) = (Node::new(), channel());
+    let agents = Agents::new(&node.root, vec![Arc::new(Slow(Mutex::new(waiting)))]);
+    let soon = |operation| agents.run(&Call { timeout_ms: 20, ..call(operation, "service", &[]) }).code;
+    assert_eq!([soon(Start), soon(Stop)], [Code::Late, Code::Late]);
+    assert_eq!(
+        agents.run(&Call { resource: "other".into(), ..call(Stop, "service", &[]) }).reason,
+        "built in"
+    );
+    word.send(()).unwrap();
+    let codes = [Stop, Monitor, Stop].map(|operation| agents.run(&call(operation, "service", &[])).code);
+    assert_eq!(codes, [Code::Ok, Code::Error, Code::Ok]);
+}

@@ -1,0 +1,153 @@
+//! What agents are told, and what their answers mean.
+
+use ha_conf::rm::Operation::{Monitor, Promote, Start, Stop};
+use plinth_ha_agents::{Agents, Call, Code};
+
+use crate::{AGENT, Node, OCF, call, pairs};
+
+const EXITS: &str = "echo $1 >>asked; exit $OCF_RESKEY_code";
+
+#[test]
+fn an_ocf_agent_has_what_pacemaker_gives_it() {
+    let node = Node::new();
+    node.write(
+        OCF,
+        "env >told; test -d $HA_RSCTMP -a -x $HA_SBIN_DIR/crm_attribute && command -v crm_node >found",
+    );
+    let meta = pairs(&[("clone", "2"), ("globally_unique", "true"), ("clone-max", "3")]);
+    let monitor = call(Monitor, AGENT, &[("text", "a 'b' $c"), ("OCF_CHECK_LEVEL", "10")]);
+    assert_eq!(node.agents.run(&Call { meta, interval_ms: 5000, ..monitor }).code, Code::Ok);
+    let (told, ocf_root) =
+        (node.read("told"), format!("OCF_ROOT={}", node.root.join("/usr/lib/ocf").display()));
+    for line in [
+        "OCF_RESKEY_text=a 'b' $c",
+        "OCF_CHECK_LEVEL=10",
+        "OCF_RESOURCE_INSTANCE=one:2",
+        "OCF_RESOURCE_PROVIDER=test",
+        "OCF_RESOURCE_TYPE=Agent",
+        "OCF_RESKEY_CRM_meta_interval=5000",
+        "OCF_RESKEY_CRM_meta_clone_max=3",
+        "OCF_RESKEY_CRM_meta_globally_unique=true",
+        "OCF_RESKEY_crm_feature_set=3.16.2",
+        &ocf_root,
+    ] {
+        assert!(told.lines().any(|found| found == line), "no {line} in\n{told}");
+    }
+    assert!(told.contains("\nOCF_RESKEY_CRM_meta_timeout="));
+    assert!(node.read("found").ends_with("/run/plinth/agents/bin/crm_node\n"));
+}
+
+#[test]
+fn exit_codes_and_reasons_come_through() {
+    let node = Node::new();
+    node.write(OCF, EXITS);
+    for exit in (0..=9).chain([190, 191]) {
+        assert_eq!(node.code(Monitor, AGENT, &[("code", &exit.to_string())]).number(), exit);
+    }
+    assert_eq!(node.code(Start, AGENT, &[("code", "77")]), Code::Error);
+    assert_eq!(node.code(Stop, AGENT, &[("code", "7")]), Code::Ok);
+    node.write(
+        OCF,
+        "echo ocf-exit-reason:first >&2; echo ocf-exit-reason:no disk >/dev/stderr; echo bye >&2; exit 1",
+    );
+    assert_eq!(node.ask(Start, AGENT, &[]), (Code::Error, "no disk".into()));
+    node.write(OCF, "echo trying; echo 'port in use' >&2; exit 1");
+    assert_eq!(node.ask(Start, AGENT, &[]), (Code::Error, "port in use".into()));
+    node.write(OCF, "kill -9 $$");
+    assert_eq!(node.code(Stop, AGENT, &[]), Code::Killed);
+}
+
+#[test]
+fn without_its_agent_only_what_never_ran_is_stopped() {
+    let node = Node::new();
+    for agent in [
+        AGENT,
+        "lsb:none",
+        "systemd:none",
+        "service:none",
+        "apache",
+        "ocf:..:x",
+        "ocf:a:../b",
+        "what:ever",
+        "",
+    ] {
+        let codes = [Monitor, Start, Stop].map(|operation| node.code(operation, agent, &[]));
+        assert_eq!(codes, [Code::NotInstalled, Code::NotInstalled, Code::Ok], "{agent}");
+    }
+    assert!(node.ask(Start, "ocf:heartbeat:IPaddr2", &[]).1.contains("ocf:plinth:IPaddr2 is built in"));
+    let agent = node.write(OCF, "");
+    assert_eq!(node.code(Start, AGENT, &[]), Code::Ok);
+    std::fs::remove_file(agent).unwrap();
+    assert_eq!(node.code(Stop, AGENT, &[]), Code::NotInstalled);
+}
+
+#[test]
+fn init_scripts_have_a_status_of_their_own() {
+    let node = Node::new();
+    let file = node.write("/etc/init.d/web", EXITS).display().to_string();
+    for agent in ["lsb:web", "service:web", "script"] {
+        let code = |operation, exit| node.code(operation, agent, &[("code", exit), ("file", &file)]);
+        let all = ["0", "1", "3", "4", "8", "150"].map(|exit| code(Monitor, exit));
+        assert_eq!(
+            all,
+            [Code::Ok, Code::NotRunning, Code::NotRunning, Code::Error, Code::Error, Code::NotInstalled]
+        );
+        assert_eq!(
+            [code(Start, "6"), code(Start, "8"), code(Stop, "1")],
+            [Code::NotConfigured, Code::Error, Code::Error]
+        );
+        assert_eq!([code(Stop, "0"), code(Promote, "0")], [Code::Ok, Code::Unimplemented]);
+    }
+    assert!(node.read("asked").starts_with("status\n") && !node.read("asked").contains("promote"));
+    assert_eq!(node.code(Monitor, "script", &[("file", "/nonexistent/not/mounted")]), Code::NotRunning);
+    assert_eq!(node.code(Start, "script", &[("file", "/nonexistent/not/mounted")]), Code::NotInstalled);
+    assert_eq!(node.code(Start, "script", &[("file", "true")]), Code::NotInstalled);
+}
+
+#[test]
+fn an_agent_of_rgmanager_has_failed_only_where_it_was_started() {
+    let node = Node::new();
+    node.write("/usr/share/cluster/apache.sh", EXITS);
+    let code = |operation, exit| node.code(operation, "apache", &[("code", exit)]);
+    let all = [code(Monitor, "1"), code(Start, "0"), code(Monitor, "1"), code(Stop, "0"), code(Monitor, "1")];
+    assert_eq!(all, [Code::NotRunning, Code::Ok, Code::Error, Code::Ok, Code::NotRunning]);
+    assert_eq!(node.read("asked"), "status\nstart\nstatus\nstop\nstatus\n");
+}
+
+#[test]
+fn the_next_daemon_knows_which_services_were_started() {
+    let node = Node::new();
+    let names =
+        ["service:a/b".to_owned(), "service:a%2fb".into(), "..".into(), "ä".repeat(400), "ä".repeat(401)];
+    let code = |operation, name: &String| {
+        let agents = Agents::new(&node.root, Vec::new());
+        agents.run(&Call { resource: name.clone(), ..call(operation, "service", &[]) }).code
+    };
+    for name in &names {
+        let all = [Monitor, Stop, Start, Start, Monitor].map(|operation| code(operation, name));
+        assert_eq!(all, [Code::NotRunning, Code::Ok, Code::Ok, Code::Ok, Code::Ok], "{name}");
+    }
+    for name in &names {
+        assert_eq!(
+            [Monitor, Stop, Monitor].map(|operation| code(operation, name)),
+            [Code::Ok, Code::Ok, Code::NotRunning]
+        );
+    }
+}
+
+#[test]
+fn wrong_parameters_are_named_and_fail_no_stop() {
+    let node = Node::new();
+    let volumes = "ocf:plinth:LVM-activate";
+    for (agent, parameters, words) in [
+        ("ip", &[][..], "address is not given"),
+        ("ip", &[("address", "192.0.2.300")], "address is '192.0.2.300'"),
+        ("ocf:plinth:IPaddr2", &[("ip", "224.0.0.1")], "address of a host"),
+        (volumes, &[], "vgname is not given"),
+        ("lvm", &[("vg_name", "--all")], "vg_name is '--all'"),
+    ] {
+        let (code, reason) = node.ask(Start, agent, parameters);
+        assert!(code == Code::NotConfigured && reason.contains(words), "{parameters:?}: {code:?} {reason}");
+        assert_eq!(node.code(Stop, agent, parameters), Code::Ok);
+    }
+}

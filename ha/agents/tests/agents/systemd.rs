@@ -1,0 +1,74 @@
+//! Units, with a systemctl that says what files tell it.
+
+use ha_conf::rm::Operation::{Monitor, Start, Stop};
+use plinth_ha_agents::{Call, Code, describe, list};
+
+use crate::{Node, call};
+
+/// Each `show` takes the first line of `states`, and leaves the last one.
+const SYSTEMCTL: &str = r#"echo "$@" >>asked
+[ -f deaf ] && { echo "Failed to connect to bus" >&2; exit 1; }
+[ $1 = show ] || exit 0
+read load active sub file <states
+[ $(wc -l <states) = 1 ] || sed -i 1d states
+printf 'Description=A server\nLoadState=%s\nActiveState=%s\nSubState=%s\nUnitFileState=%s\n' $load $active $sub $file"#;
+const UNIT: &str = "systemd:web";
+
+fn node() -> Node {
+    let node = Node::new();
+    node.write("/usr/bin/systemctl", SYSTEMCTL);
+    node.write("/run/systemd/system/web.service", "");
+    node
+}
+
+fn is(node: &Node, states: &[&str]) {
+    std::fs::write(node.root.join("states"), states.join("\n") + "\n").unwrap();
+}
+
+#[test]
+fn a_unit_is_what_its_state_comes_to() {
+    let (up, down) = ("loaded active running disabled", "loaded inactive dead disabled");
+    let (coming, going) = ("loaded activating start disabled", "loaded deactivating stop disabled");
+    let (failed, none) = ("loaded failed failed disabled", "not-found inactive dead");
+    let node = node();
+    for (operation, states, code) in [
+        (Start, &[coming, coming, up][..], Code::Ok),
+        (Start, &[coming, failed], Code::Error),
+        (Start, &[none], Code::NotInstalled),
+        (Monitor, &[coming, up], Code::Ok),
+        (Monitor, &[going, down], Code::NotRunning),
+        (Monitor, &["loaded reloading reload disabled"], Code::Ok),
+        (Monitor, &["loaded activating auto-restart disabled"], Code::Error),
+        (Monitor, &[failed], Code::NotRunning),
+        (Monitor, &["masked inactive dead masked"], Code::NotInstalled),
+        (Stop, &[going, down], Code::Ok),
+        (Stop, &[up], Code::Error),
+        (Stop, &[none], Code::Ok),
+    ] {
+        is(&node, states);
+        assert_eq!(node.code(operation, UNIT, &[]), code, "{operation:?} {states:?}");
+    }
+    assert!(node.read("asked").starts_with("start -- web.service\nshow "));
+    is(&node, &[going]);
+    assert_eq!(node.agents.run(&Call { timeout_ms: 300, ..call(Stop, UNIT, &[]) }).code, Code::Late);
+}
+
+#[test]
+fn a_probe_names_a_unit_that_is_enabled() {
+    let node = node();
+    is(&node, &["loaded active running enabled"]);
+    let (code, reason) = node.ask(Monitor, "service:web", &[]);
+    assert!(code == Code::Ok && reason.ends_with("systemctl disable web.service"), "{reason}");
+    assert_eq!(describe(&node.root, UNIT).unwrap().long, "A server");
+    assert_eq!(list(&node.root, "systemd", None), ["web"]);
+}
+
+#[test]
+fn a_stop_that_nobody_hears_has_failed() {
+    let node = node();
+    node.write("deaf", "");
+    assert_eq!(
+        node.ask(Stop, UNIT, &[]),
+        (Code::Error, "systemctl show web.service: Failed to connect to bus".into())
+    );
+}

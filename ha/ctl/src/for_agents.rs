@@ -1,0 +1,207 @@
+//! What resource agents ask pacemaker: `crm_attribute --promotion`, `crm_master`, and `crm_node`.
+//!
+//! Of the attributes of nodes there is one: how fit this node's instance of a promotable clone is.
+
+use ha_conf::rm::Score;
+use ha_manager::api::{Fitness, op};
+use ha_node::api::{Cluster, NodeStatus, Standing};
+use tool::getopt::{Grammar, JSON, Long, Takes};
+use tool::{Given, QUICK, Stop, Terminal};
+
+use crate::ask;
+
+/// pacemaker's exit codes.
+const UNIMPLEMENTED: i32 = 3;
+const USAGE: i32 = 64;
+const NOT_CONNECTED: i32 = 102;
+const NO_SUCH: i32 = 105;
+
+const ATTRIBUTE_USAGE: &str = "Usage: crm_attribute --promotion[=RESOURCE] [-v SCORE | -D | -G] [OPTION...]
+       crm_master [-r RESOURCE] [-v SCORE | -D | -G] [OPTION...]
+
+How fit this node's instance of a promotable clone is to be promoted; for its agent. Nodes have no other attributes.
+
+Options:
+  -p, --promotion[=RESOURCE]  the resource; without it, OCF_RESOURCE_INSTANCE
+  -r, --resource RESOURCE     the same
+  -n, --name master-RESOURCE  the same
+  -v, --update SCORE          sets the score: a number, or INFINITY
+  -D, --delete                takes it back
+  -G, --query                 shows it
+  -d, --default VALUE         what is shown where there is none
+  -q, --quiet                 shows the value alone
+  -N, --node NODE             this node; others are refused
+  -l, --lifetime WORD         no effect: a score lasts until the node leaves
+      --json                  shows it as JSON
+";
+
+const NODE_USAGE: &str = "Usage: crm_node -n | -i | -l | -p | -q | -N ID
+
+Options:
+  -n, --name            this node's name
+  -i, --cluster-id      its id
+  -N, --name-for-id ID  the name of a node
+  -l, --list            all nodes: id, name, member or lost
+  -p, --partition       the names of the members
+  -q, --quorum          1 where they have quorum, otherwise 0
+      --json            the answer as JSON
+";
+
+const ATTRIBUTE: Grammar = Grammar {
+    long: &[
+        Long { name: "promotion", takes: Takes::Optional, code: 'p' },
+        Long::value("resource", 'r'),
+        Long::value("name", 'n'),
+        Long::value("attr-name", 'n'),
+        Long::value("update", 'v'),
+        Long::value("attr-value", 'v'),
+        Long::flag("delete", 'D'),
+        Long::flag("delete-attr", 'D'),
+        Long::flag("query", 'G'),
+        Long::flag("get-value", 'G'),
+        Long::value("default", 'd'),
+        Long::flag("quiet", 'q'),
+        Long::value("node", 'N'),
+        Long::value("node-uname", 'N'),
+        Long::value("lifetime", 'l'),
+        Long::value("type", 't'),
+        Long::flag("verbose", 'V'),
+        Long::flag("help", 'h'),
+    ],
+    ..Grammar::short("p::r:n:v:DGd:qQN:U:l:t:Vh")
+};
+
+const NODE: Grammar = Grammar {
+    long: &[
+        Long::flag("name", 'n'),
+        Long::flag("cluster-id", 'i'),
+        Long::value("name-for-id", 'N'),
+        Long::flag("list", 'l'),
+        Long::flag("partition", 'p'),
+        Long::flag("quorum", 'q'),
+        Long::flag("help", 'h'),
+    ],
+    ..Grammar::short("niN:lpqh")
+};
+
+type Work = fn(&Given, &mut Terminal<'_>) -> Result<(), Stop>;
+
+fn run(args: &[String], (grammar, usage): (&Grammar, &str), work: Work, t: &mut Terminal<'_>) -> i32 {
+    let Some(given) = Given::read(args, grammar, t) else { return USAGE };
+    if given.has('h') {
+        t.print(usage);
+        return 0;
+    }
+    let done = work(&given, t);
+    t.end(&args[0], done.map(|()| 0))
+}
+
+pub fn crm_attribute(args: &[String], t: &mut Terminal<'_>) -> i32 {
+    run(args, (&ATTRIBUTE, ATTRIBUTE_USAGE), attribute, t)
+}
+
+pub fn crm_master(args: &[String], t: &mut Terminal<'_>) -> i32 {
+    run(
+        &[&args[..1], &["--promotion".to_owned()], &args[1..]].concat(),
+        (&ATTRIBUTE, ATTRIBUTE_USAGE),
+        attribute,
+        t,
+    )
+}
+
+pub fn crm_node(args: &[String], t: &mut Terminal<'_>) -> i32 {
+    run(args, (&NODE, NODE_USAGE), node, t)
+}
+
+fn failed(e: &control::CallError) -> Stop {
+    Stop::new(if ask::is_absent(e) { NOT_CONNECTED } else { 1 }, e.to_string())
+}
+
+fn own(cluster: &Cluster) -> Result<&NodeStatus, Stop> {
+    let found = cluster.nodes.iter().find(|node| node.id == cluster.me);
+    found.ok_or_else(|| Stop::new(NO_SUCH, "this node is not in cluster.conf"))
+}
+
+/// Without the number of an instance.
+fn resource(given: &Given, t: &Terminal<'_>) -> Result<String, Stop> {
+    let named = given.option('n').and_then(|name| name.strip_prefix("master-"));
+    if !given.has('p') && named.is_none() {
+        let name = given.option('n').unwrap_or("this");
+        return Err(Stop::new(
+            UNIMPLEMENTED,
+            format!("nodes have no attributes such as {name}; there is only --promotion"),
+        ));
+    }
+    let all = [named, given.option('r'), given.option('p'), t.variable("OCF_RESOURCE_INSTANCE")];
+    let name = all.into_iter().flatten().find(|name| !name.is_empty());
+    let name =
+        name.ok_or_else(|| Stop::new(USAGE, "no resource is named, and this is no call of its agent"))?;
+    Ok(name
+        .rsplit_once(':')
+        .filter(|(_, number)| number.parse::<u32>().is_ok())
+        .map_or(name, |(name, _)| name)
+        .to_owned())
+}
+
+fn attribute(given: &Given, t: &mut Terminal<'_>) -> Result<(), Stop> {
+    // `-p RESOURCE`, as GLib reads it.
+    let resource = match (&given.operands[..], given.option('p')) {
+        ([], _) => resource(given, t)?,
+        ([name], Some("")) => name.clone(),
+        ([word, ..], _) => return Err(Stop::new(USAGE, format!("'{word}' is no option; see --help"))),
+    };
+    if let Some(wanted) = given.option('N').or(given.option('U')) {
+        let cluster = ask::cluster(&t.root).map_err(|e| failed(&e))?;
+        let own = &own(&cluster)?.name;
+        if !base::text::same_name(own, wanted) {
+            return Err(Stop::new(
+                UNIMPLEMENTED,
+                format!("this is {own}; the score of {wanted} is that node's to set and show"),
+            ));
+        }
+    }
+    let read = |word| {
+        Score::parse(word)
+            .ok_or_else(|| Stop::new(USAGE, format!("the score is '{word}'; a number or INFINITY is right")))
+    };
+    let score = if given.has('D') { Some(Score::NEVER) } else { given.option('v').map(read).transpose()? };
+    let now: Fitness =
+        t.ask(op::SCORE, &Fitness { resource: resource.clone(), score }, QUICK).map_err(|e| failed(&e))?;
+    let value = now.score.filter(|score| *score != Score::NEVER).map(|score| score.to_string());
+    match value.as_deref().or(given.option('d')) {
+        _ if given.has(JSON) => t.json(&now)?,
+        _ if score.is_some() => {}
+        Some(value) if given.has('q') || given.has('Q') => t.print(&format!("{value}\n")),
+        Some(value) => t.print(&format!("scope=status name=master-{resource} value={value}\n")),
+        None => return Err(Stop::new(NO_SUCH, format!("{resource} has no score on this node"))),
+    }
+    Ok(())
+}
+
+fn node(given: &Given, t: &mut Terminal<'_>) -> Result<(), Stop> {
+    let asked =
+        given.options.iter().rfind(|(letter, _)| *letter != JSON).filter(|_| given.operands.is_empty());
+    let (letter, value) =
+        asked.ok_or_else(|| Stop::new(USAGE, format!("one option is right\n{NODE_USAGE}")))?;
+    let cluster = ask::cluster(&t.root).map_err(|e| failed(&e))?;
+    let is_member = |node: &NodeStatus| node.standing == Standing::Member;
+    let line = |node: &NodeStatus| {
+        format!("{} {} {}", node.id.0, node.name, if is_member(node) { "member" } else { "lost" })
+    };
+    let all: Vec<String> = match letter {
+        'n' => vec![own(&cluster)?.name.clone()],
+        'i' => vec![cluster.me.0.to_string()],
+        'q' => vec![u8::from(cluster.quorum.quorate).to_string()],
+        'l' => cluster.nodes.iter().map(line).collect(),
+        'p' => cluster.nodes.iter().filter(|node| is_member(node)).map(|node| node.name.clone()).collect(),
+        _ => {
+            let found = cluster.nodes.iter().find(|node| node.id.0.to_string() == *value);
+            vec![found.ok_or_else(|| Stop::new(NO_SUCH, format!("no node has the id {value}")))?.name.clone()]
+        }
+    };
+    if given.has(JSON) {
+        return Ok(t.json(&all)?);
+    }
+    t.print(&format!("{}\n", all.join(if *letter == 'p' { " " } else { "\n" })));
+    Ok(())
+}

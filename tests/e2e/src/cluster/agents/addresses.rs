@@ -1,0 +1,232 @@
+//! The built-in address, between two machines and a client. The test is their daemon.
+
+use std::io::{ErrorKind, Read};
+use std::net::{IpAddr, TcpListener, TcpStream};
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, anyhow, ensure};
+use base::Root;
+use ha_agents::{Agents, Call, Code};
+use ha_conf::rm::Operation::{self, Monitor, Start, Stop};
+use interop::command::{Run, until};
+use interop::star::{Host, STRANGER, Star};
+
+use crate::cluster::World;
+use crate::cluster::rig::PATIENCE;
+
+const BOTH: [&str; 2] = ["10.79.0.50", "fd79::50"];
+const NOBODY: &str = "02:00:00:00:00:99";
+
+struct Machine<'a> {
+    star: &'a Star,
+    host: Host,
+    agents: Agents,
+}
+
+impl<'a> Machine<'a> {
+    fn new(star: &'a Star, host: Host) -> Machine<'a> {
+        Machine { star, host, agents: Agents::new(&Root::new("/nonexistent"), Vec::new()) }
+    }
+
+    fn ip(&self, words: &str) -> Result<String> {
+        Ok(Run::new("ip")
+            .args(["-n", &self.star.namespace(self.host)])
+            .args(words.split(' '))
+            .success()?
+            .stdout)
+    }
+
+    fn has(&self, ip: &str) -> Result<bool> {
+        Ok(self.ip("-o addr")?.contains(&format!(" {ip}/")))
+    }
+
+    /// `more` are parameters, `NAME=VALUE` with blanks between them. Gives the reason.
+    fn ends(&self, operation: Operation, ip: &str, more: &str, code: Code) -> Result<String> {
+        let parameters =
+            [("ip", ip)].into_iter().chain(more.split(' ').filter_map(|word| word.split_once('=')));
+        let call = Call {
+            operation,
+            resource: ip.into(),
+            agent: "ocf:plinth:IPaddr2".into(),
+            parameters: parameters.map(|(name, value)| (name.into(), value.into())).collect(),
+            meta: Vec::new(),
+            timeout_ms: PATIENCE.as_millis() as u64,
+            interval_ms: 0,
+        };
+        let outcome = self.star.inside(self.host, || Ok(self.agents.run(&call)))?;
+        ensure!(outcome.code == code, "{operation:?} of {ip} with '{more}': {outcome:?}, not {code:?}");
+        Ok(outcome.reason)
+    }
+
+    fn does(&self, operation: Operation, ip: &str, more: &str) -> Result<()> {
+        self.ends(operation, ip, more, Code::Ok).map(drop)
+    }
+
+    /// Acts as a node does, for so long.
+    fn acts(&self, time: Duration) {
+        let began = Instant::now();
+        while began.elapsed() < time {
+            self.agents.renew();
+            std::thread::sleep(Duration::from_millis(50));
+        }
+    }
+
+    /// Acts until the client, which asks nobody, knows that the address is here.
+    fn tells(&self, client: &Machine<'_>, ip: &str) -> Result<()> {
+        let link = self.ip("-br link show eth0")?;
+        let mac = link.split_whitespace().nth(2).context("no address of the link")?;
+        until(Duration::from_secs(20), &format!("the client knows where {ip} is"), || {
+            self.agents.renew();
+            Ok(client.ip(&format!("neigh show {ip}"))?.contains(mac).then_some(()))
+        })
+    }
+
+    fn is_misled(&self, ip: &str) -> Result<()> {
+        self.ip(&format!("neigh replace {ip} dev eth0 lladdr {NOBODY} nud stale")).map(drop)
+    }
+}
+
+fn moves([one, two, client]: &[Machine<'_>; 3], ip: &str) -> Result<()> {
+    one.ends(Monitor, ip, "", Code::NotRunning)?;
+    [Stop, Start, Start, Monitor].into_iter().try_for_each(|operation| one.does(operation, ip, ""))?;
+    // It takes IPv4 as well.
+    let server = one.star.inside(one.host, || Ok(TcpListener::bind("[::]:0")?))?;
+    let connect = |to: IpAddr| {
+        let near =
+            one.star.inside(client.host, || Ok(TcpStream::connect((to, server.local_addr()?.port()))?))?;
+        anyhow::Ok([near, server.accept()?.0])
+    };
+    let (ends, others) = (connect(ip.parse()?)?, connect(one.host.address().into())?);
+    [Stop, Stop].into_iter().try_for_each(|operation| one.does(operation, ip, ""))?;
+    for mut end in ends {
+        end.set_read_timeout(Some(Duration::from_secs(20)))?;
+        let read = end.read(&mut [0]).map_err(|e| e.kind());
+        ensure!(
+            matches!(read, Err(ErrorKind::ConnectionReset | ErrorKind::ConnectionAborted)),
+            "{end:?}: {read:?}"
+        );
+    }
+    for other in others {
+        ensure!(other.take_error()?.is_none(), "a connection of another address was reset");
+    }
+    ensure!(!one.has(ip)?, "it is stopped, and there");
+    two.does(Start, ip, "")?;
+    // The network misses three announcements.
+    for _ in 0..3 {
+        two.tells(client, ip)?;
+        client.is_misled(ip)?;
+    }
+    two.tells(client, ip)?;
+    two.does(Stop, ip, "")
+}
+
+/// Who finds an address says nothing of it, until the cluster has healed or the link has come back.
+fn is_found([one, _, client]: &[Machine<'_>; 3]) -> Result<()> {
+    let (ip, next) = (BOTH[0], Machine::new(one.star, one.host));
+    Machine::new(one.star, one.host).does(Start, ip, "")?;
+    client.is_misled(ip)?;
+    next.does(Monitor, ip, "")?;
+    next.acts(Duration::from_millis(300));
+    ensure!(client.ip("neigh")?.contains(NOBODY), "a probe has announced it");
+    next.agents.announce();
+    next.tells(client, ip)?;
+
+    let next = Machine::new(one.star, one.host);
+    next.does(Monitor, ip, "monitor_link=on")?;
+    one.star.cable(one.host, false)?;
+    for operation in [Monitor, Start] {
+        ensure!(next.ends(operation, ip, "monitor_link=on", Code::Error)? == "eth0 has no carrier");
+    }
+    client.is_misled(ip)?;
+    one.star.cable(one.host, true)?;
+    next.tells(client, ip)?;
+    next.does(Stop, ip, "")
+}
+
+fn is_leased([one, two, _]: &[Machine<'_>; 3]) -> Result<()> {
+    let next = Machine::new(one.star, one.host);
+    for ip in BOTH {
+        one.does(Start, ip, "lease=1")?;
+        next.does(Monitor, ip, "lease=1")?;
+    }
+    let later = ["10.79.0.51", "fd79::51"];
+    later.iter().try_for_each(|ip| two.does(Start, ip, "lease=1"))?;
+    until(PATIENCE, "leases that nobody renews run out", || {
+        next.acts(Duration::from_millis(100));
+        Ok((!two.has(later[0])? && !two.has(later[1])?).then_some(()))
+    })?;
+    two.acts(Duration::from_millis(200));
+    for (ip, gone) in BOTH.iter().zip(later) {
+        ensure!(one.has(ip)?, "{ip} was not renewed");
+        next.does(Stop, ip, "lease=1")?;
+        two.ends(Monitor, gone, "lease=1", Code::NotRunning)?;
+    }
+    let routes = [one, two].map(|machine| machine.ip("-6 route show fd79::/64").unwrap_or_default());
+    ensure!(routes.iter().all(|route| route.contains("eth0") && !route.contains("expires")), "{routes:?}");
+    Ok(())
+}
+
+fn are_many(world: &World, one: &Machine<'_>) -> Result<()> {
+    let own = "nic=eth0 cidr_netmask=255.255.255.0 iflabel=san";
+    let all: Vec<String> = (1..=21).map(|n| format!("10.80.0.{n}")).collect();
+    let at_once = |operation, all: &[String]| {
+        let began = Instant::now();
+        std::thread::scope(|scope| {
+            let threads: Vec<_> =
+                all.iter().map(|ip| scope.spawn(move || one.does(operation, ip, own))).collect();
+            threads
+                .into_iter()
+                .try_for_each(|thread| thread.join().map_err(|_| anyhow!("a thread panicked"))?)
+        })?;
+        world.story.mark(format!(
+            "{operation:?} of {} addresses: {} ms",
+            all.len(),
+            began.elapsed().as_millis()
+        ));
+        anyhow::Ok(())
+    };
+    one.does(Start, &all[0], own)?;
+    at_once(Start, &all)?;
+    // The first of a subnet.
+    one.does(Stop, &all[0], own)?;
+    let shown = one.ip("-o addr show label eth0:san")?;
+    ensure!(shown.matches("/24 brd 10.80.0.255 ").count() == 20, "{shown}");
+    at_once(Stop, &all)?;
+    ensure!(!one.ip("-o addr")?.contains("10.80."), "some are left");
+    Ok(())
+}
+
+fn is_refused(one: &Machine<'_>) -> Result<()> {
+    for (ip, more, code, words) in [
+        ("10.81.0.1", "", Code::InvalidParameter, "no interface is in the subnet"),
+        (BOTH[0], "nic=eth7", Code::InvalidParameter, "no interface eth7"),
+        (BOTH[0], "cidr_netmask=255.0.255.0", Code::NotConfigured, "prefix"),
+        (BOTH[1], "cidr_netmask=129", Code::NotConfigured, "1 to 128"),
+        (BOTH[0], "lease=maybe", Code::NotConfigured, "true or false"),
+        (BOTH[0], "lvs_support=true", Code::NotConfigured, "ocf:heartbeat:IPaddr2"),
+        (BOTH[0], "iflabel=muchtoolongforit", Code::NotConfigured, "15 bytes"),
+    ] {
+        let reason = one.ends(Start, ip, more, code)?;
+        ensure!(reason.contains(words) && !one.has(ip)?, "{more}: {reason}");
+        one.does(Stop, ip, more)?;
+    }
+    Ok(())
+}
+
+/// All of it.
+pub fn all(world: &World) -> Result<()> {
+    let machines = [Host(1), Host(2), STRANGER].map(|host| Machine::new(&world.star, host));
+    for machine in &machines {
+        world.star.cable(machine.host, true)?;
+        machine.ip(&format!("addr replace fd79::1:{}/64 dev eth0 nodad", machine.host.0))?;
+    }
+    let done = (|| {
+        BOTH.iter().try_for_each(|ip| moves(&machines, ip).context(*ip))?;
+        is_found(&machines).context("an address that is found")?;
+        is_leased(&machines).context("leases")?;
+        are_many(world, &machines[0]).context("many")?;
+        is_refused(&machines[0])
+    })();
+    machines.iter().try_for_each(|machine| machine.ip("-6 addr flush dev eth0 scope global").map(drop))?;
+    done
+}

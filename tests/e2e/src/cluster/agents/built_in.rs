@@ -1,0 +1,104 @@
+//! rgmanager's `lvm`, `fs` and `ip` as a service, and a shared group with a GFS2 as a clone.
+
+use std::fs;
+
+use anyhow::{Context, Result, ensure};
+use ha_conf::rm::Role::Started;
+
+use super::managed::{Managed, NODES};
+use crate::cluster::World;
+
+const SERVICES: &str = r#"
+<failoverdomains><failoverdomain name="pair" ordered="1" nofailback="1">
+  <failoverdomainnode name="web1" priority="1"/><failoverdomainnode name="web2" priority="2"/>
+</failoverdomain></failoverdomains>
+<service name="files" domain="pair">
+  <ip address="10.79.0.61"/>
+  <fs name="data" device="/dev/tagged/data" mountpoint="DIR/data"/>
+  <lvm name="volumes" vg_name="tagged"/>
+</service>
+<group id="owned-all">
+  <primitive id="owned" agent="ocf:plinth:LVM-activate"><params vgname="owned" lvname="data" vg_access_mode="system_id"/></primitive>
+  <primitive id="owned-fs" agent="ocf:plinth:Filesystem"><params device="/dev/owned/data" directory="DIR/owned" fstype="ext4"/></primitive>
+</group>
+<colocation rsc="owned-all" with-rsc="service:files" score="INFINITY"/>
+<clone id="everywhere" interleave="1"><group id="shared-all">
+  <primitive id="shared-locks" agent="ocf:pacemaker:controld"/>
+  <primitive id="shared" agent="ocf:plinth:LVM-activate"><params vgname="shared" vg_access_mode="lvmlockd" activation_mode="shared"/></primitive>
+  <primitive id="shared-fs" agent="ocf:plinth:Filesystem"><params device="/dev/shared/home" directory="DIR/home"/></primitive>
+</group></clone>"#;
+
+fn prepare(pair: &Managed<'_>) -> Result<()> {
+    let (one, empty) = (pair.on(1), pair.dir.join("empty"));
+    fs::create_dir(&empty)?;
+    pair.group("tagged", "--systemid=", &empty)?;
+    pair.group("owned", "--systemid=web1", &empty)?;
+    one.ok(&format!("vgcreate --shared shared {}", pair.disk("disks/shared", 140)?))?;
+    one.ok("lvcreate -y -L128M -n home shared")?;
+    one.ok("mkfs.gfs2 -O -p lock_dlm -t mycluster:home -j 2 -J 8 /dev/shared/home")?;
+    one.ok("vgchange -an shared")?;
+    pair.configure(&SERVICES.replace("DIR", &pair.dir.display().to_string()))
+}
+
+fn is_on(pair: &Managed<'_>, id: u8) -> Result<()> {
+    let name = format!("web{id}");
+    pair.has("service:files", Started, &[&name])?;
+    pair.has("owned", Started, &[&name])?;
+    for node in NODES {
+        let devices = pair.on(node).ok("plinth devices")?;
+        for group in ["tagged", "owned"] {
+            ensure!(devices.contains(&format!("/dev/{group}/data")) == (node == id), "web{node}: {devices}");
+        }
+        for folder in ["data", "owned"] {
+            ensure!(
+                pair.seen_by(node, folder)?.join("lost+found").exists() == (node == id),
+                "{folder} on web{node}"
+            );
+        }
+        ensure!(pair.on(node).ok("ip -o addr")?.contains("10.79.0.61/24") == (node == id));
+    }
+    let owners = pair.on(id).ok("vgs --noheadings -o vg_tags,vg_systemid owned tagged")?;
+    ensure!(owners.split_whitespace().eq([&name, &name]), "{owners}");
+    Ok(())
+}
+
+/// A disk that only the owner sees.
+fn lacks_a_disk(pair: &Managed<'_>) -> Result<()> {
+    let (two, disk) = (pair.on(2), pair.disk("2/disks/more", 16)?);
+    two.ok(&format!("vgextend tagged {disk}"))?;
+    two.ok(&format!("lvcreate -y -L4M -n more tagged {disk}"))?;
+    two.run("clusvcadm -r files -m web1")?;
+    is_on(pair, 2)?;
+    let failures = pair.status()?.failures;
+    ensure!(
+        failures.len() == 1 && failures[0].node == "web1" && failures[0].reason.contains(&disk),
+        "{failures:?}"
+    );
+    let counts = two.ok("vgs --noheadings -o pv_count,lv_count,vg_attr tagged")?;
+    ensure!(counts.split_whitespace().eq(["2", "2", "wz--n-"]), "{counts}");
+    Ok(())
+}
+
+/// All of it.
+pub fn all(world: &World) -> Result<()> {
+    let mut pair = Managed::start(world, "agents")?;
+    prepare(&pair)?;
+    is_on(&pair, 1)?;
+    pair.has("shared-fs", Started, &["web1", "web2"])?;
+    for folder in ["data", "owned", "home"] {
+        fs::write(pair.seen_by(1, folder)?.join("note"), folder)?;
+    }
+    pair.cluster.show(1, "clusvcadm -r files -m web2")?;
+    is_on(&pair, 2)?;
+    for folder in ["data", "owned", "home"] {
+        ensure!(fs::read_to_string(pair.seen_by(2, folder)?.join("note"))? == folder);
+    }
+    pair.nothing_has_failed()?;
+    lacks_a_disk(&pair).context("a missing disk")?;
+    for id in NODES {
+        pair.cluster.member_mut(id).node.stop()?;
+        ensure!(!pair.on(id).ok("ip -o addr")?.contains("10.79.0.61"), "its address has stayed");
+    }
+    ensure!(pair.cluster.asked()?.is_empty(), "a node was fenced");
+    Ok(())
+}

@@ -1,0 +1,104 @@
+//! Two nodes that see the same disks, and run services.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context, Result, ensure};
+use base::Root;
+use ha_conf::rm::Role;
+use ha_manager::api::{Status, op};
+use interop::command::{Run, until};
+use interop::target::tail;
+
+use crate::cluster::World;
+use crate::cluster::gfs2::CALM;
+use crate::cluster::rig::{Cluster, Member, PATIENCE, Plan};
+
+pub const NODES: [u8; 2] = [1, 2];
+
+pub struct Managed<'a> {
+    pub cluster: Cluster<'a>,
+    pub dir: PathBuf,
+}
+
+impl<'a> Managed<'a> {
+    /// Without services yet. Both see the files of `disks`, and each those of `N/disks`.
+    pub fn start(world: &'a World, name: &str) -> Result<Managed<'a>> {
+        let dir = world.scratch.at().join(name);
+        for id in NODES {
+            let (etc, both, own) =
+                (dir.join(format!("{id}/root/etc/lvm")), dir.join("disks"), dir.join(format!("{id}/disks")));
+            [&etc, &both, &own].into_iter().try_for_each(fs::create_dir_all)?;
+            let conf = format!(
+                "devices {{ scan = [ {both:?}, {own:?} ] }}\nglobal {{ system_id_source = \"lvmlocal\" }}\nlocal {{ system_id = \"web{id}\" }}\n"
+            );
+            fs::write(etc.join("lvm.conf"), conf)?;
+        }
+        let cluster = world.cluster(name, &Plan { dead_ms: CALM, ..Plan::nodes(2) })?;
+        cluster.settles(&NODES)?;
+        Ok(Managed { cluster, dir })
+    }
+
+    pub fn on(&self, id: u8) -> &Member {
+        self.cluster.member(id)
+    }
+
+    /// An empty one, at this place of the cluster's folder.
+    pub fn disk(&self, name: &str, mib: u64) -> Result<String> {
+        fs::File::create(self.dir.join(name))?.set_len(mib << 20)?;
+        Ok(self.dir.join(name).display().to_string())
+    }
+
+    /// A group whose volume `data` has an ext4 with the files of `content`, and is active nowhere.
+    pub fn group(&self, name: &str, options: &str, content: &Path) -> Result<()> {
+        let one = self.on(1);
+        one.ok(&format!("vgcreate {options} {name} {}", self.disk(&format!("disks/{name}"), 24)?))?;
+        one.ok(&format!("lvcreate -y -L16M -n data {name}"))?;
+        let device = one.ok(&format!("plinth attach /dev/{name}/data"))?;
+        Run::new("mkfs.ext4").args(["-q", "-d"]).arg(content).arg(device.trim()).success()?;
+        one.ok(&format!("vgchange -an {name}")).map(drop)
+    }
+
+    /// The first services that the cluster has.
+    pub fn configure(&self, rm: &str) -> Result<()> {
+        let text = fs::read_to_string(self.on(1).node.root().join("etc/cluster/cluster.conf"))?;
+        let text = text.replace("config_version=\"1\"", "config_version=\"2\"");
+        let next = self.dir.join("next.conf");
+        fs::write(&next, text.replace("</cluster>", &format!("<rm>{rm}</rm></cluster>")))?;
+        self.on(1).ok(&format!("ccs_tool update {}", next.display())).map(drop)
+    }
+
+    pub fn status(&self) -> Result<Status> {
+        let mut daemon = control::Client::connect(&Root::new(self.on(1).node.root()))?;
+        Ok(daemon.call(op::STATUS, &serde_json::json!({}), PATIENCE)?)
+    }
+
+    fn logs(&self) -> String {
+        NODES.map(|id| format!("web{id}:\n{}", tail(self.on(id).node.log(), 30))).join("\n")
+    }
+
+    /// Waits until nothing is left to do, and demands that the resources whose names begin so are in `role` on exactly these nodes.
+    pub fn has(&self, name: &str, role: Role, nodes: &[&str]) -> Result<Status> {
+        let mut last = Status::default();
+        let came = until(PATIENCE, &format!("{name} is {role:?} on {nodes:?}"), || {
+            last = self.status()?;
+            let all =
+                last.instances.iter().filter(|one| one.resource.starts_with(name) && one.role >= Some(role));
+            let found: std::collections::BTreeSet<&str> = all.map(|one| one.node.as_str()).collect();
+            Ok((last.settled && last.config_version == 2 && found.iter().eq(nodes)).then_some(()))
+        });
+        came.with_context(|| format!("{last:#?}\n{}", self.logs()))?;
+        Ok(last)
+    }
+
+    pub fn nothing_has_failed(&self) -> Result<()> {
+        let failures = self.status()?.failures;
+        ensure!(failures.is_empty(), "{failures:#?}\n{}", self.logs());
+        Ok(())
+    }
+
+    /// A path among the mounts of a daemon.
+    pub fn seen_by(&self, id: u8, path: &str) -> Result<PathBuf> {
+        Ok(format!("/proc/{}/root{}", self.on(id).node.pid()?, self.dir.join(path).display()).into())
+    }
+}

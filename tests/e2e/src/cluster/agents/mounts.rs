@@ -1,0 +1,170 @@
+//! ocf:plinth:Filesystem with ext4 and bind mounts, among mounts of its own.
+
+use std::fs;
+use std::os::unix::process::ExitStatusExt;
+use std::path::{Path, PathBuf};
+use std::time::Instant;
+
+use anyhow::{Context, Result, anyhow, ensure};
+use interop::command::{Guard, Run, until};
+
+use crate::cluster::World;
+use crate::cluster::gfs2::own_mounts;
+use crate::cluster::rig::PATIENCE;
+
+const GENERIC: i32 = 1;
+const INSTALLED: i32 = 5;
+const CONFIGURED: i32 = 6;
+const NOT_RUNNING: i32 = 7;
+
+struct Mount {
+    home: PathBuf,
+    device: PathBuf,
+    at: PathBuf,
+}
+
+impl Mount {
+    fn ext4(home: &Path, name: &str) -> Result<Mount> {
+        let device = home.join(format!("{name}.img"));
+        Run::new("mkfs.ext4").arg("-q").arg(&device).arg("8M").success()?;
+        Ok(Mount { home: home.to_owned(), device, at: home.join(name) })
+    }
+
+    /// `more` are variables without their `OCF_RESKEY_`.
+    fn agent(&self, action: &str, more: &[(&str, &str)]) -> Result<Run> {
+        let run = Run::new(interop::target::our_binary()?)
+            .args(["ocf-filesystem", action])
+            .env("PLINTH_ROOT", &self.home);
+        let run = run.env("OCF_RESKEY_device", &self.device).env("OCF_RESKEY_directory", &self.at);
+        Ok(more
+            .iter()
+            .fold(run, |run, (name, value)| run.env(&format!("OCF_RESKEY_{name}"), value))
+            .limit(2 * PATIENCE))
+    }
+
+    fn ends(&self, action: &str, more: &[(&str, &str)], code: i32) -> Result<String> {
+        let said = self.agent(action, more)?.output()?;
+        ensure!(
+            said.code == Some(code),
+            "{action} with {more:?}: {:?}, not {code}: {}",
+            said.code,
+            said.text()
+        );
+        Ok(said.stderr)
+    }
+
+    /// Its loop device goes with the last use of the file system, and that is clean then.
+    fn stops(&self, more: &[(&str, &str)]) -> Result<()> {
+        self.ends("stop", more, 0)?;
+        let state = Run::new("dumpe2fs").arg("-h").arg(&self.device).success()?.stdout;
+        ensure!(!state.contains("needs_recovery"), "it is stopped, and not closed");
+        self.ends("monitor", &[], NOT_RUNNING).map(drop)
+    }
+
+    /// A process that has run `script` with the directory as `$0`, and sleeps.
+    fn user(&self, script: &str) -> Result<Guard> {
+        let run = Run::new("sh").args(["-ec", &format!("{script} sleep 600")]).arg(&self.at);
+        let user = run.background(&self.home.join("users.log"))?;
+        until(PATIENCE, script, || {
+            Ok((fs::read(format!("/proc/{}/comm", user.pid()))? == b"sleep\n").then_some(()))
+        })?;
+        Ok(user)
+    }
+}
+
+fn is_ended(mut user: Guard, signal: i32) -> Result<()> {
+    let (status, is_late) = user.wait(PATIENCE)?;
+    ensure!(!is_late && status.signal() == Some(signal), "a user ended with {status}");
+    Ok(())
+}
+
+fn starts(one: &Mount) -> Result<()> {
+    one.stops(&[])?;
+    one.ends("start", &[("device", "/dev/vg/none")], INSTALLED)?;
+    one.ends("start", &[("CRM_meta_clone_max", "2")], CONFIGURED)?;
+    ensure!(one.ends("start", &[("fstype", "xfs")], GENERIC)?.contains("ocf-exit-reason:mount: "));
+    for more in [("run_fsck", "force"), ("fstype", "ext4")] {
+        one.ends("start", &[more], 0)?;
+    }
+    for depth in ["0", "10", "20"] {
+        one.agent("monitor", &[])?.env("OCF_CHECK_LEVEL", depth).success()?;
+    }
+    ensure!(fs::read_dir(one.at.join(".Filesystem_status"))?.count() == 1, "no status file");
+    one.stops(&[])
+}
+
+fn in_use(one: &Mount) -> Result<()> {
+    one.ends("start", &[], 0)?;
+    let mut writer = one.user("exec > $0/log; echo unsynced; exec")?;
+    let said = one.ends("stop", &[("force_unmount", "false"), ("CRM_meta_timeout", "400")], GENERIC)?;
+    ensure!(writer.runs() && said.contains(&format!("Process {} (sleep)", writer.pid())), "it said: {said}");
+    fs::copy("/bin/sleep", one.at.join("sleep"))?;
+    let program = one.user("PATH=$0; exec")?;
+    let elsewhere = one.user("exec unshare --mount sh -c 'exec \"$@\" <$0/log' $0")?;
+    let mut bystander = one.user("exec unshare --mount")?;
+    let below = one.user("mkdir $0/below; mount -t tmpfs none $0/below; cd $0/below; exec")?;
+    // Nothing of its own is there: it starts readers for as long as it finds the file.
+    let readers = "while [ -f $0/log ]; do sleep 600 <$0/log & sleep 0.05; done; wait";
+    let mut readers =
+        Run::new("sh").args(["-c", readers]).arg(&one.at).background(&one.home.join("users.log"))?;
+    one.stops(&[])?;
+    [writer, program, elsewhere, below].into_iter().try_for_each(|user| is_ended(user, libc::SIGTERM))?;
+    ensure!(readers.wait(PATIENCE)?.0.success() && bystander.runs(), "a process that used nothing was ended");
+    one.ends("start", &[], 0)?;
+    ensure!(fs::read(one.at.join("log"))? == b"unsynced\n", "what a user wrote is lost");
+    Ok(())
+}
+
+fn bound(one: &Mount) -> Result<()> {
+    let bind = Mount { home: one.home.clone(), device: one.at.join("part"), at: one.home.join("bound") };
+    let options = [("options", "bind"), ("fstype", "none")];
+    fs::create_dir(&bind.device)?;
+    bind.ends("start", &options, 0)?;
+    let (inside, mut beside) = (bind.user("cd $0; exec")?, one.user("cd $0/part; exec")?);
+    bind.ends("stop", &options, 0)?;
+    bind.ends("monitor", &options, NOT_RUNNING)?;
+    is_ended(inside, libc::SIGTERM)?;
+    ensure!(beside.runs(), "a user of the file system below was ended");
+    one.ends("monitor", &[], 0).map(drop)
+}
+
+/// The agent dies with the file system gone from its path, and in use.
+fn cut_off(one: &Mount) -> Result<()> {
+    let deaf = one.user("trap '' TERM; cd $0; exec")?;
+    let stop = one.agent("stop", &[])?.background(&one.home.join("stop.log"))?;
+    until(PATIENCE, "it leaves its path", || Ok((!one.at.join("log").exists()).then_some(())))?;
+    drop(stop);
+    ensure!(one.ends("monitor", &[], GENERIC)?.contains("still in use"));
+    one.stops(&[("fast_stop", "true"), ("CRM_meta_timeout", "30000")])?;
+    is_ended(deaf, libc::SIGKILL)
+}
+
+fn ten(world: &World, home: &Path) -> Result<()> {
+    let all = (0..10).map(|n| Mount::ext4(home, &format!("m{n}"))).collect::<Result<Vec<_>>>()?;
+    for action in ["start", "stop"] {
+        let began = Instant::now();
+        let agents = all.iter().map(|mount| mount.agent(action, &[])?.background(&home.join("ten.log")));
+        for mut agent in agents.collect::<Result<Vec<_>>>()? {
+            ensure!(agent.wait(PATIENCE)?.0.success(), "{}", fs::read_to_string(home.join("ten.log"))?);
+        }
+        world.story.mark(format!("{action} of 10 file systems: {} ms", began.elapsed().as_millis()));
+        ensure!(all.iter().all(|mount| mount.at.join("lost+found").exists() == (action == "start")));
+    }
+    Ok(())
+}
+
+/// All of it.
+pub fn all(world: &World) -> Result<()> {
+    let home = world.scratch.at().join("mounts");
+    fs::create_dir_all(&home)?;
+    let work = || {
+        own_mounts()?;
+        let one = Mount::ext4(&home, "one")?;
+        starts(&one)?;
+        in_use(&one).context("in use")?;
+        bound(&one).context("a bind mount")?;
+        cut_off(&one).context("a stop that was cut off")?;
+        ten(world, &home)
+    };
+    std::thread::scope(|scope| scope.spawn(work).join()).map_err(|_| anyhow!("a thread panicked"))?
+}

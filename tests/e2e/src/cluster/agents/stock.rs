@@ -1,0 +1,201 @@
+//! Debian's agents as they are: a volume group, its file system, a target with a LUN, an address and nginx move as one group, and
+//! pacemaker's Stateful is promoted by its own scores.
+
+use std::fs;
+use std::io::{Read, Write};
+use std::net::TcpStream;
+use std::os::unix::fs::{PermissionsExt, symlink};
+use std::path::Path;
+
+use anyhow::{Context, Result, ensure};
+use base::Root;
+use ha_conf::rm::Role::{Promoted, Started};
+use interop::command::Run;
+use interop::packages;
+use interop::star::{Host, STRANGER};
+
+use super::managed::{Managed, NODES};
+use crate::cluster::World;
+use crate::cluster::rig::PATIENCE;
+
+const ADDRESS: &str = "10.79.0.60";
+const IQN: &str = "iqn.2026-11.org.plinth.e2e:stock";
+const AGENTS: &[&str] = &[
+    "heartbeat/IPaddr2",
+    "heartbeat/Filesystem",
+    "heartbeat/LVM-activate",
+    "heartbeat/iSCSITarget",
+    "heartbeat/iSCSILogicalUnit",
+    "heartbeat/nginx",
+    "pacemaker/Stateful",
+];
+
+const SERVICES: &str = r#"
+<group id="san" resource-stickiness="100">
+  <primitive id="san-group" agent="ocf:heartbeat:LVM-activate"><params vgname="web" vg_access_mode="system_id"/></primitive>
+  <primitive id="san-files" agent="ocf:heartbeat:Filesystem">
+    <params device="/dev/web/data" directory="DIR/www" fstype="ext4" force_unmount="safe"/></primitive>
+  <primitive id="san-target" agent="ocf:heartbeat:iSCSITarget"><params implementation="tgt" iqn="IQN" tid="7"/></primitive>
+  <primitive id="san-lun" agent="ocf:heartbeat:iSCSILogicalUnit">
+    <params implementation="tgt" target_iqn="IQN" lun="1" path="DIR/lun" scsi_sn="stock1"/></primitive>
+  <primitive id="san-address" agent="ocf:heartbeat:IPaddr2"><params ip="ADDRESS" cidr_netmask="24" arp_count="1"/></primitive>
+  <primitive id="san-server" agent="ocf:heartbeat:nginx">
+    <params configfile="DIR/www/nginx.conf" httpd="STOCK/usr/sbin/nginx"/><op name="monitor" interval="1s" timeout="60s"/></primitive>
+</group>
+<location rsc="san" node="web1" score="10"/>
+<clone id="states" promotable="1"><primitive id="state" agent="ocf:pacemaker:Stateful"/></clone>"#;
+
+const NGINX: &str = "user root;
+pid DIR/www/nginx.pid;
+error_log DIR/www/error.log;
+events {}
+http {
+  access_log off;
+  client_body_temp_path DIR/www/t; proxy_temp_path DIR/www/t; fastcgi_temp_path DIR/www/t; uwsgi_temp_path DIR/www/t; scgi_temp_path DIR/www/t;
+  server {
+    listen 8080;
+    root DIR/www;
+  }
+}
+";
+
+/// What installing would do for an agent, and what the node's root does to /dev.
+const INSTALLED: &str = r#"export PATH="$HA_SBIN_DIR:DIR/bin:OURS:$PATH" HA_BIN=STOCK/usr/libexec/heartbeat
+export LD_LIBRARY_PATH=STOCK/usr/lib/$(uname -m)-linux-gnu:STOCK/lib/$(uname -m)-linux-gnu:STOCK/usr/lib
+[ -z "$OCF_RESKEY_device" ] || OCF_RESKEY_device=$PLINTH_ROOT$OCF_RESKEY_device
+exec STOCK/usr/lib/ocf/resource.d/AGENT "$@""#;
+
+fn script(path: &Path, text: &str) -> Result<()> {
+    fs::create_dir_all(path.parent().context("a script lies in a folder")?)?;
+    fs::write(path, format!("#!/bin/sh\n{text}\n"))?;
+    Ok(fs::set_permissions(path, fs::Permissions::from_mode(0o755))?)
+}
+
+fn prepare(world: &World, pair: &Managed<'_>, stock: &Path) -> Result<()> {
+    let places = [("DIR", &*pair.dir), ("STOCK", stock), ("OURS", &world.programs.dir)];
+    let filled = |text: &str| {
+        // Whole words: `HA_SBIN_DIR` stays.
+        let text = text.replace("_DIR", "\0").replace("IQN", IQN).replace("ADDRESS", ADDRESS);
+        places
+            .iter()
+            .fold(text, |text, (word, path)| text.replace(word, &path.to_string_lossy()))
+            .replace('\0', "_DIR")
+    };
+    script(
+        &pair.dir.join("bin/dmsetup"),
+        &format!("exec {} dmsetup \"$@\"", interop::target::our_binary()?.display()),
+    )?;
+    // LVM-activate would give the machine's own systemd a dependency.
+    script(&pair.dir.join("bin/systemctl"), "echo After=blk-availability.service")?;
+    for id in NODES {
+        let ocf = pair.on(id).node.root().join("usr/lib/ocf");
+        for agent in AGENTS {
+            script(&ocf.join("resource.d").join(agent), &filled(&INSTALLED.replace("AGENT", agent)))?;
+        }
+        symlink(stock.join("usr/lib/ocf/lib"), ocf.join("lib"))?;
+    }
+    for agent in AGENTS.iter().map(|agent| format!("ocf:{}", agent.replace('/', ":"))) {
+        let described =
+            ha_agents::describe(&Root::new(pair.on(1).node.root()), &agent).map_err(anyhow::Error::msg)?;
+        ensure!(agent.ends_with(&described.name) && !described.parameters.is_empty(), "{described:?}");
+    }
+    let content = pair.dir.join("content");
+    fs::create_dir(&content)?;
+    fs::write(content.join("nginx.conf"), filled(NGINX))?;
+    fs::write(content.join("page"), "from the volume")?;
+    pair.group("web", "--systemid=web1", &content)?;
+    pair.disk("lun", 4)?;
+    pair.configure(&filled(SERVICES))
+}
+
+/// A client finds all of it on that node, and nothing is left on the other one.
+fn serves(world: &World, pair: &Managed<'_>, id: u8) -> Result<()> {
+    let status = pair.has("san-", Started, &[&format!("web{id}")])?;
+    ensure!(
+        status.instances.iter().filter(|one| one.resource.starts_with("san-")).count() == 6,
+        "{status:#?}"
+    );
+    let page = world.star.inside(STRANGER, || {
+        let (mut server, mut page) = (TcpStream::connect((ADDRESS, 8080))?, String::new());
+        server.set_read_timeout(Some(PATIENCE))?;
+        server.write_all(b"GET /page HTTP/1.0\r\n\r\n")?;
+        server.read_to_string(&mut page)?;
+        let unit =
+            Run::new("iscsi-inq").args(["-e", "1", "-c", "128", &format!("iscsi://{ADDRESS}/{IQN}/1")]);
+        Ok(page + &unit.success()?.stdout)
+    })?;
+    ensure!(page.contains("from the volume") && page.contains("stock1"), "{page}");
+    let other = pair.on(3 - id);
+    let left =
+        ["ip -o addr", "tgtadm --op show --mode target", "plinth devices"].map(|command| other.ok(command));
+    let left = left.into_iter().collect::<Result<String>>()?;
+    ensure!(![ADDRESS, IQN, "/dev/web/data"].iter().any(|word| left.contains(word)), "{left}");
+    Ok(())
+}
+
+fn is_promoted_by_scores(pair: &Managed<'_>) -> Result<()> {
+    let status = pair.has("state", Started, &["web1", "web2"])?;
+    let first =
+        status.instances.iter().find(|one| one.role == Some(Promoted)).context("nobody is promoted")?;
+    let (high, low) = if first.node == "web1" { (1, 2) } else { (2, 1) };
+    let scores =
+        [pair.on(high).ok("crm_attribute -p state -G -q")?, pair.on(low).ok("crm_master -r state -G")?];
+    ensure!(scores == ["10\n", "scope=status name=master-state value=5\n"], "{scores:?}");
+    let name = pair.on(low).ok("crm_node -n")?;
+    pair.on(low).ok(&format!("crm_attribute --promotion=state -N {} -v 1000", name.trim()))?;
+    pair.on(high).ok("crm_master -r state -D")?;
+    pair.has("state", Promoted, &[&format!("web{low}")])?;
+    let state = fs::read_to_string(pair.on(low).node.root().join("run/Stateful-state.state"))?;
+    ensure!(state == "Promoted\n" && pair.on(1).ok("crm_node -l")? == "1 web1 member\n2 web2 member\n");
+    for (wrong, code) in
+        [("-n color -v red", 3), ("-p state -N web2 -v 1", 3), ("-p state -v much", 64), ("-p -G", 64)]
+    {
+        let said = pair.on(1).run(&format!("crm_attribute {wrong}"))?;
+        ensure!(said.code == Some(code), "{wrong}: {:?} {}", said.code, said.text());
+    }
+    Ok(())
+}
+
+/// The servers that the nodes have started, in the networks of the test.
+fn end_servers(world: &World) -> Result<()> {
+    for id in NODES {
+        let all = Run::new("ip").args(["netns", "pids", &world.star.namespace(Host(id))]).success()?.stdout;
+        for pid in all
+            .lines()
+            .filter(|pid| fs::read(format!("/proc/{pid}/comm")).is_ok_and(|name| name == b"nginx\n"))
+        {
+            Run::new("kill").args(["-9", pid]).output()?;
+        }
+    }
+    Ok(())
+}
+
+fn story(world: &World, pair: &mut Managed<'_>, stock: &Path) -> Result<()> {
+    prepare(world, pair, stock)?;
+    serves(world, pair, 1)?;
+    is_promoted_by_scores(pair).context("a promotable clone")?;
+    pair.cluster.show(1, "clusvcadm -r san -m web2")?;
+    serves(world, pair, 2)?;
+    pair.nothing_has_failed()?;
+    end_servers(world)?;
+    interop::command::until(PATIENCE, "a monitor misses nginx", || Ok(pair.status()?.failures.pop()))?;
+    serves(world, pair, 2).context("after the death of nginx")?;
+    NODES.into_iter().try_for_each(|id| pair.cluster.member_mut(id).node.stop())?;
+    ensure!(pair.cluster.asked()?.is_empty(), "a node was fenced");
+    Ok(())
+}
+
+/// All of it.
+pub fn all(world: &World) -> Result<()> {
+    packages::require(&[("gawk", "gawk"), ("psmisc", "fuser"), ("procps", "pgrep"), ("kmod", "modprobe")])?;
+    let stock = packages::unpacked(&["resource-agents", "pacemaker-resource-agents", "nginx"], |root| {
+        let programs = ["usr/sbin/nginx", "usr/libexec/heartbeat/send_arp"].map(|program| root.join(program));
+        let found =
+            Run::new("ldd").args(programs).env("LD_LIBRARY_PATH", packages::libraries(root)?).output()?;
+        Ok(found.ok() && !found.stdout.contains("not found"))
+    })?;
+    let mut pair = Managed::start(world, "stock")?;
+    let done = story(world, &mut pair, &stock);
+    drop(pair);
+    done.and(end_servers(world))
+}
