@@ -75,6 +75,10 @@ pub enum Wish {
     /// Nothing starts anywhere.
     Lock,
     Unlock,
+    /// A node that was detached is switched off, on an admin's word: its services may be taken over.
+    Release {
+        node: String,
+    },
 }
 
 /// Why a wish is not taken.
@@ -164,8 +168,8 @@ pub struct Fitness {
 /// `services.detach`: when this daemon ends next, its services go on running.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Detach {
-    /// How long the others wait for the next daemon before they fence the node; 0 takes it back.
-    pub for_ms: u64,
+    /// False takes it back.
+    pub wanted: bool,
 }
 
 /// Services as this node sees them. What the configuration says of them is not repeated here.
@@ -264,6 +268,14 @@ pub enum ServiceState {
     Recovering,
     /// By a wish, `autostart`, `target-role` or `recovery`.
     Disabled,
+}
+
+impl ServiceState {
+    /// As rgmanager says it.
+    pub fn word(self) -> &'static str {
+        ["stopped", "starting", "started", "stopping", "failed", "recoverable", "recovering", "disabled"]
+            [self as usize]
+    }
 }
 
 /// A resource on a node.

@@ -32,6 +32,7 @@ mod parts;
 mod question;
 mod replicas;
 mod rights;
+mod services;
 pub(crate) mod status;
 mod supervisor;
 mod target;
