@@ -106,7 +106,7 @@ impl Agents {
         self.all.addresses.renew();
     }
 
-    /// The network may have changed: all addresses are announced as after their start.
+    /// The network may have changed: from the next renewal on, all addresses are announced as after their start.
     pub fn announce(&self) {
         self.all.addresses.announce();
     }

@@ -65,7 +65,6 @@ impl Addresses {
 
     pub fn announce(&self) {
         self.shared.is_healed.store(self.tender.get().is_some(), Ordering::Relaxed);
-        self.renew();
     }
 
     pub fn run(&self, call: &Call) -> Done {

@@ -3,12 +3,10 @@
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
-use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 
 use crate::command::{Run, find_program};
-use crate::kernel::image::cache;
 use crate::packages;
 
 const PACKAGE: &str = "pacemaker-cli-utils";
@@ -26,26 +24,10 @@ impl Simulator {
         if find_program("crm_simulate").is_some() {
             return Ok(Simulator { root: None });
         }
-        let (cache, root) = (cache()?, cache()?.join(PACKAGE));
-        let simulator = Simulator { root: Some(root.clone()) };
-        // A library that the machine had then may be gone.
-        if !root.is_dir() || !simulator.program()?.arg("--version").output()?.ok() {
-            std::fs::create_dir_all(&cache).with_context(|| format!("cannot create {}", cache.display()))?;
-            // Made beside and moved in place at the end, so that what is there is whole.
-            let work = tempfile::Builder::new().prefix("making-").tempdir_in(&cache)?;
-            if download(work.path()).is_err() {
-                packages::update()?;
-                download(work.path())?;
-            }
-            for deb in std::fs::read_dir(work.path())?.collect::<Result<Vec<_>, _>>()? {
-                Run::new("dpkg").arg("-x").arg(deb.path()).arg(work.path().join("root")).success()?;
-            }
-            if root.is_dir() {
-                std::fs::rename(&root, work.path().join("old"))?;
-            }
-            std::fs::rename(work.path().join("root"), &root)?;
-        }
-        Ok(simulator)
+        let works = |root: &Path| {
+            Ok(Simulator { root: Some(root.to_owned()) }.program()?.arg("--version").output()?.ok())
+        };
+        Ok(Simulator { root: Some(packages::unpacked(&[PACKAGE, "pacemaker-common"], works)?) })
     }
 
     fn program(&self) -> Result<Run> {
@@ -55,14 +37,9 @@ impl Simulator {
     fn tool(&self, name: &str) -> Result<Run> {
         Ok(match &self.root {
             None => Run::new(name),
-            Some(root) => {
-                let folders = ["usr/lib", "lib"].map(|lib| root.join(lib));
-                let of_machine =
-                    folders.clone().map(|lib| lib.join(format!("{}-linux-gnu", std::env::consts::ARCH)));
-                Run::new(root.join("usr/sbin").join(name))
-                    .env("LD_LIBRARY_PATH", std::env::join_paths(folders.iter().chain(&of_machine))?)
-                    .env("PCMK_schema_directory", root.join("usr/share/pacemaker"))
-            }
+            Some(root) => Run::new(root.join("usr/sbin").join(name))
+                .env("LD_LIBRARY_PATH", packages::libraries(root)?)
+                .env("PCMK_schema_directory", root.join("usr/share/pacemaker")),
         })
     }
 
@@ -109,15 +86,4 @@ impl Simulator {
         placement.values_mut().for_each(|instances| instances.sort());
         Ok(Some(placement))
     }
-}
-
-fn download(folder: &Path) -> Result<()> {
-    let planned = Run::new("apt-get")
-        .args(["install", "--simulate", "--no-install-recommends", PACKAGE])
-        .success()?
-        .stdout;
-    let lacking = planned.lines().filter_map(|line| line.strip_prefix("Inst ")?.split(' ').next());
-    let libraries = lacking.filter(|name| name.starts_with("lib") && !name.ends_with("-dev"));
-    let get = Run::new("apt-get").args(["download", "-q", PACKAGE, "pacemaker-common"]).args(libraries);
-    get.dir(folder).limit(Duration::from_secs(300)).success().map(drop)
 }

@@ -5,8 +5,9 @@ use std::fs;
 use anyhow::{Context, Result, ensure};
 use ha_conf::rm::Role::Started;
 
-use super::managed::{Managed, NODES};
+use super::managed::{Managed, NODES, named};
 use crate::cluster::World;
+use crate::cluster::storage::{DATA, Storage};
 
 const SERVICES: &str = r#"
 <failoverdomains><failoverdomain name="pair" ordered="1" nofailback="1">
@@ -14,29 +15,39 @@ const SERVICES: &str = r#"
 </failoverdomain></failoverdomains>
 <service name="files" domain="pair">
   <ip address="10.79.0.61"/>
-  <fs name="data" device="/dev/tagged/data" mountpoint="DIR/data"/>
-  <lvm name="volumes" vg_name="tagged"/>
+  <fs name="data" device="/dev/{tagged}/data" mountpoint="DIR/tagged"/>
+  <lvm name="volumes" vg_name="{tagged}"/>
 </service>
 <group id="owned-all">
-  <primitive id="owned" agent="ocf:plinth:LVM-activate"><params vgname="owned" lvname="data" vg_access_mode="system_id"/></primitive>
-  <primitive id="owned-fs" agent="ocf:plinth:Filesystem"><params device="/dev/owned/data" directory="DIR/owned" fstype="ext4"/></primitive>
+  <primitive id="owned" agent="ocf:plinth:LVM-activate"><params vgname="{owned}" lvname="data" vg_access_mode="system_id"/></primitive>
+  <primitive id="owned-fs" agent="ocf:plinth:Filesystem"><params device="/dev/{owned}/data" directory="DIR/owned" fstype="ext4"/></primitive>
 </group>
 <colocation rsc="owned-all" with-rsc="service:files" score="INFINITY"/>
 <clone id="everywhere" interleave="1"><group id="shared-all">
   <primitive id="shared-locks" agent="ocf:pacemaker:controld"/>
-  <primitive id="shared" agent="ocf:plinth:LVM-activate"><params vgname="shared" vg_access_mode="lvmlockd" activation_mode="shared"/></primitive>
-  <primitive id="shared-fs" agent="ocf:plinth:Filesystem"><params device="/dev/shared/home" directory="DIR/home"/></primitive>
+  <primitive id="shared" agent="ocf:plinth:LVM-activate"><params vgname="{shared}" vg_access_mode="lvmlockd" activation_mode="shared"/></primitive>
+  <primitive id="shared-fs" agent="ocf:plinth:Filesystem"><params device="/dev/{shared}/data" directory="DIR/shared"/></primitive>
 </group></clone>"#;
 
 fn prepare(pair: &Managed<'_>) -> Result<()> {
     let (one, empty) = (pair.on(1), pair.dir.join("empty"));
     fs::create_dir(&empty)?;
-    pair.group("tagged", "--systemid=", &empty)?;
-    pair.group("owned", "--systemid=web1", &empty)?;
-    one.ok(&format!("vgcreate --shared shared {}", pair.disk("disks/shared", 140)?))?;
-    one.ok("lvcreate -y -L128M -n home shared")?;
-    one.ok("mkfs.gfs2 -O -p lock_dlm -t mycluster:home -j 2 -J 8 /dev/shared/home")?;
-    one.ok("vgchange -an shared")?;
+    pair.group("{tagged}", "--systemid=", &empty)?;
+    pair.group("{owned}", "--systemid=web1", &empty)?;
+    NODES.into_iter().try_for_each(|id| Storage::import(pair.on(id), DATA, false).map(drop))?;
+    let devices = one.ok("plinth devices")?;
+    let lun =
+        devices.split_whitespace().find(|word| word.starts_with("/dev/disk/by-id/")).context("no LUN")?;
+    one.ok(&(named("vgcreate --shared {shared} ") + lun))?;
+    for command in [
+        "lvcreate -y -L48M -n data {shared}",
+        // Through the daemon's control socket, mkfs.gfs2 is slow.
+        "plinth attach /dev/{shared}/data",
+        "mkfs.gfs2 -O -q -t mycluster:home -j 2 -J 8 -r 32 /dev/{shared}/data",
+        "vgchange -an {shared}",
+    ] {
+        one.ok(&named(command))?;
+    }
     pair.configure(&SERVICES.replace("DIR", &pair.dir.display().to_string()))
 }
 
@@ -46,10 +57,10 @@ fn is_on(pair: &Managed<'_>, id: u8) -> Result<()> {
     pair.has("owned", Started, &[&name])?;
     for node in NODES {
         let devices = pair.on(node).ok("plinth devices")?;
-        for group in ["tagged", "owned"] {
+        for group in ["{tagged}", "{owned}"].map(named) {
             ensure!(devices.contains(&format!("/dev/{group}/data")) == (node == id), "web{node}: {devices}");
         }
-        for folder in ["data", "owned"] {
+        for folder in ["tagged", "owned"] {
             ensure!(
                 pair.seen_by(node, folder)?.join("lost+found").exists() == (node == id),
                 "{folder} on web{node}"
@@ -57,7 +68,7 @@ fn is_on(pair: &Managed<'_>, id: u8) -> Result<()> {
         }
         ensure!(pair.on(node).ok("ip -o addr")?.contains("10.79.0.61/24") == (node == id));
     }
-    let owners = pair.on(id).ok("vgs --noheadings -o vg_tags,vg_systemid owned tagged")?;
+    let owners = pair.on(id).ok(&named("vgs --noheadings -o vg_tags,vg_systemid {owned} {tagged}"))?;
     ensure!(owners.split_whitespace().eq([&name, &name]), "{owners}");
     Ok(())
 }
@@ -65,8 +76,8 @@ fn is_on(pair: &Managed<'_>, id: u8) -> Result<()> {
 /// A disk that only the owner sees.
 fn lacks_a_disk(pair: &Managed<'_>) -> Result<()> {
     let (two, disk) = (pair.on(2), pair.disk("2/disks/more", 16)?);
-    two.ok(&format!("vgextend tagged {disk}"))?;
-    two.ok(&format!("lvcreate -y -L4M -n more tagged {disk}"))?;
+    two.ok(&(named("vgextend {tagged} ") + &disk))?;
+    two.ok(&(named("lvcreate -y -L4M -n more {tagged} ") + &disk))?;
     two.run("clusvcadm -r files -m web1")?;
     is_on(pair, 2)?;
     let failures = pair.status()?.failures;
@@ -74,23 +85,24 @@ fn lacks_a_disk(pair: &Managed<'_>) -> Result<()> {
         failures.len() == 1 && failures[0].node == "web1" && failures[0].reason.contains(&disk),
         "{failures:?}"
     );
-    let counts = two.ok("vgs --noheadings -o pv_count,lv_count,vg_attr tagged")?;
+    let counts = two.ok(&named("vgs --noheadings -o pv_count,lv_count,vg_attr {tagged}"))?;
     ensure!(counts.split_whitespace().eq(["2", "2", "wz--n-"]), "{counts}");
     Ok(())
 }
 
 /// All of it.
 pub fn all(world: &World) -> Result<()> {
+    let _storage = world.storage_of("san", 56 << 20)?;
     let mut pair = Managed::start(world, "agents")?;
     prepare(&pair)?;
     is_on(&pair, 1)?;
     pair.has("shared-fs", Started, &["web1", "web2"])?;
-    for folder in ["data", "owned", "home"] {
+    for folder in ["tagged", "owned", "shared"] {
         fs::write(pair.seen_by(1, folder)?.join("note"), folder)?;
     }
     pair.cluster.show(1, "clusvcadm -r files -m web2")?;
     is_on(&pair, 2)?;
-    for folder in ["data", "owned", "home"] {
+    for folder in ["tagged", "owned", "shared"] {
         ensure!(fs::read_to_string(pair.seen_by(2, folder)?.join("note"))? == folder);
     }
     pair.nothing_has_failed()?;

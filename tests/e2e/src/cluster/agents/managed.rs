@@ -15,6 +15,15 @@ use crate::cluster::gfs2::CALM;
 use crate::cluster::rig::{Cluster, Member, PATIENCE, Plan};
 
 pub const NODES: [u8; 2] = [1, 2];
+/// Each has a volume `data`, which is mounted at the folder of the same name.
+const GROUPS: [&str; 4] = ["tagged", "owned", "shared", "web"];
+
+/// With the name of a group in the place of `{NAME}`: that is in the machine's /dev, where other runs have theirs.
+pub fn named(text: &str) -> String {
+    GROUPS.iter().fold(text.to_owned(), |text, name| {
+        text.replace(&format!("{{{name}}}"), &format!("{name}{}", std::process::id()))
+    })
+}
 
 pub struct Managed<'a> {
     pub cluster: Cluster<'a>,
@@ -33,8 +42,12 @@ impl<'a> Managed<'a> {
                 "devices {{ scan = [ {both:?}, {own:?} ] }}\nglobal {{ system_id_source = \"lvmlocal\" }}\nlocal {{ system_id = \"web{id}\" }}\n"
             );
             fs::write(etc.join("lvm.conf"), conf)?;
+            // With it, the daemon has a target.
+            fs::create_dir_all(etc.with_file_name("tgt"))?;
+            fs::write(etc.with_file_name("tgt").join("targets.conf"), "")?;
         }
-        let cluster = world.cluster(name, &Plan { dead_ms: CALM, ..Plan::nodes(2) })?;
+        let more = "<cman two_node=\"1\" expected_votes=\"1\"/>".to_owned();
+        let cluster = world.cluster(name, &Plan { dead_ms: CALM, more, ..Plan::nodes(2) })?;
         cluster.settles(&NODES)?;
         Ok(Managed { cluster, dir })
     }
@@ -51,7 +64,7 @@ impl<'a> Managed<'a> {
 
     /// A group whose volume `data` has an ext4 with the files of `content`, and is active nowhere.
     pub fn group(&self, name: &str, options: &str, content: &Path) -> Result<()> {
-        let one = self.on(1);
+        let (one, name) = (self.on(1), &named(name));
         one.ok(&format!("vgcreate {options} {name} {}", self.disk(&format!("disks/{name}"), 24)?))?;
         one.ok(&format!("lvcreate -y -L16M -n data {name}"))?;
         let device = one.ok(&format!("plinth attach /dev/{name}/data"))?;
@@ -64,7 +77,7 @@ impl<'a> Managed<'a> {
         let text = fs::read_to_string(self.on(1).node.root().join("etc/cluster/cluster.conf"))?;
         let text = text.replace("config_version=\"1\"", "config_version=\"2\"");
         let next = self.dir.join("next.conf");
-        fs::write(&next, text.replace("</cluster>", &format!("<rm>{rm}</rm></cluster>")))?;
+        fs::write(&next, text.replace("</cluster>", &format!("<rm>{}</rm></cluster>", named(rm))))?;
         self.on(1).ok(&format!("ccs_tool update {}", next.display())).map(drop)
     }
 
@@ -87,7 +100,7 @@ impl<'a> Managed<'a> {
             let found: std::collections::BTreeSet<&str> = all.map(|one| one.node.as_str()).collect();
             Ok((last.settled && last.config_version == 2 && found.iter().eq(nodes)).then_some(()))
         });
-        came.with_context(|| format!("{last:#?}\n{}", self.logs()))?;
+        came.with_context(|| format!("{last:?}\n{}", self.logs()))?;
         Ok(last)
     }
 
@@ -100,5 +113,21 @@ impl<'a> Managed<'a> {
     /// A path among the mounts of a daemon.
     pub fn seen_by(&self, id: u8, path: &str) -> Result<PathBuf> {
         Ok(format!("/proc/{}/root{}", self.on(id).node.pid()?, self.dir.join(path).display()).into())
+    }
+}
+
+impl Drop for Managed<'_> {
+    /// A file system that outlives its daemon would wait for it for ever. After a case that went well, there is none.
+    fn drop(&mut self) {
+        for member in &mut self.cluster.members {
+            let (true, Ok(daemon)) = (member.node.runs(), member.node.pid()) else { continue };
+            let unmount =
+                Run::new("nsenter").args(["--mount", "--target", &daemon.to_string(), "umount", "-cilq"]);
+            let _ = unmount.args(GROUPS.map(|name| self.dir.join(name))).output();
+        }
+        for name in GROUPS.map(|name| named(&format!("{{{name}}}"))) {
+            let _ = (fs::remove_file(format!("/dev/{name}/data")), fs::remove_dir(format!("/dev/{name}")));
+            let _ = fs::remove_file(format!("/dev/mapper/{name}-data"));
+        }
     }
 }

@@ -14,7 +14,7 @@ use interop::command::Run;
 use interop::packages;
 use interop::star::{Host, STRANGER};
 
-use super::managed::{Managed, NODES};
+use super::managed::{Managed, NODES, named};
 use crate::cluster::World;
 use crate::cluster::rig::PATIENCE;
 
@@ -32,37 +32,36 @@ const AGENTS: &[&str] = &[
 
 const SERVICES: &str = r#"
 <group id="san" resource-stickiness="100">
-  <primitive id="san-group" agent="ocf:heartbeat:LVM-activate"><params vgname="web" vg_access_mode="system_id"/></primitive>
+  <primitive id="san-group" agent="ocf:heartbeat:LVM-activate"><params vgname="{web}" vg_access_mode="system_id"/></primitive>
   <primitive id="san-files" agent="ocf:heartbeat:Filesystem">
-    <params device="/dev/web/data" directory="DIR/www" fstype="ext4" force_unmount="safe"/></primitive>
-  <primitive id="san-target" agent="ocf:heartbeat:iSCSITarget"><params implementation="tgt" iqn="IQN" tid="7"/></primitive>
+    <params device="/dev/{web}/data" directory="DIR/web" fstype="ext4" force_unmount="safe"/></primitive>
+  <primitive id="san-target" agent="ocf:heartbeat:iSCSITarget"><params implementation="tgt" iqn="IQN" tid="7" allowed_initiators="ALL"/></primitive>
   <primitive id="san-lun" agent="ocf:heartbeat:iSCSILogicalUnit">
     <params implementation="tgt" target_iqn="IQN" lun="1" path="DIR/lun" scsi_sn="stock1"/></primitive>
   <primitive id="san-address" agent="ocf:heartbeat:IPaddr2"><params ip="ADDRESS" cidr_netmask="24" arp_count="1"/></primitive>
   <primitive id="san-server" agent="ocf:heartbeat:nginx">
-    <params configfile="DIR/www/nginx.conf" httpd="STOCK/usr/sbin/nginx"/><op name="monitor" interval="1s" timeout="60s"/></primitive>
+    <params configfile="DIR/web/nginx.conf" httpd="STOCK/usr/sbin/nginx"/><op name="monitor" interval="1s" timeout="60s"/></primitive>
 </group>
 <location rsc="san" node="web1" score="10"/>
 <clone id="states" promotable="1"><primitive id="state" agent="ocf:pacemaker:Stateful"/></clone>"#;
 
 const NGINX: &str = "user root;
-pid DIR/www/nginx.pid;
-error_log DIR/www/error.log;
+pid DIR/web/nginx.pid;
+error_log DIR/web/error.log;
 events {}
 http {
   access_log off;
-  client_body_temp_path DIR/www/t; proxy_temp_path DIR/www/t; fastcgi_temp_path DIR/www/t; uwsgi_temp_path DIR/www/t; scgi_temp_path DIR/www/t;
+  client_body_temp_path DIR/web/t; proxy_temp_path DIR/web/t; fastcgi_temp_path DIR/web/t; uwsgi_temp_path DIR/web/t; scgi_temp_path DIR/web/t;
   server {
     listen 8080;
-    root DIR/www;
+    root DIR/web;
   }
 }
 ";
 
-/// What installing would do for an agent, and what the node's root does to /dev.
+/// What installing would do for an agent.
 const INSTALLED: &str = r#"export PATH="$HA_SBIN_DIR:DIR/bin:OURS:$PATH" HA_BIN=STOCK/usr/libexec/heartbeat
 export LD_LIBRARY_PATH=STOCK/usr/lib/$(uname -m)-linux-gnu:STOCK/lib/$(uname -m)-linux-gnu:STOCK/usr/lib
-[ -z "$OCF_RESKEY_device" ] || OCF_RESKEY_device=$PLINTH_ROOT$OCF_RESKEY_device
 exec STOCK/usr/lib/ocf/resource.d/AGENT "$@""#;
 
 fn script(path: &Path, text: &str) -> Result<()> {
@@ -93,6 +92,7 @@ fn prepare(world: &World, pair: &Managed<'_>, stock: &Path) -> Result<()> {
             script(&ocf.join("resource.d").join(agent), &filled(&INSTALLED.replace("AGENT", agent)))?;
         }
         symlink(stock.join("usr/lib/ocf/lib"), ocf.join("lib"))?;
+        symlink("../../lib/heartbeat/ocf-shellfuncs", ocf.join("resource.d/heartbeat/.ocf-shellfuncs"))?;
     }
     for agent in AGENTS.iter().map(|agent| format!("ocf:{}", agent.replace('/', ":"))) {
         let described =
@@ -103,7 +103,7 @@ fn prepare(world: &World, pair: &Managed<'_>, stock: &Path) -> Result<()> {
     fs::create_dir(&content)?;
     fs::write(content.join("nginx.conf"), filled(NGINX))?;
     fs::write(content.join("page"), "from the volume")?;
-    pair.group("web", "--systemid=web1", &content)?;
+    pair.group("{web}", "--systemid=web1", &content)?;
     pair.disk("lun", 4)?;
     pair.configure(&filled(SERVICES))
 }
@@ -129,7 +129,7 @@ fn serves(world: &World, pair: &Managed<'_>, id: u8) -> Result<()> {
     let left =
         ["ip -o addr", "tgtadm --op show --mode target", "plinth devices"].map(|command| other.ok(command));
     let left = left.into_iter().collect::<Result<String>>()?;
-    ensure!(![ADDRESS, IQN, "/dev/web/data"].iter().any(|word| left.contains(word)), "{left}");
+    ensure!(![ADDRESS, IQN, &named("/dev/{web}/data")].iter().any(|word| left.contains(word)), "{left}");
     Ok(())
 }
 
@@ -196,6 +196,6 @@ pub fn all(world: &World) -> Result<()> {
     })?;
     let mut pair = Managed::start(world, "stock")?;
     let done = story(world, &mut pair, &stock);
-    drop(pair);
+    // Before the nodes, whose file system they have.
     done.and(end_servers(world))
 }
