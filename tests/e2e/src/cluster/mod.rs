@@ -17,6 +17,7 @@ mod partitions;
 mod pause;
 mod quorum_disk;
 mod rig;
+mod services;
 mod storage;
 mod story;
 mod two;
@@ -130,7 +131,7 @@ const CASES: &[Case] = &[
 
 /// All of them.
 pub fn all(programs: &Programs, scratch: &Path, options: &Options, cases: &Cases) -> Result<()> {
-    let all = || CASES.iter().chain(gfs2::CASES).chain(agents::CASES);
+    let all = || CASES.iter().chain(services::CASES).chain(agents::CASES).chain(gfs2::CASES);
     if !all().any(|(name, _)| cases.wants(name)) {
         return Ok(());
     }
