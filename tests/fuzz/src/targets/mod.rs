@@ -15,6 +15,7 @@ mod initiator;
 mod kept;
 mod kernel;
 mod lvm;
+mod managers;
 mod mgmt;
 mod nodes;
 mod pdu;
@@ -41,6 +42,7 @@ pub const TARGETS: &[Target] = &[
     cluster::TARGET,
     services::TARGET,
     agents::TARGET,
+    managers::TARGET,
     initiator::TARGET,
     unit::TARGET,
     records::TARGET,
