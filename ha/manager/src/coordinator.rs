@@ -7,11 +7,11 @@ use base::{Mono, NodeId};
 use ha_conf::rm::Operation;
 use ha_services::{Action, Instance};
 
+use crate::acts::{Act, Out};
 use crate::agreed::Agreed;
 use crate::catalog::Catalog;
 use crate::course::Course;
 use crate::event::{Event, Level};
-use crate::machine::{Act, Out};
 use crate::view::{Moment, Outlook, Signs};
 use crate::wire::{BATCH_BYTES_MAX, Message};
 

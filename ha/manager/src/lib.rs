@@ -19,6 +19,7 @@
 //! - A resource is in the node's ledger before its agent starts it, so that the next daemon can stop it whatever the configuration
 //!   says by then.
 
+mod acts;
 pub mod agent;
 mod agreed;
 pub mod api;
@@ -36,9 +37,10 @@ mod wire;
 mod wishes;
 mod worker;
 
+pub use acts::{Act, Refused, Ticket};
 pub use catalog::Catalog;
 pub use event::{Event, Level};
-pub use machine::{Act, Manager, Now, Refused, Setup, Ticket};
+pub use machine::{Manager, Now, Setup};
 pub use stored::{Kept, Ledger};
 pub use view::{PATIENCE, Sign};
 

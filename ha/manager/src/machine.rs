@@ -10,9 +10,9 @@ use base::{Mono, NodeId};
 use ha_node::group::{Members, News};
 use ha_services::Action;
 
-use crate::agent::{Call, Outcome};
+use crate::acts::{Act, Out, Ticket};
+use crate::agent::Outcome;
 use crate::agreed::Agreed;
-use crate::api::Refusal;
 use crate::catalog::Catalog;
 use crate::coordinator::Coordinator;
 use crate::event::{Event, Level};
@@ -52,58 +52,6 @@ pub struct Setup {
     pub kept: Kept,
     /// What was last given to [`Act::Note`] since the machine started.
     pub ledger: Ledger,
-}
-
-/// Names a run of an agent, or a wish.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Ticket(pub(crate) u64);
-
-/// What is to be done, in this order.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Act {
-    /// Send it to the group. None may be left out, unless the node is evicted.
-    Say(Vec<u8>),
-    /// Run an agent, and tell [`Manager::answered`].
-    Run(Ticket, Call),
-    /// Write it where the next daemon finds it, before any agent is run.
-    Note(Ledger),
-    /// Write it for good.
-    Keep(Kept),
-    /// Have the cluster fence a member.
-    Fence(NodeId),
-    /// The network may have healed: addresses are announced again.
-    Announce,
-    /// Log it.
-    Tell(Event),
-    /// The group's `released`.
-    Release,
-    /// Leave the group. Nothing follows.
-    Part,
-}
-
-/// Why a question has no answer.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Refused {
-    /// For programs.
-    pub refusal: Refusal,
-    /// For people.
-    pub words: String,
-}
-
-#[derive(Default)]
-pub(crate) struct Out {
-    messages: Vec<Message>,
-    pub acts: Vec<Act>,
-}
-
-impl Out {
-    pub fn say(&mut self, message: Message) {
-        self.messages.push(message);
-    }
-
-    pub fn tell(&mut self, event: Event) {
-        self.acts.push(Act::Tell(event));
-    }
 }
 
 enum Seat {

@@ -7,9 +7,9 @@ use base::{Mono, NodeId};
 use ha_conf::rm::{NoQuorum, OnFail, Operation};
 use ha_services::{Presence, State, plan};
 
+use crate::acts::Out;
 use crate::catalog::Catalog;
 use crate::course::Course;
-use crate::machine::Out;
 use crate::wire::Key;
 use crate::worker::{Order, Worker};
 

@@ -6,10 +6,10 @@ use base::NodeId;
 use ha_conf::rm::{Role, Score, Service};
 use ha_services::{Candidate, Instance, Move, Presence, State, explain, plan};
 
+use crate::acts::Refused;
 use crate::agreed::{Absence, Agreed};
 use crate::api::{Refusal, Wish};
 use crate::catalog::Catalog;
-use crate::machine::Refused;
 use crate::view::{Moment, Signs, View};
 use crate::wire::{BATCH_BYTES_MAX, Change, Message};
 

@@ -9,9 +9,9 @@ use base::{Mono, NodeId};
 use ha_conf::rm::{Operation, Role, Score};
 use ha_services::Run;
 
+use crate::acts::{Act, Out, Ticket};
 use crate::agent::{Code, Outcome};
 use crate::catalog::{Catalog, Job};
-use crate::machine::{Act, Out, Ticket};
 use crate::stored::{Entry, Ledger};
 use crate::wire::{Key, Message, Sight, Trouble};
 

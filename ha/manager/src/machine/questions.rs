@@ -7,7 +7,8 @@ use ha_conf::rm::Score;
 use ha_node::group::Members;
 use ha_services::{Action, Presence, explain, plan};
 
-use super::{Manager, Now, Refused, Seat, Setup, Ticket, Way};
+use super::{Manager, Now, Seat, Setup, Way};
+use crate::acts::{Refused, Ticket};
 use crate::agreed::Agreed;
 use crate::api::{About, Explained, NodeState, Refusal, Status, Wish};
 use crate::catalog::Catalog;

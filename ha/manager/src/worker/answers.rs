@@ -6,9 +6,9 @@ use base::Mono;
 use ha_conf::rm::{Operation, Role};
 
 use super::{Around, Running, Slot, Worker, found};
+use crate::acts::{Out, Ticket};
 use crate::agent::{Code, Outcome};
 use crate::event::{Event, Level};
-use crate::machine::{Out, Ticket};
 use crate::stored::Entry;
 use crate::view::after;
 use crate::wire::{Key, Message, Trouble};
