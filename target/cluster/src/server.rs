@@ -374,7 +374,7 @@ impl Servers {
         if local.number != unit.number {
             local.install(self.me, unit, None);
         }
-        local.holds.retain(|round, _| unit.locks.iter().any(|lock| lock.round == *round));
+        local.holds.retain(|round, _| unit.locks.binary_search_by_key(round, |lock| lock.round).is_ok());
         let paths = unit.paths();
         if local.is_shared && paths != local.paths {
             local.unit.set_paths(&paths);

@@ -8,6 +8,8 @@ mod situations;
 
 use std::collections::BTreeMap;
 
+use base::Entropy;
+use base::random::SeededRandom;
 use cluster::Mutation;
 use world::{caught, each_seed};
 
@@ -45,4 +47,19 @@ fn each_lie_is_found() {
         println!("{mutation:?}: seed {seed:?}");
         assert!(seed.is_some(), "{mutation:?} is not found");
     }
+}
+
+#[test]
+fn whatever_a_member_says_is_taken_or_left() {
+    each_seed(3000, |seed| {
+        let mut random = SeededRandom::new(seed);
+        let mut bytes = Vec::new();
+        for _ in 0..40 {
+            // Small numbers: most of what they make is a message.
+            let length = 1 + random.below(5) as u8;
+            bytes.extend([random.below(256) as u8, length]);
+            bytes.extend((0..length).map(|at| random.below(if at == 0 { 12 } else { 3 }) as u8));
+        }
+        target_cluster::fuzz(&bytes);
+    });
 }
