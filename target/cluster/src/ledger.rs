@@ -156,7 +156,7 @@ impl Unit {
             }
             Op::Keep(settings) => self.record.settings = *settings,
             Op::Reset(settings) => {
-                (self.record.settings, self.reserver, self.number) = (*settings, None, round)
+                (self.record.settings, self.reserver, self.number) = (*settings, None, round);
             }
             Op::Lock { number, start, end } => {
                 self.locks.push(Lock { by: from, number: *number, round, start: *start, end: *end });
@@ -164,12 +164,12 @@ impl Unit {
             Op::Clear => {}
             Op::Close if self.dismiss(from) => self.number = round,
             Op::Release(nexus) if self.reserver == Some((from, *nexus)) => {
-                (self.reserver, self.number) = (None, round)
+                (self.reserver, self.number) = (None, round);
             }
             Op::Unlock(number) => self.unlock(|lock| (lock.by, lock.number) == (from, *number)),
             Op::Path(path) => self.set_path(from, path),
             Op::Done(done) => {
-                self.rounds.get_mut(done).into_iter().for_each(|r| r.waits.retain(|&id| id != from))
+                self.rounds.get_mut(done).into_iter().for_each(|r| r.waits.retain(|&id| id != from));
             }
             Op::Close | Op::Release(_) | Op::Forget => {}
         }

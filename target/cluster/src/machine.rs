@@ -213,7 +213,7 @@ impl Machine {
             weight += bytes.len();
             match decode(*from, bytes) {
                 Some(Message::Hello { place, have }) if now == Some(place) => {
-                    drop(stay.files.insert(*from, have))
+                    drop(stay.files.insert(*from, have));
                 }
                 Some(Message::Accept { place }) if now == Some(place) => stay.is_accepted = true,
                 Some(Message::Offer(to)) => {

@@ -362,7 +362,7 @@ impl Driver {
             Input::Trouble(trouble) => self.trouble = trouble,
             // Who asked may have given up.
             Input::Report(tell) => {
-                drop(tell.send(Report { trouble: self.trouble.clone(), ..self.machine.report() }))
+                drop(tell.send(Report { trouble: self.trouble.clone(), ..self.machine.report() }));
             }
             Input::Came if self.stay.is_none() => self.join(),
             Input::Came => {}

@@ -53,7 +53,7 @@ impl cluster::Cluster for Link {
     fn ask(&self, wish: Wish) {
         match wish {
             Wish::Lock(_, _, answer) if self.mutation == Some(Mutation::LockedOnOneNode) => {
-                answer(Verdict::Agreed)
+                answer(Verdict::Agreed);
             }
             wish => self.events.lock().unwrap().push_back(Event::Wish(self.seat, wish)),
         }
@@ -502,7 +502,7 @@ impl World {
             let mut read = Bufs::new();
             match op {
                 IoOp::Read { offset, len } => {
-                    read.push(Buf::copy_of(&self.disk[offset as usize..][..len as usize]))
+                    read.push(Buf::copy_of(&self.disk[offset as usize..][..len as usize]));
                 }
                 IoOp::Write { offset, bufs, .. } => {
                     let (to, bytes) = (&mut self.disk[offset as usize..], bufs.iter().flat_map(|b| b.iter()));
