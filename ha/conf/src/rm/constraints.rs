@@ -5,7 +5,7 @@ use std::ops::Range;
 use roxmltree::Node as Xml;
 
 use super::reader::{Reader, tag};
-use super::{CONSTRAINTS_MAX, Colocation, Location, Order, OrderKind, Role, Score};
+use super::{CONSTRAINTS_MAX, Colocation, Location, Order, OrderKind, Role, Score, idle};
 use crate::findings::{place, shown, start};
 
 const ROLES: [(&str, Role); 3] =
@@ -27,7 +27,7 @@ pub(super) fn constraint(reader: &mut Reader, node: Xml) {
 }
 
 fn location(reader: &mut Reader, node: Xml) -> Option<Location> {
-    reader.only(node, &[&["id", "rsc", "node", "score", "role", "expires"]]);
+    idle::only(reader, node, &[&["id", "rsc", "node", "score", "role", "expires"]], &[idle::LOCATION]);
     let (resources, host, score) =
         (named(reader, node, "rsc"), reader.host(node, "node"), score(reader, node));
     let resource = resources?.start;

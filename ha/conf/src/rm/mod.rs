@@ -7,8 +7,10 @@
 mod circles;
 mod constraints;
 mod definitions;
+mod idle;
 mod kinds;
 mod model;
+mod ops;
 mod primitives;
 mod reader;
 mod score;
@@ -20,6 +22,8 @@ use roxmltree::Node as Xml;
 use self::definitions::Catalog;
 pub use self::kinds::Kind;
 pub use self::model::*;
+pub(crate) use self::primitives::{CLONE, PROMOTABLE};
+pub use self::reader::duration_ms;
 use self::reader::{Reader, tag};
 pub use self::score::Score;
 use crate::Problem;
@@ -43,8 +47,13 @@ pub const OPS_MAX: usize = 16;
 /// Failures that `migration-threshold` and `max_restarts` can ask for.
 pub const COUNT_MAX: usize = 100;
 
-const POLICY: &[&str] =
-    &["symmetric-cluster", "maintenance-mode", "start-failure-is-fatal", "no-quorum-policy"];
+const POLICY: &[&str] = &[
+    "symmetric-cluster",
+    "maintenance-mode",
+    "start-failure-is-fatal",
+    "no-quorum-policy",
+    "stop-all-resources",
+];
 const LOGGING: &[&str] = &["log_level", "log_facility"];
 const TUNING: &[&str] = &["status_poll_interval", "status_child_max", "transition_throttling"];
 const ELEMENTS: &[&str] = &[
@@ -55,6 +64,7 @@ const ELEMENTS: &[&str] = &[
     "events",
     "resource-defaults",
     "node",
+    "op-defaults",
     "primitive",
     "group",
     "clone",
@@ -75,6 +85,21 @@ pub struct Reading {
     pub warnings: Vec<Problem>,
 }
 
+/// Whether an attribute of `rm` is one of pacemaker's properties.
+pub fn is_property(name: &str) -> bool {
+    properties().any(|known| known == name)
+}
+
+/// Those properties; first the ones that have an effect.
+pub fn properties() -> impl Iterator<Item = &'static str> {
+    POLICY.iter().copied().chain(idle::names(idle::PROPERTIES))
+}
+
+/// Whether an attribute of `rm` is a default of a meta attribute.
+pub fn is_default(name: &str) -> bool {
+    primitives::DEFAULTS.contains(&name) || idle::names(idle::META).any(|known| known == name)
+}
+
 /// Reads the services of the cluster.conf `text`; all of their problems, or those of the rest of the file, where there are any.
 pub fn read(text: &str) -> Result<Reading, Vec<Problem>> {
     let host =
@@ -92,7 +117,8 @@ pub fn read(text: &str) -> Result<Reading, Vec<Problem>> {
 
 fn section(reader: &mut Reader, rm: Xml) {
     policy(reader, rm);
-    let defaults = primitives::meta(reader, rm, Meta::default());
+    let stopped = reader.found.flag(rm, "stop-all-resources").unwrap_or_default();
+    let defaults = primitives::meta(reader, rm, Meta { stopped, ..Meta::default() });
     let children = reader.children(rm, ELEMENTS);
     let mut catalog = Catalog::default();
     // Nothing has to be written before what names it.
@@ -101,6 +127,7 @@ fn section(reader: &mut Reader, rm: Xml) {
             "failoverdomains" => definitions::domains(reader, node),
             "resources" => definitions::shared(reader, &mut catalog, node),
             "node" => host(reader, node),
+            "op-defaults" => ops::defaults(reader, node),
             name @ ("events" | "resource-defaults") if node.first_element_child().is_some() => {
                 reader.found.warn(start(node), format!("{name} has no effect: nothing in it is read"));
             }
@@ -128,7 +155,13 @@ fn section(reader: &mut Reader, rm: Xml) {
 }
 
 fn policy(reader: &mut Reader, rm: Xml) {
-    reader.only(rm, &[POLICY, primitives::DEFAULTS, LOGGING, TUNING, &["central_processing", "disabled"]]);
+    let own = &["central_processing", "disabled"];
+    idle::only(
+        reader,
+        rm,
+        &[POLICY, primitives::DEFAULTS, LOGGING, TUNING, own],
+        &[idle::PROPERTIES, idle::META],
+    );
     LOGGING.iter().for_each(|name| reader.unused(rm, name, "the node daemon has one log for everything"));
     TUNING.iter().for_each(|name| reader.unused(rm, name, "it was about a process that is not here"));
     reader.unused(rm, "central_processing", "event scripts are not run");

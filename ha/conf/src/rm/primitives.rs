@@ -5,17 +5,17 @@ use roxmltree::Node as Xml;
 use super::reader::{Reader, tag};
 use super::stages::{Branch, staged};
 use super::{
-    COUNT_MAX, INSTANCES_MAX, Instances, Meta, OPS_MAX, OnFail, Op, Operation, Resource, Role, Score,
-    Sequence, Service,
+    COUNT_MAX, INSTANCES_MAX, Instances, Meta, OPS_MAX, Resource, Score, Sequence, Service, idle, ops,
 };
-use crate::findings::{place, shown, start};
+use crate::findings::{place, start};
 
 /// Meta attributes that `rm` may have for all resources.
 pub(super) const DEFAULTS: &[&str] = &["resource-stickiness", "migration-threshold", "failure-timeout"];
 const META: &[&str] = &["id", "description", "priority", "target-role", "is-managed", "maintenance"];
-const CLONE: &[&str] =
+pub(crate) const CLONE: &[&str] =
     &["clone-max", "clone-node-max", "globally-unique", "interleave", "ordered", "notify", "promotable"];
-const PROMOTABLE: &[&str] = &["promoted-max", "promoted-node-max", "master-max", "master-node-max"];
+pub(crate) const PROMOTABLE: &[&str] =
+    &["promoted-max", "promoted-node-max", "master-max", "master-node-max"];
 
 /// Reads an element of `rm` as a service. `defaults`: the meta attributes of `rm`, and whether stickiness is among them.
 pub(super) fn service(reader: &mut Reader, node: Xml, defaults: Meta, has_stickiness: bool) {
@@ -57,7 +57,8 @@ fn element(reader: &mut Reader, node: Xml, around: Meta, first: usize) {
         "group" => (&[], &["primitive"]),
         _ => (&[CLONE, PROMOTABLE], &["primitive", "group"]),
     };
-    reader.only(node, &[own, &[META, DEFAULTS]].concat());
+    let of_clones = if matches!(tag(node), "primitive" | "group") { idle::OUTSIDE_CLONES } else { &[] };
+    idle::only(reader, node, &[own, &[META, DEFAULTS]].concat(), &[idle::META, of_clones]);
     if node.parent_element().is_some_and(|parent| tag(parent) != "rm") {
         reader.unused(node, "priority", "that of the outermost element counts");
     }
@@ -121,9 +122,10 @@ fn primitive(reader: &mut Reader, node: Xml, children: &[Xml], meta: Meta, first
                 reader.found.problem(start(child), "a second params: everything belongs into the first");
             }
         } else if reader.has_room(child, ops.len(), OPS_MAX, "ops of one resource") {
-            ops.extend(op(reader, child));
+            ops.extend(ops::op(reader, child));
         }
     }
+    ops::complete(reader, &mut ops);
     let agent = agent(reader, node).unwrap_or_default().to_owned();
     if reader.has_room_for_resource(node, first) {
         let index = reader.rm.resources.len();
@@ -155,51 +157,6 @@ fn agent<'a>(reader: &mut Reader, node: Xml<'a, '_>) -> Option<&'a str> {
         reader.wrong(node, "agent", "ocf:PROVIDER:NAME, lsb:NAME, systemd:NAME or service:NAME");
     }
     Some(agent)
-}
-
-fn op(reader: &mut Reader, node: Xml) -> Option<Op> {
-    use Operation::{Demote, Monitor, Promote, Start, Stop};
-    reader.only(node, &[&["name", "interval", "timeout", "on-fail", "role"]]);
-    reader.found.required(node, "name")?;
-    let operation =
-        reader.choice(node, "name", [Start, Stop, Monitor, Promote, Demote].map(|op| (op.word(), op)))?;
-    let (started, promoted) = (Role::Started, Role::Promoted);
-    let roles = [
-        ("Started", started),
-        ("Promoted", promoted),
-        ("Unpromoted", started),
-        ("Master", promoted),
-        ("Slave", started),
-    ];
-    let role = reader.choice(node, "role", roles).unwrap_or(started);
-    let answers = [
-        ("restart", OnFail::Restart),
-        ("ignore", OnFail::Ignore),
-        ("block", OnFail::Block),
-        ("demote", OnFail::Demote),
-        ("stop", OnFail::Stop),
-        ("standby", OnFail::Standby),
-        ("fence", OnFail::Fence),
-    ];
-    let on_fail = reader.choice(node, "on-fail", answers);
-    match (operation, role, on_fail) {
-        (Stop, _, None | Some(OnFail::Fence | OnFail::Block)) => {}
-        (Stop, ..) => reader.wrong(node, "on-fail", "what did not stop may still run: fence or block"),
-        (Demote, _, Some(OnFail::Ignore)) => {
-            reader.wrong(node, "on-fail", "what was not demoted may still be promoted: restart");
-        }
-        (Promote, ..) | (Monitor, Role::Promoted, _) => {}
-        (.., Some(OnFail::Demote)) => {
-            let message = format!(
-                "on-fail is {}, which is for promote, and for monitor with role=\"Promoted\"",
-                shown("demote")
-            );
-            reader.found.problem(place(node, "on-fail"), message);
-        }
-        _ => {}
-    }
-    let [interval_ms, timeout_ms] = ["interval", "timeout"].map(|time| reader.duration(node, time));
-    Some(Op { operation, role, interval_ms, timeout_ms, on_fail })
 }
 
 fn instances(reader: &mut Reader, node: Xml) -> Instances {

@@ -16,6 +16,8 @@ pub(super) const NAME_BYTES_MAX: usize = 128;
 pub(super) struct Reader {
     pub found: Findings,
     pub rm: Rm,
+    /// `op-defaults`.
+    pub op_defaults: Option<super::ops::Defaults>,
     /// Where lines begin.
     lines: Vec<usize>,
 }
@@ -23,7 +25,7 @@ pub(super) struct Reader {
 impl Reader {
     pub fn new(text: &str, rm: Rm) -> Reader {
         let lines = std::iter::once(0).chain(text.match_indices('\n').map(|(at, _)| at + 1)).collect();
-        Reader { found: Findings::default(), rm, lines }
+        Reader { found: Findings::default(), rm, op_defaults: None, lines }
     }
 
     pub fn line(&self, at: usize) -> u32 {
@@ -52,9 +54,15 @@ impl Reader {
 
     /// Attributes other than the `known` are problems.
     pub fn only(&mut self, node: Xml, known: &[&[&str]]) {
+        self.only_or(node, known, &[]);
+    }
+
+    /// The same, with `others` that are accepted and not recommended.
+    pub fn only_or(&mut self, node: Xml, known: &[&[&str]], others: &[&str]) {
         let all = || known.iter().flat_map(|names| names.iter().copied());
-        for a in node.attributes().filter(|a| all().all(|name| name != a.name())) {
-            let hint = self.found.hint(a.name(), all());
+        let accepted = || all().chain(others.iter().copied());
+        for a in node.attributes().filter(|a| accepted().all(|name| name != a.name())) {
+            let hint = self.found.hint(a.name(), accepted());
             let hint = if hint.is_empty() { format!("; it has {}", list(all(), "and")) } else { hint };
             self.found.problem(a.range().start, format!("{} has no {}{hint}", tag(node), shown(a.name())));
         }
@@ -189,7 +197,8 @@ fn list<'a>(words: impl Iterator<Item = &'a str>, joint: &str) -> String {
     }
 }
 
-fn duration_ms(mut rest: &str) -> Option<u64> {
+/// A time of `rm`: seconds, or numbers with units.
+pub fn duration_ms(mut rest: &str) -> Option<u64> {
     let mut sum: u64 = 0;
     loop {
         let (number, after) = rest.split_at(rest.find(|c: char| !c.is_ascii_digit()).unwrap_or(rest.len()));

@@ -1,0 +1,90 @@
+//! Locations, colocations and orders, by their ids.
+
+use std::collections::BTreeSet;
+
+use super::{Draft, Element};
+
+/// The attributes by which constraints name resources.
+const NAMING: [&str; 4] = ["rsc", "with-rsc", "first", "then"];
+
+/// Whether it is one.
+pub fn is_constraint(element: &Element) -> bool {
+    matches!(element.tag(), "location" | "colocation" | "order")
+}
+
+/// The resources that a constraint is about.
+pub fn named_by(constraint: &Element) -> impl Iterator<Item = &str> {
+    NAMING.iter().filter_map(|name| constraint.get(name))
+}
+
+/// The id that pcs gives a constraint which says this.
+pub fn constraint_id(constraint: &Element) -> String {
+    let parts = match constraint.tag() {
+        "location" => ["rsc", "node", "score"],
+        "colocation" => ["rsc", "with-rsc", "score"],
+        _ => ["first", "then", "kind"],
+    };
+    let [one, other, how] = parts.map(|name| constraint.get(name).unwrap_or("mandatory"));
+    let id = format!("{}-{one}-{other}-{how}", constraint.tag());
+    id.chars().filter(|c| c.is_ascii_alphanumeric() || "_-.".contains(*c)).collect()
+}
+
+impl Draft {
+    /// All of them with their ids. One that was written without an id goes by [`constraint_id`].
+    pub fn constraints(&self) -> Vec<(String, &Element)> {
+        let all = || self.rm().children().filter(|child| is_constraint(child));
+        let mut used: BTreeSet<String> = all().map(|constraint| constraint.id().to_owned()).collect();
+        let mut id = |constraint: &Element| match constraint.get("id") {
+            Some(id) => id.to_owned(),
+            None => {
+                let plain = constraint_id(constraint);
+                let mut ids = std::iter::once(plain.clone()).chain((1..).map(|n| format!("{plain}-{n}")));
+                ids.find(|id| used.insert(id.clone())).unwrap_or_default()
+            }
+        };
+        all().map(|constraint| (id(constraint), constraint)).collect()
+    }
+
+    /// Puts a constraint in the place of the one that has its id, or else behind all others.
+    pub fn set_constraint(&mut self, new: Element) {
+        let at = self.constraints().iter().position(|(id, _)| id == new.id());
+        let rm = self.rm_mut();
+        let Some(at) = at else { return rm.push(new) };
+        if let Some(old) =
+            rm.children_mut().filter(|child| is_constraint(child)).nth(at).filter(|old| **old != new)
+        {
+            *old = new;
+        }
+    }
+
+    /// Takes those away that `goes` is true of; gives their ids.
+    pub fn remove_constraints(&mut self, goes: impl Fn(&str, &Element) -> bool) -> Vec<String> {
+        let verdicts: Vec<Option<String>> = self
+            .constraints()
+            .into_iter()
+            .map(|(id, constraint)| goes(&id, constraint).then_some(id))
+            .collect();
+        if verdicts.iter().any(Option::is_some) {
+            let mut next = verdicts.iter();
+            self.rm_mut().take(|child| is_constraint(child) && next.next().is_some_and(Option::is_some));
+        }
+        verdicts.into_iter().flatten().collect()
+    }
+
+    pub(super) fn remove_constraints_of(&mut self, resources: &[String]) -> Vec<String> {
+        self.remove_constraints(|_, constraint| {
+            named_by(constraint).any(|id| resources.iter().any(|gone| gone == id))
+        })
+    }
+
+    /// Constraints that name `old` name `new`.
+    pub fn retarget(&mut self, old: &str, new: &str) {
+        for constraint in self.rm_mut().children_mut().filter(|child| is_constraint(child)) {
+            for name in NAMING {
+                if constraint.get(name) == Some(old) {
+                    constraint.set(name, new);
+                }
+            }
+        }
+    }
+}

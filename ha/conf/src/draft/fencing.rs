@@ -1,0 +1,136 @@
+//! Fence devices, and the methods by which nodes use them.
+//!
+//! pacemaker says at a device which nodes it fences, and cluster.conf at each node which devices fence it. A device that is in no
+//! level of a node has a method of its own name there; a level is a method whose name is its number.
+
+use super::{Draft, Element};
+
+fn uses(element: &Element, device: &str) -> bool {
+    element.tag() == "device" && element.text("name") == device
+}
+
+fn level(method: &Element) -> Option<u32> {
+    method.text("name").parse().ok()
+}
+
+fn methods(node: &Element) -> impl Iterator<Item = &Element> {
+    node.named("fence").flat_map(|fence| fence.named("method"))
+}
+
+/// Takes a device out of all that is in `element`, and what is empty without it.
+fn strip(element: &mut Element, device: &str) {
+    fn has(element: &Element, device: &str) -> bool {
+        uses(element, device) || element.children().any(|child| has(child, device))
+    }
+    fn is_all(element: &Element, device: &str) -> bool {
+        has(element, device) && element.children().all(|child| is_all(child, device))
+    }
+    element.take(|child| is_all(child, device));
+    element.children_mut().for_each(|child| strip(child, device));
+}
+
+impl Draft {
+    /// The `fencedevice`s.
+    pub fn devices(&self) -> impl Iterator<Item = &Element> {
+        self.section("fencedevices").named("fencedevice")
+    }
+
+    /// The one of that name.
+    pub fn device(&self, name: &str) -> Option<&Element> {
+        self.devices().find(|device| device.text("name") == name)
+    }
+
+    /// The same, to be changed: it is made where there is none.
+    pub fn device_mut(&mut self, name: &str) -> &mut Element {
+        if self.section("fencedevices").tag().is_empty() {
+            let at = self.cluster.children().position(|child| child.tag() == "rm");
+            self.cluster.insert(at.unwrap_or(usize::MAX), Element::new("fencedevices"));
+        }
+        let new = Element::new("fencedevice").with("name", name);
+        self.cluster.section("fencedevices").child_or(|device| device.text("name") == name, new)
+    }
+
+    /// The nodes that a device fences, each with what it says to the device.
+    pub fn fenced_by(&self, device: &str) -> Vec<(&str, &Element)> {
+        let own = |node| methods(node).flat_map(Element::children).find(|child| uses(child, device));
+        self.nodes().filter_map(|node| Some((node.text("name"), own(node)?))).collect()
+    }
+
+    /// Whether any node is let in by it.
+    pub fn unfences(&self, device: &str) -> bool {
+        self.nodes()
+            .flat_map(|node| node.named("unfence"))
+            .flat_map(Element::children)
+            .any(|child| uses(child, device))
+    }
+
+    fn node_mut(&mut self, name: &str) -> &mut Element {
+        let new = Element::new("clusternode").with("name", name);
+        self.cluster.section("clusternodes").child_or(|node| node.text("name") == name, new)
+    }
+
+    /// Has `node` fenced by a device, and let in by it where `unfences`. Empty values of `own` take parameters away.
+    pub fn fence_by(&mut self, node: &str, device: &str, own: &[(&str, &str)], unfences: bool) {
+        let node = self.node_mut(node);
+        let new = || Element::new("device").with("name", device);
+        let fence = node.section("fence");
+        if !fence.children().flat_map(Element::children).any(|child| uses(child, device)) {
+            fence
+                .child_or(|method| method.text("name") == device, Element::new("method").with("name", device))
+                .push(new());
+        }
+        let tell = |used: &mut Element| own.iter().for_each(|(name, value)| used.assign(name, value));
+        fence
+            .children_mut()
+            .flat_map(Element::children_mut)
+            .filter(|child| uses(child, device))
+            .for_each(tell);
+        if unfences {
+            tell(node.section("unfence").child_or(|child| uses(child, device), new().with("action", "on")));
+        }
+    }
+
+    /// `node` has nothing to do with a device any more.
+    pub fn spare(&mut self, node: &str, device: &str) {
+        strip(self.node_mut(node), device);
+    }
+
+    /// Takes a device away, at all nodes too.
+    pub fn delete_device(&mut self, name: &str) {
+        self.cluster.section("clusternodes").children_mut().for_each(|node| strip(node, name));
+        self.cluster.section("fencedevices").take(|device| device.text("name") == name);
+    }
+
+    /// The levels of all nodes: node, number, devices.
+    pub fn levels(&self) -> Vec<(&str, u32, Vec<&str>)> {
+        let all = self.nodes().flat_map(|node| methods(node).map(move |method| (node.text("name"), method)));
+        all.filter_map(|(node, method)| {
+            Some((node, level(method)?, method.named("device").map(|device| device.text("name")).collect()))
+        })
+        .collect()
+    }
+
+    /// Gives a node a level. It comes before those with greater numbers, and before the methods that are no levels.
+    pub fn add_level(&mut self, node: &str, number: u32, devices: &[&str]) {
+        let fence = self.node_mut(node).section("fence");
+        let mut new = Element::new("method").with("name", &number.to_string());
+        for device in devices {
+            let known = fence.children().flat_map(Element::children).find(|child| uses(child, device));
+            new.push(known.cloned().unwrap_or_else(|| Element::new("device").with("name", device)));
+        }
+        fence.take(|method| devices.contains(&method.text("name")) && method.children().count() == 1);
+        let at = fence.children().position(|method| level(method).is_none_or(|other| other > number));
+        fence.insert(at.unwrap_or(usize::MAX), new);
+    }
+
+    /// Takes a level away. Its devices go on fencing the node, each by itself, where no other level has them.
+    pub fn remove_level(&mut self, node: &str, number: u32) {
+        let fence = self.node_mut(node).section("fence");
+        for device in fence.take(|method| level(method) == Some(number)).iter().flat_map(Element::children) {
+            let name = device.text("name");
+            if !fence.children().flat_map(Element::children).any(|child| uses(child, name)) {
+                fence.push(Element::new("method").with("name", name).around(device.clone()));
+            }
+        }
+    }
+}

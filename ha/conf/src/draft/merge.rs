@@ -1,0 +1,120 @@
+//! What was changed in a copy is changed in the file, which others may have changed meanwhile.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::constraints::is_constraint;
+use super::{Draft, Element};
+
+/// What an element is known by among its siblings: its tag and name, and how many such ones come before it.
+type Key = (String, usize);
+
+fn keys(parent: &Element) -> Vec<Key> {
+    let mut seen = BTreeMap::new();
+    let key = |child: &Element| {
+        let name = match ["id", "name", "ref", "address"].iter().find_map(|name| child.get(name)) {
+            Some(name) if child.tag() == "op" => format!("{name} {}", child.text("interval")),
+            Some(name) => name.to_owned(),
+            None if is_constraint(child) => super::constraint_id(child),
+            None => String::new(),
+        };
+        let name = format!("{} {name}", child.tag()).trim_end().to_owned();
+        let before = *seen.entry(name.clone()).and_modify(|count| *count += 1).or_insert(0);
+        (name, before)
+    };
+    parent.children().map(key).collect()
+}
+
+fn by_key(parent: &Element) -> BTreeMap<Key, &Element> {
+    keys(parent).into_iter().zip(parent.children()).collect()
+}
+
+fn conflict(what: &str) -> String {
+    format!("{what} was changed in the cluster as well, and in another way")
+}
+
+fn merge(now: &mut Element, old: &Element, new: &Element) -> Result<(), String> {
+    if old == new || now == new {
+        return Ok(());
+    }
+    let names: BTreeSet<&str> = old.attributes().chain(new.attributes()).map(|(name, _)| name).collect();
+    for name in names.into_iter().filter(|name| old.get(name) != new.get(name)) {
+        if now.get(name) != old.get(name) && now.get(name) != new.get(name) {
+            return Err(conflict(format!("{name} of {} {}", now.tag(), now.id()).trim_end()));
+        }
+        match new.get(name) {
+            Some(value) => now.set(name, value),
+            None => drop(now.unset(name)),
+        }
+    }
+    let (olds, news, nows) = (by_key(old), by_key(new), keys(now));
+    let nothing = Element::new("");
+    for (key, child) in nows.iter().zip(now.children_mut()) {
+        match (olds.get(key), news.get(key)) {
+            (Some(old), Some(new)) => merge(child, old, new)?,
+            // Sections that both have made.
+            (None, Some(new)) if !key.0.contains(' ') => merge(child, &nothing, new)?,
+            (None, Some(one)) | (Some(one), None) if **one != *child => return Err(conflict(&key.0)),
+            _ => {}
+        }
+    }
+    let present: BTreeSet<&Key> = nows.iter().collect();
+    let is_lost = |key: &&Key| !present.contains(key) && news.get(key).is_some_and(|new| *new != olds[key]);
+    if let Some(key) = olds.keys().find(is_lost) {
+        return Err(conflict(&key.0));
+    }
+    arrange(now, old, new)
+}
+
+/// Elements come, go and change their places.
+fn arrange(now: &mut Element, old: &Element, new: &Element) -> Result<(), String> {
+    let (olds, news, mut nows) = (keys(old), keys(new), keys(now));
+    let [was, wanted]: [BTreeSet<&Key>; 2] = [&olds, &news].map(|all| all.iter().collect());
+    let common = |all: &[Key]| {
+        all.iter().filter(|key| was.contains(key) && wanted.contains(key)).cloned().collect::<Vec<_>>()
+    };
+    // In `rm` itself the order means nothing that is worth a conflict.
+    if common(&olds) != common(&news) && now.tag() != "rm" && nows != news {
+        if nows != olds {
+            return Err(conflict(&format!("the order in {} {}", now.tag(), now.id())));
+        }
+        let mut all: BTreeMap<Key, Element> = nows.into_iter().zip(now.take(|_| true)).collect();
+        news.iter()
+            .zip(new.children())
+            .for_each(|(key, child)| now.push(all.remove(key).unwrap_or_else(|| child.clone())));
+        return Ok(());
+    }
+    let stays = |key: &Key| !was.contains(key) || wanted.contains(key);
+    let mut next = nows.iter();
+    now.take(|_| !next.next().is_some_and(stays));
+    nows.retain(stays);
+    let mut at = 0;
+    for (key, child) in news.iter().zip(new.children()) {
+        match nows.iter().position(|own| own == key) {
+            Some(place) => at = place + 1,
+            None if was.contains(key) => {}
+            None => {
+                now.insert(at, child.clone());
+                nows.insert(at, key.clone());
+                at += 1;
+            }
+        }
+    }
+    Ok(())
+}
+
+impl Draft {
+    /// Makes the changes that lead from `old` to `new`, but for `config_version`. One that contradicts a change of this draft is
+    /// refused.
+    pub fn merge(&mut self, old: &Draft, new: &Draft) -> Result<(), String> {
+        let mut new = new.cluster.clone();
+        new.set("config_version", old.cluster.text("config_version"));
+        merge(&mut self.cluster, &old.cluster, &new)
+    }
+
+    /// Says what `new` says, in its layout, but for `config_version`.
+    pub fn adopt(&mut self, new: &Draft) {
+        let version = self.cluster.text("config_version").to_owned();
+        self.clone_from(new);
+        self.cluster.set("config_version", &version);
+    }
+}

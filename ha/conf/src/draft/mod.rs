@@ -1,0 +1,135 @@
+//! A cluster.conf while `pcs` or `crm` change its services and fence devices. Comments, order and layout stay.
+//!
+//! A draft may say anything: [`crate::rm::read`] judges its text. What is refused here is only what cannot be done at all.
+
+mod constraints;
+mod element;
+mod fencing;
+mod merge;
+mod resources;
+
+pub use self::constraints::{constraint_id, is_constraint, named_by};
+pub use self::element::Element;
+pub use self::resources::{Beside, is_clone, is_clone_attribute, is_resource, within};
+use crate::Problem;
+use crate::findings::shown;
+use crate::xml::open;
+
+/// See the module.
+#[derive(Clone, Debug)]
+pub struct Draft {
+    head: String,
+    cluster: Element,
+    tail: String,
+    line_end: &'static str,
+    /// In the place of a section that is not there.
+    nothing: Element,
+}
+
+impl Draft {
+    /// Of a text that is XML.
+    pub fn open(text: &str) -> Result<Draft, Problem> {
+        let document = open(text)?;
+        let root = document.root_element();
+        Ok(Draft {
+            head: text.get(..root.range().start).unwrap_or_default().into(),
+            cluster: Element::read(text, root, 0),
+            tail: text.get(root.range().end..).unwrap_or_default().into(),
+            line_end: if text.contains("\r\n") { "\r\n" } else { "\n" },
+            nothing: Element::new(""),
+        })
+    }
+
+    /// The whole file.
+    pub fn text(&self) -> Result<String, String> {
+        match self.cluster.unwritable() {
+            Some((name, value)) if crate::xml::is_text(value) => {
+                return Err(format!(
+                    "{} cannot be a name: a letter or _, then letters, digits, _, - and dots, is right",
+                    shown(name)
+                ));
+            }
+            Some((_, value)) => return Err(format!("{} has letters that XML cannot hold", shown(value))),
+            None => {}
+        }
+        let mut out = self.head.clone();
+        self.cluster.write(&mut out, "", "  ", self.line_end);
+        Ok(out + &self.tail)
+    }
+
+    /// The outermost element.
+    pub fn cluster(&self) -> &Element {
+        &self.cluster
+    }
+
+    /// `config_version`; 0 where it is no number.
+    pub fn version(&self) -> u64 {
+        self.cluster.text("config_version").trim().parse().unwrap_or_default()
+    }
+
+    /// Gives it another one.
+    pub fn set_version(&mut self, version: u64) {
+        self.cluster.set("config_version", &version.to_string());
+    }
+
+    fn section(&self, tag: &str) -> &Element {
+        self.cluster.children().find(|child| child.tag() == tag).unwrap_or(&self.nothing)
+    }
+
+    /// The `rm` section; an empty one where there is none.
+    pub fn rm(&self) -> &Element {
+        self.section("rm")
+    }
+
+    /// The same, to be changed: it is made where there is none.
+    pub fn rm_mut(&mut self) -> &mut Element {
+        self.cluster.section("rm")
+    }
+
+    /// The `clusternode`s.
+    pub fn nodes(&self) -> impl Iterator<Item = &Element> {
+        self.section("clusternodes").named("clusternode")
+    }
+
+    /// A node's name as the file spells it.
+    pub fn node(&self, name: &str) -> Option<String> {
+        self.nodes()
+            .map(|node| node.text("name"))
+            .find(|own| base::text::same_name(own, name))
+            .map(Into::into)
+    }
+
+    /// Whether `standby` or `maintenance` is on for a node.
+    pub fn is_node_in(&self, name: &str, mode: &str) -> bool {
+        self.rm().named("node").any(|node| base::text::same_name(node.text("name"), name) && node.is_on(mode))
+    }
+
+    /// Switches one of these two.
+    pub fn set_node(&mut self, name: &str, mode: &str, on: bool) {
+        if self.is_node_in(name, mode) == on {
+            return;
+        }
+        let is_it = |node: &Element| node.tag() == "node" && base::text::same_name(node.text("name"), name);
+        let rm = self.rm_mut();
+        if !rm.children().any(is_it) {
+            rm.insert(
+                rm.children().take_while(|child| child.tag() == "node").count(),
+                Element::new("node").with("name", name),
+            );
+        }
+        rm.children_mut()
+            .filter(|node| is_it(node))
+            .for_each(|node| node.assign(mode, if on { "on" } else { "" }));
+        rm.take(|node| is_it(node) && node.attributes().count() == 1);
+    }
+
+    /// Sets an attribute of `op-defaults`, or takes it away where `value` is empty.
+    pub fn set_op_default(&mut self, name: &str, value: &str) {
+        let rm = self.rm_mut();
+        if rm.named("op-defaults").next().is_none() {
+            rm.insert(0, Element::new("op-defaults"));
+        }
+        rm.section("op-defaults").assign(name, value);
+        rm.take(|child| child.tag() == "op-defaults" && child.attributes().next().is_none());
+    }
+}

@@ -1,0 +1,119 @@
+//! pacemaker's `op`s, and `op-defaults` for what they do not say.
+
+use roxmltree::Node as Xml;
+
+use super::Operation::{Demote, Monitor, Promote, Start, Stop};
+use super::reader::Reader;
+use super::{OnFail, Op, Role, idle};
+use crate::findings::{place, shown, start};
+
+/// Actions of OCF beside those of [`super::Operation`].
+const NEVER_CALLED: &[&str] = &[
+    "notify",
+    "reload",
+    "reload-agent",
+    "migrate_to",
+    "migrate_from",
+    "meta-data",
+    "validate-all",
+    "status",
+];
+const ANSWERS: [(&str, OnFail); 7] = [
+    ("restart", OnFail::Restart),
+    ("ignore", OnFail::Ignore),
+    ("block", OnFail::Block),
+    ("demote", OnFail::Demote),
+    ("stop", OnFail::Stop),
+    ("standby", OnFail::Standby),
+    ("fence", OnFail::Fence),
+];
+
+#[derive(Clone, Copy)]
+pub(super) struct Defaults {
+    timeout_ms: Option<u64>,
+    on_fail: Option<OnFail>,
+}
+
+pub(super) fn defaults(reader: &mut Reader, node: Xml) {
+    idle::only(reader, node, &[&["timeout", "on-fail"]], &[idle::OP]);
+    reader.children(node, &[]);
+    let on_fail = reader.choice(node, "on-fail", ANSWERS);
+    if matches!(on_fail, Some(OnFail::Ignore | OnFail::Demote)) {
+        reader.wrong(
+            node,
+            "on-fail",
+            "that does not fit all operations: restart, block, stop, standby or fence",
+        );
+    }
+    let new = Defaults { timeout_ms: reader.duration(node, "timeout"), on_fail };
+    if reader.op_defaults.replace(new).is_some() {
+        reader.found.problem(start(node), "a second op-defaults: everything belongs into the first");
+    }
+}
+
+/// Gives the `ops` of a primitive the defaults. They bring no monitor about.
+pub(super) fn complete(reader: &Reader, ops: &mut Vec<Op>) {
+    let Some(defaults) = reader.op_defaults else { return };
+    for operation in [Start, Stop, Promote, Demote] {
+        if ops.iter().all(|op| op.operation != operation) {
+            ops.push(Op {
+                operation,
+                role: Role::Started,
+                interval_ms: None,
+                timeout_ms: None,
+                on_fail: None,
+            });
+        }
+    }
+    for op in ops {
+        // What did not stop may still run.
+        let fits = |answer: &OnFail| op.operation != Stop || matches!(answer, OnFail::Fence | OnFail::Block);
+        op.on_fail = op.on_fail.or(defaults.on_fail.filter(fits));
+        op.timeout_ms = op.timeout_ms.or(defaults.timeout_ms);
+    }
+}
+
+pub(super) fn op(reader: &mut Reader, node: Xml) -> Option<Op> {
+    idle::only(
+        reader,
+        node,
+        &[&["id", "name", "interval", "timeout", "on-fail", "role", "enabled", "description"]],
+        &[idle::OP],
+    );
+    let name = reader.found.required(node, "name")?;
+    if NEVER_CALLED.contains(&name) {
+        reader.found.note(place(node, "name"), format!("op {name} has no effect: no agent is asked for it"));
+        return None;
+    }
+    let operation =
+        reader.choice(node, "name", [Start, Stop, Monitor, Promote, Demote].map(|op| (op.word(), op)))?;
+    let (started, promoted) = (Role::Started, Role::Promoted);
+    let roles = [
+        ("Started", started),
+        ("Promoted", promoted),
+        ("Unpromoted", started),
+        ("Master", promoted),
+        ("Slave", started),
+    ];
+    let role = reader.choice(node, "role", roles).unwrap_or(started);
+    let on_fail = reader.choice(node, "on-fail", ANSWERS);
+    match (operation, role, on_fail) {
+        (Stop, _, None | Some(OnFail::Fence | OnFail::Block)) => {}
+        (Stop, ..) => reader.wrong(node, "on-fail", "what did not stop may still run: fence or block"),
+        (Demote, _, Some(OnFail::Ignore)) => {
+            reader.wrong(node, "on-fail", "what was not demoted may still be promoted: restart");
+        }
+        (Promote, ..) | (Monitor, Role::Promoted, _) => {}
+        (.., Some(OnFail::Demote)) => {
+            let message = format!(
+                "on-fail is {}, which is for promote, and for monitor with role=\"Promoted\"",
+                shown("demote")
+            );
+            reader.found.problem(place(node, "on-fail"), message);
+        }
+        _ => {}
+    }
+    let [interval_ms, timeout_ms] = ["interval", "timeout"].map(|time| reader.duration(node, time));
+    let enabled = reader.found.flag(node, "enabled").unwrap_or(true);
+    enabled.then_some(Op { operation, role, interval_ms, timeout_ms, on_fail })
+}
