@@ -112,9 +112,9 @@ fn add_help(tree: &Tree, commands: &Commands) -> Result<()> {
         tree.write_gz(&format!("usr/share/man/man8/{page}.8"), &text)?;
     }
     let mut names = vec!["plinth".to_owned()];
-    // Other packages have files for these: bash-completion, and drbd-utils.
+    // Other packages have files for these: bash-completion, drbd-utils, pcs and crmsh.
     let is_theirs = |tool: &str| {
-        ["iscsiadm", "drbdadm"].contains(&tool)
+        ["iscsiadm", "drbdadm", "pcs", "crm"].contains(&tool)
             || ["lv", "pv", "vg"].iter().any(|begin| tool.starts_with(begin))
     };
     names.extend(commands.tools.iter().filter(|tool| !is_theirs(tool)).cloned());

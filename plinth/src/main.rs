@@ -76,6 +76,8 @@ static COMMANDS: &[Command] = &[
     tool("dlm_tool", "lockspaces and locks of the cluster", ha_ctl::dlm_tool),
     tool("mkqdisk", "makes and shows quorum disks", ha_ctl::mkqdisk),
     tool("rg_test", "checks the services of a cluster's configuration", ha_ctl::rg_test),
+    tool("pcs", "configures and moves services, in pacemaker's words", ha_pcs::pcs),
+    tool("crm", "the same in the words of crmsh", ha_pcs::crm),
     tool("drbdadm", "administers replicated devices", replicator_ctl::drbdadm),
     tool("drbdsetup", "single calls to the replicator", replicator_ctl::drbdsetup),
     tool("drbdmeta", "the metadata of replicated devices", replicator_ctl::drbdmeta),

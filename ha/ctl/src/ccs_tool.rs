@@ -298,15 +298,19 @@ fn said(given: &Given, e: &EditError) -> Stop {
 }
 
 /// Nobody else of these commands changes files in the folder until this is dropped.
-fn lock(path: &Path) -> Result<File, String> {
+pub fn lock(path: &Path) -> Result<File, String> {
     let dir = path.parent().filter(|d| !d.as_os_str().is_empty()).unwrap_or(Path::new("."));
     let locked = File::open(dir)
         .and_then(|f| flock(&f, FlockOperation::LockExclusive).map(|()| f).map_err(Into::into));
     locked.map_err(|e| format!("{}: {e}", dir.display()))
 }
 
-/// Puts `text` in the place of the file at `path`, which stays as `<path>.old`.
 fn replace(path: &Path, text: &str) -> Result<(), Stop> {
+    supersede(path, text).map_err(Stop::Die)
+}
+
+/// Puts `text` in the place of the file at `path`, which stays as `<path>.old`.
+pub fn supersede(path: &Path, text: &str) -> Result<(), String> {
     let mut old = path.as_os_str().to_owned();
     old.push(".old");
     let kept = match std::fs::read(path) {
@@ -315,7 +319,7 @@ fn replace(path: &Path, text: &str) -> Result<(), Stop> {
         Err(e) => Err(e),
     };
     kept.and_then(|()| state::write_durably(path, text.as_bytes(), MODE))
-        .map_err(|e| Stop::Die(format!("Error writing new config file {}: {e}", path.display())))
+        .map_err(|e| format!("Error writing new config file {}: {e}", path.display()))
 }
 
 /// Reads the file, changes it, and puts it where it is wanted.

@@ -44,6 +44,12 @@ pub fn ccs_tool(args: &[OsString]) -> i32 {
     Terminal::run("ccs_tool", args, ccs_tool::run)
 }
 
+/// cluster.conf on this machine, for other commands that change it.
+pub mod conf_file {
+    pub use crate::ask::is_absent;
+    pub use crate::ccs_tool::{CONFIG, lock, read, supersede};
+}
+
 /// `ccs_config_validate`
 pub fn ccs_config_validate(args: &[OsString]) -> i32 {
     Terminal::run("ccs_config_validate", args, check::validate)

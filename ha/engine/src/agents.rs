@@ -170,6 +170,11 @@ fn ask(parameters: &Parameters, limit: Duration) -> Result<Known, String> {
     Ok(told.map_or(Known::Silent, Known::Told))
 }
 
+/// What the fence agent of that name says about itself.
+pub fn describe_agent(agent: &str) -> Known {
+    know(&Parameters::from([("agent".to_owned(), agent.to_owned())]), METADATA_LIMIT)
+}
+
 /// What can never fence in a cluster.conf, as far as this node's agents know.
 pub fn check_agents(text: &str) -> Vec<Problem> {
     let end = Instant::now() + CHECK_LIMIT;

@@ -41,7 +41,7 @@ use std::time::{Duration, Instant};
 use base::{Life, Root};
 use block::Registry;
 
-pub use agents::check_agents;
+pub use agents::{check_agents, describe_agent};
 pub use fuzz::{fuzz_questions, fuzz_state};
 pub use group::Group;
 pub use places::Problem;

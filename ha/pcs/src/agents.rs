@@ -1,0 +1,77 @@
+//! What agents say to a primitive: of its parameters, and which operations it gets.
+
+use ha_agents::Metadata;
+use ha_conf::draft::{Draft, Element, within};
+use ha_conf::rm::duration_ms;
+
+use crate::words::{Pairs, parameters, role, value_of};
+
+/// Read by the shell functions of OCF agents, and in no agent's description.
+const TRACING: [&str; 2] = ["trace_ra", "trace_file"];
+
+/// What is wrong with the parameters of a primitive.
+#[derive(Debug, Default)]
+pub struct Objections {
+    pub unknown: Vec<String>,
+    pub missing: Vec<String>,
+    /// A name, its value, and the resources that have the same.
+    pub not_unique: Vec<(String, String, Vec<String>)>,
+}
+
+/// Of the parameters that `id` has in `conf`, those that were just `given`.
+pub fn objections(conf: &Draft, id: &str, agent: &Metadata, given: &Pairs) -> Objections {
+    let Some(primitive) = conf.resource(id) else { return Objections::default() };
+    let (own, mut found) = (parameters(primitive), Objections::default());
+    let same_kind = within(conf.rm())
+        .into_iter()
+        .filter(|other| other.id() != id && other.get("agent") == primitive.get("agent"));
+    let others: Vec<(&str, Pairs)> = same_kind.map(|other| (other.id(), parameters(other))).collect();
+    for (name, value) in
+        given.iter().filter(|(name, value)| !value.is_empty() && !TRACING.contains(&name.as_str()))
+    {
+        match agent.parameters.iter().find(|parameter| parameter.name == *name) {
+            None => found.unknown.push(name.clone()),
+            Some(parameter) if parameter.unique => {
+                let twins = others.iter().filter(|(_, theirs)| value_of(theirs, name) == Some(value));
+                let twins: Vec<String> = twins.map(|(id, _)| (*id).to_owned()).collect();
+                if !twins.is_empty() {
+                    found.not_unique.push((name.clone(), value.clone(), twins));
+                }
+            }
+            Some(_) => {}
+        }
+    }
+    let needed =
+        agent.parameters.iter().filter(|p| p.required && !p.deprecated && value_of(&own, &p.name).is_none());
+    found.missing = needed.map(|parameter| parameter.name.clone()).collect();
+    found
+}
+
+/// The `op`s that an agent advises, as far as it is ever asked for them; a monitor in any case.
+pub fn advised_ops(agent: &Metadata) -> Vec<Element> {
+    let mut ops: Vec<Element> = Vec::new();
+    for action in
+        agent.actions.iter().filter(|action| action.depth.as_deref().is_none_or(|depth| depth == "0"))
+    {
+        if !["start", "stop", "monitor", "promote", "demote"].contains(&action.name.as_str()) {
+            continue;
+        }
+        let time =
+            |time: &Option<String>| time.clone().filter(|time| duration_ms(time).is_some_and(|ms| ms > 0));
+        let mut op = Element::new("op").with("name", &action.name);
+        if action.name == "monitor" {
+            op.set("interval", time(&action.interval).as_deref().unwrap_or("60s"));
+            op.assign("role", action.role.as_deref().and_then(role).unwrap_or_default());
+        }
+        op.assign("timeout", &time(&action.timeout).unwrap_or_default());
+        if op.get("role") != Some("Stopped")
+            && !ops.iter().any(|other| ["name", "role"].iter().all(|a| other.get(a) == op.get(a)))
+        {
+            ops.push(op);
+        }
+    }
+    if ops.iter().all(|op| op.text("name") != "monitor") {
+        ops.push(Element::new("op").with("name", "monitor").with("interval", "60s"));
+    }
+    ops
+}

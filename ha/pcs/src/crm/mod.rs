@@ -1,0 +1,274 @@
+//! `crm`, with the words and texts of crmsh 4.
+
+mod configure;
+mod define;
+mod operate;
+mod show;
+mod table;
+
+use std::io::{BufRead, IsTerminal, Read};
+
+use tool::Terminal;
+use tool::getopt::{Grammar, Item, JSON, Long, parse};
+
+use self::table::{COMMANDS, Command, Run};
+use crate::error::{Error, Result, refuse};
+use crate::running::LONG;
+use crate::session::{Mode, Session, Voice};
+use crate::words::script;
+use crate::work::Work;
+
+const VOICE: Voice = Voice { error: "ERROR: ", warning: "WARNING: ", plain: "INFO: " };
+const LEVELS: [&str; 5] = ["configure", "resource", "node", "ra", "cluster"];
+/// Of the commands that are read, and are not committed yet.
+const PENDING_MAX: usize = 32_768;
+
+const LONG_OPTIONS: &[Long] = &[
+    Long::value("file", 'f'),
+    Long::value("cib", 'c'),
+    Long::value("display", 'D'),
+    Long::flag("force", 'F'),
+    Long::flag("wait", 'w'),
+    Long::flag("dry-run", 'S'),
+    Long::flag("simulate", 'S'),
+    Long::flag("version", 'V'),
+    Long::flag("help", 'h'),
+];
+
+const USAGE: &str = "Usage: crm [OPTION...] [LEVEL] [COMMAND...]
+
+Configures and moves the cluster's services, which stand in cluster.conf. `crm LEVEL help` lists the commands of a level. Without
+a command, they are read from standard input; those of configure are then one change, up to commit or the end.
+CIB_file=FILE in the environment makes them work on that copy of cluster.conf.
+
+Commands:
+  status     what runs where
+  configure  primitives, groups, clones, constraints and properties
+  resource   starts, stops and moves resources
+  node       standby, maintenance and fencing
+  ra         the agents of this machine
+  cluster    starts and stops this node's part
+
+Options:
+  -f, --file FILE  read the commands from FILE
+  -F, --force      do it whatever the agent says of the parameters, and also to what runs
+  -w, --wait       wait until the cluster has done what follows from a change
+  --dry-run        change nothing; show what would change, and the steps that would follow
+  --json           print JSON
+  --version        print the version
+  -h, --help       print this
+";
+
+/// Runs the command; gives its exit code.
+pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
+    // Scores such as `-inf:` and `-100:` are no options.
+    let is_option = |arg: &&String| {
+        arg.starts_with('-') && !arg.ends_with(':') && *arg != "-" && arg.parse::<i64>().is_err()
+    };
+    let marked = args.iter().map(|arg| if is_option(&arg) { arg.clone() } else { format!(" {arg}") });
+    let line: Vec<String> = std::iter::once("crm".to_owned()).chain(marked.skip(1)).collect();
+    let parsed = parse(&line, &Grammar { long: LONG_OPTIONS, ..Grammar::short("f:c:D:Fwh") });
+    let unmarked = |word: String| word.strip_prefix(' ').map_or_else(|| word.clone(), Into::into);
+    let mut words: Vec<String> = parsed.operands.into_iter().map(unmarked).collect();
+    let mut mode = Mode {
+        file: t.variable("CIB_file").filter(|file| !file.is_empty()).map(Into::into),
+        ..Mode::default()
+    };
+    let (mut file, mut read) = (None, Ok(()));
+    for item in parsed.items {
+        match item {
+            Item::Option('f', path) => file = path.map(unmarked),
+            Item::Option('F', _) => mode.force = true,
+            Item::Option('w', _) => mode.wait = Some(LONG),
+            Item::Option('S', _) => mode.dry_run = true,
+            Item::Option(JSON, _) => mode.json = true,
+            Item::Option('h', _) => words.push("help".into()),
+            Item::Option('V', _) => words = vec!["version".into()],
+            Item::Option('c', _) => {
+                read = refuse(
+                    "there are no shadow CIBs: CIB_file=FILE works on a copy that `pcs cluster cib FILE` makes",
+                )
+            }
+            // There are no colours to switch off.
+            Item::Option(..) => {}
+            Item::Bad(message) => read = refuse(message),
+        }
+    }
+    let mut shell = Shell { session: Session::new(t, mode, VOICE), level: "", pending: Vec::new() };
+    let done = read.and_then(|()| shell.run(&words, file.as_deref()));
+    shell.session.end(&done, USAGE)
+}
+
+/// Runs a command as far as it needs no machine.
+pub fn rehearse(work: &mut Work, words: &[String]) -> Result {
+    let (level, words) = level_of(words).ok_or(Error::Usage)?;
+    match find(level, words)? {
+        (Command { run: Run::Change(change) | Run::Show(change), .. }, words) => change(work, words),
+        _ => Err(Error::Usage),
+    }
+}
+
+fn level_of(words: &[String]) -> Option<(&'static str, &[String])> {
+    let (first, rest) = words.split_first()?;
+    let mut meant = LEVELS.into_iter().filter(|level| level.starts_with(first.as_str()));
+    meant.next().filter(|_| meant.next().is_none()).map(|level| (level, rest))
+}
+
+/// A command by its name, or by the beginning of only one.
+fn find<'a>(level: &str, words: &'a [String]) -> Result<(&'static Command, &'a [String])> {
+    let (name, rest) = words.split_first().ok_or(Error::Usage)?;
+    let of_level = || COMMANDS.iter().filter(|command| command.level == level);
+    let mut begun =
+        of_level().filter(|command| command.names.split('|').any(|own| own.starts_with(name.as_str())));
+    let whole = of_level().find(|command| command.names.split('|').any(|own| own == name));
+    let command = whole.or_else(|| begun.next().filter(|_| begun.next().is_none()));
+    let dot = if level.is_empty() { "" } else { "." };
+    Ok((command.ok_or_else(|| format!("{level}{dot}{name}: No such command"))?, rest))
+}
+
+fn help(level: &str) -> String {
+    let entry = |command: &Command| format!("  {}\n      {}\n", command.usage(), command.about);
+    let own: String = COMMANDS.iter().filter(|command| command.level == level).map(entry).collect();
+    if level.is_empty() { USAGE.into() } else { format!("Usage:\n{own}") }
+}
+
+/// A command that works on the configuration, with its words.
+type Step = (&'static Command, Vec<String>);
+
+fn apply(work: &mut Work, steps: &[Step]) -> Result {
+    for (command, words) in steps {
+        if let Run::Change(change) | Run::Show(change) = command.run {
+            command.explained(change(work, words))?;
+        }
+    }
+    Ok(())
+}
+
+struct Shell<'s, 't> {
+    session: Session<'s, 't>,
+    level: &'static str,
+    /// Changes of `configure` that wait for `commit`.
+    pending: Vec<Step>,
+}
+
+impl Shell<'_, '_> {
+    fn run(&mut self, words: &[String], file: Option<&str>) -> Result {
+        let reads = words.is_empty() || level_of(words).is_some_and(|(_, rest)| rest.is_empty());
+        self.line(words, false)?;
+        match file.filter(|file| *file != "-") {
+            Some(file) => {
+                for (number, words) in script(&ha_ctl::conf_file::read(file.as_ref())?)? {
+                    if !self.line(&words, false).map_err(|error| error.at(number))? {
+                        break;
+                    }
+                }
+            }
+            None if reads => self.read_input()?,
+            None => {}
+        }
+        self.commit()
+    }
+
+    fn read_input(&mut self) -> Result {
+        let typed = self.session.t.variable("TERM").is_some() && std::io::stdin().is_terminal();
+        let (mut text, mut number) = (String::new(), 0);
+        loop {
+            if typed {
+                self.session.flush();
+                self.session.t.complain(&format!("crm(live){}# ", self.level));
+            }
+            let room = ha_conf::BYTES_MAX.saturating_sub(text.len()) as u64;
+            let bytes = Read::take(&mut *self.session.t.input, room)
+                .read_line(&mut text)
+                .map_err(|e| format!("standard input: {e}"))?;
+            number += 1;
+            if text.len() >= ha_conf::BYTES_MAX {
+                return refuse(format!("line {number} is too long"));
+            }
+            if bytes > 0 && text.trim_end_matches(['\r', '\n']).ends_with('\\') {
+                continue;
+            }
+            let words = script(&std::mem::take(&mut text)).map(|mut all| all.pop().unwrap_or_default().1);
+            match words.and_then(|words| self.line(&words, typed)) {
+                Ok(goes_on) if goes_on && bytes > 0 => {}
+                Ok(_) if typed && !self.pending.is_empty() => {
+                    return refuse("there was no commit: nothing more was changed");
+                }
+                Ok(_) => return Ok(()),
+                Err(Error::Said(all)) if typed => {
+                    all.iter().for_each(|one| self.session.t.complain(&format!("{}{one}\n", VOICE.error)))
+                }
+                Err(error) => return Err(error.at(number)),
+            }
+        }
+    }
+
+    /// Whether more may follow. `typed`: a person is to hear of a mistake at once.
+    fn line(&mut self, words: &[String], typed: bool) -> Result<bool> {
+        let is_own = !self.level.is_empty() && find(self.level, words).is_ok();
+        let (level, words) = level_of(words).filter(|_| !is_own).unwrap_or((self.level, words));
+        let Some(first) = words.first() else {
+            self.level = level;
+            return Ok(true);
+        };
+        match first.as_str() {
+            "quit" | "exit" | "bye" => return Ok(false),
+            "end" | "up" | "cd" | "back" => {
+                if typed && !self.pending.is_empty() {
+                    return refuse("there are changes: commit makes them valid, and refresh forgets them");
+                }
+                self.commit()?;
+                self.level = "";
+            }
+            "commit" => self.commit()?,
+            "refresh" | "reset" if level == "configure" => self.pending.clear(),
+            "version" => {
+                self.session.report.line(format!("crm 4.4.1 (plinth {})", env!("CARGO_PKG_VERSION")))
+            }
+            _ if first == "help" || (words.len() == 2 && words[1] == "help") => {
+                let level = level_of(&words[1..]).map_or(level, |(level, _)| level);
+                self.session.report.out += &help(level);
+            }
+            _ => self.command(find(level, words)?, typed)?,
+        }
+        Ok(true)
+    }
+
+    fn command(&mut self, (command, words): (&'static Command, &[String]), typed: bool) -> Result {
+        let step = [(command, words.to_vec())];
+        let both = |work: &mut Work| {
+            apply(work, &self.pending)?;
+            work.report = crate::work::Report::default();
+            apply(work, &step)
+        };
+        match command.run {
+            Run::Ask(ask) => return command.explained(ask(&mut self.session, words)),
+            Run::Show(_) => {
+                let report = self.session.try_out(&both)?;
+                self.session.report.append(report);
+            }
+            Run::Change(_) if command.level != "configure" => {
+                self.commit()?;
+                self.session.work(&|work| apply(work, &step))?;
+            }
+            Run::Change(_) if self.pending.len() >= PENDING_MAX => {
+                return refuse(format!("more than {PENDING_MAX} changes without a commit"));
+            }
+            Run::Change(_) => {
+                if typed {
+                    self.session.try_out(&both)?;
+                }
+                self.pending.extend(step);
+            }
+        }
+        Ok(())
+    }
+
+    fn commit(&mut self) -> Result {
+        if !self.pending.is_empty() {
+            self.session.work(&|work| apply(work, &self.pending))?;
+            self.pending.clear();
+        }
+        Ok(())
+    }
+}

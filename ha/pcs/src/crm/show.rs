@@ -1,0 +1,149 @@
+//! The configuration in the statements that make it.
+
+use ha_conf::draft::{Element, within};
+use ha_conf::rm::{Score, is_default, is_property};
+use serde_json::json;
+
+use super::define::KINDS;
+use crate::error::{Error, Result, refuse};
+use crate::words::{Pairs, attributes, meta, parameters, quote};
+use crate::work::Work;
+
+/// Its kind, its id, and its lines.
+type Statement = (&'static str, String, Vec<String>);
+
+fn spelled(pairs: &Pairs) -> String {
+    pairs.iter().map(|(name, value)| format!(" {name}={}", quote(value))).collect()
+}
+
+/// A line of its own, where there is anything for it.
+fn part(keyword: &str, pairs: &Pairs) -> Option<String> {
+    (!pairs.is_empty()).then(|| format!("{keyword}{}", spelled(pairs)))
+}
+
+fn resource(own: &Element) -> Statement {
+    let kind = KINDS.into_iter().find(|kind| *kind == own.tag()).unwrap_or("ms");
+    let what = match own.get("agent") {
+        Some(agent) => agent.trim_start_matches("ocf:heartbeat:").to_owned(),
+        None => own.children().map(Element::id).collect::<Vec<_>>().join(" "),
+    };
+    let mut lines = vec![format!("{kind} {} {what}", own.id())];
+    lines.extend(own.get("description").map(|text| format!("description={}", quote(text))));
+    lines.extend(part("params", &parameters(own)));
+    for op in own.named("op") {
+        let interval = if op.get("interval").is_some() { "" } else { " interval=0" };
+        lines.push(format!("op {}{}{interval}", op.text("name"), spelled(&attributes(op, &["name"]))));
+    }
+    lines.extend(part("meta", &meta(own)));
+    (kind, own.id().into(), lines)
+}
+
+fn constraint(id: &str, own: &Element) -> Statement {
+    let score = match Score::parse(own.text("score")) {
+        Some(Score::ALWAYS) => "inf",
+        Some(Score::NEVER) => "-inf",
+        _ => own.text("score").trim(),
+    };
+    let side = |name, more| {
+        own.get(more).map_or_else(|| own.text(name).to_owned(), |how| format!("{}:{how}", own.text(name)))
+    };
+    let (kind, said) = match own.tag() {
+        "location" => {
+            let options = spelled(&attributes(own, &["id", "rsc", "node", "score"]));
+            ("location", format!("{}{options} {score}: {}", own.text("rsc"), own.text("node")))
+        }
+        "colocation" => (
+            "colocation",
+            format!("{score}: {} {}", side("rsc", "rsc-role"), side("with-rsc", "with-rsc-role")),
+        ),
+        _ => {
+            let kind = own.get("kind").map(|kind| format!("{kind}: ")).unwrap_or_default();
+            let start = if own.get("first-action") == Some("promote") && own.get("then-action").is_none() {
+                ":start"
+            } else {
+                ""
+            };
+            let options =
+                spelled(&attributes(own, &["id", "kind", "first", "first-action", "then", "then-action"]));
+            (
+                "order",
+                format!(
+                    "{kind}{} {}{start}{options}",
+                    side("first", "first-action"),
+                    side("then", "then-action")
+                ),
+            )
+        }
+    };
+    (kind, id.into(), vec![format!("{kind} {id} {said}")])
+}
+
+fn fencing(work: &Work) -> Vec<Statement> {
+    let device = |device: &Element| {
+        let name = device.text("name");
+        let mut lines = vec![format!("primitive {name} stonith:{}", device.text("agent"))];
+        lines.extend(part("params", &crate::fencing::parameters(&work.conf, name)));
+        lines.extend(work.conf.unfences(name).then(|| "meta provides=unfencing".into()));
+        ("primitive", name.to_owned(), lines)
+    };
+    let mut all: Vec<Statement> = work.conf.devices().map(device).collect();
+    let (levels, mut lines) = (work.conf.levels(), vec!["fencing_topology".to_owned()]);
+    for of_node in levels.chunk_by(|one, other| one.0 == other.0) {
+        lines.push(of_node.iter().fold(format!("{}:", of_node[0].0), |line, (.., devices)| {
+            format!("{line} {}", devices.join(","))
+        }));
+    }
+    all.extend((!levels.is_empty()).then(|| ("fencing_topology", "fencing_topology".into(), lines)));
+    all
+}
+
+fn statements(work: &Work) -> Vec<Statement> {
+    let node = |node: &Element| {
+        let name = node.text("name");
+        let modes = ["maintenance", "standby"].into_iter().filter(|mode| work.conf.is_node_in(name, mode));
+        let more = part("attributes", &modes.map(|mode| (mode.into(), "on".into())).collect());
+        (
+            "node",
+            name.to_owned(),
+            std::iter::once(format!("node {}: {name}", node.text("nodeid"))).chain(more).collect(),
+        )
+    };
+    let mut all: Vec<Statement> = work.conf.nodes().map(node).collect();
+    all.extend(within(work.conf.rm()).into_iter().map(resource));
+    all.extend(work.conf.constraints().into_iter().map(|(id, own)| constraint(&id, own)));
+    all.extend(fencing(work));
+    let sets = [
+        ("property", "cib-bootstrap-options", work.settings(is_property)),
+        ("rsc_defaults", "rsc-options", work.settings(is_default)),
+        ("op_defaults", "op-options", work.op_defaults()),
+    ];
+    for (kind, id, pairs) in sets.into_iter().filter(|(.., pairs)| !pairs.is_empty()) {
+        let lines = pairs.iter().map(|(name, value)| format!("{name}={}", quote(value)));
+        all.push((kind, id.into(), std::iter::once(format!("{kind} {id}:")).chain(lines).collect()));
+    }
+    all.sort_by_key(|(kind, id, _)| (KINDS.iter().position(|own| own == kind), id.clone()));
+    all
+}
+
+pub fn show(work: &mut Work, words: &[String]) -> Result {
+    let mut all = statements(work);
+    let is =
+        |(kind, id, _): &Statement, word: &String| id == word || word.strip_prefix("type:") == Some(kind);
+    match words.iter().find(|word| !word.starts_with("type:") && !all.iter().any(|own| is(own, word))) {
+        Some(word) if word == "xml" => {
+            return refuse("there is no CIB: `pcs cluster cib` prints cluster.conf");
+        }
+        Some(word) => return refuse(format!("object {word} does not exist")),
+        None if words.is_empty() => work.mention_trees(),
+        None => all.retain(|own| words.iter().any(|word| is(own, word))),
+    }
+    all.iter().for_each(|(.., lines)| work.report.line(lines.join(" \\\n\t")));
+    let object =
+        |(kind, id, lines): &Statement| json!({ "kind": kind, "id": id, "statement": lines.join(" ") });
+    work.report.tell("objects", all.iter().map(object).collect());
+    Ok(())
+}
+
+pub fn nodes(work: &mut Work, words: &[String]) -> Result {
+    if words.is_empty() { show(work, &["type:node".into()]) } else { Err(Error::Usage) }
+}

@@ -1,0 +1,67 @@
+//! Why a command does nothing.
+
+use control::CallError;
+use ha_ctl::conf_file::is_absent;
+
+/// Programs look for these words.
+pub const NOT_RUNNING: &str = "cluster is not currently running on this node";
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Error {
+    /// The words do not fit the command.
+    Usage,
+    /// All that is wrong, a sentence each.
+    Said(Vec<String>),
+}
+
+impl Error {
+    /// Of that line of a script.
+    pub fn at(self, line: usize) -> Error {
+        match self {
+            Error::Said(all) => Error::Said(all.into_iter().map(|one| format!("{line}: {one}")).collect()),
+            Error::Usage => Error::Usage,
+        }
+    }
+
+    /// With one more sentence.
+    pub fn and(self, more: &str) -> Error {
+        match self {
+            Error::Said(all) => Error::Said([all, vec![more.into()]].concat()),
+            Error::Usage => Error::Usage,
+        }
+    }
+}
+
+pub type Result<T = ()> = std::result::Result<T, Error>;
+
+pub fn refuse<T>(why: impl Into<String>) -> Result<T> {
+    Err(Error::Said(vec![why.into()]))
+}
+
+/// Nothing where `all` is empty.
+pub fn refuse_all(all: Vec<String>) -> Result {
+    if all.is_empty() { Ok(()) } else { Err(Error::Said(all)) }
+}
+
+impl From<String> for Error {
+    fn from(why: String) -> Error {
+        Error::Said(vec![why])
+    }
+}
+
+impl From<CallError> for Error {
+    fn from(e: CallError) -> Error {
+        if is_absent(&e) { NOT_RUNNING.to_owned().into() } else { e.to_string().into() }
+    }
+}
+
+/// `'a', 'b'`, sorted.
+pub fn quoted<'a>(words: impl IntoIterator<Item = &'a str>) -> String {
+    let all: std::collections::BTreeSet<String> = words.into_iter().map(|word| format!("'{word}'")).collect();
+    Vec::from_iter(all).join(", ")
+}
+
+/// The ending of a plural.
+pub fn plural(count: usize) -> &'static str {
+    if count == 1 { "" } else { "s" }
+}

@@ -1,0 +1,147 @@
+//! Moves and bans that are constraints, and the switches of resources.
+
+use ha_conf::draft::{Element, is_clone, within};
+use serde_json::json;
+
+use crate::error::{Result, refuse};
+use crate::work::{Expected, Work};
+
+const PREFER: &str = "cli-prefer-";
+const BAN: &str = "cli-ban-";
+
+/// What is to be moved or banned.
+#[derive(Clone, Copy)]
+pub struct Order<'a> {
+    pub id: &'a str,
+    pub node: Option<&'a str>,
+    /// The promoted role alone.
+    pub promoted: bool,
+    /// Seconds.
+    pub lifetime: Option<u64>,
+}
+
+pub fn is_promotable(clone: &Element) -> bool {
+    if clone.get("promotable").is_some() { clone.is_on("promotable") } else { clone.tag() == "master" }
+}
+
+/// When a constraint stops counting, seconds since 1970.
+pub fn expiry(constraint: &Element) -> Option<u64> {
+    constraint.get("expires")?.trim().parse().ok()
+}
+
+impl Work<'_> {
+    /// Whether `order` names what can be placed.
+    pub fn check_order(&self, order: Order) -> Result {
+        let Order { id, promoted, .. } = order;
+        if self.conf.resource(id).is_none() && !self.conf.has_tree(id) {
+            return refuse(format!("bundle/clone/group/resource '{id}' does not exist"));
+        }
+        match self.conf.clone_of(id) {
+            Some(clone) if clone.id() != id => {
+                refuse(format!("'{id}' is in a clone, you must use the clone id ({})", clone.id()))
+            }
+            clone if promoted && !clone.is_some_and(is_promotable) => {
+                refuse("when specifying --promoted you must use the promotable clone id")
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// The node that `order` names, or else the one where it runs.
+    fn node_of(&self, order: Order) -> Result<String> {
+        if let Some(node) = order.node {
+            return self.node(node);
+        }
+        let status = self.around.status().unwrap_or_default();
+        let rm = ha_conf::rm::read(&self.conf.text()?).map(|reading| reading.rm).unwrap_or_default();
+        let all = crate::running::instances(&rm, &status, order.id);
+        let meant = all
+            .iter()
+            .filter(|instance| !order.promoted || instance.role == Some(ha_conf::rm::Role::Promoted));
+        let mut nodes =
+            meant.map(|instance| &instance.node).collect::<std::collections::BTreeSet<_>>().into_iter();
+        match (nodes.next(), nodes.next()) {
+            (Some(node), None) => Ok(node.clone()),
+            (None, _) => refuse("You must specify a node when moving/banning a stopped resource"),
+            _ => refuse(format!("'{}' is active on several nodes: you must specify one", order.id)),
+        }
+    }
+
+    fn locate(&mut self, id: &str, order: Order, node: &str, score: &str) {
+        let mut location = Element::new("location").with("id", id).with("rsc", order.id);
+        location.set("role", if order.promoted { "Promoted" } else { "Started" });
+        location = location.with("node", node).with("score", score);
+        if let Some(end) = order.lifetime.map(|seconds| self.around.now().saturating_add(seconds)) {
+            location.set("expires", &end.to_string());
+            self.report.say(format!("Migration will take effect until: {}", tool::time::iso(end)));
+        }
+        self.conf.set_constraint(location);
+        self.report.tell("constraint", json!(id));
+    }
+
+    /// Keeps a resource from a node; gives the constraint's id, and the node.
+    pub fn ban(&mut self, order: Order) -> Result<(String, String)> {
+        self.check_order(order)?;
+        let node = self.node_of(order)?;
+        let id = format!("{BAN}{}-on-{node}", order.id);
+        self.locate(&id, order, &node, "-INFINITY");
+        self.expect(
+            order.id,
+            if order.promoted { Expected::Anything } else { Expected::NotOn(node.clone()) },
+        );
+        Ok((id, node))
+    }
+
+    /// Holds a resource on the node that `order` names.
+    pub fn prefer(&mut self, order: Order) -> Result {
+        self.check_order(order)?;
+        if let Some(clone) = self.conf.clone_of(order.id).filter(|_| !order.promoted) {
+            let advice = format!(
+                "to move promotable clone resources you must use --promoted and the promotable clone id ({})",
+                clone.id()
+            );
+            return refuse(if is_promotable(clone) { &advice } else { "cannot move cloned resources" });
+        }
+        let node = self.node_of(order)?;
+        let ban = format!("{BAN}{}-on-{node}", order.id);
+        self.conf.remove_constraints(|id, _| id == ban);
+        self.locate(&format!("{PREFER}{}", order.id), order, &node, "INFINITY");
+        self.expect(order.id, if order.promoted { Expected::Promoted(node) } else { Expected::On(node) });
+        Ok(())
+    }
+
+    /// Takes away what moves and bans have left; gives the ids.
+    pub fn clear(&mut self, order: Order, only_expired: bool) -> Result<Vec<String>> {
+        self.check_order(order)?;
+        let (node, now) = (order.node.map(|node| self.node(node)).transpose()?, self.around.now());
+        let short = |name: &'_ str| name.rsplit(':').next().unwrap_or_default().to_owned();
+        self.expect(order.id, Expected::Anything);
+        Ok(self.conf.remove_constraints(|id, location| {
+            (id.starts_with(PREFER) || id.starts_with(BAN))
+                && short(location.text("rsc")) == short(order.id)
+                && node.as_ref().is_none_or(|node| base::text::same_name(node, location.text("node")))
+                && (!order.promoted || crate::words::role(location.text("role")) == Some("Promoted"))
+                && (!only_expired || expiry(location).is_some_and(|end| end <= now))
+        }))
+    }
+
+    /// Warns of what keeps a resource from starting, or from being managed, though its own attribute allows it.
+    pub fn warn_of_others(&mut self, id: &str, name: &str, value: &[&str]) {
+        let way = self.conf.way_to(id);
+        let inner = way.last().map(|own| within(own)).unwrap_or_default();
+        let is_so =
+            |other: &&Element| value.iter().any(|value| other.text(name).trim().eq_ignore_ascii_case(value));
+        let others = way.into_iter().chain(inner).filter(is_so);
+        let all: Vec<String> =
+            others.map(|other| format!("'{}' still has {name}={}", other.id(), other.text(name))).collect();
+        all.into_iter().for_each(|warning| self.report.warn(warning));
+    }
+
+    /// A resource, with the clone directly around it or what is directly in it: they are switched as one.
+    pub fn with_its_clone(&self, id: &str) -> Vec<String> {
+        let around = self.conf.parent(id).filter(|parent| is_clone(parent));
+        let inside =
+            self.conf.resource(id).filter(|own| is_clone(own)).and_then(|clone| clone.children().next());
+        std::iter::once(id).chain(around.into_iter().chain(inside).map(Element::id)).map(Into::into).collect()
+    }
+}

@@ -1,0 +1,271 @@
+//! Constraints come and go.
+
+use ha_conf::draft::{Element, constraint_id, named_by};
+use ha_conf::rm::Score;
+
+use super::line::Line;
+use super::listing;
+use crate::error::{Error, Result, refuse, refuse_all};
+use crate::words::{Pairs, assign, check_id, pairs, role, score, sections, strs, take};
+use crate::work::Work;
+
+const ACTIONS: [&str; 4] = ["start", "stop", "promote", "demote"];
+/// What the words before the options say.
+const FIXED: [&str; 5] = ["rsc", "with-rsc", "node", "first", "then"];
+
+fn check_resource(work: &Work, id: &str) -> Result {
+    if work.conf.resource(id).is_none() && !work.conf.has_tree(id) {
+        return refuse(format!("Resource '{id}' does not exist"));
+    }
+    match work.conf.clone_of(id).filter(|clone| clone.id() != id) {
+        Some(clone) => refuse(format!(
+            "{id} is a clone resource, you should use the clone id: {} when adding constraints.",
+            clone.id()
+        )),
+        None => Ok(()),
+    }
+}
+
+/// What makes two constraints the same one, however strong they are.
+fn essence(constraint: &Element) -> Vec<&str> {
+    let roles =
+        ["role", "rsc-role", "with-rsc-role"].map(|name| role(constraint.text(name)).unwrap_or("Started"));
+    let actions = ["first-action", "then-action"].map(|name| constraint.get(name).unwrap_or("start"));
+    FIXED.iter().map(|name| constraint.text(name)).chain(roles).chain(actions).collect()
+}
+
+/// Gives `constraint` its options and an id, and puts it in.
+fn add(work: &mut Work, constraint: &Element, mut options: Pairs) -> Result {
+    let wanted = take(&mut options, "id");
+    let mut new = Element::new(constraint.tag()).with("id", "");
+    constraint.attributes().for_each(|(name, value)| new.set(name, value));
+    assign(&mut new, &options, &FIXED)?;
+    for name in ["role", "rsc-role", "with-rsc-role"] {
+        if let Some(role) = role(new.text(name)) {
+            new.set(name, role);
+        }
+    }
+    named_by(&new).try_for_each(|id| check_resource(work, id))?;
+    let is_twin = |old: &Element| old.tag() == new.tag() && essence(old) == essence(&new);
+    if new.tag() == "location" {
+        // A later word on the same resource and node holds; moves and bans are cleared in their own way.
+        work.conf.remove_constraints(|id, old| {
+            (is_twin(old) && !id.starts_with("cli-"))
+                || (old.tag() == "location" && wanted.as_deref() == Some(id))
+        });
+    } else if let Some((id, old)) =
+        work.conf.constraints().into_iter().find(|(_, old)| is_twin(old) && !work.force)
+    {
+        return refuse(format!(
+            "duplicate constraint already exists, use --force to override\n  {}",
+            listing::line(old, Some(&id))
+        ));
+    }
+    let id = wanted.unwrap_or_else(|| work.conf.free_id(&constraint_id(&new)));
+    check_id(&id, "constraint id")?;
+    if work.conf.is_used(&id) {
+        return refuse(format!("'{id}' already exists"));
+    }
+    new.set("id", &id);
+    work.conf.set_constraint(new);
+    work.report.tell("constraint", id.into());
+    Ok(())
+}
+
+fn locate(work: &mut Work, id: &str, node: &str, score: Score, options: Pairs) -> Result {
+    if work.passes_over(id, "a location") {
+        return Ok(());
+    }
+    let location = Element::new("location").with("rsc", id).with("node", &work.node(node)?);
+    add(work, &location.with("score", &score.to_string()), options)
+}
+
+pub fn location(work: &mut Work, line: &Line, words: &[String]) -> Result {
+    let (id, how, rest) = match words {
+        [] => return listing::locations(work, line, words),
+        [id, how, rest @ ..] if !rest.is_empty() => (id.trim_start_matches("resource%"), how.as_str(), rest),
+        _ => return Err(Error::Usage),
+    };
+    if how == "rule" {
+        let options = rest.iter().take_while(|word| word.contains('=')).count();
+        let ["#uname", "eq", node] = strs(&rest[options..])[..] else {
+            return refuse("there are no rules but `#uname eq NODE`: a location names one node");
+        };
+        let mut options = pairs(&rest[..options])?;
+        let score = take(&mut options, "score").map_or(Ok(Score::ALWAYS), |word| score(&word))?;
+        return locate(work, id, node, score, options);
+    }
+    if how != "prefers" && how != "avoids" {
+        return Err(Error::Usage);
+    }
+    for word in rest {
+        let (node, points) = word.split_once('=').unwrap_or((word, "INFINITY"));
+        let points = score(points)?;
+        locate(
+            work,
+            id,
+            node,
+            if how == "avoids" { points.weighted(Score::NEVER) } else { points },
+            Pairs::new(),
+        )?;
+    }
+    Ok(())
+}
+
+pub fn add_location(work: &mut Work, _: &Line, words: &[String]) -> Result {
+    let [name, id, node, points, options @ ..] = words else { return Err(Error::Usage) };
+    let options = pairs(&[options, &[format!("id={name}")]].concat())?;
+    locate(work, id, node, score(points.trim_start_matches("score="))?, options)
+}
+
+/// The plain words, and those that are `name=value`.
+fn split(words: &[String]) -> Result<(Vec<&str>, Pairs)> {
+    let options: Vec<String> = words.iter().filter(|word| word.contains('=')).cloned().collect();
+    Ok((strs(words).into_iter().filter(|word| !word.contains('=')).collect(), pairs(&options)?))
+}
+
+fn colocate(
+    work: &mut Work,
+    pair: [(Option<&str>, &str); 2],
+    points: Option<&str>,
+    mut options: Pairs,
+) -> Result {
+    let [(own_role, id), (other_role, other)] = pair;
+    let given = take(&mut options, "score");
+    let points = score(points.or(given.as_deref()).unwrap_or("INFINITY"))?;
+    let mut new =
+        Element::new("colocation").with("rsc", id).with("with-rsc", other).with("score", &points.to_string());
+    if own_role.or(other_role).is_some() {
+        new = new
+            .with("rsc-role", own_role.unwrap_or("Started"))
+            .with("with-rsc-role", other_role.unwrap_or("Started"));
+    }
+    add(work, &new, options)
+}
+
+pub fn colocation(work: &mut Work, _: &Line, words: &[String]) -> Result {
+    let (mut plain, options) = split(words)?;
+    let points = if plain.len() > 2 { plain.pop_if(|last| Score::parse(last).is_some()) } else { None };
+    let (own, other) = match plain.iter().position(|word| *word == "with") {
+        Some(at) => (&plain[..at], &plain[at + 1..]),
+        // pcs 0.9 does without the word.
+        None => plain.split_at(plain.len().min(1)),
+    };
+    let [own, other] = [own, other].map(|side| match side {
+        [id] => Ok((None, *id)),
+        [word, id] => match role(word) {
+            Some(role) => Ok((Some(role), *id)),
+            None => refuse(format!("invalid role value '{word}', allowed values are: 'Promoted', 'Started'")),
+        },
+        _ => Err(Error::Usage),
+    });
+    colocate(work, [own?, other?], points, options)
+}
+
+fn sequence(work: &mut Work, pair: [(&str, &str); 2], mut options: Pairs) -> Result {
+    let [(first_action, first), (then_action, then)] = pair;
+    if let Some(points) = take(&mut options, "score") {
+        options.push((
+            "kind".into(),
+            if score(&points)? > Score::ZERO { "Mandatory" } else { "Optional" }.into(),
+        ));
+    }
+    let mut new = Element::new("order").with("first", first);
+    new.assign("first-action", if first_action == "start" { "" } else { first_action });
+    new.set("then", then);
+    new.assign("then-action", if then_action == "start" { "" } else { then_action });
+    let kind = crate::words::value_of(&options, "kind").unwrap_or("Mandatory").to_owned();
+    let shown = |late: bool| {
+        options.iter().filter(move |(name, _)| name != "kind" && (name == "symmetrical") == late)
+    };
+    let actions = [("first-action".into(), first_action.into()), ("then-action".into(), then_action.into())];
+    let all: Vec<String> = shown(false)
+        .chain(&actions)
+        .chain(shown(true))
+        .map(|(name, value)| format!("{name}={value}"))
+        .collect();
+    add(work, &new, options)?;
+    work.report.say(format!("Adding {first} {then} (kind: {kind}) (Options: {})", all.join(" ")));
+    Ok(())
+}
+
+pub fn order(work: &mut Work, line: &Line, words: &[String]) -> Result {
+    if words.is_empty() {
+        return listing::orders(work, line, words);
+    }
+    let (plain, options) = split(words)?;
+    let at = plain.iter().position(|word| *word == "then").ok_or(Error::Usage)?;
+    let [first, then] = [&plain[..at], &plain[at + 1..]].map(|side| match side {
+        [id] => Ok(("start", *id)),
+        [action, id] if ACTIONS.contains(action) => Ok((*action, *id)),
+        _ => Err(Error::Usage),
+    });
+    sequence(work, [first?, then?], options)
+}
+
+/// A set is its neighbours, two at a time. Gives them, and the options of each pair.
+fn neighbours<'a>(work: &mut Work, words: &'a [String]) -> Result<Vec<([&'a str; 2], Pairs)>> {
+    let (first, more) = sections(words, &["set", "setoptions"]);
+    let ((ids, mut of_set), mut options) = (split(first)?, Pairs::new());
+    of_set
+        .retain(|(name, value)| !(["sequential", "require-all"].contains(&name.as_str()) && value == "true"));
+    for (keyword, own) in more {
+        if keyword == "set" {
+            return refuse(
+                "there are no resource sets: one `set` at a time can be written as constraints of its neighbours",
+            );
+        }
+        options.extend(pairs(own)?);
+    }
+    if let Some((name, _)) = of_set.first() {
+        return refuse(format!(
+            "there are no resource sets, and so no {name}: constraints of two resources say the same"
+        ));
+    }
+    if ids.len() < 2 {
+        return Err(Error::Usage);
+    }
+    work.report.warn("there are no resource sets: each two neighbours get a constraint of their own");
+    let name = take(&mut options, "id");
+    let pair = |(at, two): (usize, &[&'a str])| {
+        let id = name
+            .iter()
+            .map(|name| ("id".to_owned(), if at == 0 { name.clone() } else { format!("{name}-{at}") }));
+        ([two[0], two[1]], options.iter().cloned().chain(id).collect())
+    };
+    Ok(ids.windows(2).enumerate().map(pair).collect())
+}
+
+pub fn order_set(work: &mut Work, _: &Line, words: &[String]) -> Result {
+    let all = neighbours(work, words)?;
+    all.into_iter().try_for_each(|(ids, options)| sequence(work, ids.map(|id| ("start", id)), options))
+}
+
+pub fn colocation_set(work: &mut Work, _: &Line, words: &[String]) -> Result {
+    let all = neighbours(work, words)?;
+    all.into_iter()
+        .try_for_each(|([with, id], options)| colocate(work, [(None, id), (None, with)], None, options))
+}
+
+pub fn remove(work: &mut Work, _: &Line, words: &[String]) -> Result {
+    let gone = work.conf.remove_constraints(|id, _| words.iter().any(|word| word == id));
+    let missing = super::some(words)?.iter().filter(|id| !gone.contains(id));
+    refuse_all(missing.map(|id| format!("Unable to find constraint - '{id}'")).collect())
+}
+
+fn remove_some(work: &mut Work, tag: &str, goes: impl Fn(&Element) -> bool) -> Result {
+    match work.conf.remove_constraints(|_, constraint| constraint.tag() == tag && goes(constraint)).len() {
+        0 => refuse("No matching resources found in ordering list"),
+        _ => Ok(()),
+    }
+}
+
+pub fn remove_colocation(work: &mut Work, _: &Line, words: &[String]) -> Result {
+    let [one, other] = words else { return Err(Error::Usage) };
+    remove_some(work, "colocation", |old| [one, other].iter().all(|id| named_by(old).any(|own| own == *id)))
+}
+
+pub fn remove_orders(work: &mut Work, _: &Line, words: &[String]) -> Result {
+    super::some(words)?;
+    remove_some(work, "order", |old| named_by(old).any(|own| words.iter().any(|id| id == own)))
+}

@@ -1,0 +1,200 @@
+//! `pcs resource create` and `update`.
+
+use ha_agents::Metadata;
+use ha_conf::draft::{Element, is_clone_attribute};
+
+use super::line::Line;
+use super::{groups, ops};
+use crate::agents::{advised_ops, objections};
+use crate::error::{Error, Result, plural, quoted, refuse, refuse_all};
+use crate::surroundings::Surroundings;
+use crate::words::{Pairs, assign_meta, assign_parameters, check_id, pairs, sections, value_of};
+use crate::work::{Expected, Report, Work};
+
+/// What follows the id and the agent.
+#[derive(Default)]
+struct Parts<'a> {
+    parameters: Pairs,
+    meta: Pairs,
+    ops: Vec<Element>,
+    /// Whether it is promotable, and the words for it.
+    clone: Option<(bool, Vec<String>)>,
+    keywords: Vec<&'a str>,
+}
+
+fn parts(words: &[String]) -> Result<Parts<'_>> {
+    let (first, sections) = sections(words, &["op", "meta", "clone", "promotable"]);
+    let (mut parts, mut meta) = (Parts { parameters: pairs(first)?, ..Parts::default() }, Vec::new());
+    for (keyword, own) in sections {
+        let follows_clone = matches!(parts.keywords.last(), Some(&"clone" | &"promotable"));
+        match (keyword, &mut parts.clone) {
+            ("op", _) => parts.ops.extend(ops::read(own)?),
+            ("meta", Some((_, words))) if follows_clone && words.iter().all(|word| !word.contains('=')) => {
+                words.extend_from_slice(own);
+            }
+            ("meta", _) => meta.extend_from_slice(own),
+            (_, Some(_)) => return refuse("you can specify only one of clone, promotable or --group"),
+            (_, None) => parts.clone = Some((keyword == "promotable", own.to_vec())),
+        }
+        parts.keywords.push(keyword);
+    }
+    parts.meta = pairs(&meta)?;
+    parts.parameters.sort();
+    Ok(parts)
+}
+
+/// An agent's whole name.
+pub fn agent_name(around: &dyn Surroundings, name: &str, report: &mut Report) -> Result<String> {
+    match name.split(':').collect::<Vec<_>>()[..] {
+        ["ocf", _, _] | ["lsb" | "service" | "systemd", _] => return Ok(name.into()),
+        ["stonith", _] => return refuse("fence devices are made by `pcs stonith create`"),
+        [_] => {}
+        _ => {
+            return refuse(format!(
+                "Invalid resource agent name '{name}'. Use standard:provider:type when standard is 'ocf' or standard:type otherwise."
+            ));
+        }
+    }
+    let mut found = around.agents();
+    found.retain(|agent| {
+        !agent.starts_with("service:")
+            && agent.rsplit(':').next().is_some_and(|own| own.eq_ignore_ascii_case(name))
+    });
+    // An agent of ours does not make a name ambiguous that was not.
+    if found.len() > 1 {
+        found.retain(|agent| !agent.starts_with("ocf:plinth:"));
+    }
+    match &found[..] {
+        [] => refuse(format!("Unable to find agent '{name}', try specifying its full name")),
+        [only] => {
+            report.say(format!("Assumed agent name '{only}' (deduced from '{name}')"));
+            Ok(only.clone())
+        }
+        all => refuse(format!(
+            "Multiple agents match '{name}', please specify full name: {}",
+            quoted(all.iter().map(String::as_str))
+        )),
+    }
+}
+
+pub fn not_installed(agent: &str, why: &str) -> String {
+    format!("Agent '{agent}' is not installed or does not provide valid metadata: {why}")
+}
+
+/// What the agent says of itself; none where that is not known, and was overridden.
+fn ask(work: &mut Work, agent: &str) -> Result<Option<Metadata>> {
+    let mut errors = Vec::new();
+    let told = work.around.agent(agent).map_err(|why| work.doubt(not_installed(agent, &why), &mut errors));
+    refuse_all(errors).map(|()| told.ok())
+}
+
+fn check(work: &mut Work, id: &str, name: &str, agent: &Metadata, given: &Pairs, is_new: bool) -> Result {
+    let (mut found, mut errors) = (objections(&work.conf, id, agent, given), Vec::new());
+    found.missing.retain(|name| is_new || value_of(given, name).is_some());
+    if !found.unknown.is_empty() {
+        let allowed = match agent.parameters.len() {
+            0 => "there are no options allowed".to_owned(),
+            n => format!(
+                "allowed option{} {}",
+                if n == 1 { " is" } else { "s are:" },
+                quoted(agent.parameters.iter().map(|p| p.name.as_str()))
+            ),
+        };
+        let unknown = quoted(found.unknown.iter().map(String::as_str));
+        work.doubt(
+            format!("invalid resource option{} {unknown}, {allowed}", plural(found.unknown.len())),
+            &mut errors,
+        );
+    }
+    if !found.missing.is_empty() {
+        let (s, are) = (plural(found.missing.len()), if found.missing.len() == 1 { "is" } else { "are" });
+        let missing = quoted(found.missing.iter().map(String::as_str));
+        work.doubt(format!("required resource option{s} {missing} {are} missing"), &mut errors);
+    }
+    for (option, value, others) in found.not_unique {
+        let others = quoted(others.iter().map(String::as_str));
+        let said = format!(
+            "Value '{value}' of option '{option}' is not unique across '{name}' resources. Following resources are configured with the same value of the instance attribute: {others}"
+        );
+        work.doubt(said, &mut errors);
+    }
+    refuse_all(errors)
+}
+
+pub fn create(work: &mut Work, line: &Line, words: &[String]) -> Result {
+    let [id, agent, rest @ ..] = words else { return Err(Error::Usage) };
+    let Parts { parameters, mut meta, mut ops, mut clone, .. } = parts(rest)?;
+    let (group, beside) = (line.value("--group"), groups::beside(line)?);
+    if let Some(option) =
+        ["--before", "--after"].into_iter().find(|option| group.is_none() && line.has(option))
+    {
+        return refuse(format!("you cannot use {option} without --group"));
+    }
+    if group.is_some() && clone.is_some() {
+        return refuse("you can specify only one of clone, promotable or --group");
+    }
+    check_id(id, "resource name")?;
+    if work.conf.is_used(id) {
+        return refuse(format!("'{id}' already exists"));
+    }
+    let agent = agent_name(work.around, agent, &mut work.report)?;
+    let told = ask(work, &agent)?;
+    let advised = advised_ops(&told.clone().unwrap_or_default());
+    let is_lacking = |op: &Element| {
+        (op.text("name") == "monitor" || !line.has("--no-default-ops"))
+            && ops.iter().all(|own| own.get("name") != op.get("name"))
+    };
+    ops.extend(advised.into_iter().filter(is_lacking).collect::<Vec<_>>());
+    ops.sort_by(|one, other| one.text("name").cmp(other.text("name")));
+    ops::check_apart(&ops)?;
+    let disabled = line.has("--disabled").then(|| ("target-role".to_owned(), "Stopped".to_owned()));
+    match &mut clone {
+        Some((_, own)) => {
+            // Scripts have them before `--clone`, and mean the clone.
+            let meant = meta.extract_if(.., |(name, _)| is_clone_attribute(name)).chain(disabled);
+            own.extend(meant.map(|(name, value)| format!("{name}={value}")));
+        }
+        None => meta.extend(disabled),
+    }
+    meta.sort_by(|one, other| one.0.cmp(&other.0));
+    let mut primitive = Element::new("primitive").with("id", id).with("agent", &agent);
+    assign_meta(&mut primitive, &meta)?;
+    assign_parameters(&mut primitive, &parameters)?;
+    work.conf.add(ops.into_iter().fold(primitive, Element::around));
+    if let Some(told) = told {
+        check(work, id, &agent, &told, &parameters, true)?;
+    }
+    if let Some(group) = group {
+        groups::put(work, group, &[id], beside)?;
+    }
+    if let Some((promotable, words)) = clone {
+        groups::wrap(work, id, promotable, &words)?;
+    }
+    let is_stopped =
+        work.conf.way_to(id).iter().any(|own| own.text("target-role").eq_ignore_ascii_case("Stopped"));
+    work.expected = vec![(id.clone(), if is_stopped { Expected::Stopped } else { Expected::Running })];
+    Ok(())
+}
+
+pub fn update(work: &mut Work, _: &Line, words: &[String]) -> Result {
+    let [id, rest @ ..] = words else { return Err(Error::Usage) };
+    let Parts { parameters, meta, ops, clone: None, .. } = parts(super::some(rest)?)? else {
+        return Err(Error::Usage);
+    };
+    let agent = work.resource(id, format!("Unable to find resource: {id}"))?.get("agent").map(str::to_owned);
+    work.expect(id, Expected::Anything);
+    let resource = work.conf.resource_mut(id)?;
+    assign_meta(resource, &meta)?;
+    let Some(agent) = agent else {
+        if !ops.is_empty() {
+            return refuse(format!("'{id}' is a {}; operations are those of a primitive", resource.tag()));
+        }
+        return assign_meta(resource, &parameters);
+    };
+    assign_parameters(resource, &parameters)?;
+    ops.into_iter().for_each(|op| ops::replace(resource, op));
+    match parameters.is_empty() {
+        true => Ok(()),
+        false => ask(work, &agent)?.map_or(Ok(()), |told| check(work, id, &agent, &told, &parameters, false)),
+    }
+}

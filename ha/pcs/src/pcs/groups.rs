@@ -1,0 +1,167 @@
+//! Groups and clones.
+
+use ha_conf::draft::{Beside, Element, is_clone, within};
+use serde_json::{Map, json};
+
+use super::line::Line;
+use crate::error::{Error, Result, refuse, refuse_all};
+use crate::words::{assign_meta, check_id, pairs, strs, value_of};
+use crate::work::{Expected, Work};
+
+pub fn beside(line: &Line) -> Result<Beside<'_>> {
+    match (line.value("--before"), line.value("--after")) {
+        (None, None) => Ok(Beside::End),
+        (Some(id), None) => Ok(Beside::Before(id)),
+        (None, Some(id)) => Ok(Beside::After(id)),
+        _ => refuse("you cannot specify both --before and --after"),
+    }
+}
+
+pub fn list(work: &mut Work, _: &Line, words: &[String]) -> Result {
+    super::none(words)?;
+    let mut all = Map::new();
+    for group in within(work.conf.rm()).into_iter().filter(|resource| resource.tag() == "group") {
+        let members: Vec<&str> = group.children().map(Element::id).collect();
+        work.report.line(format!("{}: {}", group.id(), members.join(" ")));
+        all.insert(group.id().into(), json!(members));
+    }
+    work.report.tell("groups", all.into());
+    Ok(())
+}
+
+pub fn put(work: &mut Work, group: &str, members: &[&str], beside: Beside) -> Result {
+    let mut errors = Vec::new();
+    match work.conf.resource(group) {
+        Some(own) if own.tag() == "group" => {}
+        _ if work.conf.is_used(group) => errors.push(format!("'{group}' is not a group")),
+        _ => check_id(group, "group name")?,
+    }
+    match beside {
+        Beside::Before(id) | Beside::After(id) if members.contains(&id) => {
+            errors.push(format!("Cannot put resource '{id}' next to itself"))
+        }
+        Beside::Before(id) | Beside::After(id) if work.conf.resource(id).is_none() => {
+            errors.push(format!("'{id}' does not exist"))
+        }
+        _ => {}
+    }
+    for (at, id) in members.iter().enumerate() {
+        errors.extend(match (work.resource(id, format!("'{id}' does not exist"))?, work.conf.parent(id)) {
+            _ if members[..at].contains(id) => Some(format!("'{id}' is specified more than once")),
+            (own, _) if own.tag() != "primitive" => {
+                Some(format!("'{id}' is a {}, and cannot be put into a group", own.tag()))
+            }
+            (_, Some(parent)) if is_clone(parent) => Some(format!(
+                "'{id}' cannot be put into a group because its parent '{}' is a clone resource",
+                parent.id()
+            )),
+            (_, Some(parent)) if parent.id() == group && beside == Beside::End => {
+                Some(format!("Cannot add resource '{id}', it is already present in group '{group}'"))
+            }
+            _ => None,
+        });
+    }
+    refuse_all(errors)?;
+    let gone = work.conf.group(group, members, beside)?;
+    work.removed(gone);
+    Ok(())
+}
+
+pub fn add(work: &mut Work, line: &Line, words: &[String]) -> Result {
+    let [group, members @ ..] = words else { return Err(Error::Usage) };
+    work.expect(group, Expected::Anything);
+    put(work, group, &strs(super::some(members)?), beside(line)?)
+}
+
+pub fn remove(work: &mut Work, _: &Line, words: &[String]) -> Result {
+    let [group, named @ ..] = words else { return Err(Error::Usage) };
+    let own = work.conf.resource(group).filter(|own| own.tag() == "group");
+    let own = own.ok_or_else(|| format!("Group '{group}' does not exist"))?;
+    let mut members: Vec<String> = own.children().map(|member| member.id().to_owned()).collect();
+    if let Some(id) = named.iter().find(|id| !members.contains(id)) {
+        return refuse(format!("Resource '{id}' does not exist in group '{group}'"));
+    }
+    let before = members.len();
+    members.retain(|id| named.is_empty() || named.contains(id));
+    if members.len() == before && work.conf.clone_of(group).is_some() {
+        return refuse(format!(
+            "Cannot remove all resources from a cloned group; `pcs resource unclone {group}` comes first"
+        ));
+    }
+    for id in members {
+        let gone = work.conf.release(&id)?;
+        work.removed(gone);
+    }
+    Ok(())
+}
+
+/// `words`: the clone's id if it is given, and its attributes.
+pub fn wrap(work: &mut Work, id: &str, promotable: bool, words: &[String]) -> Result {
+    let own = work.resource(id, format!("unable to find group or resource: {id}"))?;
+    if work.conf.clone_of(id).is_some() {
+        let what = if own.tag() == "group" {
+            "cannot clone a group that has already been cloned".into()
+        } else {
+            format!("{id} is already a clone resource")
+        };
+        return refuse(what);
+    }
+    let mut words: Vec<String> = words.iter().filter(|word| *word != "meta").cloned().collect();
+    let name = match words.first().filter(|word| !word.contains('=')) {
+        Some(_) => words.remove(0),
+        None => work.conf.free_id(&format!("{id}-clone")),
+    };
+    check_id(&name, "clone id")?;
+    if work.conf.is_used(&name) {
+        return refuse(format!("'{name}' already exists"));
+    }
+    let mut meta = pairs(&words)?;
+    if promotable && value_of(&meta, "promotable").is_some() {
+        return refuse("you cannot specify both promotable option and promotable keyword");
+    }
+    meta.extend(promotable.then(|| ("promotable".into(), "true".into())));
+    meta.sort();
+    let mut clone = Element::new("clone").with("id", &name);
+    assign_meta(&mut clone, &meta)?;
+    if work.conf.parent(id).is_some() {
+        let gone = work.conf.release(id)?;
+        work.removed(gone);
+    }
+    work.conf.wrap(id, clone)?;
+    work.expect(&name, Expected::Anything);
+    Ok(())
+}
+
+pub fn clone(work: &mut Work, _: &Line, words: &[String]) -> Result {
+    let [id, rest @ ..] = words else { return Err(Error::Usage) };
+    wrap(work, id, false, rest)
+}
+
+pub fn promotable(work: &mut Work, _: &Line, words: &[String]) -> Result {
+    let [id, rest @ ..] = words else { return Err(Error::Usage) };
+    wrap(work, id, true, rest)
+}
+
+pub fn master(work: &mut Work, _: &Line, words: &[String]) -> Result {
+    let (name, id, rest) = match words {
+        [name, id, rest @ ..] if !id.contains('=') && id != "meta" => (name.clone(), id, rest),
+        [id, rest @ ..] => (work.conf.free_id(&format!("{id}-master")), id, rest),
+        [] => return Err(Error::Usage),
+    };
+    wrap(work, id, true, &[&[name], rest].concat())
+}
+
+pub fn unclone(work: &mut Work, _: &Line, words: &[String]) -> Result {
+    let [id] = words else { return Err(Error::Usage) };
+    work.resource(id, format!("could not find resource: {id}"))?;
+    let clone = work.conf.clone_of(id).ok_or_else(|| format!("'{id}' is not a clone resource"))?;
+    let inner = clone.children().next().map_or("", Element::id).to_owned();
+    // One of several members leaves its group, and the others stay cloned.
+    let is_one_of_many =
+        work.conf.parent(id).is_some_and(|group| !is_clone(group) && group.children().count() > 1);
+    let freed = if is_one_of_many { id } else { &inner };
+    let gone = work.conf.release(freed)?;
+    work.removed(gone);
+    work.expect(freed, Expected::Anything);
+    Ok(())
+}

@@ -1,0 +1,90 @@
+//! Options of `pcs`. They may stand anywhere, and a negative score is none.
+
+use std::time::Duration;
+
+use ha_conf::rm::Score;
+
+use crate::error::{Result, refuse};
+use crate::running::LONG;
+use crate::session::Mode;
+
+const WITH_VALUE: [&str; 6] = ["-f", "--group", "--before", "--after", "--node", "--output-format"];
+
+#[derive(Clone, Debug, Default)]
+pub struct Line {
+    pub words: Vec<String>,
+    /// By their present names.
+    pub options: Vec<(String, Option<String>)>,
+}
+
+impl Line {
+    pub fn read(args: &[String]) -> Result<Line> {
+        let (mut line, mut rest) = (Line::default(), args.iter());
+        while let Some(arg) = rest.next() {
+            let creates = line.words.starts_with(&["resource".into(), "create".into()]);
+            let (name, value) = match arg.split_once('=') {
+                _ if arg == "--" => {
+                    line.words.extend(rest.by_ref().cloned());
+                    break;
+                }
+                _ if !arg.starts_with('-') || arg == "-" || Score::parse(arg).is_some() => {
+                    line.words.push(arg.clone());
+                    continue;
+                }
+                // Of pcs 0.9: the clone's attributes follow.
+                _ if creates && ["--clone", "--master"].contains(&arg.as_str()) => {
+                    line.words.push(if arg == "--clone" { "clone" } else { "promotable" }.into());
+                    continue;
+                }
+                _ if arg.len() > 2 && arg.starts_with("-f") => ("-f", arg.get(2..)),
+                Some((name, value)) => (name, Some(value)),
+                None => (arg.as_str(), None),
+            };
+            let value = match value {
+                None if WITH_VALUE.contains(&name) => {
+                    Some(rest.next().ok_or_else(|| format!("option {name} requires argument"))?.as_str())
+                }
+                Some(_) if !WITH_VALUE.contains(&name) && name != "--wait" => {
+                    return refuse(format!("option {name} must not have an argument"));
+                }
+                value => value,
+            };
+            let (name, value) = match (name, value) {
+                ("-h", _) => ("--help", None),
+                ("--master", _) => ("--promoted", None),
+                ("--simulate", _) => ("--dry-run", None),
+                ("--output-format", Some("json")) => ("--json", None),
+                ("--output-format", Some("text")) => continue,
+                ("--output-format", _) => return refuse("the output formats are 'json' and 'text'"),
+                other => other,
+            };
+            line.options.push((name.into(), value.map(Into::into)));
+        }
+        Ok(line)
+    }
+
+    pub fn has(&self, name: &str) -> bool {
+        self.options.iter().any(|(own, _)| own == name)
+    }
+
+    pub fn value(&self, name: &str) -> Option<&str> {
+        self.options.iter().rfind(|(own, _)| own == name)?.1.as_deref()
+    }
+
+    pub fn mode(&self) -> Result<Mode> {
+        let wait = match self.value("--wait").map(|time| (time, ha_conf::rm::duration_ms(time))) {
+            None | Some((_, Some(0))) => self.has("--wait").then_some(LONG),
+            Some((_, Some(ms))) => Some(Duration::from_millis(ms.min(u32::MAX.into()))),
+            Some((time, None)) => {
+                return refuse(format!("'{time}' is not a valid number of seconds to wait"));
+            }
+        };
+        Ok(Mode {
+            file: self.value("-f").map(Into::into),
+            json: self.has("--json"),
+            dry_run: self.has("--dry-run"),
+            force: self.has("--force"),
+            wait,
+        })
+    }
+}

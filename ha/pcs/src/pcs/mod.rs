@@ -1,0 +1,150 @@
+//! `pcs`, with the words and texts of its version 0.11, and those of older ones that scripts still have.
+
+pub(crate) mod catalog;
+mod cluster;
+mod config;
+mod constraints;
+mod create;
+mod groups;
+mod line;
+mod listing;
+mod ops;
+mod resources;
+mod settings;
+mod status;
+mod stonith;
+mod table;
+
+use tool::Terminal;
+
+use self::line::Line;
+use self::table::{COMMANDS, Command, Run};
+use crate::error::{Error, Result, plural, quoted, refuse};
+use crate::session::{Mode, Session, Voice};
+use crate::work::Work;
+
+const VOICE: Voice = Voice { error: "Error: ", warning: "Warning: ", plain: "" };
+
+const USAGE: &str = "Usage: pcs [-f FILE] [OPTION...] COMMAND...
+
+Configures and moves the cluster's services, which stand in cluster.conf. `pcs COMMAND --help` lists what a command takes.
+
+Commands:
+  status      what runs where
+  cluster     starts and stops this node's part; copies of the configuration
+  node        standby and maintenance
+  property    what holds for all services
+  resource    primitives, groups and clones; their agents
+  constraint  locations, colocations and orders
+  stonith     fence devices
+  config      all that is configured
+
+Options:
+  -f FILE      work on this copy of cluster.conf, and not on the cluster
+  --wait[=N]   wait until the cluster has done what follows from a change, N seconds at most
+  --dry-run    change nothing; show what would change, and the steps that would follow (also --simulate)
+  --force      do it whatever the agent says of the parameters
+  --json       print JSON (also --output-format=json)
+  --version    print the version
+  -h, --help   print this
+";
+
+/// Runs the command; gives its exit code.
+pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
+    let read = Line::read(args.get(1..).unwrap_or_default()).and_then(|line| Ok((line.mode()?, line)));
+    let (mode, mut line) = match read {
+        Ok(read) => read,
+        Err(error) => {
+            let mode = Mode { json: args.iter().any(|arg| arg == "--json"), ..Mode::default() };
+            return Session::new(t, mode, VOICE).end(&Err(error), USAGE);
+        }
+    };
+    if line.has("--version") {
+        t.print(&format!("0.11.5 (plinth {})\n", env!("CARGO_PKG_VERSION")));
+        return 0;
+    }
+    let asks = line.words.iter().take(2).position(|word| word == "help").map(|at| line.words.remove(at));
+    let usage = usage(&line.words);
+    if line.has("--help") || asks.is_some() {
+        t.print(&usage);
+        return 0;
+    }
+    let mut session = Session::new(t, mode, VOICE);
+    let done = find(&line).and_then(|(command, words)| match command.run {
+        Run::Change(change) | Run::Show(change) => session.work(&|work| change(work, &line, words)),
+        Run::Prepared(prepare, change) => {
+            prepare(&mut session, &line, words)?;
+            session.work(&|work| change(work, &line, words))
+        }
+        Run::Ask(ask) => ask(&mut session, &line, words),
+    });
+    session.end(&done, &usage)
+}
+
+/// Runs a command as far as it needs no machine.
+pub fn rehearse(work: &mut Work, args: &[String]) -> Result {
+    let line = Line::read(args)?;
+    line.mode()?;
+    match find(&line)? {
+        (Command { run: Run::Change(change) | Run::Show(change) | Run::Prepared(_, change), .. }, words) => {
+            change(work, &line, words)
+        }
+        _ => Err(Error::Usage),
+    }
+}
+
+/// How many of `words` a command begins with.
+fn shared(command: &Command, words: &[String]) -> usize {
+    let fits = |(own, word): &(&str, &String)| own.split('|').any(|own| own == *word);
+    command.words.split(' ').zip(words).take_while(fits).count()
+}
+
+/// The command with the most words of the line, and what is left of these.
+fn find(line: &Line) -> Result<(&'static Command, &[String])> {
+    let length = |command: &Command| command.words.split(' ').count();
+    let whole = COMMANDS.iter().filter(|command| shared(command, &line.words) == length(command));
+    let command = whole.max_by_key(|command| length(command)).ok_or(Error::Usage)?;
+    let usual = match command.run {
+        Run::Change(_) | Run::Prepared(..) => "--json -f --force --wait --dry-run",
+        Run::Show(_) => "--json -f",
+        Run::Ask(_) => "--json",
+    };
+    let takes = |name: &&str| {
+        usual.split(' ').chain(command.takes.split([' ', '[', ']', '|', '='])).any(|own| own == *name)
+    };
+    let others: Vec<&str> =
+        line.options.iter().map(|(name, _)| name.as_str()).filter(|name| !takes(name)).collect();
+    if !others.is_empty() {
+        let (s, are) = (plural(others.len()), if others.len() == 1 { "is" } else { "are" });
+        return refuse(format!("Specified option{s} {} {are} not supported in this command", quoted(others)));
+    }
+    Ok((command, &line.words[length(command)..]))
+}
+
+/// Of the commands that have the most in common with `words`.
+fn usage(words: &[String]) -> String {
+    let most = COMMANDS.iter().map(|command| shared(command, words)).max().unwrap_or_default();
+    if most == 0 {
+        return USAGE.into();
+    }
+    let meant = COMMANDS.iter().filter(|command| shared(command, words) == most && !command.about.is_empty());
+    let entry = |command: &Command| {
+        format!(
+            "  {}\n      {}\n",
+            format!("pcs {} {}", command.words, command.takes).trim_end(),
+            command.about
+        )
+    };
+    let all: String = meant.map(entry).collect();
+    if all.is_empty() { usage(&words[..most - 1]) } else { format!("Usage:\n{all}") }
+}
+
+/// For a command that takes no more words.
+fn none(words: &[String]) -> Result {
+    if words.is_empty() { Ok(()) } else { Err(Error::Usage) }
+}
+
+/// For one that takes at least one.
+fn some(words: &[String]) -> Result<&[String]> {
+    if words.is_empty() { Err(Error::Usage) } else { Ok(words) }
+}

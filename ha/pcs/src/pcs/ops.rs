@@ -1,0 +1,144 @@
+//! Operations of primitives.
+
+use ha_conf::draft::{Element, within};
+use ha_conf::rm::duration_ms;
+
+use super::line::Line;
+use crate::error::{Error, Result, refuse};
+use crate::words::{assign, attributes, pairs, role};
+use crate::work::Work;
+
+pub fn interval(op: &Element) -> &str {
+    op.get("interval").unwrap_or("0s")
+}
+
+/// Its own id, or the one that pcs would have given it.
+pub fn id(primitive: &Element, op: &Element) -> String {
+    op.get("id").map_or_else(
+        || format!("{}-{}-interval-{}", primitive.id(), op.text("name"), interval(op)),
+        Into::into,
+    )
+}
+
+fn new(name: &str, words: &[String]) -> Result<Element> {
+    let mut op = Element::new("op").with("name", name);
+    op.assign("interval", if name == "monitor" { "60s" } else { "" });
+    assign(&mut op, &pairs(words)?, &["name"])?;
+    if let Some(role) = role(op.text("role")) {
+        op.set("role", role);
+    }
+    Ok(op)
+}
+
+/// `monitor interval=10s start timeout=20s`
+pub fn read(words: &[String]) -> Result<Vec<Element>> {
+    let mut all = Vec::new();
+    for own in words.chunk_by(|_, next| next.contains('=')) {
+        match own {
+            [name, ..] if name.contains('=') => {
+                return refuse("When using 'op' you must specify an operation name after 'op'");
+            }
+            [name, options @ ..] if !options.is_empty() => all.push(new(name, options)?),
+            _ => return refuse("When using 'op' you must specify an operation name and at least one option"),
+        }
+    }
+    Ok(all)
+}
+
+fn is_twin(one: &Element, other: &Element) -> bool {
+    one.get("name") == other.get("name") && duration_ms(interval(one)) == duration_ms(interval(other))
+}
+
+/// They have the same name, and are for the same instances.
+fn is_alike(one: &Element, other: &Element) -> bool {
+    let is_promoted = |op: &Element| role(op.text("role")) == Some("Promoted");
+    one.get("name") == other.get("name") && is_promoted(one) == is_promoted(other)
+}
+
+pub fn check_apart(ops: &[Element]) -> Result {
+    let twice = |(at, op): &(usize, &Element)| {
+        ops[..*at].iter().any(|other| is_twin(op, other) && is_alike(op, other))
+    };
+    match ops.iter().enumerate().find(twice) {
+        Some((_, op)) => refuse(format!(
+            "multiple specification of the same operation with the same interval: {} with interval {}",
+            op.text("name"),
+            interval(op)
+        )),
+        None => Ok(()),
+    }
+}
+
+/// `new` takes the place of the first one that is alike.
+pub fn replace(primitive: &mut Element, new: Element) {
+    let fits = |op: &Element| op.tag() == "op" && is_alike(op, &new);
+    let old = primitive.child_or(fits, new.clone());
+    if *old != new {
+        *old = new;
+    }
+}
+
+fn primitive<'a>(work: &'a Work, id: &str) -> Result<&'a Element> {
+    let resource = work.resource(id, format!("Unable to find resource: {id}"))?;
+    if resource.tag() != "primitive" {
+        return refuse(format!("'{id}' is a {}; operations are those of a primitive", resource.tag()));
+    }
+    Ok(resource)
+}
+
+pub fn add(work: &mut Work, _: &Line, words: &[String]) -> Result {
+    let [resource, name, options @ ..] = words else { return Err(Error::Usage) };
+    let (op, own) = (new(name, options)?, primitive(work, resource)?);
+    let shown = |old: &Element| {
+        let others: String = attributes(old, &["id", "name", "interval"])
+            .iter()
+            .map(|(name, value)| format!(" {name}={value}"))
+            .collect();
+        format!("{name} interval={}{others} ({})", interval(old), id(own, old))
+    };
+    if let Some(old) = own.named("op").find(|old| is_twin(old, &op) && is_alike(old, &op)) {
+        return refuse(format!(
+            "operation {name} with interval {} already specified for {resource}:\n{}",
+            interval(&op),
+            shown(old)
+        ));
+    }
+    if let Some(old) = own.named("op").find(|old| is_alike(old, &op) && !work.force) {
+        return refuse(format!(
+            "operation {name} already specified for {resource}, use --force to override:\n{}",
+            shown(old)
+        ));
+    }
+    work.conf.resource_mut(resource)?.push(op);
+    Ok(())
+}
+
+pub fn remove(work: &mut Work, _: &Line, words: &[String]) -> Result {
+    let (resource, goes): (String, Vec<Element>) = match words {
+        [] => return Err(Error::Usage),
+        [wanted] => {
+            let mut all =
+                within(work.conf.rm()).into_iter().flat_map(|own| own.named("op").map(move |op| (own, op)));
+            let found = all.find(|(own, op)| id(own, op) == *wanted);
+            let (own, op) = found.ok_or_else(|| format!("unable to find operation id: {wanted}"))?;
+            (own.id().into(), vec![op.clone()])
+        }
+        [resource, name, options @ ..] => {
+            let (own, options) = (primitive(work, resource)?, pairs(options)?);
+            let has = |op: &Element, name: &str, value: &str| match name {
+                "interval" => duration_ms(interval(op)) == duration_ms(value),
+                "role" => role(op.text(name)) == role(value),
+                _ => op.text(name) == value,
+            };
+            let fits = |op: &&Element| {
+                op.text("name") == name && options.iter().all(|(name, value)| has(op, name, value))
+            };
+            (resource.clone(), own.named("op").filter(fits).cloned().collect())
+        }
+    };
+    if goes.is_empty() {
+        return refuse(format!("Unable to find operation matching: {}", words[1..].join(" ")));
+    }
+    work.conf.resource_mut(&resource)?.take(|op| goes.contains(op));
+    Ok(())
+}

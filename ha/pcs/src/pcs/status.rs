@@ -1,0 +1,122 @@
+//! What runs where.
+
+use ha_ctl::mon::{self, Show};
+use ha_manager::api::NodeState;
+use serde_json::{Map, json};
+
+use super::line::Line;
+use super::{config, resources};
+use crate::error::{Error, Result, refuse};
+use crate::session::Session;
+
+pub fn all(session: &mut Session, line: &Line, words: &[String]) -> Result {
+    super::none(words)?;
+    let show =
+        Show { inactive: !line.has("--hide-inactive"), failcounts: line.has("--full"), by_node: false };
+    let (name, seen) = session.seen_or_idle()?;
+    session.report.line(format!("Cluster name: {name}\n{}", mon::text(&seen, show).trim_end()));
+    if session.mode.file.is_none() {
+        session.report.line("\nDaemon Status:\n  plinthd: active");
+    }
+    session.report.tell("cluster", name.into());
+    session.report.tell("status", mon::json(&seen));
+    Ok(())
+}
+
+pub fn xml(session: &mut Session, _: &Line, words: &[String]) -> Result {
+    super::none(words)?;
+    let (_, seen) = session.seen_or_idle()?;
+    session.report.line(mon::xml(&seen, Show { inactive: true, ..Show::default() }).trim_end());
+    session.report.tell("status", mon::json(&seen));
+    Ok(())
+}
+
+pub fn cluster(session: &mut Session, _: &Line, words: &[String]) -> Result {
+    super::none(words)?;
+    let (_, seen) = session.seen_or_idle()?;
+    session.report.line("Cluster Status:");
+    mon::summary(&seen)
+        .lines()
+        .filter(|line| !line.is_empty())
+        .for_each(|line| session.report.line(format!(" {line}")));
+    session.report.tell("status", mon::json(&seen));
+    Ok(())
+}
+
+pub fn all_resources(session: &mut Session, line: &Line, words: &[String]) -> Result {
+    super::none(words).and_then(|()| resources(session, line, words))
+}
+
+pub fn resources(session: &mut Session, line: &Line, words: &[String]) -> Result {
+    match words {
+        [] | [_] => session.show_resources(words.first().map(String::as_str), !line.has("--hide-inactive")),
+        _ => Err(Error::Usage),
+    }
+}
+
+/// Of pcs 0.9.
+pub fn show(session: &mut Session, line: &Line, words: &[String]) -> Result {
+    if words.is_empty() && !line.has("--full") {
+        return resources(session, line, words);
+    }
+    session.work(&|work| config::resources(work, line, words))
+}
+
+pub fn nodes(session: &mut Session, _: &Line, words: &[String]) -> Result {
+    super::none(words)?;
+    let seen = session.seen()?;
+    let kinds = ["Online", "Standby", "Standby with resource(s) running", "Maintenance", "Offline"];
+    let kind = |node: &ha_manager::api::NodeStatus| match seen
+        .rm
+        .host(&node.name)
+        .map(|host| &seen.rm.hosts[host])
+    {
+        _ if matches!(node.state, NodeState::Offline | NodeState::Unclean | NodeState::Pending) => 4,
+        Some(host) if host.maintenance => 3,
+        Some(host) if host.standby => {
+            1 + usize::from(seen.status.instances.iter().any(|own| own.node == node.name))
+        }
+        _ => 0,
+    };
+    session.report.line("Pacemaker Nodes:");
+    let mut all = Map::new();
+    for (wanted, name) in kinds.into_iter().enumerate() {
+        let nodes: Vec<&str> = seen
+            .status
+            .nodes
+            .iter()
+            .filter(|node| kind(node) == wanted)
+            .map(|node| node.name.as_str())
+            .collect();
+        session.report.line(format!(" {name}: {}", nodes.join(" ")).trim_end());
+        all.insert(name.into(), json!(nodes));
+    }
+    session.report.tell("nodes", all.into());
+    Ok(())
+}
+
+pub fn failcounts(session: &mut Session, line: &Line, words: &[String]) -> Result {
+    let ((id, node), seen) = (resources::resource_and_node(line, words)?, session.seen()?);
+    let Some(own) = id.map_or(Some(0..seen.rm.resources.len()), |id| seen.rm.named(id)) else {
+        return refuse(format!("resource '{}' does not exist", id.unwrap_or_default()));
+    };
+    let mut all = seen.status.failures;
+    all.retain(|failure| node.as_ref().is_none_or(|node| base::text::same_name(node, &failure.node)));
+    all.retain(|failure| {
+        seen.rm.resources[own.clone()].iter().any(|resource| resource.name == failure.resource)
+    });
+    all.sort_by_key(|failure| (failure.resource.clone(), failure.node.clone()));
+    if all.is_empty() {
+        session
+            .report
+            .line(id.map_or("No failcounts".into(), |id| format!("No failcounts for resource '{id}'")));
+    }
+    for of_one in all.chunk_by(|one, other| one.resource == other.resource) {
+        session.report.line(format!("Failcounts for resource '{}'", of_one[0].resource));
+        of_one
+            .iter()
+            .for_each(|failure| session.report.line(format!("  {}: {}", failure.node, failure.count)));
+    }
+    session.report.tell("failures", json!(all));
+    Ok(())
+}

@@ -1,0 +1,83 @@
+//! What holds for all services: properties, defaults, and the modes of nodes.
+
+use ha_conf::rm::{is_default, is_property, properties};
+
+use crate::error::{Result, quoted, refuse};
+use crate::words::{Pairs, assign, attributes};
+use crate::work::Work;
+
+/// Properties that the cluster says itself. Files that were written for pacemaker have them.
+pub const TOLD: [&str; 3] = ["cluster-infrastructure", "cluster-name", "dc-version"];
+
+impl Work<'_> {
+    /// The attributes of `rm` that are of a kind.
+    pub fn settings(&self, is_of_kind: fn(&str) -> bool) -> Pairs {
+        attributes(self.conf.rm(), &[]).into_iter().filter(|(name, _)| is_of_kind(name)).collect()
+    }
+
+    pub fn op_defaults(&self) -> Pairs {
+        self.conf.rm().named("op-defaults").flat_map(|defaults| attributes(defaults, &[])).collect()
+    }
+
+    /// What holds where nothing is set.
+    pub fn usual_properties(&self) -> Pairs {
+        let told =
+            TOLD.into_iter().zip(["plinth", self.conf.cluster().text("name"), env!("CARGO_PKG_VERSION")]);
+        let usual = [
+            ("maintenance-mode", "false"),
+            ("no-quorum-policy", "stop"),
+            ("start-failure-is-fatal", "true"),
+            ("stonith-enabled", "true"),
+            ("stop-all-resources", "false"),
+            ("symmetric-cluster", "true"),
+        ];
+        told.chain(usual).map(|(name, value)| (name.into(), value.into())).collect()
+    }
+
+    pub fn set_properties(&mut self, given: &Pairs) -> Result {
+        for (name, value) in given {
+            match name.as_str() {
+                _ if TOLD.contains(&name.as_str()) => {
+                    self.report.warn(format!("{name} is left out: the cluster says that itself"))
+                }
+                "default-resource-stickiness" => {
+                    self.report.warn(format!(
+                        "{name} is the default of resource-stickiness today, and is set as that"
+                    ));
+                    self.conf.rm_mut().assign("resource-stickiness", value);
+                }
+                _ if is_property(name) => self.conf.rm_mut().assign(name, value),
+                _ => {
+                    return refuse(format!(
+                        "invalid cluster property option '{name}', allowed options are: {}",
+                        quoted(properties())
+                    ));
+                }
+            }
+        }
+        Ok(())
+    }
+
+    pub fn set_defaults(&mut self, given: &Pairs) -> Result {
+        match given.iter().find(|(name, _)| !is_default(name)) {
+            Some((name, _)) => refuse(format!(
+                "'{name}' has no default; resource-stickiness, migration-threshold and failure-timeout have"
+            )),
+            None => assign(self.conf.rm_mut(), given, &[]),
+        }
+    }
+
+    /// The node that the command runs on.
+    pub fn own_node(&self) -> Result<String> {
+        self.around.own_node().ok_or_else(|| {
+            "a node has to be named where no running cluster says which this one is".to_owned().into()
+        })
+    }
+
+    /// `mode`: `standby` or `maintenance`.
+    pub fn switch_node(&mut self, name: &str, mode: &str, on: bool) -> Result {
+        let node = self.node(name)?;
+        self.conf.set_node(&node, mode, on);
+        Ok(())
+    }
+}

@@ -1,0 +1,294 @@
+//! What is asked of a cluster that runs: wishes, waiting, and where resources are.
+
+use std::collections::BTreeSet;
+use std::time::{Duration, Instant};
+
+use control::CallError;
+use ha_conf::rm::{Operation, Rm, Role};
+use ha_ctl::mon::Seen;
+use ha_manager::api::{
+    About, Explained, InstanceStatus, NodeState, NodeStatus, Preview, Refusal, Status, Wait, Wish, op,
+};
+use serde_json::json;
+use tool::{PAUSE, QUICK};
+
+use crate::error::{Error, NOT_RUNNING, Result, plural, quoted, refuse, refuse_all};
+use crate::session::Session;
+use crate::work::Expected;
+
+/// What `--wait` without a number waits for.
+pub const LONG: Duration = Duration::from_secs(3600);
+
+/// The instances of a resource, or of those in it, whatever they are doing.
+pub fn instances<'a>(rm: &Rm, status: &'a Status, id: &str) -> Vec<&'a InstanceStatus> {
+    let own = &rm.resources[rm.named(id).unwrap_or_default()];
+    status.instances.iter().filter(|instance| own.iter().any(|r| r.name == instance.resource)).collect()
+}
+
+/// The nodes that have all of it that is to run, each with its role.
+fn places<'a>(rm: &Rm, status: &'a Status, id: &str) -> Vec<(&'a str, Role)> {
+    let own = &rm.resources[rm.named(id).unwrap_or_default()];
+    let last = own.iter().take_while(|resource| !resource.meta.stopped).last().or(own.last());
+    let whole = status
+        .instances
+        .iter()
+        .filter(|i| last.is_some_and(|last| last.name == i.resource) && i.failed.is_none());
+    whole.filter_map(|instance| Some((instance.node.as_str(), instance.role?))).collect()
+}
+
+/// `resource 'a' is running on node 'n1'`
+fn whereabouts(rm: &Rm, status: &Status, id: &str) -> String {
+    let places = places(rm, status, id);
+    let clone = rm.named(id).and_then(|own| rm.service_of(own.start).clone);
+    let plain =
+        if clone.is_some_and(|clone| clone.promoted_max.is_some()) { "unpromoted" } else { "running" };
+    let on = |(role, word): (Role, &str)| {
+        let nodes: BTreeSet<&str> =
+            places.iter().filter(|place| place.1 == role).map(|place| place.0).collect();
+        (!nodes.is_empty()).then(|| format!("{word} on node{} {}", plural(nodes.len()), quoted(nodes)))
+    };
+    let all: Vec<String> =
+        [(Role::Promoted, "promoted"), (Role::Started, plain)].into_iter().filter_map(on).collect();
+    let some: BTreeSet<&str> =
+        instances(rm, status, id).iter().map(|instance| instance.node.as_str()).collect();
+    match (all.is_empty(), some.is_empty()) {
+        (true, true) => format!("resource '{id}' is not running on any node"),
+        (true, false) => format!("resource '{id}' is neither running nor stopped on {}", quoted(some)),
+        _ => format!("resource '{id}' is {}", all.join("; ")),
+    }
+}
+
+fn mistakes(all: Vec<ha_conf::Problem>) -> Error {
+    Error::Said(all.into_iter().map(|problem| problem.to_string()).collect())
+}
+
+impl Session<'_, '_> {
+    /// Services and their configuration, as they are now.
+    pub fn seen(&self) -> Result<Seen> {
+        if self.mode.file.is_some() {
+            return refuse("Specified option '-f' is not supported in this command");
+        }
+        self.live_text()?.ok_or_else(|| NOT_RUNNING.to_owned())?;
+        Seen::ask(&self.t.root).map_err(|stop| match stop.code {
+            ha_ctl::mon::NOT_CONNECTED => format!("{NOT_RUNNING}: {}", stop.message).into(),
+            _ => stop.message.into(),
+        })
+    }
+
+    /// The same where a cluster runs, and is what the command is about.
+    pub fn seen_if_live(&self) -> Result<Option<Seen>> {
+        if self.mode.file.is_some() || self.cluster()?.is_none() { Ok(None) } else { self.seen().map(Some) }
+    }
+
+    /// The same with the cluster's name; of a file, as if nothing ran.
+    pub fn seen_or_idle(&self) -> Result<(String, Seen)> {
+        if self.mode.file.is_none() {
+            return Ok((self.cluster()?.ok_or_else(|| NOT_RUNNING.to_owned())?.name, self.seen()?));
+        }
+        let text = self.text()?;
+        let conf = ha_conf::parse(&text).map_err(mistakes)?;
+        ha_conf::rm::read(&text).map_err(mistakes)?;
+        let offline = |node: ha_conf::ClusterNode| NodeStatus {
+            id: node.id,
+            name: node.name,
+            state: NodeState::Offline,
+        };
+        let status = Status {
+            config_version: conf.version,
+            nodes: conf.nodes.into_iter().map(offline).collect(),
+            ..Status::default()
+        };
+        Ok((conf.name, Seen::of(&text, status)))
+    }
+
+    /// The lines of resources that `crm_mon` has: all, or those of the service that `id` is in.
+    pub fn show_resources(&mut self, id: Option<&str>, inactive: bool) -> Result {
+        let (_, mut seen) = self.seen_or_idle()?;
+        let own = id
+            .map(|id| seen.rm.named(id).ok_or_else(|| format!("resource '{id}' does not exist")))
+            .transpose()?;
+        let only = own.map(|own| seen.rm.resources[own.start].service);
+        self.report.line(match ha_ctl::mon::resources(&seen, inactive, only).trim_end() {
+            "" if seen.rm.services.is_empty() => "NO resources configured",
+            "" => "No active resources",
+            lines => lines,
+        });
+        if let Some(service) = only.map(|only| &seen.rm.services[only]) {
+            let is_own =
+                |name: &String| seen.rm.resources[service.resources.clone()].iter().any(|r| r.name == *name);
+            seen.status.services.retain(|own| own.name == service.name);
+            seen.status.instances.retain(|instance| is_own(&instance.resource));
+            seen.status.failures.retain(|failure| is_own(&failure.resource));
+        }
+        self.report.tell("status", ha_ctl::mon::json(&seen));
+        Ok(())
+    }
+
+    /// Waits until the cluster has done all that follows from `config_version`.
+    pub fn settle(&mut self, config_version: u64, limit: Duration) -> Result<Status> {
+        self.flush();
+        let begin = Instant::now();
+        loop {
+            let left = limit.saturating_sub(begin.elapsed());
+            let wait = Wait { config_version, limit_ms: u64::try_from(left.as_millis()).unwrap_or(u64::MAX) };
+            let status: Status = self.t.ask(op::WAIT, &wait, left + QUICK)?;
+            if status.settled && status.config_version >= config_version {
+                return Ok(status);
+            }
+            if begin.elapsed() + PAUSE >= limit {
+                let busy = status.instances.iter().filter_map(|instance| {
+                    Some(format!(
+                        "{} of {} on {} is under way",
+                        instance.under_way?.word(),
+                        instance.resource,
+                        instance.node
+                    ))
+                });
+                let all =
+                    std::iter::once("waiting timeout".to_owned()).chain(busy).chain(status.notices.clone());
+                return Err(Error::Said(all.collect()));
+            }
+            std::thread::sleep(PAUSE);
+        }
+    }
+
+    /// `--wait` after the cluster was given `text`.
+    pub fn await_expected(&mut self, text: &str, expected: &[(String, Expected)]) -> Result {
+        let Some(limit) = self.mode.wait.filter(|_| !self.mode.dry_run) else { return Ok(()) };
+        let (version, rm) =
+            (ha_conf::parse(text).map_err(mistakes)?.version, ha_conf::rm::read(text).map_err(mistakes)?.rm);
+        self.report.say("Waiting for the cluster to apply configuration changes...");
+        let status = self.settle(version, limit)?;
+        self.judge(&rm, &status, expected)
+    }
+
+    /// Says where resources are; an error where that is not what was expected.
+    pub fn judge(&mut self, rm: &Rm, status: &Status, expected: &[(String, Expected)]) -> Result {
+        let mut errors = Vec::new();
+        for (id, expected) in expected {
+            let places = places(rm, status, id);
+            let is_on = |node: &str| places.iter().any(|(own, _)| base::text::same_name(own, node));
+            let is_so = match expected {
+                Expected::Running => !places.is_empty(),
+                Expected::Stopped => instances(rm, status, id).is_empty(),
+                Expected::On(node) => is_on(node),
+                Expected::NotOn(node) => !is_on(node),
+                Expected::Promoted(node) => places.contains(&(node, Role::Promoted)),
+                Expected::Anything => true,
+            };
+            if is_so {
+                self.report.say(whereabouts(rm, status, id));
+            } else {
+                errors.push(whereabouts(rm, status, id) + &self.reasons(rm, status, id));
+            }
+        }
+        self.report.tell("status", json!(status));
+        refuse_all(errors)
+    }
+
+    /// Its failures, and why the cluster has decided as it has: each on a line of its own.
+    fn reasons(&self, rm: &Rm, status: &Status, id: &str) -> String {
+        let own = &rm.resources[rm.named(id).unwrap_or_default()];
+        let mut lines = Vec::new();
+        for failure in status.failures.iter().filter(|failure| own.iter().any(|r| r.name == failure.resource))
+        {
+            let why = if failure.reason.is_empty() { failure.code.words() } else { &failure.reason };
+            let (what, resource, node) = (failure.operation.word(), &failure.resource, &failure.node);
+            lines.push(format!("{what} of {resource} has failed on {node}: {why}"));
+        }
+        lines.extend(status.notices.iter().cloned());
+        match self.t.ask::<Explained>(op::EXPLAIN, &About { service: id.into(), without: Vec::new() }, QUICK)
+        {
+            Ok(explained) => lines.extend(explained.explanation.to_string().lines().map(Into::into)),
+            Err(e) => lines.push(format!("the cluster does not say why: {e}")),
+        }
+        lines.iter().filter(|line| !line.is_empty()).map(|line| format!("\n  {line}")).collect()
+    }
+
+    /// What the cluster is like once it has done all that follows; none where that was only to be shown.
+    fn wish(&mut self, wish: Wish) -> Result<Option<Status>> {
+        if self.mode.dry_run {
+            return self.show_steps(&Preview { text: None, wish: Some(wish) }).map(|()| None);
+        }
+        self.flush();
+        match self.t.ask(op::WISH, &wish, self.mode.wait.unwrap_or(LONG)) {
+            Ok(status) => Ok(Some(status)),
+            Err(CallError::TimedOut { .. }) => refuse("waiting timeout; the cluster goes on with it"),
+            Err(CallError::Refused(failure)) if failure.kind == Refusal::NotRunning.kind() => {
+                refuse(format!("the resource is not currently running: {}", failure.message))
+            }
+            Err(e) => Err(e.into()),
+        }
+    }
+
+    /// The cluster, if it has this resource and this node; the node as it spells it.
+    fn seen_with(&self, id: Option<&str>, node: Option<&str>) -> Result<(Seen, Option<String>)> {
+        let seen = self.seen()?;
+        if let Some(id) = id.filter(|id| seen.rm.named(id).is_none()) {
+            return refuse(format!("resource '{id}' does not exist"));
+        }
+        let host = |name| seen.rm.host(name).ok_or_else(|| format!("node '{name}' does not exist"));
+        let node = node.map(host).transpose()?.map(|host| seen.rm.hosts[host].name.clone());
+        Ok((seen, node))
+    }
+
+    /// Moves a resource, or the promoted role of a clone, and leaves no constraint.
+    pub fn relocate(&mut self, id: &str, node: Option<&str>, promoted: bool) -> Result {
+        let (Seen { rm, status: before, .. }, node) = self.seen_with(Some(id), node)?;
+        let clone = rm.named(id).and_then(|own| rm.service_of(own.start).clone);
+        let promotes = clone.is_some_and(|clone| clone.promoted_max.is_some());
+        if promoted != promotes {
+            return refuse("--promoted is for a promotable clone, and such a one is moved with it");
+        }
+        let Some(status) = self.wish(Wish::Move { service: id.into(), node: node.clone() })? else {
+            return Ok(());
+        };
+        let stayed = node.is_none() && places(&rm, &before, id) == places(&rm, &status, id);
+        let expected = match node {
+            Some(node) if promotes => Expected::Promoted(node),
+            Some(node) => Expected::On(node),
+            None => Expected::Running,
+        };
+        let why = "it has not moved, or has gone back by its scores; move-with-constraint outweighs these";
+        self.judge(&rm, &status, &[(id.into(), expected)]).map_err(|error| error.and(why))?;
+        if stayed { refuse(why) } else { Ok(()) }
+    }
+
+    pub fn restart(&mut self, id: &str) -> Result {
+        let (Seen { rm, .. }, _) = self.seen_with(Some(id), None)?;
+        let Some(status) = self.wish(Wish::Restart { resource: id.into() })? else { return Ok(()) };
+        self.judge(&rm, &status, &[(id.into(), Expected::Running)])?;
+        self.report.say(format!("{id} successfully restarted"));
+        Ok(())
+    }
+
+    /// Forgets failures, and says what has come of that.
+    pub fn cleanup(&mut self, id: Option<&str>, node: Option<&str>) -> Result {
+        let (Seen { rm, status: before, .. }, node) = self.seen_with(id, node)?;
+        let wish = Wish::Cleanup { resource: id.map(Into::into), node: node.clone() };
+        let Some(status) = self.wish(wish)? else { return Ok(()) };
+        self.report.line(format!(
+            "Cleaned up {} on {}",
+            id.unwrap_or("all resources"),
+            node.as_deref().unwrap_or("all nodes")
+        ));
+        let has_failed = |name: &str| {
+            let own = &rm.resources[rm.named(name).unwrap_or_default()];
+            before.failures.iter().any(|failure| own.iter().any(|r| r.name == failure.resource))
+        };
+        let failed = rm.services.iter().map(|service| service.name.as_str()).filter(|name| has_failed(name));
+        for id in id.map_or_else(|| failed.collect(), |id| vec![id]) {
+            let stuck = instances(&rm, &status, id).iter().any(|i| i.failed == Some(Operation::Stop));
+            let why = if stuck || places(&rm, &status, id).is_empty() {
+                self.reasons(&rm, &status, id)
+            } else {
+                String::new()
+            };
+            let said = whereabouts(&rm, &status, id) + &why;
+            self.report.line(&said);
+            self.report.json.entry("resources").or_insert(json!({}))[id] = json!(said);
+        }
+        self.report.tell("status", json!(status));
+        Ok(())
+    }
+}

@@ -1,0 +1,319 @@
+//! Where the configuration comes from and where a change goes: a file, the cluster, or this node's own cluster.conf.
+
+use std::os::unix::fs::PermissionsExt;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+
+use control::{CallError, Failure};
+use ha_ctl::conf_file::{CONFIG, is_absent, lock, read, supersede};
+use ha_manager::api::{Preview, op};
+use ha_node::api::{Cluster, Configured, Proposal};
+use serde_json::{Value, json};
+use tool::{QUICK, SLOW, Terminal};
+
+use crate::error::{Error, NOT_RUNNING, Result, refuse};
+use crate::surroundings::Machine;
+use crate::work::{Remark, Report, Tried, Work};
+
+/// For how long a change is made again while those of others come first.
+const PATIENCE: Duration = Duration::from_secs(120);
+/// Between two tries, at most.
+const PAUSE_MS: u32 = 100;
+
+/// How the two tools begin their lines.
+#[derive(Clone, Copy)]
+pub struct Voice {
+    pub error: &'static str,
+    pub warning: &'static str,
+    pub plain: &'static str,
+}
+
+/// What holds for any command.
+#[derive(Clone, Debug, Default)]
+pub struct Mode {
+    /// In the place of the cluster.
+    pub file: Option<PathBuf>,
+    pub json: bool,
+    pub dry_run: bool,
+    pub force: bool,
+    /// For how long the cluster is waited for after a change.
+    pub wait: Option<Duration>,
+}
+
+pub struct Session<'a, 't> {
+    pub t: &'a mut Terminal<'t>,
+    pub mode: Mode,
+    pub report: Report,
+    voice: Voice,
+    /// So many of the remarks are printed.
+    told: usize,
+}
+
+impl<'a, 't> Session<'a, 't> {
+    pub fn new(t: &'a mut Terminal<'t>, mode: Mode, voice: Voice) -> Self {
+        Session { t, mode, report: Report::default(), voice, told: 0 }
+    }
+
+    /// Prints what there is to say so far, unless it is to be JSON.
+    pub fn flush(&mut self) {
+        if self.mode.json {
+            return;
+        }
+        for remark in &self.report.remarks[self.told..] {
+            self.t.complain(&match remark {
+                Remark::Plain(text) => format!("{}{text}\n", self.voice.plain),
+                Remark::Warning(text) => format!("{}{text}\n", self.voice.warning),
+            });
+        }
+        self.told = self.report.remarks.len();
+        self.t.print(&std::mem::take(&mut self.report.out));
+    }
+
+    /// Prints the rest; gives the exit code.
+    pub fn end(mut self, done: &Result, usage: &str) -> i32 {
+        self.flush();
+        let errors = match done {
+            Ok(()) => &[][..],
+            Err(Error::Usage) => &[usage.trim_end().to_owned()],
+            Err(Error::Said(all)) => all,
+        };
+        let begin = if *done == Err(Error::Usage) { "" } else { self.voice.error };
+        errors.iter().for_each(|error| self.t.complain(&format!("{begin}{error}\n")));
+        if self.mode.json {
+            let Report { remarks, mut json, .. } = self.report;
+            let (mut messages, mut warnings) = (Vec::new(), Vec::new());
+            for remark in remarks {
+                match remark {
+                    Remark::Plain(text) => messages.push(text),
+                    Remark::Warning(text) => warnings.push(text),
+                }
+            }
+            let lists = [("messages", &messages[..]), ("warnings", &warnings), ("errors", errors)];
+            json.extend(
+                lists
+                    .iter()
+                    .filter(|(_, all)| !all.is_empty())
+                    .map(|(name, all)| ((*name).into(), json!(all))),
+            );
+            self.t.print(&format!("{:#}\n", Value::Object(json)));
+        }
+        i32::from(done.is_err())
+    }
+
+    /// For what can only be done to the cluster itself.
+    pub fn in_earnest(&self) -> Result {
+        match self.mode.file.is_some() || self.mode.dry_run {
+            true => refuse("this is done to the cluster itself: it cannot be tried out"),
+            false => Ok(()),
+        }
+    }
+
+    /// The cluster that this node is in.
+    pub fn cluster(&self) -> Result<Option<Cluster>> {
+        match self.t.ask("cluster.status", &json!({}), QUICK) {
+            Err(e) if is_absent(&e) => Ok(None),
+            other => Ok(Some(other?)),
+        }
+    }
+
+    /// The text that the cluster goes by; none where this node is in no cluster.
+    pub fn live_text(&self) -> Result<Option<String>> {
+        let begin = Instant::now();
+        loop {
+            let Some(cluster) = self.cluster()? else { return Ok(None) };
+            // The manager of services hears of a change a moment after the node.
+            let is_fresh =
+                |text: &str| ha_conf::parse(text).is_ok_and(|c| c.version >= cluster.config_version);
+            let why = match self.t.ask::<String>(op::CONFIGURATION, &json!({}), QUICK) {
+                Ok(text) if is_fresh(&text) => return Ok(Some(text)),
+                Ok(_) => format!("it does not go by version {} yet", cluster.config_version),
+                Err(CallError::Refused(failure)) if failure.kind == ha_node::api::NOT_JOINED => {
+                    failure.message
+                }
+                Err(e) => return refuse(format!("the node daemon does not tell its configuration: {e}")),
+            };
+            if begin.elapsed() > QUICK {
+                return refuse(format!("the node daemon does not tell its configuration: {why}"));
+            }
+            pause();
+        }
+    }
+
+    /// The configuration that commands work on.
+    pub fn text(&self) -> Result<String> {
+        match &self.mode.file {
+            Some(path) => Ok(read(path)?),
+            None => self.live_text()?.map_or_else(|| Ok(read(&self.own_file()?)?), Ok),
+        }
+    }
+
+    /// What counts where no cluster runs.
+    fn own_file(&self) -> Result<PathBuf> {
+        let own = self.t.root.join(CONFIG);
+        if own.exists() {
+            Ok(own)
+        } else {
+            refuse(format!("{NOT_RUNNING}, and there is no {}", own.display()))
+        }
+    }
+
+    /// Runs `command` on the configuration, and makes its change valid.
+    pub fn work(&mut self, command: &dyn Fn(&mut Work) -> Result) -> Result {
+        if let Some(path) = self.mode.file.clone() {
+            if self.mode.wait.is_some() {
+                return refuse("Cannot use '-f' together with '--wait'");
+            }
+            if !path.exists() {
+                return refuse(format!("{0} does not exist; `pcs cluster cib {0}` makes it", path.display()));
+            }
+            return self.work_on_file(&path, command);
+        }
+        if let Some(text) = self.live_text()? {
+            return self.work_on_cluster(text, command);
+        }
+        if self.mode.wait.is_some() {
+            return refuse(NOT_RUNNING);
+        }
+        self.work_on_file(&self.own_file()?, command)
+    }
+
+    /// What `command` says of the configuration. Nothing is changed.
+    pub fn try_out(&self, command: &dyn Fn(&mut Work) -> Result) -> Result<Report> {
+        let machine = Machine::new(&self.t.root, self.mode.file.is_none());
+        let tried = Work::attempt(&self.text()?, 0, &machine, self.mode.force, command);
+        tried.next.map(|_| tried.report)
+    }
+
+    fn work_on_file(&mut self, path: &Path, command: &dyn Fn(&mut Work) -> Result) -> Result {
+        let _lock = lock(path)?;
+        let before = read(path)?;
+        let tried = Work::attempt(&before, 0, &Machine::new(&self.t.root, false), self.mode.force, command);
+        let Ok(Some((text, version))) = tried.next else {
+            self.report.append(tried.report);
+            return tried.next.map(drop);
+        };
+        if self.mode.dry_run {
+            self.report.append(tried.report);
+            self.show_change(&before, &text);
+            return Ok(());
+        }
+        if self.mode.file.is_some() {
+            write(path, &text)?;
+        } else {
+            supersede(path, &text)?;
+            self.report.warn(format!(
+                "no cluster runs on this node: the other nodes need {} as well. If they run, the file with the greater \
+                 config_version takes the place of the other one when this node joins",
+                path.display()
+            ));
+        }
+        self.report.append(tried.report);
+        self.report.tell("config_version", json!(version));
+        Ok(())
+    }
+
+    fn work_on_cluster(&mut self, mut before: String, command: &dyn Fn(&mut Work) -> Result) -> Result {
+        let (machine, begin, mut taken) = (Machine::new(&self.t.root, true), Instant::now(), 0);
+        let mut last = None;
+        loop {
+            let Tried { report, expected, next } =
+                Work::attempt(&before, taken, &machine, self.mode.force, command);
+            let (text, version) = match next {
+                Ok(Some(next)) => next,
+                other => {
+                    self.report.append(report);
+                    return other.and_then(|_| self.await_expected(&before, &expected));
+                }
+            };
+            if self.mode.dry_run {
+                self.report.append(report);
+                self.show_change(&before, &text);
+                return self.show_steps(&Preview { text: Some(text), wish: None });
+            }
+            match self.t.ask::<Configured>("cluster.configure", &Proposal { text: text.clone() }, SLOW) {
+                Ok(done) => {
+                    self.report.append(report);
+                    done.later.into_iter().for_each(|note| self.report.warn(note));
+                    self.report.tell("config_version", json!(version));
+                    return self.await_expected(&text, &expected);
+                }
+                Err(CallError::Refused(failure)) if came_second(&failure) && begin.elapsed() < PATIENCE => {
+                    // A greater number on an old text would undo what came between. One that is refused twice, while no change is
+                    // under way and none has become valid, was used up by a change that failed.
+                    let refused = Some((version, version_in_use(&failure)));
+                    if std::mem::replace(&mut last, refused) == refused {
+                        taken = taken.max(version_in_use(&failure));
+                    }
+                }
+                Err(e) => return refuse(format!("Unable to update the configuration: {e}")),
+            }
+            pause();
+            before = self.live_text()?.ok_or_else(|| NOT_RUNNING.to_owned())?;
+        }
+    }
+
+    fn show_change(&mut self, before: &str, after: &str) {
+        let [removed, added] =
+            [(before, after), (after, before)].map(|(one, other)| lines_beyond(one, other));
+        removed.iter().for_each(|line| self.report.line(format!("-{line}")));
+        added.iter().for_each(|line| self.report.line(format!("+{line}")));
+        self.report.tell("removed", json!(removed));
+        self.report.tell("added", json!(added));
+        self.report.say("Nothing was changed: this is what would be.");
+    }
+
+    /// What the cluster would do.
+    pub fn show_steps(&mut self, preview: &Preview) -> Result {
+        let steps: Vec<Vec<String>> = self.t.ask(op::PREVIEW, preview, SLOW)?;
+        self.report.line(if steps.is_empty() { "Nothing would be started or stopped." } else { "Steps:" });
+        for (number, at_once) in steps.iter().enumerate() {
+            at_once.iter().for_each(|step| self.report.line(format!("{:3}. {step}", number + 1)));
+        }
+        self.report.tell("steps", json!(steps));
+        Ok(())
+    }
+}
+
+/// A copy of the configuration. It has the passwords of fence devices in it.
+pub fn write(path: &Path, text: &str) -> Result {
+    let written = match std::fs::metadata(path) {
+        Ok(old) if !old.is_file() => std::fs::write(path, text),
+        Ok(old) => std::fs::canonicalize(path)
+            .and_then(|real| state::write_durably(&real, text.as_bytes(), old.permissions().mode() & 0o777)),
+        Err(_) => {
+            std::path::absolute(path).and_then(|new| state::write_durably(&new, text.as_bytes(), 0o600))
+        }
+    };
+    written.map_err(|e| format!("{}: {e}", path.display()).into())
+}
+
+fn came_second(failure: &Failure) -> bool {
+    failure.kind == "not_newer" || failure.kind == Failure::BUSY
+}
+
+/// The number that a refusal says is given out; a change that failed has used one up, too.
+fn version_in_use(failure: &Failure) -> u64 {
+    let after = failure.message.split_once("Current config_version ::").map(|(_, after)| after);
+    after.and_then(|after| after.split_whitespace().next()?.parse().ok()).unwrap_or_default()
+}
+
+/// Not the same for commands that began together.
+fn pause() {
+    let nanos = std::time::UNIX_EPOCH.elapsed().unwrap_or_default().subsec_nanos();
+    std::thread::sleep(Duration::from_millis((1 + nanos / 1000 % PAUSE_MS).into()));
+}
+
+/// The lines of `one` that `other` lacks, whatever they are indented by.
+fn lines_beyond<'a>(one: &'a str, other: &str) -> Vec<&'a str> {
+    let (mut own, mut others): (Vec<&str>, Vec<&str>) = (one.lines().collect(), other.lines().collect());
+    while own.last().is_some_and(|last| others.last() == Some(last)) {
+        own.pop();
+        others.pop();
+    }
+    let mut left = std::collections::BTreeMap::<&str, usize>::new();
+    others.iter().for_each(|line| *left.entry(line.trim()).or_default() += 1);
+    own.retain(|line| {
+        left.get_mut(line.trim()).filter(|count| **count > 0).map(|count| *count -= 1).is_none()
+    });
+    own
+}

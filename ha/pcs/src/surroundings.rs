@@ -1,0 +1,127 @@
+//! What a change of the configuration may ask of the machine.
+
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::path::Path;
+
+use base::Root;
+use ha_agents::Metadata;
+use ha_conf::Known;
+use ha_manager::api::{Status, op};
+use ha_node::api::Cluster;
+use serde_json::json;
+
+pub trait Surroundings {
+    /// What a resource agent says of itself.
+    fn agent(&self, name: &str) -> Result<Metadata, String>;
+    /// All resource agents, by their whole names.
+    fn agents(&self) -> Vec<String>;
+    /// What a fence agent says of itself.
+    fn fence_agent(&self, name: &str) -> Known;
+    /// What runs; none where no cluster goes by the configuration that is changed.
+    fn status(&self) -> Option<Status>;
+    /// The name of this node in that cluster.
+    fn own_node(&self) -> Option<String>;
+    /// A file that the command line names.
+    fn read(&self, path: &str) -> Result<String, String>;
+    /// Seconds since 1970.
+    fn now(&self) -> u64;
+}
+
+/// This one.
+pub struct Machine {
+    root: Root,
+    is_live: bool,
+    /// A change may have to be made again.
+    agents: RefCell<BTreeMap<String, Result<Metadata, String>>>,
+    files: RefCell<BTreeMap<String, Result<String, String>>>,
+}
+
+impl Machine {
+    pub fn new(root: &Root, is_live: bool) -> Machine {
+        Machine { root: root.clone(), is_live, agents: RefCell::default(), files: RefCell::default() }
+    }
+}
+
+impl Surroundings for Machine {
+    fn agent(&self, name: &str) -> Result<Metadata, String> {
+        let mut known = self.agents.borrow_mut();
+        known.entry(name.into()).or_insert_with(|| ha_agents::describe(&self.root, name)).clone()
+    }
+
+    fn agents(&self) -> Vec<String> {
+        let of = |standard: &str, provider: Option<&str>| {
+            let before = provider.map_or_else(|| standard.to_owned(), |own| format!("{standard}:{own}"));
+            ha_agents::list(&self.root, standard, provider)
+                .into_iter()
+                .map(move |name| format!("{before}:{name}"))
+        };
+        let mut all: Vec<String> =
+            ha_agents::providers(&self.root).iter().flat_map(|p| of("ocf", Some(p))).collect();
+        all.extend(ha_agents::standards().iter().filter(|s| **s != "ocf").flat_map(|s| of(s, None)));
+        all
+    }
+
+    fn fence_agent(&self, name: &str) -> Known {
+        // Any other program would be run for the question.
+        match name.rsplit('/').next().is_some_and(|file| file.starts_with("fence_")) {
+            true => ha_engine::describe_agent(name),
+            false => Known::Missing("the names of fence agents begin with fence_".into()),
+        }
+    }
+
+    fn status(&self) -> Option<Status> {
+        self.is_live.then(|| tool::ask(&self.root, op::STATUS, &json!({}), tool::QUICK).ok()).flatten()
+    }
+
+    fn own_node(&self) -> Option<String> {
+        let cluster: Cluster =
+            self.is_live.then(|| tool::ask(&self.root, "cluster.status", &json!({}), tool::QUICK).ok())??;
+        cluster.nodes.into_iter().find(|node| node.id == cluster.me).map(|node| node.name)
+    }
+
+    fn read(&self, path: &str) -> Result<String, String> {
+        let mut known = self.files.borrow_mut();
+        let file = if path == "-" { "/dev/stdin" } else { path };
+        known.entry(path.into()).or_insert_with(|| ha_ctl::conf_file::read(Path::new(file))).clone()
+    }
+
+    fn now(&self) -> u64 {
+        tool::time::now()
+    }
+}
+
+/// No machine: each agent is there and takes anything, nothing runs, and each file is the same.
+pub struct Nowhere<'a> {
+    pub file: &'a str,
+}
+
+impl Surroundings for Nowhere<'_> {
+    fn agent(&self, name: &str) -> Result<Metadata, String> {
+        Ok(Metadata { name: name.into(), ..Metadata::default() })
+    }
+
+    fn agents(&self) -> Vec<String> {
+        Vec::new()
+    }
+
+    fn fence_agent(&self, _: &str) -> Known {
+        Known::Silent
+    }
+
+    fn status(&self) -> Option<Status> {
+        None
+    }
+
+    fn own_node(&self) -> Option<String> {
+        None
+    }
+
+    fn read(&self, _: &str) -> Result<String, String> {
+        Ok(self.file.into())
+    }
+
+    fn now(&self) -> u64 {
+        0
+    }
+}

@@ -1,0 +1,165 @@
+//! What becomes of the text.
+
+use serde_json::{Value, json};
+
+use super::{EMPTY, Node};
+
+const BY_HAND: &str = "<cluster name='shop'  config_version=\"7\">\r
+\t<clusternodes><clusternode name='n1' nodeid='1'/></clusternodes>\r
+\t<rm>\r
+\t\t<service name=\"old\"/>\r
+\r
+\t\t<!-- the first -->\r
+\t\t<primitive id='a'\r
+\t\t           agent='lsb:x'>\r
+\t\t\t<!-- slow -->\r
+\t\t\t<op name='start' timeout='1min' />\r
+\t\t</primitive>\r
+\t\t<!-- near the disks -->\r
+\t\t<location rsc='a' node='n1' score='5'/> <!-- why -->\r
+\t</rm>\r
+</cluster>\r
+";
+
+#[test]
+fn comments_and_layout_stay() {
+    let node = Node::with(BY_HAND);
+    let said = node.ok("pcs resource disable a\npcs resource enable a\npcs resource enable a");
+    assert_eq!(said.matches("the other nodes need").count(), 2);
+    assert_eq!(node.text(), BY_HAND.replace("\"7\"", "\"9\""));
+    node.ok("pcs resource clone a\npcs constraint order old then a-clone\npcs constraint remove location-a-clone-n1-5");
+    let expected = "\t\t<!-- the first -->\r
+\t\t<clone id=\"a-clone\">\r
+\t\t\t<primitive id='a'\r
+\t\t           agent='lsb:x'>\r
+\t\t\t\t<!-- slow -->\r
+\t\t\t\t<op name='start' timeout='1min' />\r
+\t\t\t</primitive>\r
+\t\t</clone>\r
+\t\t<!-- near the disks -->\r
+\t\t<!-- why -->\r
+\t\t<order id=\"order-old-a-clone-mandatory\" first=\"old\" then=\"a-clone\"/>\r
+\t</rm>\r
+";
+    assert!(node.text().contains(expected), "{}", node.text());
+    assert!(node.0.text("etc/cluster/cluster.conf.old").contains("config_version=\"11\""));
+}
+
+#[test]
+fn what_is_refused_changes_nothing() {
+    let node = Node::with(EMPTY);
+    node.ok("pcs resource create a lsb:x\npcs resource create b lsb:x\npcs constraint order a then b");
+    for (line, words) in [
+        ("pcs resource create a lsb:x", "'a' already exists"),
+        ("pcs resource delete a c", "'c' does not exist"),
+        ("pcs resource move a n2", "not currently running"),
+        ("pcs resource disable a --wait", "not currently running"),
+        ("pcs status", "not currently running"),
+        ("pcs constraint order b then a", "a circle of orders"),
+        ("pcs constraint location a prefers n1 n3", "Node 'n3' does not appear"),
+        ("pcs constraint location a rule score=1 pingd gt 0", "there are no rules but"),
+        ("pcs resource meta a target-roll=Stopped", "is it target-role?"),
+        ("pcs resource meta a id=c", "'id' cannot be given"),
+        ("pcs resource meta a 'x=\"/><y z=1' --force", "primitive has no \"x\""),
+        ("pcs resource update a '/><y=1' --force", "cannot be a name"),
+        ("pcs resource update a x=\u{1} --force", "letters that XML cannot hold"),
+        ("pcs resource ban a n1 lifetime=soon", "not a valid lifetime"),
+        ("pcs stonith create f sh", "the names of fence agents begin with fence_"),
+        ("pcs -f @nosuch resource config", "`pcs cluster cib"),
+        ("pcs resource frobnicate", "pcs resource group add GROUP"),
+        ("crm configure location l a", "syntax: crm configure location ID"),
+    ] {
+        node.refuses(line, words);
+    }
+}
+
+#[test]
+fn what_has_no_effect_is_said_once() {
+    let node = Node::with(EMPTY);
+    let said = node.ok("pcs property set stonith-enabled=false\npcs resource create a lsb:x op reload timeout=1 meta interleave=true");
+    for name in ["stonith-enabled", "op reload", "interleave"] {
+        assert_eq!(said.matches(&format!("Warning: {name} has no effect")).count(), 1, "{said}");
+    }
+    assert!(!node.ok("pcs property set stonith-enabled=true stop-all-resources=true").contains("no effect"));
+    assert!(node.rm().resources[0].meta.stopped);
+    let monitors = || node.rm().resources[0].ops.iter().filter(|op| op.interval_ms.is_some()).count();
+    node.ok("pcs resource unmanage a --monitor");
+    assert_eq!((node.rm().resources[0].meta.unmanaged, monitors()), (true, 0));
+    node.ok("pcs resource manage a --monitor");
+    assert_eq!((node.rm().resources[0].meta.unmanaged, monitors()), (false, 1));
+}
+
+#[test]
+fn a_copy_is_pushed_without_losing_what_came_between() {
+    let node = Node::with(EMPTY);
+    node.ok("pcs resource create a lsb:x --group g
+        pcs resource create b lsb:x --group g
+        pcs resource create gone lsb:x
+        pcs cluster cib @O
+        pcs cluster cib @F
+        pcs cluster cib @G
+        pcs -f @F resource group add g b --before a
+        pcs -f @F resource delete gone
+        pcs -f @F resource create new lsb:x
+        pcs -f @F resource meta a priority=1
+        pcs -f @G resource meta a priority=2
+        pcs resource create between lsb:x
+        pcs resource disable a");
+    node.refuses("pcs cluster cib-push @G", "is older than existing one");
+    node.ok("pcs cluster cib-push @F diff-against=@O");
+    let names: Vec<String> = node
+        .rm()
+        .resources
+        .iter()
+        .map(|r| format!("{}{}", r.name, if r.meta.stopped { "!" } else { "" }))
+        .collect();
+    assert_eq!(names, ["b", "a!", "new", "between"]);
+    assert!(node.ok("pcs cluster cib-push @F diff-against=@O").contains("nothing to push"));
+    node.refuses(
+        "pcs cluster cib-push @G diff-against=@O",
+        "priority of primitive a was changed in the cluster as well",
+    );
+    node.0.put("cib", "<cib/>");
+    node.refuses("pcs cluster cib-push @cib", "there is no CIB");
+}
+
+#[test]
+fn fence_devices_become_methods_of_their_nodes() {
+    let node = Node::with(EMPTY);
+    let methods = || {
+        let conf = ha_conf::parse(&node.text()).unwrap();
+        let device = |d: &ha_conf::MethodDevice| {
+            format!("{}{}", d.name, d.parameters.get("port").map_or("", String::as_str))
+        };
+        let method = |m: &ha_conf::Method| m.devices.iter().map(device).collect::<Vec<_>>().join("+");
+        conf.nodes
+            .iter()
+            .map(|n| n.methods.iter().map(method).collect::<Vec<_>>().join(" "))
+            .collect::<Vec<_>>()
+    };
+    node.ok("pcs stonith create a fence_plinth ipaddr=x\npcs stonith create b fence_scsi pcmk_host_map=n1:7 meta provides=unfencing");
+    assert_eq!(methods(), ["a b7", "a"]);
+    assert_eq!(ha_conf::parse(&node.text()).unwrap().nodes[0].unfence[0].name, "b");
+    node.ok("pcs stonith level add 2 n1 a\npcs stonith level add 1 n1 b,a");
+    assert_eq!(methods(), ["b7+a a", "a"]);
+    node.ok("pcs stonith level clear\npcs stonith update a pcmk_host_list=n2");
+    assert_eq!(methods(), ["b7", "a"]);
+    assert!(node.ok("pcs constraint location a avoids n2").contains("has no effect"));
+    assert!(node.ok("pcs stonith delete a b").contains("no device fences n1, n2"));
+    assert!(!node.text().contains("fence>") && !node.text().contains("<device"), "{}", node.text());
+}
+
+#[test]
+fn each_answer_can_be_json() {
+    let node = Node::with(EMPTY);
+    let json = |line: &str| serde_json::from_str::<Value>(&node.run(&format!("{line} --json")).1).unwrap();
+    assert_eq!(json("pcs resource create a lsb:x")["config_version"], 2);
+    assert_eq!(json("pcs resource create a lsb:x"), json!({ "errors": ["'a' already exists"] }));
+    assert_eq!(json("pcs resource ban a n1 lifetime=P1DT1S")["constraint"], "cli-ban-a-on-n1");
+    assert!((86_390..=86_401).contains(&(node.rm().locations[0].expires_unix.unwrap() - tool::time::now())));
+    assert_eq!(json("pcs config")["location"][0]["node"], "n1");
+    assert_eq!(json("crm configure show a")["objects"][0]["kind"], "primitive");
+    let before = node.text();
+    assert_eq!(json("pcs node standby n2 --dry-run")["added"][1], "    <node name=\"n2\" standby=\"on\"/>");
+    assert_eq!(node.text(), before);
+}

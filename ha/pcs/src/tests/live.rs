@@ -1,0 +1,163 @@
+//! Against a played plinthd, which takes configurations as a cluster does.
+
+use std::sync::{Arc, Mutex};
+
+use control::{Failure, Handler, Peer, Server};
+use ha_conf::UpdateError;
+use ha_manager::api::{FailureStatus, InstanceStatus, Status};
+use serde_json::{Value, json};
+
+use super::{EMPTY, Node};
+
+#[derive(Default)]
+struct Played {
+    text: String,
+    /// The greatest version that was given out.
+    taken: u64,
+    /// Where all runs that may; nowhere without it.
+    host: Option<&'static str>,
+    failures: Vec<FailureStatus>,
+    unsettled: bool,
+    /// Each text that became valid, and each wish.
+    history: Vec<String>,
+}
+
+struct Daemon(Mutex<Played>);
+
+impl Played {
+    fn version(&self) -> u64 {
+        ha_conf::parse(&self.text).unwrap().version
+    }
+
+    fn status(&self) -> Value {
+        let rm = ha_conf::rm::read(&self.text).unwrap().rm;
+        let running = rm.resources.iter().filter(|resource| !resource.meta.stopped).filter_map(|resource| {
+            let (node, role) = (self.host?.into(), Some(ha_conf::rm::Role::Started));
+            Some(InstanceStatus {
+                resource: resource.name.clone(),
+                number: 0,
+                node,
+                role,
+                under_way: None,
+                failed: None,
+                took_ms: 1,
+            })
+        });
+        let (config_version, failures) = (self.version(), self.failures.clone());
+        json!(Status {
+            config_version,
+            settled: !self.unsettled,
+            instances: running.collect(),
+            failures,
+            ..Status::default()
+        })
+    }
+
+    fn configure(&mut self, text: &str) -> Result<Value, Failure> {
+        let (from, to) = (self.version(), ha_conf::parse(text).unwrap().version);
+        if to <= from.max(self.taken) {
+            let refusal = UpdateError::NotNewer { current: from.max(self.taken), proposed: to };
+            return Err(Failure::new("not_newer", refusal.to_string()));
+        }
+        self.text = text.into();
+        self.history.push(text.into());
+        Ok(json!({ "from": from, "to": to }))
+    }
+}
+
+impl Handler for Daemon {
+    fn handle(&self, _: Peer, op: &str, body: Value, _: &mut dyn FnMut(Value)) -> Result<Value, Failure> {
+        let mut played = self.0.lock().unwrap();
+        match op {
+            "cluster.status" => Ok(json!({
+                "name": "shop", "id": 1, "config_version": played.version(), "multicast": "", "me": 1, "way": "member",
+                "generation": 1, "two_node": false, "has_state": true, "subsystems": [], "nodes": [],
+                "quorum": { "quorate": true, "expected": 2, "total": 2, "quorum": 2, "why": "" },
+                "budget": { "detection_ms": 0, "agreement_ms": 0, "post_fail_delay_ms": 0 },
+            })),
+            "services.configuration" => Ok(json!(played.text)),
+            "cluster.configure" => played.configure(body["text"].as_str().unwrap()),
+            "services.status" | "services.wait" => Ok(played.status()),
+            "services.preview" => Ok(json!([["stop a on n1"], ["start a on n2"]])),
+            "services.wish" => {
+                played.history.push(body.to_string());
+                Ok(played.status())
+            }
+            _ => Err(Failure::new(Failure::UNKNOWN_OP, op)),
+        }
+    }
+}
+
+fn cluster(played: Played) -> (Node, Arc<Daemon>, Server) {
+    let (node, daemon) =
+        (Node::with("not looked at"), Arc::new(Daemon(Mutex::new(Played { text: EMPTY.into(), ..played }))));
+    let server =
+        Server::bind(&node.0.path("run/plinth/control"), Arc::clone(&daemon) as Arc<dyn Handler>).unwrap();
+    (node, daemon, server)
+}
+
+#[test]
+fn commands_at_once_lose_nothing_even_after_a_version_was_used_up() {
+    let (node, daemon, _server) = cluster(Played { taken: 5, ..Played::default() });
+    std::thread::scope(|scope| {
+        for thread in 0..6 {
+            let node = &node;
+            scope.spawn(move || {
+                (0..4).for_each(|n| {
+                    drop(node.ok(&format!("pcs resource create r{thread}-{n} lsb:x --group g")))
+                })
+            });
+        }
+    });
+    let played = daemon.0.lock().unwrap();
+    assert_eq!((ha_conf::rm::read(&played.text).unwrap().rm.resources.len(), played.version()), (24, 29));
+}
+
+#[test]
+fn what_runs_is_stopped_before_it_is_deleted() {
+    let (node, daemon, _server) = cluster(Played { host: Some("n1"), ..Played::default() });
+    assert!(
+        node.ok("pcs resource create a lsb:x --wait").ends_with("resource 'a' is running on node 'n1'\n")
+    );
+    node.refuses("crm configure delete a", "resource a is running, can't delete it");
+    daemon.0.lock().unwrap().unsettled = true;
+    node.refuses("pcs resource delete a --wait=100ms", "nothing was deleted");
+    daemon.0.lock().unwrap().unsettled = false;
+    node.ok("pcs resource delete a");
+    let history = &daemon.0.lock().unwrap().history;
+    assert!(
+        history.len() == 3
+            && history[1].contains("target-role=\"Stopped\"")
+            && !history[2].contains("primitive"),
+        "{history:?}"
+    );
+}
+
+#[test]
+fn only_what_has_happened_is_called_done() {
+    let (node, daemon, _server) = cluster(Played { host: Some("n1"), ..Played::default() });
+    node.ok("pcs resource create a lsb:x");
+    assert!(
+        node.ok("pcs resource move a n2 --dry-run\npcs resource ban a --simulate")
+            .contains("  2. start a on n2\n")
+    );
+    assert_eq!(daemon.0.lock().unwrap().history.len(), 1);
+    node.refuses("pcs resource move a n2", "resource 'a' is running on node 'n1'");
+    node.refuses("pcs resource move a", "it has not moved");
+    node.refuses("pcs resource ban a --wait", "resource 'a' is running on node 'n1'");
+    node.refuses("pcs resource cleanup b", "does not exist");
+    let failure = json!({
+        "resource": "a", "node": "n1", "count": 3, "operation": "start", "interval_ms": 0, "code": "error", "reason": "no disk",
+        "unix": 1, "took_ms": 1,
+    });
+    {
+        let mut played = daemon.0.lock().unwrap();
+        (played.host, played.failures) = (None, vec![serde_json::from_value(failure).unwrap()]);
+    }
+    let said = node.ok("pcs resource cleanup");
+    assert!(
+        said.contains("resource 'a' is not running on any node\n  start of a has failed on n1: no disk\n"),
+        "{said}"
+    );
+    assert_eq!(node.ok("pcs resource failcount show a"), "Failcounts for resource 'a'\n  n1: 3\n");
+}

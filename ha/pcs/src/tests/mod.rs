@@ -1,0 +1,72 @@
+//! The commands as whole programs, below a root of their own: on files, and against a played plinthd.
+
+mod files;
+mod live;
+mod samples;
+
+use ha_conf::rm::Rm;
+use tool::Terminal;
+
+/// Exit code, standard output, standard error.
+type Said = (i32, String, String);
+
+const CONF: &str = "etc/cluster/cluster.conf";
+const EMPTY: &str = r#"<?xml version="1.0"?>
+<cluster name="shop" config_version="1">
+  <clusternodes>
+    <clusternode name="n1" nodeid="1"/>
+    <clusternode name="n2" nodeid="2"/>
+  </clusternodes>
+</cluster>
+"#;
+
+struct Node(world::Folder);
+
+impl Node {
+    fn with(conf: &str) -> Node {
+        let node = Node(world::Folder::new());
+        node.0.put(CONF, conf);
+        node.0.program("etc/init.d/x", "exit 0");
+        node
+    }
+
+    /// `@` in `line` stands for the root.
+    fn run_with(&self, line: &str, input: &str) -> Said {
+        let line = line.replace('@', &format!("{}/", self.0.dir().display()));
+        let args = crate::words::script(&line).unwrap().remove(0).1;
+        let command = if args[0] == "pcs" { crate::pcs::run } else { crate::crm::run };
+        Terminal::capture(self.0.root(), input, |t| command(&args, t))
+    }
+
+    fn run(&self, line: &str) -> Said {
+        self.run_with(line, "")
+    }
+
+    /// Each of the lines succeeds; gives what they have said.
+    #[track_caller]
+    fn ok(&self, lines: &str) -> String {
+        let mut all = String::new();
+        for line in lines.lines() {
+            let (code, out, err) = self.run(line);
+            assert_eq!(code, 0, "{line}: {err}");
+            all += &(out + &err);
+        }
+        all
+    }
+
+    /// The line is refused with these words, and the node's file stays as it is.
+    #[track_caller]
+    fn refuses(&self, line: &str, words: &str) {
+        let (before, (code, _, err)) = (self.text(), self.run(line));
+        assert!(code == 1 && err.contains(words), "{line}: {code} {err}");
+        assert_eq!(self.text(), before);
+    }
+
+    fn text(&self) -> String {
+        self.0.text(CONF)
+    }
+
+    fn rm(&self) -> Rm {
+        ha_conf::rm::read(&self.text()).unwrap().rm
+    }
+}

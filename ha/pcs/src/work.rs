@@ -1,0 +1,210 @@
+//! One try of a command on one text of cluster.conf. It has no effect but its result, so it can be made again.
+
+use ha_conf::draft::{Draft, Element, within};
+use ha_conf::{PROBLEMS_MAX, Problem};
+use serde_json::{Map, Value};
+
+use crate::error::{Error, Result, refuse};
+use crate::surroundings::Surroundings;
+
+/// What a command has to say.
+#[derive(Clone, Debug, Default)]
+pub struct Report {
+    /// For standard output.
+    pub out: String,
+    /// For standard error.
+    pub remarks: Vec<Remark>,
+    /// In the place of `out`.
+    pub json: Map<String, Value>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Remark {
+    Plain(String),
+    Warning(String),
+}
+
+impl Report {
+    pub fn line(&mut self, line: impl AsRef<str>) {
+        self.out.extend([line.as_ref(), "\n"]);
+    }
+
+    pub fn say(&mut self, what: impl Into<String>) {
+        self.remarks.push(Remark::Plain(what.into()));
+    }
+
+    pub fn warn(&mut self, what: impl Into<String>) {
+        self.remarks.push(Remark::Warning(what.into()));
+    }
+
+    pub fn tell(&mut self, name: &str, value: Value) {
+        self.json.insert(name.into(), value);
+    }
+
+    pub fn append(&mut self, other: Report) {
+        self.out += &other.out;
+        self.remarks.extend(other.remarks);
+        self.json.extend(other.json);
+    }
+}
+
+/// What `--wait` is for.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Expected {
+    Running,
+    Stopped,
+    On(String),
+    NotOn(String),
+    Promoted(String),
+    /// It is only said where it is.
+    Anything,
+}
+
+pub struct Work<'a> {
+    pub conf: Draft,
+    pub around: &'a dyn Surroundings,
+    /// What agents say against a change does not count.
+    pub force: bool,
+    pub report: Report,
+    pub expected: Vec<(String, Expected)>,
+}
+
+/// What a try has come to.
+pub struct Tried {
+    pub report: Report,
+    pub expected: Vec<(String, Expected)>,
+    /// The next configuration and its version; none where nothing changes.
+    pub next: Result<Option<(String, u64)>>,
+}
+
+impl Work<'_> {
+    /// Runs `command` on `text`. A change gets a version above the text's own and above `taken`.
+    pub fn attempt(
+        text: &str,
+        taken: u64,
+        around: &dyn Surroundings,
+        force: bool,
+        command: &dyn Fn(&mut Work) -> Result,
+    ) -> Tried {
+        let conf = match Draft::open(text) {
+            Ok(conf) => conf,
+            Err(problem) => {
+                let next = refuse(format!("cluster.conf: {problem}"));
+                return Tried { report: Report::default(), expected: Vec::new(), next };
+            }
+        };
+        let mut work = Work { conf, around, force, report: Report::default(), expected: Vec::new() };
+        let next = command(&mut work).and_then(|()| work.conclude(text, taken));
+        if next.is_err() {
+            // What it has said of its steps is not true.
+            work.report.remarks.retain(|remark| matches!(remark, Remark::Warning(_)));
+            work.report.json.clear();
+        }
+        Tried { report: work.report, expected: work.expected, next }
+    }
+
+    fn conclude(&mut self, before: &str, taken: u64) -> Result<Option<(String, u64)>> {
+        if self.conf.text()? == before {
+            return Ok(None);
+        }
+        let version = self.conf.version().max(taken).saturating_add(1);
+        self.conf.set_version(version);
+        let text = self.conf.text()?;
+        let (mut known, found) = (findings(before).unwrap_or_default(), findings(&text));
+        let found = found.map_err(|problems| {
+            self.report.remarks.clear();
+            let old = findings(before).err().unwrap_or_default();
+            let said = |problem: Problem| match old.iter().find(|old| old.message == problem.message) {
+                Some(old) => format!("cluster.conf has this mistake already: {old}"),
+                None => problem.message,
+            };
+            Error::Said(problems.into_iter().map(said).collect())
+        })?;
+        if found.len() >= PROBLEMS_MAX {
+            self.report.warn(
+                "so many settings have no effect that not all are told: `rg_test test` lists the first",
+            );
+        }
+        for message in found {
+            match known.iter().position(|old| *old == message) {
+                Some(at) => drop(known.swap_remove(at)),
+                None => self.report.warn(message),
+            }
+        }
+        Ok(Some((text, version)))
+    }
+
+    /// Says all that is to be said of the configuration as it is.
+    pub fn verify(&mut self) -> Result {
+        let found = findings(&self.conf.text()?)
+            .map_err(|all| Error::Said(all.iter().map(ToString::to_string).collect()))?;
+        found.into_iter().for_each(|message| self.report.warn(message));
+        Ok(())
+    }
+
+    /// Says that a list of resources is not all there is.
+    pub fn mention_trees(&mut self) {
+        if self.conf.rm().children().any(|child| matches!(child.tag(), "service" | "vm")) {
+            self.report.say("Services in rgmanager's words are not shown: `rg_test test` lists them.");
+        }
+    }
+
+    /// Whether `id` is a fence device, which runs nowhere: it is said that `what` is left out then.
+    pub fn passes_over(&mut self, id: &str, what: &str) -> bool {
+        let is_device = self.conf.resource(id).is_none() && self.conf.device(id).is_some();
+        if is_device {
+            self.report.warn(format!(
+                "{what} of '{id}' has no effect, and is left out: any node may use a fence device"
+            ));
+        }
+        is_device
+    }
+
+    /// What `--force` overrides: a warning with it, and otherwise one more of `errors`.
+    pub fn doubt(&mut self, what: String, errors: &mut Vec<String>) {
+        if self.force {
+            self.report.warn(what);
+        } else {
+            errors.push(format!("{what}, use --force to override"));
+        }
+    }
+
+    /// A resource; `missing` is said where there is none.
+    pub fn resource(&self, id: &str, missing: impl Into<String>) -> Result<&Element> {
+        match self.conf.resource(id) {
+            Some(resource) => Ok(resource),
+            None if self.conf.has_tree(id) => refuse(format!(
+                "'{id}' is a service in rgmanager's words: clusvcadm enables and disables it, and it is changed in cluster.conf"
+            )),
+            None => refuse(missing),
+        }
+    }
+
+    /// A node's name as the file has it.
+    pub fn node(&self, name: &str) -> Result<String> {
+        let missing = || format!("Node '{name}' does not appear to exist in configuration").into();
+        self.conf.node(name).ok_or_else(missing)
+    }
+
+    pub fn expect(&mut self, id: &str, expected: Expected) {
+        self.expected.push((id.into(), expected));
+    }
+
+    /// Says which constraints went with a resource.
+    pub fn removed(&mut self, constraints: Vec<String>) {
+        constraints.into_iter().for_each(|id| self.report.say(format!("Removing Constraint - {id}")));
+    }
+
+    /// The ids of a resource and of all in it.
+    pub fn family(&self, id: &str) -> Vec<String> {
+        let inner = self.conf.resource(id).map(within).unwrap_or_default();
+        std::iter::once(id).chain(inner.iter().map(|inner| inner.id())).map(Into::into).collect()
+    }
+}
+
+/// What the readers of the file and of its services remark on.
+fn findings(text: &str) -> std::result::Result<Vec<String>, Vec<Problem>> {
+    let (file, services) = (ha_conf::read(text)?, ha_conf::rm::read(text)?);
+    let all = [file.notes, file.warnings, services.notes, services.warnings];
+    Ok(all.into_iter().flatten().map(|problem| problem.message).collect())
+}
