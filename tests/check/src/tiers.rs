@@ -177,6 +177,15 @@ pub const TIERS: &[Tier] = &[
         place: Place::InTurn,
     },
     Tier {
+        name: "pcs",
+        about: "pcs and crm against what the stock ones said, call by call",
+        command: &[INTEROP, "pcs"],
+        limit_s: 300,
+        count: Count::Tally,
+        needs: &[],
+        place: Place::InTurn,
+    },
+    Tier {
         name: "drbd",
         about: "drbdadm and drbdmeta, ours and stock, on the same files and disks",
         command: &[INTEROP, "drbd"],

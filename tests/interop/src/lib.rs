@@ -24,6 +24,7 @@ pub mod node;
 pub mod package;
 pub mod packages;
 pub mod pattern;
+pub mod pcs;
 pub mod qemu_img;
 pub mod services;
 pub mod star;

@@ -40,6 +40,8 @@ enum Round {
     Package(interop::package::Args),
     /// Installs Debian packages that are missing, each given as PACKAGE=PROGRAM
     Packages { needs: Vec<String> },
+    /// pcs and crm, call by call, against what the stock ones said
+    Pcs(interop::pcs::Args),
     /// qemu-img convert and compare through qemu's iSCSI driver
     QemuImg(interop::qemu_img::Args),
     /// Where services are placed, by us and by pacemaker's crm_simulate
@@ -67,6 +69,7 @@ fn main() -> ExitCode {
         Round::Kernel(args) => interop::kernel::main(&args),
         Round::Package(args) => interop::package::main(&args),
         Round::Packages { needs } => packages(&needs),
+        Round::Pcs(args) => interop::pcs::main(&args),
         Round::QemuImg(args) => interop::qemu_img::main(&args),
         Round::Services(args) => interop::services::main(&args),
         Round::Transcript(args) => interop::transcript::main(&args),

@@ -16,6 +16,7 @@ mod kernel;
 mod lvm;
 mod mgmt;
 mod nodes;
+mod pcs;
 mod pdu;
 mod qdisk;
 mod records;
@@ -44,6 +45,7 @@ pub const TARGETS: &[Target] = &[
     records::TARGET,
     control::TARGET,
     edits::TARGET,
+    pcs::TARGET,
     qdisk::TARGET,
     kept::TARGET,
     snapshot::TARGET,

@@ -1,0 +1,40 @@
+//! Command lines of `pcs` and `crm`, one after the other: what is accepted can be read, and is the next version; what nobody changes
+//! keeps each byte.
+
+use ha_conf::draft::Draft;
+use ha_pcs::rehearse;
+
+use crate::Target;
+
+/// The file up to a line with a dot, or the usual one where there is none; then a command a line.
+pub const TARGET: Target = Target {
+    name: "pcs",
+    about: "command lines of pcs and crm, on a cluster.conf",
+    input_bytes_max: 2048,
+    run,
+};
+
+const USUAL: &str = r#"<cluster name="c" config_version="1"><!-- kept -->
+<clusternodes><clusternode name="n1" nodeid="1"/><clusternode name="n2" nodeid="2"/></clusternodes></cluster>"#;
+
+fn run(bytes: &[u8]) {
+    let all = String::from_utf8_lossy(bytes);
+    let (first, lines) = all.split_once("\n.\n").unwrap_or((USUAL, &all));
+    let Ok(draft) = Draft::open(first) else { return };
+    assert_eq!(draft.text().as_deref(), Ok(first));
+    let (mut text, mut copy) = (first.to_owned(), first.to_owned());
+    for line in lines.split('\n').take(12) {
+        // A file that a line names is what was last shown, or the configuration before the last change.
+        let Some((next, shown)) = rehearse(line, &text, &copy) else { continue };
+        if next != text {
+            let read = ha_conf::rm::read(&next);
+            assert!(read.is_ok(), "{line}: {:?}\n{next}", read.err());
+            let version = |text| Draft::open(text).map(|draft| draft.version()).ok();
+            assert_eq!(version(&next), version(&text).map(|version| version + 1), "{line}\n{next}");
+            assert!(first != USUAL || next.contains("<!-- kept -->"), "{line}\n{next}");
+            copy = std::mem::replace(&mut text, next);
+        } else if !shown.is_empty() {
+            copy = shown;
+        }
+    }
+}

@@ -1,0 +1,163 @@
+//! `pcs` and `crm`, call by call, against what the stock ones said on a CIB file.
+//!
+//! pcs.txt and crm.txt have each call (`$`), and below it the stock tool's exit code, output (`|`) and complaints (`!`). Ours says the
+//! same, or the line before the call gives the reason: `# other words: ...`, or `# other outcome: ...` where the exit code differs too.
+//! The stock tools take a minute, and each version has other texts: `--record` asks them again.
+
+mod stock;
+
+use std::fmt::Write;
+use std::os::unix::fs::PermissionsExt;
+use std::path::Path;
+
+use anyhow::{Context, Result, ensure};
+
+use crate::cases::Cases;
+use crate::command::Run;
+use crate::target::our_binary;
+
+const TRANSCRIPTS: [(&str, &str, usize); 2] =
+    [("pcs", include_str!("pcs.txt"), 60), ("crm", include_str!("crm.txt"), 30)];
+const OTHER_WORDS: &str = "# other words: ";
+const OTHER_OUTCOME: &str = "# other outcome: ";
+
+const CLUSTER: &str = r#"<cluster name="shop" config_version="1">
+  <clusternodes>
+    <clusternode name="n1" nodeid="1"/>
+    <clusternode name="n2" nodeid="2"/>
+  </clusternodes>
+</cluster>
+"#;
+
+/// What to run.
+#[derive(Clone, Debug, clap::Args)]
+pub struct Args {
+    /// Ask Debian's pcs and crmsh (unpacked, not installed; as root), and write their answers into the transcripts
+    #[arg(long)]
+    record: bool,
+}
+
+/// Exit code, output, complaints.
+type Answer = (i32, String, String);
+
+struct Call<'a> {
+    reason: Option<&'a str>,
+    line: &'a str,
+    answer: String,
+}
+
+impl Call<'_> {
+    /// For a tool that works on `file`.
+    fn words(&self, tool: &str, file: &str) -> Vec<String> {
+        let of_agents = ["standards", "agents", "list", "describe"]
+            .iter()
+            .any(|word| self.line.starts_with(&format!("resource {word}")));
+        let mut words =
+            if tool == "pcs" && !of_agents { vec!["-f".to_owned(), file.to_owned()] } else { Vec::new() };
+        for (at, part) in self.line.split('\'').enumerate() {
+            words.extend(if at % 2 == 1 {
+                vec![part.into()]
+            } else {
+                part.split_whitespace().map(String::from).collect()
+            });
+        }
+        words
+    }
+}
+
+fn calls(text: &str) -> Result<Vec<Call<'_>>> {
+    let (mut all, mut reason) = (Vec::new(), None);
+    for line in text.lines() {
+        if line.starts_with('#') {
+            reason = Some(line);
+        } else if let Some(line) = line.strip_prefix("$ ") {
+            all.push(Call { reason: reason.take(), line, answer: String::new() });
+        } else {
+            writeln!(all.last_mut().context("an answer before the first call")?.answer, "{line}")?;
+        }
+    }
+    Ok(all)
+}
+
+/// As it stands in a transcript.
+fn written((code, out, err): &Answer) -> String {
+    let json = serde_json::from_str::<serde_json::Value>(out).ok().filter(serde_json::Value::is_object);
+    let out = json.map_or_else(|| out.clone(), |json| json.to_string());
+    let lines =
+        out.lines().map(|line| format!("| {line}")).chain(err.lines().map(|line| format!("! {line}")));
+    lines.fold(format!("[{code}]\n"), |all, line| all + line.trim_end() + "\n")
+}
+
+/// Agents that both sides find below `root`.
+fn put_agents(root: &Path) -> Result<()> {
+    let ocf =
+        ["shop/Thing", "shop/Pair", "heartbeat/Plain"].map(|agent| format!("usr/lib/ocf/resource.d/{agent}"));
+    for agent in ocf.iter().map(String::as_str).chain(["usr/sbin/fence_plinth"]).map(|agent| root.join(agent))
+    {
+        std::fs::create_dir_all(agent.parent().context("an agent lies in a folder")?)?;
+        std::fs::write(&agent, include_str!("agent.sh"))?;
+        std::fs::set_permissions(&agent, std::fs::Permissions::from_mode(0o755))?;
+    }
+    Ok(())
+}
+
+/// Runs the round.
+pub fn main(args: &Args) -> Result<bool> {
+    let (binary, cases) = (our_binary()?, Cases::new(&[]));
+    let stock = args.record.then(stock::Tools::unpack).transpose()?;
+    for (tool, recorded, least) in TRANSCRIPTS {
+        let text =
+            stock.as_ref().map_or_else(|| Ok(recorded.to_owned()), |stock| record(stock, tool, recorded))?;
+        cases.run(&format!("{tool} answers as the stock one, or differs for a known reason"), || {
+            compare(&binary, tool, &text, least)
+        });
+    }
+    Ok(cases.finish())
+}
+
+fn record(stock: &stock::Tools, tool: &str, old: &str) -> Result<String> {
+    let (calls, mut text) = (calls(old)?, String::new());
+    let answers =
+        stock.ask(tool, &calls.iter().map(|call| call.words(tool, stock::CIB)).collect::<Vec<_>>())?;
+    for (call, answer) in calls.iter().zip(&answers) {
+        text.extend(call.reason.map(|reason| format!("{reason}\n")));
+        write!(text, "$ {}\n{}", call.line, written(answer))?;
+    }
+    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("src/pcs/{tool}.txt"));
+    std::fs::write(&path, &text).with_context(|| path.display().to_string())?;
+    Ok(text)
+}
+
+fn compare(binary: &Path, tool: &str, transcript: &str, least: usize) -> Result<()> {
+    let root = tempfile::tempdir()?;
+    put_agents(root.path())?;
+    std::fs::write(root.path().join("copy"), CLUSTER)?;
+    let (calls, mut same, mut wrong) = (calls(transcript)?, 0, String::new());
+    for call in &calls {
+        let run = Run::new(binary).arg(tool).args(call.words(tool, "copy")).dir(root.path());
+        let said = run.env(base::root::ROOT_VARIABLE, root.path()).env("CIB_file", "copy").output()?;
+        let ours = written(&(said.code.context("a signal has ended it")?, said.stdout, said.stderr));
+        let wanted = match (ours == call.answer, ours.lines().next() == call.answer.lines().next()) {
+            (true, _) => None,
+            (false, true) => Some(OTHER_WORDS),
+            (false, false) => Some(OTHER_OUTCOME),
+        };
+        match (wanted, call.reason) {
+            (None, None) => same += 1,
+            (Some(kind), Some(reason)) if reason.starts_with(kind) => {
+                println!("  {tool} {}\n      {}", call.line, &reason[2..])
+            }
+            (_, reason) => write!(
+                wrong,
+                "\n{}\n$ {}\nstock {}ours {ours}",
+                reason.unwrap_or("# no reason is given"),
+                call.line,
+                call.answer
+            )?,
+        }
+    }
+    println!("{tool}: {same} of {} calls are the same to the letter", calls.len());
+    ensure!(wrong.is_empty(), "these are not as the transcript says:{wrong}");
+    ensure!(same >= least, "only {same} are the same");
+    Ok(())
+}

@@ -1,0 +1,102 @@
+//! Debian's pcs and crmsh. Their packages bring daemons, so they are only unpacked, and laid over /usr in namespaces of their own.
+
+use std::time::Duration;
+
+use anyhow::{Context, Result};
+use tempfile::TempDir;
+
+use super::{Answer, put_agents};
+use crate::command::Run;
+use crate::packages;
+
+pub const CIB: &str = "cib.xml";
+
+const EMPTY: &str = r#"<cib crm_feature_set="3.15.0" validate-with="pacemaker-3.7" epoch="1" num_updates="0" admin_epoch="0" have-quorum="1">
+<configuration><crm_config/><nodes><node id="1" uname="n1"/><node id="2" uname="n2"/></nodes><resources/><constraints/></configuration>
+<status/></cib>"#;
+
+const INSIDE: &str = r#"mount -t overlay stock -o lowerdir=root/usr:/usr /usr
+mount -t tmpfs stock /var/cache
+[ "$1" = pcs ] || export CIB_file=$PWD/cib.xml
+export LD_LIBRARY_PATH=$PWD/root/lib/$(uname -m)-linux-gnu PYTHONPYCACHEPREFIX=$PWD/compiled HOME=$PWD PATH=/usr/sbin:/usr/bin LC_ALL=C
+unset PYTHONDONTWRITEBYTECODE
+exec python3 stock.py "$1""#;
+
+/// Lines that ours never has, whatever the call.
+const UNSAID: [&str; 4] = [
+    // The older words stay.
+    "Deprecation Warning: ",
+    // A copy of cluster.conf has the nodes.
+    "Warning: Validation for node existence in the cluster will be skipped",
+    // It follows other errors, and adds nothing to them.
+    "Error: Errors have occurred, therefore pcs is unable to continue",
+    // crm_verify's remark on stonith-enabled=false, after each change.
+    "WARNING: (unpack_config) ",
+];
+/// Of complaints: the rest is a CIB that was refused.
+const COMPLAINTS_MAX: usize = 4;
+
+pub struct Tools(TempDir);
+
+impl Tools {
+    pub fn unpack() -> Result<Tools> {
+        packages::require(&[("python3", "/usr/bin/python3"), ("util-linux", "unshare")])?;
+        packages::update()?;
+        let folder = tempfile::tempdir()?;
+        let own = ["pcs", "crmsh", "pacemaker", "pacemaker-cli-utils", "pacemaker-common"];
+        let planned = Run::new("apt-get")
+            .args(["install", "--simulate", "--no-install-recommends"])
+            .args(own)
+            .success()?
+            .stdout;
+        let lacking = planned.lines().filter_map(|line| line.strip_prefix("Inst ")?.split(' ').next());
+        let needed = lacking.filter(|name| {
+            (name.starts_with("lib") || name.starts_with("python3")) && !name.contains("ruby")
+        });
+        Run::new("apt-get")
+            .args(["download", "-q"])
+            .args(own)
+            .args(needed)
+            .dir(folder.path())
+            .limit(Duration::from_secs(300))
+            .success()?;
+        for deb in std::fs::read_dir(folder.path())?.collect::<Result<Vec<_>, _>>()? {
+            Run::new("dpkg").arg("-x").arg(deb.path()).arg(folder.path().join("root")).success()?;
+        }
+        put_agents(&folder.path().join("root"))?;
+        std::fs::write(folder.path().join("stock.py"), include_str!("stock.py"))?;
+        Ok(Tools(folder))
+    }
+
+    /// What `tool` answers to each of `calls`, beginning with an empty CIB.
+    pub fn ask(&self, tool: &str, calls: &[Vec<String>]) -> Result<Vec<Answer>> {
+        std::fs::write(self.0.path().join(CIB), EMPTY)?;
+        let run = Run::new("unshare")
+            .args(["--mount", "--net", "sh", "-ec", INSIDE, "sh", tool])
+            .dir(self.0.path());
+        let said = run.input(&serde_json::to_string(calls)?).limit(Duration::from_secs(900)).success()?;
+        let answers: Vec<Answer> = serde_json::from_str(&said.stdout).with_context(|| said.text())?;
+        Ok(answers.iter().map(tidied).collect())
+    }
+}
+
+fn tidied((code, out, err): &Answer) -> Answer {
+    let lines = |text: &str| -> Vec<String> {
+        let plain = text
+            .split('\x1b')
+            .enumerate()
+            .map(|(at, part)| part.split_once('m').filter(|_| at > 0).map_or(part, |(_, rest)| rest));
+        let plain: String = plain.collect();
+        plain
+            .lines()
+            .filter(|line| !UNSAID.iter().any(|unsaid| line.starts_with(unsaid)))
+            .map(|line| format!("{line}\n"))
+            .collect()
+    };
+    // crmsh has these in its output, and ours among its complaints, so that `crm configure show` can be read back.
+    let (remarks, out): (Vec<_>, Vec<_>) =
+        lines(out).into_iter().partition(|line| line.starts_with("INFO: ") || line.starts_with("WARNING: "));
+    let err =
+        lines(err).into_iter().filter(|line| !line.trim_start().starts_with(|c: char| c.is_ascii_digit()));
+    (*code, out.concat(), remarks.into_iter().chain(err.take(COMPLAINTS_MAX)).collect())
+}
