@@ -38,7 +38,7 @@ impl Work<'_> {
         for (name, value) in given {
             match name.as_str() {
                 _ if TOLD.contains(&name.as_str()) => {
-                    self.report.warn(format!("{name} is left out: the cluster says that itself"))
+                    self.report.warn(format!("{name} is left out: the cluster says that itself"));
                 }
                 "default-resource-stickiness" => {
                     self.report.warn(format!(

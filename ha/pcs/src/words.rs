@@ -165,7 +165,7 @@ pub fn script(text: &str) -> Result<Vec<(usize, Vec<String>)>> {
             (None | Some('"'), '\\') if letters.next_if_eq(&'\n').is_some() => line += 1,
             (None, '\\') => word.get_or_insert_default().extend(letters.next()),
             (Some('"'), '\\') => {
-                word.get_or_insert_default().push(letters.next_if(|c| "\"\\".contains(*c)).unwrap_or(c))
+                word.get_or_insert_default().push(letters.next_if(|c| "\"\\".contains(*c)).unwrap_or(c));
             }
             (Some(_), '\n') => return refuse(format!("line {line}: a quotation is not closed")),
             (Some(open), _) if c == open => quote = None,

@@ -87,7 +87,7 @@ pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
             Item::Option('c', _) => {
                 read = refuse(
                     "there are no shadow CIBs: CIB_file=FILE works on a copy that `pcs cluster cib FILE` makes",
-                )
+                );
             }
             // There are no colours to switch off.
             Item::Option(..) => {}
@@ -196,7 +196,7 @@ impl Shell<'_, '_> {
                 }
                 Ok(_) => return Ok(()),
                 Err(Error::Said(all)) if typed => {
-                    all.iter().for_each(|one| self.session.t.complain(&format!("{}{one}\n", VOICE.error)))
+                    all.iter().for_each(|one| self.session.t.complain(&format!("{}{one}\n", VOICE.error)));
                 }
                 Err(error) => return Err(error.at(number)),
             }
@@ -223,7 +223,7 @@ impl Shell<'_, '_> {
             "commit" => self.commit()?,
             "refresh" | "reset" if level == "configure" => self.pending.clear(),
             "version" => {
-                self.session.report.line(format!("crm 4.4.1 (plinth {})", env!("CARGO_PKG_VERSION")))
+                self.session.report.line(format!("crm 4.4.1 (plinth {})", env!("CARGO_PKG_VERSION")));
             }
             _ if first == "help" || (words.len() == 2 && words[1] == "help") => {
                 let level = level_of(&words[1..]).map_or(level, |(level, _)| level);

@@ -38,10 +38,10 @@ pub fn put(work: &mut Work, group: &str, members: &[&str], beside: Beside) -> Re
     }
     match beside {
         Beside::Before(id) | Beside::After(id) if members.contains(&id) => {
-            errors.push(format!("Cannot put resource '{id}' next to itself"))
+            errors.push(format!("Cannot put resource '{id}' next to itself"));
         }
         Beside::Before(id) | Beside::After(id) if work.conf.resource(id).is_none() => {
-            errors.push(format!("'{id}' does not exist"))
+            errors.push(format!("'{id}' does not exist"));
         }
         _ => {}
     }

@@ -68,7 +68,7 @@ pub fn levels(work: &mut Work, _: &Line, words: &[String]) -> Result {
     for of_node in all.chunk_by(|one, other| one.0 == other.0) {
         work.report.line(format!("Target: {}", of_node[0].0));
         of_node.iter().for_each(|(_, level, devices)| {
-            work.report.line(format!("  Level {level} - {}", devices.join(",")))
+            work.report.line(format!("  Level {level} - {}", devices.join(",")));
         });
     }
     let object = |(node, level, devices): &(&str, u32, Vec<&str>)| json!({ "target": node, "level": level, "devices": devices });

@@ -145,7 +145,7 @@ fn compare(binary: &Path, tool: &str, transcript: &str, least: usize) -> Result<
         match (wanted, call.reason) {
             (None, None) => same += 1,
             (Some(kind), Some(reason)) if reason.starts_with(kind) => {
-                println!("  {tool} {}\n      {}", call.line, &reason[2..])
+                println!("  {tool} {}\n      {}", call.line, &reason[2..]);
             }
             (_, reason) => write!(
                 wrong,
