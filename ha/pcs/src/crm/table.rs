@@ -330,7 +330,7 @@ pub static COMMANDS: &[Command] = &[
         "cluster",
         "stop",
         "",
-        "this node leaves, if nothing runs on it",
+        "this node gives up its services, and leaves",
         Run::Ask(|session, words| session.leave(words, false)),
     ),
     command("cluster", "status", "", "what runs where", Run::Ask(operate::status)),

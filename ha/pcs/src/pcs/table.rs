@@ -70,7 +70,7 @@ pub static COMMANDS: &[Command] = &[
     command(
         "cluster stop",
         "[NODE] [--all] [--force] [--wait[=N]]",
-        "this node leaves, if nothing runs on it",
+        "this node gives up its services, and leaves",
         Run::Ask(cluster::stop),
     ),
     command(

@@ -104,8 +104,8 @@ fn commands_at_once_lose_nothing_even_after_a_version_was_used_up() {
             let node = &node;
             scope.spawn(move || {
                 (0..4).for_each(|n| {
-                    drop(node.ok(&format!("pcs resource create r{thread}-{n} lsb:x --group g")))
-                })
+                    drop(node.ok(&format!("pcs resource create r{thread}-{n} lsb:x --group g")));
+                });
             });
         }
     });
