@@ -122,9 +122,12 @@ impl Agreed {
         self.state.moves.retain(|_, wish| !wish.from.is_empty());
         for &node in &members.left {
             if self.member(node).is_some() {
+                // It went without a word. One that was fenced before it was missed is feared no more.
                 self.dismiss(node, false);
+                self.absent.insert(node, Absence::Lost);
+            } else {
+                self.parted.insert(node);
             }
-            self.parted.insert(node);
         }
         for node in members.feared.iter().map(|life| life.node).filter(|node| !members.all.contains(node)) {
             self.parted.remove(&node);
@@ -226,7 +229,7 @@ impl Agreed {
             Message::Failed { key, digest, trouble } => self.failed(&key.on(from), *digest, trouble),
             Message::Declined(key) => drop(self.under_way.remove(&key.on(from))),
             Message::Well(key) => {
-                self.state.running.get_mut(&key.on(from)).into_iter().for_each(|run| run.failed = None)
+                self.state.running.get_mut(&key.on(from)).into_iter().for_each(|run| run.failed = None);
             }
             Message::Hello(kept) => self.hello(kept),
             Message::Probing => self.members[at].probed = None,
@@ -354,9 +357,7 @@ impl Agreed {
     fn parting(&mut self, node: NodeId, runs_nothing: bool) {
         self.dismiss(node, runs_nothing);
         if !runs_nothing {
-            // It hears no more who else goes like this, and may be the first one back.
-            let others = self.members.iter().map(|member| member.node);
-            self.kept.detached.extend(others.chain([node]));
+            self.kept.detached.insert(node);
             self.revise();
         }
     }
@@ -387,9 +388,8 @@ impl Agreed {
                 self.forgive(|resource, _| resources.contains(resource));
                 self.pin(service, *to);
             }
-            Change::Disable { service, resources } => {
+            Change::Disable { service } => {
                 self.kept.enabled.insert(service.clone(), false);
-                self.forgive(|resource, _| resources.contains(resource));
                 self.pin(service, None);
             }
             Change::Stop { service } => drop(self.state.stopped.insert(service.clone())),
