@@ -25,6 +25,7 @@ mod fence;
 mod fence_ack;
 mod fence_node;
 mod fence_tool;
+mod for_agents;
 mod groups;
 mod keygen;
 mod lock;
@@ -42,6 +43,12 @@ use tool::Terminal;
 /// `ccs_tool`
 pub fn ccs_tool(args: &[OsString]) -> i32 {
     Terminal::run("ccs_tool", args, ccs_tool::run)
+}
+
+/// cluster.conf on this machine, for other commands that change it.
+pub mod conf_file {
+    pub use crate::ask::is_absent;
+    pub use crate::ccs_tool::{CONFIG, lock, read, supersede};
 }
 
 /// `ccs_config_validate`
@@ -127,4 +134,19 @@ pub fn fence(args: &[OsString]) -> i32 {
 /// `plinth keygen`
 pub fn keygen(args: &[OsString]) -> i32 {
     Terminal::run("plinth keygen", args, keygen::run)
+}
+
+/// `crm_attribute`
+pub fn crm_attribute(args: &[OsString]) -> i32 {
+    Terminal::run("crm_attribute", args, for_agents::crm_attribute)
+}
+
+/// `crm_master`
+pub fn crm_master(args: &[OsString]) -> i32 {
+    Terminal::run("crm_master", args, for_agents::crm_master)
+}
+
+/// `crm_node`
+pub fn crm_node(args: &[OsString]) -> i32 {
+    Terminal::run("crm_node", args, for_agents::crm_node)
 }

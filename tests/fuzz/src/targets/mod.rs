@@ -1,5 +1,6 @@
 //! The targets.
 
+mod agents;
 mod cdb;
 mod chap;
 mod cluster;
@@ -17,6 +18,7 @@ mod lvm;
 mod managers;
 mod mgmt;
 mod nodes;
+mod pcs;
 mod pdu;
 mod qdisk;
 mod records;
@@ -40,12 +42,14 @@ pub const TARGETS: &[Target] = &[
     mgmt::TARGET,
     cluster::TARGET,
     services::TARGET,
+    agents::TARGET,
     managers::TARGET,
     initiator::TARGET,
     unit::TARGET,
     records::TARGET,
     control::TARGET,
     edits::TARGET,
+    pcs::TARGET,
     qdisk::TARGET,
     kept::TARGET,
     snapshot::TARGET,
