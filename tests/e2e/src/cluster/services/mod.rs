@@ -5,6 +5,7 @@ mod commands;
 mod daemons;
 mod failures;
 mod journal;
+mod pcs;
 mod site;
 
 use super::Case;
@@ -14,4 +15,5 @@ pub const CASES: &[Case] = &[
     ("services: what admins ask for: commands, moves, freezes, changes of the file", commands::all),
     ("services: agents fail and are late, and what they run is recovered", failures::all),
     ("services: daemons restart, are killed and cut off, and nothing runs twice", daemons::all),
+    ("services: pcs and crm make, move and delete them, also on all nodes at once", pcs::all),
 ];

@@ -1,0 +1,103 @@
+//! Services that `pcs` and `crm` make, move and take away.
+
+use anyhow::{Result, anyhow, ensure};
+
+use super::site::Site;
+use crate::cluster::World;
+use crate::cluster::fencing::has;
+
+/// The test's agent does not describe itself.
+const AGENT: &str = "ocf:test:Agent --force";
+
+pub fn all(world: &World) -> Result<()> {
+    let mut site = Site::start(world, "pcs", 3, "")?;
+    site.step("a group is made, moved and switched", |site| moves(site))?;
+    site.step("cleanup says what has come of it", |site| cleanup(site))?;
+    site.step("a node stops and starts", |site| stop_and_start(site))?;
+    site.step("commands on all nodes at once lose nothing", |site| at_once(site))
+}
+
+/// The command ends with `code` and says `words`; by then the agents have done exactly that.
+fn call(site: &Site, at: u8, command: &str, code: i32, words: &str, done: &[&str]) -> Result<()> {
+    has(&site.ends(at, command, code)?.text(), &[words])?;
+    let news = site.news()?;
+    ensure!(news == done, "after `{command}` the agents have done {news:?}, and not {done:?}");
+    Ok(())
+}
+
+fn moves(site: &Site) -> Result<()> {
+    let create = |id: &str| format!("pcs resource create {id} {AGENT} --group g --wait");
+    call(site, 1, &create("a"), 0, "resource 'a' is running on node 'web1'", &["up a 1"])?;
+    call(site, 2, &create("b"), 0, "resource 'b' is running on node 'web1'", &["up b 1"])?;
+    let to_2 = &["down b 1", "down a 1", "up a 2", "up b 2"];
+    let to_1 = &["down b 2", "down a 2", "up a 1", "up b 1"];
+    let calls: [(u8, &str, i32, &str, &[&str]); 17] = [
+        (3, "pcs resource defaults update resource-stickiness=10 --wait", 0, "", &[]),
+        (3, "pcs resource move g web2 --dry-run", 0, "Steps:", &[]),
+        (3, "pcs node standby web1 --simulate", 0, "Steps:", &[]),
+        (3, "pcs resource move g web2", 0, "resource 'g' is running on node 'web2'", to_2),
+        (1, "pcs constraint location", 0, "Location Constraints:\n", &[]),
+        (1, "pcs resource move-with-constraint g web1 lifetime=PT1H --wait", 0, "on node 'web1'", to_1),
+        (2, "pcs status", 0, "cli-prefer-g", &[]),
+        (2, "crm -w resource clear g", 0, "Removed migration constraints for g", &[]),
+        (1, "pcs node standby --wait", 0, "", to_2),
+        (3, "pcs status nodes", 0, " Online: web2 web3\n Standby: web1\n", &[]),
+        (1, "crm -w node online", 0, "", &[]),
+        (1, "pcs resource restart b", 0, "b successfully restarted", &["down b 2", "up b 2"]),
+        (1, "pcs resource ban g --wait", 0, "on node 'web1'", to_1),
+        (1, "pcs resource clear g --wait", 0, "Removing constraint: cli-ban-g-on-web2", &[]),
+        (2, "crm configure delete b", 1, "resource b is running", &[]),
+        (2, "pcs resource delete b", 0, "Deleting Resource - b", &["down b 1"]),
+        (3, "crm -w resource stop g", 0, "resource 'g' is not running on any node", &["down a 1"]),
+    ];
+    calls
+        .into_iter()
+        .try_for_each(|(at, command, code, words, done)| call(site, at, command, code, words, done))
+}
+
+fn cleanup(site: &Site) -> Result<()> {
+    site.ends(1, "pcs constraint location g avoids web2 web3", 0)?;
+    site.fault("a.1.start", "echo ocf-exit-reason:no disk >&2; exit 1")?;
+    let (tried, why) = (&["up a 1", "down a 1"], "start of a has failed on web1: no disk");
+    call(site, 2, "pcs resource enable g --wait", 1, why, tried)?;
+    call(site, 2, "pcs resource failcount show", 0, "Failcounts for resource 'a'\n  web1: ", &[])?;
+    call(site, 3, "pcs resource cleanup a", 0, why, tried)?;
+    site.mend("a.1.start")?;
+    call(site, 3, "pcs resource cleanup", 0, "resource 'g' is running on node 'web1'", &["up a 1"])
+}
+
+fn stop_and_start(site: &Site) -> Result<()> {
+    call(site, 1, "pcs cluster stop --all", 1, "nothing was stopped", &[])?;
+    call(site, 3, "pcs cluster stop", 0, "Stopping Cluster", &[])?;
+    call(site, 3, "pcs cluster status", 1, "not currently running", &[])?;
+    call(site, 3, "pcs cluster start --all --wait=60", 0, "Started", &[])?;
+    call(site, 3, "crm status", 0, "Started web1", &[])?;
+    // The one binary describes this agent itself.
+    call(
+        site,
+        3,
+        "pcs resource create r0 ocf:linbit:drbd drbd_resource=r0 promotable --dry-run",
+        0,
+        "promotable=",
+        &[],
+    )
+}
+
+fn at_once(site: &Site) -> Result<()> {
+    let ids = site.cluster.ids();
+    let names = |id: u8| (0..3).map(move |n| format!("r{id}-{n}"));
+    std::thread::scope(|scope| {
+        let create = |&id: &u8| {
+            let member = site.cluster.member(id);
+            let line = |name: String| {
+                member.node.command("pcs").args(["resource", "create", &name]).args(AGENT.split(' '))
+            };
+            let lines: Vec<_> = names(id).map(line).collect();
+            scope.spawn(move || lines.into_iter().try_for_each(|line| line.success().map(drop)))
+        };
+        let threads: Vec<_> = ids.iter().map(create).collect();
+        threads.into_iter().try_for_each(|thread| thread.join().map_err(|_| anyhow!("a thread panicked"))?)
+    })?;
+    let shown = site.ends(2, "pcs resource config", 0)?.stdout;
+    ids.into_iter().flat_map(names).try_for_each(|name| has(&shown, &[&format!("Resource: {name} ")]))
+}
