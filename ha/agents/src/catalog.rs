@@ -20,6 +20,8 @@ const PROVIDER: &str = "plinth";
 const BUILT_IN: &[(&str, &str)] = &[
     ("IPaddr2", include_str!("../metadata/IPaddr2.xml")),
     ("LVM-activate", include_str!("../metadata/LVM-activate.xml")),
+    ("iSCSILogicalUnit", include_str!("../metadata/iSCSILogicalUnit.xml")),
+    ("iSCSITarget", include_str!("../metadata/iSCSITarget.xml")),
 ];
 const LIMIT: Duration = Duration::from_secs(30);
 /// Of an init script, in which its header is looked for.

@@ -23,6 +23,7 @@ mod context;
 mod control;
 mod daemon;
 mod file_systems;
+mod ha_target;
 mod initiator;
 mod locks;
 mod membership;

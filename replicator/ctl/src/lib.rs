@@ -16,6 +16,8 @@ pub mod handler {
     pub use crate::drbdadm::handler::{ASKS, NOT_RUN};
 }
 
+pub use agent::inside;
+
 use std::ffi::OsString;
 
 use base::Root;

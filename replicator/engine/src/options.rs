@@ -143,7 +143,13 @@ impl Engine {
                 options.al_extents
             );
         }
-        self.configure(minor, &options).map(drop)
+        let is_guarded = |engine: &Engine| engine.resources.get(key as usize).is_some_and(|r| r.is_guarded());
+        let before = is_guarded(self);
+        self.configure(minor, &options)?;
+        if is_guarded(self) != before {
+            self.guard(key);
+        }
+        Ok(())
     }
 
     pub fn change_resource(&mut self, name: &str, changes: &Changes) -> Result<(), Refused> {

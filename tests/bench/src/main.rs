@@ -16,6 +16,7 @@ mod bare;
 mod cases;
 mod cluster;
 mod cpu;
+mod failover;
 mod gfs2;
 mod initiator;
 mod load;
@@ -78,6 +79,8 @@ enum Part {
     },
     /// How long a cluster needs for a view without a node that crashed, beside corosync. Needs root.
     Cluster(cluster::Wishes),
+    /// How long writes wait where the node of a target crashes, or the target is moved. Needs root.
+    Failover(failover::Wishes),
     /// What a change of a volume group costs beside lvm2, what volumes cost their users, and locks. Needs root.
     Volumes(volumes::Wishes),
     /// GFS2 beside fuse2fs, FUSE's floor and ext4; two nodes; a journal's replay. Needs root.
@@ -137,6 +140,9 @@ fn main() -> Result<()> {
         let needs = [("corosync", "corosync"), ("iproute2", "ip"), ("nftables", "nft")];
         interop::packages::require(&needs)?;
         return cluster::run(wishes, &arguments.ours()?, dir.path());
+    }
+    if let Some(Part::Failover(wishes)) = &arguments.command {
+        return failover::run(wishes, dir.path());
     }
     if let Some(Part::Volumes(wishes)) = &arguments.command {
         return volumes::run(wishes, dir.path(), Duration::from_secs(arguments.seconds), arguments.rounds);

@@ -161,6 +161,11 @@ impl Member {
         }
     }
 
+    /// The text of its cluster.conf.
+    pub fn configuration(&self) -> Option<String> {
+        self.ask(|node, _, _| node.text().to_owned()).ok()
+    }
+
     /// The nodes of its view.
     pub fn members(&self) -> Vec<NodeId> {
         let nodes = self.ask(|node, report, _| report.cluster(node).nodes).unwrap_or_default();

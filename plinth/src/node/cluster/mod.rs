@@ -44,6 +44,12 @@ pub fn members(context: &Context) -> Vec<NodeId> {
     context.state::<Member>().members()
 }
 
+/// The text of the cluster.conf that this node goes by, or is going to.
+pub fn configuration(context: &Context) -> Option<String> {
+    let of_file = || ha_conf::text(&std::fs::read(context.root.join(CONFIGURATION)).ok()?).ok();
+    context.state::<Member>().configuration().or_else(of_file)
+}
+
 /// Whether this node is to be in a cluster.
 pub fn is_configured(root: &Root) -> bool {
     root.join(CONFIGURATION).exists()

@@ -38,6 +38,7 @@ enum Input {
     News(News),
     Happened(Happened),
     Known(String, NodeId),
+    Claim(String),
     Stop,
 }
 
@@ -52,6 +53,14 @@ impl Link {
     fn put(&self, input: Input) {
         // Without a cluster nobody listens.
         let _ = lock(&self.inbox).send(input);
+    }
+
+    pub fn knows(&self, resource: &str, peer: &Address) -> bool {
+        self.peers.knows(resource, peer)
+    }
+
+    pub fn claim(&self, resource: &str) {
+        self.put(Input::Claim(resource.to_owned()));
     }
 
     fn set_group(&self, group: Option<Arc<Group>>) {
@@ -166,6 +175,7 @@ impl Worker {
                     acts
                 }
                 Ok(Input::Happened(happened)) => self.happened(happened),
+                Ok(Input::Claim(resource)) => self.referee.is_apart(now, &resource),
                 Ok(Input::Known(resource, peer)) => self.referee.know(now, &resource, peer),
                 Err(RecvTimeoutError::Timeout) if self.referee.due() <= now => {
                     self.referee.tick(now, |resource| self.replicator.waits_for_word(resource))

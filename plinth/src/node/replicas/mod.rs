@@ -13,6 +13,7 @@ use base::root::ROOT_VARIABLE;
 use clvm_engine::Stacked;
 use control::Failure;
 use prometheus_client::encoding::DescriptorEncoder;
+use replicator_conf::Address;
 use replicator_conf::request::{Action, Answer, OPERATION, Request};
 use replicator_ctl::handler;
 use replicator_engine::api::{self, News, Resource, Since};
@@ -205,6 +206,45 @@ impl Running {
     }
 }
 
+/// The replicator, where it runs.
+pub fn replicator(context: &Context) -> Option<Arc<Replicator>> {
+    lock(&context.state::<State>()).replicator.clone()
+}
+
+/// Does what the process `pid` asks for.
+pub fn call(context: &Arc<Context>, request: &Request, pid: i32) -> Result<Answer, Failure> {
+    // Somebody asks for a device before there is a configuration: that is as good as one.
+    Replicas.start(context).map_err(|e| Failure::new("replicator", format!("{e:#}")))?;
+    let replicator =
+        replicator(context).ok_or_else(|| Failure::new("replicator", "the replicator has ended"))?;
+    // Others are answered meanwhile.
+    let answered = held_open(context, &replicator, request).unwrap_or_else(|| {
+        let_go(context, &replicator, request);
+        let suspends =
+            matches!(request, Request::Device { action: Action::SuspendIo | Action::ResumeIo, .. });
+        replicator.call_by(request, &if suspends { Caller::of(pid) } else { Caller::default() })
+    });
+    lock(&context.state::<State>()).save(&context.root);
+    if let Some(minor) = attached_minor(request).filter(|_| answered.code == 0) {
+        came(context, &replicator, minor);
+    }
+    Ok(answered)
+}
+
+fn link(context: &Context) -> Option<Arc<cluster::Link>> {
+    lock(&context.state::<State>()).watch.as_ref().map(|watch| Arc::clone(&watch.link))
+}
+
+/// Whether the peer of a resource was found to be a node of this node's cluster.
+pub fn is_of_cluster(context: &Context, resource: &str, peer: &Address) -> bool {
+    link(context).is_some_and(|link| link.knows(resource, peer))
+}
+
+/// A secondary without its peer is to be promoted: it asks the cluster for a word, as a primary does that has lost its peer.
+pub fn claim(context: &Context, resource: &str) {
+    link(context).iter().for_each(|link| link.claim(resource));
+}
+
 /// Answers what changes nothing; a node without a replicator has no resources.
 fn look(context: &Context, question: &mut Question<'_>) -> Result<Value, Failure> {
     let replicator = lock(&context.state::<State>()).replicator.clone();
@@ -360,28 +400,7 @@ impl Part for Replicas {
         if question.op != OPERATION {
             return look(context, question);
         }
-        let request: Request = question.body()?;
-        // Somebody asks for a device before there is a configuration: that is as good as one.
-        self.start(context).map_err(|e| Failure::new("replicator", format!("{e:#}")))?;
-        let state = context.state::<State>();
-        let replicator = lock(&state).replicator.clone();
-        let Some(replicator) = replicator else { return Err(question.unknown()) };
-        // Others are answered meanwhile.
-        let answered = match held_open(context, &replicator, &request) {
-            Some(refused) => refused,
-            None => {
-                let_go(context, &replicator, &request);
-                let suspends =
-                    matches!(request, Request::Device { action: Action::SuspendIo | Action::ResumeIo, .. });
-                let by = if suspends { Caller::of(question.pid) } else { Caller::default() };
-                replicator.call_by(&request, &by)
-            }
-        };
-        lock(&state).save(&context.root);
-        if let Some(minor) = attached_minor(&request).filter(|_| answered.code == 0) {
-            came(context, &replicator, minor);
-        }
-        answer(answered)
+        answer(call(context, &question.body()?, question.pid)?)
     }
 
     fn status(&self, context: &Context, status: &mut Status, problems: &mut Problems) {

@@ -65,6 +65,11 @@ impl Peers {
         Ok(Some((node, before != Some(node))))
     }
 
+    /// Whether [`Peers::find`] has found a node there.
+    pub fn knows(&self, resource: &str, peer: &Address) -> bool {
+        lock(&self.known).get(resource).is_some_and(|(address, _)| address == peer)
+    }
+
     /// An admin may have meant a node of the cluster.
     fn is_stranger(&self, resource: &str, peer: &Address) {
         if lock(&self.strangers).insert(resource.to_owned(), peer.clone()).as_ref() == Some(peer) {

@@ -37,7 +37,7 @@ pub(super) struct Agent<'a, 't> {
 }
 
 /// Runs drbdadm; gives its exit code and what it said.
-fn quietly(args: &[&str], t: &Terminal<'_>) -> (i32, String) {
+pub(super) fn quietly(args: &[&str], t: &Terminal<'_>) -> (i32, String) {
     let args: Vec<String> = args.iter().map(|&arg| arg.to_owned()).collect();
     let (mut out, mut err) = (Vec::new(), Vec::new());
     let code = drbdadm::run(
@@ -391,7 +391,10 @@ impl<'a, 't> Agent<'a, 't> {
 }
 
 /// Gives `path` the name `link`. One that is a device of the kernel's own stays.
-fn link_to(link: &Path, path: &Path) -> std::io::Result<()> {
+///
+/// # Errors
+/// The system's.
+pub fn link_to(link: &Path, path: &Path) -> std::io::Result<()> {
     if link == path {
         return Ok(());
     }

@@ -3,6 +3,7 @@
 //! It has the parameters, scores and return codes of ocf:linbit:drbd. What it does goes through `drbdadm` and the node's views.
 
 mod actions;
+pub mod inside;
 mod manager;
 mod parameters;
 mod score;

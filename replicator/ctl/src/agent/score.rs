@@ -5,7 +5,8 @@ use replicator_wire::{DiskState as Disk, Role};
 
 /// What Pacemaker is told.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Score {
+pub enum Score {
+    /// So many points.
     Is(u32),
     /// This node is not to be promoted.
     None,

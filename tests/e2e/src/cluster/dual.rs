@@ -43,20 +43,20 @@ const PINGS: [(&str, &str); 2] =
 
 /// Programs on the initiator: each writes to blocks of its own and reads back what it wrote before, past the page cache, until they end.
 /// Beside them fio writes and verifies.
-struct Writers {
+pub struct Writers {
     ends: Arc<AtomicBool>,
     threads: Vec<JoinHandle<Result<Written>>>,
     fio: JoinHandle<Result<()>>,
 }
 
 /// What blocks were last, and when each request was answered.
-struct Written {
+pub struct Written {
     last: BTreeMap<u64, u64>,
     answers: Vec<Instant>,
 }
 
 impl Writers {
-    fn start(device: &Path, log_dir: PathBuf) -> Self {
+    pub fn start(device: &Path, log_dir: PathBuf) -> Self {
         let ends = Arc::new(AtomicBool::new(false));
         let start = |first: u64| {
             let (device, ends) = (device.to_owned(), Arc::clone(&ends));
@@ -73,7 +73,7 @@ impl Writers {
         Self { ends, threads, fio }
     }
 
-    fn end(self) -> Result<Vec<Written>> {
+    pub fn end(self) -> Result<Vec<Written>> {
         self.ends.store(true, Ordering::Release);
         let ended = self.threads.into_iter().map(|t| t.join().map_err(|_| anyhow!("a writer panicked"))?);
         let written: Result<Vec<Written>> = ended.collect();
@@ -117,14 +117,14 @@ fn is_whole(block: u64, found: &[u8], last: u64) -> Result<()> {
 }
 
 /// The longest time in a part of the run in which one of them had no answer.
-fn stall(all: &[Written], from: Instant, to: Instant) -> Duration {
+pub fn stall(all: &[Written], from: Instant, to: Instant) -> Duration {
     let gaps = all.iter().flat_map(|written| written.answers.windows(2));
     let gaps = gaps.filter(|pair| pair[1] >= from && pair[0] <= to);
     gaps.map(|pair| pair[1] - pair[0]).max().unwrap_or_default()
 }
 
 /// On a file system of its own, which may run full.
-fn disk(dir: &Path, id: u8) -> PathBuf {
+pub fn disk(dir: &Path, id: u8) -> PathBuf {
     dir.join(format!("disk{id}/image"))
 }
 
@@ -368,7 +368,7 @@ pub fn lost(world: &World) -> Result<()> {
 }
 
 /// Both disks are equal, and have every write that was answered.
-fn same(dir: &Path, written: &[Written]) -> Result<()> {
+pub fn same(dir: &Path, written: &[Written]) -> Result<()> {
     let data = |id: u8| -> Result<Vec<u8>> {
         let mut all = std::fs::read(disk(dir, id))?;
         // What follows are metadata.

@@ -1,53 +1,10 @@
 //! What nodes wrote into their logs, with times, and which views they had.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::Path;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
 
-use anyhow::{Context, Result, ensure};
-
-/// A line of a log.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Line {
-    /// When it was written, since 1970.
-    pub at: Duration,
-    /// What follows the level.
-    pub text: String,
-}
-
-/// Now, as lines have it.
-pub fn now() -> Duration {
-    SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default()
-}
-
-/// All lines of a log that have a time.
-pub fn read(path: &Path) -> Result<Vec<Line>> {
-    let text = std::fs::read_to_string(path).with_context(|| format!("cannot read {}", path.display()))?;
-    Ok(text.lines().filter_map(line).collect())
-}
-
-/// `2026-12-17T09:23:33.123456Z  INFO text`
-fn line(text: &str) -> Option<Line> {
-    let (time, rest) = text.split_once(' ')?;
-    let (_level, text) = rest.trim_start().split_once(' ')?;
-    Some(Line { at: since_1970(time)?, text: text.to_owned() })
-}
-
-fn since_1970(text: &str) -> Option<Duration> {
-    let (date, time) = text.strip_suffix('Z')?.split_once('T')?;
-    let mut date = date.splitn(3, '-').map(|n| n.parse::<u64>().ok());
-    let (year, month, day) = (date.next()??, date.next()??, date.next()??);
-    let mut time = time.splitn(3, ':');
-    let (hours, minutes) = (time.next()?.parse::<u64>().ok()?, time.next()?.parse::<u64>().ok()?);
-    let seconds = time.next()?.parse::<f64>().ok()?;
-    // Years that begin in March have their leap day at the end.
-    let (year, month) = if month > 2 { (year, month - 3) } else { (year - 1, month + 9) };
-    let before_1970 = 719_468;
-    let days =
-        year * 365 + year / 4 - year / 100 + year / 400 + (153 * month + 2) / 5 + day - 1 - before_1970;
-    let whole = Duration::from_secs(days * 86_400 + hours * 3600 + minutes * 60);
-    Some(whole + Duration::try_from_secs_f64(seconds).ok()?)
-}
+use anyhow::{Result, ensure};
+pub use interop::log::{Line, now, read};
 
 /// A view that a node had.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -102,6 +59,8 @@ pub fn one_side<'a>(logs: impl IntoIterator<Item = &'a [Line]>) -> Result<usize>
 
 #[cfg(test)]
 mod tests {
+    use interop::log::line;
+
     use super::*;
 
     fn lines(texts: &[&str]) -> Vec<Line> {
@@ -115,7 +74,7 @@ mod tests {
             (found.at, found.text.as_str()),
             (Duration::from_millis(1_797_499_413_250), "[SYNC] text")
         );
-        assert_eq!(since_1970("2000-02-29T00:00:00Z"), Some(Duration::from_secs(951_782_400)));
+        assert_eq!(line("2000-02-29T00:00:00Z INFO leap").map(|l| l.at), Some(Duration::from_secs(951_782_400)));
         assert_eq!(line("thread 'main' panicked at x"), None);
     }
 

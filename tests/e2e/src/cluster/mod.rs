@@ -18,6 +18,7 @@ mod quorum_disk;
 mod rig;
 mod storage;
 mod story;
+mod survives;
 mod two;
 mod volumes;
 mod watch;
@@ -110,6 +111,7 @@ const CASES: &[Case] = &[
         "replica: two primaries with one LUN lose each other: no write is lost, and nobody does anything",
         dual::lost,
     ),
+    ("ha target: made by one command, it survives moves and crashes under load", survives::with_witness),
     ("volumes: two nodes use one group, and change it at once; one dies with its lock", volumes::shared),
     ("volumes: groups on a LUN fail over, are shared, and stay as they are without quorum", failover::all),
     ("cluster: a lock is held by one node at a time, and outlives nobody who was not fenced", locks::taken),
@@ -118,9 +120,13 @@ const CASES: &[Case] = &[
     ("cluster: names that are not known yet are waited for, and the daemon does not", lacks::names),
 ];
 
+/// Those that take too long for each run: they are for `--runs` above 1.
+const LONG_CASES: &[Case] =
+    &[("ha target: with a quorum disk in the witness's place", survives::with_quorum_disk)];
+
 /// All of them.
 pub fn all(programs: &Programs, scratch: &Path, options: &Options, cases: &Cases) -> Result<()> {
-    let all = || CASES.iter().chain(gfs2::CASES);
+    let all = || CASES.iter().chain(gfs2::CASES).chain(LONG_CASES.iter().filter(|_| options.runs > 1));
     if !all().any(|(name, _)| cases.wants(name)) {
         return Ok(());
     }

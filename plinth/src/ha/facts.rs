@@ -1,0 +1,179 @@
+//! What a machine has, as far as an init depends on it. Looking changes nothing.
+
+use std::collections::BTreeMap;
+use std::fs::{File, OpenOptions};
+use std::io::{self, Seek, SeekFrom};
+use std::net::{IpAddr, ToSocketAddrs, UdpSocket};
+use std::os::unix::fs::{FileExt, FileTypeExt, OpenOptionsExt};
+
+use base::Root;
+use ha_engine::witness::KEYS;
+use replicator_engine::api;
+use replicator_wire::DiskState;
+use serde::{Deserialize, Serialize};
+
+use super::files::{self, CLUSTER_CONF, DRBD_CONF, TARGETS_CONF};
+use super::machine::{below, run};
+use crate::node::status::Status;
+
+/// Bytes at each end of a disk that have to be zeroes for it to count as empty.
+pub const END_BYTES: u64 = 1 << 20;
+/// Bytes of a disk for each byte of its bitmap.
+const BYTES_PER_BITMAP_BYTE: u64 = 8 * 4096;
+/// Of the metadata beside the bitmap, and what they are rounded by.
+const METADATA_BYTES: u64 = 48 << 10;
+
+/// What is asked.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct About {
+    pub name: String,
+    pub disk: Option<String>,
+    pub quorum_disk: Option<String>,
+    /// The machine that it is to have a way to.
+    pub toward: Option<String>,
+    pub addresses: Vec<IpAddr>,
+}
+
+/// The answer.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub struct Facts {
+    /// Its host name, where that stands for its address.
+    pub host: Option<String>,
+    /// Its address and that of the other machine.
+    pub ends: Option<(IpAddr, IpAddr)>,
+    /// Those of the service's addresses that it has.
+    pub has_addresses: Vec<IpAddr>,
+    /// Texts by their paths.
+    pub files: BTreeMap<String, String>,
+    /// Its own key, and those of the clusters that it serves, by their paths.
+    pub keys: BTreeMap<String, Vec<u8>>,
+    /// The engines that run; none: no daemon does.
+    pub engines: Option<Vec<String>>,
+    pub pid: u32,
+    /// The clusters whose witness it is.
+    pub serves: Vec<String>,
+    pub has_systemd: bool,
+    /// All that drbd.conf says.
+    pub resources: String,
+    /// The state of the resource's disk, where it is up.
+    pub replica: Option<DiskState>,
+    pub disk: Disk,
+    /// The quorum disk has something else than the label of an earlier init.
+    pub quorum_disk_is_used: bool,
+}
+
+/// A disk that is to be mirrored.
+#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
+pub struct Disk {
+    pub bytes: u64,
+    pub has_metadata: bool,
+    /// They say that it has all data of some moment.
+    pub is_whole: bool,
+    /// Not only zeroes at its begin or end.
+    pub has_data: bool,
+    /// The same at its begin.
+    pub begin_is_used: bool,
+    /// The same where metadata would come.
+    pub end_is_used: bool,
+}
+
+/// Looks at this machine.
+pub fn look(root: &Root, about: &About) -> Result<Facts, String> {
+    let mut facts = Facts::default();
+    for path in [CLUSTER_CONF, DRBD_CONF, TARGETS_CONF, &files::resource_path(&about.name)] {
+        if let Some(bytes) = read(root, path)? {
+            facts.files.insert(path.to_owned(), ha_conf::text(&bytes).map_err(|e| format!("{path}: {e}"))?);
+        }
+    }
+    let served = std::fs::read_dir(root.join(KEYS)).into_iter().flatten().flatten();
+    let served = served.map(|entry| format!("{KEYS}/{}", entry.file_name().to_string_lossy()));
+    // A witness is asked about no disk, and a node's other keys are nobody's business.
+    let keys: Vec<String> = if about.disk.is_some() { vec![ha_engine::KEY.to_owned()] } else { served.collect() };
+    for path in keys {
+        facts.keys.extend(read(root, &path)?.map(|key| (path, files::fingerprint_or_key(key, about.disk.is_some()))));
+    }
+    if let Ok(status) = tool::view::<Status>(root, "status") {
+        facts.engines = Some(status.engines.into_iter().filter(|e| e.running).map(|e| e.engine).collect());
+        facts.pid = status.pid;
+        facts.serves = status.witness.into_iter().flat_map(|w| w.clusters).map(|c| c.name).collect();
+        let all: Vec<api::Resource> = tool::view(root, api::VIEW).map_err(|e| e.to_string())?;
+        let volume = all.into_iter().find(|r| r.name == about.name).and_then(|r| r.volumes.into_iter().next());
+        facts.replica = volume.filter(|volume| volume.disk.is_some()).map(|volume| volume.state.disk);
+    }
+    facts.has_systemd = root.dir().as_os_str() == "/" && root.join("/run/systemd/system").is_dir();
+    facts.has_addresses = about.addresses.iter().copied().filter(|ip| UdpSocket::bind((*ip, 0)).is_ok()).collect();
+    if let Some(peer) = &about.toward {
+        let ends = ends(peer).map_err(|e| format!("no way to {peer}: {e}"))?;
+        let host = rustix::system::uname().nodename().to_string_lossy().into_owned();
+        let is_own = (host.as_str(), 0).to_socket_addrs().is_ok_and(|mut all| all.any(|at| at.ip() == ends.0));
+        (facts.ends, facts.host) = (Some(ends), is_own.then_some(host));
+    }
+    if let Some(path) = &about.disk {
+        if facts.files.contains_key(DRBD_CONF) {
+            facts.resources = run(root, &["drbdadm", "dump"], "").map_err(|why| format!("{DRBD_CONF}: {why}"))?;
+        }
+        facts.disk = disk(root, path, facts.replica).map_err(|e| format!("{path}: {e}"))?;
+    }
+    if let Some(path) = &about.quorum_disk {
+        facts.quorum_disk_is_used = is_used(root, path, &about.name).map_err(|e| format!("{path}: {e}"))?;
+    }
+    Ok(facts)
+}
+
+fn read(root: &Root, path: &str) -> Result<Option<Vec<u8>>, String> {
+    match std::fs::read(root.join(path)) {
+        Ok(bytes) => Ok(Some(bytes)),
+        Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(None),
+        Err(e) => Err(format!("{path}: {e}")),
+    }
+}
+
+/// Nothing is sent: the kernel only chooses a route.
+fn ends(peer: &str) -> io::Result<(IpAddr, IpAddr)> {
+    let far = (peer, 1).to_socket_addrs()?.next().ok_or_else(|| io::Error::other("the name has no address"))?;
+    let socket = UdpSocket::bind(if far.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" })?;
+    socket.connect(far)?;
+    Ok((socket.local_addr()?.ip(), far.ip()))
+}
+
+fn is_zero(file: &File, mut at: u64, end: u64) -> io::Result<bool> {
+    let mut room = vec![0; END_BYTES as usize];
+    while at < end {
+        let part = &mut room[..(end - at).min(END_BYTES) as usize];
+        file.read_exact_at(part, at)?;
+        if part.iter().any(|byte| *byte != 0) {
+            return Ok(false);
+        }
+        at += part.len() as u64;
+    }
+    Ok(true)
+}
+
+/// `up`: its state, where the replicator has it.
+fn disk(root: &Root, path: &str, up: Option<DiskState>) -> io::Result<Disk> {
+    let kind = std::fs::metadata(path)?.file_type();
+    if !kind.is_block_device() && !kind.is_file() {
+        return Err(io::Error::other("neither a block device nor a file"));
+    }
+    // The kernel refuses that for what is mounted, or is part of another device.
+    let alone = if kind.is_block_device() && up.is_none() { rustix::fs::OFlags::EXCL.bits().cast_signed() } else { 0 };
+    let mut file = OpenOptions::new().read(true).custom_flags(alone).open(path)?;
+    let bytes = file.seek(SeekFrom::End(0))?;
+    if bytes < 4 * END_BYTES {
+        return Err(io::Error::other(format!("{bytes} bytes; 4 MiB are the least")));
+    }
+    let end_is_used = !is_zero(&file, bytes - (bytes / BYTES_PER_BITMAP_BYTE + METADATA_BYTES), bytes)?;
+    let begin_is_used = !is_zero(&file, 0, END_BYTES)?;
+    let has_data = end_is_used || begin_is_used || !is_zero(&file, bytes - END_BYTES, bytes)?;
+    drop(file);
+    let of_metadata = || run(root, &["drbdmeta", "-", "v08", path, "internal", "dstate"], "").ok();
+    let state = up.map(|state| state.to_string()).or_else(of_metadata);
+    let is_whole = state.as_ref().is_some_and(|state| !state.starts_with("Inconsistent"));
+    Ok(Disk { bytes, has_metadata: state.is_some(), is_whole, has_data, begin_is_used, end_is_used })
+}
+
+fn is_used(root: &Root, path: &str, label: &str) -> io::Result<bool> {
+    let mut file = File::open(below(root, path))?;
+    let bytes = file.seek(SeekFrom::End(0))?;
+    Ok(!is_zero(&file, 0, bytes.min(END_BYTES))? && run(root, &["mkqdisk", "-f", label, path], "").is_err())
+}

@@ -1,0 +1,117 @@
+//! The texts that an init writes.
+
+use std::fmt::Write;
+use std::net::{IpAddr, SocketAddr};
+
+use ha_conf::draft::{Draft, Element};
+use sha2::{Digest, Sha256};
+
+use super::Wishes;
+
+pub const CLUSTER_CONF: &str = ha_engine::CONFIGURATION;
+pub const DRBD_CONF: &str = "/etc/drbd.conf";
+pub const TARGETS_CONF: &str = "/etc/tgt/targets.conf";
+/// The line of drbd.conf by which it has the resource's file.
+pub const INCLUDE: &str = "include \"drbd.d/*.res\";\n";
+/// With it the target's engine runs from the daemon's start on.
+pub const NO_TARGETS: &str = "# Targets of this machine alone. Those of a cluster are in its cluster.conf.\n";
+/// The port of the resource with minor 0.
+pub const FIRST_PORT: u16 = 7789;
+const ISCSI_PORT: u16 = 3260;
+
+pub fn resource_path(name: &str) -> String {
+    format!("/etc/drbd.d/{name}.res")
+}
+
+/// A witness tells of its clusters' keys only enough to compare them.
+pub fn fingerprint_or_key(key: Vec<u8>, whole: bool) -> Vec<u8> {
+    if whole { key } else { Sha256::digest(&key).to_vec() }
+}
+
+/// The target's name. An address is unique wherever initiators could see two targets, and the disk's identity follows from the name.
+pub fn iqn(wishes: &Wishes) -> String {
+    let first = wishes.address.first().map(|address| address.ip.to_string().replace(':', "-")).unwrap_or_default();
+    wishes.iqn.clone().unwrap_or_else(|| format!("iqn.2026-01.dev.plinth:{}.{first}", wishes.name))
+}
+
+/// The resource, for both machines by their addresses: host names do not matter.
+pub fn resource(name: &str, minor: u16, hosts: [(IpAddr, &str); 2]) -> String {
+    let mut text = format!(
+        "resource {name} {{\n    device minor {minor};\n    meta-disk internal;\n    \
+         options {{ on-no-data-accessible suspend-io; }}\n    disk {{ fencing resource-and-stonith; c-min-rate 4M; resync-rate 40M; }}\n    \
+         net {{ protocol C; connect-int 1; ping-int 1; verify-alg sha256; }}\n"
+    );
+    for (ip, disk) in hosts {
+        let (family, at) = (if ip.is_ipv4() { "" } else { "ipv6 " }, SocketAddr::new(ip, FIRST_PORT + minor));
+        let _ = writeln!(text, "    floating {family}{at} {{ disk {disk}; }}");
+    }
+    text + "}\n"
+}
+
+/// A cluster without services.
+pub fn cluster(wishes: &Wishes, nodes: [&str; 2]) -> String {
+    let (vote, device, unfence) = match (&wishes.witness, &wishes.quorum_disk) {
+        (Some(host), _) => (format!("<quorumd witness=\"{host}\"/>"), Some(format!("agent=\"fence_plinth\" ipaddr=\"{host}\"")), ""),
+        (None, Some(disk)) => (
+            format!("<quorumd device=\"{disk}\" interval=\"1\" tko=\"3\"/>"),
+            Some(format!("agent=\"fence_scsi\" devices=\"{disk}\"")),
+            "\n      <unfence><device name=\"third\" action=\"on\"/></unfence>",
+        ),
+        (None, None) => ("<cman two_node=\"1\" expected_votes=\"1\"/>".to_owned(), None, ""),
+    };
+    let mut text = format!(
+        "<?xml version=\"1.0\"?>\n<cluster name=\"{}\" config_version=\"1\">\n  <totem token=\"{}\"/>\n  {vote}\n  <clusternodes>\n",
+        wishes.name, wishes.token
+    );
+    for (id, node) in (1..).zip(nodes) {
+        let rest = match device {
+            Some(_) => format!(">\n      <fence><method name=\"1\"><device name=\"third\"/></method></fence>{unfence}\n    </clusternode>"),
+            None => "/>".to_owned(),
+        };
+        let _ = writeln!(text, "    <clusternode name=\"{node}\" nodeid=\"{id}\"{rest}");
+    }
+    let device = device.map(|device| format!("\n    <fencedevice name=\"third\" {device}/>\n  ")).unwrap_or_default();
+    format!("{text}  </clusternodes>\n  <fencedevices>{device}</fencedevices>\n</cluster>\n")
+}
+
+/// The next version of a cluster.conf, which has the service. `others`: the cluster's nodes that do not have the disk.
+pub fn with_service(text: &str, wishes: &Wishes, minor: u16, others: &[&str]) -> Result<String, String> {
+    let (name, iqn) = (wishes.name.as_str(), iqn(wishes));
+    let element = |tag: &str, attributes: &[(&str, &str)]| {
+        let given = attributes.iter().filter(|(_, value)| !value.is_empty());
+        given.fold(Element::new(tag), |element, (name, value)| element.with(name, value))
+    };
+    let monitor = |interval, role| element("op", &[("name", "monitor"), ("interval", interval), ("role", role)]);
+    let primitive = |id: &str, agent: &str, parameters: &[(&str, &str)], interval| {
+        let own = element("primitive", &[("id", &format!("{name}-{id}")), ("agent", &format!("ocf:plinth:{agent}"))]);
+        own.around(element("params", parameters)).around(monitor(interval, ""))
+    };
+    // A disk that is being filled is not promoted, also where the peer could stand in for it.
+    let replica = [("drbd_resource", name), ("attach_devices", "false"), ("adjust_master_score", "0 0 1000 10000")];
+    let replica = primitive("disk", "drbd", &replica, "1s").around(monitor("2s", "Promoted"));
+    let disk = format!("{name}-disk-clone");
+    let portals: Vec<String> = wishes.address.iter().map(|a| SocketAddr::new(a.ip, ISCSI_PORT).to_string()).collect();
+    let target = [("iqn", iqn.as_str()), ("portals", &portals.join(" ")), ("allowed_initiators", &wishes.initiator.join(" "))];
+    let unit = [("target_iqn", iqn.as_str()), ("lun", "1"), ("path", &format!("/dev/drbd{minor}"))];
+    let mut group = element("group", &[("id", name), ("resource-stickiness", "100")])
+        .around(primitive("target", "iSCSITarget", &target, "2s"))
+        .around(primitive("lun1", "iSCSILogicalUnit", &unit, "2s"));
+    for (number, address) in (1..).zip(&wishes.address) {
+        let prefix = address.prefix.map(|bits| bits.to_string()).unwrap_or_default();
+        let parameters = [("ip", &*address.ip.to_string()), ("cidr_netmask", &prefix), ("lease", "1")];
+        group.push(primitive(&format!("address{number}"), "IPaddr2", &parameters, "2s"));
+    }
+    let mut draft = Draft::open(text).map_err(|problem| problem.to_string())?;
+    let rm = draft.rm_mut();
+    if rm.children().next().is_none() && rm.get("no-quorum-policy").is_none() {
+        // Without quorum the replica answers nobody, and the addresses go by themselves. One that was stopped could not go on alone.
+        rm.set("no-quorum-policy", "freeze");
+    }
+    rm.push(element("clone", &[("id", &disk), ("promotable", "1"), ("clone-max", "2")]).around(replica));
+    rm.push(group);
+    rm.push(element("colocation", &[("rsc", name), ("with-rsc", &disk), ("with-rsc-role", "Promoted"), ("score", "INFINITY")]));
+    rm.push(element("order", &[("first", &disk), ("first-action", "promote"), ("then", name)]));
+    others.iter().for_each(|node| rm.push(element("location", &[("rsc", &disk), ("node", node), ("score", "-INFINITY")])));
+    draft.set_version(draft.version() + 1);
+    draft.text()
+}

@@ -1,0 +1,209 @@
+//! A step on a machine: on this one, or on another one by `ssh HOST plinth ha step`, which reads it as JSON.
+
+use std::io::Read;
+use std::path::PathBuf;
+use std::process::{Command, Stdio};
+use std::time::{Duration, Instant};
+
+use base::Root;
+use base::root::ROOT_VARIABLE;
+use ha_manager::api::{self, ServiceState};
+use serde::{Deserialize, Serialize};
+use service::program::{run_while, scratch};
+use tool::{Stop, Terminal};
+
+use super::facts::{self, About, Facts};
+
+/// Of [`Asked`] and its answer.
+const VERSION: u32 = 1;
+/// How long a step may take: a password may have to be typed.
+const LIMIT: Duration = Duration::from_secs(300);
+/// How long the cluster may take for something.
+const PATIENCE: Duration = Duration::from_secs(120);
+const LOOK: Duration = Duration::from_millis(100);
+/// Bytes of a question or an answer.
+const BYTES_MAX: u64 = 16 << 20;
+/// Commands that are not ours.
+const OTHERS: [&str; 4] = ["systemctl", "kill", "dd", "rm"];
+
+/// What a machine is to do.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Order {
+    /// A text, for root alone where it may get passwords.
+    Write { path: String, text: String, mode: u32 },
+    /// The cluster's key.
+    Key { path: String, key: Vec<u8> },
+    /// A command, with what is typed for it.
+    Run { words: Vec<String>, input: String },
+    /// Until the daemon has these engines.
+    Engines(Vec<String>),
+    /// Until that service runs.
+    Runs(String),
+}
+
+impl Order {
+    /// A command, by its words with blanks between them.
+    pub fn run(line: &str) -> Order {
+        Order::Run { words: line.split(' ').map(str::to_owned).collect(), input: String::new() }
+    }
+
+    /// As it would be typed; none: it only waits.
+    pub fn text(&self) -> Option<String> {
+        match self {
+            Order::Write { path, text, .. } => Some(format!("cat > {path} <<'END'\n{text}END")),
+            Order::Key { path, .. } => Some(format!("install -D -m 600 KEY {path}    # the same 32 random bytes everywhere")),
+            Order::Run { words, input } if input.is_empty() => Some(words.join(" ")),
+            Order::Run { words, input } => Some(format!("echo {} | {}", input.trim(), words.join(" "))),
+            Order::Engines(_) | Order::Runs(_) => None,
+        }
+    }
+}
+
+#[derive(Serialize, Deserialize)]
+enum Question {
+    Look(About),
+    Do(Order),
+}
+
+#[derive(Serialize, Deserialize)]
+struct Asked {
+    version: u32,
+    question: Question,
+}
+
+type Answer = Result<Option<Facts>, String>;
+
+/// Where a step is taken.
+pub enum Machine<'a> {
+    Here(&'a Root),
+    There { ssh: &'a str, host: &'a str },
+}
+
+impl Machine<'_> {
+    pub fn look(&self, about: About) -> Result<Facts, String> {
+        let facts = self.ask(Question::Look(about)).and_then(|facts| facts.ok_or_else(|| "it said nothing".into()));
+        facts.map_err(|why| if let Machine::There { host, .. } = self { format!("{host}: {why}") } else { why })
+    }
+
+    pub fn carry_out(&self, order: Order) -> Result<(), String> {
+        self.ask(Question::Do(order)).map(drop)
+    }
+
+    fn ask(&self, question: Question) -> Answer {
+        let (ssh, host) = match self {
+            Machine::Here(root) => return answer(root, question),
+            Machine::There { ssh, host } => (ssh, host),
+        };
+        let input = serde_json::to_string(&Asked { version: VERSION, question }).map_err(|e| e.to_string())?;
+        let mut words = ssh.split_whitespace();
+        let mut command = Command::new(words.next().unwrap_or("ssh"));
+        command.args(words).args([host, "plinth", "ha", "step"]);
+        let advice = format!("`{ssh} {host} plinth --version` has to work, as root and with this version");
+        let said = output(command, &input, true).map_err(|why| format!("{why}; {advice}"))?;
+        // A shell's start may print something before.
+        let last = said.lines().last().unwrap_or_default();
+        serde_json::from_str::<Answer>(last).map_err(|e| format!("its answer makes no sense ({e}); {advice}"))?
+    }
+}
+
+/// `plinth ha step`
+pub fn serve(t: &mut Terminal<'_>) -> Result<(), Stop> {
+    let asked: Asked = serde_json::from_reader(Read::take(&mut *t.input, BYTES_MAX))?;
+    if asked.version != VERSION {
+        return Err(format!("a step of version {}; this plinth knows {VERSION}", asked.version).into());
+    }
+    let said = serde_json::to_string(&answer(&t.root, asked.question))?;
+    t.print(&format!("{said}\n"));
+    Ok(())
+}
+
+fn answer(root: &Root, question: Question) -> Answer {
+    let order = match question {
+        Question::Look(about) => return facts::look(root, &about).map(Some),
+        Question::Do(order) => order,
+    };
+    match order {
+        Order::Write { path, text, mode } => write(root, &path, text.as_bytes(), mode),
+        Order::Key { path, key } => write(root, &path, &key, 0o600),
+        Order::Run { words, input } => run(root, &words.iter().map(String::as_str).collect::<Vec<_>>(), &input).map(drop),
+        Order::Engines(wanted) => until(|| engines(root, &wanted)),
+        Order::Runs(service) => until(|| runs(root, &service)),
+    }
+    .map(|()| None)
+}
+
+fn write(root: &Root, path: &str, bytes: &[u8], mode: u32) -> Result<(), String> {
+    let file = root.join(path);
+    let made = file.parent().map_or(Ok(()), std::fs::create_dir_all);
+    made.and_then(|()| state::write_durably(&file, bytes, mode)).map_err(|e| format!("{path}: {e}"))
+}
+
+/// A word of a command: files of the configuration, and the daemon's names of devices, are below the root.
+pub fn below(root: &Root, word: &str) -> PathBuf {
+    if ["/etc/", "/dev/disk/"].iter().any(|folder| word.starts_with(folder)) { root.join(word) } else { word.into() }
+}
+
+/// Runs a command; gives what it prints.
+pub fn run(root: &Root, words: &[&str], input: &str) -> Result<String, String> {
+    let mut command = match words.first() {
+        Some(first) if OTHERS.contains(first) => Command::new(first),
+        first => {
+            let mut own = Command::new(std::env::current_exe().map_err(|e| e.to_string())?);
+            own.args(first);
+            own
+        }
+    };
+    command.args(words.iter().skip(1).map(|word| below(root, word))).env(ROOT_VARIABLE, root.dir());
+    output(command, input, false).map_err(|why| format!("{}: {why}", words.join(" ")))
+}
+
+/// `asks`: it may ask a person at the terminal, and so stays in this process's group.
+fn output(mut command: Command, input: &str, asks: bool) -> Result<String, String> {
+    let files = || Ok::<_, std::io::Error>([scratch(input)?, scratch("")?, scratch("")?]);
+    let [input, out, err] = files().map_err(|e| e.to_string())?;
+    let copy = |file: &std::fs::File| file.try_clone().map(Stdio::from).map_err(|e| e.to_string());
+    command.stdin(input).stdout(copy(&out)?).stderr(copy(&err)?);
+    let status = if asks { command.status().map(Some) } else { run_while(&mut command, Instant::now() + LIMIT, || true) };
+    let text = |mut file: std::fs::File| {
+        let mut bytes = Vec::new();
+        let _ = std::io::Seek::rewind(&mut file).and_then(|()| file.take(BYTES_MAX).read_to_end(&mut bytes));
+        String::from_utf8_lossy(&bytes).trim().to_owned()
+    };
+    match status.map_err(|e| format!("{}: {e}", command.get_program().to_string_lossy()))? {
+        Some(status) if status.success() => Ok(text(out)),
+        Some(status) => Err([text(err), text(out), status.to_string()].into_iter().find(|t| !t.is_empty()).unwrap_or_default()),
+        None => Err(format!("no end within {} s", LIMIT.as_secs())),
+    }
+}
+
+/// `check` says what is not so yet, and whether that may still come.
+fn until(check: impl Fn() -> Result<(), (String, bool)>) -> Result<(), String> {
+    let end = Instant::now() + PATIENCE;
+    loop {
+        match check() {
+            Err((_, true)) if Instant::now() < end => std::thread::sleep(LOOK),
+            done => return done.map_err(|(why, _)| why),
+        }
+    }
+}
+
+fn engines(root: &Root, wanted: &[String]) -> Result<(), (String, bool)> {
+    let status: crate::node::status::Status = tool::view(root, "status").map_err(|e| (e.to_string(), true))?;
+    let Some(missing) = status.engines.iter().find(|e| !e.running && wanted.contains(&e.engine)) else { return Ok(()) };
+    let why = missing.why.as_deref().unwrap_or_default();
+    Err((format!("the {} does not run: {why}; --engines of plinthd has to have it", missing.engine), true))
+}
+
+fn runs(root: &Root, service: &str) -> Result<(), (String, bool)> {
+    let status: api::Status = tool::ask(root, api::op::STATUS, &serde_json::json!({}), tool::QUICK).map_err(|e| (e.to_string(), true))?;
+    let state = status.services.iter().find(|s| s.name == service).map(|s| s.state);
+    let own = status.failures.iter().rfind(|failure| failure.resource.starts_with(&format!("{service}-")));
+    match own.filter(|_| status.settled) {
+        _ if !status.settled => Err((format!("{service} is still on its way: `plinth service explain {service}`"), true)),
+        Some(f) if !status.instances.iter().any(|instance| instance.resource == f.resource) => {
+            Err((format!("{} failed on {}: {}; `pcs resource cleanup` tries again", f.resource, f.node, f.reason), false))
+        }
+        _ if state == Some(ServiceState::Started) => Ok(()),
+        _ => Err((format!("{service} does not run: `plinth service explain {service}` says why"), state != Some(ServiceState::Disabled))),
+    }
+}

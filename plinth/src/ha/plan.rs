@@ -1,0 +1,338 @@
+//! From what the machines have to the steps that are missing. All that could refuse an init is decided here, before the first one.
+//!
+//! A disk is the resource's once it has metadata and the machine has the resource's file. The file is written after the disk was
+//! wiped, and before it gets metadata: an init that was cut off anywhere never takes others' data for its own.
+
+use std::net::IpAddr;
+
+use ha_conf::ClusterConf;
+use ha_engine::KEY;
+use ha_engine::witness::KEYS;
+
+use super::Wishes;
+use super::facts::{Disk, END_BYTES, Facts};
+use super::files::{self, CLUSTER_CONF, DRBD_CONF, FIRST_PORT, INCLUDE, NO_TARGETS, TARGETS_CONF};
+use super::machine::Order;
+
+/// Of a cluster's key.
+pub const KEY_BYTES: usize = 32;
+/// Minors that are tried.
+const MINORS: u16 = 1000;
+/// What a cluster.conf is called until the cluster has it.
+const NEXT: &str = "/etc/cluster/cluster.conf.new";
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Place {
+    Here,
+    Peer,
+    Witness,
+}
+
+#[derive(Clone, Debug)]
+pub struct Step {
+    pub at: Place,
+    pub order: Order,
+}
+
+#[derive(Debug, Default)]
+pub struct Plan {
+    pub steps: Vec<Step>,
+    pub iqn: String,
+    /// What is said at the end.
+    pub remarks: Vec<String>,
+    /// By [`Place`].
+    names: [String; 3],
+}
+
+/// Whether the words of the command line can stand in files and commands as they are.
+pub fn check(wishes: &Wishes) -> Result<(), String> {
+    let is = |text: &str, more: &str| {
+        !text.is_empty() && !text.starts_with('-') && text.chars().all(|c| c.is_ascii_alphanumeric() || more.contains(c))
+    };
+    let name = &wishes.name;
+    if !is(name, "-") || name.len() > ha_conf::NAME_BYTES_MAX || !name.starts_with(|c: char| c.is_ascii_alphabetic()) {
+        return Err(format!("--name {name}: a letter, then letters, digits and '-', {} at most", ha_conf::NAME_BYTES_MAX));
+    }
+    if let Some(host) = [Some(&wishes.peer), wishes.witness.as_ref()].into_iter().flatten().find(|h| !is(h, ".-_:")) {
+        return Err(format!("{host}: a host's name or address would be right"));
+    }
+    if wishes.witness.as_ref() == Some(&wishes.peer) {
+        return Err("the witness has to be a third machine".into());
+    }
+    let disks = [Some(&wishes.disk), wishes.peer_disk.as_ref(), wishes.quorum_disk.as_ref()];
+    if let Some(disk) = disks.into_iter().flatten().find(|d| !is(d, "/._-:+") || !d.starts_with('/')) {
+        return Err(format!("{disk}: a whole path of letters, digits and /._-:+ would be right"));
+    }
+    if wishes.quorum_disk.is_some() && disks[..2].contains(&wishes.quorum_disk.as_ref()) {
+        return Err("the quorum disk has to be another one than the disk".into());
+    }
+    let is_rule = |rule: &str| {
+        let is_name = ["iqn.", "eui.", "naa."].iter().any(|kind| rule.starts_with(kind)) && is(rule, ".-:");
+        is_name || target_control::acl::is_address_rule(rule)
+    };
+    if let Some(rule) = wishes.initiator.iter().find(|rule| !is_rule(rule)) {
+        return Err(format!("--initiator {rule}: an iSCSI name, an address or 10.0.0.0/24 would be right"));
+    }
+    if let Some((_, twice)) = (0..).zip(&wishes.address).find(|(at, a)| wishes.address[..*at].iter().any(|b| b.ip == a.ip)) {
+        return Err(format!("--address {} is given twice", twice.ip));
+    }
+    target_control::check_target_name(&files::iqn(wishes)).map_err(|refusal| format!("--iqn: {}", refusal.detail))
+}
+
+/// What is still to do; `new_key` is for a cluster that has none.
+pub fn plan(wishes: &Wishes, here: &Facts, peer: &Facts, witness: Option<&Facts>, new_key: [u8; KEY_BYTES]) -> Result<Plan, String> {
+    let ends = here.ends.filter(|(own, far)| own != far).ok_or_else(|| format!("{} is this machine", wishes.peer))?;
+    // The other machine has to know the name, too: one that was given by its address has no name service, perhaps.
+    let own = here.host.clone().filter(|_| wishes.peer.parse::<IpAddr>().is_err()).unwrap_or_else(|| ends.0.to_string());
+    let names = [own, wishes.peer.clone(), wishes.witness.clone().unwrap_or_default()];
+    let mut plan = Plan { iqn: files::iqn(wishes), names, ..Plan::default() };
+    let nodes = [(Place::Here, here), (Place::Peer, peer)];
+    let (text, conf) = plan.configuration(wishes, &nodes, ends)?;
+    let key = match (here.keys.get(KEY), peer.keys.get(KEY)) {
+        (Some(own), Some(other)) if own != other => return Err(format!("the machines have different keys in {KEY}")),
+        (own, other) => own.or(other).cloned().unwrap_or_else(|| new_key.to_vec()),
+    };
+    let minor = plan.disks(wishes, &nodes, ends)?;
+    if !nodes.iter().any(|(_, facts)| facts.files.contains_key(CLUSTER_CONF)) {
+        plan.quorum_disk(wishes, here)?;
+    }
+    for (at, _) in nodes.iter().filter(|(_, facts)| !facts.keys.contains_key(KEY)) {
+        plan.add(*at, Order::Key { path: KEY.into(), key: key.clone() });
+    }
+    if let Some(witness) = witness {
+        plan.witness(witness, &conf.name, &key)?;
+    }
+    for (at, facts) in nodes {
+        plan.write(at, facts, CLUSTER_CONF, &text, 0o600);
+        plan.write(at, facts, TARGETS_CONF, NO_TARGETS, 0o600);
+    }
+    nodes.iter().for_each(|(at, facts)| plan.daemon(*at, facts, &["cluster", "target", "replicator"], false));
+    plan.service(wishes, &nodes, (&text, &conf), minor, ends)?;
+    plan.remark(wishes, &conf);
+    Ok(plan)
+}
+
+fn read(text: &str) -> Result<ClusterConf, String> {
+    ha_conf::parse(text).map_err(|all| format!("{CLUSTER_CONF}: {}", all.first().map(ToString::to_string).unwrap_or_default()))
+}
+
+/// Whether a machine's disk is the resource's.
+fn is_ours(name: &str, facts: &Facts) -> bool {
+    facts.files.contains_key(&files::resource_path(name)) && facts.disk.has_metadata
+}
+
+type Nodes<'a> = [(Place, &'a Facts); 2];
+
+impl Plan {
+    pub fn name_of(&self, place: Place) -> &str {
+        &self.names[place as usize]
+    }
+
+    fn add(&mut self, at: Place, order: Order) {
+        self.steps.push(Step { at, order });
+    }
+
+    fn run(&mut self, at: Place, line: &str) {
+        self.add(at, Order::run(line));
+    }
+
+    /// A file that is there stays.
+    fn write(&mut self, at: Place, facts: &Facts, path: &str, text: &str, mode: u32) {
+        if !facts.files.contains_key(path) {
+            self.add(at, Order::Write { path: path.into(), text: text.into(), mode });
+        }
+    }
+
+    /// The nodes of `conf` that both machines are.
+    fn pair<'c>(&self, conf: &'c ClusterConf, here: &Facts, ends: (IpAddr, IpAddr)) -> Option<[&'c str; 2]> {
+        let node = |names: [Option<String>; 2]| names.iter().flatten().find_map(|name| conf.node_of_host(name)).map(|n| n.name.as_str());
+        let own = node([here.host.clone(), Some(ends.0.to_string())])?;
+        Some([own, node([Some(self.name_of(Place::Peer).to_owned()), Some(ends.1.to_string())])?])
+    }
+
+    /// The newest cluster.conf that there is, or a first one.
+    fn configuration(&mut self, wishes: &Wishes, nodes: &Nodes<'_>, ends: (IpAddr, IpAddr)) -> Result<(String, ClusterConf), String> {
+        let texts = nodes.iter().filter_map(|(_, facts)| facts.files.get(CLUSTER_CONF));
+        let there: Vec<_> = texts.map(|text| read(text).map(|conf| (text.clone(), conf))).collect::<Result<_, _>>()?;
+        if let [(_, own), (_, other)] = &there[..]
+            && own.name != other.name
+        {
+            return Err(format!("the machines are in two clusters, {} and {}", own.name, other.name));
+        }
+        let Some((text, conf)) = there.into_iter().max_by_key(|(_, conf)| conf.version) else {
+            let text = files::cluster(wishes, [self.name_of(Place::Here), self.name_of(Place::Peer)]);
+            return read(&text).map(|conf| (text, conf));
+        };
+        if self.pair(&conf, nodes[0].1, ends).is_none() {
+            let [own, peer, _] = &self.names;
+            return Err(format!("{CLUSTER_CONF} is there, and does not have both {own} and {peer}: `ccs_tool addnode` adds one"));
+        }
+        let vote = conf.quorumd.as_ref().map(|q| (&q.witness, &q.device));
+        if wishes.witness.as_ref().or(wishes.quorum_disk.as_ref()).is_some() && vote != Some((&wishes.witness, &wishes.quorum_disk)) {
+            return Err(format!("the cluster {} is there, with another third vote or none: leave that option out, or change {CLUSTER_CONF}", conf.name));
+        }
+        Ok((text, conf))
+    }
+
+    /// Gives the resource's minor.
+    fn disks(&mut self, wishes: &Wishes, nodes: &Nodes<'_>, ends: (IpAddr, IpAddr)) -> Result<u16, String> {
+        let (name, path) = (&wishes.name, files::resource_path(&wishes.name));
+        let paths = [&wishes.disk, wishes.peer_disk.as_ref().unwrap_or(&wishes.disk)];
+        let mut hosts = [(ends.0, paths[0].as_str()), (ends.1, paths[1].as_str())];
+        // The same file from either machine.
+        hosts.sort_unstable();
+        let says = |words: String| nodes.iter().any(|(_, facts)| facts.resources.contains(&words));
+        let minor = match nodes.iter().find_map(|(_, facts)| facts.files.get(&path)) {
+            Some(text) => {
+                let mut words = text.split_once("device minor ").map(|(_, rest)| rest.split(';').next());
+                let minor = words.take().flatten().and_then(|minor| minor.trim().parse().ok());
+                let has_all = hosts.iter().all(|(ip, disk)| text.contains(&ip.to_string()) && text.contains(&format!(" {disk};")));
+                minor.filter(|minor| has_all && *minor < MINORS).ok_or_else(|| format!("{path} is there, for other machines or disks: --name makes another one"))?
+            }
+            None if says(format!("resource {name} ")) => return Err(format!("drbd.conf has a resource {name}: --name makes another one")),
+            None => {
+                let is_free = |minor: &u16| !says(format!("minor {minor};")) && !says(format!(":{}", FIRST_PORT + minor));
+                (0..MINORS).find(is_free).ok_or("no minor is free")?
+            }
+        };
+        let text = nodes.iter().find_map(|(_, facts)| facts.files.get(&path).cloned()).unwrap_or_else(|| files::resource(name, minor, hosts));
+        for (&(at, facts), disk) in nodes.iter().zip(paths) {
+            if facts.files.get(DRBD_CONF).is_some_and(|conf| !conf.contains("drbd.d/*.res")) {
+                return Err(format!("{}: {DRBD_CONF} needs the line {}", self.name_of(at), INCLUDE.trim()));
+            }
+            if is_ours(name, facts) {
+                continue;
+            }
+            if facts.resources.contains(&format!(" {disk};")) && !facts.files.contains_key(&path) || facts.replica.is_some() {
+                return Err(format!("{}: {disk} is the disk of another resource of drbd.conf", self.name_of(at)));
+            }
+            let keeps = at == Place::Here && wishes.keep_data;
+            if keeps && is_ours(name, nodes[1].1) {
+                return Err(format!("{} has the data of {name}, and they would overwrite {disk}: leave --keep-data out", wishes.peer));
+            }
+            self.clear(at, (disk, facts.disk), keeps, wishes.overwrite)?;
+            self.write(at, facts, DRBD_CONF, INCLUDE, 0o644);
+            self.write(at, facts, &path, &text, 0o644);
+            self.run(at, &format!("drbdadm -- --force create-md {name}"));
+        }
+        let [own, other] = nodes.map(|(_, facts)| facts.disk.bytes);
+        if wishes.keep_data && other < own {
+            return Err(format!("{} of {} has {other} bytes, and the data need {own}", paths[1], wishes.peer));
+        }
+        Ok(minor)
+    }
+
+    /// Sees to it that a disk can get metadata.
+    fn clear(&mut self, at: Place, (path, disk): (&str, Disk), keeps: bool, overwrite: bool) -> Result<(), String> {
+        let name = self.name_of(at);
+        if keeps && disk.end_is_used {
+            return Err(format!("{name}: the end of {path} is in use, and metadata go there: make it larger, by 1 MiB and 32 MiB for each TiB"));
+        }
+        if keeps || !disk.has_data {
+            return Ok(());
+        }
+        if !overwrite {
+            let keep = if at == Place::Here { "--keep-data serves them, " } else { "" };
+            return Err(format!("{name}: {path} has data; {keep}--overwrite gives them up"));
+        }
+        if disk.has_metadata {
+            self.run(at, &format!("drbdmeta --force - v08 {path} internal wipe-md"));
+        }
+        self.run(at, &format!("dd if=/dev/zero of={path} bs={END_BYTES} count=1 conv=notrunc,fsync"));
+        Ok(())
+    }
+
+    fn quorum_disk(&mut self, wishes: &Wishes, here: &Facts) -> Result<(), String> {
+        let Some(path) = &wishes.quorum_disk else { return Ok(()) };
+        if here.quorum_disk_is_used && !wishes.overwrite {
+            return Err(format!("{path} has data; --overwrite gives them up"));
+        }
+        let words = ["mkqdisk", "-c", path, "-l", &wishes.name].map(str::to_owned).to_vec();
+        self.add(Place::Here, Order::Run { words, input: "y\n".into() });
+        Ok(())
+    }
+
+    fn witness(&mut self, facts: &Facts, cluster: &str, key: &[u8]) -> Result<(), String> {
+        let path = format!("{KEYS}/{cluster}");
+        match facts.keys.get(&path) {
+            Some(known) if *known == files::fingerprint_or_key(key.to_vec(), false) => {}
+            Some(_) => {
+                let name = self.name_of(Place::Witness);
+                return Err(format!("{name} serves another cluster called {cluster} ({path}): --name gives this one another name"));
+            }
+            None => self.add(Place::Witness, Order::Key { path, key: key.to_vec() }),
+        }
+        // It is its target that remembers who was fenced.
+        self.write(Place::Witness, facts, TARGETS_CONF, NO_TARGETS, 0o600);
+        self.daemon(Place::Witness, facts, &["witness", "target"], !facts.serves.iter().any(|name| name == cluster));
+        Ok(())
+    }
+
+    /// Has the daemon run these engines; `has_news`: it is to read its files in any case.
+    fn daemon(&mut self, at: Place, facts: &Facts, engines: &[&str], has_news: bool) {
+        match &facts.engines {
+            Some(running) if !has_news && engines.iter().all(|engine| running.iter().any(|r| r == engine)) => return,
+            Some(_) => self.run(at, &format!("kill -HUP {}", facts.pid)),
+            None if facts.has_systemd => self.run(at, "systemctl enable --now plinthd"),
+            None => self.run(at, "plinthd"),
+        }
+        self.add(at, Order::Engines(engines.iter().map(|&engine| engine.to_owned()).collect()));
+    }
+
+    /// The first copy of the data, and then the service.
+    fn service(&mut self, wishes: &Wishes, nodes: &Nodes<'_>, (text, conf): (&str, &ClusterConf), minor: u16, ends: (IpAddr, IpAddr)) -> Result<(), String> {
+        let name = &wishes.name;
+        let first = |all: Vec<ha_conf::Problem>| format!("{CLUSTER_CONF}: {}", all.first().map(ToString::to_string).unwrap_or_default());
+        let rm = ha_conf::rm::read(text).map_err(first)?.rm;
+        if let Some(resources) = rm.named(name) {
+            let has = |value: &str| rm.resources[resources.clone()].iter().flat_map(|r| &r.parameters).any(|(_, v)| v == value);
+            if !has(&self.iqn) || !wishes.address.iter().all(|address| has(&address.ip.to_string())) {
+                return Err(format!("the service {name} is there, with another target or other addresses: pcs changes it, --name makes another one"));
+            }
+            self.add(Place::Here, Order::Runs(name.clone()));
+            return Ok(());
+        }
+        if let Some((at, ip)) = nodes.iter().find_map(|(at, facts)| Some((at, facts.has_addresses.first()?))) {
+            return Err(format!("{} has the address {ip}: the service needs one of its own, which moves with it", self.name_of(*at)));
+        }
+        self.run(Place::Here, "cman_tool wait -q -t 120");
+        for (at, _) in nodes.iter().filter(|(_, facts)| facts.replica.is_none()) {
+            self.run(*at, &format!("drbdadm adjust {name}"));
+        }
+        self.run(Place::Here, &format!("drbdsetup wait-connect {minor} --wfc-timeout=120 --degr-wfc-timeout=120 --outdated-wfc-timeout=120"));
+        if !nodes.iter().any(|(_, facts)| is_ours(name, facts) && facts.disk.is_whole) {
+            let peer = nodes[1].1;
+            if is_ours(name, peer) && peer.disk.begin_is_used && !wishes.overwrite {
+                return Err(format!("the disk of {} has data that were never copied: run this there, or give them up with --overwrite", wishes.peer));
+            }
+            self.run(Place::Here, &format!("drbdadm primary --force {name}"));
+        }
+        self.run(Place::Here, &format!("drbdadm secondary {name}"));
+        let pair = self.pair(conf, nodes[0].1, ends).unwrap_or_default();
+        let others: Vec<&str> = conf.nodes.iter().map(|node| node.name.as_str()).filter(|node| !pair.contains(node)).collect();
+        let next = files::with_service(text, wishes, minor, &others)?;
+        ha_conf::rm::read(&next).map_err(first)?;
+        self.add(Place::Here, Order::Write { path: NEXT.into(), text: next, mode: 0o600 });
+        self.run(Place::Here, &format!("ccs_tool update {NEXT}"));
+        self.run(Place::Here, &format!("rm {NEXT}"));
+        self.add(Place::Here, Order::Runs(name.clone()));
+        Ok(())
+    }
+
+    fn remark(&mut self, wishes: &Wishes, conf: &ClusterConf) {
+        let first = wishes.address.first().map(|address| address.ip.to_string()).unwrap_or_default();
+        let who = if wishes.initiator.is_empty() { "Everybody may log in" } else { "Those who are allowed log in" };
+        self.remarks.push(format!(
+            "The target is {}. {who}:\n    iscsiadm -m discovery -t st -p {first} && iscsiadm -m node -T {0} --login\n\
+             It survives its node once both disks have all data: `plinth replica status`.",
+            self.iqn
+        ));
+        if conf.nodes.iter().any(|node| node.methods.is_empty()) {
+            self.remarks.push(
+                "Nothing can fence these nodes: after the loss of one, the other one waits for `fence_ack_manual NODE`. A power switch \
+                 in cluster.conf ends that, and so does a third vote (--witness, --quorum-disk) from the start."
+                    .into(),
+            );
+        }
+    }
+}

@@ -1,0 +1,173 @@
+//! Plans for machines that are only said to be so.
+
+use super::facts::{Disk, Facts};
+use super::files::{CLUSTER_CONF, DRBD_CONF};
+use super::plan::{Plan, check, plan};
+use super::*;
+
+const EMPTY: Disk =
+    Disk { bytes: 1 << 30, has_metadata: false, is_whole: false, has_data: false, begin_is_used: false, end_is_used: false };
+const USED: Disk = Disk { has_data: true, begin_is_used: true, ..EMPTY };
+/// It is a replicated resource's.
+const MIRRORED: Disk = Disk { has_metadata: true, is_whole: true, end_is_used: true, ..USED };
+
+fn wishes(more: &str) -> Wishes {
+    let line = format!("ha init --peer 10.0.0.2 --disk /dev/sdb --address 10.0.0.5/24 {more}");
+    match Arguments::try_parse_from(line.split_whitespace()).unwrap().command {
+        Command::Init(wishes) => *wishes,
+        Command::Step => unreachable!(),
+    }
+}
+
+/// This machine, the peer and the witness.
+struct Machines([Facts; 3]);
+
+impl Machines {
+    fn with(disks: [Disk; 2]) -> Machines {
+        let ends = Some(("10.0.0.1".parse().unwrap(), "10.0.0.2".parse().unwrap()));
+        let [here, peer] = disks.map(|disk| Facts { disk, ends, ..Facts::default() });
+        Machines([here, peer, Facts::default()])
+    }
+
+    fn plan(&self, more: &str) -> Result<Plan, String> {
+        let (wishes, [here, peer, witness]) = (wishes(more), &self.0);
+        check(&wishes)?;
+        plan(&wishes, here, peer, wishes.witness.as_ref().map(|_| witness), [7; 32])
+    }
+
+    /// A line for each step that is shown.
+    fn lines(&self, more: &str) -> Vec<String> {
+        let line = |step: &Step| Some(format!("{:?} {}", step.at, step.order.text()?.lines().next()?));
+        self.plan(more).unwrap().steps.iter().filter_map(line).collect()
+    }
+
+    /// As far as a later look would see it.
+    fn take(&mut self, Step { at, order }: &Step) {
+        let facts = &mut self.0[*at as usize];
+        match order {
+            Order::Write { path, text, .. } => drop(facts.files.insert(path.clone(), text.clone())),
+            Order::Key { path, key } => {
+                facts.keys.insert(path.clone(), files::fingerprint_or_key(key.clone(), *at != Place::Witness));
+            }
+            Order::Engines(engines) => (facts.engines, facts.serves) = (Some(engines.clone()), vec!["san".into()]),
+            Order::Run { words, .. } => match words.join(" ").as_str() {
+                line if line.starts_with("dd ") => facts.disk = EMPTY,
+                line if line.ends_with("wipe-md") => facts.disk = USED,
+                "drbdadm -- --force create-md san" => facts.disk = Disk { has_metadata: true, has_data: true, end_is_used: true, ..facts.disk },
+                "drbdadm primary --force san" => facts.disk.is_whole = true,
+                line if line.starts_with("ccs_tool update") => {
+                    let text = facts.files[&words[2]].clone();
+                    self.0[..2].iter_mut().for_each(|facts| drop(facts.files.insert(CLUSTER_CONF.into(), text.clone())));
+                }
+                _ => {}
+            },
+            Order::Runs(_) => {}
+        }
+    }
+
+    fn after(disks: [Disk; 2], more: &str) -> Machines {
+        let mut machines = Machines::with(disks);
+        machines.plan(more).unwrap().steps.iter().for_each(|step| machines.take(step));
+        machines
+    }
+}
+
+#[test]
+fn what_is_written_is_in_order_with_any_third_vote() {
+    for (more, agent) in [("--witness san1", "fence_plinth"), ("--quorum-disk /dev/sdc", "fence_scsi"), ("", "two_node")] {
+        let machines = Machines::after([EMPTY; 2], &format!("--address fd00::5 --initiator 10.0.0.0/24 {more}"));
+        let text = &machines.0[1].files[CLUSTER_CONF];
+        let reading = ha_conf::rm::read(text).unwrap();
+        assert!(text.contains(agent) && text.contains("10.0.0.5:3260 [fd00::5]:3260"), "{text}");
+        assert_eq!((reading.rm.resources.len(), reading.warnings), (5, Vec::new()), "{text}");
+        assert_eq!(machines.plan(more).unwrap().remarks.iter().any(|r| r.contains("fence_ack_manual")), more.is_empty());
+    }
+}
+
+#[test]
+fn cut_off_after_any_step_it_goes_on_and_loses_nothing() {
+    let more = "--witness san1 --keep-data --overwrite";
+    let whole = Machines::with([USED, MIRRORED]).plan(more).unwrap();
+    for cut in 0..=whole.steps.len() {
+        let mut machines = Machines::with([USED, MIRRORED]);
+        whole.steps[..cut].iter().for_each(|step| machines.take(step));
+        let rest = machines.lines(more);
+        let before: Vec<String> = whole.steps[..cut].iter().filter_map(|step| Some(format!("{:?} {}", step.at, step.order.text()?))).collect();
+        let count = |words: &str| before.iter().chain(&rest).filter(|line| line.starts_with(words)).count();
+        let counts = ["Here dd", "Here drbdadm -- --force create-md", "Peer dd", "Peer drbdadm -- --force", "Here drbdadm primary"].map(count);
+        assert_eq!(counts, [0, 1, 1, 1, 1], "after {cut} steps: {rest:#?}");
+        machines.plan(more).unwrap().steps.iter().for_each(|step| machines.take(step));
+        assert_eq!(machines.lines(more), [""; 0], "after {cut} steps");
+    }
+}
+
+#[test]
+fn data_are_given_up_only_by_a_word() {
+    let small = Disk { bytes: 1 << 20, ..EMPTY };
+    for (disks, more, words) in [
+        ([USED, EMPTY], "", "10.0.0.1: /dev/sdb has data"),
+        ([EMPTY, USED], "--keep-data", "10.0.0.2: /dev/sdb has data"),
+        ([EMPTY, MIRRORED], "", "10.0.0.2: /dev/sdb has data"),
+        ([Disk { end_is_used: true, ..USED }, EMPTY], "--keep-data --overwrite", "make it larger"),
+        ([USED, small], "--keep-data", "the data need"),
+    ] {
+        let why = Machines::with(disks).plan(more).unwrap_err();
+        assert!(why.contains(words), "{more}: {why}");
+    }
+}
+
+#[test]
+fn a_machine_that_was_set_up_anew_gets_the_others_files_and_data() {
+    let mut machines = Machines::after([EMPTY; 2], "");
+    machines.0[1].disk = MIRRORED;
+    machines.0[1].keys.insert(ha_engine::KEY.into(), vec![9; 32]);
+    machines.0[0] = Machines::with([USED; 2]).0[0].clone();
+    assert!(machines.plan("--keep-data").unwrap_err().contains("leave --keep-data out"));
+    let plan = machines.plan("--overwrite").unwrap();
+    assert!(plan.steps.iter().all(|step| step.at == Place::Here));
+    assert!(!machines.lines("--overwrite").iter().any(|line| line.contains("primary")));
+    plan.steps.iter().for_each(|step| machines.take(step));
+    assert_eq!((&machines.0[0].keys, &machines.0[0].files[CLUSTER_CONF]), (&machines.0[1].keys, &machines.0[1].files[CLUSTER_CONF]));
+}
+
+#[test]
+fn a_second_service_gets_a_minor_and_a_port_of_its_own() {
+    let mut machines = Machines::after([EMPTY; 2], "");
+    for facts in &mut machines.0[..2] {
+        (facts.resources, facts.disk) = (facts.files["/etc/drbd.d/san.res"].clone(), EMPTY);
+    }
+    assert!(machines.plan("--name two").unwrap_err().contains("another resource"));
+    let mut wishes = wishes("--name two");
+    (wishes.disk, wishes.address) = ("/dev/sdc".into(), vec!["10.0.0.6".parse().unwrap()]);
+    let plan = plan(&wishes, &machines.0[0], &machines.0[1], None, [1; 32]).unwrap();
+    let all: String = plan.steps.iter().filter_map(|step| step.order.text()).collect();
+    assert!(all.contains("minor 1;") && all.contains("10.0.0.2:7790") && all.contains("config_version=\"3\""), "{all}");
+}
+
+#[test]
+fn what_cannot_be_is_refused_before_any_step() {
+    let fresh = Machines::with([EMPTY; 2]);
+    let mut own = Machines::with([EMPTY; 2]);
+    own.0[1].has_addresses = vec!["10.0.0.5".parse().unwrap()];
+    let mut foreign = Machines::with([EMPTY; 2]);
+    foreign.0[0].files.insert(DRBD_CONF.into(), "global { }".into());
+    let made = Machines::after([EMPTY; 2], "");
+    for (machines, more, words) in [
+        (&fresh, "--name a/b", "--name"),
+        (&fresh, "--witness 10.0.0.2", "third machine"),
+        (&fresh, "--peer-disk sdb", "whole path"),
+        (&fresh, "--quorum-disk /dev/sdb", "another one"),
+        (&fresh, "--address 10.0.0.5", "twice"),
+        (&fresh, "--initiator host", "--initiator"),
+        (&fresh, "--iqn iqn.a\"b", "--iqn"),
+        (&own, "", "10.0.0.2 has the address"),
+        (&foreign, "", "needs the line"),
+        (&made, "--address 10.0.0.6", "other addresses"),
+        (&made, "--peer-disk /dev/sdc", "other machines or disks"),
+        (&made, "--witness san1", "another third vote"),
+    ] {
+        let why = machines.plan(more).unwrap_err();
+        assert!(why.contains(words), "{more}: {why}");
+    }
+    assert!(["10.0.0.5/33", "0.0.0.0", "san", "fd00::5/"].iter().all(|text| text.parse::<Address>().is_err()));
+}

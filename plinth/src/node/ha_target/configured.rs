@@ -1,0 +1,83 @@
+//! What cluster.conf says of targets: which there are, and the units that each has to have.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, Mutex};
+
+use ha_conf::rm::{Resource, Rm};
+use target_daemon::Services;
+
+use super::{TARGET, UNIT};
+use crate::node::cluster;
+use crate::node::context::{Context, lock};
+
+/// Targets by their names in small letters, with the numbers of their units.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub struct Configured(BTreeMap<String, BTreeSet<u64>>);
+
+/// The last text that was in order, and what it says.
+#[derive(Default)]
+struct Last(Mutex<(String, Arc<Configured>)>);
+
+impl Configured {
+    fn of(rm: &Rm) -> Configured {
+        let given = |resource: &Resource, name: &str| {
+            let found = resource.parameters.iter().find(|(key, _)| key == name);
+            found.map(|(_, value)| value.trim().to_lowercase())
+        };
+        let of = |agent: &'static str| rm.resources.iter().filter(move |resource| resource.agent == agent);
+        let mut all: BTreeMap<_, _> =
+            of(TARGET).filter_map(|r| Some((given(r, "iqn")?, BTreeSet::new()))).collect();
+        for unit in of(UNIT).filter(|unit| !unit.meta.stopped) {
+            let units = given(unit, "target_iqn").and_then(|target| all.get_mut(&target));
+            if let (Some(units), Some(lun)) = (units, given(unit, "lun").and_then(|lun| lun.parse().ok())) {
+                units.insert(lun);
+            }
+        }
+        Configured(all)
+    }
+
+    /// The units without which nobody logs in to a target; none: there is no such target.
+    pub fn units(&self, target: &str) -> Option<&BTreeSet<u64>> {
+        self.0.get(&target.to_lowercase())
+    }
+}
+
+/// As it is now. The target's engine hears of the names.
+pub fn announce(context: &Context) -> Arc<Configured> {
+    let text = cluster::configuration(context);
+    let last = context.state::<Last>();
+    let mut last = lock(&last.0);
+    // Services go by the last `rm` without mistakes, too.
+    if let Some(text) = text.filter(|text| *text != last.0)
+        && let Ok(reading) = ha_conf::rm::read(&text)
+    {
+        let configured = Configured::of(&reading.rm);
+        context.state::<Services>().set_names(configured.0.keys().map(String::as_str));
+        *last = (text, Arc::new(configured));
+    }
+    Arc::clone(&last.1)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_target_needs_its_own_units_that_are_not_stopped() {
+        let unit = |id: &str, target: &str, lun: u64, more: &str| {
+            format!(
+                r#"<primitive id="{id}" agent="{UNIT}" {more}><params target_iqn="{target}" lun="{lun}"/></primitive>"#
+            )
+        };
+        let text = format!(
+            r#"<cluster name="c" config_version="1"><clusternodes><clusternode name="a" nodeid="1"/></clusternodes><rm>
+               <primitive id="t" agent="{TARGET}"><params iqn="iqn.A"/></primitive>{}{}{}{}</rm></cluster>"#,
+            unit("one", "iqn.a", 1, ""),
+            unit("two", "iqn.a", 2, r#"target-role="Stopped""#),
+            unit("three", "iqn.A", 3, ""),
+            unit("other", "iqn.b", 4, "")
+        );
+        let configured = Configured::of(&ha_conf::rm::read(&text).unwrap().rm);
+        assert_eq!((configured.units("IQN.a"), configured.units("iqn.b")), (Some(&[1, 3].into()), None));
+    }
+}

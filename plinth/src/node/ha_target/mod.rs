@@ -1,0 +1,60 @@
+//! Agents of services that run inside the daemon: the role of a replica, a target, and its units.
+//!
+//! ```text
+//!   replica promoted ─▶ target, closed ─▶ units ─▶ the last one opens it ─▶ address ─▶ old sessions are reset
+//!                                                                                           ▲
+//!                  the node that had it: who was connected ── group "targets" ──────────────┘
+//! ```
+
+mod configured;
+mod parameters;
+mod replica;
+mod sessions;
+mod target;
+mod tickle;
+
+use std::sync::{Arc, Mutex, Weak};
+
+use ha_agents::BuiltIn;
+use ha_manager::agent::{Call, Code, Outcome};
+
+use super::context::Context;
+
+/// The agent of a target.
+const TARGET: &str = "ocf:plinth:iSCSITarget";
+/// The agent of a unit.
+const UNIT: &str = "ocf:plinth:iSCSILogicalUnit";
+
+/// Those of this node.
+pub fn built_in(context: &Arc<Context>) -> Vec<Arc<dyn BuiltIn>> {
+    configured::announce(context);
+    vec![Arc::new(Agents { context: Arc::downgrade(context), targets: Mutex::default() })]
+}
+
+struct Agents {
+    context: Weak<Context>,
+    /// Held while a target or a unit is worked on: whether a target is open follows from all of its units.
+    targets: Mutex<()>,
+}
+
+impl BuiltIn for Agents {
+    fn serves(&self, agent: &str) -> bool {
+        [TARGET, UNIT].contains(&agent) || replica::AGENTS.contains(&agent)
+    }
+
+    fn run(&self, call: &Call) -> Outcome {
+        let Some(context) = self.context.upgrade() else {
+            return Outcome::because(Code::Error, "the daemon is ending");
+        };
+        let done = match call.agent.as_str() {
+            TARGET | UNIT => target::run(&context, call, &self.targets),
+            _ => replica::run(&context, call),
+        };
+        done.unwrap_or_else(|failed| failed)
+    }
+}
+
+/// A failure after which the same node may try again.
+fn error(why: impl AsRef<str>) -> Outcome {
+    Outcome::because(Code::Error, why.as_ref())
+}

@@ -1,0 +1,240 @@
+//! The parameters of a target and of a unit: those of `ocf:heartbeat:iSCSITarget` and `iSCSILogicalUnit`, and more.
+
+use std::net::{IpAddr, SocketAddr};
+
+use ha_manager::agent::Call;
+use target_control::acl::is_address_rule;
+use target_control::backend::{Account, AuthSnapshot, LunSpec, Secret};
+use target_control::served::{ServedTarget, served_unit};
+
+/// The port of iSCSI.
+const PORT: u16 = 3260;
+/// Bytes of the name by which the cluster remembers a unit.
+const MEMORY_NAME_BYTES_MAX: usize = 64;
+/// Parameters of a unit that tgtadm has by the same names.
+const AS_IN_TGTADM: [&str; 8] = [
+    "scsi_id",
+    "scsi_sn",
+    "vendor_id",
+    "product_id",
+    "readonly",
+    "thin_provisioning",
+    "iops_limit",
+    "bps_limit",
+];
+
+/// The value of a parameter, unless that is empty.
+pub fn given<'c>(call: &'c Call, name: &str) -> Option<&'c str> {
+    let found = call.parameters.iter().find(|(key, _)| key == name);
+    found.map(|(_, value)| value.trim()).filter(|value| !value.is_empty())
+}
+
+pub fn required<'c>(call: &'c Call, name: &str) -> Result<&'c str, String> {
+    given(call, name).ok_or_else(|| format!("the parameter {name} is missing"))
+}
+
+fn words<'c>(call: &'c Call, name: &str) -> impl Iterator<Item = &'c str> {
+    given(call, name).unwrap_or_default().split_whitespace()
+}
+
+fn number<T: std::str::FromStr>(name: &str, text: &str) -> Result<T, String> {
+    text.parse().map_err(|_| format!("{name} is '{text}'; a number is right"))
+}
+
+/// A unit's number.
+pub fn lun(call: &Call) -> Result<u64, String> {
+    number("lun", required(call, "lun")?)
+}
+
+fn portal(text: &str) -> Result<SocketAddr, String> {
+    let bare = text.trim_start_matches('[').trim_end_matches(']');
+    let address = text.parse().or_else(|_| bare.parse::<IpAddr>().map(|ip| SocketAddr::new(ip, PORT)));
+    let address = address.ok().filter(|address| address.port() != 0);
+    address.ok_or_else(|| {
+        format!("portals has '{text}'; 10.0.0.5, 10.0.0.5:3260 or [fd00::5]:3260 would be right")
+    })
+}
+
+/// `WAY_username` with `WAY_password`.
+fn account(call: &Call, way: &str) -> Result<Option<Account>, String> {
+    match (given(call, &format!("{way}_username")), given(call, &format!("{way}_password"))) {
+        (Some(user), Some(password)) => {
+            Ok(Some(Account { user: user.into(), password: Secret(password.into()) }))
+        }
+        (None, None) => Ok(None),
+        _ => Err(format!("{way}_username and {way}_password are given together, or not at all")),
+    }
+}
+
+fn accounts(call: &Call) -> Result<AuthSnapshot, String> {
+    let mut incoming: Vec<Account> = account(call, "incoming")?.into_iter().collect();
+    for word in words(call, "incoming_accounts") {
+        let parts = word.split_once('=').filter(|(user, password)| !user.is_empty() && !password.is_empty());
+        let (user, password) =
+            parts.ok_or("incoming_accounts has USER=PASSWORD, with blanks between them")?;
+        incoming.push(Account { user: user.into(), password: Secret(password.into()) });
+    }
+    let outgoing = account(call, "outgoing")?;
+    match &outgoing {
+        Some(_) if incoming.is_empty() => Err("an outgoing account needs an incoming one".into()),
+        Some(own) if incoming.iter().any(|theirs| theirs.password == own.password) => {
+            Err("the outgoing account has the password of an incoming one, which CHAP forbids".into())
+        }
+        _ => Ok(AuthSnapshot { incoming, outgoing, required: false }),
+    }
+}
+
+/// What `call` says of a target.
+pub fn target(call: &Call) -> Result<ServedTarget, String> {
+    if given(call, "iser_portals").is_some() {
+        return Err("iser_portals: there is no iSER, only TCP".into());
+    }
+    let is_name =
+        |rule: &String| ["iqn.", "eui.", "naa."].iter().any(|kind| rule.to_lowercase().starts_with(kind));
+    let (initiators, mut addresses): (Vec<_>, Vec<_>) =
+        words(call, "allowed_initiators").map(str::to_owned).partition(is_name);
+    if let Some(rule) = addresses.iter().find(|rule| !is_address_rule(rule)) {
+        return Err(format!(
+            "allowed_initiators has '{rule}'; an iSCSI name, an address or 10.0.0.0/24 would be right"
+        ));
+    }
+    if initiators.is_empty() && addresses.is_empty() {
+        addresses.push("ALL".into());
+    }
+    let setting = |word: &str| {
+        let parts = word.split_once('=').map(|(name, value)| (name.to_owned(), value.to_owned()));
+        parts.ok_or_else(|| format!("additional_parameters has '{word}'; NAME=VALUE would be right"))
+    };
+    let target = ServedTarget {
+        name: required(call, "iqn")?.to_owned(),
+        tid: given(call, "tid").map(|text| number("tid", text)).transpose()?,
+        addresses,
+        initiators,
+        auth: accounts(call)?,
+        portals: words(call, "portals").map(portal).collect::<Result<_, _>>()?,
+        parameters: words(call, "additional_parameters").map(setting).collect::<Result<_, _>>()?,
+    };
+    target.check().map_err(|refusal| refusal.detail)?;
+    Ok(target)
+}
+
+/// The options of its backing store, with the one by which the cluster remembers its reservations.
+fn store_options(call: &Call) -> String {
+    let own = given(call, "tgt_bsopts").unwrap_or_default();
+    if own.split(':').any(|option| option.starts_with("cluster=") || option.starts_with("shared=")) {
+        return own.to_owned();
+    }
+    let is_clone = call.meta.iter().any(|(name, value)| name == "clone_max" && value != "1");
+    let plain = |c: char| if c.is_ascii_alphanumeric() || "._-".contains(c) { c } else { '_' };
+    let skip = call.resource.chars().count().saturating_sub(MEMORY_NAME_BYTES_MAX);
+    let name: String = call.resource.chars().skip(skip).map(plain).collect();
+    let memory = format!("{}={name}", if is_clone { "shared" } else { "cluster" });
+    if own.is_empty() { memory } else { format!("{own}:{memory}") }
+}
+
+/// What `call` says of a unit.
+pub fn unit(call: &Call) -> Result<LunSpec, String> {
+    if given(call, "allowed_initiators").is_some() {
+        return Err(
+            "allowed_initiators: all units of a target are for the same initiators; give it to the target"
+                .into(),
+        );
+    }
+    if let Some(kind) = given(call, "tgt_device_type").filter(|kind| *kind != "disk") {
+        return Err(format!("tgt_device_type is '{kind}'; a unit is a disk"));
+    }
+    let mut options = format!("path={},bsopts={}", required(call, "path")?, store_options(call));
+    for (name, option) in
+        [("tgt_bstype", "bstype"), ("tgt_bsoflags", "bsoflags"), ("block_size", "blocksize")]
+    {
+        options.extend(given(call, name).map(|value| format!(",{option}={value}")));
+    }
+    let names = AS_IN_TGTADM.iter().map(|name| (*name, *name));
+    let names =
+        [("emulate_tpu", "thin_provisioning"), ("write_cache", "write-cache")].into_iter().chain(names);
+    let named = names.filter_map(|(name, parameter)| Some(format!("{parameter}={}", given(call, name)?)));
+    let more = words(call, "additional_parameters").map(str::to_owned);
+    let parameters: Vec<String> = named.chain(more).collect();
+    served_unit(required(call, "target_iqn")?, lun(call)?, &options, &parameters)
+        .map_err(|refusal| refusal.detail)
+}
+
+#[cfg(test)]
+mod tests {
+    use ha_conf::rm::Operation;
+
+    use super::*;
+
+    /// `name=value`, with `|` between them.
+    fn call(parameters: &str) -> Call {
+        let pairs = parameters.split('|').filter_map(|word| word.split_once('='));
+        Call {
+            operation: Operation::Start,
+            resource: "san-lun1".into(),
+            agent: String::new(),
+            parameters: pairs.map(|(name, value)| (name.into(), value.into())).collect(),
+            meta: Vec::new(),
+            timeout_ms: 1000,
+            interval_ms: 0,
+        }
+    }
+
+    #[test]
+    fn a_target_has_rules_accounts_and_portals() {
+        assert_eq!(target(&call("iqn=iqn.a|implementation=tgt")).unwrap().addresses, ["ALL"]);
+        let all = "iqn=iqn.a|allowed_initiators=10.0.0.0/24 iqn.host|portals=10.0.0.5 [fd00::5]:3261 fd00::6|\
+                   incoming_username=a|incoming_password=one|incoming_accounts=b=t=wo|additional_parameters=MaxBurstLength=4096";
+        let read = target(&call(all)).unwrap();
+        assert_eq!((read.addresses, read.initiators), (vec!["10.0.0.0/24".into()], vec!["iqn.host".into()]));
+        let portals: Vec<String> = read.portals.iter().map(ToString::to_string).collect();
+        assert_eq!(portals, ["10.0.0.5:3260", "[fd00::5]:3261", "[fd00::6]:3260"]);
+        assert_eq!(
+            read.auth.incoming.iter().map(|a| a.password.0.as_str()).collect::<Vec<_>>(),
+            ["one", "t=wo"]
+        );
+    }
+
+    #[test]
+    fn a_unit_has_what_is_given_and_a_memory_in_the_cluster() {
+        let mut asked = call(
+            "target_iqn=iqn.a|lun=2|path=/dev/drbd0|scsi_sn=abc|iops_limit=50|emulate_tpu=1|block_size=4096",
+        );
+        let read = unit(&asked).unwrap();
+        assert_eq!(
+            (read.lun, read.scsi_sn.as_str(), read.limits.iops, read.block_size),
+            (2, "abc", 50, 4096)
+        );
+        assert!(read.thin_provisioning && read.bsopts.as_deref() == Some("cluster=san-lun1"));
+        asked.meta.push(("clone_max".into(), "2".into()));
+        asked.parameters.push(("tgt_bsopts".into(), "allow-in-use".into()));
+        assert_eq!(unit(&asked).unwrap().bsopts.as_deref(), Some("allow-in-use:shared=san-lun1"));
+    }
+
+    #[test]
+    fn what_is_wrong_is_named() {
+        for (parameters, word) in [
+            ("tid=1", "iqn"),
+            ("iqn=iqn a", "target name"),
+            ("iqn=iqn.a|tid=one", "tid"),
+            ("iqn=iqn.a|portals=san", "portals"),
+            ("iqn=iqn.a|allowed_initiators=10.0.0.1/8", "allowed_initiators"),
+            ("iqn=iqn.a|incoming_username=a", "incoming_password"),
+            ("iqn=iqn.a|incoming_accounts=a=same|outgoing_username=b|outgoing_password=same", "CHAP"),
+            ("iqn=iqn.a|additional_parameters=state=ready", "state"),
+            ("iqn=iqn.a|additional_parameters=Zork=1", "Zork"),
+        ] {
+            let why = target(&call(parameters)).unwrap_err();
+            assert!(why.contains(word), "{parameters}: {why}");
+        }
+        for (more, word) in [
+            ("lun=0|path=/a", "controller"),
+            ("lun=1", "path"),
+            ("lun=1|path=/a,b", "comma"),
+            ("lun=1|path=/a|bps_limit=fast", "bps_limit"),
+            ("lun=1|path=/a|allowed_initiators=iqn.host", "to the target"),
+        ] {
+            let why = unit(&call(&format!("target_iqn=iqn.a|{more}"))).unwrap_err();
+            assert!(why.contains(word), "{more}: {why}");
+        }
+    }
+}

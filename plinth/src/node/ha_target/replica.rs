@@ -1,0 +1,281 @@
+//! The role of a replicated resource: a promotable clone, or rgmanager's `drbd`, which is primary while it runs.
+//!
+//! Who goes on when both nodes lose each other is the cluster's to say, whatever `fencing` drbd.conf has: a secondary that has missed
+//! writes then knows it, and is never promoted. And the role is the manager's: the replicator does not take it again by itself.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use ha_conf::rm::{Operation, Score};
+use ha_manager::agent::{Call, Code, Outcome};
+use replicator_conf::options::Fencing;
+use replicator_conf::request::{Action, Changes, Request};
+use replicator_ctl::inside::{self, Replica, link_to};
+use replicator_engine::api::{Resource, Volume};
+use replicator_wire::{ConnectionState, DiskState, Role};
+use tool::ocf::Failed;
+
+use super::{error, parameters};
+use crate::node::context::Context;
+use crate::node::{attachments, replicas};
+
+/// rgmanager's.
+const SIMPLE: &str = "drbd";
+/// All that are served.
+pub const AGENTS: [&str; 3] = ["ocf:plinth:drbd", "ocf:linbit:drbd", SIMPLE];
+/// Between two looks at something that is about to happen.
+const LOOK: Duration = Duration::from_millis(2);
+/// Between two tries of something that was refused.
+const AGAIN: Duration = Duration::from_millis(100);
+
+struct Agent<'a> {
+    context: &'a Arc<Context>,
+    replica: Replica,
+    began: Instant,
+    /// Its failure is told before the manager stops waiting.
+    until: Instant,
+}
+
+/// Runs a call.
+pub fn run(context: &Arc<Context>, call: &Call) -> Result<Outcome, Outcome> {
+    let mut variables: std::collections::BTreeMap<String, String> = std::env::vars_os()
+        .filter_map(|(name, value)| name.into_string().ok().zip(value.into_string().ok()))
+        .collect();
+    variables
+        .extend(call.parameters.iter().map(|(name, value)| (format!("OCF_RESKEY_{name}"), value.clone())));
+    variables
+        .extend(call.meta.iter().map(|(name, value)| (format!("OCF_RESKEY_CRM_meta_{name}"), value.clone())));
+    if let Some(name) = parameters::given(call, "resource").filter(|_| call.agent == SIMPLE) {
+        variables.insert("OCF_RESKEY_drbd_resource".into(), name.into());
+    }
+    let replica = match (Replica::read(&context.root, call.operation.word(), variables), call.operation) {
+        (Ok(replica), _) => replica,
+        // With such parameters it was never started.
+        (Err(_), Operation::Stop) => return Ok(Outcome::of(Code::Ok)),
+        (Err(Failed(code, why)), _) => return Err(Outcome::because(Code::of(code as i32), &why)),
+    };
+    let began = Instant::now();
+    let agent =
+        Agent { context, replica, began, until: began + Duration::from_millis(call.timeout_ms / 10 * 9) };
+    let done = match (call.agent == SIMPLE, call.operation) {
+        (true, Operation::Start) => agent.up().and_then(|()| agent.promote()),
+        (true, Operation::Stop) | (false, Operation::Demote) => agent.demote(),
+        (true, Operation::Monitor) => {
+            agent.monitor().map(|code| if code == Code::Promoted { Code::Ok } else { Code::NotRunning })
+        }
+        (true, _) => Err(Outcome::of(Code::Unimplemented)),
+        (false, Operation::Start) => agent.demote().and_then(|code| agent.up().map(|()| code)),
+        (false, Operation::Stop) => agent.stop(),
+        (false, Operation::Promote) => agent.promote(),
+        (false, Operation::Monitor) => agent.monitor(),
+    };
+    let outcome = done.map_or_else(|failed| failed, Outcome::of);
+    Ok(if call.agent == SIMPLE { outcome } else { Outcome { promotion: agent.score(), ..outcome } })
+}
+
+fn all(resource: &Resource, is: impl Fn(&Volume) -> bool) -> bool {
+    resource.volumes.iter().all(is)
+}
+
+fn is_connected(resource: &Resource) -> bool {
+    all(resource, |v| v.state.connection >= ConnectionState::Connected)
+}
+
+impl Agent<'_> {
+    /// The resource as it runs.
+    fn look(&self) -> Result<Option<Resource>, Outcome> {
+        let Some(replicator) = replicas::replicator(self.context) else { return Ok(None) };
+        let all = replicator
+            .view()
+            .ok_or_else(|| Outcome::because(Code::Late, "the replicator does not answer"))?;
+        Ok(all.into_iter().find(|r| r.name == self.replica.name() && !r.volumes.is_empty()))
+    }
+
+    fn score(&self) -> Option<Score> {
+        match self.look().ok()?.map_or(inside::Score::None, |resource| self.replica.score(&resource)) {
+            inside::Score::Is(points) => Some(Score::new(points.into())),
+            inside::Score::None => Some(Score::NEVER),
+            inside::Score::AsBefore => None,
+        }
+    }
+
+    fn ask(&self, request: &Request) -> Result<(), String> {
+        let answer = replicas::call(self.context, request, 0).map_err(|failure| failure.message)?;
+        if answer.code == 0 { Ok(()) } else { Err(answer.complaint) }
+    }
+
+    fn each(&self, resource: &Resource, action: &Action) -> Result<(), String> {
+        let ask = |v: &Volume| self.ask(&Request::Device { minor: v.minor, action: action.clone() });
+        resource.volumes.iter().try_for_each(ask)
+    }
+
+    /// Waits, where there is time left.
+    fn pause(&self, time: Duration, why: &str) -> Result<(), Outcome> {
+        if Instant::now() + time >= self.until {
+            return Err(error(format!("{}: {why}", self.replica.name())));
+        }
+        std::thread::sleep(time);
+        Ok(())
+    }
+
+    /// Whether the cluster says who goes on; from now on it does, where the peer is one of its nodes.
+    fn guard(&self) -> Result<bool, Outcome> {
+        let name = self.replica.name();
+        let Some(kept) = replicas::replicator(self.context).map(|r| r.kept()) else { return Ok(false) };
+        let Some(connection) = kept.connection(name) else { return Ok(false) };
+        if !replicas::is_of_cluster(self.context, name, connection.peer) {
+            return Ok(false);
+        }
+        let lacks = |disk: &(_, _, &replicator_conf::options::DiskOptions)| {
+            disk.2.fencing != Fencing::ResourceAndStonith
+        };
+        let volumes = kept.volumes(name).into_iter().filter(|volume| volume.disk.as_ref().is_some_and(lacks));
+        for volume in volumes.filter(|_| !connection.options.allow_two_primaries) {
+            tracing::info!(
+                "drbd {name}: it is a service, and so has `fencing resource-and-stonith`: the cluster says who goes on"
+            );
+            let settings = vec![("fencing".to_owned(), "resource-and-stonith".to_owned())];
+            let changes = Changes { set_defaults: false, settings };
+            self.ask(&Request::DiskOptions { minor: volume.minor, changes }).map_err(error)?;
+        }
+        Ok(true)
+    }
+
+    /// Makes it with its disks and its connection, and gives the peer some time to say what the data are worth.
+    fn up(&self) -> Result<(), Outcome> {
+        let is_up = |r: &Resource| r.connection.is_some() && all(r, |v| v.disk.is_some());
+        if !self.look()?.is_some_and(|r| is_up(&r)) {
+            self.replica.devices().map_err(|why| Outcome::because(Code::NotInstalled, &why))?;
+            // drbdadm asks the daemon, which may just be starting.
+            while control::Client::connect(&self.context.root).is_err() {
+                self.pause(AGAIN, "the daemon's control socket does not answer")?;
+            }
+            self.replica.adjust().map_err(error)?;
+        }
+        let kept = replicas::replicator(self.context).map(|r| r.kept()).unwrap_or_default();
+        let has_two = kept.connection(self.replica.name()).is_some_and(|c| c.options.allow_two_primaries);
+        if self.replica.primaries_max() > 1 && !has_two {
+            let why = format!(
+                "promoted-max is 2, but {} has no allow-two-primaries in drbd.conf",
+                self.replica.name()
+            );
+            return Err(Outcome::because(Code::NotConfigured, &why));
+        }
+        self.guard()?;
+        let until = self.until.min(self.began + self.replica.patience());
+        let is_alone = |r: &Resource| {
+            all(r, |v| v.state.disk == DiskState::UpToDate && v.state.peer_disk <= DiskState::Outdated)
+        };
+        while Instant::now() < until && self.look()?.is_some_and(|r| !is_connected(&r) && !is_alone(&r)) {
+            std::thread::sleep(LOOK * 5);
+        }
+        Ok(())
+    }
+
+    fn promote(&self) -> Result<Code, Outcome> {
+        let name = self.replica.name();
+        let guarded = self.guard()?;
+        let mut claimed: Option<Instant> = None;
+        loop {
+            let r = self.look()?.ok_or_else(|| error(format!("{name} was not started")))?;
+            if all(&r, |v| v.state.role == Role::Primary) {
+                break;
+            }
+            let is_meeting = !all(&r, |v| {
+                v.state.connection != ConnectionState::WFReportParams
+                    && v.state.disk != DiskState::Negotiating
+            });
+            let is_unknown = !is_connected(&r) && !all(&r, |v| v.state.peer_disk <= DiskState::Outdated);
+            if is_meeting {
+                self.pause(LOOK, "the nodes have not agreed on whose data count")?;
+            } else if let Some(old) =
+                r.volumes.iter().find(|v| ![v.state.disk, v.state.peer_disk].contains(&DiskState::UpToDate))
+            {
+                let state = old.state.disk;
+                return Err(error(format!(
+                    "{name} is {state} here, and the peer may have newer data: `plinth replica explain {name}`"
+                )));
+            } else if r.peer_role() == Role::Primary && self.replica.primaries_max() == 1 {
+                // One that has died is so until the cluster's word is here, which comes with the manager's.
+                self.pause(LOOK, "the peer is primary")?;
+            } else if guarded && is_unknown {
+                if claimed.is_none_or(|at| at.elapsed() > AGAIN) {
+                    replicas::claim(self.context, name);
+                    claimed = Some(Instant::now());
+                }
+                self.pause(LOOK, "the cluster has not said that the peer is harmless")?;
+            } else if let Err(why) = self.each(&r, &Action::Primary { force: false }) {
+                self.pause(AGAIN, &why)?;
+            }
+        }
+        if self.replica.attaches() {
+            self.attach()?;
+        }
+        Ok(Code::Ok)
+    }
+
+    /// Makes block devices of the machine, at the names that drbd.conf has.
+    fn attach(&self) -> Result<(), Outcome> {
+        let attached =
+            attachments::attached(self.context).ok_or_else(|| error("nothing can be attached here"))?;
+        for device in self.replica.devices().map_err(error)? {
+            let made = attached.attach(&device, attach::Options::default());
+            let made =
+                made.map_err(|e| error(format!("{device}: {e}; attach_devices=false leaves that out")))?;
+            let link = self.context.root.join(&device);
+            link_to(&link, &made.path).map_err(|e| error(format!("{}: {e}", link.display())))?;
+        }
+        Ok(())
+    }
+
+    fn detach(&self, resource: &Resource) -> Result<(), String> {
+        let Some(attached) = attachments::attached(self.context) else { return Ok(()) };
+        for Volume { device, .. } in &resource.volumes {
+            if attached.list().iter().any(|one| one.name == *device) {
+                attached.detach(device, false).map_err(|e| e.to_string())?;
+            }
+            let link = self.context.root.join(device);
+            if link.is_symlink() {
+                std::fs::remove_file(&link).map_err(|e| format!("{}: {e}", link.display()))?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Also of one that is secondary: it may wait to be primary again.
+    fn demote(&self) -> Result<Code, Outcome> {
+        while let Some(r) = self.look()? {
+            match self.detach(&r).and_then(|()| self.each(&r, &Action::Secondary)) {
+                Ok(()) => break,
+                Err(why) => self.pause(AGAIN, &why)?,
+            }
+        }
+        Ok(Code::Ok)
+    }
+
+    fn stop(&self) -> Result<Code, Outcome> {
+        self.demote()?;
+        let resource = self.replica.name().to_owned();
+        let kept = || replicas::replicator(self.context).map(|r| r.kept()).unwrap_or_default();
+        while kept().resources().any(|(name, _)| name == resource) {
+            if let Err(why) = self.ask(&Request::Down { resource: resource.clone() }) {
+                self.pause(AGAIN, &why)?;
+            }
+        }
+        Ok(Code::Ok)
+    }
+
+    fn monitor(&self) -> Result<Code, Outcome> {
+        let Some(r) = self.look()? else { return Ok(Code::NotRunning) };
+        self.guard()?;
+        if r.role() == Role::Primary {
+            return Ok(Code::Promoted);
+        }
+        let kept = replicas::replicator(self.context).map(|r| r.kept()).unwrap_or_default();
+        if !all(&r, |v| !kept.is_primary(v.minor)) {
+            // It was primary until its daemon ended, or it gave up, and would take the role as soon as that is free.
+            self.each(&r, &Action::Secondary).map_err(error)?;
+        }
+        Ok(Code::Ok)
+    }
+}

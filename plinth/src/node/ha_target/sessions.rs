@@ -1,0 +1,211 @@
+//! Who is connected to the cluster's targets: each node says it of those that are open there, so that the next one can reset what
+//! is left of these connections ([`super::tickle`]). Nothing waits for it: a list that is late costs an initiator time, and no more.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::net::SocketAddr;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Condvar, Mutex, PoisonError, RwLock, Weak};
+use std::time::Duration;
+
+use base::limits::TARGETS_MAX;
+use ha_engine::Group;
+use ha_node::group::News;
+use serde::{Deserialize, Serialize};
+use target_control::served::Serve;
+use target_daemon::{Cluster, Services};
+
+use super::tickle;
+use crate::node::cluster;
+use crate::node::context::{Context, lock};
+use crate::node::target::Running;
+
+const GROUP: &str = "targets";
+/// Of [`Said`].
+const VERSION: u32 = 1;
+/// Connections of a target that are told: they fit into one message.
+const CONNECTIONS_MAX: usize = 1000;
+/// Between two messages of a node.
+const GAP: Duration = Duration::from_millis(20);
+/// Until a cluster that is not there is looked for again, and how long its thread may take for a message.
+const AGAIN: Duration = Duration::from_millis(200);
+
+/// The target's end of a connection, and the initiator's.
+pub type Ends = (SocketAddr, SocketAddr);
+
+#[derive(Serialize, Deserialize)]
+struct Said {
+    version: u32,
+    target: String,
+    connections: Vec<Ends>,
+}
+
+#[derive(Default)]
+struct Lists {
+    /// What was said last of each target.
+    heard: BTreeMap<String, Vec<Ends>>,
+    /// Targets that are open here, each with what its tickles go on for.
+    open: BTreeMap<String, Arc<()>>,
+    /// Those of them of which there is something to say.
+    changed: BTreeSet<String>,
+}
+
+#[derive(Default)]
+struct Sessions {
+    listens: AtomicBool,
+    group: RwLock<Option<Arc<Group>>>,
+    lists: Mutex<Lists>,
+    more: Condvar,
+}
+
+impl Cluster for Sessions {
+    fn may_act(&self) -> bool {
+        self.group
+            .read()
+            .unwrap_or_else(PoisonError::into_inner)
+            .as_ref()
+            .is_some_and(|group| group.may_act())
+    }
+
+    fn sessions_changed(&self, target: &str) {
+        let mut lists = lock(&self.lists);
+        // The list of one that is being closed is what the next node needs.
+        if lists.open.contains_key(target) {
+            lists.changed.insert(target.to_owned());
+            self.more.notify_one();
+        }
+    }
+}
+
+/// From now on this node is in the group, whenever it is in its cluster.
+pub fn listen(context: &Arc<Context>) -> io::Result<()> {
+    let sessions = context.state::<Sessions>();
+    if sessions.listens.swap(true, Ordering::AcqRel) {
+        return Ok(());
+    }
+    context.state::<Services>().set_cluster(Arc::clone(&sessions) as _);
+    let thread = |name: &str, body: fn(&Sessions, &Weak<Context>)| {
+        let (sessions, context) = (Arc::clone(&sessions), Arc::downgrade(context));
+        std::thread::Builder::new().name(name.into()).spawn(move || body(&sessions, &context)).map(drop)
+    };
+    thread("targets-say", Sessions::say)
+        .and_then(|()| thread("targets-hear", Sessions::hear))
+        .inspect_err(|_| sessions.listens.store(false, Ordering::Release))
+}
+
+/// A target is about to be open here: the connections that it had before are reset, as soon as their addresses are here.
+pub fn opens(context: &Context, target: &str) {
+    let (sessions, wanted) = (context.state::<Sessions>(), Arc::new(()));
+    let mut lists = lock(&sessions.lists);
+    let old = lists.heard.get(target).cloned().unwrap_or_default();
+    if let Err(e) = tickle::start(old, Arc::downgrade(&wanted)) {
+        tracing::warn!("{target}: its initiators have to find out by themselves that it has moved: {e}");
+    }
+    lists.open.insert(target.to_owned(), wanted);
+}
+
+/// A target is about to be closed here.
+pub fn closes(context: &Context, target: &str) {
+    let sessions = context.state::<Sessions>();
+    let mut lists = lock(&sessions.lists);
+    lists.open.remove(target);
+    lists.changed.remove(target);
+}
+
+impl Sessions {
+    fn set_group(&self, group: Option<Arc<Group>>) {
+        *self.group.write().unwrap_or_else(PoisonError::into_inner) = group;
+    }
+
+    fn hear(&self, context: &Weak<Context>) {
+        while let Some(joined) = context.upgrade().map(|context| cluster::join(&context, GROUP)) {
+            let Ok(group) = joined.map(Arc::new) else {
+                std::thread::sleep(AGAIN);
+                continue;
+            };
+            self.set_group(Some(Arc::clone(&group)));
+            while let Some(news) = group.next(Duration::MAX) {
+                match news {
+                    News::Message { bytes, .. } => self.note(&bytes),
+                    News::Members(members) if !members.joined.is_empty() => {
+                        let mut lists = lock(&self.lists);
+                        lists.changed = lists.open.keys().cloned().collect();
+                        self.more.notify_one();
+                    }
+                    News::Evicted { .. } => {
+                        context.upgrade().iter().for_each(|context| close_all(context));
+                        group.released();
+                    }
+                    _ => {}
+                }
+            }
+            self.set_group(None);
+        }
+    }
+
+    fn note(&self, bytes: &[u8]) {
+        let Some(mut said) =
+            serde_json::from_slice::<Said>(bytes).ok().filter(|said| said.version == VERSION)
+        else {
+            return;
+        };
+        said.connections.truncate(CONNECTIONS_MAX);
+        let heard = &mut lock(&self.lists).heard;
+        if heard.len() < TARGETS_MAX || heard.contains_key(&said.target) {
+            heard.insert(said.target, said.connections);
+        }
+    }
+
+    fn say(&self, context: &Weak<Context>) {
+        loop {
+            let lists = self.more.wait_while(lock(&self.lists), |lists| lists.changed.is_empty());
+            let changed = std::mem::take(&mut lists.unwrap_or_else(PoisonError::into_inner).changed);
+            let Some(services) = context.upgrade().map(|context| context.state::<Services>()) else { return };
+            for target in changed {
+                let mut connections = services.connections(&target);
+                connections.truncate(CONNECTIONS_MAX);
+                let group = self.group.read().unwrap_or_else(PoisonError::into_inner).clone();
+                // Who joins says all anew.
+                let Some(group) = group.filter(|_| lock(&self.lists).open.contains_key(&target)) else {
+                    continue;
+                };
+                let said = Said { version: VERSION, target, connections };
+                if group.send(&serde_json::to_vec(&said).unwrap_or_default(), AGAIN).is_err() {
+                    self.sessions_changed(&said.target);
+                }
+            }
+            std::thread::sleep(GAP);
+        }
+    }
+}
+
+/// Others may have the targets by now.
+fn close_all(context: &Context) {
+    let Some(daemon) = context.state::<Running>().handle() else { return };
+    for view in daemon.served() {
+        closes(context, &view.target.name);
+        if let Err(refusal) = daemon.serve(&view.target.name, &Serve::Closed) {
+            tracing::error!("{} stays open on a node that was evicted: {refusal}", view.target.name);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_last_list_of_a_known_version_counts_and_the_longest_one_fits() {
+        let far: SocketAddr = "[ffff:ffff:ffff:ffff:ffff:ffff:ffff:ffff%4294967295]:65535".parse().unwrap();
+        let said = |version, count| {
+            let said = Said { version, target: "t".repeat(223), connections: vec![(far, far); count] };
+            serde_json::to_vec(&said).unwrap()
+        };
+        assert!(said(VERSION, CONNECTIONS_MAX).len() <= ha_node::group::MESSAGE_BYTES_MAX);
+        let sessions = Sessions::default();
+        for bytes in [said(VERSION, 5), said(VERSION, 2), said(VERSION + 1, 3), b"{".to_vec(), Vec::new()] {
+            sessions.note(&bytes);
+        }
+        assert_eq!(lock(&sessions.lists).heard.values().map(Vec::len).collect::<Vec<_>>(), [2]);
+    }
+}

@@ -1,0 +1,247 @@
+//! The target that survives its node: made by `plinth ha init`, under a load that verifies, with a reservation held.
+
+use std::net::SocketAddr;
+use std::os::unix::fs::FileExt;
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, bail, ensure};
+use interop::command::{Run, until};
+use interop::pair::{ADDRESSES, INITIATOR, IQN, PATIENCE, Pair, THIRD};
+use interop::star::{Host, between};
+use interop::target::{sparse_file, tail};
+
+use super::World;
+use super::dual::{DISK_MIB, Writers, disk, same, stall};
+use super::storage::{QUORUM, Storage};
+use crate::client::{Client, rw};
+use crate::daemon::Stopped;
+
+/// Tests run on busy machines.
+const TOKEN: &str = "--token 1000";
+/// Data that the first node's disk has before, and where: the load leaves that place alone.
+const KEPT: (&[u8], u64) = (b"what the disk had before", 45 << 20);
+/// The key of the reservation.
+const KEY: [u8; 8] = *b"reserved";
+const CHECK_CONDITION: u8 = 2;
+/// Each has its turn on the node that has the service then.
+const ACCIDENTS: [&str; 4] = ["a move", "kill -9", "power off", "SIGSTOP"];
+/// With `--runs`, these as well.
+const MORE_ACCIDENTS: [&str; 3] = ["the link is cut", "SIGTERM", "kill -9 of the other node"];
+
+fn start<'w>(world: &'w World, name: &str) -> Result<(Pair<'w>, std::path::PathBuf)> {
+    let dir = world.scratch.at().join(name);
+    for id in [1, 2] {
+        std::fs::create_dir_all(dir.join(format!("disk{id}")))?;
+        sparse_file(&disk(&dir, id), DISK_MIB << 20)?;
+    }
+    Ok((Pair::start(&world.star, &world.programs, &dir, [disk(&dir, 1), disk(&dir, 2)])?, dir))
+}
+
+/// A session of bare bytes at the service's address, without unit attentions.
+fn session(world: &World) -> Result<Client> {
+    let mut client =
+        world.star.inside(INITIATOR, || Client::login(SocketAddr::from((ADDRESSES[0], 3260)), 7, IQN))?;
+    client.settle(1)?;
+    Ok(client)
+}
+
+/// What must not change: the identities of both units, and the full status of the reservation with its generation.
+fn identity(world: &World) -> Result<Vec<Vec<u8>>> {
+    let mut client = session(world)?;
+    let mut all = Vec::new();
+    for (lun, page) in [(0, 0x80), (0, 0x83), (1, 0x80), (1, 0x83)] {
+        all.push(client.command(lun, &[0x12, 1, page, 4, 0, 0], &[], 1024)?.good()?);
+    }
+    all.push(client.command(1, &[0x5e, 3, 0, 0, 0, 0, 0, 4, 0, 0], &[], 1024)?.good()?);
+    Ok(all)
+}
+
+/// Registers a key, without APTPL. A reservation would shut the load out.
+fn register(world: &World) -> Result<()> {
+    let list = [&[0; 8][..], &KEY, &[0; 8]].concat();
+    session(world)?.command(1, &[0x5f, 0, 0, 0, 0, 0, 0, 0, 24, 0], &list, 0)?.good().map(drop)
+}
+
+/// An init refuses to lose data, and a dry run changes nothing.
+fn is_careful(pair: &Pair<'_>, dir: &Path, options: &str) -> Result<()> {
+    for id in [1, 2] {
+        std::fs::OpenOptions::new().write(true).open(disk(dir, id))?.write_all_at(KEPT.0, 4096)?;
+    }
+    std::fs::OpenOptions::new().write(true).open(disk(dir, 1))?.write_all_at(KEPT.0, KEPT.1)?;
+    let before = [1, 2].map(|id| std::fs::read(disk(dir, id)).ok());
+    for (more, words) in [
+        ("", "--keep-data serves them"),
+        ("--keep-data", "10.79.0.2: "),
+        ("--keep-data --overwrite --dry-run", "create-md"),
+    ] {
+        let said = pair.init(1, &format!("{options} {more}"))?;
+        ensure!(
+            said.ok() == more.contains("dry") && said.text().contains(words),
+            "init {more}: {}",
+            said.text()
+        );
+    }
+    ensure!(before == [1, 2].map(|id| std::fs::read(disk(dir, id)).ok()), "a disk was changed");
+    let roots = [pair.node(1), pair.node(2), &pair.third].map(|node| node.root().join("etc/cluster"));
+    ensure!(!roots.iter().any(|folder| folder.exists()), "files were written");
+    Ok(())
+}
+
+/// A node that stood still while the other one took over answers what waited for it with no error.
+fn stands_still(world: &World, pair: &Pair<'_>, owner: u8) -> Result<()> {
+    let mut client = session(world)?;
+    let stopped = Stopped::new(pair.node(owner).pid()?)?;
+    for _ in 0..4 {
+        client.start(1, &rw(0x28, 0, 1, 0), &[], 512)?;
+    }
+    pair.takes_over(3 - owner)?;
+    drop(stopped);
+    loop {
+        match client.receive() {
+            Ok(pdu) => ensure!(
+                pdu.head[3] != CHECK_CONDITION && pdu.opcode() != 0x25,
+                "an answer of before: {:02x?}",
+                pdu.head
+            ),
+            Err(e) if is_timeout(&e) => bail!("the old connection was not ended"),
+            Err(_) => return Ok(()),
+        }
+    }
+}
+
+fn is_timeout(error: &anyhow::Error) -> bool {
+    let kind = error.root_cause().downcast_ref::<std::io::Error>().map(std::io::Error::kind);
+    matches!(kind, Some(std::io::ErrorKind::WouldBlock | std::io::ErrorKind::TimedOut))
+}
+
+fn strike(world: &World, pair: &mut Pair<'_>, accident: &str, owner: u8) -> Result<()> {
+    let other = 3 - owner;
+    match accident {
+        "a move" => pair.move_to(other).and_then(|()| pair.move_to(owner)),
+        "kill -9" | "SIGTERM" | "kill -9 of the other node" => {
+            let victim = if accident.contains("other") { other } else { owner };
+            if accident == "SIGTERM" {
+                pair.node_mut(victim).stop()?;
+            } else {
+                pair.node_mut(victim).kill()?;
+            }
+            pair.takes_over(3 - victim)?;
+            pair.node_mut(victim).launch()
+        }
+        "power off" => {
+            // It waits for nothing, and sends nothing: only the new node can tell it.
+            let mut idle = session(world)?;
+            std::thread::sleep(Duration::from_millis(300));
+            pair.power_off(owner)?;
+            pair.takes_over(other)?;
+            let end = idle.receive().err().context("an idle session got something")?;
+            ensure!(!is_timeout(&end), "an idle connection was not reset");
+            pair.power_on(owner)
+        }
+        "SIGSTOP" => stands_still(world, pair, owner),
+        _ => {
+            world.star.lose(&between(&[Host(owner)], &[Host(other), THIRD]))?;
+            pair.takes_over(other)?;
+            world.star.lose(&[])
+        }
+    }
+}
+
+/// Has the accidents happen under load, and prints the table of stalls.
+fn endure(world: &World, pair: &mut Pair<'_>, dir: &Path, accidents: &[&str], runs: u32) -> Result<()> {
+    let (_, device) = pair.log_in()?;
+    register(world)?;
+    let before = identity(world)?;
+    ensure!(before.last().is_some_and(|status| status.windows(8).any(|key| key == KEY)), "no registration");
+    let writers = Writers::start(&device, dir.join("load"));
+    let mut marks = Vec::new();
+    for run in 0..runs {
+        for &accident in accidents {
+            let owner = pair.well()?;
+            std::thread::sleep(Duration::from_millis(u64::from(run) * 137 % 500));
+            world.story.mark(format!("{accident}, with the service on node {owner}"));
+            let began = Instant::now();
+            strike(world, pair, accident, owner)
+                .and_then(|()| pair.well())
+                .with_context(|| accident.to_owned())?;
+            ensure!(
+                identity(world)? == before,
+                "after {accident} the disk is another one, or its registration"
+            );
+            marks.push((accident, began, Instant::now()));
+        }
+    }
+    let written =
+        writers.end().with_context(|| format!("the initiator's log:\n{}", tail(pair.initiator.log(), 60)))?;
+    println!("    | accident | times | longest stall, median ms | worst ms |\n    |---|---:|---:|---:|");
+    for accident in accidents {
+        let own = marks.iter().filter(|mark| mark.0 == *accident);
+        let mut stalls: Vec<u128> =
+            own.map(|(_, from, to)| stall(&written, *from, *to).as_millis()).collect();
+        stalls.sort_unstable();
+        println!(
+            "    | {accident} | {} | {} | {} |",
+            stalls.len(),
+            stalls[stalls.len() / 2],
+            stalls[stalls.len() - 1]
+        );
+    }
+    pair.initiator.iscsiadm_ok(&["-m", "node", "-T", IQN, "--logout"])?;
+    pair.well()?;
+    same(dir, &written)
+}
+
+/// With a witness and two addresses.
+pub fn with_witness(world: &World) -> Result<()> {
+    let (mut pair, dir) = start(world, "survives")?;
+    let options = format!("--address {}/24 --witness {} {TOKEN}", ADDRESSES[1], THIRD.address());
+    is_careful(&pair, &dir, &options)?;
+    let said = pair.made(1, &format!("{options} --keep-data --overwrite"))?;
+    ensure!(
+        said.contains("10.79.0.2# drbdadm -- --force create-md san"),
+        "it does not say what it did:\n{said}"
+    );
+    let owner = pair.well()?;
+    let again = pair.made(2, &format!("{options} --overwrite"))?;
+    ensure!(
+        again.contains("All of it was there") && pair.well()? == owner,
+        "a second init did something:\n{again}"
+    );
+    let at = format!("iscsi://{}", Host(3 - owner).address());
+    let asked = Run::new("ip")
+        .args(["netns", "exec", &world.star.namespace(INITIATOR), "iscsi-inq", &format!("{at}/{IQN}/1")])
+        .output()?;
+    ensure!(asked.text().contains("Service unavailable"), "the node that waits says: {}", asked.text());
+    pair.node(owner).command("tgt-admin").args(["--delete", "ALL", "--force"]).success()?;
+    ensure!(pair.log_in()?.0 == 2, "a discovery does not name both addresses");
+    pair.initiator.iscsiadm_ok(&["-m", "node", "-T", IQN, "--logout"])?;
+    let more = if world.options.runs > 1 { &MORE_ACCIDENTS[..] } else { &[] };
+    endure(world, &mut pair, &dir, &[&ACCIDENTS[..], more].concat(), world.options.runs)?;
+    let mut kept = vec![0; KEPT.0.len()];
+    std::fs::File::open(disk(&dir, 2))?.read_exact_at(&mut kept, KEPT.1)?;
+    ensure!(kept == KEPT.0, "the data of before are lost");
+    Ok(())
+}
+
+/// With a quorum disk, whose reservations fence. A master's death takes seconds: it is for `--runs`.
+pub fn with_quorum_disk(world: &World) -> Result<()> {
+    let _storage: Storage = world.storage("san")?;
+    let (mut pair, dir) = start(world, "survives-disk")?;
+    let portal = format!("{}:3260", interop::star::STORAGE.address());
+    let mut name = String::new();
+    for id in [1, 2] {
+        let own = format!("InitiatorName=iqn.2026-11.org.plinth.e2e:web{id}\n");
+        std::fs::write(pair.node(id).root().join("etc/iscsi/initiatorname.iscsi"), own)?;
+        pair.node(id).record(QUORUM, &portal, &[("node.startup", "automatic")])?;
+        pair.node(id).login(QUORUM, &portal)?;
+        let links = pair.node(id).root().join("dev/disk/by-id");
+        let first = until(PATIENCE, "the disk has a name", || {
+            Ok(std::fs::read_dir(&links).ok().and_then(|mut all| all.next()))
+        })?;
+        name = format!("/dev/disk/by-id/{}", first?.file_name().to_string_lossy());
+    }
+    pair.made(1, &format!("--quorum-disk {name} --overwrite {TOKEN}"))?;
+    pair.well()?;
+    endure(world, &mut pair, &dir, &["kill -9", "kill -9 of the other node"], world.options.runs - 1)
+}

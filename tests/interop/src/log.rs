@@ -1,0 +1,49 @@
+//! What a daemon wrote into its log, with times.
+
+use std::path::Path;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use anyhow::{Context, Result};
+
+/// A line of a log.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Line {
+    /// When it was written, since 1970.
+    pub at: Duration,
+    /// What follows the level.
+    pub text: String,
+}
+
+/// Now, as lines have it.
+pub fn now() -> Duration {
+    SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default()
+}
+
+/// All lines of a log that have a time.
+pub fn read(path: &Path) -> Result<Vec<Line>> {
+    let text = std::fs::read_to_string(path).with_context(|| format!("cannot read {}", path.display()))?;
+    Ok(text.lines().filter_map(line).collect())
+}
+
+/// One of them: `2026-12-17T09:23:33.123456Z  INFO text`
+pub fn line(text: &str) -> Option<Line> {
+    let (time, rest) = text.split_once(' ')?;
+    let (_level, text) = rest.trim_start().split_once(' ')?;
+    Some(Line { at: since_1970(time)?, text: text.to_owned() })
+}
+
+fn since_1970(text: &str) -> Option<Duration> {
+    let (date, time) = text.strip_suffix('Z')?.split_once('T')?;
+    let mut date = date.splitn(3, '-').map(|n| n.parse::<u64>().ok());
+    let (year, month, day) = (date.next()??, date.next()??, date.next()??);
+    let mut time = time.splitn(3, ':');
+    let (hours, minutes) = (time.next()?.parse::<u64>().ok()?, time.next()?.parse::<u64>().ok()?);
+    let seconds = time.next()?.parse::<f64>().ok()?;
+    // Years that begin in March have their leap day at the end.
+    let (year, month) = if month > 2 { (year, month - 3) } else { (year - 1, month + 9) };
+    let before_1970 = 719_468;
+    let days =
+        year * 365 + year / 4 - year / 100 + year / 400 + (153 * month + 2) / 5 + day - 1 - before_1970;
+    let whole = Duration::from_secs(days * 86_400 + hours * 3600 + minutes * 60);
+    Some(whole + Duration::try_from_secs_f64(seconds).ok()?)
+}
