@@ -16,6 +16,7 @@ macro_rules! eprintln {
 mod arguments;
 mod ask;
 mod demo;
+mod ha;
 mod iscsi;
 mod links;
 mod lock_daemons;
@@ -153,6 +154,7 @@ static COMMANDS: &[Command] = &[
     own("ocf-filesystem", "the resource agent for a GFS2 (ocf:plinth:Filesystem)", gfs2_ctl::agent::main),
     own("keygen", "makes the cluster's key", ha_ctl::keygen),
     own("cluster", "makes a cluster, shows it, and says why it is as it is", ha_ctl::cluster),
+    own("ha", "makes a target that survives the death of a machine", ha::main),
     own("lock", "runs a command under a lock of the cluster", ha_ctl::lock),
     own("dlm", "who has a lock of the cluster, and who waits for it", ha_ctl::dlm),
     own("fence", "tries all fence devices, without fencing anybody", ha_ctl::fence),

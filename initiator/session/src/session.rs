@@ -170,7 +170,7 @@ impl Session {
         let brief = self
             .eager(cx.now)
             .filter(|_| leading)
-            .map(|since| (since / 2).max(self.config.timeouts.retry.0 / 2));
+            .map(|since| (since / 8).max(self.config.timeouts.retry.0 / 2));
         let by = cx.now + brief.map_or(login, |brief| brief.min(login));
         self.is_brief = brief.is_some();
         self.conns.push(Conn::new(id, self.next_cid, leading, by));

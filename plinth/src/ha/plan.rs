@@ -19,7 +19,7 @@ pub const KEY_BYTES: usize = 32;
 /// Minors that are tried.
 const MINORS: u16 = 1000;
 /// What a cluster.conf is called until the cluster has it.
-const NEXT: &str = "/etc/cluster/cluster.conf.new";
+const NEXT: &str = "/etc/cluster/cluster.conf.next";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Place {

@@ -27,8 +27,8 @@ const EXTENSION: Duration = Duration::from_secs(60);
 pub struct Services;
 
 /// The agents that are part of this daemon.
-fn built_in(_context: &Arc<Context>) -> Vec<Arc<dyn BuiltIn>> {
-    Vec::new()
+fn built_in(context: &Arc<Context>) -> Vec<Arc<dyn BuiltIn>> {
+    super::ha_target::built_in(context)
 }
 
 fn runner(context: &Context) -> Option<Arc<Runner>> {

@@ -91,11 +91,11 @@ impl Replica {
     }
 
     fn adm(&self, command: &str) -> Result<String, String> {
-        let mut said = String::new();
+        let (mut said, file) = (String::new(), self.root.join(&self.p.file));
         let (code, ..) = Terminal::capture(&self.root, "", |t| {
             t.variables.clone_from(&self.variables);
             let code;
-            (code, said) = quietly(&["drbdadm", "-c", &self.p.file, command, &self.p.resource], t);
+            (code, said) = quietly(&["drbdadm", "-c", &file.to_string_lossy(), command, &self.p.resource], t);
             code
         });
         if code == 0 { Ok(said) } else { Err(said.lines().last().unwrap_or_default().to_owned()) }
