@@ -23,8 +23,8 @@ use crate::daemon::{Stopped, Tmpfs};
 use crate::initiator::load::Load;
 use crate::initiator::stage::{only, paths};
 
-const NODES: [u8; 2] = [1, 2];
-const INITIATOR: Host = Host(4);
+pub const NODES: [u8; 2] = [1, 2];
+pub const INITIATOR: Host = Host(4);
 pub const DISK_MIB: u64 = 48;
 pub const BLOCK: usize = 4096;
 /// Blocks that are written to, in places that lie apart.
@@ -38,7 +38,7 @@ const FIO_SECONDS: u64 = 3;
 const AWAY: Duration = Duration::from_secs(2);
 /// Where the nodes' replicators talk to each other.
 const PORT: u16 = 7789;
-const PINGS: [(&str, &str); 2] =
+pub const PINGS: [(&str, &str); 2] =
     [("node.conn[0].timeo.noop_out_interval", "1"), ("node.conn[0].timeo.noop_out_timeout", "1")];
 
 /// Programs on the initiator: each writes to blocks of its own and reads back what it wrote before, past the page cache, until they end.
@@ -224,7 +224,7 @@ fn iqn(id: u8) -> String {
     format!("iqn.2026-11.org.plinth.e2e:web{id}")
 }
 
-fn both_paths(initiator: &Node) -> Result<()> {
+pub fn both_paths(initiator: &Node) -> Result<()> {
     until(PATIENCE, "both paths are there", || {
         let paths = paths(initiator)?;
         Ok((paths.len() == 2 && paths.iter().all(|path| path.1 == "active")).then_some(()))

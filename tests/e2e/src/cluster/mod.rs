@@ -20,6 +20,7 @@ mod storage;
 mod story;
 mod survives;
 mod two;
+mod units;
 mod volumes;
 mod watch;
 mod wire;
@@ -112,6 +113,14 @@ const CASES: &[Case] = &[
         dual::lost,
     ),
     ("ha target: made by one command, it survives moves and crashes under load", survives::with_witness),
+    (
+        "units: reservations outlive a crash, a pause and a power cut, and no older ones come back",
+        units::travel,
+    ),
+    (
+        "units: two nodes serve one LUN: reservations, resets and COMPARE AND WRITE hold across both",
+        units::shared,
+    ),
     ("volumes: two nodes use one group, and change it at once; one dies with its lock", volumes::shared),
     ("volumes: groups on a LUN fail over, are shared, and stay as they are without quorum", failover::all),
     ("cluster: a lock is held by one node at a time, and outlives nobody who was not fenced", locks::taken),
