@@ -58,6 +58,7 @@ fn a_usage_line_is_what_one_types() {
         "iscsi copy",
         "replica",
         "replica watch",
+        "ha init",
         "demo",
         "plinthd",
     ] {
