@@ -88,29 +88,36 @@ pub fn look(root: &Root, about: &About) -> Result<Facts, String> {
     let served = std::fs::read_dir(root.join(KEYS)).into_iter().flatten().flatten();
     let served = served.map(|entry| format!("{KEYS}/{}", entry.file_name().to_string_lossy()));
     // A witness is asked about no disk, and a node's other keys are nobody's business.
-    let keys: Vec<String> = if about.disk.is_some() { vec![ha_engine::KEY.to_owned()] } else { served.collect() };
+    let keys: Vec<String> =
+        if about.disk.is_some() { vec![ha_engine::KEY.to_owned()] } else { served.collect() };
     for path in keys {
-        facts.keys.extend(read(root, &path)?.map(|key| (path, files::fingerprint_or_key(key, about.disk.is_some()))));
+        facts.keys.extend(
+            read(root, &path)?.map(|key| (path, files::fingerprint_or_key(key, about.disk.is_some()))),
+        );
     }
     if let Ok(status) = tool::view::<Status>(root, "status") {
         facts.engines = Some(status.engines.into_iter().filter(|e| e.running).map(|e| e.engine).collect());
         facts.pid = status.pid;
         facts.serves = status.witness.into_iter().flat_map(|w| w.clusters).map(|c| c.name).collect();
         let all: Vec<api::Resource> = tool::view(root, api::VIEW).map_err(|e| e.to_string())?;
-        let volume = all.into_iter().find(|r| r.name == about.name).and_then(|r| r.volumes.into_iter().next());
+        let volume =
+            all.into_iter().find(|r| r.name == about.name).and_then(|r| r.volumes.into_iter().next());
         facts.replica = volume.filter(|volume| volume.disk.is_some()).map(|volume| volume.state.disk);
     }
     facts.has_systemd = root.dir().as_os_str() == "/" && root.join("/run/systemd/system").is_dir();
-    facts.has_addresses = about.addresses.iter().copied().filter(|ip| UdpSocket::bind((*ip, 0)).is_ok()).collect();
+    facts.has_addresses =
+        about.addresses.iter().copied().filter(|ip| UdpSocket::bind((*ip, 0)).is_ok()).collect();
     if let Some(peer) = &about.toward {
         let ends = ends(peer).map_err(|e| format!("no way to {peer}: {e}"))?;
         let host = rustix::system::uname().nodename().to_string_lossy().into_owned();
-        let is_own = (host.as_str(), 0).to_socket_addrs().is_ok_and(|mut all| all.any(|at| at.ip() == ends.0));
+        let is_own =
+            (host.as_str(), 0).to_socket_addrs().is_ok_and(|mut all| all.any(|at| at.ip() == ends.0));
         (facts.ends, facts.host) = (Some(ends), is_own.then_some(host));
     }
     if let Some(path) = &about.disk {
         if facts.files.contains_key(DRBD_CONF) {
-            facts.resources = run(root, &["drbdadm", "dump"], "").map_err(|why| format!("{DRBD_CONF}: {why}"))?;
+            facts.resources =
+                run(root, &["drbdadm", "dump"], "").map_err(|why| format!("{DRBD_CONF}: {why}"))?;
         }
         facts.disk = disk(root, path, facts.replica).map_err(|e| format!("{path}: {e}"))?;
     }
@@ -130,7 +137,8 @@ fn read(root: &Root, path: &str) -> Result<Option<Vec<u8>>, String> {
 
 /// Nothing is sent: the kernel only chooses a route.
 fn ends(peer: &str) -> io::Result<(IpAddr, IpAddr)> {
-    let far = (peer, 1).to_socket_addrs()?.next().ok_or_else(|| io::Error::other("the name has no address"))?;
+    let far =
+        (peer, 1).to_socket_addrs()?.next().ok_or_else(|| io::Error::other("the name has no address"))?;
     let socket = UdpSocket::bind(if far.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" })?;
     socket.connect(far)?;
     Ok((socket.local_addr()?.ip(), far.ip()))
@@ -156,7 +164,11 @@ fn disk(root: &Root, path: &str, up: Option<DiskState>) -> io::Result<Disk> {
         return Err(io::Error::other("neither a block device nor a file"));
     }
     // The kernel refuses that for what is mounted, or is part of another device.
-    let alone = if kind.is_block_device() && up.is_none() { rustix::fs::OFlags::EXCL.bits().cast_signed() } else { 0 };
+    let alone = if kind.is_block_device() && up.is_none() {
+        rustix::fs::OFlags::EXCL.bits().cast_signed()
+    } else {
+        0
+    };
     let mut file = OpenOptions::new().read(true).custom_flags(alone).open(path)?;
     let bytes = file.seek(SeekFrom::End(0))?;
     if bytes < 4 * END_BYTES {

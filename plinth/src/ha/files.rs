@@ -30,7 +30,8 @@ pub fn fingerprint_or_key(key: Vec<u8>, whole: bool) -> Vec<u8> {
 
 /// The target's name. An address is unique wherever initiators could see two targets, and the disk's identity follows from the name.
 pub fn iqn(wishes: &Wishes) -> String {
-    let first = wishes.address.first().map(|address| address.ip.to_string().replace(':', "-")).unwrap_or_default();
+    let first =
+        wishes.address.first().map(|address| address.ip.to_string().replace(':', "-")).unwrap_or_default();
     wishes.iqn.clone().unwrap_or_else(|| format!("iqn.2026-01.dev.plinth:{}.{first}", wishes.name))
 }
 
@@ -51,7 +52,11 @@ pub fn resource(name: &str, minor: u16, hosts: [(IpAddr, &str); 2]) -> String {
 /// A cluster without services.
 pub fn cluster(wishes: &Wishes, nodes: [&str; 2]) -> String {
     let (vote, device, unfence) = match (&wishes.witness, &wishes.quorum_disk) {
-        (Some(host), _) => (format!("<quorumd witness=\"{host}\"/>"), Some(format!("agent=\"fence_plinth\" ipaddr=\"{host}\"")), ""),
+        (Some(host), _) => (
+            format!("<quorumd witness=\"{host}\"/>"),
+            Some(format!("agent=\"fence_plinth\" ipaddr=\"{host}\"")),
+            "",
+        ),
         (None, Some(disk)) => (
             format!("<quorumd device=\"{disk}\" interval=\"1\" tko=\"3\"/>"),
             Some(format!("agent=\"fence_scsi\" devices=\"{disk}\"")),
@@ -65,12 +70,15 @@ pub fn cluster(wishes: &Wishes, nodes: [&str; 2]) -> String {
     );
     for (id, node) in (1..).zip(nodes) {
         let rest = match device {
-            Some(_) => format!(">\n      <fence><method name=\"1\"><device name=\"third\"/></method></fence>{unfence}\n    </clusternode>"),
+            Some(_) => format!(
+                ">\n      <fence><method name=\"1\"><device name=\"third\"/></method></fence>{unfence}\n    </clusternode>"
+            ),
             None => "/>".to_owned(),
         };
         let _ = writeln!(text, "    <clusternode name=\"{node}\" nodeid=\"{id}\"{rest}");
     }
-    let device = device.map(|device| format!("\n    <fencedevice name=\"third\" {device}/>\n  ")).unwrap_or_default();
+    let device =
+        device.map(|device| format!("\n    <fencedevice name=\"third\" {device}/>\n  ")).unwrap_or_default();
     format!("{text}  </clusternodes>\n  <fencedevices>{device}</fencedevices>\n</cluster>\n")
 }
 
@@ -81,17 +89,27 @@ pub fn with_service(text: &str, wishes: &Wishes, minor: u16, others: &[&str]) ->
         let given = attributes.iter().filter(|(_, value)| !value.is_empty());
         given.fold(Element::new(tag), |element, (name, value)| element.with(name, value))
     };
-    let monitor = |interval, role| element("op", &[("name", "monitor"), ("interval", interval), ("role", role)]);
+    let monitor =
+        |interval, role| element("op", &[("name", "monitor"), ("interval", interval), ("role", role)]);
     let primitive = |id: &str, agent: &str, parameters: &[(&str, &str)], interval| {
-        let own = element("primitive", &[("id", &format!("{name}-{id}")), ("agent", &format!("ocf:plinth:{agent}"))]);
+        let own = element(
+            "primitive",
+            &[("id", &format!("{name}-{id}")), ("agent", &format!("ocf:plinth:{agent}"))],
+        );
         own.around(element("params", parameters)).around(monitor(interval, ""))
     };
     // A disk that is being filled is not promoted, also where the peer could stand in for it.
-    let replica = [("drbd_resource", name), ("attach_devices", "false"), ("adjust_master_score", "0 0 1000 10000")];
+    let replica =
+        [("drbd_resource", name), ("attach_devices", "false"), ("adjust_master_score", "0 0 1000 10000")];
     let replica = primitive("disk", "drbd", &replica, "1s").around(monitor("2s", "Promoted"));
     let disk = format!("{name}-disk-clone");
-    let portals: Vec<String> = wishes.address.iter().map(|a| SocketAddr::new(a.ip, ISCSI_PORT).to_string()).collect();
-    let target = [("iqn", iqn.as_str()), ("portals", &portals.join(" ")), ("allowed_initiators", &wishes.initiator.join(" "))];
+    let portals: Vec<String> =
+        wishes.address.iter().map(|a| SocketAddr::new(a.ip, ISCSI_PORT).to_string()).collect();
+    let target = [
+        ("iqn", iqn.as_str()),
+        ("portals", &portals.join(" ")),
+        ("allowed_initiators", &wishes.initiator.join(" ")),
+    ];
     let unit = [("target_iqn", iqn.as_str()), ("lun", "1"), ("path", &format!("/dev/drbd{minor}"))];
     let mut group = element("group", &[("id", name), ("resource-stickiness", "100")])
         .around(primitive("target", "iSCSITarget", &target, "2s"))
@@ -109,9 +127,14 @@ pub fn with_service(text: &str, wishes: &Wishes, minor: u16, others: &[&str]) ->
     }
     rm.push(element("clone", &[("id", &disk), ("promotable", "1"), ("clone-max", "2")]).around(replica));
     rm.push(group);
-    rm.push(element("colocation", &[("rsc", name), ("with-rsc", &disk), ("with-rsc-role", "Promoted"), ("score", "INFINITY")]));
+    rm.push(element(
+        "colocation",
+        &[("rsc", name), ("with-rsc", &disk), ("with-rsc-role", "Promoted"), ("score", "INFINITY")],
+    ));
     rm.push(element("order", &[("first", &disk), ("first-action", "promote"), ("then", name)]));
-    others.iter().for_each(|node| rm.push(element("location", &[("rsc", &disk), ("node", node), ("score", "-INFINITY")])));
+    others.iter().for_each(|node| {
+        rm.push(element("location", &[("rsc", &disk), ("node", node), ("score", "-INFINITY")]))
+    });
     draft.set_version(draft.version() + 1);
     draft.text()
 }

@@ -51,7 +51,9 @@ impl Order {
     pub fn text(&self) -> Option<String> {
         match self {
             Order::Write { path, text, .. } => Some(format!("cat > {path} <<'END'\n{text}END")),
-            Order::Key { path, .. } => Some(format!("install -D -m 600 KEY {path}    # the same 32 random bytes everywhere")),
+            Order::Key { path, .. } => {
+                Some(format!("install -D -m 600 KEY {path}    # the same 32 random bytes everywhere"))
+            }
             Order::Run { words, input } if input.is_empty() => Some(words.join(" ")),
             Order::Run { words, input } => Some(format!("echo {} | {}", input.trim(), words.join(" "))),
             Order::Engines(_) | Order::Runs(_) => None,
@@ -81,8 +83,11 @@ pub enum Machine<'a> {
 
 impl Machine<'_> {
     pub fn look(&self, about: About) -> Result<Facts, String> {
-        let facts = self.ask(Question::Look(about)).and_then(|facts| facts.ok_or_else(|| "it said nothing".into()));
-        facts.map_err(|why| if let Machine::There { host, .. } = self { format!("{host}: {why}") } else { why })
+        let facts =
+            self.ask(Question::Look(about)).and_then(|facts| facts.ok_or_else(|| "it said nothing".into()));
+        facts.map_err(
+            |why| if let Machine::There { host, .. } = self { format!("{host}: {why}") } else { why },
+        )
     }
 
     pub fn carry_out(&self, order: Order) -> Result<(), String> {
@@ -94,7 +99,8 @@ impl Machine<'_> {
             Machine::Here(root) => return answer(root, question),
             Machine::There { ssh, host } => (ssh, host),
         };
-        let input = serde_json::to_string(&Asked { version: VERSION, question }).map_err(|e| e.to_string())?;
+        let input =
+            serde_json::to_string(&Asked { version: VERSION, question }).map_err(|e| e.to_string())?;
         let mut words = ssh.split_whitespace();
         let mut command = Command::new(words.next().unwrap_or("ssh"));
         command.args(words).args([host, "plinth", "ha", "step"]);
@@ -102,7 +108,8 @@ impl Machine<'_> {
         let said = output(command, &input, true).map_err(|why| format!("{why}; {advice}"))?;
         // A shell's start may print something before.
         let last = said.lines().last().unwrap_or_default();
-        serde_json::from_str::<Answer>(last).map_err(|e| format!("its answer makes no sense ({e}); {advice}"))?
+        serde_json::from_str::<Answer>(last)
+            .map_err(|e| format!("its answer makes no sense ({e}); {advice}"))?
     }
 }
 
@@ -125,7 +132,9 @@ fn answer(root: &Root, question: Question) -> Answer {
     match order {
         Order::Write { path, text, mode } => write(root, &path, text.as_bytes(), mode),
         Order::Key { path, key } => write(root, &path, &key, 0o600),
-        Order::Run { words, input } => run(root, &words.iter().map(String::as_str).collect::<Vec<_>>(), &input).map(drop),
+        Order::Run { words, input } => {
+            run(root, &words.iter().map(String::as_str).collect::<Vec<_>>(), &input).map(drop)
+        }
         Order::Engines(wanted) => until(|| engines(root, &wanted)),
         Order::Runs(service) => until(|| runs(root, &service)),
     }
@@ -140,7 +149,11 @@ fn write(root: &Root, path: &str, bytes: &[u8], mode: u32) -> Result<(), String>
 
 /// A word of a command: files of the configuration, and the daemon's names of devices, are below the root.
 pub fn below(root: &Root, word: &str) -> PathBuf {
-    if ["/etc/", "/dev/disk/"].iter().any(|folder| word.starts_with(folder)) { root.join(word) } else { word.into() }
+    if ["/etc/", "/dev/disk/"].iter().any(|folder| word.starts_with(folder)) {
+        root.join(word)
+    } else {
+        word.into()
+    }
 }
 
 /// Runs a command; gives what it prints.
@@ -163,7 +176,11 @@ fn output(mut command: Command, input: &str, asks: bool) -> Result<String, Strin
     let [input, out, err] = files().map_err(|e| e.to_string())?;
     let copy = |file: &std::fs::File| file.try_clone().map(Stdio::from).map_err(|e| e.to_string());
     command.stdin(input).stdout(copy(&out)?).stderr(copy(&err)?);
-    let status = if asks { command.status().map(Some) } else { run_while(&mut command, Instant::now() + LIMIT, || true) };
+    let status = if asks {
+        command.status().map(Some)
+    } else {
+        run_while(&mut command, Instant::now() + LIMIT, || true)
+    };
     let text = |mut file: std::fs::File| {
         let mut bytes = Vec::new();
         let _ = std::io::Seek::rewind(&mut file).and_then(|()| file.take(BYTES_MAX).read_to_end(&mut bytes));
@@ -171,7 +188,10 @@ fn output(mut command: Command, input: &str, asks: bool) -> Result<String, Strin
     };
     match status.map_err(|e| format!("{}: {e}", command.get_program().to_string_lossy()))? {
         Some(status) if status.success() => Ok(text(out)),
-        Some(status) => Err([text(err), text(out), status.to_string()].into_iter().find(|t| !t.is_empty()).unwrap_or_default()),
+        Some(status) => Err([text(err), text(out), status.to_string()]
+            .into_iter()
+            .find(|t| !t.is_empty())
+            .unwrap_or_default()),
         None => Err(format!("no end within {} s", LIMIT.as_secs())),
     }
 }
@@ -188,22 +208,32 @@ fn until(check: impl Fn() -> Result<(), (String, bool)>) -> Result<(), String> {
 }
 
 fn engines(root: &Root, wanted: &[String]) -> Result<(), (String, bool)> {
-    let status: crate::node::status::Status = tool::view(root, "status").map_err(|e| (e.to_string(), true))?;
-    let Some(missing) = status.engines.iter().find(|e| !e.running && wanted.contains(&e.engine)) else { return Ok(()) };
+    let status: crate::node::status::Status =
+        tool::view(root, "status").map_err(|e| (e.to_string(), true))?;
+    let Some(missing) = status.engines.iter().find(|e| !e.running && wanted.contains(&e.engine)) else {
+        return Ok(());
+    };
     let why = missing.why.as_deref().unwrap_or_default();
     Err((format!("the {} does not run: {why}; --engines of plinthd has to have it", missing.engine), true))
 }
 
 fn runs(root: &Root, service: &str) -> Result<(), (String, bool)> {
-    let status: api::Status = tool::ask(root, api::op::STATUS, &serde_json::json!({}), tool::QUICK).map_err(|e| (e.to_string(), true))?;
+    let status: api::Status = tool::ask(root, api::op::STATUS, &serde_json::json!({}), tool::QUICK)
+        .map_err(|e| (e.to_string(), true))?;
     let state = status.services.iter().find(|s| s.name == service).map(|s| s.state);
     let own = status.failures.iter().rfind(|failure| failure.resource.starts_with(&format!("{service}-")));
     match own.filter(|_| status.settled) {
-        _ if !status.settled => Err((format!("{service} is still on its way: `plinth service explain {service}`"), true)),
-        Some(f) if !status.instances.iter().any(|instance| instance.resource == f.resource) => {
-            Err((format!("{} failed on {}: {}; `pcs resource cleanup` tries again", f.resource, f.node, f.reason), false))
+        _ if !status.settled => {
+            Err((format!("{service} is still on its way: `plinth service explain {service}`"), true))
         }
+        Some(f) if !status.instances.iter().any(|instance| instance.resource == f.resource) => Err((
+            format!("{} failed on {}: {}; `pcs resource cleanup` tries again", f.resource, f.node, f.reason),
+            false,
+        )),
         _ if state == Some(ServiceState::Started) => Ok(()),
-        _ => Err((format!("{service} does not run: `plinth service explain {service}` says why"), state != Some(ServiceState::Disabled))),
+        _ => Err((
+            format!("{service} does not run: `plinth service explain {service}` says why"),
+            state != Some(ServiceState::Disabled),
+        )),
     }
 }

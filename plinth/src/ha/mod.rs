@@ -104,7 +104,11 @@ impl FromStr for Address {
         let ip: IpAddr = ip.parse().map_err(|_| RIGHT)?;
         let prefix = prefix.map(str::parse::<u8>).transpose().map_err(|_| RIGHT)?;
         let fits = prefix.is_none_or(|bits| (1..=if ip.is_ipv4() { 32 } else { 128 }).contains(&bits));
-        if fits && !ip.is_unspecified() && !ip.is_multicast() { Ok(Address { ip, prefix }) } else { Err(RIGHT) }
+        if fits && !ip.is_unspecified() && !ip.is_multicast() {
+            Ok(Address { ip, prefix })
+        } else {
+            Err(RIGHT)
+        }
     }
 }
 
@@ -129,7 +133,9 @@ fn init(wishes: &Wishes, t: &mut Terminal<'_>) -> Result<(), Stop> {
     let machine = |place| match place {
         Place::Here => Machine::Here(&root),
         Place::Peer => Machine::There { ssh: &wishes.ssh, host: &wishes.peer },
-        Place::Witness => Machine::There { ssh: &wishes.ssh, host: wishes.witness.as_deref().unwrap_or_default() },
+        Place::Witness => {
+            Machine::There { ssh: &wishes.ssh, host: wishes.witness.as_deref().unwrap_or_default() }
+        }
     };
     let look = |place, disk: Option<&String>, toward: Option<&String>| {
         let about = facts::About {
@@ -166,7 +172,14 @@ fn init(wishes: &Wishes, t: &mut Terminal<'_>) -> Result<(), Stop> {
         let all = serde_json::json!({ "target": plan.iqn, "done": !wishes.dry_run, "steps": shown, "remarks": plan.remarks });
         return Ok(t.json(&all)?);
     }
-    let first = if wishes.dry_run { Some("Nothing was changed.") } else { shown.is_empty().then_some("All of it was there.") };
-    first.into_iter().chain(plan.remarks.iter().map(String::as_str)).for_each(|text| t.print(&format!("\n{text}\n")));
+    let first = if wishes.dry_run {
+        Some("Nothing was changed.")
+    } else {
+        shown.is_empty().then_some("All of it was there.")
+    };
+    first
+        .into_iter()
+        .chain(plan.remarks.iter().map(String::as_str))
+        .for_each(|text| t.print(&format!("\n{text}\n")));
     Ok(())
 }

@@ -47,13 +47,23 @@ pub struct Plan {
 /// Whether the words of the command line can stand in files and commands as they are.
 pub fn check(wishes: &Wishes) -> Result<(), String> {
     let is = |text: &str, more: &str| {
-        !text.is_empty() && !text.starts_with('-') && text.chars().all(|c| c.is_ascii_alphanumeric() || more.contains(c))
+        !text.is_empty()
+            && !text.starts_with('-')
+            && text.chars().all(|c| c.is_ascii_alphanumeric() || more.contains(c))
     };
     let name = &wishes.name;
-    if !is(name, "-") || name.len() > ha_conf::NAME_BYTES_MAX || !name.starts_with(|c: char| c.is_ascii_alphabetic()) {
-        return Err(format!("--name {name}: a letter, then letters, digits and '-', {} at most", ha_conf::NAME_BYTES_MAX));
+    if !is(name, "-")
+        || name.len() > ha_conf::NAME_BYTES_MAX
+        || !name.starts_with(|c: char| c.is_ascii_alphabetic())
+    {
+        return Err(format!(
+            "--name {name}: a letter, then letters, digits and '-', {} at most",
+            ha_conf::NAME_BYTES_MAX
+        ));
     }
-    if let Some(host) = [Some(&wishes.peer), wishes.witness.as_ref()].into_iter().flatten().find(|h| !is(h, ".-_:")) {
+    if let Some(host) =
+        [Some(&wishes.peer), wishes.witness.as_ref()].into_iter().flatten().find(|h| !is(h, ".-_:"))
+    {
         return Err(format!("{host}: a host's name or address would be right"));
     }
     if wishes.witness.as_ref() == Some(&wishes.peer) {
@@ -73,23 +83,41 @@ pub fn check(wishes: &Wishes) -> Result<(), String> {
     if let Some(rule) = wishes.initiator.iter().find(|rule| !is_rule(rule)) {
         return Err(format!("--initiator {rule}: an iSCSI name, an address or 10.0.0.0/24 would be right"));
     }
-    if let Some((_, twice)) = (0..).zip(&wishes.address).find(|(at, a)| wishes.address[..*at].iter().any(|b| b.ip == a.ip)) {
+    if let Some((_, twice)) =
+        (0..).zip(&wishes.address).find(|(at, a)| wishes.address[..*at].iter().any(|b| b.ip == a.ip))
+    {
         return Err(format!("--address {} is given twice", twice.ip));
     }
-    target_control::check_target_name(&files::iqn(wishes)).map_err(|refusal| format!("--iqn: {}", refusal.detail))
+    target_control::check_target_name(&files::iqn(wishes))
+        .map_err(|refusal| format!("--iqn: {}", refusal.detail))
 }
 
 /// What is still to do; `new_key` is for a cluster that has none.
-pub fn plan(wishes: &Wishes, here: &Facts, peer: &Facts, witness: Option<&Facts>, new_key: [u8; KEY_BYTES]) -> Result<Plan, String> {
-    let ends = here.ends.filter(|(own, far)| own != far).ok_or_else(|| format!("{} is this machine", wishes.peer))?;
+pub fn plan(
+    wishes: &Wishes,
+    here: &Facts,
+    peer: &Facts,
+    witness: Option<&Facts>,
+    new_key: [u8; KEY_BYTES],
+) -> Result<Plan, String> {
+    let ends = here
+        .ends
+        .filter(|(own, far)| own != far)
+        .ok_or_else(|| format!("{} is this machine", wishes.peer))?;
     // The other machine has to know the name, too: one that was given by its address has no name service, perhaps.
-    let own = here.host.clone().filter(|_| wishes.peer.parse::<IpAddr>().is_err()).unwrap_or_else(|| ends.0.to_string());
+    let own = here
+        .host
+        .clone()
+        .filter(|_| wishes.peer.parse::<IpAddr>().is_err())
+        .unwrap_or_else(|| ends.0.to_string());
     let names = [own, wishes.peer.clone(), wishes.witness.clone().unwrap_or_default()];
     let mut plan = Plan { iqn: files::iqn(wishes), names, ..Plan::default() };
     let nodes = [(Place::Here, here), (Place::Peer, peer)];
     let (text, conf) = plan.configuration(wishes, &nodes, ends)?;
     let key = match (here.keys.get(KEY), peer.keys.get(KEY)) {
-        (Some(own), Some(other)) if own != other => return Err(format!("the machines have different keys in {KEY}")),
+        (Some(own), Some(other)) if own != other => {
+            return Err(format!("the machines have different keys in {KEY}"));
+        }
         (own, other) => own.or(other).cloned().unwrap_or_else(|| new_key.to_vec()),
     };
     let minor = plan.disks(wishes, &nodes, ends)?;
@@ -113,7 +141,9 @@ pub fn plan(wishes: &Wishes, here: &Facts, peer: &Facts, witness: Option<&Facts>
 }
 
 fn read(text: &str) -> Result<ClusterConf, String> {
-    ha_conf::parse(text).map_err(|all| format!("{CLUSTER_CONF}: {}", all.first().map(ToString::to_string).unwrap_or_default()))
+    ha_conf::parse(text).map_err(|all| {
+        format!("{CLUSTER_CONF}: {}", all.first().map(ToString::to_string).unwrap_or_default())
+    })
 }
 
 /// Whether a machine's disk is the resource's.
@@ -145,15 +175,23 @@ impl Plan {
 
     /// The nodes of `conf` that both machines are.
     fn pair<'c>(&self, conf: &'c ClusterConf, here: &Facts, ends: (IpAddr, IpAddr)) -> Option<[&'c str; 2]> {
-        let node = |names: [Option<String>; 2]| names.iter().flatten().find_map(|name| conf.node_of_host(name)).map(|n| n.name.as_str());
+        let node = |names: [Option<String>; 2]| {
+            names.iter().flatten().find_map(|name| conf.node_of_host(name)).map(|n| n.name.as_str())
+        };
         let own = node([here.host.clone(), Some(ends.0.to_string())])?;
         Some([own, node([Some(self.name_of(Place::Peer).to_owned()), Some(ends.1.to_string())])?])
     }
 
     /// The newest cluster.conf that there is, or a first one.
-    fn configuration(&mut self, wishes: &Wishes, nodes: &Nodes<'_>, ends: (IpAddr, IpAddr)) -> Result<(String, ClusterConf), String> {
+    fn configuration(
+        &mut self,
+        wishes: &Wishes,
+        nodes: &Nodes<'_>,
+        ends: (IpAddr, IpAddr),
+    ) -> Result<(String, ClusterConf), String> {
         let texts = nodes.iter().filter_map(|(_, facts)| facts.files.get(CLUSTER_CONF));
-        let there: Vec<_> = texts.map(|text| read(text).map(|conf| (text.clone(), conf))).collect::<Result<_, _>>()?;
+        let there: Vec<_> =
+            texts.map(|text| read(text).map(|conf| (text.clone(), conf))).collect::<Result<_, _>>()?;
         if let [(_, own), (_, other)] = &there[..]
             && own.name != other.name
         {
@@ -165,11 +203,18 @@ impl Plan {
         };
         if self.pair(&conf, nodes[0].1, ends).is_none() {
             let [own, peer, _] = &self.names;
-            return Err(format!("{CLUSTER_CONF} is there, and does not have both {own} and {peer}: `ccs_tool addnode` adds one"));
+            return Err(format!(
+                "{CLUSTER_CONF} is there, and does not have both {own} and {peer}: `ccs_tool addnode` adds one"
+            ));
         }
         let vote = conf.quorumd.as_ref().map(|q| (&q.witness, &q.device));
-        if wishes.witness.as_ref().or(wishes.quorum_disk.as_ref()).is_some() && vote != Some((&wishes.witness, &wishes.quorum_disk)) {
-            return Err(format!("the cluster {} is there, with another third vote or none: leave that option out, or change {CLUSTER_CONF}", conf.name));
+        if wishes.witness.as_ref().or(wishes.quorum_disk.as_ref()).is_some()
+            && vote != Some((&wishes.witness, &wishes.quorum_disk))
+        {
+            return Err(format!(
+                "the cluster {} is there, with another third vote or none: leave that option out, or change {CLUSTER_CONF}",
+                conf.name
+            ));
         }
         Ok((text, conf))
     }
@@ -186,16 +231,27 @@ impl Plan {
             Some(text) => {
                 let mut words = text.split_once("device minor ").map(|(_, rest)| rest.split(';').next());
                 let minor = words.take().flatten().and_then(|minor| minor.trim().parse().ok());
-                let has_all = hosts.iter().all(|(ip, disk)| text.contains(&ip.to_string()) && text.contains(&format!(" {disk};")));
-                minor.filter(|minor| has_all && *minor < MINORS).ok_or_else(|| format!("{path} is there, for other machines or disks: --name makes another one"))?
+                let has_all = hosts
+                    .iter()
+                    .all(|(ip, disk)| text.contains(&ip.to_string()) && text.contains(&format!(" {disk};")));
+                minor.filter(|minor| has_all && *minor < MINORS).ok_or_else(|| {
+                    format!("{path} is there, for other machines or disks: --name makes another one")
+                })?
             }
-            None if says(format!("resource {name} ")) => return Err(format!("drbd.conf has a resource {name}: --name makes another one")),
+            None if says(format!("resource {name} ")) => {
+                return Err(format!("drbd.conf has a resource {name}: --name makes another one"));
+            }
             None => {
-                let is_free = |minor: &u16| !says(format!("minor {minor};")) && !says(format!(":{}", FIRST_PORT + minor));
+                let is_free = |minor: &u16| {
+                    !says(format!("minor {minor};")) && !says(format!(":{}", FIRST_PORT + minor))
+                };
                 (0..MINORS).find(is_free).ok_or("no minor is free")?
             }
         };
-        let text = nodes.iter().find_map(|(_, facts)| facts.files.get(&path).cloned()).unwrap_or_else(|| files::resource(name, minor, hosts));
+        let text = nodes
+            .iter()
+            .find_map(|(_, facts)| facts.files.get(&path).cloned())
+            .unwrap_or_else(|| files::resource(name, minor, hosts));
         for (&(at, facts), disk) in nodes.iter().zip(paths) {
             if facts.files.get(DRBD_CONF).is_some_and(|conf| !conf.contains("drbd.d/*.res")) {
                 return Err(format!("{}: {DRBD_CONF} needs the line {}", self.name_of(at), INCLUDE.trim()));
@@ -203,12 +259,20 @@ impl Plan {
             if is_ours(name, facts) {
                 continue;
             }
-            if facts.resources.contains(&format!(" {disk};")) && !facts.files.contains_key(&path) || facts.replica.is_some() {
-                return Err(format!("{}: {disk} is the disk of another resource of drbd.conf", self.name_of(at)));
+            if facts.resources.contains(&format!(" {disk};")) && !facts.files.contains_key(&path)
+                || facts.replica.is_some()
+            {
+                return Err(format!(
+                    "{}: {disk} is the disk of another resource of drbd.conf",
+                    self.name_of(at)
+                ));
             }
             let keeps = at == Place::Here && wishes.keep_data;
             if keeps && is_ours(name, nodes[1].1) {
-                return Err(format!("{} has the data of {name}, and they would overwrite {disk}: leave --keep-data out", wishes.peer));
+                return Err(format!(
+                    "{} has the data of {name}, and they would overwrite {disk}: leave --keep-data out",
+                    wishes.peer
+                ));
             }
             self.clear(at, (disk, facts.disk), keeps, wishes.overwrite)?;
             self.write(at, facts, DRBD_CONF, INCLUDE, 0o644);
@@ -217,16 +281,27 @@ impl Plan {
         }
         let [own, other] = nodes.map(|(_, facts)| facts.disk.bytes);
         if wishes.keep_data && other < own {
-            return Err(format!("{} of {} has {other} bytes, and the data need {own}", paths[1], wishes.peer));
+            return Err(format!(
+                "{} of {} has {other} bytes, and the data need {own}",
+                paths[1], wishes.peer
+            ));
         }
         Ok(minor)
     }
 
     /// Sees to it that a disk can get metadata.
-    fn clear(&mut self, at: Place, (path, disk): (&str, Disk), keeps: bool, overwrite: bool) -> Result<(), String> {
+    fn clear(
+        &mut self,
+        at: Place,
+        (path, disk): (&str, Disk),
+        keeps: bool,
+        overwrite: bool,
+    ) -> Result<(), String> {
         let name = self.name_of(at);
         if keeps && disk.end_is_used {
-            return Err(format!("{name}: the end of {path} is in use, and metadata go there: make it larger, by 1 MiB and 32 MiB for each TiB"));
+            return Err(format!(
+                "{name}: the end of {path} is in use, and metadata go there: make it larger, by 1 MiB and 32 MiB for each TiB"
+            ));
         }
         if keeps || !disk.has_data {
             return Ok(());
@@ -258,20 +333,31 @@ impl Plan {
             Some(known) if *known == files::fingerprint_or_key(key.to_vec(), false) => {}
             Some(_) => {
                 let name = self.name_of(Place::Witness);
-                return Err(format!("{name} serves another cluster called {cluster} ({path}): --name gives this one another name"));
+                return Err(format!(
+                    "{name} serves another cluster called {cluster} ({path}): --name gives this one another name"
+                ));
             }
             None => self.add(Place::Witness, Order::Key { path, key: key.to_vec() }),
         }
         // It is its target that remembers who was fenced.
         self.write(Place::Witness, facts, TARGETS_CONF, NO_TARGETS, 0o600);
-        self.daemon(Place::Witness, facts, &["witness", "target"], !facts.serves.iter().any(|name| name == cluster));
+        self.daemon(
+            Place::Witness,
+            facts,
+            &["witness", "target"],
+            !facts.serves.iter().any(|name| name == cluster),
+        );
         Ok(())
     }
 
     /// Has the daemon run these engines; `has_news`: it is to read its files in any case.
     fn daemon(&mut self, at: Place, facts: &Facts, engines: &[&str], has_news: bool) {
         match &facts.engines {
-            Some(running) if !has_news && engines.iter().all(|engine| running.iter().any(|r| r == engine)) => return,
+            Some(running)
+                if !has_news && engines.iter().all(|engine| running.iter().any(|r| r == engine)) =>
+            {
+                return;
+            }
             Some(_) => self.run(at, &format!("kill -HUP {}", facts.pid)),
             None if facts.has_systemd => self.run(at, "systemctl enable --now plinthd"),
             None => self.run(at, "plinthd"),
@@ -280,20 +366,37 @@ impl Plan {
     }
 
     /// The first copy of the data, and then the service.
-    fn service(&mut self, wishes: &Wishes, nodes: &Nodes<'_>, (text, conf): (&str, &ClusterConf), minor: u16, ends: (IpAddr, IpAddr)) -> Result<(), String> {
+    fn service(
+        &mut self,
+        wishes: &Wishes,
+        nodes: &Nodes<'_>,
+        (text, conf): (&str, &ClusterConf),
+        minor: u16,
+        ends: (IpAddr, IpAddr),
+    ) -> Result<(), String> {
         let name = &wishes.name;
-        let first = |all: Vec<ha_conf::Problem>| format!("{CLUSTER_CONF}: {}", all.first().map(ToString::to_string).unwrap_or_default());
+        let first = |all: Vec<ha_conf::Problem>| {
+            format!("{CLUSTER_CONF}: {}", all.first().map(ToString::to_string).unwrap_or_default())
+        };
         let rm = ha_conf::rm::read(text).map_err(first)?.rm;
         if let Some(resources) = rm.named(name) {
-            let has = |value: &str| rm.resources[resources.clone()].iter().flat_map(|r| &r.parameters).any(|(_, v)| v == value);
+            let has = |value: &str| {
+                rm.resources[resources.clone()].iter().flat_map(|r| &r.parameters).any(|(_, v)| v == value)
+            };
             if !has(&self.iqn) || !wishes.address.iter().all(|address| has(&address.ip.to_string())) {
-                return Err(format!("the service {name} is there, with another target or other addresses: pcs changes it, --name makes another one"));
+                return Err(format!(
+                    "the service {name} is there, with another target or other addresses: pcs changes it, --name makes another one"
+                ));
             }
             self.add(Place::Here, Order::Runs(name.clone()));
             return Ok(());
         }
-        if let Some((at, ip)) = nodes.iter().find_map(|(at, facts)| Some((at, facts.has_addresses.first()?))) {
-            return Err(format!("{} has the address {ip}: the service needs one of its own, which moves with it", self.name_of(*at)));
+        if let Some((at, ip)) = nodes.iter().find_map(|(at, facts)| Some((at, facts.has_addresses.first()?)))
+        {
+            return Err(format!(
+                "{} has the address {ip}: the service needs one of its own, which moves with it",
+                self.name_of(*at)
+            ));
         }
         self.run(Place::Here, "cman_tool wait -q -t 120");
         for (at, _) in nodes.iter().filter(|(_, facts)| facts.replica.is_none()) {
@@ -303,13 +406,17 @@ impl Plan {
         if !nodes.iter().any(|(_, facts)| is_ours(name, facts) && facts.disk.is_whole) {
             let peer = nodes[1].1;
             if is_ours(name, peer) && peer.disk.begin_is_used && !wishes.overwrite {
-                return Err(format!("the disk of {} has data that were never copied: run this there, or give them up with --overwrite", wishes.peer));
+                return Err(format!(
+                    "the disk of {} has data that were never copied: run this there, or give them up with --overwrite",
+                    wishes.peer
+                ));
             }
             self.run(Place::Here, &format!("drbdadm primary --force {name}"));
         }
         self.run(Place::Here, &format!("drbdadm secondary {name}"));
         let pair = self.pair(conf, nodes[0].1, ends).unwrap_or_default();
-        let others: Vec<&str> = conf.nodes.iter().map(|node| node.name.as_str()).filter(|node| !pair.contains(node)).collect();
+        let others: Vec<&str> =
+            conf.nodes.iter().map(|node| node.name.as_str()).filter(|node| !pair.contains(node)).collect();
         let next = files::with_service(text, wishes, minor, &others)?;
         ha_conf::rm::read(&next).map_err(first)?;
         self.add(Place::Here, Order::Write { path: NEXT.into(), text: next, mode: 0o600 });
@@ -321,7 +428,8 @@ impl Plan {
 
     fn remark(&mut self, wishes: &Wishes, conf: &ClusterConf) {
         let first = wishes.address.first().map(|address| address.ip.to_string()).unwrap_or_default();
-        let who = if wishes.initiator.is_empty() { "Everybody may log in" } else { "Those who are allowed log in" };
+        let who =
+            if wishes.initiator.is_empty() { "Everybody may log in" } else { "Those who are allowed log in" };
         self.remarks.push(format!(
             "The target is {}. {who}:\n    iscsiadm -m discovery -t st -p {first} && iscsiadm -m node -T {0} --login\n\
              It survives its node once both disks have all data: `plinth replica status`.",

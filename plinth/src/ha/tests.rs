@@ -5,8 +5,14 @@ use super::files::{CLUSTER_CONF, DRBD_CONF};
 use super::plan::{Plan, check, plan};
 use super::*;
 
-const EMPTY: Disk =
-    Disk { bytes: 1 << 30, has_metadata: false, is_whole: false, has_data: false, begin_is_used: false, end_is_used: false };
+const EMPTY: Disk = Disk {
+    bytes: 1 << 30,
+    has_metadata: false,
+    is_whole: false,
+    has_data: false,
+    begin_is_used: false,
+    end_is_used: false,
+};
 const USED: Disk = Disk { has_data: true, begin_is_used: true, ..EMPTY };
 /// It is a replicated resource's.
 const MIRRORED: Disk = Disk { has_metadata: true, is_whole: true, end_is_used: true, ..USED };
@@ -47,17 +53,25 @@ impl Machines {
         match order {
             Order::Write { path, text, .. } => drop(facts.files.insert(path.clone(), text.clone())),
             Order::Key { path, key } => {
-                facts.keys.insert(path.clone(), files::fingerprint_or_key(key.clone(), *at != Place::Witness));
+                facts
+                    .keys
+                    .insert(path.clone(), files::fingerprint_or_key(key.clone(), *at != Place::Witness));
             }
-            Order::Engines(engines) => (facts.engines, facts.serves) = (Some(engines.clone()), vec!["san".into()]),
+            Order::Engines(engines) => {
+                (facts.engines, facts.serves) = (Some(engines.clone()), vec!["san".into()])
+            }
             Order::Run { words, .. } => match words.join(" ").as_str() {
                 line if line.starts_with("dd ") => facts.disk = EMPTY,
                 line if line.ends_with("wipe-md") => facts.disk = USED,
-                "drbdadm -- --force create-md san" => facts.disk = Disk { has_metadata: true, has_data: true, end_is_used: true, ..facts.disk },
+                "drbdadm -- --force create-md san" => {
+                    facts.disk = Disk { has_metadata: true, has_data: true, end_is_used: true, ..facts.disk }
+                }
                 "drbdadm primary --force san" => facts.disk.is_whole = true,
                 line if line.starts_with("ccs_tool update") => {
                     let text = facts.files[&words[2]].clone();
-                    self.0[..2].iter_mut().for_each(|facts| drop(facts.files.insert(CLUSTER_CONF.into(), text.clone())));
+                    self.0[..2]
+                        .iter_mut()
+                        .for_each(|facts| drop(facts.files.insert(CLUSTER_CONF.into(), text.clone())));
                 }
                 _ => {}
             },
@@ -74,13 +88,19 @@ impl Machines {
 
 #[test]
 fn what_is_written_is_in_order_with_any_third_vote() {
-    for (more, agent) in [("--witness san1", "fence_plinth"), ("--quorum-disk /dev/sdc", "fence_scsi"), ("", "two_node")] {
-        let machines = Machines::after([EMPTY; 2], &format!("--address fd00::5 --initiator 10.0.0.0/24 {more}"));
+    for (more, agent) in
+        [("--witness san1", "fence_plinth"), ("--quorum-disk /dev/sdc", "fence_scsi"), ("", "two_node")]
+    {
+        let machines =
+            Machines::after([EMPTY; 2], &format!("--address fd00::5 --initiator 10.0.0.0/24 {more}"));
         let text = &machines.0[1].files[CLUSTER_CONF];
         let reading = ha_conf::rm::read(text).unwrap();
         assert!(text.contains(agent) && text.contains("10.0.0.5:3260 [fd00::5]:3260"), "{text}");
         assert_eq!((reading.rm.resources.len(), reading.warnings), (5, Vec::new()), "{text}");
-        assert_eq!(machines.plan(more).unwrap().remarks.iter().any(|r| r.contains("fence_ack_manual")), more.is_empty());
+        assert_eq!(
+            machines.plan(more).unwrap().remarks.iter().any(|r| r.contains("fence_ack_manual")),
+            more.is_empty()
+        );
     }
 }
 
@@ -92,9 +112,19 @@ fn cut_off_after_any_step_it_goes_on_and_loses_nothing() {
         let mut machines = Machines::with([USED, MIRRORED]);
         whole.steps[..cut].iter().for_each(|step| machines.take(step));
         let rest = machines.lines(more);
-        let before: Vec<String> = whole.steps[..cut].iter().filter_map(|step| Some(format!("{:?} {}", step.at, step.order.text()?))).collect();
+        let before: Vec<String> = whole.steps[..cut]
+            .iter()
+            .filter_map(|step| Some(format!("{:?} {}", step.at, step.order.text()?)))
+            .collect();
         let count = |words: &str| before.iter().chain(&rest).filter(|line| line.starts_with(words)).count();
-        let counts = ["Here dd", "Here drbdadm -- --force create-md", "Peer dd", "Peer drbdadm -- --force", "Here drbdadm primary"].map(count);
+        let counts = [
+            "Here dd",
+            "Here drbdadm -- --force create-md",
+            "Peer dd",
+            "Peer drbdadm -- --force",
+            "Here drbdadm primary",
+        ]
+        .map(count);
         assert_eq!(counts, [0, 1, 1, 1, 1], "after {cut} steps: {rest:#?}");
         machines.plan(more).unwrap().steps.iter().for_each(|step| machines.take(step));
         assert_eq!(machines.lines(more), [""; 0], "after {cut} steps");
@@ -127,7 +157,10 @@ fn a_machine_that_was_set_up_anew_gets_the_others_files_and_data() {
     assert!(plan.steps.iter().all(|step| step.at == Place::Here));
     assert!(!machines.lines("--overwrite").iter().any(|line| line.contains("primary")));
     plan.steps.iter().for_each(|step| machines.take(step));
-    assert_eq!((&machines.0[0].keys, &machines.0[0].files[CLUSTER_CONF]), (&machines.0[1].keys, &machines.0[1].files[CLUSTER_CONF]));
+    assert_eq!(
+        (&machines.0[0].keys, &machines.0[0].files[CLUSTER_CONF]),
+        (&machines.0[1].keys, &machines.0[1].files[CLUSTER_CONF])
+    );
 }
 
 #[test]
@@ -141,7 +174,10 @@ fn a_second_service_gets_a_minor_and_a_port_of_its_own() {
     (wishes.disk, wishes.address) = ("/dev/sdc".into(), vec!["10.0.0.6".parse().unwrap()]);
     let plan = plan(&wishes, &machines.0[0], &machines.0[1], None, [1; 32]).unwrap();
     let all: String = plan.steps.iter().filter_map(|step| step.order.text()).collect();
-    assert!(all.contains("minor 1;") && all.contains("10.0.0.2:7790") && all.contains("config_version=\"3\""), "{all}");
+    assert!(
+        all.contains("minor 1;") && all.contains("10.0.0.2:7790") && all.contains("config_version=\"3\""),
+        "{all}"
+    );
 }
 
 #[test]
@@ -169,5 +205,7 @@ fn what_cannot_be_is_refused_before_any_step() {
         let why = machines.plan(more).unwrap_err();
         assert!(why.contains(words), "{more}: {why}");
     }
-    assert!(["10.0.0.5/33", "0.0.0.0", "san", "fd00::5/"].iter().all(|text| text.parse::<Address>().is_err()));
+    assert!(
+        ["10.0.0.5/33", "0.0.0.0", "san", "fd00::5/"].iter().all(|text| text.parse::<Address>().is_err())
+    );
 }

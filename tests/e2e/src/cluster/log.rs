@@ -74,7 +74,10 @@ mod tests {
             (found.at, found.text.as_str()),
             (Duration::from_millis(1_797_499_413_250), "[SYNC] text")
         );
-        assert_eq!(line("2000-02-29T00:00:00Z INFO leap").map(|l| l.at), Some(Duration::from_secs(951_782_400)));
+        assert_eq!(
+            line("2000-02-29T00:00:00Z INFO leap").map(|l| l.at),
+            Some(Duration::from_secs(951_782_400))
+        );
         assert_eq!(line("thread 'main' panicked at x"), None);
     }
 

@@ -6,8 +6,8 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
-use interop::command::{Run, until};
-use interop::pair::{ADDRESSES, INITIATOR, IQN, PATIENCE, Pair, THIRD};
+use interop::command::Run;
+use interop::pair::{ADDRESSES, INITIATOR, IQN, Pair, THIRD};
 use interop::star::{Host, between};
 use interop::target::{sparse_file, tail};
 
@@ -24,8 +24,10 @@ const KEPT: (&[u8], u64) = (b"what the disk had before", 45 << 20);
 /// The key of the reservation.
 const KEY: [u8; 8] = *b"reserved";
 const CHECK_CONDITION: u8 = 2;
+/// Before each accident: its stall is not the one of the last.
+const REST: Duration = Duration::from_millis(800);
 /// Each has its turn on the node that has the service then.
-const ACCIDENTS: [&str; 4] = ["a move", "kill -9", "power off", "SIGSTOP"];
+const ACCIDENTS: [&str; 5] = ["a move", "a move back", "kill -9", "power off", "SIGSTOP"];
 /// With `--runs`, these as well.
 const MORE_ACCIDENTS: [&str; 3] = ["the link is cut", "SIGTERM", "kill -9 of the other node"];
 
@@ -118,7 +120,7 @@ fn is_timeout(error: &anyhow::Error) -> bool {
 fn strike(world: &World, pair: &mut Pair<'_>, accident: &str, owner: u8) -> Result<()> {
     let other = 3 - owner;
     match accident {
-        "a move" => pair.move_to(other).and_then(|()| pair.move_to(owner)),
+        "a move" | "a move back" => pair.move_to(other),
         "kill -9" | "SIGTERM" | "kill -9 of the other node" => {
             let victim = if accident.contains("other") { other } else { owner };
             if accident == "SIGTERM" {
@@ -159,7 +161,7 @@ fn endure(world: &World, pair: &mut Pair<'_>, dir: &Path, accidents: &[&str], ru
     for run in 0..runs {
         for &accident in accidents {
             let owner = pair.well()?;
-            std::thread::sleep(Duration::from_millis(u64::from(run) * 137 % 500));
+            std::thread::sleep(REST + Duration::from_millis(u64::from(run) * 137 % 500));
             world.story.mark(format!("{accident}, with the service on node {owner}"));
             let began = Instant::now();
             strike(world, pair, accident, owner)
@@ -233,13 +235,12 @@ pub fn with_quorum_disk(world: &World) -> Result<()> {
     for id in [1, 2] {
         let own = format!("InitiatorName=iqn.2026-11.org.plinth.e2e:web{id}\n");
         std::fs::write(pair.node(id).root().join("etc/iscsi/initiatorname.iscsi"), own)?;
-        pair.node(id).record(QUORUM, &portal, &[("node.startup", "automatic")])?;
+        let own = [("node.startup", "automatic"), ("node.plinth.attach", "No")];
+        pair.node(id).record(QUORUM, &portal, &own)?;
         pair.node(id).login(QUORUM, &portal)?;
-        let links = pair.node(id).root().join("dev/disk/by-id");
-        let first = until(PATIENCE, "the disk has a name", || {
-            Ok(std::fs::read_dir(&links).ok().and_then(|mut all| all.next()))
-        })?;
-        name = format!("/dev/disk/by-id/{}", first?.file_name().to_string_lossy());
+        let devices = pair.node(id).plinth(&["devices"])?.success()?.stdout;
+        let by_id = devices.split_whitespace().find(|word| word.starts_with("/dev/disk/by-id/"));
+        by_id.context("the disk has no name")?.clone_into(&mut name);
     }
     pair.made(1, &format!("--quorum-disk {name} --overwrite {TOKEN}"))?;
     pair.well()?;
