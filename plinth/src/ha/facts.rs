@@ -13,8 +13,8 @@ use replicator_wire::DiskState;
 use serde::{Deserialize, Serialize};
 
 use super::files::{self, CLUSTER_CONF, DRBD_CONF, TARGETS_CONF};
-use super::machine::{below, run};
-use crate::node::status::Status;
+use super::machine::run;
+use crate::node::status::{DeviceView, Status};
 
 /// Bytes at each end of a disk that have to be zeroes for it to count as empty.
 pub const END_BYTES: u64 = 1 << 20;
@@ -58,6 +58,8 @@ pub struct Facts {
     /// The state of the resource's disk, where it is up.
     pub replica: Option<DiskState>,
     pub disk: Disk,
+    /// The block device of a quorum disk that is one of the daemon's.
+    pub quorum_disk_at: Option<String>,
     /// The quorum disk has something else than the label of an earlier init.
     pub quorum_disk_is_used: bool,
 }
@@ -121,8 +123,10 @@ pub fn look(root: &Root, about: &About) -> Result<Facts, String> {
         }
         facts.disk = disk(root, path, facts.replica).map_err(|e| format!("{path}: {e}"))?;
     }
-    if let Some(path) = &about.quorum_disk {
-        facts.quorum_disk_is_used = is_used(root, path, &about.name).map_err(|e| format!("{path}: {e}"))?;
+    if let Some(name) = about.quorum_disk.as_ref().filter(|_| !facts.files.contains_key(CLUSTER_CONF)) {
+        facts.quorum_disk_at = attached(root, name)?;
+        let path = facts.quorum_disk_at.as_ref().unwrap_or(name);
+        facts.quorum_disk_is_used = is_used(root, path, &about.name).map_err(|e| format!("{name}: {e}"))?;
     }
     Ok(facts)
 }
@@ -184,8 +188,16 @@ fn disk(root: &Root, path: &str, up: Option<DiskState>) -> io::Result<Disk> {
     Ok(Disk { bytes, has_metadata: state.is_some(), is_whole, has_data, begin_is_used, end_is_used })
 }
 
+fn attached(root: &Root, name: &str) -> Result<Option<String>, String> {
+    let all: Vec<DeviceView> = tool::view(root, "devices").unwrap_or_default();
+    let found = all.into_iter().find(|d| d.name == name || d.aliases.iter().any(|alias| alias == name));
+    let Some(device) = found else { return Ok(None) };
+    let path = device.attached.ok_or_else(|| format!("{name} is no block device: `plinth attach {name}`"))?;
+    Ok(Some(path.to_string_lossy().into_owned()))
+}
+
 fn is_used(root: &Root, path: &str, label: &str) -> io::Result<bool> {
-    let mut file = File::open(below(root, path))?;
+    let mut file = File::open(path)?;
     let bytes = file.seek(SeekFrom::End(0))?;
     Ok(!is_zero(&file, 0, bytes.min(END_BYTES))? && run(root, &["mkqdisk", "-f", label, path], "").is_err())
 }

@@ -147,13 +147,9 @@ fn write(root: &Root, path: &str, bytes: &[u8], mode: u32) -> Result<(), String>
     made.and_then(|()| state::write_durably(&file, bytes, mode)).map_err(|e| format!("{path}: {e}"))
 }
 
-/// A word of a command: files of the configuration, and the daemon's names of devices, are below the root.
-pub fn below(root: &Root, word: &str) -> PathBuf {
-    if ["/etc/", "/dev/disk/"].iter().any(|folder| word.starts_with(folder)) {
-        root.join(word)
-    } else {
-        word.into()
-    }
+/// A word of a command: files of the configuration are below the root.
+fn below(root: &Root, word: &str) -> PathBuf {
+    if word.starts_with("/etc/") { root.join(word) } else { word.into() }
 }
 
 /// Runs a command; gives what it prints.

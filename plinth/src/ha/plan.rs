@@ -322,6 +322,7 @@ impl Plan {
         if here.quorum_disk_is_used && !wishes.overwrite {
             return Err(format!("{path} has data; --overwrite gives them up"));
         }
+        let path = here.quorum_disk_at.as_ref().unwrap_or(path);
         let words = ["mkqdisk", "-c", path, "-l", &wishes.name].map(str::to_owned).to_vec();
         self.add(Place::Here, Order::Run { words, input: "y\n".into() });
         Ok(())

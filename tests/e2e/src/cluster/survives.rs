@@ -235,8 +235,7 @@ pub fn with_quorum_disk(world: &World) -> Result<()> {
     for id in [1, 2] {
         let own = format!("InitiatorName=iqn.2026-11.org.plinth.e2e:web{id}\n");
         std::fs::write(pair.node(id).root().join("etc/iscsi/initiatorname.iscsi"), own)?;
-        let own = [("node.startup", "automatic"), ("node.plinth.attach", "No")];
-        pair.node(id).record(QUORUM, &portal, &own)?;
+        pair.node(id).record(QUORUM, &portal, &[("node.startup", "automatic")])?;
         pair.node(id).login(QUORUM, &portal)?;
         let devices = pair.node(id).plinth(&["devices"])?.success()?.stdout;
         let by_id = devices.split_whitespace().find(|word| word.starts_with("/dev/disk/by-id/"));
