@@ -133,7 +133,7 @@ pub fn with_service(text: &str, wishes: &Wishes, minor: u16, others: &[&str]) ->
     ));
     rm.push(element("order", &[("first", &disk), ("first-action", "promote"), ("then", name)]));
     others.iter().for_each(|node| {
-        rm.push(element("location", &[("rsc", &disk), ("node", node), ("score", "-INFINITY")]))
+        rm.push(element("location", &[("rsc", &disk), ("node", node), ("score", "-INFINITY")]));
     });
     draft.set_version(draft.version() + 1);
     draft.text()

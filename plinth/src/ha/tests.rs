@@ -58,7 +58,7 @@ impl Machines {
                     .insert(path.clone(), files::fingerprint_or_key(key.clone(), *at != Place::Witness));
             }
             Order::Engines(engines) => {
-                (facts.engines, facts.serves) = (Some(engines.clone()), vec!["san".into()])
+                (facts.engines, facts.serves) = (Some(engines.clone()), vec!["san".into()]);
             }
             Order::Run { words, .. } => match words.join(" ").as_str() {
                 line if line.starts_with("dd ") => facts.disk = EMPTY,
