@@ -20,13 +20,15 @@ use crate::newcomer::{Newcomer, pieces};
 use crate::retreat::{Reason, Retreat};
 use crate::stored::{Kept, Ledger};
 use crate::view::{Moment, Outlook, Sign, Signs};
-use crate::wire::{self, Key, Message};
+use crate::wire::{self, Change, Key, Message};
 use crate::worker::{Around, Order, Worker};
 
 /// How long a daemon that has found services running waits for its cluster before `no-quorum-policy` counts.
 const START_GRACE: Duration = Duration::from_secs(60);
 /// A node that wants to leave, and for which nothing has happened for so long, stops its services by itself.
 const LEAVE_PATIENCE: Duration = Duration::from_secs(20);
+/// So does one that has had no quorum for so long.
+const LEAVE_GRACE: Duration = Duration::from_secs(1);
 
 /// When it is.
 #[derive(Clone, Copy, Debug)]
@@ -121,6 +123,8 @@ enum Way {
     Ends,
     /// They go on running.
     Detaches,
+    /// They cannot be stopped.
+    Abandons,
     Gone,
 }
 
@@ -217,6 +221,13 @@ impl Manager {
         }
     }
 
+    /// It leaves now, whatever still runs: the others take nothing of that over.
+    pub fn abandon(&mut self) {
+        if self.way != Way::Gone {
+            self.way = Way::Abandons;
+        }
+    }
+
     /// What the group has heard.
     pub fn hear(&mut self, now: Now, news: &News) {
         match news {
@@ -253,7 +264,7 @@ impl Manager {
         let joined: Vec<NodeId> = members.joined.iter().map(|life| life.node).collect();
         for (nodes, is_member) in [(&members.left, false), (&joined, true)] {
             nodes.iter().for_each(|&id| {
-                self.out.tell(Event::Node { id, name: self.catalog.node_name(id), is_member })
+                self.out.tell(Event::Node { id, name: self.catalog.node_name(id), is_member });
             });
         }
         self.out.acts.push(Act::Announce);
@@ -293,18 +304,13 @@ impl Manager {
             }
             Seat::Out | Seat::Evicted => return,
         };
-        let cleanups = agreed.cleanups;
         let counts = agreed.hear(from, at_ms, &message);
         if matches!(message, Message::Piece { place, is_last: true, .. } if place == agreed.place) {
             agreed.inform();
         }
-        let (now_ms, is_cleaned) = (agreed.state.now_ms, agreed.cleanups != cleanups);
+        let now_ms = agreed.state.now_ms;
         if now_ms > self.moment(now).agreed_ms {
             self.clock = Some((now_ms, now.mono));
-        }
-        if is_cleaned {
-            self.worker.forget();
-            self.probed = None;
         }
         if let Way::Leaves(last) = &mut self.way
             && matches!(message, Message::Orders { .. } | Message::Done { .. })
@@ -334,11 +340,33 @@ impl Manager {
             }
             Message::Done { key, .. } if counts => self.coordinator.done(&key.on(from)),
             Message::Found { key, sight: Some(_) } if counts => self.tell_if_twice(key),
-            Message::Wish { ticket, .. } if from == self.me => {
-                self.wishes.entry(Ticket(*ticket)).and_modify(|(_, is_heard)| *is_heard = true);
+            Message::Wish { ticket, change } if counts => {
+                if from == self.me {
+                    self.wishes.entry(Ticket(*ticket)).and_modify(|(_, is_heard)| *is_heard = true);
+                }
+                self.look_again(change);
+            }
+            Message::Leaving if counts => {
+                self.line(Level::Info, format!("Member {} shutting down", self.catalog.node_name(from)));
             }
             _ => {}
         }
+    }
+
+    /// Only at what an admin may have touched: all services wait for a probe.
+    fn look_again(&mut self, change: &Change) {
+        let catalog = &self.catalog;
+        match change {
+            Change::Cleanup { resources, node } => self.worker.forget(|resource| {
+                node.is_none_or(|node| node == self.me)
+                    && resources.as_ref().is_none_or(|all| all.contains(resource))
+            }),
+            Change::Freeze { service, is_frozen: false } => self.worker.forget(|resource| {
+                catalog.resource(resource).is_some_and(|at| catalog.rm.service_of(at).name == *service)
+            }),
+            _ => return,
+        }
+        self.probed = None;
     }
 
     fn come_in(&mut self, now: Now, agreed: Agreed) {
@@ -425,7 +453,12 @@ impl Manager {
         if let Way::Leaves(last) = self.way {
             let is_waiting = matches!(&self.seat, Seat::In(agreed) if !agreed.under_way.is_empty());
             let is_over = last + LEAVE_PATIENCE <= now.mono;
-            if is_alone || matches!(self.seat, Seat::Out) || is_over && !is_waiting {
+            let is_given_up =
+                self.inactive.is_some_and(|until| until.since(now.mono) + LEAVE_GRACE <= self.catalog.grace);
+            if self.inactive.is_some() {
+                self.deadline = self.deadline.min(now.mono + LEAVE_GRACE / 4);
+            }
+            if is_given_up || matches!(self.seat, Seat::Out) || is_over && !is_waiting {
                 self.way = Way::Ends;
             } else if !is_over {
                 self.deadline = self.deadline.min(last + LEAVE_PATIENCE);
@@ -434,7 +467,7 @@ impl Manager {
         match self.way {
             _ if matches!(self.seat, Seat::Evicted) => Some(Reason::Evicted),
             Way::Ends => Some(Reason::Ends),
-            Way::Detaches => None,
+            Way::Detaches | Way::Abandons => None,
             _ => is_alone.then_some(Reason::NoQuorum),
         }
     }
@@ -489,20 +522,33 @@ impl Manager {
         let is_ready = match self.way {
             Way::Stays | Way::Gone => false,
             Way::Ends => has_retreated,
+            Way::Abandons => true,
             Way::Detaches => is_calm && !matches!(self.seat, Seat::Evicted),
             Way::Leaves(_) => is_calm && (runs_nothing || self.is_held(now)),
         };
         if !is_ready {
             return acts;
         }
+        if let Seat::In(agreed) = &self.seat
+            && (!runs_nothing || self.way == Way::Detaches)
+        {
+            // One that has just come may be the only one left to know.
+            if let Some(until) = self
+                .signs
+                .awaited(agreed, now.mono)
+                .filter(|_| !matches!(self.way, Way::Ends | Way::Abandons))
+            {
+                self.deadline = self.deadline.min(until);
+                return acts;
+            }
+            // This node hears no more who else detaches, and may be the first one back.
+            let nodes = agreed.members.iter().map(|member| member.node);
+            self.kept.detached.extend(nodes.filter(|&node| agreed.runs_something(node)));
+            self.kept.serial = self.kept.serial.saturating_add(1);
+            self.out.acts.push(Act::Keep(self.kept.clone()));
+        }
         if !runs_nothing {
             self.tell_what_stays();
-            if let Seat::In(agreed) = &self.seat {
-                // As the others do once they hear it.
-                self.kept.detached.extend(agreed.members.iter().map(|member| member.node));
-                self.kept.serial = self.kept.serial.saturating_add(1);
-                self.out.acts.push(Act::Keep(self.kept.clone()));
-            }
         }
         self.out.say(Message::Parting { runs_nothing });
         (self.way, self.deadline) = (Way::Gone, Mono::NEVER);

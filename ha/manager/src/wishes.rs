@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 
 use base::NodeId;
-use ha_conf::rm::{Role, Service};
-use ha_services::{Move, Presence, State, explain, plan};
+use ha_conf::rm::{Role, Score, Service};
+use ha_services::{Candidate, Instance, Move, Presence, State, explain, plan};
 
 use crate::agreed::{Absence, Agreed};
 use crate::api::{Refusal, Wish};
@@ -110,7 +110,7 @@ impl Judge<'_> {
             return no(Refusal::Frozen, format!("{service} is frozen; `clusvcadm -U` ends that"));
         }
         match wish {
-            Wish::Disable { .. } => return Ok(Change::Disable { service, resources }),
+            Wish::Disable { .. } => return Ok(Change::Disable { service }),
             Wish::Stop { .. } => return Ok(Change::Stop { service }),
             _ if kept.locked => {
                 return no(Refusal::Locked, "services are locked; `clusvcadm -u` ends that".into());
@@ -139,6 +139,17 @@ impl Judge<'_> {
             }
             Wish::Restart { resource } if !owners.is_empty() => {
                 let resource = self.catalog.rm.resources[self.catalog.named(resource)?.start].name.clone();
+                let is_held = |one: &Instance| {
+                    one.resource == resource
+                        && (self.catalog.is_unmanaged(&resource, one.node)
+                            || self.agreed.member(one.node).is_none())
+                };
+                if view.state.running.keys().any(is_held) {
+                    return no(
+                        Refusal::Impossible,
+                        format!("{resource} is unmanaged, in maintenance, or on a node that is detached"),
+                    );
+                }
                 let stays = owners.first().copied().filter(|_| owners.len() == 1);
                 Ok(Change::Restart { service, resource, stays })
             }
@@ -200,6 +211,14 @@ impl Judge<'_> {
         state.carry_out(&plan(&rm, &state));
         let reached = self.owners(service, &state);
         if to.map_or_else(|| reached.difference(owners).next().is_some(), |to| reached.contains(&to)) {
+            state.moves.remove(name);
+            state.carry_out(&plan(&rm, &state));
+            if service.tree.is_none() && self.owners(service, &state) == *owners {
+                let words = format!(
+                    "{name} would come back at once, by its scores (`plinth service explain {name}`): ban it, or give it more stickiness"
+                );
+                return no(Refusal::Impossible, words);
+            }
             return Ok(change);
         }
         let is_meant = |node: &str| match to {
@@ -209,9 +228,11 @@ impl Judge<'_> {
         let promoting = told.promotion.iter().map(|one| &one.node).collect::<Vec<_>>();
         let candidates =
             told.nodes.iter().filter(|one| !promoting.contains(&&one.node)).chain(&told.promotion);
-        let whys = candidates
-            .filter(|one| is_meant(&one.node))
-            .map(|one| format!("; {}: {}", one.node, one.verdict));
+        let why = |one: &Candidate| {
+            let against = one.terms.iter().find(|term| term.counted && term.score < Score::ZERO);
+            format!("; {}: {}", one.node, against.map_or(&one.verdict, |term| &term.why))
+        };
+        let whys = candidates.filter(|one| is_meant(&one.node)).map(why);
         no(
             Refusal::Impossible,
             format!("{name} cannot move, and is left where it is{}", whys.collect::<String>()),

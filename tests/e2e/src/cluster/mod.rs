@@ -1,5 +1,6 @@
 //! Clusters of real nodes, killed, paused and cut off from each other.
 
+mod agents;
 mod dual;
 mod failover;
 mod fencing;
@@ -16,6 +17,7 @@ mod partitions;
 mod pause;
 mod quorum_disk;
 mod rig;
+mod services;
 mod storage;
 mod story;
 mod survives;
@@ -135,7 +137,8 @@ const LONG_CASES: &[Case] =
 
 /// All of them.
 pub fn all(programs: &Programs, scratch: &Path, options: &Options, cases: &Cases) -> Result<()> {
-    let all = || CASES.iter().chain(gfs2::CASES).chain(LONG_CASES.iter().filter(|_| options.runs > 1));
+    let long = || LONG_CASES.iter().filter(|_| options.runs > 1);
+    let all = || CASES.iter().chain(services::CASES).chain(agents::CASES).chain(gfs2::CASES).chain(long());
     if !all().any(|(name, _)| cases.wants(name)) {
         return Ok(());
     }

@@ -1,5 +1,6 @@
 //! The targets.
 
+mod agents;
 mod cdb;
 mod chap;
 mod cluster;
@@ -14,6 +15,7 @@ mod initiator;
 mod kept;
 mod kernel;
 mod lvm;
+mod managers;
 mod mgmt;
 mod nodes;
 mod pdu;
@@ -39,6 +41,8 @@ pub const TARGETS: &[Target] = &[
     mgmt::TARGET,
     cluster::TARGET,
     services::TARGET,
+    agents::TARGET,
+    managers::TARGET,
     initiator::TARGET,
     unit::TARGET,
     records::TARGET,
