@@ -26,6 +26,7 @@ pub mod package;
 pub mod packages;
 pub mod pair;
 pub mod pattern;
+pub mod pcs;
 pub mod qemu_img;
 pub mod services;
 pub mod star;

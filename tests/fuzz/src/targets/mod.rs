@@ -18,6 +18,7 @@ mod lvm;
 mod managers;
 mod mgmt;
 mod nodes;
+mod pcs;
 mod pdu;
 mod qdisk;
 mod records;
@@ -48,6 +49,7 @@ pub const TARGETS: &[Target] = &[
     records::TARGET,
     control::TARGET,
     edits::TARGET,
+    pcs::TARGET,
     qdisk::TARGET,
     kept::TARGET,
     snapshot::TARGET,
