@@ -4,6 +4,7 @@ use anyhow::{Result, ensure};
 use interop::command::until;
 
 use super::site::{Site, domains, prefers, primitive, service};
+use super::stops;
 use crate::cluster::World;
 use crate::cluster::fencing::has;
 use crate::cluster::log::now;
@@ -17,7 +18,8 @@ pub fn all(world: &World) -> Result<()> {
     site.step("a monitor that is late once is no failure", |site| late(site))?;
     site.step("a cleanup says what has come of it", |site| cleanup(site))?;
     site.step("failures are forgotten in time, with nothing else going on", |site| forgotten(site))?;
-    site.step("a unit that systemd has started, too", enabled_twice)
+    site.step("a unit that systemd has started, too", enabled_twice)?;
+    stops::all(&mut site)
 }
 
 fn recovered(site: &Site) -> Result<()> {

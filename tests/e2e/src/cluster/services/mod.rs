@@ -6,12 +6,13 @@ mod daemons;
 mod failures;
 mod journal;
 mod site;
+mod stops;
 
 use super::Case;
 
 pub const CASES: &[Case] = &[
     ("services: four nodes stop, crash and come back; the last one runs the service", classic::four),
     ("services: what admins ask for: commands, moves, freezes, changes of the file", commands::all),
-    ("services: agents fail and are late, and what they run is recovered", failures::all),
+    ("services: agents fail, hang and are killed; a stop that fails fences", failures::all),
     ("services: daemons restart, are killed and cut off, and nothing runs twice", daemons::all),
 ];

@@ -245,6 +245,13 @@ impl<'a> Site<'a> {
         self.cluster.member_mut(id).node.stop().map(|()| since)
     }
 
+    /// SIGTERM alone.
+    pub fn signal(&self, id: u8) -> Result<()> {
+        self.cluster.story.mark(format!("web{id} is asked to stop"));
+        let pid = rustix::process::Pid::from_raw(self.cluster.member(id).node.pid()?.try_into()?);
+        Ok(rustix::process::kill_process(pid.context("no process")?, rustix::process::Signal::TERM)?)
+    }
+
     /// Starts the daemons of `ids`, and waits until all of these take services.
     pub fn boot(&mut self, ids: &[u8]) -> Result<()> {
         for &id in ids {
