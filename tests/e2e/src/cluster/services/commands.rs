@@ -52,7 +52,11 @@ fn clusvcadm(site: &Site) -> Result<()> {
 }
 
 fn failed_move(site: &Site) -> Result<()> {
-    site.begin(&(primitive("db", "", "") + &prefers("db", &[1]) + "<node name=\"web3\" standby=\"1\"/>"))?;
+    site.begin(
+        &(primitive("db", "resource-stickiness=\"100\"", "")
+            + &prefers("db", &[1])
+            + "<node name=\"web3\" standby=\"1\"/>"),
+    )?;
     site.fault("db.2.start", "printf 'ocf-exit-reason:no \\033[2Jdisk\\n' >&2; exit 1")?;
     let said = site.ends(3, "clusvcadm -r db -m web2", 239)?;
     has(&said.stderr, &["db start on web2 returned 'error' (no"])?;
