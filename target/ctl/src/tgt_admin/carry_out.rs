@@ -5,13 +5,13 @@ use target_control::batch::{Batch, BatchDone, Excluded, Failed};
 use target_control::dry::DryBackend;
 use target_control::error::TgtError;
 use target_control::mgmt::{Answer, Mode, Request};
+use users::OpenFiles;
 
 use super::add::Forced;
 use super::current::{Current, Way};
 use super::devices;
 use super::plan::{Group, Plan};
 use super::step::Step;
-use super::users::Users;
 use super::{Run, Stop, error_text};
 use crate::tgtadm::EINVAL;
 
@@ -267,7 +267,7 @@ fn remove_files(made: &Made) {
     if made.is_empty() {
         return;
     }
-    let users = Users::look(&[]);
+    let users = OpenFiles::look(&[]);
     for path in made.iter().filter(|path| users.of(path).is_none()) {
         // One that stays is empty.
         let _ = std::fs::remove_file(path);

@@ -1,5 +1,6 @@
 //! The targets.
 
+mod agents;
 mod cdb;
 mod chap;
 mod cluster;
@@ -40,6 +41,7 @@ pub const TARGETS: &[Target] = &[
     mgmt::TARGET,
     cluster::TARGET,
     services::TARGET,
+    agents::TARGET,
     managers::TARGET,
     initiator::TARGET,
     unit::TARGET,
