@@ -76,6 +76,8 @@ static COMMANDS: &[Command] = &[
     tool("dlm_tool", "lockspaces and locks of the cluster", ha_ctl::dlm_tool),
     tool("mkqdisk", "makes and shows quorum disks", ha_ctl::mkqdisk),
     tool("rg_test", "checks the services of a cluster's configuration", ha_ctl::rg_test),
+    tool("pcs", "configures and moves services, in pacemaker's words", ha_pcs::pcs),
+    tool("crm", "the same in the words of crmsh", ha_pcs::crm),
     tool("crm_attribute", "for resource agents: how fit a node is to be promoted", ha_ctl::crm_attribute),
     tool("crm_master", "the same by its older name", ha_ctl::crm_master),
     tool("crm_node", "for resource agents: the names of the nodes", ha_ctl::crm_node),
