@@ -117,14 +117,14 @@ fn is_whole(block: u64, found: &[u8], last: u64) -> Result<()> {
 }
 
 /// The longest time in a part of the run in which one of them had no answer.
-fn stall(all: &[Written], from: Instant, to: Instant) -> Duration {
+pub fn stall(all: &[Written], from: Instant, to: Instant) -> Duration {
     let gaps = all.iter().flat_map(|written| written.answers.windows(2));
     let gaps = gaps.filter(|pair| pair[1] >= from && pair[0] <= to);
     gaps.map(|pair| pair[1] - pair[0]).max().unwrap_or_default()
 }
 
 /// On a file system of its own, which may run full.
-fn disk(dir: &Path, id: u8) -> PathBuf {
+pub fn disk(dir: &Path, id: u8) -> PathBuf {
     dir.join(format!("disk{id}/image"))
 }
 

@@ -20,6 +20,7 @@ mod rig;
 mod services;
 mod storage;
 mod story;
+mod survives;
 mod two;
 mod units;
 mod volumes;
@@ -113,6 +114,7 @@ const CASES: &[Case] = &[
         "replica: two primaries with one LUN lose each other: no write is lost, and nobody does anything",
         dual::lost,
     ),
+    ("ha target: made by one command, it survives moves and crashes under load", survives::with_witness),
     (
         "units: reservations outlive a crash, a pause and a power cut, and no older ones come back",
         units::travel,
@@ -129,9 +131,14 @@ const CASES: &[Case] = &[
     ("cluster: names that are not known yet are waited for, and the daemon does not", lacks::names),
 ];
 
+/// Those that take too long for each run: they are for `--runs` above 1.
+const LONG_CASES: &[Case] =
+    &[("ha target: with a quorum disk in the witness's place", survives::with_quorum_disk)];
+
 /// All of them.
 pub fn all(programs: &Programs, scratch: &Path, options: &Options, cases: &Cases) -> Result<()> {
-    let all = || CASES.iter().chain(services::CASES).chain(agents::CASES).chain(gfs2::CASES);
+    let long = || LONG_CASES.iter().filter(|_| options.runs > 1);
+    let all = || CASES.iter().chain(services::CASES).chain(agents::CASES).chain(gfs2::CASES).chain(long());
     if !all().any(|(name, _)| cases.wants(name)) {
         return Ok(());
     }
