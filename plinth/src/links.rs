@@ -9,7 +9,10 @@ use std::path::{Path, PathBuf};
 const USAGE: &str = "Usage: plinth links DIR
 
 Makes a link for each of plinth's tools in DIR, which is made if it is missing. In a folder of the PATH there is one for plinth
-itself as well.";
+itself as well, and none that would hide a tool of an installed Pacemaker.";
+
+/// A Pacemaker may run Plinth's agents, and these have to reach it.
+const PACEMAKERS: &[&str] = &["pcs", "crm", "crm_mon", "crm_attribute", "crm_master", "crm_node"];
 
 /// Runs the command; gives its exit code.
 pub fn main(arguments: &[OsString]) -> i32 {
@@ -39,13 +42,21 @@ fn make(dir: &Path) -> io::Result<Vec<PathBuf>> {
     let program = std::env::current_exe()?;
     std::fs::create_dir_all(dir)?;
     let tools = crate::COMMANDS.iter().filter(|c| c.linked).map(|c| c.name);
-    let own = is_searched(dir, &std::env::var_os("PATH").unwrap_or_default()).then_some("plinth");
+    let searched = std::env::var_os("PATH").unwrap_or_default();
+    let own = is_searched(dir, &searched).then_some("plinth");
     let mut made = Vec::new();
     for name in own.into_iter().chain(tools) {
         let path = dir.join(name);
         let explain = |e: io::Error| io::Error::new(e.kind(), format!("{}: {e}", path.display()));
         if leads_to_lvm2(&path, &program) {
             eprintln!("plinth links: {} is lvm2's, and stays", path.display());
+            continue;
+        }
+        if let Some(theirs) = own.and_then(|_| pacemakers(name, &searched)) {
+            eprintln!(
+                "plinth links: {} is Pacemaker's, and is not hidden; ours is `plinth {name}`",
+                theirs.display()
+            );
             continue;
         }
         match std::fs::symlink_metadata(&path) {
@@ -72,6 +83,13 @@ fn leads_to_lvm2(path: &Path, program: &Path) -> bool {
     path.canonicalize().is_ok_and(|real| real != *program && real.file_name() == Some(OsStr::new("lvm")))
 }
 
+/// The tool of that name in `path`, where it is one of Pacemaker's. Ours are links.
+fn pacemakers(name: &str, path: &OsStr) -> Option<PathBuf> {
+    let mut all =
+        std::env::split_paths(path).map(|dir| dir.join(name)).filter(|_| PACEMAKERS.contains(&name));
+    all.find(|file| file.symlink_metadata().is_ok_and(|meta| meta.is_file()))
+}
+
 /// Whether a shell with this `PATH` finds programs in `dir`.
 fn is_searched(dir: &Path, path: &OsStr) -> bool {
     let real = |p: &Path| p.canonicalize().ok();
@@ -91,6 +109,15 @@ mod tests {
         let path = std::env::join_paths([Path::new("/nosuch"), &other]).unwrap();
         assert!(is_searched(&bin, &path));
         assert!(!is_searched(dir.path(), &path));
+    }
+
+    #[test]
+    fn the_tools_of_pacemaker_are_known() {
+        let dir = tempfile::tempdir().unwrap();
+        ["crm_mon", "tgtadm"].iter().for_each(|name| std::fs::write(dir.path().join(name), "").unwrap());
+        symlink(dir.path().join("tgtadm"), dir.path().join("pcs")).unwrap();
+        let found = ["crm_mon", "tgtadm", "pcs", "crm"].map(|name| pacemakers(name, dir.path().as_os_str()));
+        assert_eq!(found, [Some(dir.path().join("crm_mon")), None, None, None]);
     }
 
     #[test]
