@@ -2,9 +2,10 @@
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use anyhow::{Context, Result};
-use interop::command::Run;
+use interop::command::{Run, until};
 use interop::target::{Lun, Options, Programs, Target, sparse_file};
 
 use crate::net::Net;
@@ -88,10 +89,18 @@ impl Drop for Tmpfs {
 pub struct Stopped(u32);
 
 impl Stopped {
-    /// Stops it.
+    /// Stops it. Its other threads go on until the one that takes the signal has had a processor: that is waited for.
     pub fn new(pid: u32) -> Result<Self> {
         Run::new("kill").args(["-STOP", &pid.to_string()]).success()?;
-        Ok(Self(pid))
+        let stopped = Self(pid);
+        let goes_on = |task: std::fs::DirEntry| {
+            let stat = std::fs::read_to_string(task.path().join("stat")).unwrap_or_default();
+            stat.rsplit_once(") ").is_some_and(|(_, rest)| rest.starts_with(['R', 'S']))
+        };
+        until(Duration::from_secs(10), "all threads are stopped", || {
+            Ok((!std::fs::read_dir(format!("/proc/{pid}/task"))?.flatten().any(goes_on)).then_some(()))
+        })?;
+        Ok(stopped)
     }
 }
 
