@@ -77,6 +77,9 @@ impl Control {
             return Err(Refusal::invalid(format!("there are {PORTALS_MAX} portals already")));
         }
         let opened = self.listen(host, port, tag, backend)?;
+        for closed in [&mut self.conf.stopped_portals, &mut self.conf.absent_portals] {
+            closed.retain(|portal| !opened.contains(&portal.address));
+        }
         opened.into_iter().for_each(|address| self.conf.portals.insert(0, Portal { address, tag }));
         Ok(())
     }
