@@ -49,7 +49,8 @@
 //! # What may be relied on
 //!
 //! While a node may act ([`Lockspace::handle_lease`]) nobody else has what excludes its locks. Without quorum nothing is granted, and requests are
-//! refused with that reason ([`Refusal::NoQuorum`]). NOQUEUE never waits for another holder, and not for a fencing. Each request that
+//! refused with that reason ([`Refusal::NoQuorum`]). NOQUEUE never waits for another holder, and not for a fencing; it does wait for a master
+//! that may not act, so that [`Status::Again`] says that somebody has the lock or wants it, or that a lost node may have it. Each request that
 //! was taken ends once, by a [`Reply::Done`] or an [`Event::Done`].
 //!
 //! # How it is driven

@@ -183,12 +183,11 @@ impl Core {
         }
     }
 
-    /// Whether a lock that does not want to wait hears so before anything else is known: not while that is only a moment, nor where the
-    /// last master may have granted what it asks for.
+    /// Whether a lock that does not want to wait hears so before anything else is known: only where that takes as long as a fencing, and not
+    /// where the last master may have granted what it asks for. Users take a refusal for proof that somebody has the lock, or may have it.
     pub fn is_refused(&self, l: u32) -> bool {
         let Lock { mode, wanted, flags, .. } = *self.lock(l);
-        let waits = matches!(self.door, Door::Rebuilt | Door::Open);
-        flags.has(Flags::NOQUEUE) && !waits && !(self.door == Door::Fenced && is_between(mode, wanted, flags))
+        flags.has(Flags::NOQUEUE) && self.door == Door::Fenced && !is_between(mode, wanted, flags)
     }
 
     /// To be looked at again.
@@ -370,6 +369,14 @@ impl Core {
         self.sort(r, Queue::Converting);
         self.sort(r, Queue::Waiting);
         self.grant_queues(now, r, true);
+        self.end_put_off(now, r);
+        self.break_rebuilt(now, r);
+        self.tell_holders(r);
+        self.rest(now, r);
+    }
+
+    /// Ends what was in a queue only since nothing could be decided.
+    pub fn end_put_off(&mut self, now: Mono, r: u32) {
         for queue in [Queue::Converting, Queue::Waiting] {
             for l in self.queued(r, queue).collect::<Vec<_>>() {
                 let Lock { marks, flags, .. } = *self.lock(l);
@@ -380,9 +387,6 @@ impl Core {
                 }
             }
         }
-        self.break_rebuilt(now, r);
-        self.tell_holders(r);
-        self.rest(now, r);
     }
 
     /// Who has more than CR excludes writers, and has read what the last one wrote. Where nobody has, and the last master is gone, there

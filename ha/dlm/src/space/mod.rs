@@ -278,8 +278,12 @@ impl Lockspace {
             return if self.acts(now) { Door::Open } else { Door::Shut };
         }
         let present = self.members.bits(|m| !m.is_lost);
-        let asks = |g: &Gather| g.awaits & present != 0 && g.families.binary_search(&family).is_ok();
-        if self.gathers.iter().any(asks) { Door::Rebuilt } else { Door::Fenced }
+        let its = self.gathers.iter().filter(|g| g.families.binary_search(&family).is_ok());
+        match its.fold(0, |all, g| all | g.awaits) {
+            // With nobody left to wait for, it ends as soon as this node may act.
+            awaits if awaits == 0 || awaits & present != 0 => Door::Rebuilt,
+            _ => Door::Fenced,
+        }
     }
 
     /// Has the core work on a family that this node is master of.
@@ -300,6 +304,7 @@ impl Lockspace {
                 self.face(now, self.core.resource(r).family);
                 if self.core.door == Door::Open {
                     self.core.grant_waiting(now, r);
+                    self.core.end_put_off(now, r);
                 }
             }
         }

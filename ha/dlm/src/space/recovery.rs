@@ -204,7 +204,7 @@ impl Lockspace {
         families.retain(|family| !self.core.is_unused(*family));
         for family in families {
             self.face(now, family);
-            if self.core.door == Door::Fenced && self.gathers.iter().any(|g| g.awaits != 0) {
+            if self.core.door == Door::Fenced {
                 self.refuse_tries(now, family);
             }
         }

@@ -307,6 +307,31 @@ fn without_quorum_nothing_is_granted_and_said_so() {
     assert!(matches!(nodes.heard[..], [(1, Event::Done(done))] if done.status == Status::Granted));
 }
 
+/// Each fence is followed by a view, which suspends all for a moment. GFS2 takes a journal whose lock is refused for that of a node that lives.
+#[test]
+fn a_master_that_may_not_act_refuses_no_lock_that_is_free() {
+    for (was_master, is_free) in [(0, true), (0, false), (2, true), (2, false)] {
+        let mut nodes = Nodes::new(3, 0);
+        let name = nodes.name_of(was_master);
+        nodes.has(if is_free { 2 } else { 0 }, &name, Mode::Ex);
+        nodes.lose(2);
+        let now = nodes.now;
+        let master = (0..2).find(|n| nodes.node(*n).master(name.as_bytes()) == life(*n).node).unwrap();
+        nodes.node(master).handle_news(now, &News::Suspended);
+        nodes.hear(&News::Harmless(life(2)));
+        nodes.heard.clear();
+        assert_eq!(nodes.lock(1 - master, &name, Mode::Ex, Flags::NOQUEUE), None);
+        nodes.node(master).handle_news(now, &News::Active { life: life(master), epoch: Epoch(2) });
+        nodes.carry();
+        let ends = nodes.heard.iter().filter_map(|(node, event)| match event {
+            Event::Done(done) => Some((*node, done.status)),
+            _ => None,
+        });
+        let right = if is_free { Status::Granted } else { Status::Again };
+        assert_eq!(ends.collect::<Vec<_>>(), [(1 - master, right)], "{was_master} was master");
+    }
+}
+
 #[test]
 fn what_is_asked_ends_once_whatever_its_user_does() {
     let mut nodes = Nodes::new(2, 0);
