@@ -1,6 +1,6 @@
 //! Devices: files, LUNs on them, and disks of a target.
 
-use crate::rig::{Rig, mount_point, text, tool, until};
+use crate::rig::{Rig, mount_point, text, tool, unmount, until};
 
 const IQN: &str = "iqn.2026-01.com.example:disks";
 
@@ -84,7 +84,7 @@ fn a_disk_of_a_target_is_logged_in_to_mounted_and_there_again_after_a_kill() {
     });
     assert_eq!(host.json(&["status"])["attachments"][0]["path"], device.as_str());
     std::fs::write(format!("{mount}/after"), "written after the kill").unwrap();
-    tool("umount", &[mount]);
+    unmount(mount);
     tool("e2fsck", &["-fn", &device]);
 
     // A unit that goes and comes back is the same disk to who has it open.

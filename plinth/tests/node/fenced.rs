@@ -5,7 +5,7 @@ use std::process::{Command, Stdio};
 
 use serde_json::Value;
 
-use crate::rig::{Rig, mount_point, tool, until};
+use crate::rig::{Rig, mount_point, tool, unmount, until};
 
 const IQN: &str = "iqn.2026-01.com.example:shared";
 const KEY: &str = "a key of thirty-two bytes for it";
@@ -120,7 +120,7 @@ fn a_node_that_was_paused_too_long_gives_up_its_disks_and_logs_in_anew() {
     let again = until("the disk", path);
     tool("mount", &[&again, mount]);
     assert_eq!(std::fs::read_to_string(format!("{mount}/file")).unwrap(), "before");
-    tool("umount", &[mount]);
+    unmount(mount);
     let said = three.run(&["status"]);
     assert!(said.contains("This node was evicted") && said.contains("It is back"), "{said}");
     for mut rig in [three, two, one, storage] {

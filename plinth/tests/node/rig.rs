@@ -45,6 +45,15 @@ pub fn tool(name: &str, args: &[&str]) -> String {
     String::from_utf8_lossy(&output.stdout).into_owned()
 }
 
+/// Unmounts. A program that another test starts has a copy of each open file until its exec, which keeps the mount busy.
+pub fn unmount(at: &str) {
+    until("umount", || {
+        let output = Command::new("umount").arg(at).env("LC_ALL", "C").output().unwrap();
+        assert!(output.status.success() || text(&output).contains("busy"), "{}", text(&output));
+        output.status.success().then_some(())
+    });
+}
+
 impl Rig {
     /// An empty root and a free port for the target.
     pub fn new() -> Rig {

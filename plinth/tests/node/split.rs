@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 use serde_json::Value;
 
-use crate::rig::{Rig, mount_point, text, tool, until};
+use crate::rig::{Rig, mount_point, text, tool, unmount, until};
 
 const MIB: u64 = 1 << 20;
 
@@ -56,7 +56,7 @@ fn mounted<T>(rig: &Rig, device: &Path, options: &str, what: impl FnOnce(&Path) 
     let at = mount_point(rig);
     tool("mount", &["-o", options, device.to_str().unwrap(), at.to_str().unwrap()]);
     let done = what(&at);
-    tool("umount", &[at.to_str().unwrap()]);
+    unmount(at.to_str().unwrap());
     done
 }
 

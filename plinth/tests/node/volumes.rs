@@ -1,6 +1,6 @@
 //! Logical volumes: made by lvm2's commands, used as units and file systems, changed under these.
 
-use crate::rig::{Rig, mount_point, text, tool, until};
+use crate::rig::{Rig, mount_point, text, tool, unmount, until};
 
 const IQN: &str = "iqn.2026-01.com.example:volumes";
 
@@ -44,7 +44,7 @@ fn a_file_system_stays_mounted_while_its_volume_moves_and_the_daemon_is_killed()
         "{status}"
     );
 
-    tool("umount", &[mount]);
+    unmount(mount);
     tool("fsck.ext4", &["-f", "-n", device]);
     // Attached and not used: it is in nobody's way.
     rig.run(&["lvchange", "-an", "vgx/data"]);

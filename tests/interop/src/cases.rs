@@ -41,7 +41,7 @@ impl Cases {
             }
             Err(error) => {
                 self.failed.fetch_add(1, Ordering::Relaxed);
-                println!("FAILED {name} ({took:.1} s): {error:#}");
+                println!("FAILED {name} ({took:.1} s): {error:#}{}", origin(&error));
             }
         }
     }
@@ -55,6 +55,13 @@ impl Cases {
         println!("tally: {passed} passed, {failed} failed");
         failed == 0 && passed > 0 && !interrupt::asked()
     }
+}
+
+/// With `RUST_BACKTRACE=1`, the lines of ours that an error came through: one of the system alone does not say which call had it.
+fn origin(error: &anyhow::Error) -> String {
+    let frames = error.backtrace().to_string();
+    let places = frames.lines().filter_map(|line| line.trim_start().strip_prefix("at ./"));
+    places.filter(|place| place.starts_with("tests/")).take(4).fold(String::new(), |all, place| all + "\n       at " + place)
 }
 
 #[cfg(test)]
