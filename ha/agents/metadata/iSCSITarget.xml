@@ -11,7 +11,7 @@
     </parameter>
     <parameter name="portals">
       <shortdesc lang="en">Where it is reached</shortdesc>
-      <longdesc lang="en">Addresses, with or without a port, with blanks between them. A discovery names them, and the target is reached at no others. Without it, wherever plinthd listens.</longdesc>
+      <longdesc lang="en">ADDRESS[:PORT][,GROUP], with blanks between them. A discovery names them, and the target is reached at no others. Without it, wherever plinthd listens. A clone needs an address of each of its nodes.</longdesc>
       <content type="string"/>
     </parameter>
     <parameter name="allowed_initiators">

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use base::limits::{LUNS_PER_TARGET_MAX, TARGETS_MAX};
 use base::text::same_name;
 
-use super::backend::{AuthSnapshot, Backend, DeviceType, LunSpec, Tid};
+use super::backend::{AuthSnapshot, Backend, DeviceType, LunSpec, Portal, Tid};
 use super::error::{Refusal, TgtError};
 use super::params::TargetParams;
 use super::{Control, Lun, Target, identity, luns, targets};
@@ -32,7 +32,9 @@ pub struct ServedTarget {
     /// Its accounts, which are no other target's.
     pub auth: AuthSnapshot,
     /// Where it is reached; none: wherever the daemon listens.
-    pub portals: Vec<SocketAddr>,
+    pub portals: Vec<Portal>,
+    /// Where other nodes serve it at the same time: a discovery names these too.
+    pub portals_elsewhere: Vec<Portal>,
     /// As `tgtadm --mode target --op update` takes them.
     pub parameters: Vec<(String, String)>,
 }
@@ -49,7 +51,12 @@ impl ServedTarget {
 
     /// Whether a connection that came to `local` may log in.
     pub fn is_reached_at(&self, local: SocketAddr) -> bool {
-        self.portals.is_empty() || self.portals.iter().any(|portal| covers(*portal, local))
+        self.portals.is_empty() || self.portal_group(local).is_some()
+    }
+
+    /// The tag of its own portal to which a connection to `local` has come.
+    pub fn portal_group(&self, local: SocketAddr) -> Option<u16> {
+        self.portals.iter().find(|portal| covers(portal.address, local)).map(|portal| portal.tag)
     }
 
     fn shape(&self, target: &mut Target) -> Result<(), Refusal> {

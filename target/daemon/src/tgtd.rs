@@ -235,7 +235,7 @@ impl Handle {
         let listen = |manager: &Manager, backend: &mut EngineBackend| {
             let served = manager.control().served();
             backend.listen_for_services(
-                &served.iter().flat_map(|s| s.target.portals.clone()).collect::<Vec<_>>(),
+                &served.iter().flat_map(|s| &s.target.portals).map(|p| p.address).collect::<Vec<_>>(),
             )
         };
         match (listen(manager, backend), what) {

@@ -415,6 +415,8 @@ pub struct TargetLogin {
     pub tid: i32,
     /// iSCSI name.
     pub name: String,
+    /// The tag that this target has for the portal; none: the portal's own.
+    pub portal_group: Option<u16>,
     /// TargetAlias; empty: none.
     pub alias: String,
     /// What authentication it needs.

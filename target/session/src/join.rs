@@ -79,10 +79,10 @@ impl Machine {
             initiator: who.initiator.clone(),
             isid: pdu.isid,
             target: login.name.clone(),
-            portal_group: who.portal_group,
+            portal_group: login.portal_group.unwrap_or(who.portal_group),
         };
         self.find_session(cx, id, pdu, &key)?;
-        out.pair("TargetPortalGroupTag", who.portal_group);
+        out.pair("TargetPortalGroupTag", key.portal_group);
         if !login.alias.is_empty() {
             out.pair("TargetAlias", &login.alias);
         }

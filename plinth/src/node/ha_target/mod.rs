@@ -8,6 +8,7 @@
 
 mod configured;
 mod parameters;
+mod portals;
 mod replica;
 mod sessions;
 mod target;

@@ -1,14 +1,14 @@
 //! The parameters of a target and of a unit: those of `ocf:heartbeat:iSCSITarget` and `iSCSILogicalUnit`, and more.
 
-use std::net::{IpAddr, SocketAddr};
-
 use ha_manager::agent::Call;
 use target_control::acl::is_address_rule;
 use target_control::backend::{Account, AuthSnapshot, LunSpec, Secret};
 use target_control::served::{ServedTarget, served_unit};
 
-/// The port of iSCSI.
-const PORT: u16 = 3260;
+use super::portals;
+
+/// The key for how long an initiator waits before it logs in again.
+const TIME2WAIT: &str = "DefaultTime2Wait";
 /// Bytes of the name by which the cluster remembers a unit.
 const MEMORY_NAME_BYTES_MAX: usize = 64;
 /// Parameters of a unit that tgtadm has by the same names.
@@ -46,13 +46,9 @@ pub fn lun(call: &Call) -> Result<u64, String> {
     number("lun", required(call, "lun")?)
 }
 
-fn portal(text: &str) -> Result<SocketAddr, String> {
-    let bare = text.trim_start_matches('[').trim_end_matches(']');
-    let address = text.parse().or_else(|_| bare.parse::<IpAddr>().map(|ip| SocketAddr::new(ip, PORT)));
-    let address = address.ok().filter(|address| address.port() != 0);
-    address.ok_or_else(|| {
-        format!("portals has '{text}'; 10.0.0.5, 10.0.0.5:3260 or [fd00::5]:3260 would be right")
-    })
+/// Whether several nodes run it at once.
+pub fn is_clone(call: &Call) -> bool {
+    call.meta.iter().any(|(name, value)| name == "clone_max" && value != "1")
 }
 
 /// `WAY_username` with `WAY_password`.
@@ -105,14 +101,21 @@ pub fn target(call: &Call) -> Result<ServedTarget, String> {
         let parts = word.split_once('=').map(|(name, value)| (name.to_owned(), value.to_owned()));
         parts.ok_or_else(|| format!("additional_parameters has '{word}'; NAME=VALUE would be right"))
     };
+    let mut parameters: Vec<_> =
+        words(call, "additional_parameters").map(setting).collect::<Result<_, _>>()?;
+    // The greater of both sides' counts (RFC 7143 13.15): with tgt's 2, no initiator could be back sooner after a move.
+    if !parameters.iter().any(|(name, _)| name == TIME2WAIT) {
+        parameters.insert(0, (TIME2WAIT.into(), "0".into()));
+    }
     let target = ServedTarget {
         name: required(call, "iqn")?.to_owned(),
         tid: given(call, "tid").map(|text| number("tid", text)).transpose()?,
         addresses,
         initiators,
         auth: accounts(call)?,
-        portals: words(call, "portals").map(portal).collect::<Result<_, _>>()?,
-        parameters: words(call, "additional_parameters").map(setting).collect::<Result<_, _>>()?,
+        portals: portals::read(words(call, "portals"), is_clone(call))?,
+        portals_elsewhere: Vec::new(),
+        parameters,
     };
     target.check().map_err(|refusal| refusal.detail)?;
     Ok(target)
@@ -124,11 +127,10 @@ fn store_options(call: &Call) -> String {
     if own.split(':').any(|option| option.starts_with("cluster=") || option.starts_with("shared=")) {
         return own.to_owned();
     }
-    let is_clone = call.meta.iter().any(|(name, value)| name == "clone_max" && value != "1");
     let plain = |c: char| if c.is_ascii_alphanumeric() || "._-".contains(c) { c } else { '_' };
     let skip = call.resource.chars().count().saturating_sub(MEMORY_NAME_BYTES_MAX);
     let name: String = call.resource.chars().skip(skip).map(plain).collect();
-    let memory = format!("{}={name}", if is_clone { "shared" } else { "cluster" });
+    let memory = format!("{}={name}", if is_clone(call) { "shared" } else { "cluster" });
     if own.is_empty() { memory } else { format!("{own}:{memory}") }
 }
 
@@ -186,12 +188,20 @@ mod tests {
                    incoming_username=a|incoming_password=one|incoming_accounts=b=t=wo|additional_parameters=MaxBurstLength=4096";
         let read = target(&call(all)).unwrap();
         assert_eq!((read.addresses, read.initiators), (vec!["10.0.0.0/24".into()], vec!["iqn.host".into()]));
-        let portals: Vec<String> = read.portals.iter().map(ToString::to_string).collect();
+        let portals: Vec<String> = read.portals.iter().map(|portal| portal.address.to_string()).collect();
         assert_eq!(portals, ["10.0.0.5:3260", "[fd00::5]:3261", "[fd00::6]:3260"]);
         assert_eq!(
             read.auth.incoming.iter().map(|a| a.password.0.as_str()).collect::<Vec<_>>(),
             ["one", "t=wo"]
         );
+    }
+
+    #[test]
+    fn initiators_need_not_wait_unless_that_is_asked_for() {
+        for (more, seconds) in [("", "0"), ("DefaultTime2Wait=5", "5")] {
+            let read = target(&call(&format!("iqn=iqn.a|additional_parameters={more}"))).unwrap();
+            assert_eq!(read.parameters, [(TIME2WAIT.to_owned(), seconds.to_owned())]);
+        }
     }
 
     #[test]

@@ -12,7 +12,7 @@ use target_control::served::{Serve, ServedView};
 use target_daemon::tgtd::Handle;
 
 use super::configured::{self, Configured};
-use super::{TARGET, error, parameters, sessions};
+use super::{TARGET, error, parameters, portals, sessions};
 use crate::node::context::{Context, lock};
 use crate::node::part::Part;
 use crate::node::target::{Running, Target};
@@ -48,7 +48,12 @@ pub fn run(context: &Arc<Context>, call: &Call, alone: &Mutex<()>) -> Result<Out
     };
     let start = match call.operation {
         Operation::Start if is_target => {
-            Some(Serve::Target(Box::new(parameters::target(call).map_err(wrong)?)))
+            let mut target = parameters::target(call).map_err(wrong)?;
+            if parameters::is_clone(call) {
+                (target.portals, target.portals_elsewhere) =
+                    portals::here_and_elsewhere(&target.portals, portals::is_here).map_err(error)?;
+            }
+            Some(Serve::Target(Box::new(target)))
         }
         Operation::Start => Some(Serve::Unit(Box::new(parameters::unit(call).map_err(wrong)?))),
         _ => None,
@@ -92,7 +97,10 @@ impl Served<'_> {
         let Some(view) = self.view().filter(|view| !view.is_open) else { return Ok(()) };
         let needed = self.configured.units(self.name);
         if needed.is_some_and(|needed| needed.iter().all(|lun| view.units.contains_key(lun))) {
-            sessions::opens(self.context, &view.target.name);
+            // The addresses of a clone do not move, and so leave no connections behind for another node.
+            if view.target.portals_elsewhere.is_empty() {
+                sessions::opens(self.context, &view.target.name);
+            }
             self.serve(&Serve::Open)?;
             tracing::info!("{}: open, with {} units", self.name, view.units.len());
         }

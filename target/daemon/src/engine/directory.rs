@@ -10,7 +10,6 @@ use target_session::{
 };
 
 use super::convert;
-use super::served::PORTAL_GROUP;
 use super::shared::Shared;
 use target_control::backend::{AuthSnapshot, Portal, Redirect, Snapshot, TargetSnapshot};
 
@@ -62,6 +61,7 @@ impl Directory for SharedDirectory {
         Ok(TargetLogin {
             tid: found.tid,
             name: found.name.clone(),
+            portal_group: found.served.as_ref().and_then(|served| served.portal_group(who.local)),
             alias: String::new(),
             auth: policy(&found.auth),
             params: convert::negotiation(&found.params),
@@ -103,8 +103,8 @@ fn policy(auth: &AuthSnapshot) -> AuthPolicy {
 /// The portals that `who` can use: a wildcard portal is reached at the address that the connection came to.
 fn portals(snapshot: &Snapshot, target: &TargetSnapshot, who: &Who) -> Vec<(PortalAddress, u16)> {
     let mut found: Vec<(PortalAddress, u16)> = Vec::new();
-    let own = target.served.iter().flat_map(|served| &served.portals);
-    let own: Vec<Portal> = own.map(|&address| Portal { address, tag: PORTAL_GROUP }).collect();
+    let own = target.served.iter().flat_map(|served| served.portals.iter().chain(&served.portals_elsewhere));
+    let own: Vec<Portal> = own.copied().collect();
     for portal in if own.is_empty() { &snapshot.portals } else { &own } {
         let at = portal.address;
         let address = if at.ip().is_unspecified() {

@@ -7,20 +7,23 @@ use target_session::{CloseHow, SessionId};
 use super::backend::EngineBackend;
 use super::mail::Mail;
 use super::worker::Worker;
-use target_control::backend::{Snapshot, TargetSnapshot, Tid};
+use target_control::backend::{Portal, Snapshot, TargetSnapshot, Tid};
 
 impl EngineBackend {
     pub(super) fn hand_out(&self, snapshot: &Arc<Snapshot>) {
         let old = self.shared.snapshot();
         self.shared.set_snapshot(Arc::clone(snapshot));
         let changed = changed(&old, snapshot);
-        let groups = port_groups(snapshot);
-        if groups == port_groups(&old) {
-            let units = changed.iter().flat_map(|(new, _)| &new.luns);
-            let units = units.filter_map(|&(_, handle)| self.shared.unit(handle));
-            units.for_each(|unit| unit.lu.set_port_groups(&groups));
+        let groups = port_groups(&snapshot.portals);
+        let set_groups = |target: &Arc<TargetSnapshot>| {
+            let own = target.served.as_ref().map(|s| port_groups(&s.portals)).filter(|own| !own.is_empty());
+            let units = target.luns.iter().filter_map(|&(_, handle)| self.shared.unit(handle));
+            units.for_each(|unit| unit.lu.set_port_groups(own.as_ref().unwrap_or(&groups)));
+        };
+        if groups == port_groups(&old.portals) {
+            changed.iter().for_each(|(new, _)| set_groups(new));
         } else {
-            self.shared.units().iter().for_each(|unit| unit.lu.set_port_groups(&groups));
+            snapshot.targets.iter().for_each(set_groups);
         }
         let gone = old.targets.iter().filter(|t| snapshot.target(t.tid).is_none());
         let tids: Arc<[Tid]> = changed.iter().map(|(new, _)| new.tid).chain(gone.map(|t| t.tid)).collect();
@@ -45,8 +48,8 @@ fn changed<'a>(
     with_old.filter(|(t, before)| !before.is_some_and(|b| Arc::ptr_eq(b, t))).collect()
 }
 
-fn port_groups(snapshot: &Snapshot) -> Vec<u16> {
-    let mut groups: Vec<u16> = snapshot.portals.iter().map(|p| p.tag).collect();
+fn port_groups(portals: &[Portal]) -> Vec<u16> {
+    let mut groups: Vec<u16> = portals.iter().map(|p| p.tag).collect();
     groups.sort_unstable();
     groups.dedup();
     groups

@@ -23,8 +23,8 @@ use super::worker::{Worker, with_machine};
 
 /// Connections that wait for an accept.
 const BACKLOG: i32 = 1024;
-/// All portals are in one group, on every node: a reservation names it.
-pub(super) const PORTAL_GROUP: u16 = 1;
+/// Of a service's portal, for the node's own targets. The service has a tag of its own for it.
+const PORTAL_GROUP: u16 = 1;
 
 /// The node's cluster. Nothing of it waits.
 pub trait Cluster: Send + Sync {

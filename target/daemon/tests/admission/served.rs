@@ -3,6 +3,7 @@
 use std::sync::atomic::AtomicBool;
 
 use block::{FencedReads, Gate, GateState, Gated, IoErrorKind, NullDevice};
+use target_control::backend::Portal;
 use target_control::served::{Serve, ServedTarget, served_unit};
 use target_daemon::Cluster;
 
@@ -23,6 +24,7 @@ fn again() -> Option<Refused> {
 }
 
 fn target(portals: Vec<SocketAddr>) -> Serve {
+    let portals = portals.into_iter().map(|address| Portal { address, tag: 2 }).collect();
     let target = ServedTarget { name: TARGET.into(), portals, ..ServedTarget::default() };
     Serve::Target(Box::new(ServedTarget { addresses: vec!["ALL".into()], ..target }))
 }

@@ -80,6 +80,7 @@ impl Directory for Dir {
         }
         Ok(TargetLogin {
             tid: 1,
+            portal_group: None,
             name: TARGET.into(),
             alias: "a disk".into(),
             auth: d.auth.clone(),

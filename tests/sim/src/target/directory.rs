@@ -33,6 +33,7 @@ impl Directory for SimDirectory {
         }
         Ok(TargetLogin {
             tid: 1,
+            portal_group: None,
             name: TARGET.to_owned(),
             alias: String::new(),
             auth: AuthPolicy::default(),

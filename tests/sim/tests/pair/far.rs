@@ -49,6 +49,7 @@ impl target_session::Directory for Directory {
         }
         Ok(TargetLogin {
             tid: 1,
+            portal_group: None,
             name: TARGET.into(),
             alias: "a disk".into(),
             auth: self.auth.clone(),

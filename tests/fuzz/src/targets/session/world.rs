@@ -54,6 +54,7 @@ impl Directory for OneTarget {
         params.session.error_recovery_level = 2;
         Ok(TargetLogin {
             tid: 1,
+            portal_group: None,
             name: TARGET.into(),
             alias: "a disk".into(),
             auth: self.auth.clone(),

@@ -1,0 +1,114 @@
+//! The portals of a target, and their groups.
+//!
+//! Those of a target that moves are one group. A clone has the portals of all of its nodes, each in a group of its own: an initiator
+//! takes two logins with one ISID in one group for one session (RFC 7143 4.4.3).
+
+use std::net::{IpAddr, SocketAddr, UdpSocket};
+
+use target_control::backend::Portal;
+
+/// The port of iSCSI.
+const PORT: u16 = 3260;
+
+/// `ADDRESS[:PORT][,TAG]`.
+fn portal(text: &str, default_tag: u16) -> Option<Portal> {
+    let (at, tag) = match text.split_once(',') {
+        Some((at, tag)) => (at, tag.parse().ok()?),
+        None => (text, default_tag),
+    };
+    let bare = at.trim_start_matches('[').trim_end_matches(']');
+    let address = at.parse().or_else(|_| bare.parse::<IpAddr>().map(|ip| SocketAddr::new(ip, PORT))).ok()?;
+    // The upper bits of a port's number tell the nodes of a unit apart.
+    (address.port() != 0 && (1..=255).contains(&tag)).then_some(Portal { address, tag })
+}
+
+/// By the words of the parameter.
+pub fn read<'w>(words: impl Iterator<Item = &'w str>, is_clone: bool) -> Result<Vec<Portal>, String> {
+    let mut all: Vec<Portal> = Vec::new();
+    for (word, number) in words.zip(1..=u16::MAX) {
+        let portal = portal(word, if is_clone { number } else { 1 }).ok_or_else(|| {
+            format!(
+                "portals has '{word}'; 10.0.0.5, 10.0.0.5:3260, [fd00::5]:3260 or, with a group from 1 to 255, \
+                 10.0.0.5:3260,2 would be right"
+            )
+        })?;
+        if all.iter().any(|other| other.address == portal.address) {
+            return Err(format!("portals has {} twice", portal.address));
+        }
+        all.push(portal);
+    }
+    if is_clone && (all.len() < 2 || all.iter().any(|portal| portal.address.ip().is_unspecified())) {
+        return Err(
+            "portals of a clone has an address of each of its nodes, as in \"10.0.0.1 10.0.0.2\"".into()
+        );
+    }
+    Ok(all)
+}
+
+/// Whether this machine has the address.
+pub fn is_here(mut address: SocketAddr) -> bool {
+    address.set_port(0);
+    UdpSocket::bind(address).is_ok()
+}
+
+/// Those of a clone that are this node's, and the others.
+pub fn here_and_elsewhere(
+    all: &[Portal],
+    is_here: impl Fn(SocketAddr) -> bool,
+) -> Result<(Vec<Portal>, Vec<Portal>), String> {
+    let (here, elsewhere): (Vec<Portal>, Vec<Portal>) =
+        all.iter().partition(|portal| is_here(portal.address));
+    if here.is_empty() {
+        return Err("portals has no address of this node; a clone needs one of each".into());
+    }
+    if elsewhere.is_empty() {
+        return Err("all portals are addresses of this node, or ip_nonlocal_bind is on; a clone needs one of each node".into());
+    }
+    match elsewhere.iter().find(|far| here.iter().any(|own| own.tag == far.tag)) {
+        Some(far) => Err(format!(
+            "portals: group {} has {} and an address of this node; a group is one node's",
+            far.tag, far.address
+        )),
+        None => Ok((here, elsewhere)),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn tags(portals: &[Portal]) -> Vec<u16> {
+        portals.iter().map(|portal| portal.tag).collect()
+    }
+
+    /// On the node that has 10.0.N.1.
+    fn of_clone(text: &str) -> Result<[Vec<u16>; 2], String> {
+        let is_here = |address: SocketAddr| address.ip().to_string().rsplit('.').next() == Some("1");
+        let (here, elsewhere) = here_and_elsewhere(&read(text.split_whitespace(), true)?, is_here)?;
+        Ok([tags(&here), tags(&elsewhere)])
+    }
+
+    #[test]
+    fn a_target_that_moves_is_one_group_and_a_clone_has_one_for_each_portal() {
+        assert_eq!(tags(&read("10.0.0.5 [fd00::5] fd00::6,3".split(' '), false).unwrap()), [1, 1, 3]);
+        assert_eq!(of_clone("10.0.0.2 10.0.0.1 10.0.1.1").unwrap(), [vec![2, 3], vec![1]]);
+        assert_eq!(of_clone("10.0.0.1:3261,7 10.0.1.1,7 10.0.0.2").unwrap(), [vec![7, 7], vec![3]]);
+    }
+
+    #[test]
+    fn a_clone_needs_groups_of_its_own_on_each_node() {
+        for (text, words) in [
+            ("", "each of its nodes"),
+            ("0.0.0.0 10.0.0.2", "each of its nodes"),
+            ("10.0.0.2 10.0.0.3", "no address of this node"),
+            ("10.0.0.1 10.0.1.1", "all portals"),
+            ("10.0.0.1 10.0.0.2,1", "group 1"),
+            ("10.0.0.1 10.0.0.1:3260", "twice"),
+            ("10.0.0.1,0 10.0.0.2", "1 to 255"),
+            ("10.0.0.1,10.0.0.2", "would be right"),
+        ] {
+            let why = of_clone(text).unwrap_err();
+            assert!(why.contains(words), "{text}: {why}");
+        }
+    }
+}
