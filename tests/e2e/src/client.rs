@@ -107,15 +107,21 @@ impl Client {
 
     /// Connects and logs in. `initiator` also picks the ISID, so that each is a session of its own.
     pub fn login(to: SocketAddr, initiator: u32, target: &str) -> Result<Self> {
-        let mut client = Self::connect(to)?;
+        let id = initiator.to_be_bytes();
         let name = format!("iqn.2026-11.org.plinth.e2e:{initiator}");
+        Self::login_as(to, &name, [0x80, id[0], id[1], id[2], 0, id[3]], target)
+    }
+
+    /// The same as any initiator port.
+    pub fn login_as(to: SocketAddr, name: &str, isid: [u8; 6], target: &str) -> Result<Self> {
+        let mut client = Self::connect(to)?;
         let keys = [
-            ("InitiatorName", name.as_str()),
+            ("InitiatorName", name),
             ("TargetName", target),
             ("SessionType", "Normal"),
             ("AuthMethod", "None"),
         ];
-        client.login_step(initiator, 0x81, &keys)?;
+        client.login_step(isid, 0x81, &keys)?;
         let keys = [
             ("HeaderDigest", "None"),
             ("DataDigest", "None"),
@@ -129,16 +135,15 @@ impl Client {
             ("DefaultTime2Wait", "0"),
             ("DefaultTime2Retain", "0"),
         ];
-        client.login_step(initiator, 0x87, &keys)?;
+        client.login_step(isid, 0x87, &keys)?;
         Ok(client)
     }
 
     /// One login request that asks for the next stage, and its answer.
-    fn login_step(&mut self, initiator: u32, flags: u8, keys: &[(&str, &str)]) -> Result<()> {
-        let id = initiator.to_be_bytes();
+    fn login_step(&mut self, isid: [u8; 6], flags: u8, keys: &[(&str, &str)]) -> Result<()> {
         let mut pdu =
             Pdu::new(LOGIN | IMMEDIATE, flags).set(16, 1).set(24, self.cmd_sn).set(28, self.stat_sn);
-        pdu.head[8..14].copy_from_slice(&[0x80, id[0], id[1], id[2], 0, id[3]]);
+        pdu.head[8..14].copy_from_slice(&isid);
         pdu.data = keys.iter().flat_map(|(key, value)| format!("{key}={value}\0").into_bytes()).collect();
         self.send(&pdu)?;
         let answer = self.receive()?;

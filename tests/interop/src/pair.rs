@@ -109,7 +109,8 @@ impl<'a> Pair<'a> {
         Ok((found.lines().count(), first.device.clone()))
     }
 
-    fn ask(&self, id: u8, op: &str, body: &Value) -> Result<Value, control::CallError> {
+    /// What the daemon of node `id` answers.
+    pub fn ask(&self, id: u8, op: &str, body: &Value) -> Result<Value, control::CallError> {
         tool::ask(&Root::new(self.node(id).root()), op, body, PATIENCE)
     }
 

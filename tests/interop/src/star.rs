@@ -118,6 +118,12 @@ impl Star {
         ip(&["-n", &self.switch(), "link", "set", &host.port(), if plugged { "up" } else { "down" }])
     }
 
+    /// Gives the switch a port for a guest that is started [`Self::at_switch`]: a tap device of that name.
+    pub fn tap(&self, name: &str) -> Result<()> {
+        ip(&["-n", &self.switch(), "tuntap", "add", name, "mode", "tap"])?;
+        ip(&["-n", &self.switch(), "link", "set", name, "master", "switch", "up"])
+    }
+
     /// Runs `work` on a thread that has the network of a machine.
     pub fn inside<T: Send>(&self, host: Host, work: impl FnOnce() -> Result<T> + Send) -> Result<T> {
         inside(&self.namespace(host), work)

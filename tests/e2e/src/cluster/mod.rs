@@ -2,6 +2,7 @@
 
 mod agents;
 mod dual;
+mod endures;
 mod failover;
 mod fencing;
 mod gfs2;
@@ -48,6 +49,12 @@ pub struct Options {
     /// The POSIX suite, the random loads and the locks of GFS2 run on a clustered volume of a shared LUN, not on a file
     #[arg(long)]
     pub on_volume: bool,
+    /// The HA target's endurance is also shown to a stock kernel's initiator, in qemu
+    #[arg(long)]
+    pub kernel: bool,
+    /// The token of the clusters whose endurance is shown, ms: a busy machine needs more
+    #[arg(long, default_value_t = 1000)]
+    pub token: u32,
     /// Where the logs of the clusters' nodes are put
     #[arg(long, default_value = "build/logs/cluster")]
     pub logs: PathBuf,
@@ -139,6 +146,7 @@ const LONG_CASES: &[Case] =
 pub fn all(programs: &Programs, scratch: &Path, options: &Options, cases: &Cases) -> Result<()> {
     let long = || LONG_CASES.iter().filter(|_| options.runs > 1);
     let all = || CASES.iter().chain(services::CASES).chain(agents::CASES).chain(gfs2::CASES).chain(long());
+    let all = || all().chain(endures::cases(options));
     if !all().any(|(name, _)| cases.wants(name)) {
         return Ok(());
     }

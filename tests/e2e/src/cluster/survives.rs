@@ -27,11 +27,12 @@ const CHECK_CONDITION: u8 = 2;
 /// Before each accident: its stall is not the one of the last.
 const REST: Duration = Duration::from_millis(800);
 /// Each has its turn on the node that has the service then.
-const ACCIDENTS: [&str; 5] = ["a move", "a move back", "kill -9", "power off", "SIGSTOP"];
+const ACCIDENTS: [&str; 4] = ["a move", "a move back", "power off", "SIGSTOP"];
 /// With `--runs`, these as well.
-const MORE_ACCIDENTS: [&str; 3] = ["the link is cut", "SIGTERM", "kill -9 of the other node"];
+const MORE_ACCIDENTS: [&str; 4] = ["kill -9", "the link is cut", "SIGTERM", "kill -9 of the other node"];
 
-fn start<'w>(world: &'w World, name: &str) -> Result<(Pair<'w>, std::path::PathBuf)> {
+/// Four daemons, and the folder with their files and both disks.
+pub fn start<'w>(world: &'w World, name: &str) -> Result<(Pair<'w>, std::path::PathBuf)> {
     let dir = world.scratch.at().join(name);
     for id in [1, 2] {
         std::fs::create_dir_all(dir.join(format!("disk{id}")))?;

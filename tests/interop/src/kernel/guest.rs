@@ -29,6 +29,8 @@ pub struct Machine {
     pub memory_mib: u64,
     /// Ports of the host's 127.0.0.1, each with the guest's port that it leads to.
     pub forwards: Vec<(u16, u16)>,
+    /// Its cable is this tap device of the calling thread's network, and leads to no port of the host.
+    pub tap: Option<String>,
     /// Disks, as files; what the guest writes is forgotten at its end.
     pub disks: Vec<PathBuf>,
     /// Disks after these whose files have what the guest wrote, at once and also if it loses its power.
@@ -45,11 +47,21 @@ impl Machine {
         Self {
             memory_mib: 640,
             forwards: Vec::new(),
+            tap: None,
             disks: Vec::new(),
             kept_disks: Vec::new(),
             bare: false,
             life,
         }
+    }
+
+    fn network(&self) -> String {
+        if let Some(tap) = &self.tap {
+            return format!("tap,id=n0,ifname={tap},script=no,downscript=no");
+        }
+        let forwards =
+            self.forwards.iter().map(|(host, guest)| format!(",hostfwd=tcp:127.0.0.1:{host}-:{guest}"));
+        format!("user,id=n0{}", forwards.collect::<String>())
     }
 }
 
@@ -109,11 +121,7 @@ impl Guest {
             "-device",
             "virtio-rng-pci,rng=rng",
         ]);
-        let mut net = "user,id=n0".to_owned();
-        for (host, guest) in &machine.forwards {
-            net.push_str(&format!(",hostfwd=tcp:127.0.0.1:{host}-:{guest}"));
-        }
-        command.args(["-netdev", &net, "-device", "virtio-net-pci,netdev=n0"]);
+        command.args(["-netdev", &machine.network(), "-device", "virtio-net-pci,netdev=n0"]);
         for disk in &machine.disks {
             let disk = disk.to_str().context("a disk's path must be UTF-8")?;
             command.args(["-drive", &format!("file={disk},format=raw,if=virtio,snapshot=on")]);

@@ -1,0 +1,53 @@
+# What an initiator does on its file system at $mnt, with notes in $notes.
+
+# Until `ends`. Not --time_based: with that, fio takes an older write of a block for the last one.
+load() {
+  cd "$notes"
+  exec fio --thread --max-jobs=2 --directory="$mnt" --trigger-file=stop --eta=never --output=fio.out \
+    --rw=randwrite --loops=1000000 --verify=crc32c --verify_backlog=128 --verify_fatal=1 --verify_state_save=0 \
+    --name=deep --ioengine=libaio --iodepth=4 --direct=1 --bs=16k --size=4m --rate_iops=50 \
+    --write_lat_log=deep --log_avg_msec=100 --log_max_value=1 --log_unix_epoch=1 \
+    --name=synced --ioengine=psync --bs=4k --size=512k --fsync=4 --rate_iops=10
+}
+is_loaded() { [ -s "$mnt/deep.0.0" ] && [ -s "$mnt/synced.0.0" ]; }
+
+# Waits until fio writes, and has logged the requests of before.
+flows() {
+  local turn
+  for turn in 1 2; do
+    echo >"$notes/now"
+    while sleep 0.1; [ ! "$mnt/deep.0.0" -nt "$notes/now" ]; do
+      [ ! -s "$notes/fio.err" ] || { cat "$notes/fio.err"; return 1; }
+    done
+  done
+}
+# An accident begins.
+begins() { flows && echo "$EPOCHREALTIME" >>"$notes/accidents"; }
+ends() { flows && : >"$notes/stop"; }
+
+content() { printf -v text "after accident %0$((1000 + $1 * 331 % 20000))d" "$1"; }
+# writes NUMBER: a new file is on the disk.
+writes() { local text; content "$1"; echo "$text" >"$mnt/file$1" && sync "$mnt/file$1"; }
+# has_files COUNT
+has_files() {
+  local i text found
+  for ((i = 0; i < $1; i++)); do
+    content $i
+    read -r found <"$mnt/file$i" && [ "$found" = "$text" ] || { echo "file $i is not what was written"; return 1; }
+  done
+}
+
+# Both jobs are without an error, and blocks were read back.
+verified() {
+  [ ! -s "$notes/fio.err" ] && awk -F '[=,]' '/ err= 0:/ { well++ } /issued rwts/ { reads += $2; writes += $3 }
+    END { print "    fio: " writes " writes, " reads " read back"; exit !(well == 2 && reads > 0) }' "$notes/fio.out" ||
+    { cat "$notes/fio.err" "$notes/fio.out"; return 1; }
+}
+
+# For each accident, the longest request that ended before the next one began: milliseconds.
+stalls() {
+  awk -F , 'BEGIN { i = -1 } NR == FNR { at[n++] = $1 * 1000; next }
+    { while (i + 1 < n && $1 + 0 >= at[i + 1]) i++; if ($2 + 0 > most[i]) most[i] = $2 + 0 }
+    END { for (i = 0; i < n; i++) print (i in most) ? int(most[i] / 1000000) : "no request" }' \
+    "$notes/accidents" "$notes/deep_lat.1.log"
+}

@@ -1,0 +1,136 @@
+//! The HA target under one crash and move after the other, while an initiator holds a reservation and works on ext4.
+//!
+//! ```text
+//!   ours, or a stock kernel's ── registered, fio and files on ext4 ──▶ ┌ node 1 ┐
+//!   a stranger ── after each accident: the same disk, and no write ──▶ └ node 2 ┘
+//! ```
+
+mod kernel;
+mod ours;
+mod service;
+mod stranger;
+
+use std::collections::BTreeSet;
+use std::path::Path;
+use std::time::Instant;
+
+use anyhow::{Context, Result, anyhow, ensure};
+use interop::target::tail;
+
+use super::dual::{disk, same};
+use super::gfs2::own_mounts;
+use super::{Case, Options, World, survives};
+use crate::initiator::stage::check_file_system;
+use service::{Accident, Mode, Service};
+use stranger::Stranger;
+
+/// The functions that both initiators' shells have.
+const LOAD: &str = include_str!("load.sh");
+/// Of the initiator's registrations. One of them holds the reservation: write exclusive, registrants only.
+const KEY: u64 = 0x0c0f_fee0_0c0f_fee0;
+
+/// Those that `options` ask for.
+pub fn cases(options: &Options) -> impl Iterator<Item = &'static Case> {
+    const ALL: &[Case] = &[
+        ("endurance: ours, active/active", |w| apart(w, "ours", Mode::Active, ours::start, usual)),
+        ("endurance: ours, active/passive", |w| apart(w, "ours", Mode::Passive, ours::start, usual)),
+        ("endurance: kernel, active/active", |w| apart(w, "kernel", Mode::Active, kernel::start, usual)),
+        ("endurance: kernel, active/passive", |w| apart(w, "kernel", Mode::Passive, kernel::start, usual)),
+        ("ha target: two active nodes stand still, are cut off, and end", |w| {
+            apart(w, "more", Mode::Active, ours::start, |_| Accident::RARE.into())
+        }),
+    ];
+    let wanted = [true, options.runs > 1, options.kernel, options.kernel, options.runs > 1];
+    ALL.iter().zip(wanted).filter_map(|(case, is_wanted)| is_wanted.then_some(case))
+}
+
+/// An initiator that is logged in at all portals and holds the reservation, with fio at work on a new file system.
+trait Initiator {
+    /// Runs a function of [`LOAD`]; what it prints.
+    fn run(&mut self, line: &str) -> Result<String>;
+    /// Waits until it uses a path to each portal.
+    fn has_all_paths(&mut self, service: &Service<'_>) -> Result<()>;
+    /// Waits until fio, which was told to, has ended well.
+    fn load_ends(&mut self) -> Result<()>;
+    /// Mounts the file system anew, and so forgets what it has cached.
+    fn remount(&mut self) -> Result<()>;
+    /// Unmounts it and logs out; demands that its kernel knows of no error of the disk.
+    fn leave(self: Box<Self>, service: &Service<'_>) -> Result<()>;
+}
+
+/// Makes one; its files go to the folder.
+type Start = fn(&World, &Service<'_>, &Path) -> Result<Box<dyn Initiator>>;
+
+/// The accidents of a run: a crash and a move.
+fn usual(run: u32) -> Vec<Accident> {
+    vec![if run.is_multiple_of(2) { Accident::PowerOff } else { Accident::Kill }, Accident::Move]
+}
+
+/// With mounts that nobody else sees.
+fn apart(world: &World, who: &str, mode: Mode, start: Start, of_run: fn(u32) -> Vec<Accident>) -> Result<()> {
+    let accidents: Vec<Accident> = (0..world.options.runs).flat_map(of_run).collect();
+    let work = || {
+        own_mounts()?;
+        let (pair, dir) = survives::start(world, &format!("endures-{who}-{}", mode.word()))?;
+        let mut service = Service::make(world, pair, mode)?;
+        let initiator = start(world, &service, &dir).context("the initiator's start")?;
+        endure(world, &mut service, initiator, &accidents)?;
+        same(&dir, &[])?;
+        check_file_system(&disk(&dir, 1))
+    };
+    std::thread::scope(|scope| scope.spawn(work).join().map_err(|_| anyhow!("it panicked"))?)
+}
+
+fn endure(
+    world: &World,
+    service: &mut Service<'_>,
+    mut initiator: Box<dyn Initiator>,
+    accidents: &[Accident],
+) -> Result<()> {
+    let stranger = Stranger::meet(world, service)?;
+    let began = Instant::now();
+    for (number, &accident) in accidents.iter().enumerate() {
+        // Each kind meets both nodes.
+        let victim = service.victim([1, 2, 2, 1, 2, 1, 1, 2, 1, 1, 2, 2][number % 12])?;
+        let mut survives = || {
+            initiator.run("begins")?;
+            let survivors = service.strike(accident, victim)?;
+            initiator.run(&format!("writes {number}"))?;
+            stranger.finds_all_as_it_was(service, &survivors)?;
+            service.mend(accident, victim)?;
+            initiator.has_all_paths(service)?;
+            stranger.finds_all_as_it_was(service, &[1, 2])
+        };
+        let done = survives();
+        done.with_context(|| format!("the initiator's log:\n{}", tail(service.pair.initiator.log(), 20)))
+            .with_context(|| format!("accident {number}, {} of node {victim}", service.name(accident)))?;
+    }
+    let took = began.elapsed();
+    initiator.run("ends")?;
+    initiator.load_ends()?;
+    print!("{}", initiator.run("verified")?);
+    let stalls: Vec<u32> = initiator.run("stalls")?.lines().map(str::parse).collect::<Result<_, _>>()?;
+    ensure!(stalls.len() == accidents.len(), "{} accidents have the stalls {stalls:?}", accidents.len());
+    initiator.remount()?;
+    initiator.run(&format!("has_files {}", accidents.len()))?;
+    initiator.leave(service)?;
+    stranger.finds_all_as_it_was(service, &[1, 2])?;
+    println!(
+        "    {} accidents in {} s, with a token of {} ms",
+        accidents.len(),
+        took.as_secs(),
+        world.options.token
+    );
+    println!("    | accident | times | longest request, median ms | worst ms |\n    |---|---:|---:|---:|");
+    for kind in accidents.iter().copied().collect::<BTreeSet<_>>() {
+        let mut own: Vec<u32> = accidents
+            .iter()
+            .zip(&stalls)
+            .filter_map(|(accident, &ms)| (*accident == kind).then_some(ms))
+            .collect();
+        own.sort_unstable();
+        let (times, name) = (own.len(), service.name(kind));
+        println!("    | {name} | {times} | {} | {} |", own[times / 2], own[times - 1]);
+    }
+    Ok(())
+}

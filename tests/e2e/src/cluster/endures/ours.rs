@@ -1,0 +1,114 @@
+//! Our initiator, with a file system of this machine's kernel on its disk.
+
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context, Result, ensure};
+use interop::command::{Guard, Run, until};
+use interop::pair::{INITIATOR, IQN, PATIENCE};
+use interop::target::tail;
+use sha2::{Digest, Sha256};
+
+use super::service::{FILE_SYSTEM, LUN, Service};
+use super::{Initiator, KEY, LOAD, World};
+use crate::client::Client;
+use crate::cluster::dual::PINGS;
+use crate::initiator::load::KernelLog;
+use crate::initiator::stage::{Mounted, only, paths};
+
+/// As its initiatorname.iscsi has it.
+const NAME: &str = "iqn.2026-11.org.plinth.interop:node";
+const REGISTER: u8 = 0;
+const RESERVE: u8 = 1;
+
+struct Ours {
+    /// It ends before the file system.
+    fio: Guard,
+    mounted: Option<Mounted>,
+    device: PathBuf,
+    notes: PathBuf,
+    log: KernelLog,
+}
+
+/// The ISID of its session at a portal. Targets' reservations have it, so it never changes.
+fn isid(portal: SocketAddr) -> [u8; 6] {
+    let hash = Sha256::digest([NAME, "default", IQN, &portal.ip().to_string(), "3260", "0", ""].join("\0"));
+    [0x80, hash[0], hash[1], hash[2], hash[3], hash[4]]
+}
+
+/// Its disks take no SG_IO: sessions of bare bytes speak for its ports, before it logs in.
+fn reserve(world: &World, portals: &[SocketAddr]) -> Result<()> {
+    let registrations = portals.iter().map(|portal| (portal, REGISTER, [0, KEY, 0]));
+    for (&portal, action, list) in registrations.chain([(&portals[0], RESERVE, [KEY, 0, 0])]) {
+        let mut client =
+            world.star.inside(INITIATOR, || Client::login_as(portal, NAME, isid(portal), IQN))?;
+        client.settle(LUN)?;
+        let list = list.map(u64::to_be_bytes).concat();
+        client.command(LUN, &[0x5f, action, 5, 0, 0, 0, 0, 0, 24, 0], &list, 0)?.good()?;
+    }
+    Ok(())
+}
+
+fn shell(notes: &Path, line: &str) -> Run {
+    let run = Run::new("bash").arg(notes.join("load.sh")).arg(line).limit(PATIENCE);
+    run.env("notes", notes).env("mnt", notes.join("mnt")).env("LC_ALL", "C")
+}
+
+/// See [`super::Start`].
+pub fn start(world: &World, service: &Service<'_>, dir: &Path) -> Result<Box<dyn Initiator>> {
+    let (node, portals, notes) = (&service.pair.initiator, service.portals(&[1, 2]), dir.join("load"));
+    reserve(world, &portals)?;
+    let found = node.iscsiadm_ok(&["-m", "discovery", "-t", "st", "-p", &portals[0].to_string()])?;
+    for (tag, portal) in (1..).zip(&portals) {
+        ensure!(found.contains(&format!("{portal},{tag} {IQN}")), "no {portal} in group {tag}:\n{found}");
+        node.record(IQN, &portal.to_string(), &PINGS)?;
+    }
+    node.iscsiadm_ok(&["-m", "node", "-T", IQN, "--login"])?;
+    let (device, log) = (only(node.attached()?)?.device, KernelLog::new()?);
+    let make = Run::new("mkfs.ext4").args(["-q", "-F", "-b", "4096"]).arg(&device).arg(FILE_SYSTEM);
+    make.limit(PATIENCE).success()?;
+    let mounted = Some(Mounted::new(&device, &notes.join("mnt"))?);
+    std::fs::write(notes.join("load.sh"), format!("{LOAD}\neval \"$1\"\n"))?;
+    let fio = shell(&notes, "load").background(&notes.join("fio.err"))?;
+    until(PATIENCE, "fio has its files", || Ok(shell(&notes, "is_loaded").output()?.ok().then_some(())))?;
+    Ok(Box::new(Ours { fio, mounted, device, notes, log }))
+}
+
+impl Ours {
+    fn unmount(&mut self) -> Result<()> {
+        self.mounted.take().context("nothing is mounted")?.unmount()
+    }
+}
+
+impl Initiator for Ours {
+    fn run(&mut self, line: &str) -> Result<String> {
+        Ok(shell(&self.notes, line).success()?.stdout)
+    }
+
+    fn has_all_paths(&mut self, service: &Service<'_>) -> Result<()> {
+        until(PATIENCE, "all paths are there", || {
+            let active = paths(&service.pair.initiator)?.into_iter().filter(|path| path.1 == "active");
+            Ok((active.count() == service.portals(&[1, 2]).len()).then_some(()))
+        })
+    }
+
+    fn load_ends(&mut self) -> Result<()> {
+        let (status, _) = self.fio.wait(PATIENCE)?;
+        ensure!(status.success(), "fio ended with {status}:\n{}", tail(&self.notes.join("fio.err"), 30));
+        Ok(())
+    }
+
+    fn remount(&mut self) -> Result<()> {
+        self.unmount()?;
+        Run::new("blockdev").arg("--flushbufs").arg(&self.device).success()?;
+        self.mounted = Some(Mounted::new(&self.device, &self.notes.join("mnt"))?);
+        Ok(())
+    }
+
+    fn leave(mut self: Box<Self>, service: &Service<'_>) -> Result<()> {
+        self.unmount()?;
+        let errors = self.log.errors(&self.device)?;
+        ensure!(errors.is_empty(), "the kernel says {errors:#?}");
+        service.pair.initiator.iscsiadm_ok(&["-m", "node", "-T", IQN, "--logout"]).map(drop)
+    }
+}

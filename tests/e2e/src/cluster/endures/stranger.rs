@@ -1,0 +1,105 @@
+//! An initiator port that is not registered: it reads what the disk is and who has it, and may not write.
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+
+use anyhow::{Context, Result, ensure};
+use interop::command::until;
+use interop::pair::{INITIATOR, IQN, PATIENCE};
+
+use super::service::{LUN, Mode, Service};
+use super::{KEY, World};
+use crate::client::{Answer, Client, rw};
+
+const CONFLICT: u8 = 0x18;
+const OPTIMIZED: u8 = 0;
+const UNAVAILABLE: u8 = 3;
+/// READ KEYS, READ RESERVATION and READ FULL STATUS, which all have the generation; the serial number; the identifiers.
+const QUESTIONS: [&[u8]; 5] = [
+    &[0x5e, 0, 0, 0, 0, 0, 0, 4, 0, 0],
+    &[0x5e, 1, 0, 0, 0, 0, 0, 4, 0, 0],
+    &[0x5e, 3, 0, 0, 0, 0, 0, 4, 0, 0],
+    &[0x12, 1, 0x80, 4, 0, 0],
+    &[0x12, 1, 0x83, 4, 0, 0],
+];
+
+/// With the answers that each portal gave at first.
+pub struct Stranger<'w> {
+    world: &'w World,
+    first: BTreeMap<SocketAddr, Vec<Vec<u8>>>,
+}
+
+fn answers(client: &mut Client) -> Result<Vec<Vec<u8>>> {
+    QUESTIONS.iter().map(|cdb| settled(client, cdb, &[], 1024)?.good()).collect()
+}
+
+/// The answer after all unit attentions: paths come and go, and the other initiator resets the unit.
+fn settled(client: &mut Client, cdb: &[u8], out: &[u8], read_bytes: u32) -> Result<Answer> {
+    until(PATIENCE, "an answer that is no unit attention", || {
+        Ok(Some(client.command(LUN, cdb, out, read_bytes)?).filter(|a| !matches!(a.sense, Some((6, ..)))))
+    })
+}
+
+/// The states of all target port groups, in the order of their portal groups.
+fn states(client: &mut Client) -> Result<Vec<u8>> {
+    let data = settled(client, &[0xa3, 0x0a, 0, 0, 0, 0, 0, 0, 1, 0, 0, 0], &[], 256)?.good()?;
+    let mut groups: Vec<(u8, u8)> = data[4..][..data[3].into()].chunks(12).map(|g| (g[3], g[0])).collect();
+    groups.sort_unstable();
+    Ok(groups.into_iter().map(|(_, state)| state).collect())
+}
+
+impl<'w> Stranger<'w> {
+    /// Demands that the initiator is registered at each portal, and holds the reservation.
+    pub fn meet(world: &'w World, service: &Service<'_>) -> Result<Self> {
+        let (mut stranger, portals) = (Stranger { world, first: BTreeMap::new() }, service.portals(&[1, 2]));
+        for (group, &portal) in (1..).zip(&portals) {
+            let first = answers(&mut stranger.login(portal)?)?;
+            let (keys, held, key) = (&first[0], &first[1], KEY.to_be_bytes());
+            ensure!(keys[8..][..keys[7].into()] == key.repeat(portals.len()), "keys: {:02x?}", &keys[..40]);
+            ensure!(held[8..16] == key && held[21] == 5, "the reservation: {:02x?}", &held[..24]);
+            ensure!(stranger.first.values().all(|other| other[..4] == first[..4]), "the portals differ");
+            let port = format!("{IQN},t,0x{group:04x}");
+            ensure!(String::from_utf8_lossy(&first[4]).contains(&port), "{portal} is not the port {port}");
+            stranger.first.insert(portal, first);
+        }
+        stranger.finds_all_as_it_was(service, &[1, 2]).map(|()| stranger)
+    }
+
+    fn login(&self, portal: SocketAddr) -> Result<Client> {
+        until(PATIENCE, &format!("{portal} takes a login"), || {
+            Ok(self.world.star.inside(INITIATOR, || Client::login(portal, 7, IQN)).ok())
+        })
+    }
+
+    /// Asks these nodes, which are all that serve.
+    pub fn finds_all_as_it_was(&self, service: &Service<'_>, nodes: &[u8]) -> Result<()> {
+        for portal in service.portals(nodes) {
+            // The other initiator resets the unit when it loses a path, and what that aborts is never answered.
+            let answered = until(PATIENCE, "all is answered", || match self.asks(service, portal, nodes) {
+                Err(e) if e.root_cause().is::<std::io::Error>() => Ok(None),
+                asked => asked.map(Some),
+            });
+            answered.with_context(|| format!("at {portal}\n{}", service.pair.logs()))?;
+        }
+        Ok(())
+    }
+
+    fn asks(&self, service: &Service<'_>, portal: SocketAddr, nodes: &[u8]) -> Result<()> {
+        let mut client = self.login(portal)?;
+        for ((cdb, first), now) in QUESTIONS.iter().zip(&self.first[&portal]).zip(answers(&mut client)?) {
+            ensure!(*first == now, "{cdb:02x?} was {:02x?}, and is {:02x?}", &first[..200], &now[..200]);
+        }
+        let write = settled(&mut client, &rw(0x2a, 0, 1, 0), &[0xee; 512], 0)?;
+        ensure!(write.status == CONFLICT, "a stranger's write is answered {write:02x?}");
+        if service.mode == Mode::Active {
+            let (due, mut last) =
+                ([1, 2].map(|id| if nodes.contains(&id) { OPTIMIZED } else { UNAVAILABLE }), vec![]);
+            let follow = until(PATIENCE, "the states of the ports follow their nodes", || {
+                last = states(&mut client)?;
+                Ok((last == due).then_some(()))
+            });
+            follow.with_context(|| format!("they are {last:?}"))?;
+        }
+        Ok(())
+    }
+}
