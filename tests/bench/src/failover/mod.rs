@@ -1,37 +1,37 @@
-//! From the crash of a target's node to the first write that another node acknowledges, and what a clean move costs.
+//! From the crash of a target's node to the first write that another node acknowledges, and what a clean move costs: ours beside
+//! corosync, pacemaker and tgt.
 //!
-//! Two nodes and a witness as `plinth ha init` makes them, and our initiator with its defaults, each in a network namespace. One writer
-//! makes synchronous writes of 4 KiB. What counts of a crash is the time from the kill to the end of the write that waited longest; of a
-//! move, how long that write took. The steps in between are read from the log of the node that takes over.
+//! Each machine is a network namespace. One writer makes synchronous writes of 4 KiB, through our initiator with its defaults. What counts
+//! of a crash is the time from the kill to the end of the write that waited longest; of a move, how long that write took. The steps in
+//! between are read from the log of the node that takes over.
 
+mod ours;
+mod peer;
+mod tables;
 mod writer;
 
-use std::path::Path;
-use std::time::Duration;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use interop::log::{self, now};
-use interop::pair::{Pair, THIRD};
+use ha_node::api::FailoverBudget;
+use interop::log::{Line, now};
 use interop::star::Star;
-use interop::target::{Kind, Programs, sparse_file};
+use interop::target::{Kind, Programs};
 
+use ours::Ours;
+use peer::Peer;
+use tables::{STEPS, Took};
 use writer::Writer;
 
 const DISK_BYTES: u64 = 64 << 20;
 /// The session is well for so long before each accident, and a part of that again.
 const REST: Duration = Duration::from_millis(600);
-/// The steps of a takeover, and how the log tells of the end of each.
-const STEPS: [(&str, &str); 4] = [
-    ("detect", "[TOTEM] entering GATHER"),
-    ("agree", "[SYNC] This node is within the primary component"),
-    ("fence", "\" success"),
-    ("start", ": open, with "),
-];
 
 /// What happens to the node that has the target.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, clap::ValueEnum)]
 pub enum Accident {
-    /// kill -9 of its daemon
+    /// kill -9 of its daemons
     Kill,
     /// Its cable is pulled, too: no reset comes from it
     PowerOff,
@@ -39,12 +39,50 @@ pub enum Accident {
     Move,
 }
 
+impl Accident {
+    fn name(self) -> &'static str {
+        match self {
+            Accident::Kill => "kill -9",
+            Accident::PowerOff => "power off",
+            Accident::Move => "clean move",
+        }
+    }
+}
+
+/// Whose cluster it is.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, clap::ValueEnum)]
+pub enum Whose {
+    /// What `plinth ha init` makes
+    Plinth,
+    /// corosync, pacemaker and tgt with their default timers
+    Pacemaker,
+    /// The same with a token of 1000 ms
+    #[value(name = "pacemaker-1000")]
+    Pacemaker1000,
+}
+
+impl Whose {
+    fn name(self) -> &'static str {
+        match self {
+            Whose::Plinth => "Plinth",
+            Whose::Pacemaker => "pacemaker",
+            Whose::Pacemaker1000 => "pacemaker, token=1000",
+        }
+    }
+}
+
 /// What is measured.
 #[derive(Clone, Debug, clap::Args)]
 pub struct Wishes {
-    /// Accidents of each kind
-    #[arg(long, default_value_t = 50)]
+    /// Whose clusters, one after the other
+    #[arg(long, value_delimiter = ',', default_value = "plinth,pacemaker,pacemaker-1000")]
+    of: Vec<Whose>,
+    /// Accidents of each kind for Plinth
+    #[arg(long, default_value_t = 50, value_parser = clap::value_parser!(u32).range(1..))]
     runs: u32,
+    /// Accidents of each kind for each of the others
+    #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u32).range(1..))]
+    peer_runs: u32,
     /// Which
     #[arg(long, value_delimiter = ',', default_value = "kill,power-off,move")]
     accidents: Vec<Accident>,
@@ -53,94 +91,129 @@ pub struct Wishes {
     init: String,
 }
 
-/// One accident: how long it took as a whole, and each step of it with the first IO.
-struct Took {
-    whole: Duration,
-    steps: Vec<Duration>,
+/// Nodes 1 and 2 with a target, and a machine with our initiator.
+trait Subject {
+    /// Its programs.
+    fn versions(&self) -> Result<String>;
+    /// Logs the initiator in; gives the block device.
+    fn log_in(&self) -> Result<PathBuf>;
+    /// Waits until either node could have the target and nothing is under way; gives the one that has it.
+    fn well(&self) -> Result<u8>;
+    /// The same before a crash.
+    fn victim(&self) -> Result<u8> {
+        self.well()
+    }
+    fn crash(&mut self, id: u8, accident: Accident) -> Result<()>;
+    /// Returns when the target is there.
+    fn move_to(&self, id: u8) -> Result<()>;
+    /// Waits until the node has the target; gives what it has logged since then.
+    fn takes_over(&self, id: u8, since: Duration) -> Result<Vec<Line>>;
+    /// By which words that log tells of the end of each of [`STEPS`] but the last.
+    fn ends_of_steps(&self) -> [&'static str; 4];
+    /// Starts a node again after its crash.
+    fn revive(&mut self, id: u8, accident: Accident) -> Result<()>;
+    /// The end of both nodes' logs.
+    fn logs(&self) -> String;
 }
 
-/// Measures, and prints the table for docs/performance.md.
+/// What is known so far.
+#[derive(Default)]
+struct Results {
+    runs: Vec<Took>,
+    versions: Vec<String>,
+    budget: Option<FailoverBudget>,
+}
+
+/// Measures, and prints the tables for docs/performance.md. A subject that fails does not cost what was measured, nor the others' turn.
 pub fn run(wishes: &Wishes, dir: &Path) -> Result<()> {
-    ensure!(wishes.runs > 0, "--runs is at least 1");
     interop::interrupt::catch()?;
-    let (star, programs) = (Star::make(4)?, Programs::locate(Kind::Ours, dir)?);
-    let disks = [1, 2].map(|id| dir.join(format!("disk{id}")));
-    disks.iter().try_for_each(|disk| sparse_file(disk, DISK_BYTES))?;
-    let mut pair = Pair::start(&star, &programs, dir, disks)?;
-    pair.made(1, &format!("--witness {} {}", THIRD.address(), wishes.init))?;
-    pair.well()?;
-    let writer = Writer::start(&pair.log_in()?.1)?;
-    let budget =
-        log::read(pair.node(1).log())?.into_iter().find(|line| line.text.contains("failover budget: "));
-    let mut table = String::from(
-        "| accident | runs | median ms | worst ms | detect | agree | fence | start | first IO |\n|---|---:|---:|---:|---:|---:|---:|---:|---:|\n",
-    );
-    for &accident in &wishes.accidents {
-        let mut all = Vec::new();
-        for run in 0..wishes.runs {
-            let took = once(&mut pair, &writer, accident, run)
-                .with_context(|| format!("{accident:?}, run {run}"))?;
-            eprintln!("{accident:?}: {} ms {:?}", took.whole.as_millis(), took.steps);
-            all.push(took);
-        }
-        table += &row(accident, &all);
+    let programs = Programs::locate(Kind::Ours, dir)?;
+    if wishes.of.iter().any(|whose| *whose != Whose::Plinth) {
+        peer::unpacked()?;
     }
-    writer.end()?;
-    println!("{table}\n{}", budget.context("the daemon prints no budget")?.text);
+    let (mut results, mut failed) = (Results::default(), Vec::new());
+    for (turn, &whose) in wishes.of.iter().enumerate().take_while(|_| !interop::interrupt::asked()) {
+        let began = Instant::now();
+        if let Err(error) = subject(whose, wishes, &programs, &dir.join(turn.to_string()), &mut results) {
+            eprintln!("{}: {error:#}", whose.name());
+            failed.push(whose.name());
+        }
+        eprintln!("{}: ended after {} s", whose.name(), began.elapsed().as_secs());
+    }
+    results.versions.dedup();
+    println!("{}\n{}", tables::comparison(&results.runs), results.versions.join("; "));
+    if let Some(budget) = results.budget {
+        print!("\n{}", tables::budget(&results.runs, budget));
+    }
+    ensure!(failed.is_empty(), "not all runs were made of: {}", failed.join("; "));
+    ensure!(!interop::interrupt::asked(), "not all runs were made");
     Ok(())
 }
 
-fn once(pair: &mut Pair<'_>, writer: &Writer, accident: Accident, run: u32) -> Result<Took> {
-    let owner = pair.well()?;
+fn subject(
+    whose: Whose,
+    wishes: &Wishes,
+    programs: &Programs,
+    dir: &Path,
+    results: &mut Results,
+) -> Result<()> {
+    std::fs::create_dir(dir)?;
+    let star = Star::make(4)?;
+    let (mut subject, runs): (Box<dyn Subject>, u32) = if whose == Whose::Plinth {
+        let ours = Ours::start(&star, programs, dir, &wishes.init)?;
+        results.budget = Some(ours.budget()?);
+        (Box::new(ours), wishes.runs)
+    } else {
+        let token = (whose == Whose::Pacemaker1000).then_some(1000);
+        (Box::new(Peer::start(&star, programs, dir, token)?), wishes.peer_runs)
+    };
+    results.versions.push(subject.versions()?);
+    subject.well().with_context(|| subject.logs())?;
+    let writer = Writer::start(&subject.log_in()?)?;
+    for &accident in &wishes.accidents {
+        for run in 0..runs {
+            let took = once(&mut *subject, &writer, accident, run);
+            let (whole, steps) =
+                took.with_context(|| format!("{}, run {run}\n{}", accident.name(), subject.logs()))?;
+            let ms: Vec<u128> = steps.iter().map(Duration::as_millis).collect();
+            eprintln!("{}, {}: {} ms {ms:?}", whose.name(), accident.name(), whole.as_millis());
+            results.runs.push(Took { whose, accident, whole, steps });
+        }
+    }
+    writer.end()
+}
+
+/// One accident: how long it took as a whole, and each step of a crash.
+fn once(
+    subject: &mut dyn Subject,
+    writer: &Writer,
+    accident: Accident,
+    run: u32,
+) -> Result<(Duration, Vec<Duration>)> {
+    let owner = if accident == Accident::Move { subject.well()? } else { subject.victim()? };
     let other = 3 - owner;
     // Spread evenly, so that no timer of the daemons is met at the same place again.
     std::thread::sleep(REST + REST.mul_f64((f64::from(run) * 0.618_033_988_75).fract()));
     writer.forget()?;
     let began = now();
-    match accident {
-        Accident::Kill => pair.node_mut(owner).kill()?,
-        Accident::PowerOff => pair.power_off(owner)?,
-        Accident::Move => pair.move_to(other)?,
-    }
     if accident == Accident::Move {
+        subject.move_to(other)?;
         let (from, to) = writer.longest()?;
-        return Ok(Took { whole: to - from, steps: Vec::new() });
+        return Ok((to - from, Vec::new()));
     }
+    subject.crash(owner, accident)?;
     // Nobody takes the processor from the takeover by asking for it.
     let (_, written) = writer.longest()?;
-    pair.takes_over(other)?;
-    let lines = log::read(pair.node(other).log())?;
+    let lines = subject.takes_over(other, began)?;
     let (mut steps, mut last) = (Vec::new(), began);
-    for (step, words) in STEPS {
+    for (step, words) in STEPS.iter().zip(subject.ends_of_steps()) {
         let line = lines.iter().find(|line| line.at >= last && line.text.contains(words));
-        let at = line.with_context(|| format!("no end of the step {step} in\n{}", pair.logs()))?.at;
-        steps.push(at - last);
+        let at = line.with_context(|| format!("no end of the step {step}"))?.at;
+        // The write may be there before the log has heard of the start.
+        steps.push(at.min(written).saturating_sub(last));
         last = at;
     }
     steps.push(written.saturating_sub(last));
-    if accident == Accident::PowerOff {
-        pair.power_on(owner)?;
-    } else {
-        pair.node_mut(owner).launch()?;
-    }
-    Ok(Took { whole: written.saturating_sub(began), steps })
-}
-
-fn row(accident: Accident, all: &[Took]) -> String {
-    let sorted = |of: &dyn Fn(&Took) -> Option<Duration>| {
-        let mut times: Vec<u128> = all.iter().filter_map(of).map(|time| time.as_millis()).collect();
-        times.sort_unstable();
-        times
-    };
-    let median = |times: &[u128]| times.get(times.len() / 2).map(ToString::to_string).unwrap_or_default();
-    let wholes = sorted(&|took| Some(took.whole));
-    let steps: Vec<String> =
-        (0..=STEPS.len()).map(|step| median(&sorted(&|took| took.steps.get(step).copied()))).collect();
-    let name = match accident {
-        Accident::Kill => "kill -9",
-        Accident::PowerOff => "power off",
-        Accident::Move => "clean move",
-    };
-    let worst = wholes.last().copied().unwrap_or_default();
-    format!("| {name} | {} | {} | {worst} | {} |\n", all.len(), median(&wholes), steps.join(" | "))
+    subject.revive(owner, accident)?;
+    Ok((written.saturating_sub(began), steps))
 }

@@ -1,0 +1,163 @@
+//! A machine of the peer: tgtd, corosync and pacemaker from unpacked packages, in namespaces in which they seem to be installed.
+
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use interop::command::{Guard, Run, until};
+use interop::log::{Line, now};
+use interop::packages;
+use interop::pair::{ADDRESSES, PATIENCE};
+use interop::star::{Host, Star};
+use interop::target::tail;
+use rustix::process::{Pid, Signal, kill_process};
+
+use super::conf;
+
+const PACKAGES: [&str; 8] = [
+    "pacemaker",
+    "pacemaker-common",
+    "pacemaker-cli-utils",
+    "pacemaker-resource-agents",
+    "resource-agents",
+    "corosync",
+    "tgt",
+    "iptables",
+];
+const LOGS: [&str; 2] = ["var/log/corosync/corosync.log", "var/log/pacemaker/pacemaker.log"];
+/// All of a program's environment: nothing of the caller's leads it out of its machine.
+const ENVIRONMENT: [&str; 4] = ["env", "-i", "PATH=/usr/sbin:/usr/bin", "TZ=UTC"];
+const DAY: u64 = 86_400;
+
+/// Where the packages are; fetches them the first time.
+pub fn unpacked() -> Result<PathBuf> {
+    packages::require(&[("gawk", "gawk")])?;
+    packages::unpacked(&PACKAGES, |root| {
+        let programs = ["pacemakerd", "crm_mon", "corosync", "tgtd", "xtables-nft-multi"];
+        let ldd = Run::new("ldd").args(programs.map(|name| root.join("usr/sbin").join(name)));
+        let found = ldd.env("LD_LIBRARY_PATH", packages::libraries(root)?).output()?;
+        Ok(found.ok() && !found.stdout.contains("not found"))
+    })
+}
+
+/// Dropped, it is killed.
+pub struct Machine {
+    home: PathBuf,
+    network: String,
+    /// What boot.sh is told.
+    arguments: [PathBuf; 6],
+    /// The parent of its first process, and that process.
+    running: Option<(Guard, Pid)>,
+}
+
+impl Machine {
+    /// Machine 1 or 2, with its files in `dir`. It does not run yet.
+    pub fn make(star: &Star, id: u8, packages: &Path, dir: &Path, token: Option<u32>) -> Result<Machine> {
+        let home = dir.join(id.to_string());
+        std::fs::create_dir_all(home.join("run"))?;
+        std::fs::write(home.join("boot.sh"), include_str!("boot.sh"))?;
+        std::fs::write(home.join("fence_bench"), include_str!("fence.sh"))?;
+        std::fs::write(home.join("corosync.conf"), conf::corosync(token))?;
+        std::fs::write(home.join("cib.xml"), conf::cib())?;
+        let network = |id: u8| format!("/run/netns/{}", star.namespace(Host(id)));
+        let arguments = [
+            format!("node{id}").into(),
+            packages.to_owned(),
+            home.clone(),
+            dir.join("shared"),
+            network(3 - id).into(),
+            ADDRESSES[0].to_string().into(),
+        ];
+        Ok(Machine { home, network: format!("--net={}", network(id)), arguments, running: None })
+    }
+
+    /// Starts it, and waits until its daemons are started.
+    pub fn boot(&mut self) -> Result<()> {
+        let own = ["--mount", "--propagation=slave", "--ipc", "--uts", "--pid", "--fork", "--kill-child"];
+        let run = Run::new("nsenter").arg(&self.network).arg("unshare").args(own).args(ENVIRONMENT);
+        let run = run.arg("sh").arg(self.home.join("boot.sh")).args(&self.arguments);
+        let mut parent = run.background(&self.home.join("console"))?;
+        let booted = until(PATIENCE, "a machine of the peer has started", || {
+            ensure!(parent.runs(), "a machine of the peer has ended as it started");
+            Ok(std::fs::remove_file(self.home.join("var/booted")).ok())
+        });
+        booted.with_context(|| self.last_words())?;
+        let first = std::fs::read_to_string(self.home.join("pid"))?.trim().parse()?;
+        self.running = Some((parent, Pid::from_raw(first).context("a process id")?));
+        Ok(())
+    }
+
+    /// SIGKILL for all of its processes; they are gone afterwards.
+    pub fn kill(&mut self) -> Result<()> {
+        let (mut parent, first) = self.running.take().context("the machine does not run")?;
+        ensure!(parent.runs(), "the machine has ended by itself\n{}", self.last_words());
+        kill_process(first, Signal::KILL)?;
+        parent.0.wait()?;
+        Ok(())
+    }
+
+    /// A command in it.
+    pub fn command(&self, words: &[&str]) -> Result<Run> {
+        let (_, first) = self.running.as_ref().context("the machine does not run")?;
+        let enter = Run::new("nsenter").arg(format!("--target={}", first.as_raw_nonzero()));
+        Ok(enter.args(["--net", "--mount", "--ipc", "--uts", "--pid"]).args(ENVIRONMENT).args(words))
+    }
+
+    /// What corosync and pacemaker have logged since then.
+    pub fn lines(&self, since: Duration) -> Result<Vec<Line>> {
+        let (mut lines, now) = (Vec::new(), now());
+        for log in LOGS {
+            let text = std::fs::read(self.home.join(log)).with_context(|| format!("cannot read {log}"))?;
+            let text = String::from_utf8_lossy(&text);
+            let newest = text.lines().rev().filter_map(|text| line(text, now));
+            lines.extend(newest.take_while(|line| line.at >= since));
+        }
+        lines.sort_by_key(|line| line.at);
+        Ok(lines)
+    }
+
+    /// The end of each log.
+    pub fn last_words(&self) -> String {
+        let end =
+            |log: &str| format!("{}:\n{}", self.home.join(log).display(), tail(&self.home.join(log), 25));
+        ["console", LOGS[0], LOGS[1]].map(end).join("\n")
+    }
+}
+
+impl Drop for Machine {
+    fn drop(&mut self) {
+        if self.running.is_some()
+            && let Err(error) = self.kill()
+        {
+            eprintln!("cleaning up: {error:#}");
+        }
+    }
+}
+
+/// `Dec 17 09:23:33.123 text`, within half a day of `now`.
+fn line(text: &str, now: Duration) -> Option<Line> {
+    let parts: Vec<u64> =
+        text.split_whitespace().nth(2)?.split([':', '.']).map(|n| n.parse().ok()).collect::<Option<_>>()?;
+    let [hours, minutes, seconds, ms] = parts[..] else { return None };
+    let ago = (now.as_secs() + DAY / 2 + DAY - (hours * 3600 + minutes * 60 + seconds) % DAY) % DAY;
+    let at = Duration::from_secs(now.as_secs() + DAY / 2 - ago) + Duration::from_millis(ms);
+    Some(Line { at, text: text.to_owned() })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_line_has_its_time_also_across_midnight() {
+        let midnight = Duration::from_secs(20_000 * DAY);
+        let at = |text| line(text, midnight + Duration::from_secs(1)).map(|line| line.at);
+        assert_eq!(at("Oct 04 00:00:00.250 [7] node1 corosync"), Some(midnight + Duration::from_millis(250)));
+        assert_eq!(
+            at("Oct 04 00:00:02.000 written while it is read"),
+            Some(midnight + Duration::from_secs(2))
+        );
+        assert_eq!(at("Oct 03 23:59:59.900 node1"), midnight.checked_sub(Duration::from_millis(100)));
+        assert_eq!(at("Oct 03 23:59:59  iSCSITarget(target)[9]: an agent's"), None);
+    }
+}

@@ -1,0 +1,167 @@
+//! The peer: corosync, pacemaker and tgt on two machines, with the stock agents. It is spared two things that ours has to do: both
+//! tgtd have the same file, so that there is no replica to promote, and its power switch takes no time.
+
+mod conf;
+mod machine;
+
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use interop::command::until;
+use interop::log::{Line, now};
+use interop::node::Node;
+use interop::pair::{ADDRESSES, INITIATOR, IQN, PATIENCE};
+use interop::star::{Host, Star};
+use interop::target::{Programs, sparse_file};
+
+use super::{Accident, DISK_BYTES, Subject};
+use conf::{GROUP, LAST};
+use machine::Machine;
+
+pub use machine::unpacked;
+
+/// Between two looks at the cluster, which cost it processor time.
+const LOOK: Duration = Duration::from_millis(100);
+
+/// All of it. Dropped, its daemons end.
+pub struct Peer<'a> {
+    /// It ends first, while its target is still there.
+    initiator: Node,
+    machines: [Machine; 2],
+    star: &'a Star,
+    shared: PathBuf,
+}
+
+impl<'a> Peer<'a> {
+    /// Starts both machines, with corosync's own `token` or another.
+    pub fn start(star: &'a Star, programs: &Programs, dir: &Path, token: Option<u32>) -> Result<Self> {
+        let (packages, shared) = (unpacked()?, dir.join("shared"));
+        std::fs::create_dir_all(&shared)?;
+        sparse_file(&shared.join("disk"), DISK_BYTES)?;
+        let make = |id| Machine::make(star, id, &packages, dir, token);
+        let mut machines = [make(1)?, make(2)?];
+        machines.iter_mut().try_for_each(Machine::boot)?;
+        let initiator = Node::start(programs, &dir.join("initiator"), Some(&star.namespace(INITIATOR)))?;
+        Ok(Peer { initiator, machines, star, shared })
+    }
+
+    fn machine(&self, id: u8) -> &Machine {
+        &self.machines[usize::from(id) - 1]
+    }
+
+    fn says(&self, id: u8, words: &[&str]) -> Result<String> {
+        Ok(self.machine(id).command(words)?.output()?.text())
+    }
+
+    /// That of a node's controller.
+    fn state(&self, id: u8) -> Result<String> {
+        self.says(id, &["crmadmin", "--timeout=1s", &format!("--status=node{id}")])
+    }
+
+    /// Where the group runs, if both nodes are there and nothing is under way.
+    fn owner(&self) -> Result<Option<u8>> {
+        let status = self.says(1, &["crm_mon", "--one-shot"])?;
+        ensure!(!status.contains("Failed Resource Actions"), "an agent has failed:\n{status}");
+        let has = |id: &u8| {
+            let started = format!("Started node{id}");
+            status.lines().any(|line| line.contains(LAST) && line.ends_with(&started))
+        };
+        let Some(owner) = (1..=2).find(has).filter(|_| status.contains("Online: [ node1 node2 ]")) else {
+            return Ok(None);
+        };
+        let states = self.state(1)? + &self.state(2)?;
+        Ok((states.contains("S_IDLE") && states.contains("S_NOT_DC")).then_some(owner))
+    }
+
+    /// Whether portblock has noted the connection that there is now.
+    fn can_tickle(&self, owner: u8) -> Result<bool> {
+        let address = ADDRESSES[0].to_string();
+        let open = self.says(owner, &["ss", "-Htn", "state", "established", "src", &address])?;
+        let noted = std::fs::read_to_string(self.shared.join(address)).unwrap_or_default();
+        Ok(open.lines().filter_map(|line| line.split_whitespace().last()).all(|from| noted.contains(from)))
+    }
+}
+
+impl Subject for Peer<'_> {
+    fn versions(&self) -> Result<String> {
+        let version = |program: &str, option: &str| {
+            let said = self.says(1, &[program, option])?;
+            let mut words = said.split(|c: char| c.is_whitespace() || c == '\'');
+            let version = words.find(|word| word.starts_with(|c: char| c.is_ascii_digit()));
+            version.map(str::to_owned).with_context(|| format!("no version in {said:?}"))
+        };
+        let (corosync, pacemaker) = (version("corosync", "-v")?, version("pacemakerd", "--version")?);
+        Ok(format!("corosync {corosync}, pacemaker {pacemaker}, tgt {}", version("tgtd", "--version")?))
+    }
+
+    fn log_in(&self) -> Result<PathBuf> {
+        let portal = ADDRESSES[0].to_string();
+        self.initiator.iscsiadm_ok(&["-m", "discovery", "-t", "st", "-p", &portal])?;
+        let disk = self.initiator.login(IQN, &portal)?.into_iter().next();
+        Ok(disk.context("the target has no disk")?.device)
+    }
+
+    fn well(&self) -> Result<u8> {
+        until(PATIENCE, "both nodes of the peer are well", || {
+            if let Some(owner) = self.owner()?
+                && self.can_tickle(owner)?
+            {
+                return Ok(Some(owner));
+            }
+            std::thread::sleep(LOOK);
+            Ok(None)
+        })
+    }
+
+    /// Never the DC, whose loss costs an election and at times a second more.
+    fn victim(&self) -> Result<u8> {
+        let owner = self.well()?;
+        if self.state(owner)?.contains("S_NOT_DC") {
+            return Ok(owner);
+        }
+        self.move_to(3 - owner)?;
+        self.well()
+    }
+
+    fn crash(&mut self, id: u8, accident: Accident) -> Result<()> {
+        if accident == Accident::PowerOff {
+            self.star.cable(Host(id), false)?;
+        }
+        self.machines[usize::from(id) - 1].kill()
+    }
+
+    fn move_to(&self, id: u8) -> Result<()> {
+        let (machine, began) = (self.machine(id), now());
+        machine.command(&["crm_resource", "-r", GROUP, "--move", &format!("--node=node{id}")])?.success()?;
+        self.takes_over(id, began)?;
+        // Or the group would come back to this node after each of its crashes.
+        machine.command(&["crm_resource", "-r", GROUP, "--clear"])?.success().map(drop)
+    }
+
+    fn takes_over(&self, id: u8, since: Duration) -> Result<Vec<Line>> {
+        until(PATIENCE, "the other node has the group", || {
+            std::thread::sleep(LOOK);
+            let lines = self.machine(id).lines(since)?;
+            Ok(lines.iter().any(|line| line.text.contains(conf::STARTED)).then_some(lines))
+        })
+    }
+
+    fn ends_of_steps(&self) -> [&'static str; 4] {
+        [
+            "A processor failed, forming new configuration",
+            "Completed service synchronization",
+            "was terminated (reboot) by",
+            conf::STARTED,
+        ]
+    }
+
+    fn revive(&mut self, id: u8, _: Accident) -> Result<()> {
+        self.star.cable(Host(id), true)?;
+        self.machines[usize::from(id) - 1].boot()
+    }
+
+    fn logs(&self) -> String {
+        self.machines.each_ref().map(Machine::last_words).join("\n")
+    }
+}
