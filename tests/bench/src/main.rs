@@ -79,7 +79,7 @@ enum Part {
     },
     /// How long a cluster needs for a view without a node that crashed, beside corosync. Needs root.
     Cluster(cluster::Wishes),
-    /// How long writes wait where the node of a target crashes, or the target is moved. Needs root.
+    /// How long writes wait where the node of a target crashes, or the target is moved, beside pacemaker and tgt. Needs root.
     Failover(failover::Wishes),
     /// What a change of a volume group costs beside lvm2, what volumes cost their users, and locks. Needs root.
     Volumes(volumes::Wishes),

@@ -114,7 +114,7 @@ impl Subject for Peer<'_> {
         })
     }
 
-    /// Never the DC, whose loss costs an election and at times a second more.
+    /// Never the DC, whose loss would cost an election as well.
     fn victim(&self) -> Result<u8> {
         let owner = self.well()?;
         if self.state(owner)?.contains("S_NOT_DC") {
