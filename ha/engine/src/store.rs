@@ -36,7 +36,7 @@ struct State {
     knowledge: Inner,
     /// Quorate views that it saw.
     views: Inner,
-    /// For the next start of a node of two.
+    /// For the next start.
     mark: Mark,
 }
 
@@ -60,7 +60,7 @@ impl state::Stored for State {
     /// Version 0 had the bytes alone, which were of the first format, and no mark: the node was in a cluster, or never.
     fn next(_: u32, mut fields: Map<String, Value>) -> Result<Map<String, Value>, String> {
         let last = if fields.get("epoch") == Some(&json!(0)) { Last::Nothing } else { Last::Both };
-        fields.insert("mark".into(), json!(Mark { last, falls: 0 }));
+        fields.insert("mark".into(), json!(Mark { last, ..Mark::default() }));
         for name in ["knowledge", "views"] {
             let bytes = fields.remove(name).ok_or_else(|| format!("it has no {name}"))?;
             fields.insert(name.into(), json!({ "format": 1, "bytes": bytes }));
@@ -147,7 +147,7 @@ impl Store {
 
     /// And its mark.
     pub fn mark(&self) -> Mark {
-        self.mark
+        self.mark.clone()
     }
 
     fn write(&self) -> Result<(), state::StateError> {
@@ -155,7 +155,7 @@ impl Store {
         let knowledge = Inner { format: KNOWLEDGE_FORMAT, bytes: knowledge };
         let views = Inner { format: ha_membership::VIEWS_FORMAT, bytes: views };
         let state =
-            State { incarnation: self.incarnation, epoch: epoch.0, knowledge, views, mark: self.mark };
+            State { incarnation: self.incarnation, epoch: epoch.0, knowledge, views, mark: self.mark() };
         state::write(&self.path, &state, 0o600)
     }
 
@@ -175,7 +175,7 @@ impl Store {
     fn work(&mut self, queue: &Queue, done: impl Fn(u64)) {
         let (mut pause, mut last) = (PAUSES.0, None);
         while let Some(news) = queue.next() {
-            self.mark = news.mark.unwrap_or(self.mark);
+            self.mark = news.mark.unwrap_or_else(|| self.mark());
             if let Some((number, stored)) = news.state {
                 (self.stored, last) = (stored, Some(number));
             }
@@ -299,10 +299,10 @@ mod tests {
         assert_eq!(Store::open(path.clone()).unwrap_err().kind(), io::ErrorKind::ResourceBusy);
         let knowledge = read(VERSION_0.as_bytes()).unwrap().1.knowledge;
         let written = Stored { epoch: Epoch(7), knowledge, views: vec![0] };
-        let mark = Mark { last: Last::Alone, falls: 3 };
+        let mark = Mark { last: Last::Alone, falls: 3, parted: [base::NodeId(2)].into() };
         let write = store.start(|_| {}).unwrap();
         write.put(1, written.clone());
-        write.mark(mark);
+        write.mark(mark.clone());
         drop(write);
         let store = Store::open(path.clone()).unwrap();
         assert_eq!((store.incarnation().0, store.stored(), store.mark()), (first.0 + 1, written, mark));

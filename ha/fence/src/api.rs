@@ -24,6 +24,29 @@ pub struct Alone {
     pub patience: Option<Duration>,
 }
 
+/// Why a node that is missing at a cluster's start may only be slower.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Slower {
+    /// Its machine answers.
+    Boots,
+    /// It was stopped in order, or this node was.
+    Stopped,
+}
+
+impl Slower {
+    /// How long it is waited for beyond `post_join_delay`.
+    pub(crate) fn patience(self) -> Duration {
+        Duration::from_secs(if self == Slower::Boots { 20 } else { 60 })
+    }
+
+    pub(crate) fn why(self) -> &'static str {
+        match self {
+            Slower::Boots => "its machine answers",
+            Slower::Stopped => "it was not lost before this start",
+        }
+    }
+}
+
 /// What a device is asked to do (the fence agents' API).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]

@@ -198,7 +198,10 @@ impl Fence {
                 self.log(format!("{why}: make sure that it is off, then say so: fence_ack_manual {name}"));
                 Stage::Pause(Mono::NEVER, Pause::Manual)
             }
-            Cause::Unseen => Stage::Pause(cx.now + patience.flatten().unwrap_or_default(), Pause::PostJoin),
+            Cause::Unseen => match patience {
+                Some(patience) => Stage::Pause(cx.now + patience.unwrap_or_default(), Pause::PostJoin),
+                None => self.wait_for_slower(cx, node, learned, victim.back),
+            },
             Cause::Lost(_) => {
                 let acts = self.acting.get(&node).copied().unwrap_or_default();
                 let begin = acts.max(learned + post_fail);
@@ -223,6 +226,20 @@ impl Fence {
     fn patience(&self, alone: Alone) -> Option<Duration> {
         let daemon = self.conf.fence_daemon;
         alone.patience.filter(|_| !daemon.clean_start && daemon.post_join_delay != FenceDaemon::FOREVER)
+    }
+
+    /// Before a node is fenced that was not there at the start, and has been a victim `since` then.
+    fn wait_for_slower(&mut self, cx: Cx, node: NodeId, since: Mono, is_back: bool) -> Stage {
+        let waits = !is_back && self.conf.fence_daemon.post_join_delay > 0;
+        let Some(&slower) = self.slower.get(&node).filter(|why| waits && since + why.patience() > cx.now)
+        else {
+            return Stage::Pause(cx.now, Pause::PostJoin);
+        };
+        let (name, why, seconds) = (self.name(node), slower.why(), slower.patience().as_secs());
+        self.log(format!(
+            "{name} may only be slower, since {why}: it has {seconds} s more; if it is off, say so: fence_ack_manual {name}"
+        ));
+        Stage::Pause(since + slower.patience(), Pause::PostJoin)
     }
 
     /// Others came back, and this one may be about to.

@@ -9,7 +9,7 @@ use ha_conf::ClusterConf;
 use crate::drill::Drill;
 use crate::job::{Call, FenceJob, Late};
 use crate::state::{Event, Hello, Life, Shared, Word};
-use crate::{Alone, Cx, Output, Proof, Record, Refusal, Standing, View};
+use crate::{Alone, Cx, Output, Proof, Record, Refusal, Slower, Standing, View};
 
 /// Words that a newcomer keeps until it knows what they are about.
 const BACKLOG_MAX: usize = 4096;
@@ -74,6 +74,8 @@ pub struct Fence {
     pub(crate) acting: BTreeMap<NodeId, Mono>,
     /// Nodes came, and with them a quorum: since when, and who of those before is missing and may be about to come, too.
     pub(crate) awaited: Option<(Mono, BTreeSet<NodeId>)>,
+    /// Who may only be slower, if it is missing at the cluster's start.
+    pub(crate) slower: BTreeMap<NodeId, Slower>,
     /// When each node was last known to be turned on again.
     pub(crate) woken: BTreeMap<NodeId, Mono>,
     /// Members that said that they leave.
@@ -114,6 +116,7 @@ impl Fence {
             learned: BTreeMap::new(),
             acting: BTreeMap::new(),
             awaited: None,
+            slower: BTreeMap::new(),
             woken: BTreeMap::new(),
             clean: BTreeSet::new(),
             jobs: BTreeMap::new(),
@@ -241,6 +244,11 @@ impl Fence {
     /// A node that is about to be lost was heard a moment ago, and may act until then: no device is asked before that.
     pub fn acts(&mut self, node: NodeId, until: Mono) {
         self.acting.insert(node, until);
+    }
+
+    /// If that node is missing at the cluster's start, it is waited for longer.
+    pub fn expect(&mut self, node: NodeId, why: Slower) {
+        self.slower.entry(node).and_modify(|known| *known = why.max(*known)).or_insert(why);
     }
 
     /// The members of the group `fence` are others.

@@ -123,6 +123,9 @@ impl Fence {
             Stage::Pause(until, Pause::PostJoin) if self.alone.is_some() => {
                 format!("may still come, for {} s more", left(until))
             }
+            Stage::Pause(until, Pause::PostJoin) if victim.cause == Cause::Unseen => {
+                format!("may still come, for {} s more; if it is off, fence_ack_manual {name}", left(until))
+            }
             Stage::Pause(until, Pause::PostJoin) => {
                 format!("others just came back, and it has {} s more for that (post_join_delay)", left(until))
             }

@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use base::{Incarnation, Mono, NodeId, ViewId};
 use ha_conf::ClusterConf;
-use ha_fence::{Fence, Refusal};
+use ha_fence::{Fence, Refusal, Slower};
 use ha_link::{LinkConfig, Links, Peer};
 use ha_membership::{BroadcastError, Membership, MembershipConfig};
 use ha_quorum::{LastMan, Rules};
@@ -158,6 +158,8 @@ impl Node {
         let mut membership = Membership::new(&mut at, member);
         membership.join(&mut at, FENCE);
         membership.join(&mut at, CONFIGURATION);
+        let mut fence = Fence::new(fence_cx(cx), me, &conf);
+        mark.parted.iter().for_each(|node| fence.expect(*node, Slower::Stopped));
         let mut node = Node {
             me,
             incarnation,
@@ -168,7 +170,7 @@ impl Node {
             hold: Hold::default(),
             last_man: last_man(&conf),
             start: Start::new(mark),
-            fence: Fence::new(fence_cx(cx), me, &conf),
+            fence,
             configuration,
             keeping: None,
             conf,
@@ -204,6 +206,9 @@ impl Node {
     pub fn unheard(&mut self, cx: &mut Cx<'_>, path: usize, to: SocketAddr) {
         self.look(cx);
         self.links.refused(&mut link_cx(cx), path, to);
+        if let Some((node, _)) = self.addresses.iter().find(|(_, its)| its.get(path) == Some(&to)) {
+            self.fence.expect(*node, Slower::Boots);
+        }
         self.go_on(cx);
     }
 
@@ -455,7 +460,8 @@ impl Node {
             Way::Going(until) if until <= cx.now || self.links.is_flushed() => {
                 self.links.close(&mut link_cx(cx));
                 self.way = Way::Gone;
-                self.outputs.extend(self.start.left().map(Output::Mark));
+                let others = self.before.iter().map(|(id, _)| *id).filter(|id| *id != self.me);
+                self.outputs.extend(self.start.left(others).map(Output::Mark));
                 self.tell(Event::Left);
                 true
             }

@@ -10,7 +10,7 @@ use std::time::Duration;
 use base::random::SeededRandom;
 use base::{Entropy, NodeId};
 use ha_conf::Method;
-use plinth_ha_fence::{Check, Output, Proof, Refusal, Verb};
+use plinth_ha_fence::{Check, Output, Proof, Refusal, Slower, Verb};
 
 use cluster::{Cluster, NEW, ON, conf, device};
 
@@ -271,6 +271,29 @@ fn nodes_that_never_came_are_fenced_after_post_join_delay() {
     let mut c = Cluster::new(clean, &[1, 2, 3]);
     c.pass(100);
     assert!(c.runs.is_empty() && c.at(1).is_settled());
+}
+
+#[test]
+fn nodes_that_may_only_be_slower_are_waited_for_longer() {
+    let start = |why| {
+        let mut c = Cluster::new(conf(4, &[&["ipmi"]]), &[1, 2, 3]);
+        c.at(1).expect(NodeId(4), why);
+        c
+    };
+    for (why, seconds) in [(Slower::Stopped, 60), (Slower::Boots, 20)] {
+        let mut c = start(why);
+        c.pass(6);
+        c.pass(seconds - 1);
+        assert!(c.runs.is_empty() && !c.at(1).is_settled());
+        assert!(c.state(1).contains("may still come, for 1 s more"), "{}", c.state(1));
+        c.pass(1);
+        assert_eq!(c.run().node, 4);
+    }
+    let mut c = start(Slower::Stopped);
+    c.pass(30);
+    c.start(4);
+    c.view(true, &[(1, ON), (2, ON), (3, ON), (4, NEW)]);
+    assert!(c.runs.is_empty() && c.at(1).is_settled(), "it came");
 }
 
 #[test]

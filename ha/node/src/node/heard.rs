@@ -172,8 +172,9 @@ impl Node {
         Alone { patience: self.start.patience(is_lower).filter(|_| !waits) }
     }
 
-    /// For the next start of a node of two.
+    /// For the next start.
     fn keep_mark(&mut self, view: &View, quorate: bool) {
+        self.outputs.extend(self.start.met(view).map(Output::Mark));
         let alone = view.active().all(|id| id == self.me);
         let last = match (quorate, alone) {
             (true, false) => Some(Last::Both),
@@ -258,6 +259,7 @@ impl Node {
                 if !survives && self.arbiter.fenced(node) && first == Some(self.me) {
                     self.member(cx, |m, cx| m.reconsider(cx));
                 }
+                self.outputs.extend(self.start.fenced(node).map(Output::Mark));
                 self.tell(Event::Fenced { node, incarnation, epoch });
             }
             ha_fence::Output::Unfenced { node, incarnation, epoch } => {

@@ -156,6 +156,10 @@ pub fn travel(world: &World) -> Result<()> {
     until(PATIENCE, "web1 takes one vote for enough", || {
         Ok(cluster.member(1).run("cman_tool expected -e 1")?.ok().then_some(()))
     })?;
+    until(PATIENCE, "web2 is not waited for", || {
+        let ack = cluster.member(1).node.command("fence_ack_manual").arg("web2").input("absolutely\n");
+        Ok(ack.output()?.ok().then_some(()))
+    })?;
     cluster.settles(&[1])?;
     says(cluster.member(1), "node 2 may have later reservations")?;
     ensure!(connect(&cluster, 1, 1).is_err(), "web1 serves reservations of before its crash");

@@ -127,7 +127,7 @@ impl Machine {
             conf,
             file: self.files.file.clone(),
             stored: self.stored.clone(),
-            mark: self.mark,
+            mark: self.mark.clone(),
         };
         let (now, unix) = (self.local(now), self.unix(now));
         let mut cx = Cx { now, unix, entropy: &mut self.random };

@@ -18,7 +18,7 @@ pub fn all(world: &World) -> Result<()> {
     site.step("the owner is cut off", cut_off)?;
     site.step("a node that comes back gets only what is to fail back", failback)?;
     site.step("services that depend on each other lose their node", |site| chain(site, world.options.runs))?;
-    site.step("all stop, and one is late at the next start, within post_join_delay", slow_boot)
+    site.step("all stop, and one is late at the next start, beyond post_join_delay", slow_boot)
 }
 
 /// One of each vocabulary, which stay on web3 once they are there.
@@ -129,6 +129,7 @@ fn chain(site: &mut Site, runs: u32) -> Result<()> {
 }
 
 fn slow_boot(site: &mut Site) -> Result<()> {
+    site.plan.join = 1;
     site.begin(&(two() + "<node name=\"web1\" standby=\"1\"/>"))?;
     for id in [3, 2, 1] {
         site.stop(id)?;
@@ -136,8 +137,10 @@ fn slow_boot(site: &mut Site) -> Result<()> {
     site.runs("web", &[])?;
     site.runs("db", &[])?;
     site.news()?;
+    let since = site.cluster.mark("web1 and web2 start")?.at;
     site.cluster.launch(1)?;
     site.cluster.launch(2)?;
+    site.cluster.member(1).says(since, &["web3 may only be slower, since it was not lost", "60 s more"])?;
     let is_quorate = || Ok(site.cluster.member(1).run("clustat -Q")?.ok().then_some(()));
     until(PATIENCE, "two have quorum", is_quorate)?;
     site.ends(1, "clusvcadm -e web", 247)?;

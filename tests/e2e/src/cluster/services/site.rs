@@ -27,7 +27,7 @@ const SERVICES: [&str; 6] = ["web", "cold", "back", "a", "b", "c"];
 /// See the module.
 pub struct Site<'a> {
     pub cluster: Cluster<'a>,
-    plan: Plan,
+    pub plan: Plan,
     dir: PathBuf,
     version: Cell<u64>,
     /// Lines of the journal that a step has looked at.
