@@ -7,13 +7,13 @@
 //!                      "units-hear" ─────┘
 //! ```
 //!
-//! "units" waits for nothing but input. So what is queued for it is bounded by those who wait for its answers: tasks, and other nodes.
+//! "units" waits for nothing but input. What is queued for it is bounded by the tasks that wait for its answers, and by [`HEARD_MAX`].
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, SyncSender, channel, sync_channel};
+use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, SyncSender, TrySendError, channel, sync_channel};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
 use std::time::{Duration, Instant};
 
@@ -35,6 +35,11 @@ const SUSPENDED_MAX: Duration = Duration::from_secs(3);
 const SEND_MAX: Duration = Duration::from_secs(600);
 /// Between two looks whether the group was left.
 const HEAR_MAX: Duration = Duration::from_secs(10);
+
+/// News that wait for "units". Further ones stay with the group, which has its own limit.
+const HEARD_MAX: usize = 1024;
+/// Words that wait for room in the group. One more ends the stay.
+const WORDS_MAX: usize = 16 * 1024;
 
 /// The node's cluster.
 pub trait Cluster: Send + Sync {
@@ -294,7 +299,9 @@ enum Word {
 /// A stay in the group.
 struct Stay {
     number: u64,
-    words: Sender<Word>,
+    words: SyncSender<Word>,
+    /// One for each of its news that is in the inbox.
+    heard: Receiver<()>,
     is_over: Arc<AtomicBool>,
 }
 
@@ -357,7 +364,10 @@ impl Driver {
                 self.machine.handle(Event::Open(opening));
             }
             Input::Heard(number, _) if self.stay.as_ref().is_none_or(|stay| stay.number != number) => {}
-            Input::Heard(_, Some(news)) => self.hear(news),
+            Input::Heard(_, Some(news)) => {
+                self.stay.iter().for_each(|stay| _ = stay.heard.try_recv());
+                self.hear(news);
+            }
             Input::Heard(_, None) => self.machine.leave(),
             Input::Trouble(trouble) => self.trouble = trouble,
             // Who asked may have given up.
@@ -409,25 +419,34 @@ impl Driver {
         let member = self.keeper.cluster.join(target_cluster::GROUP)?;
         self.machine.configure(me, all);
         self.stays += 1;
-        let (number, is_over, (words, to_say)) = (self.stays, Arc::<AtomicBool>::default(), channel());
+        let (number, is_over) = (self.stays, Arc::<AtomicBool>::default());
+        let ((words, to_say), (room, heard)) = (sync_channel(WORDS_MAX), sync_channel(HEARD_MAX));
         let share = || (Arc::clone(&member), self.keeper.inbox.clone(), Arc::clone(&is_over));
         let (speaker, hearer) = (share(), share());
         spawn("units-send", move || speak(number, &to_say, &speaker))?;
-        spawn("units-hear", move || listen(number, &hearer))?;
+        spawn("units-hear", move || listen(number, &room, &hearer))?;
         *self.keeper.member.write().unwrap_or_else(PoisonError::into_inner) = Some(member);
-        self.stay = Some(Stay { number, words, is_over });
+        self.stay = Some(Stay { number, words, heard, is_over });
         Ok(())
     }
 
+    fn say(&mut self, word: Word) {
+        if let Some(Err(TrySendError::Full(_))) = self.stay.as_ref().map(|stay| stay.words.try_send(word)) {
+            tracing::error!(
+                "the cluster's units are given up on this node: {WORDS_MAX} messages wait for the group"
+            );
+            self.machine.leave();
+        }
+    }
+
     fn carry_out(&mut self, output: Output) {
-        let say = |word| self.stay.as_ref().map(|stay| stay.words.send(word));
         let order = |seat, order, then| {
             let underway = Arc::new(Underway(self.keeper.inbox.clone(), Mutex::new(Some(then))));
             self.engines.get(&seat).map(|engine| engine(order, underway))
         };
         match output {
-            Output::Send(bytes) => drop(say(Word::Message(bytes))),
-            Output::Released => drop(say(Word::Released)),
+            Output::Send(bytes) => self.say(Word::Message(bytes)),
+            Output::Released => self.say(Word::Released),
             Output::Abort(seat, victims, round) => {
                 order(seat, Order::Abort(victims), Event::Done(seat, round));
             }
@@ -469,10 +488,13 @@ fn speak(stay: u64, words: &Receiver<Word>, (member, inbox, is_over): &Ends) {
     }
 }
 
-fn listen(stay: u64, (member, inbox, is_over): &Ends) {
+fn listen(stay: u64, room: &SyncSender<()>, (member, inbox, is_over): &Ends) {
     while !is_over.load(Ordering::Acquire) {
         let Some(news) = member.next(HEAR_MAX) else { continue };
         let is_last = matches!(news, News::Ended { .. });
+        if room.send(()).is_err() {
+            return;
+        }
         put(inbox, Input::Heard(stay, Some(news)));
         if is_last {
             return;
