@@ -114,3 +114,26 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "{{ $labels.instance }}: the last failover took {{ $value }} s, more than its configuration allows"
+
+      - alert: PlinthServiceDown
+        expr: plinth_service_up == 0 and plinth_service_disabled == 0
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          summary: "{{ $labels.service }} is to run, and does not"
+          description: "`plinth service explain {{ $labels.service }}` says why."
+
+      - alert: PlinthServiceFails
+        expr: plinth_service_failures > 0
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.resource }} has failed {{ $value }} times on {{ $labels.node }}"
+          description: "`pcs status` has the agent's words; `pcs resource cleanup` forgets them."
+
+      - alert: PlinthServiceFrozen
+        expr: plinth_service_frozen == 1
+        for: 1h
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.service }} has been frozen for an hour: nobody watches it or takes it over"
+          description: "`clusvcadm -U` ends that."

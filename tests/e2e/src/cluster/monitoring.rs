@@ -3,23 +3,28 @@
 use std::collections::BTreeSet;
 
 use anyhow::{Result, ensure};
+use interop::command::until;
 
 use super::World;
-use super::rig::Plan;
+use super::rig::{PATIENCE, Plan};
 
 const FILES: [&str; 2] = [
     include_str!("../../../../packaging/grafana/plinth.json"),
     include_str!("../../../../packaging/prometheus/plinth.rules.yml"),
 ];
 
-/// Every metric that they name is one of a node with a target, in a cluster.
+/// Every metric that they name is one of a node with a target, in a cluster that has a service.
 pub fn metrics(world: &World) -> Result<()> {
     let dir = world.scratch.at().join("watched");
     let tgt = dir.join("1/root/etc/tgt");
     std::fs::create_dir_all(&tgt)?;
     std::fs::write(tgt.join("targets.conf"), "<target iqn.2026-11.org.plinth.e2e:watched>\n</target>\n")?;
-    let cluster = world.cluster("watched", &Plan::nodes(2))?;
+    let more = "<rm><service name=\"web\" autostart=\"0\"/></rm>".into();
+    let cluster = world.cluster("watched", &Plan { more, ..Plan::nodes(2) })?;
     cluster.settles(&[1, 2])?;
+    until(PATIENCE, "services run", || {
+        Ok(cluster.member(1).metrics(cluster.star)?.contains("plinth_service_up").then_some(()))
+    })?;
     let text = cluster.member(1).metrics(cluster.star)?;
     let served: BTreeSet<String> = text.lines().flat_map(samples).collect();
     let word = |c: char| c.is_ascii_alphanumeric() || c == '_';
