@@ -61,7 +61,10 @@ impl Cases {
 fn origin(error: &anyhow::Error) -> String {
     let frames = error.backtrace().to_string();
     let places = frames.lines().filter_map(|line| line.trim_start().strip_prefix("at ./"));
-    places.filter(|place| place.starts_with("tests/")).take(4).fold(String::new(), |all, place| all + "\n       at " + place)
+    places
+        .filter(|place| place.starts_with("tests/"))
+        .take(4)
+        .fold(String::new(), |all, place| all + "\n       at " + place)
 }
 
 #[cfg(test)]

@@ -1,6 +1,6 @@
 //! Why a placement of ours is not pacemaker's. All that chooses after a service that differs may differ with it, so the first one counts.
 
-use ha_conf::rm::{Rm, Score};
+use ha_conf::rm::{Colocation, Rm, Role, Score};
 use ha_services::{Candidate, Explanation, State, explain};
 
 use super::simulator::Placement;
@@ -16,6 +16,20 @@ const RAISED: &str =
 const LAST: &str = "pacemaker runs a service nowhere where we do not count a preference that leaves no node";
 const GROUP: &str =
     "for us the locations of a cloned group count for its promotion, as those of a cloned primitive do";
+const UNCOUNTED: &str =
+    "a preference that leaves no node: we do not count it, for pacemaker it levels all nodes or closes them";
+const SETTLED: &str =
+    "nodes of the same score, but for the stickiness of a first placement that we do not carry out";
+const TWO: &str =
+    "a service has to be with two others: we do not bring these together for it, and pacemaker happens to";
+const AFTER: &str = "pacemaker starts what comes after a clone that is not promoted there, or after what it does not start; we do not";
+const UNSTARTED: &str =
+    "pacemaker gives a node to a service that it cannot start, and colocations go by that; we leave it out";
+const BROKEN: &str = "pacemaker runs a clone where a colocation of -INFINITY forbids it; we do not";
+const PARTIAL: &str =
+    "a group with a stopped member: pacemaker counts its locations otherwise, and does not promote the rest";
+const MEMBER: &str = "what a later member of a group wants moves the group for us, and not for pacemaker";
+const ROLE: &str = "a colocation of the promoted role counts for the promotion alone with us; for pacemaker it places, or does nothing";
 
 /// The reason; or, where none is known, our explanation of the first service that differs.
 pub fn reason(rm: &Rm, ours: &Placement, theirs: &Placement) -> Result<&'static str, String> {
@@ -29,6 +43,7 @@ pub fn reason(rm: &Rm, ours: &Placement, theirs: &Placement) -> Result<&'static 
     let (service, told) =
         all.min_by_key(|(_, told)| told.turn).ok_or("pacemaker has resources that we lack")?;
     let members = &rm.resources[rm.services[service].resources.clone()];
+    let tied = tied(rm, service, ours, theirs);
     let theirs = theirs.get(&members[0].name).map_or(&[][..], Vec::as_slice);
     let has = |candidate: &Candidate, why: &str| candidate.terms.iter().any(|term| term.why.contains(why));
     let dislikes =
@@ -48,7 +63,65 @@ pub fn reason(rm: &Rm, ours: &Placement, theirs: &Placement) -> Result<&'static 
         (WISHES, moved.iter().chain(&promoted).any(|c| has(c, " wants, "))),
         (GROUP, members.len() > 1 && promoted.iter().any(|c| c.chosen && has(c, "location"))),
     ];
-    kinds.into_iter().find_map(|(kind, shows)| shows.then_some(kind)).ok_or_else(|| told.to_string())
+    let remarks = |words: &str| told.remarks.iter().any(|remark| remark.contains(words));
+    let bare = |c: &Candidate| {
+        let terms = c.terms.iter().filter(|term| term.counted && !term.why.contains("stickiness"));
+        terms.fold(Score::ZERO, |sum, term| sum + term.score)
+    };
+    let is_theirs = |why| moved.iter().any(|c| !c.chosen && c.score == Score::NEVER && has(c, why));
+    let rarer = [
+        (UNCOUNTED, moved.iter().chain(&promoted).any(|c| c.terms.iter().any(|term| !term.counted))),
+        (
+            SETTLED,
+            remarks("first placement") && moved.len() > 1 && moved.iter().all(|c| bare(c) == bare(moved[0])),
+        ),
+        (TWO, tied.to_two),
+        (AFTER, is_theirs("it comes after")),
+        (UNSTARTED, tied.to_unstarted),
+        (BROKEN, is_theirs("runs there (colocation")),
+        (PARTIAL, members.len() > 1 && remarks("target-role is Stopped")),
+        (MEMBER, members[1..].iter().any(|one| moved.iter().any(|c| has(c, &format!("{}: ", one.name))))),
+        (ROLE, tied.when_promoted),
+    ];
+    kinds
+        .into_iter()
+        .chain(rarer)
+        .find_map(|(kind, shows)| shows.then_some(kind))
+        .ok_or_else(|| told.to_string())
+}
+
+/// What colocations a service has.
+struct Tied {
+    /// One that has to be with it and with another one runs for pacemaker alone.
+    to_two: bool,
+    /// With or by one that runs nowhere for both.
+    to_unstarted: bool,
+    when_promoted: bool,
+}
+
+fn tied(rm: &Rm, service: usize, ours: &Placement, theirs: &Placement) -> Tied {
+    let of = |resource: usize| rm.resources[resource].service;
+    let runs = |all: &Placement, resource: usize| all.contains_key(&rm.resources[resource].name);
+    let its = || rm.colocations.iter().filter(|c| of(c.resource) == service || of(c.with) == service);
+    let has_other = |c: &Colocation| {
+        let same = rm
+            .colocations
+            .iter()
+            .filter(|other| other.resource == c.resource && other.score == Score::ALWAYS);
+        same.map(|other| of(other.with)).any(|other| other != service)
+    };
+    let other = |c: &Colocation| if of(c.with) == service { c.resource } else { c.with };
+    Tied {
+        to_two: its().any(|c| {
+            c.score == Score::ALWAYS
+                && of(c.with) == service
+                && has_other(c)
+                && runs(theirs, c.resource)
+                && !runs(ours, c.resource)
+        }),
+        to_unstarted: its().any(|c| !runs(ours, other(c)) && !runs(theirs, other(c))),
+        when_promoted: its().any(|c| of(c.resource) == service && c.role == Role::Promoted),
+    }
 }
 
 /// Whether pacemaker's nodes have the scores of ours, by our count.
