@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use clap::{Parser, Subcommand};
 use ha_conf::Problem;
 use ha_conf::rm::{Reading, Rm};
-use ha_manager::api::{About, Detach, Explained, Preview, Status, Wish, op};
+use ha_manager::api::{About, Detach, Explained, Preview, Status, Wish, no_node, no_service, op};
 use ha_services::{State, explain, plan};
 use serde_json::{Value, json};
 use tool::{QUICK, SLOW, Stop, Terminal, arguments};
@@ -48,6 +48,10 @@ enum Command {
         #[arg(long)]
         cancel: bool,
     },
+    /// all services stop in their order, and none starts on a node until it joins anew: before the whole cluster is stopped
+    Halt,
+    /// take that back
+    Resume,
     /// a node that has left with services running is switched off, or they are stopped: they may be taken over
     Release {
         /// its name
@@ -66,7 +70,12 @@ pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
         Command::Explain { name, config: None, without } => ask(&About { service: name, without }, json, t),
         Command::Plan { config } => preview(config.as_deref(), json, t),
         Command::Detach { cancel } => detach(!cancel, json, t),
-        Command::Release { node } => release(node, json, t),
+        Command::Halt => halt(json, t),
+        Command::Resume => wish(&Wish::Resume, "Services may run.\n", json, t).map(drop),
+        Command::Release { node } => {
+            let line = format!("Nothing runs on {node} any more, by your word.\n");
+            wish(&Wish::Release { node }, &line, json, t).map(drop)
+        }
     };
     t.end("plinth service", done.map(|()| 0))
 }
@@ -106,14 +115,24 @@ fn detach(wanted: bool, as_json: bool, t: &mut Terminal<'_>) -> Result<(), Stop>
     Ok(())
 }
 
-fn release(node: String, as_json: bool, t: &mut Terminal<'_>) -> Result<(), Stop> {
-    let line = format!("Nothing runs on {node} any more, by your word.\n");
-    let status: Status = t.ask(op::WISH, &Wish::Release { node }, SLOW)?;
+fn wish(wish: &Wish, line: &str, as_json: bool, t: &mut Terminal<'_>) -> Result<Status, Stop> {
+    let status: Status = t.ask(op::WISH, wish, SLOW)?;
     if as_json {
-        return Ok(t.json(&status)?);
+        t.json(&status)?;
+    } else {
+        t.print(line);
     }
-    t.print(&line);
-    Ok(())
+    Ok(status)
+}
+
+fn halt(as_json: bool, t: &mut Terminal<'_>) -> Result<(), Stop> {
+    let status = wish(&Wish::Halt, "No service starts until `plinth service resume`.\n", as_json, t)?;
+    let left = status.services.iter().filter(|service| !service.owners.is_empty());
+    let left: Vec<&str> = left.map(|service| service.name.as_str()).collect();
+    if left.is_empty() {
+        return Ok(());
+    }
+    Err(format!("these are not stopped: {}; `plinth service explain NAME` says why", left.join(", ")).into())
 }
 
 fn tell(
@@ -165,10 +184,7 @@ fn after_death(rm: &Rm, state: &State, nodes: &[String]) -> Result<State, Stop> 
     let mut after = state.clone();
     after.carry_out(&plan(rm, state));
     for name in nodes {
-        let Some(host) = rm.host(name) else {
-            let all: Vec<&str> = rm.hosts.iter().map(|host| host.name.as_str()).collect();
-            return Err(format!("there is no node {name:?}; there are {}", all.join(", ")).into());
-        };
+        let host = rm.host(name).ok_or_else(|| no_node(rm, name))?;
         after.lost(rm.hosts[host].id);
     }
     Ok(after)
@@ -193,9 +209,6 @@ pub fn services(path: &Path, as_json: bool, t: &mut Terminal<'_>) -> Result<(Rm,
 
 /// The service that `name` is, or is part of.
 pub fn find(rm: &Rm, name: &str) -> Result<usize, Stop> {
-    rm.named(name).map(|resources| rm.resources[resources.start].service).ok_or_else(|| {
-        let known = rm.names.keys().map(|name| name.split_once(':').map_or(name.as_str(), |(_, own)| own));
-        let hint = base::nearest(name, known).map_or(String::new(), |near| format!("; is it {near}?"));
-        format!("there is no service {name:?}{hint}").into()
-    })
+    let service = rm.named(name).map(|resources| rm.resources[resources.start].service);
+    service.ok_or_else(|| no_service(rm, name).into())
 }

@@ -54,6 +54,8 @@ pub(crate) struct Member {
     /// It has said that for any.
     pub has_reported: bool,
     pub is_leaving: bool,
+    /// An admin is about to have it leave, with all others.
+    pub is_halted: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -141,6 +143,7 @@ impl Agreed {
                 probed: None,
                 has_reported: false,
                 is_leaving: false,
+                is_halted: false,
             });
             self.absent.remove(&node);
             self.excused.remove(&node);
@@ -416,6 +419,9 @@ impl Agreed {
                 self.look_again();
             }
             Change::Lock(is_locked) => self.kept.locked = *is_locked,
+            Change::Halt(is_halted) => {
+                self.members.iter_mut().for_each(|member| member.is_halted = *is_halted)
+            }
             Change::Release(node) => {
                 if matches!(self.absent.get(node), Some(Absence::Detached { .. })) {
                     self.vacate(*node, End::Fenced);

@@ -15,7 +15,7 @@
 //! Refusals have the kinds of [`Refusal`], or `not_joined`.
 
 use base::NodeId;
-use ha_conf::rm::{Operation, Role, Score};
+use ha_conf::rm::{Operation, Rm, Role, Score};
 use serde::{Deserialize, Serialize};
 
 use crate::agent::Code;
@@ -75,6 +75,10 @@ pub enum Wish {
     /// Nothing starts anywhere.
     Lock,
     Unlock,
+    /// All members stop their services in order, and take none until they join anew: before all of them leave.
+    Halt,
+    /// That is taken back.
+    Resume,
     /// A node that was detached is switched off, on an admin's word: its services may be taken over.
     Release {
         node: String,
@@ -115,6 +119,19 @@ impl Refusal {
             Refusal::Pending => "pending",
         }
     }
+}
+
+/// What is said of a name that no service has.
+pub fn no_service(rm: &Rm, name: &str) -> String {
+    let known = rm.names.keys().map(|name| name.split_once(':').map_or(name.as_str(), |(_, own)| own));
+    let hint = base::nearest(name, known).map_or(String::new(), |near| format!("; is it {near}?"));
+    format!("there is no service {name:?}{hint}")
+}
+
+/// And of one that no node has.
+pub fn no_node(rm: &Rm, name: &str) -> String {
+    let all: Vec<&str> = rm.hosts.iter().map(|host| host.name.as_str()).collect();
+    format!("there is no node {name:?}; there are {}", all.join(", "))
 }
 
 /// `services.wait`

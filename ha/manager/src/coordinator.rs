@@ -165,7 +165,7 @@ fn relocation(agreed: &Agreed, catalog: &Catalog, action: &Action) -> Option<Str
         node != instance.node && agreed.state.running.contains_key(&Instance { node, ..instance.clone() })
     };
     let is_free_choice = is_root
-        && agreed.members.iter().any(|member| !member.is_leaving && has_it(member.node))
+        && agreed.members.iter().any(|member| !member.is_leaving && !member.is_halted && has_it(member.node))
         && agreed.state.moves.get(&service.name).is_none_or(|wish| wish.from.is_empty())
         && !agreed.is_recovering(resources);
     is_free_choice

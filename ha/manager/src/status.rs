@@ -209,6 +209,12 @@ impl Teller<'_> {
                 _ => None,
             });
         }
+        let halted =
+            nodes.iter().filter(|node| agreed.member(node.id).is_some_and(|member| member.is_halted));
+        let halted: Vec<&str> = halted.map(|node| node.name.as_str()).collect();
+        if !halted.is_empty() {
+            all.push(format!("services are halted on {} until `plinth service resume`", halted.join(", ")));
+        }
         let frozen = agreed.kept.frozen.iter();
         all.extend(frozen.map(|name| {
             format!("{name} is frozen: it is neither watched nor taken over until `clusvcadm -U {name}`")

@@ -81,7 +81,7 @@ impl<'a> View<'a> {
         for member in &agreed.members {
             let presence = match member {
                 _ if member.probed != Some(catalog.version) => Presence::Joining,
-                _ if member.is_leaving => Presence::Leaving,
+                _ if member.is_leaving || member.is_halted => Presence::Leaving,
                 _ => Presence::Online,
             };
             view.state.nodes.insert(member.node, presence);

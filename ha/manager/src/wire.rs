@@ -65,6 +65,7 @@ pub(crate) enum Change {
     Cleanup { resources: Option<Vec<String>>, node: Option<NodeId> },
     Lock(bool),
     Release(NodeId),
+    Halt(bool),
 }
 
 /// `place` is that of the group's members; `turn` that of the state which the coordinator went by.

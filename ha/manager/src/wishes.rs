@@ -8,7 +8,7 @@ use ha_services::{Candidate, Instance, Move, Presence, State, explain, plan};
 
 use crate::acts::Refused;
 use crate::agreed::{Absence, Agreed};
-use crate::api::{Refusal, Wish};
+use crate::api::{Refusal, Wish, no_node, no_service};
 use crate::catalog::Catalog;
 use crate::view::{Moment, Signs, View};
 use crate::wire::{BATCH_BYTES_MAX, Change, Message};
@@ -29,14 +29,11 @@ impl Catalog {
     pub(crate) fn named(&self, name: &str) -> Result<std::ops::Range<usize>, Refused> {
         let direct = self.resource(name).map(|at| at..at + 1);
         self.rm.named(name).or(direct).ok_or_else(|| {
-            let known =
-                self.rm.names.keys().map(|name| name.split_once(':').map_or(name.as_str(), |(_, own)| own));
-            let hint = base::nearest(name, known).map_or(String::new(), |near| format!("; is it {near}?"));
-            let why = self
-                .mistake
-                .as_ref()
-                .map_or(hint, |mistake| format!("; cluster.conf has a mistake: {mistake}"));
-            Refused { refusal: Refusal::UnknownService, words: format!("there is no service {name:?}{why}") }
+            let why = self.mistake.iter().map(|mistake| format!("; cluster.conf has a mistake: {mistake}"));
+            Refused {
+                refusal: Refusal::UnknownService,
+                words: no_service(&self.rm, name) + &why.collect::<String>(),
+            }
         })
     }
 
@@ -45,13 +42,8 @@ impl Catalog {
     }
 
     pub(crate) fn node_named(&self, name: &str) -> Result<NodeId, Refused> {
-        self.rm.host(name).map(|host| self.rm.hosts[host].id).ok_or_else(|| {
-            let all: Vec<&str> = self.rm.hosts.iter().map(|host| host.name.as_str()).collect();
-            Refused {
-                refusal: Refusal::UnknownNode,
-                words: format!("there is no node {name:?}; there are {}", all.join(", ")),
-            }
-        })
+        let id = self.rm.host(name).map(|host| self.rm.hosts[host].id);
+        id.ok_or_else(|| Refused { refusal: Refusal::UnknownNode, words: no_node(&self.rm, name) })
     }
 }
 
@@ -77,6 +69,7 @@ impl Judge<'_> {
                 ));
             }
             Wish::Lock | Wish::Unlock => return Ok((Change::Lock(*wish == Wish::Lock), None)),
+            Wish::Halt | Wish::Resume => return Ok((Change::Halt(*wish == Wish::Halt), None)),
             Wish::Release { node: name } => {
                 let node = catalog.node_named(name)?;
                 if !matches!(self.agreed.absent.get(&node), Some(Absence::Detached { .. })) {
@@ -114,6 +107,9 @@ impl Judge<'_> {
             Wish::Stop { .. } => return Ok(Change::Stop { service }),
             _ if kept.locked => {
                 return no(Refusal::Locked, "services are locked; `clusvcadm -u` ends that".into());
+            }
+            _ if self.agreed.members.iter().all(|member| member.is_halted) => {
+                return no(Refusal::Locked, "services are halted; `plinth service resume` ends that".into());
             }
             _ => {}
         }

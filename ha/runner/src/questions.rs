@@ -15,6 +15,8 @@ use crate::{Runner, lock, unix_ms};
 const PAUSE: Duration = Duration::from_millis(10);
 /// Between two words on how far it is.
 const PROGRESS: Duration = Duration::from_millis(500);
+/// For nodes that have just come to say what runs on them.
+const ARRIVAL: Duration = Duration::from_secs(3);
 /// Whoever has asked may have gone long ago.
 const WAIT_MAX: Duration = Duration::from_secs(3600);
 
@@ -44,6 +46,14 @@ impl Runner {
             Some(why) => Err(pending(format!("services are not run on this node: {why}"))),
             None => Ok((standing.session.clone(), sight)),
         }
+    }
+
+    /// A script's next command comes sooner than the nodes have met over their first service.
+    fn wait_for_arrival(&self) -> Result<(), Refused> {
+        if let (Some(shared), Sight { is_quorate: true, .. }) = self.current()? {
+            drop(shared.wait(shared.inner(), ARRIVAL, |inner| !inner.is_over && inner.manager.is_arriving()));
+        }
+        Ok(())
     }
 
     /// Asks the manager, or where there is none one that is made for the question.
@@ -97,6 +107,7 @@ impl Runner {
 
     /// `services.explain`
     pub fn explain(&self, about: &About) -> Result<Explained, Refused> {
+        self.wait_for_arrival()?;
         self.ask(|manager, now| manager.explain(now, about))?
     }
 
@@ -107,6 +118,7 @@ impl Runner {
         if let Some(mistake) = catalog.as_ref().and_then(Catalog::mistake) {
             return Err(impossible(mistake.to_owned()));
         }
+        self.wait_for_arrival()?;
         self.ask(|manager, now| manager.preview(now, catalog.as_ref(), preview.wish.as_ref()))?
     }
 
@@ -122,13 +134,14 @@ impl Runner {
         let Some(shared) = self.current()?.0 else {
             self.preview(&Preview { text: None, wish: Some(wish.clone()) })?;
             return match wish {
-                Wish::Cleanup { .. } | Wish::Unlock => self.status(),
+                Wish::Cleanup { .. } | Wish::Unlock | Wish::Halt | Wish::Resume => self.status(),
                 _ => Err(Refused {
                     refusal: Refusal::UnknownService,
                     words: "cluster.conf has no services".into(),
                 }),
             };
         };
+        self.wait_for_arrival()?;
         let ticket = shared.feed(|inner, now| inner.manager.wish(now, wish))?;
         let is_granted = |inner: &Inner, now| {
             let is_kept = !inner.is_due && inner.keeping.0.is_none() && !inner.keeping.1;

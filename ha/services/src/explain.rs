@@ -207,6 +207,15 @@ impl View<'_> {
                 remarks.push(format!("{name} does not run on {}, nor does what needs it: {why}", on(seat)));
             }
         }
+        let needed = rm.colocations.iter().filter(|c| c.score == Score::ALWAYS && next[leader].is_empty());
+        for c in needed.filter(|c| self.service.resources.contains(&c.resource)) {
+            let primary = rm.service_of(c.with);
+            if nodes(&next[primary.resources.start], c.with_role, |_| true) == 0 {
+                let (name, state) =
+                    (&primary.name, if c.with_role == Role::Promoted { "is promoted" } else { "runs" });
+                remarks.push(format!("{name} {state} nowhere: `plinth service explain {name}` says why"));
+            }
+        }
         let is_sticky = self
             .service
             .resources

@@ -69,6 +69,17 @@ impl Manager {
         }
     }
 
+    /// Whether it, or another member, has just come: a moment later, questions have better answers.
+    pub fn is_arriving(&self) -> bool {
+        match &self.seat {
+            Seat::Out | Seat::New(_) => self.way == Way::Stays,
+            Seat::In(agreed) => {
+                self.inactive.is_some() || agreed.members.iter().any(|member| !member.has_reported)
+            }
+            Seat::Evicted => false,
+        }
+    }
+
     fn is_settled_by(&self, agreed: &Agreed, outlook: &Outlook, family: Option<usize>) -> bool {
         let is_meant = |service| family.is_none_or(|family| self.catalog.family(service) == family);
         self.probed.is_some()

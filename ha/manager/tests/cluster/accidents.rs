@@ -51,7 +51,7 @@ impl World {
         }
         self.come_to_rest(REST);
         let names: Vec<String> = self.rm().services.iter().map(|service| service.name.clone()).collect();
-        let mut wishes = vec![Wish::Unlock];
+        let mut wishes = vec![Wish::Unlock, Wish::Resume];
         wishes.extend(names.iter().map(|name| Wish::Unfreeze { service: name.clone() }));
         wishes.push(Wish::Cleanup { resource: None, node: None });
         wishes.extend(names.into_iter().map(|service| Wish::Enable { service, node: None }));
@@ -165,6 +165,13 @@ impl World {
             7 => Wish::Cleanup { resource: Some(service), node },
             8 if node.is_some() => Wish::Lock,
             8 => Wish::Unlock,
+            9 if self.below(4) == 0 => {
+                if node.is_some() {
+                    Wish::Resume
+                } else {
+                    Wish::Halt
+                }
+            }
             _ => Wish::Move { service, node },
         }
     }

@@ -236,3 +236,20 @@ fn a_move_that_would_not_last_is_refused() {
     let refused = world.grant(1, &Wish::Move { service: "p".into(), node: None }).unwrap_err();
     assert!(refused.words.contains("would come back at once") && world.count("stop") == 0, "{refused:?}");
 }
+
+#[test]
+fn a_halt_stops_all_in_order_and_nothing_is_taken_over_while_the_nodes_leave() {
+    let apart = r#"<order first="p" then="q"/><colocation rsc="q" with-rsc="p" score="-INFINITY"/>"#;
+    let mut world = start(3, &(primitive("p", "") + &primitive("q", "") + apart));
+    world.grant(2, &Wish::Halt).unwrap();
+    let stop = |name: &str| world.log.iter().position(|line| line.contains(&format!("stop (\"{name}\"")));
+    assert!(stop("q").is_some() && stop("q") < stop("p"), "{:?}", world.log);
+    assert!(world.status(0).notices[0].contains("halted on n1, n2, n3"), "{:?}", world.status(0).notices);
+    let refused = world.grant(0, &Wish::Enable { service: "p".into(), node: None }).unwrap_err();
+    assert_eq!(refused.refusal, Refusal::Locked);
+    world.leave(0, false);
+    world.pass(MINUTE);
+    assert_eq!(world.count("start (\""), 2);
+    world.grant(1, &Wish::Resume).unwrap();
+    assert_eq!((world.places("p").len(), world.places("q").len()), (1, 1));
+}
