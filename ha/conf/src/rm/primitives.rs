@@ -91,8 +91,17 @@ pub(super) fn meta(reader: &mut Reader, node: Xml, around: Meta) -> Meta {
     let role = reader.word(node, "target-role", &roles).map(|which| roles[which]);
     let threshold = node.attribute("migration-threshold").map(|value| {
         let count = value.trim().parse().ok().filter(|count| (1..=COUNT_MAX).contains(count));
-        if count.is_none() && !matches!(Score::parse(value), Some(Score::ALWAYS | Score::ZERO)) {
-            reader.wrong(node, "migration-threshold", &format!("a number up to {COUNT_MAX}, or INFINITY"));
+        match Score::parse(value) {
+            _ if count.is_some() => {}
+            Some(Score::ALWAYS | Score::ZERO) => {}
+            // Guides write 5000 for "never".
+            Some(score) if score > Score::ZERO => {
+                let said = format!(
+                    "migration-threshold counts as INFINITY: at most {COUNT_MAX} failures are counted"
+                );
+                reader.found.note(place(node, "migration-threshold"), said);
+            }
+            _ => reader.wrong(node, "migration-threshold", "a number from 0 on, or INFINITY"),
         }
         count
     });
