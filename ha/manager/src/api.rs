@@ -4,6 +4,7 @@
 //! |---|---|---|
 //! | `services.status` | `{}` | [`Status`] |
 //! | `services.configuration` | `{}` | `String`: the text of the cluster.conf that the node goes by |
+//! | `services.outline` | `{}` | `String`: the same without all that may be a secret ([`ha_conf::draft::Draft::outline`]) |
 //! | `services.wish` | [`Wish`] | [`Status`], once all that follows from it is done or has failed; before it [`Status`] as progress |
 //! | `services.wait` | [`Wait`] | [`Status`], once it is settled or the time is over; the same progress |
 //! | `services.explain` | [`About`] | [`Explained`] |
@@ -24,6 +25,7 @@ use crate::agent::Code;
 pub mod op {
     pub const STATUS: &str = "services.status";
     pub const CONFIGURATION: &str = "services.configuration";
+    pub const OUTLINE: &str = "services.outline";
     pub const WISH: &str = "services.wish";
     pub const WAIT: &str = "services.wait";
     pub const EXPLAIN: &str = "services.explain";

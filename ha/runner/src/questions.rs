@@ -3,6 +3,7 @@
 use std::sync::{Arc, PoisonError};
 use std::time::{Duration, Instant};
 
+use ha_conf::draft::Draft;
 use ha_manager::api::{About, Explained, Fitness, Preview, Refusal, Status, Wait, Wish};
 use ha_manager::{Catalog, Kept, Ledger, Manager, Now, Refused, Setup};
 use reactor::clock;
@@ -103,6 +104,14 @@ impl Runner {
     pub fn configuration(&self) -> Result<String, Refused> {
         let sight = (self.cluster)().and_then(|engine| Sight::of(&engine, 0));
         sight.and_then(|sight| sight.text).ok_or_else(|| pending("this node is not in its cluster"))
+    }
+
+    /// `services.outline`
+    pub fn outline(&self) -> Result<String, Refused> {
+        let draft = Draft::open(&self.configuration()?).map_err(|problem| problem.to_string());
+        draft
+            .and_then(|draft| draft.outline())
+            .map_err(|words| Refused { refusal: Refusal::Impossible, words })
     }
 
     /// `services.explain`

@@ -6,6 +6,7 @@ mod constraints;
 mod element;
 mod fencing;
 mod merge;
+mod outline;
 mod resources;
 
 pub use self::constraints::{constraint_id, is_constraint, named_by};

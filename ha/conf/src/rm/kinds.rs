@@ -22,6 +22,11 @@ pub struct Kind {
 }
 
 impl Kind {
+    /// That of an element.
+    pub fn of(tag: &str) -> &'static Kind {
+        KINDS.iter().find(|kind| kind.name == tag).unwrap_or(&OTHER)
+    }
+
     /// Its attributes.
     pub fn attributes(&self) -> impl Iterator<Item = &'static str> + use<> {
         self.attributes.split_whitespace()

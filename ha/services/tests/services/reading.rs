@@ -1,8 +1,9 @@
 //! What `rm` says, and what is said of it.
 
 use ha_conf::Problem;
+use ha_conf::draft::Draft;
 use ha_conf::rm::{self, DEPTH_MAX, RESOURCES_MAX, Reading, SERVICE_RESOURCES_MAX, Score};
-use ha_kit::services::cluster;
+use ha_kit::services::{Mix, cluster, random};
 
 fn read(inner: &str) -> Result<Reading, Vec<Problem>> {
     rm::read(&cluster(2, &format!("<rm>{inner}</rm>")))
@@ -144,4 +145,35 @@ fn never_outweighs_always() {
     assert_eq!(Score::parse("2000000"), Some(Score::ALWAYS));
     assert_eq!(Score::new(100).weighted(Score::new(-50)), Score::new(-1));
     assert_eq!(Score::ZERO.weighted(Score::ALWAYS), Score::ZERO);
+}
+
+#[test]
+fn a_threshold_that_is_never_reached_is_none() {
+    let of = |value: &str| read(&format!("<primitive id='p' agent='lsb:p' migration-threshold='{value}'/>"));
+    let Reading { rm, notes, .. } = of("5000").unwrap();
+    assert!(rm == of("INFINITY").unwrap().rm && told(&notes)[0].contains("counts as INFINITY"), "{notes:?}");
+    assert!(of("-1").is_err() && of("often").is_err());
+}
+
+#[test]
+fn an_outline_has_the_same_services_and_no_parameter_that_names_nothing() {
+    let outline = |text: &str| Draft::open(text).unwrap().outline().unwrap();
+    let secrets = r#"<rm><!-- secret --><resources><own name="o" word="secret"/></resources><vm name="v" key="secret" autostart="0"/>
+        <service name="s"><own ref="o"/><netfs name="n" mountpoint="/n" host="h" export="/e" options="password=secret"/></service>
+        <clone id="c"><primitive id="p" agent="ocf:x:y"><params word="secret"/></primitive></clone></rm>
+        <fencedevices><fencedevice name="f" agent="fence_ipmilan" passwd="secret"/></fencedevices>"#;
+    let mix = Mix { nodes: 4, services: 8, trees: true, holds: true };
+    for text in (0..50).map(|seed| random(seed, mix)).chain([cluster(2, secrets)]) {
+        let shown = outline(&text);
+        assert!(!shown.contains("secret") && ha_conf::parse(&shown).is_ok(), "{shown}");
+        let [whole, shown] = [&text, &shown].map(|text| {
+            let rm = rm::read(text).unwrap().rm;
+            let resources: Vec<_> =
+                rm.resources.iter().map(|one| (one.name.clone(), one.agent.clone(), one.meta)).collect();
+            let services: Vec<_> =
+                rm.services.iter().map(|one| (one.name.clone(), one.clone, one.tree)).collect();
+            format!("{resources:?} {services:?} {:?} {:?} {}", rm.hosts, rm.policy, rm.locations.len())
+        });
+        assert_eq!(whole, shown);
+    }
 }

@@ -65,7 +65,7 @@ impl Part for Services {
     }
 
     fn views(&self) -> &'static [&'static str] {
-        &[op::STATUS, op::EXPLAIN]
+        &[op::STATUS, op::OUTLINE, op::EXPLAIN]
     }
 
     fn answer(&self, context: &Arc<Context>, question: &mut Question<'_>) -> Result<Value, Failure> {
@@ -81,6 +81,7 @@ impl Part for Services {
         match question.op {
             op::STATUS => answer(runner.status().map_err(refused)?),
             op::CONFIGURATION => answer(runner.configuration().map_err(refused)?),
+            op::OUTLINE => answer(runner.outline().map_err(refused)?),
             op::WISH => {
                 answer(runner.wish(&question.body()?, &mut |now| question.tell(now)).map_err(refused)?)
             }

@@ -1,0 +1,41 @@
+//! What those may know of cluster.conf who only look. Any parameter of an agent may be a password, so only what is known to be none stays.
+
+use super::{Draft, Element};
+use crate::rm::Kind;
+
+fn with(element: &Element, stays: impl Fn(&str) -> bool) -> Element {
+    let attributes = element.attributes().filter(|(name, _)| stays(name));
+    attributes.fold(Element::new(element.tag()), |new, (name, value)| new.with(name, value))
+}
+
+/// One of rgmanager's resources: its attributes are its parameters.
+fn resource(element: &Element) -> Element {
+    let (kind, service) = (Kind::of(element.tag()), Kind::of("service"));
+    let stays = |name: &str| match element.tag() {
+        "action" => true,
+        "service" | "vm" if service.attributes().any(|known| known == name) => true,
+        _ => {
+            name == kind.primary() || kind.required.contains(&name) || name == "ref" || name.starts_with("__")
+        }
+    };
+    element.children().map(resource).fold(with(element, stays), Element::around)
+}
+
+fn part(element: &Element) -> Element {
+    let children = element.children().filter(|child| child.tag() != "params");
+    match element.tag() {
+        "resources" | "service" | "vm" => resource(element),
+        _ => children.map(part).fold(with(element, |_| true), Element::around),
+    }
+}
+
+impl Draft {
+    /// A cluster.conf with the names of its nodes, and its services without their parameters.
+    pub fn outline(&self) -> Result<String, String> {
+        let node = |node| with(node, |name| matches!(name, "name" | "nodeid" | "votes"));
+        let nodes = self.nodes().map(node).fold(Element::new("clusternodes"), Element::around);
+        let cluster = with(&self.cluster, |name| matches!(name, "name" | "config_version")).around(nodes);
+        let cluster = self.cluster.named("rm").map(part).fold(cluster, Element::around);
+        Draft { head: String::new(), cluster, tail: String::new(), ..self.clone() }.text()
+    }
+}
