@@ -8,8 +8,8 @@ use anyhow::{Context, Result, bail, ensure};
 use super::guest::{Guest, Machine};
 use super::image::Image;
 
-/// Emulated, a guest needs some ten seconds to here; several times that on a busy machine.
-const BOOT: Duration = Duration::from_secs(150);
+/// Emulated, a guest needs some ten seconds to here; twenty times that on a busy machine.
+const BOOT: Duration = Duration::from_secs(400);
 /// How long a line may take.
 const LINE: Duration = Duration::from_secs(90);
 

@@ -1,5 +1,5 @@
 # open-iscsi at $portals, with dm-multipath where these are two, and the reservation.
-mnt=/mnt notes=/tmp
+mnt=/mnt notes=/tmp rate=25
 ip addr flush dev eth0
 ip addr add "$address/24" dev eth0
 start_initiator
@@ -23,7 +23,7 @@ is_whole() {
   for state in /sys/class/iscsi_session/*/state; do [ "$(<"$state")" = LOGGED_IN ] || return 1; done
   [ $paths = 1 ] || [[ $(dmsetup status --target multipath) =~ :[0-9]+\ A\ .*:[0-9]+\ A\  ]]
 }
-has_all_paths() { until is_whole; do sleep 0.3; done; }
+has_all_paths() { until is_whole; do nap 0.3; done; }
 
 if [ $paths -gt 1 ]; then
   for m in dm_mod dm_multipath dm_service_time dm_round_robin scsi_dh_alua; do modprobe "$m"; done

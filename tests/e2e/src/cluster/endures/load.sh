@@ -1,13 +1,16 @@
-# What an initiator does on its file system at $mnt, with notes in $notes.
+# What an initiator does on its file system at $mnt, with notes in $notes; fio writes $rate times a second.
+
+# Emulated, each new process costs.
+nap() { [ -p "$notes/never" ] || mkfifo "$notes/never"; read -rt "$1" <>"$notes/never" || :; }
 
 # Until `ends`. Not --time_based: with that, fio takes an older write of a block for the last one.
 load() {
   cd "$notes"
   exec fio --thread --max-jobs=2 --directory="$mnt" --trigger-file=stop --eta=never --output=fio.out \
     --rw=randwrite --loops=1000000 --verify=crc32c --verify_backlog=128 --verify_fatal=1 --verify_state_save=0 \
-    --name=deep --ioengine=libaio --iodepth=4 --direct=1 --bs=16k --size=4m --rate_iops=50 \
+    --name=deep --ioengine=libaio --iodepth=4 --direct=1 --bs=16k --size=4m --rate_iops="$rate" \
     --write_lat_log=deep --log_avg_msec=100 --log_max_value=1 --log_unix_epoch=1 \
-    --name=synced --ioengine=psync --bs=4k --size=512k --fsync=4 --rate_iops=10
+    --name=synced --ioengine=psync --bs=4k --size=512k --fsync=4 --rate_iops=$((rate / 5))
 }
 is_loaded() { [ -s "$mnt/deep.0.0" ] && [ -s "$mnt/synced.0.0" ]; }
 
@@ -16,7 +19,7 @@ flows() {
   local turn
   for turn in 1 2; do
     echo >"$notes/now"
-    while sleep 0.1; [ ! "$mnt/deep.0.0" -nt "$notes/now" ]; do
+    while nap 0.1; [ ! "$mnt/deep.0.0" -nt "$notes/now" ]; do
       [ ! -s "$notes/fio.err" ] || { cat "$notes/fio.err"; return 1; }
     done
   done

@@ -51,7 +51,7 @@ fn reserve(world: &World, portals: &[SocketAddr]) -> Result<()> {
 
 fn shell(notes: &Path, line: &str) -> Run {
     let run = Run::new("bash").arg(notes.join("load.sh")).arg(line).limit(PATIENCE);
-    run.env("notes", notes).env("mnt", notes.join("mnt")).env("LC_ALL", "C")
+    run.env("notes", notes).env("mnt", notes.join("mnt")).env("rate", "50").env("LC_ALL", "C")
 }
 
 /// See [`super::Start`].
