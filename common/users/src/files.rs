@@ -41,7 +41,7 @@ impl OpenFiles {
         // Ids are those of the whole machine; a process shows only the mounts below its root, a thread of the kernel maybe none.
         let mut table = Mounts::new();
         for process in Process::all().filter(|process| !except.contains(&process.0)) {
-            let (pid, folder) = (process.0, process.folder());
+            let (pid, folder) = (process.0, process.living().folder());
             let mut is_known = false;
             for file in process.files() {
                 // Sockets, pipes and their like have no path.

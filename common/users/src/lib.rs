@@ -5,6 +5,7 @@
 mod files;
 mod mounts;
 mod process;
+mod sockets;
 
 pub use files::OpenFiles;
 pub use mounts::of_mounts;

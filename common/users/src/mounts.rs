@@ -1,4 +1,4 @@
-//! Who keeps a mount busy: by an open or mapped file, its program, its working or its root directory.
+//! Who keeps a mount busy: by an open or mapped file, a socket, its program, a working or a root directory.
 
 use std::fs;
 use std::path::Path;
@@ -17,15 +17,19 @@ pub fn of_mounts(whole: Option<(u32, u32)>, parts: &[Place]) -> Vec<Process> {
                 || parts.iter().any(|part| part.id == file.stx_mnt_id)
         })
     };
+    let sockets = whole.map(crate::sockets::bound_in).unwrap_or_default();
+    let is_bound =
+        |link: &Path| !sockets.is_empty() && fs::read_link(link).is_ok_and(|to| sockets.contains(&to));
     let uses = |process: &Process| {
-        let folder = process.folder();
-        let links = ["cwd", "root", "exe"].map(|name| folder.join(name));
+        let folder = process.living().folder();
+        let directories = process.threads().flat_map(|thread| ["cwd", "root"].map(|name| thread.join(name)));
         let is_mapped = |(number, range): (_, String)| {
             whole == Some(number)
                 || parts.iter().any(|part| part.number == number)
                     && leads_there(&folder.join("map_files").join(range))
         };
-        links.into_iter().chain(process.files()).any(|link| leads_there(&link))
+        directories.chain([folder.join("exe")]).any(|link| leads_there(&link))
+            || process.files().any(|link| leads_there(&link) || is_bound(&link))
             || mapped(&folder).into_iter().any(is_mapped)
     };
     Process::all().filter(uses).collect()

@@ -47,9 +47,24 @@ impl Process {
             .to_owned()
     }
 
+    /// The folders of its threads, each of which may have directories of its own.
+    pub(crate) fn threads(self) -> impl Iterator<Item = PathBuf> {
+        entries(&self.folder().join("task"))
+    }
+
+    /// Itself; or, where its first thread has ended and shows nothing any more, one that goes on.
+    pub(crate) fn living(self) -> Process {
+        let lives = |folder: &PathBuf| fs::read_link(folder.join("root")).is_ok();
+        if lives(&self.folder()) {
+            return self;
+        }
+        let other = self.threads().find(lives);
+        other.and_then(|folder| folder.file_name()?.to_str()?.parse().ok()).map_or(self, Process)
+    }
+
     /// The links to what it has open.
     pub fn files(self) -> impl Iterator<Item = PathBuf> {
-        entries(&self.folder().join("fd"))
+        entries(&self.living().folder().join("fd"))
     }
 
     /// It may have ended since it was found.

@@ -1,0 +1,30 @@
+//! Unix sockets that are bound to a name in a file system, by sock_diag(7). They keep it busy, and /proc does not show that.
+
+use std::collections::BTreeSet;
+use std::path::PathBuf;
+
+use netlink::{Message, Protocol, Socket};
+
+const BY_FAMILY: u16 = 20;
+const AF_UNIX: u8 = 1;
+const UDIAG_SHOW_VFS: u32 = 2;
+const UNIX_DIAG_VFS: u16 = 1;
+/// struct unix_diag_msg
+const HEADER_BYTES: usize = 16;
+/// Of a device's number as the kernel has it inside.
+const MINOR_BITS: u32 = 20;
+
+/// What links to these say, in this network namespace. None where the kernel does not tell.
+pub fn bound_in((major, minor): (u32, u32)) -> BTreeSet<PathBuf> {
+    // struct unix_diag_req: all states, any inode, no cookie.
+    let request =
+        [&[AF_UNIX, 0, 0, 0][..], &[0xff; 4], &[0; 4], &UDIAG_SHOW_VFS.to_ne_bytes(), &[0; 8]].concat();
+    let all = Socket::open(Protocol::Sockets).and_then(|socket| socket.dump(BY_FAMILY, &request));
+    let second = |bytes: &[u8]| Some(u32::from_ne_bytes(bytes.get(4..8)?.try_into().ok()?));
+    let link = |socket: &Message| {
+        let (inode, device) =
+            (second(&socket.body)?, second(socket.attributes(HEADER_BYTES).get(UNIX_DIAG_VFS)?)?);
+        (device == major << MINOR_BITS | minor).then(|| format!("socket:[{inode}]").into())
+    };
+    all.unwrap_or_default().iter().filter_map(link).collect()
+}
