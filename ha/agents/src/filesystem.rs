@@ -43,10 +43,16 @@ pub fn run(around: &Surroundings, call: &Call, until: Instant) -> Done {
     if !call.agent.contains(':') {
         told.parameters = translated(call);
     }
+    // As rgmanager leaves it: other services, or fstab, may have it on all nodes.
+    let is_everywhere = call.agent == "clusterfs" && is_on(call, "force_unmount") != Some(true);
+    if is_everywhere {
+        // So that one without cluster locks is refused.
+        told.meta.push(("clone_max".into(), "2".into()));
+    }
     let mut command = around.own(COMMAND);
     around.tell(command.arg(call.operation.word()), &told);
     let mut work = || exit_of(&mut command, call, until).map(|exit| exit.outcome(call, Code::of(exit.code)));
-    if call.agent != "netfs" || is_on(call, "no_unmount") != Some(true) {
+    if !is_everywhere && (call.agent != "netfs" || is_on(call, "no_unmount") != Some(true)) {
         return work();
     }
     // It stays mounted, so the mount does not tell where the service is.

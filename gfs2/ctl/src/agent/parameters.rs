@@ -25,7 +25,7 @@ pub const DESCRIPTION: Description = Description {
     parameters: &[
         Parameter::required(
             "device",
-            "What has the file system: one of `plinth devices`, a block device, a file, -U UUID, -L LABEL, what a server exports, or the folder of a bind mount.",
+            "What has the file system: one of `plinth devices`, a block device, a file, -U UUID or UUID=, -L LABEL or LABEL=, what a server exports, or the folder of a bind mount.",
         ),
         Parameter::required("directory", "Where it is mounted. A start makes it."),
         Parameter::text(
@@ -53,7 +53,7 @@ pub const DESCRIPTION: Description = Description {
         Parameter::text(
             "force_unmount",
             "true",
-            "What a stop does to users: with true or safe they get SIGTERM, then SIGKILL, and then lose the mount. With false it waits for them.",
+            "What a stop does to users: with true, safe or move they get SIGTERM, then SIGKILL, and then lose the mount. With false it waits for them.",
         ),
     ],
     actions: &[
@@ -88,11 +88,30 @@ pub fn wrong(why: String) -> Failed {
 
 /// What mount(8) takes in the place of a device is a link that udev has made.
 fn device_of(given: &str) -> String {
-    let kinds = [("--uuid", "uuid"), ("-U", "uuid"), ("--label", "label"), ("-L", "label")];
-    let link = |(option, kind)| {
-        Some(format!("/dev/disk/by-{kind}/{}", given.strip_prefix(option)?.trim_start_matches([' ', '='])))
+    const KINDS: [(&str, &str); 9] = [
+        ("--uuid", "uuid"),
+        ("-U", "uuid"),
+        ("UUID=", "uuid"),
+        ("--label", "label"),
+        ("-L", "label"),
+        ("LABEL=", "label"),
+        ("PARTUUID=", "partuuid"),
+        ("PARTLABEL=", "partlabel"),
+        ("ID=", "id"),
+    ];
+    let spelled = |c: char| match c.is_ascii_alphanumeric() || !c.is_ascii() || "#+-.:=@_".contains(c) {
+        true => c.to_string(),
+        false => format!("\\x{:02x}", u32::from(c)),
     };
-    kinds.into_iter().find_map(link).unwrap_or_else(|| given.to_owned())
+    let link = |(option, kind)| {
+        let name = given.strip_prefix(option)?.trim_start_matches([' ', '=']).trim_matches(['"', '\'']);
+        Some(format!("/dev/disk/by-{kind}/{}", name.chars().map(spelled).collect::<String>()))
+    };
+    KINDS.into_iter().find_map(link).unwrap_or_else(|| given.to_owned())
+}
+
+fn ends_users(force_unmount: &str) -> Option<bool> {
+    if ["", "safe", "move"].contains(&force_unmount) { Some(true) } else { base::switch(force_unmount) }
 }
 
 /// Without links, as far as it is there.
@@ -129,8 +148,7 @@ impl Parameters {
             depth: t.variable("OCF_CHECK_LEVEL").unwrap_or_default().to_owned(),
             run_fsck: given("run_fsck"),
             stops_fast: is_true(&given("fast_stop")),
-            ends_users: ["", "safe"].contains(&given("force_unmount").as_str())
-                || is_true(&given("force_unmount")),
+            ends_users: ends_users(&given("force_unmount")).unwrap_or(true),
             is_shared: is_clone && !is_true(&given("force_clones")),
         })
     }
@@ -140,6 +158,10 @@ impl Parameters {
         let (p, directory) = (Parameters::read(t)?, DESCRIPTION.given(t, "directory"));
         if !directory.starts_with('/') {
             return Err(wrong(format!("directory is '{directory}'; a whole path is right")));
+        }
+        let force = DESCRIPTION.given(t, "force_unmount");
+        if ends_users(&force).is_none() {
+            return Err(wrong(format!("force_unmount is '{force}'; true, safe, move and false are right")));
         }
         match p.run_fsck.as_str() {
             "force" if p.is_shared => {
@@ -215,7 +237,11 @@ mod tests {
         assert_eq!((p.device.as_str(), p.ends_users), ("/dev/disk/by-uuid/12-34", true));
         assert_eq!(p.status_file.to_str(), Some("/nonexistent/a/.Filesystem_status/Filesystem_web1"));
         assert_eq!(read(&[("device", "--label=c:home")]).device, "/dev/disk/by-label/c:home");
-        assert!(!read(&[("force_unmount", "no")]).ends_users);
+        assert_eq!(read(&[("device", "UUID=12-34")]).device, "/dev/disk/by-uuid/12-34");
+        assert_eq!(read(&[("device", "LABEL=\"/my data\"")]).device, "/dev/disk/by-label/\\x2fmy\\x20data");
+        assert!(
+            !read(&[("force_unmount", "no")]).ends_users && read(&[("force_unmount", "move")]).ends_users
+        );
     }
 
     #[test]

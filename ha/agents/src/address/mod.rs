@@ -146,6 +146,13 @@ impl Addresses {
         held.forget(ip);
         let seen = Seen::now()?;
         for (address, link) in seen.of(ip, nic) {
+            // One that was found, and not started, may be the first of its subnet.
+            if ip.is_ipv4()
+                && seen.has_subnet(address)
+                && let Err(failed) = keep_others(link)
+            {
+                tracing::warn!("other addresses may go with {ip}: {}", failed.reason);
+            }
             let removed = seen.kernel.remove(address);
             removed.map_err(|e| error(format!("{ip} cannot be removed from {}: {e}", link.name)))?;
         }

@@ -13,34 +13,46 @@ use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 use users::Process;
 
 use crate::agent::programs::command;
+use crate::mounts::Place;
 
 /// The action by which the agent calls itself, since there is no way back from a namespace.
 pub const ACTION: &str = "unmount-copies";
 
-/// One process of each namespace that has it mounted, and where.
-fn holders((major, minor): Number) -> Vec<(Process, String)> {
-    let mut seen = BTreeSet::new();
-    // A process shows only what is below its root.
-    let view =
-        |process: &Process| ["ns/mnt", "root"].map(|link| fs::read_link(process.folder().join(link)).ok());
-    let holder = |process: Process| {
-        let all = service::mounts::of_process(&process.folder()).ok()?;
-        Some((process, all.iter().find(|place| place.number == (major, minor))?.at.display().to_string()))
-    };
-    Process::all().filter(|process| seen.insert(view(process))).filter_map(holder).collect()
-}
+/// One process of each namespace that has a disk mounted, with these mounts.
+pub struct Copies(Vec<(Process, Vec<Place>)>);
 
-/// Says who has one; `takes` them away, too.
-pub fn of(number: Number, takes: bool) -> String {
-    let mut said = String::new();
-    for (process, at) in holders(number) {
-        said.push_str(&format!(" Process {process} has it mounted at {at}."));
-        let (pid, number) = (process.0.to_string(), format!("{}:{}", number.0, number.1));
-        if let Some(Err(failed)) = takes.then(|| command(&["ocf-filesystem", ACTION, &pid], number, 1)) {
-            said.push_str(&format!(" {}.", failed.1));
-        }
+impl Copies {
+    pub fn of(disk: Number) -> Copies {
+        let mut seen = BTreeSet::new();
+        // A process shows only what is below its root.
+        let view = |process: &Process| {
+            ["ns/mnt", "root"].map(|link| fs::read_link(process.folder().join(link)).ok())
+        };
+        let holder = |process: Process| {
+            let mut all = service::mounts::of_process(&process.folder()).ok()?;
+            all.retain(|place| super::is_on(place, disk));
+            (!all.is_empty()).then_some((process, all))
+        };
+        Copies(Process::all().filter(|process| seen.insert(view(process))).filter_map(holder).collect())
     }
-    said
+
+    pub fn places(&self) -> Vec<Place> {
+        self.0.iter().flat_map(|(_, all)| all).cloned().collect()
+    }
+
+    /// Says who has one; `takes` them away, too.
+    pub fn tell(&self, takes: bool) -> String {
+        let mut said = String::new();
+        for (process, all) in &self.0 {
+            let Place { at, number: (major, minor), .. } = &all[0];
+            said.push_str(&format!(" Process {process} has it mounted at {}.", at.display()));
+            let (pid, number) = (process.0.to_string(), format!("{major}:{minor}"));
+            if let Some(Err(failed)) = takes.then(|| command(&["ocf-filesystem", ACTION, &pid], number, 1)) {
+                said.push_str(&format!(" {}.", failed.1));
+            }
+        }
+        said
+    }
 }
 
 /// [`ACTION`]: in the namespace of the process `pid`.

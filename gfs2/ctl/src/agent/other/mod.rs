@@ -1,7 +1,7 @@
 //! File systems that the kernel mounts: all but GFS2. mount(8) knows their options and their helpers.
 
 pub mod copies;
-mod leaving;
+mod disk;
 mod stop;
 
 use std::fs;
@@ -14,7 +14,7 @@ use gfs2_fs::api::Number;
 use tool::Terminal;
 use tool::ocf::{Code, Failed, generic};
 
-use self::leaving::Leaving;
+use self::disk::Disk;
 pub use self::stop::stop;
 use super::parameters::{Parameters, wrong};
 use super::programs::{FAULTS_LEFT, hides_nothing, places, program, write_and_read};
@@ -22,6 +22,7 @@ use crate::mounts::Place;
 
 /// Types that may be mounted by several nodes at once, on a disk that they share.
 const SHARED: &[&str] = &["ocfs2", "cvfs"];
+const BTRFS: &str = "btrfs";
 /// Types without a journal, which `run_fsck=auto` checks.
 const UNJOURNALED: &[&str] = &["ext2", "vfat", "minix"];
 
@@ -35,13 +36,41 @@ fn is_local(p: &Parameters) -> bool {
     p.device.starts_with('/') && !p.device.starts_with("//") && !p.is_bind()
 }
 
+/// The number of a btrfs is not that of its device.
+fn is_on(place: &Place, disk: Number) -> bool {
+    place.number == disk || (place.kind == BTRFS && number_of(&place.source) == Some(disk))
+}
+
 /// The mount at the directory, unless it is that of another disk.
-fn mounted(p: &Parameters) -> Result<Option<Place>, Failed> {
+fn mounted(p: &Parameters, t: &Terminal<'_>) -> Result<Option<Place>, Failed> {
     let wanted = is_local(p).then(|| number_of(Path::new(&p.device))).flatten();
-    // The number of a btrfs is not that of its device.
-    let fits =
-        |place: &Place| wanted.is_none() || [Some(place.number), number_of(&place.source)].contains(&wanted);
+    let is_served = !is_local(p) && !p.is_bind() && (p.device.contains(':') || p.device.starts_with("//"));
+    let fits = |place: &Place| match wanted {
+        Some(disk) => {
+            place.number == disk || number_of(&place.source) == wanted || Disk::is_noted(place, p, t)
+        }
+        // Only what no disk has gets the major number 0.
+        None => !is_served || (place.number.0 == 0 && place.kind != BTRFS),
+    };
     Ok(places()?.into_iter().rfind(|place| place.at == p.directory && fits(place)))
+}
+
+/// Whether all of the file system is the resource's, and not one more mount of it. Each subvolume of a btrfs may be a resource.
+fn is_whole(own: &Place, all: &[Place], p: &Parameters) -> bool {
+    let mut rivals = all.iter().take_while(|place| *place != own || own.kind == BTRFS);
+    is_local(p) && rivals.all(|place| place == own || place.number != own.number)
+}
+
+/// Writes the disk of a mount down. Not that of a btrfs, which another resource may come to hold.
+fn note(own: &Place, p: &Parameters, t: &mut Terminal<'_>) -> Result<(), Failed> {
+    if own.kind != BTRFS
+        && is_whole(own, &places()?, p)
+        && !Disk::is_noted(own, p, t)
+        && let Some(disk) = Disk::of(own, p)
+    {
+        disk.note(t);
+    }
+    Ok(())
 }
 
 pub fn validate(p: &Parameters) -> Result<(), Failed> {
@@ -74,8 +103,8 @@ fn source(p: &Parameters, t: &Terminal<'_>) -> Result<PathBuf, Failed> {
 
 pub fn start(p: &Parameters, t: &mut Terminal<'_>) -> Result<Code, Failed> {
     validate(p)?;
-    if mounted(p)?.is_some() {
-        return Leaving::forget(p, t).map(|()| Code::Success);
+    if let Some(own) = mounted(p, t)? {
+        return note(&own, p, t).map(|()| Code::Success);
     }
     hides_nothing(&p.directory)?;
     let source = source(p, t)?;
@@ -85,7 +114,7 @@ pub fn start(p: &Parameters, t: &mut Terminal<'_>) -> Result<Code, Failed> {
     }
     let kind = Some(p.kind.as_str()).filter(|kind| !["", "auto"].contains(kind)).map(|kind| ["-t", kind]);
     let checks = p.run_fsck == "force" || (p.run_fsck != "no" && UNJOURNALED.contains(&p.kind.as_str()));
-    if checks && is_local(p) && Leaving::find(p, t).is_none() {
+    if checks && is_local(p) && Disk::held(p, t).is_none() {
         t.complain(&program(
             "fsck",
             Command::new("fsck").args(kind.iter().flatten()).arg("-p").arg(&source),
@@ -102,19 +131,22 @@ pub fn start(p: &Parameters, t: &mut Terminal<'_>) -> Result<Code, Failed> {
         .args((!p.options.is_empty()).then_some(["-o", &p.options]).iter().flatten());
     t.complain(&program("mount", mount.arg("--source").arg(&source).arg("--target").arg(&p.directory), 1)?);
     // With `nofail` or `bg`, it ends well all the same.
-    mounted(p)?.ok_or_else(|| generic(format!("mount has left nothing at {}", p.directory.display())))?;
-    Leaving::forget(p, t).map(|()| Code::Success)
+    let own = mounted(p, t)?;
+    let own = own.ok_or_else(|| generic(format!("mount has left nothing at {}", p.directory.display())))?;
+    Disk::forget(p, t)?;
+    note(&own, p, t).map(|()| Code::Success)
 }
 
-pub fn monitor(p: &Parameters, t: &Terminal<'_>) -> Result<Code, Failed> {
-    let Some(place) = mounted(p)? else {
-        return match Leaving::find(p, t).filter(Leaving::is_held) {
+pub fn monitor(p: &Parameters, t: &mut Terminal<'_>) -> Result<Code, Failed> {
+    let Some(place) = mounted(p, t)? else {
+        return match Disk::held(p, t) {
             Some(_) => {
-                Err(generic(format!("{} is unmounted, and still in use: its stop has not ended", p.device)))
+                Err(generic(format!("{} has left {}, and is still in use", p.device, p.directory.display())))
             }
-            None => Ok(Code::NotRunning),
+            None => Disk::forget(p, t).map(|()| Code::NotRunning),
         };
     };
+    note(&place, p, t)?;
     match p.depth()? {
         10 if number_of(&place.source).is_some() => {
             read(&place.source).map_err(|e| generic(format!("{}: {e}", p.device)))?;

@@ -3,12 +3,13 @@
 
 use std::path::Path;
 
-use rustix::mount::{UnmountFlags, unmount};
+use rustix::mount::{MountPropagationFlags, UnmountFlags, mount_change, unmount};
 use tool::ocf::{Code, Failed, generic};
 use tool::{PAUSE, Terminal};
 
-use super::leaving::Leaving;
-use super::{copies, is_local, mounted};
+use super::copies::Copies;
+use super::disk::Disk;
+use super::{BTRFS, is_local, is_whole, mounted};
 use crate::agent::eviction::Eviction;
 use crate::agent::parameters::Parameters;
 use crate::agent::programs::places;
@@ -20,37 +21,59 @@ pub fn stop(p: &Parameters, t: &mut Terminal<'_>) -> Result<Code, Failed> {
         return Ok(Code::Success);
     }
     let mut eviction = Eviction::begin(p, t);
-    let mut leaving = Leaving::find(p, t);
-    while let Some(own) = mounted(p)? {
+    let mut held = Disk::held(p, t);
+    while let Some(own) = mounted(p, t)? {
         let all = places()?;
-        let (earlier, later) = all.split_at(all.iter().position(|place| *place == own).unwrap_or(all.len()));
-        for below in later.iter().skip(1).rev().filter(|place| place.at.starts_with(&own.at)) {
-            take_away(below, true, p, &mut eviction, t)?;
+        let later = all.iter().skip_while(|place| **place != own).skip(1);
+        let below: Vec<&Place> = later.filter(|place| place.at.starts_with(&own.at)).collect();
+        let is_whole = is_whole(&own, &all, p);
+        if !is_whole
+            && !below.is_empty()
+            && all.iter().any(|place| *place != own && place.number == own.number)
+        {
+            // They may be echoes of mounts below its other places, which would go with them.
+            mount_change(&own.at, MountPropagationFlags::PRIVATE | MountPropagationFlags::REC)
+                .map_err(|e| generic(format!("{}: {}", own.at.display(), std::io::Error::from(e))))?;
         }
-        let is_whole = is_local(p) && earlier.iter().all(|place| place.number != own.number);
-        match is_whole.then(|| Leaving::of(&own)).flatten() {
-            Some(whole) => {
-                whole.note(t)?;
-                leaving = Some(whole);
-                // Away from its path first, so that no new user comes while the old ones go.
-                if !p.ends_users || unmount(&own.at, UnmountFlags::DETACH).is_err() {
+        for place in below.into_iter().rev() {
+            take_away(place, true, p, &mut eviction, t)?;
+        }
+        match is_whole.then(|| Disk::of(&own, p)).flatten() {
+            Some(disk) => {
+                disk.note(t);
+                held = Some(disk);
+                // Away from its path first, so that no new user comes while the old ones go. Those of a btrfs are known by its mounts alone.
+                if !p.ends_users || own.kind == BTRFS || unmount(&own.at, UnmountFlags::DETACH).is_err() {
                     take_away(&own, false, p, &mut eviction, t)?;
                 }
             }
-            // Nothing would tell when a disk without a number of its own is free.
+            // Of subvolumes that are stopped at once, the last one waits for the disk.
+            None if own.kind == BTRFS && is_local(p) => {
+                take_away(&own, false, p, &mut eviction, t)?;
+                if places()?.iter().all(|place| place.number != own.number) {
+                    held = Disk::of(&own, p);
+                }
+            }
+            // Nothing would tell when a disk that cannot be asked is free.
             None => take_away(&own, !is_whole, p, &mut eviction, t)?,
         }
     }
-    while let Some(whole) = leaving.as_ref().filter(|whole| whole.is_held()) {
-        let users = users::of_mounts(Some(whole.number), &[]);
-        let why = format!("{} is still in use.{}", p.device, copies::of(whole.number, p.ends_users));
+    while let Some(disk) = held.as_ref().filter(|disk| disk.is_held()) {
+        let copies = Copies::of(disk.number);
+        let users = users::of_mounts(Some(disk.number), &copies.places());
+        let takes =
+            p.ends_users && (users.is_empty() || copies.places().iter().all(|copy| copy.kind != BTRFS));
+        let mut why = format!("{} is still in use.{}", p.device, copies.tell(takes));
+        if users.is_empty() {
+            why += " No process uses it; a loop device, swap or an NFS export may.";
+        }
         let why = eviction.evict(&users, why, t);
         if eviction.is_out_of_time() {
             return Err(generic(why));
         }
         std::thread::sleep(PAUSE);
     }
-    Leaving::forget(p, t).map(|()| Code::Success)
+    Disk::forget(p, t).map(|()| Code::Success)
 }
 
 /// One mount. Where it `may_linger`, it is taken from users that do not go, or that keep coming.

@@ -187,7 +187,9 @@ fn are_many(world: &World, one: &Machine<'_>) -> Result<()> {
     };
     one.does(Start, &all[0], own)?;
     at_once(Start, &all)?;
-    // The first of a subnet.
+    // The first of a subnet, also where no start has seen to that.
+    one.star
+        .inside(one.host, || Ok(std::fs::write("/proc/sys/net/ipv4/conf/eth0/promote_secondaries", "0")?))?;
     one.does(Stop, &all[0], own)?;
     let shown = one.ip("-o addr show label eth0:san")?;
     ensure!(shown.matches("/24 brd 10.80.0.255 ").count() == 20, "{shown}");

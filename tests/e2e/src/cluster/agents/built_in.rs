@@ -1,4 +1,4 @@
-//! rgmanager's `lvm`, `fs` and `ip` as a service, and a shared group with a GFS2 as a clone.
+//! rgmanager's `lvm`, `fs`, `clusterfs`, `netfs` and `ip` as a service, and a shared group with a GFS2 as a clone.
 
 use std::fs;
 
@@ -16,6 +16,8 @@ const SERVICES: &str = r#"
 <service name="files" domain="pair">
   <ip address="10.79.0.61"/>
   <fs name="data" device="/dev/{tagged}/data" mountpoint="DIR/tagged"/>
+  <clusterfs name="home" device="/dev/{shared}/data" mountpoint="DIR/shared" fstype="gfs2"/>
+  <netfs name="served" host="server" export="/export" mountpoint="DIR/served" fstype="tmpfs"/>
   <lvm name="volumes" vg_name="{tagged}"/>
 </service>
 <group id="owned-all">
@@ -27,7 +29,8 @@ const SERVICES: &str = r#"
   <primitive id="shared-locks" agent="ocf:pacemaker:controld"/>
   <primitive id="shared" agent="ocf:plinth:LVM-activate"><params vgname="{shared}" vg_access_mode="lvmlockd" activation_mode="shared"/></primitive>
   <primitive id="shared-fs" agent="ocf:plinth:Filesystem"><params device="/dev/{shared}/data" directory="DIR/shared"/></primitive>
-</group></clone>"#;
+</group></clone>
+<order first="everywhere" then="service:files"/>"#;
 
 fn prepare(pair: &Managed<'_>) -> Result<()> {
     let (one, empty) = (pair.on(1), pair.dir.join("empty"));
@@ -67,6 +70,8 @@ fn is_on(pair: &Managed<'_>, id: u8) -> Result<()> {
             );
         }
         ensure!(pair.on(node).ok("ip -o addr")?.contains("10.79.0.61/24") == (node == id));
+        let mounts = fs::read_to_string(format!("/proc/{}/mounts", pair.on(node).node.pid()?))?;
+        ensure!(mounts.contains("server:/export ") == (node == id), "web{node}: {mounts}");
     }
     let owners = pair.on(id).ok(&named("vgs --noheadings -o vg_tags,vg_systemid {owned} {tagged}"))?;
     ensure!(owners.split_whitespace().eq([&name, &name]), "{owners}");
@@ -105,6 +110,7 @@ pub fn all(world: &World) -> Result<()> {
     for folder in ["tagged", "owned", "shared"] {
         ensure!(fs::read_to_string(pair.seen_by(2, folder)?.join("note"))? == folder);
     }
+    ensure!(pair.seen_by(1, "shared")?.join("note").exists(), "the stop of a clusterfs has unmounted it");
     pair.nothing_has_failed()?;
     lacks_a_disk(&pair).context("a missing disk")?;
     for id in NODES {

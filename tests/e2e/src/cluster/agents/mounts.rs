@@ -82,6 +82,7 @@ fn starts(one: &Mount) -> Result<()> {
     one.stops(&[])?;
     one.ends("start", &[("device", "/dev/vg/none")], INSTALLED)?;
     one.ends("start", &[("CRM_meta_clone_max", "2")], CONFIGURED)?;
+    one.ends("start", &[("force_unmount", "ture")], CONFIGURED)?;
     ensure!(one.ends("start", &[("fstype", "xfs")], GENERIC)?.contains("ocf-exit-reason:mount: "));
     for more in [("run_fsck", "force"), ("fstype", "ext4")] {
         one.ends("start", &[more], 0)?;
@@ -139,6 +140,74 @@ fn cut_off(one: &Mount) -> Result<()> {
     is_ended(deaf, libc::SIGKILL)
 }
 
+/// A process of another namespace, which has the file system and a directory in it.
+fn container(one: &Mount) -> Result<Guard> {
+    one.user("exec unshare --mount sh -c 'cd $0; exec \"$@\"' $0")
+}
+
+/// The device's name does not lead to the mount, or the directory not to the device.
+fn estranged(one: &Mount) -> Result<()> {
+    let by_name = [("device", "UUID=0000-none")];
+    Run::new("mount").args(["-t", "ext4"]).arg(&one.device).arg(&one.at).success()?;
+    let user = container(one)?;
+    one.stops(&by_name)?;
+    is_ended(user, libc::SIGTERM)?;
+    one.ends("start", &[by_name[0], ("CRM_meta_clone_max", "2")], CONFIGURED)?;
+
+    one.ends("start", &[], 0)?;
+    let user = container(one)?;
+    one.ends("monitor", &[("device", "server:/export")], NOT_RUNNING)?;
+    Run::new("umount").arg(&one.at).success()?;
+    ensure!(one.ends("monitor", &[], GENERIC)?.contains("still in use"));
+    one.stops(&[])?;
+    is_ended(user, libc::SIGTERM)
+}
+
+/// As udev does with the link of a UUID when a snapshot comes.
+fn renamed(home: &Path) -> Result<()> {
+    let (first, second) = (Mount::ext4(home, "first")?, Mount::ext4(home, "second")?);
+    let link = Mount { home: home.to_owned(), device: home.join("link"), at: home.join("linked") };
+    // Open, so that they stay without a mount.
+    let mut disks = Vec::new();
+    for mount in [&first, &second] {
+        mount.ends("start", &[], 0)?;
+        let device = Run::new("findmnt").args(["-no", "SOURCE"]).arg(&mount.at).success()?.stdout;
+        disks.push((fs::File::open(device.trim())?, device));
+        mount.ends("stop", &[], 0)?;
+    }
+    for ((_, device), action) in disks.iter().zip(["start", "monitor"]) {
+        let _ = fs::remove_file(&link.device);
+        std::os::unix::fs::symlink(device.trim(), &link.device)?;
+        link.ends(action, &[], 0)?;
+    }
+    link.ends("stop", &[], 0)?;
+    ensure!(!link.at.join("lost+found").exists(), "it is stopped, and mounted");
+    Ok(())
+}
+
+/// A mount below the source of a bind mount shows below that, too.
+fn echoed(one: &Mount) -> Result<()> {
+    let bind = Mount { home: one.home.clone(), device: one.at.join("part"), at: one.home.join("bound") };
+    let (options, below) = ([("options", "bind")], bind.device.join("below"));
+    Run::new("mount").arg("--make-shared").arg(&one.at).success()?;
+    bind.ends("start", &options, 0)?;
+    fs::create_dir(&below)?;
+    Run::new("mount").args(["-t", "tmpfs", "none"]).arg(&below).success()?;
+    fs::write(bind.at.join("below/file"), "")?;
+    bind.ends("stop", &options, 0)?;
+    ensure!(below.join("file").exists(), "the stop of a bind mount has unmounted another file system");
+    Ok(())
+}
+
+/// It has nothing there but the name of its socket.
+fn listening(one: &Mount) -> Result<()> {
+    one.ends("start", &[], 0)?;
+    let socket = std::os::fd::OwnedFd::from(std::os::unix::net::UnixListener::bind(one.at.join("s"))?);
+    let user = Guard(std::process::Command::new("sleep").arg("600").stdin(socket).spawn()?);
+    one.stops(&[])?;
+    is_ended(user, libc::SIGTERM)
+}
+
 fn ten(world: &World, home: &Path) -> Result<()> {
     let all = (0..10).map(|n| Mount::ext4(home, &format!("m{n}"))).collect::<Result<Vec<_>>>()?;
     for action in ["start", "stop"] {
@@ -163,7 +232,11 @@ pub fn all(world: &World) -> Result<()> {
         starts(&one)?;
         in_use(&one).context("in use")?;
         bound(&one).context("a bind mount")?;
+        echoed(&one).context("a mount below a bind mount")?;
         cut_off(&one).context("a stop that was cut off")?;
+        estranged(&one).context("a mount that is not found by its parameters")?;
+        renamed(&home).context("a link that has changed")?;
+        listening(&one).context("a socket")?;
         ten(world, &home)
     };
     std::thread::scope(|scope| scope.spawn(work).join()).map_err(|_| anyhow!("a thread panicked"))?

@@ -1,0 +1,100 @@
+//! The disk that a resource has mounted. It is written down until it is free: the mount may leave its directory before that, by a stop that
+//! was killed or by somebody's umount, and the name of the device may come to mean another disk.
+
+use std::fs;
+use std::os::fd::OwnedFd;
+use std::path::{Path, PathBuf};
+
+use gfs2_fs::api::Number;
+use rustix::fs::{Mode, OFlags};
+use rustix::io::Errno;
+use serde::{Deserialize, Serialize};
+use tool::Terminal;
+use tool::ocf::{Failed, generic};
+
+use super::{is_on, number_of};
+use crate::agent::parameters::Parameters;
+use crate::mounts::Place;
+
+/// The number is the version of what is in it.
+const FOLDER: &str = "/run/plinth/agents/disks.1";
+
+#[derive(Serialize, Deserialize)]
+pub struct Disk {
+    /// The two parameters that tell whose it is.
+    directory: PathBuf,
+    given: String,
+    device: PathBuf,
+    pub number: Number,
+    /// Tells it from a later one with the same number.
+    sequence: String,
+    /// While it is open, no other disk gets the number.
+    #[serde(skip)]
+    _open: Option<OwnedFd>,
+}
+
+fn open(device: &Path, more: OFlags) -> rustix::io::Result<OwnedFd> {
+    rustix::fs::open(device, OFlags::RDONLY | OFlags::NONBLOCK | OFlags::CLOEXEC | more, Mode::empty())
+}
+
+fn sequence((major, minor): Number) -> String {
+    let read = |name| fs::read_to_string(format!("/sys/dev/block/{major}:{minor}/{name}")).ok();
+    read("diskseq").or_else(|| read("../diskseq")).unwrap_or_default()
+}
+
+/// What is written down of the resource, with its file.
+fn records(p: &Parameters, t: &Terminal<'_>) -> Vec<(PathBuf, Disk)> {
+    let files = fs::read_dir(t.root.join(FOLDER)).into_iter().flatten().flatten().map(|entry| entry.path());
+    let all = files
+        .filter_map(|file| Some((file.clone(), serde_json::from_slice::<Disk>(&fs::read(file).ok()?).ok()?)));
+    all.filter(|(_, disk)| disk.directory == p.directory && disk.given == p.device).collect()
+}
+
+impl Disk {
+    /// None where the mount is not on a block device that can be asked.
+    pub fn of(place: &Place, p: &Parameters) -> Option<Disk> {
+        let number = number_of(&place.source).filter(|number| is_on(place, *number))?;
+        let (directory, given, device) = (p.directory.clone(), p.device.clone(), place.source.clone());
+        Disk { directory, given, device, number, sequence: sequence(number), _open: None }.opened()
+    }
+
+    /// The one that is written down, as long as it is not free.
+    pub fn held(p: &Parameters, t: &Terminal<'_>) -> Option<Disk> {
+        records(p, t).into_iter().filter_map(|(_, disk)| disk.opened()).find(Disk::is_held)
+    }
+
+    /// Whether that of `place` is written down. No device is asked.
+    pub fn is_noted(place: &Place, p: &Parameters, t: &Terminal<'_>) -> bool {
+        records(p, t)
+            .iter()
+            .any(|(_, disk)| is_on(place, disk.number) && disk.sequence == sequence(disk.number))
+    }
+
+    fn opened(self) -> Option<Disk> {
+        number_of(&self.device).filter(|number| *number == self.number)?;
+        let open = open(&self.device, OFlags::empty()).ok();
+        (open.is_some() && self.sequence == sequence(self.number)).then_some(Disk { _open: open, ..self })
+    }
+
+    /// A full /run is no reason to fence the node.
+    pub fn note(&self, t: &mut Terminal<'_>) {
+        let folder = t.root.join(FOLDER);
+        let file = folder.join(format!("{}:{}", self.number.0, self.number.1));
+        if let Err(e) = fs::create_dir_all(folder).and_then(|()| fs::write(&file, serde_json::to_vec(self)?))
+        {
+            t.complain(&format!("{}: {e}\n", file.display()));
+        }
+    }
+
+    pub fn forget(p: &Parameters, t: &Terminal<'_>) -> Result<(), Failed> {
+        let remove = |(file, _): (PathBuf, _)| {
+            fs::remove_file(&file).map_err(|e| generic(format!("{}: {e}", file.display())))
+        };
+        records(p, t).into_iter().try_for_each(remove)
+    }
+
+    /// A file system has its device for itself until it has written its last block.
+    pub fn is_held(&self) -> bool {
+        matches!(open(&self.device, OFlags::EXCL), Err(Errno::BUSY))
+    }
+}
