@@ -15,10 +15,15 @@ pub enum Error {
 }
 
 impl Error {
-    /// Of that line of a script.
+    /// Of that line of a script, unless it names one already; 0 is the command line.
     pub fn at(self, line: usize) -> Error {
+        let placed = |one: String| match one.split_once(": ").map(|(first, _)| first.parse::<usize>()) {
+            Some(Ok(_)) => one,
+            _ if line == 0 => one,
+            _ => format!("{line}: {one}"),
+        };
         match self {
-            Error::Said(all) => Error::Said(all.into_iter().map(|one| format!("{line}: {one}")).collect()),
+            Error::Said(all) => Error::Said(all.into_iter().map(placed).collect()),
             Error::Usage => Error::Usage,
         }
     }

@@ -4,7 +4,7 @@ use std::time::Instant;
 
 use ha_conf::Known;
 use ha_conf::agent::Metadata;
-use ha_conf::draft::Draft;
+use ha_conf::draft::{Draft, Element};
 use ha_node::api::{FenceDomain, Whom};
 use serde_json::{Value, json};
 use tool::{PAUSE, QUICK, SLOW};
@@ -17,27 +17,60 @@ use crate::work::Work;
 
 /// What the daemon itself takes from a device, whatever its agent is.
 const OWN: [&str; 3] = ["action", "delay", "timeout"];
-/// pacemaker's names for two of these.
-const RENAMED: [(&str, &str); 2] = [("pcmk_delay_base", "delay"), ("pcmk_reboot_action", "action")];
+/// pacemaker's name for `delay`, which may have one for each node.
+const DELAY: &str = "pcmk_delay_base";
+
+/// The different ports among what a node says to a device.
+fn ports(uses: &[&Element]) -> Vec<String> {
+    let mut all: Vec<String> = Vec::new();
+    for port in uses.iter().filter_map(|used| used.get("port").or(used.get("plug"))) {
+        if all.iter().all(|other| other != port) {
+            all.push(port.into());
+        }
+    }
+    all
+}
+
+/// The nodes that a device fences, each with its ports; none where that is the node's name.
+fn present_hosts(conf: &Draft, name: &str) -> Pairs {
+    let host = |(node, uses): (&str, Vec<&Element>)| {
+        (node.to_owned(), Some(ports(&uses).join(",")).filter(|ports| ports != node).unwrap_or_default())
+    };
+    conf.fenced_by(name).into_iter().map(host).collect()
+}
 
 /// The parameters of a device as pacemaker would have them.
 pub fn parameters(conf: &Draft, name: &str) -> Pairs {
     let mut all = conf.device(name).map(|device| attributes(device, &["name", "agent"])).unwrap_or_default();
-    let nodes = conf.fenced_by(name);
-    let port = |(node, used): &(&str, &ha_conf::draft::Element)| {
-        used.get("port").or(used.get("plug")).filter(|port| port != node).map(|port| format!("{node}:{port}"))
+    let hosts = present_hosts(conf, name);
+    let delay = |(node, uses): (&str, Vec<&Element>)| {
+        Some(format!("{node}:{}", uses.iter().find_map(|used| used.get("delay"))?))
     };
-    let map: Vec<String> = nodes.iter().filter_map(port).collect();
-    if map.len() < nodes.len() {
+    let delays: Vec<String> = conf.fenced_by(name).into_iter().filter_map(delay).collect();
+    let mapped = hosts.iter().filter(|(_, port)| !port.is_empty());
+    let map: Vec<String> = mapped.map(|(node, port)| format!("{node}:{port}")).collect();
+    if !delays.is_empty() {
+        all.push((DELAY.into(), delays.join(";")));
+    }
+    if map.len() < hosts.len() {
         all.push((
             "pcmk_host_list".into(),
-            nodes.iter().map(|(node, _)| *node).collect::<Vec<_>>().join(","),
+            hosts.iter().map(|(node, _)| &**node).collect::<Vec<_>>().join(","),
         ));
     }
     if !map.is_empty() {
         all.push(("pcmk_host_map".into(), map.join(";")));
     }
     all
+}
+
+/// A time of pacemaker's, as a device takes it.
+fn seconds(time: &str) -> Result<String> {
+    match ha_conf::rm::duration_ms(time) {
+        _ if time.is_empty() => Ok(String::new()),
+        Some(ms) => Ok(ms.div_ceil(1000).to_string()),
+        None => refuse(format!("'{time}' in {DELAY} is no time; 5s, or NODE:5s;NODE:0 is right")),
+    }
 }
 
 impl Work<'_> {
@@ -64,11 +97,9 @@ impl Work<'_> {
 
     /// `unfences`: nodes are let in by it.
     fn set_device(&mut self, name: &str, agent: &str, mut given: Pairs, unfences: bool) -> Result {
-        let is_new = self.conf.device(name).is_none();
-        let hosts = self.hosts(&mut given)?;
-        for (theirs, ours) in RENAMED {
-            given.iter_mut().filter(|(name, _)| name == theirs).for_each(|(name, _)| *name = ours.into());
-        }
+        let (hosts, delays) = (self.hosts(name, &mut given)?, self.delays(name, &mut given)?);
+        let action = take(&mut given, "pcmk_reboot_action");
+        given.extend(action.map(|action| ("action".into(), action)));
         for (idle, _) in given.extract_if(.., |(name, _)| name.starts_with("pcmk_")) {
             self.report.warn(format!(
                 "{idle} has no effect, and is left out: nodes are fenced as fence_daemon and the device say"
@@ -94,7 +125,6 @@ impl Work<'_> {
         let unfences = unfences
             || self.conf.unfences(name)
             || told.as_ref().is_some_and(|told| told.actions.iter().any(|a| a.name == "on" && a.automatic));
-        let all: Vec<String> = self.conf.nodes().map(|node| node.text("name").to_owned()).collect();
         // As pacemaker does, an agent that wants to know a plug is told the node's name.
         let shared =
             self.conf.device(name).is_some_and(|device| device.get("port").or(device.get("plug")).is_some());
@@ -102,37 +132,95 @@ impl Work<'_> {
             && told.as_ref().is_some_and(|told| {
                 told.parameters.iter().any(|p| p.name == "plug" || (p.name == "port" && p.required))
             });
-        if let Some(hosts) =
-            hosts.or_else(|| is_new.then(|| all.iter().map(|node| (node.clone(), String::new())).collect()))
-        {
-            for node in &all {
-                match value_of(&hosts, node) {
-                    None => self.conf.spare(node, name),
-                    Some("") => self.conf.fence_by(
-                        node,
-                        name,
-                        &[("port", if wants_port { node } else { "" })],
-                        unfences,
-                    ),
-                    Some(port) => self.conf.fence_by(node, name, &[("port", port)], unfences),
-                }
-            }
-        }
+        self.give_hosts(name, &hosts, wants_port, unfences)?;
+        delays.map_or(Ok(()), |delays| self.give_delays(name, &delays))?;
         if let Some(told) = told {
             self.check_device(name, &told, &given, &mut errors);
+        }
+        if errors.is_empty() {
+            self.check_requests(name, &mut errors)?;
         }
         refuse_all(errors)
     }
 
-    /// The nodes of `pcmk_host_list` and `pcmk_host_map`, each with its port or none; none where neither is given.
-    fn hosts(&self, given: &mut Pairs) -> Result<Option<Pairs>> {
-        let [list, map] = ["pcmk_host_list", "pcmk_host_map"]
-            .map(|name| take(given, name).filter(|value| !value.is_empty()));
-        take(given, "pcmk_host_check");
-        if list.is_none() && map.is_none() {
+    /// What a node says to the device stays as it is, unless its port is to be another one.
+    fn give_hosts(&mut self, name: &str, hosts: &Pairs, wants_port: bool, unfences: bool) -> Result {
+        let begins_unfencing = unfences && !self.conf.unfences(name);
+        for node in self.node_names() {
+            let Some(wanted) = value_of(hosts, &node) else {
+                self.conf.spare(&node, name);
+                continue;
+            };
+            let uses = self.conf.fenced_by(name).into_iter().find(|(own, _)| *own == node);
+            let uses = uses.map(|(_, uses)| uses).unwrap_or_default();
+            let (now, has_plug) = (ports(&uses), uses.iter().any(|used| used.get("plug").is_some()));
+            let is_same =
+                !uses.is_empty() && (now.join(",") == wanted || (wanted.is_empty() && now == [&*node]));
+            let port = match now.len() {
+                _ if is_same && !begins_unfencing => continue,
+                2.. => {
+                    return refuse(format!(
+                        "{node} has the ports {} of '{name}', each in a line of its own: they are changed in cluster.conf",
+                        now.join(", ")
+                    ));
+                }
+                _ if is_same => now.concat(),
+                _ if wanted.is_empty() && wants_port => node.clone(),
+                _ => wanted.to_owned(),
+            };
+            self.conf.fence_by(&node, name, &[(if has_plug { "plug" } else { "port" }, &port)], unfences);
+        }
+        Ok(())
+    }
+
+    /// Where `pcmk_delay_base` is given anew, what it has for single nodes. A time for all stays in `given`.
+    fn delays(&self, name: &str, given: &mut Pairs) -> Result<Option<Pairs>> {
+        let Some(time) = take(given, DELAY) else { return Ok(None) };
+        if value_of(&parameters(&self.conf, name), DELAY) == Some(&time) {
             return Ok(None);
         }
-        let mut hosts = Pairs::new();
+        let is_map = time.contains(':');
+        let for_all = seconds(if is_map { "" } else { &time })?;
+        if !for_all.is_empty() || value_of(given, "delay").is_none() {
+            given.push(("delay".into(), for_all));
+        }
+        let one = |entry: &str| {
+            let (node, time) = entry.split_once(':').unwrap_or((entry, ""));
+            Ok((self.node(node)?, seconds(time)?))
+        };
+        time.split([';', ' ', '\t'])
+            .filter(|entry| is_map && !entry.is_empty())
+            .map(one)
+            .collect::<Result<_>>()
+            .map(Some)
+    }
+
+    fn give_delays(&mut self, name: &str, delays: &Pairs) -> Result {
+        let hosts = present_hosts(&self.conf, name);
+        if let Some((node, _)) = delays.iter().find(|(node, _)| value_of(&hosts, node).is_none()) {
+            return refuse(format!("{DELAY} names {node}, which '{name}' does not fence"));
+        }
+        for (node, _) in &hosts {
+            self.conf.fence_by(node, name, &[("delay", value_of(delays, node).unwrap_or_default())], false);
+        }
+        Ok(())
+    }
+
+    fn node_names(&self) -> Vec<String> {
+        self.conf.nodes().map(|node| node.text("name").to_owned()).collect()
+    }
+
+    /// The nodes that it is to fence, each with its port or none. Of `pcmk_host_list` and `pcmk_host_map`, one that is not given stays.
+    fn hosts(&self, name: &str, given: &mut Pairs) -> Result<Pairs> {
+        let [list, map] = ["pcmk_host_list", "pcmk_host_map"].map(|name| take(given, name));
+        take(given, "pcmk_host_check");
+        let all: Pairs = self.node_names().into_iter().map(|node| (node, String::new())).collect();
+        let now = present_hosts(&self.conf, name);
+        if list.is_none() && map.is_none() {
+            return Ok(if self.conf.device(name).is_some() { now } else { all });
+        }
+        let mut hosts: Pairs =
+            now.iter().filter(|(_, port)| map.is_none() && !port.is_empty()).cloned().collect();
         for entry in map.unwrap_or_default().split([';', ' ', '\t']).filter(|entry| !entry.is_empty()) {
             let Some((node, port)) = entry.split_once([':', '=']) else {
                 return refuse(format!(
@@ -141,10 +229,26 @@ impl Work<'_> {
             };
             hosts.push((self.node(node)?, port.into()));
         }
+        // A device for all nodes is one that has had no list.
+        if list.is_none() && now != all {
+            let is_emptied = hosts.is_empty();
+            let listed = now.into_iter().filter(|(_, port)| port.is_empty() || is_emptied);
+            hosts.extend(listed.map(|(node, _)| (node, String::new())));
+        }
         for node in list.unwrap_or_default().split([',', ';', ' ', '\t']).filter(|node| !node.is_empty()) {
             hosts.push((self.node(node)?, String::new()));
         }
-        Ok(Some(hosts))
+        Ok(if hosts.is_empty() { all } else { hosts })
+    }
+
+    /// A device that the daemon could not ask would be found out when a node is lost.
+    fn check_requests(&mut self, name: &str, errors: &mut Vec<String>) -> Result {
+        let Ok(conf) = ha_conf::parse(&self.conf.text()?) else { return Ok(()) };
+        let uses = conf.nodes.iter().flat_map(|node| &node.methods).flat_map(|method| &method.devices);
+        if let Some(why) = uses.filter(|used| used.name == name).find_map(|used| conf.request(used).err()) {
+            self.doubt(format!("'{name}' would never fence: {why}"), errors);
+        }
+        Ok(())
     }
 
     fn check_device(&mut self, name: &str, agent: &Metadata, given: &Pairs, errors: &mut Vec<String>) {
@@ -170,7 +274,7 @@ impl Work<'_> {
         }
         let mut all: ha_conf::Parameters = parameters(&self.conf, name).into_iter().collect();
         all.extend(["port", "plug"].map(|of_node| (of_node.to_owned(), String::new())));
-        all.extend(self.conf.fenced_by(name).into_iter().flat_map(|(_, used)| attributes(used, &[])));
+        all.extend(self.conf.fenced_by(name).into_iter().flat_map(|(_, uses)| attributes(uses[0], &[])));
         let missing = agent.missing(&all);
         if !missing.is_empty() {
             let (s, are) = (plural(missing.len()), if missing.len() == 1 { "is" } else { "are" });

@@ -10,6 +10,7 @@ mod error;
 mod fencing;
 mod membership;
 mod moves;
+mod others;
 mod pcs;
 mod policy;
 mod running;

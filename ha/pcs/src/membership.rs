@@ -1,16 +1,21 @@
-//! This node joins and leaves. No command reaches the daemon of another node.
+//! Nodes join and leave.
 
-use std::time::Instant;
+use std::path::Path;
+use std::time::{Duration, Instant};
 
 use control::CallError;
-use ha_manager::api::op;
+use ha_manager::api::{Status, Wish, op};
 use ha_node::api::{Cluster, Leave, Standing, Way};
 use serde_json::{Value, json};
 use tool::{PAUSE, QUICK, SLOW};
 
-use crate::error::{NOT_RUNNING, Result, quoted, refuse};
+use crate::error::{Error, NOT_RUNNING, Result, quoted, refuse, refuse_all};
 use crate::running::LONG;
 use crate::session::Session;
+use crate::words::strs;
+
+const HOST_NAME: &str = "/proc/sys/kernel/hostname";
+const START: [&str; 3] = ["pcs", "cluster", "start"];
 
 /// The nodes that are meant, other than this one; those of them that are members, or those that are not.
 fn others<'a>(cluster: &'a Cluster, named: &[String], all: bool, are_members: bool) -> Result<Vec<&'a str>> {
@@ -32,25 +37,30 @@ impl Session<'_, '_> {
     /// Joins, and with `--wait` waits for quorum, for the other nodes that are meant, and for the services.
     pub fn join(&mut self, named: &[String], all: bool) -> Result {
         self.in_earnest()?;
+        if !all && !named.is_empty() && self.cluster()?.is_none() && self.are_others(named)? {
+            let wait = self.mode.wait.map(|limit| format!("--wait={}", limit.as_secs().max(1)));
+            let words: Vec<&str> = START.into_iter().chain(wait.as_deref()).collect();
+            return refuse_all(self.on_others(&strs(named), &words));
+        }
         match self.t.ask::<Value>("cluster.join", &json!({}), SLOW) {
             Err(CallError::Refused(failure)) if failure.kind == "joined" => {}
             Err(e) => return refuse(format!("Unable to start the cluster: {e}")),
             Ok(_) => self.report.say("Starting Cluster..."),
         }
         let (begin, limit) = (Instant::now(), self.mode.wait.unwrap_or_default());
+        let cluster = self.cluster()?.ok_or_else(|| NOT_RUNNING.to_owned())?;
+        // No error: they may be on their way, or be members that this node has not met yet.
+        for failed in self.on_others(&others(&cluster, named, all, false)?, &START) {
+            self.report
+                .warn(format!("{failed}; that node starts by itself, or by `pcs cluster start` on it"));
+        }
+        if self.mode.wait.is_none() {
+            return Ok(());
+        }
         loop {
             let cluster = self.cluster()?.ok_or_else(|| NOT_RUNNING.to_owned())?;
             let lacking = others(&cluster, named, all, false)?;
-            let advice = format!(
-                "{} not in the cluster: each node starts by itself, or by `pcs cluster start` on it",
-                quoted(lacking.clone())
-            );
-            if self.mode.wait.is_none() {
-                self.report
-                    .remarks
-                    .extend((!lacking.is_empty()).then_some(crate::work::Remark::Warning(advice)));
-                return Ok(());
-            }
+            let advice = format!("{} not in the cluster", quoted(lacking.clone()));
             // The manager of services follows the node.
             let is_there =
                 cluster.way == Way::Member && self.t.ask::<Value>(op::STATUS, &json!({}), QUICK).is_ok();
@@ -72,6 +82,18 @@ impl Session<'_, '_> {
         }
     }
 
+    /// Whether none of `named` is this node, as far as that is known outside of the cluster.
+    fn are_others(&self, named: &[String]) -> Result<bool> {
+        let read = |path: &Path| std::fs::read_to_string(path).ok();
+        let own = read(&self.t.root.join(ha_engine::NAME)).or_else(|| read(Path::new(HOST_NAME)));
+        let Ok(conf) = ha_conf::parse(&self.text()?) else { return Ok(false) };
+        if let Some(name) = named.iter().find(|name| conf.node_named(name).is_none()) {
+            return refuse(format!("node '{name}' does not exist"));
+        }
+        let own = conf.node_of_host(own.unwrap_or_default().trim());
+        Ok(own.is_some_and(|own| named.iter().all(|name| !base::text::same_name(name, &own.name))))
+    }
+
     pub fn leave(&mut self, named: &[String], all: bool) -> Result {
         self.in_earnest()?;
         let Some(cluster) = self.cluster()? else {
@@ -82,32 +104,56 @@ impl Session<'_, '_> {
             return Ok(());
         };
         let others = others(&cluster, named, all, true)?;
-        if !others.is_empty() {
-            return refuse(format!(
-                "nothing was stopped: {} can only be stopped by `pcs cluster stop` there; `pcs property set stop-all-resources=true` \
-                 stops the resources of all nodes",
-                quoted(others)
-            ));
-        }
         let Some(own) = cluster.nodes.iter().find(|node| node.id == cluster.me) else {
             return refuse(NOT_RUNNING);
         };
-        if !named.is_empty() && !named.iter().any(|name| base::text::same_name(name, &own.name)) {
-            return Ok(());
-        }
-        let quorum = &cluster.quorum;
-        let has_company =
-            cluster.nodes.iter().any(|node| node.id != own.id && node.standing == Standing::Member);
+        let goes = all || named.is_empty() || named.iter().any(|name| base::text::same_name(name, &own.name));
+        let members = cluster.nodes.iter().filter(|node| node.standing == Standing::Member);
+        let (going, staying): (Vec<_>, Vec<_>) = members
+            .partition(|node| if node.id == own.id { goes } else { others.contains(&node.name.as_str()) });
+        let (quorum, votes) = (&cluster.quorum, going.iter().map(|node| node.votes).sum());
         if !self.mode.force
             && quorum.quorate
-            && has_company
-            && quorum.total.saturating_sub(own.votes) < quorum.quorum
+            && !staying.is_empty()
+            && quorum.total.saturating_sub(votes) < quorum.quorum
         {
             return refuse("Stopping the node will cause a loss of the quorum, use --force to override");
         }
+        refuse_all(self.on_others(&others, &["--version"])).map_err(|error| {
+            error.and("nothing was stopped: other nodes are reached by root's ssh; without it, `plinth service halt` and then `pcs cluster stop --force` on each do the same")
+        })?;
+        if !goes && others.is_empty() {
+            return Ok(());
+        }
         self.report.say("Stopping Cluster...");
         self.flush();
-        self.t.ask::<Value>("cluster.leave", &Leave::default(), self.mode.wait.unwrap_or(LONG))?;
+        let limit = self.mode.wait.unwrap_or(LONG);
+        // Or each service would move to the last node, and be stopped there.
+        let halts = staying.is_empty() && !others.is_empty() && quorum.quorate;
+        if halts {
+            self.halt(limit)?;
+        }
+        let wait = format!("--wait={}", limit.as_secs().max(1));
+        let failed = self.on_others(&others, &["pcs", "cluster", "stop", "--force", &wait]);
+        if !failed.is_empty() {
+            let advice = if halts { "; nothing starts until `plinth service resume`" } else { "" };
+            return refuse_all(failed)
+                .map_err(|error| error.and(&format!("this node stays a member{advice}")));
+        }
+        if goes {
+            self.t.ask::<Value>("cluster.leave", &Leave::default(), limit)?;
+        }
+        Ok(())
+    }
+
+    fn halt(&mut self, limit: Duration) -> Result {
+        let status: Status = self.t.ask(op::WISH, &Wish::Halt, limit).map_err(|e| {
+            Error::from(e).and("no node has left; `plinth service resume` starts what was stopped")
+        })?;
+        let left = status.services.iter().filter(|service| !service.owners.is_empty());
+        for service in left {
+            self.report.warn(format!("{} is not stopped on {}", service.name, service.owners.join(", ")));
+        }
         Ok(())
     }
 }

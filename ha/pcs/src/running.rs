@@ -107,8 +107,8 @@ impl Session<'_, '_> {
         let own = id
             .map(|id| seen.rm.named(id).ok_or_else(|| format!("resource '{id}' does not exist")))
             .transpose()?;
-        let only = own.map(|own| seen.rm.resources[own.start].service);
-        self.report.line(match ha_ctl::mon::resources(&seen, inactive, only).trim_end() {
+        let only = own.as_ref().map(|own| seen.rm.resources[own.start].service);
+        self.report.line(match ha_ctl::mon::resources(&seen, inactive, own).trim_end() {
             "" if seen.rm.services.is_empty() => "NO resources configured",
             "" => "No active resources",
             lines => lines,
@@ -121,6 +121,22 @@ impl Session<'_, '_> {
             seen.status.failures.retain(|failure| is_own(&failure.resource));
         }
         self.report.tell("status", ha_ctl::mon::json(&seen));
+        Ok(())
+    }
+
+    /// Where a resource runs, in the words of `crm_resource --locate`.
+    pub fn locate(&mut self, id: &str) -> Result {
+        let (Seen { rm, status, .. }, _) = self.seen_with(Some(id), None)?;
+        let places = places(&rm, &status, id);
+        for (node, role) in &places {
+            let role = if *role == Role::Promoted { " Promoted" } else { "" };
+            self.report.line(format!("resource {id} is running on: {node}{role}"));
+        }
+        if places.is_empty() {
+            self.report.line(format!("resource {id} is NOT running"));
+        }
+        self.report
+            .tell("nodes", places.iter().map(|(node, role)| json!({ "node": node, "role": role })).collect());
         Ok(())
     }
 
@@ -194,7 +210,7 @@ impl Session<'_, '_> {
         {
             let why = if failure.reason.is_empty() { failure.code.words() } else { &failure.reason };
             let (what, resource, node) = (failure.operation.word(), &failure.resource, &failure.node);
-            lines.push(format!("{what} of {resource} has failed on {node}: {why}"));
+            lines.push(format!("{what} of {resource} has failed on {node}: {}", base::text::shown(why)));
         }
         lines.extend(status.notices.iter().cloned());
         match self.t.ask::<Explained>(op::EXPLAIN, &About { service: id.into(), without: Vec::new() }, QUICK)

@@ -1,5 +1,6 @@
 //! Where the configuration comes from and where a change goes: a file, the cluster, or this node's own cluster.conf.
 
+use std::io::IsTerminal;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -60,13 +61,15 @@ impl<'a, 't> Session<'a, 't> {
             return;
         }
         for remark in &self.report.remarks[self.told..] {
-            self.t.complain(&match remark {
+            self.t.complain(&harmless(&match remark {
                 Remark::Plain(text) => format!("{}{text}\n", self.voice.plain),
                 Remark::Warning(text) => format!("{}{text}\n", self.voice.warning),
-            });
+            }));
         }
         self.told = self.report.remarks.len();
-        self.t.print(&std::mem::take(&mut self.report.out));
+        let out = std::mem::take(&mut self.report.out);
+        let is_exact = std::mem::take(&mut self.report.is_exact) && !std::io::stdout().is_terminal();
+        self.t.print(&if is_exact { out } else { harmless(&out) });
     }
 
     /// Prints the rest; gives the exit code.
@@ -78,7 +81,7 @@ impl<'a, 't> Session<'a, 't> {
             Err(Error::Said(all)) => all,
         };
         let begin = if *done == Err(Error::Usage) { "" } else { self.voice.error };
-        errors.iter().for_each(|error| self.t.complain(&format!("{begin}{error}\n")));
+        errors.iter().for_each(|error| self.t.complain(&harmless(&format!("{begin}{error}\n"))));
         if self.mode.json {
             let Report { remarks, mut json, .. } = self.report;
             let (mut messages, mut warnings) = (Vec::new(), Vec::new());
@@ -285,6 +288,12 @@ pub fn write(path: &Path, text: &str) -> Result {
         }
     };
     written.map_err(|e| format!("{}: {e}", path.display()).into())
+}
+
+/// With no control characters but tabs and the ends of lines.
+fn harmless(text: &str) -> String {
+    let line = |line: &str| line.split('\t').map(base::text::shown).collect::<Vec<_>>().join("\t");
+    text.replace("\r\n", "\n").split('\n').map(line).collect::<Vec<_>>().join("\n")
 }
 
 fn came_second(failure: &Failure) -> bool {

@@ -154,12 +154,18 @@ pub fn lifetime(word: &str) -> Result<u64> {
     seconds.filter(|seconds| *seconds > 0).ok_or_else(wrong)
 }
 
+/// Blanks behind the `\` that continues a line come with what is copied from a page.
+pub fn without_padding(line: &str) -> &str {
+    Some(line.trim_end()).filter(|line| line.ends_with('\\')).unwrap_or(line)
+}
+
 /// The commands of a script with the numbers of their lines. Words are quoted as for a shell, `\` continues a line, and `#` at its
 /// beginning makes it a comment.
 pub fn script(text: &str) -> Result<Vec<(usize, Vec<String>)>> {
     let (mut all, mut words, mut word) = (Vec::new(), Vec::new(), None::<String>);
     let (mut quote, mut line, mut first) = (None, 1, 1);
-    let mut letters = text.chars().chain(['\n']).filter(|c| *c != '\r').peekable();
+    let lines = text.split('\n').flat_map(|line| line.strip_suffix('\r').unwrap_or(line).split('\r'));
+    let mut letters = lines.flat_map(|line| without_padding(line).chars().chain(['\n'])).peekable();
     while let Some(c) = letters.next() {
         match (quote, c) {
             (None | Some('"'), '\\') if letters.next_if_eq(&'\n').is_some() => line += 1,
@@ -173,7 +179,7 @@ pub fn script(text: &str) -> Result<Vec<(usize, Vec<String>)>> {
             (None, '#') if words.is_empty() && word.is_none() => {
                 while letters.next_if(|c| *c != '\n').is_some() {}
             }
-            (None, ' ' | '\t') => words.extend(word.take()),
+            (None, ' ' | '\t' | '\u{a0}') => words.extend(word.take()),
             (None, '\n') => {
                 words.extend(word.take());
                 if !words.is_empty() {

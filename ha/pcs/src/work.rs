@@ -12,6 +12,8 @@ use crate::surroundings::Surroundings;
 pub struct Report {
     /// For standard output.
     pub out: String,
+    /// `out` is read back, and only a terminal is spared its control characters.
+    pub is_exact: bool,
     /// For standard error.
     pub remarks: Vec<Remark>,
     /// In the place of `out`.
@@ -43,6 +45,7 @@ impl Report {
 
     pub fn append(&mut self, other: Report) {
         self.out += &other.out;
+        self.is_exact |= other.is_exact;
         self.remarks.extend(other.remarks);
         self.json.extend(other.json);
     }

@@ -17,6 +17,18 @@ fn methods(node: &Element) -> impl Iterator<Item = &Element> {
     node.named("fence").flat_map(|fence| fence.named("method"))
 }
 
+fn each_once<'a>(names: impl Iterator<Item = &'a str>) -> Vec<&'a str> {
+    let mut seen = std::collections::BTreeSet::new();
+    names.filter(|name| seen.insert(*name)).collect()
+}
+
+/// All that the first of `methods` which has a device says to it. With less, one of a node's supplies would stay on.
+fn said_to<'a>(methods: impl Iterator<Item = &'a Element>, device: &str) -> Vec<Element> {
+    let own =
+        |method: &Element| method.children().filter(|child| uses(child, device)).cloned().collect::<Vec<_>>();
+    methods.map(own).find(|own| !own.is_empty()).unwrap_or_default()
+}
+
 /// Takes a device out of all that is in `element`, and what is empty without it.
 fn strip(element: &mut Element, device: &str) {
     fn has(element: &Element, device: &str) -> bool {
@@ -50,10 +62,12 @@ impl Draft {
         self.cluster.section("fencedevices").child_or(|device| device.text("name") == name, new)
     }
 
-    /// The nodes that a device fences, each with what it says to the device.
-    pub fn fenced_by(&self, device: &str) -> Vec<(&str, &Element)> {
-        let own = |node| methods(node).flat_map(Element::children).find(|child| uses(child, device));
-        self.nodes().filter_map(|node| Some((node.text("name"), own(node)?))).collect()
+    /// The nodes that a device fences, each with all that it says to the device: it may have several of its ports.
+    pub fn fenced_by(&self, device: &str) -> Vec<(&str, Vec<&Element>)> {
+        let own =
+            |node| methods(node).flat_map(Element::children).filter(|child| uses(child, device)).collect();
+        let all = self.nodes().map(|node| -> (_, Vec<_>) { (node.text("name"), own(node)) });
+        all.filter(|(_, own)| !own.is_empty()).collect()
     }
 
     /// Whether any node is let in by it.
@@ -105,7 +119,7 @@ impl Draft {
     pub fn levels(&self) -> Vec<(&str, u32, Vec<&str>)> {
         let all = self.nodes().flat_map(|node| methods(node).map(move |method| (node.text("name"), method)));
         all.filter_map(|(node, method)| {
-            Some((node, level(method)?, method.named("device").map(|device| device.text("name")).collect()))
+            Some((node, level(method)?, each_once(method.named("device").map(|device| device.text("name")))))
         })
         .collect()
     }
@@ -114,11 +128,17 @@ impl Draft {
     pub fn add_level(&mut self, node: &str, number: u32, devices: &[&str]) {
         let fence = self.node_mut(node).section("fence");
         let mut new = Element::new("method").with("name", &number.to_string());
-        for device in devices {
-            let known = fence.children().flat_map(Element::children).find(|child| uses(child, device));
-            new.push(known.cloned().unwrap_or_else(|| Element::new("device").with("name", device)));
+        for device in each_once(devices.iter().copied()) {
+            let mut known = said_to(fence.children(), device);
+            if known.is_empty() {
+                known.push(Element::new("device").with("name", device));
+            }
+            known.into_iter().for_each(|used| new.push(used));
         }
-        fence.take(|method| devices.contains(&method.text("name")) && method.children().count() == 1);
+        fence.take(|method| {
+            devices.contains(&method.text("name"))
+                && method.children().all(|child| uses(child, method.text("name")))
+        });
         let at = fence.children().position(|method| level(method).is_none_or(|other| other > number));
         fence.insert(at.unwrap_or(usize::MAX), new);
     }
@@ -126,10 +146,11 @@ impl Draft {
     /// Takes a level away. Its devices go on fencing the node, each by itself, where no other level has them.
     pub fn remove_level(&mut self, node: &str, number: u32) {
         let fence = self.node_mut(node).section("fence");
-        for device in fence.take(|method| level(method) == Some(number)).iter().flat_map(Element::children) {
-            let name = device.text("name");
+        let gone = fence.take(|method| level(method) == Some(number));
+        for name in gone.iter().flat_map(Element::children).map(|device| device.text("name")) {
             if !fence.children().flat_map(Element::children).any(|child| uses(child, name)) {
-                fence.push(Element::new("method").with("name", name).around(device.clone()));
+                let method = Element::new("method").with("name", name);
+                fence.push(said_to(gone.iter(), name).into_iter().fold(method, Element::around));
             }
         }
     }

@@ -30,6 +30,8 @@ pub struct Seen {
     pub location_ids: Vec<String>,
     /// Ids of the elements that have `target-role="Stopped"` themselves; [`Rm`] has it in their primitives alone.
     pub stopped_ids: BTreeSet<String>,
+    /// `stop-all-resources`, which [`Rm`] has in the same way.
+    pub stops_all: bool,
 }
 
 impl Seen {
@@ -59,8 +61,8 @@ impl Seen {
         let now_unix = time::now();
         match ha_conf::rm::read(text) {
             Ok(reading) => {
-                let (location_ids, stopped_ids) = ids(text).unwrap_or_default();
-                Seen { rm: reading.rm, status, now_unix, location_ids, stopped_ids }
+                let (location_ids, stopped_ids, stops_all) = ids(text).unwrap_or_default();
+                Seen { rm: reading.rm, status, now_unix, location_ids, stopped_ids, stops_all }
             }
             Err(problems) => {
                 let first = problems.first().map(ToString::to_string).unwrap_or_default();
@@ -129,7 +131,7 @@ impl Seen {
     }
 }
 
-fn ids(text: &str) -> Option<(Vec<String>, BTreeSet<String>)> {
+fn ids(text: &str) -> Option<(Vec<String>, BTreeSet<String>, bool)> {
     let document = roxmltree::Document::parse(text).ok()?;
     let rm = document.root_element().children().find(|node| node.has_tag_name("rm"))?;
     let id = |node: roxmltree::Node| node.attribute("id").unwrap_or_default().to_owned();
@@ -137,5 +139,7 @@ fn ids(text: &str) -> Option<(Vec<String>, BTreeSet<String>)> {
         node.attribute("target-role").is_some_and(|role| role.trim().eq_ignore_ascii_case("stopped"))
     };
     let locations = rm.children().filter(|node| node.has_tag_name("location"));
-    Some((locations.map(id).collect(), rm.descendants().filter(is_stopped).map(id).collect()))
+    let stops_all =
+        rm.attribute("stop-all-resources").and_then(|word| base::switch(word.trim())) == Some(true);
+    Some((locations.map(id).collect(), rm.descendants().filter(is_stopped).map(id).collect(), stops_all))
 }

@@ -1,6 +1,7 @@
 //! The layout of pacemaker 2.1.
 
 use std::fmt::Write;
+use std::ops::Range;
 
 use base::text::shown;
 use ha_conf::rm::Operation;
@@ -85,9 +86,20 @@ pub fn summary(seen: &Seen) -> String {
     header(seen, &all) + &nodes(seen, &all)
 }
 
-/// The items of the list of resources: of all services, or of the one with that index.
-pub fn resources(seen: &Seen, inactive: bool, only: Option<usize>) -> String {
-    listed(entries(seen).iter().filter(|entry| only.is_none() || entry.service == only), inactive).0
+/// The items of the list of resources: of all of them, or of `only` these within their group or clone.
+pub fn resources(seen: &Seen, inactive: bool, only: Option<Range<usize>>) -> String {
+    let mut all = entries(seen);
+    if let Some(own @ [first, ..]) = only.map(|only| &seen.rm.resources[only]) {
+        // An instance of a unique clone has its number behind the name.
+        let is_own = |line: &Line| {
+            own.iter().any(|r| {
+                line.id.strip_prefix(&r.name).is_some_and(|rest| rest.is_empty() || rest.starts_with(':'))
+            })
+        };
+        all.retain(|entry| entry.service == Some(first.service));
+        all.iter_mut().flat_map(|entry| &mut entry.units).for_each(|unit| unit.lines.retain(is_own));
+    }
+    listed(all.iter(), inactive).0
 }
 
 fn plural(count: usize, what: &str) -> String {

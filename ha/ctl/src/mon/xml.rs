@@ -2,8 +2,9 @@
 
 use std::collections::BTreeMap;
 
-use ha_conf::rm::{NoQuorum, Role, Score};
-use ha_manager::api::{FailureStatus, NodeState, NodeStatus};
+use ha_conf::rm::{NoQuorum, Operation, Role, Score};
+use ha_manager::agent::Code;
+use ha_manager::api::{FailureStatus, InstanceStatus, NodeState, NodeStatus};
 use tool::{Stop, time};
 
 use super::entries::{self, Entry, Line, Unit, entries};
@@ -95,7 +96,7 @@ fn summary(seen: &Seen, all: &[Entry]) -> Element {
             .with("symmetric-cluster", !policy.opt_in)
             .with("no-quorum-policy", no_quorum)
             .with("maintenance-mode", policy.maintenance)
-            .with("stop-all-resources", false)
+            .with("stop-all-resources", seen.stops_all)
             .with("stonith-timeout-ms", 60_000)
             .with("priority-fencing-delay-ms", 0),
     ])
@@ -169,12 +170,12 @@ fn resource(seen: &Seen, line: &Line) -> Element {
         .holding(line.nodes.iter().map(place))
 }
 
-/// What runs on a node or has failed there. Single operations are not kept.
+/// What runs on a node or has failed there, with the operations that are kept: the last failure, and what brought it up.
 fn history(seen: &Seen, all: &[Entry], node: &str) -> Option<Element> {
     let here = entries::on(all, node);
     let running = seen.status.instances.iter().filter(|one| one.node == node);
     let mut known: BTreeMap<&str, Option<&FailureStatus>> =
-        running.map(|one| (&*one.resource, None)).collect();
+        running.clone().map(|one| (&*one.resource, None)).collect();
     known.extend(
         seen.status.failures.iter().filter(|one| one.node == node).map(|one| (&*one.resource, Some(one))),
     );
@@ -185,8 +186,35 @@ fn history(seen: &Seen, all: &[Entry], node: &str) -> Option<Element> {
             .with("migration-threshold", entries::threshold(seen, name))
             .maybe("fail-count", failed.map(|one| one.count))
             .maybe("last-failure", failed.map(|one| time::ctime(one.unix)))
+            .holding(failed.map(|one| {
+                operation(one.operation, one.took_ms, one.code)
+                    .maybe("interval", (one.interval_ms > 0).then(|| format!("{}ms", one.interval_ms)))
+                    .with("last-rc-change", time::ctime(one.unix))
+            }))
+            .holding(running.clone().filter(|one| one.resource == name).filter_map(|one| ascent(seen, one)))
     });
     Element::new("node").with("name", node).holding(resources).filled()
+}
+
+fn operation(task: Operation, took_ms: u64, code: Code) -> Element {
+    Element::new("operation_history")
+        .with("call", 0)
+        .with("task", task.word())
+        .with("rc", code.number())
+        .with("rc_text", code.words())
+        .with("exec-time", format!("{took_ms}ms"))
+        .with("queue-time", "0ms")
+}
+
+/// None where it was found running, and where a start cannot be told from a demotion.
+fn ascent(seen: &Seen, one: &InstanceStatus) -> Option<Element> {
+    let clone = seen.rm.service_of(seen.rm.named(&one.resource)?.start).clone;
+    let task = match one.role? {
+        Role::Promoted => Operation::Promote,
+        Role::Started if clone.is_none_or(|clone| clone.promoted_max.is_none()) => Operation::Start,
+        Role::Started => return None,
+    };
+    (one.took_ms > 0 && one.failed.is_none()).then(|| operation(task, one.took_ms, Code::Ok))
 }
 
 fn failure(one: &FailureStatus) -> Element {

@@ -187,9 +187,22 @@ fn the_xml_has_what_exporters_read() {
         assert_eq!(values("resources", "id"), "off san disk locks many gone");
         assert_eq!(values("clone", "role"), "Demoting Unpromoted Started Stopped");
         assert_eq!(values("node", "fail-count"), "1 2");
+        assert!(values("resource_history", "task").contains("monitor"), "{xml}");
+        assert_eq!(values("resource_history", "interval"), "90500ms");
         assert_eq!(values("failures", "op_key"), "ip_start_0 r0_monitor_90500");
         assert_eq!(values("failures", "exitreason"), "no\\t<link>\\n\"\u{fffd} ");
     }
+}
+
+#[test]
+fn the_xml_has_how_long_a_start_took_and_whether_all_is_stopped() {
+    let mut status = well();
+    status.instances.iter_mut().for_each(|one| one.took_ms = if one.resource == "ip" { 12 } else { 0 });
+    let all = super::running::configuration(RM).replacen("<rm", "<rm stop-all-resources='yes'", 1);
+    let xml = crate::mon::xml(&crate::mon::Seen::of(&all, status), crate::mon::Show::default());
+    let start = r#"<operation_history call="0" task="start" rc="0" rc_text="ok" exec-time="12ms""#;
+    assert!(xml.contains(start) && xml.matches("<operation_history").count() == 1, "{xml}");
+    assert!(xml.contains(r#"stop-all-resources="true""#), "{xml}");
 }
 
 #[test]

@@ -182,6 +182,9 @@ pub fn load(work: &mut Work, words: &[String]) -> Result {
     }
     statements.sort();
     if how == "replace" {
+        if statements.is_empty() {
+            return refuse(format!("{path} has no statements; `crm configure erase` takes everything away"));
+        }
         wipe(work);
     }
     for (rank, line, words) in statements {

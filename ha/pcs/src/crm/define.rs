@@ -103,22 +103,31 @@ fn node(work: &mut Work, words: &[String]) -> Result {
 }
 
 fn topology(work: &mut Work, words: &[String]) -> Result {
-    let old: Vec<(String, u32)> =
-        work.conf.levels().into_iter().map(|(node, level, _)| (node.into(), level)).collect();
-    old.iter().for_each(|(node, level)| work.conf.remove_level(node, *level));
-    let mut nodes: Vec<String> = work.conf.nodes().map(|node| node.text("name").into()).collect();
-    let mut level = 0;
+    let all: Vec<String> = work.conf.nodes().map(|node| node.text("name").into()).collect();
+    let (mut meant, mut wanted) = (all.clone(), Vec::new());
     for word in words {
         if let Some(node) = word.strip_suffix(':') {
-            (nodes, level) = (vec![work.node(node)?], 0);
+            meant = vec![work.node(node)?];
             continue;
         }
         let devices: Vec<&str> = word.split(',').collect();
         if let Some(name) = devices.iter().find(|name| work.conf.device(name).is_none()) {
             return refuse(format!("object {name} does not exist"));
         }
-        level += 1;
-        nodes.iter().for_each(|node| work.conf.add_level(node, level, &devices));
+        wanted.extend(meant.iter().map(|node| (node.clone(), devices.clone())));
+    }
+    for node in &all {
+        let new: Vec<&Vec<&str>> =
+            wanted.iter().filter(|(own, _)| own == node).map(|(_, level)| level).collect();
+        let mut old = work.conf.levels();
+        old.retain(|(own, ..)| own == node);
+        // A method may say more than these words can.
+        if old.iter().map(|(.., devices)| devices).eq(new.iter().copied()) {
+            continue;
+        }
+        let numbers: Vec<u32> = old.into_iter().map(|(_, number, _)| number).collect();
+        numbers.into_iter().for_each(|number| work.conf.remove_level(node, number));
+        new.into_iter().zip(1..).for_each(|(devices, number)| work.conf.add_level(node, number, devices));
     }
     Ok(())
 }

@@ -15,7 +15,7 @@ use self::table::{COMMANDS, Command, Run};
 use crate::error::{Error, Result, refuse};
 use crate::running::LONG;
 use crate::session::{Mode, Session, Voice};
-use crate::words::script;
+use crate::words::{script, without_padding};
 use crate::work::Work;
 
 const VOICE: Voice = Voice { error: "ERROR: ", warning: "WARNING: ", plain: "INFO: " };
@@ -94,7 +94,8 @@ pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
             Item::Bad(message) => read = refuse(message),
         }
     }
-    let mut shell = Shell { session: Session::new(t, mode, VOICE), level: "", pending: Vec::new() };
+    let mut shell =
+        Shell { session: Session::new(t, mode, VOICE), level: "", number: 0, pending: Vec::new() };
     let done = read.and_then(|()| shell.run(&words, file.as_deref()));
     shell.session.end(&done, USAGE)
 }
@@ -132,13 +133,13 @@ fn help(level: &str) -> String {
     if level.is_empty() { USAGE.into() } else { format!("Usage:\n{own}") }
 }
 
-/// A command that works on the configuration, with its words.
-type Step = (&'static Command, Vec<String>);
+/// A command that works on the configuration, with its words and its line.
+type Step = (&'static Command, Vec<String>, usize);
 
 fn apply(work: &mut Work, steps: &[Step]) -> Result {
-    for (command, words) in steps {
+    for (command, words, line) in steps {
         if let Run::Change(change) | Run::Show(change) = command.run {
-            command.explained(change(work, words))?;
+            command.explained(change(work, words)).map_err(|error| error.at(*line))?;
         }
     }
     Ok(())
@@ -147,6 +148,8 @@ fn apply(work: &mut Work, steps: &[Step]) -> Result {
 struct Shell<'s, 't> {
     session: Session<'s, 't>,
     level: &'static str,
+    /// Of the line of a script that is read.
+    number: usize,
     /// Changes of `configure` that wait for `commit`.
     pending: Vec<Step>,
 }
@@ -157,11 +160,7 @@ impl Shell<'_, '_> {
         self.line(words, false)?;
         match file.filter(|file| *file != "-") {
             Some(file) => {
-                for (number, words) in script(&ha_ctl::conf_file::read(file.as_ref())?)? {
-                    if !self.line(&words, false).map_err(|error| error.at(number))? {
-                        break;
-                    }
-                }
+                self.lines(&ha_ctl::conf_file::read(file.as_ref())?, 0, false)?;
             }
             None if reads => self.read_input()?,
             None => {}
@@ -169,9 +168,21 @@ impl Shell<'_, '_> {
         self.commit()
     }
 
+    /// Whether more may follow. So many lines have come `before` the text.
+    fn lines(&mut self, text: &str, before: usize, typed: bool) -> Result<bool> {
+        let begin = if before == 0 || typed { 0 } else { before + 1 };
+        for (number, words) in script(text).map_err(|error| error.at(begin))? {
+            self.number = if typed { 0 } else { before + number };
+            if !self.line(&words, typed).map_err(|error| error.at(self.number))? {
+                return Ok(false);
+            }
+        }
+        Ok(true)
+    }
+
     fn read_input(&mut self) -> Result {
         let typed = self.session.t.variable("TERM").is_some() && std::io::stdin().is_terminal();
-        let (mut text, mut number) = (String::new(), 0);
+        let (mut text, mut number, mut before) = (String::new(), 0, 0);
         loop {
             if typed {
                 self.session.flush();
@@ -185,11 +196,10 @@ impl Shell<'_, '_> {
             if text.len() >= ha_conf::BYTES_MAX {
                 return refuse(format!("line {number} is too long"));
             }
-            if bytes > 0 && text.trim_end_matches(['\r', '\n']).ends_with('\\') {
+            if bytes > 0 && text.lines().last().is_some_and(|line| without_padding(line).ends_with('\\')) {
                 continue;
             }
-            let words = script(&std::mem::take(&mut text)).map(|mut all| all.pop().unwrap_or_default().1);
-            match words.and_then(|words| self.line(&words, typed)) {
+            match self.lines(&std::mem::take(&mut text), std::mem::replace(&mut before, number), typed) {
                 Ok(goes_on) if goes_on && bytes > 0 => {}
                 Ok(_) if typed && !self.pending.is_empty() => {
                     return refuse("there was no commit: nothing more was changed");
@@ -198,7 +208,7 @@ impl Shell<'_, '_> {
                 Err(Error::Said(all)) if typed => {
                     all.iter().for_each(|one| self.session.t.complain(&format!("{}{one}\n", VOICE.error)));
                 }
-                Err(error) => return Err(error.at(number)),
+                Err(error) => return Err(error),
             }
         }
     }
@@ -235,7 +245,7 @@ impl Shell<'_, '_> {
     }
 
     fn command(&mut self, (command, words): (&'static Command, &[String]), typed: bool) -> Result {
-        let step = [(command, words.to_vec())];
+        let step = [(command, words.to_vec(), self.number)];
         let both = |work: &mut Work| {
             apply(work, &self.pending)?;
             work.report = crate::work::Report::default();

@@ -30,8 +30,7 @@ pub fn status(session: &mut Session, words: &[String]) -> Result {
 pub fn resources(session: &mut Session, words: &[String]) -> Result {
     match words {
         [] => session.show_resources(None, true),
-        [id] => session.show_resources(Some(id), true),
-        _ => Err(Error::Usage),
+        _ => words.iter().try_for_each(|id| session.locate(id)),
     }
 }
 

@@ -137,6 +137,7 @@ pub fn show(work: &mut Work, words: &[String]) -> Result {
         None if words.is_empty() => work.mention_trees(),
         None => all.retain(|own| words.iter().any(|word| is(own, word))),
     }
+    work.report.is_exact = true;
     all.iter().for_each(|(.., lines)| work.report.line(lines.join(" \\\n\t")));
     let object =
         |(kind, id, lines): &Statement| json!({ "kind": kind, "id": id, "statement": lines.join(" ") });

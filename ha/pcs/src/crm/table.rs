@@ -191,7 +191,13 @@ pub static COMMANDS: &[Command] = &[
         "reads what show has printed; - is standard input",
         Run::Change(configure::load),
     ),
-    command("resource", "status|show|list", "[ID]", "where resources run", Run::Ask(operate::resources)),
+    command(
+        "resource",
+        "status|show|list|locate",
+        "[ID...]",
+        "where resources run",
+        Run::Ask(operate::resources),
+    ),
     command(
         "resource",
         "start",

@@ -2,10 +2,11 @@
 
 use std::path::Path;
 
-use ha_conf::draft::Draft;
+use ha_conf::draft::{Draft, within};
+use serde_json::json;
 
 use super::line::Line;
-use crate::error::{Error, Result, refuse};
+use crate::error::{Error, Result, quoted, refuse};
 use crate::session::{Session, write};
 use crate::words::strs;
 use crate::work::Work;
@@ -33,6 +34,7 @@ pub fn cib(session: &mut Session, _: &Line, words: &[String]) -> Result {
     match without_scope(words)?[..] {
         [] => {
             session.report.out += &text;
+            session.report.is_exact = true;
             session.report.tell("text", text.into());
             Ok(())
         }
@@ -65,7 +67,22 @@ pub fn push(work: &mut Work, line: &Line, words: &[String]) -> Result {
             let original = open(work, original)?;
             work.conf.merge(&original, &new).map_err(|why| format!("unable to push cib: {why}"))?;
         }
-        None => work.conf.adopt(&new),
+        None => {
+            let resources = within(work.conf.rm()).into_iter().map(|own| own.id().to_owned());
+            let constraints = work.conf.constraints().into_iter().map(|(id, _)| id);
+            let mut gone: Vec<String> = resources
+                .chain(constraints)
+                .chain(work.conf.devices().map(|own| own.text("name").into()))
+                .collect();
+            gone.retain(|id| !new.is_used(id));
+            if !gone.is_empty() {
+                work.report.warn(format!(
+                    "the copy does not have {}, and neither has the cluster after it; diff-against=ORIGINAL keeps what others have added",
+                    quoted(gone.iter().map(String::as_str))
+                ));
+            }
+            work.conf.adopt(&new);
+        }
     }
     let whatever =
         original.is_some() || line.has("--config") || words.iter().any(|word| word == "scope=configuration");
@@ -81,6 +98,20 @@ pub fn push(work: &mut Work, line: &Line, words: &[String]) -> Result {
             work.conf.version()
         ));
     }
+    Ok(())
+}
+
+pub fn config(work: &mut Work, _: &Line, words: &[String]) -> Result {
+    super::none(words)?;
+    let (name, mut nodes) = (work.conf.cluster().text("name"), Vec::new());
+    work.report.line(format!("Cluster Name: {name}\nNodes:"));
+    for node in work.conf.nodes() {
+        let (name, id) = (node.text("name"), node.text("nodeid"));
+        work.report.line(format!("  {name}:\n    nodeid: {id}"));
+        nodes.push(json!({ "name": name, "nodeid": id }));
+    }
+    work.report.tell("cluster_name", name.into());
+    work.report.tell("nodes", nodes.into());
     Ok(())
 }
 

@@ -1,5 +1,6 @@
 //! Resources and fence devices as `pcs resource config` shows them, and as its JSON has them.
 
+use base::text::shown;
 use ha_conf::draft::{Element, is_clone, is_resource, within};
 use serde_json::{Value, json};
 
@@ -39,7 +40,7 @@ pub fn show_pairs(report: &mut Report, indent: &str, heading: &str, pairs: &Pair
     }
     for (name, value) in pairs {
         let quote = if value.contains([' ', '=']) { "\"" } else { "" };
-        report.line(format!("{indent}  {name}={quote}{value}{quote}"));
+        report.line(format!("{indent}  {name}={quote}{}{quote}", shown(value)));
     }
 }
 
@@ -58,7 +59,7 @@ fn show(report: &mut Report, indent: &str, resource: &Element) {
     });
     own.extend(implied(resource));
     if let Some(description) = resource.get("description") {
-        report.line(format!("{inner}Description: {description}"));
+        report.line(format!("{inner}Description: {}", shown(description)));
     }
     show_pairs(report, &inner, &format!("Attributes: {id}-instance_attributes"), &parameters(resource));
     show_pairs(report, &inner, &format!("Meta Attributes: {id}-meta_attributes"), &own);
@@ -82,8 +83,12 @@ fn implied(resource: &Element) -> Option<(String, String)> {
         .then(|| ("promotable".into(), "true".into()))
 }
 
-fn set(id: &str, kind: &str, pairs: &Pairs) -> Value {
-    let id = format!("{id}-{kind}_attributes");
+pub fn set(id: &str, kind: &str, pairs: &Pairs) -> Value {
+    sets(&format!("{id}-{kind}_attributes"), pairs)
+}
+
+/// As pcs lists names and values.
+pub fn sets(id: &str, pairs: &Pairs) -> Value {
     let pair = |(name, value): &(String, String)| json!({ "id": format!("{id}-{name}"), "name": name, "value": value });
     let all: Vec<Value> = pairs.iter().map(pair).collect();
     if all.is_empty() {
@@ -205,5 +210,7 @@ pub fn all(work: &mut Work, _: &Line, words: &[String]) -> Result {
         let indent = if heading == "\n" { "" } else { "  " };
         work.report.out = work.report.out.lines().fold(before, |all, line| all + indent + line + "\n");
     }
+    // Both kinds of defaults have them.
+    work.report.json.retain(|name, _| !name.ends_with("_attributes") || name == "node_attributes");
     Ok(())
 }

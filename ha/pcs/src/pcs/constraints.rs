@@ -262,7 +262,7 @@ fn remove_some(work: &mut Work, tag: &str, goes: impl Fn(&Element) -> bool) -> R
 
 pub fn remove_colocation(work: &mut Work, _: &Line, words: &[String]) -> Result {
     let [one, other] = words else { return Err(Error::Usage) };
-    remove_some(work, "colocation", |old| [one, other].iter().all(|id| named_by(old).any(|own| own == *id)))
+    remove_some(work, "colocation", |old| named_by(old).eq([one, other]) || named_by(old).eq([other, one]))
 }
 
 pub fn remove_orders(work: &mut Work, _: &Line, words: &[String]) -> Result {

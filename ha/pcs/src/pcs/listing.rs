@@ -40,6 +40,33 @@ pub fn line(constraint: &Element, id: Option<&str>) -> String {
     line
 }
 
+/// With the keys of `--output-format=json`.
+fn as_pcs_has_it(id: &str, own: &Element) -> Value {
+    let (get, role) = (|name| own.get(name), |name| role(own.text(name)));
+    match own.tag() {
+        "location" => json!({
+            "resource_id": get("rsc"), "resource_pattern": null, "role": role("role"),
+            "attributes": {
+                "constraint_id": id, "node": get("node"), "score": get("score"), "rules": [], "lifetime": [],
+                "resource_discovery": get("resource-discovery"),
+            },
+        }),
+        "colocation" => json!({
+            "resource_id": get("rsc"), "with_resource_id": get("with-rsc"), "node_attribute": null,
+            "resource_role": role("rsc-role"), "with_resource_role": role("with-rsc-role"),
+            "attributes": { "constraint_id": id, "score": get("score"), "influence": null, "lifetime": [] },
+        }),
+        _ => json!({
+            "first_resource_id": get("first"), "then_resource_id": get("then"),
+            "first_action": get("first-action").unwrap_or("start"), "then_action": get("then-action").unwrap_or("start"),
+            "attributes": {
+                "constraint_id": id, "kind": get("kind"), "score": null, "require_all": null,
+                "symmetrical": get("symmetrical").map(|_| own.is_on("symmetrical")),
+            },
+        }),
+    }
+}
+
 /// Those of one kind that are to be shown, each with its line. They are told as JSON.
 fn of_kind(work: &mut Work, options: &Line, tag: &str, only: &[&str]) -> Vec<(String, Element)> {
     let counts = |constraint: &Element| {
@@ -50,9 +77,12 @@ fn of_kind(work: &mut Work, options: &Line, tag: &str, only: &[&str]) -> Vec<(St
         own.tag() == tag && counts(own) && (only.is_empty() || only.contains(&own.text("rsc")))
     });
     let object = |(id, constraint): &(String, &Element)| -> Value {
+        let mut object = as_pcs_has_it(id, constraint);
         let own = attributes(constraint, &["id"]).into_iter().chain([("id".to_owned(), id.clone())]);
-        own.map(|(name, value)| (name, Value::from(value))).collect::<Map<_, _>>().into()
+        own.for_each(|(name, value)| object[name] = value.into());
+        object
     };
+    work.report.tell(&format!("{tag}_set"), json!([]));
     work.report.tell(tag, all.iter().map(object).collect());
     let shown = |(id, constraint): (String, &Element)| {
         (line(constraint, options.has("--full").then_some(&id)), constraint.clone())
@@ -98,6 +128,7 @@ pub fn all(work: &mut Work, options: &Line, words: &[String]) -> Result {
     super::none(words)?;
     [locations, orders, colocations].iter().try_for_each(|show| show(work, options, words))?;
     work.report.line("Ticket Constraints:");
+    ["ticket", "ticket_set"].iter().for_each(|name| work.report.tell(name, json!([])));
     Ok(())
 }
 

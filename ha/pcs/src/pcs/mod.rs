@@ -1,5 +1,6 @@
 //! `pcs`, with the words and texts of its version 0.11, and those of older ones that scripts still have.
 
+mod absent;
 pub(crate) mod catalog;
 mod cluster;
 mod config;
@@ -101,6 +102,9 @@ fn shared(command: &Command, words: &[String]) -> usize {
 
 /// The command with the most words of the line, and what is left of these.
 fn find(line: &Line) -> Result<(&'static Command, &[String])> {
+    if let Some(why) = absent::why(&line.words) {
+        return refuse(why);
+    }
     let length = |command: &Command| command.words.split(' ').count();
     let whole = COMMANDS.iter().filter(|command| shared(command, &line.words) == length(command));
     let command = whole.max_by_key(|command| length(command)).ok_or(Error::Usage)?;

@@ -3,7 +3,7 @@
 use ha_conf::rm::{is_default, is_property};
 use serde_json::{Map, Value, json};
 
-use super::config::show_pairs;
+use super::config::{self, show_pairs};
 use super::line::Line;
 use crate::error::{Result, refuse};
 use crate::words::{Pairs, pairs, value_of};
@@ -29,6 +29,7 @@ pub fn properties(work: &mut Work, line: &Line, words: &[String]) -> Result {
     work.report.line("Cluster Properties:");
     all.iter().for_each(|(name, value)| work.report.line(format!(" {name}: {value}")));
     work.report.tell("properties", object(&all));
+    work.report.tell("nvsets", config::sets("cib-bootstrap-options", &all));
     Ok(())
 }
 
@@ -74,6 +75,8 @@ fn show_defaults(work: &mut Work, name: &str, mut all: Pairs) {
     }
     show_pairs(&mut work.report, "", &format!("Meta Attrs: {name}-meta_attributes"), &all);
     work.report.tell(name, object(&all));
+    work.report.tell("meta_attributes", config::set(name, "meta", &all));
+    work.report.tell("instance_attributes", json!([]));
 }
 
 pub fn defaults(work: &mut Work, _: &Line, words: &[String]) -> Result {

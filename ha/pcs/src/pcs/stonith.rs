@@ -8,10 +8,15 @@ use crate::session::Session;
 use crate::words::{Pairs, check_id, pairs, sections, strs};
 use crate::work::Work;
 
+pub fn all(work: &mut Work, line: &Line, words: &[String]) -> Result {
+    super::none(words).and_then(|()| status(work, line, words))
+}
+
 pub fn status(work: &mut Work, _: &Line, words: &[String]) -> Result {
-    super::none(words)?;
+    words.iter().try_for_each(|name| agent(work, name).map(drop))?;
     let mut all = Vec::new();
-    for device in work.conf.devices() {
+    let is_meant = |name: &str| words.is_empty() || words.iter().any(|word| word == name);
+    for device in work.conf.devices().filter(|device| is_meant(device.text("name"))) {
         let (name, agent) = (device.text("name"), device.text("agent"));
         let nodes: Vec<&str> = work.conf.fenced_by(name).into_iter().map(|(node, _)| node).collect();
         work.report.line(format!("  * {name}\t(stonith:{agent}):\t Fences [ {} ]", nodes.join(" ")));

@@ -63,14 +63,14 @@ pub static COMMANDS: &[Command] = &[
     command("cluster status", "[-f FILE]", "quorum, and the nodes", Run::Ask(status::cluster)),
     command(
         "cluster start",
-        "[NODE] [--all] [--wait[=N]]",
-        "this node joins its cluster; --all waits for the others, too",
+        "[NODE...] [--all] [--wait[=N]]",
+        "this node joins its cluster; others are reached by ssh",
         Run::Ask(cluster::start),
     ),
     command(
         "cluster stop",
-        "[NODE] [--all] [--force] [--wait[=N]]",
-        "this node gives up its services, and leaves",
+        "[NODE...] [--all] [--force] [--wait[=N]]",
+        "this node gives up its services, and leaves; others are reached by ssh",
         Run::Ask(cluster::stop),
     ),
     command(
@@ -91,6 +91,8 @@ pub static COMMANDS: &[Command] = &[
         "says what is wrong in the configuration",
         Run::Show(cluster::verify),
     ),
+    command("cluster config", "", "its name and its nodes", Run::Show(cluster::config)),
+    command("cluster config show", "", "", Run::Show(cluster::config)),
     command("cluster standby", "[NODE... | --all]", "", Run::Change(settings::standby)),
     command("cluster unstandby", "[NODE... | --all]", "", Run::Change(settings::unstandby)),
     command(
@@ -343,8 +345,8 @@ pub static COMMANDS: &[Command] = &[
         "takes all orders of these resources away",
         Run::Change(constraints::remove_orders),
     ),
-    command("stonith", "", "", Run::Show(stonith::status)),
-    command("stonith status", "", "fence devices, and whom they fence", Run::Show(stonith::status)),
+    command("stonith", "", "", Run::Show(stonith::all)),
+    command("stonith status", "[NAME]", "fence devices, and whom they fence", Run::Show(stonith::status)),
     command(
         "stonith config|show",
         "[NAME...] [--full]",

@@ -163,3 +163,109 @@ fn each_answer_can_be_json() {
     assert_eq!(json("pcs node standby n2 --dry-run")["added"][1], "    <node name=\"n2\" standby=\"on\"/>");
     assert_eq!(node.text(), before);
 }
+
+/// Two supplies at one switch, as the guides of RHCS have them.
+const TWO_SUPPLIES: &str = r#"<cluster name="shop" config_version="1"><clusternodes>
+<clusternode name="n1" nodeid="1"><fence><method name="1">
+  <device name="apc" port="1" action="off" delay="5"/><device name="apc" port="2" action="off"/>
+  <device name="apc" port="1" action="on"/><device name="apc" port="2" action="on"/></method></fence></clusternode>
+<clusternode name="n2" nodeid="2"><fence><method name="power"><device name="apc" plug="3"/></method></fence></clusternode>
+<clusternode name="n3" nodeid="3"><fence><method name="power"><device name="apc" port="n3"/></method></fence></clusternode>
+</clusternodes><fencedevices><fencedevice name="apc" agent="fence_nosuch" passwd="old"/></fencedevices></cluster>
+"#;
+
+/// For each node, what its methods say to their devices.
+fn said_to_devices(node: &Node) -> Vec<String> {
+    let device = |d: &ha_conf::MethodDevice| d.parameters.values().cloned().collect::<Vec<_>>().join("/");
+    let method = |m: &ha_conf::Method| m.devices.iter().map(device).collect::<Vec<_>>().join("+");
+    let of_node = |n: &ha_conf::ClusterNode| n.methods.iter().map(method).collect::<Vec<_>>().join(" ");
+    ha_conf::parse(&node.text()).unwrap().nodes.iter().map(of_node).collect()
+}
+
+#[test]
+fn no_port_of_a_node_is_lost() {
+    let node = Node::with(TWO_SUPPLIES);
+    let (shown, before) = (node.run("crm configure show").1, said_to_devices(&node));
+    assert!(shown.contains(r#"pcmk_host_map="n1:1,2;n2:3""#), "{shown}");
+    node.0.put("shown", &shown);
+    node.0.put("changed", &shown.replace("=old", "=new"));
+    node.ok("crm -F configure load update @shown");
+    assert_eq!(node.text(), TWO_SUPPLIES);
+    node.ok("crm -F configure load replace @changed
+        pcs stonith update apc pcmk_host_list=n3 --force
+        pcs stonith level clear
+        pcs stonith level add 2 n1 apc");
+    assert!(node.text().contains("passwd=\"new\""));
+    assert_eq!(said_to_devices(&node), before);
+    node.refuses("pcs stonith update apc pcmk_host_map=n1:7 --force", "n1 has the ports 1, 2");
+    node.ok("pcs stonith update apc 'pcmk_host_map=n1:1,2;n2:4' --force");
+    assert_eq!(said_to_devices(&node)[1..], ["4", "n3"]);
+}
+
+#[test]
+fn a_device_gets_what_it_can_act_on() {
+    let node = Node::with(EMPTY);
+    node.ok("pcs stonith create a fence_plinth ipaddr=x 'pcmk_delay_base=n1:1min;n2:0'");
+    assert_eq!(said_to_devices(&node), ["60", "0"]);
+    node.ok("pcs stonith update a pcmk_delay_base=1500ms meta provides=unfencing");
+    let conf = ha_conf::parse(&node.text()).unwrap();
+    assert_eq!(conf.request(&conf.nodes[0].methods[0].devices[0]).unwrap().delay.as_secs(), 2);
+    assert_eq!(conf.nodes[1].unfence.len(), 1);
+    node.refuses("pcs stonith update a pcmk_delay_base=soon", "is no time");
+    node.refuses("pcs stonith update a pcmk_reboot_action=reboot", "would never fence");
+}
+
+#[test]
+fn scripts_are_read_however_they_were_saved() {
+    let plain = "# two\nprimitive a lsb:x \\\n meta priority=1\nprimitive b lsb:x\n";
+    for text in [plain.replace('\n', "\r"), plain.replace('\\', "\\ \t"), plain.replace(' ', "\u{a0}")] {
+        let (typed, loaded) = (Node::with(EMPTY), Node::with(EMPTY));
+        assert_eq!(typed.run_with("crm configure", &text).0, 0, "{text:?}");
+        loaded.0.put("file", &text);
+        loaded.ok("crm configure load update @file");
+        assert_eq!((typed.rm().resources.len(), typed.text()), (2, loaded.text()), "{text:?}");
+    }
+    let node = Node::with(EMPTY);
+    let said =
+        node.run_with("crm configure", &format!("{plain}group g a \\\n c\nprimitive d lsb:x\ncommit\n")).2;
+    assert_eq!(said, "ERROR: 5: g refers to missing object c\n");
+    node.0.put("empty", "# the export has failed\n");
+    node.refuses("crm configure load replace @empty", "has no statements");
+}
+
+#[test]
+fn text_from_outside_does_not_reach_the_terminal() {
+    let node = Node::with(&EMPTY.replace(
+        "</cluster>",
+        "<rm><primitive id='a' agent='lsb:x' description='x&#x9b;2J&#10;Resource: b'/></rm></cluster>",
+    ));
+    assert!(node.ok("pcs resource config").contains("Description: x\\u{9b}2J\\nResource: b\n"));
+    node.refuses("pcs resource delete \u{1b}[2J", "'\\u{1b}[2J' does not exist");
+}
+
+#[test]
+fn programs_find_the_keys_of_pcs() {
+    let node = Node::with(EMPTY);
+    node.ok("pcs resource create a lsb:x --group g
+        pcs resource create b lsb:x --group g
+        pcs resource create c lsb:x
+        pcs constraint colocation add c with g 5
+        pcs resource defaults resource-stickiness=7
+        pcs property set maintenance-mode=true");
+    let json = |what: &str| {
+        let (code, out, err) = node.run(&format!("pcs {what} config --output-format=json"));
+        assert_eq!(code, 0, "{err}");
+        serde_json::from_str::<Value>(&out).unwrap()
+    };
+    let pair = &json("property")["nvsets"][0]["nvpairs"][0];
+    assert_eq!((&pair["name"], &pair["value"]), (&json!("maintenance-mode"), &json!("true")));
+    assert_eq!(json("resource defaults")["meta_attributes"][0]["nvpairs"][0]["value"], "7");
+    assert_eq!(json("constraint")["colocation"][0]["attributes"]["score"], "5");
+    assert_eq!(json("cluster")["nodes"][1]["name"], "n2");
+    let status = node.ok(&format!("pcs -f @{} resource status b", super::CONF));
+    assert!(status.contains("* b\t") && !status.contains("* a\t"), "{status}");
+    node.refuses("pcs constraint colocation remove c c", "No matching");
+    node.refuses("pcs cluster enable --all", "systemctl enable plinthd");
+    node.ok("pcs cluster cib @F\npcs resource create late lsb:x");
+    assert!(node.ok("pcs cluster cib-push @F --config").contains("the copy does not have 'late'"));
+}

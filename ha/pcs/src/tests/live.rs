@@ -119,6 +119,7 @@ fn what_runs_is_stopped_before_it_is_deleted() {
     assert!(
         node.ok("pcs resource create a lsb:x --wait").ends_with("resource 'a' is running on node 'n1'\n")
     );
+    assert_eq!(node.ok("crm resource status a"), "resource a is running on: n1\n");
     node.refuses("crm configure delete a", "resource a is running, can't delete it");
     daemon.0.lock().unwrap().unsettled = true;
     node.refuses("pcs resource delete a --wait=100ms", "nothing was deleted");

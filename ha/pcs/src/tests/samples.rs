@@ -73,7 +73,7 @@ op_defaults timeout=1min
 fn statements_are_one_change_and_are_read_back_as_they_are_shown() {
     let node = Node::with(EMPTY);
     let (code, _, err) = node.run_with("crm -F configure", &format!("{TARGET}group h nosuch\n"));
-    assert!(code == 1 && err.contains("ERROR: h refers to missing object nosuch"), "{err}");
+    assert!(code == 1 && err.contains("ERROR: 16: h refers to missing object nosuch"), "{err}");
     assert_eq!(node.text(), EMPTY);
     assert_eq!(node.run_with("crm -F configure", TARGET).0, 0);
     let (rm, shown) = (node.rm(), node.run("crm configure show").1);

@@ -1,5 +1,8 @@
 //! Services that `pcs` and `crm` make, move and take away.
 
+use std::os::unix::fs::PermissionsExt;
+use std::path::Path;
+
 use anyhow::{Result, anyhow, ensure};
 
 use super::site::Site;
@@ -66,11 +69,40 @@ fn cleanup(site: &Site) -> Result<()> {
     call(site, 3, "pcs resource cleanup", 0, "resource 'g' is running on node 'web1'", &["up a 1"])
 }
 
+/// A program in the place of ssh. The nodes' sockets are files below their roots.
+fn ssh(site: &Site, binary: &Path) -> Result<String> {
+    let root = site.cluster.member(1).node.root();
+    let (path, all) = (root.join("ssh"), root.join("../.."));
+    let text = format!(
+        "#!/bin/sh\nexport PLINTH_ROOT={}/${{1#web}}/root\nshift 2\nexec {} \"$@\"\n",
+        all.display(),
+        binary.display()
+    );
+    std::fs::write(&path, text)?;
+    std::fs::set_permissions(&path, std::fs::Permissions::from_mode(0o755))?;
+    Ok(path.display().to_string())
+}
+
 fn stop_and_start(site: &Site) -> Result<()> {
-    call(site, 1, "pcs cluster stop --all", 1, "nothing was stopped", &[])?;
+    let binary = interop::target::our_binary()?;
+    let ssh = ssh(site, &binary)?;
+    let by =
+        |ssh: &str, command: &str| format!("env PLINTH_SSH={ssh} {} pcs cluster {command}", binary.display());
+    call(site, 1, &by("false", "stop --all"), 1, "nothing was stopped", &[])?;
     call(site, 3, "pcs cluster stop", 0, "Stopping Cluster", &[])?;
     call(site, 3, "pcs cluster status", 1, "not currently running", &[])?;
-    call(site, 3, "pcs cluster start --all --wait=60", 0, "Started", &[])?;
+    call(site, 3, &by("false", "start --all --wait=60"), 0, "Started", &[])?;
+    // It may run anywhere, and moves nowhere.
+    site.ends(1, "pcs constraint location g prefers web1=50 web2=0 web3=0 --wait", 0)?;
+    call(site, 2, &by(&ssh, "stop web1 web3"), 1, "loss of the quorum", &[])?;
+    call(site, 2, &by(&ssh, "stop --all --wait=300"), 0, "Stopping Cluster", &["down a 1"])?;
+    site.ends(2, &by(&ssh, "start web1"), 0)?;
+    for id in [2, 3] {
+        call(site, id, "pcs cluster status", 1, "not currently running", &[])?;
+    }
+    site.ends(2, &by(&ssh, "start --all --wait=300"), 0)?;
+    site.runs("a", &[1])?;
+    site.did(3, &["up a 1"])?;
     call(site, 3, "crm status", 0, "Started web1", &[])?;
     // The one binary describes this agent itself.
     call(

@@ -1,0 +1,36 @@
+//! Commands on other nodes, by root's ssh: a daemon that has left its cluster cannot be reached through it.
+
+use std::process::{Command, Stdio};
+
+use crate::session::Session;
+
+/// Names another program with its options, which is given the node and the command.
+const VARIABLE: &str = "PLINTH_SSH";
+/// It runs for all nodes at once, and so cannot ask for passwords.
+const SSH: &str = "ssh -o BatchMode=yes -o ConnectTimeout=10 -o ServerAliveInterval=10";
+
+impl Session<'_, '_> {
+    /// Runs `plinth` with `words` on all of `nodes` at once; gives what has gone wrong, a sentence for each node.
+    pub fn on_others(&self, nodes: &[&str], words: &[&str]) -> Vec<String> {
+        let ssh = self.t.variable(VARIABLE).filter(|ssh| !ssh.trim().is_empty()).unwrap_or(SSH);
+        let ssh: Vec<&str> = ssh.split_whitespace().collect();
+        let begin = |node: &&str| {
+            let mut command = Command::new(ssh[0]);
+            command.args(&ssh[1..]).args([node, "plinth"]).args(words);
+            command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::piped()).spawn()
+        };
+        let all: Vec<_> = nodes.iter().map(begin).collect();
+        let end = |(node, child): (&&str, std::io::Result<std::process::Child>)| {
+            let why = match child.and_then(std::process::Child::wait_with_output) {
+                Ok(done) if done.status.success() => return None,
+                Ok(done) => {
+                    let said = String::from_utf8_lossy(&done.stderr);
+                    said.lines().next_back().map_or_else(|| done.status.to_string(), Into::into)
+                }
+                Err(e) => e.to_string(),
+            };
+            Some(format!("`{} {node} plinth {}`: {why}", ssh[0], words.join(" ")))
+        };
+        nodes.iter().zip(all).filter_map(end).collect()
+    }
+}

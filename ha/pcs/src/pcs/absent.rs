@@ -1,0 +1,44 @@
+//! Commands of pcs that are not here, each with what does its work.
+
+/// Their words, with `|` between those that the same is said of.
+const ALL: &[(&str, &str)] = &[
+    (
+        "cluster setup|destroy|node|sync|reload|corosync",
+        "`plinth cluster` and `ccs_tool` make a cluster and change its nodes",
+    ),
+    (
+        "cluster enable|disable",
+        "`systemctl enable plinthd` and `disable` say on each node whether it starts at boot",
+    ),
+    ("cluster auth|pcsd-status", NO_PCSD),
+    ("host|pcsd|client", NO_PCSD),
+    ("status pcsd", NO_PCSD),
+    ("status corosync|quorum|qdevice", QUORUM),
+    ("quorum|qdevice", QUORUM),
+    (
+        "stonith enable|disable|cleanup|refresh",
+        "a fence device runs nowhere, and is used until it is deleted; `plinth fence --drill` tries it",
+    ),
+    ("stonith history", "`fence_tool ls` and the log tell who was fenced"),
+    (
+        "resource debug-start|debug-stop|debug-monitor",
+        "`pcs resource cleanup ID` tries again, and prints the agent's reason",
+    ),
+    (
+        "resource utilization|bundle|relations|relocate",
+        "`plinth service explain ID` says where it runs and why; locations change that",
+    ),
+    ("alert", "the programs in /etc/plinth/alerts.d are run"),
+    ("acl", "root changes the cluster on any of its nodes"),
+];
+const NO_PCSD: &str = "there is no pcsd; nodes know each other by /etc/cluster/key";
+const QUORUM: &str = "`cman_tool status` and `plinth cluster status` show members and votes";
+
+/// What is to be said, where `words` begin with one of them.
+pub fn why(words: &[String]) -> Option<String> {
+    ALL.iter().find_map(|(own, advice)| {
+        let given = words.get(..own.split(' ').count())?;
+        let fits = own.split(' ').zip(given).all(|(own, word)| own.split('|').any(|own| own == word));
+        fits.then(|| format!("there is no `pcs {}`: {advice}", given.join(" ")))
+    })
+}
