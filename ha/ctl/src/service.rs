@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use clap::{Parser, Subcommand};
 use ha_conf::Problem;
 use ha_conf::rm::{Reading, Rm};
-use ha_manager::api::{About, Detach, Explained, Preview, Status, Wish, no_node, no_service, op};
+use ha_manager::api::{About, Budget, Detach, Explained, Preview, Status, Wish, no_node, no_service, op};
 use ha_services::{State, explain, plan};
 use serde_json::{Value, json};
 use tool::{QUICK, SLOW, Stop, Terminal, arguments};
@@ -158,13 +158,14 @@ fn tell(
             explain(&rm, &after_death(&rm, &state, std::slice::from_ref(node))?, service),
         ));
     }
-    show(&Explained { explanation, deaths }, all, as_json, t)
+    show(&Explained { explanation, deaths, budget: None }, all, as_json, t)
 }
 
 fn show(explained: &Explained, mut all: Value, as_json: bool, t: &mut Terminal<'_>) -> Result<(), Stop> {
-    let Explained { explanation, deaths } = explained;
+    let Explained { explanation, deaths, budget } = explained;
     if as_json {
         all["explanation"] = json!(explanation);
+        all["budget"] = json!(budget);
         all["deaths"] =
             deaths.iter().map(|(node, then)| json!({ "node": node, "planned": then.planned })).collect();
         return Ok(t.json(&all)?);
@@ -176,6 +177,18 @@ fn show(explained: &Explained, mut all: Value, as_json: bool, t: &mut Terminal<'
     deaths
         .iter()
         .for_each(|(node, then)| t.print(&format!("  without {node} it would run {}\n", then.whereabouts())));
+    if let Some(Budget { detect_ms, agree_ms, delay_ms, fence_ms, start_ms }) = *budget {
+        let steps = [detect_ms, agree_ms, delay_ms, fence_ms.unwrap_or_default(), start_ms];
+        let sum = steps.into_iter().fold(0, u64::saturating_add);
+        let delay = if delay_ms == 0 { String::new() } else { format!(", post_fail_delay {delay_ms}") };
+        let (more, fence) = match fence_ms {
+            Some(ms) => ("", format!("fence {ms} and start {start_ms} the last time")),
+            None => (" and a fence", format!("start {start_ms} the last time; nobody was fenced yet")),
+        };
+        t.print(&format!(
+            "That takes {sum} ms{more}: detect {detect_ms} and agree {agree_ms} at most{delay}; {fence}.\n"
+        ));
+    }
     Ok(())
 }
 

@@ -163,6 +163,23 @@ pub struct Explained {
     pub explanation: ha_services::Explanation,
     /// For each node that it is to run on: the decision after that one's death.
     pub deaths: Vec<(String, ha_services::Explanation)>,
+    /// How long the slowest of these takeovers would take; none where nothing would be taken over.
+    pub budget: Option<Budget>,
+}
+
+/// The steps of a takeover, in milliseconds. What users of the service then need to come back is their own.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Budget {
+    /// Until the node counts as dead, at most.
+    pub detect_ms: u64,
+    /// Until the others agree on that, at most.
+    pub agree_ms: u64,
+    /// `post_fail_delay`
+    pub delay_ms: u64,
+    /// What the last fence by a device took; none where there was none.
+    pub fence_ms: Option<u64>,
+    /// What the agents took the last time, one after the other as the plan has them.
+    pub start_ms: u64,
 }
 
 /// `services.preview`: nothing is changed.

@@ -4,8 +4,10 @@ use std::sync::{Arc, PoisonError};
 use std::time::{Duration, Instant};
 
 use ha_conf::draft::Draft;
-use ha_manager::api::{About, Explained, Fitness, Preview, Refusal, Status, Wait, Wish};
+use ha_fence::Proof;
+use ha_manager::api::{About, Budget, Explained, Fitness, Preview, Refusal, Status, Wait, Wish};
 use ha_manager::{Catalog, Kept, Ledger, Manager, Now, Refused, Setup};
+use ha_node::api::FailoverBudget;
 use reactor::clock;
 
 use crate::session::{Inner, Shared};
@@ -117,7 +119,25 @@ impl Runner {
     /// `services.explain`
     pub fn explain(&self, about: &About) -> Result<Explained, Refused> {
         self.wait_for_arrival()?;
-        self.ask(|manager, now| manager.explain(now, about))?
+        let explained = self.ask(|manager, now| manager.explain(now, about))??;
+        Ok(Explained { budget: explained.budget.and_then(|budget| self.with_fencing(budget)), ..explained })
+    }
+
+    /// What comes before the agents is the cluster's; none where that does not answer.
+    fn with_fencing(&self, budget: Budget) -> Option<Budget> {
+        let asked =
+            (self.cluster)()?.ask(ANSWER, |node, _, _| (node.timing().budget(), node.fence_history()));
+        let (limits, history) = asked.ok()?;
+        let FailoverBudget { detection_ms, agreement_ms, post_fail_delay_ms } = limits.into();
+        let last = history.iter().rfind(|record| record.success && record.proof == Proof::Devices);
+        let fence_ms = last.map(|record| record.took_ms);
+        Some(Budget {
+            detect_ms: detection_ms,
+            agree_ms: agreement_ms,
+            delay_ms: post_fail_delay_ms,
+            fence_ms,
+            ..budget
+        })
     }
 
     /// `services.preview`

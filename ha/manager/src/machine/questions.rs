@@ -5,12 +5,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use base::NodeId;
 use ha_conf::rm::Score;
 use ha_node::group::Members;
-use ha_services::{Action, Presence, explain, plan};
+use ha_services::{Action, Plan, Presence, explain, plan};
 
 use super::{Manager, Now, Seat, Setup, Way};
 use crate::acts::{Refused, Ticket};
 use crate::agreed::Agreed;
-use crate::api::{About, Explained, NodeState, Refusal, Status, Wish};
+use crate::api::{About, Budget, Explained, NodeState, Refusal, Status, Wish};
 use crate::catalog::Catalog;
 use crate::coordinator::travellers;
 use crate::status::Teller;
@@ -191,8 +191,8 @@ impl Manager {
     /// Why a service is where it is.
     pub fn explain(&self, now: Now, about: &About) -> Result<Explained, Refused> {
         let service = self.catalog.service_named(&about.service)?;
-        let View { rm, mut state, .. } =
-            View::of(self.agreed()?, &self.catalog, &self.signs, self.moment(now));
+        let agreed = self.agreed()?;
+        let View { rm, mut state, .. } = View::of(agreed, &self.catalog, &self.signs, self.moment(now));
         for name in &about.without {
             state
                 .nodes
@@ -203,13 +203,33 @@ impl Manager {
         state.carry_out(&plan(&rm, &state));
         let is_planned =
             |host: &&ha_conf::rm::Host| explanation.planned.iter().any(|spot| spot.node == host.name);
+        let mut start_ms = None;
         let death = |host: &ha_conf::rm::Host| {
             let mut after = state.clone();
             after.lost(host.id);
+            start_ms = start_ms.max(self.took_ms(agreed, &plan(&rm, &after), service));
             (host.name.clone(), explain(&rm, &after, service))
         };
         let deaths = rm.hosts.iter().filter(is_planned).map(death).collect();
-        Ok(Explained { explanation, deaths })
+        let budget = start_ms.map(|start_ms| Budget { start_ms, ..Budget::default() });
+        Ok(Explained { explanation, deaths, budget })
+    }
+
+    /// How long the steps of a service's family took the last time, by their slowest instance; none where there are none.
+    fn took_ms(&self, agreed: &Agreed, plan: &Plan, service: usize) -> Option<u64> {
+        let of = |step: usize| match &plan.steps[step].action {
+            Action::Agent(_, one)
+                if self.catalog.family_of(&one.resource) == Some(self.catalog.family(service)) =>
+            {
+                let notes = agreed.notes.iter().filter(|(other, _)| other.resource == one.resource);
+                Some(notes.map(|(_, note)| note.took_ms).max().unwrap_or_default())
+            }
+            _ => None,
+        };
+        plan.waves()
+            .into_iter()
+            .filter_map(|wave| wave.into_iter().filter_map(of).max())
+            .reduce(u64::saturating_add)
     }
 
     /// The steps that would follow from another configuration and a wish, wave by wave.

@@ -103,7 +103,7 @@ fn failback(site: &mut Site) -> Result<()> {
     site.cluster.settles(&[1, 2])?;
     site.rests(1)?;
     site.news()?;
-    has(&site.cluster.show(1, "plinth service explain web")?, &["nofailback"])?;
+    has(&site.cluster.show(1, "plinth service explain web")?, &["nofailback", "That takes ", "; fence "])?;
     has(&site.cluster.show(1, "plinth service explain db")?, &["stickiness"])?;
     site.boot(&[3])?;
     site.rests(3)?;
