@@ -4,6 +4,7 @@
 //! |---|---|---|
 //! | `services.status` | `{}` | [`Status`] |
 //! | `services.configuration` | `{}` | `String`: the text of the cluster.conf that the node goes by |
+//! | `services.outline` | `{}` | `String`: the same without all that may be a secret ([`ha_conf::draft::Draft::outline`]) |
 //! | `services.wish` | [`Wish`] | [`Status`], once all that follows from it is done or has failed; before it [`Status`] as progress |
 //! | `services.wait` | [`Wait`] | [`Status`], once it is settled or the time is over; the same progress |
 //! | `services.explain` | [`About`] | [`Explained`] |
@@ -24,6 +25,7 @@ use crate::agent::Code;
 pub mod op {
     pub const STATUS: &str = "services.status";
     pub const CONFIGURATION: &str = "services.configuration";
+    pub const OUTLINE: &str = "services.outline";
     pub const WISH: &str = "services.wish";
     pub const WAIT: &str = "services.wait";
     pub const EXPLAIN: &str = "services.explain";
@@ -161,6 +163,23 @@ pub struct Explained {
     pub explanation: ha_services::Explanation,
     /// For each node that it is to run on: the decision after that one's death.
     pub deaths: Vec<(String, ha_services::Explanation)>,
+    /// How long the slowest of these takeovers would take; none where nothing would be taken over.
+    pub budget: Option<Budget>,
+}
+
+/// The steps of a takeover, in milliseconds. What users of the service then need to come back is their own.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Budget {
+    /// Until the node counts as dead, at most.
+    pub detect_ms: u64,
+    /// Until the others agree on that, at most.
+    pub agree_ms: u64,
+    /// `post_fail_delay`
+    pub delay_ms: u64,
+    /// What the last fence by a device took; none where there was none.
+    pub fence_ms: Option<u64>,
+    /// What the agents took the last time, one after the other as the plan has them.
+    pub start_ms: u64,
 }
 
 /// `services.preview`: nothing is changed.
