@@ -46,8 +46,12 @@ impl Seen {
     pub(crate) fn call(root: &Root) -> Result<Seen, CallError> {
         let mut tries = 1;
         loop {
-            let status: Status = tool::ask(root, op::STATUS, &json!({}), QUICK)?;
-            let text: String = tool::ask(root, op::CONFIGURATION, &json!({}), QUICK)?;
+            let status: Status = tool::view(root, op::STATUS)?;
+            let text: String = match tool::ask(root, op::CONFIGURATION, &json!({}), QUICK) {
+                // Who may only look is not told the passwords in it.
+                Err(CallError::NoDaemon { .. }) => tool::view(root, op::OUTLINE)?,
+                text => text?,
+            };
             let differs = ha_conf::parse(&text).is_ok_and(|conf| conf.version != status.config_version);
             if !differs || tries == TRIES {
                 return Ok(Seen::of(&text, status));
