@@ -65,6 +65,29 @@ check_files /srv/disk
 umount /srv/disk
 iscsiadm -m node -T "$iqn" -p "10.0.2.2:$port" --logout || fail "no logout"
 
+# A unit of systemd and an address as a service of a cluster of one.
+for tool in pcs crm crm_mon clusvcadm clustat; do ours "$tool"; done
+printf '[Service]\nExecStart=/bin/sleep infinity\n' >/etc/systemd/system/web.service
+systemctl daemon-reload
+plinth cluster init one 10.0.2.15 && systemctl restart plinthd || fail "no cluster: $(why)"
+comes() { for _ in $(seq 120); do eval "$1" && return; sleep 1; done; fail "not so: $1: $(crm_mon -1rf; why)"; }
+comes 'clustat -Q'
+pcs resource create www ocf:plinth:IPaddr2 ip=10.0.2.80 --group site || fail "no address"
+pcs resource create web systemd:web op monitor interval=2s --group site || fail "no unit"
+runs() { systemctl -q is-active web && ip -o address | grep -q ' 10.0.2.80/'; }
+pid() { systemctl show -P MainPID web; }
+comes runs
+before=$(pid); kill -9 "$before"
+comes 'runs && [ "$(pid)" != "$before" ] && crm_mon -1 | grep -q "web.*Started"'
+before=$(pid)
+plinth service detach && dpkg -i second.deb || fail "it cannot be upgraded under a service"
+comes 'crm_mon -1 | grep -q "web.*Started"'
+runs && [ "$(pid)" = "$before" ] || fail "the upgrade has touched the service: $(why)"
+systemctl stop plinthd.socket plinthd
+! systemctl -q is-active web && ! ip -o address | grep -q ' 10.0.2.80/' || fail "the service outlives a stop: $(why)"
+rm -r /etc/cluster
+mark "a service"
+
 dpkg -P plinth || fail "it cannot be purged"
 none "$(find /etc /usr /var /run -name '*plinth*' -not -path '/var/lib/plinth*' -not -path '/var/log/*' -not -path '/var/cache/*' -not -path '/etc/iscsi/*' 2>/dev/null)"
 none "$(find /usr/sbin /etc/alternatives -name 'tgt*' -o -name 'iscsi*' -o -name 'cman*')"

@@ -1,5 +1,5 @@
 //! Our Debian package in a Debian guest with systemd: installed, upgraded while a disk is mounted and a target is used, beside
-//! the packages of tgt and open-iscsi, and purged.
+//! the packages of tgt and open-iscsi, under a service that is one of its units, and purged.
 
 mod debian;
 
