@@ -11,6 +11,7 @@
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 
 mod durable;
+mod reserve;
 
 use std::fs::File;
 use std::io::{self, Read};
@@ -18,6 +19,7 @@ use std::path::{Path, PathBuf};
 
 pub use base::stored::{Damage, Stored, checksum, from_bytes, to_bytes};
 pub use durable::{make_dir, write_durably};
+pub use reserve::write_with_reserve;
 
 /// Bytes of one file at most.
 const BYTES_MAX: u64 = 256 << 20;
@@ -77,9 +79,22 @@ pub fn read<T: Stored>(path: &Path) -> Result<Option<T>, StateError> {
 
 /// Puts `value` in the place of what the file held, durably; its folder is made.
 pub fn write<T: Stored>(path: &Path, value: &T, mode: u32) -> Result<(), StateError> {
+    write_by(path, value, |bytes| write_durably(path, bytes, mode))
+}
+
+/// The same for what a failover waits for: it is written on a full disk, too ([`write_with_reserve`]).
+pub fn write_reserved<T: Stored>(path: &Path, value: &T, mode: u32) -> Result<(), StateError> {
+    write_by(path, value, |bytes| write_with_reserve(path, bytes, mode))
+}
+
+fn write_by<T: Stored>(
+    path: &Path,
+    value: &T,
+    replace: impl FnOnce(&[u8]) -> io::Result<()>,
+) -> Result<(), StateError> {
     let io = |source| StateError::Io { path: path.to_owned(), what: "write", source };
     let bytes = to_bytes(value).map_err(|e| io(e.into()))?;
-    path.parent().map_or(Ok(()), make_dir).and_then(|()| write_durably(path, &bytes, mode)).map_err(io)
+    path.parent().map_or(Ok(()), make_dir).and_then(|()| replace(&bytes)).map_err(io)
 }
 
 #[cfg(test)]

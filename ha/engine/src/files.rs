@@ -37,7 +37,7 @@ impl Files {
     }
 
     fn keep(&self, record: &ConfigurationRecord) -> Result<(), String> {
-        state::write(&self.record, &Document(record.clone()), MODE).map_err(|e| e.to_string())
+        state::write_reserved(&self.record, &Document(record.clone()), MODE).map_err(|e| e.to_string())
     }
 
     /// Puts the text in place of cluster.conf. What was there stays as `cluster.conf.old`, also what `ccs_tool` changed in it

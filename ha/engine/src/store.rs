@@ -156,7 +156,7 @@ impl Store {
         let views = Inner { format: ha_membership::VIEWS_FORMAT, bytes: views };
         let state =
             State { incarnation: self.incarnation, epoch: epoch.0, knowledge, views, mark: self.mark };
-        state::write(&self.path, &state, 0o600)
+        state::write_reserved(&self.path, &state, 0o600)
     }
 
     /// Starts the thread that writes; `done` is called for a write that will be there after a crash, and stands for all before.

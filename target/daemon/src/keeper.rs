@@ -483,7 +483,7 @@ fn listen(stay: u64, (member, inbox, is_over): &Ends) {
 /// Nothing is answered in its place: changes of reservations wait, on all nodes, until the file is written.
 fn store(keeper: &Keeper, kept: &Kept) {
     let mut has_failed = false;
-    while let Err(e) = state::write(&keeper.path, kept, 0o600) {
+    while let Err(e) = state::write_reserved(&keeper.path, kept, 0o600) {
         if !std::mem::replace(&mut has_failed, true) {
             let trouble = format!("{e}; changes of reservations in the cluster wait for that");
             tracing::error!("{trouble}");

@@ -219,7 +219,7 @@ impl Votes {
             Some(Ok(lease)) => lease.kept().clone(),
             _ => return Err(format!("cluster {cluster} is not served here any more")),
         };
-        let written = state::write(&self.dir.join(cluster), &Document(kept.clone()), 0o600);
+        let written = state::write_reserved(&self.dir.join(cluster), &Document(kept.clone()), 0o600);
         written.map_err(|e| format!("{e}: the witness gives no vote before it can write that"))?;
         if let Some(Ok(lease)) = lock(&self.leases).get_mut(cluster) {
             lease.stored(&kept);

@@ -30,11 +30,21 @@ pub(crate) struct StateWriter {
 impl StateWriter {
     /// A writer of files in `dir`, which is made at first need.
     pub fn start(dir: PathBuf) -> io::Result<Self> {
+        Self::start_with(dir, state::write_durably)
+    }
+
+    /// The same for texts that a failover waits for: they are written on a full disk, too.
+    pub fn start_reserved(dir: PathBuf) -> io::Result<Self> {
+        Self::start_with(dir, state::write_with_reserve)
+    }
+
+    fn start_with(dir: PathBuf, replace: fn(&Path, &[u8], u32) -> io::Result<()>) -> io::Result<Self> {
         let (queue, writes) = sync_channel::<StateWrite>(QUEUE_MAX);
         let target = dir.clone();
         std::thread::Builder::new().name("state-writer".into()).spawn(move || {
             for write in writes {
-                let result = replace(&target, &write.name, &(write.state)());
+                let result = state::make_dir(&target)
+                    .and_then(|()| replace(&target.join(&write.name), &(write.state)(), 0o600));
                 if let Err(e) = &result {
                     tracing::error!("{}: could not be saved: {e}", target.join(&write.name).display());
                 }
@@ -67,11 +77,6 @@ impl StateWriter {
             Err(e) => Err(e),
         }
     }
-}
-
-fn replace(dir: &Path, name: &str, bytes: &[u8]) -> io::Result<()> {
-    state::make_dir(dir)?;
-    state::write_durably(&dir.join(name), bytes, 0o600)
 }
 
 fn to_io_error(e: &io::Error) -> IoError {

@@ -74,7 +74,7 @@ impl Book {
         let book = Book {
             table: Arc::new(Mutex::new(table)),
             name,
-            writer: StateWriter::start(dir)?,
+            writer: StateWriter::start_reserved(dir)?,
             refused: AtomicU64::new(0),
             alive: Arc::new(lock.into()),
             alone: AtomicBool::new(false),

@@ -1,0 +1,97 @@
+//! Files that can be replaced on a full disk, too: a node has to write its state to take over from another one.
+//!
+//! Two files beside each one, `<name>.spare` and `<name>.spare2`, hold blocks for it. Where no new file can be made, the first is
+//! overwritten and changes names with the file. What was the file may be too small for the next time, and the second takes its place.
+//! A file system that writes nothing in place gains nothing by that.
+
+use std::fs::{self, File, OpenOptions};
+use std::io::{self, Write};
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::Path;
+
+use rustix::fs::{CWD, RenameFlags, renameat_with};
+
+use crate::durable::{beside, sync_folder, write_durably};
+
+const SPARES: [&str; 2] = [".spare", ".spare2"];
+/// By how much a file can grow on a full disk, at least.
+const GROWTH_BYTES: usize = 16 << 10;
+
+/// As [`write_durably`], for a text that means the same with blanks after it.
+pub fn write_with_reserve(path: &Path, text: &[u8], mode: u32) -> io::Result<()> {
+    match write_durably(path, text, mode) {
+        Ok(()) => {
+            // The text is durable either way, and the next write tries again.
+            let _ = SPARES.iter().try_for_each(|end| set_aside(&beside(path, end), text.len(), mode));
+            Ok(())
+        }
+        Err(e) if matches!(e.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded) => {
+            write_in_spare(path, text).map_err(|_| e)
+        }
+        Err(e) => Err(e),
+    }
+}
+
+fn set_aside(spare: &Path, bytes: usize, mode: u32) -> io::Result<()> {
+    if fs::metadata(spare).is_ok_and(|is| is.len() >= (bytes + GROWTH_BYTES) as u64) {
+        return Ok(());
+    }
+    let file = OpenOptions::new().write(true).create(true).truncate(false).mode(mode).open(spare)?;
+    overwrite(&file, b"", bytes + 2 * GROWTH_BYTES)
+}
+
+/// It is never shortened: that would give its blocks away.
+fn overwrite(mut file: &File, text: &[u8], bytes: usize) -> io::Result<()> {
+    let mut all = text.to_vec();
+    all.resize(bytes.max(text.len()), b' ');
+    file.write_all(&all).and_then(|()| file.sync_all())
+}
+
+fn write_in_spare(path: &Path, text: &[u8]) -> io::Result<()> {
+    let [spare, second] = SPARES.map(|end| beside(path, end));
+    // Until the last exchange is on the disk, the spare is what a crash would bring back.
+    sync_folder(path)?;
+    let file = OpenOptions::new().write(true).open(&spare)?;
+    overwrite(&file, text, usize::try_from(file.metadata()?.len()).map_err(io::Error::other)?)?;
+    match renameat_with(CWD, &spare, CWD, path, RenameFlags::EXCHANGE) {
+        Err(rustix::io::Errno::NOENT) => fs::rename(&spare, path)?,
+        exchanged => exchanged?,
+    }
+    sync_folder(path)?;
+    // From the second time on there is none, and both files are large.
+    let _ = fs::rename(second, spare);
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::fs::MetadataExt;
+
+    use super::*;
+
+    #[test]
+    fn a_file_grows_and_shrinks_in_what_was_set_aside() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("file");
+        assert!(write_in_spare(&path, b"nothing was set aside").is_err() && !path.exists());
+        write_with_reserve(&path, b"first", 0o600).unwrap();
+        assert_eq!(fs::read(&path).unwrap(), b"first");
+        let room = |end| fs::metadata(beside(&path, end)).map(|is| (is.ino(), is.len(), is.mode() & 0o777));
+        let spares = SPARES.map(|end| room(end).unwrap());
+        assert!(spares.iter().all(|&(_, bytes, mode)| bytes > GROWTH_BYTES as u64 && mode == 0o600));
+        for (turn, bytes) in [GROWTH_BYTES, GROWTH_BYTES + 5, 1, 9000, 2].into_iter().enumerate() {
+            let text = vec![b'a' + turn as u8; bytes];
+            write_in_spare(&path, &text).unwrap();
+            assert_eq!(fs::read(&path).unwrap().trim_ascii_end(), text);
+            assert_eq!(
+                [room("").unwrap(), room(SPARES[0]).unwrap()],
+                [spares[turn % 2], spares[1 - turn % 2]]
+            );
+        }
+        write_with_reserve(&path, b"there is room again", 0o600).unwrap();
+        assert!(SPARES.iter().all(|end| room(end).is_ok()));
+        fs::remove_file(&path).unwrap();
+        write_in_spare(&path, b"anew").unwrap();
+        assert_eq!(fs::read(&path).unwrap().trim_ascii_end(), b"anew");
+    }
+}
