@@ -73,6 +73,9 @@ fn text(report: &Report) -> String {
         let reservation = unit.reservation.map_or("-".into(), |kind| format!("type {kind}"));
         let generation = unit.generation.to_string();
         table.row([unit.name.clone(), list(nodes), generation, reservation, list(unit.keys.clone())]);
+        notes.extend(unit.unstored.iter().map(|node| {
+            format!("{} waits until node {node} has stored its last change; `plinth status` there says why it has not\n", unit.name)
+        }));
         notes.extend(unit.waits.iter().map(|why| format!("{} is not served here: {why}\n", unit.name)));
     }
     notes.extend(report.trouble.iter().map(|trouble| format!("{trouble}\n")));

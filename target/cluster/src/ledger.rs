@@ -245,6 +245,12 @@ impl Ledger {
         self.keepers.values().copied().min().unwrap_or_default()
     }
 
+    /// Keepers whose files a round of a unit waits for.
+    pub fn behind(&self, unit: &Unit) -> Vec<NodeId> {
+        let needed = unit.rounds.values().filter_map(|round| round.stamp).max().unwrap_or_default();
+        self.keepers.iter().filter(|(_, stored)| **stored < needed).map(|(&id, _)| id).collect()
+    }
+
     /// The group has other members.
     pub fn regroup(&mut self, members: &Members) {
         let stamp = self.touch();

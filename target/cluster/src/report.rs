@@ -37,6 +37,8 @@ pub struct UnitReport {
     pub keys: Vec<String>,
     /// The type of its persistent reservation.
     pub reservation: Option<u8>,
+    /// Nodes that have not stored that yet: no initiator hears of it before they have.
+    pub unstored: Vec<u32>,
     /// Why this node does not serve it, though it has a LUN for it.
     pub waits: Option<String>,
 }
@@ -72,6 +74,7 @@ fn unit_report(name: &str, unit: &Unit) -> UnitReport {
         generation: registry.generation(),
         keys: registry.keys().map(|key| format!("{key:#x}")).collect(),
         reservation: registry.reservation(),
+        unstored: Vec::new(),
         waits: None,
     }
 }
@@ -89,7 +92,9 @@ impl Machine {
             let local = locals().find(|local| local.name == *name && local.stage != Stage::Served);
             let waits =
                 local.and_then(|local| ledger.map(|l| self.why_waits(l, local)).or_else(|| unknown.clone()));
-            UnitReport { waits, ..unit_report(name, known.unwrap_or(&Unit::default())) }
+            let behind = ledger.zip(known).map(|(ledger, unit)| ledger.behind(unit)).unwrap_or_default();
+            let unstored = behind.iter().map(|id| id.0).collect();
+            UnitReport { unstored, waits, ..unit_report(name, known.unwrap_or(&Unit::default())) }
         };
         Report {
             units: names.into_iter().map(unit).collect(),

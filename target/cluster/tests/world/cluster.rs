@@ -118,6 +118,8 @@ pub struct Daemon {
 pub struct Node {
     pub daemon: Option<Daemon>,
     pub file: Option<Vec<u8>>,
+    /// No write of it ends.
+    pub is_stuck: bool,
 }
 
 /// What an initiator or the disk sees.
@@ -368,7 +370,7 @@ impl World {
 
     /// One thing happens on a node; false where there was nothing of that kind.
     fn turn(&mut self, node: usize, kind: u64) -> bool {
-        let is_member = self.members.contains(&node);
+        let (is_member, is_stuck) = (self.members.contains(&node), self.nodes[node].is_stuck);
         let Some(daemon) = &mut self.nodes[node].daemon else { return false };
         let event = match kind {
             0 => daemon.events.lock().unwrap().pop_front(),
@@ -378,7 +380,7 @@ impl World {
                 self.publish(&News::Message { from: id(node), bytes: bytes.into() });
                 return true;
             }
-            3 => {
+            3 if !is_stuck => {
                 let Some(kept) = daemon.storing.take() else { return false };
                 self.nodes[node].file = Some(base::stored::to_bytes(&kept).unwrap());
                 if self.mutation == Some(Mutation::StoredBeforeDurable) {

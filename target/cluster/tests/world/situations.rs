@@ -107,6 +107,21 @@ fn the_next_node_has_all_that_initiators_have_made_of_a_unit() {
 }
 
 #[test]
+fn a_node_whose_file_a_change_waits_for_is_named() {
+    let mut world = World::of(2);
+    world.serve(A, "u", false);
+    assert_eq!(world.ask((A, 0), cdb::six(0)), GOOD);
+    world.nodes[B].is_stuck = true;
+    let (cdb, out) = cdb::out(cdb::REGISTER, 0, 7);
+    let command = world.command((A, 0), &cdb, &out).unwrap();
+    assert_eq!(world.said(command), Said::Nothing);
+    assert_eq!(world.daemon(A).machine.report().units[0].unstored, [2]);
+    world.nodes[B].is_stuck = false;
+    assert_eq!(world.said(command), GOOD);
+    assert!(world.daemon(A).machine.report().units[0].unstored.is_empty());
+}
+
+#[test]
 fn a_second_node_is_refused_unless_both_share() {
     for (first, second) in [(false, false), (false, true), (true, false)] {
         let mut world = World::of(2);
