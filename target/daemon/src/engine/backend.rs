@@ -281,6 +281,7 @@ impl Backend for EngineBackend {
             target: target.to_owned(),
             tied: Mutex::default(),
             served: spec.served,
+            given_up_until: 0.into(),
         };
         self.shared.tie(&unit, spec)?;
         unit.throttle.set(spec.limits.iops, spec.limits.bytes_per_second);

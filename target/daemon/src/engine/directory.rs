@@ -53,7 +53,7 @@ impl Directory for SharedDirectory {
         }
         let is_elsewhere =
             found.served.as_ref().is_some_and(|s| !s.is_reached_at(who.local) || !services.may_act());
-        if !found.ready || is_elsewhere || self.0.waits_for_cluster(found) {
+        if !found.ready || is_elsewhere || self.0.waits_for_cluster(found) || self.0.has_given_up(found) {
             return Err(LoginRefusal::Unavailable);
         }
         if let Some(refusal) = found.redirect.as_ref().and_then(redirect) {

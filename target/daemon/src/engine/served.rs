@@ -8,21 +8,28 @@ use std::fmt;
 use std::io;
 use std::net::SocketAddr;
 use std::os::fd::OwnedFd;
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, PoisonError, RwLock};
+use std::time::Duration;
 
 use block::{IoError, IoErrorKind};
 use rustix::net::{AddressFamily, SocketFlags, SocketType, sockopt};
 use scsi::NexusId;
+use target_control::backend::TargetSnapshot;
 use target_control::error::Refusal;
 use target_control::served::covers;
 use target_session::{CloseHow, SessionId};
 
 use super::backend::EngineBackend;
 use super::mail::Mail;
+use super::shared::Shared;
 use super::worker::{Worker, with_machine};
 
 /// Connections that wait for an accept.
 const BACKLOG: i32 = 1024;
+/// How long logins are put off after a device has refused a request as another node's. Only a request finds out that it is back; mostly
+/// the service is stopped here before that.
+const GIVEN_UP: Duration = Duration::from_secs(3);
 /// All portals are in one group, on every node: a reservation names it.
 pub(super) const PORTAL_GROUP: u16 = 1;
 
@@ -89,6 +96,16 @@ impl Services {
     }
 }
 
+impl Shared {
+    /// Whether a session with that service would end at its first request. Each such end has an initiator reset the unit by its other
+    /// path, which aborts the tasks of all hosts.
+    pub fn has_given_up(&self, target: &TargetSnapshot) -> bool {
+        let now = reactor::clock::now().as_nanos();
+        let mut units = target.luns.iter().filter_map(|&(_, handle)| self.unit(handle));
+        target.served.is_some() && units.any(|unit| now < unit.given_up_until.load(Ordering::Acquire))
+    }
+}
+
 impl Worker {
     /// Ends a session: as `how` says, or that of a service without a word.
     pub fn end_session(&mut self, id: SessionId, served: bool, how: CloseHow) {
@@ -111,6 +128,9 @@ impl Worker {
         let is_ours = matches!(error.kind, IoErrorKind::Fenced | IoErrorKind::Frozen | IoErrorKind::Gone);
         if !is_ours && self.shared.config.services.may_act() {
             return false;
+        }
+        if error.kind == IoErrorKind::Fenced {
+            running.place.unit.given_up_until.store((self.now + GIVEN_UP).as_nanos(), Ordering::Release);
         }
         self.end_session(running.session, true, CloseHow::Cut);
         self.end_tasks(&[key]);

@@ -41,6 +41,8 @@ pub(crate) struct Unit {
     pub tied: Mutex<Option<Tied>>,
     /// Its target is a service of the cluster.
     pub served: bool,
+    /// Until when its device counts as taken from this node, nanoseconds.
+    pub given_up_until: AtomicU64,
 }
 
 impl Unit {
