@@ -31,6 +31,7 @@ use std::sync::Arc;
 use std::sync::mpsc::{RecvTimeoutError, sync_channel};
 use std::time::{Duration, Instant};
 
+pub use address::own::Whereabouts;
 use base::Root;
 pub use catalog::{describe, list, providers, standards};
 pub use ha_manager::agent::{Call, Code, Outcome};

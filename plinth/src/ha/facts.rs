@@ -1,18 +1,20 @@
 //! What a machine has, as far as an init depends on it. Looking changes nothing.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{File, OpenOptions};
 use std::io::{self, Seek, SeekFrom};
 use std::net::{IpAddr, ToSocketAddrs, UdpSocket};
 use std::os::unix::fs::{FileExt, FileTypeExt, OpenOptionsExt};
 
 use base::Root;
+use ha_agents::Whereabouts;
 use ha_engine::witness::KEYS;
+use replicator_ctl::contents::{self, Contents};
 use replicator_engine::api;
 use replicator_wire::DiskState;
 use serde::{Deserialize, Serialize};
 
-use super::files::{self, CLUSTER_CONF, DRBD_CONF, TARGETS_CONF};
+use super::files::{self, CLUSTER_CONF, DRBD_CONF, NEXT, TARGETS_CONF};
 use super::machine::run;
 use crate::node::status::{DeviceView, Status};
 
@@ -22,6 +24,8 @@ pub const END_BYTES: u64 = 1 << 20;
 const BYTES_PER_BITMAP_BYTE: u64 = 8 * 4096;
 /// Of the metadata beside the bitmap, and what they are rounded by.
 const METADATA_BYTES: u64 = 48 << 10;
+/// What they take at least.
+const METADATA_BYTES_MIN: u64 = 36 << 10;
 
 /// What is asked.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -31,18 +35,26 @@ pub struct About {
     pub quorum_disk: Option<String>,
     /// The machine that it is to have a way to.
     pub toward: Option<String>,
+    /// Of machines, to be looked up.
+    pub names: Vec<String>,
     pub addresses: Vec<IpAddr>,
 }
 
 /// The answer.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct Facts {
-    /// Its host name, where that stands for its address.
-    pub host: Option<String>,
+    /// Its host name.
+    pub host: String,
+    /// The addresses of each name that it was asked about.
+    pub resolved: BTreeMap<String, Vec<IpAddr>>,
+    /// Those of these names that stand for itself.
+    pub own_names: BTreeSet<String>,
     /// Its address and that of the other machine.
     pub ends: Option<(IpAddr, IpAddr)>,
     /// Those of the service's addresses that it has.
     pub has_addresses: Vec<IpAddr>,
+    /// Those that are in none of its subnets.
+    pub far_addresses: Vec<IpAddr>,
     /// Texts by their paths.
     pub files: BTreeMap<String, String>,
     /// Its own key, and those of the clusters that it serves, by their paths.
@@ -57,6 +69,8 @@ pub struct Facts {
     pub resources: String,
     /// The state of the resource's disk, where it is up.
     pub replica: Option<DiskState>,
+    /// The size that its users have.
+    pub replica_bytes: u64,
     pub disk: Disk,
     /// The block device of a quorum disk that is one of the daemon's.
     pub quorum_disk_at: Option<String>,
@@ -75,14 +89,26 @@ pub struct Disk {
     pub has_data: bool,
     /// The same at its begin.
     pub begin_is_used: bool,
-    /// The same where metadata would come.
+    /// The same where metadata would come, or a file system or a partition reaches there.
     pub end_is_used: bool,
+}
+
+impl Disk {
+    /// What is left of it beside metadata, at most.
+    pub fn room(&self) -> u64 {
+        self.bytes.saturating_sub(self.bytes / BYTES_PER_BITMAP_BYTE + METADATA_BYTES_MIN)
+    }
+}
+
+/// The name of this machine.
+pub fn host() -> String {
+    rustix::system::uname().nodename().to_string_lossy().into_owned()
 }
 
 /// Looks at this machine.
 pub fn look(root: &Root, about: &About) -> Result<Facts, String> {
-    let mut facts = Facts::default();
-    for path in [CLUSTER_CONF, DRBD_CONF, TARGETS_CONF, &files::resource_path(&about.name)] {
+    let mut facts = Facts { host: host(), ..Facts::default() };
+    for path in [CLUSTER_CONF, NEXT, DRBD_CONF, TARGETS_CONF, &files::resource_path(&about.name)] {
         if let Some(bytes) = read(root, path)? {
             facts.files.insert(path.to_owned(), ha_conf::text(&bytes).map_err(|e| format!("{path}: {e}"))?);
         }
@@ -104,17 +130,13 @@ pub fn look(root: &Root, about: &About) -> Result<Facts, String> {
         let all: Vec<api::Resource> = tool::view(root, api::VIEW).map_err(|e| e.to_string())?;
         let volume =
             all.into_iter().find(|r| r.name == about.name).and_then(|r| r.volumes.into_iter().next());
+        facts.replica_bytes = volume.as_ref().map_or(0, |volume| volume.size_bytes);
         facts.replica = volume.filter(|volume| volume.disk.is_some()).map(|volume| volume.state.disk);
     }
     facts.has_systemd = root.dir().as_os_str() == "/" && root.join("/run/systemd/system").is_dir();
-    facts.has_addresses =
-        about.addresses.iter().copied().filter(|ip| UdpSocket::bind((*ip, 0)).is_ok()).collect();
+    network(&mut facts, about).map_err(|e| format!("its interfaces cannot be listed: {e}"))?;
     if let Some(peer) = &about.toward {
-        let ends = ends(peer).map_err(|e| format!("no way to {peer}: {e}"))?;
-        let host = rustix::system::uname().nodename().to_string_lossy().into_owned();
-        let is_own =
-            (host.as_str(), 0).to_socket_addrs().is_ok_and(|mut all| all.any(|at| at.ip() == ends.0));
-        (facts.ends, facts.host) = (Some(ends), is_own.then_some(host));
+        facts.ends = Some(ends(peer).map_err(|e| format!("no way to {peer}: {e}"))?);
     }
     if let Some(path) = &about.disk {
         if facts.files.contains_key(DRBD_CONF) {
@@ -129,6 +151,25 @@ pub fn look(root: &Root, about: &About) -> Result<Facts, String> {
         facts.quorum_disk_is_used = is_used(root, path, &about.name).map_err(|e| format!("{name}: {e}"))?;
     }
     Ok(facts)
+}
+
+fn network(facts: &mut Facts, about: &About) -> io::Result<()> {
+    for &ip in &about.addresses {
+        match Whereabouts::of(ip)? {
+            Whereabouts::Own => facts.has_addresses.push(ip),
+            Whereabouts::Near => {}
+            Whereabouts::Far => facts.far_addresses.push(ip),
+        }
+    }
+    for name in &about.names {
+        let all: Vec<IpAddr> =
+            (name.as_str(), 0).to_socket_addrs().into_iter().flatten().map(|at| at.ip()).collect();
+        for &ip in &all {
+            facts.own_names.extend((Whereabouts::of(ip)? == Whereabouts::Own).then(|| name.clone()));
+        }
+        facts.resolved.insert(name.clone(), all);
+    }
+    Ok(())
 }
 
 fn read(root: &Root, path: &str) -> Result<Option<Vec<u8>>, String> {
@@ -161,6 +202,23 @@ fn is_zero(file: &File, mut at: u64, end: u64) -> io::Result<bool> {
     Ok(true)
 }
 
+/// How far the file system or the last partition goes on a disk of so many bytes that begins so. Their ends may well be zeroes.
+pub fn reach(begin: &[u8], bytes: u64) -> u64 {
+    const SECTOR_BYTES: u64 = 512;
+    if let Contents::Known(_, used) = contents::look(begin) {
+        return used.unwrap_or(bytes);
+    }
+    // A GPT has a copy at the end, and needs no reading.
+    let table = begin.get(446..512).and_then(|table| table.strip_suffix(&[0x55, 0xaa])).unwrap_or_default();
+    let end = |entry: &[u8; 16]| {
+        let [state, _, _, _, kind, _, _, _, a, b, c, d, e, f, g, h] = *entry;
+        let sectors =
+            u64::from(u32::from_le_bytes([a, b, c, d])) + u64::from(u32::from_le_bytes([e, f, g, h]));
+        (matches!(state, 0 | 0x80) && kind != 0).then_some(sectors * SECTOR_BYTES)
+    };
+    table.as_chunks().0.iter().filter_map(end).filter(|end| *end <= bytes).max().unwrap_or(0)
+}
+
 /// `up`: its state, where the replicator has it.
 fn disk(root: &Root, path: &str, up: Option<DiskState>) -> io::Result<Disk> {
     let kind = std::fs::metadata(path)?.file_type();
@@ -178,7 +236,10 @@ fn disk(root: &Root, path: &str, up: Option<DiskState>) -> io::Result<Disk> {
     if bytes < 4 * END_BYTES {
         return Err(io::Error::other(format!("{bytes} bytes; 4 MiB are the least")));
     }
-    let end_is_used = !is_zero(&file, bytes - (bytes / BYTES_PER_BITMAP_BYTE + METADATA_BYTES), bytes)?;
+    let metadata = bytes - (bytes / BYTES_PER_BITMAP_BYTE + METADATA_BYTES);
+    let mut begin = vec![0; contents::LOOKED_AT_BYTES as usize];
+    file.read_exact_at(&mut begin, 0)?;
+    let end_is_used = reach(&begin, bytes) > metadata || !is_zero(&file, metadata, bytes)?;
     let begin_is_used = !is_zero(&file, 0, END_BYTES)?;
     let has_data = end_is_used || begin_is_used || !is_zero(&file, bytes - END_BYTES, bytes)?;
     drop(file);

@@ -11,6 +11,8 @@ use super::Wishes;
 pub const CLUSTER_CONF: &str = ha_engine::CONFIGURATION;
 pub const DRBD_CONF: &str = "/etc/drbd.conf";
 pub const TARGETS_CONF: &str = "/etc/tgt/targets.conf";
+/// What a cluster.conf is called until the cluster has it.
+pub const NEXT: &str = "/etc/cluster/cluster.conf.next";
 /// The line of drbd.conf by which it has the resource's file.
 pub const INCLUDE: &str = "include \"drbd.d/*.res\";\n";
 /// With it the target's engine runs from the daemon's start on.

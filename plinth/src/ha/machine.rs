@@ -15,7 +15,7 @@ use tool::{Stop, Terminal};
 use super::facts::{self, About, Facts};
 
 /// Of [`Asked`] and its answer.
-const VERSION: u32 = 1;
+const VERSION: u32 = 2;
 /// How long a step may take: a password may have to be typed.
 const LIMIT: Duration = Duration::from_secs(300);
 /// How long the cluster may take for something.
@@ -213,6 +213,16 @@ fn engines(root: &Root, wanted: &[String]) -> Result<(), (String, bool)> {
     Err((format!("the {} does not run: {why}; --engines of plinthd has to have it", missing.engine), true))
 }
 
+/// A target that runs puts logins off for as long as the reservations of its units are not known.
+fn takes_logins(root: &Root) -> Result<(), (String, bool)> {
+    let units: target_cluster::Report =
+        tool::ask(root, crate::unit::LIST, &serde_json::json!({}), tool::SLOW)
+            .map_err(|e| (e.to_string(), true))?;
+    units
+        .unknown
+        .map_or(Ok(()), |why| Err((format!("the target runs, and takes no logins yet: {why}"), true)))
+}
+
 fn runs(root: &Root, service: &str) -> Result<(), (String, bool)> {
     let status: api::Status = tool::ask(root, api::op::STATUS, &serde_json::json!({}), tool::QUICK)
         .map_err(|e| (e.to_string(), true))?;
@@ -226,7 +236,7 @@ fn runs(root: &Root, service: &str) -> Result<(), (String, bool)> {
             format!("{} failed on {}: {}; `pcs resource cleanup` tries again", f.resource, f.node, f.reason),
             false,
         )),
-        _ if state == Some(ServiceState::Started) => Ok(()),
+        _ if state == Some(ServiceState::Started) => takes_logins(root),
         _ => Err((
             format!("{service} does not run: `plinth service explain {service}` says why"),
             state != Some(ServiceState::Disabled),

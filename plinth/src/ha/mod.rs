@@ -7,6 +7,7 @@
 mod facts;
 mod files;
 mod machine;
+mod network;
 mod plan;
 #[cfg(test)]
 mod tests;
@@ -137,19 +138,22 @@ fn init(wishes: &Wishes, t: &mut Terminal<'_>) -> Result<(), Stop> {
             Machine::There { ssh: &wishes.ssh, host: wishes.witness.as_deref().unwrap_or_default() }
         }
     };
-    let look = |place, disk: Option<&String>, toward: Option<&String>| {
+    let look = |place, disk: Option<&String>, toward: Option<&String>, host: Option<&String>| {
+        let names = [Some(&wishes.peer), wishes.witness.as_ref(), host].into_iter().flatten();
         let about = facts::About {
             name: wishes.name.clone(),
             disk: disk.cloned(),
             quorum_disk: wishes.quorum_disk.clone().filter(|_| place != Place::Witness),
             toward: toward.cloned(),
+            names: names.filter(|_| place != Place::Witness).cloned().collect(),
             addresses: wishes.address.iter().map(|address| address.ip).collect(),
         };
         machine(place).look(about)
     };
-    let here = look(Place::Here, Some(&wishes.disk), Some(&wishes.peer))?;
-    let peer = look(Place::Peer, Some(wishes.peer_disk.as_ref().unwrap_or(&wishes.disk)), None)?;
-    let witness = wishes.witness.as_ref().map(|_| look(Place::Witness, None, None)).transpose()?;
+    let host = facts::host();
+    let here = look(Place::Here, Some(&wishes.disk), Some(&wishes.peer), Some(&host))?;
+    let peer = look(Place::Peer, Some(wishes.peer_disk.as_ref().unwrap_or(&wishes.disk)), None, Some(&host))?;
+    let witness = wishes.witness.as_ref().map(|_| look(Place::Witness, None, None, None)).transpose()?;
     let mut key = [0; plan::KEY_BYTES];
     getrandom::fill(&mut key).map_err(|e| format!("no random bytes for the key: {e}"))?;
     let plan = plan::plan(wishes, &here, &peer, witness.as_ref(), key)?;

@@ -3,23 +3,23 @@
 //! A disk is the resource's once it has metadata and the machine has the resource's file. The file is written after the disk was
 //! wiped, and before it gets metadata: an init that was cut off anywhere never takes others' data for its own.
 
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use ha_conf::ClusterConf;
+use ha_conf::rm::Resource;
 use ha_engine::KEY;
 use ha_engine::witness::KEYS;
 
-use super::Wishes;
 use super::facts::{Disk, END_BYTES, Facts};
-use super::files::{self, CLUSTER_CONF, DRBD_CONF, FIRST_PORT, INCLUDE, NO_TARGETS, TARGETS_CONF};
+use super::files::{self, CLUSTER_CONF, DRBD_CONF, FIRST_PORT, INCLUDE, NEXT, NO_TARGETS, TARGETS_CONF};
 use super::machine::Order;
+use super::{Wishes, network};
 
 /// Of a cluster's key.
 pub const KEY_BYTES: usize = 32;
 /// Minors that are tried.
 const MINORS: u16 = 1000;
-/// What a cluster.conf is called until the cluster has it.
-const NEXT: &str = "/etc/cluster/cluster.conf.next";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Place {
@@ -40,6 +40,8 @@ pub struct Plan {
     pub iqn: String,
     /// What is said at the end.
     pub remarks: Vec<String>,
+    /// The target has access rules or accounts.
+    is_guarded: bool,
     /// By [`Place`].
     names: [String; 3],
 }
@@ -104,14 +106,11 @@ pub fn plan(
         .ends
         .filter(|(own, far)| own != far)
         .ok_or_else(|| format!("{} is this machine", wishes.peer))?;
-    // The other machine has to know the name, too: one that was given by its address has no name service, perhaps.
-    let own = here
-        .host
-        .clone()
-        .filter(|_| wishes.peer.parse::<IpAddr>().is_err())
-        .unwrap_or_else(|| ends.0.to_string());
+    let own = network::own_name(here, peer, ends.0);
+    network::check_names(wishes, [(&own, here), (&wishes.peer, peer)])?;
     let names = [own, wishes.peer.clone(), wishes.witness.clone().unwrap_or_default()];
-    let mut plan = Plan { iqn: files::iqn(wishes), names, ..Plan::default() };
+    let mut plan =
+        Plan { iqn: files::iqn(wishes), names, is_guarded: !wishes.initiator.is_empty(), ..Plan::default() };
     let nodes = [(Place::Here, here), (Place::Peer, peer)];
     let (text, conf) = plan.configuration(wishes, &nodes, ends)?;
     let key = match (here.keys.get(KEY), peer.keys.get(KEY)) {
@@ -135,7 +134,7 @@ pub fn plan(
         plan.write(at, facts, TARGETS_CONF, NO_TARGETS, 0o600);
     }
     nodes.iter().for_each(|(at, facts)| plan.daemon(*at, facts, &["cluster", "target", "replicator"], false));
-    plan.service(wishes, &nodes, (&text, &conf), minor, ends)?;
+    plan.service(wishes, (&nodes, witness), (&text, &conf), minor, ends)?;
     plan.remark(wishes, &conf);
     Ok(plan)
 }
@@ -178,7 +177,7 @@ impl Plan {
         let node = |names: [Option<String>; 2]| {
             names.iter().flatten().find_map(|name| conf.node_of_host(name)).map(|n| n.name.as_str())
         };
-        let own = node([here.host.clone(), Some(ends.0.to_string())])?;
+        let own = node([Some(here.host.clone()), Some(ends.0.to_string())])?;
         Some([own, node([Some(self.name_of(Place::Peer).to_owned()), Some(ends.1.to_string())])?])
     }
 
@@ -279,14 +278,25 @@ impl Plan {
             self.write(at, facts, &path, &text, 0o644);
             self.run(at, &format!("drbdadm -- --force create-md {name}"));
         }
-        let [own, other] = nodes.map(|(_, facts)| facts.disk.bytes);
-        if wishes.keep_data && other < own {
-            return Err(format!(
-                "{} of {} has {other} bytes, and the data need {own}",
-                paths[1], wishes.peer
-            ));
+        self.sizes(wishes, nodes, paths).map(|()| minor)
+    }
+
+    /// Whether the data of each disk fit on the other one.
+    fn sizes(&self, wishes: &Wishes, nodes: &Nodes<'_>, paths: [&String; 2]) -> Result<(), String> {
+        for (new, old) in [(0, 1), (1, 0)] {
+            let ((at, facts), other) = (nodes[new], nodes[old].1);
+            let is_kept = wishes.keep_data && at == Place::Peer;
+            if is_kept && facts.disk.bytes < other.disk.bytes || facts.disk.room() < other.replica_bytes {
+                return Err(format!(
+                    "{} of {} has {} bytes, and the data need {}",
+                    paths[new],
+                    self.name_of(at),
+                    facts.disk.bytes,
+                    other.disk.bytes
+                ));
+            }
         }
-        Ok(minor)
+        Ok(())
     }
 
     /// Sees to it that a disk can get metadata.
@@ -300,7 +310,7 @@ impl Plan {
         let name = self.name_of(at);
         if keeps && disk.end_is_used {
             return Err(format!(
-                "{name}: the end of {path} is in use, and metadata go there: make it larger, by 1 MiB and 32 MiB for each TiB"
+                "{name}: the end of {path} is in use, and metadata go there: make it larger, or what is on it smaller, by 1 MiB and 32 MiB for each TiB"
             ));
         }
         if keeps || !disk.has_data {
@@ -370,7 +380,7 @@ impl Plan {
     fn service(
         &mut self,
         wishes: &Wishes,
-        nodes: &Nodes<'_>,
+        (nodes, witness): (&Nodes<'_>, Option<&Facts>),
         (text, conf): (&str, &ClusterConf),
         minor: u16,
         ends: (IpAddr, IpAddr),
@@ -381,24 +391,12 @@ impl Plan {
         };
         let rm = ha_conf::rm::read(text).map_err(first)?.rm;
         if let Some(resources) = rm.named(name) {
-            let has = |value: &str| {
-                rm.resources[resources.clone()].iter().flat_map(|r| &r.parameters).any(|(_, v)| v == value)
-            };
-            if !has(&self.iqn) || !wishes.address.iter().all(|address| has(&address.ip.to_string())) {
-                return Err(format!(
-                    "the service {name} is there, with another target or other addresses: pcs changes it, --name makes another one"
-                ));
-            }
-            self.add(Place::Here, Order::Runs(name.clone()));
-            return Ok(());
+            return self.service_is_there(wishes, nodes[0].1, &rm.resources[resources]);
         }
-        if let Some((at, ip)) = nodes.iter().find_map(|(at, facts)| Some((at, facts.has_addresses.first()?)))
-        {
-            return Err(format!(
-                "{} has the address {ip}: the service needs one of its own, which moves with it",
-                self.name_of(*at)
-            ));
-        }
+        network::check_addresses(
+            nodes.map(|(at, facts)| (self.name_of(at), facts)),
+            witness.map(|facts| (self.name_of(Place::Witness), facts)),
+        )?;
         self.run(Place::Here, "cman_tool wait -q -t 120");
         for (at, _) in nodes.iter().filter(|(_, facts)| facts.replica.is_none()) {
             self.run(*at, &format!("drbdadm adjust {name}"));
@@ -427,10 +425,44 @@ impl Plan {
         Ok(())
     }
 
+    /// It stays as it is, and so has to be what is wished for.
+    fn service_is_there(
+        &mut self,
+        wishes: &Wishes,
+        here: &Facts,
+        resources: &[Resource],
+    ) -> Result<(), String> {
+        let name = &wishes.name;
+        let parameters = || resources.iter().flat_map(|resource| &resource.parameters);
+        let has = |value: &str| parameters().any(|(_, v)| v == value);
+        if !has(&self.iqn) || !wishes.address.iter().all(|address| has(&address.ip.to_string())) {
+            return Err(format!(
+                "the service {name} is there, with another target or other addresses: pcs changes it, --name makes another one"
+            ));
+        }
+        let words = |key: &'static str| {
+            parameters().filter(move |(k, _)| k == key).flat_map(|(_, value)| value.split_whitespace())
+        };
+        let rules: BTreeSet<&str> = words("allowed_initiators").collect();
+        if !wishes.initiator.is_empty() && rules != wishes.initiator.iter().map(String::as_str).collect() {
+            return Err(format!(
+                "the service {name} is there, with other access rules or none: `pcs resource update {name}-target \
+                 allowed_initiators='{}'` changes them",
+                wishes.initiator.join(" ")
+            ));
+        }
+        self.is_guarded = !rules.is_empty() && !rules.contains("ALL")
+            || words("incoming_username").chain(words("incoming_accounts")).next().is_some();
+        if here.files.contains_key(NEXT) {
+            self.run(Place::Here, &format!("rm {NEXT}"));
+        }
+        self.add(Place::Here, Order::Runs(name.clone()));
+        Ok(())
+    }
+
     fn remark(&mut self, wishes: &Wishes, conf: &ClusterConf) {
         let first = wishes.address.first().map(|address| address.ip.to_string()).unwrap_or_default();
-        let who =
-            if wishes.initiator.is_empty() { "Everybody may log in" } else { "Those who are allowed log in" };
+        let who = if self.is_guarded { "Those who are allowed log in" } else { "Everybody may log in" };
         self.remarks.push(format!(
             "The target is {}. {who}:\n    iscsiadm -m discovery -t st -p {first} && iscsiadm -m node -T {0} --login\n\
              It survives its node once both disks have all data: `plinth replica status`.",

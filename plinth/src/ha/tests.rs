@@ -67,6 +67,7 @@ impl Machines {
                     facts.disk = Disk { has_metadata: true, has_data: true, end_is_used: true, ..facts.disk }
                 }
                 "drbdadm primary --force san" => facts.disk.is_whole = true,
+                line if line.starts_with("rm ") => drop(facts.files.remove(&words[1])),
                 line if line.starts_with("ccs_tool update") => {
                     let text = facts.files[&words[2]].clone();
                     self.0[..2]
@@ -128,6 +129,7 @@ fn cut_off_after_any_step_it_goes_on_and_loses_nothing() {
         assert_eq!(counts, [0, 1, 1, 1, 1], "after {cut} steps: {rest:#?}");
         machines.plan(more).unwrap().steps.iter().for_each(|step| machines.take(step));
         assert_eq!(machines.lines(more), [""; 0], "after {cut} steps");
+        assert!(!machines.0[0].files.contains_key(files::NEXT), "after {cut} steps");
     }
 }
 
@@ -178,6 +180,77 @@ fn a_second_service_gets_a_minor_and_a_port_of_its_own() {
         all.contains("minor 1;") && all.contains("10.0.0.2:7790") && all.contains("config_version=\"3\""),
         "{all}"
     );
+}
+
+#[test]
+fn a_second_init_says_who_may_log_in_as_it_is() {
+    let says =
+        |machines: &Machines, more| machines.plan(more).map(|plan| plan.remarks[0].contains("Everybody"));
+    let (open, guarded) = (Machines::after([EMPTY; 2], ""), Machines::after([EMPTY; 2], "--initiator iqn.a"));
+    assert_eq!(
+        [says(&open, ""), says(&guarded, ""), says(&guarded, "--initiator iqn.a")],
+        [true, false, false].map(Ok)
+    );
+    for machines in [open, guarded] {
+        assert!(says(&machines, "--initiator iqn.b").unwrap_err().contains("allowed_initiators='iqn.b'"));
+    }
+}
+
+#[test]
+fn names_and_addresses_have_to_fit_on_each_machine() {
+    let ip = |text: &str| vec![text.parse::<IpAddr>().unwrap()];
+    let said = |at: usize, change: &dyn Fn(&mut Facts)| {
+        let mut machines = Machines::with([EMPTY; 2]);
+        change(&mut machines.0[at]);
+        machines.plan("--witness san3").unwrap_err()
+    };
+    for (why, words) in [
+        (
+            said(1, &|f| f.resolved = [("san3".into(), Vec::new())].into()),
+            "10.0.0.2 does not know the name san3",
+        ),
+        (
+            said(1, &|f| f.resolved = [("10.0.0.2".into(), ip("10.0.0.9"))].into()),
+            "does not have this address",
+        ),
+        (
+            said(1, &|f| f.own_names = ["san3".into()].into()),
+            "san3 is 10.0.0.2: the witness has to be a third",
+        ),
+        (said(0, &|f| f.own_names = ["10.0.0.2".into()].into()), "is this machine"),
+        (said(2, &|f| f.has_addresses = ip("10.0.0.5")), "san3 has the address 10.0.0.5"),
+        (said(1, &|f| f.far_addresses = ip("10.0.0.5")), "no interface of 10.0.0.2 is in the subnet"),
+    ] {
+        assert!(why.contains(words), "{why}");
+    }
+    let mut machines = Machines::with([EMPTY; 2]);
+    (machines.0[0].host, machines.0[0].own_names) = ("san1".into(), ["san1".into()].into());
+    for (found, name) in [(Vec::new(), "10.0.0.1"), (ip("10.0.0.9"), "10.0.0.1"), (ip("10.0.0.1"), "san1")] {
+        machines.0[1].resolved = [("san1".into(), found)].into();
+        assert_eq!(machines.plan("").unwrap().name_of(Place::Here), name);
+    }
+}
+
+#[test]
+fn a_machine_that_was_set_up_anew_needs_room_for_the_data() {
+    let mut machines = Machines::after([EMPTY; 2], "");
+    (machines.0[0].replica_bytes, machines.0[1]) = (EMPTY.room(), Machines::with([EMPTY; 2]).0[1].clone());
+    assert!(machines.plan("").is_ok());
+    machines.0[1].disk.bytes -= 1 << 20;
+    assert!(machines.plan("").unwrap_err().contains("/dev/sdb of 10.0.0.2 has 1072693248 bytes"));
+}
+
+#[test]
+fn file_systems_and_partitions_reach_as_far_as_they_say() {
+    let reach = |parts: &[(usize, &[u8])]| {
+        let mut begin = vec![0; 68 << 10];
+        parts.iter().for_each(|(at, bytes)| begin[*at..at + bytes.len()].copy_from_slice(bytes));
+        facts::reach(&begin, 64 << 20)
+    };
+    assert_eq!(reach(&[(1080, &[0x53, 0xef]), (1028, &[0, 0, 1])]), 64 << 20, "ext2");
+    let second: [(usize, &[u8]); 4] =
+        [(466, &[0x83]), (470, &[0, 8]), (474, &[0, 0xf8, 1]), (510, &[0x55, 0xaa])];
+    assert_eq!([reach(&second), reach(&second[..3]), reach(&[])], [64 << 20, 0, 0]);
 }
 
 #[test]

@@ -17,6 +17,7 @@ pub mod handler {
 }
 
 pub use agent::inside;
+pub use drbdmeta::contents;
 
 use std::ffi::OsString;
 

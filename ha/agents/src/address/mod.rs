@@ -7,6 +7,7 @@ mod announcer;
 mod connections;
 mod held;
 mod kernel;
+pub mod own;
 mod wanted;
 
 use std::io;

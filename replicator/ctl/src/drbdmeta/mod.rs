@@ -1,6 +1,6 @@
 //! `drbdmeta`: makes, shows and changes the metadata of a device or image file, while nobody has it attached.
 
-mod contents;
+pub mod contents;
 mod create;
 mod device;
 mod dump;
