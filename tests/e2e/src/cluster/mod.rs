@@ -5,6 +5,7 @@ mod dual;
 mod failover;
 mod fencing;
 mod gfs2;
+mod guarded;
 mod holders;
 mod hostile;
 mod lacks;
@@ -115,6 +116,7 @@ const CASES: &[Case] = &[
         dual::lost,
     ),
     ("ha target: made by one command, it survives moves and crashes under load", survives::with_witness),
+    ("ha target: it fails over on full disks, and keeps its rules and accounts", guarded::all),
     (
         "units: reservations outlive a crash, a pause and a power cut, and no older ones come back",
         units::travel,

@@ -1,0 +1,113 @@
+//! The target that survives, where the disks under the nodes' states are full, and with rules and accounts.
+
+use std::io::ErrorKind;
+use std::net::SocketAddr;
+
+use anyhow::{Context, Result, ensure};
+use interop::command::{Run, until};
+use interop::pair::{ADDRESSES, INITIATOR, IQN, PATIENCE, Pair, THIRD};
+use interop::target::sparse_file;
+
+use super::World;
+use crate::client::Client;
+use crate::daemon::Tmpfs;
+
+/// The initiators 1 and 2 of [`Client::login`] may log in, and 3 may not.
+const NAME: &str = "iqn.2026-11.org.plinth.e2e";
+const LUN: u8 = 1;
+const ACCOUNTS: [&str; 4] = [
+    "incoming_username=host",
+    "incoming_password=secret-of-the-host",
+    "outgoing_username=san",
+    "outgoing_password=secret-of-the-san",
+];
+
+fn connect(world: &World, initiator: u32) -> Result<Client> {
+    world.star.inside(INITIATOR, || Client::login(SocketAddr::from((ADDRESSES[0], 3260)), initiator, IQN))
+}
+
+fn session(world: &World, initiator: u32) -> Result<Client> {
+    let mut client = until(PATIENCE, "the target takes a login", || Ok(connect(world, initiator).ok()))?;
+    client.settle(LUN)?;
+    Ok(client)
+}
+
+fn register(client: &mut Client, key: u8) -> Result<()> {
+    let list = [[0; 8], [key; 8], [0; 8]].concat();
+    client.command(LUN, &[0x5f, 6, 0, 0, 0, 0, 0, 0, 24, 0], &list, 0)?.good().map(drop)
+}
+
+fn fill(disk: &Tmpfs) -> Result<()> {
+    let end = std::fs::write(disk.at().join("filler"), vec![0; 1 << 20]).err();
+    ensure!(end.as_ref().is_some_and(|e| e.kind() == ErrorKind::StorageFull), "it is not full: {end:?}");
+    Ok(())
+}
+
+/// Reservations are made, the owner is fenced and the other node takes over, though no machine has room for a file.
+fn without_room(world: &World, pair: &mut Pair<'_>, disks: &[Tmpfs]) -> Result<()> {
+    let owner = pair.well()?;
+    for initiator in [1, 2] {
+        disks.iter().try_for_each(fill)?;
+        register(&mut session(world, initiator)?, initiator as u8)?;
+    }
+    disks.iter().try_for_each(fill)?;
+    pair.node_mut(owner).kill()?;
+    pair.takes_over(3 - owner)?;
+    let keys = session(world, 1)?.command(LUN, &[0x5e, 0, 0, 0, 0, 0, 0, 0, 24, 0], &[], 24)?.good()?;
+    ensure!(keys == [[0, 0, 0, 2, 0, 0, 0, 16], [1; 8], [2; 8]].concat(), "other keys: {keys:02x?}");
+    ensure!(connect(world, 3).is_err(), "an initiator that has no rule logs in to the next node");
+    pair.node_mut(owner).launch()?;
+    pair.well().context("a node starts on a full disk")?;
+    disks.iter().try_for_each(|disk| Ok(std::fs::remove_file(disk.at().join("filler"))?))
+}
+
+/// Whether libiscsi gets in as that initiator, with these secrets of the host and of the target.
+fn gets_in(world: &World, initiator: u32, [own, theirs]: [&str; 2]) -> Result<bool> {
+    let url = format!("iscsi://{}/{IQN}/{LUN}", ADDRESSES[0]);
+    let asked = Run::new("ip")
+        .args(["netns", "exec", &world.star.namespace(INITIATOR), "iscsi-inq", "-i"])
+        .args([format!("{NAME}:{initiator}"), url])
+        .env("LIBISCSI_CHAP_USERNAME", "host")
+        .env("LIBISCSI_CHAP_PASSWORD", format!("secret-of-{own}"))
+        .env("LIBISCSI_CHAP_TARGET_USERNAME", "san")
+        .env("LIBISCSI_CHAP_TARGET_PASSWORD", format!("secret-of-{theirs}"));
+    Ok(asked.output()?.ok())
+}
+
+fn with_accounts(world: &World, pair: &Pair<'_>) -> Result<()> {
+    const RIGHT: [&str; 2] = ["the-host", "the-san"];
+    let pcs = |words: &[&str]| pair.node(1).plinth(&[&["pcs", "resource"], words].concat())?.success();
+    pcs(&[&["update", "san-target"], &ACCOUNTS[..]].concat())?;
+    for moves in [false, true] {
+        if moves {
+            let other = interop::star::Host(3 - pair.well()?).address().to_string();
+            pcs(&["move", "san-disk-clone", &other, "--promoted"])?;
+        }
+        until(PATIENCE, "both secrets are asked for", || {
+            Ok((connect(world, 1).is_err() && gets_in(world, 1, RIGHT)?).then_some(()))
+        })?;
+        pair.well()?;
+        ensure!(connect(world, 1).is_err(), "a login without CHAP");
+        for (initiator, secrets) in [(3, RIGHT), (1, ["another", RIGHT[1]]), (1, [RIGHT[0], "another"])] {
+            ensure!(!gets_in(world, initiator, secrets)?, "initiator {initiator} gets in with {secrets:?}");
+        }
+    }
+    Ok(())
+}
+
+pub fn all(world: &World) -> Result<()> {
+    let dir = world.scratch.at().join("guarded");
+    let states = (1..=THIRD.0).map(|id| Tmpfs::mount(&dir.join(format!("{id}/root/var/lib/plinth")), 1));
+    let states = states.collect::<Result<Vec<_>>>()?;
+    let disks = [1, 2].map(|id| dir.join(format!("{id}/disk")));
+    disks.iter().try_for_each(|disk| sparse_file(disk, 4 << 20))?;
+    let mut pair = Pair::start(&world.star, &world.programs, &dir, disks)?;
+    let options = format!("--witness {} --token 1000 --initiator {NAME}:1", THIRD.address());
+    let far = pair.init(1, &format!("{options} --address 10.80.0.50"))?;
+    ensure!(far.stdout.is_empty() && far.stderr.contains("in the subnet of 10.80.0.50"), "{}", far.text());
+    pair.made(1, &format!("{options} --initiator {NAME}:2"))?;
+    let fewer = pair.init(1, &options)?;
+    ensure!(!fewer.ok() && fewer.stderr.contains("other access rules"), "{}", fewer.text());
+    without_room(world, &mut pair, &states).with_context(|| pair.logs())?;
+    with_accounts(world, &pair).with_context(|| pair.logs())
+}
