@@ -30,8 +30,8 @@ const BACKLOG: i32 = 1024;
 /// How long logins are put off after a device has refused a request as another node's. Only a request finds out that it is back; mostly
 /// the service is stopped here before that.
 const GIVEN_UP: Duration = Duration::from_secs(3);
-/// All portals are in one group, on every node: a reservation names it.
-pub(super) const PORTAL_GROUP: u16 = 1;
+/// Of a service's portal, for the node's own targets. The service has a tag of its own for it.
+const PORTAL_GROUP: u16 = 1;
 
 /// The node's cluster. Nothing of it waits.
 pub trait Cluster: Send + Sync {
