@@ -6,6 +6,7 @@ mod endures;
 mod failover;
 mod fencing;
 mod gfs2;
+mod guarded;
 mod holders;
 mod hostile;
 mod lacks;
@@ -122,6 +123,7 @@ const CASES: &[Case] = &[
         dual::lost,
     ),
     ("ha target: made by one command, it survives moves and crashes under load", survives::with_witness),
+    ("ha target: it fails over on full disks, and keeps its rules and accounts", guarded::all),
     (
         "units: reservations outlive a crash, a pause and a power cut, and no older ones come back",
         units::travel,
