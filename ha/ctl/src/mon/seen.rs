@@ -30,6 +30,8 @@ pub struct Seen {
     pub location_ids: Vec<String>,
     /// Ids of the elements that have `target-role="Stopped"` themselves; [`Rm`] has it in their primitives alone.
     pub stopped_ids: BTreeSet<String>,
+    /// `stop-all-resources`, which [`Rm`] has in the same way.
+    pub stops_all: bool,
 }
 
 impl Seen {
@@ -44,8 +46,12 @@ impl Seen {
     pub(crate) fn call(root: &Root) -> Result<Seen, CallError> {
         let mut tries = 1;
         loop {
-            let status: Status = tool::ask(root, op::STATUS, &json!({}), QUICK)?;
-            let text: String = tool::ask(root, op::CONFIGURATION, &json!({}), QUICK)?;
+            let status: Status = tool::view(root, op::STATUS)?;
+            let text: String = match tool::ask(root, op::CONFIGURATION, &json!({}), QUICK) {
+                // Who may only look is not told the passwords in it.
+                Err(CallError::NoDaemon { .. }) => tool::view(root, op::OUTLINE)?,
+                text => text?,
+            };
             let differs = ha_conf::parse(&text).is_ok_and(|conf| conf.version != status.config_version);
             if !differs || tries == TRIES {
                 return Ok(Seen::of(&text, status));
@@ -59,8 +65,8 @@ impl Seen {
         let now_unix = time::now();
         match ha_conf::rm::read(text) {
             Ok(reading) => {
-                let (location_ids, stopped_ids) = ids(text).unwrap_or_default();
-                Seen { rm: reading.rm, status, now_unix, location_ids, stopped_ids }
+                let (location_ids, stopped_ids, stops_all) = ids(text).unwrap_or_default();
+                Seen { rm: reading.rm, status, now_unix, location_ids, stopped_ids, stops_all }
             }
             Err(problems) => {
                 let first = problems.first().map(ToString::to_string).unwrap_or_default();
@@ -129,7 +135,7 @@ impl Seen {
     }
 }
 
-fn ids(text: &str) -> Option<(Vec<String>, BTreeSet<String>)> {
+fn ids(text: &str) -> Option<(Vec<String>, BTreeSet<String>, bool)> {
     let document = roxmltree::Document::parse(text).ok()?;
     let rm = document.root_element().children().find(|node| node.has_tag_name("rm"))?;
     let id = |node: roxmltree::Node| node.attribute("id").unwrap_or_default().to_owned();
@@ -137,5 +143,7 @@ fn ids(text: &str) -> Option<(Vec<String>, BTreeSet<String>)> {
         node.attribute("target-role").is_some_and(|role| role.trim().eq_ignore_ascii_case("stopped"))
     };
     let locations = rm.children().filter(|node| node.has_tag_name("location"));
-    Some((locations.map(id).collect(), rm.descendants().filter(is_stopped).map(id).collect()))
+    let stops_all =
+        rm.attribute("stop-all-resources").and_then(|word| base::switch(word.trim())) == Some(true);
+    Some((locations.map(id).collect(), rm.descendants().filter(is_stopped).map(id).collect(), stops_all))
 }
