@@ -25,7 +25,7 @@ use ha_agents::Agents;
 use ha_engine::Engine;
 use ha_manager::Catalog;
 
-use crate::session::{Session, Shared};
+use crate::session::{Session, Shared, UNHEARD};
 use crate::sight::Sight;
 
 /// Between two looks at a cluster that has no services, or is not there.
@@ -107,7 +107,7 @@ impl Runner {
                 {
                     tracing::error!("services are not run: {why}");
                 }
-                pause = if result.is_err() { AGAIN } else { IDLE };
+                pause = if result.as_ref().is_err_and(|why| why != UNHEARD) { AGAIN } else { IDLE };
                 (standing.session, standing.problem) = (None, result.err());
                 drop(standing);
                 self.note_configuration(version);

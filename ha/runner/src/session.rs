@@ -11,7 +11,7 @@ use ha_conf::rm::Operation;
 use ha_engine::{Engine, Group};
 use ha_manager::agent::{Call, Code, Outcome};
 use ha_manager::{Act, Catalog, Event, GROUP, Kept, Ledger, Level, Manager, Now, Setup, Ticket};
-use ha_node::group::{News, SendError};
+use ha_node::group::{JoinError, News, SendError};
 use reactor::clock;
 
 use crate::alerts::Alerts;
@@ -30,6 +30,9 @@ const SAY: Duration = Duration::from_secs(24 * 3600);
 const FAREWELL: Duration = Duration::from_secs(5);
 /// Between two looks for new notices, and until the log has the old ones again.
 const NOTICE: (Duration, Duration) = (Duration::from_secs(2), Duration::from_secs(600));
+
+/// Why a node cannot come back after a leave that was refused.
+pub(crate) const UNHEARD: &str = "it has given them up, and takes them again once a quorum has heard that";
 
 pub(crate) struct Inner {
     pub manager: Manager,
@@ -197,7 +200,10 @@ impl<'a> Session<'a> {
         }
         let kept = state::read(&kept_path)
             .map_err(|e| format!("{e}; take it away, and this node learns it from the others"))?;
-        let group = engine.join(GROUP, ANSWER).map_err(|e| e.to_string())?.map_err(|e| e.to_string())?;
+        let group = engine.join(GROUP, ANSWER).map_err(|e| e.to_string())?.map_err(|e| match e {
+            JoinError::Joined(_) => UNHEARD.to_owned(),
+            e => e.to_string(),
+        })?;
         let now = Now { mono: clock::now(), unix_ms: unix_ms(), may_act: false };
         let manager = Manager::new(now, Setup { me, catalog, kept: kept.unwrap_or_default(), ledger });
         let inner = Inner {
