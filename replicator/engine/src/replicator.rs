@@ -53,6 +53,7 @@ pub struct Replicator {
     kept: Arc<Mutex<Kept>>,
     news: Arc<Log>,
     pub(crate) peers_grew: PeersGrew,
+    pub(crate) growing: resize::Growing,
 }
 
 impl fmt::Debug for Replicator {
@@ -97,7 +98,15 @@ impl Replicator {
             Ok(Engine::new(context, lane, devices, around, log, grown, next))
         })?;
         let registry = Arc::clone(registry);
-        Ok(Replicator { engine, cluster, registry, kept, news, peers_grew })
+        Ok(Replicator {
+            engine,
+            cluster,
+            registry,
+            kept,
+            news,
+            peers_grew,
+            growing: resize::Growing::default(),
+        })
     }
 
     /// Does what was asked for, and waits until it is done.

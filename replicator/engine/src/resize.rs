@@ -3,8 +3,10 @@
 //! Metadata at the end of a disk have to move. For that moment the node gives the device up, as a daemon that ends does: its users wait,
 //! the peer is left in order, and is met again with the new size.
 
+use std::collections::BTreeMap;
 use std::sync::mpsc::{Receiver, Sender, channel};
 use std::sync::{Arc, Mutex, PoisonError};
+use std::time::{Duration, Instant};
 
 use replicator_conf::request::{Action, Answer, Request};
 use replicator_ondisk::Flags;
@@ -14,8 +16,22 @@ use replicator_wire::ConnectionState;
 use crate::backing;
 use crate::calls::{Refused, ok};
 use crate::engine::Engine;
+use crate::kept::Kept;
 use crate::replicator::{QUICK, Replicator, SLOW};
 use crate::wishes::Peer;
+
+/// For the nodes to meet again, once the metadata have moved.
+const MEETING: Duration = Duration::from_secs(5);
+
+/// Primaries that have given their role up to grow, by minor, and until when they should have it again; none: they are still at it.
+#[derive(Default)]
+pub(crate) struct Growing(Mutex<BTreeMap<u32, Option<Instant>>>);
+
+impl Growing {
+    fn set(&self, minor: u32, until: Option<Instant>) {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner).insert(minor, until);
+    }
+}
 
 /// Devices whose peer has a larger disk: perhaps this node's has grown, too.
 pub(crate) struct Grown(Sender<u32>);
@@ -80,6 +96,12 @@ impl Replicator {
         std::thread::Builder::new().name("replica-grow".into()).spawn(body).map(drop)
     }
 
+    /// Whether a device that is no primary now is so only for the moment that it needs to grow.
+    pub fn regains_role(&self, minor: u32) -> bool {
+        let growing = self.growing.0.lock().unwrap_or_else(PoisonError::into_inner);
+        growing.get(&minor).is_some_and(|until| until.is_none_or(|until| Instant::now() < until))
+    }
+
     /// Uses what a device's disk has grown by, up to `limit` sectors where that is not 0.
     pub(crate) fn resize(
         &self,
@@ -119,17 +141,36 @@ impl Replicator {
         if !backing::has_grown(&self.registry, disk, before)? {
             return Ok(());
         }
-        let is_it = name.clone();
+        let primaries: Vec<u32> =
+            kept.volumes(&name).iter().map(|v| v.minor).filter(|of| kept.is_primary(*of)).collect();
+        primaries.iter().for_each(|of| self.growing.set(*of, None));
+        let grown = self.grow(&kept, (&name, minor), assume_clean, peer, || {
+            backing::move_to_end(&self.registry, disk, meta_disk, before)
+        });
+        primaries.iter().for_each(|of| self.growing.set(*of, Some(Instant::now() + MEETING)));
+        grown
+    }
+
+    /// Gives a device up for as long as `move_to_end` takes, and makes it again as `kept` has it.
+    fn grow(
+        &self,
+        kept: &Kept,
+        (name, minor): (&str, u32),
+        assume_clean: bool,
+        peer: Peer,
+        move_to_end: impl FnOnce() -> Result<(), Refused>,
+    ) -> Result<(), Refused> {
+        let is_it = name.to_owned();
         Self::done(&self.wait(SLOW, move |engine| engine.stand_down(&is_it)))?;
         // It goes whatever becomes of the device, and then it is waited for.
         Self::done(&self.ask(&Request::Detach { minor, force: true }))?;
         Self::done(&self.ask(&Request::Detach { minor, force: false }))?;
-        let moved = backing::move_to_end(&self.registry, disk, meta_disk, before);
+        let moved = move_to_end();
         // Whatever became of that, the device is needed again.
         self.kept_mut().loans.clone_from(&kept.loans);
         let again = kept.requests.iter().filter(|request| match request {
             Request::Attach { minor: of, .. } => *of == minor,
-            Request::Connect { resource, .. } => *resource == name,
+            Request::Connect { resource, .. } => resource == name,
             _ => false,
         });
         let made: Vec<Answer> = again.map(|request| self.call(request)).collect();
@@ -138,7 +179,7 @@ impl Replicator {
         }
         for request in &kept.requests {
             if let Request::Device { minor, action: Action::Primary { .. } } = *request
-                && kept.volumes(&name).iter().any(|volume| volume.minor == minor)
+                && kept.volumes(name).iter().any(|volume| volume.minor == minor)
             {
                 let _ =
                     self.engine.ask(QUICK, move |engine: &mut Engine| engine.return_as_primary(minor, peer));

@@ -73,6 +73,27 @@ pub fn run(context: &Arc<Context>, call: &Call) -> Result<Outcome, Outcome> {
     Ok(if call.agent == SIMPLE { outcome } else { Outcome { promotion: agent.score(), ..outcome } })
 }
 
+/// The resource and the volume that a name of DRBD's udev rules stands for.
+fn by_resource(path: &str) -> Option<(&str, u16)> {
+    let name = path.strip_prefix("/dev/drbd/by-res/")?;
+    name.split_once('/').map_or(Some((name, 0)), |(name, number)| Some((name, number.parse().ok()?)))
+}
+
+/// A call whose `path` is such a name, with the device in its place.
+pub fn with_device(context: &Context, call: &Call) -> Result<Call, Outcome> {
+    let mut call = call.clone();
+    for (_, path) in call.parameters.iter_mut().filter(|(name, _)| name == "path") {
+        let Some((name, number)) = by_resource(path.trim()) else { continue };
+        let resources = replicas::replicator(context).and_then(|replicator| replicator.view());
+        let volumes = resources.into_iter().flatten().filter(|r| r.name == name).flat_map(|r| r.volumes);
+        let device = volumes.filter(|volume| volume.number == number).map(|volume| volume.device).next();
+        *path = device.ok_or_else(|| {
+            error(format!("{path}: this node has no volume {number} of a resource {name} up"))
+        })?;
+    }
+    Ok(call)
+}
+
 fn all(resource: &Resource, is: impl Fn(&Volume) -> bool) -> bool {
     resource.volumes.iter().all(is)
 }
@@ -266,7 +287,17 @@ impl Agent<'_> {
     }
 
     fn monitor(&self) -> Result<Code, Outcome> {
-        let Some(r) = self.look()? else { return Ok(Code::NotRunning) };
+        let regains = |v: &Volume| {
+            replicas::replicator(self.context).is_some_and(|replicator| replicator.regains_role(v.minor))
+        };
+        let r = loop {
+            let Some(r) = self.look()? else { return Ok(Code::NotRunning) };
+            if r.role() == Role::Primary || !r.volumes.iter().any(regains) {
+                break r;
+            }
+            self.pause(LOOK * 5, "")
+                .map_err(|_| Outcome::because(Code::Late, "its disk is still growing"))?;
+        };
         self.guard()?;
         if r.role() == Role::Primary {
             return Ok(Code::Promoted);

@@ -12,7 +12,7 @@ use target_control::served::{Serve, ServedView};
 use target_daemon::tgtd::Handle;
 
 use super::configured::{self, Configured};
-use super::{TARGET, error, parameters, portals, sessions};
+use super::{TARGET, error, parameters, portals, replica, sessions};
 use crate::node::context::{Context, lock};
 use crate::node::part::Part;
 use crate::node::target::{Running, Target};
@@ -55,7 +55,10 @@ pub fn run(context: &Arc<Context>, call: &Call, alone: &Mutex<()>) -> Result<Out
             }
             Some(Serve::Target(Box::new(target)))
         }
-        Operation::Start => Some(Serve::Unit(Box::new(parameters::unit(call).map_err(wrong)?))),
+        Operation::Start => {
+            let call = replica::with_device(context, call)?;
+            Some(Serve::Unit(Box::new(parameters::unit(&call).map_err(wrong)?)))
+        }
         _ => None,
     };
     let _alone = lock(alone);
