@@ -38,6 +38,9 @@ const HOPE: Duration = Duration::from_secs(30);
 /// Gives the cluster's engine while this node is in one.
 pub type Cluster = Box<dyn Fn() -> Option<Arc<Engine>> + Send + Sync>;
 
+/// What the daemon's own agents say of a change from one cluster.conf to another.
+pub type Check = fn(&str, &str) -> Result<(), String>;
+
 /// Where a daemon keeps its runner.
 pub type Slot = std::sync::OnceLock<Arc<Runner>>;
 
@@ -61,6 +64,7 @@ pub struct Runner {
     root: Root,
     cluster: Cluster,
     agents: Arc<Agents>,
+    check: Check,
     standing: Mutex<Standing>,
     changed: Condvar,
 }
@@ -82,10 +86,16 @@ fn spawn(name: &str, body: impl FnOnce() + Send + 'static) -> Result<std::thread
 
 impl Runner {
     /// Starts the thread that waits for a cluster with services.
-    pub fn start(root: &Root, cluster: Cluster, agents: Agents) -> Result<Arc<Runner>, String> {
+    pub fn start(root: &Root, cluster: Cluster, agents: Agents, check: Check) -> Result<Arc<Runner>, String> {
         let (standing, changed) = Default::default();
-        let runner =
-            Arc::new(Runner { root: root.clone(), cluster, agents: Arc::new(agents), standing, changed });
+        let runner = Arc::new(Runner {
+            root: root.clone(),
+            cluster,
+            agents: Arc::new(agents),
+            check,
+            standing,
+            changed,
+        });
         let own = Arc::clone(&runner);
         spawn("services", move || own.watch())?;
         Ok(runner)

@@ -89,6 +89,7 @@ impl Runner {
     /// A mistake in `rm` would end the care for all services: no such cluster.conf takes the place of one that has some. Where there
     /// are none, it is only a word for the admin.
     pub fn check(&self, text: &str) -> Result<Option<String>, String> {
+        (self.check)(&self.configuration().unwrap_or_default(), text)?;
         let catalog = Catalog::read(text).ok();
         let Some(mistake) = catalog.as_ref().and_then(Catalog::mistake) else { return Ok(None) };
         let words = format!("its services have a mistake (`rg_test test` names all): {mistake}");

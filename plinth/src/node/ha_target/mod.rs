@@ -6,6 +6,7 @@
 //!                  the node that had it: who was connected ── group "targets" ──────────────┘
 //! ```
 
+mod check;
 mod configured;
 mod parameters;
 mod portals;
@@ -19,6 +20,7 @@ use std::sync::{Arc, Mutex, Weak};
 use ha_agents::BuiltIn;
 use ha_manager::agent::{Call, Code, Outcome};
 
+pub use self::check::check;
 use super::context::Context;
 
 /// The agent of a target.

@@ -103,6 +103,9 @@ pub fn target(call: &Call) -> Result<ServedTarget, String> {
     };
     let mut parameters: Vec<_> =
         words(call, "additional_parameters").map(setting).collect::<Result<_, _>>()?;
+    let auth = accounts(call)?;
+    // Users of LIO have to say so.
+    parameters.retain(|(name, value)| name != "AuthMethod" || value != "None" || !auth.incoming.is_empty());
     // The greater of both sides' counts (RFC 7143 13.15): with tgt's 2, no initiator could be back sooner after a move.
     if !parameters.iter().any(|(name, _)| name == TIME2WAIT) {
         parameters.insert(0, (TIME2WAIT.into(), "0".into()));
@@ -112,7 +115,7 @@ pub fn target(call: &Call) -> Result<ServedTarget, String> {
         tid: given(call, "tid").map(|text| number("tid", text)).transpose()?,
         addresses,
         initiators,
-        auth: accounts(call)?,
+        auth,
         portals: portals::read(words(call, "portals"), is_clone(call))?,
         portals_elsewhere: Vec::new(),
         parameters,

@@ -50,7 +50,8 @@ impl Part for Services {
             let weak = Arc::downgrade(context);
             let cluster = Box::new(move || super::cluster::engine(&*weak.upgrade()?).ok());
             let agents = Agents::new(&context.root, built_in(context));
-            let runner = Runner::start(&context.root, cluster, agents).map_err(anyhow::Error::msg)?;
+            let runner = Runner::start(&context.root, cluster, agents, super::ha_target::check)
+                .map_err(anyhow::Error::msg)?;
             state.get_or_init(|| runner);
         }
         Ok(())

@@ -1,0 +1,61 @@
+//! What a start would refuse is refused when it is configured: otherwise a typing mistake takes a running target down.
+
+use ha_conf::rm::{self, Operation};
+use ha_manager::agent::Call;
+
+use super::{TARGET, UNIT, parameters};
+
+/// The starts of all targets and units, as far as the file decides on them.
+fn starts(text: &str) -> Vec<Call> {
+    let Ok(rm::Reading { rm, .. }) = rm::read(text) else { return Vec::new() };
+    let ours = rm.resources.iter().filter(|resource| [TARGET, UNIT].contains(&resource.agent.as_str()));
+    let start = |resource: &rm::Resource| Call {
+        operation: Operation::Start,
+        resource: resource.name.clone(),
+        agent: resource.agent.clone(),
+        parameters: resource.parameters.clone(),
+        meta: rm.services[resource.service]
+            .clone
+            .iter()
+            .map(|c| ("clone_max".into(), c.max.to_string()))
+            .collect(),
+        timeout_ms: 0,
+        interval_ms: 0,
+    };
+    ours.map(start).collect()
+}
+
+/// Of what `new` changes: an older mistake keeps nobody from mending others.
+pub fn check(old: &str, new: &str) -> Result<(), String> {
+    let before = starts(old);
+    starts(new).iter().filter(|call| !before.contains(call)).try_for_each(|call| {
+        let read = if call.agent == TARGET {
+            parameters::target(call).map(drop)
+        } else {
+            parameters::unit(call).map(drop)
+        };
+        read.map_err(|why| format!("{} could not start: {why}", call.resource))
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_new_mistakes_are_refused() {
+        let with = |lun: u32, more: &str| {
+            format!(
+                r#"<cluster name="c" config_version="1"><clusternodes><clusternode name="a" nodeid="1"/></clusternodes><rm>
+                <primitive id="t" agent="{TARGET}"><params iqn="iqn.a" {more}/></primitive>
+                <primitive id="u" agent="{UNIT}"><params target_iqn="iqn.a" lun="{lun}" path="/dev/drbd0"/></primitive></rm></cluster>"#
+            )
+        };
+        let open = r#"additional_parameters="AuthMethod=None""#;
+        assert_eq!(check("", &with(1, open)), Ok(()));
+        assert!(check(&with(1, ""), &with(0, "")).unwrap_err().starts_with("u could not start: "));
+        assert_eq!(check(&with(0, ""), &with(0, open)), Ok(()));
+        let guarded = format!(r#"{open} incoming_username="a" incoming_password="b""#);
+        assert!(check("", &with(1, &guarded)).unwrap_err().contains("AuthMethod"));
+    }
+}
