@@ -21,9 +21,11 @@ pub fn missing(around: &Surroundings, call: &Call, why: &str) -> Done {
 
 pub fn not_there(agent: &str, path: &Path) -> String {
     let ours = match agent.strip_prefix("ocf:heartbeat:") {
-        Some(name @ ("IPaddr2" | "Filesystem" | "LVM-activate")) => {
+        Some(name @ ("IPaddr2" | "Filesystem" | "LVM-activate" | "iSCSITarget" | "iSCSILogicalUnit")) => {
             format!("; ocf:plinth:{name} is built in, and takes its parameters")
         }
+        Some("LVM") => "; ocf:plinth:LVM-activate is built in".into(),
+        Some("portblock") => "; beside ocf:plinth:iSCSITarget it is not needed".into(),
         _ => String::new(),
     };
     format!("the agent {agent} is not installed: there is no {}{ours}", path.display())

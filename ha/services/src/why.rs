@@ -77,7 +77,7 @@ impl Why {
         match self {
             Why::Away => "the node is not in the cluster".into(),
             Why::Lost => "the node is lost".into(),
-            Why::Leaving => "the node is leaving".into(),
+            Why::Leaving => "the node is leaving, or halted".into(),
             Why::Standby => "the node is in standby".into(),
             Why::StandbyAfter(resource) => {
                 format!("the node is in standby since {} failed there (on-fail)", name(resource))

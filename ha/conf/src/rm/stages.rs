@@ -1,6 +1,6 @@
 //! Which neighbours in a service need not wait for each other.
 //!
-//! Files say "one after the other" of everything. That is kept wherever it can matter; addresses, exports, and file systems that
+//! Files say "one after the other" of everything. That is kept wherever it can matter; addresses, exports, LUNs, and file systems that
 //! do not lie in each other go at once.
 
 use std::path::Path;
@@ -13,8 +13,14 @@ pub(super) struct Branch {
     pub sequence: Sequence,
 }
 
-const APART: &[&str] =
-    &["ip", "nfsclient", "ocf:heartbeat:IPaddr2", "ocf:heartbeat:IPv6addr", "ocf:plinth:IPaddr2"];
+const APART: &[&str] = &[
+    "ip",
+    "nfsclient",
+    "ocf:heartbeat:IPaddr2",
+    "ocf:heartbeat:IPv6addr",
+    "ocf:plinth:IPaddr2",
+    "ocf:plinth:iSCSILogicalUnit",
+];
 const MOUNTS: &[&str] = &["fs", "clusterfs", "netfs", "ocf:heartbeat:Filesystem", "ocf:plinth:Filesystem"];
 
 /// `branches` in their order, those at once that can.
