@@ -420,7 +420,7 @@ impl Agreed {
             }
             Change::Lock(is_locked) => self.kept.locked = *is_locked,
             Change::Halt(is_halted) => {
-                self.members.iter_mut().for_each(|member| member.is_halted = *is_halted)
+                self.members.iter_mut().for_each(|member| member.is_halted = *is_halted);
             }
             Change::Release(node) => {
                 if matches!(self.absent.get(node), Some(Absence::Detached { .. })) {

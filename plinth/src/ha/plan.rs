@@ -391,6 +391,13 @@ impl Plan {
         };
         let rm = ha_conf::rm::read(text).map_err(first)?.rm;
         if let Some(resources) = rm.named(name) {
+            // A node that stayed in its cluster remembers that the replica did not start on the disk before.
+            let is_member = |facts: &Facts| facts.engines.iter().flatten().any(|engine| engine == "cluster");
+            let clone = format!("{name}-disk-clone");
+            let replaced = nodes.iter().filter(|(_, facts)| !is_ours(name, facts) && is_member(facts));
+            for (at, _) in replaced.filter(|_| rm.named(&clone).is_some()) {
+                self.run(*at, &format!("pcs resource cleanup {clone}"));
+            }
             return self.service_is_there(wishes, nodes[0].1, &rm.resources[resources]);
         }
         network::check_addresses(

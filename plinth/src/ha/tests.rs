@@ -166,6 +166,16 @@ fn a_machine_that_was_set_up_anew_gets_the_others_files_and_data() {
 }
 
 #[test]
+fn a_disk_that_was_replaced_is_tried_again() {
+    let mut machines = Machines::after([EMPTY; 2], "");
+    machines.0[1].disk = EMPTY;
+    let lines = machines.lines("");
+    let place = |end: &str| lines.iter().position(|line| line.starts_with("Peer") && line.ends_with(end));
+    let made = place("create-md san");
+    assert!(made.is_some() && made < place("pcs resource cleanup san-disk-clone"), "{lines:?}");
+}
+
+#[test]
 fn a_second_service_gets_a_minor_and_a_port_of_its_own() {
     let mut machines = Machines::after([EMPTY; 2], "");
     for facts in &mut machines.0[..2] {

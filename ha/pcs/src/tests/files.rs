@@ -188,7 +188,7 @@ fn no_port_of_a_node_is_lost() {
     let (shown, before) = (node.run("crm configure show").1, said_to_devices(&node));
     assert!(shown.contains(r#"pcmk_host_map="n1:1,2;n2:3""#), "{shown}");
     node.0.put("shown", &shown);
-    node.0.put("changed", &shown.replace("=old", "=new"));
+    node.0.put("changed", shown.replace("=old", "=new"));
     node.ok("crm -F configure load update @shown");
     assert_eq!(node.text(), TWO_SUPPLIES);
     node.ok("crm -F configure load replace @changed

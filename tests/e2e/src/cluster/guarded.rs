@@ -1,11 +1,14 @@
-//! The target that survives, where the disks under the nodes' states are full, and with rules and accounts.
+//! The target that survives, where the disks under the nodes' states are full, with rules and accounts, and while it is changed.
 
+use std::fs::File;
 use std::io::ErrorKind;
 use std::net::SocketAddr;
+use std::path::PathBuf;
 
 use anyhow::{Context, Result, ensure};
 use interop::command::{Run, until};
 use interop::pair::{ADDRESSES, INITIATOR, IQN, PATIENCE, Pair, THIRD};
+use interop::star::Host;
 use interop::target::sparse_file;
 
 use super::World;
@@ -80,7 +83,7 @@ fn with_accounts(world: &World, pair: &Pair<'_>) -> Result<()> {
     pcs(&[&["update", "san-target"], &ACCOUNTS[..]].concat())?;
     for moves in [false, true] {
         if moves {
-            let other = interop::star::Host(3 - pair.well()?).address().to_string();
+            let other = Host(3 - pair.well()?).address().to_string();
             pcs(&["move", "san-disk-clone", &other, "--promoted"])?;
         }
         until(PATIENCE, "both secrets are asked for", || {
@@ -95,13 +98,54 @@ fn with_accounts(world: &World, pair: &Pair<'_>) -> Result<()> {
     Ok(())
 }
 
+/// What could not start is refused, DRBD's other name of the device is taken, and a disk that grows is no failure.
+fn changed(world: &World, pair: &Pair<'_>, disks: &[PathBuf]) -> Result<()> {
+    let owner = pair.node(pair.well()?);
+    let update =
+        |words| owner.plinth(&["pcs", "resource", "update", "san-lun1", words, "--wait=60"])?.output();
+    let wrong = update("lun=0")?;
+    ensure!(!wrong.ok() && wrong.text().contains("san-lun1 could not start"), "{}", wrong.text());
+    let named = update("path=/dev/drbd/by-res/san/0")?;
+    ensure!(named.ok(), "{}", named.text());
+    let owner = pair.node(pair.well()?);
+    let last_block = || -> Result<u32> {
+        let data = session(world, 1)?.command(LUN, &[0x25, 0, 0, 0, 0, 0, 0, 0, 0, 0], &[], 8)?.good()?;
+        Ok(u32::from_be_bytes(data[..4].try_into()?))
+    };
+    for mib in (0..world.options.runs).map(|run| 6 + u64::from(run)) {
+        let before = last_block()?;
+        disks.iter().try_for_each(|disk| File::options().write(true).open(disk)?.set_len(mib << 20))?;
+        owner.plinth(&["drbdadm", "resize", "san"])?.success()?;
+        until(PATIENCE, "the unit has grown", || Ok(last_block().ok().filter(|now| *now > before)))?;
+        pair.well()?;
+    }
+    let status = owner.plinth(&["crm_mon", "-1"])?.success()?.stdout;
+    ensure!(!status.contains("Failed"), "{status}");
+    Ok(())
+}
+
+/// The same command brings a new disk in, on which the replica has failed to start.
+fn replaced(pair: &Pair<'_>, disks: &[PathBuf], options: &str) -> Result<()> {
+    let owner = pair.well()?;
+    let (other, disk) = (Host(3 - owner).address().to_string(), &disks[usize::from(2 - owner)]);
+    let pcs = |what| pair.node(owner).plinth(&["pcs", "node", what, &other, "--wait=60"])?.output();
+    ensure!(pcs("standby")?.ok(), "no standby");
+    let bytes = disk.metadata()?.len();
+    File::create(disk)?.set_len(bytes)?;
+    pcs("unstandby")?;
+    let status = pair.node(owner).plinth(&["crm_mon", "-1"])?.success()?.stdout;
+    ensure!(status.contains("Failed"), "{status}");
+    pair.made(owner, options)?;
+    pair.well().map(drop)
+}
+
 pub fn all(world: &World) -> Result<()> {
     let dir = world.scratch.at().join("guarded");
     let states = (1..=THIRD.0).map(|id| Tmpfs::mount(&dir.join(format!("{id}/root/var/lib/plinth")), 1));
     let states = states.collect::<Result<Vec<_>>>()?;
     let disks = [1, 2].map(|id| dir.join(format!("{id}/disk")));
     disks.iter().try_for_each(|disk| sparse_file(disk, 4 << 20))?;
-    let mut pair = Pair::start(&world.star, &world.programs, &dir, disks)?;
+    let mut pair = Pair::start(&world.star, &world.programs, &dir, disks.clone())?;
     let options = format!("--witness {} --token 1000 --initiator {NAME}:1", THIRD.address());
     let far = pair.init(1, &format!("{options} --address 10.80.0.50"))?;
     ensure!(far.stdout.is_empty() && far.stderr.contains("in the subnet of 10.80.0.50"), "{}", far.text());
@@ -109,5 +153,7 @@ pub fn all(world: &World) -> Result<()> {
     let fewer = pair.init(1, &options)?;
     ensure!(!fewer.ok() && fewer.stderr.contains("other access rules"), "{}", fewer.text());
     without_room(world, &mut pair, &states).with_context(|| pair.logs())?;
+    changed(world, &pair, &disks).with_context(|| pair.logs())?;
+    replaced(&pair, &disks, &format!("{options} --initiator {NAME}:2")).with_context(|| pair.logs())?;
     with_accounts(world, &pair).with_context(|| pair.logs())
 }

@@ -178,7 +178,7 @@ impl<'w> Service<'w> {
                 return until(PATIENCE, "one node serves alone", either).with_context(|| self.pair.logs());
             }
             (Accident::Move, Mode::Active) => {
-                self.pcs(other, &format!("node standby {}", Host(victim).address()))?
+                self.pcs(other, &format!("node standby {}", Host(victim).address()))?;
             }
         }
         if self.mode == Mode::Active { self.is_served_by(&[other]) } else { self.pair.takes_over(other) }?;
