@@ -71,14 +71,18 @@ fn a_failing_schedule_shrinks_and_replays() {
     assert_eq!(again.failure, small.failure);
 }
 
-/// The first seed that finds `mutation`, and what it says.
-fn found(name: &str, mutation: Wrong) -> String {
+/// Demands a seed in which the check that `says` so finds `mutation`. In others, another check may see it first.
+fn is_found(name: &str, mutation: Wrong, says: &str) {
     let scenario = Plan::by_name(name).expect("the scenario is one of ours");
-    let Some(failed) = first_failure(scenario, 0..SEEDS, Some(mutation)) else {
-        panic!("{mutation:?} was not found in {SEEDS} seeds of {name}");
-    };
-    println!("{mutation:?}: {name}, seed {}: {}", failed.seed, failed.failure);
-    failed.failure.0
+    let mut first = 0;
+    while let Some(failed) = first_failure(scenario, first..SEEDS, Some(mutation)) {
+        println!("{mutation:?}: {name}, seed {}: {}", failed.seed, failed.failure);
+        if failed.failure.0.contains(says) {
+            return;
+        }
+        first = failed.seed + 1;
+    }
+    panic!("none of {SEEDS} seeds of {name} says {says:?} of {mutation:?}");
 }
 
 macro_rules! wrong {
@@ -98,8 +102,7 @@ macro_rules! mutations {
         $(
             #[test]
             fn $test() {
-                let said = found($scenario, wrong!($side $mutation));
-                assert!(said.contains($says), "found, but for another reason: {said}");
+                is_found($scenario, wrong!($side $mutation), $says);
             }
         )*
 

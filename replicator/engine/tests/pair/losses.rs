@@ -155,6 +155,11 @@ fn a_node_takes_over_at_once_from_one_that_is_gone() {
         a.connect([one, two], false);
         b.connect([two, one], false);
         b.wait_for("both have the same", synced);
+        // The target counts as outdated until its source has said that it knows of the end: a promotion is agreed on after that.
+        a.wait_for("the source knows", synced);
+        a.device(Action::Secondary);
+        a.device(Action::Primary { force: false });
+        b.wait_for("the peer is primary", |status| status.contains("role:Primary"));
         if !was_primary {
             a.device(Action::Secondary);
         }
