@@ -62,13 +62,24 @@ impl World {
                 told.as_ref().err().is_none_or(|no| no.refusal == Refusal::Running),
                 "I14: {wish:?}: {told:?}"
             );
-            while self.machines.iter().any(|machine| machine.standing != Standing::In) {
-                self.pass(Duration::from_secs(2));
-                (0..self.mix.nodes).for_each(|node| self.soon(node, (0, 1000), Happening::Boots));
-                assert!(self.time.now() < base::Mono::ZERO + 10 * REST, "I14: a node does not come back");
-            }
+            self.all_come_back();
             self.come_to_rest(REST);
+            // A switch may be slower than the answer to the wish.
+            while self.all_come_back() {
+                self.come_to_rest(REST);
+            }
         }
+    }
+
+    /// Whether any was away.
+    fn all_come_back(&mut self) -> bool {
+        let began = self.time.now();
+        while self.machines.iter().any(|machine| machine.standing != Standing::In) {
+            self.pass(Duration::from_secs(2));
+            (0..self.mix.nodes).for_each(|node| self.soon(node, (0, 1000), Happening::Boots));
+            assert!(self.time.now() < base::Mono::ZERO + 10 * REST, "I14: a node does not come back");
+        }
+        self.time.now() > began
     }
 
     pub fn wish(&mut self, node: usize, wish: &Wish) -> Option<Result<plinth_ha_manager::Ticket, Refused>> {
