@@ -212,7 +212,10 @@ impl Agreed {
         if adds && sizes.iter().any(|&size| size >= ENTRIES_MAX) {
             return false;
         }
-        self.state.now_ms = self.state.now_ms.max(at_ms);
+        // A newcomer does not apply these, so their time must not count either.
+        if !matches!(message, Message::Nothing { .. } | Message::Piece { .. }) {
+            self.state.now_ms = self.state.now_ms.max(at_ms);
+        }
         match message {
             Message::Nothing { .. } | Message::Piece { .. } => return false,
             Message::Orders { turn, .. }
@@ -235,6 +238,7 @@ impl Agreed {
                 self.state.running.get_mut(&key.on(from)).into_iter().for_each(|run| run.failed = None);
             }
             Message::Hello(kept) => self.hello(kept),
+            Message::Doubt(nodes) => self.doubt(nodes.iter().take(base::NODES_MAX)),
             Message::Probing => self.members[at].probed = None,
             Message::Found { key, sight } => self.found(key.on(from), sight.as_ref()),
             Message::Probed { version, cleanups } => {
@@ -342,7 +346,12 @@ impl Agreed {
             return;
         }
         self.kept = kept.clone();
-        for &node in &kept.detached {
+        self.doubt(&kept.detached);
+    }
+
+    /// Services may run on these, unless more is known.
+    fn doubt<'a>(&mut self, nodes: impl IntoIterator<Item = &'a NodeId>) {
+        for &node in nodes {
             if self.member(node).is_none() && !self.excused.contains(&node) {
                 self.absent.entry(node).or_insert(Absence::Detached { is_known: false });
             }

@@ -82,6 +82,8 @@ pub struct Manager {
     catalog: Catalog,
     kept: Kept,
     seat: Seat,
+    /// Nodes that were lost before this one ever had the state; none: it has had it.
+    missed: Option<BTreeSet<NodeId>>,
     way: Way,
     /// None: the node is active. Otherwise when the grace is over.
     inactive: Option<Mono>,
@@ -113,6 +115,7 @@ impl Manager {
             catalog,
             kept,
             seat: Seat::Out,
+            missed: Some(BTreeSet::new()),
             way: Way::Stays,
             inactive: Some(now.mono + START_GRACE.max(grace)),
             clock: None,
@@ -216,6 +219,8 @@ impl Manager {
             });
         }
         self.out.acts.push(Act::Announce);
+        let lost = members.feared.iter().map(|life| life.node).filter(|node| !members.all.contains(node));
+        self.missed.iter_mut().for_each(|missed| missed.extend(lost.clone()));
         match &mut self.seat {
             Seat::In(agreed) => {
                 agreed.regroup(members, &joined);
@@ -238,7 +243,10 @@ impl Manager {
             Seat::In(agreed) => agreed,
             Seat::New(newcomer) => {
                 match newcomer.hear(from, at_ms, message) {
-                    Ok(Some(agreed)) => self.come_in(now, agreed),
+                    Ok(Some(agreed)) => {
+                        let has_founded = newcomer.has_founded();
+                        self.come_in(now, agreed, has_founded);
+                    }
                     Ok(None) => {}
                     Err(why) => {
                         self.seat = Seat::Out;
@@ -317,12 +325,17 @@ impl Manager {
         self.probed = None;
     }
 
-    fn come_in(&mut self, now: Now, agreed: Agreed) {
+    fn come_in(&mut self, now: Now, agreed: Agreed, has_founded: bool) {
         self.clock = Some((agreed.state.now_ms, now.mono));
         (self.seat, self.probed) = (Seat::In(Box::new(agreed)), None);
         // What was said before was for nobody.
         self.out.messages.retain(|message| matches!(message, Message::Nothing { .. }));
         self.out.say(Message::Hello(self.kept.clone()));
+        // Who left in order is fenced by nobody, and only those that were lost knew whether its services still run.
+        if let Some(lost) = self.missed.take().filter(|lost| has_founded && !lost.is_empty()) {
+            let others = self.catalog.rm.hosts.iter().map(|host| host.id).filter(|id| !lost.contains(id));
+            self.out.say(Message::Doubt(others.collect()));
+        }
         self.worker.report(&mut self.out);
         self.out.messages.extend(matches!(self.way, Way::Leaves(_)).then_some(Message::Leaving));
     }
@@ -477,8 +490,9 @@ impl Manager {
         if !is_ready {
             return acts;
         }
+        let detaches = !runs_nothing || self.way == Way::Detaches;
         if let Seat::In(agreed) = &self.seat
-            && (!runs_nothing || self.way == Way::Detaches)
+            && (detaches || !agreed.kept.detached.is_empty())
         {
             // One that has just come may be the only one left to know.
             if let Some(until) = self
@@ -489,6 +503,10 @@ impl Manager {
                 self.deadline = self.deadline.min(until);
                 return acts;
             }
+        }
+        if let Seat::In(agreed) = &self.seat
+            && detaches
+        {
             // This node hears no more who else detaches, and may be the first one back.
             let nodes = agreed.members.iter().map(|member| member.node);
             self.kept.detached.extend(nodes.filter(|&node| agreed.runs_something(node)));

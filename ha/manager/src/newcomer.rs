@@ -51,6 +51,11 @@ impl Newcomer {
         }
     }
 
+    /// Whether the state that it got is a new one, since nobody had any.
+    pub fn has_founded(&self) -> bool {
+        self.members.all.iter().all(|node| self.empty_handed.0.contains(node))
+    }
+
     pub fn harmless(&mut self, node: NodeId) {
         self.missed.push(Missed::Harmless(node));
     }

@@ -203,6 +203,9 @@ impl Teller<'_> {
                 NodeState::Unclean => Some(format!("nothing starts until {name} is fenced (`plinth cluster explain {name}`)")),
                 _ if is_fenced => Some(format!("a resource has failed on {name}: nothing starts until that node is fenced")),
                 NodeState::Pending => Some(format!("nothing starts or stops until {name} has said what runs on it")),
+                NodeState::Detached if agreed.absent.get(id) == Some(&Absence::Detached { is_known: false }) => Some(format!(
+                    "{name} may have left with services running: nothing starts until it is back, or `plinth service release {name}`"
+                )),
                 NodeState::Detached => Some(format!(
                     "{name} has left with services running, which nobody watches; if it is switched off: `plinth service release {name}`"
                 )),

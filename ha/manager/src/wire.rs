@@ -143,6 +143,8 @@ pub(crate) enum Message {
     Parting {
         runs_nothing: bool,
     },
+    /// The state was lost with the last node that had it: these may have detached.
+    Doubt(Vec<NodeId>),
 }
 
 pub(crate) fn encode(at_ms: u64, message: &Message) -> Vec<u8> {

@@ -18,13 +18,13 @@ mod group;
 mod oracle;
 mod world;
 
-use ::world::seeds::{caught, each_seed};
+use ::world::seeds::{caught, each_seed_and};
 
 use crate::world::{Lie, World};
 
 #[test]
 fn services_outlive_crashes_partitions_pauses_and_bad_agents() {
-    each_seed(200, |seed| World::random(seed, None).story());
+    each_seed_and(200, &[1928, 6786, 7549, 8309, 9820], |seed| World::random(seed, None).story());
 }
 
 #[test]

@@ -159,7 +159,10 @@ impl World {
             assert!(
                 self.time.now() < until,
                 "I14: no rest: {:#?}",
-                self.those(Standing::In).first().map(|&node| self.status(node))
+                self.those(Standing::In).first().map(|&node| {
+                    let manager = self.machines[node].daemon.as_ref().map(|daemon| &daemon.manager);
+                    (manager.map(|manager| manager.preview(self.now(node), None, None)), self.status(node))
+                })
             );
             step = step * 3 / 2;
         }
