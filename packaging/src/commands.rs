@@ -79,7 +79,12 @@ fn help(program: &Path, command: &[&str]) -> Result<String> {
             break;
         }
     }
+    // Those of lvm2 begin as manual pages do.
+    let title = format!("{} - ", command.join(" "));
+    let signs = ["usage", "iscsiadm -m", "available lvm commands"];
     Some(said)
-        .filter(|s| s.to_lowercase().contains("usage") || s.contains("iscsiadm -m"))
+        .filter(|s| {
+            s.trim_start().starts_with(&title) || signs.iter().any(|sign| s.to_lowercase().contains(sign))
+        })
         .with_context(|| format!("{} {} does not say how it is used", program.display(), command.join(" ")))
 }
