@@ -30,6 +30,9 @@ struct Arguments {
     /// where the package goes
     #[arg(long, value_name = "DIR", default_value = "build/package")]
     out: PathBuf,
+    /// pack nothing: only see that the program beside this one has a help for each manual page
+    #[arg(long, conflicts_with = "program")]
+    check: bool,
 }
 
 fn main() -> ExitCode {
@@ -47,6 +50,14 @@ fn main() -> ExitCode {
 
 fn run(arguments: &Arguments) -> Result<PathBuf> {
     let repository = Path::new(env!("CARGO_MANIFEST_DIR")).parent().context("this folder has no parent")?;
+    if arguments.check {
+        let (program, scratch) =
+            (std::env::current_exe()?.with_file_name("plinth"), arguments.out.join("check"));
+        std::fs::create_dir_all(&scratch)?;
+        let asked = commands::Commands::ask(&program, &scratch);
+        std::fs::remove_dir_all(&scratch)?;
+        return asked.map(|_| program);
+    }
     let program = match &arguments.program {
         Some(program) => program.clone(),
         None => build(repository)?,

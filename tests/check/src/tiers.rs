@@ -91,6 +91,15 @@ pub const TIERS: &[Tier] = &[
         place: Place::InTurn,
     },
     Tier {
+        name: "manuals",
+        about: "each command has the help that the package makes its manual page of",
+        command: &["plinth-package", "--check"],
+        limit_s: 120,
+        count: Count::Whole,
+        needs: &[],
+        place: Place::InTurn,
+    },
+    Tier {
         name: "fuzz",
         about: "every parser of bytes from outside, briefly",
         command: &["plinth-fuzz", "--self-check", "--seconds", "5"],
