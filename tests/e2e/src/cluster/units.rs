@@ -273,6 +273,29 @@ fn across(one: &mut Client, two: &mut Client) -> Result<()> {
     reserve_out(two, CLEAR, 0xb1, 0)
 }
 
+/// Our initiator resets the unit after it has lost a path, and what that aborts is never answered: `work` then begins anew.
+fn in_spite_of_resets(
+    cluster: &Cluster<'_>,
+    id: u8,
+    client: &mut Client,
+    work: impl Fn(&mut Client) -> Result<()>,
+) -> Result<()> {
+    let resets = || {
+        anyhow::Ok(
+            cluster.member(id).log()?.iter().filter(|line| line.text.contains("LogicalUnitReset")).count(),
+        )
+    };
+    let mut seen = 0;
+    loop {
+        let Err(error) = work(client) else { return Ok(()) };
+        let before = std::mem::replace(&mut seen, resets()?);
+        if seen == before {
+            return Err(error);
+        }
+        *client = login(cluster, id, 2)?;
+    }
+}
+
 /// Each node is killed in turn, while our initiator writes over both paths.
 fn kills(world: &World, cluster: &mut Cluster<'_>, dir: &Path) -> Result<()> {
     let initiator =
@@ -290,13 +313,15 @@ fn kills(world: &World, cluster: &mut Cluster<'_>, dir: &Path) -> Result<()> {
         let status = full_status(&mut doomed)?;
         cluster.kill(victim)?;
         cluster.settles(&[3 - victim])?;
-        let states: Vec<u8> = groups(&mut other)?.into_iter().map(|(_, state)| state).collect();
-        ensure!(
-            states == NODES.map(|id| if id == victim { 3 } else { 0 }),
-            "without web{victim}: {states:?}"
-        );
-        ensure!(full_status(&mut other)? == status, "other reservations without web{victim}");
-        count(&mut other).context("COMPARE AND WRITE on the node that is left")?;
+        in_spite_of_resets(cluster, 3 - victim, &mut other, |other| {
+            let states: Vec<u8> = groups(other)?.into_iter().map(|(_, state)| state).collect();
+            ensure!(
+                states == NODES.map(|id| if id == victim { 3 } else { 0 }),
+                "without web{victim}: {states:?}"
+            );
+            ensure!(full_status(other)? == status, "other reservations without web{victim}");
+            count(other).map(drop).context("COMPARE AND WRITE on the node that is left")
+        })?;
         cluster.launch(victim)?;
         dual::whole(cluster)?;
         until(PATIENCE, "both ports are active", || {
