@@ -1,0 +1,2 @@
+//! `plinth backup` and `plinth restore`.
+#![allow(clippy::disallowed_methods, clippy::disallowed_types)]

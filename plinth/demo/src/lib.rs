@@ -1,0 +1,2 @@
+//! `plinth demo`.
+#![allow(clippy::disallowed_methods, clippy::disallowed_types)]

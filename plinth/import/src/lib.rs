@@ -1,0 +1,2 @@
+//! `plinth import`.
+#![allow(clippy::disallowed_methods, clippy::disallowed_types)]
