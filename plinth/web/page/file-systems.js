@@ -1,0 +1,30 @@
+// File systems and who has them mounted.
+
+import { state } from './explain.js';
+import { bytes, count, plural } from './format.js';
+import { graphs } from './graphs.js';
+import { paged, table } from './lists.js';
+import { item } from './widgets.js';
+
+const columns = (name) => [
+  ['Machine', ({ machine }) => machine],
+  ['State', (mount) => state(mount, `${name} on ${mount.machine}`, mount.state), 'bare'],
+  ['At', ({ path }) => path],
+  ['Device', ({ device }) => device],
+  ['Journal', ({ journal }) => journal, 'number'],
+  ['Glocks', ({ glocks }) => count(glocks), 'number'],
+  ['Open files', ({ open_files }) => count(open_files), 'number'],
+  ['Why', ({ why }) => why],
+];
+
+function one({ name, size_bytes, journals, mounts }) {
+  const facts = [bytes(size_bytes), plural(journals, 'journal'), plural(mounts.length, 'mount')];
+  return item({ name, facts }, table(`Mounts of ${name}`, columns(name), mounts, ({ machine, path }) => `${machine} ${path}`));
+}
+
+export const fileSystems = {
+  id: 'file-systems',
+  title: 'File systems',
+  things: (overview) => overview.file_systems,
+  draw: ({ file_systems: all }) => [paged({ name: 'file systems', what: 'file systems', size: 6 }, all, (shown) => shown.map(one)), graphs('file_system')],
+};

@@ -1,0 +1,42 @@
+// Mirrored devices, as each of their sides sees them.
+
+import { actionButton } from './actions.js';
+import { state } from './explain.js';
+import { byteRate, bytes, duration, percent, plural } from './format.js';
+import { graphs } from './graphs.js';
+import { paged, table } from './lists.js';
+import { item, meter, quiet, tag } from './widgets.js';
+
+function progress({ sides }, name) {
+  const side = sides.find((one) => one.progress);
+  if (!side) return null;
+  const { what, ratio, bytes_per_second, seconds_left } = side.progress;
+  const left = seconds_left === null ? '' : `, ${duration(seconds_left)} left`;
+  return meter(ratio, `${what} of ${name}`, `${what} ${percent(ratio)} at ${byteRate(bytes_per_second)}${left}`);
+}
+
+const columns = (name) => [
+  ['Machine', ({ machine }) => machine],
+  ['Connection', (side) => [state(side, `${name} on ${side.machine}`, side.connection), side.suspended && tag('suspended', 'bad')], 'bare'],
+  ['Role / peer', ({ role, peer_role }) => [role, quiet(` / ${peer_role}`)]],
+  ['Disk / peer', ({ disk, peer_disk }) => [disk, quiet(` / ${peer_disk}`)]],
+  ['Device', ({ device }) => device],
+  ['Out of sync', ({ out_of_sync_bytes }) => bytes(out_of_sync_bytes), 'number'],
+];
+
+function one(replica) {
+  const { resource, volume, size_bytes, sides } = replica;
+  const name = `${resource}/${volume}`;
+  const verifier = sides.find(({ connection }) => connection === 'Connected') ?? sides[0];
+  const buttons = verifier && actionButton('Verify', `Verify ${resource}`, ['', { kind: 'verify', machine: verifier.machine, resource }]);
+  const head = { name, facts: [bytes(size_bytes), progress(replica, name)], buttons };
+  return item(head, table(`Sides of ${name}`, columns(name), sides, ({ machine }) => machine));
+}
+
+export const replicas = {
+  id: 'replicas',
+  title: 'Replicas',
+  things: (overview) => overview.replicas,
+  summary: (overview) => plural(overview.replicas.length, 'device'),
+  draw: (overview) => [paged({ name: 'replicas', what: 'replicas', size: 6 }, overview.replicas, (shown) => shown.map(one)), graphs('replica')],
+};

@@ -1,0 +1,43 @@
+// iSCSI targets with their units and sessions.
+
+import { state } from './explain.js';
+import { bytes, plural } from './format.js';
+import { graphs } from './graphs.js';
+import { paged, table } from './lists.js';
+import { fold, item, names, status } from './widgets.js';
+
+const unitColumns = [
+  ['Unit', ({ lun }) => `LUN ${lun}`, 'whole'],
+  ['State', ({ online }) => (online ? status('ok', 'online') : status('bad', 'offline')), 'bare'],
+  ['Size', ({ size_bytes }) => bytes(size_bytes), 'number'],
+  ['Stands on', ({ path }) => path, 'rest'],
+];
+
+const sessionColumns = [
+  ['Initiator', ({ initiator }) => initiator],
+  ['From', ({ addresses }) => names(addresses)],
+  ['Session', ({ id }) => id, 'number'],
+];
+
+function one(target, _place, all) {
+  const { name, machine, portals, units, sessions } = target;
+  const key = `${name} on ${machine}`;
+  const list = (what, columns, rows, keyOf) => {
+    const content = () => paged({ name: `${what} ${key}`, what: `${what}s of ${name}` }, rows, (shown) => table(`${what}s of ${key}`, columns, shown, keyOf));
+    return rows.length > 0 && fold(`${what} ${key}`, plural(rows.length, what), content, all.length === 1 || target.level !== 'ok');
+  };
+  const word = target.level === 'ok' ? 'ready' : 'in trouble';
+  return item(
+    { key, name, state: state(target, key, word), facts: [`on ${machine}`, portals.join(', '), sessions.length === 0 && 'no sessions'] },
+    list('unit', unitColumns, units.map((unit) => ({ ...unit, level: unit.online ? 'ok' : 'bad' })), ({ lun }) => lun),
+    list('session', sessionColumns, sessions, ({ id }) => id),
+  );
+}
+
+export const targets = {
+  id: 'targets',
+  title: 'Targets',
+  things: (overview) => overview.targets,
+  summary: ({ targets: all }) => plural(all.reduce((sum, target) => sum + target.sessions.length, 0), 'session'),
+  draw: ({ targets: all }) => [graphs('target', true), paged({ name: 'targets', what: 'targets', size: 8 }, all, (shown) => shown.map(one))],
+};
