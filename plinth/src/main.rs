@@ -15,7 +15,6 @@ macro_rules! eprintln {
 
 mod arguments;
 mod ask;
-mod demo;
 mod ha;
 mod iscsi;
 mod links;
@@ -177,10 +176,11 @@ static COMMANDS: &[Command] = &[
     own("service", "where a service of the cluster would run, and why", ha_ctl::service),
     own(BALANCER, "the load balancer, also as `plinth lvs status`, `explain` and so on", lvs_ctl::lvs),
     own("unit", "logical units whose reservations the cluster remembers", unit::main),
-    own("demo", "a target with a disk, in a folder of its own", demo::main),
+    own("demo", "a target with a disk, or a whole cluster, on this machine", demo::main),
     own("links", "makes a link for each command in a directory", links::main),
-    // For the node daemon alone, so that it has nothing to say about itself.
+    // For the node daemon and the demo alone, so that they have nothing to say about themselves.
     own(attach::helper::COMMAND, "", attach::helper::main),
+    own(demo::init::COMMAND, "", demo::init::main),
     own(gfs2_fs::forgetter::COMMAND, "", gfs2_fs::forgetter::main),
 ];
 

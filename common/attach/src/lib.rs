@@ -72,6 +72,14 @@ pub fn left(root: &Root) -> Vec<Attachment> {
     records.into_iter().filter_map(one).collect()
 }
 
+/// Takes down the loop devices that a daemon has left, where that and its helpers are dead and no other one will come.
+pub fn abandon(root: &Root) -> Result<(), AttachError> {
+    let records = record::Record::load_all(&root.join(attacher::DIR));
+    let records = records.map_err(|e| AttachError::system("read the records of attachments", e))?;
+    let loops = records.iter().filter(|record| record.backend == Backend::Fuse);
+    loops.map(fuse::abandon).fold(Ok(()), Result::and)
+}
+
 /// Why a device is not attached or detached.
 #[derive(Debug, thiserror::Error)]
 pub enum AttachError {

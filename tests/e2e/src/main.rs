@@ -18,6 +18,7 @@ mod net;
 mod records;
 mod replica;
 mod storage;
+mod tour;
 mod volumes;
 
 use std::process::ExitCode;
@@ -86,6 +87,7 @@ fn run(cli: &Cli) -> Result<bool> {
         volumes::all(&world, cli.hardness.load_seconds, &cases);
         cluster::all(&world.programs, &world.scratch, &cli.clusters, &cases)?;
         lvs::all(&world.programs, &world.scratch, &cli.clusters, &cases)?;
+        tour::all(&world.scratch, cli.clusters.runs, &cases);
     }
     Ok(cases.finish())
 }

@@ -147,8 +147,7 @@ impl LoopDevice {
     pub fn inherit(tools: &Tools, record: Record, fds: Option<Vec<Arc<OwnedFd>>>) -> Option<Self> {
         let Some(Ok([fuse, file])) = fds.map(<[_; 2]>::try_from) else {
             tracing::error!("{}: what kept it over the restart has died; it is detached", record.name);
-            let gone = record.path.as_ref().map(|path| detach_loop(path, &tag(&record.id), "force", KERNEL));
-            if let Some(Err(e)) = gone {
+            if let Err(e) = abandon(&record) {
                 tracing::error!("{}: {e}", record.name);
             }
             record.remove(&tools.dir);
@@ -291,6 +290,11 @@ impl AttachedDevice for LoopDevice {
         }
         serving.wait(until);
     }
+}
+
+/// Takes down the loop device of a file system that has ended.
+pub fn abandon(record: &Record) -> Result<(), AttachError> {
+    record.path.as_ref().map_or(Ok(()), |path| detach_loop(path, &tag(&record.id), "force", KERNEL))
 }
 
 fn tag(id: &str) -> String {

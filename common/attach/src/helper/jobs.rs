@@ -4,9 +4,10 @@
 use std::io::{self, BufRead, BufReader, Write};
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::net::UnixStream;
+use std::path::Path;
 
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
-use rustix::fs::{AtFlags, Mode, OFlags, StatxFlags, open, statx};
+use rustix::fs::{AtFlags, CWD, FileType, Mode, OFlags, StatxFlags, fstat, makedev, mknodat, open, statx};
 
 use crate::sys::{
     LO_FLAGS_DIRECT_IO, LO_FLAGS_PARTSCAN, LO_FLAGS_READ_ONLY, LoopInfo, clear_loop, configure_loop,
@@ -57,7 +58,11 @@ fn attach(tag: &str, block: u32, read_only: bool) -> io::Result<Made> {
     let control = open("/dev/loop-control", OFlags::RDWR | OFlags::CLOEXEC, Mode::empty())?;
     let flags = LO_FLAGS_DIRECT_IO | LO_FLAGS_PARTSCAN | if read_only { LO_FLAGS_READ_ONLY } else { 0 };
     for _ in 0..TRIES_MAX {
-        let path = format!("/dev/loop{}", free_loop(control.as_fd())?);
+        let name = format!("loop{}", free_loop(control.as_fd())?);
+        let path = format!("/dev/{name}");
+        if !Path::new(&path).exists() {
+            make_node(&name, &path)?;
+        }
         let device = open(&path, access | OFlags::CLOEXEC, Mode::empty())?;
         match configure_loop(device.as_fd(), file.as_fd(), block, LoopInfo::new(flags, tag)) {
             Ok(()) => return Ok(Some((path, device))),
@@ -67,6 +72,18 @@ fn attach(tag: &str, block: u32, read_only: bool) -> io::Result<Made> {
         }
     }
     Err(io::Error::from_raw_os_error(libc::EBUSY))
+}
+
+/// The /dev of a container gets no nodes from the kernel. The sticky bit says that this one goes with its attachment.
+fn make_node(name: &str, path: &str) -> io::Result<()> {
+    let number = std::fs::read_to_string(format!("/sys/class/block/{name}/dev"))?;
+    let number = number.trim_end().split_once(':');
+    let number = number.and_then(|(major, minor)| Some(makedev(major.parse().ok()?, minor.parse().ok()?)));
+    let mode = Mode::SVTX | Mode::RUSR | Mode::WUSR;
+    match mknodat(CWD, path, FileType::BlockDevice, mode, number.ok_or(io::ErrorKind::InvalidData)?) {
+        Ok(()) | Err(rustix::io::Errno::EXIST) => Ok(()),
+        Err(e) => Err(e.into()),
+    }
 }
 
 /// The loop driver takes the size that the kernel remembers, so it is made to ask.
@@ -117,7 +134,12 @@ fn detach(path: &str, tag: &str, how: &str) -> io::Result<()> {
     if is_unwanted()? {
         return Err(io::Error::from_raw_os_error(libc::ECANCELED));
     }
-    clear_loop(device.as_fd())
+    clear_loop(device.as_fd())?;
+    // While it is open here, nobody else gets its number.
+    if Mode::from_raw_mode(fstat(&device)?.st_mode).contains(Mode::SVTX) {
+        std::fs::remove_file(path)?;
+    }
+    Ok(())
 }
 
 /// Refuses a device that somebody has; puts on the medium what was written to it.

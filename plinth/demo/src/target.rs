@@ -1,68 +1,37 @@
 //! `plinth demo`: a target with a disk of its own in a folder of its own, from examples/targets.conf, with nothing to
 //! configure.
 
-use std::ffi::OsString;
 use std::fs::{self, File};
 use std::net::{Ipv4Addr, SocketAddr, TcpListener};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::Command;
 use std::sync::Arc;
 
 use anyhow::{Context as _, Result, bail};
 use base::Root;
-use clap::Parser;
 use service::Ending;
 use target_daemon::tgtd::{Daemon, Options};
 use tool::output::for_shell;
 
-const EXAMPLE: &str = include_str!("../../examples/targets.conf");
+const EXAMPLE: &str = include_str!("../../../examples/targets.conf");
 /// The example's disk, which the demo replaces by its own.
 const EXAMPLE_DISK: &str = "/srv/plinth/disk1.img";
 const TARGET: &str = "iqn.2026-01.com.example:disk1";
 /// The port of iSCSI, where it is free.
 const PORT: u16 = 3260;
 
-/// Starts an iSCSI target with a disk, in the foreground, and says how to reach it.
-#[derive(Debug, Parser)]
-#[command(name = "plinth demo", version)]
-struct Arguments {
-    /// where its files are kept
-    #[arg(long, value_name = "DIR", default_value = "plinth-demo")]
-    dir: PathBuf,
-    /// size of the disk, MiB
-    #[arg(long, value_name = "MIB", default_value_t = 1024)]
-    size: u64,
-    /// the port on 127.0.0.1; without it 3260, or any that is free
-    #[arg(long)]
-    port: Option<u16>,
-}
-
-/// Runs the command; gives its exit code.
-pub fn main(arguments: &[OsString]) -> i32 {
-    let parsed = match crate::arguments::parse::<Arguments>(arguments) {
-        Ok(parsed) => parsed,
-        Err(code) => return code,
-    };
-    match run(&parsed) {
-        Ok(()) => 0,
-        Err(e) => {
-            eprintln!("plinth demo: {e:#}");
-            1
-        }
-    }
-}
-
-fn run(arguments: &Arguments) -> Result<()> {
+/// Runs it in the foreground, with a disk of `mib`.
+pub fn run(dir: &Path, mib: u64, port: Option<u16>) -> Result<()> {
     service::logging::start(false);
-    fs::create_dir_all(&arguments.dir).with_context(|| arguments.dir.display().to_string())?;
-    let dir = arguments.dir.canonicalize().with_context(|| arguments.dir.display().to_string())?;
+    fs::create_dir_all(dir).with_context(|| dir.display().to_string())?;
+    let dir = dir.canonicalize().with_context(|| dir.display().to_string())?;
     let disk = dir.join("disk1.img");
-    make_disk(&disk, arguments.size)?;
+    make_disk(&disk, mib)?;
     let conf = dir.join("etc/tgt/targets.conf");
     fs::create_dir_all(dir.join("etc/tgt"))?;
     fs::write(&conf, EXAMPLE.replace(EXAMPLE_DISK, &disk.to_string_lossy()))
         .with_context(|| conf.display().to_string())?;
-    let at = SocketAddr::from((Ipv4Addr::LOCALHOST, free_port(arguments.port)?));
+    let at = SocketAddr::from((Ipv4Addr::LOCALHOST, free_port(port)?));
     let ending = Ending::default();
     let options = Options {
         foreground: true,
@@ -93,7 +62,7 @@ fn run(arguments: &Arguments) -> Result<()> {
         daemon.stop();
         bail!("tgt-admin could not apply {} ({admin})", conf.display());
     }
-    print!("{}", welcome(at, &disk, &dir, arguments.size));
+    say!("{}", welcome(at, &disk, &dir, mib));
     let ended = ending.wait();
     daemon.stop();
     ended
@@ -128,7 +97,8 @@ fn welcome(at: SocketAddr, disk: &Path, dir: &Path, mib: u64) -> String {
          Discover it:   iscsi-ls -s iscsi://{at}\n\
          or:            iscsiadm -m discovery -t sendtargets -p {at}\n\
          Look at it:    {root} {program} tgtadm --lld iscsi --mode target --op show\n\
-         End it:        Ctrl-C\n\n",
+         A whole SAN:   {program} demo --cluster\n\
+         End it:        Ctrl-C\n",
         disk.display()
     )
 }

@@ -1,0 +1,232 @@
+//! `plinth demo --cluster`: the process that has the machines, carries the plan out on them, and answers the other commands.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::{Duration, Instant};
+
+use anyhow::{Context as _, Result, anyhow, bail, ensure};
+use control::{Failure, Handler, Peer, Server};
+use serde_json::Value;
+use service::{End, Ending, Teller};
+
+use crate::arguments::Arguments;
+use crate::folder::Folder;
+use crate::machine::{Door, init};
+use crate::overview::{self, Machine, Overview, Switching};
+use crate::plan::{self, Settings, Shape, Step, Work};
+use crate::process::QUICK;
+use crate::room::Room;
+
+/// How long a step may take on a machine.
+const STEP: Duration = Duration::from_secs(300);
+/// Lines of a machine's log that are shown where a step fails on it.
+const LOG_LINES: usize = 15;
+
+struct Demo {
+    folder: Folder,
+    /// None once it ends.
+    room: Mutex<Option<Room>>,
+    settings: Settings,
+    is_bare: bool,
+    is_ready: AtomicBool,
+    teller: Teller,
+}
+
+/// How much is said on the way.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Talk {
+    Commands,
+    Titles,
+    Json,
+}
+
+/// Runs until it is told to end, and takes away all that it made.
+pub fn run(folder: &Folder, shape: Shape, arguments: &Arguments) -> Result<()> {
+    crate::needs::all()?;
+    let ending = Ending::default();
+    let hung_up = ending.teller();
+    ending.serve_signals(move || hung_up.end(End::Request))?;
+    let talk = match (arguments.json, arguments.quiet) {
+        (true, _) => Talk::Json,
+        (_, true) => Talk::Titles,
+        _ => Talk::Commands,
+    };
+    let taken = folder.take()?;
+    let ran = Room::new(folder, shape).and_then(|room| {
+        let settings = Settings::of(shape, room.switch.subnet, &password()?);
+        let (room, is_ready) = (Mutex::new(Some(room)), AtomicBool::new(false));
+        let (folder, is_bare, teller) = (folder.clone(), arguments.bare, ending.teller());
+        Arc::new(Demo { folder, room, settings, is_bare, is_ready, teller }).live(shape, talk, &ending)
+    });
+    ran.and(taken.remove())?;
+    if talk != Talk::Json {
+        say!("The demo has ended, and its machines and disks are gone.");
+    }
+    Ok(())
+}
+
+fn password() -> Result<String> {
+    Ok(format!("{:016x}", getrandom::u64().map_err(|e| anyhow!("no random number for a password: {e}"))?))
+}
+
+impl Demo {
+    fn live(self: Arc<Self>, shape: Shape, talk: Talk, ending: &Ending) -> Result<()> {
+        let (_open, socket) = self.folder.socket()?;
+        let _server = Server::bind(&socket, Arc::clone(&self) as _).context("the demo's socket")?;
+        std::thread::scope(|scope| {
+            scope.spawn(|| {
+                if let Err(e) = self.build(shape, talk) {
+                    self.teller.end(End::Failed(format!("{e:#}")));
+                }
+            });
+            let ended = ending.wait();
+            // A step that is under way ends with its machine.
+            let room = self.room.lock().unwrap_or_else(PoisonError::into_inner).take();
+            ended.and(room.map_or(Ok(()), Room::end))
+        })
+    }
+
+    fn with<T>(&self, work: impl FnOnce(&mut Room) -> Result<T>) -> Result<T> {
+        work(
+            self.room
+                .lock()
+                .unwrap_or_else(PoisonError::into_inner)
+                .as_mut()
+                .context("the demo is ending")?,
+        )
+    }
+
+    fn build(&self, shape: Shape, talk: Talk) -> Result<()> {
+        let began = Instant::now();
+        let steps = if self.is_bare { Vec::new() } else { plan::steps(shape) };
+        let title = |number: usize, title: &str| match talk {
+            Talk::Json => {}
+            _ => say!("[{:>2}/{}, {:>2} s] {title}", number + 1, steps.len() + 1, began.elapsed().as_secs()),
+        };
+        let names: Vec<String> = shape.machines().into_iter().map(|(name, _)| name).collect();
+        title(0, &format!("Machines on a switch: {}", names.join(", ")));
+        names.iter().try_for_each(|name| self.with(|room| room.power_on(name)).map(drop))?;
+        for (number, step) in (1..).zip(&steps) {
+            title(number, step.title);
+            if talk == Talk::Commands {
+                say!("{}", crate::script::shown(step, &self.settings));
+            }
+            self.take(step).with_context(|| format!("step {} ({}) failed", number + 1, step.title))?;
+        }
+        self.is_ready.store(true, Ordering::Release);
+        let overview = self.overview()?;
+        match talk {
+            Talk::Json => say!("{}", serde_json::to_string(&overview)?),
+            _ => say!("{}", welcome(&overview, &self.folder.command(), began.elapsed())),
+        }
+        Ok(())
+    }
+
+    fn door(&self, name: &str) -> Result<Door> {
+        self.with(|room| room.machine(name)?.door().with_context(|| format!("{name} is off")))
+    }
+
+    /// On all of its machines at once.
+    fn take(&self, step: &Step) -> Result<()> {
+        let (words, input) = match &step.work {
+            Work::Commands(text) => (vec!["sh", "-e"], self.settings.fill(text).into_bytes()),
+            Work::Copy { from, file, to } => {
+                (plan::receiver(to), self.door(from)?.run(&["cat", file], &[], QUICK)?.success()?)
+            }
+        };
+        let on = |name: &String| {
+            let done = self.door(name)?.run(&words, &input, STEP).and_then(|said| said.success());
+            done.map(drop).map_err(|e| anyhow!("on {name}: {e:#}{}", self.log(name)))
+        };
+        std::thread::scope(|scope| {
+            let all: Vec<_> = step.on.iter().map(|name| scope.spawn(|| on(name))).collect();
+            all.into_iter().try_for_each(|one| one.join().map_err(|_| anyhow!("a thread panicked"))?)
+        })
+    }
+
+    /// The end of a machine's log, for a message: the file goes with the demo.
+    fn log(&self, name: &str) -> String {
+        let path = self.folder.root(name).join(init::LOG.trim_start_matches('/'));
+        let Ok(log) = std::fs::read_to_string(path) else { return String::new() };
+        let lines: Vec<&str> = log.lines().collect();
+        format!("\nThe end of its log:\n{}", lines[lines.len().saturating_sub(LOG_LINES)..].join("\n"))
+    }
+
+    fn overview(&self) -> Result<Overview> {
+        self.with(|room| {
+            Ok(Overview {
+                ready: self.is_ready.load(Ordering::Acquire),
+                bare: self.is_bare,
+                interface: room.switch.interface.clone(),
+                address: room.switch.subnet.address(plan::SITE),
+                user: plan::USER.into(),
+                password: self.settings.fill("@PASSWORD@"),
+                machines: room.machines(),
+            })
+        })
+    }
+
+    fn switch(&self, what: Switching, name: &str) -> Result<Machine> {
+        ensure!(
+            self.is_ready.load(Ordering::Acquire),
+            "the demo is not ready yet: `status --wait` waits for it"
+        );
+        match what {
+            Switching::Kill => self.with(|room| room.power_off(name))?,
+            Switching::Cut => self.with(|room| room.plug(name, false))?,
+            Switching::Heal => self.with(|room| room.plug(name, true))?,
+            Switching::Start => {
+                let door = self.with(|room| room.power_on(name))?;
+                let start = format!("[ ! -x {0} ] || {0}", plan::AT_BOOT);
+                let started = door.run(&["sh", "-c", &start], &[], STEP)?.success();
+                started.with_context(|| format!("{name} is on, but its {} failed", plan::AT_BOOT))?;
+            }
+        }
+        self.with(|room| room.machine(name))
+    }
+
+    fn answer(&self, op: &str, body: Value) -> Result<Value> {
+        Ok(match op {
+            overview::OVERVIEW => serde_json::to_value(self.overview()?)?,
+            overview::SWITCH => {
+                let (what, name): (Switching, String) = serde_json::from_value(body)?;
+                serde_json::to_value(self.switch(what, &name)?)?
+            }
+            overview::STOP => {
+                self.teller.end(End::Request);
+                Value::Null
+            }
+            _ => bail!("the demo that runs does not know `{op}`"),
+        })
+    }
+}
+
+impl Handler for Demo {
+    fn handle(&self, _: Peer, op: &str, body: Value, _: &mut dyn FnMut(Value)) -> Result<Value, Failure> {
+        self.answer(op, body).map_err(|e| Failure::new("failed", format!("{e:#}")))
+    }
+}
+
+fn welcome(overview: &Overview, demo: &str, took: Duration) -> String {
+    let (what, tries): (_, &[_]) = match overview.bare {
+        true => ("The machines are", &[("on web1", "a shell there"), ("status", "their addresses")]),
+        false => (
+            "The SAN is",
+            &[
+                ("status", "how the machines do"),
+                ("on web1 pcs status", "any command there; without one, a shell"),
+                ("load", "requests to the web site, and what they meet"),
+                ("kill web1", "its power goes off; `start web1` turns it on"),
+                ("cut web2", "its cable is pulled; `heal web2` plugs it in"),
+            ],
+        ),
+    };
+    let mut table = tool::Table::default().indent(2).gap(3);
+    table.extend(tries.iter().map(|(words, does)| [format!("{demo} {words}"), format!("# {does}")]));
+    format!(
+        "\n{what} ready, after {} s.\n\n{}In another terminal, as root and in this folder:\n\n{table}\n\
+         End it: Ctrl-C, or {demo} stop",
+        took.as_secs(),
+        crate::status::places(overview)
+    )
+}

@@ -1,0 +1,136 @@
+//! A cluster's files: all are below `DIR/cluster`, which is there while it runs.
+
+use std::fs::{self, File};
+use std::io;
+use std::os::fd::AsRawFd;
+use std::os::unix::fs::DirBuilderExt;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+
+use anyhow::{Context as _, Result, bail, ensure};
+use service::lock::{self, LockError};
+use tool::output::for_shell;
+
+/// The demo's process has it. It also says that the folder is a demo's, and may be emptied.
+const LOCK: &str = "demo.lock";
+const CONSOLE: &str = "console";
+/// How long the machines of a demo that was killed may take to go off.
+const GOING_OFF: Duration = Duration::from_secs(60);
+
+/// See the module.
+#[derive(Clone, Debug)]
+pub struct Folder {
+    dir: PathBuf,
+    own: PathBuf,
+}
+
+/// The folder is this process's.
+#[derive(Debug)]
+pub struct Taken {
+    folder: Folder,
+    _lock: File,
+}
+
+impl Folder {
+    pub fn of(dir: &Path) -> Folder {
+        Folder { dir: dir.to_owned(), own: dir.join("cluster") }
+    }
+
+    /// How the user calls the demo of this folder.
+    pub fn command(&self) -> String {
+        let program = std::env::args().next().unwrap_or_else(|| "plinth".into());
+        let dir = match self.dir == Path::new(crate::arguments::DIR) {
+            true => String::new(),
+            false => format!(" --dir {}", for_shell(&self.dir.to_string_lossy())),
+        };
+        format!("{} demo{dir}", for_shell(&program))
+    }
+
+    pub fn dir(&self) -> &Path {
+        &self.dir
+    }
+
+    /// What a machine has as `/`.
+    pub fn root(&self, machine: &str) -> PathBuf {
+        self.own.join(machine)
+    }
+
+    /// What a machine's init says. It is locked for as long as anything of the machine runs.
+    pub fn console(&self, machine: &str) -> PathBuf {
+        self.own.join(format!("{machine}.{CONSOLE}"))
+    }
+
+    /// The path of the control socket, which holds while the file is open: that of the folder may be too long for a socket.
+    pub fn socket(&self) -> io::Result<(File, PathBuf)> {
+        let folder = File::open(&self.own)?;
+        let path = format!("/proc/self/fd/{}/control", folder.as_raw_fd());
+        Ok((folder, path.into()))
+    }
+
+    /// Whether a demo was started here, and has not cleaned up.
+    pub fn is_used(&self) -> bool {
+        self.own.join(LOCK).exists()
+    }
+
+    /// Whether that demo's process still runs.
+    pub fn is_held(&self) -> bool {
+        File::open(self.own.join(LOCK)).is_ok_and(|file| file.try_lock_shared().is_err())
+    }
+
+    /// Makes it, or empties what a demo that was killed has left.
+    pub fn take(&self) -> Result<Taken> {
+        let shown = self.own.display();
+        fs::create_dir_all(&self.dir).with_context(|| self.dir.display().to_string())?;
+        match fs::DirBuilder::new().mode(0o700).create(&self.own) {
+            Err(e) if e.kind() == io::ErrorKind::AlreadyExists => {
+                let is_empty = fs::read_dir(&self.own).with_context(|| shown.to_string())?.next().is_none();
+                ensure!(
+                    is_empty || self.is_used(),
+                    "{shown} is there, and is no demo's: choose another --dir"
+                );
+            }
+            made => made.with_context(|| shown.to_string())?,
+        }
+        let lock = match lock::take(&self.own.join(LOCK)) {
+            Err(LockError::Taken { .. }) => bail!(
+                "a demo runs in {} already: `{} stop` ends it, and another --dir starts a second one",
+                self.dir.display(),
+                self.command()
+            ),
+            taken => taken?,
+        };
+        self.empty()?;
+        Ok(Taken { folder: self.clone(), _lock: lock })
+    }
+
+    fn empty(&self) -> Result<()> {
+        let entries = fs::read_dir(&self.own)?.map(|entry| Ok(entry?.path()));
+        let entries = entries.collect::<io::Result<Vec<PathBuf>>>()?;
+        let until = Instant::now() + GOING_OFF;
+        for console in entries.iter().filter(|path| path.extension().is_some_and(|end| end == CONSOLE)) {
+            while let Err(e) = lock::take(console) {
+                let waits = matches!(e, LockError::Taken { .. }) && Instant::now() < until;
+                ensure!(waits, "a machine of the demo does not go off: {e}");
+                std::thread::sleep(Duration::from_millis(20));
+            }
+        }
+        for path in entries.iter().filter(|path| !path.ends_with(LOCK)) {
+            let is_folder = path.symlink_metadata()?.is_dir();
+            let removed = if is_folder { fs::remove_dir_all(path) } else { fs::remove_file(path) };
+            removed.with_context(|| format!("cannot remove {}", path.display()))?;
+        }
+        Ok(())
+    }
+}
+
+impl Taken {
+    /// Removes everything.
+    pub fn remove(self) -> Result<()> {
+        let Folder { dir, own } = &self.folder;
+        self.folder.empty()?;
+        fs::remove_file(own.join(LOCK))?;
+        // What others have put there since, or beside it, stays.
+        let _ = fs::remove_dir(own).and_then(|()| fs::remove_dir(dir));
+        Ok(())
+    }
+}

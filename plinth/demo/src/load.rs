@@ -1,0 +1,244 @@
+//! `plinth demo load`: visitors of the web site, who come at a steady rate whatever the ones before them met.
+
+use std::collections::BTreeMap;
+use std::io::{self, ErrorKind, Read, Write};
+use std::net::{SocketAddr, TcpStream};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::{Duration, Instant};
+
+use anyhow::{Result, ensure};
+use clap::value_parser;
+use serde::Serialize;
+use service::{End, Ending};
+
+use crate::folder::Folder;
+use crate::serve::NODE_HEADER;
+
+const FAILED: i32 = 3;
+/// A connection that is silent for so long is given up: what went to a machine as it died is never answered.
+const SILENCE: Duration = Duration::from_secs(1);
+/// Requests that wait at a time, each with a descriptor.
+const WAITING_MAX: u64 = 900;
+const ANSWER_BYTES_MAX: u64 = 1 << 20;
+const HEADERS_MAX: usize = 32;
+/// Nodes, and kinds of errors, that are told apart.
+const NAMES_MAX: usize = 64;
+
+#[derive(Debug, clap::Args)]
+pub struct Options {
+    /// for how long; without it, until Ctrl-C
+    #[arg(long, value_parser = value_parser!(u32).range(1..))]
+    seconds: Option<u32>,
+    /// requests a second, each on a connection of its own
+    #[arg(long, default_value_t = 20, value_parser = value_parser!(u32).range(1..=1000))]
+    rate: u32,
+    /// for so long a request is sent again whose connection breaks or is silent for a second; with 0 that is an error
+    #[arg(long, value_name = "SECONDS", default_value_t = 30)]
+    patience: u16,
+}
+
+#[derive(Debug, Default, Serialize)]
+struct Tally {
+    requests: u64,
+    /// Those of them that needed more than one connection.
+    sent_again: u64,
+    errors: u64,
+    /// The longest time in which nobody got a page.
+    longest_stall_ms: u128,
+    /// The longest time that one request took.
+    slowest_ms: u128,
+    answered_by: BTreeMap<String, u64>,
+    error_kinds: BTreeMap<String, u64>,
+    #[serde(skip)]
+    ended: u64,
+    /// When the last page came, from the beginning.
+    #[serde(skip)]
+    last: Duration,
+}
+
+/// What became of a request.
+struct Visit {
+    node: io::Result<String>,
+    tries: u32,
+    took: Duration,
+}
+
+impl Tally {
+    fn count(&mut self, visit: Visit, now: Duration) {
+        self.ended += 1;
+        self.sent_again += u64::from(visit.tries > 1);
+        self.slowest_ms = self.slowest_ms.max(visit.took.as_millis());
+        self.stall_until(now);
+        let (names, name) = match visit.node {
+            Ok(node) => {
+                self.last = now;
+                (&mut self.answered_by, node)
+            }
+            Err(e) => {
+                self.errors += 1;
+                (&mut self.error_kinds, e.to_string())
+            }
+        };
+        if names.len() < NAMES_MAX || names.contains_key(&name) {
+            *names.entry(name).or_default() += 1;
+        }
+    }
+
+    fn stall_until(&mut self, now: Duration) {
+        self.longest_stall_ms = self.longest_stall_ms.max(now.saturating_sub(self.last).as_millis());
+    }
+
+    fn text(&self) -> String {
+        let kinds: String =
+            self.error_kinds.iter().map(|(kind, n)| format!("\n  {n} times: {kind}")).collect();
+        format!(
+            "requests       {}\nsent again     {}\nerrors         {}{kinds}\nlongest stall  {} ms\n\
+             slowest        {} ms\nanswered by    {}",
+            self.requests,
+            self.sent_again,
+            self.errors,
+            self.longest_stall_ms,
+            self.slowest_ms,
+            since(&self.answered_by, &BTreeMap::new())
+        )
+    }
+}
+
+fn since(now: &BTreeMap<String, u64>, before: &BTreeMap<String, u64>) -> String {
+    let more = now.iter().map(|(node, n)| (node, n - before.get(node).unwrap_or(&0)));
+    let more: Vec<String> = more.filter(|(_, n)| *n > 0).map(|(node, n)| format!("{node}: {n}")).collect();
+    if more.is_empty() { "nobody".into() } else { more.join(", ") }
+}
+
+/// The node that sent a whole page.
+fn node_of(bytes: &[u8]) -> io::Result<String> {
+    let mut headers = [httparse::EMPTY_HEADER; HEADERS_MAX];
+    let mut answer = httparse::Response::new(&mut headers);
+    let httparse::Status::Complete(head) = answer.parse(bytes).map_err(io::Error::other)? else {
+        return Err(ErrorKind::UnexpectedEof.into());
+    };
+    let header = |name: &str| {
+        let found = answer.headers.iter().find(|header| header.name.eq_ignore_ascii_case(name))?;
+        Some(base::text::shown(&String::from_utf8_lossy(found.value)).into_owned())
+    };
+    let node = header(NODE_HEADER).unwrap_or_else(|| "another server".into());
+    match (answer.code.unwrap_or(0), header("content-length").and_then(|n| n.parse::<usize>().ok())) {
+        (200, Some(length)) if bytes.len() - head < length => Err(ErrorKind::UnexpectedEof.into()),
+        (200, _) => Ok(node),
+        (code, _) => Err(io::Error::other(format!("status {code} from {node}"))),
+    }
+}
+
+fn get(site: SocketAddr) -> io::Result<String> {
+    let mut server = TcpStream::connect_timeout(&site, SILENCE)?;
+    server.set_read_timeout(Some(SILENCE))?;
+    server.write_all(format!("GET / HTTP/1.1\r\nHost: {site}\r\nConnection: close\r\n\r\n").as_bytes())?;
+    let mut bytes = Vec::new();
+    match server.take(ANSWER_BYTES_MAX).read_to_end(&mut bytes) {
+        Err(e) if e.kind() == ErrorKind::WouldBlock => Err(ErrorKind::TimedOut.into()),
+        read => read.and_then(|_| node_of(&bytes)),
+    }
+}
+
+fn visit(site: SocketAddr, patience: Duration) -> Visit {
+    let (began, mut tries) = (Instant::now(), 0);
+    loop {
+        tries += 1;
+        let node = get(site);
+        let lost = [
+            ErrorKind::TimedOut,
+            ErrorKind::ConnectionReset,
+            ErrorKind::BrokenPipe,
+            ErrorKind::UnexpectedEof,
+        ];
+        if !node.as_ref().is_err_and(|e| lost.contains(&e.kind())) || began.elapsed() >= patience {
+            return Visit { node, tries, took: began.elapsed() };
+        }
+        // A server that breaks each connection is not asked without a pause.
+        std::thread::sleep((SILENCE / 10 * tries).saturating_sub(began.elapsed()));
+    }
+}
+
+/// Set by Ctrl-C.
+fn interruption() -> Result<Arc<AtomicBool>> {
+    let (ending, is_over) = (Ending::default(), Arc::new(AtomicBool::new(false)));
+    let (hung_up, set) = (ending.teller(), Arc::clone(&is_over));
+    ending.serve_signals(move || hung_up.end(End::Request))?;
+    std::thread::Builder::new().spawn(move || set.store(ending.wait().is_ok(), Ordering::Release))?;
+    Ok(is_over)
+}
+
+pub fn run(folder: &Folder, options: &Options, json: bool) -> Result<i32> {
+    let overview = crate::verbs::overview(folder)?;
+    ensure!(overview.ready, "the demo is not ready yet: `status --wait` waits for it");
+    let site = SocketAddr::from((overview.address, 80));
+    let (patience, rate) = (Duration::from_secs(options.patience.into()), u64::from(options.rate));
+    let (is_over, tally, began) = (interruption()?, Mutex::new(Tally::default()), Instant::now());
+    let locked = || tally.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut before = BTreeMap::new();
+    std::thread::scope(|scope| {
+        for number in 1..=options.seconds.map_or(u64::MAX, |seconds| u64::from(seconds) * rate) {
+            let mut now = locked();
+            now.requests += 1;
+            let visitor = || {
+                let visit = visit(site, patience);
+                locked().count(visit, began.elapsed());
+            };
+            let sent = match now.requests - now.ended > WAITING_MAX {
+                true => Err(io::Error::other(format!("not sent, since {WAITING_MAX} others wait"))),
+                false => std::thread::Builder::new().spawn_scoped(scope, visitor),
+            };
+            if let Err(e) = sent {
+                now.count(Visit { node: Err(e), tries: 0, took: Duration::ZERO }, began.elapsed());
+            }
+            drop(now);
+            std::thread::sleep(Duration::from_millis(number * 1000 / rate).saturating_sub(began.elapsed()));
+            if number % rate == 0 {
+                let now = locked();
+                let (waiting, nodes) = (now.requests - now.ended, since(&now.answered_by, &before));
+                let line =
+                    format!("{:>4} s  {waiting:>3} waiting  {} errors  {nodes}", number / rate, now.errors);
+                before = now.answered_by.clone();
+                drop(now);
+                if !json {
+                    say!("{line}");
+                }
+                // Once the demo has ended, its address may be somebody else's.
+                is_over.fetch_or(!folder.is_held(), Ordering::AcqRel);
+            }
+            if is_over.load(Ordering::Acquire) || tool::output::is_unread() {
+                break;
+            }
+        }
+    });
+    let tally = locked();
+    say!("{}", if json { serde_json::to_string_pretty(&*tally)? } else { format!("\n{}", tally.text()) });
+    Ok(if tally.errors == 0 { 0 } else { FAILED })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_whole_page_counts() {
+        let page = b"HTTP/1.1 200 OK\r\nX-Node: web2\r\nContent-Length: 2\r\n\r\nhi";
+        assert_eq!(node_of(page).unwrap(), "web2");
+        for cut in 0..page.len() {
+            assert_eq!(node_of(&page[..cut]).unwrap_err().kind(), ErrorKind::UnexpectedEof);
+        }
+        let error = node_of(b"HTTP/1.1 500 No\r\nx-node: web1\r\n\r\n").unwrap_err();
+        assert_eq!(error.to_string(), "status 500 from web1");
+    }
+
+    #[test]
+    fn a_stall_lasts_from_one_page_to_the_next() {
+        let mut tally = Tally::default();
+        for (node, tries, at) in [(Some("web1"), 1, 100), (None, 1, 900), (Some("web2"), 3, 2100)] {
+            let node = node.map(str::to_owned).ok_or_else(|| ErrorKind::ConnectionRefused.into());
+            tally.count(Visit { node, tries, took: Duration::ZERO }, Duration::from_millis(at));
+        }
+        assert_eq!((tally.longest_stall_ms, tally.errors, tally.sent_again), (2000, 1, 1));
+    }
+}

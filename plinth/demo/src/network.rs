@@ -1,0 +1,139 @@
+//! The machines' network: a bridge in a namespace of its own, with a cable to each machine and one to the host.
+
+use std::net::Ipv4Addr;
+use std::process::Command;
+
+use anyhow::{Context as _, Result, bail, ensure};
+
+use crate::process::{self, Powered, QUICK};
+
+/// The first three bytes of the subnets that are tried: some of each private range, since a VPN may route a whole one.
+const RANGES: [[u8; 3]; 3] = [[10, 77, 0], [172, 29, 77], [192, 168, 177]];
+const SUBNETS_OF_A_RANGE: u8 = 32;
+/// A shorter prefix is a way to everywhere, or to half of it.
+const PREFIX_MIN: u32 = 8;
+/// The last byte of the host's address.
+const HOST: u8 = 1;
+
+/// 256 addresses.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Subnet([u8; 3]);
+
+impl Subnet {
+    /// The one that a demo gets where it is free.
+    pub const FIRST: Subnet = Subnet(RANGES[0]);
+
+    pub fn address(self, last: u8) -> Ipv4Addr {
+        let [a, b, c] = self.0;
+        Ipv4Addr::new(a, b, c, last)
+    }
+
+    /// Whether a route to `destination`, as `ip` writes it, has any of its addresses.
+    fn meets(self, destination: &str) -> bool {
+        let (address, prefix) = destination.split_once('/').unwrap_or((destination, "32"));
+        let (Ok(address), Ok(prefix)) = (address.parse::<Ipv4Addr>(), prefix.parse::<u32>()) else {
+            return false;
+        };
+        prefix >= PREFIX_MIN
+            && (address.to_bits() ^ self.address(0).to_bits()).leading_zeros() >= prefix.min(24)
+    }
+}
+
+/// The subnets that none of `routes` leads to, each with the name of its interface.
+fn free(routes: &[String]) -> impl Iterator<Item = (String, Subnet)> {
+    let of = |[a, b, c]: [u8; 3]| (0..SUBNETS_OF_A_RANGE).map(move |n| Subnet([a, b, c + n]));
+    let all = RANGES.into_iter().flat_map(of).enumerate();
+    let free = all.filter(|(_, subnet)| !routes.iter().any(|route| subnet.meets(route)));
+    free.map(|(number, subnet)| (format!("plinth-demo{number}"), subnet))
+}
+
+fn routes() -> Result<Vec<String>> {
+    let said =
+        process::run(process::plain("ip").args("-4 -json route show table all".split(' ')), &[], QUICK);
+    let said = said?.success().context("ip route")?;
+    let routes: Vec<serde_json::Value> = serde_json::from_slice(&said).context("the routes that ip shows")?;
+    Ok(routes.iter().filter_map(|route| Some(route["dst"].as_str()?.to_owned())).collect())
+}
+
+/// Gives lines to `ip`, which `command` runs.
+pub fn ip(mut command: Command, lines: &str) -> Result<()> {
+    let said = process::run(command.args(["-batch", "-"]), lines.as_bytes(), QUICK)?;
+    said.success().map(drop).with_context(|| format!("ip {}", lines.replace('\n', "; ")))
+}
+
+/// See the module.
+#[derive(Debug)]
+pub struct Switch {
+    keeper: Powered,
+    pub subnet: Subnet,
+    /// The host's end of its cable.
+    pub interface: String,
+}
+
+impl Switch {
+    pub fn start() -> Result<Switch> {
+        let mut keeper =
+            Powered::start(process::plain("unshare").args(["--net", "sh", "-c", "echo; exec cat"]))?;
+        ensure!(keeper.line().is_some(), "cannot make a network namespace; a container has to be privileged");
+        // Of demos that start at once, one alone can make the interface that goes with a subnet.
+        for (interface, subnet) in free(&routes()?) {
+            let cable = format!("link add {interface} type veth peer name host netns {}", keeper.id());
+            match ip(process::plain("ip"), &cable) {
+                Err(e) if format!("{e:#}").contains("File exists") => continue,
+                made => made?,
+            }
+            let address = format!("address add {}/24 dev {interface}", subnet.address(HOST));
+            ip(process::plain("ip"), &format!("{address}\nlink set {interface} up"))?;
+            let switch = Switch { keeper, subnet, interface };
+            switch.ip("link add switch up type bridge\nlink set host master switch up")?;
+            return Ok(switch);
+        }
+        bail!("this machine has routes to all subnets that a demo can take, from 10.77.0.0/24 on");
+    }
+
+    fn ip(&self, lines: &str) -> Result<()> {
+        let mut command = process::plain("nsenter");
+        command.args(["--net", "--target", &self.keeper.id().to_string(), "ip"]);
+        ip(command, lines)
+    }
+
+    /// Gives the machine with that process an eth0, which has the same hardware address at each start.
+    pub fn connect(&self, machine: &str, address: Ipv4Addr, pid: u32) -> Result<()> {
+        let hardware: String = address.octets().iter().map(|byte| format!(":{byte:02x}")).collect();
+        self.ip(&format!(
+            "link add {machine} type veth peer name eth0 address 02:00{hardware} netns {pid}\n\
+             link set {machine} master switch"
+        ))
+    }
+
+    pub fn plug(&self, machine: &str, is_in: bool) -> Result<()> {
+        self.ip(&format!("link set {machine} {}", if is_in { "up" } else { "down" }))
+    }
+
+    pub fn disconnect(&self, machine: &str) -> Result<()> {
+        self.ip(&format!("link delete {machine}"))
+    }
+
+    /// The kernel would take the host's interface away by itself, but later.
+    pub fn end(self) -> Result<()> {
+        self.disconnect("host").and(self.keeper.end())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn first(routes: &[&str]) -> Option<String> {
+        let routes: Vec<String> = routes.iter().map(|route| (*route).into()).collect();
+        free(&routes).next().map(|(name, subnet)| format!("{name} {}", subnet.address(0)))
+    }
+
+    #[test]
+    fn a_subnet_is_taken_that_no_route_leads_to() {
+        assert_eq!(first(&["default", "0.0.0.0/1", "10.76.0.0/16"]).unwrap(), "plinth-demo0 10.77.0.0");
+        assert_eq!(first(&["10.77.0.200", "10.77.1.128/25"]).unwrap(), "plinth-demo2 10.77.2.0");
+        assert_eq!(first(&["10.0.0.0/8"]).unwrap(), "plinth-demo32 172.29.77.0");
+        assert_eq!(first(&["10.0.0.0/8", "172.16.0.0/12", "192.168.0.0/16"]), None);
+    }
+}

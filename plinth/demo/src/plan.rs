@@ -1,0 +1,276 @@
+//! What makes a SAN of empty machines: the steps that the demo takes, and prints.
+//!
+//! A step's machines may take it at once or one after the other, so that none waits for another one of the same step. `@NAME@`
+//! stands for one of the [`Settings`].
+
+use crate::network::Subnet;
+
+/// As many as a cluster can have.
+pub const NODES_MAX: u8 = 16;
+/// The last bytes of addresses: of san1, which the nodes follow; of the web site; of the load balancer towards its servers.
+const STORAGE: u8 = 10;
+pub const SITE: u8 = 80;
+const SOURCE: u8 = 81;
+pub const METRICS_PORT: u16 = 9260;
+pub const PAGE_PORT: u16 = 8443;
+/// Of the page.
+pub const USER: &str = "admin";
+/// What a machine runs when it starts, with systemd and without.
+pub const AT_BOOT: &str = "/etc/rc.local";
+const TARGET: &str = "iqn.2026-01.com.example:san1";
+/// The nodes with the replica.
+const PAIR: [&str; 2] = ["web1", "web2"];
+
+/// What the user may choose.
+#[derive(Clone, Copy, Debug)]
+pub struct Shape {
+    pub nodes: u8,
+    pub token_ms: u32,
+}
+
+impl Shape {
+    /// Their names, and the last bytes of their addresses: the storage first.
+    pub fn machines(self) -> Vec<(String, u8)> {
+        [("san1".into(), STORAGE)].into_iter().chain(self.names().into_iter().zip(STORAGE + 1..)).collect()
+    }
+
+    fn names(self) -> Vec<String> {
+        (1..=self.nodes).map(|id| format!("web{id}")).collect()
+    }
+
+    /// A line for each node, of its id, its name, and what stands for its address.
+    fn lines(self, line: impl Fn(u8, &str, &str) -> String) -> String {
+        let all = (1..).zip(self.names()).map(|(id, name)| line(id, &name, &format!("@WEB{id}@")));
+        all.collect::<Vec<_>>().join("\n")
+    }
+}
+
+/// The file systems that a machine has in the end.
+pub fn mounts(machine: &str) -> &'static [&'static str] {
+    match machine {
+        "san1" => &[],
+        _ if PAIR.contains(&machine) => &["/srv/www", "/srv/mirror"],
+        _ => &["/srv/www"],
+    }
+}
+
+/// What differs from one place to another: names and values.
+#[derive(Debug)]
+pub struct Settings(pub Vec<(String, String)>);
+
+impl Settings {
+    pub fn of(shape: Shape, subnet: Subnet, password: &str) -> Settings {
+        let all = shape.machines().into_iter().chain([("site".into(), SITE), ("source".into(), SOURCE)]);
+        let all = all.map(|(name, last)| (name.to_uppercase(), subnet.address(last).to_string()));
+        Settings(all.chain([("PASSWORD".into(), password.into())]).collect())
+    }
+
+    pub fn fill(&self, text: &str) -> String {
+        self.0.iter().fold(text.to_owned(), |text, (name, value)| text.replace(&format!("@{name}@"), value))
+    }
+}
+
+#[derive(Debug)]
+pub struct Step {
+    pub title: &'static str,
+    pub on: Vec<String>,
+    pub work: Work,
+}
+
+#[derive(Debug)]
+pub enum Work {
+    /// For `sh -e`.
+    Commands(String),
+    /// A secret of another machine.
+    Copy { from: &'static str, file: &'static str, to: &'static str },
+}
+
+/// The command that takes such a secret from its input.
+pub fn receiver(to: &str) -> Vec<&str> {
+    vec!["install", "-D", "-m", "600", "/dev/stdin", to]
+}
+
+fn file(path: &str, text: &str) -> String {
+    format!("cat > {path} <<'EOF'\n{text}\nEOF")
+}
+
+pub fn steps(shape: Shape) -> Vec<Step> {
+    let (nodes, storage, pair) = (shape.names(), ["san1".to_owned()], PAIR.map(str::to_owned));
+    let (first, all) = (&nodes[..1], [&storage[..], &nodes].concat());
+    let step =
+        |title, on: &[String], text: &str| Step { title, on: on.to_vec(), work: Work::Commands(text.into()) };
+    let key = |title, on: &[String], to| Step {
+        title,
+        on: on.to_vec(),
+        work: Work::Copy { from: "web1", file: "/etc/cluster/key", to },
+    };
+    let disk = format!("/dev/disk/by-path/ip-@SAN1@:3260-iscsi-{TARGET}-lun");
+    let volume = format!(
+        "vgcreate -cy data {disk}-2 {disk}-3\nlvcreate -y -L 512M -n www data\n\
+         mkfs.gfs2 -O -t demo:www -j {} -J 8 /dev/data/www",
+        shape.nodes
+    );
+    vec![
+        step("A key by which the machines know each other", first, "mkdir -p /etc/cluster\nplinth keygen"),
+        key("The key goes to the other nodes", &nodes[1..], "/etc/cluster/key"),
+        key("And to the storage, which refuses nodes that are lost", &storage, "/etc/cluster/keys/demo"),
+        step("An iSCSI target with a quorum disk and two LUNs", &storage, &target(shape)),
+        step("A cluster of the nodes", &nodes, &cluster(shape)),
+        step("The daemon runs, now and after each boot", &all, &daemon()),
+        step("The nodes meet, and log in to the target", &nodes, LOGIN),
+        step("A clustered volume group on the LUNs, and a GFS2 in it", first, &volume),
+        step("A disk that two nodes mirror, and may both write to", &pair, &replica()),
+        step("Its first copy, and a GFS2 on it", first, FIRST_COPY),
+        step("A web server, and a load balancer for all of them", &nodes, &web(shape)),
+        step("The cluster runs all of this as services", first, &services(shape)),
+        step("A page, written on one node for all", first, &file("/srv/www/index.html", PAGE)),
+        step("Each machine says that all is well", &all, WELL),
+    ]
+}
+
+fn target(shape: Shape) -> String {
+    let admitted = shape.lines(|_, _, address| format!("    initiator-address {address}"));
+    let conf = format!(
+        "<target {TARGET}>
+    backing-store /srv/luns/0-quorum.img
+    backing-store /srv/luns/1-data.img
+    backing-store /srv/luns/2-data.img
+{admitted}
+</target>"
+    );
+    format!(
+        "mkdir -p /srv/luns /etc/tgt
+truncate -s 1M /srv/luns/0-quorum.img
+truncate -s 1G /srv/luns/1-data.img /srv/luns/2-data.img
+echo y | mkqdisk -c /srv/luns/0-quorum.img -l demo
+{}",
+        file("/etc/tgt/targets.conf", &conf)
+    )
+}
+
+/// With one vote of the disk, four nodes outlast a first death without it, and so without its election. The votes of those that were
+/// fenced are not expected any more, so that the last node goes on all the same.
+fn cluster(shape: Shape) -> String {
+    let fence = r#"<fence><method name="storage"><device name="san"/></method></fence>"#;
+    let nodes = shape.lines(|id, name, _| {
+        format!(r#"    <clusternode name="{name}" nodeid="{id}">{fence}</clusternode>"#)
+    });
+    let (token, tko) = (shape.token_ms, (2 * shape.token_ms).div_ceil(1000).max(4));
+    let conf = format!(
+        r#"<?xml version="1.0"?>
+<cluster name="demo" config_version="1">
+  <totem token="{token}"/>
+  <fence_daemon post_join_delay="30"/>
+  <quorumd label="demo" votes="1" interval="1" tko="{tko}" allow_kill="0"/>
+  <clusternodes>
+{nodes}
+  </clusternodes>
+  <fencedevices><fencedevice name="san" agent="fence_plinth" ipaddr="san1"/></fencedevices>
+  <rm no-quorum-policy="freeze" resource-stickiness="100"/>
+</cluster>"#
+    );
+    format!(
+        "{}
+mkdir -p /etc/iscsi
+[ -s /etc/iscsi/initiatorname.iscsi ] || iscsi-iname -g > /etc/iscsi/initiatorname.iscsi
+lvmconf --enable-cluster",
+        file("/etc/cluster/cluster.conf", &conf)
+    )
+}
+
+fn daemon() -> String {
+    format!(
+        "[ -s {AT_BOOT} ] || echo '#!/bin/sh' > {AT_BOOT}
+sed -i '1a plinthd --metrics 0.0.0.0:{METRICS_PORT}' {AT_BOOT}
+chmod +x {AT_BOOT}
+plinthd --metrics 0.0.0.0:{METRICS_PORT}"
+    )
+}
+
+const LOGIN: &str = "cman_tool join -w -q -t 120
+iscsiadm -m discovery -t st -p @SAN1@
+iscsiadm -m node -p @SAN1@ -o update -n node.startup -v automatic
+iscsiadm -m node -p @SAN1@ -o update -n node.plinth.shared -v Yes
+iscsiadm -m node -p @SAN1@ -o update -n node.plinth.attach -v No
+iscsiadm -m node -p @SAN1@ --login";
+
+fn replica() -> String {
+    let conf = "resource r0 {
+    device minor 0; disk /srv/r0.img; meta-disk internal;
+    net { allow-two-primaries yes; verify-alg crc32c; connect-int 1; ping-int 1; }
+    disk { c-plan-ahead 0; resync-rate 100M; }
+    on web1 { address @WEB1@:7789; }
+    on web2 { address @WEB2@:7789; }
+}";
+    format!(
+        "truncate -s 64M /srv/r0.img\n{}\ndrbdadm create-md r0\ndrbdadm up r0",
+        file("/etc/drbd.conf", conf)
+    )
+}
+
+const FIRST_COPY: &str = "drbdadm wait-connect r0
+drbdadm primary --force r0
+drbdadm wait-sync r0
+mkfs.gfs2 -O -t demo:mirror -j 2 -J 8 /dev/drbd0";
+
+/// Full NAT asks nothing of the real servers, which are the directors themselves.
+fn web(shape: Shape) -> String {
+    let script = r#"#!/bin/sh
+pid=/run/www.pid
+runs() { [ -s $pid ] && kill -0 "$(cat $pid)" 2>/dev/null; }
+case $1 in
+start) runs || plinth demo serve /srv/www --listen 0.0.0.0:8080 --pid-file $pid ;;
+stop) while runs; do kill "$(cat $pid)"; sleep 0.1; done; rm -f $pid ;;
+status) runs || exit 3 ;;
+esac"#;
+    let servers = shape.lines(|_, _, address| {
+        format!("    real_server {address} 8080 {{\n        TCP_CHECK {{ connect_timeout 1 }}\n    }}")
+    });
+    let conf = format!(
+        "virtual_server @SITE@ 80 {{
+    protocol TCP
+    lvs_sched rr
+    lvs_method FNAT
+    local_address @SOURCE@
+    alpha
+    delay_loop 0.5
+    retry 0
+{servers}
+}}"
+    );
+    format!(
+        "mkdir -p /srv/www /srv/mirror /etc/init.d /etc/keepalived\n{}\nchmod +x /etc/init.d/www\n{}\n\
+         plinth lvs use /etc/keepalived/keepalived.conf",
+        file("/etc/init.d/www", script),
+        file("/etc/keepalived/keepalived.conf", &conf)
+    )
+}
+
+fn services(shape: Shape) -> String {
+    let others = shape.names()[PAIR.len()..].join(" ");
+    let avoids = |clone| format!("pcs -f new constraint location {clone} avoids {others}\n");
+    let only_the_pair =
+        if others.is_empty() { String::new() } else { avoids("r0-clone") + &avoids("mirror-clone") };
+    let (create, gfs2) = ("pcs -f new resource create", "fstype=gfs2 options=noatime");
+    let watched = "op monitor interval=2s";
+    format!(
+        r#"cd "$(mktemp -d)"
+pcs cluster cib new
+{create} files ocf:plinth:Filesystem device=/dev/data/www directory=/srv/www {gfs2} {watched} --group site
+{create} server lsb:www {watched} --group site
+pcs -f new resource clone site interleave=true
+{create} director ocf:plinth:LVS --group web
+{create} source ocf:plinth:IPaddr2 ip=@SOURCE@ lease=1 {watched} --group web
+{create} address ocf:plinth:IPaddr2 ip=@SITE@ lease=1 {watched} --group web
+pcs -f new constraint location web prefers web1=50
+{create} r0 ocf:plinth:drbd drbd_resource=r0 attach_devices=false {watched} promotable promoted-max=2 clone-max=2
+{create} mirror ocf:plinth:Filesystem device=/dev/drbd0 directory=/srv/mirror {gfs2} {watched} clone clone-max=2 interleave=true
+{only_the_pair}pcs -f new constraint colocation add mirror-clone with promoted r0-clone
+pcs -f new constraint order promote r0-clone then start mirror-clone
+pcs cluster cib-push new --config --wait=120
+mountpoint /srv/www"#
+    )
+}
+
+const PAGE: &str = "<h1>Hello from {node}</h1>";
+const WELL: &str = "timeout 120 sh -c 'until plinth status >/dev/null; do sleep 0.5; done' || plinth status";

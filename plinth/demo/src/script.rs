@@ -1,0 +1,123 @@
+//! The plan as text: for who watches the demo, and as a script for real machines.
+
+use std::os::unix::fs::PermissionsExt;
+use std::path::Path;
+
+use anyhow::{Context as _, Result};
+
+use crate::network::Subnet;
+use crate::plan::{self, Settings, Shape, Step, Work};
+
+/// A step as it is typed.
+pub fn shown(step: &Step, settings: &Settings) -> String {
+    let text = match &step.work {
+        Work::Commands(text) => settings.fill(text),
+        Work::Copy { from, file, to } => format!("ssh {from} cat {file} | {}", plan::receiver(to).join(" ")),
+    };
+    let lines: String = text.lines().map(|line| format!("    {line}\n")).collect();
+    format!("    # on {}\n{lines}", step.on.join(", "))
+}
+
+fn head(shape: Shape, settings: &Settings) -> String {
+    let machines: Vec<String> = shape.machines().into_iter().map(|(name, _)| name).collect();
+    let values: String =
+        settings.0.iter().map(|(name, value)| format!("{name}=${{{name}:-{value}}}\n")).collect();
+    format!(
+        r#"#!/bin/sh
+# Makes a SAN of the machines {}, as `plinth demo --cluster {}` does.
+#
+# They have these host names, know each other by them, and are on one network. Plinth and nftables are installed on each, and plinthd does
+# not run yet. Their cluster.conf, targets.conf, drbd.conf and keepalived.conf are replaced.
+set -eu
+
+# Runs a command as root on the machine that follows it.
+SSH=${{SSH:-ssh -l root}}
+# The machines' addresses. SITE and SOURCE are two free ones of their subnet: the web site's, and the one from which the load balancer
+# reaches its servers. PASSWORD is the page's.
+{values}
+# Runs its input on each of these machines.
+on() {{
+    commands=$(cat)
+    for machine; do printf '%s\n' "$commands" | $SSH "$machine" sh -e; done
+}}
+"#,
+        machines.join(", "),
+        shape.nodes
+    )
+}
+
+fn script(shape: Shape) -> String {
+    let settings = Settings::of(shape, Subnet::FIRST, "$(od -An -N8 -tx1 /dev/urandom | tr -d ' ')");
+    let variables =
+        Settings(settings.0.iter().map(|(name, _)| (name.clone(), format!("${{{name}}}"))).collect());
+    let mut script = head(shape, &settings);
+    for Step { title, on, work } in plan::steps(shape) {
+        let on = on.join(" ");
+        script += &format!("\necho {}\n", tool::output::for_shell(&format!("== {title}")));
+        script += &match work {
+            Work::Commands(text) => {
+                // The settings are this shell's to expand, and all else the machine's.
+                let text = text.replace('\\', r"\\").replace('$', r"\$").replace('`', r"\`");
+                format!("on {on} <<END\n{}\nEND\n", variables.fill(&text))
+            }
+            Work::Copy { from, file, to } => {
+                let receiver = plan::receiver(to).join(" ");
+                format!(
+                    "for machine in {on}; do\n    $SSH {from} cat {file} | $SSH \"$machine\" {receiver}\ndone\n"
+                )
+            }
+        };
+    }
+    let (port, user) = (plan::PAGE_PORT, plan::USER);
+    script
+        + &format!(
+            "\necho \"Ready: http://$SITE/, and the page at https://$WEB1:{port}/ for {user} with $PASSWORD\""
+        )
+}
+
+/// Writes the script to `file`; `-` is standard output.
+pub fn print(shape: Shape, file: &Path) -> Result<()> {
+    if file == Path::new("-") {
+        say!("{}", script(shape));
+        return Ok(());
+    }
+    let write = || {
+        std::fs::write(file, script(shape) + "\n")?;
+        let known = file.metadata()?;
+        // Not the mode of a terminal, or of /dev/null.
+        let mode = known.permissions().mode() | 0o100;
+        if known.is_file() { std::fs::set_permissions(file, PermissionsExt::from_mode(mode)) } else { Ok(()) }
+    };
+    write().with_context(|| file.display().to_string())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::process::Command;
+
+    use super::*;
+
+    #[test]
+    fn the_script_gives_each_machine_what_the_demo_gives_it() {
+        let dir = tempfile::tempdir().unwrap();
+        for nodes in [2, plan::NODES_MAX] {
+            let shape = Shape { nodes, token_ms: 2000 };
+            let (file, ssh) = (dir.path().join("script"), dir.path().join("ssh"));
+            print(shape, &file).unwrap();
+            std::fs::write(&ssh, r#"[ "$2" != sh ] || { echo "on $1"; cat; }"#).unwrap();
+            let mut sh = Command::new("/bin/sh");
+            sh.env_clear().env("PASSWORD", "secret").env("SSH", format!("/bin/sh {}", ssh.display()));
+            let said = sh.arg(&file).output().unwrap();
+            assert!(said.status.success(), "{said:?}");
+            let (settings, mut wanted) = (Settings::of(shape, Subnet::FIRST, "secret"), String::new());
+            for step in plan::steps(shape) {
+                wanted += &format!("== {}\n", step.title);
+                if let Work::Commands(text) = &step.work {
+                    wanted.extend(step.on.iter().map(|name| format!("on {name}\n{}\n", settings.fill(text))));
+                }
+            }
+            assert!(!wanted.contains('@'), "a setting that there is not: {wanted}");
+            assert_eq!(String::from_utf8(said.stdout).unwrap().split("Ready: ").next(), Some(&*wanted));
+        }
+    }
+}

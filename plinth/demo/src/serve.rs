@@ -1,0 +1,135 @@
+//! `plinth demo serve`: a web server of files that says which node answered.
+
+use std::ffi::OsString;
+use std::fs::File;
+use std::io::{self, ErrorKind, Read};
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use anyhow::{Context as _, Result};
+use axum::Router;
+use axum::extract::{self, State};
+use axum::http::StatusCode;
+use axum::response::{IntoResponse, Response};
+use axum::routing::get;
+use service::{How, PidFile};
+
+/// The header of each answer that names the node.
+pub const NODE_HEADER: &str = "x-node";
+/// Stands for the node's name in a page.
+const NODE_WORD: &str = "{node}";
+/// Files are read whole.
+const FILE_BYTES_MAX: u64 = 8 << 20;
+/// Files that are read at a time; more requests wait.
+const READERS_MAX: usize = 32;
+
+#[derive(Debug, clap::Args)]
+pub struct Options {
+    /// the files; in those that end in .html, {node} becomes this machine's name
+    folder: PathBuf,
+    /// where it listens
+    #[arg(long, value_name = "ADDRESS:PORT", default_value = "127.0.0.1:8080")]
+    listen: SocketAddr,
+    /// goes to the background, and writes its number there
+    #[arg(long, value_name = "FILE")]
+    pid_file: Option<PathBuf>,
+}
+
+struct Site {
+    folder: PathBuf,
+    node: String,
+}
+
+impl Site {
+    /// A file's type and content. Neither `..` nor a link leads out of the folder.
+    fn read(&self, name: &str) -> io::Result<(&'static str, Vec<u8>)> {
+        let mut path = self.folder.join(name);
+        if path.is_dir() {
+            path.push("index.html");
+        }
+        let path = path.canonicalize()?;
+        if !path.starts_with(&self.folder) || !path.metadata()?.is_file() {
+            return Err(ErrorKind::NotFound.into());
+        }
+        let mut bytes = Vec::new();
+        if File::open(&path)?.take(FILE_BYTES_MAX + 1).read_to_end(&mut bytes)? as u64 > FILE_BYTES_MAX {
+            return Err(io::Error::other(format!("files of up to {} MiB are served", FILE_BYTES_MAX >> 20)));
+        }
+        Ok(match path.extension().and_then(|end| end.to_str()) {
+            Some("html") => (
+                "text/html; charset=utf-8",
+                String::from_utf8_lossy(&bytes).replace(NODE_WORD, &self.node).into(),
+            ),
+            Some("txt") => ("text/plain; charset=utf-8", bytes),
+            _ => ("application/octet-stream", bytes),
+        })
+    }
+}
+
+async fn answer(State(site): State<Arc<Site>>, name: Option<extract::Path<String>>) -> Response {
+    let (name, node) = (name.map(|name| name.0).unwrap_or_default(), site.node.clone());
+    let read = tokio::task::spawn_blocking(move || site.read(&name)).await;
+    let (status, (kind, body)) = match read.unwrap_or_else(|e| Err(io::Error::other(e))) {
+        Ok(file) => (StatusCode::OK, file),
+        Err(e) => {
+            let is_none =
+                matches!(e.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory | ErrorKind::InvalidInput);
+            let status = if is_none { StatusCode::NOT_FOUND } else { StatusCode::INTERNAL_SERVER_ERROR };
+            (status, ("text/plain", format!("{node}: {e}\n").into()))
+        }
+    };
+    // A browser that kept its connection would see one node alone.
+    let headers = [
+        ("content-type", kind),
+        (NODE_HEADER, &node),
+        ("cache-control", "no-store"),
+        ("connection", "close"),
+    ];
+    (status, headers, body).into_response()
+}
+
+fn site(folder: &Path) -> Result<Site> {
+    let node = rustix::system::uname().nodename().to_string_lossy().into_owned();
+    Ok(Site { folder: folder.canonicalize().with_context(|| folder.display().to_string())?, node })
+}
+
+/// Runs until a signal ends it.
+pub fn run(options: &Options, words: &[OsString]) -> Result<()> {
+    let how =
+        How { name: "plinth-www", arguments: words, foreground: options.pid_file.is_none(), debug: false };
+    service::run(how, |service| {
+        let _pid_file = options.pid_file.as_deref().map(PidFile::take).transpose()?;
+        let routes = Router::new().route("/", get(answer)).route("/{*name}", get(answer));
+        let routes = routes.with_state(Arc::new(site(&options.folder)?));
+        let mut runtime = tokio::runtime::Builder::new_current_thread();
+        runtime.enable_all().max_blocking_threads(READERS_MAX).build()?.block_on(async {
+            let listener = tokio::net::TcpListener::bind(options.listen).await;
+            let listener = listener.with_context(|| format!("cannot listen at {}", options.listen))?;
+            service.ready();
+            Ok(axum::serve(listener, routes).await?)
+        })
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_files_of_the_folder_are_served() {
+        let dir = tempfile::tempdir().unwrap();
+        let (www, beside) = (dir.path().join("www"), dir.path().join("beside"));
+        std::fs::create_dir(&www).unwrap();
+        std::fs::write(www.join("index.html"), "from {node}").unwrap();
+        std::fs::write(&beside, "not served").unwrap();
+        std::os::unix::fs::symlink(&beside, www.join("link")).unwrap();
+        File::create(www.join("large")).unwrap().set_len(FILE_BYTES_MAX + 1).unwrap();
+        let site = Site { node: "web7".into(), ..site(&www).unwrap() };
+        assert_eq!(site.read("").unwrap().1, b"from web7");
+        for name in ["../beside", "link", beside.to_str().unwrap(), "none"] {
+            assert_eq!(site.read(name).unwrap_err().kind(), ErrorKind::NotFound, "{name}");
+        }
+        assert!(site.read("large").unwrap_err().to_string().contains("8 MiB"));
+    }
+}

@@ -1,0 +1,140 @@
+//! `plinth demo status`: what each machine says of itself.
+
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context as _, Result};
+use serde::{Deserialize, Serialize};
+
+use crate::folder::Folder;
+use crate::machine::Door;
+use crate::overview::{Machine, Overview};
+use crate::{plan, verbs};
+
+const DEGRADED: i32 = 3;
+const ANSWER: Duration = Duration::from_secs(20);
+const AGAIN: Duration = Duration::from_millis(500);
+
+#[derive(Debug, Serialize)]
+struct Status {
+    #[serde(flatten)]
+    overview: Overview,
+    /// The node that has the web site's address; several while they have lost each other.
+    directors: Vec<String>,
+    /// Each begins with its machine.
+    problems: Vec<String>,
+    #[serde(skip)]
+    seen: Vec<Seen>,
+}
+
+/// Of one machine.
+#[derive(Debug, Default)]
+struct Seen {
+    mounted: Vec<String>,
+    is_director: bool,
+    problems: Vec<String>,
+}
+
+/// Of `plinth status --json`.
+#[derive(Deserialize)]
+struct Node {
+    degraded: Vec<String>,
+}
+
+fn degraded(door: Door) -> Result<Vec<String>> {
+    let said = door.run(&["plinth", "status", "--json"], &[], ANSWER)?;
+    let node: Node =
+        serde_json::from_slice(&said.out).ok().with_context(|| said.err.trim_end().to_owned())?;
+    Ok(node.degraded)
+}
+
+fn look(overview: &Overview, machine: &Machine) -> Seen {
+    let mut seen = Seen::default();
+    seen.problems.extend(machine.cut.then(|| "its cable is out".into()));
+    let Some(door) = machine.door() else {
+        seen.problems.push("it is off".into());
+        return seen;
+    };
+    let mounts = service::mounts::of_process(Path::new(&format!("/proc/{}", door.0))).unwrap_or_default();
+    let shared = mounts.iter().filter(|mount| mount.kind == "fuse.gfs2");
+    seen.mounted = shared.map(|mount| mount.at.display().to_string()).collect();
+    seen.mounted.sort();
+    let addresses =
+        door.run(&["ip", "-brief", "address", "show", "to", &overview.address.to_string()], &[], ANSWER);
+    seen.is_director = addresses.is_ok_and(|said| !said.out.is_empty());
+    if overview.ready && !overview.bare {
+        let missing =
+            plan::mounts(&machine.name).iter().filter(|at| !seen.mounted.iter().any(|is| is == *at));
+        seen.problems.extend(missing.map(|at| format!("{at} is not mounted")));
+        seen.problems.extend(degraded(door).unwrap_or_else(|e| vec![format!("{e:#}")]));
+    }
+    seen
+}
+
+fn gather(folder: &Folder) -> Result<Status> {
+    let overview = verbs::overview(folder)?;
+    let seen: Vec<Seen> = std::thread::scope(|scope| {
+        let all: Vec<_> = overview.machines.iter().map(|one| scope.spawn(|| look(&overview, one))).collect();
+        all.into_iter().map(|one| one.join().ok()).collect::<Option<_>>()
+    })
+    .context("a thread panicked")?;
+    let (mut directors, mut problems) = (Vec::new(), Vec::new());
+    for (machine, seen) in overview.machines.iter().zip(&seen) {
+        directors.extend(seen.is_director.then(|| machine.name.clone()));
+        problems.extend(seen.problems.iter().map(|problem| format!("{}: {problem}", machine.name)));
+    }
+    if !overview.ready {
+        problems = vec!["demo: it is not ready yet".into()];
+    } else if !overview.bare && directors.is_empty() {
+        problems.push(format!("demo: no node has the address {}", overview.address));
+    }
+    Ok(Status { overview, directors, problems, seen })
+}
+
+/// With `wait`, a demo that is just being started is waited for, too.
+pub fn run(folder: &Folder, wait: Option<u32>, json: bool) -> Result<i32> {
+    let until = Instant::now() + Duration::from_secs(wait.unwrap_or(0).into());
+    let status = loop {
+        match gather(folder) {
+            status if Instant::now() >= until => break status?,
+            Ok(status) if status.problems.is_empty() => break status,
+            Err(e) if !verbs::is_no_demo(&e) => return Err(e),
+            _ => std::thread::sleep(AGAIN),
+        }
+    };
+    say!("{}", if json { serde_json::to_string_pretty(&status)? } else { text(&status) });
+    Ok(if status.problems.is_empty() { 0 } else { DEGRADED })
+}
+
+/// What there is to open, and an empty line.
+pub fn places(overview: &Overview) -> String {
+    if overview.bare {
+        return String::new();
+    }
+    // The nodes' pages show all machines, that of the storage only itself.
+    let reached = overview.machines.iter().skip(1).rfind(|machine| machine.pid.is_some() && !machine.cut);
+    let page = reached.map(|machine| {
+        let Overview { user, password, .. } = overview;
+        format!("  page       {}   user {user}, password {password}\n", machine.page)
+    });
+    format!("  web site   http://{}/\n{}\n", overview.address, page.unwrap_or_default())
+}
+
+fn text(status: &Status) -> String {
+    let mut table = tool::Table::new(["MACHINE", "ADDRESS", "POWER", "CABLE", "MOUNTED", ""]);
+    for (machine, seen) in status.overview.machines.iter().zip(&status.seen) {
+        table.row([
+            machine.name.clone(),
+            machine.address.to_string(),
+            if machine.pid.is_some() { "on" } else { "off" }.into(),
+            if machine.cut { "out" } else { "in" }.into(),
+            seen.mounted.join(" "),
+            if seen.is_director { "load balancer" } else { "" }.into(),
+        ]);
+    }
+    let verdict = match status.problems.is_empty() {
+        true => "All is as it should be.".into(),
+        false => format!("Not as it should be\n  {}", status.problems.join("\n  ")),
+    };
+    format!("{table}\n{}{verdict}", places(&status.overview))
+}

@@ -1,0 +1,98 @@
+//! The commands that do something to a cluster that runs.
+
+use std::convert::Infallible;
+use std::ffi::OsString;
+use std::io::ErrorKind;
+use std::os::unix::process::CommandExt;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context as _, Result, ensure};
+use control::{CallError, Client};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use tool::Stop;
+
+use crate::folder::Folder;
+use crate::overview::{self, Machine, Overview, Switching};
+
+/// The exit code where no demo runs, as where no daemon answers.
+pub const NO_DEMO: i32 = 20;
+/// Longer than all that the demo waits for itself.
+const ANSWER: Duration = Duration::from_secs(400);
+const ENDING: Duration = Duration::from_secs(120);
+/// What a command on a machine has of the caller's environment.
+const PASSED: [&str; 2] = ["TERM", "NO_COLOR"];
+
+fn ask<T: DeserializeOwned>(folder: &Folder, op: &str, body: &impl Serialize) -> Result<T> {
+    crate::needs::root()?;
+    let none = || {
+        let (dir, demo) = (folder.dir().display(), folder.command());
+        Stop::new(
+            NO_DEMO,
+            format!("no cluster runs in {dir}: `{demo} --cluster` starts one, and --dir names another"),
+        )
+    };
+    let (_open, socket) = match folder.socket() {
+        Err(e) if e.kind() == ErrorKind::NotFound => return Err(none().into()),
+        socket => socket.with_context(|| folder.dir().display().to_string())?,
+    };
+    match Client::connect_to(&socket).and_then(|mut demo| demo.call(op, body, ANSWER)) {
+        Err(CallError::NoDaemon { .. } | CallError::Broken { .. }) => Err(none().into()),
+        answer => Ok(answer?),
+    }
+}
+
+pub fn is_no_demo(error: &anyhow::Error) -> bool {
+    error.downcast_ref::<Stop>().is_some_and(|stop| stop.code == NO_DEMO)
+}
+
+pub fn overview(folder: &Folder) -> Result<Overview> {
+    ask(folder, overview::OVERVIEW, &())
+}
+
+/// Becomes the command.
+pub fn on(folder: &Folder, name: &str, words: &[OsString]) -> Result<Infallible> {
+    let machines = overview(folder)?.machines;
+    let door = machines[overview::find(machines.iter(), name)?].door();
+    let off = || format!("{name} is off: `{} start {name}` turns it on", folder.command());
+    let mut command = door.with_context(off)?.command();
+    command.envs(PASSED.iter().filter_map(|name| Some((name, std::env::var_os(name)?))));
+    match words {
+        [] => command.args(["sh", "-c", "cd; command -v bash >/dev/null && exec bash; exec sh"]),
+        _ => command.args(words),
+    };
+    Err(command.exec()).context("cannot run nsenter")
+}
+
+pub fn switch(folder: &Folder, what: Switching, name: &str, json: bool) -> Result<()> {
+    let machine: Machine = ask(folder, overview::SWITCH, &(what, name))?;
+    match what {
+        _ if json => say!("{}", serde_json::to_string_pretty(&machine)?),
+        Switching::Kill => say!("{name} is off."),
+        Switching::Start if machine.cut => say!("{name} is on, and its cable is still out."),
+        Switching::Start => say!("{name} is on."),
+        Switching::Cut => say!("The cable of {name} is out."),
+        Switching::Heal => say!("The cable of {name} is in."),
+    }
+    Ok(())
+}
+
+/// Returns when all is gone; also what a demo that was killed has left.
+pub fn stop(folder: &Folder, json: bool) -> Result<()> {
+    let (was_there, until) = (folder.is_used(), Instant::now() + ENDING);
+    loop {
+        match ask::<()>(folder, overview::STOP, &()) {
+            Err(e) if !was_there || !is_no_demo(&e) => return Err(e),
+            _ if !folder.is_used() => break,
+            _ if !folder.is_held() => {
+                // It may have cleaned up since it was looked at.
+                folder.take()?.remove()?;
+                break;
+            }
+            _ => ensure!(Instant::now() < until, "the demo has not ended within {} s", ENDING.as_secs()),
+        }
+        std::thread::sleep(Duration::from_millis(50));
+    }
+    say!("{}", if json { "{\"stopped\": true}" } else { "The demo has ended." });
+    Ok(())
+}

@@ -1,0 +1,95 @@
+//! `plinth demo --cluster`: the tour as it is written, the script that the demo prints, and the ways in which it ends.
+
+mod ends;
+mod rig;
+mod text;
+
+use std::fmt::Write as _;
+use std::path::Path;
+
+use anyhow::{Context, Result, ensure};
+use interop::cases::Cases;
+pub use rig::{Demo, Desk};
+
+const TOUR: &str = include_str!("../../../../docs/tour.md");
+/// Stands between what two commands print.
+const MARK: &str = "-- the next command --\n";
+
+pub fn all(scratch: &Path, runs: u32, cases: &Cases) {
+    cases.run("tour: docs/tour.md as a script", || tour(scratch));
+    cases.run("tour: the printed script makes a SAN of empty machines", || printed(scratch));
+    cases.run("tour: Ctrl-C on the way leaves nothing", || ends::interrupted(scratch, runs));
+    cases.run("tour: a power-off and a killed demo leave no device", || ends::killed(scratch));
+    cases.run("tour: two demos at once", || ends::side_by_side(scratch));
+    cases.run("tour: what a demo refuses", || ends::refusals(scratch));
+    cases.run("tour: two nodes, one of which dies", || two(scratch));
+}
+
+/// One shell gets all commands, as from a reader. Whatever goes wrong, it takes its demo along.
+fn tour(scratch: &Path) -> Result<()> {
+    let (desk, all) = (Desk::make(scratch)?, text::typed(TOUR));
+    ensure!(all.len() > 20, "the tour has only {} commands", all.len());
+    let mut script = "exec 2>&1\ntrap 'plinth demo stop >/dev/null 2>&1' EXIT\n".to_owned();
+    all.iter().try_for_each(|typed| write!(script, "{}\nprintf %s '{MARK}'\n", typed.command))?;
+    let said = desk.command("bash").args(["-c", &script]).limit(3 * rig::PATIENCE).output()?;
+    let mut printed = said.stdout.split(MARK);
+    for typed in &all {
+        let printed = printed.next().with_context(|| format!("`{}` was not reached", typed.command))?;
+        ensure!(
+            typed.fits(printed),
+            "`{}` printed\n{printed}\nand not\n{}\n\nThe demo said:\n{}",
+            typed.command,
+            typed.prints.join("\n"),
+            interop::target::tail(&desk.dir().join("demo.log"), 25)
+        );
+    }
+    ensure!(!said.timed_out, "the tour has no end");
+    desk.is_clean("plinth-demo")
+}
+
+/// Asks the web site until each of `nodes` has answered; all requests have to succeed.
+fn all_answer(demo: &Demo, site: &str, nodes: &[&str]) -> Result<()> {
+    let mut pages = String::new();
+    interop::command::until(rig::PATIENCE, &format!("{nodes:?} answer"), || {
+        pages += &demo.desk.get(&format!("http://{site}/"))?;
+        Ok(nodes.iter().all(|node| pages.contains(&format!("Hello from {node}"))).then_some(()))
+    })
+}
+
+/// With other addresses than those that it has by itself.
+fn printed(scratch: &Path) -> Result<()> {
+    let desk = Desk::make(scratch)?;
+    desk.command("ip").args("route add blackhole 10.77.0.0/23".split(' ')).success()?;
+    desk.command("plinth").args("demo --cluster 3 --print make-san".split(' ')).success()?;
+    desk.is_clean("plinth-demo")?;
+    let demo = Demo::launch(&desk, "bare", &["3", "--bare"])?.ready()?;
+    let machines = demo.status()?.machines;
+    let addresses =
+        machines.iter().map(|machine| format!("{}={}", machine.name.to_uppercase(), machine.address));
+    let script = desk.command("env").args(addresses).args(["SITE=10.77.2.200", "SOURCE=10.77.2.201"]);
+    script.args(["SSH=plinth demo --dir bare on", "sh", "make-san"]).success()?;
+    all_answer(&demo, "10.77.2.200", &["web1", "web2", "web3"])?;
+    demo.on("web1", "echo both > /srv/mirror/file").success()?;
+    let read = demo.on("web2", "drbdadm role r0; cat /srv/mirror/file").success()?.stdout;
+    ensure!(read == "Primary/Primary\nboth\n", "web2 says {read:?}");
+    Ok(())
+}
+
+fn two(scratch: &Path) -> Result<()> {
+    let demo = Demo::start(scratch, 2)?;
+    let status = demo.status()?;
+    ensure!(status.directors == ["web1"] && status.problems.is_empty(), "{status:?}");
+    ensure!(status.user == "admin" && status.password.len() == 16, "{status:?}");
+    for machine in &status.machines {
+        let metrics = demo.desk.get(&format!("http://{}/metrics", machine.metrics))?;
+        ensure!(metrics.contains("plinth_degraded"), "the metrics of {}: {metrics}", machine.name);
+        ensure!(machine.page.contains(&machine.address.to_string()), "{machine:?}");
+    }
+    demo.verb("kill web2").success()?;
+    demo.on("web1", "echo alone > /srv/mirror/file; sync /srv/mirror/file").success()?;
+    demo.verb("start web2").success()?;
+    demo.well()?;
+    let read = demo.on("web2", "cat /srv/mirror/file").success()?.stdout;
+    ensure!(read == "alone\n", "web2 reads {read:?}");
+    all_answer(&demo, &status.address.to_string(), &["web1", "web2"])
+}
