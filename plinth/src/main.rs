@@ -176,6 +176,7 @@ static COMMANDS: &[Command] = &[
     own("fence", "tries all fence devices, without fencing anybody", ha_ctl::fence),
     own("service", "where a service of the cluster would run, and why", ha_ctl::service),
     own(BALANCER, "the load balancer, also as `plinth lvs status`, `explain` and so on", lvs_ctl::lvs),
+    own("web", "where the page that shows the SAN is, and who may see it", web::main),
     own("unit", "logical units whose reservations the cluster remembers", unit::main),
     own("demo", "a target with a disk, in a folder of its own", demo::main),
     own("links", "makes a link for each command in a directory", links::main),

@@ -14,6 +14,10 @@ use reactor::Home;
 pub struct Settings {
     /// Where clusters are served; none: their port at all addresses.
     pub witness: Option<SocketAddr>,
+    /// Where the page is served; none: nowhere.
+    pub web: Option<SocketAddr>,
+    /// Where pages of other machines are; none: their port at all addresses.
+    pub web_peers: Option<SocketAddr>,
     /// The target's driver options.
     pub iscsi: String,
     /// The target's threads.

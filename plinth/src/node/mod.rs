@@ -43,6 +43,7 @@ mod units;
 mod users;
 mod view;
 mod volumes;
+mod web;
 mod witness;
 
 use std::ffi::OsString;
@@ -84,6 +85,14 @@ struct Arguments {
     /// serve clusters, as their witness and storage, at ADDRESS:PORT in place of port 5406 at all addresses
     #[arg(long, value_name = "ADDRESS:PORT")]
     witness: Option<SocketAddr>,
+    /// serve the page that shows and steers the SAN (`plinth web`): with TLS, or as plain HTTP at an address of loopback, which a
+    /// PORT alone stands for
+    #[arg(long, value_name = "[ADDRESS:]PORT", value_parser = ::web::address)]
+    web: Option<SocketAddr>,
+    /// tell the pages of the cluster's other machines this one's part at ADDRESS:PORT in place of port 5407 at all addresses, and
+    /// ask them at that port
+    #[arg(long, value_name = "ADDRESS:PORT", requires = "web")]
+    web_peers: Option<SocketAddr>,
     /// the target's portal=HOST:PORT, nop_interval=N, nop_count=N, by commas, as tgtd takes them
     #[arg(long, value_name = "PARAMS", default_value = "")]
     iscsi: Vec<String>,
@@ -131,6 +140,8 @@ fn run(service: &service::Service, arguments: Arguments) -> anyhow::Result<()> {
         view_group: arguments.view_group,
         settings: Settings {
             witness: arguments.witness,
+            web: arguments.web,
+            web_peers: arguments.web_peers,
             iscsi: arguments.iscsi.into_iter().filter(|s| !s.is_empty()).collect::<Vec<_>>().join(","),
             threads: arguments.threads,
         },

@@ -27,6 +27,7 @@ use super::status::{EngineView, Problems, Status};
 use super::target::Target;
 use super::units::Units;
 use super::volumes::LogicalVolumes;
+use super::web::Web;
 use super::witness::Witness;
 
 /// All of them, in the order in which they end: who uses devices before who has them, and the cluster once nothing is left of
@@ -45,6 +46,7 @@ pub static PARTS: &[&dyn Part] = &[
     &Locks,
     &Cluster,
     &Witness,
+    &Web,
 ];
 
 /// How much of the time for a clean end one part may take: this part of it.

@@ -42,6 +42,11 @@ impl Running {
         lock(&self.0).as_ref().map(Daemon::admission)
     }
 
+    /// What tells of its sessions, and of what they do.
+    pub fn onlooker(&self) -> Option<target_daemon::Onlooker> {
+        lock(&self.0).as_ref().map(Daemon::onlooker)
+    }
+
     /// Units that stand on the device with these names, in words.
     pub fn users(&self, names: &[String]) -> Vec<String> {
         let daemon = self.handle();

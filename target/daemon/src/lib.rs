@@ -5,8 +5,10 @@
 pub mod engine;
 pub mod keeper;
 mod metrics;
+mod onlooker;
 pub mod persist;
 pub mod socket;
 pub mod tgtd;
 
 pub use engine::{Admission, Cluster, Services};
+pub use onlooker::{Activity, Onlooker};

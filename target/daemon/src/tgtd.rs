@@ -176,6 +176,11 @@ impl Daemon {
         Box::new(Units(self.engine.backend()))
     }
 
+    /// What tells of sessions, and of what they do.
+    pub fn onlooker(&self) -> crate::Onlooker {
+        crate::Onlooker(self.engine.backend())
+    }
+
     /// What keeps fenced nodes of clusters out, without waiting for a change of the configuration. The handle may outlive the daemon.
     pub fn admission(&self) -> Admission {
         self.engine.admission()

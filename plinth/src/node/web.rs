@@ -1,0 +1,109 @@
+//! The page (web). It is a user of the control socket like any command; only what no command asks for is answered here.
+
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use control::Failure;
+use serde_json::Value;
+use target_control::backend::SessionView;
+use target_control::summary::{TargetView, UnitView};
+use target_daemon::Activity;
+use web::api::{Target, TargetSession, Unit};
+use web::{Options, STATUS, ServedTarget, Server, TARGETS};
+
+use super::context::{Context, lock};
+use super::part::Part;
+use super::question::{Question, answer};
+use super::status::{Problems, Status};
+use super::target::Running;
+
+/// This very program, also once an upgrade has replaced its file.
+const PROGRAM: &str = "/proc/self/exe";
+
+/// The part.
+pub struct Web;
+
+type State = Mutex<Option<Server>>;
+
+fn targets(running: &Running) -> Vec<ServedTarget> {
+    let Some(summary) = running.handle().and_then(|daemon| daemon.summary()) else { return Vec::new() };
+    let mut activity = running.onlooker().map(|onlooker| onlooker.activity()).unwrap_or_default();
+    let unit = |unit: UnitView| Unit {
+        lun: unit.lun,
+        path: unit.path.unwrap_or_default(),
+        size_bytes: unit.size_bytes,
+        online: !unit.missing,
+    };
+    let session = |session: SessionView| TargetSession {
+        id: session.sid,
+        initiator: session.initiator,
+        addresses: session.connections.iter().map(|connection| connection.address.to_string()).collect(),
+    };
+    let one = |TargetView { name, units, .. }| {
+        let Activity { sessions, stats } = activity.remove(&name).unwrap_or_default();
+        let ways = [&stats.read, &stats.write];
+        ServedTarget {
+            target: Target {
+                name,
+                portals: summary.portals.clone(),
+                units: units.into_iter().map(unit).collect(),
+                sessions: sessions.into_iter().map(session).collect(),
+                ..Target::default()
+            },
+            bytes: ways.map(|way| way.done_bytes),
+            commands: ways.map(|way| way.latency.count()),
+            nanoseconds: ways.map(|way| way.latency.sum_ns()),
+        }
+    };
+    summary.targets.into_iter().map(one).collect()
+}
+
+impl Part for Web {
+    fn name(&self) -> &'static str {
+        "page"
+    }
+
+    fn start(&self, context: &Arc<Context>) -> anyhow::Result<()> {
+        let Some(address) = context.settings.web.filter(|_| !self.is_running(context)) else { return Ok(()) };
+        let (root, peers) = (context.root.clone(), context.settings.web_peers);
+        let server = Server::start(Options { root, address, peers, program: PROGRAM.into() })?;
+        let web::Listening { url, fingerprint } = server.listening();
+        let proof =
+            fingerprint.as_ref().map(|own| format!(", its certificate has the SHA-256 fingerprint {own}"));
+        tracing::info!("the page is at {url}{}", proof.unwrap_or_default());
+        *lock(&context.state::<State>()) = Some(server);
+        Ok(())
+    }
+
+    fn is_running(&self, context: &Context) -> bool {
+        lock(&context.state::<State>()).is_some()
+    }
+
+    fn operations(&self) -> &'static [&'static str] {
+        &[STATUS, TARGETS]
+    }
+
+    fn views(&self) -> &'static [&'static str] {
+        &[STATUS, TARGETS]
+    }
+
+    fn answer(&self, context: &Arc<Context>, question: &mut Question<'_>) -> Result<Value, Failure> {
+        match question.op {
+            STATUS => answer(lock(&context.state::<State>()).as_ref().map(Server::listening)),
+            TARGETS => answer(targets(&context.state::<Running>())),
+            _ => Err(question.unknown()),
+        }
+    }
+
+    fn status(&self, context: &Context, status: &mut Status, problems: &mut Problems) {
+        if let Some(server) = &*lock(&context.state::<State>()) {
+            status.more.insert("Page".into(), vec![server.listening().url.clone()]);
+            problems.missing.extend(server.problems());
+        }
+    }
+
+    fn stop(&self, context: &Context, _: Duration) {
+        let server = lock(&context.state::<State>()).take();
+        drop(server);
+    }
+}

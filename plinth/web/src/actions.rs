@@ -1,0 +1,307 @@
+//! What an admin can do from the page: first it is said what will happen, and what is confirmed is done by the command that is shown.
+
+use std::collections::VecDeque;
+use std::net::IpAddr;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use ha_conf::draft::Draft;
+use ha_manager::api::{Preview, ServiceState, Status, Wait, Wish, op};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use serde_json::json;
+
+use crate::api::{Action, Event, Job, JobState, Level, Overview, Plan};
+use crate::channel::Question;
+use crate::explain::typed;
+use crate::guard::Refusal;
+use crate::routes::Site;
+use crate::station::Station;
+use crate::timeline::{Kind, event};
+use crate::{aside, lock, lookouts, now_ms, overview};
+
+/// That are shown, and that run at a time.
+const JOBS_MAX: usize = 20;
+const RUNNING_MAX: usize = 8;
+/// How long services may take to stop and start, and fence devices to answer.
+const LIMIT: Duration = Duration::from_secs(600);
+const RESULT_SIGNS_MAX: usize = 8000;
+/// Between two questions how far a verify is.
+const PERIOD: Duration = Duration::from_secs(1);
+
+/// The newest first.
+#[derive(Default)]
+pub struct Jobs(Mutex<VecDeque<Job>>);
+
+impl Jobs {
+    pub fn list(&self) -> Vec<Job> {
+        lock(&self.0).iter().cloned().collect()
+    }
+
+    fn add(&self, user: &str, title: &str) -> Result<Job, Refusal> {
+        let mut all = lock(&self.0);
+        let running = || all.iter().filter(|job| job.state == JobState::Running);
+        if let Some(same) = running().find(|job| job.title == title) {
+            return Err(Refusal::Refused(format!("{} has begun the same, and it is under way", same.user)));
+        }
+        if running().count() >= RUNNING_MAX {
+            return Err(Refusal::Refused(format!(
+                "{RUNNING_MAX} actions are under way, and no more are possible"
+            )));
+        }
+        let id = all.front().map_or(1, |last| last.id + 1);
+        let job =
+            Job { id, at_ms: now_ms(), user: user.to_owned(), title: title.to_owned(), ..Job::default() };
+        if let Some(over) =
+            all.iter().rposition(|job| job.state != JobState::Running).filter(|_| all.len() >= JOBS_MAX)
+        {
+            all.remove(over);
+        }
+        all.push_front(job.clone());
+        Ok(job)
+    }
+}
+
+fn ask<T: DeserializeOwned>(station: &Station, op: &str, body: &impl Serialize) -> Result<T, String> {
+    tool::ask(&station.options.root, op, body, tool::QUICK).map_err(|e| e.to_string())
+}
+
+fn command(action: &Action) -> Vec<&str> {
+    match action {
+        Action::Move { service, to } => vec!["clusvcadm", "-r", service, "-m", to],
+        Action::Drain { node } => vec!["pcs", "node", "standby", node, "--wait"],
+        Action::Undrain { node } => vec!["pcs", "node", "unstandby", node, "--wait"],
+        Action::Verify { resource, .. } => vec!["drbdadm", "verify", resource],
+        Action::Drill => vec!["plinth", "fence", "--drill"],
+    }
+}
+
+/// What would happen, as things are now.
+pub async fn plan(site: &Site, action: &Action) -> Result<Plan, Refusal> {
+    site.peers.watch().await;
+    let (all, station, action) =
+        (overview::of(&site.peers.sights()), Arc::clone(&site.station), action.clone());
+    let work = move || {
+        let silent = station.silent_parts().remove(lookouts::SERVICES);
+        let plan = match (&action, silent) {
+            (Action::Verify { machine, resource }, _) => plan_verify(&all, machine, resource),
+            (Action::Drill, _) => plan_drill(&all),
+            (_, Some(why)) => Err(why),
+            (Action::Move { service, to }, _) => plan_move(&station, &all, service, to),
+            (Action::Drain { node }, _) => plan_drain(&station, &all, node, true),
+            (Action::Undrain { node }, _) => plan_drain(&station, &all, node, false),
+        };
+        Ok(Plan { command: typed(&command(&action)), ..plan? })
+    };
+    aside(work).await.map_err(Refusal::Refused)
+}
+
+fn check_node(all: &Overview, name: &str) -> Result<(), String> {
+    let is_known = all.machines.iter().any(|machine| machine.name == name && machine.role == "node");
+    if is_known && !name.starts_with('-') { Ok(()) } else { Err(format!("the cluster has no node {name:?}")) }
+}
+
+fn steps(station: &Station, preview: &Preview) -> Result<Vec<String>, String> {
+    let waves: Vec<Vec<String>> = ask(station, op::PREVIEW, preview)?;
+    Ok(waves.iter().map(|wave| wave.join(", ")).collect())
+}
+
+fn plan_move(station: &Station, all: &Overview, service: &str, to: &str) -> Result<Plan, String> {
+    check_node(all, to)?;
+    if !all.services.iter().any(|known| known.name == service) {
+        return Err(format!("the cluster has no service {service:?}"));
+    }
+    let wish = Wish::Move { service: service.to_owned(), node: Some(to.to_owned()) };
+    let steps = steps(station, &Preview { text: None, wish: Some(wish) })?;
+    let mut warnings = vec!["Its users wait until it has started there.".to_owned()];
+    let rm = ha_conf::rm::read(&ask::<String>(station, op::OUTLINE, &json!({}))?).map(|reading| reading.rm);
+    if rm.iter().flat_map(|rm| &rm.services).any(|known| known.name == service && known.tree.is_none()) {
+        warnings.push(format!(
+            "No constraint is left: where its scores prefer another node to {to}, it goes back."
+        ));
+    }
+    Ok(Plan { title: format!("Move {service} to {to}"), steps, warnings, ..Plan::default() })
+}
+
+fn plan_drain(station: &Station, all: &Overview, node: &str, on: bool) -> Result<Plan, String> {
+    check_node(all, node)?;
+    if !all.cluster.as_ref().is_some_and(|cluster| cluster.quorate) {
+        return Err("without quorum the cluster's configuration cannot be changed".into());
+    }
+    let text: String = ask(station, op::CONFIGURATION, &json!({}))?;
+    let mut draft = Draft::open(&text).map_err(|problem| problem.to_string())?;
+    if draft.is_node_in(node, "standby") == on {
+        return Err(format!("{node} is {}", if on { "drained already" } else { "not drained" }));
+    }
+    draft.set_node(node, "standby", on);
+    let follow = steps(station, &Preview { text: Some(draft.text()?), wish: None })?;
+    let (title, first) = match on {
+        true => (format!("Drain {node}"), format!("put {node} in standby, in cluster.conf on all nodes")),
+        false => (
+            format!("Let {node} take services again"),
+            format!("take {node} out of standby, in cluster.conf on all nodes"),
+        ),
+    };
+    let mut warnings = Vec::new();
+    for service in all.services.iter().filter(|service| on && service.owners == [node]) {
+        let stays = !service.places.is_empty()
+            && !service.places.iter().any(|place| place.allowed && place.node != node);
+        warnings.extend(stays.then(|| format!("{} may run on no other node: it stops.", service.name)));
+    }
+    warnings.extend(on.then(|| {
+        format!("{node} stays a member. What is no service goes on there: mounts, replicas, real servers.")
+    }));
+    Ok(Plan { title, steps: [vec![first], follow].concat(), warnings, ..Plan::default() })
+}
+
+fn plan_verify(all: &Overview, machine: &str, resource: &str) -> Result<Plan, String> {
+    if machine != all.machine {
+        check_node(all, machine)?;
+    }
+    let mut steps = Vec::new();
+    for replica in all.replicas.iter().filter(|replica| replica.resource == resource) {
+        let Some(side) = replica.sides.iter().find(|side| side.machine == machine) else { continue };
+        if side.connection != "Connected" {
+            return Err(format!("{} is {}, and has to be Connected", side.device, side.connection));
+        }
+        let size = tool::size::text(replica.size_bytes);
+        steps.push(format!(
+            "read all {size} of {} on {machine} and on its peer, and compare them",
+            side.device
+        ));
+    }
+    if steps.is_empty() {
+        return Err(format!("{machine} tells of no resource {resource:?}"));
+    }
+    steps.push("mark the blocks that differ; nothing is copied".into());
+    let warnings = vec!["The device stays in use, and is slower meanwhile.".into()];
+    Ok(Plan { title: format!("Verify {resource} from {machine}"), steps, warnings, ..Plan::default() })
+}
+
+fn plan_drill(all: &Overview) -> Result<Plan, String> {
+    all.cluster.as_ref().ok_or("this machine is in no cluster")?;
+    let step = |node: &crate::api::Machine| match node.fence_methods.as_slice() {
+        [] => format!("find no method that would fence {}", node.name),
+        methods => format!(
+            "ask the devices that would fence {} whether they work: {}",
+            node.name,
+            methods.join(", ")
+        ),
+    };
+    let steps = all.machines.iter().filter(|machine| machine.role == "node").map(step).collect();
+    let warnings = vec!["Nobody is fenced.".into()];
+    Ok(Plan { title: format!("Fence drill from {}", all.machine), steps, warnings, ..Plan::default() })
+}
+
+fn note(station: &Station, job: &Job, level: Level, what: &str) {
+    let text = format!("{}: {what}", job.title);
+    tracing::info!("web: {}: {}", job.user, base::text::shown(&text));
+    station.timeline.add([Event {
+        at_ms: now_ms(),
+        user: Some(job.user.clone()),
+        ..event(Kind::Action, level, text)
+    }]);
+}
+
+/// Begins what `user` has confirmed, unless something else would happen by now.
+pub async fn begin(
+    site: &Arc<Site>,
+    action: Action,
+    confirmed: &Plan,
+    user: &str,
+    from: IpAddr,
+) -> Result<Job, Refusal> {
+    if plan(site, &action).await?.steps != confirmed.steps {
+        return Err(Refusal::Refused(
+            "something else would happen by now; nothing was done: ask for the plan again".into(),
+        ));
+    }
+    let job = site.jobs.add(user, &confirmed.title)?;
+    note(&site.station, &job, Level::Ok, &format!("confirmed from {from}"));
+    let (site, begun) = (Arc::clone(site), job.clone());
+    tokio::spawn(async move {
+        let result = carry_out(&site, action).await;
+        let (state, level, word) = match result {
+            Ok(_) => (JobState::Done, Level::Ok, "done"),
+            Err(_) => (JobState::Failed, Level::Bad, "failed"),
+        };
+        let result = result.unwrap_or_else(|why| why);
+        note(
+            &site.station,
+            &job,
+            level,
+            &format!("{word}. {}", result.trim().lines().last().unwrap_or_default()),
+        );
+        if let Some(job) = lock(&site.jobs.0).iter_mut().find(|known| known.id == job.id) {
+            (job.state, job.result) = (state, result.trim().chars().take(RESULT_SIGNS_MAX).collect());
+        }
+    });
+    Ok(begun)
+}
+
+async fn carry_out(site: &Site, action: Action) -> Result<String, String> {
+    if let Action::Verify { machine, resource } = &action {
+        return verify(site, machine, resource).await;
+    }
+    let station = Arc::clone(&site.station);
+    aside(move || {
+        let (is_done, said) = station.run(&command(&action), LIMIT)?;
+        match &action {
+            _ if !is_done => Err(said),
+            Action::Move { service, to } => arrived(&station, service, to),
+            Action::Drain { node } => emptied(&station, node),
+            Action::Undrain { node } => Ok(format!("{node} takes services again.")),
+            Action::Verify { .. } | Action::Drill => Ok(said),
+        }
+    })
+    .await
+}
+
+fn settled(station: &Station) -> Result<Status, String> {
+    let wait = Wait { config_version: 0, limit_ms: LIMIT.as_millis() as u64 };
+    tool::ask(&station.options.root, op::WAIT, &wait, LIMIT + tool::QUICK).map_err(|e| e.to_string())
+}
+
+/// The command is content with any node that has taken it.
+fn arrived(station: &Station, name: &str, to: &str) -> Result<String, String> {
+    let status = settled(station)?;
+    let service =
+        status.services.iter().find(|service| service.name == name).ok_or(format!("{name} is gone."))?;
+    let owners = if service.owners.is_empty() { "no node".to_owned() } else { service.owners.join(", ") };
+    let text = format!("{name} is {} on {owners}.", service.state.word());
+    if service.state == ServiceState::Started && service.owners.iter().any(|owner| owner == to) {
+        Ok(text)
+    } else {
+        Err(text)
+    }
+}
+
+fn emptied(station: &Station, node: &str) -> Result<String, String> {
+    let status = settled(station)?;
+    let left = status.services.iter().filter(|service| service.owners.iter().any(|owner| owner == node));
+    match left.map(|service| service.name.as_str()).collect::<Vec<_>>().as_slice() {
+        [] => Ok(format!("{node} runs no service, and takes none.")),
+        left => Err(format!("{node} is in standby, and still has {}.", left.join(", "))),
+    }
+}
+
+async fn verify(site: &Site, machine: &str, resource: &str) -> Result<String, String> {
+    site.peers
+        .ask::<()>(machine, Question::Verify(resource.to_owned()))
+        .await
+        .map_err(Refusal::into_words)?;
+    loop {
+        tokio::time::sleep(PERIOD).await;
+        match site.peers.ask::<Option<u64>>(machine, Question::Verified(resource.to_owned())).await {
+            Ok(None) => {}
+            Ok(Some(0)) => return Ok("The comparison has ended, and no block is marked as different.".into()),
+            Ok(Some(bytes)) => {
+                let size = tool::size::text(bytes);
+                return Err(format!("{size} differ; `plinth replica explain {resource}` says what to do."));
+            }
+            Err(refusal) => {
+                return Err(format!("It has begun, and its result is not known: {}", refusal.into_words()));
+            }
+        }
+    }
+}

@@ -1,0 +1,84 @@
+//! What stands behind a state, in the words of the command that tells it.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use crate::api::{Explanation, Topic, TopicKind};
+use crate::report::Report;
+use crate::station::Station;
+use crate::{aside, lock, lookouts};
+
+/// How long a command may take that changes nothing, or only begins something.
+pub const LIMIT: Duration = Duration::from_secs(20);
+const TEXT_SIGNS_MAX: usize = 100_000;
+
+/// The command, and the part that it asks.
+fn command(Topic { kind, name, .. }: &Topic) -> (Vec<&str>, &'static str) {
+    match kind {
+        TopicKind::Machine => (vec!["plinth", "status"], lookouts::STATUS),
+        TopicKind::Cluster => (vec!["plinth", "cluster", "explain"], lookouts::CLUSTER),
+        TopicKind::Node => (vec!["plinth", "cluster", "explain", name], lookouts::CLUSTER),
+        TopicKind::Service => (vec!["plinth", "service", "explain", name], lookouts::SERVICES),
+        TopicKind::Replica => (vec!["plinth", "replica", "explain", name], lookouts::REPLICAS),
+        TopicKind::VolumeGroup => (vec!["vgdisplay", "--readonly", "-v", name], lookouts::VOLUMES),
+        TopicKind::FileSystem => (vec!["plinth", "gfs2", "status"], lookouts::MOUNTS),
+        TopicKind::Locks => (vec!["plinth", "dlm", "explain"], lookouts::LOCKS),
+        TopicKind::Device => (vec!["plinth", "explain", name], lookouts::STATUS),
+        TopicKind::Target => (vec!["tgtadm", "--mode", "target", "--op", "show"], lookouts::UNITS),
+        TopicKind::Balancer => (vec!["plinth", "lvs", "status"], lookouts::BALANCERS),
+    }
+}
+
+/// As a shell takes it.
+pub fn typed(words: &[&str]) -> String {
+    let is_plain = |c: char| c.is_ascii_alphanumeric() || "_-+=:,./@".contains(c);
+    let word = |word: &&str| {
+        if word.chars().all(is_plain) {
+            (*word).to_owned()
+        } else {
+            format!("'{}'", word.replace('\'', r"'\''"))
+        }
+    };
+    words.iter().map(word).collect::<Vec<_>>().join(" ")
+}
+
+/// What tgtadm says of that target, without the names that CHAP wants to hear.
+fn of_target(said: &str, name: &str) -> String {
+    let is_heading = |line: &str| line.starts_with("Target ");
+    let mut lines =
+        said.lines().skip_while(|line| !(is_heading(line) && line.ends_with(&format!(": {name}"))));
+    let Some(heading) = lines.next() else { return format!("There is no target {name} any more.\n") };
+    let mut is_account = false;
+    let is_shown = |line: &&str| {
+        if !line.starts_with("        ") {
+            is_account = line.trim() == "Account information:";
+        }
+        !is_account
+    };
+    let own = lines.take_while(|line| !is_heading(line)).filter(is_shown);
+    std::iter::once(heading).chain(own).flat_map(|line| [line, "\n"]).collect()
+}
+
+pub async fn run(station: &Arc<Station>, topic: Topic) -> Result<Explanation, String> {
+    if topic.name.starts_with('-') || !Report::of(station, &topic.machine).has(&topic) {
+        return Err(format!("{} has no such thing now: {:?}", topic.machine, topic.name));
+    }
+    // One more question would wait with the lookout's.
+    let waits = lock(&station.facts).why_disks_wait().filter(|_| topic.kind == TopicKind::VolumeGroup);
+    if let Some(why) = waits.or_else(|| station.silent_parts().remove(command(&topic).1)) {
+        return Err(why);
+    }
+    let turn = Arc::clone(&station.explainers).try_acquire_owned();
+    let turn = turn.map_err(|_| "other explanations are being made; ask again in a moment")?;
+    let station = Arc::clone(station);
+    aside(move || {
+        let (_turn, (words, _)) = (turn, command(&topic));
+        // The exit code says how things are, and the text does, too.
+        let (is_well, said) = station.run(&words, LIMIT)?;
+        let said =
+            if topic.kind == TopicKind::Target && is_well { of_target(&said, &topic.name) } else { said };
+        let text = said.chars().take(TEXT_SIGNS_MAX).collect();
+        Ok(Explanation { machine: topic.machine.clone(), command: typed(&words), text })
+    })
+    .await
+}

@@ -1,0 +1,82 @@
+//! Volume groups, as `vgs` and `lvs` read them from the disks: without a lock, so that nothing waits for the page.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use serde::Deserialize;
+
+use crate::api::{Level, Volume, VolumeGroup};
+use crate::facts::Group;
+use crate::station::Station;
+
+const LIMIT: Duration = Duration::from_secs(30);
+
+type Row = BTreeMap<String, String>;
+
+#[derive(Deserialize)]
+struct Reports {
+    report: Vec<BTreeMap<String, Vec<Row>>>,
+}
+
+fn rows(station: &Station, command: &str, fields: &str) -> Result<Vec<Row>, String> {
+    let words = [
+        command,
+        "--readonly",
+        "--reportformat",
+        "json",
+        "--units",
+        "b",
+        "--nosuffix",
+        "--binary",
+        "-o",
+        fields,
+    ];
+    let (_, said) = station.run(&words, LIMIT)?;
+    // Warnings stand between the lines; a group that cannot be read does not hide the others.
+    let json: String =
+        said.lines().filter(|line| line.trim_start().starts_with(['{', '}', ']', '"'])).collect();
+    let reports: Reports = serde_json::from_str(&json)
+        .map_err(|_| format!("`{command}` says: {}", said.lines().next().unwrap_or("nothing").trim()))?;
+    Ok(reports.report.into_iter().flat_map(BTreeMap::into_values).flatten().collect())
+}
+
+fn text(row: &Row, field: &str) -> String {
+    row.get(field).cloned().unwrap_or_default()
+}
+
+fn number<T: std::str::FromStr + Default>(row: &Row, field: &str) -> T {
+    text(row, field).parse().unwrap_or_default()
+}
+
+pub fn read(station: &Station) -> Result<Vec<Group>, String> {
+    let fields = "vg_uuid,vg_name,vg_clustered,vg_shared,vg_size,vg_free,pv_count,vg_missing_pv_count";
+    let groups = rows(station, "vgs", fields)?;
+    let volumes =
+        if groups.is_empty() { Vec::new() } else { rows(station, "lvs", "vg_uuid,lv_name,lv_size,segtype")? };
+    let group = |row: &Row| {
+        let (uuid, missing_volumes) = (text(row, "vg_uuid"), number(row, "vg_missing_pv_count"));
+        let volume = |row: &Row| Volume {
+            name: text(row, "lv_name"),
+            layout: text(row, "segtype"),
+            size_bytes: number(row, "lv_size"),
+            ..Volume::default()
+        };
+        let mut volumes: Vec<Volume> =
+            volumes.iter().filter(|row| text(row, "vg_uuid") == uuid).map(volume).collect();
+        // A row for each segment.
+        volumes.dedup_by(|one, other| one.name == other.name);
+        let group = VolumeGroup {
+            name: text(row, "vg_name"),
+            level: if missing_volumes > 0 { Level::Bad } else { Level::Ok },
+            clustered: text(row, "vg_clustered") == "1" || text(row, "vg_shared") == "1",
+            size_bytes: number(row, "vg_size"),
+            free_bytes: number(row, "vg_free"),
+            physical_volumes: number(row, "pv_count"),
+            missing_volumes,
+            volumes,
+            ..VolumeGroup::default()
+        };
+        Group { uuid, group }
+    };
+    Ok(groups.iter().map(group).collect())
+}

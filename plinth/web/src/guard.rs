@@ -1,0 +1,195 @@
+//! What holds for every request and every answer, whatever is asked for.
+
+use std::net::IpAddr;
+use std::time::Duration;
+
+use axum::body::{Body, to_bytes};
+use axum::extract::{Request, State};
+use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, header};
+use axum::middleware::Next;
+use axum::response::{IntoResponse, Response};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
+use crate::api;
+
+/// How long a caller may take for a handshake, for the head of a request, and for its body.
+pub const PATIENCE: Duration = Duration::from_secs(10);
+const BODY_BYTES_MAX: usize = 8 << 10;
+
+const HEADERS: [(&str, &str); 6] = [
+    (
+        "content-security-policy",
+        "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; \
+         base-uri 'none'; form-action 'none'; frame-ancestors 'none'",
+    ),
+    ("x-content-type-options", "nosniff"),
+    ("referrer-policy", "same-origin"),
+    ("cross-origin-resource-policy", "same-origin"),
+    ("cross-origin-opener-policy", "same-origin"),
+    ("cache-control", "no-store"),
+];
+
+/// Why a request gets nothing.
+#[derive(Debug)]
+pub enum Refusal {
+    Invalid(String),
+    Login(&'static str),
+    Forbidden(&'static str),
+    NotFound(String),
+    Refused(String),
+    TooLarge,
+    Throttled(Duration),
+    Unavailable(String),
+}
+
+impl From<std::io::Error> for Refusal {
+    fn from(e: std::io::Error) -> Refusal {
+        Refusal::Unavailable(e.to_string())
+    }
+}
+
+impl Refusal {
+    pub fn into_words(self) -> String {
+        match self {
+            Refusal::Invalid(why)
+            | Refusal::NotFound(why)
+            | Refusal::Refused(why)
+            | Refusal::Unavailable(why) => why,
+            Refusal::Login(why) | Refusal::Forbidden(why) => why.into(),
+            Refusal::TooLarge => format!("a body has {BODY_BYTES_MAX} bytes at most"),
+            Refusal::Throttled(wait) => {
+                format!("too many wrong logins from this address; try again in {} s", wait.as_secs() + 1)
+            }
+        }
+    }
+}
+
+impl IntoResponse for Refusal {
+    fn into_response(self) -> Response {
+        let mut headers = HeaderMap::new();
+        let (status, kind) = match &self {
+            Refusal::Invalid(_) => (StatusCode::BAD_REQUEST, "invalid"),
+            Refusal::Login(_) => (StatusCode::UNAUTHORIZED, "login"),
+            Refusal::Forbidden(_) => (StatusCode::FORBIDDEN, "forbidden"),
+            Refusal::NotFound(_) => (StatusCode::NOT_FOUND, "not_found"),
+            Refusal::Refused(_) => (StatusCode::CONFLICT, "refused"),
+            Refusal::TooLarge => (StatusCode::PAYLOAD_TOO_LARGE, "too_large"),
+            Refusal::Throttled(wait) => {
+                headers.insert(header::RETRY_AFTER, (wait.as_secs() + 1).into());
+                (StatusCode::TOO_MANY_REQUESTS, "throttled")
+            }
+            Refusal::Unavailable(_) => (StatusCode::SERVICE_UNAVAILABLE, "unavailable"),
+        };
+        (status, headers, json(&api::Error { kind: kind.into(), message: self.into_words() })).into_response()
+    }
+}
+
+pub fn json(content: &impl Serialize) -> Response {
+    match serde_json::to_vec(content) {
+        Ok(bytes) => ([(header::CONTENT_TYPE, "application/json")], bytes).into_response(),
+        Err(e) => (StatusCode::INTERNAL_SERVER_ERROR, e.to_string()).into_response(),
+    }
+}
+
+pub async fn body<T: DeserializeOwned>(body: Body) -> Result<T, Refusal> {
+    let bytes = tokio::time::timeout(PATIENCE, to_bytes(body, BODY_BYTES_MAX)).await;
+    let bytes = bytes.map_err(|_| Refusal::Invalid("the body did not come in time".into()))?;
+    serde_json::from_slice(&bytes.map_err(|_| Refusal::TooLarge)?)
+        .map_err(|e| Refusal::Invalid(format!("the body: {e}")))
+}
+
+pub fn text<'h>(headers: &'h HeaderMap, name: &str) -> Option<&'h str> {
+    headers.get(name)?.to_str().ok()
+}
+
+fn check(method: &Method, headers: &HeaderMap, is_encrypted: bool) -> Result<(), Refusal> {
+    let host = text(headers, "host").unwrap_or_default();
+    let (name, _) =
+        ha_conf::server(host).ok_or_else(|| Refusal::Invalid("the header Host is needed".into()))?;
+    // Another site's name may be made to lead to loopback. With TLS the browser sees that the certificate is not that site's.
+    let is_own =
+        name.eq_ignore_ascii_case("localhost") || name.parse::<IpAddr>().is_ok_and(|ip| ip.is_loopback());
+    if !is_encrypted && !is_own {
+        return Err(Refusal::Forbidden("without TLS the page is served as localhost or 127.0.0.1 alone"));
+    }
+    let own = format!("{}://{host}", if is_encrypted { "https" } else { "http" });
+    if headers
+        .get(header::ORIGIN)
+        .is_some_and(|origin| !origin.as_bytes().eq_ignore_ascii_case(own.as_bytes()))
+    {
+        return Err(Refusal::Forbidden("the request comes from another site"));
+    }
+    // No form can send this, and no script of another site without asking first.
+    let kind = text(headers, "content-type").and_then(|kind| kind.split(';').next());
+    if method == Method::POST
+        && !kind.is_some_and(|kind| kind.trim().eq_ignore_ascii_case("application/json"))
+    {
+        return Err(Refusal::Invalid("the body has to be application/json".into()));
+    }
+    Ok(())
+}
+
+pub async fn around(State(is_encrypted): State<bool>, request: Request, next: Next) -> Response {
+    let mut response = match check(request.method(), request.headers(), is_encrypted) {
+        Ok(()) => next.run(request).await,
+        Err(refusal) => refusal.into_response(),
+    };
+    for (name, value) in HEADERS {
+        response.headers_mut().insert(HeaderName::from_static(name), HeaderValue::from_static(value));
+    }
+    response
+}
+
+/// The session's cookie. Browsers do not tell ports apart, and tunnels to two machines differ by nothing else: so its name has the port.
+pub struct Cookie {
+    name: String,
+    is_encrypted: bool,
+}
+
+impl Cookie {
+    pub fn of(headers: &HeaderMap, is_encrypted: bool) -> Cookie {
+        let port = text(headers, "host").and_then(ha_conf::server).and_then(|(_, port)| port);
+        let prefix = if is_encrypted { "__Host-" } else { "" };
+        Cookie { name: format!("{prefix}plinth-{}", port.unwrap_or(0)), is_encrypted }
+    }
+
+    pub fn read<'h>(&self, headers: &'h HeaderMap) -> Option<&'h str> {
+        // Those of other programs on this host need not be ASCII.
+        let all =
+            headers.get_all(header::COOKIE).iter().flat_map(|line| line.as_bytes().split(|b| *b == b';'));
+        let mut all = all.filter_map(|pair| std::str::from_utf8(pair).ok()?.trim().split_once('='));
+        all.find(|(name, _)| *name == self.name).map(|(_, value)| value)
+    }
+
+    /// What sets it; without a token, what takes it away.
+    pub fn set(&self, token: Option<&str>) -> [(HeaderName, String); 1] {
+        let (secure, age) =
+            (if self.is_encrypted { "; Secure" } else { "" }, token.map_or("; Max-Age=0", |_| ""));
+        let (name, token) = (&self.name, token.unwrap_or_default());
+        [(header::SET_COOKIE, format!("{name}={token}; Path=/; HttpOnly; SameSite=Strict{secure}{age}"))]
+    }
+}
+
+/// For the fuzzer: lines that are the headers Host, Origin, Cookie and Content-Type, and a body.
+pub fn fuzz(input: &[u8]) {
+    let (mut lines, mut headers) = (input.splitn(5, |byte| *byte == b'\n'), HeaderMap::new());
+    for (name, line) in
+        [header::HOST, header::ORIGIN, header::COOKIE, header::CONTENT_TYPE].into_iter().zip(&mut lines)
+    {
+        headers.extend(
+            HeaderValue::from_bytes(line).ok().filter(|_| !line.is_empty()).map(|value| (name, value)),
+        );
+    }
+    if check(&Method::POST, &headers, false).is_ok() {
+        assert!(
+            text(&headers, "origin").is_none_or(|origin| origin.to_ascii_lowercase().starts_with("http://"))
+        );
+    }
+    let cookie = Cookie::of(&headers, true);
+    assert!(cookie.read(&headers).is_none_or(|token| !token.contains(';')));
+    let body = lines.next().unwrap_or_default();
+    if let Ok(action) = serde_json::from_slice::<api::Action>(body) {
+        assert_eq!(serde_json::to_value(&action).and_then(serde_json::from_value).ok(), Some(action));
+    }
+}

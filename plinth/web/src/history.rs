@@ -1,0 +1,148 @@
+//! The last hour of a machine's counters. Rates are made when they are asked for, so that samples can be thinned out and the means stay true.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+
+use crate::api::Series;
+
+/// Samples are so far apart at least, a little less than 2 s; after [`RECENT_MS`] they are [`OLD_STEP_MS`] apart.
+const STEP_MS: u64 = 1900;
+const RECENT_MS: u64 = 5 * 60_000;
+const OLD_STEP_MS: u64 = 29_000;
+const AGE_MS_MAX: u64 = 3_600_000;
+/// Things of one machine that have a graph.
+const TRACES_MAX: usize = 64;
+const COUNTERS_MAX: usize = 16;
+
+pub const TARGET: &str = "target";
+pub const REPLICA: &str = "replica";
+pub const FILE_SYSTEM: &str = "file_system";
+pub const BALANCER: &str = "balancer";
+
+/// A column for each counter. One of `_us` counts the nanoseconds of what the column two before it counts.
+fn columns(kind: &str) -> &'static [&'static str] {
+    match kind {
+        TARGET => &["read_bytes", "write_bytes", "read_ops", "write_ops", "read_us", "write_us"],
+        REPLICA => &["read_bytes", "write_bytes", "sent_bytes", "received_bytes"],
+        FILE_SYSTEM => &["request_ops", "lock_wait_ops"],
+        BALANCER => &["connection_ops", "in_bytes", "out_bytes"],
+        _ => &[],
+    }
+}
+
+/// A time, and the counters then.
+type Sample = (u64, Vec<u64>);
+
+/// Samples of one thing, the oldest first.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Trace {
+    pub kind: String,
+    pub name: String,
+    pub samples: Vec<Sample>,
+}
+
+#[derive(Default)]
+pub struct History(BTreeMap<(String, String), Vec<Sample>>);
+
+impl History {
+    pub fn add(&mut self, kind: &str, name: &str, (at, mut counters): Sample) {
+        self.0
+            .retain(|_, samples| samples.last().is_some_and(|last| at.saturating_sub(last.0) <= AGE_MS_MAX));
+        let key = (kind.to_owned(), name.to_owned());
+        if self.0.len() >= TRACES_MAX && !self.0.contains_key(&key) {
+            return;
+        }
+        let samples = self.0.entry(key).or_default();
+        // The clock may have been set back.
+        samples.retain(|sample| sample.0 <= at);
+        if samples.last().is_some_and(|last| at - last.0 < STEP_MS) {
+            return;
+        }
+        counters.truncate(COUNTERS_MAX);
+        samples.push((at, counters));
+        let mut before = None;
+        samples.retain(|&(then, _)| {
+            let is_near = before.is_some_and(|before| then - before < OLD_STEP_MS);
+            let stays = at - then <= AGE_MS_MAX && (at - then <= RECENT_MS || !is_near);
+            before = if stays { Some(then) } else { before };
+            stays
+        });
+    }
+
+    /// Takes what another machine has told.
+    pub fn extend(&mut self, traces: Vec<Trace>) {
+        for Trace { kind, name, samples } in traces.into_iter().take(TRACES_MAX) {
+            samples.into_iter().for_each(|sample| self.add(&kind, &name, sample));
+        }
+    }
+
+    /// What is not older than `from_ms`.
+    pub fn since(&self, from_ms: u64) -> Vec<Trace> {
+        let trace = |((kind, name), samples): (&(String, String), &Vec<Sample>)| Trace {
+            kind: kind.clone(),
+            name: name.clone(),
+            samples: samples.iter().filter(|sample| sample.0 >= from_ms).cloned().collect(),
+        };
+        self.0.iter().map(trace).filter(|trace| !trace.samples.is_empty()).collect()
+    }
+
+    pub fn series(&self, machine: &str) -> Vec<Series> {
+        let one = |((kind, name), samples): (&(String, String), &Vec<Sample>)| Series {
+            kind: kind.clone(),
+            machine: machine.to_owned(),
+            name: name.clone(),
+            columns: columns(kind).iter().map(|&column| column.to_owned()).collect(),
+            points: samples.windows(2).map(|two| point(columns(kind), &two[0], &two[1])).collect(),
+        };
+        self.0.iter().map(one).filter(|series| !series.columns.is_empty()).collect()
+    }
+}
+
+fn point(columns: &[&str], before: &Sample, now: &Sample) -> Vec<Option<f64>> {
+    // A counter that has fallen began anew: nobody knows what went through.
+    let grown = |at: usize| Some(now.1.get(at)?.checked_sub(*before.1.get(at)?)? as f64);
+    let value = |(at, column): (usize, &&str)| {
+        let value = match column.ends_with("_us") {
+            true => grown(at)? / 1000.0 / grown(at.checked_sub(2)?).filter(|commands| *commands > 0.0)?,
+            false => grown(at)? * 1000.0 / (now.0 - before.0) as f64,
+        };
+        Some((value * 10.0).round() / 10.0)
+    };
+    std::iter::once(Some(now.0 as f64)).chain(columns.iter().enumerate().map(value)).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_day_of_samples_is_an_hour_of_true_means() {
+        let mut history = History::default();
+        for second in 0..86_400 {
+            history.add(
+                TARGET,
+                "t",
+                (second * 1000, vec![second * 4096, 0, second * 2, 0, second * 500_000, 0]),
+            );
+        }
+        let points = history.series("m").remove(0).points;
+        assert!((200..300).contains(&points.len()), "{}", points.len());
+        assert!((82_700_000.0..82_900_000.0).contains(&points[0][0].unwrap()));
+        let steady = [Some(4096.0), Some(0.0), Some(2.0), Some(0.0), Some(250.0), None];
+        assert!(points.iter().all(|point| point[1..] == steady));
+    }
+
+    #[test]
+    fn restarts_clocks_and_crowds() {
+        let mut history = History::default();
+        for (at, count) in [(90_000, 1), (10_000, 50), (12_000, 70), (14_000, 3)] {
+            history.add(FILE_SYSTEM, "f", (at, vec![count]));
+        }
+        let points = [vec![Some(12_000.0), Some(10.0), None], vec![Some(14_000.0), None, None]];
+        assert_eq!(history.series("m")[0].points, points);
+        (0..1000).for_each(|n| history.add(TARGET, &n.to_string(), (14_000, vec![])));
+        assert_eq!(history.series("m").len(), TRACES_MAX);
+    }
+}

@@ -1,0 +1,67 @@
+//! Connections of browsers: how many, and for how long.
+
+use std::net::SocketAddr;
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::Extension;
+use axum::Router;
+use hyper::server::conn::http1;
+use hyper_util::rt::{TokioIo, TokioTimer};
+use hyper_util::service::TowerToHyperService;
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::net::TcpListener;
+use tokio::time::{sleep, timeout};
+use tokio_rustls::TlsAcceptor;
+
+use crate::guard::PATIENCE;
+use crate::routes::{self, Site};
+use crate::throttle::Seats;
+
+const CONNECTIONS_MAX: usize = 128;
+/// A browser has six.
+const CONNECTIONS_OF_ONE_MAX: usize = 48;
+const HEAD_BYTES_MAX: usize = 32 << 10;
+/// After this a connection is closed at the end of its request, and after as long again in any case: a caller may read nothing.
+const AGE_MAX: Duration = Duration::from_secs(120);
+/// After an error of accept(2), as without descriptors.
+pub const PAUSE: Duration = Duration::from_millis(100);
+
+pub async fn serve(listener: TcpListener, tls: Option<TlsAcceptor>, site: Arc<Site>) {
+    let (seats, router) = (Seats::new(CONNECTIONS_MAX, CONNECTIONS_OF_ONE_MAX), routes::router(site));
+    loop {
+        let Ok((socket, from)) = listener.accept().await else {
+            sleep(PAUSE).await;
+            continue;
+        };
+        let Some(seat) = seats.take(from.ip()) else { continue };
+        let _ = socket.set_nodelay(true);
+        let (tls, router) = (tls.clone(), router.clone());
+        tokio::spawn(async move {
+            let _seat = seat;
+            let Some(tls) = tls else { return talk(socket, from, router).await };
+            if let Ok(Ok(stream)) = timeout(PATIENCE, tls.accept(socket)).await {
+                talk(stream, from, router).await;
+            }
+        });
+    }
+}
+
+async fn talk(
+    stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
+    from: SocketAddr,
+    router: Router,
+) {
+    let service = TowerToHyperService::new(router.layer(Extension(from.ip())));
+    let connection = http1::Builder::new()
+        .timer(TokioTimer::new())
+        .header_read_timeout(PATIENCE)
+        .max_buf_size(HEAD_BYTES_MAX)
+        .serve_connection(TokioIo::new(stream), service);
+    let mut connection = pin!(connection);
+    if timeout(AGE_MAX, connection.as_mut()).await.is_err() {
+        connection.as_mut().graceful_shutdown();
+        let _ = timeout(AGE_MAX, connection).await;
+    }
+}

@@ -1,0 +1,345 @@
+//! A thread for each part of the node, which asks it at the control socket.
+//!
+//! A lookout waits for an answer as long as it takes. One that gave up and asked again would leave one more of the socket's few threads
+//! waiting each time, until no command got through.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use control::{CallError, Client, Failure};
+use ha_conf::draft::Draft;
+use ha_manager::api::{About, Refusal, ServiceStatus, op};
+use ha_node::api::{NOT_JOINED, Standing};
+use lvs_engine::api::ServiceReport;
+use replicator_engine::api::{News, Resource, Since};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use serde_json::json;
+
+use crate::facts::{ServedTarget, View};
+use crate::history::{BALANCER, FILE_SYSTEM, REPLICA, TARGET};
+use crate::station::{Interest, Station};
+use crate::storage::file_system_name;
+use crate::{TARGETS, groups, lock, news, now_ms};
+
+const SECOND: Duration = Duration::from_secs(1);
+const FOR_EVER: Duration = Duration::from_secs(365 * 86_400);
+/// How old it may be where services may go, and what groups there are, while nothing says that it has changed.
+const REFRESH: Duration = Duration::from_secs(15);
+/// Services whose places are worked out in one look: each costs their manager a plan.
+const PLACES_MAX: usize = 16;
+/// See [`volumes`].
+const RETRY_MAX: Duration = Duration::from_secs(3600);
+
+pub const STATUS: &str = "the node's status";
+pub const CLUSTER: &str = "the cluster";
+pub const SERVICES: &str = "services";
+pub const LOCKS: &str = "locks";
+pub const REPLICAS: &str = "replicas";
+pub const VOLUMES: &str = "volume groups";
+pub const MOUNTS: &str = "file systems";
+pub const UNITS: &str = "targets";
+pub const BALANCERS: &str = "the load balancer";
+
+/// Why a look came to nothing.
+enum Missed {
+    /// The control socket is not open yet, or not any more.
+    Closed,
+    Failed(String),
+}
+
+type Looked = Result<(), Missed>;
+
+/// What a lookout remembers.
+#[derive(Default)]
+struct Memory {
+    /// Of the replicator's events.
+    next: Option<u64>,
+    /// What its last answers were for, and when they are old.
+    basis: String,
+    due: BTreeMap<String, Instant>,
+    failures: u32,
+    problem: Option<String>,
+}
+
+struct Lookout {
+    part: &'static str,
+    /// With less, it does not look.
+    from: Interest,
+    /// Seconds between two looks while nobody cares.
+    idle_s: u32,
+    look: fn(&Station, &mut Memory) -> Looked,
+}
+
+const fn always(part: &'static str, idle_s: u32, look: fn(&Station, &mut Memory) -> Looked) -> Lookout {
+    Lookout { part, from: Interest::Nobody, idle_s, look }
+}
+
+const fn when(from: Interest, part: &'static str, look: fn(&Station, &mut Memory) -> Looked) -> Lookout {
+    Lookout { part, from, idle_s: 3600, look }
+}
+
+static LOOKOUTS: [Lookout; 11] = [
+    always(CLUSTER, 2, cluster),
+    always(SERVICES, 2, services),
+    always(REPLICAS, 6, replicas),
+    always(MOUNTS, 6, mounts),
+    always(UNITS, 6, targets),
+    always("imported disks", 6, disks),
+    always(BALANCERS, 6, balancers),
+    when(Interest::Elsewhere, STATUS, status),
+    when(Interest::Elsewhere, VOLUMES, volumes),
+    // One node's answer is that of all.
+    when(Interest::Here, "where services may go", places),
+    when(Interest::Here, LOCKS, locks),
+];
+
+pub fn start(station: &Arc<Station>) -> io::Result<()> {
+    LOOKOUTS.iter().try_for_each(|lookout| {
+        let station = Arc::clone(station);
+        std::thread::Builder::new().name("web-lookout".into()).spawn(move || lookout.keep(&station)).map(drop)
+    })
+}
+
+impl Lookout {
+    fn keep(&self, station: &Station) {
+        let mut memory = Memory::default();
+        loop {
+            let mut period = SECOND * self.idle_s;
+            let awakening = station.look(self.part, |interest| {
+                if interest < self.from {
+                    return Ok(());
+                }
+                let looked = (self.look)(station, &mut memory);
+                if interest > Interest::Nobody || matches!(looked, Err(Missed::Closed)) {
+                    period = SECOND;
+                }
+                looked.map_err(|missed| match missed {
+                    Missed::Closed => "the node daemon is starting or ending".to_owned(),
+                    Missed::Failed(why) => why,
+                })
+            });
+            if !station.rest(awakening, period) {
+                return;
+            }
+        }
+    }
+}
+
+/// None: the node has no such part, or is in no cluster.
+fn heard<T>(answer: Result<T, CallError>) -> Result<Option<T>, Missed> {
+    let absent = [NOT_JOINED, Failure::UNKNOWN_OP, Refusal::Pending.kind(), ha_locks::api::SUSPENDED];
+    match answer {
+        Ok(answer) => Ok(Some(answer)),
+        Err(CallError::Refused(failure)) if absent.contains(&failure.kind.as_str()) => Ok(None),
+        Err(CallError::NoDaemon { .. }) => Err(Missed::Closed),
+        Err(e) => Err(Missed::Failed(e.to_string())),
+    }
+}
+
+fn ask_for<T: DeserializeOwned>(
+    station: &Station,
+    op: &str,
+    body: &impl Serialize,
+) -> Result<Option<T>, Missed> {
+    heard(tool::ask(&station.options.root, op, body, FOR_EVER))
+}
+
+fn ask<T: DeserializeOwned>(station: &Station, op: &str) -> Result<Option<T>, Missed> {
+    ask_for(station, op, &json!({}))
+}
+
+fn sample(station: &Station, kind: &str, name: &str, counters: Vec<u64>) {
+    lock(&station.history).add(kind, name, (now_ms(), counters));
+}
+
+fn status(station: &Station, _: &mut Memory) -> Looked {
+    let status = ask(station, "status")?;
+    lock(&station.facts).status = status;
+    Ok(())
+}
+
+fn cluster(station: &Station, _: &mut Memory) -> Looked {
+    let view = match ask(station, "cluster.status")? {
+        Some(cluster) => ask(station, "fence.status")?.map(|fencing| View { cluster, fencing }),
+        None => None,
+    };
+    let mut facts = lock(&station.facts);
+    station.timeline.add(news::cluster(facts.view.as_ref(), view.as_ref()));
+    if let Some(view) = &view {
+        facts.name = Some(view.name_of(view.cluster.me));
+        let members = view.cluster.nodes.iter().filter(|node| node.standing == Standing::Member);
+        facts.came.extend(members.filter_map(|node| Some((node.id, node.joined_unix?))));
+    }
+    facts.view = view;
+    Ok(())
+}
+
+fn services(station: &Station, _: &mut Memory) -> Looked {
+    let now: Option<ha_manager::api::Status> = ask(station, op::STATUS)?;
+    let known = lock(&station.facts).drained.0;
+    if let Some(now) = now.as_ref().filter(|now| now.config_version != known)
+        && let Some(outline) = ask::<String>(station, op::OUTLINE)?
+    {
+        let draft = Draft::open(&outline).map_err(|problem| Missed::Failed(problem.to_string()))?;
+        let drained =
+            now.nodes.iter().map(|node| node.name.clone()).filter(|name| draft.is_node_in(name, "standby"));
+        let rm = ha_conf::rm::read(&outline).map(|reading| reading.rm).unwrap_or_default();
+        let owner = |(at, resource): (usize, &ha_conf::rm::Resource)| {
+            (resource.name.clone(), rm.service_of(at).name.clone())
+        };
+        let mut facts = lock(&station.facts);
+        facts.drained = (draft.version(), drained.collect());
+        facts.owners = rm.resources.iter().enumerate().map(owner).collect();
+    }
+    let mut facts = lock(&station.facts);
+    if let (Some(before), Some(now)) = (&facts.services, &now) {
+        station.timeline.add(news::services(before, now));
+    }
+    facts.services = now;
+    Ok(())
+}
+
+fn places(station: &Station, memory: &mut Memory) -> Looked {
+    let Some(status) = lock(&station.facts).services.clone() else { return Ok(()) };
+    let owners: Vec<_> = status.services.iter().map(|service| &service.owners).collect();
+    let basis = format!("{:?}", (status.config_version, &status.nodes, owners, status.failures.len()));
+    if memory.basis != basis {
+        memory.basis = basis;
+        memory.due.clear();
+        // A failover has the manager to itself.
+        if !status.settled {
+            return Ok(());
+        }
+    }
+    lock(&station.facts).places.retain(|name, _| status.services.iter().any(|service| service.name == *name));
+    let mut due: Vec<&ServiceStatus> = status.services.iter().collect();
+    due.retain(|service| memory.due.get(&service.name).is_none_or(|due| *due <= Instant::now()));
+    due.sort_by_key(|service| memory.due.get(&service.name).copied());
+    for ServiceStatus { name, .. } in due.into_iter().take(PLACES_MAX) {
+        // Without quorum there is no decision, and the cluster's state says so.
+        let explained = ask_for(station, op::EXPLAIN, &About { service: name.clone(), without: Vec::new() });
+        let mut facts = lock(&station.facts);
+        match explained {
+            Ok(Some(explained)) => {
+                facts.places.insert(name.clone(), explained);
+                memory.due.insert(name.clone(), Instant::now() + REFRESH);
+            }
+            _ => drop(facts.places.remove(name)),
+        }
+    }
+    Ok(())
+}
+
+fn locks(station: &Station, _: &mut Memory) -> Looked {
+    let locks = ask(station, ha_locks::api::EXPLAIN)?;
+    lock(&station.facts).locks = locks.unwrap_or_default();
+    Ok(())
+}
+
+fn replicas(station: &Station, memory: &mut Memory) -> Looked {
+    // A node whose replicator does not run has no replica, and its status says why.
+    let all: Vec<Resource> =
+        match tool::ask(&station.options.root, replicator_engine::api::VIEW, &(), FOR_EVER) {
+            Err(CallError::Refused(_)) => Vec::new(),
+            answer => heard(answer)?.unwrap_or_default(),
+        };
+    for (resource, volume) in all.iter().flat_map(|r| r.volumes.iter().map(move |v| (r, v))) {
+        let done = volume.done;
+        let counters = vec![done.read_bytes, done.written_bytes, done.sent_bytes, done.received_bytes];
+        sample(station, REPLICA, &format!("{}/{}", resource.name, volume.number), counters);
+    }
+    let has_any = !all.is_empty();
+    lock(&station.facts).replicas = all;
+    if has_any {
+        let since = Since { next: memory.next, wait_ms: 0 };
+        let told: News = ask_for(station, replicator_engine::api::EVENTS, &since)?.unwrap_or_default();
+        memory.next = Some(told.next);
+        station.timeline.add(told.events.iter().filter_map(news::replica));
+    }
+    Ok(())
+}
+
+/// The commands give up on a disk that hangs, and the daemon does not: after each failure the pause is twice as long.
+fn volumes(station: &Station, memory: &mut Memory) -> Looked {
+    let active: Vec<clvm_engine::api::Active> = ask(station, clvm_engine::api::LIST)?.unwrap_or_default();
+    let basis: String = active.iter().map(|volume| volume.uuid.as_str()).collect();
+    let waits = {
+        let mut facts = lock(&station.facts);
+        facts.active = active;
+        facts.why_disks_wait()
+    };
+    let is_due = memory.due.get(VOLUMES).is_none_or(|due| *due <= Instant::now());
+    if waits.is_none() && (is_due || (memory.basis != basis && memory.failures == 0)) {
+        memory.problem = groups::read(station).map(|groups| lock(&station.facts).groups = groups).err();
+        memory.failures = if memory.problem.is_some() { (memory.failures + 1).min(16) } else { 0 };
+        memory.basis = basis;
+        memory.due.insert(VOLUMES.into(), Instant::now() + (REFRESH * (1 << memory.failures)).min(RETRY_MAX));
+    }
+    memory.problem.clone().map_or(Ok(()), |why| Err(Missed::Failed(why)))
+}
+
+fn mounts(station: &Station, _: &mut Memory) -> Looked {
+    let now: Vec<gfs2_fs::api::Mount> = ask(station, gfs2_fs::api::LIST)?.unwrap_or_default();
+    for mount in &now {
+        sample(
+            station,
+            FILE_SYSTEM,
+            &file_system_name(mount),
+            vec![mount.counts.requests, mount.counts.lock_waits],
+        );
+    }
+    let mut facts = lock(&station.facts);
+    station.timeline.add(news::mounts(facts.mounts.as_deref().unwrap_or_default(), &now));
+    facts.mounts = Some(now);
+    Ok(())
+}
+
+fn targets(station: &Station, _: &mut Memory) -> Looked {
+    let now: Vec<ServedTarget> = ask(station, TARGETS)?.unwrap_or_default();
+    for one in &now {
+        sample(station, TARGET, &one.target.name, [one.bytes, one.commands, one.nanoseconds].concat());
+    }
+    let mut facts = lock(&station.facts);
+    station.timeline.add(news::targets(facts.targets.as_deref().unwrap_or_default(), &now));
+    facts.targets = Some(now);
+    Ok(())
+}
+
+fn disks(station: &Station, _: &mut Memory) -> Looked {
+    // The same as of the replicator.
+    let now: Vec<_> = match tool::ask(&station.options.root, "iscsi.disks", &(), FOR_EVER) {
+        Err(CallError::Refused(_)) => Vec::new(),
+        answer => heard(answer)?.unwrap_or_default(),
+    };
+    let mut facts = lock(&station.facts);
+    station.timeline.add(news::disks(facts.disks.as_deref().unwrap_or_default(), &now));
+    facts.disks = Some(now);
+    Ok(())
+}
+
+fn balancers(station: &Station, _: &mut Memory) -> Looked {
+    let mut pieces = Vec::new();
+    let call = |mut client: Client| {
+        client.call_with::<serde_json::Value>(lvs_engine::api::op::STATUS, &(), FOR_EVER, |piece| {
+            pieces.push(piece)
+        })
+    };
+    heard(Client::connect(&station.options.root).and_then(call))?;
+    let pieces: Result<Vec<Vec<ServiceReport>>, _> = pieces.into_iter().map(serde_json::from_value).collect();
+    let now = pieces.map_err(|e| Missed::Failed(e.to_string()))?.concat();
+    for ServiceReport { service, counters, .. } in &now {
+        sample(
+            station,
+            BALANCER,
+            &service.key.to_string(),
+            vec![counters.connections, counters.in_bytes, counters.out_bytes],
+        );
+    }
+    let mut facts = lock(&station.facts);
+    station.timeline.add(news::balancers(facts.balancers.as_deref().unwrap_or_default(), &now));
+    facts.balancers = Some(now);
+    Ok(())
+}

@@ -1,0 +1,251 @@
+//! The reports of all machines as one picture.
+
+use crate::api::{Level, Machine, Overview, Problem, Topic, TopicKind};
+use crate::facts::Group;
+use crate::now_ms;
+use crate::report::{Report, topic};
+
+/// In an overview; one more says that there are others.
+const PROBLEMS_MAX: usize = 100;
+
+/// What is known of a machine.
+pub struct Sight {
+    pub name: String,
+    /// See [`Machine::role`].
+    pub role: String,
+    /// None: it was asked a moment ago, for the first time.
+    pub report: Option<Result<Report, String>>,
+}
+
+impl Sight {
+    pub fn told(&self) -> Option<&Report> {
+        self.report.as_ref()?.as_ref().ok()
+    }
+}
+
+/// The first of `sights` is this machine.
+pub fn of(sights: &[Sight]) -> Overview {
+    let reports = || sights.iter().filter_map(Sight::told);
+    let machine = sights.first().map(|own| own.name.clone()).unwrap_or_default();
+    let mut all = Overview { at_ms: now_ms(), machine, ..Overview::default() };
+    // A node that has left its cluster still shows it.
+    let mut views =
+        sights.iter().filter(|sight| sight.role == "node").filter_map(|sight| sight.told()?.common.clone());
+    if let Some(common) = views.next() {
+        (all.cluster, all.machines, all.problems) = (Some(common.cluster), common.nodes, common.problems);
+        (all.services, all.lock_waits) = (common.services, common.lock_waits);
+    }
+    sights.iter().for_each(|sight| add_machine(&mut all, sight));
+    let mut groups = Vec::new();
+    reports().for_each(|report| add_storage(&mut all, &mut groups, report.clone()));
+    all.volume_groups = groups.into_iter().map(|group| group.group).collect();
+    all.replicas.iter_mut().for_each(|replica| replica.sides.sort_by(|a, b| a.machine.cmp(&b.machine)));
+    all.file_systems.iter_mut().for_each(|system| system.mounts.sort_by(|a, b| a.machine.cmp(&b.machine)));
+    all.problems.extend(troubles(&all));
+    for sight in sights {
+        sight
+            .told()
+            .iter()
+            .flat_map(|report| &report.degraded)
+            .for_each(|line| add_line(&mut all, &sight.name, line));
+    }
+    all.problems.sort_by_key(|problem| std::cmp::Reverse(problem.level));
+    if let Some(more) = all.problems.len().checked_sub(PROBLEMS_MAX).filter(|more| *more > 0) {
+        all.problems.truncate(PROBLEMS_MAX);
+        all.problems.push(Problem {
+            level: Level::Warn,
+            text: format!("and {more} more"),
+            ..Problem::default()
+        });
+    }
+    all.level = all.problems.first().map_or(Level::Ok, |worst| worst.level);
+    all
+}
+
+fn add_machine(all: &mut Overview, sight: &Sight) {
+    let name = &sight.name;
+    let known = all.machines.iter().position(|machine| machine.name == *name);
+    let at = known.unwrap_or_else(|| {
+        let is_node = sight.role == "node";
+        let (state, level) = match &sight.report {
+            _ if is_node => ("away", Level::Bad),
+            Some(Err(_)) => ("silent", Level::Warn),
+            _ => ("up", Level::Ok),
+        };
+        let (role, explain) = (sight.role.clone(), topic(TopicKind::Machine, name, ""));
+        if is_node {
+            let text = format!("{name} is not in the cluster");
+            all.problems.push(Problem { level, machines: Vec::new(), text, explain: Some(explain.clone()) });
+        }
+        all.machines.push(Machine {
+            name: name.clone(),
+            role,
+            level,
+            state: state.into(),
+            explain,
+            ..Machine::default()
+        });
+        all.machines.len() - 1
+    });
+    let machine = &mut all.machines[at];
+    match &sight.report {
+        None => machine.silent = Some("it is being asked".into()),
+        Some(Err(why)) => {
+            machine.silent = Some(why.clone());
+            // Of a node that is gone nothing else is to be expected.
+            if machine.level < Level::Bad {
+                machine.level = Level::Warn;
+                let text = format!("{name} does not tell its part: {why}");
+                all.problems.push(Problem { level: Level::Warn, text, ..Problem::default() });
+            }
+        }
+        Some(Ok(report)) => {
+            machine.level =
+                machine.level.max(if report.degraded.is_empty() { Level::Ok } else { Level::Warn });
+            (machine.version, machine.uptime_s) = (Some(report.version.clone()), report.uptime_s);
+            machine.page = report.page.clone().filter(|page| page.starts_with("https://"));
+            machine.engines.clone_from(&report.engines);
+        }
+    }
+}
+
+fn add_storage(all: &mut Overview, groups: &mut Vec<Group>, report: Report) {
+    for replica in report.replicas {
+        let is_it = |known: &&mut crate::api::Replica| {
+            (&known.resource, known.volume) == (&replica.resource, replica.volume) && known.sides.len() < 2
+        };
+        match all.replicas.iter_mut().find(is_it) {
+            Some(known) => {
+                (known.level, known.size_bytes) =
+                    (known.level.max(replica.level), known.size_bytes.max(replica.size_bytes));
+                known.sides.extend(replica.sides);
+            }
+            None => all.replicas.push(replica),
+        }
+    }
+    for system in report.file_systems {
+        // A device's name means nothing on another machine.
+        match all
+            .file_systems
+            .iter_mut()
+            .find(|known| known.name == system.name && !known.name.starts_with('/'))
+        {
+            Some(known) => {
+                known.level = known.level.max(system.level);
+                known.mounts.extend(system.mounts);
+            }
+            None => all.file_systems.push(system),
+        }
+    }
+    for one in report.groups {
+        let Some(Group { group: known, .. }) = groups.iter_mut().find(|known| known.uuid == one.uuid) else {
+            groups.push(one);
+            continue;
+        };
+        known.level = known.level.max(one.group.level);
+        known.missing_volumes = known.missing_volumes.max(one.group.missing_volumes);
+        known.machines.extend(one.group.machines);
+        known.machines.sort();
+        for volume in one.group.volumes {
+            let Some(same) = known.volumes.iter_mut().find(|same| same.name == volume.name) else { continue };
+            same.active_on.extend(volume.active_on);
+            same.active_on.sort();
+            (same.full, same.copied) = (same.full.or(volume.full), same.copied.or(volume.copied));
+        }
+    }
+    all.targets.extend(report.targets);
+    all.disks.extend(report.disks);
+    all.balancers.extend(report.balancers);
+}
+
+/// What does not work. What only works less well is in the machines' own lines.
+fn troubles(all: &Overview) -> Vec<Problem> {
+    let mut found = Vec::new();
+    let mut say = |level, machine: Option<&String>, explain: &Topic, text| {
+        found.push(Problem {
+            level,
+            machines: machine.into_iter().cloned().collect(),
+            text,
+            explain: Some(explain.clone()),
+        });
+    };
+    for disk in all.disks.iter().filter(|disk| disk.level == Level::Bad) {
+        say(Level::Bad, Some(&disk.machine), &disk.explain, format!("no path to {} works", disk.device));
+    }
+    for target in all.targets.iter().filter(|target| target.level == Level::Bad) {
+        say(
+            Level::Bad,
+            Some(&target.machine),
+            &target.explain,
+            format!("a unit of {} has no medium", target.name),
+        );
+    }
+    for side in all.replicas.iter().flat_map(|replica| &replica.sides).filter(|side| side.level == Level::Bad)
+    {
+        let what =
+            if side.suspended { "has its requests wait" } else { "reaches no data that are up to date" };
+        say(Level::Bad, Some(&side.machine), &side.explain, format!("{} {what}", side.device));
+    }
+    for group in all.volume_groups.iter().filter(|group| group.level == Level::Bad) {
+        say(Level::Bad, None, &group.explain, format!("the volume group {} misses a disk", group.name));
+    }
+    for mount in
+        all.file_systems.iter().flat_map(|system| &system.mounts).filter(|mount| mount.level > Level::Ok)
+    {
+        let what = if mount.state == "mounted" {
+            "has its users wait".to_owned()
+        } else {
+            format!("is {}", mount.state)
+        };
+        say(mount.level, Some(&mount.machine), &mount.explain, format!("{} {what}", mount.path));
+    }
+    for wait in all.lock_waits.iter().filter(|wait| wait.level > Level::Ok) {
+        say(
+            wait.level,
+            None,
+            &wait.explain,
+            format!("the lock {} in {} is waited for", wait.resource, wait.lockspace),
+        );
+    }
+    for service in all.services.iter().filter(|service| service.level > Level::Ok) {
+        say(service.level, None, &service.explain, format!("{} is {}", service.name, service.state));
+    }
+    for balancer in all.balancers.iter().filter(|balancer| balancer.level > Level::Ok) {
+        let what = if balancer.level == Level::Bad { "has no server" } else { "has a server that is down" };
+        say(balancer.level, Some(&balancer.machine), &balancer.explain, format!("{} {what}", balancer.name));
+    }
+    found
+}
+
+/// What several machines say is said once.
+fn add_line(all: &mut Overview, machine: &str, line: &str) {
+    match all.problems.iter_mut().find(|known| known.text == line) {
+        Some(known) => known.machines.push(machine.to_owned()),
+        None => all.problems.push(Problem {
+            level: Level::Warn,
+            machines: vec![machine.to_owned()],
+            text: line.to_owned(),
+            explain: Some(topic(TopicKind::Machine, machine, "")),
+        }),
+    }
+}
+
+/// For the fuzzer: what another machine tells of itself, and what it asks.
+pub fn fuzz(input: &[u8]) {
+    drop(serde_json::from_slice::<crate::channel::Question>(input));
+    let Ok(told) = serde_json::from_slice::<crate::channel::Told>(input) else { return };
+    let mut history = crate::history::History::default();
+    history.extend(told.traces);
+    assert!(
+        history.series("a").iter().all(|s| s.points.iter().all(|point| point.len() == s.columns.len() + 1))
+    );
+    let events = told.events.unwrap_or_default();
+    assert!(crate::timeline::merge(vec![("a".into(), events.clone())]).len() <= events.len());
+    let sight =
+        |name: &str| Sight { name: name.into(), role: "node".into(), report: Some(Ok(told.report.clone())) };
+    let all = of(&[sight("a"), sight("b")]);
+    assert!(
+        all.problems.len() <= PROBLEMS_MAX + 1
+            && all.problems.iter().all(|one| one.level <= all.level.max(Level::Warn))
+    );
+}

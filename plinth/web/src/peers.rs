@@ -1,0 +1,298 @@
+//! The other machines of this node's SAN: those that cluster.conf names. Each is asked by a task of its own, while a browser looks.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
+
+use base::Root;
+use ha_witness::channel::Keys;
+use serde::de::DeserializeOwned;
+use serde_json::Value;
+use tokio::time::{sleep, timeout};
+
+use crate::api::{self, Event};
+use crate::channel::{Channel, Question, Told};
+use crate::guard::Refusal;
+use crate::history::History;
+use crate::overview::Sight;
+use crate::report::Report;
+use crate::station::{GLANCE, Interest, Station};
+use crate::telling::{self, Asker};
+use crate::timeline::{self, EVENTS_MAX};
+use crate::{PEERS_PORT, aside, explain, lock, now_ms};
+
+const MACHINES_MAX: usize = 2 * base::NODES_MAX;
+/// Of one machine, that are tried.
+const ADDRESSES_MAX: usize = 4;
+/// Between two questions to a machine, and two looks at cluster.conf.
+const PERIOD: Duration = Duration::from_secs(1);
+/// For a name, a connection, a report.
+const PATIENCE: Duration = Duration::from_secs(3);
+/// How long the first request after a pause waits for the others.
+const FRESH: Duration = Duration::from_millis(1200);
+
+/// A machine of cluster.conf.
+#[derive(Clone, PartialEq, Eq)]
+struct Listed {
+    name: String,
+    is_node: bool,
+    /// What leads to it.
+    hosts: Vec<String>,
+}
+
+#[derive(Default)]
+struct Roster {
+    cluster: String,
+    keys: Keys,
+    machines: Vec<Listed>,
+    /// Which node this is, as far as files tell.
+    me: Option<String>,
+}
+
+impl Roster {
+    /// What is wrong with the files, the node's status says.
+    fn read(root: &Root, host: &str) -> Roster {
+        let Ok(conf) = ha_engine::configured(root) else { return Roster::default() };
+        let node = |node: &ha_conf::ClusterNode| Listed {
+            name: node.name.clone(),
+            is_node: true,
+            hosts: std::iter::once(&node.name).chain(&node.alternatives).cloned().collect(),
+        };
+        let mut machines: Vec<Listed> = conf.nodes.iter().map(node).collect();
+        let storages = conf.devices.values().filter(|device| ha_conf::agent_name(device) == ha_conf::STORAGE);
+        let storages = storages.filter_map(|device| device.get("ipaddr")).flat_map(|list| list.split(','));
+        let witness = conf.quorumd.iter().filter_map(|quorumd| quorumd.witness.as_deref());
+        for (host, _) in witness.chain(storages).filter_map(|server| ha_conf::server(server.trim())) {
+            if !machines.iter().any(|known| known.hosts.iter().any(|known| known == host)) {
+                machines.push(Listed { name: host.to_owned(), is_node: false, hosts: vec![host.to_owned()] });
+            }
+        }
+        machines.truncate(MACHINES_MAX);
+        let named = std::fs::read_to_string(root.join(ha_engine::NAME));
+        let me = conf.node_of_host(named.as_deref().map_or(host, str::trim)).map(|node| node.name.clone());
+        let keys = ha_engine::read_key(root).map(|key| (conf.name.clone(), key)).into_iter().collect();
+        Roster { cluster: conf.name, keys, machines, me }
+    }
+}
+
+/// What a machine has told. Its graphs and events stay when it falls silent.
+#[derive(Default)]
+struct Heard {
+    /// Since when a task asks it.
+    followed: Option<Instant>,
+    report: Option<Result<Report, String>>,
+    clock_ms: Option<u64>,
+    history: History,
+    mark: Option<u64>,
+    events: Vec<Event>,
+}
+
+pub struct Peers {
+    station: Arc<Station>,
+    /// When cluster.conf was read; held while it is.
+    read: tokio::sync::Mutex<Option<Instant>>,
+    roster: Mutex<Arc<Roster>>,
+    heard: Mutex<BTreeMap<String, Heard>>,
+}
+
+impl Peers {
+    pub fn new(station: Arc<Station>) -> Peers {
+        Peers {
+            station,
+            read: tokio::sync::Mutex::default(),
+            roster: Mutex::default(),
+            heard: Mutex::default(),
+        }
+    }
+
+    fn roster(&self) -> Arc<Roster> {
+        Arc::clone(&lock(&self.roster))
+    }
+
+    fn others(&self) -> Vec<Listed> {
+        let me = self.station.name();
+        self.roster().machines.iter().filter(|machine| machine.name != me).cloned().collect()
+    }
+
+    /// A browser looks: all machines are asked from now on, and those that were not are given a moment.
+    pub async fn watch(self: &Arc<Self>) {
+        self.station.wake(Interest::Here);
+        self.reread().await;
+        let others = self.others();
+        {
+            let mut heard = lock(&self.heard);
+            heard.retain(|name, heard| {
+                heard.followed.is_some() || others.iter().any(|other| other.name == *name)
+            });
+            for other in others {
+                let heard = heard.entry(other.name.clone()).or_default();
+                if heard.followed.is_none() {
+                    heard.followed = Some(Instant::now());
+                    tokio::spawn(Arc::clone(self).follow(other));
+                }
+            }
+        }
+        self.station.freshen().await;
+        let is_due = |heard: &Heard| {
+            heard.report.is_none() && heard.followed.is_some_and(|since| since.elapsed() < FRESH)
+        };
+        while lock(&self.heard).values().any(is_due) {
+            sleep(GLANCE).await;
+        }
+    }
+
+    async fn reread(&self) {
+        let mut read = self.read.lock().await;
+        if read.is_some_and(|read| read.elapsed() < 2 * PERIOD) {
+            return;
+        }
+        let station = Arc::clone(&self.station);
+        let Ok(roster) = aside(move || Ok(Roster::read(&station.options.root, &station.host))).await else {
+            return;
+        };
+        let mut facts = lock(&self.station.facts);
+        facts.name = facts.name.take().or_else(|| roster.me.clone());
+        *lock(&self.roster) = Arc::new(roster);
+        *read = Some(Instant::now());
+    }
+
+    async fn call(&self, machine: &Listed) -> Result<Channel, String> {
+        let (roster, port) = (self.roster(), self.station.options.peers.map_or(PEERS_PORT, |at| at.port()));
+        let mut why = String::new();
+        for host in machine.hosts.iter().cloned() {
+            let addresses = aside(move || ha_engine::addresses_of(&host, port, PATIENCE)).await;
+            for address in addresses.map_err(|e| why = e).unwrap_or_default().into_iter().take(ADDRESSES_MAX)
+            {
+                match within(PATIENCE, Channel::call(address, &roster.cluster, &roster.keys)).await {
+                    Ok(channel) => return Ok(channel),
+                    Err(e) => why = format!("{address}: {e}"),
+                }
+            }
+        }
+        Err(why)
+    }
+
+    async fn follow(self: Arc<Self>, machine: Listed) {
+        let mut open = None;
+        while self.station.interest() == Interest::Here && self.others().contains(&machine) {
+            let known = lock(&self.heard).get(&machine.name).map(|heard| (heard.clock_ms, heard.mark));
+            let (clock_ms, mark) = known.unwrap_or_default();
+            let question = Question::Report { called: machine.name.clone(), clock_ms, mark };
+            let told = async {
+                let mut channel = match open.take() {
+                    Some(channel) => channel,
+                    None => self.call(&machine).await?,
+                };
+                let told = within(PATIENCE, exchange(&mut channel, &question)).await?;
+                open = Some(channel);
+                told
+            };
+            let told = told.await;
+            self.take(&machine, told);
+            sleep(PERIOD).await;
+        }
+        if let Some(heard) = lock(&self.heard).get_mut(&machine.name) {
+            (heard.followed, heard.report) = (None, None);
+        }
+    }
+
+    fn take(&self, machine: &Listed, told: Result<Told, String>) {
+        let told = told.and_then(|told| match &told.report.node {
+            Some(other) if machine.is_node && *other != machine.name => {
+                Err(format!("{other} answers in its place"))
+            }
+            None if machine.is_node && told.report.instance == self.station.instance => {
+                lock(&self.station.facts).name = Some(machine.name.clone());
+                Ok(told)
+            }
+            _ => Ok(told),
+        });
+        let mut all = lock(&self.heard);
+        let Some(heard) = all.get_mut(&machine.name) else { return };
+        heard.report = Some(told.map(|Told { report, clock_ms, traces, mark, events }| {
+            (heard.clock_ms, heard.mark) = (Some(clock_ms), Some(mark));
+            heard.history.extend(traces);
+            if let Some(events) = events {
+                heard.events = events.into_iter().take(EVENTS_MAX).collect();
+            }
+            report
+        }));
+    }
+
+    /// Does something with what each other machine has told. One that has two names in cluster.conf counts once.
+    fn each<T>(&self, mut what: impl FnMut(&Listed, &Heard) -> T) -> Vec<T> {
+        let (others, all, unasked) = (self.others(), lock(&self.heard), Heard::default());
+        let mut seen = vec![self.station.instance.as_str()];
+        let mut found = Vec::new();
+        for other in &others {
+            let heard = all.get(&other.name).unwrap_or(&unasked);
+            let instance = heard.report.iter().flatten().map(|report| report.instance.as_str()).next();
+            if instance.is_none_or(|instance| !seen.contains(&instance)) {
+                found.push(what(other, heard));
+            }
+            seen.extend(instance);
+        }
+        found
+    }
+
+    /// This machine first.
+    pub fn sights(&self) -> Vec<Sight> {
+        let name = self.station.name();
+        let report = Report::of(&self.station, &name);
+        let role = if report.node.is_some() { "node" } else { "alone" }.to_owned();
+        let others = self.each(|machine, heard| Sight {
+            name: machine.name.clone(),
+            role: if machine.is_node { "node" } else { "storage" }.into(),
+            report: heard.report.clone(),
+        });
+        std::iter::once(Sight { name, role, report: Some(Ok(report)) }).chain(others).collect()
+    }
+
+    pub fn history(&self) -> api::History {
+        let name = self.station.name();
+        let mut series = lock(&self.station.history).series(&name);
+        series.extend(self.each(|machine, heard| heard.history.series(&machine.name)).concat());
+        api::History { at_ms: now_ms(), series }
+    }
+
+    pub fn events(&self) -> api::Events {
+        let mut all = vec![(self.station.name(), self.station.timeline.since(None).1.unwrap_or_default())];
+        all.extend(self.each(|machine, heard| (machine.name.clone(), heard.events.clone())));
+        api::Events { events: timeline::merge(all) }
+    }
+
+    /// Asks a machine, which may be this one.
+    pub async fn ask<T: DeserializeOwned>(
+        self: &Arc<Self>,
+        name: &str,
+        question: Question,
+    ) -> Result<T, Refusal> {
+        self.watch().await;
+        let answer = if name == self.station.name() {
+            telling::answer(&self.station, Asker::Own, question).await
+        } else {
+            let machine = self.others().into_iter().find(|machine| machine.name == name);
+            let machine =
+                machine.ok_or_else(|| Refusal::NotFound(format!("there is no machine {name:?}")))?;
+            let asked = async {
+                let mut channel = self.call(&machine).await?;
+                within(explain::LIMIT + PATIENCE, exchange::<Value>(&mut channel, &question)).await
+            };
+            asked.await.map_err(|why| Refusal::Unavailable(format!("{name} does not answer: {why}")))?
+        };
+        serde_json::from_value(answer.map_err(Refusal::Refused)?)
+            .map_err(|e| Refusal::Unavailable(format!("what {name} says makes no sense: {e}")))
+    }
+}
+
+async fn exchange<T: DeserializeOwned>(
+    channel: &mut Channel,
+    question: &Question,
+) -> Result<Result<T, String>, String> {
+    channel.send(question).await?;
+    channel.receive().await
+}
+
+async fn within<T>(limit: Duration, work: impl Future<Output = Result<T, String>>) -> Result<T, String> {
+    timeout(limit, work).await.unwrap_or_else(|_| Err(format!("no answer within {} s", limit.as_secs())))
+}

@@ -1,0 +1,107 @@
+//! All that one machine has to tell, for its own page or for that of another one.
+
+use serde::{Deserialize, Serialize};
+
+use crate::api::{
+    Balancer, Cluster, Disk, FileSystem, LockWait, Machine, Problem, Replica, Service, Target, Topic,
+    TopicKind,
+};
+use crate::facts::Group;
+use crate::station::Station;
+use crate::{is_encrypted, lock, members, storage};
+
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Report {
+    /// See [`Station::instance`].
+    pub instance: String,
+    /// The node of its cluster that it is.
+    pub node: Option<String>,
+    pub page: Option<String>,
+    pub version: String,
+    pub uptime_s: Option<u64>,
+    pub engines: Vec<String>,
+    /// What is not as it should be on this machine.
+    pub degraded: Vec<String>,
+    pub common: Option<Common>,
+    pub replicas: Vec<Replica>,
+    pub groups: Vec<Group>,
+    pub file_systems: Vec<FileSystem>,
+    pub targets: Vec<Target>,
+    pub disks: Vec<Disk>,
+    pub balancers: Vec<Balancer>,
+}
+
+/// What all nodes have in common, as this one sees it.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Common {
+    pub cluster: Cluster,
+    pub nodes: Vec<Machine>,
+    pub problems: Vec<Problem>,
+    pub services: Vec<Service>,
+    pub lock_waits: Vec<LockWait>,
+}
+
+pub fn topic(kind: TopicKind, machine: &str, name: &str) -> Topic {
+    Topic { kind, machine: machine.to_owned(), name: name.to_owned() }
+}
+
+impl Report {
+    /// `me` is what who asks calls this machine.
+    pub fn of(station: &Station, me: &str) -> Report {
+        let silent = station.silent_parts().into_values().chain(station.timeline.problem());
+        let facts = lock(&station.facts);
+        let common = facts.view.as_ref().map(|view| {
+            let (nodes, problems) = members::nodes(&facts, view, me);
+            let (services, lock_waits) =
+                (members::services(&facts, me), members::lock_waits(&facts, view, me));
+            Common { cluster: members::cluster(view, me), nodes, problems, services, lock_waits }
+        });
+        let status = || facts.status.iter();
+        Report {
+            instance: station.instance.clone(),
+            node: facts.name.clone(),
+            page: is_encrypted(station.options.address).then(|| station.url(me)),
+            version: env!("CARGO_PKG_VERSION").into(),
+            uptime_s: facts.status.as_ref().map(|status| status.uptime_s),
+            engines: status()
+                .flat_map(|s| &s.engines)
+                .filter(|e| e.running)
+                .map(|e| e.engine.clone())
+                .collect(),
+            degraded: status().flat_map(|status| status.degraded.clone()).chain(silent).collect(),
+            common,
+            replicas: storage::replicas(&facts, me),
+            groups: storage::groups(&facts, me),
+            file_systems: storage::file_systems(&facts, me),
+            targets: storage::targets(&facts, me),
+            disks: storage::disks(&facts, me),
+            balancers: storage::balancers(&facts, me),
+        }
+    }
+
+    /// What a node tells a cluster that it only serves.
+    pub fn for_guests(self) -> Report {
+        let Report { instance, version, uptime_s, engines, targets, .. } = self;
+        Report { instance, version, uptime_s, engines, targets, ..Report::default() }
+    }
+
+    /// Whether it has such a thing. No other name gets to a command.
+    pub fn has(&self, wanted: &Topic) -> bool {
+        let common = || self.common.iter();
+        let sides = self.replicas.iter().flat_map(|replica| &replica.sides);
+        let mounts = self.file_systems.iter().flat_map(|system| &system.mounts);
+        let mut all = (common().map(|common| &common.cluster.explain))
+            .chain(common().flat_map(|common| &common.nodes).map(|node| &node.explain))
+            .chain(common().flat_map(|common| &common.services).map(|service| &service.explain))
+            .chain(sides.map(|side| &side.explain))
+            .chain(self.groups.iter().map(|group| &group.group.explain))
+            .chain(mounts.map(|mount| &mount.explain))
+            .chain(self.targets.iter().map(|target| &target.explain))
+            .chain(self.disks.iter().map(|disk| &disk.explain))
+            .chain(self.balancers.iter().map(|balancer| &balancer.explain));
+        // These take no name; a wait for a lock is often over before somebody asks.
+        matches!(wanted.kind, TopicKind::Machine | TopicKind::Locks) || all.any(|known| known == wanted)
+    }
+}

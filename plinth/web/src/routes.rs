@@ -1,0 +1,194 @@
+//! The requests of [`crate::api`], and who may make them.
+
+use std::net::IpAddr;
+use std::sync::{Arc, Mutex};
+use std::time::Instant;
+
+use axum::body::Body;
+use axum::extract::{FromRequestParts, State};
+use axum::http::request::Parts;
+use axum::http::{HeaderMap, Method, Uri, header};
+use axum::response::{IntoResponse, Response};
+use axum::routing::{get, post};
+use axum::{Extension, Router, middleware};
+use base::text::shown;
+use subtle::ConstantTimeEq;
+use tokio::sync::Semaphore;
+
+use crate::actions::{self, Jobs};
+use crate::api::{self, Action, CSRF_HEADER, Confirm, Login, PREFIX, Topic};
+use crate::channel::Question;
+use crate::guard::{self, Cookie, Refusal, body, json};
+use crate::peers::Peers;
+use crate::sessions::{Sessions, Who};
+use crate::station::Station;
+use crate::throttle::Logins;
+use crate::{aside, files, is_encrypted, lock, overview, users};
+
+type Answer = Result<Response, Refusal>;
+type Shared = State<Arc<Site>>;
+
+/// All that requests have in common.
+pub struct Site {
+    pub station: Arc<Station>,
+    pub peers: Arc<Peers>,
+    pub jobs: Jobs,
+    sessions: Mutex<Sessions>,
+    logins: Mutex<Logins>,
+    /// One password at a time: each takes a processor, and 19 MiB.
+    hashing: Arc<Semaphore>,
+}
+
+impl Site {
+    pub fn new(station: Arc<Station>) -> Site {
+        Site {
+            peers: Arc::new(Peers::new(Arc::clone(&station))),
+            station,
+            jobs: Jobs::default(),
+            sessions: Mutex::default(),
+            logins: Mutex::default(),
+            hashing: Arc::new(Semaphore::new(1)),
+        }
+    }
+
+    fn cookie(&self, headers: &HeaderMap) -> Cookie {
+        Cookie::of(headers, is_encrypted(self.station.options.address))
+    }
+
+    fn session(&self, who: Who) -> Response {
+        json(&api::Session {
+            user: who.name,
+            view_only: who.user.view_only,
+            csrf: who.csrf,
+            machine: self.station.name(),
+            version: env!("CARGO_PKG_VERSION").into(),
+        })
+    }
+}
+
+pub fn router(site: Arc<Site>) -> Router {
+    let api = Router::new()
+        .route("/session", get(session).post(login).delete(logout))
+        .route("/overview", get(overview))
+        .route("/history", get(history))
+        .route("/events", get(events))
+        .route("/explain", post(explain))
+        .route("/plan", post(plan))
+        .route("/confirm", post(confirm));
+    let guard = middleware::from_fn_with_state(is_encrypted(site.station.options.address), guard::around);
+    Router::new().nest(PREFIX, api).fallback(get(file)).layer(guard).with_state(site)
+}
+
+/// Those who have not logged in are not told where files are.
+fn no_users(why: String) -> Refusal {
+    tracing::error!("web: nobody can log in: {why}");
+    Refusal::Unavailable("the file of users cannot be read; the daemon's log says why".into())
+}
+
+impl FromRequestParts<Arc<Site>> for Who {
+    type Rejection = Refusal;
+
+    async fn from_request_parts(parts: &mut Parts, site: &Arc<Site>) -> Result<Who, Refusal> {
+        let token = site.cookie(&parts.headers).read(&parts.headers);
+        let who = token.and_then(|token| lock(&site.sessions).find(token, Instant::now()));
+        let who = who.ok_or(Refusal::Login("log in first"))?;
+        let root = site.station.options.root.clone();
+        if aside(move || users::read(&root)).await.map_err(no_users)?.get(&who.name) != Some(&who.user) {
+            lock(&site.sessions).end(&who.token);
+            return Err(Refusal::Login("the user was changed or removed; log in again"));
+        }
+        let csrf = guard::text(&parts.headers, CSRF_HEADER).unwrap_or_default();
+        if parts.method != Method::GET && !bool::from(csrf.as_bytes().ct_eq(who.csrf.as_bytes())) {
+            return Err(Refusal::Forbidden("the header X-Plinth-Csrf has to have the session's `csrf`"));
+        }
+        Ok(who)
+    }
+}
+
+fn may_act(who: &Who) -> Result<(), Refusal> {
+    if who.user.view_only {
+        Err(Refusal::Forbidden("this user may look, and change nothing"))
+    } else {
+        Ok(())
+    }
+}
+
+async fn file(uri: Uri) -> Answer {
+    let name = if uri.path() == "/" { "index.html" } else { uri.path().trim_start_matches('/') };
+    let (kind, content) =
+        files::find(name).ok_or_else(|| Refusal::NotFound("there is no such page".into()))?;
+    Ok(([(header::CONTENT_TYPE, kind)], content).into_response())
+}
+
+async fn login(
+    State(site): Shared,
+    Extension(from): Extension<IpAddr>,
+    headers: HeaderMap,
+    sent: Body,
+) -> Answer {
+    let Login { user: name, password } = body(sent).await?;
+    lock(&site.logins).begin(from, Instant::now()).map_err(Refusal::Throttled)?;
+    let turn = Arc::clone(&site.hashing).acquire_owned().await;
+    let (root, asked) = (site.station.options.root.clone(), name.clone());
+    let admit = move || {
+        let _turn = turn;
+        users::admit(&root, &asked, &password)
+    };
+    let Some(user) = aside(admit).await.map_err(no_users)? else {
+        // Not the name: it may be a password in the wrong field.
+        tracing::warn!("web: a wrong login from {from}");
+        return Err(Refusal::Login("the name or the password is wrong"));
+    };
+    lock(&site.logins).was_right(from);
+    let who = lock(&site.sessions).begin(&name, user, Instant::now())?;
+    tracing::info!("web: {} has logged in from {from}", shown(&name));
+    Ok((site.cookie(&headers).set(Some(&who.token)), site.session(who)).into_response())
+}
+
+async fn session(State(site): Shared, who: Who) -> Response {
+    site.session(who)
+}
+
+async fn logout(State(site): Shared, who: Who, headers: HeaderMap) -> Response {
+    lock(&site.sessions).end(&who.token);
+    (site.cookie(&headers).set(None), json(&serde_json::json!({}))).into_response()
+}
+
+async fn overview(State(site): Shared, _: Who) -> Response {
+    site.peers.watch().await;
+    json(&api::Overview { jobs: site.jobs.list(), ..overview::of(&site.peers.sights()) })
+}
+
+async fn history(State(site): Shared, _: Who) -> Response {
+    site.peers.watch().await;
+    json(&site.peers.history())
+}
+
+async fn events(State(site): Shared, _: Who) -> Response {
+    site.peers.watch().await;
+    json(&site.peers.events())
+}
+
+async fn explain(State(site): Shared, _: Who, sent: Body) -> Answer {
+    let topic: Topic = body(sent).await?;
+    let machine = topic.machine.clone();
+    let explanation: api::Explanation = site.peers.ask(&machine, Question::Explain(topic)).await?;
+    Ok(json(&explanation))
+}
+
+async fn plan(State(site): Shared, who: Who, sent: Body) -> Answer {
+    may_act(&who)?;
+    let action: Action = body(sent).await?;
+    let plan = actions::plan(&site, &action).await?;
+    Ok(json(&lock(&site.sessions).offer(&who, action, plan, Instant::now())?))
+}
+
+async fn confirm(State(site): Shared, who: Who, Extension(from): Extension<IpAddr>, sent: Body) -> Answer {
+    may_act(&who)?;
+    let Confirm { token } = body(sent).await?;
+    let offered = lock(&site.sessions).redeem(&who, &token, Instant::now());
+    let used =
+        || Refusal::Refused("this plan was carried out already, or is too old; ask for it again".into());
+    let (action, plan) = offered.ok_or_else(used)?;
+    Ok(json(&actions::begin(&site, action, &plan, &who.name, from).await?))
+}

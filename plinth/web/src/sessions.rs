@@ -1,0 +1,121 @@
+//! Who is logged in, and what each of them was asked to confirm. In memory alone: a restart ends them.
+
+use std::collections::{HashMap, VecDeque};
+use std::io;
+use std::time::{Duration, Instant};
+
+use crate::api::{Action, Plan};
+use crate::token;
+use crate::users::User;
+
+/// A session ends after so long without a request, and after so long in any case.
+const IDLE_MAX: Duration = Duration::from_secs(30 * 60);
+const AGE_MAX: Duration = Duration::from_secs(12 * 3600);
+/// Of one user; the one that was not used for the longest makes room.
+const SESSIONS_MAX: usize = 32;
+/// Plans of one session that wait for their confirmation, and for how long.
+const PLANS_MAX: usize = 8;
+const PLAN_AGE_MAX: Duration = Duration::from_secs(120);
+
+/// Somebody who has logged in.
+#[derive(Clone)]
+pub struct Who {
+    /// What the cookie has.
+    pub token: String,
+    pub name: String,
+    /// As the file had it then.
+    pub user: User,
+    pub csrf: String,
+}
+
+struct Session {
+    who: Who,
+    began: Instant,
+    used: Instant,
+    plans: VecDeque<(Instant, Action, Plan)>,
+}
+
+#[derive(Default)]
+pub struct Sessions(HashMap<String, Session>);
+
+impl Sessions {
+    fn expire(&mut self, now: Instant) {
+        self.0.retain(|_, session| now - session.used < IDLE_MAX && now - session.began < AGE_MAX);
+    }
+
+    pub fn begin(&mut self, name: &str, user: User, now: Instant) -> io::Result<Who> {
+        self.expire(now);
+        let own = || self.0.values().filter(|session| session.who.name == name);
+        let oldest = own().min_by_key(|session| session.used).filter(|_| own().count() >= SESSIONS_MAX);
+        if let Some(token) = oldest.map(|session| session.who.token.clone()) {
+            self.end(&token);
+        }
+        let who = Who { token: token()?, name: name.to_owned(), user, csrf: token()? };
+        let session = Session { who: who.clone(), began: now, used: now, plans: VecDeque::new() };
+        self.0.insert(who.token.clone(), session);
+        Ok(who)
+    }
+
+    pub fn find(&mut self, token: &str, now: Instant) -> Option<Who> {
+        self.expire(now);
+        let session = self.0.get_mut(token)?;
+        session.used = now;
+        Some(session.who.clone())
+    }
+
+    pub fn end(&mut self, token: &str) {
+        self.0.remove(token);
+    }
+
+    /// Gives the plan with what confirms it.
+    pub fn offer(&mut self, who: &Who, action: Action, plan: Plan, now: Instant) -> io::Result<Plan> {
+        let plan = Plan { token: token()?, valid_s: PLAN_AGE_MAX.as_secs(), ..plan };
+        if let Some(session) = self.0.get_mut(&who.token) {
+            session.plans.truncate(PLANS_MAX - 1);
+            session.plans.push_front((now, action, plan.clone()));
+        }
+        Ok(plan)
+    }
+
+    /// What `token` confirms, once.
+    pub fn redeem(&mut self, who: &Who, token: &str, now: Instant) -> Option<(Action, Plan)> {
+        let plans = &mut self.0.get_mut(&who.token)?.plans;
+        let (made, action, plan) = plans.remove(plans.iter().position(|(.., plan)| plan.token == token)?)?;
+        (now - made < PLAN_AGE_MAX).then_some((action, plan))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn user() -> User {
+        serde_json::from_str(r#"{"hash":"","view_only":false}"#).unwrap()
+    }
+
+    #[test]
+    fn sessions_end_idle_or_old_and_a_user_has_few() {
+        let (mut sessions, start) = (Sessions::default(), Instant::now());
+        let [idle, busy] = [(); 2].map(|()| sessions.begin("ann", user(), start).unwrap().token);
+        let mut now = start;
+        while now - start < AGE_MAX {
+            assert!(sessions.find(&busy, now).is_some());
+            now += IDLE_MAX / 2;
+            assert!(now - start != IDLE_MAX || sessions.find(&idle, now).is_none());
+        }
+        assert!(sessions.find(&busy, now).is_none());
+        let bob = sessions.begin("bob", user(), now).unwrap();
+        (0..100).for_each(|_| drop(sessions.begin("ann", user(), now + IDLE_MAX / 2)));
+        assert_eq!(sessions.0.len(), SESSIONS_MAX + 1);
+        assert!(sessions.find(&bob.token, now).is_some());
+    }
+
+    #[test]
+    fn a_plan_gets_old() {
+        let (mut sessions, now) = (Sessions::default(), Instant::now());
+        let who = sessions.begin("ann", user(), now).unwrap();
+        let [one, two] = [(); 2].map(|()| sessions.offer(&who, Action::Drill, Plan::default(), now).unwrap());
+        assert!(sessions.redeem(&who, &one.token, now + PLAN_AGE_MAX / 2).is_some());
+        assert!(sessions.redeem(&who, &two.token, now + PLAN_AGE_MAX).is_none());
+    }
+}

@@ -1,0 +1,215 @@
+//! Where lookouts leave what they have seen, and learn whether anybody cares.
+
+use std::collections::BTreeMap;
+use std::ffi::OsStr;
+use std::io;
+use std::sync::{Arc, Condvar, Mutex, PoisonError};
+use std::time::{Duration, Instant};
+
+use base::root::ROOT_VARIABLE;
+use service::program::Program;
+use tokio::sync::Semaphore;
+
+use crate::api::Level;
+use crate::facts::Facts;
+use crate::history::History;
+use crate::timeline::{Kind, Timeline, event};
+use crate::{Options, STATE, is_encrypted, lock, now_ms, token};
+
+/// Somebody looks for so long after a request.
+const INTEREST: Duration = Duration::from_secs(10);
+/// How long the first request after a pause waits for news.
+const FRESH: Duration = Duration::from_millis(700);
+/// Between two looks of who waits for them.
+pub const GLANCE: Duration = Duration::from_millis(20);
+/// A part that takes longer is said not to answer.
+const STUCK: Duration = Duration::from_secs(5);
+/// Commands that explain something, at a time.
+const EXPLAINERS_MAX: usize = 4;
+const OUTPUT_BYTES_MAX: usize = 4 << 20;
+
+/// Who looks.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Interest {
+    Nobody,
+    /// A browser, at the page of another machine.
+    Elsewhere,
+    Here,
+}
+
+#[derive(Default)]
+struct Look {
+    /// Since when it waits for an answer.
+    began: Option<Instant>,
+    /// The last awakening that it has looked after.
+    answered: Option<u64>,
+    problem: Option<String>,
+}
+
+#[derive(Default)]
+struct Watch {
+    until: BTreeMap<Interest, Instant>,
+    /// How often interest has grown, and when last.
+    awakenings: u64,
+    woken: Option<Instant>,
+    looks: BTreeMap<&'static str, Look>,
+    is_over: bool,
+}
+
+impl Watch {
+    fn interest(&self) -> Interest {
+        let now = Instant::now();
+        self.until
+            .iter()
+            .rfind(|(_, until)| now < **until)
+            .map_or(Interest::Nobody, |(interest, _)| *interest)
+    }
+}
+
+pub struct Station {
+    pub options: Options,
+    pub host: String,
+    /// By this a machine sees that it has asked itself.
+    pub instance: String,
+    pub facts: Mutex<Facts>,
+    pub history: Mutex<History>,
+    pub timeline: Arc<Timeline>,
+    pub own_problems: Mutex<BTreeMap<&'static str, String>>,
+    pub explainers: Arc<Semaphore>,
+    watch: Mutex<Watch>,
+    changed: Condvar,
+}
+
+pub fn host_name() -> String {
+    let name = std::fs::read_to_string("/proc/sys/kernel/hostname");
+    name.map_or_else(|_| "localhost".into(), |name| name.trim().to_owned())
+}
+
+impl Station {
+    pub fn new(options: Options) -> io::Result<Station> {
+        let instance = token()?;
+        let timeline = Timeline::open(options.root.join(STATE).join("timeline"))?;
+        let started = format!("plinthd {} has started", env!("CARGO_PKG_VERSION"));
+        timeline.add([event(Kind::Daemon, Level::Ok, started)]);
+        Ok(Station {
+            options,
+            host: host_name(),
+            instance,
+            facts: Mutex::default(),
+            history: Mutex::default(),
+            timeline,
+            own_problems: Mutex::default(),
+            explainers: Arc::new(Semaphore::new(EXPLAINERS_MAX)),
+            watch: Mutex::default(),
+            changed: Condvar::new(),
+        })
+    }
+
+    /// What this machine is called.
+    pub fn name(&self) -> String {
+        lock(&self.facts).name.clone().unwrap_or_else(|| self.host.clone())
+    }
+
+    /// The page's address, for somebody who reaches this machine as `host`.
+    pub fn url(&self, host: &str) -> String {
+        let address = self.options.address;
+        let scheme = if is_encrypted(address) { "https" } else { "http" };
+        match address.ip().is_unspecified() {
+            true if host.contains(':') => format!("{scheme}://[{host}]:{}/", address.port()),
+            true => format!("{scheme}://{host}:{}/", address.port()),
+            false => format!("{scheme}://{address}/"),
+        }
+    }
+
+    /// Runs one of our commands on this node. Gives whether its exit code is 0, and what it said.
+    pub fn run(&self, command: &[&str], limit: Duration) -> Result<(bool, String), String> {
+        let root: [(&str, &OsStr); 1] = [(ROOT_VARIABLE, self.options.root.dir().as_os_str())];
+        let program = Program {
+            path: &self.options.program,
+            arguments: command.strip_prefix(&["plinth"]).unwrap_or(command),
+            variables: &root,
+            input: "",
+            limit,
+            output_bytes_max: OUTPUT_BYTES_MAX as u64,
+        };
+        let ended = program.run().map_err(|e| format!("`{}`: {e}", command.join(" ")))?;
+        Ok((ended.status.success(), ended.first(OUTPUT_BYTES_MAX)))
+    }
+
+    /// Says once what is wrong with the server itself, or that it is over.
+    pub fn set_problem(&self, about: &'static str, problem: Option<String>) {
+        let mut all = lock(&self.own_problems);
+        let Some(problem) = problem else { return drop(all.remove(about)) };
+        if all.insert(about, problem.clone()).as_ref() != Some(&problem) {
+            tracing::error!("web: {problem}");
+        }
+    }
+
+    pub fn interest(&self) -> Interest {
+        lock(&self.watch).interest()
+    }
+
+    /// Somebody looks.
+    pub fn wake(&self, interest: Interest) {
+        let mut watch = lock(&self.watch);
+        if watch.interest() < interest {
+            watch.awakenings += 1;
+            watch.woken = Some(Instant::now());
+            self.changed.notify_all();
+        }
+        watch.until.insert(interest, Instant::now() + INTEREST);
+    }
+
+    /// Waits a moment for what is younger than the last [`Station::wake`].
+    pub async fn freshen(&self) {
+        let is_due = || {
+            let watch = lock(&self.watch);
+            watch.woken.is_some_and(|woken| woken.elapsed() < FRESH)
+                && watch.looks.values().any(|look| look.answered != Some(watch.awakenings))
+        };
+        while is_due() {
+            tokio::time::sleep(GLANCE).await;
+        }
+    }
+
+    /// Has the lookout for `part` look; gives what [`Station::rest`] needs.
+    pub fn look(&self, part: &'static str, look: impl FnOnce(Interest) -> Result<(), String>) -> u64 {
+        let (interest, awakening) = {
+            let mut watch = lock(&self.watch);
+            watch.looks.entry(part).or_default().began = Some(Instant::now());
+            (watch.interest(), watch.awakenings)
+        };
+        let problem = look(interest).err();
+        lock(&self.watch).looks.insert(part, Look { began: None, answered: Some(awakening), problem });
+        awakening
+    }
+
+    /// Until the clock is at a multiple of `period`, so that all wake together, or somebody begins to look. False: the server has ended.
+    pub fn rest(&self, awakening: u64, period: Duration) -> bool {
+        let period = (period.as_millis() as u64).max(1);
+        let pause = Duration::from_millis(period - now_ms() % period);
+        let is_quiet = |watch: &mut Watch| !watch.is_over && watch.awakenings == awakening;
+        let waited = self.changed.wait_timeout_while(lock(&self.watch), pause, is_quiet);
+        !waited.unwrap_or_else(PoisonError::into_inner).0.is_over
+    }
+
+    /// Parts that do not answer, each with a sentence.
+    pub fn silent_parts(&self) -> BTreeMap<&'static str, String> {
+        let watch = lock(&self.watch);
+        let why = |(&part, look): (&&'static str, &Look)| {
+            let stuck = look.began.map(|began| began.elapsed()).filter(|waited| *waited > STUCK);
+            let why = stuck
+                .map(|waited| format!("no answer for {} s", waited.as_secs()))
+                .or(look.problem.clone())?;
+            Some((part, format!("what is shown of {part} may be old: {why}")))
+        };
+        watch.looks.iter().filter_map(why).collect()
+    }
+
+    pub fn end(&self) {
+        lock(&self.watch).is_over = true;
+        self.changed.notify_all();
+        self.timeline.add([event(Kind::Daemon, Level::Warn, "plinthd has ended".into())]);
+        self.timeline.close();
+    }
+}

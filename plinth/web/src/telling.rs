@@ -1,0 +1,191 @@
+//! What this machine answers when it is asked for its part: by its own page, or by another machine that has a cluster's key.
+
+use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use base::Root;
+use ha_engine::witness::{is_configured, read_keys};
+use ha_witness::channel::Keys;
+use replicator_engine::api::{Resource, VIEW};
+use replicator_wire::ConnectionState;
+use serde::Serialize;
+use serde_json::Value;
+use tokio::net::{TcpListener, TcpStream};
+use tokio::time::{sleep, timeout};
+
+use crate::api::TopicKind;
+use crate::channel::{Channel, Question, Told};
+use crate::report::Report;
+use crate::station::{Interest, Station};
+use crate::storage::is_verifying;
+use crate::throttle::Seats;
+use crate::timeline::Kind;
+use crate::{PEERS_PORT, aside, explain, history, http, lock, now_ms};
+
+const CONNECTIONS_MAX: usize = 128;
+const CONNECTIONS_OF_ONE_MAX: usize = 16;
+/// For a handshake, the next question, and for an answer to be taken.
+const PATIENCE: Duration = Duration::from_secs(10);
+/// Between two looks at the keys, and two tries to listen.
+const RETRY: Duration = Duration::from_secs(2);
+/// Samples are told again for so long: one may have been taken while the last answer was made.
+const OVERLAP_MS: u64 = 1000;
+
+/// What somebody is to this machine.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Asker {
+    /// Itself, or a node of its cluster.
+    Own,
+    /// A cluster that it serves, while it is in none.
+    Served,
+    /// A cluster that it serves beside its own, of which that learns nothing.
+    Guest,
+}
+
+/// The keys, and the name of the own cluster.
+#[derive(Default)]
+struct Ring(Keys, Option<String>);
+
+impl Ring {
+    /// What is wrong with them, the witness says.
+    fn read(root: &Root) -> Ring {
+        let own = ha_engine::is_configured(root).then(|| ha_engine::configured(root).map(|conf| conf.name));
+        Ring(read_keys(root).0, own.map(Result::unwrap_or_default))
+    }
+}
+
+async fn listen(at: Option<SocketAddr>) -> std::io::Result<TcpListener> {
+    match TcpListener::bind(at.unwrap_or((Ipv6Addr::UNSPECIFIED, PEERS_PORT).into())).await {
+        Err(e) if at.is_none() && e.kind() != std::io::ErrorKind::AddrInUse => {
+            TcpListener::bind((Ipv4Addr::UNSPECIFIED, PEERS_PORT)).await
+        }
+        bound => bound,
+    }
+}
+
+/// Listens from the moment at which this machine has a key.
+pub async fn serve(station: Arc<Station>) {
+    let listener = loop {
+        let (root, at) = (station.options.root.clone(), station.options.peers);
+        if aside(move || Ok(is_configured(&root))).await == Ok(true) {
+            let bound = listen(at).await;
+            let port = at.map_or(PEERS_PORT, |at| at.port());
+            let problem = bound.as_ref().err().map(|e| {
+                format!("pages of other machines lack this one: TCP port {port}: {e}; `plinthd --web-peers` takes another one")
+            });
+            station.set_problem("peers", problem);
+            if let Ok(listener) = bound {
+                break listener;
+            }
+        }
+        sleep(RETRY).await;
+    };
+    let seats = Seats::new(CONNECTIONS_MAX, CONNECTIONS_OF_ONE_MAX);
+    let (mut ring, mut read): (Arc<Ring>, Option<Instant>) = Default::default();
+    loop {
+        let Ok((stream, from)) = listener.accept().await else {
+            sleep(http::PAUSE).await;
+            continue;
+        };
+        let Some(seat) = seats.take(from.ip()) else { continue };
+        if read.is_none_or(|read| read.elapsed() > RETRY) {
+            let root = station.options.root.clone();
+            ring = Arc::new(aside(move || Ok(Ring::read(&root))).await.unwrap_or_default());
+            read = Some(Instant::now());
+        }
+        let (station, ring) = (Arc::clone(&station), Arc::clone(&ring));
+        tokio::spawn(async move {
+            let _seat = seat;
+            if let Err(why) = talk(&station, stream, &ring).await {
+                tracing::debug!("web: {from}: {why}");
+            }
+        });
+    }
+}
+
+async fn talk(station: &Arc<Station>, stream: TcpStream, Ring(keys, own): &Ring) -> Result<(), String> {
+    let late = |_| "it has said nothing in time".to_owned();
+    let (mut channel, cluster) = timeout(PATIENCE, Channel::answer(stream, keys)).await.map_err(late)??;
+    let asker = match own {
+        Some(own) if *own == cluster => Asker::Own,
+        Some(_) => Asker::Guest,
+        None => Asker::Served,
+    };
+    loop {
+        let question: Value = timeout(PATIENCE, channel.receive()).await.map_err(late)??;
+        let answer = match serde_json::from_value(question) {
+            Ok(question) => answer(station, asker, question).await,
+            Err(e) => {
+                Err(format!("its plinthd {} does not know the question: {e}", env!("CARGO_PKG_VERSION")))
+            }
+        };
+        timeout(PATIENCE, channel.send(&answer)).await.map_err(late)??;
+    }
+}
+
+fn value(content: impl Serialize) -> Result<Value, String> {
+    serde_json::to_value(content).map_err(|e| e.to_string())
+}
+
+pub async fn answer(station: &Arc<Station>, asker: Asker, question: Question) -> Result<Value, String> {
+    station.wake(Interest::Elsewhere);
+    station.freshen().await;
+    let own = Arc::clone(station);
+    match question {
+        Question::Report { called, clock_ms, mark } => value(tell(station, asker, &called, clock_ms, mark)),
+        Question::Explain(topic) if asker != Asker::Guest || topic.kind == TopicKind::Target => {
+            value(explain::run(station, topic).await?)
+        }
+        Question::Verify(resource) if asker == Asker::Own => {
+            value(aside(move || verify(&own, &resource)).await?)
+        }
+        Question::Verified(resource) if asker == Asker::Own => {
+            value(aside(move || verified(&own, &resource)).await?)
+        }
+        _ => Err("this machine is no node of that cluster: its own page can do that".into()),
+    }
+}
+
+fn tell(station: &Station, asker: Asker, called: &str, last_ms: Option<u64>, mark: Option<u64>) -> Told {
+    let clock_ms = now_ms();
+    let from_ms = last_ms.filter(|last| *last <= clock_ms).unwrap_or(0).saturating_sub(OVERLAP_MS);
+    let (mark, mut events) = station.timeline.since(mark);
+    let mut traces = lock(&station.history).since(from_ms);
+    let mut report = Report::of(station, called);
+    if asker == Asker::Guest {
+        report = report.for_guests();
+        traces.retain(|trace| trace.kind == history::TARGET);
+        events.iter_mut().for_each(|all| all.retain(|event| event.kind == Kind::Daemon.word()));
+    }
+    Told { report, clock_ms, traces, mark, events }
+}
+
+fn resource(station: &Station, name: &str) -> Result<Resource, String> {
+    let all: Vec<Resource> = tool::view(&station.options.root, VIEW).map_err(|e| e.to_string())?;
+    all.into_iter().find(|resource| resource.name == name).ok_or_else(|| format!("it has no resource {name}"))
+}
+
+fn verify(station: &Station, name: &str) -> Result<(), String> {
+    for volume in resource(station, name)?.volumes {
+        let (is_done, said) =
+            station.run(&["drbdsetup", "verify", &volume.minor.to_string()], explain::LIMIT)?;
+        if !is_done {
+            return Err(said.trim().to_owned());
+        }
+    }
+    Ok(())
+}
+
+fn verified(station: &Station, name: &str) -> Result<Option<u64>, String> {
+    let volumes = resource(station, name)?.volumes;
+    if volumes.iter().any(is_verifying) {
+        return Ok(None);
+    }
+    match volumes.iter().find(|volume| volume.state.connection != ConnectionState::Connected) {
+        Some(cut) => {
+            Err(format!("the comparison was broken off: {} is {}", cut.device, cut.state.connection))
+        }
+        None => Ok(volumes.iter().map(|volume| volume.out_of_sync_bytes).sum()),
+    }
+}

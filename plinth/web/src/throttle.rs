@@ -1,0 +1,135 @@
+//! How often and how much one caller may: logins, and connections.
+
+use std::collections::HashMap;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
+
+use crate::lock;
+
+/// Wrong logins after which a caller has to wait, twice as long after each further one.
+const FREE: u32 = 5;
+const WAIT_MAX: Duration = Duration::from_secs(300);
+/// They are forgotten after so long without one.
+const MEMORY: Duration = Duration::from_secs(900);
+/// Callers that are told apart; all others count as one.
+const CALLERS_MAX: usize = 4096;
+
+/// One machine has all addresses of loopback, and may have a whole network of IPv6.
+fn caller(address: IpAddr) -> IpAddr {
+    match address.to_canonical() {
+        address if address.is_loopback() => Ipv4Addr::LOCALHOST.into(),
+        IpAddr::V6(address) => Ipv6Addr::from_bits(address.to_bits() >> 64 << 64).into(),
+        address => address,
+    }
+}
+
+/// Logins by where they come from. Not by their user: anybody could lock the admin out.
+#[derive(Default)]
+pub struct Logins(HashMap<IpAddr, (u32, Instant)>);
+
+impl Logins {
+    /// Counts a try as wrong before it is looked at, so that many at once get no further; or says how long the caller has to wait.
+    pub fn begin(&mut self, from: IpAddr, now: Instant) -> Result<(), Duration> {
+        self.0.retain(|_, (_, last)| now - *last < MEMORY);
+        let has_room = self.0.len() < CALLERS_MAX || self.0.contains_key(&caller(from));
+        let key = if has_room { caller(from) } else { Ipv4Addr::UNSPECIFIED.into() };
+        let (wrong, last) = self.0.entry(key).or_insert((0, now));
+        if let Some(over) = wrong.checked_sub(FREE) {
+            let free_at = *last + Duration::from_secs(2 << over.min(16)).min(WAIT_MAX);
+            if now < free_at {
+                return Err(free_at - now);
+            }
+        }
+        (*wrong, *last) = (wrong.saturating_add(1), now);
+        Ok(())
+    }
+
+    /// That try was right. Earlier ones still count: who has one password gets no more guesses at another.
+    pub fn was_right(&mut self, from: IpAddr) {
+        if let Some((wrong, _)) = self.0.get_mut(&caller(from)) {
+            *wrong = wrong.saturating_sub(1);
+        }
+    }
+}
+
+/// Connections that are open.
+pub struct Seats {
+    taken: Arc<Mutex<Vec<IpAddr>>>,
+    all_max: usize,
+    each_max: usize,
+}
+
+/// One of them, until it is dropped.
+pub struct Seat(Arc<Mutex<Vec<IpAddr>>>, IpAddr);
+
+impl Seats {
+    pub fn new(all_max: usize, each_max: usize) -> Seats {
+        Seats { taken: Arc::default(), all_max, each_max }
+    }
+
+    /// None where there are too many, or too many of this caller.
+    pub fn take(&self, from: IpAddr) -> Option<Seat> {
+        let (from, mut taken) = (caller(from), lock(&self.taken));
+        if taken.len() >= self.all_max
+            || taken.iter().filter(|other| **other == from).count() >= self.each_max
+        {
+            return None;
+        }
+        taken.push(from);
+        Some(Seat(Arc::clone(&self.taken), from))
+    }
+}
+
+impl Drop for Seat {
+    fn drop(&mut self) {
+        let mut taken = lock(&self.0);
+        if let Some(at) = taken.iter().position(|other| *other == self.1) {
+            taken.swap_remove(at);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn ip(text: &str) -> IpAddr {
+        text.parse().unwrap()
+    }
+
+    #[test]
+    fn wrong_logins_cost_more_and_more_and_only_their_caller() {
+        let (mut logins, mut now) = (Logins::default(), Instant::now());
+        (0..FREE).for_each(|n| logins.begin(ip(&format!("2001:db8::{n}")), now).unwrap());
+        let from = ip("2001:db8::99");
+        for seconds in [2, 4, 8, 16, 32, 64, 128, 256, 300, 300] {
+            assert_eq!(logins.begin(from, now), Err(Duration::from_secs(seconds)));
+            now += Duration::from_secs(seconds);
+            logins.begin(from, now).unwrap();
+        }
+        logins.begin(ip("2001:db8:1::1"), now).unwrap();
+        logins.was_right(from);
+        assert!(logins.begin(from, now).is_err(), "one right login does not undo the wrong ones");
+        (0..FREE).for_each(|_| logins.begin(from, now + MEMORY).unwrap());
+    }
+
+    #[test]
+    fn right_logins_cost_nothing() {
+        let (mut logins, now) = (Logins::default(), Instant::now());
+        for _ in 0..50 {
+            logins.begin(ip("::1"), now).unwrap();
+            logins.was_right(ip("::1"));
+        }
+    }
+
+    #[test]
+    fn seats_are_bounded_for_each_and_for_all() {
+        let seats = Seats::new(3, 2);
+        let own = ["127.0.0.1", "127.0.0.2", "::1"].map(|from| seats.take(ip(from)));
+        let others = ["192.0.2.1", "192.0.2.2"].map(|from| seats.take(ip(from)));
+        assert!(matches!((&own, &others), ([Some(_), Some(_), None], [Some(_), None])));
+        drop(own);
+        assert!(seats.take(ip("192.0.2.2")).is_some());
+    }
+}

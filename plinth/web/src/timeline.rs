@@ -1,0 +1,225 @@
+//! What has happened on this machine: the last events of each kind, in a file that a thread of its own writes.
+
+use std::collections::HashMap;
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+use crate::api::{Event, Level};
+use crate::{lock, now_ms};
+
+/// Of each kind: sessions that come and go push no action out.
+const EVENTS_OF_A_KIND_MAX: usize = 100;
+/// In an answer.
+pub const EVENTS_MAX: usize = 1000;
+const TEXT_SIGNS_MAX: usize = 400;
+/// Between two writes, and for the last one.
+const PAUSE: Duration = Duration::from_secs(1);
+/// Within this, what several nodes have seen of their cluster is one event.
+const SAME_MS: u64 = 5000;
+
+/// In the order in which one follows from the other.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Kind {
+    Daemon,
+    Action,
+    View,
+    Fence,
+    Session,
+    Replica,
+    FileSystem,
+    Service,
+    Balancer,
+}
+
+const KINDS: [&str; 9] =
+    ["daemon", "action", "view", "fence", "session", "replica", "file_system", "service", "balancer"];
+
+impl Kind {
+    pub fn word(self) -> &'static str {
+        KINDS[self as usize]
+    }
+}
+
+/// Of this second: what lookouts see at one time has no order but that of its kinds.
+pub fn event(kind: Kind, level: Level, text: String) -> Event {
+    Event { at_ms: now_ms() / 1000 * 1000, kind: kind.word().into(), level, text, ..Event::default() }
+}
+
+#[derive(Default, Serialize, Deserialize)]
+struct Kept {
+    /// The oldest first.
+    events: Vec<Event>,
+}
+
+impl state::Stored for Kept {
+    const VERSION: u32 = 1;
+}
+
+struct Inner {
+    events: Vec<Event>,
+    /// Changes with the events, also from one daemon to the next.
+    mark: u64,
+    written: u64,
+    problem: Option<String>,
+    is_over: bool,
+}
+
+pub struct Timeline {
+    inner: Mutex<Inner>,
+    changed: Condvar,
+}
+
+/// A file that cannot be read is put aside, and keeps nobody from the page.
+fn read(path: &Path) -> Vec<Event> {
+    let kept = state::read::<Kept>(path).unwrap_or_else(|e| {
+        let aside = path.with_extension("unread");
+        let moved = std::fs::rename(path, &aside).map(|()| format!("; it is {} now", aside.display()));
+        tracing::error!("web: the timeline begins anew: {e}{}", moved.unwrap_or_default());
+        None
+    });
+    kept.unwrap_or_default().events
+}
+
+impl Timeline {
+    pub fn open(path: PathBuf) -> io::Result<Arc<Timeline>> {
+        let mark = now_ms() << 10;
+        let inner = Inner { events: read(&path), mark, written: mark, problem: None, is_over: false };
+        let timeline = Arc::new(Timeline { inner: Mutex::new(inner), changed: Condvar::new() });
+        let writer = Arc::clone(&timeline);
+        std::thread::Builder::new().name("web-timeline".into()).spawn(move || writer.write(&path))?;
+        Ok(timeline)
+    }
+
+    pub fn add(&self, events: impl IntoIterator<Item = Event>) {
+        let mut events = events.into_iter().peekable();
+        if events.peek().is_none() {
+            return;
+        }
+        let mut inner = lock(&self.inner);
+        inner
+            .events
+            .extend(events.map(|e| Event { text: e.text.chars().take(TEXT_SIGNS_MAX).collect(), ..e }));
+        let mut counts: HashMap<String, usize> = HashMap::new();
+        inner.events.reverse();
+        inner.events.retain(|event| {
+            let count = counts.entry(event.kind.clone()).or_default();
+            *count += 1;
+            *count <= EVENTS_OF_A_KIND_MAX
+        });
+        inner.events.reverse();
+        inner.mark += 1;
+        self.changed.notify_all();
+    }
+
+    /// Its mark, and all events unless the mark is the `known` one.
+    pub fn since(&self, known: Option<u64>) -> (u64, Option<Vec<Event>>) {
+        let inner = lock(&self.inner);
+        (inner.mark, (known != Some(inner.mark)).then(|| inner.events.clone()))
+    }
+
+    pub fn problem(&self) -> Option<String> {
+        lock(&self.inner).problem.clone()
+    }
+
+    /// Waits a moment for the last write.
+    pub fn close(&self) {
+        let mut inner = lock(&self.inner);
+        inner.is_over = true;
+        self.changed.notify_all();
+        drop(self.wait(inner, 3 * PAUSE, |inner| inner.written != inner.mark));
+    }
+
+    fn wait<'t>(
+        &self,
+        inner: MutexGuard<'t, Inner>,
+        limit: Duration,
+        goes_on: impl FnMut(&mut Inner) -> bool,
+    ) -> MutexGuard<'t, Inner> {
+        self.changed.wait_timeout_while(inner, limit, goes_on).unwrap_or_else(PoisonError::into_inner).0
+    }
+
+    fn write(&self, path: &Path) {
+        let mut inner = lock(&self.inner);
+        while !inner.is_over || inner.written != inner.mark {
+            inner = self.wait(inner, 60 * PAUSE, |inner| inner.written == inner.mark && !inner.is_over);
+            if inner.written == inner.mark && inner.problem.is_none() {
+                continue;
+            }
+            let (kept, mark) = (Kept { events: inner.events.clone() }, inner.mark);
+            drop(inner);
+            let problem =
+                state::write(path, &kept, 0o600).err().map(|e| format!("the timeline is not kept: {e}"));
+            inner = lock(&self.inner);
+            if let (None, Some(problem)) = (&inner.problem, &problem) {
+                tracing::error!("web: {problem}");
+            }
+            (inner.written, inner.problem) = (mark, problem);
+            self.changed.notify_all();
+            inner = self.wait(inner, PAUSE, |inner| !inner.is_over);
+        }
+    }
+}
+
+/// The timelines of several machines as one, the newest first. Of those who saw the same in their cluster, the first is named.
+pub fn merge(machines: Vec<(String, Vec<Event>)>) -> Vec<Event> {
+    let mut all: Vec<Event> = Vec::new();
+    let mut told: HashMap<String, Vec<u64>> = HashMap::new();
+    for (machine, events) in machines {
+        let is_common =
+            |e: &Event| [Kind::View, Kind::Fence, Kind::Service].iter().any(|k| k.word() == e.kind);
+        let is_told = |e: &Event| {
+            told.get(&e.text).is_some_and(|all| all.iter().any(|at| at.abs_diff(e.at_ms) <= SAME_MS))
+        };
+        let news: Vec<Event> = events.into_iter().filter(|e| !(is_common(e) && is_told(e))).collect();
+        news.iter()
+            .filter(|e| is_common(e))
+            .for_each(|e| told.entry(e.text.clone()).or_default().push(e.at_ms));
+        all.extend(news.into_iter().map(|event| Event { machine: machine.clone(), ..event }));
+    }
+    all.sort_by_key(|event| (event.at_ms, KINDS.iter().position(|kind| *kind == event.kind)));
+    all.into_iter().rev().take(EVENTS_MAX).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn at(at_ms: u64, kind: Kind, text: &str) -> Event {
+        Event { at_ms, ..event(kind, Level::Ok, text.into()) }
+    }
+
+    #[test]
+    fn a_flood_of_one_kind_leaves_the_others() {
+        let folder = world::Folder::new();
+        let timeline = Timeline::open(folder.path("/timeline")).unwrap();
+        timeline.add([at(1, Kind::Action, "drain")]);
+        timeline.add((0..1000).map(|n| at(n, Kind::Session, &"x".repeat(5000))));
+        let (mark, events) = timeline.since(None);
+        let events = events.unwrap();
+        assert_eq!((events.len(), events[0].text.as_str()), (EVENTS_OF_A_KIND_MAX + 1, "drain"));
+        assert_eq!((events[1].at_ms, events[1].text.len()), (900, TEXT_SIGNS_MAX));
+        assert_eq!(timeline.since(Some(mark)), (mark, None));
+        timeline.close();
+    }
+
+    #[test]
+    fn what_all_nodes_saw_is_told_once_and_causes_come_first() {
+        let own = vec![
+            at(2000, Kind::Fence, "c is fenced"),
+            at(2000, Kind::View, "c left"),
+            at(9, Kind::Daemon, "up"),
+        ];
+        let other = vec![
+            at(4000, Kind::View, "c left"),
+            at(60_000, Kind::View, "c left"),
+            at(10, Kind::Daemon, "up"),
+        ];
+        let all = merge(vec![("a".into(), own), ("b".into(), other)]);
+        let all: Vec<String> = all.iter().map(|e| format!("{}: {}", e.machine, e.text)).collect();
+        assert_eq!(all, ["b: c left", "a: c is fenced", "a: c left", "b: up", "a: up"]);
+    }
+}

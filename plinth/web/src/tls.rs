@@ -1,0 +1,62 @@
+//! The page's certificate: the admin's, or else one that the server signs itself, once.
+
+use std::net::IpAddr;
+use std::path::Path;
+use std::sync::Arc;
+
+use anyhow::{Context as _, Result, anyhow};
+use base::Root;
+use rustls::pki_types::pem::PemObject;
+use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use sha2::{Digest, Sha256};
+use tokio_rustls::TlsAcceptor;
+
+use crate::STATE;
+use crate::station::host_name;
+
+const CERTIFICATE: &str = "/etc/plinth/web.crt";
+const KEY: &str = "/etc/plinth/web.key";
+/// Key and certificate in one file: there is never half of them.
+const OWN: &str = "certificate.pem";
+
+/// What takes connections, and the certificate's fingerprint.
+pub fn load(root: &Root, address: IpAddr) -> Result<(TlsAcceptor, String)> {
+    let (mut certificate, mut key) = (root.join(CERTIFICATE), root.join(KEY));
+    // One of both is a mistake, and no wish for another certificate.
+    if certificate.symlink_metadata().is_err() && key.symlink_metadata().is_err() {
+        certificate = root.join(STATE).join(OWN);
+        key.clone_from(&certificate);
+        if !certificate.exists() {
+            make(&certificate, address).with_context(|| certificate.display().to_string())?;
+        }
+    }
+    let chain: Result<Vec<_>, _> = CertificateDer::pem_file_iter(&certificate).and_then(Iterator::collect);
+    let chain =
+        chain.map_err(|e| anyhow!("{}: {e}; a certificate in PEM is needed", certificate.display()))?;
+    let first = chain.first().with_context(|| format!("{}: no certificate in PEM", certificate.display()))?;
+    let fingerprint: Vec<String> = Sha256::digest(first).iter().map(|byte| format!("{byte:02X}")).collect();
+    let secret = PrivateKeyDer::from_pem_file(&key)
+        .map_err(|e| anyhow!("{}: {e}; a key in PEM without a passphrase is needed", key.display()))?;
+    #[allow(deprecated, reason = "it lacks post-quantum key exchange, and the other provider needs cmake")]
+    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let config = rustls::ServerConfig::builder_with_provider(provider)
+        .with_safe_default_protocol_versions()?
+        .with_no_client_auth()
+        .with_single_cert(chain, secret)
+        .with_context(|| format!("{} with {}", certificate.display(), key.display()))?;
+    Ok((Arc::new(config).into(), fingerprint.join(":")))
+}
+
+fn make(path: &Path, address: IpAddr) -> Result<()> {
+    let host = host_name();
+    let mut names = vec![host.clone(), "localhost".into()];
+    names.retain(|name| name.is_ascii());
+    names.extend((!address.is_unspecified()).then(|| address.to_string()));
+    let mut parameters = rcgen::CertificateParams::new(names)?;
+    parameters.distinguished_name.push(rcgen::DnType::CommonName, format!("Plinth on {host}"));
+    parameters.extended_key_usages.push(rcgen::ExtendedKeyUsagePurpose::ServerAuth);
+    let key = rcgen::KeyPair::generate()?;
+    let text = parameters.self_signed(&key)?.pem() + &key.serialize_pem();
+    path.parent().map_or(Ok(()), state::make_dir)?;
+    Ok(state::write_durably(path, text.as_bytes(), 0o600)?)
+}

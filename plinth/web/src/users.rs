@@ -1,0 +1,114 @@
+//! Who may see the page: a file that `plinth web` writes, and that the server reads for each request.
+
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+use argon2::Argon2;
+use argon2::password_hash::{PasswordHash, PasswordHasher, PasswordVerifier, SaltString};
+use base::Root;
+use serde::{Deserialize, Serialize};
+use service::lock::LockError;
+
+/// The file, below the root.
+pub const FILE: &str = "/etc/plinth/web-users";
+const LOCK: &str = "/run/plinth/web-users.lock";
+/// How long another command may have the file.
+const PATIENCE: Duration = Duration::from_secs(10);
+const USERS_MAX: usize = 1000;
+const NAME_BYTES_MAX: usize = 64;
+const PASSWORD_SIGNS_MIN: usize = 8;
+pub(crate) const PASSWORD_BYTES_MAX: usize = 1024;
+
+/// Somebody who may log in.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct User {
+    /// Argon2id, as a PHC string.
+    hash: String,
+    pub view_only: bool,
+}
+
+#[derive(Default, Serialize, Deserialize)]
+struct Users {
+    users: BTreeMap<String, User>,
+}
+
+impl state::Stored for Users {
+    const VERSION: u32 = 1;
+}
+
+pub(crate) fn read(root: &Root) -> Result<BTreeMap<String, User>, String> {
+    let users = state::read::<Users>(&root.join(FILE)).map_err(|e| e.to_string())?;
+    Ok(users.unwrap_or_default().users)
+}
+
+fn change(
+    root: &Root,
+    edit: impl FnOnce(&mut BTreeMap<String, User>) -> Result<(), String>,
+) -> Result<(), String> {
+    let began = Instant::now();
+    let _alone = loop {
+        match service::lock::take(&root.join(LOCK)) {
+            Err(LockError::Taken { .. }) if began.elapsed() < PATIENCE => std::thread::sleep(tool::PAUSE),
+            taken => break taken.map_err(|e| e.to_string())?,
+        }
+    };
+    let mut users = read(root)?;
+    edit(&mut users)?;
+    state::write(&root.join(FILE), &Users { users }, 0o600).map_err(|e| e.to_string())
+}
+
+pub(crate) fn check_name(name: &str) -> Result<(), String> {
+    let is_allowed = |c: char| c.is_ascii_alphanumeric() || "._-@".contains(c);
+    if (1..=NAME_BYTES_MAX).contains(&name.len()) && name.chars().all(is_allowed) {
+        return Ok(());
+    }
+    Err(format!("a user's name has 1 to {NAME_BYTES_MAX} letters, digits or signs of ._-@"))
+}
+
+/// Makes a user, or gives one another password. Without `view_only` one who is there keeps the rights, and a new one has all.
+/// Says whether the user may only look.
+pub fn set(root: &Root, name: &str, password: &str, view_only: Option<bool>) -> Result<bool, String> {
+    check_name(name)?;
+    if password.chars().count() < PASSWORD_SIGNS_MIN || password.len() > PASSWORD_BYTES_MAX {
+        return Err(format!(
+            "a password has {PASSWORD_SIGNS_MIN} signs at least, and {PASSWORD_BYTES_MAX} bytes at most"
+        ));
+    }
+    let mut salt = [0; 16];
+    getrandom::fill(&mut salt).map_err(|e| format!("no randomness: {e}"))?;
+    let mut user = User { hash: hash(password, &salt)?, view_only: false };
+    change(root, |users| {
+        let old = users.get(name).map(|old| old.view_only);
+        if old.is_none() && users.len() >= USERS_MAX {
+            return Err(format!("there are {USERS_MAX} users, and no more are possible"));
+        }
+        user.view_only = view_only.or(old).unwrap_or(false);
+        users.insert(name.to_owned(), user.clone());
+        Ok(())
+    })?;
+    Ok(user.view_only)
+}
+
+/// Takes a user away.
+pub fn remove(root: &Root, name: &str) -> Result<(), String> {
+    change(root, |users| {
+        let gone = users.remove(name).map(drop);
+        gone.ok_or_else(|| format!("there is no user {name:?}; `plinth web users` lists them"))
+    })
+}
+
+fn hash(password: &str, salt: &[u8]) -> Result<String, String> {
+    let salt = SaltString::encode_b64(salt).map_err(|e| e.to_string())?;
+    let hash = Argon2::default().hash_password(password.as_bytes(), &salt);
+    hash.map(|hash| hash.to_string()).map_err(|e| e.to_string())
+}
+
+/// The user, if that is the password. It takes as long for a name that nobody has.
+pub(crate) fn admit(root: &Root, name: &str, password: &str) -> Result<Option<User>, String> {
+    let Some(user) = read(root)?.remove(name) else {
+        return hash(password, &[0; 16]).map(|_| None);
+    };
+    let hash = PasswordHash::new(&user.hash).map_err(|e| format!("{FILE}: the hash of {name}: {e}"))?;
+    let fits = Argon2::default().verify_password(password.as_bytes(), &hash).is_ok();
+    Ok(fits.then_some(user))
+}
