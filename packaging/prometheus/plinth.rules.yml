@@ -3,6 +3,14 @@
 groups:
   - name: plinth
     rules:
+      - alert: PlinthDown
+        expr: up == 0 and on (job, instance) last_over_time(plinth_degraded[1d])
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          summary: "{{ $labels.instance }}: its node daemon does not answer"
+          description: "The other nodes say what became of it: `plinth cluster explain NODE`."
+
       - alert: PlinthDegraded
         expr: plinth_degraded > 0
         for: 5m
@@ -79,6 +87,36 @@ groups:
           summary: "{{ $labels.instance }}: requests to {{ $labels.device }} ({{ $labels.resource }}) wait"
           description: "`plinth replica explain {{ $labels.resource }}` says for what."
 
+      - alert: PlinthVolumeDegraded
+        expr: plinth_volume_degraded == 1
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          summary: "{{ $labels.instance }}: {{ $labels.group }}/{{ $labels.volume }} is not as it should be"
+          description: "`plinth status` says what it lacks."
+
+      - alert: PlinthVolumeFull
+        expr: plinth_volume_data_ratio > 0.9 or plinth_volume_metadata_ratio > 0.9
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }}: the pool or snapshot {{ $labels.group }}/{{ $labels.volume }} is {{ $value | humanizePercentage }} full"
+          description: "`lvextend` gives it more room."
+
+      - alert: PlinthFileSystemWithdrawn
+        expr: plinth_gfs2_withdrawn == 1
+        labels: { severity: critical }
+        annotations:
+          summary: "{{ $labels.instance }} has withdrawn from the GFS2 at {{ $labels.path }}"
+          description: "`plinth gfs2 status` says why."
+
+      - alert: PlinthFileSystemWaits
+        expr: plinth_gfs2_waiting == 1 or plinth_gfs2_frozen == 1
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          summary: "{{ $labels.instance }}: the GFS2 at {{ $labels.path }} stands still"
+          description: "`plinth gfs2 status` says for what it waits."
+
       - alert: PlinthNoQuorum
         expr: plinth_cluster_quorate == 0
         for: 1m
@@ -102,8 +140,16 @@ groups:
           summary: "{{ $labels.instance }}: a fence device does not do its work"
           description: "`plinth fence --drill` tries all of them, without fencing anybody."
 
+      - alert: PlinthNodeMissing
+        expr: plinth_cluster_link_up == 0
+        for: 2m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} hears nothing of {{ $labels.node }}"
+          description: "`plinth cluster explain {{ $labels.node }}` says what happened."
+
       - alert: PlinthClusterPathDown
-        expr: plinth_cluster_path_up == 0
+        expr: plinth_cluster_path_up == 0 and on (job, instance, node) plinth_cluster_link_up == 1
         for: 2m
         labels: { severity: warning }
         annotations:
