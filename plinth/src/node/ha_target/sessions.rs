@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::mpsc::{SyncSender, sync_channel};
 use std::sync::{Arc, Condvar, Mutex, PoisonError, RwLock, Weak};
 use std::time::Duration;
 
@@ -25,6 +26,8 @@ const GROUP: &str = "targets";
 const VERSION: u32 = 1;
 /// Connections of a target that are told: they fit into one message.
 const CONNECTIONS_MAX: usize = 1000;
+/// Messages of drains that wait for the target.
+const DRAINS_MAX: usize = 64;
 /// Between two messages of a node.
 const GAP: Duration = Duration::from_millis(20);
 /// Until a cluster that is not there is looked for again, and how long its thread may take for a message.
@@ -140,13 +143,23 @@ fn send_away(context: &Context, connections: &[Ends]) -> usize {
     asked
 }
 
-/// On a thread of its own: the target may be busy, and the group's news must not wait.
-fn hear_of_drain(context: &Weak<Context>, bytes: &[u8]) {
+/// Takes the connections that are to go, for a thread of its own: the target may be busy, and the group's news must not wait.
+fn usher(context: Weak<Context>) -> SyncSender<Vec<Ends>> {
+    let (to, from) = sync_channel::<Vec<Ends>>(DRAINS_MAX);
+    let work = move || {
+        for (away, context) in from.iter().map_while(|away| Some((away, context.upgrade()?))) {
+            send_away(&context, &away);
+        }
+    };
+    if let Err(e) = std::thread::Builder::new().name("targets-away".into()).spawn(work) {
+        tracing::warn!("no thread to ask sessions to log out: {e}");
+    }
+    to
+}
+
+fn hear_of_drain(usher: &SyncSender<Vec<Ends>>, bytes: &[u8]) {
     let said = serde_json::from_slice::<Away>(bytes).ok().filter(|said| said.version == VERSION);
-    let Some((said, context)) = said.and_then(|said| Some((said, context.upgrade()?))) else { return };
-    if let Err(e) =
-        std::thread::Builder::new().name("targets-away".into()).spawn(move || send_away(&context, &said.away))
-    {
+    if let Some(Err(e)) = said.map(|said| usher.try_send(said.away)) {
         tracing::warn!("sessions are not asked to log out: {e}");
     }
 }
@@ -157,6 +170,7 @@ impl Sessions {
     }
 
     fn hear(&self, context: &Weak<Context>) {
+        let usher = usher(context.clone());
         while let Some(joined) = context.upgrade().map(|context| cluster::join(&context, GROUP)) {
             let Ok(group) = joined.map(Arc::new) else {
                 std::thread::sleep(AGAIN);
@@ -167,7 +181,7 @@ impl Sessions {
                 match news {
                     News::Message { bytes, .. } => {
                         self.note(&bytes);
-                        hear_of_drain(context, &bytes);
+                        hear_of_drain(&usher, &bytes);
                     }
                     News::Members(members) if !members.joined.is_empty() => {
                         let mut lists = lock(&self.lists);
