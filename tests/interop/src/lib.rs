@@ -29,6 +29,7 @@ pub mod pair;
 pub mod pattern;
 pub mod pcs;
 pub mod qemu_img;
+pub mod release;
 pub mod services;
 pub mod star;
 pub mod target;

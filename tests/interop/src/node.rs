@@ -152,6 +152,13 @@ impl Node {
         Ok(())
     }
 
+    /// Ends the daemon, and starts that of other programs in its place.
+    pub fn upgrade(&mut self, programs: &Programs) -> Result<()> {
+        self.stop()?;
+        self.programs = programs.clone();
+        self.launch()
+    }
+
     /// `iscsiadm`, whatever it says.
     pub fn iscsiadm(&self, args: &[&str]) -> Result<Output> {
         let output = self.command("iscsiadm").args(args).output()?;

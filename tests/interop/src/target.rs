@@ -37,22 +37,23 @@ pub struct Programs {
 impl Programs {
     /// Finds (or, for stock tgt, installs) the programs. Links to our binary are made in `scratch`.
     pub fn locate(kind: Kind, scratch: &Path) -> Result<Self> {
-        let dir = match kind {
+        match kind {
             Kind::Stock => {
                 packages::require(&[("tgt", "/usr/sbin/tgtd")])?;
-                PathBuf::from("/usr/sbin")
+                Self::found(kind, PathBuf::from("/usr/sbin"))
             }
-            Kind::Ours => {
-                let links = scratch.join("bin");
-                std::fs::create_dir_all(&links)?;
-                Run::new(our_binary()?)
-                    .arg("links")
-                    .arg(&links)
-                    .success()
-                    .context("plinth cannot make its links")?;
-                links
-            }
-        };
+            Kind::Ours => Self::of(&our_binary()?, &scratch.join("bin")),
+        }
+    }
+
+    /// Those of a binary of ours, as links in the folder `links`.
+    pub fn of(binary: &Path, links: &Path) -> Result<Self> {
+        std::fs::create_dir_all(links)?;
+        Run::new(binary).arg("links").arg(links).success().context("plinth cannot make its links")?;
+        Self::found(Kind::Ours, links.to_owned())
+    }
+
+    fn found(kind: Kind, dir: PathBuf) -> Result<Self> {
         for name in ["tgtd", "tgtadm"] {
             if !dir.join(name).exists() {
                 bail!("no {name} in {}", dir.display());

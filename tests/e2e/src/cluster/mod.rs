@@ -25,6 +25,7 @@ mod story;
 mod survives;
 mod two;
 mod units;
+mod upgrade;
 mod volumes;
 mod watch;
 mod wire;
@@ -56,6 +57,9 @@ pub struct Options {
     /// The token of the clusters whose endurance is shown, ms: a busy machine needs more
     #[arg(long, default_value_t = 1000)]
     pub token: u32,
+    /// Also upgrades a cluster of this commit or tag, which is built for that
+    #[arg(long, value_name = "REVISION")]
+    pub release: Option<String>,
     /// Where the logs of the clusters' nodes are put
     #[arg(long, default_value = "build/logs/cluster")]
     pub logs: PathBuf,
@@ -144,11 +148,17 @@ const CASES: &[Case] = &[
 const LONG_CASES: &[Case] =
     &[("ha target: with a quorum disk in the witness's place", survives::with_quorum_disk)];
 
+/// Those for `--release`.
+const UPGRADES: &[Case] = &[
+    ("upgrade: machine by machine under load, without an error and without a fence", upgrade::rolling),
+    ("upgrade: nodes of two releases fence each other, and share one cluster.conf", upgrade::mixed),
+];
+
 /// All of them.
 pub fn all(programs: &Programs, scratch: &Path, options: &Options, cases: &Cases) -> Result<()> {
     let long = || LONG_CASES.iter().filter(|_| options.runs > 1);
     let all = || CASES.iter().chain(services::CASES).chain(agents::CASES).chain(gfs2::CASES).chain(long());
-    let all = || all().chain(endures::cases(options));
+    let all = || all().chain(endures::cases(options)).chain(UPGRADES.iter().filter(|_| options.release.is_some()));
     if !all().any(|(name, _)| cases.wants(name)) {
         return Ok(());
     }

@@ -26,8 +26,8 @@ const PINGS: [(&str, &str); 2] =
 
 /// See the module.
 pub struct Storage {
-    /// Ends with it.
-    _node: Node,
+    /// Its daemon.
+    pub node: Node,
     /// The file behind the disk for data.
     pub data: PathBuf,
 }
@@ -51,7 +51,7 @@ impl Storage {
             |iqn, file: &Path| format!("<target {iqn}>\n  backing-store {}\n</target>\n", file.display());
         std::fs::write(etc.join("tgt/targets.conf"), target(QUORUM, &quorum) + &target(DATA, &data))?;
         let node = Node::start(programs, dir, Some(&star.namespace(STORAGE)))?;
-        Ok(Self { _node: node, data })
+        Ok(Self { node, data })
     }
 
     /// How nodes name it in a fence device.

@@ -41,6 +41,30 @@ impl Load {
         Self::start(&at, &job, log_dir, seconds)
     }
 
+    /// On these MiB of a device at a modest rate, until [`Load::end`].
+    pub fn steady(device: &Path, mib: Range<u64>, log_dir: &Path) -> Result<Self> {
+        let at = format!("--filename={}", device.display());
+        let (offset, size) = (format!("--offset={}m", mib.start), format!("--size={}m", mib.end - mib.start));
+        let job = ["--name=steady", "--ioengine=libaio", "--iodepth=4", "--direct=1", "--bs=16k", "--fsync=32"];
+        let more = ["--rate_iops=300", "--output-format=json", &offset, &size];
+        Self::start(&at, &[&job[..], &more].concat(), log_dir, 86_400)
+    }
+
+    /// Ends a steady one, and demands that no IO failed and nothing differed. Gives the time of its slowest request.
+    pub fn end(mut self) -> Result<Duration> {
+        self.goes_on()?;
+        Run::new("kill").args(["-INT", &self.fio.pid().to_string()]).success()?;
+        ensure!(!self.fio.wait(REST)?.1, "fio did not end; its log:\n{}", tail(&self.log, 30));
+        let text = std::fs::read_to_string(&self.log).context("fio's log")?;
+        let (words, figures) = text.split_at(text.find('{').with_context(|| format!("fio says {text}"))?);
+        let figures: serde_json::Value = serde_json::from_str(figures).context("fio's figures")?;
+        let job = &figures["jobs"][0];
+        ensure!(job["error"] == 0 && !words.contains("verify:"), "fio says {words}, error {}", job["error"]);
+        ensure!(job["read"]["total_ios"].as_u64() > Some(0), "fio has compared nothing");
+        let slowest = ["read", "write", "sync"].map(|kind| job[kind]["lat_ns"]["max"].as_u64());
+        Ok(Duration::from_nanos(slowest.into_iter().flatten().max().context("fio has no times")?))
+    }
+
     fn start(at: &str, jobs: &[&str], dir: &Path, seconds: u64) -> Result<Self> {
         // Beside the folder: what is in it goes with the file system.
         let log = dir.with_extension("fio.log");
