@@ -152,7 +152,7 @@ impl LogicalUnit {
         reservations.moved();
     }
 
-    /// Tasks of `victims` were aborted on behalf of `by`: the others hear of it (SAM-5 5.14, TAS is 0).
+    /// Tasks of `victims` were aborted on behalf of `by`: the others hear of it (SAM-5 5.14), also where no command of theirs was hit.
     pub fn tasks_cleared(&self, by: NexusId, victims: &Victims) {
         let mut state = self.lock();
         match victims {

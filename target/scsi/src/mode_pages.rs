@@ -21,8 +21,9 @@ const ERROR_RECOVERY: [u8; 10] = [0; 10];
 const DISCONNECT_RECONNECT: [u8; 14] = [0; 14];
 /// No prefetch limits, no cache segments.
 const CACHING_VALUES: [u8; 18] = [0, 0, 0xff, 0xff, 0, 0, 0xff, 0xff, 0xff, 0xff, 0, 0, 0, 0, 0, 0, 0, 0];
-/// TST 0: one task set for all nexuses. QUEUE ALGORITHM MODIFIER 1: unrestricted reordering.
-const CONTROL_VALUES: [u8; 10] = [0, 0x10, 0, 0, 0, 0, 0xff, 0xff, 0, 0];
+/// TST 0: one task set for all nexuses. QUEUE ALGORITHM MODIFIER 1: unrestricted reordering. TAS 1: commands that another nexus
+/// aborts are answered.
+const CONTROL_VALUES: [u8; 10] = [0, 0x10, 0, 0x40, 0, 0, 0xff, 0xff, 0, 0];
 /// Control extension: no timestamp, no implicit priorities; the longest sense data.
 const CONTROL_EXTENSION: [u8; 28] = {
     let mut v = [0; 28];

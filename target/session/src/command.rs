@@ -283,7 +283,7 @@ impl Machine {
         match task.state {
             TaskState::Executing => {}
             TaskState::Aborting => {
-                self.release_task(cx, id);
+                self.release_aborted(cx, id);
                 return;
             }
             _ => return,
@@ -374,7 +374,7 @@ impl Machine {
             }
             TaskState::Aborting => false,
             TaskState::Arriving | TaskState::Held | TaskState::Gathering | TaskState::Replied => {
-                self.release_task(cx, id);
+                self.release_aborted(cx, id);
                 true
             }
         }
@@ -383,8 +383,19 @@ impl Machine {
     /// Nothing of an aborted command runs any more.
     pub fn task_aborted(&mut self, cx: &mut Cx<'_>, id: TaskId) {
         if self.tasks.get(id).is_some_and(|t| t.state == TaskState::Aborting) {
-            self.release_task(cx, id);
+            self.release_aborted(cx, id);
         }
+    }
+
+    /// SAM-5 5.6 with TAS=1.
+    fn release_aborted(&mut self, cx: &mut Cx<'_>, id: TaskId) {
+        let conn = self.tasks.get(id).filter(|t| t.owes_status).and_then(|t| self.conns.get(t.conn));
+        if conn.is_some_and(|c| c.phase == Phase::Full) {
+            let reply =
+                Reply { status: Status::TaskAborted, sense: None, data_in: DataIn::None, transfer_len: 0 };
+            self.send_reply(id, reply);
+        }
+        self.release_task(cx, id);
     }
 
     /// Frees a task and lets everybody who waited for that go on.
@@ -498,6 +509,7 @@ fn new_task(s: &Session, conn: ConnId, pdu: &ScsiCommand, ahs: &Ahs<'_>) -> Task
             data_out: block::Bufs::new(),
         },
         write,
+        owes_status: false,
         waits_for_room: false,
         budget: 0,
         room: 0,

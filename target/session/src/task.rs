@@ -39,6 +39,8 @@ pub(crate) struct Task {
     pub cmd_sn: Serial,
     pub immediate: bool,
     pub state: TaskState,
+    /// Another nexus aborts it: its initiator waits for a status.
+    pub owes_status: bool,
     pub command: scsi::Command,
     pub write: WriteData,
     /// It waits in the session's queue for room.

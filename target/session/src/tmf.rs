@@ -1,16 +1,19 @@
 //! Task management (RFC 7143 4.2.3, 11.5) and everything else that waits until tasks are gone.
 //!
 //! A [`TmfJob`] is something that goes on when the last of its tasks is gone and, where the engine has a part in it, when
-//! the engine has said so. Aborted tasks send no response (TAS=0). Data-Out of an aborted task is dropped as it comes;
+//! the engine has said so. Tasks that their own initiator aborts send no response; those that another one aborts end with TASK ABORTED,
+//! or every reset of a shared unit would stall all others until their commands time out. Data-Out of an aborted task is dropped as it comes;
 //! the response does not wait for it, since common initiators stop sending it once they have asked for the abort.
 
 use base::limits::IMMEDIATE_COMMANDS_PER_SESSION_MAX;
+use iscsi::params::TaskReporting;
 use iscsi::pdu::{self, RejectReason, Response, Tag, TmfRequest, TmfResponsePdu};
 
 use crate::api::*;
 use crate::conn::{Conn, Phase};
 use crate::machine::Machine;
 use crate::session::{Held, State};
+use crate::task::TaskState;
 use crate::tx::Payload;
 
 /// What goes on when the tasks are gone.
@@ -220,12 +223,19 @@ impl Machine {
         except: Option<TaskId>,
         token: u64,
     ) -> usize {
-        if self.sessions.get(session).is_none() {
+        let Some(reporting) = self.sessions.get(session).map(|s| s.info.params.task_reporting) else {
             self.actions.push_back(Action::TasksAborted { token });
             return 0;
-        }
+        };
         let victims = self.tasks_of(session, |t| lun.is_none_or(|l| l == t.lun) && Some(t.id) != except);
         let n = victims.len();
+        // With FastAbort the event stands for their answers.
+        let is_told = reporting == TaskReporting::FastAbort && lun.is_some();
+        for &victim in victims.iter().filter(|_| !is_told) {
+            if let Some(task) = self.tasks.get_mut(victim).filter(|t| t.state != TaskState::Aborting) {
+                task.owes_status = true;
+            }
+        }
         if let Some(lun) = lun.filter(|_| n > 0) {
             self.send_async(cx, session, AsyncEvent::TasksTerminated { lun });
         }

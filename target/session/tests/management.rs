@@ -350,3 +350,29 @@ fn idle_connections_hold_little() {
     w.turn();
     w.assert_empty();
 }
+
+#[test]
+fn who_loses_a_task_to_another_nexus_is_told_when_it_is_over() {
+    let (mut w, mut i, s) = logged_in(&[("ImmediateData", "No")]);
+    let (read, own, write) = (i.read10(512), i.read10(512), i.write10(512));
+    i.start(&mut w, read);
+    let (task, ..) = w.executed();
+    i.start(&mut w, own);
+    let (given_up, ..) = w.executed();
+    i.start(&mut w, write);
+    let r2t = i.recv_r2t(&mut w);
+    let tmf = i.tmf(&mut w, F::AbortTask, own.itt, own.cmd_sn.0);
+    w.m.abort_tasks(cx!(w), s, Some(1 << 48), None, 5);
+    w.turn();
+    let answer = i.recv_scsi(&mut w).0;
+    assert_eq!((answer.itt, answer.status), (write.itt, 0x40));
+    i.data_out(&mut w, write.itt, r2t.ttt, 0, 0, &pattern(512), true);
+    assert!(i.silent(&w), "the read still runs");
+    w.m.task_aborted(cx!(w), task);
+    w.m.task_aborted(cx!(w), given_up);
+    w.turn();
+    let answer = i.recv_scsi(&mut w).0;
+    assert_eq!((answer.itt, answer.status), (read.itt, 0x40));
+    assert_eq!(i.recv_tmf(&mut w), (tmf, R::Complete));
+    assert!(i.silent(&w), "who aborts a task itself expects no status");
+}

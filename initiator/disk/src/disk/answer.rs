@@ -204,6 +204,7 @@ impl Disk {
                 }
                 self.retry(key, ABORTED, IoErrorKind::Medium.into());
             }
+            Verdict::Cleared => self.retry(key, LOST, IoErrorKind::Other.into()),
             Verdict::Aborted => self.retry(key, ABORTED, IoErrorKind::Other.into()),
             Verdict::Unknown(asc) => self.unknown(cx.now, key, asc),
             Verdict::Broken(e) if means == Means::Sync && self.config.shared => self.fail(key, e),

@@ -15,6 +15,8 @@ pub(super) enum Verdict {
     Lost { sent: bool },
     /// A reset, or an abort of all tasks, ended it.
     Ended,
+    /// Another host has reset the unit or ended its commands; nothing of this one runs any more.
+    Cleared,
     /// It took too long and is over.
     TimedOut,
     /// The unit has no time or is not ready yet: the same again after a pause.
@@ -66,7 +68,8 @@ pub(super) fn judge(outcome: &Outcome, means: Means, offset: u64, piece: u64, bl
             Status::ReservationConflict => {
                 Verdict::Reserved(IoError::at(IoErrorKind::ReservationConflict, offset))
             }
-            Status::TaskAborted | Status::Other(_) => Verdict::Aborted,
+            Status::TaskAborted => Verdict::Cleared,
+            Status::Other(_) => Verdict::Aborted,
         },
     }
 }

@@ -95,6 +95,15 @@ fn a_path_that_pauses_is_another_path() {
 }
 
 #[test]
+fn a_request_outlasts_a_reset_by_each_node_of_a_cluster() {
+    let mut rig = rig(1);
+    rig.script.extend((0..base::NODES_MAX).flat_map(|_| [says(Status::TaskAborted), check(0x6, 0x2903)]));
+    rig.submit(write(0, 1));
+    rig.wait(Duration::from_secs(20));
+    assert_eq!(end(&mut rig), Ok(()));
+}
+
+#[test]
 fn what_passes_is_tried_again() {
     for answer in [
         says(Status::Busy),
