@@ -4,6 +4,7 @@
 //! `set_device` while it is held, `remembered` once something is kept there.
 
 use std::sync::Arc;
+use std::sync::mpsc::SyncSender;
 
 use base::{Incarnation, Life, NodeId, Root};
 use block::Registry;
@@ -25,6 +26,9 @@ pub(super) trait QuorumDevice: Send {
     fn fenced(&self, node: NodeId, incarnation: Option<Incarnation>);
     /// As people are told.
     fn status(&self) -> QuorumDisk;
+    /// The node is about to leave. Where the others would have to wait for the device then, one of them gets it now; `done` is dropped
+    /// after that.
+    fn give_way(&self, _done: SyncSender<()>) {}
     /// The node does not hold it any more, and goes on without it: it is given back.
     fn stop(self: Box<Self>);
 }

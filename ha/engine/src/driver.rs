@@ -262,6 +262,13 @@ impl Driver {
         self.groups.renew(self.node.acts_until());
     }
 
+    /// See [`QuorumDevice::give_way`].
+    pub fn give_way(&self, done: SyncSender<()>) {
+        if let Some(device) = &self.device {
+            device.give_way(done);
+        }
+    }
+
     /// Another device where the configuration has another one, and what this node is a side of.
     fn tell_device(&mut self, cx: &mut Cx<'_>) {
         if self.node.conf().quorumd != self.settings {

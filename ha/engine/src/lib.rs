@@ -247,6 +247,17 @@ impl Engine {
         !self.inbox.is_closed()
     }
 
+    /// Before it leaves, and while the quorum disk can still be reached: has another node be the master, so that those who stay are never
+    /// without the disk's votes. False where that is not over within `limit`.
+    pub fn give_way(&self, limit: Duration) -> bool {
+        if self.start.look().is_err() {
+            return true;
+        }
+        let (done, over) = sync_channel(1);
+        self.inbox.put(Box::new(move |driver, _| driver.give_way(done)));
+        over.recv_timeout(limit) != Err(RecvTimeoutError::Timeout)
+    }
+
     /// Leaves the cluster, and waits for that. Everything that used it has ended.
     pub fn leave(&self, limit: Duration) -> Result<(), Gone> {
         self.go(limit, Node::leave)

@@ -45,6 +45,7 @@ enum Mail {
     Done(Done),
     /// Nothing goes on at the node by the disk's votes any more.
     LetGo,
+    GiveWay(SyncSender<()>),
     Stop(SyncSender<()>),
 }
 
@@ -94,6 +95,10 @@ impl QuorumDevice for QuorumDiskThread {
         self.status.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
+    fn give_way(&self, done: SyncSender<()>) {
+        self.post(Mail::GiveWay(done));
+    }
+
     fn stop(self: Box<Self>) {
         let (tell, told) = sync_channel(1);
         self.post(Mail::Stop(tell));
@@ -132,6 +137,8 @@ fn run(
         heuristics: Heuristics::new(&settings.heuristics),
         side: Side::default(),
         holds: false,
+        gives_way: false,
+        successor: None,
         stopping: None,
         io,
         mail,
@@ -165,6 +172,10 @@ struct Thread {
     side: Side,
     /// The node was told so.
     holds: bool,
+    /// The node is about to leave: its score counts as none.
+    gives_way: bool,
+    /// Of who waits for the next master.
+    successor: Option<SyncSender<()>>,
     stopping: Option<SyncSender<()>>,
     io: SyncSender<Order>,
     mail: SyncSender<Mail>,
@@ -200,7 +211,14 @@ impl Thread {
             }
         });
         self.tell();
+        let is_coming = |disk: &Disk| disk.has_candidate() && disk.status(cx()).master.is_none();
+        self.successor.take_if(|_| !self.disk.as_ref().is_some_and(is_coming));
         !self.is_over()
+    }
+
+    fn score(&mut self) {
+        let score = if self.gives_way { 0 } else { self.heuristics.score() };
+        self.with(|disk, cx| disk.scored(cx, score));
     }
 
     /// Somebody waits for the end, and the others know, or there is nobody to tell.
@@ -226,11 +244,19 @@ impl Thread {
                 for line in results.filter_map(|ok| self.heuristics.ended(place, ok)) {
                     tracing::info!("qdiskd: {line}");
                 }
-                let score = self.heuristics.score();
-                self.with(|disk, cx| disk.scored(cx, score));
+                self.score();
             }
             Mail::Done(done) => self.done(done),
             Mail::LetGo => self.with(Disk::let_go),
+            // The last node keeps the votes: it needs them to leave.
+            Mail::GiveWay(done) if self.disk.as_ref().is_some_and(Disk::has_candidate) => {
+                if self.disk.as_ref().is_some_and(Disk::claims) {
+                    tracing::info!("qdiskd: this node is about to leave, and gives way to another master");
+                }
+                (self.gives_way, self.successor) = (true, Some(done));
+                self.score();
+            }
+            Mail::GiveWay(_) => {}
             Mail::Stop(tell) => {
                 self.stopping = Some(tell);
                 self.with(Disk::shut_down);
@@ -253,8 +279,8 @@ impl Thread {
                     handover: self.handover,
                 };
                 self.disk = Some(Disk::new(cx(), config));
-                let (score, side) = (self.heuristics.score(), self.side.clone());
-                self.with(|disk, cx| disk.scored(cx, score));
+                self.score();
+                let side = self.side.clone();
                 self.with(|disk, cx| disk.side(cx, side));
             }
             Done::Missing(why) => {

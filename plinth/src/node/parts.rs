@@ -12,7 +12,7 @@ use serde::Deserialize;
 use serde_json::Value;
 
 use super::attachments::Attachments;
-use super::cluster::Cluster;
+use super::cluster::{Cluster, QuorumDisk};
 use super::context::{Context, Settings, lock};
 use super::file_systems::FileSystems;
 use super::initiator::Initiator;
@@ -40,6 +40,7 @@ pub static PARTS: &[&dyn Part] = &[
     &FileSystems,
     &LogicalVolumes,
     &Replicas,
+    &QuorumDisk,
     &Initiator,
     &Units,
     &Locks,

@@ -46,6 +46,11 @@ impl Disk {
         self.role != Role::None
     }
 
+    /// Another node could be the master.
+    pub fn has_candidate(&self) -> bool {
+        self.peers.iter().any(Peer::is_candidate)
+    }
+
     /// Whose side has the votes, as far as this node knows.
     pub(super) fn master(&self) -> Option<NodeId> {
         if let Role::Master { .. } = self.role {

@@ -20,6 +20,8 @@ use crate::node::question::{Question, answer, done};
 const ANSWER: Duration = Duration::from_secs(10);
 /// How long leaving may take: the others agree first, twice where it is for good.
 const LEAVE: Duration = Duration::from_secs(20);
+/// How long a node that is asked to leave waits for the next master of the quorum disk.
+const GIVE_WAY: Duration = Duration::from_secs(10);
 /// How long all members may take to agree on a cluster.conf, and to write it.
 const CONFIGURE: Duration = Duration::from_secs(45);
 /// A drill asks devices one after the other, each for a minute at most.
@@ -197,9 +199,17 @@ impl Member {
                 format!("a GFS2 of the cluster is mounted at {}; unmount it first", mounted.join(", "));
             return Err(Failure::new(Failure::BUSY, words));
         }
+        self.give_way(GIVE_WAY);
         if wish.remove { engine.resign(LEAVE) } else { engine.leave(LEAVE) }.map_err(gone)?;
         *self.state() = State::Left;
         Ok(())
+    }
+
+    /// See [`Engine::give_way`].
+    pub fn give_way(&self, limit: Duration) {
+        if self.engine().is_ok_and(|engine| !engine.give_way(limit)) {
+            tracing::warn!("qdiskd: no other master yet; nodes that need the disk's votes wait for one");
+        }
     }
 
     /// At the end of the daemon.

@@ -29,6 +29,27 @@ pub use member::Seat;
 /// The part.
 pub struct Cluster;
 
+/// The quorum disk, which may be a LUN: its master gives way before the node's sessions end.
+pub struct QuorumDisk;
+
+impl Part for QuorumDisk {
+    fn name(&self) -> &'static str {
+        "quorum disk"
+    }
+
+    fn start(&self, _: &Arc<Context>) -> anyhow::Result<()> {
+        Ok(())
+    }
+
+    fn is_running(&self, context: &Context) -> bool {
+        Cluster.is_running(context)
+    }
+
+    fn stop(&self, context: &Context, limit: Duration) {
+        context.state::<Member>().give_way(limit);
+    }
+}
+
 /// Makes this node a member of a group of its cluster; an error while it is in none.
 pub fn join(context: &Context, group: &str) -> Result<Group, String> {
     context.state::<Member>().join_group(group)
