@@ -169,6 +169,12 @@ impl Attacher {
         usage::of(&path).map(|by| by.to_string())
     }
 
+    /// Puts on the medium what the kernel holds of the block device at `path`, and of file systems on it, which stay in use.
+    pub fn sync(path: &std::path::Path, limit: Duration) -> Result<(), AttachError> {
+        let done = helper::job::run(&["sync", &path.to_string_lossy()], None, limit);
+        done.map(drop).map_err(|e| AttachError::system(&format!("sync {}", path.display()), e))
+    }
+
     /// All attachments.
     pub fn list(&self) -> Vec<Attachment> {
         self.0.list()

@@ -5,6 +5,7 @@
 use std::io;
 use std::os::fd::{AsRawFd, BorrowedFd};
 
+const BLKFLSBUF: u64 = 0x1261;
 const LOOP_CLR_FD: u64 = 0x4c01;
 const LOOP_GET_STATUS64: u64 = 0x4c05;
 const LOOP_SET_CAPACITY: u64 = 0x4c07;
@@ -115,6 +116,12 @@ pub fn resize_loop(device: BorrowedFd<'_>) -> io::Result<()> {
 pub fn clear_loop(device: BorrowedFd<'_>) -> io::Result<()> {
     // SAFETY: this request takes no argument, and the descriptor is open.
     done(unsafe { libc::ioctl(device.as_raw_fd(), LOOP_CLR_FD as _) }).map(drop)
+}
+
+/// Has the kernel write what it holds of a block device, and of the file system that is mounted from it.
+pub fn write_back(device: BorrowedFd<'_>) -> io::Result<()> {
+    // SAFETY: this request takes no argument, and the descriptor is open.
+    done(unsafe { libc::ioctl(device.as_raw_fd(), BLKFLSBUF as _) }).map(drop)
 }
 
 /// Makes `fresh` (a new `/dev/fuse`) another way to the file system of `fuse`. What was read through it fails when it is

@@ -10,7 +10,7 @@ use rustix::fs::{AtFlags, Mode, OFlags, StatxFlags, open, statx};
 
 use crate::sys::{
     LO_FLAGS_DIRECT_IO, LO_FLAGS_PARTSCAN, LO_FLAGS_READ_ONLY, LoopInfo, clear_loop, configure_loop,
-    free_loop, loop_status, resize_loop,
+    free_loop, loop_status, resize_loop, write_back,
 };
 
 /// Free loop devices that others took first, before one gives up.
@@ -27,6 +27,7 @@ pub fn run(words: &[&str]) -> bool {
         ["loop-detach", path, tag, how] => detach(path, tag, how).map(|()| None),
         ["loop-check", path, tag] => check(path, tag).map(|_| None),
         ["flush", path, how] => flush(path, *how == "flush").map(|()| None),
+        ["sync", path] => sync(path).map(|()| None),
         _ => return false,
     };
     let Ok(talk) = rustix::io::dup(std::io::stdout()).map(UnixStream::from) else { return false };
@@ -124,4 +125,19 @@ fn detach(path: &str, tag: &str, how: &str) -> io::Result<()> {
 fn flush(path: &str, flush: bool) -> io::Result<()> {
     let device = open(path, OFlags::RDONLY | OFlags::CLOEXEC | OFlags::EXCL, Mode::empty())?;
     if flush { rustix::fs::fsync(&device).map_err(Into::into) } else { Ok(()) }
+}
+
+/// A device that is in use, and its partitions.
+fn sync(path: &str) -> io::Result<()> {
+    let name = path.rsplit('/').next().unwrap_or(path);
+    let mut all = vec![path.to_owned()];
+    for entry in std::fs::read_dir(format!("/sys/class/block/{name}"))? {
+        let entry = entry?.file_name();
+        all.extend(entry.to_str().filter(|entry| entry.starts_with(name)).map(|part| format!("/dev/{part}")));
+    }
+    all.iter().try_for_each(|path| {
+        let device = open(path, OFlags::RDONLY | OFlags::CLOEXEC, Mode::empty())?;
+        write_back(device.as_fd())?;
+        Ok(rustix::fs::fsync(&device)?)
+    })
 }

@@ -340,6 +340,24 @@ impl Attached {
         self.force_all(&self.list().into_iter().filter(|a| a.waiting).collect::<Vec<_>>())
     }
 
+    /// [`Attached::stop`] where the next daemon will do that: what was written until now is not lost with it.
+    pub fn stop_for_good(&self, limit: Duration) {
+        let began = Instant::now();
+        // All of them: a mount of another namespace cannot be seen.
+        for a in self.list().into_iter().filter(|a| !a.waiting) {
+            if let Err(e) = Attacher::sync(&a.path, (limit / 2).saturating_sub(began.elapsed())) {
+                tracing::error!("what was written to {} and not synced may be lost: {e}", a.path.display());
+            }
+        }
+        self.stop(limit.saturating_sub(began.elapsed()));
+        for a in self.list() {
+            tracing::warn!(
+                "{} is in use: on a node of a cluster, its users will get errors",
+                a.path.display()
+            );
+        }
+    }
+
     fn force_all(&self, all: &[Attachment]) -> Result<(), String> {
         let mut left = Ok(());
         for a in all {

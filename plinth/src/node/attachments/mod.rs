@@ -16,6 +16,7 @@ use serde_json::Value;
 
 pub use attached::{Attached, Error};
 
+use super::cluster;
 use super::context::{Context, names_of};
 use super::metrics::gauge;
 use super::part::Part;
@@ -144,8 +145,10 @@ impl Part for Attachments {
     }
 
     fn stop(&self, context: &Context, limit: Duration) {
-        if let Some(attached) = attached(context) {
-            attached.stop(limit);
+        match attached(context) {
+            Some(attached) if cluster::is_configured(&context.root) => attached.stop_for_good(limit),
+            Some(attached) => attached.stop(limit),
+            None => {}
         }
     }
 }
