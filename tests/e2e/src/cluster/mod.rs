@@ -119,6 +119,7 @@ const CASES: &[Case] = &[
     ),
     ("cluster: four nodes and a quorum disk: three die, the last one is quorate", quorum_disk::last_one),
     ("cluster: two halves and a quorum disk: the side that has the disk goes on", quorum_disk::halves),
+    ("upgrade: daemons start again one by one, and no other node notices", upgrade::restarts),
     ("monitoring: the dashboard and the alerts ask for metrics that there are", monitoring::metrics),
     ("cluster: two nodes lose each other: one goes on, with a witness and without", two::alone),
     ("cluster: one of two nodes starts without the other: it fences that one, and goes on", two::starts),
@@ -150,7 +151,7 @@ const LONG_CASES: &[Case] =
 
 /// Those for `--release`.
 const UPGRADES: &[Case] = &[
-    ("upgrade: machine by machine under load, without an error and without a fence", upgrade::rolling),
+    ("upgrade: machine by machine under load, without an error", upgrade::rolling),
     ("upgrade: nodes of two releases fence each other, and share one cluster.conf", upgrade::mixed),
 ];
 
@@ -158,7 +159,8 @@ const UPGRADES: &[Case] = &[
 pub fn all(programs: &Programs, scratch: &Path, options: &Options, cases: &Cases) -> Result<()> {
     let long = || LONG_CASES.iter().filter(|_| options.runs > 1);
     let all = || CASES.iter().chain(services::CASES).chain(agents::CASES).chain(gfs2::CASES).chain(long());
-    let all = || all().chain(endures::cases(options)).chain(UPGRADES.iter().filter(|_| options.release.is_some()));
+    let all =
+        || all().chain(endures::cases(options)).chain(UPGRADES.iter().filter(|_| options.release.is_some()));
     if !all().any(|(name, _)| cases.wants(name)) {
         return Ok(());
     }

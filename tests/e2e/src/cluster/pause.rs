@@ -89,7 +89,7 @@ fn stands_still(cluster: &Cluster<'_>, storage: &Storage, alone: bool) -> Result
 }
 
 /// The disk, once it is attached.
-fn attached(member: &Member) -> Result<Attached> {
+pub fn attached(member: &Member) -> Result<Attached> {
     until(PATIENCE, "the disk is attached", || {
         Ok(member.node.attached()?.into_iter().find(|d| d.iqn == DATA && d.state == "running"))
     })

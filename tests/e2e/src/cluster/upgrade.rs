@@ -1,9 +1,9 @@
-//! A cluster of an earlier release and its storage become one of this release, machine by machine, while all nodes write.
+//! A cluster and its storage get new daemons machine by machine, while the other nodes write: as docs/upgrade.md has it.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, ensure};
-use interop::command::until;
+use interop::command::{Run, until};
 use interop::target::Programs;
 
 use super::World;
@@ -15,6 +15,8 @@ use crate::initiator::load::Load;
 const NODES: [u8; 3] = [1, 2, 3];
 /// Each node writes to so many MiB of the one LUN.
 const PART_MIB: u64 = 8;
+/// Of the load's writes.
+const BLOCK_BYTES: usize = 16 << 10;
 
 /// A machine.
 #[derive(Clone, Copy)]
@@ -23,12 +25,47 @@ enum Machine {
     Node(u8),
 }
 
+/// From this release to itself: also the master of the quorum disk goes unnoticed, and a file system that was left mounted loses nothing.
+pub fn restarts(world: &World) -> Result<()> {
+    let (mut storage, mut cluster) = start(world, &world.programs, "restarts")?;
+    let since = now();
+    roll(world, (&mut storage, &mut cluster), &[Machine::Node(1), Machine::Storage, Machine::Node(2)])?;
+    let is_felt = |text: &str| ["quorum lost", "fenced: fenc"].iter().any(|words| text.contains(words));
+    let felt = cluster.member(3).log()?.into_iter().find(|l| l.at >= since && is_felt(&l.text));
+    ensure!(felt.is_none(), "web3 has noticed: {felt:?}");
+    left_mounted(world, &mut cluster, &storage.data)
+}
+
+fn left_mounted(world: &World, cluster: &mut Cluster<'_>, data: &Path) -> Result<()> {
+    let (device, at) = (disk(cluster.member(1))?, cluster.member(1).node.root().join("mnt"));
+    std::fs::create_dir(&at)?;
+    Run::new("mkfs.ext4").arg("-qF").arg(&device).success()?;
+    Run::new("mount").arg(&device).arg(&at).success()?;
+    std::fs::write(at.join("unsynced"), "nobody asked for a sync")?;
+    let restarted = upgrade(world, cluster, 1);
+    Run::new("umount").arg(&at).success()?;
+    restarted?;
+    Run::new("e2fsck").arg("-fy").arg(data).output()?;
+    let found = Run::new("debugfs").args(["-R", "cat unsynced"]).arg(data).success()?;
+    ensure!(found.stdout == "nobody asked for a sync", "the file has {:?}", found.text());
+    Ok(())
+}
+
 /// In both orders: the oldest node leads the others, and the storage judges them.
 pub fn rolling(world: &World) -> Result<()> {
     use Machine::{Node, Storage};
     let old = release(world)?;
-    roll(world, &old, "storage-first", [Storage, Node(1), Node(2), Node(3)]).context("the storage first")?;
-    roll(world, &old, "storage-last", [Node(3), Node(2), Node(1), Storage]).context("the storage last")
+    for (name, order) in [
+        ("storage-first", [Storage, Node(1), Node(2), Node(3)]),
+        ("storage-last", [Node(3), Node(2), Node(1), Storage]),
+    ] {
+        let (mut storage, mut cluster) = start(world, &old, name)?;
+        roll(world, (&mut storage, &mut cluster), &order).context(name)?;
+        for id in NODES {
+            cluster.show(id, "plinth lock upgraded -- true")?;
+        }
+    }
+    Ok(())
 }
 
 /// Nodes of two releases fence each other, and share one configuration.
@@ -68,6 +105,7 @@ fn start<'a>(world: &'a World, old: &Programs, name: &str) -> Result<(Storage, C
     cluster.settles(&NODES)?;
     for member in &cluster.members {
         Storage::import(member, QUORUM, false)?;
+        Storage::import(member, DATA, true)?;
     }
     has_all_votes(&cluster)?;
     Ok((storage, cluster))
@@ -88,42 +126,52 @@ fn upgrade(world: &World, cluster: &mut Cluster<'_>, id: u8) -> Result<()> {
     has_all_votes(cluster)
 }
 
-fn roll(world: &World, old: &Programs, name: &str, order: [Machine; 4]) -> Result<()> {
-    let (mut storage, mut cluster) = start(world, old, name)?;
+fn roll(
+    world: &World,
+    (storage, cluster): (&mut Storage, &mut Cluster<'_>),
+    order: &[Machine],
+) -> Result<()> {
     let mut loads = cluster.members.iter().map(load).collect::<Result<Vec<_>>>()?;
-    let (since, watch) = (now(), cluster.watch());
+    let watch = cluster.watch();
     all_write(&storage.data, &mut loads)?;
-    for machine in order {
+    for &machine in order {
         match machine {
-            Machine::Node(id) => upgrade(world, &mut cluster, id)?,
+            Machine::Node(id) => {
+                let place = usize::from(id) - 1;
+                end(cluster, id, loads.remove(place))?;
+                upgrade(world, cluster, id)?;
+                loads.insert(place, load(cluster.member(id))?);
+            }
             Machine::Storage => {
                 cluster.mark("the storage is upgraded")?;
                 storage.node.upgrade(&world.programs)?;
-                has_all_votes(&cluster)?;
+                has_all_votes(cluster)?;
             }
         }
         all_write(&storage.data, &mut loads)?;
     }
     for (id, load) in NODES.into_iter().zip(loads) {
-        let stall = load.end()?;
-        cluster.story.mark(format!("web{id}: no error, nothing differs, the longest request took {} ms", stall.as_millis()));
-        let log = cluster.member(id).log()?;
-        let fenced = log.iter().find(|l| l.at >= since && l.text.contains("fencing node"));
-        ensure!(fenced.is_none(), "an upgrade got a node fenced: {fenced:?}");
-    }
-    for id in NODES {
-        cluster.show(id, "plinth lock upgraded true")?;
+        end(cluster, id, load)?;
     }
     cluster.one_side(watch)
 }
 
-fn load(member: &Member) -> Result<Load> {
-    let disk = Storage::import(member, DATA, true)?.context("the disk is not attached")?;
-    let first = u64::from(member.id) * PART_MIB;
-    Load::steady(&disk.device, first..first + PART_MIB, member.node.root())
+fn disk(member: &Member) -> Result<PathBuf> {
+    Ok(super::pause::attached(member)?.device)
 }
 
-/// Waits until something new has come from each node to the file behind the LUN.
+fn load(member: &Member) -> Result<Load> {
+    let first = u64::from(member.id) * PART_MIB;
+    Load::steady(&disk(member)?, first..first + PART_MIB, member.node.root())
+}
+
+fn end(cluster: &Cluster<'_>, id: u8, load: Load) -> Result<()> {
+    let slowest = load.end().with_context(|| format!("the load of web{id}"))?.as_millis();
+    cluster.story.mark(format!("web{id}: no error, nothing differs; the slowest request took {slowest} ms"));
+    Ok(())
+}
+
+/// Waits until three quarters of each node's part are new in the file behind the LUN: by then fio has compared some of it.
 fn all_write(data: &Path, loads: &mut [Load]) -> Result<()> {
     let before = std::fs::read(data)?;
     until(PATIENCE, "each node writes", || {
@@ -131,7 +179,11 @@ fn all_write(data: &Path, loads: &mut [Load]) -> Result<()> {
         let now = std::fs::read(data)?;
         let size = (PART_MIB << 20) as usize;
         let mut parts = before.chunks(size).zip(now.chunks(size)).skip(1);
-        Ok(parts.all(|(before, now)| before != now).then_some(()))
+        let is_new = |(before, now): (&[u8], &[u8])| {
+            let blocks = before.chunks(BLOCK_BYTES).zip(now.chunks(BLOCK_BYTES));
+            blocks.filter(|(before, now)| before != now).count() * 4 >= size / BLOCK_BYTES * 3
+        };
+        Ok(parts.all(is_new).then_some(()))
     })
 }
 

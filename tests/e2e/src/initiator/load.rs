@@ -45,7 +45,8 @@ impl Load {
     pub fn steady(device: &Path, mib: Range<u64>, log_dir: &Path) -> Result<Self> {
         let at = format!("--filename={}", device.display());
         let (offset, size) = (format!("--offset={}m", mib.start), format!("--size={}m", mib.end - mib.start));
-        let job = ["--name=steady", "--ioengine=libaio", "--iodepth=4", "--direct=1", "--bs=16k", "--fsync=32"];
+        let job =
+            ["--name=steady", "--ioengine=libaio", "--iodepth=4", "--direct=1", "--bs=16k", "--fsync=32"];
         let more = ["--rate_iops=300", "--output-format=json", &offset, &size];
         Self::start(&at, &[&job[..], &more].concat(), log_dir, 86_400)
     }
@@ -56,7 +57,8 @@ impl Load {
         Run::new("kill").args(["-INT", &self.fio.pid().to_string()]).success()?;
         ensure!(!self.fio.wait(REST)?.1, "fio did not end; its log:\n{}", tail(&self.log, 30));
         let text = std::fs::read_to_string(&self.log).context("fio's log")?;
-        let (words, figures) = text.split_at(text.find('{').with_context(|| format!("fio says {text}"))?);
+        let place = text.find('{').zip(text.rfind('}')).with_context(|| format!("fio says {text}"))?;
+        let (figures, words) = (&text[place.0..=place.1], [&text[..place.0], &text[place.1 + 1..]].concat());
         let figures: serde_json::Value = serde_json::from_str(figures).context("fio's figures")?;
         let job = &figures["jobs"][0];
         ensure!(job["error"] == 0 && !words.contains("verify:"), "fio says {words}, error {}", job["error"]);
@@ -79,6 +81,7 @@ impl Load {
             "--time_based",
             "--eta=never",
         ];
+        std::fs::write(&log, "")?;
         let fio = Run::new("fio")
             .arg(at)
             .args(common)
