@@ -101,8 +101,7 @@ pub fn run_on(open: &Open, args: &[String], t: &mut Terminal<'_>) -> i32 {
     }
     let few = given.operands.len() < command.least && !given.has("select");
     let done = Session::new(command, given, args, t, open).and_then(|mut session| {
-        let done = if few { Err(session.syntax()) } else { session.call_disks_by_name() };
-        let done = done.and_then(|()| (command.run)(&mut session));
+        let done = if few { Err(session.syntax()) } else { (command.run)(&mut session) };
         let done = done.map_err(|fail| session.say_fail(fail));
         session.end_talk();
         done

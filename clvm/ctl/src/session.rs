@@ -279,26 +279,6 @@ impl<'s, 't> Session<'s, 't> {
         self.given.has("test") || self.conf.is_on("global/test")
     }
 
-    /// Operands that mean an imported disk by one of its paths get the name that it is known by. Extents may follow it.
-    ///
-    /// # Errors
-    /// This user may not ask the daemon.
-    pub fn call_disks_by_name(&mut self) -> Done {
-        if !self.given.operands.iter().any(|operand| operand.starts_with("/dev/disk/by-path/")) {
-            return Ok(());
-        }
-        for device in Daemon::find(&self.t.root)?.2 {
-            for operand in &mut self.given.operands {
-                let mut rests =
-                    device.aliases.iter().filter_map(|alias| operand.strip_prefix(alias.as_str()));
-                if let Some(rest) = rests.find(|rest| rest.is_empty() || rest.starts_with(':')) {
-                    *operand = format!("{}{rest}", device.name);
-                }
-            }
-        }
-        Ok(())
-    }
-
     /// What is there.
     ///
     /// # Errors

@@ -45,9 +45,6 @@ pub struct Device {
     /// Another device lies on it: what its sectors say is not meant for volumes. It may be a file or a kernel device, too.
     #[serde(default)]
     pub is_below: bool,
-    /// Its other names: an imported disk has one for each path.
-    #[serde(default)]
-    pub aliases: Vec<String>,
 }
 
 /// Some bytes of a device.
@@ -62,60 +59,6 @@ pub struct Piece {
     /// In hexadecimal digits.
     #[serde(default)]
     pub data: String,
-}
-
-/// Zeroes in a row that are taken at once: they are most of a new journal.
-const RUN: usize = 256;
-const ZERO_DIGITS: &str = match str::from_utf8(&[b'0'; 2 * RUN]) {
-    Ok(digits) => digits,
-    Err(_) => "",
-};
-
-impl Piece {
-    /// `bytes` as [`Piece::data`] has them.
-    pub fn digits(bytes: &[u8]) -> String {
-        let mut digits = String::with_capacity(2 * bytes.len());
-        let digit = |half: u8| char::from(b"0123456789abcdef"[usize::from(half)]);
-        for run in bytes.chunks(RUN) {
-            if run == [0; RUN] {
-                digits.push_str(ZERO_DIGITS);
-                continue;
-            }
-            for byte in run {
-                digits.push(digit(byte >> 4));
-                digits.push(digit(byte & 15));
-            }
-        }
-        digits
-    }
-
-    /// Fills `bytes` with its data; none where these are no digits, or not so many.
-    pub fn decode(&self, bytes: &mut [u8]) -> Option<()> {
-        if self.data.len() != 2 * bytes.len() {
-            return None;
-        }
-        for (run, digits) in bytes.chunks_mut(RUN).zip(self.data.as_bytes().chunks(2 * RUN)) {
-            if digits == ZERO_DIGITS.as_bytes() {
-                run.copy_from_slice(&[0; RUN]);
-                continue;
-            }
-            for (byte, [high, low]) in run.iter_mut().zip(digits.as_chunks::<2>().0) {
-                *byte = (char::from(*high).to_digit(16)? * 16 + char::from(*low).to_digit(16)?) as u8;
-            }
-        }
-        Some(())
-    }
-}
-
-#[test]
-fn data_come_back_from_their_digits() {
-    let bytes: Vec<u8> = [0; 3 * RUN].into_iter().chain(0..=255).chain([0; RUN + 7]).collect();
-    let piece = |data| Piece { device: String::new(), offset: 0, bytes: 0, data };
-    let digits = Piece::digits(&bytes);
-    assert_eq!(digits, bytes.iter().map(|byte| format!("{byte:02x}")).collect::<String>());
-    let mut back = vec![1; bytes.len()];
-    assert_eq!((piece(digits).decode(&mut back), &back), (Some(()), &bytes));
-    assert_eq!(["0g", "0", "000"].map(|bad| piece(bad.into()).decode(&mut [0])), [None; 3]);
 }
 
 /// A group's next text. Who makes metadata of raids and pools, or stores of snapshots, has filled their starts with zeroes: the daemon reads

@@ -1,6 +1,7 @@
 //! The devices that PVs are on: those of the registry by their names, and files and kernel devices by their paths.
 
 use std::collections::BTreeMap;
+use std::fmt::Write as _;
 use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
@@ -108,7 +109,10 @@ impl clvm_store::Device for Seen {
 }
 
 fn with_data(piece: &Piece, bytes: &[u8]) -> Piece {
-    Piece { data: Piece::digits(bytes), ..piece.clone() }
+    let mut data = String::with_capacity(2 * bytes.len());
+    // Writing to a string does not fail.
+    bytes.iter().for_each(|byte| _ = write!(data, "{byte:02x}"));
+    Piece { data, ..piece.clone() }
 }
 
 /// A device with a PV whose volumes are in use. A file or kernel device is locked against other processes meanwhile.
@@ -233,17 +237,12 @@ impl Devices {
         let paths = paths.filter(|(name, _)| self.registry.get(name).is_none());
         let path = |(name, on): (&String, _)| {
             let (name, passed_over) = (name.clone(), taken(on));
-            Device { name, size_bytes: 0, block_bytes: 512, passed_over, is_below: true, aliases: Vec::new() }
+            Device { name, size_bytes: 0, block_bytes: 512, passed_over, is_below: true }
         };
         let mut all: Vec<Device> = paths.map(path).collect();
-        let first = all.len();
         for name in self.registry.names() {
             let Some(device) = self.registry.get(&name) else { continue };
-            if is_ours(&device) {
-                continue;
-            }
-            if let Some(at) = known.iter().position(|other| clvm_map::is_same(other, &device)) {
-                all[first + at].aliases.push(name);
+            if is_ours(&device) || known.iter().any(|other| clvm_map::is_same(other, &device)) {
                 continue;
             }
             let (geometry, features) = (device.geometry(), device.features());
@@ -260,7 +259,7 @@ impl Devices {
             };
             let (size_bytes, block_bytes) = (geometry.size_bytes, geometry.logical_block_bytes);
             let is_below = on(&name).is_some();
-            all.push(Device { name, size_bytes, block_bytes, passed_over, is_below, aliases: Vec::new() });
+            all.push(Device { name, size_bytes, block_bytes, passed_over, is_below });
             known.push(device);
         }
         all
@@ -299,8 +298,10 @@ impl Devices {
 
     /// Writes a piece, durably.
     pub fn write(&self, piece: &Piece) -> Result<(), Refused> {
-        let mut bytes = vec![0; piece.data.len() / 2];
-        let bytes = piece.decode(&mut bytes).map(|()| bytes);
+        let digits = piece.data.as_bytes();
+        let digit = |at: usize| digits.get(at).and_then(|digit| char::from(*digit).to_digit(16));
+        let byte = |at: usize| Some((digit(2 * at)? * 16 + digit(2 * at + 1)?) as u8);
+        let bytes: Option<Vec<u8>> = (0..digits.len().div_ceil(2)).map(byte).collect();
         let bytes = bytes.filter(|bytes| piece.bytes == 0 || bytes.len() as u64 == piece.bytes);
         let bytes = bytes.ok_or_else(|| {
             Refused::new(format!(

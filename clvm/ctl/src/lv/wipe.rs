@@ -27,14 +27,8 @@ pub fn wipe(
     let path = format!("/dev/{}/{name}", group.name);
     let size = group.lv(name).map_or(0, |lv| u64::from(lv.extents()) * u64::from(group.extent_size) * 512);
     let (passed_over, is_below) = (None, false);
-    let device = api::Device {
-        name: path.clone(),
-        size_bytes: size,
-        block_bytes: 512,
-        passed_over,
-        is_below,
-        aliases: Vec::new(),
-    };
+    let device =
+        api::Device { name: path.clone(), size_bytes: size, block_bytes: 512, passed_over, is_below };
     let device = Registered { device, root: root.clone() };
     let failed = |e: std::io::Error| Fail::failed(format!("Failed to wipe start of new LV {path}: {e}"));
     if has_signatures {
