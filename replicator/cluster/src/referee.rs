@@ -22,6 +22,8 @@ pub struct Referee {
     /// Since when this node may not act, and whether it gave up since.
     suspended: Option<Mono>,
     gave_up: bool,
+    /// See [`Referee::set_two_node`].
+    two_node: bool,
     /// When it looked last.
     looked: Mono,
 }
@@ -30,6 +32,17 @@ impl Referee {
     /// Whether there is anything to decide.
     pub fn has_resources(&self) -> bool {
         self.rules.has_resources()
+    }
+
+    /// Of two nodes without a third vote, the survivor has no quorum either until it has fenced the other one, however long that takes.
+    /// So neither gives up: mounts and volumes have no other path, and the loser is about to be fenced.
+    pub fn set_two_node(&mut self, two_node: bool) {
+        self.two_node = two_node;
+    }
+
+    /// Since when it may not act, where it is to give up for that.
+    fn retreats(&self) -> Option<Mono> {
+        self.suspended.filter(|_| !self.gave_up && !self.two_node)
     }
 
     /// A resource whose peer is that node.
@@ -70,7 +83,7 @@ impl Referee {
 
     /// When to call [`Referee::tick`].
     pub fn due(&self) -> Mono {
-        let waits = !self.apart.is_empty() || self.suspended.is_some() && !self.gave_up;
+        let waits = !self.apart.is_empty() || self.retreats().is_some();
         if waits { self.looked + AGAIN } else { Mono::NEVER }
     }
 
@@ -78,7 +91,7 @@ impl Referee {
     pub fn tick(&mut self, now: Mono, waits: impl Fn(&str) -> bool) -> Vec<Act> {
         self.looked = now;
         self.apart.retain(|resource| waits(resource));
-        if !self.gave_up && self.suspended.is_some_and(|since| now.since(since) > PATIENCE) {
+        if self.retreats().is_some_and(|since| now.since(since) > PATIENCE) {
             self.gave_up = true;
             return self.rules.withdraw("this node may not act: its side of the cluster has no quorum");
         }
@@ -110,6 +123,17 @@ mod tests {
         referee.hear(at(5), &News::Active { life, epoch: Epoch(1) });
         referee.hear(at(6), &News::Suspended);
         assert_eq!(referee.due(), at(7));
+    }
+
+    #[test]
+    fn one_of_two_nodes_keeps_its_devices_while_it_fences_the_other() {
+        let mut referee = Referee::default();
+        referee.know(at(0), "r0", NodeId(2));
+        referee.set_two_node(true);
+        referee.hear(at(1), &News::Suspended);
+        assert_eq!((referee.due(), referee.tick(at(100), |_| true)), (Mono::NEVER, Vec::new()));
+        let acts = referee.hear(at(101), &News::Evicted { why: "fenced".into() });
+        assert!(matches!(&acts[..], [Act::Tell(_, Word::GiveUp(_)), Act::Release]), "{acts:?}");
     }
 
     #[test]

@@ -165,6 +165,9 @@ impl Worker {
             let acts = match input {
                 Ok(Input::News(news)) => {
                     self.link.peers.hear(&news);
+                    if news == News::Suspended {
+                        self.referee.set_two_node(self.link.peers.is_two_node());
+                    }
                     let acts = self.referee.hear(now, &news);
                     if matches!(news, News::Ended { .. }) {
                         self.carry_out(group.as_deref(), acts);

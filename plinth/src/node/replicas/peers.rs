@@ -70,6 +70,11 @@ impl Peers {
         lock(&self.known).get(resource).is_some_and(|(address, _)| address == peer)
     }
 
+    /// Whether cluster.conf says `two_node`.
+    pub fn is_two_node(&self) -> bool {
+        ha_engine::configured(&self.root).is_ok_and(|conf| conf.cman.two_node)
+    }
+
     /// An admin may have meant a node of the cluster.
     fn is_stranger(&self, resource: &str, peer: &Address) {
         if lock(&self.strangers).insert(resource.to_owned(), peer.clone()).as_ref() == Some(peer) {
