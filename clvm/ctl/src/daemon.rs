@@ -19,6 +19,33 @@ const PIECE: Duration = Duration::from_secs(20);
 /// How long a change may take: it goes to all devices.
 pub const CHANGE: Duration = Duration::from_secs(120);
 
+/// An imported disk is a PV by its first name alone. Operands that call it by another one of /dev/disk get that, and keep their extents.
+pub fn name_disks(root: &Root, operands: &mut [String]) {
+    #[derive(serde::Deserialize)]
+    struct Known {
+        name: String,
+        aliases: Vec<String>,
+        #[serde(default)]
+        links: Vec<String>,
+    }
+    let mut disks = operands.iter_mut().filter(|operand| operand.starts_with("/dev/disk/")).peekable();
+    if disks.peek().is_none() {
+        return;
+    }
+    // A daemon that does not answer is told of by who looks at the devices.
+    let all: Vec<Known> = tool::view(root, "devices").unwrap_or_default();
+    for operand in disks {
+        let renamed = |known: &Known| {
+            let mut rests =
+                known.aliases.iter().chain(&known.links).filter_map(|other| operand.strip_prefix(other));
+            Some(known.name.clone() + rests.find(|rest| rest.is_empty() || rest.starts_with(':'))?)
+        };
+        if let Some(name) = all.iter().find_map(renamed) {
+            *operand = name;
+        }
+    }
+}
+
 /// Whether there is one.
 #[derive(Clone, Debug)]
 pub enum Daemon {

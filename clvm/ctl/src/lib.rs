@@ -90,7 +90,7 @@ pub fn run_on(open: &Open, args: &[String], t: &mut Terminal<'_>) -> i32 {
         t.complain("  No such command.  Try 'lvm help'.\n");
         return 2;
     };
-    let Some(given) = options::read(command, args, t) else { return 3 };
+    let Some(mut given) = options::read(command, args, t) else { return 3 };
     if given.has_any(&["help", "longhelp"]) {
         t.print(&options::help(command));
         return 0;
@@ -99,6 +99,7 @@ pub fn run_on(open: &Open, args: &[String], t: &mut Terminal<'_>) -> i32 {
         t.print(&misc::version(false));
         return 0;
     }
+    daemon::name_disks(&t.root, &mut given.operands);
     let few = given.operands.len() < command.least && !given.has("select");
     let done = Session::new(command, given, args, t, open).and_then(|mut session| {
         let done = if few { Err(session.syntax()) } else { (command.run)(&mut session) };
