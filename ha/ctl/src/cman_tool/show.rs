@@ -35,10 +35,12 @@ fn status_text(c: &Cluster) -> String {
         (c.has_state, " HaveState"),
     ];
     let flags: String = flags.iter().filter(|(set, _)| *set).map(|(_, flag)| *flag).collect();
+    // As cman shows it: one node is enough, once it has fenced the other one.
+    let (expected, quorum) = if c.two_node { (1, 1) } else { (c.quorum.expected, c.quorum.quorum) };
     let mut text = format!(
         "Version: {INTERFACE}\nConfig Version: {}\nCluster Name: {}\nCluster Id: {}\nCluster Member: Yes\n\
          Cluster Generation: {}\nMembership state: {state}\nNodes: {here}\nExpected votes: {}\n",
-        c.config_version, c.name, c.id, c.generation, c.quorum.expected
+        c.config_version, c.name, c.id, c.generation, expected
     );
     if let Some(votes) = device {
         let _ = writeln!(text, "Quorum device votes: {votes}");
@@ -48,7 +50,7 @@ fn status_text(c: &Cluster) -> String {
         "Total votes: {}\nNode votes: {}\nQuorum: {} {}\nActive subsystems: {}\nFlags:{flags} \nPorts Bound: 0  \n",
         c.quorum.total,
         me.map_or(0, |n| n.votes),
-        c.quorum.quorum,
+        quorum,
         if c.quorum.quorate { " " } else { "Activity blocked" },
         c.subsystems.len(),
     );
