@@ -34,6 +34,7 @@ use std::time::{Duration, Instant};
 pub use address::own::Whereabouts;
 use base::Root;
 pub use catalog::{describe, list, providers, standards};
+use ha_conf::rm::Operation;
 pub use ha_manager::agent::{Call, Code, Outcome};
 pub use metadata::{Action, Metadata, Parameter};
 pub use started::Started;
@@ -48,6 +49,9 @@ const GRACE: Duration = Duration::from_millis(1500);
 /// A longer timeout is this one.
 const TIMEOUT_MAX: Duration = Duration::from_secs(365 * 24 * 3600);
 
+/// Between two looks at what a start waits for.
+const GLANCE: Duration = Duration::from_millis(50);
+
 /// An agent that is part of the daemon.
 pub trait BuiltIn: Send + Sync {
     /// Whether it is the one for [`Call::agent`].
@@ -60,6 +64,7 @@ pub trait BuiltIn: Send + Sync {
 pub struct Agents {
     all: Arc<All>,
     turns: Arc<Turns>,
+    is_early: Box<dyn Fn(&Call) -> bool + Send + Sync>,
 }
 
 struct All {
@@ -73,7 +78,13 @@ impl Agents {
     pub fn new(root: &Root, built_in: Vec<Arc<dyn BuiltIn>>) -> Agents {
         sys::keep_descriptors();
         let all = All { built_in, addresses: Addresses::default(), surroundings: Surroundings::new(root) };
-        Agents { all: Arc::new(all), turns: Arc::default() }
+        Agents { all: Arc::new(all), turns: Arc::default(), is_early: Box::new(|_| false) }
+    }
+
+    /// A start waits while `is_early` says that something which it needs is on its way, for half of its timeout at most.
+    #[must_use]
+    pub fn waiting_while(self, is_early: impl Fn(&Call) -> bool + Send + Sync + 'static) -> Agents {
+        Agents { is_early: Box::new(is_early), ..self }
     }
 
     /// Waits for the agent, until the call's timeout and a short grace.
@@ -83,6 +94,9 @@ impl Agents {
         let Some(turn) = self.turns.take(parameters::instance(call), timeout) else {
             return Outcome::because(Code::Late, "an earlier call of its agent has not ended");
         };
+        while call.operation == Operation::Start && began.elapsed() < timeout / 2 && (self.is_early)(call) {
+            std::thread::sleep(GLANCE);
+        }
         // A moment's wait does not show in what agents are told.
         let waited_ms = began.elapsed().as_millis() as u64 / 100 * 100;
         let call = Call { timeout_ms: call.timeout_ms.saturating_sub(waited_ms), ..call.clone() };

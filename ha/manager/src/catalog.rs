@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use base::NodeId;
+use ha_conf::ClusterConf;
 use ha_conf::rm::{Operation, Resource, Rm, Role, Service};
 use serde::{Deserialize, Serialize};
 
@@ -12,6 +13,8 @@ use crate::wire::Key;
 
 /// At least: there is no quorum while a view is replaced, and while a witness or a quorum disk changes sides.
 const GRACE: Duration = Duration::from_secs(3);
+/// With `two_node` the survivor has none until it has waited its turn, and a power switch has done its work.
+const TWO_NODE_GRACE: Duration = Duration::from_secs(30);
 /// pacemaker's, for an operation without a timeout.
 const TIMEOUT_MS: u64 = 20_000;
 /// rgmanager waits for ever; a stop that hangs has to end in a fence some time.
@@ -98,7 +101,7 @@ impl Catalog {
         };
         Ok(Catalog {
             version: conf.version,
-            grace: GRACE.max(Duration::from_millis(conf.timers.dead_after().into()) * 4),
+            grace: grace(&conf),
             resources: rm.resources.iter().enumerate().map(|(at, one)| (one.name.clone(), at)).collect(),
             services: rm.services.iter().enumerate().map(|(at, one)| (one.name.clone(), at)).collect(),
             families: families(&rm),
@@ -285,4 +288,30 @@ fn families(rm: &Rm) -> Vec<usize> {
         heads[one.max(other)] = one.min(other);
     }
     (0..heads.len()).map(|service| head(&mut heads, service)).collect()
+}
+
+/// Nodes that are to go on must not give their services up for the time that it usually takes them to have quorum again.
+fn grace(conf: &ClusterConf) -> Duration {
+    let views = Duration::from_millis(conf.timers.dead_after().into()) * 4;
+    let disk = conf.quorumd.iter().filter(|quorumd| quorumd.witness.is_none());
+    let master = disk.map(|quorumd| Duration::from_millis(quorumd.recovery_ms()) + GRACE);
+    master.chain(conf.cman.two_node.then_some(TWO_NODE_GRACE)).fold(GRACE.max(views), Duration::max)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn services_outlast_the_usual_time_without_quorum() {
+        let seconds = |more: &str| {
+            let nodes = r#"<clusternode name="a" nodeid="1"/><clusternode name="b" nodeid="2"/>"#;
+            let head = r#"<cluster name="c" config_version="1"><totem token="500"/>"#;
+            let text = format!("{head}{more}<clusternodes>{nodes}</clusternodes></cluster>");
+            Catalog::read(&text).unwrap().grace.as_secs()
+        };
+        assert_eq!([seconds(""), seconds(r#"<quorumd witness="w"/>"#)], [3, 3]);
+        assert_eq!(seconds(r#"<cman two_node="1" expected_votes="1"/>"#), 30);
+        assert!(seconds(r#"<quorumd label="q" votes="1" interval="2" tko="10"/>"#) > 2 * (10 + 2));
+    }
 }

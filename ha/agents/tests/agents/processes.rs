@@ -105,3 +105,18 @@ fn no_stop_overtakes_a_late_start() {
     let codes = [Stop, Monitor, Stop].map(|operation| agents.run(&call(operation, "service", &[])).code);
     assert_eq!(codes, [Code::Ok, Code::Error, Code::Ok]);
 }
+
+#[test]
+fn only_a_start_waits_for_what_is_on_its_way() {
+    let (node, looks) = (Node::new(), Arc::new(Mutex::new(0)));
+    let counted = looks.clone();
+    let agents = Agents::new(&node.root, Vec::new()).waiting_while(move |_| {
+        let mut looks = counted.lock().unwrap();
+        *looks += 1;
+        *looks < 3
+    });
+    for (operation, so_far) in [(Monitor, 0), (Stop, 0), (Start, 3)] {
+        let code = agents.run(&call(operation, "service", &[])).code;
+        assert_eq!((code == Code::Ok, *looks.lock().unwrap()), (operation != Monitor, so_far));
+    }
+}

@@ -1,5 +1,6 @@
 //! The services of the cluster (ha_runner). They are handed over before any other part ends: their agents need those.
 
+mod disks;
 mod figures;
 
 use std::fmt;
@@ -51,7 +52,8 @@ impl Part for Services {
         if state.get().is_none() && super::cluster::is_configured(&context.root) {
             let weak = Arc::downgrade(context);
             let cluster = Box::new(move || super::cluster::engine(&*weak.upgrade()?).ok());
-            let agents = Agents::new(&context.root, built_in(context));
+            let agents =
+                Agents::new(&context.root, built_in(context)).waiting_while(disks::are_coming(context));
             let runner = Runner::start(&context.root, cluster, agents, super::ha_target::check)
                 .map_err(anyhow::Error::msg)?;
             state.get_or_init(|| runner);
