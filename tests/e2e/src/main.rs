@@ -19,6 +19,7 @@ mod records;
 mod replica;
 mod storage;
 mod volumes;
+mod worker;
 
 use std::process::ExitCode;
 

@@ -61,18 +61,29 @@ impl Star {
         ip(&["-n", &switch, "link", "set", "switch", "up"])?;
         star.nft(SWITCH).context("the switch needs nftables of the kernel, with its bridge family")?;
         for host in (1..=members).map(Host).chain([STORAGE, STRANGER]) {
-            let name = star.namespace(host);
-            star.add(&name)?;
-            let port = host.port();
-            ip(&[
-                "-n", &switch, "link", "add", &port, "type", "veth", "peer", "name", "eth0", "netns", &name,
-            ])?;
-            ip(&["-n", &switch, "link", "set", &port, "master", "switch", "up"])?;
-            ip(&["-n", &name, "addr", "add", &format!("{}/24", host.address()), "dev", "eth0"])?;
-            ip(&["-n", &name, "link", "set", "eth0", "up"])?;
-            ip(&["-n", &name, "link", "set", "lo", "up"])?;
+            star.add(&star.namespace(host))?;
+            star.connect(host)?;
         }
         Ok(star)
+    }
+
+    fn connect(&self, host: Host) -> Result<()> {
+        let (switch, name, port) = (self.switch(), self.namespace(host), host.port());
+        let card = format!("02:00:0a:4f:00:{:02x}", host.0);
+        let peer = ["peer", "name", "eth0", "address", &card, "netns", &name];
+        ip(&[&["-n", &switch, "link", "add", &port, "type", "veth"], &peer[..]].concat())?;
+        ip(&["-n", &switch, "link", "set", &port, "master", "switch", "up"])?;
+        ip(&["-n", &name, "addr", "add", &format!("{}/24", host.address()), "dev", "eth0"])?;
+        ip(&["-n", &name, "link", "set", "eth0", "up"])?;
+        ip(&["-n", &name, "link", "set", "lo", "up"])
+    }
+
+    /// A machine's network is as after a boot: the same card and address, and nothing else of what it had.
+    pub fn renew(&self, host: Host) -> Result<()> {
+        ip(&["-n", &self.switch(), "link", "del", &host.port()])?;
+        ip(&["netns", "del", &self.namespace(host)])?;
+        ip(&["netns", "add", &self.namespace(host)])?;
+        self.connect(host)
     }
 
     fn add(&mut self, name: &str) -> Result<()> {

@@ -26,6 +26,7 @@ mod survives;
 mod two;
 mod units;
 mod volumes;
+mod walks;
 mod watch;
 mod wire;
 
@@ -56,6 +57,9 @@ pub struct Options {
     /// The token of the clusters whose endurance is shown, ms: a busy machine needs more
     #[arg(long, default_value_t = 1000)]
     pub token: u32,
+    /// The faults that the four nodes of docs/walks.md meet under load: `all`, or beginnings of their names with commas between them
+    #[arg(long, value_delimiter = ',', default_value = walks::USUAL_FAULTS)]
+    pub faults: Vec<String>,
     /// Where the logs of the clusters' nodes are put
     #[arg(long, default_value = "build/logs/cluster")]
     pub logs: PathBuf,
@@ -148,7 +152,7 @@ const LONG_CASES: &[Case] =
 pub fn all(programs: &Programs, scratch: &Path, options: &Options, cases: &Cases) -> Result<()> {
     let long = || LONG_CASES.iter().filter(|_| options.runs > 1);
     let all = || CASES.iter().chain(services::CASES).chain(agents::CASES).chain(gfs2::CASES).chain(long());
-    let all = || all().chain(endures::cases(options));
+    let all = || all().chain(endures::cases(options)).chain(walks::CASES);
     if !all().any(|(name, _)| cases.wants(name)) {
         return Ok(());
     }

@@ -9,8 +9,8 @@ use super::load::Load;
 use super::net::{Address, Family, Host, SERVERS, VIP};
 use super::rig::Rig;
 use super::rules::{Way, virtual_server};
-use super::worker::Worker;
 use super::{becomes, has, same, step};
+use crate::worker::Worker;
 
 const FILE: &str = "keepalived.conf";
 

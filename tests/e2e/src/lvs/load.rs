@@ -11,7 +11,7 @@ use super::client::{Flow, Protocol, Said};
 use super::net::Address;
 use super::rules::family;
 use super::server::locked;
-use super::worker::Worker;
+use crate::worker::Worker;
 
 /// Connections that ask at a time.
 const BATCH: usize = 50;

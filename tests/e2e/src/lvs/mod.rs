@@ -23,7 +23,6 @@ mod sessions;
 mod sys;
 mod tools;
 mod tunnel;
-mod worker;
 
 use std::fmt::Debug;
 use std::sync::Mutex;

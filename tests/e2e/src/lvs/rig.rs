@@ -12,7 +12,7 @@ use super::director::Director;
 use super::net::{Host, Net, SERVERS};
 use super::server::{self, Sockets, State, locked};
 use super::tunnel::Tunnel;
-use super::worker::Worker;
+use crate::worker::Worker;
 
 /// Where a director forwards.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

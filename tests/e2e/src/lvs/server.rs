@@ -12,8 +12,8 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use anyhow::Result;
 use rustix::event::{Timespec, epoll};
 
-use super::worker::Worker;
 use super::{PATIENCE, sys};
+use crate::worker::Worker;
 
 /// Where it listens, by TCP and by UDP.
 pub const PORTS: [u16; 4] = [53, 80, 443, 8080];

@@ -15,7 +15,7 @@ use rustix::net::{AddressFamily, Protocol, RecvFlags, SocketFlags, SocketType, r
 
 use super::server::{TICK, locked};
 use super::sys;
-use super::worker::Worker;
+use crate::worker::Worker;
 
 pub const GUE_PORT: u16 = 6080;
 const GRE: u32 = 47;

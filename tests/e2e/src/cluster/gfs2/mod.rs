@@ -16,6 +16,7 @@ mod sys;
 use super::Case;
 pub use rig::CALM;
 use rig::apart;
+pub use rig::{at_once, comes};
 pub use sys::own_mounts;
 
 pub const CASES: &[Case] = &[

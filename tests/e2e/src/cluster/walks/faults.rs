@@ -1,0 +1,246 @@
+//! Faults of the four nodes behind their load balancer, one after the other in one cluster, each followed by the return of what it
+//! took. No program on a node that goes on may see an error, nothing that any node synced may be lost, and all has to come back
+//! without a command. Times, and requests that went to a lost node, are counted and not judged.
+
+use anyhow::{Context, Result, ensure};
+use interop::star::{Host, STORAGE, between};
+
+use super::http::Client;
+use super::io::{self, Load};
+use super::machines::{Machines, name};
+use super::table::Table;
+use super::{page, typist};
+use crate::cluster::World;
+use crate::cluster::gfs2::{at_once, comes};
+
+/// Those of each run of the tests.
+pub const USUAL_FAULTS: &str = "power off: director,frozen: other";
+/// What the walk does between its setup and its load balancer.
+const LEFT_OUT: [&str; 2] = ["Moving the service", "Node after node"];
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Harm {
+    Nothing,
+    Killed,
+    /// As systemd does it.
+    KilledAndRestarted,
+    PowerOff,
+    Cable,
+    Frozen,
+    StoragePath,
+    Split,
+    Stopped,
+    TargetRestarted,
+    TargetKilled,
+}
+
+#[derive(Clone, Copy)]
+enum Whom {
+    Nobody,
+    Director,
+    /// Neither the director nor the master of the quorum disk.
+    Other,
+    Master,
+    /// The two that are not on the master's side.
+    Half,
+    /// The director, three times.
+    AllButOne,
+}
+
+const FAULTS: &[(&str, Harm, Whom)] = &[
+    ("no fault", Harm::Nothing, Whom::Nobody),
+    ("clean stop: other node", Harm::Stopped, Whom::Other),
+    ("clean stop: director", Harm::Stopped, Whom::Director),
+    ("daemon killed: other node", Harm::Killed, Whom::Other),
+    ("daemon killed: director", Harm::Killed, Whom::Director),
+    ("daemon killed and restarted at once: director", Harm::KilledAndRestarted, Whom::Director),
+    ("power off: other node", Harm::PowerOff, Whom::Other),
+    ("power off: director", Harm::PowerOff, Whom::Director),
+    ("power off: master of the quorum disk", Harm::PowerOff, Whom::Master),
+    ("cable cut: other node", Harm::Cable, Whom::Other),
+    ("cable cut: director", Harm::Cable, Whom::Director),
+    ("frozen: other node", Harm::Frozen, Whom::Other),
+    ("frozen: director", Harm::Frozen, Whom::Director),
+    ("storage path cut: director", Harm::StoragePath, Whom::Director),
+    ("split 2:2", Harm::Split, Whom::Half),
+    ("target restarted", Harm::TargetRestarted, Whom::Nobody),
+    ("target killed and restarted", Harm::TargetKilled, Whom::Nobody),
+    ("node after node", Harm::PowerOff, Whom::AllButOne),
+];
+
+struct Site<'a> {
+    machines: Machines<'a>,
+    table: Table,
+}
+
+pub fn all(world: &World) -> Result<()> {
+    let (wanted, means) =
+        (&world.options.faults, |word: &str, fault: &str| word == "all" || fault.starts_with(word));
+    for word in wanted {
+        let names: Vec<_> = FAULTS.iter().map(|fault| fault.0).collect();
+        ensure!(names.iter().any(|fault| means(word, fault)), "--faults {word}: there are {names:?}");
+    }
+    let mut site = Site { machines: Machines::start(world, "faults", 4)?, table: Table::default() };
+    let mut steps = page::chapter("Four nodes")?;
+    steps.retain(|step| !LEFT_OUT.contains(&step.section.as_str()));
+    typist::follow(&site.machines, &steps)?;
+    io::prepare(&site.machines)?;
+    let chosen = FAULTS.iter().filter(|fault| wanted.iter().any(|word| means(word, fault.0)));
+    let mut runs = (0..world.options.runs).flat_map(|_| chosen.clone());
+    let done = runs.try_for_each(|&(what, harm, whom)| site.meet(what, harm, whom).context(what));
+    let done = done.and_then(|()| site.is_clean());
+    world.story.mark(format!("what clients saw:\n\n{}", site.table));
+    done
+}
+
+impl Site<'_> {
+    fn meet(&mut self, what: &str, harm: Harm, whom: Whom) -> Result<()> {
+        let (all, mut lost) = (self.machines.nodes.clone(), Vec::new());
+        let mut left = all.clone();
+        let times = if matches!(whom, Whom::AllButOne) { 3 } else { 1 };
+        for _ in 0..times {
+            let (victims, before) = (self.choose(whom, &left)?, left.clone());
+            left.retain(|host| !victims.contains(host));
+            let row = if times == 1 { what.to_owned() } else { format!("{what}: {} left", left.len()) };
+            let after = if harm == Harm::KilledAndRestarted { &all } else { &left };
+            self.under_load(&row, (&before, &left, after), |machines| strike(machines, harm, &victims))?;
+            lost.extend(victims);
+        }
+        if lost.is_empty() || harm == Harm::KilledAndRestarted {
+            return Ok(());
+        }
+        self.under_load(&format!("{what}; the return"), (&left, &left, &all), |machines| {
+            mend(machines, harm, &lost)
+        })
+    }
+
+    /// The nodes `before` have a load, those that `stay` keep it, and in the end the cluster is those `after`.
+    fn under_load(
+        &mut self,
+        row: &str,
+        (before, stay, after): (&[Host], &[Host], &[Host]),
+        act: impl FnOnce(&Machines<'_>) -> Result<()>,
+    ) -> Result<()> {
+        let machines = &self.machines;
+        let loads = at_once(before, |host| Load::start(machines, *host))?;
+        let (mut loads, mut lost): (Vec<_>, Vec<_>) =
+            loads.into_iter().partition(|load| stay.contains(&load.host));
+        let client = Client::start(&machines.world.star)?;
+        client.goes_on()?;
+        machines
+            .world
+            .story
+            .mark(format!("== {row}; {:?} stay", stay.iter().map(|host| host.0).collect::<Vec<_>>()));
+        act(machines)?;
+        self.settles(after)?;
+        loads.iter_mut().try_for_each(Load::goes_on)?;
+        client.goes_on()?;
+        machines.world.story.mark("all goes on");
+        let (nodes, client) = (at_once(loads, |load| load.end(machines))?, client.end()?);
+        self.table.add(row, &nodes, &client);
+        let errors: Vec<_> = nodes.iter().flat_map(|node| &node.errors).collect();
+        ensure!(errors.is_empty(), "{row}: {errors:#?}");
+        // What hangs on a lost node is ended by that node's own services, when it learns of its fence.
+        lost.iter_mut().filter(|load| after.contains(&load.host)).try_for_each(|load| load.stop(machines))?;
+        io::verify(machines, stay[0], before)
+    }
+
+    /// Waits until these are the cluster, nobody is to be fenced, and the director gives clients to exactly these.
+    fn settles(&self, nodes: &[Host]) -> Result<()> {
+        let shows = |host, line: &str, answer: &[&str]| {
+            let answer: Vec<_> =
+                answer.iter().flat_map(|line| ["...", line]).chain(["..."]).map(String::from).collect();
+            typist::watch(&self.machines, host, line, &answer).map(drop)
+        };
+        let names: Vec<_> = nodes.iter().map(|host| name(*host)).collect();
+        let (count, site) =
+            (format!("Nodes: {}", nodes.len()), format!("...site {} started", names.join(",")));
+        shows(nodes[0], "cman_tool status", &[&count, "Quorum device votes: 2"])?;
+        shows(nodes[0], "fence_tool ls", &["victim count 0"])?;
+        shows(nodes[0], "clustat", &[&site])?;
+        let servers: Vec<_> = nodes.iter().map(|host| format!("{}:80", host.address())).collect();
+        let listed = "ipvsadm -Ln | awk '/-> 10/ && $4 > 0 { print $2 }' | sort";
+        typist::watch(&self.machines, self.director(nodes)?, listed, &servers).map(drop)
+    }
+
+    /// The node that a line of this command's answer names, as soon as that is one of `nodes`.
+    fn named(&self, nodes: &[Host], line: &str) -> Result<Host> {
+        let (mut found, mut said) = (None, String::new());
+        let waited = comes(&format!("`{line}` names a node"), || {
+            said = self.machines.shell(nodes[0], line)?.output()?.stdout;
+            found = nodes.iter().copied().find(|host| said.contains(&name(*host)));
+            Ok(found.is_some())
+        });
+        waited.context(said)?;
+        found.context("no node")
+    }
+
+    fn director(&self, nodes: &[Host]) -> Result<Host> {
+        self.named(nodes, "clustat -s director | grep started")
+    }
+
+    fn choose(&self, whom: Whom, nodes: &[Host]) -> Result<Vec<Host>> {
+        let director = self.director(nodes)?;
+        let mut masters = Vec::new();
+        comes("the quorum disk has a master", || {
+            let says = |&host: &Host| {
+                Ok((host, self.machines.shell(host, "plinth cluster status")?.output()?.stdout))
+            };
+            masters = at_once(nodes, says)?;
+            masters.retain(|(_, said)| said.contains("this node is the master"));
+            Ok(masters.len() == 1)
+        })?;
+        let master = masters[0].0;
+        let others = nodes.iter().copied().filter(|host| ![director, master].contains(host));
+        Ok(match whom {
+            Whom::Nobody => vec![],
+            Whom::Director | Whom::AllButOne => vec![director],
+            Whom::Master => vec![master],
+            Whom::Other => others.take(1).collect(),
+            Whom::Half => {
+                (director != master).then_some(director).into_iter().chain(others).take(2).collect()
+            }
+        })
+    }
+
+    /// After all of it, the file system has no fault.
+    fn is_clean(&self) -> Result<()> {
+        let (machines, first) = (&self.machines, self.machines.nodes[0]);
+        machines.ok(first, "clusvcadm -d director && clusvcadm -d site")?;
+        machines.ok(first, "fsck.gfs2 -n /dev/webvg/www").map(drop)
+    }
+}
+
+fn strike(machines: &Machines<'_>, harm: Harm, victims: &[Host]) -> Result<()> {
+    let star = &machines.world.star;
+    let each = |line: &str| victims.iter().try_for_each(|host| machines.ok(*host, line).map(drop));
+    let target =
+        |end: &str| machines.ok(STORAGE, &format!("{end} plinthd && systemctl start plinthd")).map(drop);
+    let others: Vec<_> = machines.nodes.iter().copied().filter(|host| !victims.contains(host)).collect();
+    match harm {
+        Harm::Nothing => Ok(()),
+        Harm::Killed => each("systemctl kill -s KILL plinthd"),
+        Harm::KilledAndRestarted => each("systemctl kill -s KILL plinthd && systemctl start plinthd"),
+        Harm::PowerOff => victims.iter().try_for_each(|host| machines.switch_off(*host)),
+        Harm::Cable => victims.iter().try_for_each(|host| star.cable(*host, false)),
+        Harm::Frozen => each("systemctl kill -s STOP plinthd"),
+        Harm::StoragePath => star.lose(&between(victims, &[STORAGE])),
+        Harm::Split => star.lose(&between(victims, &others)),
+        Harm::Stopped => each("systemctl stop plinthd"),
+        Harm::TargetRestarted => target("systemctl stop"),
+        Harm::TargetKilled => target("systemctl kill -s KILL"),
+    }
+}
+
+fn mend(machines: &Machines<'_>, harm: Harm, victims: &[Host]) -> Result<()> {
+    let star = &machines.world.star;
+    let back = |&host: &Host| match harm {
+        Harm::Killed | Harm::Stopped => machines.ok(host, "systemctl start plinthd").map(drop),
+        Harm::PowerOff => machines.switch_on(host),
+        Harm::Cable => star.cable(host, true),
+        Harm::Frozen => machines.ok(host, "systemctl kill -s CONT plinthd").map(drop),
+        Harm::StoragePath | Harm::Split => star.lose(&[]),
+        Harm::Nothing | Harm::KilledAndRestarted | Harm::TargetRestarted | Harm::TargetKilled => Ok(()),
+    };
+    at_once(victims, back).map(drop)
+}

@@ -1,0 +1,102 @@
+//! A client that asks the virtual address for the page at a steady rate, each time by a new connection, whatever became of the
+//! requests before. It repeats nothing.
+
+use std::io::{ErrorKind, Read, Write};
+use std::net::{Ipv4Addr, SocketAddr, TcpStream};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, Ordering};
+use std::thread::JoinHandle;
+use std::time::{Duration, Instant};
+
+use anyhow::{Result, anyhow};
+use interop::star::{STRANGER, Star};
+
+use crate::cluster::gfs2::comes;
+use crate::worker::Worker;
+
+/// As docs/walks.md has them.
+const ADDRESS: (Ipv4Addr, u16) = (Ipv4Addr::new(10, 79, 0, 80), 80);
+const PAGE: &str = "\r\n\r\nHello from GFS2\n";
+const PAUSE: Duration = Duration::from_millis(40);
+/// How long it waits for a connection, and for the answer.
+const CONNECT: Duration = Duration::from_secs(5);
+const ANSWER: Duration = Duration::from_secs(10);
+/// So many good answers in a row have come from all real servers.
+const IN_A_ROW: u32 = 12;
+
+/// When the page was there, or what came in its place.
+type Outcome = Result<Instant, String>;
+
+/// What it has seen.
+#[derive(Debug, Default)]
+pub struct Seen {
+    pub requests: usize,
+    pub errors: Vec<String>,
+    /// The longest time in which no page came.
+    pub stall: Duration,
+}
+
+pub struct Client {
+    began: Instant,
+    in_a_row: Arc<AtomicU32>,
+    worker: Worker<Vec<JoinHandle<Outcome>>>,
+}
+
+fn ask() -> Outcome {
+    let words = |error: std::io::Error| match error.kind() {
+        ErrorKind::WouldBlock => "no answer".to_owned(),
+        ErrorKind::TimedOut => "no connection".to_owned(),
+        kind => kind.to_string(),
+    };
+    let mut server = TcpStream::connect_timeout(&SocketAddr::from(ADDRESS), CONNECT).map_err(words)?;
+    server.set_read_timeout(Some(ANSWER)).map_err(words)?;
+    server.write_all(b"GET /index.html HTTP/1.0\r\n\r\n").map_err(words)?;
+    let mut answer = String::new();
+    server.read_to_string(&mut answer).map_err(words)?;
+    match answer.split(' ').nth(1) {
+        Some("200") if answer.ends_with(PAGE) => Ok(Instant::now()),
+        Some("200") | None => Err("a part of the answer".into()),
+        Some(status) => Err(format!("status {status}")),
+    }
+}
+
+impl Client {
+    pub fn start(star: &Star) -> Result<Client> {
+        let in_a_row = Arc::new(AtomicU32::new(0));
+        let count = in_a_row.clone();
+        let step = move |all: &mut Vec<JoinHandle<Outcome>>| {
+            let count = count.clone();
+            all.push(std::thread::spawn(move || {
+                ask()
+                    .inspect(|_| _ = count.fetch_add(1, Ordering::Relaxed))
+                    .inspect_err(|_| count.store(0, Ordering::Relaxed))
+            }));
+            std::thread::sleep(PAUSE);
+            Ok(())
+        };
+        let worker = star.inside(STRANGER, || Ok(Worker::start(Vec::new(), step)))?;
+        Ok(Client { began: Instant::now(), in_a_row, worker })
+    }
+
+    /// Waits until it is served, from now on.
+    pub fn goes_on(&self) -> Result<()> {
+        self.in_a_row.store(0, Ordering::Relaxed);
+        comes("the client gets its pages", || Ok(self.in_a_row.load(Ordering::Relaxed) >= IN_A_ROW))
+    }
+
+    /// Asks no more, and waits for what is under way.
+    pub fn end(mut self) -> Result<Seen> {
+        let (all, ended) = (self.worker.finish()?, Instant::now());
+        let (mut seen, mut times) =
+            (Seen { requests: all.len(), ..Seen::default() }, vec![self.began, ended]);
+        for request in all {
+            match request.join().map_err(|_| anyhow!("a request panicked"))? {
+                Ok(at) => times.push(at.min(ended)),
+                Err(error) => seen.errors.push(error),
+            }
+        }
+        times.sort();
+        seen.stall = times.windows(2).map(|pair| pair[1] - pair[0]).max().unwrap_or_default();
+        Ok(seen)
+    }
+}

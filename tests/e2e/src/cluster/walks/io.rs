@@ -1,0 +1,153 @@
+//! The load of one node on the GFS2: fio, which reads back what it wrote, and a ledger of files that were synced.
+//!
+//! fio has a file of the node's own and a range of a file that all nodes write to; the ledger's files are all in one folder. So
+//! every node needs glocks that a lost one had.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use interop::command::Guard;
+use interop::star::Host;
+use serde_json::Value;
+
+use super::machines::{Machines, name};
+use crate::cluster::gfs2::comes;
+use crate::cluster::rig::PATIENCE;
+
+const FOLDER: &str = "/var/www/load";
+const FIO: &str = "fio --thread --eta=never --bs=4k --size=256k --fallocate=none --rw=randwrite --verify=crc32c --verify_fatal=1 \
+                   --verify_state_save=0";
+const STEADY: &str =
+    "--time_based --runtime=1h --rate_iops=20 --verify_backlog=8 --fsync=4 --output-format=json";
+/// A line of its log says that this file is durable, and since when.
+const LEDGER: &str = r#"n=0; until [ -e /run/enough ]; do
+    n=$((n + 1)); file=$(hostname)-$n
+    echo $file > $file && sync $file . || exit 1
+    read -r now _ < /proc/uptime; echo $file $now >> /var/log/ledger
+    sleep 0.2
+done"#;
+
+/// What a node's programs have seen.
+#[derive(Debug, Default)]
+pub struct Seen {
+    pub errors: Vec<String>,
+    /// The longest read, write or sync of fio, or the longest time from one file of the ledger to the next.
+    pub stall: Duration,
+}
+
+pub struct Load {
+    pub host: Host,
+    home: PathBuf,
+    fio: Guard,
+    ledger: Guard,
+}
+
+fn jobs(host: Host) -> String {
+    let (own, offset) = (name(host), 256 * (u32::from(host.0) - 1));
+    format!(
+        "--name=own --filename={own}.fio --direct=1 --name=shared --filename=shared.fio --offset={offset}k"
+    )
+}
+
+/// Writes each block of fio's files once.
+pub fn prepare(machines: &Machines<'_>) -> Result<()> {
+    machines.ok(machines.nodes[0], &format!("mkdir {FOLDER} && truncate -s 1M {FOLDER}/shared.fio"))?;
+    let write =
+        |&host: &Host| machines.ok(host, &format!("cd {FOLDER} && {FIO} --end_fsync=1 {}", jobs(host)));
+    machines.nodes.iter().try_for_each(|host| write(host).map(drop))
+}
+
+/// One node reads what all have written, also those that were lost in the middle of it.
+pub fn verify(machines: &Machines<'_>, reader: Host, writers: &[Host]) -> Result<()> {
+    let (mut synced, mut all) = (String::new(), String::new());
+    for &host in writers {
+        synced.extend(ledger(&machines.home(host))?.into_iter().map(|(file, _)| file + "\n"));
+        all += &format!(" {}", jobs(host));
+    }
+    let found = machines.ok(reader, &format!("cd {FOLDER} && cat {}", synced.replace('\n', " ")))?;
+    ensure!(found == synced, "files that were synced have other bytes:\n{found}");
+    machines.ok(reader, &format!("cd {FOLDER} && {FIO} --rw=read {all} && rm web?-*")).map(drop)
+}
+
+fn ledger(home: &std::path::Path) -> Result<Vec<(String, f64)>> {
+    let entry =
+        |line: &str| line.split_once(' ').and_then(|(file, at)| Some((file.to_owned(), at.parse().ok()?)));
+    Ok(std::fs::read_to_string(home.join("ledger"))?.lines().filter_map(entry).collect())
+}
+
+impl Load {
+    pub fn start(machines: &Machines<'_>, host: Host) -> Result<Load> {
+        let home = machines.home(host);
+        ["ledger", "ledger.log", "fio.log", "fio.json"]
+            .iter()
+            .try_for_each(|file| std::fs::write(home.join(file), ""))?;
+        let begin = |line: &str, log: &str| {
+            machines.shell(host, &format!("cd {FOLDER} || exit 1\n{line}"))?.background(&home.join(log))
+        };
+        let fio =
+            format!("echo $$ > /run/fio.pid; exec {FIO} {STEADY} --output=/var/log/fio.json {}", jobs(host));
+        let (fio, ledger) =
+            (begin(&fio, "fio.log")?, begin(&format!("rm -f /run/enough; {LEDGER}"), "ledger.log")?);
+        let mut load = Load { host, home, fio, ledger };
+        let opened = "ls -l /proc/$(cat /run/fio.pid)/fd | grep -c '[.]fio$'";
+        comes("fio has its files", || {
+            ensure!(load.fio.runs(), "fio on {}: {}", name(host), load.said("fio.log"));
+            Ok(machines.shell(host, opened)?.output()?.stdout.trim() == "2")
+        })?;
+        load.goes_on()?;
+        Ok(load)
+    }
+
+    fn said(&self, log: &str) -> String {
+        interop::target::tail(&self.home.join(log), 5)
+    }
+
+    /// Waits until it has begun and synced a file from now on, or has failed.
+    pub fn goes_on(&mut self) -> Result<()> {
+        let enough = ledger(&self.home)?.len() + 2;
+        let what = format!("{} syncs files", name(self.host));
+        comes(&what, || Ok(!self.ledger.runs() || ledger(&self.home)?.len() >= enough))
+    }
+
+    /// Ends it on a node that was to go on.
+    pub fn end(mut self, machines: &Machines<'_>) -> Result<Seen> {
+        let (mut seen, who) = (Seen::default(), name(self.host));
+        if !self.fio.runs() {
+            seen.errors.push(format!("fio on {who}: {}", self.said("fio.log")));
+        }
+        self.stop(machines)?;
+        if !self.ledger.wait(PATIENCE)?.0.success() {
+            seen.errors.push(format!("the ledger of {who}: {}", self.said("ledger.log")));
+        }
+        let text = std::fs::read_to_string(self.home.join("fio.json"))?;
+        let report: Value =
+            serde_json::from_str(&text[text.find('{').unwrap_or(0)..]).with_context(|| text.clone())?;
+        for job in report["jobs"].as_array().context("fio reports no jobs")? {
+            if job["error"] != 0 || job["write"]["total_ios"] == 0 {
+                seen.errors.push(format!("fio's job {} on {who}: error {}", job["jobname"], job["error"]));
+            }
+            for kind in ["read", "write", "sync"] {
+                let longest = job[kind]["lat_ns"]["max"].as_u64().context("fio reports no latency")?;
+                seen.stall = seen.stall.max(Duration::from_nanos(longest));
+            }
+        }
+        let gaps = ledger(&self.home)?.windows(2).map(|pair| pair[1].1 - pair[0].1).fold(0.0, f64::max);
+        seen.stall = seen.stall.max(Duration::from_secs_f64(gaps));
+        Ok(seen)
+    }
+
+    /// Ends what is left of it, whatever that has seen.
+    pub fn stop(&mut self, machines: &Machines<'_>) -> Result<()> {
+        if self.fio.runs() {
+            // It may end by itself at this moment.
+            machines.shell(self.host, "kill -INT $(cat /run/fio.pid)")?.output()?;
+        }
+        if self.ledger.runs() {
+            std::fs::write(machines.file(self.host, "/run/enough")?, "")?;
+        }
+        let killed = self.fio.wait(PATIENCE)?.1 || self.ledger.wait(PATIENCE)?.1;
+        ensure!(!killed, "the load of {} has no end{}", name(self.host), machines.log(self.host));
+        Ok(())
+    }
+}

@@ -1,0 +1,182 @@
+//! Machines on which commands are typed as on real ones: each has its own processes, mounts, name and network, and the package's
+//! files at their places. What else a walk needs of a machine is in the folder `machine`.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+use anyhow::{Context, Result, ensure};
+use interop::command::{Guard, Run, until};
+use interop::packages;
+use interop::star::{Host, STORAGE, STRANGER};
+use interop::target::{our_binary, tail};
+use rustix::fs::{CWD, FileType, Mode, mknodat};
+use rustix::process::{Pid, Signal, kill_process};
+
+use crate::cluster::World;
+use crate::cluster::gfs2::at_once;
+use crate::cluster::rig::PATIENCE;
+
+/// A file of the repository.
+pub fn source(path: &str) -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("../..").join(path)
+}
+
+/// What a walk calls it.
+pub fn name(host: Host) -> String {
+    match host {
+        STORAGE => "san1".into(),
+        STRANGER => "client".into(),
+        Host(id) => format!("web{id}"),
+    }
+}
+
+struct Running {
+    /// Ends after the machine's last process.
+    outside: Guard,
+    init: i32,
+}
+
+/// The nodes, the storage and a client. Dropped, they lose their power.
+pub struct Machines<'a> {
+    pub world: &'a World,
+    pub nodes: Vec<Host>,
+    dir: PathBuf,
+    running: Mutex<BTreeMap<Host, Running>>,
+}
+
+impl<'a> Machines<'a> {
+    /// All of them run, with nothing configured.
+    pub fn start(world: &'a World, folder: &str, nodes: u8) -> Result<Self> {
+        packages::require(&[("busybox", "busybox"), ("curl", "curl")])?;
+        let (dir, nodes) = (world.scratch.at().join(folder), (1..=nodes).map(Host).collect());
+        let machines = Self { world, nodes, dir, running: Mutex::default() };
+        let (power, mut hosts) = (machines.dir.join("power"), String::from("127.0.0.1 localhost\n"));
+        std::fs::create_dir_all(&power)?;
+        for host in machines.all() {
+            hosts += &format!("{} {}\n", host.address(), name(host));
+            mknodat(CWD, power.join(name(host) + ".button"), FileType::Fifo, Mode::RWXU, 0)?;
+        }
+        std::fs::write(power.join("hosts"), hosts)?;
+        // Where the logs of a storage are looked for.
+        std::os::unix::fs::symlink(
+            machines.home(STORAGE).join("plinthd.log"),
+            machines.dir.join("plinthd.log"),
+        )?;
+        world.star.lose(&[])?;
+        at_once(machines.all(), |host| machines.switch_on(host))?;
+        Ok(machines)
+    }
+
+    fn all(&self) -> Vec<Host> {
+        [&self.nodes[..], &[STORAGE, STRANGER]].concat()
+    }
+
+    fn running(&self) -> MutexGuard<'_, BTreeMap<Host, Running>> {
+        self.running.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// The machine of that name.
+    pub fn called(&self, word: &str) -> Result<Host> {
+        self.all()
+            .into_iter()
+            .find(|host| name(*host) == word)
+            .with_context(|| format!("no machine is called {word:?}"))
+    }
+
+    /// Its /var/log, which is there while it is off, too.
+    pub fn home(&self, host: Host) -> PathBuf {
+        self.dir.join(host.0.to_string())
+    }
+
+    fn init(&self, host: Host) -> Result<i32> {
+        Ok(self.running().get(&host).with_context(|| format!("{} is off", name(host)))?.init)
+    }
+
+    /// A file of a machine that runs.
+    pub fn file(&self, host: Host, path: &str) -> Result<PathBuf> {
+        Ok(format!("/proc/{}/root{path}", self.init(host)?).into())
+    }
+
+    /// Boots it, and starts the units that are enabled.
+    pub fn switch_on(&self, host: Host) -> Result<()> {
+        ensure!(!self.running().contains_key(&host), "{} is on", name(host));
+        let (home, star) = (self.home(host), &self.world.star);
+        let (log, told) = (home.join("boot.log"), home.join("init"));
+        std::fs::create_dir_all(&home)?;
+        std::fs::write(&told, "")?;
+        star.renew(host)?;
+        let mut outside = Run::new("flock")
+            .arg("-o")
+            .arg(self.dir.join("power").join(name(host) + ".lock"))
+            .args(["nsenter", &format!("--net=/run/netns/{}", star.namespace(host))])
+            .args(["unshare", "--mount", "--uts", "--ipc", "--pid", "--kill-child", "sh"])
+            .args([source("tests/e2e/src/cluster/walks/machine/boot"), home, name(host).into()])
+            .args([our_binary()?.canonicalize()?, source("packaging/systemd")])
+            .env("PATH", PATH)
+            .background(&log)?;
+        let init = until(PATIENCE, "a machine boots", || {
+            ensure!(outside.runs(), "{} does not boot: {}", name(host), tail(&log, 10));
+            Ok(std::fs::read_to_string(&told)?.trim().parse().ok())
+        })?;
+        self.running().insert(host, Running { outside, init });
+        self.ok(host, "systemctl default").map(drop)
+    }
+
+    /// It says nothing any more, from one moment to the next.
+    pub fn switch_off(&self, host: Host) -> Result<()> {
+        self.world.star.cable(host, false)?;
+        let Some(mut running) = self.running().remove(&host) else { return Ok(()) };
+        // A fence may have been first.
+        if running.outside.runs() {
+            kill_process(Pid::from_raw(running.init).context("no process")?, Signal::KILL)?;
+        }
+        ensure!(!running.outside.wait(PATIENCE)?.1, "a process of {} cannot be ended", name(host));
+        Ok(())
+    }
+
+    /// Its daemon is stopped, and then it is off.
+    pub fn shut_down(&self, host: Host) -> Result<()> {
+        self.ok(host, "systemctl stop plinthd")?;
+        self.switch_off(host)
+    }
+
+    /// A line for root's shell.
+    pub fn shell(&self, host: Host, line: &str) -> Result<Run> {
+        let enter =
+            ["--target", &self.init(host)?.to_string(), "--mount", "--uts", "--ipc", "--net", "--pid"];
+        let run = Run::new("nsenter").args(enter).args(["env", "-i", &format!("PATH={PATH}"), "sh", "-c"]);
+        Ok(run.arg(format!("exec 2>&1\n{line}")).limit(PATIENCE))
+    }
+
+    /// The same, which has to succeed; what it prints.
+    pub fn ok(&self, host: Host, line: &str) -> Result<String> {
+        let said = self.shell(host, line)?.output()?;
+        ensure!(
+            said.ok(),
+            "{}# {line}\nexit code {:?}: {}{}",
+            name(host),
+            said.code,
+            said.text(),
+            self.log(host)
+        );
+        Ok(said.stdout)
+    }
+
+    /// The end of its daemon's log, for messages.
+    pub fn log(&self, host: Host) -> String {
+        format!("\nthe log of {}:\n{}", name(host), tail(&self.home(host).join("plinthd.log"), 20))
+    }
+}
+
+const PATH: &str = "/usr/sbin:/usr/bin:/sbin:/bin";
+
+impl Drop for Machines<'_> {
+    fn drop(&mut self) {
+        let star = &self.world.star;
+        let ended = at_once(self.all(), |host| self.switch_off(host).and(star.renew(host)));
+        if let Err(error) = ended.and(star.lose(&[])) {
+            eprintln!("cannot end the machines: {error:#}");
+        }
+    }
+}

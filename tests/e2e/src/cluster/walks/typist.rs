@@ -1,0 +1,91 @@
+//! Does what the steps of a walk say, and compares the answers.
+
+use std::time::Duration;
+
+use anyhow::{Context, Result, bail, ensure};
+use interop::command::until;
+use interop::star::Host;
+
+use super::machines::{Machines, name};
+use super::page::{Step, fits};
+use crate::cluster::gfs2::at_once;
+use crate::cluster::rig::PATIENCE;
+
+/// The page's token, in whose place `--token` comes.
+const TOKEN: &str = "token=\"1000\"";
+/// Between two looks of `watch`.
+const GLANCE: Duration = Duration::from_millis(150);
+
+/// All steps. A command that fails ends the walk; answers that differ are told together at its end.
+pub fn follow(machines: &Machines<'_>, steps: &[Step]) -> Result<()> {
+    let mut wrong = String::new();
+    for step in steps {
+        let first = step.typed.lines().next().unwrap_or_default();
+        machines.world.story.mark(if step.on.is_empty() {
+            first.into()
+        } else {
+            format!("{}# {first}", step.on)
+        });
+        let place = format!("docs/walks.md:{}", step.line);
+        for (host, said) in take(machines, step).with_context(|| format!("{wrong}\n{place}"))? {
+            if !fits(&step.answer, &said) {
+                wrong += &format!("\n{place}: another answer:\n{}# {first}\n{said}", name(host));
+            }
+        }
+    }
+    ensure!(wrong.is_empty(), "{wrong}");
+    Ok(())
+}
+
+/// What each machine said.
+fn take(machines: &Machines<'_>, step: &Step) -> Result<Vec<(Host, String)>> {
+    let hosts = match (step.on.as_str(), step.typed.split_once(' ')) {
+        ("", Some((who, "loses its power"))) => {
+            return machines.switch_off(machines.called(who)?).map(|()| vec![]);
+        }
+        ("", Some((who, "is switched on"))) => {
+            return machines.switch_on(machines.called(who)?).map(|()| vec![]);
+        }
+        ("", _) => bail!("({}) cannot happen here", step.typed),
+        ("all", _) => machines.nodes.clone(),
+        (names, _) => names.split(',').map(|word| machines.called(word)).collect::<Result<_>>()?,
+    };
+    at_once(hosts, |host| Ok((host, enter(machines, host, step)?)))
+}
+
+fn enter(machines: &Machines<'_>, host: Host, step: &Step) -> Result<String> {
+    let nothing = |()| String::new();
+    match step.typed.split_once(' ').unwrap_or((&step.typed, "")) {
+        ("poweroff", "") => machines.shut_down(host).map(nothing),
+        ("reboot", "") => machines.shut_down(host).and_then(|()| machines.switch_on(host)).map(nothing),
+        ("scp", words) => copy(machines, host, words).map(nothing),
+        ("watch", line) => watch(machines, host, line, &step.answer),
+        _ => machines
+            .ok(host, &step.typed.replace(TOKEN, &format!("token=\"{}\"", machines.world.options.token))),
+    }
+}
+
+/// Repeats a command until that is its answer.
+pub fn watch(machines: &Machines<'_>, host: Host, line: &str, answer: &[String]) -> Result<String> {
+    let mut said = String::new();
+    let seen = until(PATIENCE, &format!("{}# {line}\n{}\n", name(host), answer.join("\n")), || {
+        said = machines.shell(host, line)?.output()?.text();
+        if fits(answer, &said) {
+            return Ok(Some(()));
+        }
+        std::thread::sleep(GLANCE);
+        Ok(None)
+    });
+    seen.with_context(|| format!("the last answer:\n{said}{}\n", machines.log(host)))?;
+    Ok(said)
+}
+
+/// `scp -p MACHINE:FILE FILE`: the machines have no sshd.
+fn copy(machines: &Machines<'_>, host: Host, words: &str) -> Result<()> {
+    let read = || {
+        words.strip_prefix("-p ")?.split_once(' ').and_then(|(from, to)| Some((from.split_once(':')?, to)))
+    };
+    let ((other, from), to) = read().context("the form is: scp -p MACHINE:FILE FILE")?;
+    std::fs::copy(machines.file(machines.called(other)?, from)?, machines.file(host, to)?)?;
+    Ok(())
+}
