@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use base::Root;
 use clvm_engine::api::{self, Active, PIECE_BYTES_MAX, Piece};
+use clvm_engine::digits;
 use clvm_store::Device;
 use clvm_store::places::Below;
 use control::{CallError, Client, Failure};
@@ -155,15 +156,9 @@ impl Device for Registered {
         for part in bytes.chunks_mut(PIECE_BYTES_MAX as usize) {
             let wanted = self.piece(at, part.len() as u64, String::new());
             let piece: Piece = client.call(api::READ, &wanted, PIECE).map_err(io_error)?;
-            let digits = piece.data.as_bytes();
-            if digits.len() != 2 * part.len() {
-                let words = format!("the node daemon gave {} bytes of {}", digits.len() / 2, part.len());
+            if digits::decode(&piece.data, part).is_none() {
+                let words = format!("the node daemon gave {} bytes of {}", piece.data.len() / 2, part.len());
                 return Err(io::Error::new(io::ErrorKind::InvalidData, words));
-            }
-            for (byte, two) in part.iter_mut().zip(digits.chunks(2)) {
-                let digit = |at: usize| char::from(two[at]).to_digit(16);
-                let both = digit(0).zip(digit(1)).ok_or(io::ErrorKind::InvalidData)?;
-                *byte = (both.0 * 16 + both.1) as u8;
             }
             at += part.len() as u64;
         }
@@ -174,8 +169,7 @@ impl Device for Registered {
         let mut client = Client::connect(&self.root).map_err(io_error)?;
         let mut at = offset;
         for part in bytes.chunks(PIECE_BYTES_MAX as usize) {
-            let data = part.iter().map(|byte| format!("{byte:02x}")).collect();
-            let piece = self.piece(at, part.len() as u64, data);
+            let piece = self.piece(at, part.len() as u64, digits::encode(part));
             client.call::<serde_json::Value>(api::WRITE, &piece, PIECE).map_err(io_error)?;
             at += part.len() as u64;
         }

@@ -1,7 +1,6 @@
 //! The devices that PVs are on: those of the registry by their names, and files and kernel devices by their paths.
 
 use std::collections::BTreeMap;
-use std::fmt::Write as _;
 use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
@@ -16,6 +15,7 @@ use clvm_store::places::Below;
 use reactor::{Blocking, FileDevice, FileError, FileOptions};
 
 use crate::api::{Device, PIECE_BYTES_MAX, Piece};
+use crate::digits;
 use crate::refused::Refused;
 use crate::volumes::{Around, Stacked, lock};
 
@@ -109,10 +109,7 @@ impl clvm_store::Device for Seen {
 }
 
 fn with_data(piece: &Piece, bytes: &[u8]) -> Piece {
-    let mut data = String::with_capacity(2 * bytes.len());
-    // Writing to a string does not fail.
-    bytes.iter().for_each(|byte| _ = write!(data, "{byte:02x}"));
-    Piece { data, ..piece.clone() }
+    Piece { data: digits::encode(bytes), ..piece.clone() }
 }
 
 /// A device with a PV whose volumes are in use. A file or kernel device is locked against other processes meanwhile.
@@ -298,10 +295,8 @@ impl Devices {
 
     /// Writes a piece, durably.
     pub fn write(&self, piece: &Piece) -> Result<(), Refused> {
-        let digits = piece.data.as_bytes();
-        let digit = |at: usize| digits.get(at).and_then(|digit| char::from(*digit).to_digit(16));
-        let byte = |at: usize| Some((digit(2 * at)? * 16 + digit(2 * at + 1)?) as u8);
-        let bytes: Option<Vec<u8>> = (0..digits.len().div_ceil(2)).map(byte).collect();
+        let mut bytes = vec![0; piece.data.len() / 2];
+        let bytes = digits::decode(&piece.data, &mut bytes).map(|()| bytes);
         let bytes = bytes.filter(|bytes| piece.bytes == 0 || bytes.len() as u64 == piece.bytes);
         let bytes = bytes.ok_or_else(|| {
             Refused::new(format!(

@@ -14,6 +14,7 @@ pub mod api;
 mod clerk;
 mod commit;
 mod devices;
+pub mod digits;
 mod exchange;
 mod group;
 mod growth;

@@ -12,6 +12,7 @@ use std::time::Duration;
 use base::Root;
 use block::{IoError, IoErrorKind};
 use clvm_engine::api::{self, PIECE_BYTES_MAX, Piece};
+use clvm_engine::digits;
 use control::{CallError, Client};
 use gfs2_ondisk::Disk;
 use rustix::fs::{FallocateFlags, FlockOperation, Mode, OFlags};
@@ -307,21 +308,6 @@ fn in_sectors(
     work(at - skip as u64, &mut room[first..first + whole], skip)
 }
 
-fn from_digits(digits: &str, bytes: &mut [u8]) -> Option<()> {
-    if digits.len() != 2 * bytes.len() {
-        return None;
-    }
-    for (byte, [high, low]) in bytes.iter_mut().zip(digits.as_bytes().as_chunks::<2>().0) {
-        *byte = (char::from(*high).to_digit(16)? * 16 + char::from(*low).to_digit(16)?) as u8;
-    }
-    Some(())
-}
-
-fn to_digits(bytes: &[u8]) -> String {
-    let digit = |half: u8| char::from(b"0123456789abcdef"[usize::from(half)]);
-    bytes.iter().flat_map(|byte| [digit(byte >> 4), digit(byte & 15)]).collect()
-}
-
 impl Disk for Device {
     fn size_bytes(&self) -> u64 {
         self.size_bytes
@@ -343,7 +329,7 @@ impl Disk for Device {
                 let wanted =
                     Piece { device: name.clone(), offset: at, bytes: part.len() as u64, data: String::new() };
                 let piece: Piece = client.call(api::READ, &wanted, PIECE).map_err(|e| e.to_string())?;
-                from_digits(&piece.data, part).ok_or("the node daemon's answer has not these bytes")?;
+                digits::decode(&piece.data, part).ok_or("the node daemon's answer has not these bytes")?;
                 at += wanted.bytes;
                 Ok(())
             }),
@@ -370,7 +356,7 @@ impl Disk for Device {
                     device: name.clone(),
                     offset: at,
                     bytes: part.len() as u64,
-                    data: to_digits(part),
+                    data: digits::encode(part),
                 };
                 client.call::<serde_json::Value>(api::WRITE, &piece, PIECE).map_err(|e| e.to_string())?;
                 at += piece.bytes;
