@@ -3,6 +3,7 @@
 //! without a command. Times, and requests that went to a lost node, are counted and not judged.
 
 use anyhow::{Context, Result, ensure};
+use interop::command::until;
 use interop::star::{Host, STORAGE, between};
 
 use super::http::Client;
@@ -11,7 +12,8 @@ use super::machines::{Machines, name};
 use super::table::Table;
 use super::{page, typist};
 use crate::cluster::World;
-use crate::cluster::gfs2::{at_once, comes};
+use crate::cluster::gfs2::at_once;
+use crate::cluster::rig::PATIENCE;
 
 /// Those of each run of the tests.
 pub const USUAL_FAULTS: &str = "power off: director,frozen: other";
@@ -37,13 +39,14 @@ enum Harm {
 #[derive(Clone, Copy)]
 enum Whom {
     Nobody,
+    /// Which is not the master of the quorum disk.
     Director,
     /// Neither the director nor the master of the quorum disk.
     Other,
     Master,
-    /// The two that are not on the master's side.
+    /// The director and another one.
     Half,
-    /// The director, three times.
+    /// The master, three times.
     AllButOne,
 }
 
@@ -51,6 +54,7 @@ const FAULTS: &[(&str, Harm, Whom)] = &[
     ("no fault", Harm::Nothing, Whom::Nobody),
     ("clean stop: other node", Harm::Stopped, Whom::Other),
     ("clean stop: director", Harm::Stopped, Whom::Director),
+    ("clean stop: master of the quorum disk", Harm::Stopped, Whom::Master),
     ("daemon killed: other node", Harm::Killed, Whom::Other),
     ("daemon killed: director", Harm::Killed, Whom::Director),
     ("daemon killed and restarted at once: director", Harm::KilledAndRestarted, Whom::Director),
@@ -145,61 +149,58 @@ impl Site<'_> {
         io::verify(machines, stay[0], before)
     }
 
-    /// Waits until these are the cluster, nobody is to be fenced, and the director gives clients to exactly these.
+    /// Waits until exactly these serve, nobody is to be fenced, and the director gives clients to all of them.
     fn settles(&self, nodes: &[Host]) -> Result<()> {
-        let shows = |host, line: &str, answer: &[&str]| {
-            let answer: Vec<_> =
-                answer.iter().flat_map(|line| ["...", line]).chain(["..."]).map(String::from).collect();
-            typist::watch(&self.machines, host, line, &answer).map(drop)
+        let shows = |host, line: &str, answer: &str| {
+            typist::watch(&self.machines, host, line, &["...", answer, "..."].map(String::from)).map(drop)
         };
         let names: Vec<_> = nodes.iter().map(|host| name(*host)).collect();
-        let (count, site) =
-            (format!("Nodes: {}", nodes.len()), format!("...site {} started", names.join(",")));
-        shows(nodes[0], "cman_tool status", &[&count, "Quorum device votes: 2"])?;
-        shows(nodes[0], "fence_tool ls", &["victim count 0"])?;
-        shows(nodes[0], "clustat", &[&site])?;
+        shows(nodes[0], "clustat", &format!("site {} started", names.join(",")))?;
+        shows(nodes[0], "fence_tool ls", "victim count 0")?;
+        shows(nodes[0], "cman_tool status", "Quorum device votes: 2")?;
+        at_once(nodes, |host| {
+            shows(*host, "/etc/init.d/httpd status && cat /var/www/index.html", "Hello...")
+        })?;
         let servers: Vec<_> = nodes.iter().map(|host| format!("{}:80", host.address())).collect();
         let listed = "ipvsadm -Ln | awk '/-> 10/ && $4 > 0 { print $2 }' | sort";
-        typist::watch(&self.machines, self.director(nodes)?, listed, &servers).map(drop)
+        typist::watch(&self.machines, self.director(nodes[0])?, listed, &servers).map(drop)
     }
 
-    /// The node that a line of this command's answer names, as soon as that is one of `nodes`.
-    fn named(&self, nodes: &[Host], line: &str) -> Result<Host> {
-        let (mut found, mut said) = (None, String::new());
-        let waited = comes(&format!("`{line}` names a node"), || {
-            said = self.machines.shell(nodes[0], line)?.output()?.stdout;
-            found = nodes.iter().copied().find(|host| said.contains(&name(*host)));
-            Ok(found.is_some())
-        });
-        waited.context(said)?;
-        found.context("no node")
+    /// Where it runs, as soon as `asked` knows of a node.
+    fn director(&self, asked: Host) -> Result<Host> {
+        let answer = ["director web... started".to_owned()];
+        let said = typist::watch(&self.machines, asked, "clustat | grep director", &answer)?;
+        self.machines.called(said.split_whitespace().nth(1).unwrap_or_default())
     }
 
-    fn director(&self, nodes: &[Host]) -> Result<Host> {
-        self.named(nodes, "clustat -s director | grep started")
+    /// Of the quorum disk.
+    fn master(&self, nodes: &[Host]) -> Result<Host> {
+        let says =
+            |&host: &Host| Ok((host, self.machines.shell(host, "plinth cluster status")?.output()?.stdout));
+        until(PATIENCE, "the quorum disk has a master", || {
+            let all = at_once(nodes, says)?;
+            Ok(all
+                .into_iter()
+                .find(|(_, said)| said.contains("this node is the master"))
+                .map(|(host, _)| host))
+        })
     }
 
     fn choose(&self, whom: Whom, nodes: &[Host]) -> Result<Vec<Host>> {
-        let director = self.director(nodes)?;
-        let mut masters = Vec::new();
-        comes("the quorum disk has a master", || {
-            let says = |&host: &Host| {
-                Ok((host, self.machines.shell(host, "plinth cluster status")?.output()?.stdout))
-            };
-            masters = at_once(nodes, says)?;
-            masters.retain(|(_, said)| said.contains("this node is the master"));
-            Ok(masters.len() == 1)
-        })?;
-        let master = masters[0].0;
-        let others = nodes.iter().copied().filter(|host| ![director, master].contains(host));
+        let (mut director, master) = (self.director(nodes[0])?, self.master(nodes)?);
+        let mut others: Vec<_> =
+            nodes.iter().copied().filter(|host| ![director, master].contains(host)).collect();
+        // So that each row shows the loss of one of them.
+        if director == master && !matches!(whom, Whom::AllButOne) {
+            director = others.remove(0);
+            self.machines.ok(master, &format!("clusvcadm -r director -m {}", name(director)))?;
+        }
         Ok(match whom {
             Whom::Nobody => vec![],
-            Whom::Director | Whom::AllButOne => vec![director],
-            Whom::Master => vec![master],
-            Whom::Other => others.take(1).collect(),
-            Whom::Half => {
-                (director != master).then_some(director).into_iter().chain(others).take(2).collect()
-            }
+            Whom::Director => vec![director],
+            Whom::Master | Whom::AllButOne => vec![master],
+            Whom::Other => vec![others[0]],
+            Whom::Half => vec![director, others[0]],
         })
     }
 
