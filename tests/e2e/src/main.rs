@@ -20,6 +20,7 @@ mod replica;
 mod storage;
 mod tour;
 mod volumes;
+mod worker;
 
 use std::process::ExitCode;
 

@@ -27,6 +27,7 @@ mod two;
 mod units;
 mod upgrade;
 mod volumes;
+mod walks;
 mod watch;
 mod wire;
 
@@ -57,6 +58,9 @@ pub struct Options {
     /// The token of the clusters whose endurance is shown, ms: a busy machine needs more
     #[arg(long, default_value_t = 1000)]
     pub token: u32,
+    /// The faults that the four nodes of docs/walks.md meet under load: `all`, or beginnings of their names with commas between them
+    #[arg(long, value_delimiter = ',', default_value = walks::USUAL_FAULTS)]
+    pub faults: Vec<String>,
     /// Also upgrades a cluster of this commit or tag, which is built for that
     #[arg(long, value_name = "REVISION")]
     pub release: Option<String>,
@@ -159,6 +163,7 @@ const UPGRADES: &[Case] = &[
 pub fn all(programs: &Programs, scratch: &Path, options: &Options, cases: &Cases) -> Result<()> {
     let long = || LONG_CASES.iter().filter(|_| options.runs > 1);
     let all = || CASES.iter().chain(services::CASES).chain(agents::CASES).chain(gfs2::CASES).chain(long());
+    let all = || all().chain(walks::CASES);
     let all =
         || all().chain(endures::cases(options)).chain(UPGRADES.iter().filter(|_| options.release.is_some()));
     if !all().any(|(name, _)| cases.wants(name)) {
