@@ -103,6 +103,11 @@ impl Folder {
         Ok(Taken { folder: self.clone(), _lock: lock })
     }
 
+    /// What others have put into it, or beside it, stays.
+    pub fn remove_if_empty(&self) {
+        let _ = (fs::remove_dir(&self.own), fs::remove_dir(&self.dir));
+    }
+
     fn empty(&self) -> Result<()> {
         let entries = fs::read_dir(&self.own)?.map(|entry| Ok(entry?.path()));
         let entries = entries.collect::<io::Result<Vec<PathBuf>>>()?;
@@ -126,11 +131,9 @@ impl Folder {
 impl Taken {
     /// Removes everything.
     pub fn remove(self) -> Result<()> {
-        let Folder { dir, own } = &self.folder;
         self.folder.empty()?;
-        fs::remove_file(own.join(LOCK))?;
-        // What others have put there since, or beside it, stays.
-        let _ = fs::remove_dir(own).and_then(|()| fs::remove_dir(dir));
+        fs::remove_file(self.folder.own.join(LOCK))?;
+        self.folder.remove_if_empty();
         Ok(())
     }
 }

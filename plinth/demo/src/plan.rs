@@ -116,7 +116,7 @@ pub fn steps(shape: Shape) -> Vec<Step> {
         key("And to the storage, which refuses nodes that are lost", &storage, "/etc/cluster/keys/demo"),
         step("An iSCSI target with a quorum disk and two LUNs", &storage, &target(shape)),
         step("A cluster of the nodes", &nodes, &cluster(shape)),
-        step("The daemon runs, now and after each boot", &all, &daemon()),
+        step("The daemon runs with its page, now and after each boot", &all, &daemon()),
         step("The nodes meet, and log in to the target", &nodes, LOGIN),
         step("A clustered volume group on the LUNs, and a GFS2 in it", first, &volume),
         step("A disk that two nodes mirror, and may both write to", &pair, &replica()),
@@ -166,7 +166,7 @@ fn cluster(shape: Shape) -> String {
 {nodes}
   </clusternodes>
   <fencedevices><fencedevice name="san" agent="fence_plinth" ipaddr="san1"/></fencedevices>
-  <rm no-quorum-policy="freeze" resource-stickiness="100"/>
+  <rm no-quorum-policy="freeze" resource-stickiness="100" failure-timeout="15s"/>
 </cluster>"#
     );
     format!(
@@ -179,11 +179,13 @@ lvmconf --enable-cluster",
 }
 
 fn daemon() -> String {
+    let daemon = format!("plinthd --web 0.0.0.0:{PAGE_PORT} --metrics 0.0.0.0:{METRICS_PORT}");
     format!(
-        "[ -s {AT_BOOT} ] || echo '#!/bin/sh' > {AT_BOOT}
-sed -i '1a plinthd --metrics 0.0.0.0:{METRICS_PORT}' {AT_BOOT}
+        "echo '@PASSWORD@' | plinth web passwd {USER} --stdin
+[ -s {AT_BOOT} ] || echo '#!/bin/sh' > {AT_BOOT}
+sed -i '1a {daemon}' {AT_BOOT}
 chmod +x {AT_BOOT}
-plinthd --metrics 0.0.0.0:{METRICS_PORT}"
+{daemon}"
     )
 }
 
@@ -210,7 +212,7 @@ fn replica() -> String {
 
 const FIRST_COPY: &str = "drbdadm wait-connect r0
 drbdadm primary --force r0
-drbdadm wait-sync r0
+drbdsetup wait-sync 0
 mkfs.gfs2 -O -t demo:mirror -j 2 -J 8 /dev/drbd0";
 
 /// Full NAT asks nothing of the real servers, which are the directors themselves.

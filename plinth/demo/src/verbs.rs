@@ -93,6 +93,8 @@ pub fn stop(folder: &Folder, json: bool) -> Result<()> {
         }
         std::thread::sleep(Duration::from_millis(50));
     }
+    // The demo's process may not be so far yet.
+    folder.remove_if_empty();
     say!("{}", if json { "{\"stopped\": true}" } else { "The demo has ended." });
     Ok(())
 }

@@ -31,6 +31,8 @@ mod walks;
 mod watch;
 mod wire;
 
+pub use walks::fits;
+
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};

@@ -9,7 +9,7 @@ use std::path::Path;
 
 use anyhow::{Context, Result, ensure};
 use interop::cases::Cases;
-pub use rig::{Demo, Desk};
+pub use rig::{Demo, Desk, Status};
 
 const TOUR: &str = include_str!("../../../../docs/tour.md");
 /// Stands between what two commands print.
@@ -36,7 +36,7 @@ fn tour(scratch: &Path) -> Result<()> {
     for typed in &all {
         let printed = printed.next().with_context(|| format!("`{}` was not reached", typed.command))?;
         ensure!(
-            typed.fits(printed),
+            crate::cluster::fits(&typed.prints, printed),
             "`{}` printed\n{printed}\nand not\n{}\n\nThe demo said:\n{}",
             typed.command,
             typed.prints.join("\n"),
@@ -77,13 +77,14 @@ fn printed(scratch: &Path) -> Result<()> {
 
 fn two(scratch: &Path) -> Result<()> {
     let demo = Demo::start(scratch, 2)?;
-    let status = demo.status()?;
+    let status: Status = demo.status()?;
     ensure!(status.directors == ["web1"] && status.problems.is_empty(), "{status:?}");
     ensure!(status.user == "admin" && status.password.len() == 16, "{status:?}");
     for machine in &status.machines {
         let metrics = demo.desk.get(&format!("http://{}/metrics", machine.metrics))?;
         ensure!(metrics.contains("plinth_degraded"), "the metrics of {}: {metrics}", machine.name);
-        ensure!(machine.page.contains(&machine.address.to_string()), "{machine:?}");
+        let page = demo.desk.command("curl").args(["-fsSk", &machine.page]).success()?.stdout;
+        ensure!(page.contains("<html"), "the page of {}: {page}", machine.name);
     }
     demo.verb("kill web2").success()?;
     demo.on("web1", "echo alone > /srv/mirror/file; sync /srv/mirror/file").success()?;

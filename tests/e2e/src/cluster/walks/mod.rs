@@ -8,6 +8,8 @@ mod page;
 mod table;
 mod typist;
 
+pub use page::fits;
+
 use anyhow::Result;
 
 use super::{Case, World};
