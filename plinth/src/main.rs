@@ -21,6 +21,7 @@ mod iscsi;
 mod links;
 mod lock_daemons;
 mod node;
+mod rings;
 mod tgtd;
 mod unit;
 
@@ -61,6 +62,8 @@ static COMMANDS: &[Command] = &[
     own("detach", "takes it away again", ask::detach),
     own("multipath", "disks of the initiator with their paths", ask::multipath),
     own("explain", "what stands behind a device, and why its requests wait", ask::explain),
+    own("provide", "waits until a device can be mounted, while the machine starts", ask::provide),
+    own("restart", "restarts the node daemon, unless somebody would lose anything", ask::restart),
     tool("iscsiadm", "administers iSCSI sessions and their records", initiator_adm::iscsiadm),
     tool("iscsi-iname", "makes an initiator's name", initiator_adm::iscsi_iname),
     own("iscsi", "reads, writes, copies, verifies and measures units of a target", iscsi::main),

@@ -95,7 +95,7 @@ pub fn main(arguments: &[OsString]) -> i32 {
     match target_daemon::tgtd::run(options, arguments.get(1..).unwrap_or_default()) {
         Ok(()) => 0,
         Err(e) => {
-            service::logging::complain(&format!("tgtd: {e:#}"));
+            service::logging::complain(&format!("tgtd: {:#}", crate::rings::explain(e)));
             1
         }
     }

@@ -11,7 +11,7 @@ mod nbd;
 mod record;
 mod resize;
 mod sys;
-mod usage;
+pub mod usage;
 
 use std::io;
 use std::path::PathBuf;
@@ -70,6 +70,13 @@ pub fn left(root: &Root) -> Vec<Attachment> {
         Some(Attachment { name, path: record.path?, backend, read_only, waiting: true })
     };
     records.into_iter().filter_map(one).collect()
+}
+
+/// Block devices whose users get errors while no daemon runs: those on FUSE before Linux 6.9.
+pub fn fragile(root: &Root) -> Vec<PathBuf> {
+    let records = record::Record::load_all(&root.join(attacher::DIR)).unwrap_or_default();
+    let is_fragile = |record: &record::Record| record.backend == Backend::Fuse && !record.resends;
+    records.into_iter().filter(is_fragile).filter_map(|record| record.path).collect()
 }
 
 /// Why a device is not attached or detached.

@@ -42,6 +42,11 @@ pub fn of(device: &Path) -> Option<Usage> {
     mounted(&parts).or_else(|| held(&parts)).or_else(|| swapped(&parts)).or_else(|| open(&parts))
 }
 
+/// Where `device` and its partitions are mounted.
+pub fn places(device: &Path) -> Vec<PathBuf> {
+    mounts(&Parts::of(device)).collect()
+}
+
 /// The device and its partitions: paths by `major:minor`.
 struct Parts(BTreeMap<String, PathBuf>);
 
@@ -62,13 +67,17 @@ impl Parts {
     }
 }
 
-fn mounted(parts: &Parts) -> Option<Usage> {
-    service::mounts::all().ok()?.into_iter().find_map(|place| {
+fn mounts(parts: &Parts) -> impl Iterator<Item = PathBuf> {
+    service::mounts::all().unwrap_or_default().into_iter().filter_map(|place| {
         let (major, minor) = place.number;
         let ours = parts.0.contains_key(&format!("{major}:{minor}"))
             || parts.0.values().any(|part| *part == place.source);
-        ours.then(|| Usage::Mounted(base::text::shown(&place.at.to_string_lossy()).to_string()))
+        ours.then_some(place.at)
     })
+}
+
+fn mounted(parts: &Parts) -> Option<Usage> {
+    mounts(parts).next().map(|at| Usage::Mounted(base::text::shown(&at.to_string_lossy()).to_string()))
 }
 
 fn held(parts: &Parts) -> Option<Usage> {

@@ -8,6 +8,7 @@ use anyhow::Result;
 use base::Root;
 use clap::{Args, Parser};
 use control::CallError;
+use ha_node::api::{Cluster, NOT_JOINED};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tool::Stop;
@@ -41,7 +42,16 @@ impl Common {
         tool::view(&self.root(), op)
     }
 
-    fn root(&self) -> Root {
+    /// The cluster as the node sees it; none: it is in none.
+    pub fn cluster(&self) -> Result<Option<Cluster>, CallError> {
+        match self.view("cluster.status") {
+            Err(CallError::Refused(failure)) if failure.kind == NOT_JOINED => Ok(None),
+            asked => asked.map(Some),
+        }
+    }
+
+    /// What stands for `/`.
+    pub fn root(&self) -> Root {
         self.root.clone().map_or_else(tool::root, Root::new)
     }
 }

@@ -1,11 +1,13 @@
 //! Commands that ask the node daemon: `plinth status`, `devices`, `attach`, `detach`, `multipath`,
-//! `explain`.
+//! `explain`, `provide`, `restart`.
 
 mod attach;
 mod common;
 mod devices;
 mod explain;
 mod multipath;
+mod provide;
+mod restart;
 mod status;
 
 pub use attach::{attach, detach};
@@ -13,4 +15,6 @@ pub use common::print_json;
 pub use devices::main as devices;
 pub use explain::main as explain;
 pub use multipath::main as multipath;
+pub use provide::main as provide;
+pub use restart::main as restart;
 pub use status::main as status;

@@ -75,6 +75,9 @@ pub(super) fn evicted_text(evicted: &Evicted) -> String {
 fn show(s: &Status) -> String {
     let up = duration_text(s.uptime_s);
     let mut text = format!("plinthd {}, pid {}, root {}, up {up}\n", s.version, s.pid, s.root);
+    if super::restart::is_outdated(s.pid) {
+        text.push_str("Its program was replaced since it started: `plinth restart` runs the new one.\n");
+    }
     for e in &s.engines {
         let state = match &e.why {
             None => "running".to_owned(),

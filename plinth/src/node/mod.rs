@@ -18,12 +18,12 @@
 //! devices of the home by relay.
 
 mod attachments;
-mod cluster;
+pub(crate) mod cluster;
 mod context;
 mod control;
 mod daemon;
 mod file_systems;
-mod ha_target;
+pub(crate) mod ha_target;
 mod initiator;
 mod locks;
 mod lvs;
@@ -35,6 +35,7 @@ mod question;
 mod replicas;
 mod rights;
 mod services;
+mod shutdown;
 pub(crate) mod status;
 mod supervisor;
 mod target;

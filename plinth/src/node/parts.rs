@@ -85,7 +85,8 @@ impl Parts {
     /// Starts those that are wanted.
     pub fn start(root: Root, settings: Settings, chosen: Option<Vec<String>>) -> Result<Arc<Parts>> {
         let context = Context::new(root, settings)
-            .context("the node's thread cannot be started (io_uring is needed)")?;
+            .map_err(crate::rings::explain)
+            .context("the node's thread cannot be started")?;
         let parts =
             Parts { started: Instant::now(), chosen, context: Arc::new(context), starting: Mutex::default() };
         PARTS.iter().for_each(|part| part.prepare(&parts.context));
@@ -216,6 +217,7 @@ impl Parts {
     /// See [`Part::hand_over`].
     pub fn hand_over(&self) {
         PARTS.iter().for_each(|part| part.hand_over(&self.context));
+        super::shutdown::unmount(&self.context);
     }
 
     /// Ends them within about `limit`; `waits_for` is told for what that waits.

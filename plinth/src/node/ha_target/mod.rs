@@ -25,7 +25,8 @@ pub use self::sessions::ask_away;
 use super::context::Context;
 
 /// The agent of a target.
-const TARGET: &str = "ocf:plinth:iSCSITarget";
+/// The agent of a target that is a service.
+pub const TARGET: &str = "ocf:plinth:iSCSITarget";
 /// The agent of a unit.
 const UNIT: &str = "ocf:plinth:iSCSILogicalUnit";
 

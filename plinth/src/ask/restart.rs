@@ -1,0 +1,238 @@
+//! `plinth restart`: a new daemon, unless somebody would notice more than a pause. A package's upgrade calls it, so it asks only
+//! what the daemon of the release before answers.
+
+use std::collections::BTreeSet;
+use std::ffi::OsString;
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context as _, Result, ensure};
+use clap::Parser;
+use control::{CallError, Failure};
+use ha_conf::rm::Operation;
+use ha_locks::api::{About, Known, Lockspace};
+use ha_manager::api::{self as services, Detach, op};
+use ha_node::api::{Cluster, Standing};
+use serde::Serialize;
+use service::program::Program;
+use tool::QUICK;
+
+use super::common::{Common, command, print_json};
+use crate::node::ha_target::TARGET;
+use crate::node::status::Status;
+
+const UNIT: &str = "plinthd.service";
+/// Longer than systemd gives the unit to end and to start.
+const SYSTEMD: Duration = Duration::from_secs(300);
+const PAUSE: Duration = Duration::from_millis(200);
+/// As of `plinth status`.
+const DEGRADED: i32 = 3;
+
+/// Restarts plinthd by systemd, unless somebody would notice more than a pause: sessions, mounted disks, replicas and services stay.
+/// Exit code 28: something is in the way, and nothing was done; 3: it runs again, and is not well yet.
+#[derive(Debug, Parser)]
+#[command(name = "plinth restart", version)]
+struct Arguments {
+    /// only say what is in the way
+    #[arg(long)]
+    check: bool,
+    /// how long the new daemon may take until all is as well as before
+    #[arg(long, value_name = "SECONDS", default_value_t = 60)]
+    timeout: u32,
+    #[command(flatten)]
+    common: Common,
+}
+
+#[derive(Debug, Default, Serialize)]
+struct Report {
+    /// What would be lost, each with what to do about it.
+    obstacles: Vec<String>,
+    restarted: bool,
+    /// What is not as it should be afterwards.
+    degraded: Vec<String>,
+}
+
+/// Runs the command; gives its exit code.
+pub fn main(arguments: &[OsString]) -> i32 {
+    let mut report = Report::default();
+    let code = command("restart", arguments, |a: Arguments| {
+        let node = Node::ask(&a.common)?;
+        report.obstacles = node.obstacles(&a.common)?;
+        if report.obstacles.is_empty() && !a.check {
+            node.restart(&a.common)?;
+            report.degraded = node.await_return(&a)?;
+            report.restarted = true;
+        }
+        if a.common.json {
+            print_json(&report)?;
+        } else if report.restarted {
+            println!("plinthd is restarted.");
+            report.degraded.iter().for_each(|line| println!("Not as it should be: {line}"));
+        } else if report.obstacles.is_empty() {
+            println!("Nothing is in the way of a restart.");
+        }
+        if report.obstacles.is_empty() {
+            return Ok(());
+        }
+        let text = format!("plinthd goes on as it is, since\n  {}", report.obstacles.join("\n  "));
+        Err(CallError::Refused(Failure::new(Failure::BUSY, text)).into())
+    });
+    if code == 0 && !report.degraded.is_empty() { DEGRADED } else { code }
+}
+
+/// The node before its restart.
+struct Node {
+    status: Status,
+    /// None: it is in none.
+    cluster: Option<Cluster>,
+}
+
+impl Node {
+    fn ask(common: &Common) -> Result<Node, CallError> {
+        Ok(Node { status: common.view("status")?, cluster: common.cluster()? })
+    }
+
+    fn obstacles(&self, common: &Common) -> Result<Vec<String>> {
+        let mounts: Vec<gfs2_fs::api::Mount> = common.view(gfs2_fs::api::LIST)?;
+        let ends = |m: &gfs2_fs::api::Mount| {
+            format!("the GFS2 at {} would end with it: unmount it first", m.options.path)
+        };
+        let mut all: Vec<String> = mounts.iter().map(ends).collect();
+        // The next daemon goes by the file, whether or not this one is in the cluster.
+        let is_member = crate::node::cluster::is_configured(&common.root());
+        let fragile = attach::fragile(&common.root());
+        all.extend(self.status.attachments.iter().filter_map(|a| {
+            let why = match fragile.contains(&a.path) {
+                _ if is_member => "a node that joins its cluster gives up the disks that it had",
+                true => "the FUSE of this kernel answers with errors while no daemon runs",
+                false => return None,
+            };
+            let (path, usage) = (a.path.display(), attach::usage::of(&a.path)?);
+            Some(format!("{path} {usage}, and {why}: unmount it, or move its service, first"))
+        }));
+        let Some(cluster) = &self.cluster else { return Ok(all) };
+        all.extend(quorum_lost(cluster));
+        all.extend(services_in_the_way(common, cluster)?);
+        // A GFS2 has too many to look through.
+        if mounts.is_empty() {
+            all.extend(self.lock_holders(common, cluster)?);
+        }
+        Ok(all)
+    }
+
+    fn lock_holders(&self, common: &Common, cluster: &Cluster) -> Result<BTreeSet<String>> {
+        let spaces: Vec<Lockspace> = common.ask(ha_locks::api::LIST, &(), QUICK)?;
+        let mut all = BTreeSet::new();
+        for space in spaces.into_iter().filter(|space| space.own_locks > 0) {
+            let about = About { lockspace: space.name, name: String::new() };
+            let locks: Vec<Known> = common.ask(ha_locks::api::DUMP, &about, QUICK)?;
+            let of_programs = locks.into_iter().filter(|Known { party, .. }| {
+                party.node == cluster.me.0 && ![0, self.status.pid].contains(&party.pid)
+            });
+            all.extend(of_programs.map(|Known { name, party, .. }| {
+                format!("process {} would lose the lock {name:?}: wait for its end", party.pid)
+            }));
+        }
+        Ok(all)
+    }
+
+    fn restart(&self, common: &Common) -> Result<()> {
+        let main = systemctl(&["show", "--value", "--property=MainPID", UNIT]);
+        ensure!(
+            main.is_ok_and(|main| main.trim() == self.status.pid.to_string()),
+            "process {} is not systemd's {UNIT}. Nothing is in the way: say `plinth service detach` where it runs services, end \
+             it, and start it again",
+            self.status.pid
+        );
+        let detach = |wanted| common.ask::<serde_json::Value>(op::DETACH, &Detach { wanted }, QUICK);
+        let has_services = match &self.cluster {
+            Some(cluster) => !instances_here(common, cluster)?.is_empty(),
+            None => false,
+        };
+        if has_services {
+            detach(true)?;
+        }
+        systemctl(&["restart", UNIT]).map(drop).map_err(|e| {
+            // A daemon that still runs is not to leave its services behind at some later end.
+            if has_services && detach(false).is_err() {
+                return e.context("this node's services go on, and nobody watches them until plinthd runs again");
+            }
+            e
+        })
+    }
+
+    /// Until the node is as well as it was; what is not as it should be then.
+    fn await_return(&self, a: &Arguments) -> Result<Vec<String>> {
+        let is_quorate = |node: &Node| node.cluster.as_ref().is_some_and(|cluster| cluster.quorum.quorate);
+        let sessions = |node: &Node| node.status.sessions.iter().filter(|s| s.why.is_none()).count();
+        let (began, mut told) = (Instant::now(), Vec::new());
+        loop {
+            let now = Node::ask(&a.common).context("the new daemon")?;
+            let mut lacks = now.status.degraded.clone();
+            let is_behind = (is_quorate(self) && !is_quorate(&now)) || sessions(&now) < sessions(self);
+            if !is_behind && lacks.len() <= self.status.degraded.len() {
+                return Ok(lacks);
+            }
+            if lacks.is_empty() {
+                lacks.push("its sessions, or its place in the cluster, are not back yet".into());
+            }
+            if began.elapsed().as_secs() >= a.timeout.into() {
+                return Ok(lacks);
+            }
+            if began.elapsed() > QUICK && lacks != told {
+                eprintln!("plinth restart: waiting, since {}", lacks.join("; "));
+                told = lacks;
+            }
+            std::thread::sleep(PAUSE);
+        }
+    }
+}
+
+fn quorum_lost(cluster: &Cluster) -> Option<String> {
+    let members = || cluster.nodes.iter().filter(|node| node.standing == Standing::Member);
+    let own = members().find(|node| node.id == cluster.me)?.votes;
+    let (left, needed) = (cluster.quorum.total.saturating_sub(own), cluster.quorum.quorum);
+    (cluster.quorum.quorate && members().count() > 1 && left < needed).then(|| {
+        format!("the other nodes would have {left} of the {needed} votes that they need: bring back what is away first")
+    })
+}
+
+fn instances_here(common: &Common, cluster: &Cluster) -> Result<Vec<services::InstanceStatus>> {
+    let me = cluster.nodes.iter().find(|node| node.id == cluster.me).map(|node| &node.name);
+    let status: services::Status = common.view(op::STATUS)?;
+    Ok(status.instances.into_iter().filter(|instance| Some(&instance.node) == me).collect())
+}
+
+fn services_in_the_way(common: &Common, cluster: &Cluster) -> Result<Vec<String>> {
+    let here = instances_here(common, cluster)?;
+    if here.is_empty() {
+        return Ok(Vec::new());
+    }
+    let text: String = common.view(op::OUTLINE)?;
+    let Ok(reading) = ha_conf::rm::read(&text) else {
+        return Ok(vec!["the services of cluster.conf have a mistake: see `plinth cluster check`".into()]);
+    };
+    let is_target = |name: &str| reading.rm.resources.iter().any(|r| r.name == name && r.agent == TARGET);
+    let in_the_way = |services::InstanceStatus { resource, under_way, .. }| match under_way {
+        _ if is_target(&resource) => {
+            Some(format!("the target {resource} is a service that would end with it: move it to another node first"))
+        }
+        None | Some(Operation::Monitor) => None,
+        Some(operation) => Some(format!("a {} of {resource} is under way: wait for it", operation.word())),
+    };
+    Ok(here.into_iter().filter_map(in_the_way).collect())
+}
+
+fn systemctl(arguments: &[&str]) -> Result<String> {
+    let path = Path::new("systemctl");
+    let ended =
+        Program { path, arguments, variables: &[], input: "", limit: SYSTEMD, output_bytes_max: 64 << 10 }.run()?;
+    ensure!(ended.status.success(), "systemctl {}: {}", arguments.join(" "), ended.last(1000));
+    Ok(ended.last(1000))
+}
+
+/// Whether the file of the program that process `pid` runs was replaced since. Only root can see that.
+pub(super) fn is_outdated(pid: u32) -> bool {
+    let program = std::fs::read_link(format!("/proc/{pid}/exe"));
+    program.is_ok_and(|path| path.to_string_lossy().ends_with("/plinth (deleted)"))
+}

@@ -1,0 +1,52 @@
+//! When the whole machine ends, no next daemon comes for the disks that are still mounted. systemd unmounts what is `_netdev` before
+//! this daemon ends, and all else after it, when nobody answers any more: so that is done here.
+
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+
+use service::notify;
+use service::program::{Ended, Program, ProgramError};
+
+use super::attachments;
+use super::context::Context;
+
+/// As long as systemd gives the programs that use them to end.
+const PATIENCE: Duration = Duration::from_secs(90);
+const PAUSE: Duration = Duration::from_millis(500);
+
+fn run(program: &str, arguments: &[&str]) -> Result<Ended, ProgramError> {
+    let path = Path::new(program);
+    notify::extend(2 * PATIENCE);
+    Program { path, arguments, variables: &[], input: "", limit: PATIENCE, output_bytes_max: 64 << 10 }.run()
+}
+
+fn machine_ends() -> bool {
+    run("systemctl", &["is-system-running"]).is_ok_and(|ended| ended.last(100).trim() == "stopping")
+}
+
+/// Unmounts what lies on attached disks, if systemd runs this daemon and is ending the machine.
+pub fn unmount(context: &Context) {
+    let Some(attached) = attachments::attached(context) else { return };
+    // One that waits for its device would hang.
+    let disks = || attached.list().into_iter().filter(|a| !a.waiting);
+    let places = || disks().flat_map(|a| attach::usage::places(&a.path)).collect::<Vec<PathBuf>>();
+    if std::env::var_os("NOTIFY_SOCKET").is_none() || places().is_empty() || !machine_ends() {
+        return;
+    }
+    let began = Instant::now();
+    while began.elapsed() < PATIENCE && !places().is_empty() {
+        for place in places().iter().rev().map(|place| place.to_string_lossy()) {
+            notify::status(&format!("unmounting {place}"));
+            match run("umount", &["--recursive", &place]) {
+                Ok(ended) if ended.status.success() => tracing::info!("{place} is unmounted: the machine ends"),
+                // Its users are being ended.
+                _ => std::thread::sleep(PAUSE),
+            }
+        }
+    }
+    for place in places().iter().map(|place| place.to_string_lossy()) {
+        let is_synced = run("sync", &["--file-system", &place]).is_ok_and(|ended| ended.status.success());
+        let lost = if is_synced { "is written from now on" } else { "is not on the disk yet" };
+        tracing::error!("{place} stays mounted while the machine ends: what {lost} is lost");
+    }
+}
