@@ -1,4 +1,4 @@
-//! `cargo deb`: Plinth as a Debian package, from this repository alone.
+//! `cargo deb` and `cargo rpm`: Plinth as a package, from this repository alone.
 //!
 //! The program is built, asked for the help of its commands, which becomes manual pages and completions, and packed with the
 //! units and scripts of this folder. What is where afterwards is in docs/install.md.
@@ -6,21 +6,39 @@
 
 mod commands;
 mod completions;
+mod deb;
 mod help;
 mod licenses;
 mod manual;
 mod package;
+mod rpm;
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode};
 
 use anyhow::{Context as _, Result, bail};
-use clap::Parser;
+use clap::{Parser, ValueEnum};
 
-/// Builds plinth_VERSION-REVISION_ARCHITECTURE.deb, and prints where it is.
+use package::Package;
+
+#[derive(Clone, Copy, Debug, ValueEnum)]
+enum Format {
+    /// plinth_VERSION-REVISION_ARCHITECTURE.deb
+    Deb,
+    /// plinth-VERSION-REVISION.ARCHITECTURE.rpm
+    Rpm,
+}
+
+/// Builds a package, and prints where it is.
 #[derive(Debug, Parser)]
 #[command(name = "cargo deb")]
 struct Arguments {
+    /// what is made; each one of several is printed in a line
+    #[arg(long, value_delimiter = ',', default_value = "deb")]
+    format: Vec<Format>,
+    /// do not compress it: quicker for a test
+    #[arg(long)]
+    plain: bool,
     /// which package of this version it is; a higher one is an upgrade
     #[arg(long, default_value_t = 1)]
     revision: u32,
@@ -37,18 +55,18 @@ struct Arguments {
 
 fn main() -> ExitCode {
     match run(&Arguments::parse()) {
-        Ok(package) => {
-            println!("{}", package.display());
+        Ok(files) => {
+            files.iter().for_each(|file| println!("{}", file.display()));
             ExitCode::SUCCESS
         }
         Err(e) => {
-            eprintln!("cargo deb: {e:#}");
+            eprintln!("plinth-package: {e:#}");
             ExitCode::FAILURE
         }
     }
 }
 
-fn run(arguments: &Arguments) -> Result<PathBuf> {
+fn run(arguments: &Arguments) -> Result<Vec<PathBuf>> {
     let repository = Path::new(env!("CARGO_MANIFEST_DIR")).parent().context("this folder has no parent")?;
     if arguments.check {
         let (program, scratch) =
@@ -56,14 +74,23 @@ fn run(arguments: &Arguments) -> Result<PathBuf> {
         std::fs::create_dir_all(&scratch)?;
         let asked = commands::Commands::ask(&program, &scratch);
         std::fs::remove_dir_all(&scratch)?;
-        return asked.map(|_| program);
+        return asked.map(|_| vec![program]);
     }
     let program = match &arguments.program {
         Some(program) => program.clone(),
         None => build(repository)?,
     };
     let program = program.canonicalize().with_context(|| program.display().to_string())?;
-    package::make(repository, &program, arguments.revision, &arguments.out)
+    let out = std::path::absolute(&arguments.out)?;
+    std::fs::create_dir_all(&out).with_context(|| out.display().to_string())?;
+    let work = tempfile::Builder::new().prefix("making-").tempdir_in(&out)?;
+    let (tree, tools) = package::lay_out(repository, &program, work.path())?;
+    let package = Package { tree, tools, revision: arguments.revision, is_plain: arguments.plain };
+    let pack = |format: &Format| match format {
+        Format::Deb => deb::pack(&package, &out),
+        Format::Rpm => rpm::pack(&package, work.path(), &out),
+    };
+    arguments.format.iter().map(pack).collect()
 }
 
 /// Builds the program with all of it optimised; where cargo has put it.

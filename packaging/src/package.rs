@@ -1,4 +1,4 @@
-//! The package's files, and dpkg-deb's work on them.
+//! What a package is, in any format: its files, its words and its scripts.
 
 use std::fs;
 use std::os::unix::fs::{PermissionsExt, symlink};
@@ -11,33 +11,80 @@ use crate::commands::Commands;
 use crate::manual::{self, Subject};
 use crate::{completions, licenses, output};
 
-const VERSION: &str = env!("CARGO_PKG_VERSION");
+pub const VERSION: &str = env!("CARGO_PKG_VERSION");
+/// The functions of shell that the scripts of each format call.
+pub const EVENTS: &str = include_str!("../scripts/events.sh");
+/// A line, and paragraphs.
+const DESCRIPTION: &str = include_str!("../description");
+const NAMES: &str = "plinth-names";
 
-const COMMON: &str = include_str!("../debian/common.sh");
-const SCRIPTS: &[(&str, &str)] = &[
-    ("postinst", include_str!("../debian/postinst")),
-    ("prerm", include_str!("../debian/prerm")),
-    ("postrm", include_str!("../debian/postrm")),
-];
-
-/// Files of the repository, each with the folder that it goes to.
+/// Files and folders of the repository, each with where it goes; into that folder where it ends with a slash. What is below /etc is
+/// the administrator's to change.
 const FILES: &[(&str, &str)] = &[
-    ("packaging/systemd/plinthd.service", "usr/lib/systemd/system"),
-    ("packaging/systemd/plinthd.socket", "usr/lib/systemd/system"),
-    ("packaging/systemd/plinth-tgtd.service", "usr/lib/systemd/system"),
-    ("packaging/systemd/plinth-drbd.service", "usr/lib/systemd/system"),
-    ("packaging/grafana/plinth.json", "usr/share/doc/plinth/examples"),
-    ("packaging/prometheus/plinth.rules.yml", "usr/share/doc/plinth/examples"),
-    ("examples/targets.conf", "usr/share/doc/plinth/examples"),
-    ("README.md", "usr/share/doc/plinth"),
-    ("CHANGELOG.md", "usr/share/doc/plinth"),
+    ("packaging/systemd/plinthd.service", "usr/lib/systemd/system/"),
+    ("packaging/systemd/plinthd.socket", "usr/lib/systemd/system/"),
+    ("packaging/systemd/plinth-tgtd.service", "usr/lib/systemd/system/"),
+    ("packaging/systemd/plinth-volumes.service", "usr/lib/systemd/system/"),
+    ("packaging/systemd/plinth-drbd.service", "usr/lib/systemd/system/"),
+    ("packaging/systemd/plinth-drbd-disk@.service", "usr/lib/systemd/system/"),
+    ("packaging/systemd/plinth-device@.service", "usr/lib/systemd/system/"),
+    ("packaging/systemd/plinth-attach@.service", "usr/lib/systemd/system/"),
+    ("packaging/systemd/plinth-fstab-generator", "usr/lib/systemd/system-generators/"),
+    ("packaging/systemd/default", "etc/default/plinth"),
+    ("packaging/scripts/needrestart.conf", "etc/needrestart/conf.d/plinth.conf"),
+    ("packaging/scripts/plinth-names", "usr/sbin/"),
+    ("packaging/debian/copyright", "usr/share/doc/plinth/"),
+    ("packaging/grafana", "usr/share/doc/plinth/examples"),
+    ("packaging/prometheus", "usr/share/doc/plinth/examples"),
+    ("packaging/container", "usr/share/doc/plinth/examples"),
+    ("examples", "usr/share/doc/plinth/"),
+    ("docs", "usr/share/doc/plinth"),
+    ("README.md", "usr/share/doc/plinth/"),
+    ("CHANGELOG.md", "usr/share/doc/plinth/"),
+    ("LICENSE", "usr/share/doc/plinth/"),
 ];
+
+/// All that a format is made of.
+pub struct Package {
+    pub tree: Tree,
+    /// The names that other packages may have, too.
+    pub tools: Vec<String>,
+    pub revision: u32,
+    /// Not to be compressed.
+    pub is_plain: bool,
+}
+
+impl Package {
+    /// `template` with what all formats say alike, and `description` as this one writes that.
+    pub fn fill(&self, template: &str, description: fn(&str) -> String) -> String {
+        let (summary, rest) = DESCRIPTION.split_once('\n').unwrap_or_default();
+        template
+            .replace("@VERSION@", VERSION)
+            .replace("@REVISION@", &self.revision.to_string())
+            .replace("@SUMMARY@", summary)
+            .replace("@DESCRIPTION@", &rest.lines().map(description).collect::<Vec<_>>().join("\n"))
+    }
+
+    /// Where another package may put a tool with the name of one of ours.
+    pub fn contested(&self) -> impl Iterator<Item = String> {
+        self.tools.iter().flat_map(|tool| ["/sbin", "/usr/sbin", "/usr/bin"].map(|dir| format!("{dir}/{tool}")))
+    }
+
+    /// The paths, from `/`, of those entries that pass `test`, which is one of find(1); sorted.
+    pub fn paths(&self, test: &[&str]) -> Result<Vec<String>> {
+        let mut find = Command::new("find");
+        let found = output(find.arg(&self.tree.0).args(["-mindepth", "1"]).args(test).args(["-printf", "/%P\\n"]))?;
+        let mut all: Vec<String> = found.lines().map(str::to_owned).collect();
+        all.sort();
+        Ok(all)
+    }
+}
 
 /// The package's folder while it is made.
-struct Tree(PathBuf);
+pub struct Tree(pub PathBuf);
 
 impl Tree {
-    fn write(&self, path: &str, mode: u32, content: impl AsRef<[u8]>) -> Result<PathBuf> {
+    pub fn write(&self, path: &str, mode: u32, content: impl AsRef<[u8]>) -> Result<PathBuf> {
         let to = self.0.join(path);
         fs::create_dir_all(to.parent().context("a file without a folder")?)?;
         fs::write(&to, content).with_context(|| to.display().to_string())?;
@@ -45,8 +92,19 @@ impl Tree {
         Ok(to)
     }
 
-    fn copy(&self, from: &Path, to: &str, mode: u32) -> Result<()> {
-        self.write(to, mode, fs::read(from).with_context(|| from.display().to_string())?).map(drop)
+    /// A file, or a folder with all that is in it.
+    fn copy(&self, from: &Path, to: &str) -> Result<()> {
+        let named = || from.display().to_string();
+        let known = fs::metadata(from).with_context(named)?;
+        if known.is_file() {
+            let mode = if known.permissions().mode() & 0o100 == 0 { 0o644 } else { 0o755 };
+            return self.write(to, mode, fs::read(from).with_context(named)?).map(drop);
+        }
+        for entry in fs::read_dir(from).with_context(named)? {
+            let entry = entry?;
+            self.copy(&entry.path(), &format!("{to}/{}", entry.file_name().to_string_lossy()))?;
+        }
+        Ok(())
     }
 
     fn link(&self, path: &str, to: &str) -> Result<()> {
@@ -62,41 +120,28 @@ impl Tree {
     }
 }
 
-/// Makes the package of `program` in `out`.
-pub fn make(repository: &Path, program: &Path, revision: u32, out: &Path) -> Result<PathBuf> {
-    fs::create_dir_all(out).with_context(|| out.display().to_string())?;
-    let tree = Tree(out.join("tree"));
-    if tree.0.exists() {
-        fs::remove_dir_all(&tree.0)?;
-    }
-    let scratch = out.join("links");
-    let commands = Commands::ask(program, &scratch)?;
-    fs::remove_dir_all(&scratch)?;
-    tree.copy(program, "usr/bin/plinth", 0o755)?;
+/// Lays the files out in `dir`, which is empty; gives them with the names of the tools.
+pub fn lay_out(repository: &Path, program: &Path, dir: &Path) -> Result<(Tree, Vec<String>)> {
+    let tree = Tree(dir.join("tree"));
+    let commands = Commands::ask(program, &dir.join("links"))?;
+    let tools: Vec<String> = commands.tools.iter().filter(|t| *t != "plinthd").cloned().collect();
+    tree.copy(program, "usr/bin/plinth")?;
     tree.link("usr/sbin/plinthd", "../bin/plinth")?;
-    for tool in commands.tools.iter().filter(|t| *t != "plinthd") {
-        tree.link(&format!("usr/lib/plinth/{tool}"), "../../bin/plinth")?;
-    }
+    tools.iter().try_for_each(|tool| tree.link(&format!("usr/lib/plinth/{tool}"), "../../bin/plinth"))?;
     // Pacemaker calls a resource agent by its file.
     for agent in ["drbd", "Filesystem"] {
         let script = format!("#!/bin/sh\nexec /usr/bin/plinth ocf-{} \"$@\"\n", agent.to_lowercase());
         tree.write(&format!("usr/lib/ocf/resource.d/plinth/{agent}"), 0o755, script)?;
     }
     for (from, to) in FILES {
-        let name = Path::new(from).file_name().unwrap_or_default().to_string_lossy();
-        tree.copy(&repository.join(from), &format!("{to}/{name}"), 0o644)?;
+        let name = if to.ends_with('/') { from.rsplit('/').next().unwrap_or(from) } else { "" };
+        tree.copy(&repository.join(from), &format!("{to}{name}"))?;
     }
-    for entry in fs::read_dir(repository.join("docs"))? {
-        let path = entry?.path();
-        let name = path.file_name().unwrap_or_default().to_string_lossy();
-        tree.copy(&path, &format!("usr/share/doc/plinth/{name}"), 0o644)?;
-    }
-    tree.write("etc/default/plinth", 0o644, include_str!("../debian/default"))?;
-    tree.write("usr/share/doc/plinth/copyright", 0o644, include_str!("../debian/copyright"))?;
     tree.write_gz("usr/share/doc/plinth/libraries", &licenses::of_dependencies(repository)?)?;
     add_help(&tree, &commands)?;
-    add_control(&tree, &commands, program, revision)?;
-    pack(&tree, out, revision)
+    // Whatever the umask is.
+    output(Command::new("chmod").args(["-R", "u=rwX,go=rX"]).arg(&tree.0))?;
+    Ok((tree, tools))
 }
 
 fn add_help(tree: &Tree, commands: &Commands) -> Result<()> {
@@ -111,6 +156,10 @@ fn add_help(tree: &Tree, commands: &Commands) -> Result<()> {
         let text = manual::page(subject, VERSION, &commands.helps_of(&command));
         tree.write_gz(&format!("usr/share/man/man8/{page}.8"), &text)?;
     }
+    let help = output(Command::new("sh").arg(tree.0.join("usr/sbin").join(NAMES)).arg("--help"))?;
+    let subject = Subject { page: NAMES, command: NAMES, about: "whose tool a name is, Plinth's or another package's" };
+    let text = manual::page(subject, VERSION, &[(NAMES.to_owned(), help)]);
+    tree.write_gz(&format!("usr/share/man/man8/{NAMES}.8"), &text)?;
     let mut names = vec!["plinth".to_owned()];
     // Other packages have files for these: bash-completion, drbd-utils, pcs and crmsh.
     let is_theirs = |tool: &str| {
@@ -121,64 +170,4 @@ fn add_help(tree: &Tree, commands: &Commands) -> Result<()> {
     let dir = "usr/share/bash-completion/completions";
     tree.write(&format!("{dir}/plinth"), 0o644, completions::bash(&commands.words(), &names))?;
     names.iter().skip(1).try_for_each(|name| tree.link(&format!("{dir}/{name}"), "plinth"))
-}
-
-fn add_control(tree: &Tree, commands: &Commands, program: &Path, revision: u32) -> Result<()> {
-    let size = output(Command::new("du").args(["-sk", "--apparent-size"]).arg(&tree.0))?;
-    let size = size.split_whitespace().next().unwrap_or("0");
-    let control = include_str!("../debian/control")
-        .replace("@VERSION@", &format!("{VERSION}-{revision}"))
-        .replace("@ARCHITECTURE@", &architecture()?)
-        .replace(
-            "@LIBC@",
-            &libc_version(&fs::read(program)?).context("the program needs no version of libc")?,
-        )
-        .replace("@SIZE@", size);
-    tree.write("DEBIAN/control", 0o644, control)?;
-    tree.write("DEBIAN/conffiles", 0o644, "/etc/default/plinth\n")?;
-    let tools: Vec<&str> = commands.tools.iter().map(String::as_str).filter(|t| *t != "plinthd").collect();
-    let triggers =
-        tools.iter().flat_map(|t| ["/sbin", "/usr/sbin"].map(|dir| format!("interest-noawait {dir}/{t}\n")));
-    tree.write("DEBIAN/triggers", 0o644, triggers.collect::<String>())?;
-    for (name, script) in SCRIPTS {
-        tree.write(&format!("DEBIAN/{name}"), 0o755, COMMON.replace("@TOOLS@", &tools.join(" ")) + script)?;
-    }
-    let sums = "find . -type f -not -path './DEBIAN/*' -printf '%P\\0' | sort -z | xargs -0 md5sum";
-    let sums = output(Command::new("sh").args(["-ec", sums]).current_dir(&tree.0))?;
-    tree.write("DEBIAN/md5sums", 0o644, sums).map(drop)
-}
-
-fn architecture() -> Result<String> {
-    Ok(output(Command::new("dpkg").arg("--print-architecture"))?.trim().to_owned())
-}
-
-/// The newest version of libc's symbols that the program names.
-fn libc_version(program: &[u8]) -> Option<String> {
-    const MARK: &[u8] = b"GLIBC_2.";
-    let minor = |at: usize| {
-        let digits = program[at + MARK.len()..].iter().take(3).take_while(|b| b.is_ascii_digit());
-        digits.fold(None, |n: Option<u32>, b| Some(n.unwrap_or(0) * 10 + u32::from(b - b'0')))
-    };
-    let marks = program.windows(MARK.len()).enumerate().filter(|(_, w)| *w == MARK);
-    marks.filter_map(|(at, _)| minor(at)).max().map(|minor| format!("2.{minor}"))
-}
-
-fn pack(tree: &Tree, out: &Path, revision: u32) -> Result<PathBuf> {
-    let package = out.join(format!("plinth_{VERSION}-{revision}_{}.deb", architecture()?));
-    let mut dpkg = Command::new("dpkg-deb");
-    dpkg.args(["--root-owner-group", "-Zgzip", "--build"]).arg(&tree.0).arg(&package);
-    output(&mut dpkg)?;
-    fs::remove_dir_all(&tree.0)?;
-    Ok(package)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn the_newest_libc_counts() {
-        assert_eq!(libc_version(b"..GLIBC_2.2.5\0GLIBC_2.34\0GLIBC_2.9\0"), Some("2.34".into()));
-        assert_eq!(libc_version(b"GLIBC_PRIVATE"), None);
-    }
 }

@@ -38,7 +38,9 @@ mod tests {
 
     #[test]
     fn who_refuses_it_is_named() {
-        let said = |errno: Errno, switch, mode| cause(&errno.into(), switch, &format!("Name:\tx\nSeccomp:\t{mode}\n"));
+        let said = |errno: Errno, switch, mode| {
+            cause(&errno.into(), switch, &format!("Name:\tx\nSeccomp:\t{mode}\n"))
+        };
         assert!(said(Errno::PERM, "2\n", 2).contains("sysctl"));
         assert!(said(Errno::PERM, "0\n", 2).contains("seccomp"));
         assert!(said(Errno::NOSYS, "", 2).contains("seccomp"));

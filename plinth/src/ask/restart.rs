@@ -155,7 +155,8 @@ impl Node {
         systemctl(&["restart", UNIT]).map(drop).map_err(|e| {
             // A daemon that still runs is not to leave its services behind at some later end.
             if has_services && detach(false).is_err() {
-                return e.context("this node's services go on, and nobody watches them until plinthd runs again");
+                return e
+                    .context("this node's services go on, and nobody watches them until plinthd runs again");
             }
             e
         })
@@ -214,9 +215,9 @@ fn services_in_the_way(common: &Common, cluster: &Cluster) -> Result<Vec<String>
     };
     let is_target = |name: &str| reading.rm.resources.iter().any(|r| r.name == name && r.agent == TARGET);
     let in_the_way = |services::InstanceStatus { resource, under_way, .. }| match under_way {
-        _ if is_target(&resource) => {
-            Some(format!("the target {resource} is a service that would end with it: move it to another node first"))
-        }
+        _ if is_target(&resource) => Some(format!(
+            "the target {resource} is a service that would end with it: move it to another node first"
+        )),
         None | Some(Operation::Monitor) => None,
         Some(operation) => Some(format!("a {} of {resource} is under way: wait for it", operation.word())),
     };
@@ -226,7 +227,8 @@ fn services_in_the_way(common: &Common, cluster: &Cluster) -> Result<Vec<String>
 fn systemctl(arguments: &[&str]) -> Result<String> {
     let path = Path::new("systemctl");
     let ended =
-        Program { path, arguments, variables: &[], input: "", limit: SYSTEMD, output_bytes_max: 64 << 10 }.run()?;
+        Program { path, arguments, variables: &[], input: "", limit: SYSTEMD, output_bytes_max: 64 << 10 }
+            .run()?;
     ensure!(ended.status.success(), "systemctl {}: {}", arguments.join(" "), ended.last(1000));
     Ok(ended.last(1000))
 }

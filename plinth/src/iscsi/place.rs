@@ -179,7 +179,8 @@ impl Units {
         if let Some((_, initiator)) = &self.engine {
             return Ok(initiator.clone());
         }
-        let home = Home::start("iscsi").map_err(crate::rings::explain).context("no thread for the session")?;
+        let home =
+            Home::start("iscsi").map_err(crate::rings::explain).context("no thread for the session")?;
         let initiator = Initiator::start(&home, Arc::clone(&self.registry), |_| ())?;
         self.engine = Some((home, initiator.clone()));
         Ok(initiator)

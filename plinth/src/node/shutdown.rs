@@ -38,7 +38,9 @@ pub fn unmount(context: &Context) {
         for place in places().iter().rev().map(|place| place.to_string_lossy()) {
             notify::status(&format!("unmounting {place}"));
             match run("umount", &["--recursive", &place]) {
-                Ok(ended) if ended.status.success() => tracing::info!("{place} is unmounted: the machine ends"),
+                Ok(ended) if ended.status.success() => {
+                    tracing::info!("{place} is unmounted: the machine ends")
+                }
                 // Its users are being ended.
                 _ => std::thread::sleep(PAUSE),
             }

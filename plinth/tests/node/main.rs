@@ -8,6 +8,7 @@ mod cluster;
 mod disks;
 mod fenced;
 mod life;
+mod restart;
 mod rig;
 mod split;
 mod volumes;

@@ -38,7 +38,7 @@ enum Round {
     Initiator(interop::initiator::Args),
     /// A stock kernel in qemu: recovery, multipath, reservations
     Kernel(interop::kernel::Args),
-    /// Our Debian package, installed, upgraded and purged in a Debian guest with systemd
+    /// Our packages and the container image: installed, upgraded and purged, in a chroot and in a guest with systemd
     Package(interop::package::Args),
     /// Installs Debian packages that are missing, each given as PACKAGE=PROGRAM
     Packages { needs: Vec<String> },

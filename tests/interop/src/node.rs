@@ -263,7 +263,7 @@ impl Drop for Node {
     }
 }
 
-fn terminate(child: &Guard) -> Result<()> {
+pub(crate) fn terminate(child: &Guard) -> Result<()> {
     let pid =
         i32::try_from(child.pid()).ok().and_then(rustix::process::Pid::from_raw).context("a process id")?;
     Ok(rustix::process::kill_process(pid, rustix::process::Signal::TERM)?)

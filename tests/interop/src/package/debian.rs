@@ -1,5 +1,6 @@
-//! A small Debian with systemd, of this machine's release and from its archive: made once and kept in the user's cache.
+//! Small Debians of this machine's release and from its archive: made once and kept in the user's cache.
 
+use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -9,40 +10,64 @@ use crate::command::Run;
 use crate::kernel::image::cache;
 use crate::packages;
 
-/// Raised when it is made in another way.
-const VERSION: u32 = 3;
-const INCLUDED: &str = "systemd,systemd-sysv,udev,kmod,procps,iproute2,e2fsprogs,bash-completion,man-db";
-/// Packages that lie in its apt's folder, with what they depend on.
-const BESIDE: &[&str] = &["tgt", "open-iscsi"];
-const SIZE: &str = "1500M";
+/// Raised when they are made in another way.
+const VERSION: u32 = 4;
+/// The packages that ours stands for.
+pub const OTHERS: &str =
+    "lvm2 drbd-utils gfs2-utils ipvsadm keepalived pacemaker-cli-utils pcs crmsh tgt open-iscsi";
+const WHOLE: &str = "systemd,systemd-sysv,udev,kmod,procps,iproute2,e2fsprogs,bash-completion,rpm";
+/// What scripts of packages call.
+const BARE: &str =
+    "bash dash coreutils dpkg grep sed mawk gzip findutils diffutils passwd base-passwd libc-bin init-system-helpers rpm";
+const LONG: Duration = Duration::from_secs(1200);
 
-/// Its file system's image.
-pub fn prepare() -> Result<PathBuf> {
-    packages::require(&[("debootstrap", "debootstrap"), ("e2fsprogs", "mke2fs")])?;
+/// What `make` puts into a folder, by the archive and the release, unless that is there.
+fn kept(kind: &str, make: fn(&Path, &str, &str) -> Result<()>) -> Result<PathBuf> {
     let (archive, release) = archive()?;
-    let dir = cache()?;
-    let image = dir.join(format!("debian-{release}-{VERSION}.img"));
-    if image.is_file() {
-        return Ok(image);
+    let cache = cache()?;
+    let dir = cache.join(format!("debian-{release}-{kind}-{VERSION}"));
+    if !dir.is_dir() {
+        fs::create_dir_all(&cache).with_context(|| format!("cannot create {}", cache.display()))?;
+        let work = tempfile::Builder::new().prefix("debian-").tempdir_in(&cache)?;
+        let root = work.path().join("root");
+        make(&root, &archive, &release)?;
+        fs::rename(root, &dir)?;
     }
-    std::fs::create_dir_all(&dir).with_context(|| format!("cannot create {}", dir.display()))?;
-    let work = tempfile::Builder::new().prefix("debian-").tempdir_in(&dir)?;
-    let root = work.path().join("root");
-    let long = Duration::from_secs(1200);
-    let include = format!("--include={INCLUDED}");
-    let words = ["--variant=minbase", &include, &release];
-    Run::new("debootstrap").args(words).arg(&root).arg(&archive).limit(long).success()?;
-    download(&root, long)?;
-    let made = work.path().join("image");
-    Run::new("mke2fs")
-        .args(["-q", "-t", "ext4", "-d"])
-        .arg(&root)
-        .arg(&made)
-        .arg(SIZE)
-        .limit(long)
-        .success()?;
-    std::fs::rename(&made, &image)?;
-    Ok(image)
+    Ok(dir)
+}
+
+/// One that boots, with systemd. Its apt has [`OTHERS`] with all that they need.
+pub fn whole() -> Result<PathBuf> {
+    kept("whole", |root, archive, release| {
+        packages::require(&[("debootstrap", "debootstrap")])?;
+        let words = ["--variant=minbase", &format!("--include={WHOLE}"), release];
+        Run::new("debootstrap").args(words).arg(root).arg(archive).limit(LONG).success()?;
+        for file in ["etc/resolv.conf", "etc/hosts"] {
+            // The guest has no use for them, apt in here has.
+            fs::copy(Path::new("/").join(file), root.join(file)).with_context(|| file.to_owned())?;
+        }
+        let fetch = "apt-get install -qq -y --no-install-recommends --download-only";
+        let script = format!("apt-get clean; apt-get update -qq; {fetch} {OTHERS}");
+        Run::new("chroot").arg(root).args(["sh", "-ec", &script]).limit(LONG).success().map(drop)
+    })
+}
+
+/// One that is made in seconds: a few packages are unpacked, and none is set up. It has the files of [`OTHERS`] alone.
+pub fn bare() -> Result<PathBuf> {
+    kept("bare", |root, _, _| {
+        let make = || {
+            let script = Run::new("sh").args(["-ec", include_str!("../../guest/package/bare.sh")]);
+            script.env("root", root).env("bare", BARE).env("others", OTHERS).limit(LONG).success().map(drop)
+        };
+        // The lists may name files that the archive has no longer.
+        make().or_else(|_| packages::update().and_then(|()| make()))
+    })
+}
+
+/// A file system in the file `to`, with all that is in `dir`.
+pub fn image(dir: &Path, to: &Path, size: &str) -> Result<()> {
+    packages::require(&[("e2fsprogs", "mke2fs")])?;
+    Run::new("mke2fs").args(["-q", "-t", "ext4", "-d"]).args([dir, to]).arg(size).limit(LONG).success().map(drop)
 }
 
 /// Where this machine has its own release from, and that release's name.
@@ -67,18 +92,4 @@ fn archive() -> Result<(String, String)> {
         }
     };
     Ok((uri, release.to_owned()))
-}
-
-/// Packages that the guest installs without a network. Its apt knows what it lacks; this machine's lends it the archive.
-fn download(root: &Path, limit: Duration) -> Result<()> {
-    for file in ["etc/resolv.conf", "etc/hosts"] {
-        // The guest has no use for them, apt in here has.
-        std::fs::copy(Path::new("/").join(file), root.join(file)).with_context(|| file.to_owned())?;
-    }
-    let apt = |words: &[&str]| Run::new("chroot").arg(root).arg("apt-get").args(words).limit(limit).success();
-    // What debootstrap itself installed lies there, too.
-    apt(&["clean"])?;
-    apt(&["update", "-qq"])?;
-    let words = ["install", "-qq", "-y", "--no-install-recommends", "--download-only"];
-    apt(&[&words[..], BESIDE].concat()).map(drop)
 }

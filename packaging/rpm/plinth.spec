@@ -1,0 +1,44 @@
+# The program is packed as it is. Which libraries it needs, and which glibc, rpmbuild reads in it.
+%global debug_package %{nil}
+%global __os_install_post %{nil}
+%global _build_id_links none
+%global __requires_exclude_from ^/usr/share/
+
+Name: plinth
+Version: @VERSION@
+Release: @REVISION@
+Summary: @SUMMARY@
+License: Apache-2.0
+Requires: findutils, grep
+Requires: (alternatives or update-alternatives)
+Requires(post): grep, (alternatives or update-alternatives), (shadow-utils or shadow)
+Recommends: (iproute or iproute2), kmod, nftables
+Suggests: bash-completion, librbd1
+
+%description
+@DESCRIPTION@
+
+%install
+cp -al "%{tree}/." "%{buildroot}"
+
+%post
+@EVENTS@
+if [ "$1" = 1 ]; then installed; else upgraded; fi
+
+%preun
+@EVENTS@
+[ "$1" != 0 ] || removing
+
+%postun
+@EVENTS@
+[ "$1" != 0 ] || removed
+
+# Another package may have taken or left one of the names.
+%filetriggerin -- @NAMES@
+[ ! -x /usr/sbin/plinth-names ] || /usr/sbin/plinth-names update
+
+%filetriggerpostun -- @NAMES@
+[ ! -x /usr/sbin/plinth-names ] || /usr/sbin/plinth-names update
+
+%files
+@FILES@

@@ -1,0 +1,70 @@
+//! The Debian package.
+
+use std::fs;
+use std::os::unix::fs::PermissionsExt;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use anyhow::{Context as _, Result};
+
+use crate::output;
+use crate::package::{EVENTS, Package, VERSION};
+
+const SCRIPTS: &[(&str, &str)] = &[
+    ("postinst", include_str!("../debian/postinst")),
+    ("prerm", include_str!("../debian/prerm")),
+    ("postrm", include_str!("../debian/postrm")),
+];
+
+/// Makes it in `out`; its file.
+pub fn pack(package: &Package, out: &Path) -> Result<PathBuf> {
+    let architecture = output(Command::new("dpkg").arg("--print-architecture"))?;
+    let (tree, architecture) = (&package.tree.0, architecture.trim());
+    add_control(package, architecture)?;
+    let file = out.join(format!("plinth_{VERSION}-{}_{architecture}.deb", package.revision));
+    let compression = if package.is_plain { "-Znone" } else { "-Zgzip" };
+    output(Command::new("dpkg-deb").args(["--root-owner-group", compression, "--build"]).arg(tree).arg(&file))?;
+    fs::remove_dir_all(tree.join("DEBIAN"))?;
+    Ok(file)
+}
+
+fn add_control(package: &Package, architecture: &str) -> Result<()> {
+    let tree = &package.tree;
+    let size = output(Command::new("du").args(["-sk", "--apparent-size"]).arg(&tree.0))?;
+    let libc = libc_version(&output(Command::new("readelf").arg("--version-info").arg(tree.0.join("usr/bin/plinth")))?);
+    let indented = |line: &str| format!(" {}", if line.is_empty() { "." } else { line });
+    let control = package
+        .fill(include_str!("../debian/control"), indented)
+        .replace("@ARCHITECTURE@", architecture)
+        .replace("@LIBC@", &libc.context("the program needs no version of libc")?)
+        .replace("@SIZE@", size.split_whitespace().next().unwrap_or("0"));
+    let files = package.paths(&["-type", "f"])?;
+    let sums = output(Command::new("md5sum").args(files.iter().map(|file| &file[1..])).current_dir(&tree.0))?;
+    let settings = files.iter().filter(|file| file.starts_with("/etc/")).map(|file| format!("{file}\n"));
+    let triggers = package.contested().map(|path| format!("interest-noawait {path}\n"));
+    tree.write("DEBIAN/control", 0o644, control)?;
+    tree.write("DEBIAN/md5sums", 0o644, sums)?;
+    tree.write("DEBIAN/conffiles", 0o644, settings.collect::<String>())?;
+    tree.write("DEBIAN/triggers", 0o644, triggers.collect::<String>())?;
+    for (name, script) in SCRIPTS {
+        tree.write(&format!("DEBIAN/{name}"), 0o755, format!("#!/bin/sh\n{EVENTS}{script}"))?;
+    }
+    Ok(fs::set_permissions(tree.0.join("DEBIAN"), fs::Permissions::from_mode(0o755))?)
+}
+
+/// The newest version of libc's symbols that the program names, in what `readelf --version-info` says.
+fn libc_version(said: &str) -> Option<String> {
+    let minor = |word: &str| word.strip_prefix("GLIBC_2.")?.split('.').next()?.parse::<u32>().ok();
+    said.split_whitespace().filter_map(minor).max().map(|minor| format!("2.{minor}"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_newest_libc_counts() {
+        assert_eq!(libc_version("Name: GLIBC_2.2.5\nName: GLIBC_2.34\nName: GLIBC_2.9"), Some("2.34".into()));
+        assert_eq!(libc_version("Name: GLIBC_PRIVATE"), None);
+    }
+}

@@ -1,0 +1,51 @@
+//! The RPM.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use anyhow::{Context as _, Result};
+
+use crate::output;
+use crate::package::{EVENTS, Package, VERSION};
+
+/// Makes it in `out`, with the folder `work` for rpmbuild; its file.
+pub fn pack(package: &Package, work: &Path, out: &Path) -> Result<PathBuf> {
+    let architecture = output(Command::new("rpm").args(["--eval", "%{_arch}"]))
+        .context("rpm and rpmbuild are needed (Debian's package rpm, or rpm-build)")?;
+    // Other folders are the system's.
+    let folders = package.paths(&["-type", "d"])?.into_iter().filter(|path| path.contains("/plinth"));
+    let files = package.paths(&["!", "-type", "d"])?.into_iter().map(|path| entry(&path));
+    let entries: Vec<String> = folders.map(|path| format!("%dir \"{path}\"")).chain(files).collect();
+    let spec = package
+        .fill(include_str!("../rpm/plinth.spec"), str::to_owned)
+        .replace("@EVENTS@", &EVENTS.replace('%', "%%"))
+        .replace("@NAMES@", &package.contested().collect::<Vec<_>>().join(" "))
+        .replace("@FILES@", &entries.join("\n"));
+    fs::write(work.join("plinth.spec"), spec)?;
+    let name = format!("plinth-{VERSION}-{}.{}.rpm", package.revision, architecture.trim());
+    let mut rpmbuild = Command::new("rpmbuild");
+    for definition in [
+        format!("tree {}", package.tree.0.display()),
+        format!("_topdir {}", work.display()),
+        format!("_dbpath {}", work.join("database").display()),
+        format!("_rpmdir {}", out.display()),
+        format!("_rpmfilename {name}"),
+        format!("_binary_payload w{}.gzdio", if package.is_plain { 0 } else { 9 }),
+    ] {
+        rpmbuild.arg("--define").arg(definition);
+    }
+    output(rpmbuild.args(["-bb", "--quiet"]).arg(work.join("plinth.spec")))?;
+    Ok(out.join(name))
+}
+
+/// A line of `%files`.
+fn entry(path: &str) -> String {
+    let kind = match path.strip_prefix("/usr/share/doc/plinth/") {
+        Some("LICENSE" | "libraries.gz") => "%license ",
+        Some(_) => "%doc ",
+        None if path.starts_with("/etc/") => "%config(noreplace) ",
+        None => "",
+    };
+    format!("{kind}\"{path}\"")
+}

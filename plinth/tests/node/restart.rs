@@ -1,0 +1,88 @@
+//! What a package's scripts and units ask: whether a restart harms anybody, and a device for a mount.
+
+use std::net::UdpSocket;
+
+use crate::rig::{Rig, text, until};
+
+fn says(rig: &Rig, args: &[&str], code: i32, words: &str) {
+    let said = rig.try_run(args);
+    assert!(said.status.code() == Some(code) && text(&said).contains(words), "{args:?}: {}", text(&said));
+}
+
+/// The first `N` nodes of a cluster with these `nodes`, once they have quorum.
+fn cluster<const N: usize>(nodes: u8, services: &str) -> [Rig; N] {
+    let port = UdpSocket::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
+    let node = |id| format!("<clusternode name=\"127.0.0.{id}\" nodeid=\"{id}\"/>");
+    let nodes: String = (1..=nodes).map(node).collect();
+    let mut rigs = [(); N].map(|()| Rig::new());
+    rigs[0].run(&["keygen"]);
+    let key = rigs[0].at("/etc/cluster/key");
+    for (at, rig) in rigs.iter_mut().enumerate() {
+        let all = format!(
+            "<cman port=\"{port}\"/><fence_daemon clean_start=\"1\"/><clusternodes>{nodes}</clusternodes>{services}"
+        );
+        rig.write(
+            "/etc/cluster/cluster.conf",
+            &format!("<cluster name=\"few\" config_version=\"1\">{all}</cluster>"),
+        );
+        rig.write("/etc/cluster/nodename", &format!("127.0.0.{}\n", at + 1));
+        if at > 0 {
+            std::fs::copy(&key, rig.at("/etc/cluster/key")).unwrap();
+        }
+        rig.start(&[]);
+    }
+    for rig in &rigs {
+        until("quorum", || rig.try_run(&["clustat", "-Q"]).status.success().then_some(()));
+    }
+    rigs
+}
+
+#[test]
+fn a_disk_in_use_and_a_lock_keep_a_member_from_its_restart() {
+    let [mut rig] = cluster(1, "");
+    let device = rig.run(&["attach", &rig.image("disk", 1)]);
+    let open = std::fs::File::open(device.trim()).unwrap();
+    says(&rig, &["restart"], 28, "gives up the disks that it had");
+    drop(open);
+    rig.run(&["detach", device.trim()]);
+    says(&rig, &["lock", "job", "--", crate::rig::PLINTH, "restart"], 28, "would lose the lock \"job\"");
+    until("nothing in the way", || rig.try_run(&["restart", "--check"]).status.success().then_some(()));
+    says(&rig, &["restart"], 1, "is not systemd's");
+    assert_eq!(rig.end("TERM"), Some(0), "{}", rig.log());
+}
+
+#[test]
+fn a_node_whose_vote_is_needed_is_not_restarted() {
+    let rigs: [Rig; 2] = cluster(3, "");
+    says(&rigs[0], &["restart", "--check"], 28, "would have 1 of the 2 votes");
+}
+
+#[test]
+fn a_target_that_is_a_service_is_in_the_way() {
+    let target = "<rm><primitive id=\"san\" agent=\"ocf:plinth:iSCSITarget\">\
+                  <params iqn=\"iqn.2026-01.com.example:san\" portals=\"127.0.0.1:PORT\"/></primitive></rm>";
+    let port = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
+    let [rig] = cluster(1, &target.replace("PORT", &port.to_string()));
+    until("the target", || text(&rig.try_run(&["crm_mon", "-1"])).contains("Started").then_some(()));
+    says(&rig, &["restart", "--check"], 28, "the target san is a service");
+}
+
+#[test]
+fn a_volume_is_waited_for_and_activated() {
+    let mut rig = Rig::new();
+    rig.write("disks/none", "");
+    rig.write("/etc/lvm/lvm.conf", &format!("devices {{ scan = [\"{}\"] }}\n", rig.at("disks").display()));
+    rig.start(&[]);
+    says(&rig, &["provide", "--timeout", "0", "/dev/my-vg/db"], 1, "\"my-vg\" not found");
+    let mut waits = rig.command(&["provide", "/dev/mapper/my--vg-db"]).spawn().unwrap();
+    rig.run(&["vgcreate", "my-vg", &rig.image("disks/a", 16)]);
+    for name in ["other", "db"] {
+        rig.run(&["lvcreate", "-an", "-Zn", "-n", name, "-L", "4M", "my-vg"]);
+    }
+    assert!(waits.wait().unwrap().success());
+    let names = rig.run(&["devices"]);
+    assert!(names.contains("/dev/my-vg/db") && !names.contains("/dev/my-vg/other"), "{names}");
+    let device = rig.run(&["provide", "--attach", "/dev/my-vg/other"]);
+    assert_eq!(rig.run(&["attach", "/dev/my-vg/other"]), device);
+    assert_eq!(rig.end("TERM"), Some(0), "{}", rig.log());
+}

@@ -1,0 +1,115 @@
+# In a Debian with systemd: what a person does with the package, until the machine is switched off with everything running.
+dpkg -i first.deb
+ours plinth plinthd tgtadm tgt-admin iscsiadm cman_tool pcs crm crm_mon clusvcadm clustat
+! systemctl -q is-active plinthd plinth-tgtd || fail "a daemon runs that nobody asked for"
+bash -c '. /usr/share/bash-completion/bash_completion; _completion_loader tgtadm; complete -p tgtadm' | grep -q _plinth || fail "no completions"
+mark installed
+
+# The target alone keeps its configuration.
+systemctl start plinth-tgtd
+truncate -s 16M /var/lib/plinth/mine.img
+tgtadm --lld iscsi --mode target --op new --tid 7 -T "$own_iqn"
+tgtadm --lld iscsi --mode logicalunit --op new --tid 7 --lun 1 -b /var/lib/plinth/mine.img
+tgtadm --lld iscsi --mode target --op bind --tid 7 -I ALL
+systemctl restart plinth-tgtd
+says 0 "$own_iqn" tgtadm --lld iscsi --mode target --op show
+systemctl stop plinth-tgtd
+mark "the target alone"
+
+# A machine in no cluster: a disk of the host's target, a replica of a volume, and a target that the host writes to.
+mkdir -p /etc/iscsi /srv/{disk,mirror,db,home}; iscsi-iname -g >/etc/iscsi/initiatorname.iscsi
+sed -i 's/^PLINTHD_OPTIONS=.*/PLINTHD_OPTIONS="--web 127.0.0.1:8443"/' /etc/default/plinth
+echo "a long secret" | plinth web passwd admin --stdin
+page() { (exec 3<>/dev/tcp/127.0.0.1/8443; printf 'GET / HTTP/1.0\r\nHost: 127.0.0.1:8443\r\n\r\n' >&3; head -n 1 <&3); }
+systemctl enable --now plinthd.socket plinthd
+iscsiadm -m node -T "$iqn" -p "$portal" -o new
+iscsiadm -m node -T "$iqn" -p "$portal" -o update -n node.startup -v automatic
+iscsiadm -m node -T "$iqn" -p "$portal" --login
+mkfs.ext4 -q "$(lun 1)"; mount "$(lun 1)" /srv/disk
+vgcreate own /dev/vdc; lvcreate -y -L 32M -n r0 own; lvcreate -y -L 4M -n spare own; plinth attach /dev/own/r0
+cp drbd.conf /etc/; drbdadm -- --force create-md r0; drbdadm up r0; drbdadm primary --force r0
+mirror=$(plinth attach /dev/drbd0)
+mkfs.ext4 -q -L mirror "$mirror"; mount "$mirror" /srv/mirror
+comes mirrored
+mark "log in"; await "logged in"
+load /srv/disk /srv/mirror
+before=$(pid plinthd)
+says 0 "plinthd is restarted" dpkg -i second.deb
+unload
+[ "$(pid plinthd)" != "$before" ] || fail "the old daemon still runs"
+says 0 "-2" dpkg-query -W plinth
+says 0 200 page
+comes mirrored
+intact /srv/disk /srv/mirror
+mark upgraded; await "logged out"
+
+# Whoever has a disk mounted keeps the package.
+says 1 "unmount them first" dpkg -r plinth
+systemctl -q is-active plinthd || fail "the daemon does not run any more"
+intact /srv/disk
+umount /srv/disk /srv/mirror
+mark "not removed"
+
+# This kernel's FUSE does not hold requests for the next daemon.
+truncate -s 1M /root/file.img
+exec 5<"$(plinth attach --backend fuse /root/file.img)"
+says 28 "the FUSE of this kernel" plinth restart
+exec 5<&-
+plinth detach /root/file.img
+
+# A cluster of one, whose service is an address and a unit of systemd.
+printf '[Service]\nExecStart=/bin/sleep infinity\n' >/etc/systemd/system/web.service
+systemctl daemon-reload
+plinth cluster init one 10.0.2.15
+systemctl restart plinthd
+comes 'clustat -Q'
+pcs resource create www ocf:plinth:IPaddr2 ip=10.0.2.80 --group site
+pcs resource create web systemd:web op monitor interval=5s --group site
+comes served
+before=$(pid web); kill -9 "$before"
+comes 'served && [ "$(pid web)" != "$before" ] && crm_mon -1 | grep -q "web.*Started"'
+says 28 'would lose the lock "job"' plinth lock job -- plinth restart
+before=$(pid web)
+says 0 "plinthd is restarted" dpkg -i second.deb
+comes 'crm_mon -1 | grep -q "web.*Started"'
+served && [ "$(pid web)" = "$before" ] || fail "the upgrade has touched the service"
+mark "a service stays"
+
+# The whole stack, as /etc/fstab says.
+comes "[ -b $(lun 3) ]"
+lvmconf --enable-cluster
+vgcreate -cy data "$(lun 2)"; lvcreate -y -L 160M -n home data
+mkfs.gfs2 -O -t one:home -j 1 -J 8 /dev/data/home
+vgcreate far "$(lun 3)"; lvcreate -y -L 32M -n db far
+mkfs.ext4 -q -L db "$(plinth attach /dev/far/db)"
+cat >/etc/fstab <<'END'
+/dev/data/home  /srv/home    gfs2  _netdev,noatime  0 0
+LABEL=db        /srv/db      ext4  _netdev,x-systemd.requires=plinth-attach@dev-far-db.service  0 2
+LABEL=mirror    /srv/mirror  ext4  _netdev,x-systemd.requires=plinth-attach@dev-drbd0.service   0 2
+END
+systemctl enable plinth-volumes plinth-drbd plinth-drbd-disk@dev-own-r0
+systemctl start srv-{home,db,mirror}.mount
+load /srv/home /srv/db /srv/mirror
+before=$(pid plinthd)
+says 0 "the GFS2 at /srv/home would end with it" dpkg -i second.deb
+[[ $said == *"is mounted at /srv/db"*"the old one runs on"* ]] || fail "$said"
+says 1 "unmount it first" dpkg -r plinth
+unload
+systemctl stop srv-home.mount
+says 1 "is mounted at /srv/db" dpkg -r plinth
+# The old daemon still does all, though its file is gone.
+systemctl start srv-home.mount
+[ "$(pid plinthd)" = "$before" ] || fail "the daemon was restarted under its mounts"
+[[ $(plinth status || true) == *"Its program was replaced"* ]] || fail "the status does not tell of the new program"
+intact /srv/home /srv/db /srv/mirror
+systemctl stop srv-{home,db,mirror}.mount
+plinth restart
+systemctl start srv-{home,db,mirror}.mount
+[[ $(plinth status || true) != *"Its program was replaced"* ]] || fail "the old program still runs"
+mark "mounts stay"
+
+# Nothing of this is synced, and one of the mounts is not known to need the network.
+comes mirrored
+mount "$(lun 1)" /srv/disk
+for dir in disk db mirror home; do echo "the last words" >/srv/$dir/last; done
+mark "switched off"

@@ -1,0 +1,145 @@
+//! The image of packaging/container, built and run by buildah in a chroot, on a Debian of our own making: that needs no engine and
+//! no registry. Capabilities and seccomp are those of Podman's containers.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use serde_json::{Value, json};
+
+use super::LIMIT;
+use crate::command::{Guard, Run, until};
+use crate::node::{Node, terminate};
+use crate::packages;
+use crate::star::{Host, STORAGE, STRANGER, Star};
+use crate::target::{Kind, Programs, our_binary, sparse_file, tail};
+
+const CONTAINERFILE: &str = include_str!("../../../../packaging/container/Containerfile");
+const DEFAULT_PROFILE: &str = "/usr/share/containers/seccomp.json";
+const IQN: &str = "iqn.2026-11.org.plinth.package:container";
+const PATIENCE: Duration = Duration::from_secs(120);
+
+/// The image with its storage, and the machine that it runs on.
+struct Container {
+    dir: PathBuf,
+    namespace: String,
+    entrypoint: Vec<String>,
+}
+
+impl Container {
+    fn buildah(&self) -> Run {
+        let entered = Run::new("nsenter").arg(format!("--net=/run/netns/{}", self.namespace));
+        let buildah = entered.args(["buildah", "--storage-driver", "vfs", "--root"]).arg(self.dir.join("storage"));
+        buildah.arg("--runroot").arg(self.dir.join("run")).env("BUILDAH_ISOLATION", "chroot").limit(LIMIT)
+    }
+
+    fn build(&mut self, base: &Path, job: &Path) -> Result<()> {
+        self.buildah().args(["from", "--name", "base", "scratch"]).success()?;
+        self.buildah().args(["copy", "base"]).arg(base).arg("/").success()?;
+        self.buildah().args(["commit", "--rm", "base", "base"]).success()?;
+        let context = self.dir.join("context");
+        fs::create_dir(&context)?;
+        fs::write(context.join("Containerfile"), CONTAINERFILE)?;
+        fs::hard_link(job.join("first.deb"), context.join("plinth_1.deb"))?;
+        let words = ["build", "--pull-never", "--format=docker", "--build-arg=BASE=localhost/base", "--tag=plinth"];
+        self.buildah().args(words).arg(context).success()?;
+        let image = self.buildah().args(["inspect", "--type=image", "plinth"]).success()?.stdout;
+        let image: Value = serde_json::from_str(&image)?;
+        self.entrypoint = serde_json::from_value(image["OCIv1"]["config"]["Entrypoint"].clone())?;
+        let mut profile: Value = serde_json::from_slice(&fs::read(DEFAULT_PROFILE)?)?;
+        let calls = ["io_uring_setup", "io_uring_enter", "io_uring_register"];
+        let rules = profile["syscalls"].as_array_mut().context("the seccomp profile has no rules")?;
+        rules.push(json!({ "names": calls, "action": "SCMP_ACT_ALLOW" }));
+        let allowing = self.dir.join("seccomp.json");
+        fs::write(&allowing, profile.to_string())?;
+        for (name, profile) in [("default", Path::new(DEFAULT_PROFILE)), ("allowing", &allowing)] {
+            let option = format!("--security-opt=seccomp={}", profile.display());
+            self.buildah().args(["from", "--pull-never", &option, "--name", name, "localhost/plinth"]).success()?;
+        }
+        Ok(())
+    }
+
+    /// A command in the container of that name, with the volumes of docs/install.md and no capability.
+    fn command(&self, name: &str) -> Run {
+        let volumes = [("state", "/var/lib/plinth"), ("disks", "/srv"), ("tgt", "/etc/tgt:ro"), ("keys", "/etc/cluster/keys:ro")];
+        let volumes = volumes.map(|(from, to)| format!("--volume={}:{to}", self.dir.join(from).display()));
+        self.buildah().args(["run", "--cap-drop=all"]).args(volumes).args([name, "--"])
+    }
+
+    fn start(&self) -> Result<Running> {
+        let log = self.dir.join("container.log");
+        let running = Running(self.command("allowing").args(&self.entrypoint).background(&log)?);
+        let served = || Ok(self.command("allowing").args(["tgtadm", "-m", "target", "-o", "show"]).output()?.stdout);
+        until(PATIENCE, "the container has its unit", || served().map(|said: String| said.contains("/srv/disk.img").then_some(())))
+            .with_context(|| tail(&log, 20))?;
+        Ok(running)
+    }
+}
+
+/// buildah hands SIGTERM on, and leaves the daemon behind if it is killed.
+struct Running(Guard);
+
+impl Drop for Running {
+    fn drop(&mut self) {
+        if terminate(&self.0).is_ok() {
+            let _ = self.0.wait(PATIENCE);
+        }
+    }
+}
+
+/// Runs the case on the Debian in `base`, with the package in `job`.
+pub fn run(base: &Path, job: &Path, scratch: &Path) -> Result<()> {
+    packages::require(&[("buildah", "buildah"), ("golang-github-containers-common", DEFAULT_PROFILE)])?;
+    let (star, dir) = (Star::make(2)?, scratch.join("container"));
+    for folder in ["state", "disks", "tgt", "keys"] {
+        fs::create_dir_all(dir.join(folder))?;
+    }
+    sparse_file(&dir.join("disks/disk.img"), 4 << 20)?;
+    let targets = format!("<target {IQN}>\nbacking-store /srv/disk.img\n</target>\n");
+    fs::write(dir.join("tgt/targets.conf"), targets)?;
+    let programs = Programs::locate(Kind::Ours, &dir)?;
+    let nodes = cluster(&star, &programs, &dir)?;
+    let mut container = Container { dir: dir.clone(), namespace: star.namespace(STORAGE), entrypoint: Vec::new() };
+    container.build(base, job)?;
+
+    let refused = container.command("default").args(&container.entrypoint).limit(PATIENCE).output()?;
+    ensure!(!refused.ok() && refused.text().contains("seccomp filter"), "by the default profile: {}", refused.text());
+
+    let _running = container.start()?;
+    let (data, sent) = (dir.join("data"), "from outside".repeat(1 << 16));
+    fs::write(&data, &sent)?;
+    let outside = Run::new("nsenter").arg(format!("--net=/run/netns/{}", star.namespace(STRANGER))).arg(our_binary()?);
+    let copy = outside.args(["iscsi", "copy", "--verify", "--initiator", "iqn.2026-11.org.plinth.package:outside"]).arg(&data);
+    copy.arg(format!("iscsi://{}/{IQN}/1", STORAGE.address())).env("PLINTH_ROOT", &dir).limit(PATIENCE).success()?;
+    ensure!(fs::read(dir.join("disks/disk.img"))?.starts_with(sent.as_bytes()), "the volume has not what was written");
+
+    // One of two nodes has quorum by the witness's vote alone.
+    let [stays, mut dies] = nodes;
+    let has_votes = |votes: u32| {
+        let said = || stays.command("cman_tool").arg("status").output().map(|said| said.text());
+        let has = |said: String| said.contains(&format!("Total votes: {votes}\n")) && !said.contains("blocked");
+        until(PATIENCE, &format!("{votes} votes"), || Ok(has(said()?).then_some(()))).with_context(|| tail(stays.log(), 20))
+    };
+    has_votes(3)?;
+    dies.kill()?;
+    has_votes(2)?;
+    ensure!(dir.join("state/witness").exists(), "the witness keeps nothing in its volume");
+    Ok(())
+}
+
+/// Two nodes whose witness is the container, which gets their key.
+fn cluster(star: &Star, programs: &Programs, dir: &Path) -> Result<[Node; 2]> {
+    let [one, two, witness] = [Host(1), Host(2), STORAGE].map(|host| host.address().to_string());
+    let made = dir.join("made");
+    let init = Run::new(our_binary()?).args(["cluster", "init", "pair", &one, &two, "--witness", &witness]);
+    init.env("PLINTH_ROOT", &made).success()?;
+    fs::copy(made.join("etc/cluster/key"), dir.join("keys/pair"))?;
+    let start = |number: u8| {
+        let place = dir.join(format!("node{number}"));
+        fs::create_dir_all(&place)?;
+        Run::new("cp").arg("-a").arg(&made).arg(place.join("root")).success()?;
+        Node::start(programs, &place, Some(&star.namespace(Host(number))))
+    };
+    Ok([start(1)?, start(2)?])
+}

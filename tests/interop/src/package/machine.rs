@@ -1,0 +1,139 @@
+//! A guest with systemd, started twice. The host has its iSCSI disks and its replica's peer, and writes to its target.
+
+use std::fs;
+use std::path::Path;
+use std::sync::mpsc::{Receiver, RecvTimeoutError, channel};
+use std::time::Duration;
+
+use anyhow::{Context, Result, anyhow, ensure};
+
+use super::{LIBRARY, debian};
+use crate::command::Run;
+use crate::kernel::guest::{Guest, Machine};
+use crate::kernel::image;
+use crate::node::Node;
+use crate::target::{Kind, Lun, Options, Programs, Target, free_port, sparse_file};
+
+const IQN: &str = "iqn.2026-11.org.plinth.package:host";
+const GUESTS_IQN: &str = "iqn.2026-11.org.plinth.package:guest";
+/// Of each start; it is emulated, and the host may be busy.
+const LIFE: Duration = Duration::from_secs(1800);
+const BLOCK: usize = 4096;
+/// Of the guest's unit.
+const BLOCKS: usize = 4096;
+
+/// drbd.conf; each side sees the other one at an address of qemu's.
+fn configuration(host: &str, disk: &Path, [hosts, guests]: [String; 2]) -> String {
+    format!(
+        "global {{ usage-count no; }}\nresource r0 {{\n device minor 0; meta-disk internal;\n net {{ connect-int 1; ping-timeout 100; }}\n \
+         disk {{ c-plan-ahead 0; resync-rate 200M; c-min-rate 0; }}\n startup {{ become-primary-on guest; }}\n \
+         on {host} {{ disk {}; address {hosts}; }}\n on guest {{ disk /dev/own/r0; address {guests}; }}\n}}\n",
+        disk.display()
+    )
+}
+
+/// Runs the case with the Debian in `system` and the packages in `job`.
+pub fn run(system: &Path, job: &Path, dir: &Path, logs: &Path) -> Result<()> {
+    let kernel = image::prepare()?;
+    let programs = Programs::locate(Kind::Ours, dir)?;
+    let mut target = Target::start(&programs, &dir.join("target"), Options::loopback(1)?)?;
+    target.add_target(1, IQN)?;
+    for (number, mib) in [(1, 64), (2, 200), (3, 64)] {
+        let path = dir.join(format!("lun{number}.img"));
+        sparse_file(&path, mib << 20)?;
+        target.add_lun(1, &Lun { number, path, ..Lun::default() })?;
+    }
+    let (here, there, portal) = (free_port()?, free_port()?, free_port()?);
+    let (copy, host) = (dir.join("replica.img"), fs::read_to_string("/proc/sys/kernel/hostname")?);
+    sparse_file(&copy, 32 << 20)?;
+    let peer = Node::start(&programs, &dir.join("peer"), None)?;
+    let seen = [here, there].map(|address| address.to_string());
+    fs::write(peer.root().join("etc/drbd.conf"), configuration(host.trim(), &copy, seen))?;
+    let seen = [format!("10.0.2.2:{}", here.port()), "10.0.2.15:7789".to_owned()];
+    fs::write(job.join("drbd.conf"), configuration("host", &copy, seen))?;
+    peer.command("drbdadm").args(["--", "--force", "create-md", "r0"]).success()?;
+    peer.command("drbdadm").args(["up", "r0"]).success()?;
+
+    let values = format!("iqn={IQN} own_iqn={GUESTS_IQN} portal=10.0.2.2:{}\n", target.portals()[0].port());
+    let library = [LIBRARY, &values, include_str!("../../guest/package/machine.sh")].concat();
+    fs::write(job.join("first.sh"), library.clone() + include_str!("../../guest/package/first.sh"))?;
+    fs::write(job.join("second.sh"), library + include_str!("../../guest/package/second.sh"))?;
+    let [jobs, root, own] = ["job.img", "root.img", "own.img"].map(|name| dir.join(name));
+    debian::image(job, &jobs, "2G")?;
+    debian::image(system, &root, "2G")?;
+    sparse_file(&own, 64 << 20)?;
+    let machine = Machine {
+        memory_mib: 1536,
+        forwards: vec![(there.port(), 7789), (portal.port(), 3260)],
+        disks: vec![jobs],
+        kept_disks: vec![root, own],
+        bare: true,
+        ..Machine::new(LIFE)
+    };
+    let boot = |name: &str| {
+        let (values, script) = ([("job", format!("{name}.sh"))], include_str!("../../guest/package/boot.sh"));
+        Guest::boot(&kernel, &logs.join(name), &values, script, &machine)
+    };
+
+    let mut guest = boot("first")?;
+    through_the_upgrade(&mut guest, &peer, &portal.to_string())?;
+    guest.mark("switched off", LIFE)?;
+    guest.finish()?;
+    [dir.join("lun1.img"), copy].iter().try_for_each(|disk| was_unmounted(disk))?;
+    let mut guest = boot("second")?;
+    guest.mark("the RPM", LIFE)?;
+    guest.finish()
+}
+
+/// A session to the guest's target is written to while the package is upgraded.
+fn through_the_upgrade(guest: &mut Guest, peer: &Node, portal: &str) -> Result<()> {
+    guest.mark("log in", LIFE)?;
+    peer.record(GUESTS_IQN, portal, &[])?;
+    let disks = peer.login(GUESTS_IQN, portal)?;
+    let device = &disks.first().context("the guest's target has no disk")?.device;
+    let (end, ended) = channel();
+    let written = std::thread::scope(|scope| {
+        let writer = scope.spawn(move || write_until(device, &ended));
+        let upgraded = guest.say("logged in").and_then(|()| guest.mark("upgraded", LIFE));
+        drop(end);
+        upgraded.and(writer.join().map_err(|_| anyhow!("a thread panicked"))?)
+    })?;
+    let read = dd().arg(format!("if={}", device.display())).args(["iflag=direct", &format!("count={written}")]);
+    ensure!(read.success()?.stdout == (0..written).map(block).collect::<String>(), "acknowledged writes are lost");
+    println!("       {written} writes of the host's session went through the upgrade");
+    peer.logout(GUESTS_IQN, portal)?;
+    guest.say("logged out")
+}
+
+fn dd() -> Run {
+    Run::new("dd").arg(format!("bs={BLOCK}")).limit(Duration::from_secs(180))
+}
+
+fn block(number: usize) -> String {
+    format!("{number:08}").repeat(BLOCK / 8)
+}
+
+/// Block after block; how many.
+fn write_until(device: &Path, ended: &Receiver<()>) -> Result<usize> {
+    for number in 0..BLOCKS {
+        let pause = ended.recv_timeout(Duration::from_millis(200));
+        let write = dd().arg(format!("of={}", device.display())).args(["oflag=direct", &format!("seek={number}")]);
+        write.input(&block(number)).success()?;
+        if pause != Err(RecvTimeoutError::Timeout) {
+            return Ok(number + 1);
+        }
+    }
+    Ok(BLOCKS)
+}
+
+/// The ext4 in this file needs no recovery, and has what was written last.
+fn was_unmounted(disk: &Path) -> Result<()> {
+    let ask = |request| Run::new("debugfs").args(["-R", request]).arg(disk).success().map(|said| said.stdout);
+    let (features, last) = (ask("features")?, ask("cat last")?);
+    ensure!(
+        features.contains("has_journal") && !features.contains("needs_recovery") && last == "the last words\n",
+        "{} was not unmounted when the guest ended: {features} {last:?}",
+        disk.display()
+    );
+    Ok(())
+}
