@@ -23,7 +23,9 @@ pub fn pack(package: &Package, out: &Path) -> Result<PathBuf> {
     add_control(package, architecture)?;
     let file = out.join(format!("plinth_{VERSION}-{}_{architecture}.deb", package.revision));
     let compression = if package.is_plain { "-Znone" } else { "-Zgzip" };
-    output(Command::new("dpkg-deb").args(["--root-owner-group", compression, "--build"]).arg(tree).arg(&file))?;
+    output(
+        Command::new("dpkg-deb").args(["--root-owner-group", compression, "--build"]).arg(tree).arg(&file),
+    )?;
     fs::remove_dir_all(tree.join("DEBIAN"))?;
     Ok(file)
 }
@@ -31,7 +33,9 @@ pub fn pack(package: &Package, out: &Path) -> Result<PathBuf> {
 fn add_control(package: &Package, architecture: &str) -> Result<()> {
     let tree = &package.tree;
     let size = output(Command::new("du").args(["-sk", "--apparent-size"]).arg(&tree.0))?;
-    let libc = libc_version(&output(Command::new("readelf").arg("--version-info").arg(tree.0.join("usr/bin/plinth")))?);
+    let libc = libc_version(&output(
+        Command::new("readelf").arg("--version-info").arg(tree.0.join("usr/bin/plinth")),
+    )?);
     let indented = |line: &str| format!(" {}", if line.is_empty() { "." } else { line });
     let control = package
         .fill(include_str!("../debian/control"), indented)

@@ -67,13 +67,16 @@ impl Package {
 
     /// Where another package may put a tool with the name of one of ours.
     pub fn contested(&self) -> impl Iterator<Item = String> {
-        self.tools.iter().flat_map(|tool| ["/sbin", "/usr/sbin", "/usr/bin"].map(|dir| format!("{dir}/{tool}")))
+        self.tools
+            .iter()
+            .flat_map(|tool| ["/sbin", "/usr/sbin", "/usr/bin"].map(|dir| format!("{dir}/{tool}")))
     }
 
     /// The paths, from `/`, of those entries that pass `test`, which is one of find(1); sorted.
     pub fn paths(&self, test: &[&str]) -> Result<Vec<String>> {
         let mut find = Command::new("find");
-        let found = output(find.arg(&self.tree.0).args(["-mindepth", "1"]).args(test).args(["-printf", "/%P\\n"]))?;
+        let found =
+            output(find.arg(&self.tree.0).args(["-mindepth", "1"]).args(test).args(["-printf", "/%P\\n"]))?;
         let mut all: Vec<String> = found.lines().map(str::to_owned).collect();
         all.sort();
         Ok(all)
@@ -157,7 +160,8 @@ fn add_help(tree: &Tree, commands: &Commands) -> Result<()> {
         tree.write_gz(&format!("usr/share/man/man8/{page}.8"), &text)?;
     }
     let help = output(Command::new("sh").arg(tree.0.join("usr/sbin").join(NAMES)).arg("--help"))?;
-    let subject = Subject { page: NAMES, command: NAMES, about: "whose tool a name is, Plinth's or another package's" };
+    let subject =
+        Subject { page: NAMES, command: NAMES, about: "whose tool a name is, Plinth's or another package's" };
     let text = manual::page(subject, VERSION, &[(NAMES.to_owned(), help)]);
     tree.write_gz(&format!("usr/share/man/man8/{NAMES}.8"), &text)?;
     let mut names = vec!["plinth".to_owned()];

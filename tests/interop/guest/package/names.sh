@@ -105,9 +105,9 @@ fi
 dpkg --force-depends --no-triggers --unpack $stock/{lvm2,gfs2-utils}_*.deb
 echo "a long secret" | plinth web passwd admin --stdin
 state=/var/lib/plinth
-mkdir -p $state/{cluster,web,kept/1,reservations} /etc/plinth/lvs /etc/cluster
-made="$state/cluster/state $state/web/certificate $state/tgtd.0.json $state/witness"
-stays="$state/kept/1/data $state/reservations/unit $state/instance-id $state/gate.0.json $state/mine.img /etc/plinth/web.crt /etc/cluster/key /etc/mine.conf"
+mkdir -p $state/{cluster,web,kept/1,reservations,witness} /etc/plinth/lvs /etc/cluster
+made="$state/cluster/state $state/web/certificate $state/tgtd.0.json"
+stays="$state/kept/1/data $state/reservations/unit $state/instance-id $state/gate.0.json $state/witness/pair $state/mine.img /etc/plinth/web.crt /etc/cluster/key /etc/mine.conf"
 touch $made $stays
 ln -s /etc/mine.conf /etc/plinth/lvs/
 says 0 "$state/kept" dpkg --purge plinth

@@ -30,7 +30,8 @@ struct Container {
 impl Container {
     fn buildah(&self) -> Run {
         let entered = Run::new("nsenter").arg(format!("--net=/run/netns/{}", self.namespace));
-        let buildah = entered.args(["buildah", "--storage-driver", "vfs", "--root"]).arg(self.dir.join("storage"));
+        let buildah =
+            entered.args(["buildah", "--storage-driver", "vfs", "--root"]).arg(self.dir.join("storage"));
         buildah.arg("--runroot").arg(self.dir.join("run")).env("BUILDAH_ISOLATION", "chroot").limit(LIMIT)
     }
 
@@ -42,7 +43,8 @@ impl Container {
         fs::create_dir(&context)?;
         fs::write(context.join("Containerfile"), CONTAINERFILE)?;
         fs::hard_link(job.join("first.deb"), context.join("plinth_1.deb"))?;
-        let words = ["build", "--pull-never", "--format=docker", "--build-arg=BASE=localhost/base", "--tag=plinth"];
+        let words =
+            ["build", "--pull-never", "--format=docker", "--build-arg=BASE=localhost/base", "--tag=plinth"];
         self.buildah().args(words).arg(context).success()?;
         let image = self.buildah().args(["inspect", "--type=image", "plinth"]).success()?.stdout;
         let image: Value = serde_json::from_str(&image)?;
@@ -55,14 +57,21 @@ impl Container {
         fs::write(&allowing, profile.to_string())?;
         for (name, profile) in [("default", Path::new(DEFAULT_PROFILE)), ("allowing", &allowing)] {
             let option = format!("--security-opt=seccomp={}", profile.display());
-            self.buildah().args(["from", "--pull-never", &option, "--name", name, "localhost/plinth"]).success()?;
+            self.buildah()
+                .args(["from", "--pull-never", &option, "--name", name, "localhost/plinth"])
+                .success()?;
         }
         Ok(())
     }
 
     /// A command in the container of that name, with the volumes of docs/install.md and no capability.
     fn command(&self, name: &str) -> Run {
-        let volumes = [("state", "/var/lib/plinth"), ("disks", "/srv"), ("tgt", "/etc/tgt:ro"), ("keys", "/etc/cluster/keys:ro")];
+        let volumes = [
+            ("state", "/var/lib/plinth"),
+            ("disks", "/srv"),
+            ("tgt", "/etc/tgt:ro"),
+            ("keys", "/etc/cluster/keys:ro"),
+        ];
         let volumes = volumes.map(|(from, to)| format!("--volume={}:{to}", self.dir.join(from).display()));
         self.buildah().args(["run", "--cap-drop=all"]).args(volumes).args([name, "--"])
     }
@@ -70,9 +79,12 @@ impl Container {
     fn start(&self) -> Result<Running> {
         let log = self.dir.join("container.log");
         let running = Running(self.command("allowing").args(&self.entrypoint).background(&log)?);
-        let served = || Ok(self.command("allowing").args(["tgtadm", "-m", "target", "-o", "show"]).output()?.stdout);
-        until(PATIENCE, "the container has its unit", || served().map(|said: String| said.contains("/srv/disk.img").then_some(())))
-            .with_context(|| tail(&log, 20))?;
+        let served =
+            || Ok(self.command("allowing").args(["tgtadm", "-m", "target", "-o", "show"]).output()?.stdout);
+        until(PATIENCE, "the container has its unit", || {
+            served().map(|said: String| said.contains("/srv/disk.img").then_some(()))
+        })
+        .with_context(|| tail(&log, 20))?;
         Ok(running)
     }
 }
@@ -100,32 +112,48 @@ pub fn run(base: &Path, job: &Path, scratch: &Path) -> Result<()> {
     fs::write(dir.join("tgt/targets.conf"), targets)?;
     let programs = Programs::locate(Kind::Ours, &dir)?;
     let nodes = cluster(&star, &programs, &dir)?;
-    let mut container = Container { dir: dir.clone(), namespace: star.namespace(STORAGE), entrypoint: Vec::new() };
+    let mut container =
+        Container { dir: dir.clone(), namespace: star.namespace(STORAGE), entrypoint: Vec::new() };
     container.build(base, job)?;
 
     let refused = container.command("default").args(&container.entrypoint).limit(PATIENCE).output()?;
-    ensure!(!refused.ok() && refused.text().contains("seccomp filter"), "by the default profile: {}", refused.text());
+    ensure!(
+        !refused.ok() && refused.text().contains("seccomp filter"),
+        "by the default profile: {}",
+        refused.text()
+    );
 
     let _running = container.start()?;
     let (data, sent) = (dir.join("data"), "from outside".repeat(1 << 16));
     fs::write(&data, &sent)?;
-    let outside = Run::new("nsenter").arg(format!("--net=/run/netns/{}", star.namespace(STRANGER))).arg(our_binary()?);
-    let copy = outside.args(["iscsi", "copy", "--verify", "--initiator", "iqn.2026-11.org.plinth.package:outside"]).arg(&data);
-    copy.arg(format!("iscsi://{}/{IQN}/1", STORAGE.address())).env("PLINTH_ROOT", &dir).limit(PATIENCE).success()?;
-    ensure!(fs::read(dir.join("disks/disk.img"))?.starts_with(sent.as_bytes()), "the volume has not what was written");
+    let outside =
+        Run::new("nsenter").arg(format!("--net=/run/netns/{}", star.namespace(STRANGER))).arg(our_binary()?);
+    let copy = outside
+        .args(["iscsi", "copy", "--verify", "--initiator", "iqn.2026-11.org.plinth.package:outside"])
+        .arg(&data);
+    copy.arg(format!("iscsi://{}/{IQN}/1", STORAGE.address()))
+        .env("PLINTH_ROOT", &dir)
+        .limit(PATIENCE)
+        .success()?;
+    ensure!(
+        fs::read(dir.join("disks/disk.img"))?.starts_with(sent.as_bytes()),
+        "the volume has not what was written"
+    );
+
+    ensure!(dir.join("state/instance-id").exists(), "the target keeps nothing in its volume");
 
     // One of two nodes has quorum by the witness's vote alone.
     let [stays, mut dies] = nodes;
     let has_votes = |votes: u32| {
         let said = || stays.command("cman_tool").arg("status").output().map(|said| said.text());
-        let has = |said: String| said.contains(&format!("Total votes: {votes}\n")) && !said.contains("blocked");
-        until(PATIENCE, &format!("{votes} votes"), || Ok(has(said()?).then_some(()))).with_context(|| tail(stays.log(), 20))
+        let has =
+            |said: String| said.contains(&format!("Total votes: {votes}\n")) && !said.contains("blocked");
+        until(PATIENCE, &format!("{votes} votes"), || Ok(has(said()?).then_some(())))
+            .with_context(|| tail(stays.log(), 20))
     };
     has_votes(3)?;
     dies.kill()?;
-    has_votes(2)?;
-    ensure!(dir.join("state/witness").exists(), "the witness keeps nothing in its volume");
-    Ok(())
+    has_votes(2)
 }
 
 /// Two nodes whose witness is the container, which gets their key.

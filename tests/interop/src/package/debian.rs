@@ -17,8 +17,7 @@ pub const OTHERS: &str =
     "lvm2 drbd-utils gfs2-utils ipvsadm keepalived pacemaker-cli-utils pcs crmsh tgt open-iscsi";
 const WHOLE: &str = "systemd,systemd-sysv,udev,kmod,procps,iproute2,e2fsprogs,bash-completion,rpm";
 /// What scripts of packages call.
-const BARE: &str =
-    "bash dash coreutils dpkg grep sed mawk gzip findutils diffutils passwd base-passwd libc-bin init-system-helpers rpm";
+const BARE: &str = "bash dash coreutils dpkg grep sed mawk gzip findutils diffutils passwd base-passwd libc-bin init-system-helpers rpm";
 const LONG: Duration = Duration::from_secs(1200);
 
 /// What `make` puts into a folder, by the archive and the release, unless that is there.
@@ -67,7 +66,13 @@ pub fn bare() -> Result<PathBuf> {
 /// A file system in the file `to`, with all that is in `dir`.
 pub fn image(dir: &Path, to: &Path, size: &str) -> Result<()> {
     packages::require(&[("e2fsprogs", "mke2fs")])?;
-    Run::new("mke2fs").args(["-q", "-t", "ext4", "-d"]).args([dir, to]).arg(size).limit(LONG).success().map(drop)
+    Run::new("mke2fs")
+        .args(["-q", "-t", "ext4", "-d"])
+        .args([dir, to])
+        .arg(size)
+        .limit(LONG)
+        .success()
+        .map(drop)
 }
 
 /// Where this machine has its own release from, and that release's name.

@@ -98,8 +98,12 @@ fn through_the_upgrade(guest: &mut Guest, peer: &Node, portal: &str) -> Result<(
         drop(end);
         upgraded.and(writer.join().map_err(|_| anyhow!("a thread panicked"))?)
     })?;
-    let read = dd().arg(format!("if={}", device.display())).args(["iflag=direct", &format!("count={written}")]);
-    ensure!(read.success()?.stdout == (0..written).map(block).collect::<String>(), "acknowledged writes are lost");
+    let read =
+        dd().arg(format!("if={}", device.display())).args(["iflag=direct", &format!("count={written}")]);
+    ensure!(
+        read.success()?.stdout == (0..written).map(block).collect::<String>(),
+        "acknowledged writes are lost"
+    );
     println!("       {written} writes of the host's session went through the upgrade");
     peer.logout(GUESTS_IQN, portal)?;
     guest.say("logged out")
@@ -117,7 +121,8 @@ fn block(number: usize) -> String {
 fn write_until(device: &Path, ended: &Receiver<()>) -> Result<usize> {
     for number in 0..BLOCKS {
         let pause = ended.recv_timeout(Duration::from_millis(200));
-        let write = dd().arg(format!("of={}", device.display())).args(["oflag=direct", &format!("seek={number}")]);
+        let write =
+            dd().arg(format!("of={}", device.display())).args(["oflag=direct", &format!("seek={number}")]);
         write.input(&block(number)).success()?;
         if pause != Err(RecvTimeoutError::Timeout) {
             return Ok(number + 1);
@@ -131,7 +136,9 @@ fn was_unmounted(disk: &Path) -> Result<()> {
     let ask = |request| Run::new("debugfs").args(["-R", request]).arg(disk).success().map(|said| said.stdout);
     let (features, last) = (ask("features")?, ask("cat last")?);
     ensure!(
-        features.contains("has_journal") && !features.contains("needs_recovery") && last == "the last words\n",
+        features.contains("has_journal")
+            && !features.contains("needs_recovery")
+            && last == "the last words\n",
         "{} was not unmounted when the guest ended: {features} {last:?}",
         disk.display()
     );

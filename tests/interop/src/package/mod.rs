@@ -16,7 +16,8 @@ use crate::command::Run;
 use crate::packages;
 use crate::target::{our_binary, tail};
 
-const LIBRARY: &str = concat!(include_str!("../../guest/lib.sh"), include_str!("../../guest/package/common.sh"));
+const LIBRARY: &str =
+    concat!(include_str!("../../guest/lib.sh"), include_str!("../../guest/package/common.sh"));
 /// Of what takes seconds on an idle machine.
 const LIMIT: Duration = Duration::from_secs(900);
 
@@ -99,7 +100,8 @@ fn pack(dir: &Path, job: &Path) -> Result<()> {
     Run::new("strip").arg("-o").arg(&program).arg(our_binary()?).limit(LIMIT).success()?;
     let make = |name: &str, revision: &str| -> Result<()> {
         let words = ["--format", "deb,rpm", "--plain", "--revision", revision, "--program"];
-        let made = Run::new(&packer).args(words).arg(&program).arg("--out").arg(job).limit(LIMIT).success()?;
+        let made =
+            Run::new(&packer).args(words).arg(&program).arg("--out").arg(job).limit(LIMIT).success()?;
         made.stdout.lines().map(Path::new).try_for_each(|file| {
             let format = file.extension().context("the packer did not say where the package is")?;
             Ok(fs::rename(file, job.join(name).with_extension(format))?)
