@@ -16,7 +16,7 @@ use crate::cluster::gfs2::at_once;
 use crate::cluster::rig::PATIENCE;
 
 /// Those of each run of the tests.
-pub const USUAL_FAULTS: &str = "power off: director,frozen: other";
+pub const USUAL_FAULTS: &str = "power off: director,cable cut: other";
 /// What the walk does between its setup and its load balancer.
 const LEFT_OUT: [&str; 2] = ["Moving the service", "Node after node"];
 
@@ -208,7 +208,12 @@ impl Site<'_> {
     fn is_clean(&self) -> Result<()> {
         let (machines, first) = (&self.machines, self.machines.nodes[0]);
         machines.ok(first, "clusvcadm -d director && clusvcadm -d site")?;
-        machines.ok(first, "fsck.gfs2 -n /dev/webvg/www").map(drop)
+        // The volume begins behind the group's text.
+        machines.ok(STORAGE, "dd if=/srv/lun2.img of=/srv/www.img bs=64k skip=16 conv=sparse")?;
+        let copy = machines.home(STORAGE).join("srv/www.img");
+        let report = gfs2_check::check(&mut gfs2_kit::FileDisk::open(&copy, false)?)?;
+        ensure!(report.is_clean(), "{report:?}");
+        Ok(())
     }
 }
 
