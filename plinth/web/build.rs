@@ -7,7 +7,7 @@ use std::path::Path;
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     println!("cargo::rerun-if-changed=page");
     let mut list = String::from("&[");
-    let names = std::fs::read_dir("page").into_iter().flatten().map(|entry| Ok(entry?.file_name()));
+    let names = std::fs::read_dir("page")?.map(|entry| Ok(entry?.file_name()));
     let mut names = names.collect::<std::io::Result<Vec<_>>>()?;
     names.sort();
     for name in names.iter().filter_map(|name| name.to_str()).filter(|name| !name.starts_with('.')) {

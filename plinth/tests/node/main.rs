@@ -11,3 +11,4 @@ mod life;
 mod rig;
 mod split;
 mod volumes;
+mod web;

@@ -28,6 +28,8 @@ const LIMIT: Duration = Duration::from_secs(600);
 const RESULT_SIGNS_MAX: usize = 8000;
 /// Between two questions how far a verify is.
 const PERIOD: Duration = Duration::from_secs(1);
+/// Such questions in a row that may go unanswered: a verify takes hours.
+const SILENCES_MAX: u32 = 10;
 
 /// The newest first.
 #[derive(Default)]
@@ -290,18 +292,18 @@ async fn verify(site: &Site, machine: &str, resource: &str) -> Result<String, St
         .ask::<()>(machine, Question::Verify(resource.to_owned()))
         .await
         .map_err(Refusal::into_words)?;
+    let mut silences = 0;
     loop {
         tokio::time::sleep(PERIOD).await;
         match site.peers.ask::<Option<u64>>(machine, Question::Verified(resource.to_owned())).await {
-            Ok(None) => {}
+            Ok(None) => silences = 0,
             Ok(Some(0)) => return Ok("The comparison has ended, and no block is marked as different.".into()),
             Ok(Some(bytes)) => {
                 let size = tool::size::text(bytes);
                 return Err(format!("{size} differ; `plinth replica explain {resource}` says what to do."));
             }
-            Err(refusal) => {
-                return Err(format!("It has begun, and its result is not known: {}", refusal.into_words()));
-            }
+            Err(Refusal::Unavailable(_)) if silences < SILENCES_MAX => silences += 1,
+            Err(refusal) => return Err(format!("It has begun, and has no result: {}", refusal.into_words())),
         }
     }
 }

@@ -108,6 +108,8 @@ pub fn address(text: &str) -> Result<SocketAddr, String> {
 impl Server {
     /// Listens, and begins to look at the node.
     pub fn start(mut options: Options) -> anyhow::Result<Server> {
+        // Commands are run in another folder.
+        options.root = Root::new(std::path::absolute(options.root.dir())?);
         let asked = options.address;
         let listener = TcpListener::bind(asked).with_context(|| format!("TCP {asked}"))?;
         listener.set_nonblocking(true)?;

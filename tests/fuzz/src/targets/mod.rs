@@ -33,6 +33,7 @@ mod snapshot;
 mod text;
 mod unit;
 mod vrrp;
+mod web;
 
 use crate::Target;
 
@@ -58,6 +59,8 @@ pub const TARGETS: &[Target] = &[
     ipvsadm::TARGET,
     qdisk::TARGET,
     vrrp::TARGET,
+    web::REQUEST,
+    web::REPORT,
     kept::TARGET,
     snapshot::TARGET,
     kernel::FUSE,

@@ -1,0 +1,278 @@
+//! The page of a SAN of real daemons: two nodes with a service and a replica, and a storage machine that is their witness.
+
+#[path = "../../web/tests/web/browser.rs"]
+mod browser;
+
+use std::io::Write;
+use std::net::{TcpListener, UdpSocket};
+use std::os::unix::fs::PermissionsExt;
+use std::process::Stdio;
+
+use serde_json::{Value, json};
+
+use crate::rig::{Rig, until};
+use browser::{Browser, PASSWORD, find};
+
+const A: &str = "127.0.19.1";
+const B: &str = "127.0.19.2";
+const SAN: &str = "127.0.19.3";
+const IQN: &str = "iqn.2026-01.com.example:page";
+/// What no answer may have, at the beginning of each secret.
+const SECRET: &str = "hush";
+
+struct San {
+    /// A, B and the storage.
+    rigs: [Rig; 3],
+    peers: u16,
+    witness: u16,
+}
+
+impl San {
+    fn new() -> San {
+        let bound = [(); 3].map(|()| TcpListener::bind((SAN, 0)).unwrap());
+        let [peers, witness, replica] = bound.map(|listener| listener.local_addr().unwrap().port());
+        let cman = UdpSocket::bind((A, 0)).unwrap().local_addr().unwrap().port();
+        let mut san = San { rigs: [Rig::new(), Rig::new(), Rig::new()], peers, witness };
+        san.rigs[1].host = "bob";
+        let script = san.rigs[2].root.put("/script", SCRIPT);
+        std::fs::set_permissions(&script, std::fs::Permissions::from_mode(0o755)).unwrap();
+        let node = |name, id| {
+            format!(
+                "<clusternode name='{name}' nodeid='{id}'><fence><method name='storage'><device name='san'/></method></fence></clusternode>"
+            )
+        };
+        let conf = format!(
+            "<cluster name='page' config_version='1'><cman port='{cman}'/><totem token='3000'/><clusternodes>{}{}</clusternodes>\
+             <quorumd witness='{SAN}:{witness}'/><fencedevices><fencedevice name='san' agent='fence_plinth' ipaddr='{SAN}:{witness}'/>\
+             <fencedevice name='apc' agent='fence_apc' passwd='{SECRET}-power'/></fencedevices>\
+             <rm><service name='www' recovery='relocate'><script name='www' file='{}'/></service></rm></cluster>",
+            node(A, 1),
+            node(B, 2),
+            script.display(),
+        );
+        let on = |rig: &Rig, ip| {
+            format!("on {} {{ disk {}; address {ip}:{replica}; }}", rig.host, rig.image("disk", 8))
+        };
+        let drbd = format!(
+            "global {{ disable-ip-verification; }}\nresource r0 {{ device minor 0; meta-disk internal; {} {}\n\
+             net {{ verify-alg sha1; cram-hmac-alg sha1; shared-secret {SECRET}-replica; }} disk {{ resync-rate 100M; }} }}",
+            on(&san.rigs[0], A),
+            on(&san.rigs[1], B),
+        );
+        let key = format!("{SECRET:-<32}");
+        for (rig, name) in san.rigs.iter().zip([A, B]) {
+            rig.write("/etc/cluster/cluster.conf", &conf);
+            rig.write("/etc/cluster/nodename", name);
+            rig.write("/etc/cluster/key", &key);
+            rig.write("/etc/drbd.conf", &drbd);
+        }
+        let disk = san.rigs[2].image("lun", 8);
+        san.rigs[2].write("/etc/cluster/keys/page", &key);
+        let target = format!(
+            "<target {IQN}>\nbacking-store {disk}\nincominguser {SECRET}-user {SECRET}-chap-secret\n</target>\n"
+        );
+        san.rigs[2].write("/etc/tgt/targets.conf", &target);
+        [2, 0, 1].into_iter().for_each(|at| san.start(at));
+        san
+    }
+
+    fn start(&mut self, at: usize) {
+        let [peers, witness] = [self.peers, self.witness].map(|port| format!("{}:{port}", [A, B, SAN][at]));
+        self.rigs[at].start(&["--web", "0", "--web-peers", &peers, "--witness", &witness, "--threads", "1"]);
+    }
+
+    fn login(&self, at: usize) -> Browser {
+        let mut passwd = self.rigs[at].command(&["web", "passwd", "ann", "--stdin"]);
+        let mut passwd = passwd.stdin(Stdio::piped()).stdout(Stdio::null()).spawn().unwrap();
+        passwd.stdin.take().unwrap().write_all(PASSWORD.as_bytes()).unwrap();
+        assert!(passwd.wait().unwrap().success());
+        Browser::new(self.rigs[at].json(&["web"])["url"].as_str().unwrap()).login("ann")
+    }
+}
+
+/// It runs where it was started, by the root of that node.
+const SCRIPT: &str = "#!/bin/sh\nf=${PLINTH_ROOT:?}/runs\ncase $1 in start) touch $f;; stop) rm -f $f;; *) test -e $f || exit 3;; esac\n";
+
+fn owner(all: &Value) -> Option<&str> {
+    let service = &all["services"][0];
+    service["owners"][0].as_str().filter(|_| service["state"] == "started")
+}
+
+/// Has an action planned, confirmed and ended; gives its plan and its job.
+fn act(ann: &Browser, action: &Value) -> (Value, Value) {
+    let plan = ann.post("plan", action).json();
+    let token = json!({ "token": plan["token"] });
+    let id = ann.post("confirm", &token).json()["id"].clone();
+    assert_eq!(ann.post("confirm", &token).status, 409, "it is valid once");
+    let all = ann.until("overview", |all| all["jobs"][0]["id"] == id && all["jobs"][0]["state"] != "running");
+    (plan, all["jobs"][0].clone())
+}
+
+fn act_well(ann: &Browser, action: &Value) -> Value {
+    let (plan, job) = act(ann, action);
+    assert_eq!(job["state"], "done", "{job}");
+    plan
+}
+
+/// Explains all that can be, and sees that no secret is told.
+fn explain_all(ann: &Browser, value: &Value, commands: &mut Vec<String>) {
+    if let Some(topic) = value.get("explain").filter(|topic| topic.is_object()) {
+        // A part may be slow on a busy machine, and then it is not asked.
+        let told = until("an explanation", || {
+            Some(ann.post("explain", topic)).filter(|told| !told.body.contains("no answer"))
+        })
+        .json();
+        assert!(told["text"].as_str().unwrap().len() > 20 && !told.to_string().contains(SECRET), "{told}");
+        commands.push(format!(
+            "{}: {}",
+            told["machine"].as_str().unwrap(),
+            told["command"].as_str().unwrap()
+        ));
+    }
+    let inner = value
+        .as_array()
+        .into_iter()
+        .flatten()
+        .chain(value.as_object().into_iter().flat_map(|all| all.values()));
+    inner.for_each(|inner| explain_all(ann, inner, commands));
+}
+
+fn shows_everything(san: &San, ann: &Browser) {
+    for rig in &san.rigs[..2] {
+        rig.run(&["drbdadm", "--", "--force", "create-md", "r0"]);
+        rig.run(&["drbdadm", "up", "r0"]);
+    }
+    let sides =
+        |all: &Value, disk: &str| (0..2).all(|at| all["replicas"][0]["sides"][at]["peer_disk"] == disk);
+    let all = ann.until("overview", |all| sides(all, "Inconsistent"));
+    assert!(
+        all["level"] == "bad" && find(&all["problems"], "text", "no data that are up to date").is_object()
+    );
+    san.rigs[0].run(&["drbdadm", "--", "--clear-bitmap", "new-current-uuid", "r0"]);
+    let all = ann.until("overview", |all| {
+        let is_whole =
+            all["cluster"]["votes"] == 3 && all["targets"][0].is_object() && sides(all, "UpToDate");
+        is_whole && all["level"] == "ok" && find(&all["services"][0]["places"], "node", B)["allowed"] == true
+    });
+    assert_eq!((&all["cluster"]["may_lose"], &all["targets"][0]["machine"]), (&json!(1), &json!(SAN)));
+    assert_eq!(
+        (&all["machines"][2]["role"], &all["machines"][1]["state"]),
+        (&json!("storage"), &json!("member"))
+    );
+    let mut commands = Vec::new();
+    explain_all(ann, &all, &mut commands);
+    for command in [
+        format!("{A}: plinth cluster explain {B}"),
+        format!("{A}: plinth service explain service:www"),
+        format!("{B}: plinth replica explain r0"),
+        format!("{SAN}: tgtadm --mode target --op show"),
+    ] {
+        assert!(commands.contains(&command), "no {command} in {commands:?}");
+    }
+}
+
+fn steers(san: &San, ann: &Browser) {
+    let all = ann.until("overview", |all| owner(all).is_some());
+    let (from, to) = if owner(&all) == Some(A) { (A, B) } else { (B, A) };
+    let drain = json!({ "kind": "drain", "node": to });
+    let old = ann.post("plan", &drain).json();
+    let plan = act_well(ann, &json!({ "kind": "move", "service": "service:www", "to": to }));
+    assert!(
+        plan["steps"][0].as_str().unwrap().contains(from) && plan["steps"][3].as_str().unwrap().contains(to),
+        "{plan}"
+    );
+    let runs = |node: &str| san.rigs[usize::from(node == B)].at("runs").exists();
+    assert!(runs(to) && !runs(from));
+    let stale = ann.post("confirm", &json!({ "token": old["token"] }));
+    assert!(stale.status == 409 && stale.body.contains("something else would happen"), "{stale:?}");
+
+    let of_another = ann.login("ann").post("plan", &drain).json();
+    assert_eq!(ann.post("confirm", &json!({ "token": of_another["token"] })).status, 409);
+    assert!(runs(to), "a plan changes nothing");
+    assert_eq!(act_well(ann, &drain)["steps"].as_array().unwrap().len(), 5);
+    assert!(runs(from) && !runs(to));
+    ann.until("overview", |all| find(&all["machines"], "name", to)["drained"] == true);
+    assert_eq!(ann.post("plan", &drain).status, 409);
+    act_well(ann, &json!({ "kind": "undrain", "node": to }));
+    assert_eq!(ann.post("plan", &json!({ "kind": "drain", "node": "--all" })).status, 409);
+    act_well(ann, &json!({ "kind": "drill" }));
+
+    let verify = json!({ "kind": "verify", "machine": B, "resource": "r0" });
+    let mut disk = std::fs::File::options().write(true).open(san.rigs[0].at("disk")).unwrap();
+    disk.write_all(b"rot").and_then(|()| disk.sync_all()).unwrap();
+    let (_, job) = act(ann, &verify);
+    assert!(
+        job["state"] == "failed" && job["result"].as_str().unwrap().starts_with("4.0 KiB differ"),
+        "{job}"
+    );
+    assert!(san.rigs[0].log().contains(&format!("web: ann: Drain {to}: done")));
+}
+
+#[test]
+fn the_page_shows_a_san_steers_it_and_outlives_its_quorum() {
+    let mut san = San::new();
+    let ann = san.login(0);
+    shows_everything(&san, &ann);
+    steers(&san, &ann);
+
+    let hold = |rig: &Rig| {
+        let mut command = rig.command(&["lock", "door", "--", "cat"]);
+        command.stdin(Stdio::piped()).stderr(Stdio::null()).spawn().unwrap()
+    };
+    let mut holders = [hold(&san.rigs[0]), hold(&san.rigs[1])];
+    let all = ann.until("overview", |all| all["lock_waits"][0]["waiters"][0].is_object());
+    let wait = &all["lock_waits"][0];
+    assert!(wait["resource"] == "door" && wait["waiters"][0]["mode"] == "EX", "{wait}");
+    assert_ne!(wait["holders"][0]["machine"], wait["waiters"][0]["machine"]);
+    holders.iter_mut().for_each(|holder| drop(holder.stdin.take()));
+    holders.iter_mut().for_each(|holder| drop(holder.wait()));
+
+    san.rigs[1].end("KILL");
+    let all = ann.until("overview", |all| {
+        all["machines"][1]["state"] == "fenced"
+            && all["machines"][1]["silent"].is_string()
+            && owner(all) == Some(A)
+    });
+    assert!(
+        all["replicas"][0]["sides"][1].is_null() && all["cluster"]["budget"]["fence_ms"].is_u64(),
+        "{all}"
+    );
+    san.rigs[2].end("KILL");
+    assert_eq!(san.rigs[0].end("TERM"), Some(0));
+    san.start(0);
+    let ann = san.login(0);
+    let all = ann.until("overview", |all| all["cluster"]["quorate"] == false);
+    assert!(
+        all["level"] == "bad" && find(&all["problems"], "text", "there is no quorum").is_object(),
+        "{all}"
+    );
+    assert_eq!(ann.post("plan", &json!({ "kind": "drain", "node": A })).status, 409);
+
+    let events = &ann.get("events").json()["events"];
+    for text in [
+        &format!("{B} has left the cluster"),
+        &format!("{B} was fenced"),
+        "service:www is started on",
+        "r0: ",
+    ] {
+        assert!(find(events, "text", text).is_object(), "no {text} in {events:#}");
+    }
+    assert_eq!(find(events, "text", "Fence drill from 127.0.19.1: done")["user"], "ann");
+    assert!(!format!("{all}{events}").contains(SECRET));
+}
+
+#[test]
+fn a_page_that_cannot_listen_leaves_the_node_running() {
+    let taken = TcpListener::bind("127.0.0.1:0").unwrap();
+    let mut rig = Rig::new();
+    rig.start(&["--web", &taken.local_addr().unwrap().port().to_string()]);
+    let degraded = rig.json(&["status"])["degraded"].to_string();
+    assert!(degraded.contains("the page does not run") && degraded.contains("in use"), "{degraded}");
+    drop(taken);
+    // Another test may have the port for a moment.
+    until("the page", || {
+        rig.signal("HUP");
+        rig.try_run(&["web"]).status.success().then_some(())
+    });
+    assert_eq!(rig.end("TERM"), Some(0), "{}", rig.log());
+}

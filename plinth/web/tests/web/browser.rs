@@ -1,0 +1,116 @@
+//! A client of the page, as plain as can be. The tests of the node daemon have it, too.
+
+use std::io::{Read, Write};
+use std::net::{SocketAddr, TcpStream};
+use std::time::Duration;
+
+use serde_json::{Value, json};
+
+pub const PASSWORD: &str = "correct horse";
+
+#[derive(Debug)]
+pub struct Answer {
+    pub status: u16,
+    pub head: String,
+    pub body: String,
+}
+
+impl Answer {
+    pub fn header(&self, name: &str) -> &str {
+        let value = self.head.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(": "));
+        value.unwrap_or_else(|| panic!("no {name} in {self:?}"))
+    }
+
+    /// Of an answer that is no refusal.
+    pub fn json(&self) -> Value {
+        assert_eq!(self.status, 200, "{}", self.body);
+        serde_json::from_str(&self.body).unwrap()
+    }
+}
+
+#[derive(Clone)]
+pub struct Browser {
+    pub address: SocketAddr,
+    headers: Vec<(&'static str, String)>,
+}
+
+impl Browser {
+    pub fn new(url: &str) -> Browser {
+        let host = url.split('/').nth(2).unwrap();
+        let headers = vec![("Host", host.to_owned()), ("Content-Type", "application/json".into())];
+        Browser { address: host.parse().unwrap(), headers }
+    }
+
+    /// The same with another header.
+    pub fn with(&self, name: &'static str, value: &str) -> Browser {
+        let mut other = self.clone();
+        other.headers.retain(|header| header.0 != name);
+        other.headers.push((name, value.to_owned()));
+        other
+    }
+
+    pub fn connect(&self) -> TcpStream {
+        let stream = TcpStream::connect(self.address).unwrap();
+        stream.set_read_timeout(Some(Duration::from_secs(120))).unwrap();
+        stream
+    }
+
+    /// None where the connection is closed without an answer.
+    pub fn over(&self, mut stream: impl Read + Write, request: &str, body: &str) -> Option<Answer> {
+        let headers: String =
+            self.headers.iter().map(|(name, value)| format!("{name}: {value}\r\n")).collect();
+        let length = body.len();
+        let text = format!(
+            "{request} HTTP/1.1\r\n{headers}Content-Length: {length}\r\nConnection: close\r\n\r\n{body}"
+        );
+        stream.write_all(text.as_bytes()).ok()?;
+        let mut said = Vec::new();
+        // A refusal may be followed by a reset.
+        let _ = stream.read_to_end(&mut said);
+        let said = String::from_utf8_lossy(&said);
+        let (head, body) = said.split_once("\r\n\r\n")?;
+        Some(Answer { status: head[9..12].parse().unwrap(), head: head.into(), body: body.into() })
+    }
+
+    pub fn send(&self, request: &str, body: &str) -> Answer {
+        self.over(self.connect(), request, body).unwrap()
+    }
+
+    pub fn get(&self, what: &str) -> Answer {
+        self.send(&format!("GET /api/v1/{what}"), "")
+    }
+
+    pub fn post(&self, what: &str, body: &Value) -> Answer {
+        self.send(&format!("POST /api/v1/{what}"), &body.to_string())
+    }
+
+    pub fn login(&self, user: &str) -> Browser {
+        let answer = self.post("session", &json!({ "user": user, "password": PASSWORD }));
+        let with_csrf = self.with("X-Plinth-Csrf", answer.json()["csrf"].as_str().unwrap());
+        with_csrf
+            .with("Cookie", &format!("other=ä; {}", answer.header("set-cookie").split(';').next().unwrap()))
+    }
+
+    /// Asks for `what` until the answer `is` as wanted.
+    pub fn until(&self, what: &str, is: impl Fn(&Value) -> bool) -> Value {
+        let began = std::time::Instant::now();
+        loop {
+            let answer = self.get(what).json();
+            if is(&answer) {
+                return answer;
+            }
+            assert!(began.elapsed() < Duration::from_secs(120), "{answer:#}");
+            std::thread::sleep(Duration::from_millis(100));
+        }
+    }
+}
+
+/// The one of a list whose `field` has `text` in it; null where there is none.
+pub fn find<'v>(list: &'v Value, field: &str, text: &str) -> &'v Value {
+    let found = list
+        .as_array()
+        .into_iter()
+        .flatten()
+        .find(|one| one[field].as_str().is_some_and(|own| own.contains(text)));
+    found.unwrap_or(&Value::Null)
+}

@@ -1,0 +1,94 @@
+//! A machine with a page, whose node has one target and nothing else.
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::sync::{Arc, Condvar, Mutex};
+
+use control::{Failure, Handler, Peer};
+use plinth_web::{Options, Server, users};
+use serde_json::{Value, json};
+use world::Folder;
+
+use crate::browser::{Browser, PASSWORD};
+
+/// In the place of each command: it says what it was called with.
+const ECHO: &str = "/bin/echo";
+
+#[derive(Default)]
+pub struct Node {
+    /// How often each operation was asked for.
+    asked: Mutex<BTreeMap<String, u64>>,
+    hanging: Mutex<Vec<&'static str>>,
+    changed: Condvar,
+}
+
+impl Node {
+    pub fn asked(&self, op: &str) -> u64 {
+        self.asked.lock().unwrap().get(op).copied().unwrap_or(0)
+    }
+
+    /// These are not answered from now on, and all others are.
+    pub fn hang(&self, operations: &[&'static str]) {
+        *self.hanging.lock().unwrap() = operations.to_vec();
+        self.changed.notify_all();
+    }
+}
+
+impl Handler for Node {
+    fn handle(&self, _: Peer, op: &str, _: Value, _: &mut dyn FnMut(Value)) -> Result<Value, Failure> {
+        *self.asked.lock().unwrap().entry(op.into()).or_default() += 1;
+        drop(self.changed.wait_while(self.hanging.lock().unwrap(), |hanging| hanging.contains(&op)));
+        let count = self.asked(op);
+        match op {
+            "status" => Ok(json!({ "uptime_s": 7, "engines": [], "sessions": [], "degraded": [] })),
+            plinth_web::TARGETS => Ok(json!([{
+                "target": { "name": "iqn.t", "sessions": [{ "id": 1, "initiator": "iqn.i" }] },
+                "bytes": [count << 20, 0], "commands": [count, 0], "nanoseconds": [count * 250_000, 0],
+            }])),
+            _ => Err(Failure::new(Failure::UNKNOWN_OP, op)),
+        }
+    }
+}
+
+pub struct Machine {
+    pub server: Option<Server>,
+    pub node: Arc<Node>,
+    _control: control::Server,
+    pub folder: Folder,
+}
+
+impl Machine {
+    /// With the user ann, and without a page yet.
+    pub fn new() -> Machine {
+        let (folder, node) = (Folder::new(), Arc::<Node>::default());
+        let control =
+            control::Server::bind(&folder.root().join(control::SOCKET), Arc::clone(&node) as _).unwrap();
+        users::set(folder.root(), "ann", PASSWORD, None).unwrap();
+        Machine { server: None, node, _control: control, folder }
+    }
+
+    pub fn try_serve(&mut self, address: &str, peers: Option<SocketAddr>) -> anyhow::Result<Browser> {
+        self.server = None;
+        let (root, address) = (self.folder.root().clone(), plinth_web::address(address).unwrap());
+        let server = Server::start(Options { root, address, peers, program: ECHO.into() })?;
+        let url = &self.server.insert(server).listening().url;
+        Ok(Browser::new(&format!("//127.0.0.1:{}", url.rsplit(':').next().unwrap())))
+    }
+
+    pub fn serve(&mut self) -> Browser {
+        self.try_serve("0", None).unwrap()
+    }
+
+    /// `plinth web`
+    pub fn web(&self, line: &str, input: &str) -> (i32, String, String) {
+        let words: Vec<String> =
+            ["web"].into_iter().chain(line.split_whitespace()).map(str::to_owned).collect();
+        tool::Terminal::capture(self.folder.root(), input, |t| plinth_web::run(&words, t))
+    }
+}
+
+impl Drop for Machine {
+    fn drop(&mut self) {
+        self.node.hang(&[]);
+    }
+}
