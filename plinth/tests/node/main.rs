@@ -12,3 +12,4 @@ mod restart;
 mod rig;
 mod split;
 mod volumes;
+mod web;

@@ -1,0 +1,203 @@
+//! A cluster and its storage get new daemons machine by machine, while the other nodes write: as docs/upgrade.md has it.
+
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context, Result, ensure};
+use interop::command::{Run, until};
+use interop::target::Programs;
+
+use super::World;
+use super::log::now;
+use super::rig::{Cluster, Member, PATIENCE, Plan};
+use super::storage::{DATA, DATA_BYTES, LABEL, QUORUM, Storage};
+use crate::initiator::load::Load;
+
+const NODES: [u8; 3] = [1, 2, 3];
+/// Each node writes to so many MiB of the one LUN.
+const PART_MIB: u64 = 8;
+/// Of the load's writes.
+const BLOCK_BYTES: usize = 16 << 10;
+
+/// A machine.
+#[derive(Clone, Copy)]
+enum Machine {
+    Storage,
+    Node(u8),
+}
+
+/// From this release to itself: also the master of the quorum disk goes unnoticed, and a file system that was left mounted loses nothing.
+pub fn restarts(world: &World) -> Result<()> {
+    let (mut storage, mut cluster) = start(world, &world.programs, "restarts")?;
+    let since = now();
+    roll(world, (&mut storage, &mut cluster), &[Machine::Node(1), Machine::Storage, Machine::Node(2)])?;
+    let is_felt = |text: &str| ["quorum lost", "fenced: fenc"].iter().any(|words| text.contains(words));
+    let felt = cluster.member(3).log()?.into_iter().find(|l| l.at >= since && is_felt(&l.text));
+    ensure!(felt.is_none(), "web3 has noticed: {felt:?}");
+    left_mounted(world, &mut cluster, &storage.data)
+}
+
+fn left_mounted(world: &World, cluster: &mut Cluster<'_>, data: &Path) -> Result<()> {
+    let (device, at) = (disk(cluster.member(1))?, cluster.member(1).node.root().join("mnt"));
+    std::fs::create_dir(&at)?;
+    Run::new("mkfs.ext4").arg("-qF").arg(&device).success()?;
+    Run::new("mount").arg(&device).arg(&at).success()?;
+    std::fs::write(at.join("unsynced"), "nobody asked for a sync")?;
+    let restarted = upgrade(world, cluster, 1);
+    Run::new("umount").arg(&at).success()?;
+    restarted?;
+    Run::new("e2fsck").arg("-fy").arg(data).output()?;
+    let found = Run::new("debugfs").args(["-R", "cat unsynced"]).arg(data).success()?;
+    ensure!(found.stdout == "nobody asked for a sync", "the file has {:?}", found.text());
+    Ok(())
+}
+
+/// In both orders: the oldest node leads the others, and the storage judges them.
+pub fn rolling(world: &World) -> Result<()> {
+    use Machine::{Node, Storage};
+    let old = release(world)?;
+    for (name, order) in [
+        ("storage-first", [Storage, Node(1), Node(2), Node(3)]),
+        ("storage-last", [Node(3), Node(2), Node(1), Storage]),
+    ] {
+        let (mut storage, mut cluster) = start(world, &old, name)?;
+        roll(world, (&mut storage, &mut cluster), &order).context(name)?;
+        for id in NODES {
+            cluster.show(id, "plinth lock upgraded -- true")?;
+        }
+    }
+    Ok(())
+}
+
+/// Nodes of two releases fence each other, and share one configuration.
+pub fn mixed(world: &World) -> Result<()> {
+    let (_storage, mut cluster) = start(world, &release(world)?, "mixed")?;
+    upgrade(world, &mut cluster, 2)?;
+    let watch = cluster.watch();
+    for (version, id) in [(2, 1), (3, 2)] {
+        configure(&cluster, id, version)?;
+    }
+    for (victim, survivors) in [(1, [2, 3]), (2, [1, 3]), (3, [1, 2])] {
+        let since = cluster.kill(victim)?.at;
+        cluster.settles(&survivors)?;
+        let fenced = format!("fence \"web{victim}\" success");
+        until(PATIENCE, &fenced, || {
+            let logs = [cluster.member(survivors[0]).log()?, cluster.member(survivors[1]).log()?];
+            Ok(logs.iter().flatten().any(|l| l.at >= since && l.text.contains(&fenced)).then_some(()))
+        })?;
+        cluster.launch(victim)?;
+        cluster.settles(&NODES)?;
+    }
+    cluster.one_side(watch)
+}
+
+fn release(world: &World) -> Result<Programs> {
+    let revision = world.options.release.as_deref().context("no --release")?;
+    Programs::of(&interop::release::binary(revision)?, &world.scratch.at().join("release"))
+}
+
+fn start<'a>(world: &'a World, old: &Programs, name: &str) -> Result<(Storage, Cluster<'a>)> {
+    let dir = |name: &str| world.scratch.at().join(name);
+    let storage = Storage::start(&world.star, old, &dir(&format!("san-{name}")), DATA_BYTES)?;
+    let more = format!("<quorumd interval=\"1\" tko=\"5\" votes=\"2\" label=\"{LABEL}\"/>");
+    let dead_ms = world.options.token.into();
+    let plan = Plan { device: Storage::fences(), more, dead_ms, ..Plan::nodes(3) };
+    let cluster = Cluster::start((&world.star, &world.story), old, &dir(name), &plan)?;
+    cluster.settles(&NODES)?;
+    for member in &cluster.members {
+        Storage::import(member, QUORUM, false)?;
+        Storage::import(member, DATA, true)?;
+    }
+    has_all_votes(&cluster)?;
+    Ok((storage, cluster))
+}
+
+fn has_all_votes(cluster: &Cluster<'_>) -> Result<()> {
+    cluster.members.iter().try_for_each(|member| {
+        until(PATIENCE, &format!("{} counts the quorum disk", member.name()), || {
+            Ok(member.run("cman_tool status")?.stdout.contains("Total votes: 5").then_some(()))
+        })
+    })
+}
+
+fn upgrade(world: &World, cluster: &mut Cluster<'_>, id: u8) -> Result<()> {
+    cluster.mark(format!("web{id} is upgraded"))?;
+    cluster.member_mut(id).node.upgrade(&world.programs)?;
+    cluster.settles(&NODES)?;
+    has_all_votes(cluster)
+}
+
+fn roll(
+    world: &World,
+    (storage, cluster): (&mut Storage, &mut Cluster<'_>),
+    order: &[Machine],
+) -> Result<()> {
+    let mut loads = cluster.members.iter().map(load).collect::<Result<Vec<_>>>()?;
+    let watch = cluster.watch();
+    all_write(&storage.data, &mut loads)?;
+    for &machine in order {
+        match machine {
+            Machine::Node(id) => {
+                let place = usize::from(id) - 1;
+                end(cluster, id, loads.remove(place))?;
+                upgrade(world, cluster, id)?;
+                loads.insert(place, load(cluster.member(id))?);
+            }
+            Machine::Storage => {
+                cluster.mark("the storage is upgraded")?;
+                storage.node.upgrade(&world.programs)?;
+                has_all_votes(cluster)?;
+            }
+        }
+        all_write(&storage.data, &mut loads)?;
+    }
+    for (id, load) in NODES.into_iter().zip(loads) {
+        end(cluster, id, load)?;
+    }
+    cluster.one_side(watch)
+}
+
+fn disk(member: &Member) -> Result<PathBuf> {
+    Ok(super::pause::attached(member)?.device)
+}
+
+fn load(member: &Member) -> Result<Load> {
+    let first = u64::from(member.id) * PART_MIB;
+    Load::steady(&disk(member)?, first..first + PART_MIB, member.node.root())
+}
+
+fn end(cluster: &Cluster<'_>, id: u8, load: Load) -> Result<()> {
+    let slowest = load.end().with_context(|| format!("the load of web{id}"))?.as_millis();
+    cluster.story.mark(format!("web{id}: no error, nothing differs; the slowest request took {slowest} ms"));
+    Ok(())
+}
+
+/// Waits until three quarters of each node's part are new in the file behind the LUN: by then fio has compared some of it.
+fn all_write(data: &Path, loads: &mut [Load]) -> Result<()> {
+    let before = std::fs::read(data)?;
+    until(PATIENCE, "each node writes", || {
+        loads.iter_mut().try_for_each(Load::goes_on)?;
+        let now = std::fs::read(data)?;
+        let size = (PART_MIB << 20) as usize;
+        let mut parts = before.chunks(size).zip(now.chunks(size)).skip(1);
+        let is_new = |(before, now): (&[u8], &[u8])| {
+            let blocks = before.chunks(BLOCK_BYTES).zip(now.chunks(BLOCK_BYTES));
+            blocks.filter(|(before, now)| before != now).count() * 4 >= size / BLOCK_BYTES * 3
+        };
+        Ok(parts.all(is_new).then_some(()))
+    })
+}
+
+/// A node gives all the next cluster.conf.
+fn configure(cluster: &Cluster<'_>, id: u8, version: u32) -> Result<()> {
+    let file = |member: &Member| member.node.root().join("etc/cluster/cluster.conf");
+    let word = |version: u32| format!("config_version=\"{version}\"");
+    let next = std::fs::read_to_string(file(cluster.member(id)))?.replace(&word(version - 1), &word(version));
+    let draft = cluster.member(id).node.root().join("next.conf");
+    std::fs::write(&draft, &next)?;
+    cluster.show(id, &format!("ccs_tool update {}", draft.display()))?;
+    cluster.members.iter().try_for_each(|member| {
+        until(PATIENCE, &format!("{} has version {version}", member.name()), || {
+            Ok((std::fs::read_to_string(file(member))? == next).then_some(()))
+        })
+    })
+}
