@@ -66,7 +66,8 @@ impl San {
             rig.write("/etc/cluster/key", &key);
             rig.write("/etc/drbd.conf", &drbd);
         }
-        let disk = san.rigs[2].image("lun", 8);
+        let disk = san.rigs[2].root.put("/lun", vec![7; 1 << 20]);
+        let disk = disk.display();
         san.rigs[2].write("/etc/cluster/keys/page", &key);
         let target = format!(
             "<target {IQN}>\nbacking-store {disk}\nincominguser {SECRET}-user {SECRET}-chap-secret\n</target>\n"
@@ -171,6 +172,18 @@ fn shows_everything(san: &San, ann: &Browser) {
     }
 }
 
+fn draws_what_the_storage_does(san: &San, ann: &Browser) {
+    ann.until("history", |all| find(&all["series"], "name", IQN).is_object());
+    let url = format!("iscsi://{SECRET}-user%{SECRET}-chap-secret@127.0.0.1:{}/{IQN}/1", san.rigs[2].port);
+    san.rigs[0].run(&["iscsi", "copy", &url, san.rigs[0].at("copy").to_str().unwrap()]);
+    let has_read = |point: &Value| point[1].as_f64() > Some(0.0) && point[5].as_f64() > Some(0.0);
+    ann.until("history", |all| {
+        find(&all["series"], "name", IQN)["points"]
+            .as_array()
+            .is_some_and(|points| points.iter().any(has_read))
+    });
+}
+
 fn steers(san: &San, ann: &Browser) {
     let all = ann.until("overview", |all| owner(all).is_some());
     let (from, to) = if owner(&all) == Some(A) { (A, B) } else { (B, A) };
@@ -213,6 +226,7 @@ fn the_page_shows_a_san_steers_it_and_outlives_its_quorum() {
     let mut san = San::new();
     let ann = san.login(0);
     shows_everything(&san, &ann);
+    draws_what_the_storage_does(&san, &ann);
     steers(&san, &ann);
 
     let hold = |rig: &Rig| {
