@@ -59,6 +59,7 @@ static COMMANDS: &[Command] = &[
     own("devices", "the node's devices", ask::devices),
     own("attach", "makes a block device of this machine out of one of them", ask::attach),
     own("detach", "takes it away again", ask::detach),
+    own("remote", "NBD exports and images of Ceph as devices of the node", ask::remote),
     own("multipath", "disks of the initiator with their paths", ask::multipath),
     own("explain", "what stands behind a device, and why its requests wait", ask::explain),
     tool("iscsiadm", "administers iSCSI sessions and their records", initiator_adm::iscsiadm),

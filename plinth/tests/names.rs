@@ -53,6 +53,7 @@ fn a_usage_line_is_what_one_types() {
         "attach",
         "detach",
         "multipath",
+        "remote",
         "explain",
         "iscsi",
         "iscsi copy",

@@ -286,6 +286,12 @@ impl<'s, 't> Session<'s, 't> {
     pub fn look(&mut self) -> Done<World> {
         self.begin_talk();
         let asks = self.given.is_yes("driverloaded") != Some(false);
+        if asks && !self.is_test() && ["pvcreate", "vgcreate", "vgextend"].contains(&self.command.name) {
+            // A remote disk that is to be a PV becomes one of the node's devices.
+            for name in self.given.operands.iter().filter(|name| remote::is_name(name)) {
+                self.t.ask::<serde_json::Value>(remote::ADD, name, daemon::CHANGE)?;
+            }
+        }
         let (daemon, active, registered) =
             if asks { Daemon::find(&self.t.root)? } else { (Daemon::Unasked, Vec::new(), Vec::new()) };
         if let Daemon::Silent(why) = &daemon {

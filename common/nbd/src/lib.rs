@@ -1,2 +1,29 @@
-//! An NBD export as a block device.
+//! An export of an NBD server as a block device, and the protocol's words for whoever serves one.
+//!
+//! ```text
+//!   users ══relay══▶ link (a home of its own: socket, timers) ─▶ Client (no input or output) ─▶ commands, replies
+//!                      ▲ a connection                               ├─ unflushed: written again after a break
+//!                      └─ handshake, on a thread that may wait      └─ doubts: writes that an old connection may still make
+//! ```
+//!
+//! Invariants: a flush succeeds only if the server that answered it has every write that was answered before; where that cannot be
+//! brought about, [`block::Losses`] hears of it. No request waits for longer than about the address's timeout.
+
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
+
+mod address;
+mod change;
+mod client;
+mod device;
+mod doubts;
+mod fuzz;
+mod handshake;
+mod link;
+mod unflushed;
+pub mod wire;
+
+pub use address::{Address, Server};
+pub use client::Client;
+pub use device::Device;
+pub use fuzz::fuzz_server;
+pub use handshake::{Export, handshake};

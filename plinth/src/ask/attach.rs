@@ -31,7 +31,7 @@ impl From<Way> for Backend {
 #[derive(Debug, Parser)]
 #[command(name = "plinth attach", version)]
 struct Attach {
-    /// a device that `plinth devices` lists, or the path of a file
+    /// a device that `plinth devices` lists, the path of a file, or a remote disk: nbd://HOST/EXPORT, rbd:POOL/IMAGE
     name: String,
     /// how the kernel gets it; without it, by the first that the kernel has
     #[arg(long, value_enum)]

@@ -56,7 +56,16 @@ fn explain(
             lines.push("Its device is not there: its requests wait until it is. `plinth detach --force` gives it up.".into());
         }
     }
+    if let Some(disk) = status.remotes.iter().find(|r| r.names.iter().any(|own| remote::is_same(own, name))) {
+        lines.push(format!("{name} has {}, and is {}", size::text(disk.size_bytes), disk.about));
+        lines.push(
+            disk.trouble.as_ref().map_or("It works.".into(), |why| format!("It does not work: {why}.")),
+        );
+        return Ok(lines);
+    }
+    let is_awaited = remote::is_name(name) && status.degraded.iter().any(|d| d.contains(name));
     match disk {
+        None if is_awaited => {}
         Some(disk) => lines.extend(explain_disk(disk, sessions)),
         // It may have had it before.
         None if !volumes.is_empty() => lines.extend(volumes),

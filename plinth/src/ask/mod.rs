@@ -1,11 +1,12 @@
 //! Commands that ask the node daemon: `plinth status`, `devices`, `attach`, `detach`, `multipath`,
-//! `explain`.
+//! `explain`, `remote`.
 
 mod attach;
 mod common;
 mod devices;
 mod explain;
 mod multipath;
+mod remotes;
 mod status;
 
 pub use attach::{attach, detach};
@@ -13,4 +14,5 @@ pub use common::print_json;
 pub use devices::main as devices;
 pub use explain::main as explain;
 pub use multipath::main as multipath;
+pub use remotes::main as remote;
 pub use status::main as status;

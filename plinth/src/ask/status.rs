@@ -108,6 +108,9 @@ fn show(s: &Status) -> String {
         let usable = d.paths.iter().filter(|p| p.is_usable()).count();
         format!("{} {}, {usable} of {} paths", d.device, size::text(d.size_bytes), d.paths.len())
     });
+    section(&mut text, "Remote disks", &s.remotes, |r| {
+        format!("{} {}", r.names.join(" = "), size::text(r.size_bytes))
+    });
     section(&mut text, "Attached", &s.attachments, |a| {
         let how = serde_json::to_value(a.backend).ok();
         let how = how.as_ref().and_then(|h| h.as_str()).unwrap_or_default();

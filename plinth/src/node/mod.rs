@@ -32,6 +32,7 @@ mod metrics;
 mod part;
 mod parts;
 mod question;
+pub(crate) mod remotes;
 mod replicas;
 mod rights;
 mod services;

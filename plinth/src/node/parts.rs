@@ -21,6 +21,7 @@ use super::lvs::{AsIpvs, Lvs};
 use super::metrics::{gauge, written};
 use super::part::Part;
 use super::question::{Question, answer, done};
+use super::remotes::Remotes;
 use super::replicas::Replicas;
 use super::services::Services;
 use super::status::{EngineView, Problems, Status};
@@ -40,6 +41,7 @@ pub static PARTS: &[&dyn Part] = &[
     &FileSystems,
     &LogicalVolumes,
     &Replicas,
+    &Remotes,
     &Initiator,
     &Units,
     &Locks,

@@ -29,6 +29,9 @@ pub struct Status {
     pub sessions: Vec<SessionLine>,
     /// Disks of the initiator.
     pub disks: Vec<DiskView>,
+    /// NBD exports and images of Ceph that are open.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub remotes: Vec<remote::View>,
     /// Block devices of the machine.
     pub attachments: Vec<Attachment>,
     /// When and why this node lost what it had from its cluster.

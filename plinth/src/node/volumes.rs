@@ -117,6 +117,14 @@ fn running(context: &Context) -> Option<Arc<Volumes>> {
     lock(&context.state::<State>()).volumes.clone()
 }
 
+/// Volumes in use that lie on the device called `name`.
+pub fn on(context: &Context, name: &str) -> Vec<String> {
+    let Some(volumes) = running(context) else { return Vec::new() };
+    let is_on =
+        |lv: &Active| volumes.below(&lv.group, &lv.name).is_some_and(|pvs| pvs.iter().any(|pv| pv == name));
+    volumes.list().into_iter().filter(is_on).map(|lv| format!("/dev/{}/{}", lv.group, lv.name)).collect()
+}
+
 /// Has somebody look after volumes while there are any.
 pub fn staff(context: &Context, volumes: &Arc<Volumes>) {
     let state = context.state::<State>();

@@ -112,6 +112,8 @@ pub fn find(all: &[api::Resource], minor: u32) -> Result<(&api::Resource, &api::
 pub fn note_size(minor: u32, t: &mut Terminal<'_>) -> Result<(), Refused> {
     let all = view(t)?;
     match &find(&all, minor)?.1.disk {
+        // Its server may take no second client; the daemon notes its size, too.
+        Some(disk) if remote::is_name(disk) => Ok(()),
         Some(disk) => Ok(crate::drbdmeta::remember_size(minor, disk, t)?),
         None => Ok(()),
     }

@@ -27,6 +27,9 @@ pub(crate) struct Backing {
 }
 
 fn open(registry: &Registry, path: &str) -> Result<Arc<dyn BlockDevice>, Refused> {
+    if remote::is_name(path) {
+        return Ok(remote::open(path).map_err(|why| Refused::new(104, why))?);
+    }
     if let Some(device) = registry.get(path) {
         return Ok(device);
     }
@@ -102,6 +105,7 @@ fn read_superblock(
 pub(crate) fn has_grown(registry: &Registry, path: &str, before: u64) -> Result<bool, Refused> {
     let now = match registry.get(path) {
         Some(device) => device.geometry().size_bytes,
+        None if remote::is_name(path) => open(registry, path)?.geometry().size_bytes,
         // Only looked at: it is in use.
         None => File::open(path)
             .and_then(|mut file| file.seek(SeekFrom::End(0)))

@@ -34,6 +34,8 @@ const HANDLER: Duration = Duration::from_secs(660);
 const LEGACY: Duration = Duration::from_secs(5);
 /// Says that this node does not have an address.
 const NO_ADDRESS: &str = "Failure: (102)";
+/// Says that a disk cannot be opened.
+const NO_DISK: &str = "Failure: (104)";
 /// Before that is tried again.
 const LATE: Duration = Duration::from_secs(2);
 /// Before something is asked again that something else was in the way of.
@@ -415,8 +417,11 @@ impl Replicator {
                 }
                 tracing::warn!("drbd {resource}: {}; it is tried again", answer.complaint.trim());
                 self.kept_mut().note(request);
-                self.connect_later(resource.clone(), request.clone());
+                self.call_later(format!("{resource}: its address"), request.clone(), NO_ADDRESS);
                 crate::calls::ok(String::new())
+            }
+            Request::Attach { minor, disk, .. } if remote::is_name(disk) => {
+                self.attach_again(*minor, request)
             }
             other => self.call_until(other, until),
         };
@@ -430,8 +435,20 @@ impl Replicator {
 }
 
 impl Replicator {
-    /// Tries to connect until this node has the address that it takes: networks may come after the daemon.
-    fn connect_later(self: &Arc<Self>, resource: String, request: Request) {
+    /// Attaches a remote disk, now or once its server answers.
+    fn attach_again(self: &Arc<Self>, minor: u32, request: &Request) -> Answer {
+        let answer = self.call(request);
+        if !answer.complaint.contains(NO_DISK) {
+            return answer;
+        }
+        tracing::warn!("drbd minor {minor}: {}; it is tried again", answer.complaint.trim());
+        self.kept_mut().note(request);
+        self.call_later(format!("minor {minor}: its disk"), request.clone(), NO_DISK);
+        crate::calls::ok(String::new())
+    }
+
+    /// Calls until the complaint is not that `what` is `missing`: networks and servers may come after the daemon.
+    fn call_later(self: &Arc<Self>, what: String, request: Request, missing: &'static str) {
         let me = Arc::downgrade(self);
         let body = move || {
             loop {
@@ -442,16 +459,13 @@ impl Replicator {
                     return;
                 }
                 let answer = me.call(&request);
-                if !answer.complaint.contains(NO_ADDRESS) {
-                    return tracing::info!(
-                        "drbd {resource}: its address is there{}",
-                        answer.complaint.trim()
-                    );
+                if !answer.complaint.contains(missing) {
+                    return tracing::info!("drbd {what} is there{}", answer.complaint.trim());
                 }
             }
         };
         if let Err(e) = std::thread::Builder::new().name("replica-late".into()).spawn(body) {
-            tracing::error!("{e}: a connection whose address is not there yet needs `drbdadm connect`");
+            tracing::error!("{e}: what is not there yet needs `drbdadm adjust`");
         }
     }
 }

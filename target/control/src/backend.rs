@@ -5,6 +5,7 @@
 //! to answer logins. Calls may block for a short, bounded time (a mailbox round trip over the reactor threads); they
 //! are never made from a reactor thread.
 
+use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};
@@ -54,6 +55,8 @@ pub enum StoreType {
     Aio,
     /// No medium at all: reads give zeroes, writes go nowhere, 1 TiB.
     Null,
+    /// An image of a Ceph cluster: the path is `pool/image[@snapshot]`.
+    Rbd,
 }
 
 impl DeviceType {
@@ -68,7 +71,7 @@ impl DeviceType {
 
 impl StoreType {
     /// All of them, in tgt's order.
-    pub const ALL: [StoreType; 3] = [StoreType::Null, StoreType::Rdwr, StoreType::Aio];
+    pub const ALL: [StoreType; 4] = [StoreType::Null, StoreType::Rdwr, StoreType::Aio, StoreType::Rbd];
 
     /// The name that tgtadm knows.
     pub fn name(self) -> &'static str {
@@ -76,6 +79,7 @@ impl StoreType {
             StoreType::Rdwr => "rdwr",
             StoreType::Aio => "aio",
             StoreType::Null => "null",
+            StoreType::Rbd => "rbd",
         }
     }
 
@@ -193,6 +197,38 @@ impl LunSpec {
             online: true,
             ..LunSpec::default()
         }
+    }
+
+    /// The name by which the node knows its medium: the path, or for `bstype rbd` the image with Ceph's options.
+    pub fn medium(&self) -> Option<Cow<'_, str>> {
+        let path = self.path.as_deref()?;
+        if self.store != StoreType::Rbd {
+            return Some(path.into());
+        }
+        let name = format!("rbd:{}", path.strip_prefix("rbd:").unwrap_or(path));
+        Some(
+            self.options()
+                .filter(|(is_cephs, _)| *is_cephs)
+                .fold(name, |name, (_, word)| name + ":" + word)
+                .into(),
+        )
+    }
+
+    /// The words of its bsopts that are for the unit, and not for Ceph.
+    pub fn own_options(&self) -> impl Iterator<Item = &str> {
+        self.options().filter(|(is_cephs, _)| !is_cephs).map(|(_, word)| word)
+    }
+
+    /// tgt has `cluster=` for Ceph's cluster, and no colons: what follows one is the unit's.
+    fn options(&self) -> impl Iterator<Item = (bool, &str)> {
+        let parts = self.bsopts.iter().flat_map(|options| options.split(':')).enumerate();
+        let words = parts.flat_map(|(at, part)| part.split(';').map(move |word| (at, word.trim())));
+        words.filter(|(_, word)| !word.is_empty()).map(|(at, word)| {
+            let key = word.split_once('=').map_or(word, |(key, _)| key);
+            let is_own =
+                key == crate::config::ALLOW_IN_USE || key == "shared" || (key == "cluster" && at > 0);
+            (self.store == StoreType::Rbd && !is_own, word)
+        })
     }
 }
 

@@ -208,7 +208,7 @@ fn parse_store(name: &str) -> Result<StoreType, Refusal> {
     let [null, others @ ..] = StoreType::ALL.map(StoreType::name);
     let known = format!("there are {} and {null}", others.join(", "));
     StoreType::of_name(name).ok_or_else(|| match name {
-        "sheepdog" | "bsg" | "sg" | "ssc" | "smc" | "mmc" | "rbd" | "glfs" => {
+        "sheepdog" | "bsg" | "sg" | "ssc" | "smc" | "mmc" | "glfs" => {
             Refusal::new(TgtError::Unsupported, format!("bstype {name} does not exist here; {known}"))
         }
         _ => Refusal::invalid(format!("bstype {name}; {known}")),
@@ -295,6 +295,17 @@ mod tests {
             assert_eq!(parse_new(1, wrong).unwrap_err().error, TgtError::InvalidRequest, "{wrong}");
         }
         assert_eq!(parse_new(1, "bstype=sheepdog").unwrap_err().error, TgtError::Unsupported);
+    }
+
+    #[test]
+    fn options_of_an_image_are_cephs_up_to_a_colon() {
+        let read = |options: &str| {
+            let spec = parse_new(1, &format!("path=pool/image,bstype=rbd,bsopts={options}")).unwrap();
+            (spec.medium().unwrap().into_owned(), spec.own_options().collect::<Vec<_>>().join(" "))
+        };
+        assert_eq!(read("conf=/c;cluster=far"), ("rbd:pool/image:conf=/c:cluster=far".into(), String::new()));
+        assert_eq!(read("id=a:cluster=disk1"), ("rbd:pool/image:id=a".into(), "cluster=disk1".into()));
+        assert_eq!(read("shared=x:allow-in-use"), ("rbd:pool/image".into(), "shared=x allow-in-use".into()));
     }
 
     proptest! {

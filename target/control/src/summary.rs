@@ -75,13 +75,13 @@ impl Control {
     /// Paths of units that could not be opened.
     pub fn missing_media(&self) -> BTreeSet<String> {
         let luns = self.conf.targets.values().flat_map(|target| target.luns.values());
-        luns.filter(|lun| lun.missing).filter_map(|lun| lun.spec.path.clone()).collect()
+        luns.filter(|lun| lun.missing).filter_map(|lun| Some(lun.spec.medium()?.into_owned())).collect()
     }
 
     /// Units on `path`: target, number, and whether it could not be opened.
     pub fn units_on<'a>(&'a self, path: &'a str) -> impl Iterator<Item = (&'a str, Tid, u64, bool)> {
         self.conf.targets.values().flat_map(move |target| {
-            let on = target.luns.iter().filter(move |(_, lun)| lun.spec.path.as_deref() == Some(path));
+            let on = target.luns.iter().filter(move |(_, lun)| lun.spec.medium().as_deref() == Some(path));
             on.map(|(&number, lun)| (target.name.as_str(), target.tid, number, lun.missing))
         })
     }

@@ -79,6 +79,7 @@ pub fn run(options: Options, arguments: &[OsString]) -> Result<()> {
         let ended = ending.wait();
         notify::stopping();
         daemon.stop();
+        remote::close_all(remote::CLOSE_WAIT);
         ended
     })
 }
@@ -282,14 +283,17 @@ impl Handle {
     /// Gives units the files and devices that were not there at the start, once they are. Until the daemon has ended.
     fn wait_for_media(&self) {
         // One that cannot be opened is tried again when it has been away.
-        let mut tried = BTreeSet::new();
+        let mut tried = BTreeSet::<String>::new();
         loop {
             let Some(plane) = self.plane.upgrade() else { return };
             let missing = lock(&plane).manager.control().missing_media();
             drop(plane);
-            tried.retain(|path| missing.contains(path) && Path::new(path).exists());
+            tried
+                .retain(|path| missing.contains(path) && (remote::is_name(path) || Path::new(path).exists()));
             for path in missing {
-                if Path::new(&path).exists() && tried.insert(path.clone()) {
+                // Opened here, where nobody waits for it.
+                let disk = (remote::is_name(&path) && !tried.contains(&path)).then(|| remote::open(&path));
+                if (matches!(disk, Some(Ok(_))) || Path::new(&path).exists()) && tried.insert(path.clone()) {
                     self.device_came(&path);
                 }
             }

@@ -6,6 +6,7 @@
 //! The binary's subcommands are the rounds: see `plinth-interop --help` and CONTRIBUTING.md.
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 
+pub mod backends;
 pub mod cases;
 pub mod command;
 pub mod conformance;

@@ -16,6 +16,8 @@ struct Cli {
 
 #[derive(Subcommand)]
 enum Round {
+    /// LUNs, replicas and volumes on qemu-nbd and on a Ceph cluster of one machine
+    Backends(interop::backends::Args),
     /// iscsi-test-cu, suite by suite, over several kinds of logical unit and two portals
     Conformance(interop::conformance::Args),
     /// drbdadm and drbdmeta, ours and stock, on the same files and disks
@@ -59,6 +61,7 @@ fn main() -> ExitCode {
         return ExitCode::FAILURE;
     }
     let good = match cli.round {
+        Round::Backends(args) => interop::backends::main(&args),
         Round::Conformance(args) => interop::conformance::main(&args),
         Round::Drbd(args) => interop::drbd::main(&args),
         Round::DrbdKernel(args) => interop::drbd_kernel::main(&args),

@@ -17,8 +17,8 @@ pub fn run(session: &mut Session<'_, '_>) -> Done {
     if session.given.has("abort") || operands.is_empty() {
         return go_on(session, &operands);
     }
-    let (device, _) = operands[0].split_once(':').unwrap_or((&operands[0], ""));
     let world = session.look()?;
+    let (device, _) = source(&operands[0], |name| world.looked.device(name).is_some());
     let at = world.looked.device(device);
     let at = at.ok_or_else(|| session.usage(format!("Cannot use {device}: device not found")))?;
     let owner = world.looked.found[at].as_ref().and_then(|found| world.looked.owner(found.label.uuid));
@@ -83,9 +83,16 @@ fn above(group: &VolumeGroup, name: &str) -> Vec<String> {
     visible.map(|(lv, _)| lv.name.clone()).filter(|lv| all.contains(&lv.as_str())).collect()
 }
 
+/// The PV and the ranges of `PV[:RANGE]...`. Names have colons, too: those of remote disks, and of paths to a target.
+fn source(operand: &str, is_known: impl Fn(&str) -> bool) -> (&str, &str) {
+    let splits = operand.match_indices(':').map(|(at, _)| (&operand[..at], &operand[at + 1..]));
+    let splits: Vec<(&str, &str)> = splits.chain([(operand, "")]).collect();
+    splits.iter().rfind(|(name, _)| is_known(name)).copied().unwrap_or(splits[0])
+}
+
 /// Which extents leave, and where they may go.
 fn planned(session: &mut Session<'_, '_>, group: &VolumeGroup, operands: &[String]) -> Done<VolumeGroup> {
-    let (device, ranges) = operands[0].split_once(':').unwrap_or((&operands[0], ""));
+    let (device, ranges) = source(&operands[0], |name| group.pvs.iter().any(|pv| pv.device == name));
     let from = group.pvs.iter().position(|pv| pv.device == device);
     let from = from.ok_or_else(|| Fail::failed(format!("Failed to find physical volume \"{device}\".")))?;
     let count = group.pvs[from].pe_count;
@@ -126,7 +133,7 @@ fn planned(session: &mut Session<'_, '_>, group: &VolumeGroup, operands: &[Strin
 fn alone(session: &mut Session<'_, '_>, world: &World, group: &VolumeGroup, operands: &[String]) -> Done {
     group.lvs.iter().try_for_each(|lv| crate::change::check_kernel(world, group, lv))?;
     let next = planned(session, group, operands)?;
-    let device = operands[0].split(':').next().unwrap_or_default();
+    let (device, _) = source(&operands[0], |name| group.pvs.iter().any(|pv| pv.device == name));
     if session.is_test() {
         return Ok(());
     }

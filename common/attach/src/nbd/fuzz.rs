@@ -1,6 +1,6 @@
 //! For tests/fuzz.
 
-use super::wire::{Asked, Kind, REQUEST_BYTES, TRANSFER_BYTES_MAX, parse};
+use nbd::wire::{Asked, Kind, REQUEST_BYTES, TRANSFER_BYTES_MAX, parse};
 
 /// Reads `input` as requests that follow each other. None of them may panic, or have more data than a buffer takes.
 pub fn fuzz_nbd(input: &[u8]) {

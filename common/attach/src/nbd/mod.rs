@@ -10,7 +10,6 @@
 mod driver;
 mod fuzz;
 mod server;
-mod wire;
 
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};

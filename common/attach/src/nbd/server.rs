@@ -17,10 +17,10 @@ use std::sync::mpsc::SyncSender;
 
 use base::Mono;
 use block::{BlockDevice, Buf, Bufs, Channel, Complete, IoError, Op, Request, RxBatch, TxBatch};
+use nbd::wire::{Asked, Kind, Malformed, REQUEST_BYTES, parse, reply};
 use reactor::{Event, Handle, HomeContext, Resident, net};
 use slab::Slab;
 
-use super::wire::{Asked, Kind, Malformed, REQUEST_BYTES, parse, reply};
 use crate::errno;
 
 /// Requests are received into this much at a time; a larger write is received into its own buffer but for its start.

@@ -1,6 +1,6 @@
 //! Devices of the registry as block devices of the machine.
 //!
-//! A name is one of the registry, or a file's path: a file is opened for its attachment and goes from the registry with it.
+//! A name is one of the registry, a file's path, or that of a remote disk: a file is opened for its attachment and goes from the registry with it.
 //! What an earlier daemon left attached, because it was in use, waits until its device is there again.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -50,6 +50,9 @@ pub enum Error {
     /// Another device came to the name of a file at the same time.
     #[error("{0}: another device took this name just now")]
     Taken(String),
+    /// The remote disk cannot be opened.
+    #[error("{0}")]
+    Remote(String),
     /// The file cannot be opened.
     #[error(transparent)]
     File(#[from] FileError),
@@ -213,6 +216,9 @@ impl Attached {
         }
         let absent =
             |why: &dyn std::fmt::Display| Error::NoDevice { name: name.to_owned(), why: why.to_string() };
+        if remote::is_name(name) {
+            return self.remote(name);
+        }
         if !name.starts_with('/') {
             return Err(absent(&"no device has this name"));
         }
@@ -230,6 +236,21 @@ impl Attached {
         }
         self.files().insert(name.clone());
         Ok((name, device))
+    }
+
+    /// Opens a remote disk for its attachment, as a file is.
+    fn remote(&self, name: &str) -> Result<(String, Arc<dyn BlockDevice>), Error> {
+        let device: Arc<dyn BlockDevice> = remote::open(name).map_err(Error::Remote)?;
+        if self.registry.insert(name, Arc::clone(&device)).is_err() {
+            return Err(Error::Taken(name.to_owned()));
+        }
+        self.files().insert(name.to_owned());
+        Ok((name.to_owned(), device))
+    }
+
+    /// What was opened for an attachment is somebody else's from now on, and stays in the registry after it.
+    pub fn leave(&self, name: &str) {
+        self.files().remove(name);
     }
 
     /// A file that was opened for an attachment goes with it.

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use attach::{AttachError, Backend, Options};
+use block::BlockDevice;
 use control::Failure;
 use prometheus_client::encoding::DescriptorEncoder;
 use serde::Deserialize;
@@ -55,7 +56,7 @@ impl From<Error> for Failure {
             _ if error.is_busy() => Failure::BUSY,
             Error::Kernel(AttachError::NotAttached(_)) => "not_attached",
             Error::Kernel(AttachError::Unsupported(_)) => "unsupported",
-            Error::NoDevice { .. } => "no_device",
+            Error::NoDevice { .. } | Error::Remote(_) => "no_device",
             _ => "system",
         };
         Failure::new(kind, error.to_string())
@@ -150,8 +151,11 @@ impl Part for Attachments {
     }
 }
 
-/// `/dev/VG/LV` for the `/dev/mapper/VG-LV` of one of the node's volumes. Any other name stays.
+/// `/dev/VG/LV` for the `/dev/mapper/VG-LV` of one of the node's volumes, and the registry's spelling of a remote disk. Any other name stays.
 pub fn registered(context: &Context, name: String) -> String {
+    if remote::is_name(&name) {
+        return context.registry.names().into_iter().find(|own| remote::is_same(own, &name)).unwrap_or(name);
+    }
     let Some(mapped) = name.strip_prefix("/dev/mapper/") else { return name };
     let is_it = |own: &String| {
         let parts = own.strip_prefix("/dev/").and_then(|rest| rest.split_once('/'));
@@ -160,9 +164,28 @@ pub fn registered(context: &Context, name: String) -> String {
     context.registry.names().into_iter().find(is_it).unwrap_or(name)
 }
 
-/// The registry, with who uses what of it.
+/// The registry and the remote disks, with who uses what of it.
 fn devices(context: &Context, attached: &Attached) -> Vec<DeviceView> {
     let (registry, list) = (&context.registry, attached.list());
+    let describe = |name: String, aliases: &[String], device: &dyn BlockDevice| {
+        let (geometry, features) = (device.geometry(), device.features());
+        let path = list.iter().find(|a| a.name == name).map(|a| a.path.clone());
+        DeviceView {
+            size_bytes: geometry.size_bytes,
+            block_bytes: geometry.logical_block_bytes,
+            read_only: features.read_only,
+            discard: features.discard,
+            links: path.as_ref().map(|path| attached.links(path)).unwrap_or_default(),
+            attached: path,
+            users: if remote::is_name(&name) {
+                super::remotes::users(context, &name)
+            } else {
+                super::users::of(context, &name)
+            },
+            aliases: aliases.to_vec(),
+            name,
+        }
+    };
     let view = |name: String| {
         let names = names_of(registry, &name);
         // An alias is shown with its device.
@@ -170,20 +193,12 @@ fn devices(context: &Context, attached: &Attached) -> Vec<DeviceView> {
         if *first != name {
             return None;
         }
-        let device = registry.get(&name)?;
-        let (geometry, features) = (device.geometry(), device.features());
-        let path = list.iter().find(|a| a.name == name).map(|a| a.path.clone());
-        Some(DeviceView {
-            size_bytes: geometry.size_bytes,
-            block_bytes: geometry.logical_block_bytes,
-            read_only: features.read_only,
-            discard: features.discard,
-            links: path.as_ref().map(|path| attached.links(path)).unwrap_or_default(),
-            attached: path,
-            users: super::users::of(context, &name),
-            aliases: aliases.to_vec(),
-            name,
-        })
+        Some(describe(name.clone(), aliases, &*registry.get(&name)?))
     };
-    registry.names().into_iter().filter_map(view).collect()
+    let open = remote::all().into_iter().filter_map(|disk| {
+        let names = disk.view().names;
+        let (name, aliases) = names.split_first()?;
+        names.iter().all(|name| registry.get(name).is_none()).then(|| describe(name.clone(), aliases, &*disk))
+    });
+    registry.names().into_iter().filter_map(view).chain(open).collect()
 }

@@ -127,14 +127,19 @@ pub fn target(call: &Call) -> Result<ServedTarget, String> {
 /// The options of its backing store, with the one by which the cluster remembers its reservations.
 fn store_options(call: &Call) -> String {
     let own = given(call, "tgt_bsopts").unwrap_or_default();
-    if own.split(':').any(|option| option.starts_with("cluster=") || option.starts_with("shared=")) {
+    // Before a colon, cluster= is Ceph's.
+    let is_rbd = given(call, "tgt_bstype") == Some("rbd");
+    let names_memory = |(at, option): (usize, &str)| {
+        option.starts_with("shared=") || (option.starts_with("cluster=") && (at > 0 || !is_rbd))
+    };
+    if own.split(':').enumerate().any(names_memory) {
         return own.to_owned();
     }
     let plain = |c: char| if c.is_ascii_alphanumeric() || "._-".contains(c) { c } else { '_' };
     let skip = call.resource.chars().count().saturating_sub(MEMORY_NAME_BYTES_MAX);
     let name: String = call.resource.chars().skip(skip).map(plain).collect();
     let memory = format!("{}={name}", if is_clone(call) { "shared" } else { "cluster" });
-    if own.is_empty() { memory } else { format!("{own}:{memory}") }
+    if own.is_empty() && !is_rbd { memory } else { format!("{own}:{memory}") }
 }
 
 /// What `call` says of a unit.

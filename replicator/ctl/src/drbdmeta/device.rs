@@ -4,7 +4,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use block::{IoError, Op};
+use block::{BlockDevice, IoError, Op};
 use reactor::{Blocking, FileDevice, FileError, FileOptions, TAKEOVER_WAIT};
 use replicator_ondisk::BLOCK_BYTES;
 use replicator_ondisk::change::Step;
@@ -21,6 +21,16 @@ pub struct Device {
     pub path: String,
     pub bytes: u64,
     blocks: Blocking,
+    _closed: Closed,
+}
+
+/// After `blocks`: whoever opens a remote disk next finds it given back.
+struct Closed;
+
+impl Drop for Closed {
+    fn drop(&mut self) {
+        remote::wait_closed(remote::CLOSE_WAIT);
+    }
 }
 
 impl Device {
@@ -36,6 +46,9 @@ impl Device {
 
     fn open_as(path: &str, write: bool, exclusive: bool) -> Result<Device, Stop> {
         let failed = |why: String| Stop::new(code::USAGE, why);
+        if remote::is_name(path) {
+            return Device::of(path, remote::open(path).map_err(failed)?);
+        }
         let file = Path::new(path);
         let is_file = std::fs::metadata(file).map_err(|e| failed(format!("{path}: {e}")))?.is_file();
         let options = |block_bytes| FileOptions {
@@ -51,9 +64,12 @@ impl Device {
             Err(FileError::BlockSize { own, .. }) => FileDevice::take_over(file, &options(own), since),
             opened => opened,
         };
-        let device = device.map_err(|e| failed(e.to_string()))?;
-        let blocks = Blocking::open(Arc::new(device)).map_err(|e| failed(format!("{path}: {e}")))?;
-        Ok(Device { path: path.to_owned(), bytes: blocks.geometry().size_bytes, blocks })
+        Device::of(path, Arc::new(device.map_err(|e| failed(e.to_string()))?))
+    }
+
+    fn of(path: &str, device: Arc<dyn BlockDevice>) -> Result<Device, Stop> {
+        let blocks = Blocking::open(device).map_err(|e| Stop::new(code::USAGE, format!("{path}: {e}")))?;
+        Ok(Device { path: path.to_owned(), bytes: blocks.geometry().size_bytes, blocks, _closed: Closed })
     }
 
     fn failed(&self, what: &str, offset: u64, error: &IoError) -> Stop {

@@ -227,6 +227,7 @@ impl Shelf {
         let open = move || {
             let path = lock(&path).path().ok_or(IoErrorKind::Gone)?;
             let known = registry.upgrade().and_then(|registry| registry.get(&path));
+            let known = known.or_else(|| Some(remote::find(&path)? as Arc<dyn BlockDevice>));
             known.map_or_else(|| open_to_read(&path), Ok)
         };
         let name = device_name(&snapshot.header.about);

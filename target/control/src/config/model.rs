@@ -558,9 +558,15 @@ fn stores(mut drafts: Vec<Draft<'_>>, shared: &UnitOptions) -> Result<Vec<StoreC
     Ok(result)
 }
 
-/// A relative path begins at the directory of the file that names it. A null store has no file.
-fn resolve(draft: &Draft<'_>, null: bool) -> Result<String, ConfigError> {
-    if null || draft.path.is_empty() || draft.path.starts_with('/') {
+/// Whether a store is a file or device of the machine: not null, not an image of Ceph, and nothing with a URI.
+fn is_file(path: &str, bs_type: Option<&Value>) -> bool {
+    let is_other = bs_type.is_some_and(|v| v.text == "null" || v.text == "rbd");
+    !is_other && (path.starts_with('/') || !(path.starts_with("rbd:") || path.contains("://")))
+}
+
+/// A relative path begins at the directory of the file that names it.
+fn resolve(draft: &Draft<'_>, is_file: bool) -> Result<String, ConfigError> {
+    if !is_file || draft.path.is_empty() || draft.path.starts_with('/') {
         return Ok(draft.path.clone());
     }
     let base = draft.at.file.parent().unwrap_or(Path::new(""));
@@ -575,11 +581,11 @@ fn store(draft: &Draft<'_>, lun: u64, mut options: UnitOptions) -> Result<StoreC
         return Err(ConfigError::new(draft.at, "a path with a comma cannot be passed to the daemon"));
     }
     let yes = |v: &Value| v.text == "yes";
-    let null = options.single.get("bs-type").is_some_and(|v| v.text == "null");
+    let is_file = is_file(&draft.path, options.single.get("bs-type"));
     let parameters =
         LUN_DIRECTIVES.iter().filter_map(|name| Some((*name, options.single.remove(name)?))).collect();
     let store = StoreConf {
-        path: resolve(draft, null)?,
+        path: resolve(draft, is_file)?,
         at: draft.at.clone(),
         direct: draft.direct,
         lun,
@@ -600,6 +606,11 @@ fn store(draft: &Draft<'_>, lun: u64, mut options: UnitOptions) -> Result<StoreC
 }
 
 impl StoreConf {
+    /// Whether it is a file or device of this machine. Of others only the daemon can tell whether they are there.
+    pub fn is_file(&self) -> bool {
+        !self.path.is_empty() && is_file(&self.path, self.bs_type.as_ref())
+    }
+
     /// The backing store's options. Where the device may be in use (said here, or `forced`), the daemon is told.
     pub fn backing_options(&self, forced: bool) -> Option<String> {
         let own = self.bsopts.as_ref().map(|v| v.text.clone());

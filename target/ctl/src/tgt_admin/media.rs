@@ -37,9 +37,11 @@ impl<'a> Media<'a> {
 
     /// Why the unit cannot be made.
     pub fn problem(&mut self, store: &StoreConf) -> Option<String> {
-        let has_none = store.path.is_empty() || store.bs_type.as_ref().is_some_and(|v| v.text == "null");
-        if has_none {
-            return None;
+        if !store.is_file() {
+            let is_null = store.bs_type.as_ref().is_some_and(|v| v.text == "null");
+            let is_made = store.create.is_some() && !is_null && !store.path.is_empty();
+            return is_made
+                .then(|| format!("{}: `create` makes files, and {} is none", store.at, store.path));
         }
         let will_be_made = store.create.is_some() && !std::path::Path::new(&store.path).exists();
         if let Some(why) = devices::obstacle(&store.path).filter(|_| !will_be_made) {

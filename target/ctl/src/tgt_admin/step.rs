@@ -148,8 +148,11 @@ impl Words {
 
     pub fn new_lun(&self, tid: i32, lun: u64, options: &LunOptions<'_>) -> Step {
         let LunOptions { path, device_type, bs_type, bsopts, bsoflags, block_size } = options;
-        let option =
-            |name: &str, value: &Option<&str>| value.map_or(String::new(), |v| format!("--{name} {v}"));
+        let option = |name: &str, value: &Option<&str>| match value {
+            Some(v) if v.contains(';') => format!("--{name} \"{}\"", for_shell(v)),
+            Some(v) => format!("--{name} {v}"),
+            None => String::new(),
+        };
         let medium = path.map_or(String::new(), |p| format!(" -b \"{}\"", for_shell(p)));
         let words = format!(
             "--lld iscsi --op new --mode logicalunit --tid {tid} --lun {lun}{medium} {} {} {} {} {}",

@@ -150,8 +150,13 @@ impl EngineBackend {
         if spec.store == StoreType::Null {
             return Ok(Some(Arc::new(NullDevice::new(NULL_BYTES, spec.block_size))));
         }
-        let Some(path) = &spec.path else { return Ok(None) };
-        if let Some(device) = self.shared.config.registry.get(path) {
+        let Some(medium) = spec.medium() else { return Ok(None) };
+        let path = &*medium;
+        let known = match remote::is_name(path) {
+            true => Some(remote::open(path).map_err(Refusal::invalid)? as Arc<dyn BlockDevice>),
+            false => self.shared.config.registry.get(path),
+        };
+        if let Some(device) = known {
             let own = device.geometry().logical_block_bytes;
             if !spec.block_size.is_multiple_of(own) {
                 let text = format!("{path}: blocks of {} bytes on a device with {own}", spec.block_size);
@@ -265,7 +270,7 @@ impl Backend for EngineBackend {
         };
         let (geometry, features) =
             device.as_ref().map_or((nothing, Features::default()), |d| (d.geometry(), d.features()));
-        let beside = spec.path.as_ref().filter(|_| device.is_some()).and_then(|p| self.shared.on_disk(p));
+        let beside = spec.medium().filter(|_| device.is_some()).and_then(|p| self.shared.on_disk(&p));
         let lu = match beside {
             Some(other) => LogicalUnit::beside(&other, config, geometry, features),
             None => LogicalUnit::new(config, geometry, features),

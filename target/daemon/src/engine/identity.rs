@@ -141,6 +141,9 @@ impl Index {
 
 /// What stands behind a unit: the same for all units on it.
 fn disk_of(path: &str, registry: &Registry) -> String {
+    if let Some(disk) = remote::find(path) {
+        return format!("device {}", disk.name());
+    }
     if registry.get(path).is_some() {
         return format!("device {path}");
     }
@@ -211,7 +214,7 @@ impl Shared {
     /// Gives a unit its identity, and what was kept of it: it is new, or has another disk or other names. Where that fails it is
     /// what it was. For the control plane alone, which makes one change at a time.
     pub fn identify(&self, unit: &Unit, spec: &LunSpec) -> Result<(), Refusal> {
-        let disk = match &spec.path {
+        let disk = match &spec.medium() {
             _ if spec.device_type != DeviceType::Disk => return Ok(()),
             Some(path) => disk_of(path, &self.config.registry),
             // tgt's null store is a disk without a path.

@@ -15,8 +15,7 @@ use target_control::error::Refusal;
 
 /// The unit's name in the cluster, and whether several nodes serve it at once: `cluster=NAME` or `shared=NAME` among its bsopts.
 fn wanted(spec: &LunSpec) -> Result<Option<(&str, bool)>, Refusal> {
-    let words = spec.bsopts.iter().flat_map(|options| options.split([':', ';']));
-    let mut named = words.map(|word| word.split_once('=').unwrap_or((word, "")));
+    let mut named = spec.own_options().map(|word| word.split_once('=').unwrap_or((word, "")));
     let mut named = named.by_ref().filter(|(key, _)| ["cluster", "shared"].contains(key));
     match (named.next(), named.next()) {
         (None, _) => Ok(None),
@@ -60,12 +59,22 @@ impl Shared {
 
     /// Refuses a medium of which this machine's page cache would have what another node has overwritten, or never got.
     pub fn check_cache(&self, spec: &LunSpec) -> Result<(), Refusal> {
-        let is_file =
-            |path: &&String| spec.store != StoreType::Null && self.config.registry.get(path).is_none();
-        match (wanted(spec)?, spec.path.as_ref().filter(is_file)) {
-            (Some((name, true)), Some(path)) if !spec.flags.direct => Err(Refusal::invalid(format!(
-                "bsopts shared={name}: {path} would go through this node's page cache; bsoflags direct is right"
-            ))),
+        let is_file = |path: &str| {
+            spec.store != StoreType::Null
+                && !remote::is_name(path)
+                && self.config.registry.get(path).is_none()
+        };
+        match (wanted(spec)?, spec.medium()) {
+            (Some((name, true)), Some(path)) if remote::is_name(&path) && path.starts_with("nbd") => {
+                Err(Refusal::invalid(format!(
+                    "bsopts shared={name}: after a break, this node would write to {path} again what another one has overwritten; cluster={name} is right"
+                )))
+            }
+            (Some((name, true)), Some(path)) if is_file(&path) && !spec.flags.direct => {
+                Err(Refusal::invalid(format!(
+                    "bsopts shared={name}: {path} would go through this node's page cache; bsoflags direct is right"
+                )))
+            }
             _ => Ok(()),
         }
     }

@@ -23,6 +23,20 @@ pub const NBD: Target = Target {
     input_bytes_max: 4096,
     run: attach::fuzz_nbd,
 };
+/// All that a server says.
+pub const NBD_SERVER: Target = Target {
+    name: "nbd-server",
+    about: "the handshake and the replies of an NBD server",
+    input_bytes_max: 16384,
+    run: nbd::fuzz_server,
+};
+/// A URI, or an image with its options.
+pub const REMOTE_NAME: Target = Target {
+    name: "remote-name",
+    about: "names of NBD exports and of Ceph's images",
+    input_bytes_max: 512,
+    run: remote::fuzz_name,
+};
 
 fn fuse(input: &[u8]) {
     judge(parse(input, input.len()).ok());

@@ -63,6 +63,8 @@ pub const TARGETS: &[Target] = &[
     kernel::FUSE,
     kernel::NETLINK,
     kernel::NBD,
+    kernel::NBD_SERVER,
+    kernel::REMOTE_NAME,
     nodes::LINK,
     nodes::STREAM,
     nodes::MEMBERSHIP,

@@ -1,4 +1,4 @@
-//! The transmission phase of the NBD protocol (NetworkBlockDevice/nbd, doc/proto.md), as the kernel's client speaks it.
+//! The transmission phase of the NBD protocol (NetworkBlockDevice/nbd, doc/proto.md), with simple replies: for clients and servers.
 
 use zerocopy::big_endian::{U16, U32, U64};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout};
@@ -28,7 +28,7 @@ struct RequestBytes {
 
 const _: () = assert!(size_of::<RequestBytes>() == REQUEST_BYTES);
 
-/// What the kernel asks for.
+/// What a client asks for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
     /// Data are wanted.
@@ -66,9 +66,9 @@ pub struct Asked {
     pub len: u32,
 }
 
-/// Bytes that are no request: the connection is of no use any more.
+/// Bytes that are no request, or no reply: the connection is of no use any more.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("the kernel's NBD client sent what is no request")]
+#[error("the other end sent what is not NBD")]
 pub struct Malformed;
 
 /// Reads a request.
@@ -91,6 +91,37 @@ pub fn parse(bytes: &[u8; REQUEST_BYTES]) -> Result<Asked, Malformed> {
         return Err(Malformed);
     }
     Ok(Asked { cookie: r.cookie.get(), kind, offset: r.offset.get(), len: r.len.get() })
+}
+
+/// The start of a request.
+pub fn request(asked: Asked) -> [u8; REQUEST_BYTES] {
+    let (kind, flags) = match asked.kind {
+        Kind::Read => (0, 0),
+        Kind::Write { fua } => (1, if fua { FLAG_FUA } else { 0 }),
+        Kind::Disconnect => (2, 0),
+        Kind::Flush => (3, 0),
+        Kind::Trim => (4, 0),
+        Kind::WriteZeroes { unmap } => (6, if unmap { 0 } else { FLAG_NO_HOLE }),
+        Kind::Other(other) => (other, 0),
+    };
+    zerocopy::transmute!(RequestBytes {
+        magic: REQUEST_MAGIC.into(),
+        flags: flags.into(),
+        kind: kind.into(),
+        cookie: asked.cookie.into(),
+        offset: asked.offset.into(),
+        len: asked.len.into(),
+    })
+}
+
+/// Reads the start of a reply: its cookie, and its error or 0.
+pub fn parse_reply(bytes: &[u8; REPLY_BYTES]) -> Result<(u64, u32), Malformed> {
+    let whole = u128::from_be_bytes(*bytes);
+    if (whole >> 96) as u32 == REPLY_MAGIC {
+        Ok((whole as u64, (whole >> 64) as u32))
+    } else {
+        Err(Malformed)
+    }
 }
 
 /// The start of a reply; `errno` is 0 where all is well.
@@ -128,6 +159,8 @@ mod tests {
         assert!(parse(&bytes(1, 0, 0, 512)).is_err());
         assert_eq!(parse(&bytes(REQUEST_MAGIC, 0, 9, 0)).unwrap().kind, Kind::Other(9));
         assert_eq!(reply(7, 5), [0x67, 0x44, 0x66, 0x98, 0, 0, 0, 5, 0, 0, 0, 0, 0, 0, 0, 7]);
+        assert_eq!(parse_reply(&reply(7, 5)), Ok((7, 5)));
+        assert_eq!(request(write), bytes(REQUEST_MAGIC, 1, 1, 512));
     }
 
     proptest! {

@@ -1,0 +1,109 @@
+//! Where an export is: the URIs of NetworkBlockDevice/nbd, doc/uri.md.
+
+use std::fmt;
+use std::path::PathBuf;
+use std::str::FromStr;
+use std::time::Duration;
+
+const PORT: u16 = 10809;
+/// Bytes of an export's name (proto.md, "Conventions").
+const EXPORT_BYTES_MAX: usize = 4096;
+const TIMEOUT: Duration = Duration::from_secs(120);
+const TIMEOUT_S_MAX: u64 = 86_400;
+const RIGHT: &str = "nbd://HOST[:PORT]/EXPORT or nbd+unix:///EXPORT?socket=PATH is right";
+
+/// Where a server listens.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Server {
+    /// A host's name or address, and a port.
+    Tcp(String, u16),
+    /// A socket of this machine.
+    Unix(PathBuf),
+}
+
+/// An export.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Address {
+    /// Who has it.
+    pub server: Server,
+    /// Its name there; empty for the server's default.
+    pub export: String,
+    /// How long requests wait for a server that is gone: `x-timeout`.
+    pub timeout: Duration,
+}
+
+impl fmt::Display for Server {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Server::Tcp(host, port) if host.contains(':') => write!(f, "[{host}]:{port}"),
+            Server::Tcp(host, port) => write!(f, "{host}:{port}"),
+            Server::Unix(path) => path.display().fmt(f),
+        }
+    }
+}
+
+impl FromStr for Address {
+    type Err = String;
+
+    fn from_str(uri: &str) -> Result<Address, String> {
+        let (scheme, rest) = uri.split_once("://").ok_or(RIGHT)?;
+        let (rest, query) = rest.split_once('?').unwrap_or((rest, ""));
+        let (authority, export) = rest.split_once('/').unwrap_or((rest, ""));
+        let (mut socket, mut timeout) = (None, TIMEOUT);
+        for word in query.split('&').filter(|word| !word.is_empty()) {
+            match word.split_once('=') {
+                Some(("socket", path)) => socket = Some(decoded(path)?),
+                Some(("x-timeout", seconds)) => {
+                    let seconds = seconds.parse().ok().filter(|s| (1..=TIMEOUT_S_MAX).contains(s));
+                    let wrong = || format!("{word}: 1 to {TIMEOUT_S_MAX} seconds are right");
+                    timeout = Duration::from_secs(seconds.ok_or_else(wrong)?);
+                }
+                _ => return Err(format!("{word}: the parameters are socket=PATH and x-timeout=SECONDS")),
+            }
+        }
+        let server = match (scheme, socket) {
+            ("nbd", None) => tcp(authority)?,
+            ("nbd+unix", Some(path)) if authority.is_empty() && path.starts_with('/') => {
+                Server::Unix(path.into())
+            }
+            ("nbd+unix", _) => return Err("nbd+unix:///EXPORT?socket=PATH with a whole path is right".into()),
+            ("nbds" | "nbds+unix", _) => return Err(format!("NBD over TLS does not exist here; {RIGHT}")),
+            _ => return Err(RIGHT.into()),
+        };
+        let export = decoded(export)?;
+        if export.len() > EXPORT_BYTES_MAX {
+            return Err(format!("an export's name has {EXPORT_BYTES_MAX} bytes at most"));
+        }
+        Ok(Address { server, export, timeout })
+    }
+}
+
+fn tcp(authority: &str) -> Result<Server, String> {
+    let (host, port) = match authority.strip_prefix('[') {
+        Some(rest) => rest.split_once(']').ok_or("an IPv6 address stands between [ and ]")?,
+        None => authority.split_at(authority.find(':').unwrap_or(authority.len())),
+    };
+    if host.is_empty() || !host.chars().all(|c| c.is_ascii_alphanumeric() || ".-_:".contains(c)) {
+        return Err(format!("`{host}` is no host; {RIGHT}"));
+    }
+    let number = match port {
+        "" => Some(PORT),
+        given => given.strip_prefix(':').and_then(|number| number.parse().ok()).filter(|number| *number > 0),
+    };
+    let number = number.ok_or_else(|| format!("`{port}` is no port; :1 to :65535 is right"))?;
+    Ok(Server::Tcp(host.to_ascii_lowercase(), number))
+}
+
+/// RFC 3986 2.1.
+fn decoded(text: &str) -> Result<String, String> {
+    let wrong = || format!("{text}: two hexadecimal digits follow each %, and make UTF-8 without a zero");
+    let (mut bytes, mut rest) = (Vec::new(), text.bytes());
+    while let Some(byte) = rest.next() {
+        let mut digit = || char::from(rest.next()?).to_digit(16);
+        bytes.push(match byte {
+            b'%' => digit().zip(digit()).map(|(high, low)| (high * 16 + low) as u8).ok_or_else(wrong)?,
+            plain => plain,
+        });
+    }
+    String::from_utf8(bytes).ok().filter(|text| !text.contains('\0')).ok_or_else(wrong)
+}

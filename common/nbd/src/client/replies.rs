@@ -1,0 +1,173 @@
+//! What the server sends, in whatever pieces it comes.
+
+use base::Mono;
+use block::{IoError, IoErrorKind, Request};
+
+use super::{Client, Command, FLUSH_AFTER, Owner, User, What};
+use crate::Export;
+use crate::change::{Change, Content};
+use crate::wire::{REPLY_BYTES, parse_reply};
+
+/// The protocol's numbers (proto.md, "Error values").
+const EPERM: u32 = 1;
+const EIO: u32 = 5;
+const ENOSPC: u32 = 28;
+const ENOTSUP: u32 = 95;
+const ESHUTDOWN: u32 = 108;
+
+/// The reply that has begun.
+#[derive(Default)]
+pub(super) struct Incoming {
+    head: [u8; REPLY_BYTES],
+    head_len: usize,
+    /// The read whose data come, and how many have.
+    data: Option<(u64, usize)>,
+    /// A copy of them, where they are looked at.
+    copy: Option<Vec<u8>>,
+}
+
+fn error(number: u32, offset: u64) -> IoError {
+    let kind = match number {
+        EPERM => IoErrorKind::ReadOnly,
+        EIO => IoErrorKind::Medium,
+        ENOSPC => IoErrorKind::NoSpace,
+        ENOTSUP => IoErrorKind::Unsupported,
+        _ => IoErrorKind::Other,
+    };
+    IoError::at(kind, offset)
+}
+
+/// Copies `bytes` to the place `at` of a request's buffers.
+fn scatter(request: &mut Request, mut at: usize, mut bytes: &[u8]) {
+    for buf in &mut request.bufs {
+        let skipped = at.min(buf.len());
+        let (here, later) = bytes.split_at(bytes.len().min(buf.len() - skipped));
+        buf[skipped..skipped + here.len()].copy_from_slice(here);
+        (at, bytes) = (at - skipped, later);
+    }
+}
+
+impl Client {
+    /// Takes bytes of the connection. An error where it is to be given up.
+    pub fn received(&mut self, now: Mono, mut bytes: &[u8]) -> Result<(), String> {
+        while !bytes.is_empty() {
+            bytes = match self.incoming.data {
+                Some((cookie, got)) => self.data(now, (cookie, got), bytes)?,
+                None => self.head(now, bytes)?,
+            };
+        }
+        Ok(())
+    }
+
+    fn head<'b>(&mut self, now: Mono, bytes: &'b [u8]) -> Result<&'b [u8], String> {
+        let Incoming { head, head_len, .. } = &mut self.incoming;
+        let (own, rest) = bytes.split_at(bytes.len().min(REPLY_BYTES - *head_len));
+        head[*head_len..*head_len + own.len()].copy_from_slice(own);
+        *head_len = (*head_len + own.len()) % REPLY_BYTES;
+        if *head_len > 0 {
+            return Ok(rest);
+        }
+        let (cookie, number) = parse_reply(head).map_err(|e| e.to_string())?;
+        let (command, _) = self.sent.get(&cookie).ok_or("the server answered what was not asked")?;
+        match (number, &command.what) {
+            (ESHUTDOWN, _) => return Err("the server is shutting down".into()),
+            (0, What::Read) => {
+                self.incoming.data = Some((cookie, 0));
+                self.incoming.copy = self.doubts.watches(command.start, command.end).then(Vec::new);
+            }
+            (0, _) => self.answered(now, cookie, Ok(())),
+            _ => self.answered(now, cookie, Err(error(number, command.start))),
+        }
+        Ok(rest)
+    }
+
+    fn data<'b>(
+        &mut self,
+        now: Mono,
+        (cookie, got): (u64, usize),
+        bytes: &'b [u8],
+    ) -> Result<&'b [u8], String> {
+        let (command, _) = self.sent.get(&cookie).ok_or("the server sent data that nobody waits for")?;
+        let (start, len) = (command.start, (command.end - command.start) as usize);
+        let (own, rest) = bytes.split_at(bytes.len().min(len - got));
+        if let Owner::User(key) = command.owner {
+            let request = &mut self.users[key].request;
+            scatter(request, (start - request.offset) as usize + got, own);
+        }
+        self.incoming.copy.iter_mut().for_each(|copy| copy.extend_from_slice(own));
+        self.incoming.data = Some((cookie, got + own.len())).filter(|(_, got)| *got < len);
+        if self.incoming.data.is_none() {
+            let overtaken =
+                self.incoming.copy.take().and_then(|copy| self.doubts.judge(start, &copy, cookie));
+            self.answered(
+                now,
+                cookie,
+                overtaken.map_or(Ok(()), |at| Err(IoError::at(IoErrorKind::Medium, at))),
+            );
+        }
+        Ok(rest)
+    }
+
+    fn answered(&mut self, now: Mono, cookie: u64, mut result: Result<(), IoError>) {
+        let Some((Command { owner, what, start, end }, _)) = self.sent.remove(&cookie) else { return };
+        match (what, result) {
+            (What::Read, _) if owner == Owner::Own => self.patrol(now, end),
+            (What::Read, _) => {}
+            (What::Flush(mark), _) => {
+                self.is_flushing &= owner != Owner::Own;
+                if let Err(e) = result {
+                    self.lose(e);
+                }
+                self.unflushed.forget(mark);
+                if self.unflushed.is_empty() {
+                    self.flush_at = Mono::NEVER;
+                }
+                let overtaken = self.overtaken().map(|at| IoError::at(IoErrorKind::Medium, at));
+                result = overtaken.map_or(result, Err);
+            }
+            // A server that forces by a flush may have spent the news of other writes' failure on this one.
+            (What::Change { fua, .. }, Err(e)) if fua || owner == Owner::Replay => self.lose(e),
+            (What::Change { .. }, Err(_)) => {}
+            (What::Change { .. }, Ok(())) if owner == Owner::Replay => {}
+            (What::Change { content, fua }, Ok(())) => self.made(now, Change { start, end, content }, fua),
+        }
+        match owner {
+            Owner::User(key) => self.tell(key, end - start, result),
+            Owner::Replay => {
+                self.replaying -= end - start;
+                self.broken = self.broken.filter(|_| self.replaying > 0);
+            }
+            Owner::Own => {}
+        }
+    }
+
+    fn made(&mut self, now: Mono, change: Change, fua: bool) {
+        self.doubts.made(&change, self.cookie);
+        // What is trimmed may have what it had: that is kept.
+        if self.export.has(Export::FLUSH) && !matches!(change.content, Content::Trim) {
+            self.unflushed.note(change, fua);
+            if !fua {
+                self.flush_at = self.flush_at.min(now + FLUSH_AFTER);
+            }
+        }
+    }
+
+    /// So many bytes of a user's request have their reply.
+    fn tell(&mut self, key: usize, bytes: u64, result: Result<(), IoError>) {
+        let user = &mut self.users[key];
+        (user.left, user.result) = (user.left - bytes, user.result.and(result));
+        if user.left > 0 {
+            return;
+        }
+        if std::mem::take(&mut user.needs_flush) && user.result.is_ok() {
+            return self.queue.push_back(Command {
+                owner: Owner::User(key),
+                what: What::Flush(0),
+                start: 0,
+                end: 0,
+            });
+        }
+        let User { request, result, .. } = self.users.remove(key);
+        self.completions.push(request, result);
+    }
+}

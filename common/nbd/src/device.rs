@@ -1,0 +1,108 @@
+//! An export, as its users have it.
+
+use std::io;
+use std::rc::Rc;
+use std::sync::{Arc, Mutex, Weak};
+use std::time::Duration;
+
+use block::{
+    BlockDevice, Channel, ChannelContext, Features, Geometry, IoError, IoErrorKind, Losses, ResizeWatcher,
+};
+use reactor::{Home, ResidentRef, ServedDevice};
+
+use crate::link::{Link, Shared};
+use crate::{Address, handshake};
+
+/// How long a thread that has just started may take for a job.
+const START_WAIT: Duration = Duration::from_secs(30);
+
+/// See the module. It is closed when it is dropped, whoever has channels.
+#[derive(Debug)]
+pub struct Device {
+    served: Arc<ServedDevice>,
+    shared: Arc<Shared>,
+    link: ResidentRef<Link>,
+}
+
+impl Device {
+    /// Connects, and waits for that. `losses` are those of the export, from before too; `life` is dropped once it is closed.
+    pub fn connect(
+        name: &str,
+        address: Address,
+        losses: Arc<Losses>,
+        life: Box<dyn Send>,
+    ) -> io::Result<Device> {
+        let (socket, export) = handshake::connect(&address)?;
+        let home = Home::start("nbd")?;
+        let served = ServedDevice::new(name, &home, export.geometry(), export.features());
+        let shared = Arc::new(Shared { name: name.to_owned(), address, losses, condition: Mutex::default() });
+        let (its_shared, its_served) = (Arc::clone(&shared), Arc::clone(&served));
+        let link = home.install(START_WAIT, move |context, lane| {
+            Ok(Link::new((context, lane), (its_shared, &its_served), (socket, export), life))
+        });
+        Ok(Device { served, shared, link: link.inspect_err(|_| home.stop())? })
+    }
+
+    /// Why requests wait or fail, where they do.
+    pub fn trouble(&self) -> Option<String> {
+        let seconds = self.shared.address.timeout.as_secs();
+        let condition = self.shared.condition();
+        match (&condition.trouble, condition.overtaken) {
+            (Some(why), _) if condition.has_given_up => Some(format!("{why}; requests fail until it is back")),
+            (Some(why), _) => Some(format!("{why}; requests wait, for {seconds} s at most")),
+            (None, Some(at)) => Some(format!(
+                "the server made a write of a broken connection after a newer one, at byte {at}; \
+                 flushes fail until that is written again"
+            )),
+            (None, None) => self.shared.losses.pending().map(|why| {
+                format!("writes may be lost ({why}); flushes fail until they are made again, or the loss is accepted")
+            }),
+        }
+    }
+
+    /// Has it flushed and disconnected, without waiting for that. Later requests fail.
+    pub fn close(&self) {
+        // One that takes no mail has ended.
+        let _ = self.link.tell(Link::close);
+    }
+}
+
+impl Drop for Device {
+    fn drop(&mut self) {
+        self.close();
+    }
+}
+
+impl BlockDevice for Device {
+    fn geometry(&self) -> Geometry {
+        self.served.geometry()
+    }
+
+    fn features(&self) -> Features {
+        self.served.features()
+    }
+
+    fn open(&self, context: &ChannelContext) -> Result<Rc<dyn Channel>, IoError> {
+        // The link tells of losses by itself: a flush that had no server has lost nothing.
+        let no_news = Box::new(|| None);
+        Ok(self.shared.losses.guard(
+            self.served.open(context)?,
+            self.features().volatile_cache,
+            Some(no_news),
+        ))
+    }
+
+    fn lost(&self) -> Option<IoError> {
+        let overtaken = self.shared.condition().overtaken;
+        overtaken.map(|at| IoError::at(IoErrorKind::Medium, at)).or_else(|| self.shared.losses.pending())
+    }
+
+    fn accept_loss(&self) {
+        self.shared.losses.accept();
+        // One that has ended has nothing to forget.
+        let _ = self.link.ask(START_WAIT, Link::accept_overtaken);
+    }
+
+    /// An export keeps its size for as long as it is open.
+    fn watch(&self, _: Weak<dyn ResizeWatcher>) {}
+}

@@ -1,0 +1,272 @@
+//! From a socket to an export: fixed newstyle negotiation (proto.md, "Handshake").
+
+use std::io::{self, Read, Write};
+use std::net::{TcpStream, ToSocketAddrs};
+use std::os::fd::OwnedFd;
+use std::os::unix::net::UnixStream;
+use std::time::{Duration, Instant};
+
+use block::{Features, Geometry};
+use rustix::net::sockopt::{self, Timeout};
+
+use crate::{Address, Server};
+
+/// For one address of a host, and for the negotiation.
+const WAIT: Duration = Duration::from_secs(4);
+/// Bytes of one reply to an option, and replies to it.
+const REPLY_BYTES_MAX: u32 = 8192;
+const REPLIES_MAX: usize = 64;
+/// Bytes of a read or write that is asked for: what is longer would keep others waiting.
+const PAYLOAD_BYTES_MAX: u32 = 1 << 20;
+
+const FIXED_NEWSTYLE: u16 = 1 << 0;
+const NO_ZEROES: u16 = 1 << 1;
+const OPT_EXPORT_NAME: u32 = 1;
+const OPT_GO: u32 = 7;
+const REPLY_MAGIC: u64 = 0x0003_e889_0455_65a9;
+const REP_ACK: u32 = 1;
+const REP_INFO: u32 = 3;
+const REP_ERROR: u32 = 1 << 31;
+const INFO_EXPORT: u16 = 0;
+const INFO_BLOCK_SIZE: u16 = 3;
+
+/// What a server says of an export.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Export {
+    /// Its size.
+    pub bytes: u64,
+    /// Its transmission flags.
+    pub flags: u16,
+    /// What requests are aligned to: 512 to 4096.
+    pub block: u32,
+    /// The size that it prefers.
+    pub preferred: u32,
+    /// Bytes of one read or write at most: whole blocks.
+    pub payload: u32,
+}
+
+impl Export {
+    /// Writes are refused.
+    pub const READ_ONLY: u16 = 1 << 1;
+    /// It has a cache, and takes flushes.
+    pub const FLUSH: u16 = 1 << 2;
+    /// It takes forced writes.
+    pub const FUA: u16 = 1 << 3;
+    /// Seeks cost.
+    pub const ROTATIONAL: u16 = 1 << 4;
+    /// It takes trims.
+    pub const TRIM: u16 = 1 << 5;
+    /// It writes zeroes without getting them.
+    pub const WRITE_ZEROES: u16 = 1 << 6;
+
+    /// One without constraints.
+    pub fn new(bytes: u64, flags: u16) -> Export {
+        Export { bytes, flags, block: 512, preferred: 4096, payload: PAYLOAD_BYTES_MAX }
+    }
+
+    pub(crate) fn has(&self, flag: u16) -> bool {
+        self.flags & flag != 0
+    }
+
+    pub(crate) fn geometry(&self) -> Geometry {
+        let physical = self.preferred.clamp(self.block, 4096);
+        Geometry {
+            size_bytes: self.bytes - self.bytes % u64::from(self.block),
+            logical_block_bytes: self.block,
+            physical_block_bytes: physical,
+            optimal_io_bytes: 0,
+            discard_granularity_bytes: if self.has(Export::TRIM) { physical } else { 0 },
+        }
+    }
+
+    pub(crate) fn features(&self) -> Features {
+        Features {
+            read_only: self.has(Export::READ_ONLY),
+            discard: self.has(Export::TRIM) && !self.has(Export::READ_ONLY),
+            volatile_cache: self.has(Export::FLUSH),
+            rotational: self.has(Export::ROTATIONAL),
+            ..Features::default()
+        }
+    }
+
+    /// Why `now` cannot be used as this one was.
+    pub(crate) fn difference(&self, now: &Export) -> Option<String> {
+        let used = self.flags & (Export::FUA | Export::TRIM | Export::WRITE_ZEROES);
+        if now.bytes != self.bytes {
+            Some(format!("the export has {} bytes now, and had {}", now.bytes, self.bytes))
+        } else if (now.flags ^ self.flags) & (Export::READ_ONLY | Export::FLUSH) != 0
+            || now.flags & used != used
+        {
+            Some(format!("the export has the flags {:#x} now, and had {:#x}", now.flags, self.flags))
+        } else if now.block > self.block || now.payload < self.payload {
+            Some("the export has other block sizes now".into())
+        } else {
+            None
+        }
+    }
+
+    /// proto.md, "Size constraints".
+    fn constrained(self, [least, preferred, most]: [u32; 3]) -> io::Result<Export> {
+        let block = least.max(512);
+        if !least.is_power_of_two() || least > 4096 || !preferred.is_power_of_two() || most < block {
+            return Err(wrong(format!(
+                "the server has blocks of {least} to {most} bytes, and prefers {preferred}; the least may be 4096 at most"
+            )));
+        }
+        Ok(Export { block, preferred, payload: most.min(PAYLOAD_BYTES_MAX) / block * block, ..self })
+    }
+}
+
+fn wrong(why: impl Into<String>) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, why.into())
+}
+
+fn take<const N: usize>(stream: &mut impl Read) -> io::Result<[u8; N]> {
+    let mut bytes = [0; N];
+    stream.read_exact(&mut bytes).map(|()| bytes)
+}
+
+fn ask(stream: &mut impl Write, option: u32, data: &[u8]) -> io::Result<()> {
+    stream.write_all(
+        &[b"IHAVEOPT", &option.to_be_bytes()[..], &(data.len() as u32).to_be_bytes(), data].concat(),
+    )
+}
+
+fn size_and_flags(stream: &mut impl Read) -> io::Result<Export> {
+    let (bytes, flags) = (u64::from_be_bytes(take(stream)?), u16::from_be_bytes(take(stream)?));
+    if i64::try_from(bytes).is_err() {
+        return Err(wrong(format!("the server says that the export has {bytes} bytes")));
+    }
+    Ok(Export::new(bytes, flags))
+}
+
+/// Negotiates until the transmission phase of the export called `name` begins.
+pub fn handshake(stream: &mut (impl Read + Write), name: &str) -> io::Result<Export> {
+    if take(stream)? != *b"NBDMAGIC" {
+        return Err(wrong("what answers there is no NBD server"));
+    }
+    let is_newstyle = take(stream)? == *b"IHAVEOPT";
+    let offered = u16::from_be_bytes(take(stream)?);
+    if !is_newstyle || offered & FIXED_NEWSTYLE == 0 {
+        return Err(wrong("the server does not speak the fixed newstyle negotiation"));
+    }
+    stream.write_all(&u32::from(offered & (FIXED_NEWSTYLE | NO_ZEROES)).to_be_bytes())?;
+    if let Some(export) = go(stream, name)? {
+        return Ok(export);
+    }
+    ask(stream, OPT_EXPORT_NAME, name.as_bytes())?;
+    let export = size_and_flags(stream)?;
+    if offered & NO_ZEROES == 0 {
+        take::<124>(stream)?;
+    }
+    Ok(export)
+}
+
+/// None: the server is older than NBD_OPT_GO.
+fn go(stream: &mut (impl Read + Write), name: &str) -> io::Result<Option<Export>> {
+    let length = (name.len() as u32).to_be_bytes();
+    ask(
+        stream,
+        OPT_GO,
+        &[&length, name.as_bytes(), &1u16.to_be_bytes(), &INFO_BLOCK_SIZE.to_be_bytes()].concat(),
+    )?;
+    let (mut export, mut sizes) = (None, None);
+    for _ in 0..REPLIES_MAX {
+        let magic = u64::from_be_bytes(take(stream)?);
+        let [option, kind, len] = numbers(stream)?;
+        if magic != REPLY_MAGIC || option != OPT_GO || len > REPLY_BYTES_MAX {
+            return Err(wrong("the server sent what is no reply to NBD_OPT_GO"));
+        }
+        let mut data = vec![0; len as usize];
+        stream.read_exact(&mut data)?;
+        match (kind, data.split_first_chunk().map(|(info, rest)| (u16::from_be_bytes(*info), rest))) {
+            (REP_ACK, _) => {
+                let export: Export =
+                    export.ok_or_else(|| wrong("the server did not say the export's size"))?;
+                return sizes.map_or(Ok(export), |sizes| export.constrained(sizes)).map(Some);
+            }
+            (REP_INFO, Some((INFO_EXPORT, mut rest))) => export = Some(size_and_flags(&mut rest)?),
+            (REP_INFO, Some((INFO_BLOCK_SIZE, mut rest))) => sizes = Some(numbers(&mut rest)?),
+            (REP_INFO, Some(_)) => {}
+            (error, _) if error == REP_ERROR | 1 => return Ok(None),
+            (error, _) => return Err(refusal(error, name, &data)),
+        }
+    }
+    Err(wrong("the server's replies to NBD_OPT_GO have no end"))
+}
+
+fn numbers(stream: &mut impl Read) -> io::Result<[u32; 3]> {
+    Ok([take(stream)?, take(stream)?, take(stream)?].map(u32::from_be_bytes))
+}
+
+fn refusal(kind: u32, name: &str, message: &[u8]) -> io::Error {
+    let why = match kind ^ REP_ERROR {
+        2 => "the server does not allow this export".to_owned(),
+        5 => "the server wants TLS, which does not exist here".to_owned(),
+        6 => format!("the server has no export `{name}`"),
+        7 => "the server is shutting down".to_owned(),
+        _ => format!("the server refuses the export ({kind:#x})"),
+    };
+    let said: String =
+        String::from_utf8_lossy(message).chars().filter(|c| !c.is_control()).take(200).collect();
+    wrong(if said.is_empty() { why } else { format!("{why} (it says: {said})") })
+}
+
+/// A socket that is given up at one moment, however its bytes trickle.
+struct Timed(OwnedFd, Instant);
+
+impl Timed {
+    fn within(&self, way: Timeout, call: impl FnOnce() -> rustix::io::Result<usize>) -> io::Result<usize> {
+        let left = self.1.saturating_duration_since(Instant::now());
+        let silent = || {
+            let why = "the server does not answer; it may take one client at a time, and have one";
+            io::Error::new(io::ErrorKind::TimedOut, why)
+        };
+        if left.is_zero() {
+            return Err(silent());
+        }
+        sockopt::set_socket_timeout(&self.0, way, Some(left))?;
+        call().map_err(|e| if e == rustix::io::Errno::AGAIN { silent() } else { e.into() })
+    }
+}
+
+impl Read for Timed {
+    fn read(&mut self, bytes: &mut [u8]) -> io::Result<usize> {
+        match self.within(Timeout::Recv, || rustix::io::read(&self.0, bytes))? {
+            0 => Err(wrong("the server ended the connection during the handshake")),
+            n => Ok(n),
+        }
+    }
+}
+
+impl Write for Timed {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.within(Timeout::Send, || rustix::net::send(&self.0, bytes, rustix::net::SendFlags::NOSIGNAL))
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+/// A connection in its transmission phase. It waits: for name servers, too.
+pub(crate) fn connect(address: &Address) -> io::Result<(OwnedFd, Export)> {
+    let socket: OwnedFd = match &address.server {
+        Server::Unix(path) => UnixStream::connect(path)?.into(),
+        Server::Tcp(host, port) => {
+            let none = Err(io::Error::other("the host has no address"));
+            let call = |before: io::Result<_>, at| before.or_else(|_| TcpStream::connect_timeout(&at, WAIT));
+            let stream = (host.as_str(), *port).to_socket_addrs()?.fold(none, call)?;
+            reactor::net::tune(&stream)?;
+            // Without this the kernel would go on sending for a process that died, over what the next one writes.
+            sockopt::set_socket_linger(&stream, Some(Duration::ZERO))?;
+            stream.into()
+        }
+    };
+    let mut timed = Timed(socket, Instant::now() + WAIT);
+    let export = handshake(&mut timed, &address.export)?;
+    for way in [Timeout::Recv, Timeout::Send] {
+        sockopt::set_socket_timeout(&timed.0, way, None)?;
+    }
+    Ok((timed.0, export))
+}

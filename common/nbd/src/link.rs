@@ -1,0 +1,291 @@
+//! The socket and the timers around a [`Client`], as the one resident of a home.
+
+use std::os::fd::OwnedFd;
+use std::rc::Rc;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use base::Mono;
+use block::{Buf, Losses, RxBatch, TxBatch};
+use reactor::{Event, Handle, HomeContext, Inbox, Port, ResidentRef, Ring, ServedDevice, clock, net};
+
+use crate::wire::{self, Asked, Kind};
+use crate::{Address, Client, Export, handshake};
+
+const RECEIVE_BYTES: usize = 256 << 10;
+/// Between two looks at the client's times, while it has any.
+const TICK: Duration = Duration::from_millis(100);
+/// Between two attempts to connect.
+const PAUSE: Duration = Duration::from_millis(250);
+/// How long the last flush is waited for.
+const CLOSE_WAIT: Duration = Duration::from_secs(5);
+
+/// What other threads may know.
+#[derive(Debug, Default)]
+pub(crate) struct Condition {
+    /// Why there is no connection.
+    pub trouble: Option<String>,
+    pub has_given_up: bool,
+    pub overtaken: Option<u64>,
+}
+
+#[derive(Debug)]
+pub(crate) struct Shared {
+    pub name: String,
+    pub address: Address,
+    pub losses: Arc<Losses>,
+    pub condition: Mutex<Condition>,
+}
+
+impl Shared {
+    pub fn condition(&self) -> MutexGuard<'_, Condition> {
+        self.condition.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+pub(crate) struct Link {
+    shared: Arc<Shared>,
+    me: ResidentRef<Link>,
+    lane: u8,
+    ring: Rc<Ring>,
+    inbox: Rc<Inbox>,
+    port: Rc<Port>,
+    client: Client,
+    socket: Option<Rc<Handle>>,
+    /// Counts connections: events of an earlier one mean nothing.
+    epoch: u64,
+    /// None while a send is under way.
+    batch: Option<TxBatch>,
+    tick_at: Mono,
+    /// Never while there is a connection, or somebody calls.
+    call_at: Mono,
+    close_by: Mono,
+    has_said_goodbye: bool,
+    /// As the condition has it.
+    overtaken: Option<u64>,
+    _life: Box<dyn Send>,
+}
+
+impl Link {
+    pub fn new(
+        (context, lane): (&HomeContext, u8),
+        (shared, served): (Arc<Shared>, &ServedDevice),
+        (socket, export): (OwnedFd, Export),
+        life: Box<dyn Send>,
+    ) -> Link {
+        let (ring, inbox) = (Rc::clone(context.ring()), Rc::<Inbox>::default());
+        ring.set_spins(false);
+        let mut link = Link {
+            me: context.resident_ref(lane),
+            lane,
+            port: Port::open(served, 0, &inbox, &ring),
+            client: Client::new(export, shared.address.timeout, ring.completions().clone()),
+            shared,
+            ring,
+            inbox,
+            socket: None,
+            epoch: 0,
+            batch: None,
+            tick_at: Mono::ZERO,
+            call_at: Mono::NEVER,
+            close_by: Mono::NEVER,
+            has_said_goodbye: false,
+            overtaken: None,
+            _life: life,
+        };
+        link.take(socket);
+        link
+    }
+
+    fn token(&self) -> u64 {
+        HomeContext::token(self.lane, self.epoch)
+    }
+
+    fn take(&mut self, socket: OwnedFd) {
+        let socket = Handle::new(&self.ring, socket);
+        self.ring.receive(
+            &socket,
+            self.token(),
+            RxBatch { direct: None, staging: Buf::zeroed(RECEIVE_BYTES) },
+        );
+        (self.socket, self.batch) = (Some(socket), Some(TxBatch::default()));
+    }
+
+    fn hang_up(&mut self) {
+        if let Some(socket) = self.socket.take() {
+            net::cut(&*socket);
+            self.ring.cancel(&socket);
+        }
+        (self.epoch, self.batch) = (self.epoch + 1, None);
+    }
+
+    fn broke(&mut self, now: Mono, why: String) {
+        self.hang_up();
+        self.client.broke(now);
+        if !self.has_said_goodbye {
+            self.call_again(now, why);
+        }
+    }
+
+    fn call_again(&mut self, now: Mono, why: String) {
+        self.call_at = now + PAUSE;
+        let before = self.shared.condition().trouble.replace(why.clone());
+        if before.as_ref() != Some(&why) {
+            tracing::warn!("{}: {why}; connecting again", self.shared.name);
+        }
+    }
+
+    fn call(&mut self, now: Mono) {
+        self.call_at = Mono::NEVER;
+        let (me, shared) = (self.me.clone(), Arc::clone(&self.shared));
+        let body = move || {
+            let called = handshake::connect(&shared.address).map_err(|e| e.to_string());
+            // Nobody takes it where the device was closed meanwhile.
+            let _ = me.tell(|link| link.called(called));
+        };
+        if let Err(e) = std::thread::Builder::new().name("nbd-call".into()).spawn(body) {
+            self.call_again(now, e.to_string());
+        }
+    }
+
+    fn called(&mut self, called: Result<(OwnedFd, Export), String>) {
+        let now = clock::now();
+        match called.and_then(|(socket, export)| self.client.connected(now, &export).map(|()| socket)) {
+            Ok(socket) => {
+                self.take(socket);
+                let mut condition = self.shared.condition();
+                (condition.trouble, condition.has_given_up) = (None, false);
+                tracing::info!("{}: connected again", self.shared.name);
+            }
+            Err(why) => self.call_again(now, why),
+        }
+        self.publish();
+    }
+
+    /// Tells of lost data, before any request hears of anything.
+    fn publish(&mut self) {
+        let name = &self.shared.name;
+        if let Some(why) = self.client.take_loss() {
+            tracing::error!(
+                "{name}: the server has not flushed what it took: {why}. What was written since the last flush may be lost; \
+                 flushes fail until it is written again, or the loss is accepted"
+            );
+            // A flush that failed is how losses hear of it.
+            let _ = self.shared.losses.flush(|| Err(why), || Some(why));
+        }
+        let overtaken = self.client.overtaken();
+        if overtaken != self.overtaken {
+            if let (None, Some(at)) = (self.overtaken, overtaken) {
+                tracing::error!(
+                    "{name}: the server made a write of a broken connection after a newer one, at byte {at}"
+                );
+            }
+            self.overtaken = overtaken;
+            self.shared.condition().overtaken = overtaken;
+        }
+    }
+
+    pub fn accept_overtaken(&mut self) {
+        self.client.accept_overtaken();
+        self.publish();
+    }
+
+    /// Flushes, says goodbye, and ends the thread.
+    pub fn close(&mut self) {
+        self.port.close();
+        self.close_by = self.close_by.min(clock::now() + CLOSE_WAIT);
+    }
+
+    fn send(&mut self, now: Mono) {
+        let is_closing = self.close_by != Mono::NEVER;
+        let is_settled = is_closing && self.client.settle();
+        let token = self.token();
+        let (Some(socket), Some(batch)) = (&self.socket, &mut self.batch) else { return };
+        if self.has_said_goodbye {
+            return;
+        }
+        if is_settled {
+            self.has_said_goodbye = true;
+            batch.put(&wire::request(Asked { cookie: u64::MAX, kind: Kind::Disconnect, offset: 0, len: 0 }));
+        } else {
+            self.client.fill(now, batch);
+        }
+        if let Some(batch) = self.batch.take_if(|batch| batch.total > 0) {
+            self.ring.send(socket, token, batch);
+        }
+    }
+
+    fn happened(&mut self, now: Mono, event: Event) -> Result<(), String> {
+        let Some(socket) = self.socket.clone() else { return Ok(()) };
+        match event {
+            Event::Received { token, batch, result } if token == self.epoch => {
+                let bytes = result.map_err(|e| e.to_string())?;
+                if bytes == 0 {
+                    return Err("the server ended the connection".into());
+                }
+                self.client.received(now, &batch.staging[..bytes])?;
+                self.ring.receive(&socket, self.token(), batch);
+            }
+            Event::Sent { token, mut batch, result } if token == self.epoch => {
+                batch.cut(result.map_err(|e| e.to_string())?);
+                if batch.total > 0 {
+                    self.ring.send(&socket, self.token(), batch);
+                } else {
+                    // Its memory stays for the next one.
+                    batch.headers.clear();
+                    self.batch = Some(batch);
+                }
+            }
+            _ => {}
+        }
+        Ok(())
+    }
+}
+
+impl reactor::Resident for Link {
+    fn event(&mut self, now: Mono, event: Event) {
+        if let Err(why) = self.happened(now, event) {
+            self.broke(now, why);
+        }
+        self.publish();
+    }
+
+    fn turn(&mut self, now: Mono) -> bool {
+        self.inbox.refresh.borrow_mut().clear();
+        for (_, request) in self.inbox.requests.borrow_mut().drain(..) {
+            self.client.submit(now, request);
+        }
+        if now >= self.tick_at {
+            self.tick_at = now + TICK;
+            if let Err(why) = self.client.tick(now) {
+                self.broke(now, why);
+            }
+            self.shared.condition().has_given_up = self.client.has_given_up(now);
+            self.publish();
+        }
+        self.send(now);
+        if self.close_by != Mono::NEVER && (now >= self.close_by || self.socket.is_none()) {
+            (self.close_by, self.call_at) = (Mono::NEVER, Mono::NEVER);
+            self.me.home().stop();
+        } else if now >= self.call_at {
+            self.call(now);
+        }
+        !self.ring.completions().is_empty()
+    }
+
+    fn deadline(&self) -> Mono {
+        let is_idle = self.socket.is_some() && !self.client.is_busy();
+        if is_idle { self.close_by } else { self.tick_at }
+    }
+}
+
+impl Drop for Link {
+    fn drop(&mut self) {
+        let now = clock::now();
+        self.port.close();
+        self.hang_up();
+        self.inbox.requests.borrow_mut().drain(..).for_each(|(_, request)| self.client.submit(now, request));
+        self.client.end(now);
+        self.publish();
+    }
+}

@@ -1,0 +1,202 @@
+//! The client against a server in memory that forgets, delays and lies.
+
+mod handshake;
+mod world;
+
+use std::time::Duration;
+
+use block::{IoErrorKind, Op, Request};
+use nbd::wire::{Kind, reply};
+use nbd::{Address, Export, Server};
+use proptest::prelude::*;
+use world::{ALL, SECTORS, TIMEOUT, World};
+
+#[test]
+fn a_server_that_was_started_anew_gets_what_it_had_not_flushed_before_anything_else() {
+    let mut w = World::new(ALL);
+    w.write(0, 4, 1, false).unwrap();
+    w.write(1, 1, 2, true).unwrap();
+    w.write(3, 2, 3, false).unwrap();
+    w.crash();
+    w.connect();
+    assert_eq!(w.read(0, 6).unwrap(), [1, 2, 1, 3, 3, 0]);
+    w.run(Request::flush()).unwrap();
+    assert_eq!(w.durable(0, 6), [1, 2, 1, 3, 3, 0]);
+    assert_eq!(w.client.take_loss(), None);
+}
+
+#[test]
+fn writes_are_flushed_without_anybody_asking() {
+    let mut w = World::new(ALL);
+    w.write(0, 1, 7, false).unwrap();
+    assert_eq!(w.durable(0, 1), [0]);
+    w.pass(Duration::from_secs(1));
+    assert_eq!(w.durable(0, 1), [7]);
+    assert!(!w.client.is_busy());
+}
+
+#[test]
+fn requests_wait_for_a_bounded_time_and_what_was_not_flushed_is_lost_then() {
+    let mut w = World::new(ALL);
+    w.write(0, 1, 1, false).unwrap();
+    w.crash();
+    let flush = w.submit(Request::flush());
+    w.pass(TIMEOUT - Duration::from_secs(1));
+    assert!(w.outcome(flush).is_none() && w.client.take_loss().is_none());
+    w.pass(Duration::from_secs(1));
+    assert_eq!(w.outcome(flush).unwrap().result.unwrap_err().kind, IoErrorKind::TimedOut);
+    assert!(w.client.take_loss().is_some());
+    assert_eq!(w.read(0, 1).unwrap_err().kind, IoErrorKind::TimedOut, "at once");
+    w.connect();
+    assert_eq!(w.read(0, 1).unwrap(), [0], "nothing so old is written again");
+}
+
+#[test]
+fn a_flush_that_fails_is_a_loss_also_where_nobody_asked_for_it() {
+    let mut w = World::new(ALL);
+    w.write(0, 1, 1, false).unwrap();
+    w.fails = Some(Kind::Flush);
+    w.pass(Duration::from_secs(1));
+    assert_eq!(w.client.take_loss().unwrap().kind, IoErrorKind::Medium);
+}
+
+#[test]
+fn another_export_is_refused() {
+    let mut w = World::new(ALL);
+    w.crash();
+    let same = w.export;
+    let others = [
+        Export { bytes: same.bytes + 512, ..same },
+        Export { flags: ALL | Export::READ_ONLY, ..same },
+        Export { flags: ALL & !Export::FUA, ..same },
+        Export { block: 4096, ..same },
+    ];
+    for other in others {
+        assert!(w.client.connected(w.now, &other).is_err(), "{other:?}");
+    }
+    w.connect();
+}
+
+/// A write that its server makes late, after the next connection has made it and a newer one.
+fn overtaken() -> World {
+    let mut w = World::new(ALL);
+    let old = w.submit(world::write(2, 2, 1, false));
+    w.hear();
+    let straggler = w.heard.remove(0);
+    w.cut();
+    w.connect();
+    w.serve();
+    assert_eq!(w.outcome(old).unwrap().result, Ok(()));
+    w.write(3, 1, 2, true).unwrap();
+    assert_eq!(w.read(2, 2).unwrap(), [1, 2]);
+    w.make(&straggler);
+    w
+}
+
+#[test]
+fn a_write_of_an_old_connection_over_a_newer_one_is_an_error_until_that_is_made_again() {
+    let mut w = overtaken();
+    assert_eq!(w.read(2, 1).unwrap(), [1]);
+    assert_eq!(w.read(0, 8).unwrap_err().offset, Some(3 * 512));
+    assert!(w.run(Request::flush()).is_err());
+    w.write(3, 1, 1, false).unwrap();
+    assert_eq!(w.read(2, 2).unwrap(), [1, 1], "the same bytes are right where somebody writes them");
+    w.run(Request::flush()).unwrap();
+}
+
+#[test]
+fn it_is_noticed_without_anybody_reading() {
+    let mut w = overtaken();
+    w.pass(Duration::from_secs(10));
+    assert_eq!(w.client.overtaken(), Some(3 * 512));
+    w.client.accept_overtaken();
+    assert_eq!(w.read(3, 1).unwrap(), [1]);
+    w.pass(Duration::from_secs(300));
+    assert!(!w.client.is_busy());
+}
+
+#[test]
+fn a_server_that_lies_or_is_silent_loses_its_connection() {
+    for lie in [reply(99, 0), reply(0, 108), [0x55; 16]] {
+        let mut w = World::new(ALL);
+        let read = w.submit(world::read(0, 1));
+        w.hear();
+        assert!(w.client.received(w.now, &lie).is_err(), "{lie:?}");
+        w.cut();
+        w.connect();
+        w.serve();
+        assert_eq!(w.outcome(read).unwrap().result, Ok(()));
+    }
+    let mut w = World::new(ALL);
+    let read = w.submit(world::read(0, 1));
+    for _ in 0..2 {
+        assert!(w.outcome(read).is_none());
+        w.hear();
+        w.now = w.now + TIMEOUT / 2;
+        assert!(w.client.tick(w.now).is_err());
+        w.cut();
+        w.connect();
+    }
+    assert_eq!(w.outcome(read).unwrap().result.unwrap_err().kind, IoErrorKind::TimedOut);
+}
+
+#[test]
+fn nothing_is_written_to_an_export_that_is_read_only() {
+    let mut w = World::new(Export::READ_ONLY);
+    assert_eq!(w.write(0, 1, 1, false).unwrap_err().kind, IoErrorKind::ReadOnly);
+    assert_eq!(w.read(SECTORS, 1).unwrap_err().kind, IoErrorKind::OutOfRange);
+}
+
+#[test]
+fn uris() {
+    let read = |uri: &str| uri.parse::<Address>().map(|a| (a.server, a.export, a.timeout.as_secs()));
+    assert_eq!(read("nbd://Far"), Ok((Server::Tcp("far".into(), 10809), String::new(), 120)));
+    assert_eq!(
+        read("nbd://[::1]:7//a%20b?x-timeout=5"),
+        Ok((Server::Tcp("::1".into(), 7), "/a b".into(), 5))
+    );
+    assert_eq!(read("nbd+unix:///d?socket=/run/s"), Ok((Server::Unix("/run/s".into()), "d".into(), 120)));
+    let wrong = "nbd:far:1 nbd:///d nbd://far:0 nbd://u@far nbds://far nbd+unix:///d nbd+unix:///?socket=s nbd://far/%0 \
+                 nbd://far/%00 nbd://far?socket=/s nbd://far?tls=1 nbd://far?x-timeout=0";
+    wrong.split(' ').for_each(|uri| assert!(read(uri).is_err(), "{uri}"));
+}
+
+proptest! {
+    /// One user, with whatever a server offers, and breaks at any moment: the disk is what was answered, and a flush makes it durable.
+    #[test]
+    fn breaks_change_nothing(
+        flags in prop::sample::select(vec![ALL, Export::FLUSH, Export::FUA, 0]),
+        steps in prop::collection::vec((0..6u8, 0..SECTORS - 9, 1..10u64, 0..8usize, any::<bool>()), 1..40),
+    ) {
+        let (mut w, mut disk) = (World::new(flags), vec![0; SECTORS as usize]);
+        for (number, (what, at, len, answers, crashes)) in (1..).zip(steps) {
+            let range = at as usize..(at + len) as usize;
+            let request = w.submit(match what {
+                0..=2 => world::write(at, len, number, what == 2),
+                3 => Request::new(Op::WriteZeroes { unmap: crashes }, at * 512, len * 512),
+                4 => Request::flush(),
+                _ => world::read(at, len),
+            });
+            for _ in 0..2 {
+                (0..answers).for_each(|_| _ = w.answer_one());
+                if crashes { w.crash() } else { w.cut() }
+                w.connect();
+            }
+            w.serve();
+            let done = w.outcome(request).unwrap();
+            prop_assert_eq!(done.result, Ok(()));
+            match what {
+                0..=3 => disk[range.clone()].fill(if what == 3 { 0 } else { number }),
+                4 => prop_assert_eq!(&w.durable(0, SECTORS), &disk),
+                _ => prop_assert_eq!(&world::sectors(&done), &disk[range.clone()]),
+            }
+            prop_assert!(what != 2 || w.durable(at, len) == disk[range]);
+        }
+        prop_assert_eq!((w.read(0, SECTORS), w.client.take_loss()), (Ok(disk), None));
+    }
+
+    #[test]
+    fn each_request_ends_once_whatever_is_replied(replies in prop::collection::vec((0..14u64, prop::sample::select(vec![0, 0, 0, 5, 108])), 0..80)) {
+        nbd::fuzz_server(&replies.into_iter().flat_map(|(cookie, error)| reply(cookie, error)).collect::<Vec<u8>>());
+    }
+}

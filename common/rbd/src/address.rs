@@ -1,0 +1,79 @@
+//! Where an image is: `rbd:POOL/IMAGE[@SNAPSHOT][:OPTION=VALUE]...`, as qemu writes it.
+
+use std::str::FromStr;
+use std::time::Duration;
+
+const TIMEOUT: Duration = Duration::from_secs(120);
+const TIMEOUT_S_MAX: u64 = 86_400;
+const RIGHT: &str = "[POOL/[NAMESPACE/]]IMAGE[@SNAPSHOT] is right";
+
+/// An image, and as whom it is opened.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Address {
+    /// Its pool.
+    pub pool: String,
+    /// Its namespace there; empty for none.
+    pub namespace: String,
+    /// Its name.
+    pub image: String,
+    /// The snapshot that is read in its place.
+    pub snapshot: Option<String>,
+    /// The cluster's configuration file; none: librados looks for it.
+    pub conf: Option<String>,
+    /// The client, without `client.`.
+    pub id: String,
+    /// The cluster's name.
+    pub cluster: String,
+    /// How long requests wait for a cluster that does not answer.
+    pub timeout: Duration,
+}
+
+impl FromStr for Address {
+    type Err = String;
+
+    fn from_str(name: &str) -> Result<Address, String> {
+        let mut words =
+            name.strip_prefix("rbd:").filter(|rest| !rest.contains('\0')).ok_or(RIGHT)?.split(':');
+        let path = words.next().unwrap_or_default();
+        let (path, snapshot) = path.split_once('@').map_or((path, None), |(path, snap)| (path, Some(snap)));
+        let parts: Vec<&str> = path.split('/').collect();
+        let (pool, namespace, image) = match parts[..] {
+            _ if parts.contains(&"") || snapshot == Some("") => return Err(RIGHT.into()),
+            [image] => ("rbd", "", image),
+            [pool, image] => (pool, "", image),
+            [pool, namespace, image] => (pool, namespace, image),
+            _ => return Err(RIGHT.into()),
+        };
+        let mut address = Address {
+            pool: pool.into(),
+            namespace: namespace.into(),
+            image: image.into(),
+            snapshot: snapshot.map(Into::into),
+            conf: None,
+            id: "admin".into(),
+            cluster: "ceph".into(),
+            timeout: TIMEOUT,
+        };
+        for word in words {
+            match word.split_once('=').unwrap_or((word, "")) {
+                ("conf", path) if path.starts_with('/') => address.conf = Some(path.into()),
+                ("conf", path) => return Err(format!("conf={path}: a whole path is right")),
+                (key @ ("id" | "cluster"), "") => return Err(format!("{key}=NAME is right")),
+                ("id", id) => address.id = id.into(),
+                ("cluster", cluster) => address.cluster = cluster.into(),
+                ("timeout", seconds) => {
+                    let seconds = seconds.parse().ok().filter(|s| (1..=TIMEOUT_S_MAX).contains(s));
+                    let wrong = || format!("{word}: 1 to {TIMEOUT_S_MAX} seconds are right");
+                    address.timeout = Duration::from_secs(seconds.ok_or_else(wrong)?);
+                }
+                // Without its value: that may be a key.
+                (key, _) => {
+                    return Err(format!(
+                        "`{key}` is no option; there are conf, id, cluster and timeout, and all else belongs into Ceph's files"
+                    ));
+                }
+            }
+        }
+        Ok(address)
+    }
+}

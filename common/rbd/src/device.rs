@@ -1,0 +1,133 @@
+//! An image, as its users have it.
+
+use std::io;
+use std::rc::Rc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
+use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::time::Duration;
+
+use block::{BlockDevice, Channel, ChannelContext, Features, Geometry, IoError, IoErrorKind, ResizeWatcher};
+use reactor::{Home, ServedDevice};
+
+use crate::Address;
+use crate::driver::{Condition, Driver};
+use crate::sys::Image;
+
+/// How long a thread that has just started may take for a job.
+const START_WAIT: Duration = Duration::from_secs(30);
+
+/// See the module. It is closed when it is dropped, whoever has channels.
+#[derive(Debug)]
+pub struct Device {
+    served: Arc<ServedDevice>,
+    home: Home,
+    timeout: Duration,
+    condition: Arc<Mutex<Condition>>,
+    is_closed: Arc<AtomicBool>,
+    /// Has the keeper look; a call that is not taken yet stands for all that follow.
+    keeper: SyncSender<()>,
+}
+
+fn geometry(bytes: u64) -> Geometry {
+    Geometry {
+        size_bytes: bytes - bytes % 512,
+        logical_block_bytes: 512,
+        physical_block_bytes: 4096,
+        optimal_io_bytes: 0,
+        // What is smaller librbd passes over (rbd_discard_granularity_bytes).
+        discard_granularity_bytes: 64 << 10,
+    }
+}
+
+impl Device {
+    /// Opens an image, and waits for that: without OSDs for ever. `life` is dropped once it is closed.
+    pub fn connect(name: &str, address: &Address, life: Box<dyn Send>) -> io::Result<Device> {
+        let (keeper, calls) = sync_channel(1);
+        let call = keeper.clone();
+        let image = Arc::new(Image::open(address, Box::new(move || _ = call.try_send(())))?);
+        let read_only = address.snapshot.is_some();
+        let features = Features { read_only, discard: !read_only, ..Features::default() };
+        let (geometry, home, timeout) = (geometry(image.size()?), Home::start("rbd")?, address.timeout);
+        let served = ServedDevice::new(name, &home, geometry, features);
+        let device =
+            Device { served, home, timeout, condition: Arc::default(), is_closed: Arc::default(), keeper };
+        let (both, told) = ((Arc::clone(&image), Arc::clone(&device.served)), Arc::clone(&device.condition));
+        device
+            .home
+            .install(START_WAIT, move |context, _| Ok(Driver::new(context.ring(), both, timeout, told)))?;
+        let (served, home, is_closed) =
+            (Arc::clone(&device.served), device.home.clone(), Arc::clone(&device.is_closed));
+        std::thread::Builder::new().name("rbd-keeper".into()).spawn(move || {
+            follow_size(&image, &served, &calls, &is_closed);
+            home.join();
+            drop(image);
+            drop(life);
+        })?;
+        Ok(device)
+    }
+
+    fn condition(&self) -> Condition {
+        *self.condition.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Why requests wait or fail, where they do.
+    pub fn trouble(&self) -> Option<String> {
+        self.condition().trouble(self.timeout)
+    }
+
+    /// Whether the cluster refuses this client for good. It does not come back by itself: that is how Ceph fences.
+    pub fn is_blocklisted(&self) -> bool {
+        self.condition() == Condition::Blocklisted
+    }
+
+    /// Has it closed and its lock given back, without waiting for that. Requests fail.
+    pub fn close(&self) {
+        self.is_closed.store(true, Ordering::Release);
+        self.home.stop();
+        let _ = self.keeper.try_send(());
+    }
+}
+
+fn follow_size(image: &Image, served: &ServedDevice, calls: &Receiver<()>, is_closed: &AtomicBool) {
+    while calls.recv().is_ok() && !is_closed.load(Ordering::Acquire) {
+        match image.size() {
+            Ok(bytes) => served.update(geometry(bytes), served.features()),
+            Err(e) => tracing::warn!("{}: {e}", served.name()),
+        }
+    }
+}
+
+impl Drop for Device {
+    fn drop(&mut self) {
+        self.close();
+    }
+}
+
+impl BlockDevice for Device {
+    fn geometry(&self) -> Geometry {
+        self.served.geometry()
+    }
+
+    fn features(&self) -> Features {
+        self.served.features()
+    }
+
+    fn open(&self, context: &ChannelContext) -> Result<Rc<dyn Channel>, IoError> {
+        self.served.open(context)
+    }
+
+    /// Has the cluster asked. The answer goes to the watchers; what is returned is what was known before.
+    fn refresh(&self) -> Result<Geometry, IoError> {
+        let _ = self.keeper.try_send(());
+        Ok(self.geometry())
+    }
+
+    fn lost(&self) -> Option<IoError> {
+        self.is_blocklisted().then_some(IoErrorKind::Fenced.into())
+    }
+
+    fn watch(&self, watcher: Weak<dyn ResizeWatcher>) {
+        self.served.watch(watcher);
+    }
+}

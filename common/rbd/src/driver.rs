@@ -1,0 +1,262 @@
+//! Requests on their way to librbd and back, as the one resident of a home.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::rc::Rc;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use base::Mono;
+use block::{BlockDevice, Buf, Extent, ExtentState, IoError, IoErrorKind, LooseBuf, Op, Request};
+use reactor::{Event, Inbox, Mailbox, Port, Resident, Ring, ServedDevice};
+
+use crate::sys::{Call, Image};
+
+/// Requests that librbd has, and that wait for their turn.
+const CALLS_MAX: usize = 256;
+const WAITING_MAX: usize = 65536;
+/// Bytes of one discard, or of zeroes: librbd makes a request for each object of it at once.
+const RANGE_BYTES_MAX: u64 = 256 << 20;
+/// From when on a cluster is said not to answer.
+const SLOW: Duration = Duration::from_secs(5);
+const TICK: Duration = Duration::from_millis(250);
+/// What OSDs answer a client that is on their blocklist.
+const EBLOCKLISTED: i32 = libc::ESHUTDOWN;
+
+/// How an image does.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) enum Condition {
+    #[default]
+    Well,
+    /// A request waits for longer than it should.
+    Slow,
+    /// One has failed for its time, and librbd still has it.
+    Stalled,
+    /// For good.
+    Blocklisted,
+}
+
+struct Job {
+    request: Request,
+    since: Mono,
+    /// The buffers that librbd has of it.
+    lengths: Vec<usize>,
+    written: Option<Arc<Vec<LooseBuf>>>,
+    /// Bytes of a range that are done.
+    done: u64,
+}
+
+pub(crate) struct Driver {
+    image: Arc<Image>,
+    served: Arc<ServedDevice>,
+    timeout: Duration,
+    ring: Rc<Ring>,
+    inbox: Rc<Inbox>,
+    port: Rc<Port>,
+    back: Mailbox<(u64, Call, isize)>,
+    waiting: VecDeque<(Request, Mono)>,
+    /// By their numbers, and so the oldest first.
+    jobs: BTreeMap<u64, Job>,
+    number: u64,
+    /// Calls that librbd has, and nobody waits for.
+    abandoned: usize,
+    condition: Condition,
+    told: Arc<Mutex<Condition>>,
+    tick_at: Mono,
+}
+
+fn error(errno: i32, offset: u64) -> IoError {
+    let kind = match errno {
+        EBLOCKLISTED => IoErrorKind::Fenced,
+        libc::ENOSPC | libc::EDQUOT => IoErrorKind::NoSpace,
+        libc::EROFS | libc::EPERM => IoErrorKind::ReadOnly,
+        libc::EIO => IoErrorKind::Medium,
+        libc::ENOENT => IoErrorKind::Gone,
+        _ => IoErrorKind::Other,
+    };
+    IoError { errno: Some(errno), ..IoError::at(kind, offset) }
+}
+
+impl Driver {
+    pub fn new(
+        ring: &Rc<Ring>,
+        (image, served): (Arc<Image>, Arc<ServedDevice>),
+        timeout: Duration,
+        told: Arc<Mutex<Condition>>,
+    ) -> Driver {
+        let inbox = Rc::<Inbox>::default();
+        ring.set_spins(false);
+        Driver {
+            port: Port::open(&served, 0, &inbox, ring),
+            back: Mailbox::new(ring, CALLS_MAX),
+            ring: Rc::clone(ring),
+            image,
+            served,
+            timeout,
+            inbox,
+            waiting: VecDeque::new(),
+            jobs: BTreeMap::new(),
+            number: 0,
+            abandoned: 0,
+            condition: Condition::Well,
+            told,
+            tick_at: Mono::ZERO,
+        }
+    }
+
+    fn set(&mut self, condition: Condition) {
+        if condition == self.condition || self.condition == Condition::Blocklisted {
+            return;
+        }
+        self.condition = condition;
+        *self.told.lock().unwrap_or_else(PoisonError::into_inner) = condition;
+        match condition.trouble(self.timeout) {
+            Some(trouble) => tracing::warn!("{}: {trouble}", self.served.name()),
+            None => tracing::info!("{}: the cluster answers again", self.served.name()),
+        }
+    }
+
+    fn take(&mut self, now: Mono, mut request: Request) {
+        let result = match self.condition {
+            Condition::Blocklisted => Err(IoErrorKind::Fenced.into()),
+            Condition::Stalled => Err(IoErrorKind::TimedOut.into()),
+            _ if self.waiting.len() >= WAITING_MAX => Err(IoErrorKind::TimedOut.into()),
+            _ => block::check(&request, &self.served.geometry(), self.served.features()),
+        };
+        if result.is_ok() && request.op == Op::Map {
+            request.extents =
+                vec![Extent { offset: request.offset, len: request.len, state: ExtentState::Mapped }];
+        } else if result.is_ok() && (request.len > 0 || request.op == Op::Flush) {
+            return self.waiting.push_back((request, now));
+        }
+        self.ring.completions().push(request, result);
+    }
+
+    fn start(&mut self, number: u64, mut job: Job) {
+        let bufs: Vec<LooseBuf> = job.request.bufs.drain(..).map(Buf::loosen).collect();
+        job.lengths = bufs.iter().map(|buf| buf.len()).collect();
+        let len = (job.request.len - job.done).min(RANGE_BYTES_MAX);
+        let call = match job.request.op {
+            Op::Read => Call::Read(bufs),
+            // Without a cache each write is forced.
+            Op::Write { .. } => Call::Write(Arc::clone(job.written.insert(Arc::new(bufs)))),
+            Op::Discard => Call::Discard(len),
+            Op::WriteZeroes { unmap } => Call::Zeroes { len, unmap },
+            Op::Flush | Op::Map => Call::Flush,
+        };
+        let (post, offset) = (self.back.post(), job.request.offset + job.done);
+        self.jobs.insert(number, job);
+        // There is room for all calls; nobody takes one once the device is closed.
+        self.image.start(offset, call, Box::new(move |call, result| drop(post.send((number, call, result)))));
+    }
+
+    fn ended(&mut self, number: u64, call: Call, code: isize) {
+        if code == -(EBLOCKLISTED as isize) {
+            self.set(Condition::Blocklisted);
+        }
+        let Some(mut job) = self.jobs.remove(&number) else {
+            self.abandoned -= 1;
+            return;
+        };
+        let Request { offset, len, op, .. } = job.request;
+        let result = match code {
+            ..0 => Err(error(i32::try_from(code.unsigned_abs()).unwrap_or(libc::EIO), offset)),
+            // The image has shrunk.
+            read if op == Op::Read && read as u64 != len => Err(IoError::at(IoErrorKind::OutOfRange, offset)),
+            _ => Ok(()),
+        };
+        let read = match call {
+            Call::Discard(part) | Call::Zeroes { len: part, .. }
+                if result.is_ok() && job.done + part < len =>
+            {
+                job.done += part;
+                return self.start(number, job);
+            }
+            Call::Read(bufs) => Some(bufs),
+            Call::Write(bufs) => {
+                drop(bufs);
+                None
+            }
+            _ => None,
+        };
+        self.finish(job, read, result);
+    }
+
+    /// Gives a request back with its buffers, or with others in the place of those that librbd still has.
+    fn finish(&self, job: Job, read: Option<Vec<LooseBuf>>, result: Result<(), IoError>) {
+        let (Job { mut request, lengths, written, .. }, pool) = (job, self.ring.pool());
+        request.bufs = match (read, written.map(Arc::try_unwrap)) {
+            (Some(bufs), _) | (_, Some(Ok(bufs))) => bufs.into_iter().map(|buf| buf.settle(pool)).collect(),
+            (_, Some(Err(bufs))) => bufs.iter().map(|buf| Buf::copy_of(buf)).collect(),
+            (None, None) => lengths.into_iter().map(Buf::zeroed).collect(),
+        };
+        self.ring.completions().push(request, result);
+    }
+
+    fn fail_all(&mut self, kind: IoErrorKind) {
+        self.abandoned += self.jobs.len();
+        std::mem::take(&mut self.jobs).into_values().for_each(|job| self.finish(job, None, Err(kind.into())));
+        self.waiting
+            .drain(..)
+            .for_each(|(request, _)| self.ring.completions().push(request, Err(kind.into())));
+    }
+}
+
+impl Condition {
+    pub fn trouble(self, timeout: Duration) -> Option<String> {
+        Some(match self {
+            Condition::Well => return None,
+            Condition::Slow => format!(
+                "the cluster does not answer, or another client keeps the image's lock; requests wait, for {} s at most",
+                timeout.as_secs()
+            ),
+            Condition::Stalled => "the cluster does not answer; requests fail until it does".into(),
+            Condition::Blocklisted => {
+                "the cluster has put this client on its blocklist; requests fail until the image is opened anew".into()
+            }
+        })
+    }
+}
+
+impl Resident for Driver {
+    fn event(&mut self, _: Mono, _: Event) {}
+
+    fn turn(&mut self, now: Mono) -> bool {
+        while let Some((number, call, code)) = self.back.take() {
+            self.ended(number, call, code);
+        }
+        let waited = self.jobs.first_key_value().map_or(Duration::ZERO, |(_, job)| now.since(job.since));
+        if self.condition == Condition::Blocklisted {
+            self.fail_all(IoErrorKind::Fenced);
+        } else if waited >= self.timeout {
+            self.fail_all(IoErrorKind::TimedOut);
+        }
+        self.set(match (self.abandoned, waited >= SLOW) {
+            (0, false) => Condition::Well,
+            (0, true) => Condition::Slow,
+            _ => Condition::Stalled,
+        });
+        for (_, request) in self.inbox.requests.take() {
+            self.take(now, request);
+        }
+        while self.jobs.len() < CALLS_MAX
+            && let Some((request, since)) = self.waiting.pop_front()
+        {
+            self.number += 1;
+            self.start(self.number, Job { request, since, lengths: Vec::new(), written: None, done: 0 });
+        }
+        self.tick_at = if self.jobs.is_empty() { Mono::NEVER } else { now + TICK };
+        !self.ring.completions().is_empty()
+    }
+
+    fn deadline(&self) -> Mono {
+        self.tick_at
+    }
+}
+
+impl Drop for Driver {
+    fn drop(&mut self) {
+        self.port.close();
+        self.waiting.extend(self.inbox.requests.take().into_iter().map(|(_, request)| (request, Mono::ZERO)));
+        self.fail_all(IoErrorKind::Gone);
+    }
+}

@@ -1,0 +1,300 @@
+//! librados and librbd (include/rados/librados.h, include/rbd/librbd.h), as far as an image needs them.
+
+#![allow(unsafe_code)]
+
+use std::ffi::{CStr, CString, c_char, c_int, c_void};
+use std::io;
+use std::ptr::{null, null_mut};
+use std::sync::{Arc, OnceLock};
+
+use block::LooseBuf;
+use libloading::Library;
+
+use crate::Address;
+
+type Handle = *mut c_void;
+type Text = *const c_char;
+
+/// Seconds for which monitors are called.
+const MOUNT_TIMEOUT: &CStr = c"8";
+const THICK_PROVISION: c_int = 1;
+/// Options that an image has at most.
+const OPTIONS_MAX: usize = 1024;
+
+#[repr(C)]
+#[derive(Clone, Copy)]
+struct ConfigOption {
+    name: *mut c_char,
+    value: *mut c_char,
+    source: c_int,
+}
+
+macro_rules! functions {
+    ($($name:ident($($argument:ty),*) $(-> $result:ty)?;)*) => {
+        struct Functions {
+            $($name: unsafe extern "C" fn($($argument),*) $(-> $result)?,)*
+        }
+
+        impl Functions {
+            fn of(library: &'static Library) -> Result<Functions, libloading::Error> {
+                // SAFETY: each has the type that the headers give it, and the library stays for ever.
+                Ok(unsafe { Functions { $($name: *library.get(stringify!($name).as_bytes())?,)* } })
+            }
+        }
+    };
+}
+
+functions! {
+    rados_create2(*mut Handle, Text, Text, u64) -> c_int;
+    rados_conf_parse_env(Handle, Text) -> c_int;
+    rados_conf_read_file(Handle, Text) -> c_int;
+    rados_conf_set(Handle, Text, Text) -> c_int;
+    rados_connect(Handle) -> c_int;
+    rados_shutdown(Handle);
+    rados_ioctx_create(Handle, Text, *mut Handle) -> c_int;
+    rados_ioctx_set_namespace(Handle, Text);
+    rados_ioctx_destroy(Handle);
+    rbd_open(Handle, Text, *mut Handle, Text) -> c_int;
+    rbd_close(Handle) -> c_int;
+    rbd_get_size(Handle, *mut u64) -> c_int;
+    rbd_config_image_list(Handle, *mut ConfigOption, *mut c_int) -> c_int;
+    rbd_config_image_list_cleanup(*mut ConfigOption, c_int);
+    rbd_update_watch(Handle, *mut u64, extern "C" fn(*mut c_void), *mut c_void) -> c_int;
+    rbd_update_unwatch(Handle, u64) -> c_int;
+    rbd_aio_create_completion(*mut c_void, extern "C" fn(Handle, *mut c_void), *mut Handle) -> c_int;
+    rbd_aio_get_return_value(Handle) -> isize;
+    rbd_aio_release(Handle);
+    rbd_aio_readv(Handle, *const libc::iovec, c_int, u64, Handle) -> c_int;
+    rbd_aio_writev(Handle, *const libc::iovec, c_int, u64, Handle) -> c_int;
+    rbd_aio_discard(Handle, u64, u64, Handle) -> c_int;
+    rbd_aio_write_zeroes(Handle, u64, usize, Handle, c_int, c_int) -> c_int;
+    rbd_aio_flush(Handle, Handle) -> c_int;
+}
+
+/// librados comes with librbd, which needs it. A library that is installed later is found then.
+fn functions() -> Result<&'static Functions, String> {
+    static LIBRARY: OnceLock<Library> = OnceLock::new();
+    static FUNCTIONS: OnceLock<Functions> = OnceLock::new();
+    if let Some(functions) = FUNCTIONS.get() {
+        return Ok(functions);
+    }
+    let absent = |e| format!("{e}; the package librbd1 of Ceph 16 or later is needed");
+    // SAFETY: loading runs the library's constructors, which any program that links it runs, too.
+    let library = unsafe { Library::new("librbd.so.1") }.map_err(absent)?;
+    let functions = Functions::of(LIBRARY.get_or_init(|| library)).map_err(absent)?;
+    Ok(FUNCTIONS.get_or_init(|| functions))
+}
+
+fn check(code: c_int, what: impl FnOnce() -> String) -> io::Result<()> {
+    if code >= 0 {
+        return Ok(());
+    }
+    let error = io::Error::from_raw_os_error(code.saturating_neg());
+    Err(io::Error::new(error.kind(), format!("{}: {error}", what())))
+}
+
+type Watcher = Box<dyn Fn() + Send + Sync>;
+
+/// An open image with a client of its own. Opening, [`Image::size`] and dropping it wait for the cluster.
+pub(crate) struct Image {
+    f: &'static Functions,
+    cluster: Handle,
+    pool: Handle,
+    image: Handle,
+    watch: Option<(u64, Box<Watcher>)>,
+}
+
+// SAFETY: the libraries' handles belong to no thread.
+unsafe impl Send for Image {}
+// SAFETY: and several threads may use them at a time.
+unsafe impl Sync for Image {}
+
+/// What is asked of an image.
+pub(crate) enum Call {
+    Read(Vec<LooseBuf>),
+    Write(Arc<Vec<LooseBuf>>),
+    Discard(u64),
+    Zeroes { len: u64, unmap: bool },
+    Flush,
+}
+
+/// Gets a call back with librbd's result, on any thread.
+pub(crate) type Done = Box<dyn FnOnce(Call, isize) + Send>;
+
+/// All that librbd may touch until it completes.
+struct Underway {
+    f: &'static Functions,
+    call: Call,
+    vectors: Vec<libc::iovec>,
+    done: Done,
+}
+
+extern "C" fn completed(completion: Handle, underway: *mut c_void) {
+    // SAFETY: it is the box that `start` gave away, and librbd calls once.
+    let Underway { f, call, done, .. } = *unsafe { Box::from_raw(underway.cast::<Underway>()) };
+    // SAFETY: the completion is ours until it is released, which its callback may do.
+    let result = unsafe {
+        let result = (f.rbd_aio_get_return_value)(completion);
+        (f.rbd_aio_release)(completion);
+        result
+    };
+    done(call, result);
+}
+
+extern "C" fn updated(watcher: *mut c_void) {
+    // SAFETY: the image keeps the watcher until the watch has ended.
+    (unsafe { &*watcher.cast::<Watcher>() })();
+}
+
+impl Image {
+    /// Opens it; `watcher` is called when its size may have changed.
+    pub fn open(address: &Address, watcher: Watcher) -> io::Result<Image> {
+        let f = functions().map_err(io::Error::other)?;
+        let mut it = Image { f, cluster: null_mut(), pool: null_mut(), image: null_mut(), watch: None };
+        it.connect(address)?;
+        let Address { pool, namespace, image, snapshot, .. } = address;
+        let names = [CString::new(&**pool)?, CString::new(&**namespace)?, CString::new(&**image)?];
+        let snap = snapshot.as_deref().map(CString::new).transpose()?;
+        let snap_name = snap.as_deref().map_or(null(), CStr::as_ptr);
+        let (mut watcher, mut watch) = (Box::new(watcher), 0);
+        // SAFETY: each handle was made by the call before, the strings outlive the calls, and the watcher the watch.
+        unsafe {
+            check((f.rados_ioctx_create)(it.cluster, names[0].as_ptr(), &raw mut it.pool), || {
+                format!("pool {pool}")
+            })?;
+            (f.rados_ioctx_set_namespace)(it.pool, names[1].as_ptr());
+            let mut opened = null_mut();
+            check((f.rbd_open)(it.pool, names[2].as_ptr(), &raw mut opened, snap_name), || match snapshot {
+                Some(snapshot) => format!("snapshot {snapshot} of image {image}"),
+                None => format!("image {image}"),
+            })?;
+            it.image = opened;
+            let code = (f.rbd_update_watch)(it.image, &raw mut watch, updated, (&raw mut *watcher).cast());
+            check(code, || "watching the image".into())?;
+        }
+        it.watch = Some((watch, watcher));
+        it.refuse_cache()?;
+        Ok(it)
+    }
+
+    fn connect(&mut self, Address { conf, id, cluster, .. }: &Address) -> io::Result<()> {
+        let (f, name, client) = (self.f, CString::new(&**cluster)?, CString::new(format!("client.{id}"))?);
+        let file = conf.as_deref().map(CString::new).transpose()?;
+        let settings = [
+            (c"rbd_cache", c"false"),
+            (c"rbd_persistent_cache_mode", c"disabled"),
+            (c"rbd_non_blocking_aio", c"true"),
+            // A request that librados gives up may still be made.
+            (c"rados_osd_op_timeout", c"0"),
+            (c"client_mount_timeout", MOUNT_TIMEOUT),
+        ];
+        // SAFETY: the handle is the one that the first call makes, and the strings outlive the calls.
+        unsafe {
+            check((f.rados_create2)(&raw mut self.cluster, name.as_ptr(), client.as_ptr(), 0), || {
+                format!("client.{id}")
+            })?;
+            check((f.rados_conf_parse_env)(self.cluster, null()), || "CEPH_ARGS".into())?;
+            let code = (f.rados_conf_read_file)(self.cluster, file.as_deref().map_or(null(), CStr::as_ptr));
+            check(code, || conf.clone().unwrap_or_else(|| format!("/etc/ceph/{cluster}.conf")))?;
+            for (key, value) in settings {
+                check((f.rados_conf_set)(self.cluster, key.as_ptr(), value.as_ptr()), || {
+                    format!("setting {key:?}")
+                })?;
+            }
+            let code = (f.rados_connect)(self.cluster);
+            check(code, || match -code {
+                libc::ETIMEDOUT => "no monitor of the cluster answers".into(),
+                _ => format!("the cluster does not take client.{id} (is its keyring there?)"),
+            })
+        }
+    }
+
+    /// A pool or an image can have settings that go before the client's.
+    fn refuse_cache(&self) -> io::Result<()> {
+        let mut options = vec![ConfigOption { name: null_mut(), value: null_mut(), source: 0 }; OPTIONS_MAX];
+        let mut count = OPTIONS_MAX as c_int;
+        // SAFETY: there is room for `count` options; librbd says how many it filled with strings, which live until the cleanup.
+        let found = unsafe {
+            let code = (self.f.rbd_config_image_list)(self.image, options.as_mut_ptr(), &raw mut count);
+            check(code, || "the image's settings".into())?;
+            let found = options.iter().take(count as usize).find_map(|option| {
+                let (name, value) = (CStr::from_ptr(option.name), CStr::from_ptr(option.value));
+                let caches = (name == c"rbd_cache" && value != c"false" && value != c"0")
+                    || (name == c"rbd_persistent_cache_mode" && value != c"disabled");
+                caches.then(|| name.to_string_lossy().into_owned())
+            });
+            (self.f.rbd_config_image_list_cleanup)(options.as_mut_ptr(), count);
+            found
+        };
+        found.map_or(Ok(()), |name| {
+            Err(io::Error::other(format!(
+                "the image or its pool has {name} set, and so answered writes would be in this process alone; \
+                 `rbd config image remove` or `rbd config pool remove` takes it away"
+            )))
+        })
+    }
+
+    pub fn size(&self) -> io::Result<u64> {
+        let mut bytes = 0;
+        // SAFETY: the image is open, and the number lives.
+        check(unsafe { (self.f.rbd_get_size)(self.image, &raw mut bytes) }, || "the image's size".into())?;
+        Ok(bytes)
+    }
+
+    /// Begins `call` at `offset`, without waiting.
+    pub fn start(&self, offset: u64, mut call: Call, done: Done) {
+        let vector = |base: *mut u8, iov_len| libc::iovec { iov_base: base.cast(), iov_len };
+        let vectors: Vec<libc::iovec> = match &mut call {
+            Call::Read(bufs) => bufs.iter_mut().map(|buf| vector(buf.as_mut_ptr(), buf.len())).collect(),
+            Call::Write(bufs) => bufs.iter().map(|buf| vector(buf.as_ptr().cast_mut(), buf.len())).collect(),
+            _ => Vec::new(),
+        };
+        let (f, image, mut completion) = (self.f, self.image, null_mut());
+        let underway = Box::into_raw(Box::new(Underway { f, call, vectors, done }));
+        // SAFETY: the box has the vectors and their buffers until `completed` takes it, and is not touched here once a call has begun.
+        // librbd only reads the buffers of a write. Where a call is refused there is no callback, and the box is still ours.
+        unsafe {
+            let mut code = (f.rbd_aio_create_completion)(underway.cast(), completed, &raw mut completion);
+            if code >= 0 {
+                let (all, count) = ((*underway).vectors.as_ptr(), (*underway).vectors.len() as c_int);
+                code = match (*underway).call {
+                    Call::Read(_) => (f.rbd_aio_readv)(image, all, count, offset, completion),
+                    Call::Write(_) => (f.rbd_aio_writev)(image, all, count, offset, completion),
+                    Call::Discard(len) => (f.rbd_aio_discard)(image, offset, len, completion),
+                    Call::Zeroes { len, unmap } => {
+                        let flags = if unmap { 0 } else { THICK_PROVISION };
+                        (f.rbd_aio_write_zeroes)(image, offset, len as usize, completion, flags, 0)
+                    }
+                    Call::Flush => (f.rbd_aio_flush)(image, completion),
+                };
+                if code < 0 {
+                    (f.rbd_aio_release)(completion);
+                }
+            }
+            if code < 0 {
+                let Underway { call, done, .. } = *Box::from_raw(underway);
+                done(call, code as isize);
+            }
+        }
+    }
+}
+
+impl Drop for Image {
+    fn drop(&mut self) {
+        // SAFETY: what was made is undone once, in the reverse order; closing waits for all calls.
+        unsafe {
+            if let Some((watch, _)) = self.watch {
+                (self.f.rbd_update_unwatch)(self.image, watch);
+            }
+            if !self.image.is_null() {
+                (self.f.rbd_close)(self.image);
+            }
+            if !self.pool.is_null() {
+                (self.f.rados_ioctx_destroy)(self.pool);
+            }
+            if !self.cluster.is_null() {
+                (self.f.rados_shutdown)(self.cluster);
+            }
+        }
+    }
+}

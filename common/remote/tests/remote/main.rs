@@ -1,0 +1,150 @@
+//! Names, and disks of a small NBD server on a socket of the machine.
+#![allow(clippy::disallowed_methods, clippy::disallowed_types, clippy::unwrap_used)]
+
+use std::io::{self, Read, Write};
+use std::os::unix::net::{UnixListener, UnixStream};
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
+
+use block::{BlockDevice, IoErrorKind};
+use nbd::wire::{self, Kind};
+use reactor::Blocking;
+
+const BYTES: usize = 1 << 20;
+const PATIENCE: Duration = Duration::from_secs(60);
+
+#[derive(Default)]
+struct State {
+    cache: Vec<u8>,
+    medium: Vec<u8>,
+    is_down: bool,
+    /// The next flush is its end, and what it says after that.
+    dies_at_flush: Option<bool>,
+    connections: u32,
+    goodbyes: u32,
+}
+
+/// It takes one client at a time.
+struct Server {
+    state: Arc<Mutex<State>>,
+    name: String,
+    _folder: tempfile::TempDir,
+}
+
+fn serve(mut client: UnixStream, state: &Mutex<State>) -> io::Result<()> {
+    if state.lock().unwrap().is_down {
+        return Ok(());
+    }
+    client.write_all(b"NBDMAGICIHAVEOPT\0\x03")?;
+    client.read_exact(&mut [0; 4 + 16 + 8])?;
+    let start = b"\0\x03\xe8\x89\x04\x55\x65\xa9\0\0\0\x07";
+    let size = (BYTES as u64).to_be_bytes();
+    state.lock().unwrap().connections += 1;
+    client.write_all(
+        &[&start[..], b"\0\0\0\x03\0\0\0\x0c\0\0", &size, b"\0\x05", start, b"\0\0\0\x01\0\0\0\0"].concat(),
+    )?;
+    loop {
+        let mut head = [0; wire::REQUEST_BYTES];
+        client.read_exact(&mut head)?;
+        let (asked, mut state) = (wire::parse(&head).unwrap(), state.lock().unwrap());
+        let range = asked.offset as usize..asked.offset as usize + asked.len as usize;
+        match (asked.kind, state.dies_at_flush) {
+            (Kind::Flush, Some(stays_down)) => {
+                (state.cache, state.is_down, state.dies_at_flush) = (state.medium.clone(), stays_down, None);
+                return Ok(());
+            }
+            (Kind::Flush, None) => state.medium = state.cache.clone(),
+            (Kind::Write { .. }, _) => client.read_exact(&mut state.cache[range.clone()])?,
+            (Kind::Disconnect, _) => {
+                state.goodbyes += 1;
+                return Ok(());
+            }
+            _ => {}
+        }
+        client.write_all(&wire::reply(asked.cookie, 0))?;
+        client.write_all(if asked.kind == Kind::Read { &state.cache[range] } else { &[] })?;
+    }
+}
+
+impl Server {
+    fn start(dies_at_flush: Option<bool>) -> Server {
+        let folder = tempfile::tempdir().unwrap();
+        let socket = folder.path().join("socket");
+        let listener = UnixListener::bind(&socket).unwrap();
+        let state =
+            State { cache: vec![0; BYTES], medium: vec![0; BYTES], dies_at_flush, ..State::default() };
+        let state = Arc::new(Mutex::new(state));
+        let its = Arc::clone(&state);
+        std::thread::spawn(move || listener.incoming().for_each(|client| drop(serve(client.unwrap(), &its))));
+        Server { state, name: format!("nbd+unix:///?socket={}", socket.display()), _folder: folder }
+    }
+}
+
+#[test]
+fn a_disk_is_open_once_and_for_as_long_as_somebody_has_a_channel() {
+    let server = Server::start(None);
+    let other = format!("{}&x-timeout=500", server.name);
+    let (disk, same) = (remote::open(&server.name).unwrap(), remote::open(&other).unwrap());
+    assert!(Arc::ptr_eq(&disk, &same) && disk.view().names == [server.name.clone(), other]);
+    let user = Blocking::open(disk).unwrap();
+    drop(same);
+    user.write(512, &[7; 512], false).unwrap();
+    drop(user);
+    let again = Blocking::open(remote::open(&server.name).unwrap()).unwrap();
+    assert_eq!(again.read(512, 512).unwrap()[..], [7; 512]);
+    let state = server.state.lock().unwrap();
+    assert_eq!((state.connections, state.goodbyes, state.medium[512]), (2, 1, 7), "closing flushes");
+}
+
+#[test]
+fn a_flush_outlasts_a_server_that_loses_its_cache() {
+    let server = Server::start(Some(false));
+    let user = Blocking::open(remote::open(&server.name).unwrap()).unwrap();
+    user.write(0, &vec![3; BYTES], false).unwrap();
+    user.flush().unwrap();
+    let state = server.state.lock().unwrap();
+    assert!(state.connections == 2 && state.medium == vec![3; BYTES]);
+}
+
+#[test]
+fn what_a_server_may_have_lost_fails_flushes_also_after_the_disk_was_closed() {
+    let server = Server::start(Some(true));
+    let name = format!("{}&x-timeout=3", server.name);
+    let disk = remote::open(&name).unwrap();
+    let user = Blocking::open(disk.clone()).unwrap();
+    user.write(0, &[1; 1024], false).unwrap();
+    assert_eq!(user.flush().unwrap_err().kind, IoErrorKind::TimedOut);
+    let began = Instant::now();
+    while !disk.view().trouble.unwrap().ends_with("requests fail until it is back") || disk.lost().is_none() {
+        assert!(began.elapsed() < PATIENCE);
+        std::thread::sleep(Duration::from_millis(20));
+    }
+    drop((disk, user));
+    remote::wait_closed(PATIENCE);
+    server.state.lock().unwrap().is_down = false;
+    let user = Blocking::open(remote::open(&server.name).unwrap()).unwrap();
+    user.write(0, &[1; 512], false).unwrap();
+    assert!(user.flush().is_err());
+    user.write(512, &[1; 512], false).unwrap();
+    user.flush().unwrap();
+}
+
+#[test]
+fn names() {
+    assert!(
+        remote::is_same("nbd://far/a", "nbd://FAR:10809/%61")
+            && !remote::is_same("nbd://far/a", "nbd://far/b")
+    );
+    assert!(
+        remote::is_same("rbd:disk", "rbd:rbd/disk:id=admin:timeout=5")
+            && !remote::is_same("rbd:a", "rbd:a@s")
+    );
+    assert!(!remote::is_name("/dev/rbd0") && !remote::is_name("nbd+1.img") && remote::is_name("nbds://far"));
+    for wrong in
+        ["rbd:", "rbd:a/", "rbd:a@", "rbd:a/b/c/d", "rbd:a:conf=here", "rbd:a:id=", "rbd:a:timeout=0"]
+    {
+        assert!(remote::check(wrong).unwrap_err().ends_with(" right"), "{wrong}");
+    }
+    let why = remote::open("rbd:pool/a:cephx_key=secret").unwrap_err();
+    assert!(why.starts_with("rbd:pool/a: `cephx_key` is no option") && !why.contains("secret"), "{why}");
+}

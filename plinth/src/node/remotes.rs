@@ -1,0 +1,285 @@
+//! NBD exports and images of Ceph (`remote`).
+//!
+//! LUNs, replicas and attachments open theirs by themselves. PVs are found by looking at all devices, so a disk can be *added*: then it is
+//! in the registry, for the next daemon too, until somebody removes it.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, Weak};
+use std::time::Duration;
+
+use control::Failure;
+use prometheus_client::encoding::DescriptorEncoder;
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+
+use super::context::{Context, lock};
+use super::metrics::gauge;
+use super::part::Part;
+use super::question::{Question, answer, done};
+use super::status::{Problems, Status};
+use super::{attachments, replicas, target, volumes};
+
+/// Gives a list of [`Line`].
+pub const LIST: &str = "remote.list";
+/// Takes the name.
+pub const REMOVE: &str = "remote.remove";
+
+const KEPT: &str = "/var/lib/plinth/remotes.json";
+/// Between two attempts to open what is missing.
+const AGAIN: Duration = Duration::from_secs(2);
+
+/// The part.
+pub struct Remotes;
+
+/// A remote disk that is open, or should be.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct Line {
+    /// Its name.
+    pub name: String,
+    /// It stays until somebody removes it.
+    pub added: bool,
+    /// None where it is not open.
+    pub size_bytes: Option<u64>,
+    /// Why it does not work.
+    pub trouble: Option<String>,
+    /// What stands on it.
+    pub users: Vec<String>,
+}
+
+#[derive(Clone, Default, Serialize, Deserialize)]
+struct Kept {
+    added: BTreeSet<String>,
+}
+
+impl state::Stored for Kept {
+    const VERSION: u32 = 1;
+}
+
+#[derive(Default)]
+struct State {
+    /// None until the file is read.
+    kept: Mutex<Option<Kept>>,
+    /// Why disks are not open that are waited for.
+    missing: Mutex<BTreeMap<String, String>>,
+    is_ending: AtomicBool,
+}
+
+impl State {
+    fn added(&self) -> BTreeSet<String> {
+        lock(&self.kept).clone().unwrap_or_default().added
+    }
+
+    /// Writes the file as `change` has it, and then does `then`.
+    fn change(
+        &self,
+        context: &Context,
+        change: impl FnOnce(&mut Kept),
+        then: impl FnOnce(),
+    ) -> Result<(), Failure> {
+        let mut kept = lock(&self.kept);
+        let unread = || Failure::new("remote", format!("{KEPT} was not read; `plinth status` says why"));
+        let mut next = kept.clone().ok_or_else(unread)?;
+        change(&mut next);
+        state::write(&context.root.join(KEPT), &next, 0o600)
+            .map_err(|e| Failure::new("system", e.to_string()))?;
+        *kept = Some(next);
+        then();
+        Ok(())
+    }
+}
+
+/// `name`, and all others by which the same remote disk was opened.
+pub fn spellings(name: String) -> Vec<String> {
+    let others = remote::find(&name).map(|disk| disk.view().names).unwrap_or_default();
+    others.into_iter().filter(|other| *other != name).chain([name.clone()]).collect()
+}
+
+/// The LUNs, file systems, replicas and volumes on a remote disk.
+pub fn users(context: &Context, name: &str) -> Vec<String> {
+    let names = spellings(name.to_owned());
+    let mut users = context.state::<target::Running>().users(&names);
+    users.extend(context.state::<gfs2_fs::Mounts>().users(&names));
+    users.extend(
+        names.iter().flat_map(|name| [replicas::on(context, name), volumes::on(context, name)].concat()),
+    );
+    users
+}
+
+fn all_users(context: &Context, name: &str) -> Vec<String> {
+    let attached = attachments::attached(context).map(|attached| attached.list()).unwrap_or_default();
+    let attached = attached.into_iter().filter(|a| remote::is_same(&a.name, name));
+    attached.map(|a| a.path.display().to_string()).chain(users(context, name)).collect()
+}
+
+/// Puts an added disk into the registry, in the place of one that its cluster refuses.
+fn register(context: &Context, name: &str, disk: &Arc<remote::Disk>) {
+    attachments::attached(context).iter().for_each(|attached| attached.leave(name));
+    if context.registry.get(name).is_some_and(|old| !std::ptr::addr_eq(Arc::as_ptr(&old), Arc::as_ptr(disk)))
+    {
+        context.registry.remove(name);
+    }
+    // It may be there already.
+    let _ = context.registry.insert(name, Arc::clone(disk) as _);
+}
+
+fn add(context: &Context, name: &str) -> Result<Value, Failure> {
+    let state = context.state::<State>();
+    let disk = remote::open(name).map_err(|why| Failure::new("no_device", why))?;
+    let mut known = state.added().into_iter().chain(context.registry.names());
+    if let Some(other) = known.find(|other| other != name && remote::is_same(other, name)) {
+        return Err(Failure::new("invalid", format!("{name}: this node has that disk as {other}")));
+    }
+    state.change(
+        context,
+        |kept| _ = kept.added.insert(name.to_owned()),
+        || register(context, name, &disk),
+    )?;
+    lock(&state.missing).remove(name);
+    Ok(done())
+}
+
+fn remove(context: &Context, name: &str) -> Result<Value, Failure> {
+    let state = context.state::<State>();
+    let name = state.added().into_iter().find(|added| remote::is_same(added, name)).ok_or_else(|| {
+        Failure::new("no_device", format!("{name} was not added; `plinth remote list` shows what was"))
+    })?;
+    let users = all_users(context, &name);
+    if !users.is_empty() {
+        return Err(Failure::new(Failure::BUSY, format!("{name} is used by {}", users.join(", "))));
+    }
+    state.change(context, |kept| _ = kept.added.remove(&name), || drop(context.registry.remove(&name)))?;
+    lock(&state.missing).remove(&name);
+    Ok(done())
+}
+
+fn list(context: &Context) -> Vec<Line> {
+    let state = context.state::<State>();
+    let (added, missing) = (state.added(), lock(&state.missing).clone());
+    let open = remote::all().into_iter().map(|disk| disk.name());
+    let others = open.filter(|name| added.iter().all(|other| !remote::is_same(other, name)));
+    let line = |name: String| {
+        let view = remote::find(&name).map(|disk| disk.view());
+        let closed = || Some(missing.get(&name).cloned().unwrap_or_else(|| "it is being opened".into()));
+        Line {
+            added: added.contains(&name),
+            size_bytes: view.as_ref().map(|view| view.size_bytes),
+            trouble: view.map_or_else(closed, |view| view.trouble),
+            users: all_users(context, &name),
+            name,
+        }
+    };
+    added.iter().cloned().chain(others).map(line).collect()
+}
+
+/// Opens what was added, or is attached, and is not there. Until the daemon ends.
+fn bring_back(context: &Weak<Context>) {
+    while let Some(context) = context.upgrade() {
+        let (state, attached) = (context.state::<State>(), attachments::attached(&context));
+        let waiting =
+            attached.iter().flat_map(|attached| attached.list()).filter(|a| a.waiting).map(|a| a.name);
+        let mut wanted: BTreeSet<String> = waiting.filter(|name| remote::is_name(name)).collect();
+        wanted.extend(state.added().into_iter().filter(|name| context.registry.get(name).is_none()));
+        lock(&state.missing).retain(|name, _| wanted.contains(name));
+        for name in wanted {
+            let opened = remote::open(&name);
+            if state.is_ending.load(Ordering::Relaxed) {
+                return;
+            }
+            match opened {
+                Ok(disk) => {
+                    let kept = lock(&state.kept);
+                    if kept.as_ref().is_some_and(|kept| kept.added.contains(&name)) {
+                        register(&context, &name, &disk);
+                    }
+                    drop(kept);
+                    lock(&state.missing).remove(&name);
+                    attached.iter().for_each(|attached| drop(attached.came(&name)));
+                }
+                Err(why) => {
+                    let short = why.strip_prefix(&format!("{name}: ")).unwrap_or(&why).to_owned();
+                    if lock(&state.missing).insert(name, short).is_none() {
+                        tracing::warn!("{why}; it is tried again");
+                    }
+                }
+            }
+        }
+        drop((context, attached));
+        std::thread::sleep(AGAIN);
+        if state.is_ending.load(Ordering::Relaxed) {
+            return;
+        }
+    }
+}
+
+impl Part for Remotes {
+    fn name(&self) -> &'static str {
+        "list of remote disks"
+    }
+
+    fn start(&self, context: &Arc<Context>) -> anyhow::Result<()> {
+        let state = context.state::<State>();
+        let mut kept = lock(&state.kept);
+        if kept.is_none() {
+            *kept = Some(state::read(&context.root.join(KEPT))?.unwrap_or_default());
+            let context = Arc::downgrade(context);
+            std::thread::Builder::new().name("remotes".into()).spawn(move || bring_back(&context))?;
+        }
+        Ok(())
+    }
+
+    fn is_running(&self, context: &Context) -> bool {
+        lock(&context.state::<State>().kept).is_some()
+    }
+
+    fn operations(&self) -> &'static [&'static str] {
+        &["remote."]
+    }
+
+    fn views(&self) -> &'static [&'static str] {
+        &[LIST]
+    }
+
+    fn answer(&self, context: &Arc<Context>, question: &mut Question<'_>) -> Result<Value, Failure> {
+        match question.op {
+            LIST => answer(list(context)),
+            remote::ADD => add(context, &question.body::<String>()?),
+            REMOVE => remove(context, &question.body::<String>()?),
+            _ => Err(question.unknown()),
+        }
+    }
+
+    fn status(&self, context: &Context, status: &mut Status, problems: &mut Problems) {
+        for disk in remote::all() {
+            let view = disk.view();
+            problems.lost.extend(view.trouble.iter().map(|why| format!("{}: {why}", disk.name())));
+            status.remotes.push(view);
+        }
+        let missing = lock(&context.state::<State>().missing).clone();
+        problems.missing.extend(missing.iter().map(|(name, why)| format!("{name} is not there: {why}")));
+    }
+
+    fn metrics(&self, context: &Context, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {
+        let missing = lock(&context.state::<State>().missing).clone().into_keys().map(|name| (name, 0));
+        let mut all: BTreeMap<String, i64> = missing.collect();
+        all.extend(remote::all().iter().map(|disk| (disk.name(), i64::from(disk.view().trouble.is_none()))));
+        if all.is_empty() {
+            return Ok(());
+        }
+        let rows = all.into_iter().map(|(name, works)| (vec![("device", name)], works));
+        gauge(&mut encoder, "remote_up", "Whether an NBD export or an image of Ceph works", rows)
+    }
+
+    fn quiesce(&self, context: &Context) {
+        context.state::<State>().is_ending.store(true, Ordering::Relaxed);
+    }
+
+    fn ending(&self) -> String {
+        "remote disks".into()
+    }
+
+    fn stop(&self, _context: &Context, limit: Duration) {
+        remote::close_all(limit.min(remote::CLOSE_WAIT));
+    }
+}

@@ -1,0 +1,117 @@
+//! A qemu-nbd for each disk, which takes one client at a time. The images are qcow2: a server that is killed loses what it has not flushed.
+
+use std::collections::BTreeMap;
+
+use anyhow::{Context, Result, ensure};
+
+use super::store::{DISK_MIB, Network, PATIENCE, Store};
+use crate::command::{Guard, Run, until};
+use crate::node::Node;
+use crate::target::Programs;
+
+pub struct QemuNbd {
+    /// With their ports; 0 for a socket in the folder.
+    servers: BTreeMap<String, (u16, Option<Guard>)>,
+    network: Network,
+}
+
+impl QemuNbd {
+    pub fn new(network: Network) -> QemuNbd {
+        QemuNbd { servers: BTreeMap::new(), network }
+    }
+
+    fn file(&self, disk: &str, kind: &str) -> String {
+        format!("{}/{disk}.{kind}", self.network.dir.display())
+    }
+
+    fn name(&self, disk: &str) -> String {
+        match self.servers.get(disk).map_or(0, |(port, _)| *port) {
+            0 => format!("nbd+unix:///{disk}?socket={}", self.file(disk, "socket")),
+            port => format!("nbd://127.0.0.1:{port}/{disk}"),
+        }
+    }
+
+    fn serve(&mut self, disk: &str, more: &[&str]) -> Result<()> {
+        let (image, socket, ready) =
+            (self.file(disk, "qcow2"), self.file(disk, "socket"), self.file(disk, "pid"));
+        let (port, server) = self.servers.get_mut(disk).context("no such disk")?;
+        *server = None;
+        // What one that was killed has left.
+        let _ = (std::fs::remove_file(&socket), std::fs::remove_file(&ready));
+        let run = self
+            .network
+            .run("qemu-nbd")
+            .args(["-t", "-f", "qcow2", "--discard=unmap", "-x", disk])
+            .args(more);
+        let run = match *port {
+            0 => run.args(["-k", &socket]),
+            port => run.args(["-b", "127.0.0.1", "-p", &port.to_string()]),
+        };
+        *server = Some(
+            run.args(["--pid-file", &ready, &image]).background(&self.network.dir.join("qemu-nbd.log"))?,
+        );
+        until(PATIENCE, "qemu-nbd listens", || Ok(std::fs::exists(&ready)?.then_some(())))
+    }
+
+    /// Names that are wrong, an export that is read-only, and one that comes back with another size.
+    pub fn refusals(&mut self, programs: &Programs) -> Result<()> {
+        let name = self.make("odd")?;
+        let node = Node::start(programs, &self.network.dir.join("odd"), Some(&self.network.namespace))?;
+        let wrong =
+            [(name.replace("odd", "even"), "no export `even`"), ("nbd://127.0.0.1:9/a".into(), "refused")];
+        for (name, words) in wrong {
+            let said = node.plinth(&["remote", "add", &name])?.output()?;
+            ensure!(said.code == Some(1) && said.stderr.contains(words), "{name}: {}", said.text());
+        }
+        self.serve("odd", &["--read-only"])?;
+        node.plinth(&["remote", "add", &name])?.success()?;
+        let devices = node.plinth(&["devices"])?.success()?.stdout;
+        ensure!(devices.contains("(read-only)"), "{devices}");
+        self.kill();
+        Run::new("qemu-img").args(["resize", &self.file("odd", "qcow2"), "+1M"]).success()?;
+        self.serve("odd", &["--read-only"])?;
+        until(PATIENCE, "another size is refused", || {
+            let said = node.plinth(&["explain", &name])?.success()?.stdout;
+            Ok(said.contains(&format!("bytes now, and had {}", DISK_MIB << 20)).then_some(()))
+        })?;
+        self.servers.remove("odd");
+        Ok(())
+    }
+}
+
+impl Store for QemuNbd {
+    fn network(&self) -> &Network {
+        &self.network
+    }
+
+    fn make(&mut self, disk: &str) -> Result<String> {
+        let size = format!("{DISK_MIB}M");
+        Run::new("qemu-img").args(["create", "-f", "qcow2", &self.file(disk, "qcow2"), &size]).success()?;
+        let count = self.servers.len() as u16;
+        self.servers.insert(disk.to_owned(), (if count.is_multiple_of(2) { 10809 + count } else { 0 }, None));
+        self.serve(disk, &[])?;
+        Ok(self.name(disk))
+    }
+
+    fn backing_store(&self, disk: &str) -> String {
+        format!("backing-store {}", self.name(disk))
+    }
+
+    fn witness(&self, disk: &str) -> [String; 2] {
+        ["qcow2".into(), self.file(disk, "qcow2")]
+    }
+
+    fn change(&mut self, disk: &str, command: &str) -> Result<()> {
+        self.servers.get_mut(disk).context("no such disk")?.1 = None;
+        Run::new("qemu-io").args(["-f", "qcow2", "-c", command, &self.file(disk, "qcow2")]).success()?;
+        self.serve(disk, &[])
+    }
+
+    fn kill(&mut self) {
+        self.servers.values_mut().for_each(|(_, server)| *server = None);
+    }
+
+    fn revive(&mut self) -> Result<()> {
+        self.servers.keys().cloned().collect::<Vec<_>>().iter().try_for_each(|disk| self.serve(disk, &[]))
+    }
+}

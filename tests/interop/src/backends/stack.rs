@@ -1,0 +1,297 @@
+//! A node with a LUN, a replica, a volume and an attachment, each on a disk of one store; and another node that has logged in to that LUN.
+
+use std::fs::File;
+use std::os::unix::fs::FileExt;
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst};
+use std::time::Duration;
+
+use anyhow::{Context, Result, anyhow, ensure};
+use serde_json::Value;
+
+use super::put;
+use super::store::{PATIENCE, Store};
+use crate::command::{Run, until};
+use crate::node::Node;
+use crate::pattern::Pattern;
+use crate::target::{Programs, tail};
+
+pub const IQN: &str = "iqn.2026-11.org.plinth.backends:stack";
+/// What is written at the start of each device.
+const MIB: u64 = 4;
+/// Between two rounds of a load.
+const BREATH: Duration = Duration::from_millis(50);
+
+struct Front {
+    disk: &'static str,
+    /// Of the remote disk.
+    name: String,
+    /// Where the device begins on it.
+    offset: u64,
+    device: PathBuf,
+}
+
+pub struct Stack<'a> {
+    client: Node,
+    node: Node,
+    store: &'a mut dyn Store,
+    fronts: Vec<Front>,
+    /// Of the pattern that all have.
+    seed: u64,
+}
+
+/// A node whose target has a LUN on `disk`, and which looks for PVs among its own devices alone.
+pub fn node_with_lun(store: &dyn Store, programs: &Programs, disk: &str) -> Result<Node> {
+    let dir = store.network().dir.join("node");
+    let etc = dir.join("root/etc");
+    put(
+        &etc.join("tgt/targets.conf"),
+        &format!("<target {IQN}>\n{}\n</target>\n", store.backing_store(disk)),
+    )?;
+    put(&etc.join("lvm/lvm.conf"), &format!("devices {{ scan = [ {:?} ] }}\n", etc.join("lvm")))?;
+    Node::start(programs, &dir, Some(&store.network().namespace))
+}
+
+fn attach(node: &Node, name: &str) -> Result<PathBuf> {
+    Ok(node.plinth(&["attach", name])?.success()?.stdout.trim().into())
+}
+
+fn dd(words: &[String]) -> Result<()> {
+    Run::new("dd").arg("bs=1M").args(words).limit(PATIENCE).success().map(drop)
+}
+
+impl<'a> Stack<'a> {
+    pub fn build(store: &'a mut dyn Store, programs: &Programs) -> Result<Stack<'a>> {
+        let disks = ["lun", "replica", "volume", "plain"];
+        let names = disks.iter().map(|disk| store.make(disk)).collect::<Result<Vec<_>>>()?;
+        let node = node_with_lun(store, programs, "lun")?;
+        let client =
+            Node::start(programs, &store.network().dir.join("client"), Some(&store.network().namespace))?;
+        let mut stack = Stack { client, node, store, fronts: Vec::new(), seed: 1 };
+        let devices = stack.devices(&names).with_context(|| stack.logs())?;
+        let fronts = disks.into_iter().zip(names).zip(devices).zip([0, 0, 1 << 20, 0]);
+        stack.fronts =
+            fronts.map(|(((disk, name), device), offset)| Front { disk, name, offset, device }).collect();
+        Ok(stack)
+    }
+
+    fn devices(&self, names: &[String]) -> Result<[PathBuf; 4]> {
+        let host = std::fs::read_to_string("/proc/sys/kernel/hostname")?;
+        let resource = format!(
+            "resource r0 {{\n device minor 0; meta-disk internal;\n on {} {{ address 127.0.0.1:7788; disk \"{}\"; }}\n \
+             on nobody {{ address 127.0.0.2:7788; disk /dev/none; }}\n}}\n",
+            host.trim(),
+            names[1]
+        );
+        put(&self.node.root().join("etc/drbd.conf"), &resource)?;
+        ["create-md r0", "up r0", "primary --force r0"]
+            .iter()
+            .try_for_each(|words| self.run(&format!("drbdadm {words}")).map(drop))?;
+        self.run(&format!("pvcreate {}", names[2]))?;
+        self.run(&format!("vgcreate far {}", names[2]))?;
+        self.run("lvcreate -L 16M -n one far")?;
+        self.client.record(IQN, "127.0.0.1:3260", &[])?;
+        let lun = self.client.login(IQN, "127.0.0.1:3260")?.pop().context("the target has no disk")?.device;
+        Ok([
+            lun,
+            attach(&self.node, "/dev/drbd0")?,
+            attach(&self.node, "/dev/far/one")?,
+            attach(&self.node, &names[3])?,
+        ])
+    }
+
+    /// A command of `plinth`, which has to succeed.
+    fn run(&self, words: &str) -> Result<String> {
+        Ok(self.node.plinth(&words.split(' ').collect::<Vec<_>>())?.success()?.stdout)
+    }
+
+    pub fn logs(&self) -> String {
+        format!("the node's log:\n{}\n", tail(self.node.log(), 30))
+    }
+
+    fn degraded(&self) -> Result<String> {
+        let status: Value = serde_json::from_str(&self.node.plinth(&["status", "--json"])?.output()?.stdout)?;
+        Ok(status["degraded"].to_string())
+    }
+
+    /// Until the status names each remote disk among what is not as it should be, or none.
+    fn wait_until(&self, are_named: bool) -> Result<()> {
+        let is_so =
+            |degraded: &str| self.fronts.iter().all(|front| degraded.contains(&front.name) == are_named);
+        until(PATIENCE, "the status", || Ok(is_so(&self.degraded()?).then_some(())))
+            .with_context(|| self.degraded().unwrap_or_default())
+    }
+
+    /// A file with what the store has from `mib` of a device on.
+    fn witnessed(&self, front: &Front, mib: u64) -> Result<PathBuf> {
+        let ([format, place], network) = (self.store.witness(front.disk), self.store.network());
+        let (whole, part) = (network.dir.join("whole.raw"), network.dir.join("part.raw"));
+        network
+            .run("qemu-img")
+            .args(["convert", "-U", "-f", &format, "-O", "raw", &place])
+            .arg(&whole)
+            .success()?;
+        let mut bytes = vec![0; (MIB << 20) as usize];
+        File::open(&whole)?.read_exact_at(&mut bytes, front.offset + (mib << 20))?;
+        std::fs::write(&part, bytes)?;
+        Ok(part)
+    }
+
+    fn store_has_pattern(&self, front: &Front, mib: u64, seed: u64) -> Result<()> {
+        Pattern::new(seed)
+            .compare(&self.witnessed(front, mib)?, MIB)
+            .with_context(|| format!("the store's {}", front.disk))
+    }
+
+    pub fn both_ways(&mut self) -> Result<()> {
+        for front in &self.fronts {
+            Pattern::new(self.seed).write(&front.device, MIB).context(front.disk)?;
+            self.store_has_pattern(front, 0, self.seed)?;
+            self.store.change(front.disk, &format!("write -P 90 {} 1M", front.offset + (5 << 20)))?;
+            let read = self.store.network().dir.join("read.raw");
+            let places = [format!("if={}", front.device.display()), format!("of={}", read.display())];
+            dd(&[&places[..], &["iflag=direct", "skip=5", "count=1"].map(Into::into)].concat())?;
+            ensure!(
+                std::fs::read(&read)? == vec![90; 1 << 20],
+                "{}: what the store got is not read",
+                front.disk
+            );
+        }
+        Ok(())
+    }
+
+    pub fn shown(&mut self) -> Result<()> {
+        self.wait_until(false)?;
+        let (devices, list) = (self.run("devices")?, self.run("remote list")?);
+        let status = self.node.plinth(&["status"])?.output()?.stdout;
+        let attached = self.fronts[3].device.display().to_string();
+        for (front, user) in
+            self.fronts.iter().zip([&format!("{IQN} LUN 1"), "/dev/drbd0", "/dev/far/one", &attached])
+        {
+            let has =
+                |table: &str| table.lines().any(|line| line.starts_with(&front.name) && line.contains(user));
+            ensure!(
+                has(&devices) && has(&list) && status.contains(&front.name),
+                "{user}:\n{devices}{list}{status}"
+            );
+            let explained = self.run(&format!("explain {}", front.name))?;
+            ensure!(explained.contains("64.0 MiB") && explained.ends_with("It works.\n"), "{explained}");
+        }
+        let said = self.node.plinth(&["remote", "remove", &self.fronts[2].name])?.output()?;
+        ensure!(said.code == Some(28) && said.stderr.contains("/dev/far/one"), "{}", said.text());
+        Ok(())
+    }
+
+    pub fn killed_under_load(&mut self) -> Result<()> {
+        let (ends, devices) =
+            (AtomicBool::new(false), self.fronts.iter().map(|f| f.device.clone()).collect::<Vec<_>>());
+        let seeds: Vec<AtomicU64> = devices.iter().map(|_| AtomicU64::new(self.seed)).collect();
+        let load = |device: &Path, done: &AtomicU64| {
+            while !ends.load(SeqCst) {
+                let mut pattern = Pattern::new(done.load(SeqCst) + 1);
+                let round = pattern.write(device, MIB).and_then(|()| pattern.compare(device, MIB));
+                round
+                    .inspect_err(|_| ends.store(true, SeqCst))
+                    .with_context(|| device.display().to_string())?;
+                done.fetch_add(1, SeqCst);
+                std::thread::sleep(BREATH);
+            }
+            anyhow::Ok(())
+        };
+        let go_on = || {
+            let before: Vec<u64> = seeds.iter().map(|seed| seed.load(SeqCst)).collect();
+            let have = || seeds.iter().zip(&before).all(|(seed, before)| seed.load(SeqCst) >= before + 2);
+            until(PATIENCE, "all loads go on", || Ok((ends.load(SeqCst) || have()).then_some(())))
+        };
+        std::thread::scope(|scope| {
+            let loads: Vec<_> =
+                devices.iter().zip(&seeds).map(|(device, seed)| scope.spawn(|| load(device, seed))).collect();
+            let accident = go_on().and_then(|()| {
+                self.store.kill();
+                let noticed = self.wait_until(true);
+                self.store.revive().and(noticed).and_then(|()| go_on())
+            });
+            ends.store(true, SeqCst);
+            loads
+                .into_iter()
+                .try_for_each(|load| load.join().map_err(|_| anyhow!("a load panicked"))?)
+                .and(accident)
+        })?;
+        self.fronts
+            .iter()
+            .zip(&seeds)
+            .try_for_each(|(front, seed)| self.store_has_pattern(front, 0, seed.load(SeqCst)))?;
+        self.wait_until(false)
+    }
+
+    /// At a place that had nothing: qcow2 forgets that it has.
+    pub fn unflushed(&mut self) -> Result<()> {
+        let source = self.store.network().dir.join("source.raw");
+        File::create(&source)?;
+        Pattern::new(1000).write(&source, MIB)?;
+        // Open all the time: the last close of a device flushes it.
+        let open = |front: &Front| File::options().write(true).open(&front.device);
+        let held = self.fronts.iter().map(open).collect::<Result<Vec<_>, _>>()?;
+        for front in &self.fronts {
+            let places = [format!("if={}", source.display()), format!("of={}", front.device.display())];
+            dd(&[&places[..], &["oflag=direct", "seek=8"].map(Into::into)].concat())?;
+        }
+        self.store.kill();
+        self.store.revive()?;
+        held.iter().try_for_each(File::sync_all)?;
+        self.fronts.iter().try_for_each(|front| self.store_has_pattern(front, 8, 1000))
+    }
+
+    pub fn restarted(&mut self) -> Result<()> {
+        self.seed = 2000;
+        self.fronts.iter().try_for_each(|front| Pattern::new(self.seed).write(&front.device, MIB))?;
+        // What is in use is left to the next daemon.
+        let _held =
+            self.fronts.iter().map(|front| File::open(&front.device)).collect::<Result<Vec<_>, _>>()?;
+        self.store.kill();
+        let (seed, lun) = (self.seed, self.fronts[0].device.clone());
+        let waits = std::thread::spawn(move || Pattern::new(seed).compare(&lun, MIB));
+        let name = &self.fronts[0].name;
+        let noticed =
+            until(PATIENCE, "the LUN's read waits", || Ok(self.degraded()?.contains(name).then_some(())));
+        let restarted = noticed.and_then(|()| self.node.stop()).and_then(|()| self.node.launch());
+        self.store.revive().and(restarted)?;
+        // A LUN without its medium fails it.
+        drop(waits.join());
+        for front in &self.fronts {
+            let mut last = Ok(());
+            let is_back = until(PATIENCE, front.disk, || {
+                last = Pattern::new(seed).compare(&front.device, MIB);
+                Ok(last.as_ref().ok().copied())
+            });
+            last.and(is_back).context(front.disk)?;
+            Pattern::new(seed + 1).write(&front.device, MIB).context(front.disk)?;
+            self.store_has_pattern(front, 0, seed + 1)?;
+        }
+        self.seed += 1;
+        self.wait_until(false)
+    }
+
+    pub fn taken_away(&mut self) -> Result<()> {
+        let next =
+            Front { disk: "next", name: self.store.make("next")?, offset: 1 << 20, device: PathBuf::new() };
+        let old = &self.fronts[2].name;
+        self.run(&format!("vgextend far {}", next.name))?;
+        self.run(&format!("pvmove -i 1 {old}"))?;
+        self.run(&format!("vgreduce far {old}"))?;
+        self.run(&format!("remote remove {old}"))?;
+        Pattern::new(self.seed).compare(&self.fronts[2].device, MIB)?;
+        self.store_has_pattern(&next, 0, self.seed)?;
+        self.client.logout(IQN, "127.0.0.1:3260")?;
+        let (detach, remove) =
+            (format!("detach {}", self.fronts[3].name), format!("remote remove {}", next.name));
+        for words in
+            ["tgt-admin --force --delete ALL", "drbdadm down r0", "vgchange -an far", &detach, &remove]
+        {
+            self.run(words)?;
+        }
+        let left = || self.run("remote list --json");
+        until(PATIENCE, "nothing is open", || Ok((left()?.trim() == "[]").then_some(())))
+            .with_context(|| left().unwrap_or_default())
+    }
+}

@@ -1,0 +1,60 @@
+//! What the cases need of a server of disks.
+
+use std::ffi::OsStr;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use anyhow::Result;
+
+use crate::command::Run;
+use crate::namespace::ip;
+
+/// The size of each disk.
+pub const DISK_MIB: u64 = 64;
+/// For all that is waited for.
+pub const PATIENCE: Duration = Duration::from_secs(120);
+
+/// A namespace with nothing but its loopback, and a folder.
+pub struct Network {
+    pub name: &'static str,
+    pub namespace: String,
+    pub dir: PathBuf,
+}
+
+impl Network {
+    pub fn make(name: &'static str, within: &Path) -> Result<Network> {
+        let (namespace, dir) = (format!("plinth-{}-{name}", std::process::id()), within.join(name));
+        std::fs::create_dir(&dir)?;
+        ip(&["netns", "add", &namespace])?;
+        let network = Network { name, namespace, dir };
+        ip(&["-n", &network.namespace, "link", "set", "lo", "up"])?;
+        Ok(network)
+    }
+
+    pub fn run(&self, program: impl AsRef<OsStr>) -> Run {
+        Run::new("nsenter").arg(format!("--net=/run/netns/{}", self.namespace)).arg(program).limit(PATIENCE)
+    }
+}
+
+impl Drop for Network {
+    fn drop(&mut self) {
+        if let Err(error) = ip(&["netns", "del", &self.namespace]) {
+            eprintln!("cannot remove the namespace {}: {error:#}", self.namespace);
+        }
+    }
+}
+
+pub trait Store {
+    fn network(&self) -> &Network;
+    /// Makes a disk; gives the name by which Plinth and qemu reach it.
+    fn make(&mut self, disk: &str) -> Result<String>;
+    /// What targets.conf says for a LUN on it.
+    fn backing_store(&self, disk: &str) -> String;
+    /// Its format and its place, for qemu to read it without Plinth's way.
+    fn witness(&self, disk: &str) -> [String; 2];
+    /// Has qemu-io do `command` with it.
+    fn change(&mut self, disk: &str, command: &str) -> Result<()>;
+    /// kill -9 of whoever has the data.
+    fn kill(&mut self);
+    fn revive(&mut self) -> Result<()>;
+}
