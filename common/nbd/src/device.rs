@@ -50,6 +50,7 @@ impl Device {
         match (&condition.trouble, condition.overtaken) {
             (Some(why), _) if condition.has_given_up => Some(format!("{why}; requests fail until it is back")),
             (Some(why), _) => Some(format!("{why}; requests wait, for {seconds} s at most")),
+            (None, _) if condition.is_slow => Some(format!("the server does not answer; requests wait, for {seconds} s at most")),
             (None, Some(at)) => Some(format!(
                 "the server made a write of a broken connection after a newer one, at byte {at}; \
                  flushes fail until that is written again"

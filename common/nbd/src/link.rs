@@ -17,6 +17,8 @@ const RECEIVE_BYTES: usize = 256 << 10;
 const TICK: Duration = Duration::from_millis(100);
 /// Between two attempts to connect.
 const PAUSE: Duration = Duration::from_millis(250);
+/// From when on a server is said not to answer.
+const SLOW: Duration = Duration::from_secs(10);
 /// How long the last flush is waited for.
 const CLOSE_WAIT: Duration = Duration::from_secs(5);
 
@@ -26,6 +28,7 @@ pub(crate) struct Condition {
     /// Why there is no connection.
     pub trouble: Option<String>,
     pub has_given_up: bool,
+    pub is_slow: bool,
     pub overtaken: Option<u64>,
 }
 
@@ -61,8 +64,9 @@ pub(crate) struct Link {
     call_at: Mono,
     close_by: Mono,
     has_said_goodbye: bool,
-    /// As the condition has it.
+    /// As the condition has them.
     overtaken: Option<u64>,
+    is_slow: bool,
     _life: Box<dyn Send>,
 }
 
@@ -91,6 +95,7 @@ impl Link {
             close_by: Mono::NEVER,
             has_said_goodbye: false,
             overtaken: None,
+            is_slow: false,
             _life: life,
         };
         link.take(socket);
@@ -260,7 +265,10 @@ impl reactor::Resident for Link {
             if let Err(why) = self.client.tick(now) {
                 self.broke(now, why);
             }
-            self.shared.condition().has_given_up = self.client.has_given_up(now);
+            self.is_slow = self.client.waited(now) >= SLOW;
+            let mut condition = self.shared.condition();
+            (condition.has_given_up, condition.is_slow) = (self.client.has_given_up(now), self.is_slow);
+            drop(condition);
             self.publish();
         }
         self.send(now);
@@ -274,7 +282,7 @@ impl reactor::Resident for Link {
     }
 
     fn deadline(&self) -> Mono {
-        let is_idle = self.socket.is_some() && !self.client.is_busy();
+        let is_idle = self.socket.is_some() && !self.client.is_busy() && !self.is_slow;
         if is_idle { self.close_by } else { self.tick_at }
     }
 }

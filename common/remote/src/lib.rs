@@ -16,7 +16,7 @@ mod table;
 
 pub use disk::{Disk, View};
 pub use name::{check, fuzz_name, is_name, is_same};
-pub use table::{CLOSE_WAIT, OPEN_WAIT, all, close_all, find, open, wait_closed};
+pub use table::{CLOSE_WAIT, OPEN_WAIT, all, close_all, find, hurry, open, wait_closed};
 
 /// The operation of the node daemon's control socket that has it keep a disk among its devices; it takes the name.
 pub const ADD: &str = "remote.add";

@@ -18,6 +18,8 @@ pub const OPEN_WAIT: Duration = Duration::from_secs(10);
 pub const CLOSE_WAIT: Duration = Duration::from_secs(5);
 /// For so long a server that was silent is not waited for again: a daemon with many disks of it starts in one wait.
 const SILENCE: Duration = Duration::from_secs(3);
+/// After [`hurry`], for sessions to be cut, and for a server to come back.
+const GRACE: Duration = Duration::from_secs(2);
 /// Each has threads of its own.
 const DISKS_MAX: usize = 256;
 
@@ -154,6 +156,23 @@ pub fn find(name: &str) -> Option<Arc<Disk>> {
 /// All that are open.
 pub fn all() -> Vec<Arc<Disk>> {
     lock(&TABLE).iter().filter_map(|entry| entry.open.upgrade()).collect()
+}
+
+/// For a process that begins to end, and whose users hear of no errors any more: disks that do not work are closed, so that nobody waits for
+/// their requests.
+pub fn hurry() {
+    let body = || {
+        std::thread::sleep(GRACE);
+        while lock(&TABLE).iter().any(|entry| !entry.end.is_set()) {
+            all().iter().filter(|disk| disk.view().trouble.is_some()).for_each(|disk| disk.close());
+            std::thread::sleep(GRACE / 8);
+        }
+    };
+    if !all().is_empty()
+        && let Err(e) = std::thread::Builder::new().name("remote-end".into()).spawn(body)
+    {
+        tracing::error!("{e}: requests to remote disks are waited for until their timeouts");
+    }
 }
 
 /// For the end of a process: has all disks flushed and their locks given back, and waits for that, `limit` at most. The next client of an

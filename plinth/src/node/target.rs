@@ -133,6 +133,8 @@ impl Part for Target {
     }
 
     fn stop(&self, context: &Context, _limit: Duration) {
+        // Attached devices are left to the next daemon by now, and sessions end next: from here on an error reaches nobody outside.
+        remote::hurry();
         if let Some(daemon) = context.state::<Running>().take() {
             daemon.stop();
         }

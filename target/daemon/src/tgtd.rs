@@ -78,6 +78,7 @@ pub fn run(options: Options, arguments: &[OsString]) -> Result<()> {
         service.ready();
         let ended = ending.wait();
         notify::stopping();
+        remote::hurry();
         daemon.stop();
         remote::close_all(remote::CLOSE_WAIT);
         ended

@@ -262,13 +262,18 @@ impl Client {
     pub fn tick(&mut self, now: Mono) -> Result<(), String> {
         if !self.is_connected {
             self.expire(now);
-        } else if self.sent.first_key_value().is_some_and(|(_, (_, at))| now.since(*at) >= self.timeout / 2) {
+        } else if self.waited(now) >= self.timeout / 2 {
             return Err(format!("the server has not answered for {:?}", self.timeout / 2));
         } else if now >= self.patrol_at {
             self.patrol_at = Mono::NEVER;
             self.patrol(now, 0);
         }
         Ok(())
+    }
+
+    /// For how long the oldest command has had no reply.
+    pub fn waited(&self, now: Mono) -> Duration {
+        self.sent.first_key_value().map_or(Duration::ZERO, |(_, (_, at))| now.since(*at))
     }
 
     /// Reads the next range that an old write may have overtaken.

@@ -2,7 +2,7 @@
 
 use std::io::{self, Cursor, Read, Write};
 
-use nbd::{Export, handshake};
+use plinth_nbd::{Export, handshake};
 
 struct Script(Cursor<Vec<u8>>, Vec<u8>);
 

@@ -6,8 +6,8 @@ mod world;
 use std::time::Duration;
 
 use block::{IoErrorKind, Op, Request};
-use nbd::wire::{Kind, reply};
-use nbd::{Address, Export, Server};
+use plinth_nbd::wire::{Kind, reply};
+use plinth_nbd::{Address, Export, Server};
 use proptest::prelude::*;
 use world::{ALL, SECTORS, TIMEOUT, World};
 
@@ -197,6 +197,6 @@ proptest! {
 
     #[test]
     fn each_request_ends_once_whatever_is_replied(replies in prop::collection::vec((0..14u64, prop::sample::select(vec![0, 0, 0, 5, 108])), 0..80)) {
-        nbd::fuzz_server(&replies.into_iter().flat_map(|(cookie, error)| reply(cookie, error)).collect::<Vec<u8>>());
+        plinth_nbd::fuzz_server(&replies.into_iter().flat_map(|(cookie, error)| reply(cookie, error)).collect::<Vec<u8>>());
     }
 }

@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use base::Mono;
 use block::{Buf, Complete, CompletionQueue, IoError, Request, TxBatch};
-use nbd::wire::{Asked, Kind, REQUEST_BYTES, parse, reply};
-use nbd::{Client, Export};
+use plinth_nbd::wire::{Asked, Kind, REQUEST_BYTES, parse, reply};
+use plinth_nbd::{Client, Export};
 
 pub const ALL: u16 = Export::FLUSH | Export::FUA | Export::TRIM | Export::WRITE_ZEROES;
 pub const SECTORS: u64 = 32;

@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 
 use block::{BlockDevice, IoErrorKind};
 use nbd::wire::{self, Kind};
+use plinth_remote as remote;
 use reactor::Blocking;
 
 const BYTES: usize = 1 << 20;

@@ -56,7 +56,7 @@ impl Rig<'_> {
         good(&self.unit("1", &["-o", "update", "--params", "thin_provisioning=1"])?)?;
         let dump = self.target.environment(Run::new(self.programs.dir.join("tgt-admin")));
         let dump = dump.args(["-C", &self.target.control().to_string(), "--dump"]).success()?.stdout;
-        let lines = ["backing-store disks/one", "bs-type rbd", ";id=san;cluster=far"];
+        let lines = ["<backing-store \"disks/one\">", "bs-type rbd", ";id=san;cluster=far"];
         ensure!(lines.iter().all(|line| dump.contains(line)), "{dump}");
         self.target.restart()?;
         self.shows("Online: Yes", 2)?;
