@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use base::Root;
 use clvm_engine::api::{self, Active, PIECE_BYTES_MAX, Piece};
+use clvm_engine::digits;
 use clvm_store::Device;
 use clvm_store::places::Below;
 use control::{CallError, Client, Failure};
@@ -18,6 +19,33 @@ const ANSWER: Duration = Duration::from_secs(3);
 const PIECE: Duration = Duration::from_secs(20);
 /// How long a change may take: it goes to all devices.
 pub const CHANGE: Duration = Duration::from_secs(120);
+
+/// An imported disk is a PV by its first name alone. Operands that call it by another one of /dev/disk get that, and keep their extents.
+pub fn name_disks(root: &Root, operands: &mut [String]) {
+    #[derive(serde::Deserialize)]
+    struct Known {
+        name: String,
+        aliases: Vec<String>,
+        #[serde(default)]
+        links: Vec<String>,
+    }
+    let mut disks = operands.iter_mut().filter(|operand| operand.starts_with("/dev/disk/")).peekable();
+    if disks.peek().is_none() {
+        return;
+    }
+    // A daemon that does not answer is told of by who looks at the devices.
+    let all: Vec<Known> = tool::view(root, "devices").unwrap_or_default();
+    for operand in disks {
+        let renamed = |known: &Known| {
+            let mut rests =
+                known.aliases.iter().chain(&known.links).filter_map(|other| operand.strip_prefix(other));
+            Some(known.name.clone() + rests.find(|rest| rest.is_empty() || rest.starts_with(':'))?)
+        };
+        if let Some(name) = all.iter().find_map(renamed) {
+            *operand = name;
+        }
+    }
+}
 
 /// Whether there is one.
 #[derive(Clone, Debug)]
@@ -128,15 +156,9 @@ impl Device for Registered {
         for part in bytes.chunks_mut(PIECE_BYTES_MAX as usize) {
             let wanted = self.piece(at, part.len() as u64, String::new());
             let piece: Piece = client.call(api::READ, &wanted, PIECE).map_err(io_error)?;
-            let digits = piece.data.as_bytes();
-            if digits.len() != 2 * part.len() {
-                let words = format!("the node daemon gave {} bytes of {}", digits.len() / 2, part.len());
+            if digits::decode(&piece.data, part).is_none() {
+                let words = format!("the node daemon gave {} bytes of {}", piece.data.len() / 2, part.len());
                 return Err(io::Error::new(io::ErrorKind::InvalidData, words));
-            }
-            for (byte, two) in part.iter_mut().zip(digits.chunks(2)) {
-                let digit = |at: usize| char::from(two[at]).to_digit(16);
-                let both = digit(0).zip(digit(1)).ok_or(io::ErrorKind::InvalidData)?;
-                *byte = (both.0 * 16 + both.1) as u8;
             }
             at += part.len() as u64;
         }
@@ -147,8 +169,7 @@ impl Device for Registered {
         let mut client = Client::connect(&self.root).map_err(io_error)?;
         let mut at = offset;
         for part in bytes.chunks(PIECE_BYTES_MAX as usize) {
-            let data = part.iter().map(|byte| format!("{byte:02x}")).collect();
-            let piece = self.piece(at, part.len() as u64, data);
+            let piece = self.piece(at, part.len() as u64, digits::encode(part));
             client.call::<serde_json::Value>(api::WRITE, &piece, PIECE).map_err(io_error)?;
             at += part.len() as u64;
         }

@@ -25,7 +25,9 @@ mod story;
 mod survives;
 mod two;
 mod units;
+mod upgrade;
 mod volumes;
+mod walks;
 mod watch;
 mod wire;
 
@@ -56,6 +58,12 @@ pub struct Options {
     /// The token of the clusters whose endurance is shown, ms: a busy machine needs more
     #[arg(long, default_value_t = 1000)]
     pub token: u32,
+    /// The faults that the four nodes of docs/walks.md meet under load: `all`, or beginnings of their names with commas between them
+    #[arg(long, value_delimiter = ',', default_value = walks::USUAL_FAULTS)]
+    pub faults: Vec<String>,
+    /// Also upgrades a cluster of this commit or tag, which is built for that
+    #[arg(long, value_name = "REVISION")]
+    pub release: Option<String>,
     /// Where the logs of the clusters' nodes are put
     #[arg(long, default_value = "build/logs/cluster")]
     pub logs: PathBuf,
@@ -115,6 +123,7 @@ const CASES: &[Case] = &[
     ),
     ("cluster: four nodes and a quorum disk: three die, the last one is quorate", quorum_disk::last_one),
     ("cluster: two halves and a quorum disk: the side that has the disk goes on", quorum_disk::halves),
+    ("upgrade: daemons start again one by one, and no other node notices", upgrade::restarts),
     ("monitoring: the dashboard and the alerts ask for metrics that there are", monitoring::metrics),
     ("cluster: two nodes lose each other: one goes on, with a witness and without", two::alone),
     ("cluster: one of two nodes starts without the other: it fences that one, and goes on", two::starts),
@@ -144,11 +153,19 @@ const CASES: &[Case] = &[
 const LONG_CASES: &[Case] =
     &[("ha target: with a quorum disk in the witness's place", survives::with_quorum_disk)];
 
+/// Those for `--release`.
+const UPGRADES: &[Case] = &[
+    ("upgrade: machine by machine under load, without an error", upgrade::rolling),
+    ("upgrade: nodes of two releases fence each other, and share one cluster.conf", upgrade::mixed),
+];
+
 /// All of them.
 pub fn all(programs: &Programs, scratch: &Path, options: &Options, cases: &Cases) -> Result<()> {
     let long = || LONG_CASES.iter().filter(|_| options.runs > 1);
     let all = || CASES.iter().chain(services::CASES).chain(agents::CASES).chain(gfs2::CASES).chain(long());
-    let all = || all().chain(endures::cases(options));
+    let all = || all().chain(walks::CASES);
+    let all =
+        || all().chain(endures::cases(options)).chain(UPGRADES.iter().filter(|_| options.release.is_some()));
     if !all().any(|(name, _)| cases.wants(name)) {
         return Ok(());
     }

@@ -90,7 +90,8 @@ fn stacked(cases: &Cases, store: &mut dyn Store, programs: &Programs) -> Result<
     ];
     let name = store.network().name;
     let mut stack = Stack::build(store, programs).with_context(|| format!("{name}: building on it"))?;
-    for (what, case) in all {
+    // An OSD has no cache to lose.
+    for (what, case) in all.into_iter().filter(|(what, _)| name == "nbd" || !what.starts_with("a flush")) {
         let mut is_good = false;
         cases.run(&format!("{name}: {what}"), || {
             case(&mut stack).with_context(|| stack.logs())?;
