@@ -19,6 +19,7 @@ use super::metrics::gauge;
 use super::part::Part;
 use super::question::{Question, answer, done};
 use super::status::{Problems, Status};
+use super::users::{OfRemote, spellings};
 use super::{attachments, replicas, target, volumes};
 
 /// Gives a list of [`Line`].
@@ -90,14 +91,8 @@ impl State {
     }
 }
 
-/// `name`, and all others by which the same remote disk was opened.
-pub fn spellings(name: String) -> Vec<String> {
-    let others = remote::find(&name).map(|disk| disk.view().names).unwrap_or_default();
-    others.into_iter().filter(|other| *other != name).chain([name.clone()]).collect()
-}
-
 /// The LUNs, file systems, replicas and volumes on a remote disk.
-pub fn users(context: &Context, name: &str) -> Vec<String> {
+fn users(context: &Context, name: &str) -> Vec<String> {
     let names = spellings(name.to_owned());
     let mut users = context.state::<target::Running>().users(&names);
     users.extend(context.state::<gfs2_fs::Mounts>().users(&names));
@@ -219,6 +214,7 @@ impl Part for Remotes {
     }
 
     fn start(&self, context: &Arc<Context>) -> anyhow::Result<()> {
+        context.state::<OfRemote>().0.get_or_init(|| users);
         let state = context.state::<State>();
         let mut kept = lock(&state.kept);
         if kept.is_none() {

@@ -180,11 +180,7 @@ fn devices(context: &Context, attached: &Attached) -> Vec<DeviceView> {
             discard: features.discard,
             links: path.as_ref().map(|path| attached.links(path)).unwrap_or_default(),
             attached: path,
-            users: if remote::is_name(&name) {
-                super::remotes::users(context, &name)
-            } else {
-                super::users::of(context, &name)
-            },
+            users: super::users::of(context, &name),
             aliases: aliases.to_vec(),
             name,
         }

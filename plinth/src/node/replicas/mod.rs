@@ -155,7 +155,7 @@ pub fn stacked(context: &Context) -> Vec<Stacked> {
         let waits = "it is in the secondary role, and cannot be read here";
         Stacked {
             name: format!("/dev/drbd{minor}"),
-            below: kept.below(minor).into_iter().flat_map(super::remotes::spellings).collect(),
+            below: kept.below(minor).into_iter().flat_map(super::users::spellings).collect(),
             passed_over: (!kept.is_primary(minor)).then(|| waits.to_owned()),
         }
     };
