@@ -115,7 +115,7 @@ impl Node {
         let daemon = self.command_within(&self.place.around, "plinthd").arg("--foreground");
         let mut child = daemon.background(&self.log)?;
         let socket = self.root.join("run/plinth/control");
-        let ready = until(Duration::from_secs(20), "plinthd answers", || {
+        let ready = until(COMMAND, "plinthd answers", || {
             ensure!(child.runs(), "plinthd ended at once");
             Ok(std::os::unix::net::UnixStream::connect(&socket).ok().map(drop))
         });
