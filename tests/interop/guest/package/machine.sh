@@ -35,5 +35,5 @@ intact() {
   local dir
   echo 3 >/proc/sys/vm/drop_caches
   for dir; do grep "  $dir/" /root/sums | sha256sum -c --quiet || fail "files of $dir differ"; done
-  none "$(dmesg | grep -i 'I/O error\|EXT4-fs error\|EXT4-fs.*recover')"
+  none "$(dmesg | grep -i 'I/O error\|EXT4-fs error\|EXT4-fs.*recover' || true)"
 }

@@ -98,7 +98,7 @@ if [ "$whole" = true ]; then
   says 0 "Requires=plinth-device@dev-data-home.service" cat '/tmp/units/srv-my\x20home.mount.d/plinth.conf'
   says 0 "--read-only" cat /tmp/units/plinth-device@dev-drbd0.service.d/read-only.conf
   [ "$(ls /tmp/units | wc -l)" = 3 ] || fail "$(ls /tmp/units)"
-  none "$(systemd-analyze verify --man=no /usr/lib/systemd/system/plinth*.service 2>&1 | grep plinth)"
+  none "$(systemd-analyze verify --man=no /usr/lib/systemd/system/plinth*.service 2>&1 | grep plinth || true)"
 fi
 
 # It goes in the very run of dpkg that brings others, before it has heard of them.

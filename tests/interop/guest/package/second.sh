@@ -8,10 +8,10 @@ says 0 fuse.gfs2 findmnt /srv/home
 intact /srv/home /srv/db /srv/mirror
 comes 'served && mirrored'
 none "$(systemctl --failed --no-legend)"
-none "$(journalctl -b -o cat | grep -i 'ordering cycle\|timed out\|recovering journal')"
+none "$(journalctl -b -o cat | grep -i 'ordering cycle\|timed out\|recovering journal' || true)"
 says 0 "plinthd ended" journalctl -b -1 -o cat -u plinthd
-none "$(journalctl -b -1 -o cat | sed -n '/System is powering down\|Stopped target graphical/,$p' | grep -i 'ordering cycle\|timed out\|failed\|killing')"
-none "$(plinth gfs2 status --json | grep '"replays": *[1-9]')"
+none "$(journalctl -b -1 -o cat | sed -n '/System is powering down\|Stopped target graphical/,$p' | grep -i 'ordering cycle\|timed out\|failed\|killing' || true)"
+none "$(plinth gfs2 status --json | grep '"replays": *[1-9]' || true)"
 mark "all is there"
 
 systemctl stop srv-{home,db,mirror}.mount
