@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use super::backend::{Account, Secret};
 use super::error::{Refusal, TgtError};
+use super::reach::OwnAccount;
 use super::{Control, Tid};
 use crate::mgmt::{Op, Request, Response, TID_ALL};
 
@@ -127,7 +128,15 @@ impl Control {
         }
         let account = Account { user: user.to_owned(), password: Secret(password.to_owned()) };
         self.conf.accounts.insert(0, Arc::new(account));
-        Ok(())
+        self.publish_anew_for(user)
+    }
+
+    /// Targets that tie an initiator to an account are others with it than without it.
+    fn publish_anew_for(&mut self, user: &str) -> Result<(), Refusal> {
+        let names = |own: &OwnAccount| own.incoming == user || own.outgoing.as_deref() == Some(user);
+        let tied = self.conf.targets.values().filter(|t| t.params.own_accounts().iter().any(names));
+        let tied: Vec<Tid> = tied.map(|t| t.tid).collect();
+        tied.into_iter().try_for_each(|tid| self.target_mut(tid).map(drop))
     }
 
     fn delete_account(&mut self, user: &str) -> Result<(), Refusal> {
@@ -144,7 +153,7 @@ impl Control {
         for tid in bound {
             self.target_mut(tid)?.bindings.forget(user);
         }
-        Ok(())
+        self.publish_anew_for(user)
     }
 
     fn bind_account(

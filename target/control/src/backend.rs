@@ -19,6 +19,7 @@ use super::error::Refusal;
 #[allow(unused_imports)] // for the documentation
 use super::error::TgtError;
 use super::params::TargetParams;
+use super::reach::{Mapping, Sight};
 
 pub use super::parameters::LunChange;
 
@@ -173,12 +174,23 @@ pub struct LunSpec {
     pub mode_pages: Vec<ModePage>,
     /// Limits.
     pub limits: LunLimits,
+    /// The NAA designator in hexadecimal digits, where it is not to follow from `identity`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub naa: Option<String>,
+    /// Who sees it, as [`Mapping::parse`] takes it. None: all, under its own number.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub initiators: Option<String>,
     /// Its target is a service of the cluster, and so in no file.
     #[serde(skip)]
     pub served: bool,
 }
 
 impl LunSpec {
+    /// Who sees it, where that is not everybody alike. What cannot be read shows it to nobody.
+    pub fn mapping(&self) -> Option<Mapping> {
+        self.initiators.as_ref().map(|text| Mapping::parse(text, self.lun).unwrap_or_default())
+    }
+
     /// A unit with everything as tgt has it before options say otherwise.
     pub fn new(lun: u64, device_type: DeviceType) -> Self {
         let controller = device_type == DeviceType::Controller;
@@ -382,8 +394,38 @@ pub struct TargetSnapshot {
     pub redirect: Option<Redirect>,
     /// Units by number; LUN 0, the controller, is one of them.
     pub luns: Vec<(u64, LunHandle)>,
+    /// Of the units that not everybody sees alike, by number.
+    pub mappings: BTreeMap<u64, Mapping>,
+    /// Initiators for which other accounts count than `auth`.
+    pub own_auth: Vec<(String, AuthSnapshot)>,
     /// It is a service of the cluster: it has no sessions while it is not `ready`.
     pub served: Option<Arc<crate::served::ServedTarget>>,
+}
+
+impl TargetSnapshot {
+    /// What `initiator` has to prove.
+    pub fn auth_of(&self, initiator: &str) -> &AuthSnapshot {
+        self.own_auth.iter().find(|(name, _)| same_name(name, initiator)).map_or(&self.auth, |(_, auth)| auth)
+    }
+
+    /// Where it is reached; none: wherever the daemon listens.
+    pub fn portals(&self) -> &[Portal] {
+        self.served.as_ref().map_or(self.params.portals(), |served| &served.portals)
+    }
+
+    /// The units that `initiator` sees. Of two under one number it is the one with a mapping, so that a disk takes the controller's place.
+    pub fn units_of(&self, initiator: &str) -> BTreeMap<u64, (LunHandle, Sight)> {
+        let (mapped, plain): (Vec<_>, Vec<_>) =
+            self.luns.iter().partition(|(lun, _)| self.mappings.contains_key(lun));
+        let mut seen = BTreeMap::new();
+        for &(lun, handle) in mapped.into_iter().chain(plain) {
+            let own = Some(Sight { lun, read_only: false });
+            if let Some(sight) = self.mappings.get(&lun).map_or(own, |mapping| mapping.sight(initiator)) {
+                seen.entry(sight.lun).or_insert((handle, sight));
+            }
+        }
+        seen
+    }
 }
 
 /// A listening address.

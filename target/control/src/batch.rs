@@ -214,13 +214,17 @@ impl Control {
                 before.binary_search_by_key(&new.tid, |(t, _)| t.tid).ok().and_then(|at| before.get(at));
             let old = old.map(|(_, old)| old).filter(|old| old.name == new.name);
             let narrower = old.is_some_and(|old| is_narrower(&old.auth, &new.auth));
-            let changed = narrower || old.is_some_and(|old| old.acl != new.acl);
+            let changed = narrower
+                || old.is_some_and(|old| old.own_auth != new.own_auth)
+                || old.is_some_and(|old| old.acl != new.acl);
             let asked = batch.force && batch.listed.contains(&new.name);
             if !changed && !asked {
                 continue;
             }
             let may_stay = |s: &SessionView| {
                 !narrower
+                    && !old
+                        .is_some_and(|old| is_narrower(old.auth_of(&s.initiator), new.auth_of(&s.initiator)))
                     && !self.tolerated.contains(&(new.tid, s.sid))
                     && s.connections.iter().all(|c| new.acl.admits(&s.initiator, c.address))
             };

@@ -100,6 +100,10 @@ fn show_target(t: &Target, backend: &dyn Backend) -> Value {
         "nop_interval": t.params.nop_interval,
         "nop_count": t.params.nop_count,
         "parameters": given,
+        "portals": t.params.portals().iter().map(|p| json!({ "address": p.address, "tag": p.tag })).collect::<Value>(),
+        "initiator_accounts": t.params.own_accounts().iter()
+            .map(|own| json!({ "initiator": own.initiator, "incoming": own.incoming, "outgoing": own.outgoing }))
+            .collect::<Value>(),
         "redirect": redirect,
         "accounts": bindings(&t.bindings),
         "initiator_addresses": t.acl.addresses().collect::<Vec<_>>(),

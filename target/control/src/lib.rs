@@ -36,6 +36,7 @@ pub mod number;
 pub mod parameters;
 pub mod params;
 mod portals;
+pub mod reach;
 mod saved;
 pub mod served;
 mod show;
@@ -339,12 +340,23 @@ impl Control {
             ready: t.ready,
             params: t.params.clone(),
             auth: t.served.as_ref().map_or_else(|| self.auth(&t.bindings), |served| served.auth.clone()),
+            own_auth: t.params.own_accounts().iter().map(|own| self.own_auth(own)).collect(),
+            mappings: t.luns.values().filter_map(|lun| Some((lun.spec.lun, lun.spec.mapping()?))).collect(),
             served: t.served.clone(),
             acl: Arc::new(t.acl.clone()),
             redirect: (!t.redirect.address.is_empty() && t.redirect.permanent.is_some())
                 .then(|| t.redirect.clone()),
             luns: t.luns.iter().map(|(number, lun)| (*number, lun.handle)).collect(),
         }
+    }
+
+    /// An initiator whose account is not there is not let in.
+    fn own_auth(&self, own: &reach::OwnAccount) -> (String, AuthSnapshot) {
+        let incoming = vec![own.incoming.clone()];
+        (
+            own.initiator.clone(),
+            self.auth(&Bindings { incoming, outgoing: own.outgoing.clone(), required: true }),
+        )
     }
 
     fn auth(&self, bindings: &Bindings) -> AuthSnapshot {

@@ -8,7 +8,7 @@ use super::backend::{Backend, DeviceType, LunChange, LunInfo, LunSpec, ModePage,
 use super::error::{Refusal, TgtError};
 use super::number::radix;
 use super::parameters::{LUN_PARAMETERS, LunParameter};
-use super::{Control, Lun, Target, identity};
+use super::{Control, Lun, Target, identity, reach};
 use crate::mgmt::{Op, Request, Response, device_type};
 
 /// Pages that the administrator may set on one unit.
@@ -267,6 +267,12 @@ pub(super) fn check_change(change: &LunChange, spec: &LunSpec) -> Result<(), Ref
         }
         LunChange::Path(_) | LunChange::Online(_) | LunChange::Removable(_) if !disk => {
             Err(Refusal::invalid("a controller has no medium"))
+        }
+        LunChange::Naa(text) if reach::naa(text).is_none() => Err(Refusal::invalid(format!(
+            "naa={text}: 32 hexadecimal digits that begin with 6, or 16 that begin with 2, 3 or 5, are right"
+        ))),
+        LunChange::Initiators(text) => {
+            reach::Mapping::parse(text, spec.lun).map(drop).map_err(Refusal::invalid)
         }
         LunChange::ModePage(_) if spec.mode_pages.len() >= MODE_PAGES_MAX => {
             Err(Refusal::invalid(format!("{MODE_PAGES_MAX} mode pages are set already")))

@@ -234,6 +234,11 @@ parameters! {
     ThinProvisioning(bool) "thin_provisioning" Kind::Flag, thin_provisioning, Tgt(Some("Thin-provisioning"));
     /// Medium rotation rate.
     RotationRate(u16) "rotation_rate" Kind::Number(0xffff), rotation_rate, Tgt(None);
+    /// NAA designator.
+    Naa(String) "naa" Kind::Name(32), naa, Origin::Plinth { title: None, help: "its NAA id, in hexadecimal digits" };
+    /// Who sees it, and how.
+    Initiators(String) "initiators" Kind::Name(crate::reach::VALUE_BYTES_MAX), initiators,
+        Origin::Plinth { title: None, help: "who sees it: NAME[/LUN][/ro] ..." };
     /// IOPS limit; 0: none.
     IopsLimit(u64) "iops_limit" Kind::Rate, limits.iops, LIMIT;
     /// Bandwidth limit, bytes per second; 0: none.
@@ -345,6 +350,7 @@ mod tests {
         let mut spec = LunSpec::new(1, DeviceType::Disk);
         spec.path = Some("/a".to_owned());
         spec.lbppbe = Some(3);
+        (spec.naa, spec.initiators) = (Some("3000000000000001".into()), Some("*".into()));
         for parameter in table_with_one_more() {
             let before = parameter.text(&spec);
             let (value, shown) = match parameter.kind {
@@ -420,7 +426,15 @@ mod tests {
 
     #[test]
     fn tgt_admins_directives_come_first_and_in_its_order() {
-        let ours = ["thin_provisioning", "rotation_rate", "iops_limit", "bps_limit", "one_more"];
+        let ours = [
+            "thin_provisioning",
+            "rotation_rate",
+            "naa",
+            "initiators",
+            "iops_limit",
+            "bps_limit",
+            "one_more",
+        ];
         assert_eq!(directives(&table_with_one_more()), [&TGT_ADMIN[..], &ours].concat());
     }
 }

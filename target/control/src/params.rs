@@ -1,7 +1,9 @@
 //! The iSCSI keys of a target that tgtadm can set, with tgt's defaults, limits and way to print them, and the NOP
 //! settings.
 
+use super::backend::Portal;
 use super::number::strtol;
+use super::reach::{self, OwnAccount};
 
 /// Kinds of keys: how a value is read and printed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -84,7 +86,7 @@ keys! {
 
 /// The names of all keys.
 pub(super) fn names() -> impl Iterator<Item = &'static str> {
-    DEFINITIONS.iter().map(|d| d.name)
+    DEFINITIONS.iter().map(|d| d.name).chain([reach::PORTALS, reach::ACCOUNTS])
 }
 
 /// The keys of one target.
@@ -92,6 +94,9 @@ pub(super) fn names() -> impl Iterator<Item = &'static str> {
 pub struct TargetParams {
     values: [u32; KEYS],
     given: u32,
+    /// As it was given, and what that says.
+    portals: (String, Vec<Portal>),
+    accounts: (String, Vec<OwnAccount>),
     /// Seconds between the target's NOP-Ins; 0: none.
     pub nop_interval: i32,
     /// Unanswered NOP-Ins after which a connection is dropped.
@@ -102,7 +107,18 @@ impl TargetParams {
     /// tgt's defaults for a new target.
     pub fn new(nop_interval: i32, nop_count: i32) -> Self {
         let values = std::array::from_fn(|i| DEFINITIONS.get(i).map_or(0, |d| d.default));
-        TargetParams { values, given: 0, nop_interval, nop_count }
+        let (portals, accounts) = Default::default();
+        TargetParams { values, given: 0, portals, accounts, nop_interval, nop_count }
+    }
+
+    /// Where the target is reached; none: wherever the daemon listens.
+    pub fn portals(&self) -> &[Portal] {
+        &self.portals.1
+    }
+
+    /// Initiators that log in by an account of their own.
+    pub fn own_accounts(&self) -> &[OwnAccount] {
+        &self.accounts.1
     }
 
     /// The value of `key`: bits for a digest, 0 or 1 for Yes and No.
@@ -118,6 +134,15 @@ impl TargetParams {
 
     /// Sets the key called `name` (in any case). False where there is none or the value is none of its values.
     pub fn set(&mut self, name: &str, value: &str) -> bool {
+        match name {
+            reach::PORTALS => {
+                return reach::portals(value).map(|all| self.portals = (value.into(), all)).is_some();
+            }
+            reach::ACCOUNTS => {
+                return reach::accounts(value).map(|all| self.accounts = (value.into(), all)).is_some();
+            }
+            _ => {}
+        }
         let Some(d) = DEFINITIONS.iter().find(|d| d.name.eq_ignore_ascii_case(name)) else { return false };
         let Some(value) = d.parse(value) else { return false };
         let index = d.key as usize;
@@ -140,14 +165,17 @@ impl TargetParams {
 
     /// The keys that were given, and their values as [`Self::set`] takes them.
     pub fn given(&self) -> impl Iterator<Item = (&'static str, String)> + '_ {
-        DEFINITIONS.iter().filter(|d| self.is_given(d.key)).map(|d| {
+        let portals = (!self.portals().is_empty()).then(|| (reach::PORTALS, self.portals.0.clone()));
+        let accounts = (!self.own_accounts().is_empty()).then(|| (reach::ACCOUNTS, self.accounts.0.clone()));
+        let keys = DEFINITIONS.iter().filter(|d| self.is_given(d.key)).map(|d| {
             let value = match d.kind {
                 Kind::Marker => self.get(d.key).to_string(),
                 Kind::Digest if self.get(d.key) == DIGEST_NONE | DIGEST_CRC32C => "CRC32C,None".to_owned(),
                 _ => d.print(self.get(d.key)),
             };
             (d.name, value)
-        })
+        });
+        keys.chain(portals).chain(accounts)
     }
 }
 

@@ -13,7 +13,7 @@ const PORTALS_MAX: usize = 256;
 /// The portal group of a portal that names none.
 const TAG_DEFAULT: u16 = 1;
 /// The bits above tell the nodes of a cluster apart in the numbers of ports.
-const TAG_MAX: u16 = 4095;
+pub(super) const TAG_MAX: u16 = 4095;
 
 /// One word of `portal=host:port[,tag],nop_interval=5,...`.
 #[derive(Clone, Debug, PartialEq, Eq)]

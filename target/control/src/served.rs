@@ -13,7 +13,7 @@ use base::text::same_name;
 use super::backend::{AuthSnapshot, Backend, DeviceType, LunSpec, Portal, Tid};
 use super::error::{Refusal, TgtError};
 use super::params::TargetParams;
-use super::{Control, Lun, Target, identity, luns, targets};
+use super::{Control, Lun, Target, identity, luns, reach, targets};
 
 /// Their ids begin here, where none is asked for: tgt-admin counts from 1, and does not see them.
 const FIRST_TID: Tid = 100_001;
@@ -56,7 +56,7 @@ impl ServedTarget {
 
     /// The tag of its own portal to which a connection to `local` has come.
     pub fn portal_group(&self, local: SocketAddr) -> Option<u16> {
-        self.portals.iter().find(|portal| covers(portal.address, local)).map(|portal| portal.tag)
+        reach::group_at(&self.portals, local)
     }
 
     fn shape(&self, target: &mut Target) -> Result<(), Refusal> {
@@ -64,7 +64,7 @@ impl ServedTarget {
         self.addresses.iter().try_for_each(|rule| target.acl.add_address(rule).map_err(|_| twice(rule)))?;
         self.initiators.iter().try_for_each(|rule| target.acl.add_name(rule).map_err(|_| twice(rule)))?;
         for (name, value) in &self.parameters {
-            if matches!(name.as_str(), "state" | "AuthMethod") {
+            if matches!(name.as_str(), "state" | "AuthMethod" | reach::PORTALS | reach::ACCOUNTS) {
                 return Err(Refusal::invalid(format!("{name} follows from the service, and cannot be set")));
             }
             targets::set_parameter(target, name, value)?;

@@ -10,7 +10,7 @@ use super::backend::{Backend, Redirect, Tid};
 use super::error::{Refusal, TgtError};
 use super::number::atoi;
 use super::params::TargetParams;
-use super::{Bindings, Control, Target};
+use super::{Bindings, Control, Target, reach};
 use crate::mgmt::{Op, Request, Response};
 
 /// Bytes of an iSCSI name (RFC 7143 4.2.7.2).
@@ -188,6 +188,13 @@ pub(super) fn set_parameter(target: &mut Target, name: &str, value: &str) -> Res
         "RedirectCallback" => {
             let why = "RedirectCallback runs a program at every login; set RedirectAddress instead";
             return Err(Refusal::new(TgtError::Unsupported, why));
+        }
+        reach::PORTALS | reach::ACCOUNTS if !target.params.set(name, value) => {
+            let word =
+                if name == reach::PORTALS { "ADDRESS:PORT[/GROUP]" } else { "INITIATOR/USER[/OUTGOING]" };
+            return Err(Refusal::invalid(format!(
+                "{name}: ALL, or {word} with blanks between them, is right"
+            )));
         }
         "nop_count" => target.params.nop_count = atoi(value),
         "nop_interval" => target.params.nop_interval = atoi(value),

@@ -37,3 +37,10 @@ pub fn tgt_admin(args: &[OsString]) -> i32 {
 pub fn tgtimg(args: &[OsString]) -> i32 {
     Terminal::run("tgtimg", args, run_tgtimg)
 }
+
+/// tgt's texts and files, for who reads and writes them elsewhere.
+pub mod texts {
+    pub use crate::tgt_admin::current::shown_targets;
+    pub use crate::tgt_admin::dump::quoted;
+    pub use crate::tgt_admin::files::SystemFiles;
+}

@@ -44,6 +44,8 @@ pub struct LuConfig {
     pub scsi_id: String,
     /// NAA designator, 16 bytes beginning with 3 or 6 (SPC-4 7.8.6.6); unique in the world.
     pub naa: [u8; 16],
+    /// It is not told as a SCSI name string as well. Linux prefers that one, in capitals, and so has another wwid than for LIO's or tgt's unit.
+    pub naa_alone: bool,
     /// EUI-64 designator.
     pub eui64: Option<[u8; 8]>,
     /// Bytes of a logical block, a power of two from 512 to 65536. A controller has none.
@@ -94,6 +96,7 @@ impl Default for LuConfig {
             serial: String::new(),
             scsi_id: String::new(),
             naa: [0; 16],
+            naa_alone: false,
             eui64: None,
             block_bytes: 512,
             lbppbe: None,
@@ -132,6 +135,8 @@ pub struct LuChange {
     pub scsi_id: Option<String>,
     /// NAA designator.
     pub naa: Option<[u8; 16]>,
+    /// It is not told as a SCSI name string as well.
+    pub naa_alone: Option<bool>,
     /// Logical blocks per physical block exponent.
     pub lbppbe: Option<u8>,
     /// Lowest aligned logical block address.
@@ -268,7 +273,7 @@ impl LuConfig {
         }
         take!(vendor, product, revision, serial, scsi_id, naa, la_lba, optimal_transfer_granularity);
         take!(optimal_transfer_len, thin, removable, online, read_only, swp, descriptor_sense, write_cache);
-        take!(is_protected);
+        take!(is_protected, naa_alone);
         if !self.is_tied {
             take!(at_once, place);
         }

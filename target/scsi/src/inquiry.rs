@@ -167,8 +167,10 @@ fn designators(state: &State, port: &TargetPort, b: &mut Builder) {
     let naa = naa(state);
     if naa.iter().any(|&x| x != 0) {
         designator(b, 0x01, 0x03, naa);
-        let hex: String = naa.iter().map(|x| format!("{x:02X}")).collect();
-        designator(b, 0x03, 0x08, &name_string(&format!("naa.{hex}")));
+        if !state.config.naa_alone {
+            let hex: String = naa.iter().map(|x| format!("{x:02X}")).collect();
+            designator(b, 0x03, 0x08, &name_string(&format!("naa.{hex}")));
+        }
     }
     if let Some(eui) = state.config.eui64 {
         designator(b, 0x01, 0x02, &eui);

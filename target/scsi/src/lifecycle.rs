@@ -50,6 +50,7 @@ impl LogicalUnit {
             told: Arc::clone(&told),
             attentions,
             prevents_removal: false,
+            only_reads: false,
             deferred: None,
         };
         state.nexuses.insert(nexus.id, entry);
@@ -59,6 +60,16 @@ impl LogicalUnit {
         self.moved();
         self.ask(crate::cluster::Wish::Look);
         ItNexusLun { attached: Arc::new(Attached::new(Arc::clone(self), nexus.clone(), told)) }
+    }
+
+    /// Makes the unit write-protected to one nexus, or takes that back.
+    pub fn protect_from(&self, nexus: NexusId, on: bool) {
+        let mut state = self.lock();
+        if let Some(entry) = state.nexuses.get_mut(&nexus).filter(|entry| entry.only_reads != on) {
+            entry.only_reads = on;
+            drop(state);
+            self.moved();
+        }
     }
 
     /// The nexus is about to end, by a logout: every answer that it was sent has arrived.

@@ -96,7 +96,7 @@ fn sense(call: &mut Call<'_>) -> Result<Outcome, Refusal> {
         block_descriptor(unit, long)
     };
     let mut b = Builder::default();
-    let device = device_specific(unit, &state);
+    let device = device_specific(unit, &state, call.at.nexus.id);
     if ten {
         b.u16(0);
         b.bytes(&[0, device, u8::from(long && !descriptor.is_empty()), 0]);
@@ -117,10 +117,10 @@ fn sense(call: &mut Call<'_>) -> Result<Outcome, Refusal> {
 }
 
 /// WP and DPOFUA (SBC-3 6.5.1).
-fn device_specific(unit: &LogicalUnit, state: &State) -> u8 {
+fn device_specific(unit: &LogicalUnit, state: &State, nexus: crate::NexusId) -> u8 {
     match unit.kind {
         LuKind::Controller => 0,
-        LuKind::Disk => 0x10 | if state.writable().is_err() { 0x80 } else { 0 },
+        LuKind::Disk => 0x10 | if state.writable(nexus).is_err() { 0x80 } else { 0 },
     }
 }
 

@@ -371,7 +371,7 @@ fn admit(call: &mut Call<'_>, entry: Option<&Entry>) -> Result<(), Refusal> {
         state.reservations.activity().refusal()?;
     }
     if needs.writable {
-        state.writable()?;
+        state.writable(call.at.nexus.id)?;
     }
     if let Some(write) = class {
         call.at.set_clear(write, epoch);

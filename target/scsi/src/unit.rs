@@ -57,6 +57,8 @@ pub(crate) struct NexusEntry {
     pub(crate) attentions: Attentions,
     /// PREVENT ALLOW MEDIUM REMOVAL by this nexus (SPC-4 6.15).
     pub(crate) prevents_removal: bool,
+    /// To this nexus the unit is write-protected.
+    pub(crate) only_reads: bool,
     /// An error of a command that had its status before.
     pub(crate) deferred: Option<Sense>,
 }
@@ -120,9 +122,10 @@ impl State {
         }
     }
 
-    /// Whether the unit takes writes (SBC-3 4.14).
-    pub(crate) fn writable(&self) -> Result<(), Sense> {
-        if self.config.read_only || self.config.is_protected {
+    /// Whether the unit takes writes of `nexus` (SBC-3 4.14).
+    pub(crate) fn writable(&self, nexus: NexusId) -> Result<(), Sense> {
+        let only_reads = self.nexuses.get(&nexus).is_some_and(|entry| entry.only_reads);
+        if self.config.read_only || self.config.is_protected || only_reads {
             return Err(Sense::new(Key::DataProtect, Asc::WRITE_PROTECTED));
         }
         if self.config.swp {

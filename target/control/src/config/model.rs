@@ -1,12 +1,13 @@
 //! Options and blocks to targets, with every value checked where it stands.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
 use super::tree::{Block, Entry, Setting};
 use super::words::{address, addresses, login, number, on_off, size, value, words, yes_no};
 use super::{At, ConfigError};
 use crate::parameters::LUN_DIRECTIVES;
+use crate::reach::{Mapping, OTHERS, Sight};
 use crate::{
     check_lun_options, check_lun_parameter, check_target_name, check_target_parameter, target_parameters,
 };
@@ -204,7 +205,10 @@ pub(super) fn build(entries: &[Entry]) -> Result<(TargetsConf, Vec<String>), Con
 /// Options of targets and units that stand outside of any: tgt-admin passes over them. Not those that keep somebody out: who
 /// wrote such a one would take a target for closed that is open.
 fn has_no_effect(name: &str) -> bool {
-    target_parameters().any(|n| n == name) || LUN_OPTIONS.contains(&name) || LUN_DIRECTIVES.contains(&name)
+    let is_known = target_parameters().any(|n| n == name)
+        || LUN_OPTIONS.contains(&name)
+        || LUN_DIRECTIVES.contains(&name);
+    is_known && !matches!(name, crate::reach::PORTALS | crate::reach::ACCOUNTS | "initiators")
 }
 
 fn check_tid(conf: &TargetsConf, target: &TargetConf) -> Result<(), ConfigError> {
@@ -555,7 +559,25 @@ fn stores(mut drafts: Vec<Draft<'_>>, shared: &UnitOptions) -> Result<Vec<StoreC
         };
         result.push(store(draft, lun, options)?);
     }
+    check_mappings(&result)?;
     Ok(result)
+}
+
+/// No initiator sees two units under one number.
+fn check_mappings(stores: &[StoreConf]) -> Result<(), ConfigError> {
+    let mapping = |s: &StoreConf| Mapping::parse(s.parameter("initiators").unwrap_or(OTHERS), s.lun);
+    let mappings: Vec<Mapping> = stores.iter().map(|s| mapping(s).unwrap_or_default()).collect();
+    for initiator in mappings.iter().flat_map(Mapping::initiators).collect::<BTreeSet<_>>() {
+        let mut taken = BTreeMap::new();
+        for (store, mapping) in stores.iter().zip(&mappings) {
+            let Some(Sight { lun, .. }) = mapping.sight(initiator) else { continue };
+            if let Some(other) = taken.insert(lun, &store.at) {
+                let text = format!("{initiator} sees the unit at {other} as LUN {lun} already");
+                return Err(ConfigError::new(&store.at, text));
+            }
+        }
+    }
+    Ok(())
 }
 
 /// A relative path begins at the directory of the file that names it. A null store has no file.

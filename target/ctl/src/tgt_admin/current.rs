@@ -108,6 +108,28 @@ fn blocks(shown: &str) -> Vec<(&str, Vec<&str>)> {
     blocks
 }
 
+/// The targets in the text of `tgtadm --mode target --op show`. Each comes with the numbers and kinds of its units that are no disks
+/// of a kind that there is here, and without these units.
+pub fn shown_targets(shown: &str) -> Vec<(SavedTarget, Vec<(u64, String)>)> {
+    let one = |(head, lines): (&str, Vec<&str>)| {
+        let (mut target, mut strange, mut lun) = (target(head, &lines)?, Vec::new(), 0);
+        for (key, value) in lines.iter().filter_map(|line| line.trim().split_once(": ")) {
+            let is_known = match key {
+                "LUN" => value.parse().map(|number| lun = number).is_ok(),
+                "Type" => value == "disk" || lun == 0,
+                "Backing store type" => StoreType::of_name(value).is_some(),
+                _ => true,
+            };
+            if !is_known && strange.iter().all(|(other, _)| *other != lun) {
+                strange.push((lun, value.to_owned()));
+            }
+        }
+        target.luns.retain(|unit| strange.iter().all(|(lun, _)| *lun != unit.0.lun));
+        Some((target, strange))
+    };
+    blocks(shown).into_iter().filter_map(one).collect()
+}
+
 fn head(text: &str) -> Option<(i32, &str)> {
     let (tid, name) = text.split_once(": ")?;
     Some((tid.parse().ok()?, name))

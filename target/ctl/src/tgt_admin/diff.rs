@@ -7,7 +7,7 @@ use target_control::backend::LunSpec;
 use target_control::config::ALLOW_IN_USE;
 use target_control::parameters::LUN_PARAMETERS;
 use target_control::params::TargetParams;
-use target_control::{SavedAcl, SavedBindings, SavedLun, SavedTarget};
+use target_control::{SavedAcl, SavedBindings, SavedLun, SavedTarget, reach};
 
 use super::step::{Step, Words};
 
@@ -103,6 +103,11 @@ fn parameters(words: &Words, old: &SavedTarget, new: &SavedTarget, steps: &mut V
     for (name, value) in wanted.iter().filter(|(name, value)| before.get(name) != Some(value)) {
         set(name, new.params.get(name).unwrap_or(&value));
     }
+    for name in
+        [reach::PORTALS, reach::ACCOUNTS].into_iter().filter(|n| old.params.get(*n) != new.params.get(*n))
+    {
+        set(name, new.params.get(name).map_or(reach::ANY, String::as_str));
+    }
     if old.bindings.required != new.bindings.required && new.bindings.incoming.is_empty() {
         set("AuthMethod", if new.bindings.required { "CHAP" } else { "None" });
     }
@@ -158,6 +163,9 @@ fn changes(from: &LunSpec, to: &LunSpec) -> Option<Vec<(&'static str, String)>> 
     let (first, rest): (Vec<_>, Vec<_>) = others.partition(|p| p.text(&plain).is_none());
     for parameter in first.into_iter().chain(rest) {
         match (parameter.text(from), parameter.text(to)) {
+            (Some(old), None) if parameter.name == "initiators" => {
+                out.extend((old != reach::OTHERS).then(|| (parameter.name, reach::OTHERS.to_owned())));
+            }
             (Some(_), None) => return None,
             (old, Some(new)) if old.as_ref() != Some(&new) => out.push((parameter.name, new)),
             _ => {}

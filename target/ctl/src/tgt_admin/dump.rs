@@ -28,7 +28,7 @@ pub(super) fn dump(current: &Current) -> String {
 }
 
 /// A value that is read back as it is.
-fn quoted(value: &str) -> String {
+pub fn quoted(value: &str) -> String {
     let mut out = String::from("\"");
     for c in value.chars() {
         if matches!(c, '\\' | '"' | '#' | '$') {

@@ -8,7 +8,7 @@ use target_control::config::{BYTES_MAX, Files};
 
 /// The machine's files. Absolute paths of includes are taken from the configuration root.
 #[derive(Clone, Debug)]
-pub(super) struct SystemFiles(pub Root);
+pub struct SystemFiles(pub Root);
 
 impl Files for SystemFiles {
     fn read(&self, path: &Path) -> io::Result<Vec<u8>> {

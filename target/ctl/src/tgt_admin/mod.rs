@@ -7,11 +7,11 @@
 
 mod add;
 mod carry_out;
-mod current;
+pub(crate) mod current;
 mod devices;
 mod diff;
-mod dump;
-mod files;
+pub(crate) mod dump;
+pub(crate) mod files;
 mod link;
 mod media;
 mod options;

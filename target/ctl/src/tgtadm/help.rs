@@ -142,12 +142,12 @@ mod tests {
 
     #[test]
     fn parameters_of_ours_are_told() {
-        let limits = "--params iops_limit=<n>,bps_limit=<n>,write-cache=<on|off>
-\tlimit the unit (0: no limit), switch its write cache.
+        let limits = "--params naa=<text>,initiators=<text>,iops_limit=<n>,bps_limit=<n>,write-cache=<on|off>
+\tits NAA id, in hexadecimal digits, who sees it: NAME[/LUN][/ro] ..., limit the unit (0: no limit), switch its write cache.
 --root";
         assert!(text().contains(limits));
-        let with_one_more = "--params iops_limit=<n>,bps_limit=<n>,one_more=<n>,write-cache=<on|off>
-\tlimit the unit (0: no limit), add one, switch its write cache.
+        let with_one_more = "--params naa=<text>,initiators=<text>,iops_limit=<n>,bps_limit=<n>,one_more=<n>,write-cache=<on|off>
+\tits NAA id, in hexadecimal digits, who sees it: NAME[/LUN][/ro] ..., limit the unit (0: no limit), add one, switch its write cache.
 --root";
         assert!(ours(&table_with_one_more()).contains(with_one_more));
     }

@@ -74,7 +74,8 @@ pub(super) fn lu_config(spec: &LunSpec) -> LuConfig {
         revision: spec.product_rev.clone(),
         serial: spec.scsi_sn.clone(),
         scsi_id: spec.scsi_id.clone(),
-        naa: naa(spec.identity),
+        naa: naa(spec),
+        naa_alone: spec.naa.is_some(),
         eui64: None,
         block_bytes: spec.block_size,
         lbppbe: spec.lbppbe,
@@ -106,9 +107,12 @@ pub(super) fn of_device(device: &dyn BlockDevice) -> LuChange {
 }
 
 /// An NAA designator of the extended IEEE form without a company's number, as tgt makes it, from all the bits of the
-/// identity that fit (SPC-4 7.8.6.6.5).
-pub(super) fn naa(identity: [u8; 16]) -> [u8; 16] {
-    let mut naa = identity;
+/// identity that fit (SPC-4 7.8.6.6.5); or the one that was given.
+pub(super) fn naa(spec: &LunSpec) -> [u8; 16] {
+    if let Some(given) = spec.naa.as_deref().and_then(target_control::reach::naa) {
+        return given;
+    }
+    let mut naa = spec.identity;
     naa[0] = 0x60;
     naa[1] = 0;
     naa[2] = 0;
@@ -131,10 +135,11 @@ pub(super) fn lu_change(change: &LunChange, spec: &LunSpec) -> Option<LuChange> 
     let none = LuChange::default();
     Some(match change {
         // The others may follow from the one that was given.
-        LunChange::ScsiId(_) | LunChange::ScsiSn(_) => LuChange {
+        LunChange::ScsiId(_) | LunChange::ScsiSn(_) | LunChange::Naa(_) => LuChange {
             scsi_id: Some(spec.scsi_id.clone()),
             serial: Some(spec.scsi_sn.clone()),
-            naa: Some(naa(spec.identity)),
+            naa: Some(naa(spec)),
+            naa_alone: Some(spec.naa.is_some()),
             ..none
         },
         LunChange::VendorId(v) => LuChange { vendor: Some(v.clone()), ..none },
@@ -155,7 +160,7 @@ pub(super) fn lu_change(change: &LunChange, spec: &LunSpec) -> Option<LuChange> 
             LuChange { mode_page: Some(mode_page(p)), write_cache, ..none }
         }
         LunChange::Path(_) => LuChange { online: Some(true), ..none },
-        LunChange::IopsLimit(_) | LunChange::BpsLimit(_) => {
+        LunChange::IopsLimit(_) | LunChange::BpsLimit(_) | LunChange::Initiators(_) => {
             return None;
         }
     })

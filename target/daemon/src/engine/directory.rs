@@ -12,6 +12,7 @@ use target_session::{
 use super::convert;
 use super::shared::Shared;
 use target_control::backend::{AuthSnapshot, Portal, Redirect, Snapshot, TargetSnapshot};
+use target_control::reach::group_at;
 
 /// See the module.
 pub(crate) struct SharedDirectory(pub Arc<Shared>);
@@ -26,7 +27,11 @@ impl Directory for SharedDirectory {
         if snapshot.discovery.is_closed() {
             return Vec::new();
         }
-        let visible = snapshot.targets.iter().filter(|t| t.acl.admits(who.initiator.as_str(), who.peer.ip()));
+        // The daemon may listen at addresses that none of those with portals of their own has: nothing is told of them there.
+        let is_served_here =
+            snapshot.targets.iter().any(|t| group_at(t.params.portals(), who.local).is_some());
+        let visible = snapshot.targets.iter().filter(|t| is_served_here || t.params.portals().is_empty());
+        let visible = visible.filter(|t| t.acl.admits(who.initiator.as_str(), who.peer.ip()));
         visible.map(|t| TargetListing { name: t.name.clone(), portals: portals(&snapshot, t, who) }).collect()
     }
 
@@ -46,7 +51,18 @@ impl Directory for SharedDirectory {
             // The same as for none: who may not see a target cannot find out by trying names either.
             return Err(LoginRefusal::NotFound);
         }
-        if found.auth.is_closed() {
+        let portal_group = group_at(found.portals(), who.local);
+        if portal_group.is_none() && !found.params.portals().is_empty() {
+            tracing::warn!(
+                "{}: {} came to {}, which is none of its portals",
+                found.name,
+                who.initiator,
+                who.local
+            );
+            return Err(LoginRefusal::NotFound);
+        }
+        let auth = found.auth_of(who.initiator.as_str());
+        if auth.is_closed() {
             tracing::warn!("{}: its last account was deleted, and nobody can log in without one", found.name);
             return Err(LoginRefusal::NotAuthorized);
         }
@@ -61,9 +77,9 @@ impl Directory for SharedDirectory {
         Ok(TargetLogin {
             tid: found.tid,
             name: found.name.clone(),
-            portal_group: found.served.as_ref().and_then(|served| served.portal_group(who.local)),
+            portal_group,
             alias: String::new(),
-            auth: policy(&found.auth),
+            auth: policy(auth),
             params: convert::negotiation(&found.params),
             nop_interval: u32::try_from(found.params.nop_interval).unwrap_or(0),
             nop_count: u32::try_from(found.params.nop_count).unwrap_or(0),
@@ -103,8 +119,8 @@ fn policy(auth: &AuthSnapshot) -> AuthPolicy {
 /// The portals that `who` can use: a wildcard portal is reached at the address that the connection came to.
 fn portals(snapshot: &Snapshot, target: &TargetSnapshot, who: &Who) -> Vec<(PortalAddress, u16)> {
     let mut found: Vec<(PortalAddress, u16)> = Vec::new();
-    let own = target.served.iter().flat_map(|served| served.portals.iter().chain(&served.portals_elsewhere));
-    let own: Vec<Portal> = own.copied().collect();
+    let elsewhere = target.served.iter().flat_map(|served| &served.portals_elsewhere);
+    let own: Vec<Portal> = target.portals().iter().chain(elsewhere).copied().collect();
     for portal in if own.is_empty() { &snapshot.portals } else { &own } {
         let at = portal.address;
         let address = if at.ip().is_unspecified() {

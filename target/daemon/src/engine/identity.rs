@@ -221,7 +221,7 @@ impl Shared {
         let mut now = Identity {
             medium: medium_of(&disk),
             disk,
-            naa: convert::naa(spec.identity),
+            naa: convert::naa(spec),
             serial: spec.scsi_sn.clone(),
             file: String::new(),
         };

@@ -113,14 +113,15 @@ impl Worker {
     }
 
     pub(super) fn update_places(&self, state: &mut SessionState, target: &TargetSnapshot) {
+        let units = target.units_of(&state.nexus.initiator.name);
         let (kept, gone): (Vec<_>, Vec<_>) = std::mem::take(&mut state.places)
             .into_iter()
-            .partition(|p| target.luns.iter().any(|&(lun, handle)| lun == p.lun && handle == p.unit.handle));
+            .partition(|p| units.get(&p.lun).is_some_and(|(handle, _)| *handle == p.unit.handle));
         for place in gone {
             place.end(state.nexus.id);
         }
         state.places = kept;
-        for &(lun, handle) in &target.luns {
+        for (&lun, &(handle, _)) in &units {
             if state.places.iter().any(|p| p.unit.handle == handle) {
                 continue;
             }
@@ -130,6 +131,10 @@ impl Worker {
             state.places.push(Rc::new(Place { lun, unit, party, itl, counters: RefCell::default() }));
         }
         state.places.sort_by_key(|p| p.lun);
+        for place in &state.places {
+            let read_only = units.get(&place.lun).is_some_and(|(_, sight)| sight.read_only);
+            place.unit.lu.protect_from(state.nexus.id, read_only);
+        }
     }
 
     /// Carries out a task management function (RFC 7143 11.5.1).

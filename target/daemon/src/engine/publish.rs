@@ -16,7 +16,7 @@ impl EngineBackend {
         let changed = changed(&old, snapshot);
         let groups = port_groups(&snapshot.portals);
         let set_groups = |target: &Arc<TargetSnapshot>| {
-            let own = target.served.as_ref().map(|s| port_groups(&s.portals)).filter(|own| !own.is_empty());
+            let own = Some(port_groups(target.portals())).filter(|own| !own.is_empty());
             let units = target.luns.iter().filter_map(|&(_, handle)| self.shared.unit(handle));
             units.for_each(|unit| unit.lu.set_port_groups(own.as_ref().unwrap_or(&groups)));
         };
@@ -31,7 +31,9 @@ impl EngineBackend {
             self.ask(|answer| Mail::Refresh { targets: Arc::clone(&tids), answer });
         }
         for (new, before) in changed {
-            if before.is_some_and(|t| t.name == new.name && t.luns != new.luns) {
+            if before
+                .is_some_and(|t| t.name == new.name && (t.luns != new.luns || t.mappings != new.mappings))
+            {
                 let stayed = new.luns.iter().filter_map(|&(_, handle)| self.shared.unit(handle));
                 stayed.for_each(|unit| unit.lu.luns_changed());
             }

@@ -425,7 +425,7 @@ fn usable(call: &Call<'_>, unit: &LogicalUnit, write: bool) -> Result<(), Sense>
     state.alua.state(nexus.target.portal_group).admit(&as_command).map_err(as_copy)?;
     state.ready().map_err(as_copy)?;
     if write {
-        state.writable().map_err(as_copy)?;
+        state.writable(nexus.id).map_err(as_copy)?;
     }
     Ok(())
 }

@@ -1,0 +1,154 @@
+//! What differs between the initiators of one target: where they reach it, as whom they log in, and which units they see.
+//!
+//! Each is one value of words with blanks between them, so that it is set, saved and dumped like any other parameter.
+
+use std::net::SocketAddr;
+
+use base::limits::LUNS_PER_TARGET_MAX;
+use base::text::same_name;
+
+use super::backend::Portal;
+use super::served::covers;
+
+/// The target's parameter that names its portals.
+pub const PORTALS: &str = "Portals";
+/// The one that ties initiators to accounts.
+pub const ACCOUNTS: &str = "InitiatorAccounts";
+/// The value of either that restricts nothing.
+pub const ANY: &str = "ALL";
+/// Bytes of a value: it has to fit into a request.
+pub const VALUE_BYTES_MAX: usize = 7000;
+/// Among the initiators of a unit: all that are not named.
+pub const OTHERS: &str = "*";
+/// The initiators of a unit that nobody sees.
+pub const NOBODY: &str = "none";
+
+/// `ADDRESS:PORT[/GROUP] ...`
+pub(super) fn portals(text: &str) -> Option<Vec<Portal>> {
+    let portal = |word: &str| {
+        let (address, tag) = word.split_once('/').unwrap_or((word, "1"));
+        let tag = tag.parse().ok().filter(|tag| (1..=super::portals::TAG_MAX).contains(tag))?;
+        Some(Portal { address: address.parse().ok()?, tag })
+    };
+    list(text, portal)
+}
+
+/// The portal group of `portals` to which a connection to `local` has come.
+pub fn group_at(portals: &[Portal], local: SocketAddr) -> Option<u16> {
+    portals.iter().find(|portal| covers(portal.address, local)).map(|portal| portal.tag)
+}
+
+/// An initiator that has an account of its own.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct OwnAccount {
+    /// Its name.
+    pub initiator: String,
+    /// The only user that it may log in as.
+    pub incoming: String,
+    /// As whom the target proves itself to it.
+    pub outgoing: Option<String>,
+}
+
+/// `INITIATOR/USER[/OUTGOING] ...`
+pub(super) fn accounts(text: &str) -> Option<Vec<OwnAccount>> {
+    list(text, |word| {
+        let mut parts = word.split('/').map(|part| (!part.is_empty()).then(|| part.to_owned()));
+        let (initiator, incoming) = (parts.next()??, parts.next()??);
+        let outgoing = match parts.next() {
+            Some(user) => Some(user?),
+            None => None,
+        };
+        parts.next().is_none().then_some(OwnAccount { initiator, incoming, outgoing })
+    })
+}
+
+fn list<T>(text: &str, read: impl Fn(&str) -> Option<T>) -> Option<Vec<T>> {
+    match text.trim() {
+        ANY => Some(Vec::new()),
+        "" => None,
+        words if words.len() > VALUE_BYTES_MAX => None,
+        words => words.split_whitespace().map(read).collect(),
+    }
+}
+
+/// How an initiator sees a unit.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Sight {
+    /// Under this number.
+    pub lun: u64,
+    /// It may not write to it.
+    pub read_only: bool,
+}
+
+/// Who sees a unit, and how.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Mapping(Vec<(String, Option<Sight>)>);
+
+impl Mapping {
+    /// `INITIATOR[/LUN][/ro] ...`, or `INITIATOR/none`, of the unit with that `number`.
+    pub fn parse(text: &str, number: u64) -> Result<Mapping, String> {
+        let mut all: Vec<(String, Option<Sight>)> = Vec::new();
+        for word in text.split_whitespace().filter(|_| text.trim() != NOBODY) {
+            let without = |end| word.strip_suffix(end).map(|rest| (rest, end));
+            let (rest, end) = without("/ro").or(without("/none")).unwrap_or((word, ""));
+            let (name, lun) = rest.split_once('/').map_or((rest, Some(number)), |(n, l)| (n, l.parse().ok()));
+            let lun = lun.filter(|lun| *lun < LUNS_PER_TARGET_MAX as u64 && !name.is_empty());
+            let lun = lun.ok_or_else(|| {
+                format!("{word}: NAME, NAME/LUN, NAME/ro, NAME/LUN/ro or NAME/none is right")
+            })?;
+            if all.iter().any(|(other, _)| same_name(other, name)) {
+                return Err(format!("{name} is among the initiators twice"));
+            }
+            all.push((name.to_owned(), (end != "/none").then_some(Sight { lun, read_only: end == "/ro" })));
+        }
+        Ok(Mapping(all))
+    }
+
+    /// None: not at all.
+    pub fn sight(&self, initiator: &str) -> Option<Sight> {
+        let of = |wanted: &str| self.0.iter().find(|(name, _)| same_name(name, wanted));
+        of(initiator).or_else(|| of(OTHERS)).and_then(|(_, sight)| *sight)
+    }
+
+    /// Those that it names.
+    pub fn initiators(&self) -> impl Iterator<Item = &str> {
+        self.0.iter().map(|(name, _)| name.as_str())
+    }
+}
+
+/// The bytes of an NAA designator of 16 or 32 hexadecimal digits (SPC-4 7.8.6.6); zeroes follow a short one.
+pub fn naa(text: &str) -> Option<[u8; 16]> {
+    let shift = match (text.len(), text.bytes().next()?) {
+        (32, b'6') => 0,
+        (16, b'2' | b'3' | b'5') => 64,
+        _ => return None,
+    };
+    u128::from_str_radix(text, 16).ok().map(|number| (number << shift).to_be_bytes())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_name_counts_before_the_others() {
+        let mapping = Mapping::parse("*/ro iqn.a:1/0 iqn.a:2 iqn.a:3/none", 5).unwrap();
+        assert_eq!(mapping.sight("iqn.a:3"), None);
+        assert_eq!(mapping.sight("IQN.a:1"), Some(Sight { lun: 0, read_only: false }));
+        assert_eq!(mapping.sight("iqn.a:2"), Some(Sight { lun: 5, read_only: false }));
+        assert_eq!(mapping.sight("iqn.b"), Some(Sight { lun: 5, read_only: true }));
+        assert_eq!(Mapping::parse("iqn.a:1", 5).unwrap().sight("iqn.b"), None);
+        assert_eq!(Mapping::parse(NOBODY, 5).unwrap().sight(NOBODY), None);
+    }
+
+    #[test]
+    fn what_is_not_understood_is_refused() {
+        for text in ["a/rw", "a/1/2", "/1", "a/99999", "a A"] {
+            assert!(Mapping::parse(text, 1).is_err(), "{text}");
+        }
+        assert!(["a", "a/", "a/b/", "a/b/c/d", ""].iter().all(|text| accounts(text).is_none()));
+        assert!(["10.0.0.1", "10.0.0.1:3260/0"].iter().all(|text| portals(text).is_none()));
+        assert_eq!(naa("5000000000000001").map(|bytes| (bytes[0], bytes[7])), Some((0x50, 1)));
+        assert_eq!(naa("6000000000000001"), None);
+    }
+}
