@@ -178,6 +178,11 @@ static COMMANDS: &[Command] = &[
     own(BALANCER, "the load balancer, also as `plinth lvs status`, `explain` and so on", lvs_ctl::lvs),
     own("unit", "logical units whose reservations the cluster remembers", unit::main),
     own("demo", "a target with a disk, in a folder of its own", demo::main),
+    own(
+        "import",
+        "takes over the configuration of LIO, tgt, DRBD, RHCS, heartbeat or pacemaker",
+        import::main,
+    ),
     own("links", "makes a link for each command in a directory", links::main),
     // For the node daemon alone, so that it has nothing to say about itself.
     own(attach::helper::COMMAND, "", attach::helper::main),

@@ -125,3 +125,36 @@ impl Surroundings for Nowhere<'_> {
         0
     }
 }
+
+/// No machine, but for what its fence agents say of themselves. Nothing is known of resource agents.
+pub struct Agents<'a>(pub &'a dyn Fn(&str) -> Known);
+
+impl Surroundings for Agents<'_> {
+    fn agent(&self, _: &str) -> Result<Metadata, String> {
+        Err("it is not asked".into())
+    }
+
+    fn agents(&self) -> Vec<String> {
+        Vec::new()
+    }
+
+    fn fence_agent(&self, name: &str) -> Known {
+        self.0(name)
+    }
+
+    fn status(&self) -> Option<Status> {
+        None
+    }
+
+    fn own_node(&self) -> Option<String> {
+        None
+    }
+
+    fn read(&self, path: &str) -> Result<String, String> {
+        Err(format!("{path} is not read"))
+    }
+
+    fn now(&self) -> u64 {
+        0
+    }
+}

@@ -1,2 +1,137 @@
-//! `plinth import`.
+//! `plinth import`: the configurations of LIO, tgt, DRBD, RHCS, heartbeat and pacemaker as those of a node (docs/import.md).
+//!
+//! ```text
+//!   input: files, by their content ─▶ targets, drbd, cluster ─▶ Plan: notes, and whole files ─▶ report ─ yes ─▶ apply
+//! ```
+//!
+//! Nothing but `apply` writes. Each file of a plan has passed the reader that the daemon uses. What cannot be said here is left closed
+//! or stopped, and is a note.
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
+
+mod apply;
+mod cluster;
+mod drbd;
+mod input;
+mod plan;
+mod report;
+mod secret;
+mod targets;
+
+use std::collections::BTreeMap;
+use std::ffi::OsString;
+use std::path::PathBuf;
+
+use base::Root;
+use clap::Parser;
+use tool::{Stop, Terminal};
+
+use crate::input::{Input, Kind};
+use crate::plan::{Level, Plan};
+
+/// The exit code where something is not carried over.
+const INCOMPLETE: i32 = 3;
+
+/// Takes over the configuration of LIO, tgt, DRBD, RHCS, heartbeat or pacemaker
+///
+/// It shows the files that it would write, what is carried over, what has another meaning, what cannot be carried and what is left to
+/// do, and asks. Files that it replaces are kept. It starts and stops nothing, and writes to no disk of data.
+///
+/// Exit codes: 0 all is carried over; 3 something is not; 1 nothing was written; 2 wrong arguments.
+#[derive(Parser)]
+#[command(name = "plinth import", bin_name = "plinth import")]
+struct Arguments {
+    /// saveconfig.json; targets.conf, the output of `tgtadm --mode target --op show` or of `tgt-admin --dump`; drbd.conf; cluster.conf;
+    /// ha.cf, haresources; corosync.conf, cib.xml, the output of `pcs config --output-format=cmd`. Without any, those at their usual places
+    #[arg(value_name = "FILE")]
+    files: Vec<PathBuf>,
+    /// write without a question
+    #[arg(short, long, conflicts_with = "dry_run")]
+    yes: bool,
+    /// only say what would be done
+    #[arg(short = 'n', long)]
+    dry_run: bool,
+    /// put targets online that are known by `tgt-admin --dump` alone, which tells neither of read-only units nor of closed targets
+    #[arg(long)]
+    trust_dump: bool,
+    /// print one JSON object, and ask nothing: without --yes nothing is written
+    #[arg(long)]
+    json: bool,
+}
+
+/// The machine, as far as a plan depends on it.
+struct Machine {
+    root: Root,
+    variables: BTreeMap<String, String>,
+    /// Agents and devices may be asked.
+    is_real: bool,
+    trusts_dump: bool,
+}
+
+/// `plinth import`
+pub fn main(args: &[OsString]) -> i32 {
+    Terminal::run("plinth import", args, run)
+}
+
+/// Runs the command; gives its exit code.
+pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
+    match tool::arguments(args, t) {
+        Ok(arguments) => {
+            let done = import(&arguments, t);
+            t.end("plinth import", done)
+        }
+        Err(code) => code,
+    }
+}
+
+fn import(arguments: &Arguments, t: &mut Terminal<'_>) -> Result<i32, Stop> {
+    let (root, variables) = (t.root.clone(), t.variables.clone());
+    let machine = Machine { root, variables, is_real: true, trusts_dump: arguments.trust_dump };
+    let mut plan = Plan::default();
+    let inputs = match arguments.files.is_empty() {
+        true => input::find(&machine, &mut plan),
+        false => input::named(&arguments.files, &mut plan),
+    };
+    if inputs.is_empty() && plan.notes.is_empty() {
+        return Err(input::nothing_found(&machine.root).into());
+    }
+    make(&inputs, &machine, &mut plan);
+    if !arguments.json {
+        t.print(&report::text(&plan));
+    }
+    let is_open = !plan.has(Level::Error) && !plan.files.is_empty() && !arguments.dry_run;
+    let is_yes = |answer: String| ["y", "yes"].contains(&answer.to_lowercase().as_str());
+    let writes = is_open
+        && (arguments.yes || !arguments.json && t.answer("Write these files? [y/N] ").is_some_and(is_yes));
+    let applied = if writes { apply::apply(&mut plan.files) } else { Ok(()) };
+    match arguments.json {
+        true => t.json(&report::json(&plan, applied.as_ref().err()))?,
+        false => t.print(&report::outcome(&plan)),
+    }
+    applied?;
+    if plan.has(Level::Error) || (is_open && !writes && !arguments.json) {
+        return Ok(1);
+    }
+    Ok(if plan.has(Level::Lost) { INCOMPLETE } else { 0 })
+}
+
+fn make(inputs: &[Input], machine: &Machine, plan: &mut Plan) {
+    plan.read = inputs.iter().map(|input| (input.name.clone(), input.kind)).collect();
+    targets::plan(inputs, machine, plan);
+    cluster::plan(inputs, machine, plan);
+    drbd::plan(inputs, machine, plan);
+    plan.conclude();
+}
+
+/// The files that would be made of `texts` on an empty machine, by their places, and what would be said. For the fuzzer: kinds that
+/// include other files are passed over.
+pub fn rehearse(texts: &[&[u8]]) -> (Vec<(PathBuf, String)>, String) {
+    let root = Root::new("/nonexistent");
+    let machine = Machine { root, variables: BTreeMap::new(), is_real: false, trusts_dump: false };
+    let inputs = texts.iter().filter_map(|bytes| Input::of("/nonexistent/given".as_ref(), bytes).ok());
+    let inputs: Vec<Input> =
+        inputs.filter(|input| !matches!(input.kind, Kind::TargetsConf | Kind::Drbd)).collect();
+    let mut plan = Plan::default();
+    make(&inputs, &machine, &mut plan);
+    let said = report::text(&plan);
+    (plan.files.into_iter().map(|file| (file.path, file.text)).collect(), said)
+}

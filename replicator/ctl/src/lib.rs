@@ -17,7 +17,8 @@ pub mod handler {
 }
 
 pub use agent::inside;
-pub use drbdmeta::contents;
+pub use drbdadm::{main_file, own_hosts, read_files};
+pub use drbdmeta::{contents, superblock_at};
 
 use std::ffi::OsString;
 

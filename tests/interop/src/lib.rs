@@ -12,6 +12,7 @@ pub mod conformance;
 pub mod drbd;
 pub mod drbd_kernel;
 pub mod gfs2;
+pub mod import;
 pub mod initiator;
 pub mod interrupt;
 pub mod iscsiadm;

@@ -24,6 +24,8 @@ enum Round {
     DrbdKernel(interop::drbd_kernel::Args),
     /// Our GFS2, fsck.gfs2 and a stock kernel on the same file systems
     Gfs2(interop::gfs2::Args),
+    /// plinth import: what it makes runs, and a stock kernel sees the disks of LIO and tgt again
+    Import(interop::import::Args),
     /// iscsiadm and its record database, call by call, against open-iscsi's
     Iscsiadm(interop::iscsiadm::Args),
     /// libiscsi's tools: discovery, INQUIRY, capacity, CHAP
@@ -63,6 +65,7 @@ fn main() -> ExitCode {
         Round::Drbd(args) => interop::drbd::main(&args),
         Round::DrbdKernel(args) => interop::drbd_kernel::main(&args),
         Round::Gfs2(args) => interop::gfs2::main(&args),
+        Round::Import(args) => interop::import::main(&args),
         Round::Iscsiadm(args) => interop::iscsiadm::main(&args),
         Round::Libiscsi(args) => interop::libiscsi::main(&args),
         Round::Lvm(args) => interop::lvm::main(&args),

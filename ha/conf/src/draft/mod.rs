@@ -63,6 +63,11 @@ impl Draft {
         &self.cluster
     }
 
+    /// The same, to be changed.
+    pub fn cluster_mut(&mut self) -> &mut Element {
+        &mut self.cluster
+    }
+
     /// `config_version`; 0 where it is no number.
     pub fn version(&self) -> u64 {
         self.cluster.text("config_version").trim().parse().unwrap_or_default()

@@ -12,7 +12,7 @@ use tool::Stop;
 use super::UNREADABLE;
 
 /// Where it is looked for, in DRBD's order.
-const PLACES: [&str; 5] =
+pub(super) const PLACES: [&str; 5] =
     ["/etc/drbd-84.conf", "/etc/drbd-83.conf", "/etc/drbd-82.conf", "/etc/drbd-08.conf", "/etc/drbd.conf"];
 const HOST_NAME: &str = "/proc/sys/kernel/hostname";
 const INET: &str = "/proc/net/fib_trie";

@@ -59,13 +59,38 @@ pub(crate) fn own_disks(root: &Root) -> Result<Vec<String>, String> {
     let reading = files::read(root, None, &[]).map_err(|stop| stop.message)?;
     let reading =
         reading.map_err(|problems| problems.first().map(ToString::to_string).unwrap_or_default())?;
-    let me = std::env::var(NODE_VARIABLE).or_else(|_| files::host_name()).map_err(|stop| stop.message)?;
+    let hosts = own_hosts(reading.configuration, std::env::var(NODE_VARIABLE).ok())?;
+    Ok(hosts.into_iter().flat_map(|(_, host)| host.volumes).map(|volume| volume.disk).collect())
+}
+
+/// The resources that this machine has, or the one called `name`, each with its part of it.
+///
+/// # Errors
+/// The machine's name is not known.
+pub fn own_hosts(
+    configuration: replicator_conf::Configuration,
+    name: Option<String>,
+) -> Result<Vec<(String, replicator_conf::Host)>, String> {
+    let me = name.map_or_else(files::host_name, Ok).map_err(|stop| stop.message)?;
     let own = files::addresses();
     let has_address = |address: &str| own.contains(&files::plain(address));
     let node = Node { name: &me, has_address: &has_address };
-    let configuration = reading.configuration.seen_by(&me);
-    let hosts = configuration.resources.iter().filter_map(|resource| node.host(resource));
-    Ok(hosts.flat_map(|host| &host.volumes).map(|volume| volume.disk.clone()).collect())
+    let resources = configuration.seen_by(&me).resources;
+    Ok(resources.iter().filter_map(|r| Some((r.name.clone(), node.host(r)?.clone()))).collect())
+}
+
+/// Reads the files `paths` as one configuration, with what they include.
+///
+/// # Errors
+/// All that is wrong.
+pub fn read_files(root: &Root, paths: &[String]) -> Result<replicator_conf::Reading, Vec<String>> {
+    let read = files::read(root, paths.first().map(String::as_str), paths.get(1..).unwrap_or_default());
+    read.map_err(|stop| vec![stop.message])?.map_err(|all| all.iter().map(ToString::to_string).collect())
+}
+
+/// The drbd.conf that counts below `root`.
+pub fn main_file(root: &Root) -> Option<std::path::PathBuf> {
+    files::PLACES.iter().map(|place| root.join(place)).find(|path| path.exists())
 }
 
 /// Runs the command; gives its exit code.

@@ -257,3 +257,14 @@ impl Work<'_, '_> {
         }
     }
 }
+
+/// The block at which a superblock at `place` of the disk `path` would be, and the disk's size. It is read beside whoever uses the disk.
+///
+/// # Errors
+/// The disk cannot be read, or is too small.
+pub fn superblock_at(path: &str, place: replicator_ondisk::Place) -> Result<(Vec<u8>, u64), String> {
+    let device = device::Device::look_at(path).map_err(|stop| stop.message)?;
+    let layout = replicator_ondisk::Layout::new(place, device.bytes, replicator_ondisk::Stripes::default());
+    let at = layout.map_err(|e| format!("{path}: {e}"))?.superblock;
+    Ok((device.read(at, replicator_ondisk::BLOCK_BYTES).map_err(|stop| stop.message)?, device.bytes))
+}

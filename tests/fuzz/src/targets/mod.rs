@@ -11,6 +11,7 @@ mod drbd_peer;
 mod drbd_wire;
 mod edits;
 mod gfs2;
+mod import;
 mod initiator;
 mod ipvsadm;
 mod kept;
@@ -55,6 +56,7 @@ pub const TARGETS: &[Target] = &[
     control::TARGET,
     edits::TARGET,
     pcs::TARGET,
+    import::TARGET,
     ipvsadm::TARGET,
     qdisk::TARGET,
     vrrp::TARGET,

@@ -1,0 +1,57 @@
+//! Writes the files of a plan.
+
+use std::io::{self, ErrorKind};
+use std::path::{Path, PathBuf};
+
+use crate::input;
+use crate::plan::File;
+
+/// All of them may have passwords in them.
+const MODE: u32 = 0o600;
+/// Earlier versions of one file.
+const KEPT_MAX: usize = 100;
+
+/// All that is replaced is kept before anything is replaced. An interruption leaves each file old or new, and the same command goes on.
+pub fn apply(files: &mut [File]) -> Result<(), String> {
+    let mut locks = Vec::new();
+    for file in files.iter() {
+        let folder = file.path.parent().unwrap_or(Path::new("/"));
+        if locks.iter().all(|(locked, _)| locked != folder) {
+            state::make_dir(folder).map_err(|e| format!("{}: {e}", folder.display()))?;
+            locks.push((folder.to_owned(), ha_ctl::conf_file::lock(&file.path)?));
+        }
+        if input::bytes(&file.path).ok() != file.before {
+            return Err(format!("{} has changed meanwhile; run this again", file.path.display()));
+        }
+    }
+    for file in files.iter_mut() {
+        let kept = file.before.as_ref().map(|before| keep(&file.path, before)).transpose();
+        file.kept = kept.map_err(|e| format!("{} cannot be kept: {e}", file.path.display()))?;
+    }
+    for file in files {
+        // A link stays one.
+        let real = std::fs::canonicalize(&file.path).unwrap_or_else(|_| file.path.clone());
+        state::write_durably(&real, file.text.as_bytes(), MODE)
+            .map_err(|e| format!("{}: {e}", real.display()))?;
+        file.is_written = true;
+    }
+    Ok(())
+}
+
+/// Beside the file, under a name that no other version has.
+fn keep(path: &Path, bytes: &[u8]) -> io::Result<PathBuf> {
+    for number in 0..KEPT_MAX {
+        let mut name = path.as_os_str().to_owned();
+        name.push(if number == 0 { ".before-import".into() } else { format!(".before-import.{number}") });
+        let name = PathBuf::from(name);
+        match input::bytes(&name) {
+            Ok(there) if there == bytes => return Ok(name),
+            Ok(_) => {}
+            Err(e) if e.kind() == ErrorKind::NotFound => {
+                return state::write_durably(&name, bytes, MODE).map(|()| name);
+            }
+            Err(e) => return Err(e),
+        }
+    }
+    Err(io::Error::other(format!("there are {KEPT_MAX} files *.before-import* of it; remove some")))
+}

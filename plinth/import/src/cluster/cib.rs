@@ -1,0 +1,450 @@
+//! pacemaker's CIB: properties, defaults, nodes, resources and fence devices.
+
+use std::collections::BTreeSet;
+
+use ha_conf::draft::Element;
+use ha_conf::rm::{is_default, is_property};
+use roxmltree::{Document, Node as Xml, ParsingOptions};
+
+use super::build::{Builder, Member, Members, PIECES_MAX, primitive};
+use super::stonith::{self, Pairs};
+use crate::input::Input;
+use crate::plan::Plan;
+
+const NODES_MAX: u32 = 1_000_000;
+/// Elements that are begun and not ended; the parser recurses.
+const DEPTH_MAX: usize = 64;
+/// Agents of daemons that are a part of plinthd.
+const NOT_NEEDED: [&str; 3] = ["ocf:heartbeat:lvmlockd", "ocf:heartbeat:clvm", "ocf:lvm2:clvmd"];
+/// Agents that need attributes of nodes, or notifications, whatever their parameters are.
+const UNFIT: [&str; 6] = ["ping", "pingd", "galera", "redis", "remote", "ethmonitor"];
+/// Meta attributes without which a resource would be touched, or run, where it was not to.
+const VITAL: [&str; 7] =
+    ["target-role", "is-managed", "maintenance", "clone-max", "master-max", "promoted-max", "remote-node"];
+/// What the cluster says of itself.
+const TOLD: [&str; 4] = ["dc-version", "cluster-infrastructure", "cluster-name", "last-lrm-refresh"];
+
+pub fn open(input: &Input) -> Result<Document<'_>, String> {
+    let mut depth = 0_usize;
+    for tag in input.text.split('<').skip(1).filter(|tag| !tag.starts_with(['?', '!'])) {
+        depth = if tag.starts_with('/') {
+            depth.saturating_sub(1)
+        } else {
+            depth + usize::from(!tag.contains("/>"))
+        };
+        if depth > DEPTH_MAX {
+            return Err(format!("{}: more than {DEPTH_MAX} elements in each other", input.name));
+        }
+    }
+    let options = ParsingOptions { nodes_limit: NODES_MAX, ..ParsingOptions::default() };
+    let document = Document::parse_with_options(input.text.trim_start(), options)
+        .map_err(|e| format!("{}: {e}", input.name))?;
+    configuration(&document).ok_or_else(|| format!("{} has no configuration", input.name))?;
+    Ok(document)
+}
+
+fn configuration<'a>(document: &'a Document<'_>) -> Option<Xml<'a, 'a>> {
+    document.descendants().find(|node| node.has_tag_name("configuration"))
+}
+
+pub fn tag<'a>(node: Xml<'a, '_>) -> &'a str {
+    node.tag_name().name()
+}
+
+pub fn id<'a>(node: Xml<'a, '_>) -> &'a str {
+    node.attribute("id").unwrap_or_default()
+}
+
+pub fn named<'a>(node: Xml<'a, 'a>, name: &'static str) -> impl Iterator<Item = Xml<'a, 'a>> {
+    node.children().filter(move |child| child.has_tag_name(name))
+}
+
+/// The elements of one section of the configuration.
+pub fn section<'a>(document: &'a Document<'_>, name: &'static str) -> impl Iterator<Item = Xml<'a, 'a>> {
+    configuration(document)
+        .into_iter()
+        .flat_map(move |all| named(all, name))
+        .flat_map(|own| own.children())
+        .filter(Xml::is_element)
+}
+
+/// What an element stands for, which may be another one.
+pub fn referred<'a>(node: Xml<'a, 'a>) -> Xml<'a, 'a> {
+    let Some(wanted) = node.attribute("id-ref") else { return node };
+    node.document()
+        .descendants()
+        .find(|other| id(*other) == wanted && tag(*other) == tag(node))
+        .unwrap_or(node)
+}
+
+pub fn value<'a>(pairs: &'a Pairs, name: &str) -> Option<&'a str> {
+    pairs.iter().find(|(own, _)| own == name).map(|(_, value)| value.as_str())
+}
+
+/// The values of `sets`, of which the first of each name counts; and whether a set was left out for its rule.
+pub fn pairs<'a>(sets: impl Iterator<Item = Xml<'a, 'a>>) -> (Pairs, bool) {
+    let mut sets: Vec<Xml> = sets.map(referred).collect();
+    sets.sort_by_key(|set| {
+        std::cmp::Reverse(set.attribute("score").and_then(ha_conf::rm::Score::parse).unwrap_or_default())
+    });
+    let (ruled, plain): (Vec<Xml>, Vec<Xml>) =
+        sets.into_iter().partition(|set| named(*set, "rule").next().is_some());
+    let mut all = Pairs::new();
+    for pair in
+        plain.iter().flat_map(Xml::descendants).filter(|node| node.has_tag_name("nvpair")).take(PIECES_MAX)
+    {
+        let name = pair.attribute("name").or(referred(pair).attribute("name")).unwrap_or_default();
+        if value(&all, name).is_none() {
+            all.push((name.into(), referred(pair).attribute("value").unwrap_or_default().into()));
+        }
+    }
+    (all, !ruled.is_empty())
+}
+
+pub fn is_on(text: Option<&str>) -> Option<bool> {
+    text.and_then(base::switch)
+}
+
+/// Gives `members` what only the CIB has.
+pub fn complete(document: &Document<'_>, members: &mut Members, plan: &mut Plan) {
+    let (properties, _) = pairs(section(document, "crm_config"));
+    members.name = members.name.take().or(value(&properties, "cluster-name").map(Into::into));
+    let nodes =
+        section(document, "nodes").filter(|node| !matches!(node.attribute("type"), Some("remote" | "ping")));
+    let has_list = !members.nodes.is_empty();
+    for (number, name) in nodes.filter_map(|node| Some((id(node), node.attribute("uname")?))) {
+        let is_known = members.nodes.iter().any(|node| base::text::same_name(&node.name, name));
+        match members.nodes.iter_mut().find(|node| node.id.as_deref() == Some(number)) {
+            _ if is_known => {}
+            // corosync knows it by its address.
+            Some(node) if has_list => {
+                node.other_names.insert(0, std::mem::replace(&mut node.name, name.into()))
+            }
+            _ if has_list => plan.changed(format!("{name} is a node of the CIB alone, and is left out")),
+            _ => {
+                members.nodes.push(Member { name: name.into(), id: Some(number.into()), ..Member::default() })
+            }
+        }
+    }
+    let ignores_quorum = value(&properties, "no-quorum-policy") == Some("ignore");
+    if ignores_quorum && members.nodes.len() == 2 && !members.has("two_node") && !members.has("witness") {
+        members.set_two_node();
+        members.set("cman", "wait_for_all", "1");
+        plan.changed("no-quorum-policy=ignore of two nodes is two_node: one goes on alone once it has fenced the other one");
+    } else if ignores_quorum && !members.has("two_node") {
+        plan.changed("no-quorum-policy=ignore acts as freeze: without quorum, services go on and nothing is taken over");
+    }
+}
+
+struct Reader<'a, 'b> {
+    document: &'a Document<'a>,
+    builder: &'a mut Builder<'b>,
+    /// Defaults of meta attributes that `rm` cannot have.
+    inherited: Pairs,
+    /// What all devices are told to do, unless they say.
+    action: Option<String>,
+    /// Resources of which a part is missing.
+    held: Vec<String>,
+    /// Resources that are left out, and that nothing has to wait for.
+    needless: BTreeSet<String>,
+}
+
+pub fn convert(document: &Document<'_>, builder: &mut Builder<'_>) -> Result<(), String> {
+    let is_piece = |node: &Xml| {
+        matches!(tag(*node), "primitive" | "resource_ref" | "fencing-level") || tag(*node).starts_with("rsc_")
+    };
+    if configuration(document).iter().flat_map(Xml::descendants).filter(is_piece).count() > PIECES_MAX {
+        return Err(format!("the CIB has more than {PIECES_MAX} resources and constraints"));
+    }
+    let mut reader = Reader {
+        document,
+        builder,
+        inherited: Pairs::new(),
+        action: None,
+        held: Vec::new(),
+        needless: BTreeSet::new(),
+    };
+    reader.settings();
+    for node in section(document, "resources").filter(|node| tag(*node) != "template") {
+        let Some(resource) = reader.resource(node, &|own| own) else { continue };
+        if let Err(why) = reader.builder.change(|draft| draft.add(resource)) {
+            reader.builder.plan.lost(format!("{}: {why}", id(node)));
+        }
+    }
+    let Reader { held, needless, .. } = reader;
+    held.iter().for_each(|id| builder.hold(id));
+    super::constraints::convert(document, &needless, builder);
+    for level in section(document, "fencing-topology") {
+        let [index, devices] = ["index", "devices"].map(|name| level.attribute(name).unwrap_or_default());
+        let pattern =
+            level.attribute("target-pattern").and_then(|pattern| regex_lite::Regex::new(pattern).ok());
+        let attribute = level.attribute("target-attribute").zip(level.attribute("target-value"));
+        for node in builder.nodes() {
+            let is_meant =
+                level.attribute("target").is_some_and(|target| base::text::same_name(target, &node))
+                    || pattern.as_ref().is_some_and(|pattern| pattern.is_match(&node))
+                    || attribute.is_some_and(|(name, wanted)| {
+                        value(&node_attributes(document, &node), name) == Some(wanted)
+                    });
+            if is_meant {
+                stonith::add_level(builder, &node, index, devices);
+            }
+        }
+    }
+    for (name, why) in [
+        ("alerts", "programs in /etc/plinth/alerts.d get the same variables"),
+        ("acls", "only root changes the cluster"),
+    ] {
+        section(document, name)
+            .for_each(|node| builder.plan.lost(format!("{} {}: {why}", tag(node), id(node))));
+    }
+    Ok(())
+}
+
+/// The permanent ones.
+pub fn node_attributes(document: &Document<'_>, name: &str) -> Pairs {
+    let own = section(document, "nodes")
+        .filter(|node| node.attribute("uname").is_some_and(|own| base::text::same_name(own, name)));
+    pairs(own.flat_map(|node| named(node, "instance_attributes"))).0
+}
+
+impl<'a> Reader<'a, '_> {
+    fn defaults(&mut self, name: &'static str) -> Pairs {
+        let (all, is_ruled) = pairs(section(self.document, name));
+        if is_ruled {
+            self.builder.plan.lost(format!("{name}: the sets that have a rule"));
+        }
+        all
+    }
+
+    fn settings(&mut self) {
+        let (mut own, mut of_ops, mut idle) = (Pairs::new(), self.defaults("op_defaults"), Vec::new());
+        for (name, value) in self.defaults("crm_config") {
+            match name.as_str() {
+                "default-resource-stickiness" => own.push(("resource-stickiness".into(), value)),
+                "default-action-timeout" => of_ops.insert(0, ("timeout".into(), value)),
+                "is-managed-default" => self.inherited.push(("is-managed".into(), value)),
+                "stonith-action" => self.action = (value != "reboot").then(|| "off".into()),
+                "have-watchdog" | "stonith-watchdog-timeout" if is_on(Some(&value)) != Some(false) => {
+                    self.builder.plan.lost(format!(
+                        "{name}: no node counts as fenced by its own watchdog; it needs a fence device"
+                    ));
+                }
+                _ if TOLD.contains(&name.as_str()) => {}
+                _ if is_property(&name) => own.push((name, value)),
+                _ => idle.push(name),
+            }
+        }
+        self.builder.plan.idle("properties without effect", idle);
+        for pair in self.defaults("rsc_defaults") {
+            if is_default(&pair.0) { own.push(pair) } else { self.inherited.insert(0, pair) }
+        }
+        for (name, value) in own {
+            if let Err(why) = self.builder.change(|draft| draft.rm_mut().set(&name, &value)) {
+                self.builder.plan.lost(why);
+            }
+        }
+        for (name, value) in of_ops {
+            if let Err(why) = self.builder.change(|draft| draft.set_op_default(&name, &value)) {
+                self.builder.plan.lost(why);
+            }
+        }
+        for node in self.builder.nodes() {
+            let (modes, others): (Pairs, Pairs) = node_attributes(self.document, &node)
+                .into_iter()
+                .partition(|(name, _)| name == "standby" || name == "maintenance");
+            modes.iter().for_each(|(mode, on)| {
+                self.builder.draft.set_node(&node, mode, is_on(Some(on)) == Some(true))
+            });
+            let what = format!("{node} has no attributes; rules count them as they are now");
+            self.builder.plan.idle(&what, others.iter().map(|(name, _)| name));
+        }
+        if configuration(self.document)
+            .iter()
+            .flat_map(Xml::descendants)
+            .any(|node| tag(node) == "utilization" && node.has_children())
+        {
+            self.builder.plan.lost("utilization: resources are placed by their scores alone");
+        }
+    }
+
+    /// `around` puts a resource where it will stand, as far as that decides what it may have. None: it is left out, and that is said.
+    fn resource(&mut self, node: Xml<'a, 'a>, around: &dyn Fn(Element) -> Element) -> Option<Element> {
+        let template = node
+            .attribute("template")
+            .and_then(|name| section(self.document, "resources").find(|own| id(*own) == name));
+        let layers = || [node].into_iter().chain(template);
+        let (mut meta, is_ruled) = pairs(layers().flat_map(|layer| named(layer, "meta_attributes")));
+        if is_ruled {
+            self.miss(node, "meta attributes that have a rule");
+        }
+        if node.parent_element().is_some_and(|parent| tag(parent) == "resources") {
+            let lacking: Pairs =
+                self.inherited.iter().filter(|(name, _)| value(&meta, name).is_none()).cloned().collect();
+            meta.extend(lacking);
+        }
+        let mut element = match tag(node) {
+            "primitive" => self.primitive(node, template, &meta, around)?,
+            "group" | "clone" | "master" => {
+                let is_promotable = tag(node) == "master" || is_on(value(&meta, "promotable")) == Some(true);
+                self.container(node, is_promotable, around)?
+            }
+            other => {
+                self.builder.plan.lost(format!("{}: there is no {other}", id(node)));
+                return None;
+            }
+        };
+        meta.extend(node.attribute("description").map(|text| ("description".into(), text.into())));
+        for (name, value) in
+            meta.iter().filter(|(name, value)| !value.is_empty() && name != "id" && name != "agent")
+        {
+            let next = element.clone().with(name, value);
+            match self.builder.allows(around(next.clone())) {
+                Ok(()) => element = next,
+                Err(why) if VITAL.contains(&name.as_str()) => self.miss(node, &why),
+                Err(why) => self.builder.plan.lost(format!(
+                    "{}: {}",
+                    id(node),
+                    why.split("; it has ").next().unwrap_or_default()
+                )),
+            }
+        }
+        Some(element)
+    }
+
+    fn miss(&mut self, node: Xml<'_, '_>, what: &str) {
+        self.builder.plan.lost(format!("{}: {what}", id(node)));
+        self.held.extend(
+            node.ancestors().take_while(|own| tag(*own) != "resources").map(|own| id(own).to_owned()),
+        );
+    }
+
+    fn container(
+        &mut self,
+        node: Xml<'a, 'a>,
+        is_promotable: bool,
+        around: &dyn Fn(Element) -> Element,
+    ) -> Option<Element> {
+        let mut empty =
+            Element::new(if tag(node) == "group" { "group" } else { "clone" }).with("id", id(node));
+        empty.assign("promotable", if is_promotable && tag(node) != "group" { "true" } else { "" });
+        let members = || node.children().filter(|child| matches!(tag(*child), "primitive" | "group"));
+        let mut element = empty.clone();
+        for member in members() {
+            self.resource(member, &|own| around(empty.clone().around(own)))
+                .into_iter()
+                .for_each(|own| element.push(own));
+        }
+        if members().all(|member| self.needless.contains(id(member))) {
+            self.needless.insert(id(node).into());
+        }
+        element.children().next().is_some().then(|| element.clone())
+    }
+
+    fn primitive(
+        &mut self,
+        node: Xml<'a, 'a>,
+        template: Option<Xml<'a, 'a>>,
+        meta: &Pairs,
+        around: &dyn Fn(Element) -> Element,
+    ) -> Option<Element> {
+        let layers = || [node].into_iter().chain(template);
+        let [class, provider, kind] = ["class", "provider", "type"]
+            .map(|name| layers().find_map(|layer| layer.attribute(name)).unwrap_or_default());
+        // A primitive has the parameters of what it is in, too.
+        let outer = node.ancestors().skip(1).take_while(|own| tag(*own) != "resources");
+        let (mut parameters, is_ruled) =
+            pairs(layers().chain(outer).flat_map(|layer| named(layer, "instance_attributes")));
+        let agent = if class == "ocf" { format!("ocf:{provider}:{kind}") } else { format!("{class}:{kind}") };
+        if class == "stonith" {
+            self.needless.insert(id(node).into());
+            let roles = node.ancestors().map(|own| pairs(named(own, "meta_attributes")).0);
+            if roles.into_iter().any(|meta| {
+                value(&meta, "target-role").is_some_and(|role| role.eq_ignore_ascii_case("stopped"))
+            }) {
+                self.builder.plan.changed(format!("fence device {} is disabled, and is left out", id(node)));
+            } else if is_ruled {
+                self.builder.plan.lost(format!("fence device {}: its parameters have a rule", id(node)));
+            } else {
+                let action = self.action.clone().filter(|_| {
+                    ["action", "pcmk_reboot_action"].iter().all(|name| value(&parameters, name).is_none())
+                });
+                parameters.extend(action.map(|action| ("pcmk_reboot_action".into(), action)));
+                stonith::add(
+                    self.builder,
+                    id(node),
+                    kind,
+                    parameters,
+                    value(meta, "provides") == Some("unfencing"),
+                );
+                self.builder.plan.changed("fence devices run nowhere and are not monitored: any node may use them, whatever constraints said");
+            }
+            return None;
+        }
+        if NOT_NEEDED.contains(&agent.as_str()) {
+            self.needless.insert(id(node).into());
+            self.builder.plan.changed(format!(
+                "{} is left out with its constraints: plinthd does what {kind} did",
+                id(node)
+            ));
+            return None;
+        }
+        let element = primitive(id(node), &agent, &parameters);
+        let allowed = match class == "ocf" && UNFIT.contains(&kind) {
+            true => Err(format!("{agent} needs attributes of nodes or notifications, which there are not")),
+            false => self.builder.allows(around(element.clone())),
+        };
+        if let Err(why) = allowed {
+            self.miss(node, &why);
+            return None;
+        }
+        if is_ruled {
+            self.miss(node, "parameters that have a rule");
+        }
+        let is_promoted = node.ancestors().any(|own| {
+            tag(own) == "master"
+                || is_on(value(&pairs(named(own, "meta_attributes")).0, "promotable")) == Some(true)
+        });
+        let notifies = node
+            .ancestors()
+            .any(|own| is_on(value(&pairs(named(own, "meta_attributes")).0, "notify")) == Some(true));
+        if is_promoted && notifies && !["drbd", "Stateful"].contains(&kind) {
+            self.miss(node, &format!("{agent} is promoted by notifications, which there are not"));
+        }
+        let ops = layers()
+            .flat_map(|layer| named(layer, "operations"))
+            .map(referred)
+            .flat_map(|all| named(all, "op"));
+        Some(ops.take(ha_conf::rm::OPS_MAX).fold(element, |element, op| self.with_op(element, op, around)))
+    }
+
+    fn with_op(&mut self, element: Element, op: Xml<'a, 'a>, around: &dyn Fn(Element) -> Element) -> Element {
+        let name = op.attribute("name").unwrap_or_default();
+        if ["notify", "reload", "reload-agent", "migrate_to", "migrate_from", "meta-data", "validate-all"]
+            .contains(&name)
+        {
+            self.builder.plan.changed(format!("op {name} is left out: no agent is asked for it"));
+            return element;
+        }
+        let own =
+            op.attributes().map(|attribute| (attribute.name().to_owned(), attribute.value().to_owned()));
+        let mut all: Pairs = own.chain(pairs(op.children().filter(Xml::is_element)).0).collect();
+        all.retain(|(own, _)| own != "id" && own != "name" && (own != "interval" || name == "monitor"));
+        // Which answers to a failure there are depends on the role.
+        all.sort_by_key(|(name, _)| name != "role");
+        let allows = |op: &Element| self.builder.allows(around(element.clone().around(op.clone())));
+        let (mut new, mut refused) = (Element::new("op").with("name", name), Vec::new());
+        let mut is_kept = allows(&new).map_err(|why| refused.push(why)).is_ok();
+        for (name, value) in all.iter().filter(|_| refused.is_empty()).collect::<Vec<_>>() {
+            match allows(&new.clone().with(name, value)) {
+                Ok(()) => new.set(name, value),
+                Err(why) => {
+                    is_kept &= name != "role" && name != "enabled";
+                    refused.push(why);
+                }
+            }
+        }
+        refused.iter().for_each(|why| self.builder.plan.lost(format!("{}, op {name}: {why}", element.id())));
+        if is_kept { element.around(new) } else { element }
+    }
+}

@@ -1,0 +1,353 @@
+//! The CIB's constraints as plain ones: sets become pairs, and rules are decided for each node now. A resource that loses a mandatory one
+//! is stopped.
+
+use std::cmp::Ordering;
+use std::collections::BTreeSet;
+
+use ha_conf::draft::{Element, within};
+use ha_conf::rm::Score;
+use roxmltree::{Document, Node as Xml};
+
+use super::build::{Builder, PIECES_MAX};
+use super::cib::{id, is_on, named, node_attributes, referred, section, tag, value};
+
+/// Rules in each other.
+const RULE_DEPTH_MAX: usize = 8;
+
+/// A resource in a constraint, with its role or action.
+type Side<'a> = (&'a str, Option<&'a str>);
+
+struct Reader<'a, 'b> {
+    document: &'a Document<'a>,
+    needless: &'a BTreeSet<String>,
+    builder: &'a mut Builder<'b>,
+    made: usize,
+}
+
+pub fn convert(document: &Document<'_>, needless: &BTreeSet<String>, builder: &mut Builder<'_>) {
+    let mut reader = Reader { document, needless, builder, made: 0 };
+    for node in section(document, "constraints") {
+        match tag(node) {
+            "rsc_location" => reader.location(node),
+            "rsc_colocation" => reader.colocation(node),
+            "rsc_order" => reader.order(node),
+            other => {
+                let all = reader.resources(node);
+                reader.miss(node, &format!("there is no {other}"), &all);
+            }
+        }
+    }
+}
+
+fn is_infinite(score: &str) -> bool {
+    Score::parse(score).is_none_or(|score| score == Score::ALWAYS || score == Score::NEVER)
+}
+
+impl<'a> Reader<'a, '_> {
+    /// What a name stands for: a tag or a template for several.
+    fn meant(&self, name: &'a str) -> Vec<&'a str> {
+        let tagged = section(self.document, "tags")
+            .filter(|own| id(*own) == name)
+            .flat_map(|own| named(own, "obj_ref"));
+        let made = section(self.document, "resources")
+            .flat_map(|own| own.descendants())
+            .filter(|own| own.attribute("template") == Some(name));
+        let all: Vec<&str> = tagged.chain(made).map(id).collect();
+        if all.is_empty() { vec![name] } else { all }
+    }
+
+    fn members(&self, set: Xml<'a, 'a>) -> Vec<&'a str> {
+        named(set, "resource_ref").flat_map(|own| self.meant(id(own))).collect()
+    }
+
+    /// Those that a location or a ticket is about.
+    fn resources(&self, node: Xml<'a, 'a>) -> Vec<String> {
+        let sets = named(node, "resource_set").flat_map(|set| self.members(set));
+        node.attribute("rsc")
+            .into_iter()
+            .flat_map(|name| self.meant(name))
+            .chain(sets)
+            .map(Into::into)
+            .collect()
+    }
+
+    fn miss<T: AsRef<str>>(&mut self, node: Xml<'_, '_>, why: &str, held: &[T]) {
+        self.builder.plan.lost(format!("constraint {}: {why}", id(node)));
+        held.iter().for_each(|id| self.builder.hold(id.as_ref()));
+    }
+
+    /// `held`: the resources that must not run without it.
+    fn add(&mut self, node: Xml<'_, '_>, mut constraint: Element, held: &[&str]) {
+        if ha_conf::draft::named_by(&constraint).any(|name| self.needless.contains(name)) {
+            return;
+        }
+        for name in ["rsc", "with-rsc", "first", "then"] {
+            let clone = constraint
+                .get(name)
+                .and_then(|own| self.builder.draft.clone_of(own))
+                .map(|clone| clone.id().to_owned());
+            clone.into_iter().for_each(|clone| constraint.set(name, &clone));
+        }
+        constraint.set("id", &self.builder.draft.free_id(id(node)));
+        self.made += 1;
+        let added = match self.made {
+            0..=PIECES_MAX => self.builder.change(|draft| draft.rm_mut().push(constraint)),
+            _ => Err(format!("there are more than {PIECES_MAX} constraints")),
+        };
+        if let Err(why) = added {
+            self.miss(node, &why, held);
+        }
+    }
+
+    fn location(&mut self, node: Xml<'a, 'a>) {
+        let mut resources = self.resources(node);
+        if let Some(pattern) = node.attribute("rsc-pattern") {
+            let (pattern, fits) = pattern.strip_prefix('!').map_or((pattern, true), |rest| (rest, false));
+            let all = within(self.builder.draft.rm())
+                .into_iter()
+                .filter(|own| self.builder.draft.parent(own.id()).is_none());
+            let all: Vec<String> = all.map(|own| own.id().into()).collect();
+            let Ok(pattern) = regex_lite::Regex::new(pattern) else {
+                return self.miss(node, "its pattern is not understood", &all);
+            };
+            resources.extend(all.into_iter().filter(|own| pattern.is_match(own) == fits));
+            self.builder.plan.changed(format!(
+                "constraint {}: its pattern holds for the resources that there are now",
+                id(node)
+            ));
+        }
+        resources.retain(|own| !self.needless.contains(own));
+        let of_set = named(node, "resource_set").find_map(|set| set.attribute("role"));
+        let rules: Vec<Xml> = named(node, "rule").map(referred).collect();
+        for rule in if rules.is_empty() { vec![node] } else { rules } {
+            let score = rule.attribute("score").unwrap_or_default();
+            // A wish can be missed. Where nothing runs but by a location, nothing gets worse without one.
+            let is_ban = score.starts_with('-') || rule.has_attribute("score-attribute");
+            let held: Vec<&str> = resources.iter().map(String::as_str).filter(|_| is_ban).collect();
+            let nodes = match self.nodes(rule) {
+                Ok(nodes) => nodes,
+                Err(why) => {
+                    self.miss(node, &why, &held);
+                    continue;
+                }
+            };
+            for (resource, host) in
+                resources.iter().flat_map(|resource| nodes.iter().map(move |host| (resource, host)))
+            {
+                let mut new = Element::new("location")
+                    .with("id", "")
+                    .with("rsc", resource)
+                    .with("node", host)
+                    .with("score", score);
+                new.assign(
+                    "role",
+                    rule.attribute("role")
+                        .or(node.attribute("role"))
+                        .or(of_set)
+                        .filter(|role| *role != "Started")
+                        .unwrap_or_default(),
+                );
+                new.assign("resource-discovery", node.attribute("resource-discovery").unwrap_or_default());
+                self.add(node, new, &[resource.as_str()][..usize::from(is_ban)]);
+            }
+        }
+    }
+
+    /// Those that a location or its rule is about.
+    fn nodes(&mut self, rule: Xml<'a, 'a>) -> Result<Vec<String>, String> {
+        if rule.has_attribute("score-attribute") {
+            return Err("its score is an attribute of nodes, which there are not".into());
+        }
+        if let Some(name) = rule.attribute("node") {
+            let known = self.builder.draft.node(name);
+            if known.is_none() {
+                self.builder.plan.changed(format!("constraint {} is left out: {name} is no node", id(rule)));
+            }
+            return Ok(Vec::from_iter(known));
+        }
+        let mut all = Vec::new();
+        for node in self.builder.nodes() {
+            all.extend(self.holds(rule, &node, 0)?.then_some(node));
+        }
+        Ok(all)
+    }
+
+    fn holds(&self, rule: Xml<'a, 'a>, node: &str, depth: usize) -> Result<bool, String> {
+        let part = |part: Xml<'a, 'a>| match tag(part) {
+            "rule" if depth < RULE_DEPTH_MAX && !part.has_attribute("id-ref") => {
+                self.holds(part, node, depth + 1)
+            }
+            "expression" => self.is_true(part, node),
+            other => Err(format!("its rule has a {other}, and only those about nodes can be decided now")),
+        };
+        let parts: Vec<bool> = rule.children().filter(Xml::is_element).map(part).collect::<Result<_, _>>()?;
+        Ok(if rule.attribute("boolean-op") == Some("or") {
+            parts.contains(&true)
+        } else {
+            !parts.contains(&false)
+        })
+    }
+
+    fn is_true(&self, expression: Xml<'_, '_>, node: &str) -> Result<bool, String> {
+        let [name, operation, wanted] =
+            ["attribute", "operation", "value"].map(|name| expression.attribute(name).unwrap_or_default());
+        let of = |node: &str| value(&node_attributes(self.document, node), name).map(str::to_owned);
+        let own = match name {
+            "#uname" => Some(node.to_owned()),
+            "#kind" => Some("cluster".into()),
+            _ if self.builder.nodes().iter().any(|node| of(node).is_some()) => of(node),
+            _ => return Err(format!("its rule asks for {name}, which agents set while they run")),
+        };
+        if expression.attribute("value-source").is_some_and(|source| source != "literal")
+            || expression.attribute("type") == Some("version")
+        {
+            return Err("its rule compares versions, or with a parameter".into());
+        }
+        let is_number =
+            expression.attribute("type").map_or(!matches!(operation, "eq" | "ne"), |kind| kind != "string");
+        let order = own.as_ref().and_then(|own| {
+            match own.parse::<f64>().ok().zip(wanted.parse::<f64>().ok()).filter(|_| is_number) {
+                Some((own, wanted)) => own.partial_cmp(&wanted),
+                None => Some(own.to_lowercase().cmp(&wanted.to_lowercase())),
+            }
+        });
+        Ok(match operation {
+            "defined" => own.is_some(),
+            "not_defined" => own.is_none(),
+            "eq" => order.is_some_and(Ordering::is_eq),
+            "ne" => !order.is_some_and(Ordering::is_eq),
+            "lt" => order.is_some_and(Ordering::is_lt),
+            "lte" => order.is_some_and(Ordering::is_le),
+            "gt" => order.is_some_and(Ordering::is_gt),
+            "gte" => order.is_some_and(Ordering::is_ge),
+            other => return Err(format!("its rule has the operation '{other}'")),
+        })
+    }
+
+    /// The two sides of a plain constraint.
+    fn sides(&self, node: Xml<'a, 'a>, [one, other]: [(&str, &str); 2]) -> Vec<[Side<'a>; 2]> {
+        let side = |(name, how): (&str, &str)| -> Vec<Side<'a>> {
+            node.attribute(name)
+                .into_iter()
+                .flat_map(|name| self.meant(name))
+                .map(|name| (name, node.attribute(how)))
+                .collect()
+        };
+        product(&side(one), &side(other))
+    }
+
+    /// The members of each set with their role or action, and whether they count in turn.
+    fn sets(&self, node: Xml<'a, 'a>, how: &str) -> Vec<(Vec<Side<'a>>, bool)> {
+        let set = |set: Xml<'a, 'a>| {
+            let members = self.members(set).into_iter().filter(|name| !self.needless.contains(*name));
+            (
+                members.map(|name| (name, set.attribute(how))).collect::<Vec<_>>(),
+                is_on(set.attribute("sequential")) != Some(false),
+            )
+        };
+        named(node, "resource_set").map(set).filter(|(members, _)| !members.is_empty()).collect()
+    }
+
+    fn colocation(&mut self, node: Xml<'a, 'a>) {
+        let score = node
+            .attribute("score")
+            .or(named(node, "resource_set").find_map(|set| set.attribute("score")))
+            .unwrap_or("0");
+        let mut pairs = self.sides(node, [("rsc", "rsc-role"), ("with-rsc", "with-rsc-role")]);
+        let sets = self.sets(node, "role");
+        // Within a set each follows those before it; a set follows the one after it.
+        for (members, _) in sets.iter().filter(|(_, in_turn)| *in_turn) {
+            for at in 1..members.len() {
+                pairs.extend(product(
+                    &members[at..=at],
+                    &members[if score.starts_with('-') { 0 } else { at - 1 }..at],
+                ));
+            }
+        }
+        for both in sets.windows(2) {
+            pairs.extend(product(end(&both[0], false), end(&both[1], true)));
+        }
+        for [(resource, role), (with, with_role)] in pairs.into_iter().take(PIECES_MAX + 1) {
+            let held = &[resource][..usize::from(is_infinite(score))];
+            let top = |name: &str| self.builder.draft.way_to(name).first().map(|top| top.id().to_owned());
+            if node.attribute("node-attribute").is_some_and(|name| name != "#uname") {
+                self.miss(node, "it goes by an attribute of nodes", held);
+            } else if top(resource).is_some() && top(resource) == top(with) && !score.starts_with('-') {
+                self.builder.plan.changed(format!(
+                    "constraint {}: {resource} and {with} are in one group, and so on one node",
+                    id(node)
+                ));
+            } else {
+                let mut new = Element::new("colocation")
+                    .with("id", "")
+                    .with("rsc", resource)
+                    .with("with-rsc", with)
+                    .with("score", score);
+                for (name, role) in [("rsc-role", role), ("with-rsc-role", with_role)] {
+                    new.assign(name, role.filter(|role| *role != "Started").unwrap_or_default());
+                }
+                self.add(node, new, held);
+            }
+        }
+    }
+
+    fn order(&mut self, node: Xml<'a, 'a>) {
+        let by_score = node
+            .attribute("score")
+            .filter(|score| Score::parse(score) == Some(Score::ZERO))
+            .map(|_| "Optional");
+        let kind = node.attribute("kind").or(by_score).filter(|kind| *kind != "Mandatory");
+        let mut pairs = self.sides(node, [("first", "first-action"), ("then", "then-action")]);
+        pairs.iter_mut().for_each(|[first, then]| then.1 = then.1.or(first.1));
+        let sets = self.sets(node, "action");
+        for (members, _) in sets.iter().filter(|(_, in_turn)| *in_turn) {
+            pairs.extend(members.windows(2).map(|both| [both[0], both[1]]));
+        }
+        for both in sets.windows(2) {
+            pairs.extend(product(end(&both[0], true), end(&both[1], false)));
+        }
+        if node.descendants().any(|own| is_on(own.attribute("require-all")) == Some(false)) {
+            self.builder.plan.changed(format!(
+                "constraint {}: all that comes first is waited for, whatever require-all says",
+                id(node)
+            ));
+        }
+        let is_symmetrical = is_on(node.attribute("symmetrical")) != Some(false);
+        for [mut first, mut then] in pairs.into_iter().take(PIECES_MAX + 1) {
+            let opposite = |action| {
+                [("stop", "start"), ("demote", "promote")]
+                    .iter()
+                    .find(|own| Some(own.0) == action)
+                    .map(|own| own.1)
+            };
+            // An order of stops is the same as the opposite one of starts.
+            if let Some((one, other)) = opposite(first.1).zip(opposite(then.1)).filter(|_| is_symmetrical) {
+                (first, then) = ((then.0, Some(other)), (first.0, Some(one)));
+            }
+            let mut new = Element::new("order").with("id", "").with("first", first.0).with("then", then.0);
+            // A clone that is not promotable is only started.
+            let can_promote =
+                self.builder.draft.clone_of(then.0).is_some_and(|clone| clone.is_on("promotable"));
+            let then_action = then.1.filter(|action| *action != "promote" || can_promote);
+            for (name, action) in [("first-action", first.1), ("then-action", then_action)] {
+                new.assign(name, action.filter(|action| *action != "start").unwrap_or_default());
+            }
+            new.assign("kind", kind.unwrap_or_default());
+            new.assign("symmetrical", if is_symmetrical { "" } else { "false" });
+            self.add(node, new, &[then.0][..usize::from(kind.is_none())]);
+        }
+    }
+}
+
+/// The members of a set that its neighbour has to do with: the first or the `last` one where they count in turn.
+fn end<'s, 'a>((members, in_turn): &'s (Vec<Side<'a>>, bool), last: bool) -> &'s [Side<'a>] {
+    match (in_turn, last) {
+        (false, _) => members,
+        (true, true) => &members[members.len() - 1..],
+        (true, false) => &members[..1],
+    }
+}
+
+fn product<'a>(ones: &[Side<'a>], others: &[Side<'a>]) -> Vec<[Side<'a>; 2]> {
+    ones.iter().flat_map(|one| others.iter().map(|other| [*one, *other])).take(PIECES_MAX + 1).collect()
+}

@@ -1,0 +1,127 @@
+//! corosync.conf of corosync 1 to 3: sections in braces, and `name: value`.
+
+use std::collections::BTreeMap;
+
+use super::build::{Member, Members};
+use crate::input::Input;
+use crate::plan::Plan;
+
+const DEPTH_MAX: usize = 8;
+/// Of corosync 3, milliseconds; each node after the second adds the coefficient.
+const TOKEN: u64 = 3000;
+const TOKEN_COEFFICIENT: u64 = 650;
+/// Settings that cluster.conf has under their own or another name.
+const SAME: [(&str, &str, &str); 10] = [
+    ("totem.consensus", "totem", "consensus"),
+    ("totem.join", "totem", "join"),
+    ("totem.interface.mcastport", "cman", "port"),
+    ("quorum.expected_votes", "cman", "expected_votes"),
+    ("quorum.wait_for_all", "cman", "wait_for_all"),
+    ("quorum.last_man_standing", "cman", "last_man_standing"),
+    ("quorum.last_man_standing_window", "cman", "last_man_standing_window"),
+    ("quorum.auto_tie_breaker", "cman", "auto_tie_breaker"),
+    ("quorum.auto_tie_breaker_node", "cman", "auto_tie_breaker_node"),
+    ("quorum.device.net.host", "quorumd", "witness"),
+];
+
+type Values = BTreeMap<String, String>;
+
+/// All values by their whole names, the first one of each; and those of each node.
+fn parse(input: &Input) -> Result<(Values, Vec<Values>), String> {
+    let (mut values, mut nodes, mut open) = (Values::new(), Vec::<Values>::new(), Vec::<&str>::new());
+    let lines = input.lines();
+    for (number, line) in &lines {
+        for part in line.split_inclusive(['{', '}']).map(str::trim).filter(|part| !part.is_empty()) {
+            let wrong = |why: &str| format!("{}:{number}: {why}", input.name);
+            if let Some(section) = part.strip_suffix('{') {
+                open.push(section.trim());
+                nodes.extend((open == ["nodelist", "node"]).then(Values::new));
+                if open.len() > DEPTH_MAX || nodes.len() > base::NODES_MAX {
+                    return Err(wrong(&format!(
+                        "more than {DEPTH_MAX} sections in each other, or {} nodes",
+                        base::NODES_MAX
+                    )));
+                }
+                continue;
+            }
+            let setting = part.trim_end_matches('}').trim();
+            if !setting.is_empty() {
+                let (name, value) = setting
+                    .split_once(':')
+                    .ok_or_else(|| wrong("`name: value`, `section {` or `}` is right"))?;
+                match nodes.last_mut().filter(|_| open == ["nodelist", "node"]) {
+                    Some(node) => node.entry(name.trim().into()),
+                    None => values.entry([&open[..], &[name.trim()]].concat().join(".")),
+                }
+                .or_insert_with(|| value.trim().into());
+            }
+            if part.ends_with('}') {
+                open.pop().ok_or_else(|| wrong("} ends a section, and none is open"))?;
+            }
+        }
+    }
+    open.last().map_or(Ok((values, nodes)), |section| {
+        Err(format!("{}: the section {section} has no }}", input.name))
+    })
+}
+
+pub fn read(input: &Input, plan: &mut Plan) -> Result<Members, String> {
+    let (mut values, nodes) = parse(input)?;
+    let mut members = Members { name: values.remove("totem.cluster_name"), ..Members::default() };
+    for mut node in nodes {
+        let mut rings: Vec<String> =
+            (0..8).filter_map(|ring| node.remove(&format!("ring{ring}_addr"))).collect();
+        let name = node.remove("name").or(rings.first().cloned());
+        let name = name.ok_or_else(|| format!("{}: a node has neither name nor ring0_addr", input.name))?;
+        if !rings.contains(&name) {
+            plan.changed("nodes talk at the addresses of their names as well as at those of the rings");
+        }
+        rings.retain(|ring| *ring != name);
+        members.nodes.push(Member {
+            name,
+            id: node.remove("nodeid"),
+            votes: node.remove("quorum_votes"),
+            other_names: rings,
+        });
+        values.extend(node.into_iter().map(|(name, value)| (format!("nodelist.node.{name}"), value)));
+    }
+    let mut number = |name: &str, usual: u64| match values.remove(name) {
+        Some(text) => text
+            .parse::<u32>()
+            .map(u64::from)
+            .map_err(|_| format!("{}: {name} is '{text}'; a number is right", input.name)),
+        None => Ok(usual),
+    };
+    let beyond_two = members.nodes.len().saturating_sub(2) as u64;
+    let token =
+        number("totem.token", TOKEN)? + beyond_two * number("totem.token_coefficient", TOKEN_COEFFICIENT)?;
+    members.set("totem", "token", token.to_string());
+    let has_two = number("quorum.two_node", 0)? == 1;
+    // corosync expects a fenced node back.
+    members.set("cman", "lower_after_fence", "0");
+    for (own, section, name) in SAME {
+        values.remove(own).into_iter().for_each(|value| members.set(section, name, value));
+    }
+    if members.has("witness") {
+        let is_last_man =
+            values.remove("quorum.device.net.algorithm").is_some_and(|algorithm| algorithm == "lms");
+        let votes = values.remove("quorum.device.votes").or((!is_last_man).then(|| "1".into()));
+        votes.into_iter().for_each(|votes| members.set("quorumd", "votes", votes));
+        plan.to_do("the quorum device is a witness: run plinthd there in the place of corosync-qnetd, with the cluster's key in /etc/cluster/keys");
+    } else if has_two && members.nodes.len() <= 2 {
+        members.set_two_node();
+        if !members.has("wait_for_all") {
+            members.set("cman", "wait_for_all", "1");
+        }
+    } else if has_two {
+        values.insert("quorum.two_node".into(), String::new());
+    }
+    if values.keys().any(|name| name.starts_with("quorum.device.heuristics.exec_")) {
+        plan.lost("the heuristics of the quorum device: a witness has none");
+    }
+    plan.idle(
+        "corosync's settings without effect (messages go to each node, and are always encrypted)",
+        values.keys(),
+    );
+    Ok(members)
+}

@@ -1,0 +1,185 @@
+//! heartbeat's haresources: each line is a group that prefers its node.
+
+use std::net::IpAddr;
+
+use ha_conf::draft::Element;
+
+use super::build::{Builder, PIECES_MAX, primitive};
+use crate::input::Input;
+
+/// Of the group's own node.
+const SCORE: &str = "100";
+
+/// heartbeat's scripts as agents, with the names of their arguments.
+const AGENTS: [(&str, &str, &[&str]); 11] = [
+    ("Filesystem", "ocf:plinth:Filesystem", &["device", "directory", "fstype", "options"]),
+    ("LVM", "ocf:plinth:LVM-activate", &["vgname"]),
+    ("MailTo", "ocf:heartbeat:MailTo", &["email", "subject"]),
+    ("Delay", "ocf:heartbeat:Delay", &["startdelay", "stopdelay"]),
+    ("portblock", "ocf:heartbeat:portblock", &["protocol", "portno", "action"]),
+    ("apache", "ocf:heartbeat:apache", &["configfile"]),
+    ("IPsrcaddr", "ocf:heartbeat:IPsrcaddr", &["ipaddress"]),
+    ("Raid1", "ocf:heartbeat:Raid1", &["raidconf", "raiddev"]),
+    ("Xinetd", "ocf:heartbeat:Xinetd", &["service"]),
+    ("ldirectord", "ocf:heartbeat:ldirectord", &["configfile"]),
+    ("Pure-FTPd", "ocf:heartbeat:Pure-FTPd", &["conffile"]),
+];
+
+type Parameters = Vec<(&'static str, String)>;
+
+/// `ADDRESS[/BITS][/INTERFACE][/BROADCAST]`
+fn address(text: &str) -> Option<Parameters> {
+    let mut parts = text.split('/');
+    let mut all = vec![("ip", parts.next()?.parse::<IpAddr>().ok()?.to_string())];
+    for part in parts {
+        let mask = part.parse::<std::net::Ipv4Addr>().ok().map(|ip| ip.to_bits());
+        match (mask, part.split_once(':')) {
+            (Some(bits), _) if all.len() == 1 && bits.leading_ones() == bits.count_ones() => {
+                all.push(("cidr_netmask", bits.count_ones().to_string()));
+            }
+            (Some(_), _) => all.push(("broadcast", part.into())),
+            _ if part.parse::<u8>().is_ok() => all.push(("cidr_netmask", part.into())),
+            (_, Some((nic, label))) => all.extend([("nic", nic.into()), ("iflabel", label.into())]),
+            _ => all.push(("nic", part.into())),
+        }
+    }
+    Some(all)
+}
+
+/// The agent for one word of a line, and its parameters.
+fn agent(word: &str, builder: &mut Builder<'_>) -> Result<(String, Parameters), String> {
+    let (name, rest) = word.split_once("::").unwrap_or((word, ""));
+    let is_address = matches!(name, "IPaddr" | "IPaddr2" | "IPv6addr");
+    if let Some(parameters) = address(if is_address { rest } else { word }) {
+        return Ok(("ocf:plinth:IPaddr2".into(), parameters));
+    }
+    let arguments: Vec<&str> = rest.split("::").filter(|_| !rest.is_empty()).collect();
+    if let Some((_, agent, names)) =
+        AGENTS.iter().find(|(own, _, names)| *own == name && (1..=names.len()).contains(&arguments.len()))
+    {
+        let mut parameters: Parameters =
+            names.iter().copied().zip(arguments.iter().map(|&value| value.into())).collect();
+        if name == "LVM" {
+            parameters.extend([("vg_access_mode", "tagging".into()), ("tag", "plinth".into())]);
+            builder.plan.changed(format!(
+                "the volume group {rest} gets the tag plinth in the place of its own when it is started"
+            ));
+        }
+        if name == "ldirectord" && !rest.starts_with('/') {
+            parameters = vec![("configfile", format!("/etc/ha.d/{rest}"))];
+        }
+        return Ok(((*agent).into(), parameters));
+    }
+    let has = |folder: &str| builder.machine.root.join(folder).join(name).exists();
+    match arguments[..] {
+        [] if name.contains('/')
+            || name == "drbddisk"
+            || has("/etc/ha.d/resource.d") && !has("/etc/init.d") =>
+        {
+            Err("a script has to be in /etc/init.d, and drbddisk needs the name of its resource".into())
+        }
+        [] => Ok((format!("service:{name}"), Vec::new())),
+        _ if is_address => Err("its argument is no address".into()),
+        _ => Err("scripts get no arguments; an OCF agent takes them as parameters".into()),
+    }
+}
+
+/// A word of the file as a part of an id.
+fn plain(text: &str) -> String {
+    text.trim_matches('/')
+        .chars()
+        .take(40)
+        .map(|c| if c.is_ascii_alphanumeric() || "._".contains(c) { c } else { '-' })
+        .collect()
+}
+
+pub fn convert(input: &Input, fails_back: bool, builder: &mut Builder<'_>) -> Result<(), String> {
+    let lines = input.lines();
+    if lines.iter().map(|(_, line)| line.split_whitespace().count()).sum::<usize>() > PIECES_MAX {
+        return Err(format!("{} has more than {PIECES_MAX} words", input.name));
+    }
+    builder.change(|draft| {
+        draft.rm_mut().set("resource-stickiness", if fails_back { "0" } else { "INFINITY" });
+        // heartbeat waits for its scripts, and these may run fsck.
+        draft.set_op_default("timeout", "300s");
+    })?;
+    for (index, (number, line)) in (1..).zip(&lines) {
+        let at = format!("{}:{number}", input.name);
+        let words: Vec<&str> = line.split_whitespace().collect();
+        let node =
+            builder.draft.node(words[0]).ok_or_else(|| format!("{at}: {} is no node of ha.cf", words[0]))?;
+        group(builder, &format!("group{index}"), &node, &words[1..], &at)
+            .map_err(|why| format!("{at}: {why}"))?;
+    }
+    builder.plan.changed("as with heartbeat, no resource but a replica is monitored; `pcs resource op add ID monitor interval=10s` has one watched");
+    builder.plan.changed(
+        "a lost node's groups start elsewhere only once it is fenced, and a node whose stop fails is fenced",
+    );
+    Ok(())
+}
+
+fn group(builder: &mut Builder<'_>, id: &str, node: &str, words: &[&str], at: &str) -> Result<(), String> {
+    let (mut is_whole, mut replicas) = (true, Vec::new());
+    for word in words {
+        if let Some(resource) = word.strip_prefix("drbddisk::") {
+            replicas.push(replica(builder, resource)?);
+            continue;
+        }
+        let added = agent(word, builder).and_then(|(agent, parameters)| {
+            let kind = agent.rsplit(':').next().unwrap_or_default();
+            let about = parameters.iter().find(|(name, _)| ["ip", "directory", "vgname"].contains(name));
+            let own = format!("{id}-{}", plain(about.map_or(kind, |(_, value)| value)));
+            let member = primitive(&builder.draft.free_id(&own), &agent, &parameters);
+            builder.change(|draft| match draft.resource_mut(id) {
+                Ok(group) => group.push(member),
+                Err(_) => draft.add(Element::new("group").with("id", id).around(member)),
+            })
+        });
+        if let Err(why) = added {
+            // Its arguments may be passwords.
+            builder.plan.lost(format!("{at}: {}: {why}", word.split("::").next().unwrap_or_default()));
+            is_whole = false;
+        }
+    }
+    let has_members = builder.draft.resource(id).is_some();
+    builder.change(|draft| {
+        let location =
+            |rsc: &str| Element::new("location").with("rsc", rsc).with("node", node).with("score", SCORE);
+        let rm = draft.rm_mut();
+        for replica in &replicas {
+            if !has_members {
+                rm.push(location(replica).with("role", "Promoted"));
+                continue;
+            }
+            let together = Element::new("colocation").with("rsc", id).with("with-rsc", replica);
+            rm.push(together.with("with-rsc-role", "Promoted").with("score", "INFINITY"));
+            rm.push(
+                Element::new("order").with("first", replica).with("first-action", "promote").with("then", id),
+            );
+        }
+        if has_members {
+            rm.push(location(id));
+        }
+    })?;
+    if !is_whole {
+        builder.hold(id);
+    }
+    Ok(())
+}
+
+/// `drbddisk` only changed the role; the clone brings the resource up, too. Gives its id.
+fn replica(builder: &mut Builder<'_>, resource: &str) -> Result<String, String> {
+    let id = builder.draft.free_id(&format!("drbd-{}", plain(resource)));
+    let monitor = |interval| Element::new("op").with("name", "monitor").with("interval", interval);
+    // Both nodes are equally fit where both have the data, so that the group's wishes decide.
+    let parameters = [("drbd_resource", resource.into()), ("adjust_master_score", "0 0 1000 10000".into())];
+    let disk = primitive(&id, "ocf:plinth:drbd", &parameters)
+        .around(monitor("20s"))
+        .around(monitor("10s").with("role", "Promoted"));
+    let clone = Element::new("clone")
+        .with("id", &format!("{id}-clone"))
+        .with("promotable", "1")
+        .with("clone-max", "2");
+    builder.change(|draft| draft.add(clone.around(disk)))?;
+    Ok(format!("{id}-clone"))
+}

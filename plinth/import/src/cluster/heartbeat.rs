@@ -1,0 +1,85 @@
+//! heartbeat's ha.cf.
+
+use super::build::{Builder, Member, Members};
+use super::stonith;
+use crate::input::Input;
+use crate::plan::Plan;
+
+/// The parameters of `external/ipmi` in a line of ha.cf.
+const IPMI: [&str; 5] = ["hostname", "ipaddr", "userid", "passwd", "interface"];
+
+pub struct Heartbeat {
+    pub members: Members,
+    /// pacemaker has the resources.
+    pub has_crm: bool,
+    pub fails_back: bool,
+    /// The words after `stonith_host` and its node.
+    devices: Vec<Vec<String>>,
+}
+
+/// A time as cluster.conf takes it: heartbeat has fractions of seconds.
+fn time(word: &str) -> String {
+    match word.parse::<f64>() {
+        Ok(seconds) if word.contains('.') => format!("{:.0}ms", seconds * 1000.0),
+        _ => word.into(),
+    }
+}
+
+pub fn read(input: &Input, plan: &mut Plan) -> Result<Heartbeat, String> {
+    let members = Members { name: Some("linux-ha".into()), ..Members::default() };
+    let mut read = Heartbeat { members, has_crm: false, fails_back: true, devices: Vec::new() };
+    // heartbeat's own defaults.
+    read.members.set("cman", "port", "694");
+    read.members.set("heartbeat", "deadtime", "30");
+    let mut idle = Vec::new();
+    for (number, line) in input.lines() {
+        let words: Vec<&str> = line.split_whitespace().collect();
+        let (directive, at) = (words[0].to_lowercase(), format!("{}:{number}", input.name));
+        let is_on = |word: &str| base::switch(word).unwrap_or(true);
+        match (directive.as_str(), &words[1..]) {
+            ("node", names) => {
+                read.members.nodes.extend(names.iter().map(|name| Member { name: name.to_lowercase(), ..Member::default() }));
+            }
+            ("keepalive", [word]) => read.members.set("heartbeat", "keepalive", time(word)),
+            ("warntime", [word]) => read.members.set("heartbeat", "warntime", time(word)),
+            ("deadtime", [word]) => read.members.set("heartbeat", "deadtime", time(word)),
+            ("initdead", [word]) => read.members.set("heartbeat", "initdead", time(word)),
+            ("udpport", [port]) => read.members.set("cman", "port", *port),
+            ("cluster", [name]) => read.members.name = Some((*name).into()),
+            ("auto_failback", [word]) => read.fails_back = is_on(word),
+            ("nice_failback", [word]) => read.fails_back = !is_on(word),
+            ("crm" | "pacemaker", [word]) => read.has_crm = is_on(word),
+            ("keepalive" | "warntime" | "deadtime" | "initdead" | "udpport" | "auto_failback" | "nice_failback" | "crm" | "pacemaker", _) => {
+                return Err(format!("{at}: {directive} takes one value"));
+            }
+            ("stonith_host", [_, device @ ..]) => read.devices.push(device.iter().map(|word| (*word).into()).collect()),
+            ("stonith", [kind, ..]) => plan.lost(format!("{at}: stonith {kind}: make a fence device of it with `pcs stonith create`")),
+            ("bcast" | "mcast" | "ucast" | "udp" | "mcast6" | "ucast6", _) => plan.changed(
+                "nodes talk at the addresses of their names, whatever bcast, mcast and ucast say; an `altname` of each node is a second way",
+            ),
+            ("serial", _) => plan.lost(format!("{at}: there are no serial links")),
+            ("ping" | "ping_group" | "hbaping", _) => {
+                plan.lost(format!("{at}: {directive}: services do not move for a lost ping; monitor_link=1 of an address watches its cable"));
+            }
+            ("respawn" | "failfast", [_, program, ..]) => plan.lost(format!("{at}: {program} is not started")),
+            ("watchdog", _) => plan.lost(format!("{at}: watchdog: a node that hangs is fenced by the others")),
+            ("include", _) => return Err(format!("{at}: include is not followed: put the lines of that file in its place")),
+            _ => idle.push(directive),
+        }
+    }
+    plan.idle("heartbeat's settings without effect", idle);
+    if read.members.nodes.len() == 2 {
+        read.members.set_two_node();
+    }
+    Ok(read)
+}
+
+impl Heartbeat {
+    pub fn fence(&self, builder: &mut Builder<'_>) {
+        for (number, words) in (1..).zip(&self.devices) {
+            let Some((kind, values)) = words.split_first() else { continue };
+            let parameters = IPMI.iter().map(|name| (*name).to_owned()).zip(values.iter().cloned()).collect();
+            stonith::add(builder, &format!("stonith{number}"), kind, parameters, false);
+        }
+    }
+}

@@ -1,0 +1,221 @@
+//! Clusters of RHCS, heartbeat and corosync with pacemaker as cluster.conf.
+
+mod build;
+mod cib;
+mod commands;
+mod constraints;
+mod corosync;
+mod haresources;
+mod heartbeat;
+mod stonith;
+
+use ha_conf::Problem;
+use ha_conf::draft::{Draft, within};
+use ha_ctl::conf_file::CONFIG;
+
+use self::build::{Builder, Members};
+use crate::Machine;
+use crate::input::{self, Input, Kind, one};
+use crate::plan::Plan;
+
+/// rgmanager's resources that need no agent of its own.
+const BUILT_IN: [&str; 9] = ["service", "ip", "fs", "clusterfs", "netfs", "lvm", "drbd", "script", "action"];
+
+pub fn plan(inputs: &[Input], machine: &Machine, plan: &mut Plan) {
+    if let Err(why) = make(inputs, machine, plan) {
+        plan.error(why);
+    }
+}
+
+fn make(inputs: &[Input], machine: &Machine, plan: &mut Plan) -> Result<(), String> {
+    let kinds = [
+        Kind::ClusterConf,
+        Kind::Corosync,
+        Kind::HaCf,
+        Kind::Cib,
+        Kind::Commands,
+        Kind::Haresources,
+        Kind::Authkeys,
+    ];
+    let [rhcs, corosync, ha_cf, cib, commands, mut haresources, authkeys] =
+        kinds.map(|kind| one(inputs, kind, plan));
+    if let Some(keys) = authkeys {
+        plan.changed(format!(
+            "{} is not used: all messages are encrypted, by a key of the cluster's own",
+            keys.name
+        ));
+    }
+    let heartbeat = ha_cf.map(|input| heartbeat::read(input, plan)).transpose()?;
+    if let Some(input) =
+        haresources.take_if(|_| heartbeat.as_ref().is_some_and(|heartbeat| heartbeat.has_crm))
+    {
+        plan.changed(format!(
+            "{} is not used, as with heartbeat: ha.cf says that pacemaker has the resources",
+            input.name
+        ));
+    }
+    for rivals in [
+        [rhcs, corosync, ha_cf],
+        [rhcs, cib, commands],
+        [rhcs, cib, haresources],
+        [None, commands, haresources],
+    ] {
+        if let [first, second, ..] = rivals.into_iter().flatten().collect::<Vec<_>>()[..] {
+            return Err(format!(
+                "{} and {} are not of one cluster: name the files of one",
+                first.name, second.name
+            ));
+        }
+    }
+    if let Some(input) = rhcs {
+        return of_rhcs(input, machine, plan);
+    }
+    let document = cib.map(cib::open).transpose()?;
+    let (mut members, old) = match (corosync, &heartbeat, &document, commands.or(haresources)) {
+        (Some(input), ..) => (corosync::read(input, plan)?, "pacemaker corosync pcsd"),
+        (_, Some(heartbeat), ..) => (heartbeat.members.clone(), "heartbeat"),
+        (_, _, Some(_), _) => {
+            plan.changed(
+                "without corosync.conf the nodes are those of the CIB, and times and quorum are the defaults",
+            );
+            (Members::default(), "pacemaker corosync pcsd")
+        }
+        (.., Some(input)) => {
+            return Err(format!(
+                "{} does not name the nodes: give corosync.conf or ha.cf as well",
+                input.name
+            ));
+        }
+        _ => return Ok(()),
+    };
+    document.iter().for_each(|document| cib::complete(document, &mut members, plan));
+    let mut builder = Builder::new(members, machine, plan)?;
+    heartbeat.iter().for_each(|heartbeat| heartbeat.fence(&mut builder));
+    match (&document, commands, haresources) {
+        (Some(document), ..) => cib::convert(document, &mut builder)?,
+        (_, Some(input), _) => commands::convert(input, &mut builder)?,
+        (.., Some(input)) => {
+            haresources::convert(input, heartbeat.is_none_or(|heartbeat| heartbeat.fails_back), &mut builder)?
+        }
+        _ => builder.plan.changed("the cluster has no resources: neither a CIB nor haresources was read"),
+    }
+    let mut draft = builder.draft;
+    let names = draft.rm().children().filter(|child| ha_conf::draft::is_resource(child));
+    names.for_each(|resource| plan.carried(format!("{} {}", resource.tag(), resource.id())));
+    draft.set_version(1);
+    conclude(draft, "the new cluster.conf", old, machine, plan)
+}
+
+fn of_rhcs(input: &Input, machine: &Machine, plan: &mut Plan) -> Result<(), String> {
+    let open = |text: &str| Draft::open(text).map_err(|problem| format!("{}: {problem}", input.name));
+    let mut draft = open(&input.text)?;
+    if draft.nodes().any(|node| node.get("nodeid").is_none()) {
+        let (text, given) =
+            ha_conf::add_node_ids(&input.text, 1).map_err(|e| format!("{}: {e}", input.name))?;
+        plan.idle("nodes get ids", given.iter().map(|(name, id)| format!("{name} {id}")));
+        draft = open(&text)?;
+    }
+    if draft.devices().any(|device| device.text("agent") == "fence_pcmk") {
+        return Err(format!(
+            "{} leaves fencing and resources to pacemaker (fence_pcmk): name the CIB in its place",
+            input.name
+        ));
+    }
+    conclude(draft, &input.name, "rgmanager gfs2 clvmd cman", machine, plan)
+}
+
+/// Has the daemon's readers judge `draft`, and puts it in the place of the node's file. `old`: the services that ran it.
+fn conclude(
+    mut draft: Draft,
+    name: &str,
+    old: &str,
+    machine: &Machine,
+    plan: &mut Plan,
+) -> Result<(), String> {
+    let path = machine.root.join(CONFIG);
+    if let Some(present) =
+        input::bytes(&path).ok().and_then(|bytes| Draft::open(&input::decoded(&bytes)).ok())
+    {
+        // Nodes go by the file with the greatest version.
+        let own = draft.version();
+        draft.set_version(present.version());
+        draft = if draft.cluster() == present.cluster() {
+            present
+        } else {
+            draft.set_version(own.max(present.version().saturating_add(1)));
+            draft
+        };
+    }
+    let text = draft.text()?;
+    let placed = |problem: &Problem| format!("{name}: {problem}");
+    let (file, services) = match ha_conf::read(&text).and_then(|file| Ok((file, ha_conf::rm::read(&text)?))) {
+        Ok(both) => both,
+        Err(problems) => {
+            problems.iter().for_each(|problem| plan.error(placed(problem)));
+            return Ok(());
+        }
+    };
+    let nodes: Vec<&str> = file.conf.nodes.iter().map(|node| node.name.as_str()).collect();
+    plan.carried(format!("cluster {} of {}", file.conf.name, nodes.join(", ")));
+    draft.devices().for_each(|device| {
+        plan.carried(format!("fence device {} ({})", device.text("name"), device.text("agent")))
+    });
+    let trees = draft.rm().children().filter(|child| matches!(child.tag(), "service" | "vm"));
+    trees.for_each(|tree| plan.carried(format!("{} {}", tree.tag(), tree.text("name"))));
+    [file.notes, services.notes, services.warnings]
+        .iter()
+        .flatten()
+        .for_each(|problem| plan.changed(placed(problem)));
+    plan.to_do(format!("stop the old cluster on ALL nodes, and disable it ({old}): two managers would start each service twice"));
+    let agents = ha_conf::check_agents(&text, |parameters| {
+        machine.fence_agent(parameters.get("agent").map_or("", String::as_str))
+    });
+    file.warnings
+        .iter()
+        .chain(&agents)
+        .for_each(|problem| plan.to_do(format!("fencing: {}", problem.message)));
+    resource_agents(&draft, &services.rm, machine, plan);
+    let key =
+        if machine.root.join("/etc/cluster/key").exists() { "" } else { "`plinth keygen` on one node; " };
+    plan.to_do(format!("{key}copy /etc/cluster/key and /etc/cluster/cluster.conf to all other nodes"));
+    plan.at_last("start plinthd on all nodes, and try `plinth fence --drill`");
+    plan.write(path, text);
+    Ok(())
+}
+
+/// Says which of them are not on this machine.
+fn resource_agents(draft: &Draft, rm: &ha_conf::rm::Rm, machine: &Machine, plan: &mut Plan) {
+    for element in rm
+        .definitions
+        .iter()
+        .map(|definition| &definition.element)
+        .filter(|element| !BUILT_IN.contains(&element.as_str()))
+    {
+        plan.to_do(format!(
+            "keep rgmanager's /usr/share/cluster/{element}.sh on all nodes: Plinth does not bring it"
+        ));
+    }
+    for agent in
+        within(draft.rm()).iter().filter_map(|resource| resource.get("agent")).filter(|_| machine.is_real)
+    {
+        let is_there = match agent.split(':').collect::<Vec<_>>()[..] {
+            ["ocf", "linbit", "drbd"] | ["ocf", "pacemaker", "controld"] | ["systemd" | "service", _] => true,
+            ["ocf", provider, name] => {
+                ha_agents::list(&machine.root, "ocf", Some(provider)).iter().any(|own| own == name)
+            }
+            [standard, name] => ha_agents::list(&machine.root, standard, None).iter().any(|own| own == name),
+            _ => false,
+        };
+        if !is_there {
+            plan.to_do(format!("install the agent {agent} on all nodes: this one does not have it"));
+        }
+    }
+}
+
+impl Machine {
+    /// Any other program would be run for the question.
+    fn fence_agent(&self, name: &str) -> ha_conf::Known {
+        let is_agent = name.rsplit('/').next().is_some_and(|file| file.starts_with("fence_"));
+        if self.is_real && is_agent { ha_engine::describe_agent(name) } else { ha_conf::Known::Silent }
+    }
+}

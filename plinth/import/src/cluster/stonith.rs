@@ -1,0 +1,110 @@
+//! pacemaker's and heartbeat's fence devices. One that might say "off" of a node which it did not reach is left out: the cluster then
+//! waits for a person.
+
+use super::build::Builder;
+
+pub type Pairs = Vec<(String, String)>;
+
+/// Agents that find a node by its name alone.
+const BY_NAME: [&str; 4] = ["fence_scsi", "fence_sbd", "fence_kdump", "fence_plinth"];
+const HOSTS: [&str; 2] = ["pcmk_host_list", "pcmk_host_map"];
+
+/// cluster-glue's plugin for IPMI as the fence agent.
+fn of_ipmi(parameters: Pairs) -> Pairs {
+    let one = |(name, value): (String, String)| {
+        let (name, value) = match name.as_str() {
+            "hostname" => ("pcmk_host_list", value),
+            "userid" => ("login", value),
+            "priv" => ("privlvl", value.to_lowercase()),
+            "interface" => ("lanplus", u8::from(value == "lanplus").to_string()),
+            other => (other, value),
+        };
+        (name.to_owned(), value)
+    };
+    parameters.into_iter().map(one).collect()
+}
+
+pub fn add(builder: &mut Builder<'_>, id: &str, agent: &str, parameters: Pairs, unfences: bool) {
+    let before = builder.draft.clone();
+    if let Err(why) = try_to_add(builder, id, agent, parameters, unfences) {
+        builder.draft = before;
+        builder.plan.lost(format!("fence device {id}: {why}"));
+    }
+}
+
+fn try_to_add(
+    builder: &mut Builder<'_>,
+    id: &str,
+    agent: &str,
+    parameters: Pairs,
+    unfences: bool,
+) -> Result<(), String> {
+    let (agent, parameters) = match agent {
+        "external/ipmi" => ("fence_ipmilan", of_ipmi(parameters)),
+        _ if agent.starts_with("fence_") => (agent, parameters),
+        _ => {
+            return Err(format!(
+                "{agent} is a plugin of cluster-glue; `pcs stonith create` takes an agent of fence-agents for it"
+            ));
+        }
+    };
+    let has_hosts =
+        parameters.iter().any(|(name, value)| HOSTS.contains(&name.as_str()) && !value.trim().is_empty());
+    let mut words = ["pcs", "stonith", "create", id, agent].map(String::from).to_vec();
+    words.extend(parameters.iter().map(|(name, value)| format!("{name}={value}")));
+    if unfences {
+        words.extend(["meta".into(), "provides=unfencing".into()]);
+    }
+    let warnings = builder.pcs(&words)?;
+    if !has_hosts && !finds_nodes(builder, id) {
+        return Err(format!(
+            "pacemaker asked {agent} whom it can fence, and here that has to be said: give it pcmk_host_list or pcmk_host_map"
+        ));
+    }
+    // What the agent lacks is said of the whole file.
+    let is_own = |warning: &&String| warning.contains("is left out");
+    warnings
+        .iter()
+        .filter(is_own)
+        .for_each(|warning| builder.plan.changed(format!("fence device {id}: {warning}")));
+    Ok(())
+}
+
+/// Whether a device that is told of no nodes can tell them apart.
+fn finds_nodes(builder: &Builder<'_>, id: &str) -> bool {
+    let uses = builder.draft.fenced_by(id);
+    let has_ports = uses.iter().all(|(_, uses)| uses.iter().all(|used| used.get("port").is_some()));
+    // A machine's own controller takes its address for the port, and switches that machine whatever it is told.
+    let is_switch = |agent: &str| match builder.machine.fence_agent(agent) {
+        ha_conf::Known::Told(metadata) => {
+            metadata.parameters.iter().all(|parameter| parameter.name != "port_as_ip")
+        }
+        _ => false,
+    };
+    builder.draft.device(id).is_some_and(|device| {
+        BY_NAME.contains(&device.text("agent")) || has_ports && is_switch(device.text("agent"))
+    })
+}
+
+/// A level of one node. Of one that is not whole no device may count alone: it may be one of two supplies.
+pub fn add_level(builder: &mut Builder<'_>, node: &str, index: &str, devices: &str) {
+    let names: Vec<&str> = devices.split([',', ' ']).filter(|name| !name.is_empty()).collect();
+    let fences =
+        |name: &&str| builder.draft.fenced_by(name).iter().any(|(own, _)| base::text::same_name(own, node));
+    let added = match names.iter().find(|name| !fences(name)) {
+        Some(name) => Err(format!("{name} does not fence it")),
+        None => {
+            builder.pcs(&["pcs", "stonith", "level", "add", index, node, &names.join(",")].map(String::from))
+        }
+    };
+    if let Err(why) = added {
+        builder.plan.lost(format!("fencing level {index} of {node}, with all of its devices: {why}"));
+        if let Some(node) = builder.draft.node(node) {
+            let levels = builder.draft.levels();
+            let is_alone =
+                |name: &&str| !levels.iter().any(|(own, _, devices)| *own == node && devices.contains(name));
+            let alone: Vec<&str> = names.into_iter().filter(is_alone).collect();
+            alone.iter().for_each(|name| builder.draft.spare(&node, name));
+        }
+    }
+}

@@ -1,0 +1,206 @@
+//! drbd.conf is read as it is, and so are metadata of 8.4: what is left to do is to look whether that holds here. Disks are only read.
+
+use replicator_conf::options::{Section, idle};
+use replicator_conf::{
+    Configuration, Family, MetaDisk, Node, Reading, Resource, Volume, dump, dump_resource,
+};
+use replicator_ctl::{main_file, own_hosts, read_files, superblock_at};
+use replicator_ondisk::{DiskState, Flags, Place, Superblock, SuperblockError};
+
+use crate::Machine;
+use crate::input::{Input, Kind};
+use crate::plan::Plan;
+
+/// Of DRBD 9, where 8.4 has its own.
+const MAGIC_V09: u32 = 0x8374_026d;
+const NOBODY: Node<'_> = Node { name: "", has_address: &|_| false };
+/// Handlers that change pacemaker's CIB or ask heartbeat.
+const OTHER_CLUSTERS: [&str; 6] = [
+    "crm-fence-peer",
+    "crm-unfence-peer",
+    "drbd-peer-outdater",
+    "outdate-peer",
+    "stonith_admin",
+    "rhcs_fence",
+];
+
+pub fn plan(inputs: &[Input], machine: &Machine, plan: &mut Plan) {
+    let given = inputs.iter().filter(|input| input.kind == Kind::Drbd);
+    let given: Vec<String> = given.map(|input| input.path.to_string_lossy().into_owned()).collect();
+    if given.is_empty() {
+        return;
+    }
+    let Reading { configuration, warnings } = match settle(&given, machine, plan) {
+        Ok(reading) => reading,
+        Err(problems) => return problems.iter().for_each(|problem| plan.error(without_secret(problem))),
+    };
+    warnings.iter().for_each(|warning| plan.changed(without_secret(&warning.to_string())));
+    if configuration.resources.is_empty() {
+        return plan.carried(format!("{} has no resource", given.join(", ")));
+    }
+    let own = own_hosts(configuration.clone(), machine.variables.get("__DRBD_NODE__").cloned());
+    let own = own.map_err(|why| plan.error(why)).unwrap_or_default();
+    plan.to_do("on each node of DRBD, the secondary first: stop what uses the devices, then `drbdadm down all` with DRBD's own drbdadm, and `systemctl disable drbd`");
+    for resource in &configuration.resources {
+        let name = &resource.name;
+        if let Some(why) = obstacle(resource) {
+            plan.lost(format!(
+                "resource {name} ({}): {why}; leave it to the kernel, in a file of its own",
+                resource.place
+            ));
+            continue;
+        }
+        options(&configuration, resource, plan);
+        match own.iter().find(|(own, _)| own == name) {
+            Some((_, host)) => host.volumes.iter().for_each(|volume| metadata(name, volume, machine, plan)),
+            None => plan.changed(format!(
+                "resource {name} has no host that is this machine: its metadata were not looked at"
+            )),
+        }
+    }
+    plan.at_last("with plinthd running, `drbdadm up all` with Plinth's drbdadm, and `systemctl enable plinth-drbd` unless a cluster brings the resources up");
+}
+
+/// The reader shows a value that it refuses.
+fn without_secret(problem: &str) -> String {
+    match problem.split_once(": ") {
+        Some((place, rest)) if rest.contains("shared-secret") && rest.contains('\'') => {
+            format!(
+                "{place}: this is no shared-secret: a text of at most 64 bytes, in double quotes, is right"
+            )
+        }
+        _ => problem.into(),
+    }
+}
+
+/// The configuration that the machine is to have; it is written where the machine's own does not have all of `given`.
+fn settle(given: &[String], machine: &Machine, plan: &mut Plan) -> Result<Reading, Vec<String>> {
+    let root = &machine.root;
+    let main = main_file(root);
+    let main_name: Vec<String> = main.iter().map(|path| path.to_string_lossy().into_owned()).collect();
+    let alone = read_files(root, given)?;
+    let reading = match main.is_some().then(|| read_files(root, &main_name)).transpose()? {
+        None => alone,
+        Some(present) => {
+            let (new, old) = (&alone.configuration, &present.configuration);
+            let is_there = |r: &Resource| {
+                old.resource(&r.name).is_some_and(|old| {
+                    plain(&dump_resource(old, &NOBODY)) == plain(&dump_resource(r, &NOBODY))
+                })
+            };
+            let common = |c: &Configuration| {
+                dump(&Configuration { file: String::new(), resources: Vec::new(), ..c.clone() }, &NOBODY)
+            };
+            if new.resources.iter().all(is_there) && (new.common.is_none() || common(new) == common(old)) {
+                return Ok(present);
+            }
+            if old.resources.is_empty() { alone } else { read_files(root, &[&main_name, given].concat())? }
+        }
+    };
+    let text = plain(&dump(&reading.configuration, &NOBODY));
+    let source = replicator_conf::Source { name: "the new drbd.conf".into(), text: text.clone() };
+    replicator_conf::read(source, &mut |_, _| Ok(Vec::new()))
+        .map_err(|all| all.iter().map(ToString::to_string).collect::<Vec<_>>())?;
+    plan.changed(
+        "the new drbd.conf is one file: it has what the given ones include, and none of their comments",
+    );
+    plan.write(main.unwrap_or_else(|| root.join("/etc/drbd.conf")), text);
+    Ok(reading)
+}
+
+/// A dump without its comments, which say where things came from and whom they are for.
+fn plain(dumped: &str) -> String {
+    dumped.lines().filter(|line| !line.starts_with('#')).flat_map(|line| [line, "\n"]).collect()
+}
+
+fn obstacle(resource: &Resource) -> Option<String> {
+    let family = resource
+        .hosts
+        .iter()
+        .map(|host| host.address.family)
+        .find(|f| matches!(f, Family::Sdp | Family::Ssocks));
+    match resource.hosts.len() {
+        _ if resource.is_stacked() => {
+            Some("it is stacked on another one for a third node, and Plinth replicates between two".into())
+        }
+        _ if resource.hosts.iter().any(|host| host.proxy.is_some()) => Some("there is no DRBD Proxy".into()),
+        nodes @ 3.. => Some(format!("it has {nodes} nodes, and Plinth replicates between two")),
+        _ => family.map(|family| format!("there is TCP, and no {}", family.name())),
+    }
+}
+
+fn options(configuration: &Configuration, resource: &Resource, plan: &mut Plan) {
+    let name = &resource.name;
+    let addresses: Vec<String> = resource.hosts.iter().map(|host| host.address.to_string()).collect();
+    plan.carried(format!("resource {name}, between {}", addresses.join(" and ")));
+    let settings = [Section::Net, Section::Disk, Section::Options]
+        .map(|section| configuration.settings(resource, section));
+    let unused = settings.iter().flatten().filter(|setting| idle(setting.option).is_some());
+    plan.idle(&format!("resource {name}: without effect"), unused.map(|setting| setting.option.name));
+    for handler in configuration.settings(resource, Section::Handlers) {
+        if let Some(program) = OTHER_CLUSTERS.iter().find(|program| handler.value.contains(**program)) {
+            plan.changed(format!(
+                "{}: {program} works with its own cluster manager only. Take the handler out when the nodes are a cluster of Plinth, which fences by itself",
+                handler.place
+            ));
+        }
+    }
+}
+
+/// Whether a /proc/drbd has the minor with a disk or a connection.
+fn is_listed(machine: &Machine, file: &str, minor: u32) -> bool {
+    let text = std::fs::read_to_string(machine.root.join(file)).unwrap_or_default();
+    text.lines()
+        .any(|line| line.trim_start().starts_with(&format!("{minor}: cs:")) && !line.contains("Unconfigured"))
+}
+
+fn metadata(resource: &str, volume: &Volume, machine: &Machine, plan: &mut Plan) {
+    let (disk, place) = match &volume.meta_disk {
+        MetaDisk::Internal => (&volume.disk, Place::Internal),
+        MetaDisk::Whole(disk) => (disk, Place::Flexible),
+        MetaDisk::Indexed(disk, index) => (disk, Place::Indexed(*index)),
+    };
+    let (minor, what) = (volume.device.minor, format!("{resource}/{} on {disk}", volume.number));
+    if is_listed(machine, "/run/plinth/proc/drbd", minor)
+        && tool::view::<serde_json::Value>(&machine.root, "status").is_ok()
+    {
+        return plan.carried(format!("{what}: Plinth has it already"));
+    }
+    // The module of DRBD 9 lists nothing in /proc/drbd.
+    let in_kernel = is_listed(machine, "/proc/drbd", minor)
+        || machine.root.join(format!("/sys/block/drbd{minor}")).exists();
+    let (block, bytes) = match superblock_at(disk, place) {
+        Ok(found) => found,
+        Err(why) => {
+            return plan.lost(format!("{resource}/{}: its metadata cannot be read: {why}", volume.number));
+        }
+    };
+    match Superblock::decode(&block, place, bytes) {
+        Err(SuperblockError::Magic(MAGIC_V09)) => plan.lost(format!(
+            "{what}: the metadata are DRBD 9's (v09), and Plinth reads v08. With the resource down on both nodes, DRBD's own `drbdmeta {minor} v08 {disk} {place} create-md` offers to convert those of two nodes; save them first with its dump-md"
+        )),
+        Err(SuperblockError::Magic(_)) => plan.lost(format!(
+            "{what}: there are no metadata. If the disk has grown, `drbdadm check-resize {resource}` finds them; if it is new, `drbdadm create-md {resource}` makes them"
+        )),
+        Err(e) => plan.lost(format!("{what}: {e}")),
+        Ok((superblock, _)) if in_kernel => {
+            plan.carried(format!("{what}: metadata v08, generation {:016X}", superblock.current));
+            plan.to_do(format!("{what} is IN USE by the kernel's DRBD: Plinth must not bring it up before the kernel has taken it down"));
+        }
+        Ok((superblock, _)) => state(&what, &superblock, plan),
+    }
+}
+
+fn state(what: &str, superblock: &Superblock, plan: &mut Plan) {
+    let state = superblock.disk_state();
+    plan.carried(format!("{what}: metadata v08, {state}, generation {:016X}", superblock.current));
+    let has = |flag| superblock.flags.has(flag);
+    if superblock.is_attached || has(Flags::PRIMARY) || has(Flags::CRASHED_PRIMARY) {
+        plan.changed(format!(
+            "{what} is unclean: it was not taken down in order. `drbdadm up` applies its activity log, and what was written last is copied again"
+        ));
+    }
+    if matches!(state, DiskState::Inconsistent | DiskState::Outdated) {
+        plan.changed(format!("{what} is {state}: it needs its peer before it can be primary"));
+    }
+}

@@ -1,0 +1,287 @@
+//! The files that are imported: where they usually are, and what each is by its content.
+
+use std::io::{self, Read};
+use std::path::{Path, PathBuf};
+use std::sync::LazyLock;
+
+use base::Root;
+use regex_lite::Regex;
+use serde::Serialize;
+use tool::Terminal;
+
+use crate::Machine;
+use crate::plan::Plan;
+use crate::targets::TARGETS_CONF;
+
+const BYTES_MAX: u64 = 16 << 20;
+const LIO: [&str; 2] = ["/etc/rtslib-fb-target/saveconfig.json", "/etc/target/saveconfig.json"];
+const COROSYNC: [&str; 1] = ["/etc/corosync/corosync.conf"];
+const CIB: [&str; 2] = ["/var/lib/pacemaker/cib/cib.xml", "/var/lib/heartbeat/crm/cib.xml"];
+const HEARTBEAT: [&str; 2] = ["/etc/ha.d/ha.cf", "/etc/heartbeat/ha.cf"];
+/// A target of Plinth has run where this is.
+const INSTANCE: &str = "/var/lib/plinth/instance-id";
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Kind {
+    Lio,
+    TargetsConf,
+    TgtDump,
+    TgtShow,
+    Drbd,
+    ClusterConf,
+    HaCf,
+    Haresources,
+    Authkeys,
+    Corosync,
+    Cib,
+    Commands,
+}
+
+impl Kind {
+    pub fn about(self) -> &'static str {
+        match self {
+            Kind::Lio => "LIO's configuration",
+            Kind::TargetsConf => "tgt's configuration",
+            Kind::TgtDump => "a dump of tgt-admin",
+            Kind::TgtShow => "what a tgtd has",
+            Kind::Drbd => "DRBD's configuration",
+            Kind::ClusterConf => "a cluster.conf",
+            Kind::HaCf => "heartbeat's cluster",
+            Kind::Haresources => "heartbeat's resources",
+            Kind::Authkeys => "heartbeat's keys",
+            Kind::Corosync => "corosync's cluster",
+            Kind::Cib => "pacemaker's CIB",
+            Kind::Commands => "commands of pcs",
+        }
+    }
+
+    fn of(text: &str) -> Option<Kind> {
+        // The first that fits.
+        const MARKS: [(Kind, &str); 11] = [
+            (Kind::Lio, r#"\A\s*\{[\s\S]*"(storage_objects|fabric_modules|tpgs)""#),
+            (Kind::Cib, r"\A\s*<(?:[?!][^>]*>[\s\S]*?<)?(cib|configuration)[\s>]"),
+            (Kind::ClusterConf, r"\A\s*<(?:[?!][^>]*>[\s\S]*?<)?cluster[\s>]"),
+            (Kind::TgtShow, r"(?m)^Target \d+: \S"),
+            (Kind::Commands, r"(?m)^\s*pcs\s"),
+            (Kind::TargetsConf, r"(?mi)^\s*(<target\s|default-driver\s|include\s+[^;\n]*$)"),
+            (Kind::Corosync, r"(?m)^\s*(totem|nodelist)\s*\{"),
+            (Kind::Drbd, r#"(?m)^\s*((resource\s+\S+|global|common)\s*(#.*\s*)*\{|include\s+".*;)"#),
+            (
+                Kind::HaCf,
+                r"(?mi)^\s*(keepalive|deadtime|auto_failback|[bmu]cast|udpport|autojoin|node)\s+[^:\s]+(\s|$)",
+            ),
+            (Kind::Authkeys, r"(?m)^\s*auth\s+\d+\s*(#|$)"),
+            (Kind::Haresources, r"\A(\s*(#.*)?\n)*\s*[\w.-]+\s+(\\\n\s*)?[\w/][^\s=]*(\s|::|$)"),
+        ];
+        static RULES: LazyLock<Vec<Regex>> = LazyLock::new(|| {
+            MARKS.iter().map(|(_, mark)| Regex::new(mark).expect("the marks are constant")).collect()
+        });
+        let (kind, _) = MARKS[RULES.iter().position(|rule| rule.is_match(text))?];
+        Some(if kind == Kind::TargetsConf && is_dump(text) { Kind::TgtDump } else { kind })
+    }
+}
+
+/// Whether it has nothing but what a stock `tgt-admin --dump` writes.
+fn is_dump(text: &str) -> bool {
+    const WORDS: [&str; 7] = [
+        "default-driver",
+        "driver",
+        "<target",
+        "</target>",
+        "backing-store",
+        "initiator-address",
+        "initiator-name",
+    ];
+    let is_dumped = |line: &str| {
+        line.ends_with(crate::targets::NO_PASSWORD)
+            || line.split_whitespace().next().is_none_or(|word| WORDS.contains(&word))
+    };
+    text.trim_start().starts_with("default-driver") && text.lines().map(str::trim).all(is_dumped)
+}
+
+pub struct Input {
+    pub path: PathBuf,
+    /// For people.
+    pub name: String,
+    pub kind: Kind,
+    /// Its lines end with LF, unless it is a cluster.conf: that stays as it is.
+    pub text: String,
+}
+
+impl Input {
+    pub fn of(path: &Path, bytes: &[u8]) -> Result<Input, String> {
+        let whole = decoded(bytes);
+        let text = whole.trim_start_matches('\u{feff}').replace("\r\n", "\n").replace('\r', "\n");
+        let name = path.display().to_string();
+        if text.trim().is_empty() {
+            return Err(format!("{name} is empty"));
+        }
+        let text: String = text.lines().flat_map(|line| [line.trim_end(), "\n"]).collect();
+        // Any sentence looks like a line of haresources.
+        let is_plausible =
+            |kind: &Kind| *kind != Kind::Haresources || name.contains("haresources") || has_resource(&text);
+        let kind = Kind::of(&text).filter(is_plausible).ok_or_else(|| {
+            format!("{name} is none of saveconfig.json, targets.conf, tgt's dump or show, drbd.conf, cluster.conf, ha.cf, haresources, authkeys, corosync.conf, a CIB or commands of pcs")
+        })?;
+        Ok(Input {
+            path: path.into(),
+            name,
+            kind,
+            text: if kind == Kind::ClusterConf { whole } else { text },
+        })
+    }
+
+    fn read(path: &Path) -> Result<Input, String> {
+        let bytes = bytes(path).map_err(|e| format!("{}: {e}", path.display()))?;
+        Input::of(&std::path::absolute(path).unwrap_or_else(|_| path.into()), &bytes)
+    }
+
+    /// Whether it is the file at `path`, by whatever name.
+    pub fn is_at(&self, path: &Path) -> bool {
+        std::fs::canonicalize(path)
+            .is_ok_and(|path| std::fs::canonicalize(&self.path).is_ok_and(|own| own == path))
+    }
+
+    /// Lines that say something, with their numbers; `\` continues one.
+    pub fn lines(&self) -> Vec<(usize, String)> {
+        let (mut all, mut goes_on) = (Vec::<(usize, String)>::new(), false);
+        for (at, line) in self.text.lines().enumerate() {
+            let line = line.split('#').next().unwrap_or_default().trim();
+            let words = line.trim_end_matches('\\');
+            match all.last_mut().filter(|_| goes_on) {
+                Some((_, whole)) => whole.extend([" ", words]),
+                None => all.push((at + 1, words.into())),
+            }
+            goes_on = line.ends_with('\\');
+        }
+        all.retain(|(_, line)| !line.trim().is_empty());
+        all
+    }
+}
+
+fn has_resource(text: &str) -> bool {
+    let is_address =
+        |word: &str| word.split('/').next().is_some_and(|ip| ip.parse::<std::net::Ipv4Addr>().is_ok());
+    let lines = text.lines().filter(|line| !line.trim_start().starts_with('#'));
+    lines.flat_map(str::split_whitespace).any(|word| word.contains("::") || is_address(word))
+}
+
+pub fn bytes(path: &Path) -> io::Result<Vec<u8>> {
+    let mut bytes = Vec::new();
+    std::fs::File::open(path)?.take(BYTES_MAX + 1).read_to_end(&mut bytes)?;
+    if bytes.len() as u64 > BYTES_MAX {
+        return Err(io::Error::other(format!("it has more than {BYTES_MAX} bytes")));
+    }
+    Ok(bytes)
+}
+
+/// Bytes that are no text do no harm in comments; a plan refuses to write them.
+pub fn decoded(bytes: &[u8]) -> String {
+    ha_conf::text(bytes).unwrap_or_else(|_| String::from_utf8_lossy(bytes).into_owned())
+}
+
+/// The one input of a kind.
+pub fn one<'a>(inputs: &'a [Input], kind: Kind, plan: &mut Plan) -> Option<&'a Input> {
+    let mut all = inputs.iter().filter(|input| input.kind == kind);
+    let first = all.next()?;
+    if let Some(second) = all.next() {
+        plan.error(format!("{} and {} are both {}: name one of them", first.name, second.name, kind.about()));
+    }
+    Some(first)
+}
+
+pub fn named(paths: &[PathBuf], plan: &mut Plan) -> Vec<Input> {
+    let mut all: Vec<Input> = Vec::new();
+    for path in paths {
+        match Input::read(path) {
+            Ok(_) if all.iter().any(|other| other.is_at(path)) => {}
+            Ok(input) => all.push(input),
+            Err(why) => plan.error(why),
+        }
+    }
+    all
+}
+
+/// What is at the usual places.
+pub fn find(machine: &Machine, plan: &mut Plan) -> Vec<Input> {
+    let root = &machine.root;
+    // What may not be looked at is an error, not absent.
+    let first = |places: &[&str]| {
+        places.iter().map(|place| root.join(place)).find(|path| path.try_exists().unwrap_or(true))
+    };
+    let mut found: Vec<(PathBuf, Kind)> = Vec::new();
+    found.extend(first(&LIO).map(|path| (path, Kind::Lio)));
+    let running = running_tgtd(machine);
+    match first(&[TARGETS_CONF]) {
+        Some(path) if running.is_none() && root.join(INSTANCE).exists() => plan.changed(format!(
+            "{0} stays as it is: Plinth has served this machine's targets already. If initiators know them from tgt, say `plinth import {0}`",
+            path.display()
+        )),
+        path => found.extend(path.map(|path| (path, Kind::TargetsConf))),
+    }
+    found.extend(replicator_ctl::main_file(root).map(|path| (path, Kind::Drbd)));
+    let mut older: Vec<(PathBuf, Kind)> = Vec::new();
+    older.extend(first(&COROSYNC).map(|path| (path, Kind::Corosync)));
+    if let Some(path) = first(&HEARTBEAT) {
+        let beside = [("haresources", Kind::Haresources), ("authkeys", Kind::Authkeys)];
+        older.push((path.clone(), Kind::HaCf));
+        older.extend(
+            beside
+                .map(|(name, kind)| (path.with_file_name(name), kind))
+                .into_iter()
+                .filter(|(path, _)| path.exists()),
+        );
+    }
+    older.extend(first(&CIB).map(|path| (path, Kind::Cib)));
+    if let Some(path) = first(&[ha_ctl::conf_file::CONFIG]) {
+        let what = format!("{} is there, so these are not read unless they are named", path.display());
+        plan.idle(&what, older.drain(..).map(|(path, _)| path.display().to_string()));
+        found.push((path, Kind::ClusterConf));
+    }
+    let mut all = Vec::new();
+    for (path, kind) in found.into_iter().chain(older) {
+        match bytes(&path) {
+            Ok(bytes) if bytes.trim_ascii().is_empty() => {}
+            // Its place says what it is, also where it has nothing but comments.
+            Ok(bytes) => all.push(match Input::of(&path, &bytes) {
+                Ok(input) => Input { kind, ..input },
+                Err(_) => Input { name: path.display().to_string(), path, kind, text: decoded(&bytes) },
+            }),
+            Err(e) => plan.error(format!("{}: {e}", path.display())),
+        }
+    }
+    all.extend(running);
+    all
+}
+
+/// What a stock tgtd says of itself, where one answers.
+fn running_tgtd(machine: &Machine) -> Option<Input> {
+    let show = |more: &[&str]| {
+        let words = ["tgtadm", "--lld", "iscsi", "--op", "show", "--mode"].iter().chain(more);
+        let words: Vec<String> = words.map(|word| (*word).to_owned()).collect();
+        let (code, out, _) = Terminal::capture(&machine.root, "", |t| {
+            t.variables.clone_from(&machine.variables);
+            target_ctl::run_tgtadm(&words, t)
+        });
+        (code == 0).then_some(out)
+    };
+    // Only Plinth's own knows JSON.
+    let targets =
+        show(&["target"]).filter(|shown| !shown.is_empty() && show(&["system", "--json"]).is_none())?;
+    let text = [show(&["system"])?, show(&["portal"])?, targets].concat();
+    Some(Input { path: PathBuf::new(), name: "the running tgtd".into(), kind: Kind::TgtShow, text })
+}
+
+pub fn nothing_found(root: &Root) -> String {
+    let places = [
+        &LIO[..],
+        &[TARGETS_CONF, "/etc/drbd.conf", ha_ctl::conf_file::CONFIG],
+        &HEARTBEAT[..1],
+        &COROSYNC,
+        &CIB[..1],
+    ];
+    let places: String =
+        places.concat().iter().map(|place| format!("\n  {}", root.join(place).display())).collect();
+    format!("there is nothing to import; name the files, or put them at one of{places}")
+}

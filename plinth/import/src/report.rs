@@ -1,0 +1,114 @@
+//! A plan for people and for programs.
+
+use std::collections::BTreeMap;
+
+use serde_json::{Value, json};
+
+use crate::plan::{File, Level, Plan};
+use crate::{input, secret};
+
+/// Of the JSON object.
+const VERSION: u32 = 1;
+/// Lines that are the same and are shown beside a change.
+const CONTEXT: usize = 2;
+
+const TITLES: [(Level, &str); 5] = [
+    (Level::Carried, "Carried over"),
+    (Level::Changed, "Different here"),
+    (Level::Lost, "NOT carried over"),
+    (Level::ToDo, "Left for you to do, in this order"),
+    (Level::Error, "In the way"),
+];
+
+fn notes(plan: &Plan, level: Level) -> Vec<&str> {
+    plan.notes.iter().filter(|(own, _)| *own == level).map(|(_, text)| text.as_str()).collect()
+}
+
+pub fn text(plan: &Plan) -> String {
+    let mut out = String::new();
+    for (name, kind) in &plan.read {
+        out += &format!("Read {}: {}\n", base::text::shown(name), kind.about());
+    }
+    for file in &plan.files {
+        let how = if file.before.is_some() { "Changes" } else { "Makes" };
+        out += &format!("\n{how} {}:\n", file.path.display());
+        out.extend(difference(file).iter().map(|line| format!("  {line}\n")));
+    }
+    for (level, title) in TITLES {
+        let notes = notes(plan, level);
+        if !notes.is_empty() {
+            out += &format!("\n{title}:\n");
+            out.extend(notes.iter().map(|note| format!("  - {note}\n")));
+        }
+    }
+    out + "\n"
+}
+
+pub fn outcome(plan: &Plan) -> String {
+    let line = |file: &File| match &file.kept {
+        Some(kept) => format!("Wrote {}; what it was is in {}.\n", file.path.display(), kept.display()),
+        None => format!("Wrote {}.\n", file.path.display()),
+    };
+    match plan.files.iter().filter(|file| file.is_written).map(line).collect::<String>() {
+        lines if !lines.is_empty() => lines,
+        _ if plan.files.is_empty() && !plan.has(Level::Error) => "No file has to change.\n".into(),
+        _ => "Nothing was written.\n".into(),
+    }
+}
+
+pub fn json(plan: &Plan, failure: Option<&String>) -> Value {
+    let file = |file: &File| {
+        json!({
+            "path": file.path.to_string_lossy(), "is_new": file.before.is_none(), "text": secret::hidden(&file.text),
+            "difference": difference(file), "written": file.is_written, "kept": file.kept.as_ref().map(|kept| kept.to_string_lossy()),
+        })
+    };
+    let mut errors = notes(plan, Level::Error);
+    errors.extend(failure.map(String::as_str));
+    json!({
+        "version": VERSION,
+        "read": plan.read.iter().map(|(name, kind)| json!({ "name": name, "kind": kind })).collect::<Value>(),
+        "files": plan.files.iter().map(file).collect::<Value>(),
+        "carried": notes(plan, Level::Carried),
+        "changed": notes(plan, Level::Changed),
+        "lost": notes(plan, Level::Lost),
+        "to_do": notes(plan, Level::ToDo),
+        "errors": errors,
+    })
+}
+
+/// The lines that go and come, with a few around them.
+fn difference(file: &File) -> Vec<String> {
+    let old = secret::hidden(&file.before.as_deref().map(input::decoded).unwrap_or_default());
+    let new = secret::hidden(&file.text);
+    let marked = marked(&old.lines().collect::<Vec<_>>(), &new.lines().collect::<Vec<_>>());
+    if marked.iter().all(|(mark, _)| *mark == ' ') {
+        return vec!["(only passwords change)".into()];
+    }
+    let mut out: Vec<String> = Vec::new();
+    for (at, (mark, line)) in marked.iter().enumerate() {
+        if marked.iter().take(at + CONTEXT + 1).skip(at.saturating_sub(CONTEXT)).any(|(mark, _)| *mark != ' ')
+        {
+            out.push(format!("{mark} {}", base::text::shown(&line.replace('\t', "    "))).trim_end().into());
+        } else if out.last().is_none_or(|last| last != "...") {
+            out.push("...".into());
+        }
+    }
+    out
+}
+
+/// Not the shortest difference, but one in linear time: of two lines that differ, the old one goes unless it comes again.
+fn marked<'a>(old: &[&'a str], new: &[&'a str]) -> Vec<(char, &'a str)> {
+    let mut to_come: BTreeMap<&str, usize> = BTreeMap::new();
+    new.iter().for_each(|line| *to_come.entry(line).or_default() += 1);
+    let (mut out, mut old) = (Vec::new(), old.iter().copied().peekable());
+    for &line in new {
+        while let Some(gone) = old.next_if(|old| to_come.get(old).is_none_or(|count| *count == 0)) {
+            out.push(('-', gone));
+        }
+        out.push((if old.next_if_eq(&line).is_some() { ' ' } else { '+' }, line));
+        to_come.entry(line).and_modify(|count| *count -= 1);
+    }
+    out.extend(old.map(|gone| ('-', gone)));
+    out
+}

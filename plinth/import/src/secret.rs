@@ -1,0 +1,29 @@
+//! Texts as they may be shown.
+
+use std::sync::LazyLock;
+
+use regex_lite::Regex;
+
+/// What stands for a secret.
+const MASK: &str = "********";
+
+/// Each leaves its first group, and takes the rest for a secret.
+static RULES: LazyLock<Vec<Regex>> = LazyLock::new(|| {
+    let name = r"[\w.-]*(?:pass|pwd|secret|community|credential|accounts|api_?key|access_?key|auth_?key|[_-]token|token[_-])[\w.-]*";
+    let rules = [
+        // targets.conf: the user stays.
+        r#"(?im)^([ \t#]*(?:(?:incoming|outgoing)(?:discovery)?user|account)[ \t=]+["']?[^\s"']+["']?[ \t]+)\S[^\r\n]*"#.to_owned(),
+        r#"(?i)(shared-secret\s+)(?:"(?:[^"\\]|\\.)*"|[^\s;]+;)"#.to_owned(),
+        format!(r#"(?i)(\b{name}\s*=\s*)(?:"[^"]*"|'[^']*'|[^\s"',]+)"#),
+        // The token of a cloud, not that of totem.
+        r#"(\btoken\s*=\s*)["'][^"']*[^"'\d][^"']*["']"#.to_owned(),
+    ];
+    rules.iter().map(|rule| Regex::new(rule).expect("the rules are constant")).collect()
+});
+
+/// `text` without the passwords of targets.conf, drbd.conf and cluster.conf, also where they are commented out.
+pub fn hidden(text: &str) -> String {
+    RULES
+        .iter()
+        .fold(text.to_owned(), |text, rule| rule.replace_all(&text, format!("${{1}}{MASK}")).into_owned())
+}

@@ -1,0 +1,335 @@
+//! LIO's saveconfig.json, as rtslib writes it: storage objects as units, and the portal groups of a target as one target.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde::Deserialize;
+use serde_json::Value;
+use target_control::config::ALLOW_IN_USE;
+use target_control::{check_target_name, check_target_parameter};
+
+use super::text::{Conf, Target, Unit, set};
+use super::{lio_access, look_at};
+use crate::Machine;
+use crate::input::Input;
+use crate::plan::Plan;
+
+type Map = BTreeMap<String, Value>;
+
+/// Keys of iSCSI with LIO's defaults: where nobody has chosen another value, the target chooses.
+const KEYS: [(&str, &str); 12] = [
+    ("HeaderDigest", ""),
+    ("DataDigest", ""),
+    ("MaxConnections", "1"),
+    ("InitialR2T", "Yes"),
+    ("ImmediateData", "Yes"),
+    ("MaxRecvDataSegmentLength", "8192"),
+    ("MaxBurstLength", "262144"),
+    ("FirstBurstLength", "65536"),
+    ("DefaultTime2Wait", "2"),
+    ("DefaultTime2Retain", "20"),
+    ("MaxOutstandingR2T", "1"),
+    ("ErrorRecoveryLevel", "0"),
+];
+/// Attributes and parameters that are looked at elsewhere.
+const READ: [&str; 11] = [
+    "block_size",
+    "emulate_model_alias",
+    "emulate_write_cache",
+    "emulate_tpu",
+    "emulate_tpws",
+    "is_nonrot",
+    "pi_prot_type",
+    "authentication",
+    "generate_node_acls",
+    "demo_mode_write_protect",
+    "AuthMethod",
+];
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct Saved {
+    fabric_modules: Vec<Map>,
+    storage_objects: Vec<Object>,
+    targets: Vec<Fabric>,
+    #[serde(flatten)]
+    rest: Map,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct Object {
+    name: String,
+    plugin: String,
+    dev: String,
+    wwn: String,
+    size: Option<u64>,
+    write_back: Value,
+    readonly: Value,
+    attributes: Map,
+    alua_tpgs: Vec<Map>,
+    #[serde(flatten)]
+    rest: Map,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct Fabric {
+    wwn: String,
+    fabric: String,
+    tpgs: Vec<Group>,
+    #[serde(flatten)]
+    rest: Map,
+}
+
+/// A target portal group.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+pub(super) struct Group {
+    pub tag: Option<u16>,
+    pub enable: Value,
+    pub attributes: Map,
+    pub parameters: Map,
+    pub luns: Vec<Lun>,
+    pub node_acls: Vec<Acl>,
+    pub portals: Vec<Map>,
+    /// The accounts are among them.
+    #[serde(flatten)]
+    pub rest: Map,
+}
+
+#[derive(Deserialize)]
+pub(super) struct Lun {
+    pub index: u64,
+    pub storage_object: String,
+    #[serde(default)]
+    pub alua_tg_pt_gp_name: Option<String>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+pub(super) struct Acl {
+    pub node_wwn: String,
+    pub attributes: Map,
+    pub mapped_luns: Vec<Mapped>,
+    #[serde(flatten)]
+    pub rest: Map,
+}
+
+#[derive(Deserialize)]
+pub(super) struct Mapped {
+    pub index: u64,
+    pub tpg_lun: u64,
+    #[serde(default)]
+    pub write_protect: Value,
+}
+
+/// A value as text; rtslib has written numbers both ways.
+pub(super) fn text(map: &Map, name: &str) -> Option<String> {
+    match map.get(name)? {
+        Value::Null => None,
+        Value::String(text) => Some(text.clone()).filter(|text| !text.is_empty()),
+        other => Some(other.to_string()),
+    }
+}
+
+pub(super) fn flag(value: Option<&Value>) -> Option<bool> {
+    match value? {
+        Value::Bool(on) => Some(*on),
+        Value::Number(number) => number.as_u64().map(|number| number != 0),
+        Value::String(text) => base::switch(text),
+        _ => None,
+    }
+}
+
+pub(super) fn convert(input: &Input, machine: &Machine, plan: &mut Plan) -> Result<Conf, String> {
+    // serde would quote a value of the wrong type, which may be a password.
+    let saved: Saved = serde_json::from_str(&input.text).map_err(|e| match e.is_data() {
+        true => format!("{}: line {}: this is not what rtslib writes there", input.name, e.line()),
+        false => format!("{}: {e}", input.name),
+    })?;
+    let mut conf = Conf::default();
+    saved.fabric_modules.iter().try_for_each(|module| lio_access::discovery(module, &mut conf))?;
+    for fabric in &saved.targets {
+        let name = &fabric.wwn;
+        match check_target_name(name) {
+            _ if fabric.fabric != "iscsi" => {
+                plan.lost(format!("target {name}: there is iSCSI, and no {}", fabric.fabric))
+            }
+            Err(refusal) => plan.lost(format!("target {name}: {}", refusal.detail)),
+            Ok(()) if conf.targets.contains_key(name) => {
+                return Err(format!("{}: {name} is there twice", input.name));
+            }
+            Ok(()) => {
+                let target = target(fabric, &saved, &mut conf, machine, plan);
+                plan.carried(format!("target {name}: {}", target.summary()));
+                conf.targets.insert(name.clone(), target);
+            }
+        }
+    }
+    share_devices(&mut conf);
+    let used: BTreeSet<&str> = saved
+        .targets
+        .iter()
+        .flat_map(|f| &f.tpgs)
+        .flat_map(|g| &g.luns)
+        .map(|l| l.storage_object.as_str())
+        .collect();
+    let unused = saved.storage_objects.iter().map(Object::path).filter(|path| !used.contains(path.as_str()));
+    plan.idle("storage objects that no target has are left out", unused);
+    plan.idle("LIO's tuning has no effect", idle(&saved));
+    if !conf.targets.is_empty() {
+        plan.to_do("stop LIO, and keep it from coming back: `targetctl clear`, and `systemctl disable` its unit (target, rtslib-fb-targetctl). Let no stock tgt read the new file");
+    }
+    Ok(conf)
+}
+
+/// The names of all that is not read.
+fn idle(saved: &Saved) -> impl Iterator<Item = &String> {
+    let groups = || saved.targets.iter().flat_map(|fabric| &fabric.tpgs);
+    let objects = saved.storage_objects.iter().flat_map(|object| [&object.attributes, &object.rest]);
+    let acls = groups().flat_map(|group| &group.node_acls).flat_map(|acl| [&acl.attributes, &acl.rest]);
+    let maps = objects
+        .chain(acls)
+        .chain(groups().flat_map(|group| [&group.attributes, &group.parameters, &group.rest]));
+    let names =
+        maps.chain(saved.targets.iter().map(|fabric| &fabric.rest)).chain([&saved.rest]).flat_map(Map::keys);
+    names.filter(|name| {
+        !READ.contains(&name.as_str())
+            && !name.starts_with("chap_")
+            && KEYS.iter().all(|(key, _)| key != name)
+    })
+}
+
+/// LIO lets several targets have one storage object.
+fn share_devices(conf: &mut Conf) {
+    let paths: Vec<String> =
+        conf.targets.values().flat_map(|t| t.units.values()).map(|unit| unit.path.clone()).collect();
+    for unit in conf.targets.values_mut().flat_map(|target| target.units.values_mut()) {
+        if paths.iter().filter(|path| **path == unit.path).count() > 1 {
+            set(&mut unit.options, ALLOW_IN_USE, "yes");
+        }
+    }
+}
+
+fn target(fabric: &Fabric, saved: &Saved, conf: &mut Conf, machine: &Machine, plan: &mut Plan) -> Target {
+    let (name, mut target) = (&fabric.wwn, Target::default());
+    let Some(group) = lio_access::portals(name, &fabric.tpgs, &mut target, conf, plan) else { return target };
+    for (key, usual) in KEYS {
+        let Some(value) = text(&group.parameters, key).filter(|value| value != usual) else { continue };
+        if value == "CRC32C" {
+            plan.changed(format!(
+                "{name}: {key} is offered, and an initiator that wants none is not refused"
+            ));
+        }
+        match check_target_parameter(key, &value) {
+            Ok(()) => set(&mut target.options, key, value),
+            Err(refusal) => plan.lost(format!("{name}: {}", refusal.detail)),
+        }
+    }
+    // By their indexes in the group.
+    let mut numbers = BTreeMap::new();
+    for lun in &group.luns {
+        let what = format!("{name} LUN {}", lun.index);
+        let object = saved.storage_objects.iter().find(|object| object.path() == lun.storage_object);
+        let unit = object.ok_or_else(|| format!("there is no {}", lun.storage_object)).and_then(|object| {
+            let unit = object.unit(lun, &what, plan)?;
+            look_at(&what, &unit.path, object.size.filter(|_| object.plugin == "fileio"), machine, plan);
+            Ok(unit)
+        });
+        // 0 is the controller's number, which a unit can only be seen under.
+        let is_free = |number: &u64| {
+            !target.units.contains_key(number) && group.luns.iter().all(|lun| lun.index != *number)
+        };
+        let number = if lun.index == 0 { (1..).find(is_free).unwrap_or_default() } else { lun.index };
+        match unit {
+            Ok(_) if target.units.contains_key(&number) => plan.lost(format!("{what} is there twice")),
+            Ok(unit) => {
+                if number != lun.index {
+                    plan.changed(format!(
+                        "{what} is unit {number} to tgtadm, and LUN 0 to initiators as before"
+                    ));
+                }
+                numbers.insert(lun.index, number);
+                target.units.insert(number, unit);
+            }
+            Err(why) => plan.lost(format!("{what}: {why}")),
+        }
+    }
+    lio_access::initiators(name, group, &numbers, &mut target, conf, plan);
+    target
+}
+
+impl Object {
+    fn path(&self) -> String {
+        format!("/backstores/{}/{}", self.plugin, self.name)
+    }
+
+    fn is(&self, attribute: &str) -> bool {
+        flag(self.attributes.get(attribute)) == Some(true)
+    }
+
+    fn unit(&self, lun: &Lun, what: &str, plan: &mut Plan) -> Result<Unit, String> {
+        let mut unit = Unit { path: self.dev.clone(), ..Unit::default() };
+        let options = &mut unit.options;
+        let model = match self.plugin.as_str() {
+            "fileio" => {
+                let caches = flag(Some(&self.write_back)) == Some(true)
+                    && flag(self.attributes.get("emulate_write_cache")) != Some(false);
+                set(options, "write-cache", if caches { "on" } else { "off" });
+                "FILEIO"
+            }
+            "block" => {
+                // LIO has no cache before a block device.
+                set(options, "bsoflags", "direct");
+                "IBLOCK"
+            }
+            other => return Err(format!("{} is {other}; files and block devices can be units", self.path())),
+        };
+        if !self.dev.starts_with('/') || self.dev.contains(',') {
+            return Err(format!("{} needs a whole path without a comma", self.path()));
+        }
+        // The kernel keeps 15 characters of the name.
+        let alias = self.name.chars().take(15).collect::<String>();
+        let model = if self.is("emulate_model_alias") { &alias } else { model };
+        [("vendor_id", "LIO-ORG"), ("product_id", model), ("product_rev", "4.0")]
+            .iter()
+            .for_each(|(name, value)| set(options, name, *value));
+        if self.wwn.is_empty() {
+            plan.changed(format!(
+                "{what} has no wwn, so LIO gave it another one at each start: it gets one that stays"
+            ));
+        } else {
+            // The company's number, and as many of the serial number's hexadecimal digits as fit.
+            let digits: String = self.wwn.chars().filter(char::is_ascii_hexdigit).take(25).collect();
+            set(options, "naa", format!("6001405{:0<25}", digits.to_ascii_lowercase()));
+            set(options, "scsi_sn", &self.wwn);
+            set(options, "scsi_id", format!("{model}:{}", self.wwn));
+        }
+        options.extend(text(&self.attributes, "block_size").map(|bytes| ("block-size".into(), bytes)));
+        let group = self.alua_tpgs.iter().find(|group| text(group, "name") == lun.alua_tg_pt_gp_name);
+        // 0 and 1 are the states in which a port takes commands.
+        let is_passive = group
+            .and_then(|group| text(group, "alua_access_state"))
+            .is_some_and(|state| state != "0" && state != "1");
+        if is_passive {
+            set(options, "online", "0");
+            plan.lost(format!("{what} is OFFLINE: its ALUA group is not active, and the states of ports are not carried over"));
+        } else if self.alua_tpgs.len() > 1 {
+            plan.changed(format!(
+                "{what}: each portal group is an ALUA group, and all are active and optimized"
+            ));
+        }
+        let flags = [
+            ("readonly", flag(Some(&self.readonly)) == Some(true)),
+            ("thin_provisioning", self.is("emulate_tpu") || self.is("emulate_tpws")),
+            ("rotation_rate", self.is("is_nonrot")),
+        ];
+        flags.iter().filter(|(_, on)| *on).for_each(|(name, _)| set(options, name, "1"));
+        if self.is("pi_prot_type") {
+            plan.lost(format!(
+                "{what}: there is no protection information (pi_prot_type); its data are served without"
+            ));
+        }
+        Ok(unit)
+    }
+}

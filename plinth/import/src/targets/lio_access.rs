@@ -1,0 +1,280 @@
+//! Who reaches a target of LIO where, with which password, and what each one sees.
+
+use std::collections::BTreeMap;
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+
+use serde_json::Value;
+use target_control::reach::{self, NOBODY, OTHERS};
+use target_control::{check_target_parameter, served::covers};
+
+use super::lio::{Acl, Group, flag, text};
+use super::text::{Conf, Target, Users, set};
+use crate::plan::Plan;
+
+type Map = BTreeMap<String, Value>;
+/// A user with its password.
+type Account = (String, String);
+
+/// The daemon listens there at all addresses.
+const PORT: u16 = 3260;
+/// An account that there is not: who is tied to it cannot log in.
+const NO_USER: &str = "-";
+
+/// What initiators prove, and what the target does.
+#[derive(Clone, Default, PartialEq, Eq)]
+struct Chap {
+    incoming: Option<Account>,
+    outgoing: Option<Account>,
+}
+
+impl Chap {
+    fn of(map: &Map, prefix: &str) -> Chap {
+        let account = |way: &str| {
+            text(map, &format!("{prefix}{way}userid")).zip(text(map, &format!("{prefix}{way}password")))
+        };
+        Chap { incoming: account(""), outgoing: account("mutual_") }
+    }
+
+    /// Makes its accounts.
+    fn users(&self, conf: &mut Conf) -> Result<Users, String> {
+        let Some(incoming) = &self.incoming else { return Ok(Users::default()) };
+        for (user, password) in [incoming].into_iter().chain(&self.outgoing) {
+            if user == NO_USER || user.contains(|c: char| c.is_whitespace() || ",/'\"".contains(c)) {
+                return Err(format!("the user '{user}' has a blank, a comma, a slash or a quote in it"));
+            }
+            if conf.accounts.entry(user.clone()).or_insert_with(|| password.clone()) != password {
+                return Err(format!(
+                    "the user {user} has another password elsewhere, and a user has one here"
+                ));
+            }
+        }
+        Ok(Users {
+            incoming: vec![incoming.0.clone()],
+            outgoing: self.outgoing.as_ref().map(|(user, _)| user.clone()),
+        })
+    }
+}
+
+pub(super) fn discovery(module: &Map, conf: &mut Conf) -> Result<(), String> {
+    if flag(module.get("discovery_enable_auth")) == Some(true) {
+        conf.discovery =
+            Chap::of(module, "discovery_").users(conf).map_err(|why| format!("discovery: {why}"))?;
+        if conf.discovery.incoming.is_empty() {
+            return Err(
+                "discovery asks for CHAP and has no account: give it discovery_userid and discovery_password"
+                    .into(),
+            );
+        }
+    }
+    Ok(())
+}
+
+/// Has the daemon listen at those of a target's `portals` where it does not by itself.
+pub(super) fn listen(conf: &mut Conf, portals: &[String]) {
+    let addresses = portals.iter().filter_map(|portal| portal.split('/').next()?.parse::<SocketAddr>().ok());
+    for new in addresses.filter(|address| address.port() != PORT) {
+        let is = |portal: &String, test: &dyn Fn(SocketAddr) -> bool| portal.parse().is_ok_and(test);
+        if !conf.portals.iter().any(|portal| is(portal, &|own| covers(own, new))) {
+            conf.portals.retain(|portal| !is(portal, &|own| covers(new, own)));
+            conf.portals.push(new.to_string());
+        }
+    }
+}
+
+impl Group {
+    fn is_enabled(&self) -> bool {
+        flag(Some(&self.enable)) != Some(false)
+    }
+
+    fn is(&self, attribute: &str, usually: bool) -> bool {
+        flag(self.attributes.get(attribute)).unwrap_or(usually)
+    }
+
+    /// All that decides who sees what.
+    fn offer(&self) -> impl PartialEq + '_ {
+        let object =
+            |index: u64| self.luns.iter().find(|lun| lun.index == index).map(|lun| &lun.storage_object);
+        let acl = |acl: &Acl| {
+            let mapped =
+                acl.mapped_luns.iter().map(|m| (m.index, (object(m.tpg_lun), flag(Some(&m.write_protect)))));
+            let chap = (Chap::of(&acl.rest, "chap_"), flag(acl.attributes.get("authentication")));
+            (acl.node_wwn.to_lowercase(), (mapped.collect::<BTreeMap<_, _>>(), chap))
+        };
+        let flags = ["authentication", "generate_node_acls", "demo_mode_write_protect"]
+            .map(|name| flag(self.attributes.get(name)));
+        let luns: BTreeMap<_, _> = self.luns.iter().map(|lun| (lun.index, &lun.storage_object)).collect();
+        let acls: BTreeMap<_, _> = self.node_acls.iter().map(acl).collect();
+        (luns, acls, flags, Chap::of(&self.rest, "chap_"), text(&self.parameters, "AuthMethod"))
+    }
+
+    fn addresses(&self, name: &str, plan: &mut Plan) -> Vec<String> {
+        let mut all = Vec::new();
+        for portal in &self.portals {
+            let (host, port) = (
+                text(portal, "ip_address").unwrap_or_default(),
+                text(portal, "port").unwrap_or(PORT.to_string()),
+            );
+            let Some((ip, port)) =
+                host.trim_matches(['[', ']']).parse::<IpAddr>().ok().zip(port.parse().ok())
+            else {
+                plan.lost(format!("{name}: the portal {host} port {port} is no address and port"));
+                continue;
+            };
+            if ["iser", "offload"].iter().any(|way| flag(portal.get(*way)) == Some(true)) {
+                plan.lost(format!("{name}: iSER and offload at {host}; the portal is there for TCP"));
+            }
+            // The kernel's socket for all IPv6 addresses takes IPv4, too.
+            let also = (ip.is_ipv6() && ip.is_unspecified()).then_some(Ipv4Addr::UNSPECIFIED.into());
+            let tag = self.tag.filter(|tag| *tag != 1).map_or(String::new(), |tag| format!("/{tag}"));
+            for word in [ip].into_iter().chain(also).map(|ip| format!("{}{tag}", SocketAddr::new(ip, port))) {
+                match check_target_parameter(reach::PORTALS, &word) {
+                    Ok(()) => all.push(word),
+                    Err(_) => plan.lost(format!("{name}: the portal {word}: groups are from 1 to 4095")),
+                }
+            }
+        }
+        all
+    }
+}
+
+/// Gives `target` the portals of its first group that is reached, and of those that offer the same; that group.
+pub(super) fn portals<'a>(
+    name: &str,
+    groups: &'a [Group],
+    target: &mut Target,
+    conf: &mut Conf,
+    plan: &mut Plan,
+) -> Option<&'a Group> {
+    let first =
+        groups.iter().find(|group| group.is_enabled() && !group.portals.is_empty()).or(groups.first())?;
+    let mut portals = Vec::new();
+    for group in groups {
+        let tag = group.tag.unwrap_or(1);
+        match (group.is_enabled(), group.offer() == first.offer()) {
+            (true, true) => portals.extend(group.addresses(name, plan)),
+            (true, false) => plan.lost(format!(
+                "{name} tpg{tag} and its portals: it has other units, initiators or passwords than tpg{}, and a target has the same at all of its portals",
+                first.tag.unwrap_or(1)
+            )),
+            (false, _) => plan.changed(format!("{name} tpg{tag} is disabled: nobody logs in at its portals")),
+        }
+    }
+    if portals.is_empty() {
+        set(&mut target.options, "state", "offline");
+        plan.changed(format!("{name} is offline, since LIO serves it at no portal"));
+        portals = first.addresses(name, plan);
+    } else {
+        listen(conf, &portals);
+    }
+    target.options.extend((!portals.is_empty()).then(|| (reach::PORTALS.into(), portals.join(" "))));
+    Some(first)
+}
+
+/// Gives `target` the rules, accounts and mappings of `group`. `numbers`: its units by their indexes there.
+pub(super) fn initiators(
+    name: &str,
+    group: &Group,
+    numbers: &BTreeMap<u64, u64>,
+    target: &mut Target,
+    conf: &mut Conf,
+    plan: &mut Plan,
+) {
+    let is_name = |acl: &&Acl| {
+        acl.node_wwn.contains('.') && !acl.node_wwn.contains(|c: char| c.is_whitespace() || ",/*".contains(c))
+    };
+    let (acls, strange): (Vec<&Acl>, Vec<&Acl>) = group.node_acls.iter().partition(is_name);
+    strange
+        .iter()
+        .for_each(|acl| plan.lost(format!("{name}: '{}' is no name of an initiator", acl.node_wwn)));
+    let is_open = group.is("generate_node_acls", false);
+    match is_open {
+        true => target.addresses.push("ALL".into()),
+        false => target.names.extend(acls.iter().map(|acl| acl.node_wwn.clone())),
+    }
+    accounts(name, group, &acls, target, conf, plan);
+    for (index, number) in numbers {
+        let how = |lun: u64, read_only: bool| {
+            format!(
+                "{}{}",
+                if lun == *number { String::new() } else { format!("/{lun}") },
+                if read_only { "/ro" } else { "" }
+            )
+        };
+        let hidden = format!("/{NOBODY}");
+        let mut all: Vec<(&str, String)> = Vec::new();
+        for acl in &acls {
+            let mut mapped = acl.mapped_luns.iter().filter(|mapped| mapped.tpg_lun == *index);
+            all.push((
+                &acl.node_wwn,
+                mapped
+                    .next()
+                    .map_or(hidden.clone(), |m| how(m.index, flag(Some(&m.write_protect)) == Some(true))),
+            ));
+            if let Some(second) = mapped.next() {
+                plan.lost(format!(
+                    "{name}: {} sees LUN {index} once, and not as LUN {} too",
+                    acl.node_wwn, second.index
+                ));
+            }
+        }
+        // An initiator that is let in later is not to see what LIO would not show it.
+        let others = is_open.then(|| how(*index, group.is("demo_mode_write_protect", true)));
+        all.retain(|(_, own)| own != others.as_ref().unwrap_or(&hidden));
+        all.extend(others.map(|how| (OTHERS, how)));
+        let words = all.iter().map(|(who, how)| format!("{who}{how}")).collect::<Vec<_>>().join(" ");
+        if let Some(unit) = target.units.get_mut(number).filter(|_| words != OTHERS) {
+            set(&mut unit.options, "initiators", if words.is_empty() { NOBODY } else { &words });
+        }
+    }
+}
+
+fn accounts(name: &str, group: &Group, acls: &[&Acl], target: &mut Target, conf: &mut Conf, plan: &mut Plan) {
+    let methods = text(&group.parameters, "AuthMethod").unwrap_or("CHAP,None".into());
+    let is_required = group.is("authentication", true) || !methods.contains("None");
+    // None: it cannot log in.
+    let mut users = |who: &str, map: &Map, is_required: bool| {
+        let chap = Chap::of(map, "chap_");
+        match chap.users(conf) {
+            Ok(users) if users.incoming.is_empty() && is_required => {
+                plan.changed(format!(
+                    "{name} asks for CHAP and has no account for {who}, who cannot log in, as with LIO"
+                ));
+                None
+            }
+            Ok(users) => {
+                if !is_required && !users.incoming.is_empty() {
+                    plan.changed(format!("{name} asks {who} for the password; LIO had one, and took logins without CHAP as well"));
+                }
+                Some(users)
+            }
+            Err(why) => {
+                plan.lost(format!("{name}: {who} cannot log in: {why}"));
+                None
+            }
+        }
+    };
+    let of_others =
+        group.is("generate_node_acls", false).then(|| users("whoever has no ACL", &group.rest, is_required));
+    let of_acl = |acl: &&Acl| {
+        users(&acl.node_wwn, &acl.rest, flag(acl.attributes.get("authentication")).unwrap_or(is_required))
+    };
+    let own: Vec<Option<Users>> = acls.iter().map(of_acl).collect();
+    let common = of_others.unwrap_or_else(|| match own.first() {
+        Some(first) if own.iter().all(|other| other == first) => first.clone(),
+        _ => Some(Users::default()),
+    });
+    let mut words = Vec::new();
+    for (acl, own) in acls.iter().zip(own).filter(|(_, own)| *own != common) {
+        let own = own.map_or(vec![NO_USER.into()], |users| users.all().cloned().collect());
+        match own.is_empty() {
+            true => plan
+                .lost(format!("{name}: {} needed no password, and needs that of all others", acl.node_wwn)),
+            false => words.push(format!("{}/{}", acl.node_wwn, own.join("/"))),
+        }
+    }
+    target.options.extend((!words.is_empty()).then(|| (reach::ACCOUNTS.into(), words.join(" "))));
+    match common {
+        Some(users) => target.users = users,
+        None => set(&mut target.options, "AuthMethod", "CHAP"),
+    }
+}

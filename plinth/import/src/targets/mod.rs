@@ -1,0 +1,160 @@
+//! Targets of LIO and tgt as targets.conf. LIO's are a file of their own, which targets.conf includes; tgt's stay where they are, with
+//! what tgt derived written out.
+
+mod lio;
+mod lio_access;
+mod text;
+mod tgt;
+
+use std::collections::BTreeMap;
+use std::io;
+use std::path::{Path, PathBuf};
+
+use target_control::config::{Files, Loaded, load};
+use target_ctl::texts::SystemFiles;
+
+use self::text::Conf;
+use crate::Machine;
+use crate::input::{self, Input, Kind};
+use crate::plan::Plan;
+
+pub const TARGETS_CONF: &str = "/etc/tgt/targets.conf";
+/// What a stock `tgt-admin --dump` has for each password.
+pub const NO_PASSWORD: &str = "PLEASE_CORRECT_THE_PASSWORD";
+/// Beside targets.conf.
+const LIO_FILE: &str = "imported-lio.conf";
+
+/// The machine's files, with some in the place of its own.
+struct Overlay {
+    system: SystemFiles,
+    files: BTreeMap<PathBuf, String>,
+}
+
+impl Overlay {
+    fn load(&self, path: &Path) -> Result<Loaded, String> {
+        load(path, self).map_err(|e| e.to_string())
+    }
+}
+
+impl Files for Overlay {
+    fn read(&self, path: &Path) -> io::Result<Vec<u8>> {
+        self.files.get(path).map_or_else(|| self.system.read(path), |text| Ok(text.clone().into_bytes()))
+    }
+
+    fn is_dir(&self, path: &Path) -> bool {
+        self.system.is_dir(path)
+    }
+
+    fn list(&self, dir: &Path) -> io::Result<Vec<String>> {
+        self.system.list(dir)
+    }
+
+    fn absolute(&self, path: &Path) -> PathBuf {
+        self.system.absolute(path)
+    }
+}
+
+pub fn plan(inputs: &[Input], machine: &Machine, plan: &mut Plan) {
+    let is_ours =
+        |input: &Input| matches!(input.kind, Kind::Lio | Kind::TargetsConf | Kind::TgtDump | Kind::TgtShow);
+    if inputs.iter().any(is_ours)
+        && let Err(why) = make(inputs, machine, plan)
+    {
+        plan.error(why);
+    }
+}
+
+fn make(inputs: &[Input], machine: &Machine, plan: &mut Plan) -> Result<(), String> {
+    let main = machine.root.join(TARGETS_CONF);
+    let main = std::path::absolute(&main).unwrap_or(main);
+    let own = main.with_file_name(LIO_FILE);
+    let mut files = Overlay { system: SystemFiles(machine.root.clone()), files: BTreeMap::new() };
+    let present = match input::bytes(&main) {
+        Ok(bytes) => input::decoded(&bytes),
+        Err(e) if e.kind() == io::ErrorKind::NotFound => files.files.entry(main.clone()).or_default().clone(),
+        Err(e) => return Err(format!("{}: {e}", main.display())),
+    };
+    let include = format!("include {LIO_FILE}");
+    let includes = |text: &str| text.lines().any(|line| line.trim() == include);
+
+    files.files.insert(own.clone(), String::new());
+    let of_tgt = tgt::convert(inputs, &main, &mut files, machine, plan)?;
+    files.files.remove(&own);
+    let of_lio =
+        input::one(inputs, Kind::Lio, plan).map(|input| lio::convert(input, machine, plan)).transpose()?;
+    let of_lio = of_lio.filter(|conf| !conf.targets.is_empty());
+    if of_tgt.is_none() && of_lio.is_none() {
+        return Ok(());
+    }
+
+    let head = "# Written by plinth import. Initiators know each disk by its scsi_sn, scsi_id and naa.\n";
+    let mut text = of_tgt.as_ref().map_or_else(|| present.clone(), |conf| format!("{head}{}", conf.text()));
+    if (of_lio.is_some() || includes(&present)) && !includes(&text) {
+        text += &format!("{}{include}\n", if text.is_empty() { "" } else { "\n" });
+    }
+    files.files.insert(main.clone(), text.clone());
+    let own_text = of_lio.as_ref().map(|conf| format!("{head}{}", conf.text()));
+    files.files.extend(own_text.clone().map(|text| (own.clone(), text)));
+    check(&files.load(&main)?, of_tgt.iter().chain(&of_lio))?;
+    own_text.into_iter().for_each(|text| plan.write(own.clone(), text));
+    plan.write(main, text);
+    plan.changed("persistent reservations are not carried over: initiators have to register again");
+    plan.at_last("start plinthd; initiators that wait for the target go on, and others log in again");
+    Ok(())
+}
+
+/// The daemon will read what was meant.
+fn check<'a>(read: &Loaded, meant: impl Iterator<Item = &'a Conf>) -> Result<(), String> {
+    let found = Conf::of(&read.conf);
+    for conf in meant {
+        for (name, target) in &conf.targets {
+            if let Some(e) = read.conf.refused.get(name) {
+                return Err(format!(
+                    "{name} would be refused: {}; is it in targets.conf already?",
+                    e.message
+                ));
+            }
+            let plain = |t: &text::Target| {
+                let paths: Vec<_> = t
+                    .units
+                    .iter()
+                    .map(|(lun, unit)| (*lun, unit.path.clone(), unit.options.get("initiators").cloned()))
+                    .collect();
+                (paths, t.users.clone(), t.names.clone(), t.addresses.len())
+            };
+            if found.targets.get(name).map(plain) != Some(plain(target)) {
+                return Err(format!(
+                    "{name} is in targets.conf already, or has a name or a path that cannot stand there"
+                ));
+            }
+        }
+        if let Some(login) = text::logins(&read.conf)
+            .find(|l| conf.accounts.get(&l.user).is_some_and(|own| *own != l.password))
+        {
+            return Err(format!(
+                "{} has another password in targets.conf, or one that cannot stand there",
+                login.user
+            ));
+        }
+    }
+    Ok(())
+}
+
+/// Says what is wrong with the file or device behind a unit.
+fn look_at(what: &str, path: &str, bytes: Option<u64>, machine: &Machine, plan: &mut Plan) {
+    if !machine.is_real || !path.starts_with('/') {
+        return;
+    }
+    match (std::fs::metadata(path), bytes) {
+        (Err(e), _) => plan.to_do(format!("{what} needs {path}, which cannot be used: {e}")),
+        (Ok(file), Some(bytes)) if file.is_file() && file.len() < bytes => plan.to_do(format!(
+            "{what} had {bytes} bytes, and would have the {} of its file: `truncate -s {bytes} {}`",
+            file.len(),
+            tool::output::for_shell(path)
+        )),
+        (Ok(file), Some(bytes)) if file.is_file() && file.len() > bytes => {
+            plan.changed(format!("{what} had {bytes} bytes, and has all {} of its file", file.len()));
+        }
+        _ => {}
+    }
+}

@@ -1,0 +1,301 @@
+//! tgt's targets. What a daemon shows is what initiators see; targets.conf has the passwords and what is not shown; a dump has least.
+
+use std::path::Path;
+
+use target_control::backend::{LunSpec, StoreType};
+use target_control::config::TargetsConf;
+use target_control::parameters::LUN_PARAMETERS;
+use target_control::{SavedLun, SavedTarget, reach};
+use target_ctl::texts::shown_targets;
+
+use super::text::{Conf, Target, Unit, Users, logins, set};
+use super::{NO_PASSWORD, Overlay, look_at};
+use crate::Machine;
+use crate::input::{Input, Kind, one};
+use crate::plan::Plan;
+
+/// Characters of an id or a serial number that tgt keeps.
+const IDENTITY_MAX: usize = 36;
+const TID: &str = "controller_tid";
+
+/// All that targets.conf is to say; none where it can stay.
+pub(super) fn convert(
+    inputs: &[Input],
+    main: &Path,
+    files: &mut Overlay,
+    machine: &Machine,
+    plan: &mut Plan,
+) -> Result<Option<Conf>, String> {
+    let sources = inputs.iter().filter(|input| matches!(input.kind, Kind::TargetsConf | Kind::TgtDump));
+    let (mut sources, shown): (Vec<&Input>, _) = (sources.collect(), one(inputs, Kind::TgtShow, plan));
+    if sources.is_empty() && shown.is_none() {
+        return Ok(None);
+    }
+    sources.sort_by_key(|input| input.kind == Kind::TgtDump);
+    let present = files.load(main)?.conf;
+    let before = Conf::of(&present);
+    let (mut conf, mut imported) = (before.clone(), Vec::<String>::new());
+    for input in sources {
+        files.files.entry(input.path.clone()).or_insert_with(|| input.text.clone());
+        let read = files.load(&input.path)?;
+        read.warnings.iter().for_each(|warning| plan.changed(warning));
+        refused(&read.conf, plan);
+        let is_dump = input.kind == Kind::TgtDump && !input.is_at(main);
+        for (name, mut target) in numbered(&read.conf, is_dump) {
+            if is_dump && shown.is_none() && !conf.targets.contains_key(&name) {
+                from_dump(&name, &mut target, machine, plan);
+            }
+            if !is_dump || !conf.targets.contains_key(&name) {
+                conf.targets.insert(name.clone(), target);
+            } else if let Some((_, known)) =
+                numbered(&present, false).into_iter().find(|(own, _)| *own == name && !imported.contains(own))
+            {
+                conf.targets.insert(name.clone(), known);
+            }
+            imported.push(name);
+        }
+        globals(&mut conf, &read.conf, plan);
+    }
+    if let Some(input) = shown {
+        imported.extend(from_daemon(input, &mut conf, plan)?);
+    } else if !imported.is_empty() {
+        plan.changed("target ids and LUNs, of which tgt makes serial numbers, are counted as at its start; portals of its command line are not known. Import while tgtd runs to have them as they are");
+    }
+    conf.accounts.retain(|_, password| password != NO_PASSWORD);
+    without_password("discovery", &mut conf.discovery, &conf.accounts, plan);
+    for (name, target) in conf.targets.iter_mut().filter(|(name, _)| imported.contains(name)) {
+        if without_password(name, &mut target.users, &conf.accounts, plan) {
+            set(&mut target.options, "AuthMethod", "CHAP");
+        }
+        conclude(name, target, machine, plan);
+    }
+    if conf.options.get("iSNS").is_some_and(|on| on == "On") {
+        conf.options.remove("iSNS");
+        plan.lost("iSNS: there is none; initiators find targets by SendTargets");
+    }
+    if imported.is_empty() || conf == before {
+        return Ok(None);
+    }
+    refused(&present, plan);
+    if main.exists() {
+        plan.changed(
+            "the new targets.conf is one file: it has what the old one includes, and none of its comments",
+        );
+    }
+    plan.to_do("stop tgt, which does not know all words of the new file: `systemctl disable --now tgt`");
+    Ok(Some(conf))
+}
+
+fn refused(read: &TargetsConf, plan: &mut Plan) {
+    read.refused.iter().for_each(|(name, why)| plan.lost(format!("target {name}: {why}")));
+}
+
+/// With the ids that tgt-admin gives them in an empty daemon. A dump has units in the order of their numbers.
+fn numbered(read: &TargetsConf, is_dump: bool) -> Vec<(String, Target)> {
+    let names: std::collections::BTreeSet<&String> = read.targets.keys().chain(read.refused.keys()).collect();
+    let (mut all, mut tid) = (Vec::new(), 0_i32);
+    for name in names {
+        let own = read.targets.get(name);
+        tid = own.and_then(|target| target.tid).unwrap_or(tid.saturating_add(1));
+        let Some(own) = own else { continue };
+        let mut target = Target::of(own);
+        set(&mut target.options, TID, tid.to_string());
+        if is_dump {
+            let mut stores: Vec<_> = own.stores.iter().collect();
+            stores.sort_by_key(|store| store.at.line);
+            target.units =
+                (1..).zip(stores.iter().filter_map(|store| target.units.remove(&store.lun))).collect();
+        }
+        all.push((name.clone(), target));
+    }
+    all
+}
+
+fn from_dump(name: &str, target: &mut Target, machine: &Machine, plan: &mut Plan) {
+    if !machine.trusts_dump {
+        set(&mut target.options, "state", "offline");
+        plan.lost(format!(
+            "{name} is OFFLINE: a dump does not tell which units are read-only, nor whether a target without rules is open or closed. Give the output of `tgtadm --mode target --op show` as well, or --trust-dump"
+        ));
+    }
+}
+
+fn globals(conf: &mut Conf, read: &TargetsConf, plan: &mut Plan) {
+    let new = Conf::of(read);
+    for login in logins(read).filter(|login| new.accounts.get(&login.user) != Some(&login.password)) {
+        plan.changed(format!(
+            "{}: {} has the password of an earlier line, as with tgt",
+            login.at, login.user
+        ));
+    }
+    conf.accounts.extend(new.accounts.into_iter().filter(|(_, password)| password != NO_PASSWORD));
+    conf.options.extend(new.options);
+    let portals: Vec<String> =
+        new.portals.into_iter().filter(|portal| !conf.portals.contains(portal)).collect();
+    conf.portals.extend(portals);
+    if new.discovery != Users::default() {
+        conf.discovery = new.discovery;
+    }
+}
+
+/// Takes users away whose password is not known. Whether that leaves none of those that there were.
+fn without_password(what: &str, users: &mut Users, accounts: &super::text::Options, plan: &mut Plan) -> bool {
+    let had_some = !users.incoming.is_empty();
+    for user in users.all().filter(|user| !accounts.contains_key(*user)) {
+        plan.lost(format!(
+            "{what}: tgt does not tell the password of {user}, who cannot log in until targets.conf has it"
+        ));
+    }
+    users.incoming.retain(|user| accounts.contains_key(user));
+    users.outgoing.take_if(|user| !accounts.contains_key(user));
+    had_some && users.incoming.is_empty()
+}
+
+/// Makes targets what the daemon shows of them; gives their names.
+fn from_daemon(input: &Input, conf: &mut Conf, plan: &mut Plan) -> Result<Vec<String>, String> {
+    let portals =
+        input.text.lines().filter_map(|line| Some(line.strip_prefix("Portal: ")?.trim().replace(',', "/")));
+    let mut portals: Vec<String> = portals.collect();
+    portals.sort();
+    if portals == ["0.0.0.0:3260/1", "[::]:3260/1"] {
+        portals.clear();
+    }
+    super::lio_access::listen(conf, &portals);
+    let system =
+        input.text.split("\nTarget ").next().filter(|head| head.starts_with("System:")).unwrap_or_default();
+    let users = system.split_once("Account information:\n").map(|(_, users)| users).unwrap_or_default();
+    for user in
+        users.lines().map_while(|line| line.strip_prefix("    ")).filter(|user| !user.ends_with("(outgoing)"))
+    {
+        if !conf.discovery.incoming.iter().any(|own| own == user.trim()) {
+            return Err(format!(
+                "tgtd asks for CHAP at a discovery, and does not tell the password: write `incomingdiscoveryuser {} PASSWORD` into targets.conf",
+                user.trim()
+            ));
+        }
+    }
+    let mut names = Vec::new();
+    for (shown, strange) in shown_targets(&input.text) {
+        if shown.luns.is_empty() {
+            return Err(format!(
+                "{}: {} has no LUN 0; the text is not whole, or has lost its indentation",
+                input.name, shown.name
+            ));
+        }
+        for (lun, kind) in strange {
+            plan.lost(format!("{} LUN {lun}: there is no {kind} here", shown.name));
+        }
+        if !conf.targets.contains_key(&shown.name) {
+            plan.changed(format!(
+                "{} is in no targets.conf: vendor, product, write cache and iSCSI keys are not shown by tgt, and are its defaults",
+                shown.name
+            ));
+        }
+        let tid = shown.tid.to_string();
+        for (_, other) in conf
+            .targets
+            .iter_mut()
+            .filter(|(name, t)| **name != shown.name && t.options.get(TID) == Some(&tid))
+        {
+            other.options.remove(TID);
+        }
+        let target = conf.targets.entry(shown.name.clone()).or_default();
+        as_shown(target, &shown, plan);
+        if !portals.is_empty() {
+            set(&mut target.options, reach::PORTALS, portals.join(" "));
+        }
+        names.push(shown.name);
+    }
+    Ok(names)
+}
+
+fn as_shown(target: &mut Target, shown: &SavedTarget, plan: &mut Plan) {
+    set(&mut target.options, TID, shown.tid.to_string());
+    target.options.remove("state");
+    target.options.extend((!shown.ready).then(|| ("state".into(), "offline".into())));
+    target.users =
+        Users { incoming: shown.bindings.incoming.clone(), outgoing: shown.bindings.outgoing.clone() };
+    (target.addresses, target.names) = (shown.acl.addresses.clone(), shown.acl.names.clone());
+    let mut known: Vec<Unit> = std::mem::take(&mut target.units).into_values().collect();
+    for SavedLun(spec) in shown.luns.iter().filter(|unit| unit.0.lun != 0) {
+        let path = spec.path.clone().unwrap_or_default();
+        let mut unit = known.extract_if(.., |unit| unit.path == path).next().unwrap_or_default();
+        unit.path = path;
+        unit_as_shown(&mut unit, spec);
+        target.units.insert(spec.lun, unit);
+    }
+    for unit in known {
+        plan.changed(format!(
+            "{}: {} is in targets.conf and not in tgtd, and is left out",
+            shown.name, unit.path
+        ));
+    }
+}
+
+fn unit_as_shown(unit: &mut Unit, spec: &LunSpec) {
+    let plain = LunSpec::new(spec.lun, spec.device_type);
+    let flags: Vec<&str> = [(spec.flags.sync, "sync"), (spec.flags.direct, "direct")]
+        .iter()
+        .filter(|f| f.0)
+        .map(|f| f.1)
+        .collect();
+    let own = [
+        ("bs-type", (spec.store != StoreType::Rdwr).then(|| spec.store.name().to_owned())),
+        ("bsoflags", (!flags.is_empty()).then(|| flags.join(":"))),
+        ("block-size", (spec.block_size != plain.block_size).then(|| spec.block_size.to_string())),
+    ];
+    let told = LUN_PARAMETERS.iter().filter(|parameter| parameter.is_told_by_tgt());
+    let told = told.map(|parameter| {
+        (parameter.name, parameter.text(spec).filter(|text| Some(text) != parameter.text(&plain).as_ref()))
+    });
+    for (name, value) in own.into_iter().chain(told).chain([("naa", None)]) {
+        unit.options.remove(name);
+        unit.options.extend(value.map(|value| (name.to_owned(), value)));
+    }
+}
+
+/// Writes out what tgt derives, and says what differs.
+fn conclude(name: &str, target: &mut Target, machine: &Machine, plan: &mut Plan) {
+    let tid = target.options.get(TID).and_then(|tid| tid.parse::<u32>().ok());
+    for (lun, unit) in &mut target.units {
+        let what = format!("{name} LUN {lun}");
+        if let Some(tid) = tid.filter(|_| !unit.options.contains_key("naa")) {
+            identify(&what, unit, tid, *lun, plan);
+        }
+        if !unit.options.contains_key("create")
+            && unit.options.get("bs-type").is_none_or(|store| store == "aio" || store == "rdwr")
+        {
+            look_at(&what, &unit.path, None, machine, plan);
+        }
+    }
+    if !target.names.is_empty() {
+        target.addresses.retain(|rule| rule != "ALL");
+        plan.changed(match target.addresses.is_empty() {
+            true => format!("{name} admits the initiators that it names, and no others; tgt-admin opened such a target to all"),
+            false => format!("{name} admits who has one of its addresses AND one of its names; tgt took either"),
+        });
+    }
+    plan.carried(format!("target {name}: {}", target.summary()));
+}
+
+fn identify(what: &str, unit: &mut Unit, tid: u32, lun: u64, plan: &mut Plan) {
+    let given =
+        |name: &str| unit.options.get(name).map(|text| text.chars().take(IDENTITY_MAX).collect::<String>());
+    let id = given("scsi_id").unwrap_or_else(|| format!("IET     {tid:04x}{lun:04x}"));
+    // That of a direct store is its device's.
+    let serial = given("scsi_sn").or_else(|| (!unit.is_direct).then(|| format!("beaf{tid}{lun}")));
+    unit.options.extend(serial.map(|serial| ("scsi_sn".into(), serial)));
+    // Each character is a digit of the NAA id, 0 unless it is a hexadecimal one; the last 31 count.
+    let digits: String = id
+        .bytes()
+        .map(|c| if c.is_ascii_hexdigit() { char::from(c).to_ascii_lowercase() } else { '0' })
+        .collect();
+    set(&mut unit.options, "naa", format!("6{:0>31}", &digits[digits.len().saturating_sub(31)..]));
+    // tgt's T10 id is scsi_id alone; here the vendor stands before it.
+    let vendor = format!("{:8}", unit.options.get("vendor_id").map_or("IET", String::as_str));
+    let rest = id.strip_prefix(&vendor).filter(|rest| !rest.trim().is_empty());
+    if rest.is_none() {
+        plan.changed(format!("{what}: its T10 id gets the vendor before it; NAA id and serial number, by which udev and multipath name it, stay"));
+    }
+    set(&mut unit.options, "scsi_id", rest.unwrap_or(&id));
+}

@@ -1,0 +1,127 @@
+//! RHCS, heartbeat and pacemaker.
+
+use crate::{Machine, has, sample};
+
+const CONF: &str = "/etc/cluster/cluster.conf";
+
+/// What is said, and what is written.
+fn cluster(texts: &[&str], code: i32) -> (String, String) {
+    let m = Machine::new();
+    (m.import(texts, code), m.text(CONF))
+}
+
+fn cib([resources, constraints, sections]: [&str; 3], code: i32) -> (String, String) {
+    let cib = sample("cib.xml")
+        .replace("<!-- more resources -->", resources)
+        .replace("<!-- more constraints -->", constraints);
+    cluster(&[&sample("corosync.conf"), &cib.replace("<!-- more sections -->", sections)], code)
+}
+
+#[test]
+fn a_file_of_rhcs_stays_and_gets_ids() {
+    let (said, text) = cluster(&[&sample("cluster.conf")], 0);
+    has(&text, &["From before", "name=\"n2\" nodeid=\"2\"", "config_version=\"8\"", "SECRET-of-apc"]);
+    has(&said, &["plinth keygen", "service web"]);
+}
+
+#[test]
+fn another_cluster_gets_a_greater_version() {
+    let m = Machine::new();
+    m.import(&[&sample("cluster.conf")], 0);
+    m.import(&[&sample("ha.cf"), &sample("haresources")], 0);
+    has(&m.text(CONF), &["config_version=\"9\""]);
+    has(&m.text("/etc/cluster/cluster.conf.before-import"), &["name=\"old\""]);
+}
+
+#[test]
+fn heartbeat_s_lines_are_groups() {
+    let lines = "n1 drbddisk::r0 Filesystem::/dev/drbd0::/srv::ext4 IPaddr::192.0.2.7/24/eth0:1 nfs\nn2 192.0.2.8 mine::SECRET\n";
+    let (said, text) = cluster(&[&sample("ha.cf"), lines], 3);
+    has(
+        &text,
+        &[
+            "keepalive=\"500ms\"",
+            "two_node=\"1\"",
+            "agent=\"fence_ipmilan\"",
+            "nic=\"eth0\" iflabel=\"1\"",
+            "service:nfs",
+        ],
+    );
+    has(
+        &text,
+        &[
+            "first=\"drbd-r0-clone\" first-action=\"promote\" then=\"group1\"",
+            "id=\"group1\">",
+            "id=\"group2\" target-role=\"Stopped\"",
+        ],
+    );
+    has(&said, &["mine: scripts get no arguments", "no device fences n2"]);
+}
+
+#[test]
+fn a_cib_is_fencing_resources_and_constraints() {
+    let disk = r#"<master id="ms"><primitive id="r0" class="ocf" provider="linbit" type="drbd"/></master>
+        <clone id="locks"><primitive id="lvmlockd" class="ocf" provider="heartbeat" type="lvmlockd"/></clone>"#;
+    let sets = r#"<rsc_order id="o"><resource_set id="s1" action="promote"><resource_ref id="ms"/></resource_set>
+        <resource_set id="s2" action="start"><resource_ref id="web"/></resource_set></rsc_order>
+        <rsc_colocation id="c" rsc="web" with-rsc="ms" with-rsc-role="Master" score="INFINITY"/>
+        <rsc_order id="l" first="locks" then="web"/>"#;
+    let (_, text) = cib([disk, sets, ""], 0);
+    has(
+        &text,
+        &[
+            "token=\"3000\"",
+            "wait_for_all=\"1\"",
+            "action=\"off\"",
+            "name=\"power\" port=\"2\"",
+            "name=\"start\" timeout=\"60s\"",
+        ],
+    );
+    has(
+        &text,
+        &[
+            "rsc=\"web\" node=\"n1\" score=\"-INFINITY\"",
+            "first=\"ms\" then=\"web\" first-action=\"promote\"",
+            "with-rsc-role=\"Master\"",
+        ],
+    );
+    assert!(!text.contains("locks") && !text.contains("Stopped"), "{text}");
+}
+
+#[test]
+fn what_loses_a_mandatory_constraint_is_stopped() {
+    let rule = |score| {
+        format!(
+            r#"<rsc_location id="p" rsc="web"><rule id="q" score="{score}"><expression id="x" attribute="pingd" operation="not_defined"/></rule></rsc_location>"#
+        )
+    };
+    for constraint in [
+        &rule("-INFINITY"),
+        r#"<rsc_ticket id="t" rsc="address" ticket="a"/>"#,
+        r#"<rsc_order id="o" first="box" then="web"/>"#,
+    ] {
+        let (said, text) = cib([r#"<bundle id="box"/>"#, constraint, ""], 3);
+        has(&said, &["web is STOPPED", "box: there is no bundle"]);
+        has(&text, &["id=\"web\" target-role=\"Stopped\""]);
+    }
+    assert!(!cib(["", &rule("50"), ""], 3).1.contains("Stopped"));
+}
+
+#[test]
+fn a_device_that_could_lie_fences_nobody() {
+    let blind = r#"<primitive id="bmc" class="stonith" type="fence_ipmilan"/>"#;
+    let level = r#"<fencing-topology><fencing-level id="f" target="n1" index="1" devices="power,bmc"/></fencing-topology>"#;
+    let (said, text) = cib([blind, "", level], 3);
+    has(&said, &["fence device bmc", "fencing level 1 of n1", "no device fences n1"]);
+    assert!(!text.contains("bmc") && !text.contains("port=\"1\""), "{text}");
+}
+
+#[test]
+fn commands_of_pcs_change_the_new_file() {
+    let script = "pcs resource create --no-default-ops --force -- a ocf:heartbeat:Dummy \\\n  op monitor interval=10s id=a-monitor;\npcs constraint location a prefers n1=5\n";
+    let (_, text) = cluster(&[&sample("corosync.conf"), script], 0);
+    has(&text, &["agent=\"ocf:heartbeat:Dummy\"", "interval=\"10s\"", "score=\"5\""]);
+    let (_, text) =
+        cluster(&[&sample("corosync.conf"), &format!("{script}pcs constraint ticket add t a\n")], 3);
+    has(&text, &["stop-all-resources=\"true\""]);
+}

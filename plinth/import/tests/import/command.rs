@@ -1,0 +1,79 @@
+//! What holds for all kinds.
+
+use std::os::unix::fs::PermissionsExt;
+
+use crate::{Machine, has, sample};
+
+#[test]
+fn nothing_is_written_without_a_yes() {
+    let m = Machine::new();
+    m.put("/etc/target/saveconfig.json", sample("saveconfig.json"));
+    for (input, args, code) in
+        [("", &[][..], 1), ("n\n", &[], 1), ("y\n", &["--dry-run"], 0), ("y\n", &["--json"], 0)]
+    {
+        assert_eq!(m.answer(input, args).0, code, "{args:?}");
+        assert!(!m.path("/etc/tgt").exists());
+    }
+    let plan: serde_json::Value = serde_json::from_str(&m.answer("", &["--json"]).1).unwrap();
+    assert_eq!((&plan["read"][0]["kind"], &plan["files"][1]["written"]), (&"lio".into(), &false.into()));
+    assert_eq!(m.answer("y\n", &[]).0, 0);
+    assert_eq!(m.path("/etc/tgt/imported-lio.conf").metadata().unwrap().permissions().mode() & 0o777, 0o600);
+}
+
+#[test]
+fn all_is_found_at_its_place_and_what_is_replaced_is_kept() {
+    let m = Machine::new();
+    has(&m.answer("", &[]).1, &["nothing to import", "/etc/corosync/corosync.conf"]);
+    for (folder, name) in [
+        ("/etc/target", "saveconfig.json"),
+        ("/etc/tgt", "targets.conf"),
+        ("/etc/ha.d", "ha.cf"),
+        ("/etc/ha.d", "haresources"),
+    ] {
+        m.put(&format!("{folder}/{name}"), sample(name));
+    }
+    let (code, said) = m.answer("", &["--yes"]);
+    assert_eq!(code, 0, "{said}");
+    assert_eq!(m.text("/etc/tgt/targets.conf.before-import"), sample("targets.conf"));
+    has(&m.text("/etc/tgt/targets.conf"), &["example:a>", "include imported-lio.conf"]);
+    has(&m.text("/etc/cluster/cluster.conf"), &["192.0.2.200"]);
+    has(&m.answer("", &["--yes"]).1, &["No file has to change."]);
+}
+
+#[test]
+fn one_bad_file_keeps_all_from_being_written() {
+    let lio = sample("saveconfig.json");
+    for (bad, why) in [
+        ("Dear all,\nno file here.\n", "is none of"),
+        ("totem {\n", "has no }"),
+        ("<cib><configuration>", "given/1"),
+    ] {
+        let m = Machine::new();
+        has(&m.import(&[&lio, bad], 1), &[why, "Nothing was written."]);
+        assert!(!m.path("/etc").exists());
+    }
+    let wrong = lio.replace("\"size\": 8388608", "\"size\": \"SECRET\"");
+    has(&Machine::new().import(&[&wrong], 1), &["line 4"]);
+}
+
+#[test]
+fn files_are_read_as_editors_save_them() {
+    let forms: [fn(&str) -> Vec<u8>; 4] = [
+        |text| text.into(),
+        |text| format!("\u{feff}{}", text.replace('\n', "\r\n")).into(),
+        |text| text.replace('\n', "  \n").trim_end().into(),
+        |text| format!("\u{feff}{text}").encode_utf16().flat_map(u16::to_le_bytes).collect(),
+    ];
+    for names in [
+        &["saveconfig.json"][..],
+        &["dump", "show"],
+        &["ha.cf", "haresources"],
+        &["corosync.conf", "cib.xml"],
+    ] {
+        let made = forms.map(|form| {
+            let texts: Vec<Vec<u8>> = names.iter().map(|name| form(&sample(name))).collect();
+            plinth_import::rehearse(&texts.iter().map(Vec::as_slice).collect::<Vec<_>>()).0
+        });
+        assert!(!made[0].is_empty() && made.iter().all(|files| *files == made[0]), "{names:?}: {made:#?}");
+    }
+}

@@ -1,0 +1,47 @@
+//! drbd.conf, and metadata of each kind.
+
+use replicator_ondisk::{Flags, Layout, Place, Stripes, Superblock};
+
+use crate::{Machine, has, sample};
+
+const BYTES: usize = 1 << 20;
+
+/// What is said of a disk whose superblock is changed by `edit`, which the import has to leave as it is.
+fn said_of(m: &Machine, edit: impl FnOnce(&mut [u8]), code: i32) -> String {
+    let layout = Layout::new(Place::Internal, BYTES as u64, Stripes::default()).unwrap();
+    let flags = Flags::CONSISTENT.with(Flags::WAS_UP_TO_DATE, true).with(Flags::LOG_CLEAN, true);
+    let mut disk = vec![0; BYTES];
+    let block = &mut disk[BYTES - 4096..];
+    block.copy_from_slice(&Superblock { current: 0xabc0, flags, ..Superblock::default() }.encode(&layout));
+    edit(block);
+    let path = m.put("/srv/r0.img", &disk);
+    let said = m.import(&[&sample("drbd.conf").replace("/srv/r0.img", &path)], code);
+    assert!(std::fs::read(path).unwrap() == disk);
+    said
+}
+
+#[test]
+fn metadata_are_told_apart() {
+    let m = Machine::new();
+    let clean = said_of(&m, |_| {}, 0);
+    assert!(
+        clean.contains("v08, Consistent, generation 000000000000ABC0") && !clean.contains("unclean"),
+        "{clean}"
+    );
+    has(&m.text("/etc/drbd.conf"), &["SECRET-of-r0"]);
+    has(&said_of(&m, |block| block[0x3f] = 0x6c, 0), &["is unclean"]);
+    has(&said_of(&m, |block| block[0x3f] = 0x6d, 3), &["DRBD 9's (v09)"]);
+    has(&said_of(&m, |block| block.fill(0), 3), &["there are no metadata"]);
+    m.put(
+        "/proc/drbd",
+        "version: 8.4.11\n43: cs:Connected ro:Primary/Secondary ds:UpToDate/UpToDate C r-----\n",
+    );
+    let used = said_of(&m, |block| block[0x3f] = 0x6c, 0);
+    assert!(used.contains("IN USE by the kernel") && !used.contains("unclean"), "{used}");
+}
+
+#[test]
+fn a_third_node_is_not_carried_over() {
+    let three = sample("drbd.conf").replace("    on n2", "    on n3 { address 192.0.2.3:7789; }\n    on n2");
+    has(&Machine::new().import(&[&three], 3), &["it has 3 nodes"]);
+}

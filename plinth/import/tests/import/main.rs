@@ -1,0 +1,70 @@
+//! `plinth import` below roots of its own.
+#![allow(clippy::disallowed_methods, clippy::disallowed_types, clippy::unwrap_used)]
+
+mod clusters;
+mod command;
+mod drbd;
+mod targets;
+
+use std::path::PathBuf;
+
+use base::Root;
+use tool::Terminal;
+
+/// A sample. Each password in them has `SECRET` in it.
+fn sample(name: &str) -> String {
+    std::fs::read_to_string(format!("{}/tests/import/samples/{name}", env!("CARGO_MANIFEST_DIR"))).unwrap()
+}
+
+struct Machine(tempfile::TempDir);
+
+impl Machine {
+    fn new() -> Machine {
+        Machine(tempfile::tempdir().unwrap())
+    }
+
+    fn path(&self, place: &str) -> PathBuf {
+        Root::new(self.0.path()).join(place)
+    }
+
+    fn put(&self, place: &str, bytes: impl AsRef<[u8]>) -> String {
+        let path = self.path(place);
+        std::fs::create_dir_all(path.parent().unwrap()).unwrap();
+        std::fs::write(&path, bytes).unwrap();
+        path.to_str().unwrap().into()
+    }
+
+    fn text(&self, place: &str) -> String {
+        std::fs::read_to_string(self.path(place)).unwrap()
+    }
+
+    /// Its exit code, and all that it says.
+    fn answer(&self, input: &str, args: &[&str]) -> (i32, String) {
+        let args: Vec<String> = ["import"].iter().chain(args).map(|arg| (*arg).into()).collect();
+        let (code, out, err) = Terminal::capture(&Root::new(self.0.path()), input, |t| {
+            t.variables.insert("__DRBD_NODE__".into(), "n1".into());
+            plinth_import::run(&args, t)
+        });
+        let said = out + &err;
+        assert!(!said.contains("SECRET"), "{said}");
+        (code, said)
+    }
+
+    /// Imports `texts`, and a second time, which has to change nothing; what it said.
+    fn import(&self, texts: &[&str], code: i32) -> String {
+        let files: Vec<String> =
+            texts.iter().enumerate().map(|(at, text)| self.put(&format!("/given/{at}"), text)).collect();
+        let args: Vec<&str> = files.iter().map(String::as_str).chain(["--yes"]).collect();
+        let (first, second) = (self.answer("", &args), self.answer("", &args));
+        assert_eq!(first.0, code, "{}", first.1);
+        assert!(code == 1 || second.1.ends_with("No file has to change.\n"), "{}", second.1);
+        first.1
+    }
+}
+
+#[track_caller]
+fn has(text: &str, parts: &[&str]) {
+    for part in parts {
+        assert!(text.contains(part), "no {part:?} in\n{text}");
+    }
+}

@@ -1,0 +1,127 @@
+//! LIO and tgt.
+
+use crate::{Machine, has, sample};
+
+const LIO: &str = "/etc/tgt/imported-lio.conf";
+const TGT: &str = "/etc/tgt/targets.conf";
+
+fn lio(edit: impl FnOnce(&mut serde_json::Value), code: i32) -> (String, String) {
+    let mut saved = serde_json::from_str(&sample("saveconfig.json")).unwrap();
+    edit(&mut saved);
+    let m = Machine::new();
+    (m.import(&[&saved.to_string()], code), m.text(LIO))
+}
+
+#[test]
+fn each_initiator_keeps_its_disks_and_its_password() {
+    let (_, text) = lio(|_| {}, 0);
+    has(
+        &text,
+        &[
+            "naa 60014050f3a9c1e77b24d059e615c8d2",
+            "naa 6001405eab7000000000000000000000",
+            "product_id shared-by-all-h\n",
+        ],
+    );
+    has(
+        &text,
+        &[
+            "initiators iqn.2003-01.org.example:alice/0\n",
+            "example:alice iqn.2003-01.org.example:bob/7/ro",
+            "initiators \"*/ro\"",
+        ],
+    );
+    has(
+        &text,
+        &[
+            "example:alice/alice/store iqn.2003-01.org.example:bob/bob",
+            "write-cache off",
+            "Portals 0.0.0.0:3261/2",
+        ],
+    );
+}
+
+#[test]
+fn what_cannot_be_said_of_lio_is_closed() {
+    let (said, text) =
+        lio(|saved| saved["targets"][0]["tpgs"][0]["node_acls"][1]["chap_userid"] = "alice".into(), 3);
+    has(&said, &["bob cannot log in", "another password"]);
+    has(&text, &["example:bob/-"]);
+
+    let (_, text) = lio(|saved| saved["targets"][1]["tpgs"][0]["enable"] = false.into(), 0);
+    assert!(text.contains("state offline") && !text.contains("\nportal "), "{text}");
+
+    let (_, text) = lio(|saved| saved["targets"][0]["tpgs"][0]["node_acls"] = serde_json::json!([]), 0);
+    has(&text, &["initiator-address none", "initiators none"]);
+
+    let merged = |saved: &mut serde_json::Value| {
+        let other = saved["targets"].as_array_mut().unwrap().remove(1)["tpgs"][0].take();
+        saved["targets"][0]["tpgs"].as_array_mut().unwrap().push(other);
+        saved["storage_objects"][0]["plugin"] = "ramdisk".into();
+    };
+    let (said, text) = lio(merged, 3);
+    has(&said, &["tpg2 and its portals", "LUN 0: there is no /backstores/fileio/boot"]);
+    assert!(!text.contains("3261") && !text.contains("ALL"), "{text}");
+}
+
+#[test]
+fn a_password_that_the_file_would_change_is_refused() {
+    let saved = sample("saveconfig.json").replace("SECRET-of-bob", "SECRET/*of*/bob");
+    has(&Machine::new().import(&[&saved], 1), &["bob has another password"]);
+}
+
+#[test]
+fn what_tgt_derives_is_written_out() {
+    let m = Machine::new();
+    m.import(&[&sample("targets.conf")], 0);
+    let text = m.text(TGT);
+    has(
+        &text,
+        &[
+            "y.img>\n        lun 1\n        naa 60000000000000000e00000000020001",
+            "scsi_sn beaf22",
+            "carol SECRET-of-carol",
+        ],
+    );
+    has(&text, &["naa 60000000000000000000000000d00007", "write-cache off", "initiator-address ALL"]);
+}
+
+#[test]
+fn a_dump_alone_opens_nothing() {
+    let m = Machine::new();
+    has(&m.import(&[&sample("dump")], 3), &["OFFLINE", "password of carol"]);
+    let text = m.text(TGT);
+    has(
+        &text,
+        &["state offline", "AuthMethod CHAP", "z.img>\n        lun 1", "initiator-address 10.0.0.0/8"],
+    );
+    assert!(!text.contains("PLEASE"), "{text}");
+}
+
+#[test]
+fn what_a_daemon_shows_counts_with_the_passwords_of_its_file() {
+    let m = Machine::new();
+    m.put(TGT, sample("targets.conf"));
+    has(&m.import(&[&sample("dump"), &sample("show")], 3), &["LUN 2: there is no cd/dvd"]);
+    let text = m.text(TGT);
+    has(
+        &text,
+        &[
+            "lun 11",
+            "readonly 1",
+            "block-size 4096",
+            "naa 60000000000000000e000000001a000b",
+            "SECRET-of-carol",
+            "initiator-address none",
+        ],
+    );
+    assert!(!text.contains("y.img") && !text.contains("offline"), "{text}");
+}
+
+#[test]
+fn disks_that_plinth_has_served_keep_their_names() {
+    let m = Machine::new();
+    m.put(TGT, sample("targets.conf"));
+    m.put("/var/lib/plinth/instance-id", "");
+    has(&m.answer("", &["--yes"]).1, &["stays as it is", "No file has to change."]);
+}

@@ -1,0 +1,21 @@
+//! What `plinth import` reads: whatever it would write, the daemon reads.
+
+use crate::Target;
+
+/// Files with a line of one dot between them.
+pub const TARGET: Target = Target {
+    name: "import",
+    about: "files of LIO, tgt, heartbeat, corosync and pacemaker",
+    input_bytes_max: 4096,
+    run,
+};
+
+fn run(bytes: &[u8]) {
+    let all = String::from_utf8_lossy(bytes);
+    let texts: Vec<&[u8]> = all.split("\n.\n").take(3).map(str::as_bytes).collect();
+    let (files, said) = import::rehearse(&texts);
+    assert!(!said.contains('\u{1b}'), "{said}");
+    for (_, text) in files.iter().filter(|(path, _)| path.ends_with("cluster.conf")) {
+        assert!(ha_conf::rm::read(text).is_ok(), "{text}");
+    }
+}

@@ -1,0 +1,174 @@
+//! One kernel logs in to its own LIO, to a stock tgtd, and to a plinthd that has the imports of both.
+
+use std::path::Path;
+use std::time::Duration;
+
+use anyhow::{Result, ensure};
+use serde_json::Value;
+
+use super::{import, sample};
+use crate::command::{Run, until};
+use crate::kernel::guest::Machine;
+use crate::kernel::image;
+use crate::kernel::shell::Shell;
+use crate::node::Node;
+use crate::star::{Host, Star};
+use crate::target::{Kind, Lun, Options, Programs, Target, sparse_file};
+
+const LIFE: Duration = Duration::from_secs(1200);
+const LINE: Duration = Duration::from_secs(300);
+const BYTES: u64 = 8 << 20;
+const EXAMPLE: &str = "iqn.2003-01.org.example";
+const BOB: &str = "authmethod=CHAP username=bob password=SECRET-of-bob";
+const ALICE: &str =
+    "authmethod=CHAP username=alice password=SECRET-of-alice username_in=store password_in=SECRET#of-store";
+
+pub fn same() -> Result<()> {
+    let (star, dir, image) = (Star::make(1)?, tempfile::tempdir()?, image::prepare()?);
+    let (dir, namespace) = (dir.path(), star.namespace(Host(1)));
+    let (stock, shown) = tgt(dir, &namespace)?;
+    let (name, saved) = sample!("saveconfig.json");
+    ["boot", "shared", "public"]
+        .iter()
+        .try_for_each(|name| sparse_file(&dir.join(format!("{name}.img")), BYTES))?;
+    import(dir, &[(name, saved.replace("/srv", &dir.to_string_lossy())), ("shown", shown)])?;
+
+    let script =
+        format!("{}\n{}", include_str!("../../guest/import.sh"), configfs(&serde_json::from_str(saved)?));
+    let mut guest =
+        star.inside(Host(1), || Shell::boot(&image, &dir.join("guest"), &[], &script, &Machine::new(LIFE)))?;
+    // The old portal, the new port, target, initiator, its account, and the disks that it sees.
+    let tgt = format!("10.0.2.2:{}", stock.portals()[0].port());
+    let logins = [
+        ("127.0.0.1:3260", 3260, "private", "alice", ALICE, 2),
+        ("127.0.0.1:3260", 3260, "private", "bob", BOB, 1),
+        ("127.0.0.1:3260", 3260, "private", "alice", BOB, 0),
+        ("127.0.0.1:3261", 3261, "public", "eve", "", 1),
+        (&tgt, 3260, "tgt", "eve", "", 2),
+    ];
+    let mut see = |portal: &str, target: &str, who: &str, account: &str| {
+        guest.run_for(&format!("see {portal} {EXAMPLE}:{target} {EXAMPLE}:{who} {account}"), LINE)
+    };
+    let before: Vec<String> = logins.iter().map(|l| see(l.0, l.2, l.3, l.4)).collect::<Result<_>>()?;
+    drop(stock);
+    let node = Node::start(&Programs::locate(Kind::Ours, dir)?, dir, Some(&namespace))?;
+    until(LINE, "plinthd has the targets", || {
+        let shown = node.command("tgtadm").args(["--mode", "target", "--op", "show"]).output()?.stdout;
+        Ok((shown.matches(EXAMPLE).count() >= 3).then_some(()))
+    })?;
+    for ((_, port, target, who, account, disks), before) in logins.into_iter().zip(before) {
+        let after = see(&format!("10.0.2.2:{port}"), target, who, account)?;
+        ensure!(
+            before.matches("wwid=naa.6").count() == disks,
+            "{who} at {target} is to see {disks} disks:\n{before}"
+        );
+        ensure!(after == before, "{who} at {target} saw\n{before}and sees\n{after}");
+        print!("{who} at {target}:\n{after}");
+    }
+    let elsewhere = see("10.0.2.2:3260", "public", "eve", "")?;
+    ensure!(elsewhere.starts_with("refused"), "a target is reached at a portal that it has not: {elsewhere}");
+    Ok(())
+}
+
+/// A stock daemon with ids that it derives and ids that it is given, and what it shows.
+fn tgt(dir: &Path, namespace: &str) -> Result<(Target, String)> {
+    let programs = Programs::locate(Kind::Stock, dir)?;
+    let mut stock = Target::start(
+        &programs,
+        &dir.join("tgt"),
+        Options { namespace: Some(namespace.into()), ..Options::loopback(1)? },
+    )?;
+    stock.add_target(26, &format!("{EXAMPLE}:tgt"))?;
+    for (number, block_size, params) in
+        [(2, None, "scsi_id=my-Disk.0123456789abcdefFE77xyz9912,readonly=1"), (11, Some(4096), "")]
+    {
+        let path = dir.join(format!("{number}.img"));
+        sparse_file(&path, BYTES)?;
+        stock.add_lun(26, &Lun { number, path, block_size, params: params.into() })?;
+    }
+    let show = Run::new(programs.dir.join("tgtadm")).args([
+        "-C",
+        &stock.control().to_string(),
+        "--mode",
+        "target",
+        "--op",
+        "show",
+    ]);
+    let shown = stock.environment(show).success()?.stdout;
+    Ok((stock, shown))
+}
+
+fn each<'a>(value: &'a Value, name: &str) -> impl Iterator<Item = &'a Value> + use<'a> {
+    value[name].as_array().into_iter().flatten()
+}
+
+fn word(value: &Value) -> String {
+    value.as_str().map_or_else(
+        || value.as_bool().map_or_else(|| value.to_string(), |on| u8::from(on).to_string()),
+        str::to_owned,
+    )
+}
+
+/// Lines of shell that give the kernel a saveconfig.json: the guest has no Python for rtslib.
+fn configfs(saved: &Value) -> String {
+    let put = |file: String, value: &Value| format!("printf %s '{}' >{file}\n", word(value));
+    let attributes = |at: &str, of: &Value| -> String {
+        let all = of["attributes"].as_object().into_iter().flatten();
+        all.map(|(name, value)| put(format!("{at}/attrib/{name}"), value)).collect()
+    };
+    let core = |name: &str| {
+        format!("/sys/kernel/config/target/core/fileio_0/{}", name.rsplit('/').next().unwrap_or_default())
+    };
+    let mut out = String::new();
+    for object in each(saved, "storage_objects") {
+        let (at, [file, size, buffered]) =
+            (core(&word(&object["name"])), ["dev", "size", "write_back"].map(|name| word(&object[name])));
+        let buffered = if buffered == "1" { ",fd_buffered_io=1" } else { "" };
+        out += &format!(
+            "mkdir -p {at}\ntruncate -s {size} {file}\necho fd_dev_name={file},fd_dev_size={size}{buffered} >{at}/control\n"
+        );
+        out += &format!(
+            "echo 1 >{at}/enable\n{}{}",
+            put(format!("{at}/wwn/vpd_unit_serial"), &object["wwn"]),
+            attributes(&at, object)
+        );
+    }
+    for (target, group) in
+        each(saved, "targets").flat_map(|target| each(target, "tpgs").map(move |group| (target, group)))
+    {
+        let at = format!("/sys/kernel/config/target/iscsi/{}/tpgt_{}", word(&target["wwn"]), group["tag"]);
+        out += &format!("mkdir -p {at}\n{}", attributes(&at, group));
+        out.extend(
+            each(group, "portals")
+                .map(|portal| format!("mkdir {at}/np/{}:{}\n", word(&portal["ip_address"]), portal["port"])),
+        );
+        for lun in each(group, "luns") {
+            out += &format!(
+                "mkdir {at}/lun/lun_{0}\nln -s {1} {at}/lun/lun_{0}/disk\n",
+                lun["index"],
+                core(&word(&lun["storage_object"]))
+            );
+        }
+        for acl in each(group, "node_acls") {
+            let own = format!("{at}/acls/{}", word(&acl["node_wwn"]));
+            out += &format!("mkdir {own}\n");
+            for name in ["userid", "password"] {
+                let both = [
+                    (format!("chap_{name}"), name.to_owned()),
+                    (format!("chap_mutual_{name}"), format!("{name}_mutual")),
+                ];
+                out.extend(
+                    both.iter()
+                        .filter_map(|(key, file)| Some(put(format!("{own}/auth/{file}"), acl.get(key)?))),
+                );
+            }
+            for mapped in each(acl, "mapped_luns") {
+                let lun = format!("{own}/lun_{}", mapped["index"]);
+                out += &format!("mkdir {lun}\nln -s {at}/lun/lun_{} {lun}/disk\n", mapped["tpg_lun"]);
+                out += &put(format!("{lun}/write_protect"), &mapped["write_protect"]);
+            }
+        }
+        out += &put(format!("{at}/enable"), &group["enable"]);
+    }
+    out
+}

@@ -1,0 +1,89 @@
+//! Two nodes with what was imported on each.
+
+use std::path::Path;
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+
+use super::{import, sample};
+use crate::command::{Run, until};
+use crate::node::Node;
+use crate::star::{Host, Star};
+use crate::target::{Kind, Programs, our_binary, sparse_file, tail};
+
+const HOSTS: [Host; 2] = [Host(1), Host(2)];
+/// Stands for the samples' 192.0.2.200.
+const SERVICE: Host = Host(201);
+const PATIENCE: Duration = Duration::from_secs(120);
+
+/// A sample with the addresses of the star for its nodes. Its fence devices lead to nobody but the nodes' own loopback.
+fn placed(text: &str) -> String {
+    let text = text.replace("192.0.2.200", &SERVICE.address().to_string()).replace("192.0.2.9", "127.0.0.1");
+    HOSTS.iter().fold(text, |text, host| {
+        let address = host.address().to_string();
+        text.replace(
+            &format!("on n{} {{ address 192.0.2.{0}:7789; }}", host.0),
+            &format!("floating {address}:7789;"),
+        )
+        .replace(&format!("n{}", host.0), &address)
+    })
+}
+
+fn start(star: &Star, dir: &Path) -> Result<Vec<Node>> {
+    let programs = Programs::locate(Kind::Ours, dir)?;
+    HOSTS
+        .iter()
+        .map(|host| Node::start(&programs, &dir.join(host.0.to_string()), Some(&star.namespace(*host))))
+        .collect()
+}
+
+/// The address of `files` comes up on the second node, where they want it.
+pub fn service(files: &[(&str, &str)]) -> Result<()> {
+    let (star, dir) = (Star::make(2)?, tempfile::tempdir()?);
+    let files: Vec<_> = files.iter().map(|(name, text)| (*name, placed(text))).collect();
+    HOSTS.iter().try_for_each(|host| import(&dir.path().join(host.0.to_string()), &files).map(drop))?;
+    Run::new(our_binary()?).arg("keygen").env("PLINTH_ROOT", dir.path().join("1/root")).success()?;
+    std::fs::copy(dir.path().join("1/root/etc/cluster/key"), dir.path().join("2/root/etc/cluster/key"))?;
+    let nodes = start(&star, dir.path())?;
+    let has_it = |node: &Node| -> Result<bool> {
+        Ok(node
+            .command("ip")
+            .args(["-o", "address"])
+            .success()?
+            .stdout
+            .contains(&format!(" {}/", SERVICE.address())))
+    };
+    let up = until(PATIENCE, "the second node alone has the address", || {
+        Ok((has_it(&nodes[1])? && !has_it(&nodes[0])?).then_some(()))
+    });
+    up.with_context(|| tail(nodes[1].log(), 30))
+}
+
+/// Metadata of two disks that were up to date when DRBD ended.
+pub fn replica() -> Result<()> {
+    let (star, dir) = (Star::make(2)?, tempfile::tempdir()?);
+    for host in HOSTS {
+        let (own, disk) = (dir.path().join(host.0.to_string()), dir.path().join(format!("{}.img", host.0)));
+        sparse_file(&disk, 8 << 20)?;
+        for words in [&["create-md"][..], &["set-gi", "123456789ABCDEF0:0:0:0:1:1"]] {
+            let meta =
+                Run::new(our_binary()?).args(["drbdmeta", "--force", "43", "v08"]).arg(&disk).arg("internal");
+            meta.args(words).env("PLINTH_ROOT", own.join("root")).success()?;
+        }
+        let (name, text) = sample!("drbd.conf");
+        let text = placed(text).replace("/srv/r0.img", &disk.to_string_lossy());
+        let said = star.inside(host, || import(&own, &[(name, text)]))?;
+        ensure!(said.contains("generation 123456789ABCDEF0"), "{said}");
+    }
+    let nodes = start(&star, dir.path())?;
+    let drbdadm = |node: &Node, word: &str| {
+        Ok::<_, anyhow::Error>(node.command("drbdadm").args([word, "r0"]).success()?.stdout)
+    };
+    nodes.iter().try_for_each(|node| drbdadm(node, "up").map(drop))?;
+    until(PATIENCE, "both disks are up to date", || {
+        Ok((drbdadm(&nodes[0], "dstate")?.trim() == "UpToDate/UpToDate").then_some(()))
+    })?;
+    let generations = drbdadm(&nodes[0], "get-gi")?;
+    ensure!(generations.starts_with("123456789ABCDEF0:"), "{generations}");
+    Ok(())
+}
