@@ -16,7 +16,7 @@ function quorum(cluster) {
   const { votes, expected_votes, quorum_votes, quorate, may_lose, arbiter, budget } = cluster;
   const phases = [['notice', budget.detect_ms], ['agree', budget.agree_ms], ['wait', budget.delay_ms], ['fence', budget.fence_ms]].filter(([, time]) => time);
   const total = ms(phases.reduce((sum, [, time]) => sum + time, 0));
-  const spare = Number.isFinite(may_lose) ? [plural(may_lose, 'node'), 'one after the other'] : [plural(Math.max(0, votes - quorum_votes), 'vote'), 'before the quorum is gone'];
+  const spare = Number.isFinite(may_lose) ? [plural(may_lose, 'node'), 'at the same time'] : [plural(Math.max(0, votes - quorum_votes), 'vote'), 'before the quorum is gone'];
   return h(
     'dl',
     { class: 'tiles' },

@@ -9,6 +9,7 @@ import { note, quiet, select } from './widgets.js';
 
 const KINDS = {
   action: 'Actions',
+  balancer: 'Load balancer',
   daemon: 'Daemons',
   fence: 'Fencing',
   file_system: 'File systems',
