@@ -17,6 +17,14 @@ const RANGES = [['120', '2 minutes'], ['600', '10 minutes'], ['3600', 'hour'], [
 
 const nameOf = (series) => `${series.name} on ${series.machine}`;
 
+/** Until the user selects one, the one with the most going through it is shown. */
+function busiest(all) {
+  const counts = ({ columns }, place) => place > 0 && !columns[place - 1].endsWith('_us');
+  const sum = (series) => series.points.flatMap((point) => point.filter((_, place) => counts(series, place))).reduce((a, b) => a + b, 0);
+  const sums = all.map(sum);
+  return all[sums.indexOf(Math.max(...sums))];
+}
+
 function charts(series) {
   const range = chosen('range', RANGES[0][0]);
   // Points have the clock of their own machine, which may be ahead.
@@ -37,7 +45,7 @@ export function graphs(kind, unfolded = false) {
   const all = (known.history?.series ?? []).filter((series) => series.kind === kind).sort((a, b) => byName(nameOf(a), nameOf(b)));
   if (all.length === 0) return failure;
   const content = () => {
-    const series = all.find((one) => nameOf(one) === chosen(`series ${kind}`)) ?? all[0];
+    const series = all.find((one) => nameOf(one) === chosen(`series ${kind}`)) ?? busiest(all);
     const which = select('Of', all.map((one) => [nameOf(one), nameOf(one)]), nameOf(series), (name) => choose(`series ${kind}`, name));
     const when = select('Last', RANGES, chosen('range', RANGES[0][0]), (range) => choose('range', range));
     return [h('div', { class: 'choices' }, which, when), failure, charts(series)];

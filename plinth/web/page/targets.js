@@ -4,7 +4,8 @@ import { state } from './explain.js';
 import { bytes, plural } from './format.js';
 import { graphs } from './graphs.js';
 import { paged, table } from './lists.js';
-import { fold, item, names, status } from './widgets.js';
+import { known } from './store.js';
+import { fold, item, names, quiet, status } from './widgets.js';
 
 const unitColumns = [
   ['Unit', ({ lun }) => `LUN ${lun}`, 'whole'],
@@ -15,9 +16,15 @@ const unitColumns = [
 
 const sessionColumns = [
   ['Initiator', ({ initiator }) => initiator],
-  ['From', ({ addresses }) => names(addresses)],
+  ['From', ({ addresses, node }) => [names(addresses), node && quiet(` ${node}`)]],
   ['Session', ({ id }) => id, 'number'],
 ];
+
+/** An initiator's name seldom says which node it is. */
+function withNodes(sessions) {
+  const nodes = new Map(known.overview.machines.flatMap(({ name, addresses }) => addresses.map((address) => [address, name])));
+  return sessions.map((session) => ({ ...session, node: nodes.get(session.addresses[0]) }));
+}
 
 function one(target, _place, all) {
   const { name, machine, portals, units, sessions } = target;
@@ -30,7 +37,7 @@ function one(target, _place, all) {
   return item(
     { key, name, state: state(target, key, word), facts: [`on ${machine}`, portals.join(', '), sessions.length === 0 && 'no sessions'] },
     list('unit', unitColumns, units.map((unit) => ({ ...unit, level: unit.online ? 'ok' : 'bad' })), ({ lun }) => lun),
-    list('session', sessionColumns, sessions, ({ id }) => id),
+    list('session', sessionColumns, withNodes(sessions), ({ id }) => id),
   );
 }
 

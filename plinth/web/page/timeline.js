@@ -1,11 +1,11 @@
 // What happened, the newest first.
 
 import { h } from './dom.js';
-import { clock, day } from './format.js';
+import { byName, clock, day } from './format.js';
 import { grouped, paged } from './lists.js';
 import { mark } from './marks.js';
 import { choose, chosen, known } from './store.js';
-import { note, quiet, select } from './widgets.js';
+import { names, note, quiet, select } from './widgets.js';
 
 const KINDS = {
   action: 'Actions',
@@ -19,9 +19,26 @@ const KINDS = {
   view: 'Membership',
 };
 
-function line({ at_ms, level, text, machine, user }) {
+/** What several machines saw within this time is said once. */
+const TOGETHER_MS = 3000;
+
+function merged(events) {
+  const [all, last] = [[], new Map()];
+  for (const event of events) {
+    const same = last.get(event.text);
+    if (same && !event.user && same.at_ms - event.at_ms < TOGETHER_MS && !same.machines.includes(event.machine)) {
+      same.machines.push(event.machine);
+    } else {
+      all.push({ ...event, machines: [event.machine] });
+      last.set(event.text, all.at(-1));
+    }
+  }
+  return all;
+}
+
+function line({ at_ms, level, text, machine, machines, user }) {
   const time = h('time', { datetime: new Date(at_ms).toISOString() }, clock(at_ms));
-  const who = quiet(user ? `· ${user} on ${machine}` : `· ${machine}`);
+  const who = quiet(user ? `· ${user} on ${machine}` : `· ${names(machines.toSorted(byName))}`);
   return h('li', { key: `${at_ms} ${machine} ${text}` }, time, mark(level), h('span', {}, text, ' ', who));
 }
 
@@ -36,7 +53,7 @@ function draw() {
   if (!known.events) return failure || h('p', { class: 'empty' }, 'Loading…');
   const kind = chosen('events', 'all');
   const events = known.events.events.filter((event) => kind === 'all' || event.kind === kind || (kind === 'trouble' && event.level !== 'ok'));
-  const list = paged({ name: 'events', what: 'events', size: 25, inOrder: true }, events, days);
+  const list = paged({ name: 'events', what: 'events', size: 25, inOrder: true }, merged(events), days);
   return [failure, list, events.length === 0 && h('p', { class: 'empty' }, 'No such events.')];
 }
 
