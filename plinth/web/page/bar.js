@@ -19,14 +19,22 @@ export function bar() {
   ];
 }
 
-/** An address comes from another machine: it becomes a link only if it is one of the web. */
-const isPage = (url) => /^https?:\/\//.test(url ?? '');
+const isNumeric = ({ hostname }) => /^\[|^[\d.]+$/.test(hostname);
+
+/** Another machine has said where its page is: that becomes a link only if it is an address of the web. */
+function pageOf({ page, addresses: [address] }) {
+  if (!/^https?:\/\//.test(page ?? '') || !URL.canParse(page)) return null;
+  const url = new URL(page);
+  // Who came here by a number may have no way to look up the names that the machines know each other by.
+  if (address && isNumeric(location) && !isNumeric(url)) url.hostname = address.includes(':') ? `[${address}]` : address;
+  return url.href;
+}
 
 export function stale() {
   if (!isStale()) return null;
   const { session, overview, failures } = known;
-  const others = (overview?.machines ?? []).filter(({ name, page, silent }) => name !== session.machine && isPage(page) && !silent);
-  const links = others.map(({ name, page }) => [' ', h('a', { key: name, href: page, rel: 'noreferrer' }, name)]);
+  const others = (overview?.machines ?? []).filter((other) => other.name !== session.machine && !other.silent && pageOf(other));
+  const links = others.map((other) => [' ', h('a', { key: other.name, href: pageOf(other), rel: 'noreferrer' }, other.name)]);
   const age = overview ? `What you see is from ${clock(known.heardAt)}, ${duration(ageMs() / 1000)} ago.` : '';
   const text = [h('b', {}, `No news from ${session.machine}`), failures.overview ? `: ${failures.overview}. ` : '. ', age, ' The page keeps asking.'];
   return h('p', {}, mark('bad'), h('span', {}, text, others.length > 0 && [' Look from:', links]));

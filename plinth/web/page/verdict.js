@@ -3,14 +3,19 @@
 import { h } from './dom.js';
 import { why } from './explain.js';
 import { plural } from './format.js';
-import { paged } from './lists.js';
+import { grouped, paged } from './lists.js';
 import { mark } from './marks.js';
 import { isStale, known } from './store.js';
 import { names, quiet } from './widgets.js';
 
 export const verdictLevel = () => (known.overview && !isStale() ? known.overview.level : 'unknown');
 
-function judged({ level, problems }) {
+/** What several machines say is one problem. */
+const distinct = (problems) =>
+  [...grouped(problems, ({ text }) => text).values()].map((same) => ({ ...same[0], machines: [...new Set(same.flatMap(({ machines }) => machines))] }));
+
+function judged({ level, problems: all }) {
+  const problems = distinct(all);
   const faults = problems.filter((problem) => problem.level === 'bad').length;
   const warnings = problems.length - faults;
   if (level === 'ok' && problems.length === 0) return 'All is well';
@@ -34,6 +39,6 @@ export function verdict() {
   const list = (shown) => h('ul', { class: 'problems' }, shown.map(problem));
   return [
     h('div', { class: 'head' }, mark(verdictLevel()), h('h1', { id: 'headline' }, headline()), quiet(detail)),
-    overview?.problems.length > 0 && paged({ name: 'problems', what: 'problems', size: 8 }, overview.problems, list),
+    overview?.problems.length > 0 && paged({ name: 'problems', what: 'problems', size: 8 }, distinct(overview.problems), list),
   ];
 }
