@@ -1,5 +1,5 @@
 //! Commands that ask the node daemon: `plinth status`, `devices`, `attach`, `detach`, `multipath`,
-//! `explain`, `provide`, `restart`.
+//! `explain`, `provide`, `remote`, `restart`.
 
 mod attach;
 mod common;
@@ -7,6 +7,7 @@ mod devices;
 mod explain;
 mod multipath;
 mod provide;
+mod remotes;
 mod restart;
 mod status;
 
@@ -16,5 +17,6 @@ pub use devices::main as devices;
 pub use explain::main as explain;
 pub use multipath::main as multipath;
 pub use provide::main as provide;
+pub use remotes::main as remote;
 pub use restart::main as restart;
 pub use status::main as status;

@@ -8,7 +8,7 @@ use super::backend::{Backend, DeviceType, LunChange, LunInfo, LunSpec, ModePage,
 use super::error::{Refusal, TgtError};
 use super::number::radix;
 use super::parameters::{LUN_PARAMETERS, LunParameter};
-use super::{Control, Lun, Target, identity};
+use super::{Control, Lun, Target, identity, reach};
 use crate::mgmt::{Op, Request, Response, device_type};
 
 /// Pages that the administrator may set on one unit.
@@ -208,7 +208,7 @@ fn parse_store(name: &str) -> Result<StoreType, Refusal> {
     let [null, others @ ..] = StoreType::ALL.map(StoreType::name);
     let known = format!("there are {} and {null}", others.join(", "));
     StoreType::of_name(name).ok_or_else(|| match name {
-        "sheepdog" | "bsg" | "sg" | "ssc" | "smc" | "mmc" | "rbd" | "glfs" => {
+        "sheepdog" | "bsg" | "sg" | "ssc" | "smc" | "mmc" | "glfs" => {
             Refusal::new(TgtError::Unsupported, format!("bstype {name} does not exist here; {known}"))
         }
         _ => Refusal::invalid(format!("bstype {name}; {known}")),
@@ -268,6 +268,12 @@ pub(super) fn check_change(change: &LunChange, spec: &LunSpec) -> Result<(), Ref
         LunChange::Path(_) | LunChange::Online(_) | LunChange::Removable(_) if !disk => {
             Err(Refusal::invalid("a controller has no medium"))
         }
+        LunChange::Naa(text) if reach::naa(text).is_none() => Err(Refusal::invalid(format!(
+            "naa={text}: 32 hexadecimal digits that begin with 6, or 16 that begin with 2, 3 or 5, are right"
+        ))),
+        LunChange::Initiators(text) => {
+            reach::Mapping::parse(text, spec.lun).map(drop).map_err(Refusal::invalid)
+        }
         LunChange::ModePage(_) if spec.mode_pages.len() >= MODE_PAGES_MAX => {
             Err(Refusal::invalid(format!("{MODE_PAGES_MAX} mode pages are set already")))
         }
@@ -295,6 +301,17 @@ mod tests {
             assert_eq!(parse_new(1, wrong).unwrap_err().error, TgtError::InvalidRequest, "{wrong}");
         }
         assert_eq!(parse_new(1, "bstype=sheepdog").unwrap_err().error, TgtError::Unsupported);
+    }
+
+    #[test]
+    fn options_of_an_image_are_cephs_up_to_a_colon() {
+        let read = |options: &str| {
+            let spec = parse_new(1, &format!("path=pool/image,bstype=rbd,bsopts={options}")).unwrap();
+            (spec.medium().unwrap().into_owned(), spec.own_options().collect::<Vec<_>>().join(" "))
+        };
+        assert_eq!(read("conf=/c;cluster=far"), ("rbd:pool/image:conf=/c:cluster=far".into(), String::new()));
+        assert_eq!(read("id=a:cluster=disk1"), ("rbd:pool/image:id=a".into(), "cluster=disk1".into()));
+        assert_eq!(read("shared=x:allow-in-use"), ("rbd:pool/image".into(), "shared=x allow-in-use".into()));
     }
 
     proptest! {

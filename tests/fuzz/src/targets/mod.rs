@@ -11,6 +11,7 @@ mod drbd_peer;
 mod drbd_wire;
 mod edits;
 mod gfs2;
+mod import;
 mod initiator;
 mod ipvsadm;
 mod kept;
@@ -56,6 +57,7 @@ pub const TARGETS: &[Target] = &[
     control::TARGET,
     edits::TARGET,
     pcs::TARGET,
+    import::TARGET,
     ipvsadm::TARGET,
     qdisk::TARGET,
     vrrp::TARGET,
@@ -66,6 +68,8 @@ pub const TARGETS: &[Target] = &[
     kernel::FUSE,
     kernel::NETLINK,
     kernel::NBD,
+    kernel::NBD_SERVER,
+    kernel::REMOTE_NAME,
     nodes::LINK,
     nodes::STREAM,
     nodes::MEMBERSHIP,
