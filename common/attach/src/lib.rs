@@ -74,8 +74,11 @@ pub fn left(root: &Root) -> Vec<Attachment> {
 
 /// Takes down the loop devices that a daemon has left, where that and its helpers are dead and no other one will come.
 pub fn abandon(root: &Root) -> Result<(), AttachError> {
-    let records = record::Record::load_all(&root.join(attacher::DIR));
-    let records = records.map_err(|e| AttachError::system("read the records of attachments", e))?;
+    let records = match record::Record::load_all(&root.join(attacher::DIR)) {
+        // No daemon has run.
+        Err(e) if e.kind() == io::ErrorKind::NotFound => Vec::new(),
+        records => records.map_err(|e| AttachError::system("read the records of attachments", e))?,
+    };
     let loops = records.iter().filter(|record| record.backend == Backend::Fuse);
     loops.map(fuse::abandon).fold(Ok(()), Result::and)
 }
