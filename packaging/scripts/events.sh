@@ -90,7 +90,7 @@ removed() {
 purged() {
     state=/var/lib/plinth
     rm -rf $state/cluster $state/initiator $state/services $state/web /run/plinth
-    rm -f $state/tgtd.* $state/lvs.json $state/remotes.json /etc/plinth/names /etc/plinth/web-users
+    rm -f $state/tgtd.* $state/gate.*.lock $state/lvs.json* $state/remotes.json* /etc/plinth/names /etc/plinth/web-users /etc/plinth/web-users.spare*
     [ ! -d /etc/plinth/lvs ] || find /etc/plinth/lvs -maxdepth 1 -type l -delete
     # Disks outlive the package, and so do the reservations and fences on them. Units have their serial numbers by instance-id.
     rmdir $state/witness $state/reservations $state/kept 2>/dev/null || true

@@ -84,8 +84,8 @@ vgcreate far "$(lun 3)"; lvcreate -y -L 32M -n db far
 mkfs.ext4 -q -L db "$(plinth attach /dev/far/db)"
 cat >/etc/fstab <<'END'
 /dev/data/home  /srv/home    gfs2  _netdev,noatime  0 0
-LABEL=db        /srv/db      ext4  _netdev,x-systemd.requires=plinth-attach@dev-far-db.service  0 2
-LABEL=mirror    /srv/mirror  ext4  _netdev,x-systemd.requires=plinth-attach@dev-drbd0.service   0 2
+LABEL=db        /srv/db      ext4  _netdev,x-systemd.device-timeout=10min,x-systemd.requires=plinth-attach@dev-far-db.service  0 2
+LABEL=mirror    /srv/mirror  ext4  _netdev,x-systemd.device-timeout=10min,x-systemd.requires=plinth-attach@dev-drbd0.service   0 2
 END
 systemctl enable plinth-volumes plinth-drbd plinth-drbd-disk@dev-own-r0
 systemctl start srv-{home,db,mirror}.mount
