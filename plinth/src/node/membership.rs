@@ -11,7 +11,7 @@
 use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-use base::{Epoch, Life};
+use base::{Epoch, Life, Root};
 use initiator_engine::api::{Error, ErrorKind};
 
 use super::context::lock;
@@ -61,6 +61,11 @@ pub struct Membership {
     state: Mutex<State>,
     more: Condvar,
     followers: Mutex<Vec<Box<dyn Fn() + Send>>>,
+}
+
+/// Whether this node is to be in a cluster.
+pub fn is_configured(root: &Root) -> bool {
+    root.join(ha_engine::CONFIGURATION).exists()
 }
 
 /// Of the same start of the same node.

@@ -16,7 +16,6 @@ use serde_json::Value;
 
 pub use attached::{Attached, Error};
 
-use super::cluster;
 use super::context::{Context, names_of};
 use super::metrics::gauge;
 use super::part::Part;
@@ -146,7 +145,7 @@ impl Part for Attachments {
 
     fn stop(&self, context: &Context, limit: Duration) {
         match attached(context) {
-            Some(attached) if cluster::is_configured(&context.root) => attached.stop_for_good(limit),
+            Some(attached) if super::membership::is_configured(&context.root) => attached.stop_for_good(limit),
             Some(attached) => attached.stop(limit),
             None => {}
         }

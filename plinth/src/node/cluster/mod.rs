@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Error;
-use base::{NodeId, Root};
+use base::NodeId;
 use control::Failure;
 use ha_engine::{CONFIGURATION, Group, KEY};
 use prometheus_client::encoding::DescriptorEncoder;
@@ -20,6 +20,7 @@ use serde_json::Value;
 use super::attachments;
 use super::context::Context;
 use super::membership::Membership;
+pub use super::membership::is_configured;
 use super::part::{Configuration, Part};
 use super::question::Question;
 use super::status::{Problems, Status};
@@ -74,11 +75,6 @@ pub fn members(context: &Context) -> Vec<NodeId> {
 pub fn configuration(context: &Context) -> Option<String> {
     let of_file = || ha_conf::text(&std::fs::read(context.root.join(CONFIGURATION)).ok()?).ok();
     context.state::<Member>().configuration().or_else(of_file)
-}
-
-/// Whether this node is to be in a cluster.
-pub fn is_configured(root: &Root) -> bool {
-    root.join(CONFIGURATION).exists()
 }
 
 impl Part for Cluster {

@@ -14,7 +14,6 @@ mod load;
 mod locks;
 mod log;
 mod members;
-mod monitoring;
 mod partitions;
 mod pause;
 mod quorum_disk;
@@ -124,7 +123,6 @@ const CASES: &[Case] = &[
     ("cluster: four nodes and a quorum disk: three die, the last one is quorate", quorum_disk::last_one),
     ("cluster: two halves and a quorum disk: the side that has the disk goes on", quorum_disk::halves),
     ("upgrade: daemons start again one by one, and no other node notices", upgrade::restarts),
-    ("monitoring: the dashboard and the alerts ask for metrics that there are", monitoring::metrics),
     ("cluster: two nodes lose each other: one goes on, with a witness and without", two::alone),
     ("cluster: one of two nodes starts without the other: it fences that one, and goes on", two::starts),
     (

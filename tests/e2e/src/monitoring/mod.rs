@@ -1,0 +1,118 @@
+//! What people watch a SAN by: packaging/grafana and packaging/prometheus.
+
+mod prometheus;
+
+use std::collections::BTreeSet;
+use std::path::Path;
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use interop::cases::Cases;
+use interop::command::{Run, until};
+use serde_json::Value;
+
+use crate::tour::Demo;
+use prometheus::Prometheus;
+
+const DASHBOARD: &str = include_str!("../../../../packaging/grafana/plinth.json");
+const RULES: &str = include_str!("../../../../packaging/prometheus/plinth.rules.yml");
+/// How long anything may take that has to happen. Nothing is measured by it.
+const PATIENCE: Duration = Duration::from_secs(120);
+/// Panels that are empty while the demo is well: it has no such things.
+const EMPTY: [&str; 6] = [
+    "Units without their disk",
+    "Last failover",
+    "Devices without their peer",
+    "How full pools and snapshots are",
+    "Copies of raids and moves",
+    "Failures of resources",
+];
+/// What a dead web2 is told by.
+const DEATH: [&str; 4] = ["PlinthDown", "PlinthNodeMissing", "PlinthReplicaAlone", "PlinthLvsServerDown"];
+/// Those that are about the past, or about this machine's speed.
+const LASTING: [&str; 2] = ["PlinthSlowFailover", "PlinthSlowDisk"];
+
+/// `grafana`: also the case that needs npm.
+pub fn all(scratch: &Path, grafana: bool, cases: &Cases) {
+    let folder = || tempfile::tempdir_in(scratch);
+    cases.run("monitoring: promtool finds the alerts right", || prometheus::check_rules(folder()?.path()));
+    cases.run("monitoring: Prometheus fills the dashboard, and tells of a dead node", || watched(scratch));
+    if grafana {
+        cases.run("monitoring: the dashboard fits Grafana's schema", || schema(folder()?.path()));
+    }
+}
+
+fn schema(dir: &Path) -> Result<()> {
+    interop::packages::require(&[("npm", "npm")])?;
+    std::fs::write(dir.join("plinth.json"), DASHBOARD)?;
+    std::fs::write(dir.join("grafana.mjs"), include_str!("grafana.mjs"))?;
+    let packages = ["@grafana/schema@13", "ts-json-schema-generator@2", "ajv@8"];
+    let install = Run::new("npm").args(["install", "--prefix", ".", "--ignore-scripts"]).args(packages);
+    install.dir(dir).limit(PATIENCE).success()?;
+    Run::new("node").args(["grafana.mjs", "plinth.json"]).dir(dir).limit(PATIENCE).success().map(drop)
+}
+
+fn watched(scratch: &Path) -> Result<()> {
+    let demo = Demo::start(scratch, 3)?;
+    let machines: Vec<_> = demo.status()?.machines.iter().map(|machine| machine.metrics).collect();
+    let texts = machines.iter().map(|at| demo.desk.get(&format!("http://{at}/metrics")));
+    all_are_served(&texts.collect::<Result<String>>()?)?;
+    let prometheus = Prometheus::start(&demo.desk, &machines)?;
+    is_filled(&prometheus)?;
+    let is_quiet = |alerts: &BTreeSet<String>| alerts.iter().all(|alert| LASTING.contains(&alert.as_str()));
+    alerts(&prometheus, "all is well", is_quiet)?;
+    demo.verb("kill web2").success()?;
+    alerts(&prometheus, "web2 is missed", |alerts| DEATH.iter().all(|alert| alerts.contains(*alert)))?;
+    demo.verb("start web2").success()?;
+    demo.well()?;
+    alerts(&prometheus, "all is well again", is_quiet)
+}
+
+fn alerts(prometheus: &Prometheus<'_>, what: &str, fit: impl Fn(&BTreeSet<String>) -> bool) -> Result<()> {
+    let mut last = BTreeSet::new();
+    let seen = until(PATIENCE, what, || {
+        last = prometheus.alerts()?;
+        Ok(fit(&last).then_some(()))
+    });
+    seen.with_context(|| format!("the alerts are {last:?}"))
+}
+
+/// Each query of the dashboard is one, and finds something.
+fn is_filled(prometheus: &Prometheus<'_>) -> Result<()> {
+    let dashboard: Value = serde_json::from_str(DASHBOARD)?;
+    for panel in dashboard["panels"].as_array().context("no panels")? {
+        let title = panel["title"].as_str().context("a panel without a title")?;
+        for target in panel["targets"].as_array().into_iter().flatten() {
+            let query = target["expr"].as_str().context("a target without an expression")?;
+            let query = query.replace("$instance", ".*").replace("$target", ".*").replace("$__rate_interval", "1m");
+            until(PATIENCE, &format!("{title:?} shows something of {query}"), || {
+                Ok((!prometheus.query(&query)?.is_empty() || EMPTY.contains(&title)).then_some(()))
+            })?;
+        }
+    }
+    Ok(())
+}
+
+/// Also the metrics that have no values now.
+fn all_are_served(text: &str) -> Result<()> {
+    let served: BTreeSet<String> = text.lines().flat_map(samples).collect();
+    let word = |c: char| c.is_ascii_alphanumeric() || c == '_';
+    let words = [DASHBOARD, RULES].into_iter().flat_map(|file| file.split(|c| !word(c)));
+    let asked: BTreeSet<&str> = words.filter(|word| word.starts_with("plinth_")).collect();
+    ensure!(asked.len() > 20, "these are not the files: {asked:?}");
+    let missing: Vec<&&str> = asked.iter().filter(|name| !served.contains(**name)).collect();
+    ensure!(missing.is_empty(), "no such metrics: {missing:?}; there are: {served:?}");
+    Ok(())
+}
+
+/// The names of the samples that a line `# TYPE NAME KIND` announces.
+fn samples(line: &str) -> Vec<String> {
+    let words: Vec<&str> = line.split(' ').collect();
+    let ["#", "TYPE", name, kind] = words[..] else { return Vec::new() };
+    let endings: &[&str] = match kind {
+        "counter" => &["_total"],
+        "histogram" => &["_bucket", "_count", "_sum"],
+        _ => &[""],
+    };
+    endings.iter().map(|e| format!("{name}{e}")).collect()
+}
