@@ -72,6 +72,17 @@ pub fn left(root: &Root) -> Vec<Attachment> {
     records.into_iter().filter_map(one).collect()
 }
 
+/// Takes down the loop devices that a daemon has left, where that and its helpers are dead and no other one will come.
+pub fn abandon(root: &Root) -> Result<(), AttachError> {
+    let records = match record::Record::load_all(&root.join(attacher::DIR)) {
+        // No daemon has run.
+        Err(e) if e.kind() == io::ErrorKind::NotFound => Vec::new(),
+        records => records.map_err(|e| AttachError::system("read the records of attachments", e))?,
+    };
+    let loops = records.iter().filter(|record| record.backend == Backend::Fuse);
+    loops.map(fuse::abandon).fold(Ok(()), Result::and)
+}
+
 /// Block devices whose users get errors while no daemon runs: those on FUSE before Linux 6.9.
 pub fn fragile(root: &Root) -> Vec<PathBuf> {
     let records = record::Record::load_all(&root.join(attacher::DIR)).unwrap_or_default();

@@ -5,6 +5,7 @@
 //! to answer logins. Calls may block for a short, bounded time (a mailbox round trip over the reactor threads); they
 //! are never made from a reactor thread.
 
+use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};
@@ -19,6 +20,7 @@ use super::error::Refusal;
 #[allow(unused_imports)] // for the documentation
 use super::error::TgtError;
 use super::params::TargetParams;
+use super::reach::{Mapping, Sight};
 
 pub use super::parameters::LunChange;
 
@@ -54,6 +56,8 @@ pub enum StoreType {
     Aio,
     /// No medium at all: reads give zeroes, writes go nowhere, 1 TiB.
     Null,
+    /// An image of a Ceph cluster: the path is `pool/image[@snapshot]`.
+    Rbd,
 }
 
 impl DeviceType {
@@ -68,7 +72,7 @@ impl DeviceType {
 
 impl StoreType {
     /// All of them, in tgt's order.
-    pub const ALL: [StoreType; 3] = [StoreType::Null, StoreType::Rdwr, StoreType::Aio];
+    pub const ALL: [StoreType; 4] = [StoreType::Null, StoreType::Rdwr, StoreType::Aio, StoreType::Rbd];
 
     /// The name that tgtadm knows.
     pub fn name(self) -> &'static str {
@@ -76,6 +80,7 @@ impl StoreType {
             StoreType::Rdwr => "rdwr",
             StoreType::Aio => "aio",
             StoreType::Null => "null",
+            StoreType::Rbd => "rbd",
         }
     }
 
@@ -173,12 +178,23 @@ pub struct LunSpec {
     pub mode_pages: Vec<ModePage>,
     /// Limits.
     pub limits: LunLimits,
+    /// The NAA designator in hexadecimal digits, where it is not to follow from `identity`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub naa: Option<String>,
+    /// Who sees it, as [`Mapping::parse`] takes it. None: all, under its own number.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub initiators: Option<String>,
     /// Its target is a service of the cluster, and so in no file.
     #[serde(skip)]
     pub served: bool,
 }
 
 impl LunSpec {
+    /// Who sees it, where that is not everybody alike. What cannot be read shows it to nobody.
+    pub fn mapping(&self) -> Option<Mapping> {
+        self.initiators.as_ref().map(|text| Mapping::parse(text, self.lun).unwrap_or_default())
+    }
+
     /// A unit with everything as tgt has it before options say otherwise.
     pub fn new(lun: u64, device_type: DeviceType) -> Self {
         let controller = device_type == DeviceType::Controller;
@@ -193,6 +209,38 @@ impl LunSpec {
             online: true,
             ..LunSpec::default()
         }
+    }
+
+    /// The name by which the node knows its medium: the path, or for `bstype rbd` the image with Ceph's options.
+    pub fn medium(&self) -> Option<Cow<'_, str>> {
+        let path = self.path.as_deref()?;
+        if self.store != StoreType::Rbd {
+            return Some(path.into());
+        }
+        let name = format!("rbd:{}", path.strip_prefix("rbd:").unwrap_or(path));
+        Some(
+            self.options()
+                .filter(|(is_cephs, _)| *is_cephs)
+                .fold(name, |name, (_, word)| name + ":" + word)
+                .into(),
+        )
+    }
+
+    /// The words of its bsopts that are for the unit, and not for Ceph.
+    pub fn own_options(&self) -> impl Iterator<Item = &str> {
+        self.options().filter(|(is_cephs, _)| !is_cephs).map(|(_, word)| word)
+    }
+
+    /// tgt has `cluster=` for Ceph's cluster, and no colons: what follows one is the unit's.
+    fn options(&self) -> impl Iterator<Item = (bool, &str)> {
+        let parts = self.bsopts.iter().flat_map(|options| options.split(':')).enumerate();
+        let words = parts.flat_map(|(at, part)| part.split(';').map(move |word| (at, word.trim())));
+        words.filter(|(_, word)| !word.is_empty()).map(|(at, word)| {
+            let key = word.split_once('=').map_or(word, |(key, _)| key);
+            let is_own =
+                key == crate::config::ALLOW_IN_USE || key == "shared" || (key == "cluster" && at > 0);
+            (self.store == StoreType::Rbd && !is_own, word)
+        })
     }
 }
 
@@ -382,8 +430,38 @@ pub struct TargetSnapshot {
     pub redirect: Option<Redirect>,
     /// Units by number; LUN 0, the controller, is one of them.
     pub luns: Vec<(u64, LunHandle)>,
+    /// Of the units that not everybody sees alike, by number.
+    pub mappings: BTreeMap<u64, Mapping>,
+    /// Initiators for which other accounts count than `auth`.
+    pub own_auth: Vec<(String, AuthSnapshot)>,
     /// It is a service of the cluster: it has no sessions while it is not `ready`.
     pub served: Option<Arc<crate::served::ServedTarget>>,
+}
+
+impl TargetSnapshot {
+    /// What `initiator` has to prove.
+    pub fn auth_of(&self, initiator: &str) -> &AuthSnapshot {
+        self.own_auth.iter().find(|(name, _)| same_name(name, initiator)).map_or(&self.auth, |(_, auth)| auth)
+    }
+
+    /// Where it is reached; none: wherever the daemon listens.
+    pub fn portals(&self) -> &[Portal] {
+        self.served.as_ref().map_or(self.params.portals(), |served| &served.portals)
+    }
+
+    /// The units that `initiator` sees. Of two under one number it is the one with a mapping, so that a disk takes the controller's place.
+    pub fn units_of(&self, initiator: &str) -> BTreeMap<u64, (LunHandle, Sight)> {
+        let (mapped, plain): (Vec<_>, Vec<_>) =
+            self.luns.iter().partition(|(lun, _)| self.mappings.contains_key(lun));
+        let mut seen = BTreeMap::new();
+        for &(lun, handle) in mapped.into_iter().chain(plain) {
+            let own = Some(Sight { lun, read_only: false });
+            if let Some(sight) = self.mappings.get(&lun).map_or(own, |mapping| mapping.sight(initiator)) {
+                seen.entry(sight.lun).or_insert((handle, sight));
+            }
+        }
+        seen
+    }
 }
 
 /// A listening address.
