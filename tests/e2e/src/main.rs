@@ -14,6 +14,7 @@ mod hostile;
 mod idle;
 mod initiator;
 mod lvs;
+mod monitoring;
 mod net;
 mod records;
 mod replica;
@@ -43,6 +44,9 @@ struct Cli {
     hardness: initiator::Hardness,
     #[command(flatten)]
     clusters: cluster::Options,
+    /// Also has the dashboard judged by Grafana's schema, which comes from npm
+    #[arg(long)]
+    grafana: bool,
     /// Only cases whose name contains one of these
     names: Vec<String>,
 }
@@ -89,6 +93,7 @@ fn run(cli: &Cli) -> Result<bool> {
         cluster::all(&world.programs, &world.scratch, &cli.clusters, &cases)?;
         lvs::all(&world.programs, &world.scratch, &cli.clusters, &cases)?;
         tour::all(&world.scratch, cli.clusters.runs, &cases);
+        monitoring::all(&world.scratch, cli.grafana, &cases);
     }
     Ok(cases.finish())
 }
