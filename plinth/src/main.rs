@@ -168,6 +168,8 @@ static COMMANDS: &[Command] = &[
         "the resource agent for file systems (ocf:plinth:Filesystem)",
         gfs2_ctl::agent::main,
     ),
+    own("backup", "copies a volume out as it is at one moment, while it is in use", ask::backup),
+    own("restore", "writes such a copy back", ask::restore),
     own("keygen", "makes the cluster's key", ha_ctl::keygen),
     own("cluster", "makes a cluster, shows it, and says why it is as it is", ha_ctl::cluster),
     own("ha", "makes a target that survives the death of a machine", ha::main),
@@ -181,6 +183,7 @@ static COMMANDS: &[Command] = &[
     own("links", "makes a link for each command in a directory", links::main),
     // For the node daemon alone, so that it has nothing to say about itself.
     own(attach::helper::COMMAND, "", attach::helper::main),
+    own(clvm_backup::freeze::COMMAND, "", clvm_backup::freeze::main),
     own(gfs2_fs::forgetter::COMMAND, "", gfs2_fs::forgetter::main),
 ];
 

@@ -22,7 +22,7 @@ mod task;
 mod tests;
 
 pub use everywhere::{Act, Asker, Everywhere, QUESTIONS_MAX, Refused};
-pub use task::{Task, VERSION};
+pub use task::{Step, Task, VERSION};
 
 /// The group of all nodes with volumes.
 pub const GROUP: &str = "volumes";

@@ -37,6 +37,46 @@ pub enum Task {
         /// See there.
         volumes: Vec<String>,
     },
+    /// A step of a backup or a restore.
+    Copy {
+        /// The volume's UUID.
+        volume: String,
+        /// See there.
+        step: Step,
+    },
+}
+
+/// What a node does for the one that copies a volume out or in. Snapshots have random numbers.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Step {
+    /// It gets ready for a snapshot. Where the volume is not active, it only sees to it that this stays so.
+    Prepare {
+        /// The snapshot.
+        id: u64,
+        /// The name of the LV for what is overwritten; none: nothing may be.
+        room: Option<String>,
+        /// The nodes that have an area there, in this order.
+        nodes: Vec<u32>,
+        /// A file system on the volume is no reason to refuse: it is frozen, or is not meant to be.
+        may_be_mounted: bool,
+    },
+    /// The volume waits on all nodes: what it has now is kept.
+    Begin(u64),
+    /// It says whether all was kept until now. What lies before `done` is needed no more.
+    Check {
+        /// The snapshot.
+        id: u64,
+        /// Bytes that are copied.
+        done: u64,
+    },
+    /// The snapshot is over.
+    End(u64),
+    /// It says who uses the volume.
+    Unused,
+    /// It takes the volume out of use until [`Step::Return`].
+    Lend,
+    /// It has the volume as before.
+    Return,
 }
 
 /// What is sent to the group.
@@ -49,6 +89,11 @@ pub(crate) enum Message {
 }
 
 impl Task {
+    /// Whether it is done without waiting for a change of volumes that is under way on the node: that may wait for the same of others.
+    pub fn is_prompt(&self) -> bool {
+        matches!(self, Task::Suspend { .. } | Task::Copy { step: Step::Begin(_) | Step::Check { .. }, .. })
+    }
+
     pub(crate) fn encode(&self) -> Result<Vec<u8>, Refused> {
         postcard::to_stdvec(self).map_err(|_| Refused::TooLong)
     }

@@ -13,6 +13,7 @@
 pub mod api;
 mod clerk;
 mod commit;
+pub mod copy;
 mod devices;
 mod exchange;
 mod group;

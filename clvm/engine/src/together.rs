@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::sync::mpsc::{RecvTimeoutError, channel};
 use std::time::Duration;
 
+use clvm_cluster::Step;
 use clvm_metadata::vg::{Flags, PhysicalVolume as Pv, SegmentKind};
 use clvm_metadata::{LogicalVolume, Uuid, VolumeGroup};
 use clvm_store::lists::{self, List};
@@ -42,6 +43,10 @@ pub trait Others: Send + Sync {
     fn activate(&self, group: &str, volumes: &[String]) -> Vec<String>;
     /// Has them take volumes away, or all of the group's. Who could not, in words.
     fn deactivate(&self, group: &str, volumes: &[String]) -> Vec<String>;
+    /// Has them do a step of a volume's backup or restore. Who could not, in words.
+    fn step(&self, volume: Uuid, step: Step) -> Vec<String>;
+    /// The number of this node, and those of all members.
+    fn nodes(&self) -> (u32, Vec<u32>);
     /// Takes the right to use a volume, for this node alone or beside others. One that is there already becomes the other kind. What it was
     /// before: whether for this node alone; none: there was none.
     ///
@@ -249,6 +254,7 @@ impl Volumes {
         let Some(known) = lock(&self.groups).iter().find(|known| known.text.uuid == group).cloned() else {
             return Ok(());
         };
+        self.copies.before_hold(&known, volumes);
         let mut suspended = Suspended::default();
         for node in known.parts.nodes.iter().rev() {
             if volumes.is_empty() || volumes.contains(&node.spec.uuid) {
@@ -555,6 +561,7 @@ impl Volumes {
     /// Others may use the volumes of clustered groups without this node: whoever has one open here is refused for good, and nothing is under way
     /// when this returns. They come back by themselves once the node is in its cluster again.
     pub fn give_up(&self, why: &str) {
+        self.members_changed(why);
         let (settles, settled) = channel::<()>();
         let fence = || {
             let groups: Vec<Group> =

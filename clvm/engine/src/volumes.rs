@@ -12,6 +12,7 @@ use clvm_store::Looked;
 use clvm_volume::mapping;
 
 use crate::api::{self, Activate, Active, Deactivate, Piece, Share};
+use crate::copy::Copies;
 use crate::devices::{Devices, Pv};
 use crate::exchange::{Wish, exchange};
 use crate::group::{Group, Mode};
@@ -52,6 +53,10 @@ pub trait Around: Send + Sync {
     fn give_back(&self, name: &str);
     /// Who uses the device called `name`, in words.
     fn users(&self, name: &str) -> Vec<String>;
+    /// Those of them that are file systems.
+    fn mounts(&self, _name: &str) -> Vec<String> {
+        Vec::new()
+    }
     /// The device called `name` is to go: whoever only has it lets go of it.
     fn let_go(&self, name: &str);
     /// The device called `name` is there: who missed it gets it.
@@ -92,6 +97,7 @@ pub struct Volumes {
     /// What grows by itself, as lvm.conf had it when it was read last.
     pub(crate) policies: Mutex<Policies>,
     pub(crate) started: Mutex<Started>,
+    pub(crate) copies: Copies,
     /// Held by who writes the file of those that are in use.
     saves: Mutex<()>,
 }
@@ -122,6 +128,7 @@ impl Volumes {
             held: Mutex::default(),
             contested: Mutex::default(),
             policies: Mutex::default(),
+            copies: Copies::default(),
             saves: Mutex::default(),
         }
     }
@@ -217,7 +224,7 @@ impl Volumes {
     }
 
     /// The text of a group that counts, as its devices have it.
-    fn text_of(&self, looked: &Looked, name: &str, known: Option<&Group>) -> Result<VolumeGroup, Refused> {
+    pub(crate) fn text_of(&self, looked: &Looked, name: &str, known: Option<&Group>) -> Result<VolumeGroup, Refused> {
         let found: Vec<_> = looked.named(name).collect();
         let found = match (&found[..], known) {
             ([one], _) => *one,
@@ -290,6 +297,7 @@ impl Volumes {
         let before = devices_of(&group);
         let left: Vec<Uuid> =
             group.wanted.keys().copied().filter(|uuid| !wish.wanted.contains_key(uuid)).collect();
+        self.copies.before_turn(&group, &wish, &|name| self.users(name).is_empty());
         self.check_unused(&group, &left)?;
         let (old, text) = (group.pvs.clone(), group.text.clone());
         let _rights = self.reserve_new(&group, &wish)?;
@@ -381,7 +389,7 @@ impl Volumes {
     }
 
     /// Who uses the device called `name`.
-    fn users(&self, name: &str) -> Vec<String> {
+    pub(crate) fn users(&self, name: &str) -> Vec<String> {
         let groups = lock(&self.groups).clone();
         let is_on = |group: &&Group| group.pvs.values().any(|pv| pv.name == name);
         let above = groups.iter().filter(is_on).map(|group| format!("volume group {}", group.text.name));
@@ -457,6 +465,7 @@ impl Volumes {
 
     /// Ends what works for the volumes. They stay in the file of those that are in use.
     pub fn stop(&self) {
+        self.copies.spoil_all("the node daemon ends", false);
         let _alone = lock(&self.changes);
         let groups = std::mem::take(&mut *lock(&self.groups));
         for group in &groups {

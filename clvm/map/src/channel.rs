@@ -1,6 +1,7 @@
 //! A thread's way to what a volume is made of.
 
 use std::cell::{OnceCell, RefCell};
+use std::ops::Range;
 use std::rc::Rc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -10,6 +11,7 @@ use block::{
     Request, check,
 };
 
+use crate::guard::Guard;
 use crate::join::Join;
 use crate::marks::Marks;
 use crate::pieces::{To, changes};
@@ -20,11 +22,12 @@ use crate::table::Table;
 pub(crate) struct Current {
     number: AtomicU64,
     table: Mutex<Arc<Table>>,
+    guard: Mutex<Option<Arc<dyn Guard>>>,
 }
 
 impl Current {
     pub fn new(table: Table) -> Current {
-        Current { number: AtomicU64::new(0), table: Mutex::new(Arc::new(table)) }
+        Current { number: AtomicU64::new(0), table: Mutex::new(Arc::new(table)), guard: Mutex::default() }
     }
 
     pub fn table(&self) -> Arc<Table> {
@@ -33,6 +36,11 @@ impl Current {
 
     pub fn replace(&self, table: Table) {
         *self.table.lock().unwrap_or_else(PoisonError::into_inner) = Arc::new(table);
+        self.number.fetch_add(1, Ordering::Release);
+    }
+
+    pub fn set_guard(&self, guard: Option<Arc<dyn Guard>>) {
+        *self.guard.lock().unwrap_or_else(PoisonError::into_inner) = guard;
         self.number.fetch_add(1, Ordering::Release);
     }
 
@@ -102,6 +110,7 @@ pub(crate) struct View {
     number: u64,
     pub table: Arc<Table>,
     lanes: Box<[OnceCell<Rc<Lane>>]>,
+    guard: Option<Arc<dyn Guard>>,
 }
 
 impl View {
@@ -110,7 +119,8 @@ impl View {
         let number = current.number();
         let table = current.table();
         let lanes = table.below.iter().map(|_| OnceCell::new()).collect();
-        View { number, table, lanes }
+        let guard = current.guard.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        View { number, table, lanes, guard }
     }
 
     /// The way to a device, which is opened when it is used first.
@@ -129,6 +139,8 @@ pub(crate) struct TableChannel {
     current: Arc<Current>,
     context: ChannelContext,
     view: RefCell<Rc<View>>,
+    /// Changes that the guard has not admitted, with the bytes that it has yet to.
+    waiting: RefCell<Vec<(Request, Range<u64>)>>,
 }
 
 impl TableChannel {
@@ -136,7 +148,7 @@ impl TableChannel {
         let view = View::new(current);
         (0..view.lanes.len()).try_for_each(|lane| view.lane(lane, context).map(drop))?;
         let (current, view) = (Arc::clone(current), RefCell::new(Rc::new(view)));
-        let channel = Rc::new(TableChannel { current, context: context.clone(), view });
+        let channel = Rc::new(TableChannel { current, context: context.clone(), view, waiting: RefCell::default() });
         let called = Rc::downgrade(&channel);
         context.calls.add(called);
         Ok(channel)
@@ -148,6 +160,15 @@ impl TableChannel {
         // The old channels may end more than themselves.
         let old = self.view.replace(view);
         drop(old);
+    }
+
+    /// Passes a change on, or keeps it until the guard calls.
+    #[cold]
+    fn ask_guard(&self, view: &Rc<View>, request: Request, mut bytes: Range<u64>) {
+        if view.guard.as_ref().is_none_or(|guard| guard.admits(&mut bytes, &self.context.calls.caller())) {
+            return self.pass(view, request);
+        }
+        self.waiting.borrow_mut().push((request, bytes));
     }
 
     /// What the whole of a request lies on; else it is split.
@@ -171,6 +192,17 @@ impl Called for TableChannel {
         if self.current.number() != self.view.borrow().number {
             self.look();
         }
+        for (request, bytes) in self.waiting.take() {
+            self.ask_guard(&self.view.borrow(), request, bytes);
+        }
+    }
+}
+
+impl Drop for TableChannel {
+    fn drop(&mut self) {
+        for (request, _) in self.waiting.take() {
+            self.context.completions.push(request, Err(IoErrorKind::Gone.into()));
+        }
     }
 }
 
@@ -185,6 +217,10 @@ impl Channel for TableChannel {
         }
         let features = Features { read_only: view.table.read_only, ..Features::default() };
         match check(&request, &view.table.geometry, features) {
+            Ok(()) if view.guard.is_some() && changes(request.op) => {
+                let bytes = request.offset..request.offset + request.len;
+                self.ask_guard(&view, request, bytes);
+            }
             Ok(()) => self.pass(&view, request),
             Err(e) => self.context.completions.push(request, Err(e)),
         }

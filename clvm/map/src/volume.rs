@@ -11,6 +11,7 @@ use block::{
 use thiserror::Error;
 
 use crate::channel::{Current, TableChannel};
+use crate::guard::Guard;
 use crate::table::{Table, is_same};
 
 /// Why a volume cannot have another table while it is in use.
@@ -108,6 +109,17 @@ impl Volume {
         if before != after {
             self.parts.watchers.notify(after);
         }
+    }
+
+    /// Has somebody asked before each change, whatever the table is. That holds of all changes where the volume is suspended meanwhile.
+    /// A guard that goes has to call who waits for it.
+    pub fn set_guard(&self, guard: Option<Arc<dyn Guard>>) {
+        self.parts.current.set_guard(guard);
+    }
+
+    /// The volume without its gate, for a guard to read what a change waits for: a suspension waits for that change.
+    pub fn ungated(&self) -> Arc<dyn BlockDevice> {
+        Arc::clone(&self.parts) as Arc<dyn BlockDevice>
     }
 
     /// Whether somebody has it open.

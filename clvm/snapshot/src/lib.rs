@@ -35,6 +35,7 @@ mod holds;
 mod merger;
 mod merging;
 mod pieces;
+pub mod shared;
 mod store;
 mod table;
 #[cfg(test)]

@@ -41,7 +41,8 @@ impl Common {
         tool::view(&self.root(), op)
     }
 
-    fn root(&self) -> Root {
+    /// The daemon's root.
+    pub fn root(&self) -> Root {
         self.root.clone().map_or_else(tool::root, Root::new)
     }
 }

@@ -2,6 +2,7 @@
 //! `explain`.
 
 mod attach;
+mod backup;
 mod common;
 mod devices;
 mod explain;
@@ -10,6 +11,7 @@ mod status;
 
 pub use attach::{attach, detach};
 pub use common::print_json;
+pub use backup::{backup, restore};
 pub use devices::main as devices;
 pub use explain::main as explain;
 pub use multipath::main as multipath;

@@ -15,6 +15,7 @@ use std::time::Duration;
 use block::{
     BlockDevice, Buf, Channel, Complete, Extent, ExtentState, Geometry, IoError, IoErrorKind, Op, Request,
 };
+pub use clvm_engine::copy::is_zero;
 use reactor::{Ring, clock};
 
 /// Bytes of one request.
@@ -329,14 +330,6 @@ impl Drop for Writer {
             }
         }
     }
-}
-
-/// Whether all bytes are zero.
-pub fn is_zero(bytes: &[u8]) -> bool {
-    // A run of zeroes equals itself a little further on: memcmp is faster than a loop.
-    let head = bytes.len().min(16);
-    let (first, rest) = bytes.split_at(head);
-    first.iter().all(|b| *b == 0) && bytes.get(..rest.len()).is_some_and(|shifted| shifted == rest)
 }
 
 /// The part of a device that a whole number of both devices' blocks covers, or why it cannot be copied.

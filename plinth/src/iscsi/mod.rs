@@ -13,6 +13,7 @@ mod verify;
 
 use std::ffi::OsString;
 
+use clvm_backup::hex;
 use clap::{Parser, Subcommand};
 
 use place::{Access, Units};
@@ -87,7 +88,3 @@ pub fn main(arguments: &[OsString]) -> i32 {
     }
 }
 
-/// Bytes of a checksum as digits.
-fn hex(bytes: &[u8]) -> String {
-    bytes.iter().map(|b| format!("{b:02x}")).collect()
-}

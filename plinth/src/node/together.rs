@@ -17,7 +17,7 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use base::{NODES_MAX, NodeId};
-use clvm_cluster::{Act, Asker, Everywhere, GROUP, QUESTIONS_MAX, Task};
+use clvm_cluster::{Act, Asker, Everywhere, GROUP, QUESTIONS_MAX, Step, Task};
 use clvm_engine::{Others, Refused, Start, Volumes};
 use clvm_metadata::vg::Flags;
 use clvm_metadata::{LogicalVolume, Uuid, VolumeGroup};
@@ -86,6 +86,8 @@ struct Link {
     relies: Mutex<Option<Relies>>,
     /// Since when this node may not act.
     suspended: Mutex<Option<Instant>>,
+    /// This node, and all members of the group.
+    nodes: Mutex<(u32, Vec<u32>)>,
 }
 
 impl Link {
@@ -303,6 +305,14 @@ impl Others for ThroughLink {
         self.0.say(Task::Deactivate { group: group.to_owned(), volumes: volumes.to_vec() })
     }
 
+    fn step(&self, volume: Uuid, step: Step) -> Vec<String> {
+        self.0.say(Task::Copy { volume: volume.to_string(), step })
+    }
+
+    fn nodes(&self) -> (u32, Vec<u32>) {
+        lock(&self.0.nodes).clone()
+    }
+
     fn claim(
         &self,
         group: &VolumeGroup,
@@ -417,6 +427,7 @@ pub fn start(context: &Arc<Context>, volumes: &Arc<Volumes>) -> std::io::Result<
         claims: Mutex::default(),
         relies: Mutex::default(),
         suspended: Mutex::new(Some(Instant::now())),
+        nodes: Mutex::default(),
     });
     let worker = |name: &str| -> std::io::Result<SyncSender<Job>> {
         let (jobs, work) = sync_channel::<Job>(JOBS_MAX);
@@ -491,6 +502,7 @@ fn carry_out(volumes: &Volumes, place: u64, task: Task) -> Result<(), Refused> {
         Task::Reload { group } => volumes.reload(uuid(&group)?, place),
         Task::Activate { group, volumes: names } => volumes.activate_too(&group, &names),
         Task::Deactivate { group, volumes: names } => volumes.deactivate_too(&group, &names),
+        Task::Copy { volume, step } => volumes.step(uuid(&volume)?, &step),
     }
 }
 
@@ -568,9 +580,17 @@ impl Driver {
     }
 
     fn hear(&mut self, news: &News) -> Vec<Act> {
-        let Some((machine, group, _)) = &mut self.machine else { return Vec::new() };
+        let Some((machine, group, me)) = &mut self.machine else { return Vec::new() };
         let acts = machine.hear(news);
         match news {
+            News::Members(members) => {
+                *lock(&self.link.nodes) = (me.0, members.all.iter().map(|node| node.0).collect());
+                self.volumes.members_changed(&match (members.left.first(), members.joined.first()) {
+                    (Some(node), _) => format!("node {node} was lost"),
+                    (None, Some(life)) => format!("node {} has joined the cluster", life.node),
+                    (None, None) => "a node has left the cluster".to_owned(),
+                });
+            }
             News::Active { .. } => *lock(&self.link.suspended) = None,
             News::Suspended | News::Evicted { .. } | News::Ended { .. } => {
                 _ = lock(&self.link.suspended).get_or_insert_with(Instant::now);
@@ -657,7 +677,7 @@ impl Driver {
         self.place += 1;
         let (stay, place) = (self.link.stay.load(Ordering::Acquire), self.place);
         let is_reload = matches!(task, Task::Reload { .. });
-        let worker = if matches!(task, Task::Suspend { .. }) { &self.holds } else { &self.changes };
+        let worker = if task.is_prompt() { &self.holds } else { &self.changes };
         let refused = worker.try_send(Job { stay, place, what: Some((asker, task)) }).err();
         if is_reload {
             // Where there is no room for it, the next one says the same.

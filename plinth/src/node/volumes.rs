@@ -4,6 +4,7 @@ use std::fmt;
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
+use clvm_backup::serve;
 use clvm_engine::api::{self, Active};
 use clvm_engine::{Around, Clerk, Refused, Stacked, Volumes};
 use control::Failure;
@@ -74,6 +75,14 @@ impl Around for Surroundings {
             users.extend(used);
         }
         users
+    }
+
+    fn mounts(&self, name: &str) -> Vec<String> {
+        let Some(context) = self.0.upgrade() else { return Vec::new() };
+        let mut mounts = context.state::<gfs2_fs::Mounts>().users(&[name.to_owned()]);
+        let how = attachments::attached(&context).and_then(|attached| attached.in_use(name));
+        mounts.extend(how.and_then(|how| Some(format!("the file system at {}", how.strip_prefix("is mounted at ")?))));
+        mounts
     }
 
     /// A block device of the machine that nobody uses is in nobody's way.
@@ -212,6 +221,8 @@ impl Part for LogicalVolumes {
             api::SUSPENDED,
             api::MEET,
             api::BELOW,
+            clvm_backup::api::BACKUP,
+            clvm_backup::api::RESTORE,
         ]
     }
 
@@ -245,6 +256,14 @@ impl Part for LogicalVolumes {
             api::COMMIT => volumes.commit(&question.body()?).map(answer),
             api::ACTIVATE => volumes.activate_together(&question.body()?).map(|()| Ok(done())),
             api::DEACTIVATE => volumes.deactivate_together(&question.body()?).map(answer),
+            clvm_backup::api::BACKUP => {
+                let wish = question.body()?;
+                serve::backup(&volumes, &context.root, &wish, &mut |socket| question.tell(socket)).map(answer)
+            }
+            clvm_backup::api::RESTORE => {
+                let wish = question.body()?;
+                serve::restore(&volumes, &context.root, &wish, &mut |socket| question.tell(socket)).map(answer)
+            }
             _ => return Err(question.unknown()),
         };
         staff(context, &volumes);
@@ -260,6 +279,10 @@ impl Part for LogicalVolumes {
                 || context.registry.get(&format!("/dev/{}/{}", active.group, active.name)).is_some()
         };
         let lines: Vec<String> = all.iter().filter(seen).map(line).collect();
+        let copies = volumes.copies();
+        if !copies.is_empty() {
+            status.more.insert("Backups".to_owned(), copies);
+        }
         if !lines.is_empty() {
             status.more.insert("Volumes".to_owned(), lines);
         }

@@ -5,6 +5,7 @@
 
 mod admin;
 mod attached;
+mod backup;
 mod cases;
 mod client;
 mod cluster;
@@ -84,6 +85,7 @@ fn run(cli: &Cli) -> Result<bool> {
         replica::all(&world, &cases);
         initiator::all(&world, cli.hardness, &cases);
         volumes::all(&world, cli.hardness.load_seconds, &cases);
+        backup::all(&world, &cases);
         cluster::all(&world.programs, &world.scratch, &cli.clusters, &cases)?;
         lvs::all(&world.programs, &world.scratch, &cli.clusters, &cases)?;
     }

@@ -77,6 +77,14 @@ impl Line {
 }
 
 impl Others for Line {
+    fn step(&self, _: Uuid, step: clvm_cluster::Step) -> Vec<String> {
+        panic!("nothing is copied here: {step:?}")
+    }
+
+    fn nodes(&self) -> (u32, Vec<u32>) {
+        panic!("nothing is copied here")
+    }
+
     fn suspend(&self, group: Uuid, volumes: Vec<Uuid>) -> Result<(), Refused> {
         self.held.lock().unwrap().extend(&volumes);
         self.other().hold(group, &volumes, self.next())?;

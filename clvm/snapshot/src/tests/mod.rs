@@ -1,6 +1,7 @@
 //! An origin and its stores on disks that forget and tear, and lose their power at any moment.
 
 mod merges;
+mod shared;
 mod states;
 mod threads;
 

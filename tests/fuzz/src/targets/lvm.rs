@@ -29,3 +29,17 @@ pub const RAID: Target = Target {
     input_bytes_max: 256,
     run: clvm_map::fuzz,
 };
+
+pub const RECORD: Target = Target {
+    name: "lvm-record",
+    about: "what a node says of the chunks that it has kept for a backup",
+    input_bytes_max: 512,
+    run: clvm_snapshot::shared::fuzz,
+};
+
+pub const BACKUP: Target = Target {
+    name: "backup",
+    about: "the description of a backup, and its checksum's file",
+    input_bytes_max: 512,
+    run: clvm_backup::fuzz,
+};

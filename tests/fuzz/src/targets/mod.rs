@@ -78,6 +78,8 @@ pub const TARGETS: &[Target] = &[
     lvm::SNAPSHOT,
     lvm::THIN,
     lvm::RAID,
+    lvm::RECORD,
+    lvm::BACKUP,
     lvs_files::KEEPALIVED,
     lvs_files::LDIRECTORD,
     lvs_files::ANSWERS,

@@ -1,0 +1,102 @@
+//! What the commands ask the node daemon. It tells the path of a socket, and answers once all is cleared up, with remarks in words.
+//!
+//! ```text
+//!   BACKUP                                       RESTORE
+//!   ◀─ Prepared, a line                          ◀─ GO: the volume is there to be written
+//!   ─▶ GO: what is mounted is frozen             ─▶ the image
+//!   ◀─ GO: the snapshot is taken                 ─▶ GO: its checksum was right
+//!   ◀─ the image; its last piece only if all of it is right
+//! ```
+//! Who fails closes the socket.
+
+use std::fmt;
+use std::str::FromStr;
+
+use clvm_engine::copy::Mounted;
+use serde::{Deserialize, Serialize};
+
+/// An [`Out`].
+pub const BACKUP: &str = "volumes.backup";
+/// An [`In`].
+pub const RESTORE: &str = "volumes.restore";
+
+pub(crate) const GO: u8 = b'.';
+/// Bytes that are read and written at a time.
+pub(crate) const PIECE_BYTES: usize = 1 << 20;
+
+/// A logical volume.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Name {
+    pub(crate) group: String,
+    pub(crate) volume: String,
+}
+
+impl Name {
+    pub(crate) fn pair(&self) -> (&str, &str) {
+        (&self.group, &self.volume)
+    }
+}
+
+impl FromStr for Name {
+    type Err = String;
+
+    /// `VG/LV`, `/dev/VG/LV` or `/dev/mapper/VG-LV`.
+    fn from_str(text: &str) -> Result<Name, String> {
+        let plain = match text.strip_prefix("/dev/mapper/") {
+            Some(mapped) => mapped.split("--").map(|part| part.replace('-', "/")).collect::<Vec<_>>().join("-"),
+            None => text.strip_prefix("/dev/").unwrap_or(text).to_owned(),
+        };
+        let is_name = |name: &str| {
+            let is_allowed = |c: char| c.is_ascii_alphanumeric() || "+_.-".contains(c);
+            !["", ".", ".."].contains(&name) && !name.starts_with('-') && name.chars().all(is_allowed)
+        };
+        let parts = plain.split_once('/').filter(|(group, volume)| is_name(group) && is_name(volume));
+        let (group, volume) = parts.ok_or_else(|| format!("{} is no logical volume; VG/LV would be right", base::text::shown(text)))?;
+        Ok(Name { group: group.to_owned(), volume: volume.to_owned() })
+    }
+}
+
+impl fmt::Display for Name {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}/{}", self.group, self.volume)
+    }
+}
+
+/// A volume is to be copied out.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct Out {
+    pub(crate) name: Name,
+    pub(crate) room_bytes: Option<u64>,
+    pub(crate) mounted: Mounted,
+}
+
+/// Only the moment itself is missing.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct Prepared {
+    pub uuid: String,
+    pub bytes: u64,
+    pub has_room: bool,
+}
+
+/// A volume is to be written.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct In {
+    pub(crate) name: Name,
+    pub(crate) bytes: u64,
+    /// The volume is made first.
+    pub(crate) create: bool,
+    /// It is read back, and has to have this checksum.
+    pub(crate) verify: Option<String>,
+    /// Only whether it would be refused; there is no socket.
+    pub(crate) is_trial: bool,
+}
+
+#[test]
+fn a_volume_has_three_names() {
+    for text in ["my-vg/a-b", "/dev/my-vg/a-b", "/dev/mapper/my--vg-a--b"] {
+        assert_eq!(text.parse::<Name>().map(|name| name.to_string()).as_deref(), Ok("my-vg/a-b"));
+    }
+    for text in ["", "vg", "/home", "vg/", "a/b/c", "./lv", "vg/-f", "vg/a b", "/dev/sda"] {
+        assert!(text.parse::<Name>().is_err(), "{text}");
+    }
+}

@@ -1,0 +1,194 @@
+//! `plinth backup`.
+
+use std::fs::File;
+use std::io::{IsTerminal, Write};
+use std::os::fd::AsFd;
+use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+use std::time::Instant;
+
+use anyhow::{Context as _, Result, ensure};
+use base::Root;
+use clvm_engine::copy::{Mounted, is_zero};
+use serde::Serialize;
+use sha2::{Digest, Sha256};
+use tool::Progress;
+use tool::size::Size;
+
+use crate::api::{BACKUP, Name, Out, PIECE_BYTES, Prepared};
+use crate::description::{Description, VERSION, beside, hex, sum_line};
+use crate::freeze::Frozen;
+use crate::image::{self, Image, folder};
+use crate::source::{self, FileSystem, GFS2};
+use crate::talk::{Line, converse};
+
+/// What the command line says.
+#[derive(Debug, clap::Args)]
+#[group(skip)]
+pub struct Backup {
+    /// VG/LV, or where its file system is mounted
+    #[arg(value_name = "VOLUME")]
+    from: String,
+    /// the image; - is standard output
+    #[arg(value_name = "FILE")]
+    to: PathBuf,
+    /// extents of the group for what is overwritten meanwhile, in equal shares for all nodes; without it, a tenth of the volume for each,
+    /// 256M at least, as far as they are free
+    #[arg(long, value_name = "SIZE")]
+    room: Option<Size>,
+    /// freeze nothing: the image of a mounted file system is as after a power cut
+    #[arg(long)]
+    no_freeze: bool,
+    /// read the image back before it gets its name
+    #[arg(long)]
+    verify: bool,
+    /// replace FILE, once the new image is whole
+    #[arg(long)]
+    force: bool,
+    /// write the description there, not beside the image
+    #[arg(long, value_name = "FILE")]
+    description: Option<PathBuf>,
+}
+
+/// A backup that is made.
+#[derive(Debug, Serialize)]
+pub struct Made {
+    /// What it is.
+    #[serde(flatten)]
+    pub description: Description,
+    /// Where.
+    pub file: String,
+    /// Of whole pieces.
+    pub zero_bytes: u64,
+    /// How long it took.
+    pub seconds: f64,
+    /// How long writers had to wait, at most.
+    pub frozen_seconds: Option<f64>,
+    /// It was read back.
+    pub verified: bool,
+    /// What is not as it was before.
+    pub remarks: Vec<String>,
+}
+
+impl Backup {
+    /// Whether the image goes to standard output.
+    pub fn is_streamed(&self) -> bool {
+        self.to.as_os_str() == "-"
+    }
+
+    /// Does it; a `quiet` one shows no progress.
+    ///
+    /// # Errors
+    /// There is no new image.
+    pub fn run(&self, root: &Root, quiet: bool) -> Result<Made> {
+        let began = Instant::now();
+        let (name, system) = source::find(root, &self.from)?;
+        self.check_places(system.as_ref())?;
+        let system = system.filter(|_| !self.no_freeze);
+        let mounted = match &system {
+            None if !self.no_freeze => Mounted::Nowhere,
+            Some(system) if system.kind != GFS2 => Mounted::Here,
+            _ => Mounted::Anywhere,
+        };
+        let writing = || format!("writing {}", if self.is_streamed() { "the image".into() } else { self.to.to_string_lossy() });
+        let mut image = (!self.is_streamed()).then(|| Image::begin(&self.to)).transpose().with_context(writing)?;
+        // Not through a buffer that looks for the ends of lines.
+        let mut out = File::from(std::io::stdout().as_fd().try_clone_to_owned()?);
+        let mut write = |piece: &[u8]| {
+            image.as_mut().map_or_else(|| out.write_all(piece), |image| image.append(piece)).with_context(writing)
+        };
+        let wish = Out { name: name.clone(), room_bytes: self.room.map(|room| room.0), mounted };
+        let work = |line| self.receive(line, (root, &name, system.as_ref()), quiet, &mut write);
+        let (made, remarks) = converse(root, BACKUP, &wish, work)?;
+        match image {
+            Some(image) => self.keep(image, &made.description, quiet).with_context(writing)?,
+            None if out.metadata()?.is_file() => out.sync_all().with_context(writing)?,
+            None => {}
+        }
+        if let Some(path) = &self.description {
+            let written = state::write_durably(path, made.description.text()?.as_bytes(), 0o644);
+            written.with_context(|| path.display().to_string())?;
+        }
+        Ok(Made { seconds: began.elapsed().as_secs_f64(), remarks, ..made })
+    }
+
+    /// Refuses now what would fail hours later.
+    fn check_places(&self, system: Option<&FileSystem>) -> Result<()> {
+        for path in self.description.iter().chain((!self.is_streamed()).then_some(&self.to)) {
+            let (shown, there) = (path.display(), path.symlink_metadata().ok());
+            let is_file = there.as_ref().is_none_or(std::fs::Metadata::is_file) && !path.as_os_str().as_bytes().ends_with(b"/");
+            ensure!(is_file, "{shown} is no plain file; - writes the image to standard output");
+            ensure!(there.is_none() || self.force, "{shown} is there already; --force replaces it");
+            let place = folder(path).metadata().with_context(|| folder(path).display().to_string())?;
+            let is_on_it = system.is_some_and(|system| system.number == source::number(place.dev()));
+            ensure!(!is_on_it, "{shown} is on the volume that is to be copied");
+        }
+        ensure!(self.description.as_ref() != Some(&self.to), "the description needs a file of its own");
+        if self.is_streamed() {
+            ensure!(!self.verify, "standard output cannot be read back; --verify needs a FILE");
+            ensure!(!std::io::stdout().is_terminal(), "an image is not written to a terminal");
+        }
+        Ok(())
+    }
+
+    fn receive(
+        &self,
+        mut line: Line,
+        (root, name, system): (&Root, &Name, Option<&FileSystem>),
+        quiet: bool,
+        write: &mut dyn FnMut(&[u8]) -> Result<()>,
+    ) -> Result<Made> {
+        let Prepared { uuid, bytes, has_room } = line.said()?;
+        if !has_room && self.room.is_none() {
+            let words = "has no free extents for a snapshot: the backup fails if the volume is written to meanwhile";
+            tool::output::complain(format_args!("plinth backup: {} {words}\n", name.group));
+        }
+        let began = Instant::now();
+        let frozen = system.map(|system| Frozen::new(root, system)).transpose()?;
+        line.go()?;
+        line.await_go()?;
+        let frozen_seconds = frozen.map(Frozen::thaw).transpose()?.map(|()| began.elapsed().as_secs_f64());
+        let (taken, progress) = (tool::time::now(), Progress::bytes(Some(bytes), quiet));
+        let (mut hash, mut piece, mut zero_bytes) = (Sha256::new(), vec![0; PIECE_BYTES], 0);
+        for at in (0..bytes).step_by(PIECE_BYTES) {
+            let piece = &mut piece[..(bytes - at).min(PIECE_BYTES as u64) as usize];
+            line.receive(piece)?;
+            hash.update(&*piece);
+            zero_bytes += if is_zero(piece) { piece.len() as u64 } else { 0 };
+            write(piece)?;
+            progress.at(at);
+        }
+        progress.done();
+        let (sha256, file_system) = (hex(&hash.finalize()), system.map(|system| system.kind.clone()));
+        Ok(Made {
+            description: Description { version: VERSION, volume: name.to_string(), uuid, bytes, sha256, taken, file_system },
+            file: self.to.to_string_lossy().into_owned(),
+            zero_bytes,
+            seconds: 0.0,
+            frozen_seconds,
+            verified: self.verify,
+            remarks: Vec::new(),
+        })
+    }
+
+    /// All three files are on the medium before one has its name, and the image is the last.
+    fn keep(&self, mut image: Image, about: &Description, quiet: bool) -> Result<()> {
+        image.sync()?;
+        if self.verify {
+            let found = image::read(&image.file, image.bytes, quiet, |_| Ok(()))?;
+            ensure!(found == about.sha256, "it reads back with SHA-256 {found}, not {}", about.sha256);
+        }
+        let small = |path: &Path, text: &[u8]| {
+            let mut file = Image::begin(path)?;
+            file.append(text).and_then(|()| file.sync()).map(|()| (file, path.to_owned()))
+        };
+        let name = self.to.file_name().unwrap_or_default().as_bytes();
+        let mut all = vec![small(&beside(&self.to, ".sha256"), &sum_line(&about.sha256, name))?];
+        if self.description.is_none() {
+            all.push(small(&beside(&self.to, ".json"), about.text()?.as_bytes())?);
+        }
+        all.push((image, self.to.clone()));
+        Ok(all.into_iter().try_for_each(|(file, path)| file.name(&path))?)
+    }
+}

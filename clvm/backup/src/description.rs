@@ -1,0 +1,119 @@
+//! The two small files beside an image.
+
+use std::io::Read;
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context as _, Result, anyhow, ensure};
+use serde::{Deserialize, Serialize};
+
+/// Of the description. Fields may be added to it; another version is another kind of image.
+pub const VERSION: u32 = 1;
+const BYTES_MAX: u64 = 64 << 10;
+
+/// What an image is: `FILE.json`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Description {
+    /// Of this description.
+    pub version: u32,
+    /// `VG/LV`
+    pub volume: String,
+    /// The volume's.
+    pub uuid: String,
+    /// The image's length.
+    pub bytes: u64,
+    /// Its checksum.
+    pub sha256: String,
+    /// Its moment, in seconds since 1970.
+    pub taken: u64,
+    /// The type of what was frozen. None: it is as after a power cut, if it was in use.
+    pub file_system: Option<String>,
+}
+
+impl Description {
+    pub(crate) fn parse(text: &[u8]) -> Result<Description> {
+        let value: serde_json::Value = serde_json::from_slice(text).context("it is no JSON")?;
+        let version = value.get("version").and_then(serde_json::Value::as_u64).context("it names no version")?;
+        ensure!(version == u64::from(VERSION), "it has version {version}, and this release reads version {VERSION}");
+        let description: Description = serde_json::from_value(value)?;
+        Ok(Description { sha256: checksum(&description.sha256).map_err(|e| anyhow!(e))?, ..description })
+    }
+
+    pub(crate) fn text(&self) -> Result<String> {
+        Ok(serde_json::to_string_pretty(self)? + "\n")
+    }
+
+    pub(crate) fn read(path: &Path) -> Result<Description> {
+        small(path).and_then(|text| Description::parse(&text)).with_context(|| format!("the description {}", path.display()))
+    }
+}
+
+fn small(path: &Path) -> Result<Vec<u8>> {
+    let mut text = Vec::new();
+    std::fs::File::open(path)?.take(BYTES_MAX).read_to_end(&mut text)?;
+    Ok(text)
+}
+
+/// Bytes of a checksum as digits.
+pub fn hex(bytes: &[u8]) -> String {
+    bytes.iter().map(|b| format!("{b:02x}")).collect()
+}
+
+/// A SHA-256, as [`hex`] writes it.
+pub fn checksum(text: &str) -> Result<String, String> {
+    let is_one = text.len() == 64 && text.bytes().all(|b| b.is_ascii_hexdigit());
+    is_one.then(|| text.to_ascii_lowercase()).ok_or_else(|| "a SHA-256 is 64 hexadecimal digits".to_owned())
+}
+
+/// The file whose name is longer by `end`.
+pub fn beside(image: &Path, end: &str) -> PathBuf {
+    let mut name = image.as_os_str().to_owned();
+    name.push(end);
+    name.into()
+}
+
+/// What `sha256sum NAME` prints.
+pub fn sum_line(sha256: &str, name: &[u8]) -> Vec<u8> {
+    let escape = |byte: &u8| match byte {
+        b'\\' => b"\\\\".to_vec(),
+        b'\n' => b"\\n".to_vec(),
+        b'\r' => b"\\r".to_vec(),
+        other => vec![*other],
+    };
+    let escaped: Vec<u8> = name.iter().flat_map(escape).collect();
+    let mark = if escaped == name { "" } else { "\\" };
+    [format!("{mark}{sha256}  ").as_bytes(), &escaped, b"\n"].concat()
+}
+
+fn parse_sum(text: &[u8]) -> Result<String> {
+    let text = String::from_utf8_lossy(text);
+    ensure!(text.lines().count() == 1, "one line of sha256sum would be right");
+    checksum(text.trim_start_matches('\\').split_whitespace().next().unwrap_or_default()).map_err(|e| anyhow!(e))
+}
+
+/// The checksum in such a file.
+pub fn read_sum(path: &Path) -> Result<String> {
+    small(path).and_then(|text| parse_sum(&text)).with_context(|| path.display().to_string())
+}
+
+/// Any bytes as either file.
+pub fn fuzz(bytes: &[u8]) {
+    if let Ok(description) = Description::parse(bytes) {
+        let again = description.text().and_then(|text| Description::parse(text.as_bytes()));
+        assert_eq!(again.ok(), Some(description));
+    }
+    if let Ok(sum) = parse_sum(bytes) {
+        assert_eq!(parse_sum(&sum_line(&sum, bytes)).ok(), Some(sum));
+    }
+}
+
+#[test]
+fn a_description_of_another_kind_is_refused_and_one_with_more_fields_is_not() {
+    let text = |version: u32, sum: &str| {
+        format!(r#"{{"version":{version},"volume":"a/b","uuid":"u","bytes":512,"sha256":"{sum}","taken":1,"more":2}}"#)
+    };
+    let parse = |text: String| Description::parse(text.as_bytes()).map_err(|e| e.to_string());
+    assert_eq!(parse(text(1, &"A".repeat(64))).map(|it| it.sha256), Ok("a".repeat(64)));
+    assert!(parse(text(2, &"a".repeat(64))).is_err_and(|e| e.contains("version 2")));
+    assert!(parse(text(1, "abc")).is_err_and(|e| e.contains("64")));
+    assert_eq!(sum_line("00", b"a\\b\n"), b"\\00  a\\\\b\\n\n");
+}

@@ -1,0 +1,116 @@
+//! A freeze that ends with whoever wants it, however that one ends: a process of its own has it.
+//!
+//! It says a line when the file system is frozen, thaws it when its input ends or [`FROZEN_MAX`] is over, and succeeds if the input came first.
+
+use std::ffi::OsString;
+use std::fs::File;
+use std::io::{BufRead, BufReader, Read};
+use std::os::unix::fs::MetadataExt;
+use std::os::unix::process::CommandExt;
+use std::path::Path;
+use std::process::{Child, Command, Stdio};
+use std::sync::Arc;
+use std::sync::mpsc::channel;
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, bail, ensure};
+use base::Root;
+use gfs2_fs::api::{Number, ORDER, Order, Ordered};
+use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
+
+use crate::source::{FileSystem, GFS2, number};
+use crate::sys;
+
+/// What the binary calls [`main`] by.
+pub const COMMAND: &str = "freeze-helper";
+/// The node daemon ends a GFS2's freeze after the same time, should this process be killed too.
+const FROZEN_MAX: Duration = Duration::from_secs(10);
+
+/// A file system that is frozen until this is dropped.
+pub(crate) struct Frozen(Child);
+
+impl Frozen {
+    pub fn new(root: &Root, system: &FileSystem) -> Result<Frozen> {
+        let mut command = Command::new("/proc/self/exe");
+        command.args([COMMAND, &system.kind, &system.number.0.to_string(), &system.number.1.to_string()]).arg(&system.at);
+        command.env(base::root::ROOT_VARIABLE, root.dir()).process_group(0);
+        command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
+        let mut frozen = Frozen(command.spawn().context("no process for the freeze")?);
+        let said = frozen.0.stdout.as_mut().map(|out| BufReader::new(out).read_line(&mut String::new()));
+        if !matches!(said, Some(Ok(1..))) {
+            frozen.thaw()?;
+            bail!("{} was not frozen", system.at.display());
+        }
+        Ok(frozen)
+    }
+
+    /// Fails unless it was frozen until now.
+    pub fn thaw(mut self) -> Result<()> {
+        drop(self.0.stdin.take());
+        let mut said = String::new();
+        self.0.stderr.take().map(|mut err| err.read_to_string(&mut said)).transpose()?;
+        let status = self.0.wait()?;
+        ensure!(status.success() || !said.is_empty(), "who had the freeze has ended by {status}; `fsfreeze -u` thaws");
+        ensure!(status.success(), "{}", said.trim());
+        Ok(())
+    }
+}
+
+impl Drop for Frozen {
+    fn drop(&mut self) {
+        // That closes its input first.
+        let _ = self.0.wait();
+    }
+}
+
+/// Freezes or thaws; a thaw says whether it was frozen still.
+type Switch = Box<dyn Fn(bool) -> Result<bool>>;
+
+fn switch(kind: &str, own: Number, at: &Path) -> Result<Switch> {
+    if kind == GFS2 {
+        return Ok(Box::new(move |freezes| {
+            let order = if freezes { Order::Freeze } else { Order::Thaw };
+            let was: Option<bool> = tool::ask(&tool::root(), ORDER, &Ordered { number: own, order }, tool::SLOW)?;
+            Ok(was.unwrap_or_default())
+        }));
+    }
+    let folder = File::open(at)?;
+    // The files of a btrfs have numbers of their own.
+    ensure!(number(folder.metadata()?.dev()) == own || kind == "btrfs", "another file system is mounted over it");
+    Ok(Box::new(move |freezes| match sys::set_frozen(&folder, freezes) {
+        Err(e) if freezes && e.raw_os_error() == Some(libc::EBUSY) => bail!("it is frozen already"),
+        Err(e) if !freezes && e.raw_os_error() == Some(libc::EINVAL) => Ok(false),
+        done => Ok(done.map(|()| true)?),
+    }))
+}
+
+fn hold(arguments: &[OsString]) -> Result<()> {
+    let [_, kind, major, minor, at] = arguments else { bail!("{COMMAND} is for `plinth backup` alone") };
+    let (own, at) = ((major.to_string_lossy().parse()?, minor.to_string_lossy().parse()?), Path::new(at));
+    // Whoever ends a service sends these to all of its processes.
+    for signal in [SIGHUP, SIGINT, SIGTERM] {
+        signal_hook::flag::register(signal, Arc::default())?;
+    }
+    let (ends, ended) = channel();
+    std::thread::Builder::new().spawn(move || ends.send(std::io::stdin().read_exact(&mut [0])))?;
+    let refused = || format!("{} cannot be frozen (--no-freeze copies it as it is)", at.display());
+    let switch = switch(&kind.to_string_lossy(), own, at).with_context(refused)?;
+    switch(true).with_context(refused)?;
+    tool::output::print(format_args!("frozen\n"));
+    let is_in_time = ended.recv_timeout(FROZEN_MAX).is_ok();
+    let was_frozen = switch(false).with_context(|| format!("{} cannot be thawed", at.display()))?;
+    ensure!(is_in_time, "{} was thawed: the snapshot took longer than {} s", at.display(), FROZEN_MAX.as_secs());
+    ensure!(was_frozen, "{} was thawed before the snapshot was taken", at.display());
+    Ok(())
+}
+
+/// Runs that process; gives its exit code.
+pub fn main(arguments: &[OsString]) -> i32 {
+    hold(arguments).map_or_else(
+        |e| {
+            tool::output::complain(format_args!("{e:#}\n"));
+            1
+        },
+        |()| 0,
+    )
+}

@@ -1,0 +1,132 @@
+//! Sparse files that have no name until they are whole.
+
+use std::fs::{self, File};
+use std::io::{self, ErrorKind};
+use std::os::fd::AsRawFd;
+use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt};
+use std::path::{Path, PathBuf};
+
+use clvm_engine::copy::is_zero;
+use rustix::fs::{Advice, AtFlags, CWD};
+use sha2::{Digest, Sha256};
+use tool::Progress;
+
+use crate::api::PIECE_BYTES;
+use crate::description::{beside, hex};
+
+/// The smallest hole.
+const HOLE_BYTES: usize = 4096;
+/// What is written and not synced: the machine's other writers wait behind it, and a full disk may be told only then.
+const UNSYNCED_BYTES_MAX: u64 = 256 << 20;
+
+/// The folder that a file is in.
+pub fn folder(path: &Path) -> &Path {
+    path.parent().filter(|folder| !folder.as_os_str().is_empty()).unwrap_or(Path::new("."))
+}
+
+/// See the module.
+pub struct Image {
+    pub file: File,
+    /// Where it grows under another name, since its file system has no files without one.
+    partial: Option<PathBuf>,
+    pub bytes: u64,
+    unsynced: u64,
+}
+
+impl Image {
+    /// An empty one that is to be at `path`. Only its owner may read it, as the volume.
+    pub fn begin(path: &Path) -> io::Result<Image> {
+        let mut options = File::options();
+        options.read(true).write(true).mode(0o600);
+        let (file, partial) = match options.clone().custom_flags(libc::O_TMPFILE).open(folder(path)) {
+            Err(e) if e.raw_os_error() == Some(libc::EOPNOTSUPP) => {
+                let partial = beside(path, ".partial");
+                let file = options.create(true).custom_flags(libc::O_NOFOLLOW).open(&partial)?;
+                let busy = |_| io::Error::other(format!("another command writes {}", partial.display()));
+                file.try_lock().map_err(busy)?;
+                let there = file.metadata()?;
+                if there.nlink() != 1 || there.uid() != rustix::process::geteuid().as_raw() {
+                    return Err(io::Error::other(format!("{} is somebody else's", partial.display())));
+                }
+                file.set_len(0)?;
+                (file, Some(partial))
+            }
+            opened => (opened?, None),
+        };
+        Ok(Image { file, partial, bytes: 0, unsynced: 0 })
+    }
+
+    /// Adds bytes at its end.
+    pub fn append(&mut self, bytes: &[u8]) -> io::Result<()> {
+        let holes: Vec<bool> = bytes.chunks(HOLE_BYTES).map(is_zero).collect();
+        let mut rest = bytes;
+        for run in holes.chunk_by(|one, next| one == next) {
+            let (part, more) = rest.split_at(rest.len().min(run.len() * HOLE_BYTES));
+            if !run[0] {
+                self.file.write_all_at(part, self.bytes)?;
+                self.unsynced += part.len() as u64;
+            }
+            (self.bytes, rest) = (self.bytes + part.len() as u64, more);
+        }
+        if self.unsynced >= UNSYNCED_BYTES_MAX { self.sync() } else { Ok(()) }
+    }
+
+    /// All of it is on the medium, and the next read goes there.
+    pub fn sync(&mut self) -> io::Result<()> {
+        self.unsynced = 0;
+        self.file.set_len(self.bytes)?;
+        self.file.sync_all()?;
+        Ok(rustix::fs::fadvise(&self.file, 0, None, Advice::DontNeed)?)
+    }
+
+    /// Gives it its name, in the place of what has that.
+    pub fn name(mut self, path: &Path) -> io::Result<()> {
+        let partial = beside(path, ".partial");
+        if self.partial.is_none() {
+            fs::remove_file(&partial).or_else(|e| if e.kind() == ErrorKind::NotFound { Ok(()) } else { Err(e) })?;
+            let own = format!("/proc/self/fd/{}", self.file.as_raw_fd());
+            rustix::fs::linkat(CWD, own, CWD, &partial, AtFlags::SYMLINK_FOLLOW)?;
+            self.partial = Some(partial.clone());
+        }
+        fs::rename(partial, path)?;
+        self.partial = None;
+        File::open(folder(path))?.sync_all()
+    }
+}
+
+impl Drop for Image {
+    fn drop(&mut self) {
+        // The next run takes it over.
+        let _ = self.partial.as_ref().map(fs::remove_file);
+    }
+}
+
+/// Hands the first `bytes` of a file to `each`, piece by piece; gives their checksum.
+pub fn read(file: &File, bytes: u64, quiet: bool, mut each: impl FnMut(&[u8]) -> anyhow::Result<()>) -> anyhow::Result<String> {
+    let (mut hash, mut piece, progress) = (Sha256::new(), vec![0; PIECE_BYTES], Progress::bytes(Some(bytes), quiet));
+    for at in (0..bytes).step_by(PIECE_BYTES) {
+        let piece = &mut piece[..(bytes - at).min(PIECE_BYTES as u64) as usize];
+        file.read_exact_at(piece, at).map_err(|e| anyhow::anyhow!("the image cannot be read at byte {at}: {e}"))?;
+        hash.update(&*piece);
+        each(piece)?;
+        progress.at(at);
+    }
+    progress.done();
+    Ok(hex(&hash.finalize()))
+}
+
+#[test]
+fn an_image_has_holes_and_a_name_only_at_its_end() -> anyhow::Result<()> {
+    let dir = tempfile::tempdir()?;
+    let (path, mut bytes) = (dir.path().join("image"), vec![0; 3 << 20]);
+    bytes[5000..9000].fill(7);
+    Image::begin(&path)?.append(&bytes)?;
+    let mut image = Image::begin(&path)?;
+    bytes.chunks(PIECE_BYTES - 512).try_for_each(|piece| image.append(piece))?;
+    image.sync()?;
+    assert!(!path.exists());
+    image.name(&path)?;
+    assert!(fs::read(&path)? == bytes && path.metadata()?.blocks() < 1024);
+    assert_eq!(fs::read_dir(dir.path())?.count(), 1);
+    Ok(())
+}

@@ -1,0 +1,196 @@
+//! The node daemon's end, on the thread of the command's connection.
+
+use std::io::{self, ErrorKind, Read, Write};
+use std::os::unix::net::{UnixListener, UnixStream};
+use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::{Duration, Instant};
+
+use base::Root;
+use block::{BlockDevice, IoError, IoErrorKind, Op};
+use clvm_engine::copy::{Backup, Restore, is_zero};
+use clvm_engine::{Refused, Volumes};
+use reactor::Blocking;
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use service::program::Program;
+use sha2::{Digest, Sha256};
+
+use crate::api::{GO, In, Out, PIECE_BYTES, Prepared};
+use crate::hex;
+
+/// How long a command may take to come to its socket.
+const CONNECT: Timespec = Timespec { tv_sec: 30, tv_nsec: 0 };
+/// Between two questions to all nodes whether the snapshot holds.
+const CHECK: Duration = Duration::from_secs(1);
+/// How long a command of lvm2's may take: it waits for a lost node to be fenced.
+const LVM: Duration = Duration::from_secs(180);
+const SAID_BYTES_MAX: usize = 1000;
+
+fn cut(e: io::Error) -> Refused {
+    Refused::new(format!("the command has gone: {e}"))
+}
+
+fn lvm(root: &Root, words: &[&str]) -> Result<(), Refused> {
+    let program = Program {
+        path: Path::new("/proc/self/exe"),
+        arguments: words,
+        variables: &[(base::root::ROOT_VARIABLE, root.dir().as_os_str())],
+        input: "",
+        limit: LVM,
+        output_bytes_max: 1 << 20,
+    };
+    let ended = program.run().map_err(|e| Refused::new(format!("{}: {e}", words[0])))?;
+    if ended.status.success() {
+        return Ok(());
+    }
+    let said = ended.last(SAID_BYTES_MAX);
+    Err(Refused::new(format!("{}: {}", words[0], said.split_whitespace().collect::<Vec<_>>().join(" "))))
+}
+
+/// Tells the command of a socket, and waits for it there.
+fn meet(root: &Root, tell: &mut dyn FnMut(&Path)) -> Result<UnixStream, Refused> {
+    static COUNT: AtomicU64 = AtomicU64::new(0);
+    let path = std::path::absolute(root.join(format!("/run/plinth/io.{}", COUNT.fetch_add(1, Ordering::Relaxed))));
+    let path = path.map_err(|e| Refused::new(e.to_string()))?;
+    let mut accept = || -> io::Result<UnixStream> {
+        // One of a daemon that was killed.
+        let _ = std::fs::remove_file(&path);
+        let listener = UnixListener::bind(&path)?;
+        tell(&path);
+        if rustix::io::retry_on_intr(|| poll(&mut [PollFd::new(&listener, PollFlags::IN)], Some(&CONNECT)))? == 0 {
+            return Err(ErrorKind::TimedOut.into());
+        }
+        let (stream, _) = listener.accept()?;
+        let user = rustix::net::sockopt::socket_peercred(&stream)?.uid;
+        let may = user.is_root() || user == rustix::process::geteuid();
+        if may { Ok(stream) } else { Err(ErrorKind::PermissionDenied.into()) }
+    };
+    let met = accept();
+    let _ = std::fs::remove_file(&path);
+    met.map_err(|e| Refused::new(format!("{}: {e}", path.display())))
+}
+
+/// What a command is answered, and the log is told.
+fn outcome(what: &str, done: Result<(), Refused>, remarks: Vec<String>) -> Result<Vec<String>, Refused> {
+    remarks.iter().for_each(|remark| tracing::warn!("{what}: {remark}"));
+    let Err(e) = done else {
+        tracing::info!("{what} is done");
+        return Ok(remarks);
+    };
+    tracing::warn!("{what} has failed: {e}");
+    let words = [vec![format!("{what} has failed: {e}")], remarks].concat().join("; ");
+    Err(Refused { words, ..e })
+}
+
+/// [`crate::api::BACKUP`]
+///
+/// # Errors
+/// The command has no whole image.
+pub fn backup(volumes: &Volumes, root: &Root, wish: &Out, tell: &mut dyn FnMut(&Path)) -> Result<Vec<String>, Refused> {
+    let lvm = |words: &[&str]| lvm(root, words);
+    let mut backup = Backup::of(volumes, wish.name.pair(), &lvm)?;
+    let done = meet(root, tell).and_then(|stream| send(&mut backup, wish, stream));
+    outcome(&format!("the backup of {}", wish.name), done, backup.end())
+}
+
+fn send(backup: &mut Backup<'_>, wish: &Out, mut stream: UnixStream) -> Result<(), Refused> {
+    let layout = backup.prepare(wish.room_bytes, wish.mounted)?;
+    let size = layout.size_bytes;
+    let prepared = Prepared { uuid: backup.uuid().to_string(), bytes: size, has_room: layout.slots() > 0 };
+    writeln!(stream, "{}", serde_json::json!(prepared)).map_err(cut)?;
+    stream.read_exact(&mut [0]).map_err(cut)?;
+    backup.take()?;
+    stream.write_all(&[GO]).and_then(|()| stream.set_write_timeout(Some(CHECK))).map_err(cut)?;
+    let (mut done, mut checked) = (0, Instant::now());
+    while done < size {
+        let piece = backup.read(done, (size - done).min(PIECE_BYTES as u64) as usize)?;
+        done += piece.len() as u64;
+        if done == size {
+            backup.check(done)?;
+        }
+        let mut rest = &piece[..];
+        while !rest.is_empty() {
+            match stream.write(rest) {
+                Ok(len) => rest = &rest[len..],
+                Err(e) if matches!(e.kind(), ErrorKind::WouldBlock | ErrorKind::Interrupted) => {}
+                Err(e) => return Err(cut(e)),
+            }
+            if done < size && checked.elapsed() >= CHECK {
+                backup.check(done)?;
+                checked = Instant::now();
+            }
+        }
+    }
+    Ok(())
+}
+
+/// [`crate::api::RESTORE`]
+///
+/// # Errors
+/// The volume is not the image.
+pub fn restore(volumes: &Volumes, root: &Root, wish: &In, tell: &mut dyn FnMut(&Path)) -> Result<Vec<String>, Refused> {
+    let (lvm, name) = (|words: &[&str]| lvm(root, words), &wish.name);
+    match (Restore::is_there(volumes, name.pair())?, wish.create) {
+        (true, true) => return Err(Refused::new(format!("{name} is there already; without --create it is overwritten"))),
+        (false, false) => return Err(Refused::new(format!("there is no volume {name}; --create makes it"))),
+        (false, true) => {
+            let size = format!("{}b", wish.bytes);
+            let words = ["lvcreate", "-Zn", "-Wn", "-L", &size, "-n", &name.volume, &name.group, "--test"];
+            lvm(&words[..words.len() - usize::from(!wish.is_trial)])?;
+            if wish.is_trial {
+                return Ok(Vec::new());
+            }
+        }
+        (true, false) => {}
+    }
+    let mut restore = Restore::of(volumes, name.pair(), wish.bytes)?;
+    if wish.is_trial {
+        return Ok(Vec::new());
+    }
+    let done = meet(root, tell).and_then(|stream| receive(restore.borrow(&lvm)?, wish, stream));
+    outcome(&format!("the restore of {name}"), done, restore.end())
+}
+
+/// The first piece is zeroes until all else is on the medium: half a restore does not look like a file system.
+fn receive(device: Arc<dyn BlockDevice>, wish: &In, mut stream: UnixStream) -> Result<(), Refused> {
+    let block = device.geometry().logical_block_bytes;
+    if !wish.bytes.is_multiple_of(block.into()) {
+        return Err(Refused::new(format!("the image's {} bytes are no whole number of the volume's blocks of {block}", wish.bytes)));
+    }
+    if device.features().read_only {
+        return Err(Refused::new(format!("it can only be read; see `lvchange -prw {}`", wish.name)));
+    }
+    let volume = Blocking::open(device).map_err(|e| Refused::new(format!("it cannot be opened: {e}")))?;
+    let pieces = || (0..wish.bytes).step_by(PIECE_BYTES).map(|at| (at, (wish.bytes - at).min(PIECE_BYTES as u64) as usize));
+    let mut first = vec![0; pieces().next().map_or(0, |(_, len)| len)];
+    stream.write_all(&[GO]).and_then(|()| stream.read_exact(&mut first)).map_err(cut)?;
+    let failed = |e: IoError| Refused::new(e.to_string());
+    let mut write = || {
+        let mut piece = vec![0; PIECE_BYTES];
+        volume.write(0, &piece[..first.len()], true).map_err(failed)?;
+        for (at, len) in pieces().skip(1) {
+            stream.read_exact(&mut piece[..len]).map_err(cut)?;
+            put(&volume, at, &piece[..len]).map_err(failed)?;
+        }
+        stream.read_exact(&mut [0]).map_err(cut)?;
+        volume.flush().and_then(|()| volume.write(0, &first, true)).map_err(failed)
+    };
+    write().map_err(|e| Refused::new(format!("{e}; the volume is written in part, and of no use until it is restored again")))?;
+    let Some(right) = &wish.verify else { return Ok(()) };
+    let mut hash = Sha256::new();
+    pieces().try_for_each(|(at, len)| volume.read(at, len).map(|piece| hash.update(&*piece))).map_err(failed)?;
+    let found = hex(&hash.finalize());
+    if found == *right { Ok(()) } else { Err(Refused::new(format!("it reads back with SHA-256 {found}, not {right}"))) }
+}
+
+/// Zeroes take no room in a thin volume.
+fn put(volume: &Blocking, at: u64, piece: &[u8]) -> Result<(), IoError> {
+    if is_zero(piece) {
+        match volume.apply(Op::WriteZeroes { unmap: true }, at, piece.len() as u64) {
+            Err(e) if e.kind == IoErrorKind::Unsupported => {}
+            done => return done.map(drop),
+        }
+    }
+    volume.write(at, piece, false)
+}

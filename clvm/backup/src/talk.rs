@@ -1,0 +1,71 @@
+//! A command's end of the socket.
+
+use std::io::{self, BufReader, Read, Write};
+use std::os::unix::net::UnixStream;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use anyhow::{Result, anyhow};
+use base::Root;
+use control::Client;
+use serde::Serialize;
+
+use crate::api::GO;
+
+/// The daemon bounds each of its own waits, and reads a large volume back without a word.
+const ANSWER: Duration = Duration::from_secs(7 * 24 * 3600);
+
+/// The socket has ended: the daemon's answer says why.
+#[derive(Debug)]
+struct Cut(io::Error);
+
+impl std::fmt::Display for Cut {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "the connection to the node daemon: {}", self.0)
+    }
+}
+
+impl std::error::Error for Cut {}
+
+/// See the module.
+pub struct Line(BufReader<UnixStream>);
+
+impl Line {
+    pub fn send(&mut self, bytes: &[u8]) -> Result<()> {
+        Ok(self.0.get_mut().write_all(bytes).map_err(Cut)?)
+    }
+
+    pub fn receive(&mut self, bytes: &mut [u8]) -> Result<()> {
+        Ok(self.0.read_exact(bytes).map_err(Cut)?)
+    }
+
+    pub fn said<T: serde::de::DeserializeOwned>(&mut self) -> Result<T> {
+        let said = control::wire::read_line(&mut self.0).map_err(Cut)?;
+        Ok(said.ok_or_else(|| Cut(io::ErrorKind::UnexpectedEof.into()))?)
+    }
+
+    pub fn go(&mut self) -> Result<()> {
+        self.send(&[GO])
+    }
+
+    pub fn await_go(&mut self) -> Result<()> {
+        self.receive(&mut [0])
+    }
+}
+
+/// Asks for `op`, and does `work` on its socket. Gives what came of it, and the daemon's remarks.
+pub fn converse<T>(root: &Root, op: &str, body: &impl Serialize, work: impl FnOnce(Line) -> Result<T>) -> Result<(T, Vec<String>)> {
+    let (mut work, mut done) = (Some(work), None);
+    let answer = Client::connect(root)?.call_with(op, body, ANSWER, |socket| {
+        let Some(work) = work.take() else { return };
+        done = Some(serde_json::from_value::<PathBuf>(socket).map_err(Into::into).and_then(|socket| {
+            work(Line(BufReader::new(UnixStream::connect(socket).map_err(Cut)?)))
+        }));
+    });
+    match (done, answer) {
+        (Some(Err(e)), answer) if answer.is_ok() || !e.is::<Cut>() => Err(e),
+        (_, Err(e)) => Err(e.into()),
+        (Some(done), Ok(remarks)) => Ok((done?, remarks)),
+        (None, Ok(_)) => Err(anyhow!("the node daemon has answered `{op}` without a socket")),
+    }
+}

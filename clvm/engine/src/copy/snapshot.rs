@@ -1,0 +1,186 @@
+//! A node's part of a snapshot: changes of the volume wait until a thread has kept what they overwrite.
+
+use std::collections::{BTreeSet, HashSet};
+use std::ops::Range;
+use std::sync::{Arc, Condvar, Mutex, PoisonError};
+use std::time::{Duration, Instant};
+
+use block::{BlockDevice, Buf, Caller, IoError, IoErrorKind};
+use clvm_map::{Guard, Volume};
+use clvm_metadata::Uuid;
+use clvm_snapshot::Ask;
+use clvm_snapshot::shared::{BATCH_MAX, CHUNK_BYTES, Known, Layout};
+use reactor::Blocking;
+
+use crate::refused::Refused;
+use crate::volumes::lock;
+
+/// How long changes wait for one copy: the room may lie on another disk, which hangs.
+const STALL: Duration = Duration::from_secs(20);
+
+/// A thread's ways to a volume and to its snapshot's room.
+pub(super) struct Ways {
+    volume: Blocking,
+    room: Option<Blocking>,
+}
+
+impl Ways {
+    pub fn open(volume: Arc<dyn BlockDevice>, room: Option<Arc<Volume>>) -> std::io::Result<Ways> {
+        Ok(Ways { volume: Blocking::open(volume)?, room: room.map(|room| Blocking::open(room)).transpose()? })
+    }
+
+    pub fn volume(&self, ask: Ask<'_>) -> Result<Buf, IoError> {
+        carry_out(&self.volume, ask)
+    }
+
+    pub fn room(&self, ask: Ask<'_>) -> Result<Buf, IoError> {
+        carry_out(self.room.as_ref().ok_or(IoErrorKind::NoSpace)?, ask)
+    }
+}
+
+fn carry_out(device: &Blocking, ask: Ask<'_>) -> Result<Buf, IoError> {
+    match ask {
+        Ask::Read(at, len) => device.read(at, len),
+        // A target that loses its cache must not take a record along.
+        Ask::Write(at, bytes) => device.write(at, bytes, true).map(|()| Buf::zeroed(0)),
+    }
+}
+
+/// What a node has that uses the volume.
+#[derive(Clone, Debug)]
+pub(super) struct Share {
+    pub volume: Arc<Volume>,
+    pub room: Option<(Uuid, Arc<Volume>)>,
+    pub layout: Layout,
+    pub area: u32,
+}
+
+#[derive(Debug, Default)]
+struct State {
+    /// None: the volume is not active here, or the snapshot is spoiled.
+    share: Option<Share>,
+    spoiled: Option<String>,
+    /// Chunks that are still to be read.
+    needed: Range<u64>,
+    kept: HashSet<u64>,
+    /// [`BATCH_MAX`] for each change that waits.
+    wanted: BTreeSet<u64>,
+    callers: Vec<Caller>,
+    busy_since: Option<Instant>,
+    fill: u32,
+}
+
+/// See the module.
+#[derive(Debug)]
+pub(super) struct Snapshot {
+    pub id: u64,
+    /// Other nodes may use the volume.
+    pub is_clustered: bool,
+    state: Mutex<State>,
+    work: Condvar,
+}
+
+impl Snapshot {
+    pub fn new(id: u64, is_clustered: bool) -> Arc<Snapshot> {
+        Arc::new(Snapshot { id, is_clustered, state: Mutex::default(), work: Condvar::new() })
+    }
+
+    pub fn share(&self) -> Option<Share> {
+        lock(&self.state).share.clone()
+    }
+
+    /// How much of the volume is read, and how full this node's area is, in hundredths of a percent.
+    pub fn figures(&self) -> (u32, u32) {
+        let state = lock(&self.state);
+        (base::share(state.needed.start, state.needed.end.max(1)), state.fill)
+    }
+
+    /// Starts the thread.
+    pub fn prepare(self: &Arc<Self>, share: Share) -> Result<(), Refused> {
+        let mut state = lock(&self.state);
+        if let Some(why) = &state.spoiled {
+            return Err(Refused::new(why));
+        }
+        state.needed = 0..share.layout.size_bytes.div_ceil(CHUNK_BYTES);
+        state.share = Some(share.clone());
+        let me = Arc::clone(self);
+        let body = move || me.copy(&share).unwrap_or_else(|why| me.spoil(&why));
+        let thread = std::thread::Builder::new().name("volume-snapshot".into()).spawn(body);
+        thread.map(drop).map_err(|e| Refused::new(format!("no thread for the snapshot: {e}")))
+    }
+
+    /// What the volume has now is kept. It has to be suspended.
+    pub fn begin(self: &Arc<Self>) -> Result<(), Refused> {
+        if let Some(share) = &lock(&self.state).share {
+            share.volume.set_guard(Some(Arc::clone(self) as Arc<dyn Guard>));
+        }
+        self.check(0)
+    }
+
+    /// Whether all was kept until now. `done` bytes are read.
+    pub fn check(&self, done: u64) -> Result<(), Refused> {
+        let is_stalled = lock(&self.state).busy_since.is_some_and(|since| since.elapsed() > STALL);
+        if is_stalled {
+            self.spoil(&format!("a disk has not answered for {} s, and writes waited for the snapshot", STALL.as_secs()));
+        }
+        let mut state = lock(&self.state);
+        state.needed.start = state.needed.start.max(done / CHUNK_BYTES);
+        state.spoiled.as_ref().map_or(Ok(()), |why| Err(Refused::new(why)))
+    }
+
+    /// Nothing is kept from now on, and who waits goes on. The first reason stays.
+    pub fn spoil(&self, why: &str) {
+        let mut state = lock(&self.state);
+        if state.spoiled.is_some() {
+            return;
+        }
+        let before = std::mem::replace(&mut *state, State { spoiled: Some(why.to_owned()), ..State::default() });
+        if let Some(share) = &before.share {
+            share.volume.set_guard(None);
+        }
+        drop(state);
+        self.work.notify_all();
+        before.callers.iter().for_each(Caller::call);
+    }
+
+    fn copy(&self, share: &Share) -> Result<(), String> {
+        let room = share.room.as_ref().map(|(_, room)| Arc::clone(room));
+        let ways = Ways::open(share.volume.ungated(), room).map_err(|e| format!("the volume cannot be opened: {e}"))?;
+        let mut known = Known::new(share.layout);
+        while let Some(chunks) = self.next() {
+            let kept = known.keep(share.area, &chunks, &mut |ask| ways.volume(ask), &mut |ask| ways.room(ask));
+            kept.map_err(|e| e.to_string())?;
+            let mut state = lock(&self.state);
+            (state.busy_since, state.fill) = (None, known.fill(share.area));
+            chunks.iter().for_each(|chunk| _ = state.wanted.remove(chunk));
+            state.kept.extend(chunks);
+            let callers = std::mem::take(&mut state.callers);
+            drop(state);
+            callers.iter().for_each(Caller::call);
+        }
+        Ok(())
+    }
+
+    /// Waits for chunks to keep; none: it is over.
+    fn next(&self) -> Option<Vec<u64>> {
+        let is_idle = |state: &mut State| state.spoiled.is_none() && state.wanted.is_empty();
+        let mut state = self.work.wait_while(lock(&self.state), is_idle).unwrap_or_else(PoisonError::into_inner);
+        state.busy_since = state.spoiled.is_none().then(Instant::now);
+        state.spoiled.is_none().then(|| state.wanted.iter().copied().take(BATCH_MAX).collect())
+    }
+}
+
+impl Guard for Snapshot {
+    fn admits(&self, bytes: &mut Range<u64>, caller: &Caller) -> bool {
+        let mut state = lock(&self.state);
+        let Range { start, end } = state.needed;
+        let chunks = start.max(bytes.start / CHUNK_BYTES)..end.min(bytes.end.div_ceil(CHUNK_BYTES));
+        let missing: Vec<u64> = chunks.filter(|chunk| !state.kept.contains(chunk)).take(BATCH_MAX).collect();
+        let Some(first) = missing.first() else { return true };
+        bytes.start = bytes.start.max(first * CHUNK_BYTES);
+        state.wanted.extend(missing);
+        state.callers.push(caller.clone());
+        self.work.notify_one();
+        false
+    }
+}

@@ -1,0 +1,196 @@
+//! What each node does for the one that copies, and what spoils its snapshots.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, Mutex};
+
+use block::BlockDevice;
+use clvm_cluster::Step;
+use clvm_metadata::{LogicalVolume, Uuid, VolumeGroup};
+use clvm_snapshot::shared::Layout;
+
+use super::snapshot::{Share, Snapshot};
+use crate::api::{Activate, Deactivate};
+use crate::exchange::Wish;
+use crate::group::Group;
+use crate::kept::KeptGroup;
+use crate::refused::Refused;
+use crate::together::{here, is_clustered};
+use crate::volumes::{Volumes, lock};
+
+/// Snapshots that a node knows of at a time.
+const SNAPSHOTS_MAX: usize = 64;
+
+/// The copies that a node takes part in, by the UUIDs of their volumes.
+#[derive(Default)]
+pub(crate) struct Copies {
+    snapshots: Mutex<BTreeMap<Uuid, Arc<Snapshot>>>,
+    /// What brings back those that another node writes.
+    lent: Mutex<BTreeMap<Uuid, Activate>>,
+    /// Those that this node copies.
+    pub(super) own: Mutex<BTreeSet<Uuid>>,
+}
+
+pub(super) fn by_uuid(text: &VolumeGroup, lv: Uuid) -> Option<&LogicalVolume> {
+    text.lvs.iter().find(|other| other.uuid == lv)
+}
+
+impl Copies {
+    fn all(&self) -> BTreeMap<Uuid, Arc<Snapshot>> {
+        lock(&self.snapshots).clone()
+    }
+
+    pub(super) fn get(&self, lv: Uuid, id: u64) -> Result<Arc<Snapshot>, Refused> {
+        let known = lock(&self.snapshots).get(&lv).filter(|snapshot| snapshot.id == id).cloned();
+        known.ok_or_else(|| Refused::new("it knows nothing of the snapshot: it has joined the cluster since"))
+    }
+
+    /// One node copies a volume at a time: so an earlier snapshot of it was forsaken.
+    fn add(&self, lv: Uuid, snapshot: &Arc<Snapshot>) -> Result<(), Refused> {
+        let mut snapshots = lock(&self.snapshots);
+        snapshots.remove(&lv).inspect(|earlier| earlier.spoil("another backup has begun"));
+        if snapshots.len() == SNAPSHOTS_MAX {
+            snapshots.retain(|_, other| other.check(0).is_ok());
+        }
+        if snapshots.len() == SNAPSHOTS_MAX {
+            return Err(Refused::busy(format!("{SNAPSHOTS_MAX} backups are under way already")));
+        }
+        snapshots.insert(lv, Arc::clone(snapshot));
+        Ok(())
+    }
+
+    pub fn spoil_all(&self, why: &str, only_clustered: bool) {
+        self.all().values().filter(|one| one.is_clustered || !only_clustered).for_each(|one| one.spoil(why));
+    }
+
+    /// These volumes are to wait, or all of a group. Changes that wait for a room which waits would never end.
+    pub fn before_hold(&self, group: &Group, volumes: &[Uuid]) {
+        for snapshot in self.all().values() {
+            let Some((room, _)) = snapshot.share().and_then(|share| share.room) else { continue };
+            if group.wanted.contains_key(&room) && (volumes.is_empty() || volumes.contains(&room)) {
+                snapshot.spoil("the snapshot's room was moved or changed");
+            }
+        }
+    }
+
+    /// A group is to be another one: no backup is in the way of that.
+    pub fn before_turn(&self, group: &Group, wish: &Wish, is_unused: &dyn Fn(&str) -> bool) {
+        for (lv, snapshot) in self.all() {
+            let (was, is) = (group.wanted.contains_key(&lv), wish.wanted.contains_key(&lv));
+            let extents = |text| by_uuid(text, lv).map(LogicalVolume::extents);
+            let room = snapshot.share().and_then(|share| share.room).map(|(room, _)| room);
+            let is_disturbed = |room: Uuid| {
+                !wish.wanted.contains_key(&room) || by_uuid(&group.text, room) != by_uuid(&wish.text, room)
+            };
+            snapshot.spoil(match (was, is) {
+                (false, true) => "the volume was activated",
+                (true, false) if group.device_name(lv).is_some_and(|name| is_unused(&name)) => {
+                    "the volume was deactivated"
+                }
+                (true, true) if extents(&wish.text) < extents(&group.text) => "the volume was reduced",
+                (true, true) if room.is_some_and(is_disturbed) => "the snapshot's room was moved or changed",
+                _ => continue,
+            });
+        }
+    }
+}
+
+impl Volumes {
+    /// The group of an LV that is active.
+    pub(super) fn group_using(&self, lv: Uuid) -> Option<Group> {
+        lock(&self.groups).iter().find(|group| group.wanted.contains_key(&lv)).cloned()
+    }
+
+    /// A node has come or gone, this one perhaps. It may have written what nobody kept.
+    pub fn members_changed(&self, why: &str) {
+        self.copies.spoil_all(why, true);
+    }
+
+    /// The backups that this node keeps a snapshot for, a line each.
+    pub fn copies(&self) -> Vec<String> {
+        let line = |(lv, snapshot): (Uuid, Arc<Snapshot>)| {
+            let name = snapshot.share().and(self.group_using(lv))?.device_name(lv)?;
+            let (done, fill) = snapshot.figures();
+            Some(format!("{name}, {}% copied, this node's room is {}% full", done / 100, fill / 100))
+        };
+        self.copies.all().into_iter().filter_map(line).collect()
+    }
+
+    /// Does this node's part for the one that copies a volume.
+    ///
+    /// # Errors
+    /// The copy cannot go on.
+    pub fn step(&self, lv: Uuid, step: &Step) -> Result<(), Refused> {
+        match step {
+            Step::Prepare { id, room, nodes, may_be_mounted } => {
+                self.prepare((lv, *id), room.as_deref(), nodes, *may_be_mounted)
+            }
+            Step::Begin(id) => self.copies.get(lv, *id)?.begin(),
+            Step::Check { id, done } => self.copies.get(lv, *id)?.check(*done),
+            Step::End(id) => {
+                self.copies.get(lv, *id).iter().for_each(|snapshot| snapshot.spoil("it is over"));
+                lock(&self.copies.snapshots).retain(|_, snapshot| snapshot.id != *id);
+                Ok(())
+            }
+            Step::Unused => {
+                let Some(name) = self.group_using(lv).and_then(|group| group.device_name(lv)) else { return Ok(()) };
+                let used = |user| Err(Refused::busy(format!("Logical volume {name} is used by {user}.")));
+                self.users(&name).first().map_or(Ok(()), used)
+            }
+            Step::Lend => {
+                let Some(wish) = self.as_active(lv) else { return Ok(()) };
+                self.deactivate_here(&wish.group, &wish.volumes[0])?;
+                lock(&self.copies.lent).insert(lv, wish);
+                Ok(())
+            }
+            Step::Return => {
+                let lent = lock(&self.copies.lent).remove(&lv);
+                lent.map_or(Ok(()), |wish| self.activate(&wish))
+            }
+        }
+    }
+
+    /// What makes an LV active as it is now.
+    pub(super) fn as_active(&self, lv: Uuid) -> Option<Activate> {
+        let kept = KeptGroup::of(&self.group_using(lv)?);
+        kept.volumes.iter().find(|volume| volume.uuid == lv.to_string()).map(|volume| kept.activate(volume))
+    }
+
+    pub(super) fn deactivate_here(&self, group: &str, volume: &str) -> Result<(), Refused> {
+        let (group, volumes) = (group.to_owned(), vec![volume.to_owned()]);
+        self.deactivate(&Deactivate { group, volumes, is_local: true, is_lost: false }).map(drop)
+    }
+
+    fn prepare(&self, (lv, id): (Uuid, u64), room: Option<&str>, nodes: &[u32], may_be_mounted: bool) -> Result<(), Refused> {
+        // An activation comes before this, or finds the snapshot.
+        let alone = lock(&self.changes);
+        let group = self.group_using(lv);
+        let snapshot = Snapshot::new(id, group.as_ref().is_none_or(|group| is_clustered(&group.text)));
+        self.copies.add(lv, &snapshot)?;
+        drop(alone);
+        let Some(group) = group else { return Ok(()) };
+        let name = group.device_name(lv).unwrap_or_default();
+        if let Some(mount) = self.around.mounts(&name).first().filter(|_| !may_be_mounted) {
+            return Err(Refused::new(format!(
+                "{name} has {mount}, which cannot be frozen from here: run the command where it is mounted, or with --no-freeze"
+            )));
+        }
+        let me = self.others_of(&group.text)?.map_or(0, |others| others.nodes().0);
+        let area = nodes.iter().position(|node| *node == me).filter(|_| nodes.len() <= base::NODES_MAX);
+        let area = area.ok_or_else(|| Refused::new("it has joined the cluster just now"))? as u32;
+        if let Some(room) = room {
+            self.activate(&Activate { volumes: vec![room.to_owned()], ..here(&self.look_at(&group), &group.text) })?;
+        }
+        let gone = || Refused::new("the volume was deactivated");
+        let group = self.group_using(lv).ok_or_else(gone)?;
+        let device = |lv: Uuid| group.parts.node(lv).map(|node| (lv, Arc::clone(&node.outer)));
+        let room = room.map(|room| group.text.lv(room).and_then(|room| device(room.uuid)).ok_or_else(gone)).transpose()?;
+        let (_, volume) = device(lv).ok_or_else(gone)?;
+        let layout = Layout {
+            snapshot: id,
+            size_bytes: volume.geometry().size_bytes,
+            room_bytes: room.as_ref().map_or(0, |(_, room)| room.geometry().size_bytes),
+            areas: nodes.len() as u32,
+        };
+        snapshot.prepare(Share { volume, room, layout, area })
+    }
+}

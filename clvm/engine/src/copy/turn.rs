@@ -1,0 +1,127 @@
+//! The right to copy a volume, which one command of the cluster has at a time.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use clvm_cluster::Step;
+use clvm_metadata::{LogicalVolume, Uuid, VolumeGroup};
+use clvm_volume::Refusal;
+
+use crate::api::{Activate, Share};
+use crate::refused::Refused;
+use crate::together::{Others, here, is_clustered};
+use crate::volumes::{Volumes, lock};
+
+/// Begins the tag of a snapshot's room; the UUID of its volume follows.
+pub(super) const TAG: &str = "plinth_backup_of_";
+/// How long a copy whose command was killed may take to clear up.
+const CLEARED: Duration = Duration::from_secs(5);
+const PAUSE: Duration = Duration::from_millis(50);
+
+/// Runs a command of lvm2's, which takes the group's lock and keeps to lvm.conf.
+pub type Lvm<'a> = dyn Fn(&[&str]) -> Result<(), Refused> + 'a;
+
+/// The volume whose snapshot an LV is the room of.
+pub(crate) fn room_of(lv: &LogicalVolume) -> Option<Uuid> {
+    lv.tags.iter().find_map(|tag| tag.strip_prefix(TAG)?.parse().ok())
+}
+
+/// See the module. It ends with this.
+pub(super) struct Turn<'a> {
+    pub volumes: &'a Volumes,
+    pub lv: Uuid,
+    pub others: Option<Arc<dyn Others>>,
+}
+
+fn right(lv: Uuid) -> String {
+    format!("copy of {lv}")
+}
+
+impl Volumes {
+    /// What the disks say of a group.
+    pub(super) fn text_named(&self, group: &str) -> Result<VolumeGroup, Refused> {
+        let known = lock(&self.groups).iter().find(|known| known.text.name == group).cloned();
+        let looked = known.as_ref().map_or_else(|| self.look_at_all(), |known| Ok(self.look_at(known)))?;
+        if looked.named(group).next().is_none() {
+            return Err(Refused::new(format!("Volume group \"{group}\" not found; `vgs` shows what there is")));
+        }
+        self.text_of(&looked, group, known.as_ref())
+    }
+}
+
+impl<'a> Turn<'a> {
+    /// That of an LV, by its name.
+    pub fn of(volumes: &'a Volumes, text: &VolumeGroup, name: &str) -> Result<Turn<'a>, Refused> {
+        let lv = text.lv(name).ok_or_else(|| Refusal::NoLv(name.to_owned(), text.name.clone()))?;
+        if room_of(lv).is_some() {
+            return Err(Refused::new(format!("{}/{name} is the room of a backup's snapshot", text.name)));
+        }
+        Turn::take(volumes, text, lv.uuid, CLEARED)
+            .map_err(|e| Refused { words: format!("{}/{name}: {e}", text.name), ..e })
+    }
+
+    pub fn take(volumes: &'a Volumes, text: &VolumeGroup, lv: Uuid, patience: Duration) -> Result<Turn<'a>, Refused> {
+        let (others, began) = (volumes.once_met(|| volumes.others_of(text))?, Instant::now());
+        while !lock(&volumes.copies.own).insert(lv) {
+            if began.elapsed() >= patience {
+                return Err(Refused::busy("a backup or a restore of it is under way on this node"));
+            }
+            std::thread::sleep(PAUSE);
+        }
+        let turn = Turn { volumes, lv, others };
+        if turn.others.is_some() {
+            let taken = volumes.around.reserve(&right(lv), patience);
+            taken.map_err(|why| Refused::busy(format!("the right to back it up or restore it is {why}")))?;
+        }
+        Ok(turn)
+    }
+
+    /// Has the other nodes do a step.
+    pub fn there(&self, step: Step) -> Result<(), Refused> {
+        let troubles = self.others.as_ref().map(|others| others.step(self.lv, step)).unwrap_or_default();
+        troubles.first().map_or(Ok(()), |why| Err(Refused::new(why)))
+    }
+
+    /// Has all nodes do it.
+    pub fn everywhere(&self, step: Step) -> Result<(), Refused> {
+        self.volumes.step(self.lv, &step)?;
+        self.there(step)
+    }
+
+    /// Makes the volume active on this node, whatever the others have.
+    pub fn activate(&self, text: &VolumeGroup, name: &str, share: Share, lvm: &Lvm<'_>) -> Result<(), Refused> {
+        let volumes = self.volumes;
+        match volumes.as_active(self.lv) {
+            Some(wish) if is_clustered(text) => volumes.activate(&Activate { share, ..wish }),
+            Some(_) => Ok(()),
+            None if is_clustered(text) => {
+                volumes.activate(&Activate { volumes: vec![name.to_owned()], share, ..here(&volumes.look_at_all()?, text) })
+            }
+            // It knows whose the group is.
+            None => lvm(&["lvchange", "-ay", "-K", &format!("{}/{name}", text.name)]),
+        }
+    }
+
+    /// The name of the volume's device, which has to be there.
+    pub fn device_name(&self) -> Result<String, Refused> {
+        let name = self.volumes.group_using(self.lv).and_then(|group| group.device_name(self.lv));
+        name.filter(|name| self.volumes.devices.registry().get(name).is_some()).ok_or_else(|| {
+            Refused::new("the volume has no device on this node: it is a pool, or lvm.conf's volume_list leaves it out")
+        })
+    }
+
+    /// Takes the volume out of use on this node.
+    pub fn deactivate(&self) -> Result<(), Refused> {
+        let active = self.volumes.as_active(self.lv);
+        active.map_or(Ok(()), |wish| self.volumes.deactivate_here(&wish.group, &wish.volumes[0]))
+    }
+}
+
+impl Drop for Turn<'_> {
+    fn drop(&mut self) {
+        if self.others.is_some() {
+            self.volumes.around.give_back(&right(self.lv));
+        }
+        lock(&self.volumes.copies.own).remove(&self.lv);
+    }
+}

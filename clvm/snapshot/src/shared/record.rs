@@ -1,0 +1,80 @@
+//! What a node says of the chunks that it has copied: a block that is written once.
+//!
+//! ```text
+//!   0 magic  8 version  12 count  16 snapshot  24 area  28 number  32 entries: chunk (8), slot (4), CRC-32C (4) ...  4092 CRC-32C
+//! ```
+//! Numbers are little-endian.
+
+use super::BATCH_MAX;
+
+/// Of a record: a block on each disk.
+pub const RECORD_BYTES: usize = 4096;
+const MAGIC: &[u8; 8] = b"PlnthCow";
+const VERSION: u32 = 1;
+const HEAD_BYTES: usize = 32;
+const ENTRY_BYTES: usize = 16;
+const NO_SLOT: u32 = u32::MAX;
+
+/// Which record of all that there ever were. Nothing that lay there before says the same, so nothing is wiped.
+#[derive(Clone, Copy, Debug)]
+pub struct Name {
+    pub snapshot: u64,
+    pub area: u32,
+    pub number: u32,
+}
+
+/// A chunk as it was.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Entry {
+    pub chunk: u64,
+    /// Its place in the area; none: it was zeroes.
+    pub slot: Option<u32>,
+    pub crc: u32,
+}
+
+fn head(name: Name, count: u32) -> Vec<u8> {
+    let Name { snapshot, area, number } = name;
+    let [version, count, area, number] = [VERSION, count, area, number].map(u32::to_le_bytes);
+    [&MAGIC[..], &version, &count, &snapshot.to_le_bytes(), &area, &number].concat()
+}
+
+/// The block for [`BATCH_MAX`] entries at most.
+pub fn encode(name: Name, entries: &[Entry]) -> Vec<u8> {
+    let mut block = head(name, entries.len() as u32);
+    for entry in entries {
+        block.extend(entry.chunk.to_le_bytes());
+        block.extend(entry.slot.unwrap_or(NO_SLOT).to_le_bytes());
+        block.extend(entry.crc.to_le_bytes());
+    }
+    block.resize(RECORD_BYTES - 4, 0);
+    block.extend(crc32c::crc32c(&block).to_le_bytes());
+    block
+}
+
+/// None: that record is not there, or not all of it yet.
+pub fn decode(name: Name, block: &[u8]) -> Option<Vec<Entry>> {
+    let (body, crc) = block.split_last_chunk()?;
+    let (said, entries) = body.split_at_checked(HEAD_BYTES)?;
+    let count = u32::from_le_bytes(*said[12..].first_chunk()?);
+    if said != head(name, count) || count as usize > BATCH_MAX || crc32c::crc32c(body) != u32::from_le_bytes(*crc) {
+        return None;
+    }
+    let entry = |bytes: &[u8]| {
+        let (chunk, rest) = bytes.split_first_chunk()?;
+        let (slot, crc) = (u32::from_le_bytes(*rest.first_chunk()?), u32::from_le_bytes(*rest.last_chunk()?));
+        Some(Entry { chunk: u64::from_le_bytes(*chunk), slot: (slot != NO_SLOT).then_some(slot), crc })
+    };
+    entries.get(..count as usize * ENTRY_BYTES)?.chunks(ENTRY_BYTES).map(entry).collect()
+}
+
+/// Any bytes as a record, also with the right name and checksum.
+pub fn fuzz(bytes: &[u8]) {
+    let name = Name { snapshot: 1, area: 2, number: 3 };
+    drop(decode(name, bytes));
+    let Some((count, rest)) = bytes.split_first() else { return };
+    let mut block = [&head(name, (*count).into()), rest].concat();
+    block.extend(crc32c::crc32c(&block).to_le_bytes());
+    if let Some(entries) = decode(name, &block) {
+        assert_eq!(decode(name, &encode(name, &entries)), Some(entries));
+    }
+}

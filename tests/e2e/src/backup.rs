@@ -1,0 +1,276 @@
+//! Backups and restores of one machine's volumes. Those of a cluster are with its GFS2.
+
+use std::fs::{self, File};
+use std::io::Read;
+use std::os::unix::fs::{FileExt, MetadataExt};
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use interop::cases::Cases;
+use interop::command::{Guard, Output, Run, until};
+use interop::node::Node;
+use interop::target::{our_binary, sparse_file};
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use rustix::fs::{CWD, Mode};
+
+use crate::daemon::{Tmpfs, World};
+
+const MIB: usize = 1 << 20;
+const PATIENCE: Duration = Duration::from_secs(120);
+const IQN: &str = "iqn.2026-12.org.plinth.e2e:backup";
+
+/// A backup to standard output, which goes no further than it is read.
+pub struct Stream {
+    command: Guard,
+    pipe: File,
+    log: PathBuf,
+}
+
+impl Stream {
+    /// `plinth backup WORDS -`, with its files in `dir`.
+    pub fn start(node: &Node, dir: &Path, words: &str) -> Result<Stream> {
+        let (fifo, log) = (dir.join("stream"), dir.join("stream.log"));
+        rustix::fs::mkfifoat(CWD, &fifo, Mode::RUSR | Mode::WUSR)?;
+        File::create(&log)?;
+        let script = format!("exec \"$0\" backup {words} - > \"$1\"");
+        let command = node.command("sh").args(["-c", &script]).arg(our_binary()?).arg(&fifo).background(&log)?;
+        let pipe = File::open(&fifo)?;
+        fs::remove_file(fifo)?;
+        Ok(Stream { command, pipe, log })
+    }
+
+    fn has_more(&self, within_ms: i64) -> Result<bool> {
+        let limit = Timespec { tv_sec: 0, tv_nsec: within_ms * 1_000_000 };
+        Ok(poll(&mut [PollFd::new(&self.pipe, PollFlags::IN)], Some(&limit))? > 0)
+    }
+
+    /// Waits until its moment is over.
+    pub fn taken(mut self) -> Result<Stream> {
+        until(PATIENCE, "the image begins", || Ok(self.has_more(500)?.then_some(())))?;
+        ensure!(self.command.runs(), "the backup has ended: {}", fs::read_to_string(&self.log)?);
+        Ok(self)
+    }
+
+    /// kill -9, as soon as it has a process that freezes; or just after that, where the machine is too busy to see it.
+    pub fn kill_at_freeze(self) -> Result<()> {
+        let children = format!("/proc/{0}/task/{0}/children", self.command.pid());
+        while fs::read(&children)?.is_empty() && !self.has_more(1)? {}
+        Ok(())
+    }
+
+    /// Whether it has succeeded, what it said, and what it wrote.
+    fn end(mut self) -> Result<(bool, String, Vec<u8>)> {
+        let mut image = Vec::new();
+        self.pipe.read_to_end(&mut image)?;
+        let (status, _) = self.command.wait(PATIENCE)?;
+        Ok((status.success(), fs::read_to_string(&self.log)?, image))
+    }
+
+    pub fn image(self) -> Result<Vec<u8>> {
+        let (is_made, said, image) = self.end()?;
+        ensure!(is_made, "{said}");
+        Ok(image)
+    }
+
+    /// Demands that it fails with these words, before it has written so many bytes.
+    pub fn fails(self, words: &str, bytes: usize) -> Result<()> {
+        let (is_made, said, image) = self.end()?;
+        ensure!(!is_made && said.contains(words), "no failure with {words:?}: {said}");
+        ensure!(image.len() < bytes, "the image of a failed backup looks whole");
+        Ok(())
+    }
+}
+
+/// A node with the group `data`. Its commands run in `dir`.
+struct Machine {
+    node: Node,
+    dir: PathBuf,
+}
+
+impl Machine {
+    fn start(world: &World, name: &str) -> Result<Machine> {
+        let dir = world.scratch.join(name);
+        let (etc, disks) = (dir.join("root/etc"), dir.join("disks"));
+        for folder in [&etc.join("lvm"), &etc.join("tgt"), &disks, &dir.join("mnt")] {
+            fs::create_dir_all(folder)?;
+        }
+        fs::write(etc.join("tgt/targets.conf"), "")?;
+        fs::write(etc.join("lvm/lvm.conf"), format!("devices {{ scan = [ \"{}\" ] }}\n", disks.display()))?;
+        sparse_file(&disks.join("one"), 1 << 30)?;
+        let machine = Machine { node: Node::start(&world.programs, &dir, Some(&world.net.target))?, dir };
+        machine.ok(&format!("vgcreate data {}/one", disks.display()))?;
+        Ok(machine)
+    }
+
+    /// A line of the shell's, in which `$0` is our binary.
+    fn run(&self, line: &str) -> Result<Output> {
+        self.node.command("sh").args(["-c", line]).arg(our_binary()?).dir(&self.dir).limit(PATIENCE).output()
+    }
+
+    fn sh(&self, line: &str) -> Result<String> {
+        let said = self.run(line)?;
+        ensure!(said.ok(), "`{line}`: {}", said.text());
+        Ok(said.stdout)
+    }
+
+    fn ok(&self, words: &str) -> Result<String> {
+        self.sh(&format!("\"$0\" {words}"))
+    }
+
+    fn refuses(&self, words: &str, why: &str) -> Result<()> {
+        let said = self.run(&format!("\"$0\" {words}"))?;
+        ensure!(!said.ok() && said.text().contains(why), "`{words}`: no refusal with {why:?}: {}", said.text());
+        Ok(())
+    }
+
+    fn attach(&self, volume: &str) -> Result<String> {
+        Ok(self.ok(&format!("attach /dev/data/{volume}"))?.trim().to_owned())
+    }
+
+    fn stream(&self, words: &str) -> Result<Stream> {
+        Stream::start(&self.node, &self.dir, words)
+    }
+
+    fn is_cleared(&self) -> Result<()> {
+        until(PATIENCE, "the snapshot's room is gone", || Ok((!self.ok("lvs")?.contains("backup_")).then_some(())))
+    }
+}
+
+/// A mount that ends with this.
+struct Mounted(PathBuf);
+
+impl Mounted {
+    fn new(machine: &Machine, device: &str) -> Result<Mounted> {
+        machine.sh(&format!("mount {device} mnt")).map(|_| Mounted(machine.dir.join("mnt")))
+    }
+}
+
+impl Drop for Mounted {
+    fn drop(&mut self) {
+        // As a rule it is not frozen.
+        let _ = Run::new("fsfreeze").arg("-u").arg(&self.0).output();
+        if let Err(error) = Run::new("umount").arg(&self.0).success() {
+            eprintln!("{error:#}");
+        }
+    }
+}
+
+/// What is not synced is in the image, what comes later is not; the freeze outlives no command.
+fn file_system(world: &World, kind: &str, (mib, check): (u32, &str)) -> Result<()> {
+    let machine = Machine::start(world, &format!("backup-{kind}"))?;
+    machine.ok(&format!("lvcreate -y -L {mib}M -n home data"))?;
+    let device = machine.attach("home")?;
+    machine.sh(&format!("mkfs.{kind} -q {device}"))?;
+    let mounted = Mounted::new(&machine, &device)?;
+    machine.sh("head -c 6M /dev/urandom > first && cp first mnt/file")?;
+    machine.refuses("backup mnt mnt/image", "is on the volume")?;
+    machine.refuses("restore --yes --sha256 $(sha256sum < first | cut -c-64) first data/home", "is mounted at")?;
+    machine.sh("fsfreeze -f mnt")?;
+    machine.refuses("backup data/home image", "frozen already")?;
+    machine.sh("fsfreeze -u mnt")?;
+    machine.stream("mnt")?.kill_at_freeze()?;
+    machine.is_cleared()?;
+    machine.sh("echo unsynced > mnt/last")?;
+
+    let stream = machine.stream("--description image.json mnt")?.taken()?;
+    machine.sh("dd if=/dev/zero of=mnt/file bs=1M count=6 conv=notrunc,fsync && rm mnt/last && sync -f mnt")?;
+    ensure!(machine.ok("status")?.contains("% copied"), "the status does not show the backup");
+    fs::write(machine.dir.join("image"), stream.image()?)?;
+    drop(mounted);
+    machine.ok("restore --create --verify image data/again")?;
+    let device = machine.attach("again")?;
+    let mounted = Mounted::new(&machine, &device)?;
+    machine.sh("cmp first mnt/file && grep -q unsynced mnt/last")?;
+    drop(mounted);
+    machine.sh(&check.replace("DEVICE", &device))?;
+    machine.ok("vgchange -an data")?;
+    Ok(fs::remove_file(machine.dir.join("image"))?)
+}
+
+/// A unit that an initiator overwrites, and that grows and gets a snapshot meanwhile.
+fn unit(machine: &Machine) -> Result<()> {
+    for words in [
+        "lvcreate -y -L 16M -n lun data",
+        &format!("tgtadm --lld iscsi --mode target --op new --tid 1 -T {IQN}"),
+        "tgtadm --lld iscsi --mode target --op bind --tid 1 -I ALL",
+        "tgtadm --lld iscsi --mode logicalunit --op new --tid 1 --lun 1 -b /dev/data/lun",
+    ] {
+        machine.ok(words)?;
+    }
+    machine.sh("head -c 12M /dev/urandom > old && head -c 16M /dev/urandom > new && truncate -s 16M old")?;
+    let write = |file: &str| machine.ok(&format!("iscsi copy --verify {file} iscsi://127.0.0.1/{IQN}/1"));
+    write("old")?;
+    let stream = machine.stream("data/lun")?.taken()?;
+    machine.refuses("backup data/lun second", "is under way")?;
+    machine.ok("lvextend -L +4M data/lun")?;
+    machine.ok("lvcreate -s -L 20M -n before data/lun")?;
+    write("new")?;
+    ensure!(stream.image()? == fs::read(machine.dir.join("old"))?, "the image is not what the unit was");
+    machine.ok("lvremove -f data/before")?;
+
+    let stream = machine.stream("--room 4M data/lun")?.taken()?;
+    write("old")?;
+    stream.fails("has room for", 20 * MIB)?;
+    machine.ok("backup --verify --json data/lun image")?;
+    machine.sh("sha256sum -c image.sha256 && cmp -n 16M image old")?;
+    ensure!(machine.dir.join("image").metadata()?.blocks() * 512 < 14 * MIB as u64, "the image has no holes");
+    machine.refuses("restore --yes image data/lun", "is used by")?;
+    machine.is_cleared()
+}
+
+/// With the image of [`unit`].
+fn refusals(machine: &Machine) -> Result<()> {
+    let _small = Tmpfs::mount(&machine.dir.join("small"), 1)?;
+    machine.ok("lvcreate -an -Zn -L 20M -n idle data")?;
+    machine.ok("lvcreate -an -Zn -L 4M -n short data")?;
+    machine.sh("cp image bad && cp image.sha256 bad.sha256 && head -c 8M image > cut")?;
+    File::options().write(true).open(machine.dir.join("bad"))?.write_all_at(b"x", 19 * MIB as u64)?;
+    machine.ok("backup data/idle idle")?;
+    for (words, why) in [
+        ("backup data/lun image", "--force"),
+        ("backup data/lun small/image", "No space left"),
+        ("backup data/lun - > /dev/full", "No space left"),
+        ("backup --room 1T data/lun other", "no room for the snapshot"),
+        ("backup data/none other", "none"),
+        ("backup none/lun other", "not found"),
+        ("backup small other", "no logical volume"),
+        ("restore image data/idle", "--yes"),
+        ("restore --yes image data/short", "lvextend"),
+        ("restore --yes image data/none", "--create"),
+        ("restore --create image data/idle", "there already"),
+        ("restore --yes bad data/idle", "is damaged"),
+        ("restore --create bad data/none", "is damaged"),
+        ("restore --yes - data/idle < image", "--sha256"),
+        ("restore --yes --spool . --description image.json - data/idle < cut", "bytes of its description"),
+        ("restore --yes --spool small --description image.json - data/idle < image", "No space left"),
+    ] {
+        machine.refuses(words, why)?;
+    }
+    machine.sh("test -z \"$(ls -A small)\" && test ! -e other")?;
+    machine.ok("backup data/idle - | cmp - idle")?;
+    machine.ok("restore --yes --spool . --description image.json - data/idle < image")?;
+    machine.ok("lvcreate -an -Zn -l 100%FREE -n rest data")?;
+    machine.ok("backup --force data/idle idle")?;
+    machine.sh("cmp idle image")?;
+    let (volumes, devices) = (machine.ok("lvs")?, machine.ok("devices")?);
+    ensure!(!volumes.contains("backup_") && !volumes.contains("none"), "{volumes}");
+    ensure!(!devices.contains("/dev/data/idle"), "a volume stays active: {devices}");
+    Ok(())
+}
+
+pub fn all(world: &World, cases: &Cases) {
+    cases.run("backup: an ext4 in use is copied as it was, and restored", || {
+        let is_clean = "e2fsck -fn DEVICE && e2fsck -fn image && ! dumpe2fs -h image | grep needs_recovery";
+        file_system(world, "ext4", (32, is_clean))
+    });
+    cases.run("backup: a unit in use; too little room, a full disk, and what a restore refuses", || {
+        let machine = Machine::start(world, "backup-unit")?;
+        unit(&machine).context("a unit")?;
+        refusals(&machine)
+    });
+    cases.run("backup: the same of an XFS", || {
+        interop::packages::require(&[("xfsprogs", "mkfs.xfs")])?;
+        file_system(world, "xfs", (300, "xfs_repair -n DEVICE"))
+    });
+}

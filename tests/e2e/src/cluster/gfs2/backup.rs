@@ -1,0 +1,198 @@
+//! Backups of a GFS2 that all nodes write to.
+
+use std::fs::{self, File};
+use std::io::Write;
+use std::os::unix::fs::FileExt;
+use std::path::Path;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst};
+use std::time::Duration;
+
+use anyhow::{Context, Result, anyhow, ensure};
+use interop::command::Run;
+
+use super::rig::{CALM, DEADLY, MIB, Shared, comes, pattern, refuses};
+use crate::backup::Stream;
+use crate::cluster::World;
+use crate::cluster::rig::{PATIENCE, Plan};
+
+const ALL: [u8; 3] = [1, 2, 3];
+const VOLUME_BYTES: usize = 72 * MIB as usize;
+/// Between two files of a node.
+const PAUSE: Duration = Duration::from_millis(30);
+/// Of the file that is overwritten after the moment.
+const LARGE_BYTES: usize = 3 * MIB as usize;
+
+/// How many files each node has synced. A file says how many that were when it was begun.
+#[derive(Default)]
+struct Load {
+    synced: [AtomicU64; 3],
+    ends: AtomicBool,
+}
+
+fn content(node: usize, seen: [u64; 3]) -> Vec<u8> {
+    [seen.map(u64::to_le_bytes).concat(), pattern(seen[node], 5000)].concat()
+}
+
+impl Load {
+    fn synced(&self) -> [u64; 3] {
+        self.synced.each_ref().map(|count| count.load(SeqCst))
+    }
+
+    fn write(&self, node: usize, at: &Path) -> Result<()> {
+        while !self.ends.load(SeqCst) {
+            let seen = self.synced();
+            let mut file = File::create_new(at.join(format!("{node}-{}", seen[node])))?;
+            file.write_all(&content(node, seen))?;
+            file.sync_all()?;
+            self.synced[node].fetch_add(1, SeqCst);
+            std::thread::sleep(PAUSE);
+        }
+        Ok(())
+    }
+
+    fn goes_on(&self, files: u64) -> Result<()> {
+        let before = self.synced();
+        comes("all nodes write", || Ok(self.synced().iter().zip(before).all(|(now, before)| *now >= before + files)))
+    }
+
+    /// All nodes write while `work` is done.
+    fn during<T>(&self, shared: &Shared<'_>, work: impl FnOnce() -> Result<T>) -> Result<T> {
+        std::thread::scope(|scope| {
+            let places = shared.places().into_iter().enumerate();
+            let threads: Vec<_> = places.map(|(node, at)| scope.spawn(move || self.write(node, &at))).collect();
+            let done = work();
+            self.ends.store(true, SeqCst);
+            threads.into_iter().try_for_each(|thread| thread.join().map_err(|_| anyhow!("a writer panicked"))?)?;
+            done
+        })
+    }
+}
+
+/// Demands the files of one moment between two counts: none is missing that another one has seen.
+fn is_one_moment(at: &Path, (before, after): ([u64; 3], [u64; 3])) -> Result<()> {
+    let (mut whole, mut needed, mut all) = ([0; 3], before, 0);
+    for node in 0..3 {
+        while let Ok(bytes) = fs::read(at.join(format!("{node}-{}", whole[node]))) {
+            all += 1;
+            // It was being written.
+            let Some((head, _)) = bytes.split_first_chunk::<24>().filter(|_| bytes.len() == 5024) else { break };
+            let seen: [u64; 3] = std::array::from_fn(|of| u64::from_le_bytes(head.as_chunks().0[of]));
+            ensure!(seen[node] == whole[node] && bytes == content(node, seen), "{node}-{} has other bytes", whole[node]);
+            needed = std::array::from_fn(|of| needed[of].max(seen[of]));
+            whole[node] += 1;
+        }
+    }
+    let fits = (0..3).all(|node| (needed[node]..=after[node] + 1).contains(&whole[node]));
+    ensure!(fits, "{whole:?} files are there; {needed:?} have to be, and {after:?} were synced after the moment");
+    ensure!(fs::read_dir(at)?.count() == all + 1, "there are files of a later time");
+    Ok(())
+}
+
+/// Stock fsck.gfs2 with -n fails for a journal that it would have to replay.
+fn is_clean(image: &Path) -> Result<()> {
+    let report = gfs2_check::check(&mut gfs2_kit::FileDisk::open(image, false)?)?;
+    ensure!(report.is_clean(), "{report:?}");
+    Run::new("fsck.gfs2").arg("-n").arg(image).limit(PATIENCE).success().map(drop)
+}
+
+fn stream(shared: &Shared<'_>, id: u8, options: &str) -> Result<Stream> {
+    Stream::start(&shared.on(id).node, &shared.dir, &format!("{options} {}", shared.at(id).display()))
+}
+
+fn has_room(shared: &Shared<'_>, id: u8) -> Result<bool> {
+    Ok(shared.on(id).ok("lvs")?.contains("backup_"))
+}
+
+/// Each of these nodes writes to every third page of the large file: all of them come to each chunk.
+fn overwrite(shared: &Shared<'_>, ids: &[u8]) -> Result<()> {
+    ids.iter().try_for_each(|id| {
+        let file = File::options().write(true).open(shared.at(*id).join("large"))?;
+        for at in (u64::from(*id - 1) * 4096..LARGE_BYTES as u64).step_by(3 * 4096) {
+            file.write_all_at(&[*id; 4096], at)?;
+        }
+        Ok(file.sync_all()?)
+    })
+}
+
+fn mounted(world: &World, dead_ms: u64) -> Result<Shared<'_>> {
+    let shared = Shared::on_volume(world, Plan { dead_ms, ..Plan::nodes(3) }, 3)?;
+    shared.mount(&ALL, "rw")?;
+    fs::write(shared.at(2).join("large"), pattern(7, LARGE_BYTES))?;
+    Ok(shared)
+}
+
+pub fn restored(world: &World) -> Result<()> {
+    let (shared, load) = (mounted(world, CALM)?, Load::default());
+    let (image, about) = (shared.dir.join("backup"), shared.dir.join("backup.json"));
+    let (backup, counts) = load.during(&shared, || {
+        load.goes_on(3)?;
+        world.story.mark("a backup is killed");
+        stream(&shared, 2, "")?.kill_at_freeze()?;
+        comes("its room is gone", || Ok(!has_room(&shared, 1)?))?;
+        load.goes_on(3)?;
+        world.story.mark("web1 makes a backup");
+        let before = load.synced();
+        let backup = stream(&shared, 1, &format!("--description {}", about.display()))?.taken()?;
+        let after = load.synced();
+        load.goes_on(5)?;
+        Ok((backup, (before, after)))
+    })?;
+    overwrite(&shared, &ALL)?;
+    fs::write(&image, backup.image()?)?;
+    is_clean(&image)?;
+    ensure!(!has_room(&shared, 3)?, "the snapshot's room stays");
+
+    let restore = format!("plinth restore --yes --verify {} vg/data", image.display());
+    shared.unmount(&[1, 2])?;
+    refuses(&shared.on(1).run(&restore)?, "node 3: Logical volume /dev/vg/data is used by the GFS2")?;
+    refuses(&shared.on(1).run(&format!("plinth backup vg/data {}.2", image.display()))?, "where it is mounted")?;
+    shared.unmount(&[3])?;
+    shared.on(1).ok(&restore)?;
+    shared.mount(&ALL, "rw")?;
+    is_one_moment(&shared.at(3), counts)?;
+    ensure!(fs::read(shared.at(2).join("large"))? == pattern(7, LARGE_BYTES), "a later write is in the image");
+
+    world.story.mark("web3 activates the volume during a backup");
+    shared.unmount(&[3])?;
+    shared.on(3).ok("lvchange -aln vg/data")?;
+    let backup = stream(&shared, 1, "")?.taken()?;
+    shared.on(3).ok("lvchange -aly vg/data")?;
+    shared.on(3).ok("lvchange -aln vg/data")?;
+    backup.fails("node 3: the volume was activated", VOLUME_BYTES)?;
+    world.story.mark("web2 has too little room");
+    let backup = stream(&shared, 1, "--room 1M")?.taken()?;
+    overwrite(&shared, &[2])?;
+    backup.fails("node 2: more was overwritten", VOLUME_BYTES)?;
+    shared.end(&[1, 2])
+}
+
+pub fn killed(world: &World) -> Result<()> {
+    let mut shared = mounted(world, DEADLY)?;
+    let backup = stream(&shared, 3, "")?.taken()?;
+    overwrite(&shared, &ALL)?;
+    shared.cluster.kill(3)?;
+    backup.fails("node daemon", VOLUME_BYTES).context("its own node dies")?;
+    overwrite(&shared, &[1, 2])?;
+    shared.cluster.settles(&[1, 2])?;
+    ensure!(has_room(&shared, 1)?, "there is nothing for the next backup to clear up");
+
+    let backup = stream(&shared, 1, "")?.taken()?;
+    shared.revive(&[3])?;
+    backup.fails("node 3 has joined", VOLUME_BYTES)?;
+    shared.mount(&[3], "rw")?;
+    let status = shared.on(3).run("plinth status")?.text();
+    ensure!(!status.contains("backup_") && !has_room(&shared, 3)?, "a room stays: {status}");
+
+    let backup = stream(&shared, 1, "")?.taken()?;
+    overwrite(&shared, &ALL)?;
+    shared.cluster.kill(3)?;
+    overwrite(&shared, &[1, 2])?;
+    backup.fails("node 3 was lost", VOLUME_BYTES)?;
+
+    let image = shared.dir.join("backup");
+    shared.on(2).ok(&format!("plinth backup --verify vg/data {}", image.display()))?;
+    Run::new("sha256sum").args(["-c", "backup.sha256"]).dir(&shared.dir).success()?;
+    is_clean(&image)?;
+    ensure!(!has_room(&shared, 1)?, "a room stays");
+    shared.end(&[1, 2])
+}
