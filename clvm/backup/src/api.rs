@@ -43,7 +43,9 @@ impl FromStr for Name {
     /// `VG/LV`, `/dev/VG/LV` or `/dev/mapper/VG-LV`.
     fn from_str(text: &str) -> Result<Name, String> {
         let plain = match text.strip_prefix("/dev/mapper/") {
-            Some(mapped) => mapped.split("--").map(|part| part.replace('-', "/")).collect::<Vec<_>>().join("-"),
+            Some(mapped) => {
+                mapped.split("--").map(|part| part.replace('-', "/")).collect::<Vec<_>>().join("-")
+            }
             None => text.strip_prefix("/dev/").unwrap_or(text).to_owned(),
         };
         let is_name = |name: &str| {
@@ -51,7 +53,9 @@ impl FromStr for Name {
             !["", ".", ".."].contains(&name) && !name.starts_with('-') && name.chars().all(is_allowed)
         };
         let parts = plain.split_once('/').filter(|(group, volume)| is_name(group) && is_name(volume));
-        let (group, volume) = parts.ok_or_else(|| format!("{} is no logical volume; VG/LV would be right", base::text::shown(text)))?;
+        let (group, volume) = parts.ok_or_else(|| {
+            format!("{} is no logical volume; VG/LV would be right", base::text::shown(text))
+        })?;
         Ok(Name { group: group.to_owned(), volume: volume.to_owned() })
     }
 }

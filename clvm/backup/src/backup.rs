@@ -91,12 +91,21 @@ impl Backup {
             Some(system) if system.kind != GFS2 => Mounted::Here,
             _ => Mounted::Anywhere,
         };
-        let writing = || format!("writing {}", if self.is_streamed() { "the image".into() } else { self.to.to_string_lossy() });
-        let mut image = (!self.is_streamed()).then(|| Image::begin(&self.to)).transpose().with_context(writing)?;
+        let writing = || {
+            format!(
+                "writing {}",
+                if self.is_streamed() { "the image".into() } else { self.to.to_string_lossy() }
+            )
+        };
+        let mut image =
+            (!self.is_streamed()).then(|| Image::begin(&self.to)).transpose().with_context(writing)?;
         // Not through a buffer that looks for the ends of lines.
         let mut out = File::from(std::io::stdout().as_fd().try_clone_to_owned()?);
         let mut write = |piece: &[u8]| {
-            image.as_mut().map_or_else(|| out.write_all(piece), |image| image.append(piece)).with_context(writing)
+            image
+                .as_mut()
+                .map_or_else(|| out.write_all(piece), |image| image.append(piece))
+                .with_context(writing)
         };
         let wish = Out { name: name.clone(), room_bytes: self.room.map(|room| room.0), mounted };
         let work = |line| self.receive(line, (root, &name, system.as_ref()), quiet, &mut write);
@@ -117,7 +126,8 @@ impl Backup {
     fn check_places(&self, system: Option<&FileSystem>) -> Result<()> {
         for path in self.description.iter().chain((!self.is_streamed()).then_some(&self.to)) {
             let (shown, there) = (path.display(), path.symlink_metadata().ok());
-            let is_file = there.as_ref().is_none_or(std::fs::Metadata::is_file) && !path.as_os_str().as_bytes().ends_with(b"/");
+            let is_file = there.as_ref().is_none_or(std::fs::Metadata::is_file)
+                && !path.as_os_str().as_bytes().ends_with(b"/");
             ensure!(is_file, "{shown} is no plain file; - writes the image to standard output");
             ensure!(there.is_none() || self.force, "{shown} is there already; --force replaces it");
             let place = folder(path).metadata().with_context(|| folder(path).display().to_string())?;
@@ -141,7 +151,8 @@ impl Backup {
     ) -> Result<Made> {
         let Prepared { uuid, bytes, has_room } = line.said()?;
         if !has_room && self.room.is_none() {
-            let words = "has no free extents for a snapshot: the backup fails if the volume is written to meanwhile";
+            let words =
+                "has no free extents for a snapshot: the backup fails if the volume is written to meanwhile";
             tool::output::complain(format_args!("plinth backup: {} {words}\n", name.group));
         }
         let began = Instant::now();
@@ -162,7 +173,15 @@ impl Backup {
         progress.done();
         let (sha256, file_system) = (hex(&hash.finalize()), system.map(|system| system.kind.clone()));
         Ok(Made {
-            description: Description { version: VERSION, volume: name.to_string(), uuid, bytes, sha256, taken, file_system },
+            description: Description {
+                version: VERSION,
+                volume: name.to_string(),
+                uuid,
+                bytes,
+                sha256,
+                taken,
+                file_system,
+            },
             file: self.to.to_string_lossy().into_owned(),
             zero_bytes,
             seconds: 0.0,

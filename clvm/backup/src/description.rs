@@ -32,8 +32,12 @@ pub struct Description {
 impl Description {
     pub(crate) fn parse(text: &[u8]) -> Result<Description> {
         let value: serde_json::Value = serde_json::from_slice(text).context("it is no JSON")?;
-        let version = value.get("version").and_then(serde_json::Value::as_u64).context("it names no version")?;
-        ensure!(version == u64::from(VERSION), "it has version {version}, and this release reads version {VERSION}");
+        let version =
+            value.get("version").and_then(serde_json::Value::as_u64).context("it names no version")?;
+        ensure!(
+            version == u64::from(VERSION),
+            "it has version {version}, and this release reads version {VERSION}"
+        );
         let description: Description = serde_json::from_value(value)?;
         Ok(Description { sha256: checksum(&description.sha256).map_err(|e| anyhow!(e))?, ..description })
     }
@@ -43,7 +47,9 @@ impl Description {
     }
 
     pub(crate) fn read(path: &Path) -> Result<Description> {
-        small(path).and_then(|text| Description::parse(&text)).with_context(|| format!("the description {}", path.display()))
+        small(path)
+            .and_then(|text| Description::parse(&text))
+            .with_context(|| format!("the description {}", path.display()))
     }
 }
 
@@ -87,7 +93,8 @@ pub fn sum_line(sha256: &str, name: &[u8]) -> Vec<u8> {
 fn parse_sum(text: &[u8]) -> Result<String> {
     let text = String::from_utf8_lossy(text);
     ensure!(text.lines().count() == 1, "one line of sha256sum would be right");
-    checksum(text.trim_start_matches('\\').split_whitespace().next().unwrap_or_default()).map_err(|e| anyhow!(e))
+    checksum(text.trim_start_matches('\\').split_whitespace().next().unwrap_or_default())
+        .map_err(|e| anyhow!(e))
 }
 
 /// The checksum in such a file.
@@ -109,7 +116,9 @@ pub fn fuzz(bytes: &[u8]) {
 #[test]
 fn a_description_of_another_kind_is_refused_and_one_with_more_fields_is_not() {
     let text = |version: u32, sum: &str| {
-        format!(r#"{{"version":{version},"volume":"a/b","uuid":"u","bytes":512,"sha256":"{sum}","taken":1,"more":2}}"#)
+        format!(
+            r#"{{"version":{version},"volume":"a/b","uuid":"u","bytes":512,"sha256":"{sum}","taken":1,"more":2}}"#
+        )
     };
     let parse = |text: String| Description::parse(text.as_bytes()).map_err(|e| e.to_string());
     assert_eq!(parse(text(1, &"A".repeat(64))).map(|it| it.sha256), Ok("a".repeat(64)));

@@ -32,7 +32,9 @@ pub(crate) struct Frozen(Child);
 impl Frozen {
     pub fn new(root: &Root, system: &FileSystem) -> Result<Frozen> {
         let mut command = Command::new("/proc/self/exe");
-        command.args([COMMAND, &system.kind, &system.number.0.to_string(), &system.number.1.to_string()]).arg(&system.at);
+        command
+            .args([COMMAND, &system.kind, &system.number.0.to_string(), &system.number.1.to_string()])
+            .arg(&system.at);
         command.env(base::root::ROOT_VARIABLE, root.dir()).process_group(0);
         command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
         let mut frozen = Frozen(command.spawn().context("no process for the freeze")?);
@@ -50,7 +52,10 @@ impl Frozen {
         let mut said = String::new();
         self.0.stderr.take().map(|mut err| err.read_to_string(&mut said)).transpose()?;
         let status = self.0.wait()?;
-        ensure!(status.success() || !said.is_empty(), "who had the freeze has ended by {status}; `fsfreeze -u` thaws");
+        ensure!(
+            status.success() || !said.is_empty(),
+            "who had the freeze has ended by {status}; `fsfreeze -u` thaws"
+        );
         ensure!(status.success(), "{}", said.trim());
         Ok(())
     }
@@ -70,13 +75,17 @@ fn switch(kind: &str, own: Number, at: &Path) -> Result<Switch> {
     if kind == GFS2 {
         return Ok(Box::new(move |freezes| {
             let order = if freezes { Order::Freeze } else { Order::Thaw };
-            let was: Option<bool> = tool::ask(&tool::root(), ORDER, &Ordered { number: own, order }, tool::SLOW)?;
+            let was: Option<bool> =
+                tool::ask(&tool::root(), ORDER, &Ordered { number: own, order }, tool::SLOW)?;
             Ok(was.unwrap_or_default())
         }));
     }
     let folder = File::open(at)?;
     // The files of a btrfs have numbers of their own.
-    ensure!(number(folder.metadata()?.dev()) == own || kind == "btrfs", "another file system is mounted over it");
+    ensure!(
+        number(folder.metadata()?.dev()) == own || kind == "btrfs",
+        "another file system is mounted over it"
+    );
     Ok(Box::new(move |freezes| match sys::set_frozen(&folder, freezes) {
         Err(e) if freezes && e.raw_os_error() == Some(libc::EBUSY) => bail!("it is frozen already"),
         Err(e) if !freezes && e.raw_os_error() == Some(libc::EINVAL) => Ok(false),
@@ -99,7 +108,12 @@ fn hold(arguments: &[OsString]) -> Result<()> {
     tool::output::print(format_args!("frozen\n"));
     let is_in_time = ended.recv_timeout(FROZEN_MAX).is_ok();
     let was_frozen = switch(false).with_context(|| format!("{} cannot be thawed", at.display()))?;
-    ensure!(is_in_time, "{} was thawed: the snapshot took longer than {} s", at.display(), FROZEN_MAX.as_secs());
+    ensure!(
+        is_in_time,
+        "{} was thawed: the snapshot took longer than {} s",
+        at.display(),
+        FROZEN_MAX.as_secs()
+    );
     ensure!(was_frozen, "{} was thawed before the snapshot was taken", at.display());
     Ok(())
 }

@@ -83,7 +83,8 @@ impl Image {
     pub fn name(mut self, path: &Path) -> io::Result<()> {
         let partial = beside(path, ".partial");
         if self.partial.is_none() {
-            fs::remove_file(&partial).or_else(|e| if e.kind() == ErrorKind::NotFound { Ok(()) } else { Err(e) })?;
+            fs::remove_file(&partial)
+                .or_else(|e| if e.kind() == ErrorKind::NotFound { Ok(()) } else { Err(e) })?;
             let own = format!("/proc/self/fd/{}", self.file.as_raw_fd());
             rustix::fs::linkat(CWD, own, CWD, &partial, AtFlags::SYMLINK_FOLLOW)?;
             self.partial = Some(partial.clone());
@@ -102,11 +103,18 @@ impl Drop for Image {
 }
 
 /// Hands the first `bytes` of a file to `each`, piece by piece; gives their checksum.
-pub fn read(file: &File, bytes: u64, quiet: bool, mut each: impl FnMut(&[u8]) -> anyhow::Result<()>) -> anyhow::Result<String> {
-    let (mut hash, mut piece, progress) = (Sha256::new(), vec![0; PIECE_BYTES], Progress::bytes(Some(bytes), quiet));
+pub fn read(
+    file: &File,
+    bytes: u64,
+    quiet: bool,
+    mut each: impl FnMut(&[u8]) -> anyhow::Result<()>,
+) -> anyhow::Result<String> {
+    let (mut hash, mut piece, progress) =
+        (Sha256::new(), vec![0; PIECE_BYTES], Progress::bytes(Some(bytes), quiet));
     for at in (0..bytes).step_by(PIECE_BYTES) {
         let piece = &mut piece[..(bytes - at).min(PIECE_BYTES as u64) as usize];
-        file.read_exact_at(piece, at).map_err(|e| anyhow::anyhow!("the image cannot be read at byte {at}: {e}"))?;
+        file.read_exact_at(piece, at)
+            .map_err(|e| anyhow::anyhow!("the image cannot be read at byte {at}: {e}"))?;
         hash.update(&*piece);
         each(piece)?;
         progress.at(at);

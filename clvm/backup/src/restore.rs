@@ -76,28 +76,40 @@ impl Restore {
     /// The volume is as it was, unless the words say otherwise.
     pub fn run(&self, root: &Root, quiet: bool) -> Result<Restored> {
         let (began, shown) = (Instant::now(), self.from.display());
-        let file = (!self.is_streamed()).then(|| File::open(&self.from)).transpose().with_context(|| shown.to_string())?;
+        let file = (!self.is_streamed())
+            .then(|| File::open(&self.from))
+            .transpose()
+            .with_context(|| shown.to_string())?;
         let (sha256, about) = self.expected()?;
-        let length = |mut file: &File| file.seek(SeekFrom::End(0)).with_context(|| format!("{shown} (- reads a pipe)"));
+        let length = |mut file: &File| {
+            file.seek(SeekFrom::End(0)).with_context(|| format!("{shown} (- reads a pipe)"))
+        };
         let said = about.as_ref().map(|about| about.bytes);
-        let mut wish = In { name: self.to.clone(), bytes: 512, create: self.create, verify: None, is_trial: true };
+        let mut wish =
+            In { name: self.to.clone(), bytes: 512, create: self.create, verify: None, is_trial: true };
         wish.bytes = said.or(file.as_ref().map(length).transpose()?).unwrap_or(wish.bytes);
         tool::ask::<Vec<String>>(root, RESTORE, &wish, TRIAL)?;
         self.confirm(about.as_ref())?;
         let spooled = file.is_none().then(|| self.spool(said, quiet)).transpose();
-        let spooled = spooled.with_context(|| format!("keeping the image in {} (--spool)", self.spool.display()))?;
-        let file = file.as_ref().or(spooled.as_ref().map(|image| &image.file)).context("there is no image")?;
+        let spooled =
+            spooled.with_context(|| format!("keeping the image in {} (--spool)", self.spool.display()))?;
+        let file =
+            file.as_ref().or(spooled.as_ref().map(|image| &image.file)).context("there is no image")?;
         let bytes = length(file)?;
         if let Some(said) = said.filter(|said| *said != bytes) {
             bail!("{shown} does not have the {said} bytes of its description; nothing was written");
         }
         ensure!(bytes > 0, "{shown} is empty");
         let found = image::read(file, bytes, quiet, |_| Ok(()))?;
-        ensure!(found == sha256, "{shown} is damaged: it has SHA-256 {found}, not {sha256}; nothing was written");
+        ensure!(
+            found == sha256,
+            "{shown} is damaged: it has SHA-256 {found}, not {sha256}; nothing was written"
+        );
         let wish = In { bytes, verify: self.verify.then(|| sha256.clone()), is_trial: false, ..wish };
         let ((), remarks) = converse(root, RESTORE, &wish, |mut line| {
             line.await_go()?;
-            let partly = || format!("{} is written in part, and of no use until it is restored again", self.to);
+            let partly =
+                || format!("{} is written in part, and of no use until it is restored again", self.to);
             let sent = image::read(file, bytes, quiet, |piece| line.send(piece)).with_context(partly)?;
             ensure!(sent == sha256, "{shown} has changed meanwhile: {}", partly());
             line.go()
@@ -115,7 +127,10 @@ impl Restore {
         match (self.description.clone().or_else(|| there(".json")), there(".sha256")) {
             (Some(path), _) => Description::read(&path).map(|about| (about.sha256.clone(), Some(about))),
             (None, Some(path)) => Ok((read_sum(&path)?, None)),
-            (None, None) => bail!("the checksum of {} is not known: name it by --description or --sha256", self.from.display()),
+            (None, None) => bail!(
+                "the checksum of {} is not known: name it by --description or --sha256",
+                self.from.display()
+            ),
         }
     }
 

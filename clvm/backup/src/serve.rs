@@ -51,14 +51,17 @@ fn lvm(root: &Root, words: &[&str]) -> Result<(), Refused> {
 /// Tells the command of a socket, and waits for it there.
 fn meet(root: &Root, tell: &mut dyn FnMut(&Path)) -> Result<UnixStream, Refused> {
     static COUNT: AtomicU64 = AtomicU64::new(0);
-    let path = std::path::absolute(root.join(format!("/run/plinth/io.{}", COUNT.fetch_add(1, Ordering::Relaxed))));
+    let path =
+        std::path::absolute(root.join(format!("/run/plinth/io.{}", COUNT.fetch_add(1, Ordering::Relaxed))));
     let path = path.map_err(|e| Refused::new(e.to_string()))?;
     let mut accept = || -> io::Result<UnixStream> {
         // One of a daemon that was killed.
         let _ = std::fs::remove_file(&path);
         let listener = UnixListener::bind(&path)?;
         tell(&path);
-        if rustix::io::retry_on_intr(|| poll(&mut [PollFd::new(&listener, PollFlags::IN)], Some(&CONNECT)))? == 0 {
+        if rustix::io::retry_on_intr(|| poll(&mut [PollFd::new(&listener, PollFlags::IN)], Some(&CONNECT)))?
+            == 0
+        {
             return Err(ErrorKind::TimedOut.into());
         }
         let (stream, _) = listener.accept()?;
@@ -87,7 +90,12 @@ fn outcome(what: &str, done: Result<(), Refused>, remarks: Vec<String>) -> Resul
 ///
 /// # Errors
 /// The command has no whole image.
-pub fn backup(volumes: &Volumes, root: &Root, wish: &Out, tell: &mut dyn FnMut(&Path)) -> Result<Vec<String>, Refused> {
+pub fn backup(
+    volumes: &Volumes,
+    root: &Root,
+    wish: &Out,
+    tell: &mut dyn FnMut(&Path),
+) -> Result<Vec<String>, Refused> {
     let lvm = |words: &[&str]| lvm(root, words);
     let mut backup = Backup::of(volumes, wish.name.pair(), &lvm)?;
     let done = meet(root, tell).and_then(|stream| send(&mut backup, wish, stream));
@@ -129,10 +137,17 @@ fn send(backup: &mut Backup<'_>, wish: &Out, mut stream: UnixStream) -> Result<(
 ///
 /// # Errors
 /// The volume is not the image.
-pub fn restore(volumes: &Volumes, root: &Root, wish: &In, tell: &mut dyn FnMut(&Path)) -> Result<Vec<String>, Refused> {
+pub fn restore(
+    volumes: &Volumes,
+    root: &Root,
+    wish: &In,
+    tell: &mut dyn FnMut(&Path),
+) -> Result<Vec<String>, Refused> {
     let (lvm, name) = (|words: &[&str]| lvm(root, words), &wish.name);
     match (Restore::is_there(volumes, name.pair())?, wish.create) {
-        (true, true) => return Err(Refused::new(format!("{name} is there already; without --create it is overwritten"))),
+        (true, true) => {
+            return Err(Refused::new(format!("{name} is there already; without --create it is overwritten")));
+        }
         (false, false) => return Err(Refused::new(format!("there is no volume {name}; --create makes it"))),
         (false, true) => {
             let size = format!("{}b", wish.bytes);
@@ -156,13 +171,20 @@ pub fn restore(volumes: &Volumes, root: &Root, wish: &In, tell: &mut dyn FnMut(&
 fn receive(device: Arc<dyn BlockDevice>, wish: &In, mut stream: UnixStream) -> Result<(), Refused> {
     let block = device.geometry().logical_block_bytes;
     if !wish.bytes.is_multiple_of(block.into()) {
-        return Err(Refused::new(format!("the image's {} bytes are no whole number of the volume's blocks of {block}", wish.bytes)));
+        return Err(Refused::new(format!(
+            "the image's {} bytes are no whole number of the volume's blocks of {block}",
+            wish.bytes
+        )));
     }
     if device.features().read_only {
         return Err(Refused::new(format!("it can only be read; see `lvchange -prw {}`", wish.name)));
     }
     let volume = Blocking::open(device).map_err(|e| Refused::new(format!("it cannot be opened: {e}")))?;
-    let pieces = || (0..wish.bytes).step_by(PIECE_BYTES).map(|at| (at, (wish.bytes - at).min(PIECE_BYTES as u64) as usize));
+    let pieces = || {
+        (0..wish.bytes)
+            .step_by(PIECE_BYTES)
+            .map(|at| (at, (wish.bytes - at).min(PIECE_BYTES as u64) as usize))
+    };
     let mut first = vec![0; pieces().next().map_or(0, |(_, len)| len)];
     stream.write_all(&[GO]).and_then(|()| stream.read_exact(&mut first)).map_err(cut)?;
     let failed = |e: IoError| Refused::new(e.to_string());
@@ -176,12 +198,20 @@ fn receive(device: Arc<dyn BlockDevice>, wish: &In, mut stream: UnixStream) -> R
         stream.read_exact(&mut [0]).map_err(cut)?;
         volume.flush().and_then(|()| volume.write(0, &first, true)).map_err(failed)
     };
-    write().map_err(|e| Refused::new(format!("{e}; the volume is written in part, and of no use until it is restored again")))?;
+    write().map_err(|e| {
+        Refused::new(format!("{e}; the volume is written in part, and of no use until it is restored again"))
+    })?;
     let Some(right) = &wish.verify else { return Ok(()) };
     let mut hash = Sha256::new();
-    pieces().try_for_each(|(at, len)| volume.read(at, len).map(|piece| hash.update(&*piece))).map_err(failed)?;
+    pieces()
+        .try_for_each(|(at, len)| volume.read(at, len).map(|piece| hash.update(&*piece)))
+        .map_err(failed)?;
     let found = hex(&hash.finalize());
-    if found == *right { Ok(()) } else { Err(Refused::new(format!("it reads back with SHA-256 {found}, not {right}"))) }
+    if found == *right {
+        Ok(())
+    } else {
+        Err(Refused::new(format!("it reads back with SHA-256 {found}, not {right}")))
+    }
 }
 
 /// Zeroes take no room in a thin volume.

@@ -32,12 +32,22 @@ fn file_systems(root: &Root) -> Result<Vec<FileSystem>> {
     let attached: Vec<Attachment> = tool::ask(root, "attachments", &(), QUICK)?;
     let places = service::mounts::all().context("what is mounted cannot be read")?;
     let gfs2 = |Mount { number, options, .. }| {
-        Some(FileSystem { device: options.device, number: number?, at: options.path.into(), kind: GFS2.into() })
+        Some(FileSystem {
+            device: options.device,
+            number: number?,
+            at: options.path.into(),
+            kind: GFS2.into(),
+        })
     };
     let of_kernel = |Attachment { name, path, .. }| {
         let own = number(path.metadata().ok()?.rdev());
         let place = places.iter().find(|place| place.number == own || place.source == path)?;
-        Some(FileSystem { device: name, number: place.number, at: place.at.clone(), kind: place.kind.clone() })
+        Some(FileSystem {
+            device: name,
+            number: place.number,
+            at: place.at.clone(),
+            kind: place.kind.clone(),
+        })
     };
     Ok(mounts.into_iter().filter_map(gfs2).chain(attached.into_iter().filter_map(of_kernel)).collect())
 }
@@ -48,13 +58,15 @@ pub fn find(root: &Root, text: &str) -> Result<(Name, Option<FileSystem>)> {
     let real = Path::new(text).canonicalize().ok();
     let places = service::mounts::all()?;
     let Some(place) = places.iter().rfind(|place| Some(&place.at) == real.as_ref()) else {
-        let unknown = |_| anyhow!("{} is neither a logical volume (VG/LV) nor a mount point", base::text::shown(text));
+        let unknown =
+            |_| anyhow!("{} is neither a logical volume (VG/LV) nor a mount point", base::text::shown(text));
         let name: Name = text.parse().map_err(unknown)?;
         let mounted = all.into_iter().find(|one| one.device == format!("/dev/{name}"));
         return Ok((name, mounted));
     };
     let mounted = all.into_iter().find(|one| one.number == place.number);
     let name = mounted.as_ref().and_then(|one| one.device.strip_prefix("/dev/")?.parse().ok());
-    let elsewhere = || format!("{text} is on {}, which is no logical volume of this node", place.source.display());
+    let elsewhere =
+        || format!("{text} is on {}, which is no logical volume of this node", place.source.display());
     Ok((name.with_context(elsewhere)?, mounted.map(|one| FileSystem { at: place.at.clone(), ..one })))
 }

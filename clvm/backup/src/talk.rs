@@ -54,13 +54,20 @@ impl Line {
 }
 
 /// Asks for `op`, and does `work` on its socket. Gives what came of it, and the daemon's remarks.
-pub fn converse<T>(root: &Root, op: &str, body: &impl Serialize, work: impl FnOnce(Line) -> Result<T>) -> Result<(T, Vec<String>)> {
+pub fn converse<T>(
+    root: &Root,
+    op: &str,
+    body: &impl Serialize,
+    work: impl FnOnce(Line) -> Result<T>,
+) -> Result<(T, Vec<String>)> {
     let (mut work, mut done) = (Some(work), None);
     let answer = Client::connect(root)?.call_with(op, body, ANSWER, |socket| {
         let Some(work) = work.take() else { return };
-        done = Some(serde_json::from_value::<PathBuf>(socket).map_err(Into::into).and_then(|socket| {
-            work(Line(BufReader::new(UnixStream::connect(socket).map_err(Cut)?)))
-        }));
+        done = Some(
+            serde_json::from_value::<PathBuf>(socket)
+                .map_err(Into::into)
+                .and_then(|socket| work(Line(BufReader::new(UnixStream::connect(socket).map_err(Cut)?)))),
+        );
     });
     match (done, answer) {
         (Some(Err(e)), answer) if answer.is_ok() || !e.is::<Cut>() => Err(e),

@@ -68,7 +68,11 @@ impl KeptGroup {
         let volume = |(uuid, mode): (&clvm_metadata::Uuid, &Mode)| {
             let lv = group.text.lvs.iter().find(|lv| lv.uuid == *uuid)?;
             // No backup outlives the daemon.
-            crate::copy::room_of(lv).is_none().then(|| KeptVolume { name: lv.name.clone(), uuid: uuid.to_string(), mode: *mode })
+            crate::copy::room_of(lv).is_none().then(|| KeptVolume {
+                name: lv.name.clone(),
+                uuid: uuid.to_string(),
+                mode: *mode,
+            })
         };
         // Also those that no volume in use lies on: without them, the group could not be changed.
         let others =

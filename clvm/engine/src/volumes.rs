@@ -224,7 +224,12 @@ impl Volumes {
     }
 
     /// The text of a group that counts, as its devices have it.
-    pub(crate) fn text_of(&self, looked: &Looked, name: &str, known: Option<&Group>) -> Result<VolumeGroup, Refused> {
+    pub(crate) fn text_of(
+        &self,
+        looked: &Looked,
+        name: &str,
+        known: Option<&Group>,
+    ) -> Result<VolumeGroup, Refused> {
         let found: Vec<_> = looked.named(name).collect();
         let found = match (&found[..], known) {
             ([one], _) => *one,

@@ -148,7 +148,8 @@ impl TableChannel {
         let view = View::new(current);
         (0..view.lanes.len()).try_for_each(|lane| view.lane(lane, context).map(drop))?;
         let (current, view) = (Arc::clone(current), RefCell::new(Rc::new(view)));
-        let channel = Rc::new(TableChannel { current, context: context.clone(), view, waiting: RefCell::default() });
+        let channel =
+            Rc::new(TableChannel { current, context: context.clone(), view, waiting: RefCell::default() });
         let called = Rc::downgrade(&channel);
         context.calls.add(called);
         Ok(channel)

@@ -22,6 +22,10 @@ impl Node {
         if !self.is_frozen.get() {
             self.fold_sums().await?;
         }
+        // What users have changed meanwhile: nothing comes between this and the freeze.
+        if !self.is_frozen.get() && self.fs.borrow().has_sums().0 {
+            self.begin(Doer::OWN, quota::fold_totals).await?;
+        }
         if self.is_frozen.replace(true) {
             return Err(Error::Other("it is frozen already; `gfs2_tool unfreeze` thaws it".into()));
         }

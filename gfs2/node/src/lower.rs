@@ -123,7 +123,10 @@ impl Node {
         match glock {
             // After a thaw: this node goes on with its changes.
             Glock::Freeze if to.is_some() => return Ok(()),
-            Glock::Freeze if holds(Rule::FreezeAll) => return self.clean_journal().await,
+            Glock::Freeze if holds(Rule::FreezeAll) => {
+                self.fold_before_freeze().await?;
+                return self.clean_journal().await;
+            }
             Glock::Ranges(file) => return self.publish_before_moving(FileId(file)).await,
             Glock::Inode(at) => {
                 self.content_done().await?;

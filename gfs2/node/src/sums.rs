@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use gfs2_core::{Quotas, Refused, Stop, quota};
+use gfs2_core::{FileSystem, Glock, Quotas, Refused, Stop, quota};
 use gfs2_ondisk::Owner;
 
 use crate::attempt::Doer;
@@ -70,6 +70,28 @@ impl Node {
                 tell(1, self.change(Doer::OWN, quota::fold_totals).await);
             }
         }
+    }
+
+    /// The last change before another node's freeze, when all others have stopped. fsck.gfs2 does not look at the nodes' own totals: to
+    /// it, a copy with some is damaged.
+    pub(crate) async fn fold_before_freeze(&self) -> Result<(), Error> {
+        let once = |fs: &mut FileSystem| {
+            // Who freezes or unmounts by itself has said its last word.
+            let is_due = fs.has_sums().0 && !self.is_frozen.get();
+            is_due.then(|| fs.change(self.host.time(), quota::fold_totals)).transpose()
+        };
+        self.entry(Glock::Freeze, |entry| entry.launders = true);
+        let folded = self.attempt(Doer { launders: Some(Glock::Freeze), ..Doer::OWN }, once).await;
+        self.entry(Glock::Freeze, |entry| entry.launders = false);
+        match folded {
+            Ok(Some(_)) => self.changed(),
+            Ok(None) => {}
+            Err(e) => {
+                self.alive()?;
+                self.log(Level::Warning, format!("this node's sums stay in its files: {e}"));
+            }
+        }
+        Ok(())
     }
 
     /// Both, now.

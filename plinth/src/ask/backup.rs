@@ -48,7 +48,10 @@ pub fn backup(arguments: &[OsString]) -> i32 {
                 };
                 let verified = if made.verified { "; read back and equal" } else { "" };
                 let (all, zeroes) = (size::text(about.bytes), size::text(made.zero_bytes));
-                eprintln!("{}: {all} in {:.1} s, {zeroes} of zeroes; {frozen}{verified}", about.volume, made.seconds);
+                eprintln!(
+                    "{}: {all} in {:.1} s, {zeroes} of zeroes; {frozen}{verified}",
+                    about.volume, made.seconds
+                );
                 let line = format!("{}  {}", about.sha256, made.file);
                 if is_streamed { eprintln!("{line}") } else { println!("{line}") }
             }

@@ -13,8 +13,8 @@ mod verify;
 
 use std::ffi::OsString;
 
-use clvm_backup::hex;
 use clap::{Parser, Subcommand};
+use clvm_backup::hex;
 
 use place::{Access, Units};
 
@@ -87,4 +87,3 @@ pub fn main(arguments: &[OsString]) -> i32 {
         }
     }
 }
-

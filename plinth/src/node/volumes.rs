@@ -81,7 +81,9 @@ impl Around for Surroundings {
         let Some(context) = self.0.upgrade() else { return Vec::new() };
         let mut mounts = context.state::<gfs2_fs::Mounts>().users(&[name.to_owned()]);
         let how = attachments::attached(&context).and_then(|attached| attached.in_use(name));
-        mounts.extend(how.and_then(|how| Some(format!("the file system at {}", how.strip_prefix("is mounted at ")?))));
+        mounts.extend(
+            how.and_then(|how| Some(format!("the file system at {}", how.strip_prefix("is mounted at ")?))),
+        );
         mounts
     }
 
@@ -262,7 +264,8 @@ impl Part for LogicalVolumes {
             }
             clvm_backup::api::RESTORE => {
                 let wish = question.body()?;
-                serve::restore(&volumes, &context.root, &wish, &mut |socket| question.tell(socket)).map(answer)
+                serve::restore(&volumes, &context.root, &wish, &mut |socket| question.tell(socket))
+                    .map(answer)
             }
             _ => return Err(question.unknown()),
         };

@@ -34,7 +34,13 @@ impl Stream {
         rustix::fs::mkfifoat(CWD, &fifo, Mode::RUSR | Mode::WUSR)?;
         File::create(&log)?;
         let script = format!("exec \"$0\" backup {words} - > \"$1\"");
-        let command = node.command("sh").args(["-c", &script]).arg(our_binary()?).arg(&fifo).background(&log)?;
+        let command = node
+            .command("sh")
+            .args(["-c", &script])
+            .arg(our_binary()?)
+            .arg(&fifo)
+            .dir(dir)
+            .background(&log)?;
         let pipe = File::open(&fifo)?;
         fs::remove_file(fifo)?;
         Ok(Stream { command, pipe, log })
@@ -120,7 +126,11 @@ impl Machine {
 
     fn refuses(&self, words: &str, why: &str) -> Result<()> {
         let said = self.run(&format!("\"$0\" {words}"))?;
-        ensure!(!said.ok() && said.text().contains(why), "`{words}`: no refusal with {why:?}: {}", said.text());
+        ensure!(
+            !said.ok() && said.text().contains(why),
+            "`{words}`: no refusal with {why:?}: {}",
+            said.text()
+        );
         Ok(())
     }
 
@@ -133,7 +143,9 @@ impl Machine {
     }
 
     fn is_cleared(&self) -> Result<()> {
-        until(PATIENCE, "the snapshot's room is gone", || Ok((!self.ok("lvs")?.contains("backup_")).then_some(())))
+        until(PATIENCE, "the snapshot's room is gone", || {
+            Ok((!self.ok("lvs")?.contains("backup_")).then_some(()))
+        })
     }
 }
 
@@ -165,7 +177,10 @@ fn file_system(world: &World, kind: &str, (mib, check): (u32, &str)) -> Result<(
     let mounted = Mounted::new(&machine, &device)?;
     machine.sh("head -c 6M /dev/urandom > first && cp first mnt/file")?;
     machine.refuses("backup mnt mnt/image", "is on the volume")?;
-    machine.refuses("restore --yes --sha256 $(sha256sum < first | cut -c-64) first data/home", "is mounted at")?;
+    machine.refuses(
+        "restore --yes --sha256 $(sha256sum < first | cut -c-64) first data/home",
+        "is mounted at",
+    )?;
     machine.sh("fsfreeze -f mnt")?;
     machine.refuses("backup data/home image", "frozen already")?;
     machine.sh("fsfreeze -u mnt")?;
@@ -174,7 +189,8 @@ fn file_system(world: &World, kind: &str, (mib, check): (u32, &str)) -> Result<(
     machine.sh("echo unsynced > mnt/last")?;
 
     let stream = machine.stream("--description image.json mnt")?.taken()?;
-    machine.sh("dd if=/dev/zero of=mnt/file bs=1M count=6 conv=notrunc,fsync && rm mnt/last && sync -f mnt")?;
+    machine
+        .sh("dd if=/dev/zero of=mnt/file bs=1M count=6 conv=notrunc,fsync && rm mnt/last && sync -f mnt")?;
     ensure!(machine.ok("status")?.contains("% copied"), "the status does not show the backup");
     fs::write(machine.dir.join("image"), stream.image()?)?;
     drop(mounted);

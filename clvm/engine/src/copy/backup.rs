@@ -52,7 +52,11 @@ impl<'a> Backup<'a> {
     ///
     /// # Errors
     /// There is no such volume, or somebody else copies it.
-    pub fn of(volumes: &'a Volumes, (group, name): (&str, &str), lvm: &'a Lvm<'a>) -> Result<Backup<'a>, Refused> {
+    pub fn of(
+        volumes: &'a Volumes,
+        (group, name): (&str, &str),
+        lvm: &'a Lvm<'a>,
+    ) -> Result<Backup<'a>, Refused> {
         let text = volumes.text_named(group)?;
         let turn = Turn::of(volumes, &text, name)?;
         let (id, was_active) = (SystemEntropy.next_u64(), volumes.group_using(turn.lv).is_some());
@@ -80,7 +84,12 @@ impl<'a> Backup<'a> {
         // Records take a sixteenth.
         let each = (size_bytes / ROOM_SHARE).max(ROOM_BYTES_MIN).min(size_bytes + size_bytes / 8);
         let room = self.make_room(room_bytes, each.saturating_mul(nodes.len() as u64))?;
-        let step = |may_be_mounted| Step::Prepare { id: self.id, room: room.clone(), nodes: nodes.clone(), may_be_mounted };
+        let step = |may_be_mounted| Step::Prepare {
+            id: self.id,
+            room: room.clone(),
+            nodes: nodes.clone(),
+            may_be_mounted,
+        };
         volumes.step(self.turn.lv, &step(mounted != Mounted::Nowhere))?;
         self.turn.there(step(mounted == Mounted::Anywhere))?;
         let Share { volume, room, layout, .. } = self.share()?;
@@ -103,13 +112,16 @@ impl<'a> Backup<'a> {
         let (space, extent_bytes) = (Space::of(&text), u64::from(text.extent_size) * 512);
         let usable = text.pvs.iter().enumerate().filter(|(_, pv)| is_usable(pv));
         let free: u64 = usable.map(|(pv, _)| u64::from(space.free_count(pv))).sum();
-        let extents = given.map_or(usual.div_ceil(extent_bytes).min(free), |bytes| bytes.div_ceil(extent_bytes));
+        let extents =
+            given.map_or(usual.div_ceil(extent_bytes).min(free), |bytes| bytes.div_ceil(extent_bytes));
         if extents == 0 {
             return Ok(None);
         }
         let (name, tag) = (format!("backup_{:08x}", self.id as u32), format!("{TAG}{}", self.turn.lv));
-        let (extents, quiet) = (extents.to_string(), ["-an", "-Zn", "-Wn", "-An", "--setautoactivation", "n"]);
-        let words = [&["lvcreate", "-l", &extents, "-n", &name, "--addtag", &tag, &text.name], &quiet[..]].concat();
+        let (extents, quiet) =
+            (extents.to_string(), ["-an", "-Zn", "-Wn", "-An", "--setautoactivation", "n"]);
+        let words =
+            [&["lvcreate", "-l", &extents, "-n", &name, "--addtag", &tag, &text.name], &quiet[..]].concat();
         (self.lvm)(&words).map_err(|e| Refused { words: format!("no room for the snapshot: {e}"), ..e })?;
         Ok(Some(name))
     }
@@ -121,10 +133,16 @@ impl<'a> Backup<'a> {
         for (room, of) in text.lvs.iter().filter_map(|lv| Some((lv, room_of(lv)?))) {
             let other = (of != self.turn.lv).then(|| Turn::take(volumes, &text, of, Duration::ZERO));
             // It may have been removed by who had the turn until now.
-            if matches!(other, Some(Err(_))) || other.is_some() && volumes.text_named(&text.name)?.lv(&room.name).is_none() {
+            if matches!(other, Some(Err(_)))
+                || other.is_some() && volumes.text_named(&text.name)?.lv(&room.name).is_none()
+            {
                 continue;
             }
-            let wish = Deactivate { group: text.name.clone(), volumes: vec![room.name.clone()], ..Deactivate::default() };
+            let wish = Deactivate {
+                group: text.name.clone(),
+                volumes: vec![room.name.clone()],
+                ..Deactivate::default()
+            };
             if self.turn.others.is_some() {
                 volumes.deactivate_together(&wish)?;
             }
@@ -186,7 +204,8 @@ impl<'a> Backup<'a> {
     pub fn end(mut self) -> Vec<String> {
         self.reader = None;
         let ended = self.turn.everywhere(Step::End(self.id));
-        let removed = self.remove_rooms().map_err(|e| format!("the snapshot's room stays until the next backup: {e}"));
+        let removed =
+            self.remove_rooms().map_err(|e| format!("the snapshot's room stays until the next backup: {e}"));
         let left = if self.was_active { Ok(()) } else { self.turn.deactivate() };
         let left = left.map_err(|e| format!("the volume stays active on this node: {e}"));
         [ended.map_err(|e| e.words), removed, left].into_iter().filter_map(Result::err).collect()

@@ -121,7 +121,10 @@ impl Snapshot {
     pub fn check(&self, done: u64) -> Result<(), Refused> {
         let is_stalled = lock(&self.state).busy_since.is_some_and(|since| since.elapsed() > STALL);
         if is_stalled {
-            self.spoil(&format!("a disk has not answered for {} s, and writes waited for the snapshot", STALL.as_secs()));
+            self.spoil(&format!(
+                "a disk has not answered for {} s, and writes waited for the snapshot",
+                STALL.as_secs()
+            ));
         }
         let mut state = lock(&self.state);
         state.needed.start = state.needed.start.max(done / CHUNK_BYTES);
@@ -134,7 +137,8 @@ impl Snapshot {
         if state.spoiled.is_some() {
             return;
         }
-        let before = std::mem::replace(&mut *state, State { spoiled: Some(why.to_owned()), ..State::default() });
+        let before =
+            std::mem::replace(&mut *state, State { spoiled: Some(why.to_owned()), ..State::default() });
         if let Some(share) = &before.share {
             share.volume.set_guard(None);
         }
@@ -145,10 +149,12 @@ impl Snapshot {
 
     fn copy(&self, share: &Share) -> Result<(), String> {
         let room = share.room.as_ref().map(|(_, room)| Arc::clone(room));
-        let ways = Ways::open(share.volume.ungated(), room).map_err(|e| format!("the volume cannot be opened: {e}"))?;
+        let ways = Ways::open(share.volume.ungated(), room)
+            .map_err(|e| format!("the volume cannot be opened: {e}"))?;
         let mut known = Known::new(share.layout);
         while let Some(chunks) = self.next() {
-            let kept = known.keep(share.area, &chunks, &mut |ask| ways.volume(ask), &mut |ask| ways.room(ask));
+            let kept =
+                known.keep(share.area, &chunks, &mut |ask| ways.volume(ask), &mut |ask| ways.room(ask));
             kept.map_err(|e| e.to_string())?;
             let mut state = lock(&self.state);
             (state.busy_since, state.fill) = (None, known.fill(share.area));
@@ -164,7 +170,8 @@ impl Snapshot {
     /// Waits for chunks to keep; none: it is over.
     fn next(&self) -> Option<Vec<u64>> {
         let is_idle = |state: &mut State| state.spoiled.is_none() && state.wanted.is_empty();
-        let mut state = self.work.wait_while(lock(&self.state), is_idle).unwrap_or_else(PoisonError::into_inner);
+        let mut state =
+            self.work.wait_while(lock(&self.state), is_idle).unwrap_or_else(PoisonError::into_inner);
         state.busy_since = state.spoiled.is_none().then(Instant::now);
         state.spoiled.is_none().then(|| state.wanted.iter().copied().take(BATCH_MAX).collect())
     }

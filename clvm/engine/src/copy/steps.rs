@@ -132,7 +132,9 @@ impl Volumes {
                 Ok(())
             }
             Step::Unused => {
-                let Some(name) = self.group_using(lv).and_then(|group| group.device_name(lv)) else { return Ok(()) };
+                let Some(name) = self.group_using(lv).and_then(|group| group.device_name(lv)) else {
+                    return Ok(());
+                };
                 let used = |user| Err(Refused::busy(format!("Logical volume {name} is used by {user}.")));
                 self.users(&name).first().map_or(Ok(()), used)
             }
@@ -160,7 +162,13 @@ impl Volumes {
         self.deactivate(&Deactivate { group, volumes, is_local: true, is_lost: false }).map(drop)
     }
 
-    fn prepare(&self, (lv, id): (Uuid, u64), room: Option<&str>, nodes: &[u32], may_be_mounted: bool) -> Result<(), Refused> {
+    fn prepare(
+        &self,
+        (lv, id): (Uuid, u64),
+        room: Option<&str>,
+        nodes: &[u32],
+        may_be_mounted: bool,
+    ) -> Result<(), Refused> {
         // An activation comes before this, or finds the snapshot.
         let alone = lock(&self.changes);
         let group = self.group_using(lv);
@@ -178,12 +186,17 @@ impl Volumes {
         let area = nodes.iter().position(|node| *node == me).filter(|_| nodes.len() <= base::NODES_MAX);
         let area = area.ok_or_else(|| Refused::new("it has joined the cluster just now"))? as u32;
         if let Some(room) = room {
-            self.activate(&Activate { volumes: vec![room.to_owned()], ..here(&self.look_at(&group), &group.text) })?;
+            self.activate(&Activate {
+                volumes: vec![room.to_owned()],
+                ..here(&self.look_at(&group), &group.text)
+            })?;
         }
         let gone = || Refused::new("the volume was deactivated");
         let group = self.group_using(lv).ok_or_else(gone)?;
         let device = |lv: Uuid| group.parts.node(lv).map(|node| (lv, Arc::clone(&node.outer)));
-        let room = room.map(|room| group.text.lv(room).and_then(|room| device(room.uuid)).ok_or_else(gone)).transpose()?;
+        let room = room
+            .map(|room| group.text.lv(room).and_then(|room| device(room.uuid)).ok_or_else(gone))
+            .transpose()?;
         let (_, volume) = device(lv).ok_or_else(gone)?;
         let layout = Layout {
             snapshot: id,

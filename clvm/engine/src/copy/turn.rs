@@ -43,7 +43,9 @@ impl Volumes {
         let known = lock(&self.groups).iter().find(|known| known.text.name == group).cloned();
         let looked = known.as_ref().map_or_else(|| self.look_at_all(), |known| Ok(self.look_at(known)))?;
         if looked.named(group).next().is_none() {
-            return Err(Refused::new(format!("Volume group \"{group}\" not found; `vgs` shows what there is")));
+            return Err(Refused::new(format!(
+                "Volume group \"{group}\" not found; `vgs` shows what there is"
+            )));
         }
         self.text_of(&looked, group, known.as_ref())
     }
@@ -60,7 +62,12 @@ impl<'a> Turn<'a> {
             .map_err(|e| Refused { words: format!("{}/{name}: {e}", text.name), ..e })
     }
 
-    pub fn take(volumes: &'a Volumes, text: &VolumeGroup, lv: Uuid, patience: Duration) -> Result<Turn<'a>, Refused> {
+    pub fn take(
+        volumes: &'a Volumes,
+        text: &VolumeGroup,
+        lv: Uuid,
+        patience: Duration,
+    ) -> Result<Turn<'a>, Refused> {
         let (others, began) = (volumes.once_met(|| volumes.others_of(text))?, Instant::now());
         while !lock(&volumes.copies.own).insert(lv) {
             if began.elapsed() >= patience {
@@ -89,14 +96,22 @@ impl<'a> Turn<'a> {
     }
 
     /// Makes the volume active on this node, whatever the others have.
-    pub fn activate(&self, text: &VolumeGroup, name: &str, share: Share, lvm: &Lvm<'_>) -> Result<(), Refused> {
+    pub fn activate(
+        &self,
+        text: &VolumeGroup,
+        name: &str,
+        share: Share,
+        lvm: &Lvm<'_>,
+    ) -> Result<(), Refused> {
         let volumes = self.volumes;
         match volumes.as_active(self.lv) {
             Some(wish) if is_clustered(text) => volumes.activate(&Activate { share, ..wish }),
             Some(_) => Ok(()),
-            None if is_clustered(text) => {
-                volumes.activate(&Activate { volumes: vec![name.to_owned()], share, ..here(&volumes.look_at_all()?, text) })
-            }
+            None if is_clustered(text) => volumes.activate(&Activate {
+                volumes: vec![name.to_owned()],
+                share,
+                ..here(&volumes.look_at_all()?, text)
+            }),
             // It knows whose the group is.
             None => lvm(&["lvchange", "-ay", "-K", &format!("{}/{name}", text.name)]),
         }

@@ -121,9 +121,16 @@ impl Known {
     ///
     /// # Errors
     /// They cannot be kept.
-    pub fn keep(&mut self, area: u32, chunks: &[u64], volume: &mut Io<'_>, room: &mut Io<'_>) -> Result<(), Spoiled> {
+    pub fn keep(
+        &mut self,
+        area: u32,
+        chunks: &[u64],
+        volume: &mut Io<'_>,
+        room: &mut Io<'_>,
+    ) -> Result<(), Spoiled> {
         let layout = self.layout;
-        let wanted: Vec<u64> = chunks.iter().copied().filter(|chunk| !self.chunks.contains_key(chunk)).collect();
+        let wanted: Vec<u64> =
+            chunks.iter().copied().filter(|chunk| !self.chunks.contains_key(chunk)).collect();
         if wanted.is_empty() {
             return Ok(());
         }
@@ -170,7 +177,13 @@ impl Known {
     ///
     /// # Errors
     /// They cannot be read.
-    pub fn read(&mut self, at: u64, len: usize, volume: &mut Io<'_>, room: &mut Io<'_>) -> Result<Buf, Spoiled> {
+    pub fn read(
+        &mut self,
+        at: u64,
+        len: usize,
+        volume: &mut Io<'_>,
+        room: &mut Io<'_>,
+    ) -> Result<Buf, Spoiled> {
         let mut piece = volume(Ask::Read(at, len)).map_err(Spoiled::Volume)?;
         self.catch_up(None, room)?;
         for (chunk, bytes) in (at / CHUNK_BYTES..).zip(piece.chunks_mut(CHUNK_BYTES as usize)) {
@@ -197,4 +210,3 @@ pub fn is_zero(bytes: &[u8]) -> bool {
     let (first, rest) = bytes.split_at(head);
     first.iter().all(|b| *b == 0) && bytes.get(..rest.len()).is_some_and(|shifted| shifted == rest)
 }
-

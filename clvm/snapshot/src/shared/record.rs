@@ -56,7 +56,10 @@ pub fn decode(name: Name, block: &[u8]) -> Option<Vec<Entry>> {
     let (body, crc) = block.split_last_chunk()?;
     let (said, entries) = body.split_at_checked(HEAD_BYTES)?;
     let count = u32::from_le_bytes(*said[12..].first_chunk()?);
-    if said != head(name, count) || count as usize > BATCH_MAX || crc32c::crc32c(body) != u32::from_le_bytes(*crc) {
+    if said != head(name, count)
+        || count as usize > BATCH_MAX
+        || crc32c::crc32c(body) != u32::from_le_bytes(*crc)
+    {
         return None;
     }
     let entry = |bytes: &[u8]| {

@@ -22,7 +22,8 @@ struct Site {
 
 impl Site {
     fn new(seed: u64, room_bytes: usize) -> Site {
-        let layout = Layout { snapshot: seed, size_bytes: SIZE as u64, room_bytes: room_bytes as u64, areas: 3 };
+        let layout =
+            Layout { snapshot: seed, size_bytes: SIZE as u64, room_bytes: room_bytes as u64, areas: 3 };
         // The first chunk is zeroes.
         let mut volume: Vec<u8> = (0..6).flat_map(|chunk| vec![chunk; CHUNK]).collect();
         volume.truncate(SIZE);
@@ -89,7 +90,8 @@ fn a_full_area_and_a_damaged_copy_are_told_and_an_older_snapshot_is_not_seen() {
     // Nobody else is at work.
     let _busy: Vec<_> = site.nodes.iter().map(RefCell::borrow_mut).collect();
     let mut known = Known::new(site.layout);
-    let mut keep = |chunk| known.keep(0, &[chunk], &mut |ask| Ok(site.io(0, ask)), &mut |ask| Ok(site.io(1, ask)));
+    let mut keep =
+        |chunk| known.keep(0, &[chunk], &mut |ask| Ok(site.io(0, ask)), &mut |ask| Ok(site.io(1, ask)));
     assert_eq!([keep(1), keep(1), keep(2)], [Ok(()), Ok(()), Err(Spoiled::Full)]);
     site.disks[1].borrow_mut()[CHUNK] ^= 1;
     assert_eq!(site.read(&mut Known::new(site.layout), 0).err(), Some(Spoiled::Damaged(CHUNK_BYTES)));

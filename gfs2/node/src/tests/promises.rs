@@ -89,6 +89,21 @@ fn a_file_is_not_opened_by_a_name_that_a_starved_process_has_kept_good() {
 }
 
 #[test]
+fn a_frozen_disk_has_the_totals_of_all_nodes_in_one_place() {
+    world::each_seed(20, |seed| {
+        let (world, a, b) = pair(seed);
+        for (life, name) in [(&a, "a"), (&b, "b")] {
+            made(life, name, 3);
+        }
+        world.begin(&a, async |life| fill(life, "c", 2).await);
+        world.begin(&b, async |life| fill(life, "d", 2).await);
+        world.on(&a, async |life| life.node().freeze().await).unwrap();
+        assert_eq!([&a, &b].map(|life| life.node().fs.borrow().has_sums().0), [false; 2]);
+        super::image::checked(&world.device, false);
+    });
+}
+
+#[test]
 fn what_is_committed_right_after_a_thaw_outlives_the_power() {
     world::each_seed(20, |seed| {
         let (world, a, b) = pair(seed);

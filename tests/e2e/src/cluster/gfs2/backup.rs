@@ -52,17 +52,22 @@ impl Load {
 
     fn goes_on(&self, files: u64) -> Result<()> {
         let before = self.synced();
-        comes("all nodes write", || Ok(self.synced().iter().zip(before).all(|(now, before)| *now >= before + files)))
+        comes("all nodes write", || {
+            Ok(self.synced().iter().zip(before).all(|(now, before)| *now >= before + files))
+        })
     }
 
     /// All nodes write while `work` is done.
     fn during<T>(&self, shared: &Shared<'_>, work: impl FnOnce() -> Result<T>) -> Result<T> {
         std::thread::scope(|scope| {
             let places = shared.places().into_iter().enumerate();
-            let threads: Vec<_> = places.map(|(node, at)| scope.spawn(move || self.write(node, &at))).collect();
+            let threads: Vec<_> =
+                places.map(|(node, at)| scope.spawn(move || self.write(node, &at))).collect();
             let done = work();
             self.ends.store(true, SeqCst);
-            threads.into_iter().try_for_each(|thread| thread.join().map_err(|_| anyhow!("a writer panicked"))?)?;
+            threads
+                .into_iter()
+                .try_for_each(|thread| thread.join().map_err(|_| anyhow!("a writer panicked"))?)?;
             done
         })
     }
@@ -75,15 +80,24 @@ fn is_one_moment(at: &Path, (before, after): ([u64; 3], [u64; 3])) -> Result<()>
         while let Ok(bytes) = fs::read(at.join(format!("{node}-{}", whole[node]))) {
             all += 1;
             // It was being written.
-            let Some((head, _)) = bytes.split_first_chunk::<24>().filter(|_| bytes.len() == 5024) else { break };
+            let Some((head, _)) = bytes.split_first_chunk::<24>().filter(|_| bytes.len() == 5024) else {
+                break;
+            };
             let seen: [u64; 3] = std::array::from_fn(|of| u64::from_le_bytes(head.as_chunks().0[of]));
-            ensure!(seen[node] == whole[node] && bytes == content(node, seen), "{node}-{} has other bytes", whole[node]);
+            ensure!(
+                seen[node] == whole[node] && bytes == content(node, seen),
+                "{node}-{} has other bytes",
+                whole[node]
+            );
             needed = std::array::from_fn(|of| needed[of].max(seen[of]));
             whole[node] += 1;
         }
     }
     let fits = (0..3).all(|node| (needed[node]..=after[node] + 1).contains(&whole[node]));
-    ensure!(fits, "{whole:?} files are there; {needed:?} have to be, and {after:?} were synced after the moment");
+    ensure!(
+        fits,
+        "{whole:?} files are there; {needed:?} have to be, and {after:?} were synced after the moment"
+    );
     ensure!(fs::read_dir(at)?.count() == all + 1, "there are files of a later time");
     Ok(())
 }
@@ -145,12 +159,18 @@ pub fn restored(world: &World) -> Result<()> {
     let restore = format!("plinth restore --yes --verify {} vg/data", image.display());
     shared.unmount(&[1, 2])?;
     refuses(&shared.on(1).run(&restore)?, "node 3: Logical volume /dev/vg/data is used by the GFS2")?;
-    refuses(&shared.on(1).run(&format!("plinth backup vg/data {}.2", image.display()))?, "where it is mounted")?;
+    refuses(
+        &shared.on(1).run(&format!("plinth backup vg/data {}.2", image.display()))?,
+        "where it is mounted",
+    )?;
     shared.unmount(&[3])?;
     shared.on(1).ok(&restore)?;
     shared.mount(&ALL, "rw")?;
     is_one_moment(&shared.at(3), counts)?;
-    ensure!(fs::read(shared.at(2).join("large"))? == pattern(7, LARGE_BYTES), "a later write is in the image");
+    ensure!(
+        fs::read(shared.at(2).join("large"))? == pattern(7, LARGE_BYTES),
+        "a later write is in the image"
+    );
 
     world.story.mark("web3 activates the volume during a backup");
     shared.unmount(&[3])?;

@@ -35,7 +35,9 @@ pub const CASES: &[Case] = &[
     ("gfs2: a volume grows, is frozen and copied; nodes withdraw and stop", |w| apart(w, stories::kept)),
     ("gfs2: kill -9 of one node and of all: what was synced is there", |w| apart(w, stories::killed)),
     ("gfs2: a fence that fails blocks only what the dead node had", |w| apart(w, stories::unfenced)),
-    ("backup: a GFS2 that all nodes write to is copied as of one moment, and restored", |w| apart(w, backup::restored)),
+    ("backup: a GFS2 that all nodes write to is copied as of one moment, and restored", |w| {
+        apart(w, backup::restored)
+    }),
     ("backup: nodes die and join meanwhile: it fails, and nobody else does", |w| apart(w, backup::killed)),
     ("gfs2: four nodes and a quorum disk: three die, the last one writes", |w| apart(w, stories::last_one)),
 ];
