@@ -12,6 +12,8 @@ use crate::tasks::Topic;
 
 /// Between two looks at what only this node knows of totals and quotas.
 const SUMS: Duration = Duration::from_secs(1);
+/// Between two looks whether a glock that a freeze waits for is barred.
+const BARRED: Duration = Duration::from_millis(100);
 /// Between two lines about the same quota, and lines about any within that time.
 const WARNED: Duration = Duration::from_secs(10);
 const WARNED_MAX: usize = 64;
@@ -75,22 +77,42 @@ impl Node {
     /// The last change before another node's freeze, when all others have stopped. fsck.gfs2 does not look at the nodes' own totals: to
     /// it, a copy with some is damaged.
     pub(crate) async fn fold_before_freeze(&self) -> Result<(), Error> {
+        self.entry(Glock::Freeze, |entry| entry.launders = true);
+        let folded = self.fold_unless_barred().await;
+        self.entry(Glock::Freeze, |entry| entry.launders = false);
+        if let Err(e) = folded {
+            self.alive()?;
+            self.log(Level::Warning, format!("this node's sums stay in its files: {e}"));
+        }
+        Ok(())
+    }
+
+    /// Who bars new glocks may wait for the freeze to end, which waits for this.
+    async fn fold_unless_barred(&self) -> Result<(), Error> {
+        // Gives the glock that it lacks.
         let once = |fs: &mut FileSystem| {
             // Who freezes or unmounts by itself has said its last word.
-            let is_due = fs.has_sums().0 && !self.is_frozen.get();
-            is_due.then(|| fs.change(self.host.time(), quota::fold_totals)).transpose()
+            if !fs.has_sums().0 || self.is_frozen.get() {
+                return Ok(None);
+            }
+            match fs.change(self.host.time(), quota::fold_totals) {
+                Err(Stop::Lock(glock, mode)) => Ok(Some((glock, mode))),
+                folded => folded.map(|_| None),
+            }
         };
-        self.entry(Glock::Freeze, |entry| entry.launders = true);
-        let folded = self.attempt(Doer { launders: Some(Glock::Freeze), ..Doer::OWN }, once).await;
-        self.entry(Glock::Freeze, |entry| entry.launders = false);
-        match folded {
-            Ok(Some(_)) => self.changed(),
-            Ok(None) => {}
-            Err(e) => {
-                self.alive()?;
-                self.log(Level::Warning, format!("this node's sums stay in its files: {e}"));
+        while let Some((glock, mode)) =
+            self.attempt(Doer { launders: Some(Glock::Freeze), ..Doer::OWN }, once).await?
+        {
+            while !self
+                .before(Topic::Glock(glock), self.host.now() + BARRED, || self.request(glock, mode))
+                .await?
+            {
+                if self.recovery.borrow().bars() {
+                    return Ok(());
+                }
             }
         }
+        self.changed();
         Ok(())
     }
 

@@ -1,8 +1,9 @@
 //! Backups and restores of one machine's volumes. Those of a cluster are with its GFS2.
 
 use std::fs::{self, File};
-use std::io::Read;
+use std::io::{Read, Write};
 use std::os::unix::fs::{FileExt, MetadataExt};
+use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -13,6 +14,7 @@ use interop::node::Node;
 use interop::target::{our_binary, sparse_file};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::fs::{CWD, Mode};
+use serde_json::{Value, json};
 
 use crate::daemon::{Tmpfs, World};
 
@@ -235,6 +237,24 @@ fn unit(machine: &Machine) -> Result<()> {
     machine.is_cleared()
 }
 
+/// A command that goes away after 2 MiB: nobody gets the volume until then, and what is left does not look whole.
+fn broken_off(machine: &Machine) -> Result<()> {
+    let name = json!({ "group": "data", "volume": "idle" });
+    let wish = json!({ "name": name, "bytes": 20 * MIB, "create": false, "verify": null, "is_trial": false });
+    let half = |socket: &Value| {
+        let mut socket = UnixStream::connect(socket.as_str().context("no socket")?)?;
+        socket.read_exact(&mut [0])?;
+        socket.write_all(&vec![1; 2 * MIB])?;
+        machine.refuses("attach /dev/data/idle", "/dev/data/idle")
+    };
+    let (mut client, mut sent) = (control::Client::connect(&base::Root::new(machine.node.root()))?, Ok(()));
+    let answer = client.call_with::<Value>("volumes.restore", &wish, PATIENCE, |socket| sent = half(&socket));
+    sent?;
+    ensure!(answer.as_ref().is_err_and(|e| e.to_string().contains("written in part")), "{answer:?}");
+    machine.ok("backup data/idle half")?;
+    machine.sh("cmp -n 1M half /dev/zero && ! cmp -n 2M half /dev/zero").map(drop)
+}
+
 /// With the image of [`unit`].
 fn refusals(machine: &Machine) -> Result<()> {
     let _small = Tmpfs::mount(&machine.dir.join("small"), 1)?;
@@ -266,6 +286,9 @@ fn refusals(machine: &Machine) -> Result<()> {
     machine.sh("test -z \"$(ls -A small)\" && test ! -e other")?;
     machine.ok("backup data/idle - | cmp - idle")?;
     machine.ok("restore --yes --spool . --description image.json - data/idle < image")?;
+    machine.ok("backup data/idle - | cmp - image")?;
+    broken_off(machine).context("a restore that is broken off")?;
+    machine.ok("restore --yes image data/idle")?;
     machine.ok("lvcreate -an -Zn -l 100%FREE -n rest data")?;
     machine.ok("backup --force data/idle idle")?;
     machine.sh("cmp idle image")?;

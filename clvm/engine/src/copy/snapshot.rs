@@ -17,6 +17,8 @@ use crate::volumes::lock;
 
 /// How long changes wait for one copy: the room may lie on another disk, which hangs.
 const STALL: Duration = Duration::from_secs(20);
+/// Between two looks at that.
+const LOOK: Duration = Duration::from_secs(1);
 
 /// A thread's ways to a volume and to its snapshot's room.
 pub(super) struct Ways {
@@ -95,7 +97,7 @@ impl Snapshot {
         (base::share(state.needed.start, state.needed.end.max(1)), state.fill)
     }
 
-    /// Starts the thread.
+    /// Starts the threads.
     pub fn prepare(self: &Arc<Self>, share: Share) -> Result<(), Refused> {
         let mut state = lock(&self.state);
         if let Some(why) = &state.spoiled {
@@ -105,8 +107,25 @@ impl Snapshot {
         state.share = Some(share.clone());
         let me = Arc::clone(self);
         let body = move || me.copy(&share).unwrap_or_else(|why| me.spoil(&why));
-        let thread = std::thread::Builder::new().name("volume-snapshot".into()).spawn(body);
-        thread.map(drop).map_err(|e| Refused::new(format!("no thread for the snapshot: {e}")))
+        let me = Arc::clone(self);
+        let thread = |name: &str| std::thread::Builder::new().name(name.into());
+        let both = thread("volume-snapshot")
+            .spawn(body)
+            .and_then(|_| thread("volume-stall").spawn(move || me.watch()));
+        both.map(drop).map_err(|e| Refused::new(format!("no thread for the snapshot: {e}")))
+    }
+
+    /// Neither the thread that copies nor the one that reads can do this: both may hang on the same disk.
+    fn watch(&self) {
+        while self.check(0).is_ok() {
+            if lock(&self.state).busy_since.is_some_and(|since| since.elapsed() > STALL) {
+                self.spoil(&format!(
+                    "a disk has not answered for {} s, and writes waited for it",
+                    STALL.as_secs()
+                ));
+            }
+            std::thread::sleep(LOOK);
+        }
     }
 
     /// What the volume has now is kept. It has to be suspended.
@@ -119,13 +138,6 @@ impl Snapshot {
 
     /// Whether all was kept until now. `done` bytes are read.
     pub fn check(&self, done: u64) -> Result<(), Refused> {
-        let is_stalled = lock(&self.state).busy_since.is_some_and(|since| since.elapsed() > STALL);
-        if is_stalled {
-            self.spoil(&format!(
-                "a disk has not answered for {} s, and writes waited for the snapshot",
-                STALL.as_secs()
-            ));
-        }
         let mut state = lock(&self.state);
         state.needed.start = state.needed.start.max(done / CHUNK_BYTES);
         state.spoiled.as_ref().map_or(Ok(()), |why| Err(Refused::new(why)))
