@@ -15,6 +15,7 @@ mod clerk;
 mod commit;
 pub mod copy;
 mod devices;
+pub mod digits;
 mod exchange;
 mod group;
 mod growth;

@@ -11,7 +11,7 @@ mod nbd;
 mod record;
 mod resize;
 mod sys;
-mod usage;
+pub mod usage;
 
 use std::io;
 use std::path::PathBuf;
@@ -70,6 +70,13 @@ pub fn left(root: &Root) -> Vec<Attachment> {
         Some(Attachment { name, path: record.path?, backend, read_only, waiting: true })
     };
     records.into_iter().filter_map(one).collect()
+}
+
+/// Block devices whose users get errors while no daemon runs: those on FUSE before Linux 6.9.
+pub fn fragile(root: &Root) -> Vec<PathBuf> {
+    let records = record::Record::load_all(&root.join(attacher::DIR)).unwrap_or_default();
+    let is_fragile = |record: &record::Record| record.backend == Backend::Fuse && !record.resends;
+    records.into_iter().filter(is_fragile).filter_map(|record| record.path).collect()
 }
 
 /// Why a device is not attached or detached.
@@ -167,6 +174,12 @@ impl Attacher {
     pub fn in_use(&self, name: &str) -> Option<String> {
         let path = self.0.list().into_iter().find(|a| a.name == name)?.path;
         usage::of(&path).map(|by| by.to_string())
+    }
+
+    /// Puts on the medium what the kernel holds of the block device at `path`, and of file systems on it, which stay in use.
+    pub fn sync(path: &std::path::Path, limit: Duration) -> Result<(), AttachError> {
+        let done = helper::job::run(&["sync", &path.to_string_lossy()], None, limit);
+        done.map(drop).map_err(|e| AttachError::system(&format!("sync {}", path.display()), e))
     }
 
     /// All attachments.

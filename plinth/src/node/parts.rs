@@ -12,7 +12,7 @@ use serde::Deserialize;
 use serde_json::Value;
 
 use super::attachments::Attachments;
-use super::cluster::Cluster;
+use super::cluster::{Cluster, QuorumDisk};
 use super::context::{Context, Settings, lock};
 use super::file_systems::FileSystems;
 use super::initiator::Initiator;
@@ -27,6 +27,7 @@ use super::status::{EngineView, Problems, Status};
 use super::target::Target;
 use super::units::Units;
 use super::volumes::LogicalVolumes;
+use super::web::Web;
 use super::witness::Witness;
 
 /// All of them, in the order in which they end: who uses devices before who has them, and the cluster once nothing is left of
@@ -40,11 +41,13 @@ pub static PARTS: &[&dyn Part] = &[
     &FileSystems,
     &LogicalVolumes,
     &Replicas,
+    &QuorumDisk,
     &Initiator,
     &Units,
     &Locks,
     &Cluster,
     &Witness,
+    &Web,
 ];
 
 /// How much of the time for a clean end one part may take: this part of it.
@@ -85,7 +88,8 @@ impl Parts {
     /// Starts those that are wanted.
     pub fn start(root: Root, settings: Settings, chosen: Option<Vec<String>>) -> Result<Arc<Parts>> {
         let context = Context::new(root, settings)
-            .context("the node's thread cannot be started (io_uring is needed)")?;
+            .map_err(crate::rings::explain)
+            .context("the node's thread cannot be started")?;
         let parts =
             Parts { started: Instant::now(), chosen, context: Arc::new(context), starting: Mutex::default() };
         PARTS.iter().for_each(|part| part.prepare(&parts.context));
@@ -216,6 +220,7 @@ impl Parts {
     /// See [`Part::hand_over`].
     pub fn hand_over(&self) {
         PARTS.iter().for_each(|part| part.hand_over(&self.context));
+        super::shutdown::unmount(&self.context);
     }
 
     /// Ends them within about `limit`; `waits_for` is told for what that waits.

@@ -20,6 +20,7 @@ mod records;
 mod replica;
 mod storage;
 mod volumes;
+mod worker;
 
 use std::process::ExitCode;
 
