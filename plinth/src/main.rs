@@ -171,6 +171,8 @@ static COMMANDS: &[Command] = &[
         "the resource agent for file systems (ocf:plinth:Filesystem)",
         gfs2_ctl::agent::main,
     ),
+    own("backup", "copies a volume out as it is at one moment, while it is in use", ask::backup),
+    own("restore", "writes such a copy back", ask::restore),
     own("keygen", "makes the cluster's key", ha_ctl::keygen),
     own("cluster", "makes a cluster, shows it, and says why it is as it is", ha_ctl::cluster),
     own("ha", "makes a target that survives the death of a machine", ha::main),
@@ -191,6 +193,7 @@ static COMMANDS: &[Command] = &[
     // For the node daemon and the demo alone, so that they have nothing to say about themselves.
     own(attach::helper::COMMAND, "", attach::helper::main),
     own(demo::init::COMMAND, "", demo::init::main),
+    own(clvm_backup::freeze::COMMAND, "", clvm_backup::freeze::main),
     own(gfs2_fs::forgetter::COMMAND, "", gfs2_fs::forgetter::main),
 ];
 

@@ -2,6 +2,7 @@
 //! `explain`, `provide`, `remote`, `restart`.
 
 mod attach;
+mod backup;
 mod common;
 mod devices;
 mod explain;
@@ -12,6 +13,7 @@ mod restart;
 mod status;
 
 pub use attach::{attach, detach};
+pub use backup::{backup, restore};
 pub use common::print_json;
 pub use devices::main as devices;
 pub use explain::main as explain;

@@ -14,6 +14,7 @@ mod verify;
 use std::ffi::OsString;
 
 use clap::{Parser, Subcommand};
+use clvm_backup::hex;
 
 use place::{Access, Units};
 
@@ -85,9 +86,4 @@ pub fn main(arguments: &[OsString]) -> i32 {
             1
         }
     }
-}
-
-/// Bytes of a checksum as digits.
-fn hex(bytes: &[u8]) -> String {
-    bytes.iter().map(|b| format!("{b:02x}")).collect()
 }

@@ -5,6 +5,7 @@
 
 mod admin;
 mod attached;
+mod backup;
 mod cases;
 mod client;
 mod cluster;
@@ -14,6 +15,7 @@ mod hostile;
 mod idle;
 mod initiator;
 mod lvs;
+mod monitoring;
 mod net;
 mod records;
 mod replica;
@@ -43,6 +45,9 @@ struct Cli {
     hardness: initiator::Hardness,
     #[command(flatten)]
     clusters: cluster::Options,
+    /// Also has the dashboard judged by Grafana's schema, which comes from npm
+    #[arg(long)]
+    grafana: bool,
     /// Only cases whose name contains one of these
     names: Vec<String>,
 }
@@ -86,9 +91,11 @@ fn run(cli: &Cli) -> Result<bool> {
         replica::all(&world, &cases);
         initiator::all(&world, cli.hardness, &cases);
         volumes::all(&world, cli.hardness.load_seconds, &cases);
+        backup::all(&world, &cases);
         cluster::all(&world.programs, &world.scratch, &cli.clusters, &cases)?;
         lvs::all(&world.programs, &world.scratch, &cli.clusters, &cases)?;
         tour::all(&world.scratch, cli.clusters.runs, &cases);
+        monitoring::all(&world.scratch, cli.grafana, &cases);
     }
     Ok(cases.finish())
 }
