@@ -3,7 +3,7 @@
 use std::fs::{self, File};
 use std::io;
 use std::os::fd::AsRawFd;
-use std::os::unix::fs::DirBuilderExt;
+use std::os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
@@ -83,11 +83,16 @@ impl Folder {
         fs::create_dir_all(&self.dir).with_context(|| self.dir.display().to_string())?;
         match fs::DirBuilder::new().mode(0o700).create(&self.own) {
             Err(e) if e.kind() == io::ErrorKind::AlreadyExists => {
+                // Whoever may write there chooses what the machines run.
+                let known = self.own.symlink_metadata().with_context(|| shown.to_string())?;
+                let is_ours = known.is_dir() && known.uid() == rustix::process::geteuid().as_raw();
+                ensure!(is_ours, "{shown} is a link, a file or another user's: choose another --dir");
                 let is_empty = fs::read_dir(&self.own).with_context(|| shown.to_string())?.next().is_none();
                 ensure!(
                     is_empty || self.is_used(),
                     "{shown} is there, and is no demo's: choose another --dir"
                 );
+                fs::set_permissions(&self.own, PermissionsExt::from_mode(0o700))?;
             }
             made => made.with_context(|| shown.to_string())?,
         }
@@ -135,5 +140,24 @@ impl Taken {
         fs::remove_file(self.folder.own.join(LOCK))?;
         self.folder.remove_if_empty();
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_folder_that_is_there_is_closed_to_others_and_a_link_is_refused() {
+        let dir = tempfile::tempdir().unwrap();
+        let (folder, other) = (Folder::of(dir.path()), dir.path().join("other"));
+        fs::create_dir(&other).unwrap();
+        std::os::unix::fs::symlink(&other, &folder.own).unwrap();
+        assert!(folder.take().unwrap_err().to_string().contains("is a link"));
+        fs::remove_file(&folder.own).unwrap();
+        fs::rename(&other, &folder.own).unwrap();
+        fs::set_permissions(&folder.own, PermissionsExt::from_mode(0o777)).unwrap();
+        let _taken = folder.take().unwrap();
+        assert_eq!(folder.own.metadata().unwrap().mode() & 0o777, 0o700);
     }
 }
