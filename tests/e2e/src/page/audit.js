@@ -1,0 +1,48 @@
+// What is wrong with the page as it stands: the body of a function.
+
+const faults = [];
+const visible = (selector) => [...document.querySelectorAll(selector)].filter((element) => element.checkVisibility());
+const blame = (element, fault) => faults.push(`${fault}: ${element.outerHTML.slice(0, 200)}`);
+
+const width = document.documentElement.clientWidth;
+if (document.documentElement.scrollWidth > width) faults.push(`it is ${document.documentElement.scrollWidth} px wide, in a window of ${width}`);
+for (const box of visible('.card, #verdict, #login, dialog, dialog .body')) {
+  if (box.scrollWidth > box.clientWidth + 1 || box.getBoundingClientRect().right > width) blame(box, 'too wide');
+}
+
+for (const control of visible('a, button, input, select, progress, [role]:not([role=alert], [role=status])')) {
+  const name = control.ariaLabel || control.getAttribute('aria-labelledby') || control.labels?.[0]?.innerText || control.innerText;
+  if (!name?.trim()) blame(control, 'no name');
+}
+for (const state of visible('.state, .status')) {
+  if (!state.querySelector('.mark') || !state.innerText.trim()) blame(state, 'told by its colour alone');
+}
+
+const leak = document.body.innerText.match(/.*(\bundefined\b|\bNaN\b|\bInfinity\b|\[object ).*/);
+if (leak) faults.push(`a value of the script is shown: ${leak[0]}`);
+for (const element of document.querySelectorAll('main img:not([src="icon.svg"]), dialog img, body script, a[href^="javascript"]')) {
+  blame(element, 'a name has become markup');
+}
+
+// WCAG 2.2, 1.4.3. A canvas turns any notation of a colour into its three numbers.
+const canvas = new OffscreenCanvas(1, 1).getContext('2d', { willReadFrequently: true });
+const luminances = new Map();
+function luminance(colour) {
+  if (!luminances.has(colour)) {
+    canvas.fillStyle = colour;
+    canvas.fillRect(0, 0, 1, 1);
+    const linear = [...canvas.getImageData(0, 0, 1, 1).data].map((byte) => byte / 255).map((part) => (part <= 0.04045 ? part / 12.92 : ((part + 0.055) / 1.055) ** 2.4));
+    luminances.set(colour, 0.2126 * linear[0] + 0.7152 * linear[1] + 0.0722 * linear[2]);
+  }
+  return luminances.get(colour);
+}
+function ground(element) {
+  const colour = getComputedStyle(element).backgroundColor;
+  return colour === 'rgba(0, 0, 0, 0)' ? ground(element.parentElement) : colour;
+}
+for (const element of visible('body *')) {
+  if (![...element.childNodes].some((node) => node instanceof Text && node.data.trim())) continue;
+  const [a, b] = [getComputedStyle(element).color, ground(element)].map((colour) => luminance(colour) + 0.05);
+  if (Math.max(a / b, b / a) < 4.5) blame(element, 'too little contrast');
+}
+return faults.slice(0, 10);
