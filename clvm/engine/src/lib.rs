@@ -13,7 +13,9 @@
 pub mod api;
 mod clerk;
 mod commit;
+pub mod copy;
 mod devices;
+pub mod digits;
 mod exchange;
 mod group;
 mod growth;

@@ -1,16 +1,24 @@
 //! Commands that ask the node daemon: `plinth status`, `devices`, `attach`, `detach`, `multipath`,
-//! `explain`.
+//! `explain`, `provide`, `remote`, `restart`.
 
 mod attach;
+mod backup;
 mod common;
 mod devices;
 mod explain;
 mod multipath;
+mod provide;
+mod remotes;
+mod restart;
 mod status;
 
 pub use attach::{attach, detach};
+pub use backup::{backup, restore};
 pub use common::print_json;
 pub use devices::main as devices;
 pub use explain::main as explain;
 pub use multipath::main as multipath;
+pub use provide::main as provide;
+pub use remotes::main as remote;
+pub use restart::main as restart;
 pub use status::main as status;

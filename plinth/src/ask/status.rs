@@ -75,6 +75,9 @@ pub(super) fn evicted_text(evicted: &Evicted) -> String {
 fn show(s: &Status) -> String {
     let up = duration_text(s.uptime_s);
     let mut text = format!("plinthd {}, pid {}, root {}, up {up}\n", s.version, s.pid, s.root);
+    if super::restart::is_outdated(s.pid) {
+        text.push_str("Its program was replaced since it started: `plinth restart` runs the new one.\n");
+    }
     for e in &s.engines {
         let state = match &e.why {
             None => "running".to_owned(),
@@ -107,6 +110,9 @@ fn show(s: &Status) -> String {
     section(&mut text, "Disks", &s.disks, |d| {
         let usable = d.paths.iter().filter(|p| p.is_usable()).count();
         format!("{} {}, {usable} of {} paths", d.device, size::text(d.size_bytes), d.paths.len())
+    });
+    section(&mut text, "Remote disks", &s.remotes, |r| {
+        format!("{} {}", r.names.join(" = "), size::text(r.size_bytes))
     });
     section(&mut text, "Attached", &s.attachments, |a| {
         let how = serde_json::to_value(a.backend).ok();
