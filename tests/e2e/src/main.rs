@@ -17,6 +17,7 @@ mod initiator;
 mod lvs;
 mod monitoring;
 mod net;
+mod page;
 mod records;
 mod replica;
 mod storage;
@@ -95,6 +96,7 @@ fn run(cli: &Cli) -> Result<bool> {
         cluster::all(&world.programs, &world.scratch, &cli.clusters, &cases)?;
         lvs::all(&world.programs, &world.scratch, &cli.clusters, &cases)?;
         tour::all(&world.scratch, cli.clusters.runs, &cases);
+        page::all(&world.scratch, &cases);
         monitoring::all(&world.scratch, cli.grafana, &cases);
     }
     Ok(cases.finish())
