@@ -1,0 +1,19 @@
+# The machines of docs/tour.md. Names are the machines' host names; all variables are in roles/plinth/defaults/main.yml.
+plinth:
+  vars:
+    ansible_user: root
+    # Two free addresses of the nodes' subnet.
+    plinth_site_address: 192.0.2.80
+    plinth_site_source: 192.0.2.81
+    # plinth_package: /path/to/plinth_0.1.0-1_amd64.deb
+    # plinth_page_password: "{{ vault_plinth_page_password }}"
+  children:
+    plinth_storage:
+      hosts:
+        san1: {ansible_host: 192.0.2.10}
+    plinth_nodes:
+      hosts:
+        web1: {ansible_host: 192.0.2.11}
+        web2: {ansible_host: 192.0.2.12}
+        web3: {ansible_host: 192.0.2.13}
+        web4: {ansible_host: 192.0.2.14}

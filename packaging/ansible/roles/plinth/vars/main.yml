@@ -1,0 +1,6 @@
+plinth_first: "{{ groups.plinth_nodes[0] }}"
+plinth_san: "{{ groups.plinth_storage[0] }}"
+plinth_portal: "{{ hostvars[plinth_san].plinth_own_address }}"
+plinth_is_node: "{{ inventory_hostname in groups.plinth_nodes }}"
+plinth_key: "{{ '/etc/cluster/key' if plinth_is_node else '/etc/cluster/keys/' ~ plinth_cluster }}"
+plinth_record: "plinth iscsiadm -m node -T {{ plinth_target | quote }} -p {{ plinth_portal }}"
