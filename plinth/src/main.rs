@@ -15,7 +15,6 @@ macro_rules! eprintln {
 
 mod arguments;
 mod ask;
-mod demo;
 mod ha;
 mod iscsi;
 mod links;
@@ -60,6 +59,7 @@ static COMMANDS: &[Command] = &[
     own("devices", "the node's devices", ask::devices),
     own("attach", "makes a block device of this machine out of one of them", ask::attach),
     own("detach", "takes it away again", ask::detach),
+    own("remote", "NBD exports and images of Ceph as devices of the node", ask::remote),
     own("multipath", "disks of the initiator with their paths", ask::multipath),
     own("explain", "what stands behind a device, and why its requests wait", ask::explain),
     own("provide", "waits until a device can be mounted, while the machine starts", ask::provide),
@@ -183,10 +183,16 @@ static COMMANDS: &[Command] = &[
     own(BALANCER, "the load balancer, also as `plinth lvs status`, `explain` and so on", lvs_ctl::lvs),
     own("web", "where the page that shows the SAN is, and who may see it", web::main),
     own("unit", "logical units whose reservations the cluster remembers", unit::main),
-    own("demo", "a target with a disk, in a folder of its own", demo::main),
+    own("demo", "a target with a disk, or a whole cluster, on this machine", demo::main),
+    own(
+        "import",
+        "takes over the configuration of LIO, tgt, DRBD, RHCS, heartbeat or pacemaker",
+        import::main,
+    ),
     own("links", "makes a link for each command in a directory", links::main),
-    // For the node daemon alone, so that it has nothing to say about itself.
+    // For the node daemon and the demo alone, so that they have nothing to say about themselves.
     own(attach::helper::COMMAND, "", attach::helper::main),
+    own(demo::init::COMMAND, "", demo::init::main),
     own(clvm_backup::freeze::COMMAND, "", clvm_backup::freeze::main),
     own(gfs2_fs::forgetter::COMMAND, "", gfs2_fs::forgetter::main),
 ];

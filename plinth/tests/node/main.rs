@@ -8,6 +8,8 @@ mod cluster;
 mod disks;
 mod fenced;
 mod life;
+mod restart;
 mod rig;
 mod split;
 mod volumes;
+mod web;

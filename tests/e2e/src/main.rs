@@ -15,10 +15,12 @@ mod hostile;
 mod idle;
 mod initiator;
 mod lvs;
+mod monitoring;
 mod net;
 mod records;
 mod replica;
 mod storage;
+mod tour;
 mod volumes;
 mod worker;
 
@@ -43,6 +45,9 @@ struct Cli {
     hardness: initiator::Hardness,
     #[command(flatten)]
     clusters: cluster::Options,
+    /// Also has the dashboard judged by Grafana's schema, which comes from npm
+    #[arg(long)]
+    grafana: bool,
     /// Only cases whose name contains one of these
     names: Vec<String>,
 }
@@ -89,6 +94,8 @@ fn run(cli: &Cli) -> Result<bool> {
         backup::all(&world, &cases);
         cluster::all(&world.programs, &world.scratch, &cli.clusters, &cases)?;
         lvs::all(&world.programs, &world.scratch, &cli.clusters, &cases)?;
+        tour::all(&world.scratch, cli.clusters.runs, &cases);
+        monitoring::all(&world.scratch, cli.grafana, &cases);
     }
     Ok(cases.finish())
 }

@@ -6,12 +6,14 @@
 //! The binary's subcommands are the rounds: see `plinth-interop --help` and CONTRIBUTING.md.
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 
+pub mod backends;
 pub mod cases;
 pub mod command;
 pub mod conformance;
 pub mod drbd;
 pub mod drbd_kernel;
 pub mod gfs2;
+pub mod import;
 pub mod initiator;
 pub mod interrupt;
 pub mod iscsiadm;

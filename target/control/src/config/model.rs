@@ -1,12 +1,13 @@
 //! Options and blocks to targets, with every value checked where it stands.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
 use super::tree::{Block, Entry, Setting};
 use super::words::{address, addresses, login, number, on_off, size, value, words, yes_no};
 use super::{At, ConfigError};
 use crate::parameters::LUN_DIRECTIVES;
+use crate::reach::{Mapping, OTHERS, Sight};
 use crate::{
     check_lun_options, check_lun_parameter, check_target_name, check_target_parameter, target_parameters,
 };
@@ -204,7 +205,10 @@ pub(super) fn build(entries: &[Entry]) -> Result<(TargetsConf, Vec<String>), Con
 /// Options of targets and units that stand outside of any: tgt-admin passes over them. Not those that keep somebody out: who
 /// wrote such a one would take a target for closed that is open.
 fn has_no_effect(name: &str) -> bool {
-    target_parameters().any(|n| n == name) || LUN_OPTIONS.contains(&name) || LUN_DIRECTIVES.contains(&name)
+    let is_known = target_parameters().any(|n| n == name)
+        || LUN_OPTIONS.contains(&name)
+        || LUN_DIRECTIVES.contains(&name);
+    is_known && !matches!(name, crate::reach::PORTALS | crate::reach::ACCOUNTS | "initiators")
 }
 
 fn check_tid(conf: &TargetsConf, target: &TargetConf) -> Result<(), ConfigError> {
@@ -555,12 +559,36 @@ fn stores(mut drafts: Vec<Draft<'_>>, shared: &UnitOptions) -> Result<Vec<StoreC
         };
         result.push(store(draft, lun, options)?);
     }
+    check_mappings(&result)?;
     Ok(result)
 }
 
-/// A relative path begins at the directory of the file that names it. A null store has no file.
-fn resolve(draft: &Draft<'_>, null: bool) -> Result<String, ConfigError> {
-    if null || draft.path.is_empty() || draft.path.starts_with('/') {
+/// No initiator sees two units under one number.
+fn check_mappings(stores: &[StoreConf]) -> Result<(), ConfigError> {
+    let mapping = |s: &StoreConf| Mapping::parse(s.parameter("initiators").unwrap_or(OTHERS), s.lun);
+    let mappings: Vec<Mapping> = stores.iter().map(|s| mapping(s).unwrap_or_default()).collect();
+    for initiator in mappings.iter().flat_map(Mapping::initiators).collect::<BTreeSet<_>>() {
+        let mut taken = BTreeMap::new();
+        for (store, mapping) in stores.iter().zip(&mappings) {
+            let Some(Sight { lun, .. }) = mapping.sight(initiator) else { continue };
+            if let Some(other) = taken.insert(lun, &store.at) {
+                let text = format!("{initiator} sees the unit at {other} as LUN {lun} already");
+                return Err(ConfigError::new(&store.at, text));
+            }
+        }
+    }
+    Ok(())
+}
+
+/// Whether a store is a file or device of the machine: not null, not an image of Ceph, and nothing with a URI.
+fn is_file(path: &str, bs_type: Option<&Value>) -> bool {
+    let is_other = bs_type.is_some_and(|v| v.text == "null" || v.text == "rbd");
+    !is_other && (path.starts_with('/') || !(path.starts_with("rbd:") || path.contains("://")))
+}
+
+/// A relative path begins at the directory of the file that names it.
+fn resolve(draft: &Draft<'_>, is_file: bool) -> Result<String, ConfigError> {
+    if !is_file || draft.path.is_empty() || draft.path.starts_with('/') {
         return Ok(draft.path.clone());
     }
     let base = draft.at.file.parent().unwrap_or(Path::new(""));
@@ -575,11 +603,11 @@ fn store(draft: &Draft<'_>, lun: u64, mut options: UnitOptions) -> Result<StoreC
         return Err(ConfigError::new(draft.at, "a path with a comma cannot be passed to the daemon"));
     }
     let yes = |v: &Value| v.text == "yes";
-    let null = options.single.get("bs-type").is_some_and(|v| v.text == "null");
+    let is_file = is_file(&draft.path, options.single.get("bs-type"));
     let parameters =
         LUN_DIRECTIVES.iter().filter_map(|name| Some((*name, options.single.remove(name)?))).collect();
     let store = StoreConf {
-        path: resolve(draft, null)?,
+        path: resolve(draft, is_file)?,
         at: draft.at.clone(),
         direct: draft.direct,
         lun,
@@ -600,6 +628,11 @@ fn store(draft: &Draft<'_>, lun: u64, mut options: UnitOptions) -> Result<StoreC
 }
 
 impl StoreConf {
+    /// Whether it is a file or device of this machine. Of others only the daemon can tell whether they are there.
+    pub fn is_file(&self) -> bool {
+        !self.path.is_empty() && is_file(&self.path, self.bs_type.as_ref())
+    }
+
     /// The backing store's options. Where the device may be in use (said here, or `forced`), the daemon is told.
     pub fn backing_options(&self, forced: bool) -> Option<String> {
         let own = self.bsopts.as_ref().map(|v| v.text.clone());

@@ -11,6 +11,7 @@ mod drbd_peer;
 mod drbd_wire;
 mod edits;
 mod gfs2;
+mod import;
 mod initiator;
 mod ipvsadm;
 mod kept;
@@ -33,6 +34,7 @@ mod snapshot;
 mod text;
 mod unit;
 mod vrrp;
+mod web;
 
 use crate::Target;
 
@@ -55,14 +57,19 @@ pub const TARGETS: &[Target] = &[
     control::TARGET,
     edits::TARGET,
     pcs::TARGET,
+    import::TARGET,
     ipvsadm::TARGET,
     qdisk::TARGET,
     vrrp::TARGET,
+    web::REQUEST,
+    web::REPORT,
     kept::TARGET,
     snapshot::TARGET,
     kernel::FUSE,
     kernel::NETLINK,
     kernel::NBD,
+    kernel::NBD_SERVER,
+    kernel::REMOTE_NAME,
     nodes::LINK,
     nodes::STREAM,
     nodes::MEMBERSHIP,
