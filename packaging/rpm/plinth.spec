@@ -13,7 +13,7 @@ Requires: findutils, grep
 Requires: (alternatives or update-alternatives)
 Requires(post): grep, (alternatives or update-alternatives), (shadow-utils or shadow)
 Recommends: (iproute or iproute2), kmod, nftables
-Suggests: bash-completion, librbd1
+Suggests: ansible-core, bash-completion, librbd1
 
 %description
 @DESCRIPTION@
