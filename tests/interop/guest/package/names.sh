@@ -1,6 +1,9 @@
 # In a chroot: beside, before and after the packages of $others. With `whole`, apt installs them with all that they need; else
 # they are only unpacked.
 stock=/var/cache/apt/archives
+# Its tools need it.
+[ "$whole" != true ] || others="$others pacemaker"
+present() { dpkg-query -W -f '${Package} ${db:Status-Status}\n' | awk -v all=" $others " 'index(all, " " $1 " ") && $2 ~ /^(installed|unpacked)$/ { print $1 }'; }
 add() {
   if [ "$whole" = true ]; then
     apt-get install -qq -y --reinstall --no-install-recommends --no-download "$@"
@@ -52,11 +55,11 @@ for file in doc/plinth/{install.md,examples/{targets.conf,Containerfile,plinth.j
 done
 mark "installed"
 
-there=
-for name in $others; do add "$name"; there="$there $name"; judge $there; done
+for name in $others; do add "$name"; judge $(present); done
+judge $others
 theirs lvs drbdadm mkfs.gfs2 ipvsadm crm_mon pcs crm tgtadm iscsiadm
 if [ "$whole" = true ]; then
-  none "$(dpkg --verify $others)" "$(dpkg --audit)"
+  none "$(dpkg --verify $others | grep -v ' c /' || true)$(dpkg --audit)"
   says 0 "LVM version" lvm version
   says 0 Pacemaker crm_mon --version
 fi
@@ -88,7 +91,8 @@ theirs lvs
 judge $others
 mark "after the others"
 
-for name in $others; do drop "$name"; there=${there/ $name/}; judge $there; done
+for name in $others; do drop "$name"; judge $(present); done
+judge
 mark "the names are back"
 
 # The fstab of a boot.

@@ -60,6 +60,8 @@ impl Container {
             self.buildah()
                 .args(["from", "--pull-never", &option, "--name", name, "localhost/plinth"])
                 .success()?;
+            // buildah would mount a folder of its own there, and not ours.
+            self.buildah().args(["config", "--volume=/var/lib/plinth-", name]).success()?;
         }
         Ok(())
     }
