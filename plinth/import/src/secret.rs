@@ -9,7 +9,7 @@ const MASK: &str = "********";
 
 /// Each leaves its first group, and takes the rest for a secret.
 static RULES: LazyLock<Vec<Regex>> = LazyLock::new(|| {
-    let name = r"[\w.-]*(?:pass|pwd|secret|community|credential|accounts|api_?key|access_?key|auth_?key|[_-]token|token[_-])[\w.-]*";
+    let name = r"[\w.-]*(?:pass|pwd|secret|community|credential|accounts|api_?key|cephx_key|access_?key|auth_?key|[_-]token|token[_-])[\w.-]*";
     let rules = [
         // targets.conf: the user stays.
         r#"(?im)^([ \t#]*(?:(?:incoming|outgoing)(?:discovery)?user|account)[ \t=]+["']?[^\s"']+["']?[ \t]+)\S[^\r\n]*"#.to_owned(),

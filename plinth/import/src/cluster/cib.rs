@@ -14,8 +14,6 @@ use crate::plan::Plan;
 const NODES_MAX: u32 = 1_000_000;
 /// Elements that are begun and not ended; the parser recurses.
 const DEPTH_MAX: usize = 64;
-/// Agents of daemons that are a part of plinthd.
-const NOT_NEEDED: [&str; 3] = ["ocf:heartbeat:lvmlockd", "ocf:heartbeat:clvm", "ocf:lvm2:clvmd"];
 /// Agents that need attributes of nodes, or notifications, whatever their parameters are.
 const UNFIT: [&str; 6] = ["ping", "pingd", "galera", "redis", "remote", "ethmonitor"];
 /// Meta attributes without which a resource would be touched, or run, where it was not to.
@@ -381,14 +379,9 @@ impl<'a> Reader<'a, '_> {
             }
             return None;
         }
-        if NOT_NEEDED.contains(&agent.as_str()) {
-            self.needless.insert(id(node).into());
-            self.builder.plan.changed(format!(
-                "{} is left out with its constraints: plinthd does what {kind} did",
-                id(node)
-            ));
-            return None;
-        }
+        let new = super::agents::replaced(id(node), &agent, value(&parameters, "fstype"), self.builder.plan);
+        parameters.retain(|_| new.is_none_or(|(_, keeps)| keeps));
+        let agent = new.map_or(agent, |(new, _)| new.into());
         let element = primitive(id(node), &agent, &parameters);
         let allowed = match class == "ocf" && UNFIT.contains(&kind) {
             true => Err(format!("{agent} needs attributes of nodes or notifications, which there are not")),

@@ -1,8 +1,9 @@
 //! Commands of pcs, as `pcs config --output-format=cmd` and its like print them. They change the new file, and nothing is run.
 
 use super::build::{Builder, PIECES_MAX};
-use super::stonith;
+use super::{agents, stonith};
 use crate::input::Input;
+use crate::plan::Plan;
 
 /// Without the copy of the CIB that it works on, and what ends a command for a shell.
 fn plain(mut words: Vec<String>) -> Vec<String> {
@@ -22,6 +23,20 @@ fn plain(mut words: Vec<String>) -> Vec<String> {
     words
 }
 
+fn with_own_agent(mut words: Vec<String>, plan: &mut Plan) -> Vec<String> {
+    let [_, noun, verb, id, agent, rest @ ..] = &words[..] else { return words };
+    if noun != "resource" || verb != "create" {
+        return words;
+    }
+    let parameters = rest.iter().take_while(|word| word.contains('=')).count();
+    let fstype = rest.iter().find_map(|word| word.strip_prefix("fstype="));
+    if let Some((new, keeps)) = agents::replaced(id, agent, fstype, plan) {
+        words[4] = new.into();
+        words.drain(5..5 + if keeps { 0 } else { parameters });
+    }
+    words
+}
+
 pub fn convert(input: &Input, builder: &mut Builder<'_>) -> Result<(), String> {
     let commands = ha_pcs::commands(&input.text).map_err(|why| format!("{}: {why}", input.name))?;
     if commands.len() > PIECES_MAX {
@@ -29,7 +44,7 @@ pub fn convert(input: &Input, builder: &mut Builder<'_>) -> Result<(), String> {
     }
     let mut is_whole = true;
     for (line, words) in commands {
-        let (at, words) = (format!("{}:{line}", input.name), plain(words));
+        let (at, words) = (format!("{}:{line}", input.name), with_own_agent(plain(words), builder.plan));
         match words.iter().map(String::as_str).collect::<Vec<_>>()[..] {
             ["pcs", "cluster", "cib" | "cib-push", ..] | ["cp", ..] => {}
             ["pcs", "stonith", "create", id, agent, ref rest @ ..] => {

@@ -121,7 +121,7 @@ pub fn convert(input: &Input, fails_back: bool, builder: &mut Builder<'_>) -> Re
 fn group(builder: &mut Builder<'_>, id: &str, node: &str, words: &[&str], at: &str) -> Result<(), String> {
     let (mut is_whole, mut replicas) = (true, Vec::new());
     for word in words {
-        if let Some(resource) = word.strip_prefix("drbddisk::") {
+        if let Some(resource) = word.strip_prefix("drbddisk::").or(word.strip_prefix("datadisk::")) {
             replicas.push(replica(builder, resource)?);
             continue;
         }

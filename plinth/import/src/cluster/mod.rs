@@ -1,5 +1,6 @@
 //! Clusters of RHCS, heartbeat and corosync with pacemaker as cluster.conf.
 
+mod agents;
 mod build;
 mod cib;
 mod commands;
@@ -194,6 +195,10 @@ fn resource_agents(draft: &Draft, rm: &ha_conf::rm::Rm, machine: &Machine, plan:
         plan.to_do(format!(
             "keep rgmanager's /usr/share/cluster/{element}.sh on all nodes: Plinth does not bring it"
         ));
+    }
+    for resource in within(draft.rm()) {
+        let implementation = resource.children().find_map(|child| child.get("implementation"));
+        agents::look_at(resource.id(), resource.text("agent"), implementation, machine, plan);
     }
     for agent in
         within(draft.rm()).iter().filter_map(|resource| resource.get("agent")).filter(|_| machine.is_real)

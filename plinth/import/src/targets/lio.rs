@@ -8,13 +8,15 @@ use target_control::config::ALLOW_IN_USE;
 use target_control::{check_target_name, check_target_parameter};
 
 use super::text::{Conf, Target, Unit, set};
-use super::{lio_access, look_at};
+use super::{ceph, lio_access, look_at};
 use crate::Machine;
 use crate::input::Input;
 use crate::plan::Plan;
 
 type Map = BTreeMap<String, Value>;
 
+/// The product of all units of tcmu-runner.
+const TCMU: &str = "TCMU device";
 /// Keys of iSCSI with LIO's defaults: where nobody has chosen another value, the target chooses.
 const KEYS: [(&str, &str); 12] = [
     ("HeaderDigest", ""),
@@ -61,6 +63,8 @@ struct Object {
     name: String,
     plugin: String,
     dev: String,
+    /// Of a `user` object: its handler, and what that opens.
+    config: String,
     wwn: String,
     size: Option<u64>,
     write_back: Value,
@@ -268,7 +272,11 @@ impl Object {
         flag(self.attributes.get(attribute)) == Some(true)
     }
 
-    fn unit(&self, lun: &Lun, what: &str, plan: &mut Plan) -> Result<Unit, String> {
+    /// The unit with its medium, and the name that LIO has for its kind.
+    fn store(&self, what: &str, plan: &mut Plan) -> Result<(Unit, &'static str), String> {
+        if let Some(config) = self.config.strip_prefix("rbd/").filter(|_| self.plugin == "user") {
+            return Ok((ceph::of_tcmu(config, what, plan)?, TCMU));
+        }
         let mut unit = Unit { path: self.dev.clone(), ..Unit::default() };
         let options = &mut unit.options;
         let model = match self.plugin.as_str() {
@@ -283,17 +291,34 @@ impl Object {
                 set(options, "bsoflags", "direct");
                 "IBLOCK"
             }
-            other => return Err(format!("{} is {other}; files and block devices can be units", self.path())),
+            other => {
+                return Err(format!(
+                    "{} is {other}; files, block devices and images of Ceph can be units",
+                    self.path()
+                ));
+            }
         };
         if !self.dev.starts_with('/') || self.dev.contains(',') {
             return Err(format!("{} needs a whole path without a comma", self.path()));
         }
+        Ok((unit, model))
+    }
+
+    fn unit(&self, lun: &Lun, what: &str, plan: &mut Plan) -> Result<Unit, String> {
+        let (mut unit, model) = self.store(what, plan)?;
+        let options = &mut unit.options;
+        // tcmu-runner answers INQUIRY in the kernel's place.
+        let is_tcmu = model == TCMU;
         // The kernel keeps 15 characters of the name.
         let alias = self.name.chars().take(15).collect::<String>();
-        let model = if self.is("emulate_model_alias") { &alias } else { model };
-        [("vendor_id", "LIO-ORG"), ("product_id", model), ("product_rev", "4.0")]
-            .iter()
-            .for_each(|(name, value)| set(options, name, *value));
+        let model = if self.is("emulate_model_alias") && !is_tcmu { &alias } else { model };
+        [
+            ("vendor_id", "LIO-ORG"),
+            ("product_id", model),
+            ("product_rev", if is_tcmu { "0002" } else { "4.0" }),
+        ]
+        .iter()
+        .for_each(|(name, value)| set(options, name, *value));
         if self.wwn.is_empty() {
             plan.changed(format!(
                 "{what} has no wwn, so LIO gave it another one at each start: it gets one that stays"
@@ -303,7 +328,7 @@ impl Object {
             let digits: String = self.wwn.chars().filter(char::is_ascii_hexdigit).take(25).collect();
             set(options, "naa", format!("6001405{:0<25}", digits.to_ascii_lowercase()));
             set(options, "scsi_sn", &self.wwn);
-            set(options, "scsi_id", format!("{model}:{}", self.wwn));
+            set(options, "scsi_id", if is_tcmu { self.wwn.clone() } else { format!("{model}:{}", self.wwn) });
         }
         options.extend(text(&self.attributes, "block_size").map(|bytes| ("block-size".into(), bytes)));
         let group = self.alua_tpgs.iter().find(|group| text(group, "name") == lun.alua_tg_pt_gp_name);

@@ -1,6 +1,7 @@
 //! Targets of LIO and tgt as targets.conf. LIO's are a file of their own, which targets.conf includes; tgt's stay where they are, with
 //! what tgt derived written out.
 
+mod ceph;
 mod lio;
 mod lio_access;
 mod text;

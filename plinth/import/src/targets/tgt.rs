@@ -9,7 +9,7 @@ use target_control::{SavedLun, SavedTarget, reach};
 use target_ctl::texts::shown_targets;
 
 use super::text::{Conf, Target, Unit, Users, logins, set};
-use super::{NO_PASSWORD, Overlay, look_at};
+use super::{NO_PASSWORD, Overlay, ceph, look_at};
 use crate::Machine;
 use crate::input::{Input, Kind, one};
 use crate::plan::Plan;
@@ -42,6 +42,9 @@ pub(super) fn convert(
         refused(&read.conf, plan);
         let is_dump = input.kind == Kind::TgtDump && !input.is_at(main);
         for (name, mut target) in numbered(&read.conf, is_dump) {
+            if is_dump {
+                ceph::find_in_dump(input, &name, &mut target, plan);
+            }
             if is_dump && shown.is_none() && !conf.targets.contains_key(&name) {
                 from_dump(&name, &mut target, machine, plan);
             }
@@ -261,6 +264,9 @@ fn conclude(name: &str, target: &mut Target, machine: &Machine, plan: &mut Plan)
         let what = format!("{name} LUN {lun}");
         if let Some(tid) = tid.filter(|_| !unit.options.contains_key("naa")) {
             identify(&what, unit, tid, *lun, plan);
+        }
+        if unit.options.get("bs-type").is_some_and(|store| store == "rbd") {
+            ceph::check(&what, unit, plan);
         }
         if !unit.options.contains_key("create")
             && unit.options.get("bs-type").is_none_or(|store| store == "aio" || store == "rdwr")

@@ -85,7 +85,7 @@ fn a_cib_is_fencing_resources_and_constraints() {
             "with-rsc-role=\"Master\"",
         ],
     );
-    assert!(!text.contains("locks") && !text.contains("Stopped"), "{text}");
+    assert!(text.contains("first=\"locks\" then=\"web\"") && !text.contains("Stopped"), "{text}");
 }
 
 #[test]
@@ -124,4 +124,37 @@ fn commands_of_pcs_change_the_new_file() {
     let (_, text) =
         cluster(&[&sample("corosync.conf"), &format!("{script}pcs constraint ticket add t a\n")], 3);
     has(&text, &["stop-all-resources=\"true\""]);
+}
+
+#[test]
+fn what_waited_for_clvmd_still_waits_for_what_that_waited_for() {
+    let resources = r#"<primitive id="below" class="ocf" provider="heartbeat" type="Dummy"/>
+        <clone id="locks-clone"><primitive id="locks" class="ocf" provider="heartbeat" type="clvm"/></clone>
+        <clone id="tree-clone"><primitive id="tree" class="ocf" provider="heartbeat" type="Filesystem"><instance_attributes id="t">
+          <nvpair id="t1" name="device" value="/dev/a/b"/><nvpair id="t2" name="directory" value="/b"/><nvpair id="t3" name="fstype" value="gfs2"/>
+        </instance_attributes></primitive></clone>"#;
+    let constraints = r#"<rsc_order id="one" first="below" then="locks-clone"/><rsc_order id="two" first="locks-clone" then="tree-clone"/>"#;
+    let commands = "pcs resource create below ocf:heartbeat:Dummy\n\
+        pcs resource create locks ocf:heartbeat:clvm with_cmirrord=true clone\n\
+        pcs resource create tree ocf:heartbeat:Filesystem device=/dev/a/b directory=/b fstype=gfs2 clone\n\
+        pcs constraint order below then locks-clone\npcs constraint order locks-clone then tree-clone\n";
+    for (_, text) in [cib([resources, constraints, ""], 0), cluster(&[&sample("corosync.conf"), commands], 0)]
+    {
+        has(
+            &text,
+            &[r#"id="locks" agent="ocf:pacemaker:controld""#, r#"id="tree" agent="ocf:plinth:Filesystem""#],
+        );
+        has(&text, &[r#"first="below""#, r#"then="locks-clone""#, r#"first="locks-clone""#]);
+        assert!(!text.contains("cmirrord"), "{text}");
+    }
+}
+
+#[test]
+fn a_target_that_stays_the_old_one_is_named() {
+    let (said, text) = cluster(&[&sample("ha.cf"), "n1 datadisk::r0 192.0.2.8 tgt\n"], 0);
+    has(&said, &["group1-tgt still starts the old target"]);
+    has(&text, &["drbd_resource=\"r0\""]);
+    let target = r#"<primitive id="san" class="ocf" provider="heartbeat" type="iSCSITarget">
+        <instance_attributes id="s"><nvpair id="s1" name="implementation" value="lio-t"/></instance_attributes></primitive>"#;
+    has(&cib([target, "", ""], 0).0, &["san still drives the old target (lio-t)"]);
 }

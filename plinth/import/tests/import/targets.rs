@@ -125,3 +125,49 @@ fn disks_that_plinth_has_served_keep_their_names() {
     m.put("/var/lib/plinth/instance-id", "");
     has(&m.answer("", &["--yes"]).1, &["stays as it is", "No file has to change."]);
 }
+
+#[test]
+fn an_image_of_tcmu_runner_keeps_its_client_and_its_names() {
+    let with = |config: &'static str| {
+        move |saved: &mut serde_json::Value| {
+            saved["storage_objects"][2] = serde_json::json!({
+                "name": "public", "plugin": "user", "config": config, "size": 8388608, "hw_max_sectors": 128,
+                "wwn": "d41c6e08-1b9f-4a37-8c52-e0a7f3694b2d", "attributes": {"emulate_model_alias": 1}});
+            saved["targets"][1]["tpgs"][0]["luns"][0]["storage_object"] = "/backstores/user/public".into();
+        }
+    };
+    let (said, text) = lio(with("rbd/disks/vm1;osd_op_timeout=30;conf=/etc/ceph/far.conf;id=gate"), 0);
+    has(&said, &["osd_op_timeout", "ALL gateways"]);
+    has(&text, &["<backing-store disks/vm1>", "bs-type rbd", "bsopts \"conf=/etc/ceph/far.conf;id=gate\""]);
+    has(&text, &["\"TCMU device\"", "rev 0002", "scsi_id d41c6e08-", "naa 6001405d41c6e081b9f4a378c52e0a7f"]);
+    for config in ["rbd/vm1", "rbd/disks/vm1@old", "rbd/disks/vm1;id=a:shared=b", "glfs/a@b/c"] {
+        assert!(!lio(with(config), 3).1.contains("bs-type"), "{config}");
+    }
+}
+
+#[test]
+fn an_image_in_a_dump_is_no_file() {
+    let m = Machine::new();
+    has(
+        &m.import(&[&sample("dump").replace("/srv/z.img", "disks/z")], 3),
+        &["image of Ceph", "client.admin"],
+    );
+    has(
+        &m.text(TGT),
+        &[
+            "<backing-store disks/z>\n        lun 1\n        bs-type rbd",
+            "/srv/y.img>\n        lun 2\n        naa",
+        ],
+    );
+}
+
+#[test]
+fn a_key_of_ceph_is_neither_carried_over_nor_shown() {
+    let m = Machine::new();
+    let unit = "bs-type rbd\nbacking-store disks/z\nbsopts \"id=gate;cephx_key=SECRET==\"";
+    m.put(TGT, format!("<target iqn.2001-04.org.example:c>\n{unit}\n</target>\n"));
+    let (code, said) = m.answer("", &["--yes"]);
+    assert_eq!(code, 3, "{said}");
+    has(&said, &["cephx_key of bsopts is left out"]);
+    has(&m.text(TGT), &["bsopts \"id=gate\"\n"]);
+}

@@ -1,0 +1,52 @@
+//! Agents of the old cluster that drive what Plinth takes the place of.
+
+use crate::Machine;
+use crate::plan::Plan;
+use crate::targets::TARGETS_CONF;
+
+/// Agents of daemons that are a part of plinthd.
+const NOT_NEEDED: [&str; 3] = ["ocf:heartbeat:lvmlockd", "ocf:heartbeat:clvm", "ocf:lvm2:clvmd"];
+/// It does nothing here. A resource that has it keeps its constraints, by which others wait for what it waited for.
+const IDLE: &str = "ocf:pacemaker:controld";
+/// Init scripts and units of other targets.
+const TARGETS: [&str; 6] = ["tgt", "tgtd", "target", "iscsi-target", "iscsitarget", "rtslib-fb-targetctl"];
+
+/// The agent that takes the place of `agent`, and whether it keeps the parameters.
+pub fn replaced(
+    id: &str,
+    agent: &str,
+    fstype: Option<&str>,
+    plan: &mut Plan,
+) -> Option<(&'static str, bool)> {
+    if NOT_NEEDED.contains(&agent) {
+        plan.changed(format!(
+            "{id} is {IDLE}, which does nothing and keeps its constraints: plinthd does what {agent} did"
+        ));
+        return Some((IDLE, false));
+    }
+    if matches!(agent, "ocf:heartbeat:Filesystem" | "Filesystem") && fstype == Some("gfs2") {
+        plan.changed(format!(
+            "{id} is ocf:plinth:Filesystem: the stock agent would mount with the kernel's GFS2"
+        ));
+        return Some(("ocf:plinth:Filesystem", true));
+    }
+    None
+}
+
+/// Says where a resource that stays as it is would not be served by Plinth.
+pub fn look_at(id: &str, agent: &str, implementation: Option<&str>, machine: &Machine, plan: &mut Plan) {
+    let instead = "ocf:plinth:iSCSITarget and ocf:plinth:iSCSILogicalUnit have Plinth serve its disks";
+    match agent.split(':').collect::<Vec<_>>()[..] {
+        ["lsb" | "service" | "systemd", name] if TARGETS.contains(&name.trim_end_matches(".service")) => {
+            plan.to_do(format!("{id} still starts the old target ({name}); {instead}"));
+        }
+        ["ocf", "heartbeat", "iSCSITarget"] if implementation != Some("tgt") => plan.to_do(format!(
+            "{id} still drives the old target ({}); {instead}",
+            implementation.unwrap_or("whichever is installed")
+        )),
+        ["ocf", "heartbeat", "iSCSITarget"] if !machine.root.join(TARGETS_CONF).exists() => {
+            plan.to_do(format!("{id} needs an {TARGETS_CONF} on all nodes, which may be empty"));
+        }
+        _ => {}
+    }
+}

@@ -1,0 +1,79 @@
+//! Units on images of Ceph: tgt's `bs-type rbd`, and the handler rbd of LIO's tcmu-runner.
+
+use std::path::Path;
+
+use target_control::config::ALLOW_IN_USE;
+
+use super::text::{Target, Unit, set};
+use crate::input::Input;
+use crate::plan::Plan;
+
+/// What `bsopts` of an image may have.
+const OPTIONS: [&str; 6] = ["conf", "id", "cluster", "timeout", "shared", ALLOW_IN_USE];
+
+fn key(option: &str) -> &str {
+    option.split('=').next().unwrap_or_default().trim()
+}
+
+/// `config` is `POOL/IMAGE[;OPTION=VALUE]...`.
+pub(super) fn of_tcmu(config: &str, what: &str, plan: &mut Plan) -> Result<Unit, String> {
+    let mut words = config.split(';');
+    let image = words.next().unwrap_or_default();
+    let is_image = image.split('/').map(str::is_empty).eq([false, false]) && !image.contains('@');
+    if !is_image || config.contains([':', ',']) {
+        return Err("its config has to be rbd/POOL/IMAGE, without a colon, a comma or an @".into());
+    }
+    let (own, idle): (Vec<&str>, Vec<&str>) =
+        words.filter(|word| !word.is_empty()).partition(|word| ["conf", "id"].contains(&key(word)));
+    plan.idle("options of tcmu-runner have no effect", idle.into_iter().map(key));
+    let mut unit = Unit { path: image.into(), ..Unit::default() };
+    set(&mut unit.options, "bs-type", "rbd");
+    set(&mut unit.options, "thin_provisioning", "1");
+    unit.options.extend((!own.is_empty()).then(|| ("bsopts".into(), own.join(";"))));
+    plan.to_do(
+        "stop LIO and then tcmu-runner on ALL gateways of these images: they take the lock by blocklisting who has it",
+    );
+    check(what, &mut unit, plan);
+    Ok(unit)
+}
+
+/// A dump has no `bs-type`; tgtd's files have whole paths, and its images do not.
+pub(super) fn find_in_dump(dump: &Input, name: &str, target: &mut Target, plan: &mut Plan) {
+    let folder = dump.path.parent().unwrap_or(Path::new(""));
+    let stores =
+        dump.text.lines().filter_map(|line| line.trim().strip_prefix("backing-store")).map(str::trim);
+    let images: Vec<&str> = stores.filter(|path| !path.starts_with(['/', '.'])).collect();
+    for unit in target.units.values_mut() {
+        if let Some(image) = images.iter().find(|image| folder.join(image) == Path::new(&unit.path)) {
+            unit.path = (*image).into();
+            set(&mut unit.options, "bs-type", "rbd");
+            plan.changed(format!(
+                "{name}: {image} is no whole path, so in a dump it counts as an image of Ceph"
+            ));
+        }
+    }
+}
+
+/// Takes options away for which the daemon would refuse the unit, and says what the image needs.
+pub(super) fn check(what: &str, unit: &mut Unit, plan: &mut Plan) {
+    plan.to_do("install librbd1, and keep Ceph's configuration and keyring where they are");
+    let Some(options) = unit.options.remove("bsopts") else {
+        return plan.to_do(format!(
+            "{what} opens {} as client.admin of /etc/ceph/ceph.conf. If it had another client or cluster, by tgtadm's --bsopts (which tgtd does not show) or by CEPH_ARGS, give it `bsopts \"conf=PATH;id=ID\"`",
+            unit.path
+        ));
+    };
+    let (of_ceph, own) = options.split_at(options.find(':').unwrap_or(options.len()));
+    let (known, strange): (Vec<&str>, Vec<&str>) =
+        of_ceph.split(';').partition(|word| key(word).is_empty() || OPTIONS.contains(&key(word)));
+    for name in strange.into_iter().map(key) {
+        plan.lost(format!(
+            "{what}: {name} of bsopts is left out; keys belong into a keyring, and all else into ceph.conf"
+        ));
+    }
+    if known.iter().filter_map(|word| word.trim().strip_prefix("conf=")).any(|path| !path.starts_with('/')) {
+        plan.lost(format!("{what} cannot be opened until conf= of its bsopts is a whole path"));
+    }
+    let options = known.join(";") + own;
+    unit.options.extend((!options.is_empty()).then(|| ("bsopts".into(), options)));
+}
