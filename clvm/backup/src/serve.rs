@@ -27,7 +27,7 @@ const CHECK: Duration = Duration::from_secs(1);
 const LVM: Duration = Duration::from_secs(180);
 const SAID_BYTES_MAX: usize = 1000;
 
-fn cut(e: io::Error) -> Refused {
+fn cut(e: impl std::fmt::Display) -> Refused {
     Refused::new(format!("the command has gone: {e}"))
 }
 

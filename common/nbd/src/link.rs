@@ -134,10 +134,10 @@ impl Link {
 
     fn call_again(&mut self, now: Mono, why: String) {
         self.call_at = now + PAUSE;
-        let before = self.shared.condition().trouble.replace(why.clone());
-        if before.as_ref() != Some(&why) {
+        if self.shared.condition().trouble.as_ref() != Some(&why) {
             tracing::warn!("{}: {why}; connecting again", self.shared.name);
         }
+        self.shared.condition().trouble = Some(why);
     }
 
     fn call(&mut self, now: Mono) {

@@ -40,7 +40,7 @@ pub fn plan(inputs: &[Input], machine: &Machine, plan: &mut Plan) {
     }
     let own = own_hosts(configuration.clone(), machine.variables.get("__DRBD_NODE__").cloned());
     let own = own.map_err(|why| plan.error(why)).unwrap_or_default();
-    plan.to_do("on each node of DRBD, the secondary first: stop what uses the devices, then `drbdadm down all` with DRBD's own drbdadm, and `systemctl disable drbd`");
+    plan.ask_of_admin("on each node of DRBD, the secondary first: stop what uses the devices, then `drbdadm down all` with DRBD's own drbdadm, and `systemctl disable drbd`");
     for resource in &configuration.resources {
         let name = &resource.name;
         if let Some(why) = obstacle(resource) {
@@ -185,7 +185,7 @@ fn metadata(resource: &str, volume: &Volume, machine: &Machine, plan: &mut Plan)
         Err(e) => plan.lost(format!("{what}: {e}")),
         Ok((superblock, _)) if in_kernel => {
             plan.carried(format!("{what}: metadata v08, generation {:016X}", superblock.current));
-            plan.to_do(format!("{what} is IN USE by the kernel's DRBD: Plinth must not bring it up before the kernel has taken it down"));
+            plan.ask_of_admin(format!("{what} is IN USE by the kernel's DRBD: Plinth must not bring it up before the kernel has taken it down"));
         }
         Ok((superblock, _)) => state(&what, &superblock, plan),
     }

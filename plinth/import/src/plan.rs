@@ -72,7 +72,7 @@ impl Plan {
         self.note(Level::Lost, text.as_ref());
     }
 
-    pub fn to_do(&mut self, text: impl AsRef<str>) {
+    pub fn ask_of_admin(&mut self, text: impl AsRef<str>) {
         self.note(Level::ToDo, text.as_ref());
     }
 
@@ -118,7 +118,7 @@ impl Plan {
 
     /// A plan with an error is its errors alone: nothing else of it would come true.
     pub fn conclude(&mut self) {
-        std::mem::take(&mut self.starts).into_iter().for_each(|text| self.to_do(text));
+        std::mem::take(&mut self.starts).into_iter().for_each(|text| self.ask_of_admin(text));
         if self.has(Level::Error) {
             self.notes.retain(|(level, _)| *level == Level::Error);
             self.files.clear();

@@ -23,6 +23,8 @@ pub fn of(context: &Context, name: &str) -> Vec<String> {
 
 /// `name`, and all others by which the same remote disk was opened.
 pub fn spellings(name: String) -> Vec<String> {
-    let others = remote::find(&name).map(|disk| disk.view().names).unwrap_or_default();
-    others.into_iter().filter(|other| *other != name).chain([name.clone()]).collect()
+    let mut all = remote::find(&name).map(|disk| disk.view().names).unwrap_or_default();
+    all.retain(|other| *other != name);
+    all.push(name);
+    all
 }

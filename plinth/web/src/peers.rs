@@ -159,7 +159,7 @@ impl Peers {
     async fn call(&self, machine: &Listed) -> Result<Channel, String> {
         let (roster, port) = (self.roster(), self.station.options.peers.map_or(PEERS_PORT, |at| at.port()));
         let mut why = String::new();
-        for host in machine.hosts.iter().cloned() {
+        for host in machine.hosts.clone() {
             let addresses = aside(move || ha_engine::addresses_of(&host, port, PATIENCE)).await;
             for address in addresses.map_err(|e| why = e).unwrap_or_default().into_iter().take(ADDRESSES_MAX)
             {

@@ -80,7 +80,7 @@ pub fn router(site: Arc<Site>) -> Router {
 }
 
 /// Those who have not logged in are not told where files are.
-fn no_users(why: String) -> Refusal {
+fn no_users(why: impl std::fmt::Display) -> Refusal {
     tracing::error!("web: nobody can log in: {why}");
     Refusal::Unavailable("the file of users cannot be read; the daemon's log says why".into())
 }

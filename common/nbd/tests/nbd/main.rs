@@ -1,4 +1,5 @@
 //! The client against a server in memory that forgets, delays and lies.
+#![allow(clippy::unwrap_used)]
 
 mod handshake;
 mod world;

@@ -38,14 +38,14 @@ pub fn look_at(id: &str, agent: &str, implementation: Option<&str>, machine: &Ma
     let instead = "ocf:plinth:iSCSITarget and ocf:plinth:iSCSILogicalUnit have Plinth serve its disks";
     match agent.split(':').collect::<Vec<_>>()[..] {
         ["lsb" | "service" | "systemd", name] if TARGETS.contains(&name.trim_end_matches(".service")) => {
-            plan.to_do(format!("{id} still starts the old target ({name}); {instead}"));
+            plan.ask_of_admin(format!("{id} still starts the old target ({name}); {instead}"));
         }
-        ["ocf", "heartbeat", "iSCSITarget"] if implementation != Some("tgt") => plan.to_do(format!(
+        ["ocf", "heartbeat", "iSCSITarget"] if implementation != Some("tgt") => plan.ask_of_admin(format!(
             "{id} still drives the old target ({}); {instead}",
             implementation.unwrap_or("whichever is installed")
         )),
         ["ocf", "heartbeat", "iSCSITarget"] if !machine.root.join(TARGETS_CONF).exists() => {
-            plan.to_do(format!("{id} needs an {TARGETS_CONF} on all nodes, which may be empty"));
+            plan.ask_of_admin(format!("{id} needs an {TARGETS_CONF} on all nodes, which may be empty"));
         }
         _ => {}
     }

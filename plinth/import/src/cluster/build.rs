@@ -78,7 +78,7 @@ pub struct Builder<'a> {
 }
 
 impl<'a> Builder<'a> {
-    pub fn new(members: Members, machine: &'a Machine, plan: &'a mut Plan) -> Result<Self, String> {
+    pub fn new(members: &Members, machine: &'a Machine, plan: &'a mut Plan) -> Result<Self, String> {
         if members.nodes.is_empty() {
             return Err("no file names the cluster's nodes: give the CIB as well".into());
         }

@@ -90,7 +90,7 @@ fn make(inputs: &[Input], machine: &Machine, plan: &mut Plan) -> Result<(), Stri
         _ => return Ok(()),
     };
     document.iter().for_each(|document| cib::complete(document, &mut members, plan));
-    let mut builder = Builder::new(members, machine, plan)?;
+    let mut builder = Builder::new(&members, machine, plan)?;
     heartbeat.iter().for_each(|heartbeat| heartbeat.fence(&mut builder));
     match (&document, commands, haresources) {
         (Some(document), ..) => cib::convert(document, &mut builder)?,
@@ -167,18 +167,18 @@ fn conclude(
         .iter()
         .flatten()
         .for_each(|problem| plan.changed(placed(problem)));
-    plan.to_do(format!("stop the old cluster on ALL nodes, and disable it ({old}): two managers would start each service twice"));
+    plan.ask_of_admin(format!("stop the old cluster on ALL nodes, and disable it ({old}): two managers would start each service twice"));
     let agents = ha_conf::check_agents(&text, |parameters| {
         machine.fence_agent(parameters.get("agent").map_or("", String::as_str))
     });
     file.warnings
         .iter()
         .chain(&agents)
-        .for_each(|problem| plan.to_do(format!("fencing: {}", problem.message)));
+        .for_each(|problem| plan.ask_of_admin(format!("fencing: {}", problem.message)));
     resource_agents(&draft, &services.rm, machine, plan);
     let key =
         if machine.root.join("/etc/cluster/key").exists() { "" } else { "`plinth keygen` on one node; " };
-    plan.to_do(format!("{key}copy /etc/cluster/key and /etc/cluster/cluster.conf to all other nodes"));
+    plan.ask_of_admin(format!("{key}copy /etc/cluster/key and /etc/cluster/cluster.conf to all other nodes"));
     plan.at_last("start plinthd on all nodes, and try `plinth fence --drill`");
     plan.write(path, text);
     Ok(())
@@ -192,7 +192,7 @@ fn resource_agents(draft: &Draft, rm: &ha_conf::rm::Rm, machine: &Machine, plan:
         .map(|definition| &definition.element)
         .filter(|element| !BUILT_IN.contains(&element.as_str()))
     {
-        plan.to_do(format!(
+        plan.ask_of_admin(format!(
             "keep rgmanager's /usr/share/cluster/{element}.sh on all nodes: Plinth does not bring it"
         ));
     }
@@ -212,7 +212,7 @@ fn resource_agents(draft: &Draft, rm: &ha_conf::rm::Rm, machine: &Machine, plan:
             _ => false,
         };
         if !is_there {
-            plan.to_do(format!("install the agent {agent} on all nodes: this one does not have it"));
+            plan.ask_of_admin(format!("install the agent {agent} on all nodes: this one does not have it"));
         }
     }
 }

@@ -30,7 +30,7 @@ pub(super) fn of_tcmu(config: &str, what: &str, plan: &mut Plan) -> Result<Unit,
     set(&mut unit.options, "bs-type", "rbd");
     set(&mut unit.options, "thin_provisioning", "1");
     unit.options.extend((!own.is_empty()).then(|| ("bsopts".into(), own.join(";"))));
-    plan.to_do(
+    plan.ask_of_admin(
         "stop LIO and then tcmu-runner on ALL gateways of these images: they take the lock by blocklisting who has it",
     );
     check(what, &mut unit, plan);
@@ -56,9 +56,9 @@ pub(super) fn find_in_dump(dump: &Input, name: &str, target: &mut Target, plan: 
 
 /// Takes options away for which the daemon would refuse the unit, and says what the image needs.
 pub(super) fn check(what: &str, unit: &mut Unit, plan: &mut Plan) {
-    plan.to_do("install librbd1, and keep Ceph's configuration and keyring where they are");
+    plan.ask_of_admin("install librbd1, and keep Ceph's configuration and keyring where they are");
     let Some(options) = unit.options.remove("bsopts") else {
-        return plan.to_do(format!(
+        return plan.ask_of_admin(format!(
             "{what} opens {} as client.admin of /etc/ceph/ceph.conf. If it had another client or cluster, by tgtadm's --bsopts (which tgtd does not show) or by CEPH_ARGS, give it `bsopts \"conf=PATH;id=ID\"`",
             unit.path
         ));

@@ -182,7 +182,7 @@ pub(super) fn convert(input: &Input, machine: &Machine, plan: &mut Plan) -> Resu
     plan.idle("storage objects that no target has are left out", unused);
     plan.idle("LIO's tuning has no effect", idle(&saved));
     if !conf.targets.is_empty() {
-        plan.to_do("stop LIO, and keep it from coming back: `targetctl clear`, and `systemctl disable` its unit (target, rtslib-fb-targetctl). Let no stock tgt read the new file");
+        plan.ask_of_admin("stop LIO, and keep it from coming back: `targetctl clear`, and `systemctl disable` its unit (target, rtslib-fb-targetctl). Let no stock tgt read the new file");
     }
     Ok(conf)
 }

@@ -147,8 +147,8 @@ fn look_at(what: &str, path: &str, bytes: Option<u64>, machine: &Machine, plan: 
         return;
     }
     match (std::fs::metadata(path), bytes) {
-        (Err(e), _) => plan.to_do(format!("{what} needs {path}, which cannot be used: {e}")),
-        (Ok(file), Some(bytes)) if file.is_file() && file.len() < bytes => plan.to_do(format!(
+        (Err(e), _) => plan.ask_of_admin(format!("{what} needs {path}, which cannot be used: {e}")),
+        (Ok(file), Some(bytes)) if file.is_file() && file.len() < bytes => plan.ask_of_admin(format!(
             "{what} had {bytes} bytes, and would have the {} of its file: `truncate -s {bytes} {}`",
             file.len(),
             tool::output::for_shell(path)

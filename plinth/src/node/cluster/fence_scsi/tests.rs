@@ -102,7 +102,7 @@ fn a_fenced_node_writes_nothing_and_the_others_go_on() {
     let setup = Setup {
         root: folder.root().clone(),
         engines: Some(vec!["target".into()]),
-        settings: Settings { iscsi: format!("portal=127.0.0.1:{port}"), threads: 1, witness: None },
+        settings: Settings { iscsi: format!("portal=127.0.0.1:{port}"), threads: 1, ..Settings::default() },
         ..Setup::default()
     };
     let target = Daemon::start(setup, None).unwrap();
