@@ -39,7 +39,7 @@ pub fn unmount(context: &Context) {
             notify::status(&format!("unmounting {place}"));
             match run("umount", &["--recursive", &place]) {
                 Ok(ended) if ended.status.success() => {
-                    tracing::info!("{place} is unmounted: the machine ends")
+                    tracing::info!("{place} is unmounted: the machine ends");
                 }
                 // Its users are being ended.
                 _ => std::thread::sleep(PAUSE),

@@ -251,7 +251,8 @@ mod tests {
     fn a_fence_waits_for_no_change_of_the_configuration() {
         let folder = world::Folder::new();
         let port = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
-        let settings = Settings { iscsi: format!("portal=127.0.0.1:{port}"), threads: 1, ..Settings::default() };
+        let settings =
+            Settings { iscsi: format!("portal=127.0.0.1:{port}"), threads: 1, ..Settings::default() };
         let context = Arc::new(Context::new(folder.root().clone(), settings).unwrap());
         let device = NullDevice::new(1 << 20, 512);
         let slow = Arc::new(Slow { device, hold: Mutex::default(), holds: AtomicBool::new(false) });

@@ -324,7 +324,7 @@ fn balancers(station: &Station, _: &mut Memory) -> Looked {
     let mut pieces = Vec::new();
     let call = |mut client: Client| {
         client.call_with::<serde_json::Value>(lvs_engine::api::op::STATUS, &(), FOR_EVER, |piece| {
-            pieces.push(piece)
+            pieces.push(piece);
         })
     };
     heard(Client::connect(&station.options.root).and_then(call))?;

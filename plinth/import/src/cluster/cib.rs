@@ -116,11 +116,11 @@ pub fn complete(document: &Document<'_>, members: &mut Members, plan: &mut Plan)
             _ if is_known => {}
             // corosync knows it by its address.
             Some(node) if has_list => {
-                node.other_names.insert(0, std::mem::replace(&mut node.name, name.into()))
+                node.other_names.insert(0, std::mem::replace(&mut node.name, name.into()));
             }
             _ if has_list => plan.changed(format!("{name} is a node of the CIB alone, and is left out")),
             _ => {
-                members.nodes.push(Member { name: name.into(), id: Some(number.into()), ..Member::default() })
+                members.nodes.push(Member { name: name.into(), id: Some(number.into()), ..Member::default() });
             }
         }
     }
@@ -252,7 +252,7 @@ impl<'a> Reader<'a, '_> {
                 .into_iter()
                 .partition(|(name, _)| name == "standby" || name == "maintenance");
             modes.iter().for_each(|(mode, on)| {
-                self.builder.draft.set_node(&node, mode, is_on(Some(on)) == Some(true))
+                self.builder.draft.set_node(&node, mode, is_on(Some(on)) == Some(true));
             });
             let what = format!("{node} has no attributes; rules count them as they are now");
             self.builder.plan.idle(&what, others.iter().map(|(name, _)| name));

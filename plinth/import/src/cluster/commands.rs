@@ -56,7 +56,7 @@ pub fn convert(input: &Input, builder: &mut Builder<'_>) -> Result<(), String> {
                 match rest.contains(&"target-role=Stopped") || rest.contains(&"--disabled") {
                     true => builder.plan.changed(format!("fence device {id} is disabled, and is left out")),
                     false => {
-                        stonith::add(builder, id, agent, parameters, rest.contains(&"provides=unfencing"))
+                        stonith::add(builder, id, agent, parameters, rest.contains(&"provides=unfencing"));
                     }
                 }
             }

@@ -96,7 +96,7 @@ fn make(inputs: &[Input], machine: &Machine, plan: &mut Plan) -> Result<(), Stri
         (Some(document), ..) => cib::convert(document, &mut builder)?,
         (_, Some(input), _) => commands::convert(input, &mut builder)?,
         (.., Some(input)) => {
-            haresources::convert(input, heartbeat.is_none_or(|heartbeat| heartbeat.fails_back), &mut builder)?
+            haresources::convert(input, heartbeat.is_none_or(|heartbeat| heartbeat.fails_back), &mut builder)?;
         }
         _ => builder.plan.changed("the cluster has no resources: neither a CIB nor haresources was read"),
     }
@@ -159,7 +159,7 @@ fn conclude(
     let nodes: Vec<&str> = file.conf.nodes.iter().map(|node| node.name.as_str()).collect();
     plan.carried(format!("cluster {} of {}", file.conf.name, nodes.join(", ")));
     draft.devices().for_each(|device| {
-        plan.carried(format!("fence device {} ({})", device.text("name"), device.text("agent")))
+        plan.carried(format!("fence device {} ({})", device.text("name"), device.text("agent")));
     });
     let trees = draft.rm().children().filter(|child| matches!(child.tag(), "service" | "vm"));
     trees.for_each(|tree| plan.carried(format!("{} {}", tree.tag(), tree.text("name"))));

@@ -157,7 +157,7 @@ pub(super) fn convert(input: &Input, machine: &Machine, plan: &mut Plan) -> Resu
         let name = &fabric.wwn;
         match check_target_name(name) {
             _ if fabric.fabric != "iscsi" => {
-                plan.lost(format!("target {name}: there is iSCSI, and no {}", fabric.fabric))
+                plan.lost(format!("target {name}: there is iSCSI, and no {}", fabric.fabric));
             }
             Err(refusal) => plan.lost(format!("target {name}: {}", refusal.detail)),
             Ok(()) if conf.targets.contains_key(name) => {

@@ -85,7 +85,9 @@ pub(super) fn convert(
             "the new targets.conf is one file: it has what the old one includes, and none of its comments",
         );
     }
-    plan.ask_of_admin("stop tgt, which does not know all words of the new file: `systemctl disable --now tgt`");
+    plan.ask_of_admin(
+        "stop tgt, which does not know all words of the new file: `systemctl disable --now tgt`",
+    );
     Ok(Some(conf))
 }
 

@@ -146,7 +146,9 @@ impl Part for Attachments {
 
     fn stop(&self, context: &Context, limit: Duration) {
         match attached(context) {
-            Some(attached) if super::membership::is_configured(&context.root) => attached.stop_for_good(limit),
+            Some(attached) if super::membership::is_configured(&context.root) => {
+                attached.stop_for_good(limit);
+            }
             Some(attached) => attached.stop(limit),
             None => {}
         }

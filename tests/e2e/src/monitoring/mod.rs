@@ -84,7 +84,8 @@ fn is_filled(prometheus: &Prometheus<'_>) -> Result<()> {
         let title = panel["title"].as_str().context("a panel without a title")?;
         for target in panel["targets"].as_array().into_iter().flatten() {
             let query = target["expr"].as_str().context("a target without an expression")?;
-            let query = query.replace("$instance", ".*").replace("$target", ".*").replace("$__rate_interval", "1m");
+            let query =
+                query.replace("$instance", ".*").replace("$target", ".*").replace("$__rate_interval", "1m");
             until(PATIENCE, &format!("{title:?} shows something of {query}"), || {
                 Ok((!prometheus.query(&query)?.is_empty() || EMPTY.contains(&title)).then_some(()))
             })?;

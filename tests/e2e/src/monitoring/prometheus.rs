@@ -50,11 +50,13 @@ impl<'a> Prometheus<'a> {
         let run = desk.command(program("prometheus")?.to_str().context("a path that is no UTF-8")?);
         let run = run.args(["--config.file=prometheus.yml", "--storage.tsdb.path=series"]);
         let log = desk.dir().join("prometheus.log");
-        let this = Self { desk, _process: run.arg(format!("--web.listen-address={ADDRESS}")).background(&log)? };
+        let this =
+            Self { desk, _process: run.arg(format!("--web.listen-address={ADDRESS}")).background(&log)? };
         let scraped = until(PATIENCE, "Prometheus has scraped all machines", || {
             Ok(this.query("up == 1").ok().filter(|up| up.len() == machines.len()))
         });
-        scraped.with_context(|| format!("{:?}\n{}", this.ask("targets", ""), interop::target::tail(&log, 10)))?;
+        scraped
+            .with_context(|| format!("{:?}\n{}", this.ask("targets", ""), interop::target::tail(&log, 10)))?;
         Ok(this)
     }
 
