@@ -55,6 +55,23 @@ impl Ring {
     }
 }
 
+/// The ring as the files had it a moment ago.
+#[derive(Default)]
+struct Rings(tokio::sync::Mutex<Option<(Instant, Arc<Ring>)>>);
+
+impl Rings {
+    async fn now(&self, station: &Station) -> Arc<Ring> {
+        let mut last = self.0.lock().await;
+        if let Some((_, ring)) = last.as_ref().filter(|(read, _)| read.elapsed() < RETRY) {
+            return Arc::clone(ring);
+        }
+        let root = station.options.root.clone();
+        let ring = Arc::new(aside(move || Ok(Ring::read(&root))).await.unwrap_or_default());
+        *last = Some((Instant::now(), Arc::clone(&ring)));
+        ring
+    }
+}
+
 async fn listen(at: Option<SocketAddr>) -> std::io::Result<TcpListener> {
     match TcpListener::bind(at.unwrap_or((Ipv6Addr::UNSPECIFIED, PEERS_PORT).into())).await {
         Err(e) if at.is_none() && e.kind() != std::io::ErrorKind::AddrInUse => {
@@ -82,38 +99,41 @@ pub async fn serve(station: Arc<Station>) {
         sleep(RETRY).await;
     };
     let seats = Seats::new(CONNECTIONS_MAX, CONNECTIONS_OF_ONE_MAX);
-    let (mut ring, mut read): (Arc<Ring>, Option<Instant>) = Default::default();
+    let rings = Arc::<Rings>::default();
     loop {
         let Ok((stream, from)) = listener.accept().await else {
             sleep(http::PAUSE).await;
             continue;
         };
         let Some(seat) = seats.take(from.ip()) else { continue };
-        if read.is_none_or(|read| read.elapsed() > RETRY) {
-            let root = station.options.root.clone();
-            ring = Arc::new(aside(move || Ok(Ring::read(&root))).await.unwrap_or_default());
-            read = Some(Instant::now());
-        }
-        let (station, ring) = (Arc::clone(&station), Arc::clone(&ring));
+        let (station, rings) = (Arc::clone(&station), Arc::clone(&rings));
         tokio::spawn(async move {
             let _seat = seat;
-            if let Err(why) = talk(&station, stream, &ring).await {
+            if let Err(why) = talk(&station, stream, &rings).await {
                 tracing::debug!("web: {from}: {why}");
             }
         });
     }
 }
 
-async fn talk(station: &Arc<Station>, stream: TcpStream, Ring(keys, own): &Ring) -> Result<(), String> {
+async fn talk(station: &Arc<Station>, stream: TcpStream, rings: &Rings) -> Result<(), String> {
     let late = |_| "it has said nothing in time".to_owned();
-    let (mut channel, cluster) = timeout(PATIENCE, Channel::answer(stream, keys)).await.map_err(late)??;
-    let asker = match own {
-        Some(own) if *own == cluster => Asker::Own,
-        Some(_) => Asker::Guest,
-        None => Asker::Served,
-    };
+    let first = rings.now(station).await;
+    let (mut channel, cluster) =
+        timeout(PATIENCE, Channel::answer(stream, &first.0)).await.map_err(late)??;
+    let key = |ring: &Ring| ring.0.get(&cluster).map(|key| key.0);
     loop {
         let question: Value = timeout(PATIENCE, channel.receive()).await.map_err(late)??;
+        // A connection lasts for as long as it asks: its key may go meanwhile, and this machine may join a cluster.
+        let ring = rings.now(station).await;
+        if key(&ring) != key(&first) {
+            return Err(format!("its key of {cluster} counts no more"));
+        }
+        let asker = match &ring.1 {
+            Some(own) if *own == cluster => Asker::Own,
+            Some(_) => Asker::Guest,
+            None => Asker::Served,
+        };
         let answer = match serde_json::from_value(question) {
             Ok(question) => answer(station, asker, question).await,
             Err(e) => {

@@ -283,6 +283,8 @@ pub struct ConnectionView {
     pub cid: u32,
     /// Where the initiator is.
     pub address: IpAddr,
+    /// Where it came to.
+    pub local: SocketAddr,
     /// Its counters.
     pub stats: ConnectionStats,
 }

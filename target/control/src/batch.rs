@@ -16,6 +16,7 @@ use super::Control;
 use super::backend::{AuthSnapshot, Backend, SessionView, TargetSnapshot};
 use super::change::Keep;
 use super::error::{Refusal, TgtError};
+use super::reach::group_at;
 use crate::mgmt::{Mode, Op, Request, Response, verb};
 
 /// How often groups that failed are tried again while others succeed.
@@ -199,7 +200,7 @@ impl Control {
         }
     }
 
-    /// Sessions whose initiators could not log in now: on targets whose rules or accounts changed, and by force on all that are
+    /// Sessions whose initiators could not log in now: on targets whose rules, portals or accounts changed, and by force on all that are
     /// listed.
     fn excluded(
         &self,
@@ -213,20 +214,23 @@ impl Control {
             let old =
                 before.binary_search_by_key(&new.tid, |(t, _)| t.tid).ok().and_then(|at| before.get(at));
             let old = old.map(|(_, old)| old).filter(|old| old.name == new.name);
-            let narrower = old.is_some_and(|old| is_narrower(&old.auth, &new.auth));
-            let changed = narrower
-                || old.is_some_and(|old| old.own_auth != new.own_auth)
-                || old.is_some_and(|old| old.acl != new.acl);
+            let portals = new.params.portals();
+            let changed = old.is_some_and(|old| {
+                is_narrower(&old.auth, &new.auth)
+                    || old.own_auth != new.own_auth
+                    || old.acl != new.acl
+                    || old.params.portals() != portals
+            });
             let asked = batch.force && batch.listed.contains(&new.name);
             if !changed && !asked {
                 continue;
             }
             let may_stay = |s: &SessionView| {
-                !narrower
-                    && !old
-                        .is_some_and(|old| is_narrower(old.auth_of(&s.initiator), new.auth_of(&s.initiator)))
+                !old.is_some_and(|old| is_narrower(old.auth_of(&s.initiator), new.auth_of(&s.initiator)))
                     && !self.tolerated.contains(&(new.tid, s.sid))
                     && s.connections.iter().all(|c| new.acl.admits(&s.initiator, c.address))
+                    && (portals.is_empty()
+                        || s.connections.iter().all(|c| group_at(portals, c.local).is_some()))
             };
             let sessions = backend.sessions(new.tid).into_iter().filter(|s| !may_stay(s));
             found.extend(sessions.map(|s| (Arc::clone(new), s)));
@@ -380,7 +384,12 @@ mod tests {
             for force in [false, true] {
                 let mut d = Daemon::new(&[make(1, "iqn.a", "/a"), make(2, "iqn.b", "/b")]);
                 let address = "127.0.0.1".parse().unwrap();
-                let connections = vec![ConnectionView { cid: 0, address, stats: Default::default() }];
+                let connections = vec![ConnectionView {
+                    cid: 0,
+                    address,
+                    local: (address, 3260).into(),
+                    stats: Default::default(),
+                }];
                 let initiator = "iqn.i".to_owned();
                 let view = SessionView { sid: 1, initiator, alias: None, connections, negotiated: vec![] };
                 d.backend.sessions.insert(1, vec![view.clone()]);

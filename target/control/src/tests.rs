@@ -41,8 +41,12 @@ impl Daemon {
     }
 
     fn session(&mut self, tid: Tid, sid: u64) {
-        let connection =
-            ConnectionView { cid: 0, address: "127.0.0.1".parse().unwrap(), stats: Default::default() };
+        let connection = ConnectionView {
+            cid: 0,
+            address: "127.0.0.1".parse().unwrap(),
+            local: ([127, 0, 0, 1], 3260).into(),
+            stats: Default::default(),
+        };
         self.backend.sessions.entry(tid).or_default().insert(
             0,
             SessionView {

@@ -99,6 +99,17 @@ impl Entry {
         }
     }
 
+    /// Whether the command changes what the unit is to other nexuses, and not its data: mode parameters, registrations, states of
+    /// ports, the medium's place.
+    pub(crate) fn steers(&self, cdb: &[u8]) -> bool {
+        match self.opcode {
+            0x15 | 0x55 | 0x5f | 0xa4 => true,
+            // LOEJ
+            0x1b => u8_at(cdb, 4) & 0x02 != 0,
+            _ => false,
+        }
+    }
+
     /// Whether the command is an ordinary read (false) or write (true) of the medium: all of a class pass the same checks.
     pub(crate) fn class(&self) -> Option<bool> {
         match (self.access, self.needs.writable) {

@@ -370,7 +370,7 @@ fn admit(call: &mut Call<'_>, entry: Option<&Entry>) -> Result<(), Refusal> {
     if !needs.during_sanitize {
         state.reservations.activity().refusal()?;
     }
-    if needs.writable {
+    if needs.writable || (entry.steers(call.cdb()) && state.only_reads(call.at.nexus.id)) {
         state.writable(call.at.nexus.id)?;
     }
     if let Some(write) = class {

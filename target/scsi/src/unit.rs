@@ -122,10 +122,14 @@ impl State {
         }
     }
 
+    /// Whether the unit is write-protected to `nexus` in particular.
+    pub(crate) fn only_reads(&self, nexus: NexusId) -> bool {
+        self.nexuses.get(&nexus).is_some_and(|entry| entry.only_reads)
+    }
+
     /// Whether the unit takes writes of `nexus` (SBC-3 4.14).
     pub(crate) fn writable(&self, nexus: NexusId) -> Result<(), Sense> {
-        let only_reads = self.nexuses.get(&nexus).is_some_and(|entry| entry.only_reads);
-        if self.config.read_only || self.config.is_protected || only_reads {
+        if self.config.read_only || self.config.is_protected || self.only_reads(nexus) {
             return Err(Sense::new(Key::DataProtect, Asc::WRITE_PROTECTED));
         }
         if self.config.swp {

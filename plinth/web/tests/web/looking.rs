@@ -105,6 +105,9 @@ fn machines_tell_who_has_their_key_and_the_silent_hold_nothing_up() {
     assert_eq!(explain("127.0.18.2").json()["text"], "status\n");
     assert_eq!(explain("127.0.18.3").status, 503);
     assert!(explain("127.0.18.4").body.contains("no node of that cluster"));
+    // Also who is connected learns nothing once the key is gone.
+    std::fs::remove_file(neighbour.folder.path("/etc/cluster/keys/own")).unwrap();
+    ann.until("overview", |all| says(all, "127.0.18.4", "no key of own") && !has_target(all, "127.0.18.4"));
 
     let has_graph = |all: &Value| find(&all["series"], "machine", "127.0.18.2")["points"][0].is_array();
     ann.until("history", has_graph);

@@ -109,7 +109,12 @@ impl Daemon {
 
     fn session(&self, tid: i32) {
         let address = "10.0.0.1".parse().unwrap();
-        let connections = vec![ConnectionView { cid: 0, address, stats: Default::default() }];
+        let connections = vec![ConnectionView {
+            cid: 0,
+            address,
+            local: (address, 3260).into(),
+            stats: Default::default(),
+        }];
         let session = SessionView {
             sid: 1,
             initiator: "iqn.i".into(),

@@ -182,6 +182,7 @@ pub(super) fn session_view(info: &SessionInfo) -> SessionView {
         .map(|(i, c)| ConnectionView {
             cid: u32::from(c.cid),
             address: c.peer.peer.ip().to_canonical(),
+            local: c.peer.local,
             // Counters are kept a session: the first connection shows them.
             stats: if i == 0 { stats } else { ConnectionStats::default() },
         })

@@ -112,12 +112,19 @@ impl Worker {
         self.check_target_closings();
     }
 
-    pub(super) fn update_places(&self, state: &mut SessionState, target: &TargetSnapshot) {
+    pub(super) fn update_places(&mut self, state: &mut SessionState, target: &TargetSnapshot) {
         let units = target.units_of(&state.nexus.initiator.name);
         let (kept, gone): (Vec<_>, Vec<_>) = std::mem::take(&mut state.places)
             .into_iter()
             .partition(|p| units.get(&p.lun).is_some_and(|(handle, _)| *handle == p.unit.handle));
         for place in gone {
+            // A unit that goes altogether has its tasks aborted.
+            if target.luns.iter().any(|&(_, handle)| handle == place.unit.handle) {
+                self.tasks
+                    .iter_mut()
+                    .filter(|(_, t)| t.moves_data_of(&place))
+                    .for_each(|(_, t)| t.medium_is_gone());
+            }
             place.end(state.nexus.id);
         }
         state.places = kept;

@@ -123,6 +123,13 @@ impl Running {
         self.task.as_ref().is_some_and(|task| task.names(&unit.lu))
     }
 
+    /// Whether it is a read, a write or a copy of that session, with that unit.
+    pub fn moves_data_of(&self, place: &Place) -> bool {
+        Rc::ptr_eq(&self.place.party, &place.party)
+            && (self.way != Way::Other || self.cdb[0] == 0x83)
+            && (self.place.unit.handle == place.unit.handle || self.names(&place.unit))
+    }
+
     pub fn medium_is_gone(&mut self) {
         self.outdated = true;
     }

@@ -195,6 +195,22 @@ impl Client {
         self.ended()
     }
 
+    /// A command for LUN 1 with all of its data, after any unit attention: the sense key and code, or none where it is GOOD.
+    pub fn refusal(&mut self, begin: &[u8], data: &[u8]) -> io::Result<Option<(u8, u8)>> {
+        let mut cdb = [0; 16];
+        cdb[..begin.len()].copy_from_slice(begin);
+        loop {
+            self.start(&cdb, false, data.len() as u32, data)?;
+            let (Response::Scsi(end), sense) = self.receive()? else { panic!("no status") };
+            self.stat_sn = end.sn.stat_sn.next();
+            // Two bytes of length, and the fixed format.
+            match (end.status != 0).then(|| (sense[4] & 0x0f, sense[14])) {
+                Some((6, _)) => {}
+                other => return Ok(other),
+            }
+        }
+    }
+
     /// TEST UNIT READY for LUN 1.
     pub fn ask_ready(&mut self) -> io::Result<()> {
         self.start(&[0; 16], false, 0, &[])

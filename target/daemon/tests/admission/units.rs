@@ -9,7 +9,7 @@ use super::*;
 
 const OTHER: &str = "iqn.2001-04.com.example:other";
 
-fn start(dir: &Path, devices: Vec<(&str, Arc<dyn BlockDevice>)>) -> Rig {
+pub fn start(dir: &Path, devices: Vec<(&str, Arc<dyn BlockDevice>)>) -> Rig {
     let registry = Arc::new(Registry::default());
     for (name, device) in devices {
         registry.insert(name, device).unwrap();
@@ -17,7 +17,7 @@ fn start(dir: &Path, devices: Vec<(&str, Arc<dyn BlockDevice>)>) -> Rig {
     Rig::start(dir, &registry)
 }
 
-fn log_in_to(rig: &Rig, target: &str, initiator: &str) -> Client {
+pub fn log_in_to(rig: &Rig, target: &str, initiator: &str) -> Client {
     let mut client = Client::connect(rig.at).unwrap();
     let text = format!("InitiatorName={initiator}\0TargetName={target}\0InitialR2T=Yes\0");
     client.log_in((Operational, FullFeature), &text).unwrap().unwrap();
