@@ -116,6 +116,8 @@ data! {
         pub at_ms: u64,
         /// Who serves the page.
         pub machine: String,
+        /// Machines whose part is missing or old, since they have not been through it since somebody began to look: ask again.
+        pub pending: Vec<String>,
         /// The worst of `problems`.
         pub level: Level,
         /// The worst first.
@@ -206,7 +208,8 @@ data! {
     pub struct Service {
         pub name: String,
         pub level: Level,
-        /// `started`, `starting`, `stopping`, `stopped`, `disabled`, `recoverable`, `recovering`, `failed`.
+        /// `started`, `starting`, `stopping`, `stopped`, `disabled`, `recoverable`, `recovering`, `failed`; `unknown`: it does
+        /// not run on this node, which has no word of the others.
         pub state: String,
         pub owners: Vec<String>,
         pub frozen: bool,

@@ -78,7 +78,7 @@ fn show(as_json: bool, t: &mut Terminal<'_>) -> Result<(), Stop> {
         answer => answer?,
     };
     let Listening { url, fingerprint } =
-        listening.ok_or("the node daemon serves no page; `plinthd --web ADDRESS:PORT` does")?;
+        listening.ok_or("the node daemon serves no page; `plinthd --web ADDRESS:PORT` does, and `plinth status` says why where that has failed")?;
     let names: Vec<String> = users::read(&t.root)?.into_keys().collect();
     if as_json {
         return Ok(t.json(&json!({ "url": url, "fingerprint": fingerprint, "users": names }))?);

@@ -2,7 +2,7 @@
 
 use base::NodeId;
 use ha_conf::rm::Score;
-use ha_manager::api::{Explained, FailureStatus, NodeState, ServiceState, Status};
+use ha_manager::api::{Explained, FailureStatus, NodeState, ServiceState, ServiceStatus, Status};
 use ha_node::api::{NodeStatus, Proof, Standing, Way};
 
 use crate::api::{
@@ -13,6 +13,8 @@ use crate::report::topic;
 
 /// A wait for a lock that is no ordinary one any more.
 const LONG_WAIT_S: f64 = 5.0;
+/// The state of a service that may run on a node of which this one hears nothing.
+pub const UNKNOWN: &str = "unknown";
 
 fn member_votes(view: &View) -> Vec<u32> {
     view.cluster
@@ -37,6 +39,17 @@ fn may_lose(mut votes: Vec<u32>, spare: u32) -> u32 {
 fn spare_votes(view: &View) -> Option<u32> {
     let quorum = &view.cluster.quorum;
     quorum.quorate.then(|| quorum.total.saturating_sub(quorum.quorum))
+}
+
+/// What the death of a member with `votes` means. `others` are the votes of the other members, without the device's.
+fn if_lost(votes: u32, spare: u32, others: u32, needed: u32, is_master: bool) -> &'static str {
+    if votes > spare || others == 0 {
+        "quorum is lost"
+    } else if is_master && others < needed {
+        "all waits until the tie-breaker has a new master"
+    } else {
+        "the cluster goes on"
+    }
 }
 
 pub fn cluster(view: &View, me: &str) -> Cluster {
@@ -121,16 +134,18 @@ pub fn nodes(facts: &Facts, view: &View, me: &str) -> (Vec<Machine>, Vec<Problem
     for node in &view.cluster.nodes {
         let (state, level, said) = standing(facts, view, node);
         problems.extend(said.map(|(level, text)| problem(level, text, TopicKind::Node, &node.name)));
-        let goes_on = |spare| node.votes <= spare && member_votes(view).len() > 1;
-        let if_lost = spare_votes(view).filter(|_| node.standing == Standing::Member).map(goes_on);
+        let others = member_votes(view).iter().sum::<u32>().saturating_sub(node.votes);
+        let is_master = view.cluster.disk.as_ref().is_some_and(|disk| disk.master == Some(node.id));
+        let spare = spare_votes(view).filter(|_| node.standing == Standing::Member);
         nodes.push(Machine {
             name: node.name.clone(),
             role: "node".into(),
             level,
             state: state.into(),
             drained: facts.drained.1.contains(&node.name),
-            if_lost: if_lost
-                .map(|goes_on| if goes_on { "the cluster goes on" } else { "quorum is lost" }.into()),
+            if_lost: spare.map(|spare| {
+                if_lost(node.votes, spare, others, view.cluster.quorum.quorum, is_master).into()
+            }),
             id: Some(node.id.0),
             votes: Some(node.votes),
             addresses: node.paths.iter().map(|path| path.address.to_string()).collect(),
@@ -156,11 +171,26 @@ pub fn nodes(facts: &Facts, view: &View, me: &str) -> (Vec<Machine>, Vec<Problem
     (nodes, problems)
 }
 
-pub fn level(state: ServiceState) -> Level {
+fn level(state: ServiceState) -> Level {
     match state {
         ServiceState::Started | ServiceState::Disabled => Level::Ok,
         ServiceState::Starting | ServiceState::Stopping | ServiceState::Recovering => Level::Warn,
         ServiceState::Stopped | ServiceState::Recoverable | ServiceState::Failed => Level::Bad,
+    }
+}
+
+/// Its word and its level. Without a coordinator a node knows only what runs on itself.
+pub fn state(status: &Status, service: &ServiceStatus) -> (&'static str, Level) {
+    match service.state {
+        ServiceState::Stopped if status.coordinator.is_none() => (UNKNOWN, Level::Warn),
+        state => (state.word(), level(state)),
+    }
+}
+
+pub fn sentence(name: &str, word: &str) -> String {
+    match word {
+        UNKNOWN => format!("it is not known here whether {name} runs on another node"),
+        word => format!("{name} is {word}"),
     }
 }
 
@@ -198,14 +228,15 @@ fn places(status: &Status, Explained { explanation, deaths, .. }: &Explained) ->
 
 pub fn services(facts: &Facts, me: &str) -> Vec<Service> {
     let Some(status) = &facts.services else { return Vec::new() };
-    let one = |service: &ha_manager::api::ServiceStatus| {
+    let one = |service: &ServiceStatus| {
+        let (word, level) = state(status, service);
         let explained = facts.places.get(&service.name);
         let is_own = |failed: &&FailureStatus| facts.owners.get(&failed.resource) == Some(&service.name);
         let budget = explained.and_then(|explained| explained.budget);
         Service {
             name: service.name.clone(),
-            level: level(service.state),
-            state: service.state.word().into(),
+            level,
+            state: word.into(),
             owners: service.owners.clone(),
             frozen: service.frozen,
             changed_ms: (service.changed_unix > 0).then(|| service.changed_unix.saturating_mul(1000)),
@@ -263,5 +294,44 @@ mod tests {
         assert_eq!(may_lose(vec![1; 4], 3), 3, "with a disk of three votes");
         assert_eq!(may_lose(vec![1, 3, 1], 2), 0, "one node is the majority");
         assert_eq!(may_lose(vec![1], 5), 0);
+    }
+
+    #[test]
+    fn who_needs_the_disk_waits_when_its_master_dies() {
+        assert_eq!(if_lost(1, 1, 2, 3, true), "all waits until the tie-breaker has a new master");
+        assert_eq!(if_lost(1, 1, 2, 3, false), "the cluster goes on");
+        assert_eq!(if_lost(1, 2, 3, 3, true), "the cluster goes on", "four nodes do without the disk");
+        assert_eq!(if_lost(1, 0, 1, 2, false), "quorum is lost");
+    }
+
+    #[test]
+    fn a_node_that_hears_no_other_calls_no_service_stopped() {
+        let service = ServiceStatus {
+            name: "db".into(),
+            state: ServiceState::Stopped,
+            owners: Vec::new(),
+            last_owner: None,
+            frozen: false,
+            restarts: 0,
+            changed_unix: 0,
+        };
+        let status = |coordinator: Option<&str>| Status {
+            config_version: 1,
+            configured_unix: 0,
+            quorate: coordinator.is_some(),
+            coordinator: coordinator.map(str::to_owned),
+            settled: false,
+            locked: false,
+            nodes: Vec::new(),
+            services: vec![service.clone()],
+            instances: Vec::new(),
+            failures: Vec::new(),
+            notices: Vec::new(),
+        };
+        let (alone, together) = (status(None), status(Some("web1")));
+        assert_eq!(state(&alone, &service), (UNKNOWN, Level::Warn));
+        assert_eq!(state(&together, &service), ("stopped", Level::Bad));
+        assert_eq!(crate::news::services(&alone, &together)[0].text, "db is stopped");
+        assert!(crate::news::services(&together, &alone)[0].text.starts_with("it is not known here"));
     }
 }

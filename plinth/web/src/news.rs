@@ -91,10 +91,11 @@ pub fn services(before: &Status, now: &Status) -> Vec<Event> {
     let failures = now.failures.iter().filter(|failure| !before.failures.contains(failure));
     news.extend(failures.map(|failure| event(Kind::Service, Level::Bad, crate::members::failure(failure))));
     for service in &now.services {
+        let (word, level) = crate::members::state(now, service);
         let old = before.services.iter().find(|old| old.name == service.name);
         if old.is_some_and(|old| {
-            (old.state, &old.owners, old.changed_unix)
-                == (service.state, &service.owners, service.changed_unix)
+            (crate::members::state(before, old).0, &old.owners, old.changed_unix)
+                == (word, &service.owners, service.changed_unix)
         }) {
             continue;
         }
@@ -105,8 +106,8 @@ pub fn services(before: &Status, now: &Status) -> Vec<Event> {
         };
         // They are over in a moment, and what follows says more.
         if ![ServiceState::Starting, ServiceState::Stopping].contains(&service.state) {
-            let text = format!("{} is {}{on}", service.name, service.state.word());
-            news.push(event(Kind::Service, crate::members::level(service.state), text));
+            let text = crate::members::sentence(&service.name, word) + &on;
+            news.push(event(Kind::Service, level, text));
         }
     }
     news

@@ -36,6 +36,10 @@ pub fn of(sights: &[Sight]) -> Overview {
         (all.services, all.lock_waits) = (common.services, common.lock_waits);
     }
     sights.iter().for_each(|sight| add_machine(&mut all, sight));
+    let pending = sights
+        .iter()
+        .filter(|sight| sight.report.is_none() || sight.told().is_some_and(|report| report.is_behind));
+    all.pending = pending.map(|sight| sight.name.clone()).collect();
     let mut groups = Vec::new();
     reports().for_each(|report| add_storage(&mut all, &mut groups, report.clone()));
     all.volume_groups = groups.into_iter().map(|group| group.group).collect();
@@ -208,7 +212,7 @@ fn troubles(all: &Overview) -> Vec<Problem> {
         );
     }
     for service in all.services.iter().filter(|service| service.level > Level::Ok) {
-        say(service.level, None, &service.explain, format!("{} is {}", service.name, service.state));
+        say(service.level, None, &service.explain, crate::members::sentence(&service.name, &service.state));
     }
     for balancer in all.balancers.iter().filter(|balancer| balancer.level > Level::Ok) {
         let what = if balancer.level == Level::Bad { "has no server" } else { "has a server that is down" };

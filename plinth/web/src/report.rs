@@ -23,6 +23,8 @@ pub struct Report {
     pub engines: Vec<String>,
     /// What is not as it should be on this machine.
     pub degraded: Vec<String>,
+    /// See [`Station::is_behind`].
+    pub is_behind: bool,
     pub common: Option<Common>,
     pub replicas: Vec<Replica>,
     pub groups: Vec<Group>,
@@ -51,6 +53,7 @@ impl Report {
     /// `me` is what who asks calls this machine.
     pub fn of(station: &Station, me: &str) -> Report {
         let silent = station.silent_parts().into_values().chain(station.timeline.problem());
+        let is_behind = station.is_behind();
         let facts = lock(&station.facts);
         let common = facts.view.as_ref().map(|view| {
             let (nodes, problems) = members::nodes(&facts, view, me);
@@ -71,6 +74,7 @@ impl Report {
                 .map(|e| e.engine.clone())
                 .collect(),
             degraded: status().flat_map(|status| status.degraded.clone()).chain(silent).collect(),
+            is_behind,
             common,
             replicas: storage::replicas(&facts, me),
             groups: storage::groups(&facts, me),
@@ -83,8 +87,8 @@ impl Report {
 
     /// What a node tells a cluster that it only serves.
     pub fn for_guests(self) -> Report {
-        let Report { instance, version, uptime_s, engines, targets, .. } = self;
-        Report { instance, version, uptime_s, engines, targets, ..Report::default() }
+        let Report { instance, version, uptime_s, engines, is_behind, targets, .. } = self;
+        Report { instance, version, uptime_s, engines, is_behind, targets, ..Report::default() }
     }
 
     /// Whether it has such a thing. No other name gets to a command.

@@ -64,6 +64,10 @@ impl Watch {
             .rfind(|(_, until)| now < **until)
             .map_or(Interest::Nobody, |(interest, _)| *interest)
     }
+
+    fn is_behind(&self) -> bool {
+        self.looks.values().any(|look| look.answered != Some(self.awakenings))
+    }
 }
 
 pub struct Station {
@@ -160,12 +164,16 @@ impl Station {
         watch.until.insert(interest, Instant::now() + INTEREST);
     }
 
+    /// Whether something is still older than the last [`Station::wake`].
+    pub fn is_behind(&self) -> bool {
+        lock(&self.watch).is_behind()
+    }
+
     /// Waits a moment for what is younger than the last [`Station::wake`].
     pub async fn freshen(&self) {
         let is_due = || {
             let watch = lock(&self.watch);
-            watch.woken.is_some_and(|woken| woken.elapsed() < FRESH)
-                && watch.looks.values().any(|look| look.answered != Some(watch.awakenings))
+            watch.woken.is_some_and(|woken| woken.elapsed() < FRESH) && watch.is_behind()
         };
         while is_due() {
             tokio::time::sleep(GLANCE).await;

@@ -49,6 +49,18 @@ fn a_part_that_hangs_is_named_and_asked_no_second_time() {
 }
 
 #[test]
+fn an_answer_says_whose_part_is_not_read_yet() {
+    let mut machine = Machine::new();
+    machine.node.hang(&["volumes.list"]);
+    let ann = machine.serve().login("ann");
+    ann.until("overview", |_| machine.node.asked("volumes.list") > 0);
+    let all = ann.get("overview").json();
+    assert_eq!(all["pending"], json!([all["machine"]]));
+    machine.node.hang(&[]);
+    ann.until("overview", |all| all["pending"] == json!([]));
+}
+
+#[test]
 fn the_timeline_outlives_the_server_and_a_bad_file_keeps_nobody_out() {
     let mut machine = Machine::new();
     machine.folder.put("/var/lib/plinth/web/timeline", "{\"version\":99}");
