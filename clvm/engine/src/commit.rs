@@ -12,7 +12,7 @@ use crate::devices::{Pv, named};
 use crate::exchange::Wish;
 use crate::group::{Group, Mode};
 use crate::refused::Refused;
-use crate::together::{Asked, gone_back};
+use crate::together::{Asked, check_devices, gone_back};
 use crate::volumes::{Volumes, lock};
 
 impl Volumes {
@@ -71,6 +71,9 @@ impl Volumes {
         let next = (!wish.text.is_empty()).then(|| VolumeGroup::parse(&wish.text)).transpose();
         let next =
             next.map_err(|e| Refused::new(format!("the text cannot be used: {e}")))?.map(|(next, _)| next);
+        if let Some(next) = &next {
+            check_devices(next, &self.names(Some(uuid), &wish.devices)?)?;
+        }
         self.once_met(|| self.commit_together(uuid, wish, next.as_ref()))
     }
 

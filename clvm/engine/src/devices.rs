@@ -179,11 +179,12 @@ impl Devices {
         look(devices, LIMIT)
     }
 
-    /// What the nodes of a cluster call a device that several of them may have: one that is imported, or replicated with two primaries.
+    /// What the nodes of a cluster call a device that several of them may have: one that is imported, remote, or replicated with two primaries.
     pub fn common_name(&self, name: &str) -> Option<String> {
         let common = self.registry.get(name)?.common().filter(|common| common.at_once);
         let is_imported = name.starts_with("/dev/disk/by-id/");
-        common.map(|common| common.name).or_else(|| is_imported.then(|| name.to_owned()))
+        let by_name = || if is_imported { Some(name.to_owned()) } else { remote::common_name(name) };
+        common.map(|common| common.name).or_else(by_name)
     }
 
     /// Opens a device for volumes.

@@ -102,6 +102,14 @@ pub fn is_clustered(group: &VolumeGroup) -> bool {
     group.is_shared()
 }
 
+/// Refuses a clustered group with a PV that only one node may have. `names` are those of its devices.
+pub(crate) fn check_devices(group: &VolumeGroup, names: &BTreeMap<Uuid, String>) -> Result<(), Refused> {
+    let mut names = group.pvs.iter().filter(|_| is_clustered(group)).filter_map(|pv| names.get(&pv.uuid));
+    names.try_for_each(|name| remote::check_shared(name)).map_err(|why| {
+        Refused::new(format!("VG {}: a clustered or shared group cannot have this PV: {why}", group.name))
+    })
+}
+
 /// Whether several nodes can use an LV at a time: what has a state of its own on the disks, only one can keep.
 pub fn can_be_shared(group: &VolumeGroup, name: &str) -> bool {
     let is_plain = |lv: &LogicalVolume| {

@@ -175,6 +175,7 @@ impl Volumes {
         let names = self.names(known.as_ref().map(|group| group.text.uuid), &wish.devices)?;
         let looked = self.devices.look(names.values());
         let text = self.text_of(&looked, &wish.group, known.as_ref())?;
+        crate::together::check_devices(&text, &names)?;
         let exclusive = wish.share == Share::Exclusive;
         let mode = Mode { partial: wish.partial, degraded: wish.degraded, exclusive };
         let mut new = Vec::new();

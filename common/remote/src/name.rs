@@ -14,6 +14,26 @@ pub fn is_name(name: &str) -> bool {
         && name.contains(':')
 }
 
+/// Refuses a disk that several nodes must not write to at a time.
+pub fn check_shared(name: &str) -> Result<(), String> {
+    match Address::of(name) {
+        Ok(Address::Nbd(_)) => Err(format!(
+            "{name} is an NBD export, which is for one node at a time: after a break, a node would write again what another one has overwritten"
+        )),
+        _ => Ok(()),
+    }
+}
+
+/// What each node calls the disk, by whichever address and as whichever client it gets there. Disks of other servers may be called the same.
+pub fn common_name(name: &str) -> Option<String> {
+    Some(match Address::of(name).ok()? {
+        Address::Nbd(nbd::Address { export, .. }) => format!("nbd:{export}"),
+        Address::Rbd(rbd::Address { pool, namespace, image, .. }) => {
+            format!("rbd:{pool}/{namespace}/{image}")
+        }
+    })
+}
+
 /// Says what is wrong with a name, without asking anybody.
 pub fn check(name: &str) -> Result<(), String> {
     Address::of(name).map(drop)

@@ -140,7 +140,12 @@ impl Mounts {
         let table = wish.locktable.get_or_insert_with(|| text(&superblock.lock_table)).clone();
         let lockspace = match &*protocol {
             "lock_nolock" => None,
-            "lock_dlm" => Some(lockspace(around, &table)?),
+            "lock_dlm" => {
+                remote::check_shared(&wish.device).map_err(|why| {
+                    format!("{why}; `-o lockproto=lock_nolock` mounts it on this node alone")
+                })?;
+                Some(lockspace(around, &table)?)
+            }
             other => {
                 return Err(format!(
                     "there is no lock protocol {other:?}; there are lock_dlm and lock_nolock"

@@ -9,7 +9,7 @@ use base::random::SeededRandom;
 use block::{BlockDevice, MemoryDevice, Registry};
 use clvm_metadata::label::{Label, Plan};
 use clvm_metadata::text::Form;
-use clvm_metadata::vg::Made;
+use clvm_metadata::vg::{Flags, Made};
 use clvm_metadata::{LogicalVolume, Uuid, VolumeGroup};
 use clvm_volume::choice::Choice;
 use clvm_volume::create::{Create, create};
@@ -530,5 +530,63 @@ fn what_is_activated_on_one_node_is_there_on_all() {
         assert_eq!(there(), is_there, "{share:?}");
         pair.nodes[0].1.deactivate_together(&go).unwrap();
         assert_eq!(there(), [false; 2], "{share:?}");
+    }
+}
+
+impl Pair {
+    /// Each node has the disk under that name from now on.
+    fn reach_by(&self, names: [&str; 2]) -> [BTreeMap<String, String>; 2] {
+        [0, 1].map(|node| {
+            let registry = &self.nodes[node].0;
+            let disk = registry.remove(DISK).unwrap();
+            assert!(registry.insert(names[node], disk).is_ok());
+            BTreeMap::from([(self.label.uuid.to_string(), names[node].to_owned())])
+        })
+    }
+
+    fn set_clustered(&mut self, devices: &BTreeMap<String, String>, is: bool) -> Result<(), Refused> {
+        let mut next = self.group.clone();
+        next.flags.set(&Flags::CLUSTERED, is);
+        next.seqno += 1;
+        let (text, group) = (next.print(&Made::default(), Form::Disk), next.uuid.to_string());
+        self.nodes[0].1.commit(&Commit { group, from: self.group.seqno, text, devices: devices.clone() })?;
+        self.group = next;
+        Ok(())
+    }
+
+    fn activate_by(&self, node: usize, devices: &BTreeMap<String, String>) -> Result<(), Refused> {
+        let (group, volumes, devices) = ("vg".to_owned(), vec!["one".to_owned()], devices.clone());
+        self.nodes[node].1.activate(&Activate { group, volumes, devices, ..Activate::default() })
+    }
+}
+
+#[test]
+fn an_nbd_export_is_no_pv_of_a_clustered_group() {
+    let mut pair = Pair::new();
+    pair.change(0, linear("one", 4)).unwrap();
+    let [export, image] = pair.reach_by(["nbd://store1/pv", "rbd:disks/pv"]);
+    let is_refused = |done: Result<(), Refused>| done.unwrap_err().words.contains("for one node at a time");
+    assert!(is_refused(pair.activate_by(0, &export)));
+    assert!(is_refused(pair.set_clustered(&export, true)));
+    pair.set_clustered(&export, false).unwrap();
+    assert!(is_refused(pair.set_clustered(&export, true)));
+    pair.activate_by(1, &image).unwrap();
+}
+
+#[test]
+fn a_volume_of_a_plain_group_on_a_remote_disk_is_active_on_one_node_of_a_cluster() {
+    for names in [
+        ["nbd://store1/pv", "nbd://192.0.2.1:10809/pv?x-timeout=9"],
+        ["rbd:disks/pv:id=web1", "rbd:disks/pv:id=web2:conf=/etc/other.conf"],
+    ] {
+        let mut pair = Pair::new();
+        pair.change(0, linear("one", 4)).unwrap();
+        let [first, second] = pair.reach_by(names);
+        pair.set_clustered(&first, false).unwrap();
+        pair.activate_by(0, &first).unwrap();
+        let right = pair.around[0].rights.lock().unwrap().first().cloned();
+        *pair.around[1].taken.lock().unwrap() = Some(right.expect("the first node has taken a right"));
+        let refused = pair.activate_by(1, &second).unwrap_err();
+        assert_eq!(refused.words, "Logical volume vg/one is in use on node 2");
     }
 }
