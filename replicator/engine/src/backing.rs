@@ -26,12 +26,26 @@ pub(crate) struct Backing {
     pub metadata: Arc<dyn BlockDevice>,
 }
 
+/// Whether it is `/dev/VG/LV`, and not device-mapper's: such a volume comes when its PVs do.
+pub(crate) fn is_volume(path: &str) -> bool {
+    let group = path.strip_prefix("/dev/").and_then(|rest| rest.split_once('/')).map(|(group, _)| group);
+    let is_attached = |to: &Path| {
+        ["/dev/loop", "/dev/nbd", "/dev/ublkb"].iter().any(|kind| to.to_string_lossy().starts_with(kind))
+    };
+    group.is_some_and(|group| !["disk", "mapper"].contains(&group))
+        && std::fs::canonicalize(path).ok().is_none_or(|to| is_attached(&to))
+}
+
 fn open(registry: &Registry, path: &str) -> Result<Arc<dyn BlockDevice>, Refused> {
     if remote::is_name(path) {
         return Ok(remote::open(path).map_err(|why| Refused::new(104, why))?);
     }
     if let Some(device) = registry.get(path) {
         return Ok(device);
+    }
+    if is_volume(path) && Path::new(path).exists() {
+        // The attachment of an earlier daemon: a read of it would wait for this one.
+        return Err(Refused::new(104, format!("{path}: this node has no active volume of that name")));
     }
     // One that was given back, or had a daemon that ended, may be held by its ring for a moment.
     let device = FileDevice::take_over(Path::new(path), &FileOptions::default(), Instant::now());

@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use block::Registry;
 use reactor::{AskError, Home, ResidentRef};
+use replicator_conf::MetaDisk;
 use replicator_conf::options::Fencing;
 use replicator_conf::request::{Action, Answer, Request};
 
@@ -420,8 +421,17 @@ impl Replicator {
                 self.call_later(format!("{resource}: its address"), request.clone(), NO_ADDRESS);
                 crate::calls::ok(String::new())
             }
-            Request::Attach { minor, disk, .. } if remote::is_name(disk) => {
-                self.attach_again(*minor, request)
+            Request::Attach { minor, disk, meta_disk, .. } => {
+                let disks = match meta_disk {
+                    MetaDisk::Internal => [disk, disk],
+                    MetaDisk::Whole(other) | MetaDisk::Indexed(other, _) => [disk, other],
+                };
+                // Parts that bring them start after this one: there is no use in waiting here.
+                if disks.iter().any(|disk| remote::is_name(disk) || backing::is_volume(disk)) {
+                    self.attach_again(*minor, request)
+                } else {
+                    self.call_until(request, until)
+                }
             }
             other => self.call_until(other, until),
         };
@@ -435,7 +445,7 @@ impl Replicator {
 }
 
 impl Replicator {
-    /// Attaches a remote disk, now or once its server answers.
+    /// Attaches a remote disk or a volume, now or once it is there.
     fn attach_again(self: &Arc<Self>, minor: u32, request: &Request) -> Answer {
         let answer = self.call(request);
         if !answer.complaint.contains(NO_DISK) {

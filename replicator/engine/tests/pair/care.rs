@@ -310,3 +310,25 @@ fn who_waited_for_a_killed_daemon_gets_no_error() {
     a.stop();
     b.stop();
 }
+
+#[test]
+fn a_volume_that_comes_long_after_the_daemon_is_attached_then() {
+    const VOLUME: &str = "/dev/plinth-test-far/one";
+    let folder = tempfile::tempdir().unwrap();
+    let a = Node::start(folder.path(), 0);
+    let (mut kept, path) = (a.replicator.kept(), a.disk.clone());
+    a.stop();
+    for request in &mut kept.requests {
+        if let Request::Attach { disk, .. } = request {
+            VOLUME.clone_into(disk);
+        }
+    }
+    let a = Node::without_resources(folder.path(), 0);
+    assert_eq!(a.replicator.restore(&kept), Vec::<String>::new());
+    a.wait_for("no disk", |s| s.contains("disk:Diskless"));
+    let options = reactor::FileOptions::default();
+    let volume = reactor::FileDevice::take_over(&path, &options, std::time::Instant::now()).unwrap();
+    assert!(a.registry.insert(VOLUME, Arc::new(volume)).is_ok());
+    a.wait_for("its disk", |s| s.contains("disk:Inconsistent"));
+    a.stop();
+}
