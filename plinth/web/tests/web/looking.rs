@@ -49,6 +49,18 @@ fn a_part_that_hangs_is_named_and_asked_no_second_time() {
 }
 
 #[test]
+fn an_answer_says_whose_part_is_not_read_yet() {
+    let mut machine = Machine::new();
+    machine.node.hang(&["volumes.list"]);
+    let ann = machine.serve().login("ann");
+    ann.until("overview", |_| machine.node.asked("volumes.list") > 0);
+    let all = ann.get("overview").json();
+    assert_eq!(all["pending"], json!([all["machine"]]));
+    machine.node.hang(&[]);
+    ann.until("overview", |all| all["pending"] == json!([]));
+}
+
+#[test]
 fn the_timeline_outlives_the_server_and_a_bad_file_keeps_nobody_out() {
     let mut machine = Machine::new();
     machine.folder.put("/var/lib/plinth/web/timeline", "{\"version\":99}");
@@ -105,6 +117,9 @@ fn machines_tell_who_has_their_key_and_the_silent_hold_nothing_up() {
     assert_eq!(explain("127.0.18.2").json()["text"], "status\n");
     assert_eq!(explain("127.0.18.3").status, 503);
     assert!(explain("127.0.18.4").body.contains("no node of that cluster"));
+    // Also who is connected learns nothing once the key is gone.
+    std::fs::remove_file(neighbour.folder.path("/etc/cluster/keys/own")).unwrap();
+    ann.until("overview", |all| says(all, "127.0.18.4", "no key of own") && !has_target(all, "127.0.18.4"));
 
     let has_graph = |all: &Value| find(&all["series"], "machine", "127.0.18.2")["points"][0].is_array();
     ann.until("history", has_graph);
