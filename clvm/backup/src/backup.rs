@@ -20,6 +20,7 @@ use crate::api::{BACKUP, Name, Out, PIECE_BYTES, Prepared};
 use crate::description::{Description, VERSION, beside, hex, sum_line};
 use crate::freeze::Frozen;
 use crate::image::{self, Image, folder};
+use crate::names::Names;
 use crate::source::{self, FileSystem, GFS2};
 use crate::talk::{Line, converse};
 
@@ -122,19 +123,20 @@ impl Backup {
         Ok(Made { seconds: began.elapsed().as_secs_f64(), remarks, ..made })
     }
 
+    fn names(&self) -> Names<'_> {
+        let image = (!self.is_streamed()).then_some(self.to.as_path());
+        Names { image, description: self.description.as_deref(), force: self.force }
+    }
+
     /// Refuses now what would fail hours later.
     fn check_places(&self, system: Option<&FileSystem>) -> Result<()> {
+        self.names().check()?;
         for path in self.description.iter().chain((!self.is_streamed()).then_some(&self.to)) {
-            let (shown, there) = (path.display(), path.symlink_metadata().ok());
-            let is_file = there.as_ref().is_none_or(std::fs::Metadata::is_file)
-                && !path.as_os_str().as_bytes().ends_with(b"/");
-            ensure!(is_file, "{shown} is no plain file; - writes the image to standard output");
-            ensure!(there.is_none() || self.force, "{shown} is there already; --force replaces it");
+            let shown = path.display();
             let place = folder(path).metadata().with_context(|| folder(path).display().to_string())?;
             let is_on_it = system.is_some_and(|system| system.number == source::number(place.dev()));
             ensure!(!is_on_it, "{shown} is on the volume that is to be copied");
         }
-        ensure!(self.description.as_ref() != Some(&self.to), "the description needs a file of its own");
         if self.is_streamed() {
             ensure!(!self.verify, "standard output cannot be read back; --verify needs a FILE");
             ensure!(!std::io::stdout().is_terminal(), "an image is not written to a terminal");
@@ -208,6 +210,8 @@ impl Backup {
             all.push(small(&beside(&self.to, ".json"), about.text()?.as_bytes())?);
         }
         all.push((image, self.to.clone()));
+        self.names().check()?;
+        self.names().remove_outdated()?;
         Ok(all.into_iter().try_for_each(|(file, path)| file.name(&path))?)
     }
 }

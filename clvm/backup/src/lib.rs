@@ -15,6 +15,7 @@ mod backup;
 mod description;
 pub mod freeze;
 mod image;
+mod names;
 mod restore;
 pub mod serve;
 mod source;
@@ -23,4 +24,5 @@ mod talk;
 
 pub use backup::{Backup, Made};
 pub use description::{Description, fuzz, hex};
+pub use names::Names;
 pub use restore::{Restore, Restored};

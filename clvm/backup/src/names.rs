@@ -1,0 +1,60 @@
+//! What has the names of a backup's files before it does.
+
+use std::os::unix::ffi::OsStrExt;
+use std::path::Path;
+
+use anyhow::{Context as _, Result, ensure};
+
+use crate::description::{Description, beside, read_sum};
+
+/// The names that a backup is to have.
+#[derive(Clone, Copy, Debug)]
+pub struct Names<'a> {
+    /// None: it goes to standard output.
+    pub image: Option<&'a Path>,
+    /// Where that is not beside the image.
+    pub description: Option<&'a Path>,
+    /// What has them may go.
+    pub force: bool,
+}
+
+impl Names<'_> {
+    /// To be asked before the copy, and again after it: that may take hours.
+    ///
+    /// # Errors
+    /// Something would be replaced that is to stay. What an image that is gone has left beside it is not.
+    pub fn check(&self) -> Result<()> {
+        let check = |path: &Path, is_left: bool| {
+            let (shown, there) = (path.display(), path.symlink_metadata().ok());
+            let is_file = there.as_ref().is_none_or(std::fs::Metadata::is_file)
+                && !path.as_os_str().as_bytes().ends_with(b"/");
+            ensure!(is_file, "{shown} is no plain file; - writes the image to standard output");
+            ensure!(
+                there.is_none() || self.force || is_left,
+                "{shown} is there already; --force replaces it"
+            );
+            Ok(())
+        };
+        self.description.iter().chain(&self.image).try_for_each(|path| check(path, false))?;
+        let Some(image) = self.image else { return Ok(()) };
+        let (sum, about) = (beside(image, ".sha256"), beside(image, ".json"));
+        let is_own = self.description.is_none_or(|path| path != image && path != sum);
+        ensure!(is_own, "the description needs a file of its own");
+        check(&sum, sum.is_file() && read_sum(&sum).is_ok())?;
+        if self.description.is_some() { Ok(()) } else { check(&about, is_description(&about)) }
+    }
+
+    /// Removes the description of an earlier image where no new one takes its place: a restore would go by it.
+    ///
+    /// # Errors
+    /// It stays.
+    pub fn remove_outdated(&self) -> Result<()> {
+        let about = self.description.and(self.image).map(|image| beside(image, ".json"));
+        let Some(about) = about.filter(|about| is_description(about)) else { return Ok(()) };
+        std::fs::remove_file(&about).with_context(|| about.display().to_string())
+    }
+}
+
+fn is_description(path: &Path) -> bool {
+    path.is_file() && Description::read(path).is_ok()
+}
