@@ -23,6 +23,7 @@ pub struct Arguments {
     dir: Option<PathBuf>,
     /// size of the target's disk, MiB
     #[arg(long, value_name = "MIB", default_value_t = 1024, conflicts_with = "cluster")]
+    #[arg(value_parser = clap::value_parser!(u64).range(1..1 << 40))]
     pub size: u64,
     /// the target's port on 127.0.0.1; without it 3260, or any that is free
     #[arg(long, conflicts_with = "cluster")]

@@ -26,7 +26,7 @@ pub fn run(dir: &Path, mib: u64, port: Option<u16>) -> Result<()> {
     fs::create_dir_all(dir).with_context(|| dir.display().to_string())?;
     let dir = dir.canonicalize().with_context(|| dir.display().to_string())?;
     let disk = dir.join("disk1.img");
-    make_disk(&disk, mib)?;
+    let mib = make_disk(&disk, mib)?;
     let conf = dir.join("etc/tgt/targets.conf");
     fs::create_dir_all(dir.join("etc/tgt"))?;
     fs::write(&conf, EXAMPLE.replace(EXAMPLE_DISK, &disk.to_string_lossy()))
@@ -68,14 +68,15 @@ pub fn run(dir: &Path, mib: u64, port: Option<u16>) -> Result<()> {
     ended
 }
 
-fn make_disk(disk: &Path, mib: u64) -> Result<()> {
+/// Gives its size.
+fn make_disk(disk: &Path, mib: u64) -> Result<u64> {
     let file = File::options().write(true).create(true).truncate(false).open(disk);
     let file = file.with_context(|| disk.display().to_string())?;
     // What is there already keeps its size and its data.
     if file.metadata()?.len() == 0 {
         file.set_len(mib << 20).with_context(|| disk.display().to_string())?;
     }
-    Ok(())
+    Ok(file.metadata()?.len() >> 20)
 }
 
 fn free_port(wanted: Option<u16>) -> Result<u16> {

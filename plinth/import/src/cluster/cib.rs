@@ -120,7 +120,11 @@ pub fn complete(document: &Document<'_>, members: &mut Members, plan: &mut Plan)
             }
             _ if has_list => plan.changed(format!("{name} is a node of the CIB alone, and is left out")),
             _ => {
-                members.nodes.push(Member { name: name.into(), id: Some(number.into()), ..Member::default() });
+                members.nodes.push(Member {
+                    name: name.into(),
+                    id: Some(number.into()),
+                    ..Member::default()
+                });
             }
         }
     }

@@ -96,7 +96,11 @@ fn make(inputs: &[Input], machine: &Machine, plan: &mut Plan) -> Result<(), Stri
         (Some(document), ..) => cib::convert(document, &mut builder)?,
         (_, Some(input), _) => commands::convert(input, &mut builder)?,
         (.., Some(input)) => {
-            haresources::convert(input, heartbeat.is_none_or(|heartbeat| heartbeat.fails_back), &mut builder)?;
+            haresources::convert(
+                input,
+                heartbeat.is_none_or(|heartbeat| heartbeat.fails_back),
+                &mut builder,
+            )?;
         }
         _ => builder.plan.changed("the cluster has no resources: neither a CIB nor haresources was read"),
     }

@@ -306,6 +306,10 @@ impl Object {
 
     fn unit(&self, lun: &Lun, what: &str, plan: &mut Plan) -> Result<Unit, String> {
         let (mut unit, model) = self.store(what, plan)?;
+        // tgtadm's parameters are parted by commas.
+        if self.wwn.contains(',') || model.contains(',') {
+            return Err(format!("{} needs a wwn and a product name without a comma", self.path()));
+        }
         let options = &mut unit.options;
         // tcmu-runner answers INQUIRY in the kernel's place.
         let is_tcmu = model == TCMU;

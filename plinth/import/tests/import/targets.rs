@@ -54,6 +54,10 @@ fn what_cannot_be_said_of_lio_is_closed() {
     let (_, text) = lio(|saved| saved["targets"][0]["tpgs"][0]["node_acls"] = serde_json::json!([]), 0);
     has(&text, &["initiator-address none", "initiators none"]);
 
+    let (said, text) = lio(|saved| saved["storage_objects"][0]["wwn"] = "a,initiators=*".into(), 3);
+    has(&said, &["without a comma"]);
+    assert!(!text.contains("initiators=*"), "{text}");
+
     let merged = |saved: &mut serde_json::Value| {
         let other = saved["targets"].as_array_mut().unwrap().remove(1)["tpgs"][0].take();
         saved["targets"][0]["tpgs"].as_array_mut().unwrap().push(other);
