@@ -24,7 +24,6 @@ pub use self::check::check;
 pub use self::sessions::ask_away;
 use super::context::Context;
 
-/// The agent of a target.
 /// The agent of a target that is a service.
 pub const TARGET: &str = "ocf:plinth:iSCSITarget";
 /// The agent of a unit.
