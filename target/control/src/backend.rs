@@ -516,6 +516,16 @@ pub trait Backend {
     /// was before.
     fn update_lun(&mut self, unit: LunHandle, change: &LunChange, spec: &LunSpec) -> Result<(), Refusal>;
 
+    /// The backing stores that are shown. As with tgt, `rbd` among them says that the machine is set up for Ceph.
+    fn stores(&self) -> Vec<StoreType> {
+        StoreType::ALL.into_iter().filter(|store| *store != StoreType::Rbd || self.has_ceph()).collect()
+    }
+
+    /// Whether the machine is a client of Ceph.
+    fn has_ceph(&self) -> bool {
+        false
+    }
+
     /// The name that all nodes have for the device at `path` that serve it as one disk; none: it is this node's alone.
     fn common_name(&self, path: &str) -> Option<String> {
         let _ = path;

@@ -21,7 +21,7 @@ impl Control {
             }
         };
         let value = match what {
-            "system show" => self.json_system(),
+            "system show" => self.json_system(backend),
             "target show" => chosen()?.into_iter().map(|t| show_target(t, backend)).collect(),
             "system stat" => self.conf.targets.values().flat_map(|t| stat_target(t, backend)).collect(),
             "target stat" => chosen()?.into_iter().flat_map(|t| stat_target(t, backend)).collect(),
@@ -47,13 +47,13 @@ impl Control {
             .map_err(|e| Refusal::new(TgtError::Unknown, e.to_string()))
     }
 
-    fn json_system(&self) -> Value {
+    fn json_system(&self, backend: &dyn Backend) -> Value {
         json!({
             "state": if self.conf.system.online { "ready" } else { "offline" },
             "debug": self.debug,
             "driver": if self.conf.system.driver_ready { "ready" } else { "stopped" },
             "targets": self.conf.targets.len(),
-            "backing_stores": StoreType::ALL.map(StoreType::name),
+            "backing_stores": backend.stores().into_iter().map(StoreType::name).collect::<Vec<_>>(),
             "device_types": ["disk", "controller"],
             "discovery": bindings(&self.conf.discovery),
         })

@@ -49,14 +49,14 @@ impl Control {
         if self.conf.system.driver_ready { "ready" } else { "stopped" }
     }
 
-    pub(super) fn show_system(&self) -> String {
+    pub(super) fn show_system(&self, backend: &dyn Backend) -> String {
         let mut out = String::new();
         line!(out, "System:");
         line!(out, "{TAB1}State: {}", ready(self.conf.system.online));
         line!(out, "{TAB1}debug: {}", if self.debug { "on" } else { "off" });
         line!(out, "LLDs:\n{TAB1}{DRIVER}: {}", self.driver_state());
         line!(out, "Backing stores:");
-        for store in StoreType::ALL {
+        for store in backend.stores() {
             let flags = if store == StoreType::Rdwr { " (bsoflags sync:direct)" } else { "" };
             line!(out, "{TAB1}{}{flags}", store.name());
         }

@@ -15,7 +15,7 @@ impl Control {
         backend: &mut dyn Backend,
     ) -> Response {
         match op {
-            Op::Show => Ok(self.show_system()),
+            Op::Show => Ok(self.show_system(backend)),
             Op::Stats => Ok(self.stat_system(backend)),
             Op::Update => self.update_system(&request.payload, backend),
             // A service that ends takes the system offline first. What is configured is there again at its next start.

@@ -258,6 +258,11 @@ fn flush(unit: &Unit) -> Result<(), Refusal> {
 }
 
 impl Backend for EngineBackend {
+    /// librados looks there, whatever this daemon's root is.
+    fn has_ceph(&self) -> bool {
+        std::path::Path::new("/etc/ceph").is_dir()
+    }
+
     fn open_lun(&mut self, _: Tid, target: &str, spec: &LunSpec) -> Result<LunHandle, Refusal> {
         let config = convert::lu_config(spec);
         config.check().map_err(|e| Refusal::invalid(e.to_string()))?;
