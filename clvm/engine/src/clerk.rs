@@ -368,7 +368,7 @@ fn moved(group: &Group) -> Option<(String, Change)> {
             return Some((what, relocate::moved(text, &moving.name, piece)));
         }
     }
-    None
+    relocate::leftover(text).map(|name| (format!("{name} was over already"), relocate::tidy(text)))
 }
 
 /// Snapshots that are back at their origins.

@@ -73,6 +73,34 @@ pub fn moves(group: &VolumeGroup) -> Vec<Move> {
     group.lvs.iter().filter(|lv| lv.flags.has(&Flags::PVMOVE)).filter_map(of_lv).collect()
 }
 
+/// What lvm2 leaves that is stopped between the two commits with which it ends a move: a hidden LV without extents that nothing lies on.
+pub fn leftover(group: &VolumeGroup) -> Option<&str> {
+    let is_error = |segment: &Segment| matches!(&segment.kind, SegmentKind::Other(kind) if kind == "error");
+    let is_used = |name: &str| {
+        let mut is_used = false;
+        let segments = group.lvs.iter().flat_map(|lv| &lv.segments);
+        segments.for_each(|segment| segment.for_each_below(|below| is_used |= below == name));
+        is_used
+    };
+    let is_left = |lv: &&LogicalVolume| {
+        lv.name.strip_prefix("pvmove").is_some_and(|number| number.parse::<u32>().is_ok())
+            && !lv.flags.has(&Flags::VISIBLE)
+            && lv.segments.iter().all(is_error)
+            && !is_used(&lv.name)
+    };
+    group.lvs.iter().find(is_left).map(|lv| lv.name.as_str())
+}
+
+/// The group without its [`leftover`].
+///
+/// # Errors
+/// The group cannot be changed.
+pub fn tidy(group: &VolumeGroup) -> Change {
+    let mut next = next_of_partial(group)?;
+    next.lvs.retain(|lv| Some(lv.name.as_str()) != leftover(group));
+    done(next)
+}
+
 /// Whether extents of an LV or of its parts move: until they are there, it stays as it is.
 pub fn is_moving(group: &VolumeGroup, name: &str) -> bool {
     let is_locked = |name: &String| group.lv(name).is_some_and(|lv| lv.flags.has(&Flags::LOCKED));

@@ -4,7 +4,7 @@ use std::ops::Range;
 
 use clvm_engine::api::Share;
 use clvm_metadata::VolumeGroup;
-use clvm_volume::relocate::{Relocate, abort, begin, finish, moves};
+use clvm_volume::relocate::{Relocate, abort, begin, finish, leftover, moves, tidy};
 
 use crate::activate::{activate_as, deactivate};
 use crate::daemon::Daemon;
@@ -235,7 +235,17 @@ fn go_on(session: &mut Session<'_, '_>, operands: &[String]) -> Done {
     let all: Vec<(String, String, String)> =
         all.map(|(group, one)| (group, one.name, device(one.from))).collect();
     let runs = world.states.daemon.runs();
+    let groups = world.looked.survey.groups.iter().map(|found| &found.group);
+    let untidy = groups.filter(|group| operands.is_empty() && leftover(group).is_some());
+    let untidy: Vec<String> = untidy.map(|group| group.name.clone()).collect();
     drop(world);
+    for name in untidy {
+        let (_locks, world) = session.begin(&[&name])?;
+        let group = session.group(&world, &name)?;
+        if leftover(group).is_some() {
+            session.commit(&world, Some(group), Some(&tidy(group)?))?;
+        }
+    }
     for (group, name, device) in
         all.into_iter().filter(|(_, _, device)| operands.is_empty() || operands.contains(device))
     {

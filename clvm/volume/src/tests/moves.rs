@@ -8,7 +8,7 @@ use crate::Amount;
 use crate::choice::Choice;
 use crate::create::{Create, Layout, create};
 use crate::mapping::{On, Target, pvs, volume};
-use crate::relocate::{Relocate, abort, begin, finish, moved, moves};
+use crate::relocate::{Relocate, abort, begin, finish, leftover, moved, moves, tidy};
 use crate::remove::remove;
 use crate::space::Space;
 
@@ -29,6 +29,21 @@ fn three(extents: &[u64]) -> VolumeGroup {
         group = with(&group, |group, occasion| create(group, &wish, occasion)).unwrap();
     }
     group
+}
+
+#[test]
+fn what_lvm2_leaves_between_its_last_two_commits_goes() {
+    let group = three(&[20, 40]);
+    let under_way = with(&group, |group, occasion| begin(group, &all_of(group, 0), occasion)).unwrap();
+    let over = finish(&under_way, "pvmove0").unwrap();
+    let mut empty = under_way.lv("pvmove0").unwrap().clone();
+    empty.flags = Flags::READ.with(&Flags::WRITE);
+    empty.segments.iter_mut().for_each(|segment| segment.kind = SegmentKind::Other("error".into()));
+    let (mut left, mut used) = (over.clone(), under_way.clone());
+    left.lvs.push(empty.clone());
+    *used.lv_mut("pvmove0").unwrap() = empty;
+    assert_eq!([&left, &used, &under_way, &over].map(leftover), [Some("pvmove0"), None, None, None]);
+    assert_eq!(tidy(&left).unwrap().lvs, over.lvs);
 }
 
 #[test]

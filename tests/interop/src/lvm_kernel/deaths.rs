@@ -22,10 +22,11 @@ const BLOCK: usize = 64 << 10;
 /// So many blocks of each are written before the power goes.
 const ENOUGH: usize = 8;
 
-/// Runs both.
+/// Runs all.
 pub fn run(rig: &Rig, cases: &Cases) {
     cases.run("deaths: the kernel loses its power while it writes, moves and merges", || kernel(rig));
     cases.run("deaths: we lose our power, and the kernel goes on", || ours(rig));
+    cases.run("deaths: the kernel loses its power between the two commits that end a move", || ending(rig));
 }
 
 /// New groups, which we have.
@@ -80,10 +81,12 @@ fn moved(rig: &Rig, side: Side) -> Result<()> {
         // It goes on with a move only when it is told to.
         rig.lvm(Kernel, "pvmove -i 1")?;
     }
-    until(Duration::from_secs(60), "the move is over", || {
-        let all = rig.lvm(side, "lvs -a --noheadings -o lv_name plain")?;
+    let mut all = String::new();
+    let over = until(Duration::from_secs(60), "the move is over", || {
+        all = rig.lvm(side, "lvs -a --noheadings -o lv_name,lv_attr,segtype,copy_percent,devices plain")?;
         Ok((!all.contains("pvmove")).then_some(()))
-    })
+    });
+    over.context(all)
 }
 
 /// The block of that number.
@@ -144,6 +147,32 @@ fn kernel(rig: &Rig) -> Result<()> {
     let safe = VOLUMES.iter().map(ToString::to_string).zip(safe).collect();
     rig.cut_kernel();
     check(rig, Ours, &promised, &safe)
+}
+
+/// lvm2 stops at that very place where the move's LV is open.
+fn ending(rig: &Rig) -> Result<()> {
+    rig.renew()?;
+    rig.lvm(Ours, "lvcreate -y -L 4M -n linear plain")?;
+    rig.scatter(Ours, "plain/linear", 1)?;
+    let promised = rig.sum(Ours, "plain/linear", None)?;
+    rig.lvm(Ours, "vgchange -an plain")?;
+    rig.take("plain", Kernel)?;
+    let (disk, hold) = (rig.disk_there("plain", 0)?, "/dev/mapper/plain-pvmove0");
+    rig.peer(&format!(
+        "(until [ -e {hold} ]; do sleep 0.1; done; sleep 600 <{hold}) >/dev/null 2>&1 & true"
+    ))?;
+    let said =
+        rig.peer(&format!("lvm pvmove --config activation/retry_deactivation=0 -i +3 {disk} 2>&1 || true"))?;
+    rig.cut_kernel();
+    let left = rig.lvm(Ours, "lvs -a --noheadings -o lv_name,segtype plain")?;
+    ensure!(
+        left.contains("pvmove0") && left.contains("error"),
+        "lvm2 has left something else:\n{said}\n{left}"
+    );
+    rig.lvm(Ours, "vgchange -ay plain")?;
+    moved(rig, Ours)?;
+    ensure!(rig.sum(Ours, "plain/linear", None)? == promised, "plain/linear has other data");
+    Ok(())
 }
 
 /// Writes blocks until the device is gone or full, and counts those that are safe.
