@@ -1,17 +1,19 @@
 //! The limit: a server that does nothing but what a target cannot do without. 48 bytes in (and the data of a write), the
 //! file read or written, 48 bytes and the data of a read out. One thread, one ring, sockets and file registered, all
 //! replies of a turn in one sendmsg. Writes go by a plain system call: ext4 takes no buffered write without the leave to
-//! block, so that the ring would hand each to a kernel thread, which costs several times as much.
+//! block, so that the ring would hand each to a kernel thread, which costs several times as much. So do reads of tmpfs.
 
 use std::fs::{File, OpenOptions};
 use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::os::fd::AsRawFd;
-use std::os::unix::fs::FileExt;
+use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
+use block::Buf;
 
+use crate::files::Store;
 use crate::ring::{self, Message, Ring};
 
 /// Bytes of a request's and of a reply's header.
@@ -43,7 +45,7 @@ pub fn word(h: &[u8], at: usize) -> u32 {
 
 struct Slot {
     header: [u8; HEADER],
-    data: Vec<u8>,
+    data: Buf,
     len: usize,
     read: bool,
 }
@@ -71,10 +73,23 @@ fn user_data(kind: u64, connection: usize, slot: usize) -> u64 {
 }
 
 /// Serves `connections` connections at `port` until all of them are closed.
-pub fn serve(portal: SocketAddr, file: &Path, connections: usize, spin: Duration) -> Result<()> {
+pub fn serve(
+    portal: SocketAddr,
+    (file, store): (&Path, Store),
+    connections: usize,
+    spin: Duration,
+) -> Result<()> {
     let listener = TcpListener::bind(portal).with_context(|| format!("bind {portal}"))?;
-    let file = OpenOptions::new().read(true).write(true).open(file).context("open the file")?;
-    let mut server = Server { ring: Ring::new(1024, spin)?, file, connections: Vec::new() };
+    let flags = if store == Store::Direct { libc::O_DIRECT } else { 0 };
+    let file =
+        OpenOptions::new().read(true).write(true).custom_flags(flags).open(file).context("open the file")?;
+    let mut server = Server {
+        ring: Ring::new(1024, spin)?,
+        file,
+        store,
+        zeroes: Buf::zeroed(RX_BYTES / 4),
+        connections: Vec::new(),
+    };
     let mut fds = vec![server.file.as_raw_fd()];
     for _ in 0..connections {
         let (socket, _) = listener.accept()?;
@@ -88,7 +103,7 @@ pub fn serve(portal: SocketAddr, file: &Path, connections: usize, spin: Duration
 
 impl Connection {
     fn new(socket: TcpStream) -> Self {
-        let slot = || Slot { header: [0; HEADER], data: Vec::new(), len: 0, read: false };
+        let slot = || Slot { header: [0; HEADER], data: Buf::zeroed(0), len: 0, read: false };
         Connection {
             socket,
             rx: vec![0; RX_BYTES],
@@ -108,6 +123,8 @@ impl Connection {
 struct Server {
     ring: Ring,
     file: File,
+    store: Store,
+    zeroes: Buf,
     connections: Vec<Connection>,
 }
 
@@ -201,13 +218,22 @@ impl Server {
             s.header[16..20].copy_from_slice(&(if op == READ { len as u32 } else { 0 }).to_le_bytes());
             s.len = len;
             s.read = op == READ;
+            if self.store == Store::Null {
+                connection.ready.push(slot);
+                continue;
+            }
             if op == WRITE {
                 self.file.write_all_at(&connection.rx[at + HEADER..at + HEADER + len], offset)?;
                 connection.ready.push(slot);
                 continue;
             }
             if s.data.len() < len {
-                s.data.resize(len, 0);
+                s.data = Buf::zeroed(len);
+            }
+            if self.store == Store::Tmpfs {
+                self.file.read_exact_at(&mut s.data[..len], offset)?;
+                connection.ready.push(slot);
+                continue;
             }
             let entry = ring::read(0, &mut s.data[..len], offset, user_data(DISK, c, slot));
             // SAFETY: the slot is neither free nor touched before the completion.
@@ -232,7 +258,8 @@ impl Server {
             let s = &connection.slots[slot];
             connection.message.add(&s.header);
             if s.read {
-                connection.message.add(&s.data[..s.len]);
+                let data = if self.store == Store::Null { &self.zeroes } else { &s.data };
+                connection.message.add(&data[..s.len]);
             }
             connection.sending.push(slot);
         }

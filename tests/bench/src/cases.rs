@@ -6,8 +6,10 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, bail};
 
 use crate::cpu;
+use crate::files::Store::{self, Cache, Direct, Null, Tmpfs};
+use crate::files::{UNIT_READ, UNIT_WRITE, UNITS_FIRST};
 use crate::load::{Load, Outcome, Pattern};
-use crate::server::{CLIENT_CORE, Kind, Places, Server, UNIT_READ, UNIT_WRITE, UNITS_FIRST};
+use crate::server::{CLIENT_CORE, Kind, Places, Server, Setup};
 
 /// Who makes the load.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -27,6 +29,12 @@ pub struct Case {
     pub client: Client,
     /// What.
     pub pattern: Pattern,
+    /// On what.
+    pub store: Store,
+    /// Of the target.
+    pub reactors: u32,
+    /// Pages are lent.
+    pub zero_copy: bool,
     /// The first unit.
     pub unit: u32,
     /// Units from there on that the sessions are spread over.
@@ -39,24 +47,67 @@ const fn case(name: &'static str, client: Client, write: bool, bytes: u32, depth
     let random = bytes == 4096;
     let spin_us = if depth == 1 { 50 } else { 0 };
     let unit = if write { UNIT_WRITE } else { UNIT_READ };
-    Case { name, client, pattern: Pattern { write, random, bytes, depth }, unit, units: 1, spin_us }
+    let pattern = Pattern { write, random, bytes, depth };
+    Case {
+        name,
+        client,
+        pattern,
+        store: Store::Cache,
+        reactors: 1,
+        zero_copy: false,
+        unit,
+        units: 1,
+        spin_us,
+    }
 }
+
+const fn reads(name: &'static str, store: Store, sessions: u32, bytes: u32, depth: u32) -> Case {
+    Case { store, ..case(name, Client::Ours(sessions), false, bytes, depth) }
+}
+
+const fn writes(name: &'static str, store: Store, sessions: u32, bytes: u32, depth: u32) -> Case {
+    Case { store, ..case(name, Client::Ours(sessions), true, bytes, depth) }
+}
+
+const SMALL: u32 = 4 << 10;
+const LARGE: u32 = 256 << 10;
 
 /// All cases, in the table's order.
 pub const CASES: &[Case] = &[
-    case("perf-4k-qd32", Client::IscsiPerf, false, 4096, 32),
-    case("perf-4k-qd1", Client::IscsiPerf, false, 4096, 1),
-    case("perf-256k", Client::IscsiPerf, false, 262_144, 8),
-    case("read-4k-qd32", Client::Ours(1), false, 4096, 32),
-    case("read-4k-qd1", Client::Ours(1), false, 4096, 1),
-    case("read-256k", Client::Ours(1), false, 262_144, 8),
-    case("write-4k-qd32", Client::Ours(1), true, 4096, 32),
-    case("write-4k-qd1", Client::Ours(1), true, 4096, 1),
-    case("write-256k", Client::Ours(1), true, 262_144, 8),
-    case("read-4k-8x32", Client::Ours(8), false, 4096, 32),
+    case("perf-4k-qd32", Client::IscsiPerf, false, SMALL, 32),
+    case("perf-4k-qd1", Client::IscsiPerf, false, SMALL, 1),
+    case("perf-256k", Client::IscsiPerf, false, LARGE, 8),
+    reads("read-4k-8x32", Cache, 8, SMALL, 32),
+    reads("read-4k-qd32", Cache, 1, SMALL, 32),
+    reads("read-4k-qd1", Cache, 1, SMALL, 1),
+    reads("read-256k", Cache, 1, LARGE, 8),
+    Case { zero_copy: true, ..reads("read-256k-zero-copy", Cache, 1, LARGE, 8) },
     // As many bytes as the 64 units have, so that caches are of no more use to one than to the other.
-    case("read-4k-64x4", Client::Ours(64), false, 4096, 4),
-    Case { unit: UNITS_FIRST, units: 64, ..case("read-4k-64x4-64luns", Client::Ours(64), false, 4096, 4) },
+    reads("read-4k-64x4", Cache, 64, SMALL, 4),
+    Case { unit: UNITS_FIRST, units: 64, ..reads("read-4k-64x4-64luns", Cache, 64, SMALL, 4) },
+    writes("write-4k-qd32", Cache, 1, SMALL, 32),
+    writes("write-4k-qd1", Cache, 1, SMALL, 1),
+    writes("write-256k", Cache, 1, LARGE, 8),
+    reads("null-read-4k-8x32", Null, 8, SMALL, 32),
+    reads("null-read-4k-qd32", Null, 1, SMALL, 32),
+    reads("null-read-4k-qd1", Null, 1, SMALL, 1),
+    reads("null-read-256k", Null, 1, LARGE, 8),
+    writes("null-write-4k-8x32", Null, 8, SMALL, 32),
+    reads("tmpfs-read-4k-8x32", Tmpfs, 8, SMALL, 32),
+    reads("tmpfs-read-4k-qd32", Tmpfs, 1, SMALL, 32),
+    reads("tmpfs-read-4k-qd1", Tmpfs, 1, SMALL, 1),
+    reads("tmpfs-read-256k", Tmpfs, 1, LARGE, 8),
+    Case { zero_copy: true, ..reads("tmpfs-read-256k-zero-copy", Tmpfs, 1, LARGE, 8) },
+    writes("tmpfs-write-4k-8x32", Tmpfs, 8, SMALL, 32),
+    reads("direct-read-4k-qd32", Direct, 1, SMALL, 32),
+    reads("direct-read-256k", Direct, 1, LARGE, 8),
+    Case {
+        pattern: Pattern { write: false, random: true, bytes: LARGE, depth: 8 },
+        ..reads("direct-random-256k", Direct, 1, LARGE, 8)
+    },
+    Case { reactors: 2, ..reads("two-read-4k-8x32", Cache, 8, SMALL, 32) },
+    Case { reactors: 2, ..reads("two-null-4k-8x32", Null, 8, SMALL, 32) },
+    Case { reactors: 2, units: 8, ..reads("two-null-4k-8x32-8luns", Null, 8, SMALL, 32) },
 ];
 
 /// One measured line.
@@ -70,31 +121,58 @@ pub struct Row {
     pub outcome: Outcome,
 }
 
-/// Runs one case on one server, `None` where it does not apply.
-pub fn run(case: &Case, kind: Kind, places: &Places, time: Duration, profile: bool) -> Result<Option<Row>> {
-    let outcome = match (case.client, kind) {
-        (Client::IscsiPerf, Kind::Bare) => return Ok(None),
-        (Client::IscsiPerf, _) => {
-            let server = Server::target(kind, places)?;
-            let _profile = profile.then(|| Profile::start(&server, time)).transpose()?;
-            iscsi_perf(case, &server, time)?
-        }
-        (Client::Ours(sessions), _) => {
-            let server = match kind {
-                Kind::Bare => Server::bare(places, bare_unit(case), sessions as usize, case.spin_us)?,
-                _ => Server::target(kind, places)?,
-            };
-            let session = |i: u32| {
-                let unit = case.unit + i % case.units;
-                server.session(i, if kind == Kind::Bare { bare_unit(case) } else { unit }, places)
-            };
-            let sessions = (0..sessions).map(session).collect::<Result<Vec<_>>>()?;
-            let load = Load::new(sessions, case.pattern, Duration::ZERO, server.pid())?;
-            let _profile = profile.then(|| Profile::start(&server, time)).transpose()?;
-            load.run(Duration::from_millis(300), time)?
-        }
+/// Servers take turns of this length, after a moment that does not count: what disturbs a machine for longer disturbs all of them.
+const SLICE: Duration = Duration::from_millis(100);
+const WARM: Duration = Duration::from_millis(30);
+
+/// Runs one case for `time` on each server that it applies to.
+pub fn run(case: &Case, kinds: &[Kind], places: &Places, time: Duration, profile: bool) -> Result<Vec<Row>> {
+    let setup = Setup {
+        store: case.store,
+        units: case.unit + case.units - 1,
+        reactors: case.reactors,
+        zero_copy: case.zero_copy,
     };
-    Ok(Some(Row { kind, case: *case, outcome }))
+    let kinds = kinds
+        .iter()
+        .copied()
+        .filter(|kind| case.reactors == 1 || matches!(kind, Kind::Before | Kind::Plinth));
+    let Client::Ours(sessions) = case.client else {
+        let one = |kind| {
+            let server = Server::target(kind, places, setup)?;
+            let _profile = profile.then(|| Profile::start(&server, time)).transpose()?;
+            Ok(Row { kind, case: *case, outcome: iscsi_perf(case, &server, time)? })
+        };
+        return kinds.filter(|&kind| kind != Kind::Bare).map(one).collect();
+    };
+    let start = |kind| -> Result<(Load, Server)> {
+        let server = match kind {
+            Kind::Bare => {
+                Server::bare(places, (case.store, bare_unit(case)), sessions as usize, case.spin_us)?
+            }
+            _ => Server::target(kind, places, setup)?,
+        };
+        let unit = |i: u32| if kind == Kind::Bare { bare_unit(case) } else { case.unit + i % case.units };
+        let sessions = (0..sessions).map(|i| server.session(i, unit(i), places));
+        let mut load =
+            Load::new(sessions.collect::<Result<_>>()?, case.pattern, Duration::ZERO, server.pid())?;
+        load.start()?;
+        load.measure(SLICE, SLICE)?;
+        Ok((load, server))
+    };
+    let mut all: Vec<_> = kinds.map(|kind| start(kind).context(kind.name())).collect::<Result<_>>()?;
+    let slices = (time.as_millis() / SLICE.as_millis()).max(1) as u32;
+    let whole = (SLICE + WARM) * slices * all.len() as u32;
+    let profiles = all.iter().filter(|_| profile).map(|(_, server)| Profile::start(server, whole));
+    let _profiles = profiles.collect::<Result<Vec<_>>>()?;
+    let mut rows = Vec::new();
+    for _ in 0..slices {
+        for (load, server) in &mut all {
+            let outcome = load.measure(WARM, SLICE).context(server.kind.name())?;
+            rows.push(Row { kind: server.kind, case: *case, outcome });
+        }
+    }
+    Ok(rows)
 }
 
 /// The bare ring has one file: the large one stands for all of the small ones.
@@ -137,7 +215,7 @@ pub struct Idle {
     /// How many.
     pub sessions: u32,
     /// Units of the target.
-    pub units: usize,
+    pub units: u32,
     /// CPU time in a second, microseconds.
     pub cpu_us_a_second: f64,
     /// Resident memory with them, bytes.
@@ -147,10 +225,8 @@ pub struct Idle {
 }
 
 /// Logs `count` sessions in, and watches them do nothing.
-pub fn idle(kind: Kind, places: &Places, count: u32, units: usize) -> Result<Idle> {
-    let files = places.files[..units].to_vec();
-    let places = &Places { files, ..places.clone() };
-    let server = Server::target(kind, places)?;
+pub fn idle(kind: Kind, places: &Places, count: u32, units: u32) -> Result<Idle> {
+    let server = Server::target(kind, places, Setup { store: Cache, units, reactors: 1, zero_copy: false })?;
     let resident_before = cpu::resident(server.pid())?;
     let sessions = (0..count)
         .map(|i| server.session(i, UNIT_READ, places))
@@ -211,7 +287,7 @@ impl Drop for Profile {
                 "none",
                 "--stdio",
                 "--percent-limit",
-                "0.7",
+                "0.5",
                 "-s",
                 "sym",
                 "-i",

@@ -39,8 +39,13 @@ pub fn resident(pid: u32) -> Result<u64> {
 
 /// The process, or the calling thread where `pid` is `None`, runs on this core alone.
 pub fn pin(pid: Option<u32>, core: usize) -> std::io::Result<()> {
+    pin_to(pid, &[core])
+}
+
+/// The same with several cores.
+pub fn pin_to(pid: Option<u32>, cores: &[usize]) -> std::io::Result<()> {
     let mut set = rustix::thread::CpuSet::new();
-    set.set(core);
+    cores.iter().for_each(|&core| set.set(core));
     let pid = pid.and_then(|p| rustix::process::Pid::from_raw(p as i32));
     Ok(rustix::thread::sched_setaffinity(pid, &set)?)
 }

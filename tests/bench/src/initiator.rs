@@ -14,7 +14,8 @@ use interop::target::{Kind as Make, Lun, Options, Programs, Target, sparse_file}
 use serde_json::Value;
 
 use crate::cpu;
-use crate::server::{CLIENT_CORE, Kind, Places, Server, UNIT_READ};
+use crate::files::{Store, UNIT_READ};
+use crate::server::{CLIENT_CORE, Kind, Places, Server, Setup};
 
 /// What one client reached.
 struct Client {
@@ -25,7 +26,11 @@ struct Client {
 /// The tables: what it prints for docs/performance.md.
 pub fn run(places: &Places, plinth: &Path, time: Duration, rounds: u32) -> Result<()> {
     println!("| 4 KiB random reads | client | IOPS | client CPU us/IO |\n|---|---|---:|---:|");
-    let server = Server::target(Kind::Plinth, places)?;
+    let server = Server::target(
+        Kind::Plinth,
+        places,
+        Setup { store: Store::Cache, units: 1, reactors: 1, zero_copy: false },
+    )?;
     let url = server.url(UNIT_READ);
     cpu::pin(None, CLIENT_CORE)?;
     for depth in [1, 32] {

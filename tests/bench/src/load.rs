@@ -175,10 +175,17 @@ impl Load {
 
     /// Runs for `warm` and then, measured, for `time`. The sessions are closed afterwards.
     pub fn run(mut self, warm: Duration, time: Duration) -> Result<Outcome> {
-        for s in 0..self.sessions.len() {
-            self.receive(s)?;
-            self.fill(s)?;
-        }
+        self.start()?;
+        self.measure(warm, time)
+    }
+
+    /// Sends the first commands.
+    pub fn start(&mut self) -> Result<()> {
+        (0..self.sessions.len()).try_for_each(|s| self.receive(s).and_then(|()| self.fill(s)))
+    }
+
+    /// Goes on for `warm` and then, measured, for `time`. Until the next call, answers wait.
+    pub fn measure(&mut self, warm: Duration, time: Duration) -> Result<Outcome> {
         self.turns(Instant::now() + warm)?;
         self.count = 0;
         self.latencies.fill(0);

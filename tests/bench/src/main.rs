@@ -3,7 +3,7 @@
 //! ```text
 //!   core 0: the server, one at a time            core 1: the client
 //!   tgtd | plinth tgtd | bare ring      ◀─────   iscsi-perf | the load generator, over loopback
-//!                └── a file in the page cache
+//!                └── a file in the page cache, in tmpfs, with O_DIRECT, or none
 //! ```
 //!
 //! What is compared is the server's CPU time for a command, from the process's CPU clock: that changes little when
@@ -17,6 +17,7 @@ mod cases;
 mod cluster;
 mod cpu;
 mod failover;
+mod files;
 mod gfs2;
 mod initiator;
 mod load;
@@ -35,6 +36,7 @@ use anyhow::{Context, Result};
 use clap::{Parser, Subcommand};
 
 use cases::CASES;
+use files::{Files, Store};
 use server::{CLIENT_CORE, Kind, Places, Program};
 
 #[derive(Parser)]
@@ -48,16 +50,19 @@ struct Arguments {
     /// Our binary; `plinth` beside this program where it is there.
     #[arg(long)]
     plinth: Option<PathBuf>,
+    /// An earlier build of it, to run beside it.
+    #[arg(long)]
+    before: Option<PathBuf>,
     /// Seconds of each measurement.
     #[arg(long, default_value_t = 3)]
     seconds: u64,
-    /// Rounds; of each number the best round counts.
+    /// Rounds; in the target's table the median of all turns counts, elsewhere the best.
     #[arg(long, default_value_t = 1)]
     rounds: u32,
     /// Only cases whose names contain this (`idle` is one too); may be given several times.
     #[arg(long)]
     only: Vec<String>,
-    /// Only these servers: tgt, plinth, bare.
+    /// Only these servers: tgt, before, plinth, bare.
     #[arg(long)]
     server: Vec<String>,
     /// Size of the file, MiB.
@@ -99,6 +104,8 @@ enum Part {
         file: PathBuf,
         #[arg(long, default_value_t = 0)]
         spin_us: u64,
+        #[arg(long, default_value = "cache")]
+        store: Store,
     },
 }
 
@@ -124,19 +131,18 @@ impl Arguments {
         let folder = self.tgtd.parent().context("--tgtd names no folder")?;
         let plain = |path: PathBuf| Program { path, first: Vec::new() };
         let part = |path: &PathBuf, name: &str| Program { path: path.clone(), first: vec![name.to_owned()] };
-        Ok(Places {
-            stock: (plain(self.tgtd.clone()), plain(folder.join("tgtadm"))),
-            plinth: self.ours().ok().map(|p| (part(&p, "tgtd"), part(&p, "tgtadm"))),
-            files: Places::make_files(&dir, self.mib)?,
-            dir,
-        })
+        let stock = (Kind::Tgt, (plain(self.tgtd.clone()), plain(folder.join("tgtadm"))));
+        let ours = [(Kind::Before, self.before.clone()), (Kind::Plinth, self.ours().ok())].into_iter();
+        let ours =
+            ours.filter_map(|(kind, path)| path.map(|p| (kind, (part(&p, "tgtd"), part(&p, "tgtadm")))));
+        Ok(Places { programs: ours.chain([stock]).collect(), files: Files::new(&dir, self.mib)?, dir })
     }
 }
 
 fn main() -> Result<()> {
     let arguments = Arguments::parse();
-    if let Some(Part::Bare { portal, connections, file, spin_us }) = &arguments.command {
-        return bare::serve(*portal, file, *connections, Duration::from_micros(*spin_us));
+    if let Some(Part::Bare { portal, connections, file, spin_us, store }) = &arguments.command {
+        return bare::serve(*portal, (file, *store), *connections, Duration::from_micros(*spin_us));
     }
     let dir = tempfile::Builder::new().prefix("plinth-bench-").tempdir()?;
     if let Some(Part::Cluster(wishes)) = &arguments.command {
@@ -162,42 +168,39 @@ fn main() -> Result<()> {
     }
     let places = arguments.places(dir.path().to_owned())?;
     if let Some(Part::Initiator) = &arguments.command {
-        let (ours, _) =
-            places.plinth.as_ref().context("our binary is not built: cargo build --release -p plinth")?;
         interop::packages::require(&[
             ("libiscsi-bin", "iscsi-perf"),
             ("fio", "fio"),
             ("e2fsprogs", "mkfs.ext4"),
         ])?;
         let time = Duration::from_secs(arguments.seconds);
-        return initiator::run(&places, &ours.path, time, arguments.rounds);
+        return initiator::run(&places, &arguments.ours()?, time, arguments.rounds);
     }
     cpu::pin(None, CLIENT_CORE)?;
     raise_files_limit()?;
+    table(&arguments, &places)
+}
+
+/// The target's table.
+fn table(arguments: &Arguments, places: &Places) -> Result<()> {
+    let is_there = |kind: &Kind| *kind == Kind::Bare || places.programs.contains_key(kind);
+    let kinds: Vec<Kind> =
+        Kind::ALL.into_iter().filter(is_there).filter(|&k| arguments.wants_server(k)).collect();
     let (mut rows, mut idle) = (Vec::new(), Vec::new());
     for round in 0..arguments.rounds {
         for case in CASES.iter().filter(|c| arguments.wants_case(c.name)) {
-            for kind in [Kind::Tgt, Kind::Plinth, Kind::Bare] {
-                if !arguments.wants_server(kind) || (kind == Kind::Plinth && places.plinth.is_none()) {
-                    continue;
-                }
-                eprintln!("round {}: {} on {}", round + 1, case.name, kind.name());
-                let time = Duration::from_secs(arguments.seconds);
-                let row = cases::run(case, kind, &places, time, arguments.profile);
-                rows.extend(row.with_context(|| format!("{} on {}", case.name, kind.name()))?);
-            }
+            eprintln!("round {}: {}", round + 1, case.name);
+            let time = Duration::from_secs(arguments.seconds);
+            rows.extend(cases::run(case, &kinds, places, time, arguments.profile).context(case.name)?);
         }
     }
-    for kind in [Kind::Tgt, Kind::Plinth] {
-        let there = kind == Kind::Tgt || places.plinth.is_some();
-        if arguments.wants_case("idle") && arguments.wants_server(kind) && there {
-            for units in [1, places.files.len()] {
-                eprintln!("1,000 idle sessions on {} with {units} units", kind.name());
-                match cases::idle(kind, &places, 1000, units) {
-                    Ok(i) => idle.push(i),
-                    Err(e) if kind == Kind::Tgt => eprintln!("1,000 sessions on tgt: {e:#}"),
-                    Err(e) => return Err(e),
-                }
+    for &kind in kinds.iter().filter(|&&kind| kind != Kind::Bare && arguments.wants_case("idle")) {
+        for units in [1, files::UNITS] {
+            eprintln!("1,000 idle sessions on {} with {units} units", kind.name());
+            match cases::idle(kind, places, 1000, units) {
+                Ok(i) => idle.push(i),
+                Err(e) if kind == Kind::Tgt => eprintln!("1,000 sessions on tgt: {e:#}"),
+                Err(e) => return Err(e),
             }
         }
     }

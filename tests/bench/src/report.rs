@@ -1,47 +1,105 @@
-//! The table as markdown, and the bars judged.
+//! The table as markdown, and the bars judged.
 
 use std::fmt::Write;
+use std::ops::RangeInclusive;
 
-use crate::cases::{CASES, Client, Idle, Row};
-use crate::server::Kind;
+use crate::cases::{CASES, Idle, Row};
+use crate::load::Outcome;
+use crate::server::Kind::{self, Bare, Before, Plinth, Tgt};
 
-/// One bar: what was asked, what was reached, whether that is enough.
-struct Bar {
-    what: &'static str,
-    asked: String,
-    reached: String,
-    ok: bool,
+/// What is compared: ours over the other's.
+#[derive(Clone, Copy)]
+enum Figure {
+    /// The server's CPU time for a command.
+    Cpu,
+    /// Commands in a second of the server's CPU time.
+    AtAFullCore,
+    /// Commands a second.
+    Rate,
+    /// At depth 1: the mean.
+    Latency,
 }
 
-/// The whole report. Of several rounds the one with the least CPU counts: what disturbs a run only adds.
-pub fn report(rows: &[Row], idle: &[Idle]) -> String {
-    let mut out = String::new();
-    let _ = writeln!(
-        out,
-        "| case | server | IOPS | MiB/s | server CPU us/IO | CPU us/MiB | client CPU us/IO | p50 / p99 / p99.9 us |"
-    );
-    let _ = writeln!(out, "|---|---|---:|---:|---:|---:|---:|---|");
-    for case in CASES {
-        for kind in [Kind::Tgt, Kind::Plinth, Kind::Bare] {
-            let Some(r) = best(rows, case.name, kind) else { continue };
-            let o = &r.outcome;
-            let mib = f64::from(r.case.pattern.bytes) / 1_048_576.0;
-            let latency = match r.case.client {
-                Client::IscsiPerf => "".to_owned(),
-                Client::Ours(_) => o.latency_us.map(|l| l.to_string()).join(" / "),
-            };
-            let _ = writeln!(
-                out,
-                "| {} | {} | {:.0} | {:.0} | {:.2} | {:.0} | {:.2} | {latency} |",
-                case.name,
-                kind.name(),
-                o.iops(),
-                o.iops() * mib,
-                o.cpu_us(),
-                o.cpu_us() / mib,
-                o.client_us(),
-            );
+impl Figure {
+    fn of(self, outcome: &Outcome) -> f64 {
+        match self {
+            Figure::Cpu => outcome.cpu_us(),
+            Figure::AtAFullCore => 1.0 / outcome.cpu_us(),
+            Figure::Rate => outcome.iops(),
+            Figure::Latency => 1.0 / outcome.iops(),
         }
+    }
+
+    fn name(self) -> &'static str {
+        match self {
+            Figure::Cpu => "CPU",
+            Figure::AtAFullCore => "IOPS at a full core",
+            Figure::Rate => "IOPS",
+            Figure::Latency => "latency",
+        }
+    }
+}
+
+/// Our case, the figure, whose it is compared with and in which case (the same without one), and what is enough.
+type Bar = (&'static str, Figure, Kind, Option<&'static str>, RangeInclusive<f64>);
+
+const ANY: f64 = f64::INFINITY;
+
+const BARS: &[Bar] = &[
+    ("null-read-4k-8x32", Figure::AtAFullCore, Before, None, 1.6..=ANY),
+    ("null-read-4k-qd32", Figure::AtAFullCore, Before, None, 1.1..=ANY),
+    ("tmpfs-read-4k-8x32", Figure::AtAFullCore, Before, Some("null-read-4k-8x32"), 1.6..=ANY),
+    ("tmpfs-read-4k-qd32", Figure::AtAFullCore, Before, Some("null-read-4k-qd32"), 1.1..=ANY),
+    ("read-256k", Figure::Cpu, Before, None, 0.0..=0.5),
+    ("read-256k-zero-copy", Figure::Cpu, Before, None, 0.0..=0.5),
+    ("tmpfs-read-256k-zero-copy", Figure::Cpu, Before, None, 0.0..=0.5),
+    ("direct-read-256k", Figure::Rate, Before, None, 2.5..=ANY),
+    ("read-4k-8x32", Figure::Cpu, Bare, None, 0.0..=1.2),
+    ("read-4k-qd32", Figure::Cpu, Bare, None, 0.0..=1.2),
+    ("read-4k-64x4-64luns", Figure::Cpu, Bare, None, 0.0..=1.2),
+    ("write-4k-qd32", Figure::Cpu, Bare, None, 0.0..=1.6),
+    ("read-4k-qd1", Figure::Latency, Bare, None, 0.0..=1.05),
+    ("write-4k-qd1", Figure::Latency, Bare, None, 0.0..=1.05),
+    ("read-4k-64x4-64luns", Figure::Cpu, Plinth, Some("read-4k-64x4"), 0.0..=1.1),
+    ("two-null-4k-8x32", Figure::Cpu, Plinth, Some("two-null-4k-8x32-8luns"), 0.0..=1.05),
+    ("perf-4k-qd32", Figure::Cpu, Tgt, None, 0.0..=0.2),
+    ("write-4k-qd32", Figure::Cpu, Tgt, None, 0.0..=0.2),
+    ("perf-256k", Figure::Cpu, Tgt, None, 0.0..=0.5),
+    ("write-256k", Figure::Cpu, Tgt, None, 0.0..=0.5),
+    ("perf-4k-qd1", Figure::Rate, Tgt, None, 2.0..=ANY),
+    ("write-4k-qd1", Figure::Rate, Tgt, None, 2.0..=ANY),
+];
+
+/// The whole report. Each figure is the median of all turns, and each ratio that of the ratios of neighbouring turns.
+pub fn report(rows: &[Row], idle: &[Idle]) -> String {
+    let kinds: Vec<Kind> =
+        Kind::ALL.into_iter().filter(|&kind| rows.iter().any(|r| r.kind == kind)).collect();
+    let heads: String = kinds.iter().map(|kind| format!(" {} |", kind.name())).collect();
+    let mut out = format!("| 1,000 IOPS (server's CPU us/IO) |{heads} client's CPU us/IO | p99 us |\n");
+    let _ = writeln!(out, "|---|{}", "---:|".repeat(kinds.len() + 2));
+    for case in CASES.iter().filter(|case| rows.iter().any(|row| row.case.name == case.name)) {
+        let middle = |kind, of: fn(&Outcome) -> f64| median(turns(rows, case.name, kind).map(of).collect());
+        let _ = write!(out, "| {} |", case.name);
+        for &kind in &kinds {
+            let cell = middle(kind, Outcome::iops).zip(middle(kind, Outcome::cpu_us));
+            let cell = cell.map(|(iops, cpu)| format!("{} ({})", short(iops / 1000.0), short(cpu)));
+            let _ = write!(out, " {} |", cell.unwrap_or_default());
+        }
+        let client = middle(Plinth, Outcome::client_us).map(short);
+        let p99 = middle(Plinth, |outcome| outcome.latency_us[1].into()).filter(|&us| us > 0.0);
+        let _ = writeln!(
+            out,
+            " {} | {} |",
+            client.unwrap_or_default(),
+            p99.map(|us| us.to_string()).unwrap_or_default()
+        );
+    }
+    let judged: String = BARS.iter().filter_map(|bar| judge(rows, bar)).collect();
+    if !judged.is_empty() {
+        let _ = write!(
+            out,
+            "\n| case | ours over | asked | median | quartiles | |\n|---|---|---|---:|---:|---|\n{judged}"
+        );
     }
     for i in idle {
         let _ = writeln!(
@@ -55,96 +113,39 @@ pub fn report(rows: &[Row], idle: &[Idle]) -> String {
             i.resident_before as f64 / 1_048_576.0
         );
     }
-    let bars = bars(rows, idle);
-    if !bars.is_empty() {
-        let _ = writeln!(out, "\n| bar | asked | reached | |\n|---|---|---|---|");
-        for b in bars {
-            let _ = writeln!(
-                out,
-                "| {} | {} | {} | {} |",
-                b.what,
-                b.asked,
-                b.reached,
-                if b.ok { "met" } else { "**missed**" }
-            );
-        }
-    }
     out
 }
 
-fn best<'a>(rows: &'a [Row], case: &str, kind: Kind) -> Option<&'a Row> {
-    let mine = rows.iter().filter(|r| r.kind == kind && r.case.name == case);
-    mine.min_by(|a, b| a.outcome.cpu_us().total_cmp(&b.outcome.cpu_us()))
+fn turns<'a>(rows: &'a [Row], case: &'a str, kind: Kind) -> impl Iterator<Item = &'a Outcome> {
+    rows.iter().filter(move |row| row.kind == kind && row.case.name == case).map(|row| &row.outcome)
 }
 
-fn most_iops(rows: &[Row], case: &str, kind: Kind) -> Option<f64> {
-    let mine = rows.iter().filter(|r| r.kind == kind && r.case.name == case);
-    mine.map(|r| r.outcome.iops()).max_by(f64::total_cmp)
+fn median(mut all: Vec<f64>) -> Option<f64> {
+    all.sort_by(f64::total_cmp);
+    all.get(all.len() / 2).copied()
 }
 
-fn bars(rows: &[Row], idle: &[Idle]) -> Vec<Bar> {
-    let mut out = Vec::new();
-    let cpu = |case, kind| best(rows, case, kind).map(|r| r.outcome.cpu_us());
-    let mut ratio = |what, case, to: Kind, most: f64| {
-        if let (Some(ours), Some(theirs)) = (cpu(case, Kind::Plinth), cpu(case, to)) {
-            let asked = format!("at most {most:.2} of {}", to.name());
-            let reached = format!("{:.2} ({ours:.2} of {theirs:.2} us)", ours / theirs);
-            out.push(Bar { what, asked, reached, ok: ours / theirs <= most });
-        }
+/// With three digits.
+fn short(number: f64) -> String {
+    let decimals = usize::from(number < 100.0) + usize::from(number < 10.0);
+    format!("{number:.decimals$}")
+}
+
+fn judge(rows: &[Row], (case, figure, other, its_case, enough): &Bar) -> Option<String> {
+    let pairs = turns(rows, case, Plinth).zip(turns(rows, its_case.unwrap_or(case), *other));
+    let mut ratios: Vec<f64> = pairs.map(|(ours, theirs)| figure.of(ours) / figure.of(theirs)).collect();
+    ratios.sort_by(f64::total_cmp);
+    let [least, ratio, most] = [1, 2, 3].map(|quarters| ratios.get(ratios.len() * quarters / 4).copied());
+    let (least, ratio, most) = (least?, ratio?, most?);
+    let asked = match *enough.end() {
+        ANY => format!("at least {}", enough.start()),
+        most => format!("at most {most}"),
     };
-    ratio("4 KiB random reads, depth 32, iscsi-perf: CPU per IO", "perf-4k-qd32", Kind::Tgt, 0.2);
-    ratio("4 KiB random reads, depth 32: CPU per IO", "read-4k-qd32", Kind::Tgt, 0.2);
-    ratio("4 KiB random writes, depth 32: CPU per IO", "write-4k-qd32", Kind::Tgt, 0.2);
-    ratio("256 KiB sequential reads, iscsi-perf: CPU per byte", "perf-256k", Kind::Tgt, 0.5);
-    ratio("256 KiB sequential reads: CPU per byte", "read-256k", Kind::Tgt, 0.5);
-    ratio("256 KiB sequential writes: CPU per byte", "write-256k", Kind::Tgt, 0.5);
-    ratio("4 KiB random reads, depth 32: CPU per IO, against the limit", "read-4k-qd32", Kind::Bare, 1.6);
-    ratio("4 KiB random reads, 8 sessions: CPU per IO, against the limit", "read-4k-8x32", Kind::Bare, 1.6);
-    ratio(
-        "4 KiB random reads, 64 sessions on 64 units: CPU per IO, against the limit",
-        "read-4k-64x4-64luns",
-        Kind::Bare,
-        1.6,
-    );
-    ratio("4 KiB random writes, depth 32: CPU per IO, against the limit", "write-4k-qd32", Kind::Bare, 1.6);
-    for (what, case) in [
-        ("4 KiB random reads, depth 1, iscsi-perf: IOPS", "perf-4k-qd1"),
-        ("4 KiB random reads, depth 1: IOPS", "read-4k-qd1"),
-        ("4 KiB random writes, depth 1: IOPS", "write-4k-qd1"),
-    ] {
-        if let (Some(ours), Some(tgt)) =
-            (most_iops(rows, case, Kind::Plinth), most_iops(rows, case, Kind::Tgt))
-        {
-            let reached = format!("{:.2} ({ours:.0} to {tgt:.0})", ours / tgt);
-            out.push(Bar { what, asked: "at least 2 of tgt".to_owned(), reached, ok: ours / tgt >= 2.0 });
-        }
-    }
-    let (one, many) = (cpu("read-4k-64x4", Kind::Plinth), cpu("read-4k-64x4-64luns", Kind::Plinth));
-    if let (Some(one), Some(many)) = (one, many) {
-        out.push(Bar {
-            what: "64 sessions on 64 units: CPU per IO, against 64 sessions on one",
-            asked: "no loss (at most 1.10)".to_owned(),
-            reached: format!("{:.2} ({many:.2} of {one:.2} us)", many / one),
-            ok: many / one <= 1.1,
-        });
-    }
-    if let Some(r) = best(rows, "perf-4k-qd32", Kind::Plinth) {
-        let (server, client) = (r.outcome.cpu_us(), r.outcome.client_us());
-        out.push(Bar {
-            what: "the client's core is the bottleneck: client CPU per IO, against the server's",
-            asked: "more than 1".to_owned(),
-            reached: format!("{:.2} ({client:.2} to {server:.2} us)", client / server),
-            ok: client > server,
-        });
-    }
-    for i in idle.iter().filter(|i| i.kind == Kind::Plinth) {
-        let mib = i.resident as f64 / 1_048_576.0;
-        out.push(Bar {
-            what: if i.units == 1 { "1,000 idle sessions, 1 unit" } else { "1,000 idle sessions, 66 units" },
-            asked: "no CPU, less than 64 MiB".to_owned(),
-            reached: format!("{:.0} us a second, {mib:.1} MiB", i.cpu_us_a_second),
-            ok: mib < 64.0 && i.cpu_us_a_second < 1000.0,
-        });
-    }
-    out
+    Some(format!(
+        "| {case} | {}, {}{} | {asked} | {ratio:.2} | {least:.2}-{most:.2} | {} |\n",
+        figure.name(),
+        other.name(),
+        its_case.map(|case| format!(" in {case}")).unwrap_or_default(),
+        if enough.contains(&ratio) { "met" } else { "**missed**" }
+    ))
 }

@@ -1,18 +1,17 @@
 //! The servers that are measured: stock tgtd, ours, and the bare ring; each pinned to one core.
 
+use std::collections::BTreeMap;
 use std::fs::{self, File};
-use std::io::Write;
 use std::net::{Ipv4Addr, SocketAddr, TcpStream};
-use std::os::unix::fs::FileExt;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
-use rustix::fs::Advice;
 
 use crate::cpu;
+use crate::files::{Files, Store};
 use crate::load::Wire;
 use crate::wire::{Bare, Iscsi};
 
@@ -23,18 +22,13 @@ pub const CLIENT_CORE: usize = 1;
 /// The one target.
 pub const TARGET: &str = "iqn.2026-11.bench.plinth:target";
 
-/// The unit that is read.
-pub const UNIT_READ: u32 = 1;
-/// The unit that is written.
-pub const UNIT_WRITE: u32 = 2;
-/// The first of 64 small units.
-pub const UNITS_FIRST: u32 = 3;
-
 /// Which server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Kind {
     /// Stock tgtd.
     Tgt,
+    /// An earlier build of ours.
+    Before,
     /// Ours.
     Plinth,
     /// The limit.
@@ -42,10 +36,14 @@ pub enum Kind {
 }
 
 impl Kind {
+    /// In the table's order.
+    pub const ALL: [Kind; 4] = [Kind::Tgt, Kind::Before, Kind::Plinth, Kind::Bare];
+
     /// For the table.
     pub fn name(self) -> &'static str {
         match self {
             Kind::Tgt => "tgt",
+            Kind::Before => "before",
             Kind::Plinth => "plinth",
             Kind::Bare => "bare ring",
         }
@@ -70,49 +68,27 @@ impl Program {
 }
 
 /// Where everything is.
-#[derive(Clone, Debug)]
+#[derive(Debug)]
 pub struct Places {
-    /// Stock tgtd and tgtadm.
-    pub stock: (Program, Program),
-    /// Ours, where it is built.
-    pub plinth: Option<(Program, Program)>,
-    /// The files behind the units.
-    pub files: Vec<PathBuf>,
+    /// tgtd and tgtadm of each target that there is.
+    pub programs: BTreeMap<Kind, (Program, Program)>,
+    /// What is behind the units.
+    pub files: Files,
     /// A folder for logs.
     pub dir: PathBuf,
 }
 
-impl Places {
-    /// Makes the files, all of them in the page cache: one of `mib` MiB to be read, one of 128 to be written, 64 of 16.
-    ///
-    /// The second is brought there in pages of 4 KiB. As it was written, it would lie there in folios of up to 2 MiB, and
-    /// each small write to one costs ext4 a walk over its 512 buffers: tens of microseconds that belong to no server.
-    pub fn make_files(dir: &Path, mib: u64) -> Result<Vec<PathBuf>> {
-        let mut chunk = vec![0_u8; 1 << 20];
-        for (i, b) in chunk.iter_mut().enumerate() {
-            *b = ((i as u32).wrapping_mul(0x9e37_79b9) >> 23) as u8;
-        }
-        let one = |i: usize| -> Result<PathBuf> {
-            let path = dir.join(format!("unit-{i}"));
-            let mut file = File::create_new(&path)?;
-            let size = [mib, 128].get(i).copied().unwrap_or(16);
-            for _ in 0..size {
-                file.write_all(&chunk)?;
-            }
-            if i == 1 {
-                file.sync_all()?;
-                rustix::fs::fadvise(&file, 0, None, Advice::DontNeed)?;
-                let file = File::open(&path)?;
-                rustix::fs::fadvise(&file, 0, None, Advice::Random)?;
-                let mut page = [0; 4096];
-                for at in 0..size * 256 {
-                    file.read_exact_at(&mut page, at * 4096)?;
-                }
-            }
-            Ok(path)
-        };
-        (0..UNITS_FIRST as usize - 1 + 64).map(one).collect()
-    }
+/// What a target is started with.
+#[derive(Clone, Copy, Debug)]
+pub struct Setup {
+    /// What its units are.
+    pub store: Store,
+    /// They have the numbers from 1 to this one.
+    pub units: u32,
+    /// With more than one, it has the client's core too.
+    pub reactors: u32,
+    /// Our units have that among their bsopts.
+    pub zero_copy: bool,
 }
 
 /// A running server.
@@ -134,13 +110,10 @@ impl Server {
         format!("iscsi://{}/{TARGET}/{lun}", self.portal)
     }
 
-    /// Starts a target with one unit a file, numbered from 1.
-    pub fn target(kind: Kind, places: &Places) -> Result<Server> {
-        let (daemon, adm) = match kind {
-            Kind::Tgt => &places.stock,
-            Kind::Plinth => places.plinth.as_ref().context("our daemon is not built")?,
-            Kind::Bare => bail!("the bare ring is no target"),
-        };
+    /// Starts a target.
+    pub fn target(kind: Kind, places: &Places, setup: Setup) -> Result<Server> {
+        let (daemon, adm) =
+            places.programs.get(&kind).with_context(|| format!("no daemon of {}", kind.name()))?;
         let port = free_port()?;
         // tgtd takes control ports up to 32767.
         let control = (port % 30_000 + 1_000).to_string();
@@ -148,7 +121,9 @@ impl Server {
         let mut command = daemon.command();
         command.args(["-f", "-C", &control, "--iscsi", &format!("portal=127.0.0.1:{port}")]);
         command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);
-        let child = spawn_pinned(&mut command)?;
+        let cores: &[usize] = if setup.reactors > 1 { &[SERVER_CORE, CLIENT_CORE] } else { &[SERVER_CORE] };
+        // Ours has a reactor for each core that it may run on.
+        let child = spawn_pinned(&mut command, cores)?;
         let mut server = Server { kind, child, portal: SocketAddr::from((Ipv4Addr::LOCALHOST, port)) };
         let end = Instant::now() + Duration::from_secs(5);
         let lld = ["--lld", "iscsi", "--mode"];
@@ -162,10 +137,15 @@ impl Server {
             }
             std::thread::sleep(Duration::from_millis(50));
         }
-        for (i, file) in places.files.iter().enumerate() {
-            let (lun, file) = ((i + 1).to_string(), file.display().to_string());
+        // Two of ours have the same files.
+        let own =
+            [(kind == Kind::Before, "allow-in-use"), (kind != Kind::Tgt && setup.zero_copy, "zero-copy")];
+        let own = own.iter().filter(|(is_on, _)| *is_on).map(|(_, word)| *word).collect::<Vec<_>>().join(":");
+        let own: &[&str] = if own.is_empty() { &[] } else { &["--bsopts", &own] };
+        for lun in 1..=setup.units {
+            let (file, lun) = (places.files.of(setup.store, lun)?.display().to_string(), lun.to_string());
             let unit = ["logicalunit", "--op", "new", "--tid", "1", "--lun", &lun, "-b", &file];
-            run(adm, &control, &[&lld[..], &unit[..]].concat())?;
+            run(adm, &control, &[&lld[..], &unit[..], setup.store.options(), own].concat())?;
         }
         let bind = ["target", "--op", "bind", "--tid", "1", "-I", "ALL"];
         run(adm, &control, &[&lld[..], &bind[..]].concat())?;
@@ -173,10 +153,16 @@ impl Server {
     }
 
     /// Starts the bare ring for so many connections.
-    pub fn bare(places: &Places, lun: u32, connections: usize, spin_us: u64) -> Result<Server> {
-        let start = |command: &mut Command| spawn_pinned(command);
+    pub fn bare(
+        places: &Places,
+        (store, lun): (Store, u32),
+        connections: usize,
+        spin_us: u64,
+    ) -> Result<Server> {
+        let start =
+            |command: &mut Command| spawn_pinned(command.args(["--store", store.name()]), &[SERVER_CORE]);
         let portal = SocketAddr::from((Ipv4Addr::LOCALHOST, free_port()?));
-        Server::bare_on(portal, &places.files[lun as usize - 1], connections, spin_us, start)
+        Server::bare_on(portal, &places.files.of(store, lun)?, connections, spin_us, start)
     }
 
     /// The same on a file, wherever `start` puts it.
@@ -205,8 +191,7 @@ impl Server {
             let (socket, wire, size) = Iscsi::login(self.portal, TARGET, lun, who)?;
             return Ok((socket, Box::new(wire), size));
         }
-        let size = fs::metadata(&places.files[lun as usize - 1])?.len();
-        Ok((self.connect()?, Box::new(Bare), size))
+        Ok((self.connect()?, Box::new(Bare), places.files.size(lun)))
     }
 
     /// A connection to the bare ring, once it listens.
@@ -239,10 +224,10 @@ impl Drop for Server {
     }
 }
 
-fn spawn_pinned(command: &mut Command) -> Result<Child> {
+fn spawn_pinned(command: &mut Command, cores: &'static [usize]) -> Result<Child> {
     // SAFETY: between fork and exec only one system call is made, and nothing is allocated.
     unsafe {
-        command.pre_exec(|| cpu::pin(None, SERVER_CORE));
+        command.pre_exec(move || cpu::pin_to(None, cores));
     }
     command.spawn().with_context(|| format!("start {:?}", command.get_program()))
 }
