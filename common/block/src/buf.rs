@@ -5,20 +5,15 @@ use std::fmt;
 use std::ops::{Deref, DerefMut, Range};
 use std::rc::Rc;
 
-use zerocopy::{FromBytes, FromZeros, Immutable, IntoBytes};
+use zerocopy::IntoBytes;
 
-/// Alignment and granularity of buffers, bytes: enough for O_DIRECT on every device of today.
-pub const PAGE_BYTES: usize = 4096;
-
-#[derive(Clone, Copy, FromBytes, IntoBytes, Immutable)]
-#[repr(C, align(4096))]
-struct Page([u8; PAGE_BYTES]);
+use crate::pages::{PAGE_BYTES, Pages, Reserve, SHELVES};
 
 /// An owned, page-aligned run of bytes. Dropping it gives its memory back to the pool it came from.
 ///
 /// A pooled buffer's bytes are whatever its last user left there: whoever hands them on fills them first.
 pub struct Buf {
-    pages: Vec<Page>,
+    pages: Pages,
     start: usize,
     len: usize,
     home: Option<Rc<FreePages>>,
@@ -26,8 +21,14 @@ pub struct Buf {
 
 impl Buf {
     /// A zeroed buffer of `len` bytes that belongs to no pool.
+    #[inline]
     pub fn zeroed(len: usize) -> Self {
-        Buf { pages: new_pages(len.div_ceil(PAGE_BYTES)), start: 0, len, home: None }
+        Buf {
+            pages: if len == 0 { Pages::default() } else { Pages::new(len.div_ceil(PAGE_BYTES)) },
+            start: 0,
+            len,
+            home: None,
+        }
     }
 
     /// A buffer with a copy of `bytes`.
@@ -38,6 +39,7 @@ impl Buf {
     }
 
     /// Keeps the first `len` bytes; a `len` beyond the current length changes nothing.
+    #[inline]
     pub fn truncate(&mut self, len: usize) {
         self.len = self.len.min(len);
     }
@@ -53,6 +55,7 @@ impl Buf {
     ///
     /// # Panics
     /// If the range does not lie within the current view.
+    #[inline]
     pub fn narrow(&mut self, range: Range<usize>) {
         assert!(range.start <= range.end && range.end <= self.len, "range outside the buffer");
         self.start += range.start;
@@ -65,12 +68,14 @@ impl Buf {
     }
 
     /// Undoes every narrowing: the whole of the buffer's memory is in view again.
+    #[inline]
     pub fn widen(&mut self) {
         self.start = 0;
         self.len = self.capacity();
     }
 
     /// Bytes of memory behind the buffer.
+    #[inline]
     pub fn capacity(&self) -> usize {
         self.pages.len() * PAGE_BYTES
     }
@@ -86,7 +91,7 @@ impl Buf {
 
 /// A buffer between two threads, or at work on another one: it belongs to no pool.
 pub struct LooseBuf {
-    pages: Vec<Page>,
+    pages: Pages,
     start: usize,
     len: usize,
 }
@@ -101,12 +106,14 @@ impl LooseBuf {
 
 impl Deref for LooseBuf {
     type Target = [u8];
+    #[inline]
     fn deref(&self) -> &[u8] {
         &self.pages.as_bytes()[self.start..self.start + self.len]
     }
 }
 
 impl DerefMut for LooseBuf {
+    #[inline]
     fn deref_mut(&mut self) -> &mut [u8] {
         &mut self.pages.as_mut_bytes()[self.start..self.start + self.len]
     }
@@ -118,20 +125,16 @@ impl fmt::Debug for LooseBuf {
     }
 }
 
-fn new_pages(n: usize) -> Vec<Page> {
-    // An allocation failure of a few pages has no better answer than the allocator's own.
-    Page::new_vec_zeroed(n)
-        .unwrap_or_else(|_| std::alloc::handle_alloc_error(std::alloc::Layout::new::<Page>()))
-}
-
 impl Deref for Buf {
     type Target = [u8];
+    #[inline]
     fn deref(&self) -> &[u8] {
         &self.pages.as_bytes()[self.start..self.start + self.len]
     }
 }
 
 impl DerefMut for Buf {
+    #[inline]
     fn deref_mut(&mut self) -> &mut [u8] {
         &mut self.pages.as_mut_bytes()[self.start..self.start + self.len]
     }
@@ -144,6 +147,7 @@ impl fmt::Debug for Buf {
 }
 
 impl Drop for Buf {
+    #[inline]
     fn drop(&mut self) {
         if let Some(home) = self.home.take() {
             home.put(std::mem::take(&mut self.pages));
@@ -151,20 +155,21 @@ impl Drop for Buf {
     }
 }
 
-/// Sizes of the shelves: 1, 2, 4 ... 256 pages.
-const SHELVES: usize = 9;
+/// Smaller buffers gain nothing from a reserve.
+const RESERVED_PAGES_MIN: usize = 16;
 /// Free bytes that one shelf keeps; what comes back beyond goes to the allocator.
 const SHELF_BYTES_MAX: usize = 8 * 1024 * 1024;
 
 #[derive(Default)]
 struct FreePages {
-    free: RefCell<[Vec<Vec<Page>>; SHELVES]>,
+    free: RefCell<[Vec<Pages>; SHELVES]>,
     /// Bytes behind the buffers that are out.
     used: Cell<usize>,
+    reserve: Cell<Option<&'static Reserve>>,
 }
 
 impl FreePages {
-    fn put(&self, pages: Vec<Page>) {
+    fn put(&self, pages: Pages) {
         let n = pages.len();
         self.used.set(self.used.get().saturating_sub(n * PAGE_BYTES));
         if !n.is_power_of_two() {
@@ -187,16 +192,27 @@ pub struct Pool(Rc<FreePages>);
 
 impl Pool {
     /// A buffer of `len` bytes whose content is not defined.
+    #[inline]
     pub fn get(&self, len: usize) -> Buf {
         let pages = len.div_ceil(PAGE_BYTES).max(1).next_power_of_two();
         let shelf = pages.trailing_zeros() as usize;
         self.0.used.set(self.0.used.get() + pages * PAGE_BYTES);
         let memory = if shelf < SHELVES { self.0.free.borrow_mut()[shelf].pop() } else { None };
-        Buf {
-            pages: memory.unwrap_or_else(|| new_pages(pages)),
-            start: 0,
-            len,
-            home: Some(Rc::clone(&self.0)),
+        let pages = memory.unwrap_or_else(|| self.more(pages));
+        Buf { pages, start: 0, len, home: Some(Rc::clone(&self.0)) }
+    }
+
+    #[cold]
+    fn more(&self, pages: usize) -> Pages {
+        let reserve = self.0.reserve.get().filter(|_| pages >= RESERVED_PAGES_MIN);
+        let reserved = reserve.and_then(|reserve| reserve.take(pages.trailing_zeros() as usize));
+        reserved.unwrap_or_else(|| Pages::new(pages))
+    }
+
+    /// From now on large buffers come from `reserve`, while it has any.
+    pub fn draw_on(&self, reserve: &'static Reserve) {
+        if self.0.reserve.replace(Some(reserve)).is_none() {
+            self.trim();
         }
     }
 
@@ -215,6 +231,7 @@ impl Pool {
     }
 
     /// Bytes behind the buffers that are out: what a limit on memory is checked against.
+    #[inline]
     pub fn used_bytes(&self) -> usize {
         self.0.used.get()
     }

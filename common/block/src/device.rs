@@ -6,7 +6,7 @@ use std::rc::Rc;
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::time::Duration;
 
-use crate::{Calls, CompletionQueue, IoError, IoErrorKind, Pool, Request};
+use crate::{Calls, CompletionQueue, Found, IoError, IoErrorKind, Pool, Request};
 
 /// Sizes of a device.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -21,6 +21,15 @@ pub struct Geometry {
     pub optimal_io_bytes: u32,
     /// Granularity in which a discard frees space, bytes; 0 where there is none.
     pub discard_granularity_bytes: u32,
+}
+
+impl Geometry {
+    /// Whether these bytes are whole blocks of the device.
+    #[inline]
+    pub fn has(&self, offset: u64, len: u64) -> bool {
+        offset.checked_add(len).is_some_and(|end| end <= self.size_bytes)
+            && (offset | len) & u64::from(self.logical_block_bytes - 1) == 0
+    }
 }
 
 /// What a device can do, and how.
@@ -90,6 +99,17 @@ pub trait Channel {
     /// ends by itself.
     fn recall(&self, token: u64) {
         let _ = token;
+    }
+    /// Reads within this call, where that takes no waiting. None: a request has to do it, and also finds out what is wrong.
+    /// `lend`: a [`crate::Loan`] will do.
+    fn read_now(&self, offset: u64, len: u32, lend: bool) -> Option<Found> {
+        let _ = (offset, len, lend);
+        None
+    }
+    /// The same for a write that is not forced. After false, a part of it may have been written.
+    fn write_now(&self, offset: u64, data: &[u8]) -> bool {
+        let _ = (offset, data);
+        false
     }
 }
 

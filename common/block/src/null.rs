@@ -4,8 +4,8 @@ use std::rc::Rc;
 use std::sync::Weak;
 
 use crate::{
-    BlockDevice, Channel, ChannelContext, CompletionQueue, Extent, ExtentState, Features, Geometry, IoError,
-    Op, Request, ResizeWatcher, check,
+    BlockDevice, Channel, ChannelContext, CompletionQueue, Extent, ExtentState, Features, Found, Geometry,
+    IoError, Op, Request, ResizeWatcher, check,
 };
 
 /// See the module.
@@ -65,5 +65,13 @@ impl Channel for NullChannel {
             }
         }
         self.completions.push(request, result);
+    }
+
+    fn read_now(&self, offset: u64, len: u32, _: bool) -> Option<Found> {
+        self.geometry.has(offset, len.into()).then_some(Found::Zeroes)
+    }
+
+    fn write_now(&self, offset: u64, data: &[u8]) -> bool {
+        self.geometry.has(offset, data.len() as u64)
     }
 }

@@ -1,9 +1,11 @@
 //! What passes between a machine and a stream socket: bytes to receive into, and bytes to send from.
 
-use crate::Buf;
+use crate::{Buf, Loan};
 
 /// Arena bytes that a batch keeps between sends.
 const ARENA_KEEP: usize = 64 * 1024;
+
+static ZEROES: [u8; 32 * 1024] = [0; 32 * 1024];
 
 /// Room for the next bytes of a connection, in this order: the rest of a payload straight into a command's own
 /// buffer, then headers and small payloads. The views of both are exactly the free room.
@@ -34,6 +36,18 @@ pub enum Segment {
         /// Bytes.
         len: u32,
     },
+    /// Zeroes.
+    Zeroes {
+        /// Bytes.
+        len: u32,
+    },
+    /// The next bytes of `loans[index]`.
+    Lent {
+        /// Which.
+        index: u32,
+        /// Bytes.
+        len: u32,
+    },
 }
 
 /// One send: the segments in their order. The vectors are reused between sends.
@@ -45,18 +59,23 @@ pub struct TxBatch {
     pub segments: Vec<Segment>,
     /// Large payloads.
     pub bufs: Vec<Buf>,
+    /// Payloads that are not in this process.
+    pub loans: Vec<Loan>,
     /// Bytes of all segments.
     pub total: usize,
 }
 
 impl TxBatch {
-    /// The bytes of a segment.
+    /// The bytes of a segment; none of one that is lent.
+    #[inline]
     pub fn bytes(&self, segment: Segment) -> &[u8] {
         match segment {
             Segment::Header { start, len } => &self.headers[start as usize..(start + len) as usize],
             Segment::Buf { index, start, len } => {
                 &self.bufs[index as usize][start as usize..(start + len) as usize]
             }
+            Segment::Zeroes { len } => &ZEROES[..len as usize],
+            Segment::Lent { .. } => &[],
         }
     }
 
@@ -92,6 +111,21 @@ impl TxBatch {
         self.total += len;
     }
 
+    /// Puts so many zeroes.
+    #[inline]
+    pub fn put_zeroes(&mut self, len: usize) {
+        for at in (0..len).step_by(ZEROES.len()) {
+            self.segments.push(Segment::Zeroes { len: (len - at).min(ZEROES.len()) as u32 });
+        }
+        self.total += len;
+    }
+
+    /// Puts the next bytes of the last of `loans`.
+    pub fn put_lent(&mut self, len: usize) {
+        self.segments.push(Segment::Lent { index: self.loans.len() as u32 - 1, len: len as u32 });
+        self.total += len;
+    }
+
     /// Takes the first `n` bytes, which are sent, out of the segments.
     pub fn cut(&mut self, n: usize) {
         let n = n.min(self.total);
@@ -99,10 +133,11 @@ impl TxBatch {
         let mut gone = 0;
         for s in &mut self.segments {
             let (start, len) = match s {
-                Segment::Header { start, len } | Segment::Buf { start, len, .. } => (start, len),
+                Segment::Header { start, len } | Segment::Buf { start, len, .. } => (Some(start), len),
+                Segment::Zeroes { len } | Segment::Lent { len, .. } => (None, len),
             };
             if left < *len as usize {
-                *start += left as u32;
+                start.into_iter().for_each(|start| *start += left as u32);
                 *len -= left as u32;
                 break;
             }
@@ -116,6 +151,7 @@ impl TxBatch {
     /// Makes it empty, with memory for the next send.
     pub fn reset(&mut self) {
         self.bufs.clear();
+        self.loans.clear();
         self.segments.clear();
         self.headers.clear();
         self.headers.shrink_to(ARENA_KEEP);
@@ -135,6 +171,7 @@ mod tests {
             batch.put(b"er");
             batch.bufs.push(Buf::copy_of(b"payload"));
             batch.put_piece(0, 1, 3);
+            batch.put_zeroes(2);
             batch.put(b"tail");
             batch
         };
@@ -143,11 +180,11 @@ mod tests {
             assert_eq!(bytes.len(), batch.total);
             bytes
         };
-        assert_eq!(make().segments.len(), 3, "neighbours are one");
-        for cut in 0..=13 {
+        assert_eq!(make().segments.len(), 4, "neighbours are one");
+        for cut in 0..=15 {
             let mut batch = make();
             batch.cut(cut);
-            assert_eq!(wire(&batch), b"headerayltail"[cut..]);
+            assert_eq!(wire(&batch), b"headerayl\0\0tail"[cut..]);
         }
         let mut batch = make();
         batch.reset();

@@ -1,5 +1,6 @@
 //! An open file or socket that a ring works on.
 
+use std::cell::Cell;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd, RawFd};
 use std::rc::{Rc, Weak};
 use std::sync::Arc;
@@ -12,6 +13,8 @@ pub struct Handle {
     fd: Arc<OwnedFd>,
     slot: Option<u32>,
     table: Weak<FileTable>,
+    /// O_NONBLOCK was set for it here.
+    pub(crate) never_waits: Cell<bool>,
 }
 
 impl Handle {
@@ -20,7 +23,7 @@ impl Handle {
         let fd = fd.into();
         let table = ring.file_table();
         let slot = table.insert(fd.as_raw_fd());
-        Rc::new(Handle { fd, slot, table: Rc::downgrade(table) })
+        Rc::new(Handle { fd, slot, table: Rc::downgrade(table), never_waits: Cell::new(false) })
     }
 
     /// The descriptor, to be moved to another thread's ring.

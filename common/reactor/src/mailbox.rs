@@ -98,6 +98,11 @@ impl<T> Mailbox<T> {
         Post(Arc::clone(&self.0))
     }
 
+    /// Whether there is no mail.
+    pub fn is_empty(&self) -> bool {
+        self.0.lock().as_ref().is_none_or(VecDeque::is_empty)
+    }
+
     /// The oldest piece of mail.
     pub fn take(&self) -> Option<T> {
         self.0.lock().as_mut()?.pop_front()

@@ -18,6 +18,7 @@ use crate::file::job::FileJob;
 use crate::file::writer::Writer;
 use crate::file::{channel, workers};
 use crate::handle::Handle;
+use crate::loan::Pipes;
 use crate::mailbox::{Mailbox, Wake};
 use crate::slot::{FileOp, Message, Slot, SocketAddress, vector};
 
@@ -52,7 +53,7 @@ pub enum Event {
         /// Bytes received over all of it.
         result: io::Result<usize>,
     },
-    /// A send ended, perhaps before its last byte.
+    /// A send ended, perhaps before its last byte; one with loans perhaps before its first.
     Sent {
         /// As given with the operation.
         token: u64,
@@ -151,6 +152,9 @@ pub struct Ring {
     /// Since when it hangs.
     missed: Cell<Option<Mono>>,
     returned: RefCell<Vec<Offloaded>>,
+    pub(crate) pipes: Rc<Pipes>,
+    /// Time that was spent without work, nanoseconds.
+    waited_ns: Cell<u64>,
 }
 
 impl Ring {
@@ -189,6 +193,8 @@ impl Ring {
             writer: RefCell::default(),
             missed: Cell::default(),
             returned: RefCell::default(),
+            pipes: Rc::default(),
+            waited_ns: Cell::default(),
         });
         *this.offloaded.borrow_mut() = Some(Mailbox::new(&this, base::limits::MAILBOX_MAX));
         this.arm_wake();
@@ -230,6 +236,11 @@ impl Ring {
     /// Whether the thread may spin before it sleeps (it may by default).
     pub fn set_spins(&self, spins: bool) {
         self.spins.set(spins);
+    }
+
+    /// How long the thread has waited for work so far, spinning or asleep.
+    pub fn waited(&self) -> Duration {
+        Duration::from_nanos(self.waited_ns.get())
     }
 
     pub(crate) fn file_table(&self) -> &Rc<FileTable> {
@@ -296,6 +307,9 @@ impl Ring {
 
     /// Sends `batch` in one message.
     pub fn send(&self, handle: &Rc<Handle>, token: u64, batch: TxBatch) {
+        if !batch.loans.is_empty() {
+            return self.send_lent(handle, token, batch);
+        }
         let mut message = self.message();
         message.vectors.extend(batch.segments.iter().map(|&segment| vector(batch.bytes(segment))));
         message.seal();
@@ -304,6 +318,31 @@ impl Ring {
         let entry = opcode::SendMsg::new(fd, header).flags(libc::MSG_NOSIGNAL as u32).build().flags(flags);
         self.push(entry, Slot::Send { token, batch, message, _handle: Rc::clone(handle) });
         self.sends.set(true);
+    }
+
+    /// The ring would give each splice to a thread of the kernel's.
+    fn send_lent(&self, handle: &Rc<Handle>, token: u64, batch: TxBatch) {
+        match self.send_now(handle, &batch) {
+            Ok(0) => {
+                let (fd, flags) = target(handle);
+                let entry = opcode::PollAdd::new(fd, libc::POLLOUT as u32).build().flags(flags);
+                self.push(entry, Slot::Writable { token, batch, _handle: Rc::clone(handle) });
+            }
+            result => self.events.borrow_mut().push_back(Event::Sent { token, batch, result }),
+        }
+    }
+
+    /// Sends within this call what the socket has room for, which may be nothing: while the data are still in the processor's cache.
+    pub fn send_now(&self, handle: &Handle, batch: &TxBatch) -> io::Result<usize> {
+        let mut message = self.message();
+        let sent = crate::send::now(handle, batch, &mut message);
+        self.recycle(Some(message));
+        sent
+    }
+
+    /// So many zeroes that are sent without a copy; none where that is not worth it.
+    pub fn lend_zeroes(&self, len: usize) -> Option<block::Loan> {
+        self.pipes.lend_zeroes(len)
     }
 
     pub(crate) fn submit_file(&self, op: Box<FileOp>) {
@@ -380,6 +419,11 @@ impl Ring {
         started
     }
 
+    /// Whether [`Ring::next_event`] has more.
+    pub fn has_events(&self) -> bool {
+        !self.events.borrow().is_empty()
+    }
+
     /// The next thing that happened.
     pub fn next_event(&self) -> Option<Event> {
         self.events.borrow_mut().pop_front()
@@ -421,7 +465,9 @@ impl Ring {
 
     /// A moving average of how long work was waited for: spinning pays only where gaps are short.
     fn note_gap(&self, gap: Duration) {
-        let gap = u64::try_from(gap.as_nanos()).unwrap_or(u64::MAX).min(SPIN_NS_MAX * 8);
+        let gap = u64::try_from(gap.as_nanos()).unwrap_or(u64::MAX);
+        self.waited_ns.set(self.waited_ns.get().saturating_add(gap));
+        let gap = gap.min(SPIN_NS_MAX * 8);
         let old = self.gap_ns.get().min(SPIN_NS_MAX * 8);
         self.gap_ns.set((old * 7 + gap) / 8);
     }
@@ -507,6 +553,14 @@ impl Ring {
             Slot::Send { token, batch, message, _handle } => {
                 self.recycle(Some(message));
                 let result = check(result).map(|n| n as usize);
+                self.events.borrow_mut().push_back(Event::Sent { token, batch, result });
+            }
+            Slot::Writable { token, batch, _handle } => {
+                let result = check(result).and_then(|events| match events as i16 & libc::POLLOUT {
+                    // A poll ends when the peer has shut its side, whatever it asks for: the next one would, too.
+                    0 => Err(io::ErrorKind::ConnectionAborted.into()),
+                    _ => Ok(0),
+                });
                 self.events.borrow_mut().push_back(Event::Sent { token, batch, result });
             }
             Slot::Connect { token, .. } => {

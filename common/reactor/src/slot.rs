@@ -100,6 +100,12 @@ pub(crate) enum Slot {
         message: Box<Message>,
         _handle: Rc<Handle>,
     },
+    /// A batch with loans, for which the socket had no room.
+    Writable {
+        token: u64,
+        batch: TxBatch,
+        _handle: Rc<Handle>,
+    },
     Connect {
         token: u64,
         _address: Box<SocketAddress>,

@@ -94,7 +94,7 @@ pub fn open(
         read_only: is_read_only,
         block_bytes: sector,
         exclusive: others == Others::None,
-        sync: false,
+        ..FileOptions::default()
     };
     let device = FileDevice::open(Path::new(path), options).map_err(|e| e.to_string())?;
     Ok((Arc::new(device), locked))

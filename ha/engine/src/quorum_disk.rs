@@ -32,6 +32,7 @@ impl QuorumDevice {
             read_only: !write,
             block_bytes,
             exclusive,
+            lends: false,
         };
         let (device, sector) = match FileDevice::open(path, options(SECTOR)) {
             Err(FileError::BlockSize { own, .. }) => (FileDevice::open(path, options(own)), own),

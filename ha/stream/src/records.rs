@@ -90,21 +90,24 @@ impl Sealer {
         let mut sealed = std::mem::take(&mut self.spare);
         sealed.bufs = std::mem::take(&mut batch.bufs);
         for segment in &batch.segments {
-            let (Segment::Header { start, len } | Segment::Buf { start, len, .. }) = *segment;
+            let (Segment::Header { start, len } | Segment::Buf { start, len, .. }) = *segment else {
+                // Only a target sends what cannot be sealed where it is.
+                return Err(Fault::Changed);
+            };
             let end = (start + len) as usize;
             for at in (start as usize..end).step_by(RECORD_BYTES_MAX) {
                 let piece = at..end.min(at + RECORD_BYTES_MAX);
                 let (len, head) = (piece.len(), head(DATA, piece.len()));
                 sealed.put(&head);
                 let code = match *segment {
-                    Segment::Header { .. } => {
-                        let place = sealed.headers.len();
-                        sealed.put(&batch.headers[piece]);
-                        self.keys.seal(&head, &mut sealed.headers[place..])
-                    }
                     Segment::Buf { index, .. } => {
                         sealed.put_piece(index, at, len);
                         self.keys.seal(&head, &mut sealed.bufs[index as usize][piece])
+                    }
+                    _ => {
+                        let place = sealed.headers.len();
+                        sealed.put(&batch.headers[piece]);
+                        self.keys.seal(&head, &mut sealed.headers[place..])
                     }
                 };
                 sealed.put(&code.ok_or(Fault::Changed)?);

@@ -82,6 +82,15 @@ impl Staging {
         self.buf = Some(buf);
     }
 
+    /// Takes bytes that were received elsewhere, and are no more than such a buffer holds.
+    pub fn put(&mut self, pool: &Pool, bytes: &[u8]) {
+        for piece in bytes.chunks(QUIET / 2) {
+            let mut room = self.room(pool, false);
+            room[..piece.len()].copy_from_slice(piece);
+            self.give_back(room, piece.len(), false);
+        }
+    }
+
     fn adapt(&mut self, n: usize, room: usize) {
         if n == room {
             (self.busy, self.small) = (true, 0);

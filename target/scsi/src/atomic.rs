@@ -190,6 +190,9 @@ impl Atomic {
     }
 
     fn acquire(&mut self, call: &mut Call<'_>) -> Step {
+        if let Some(then) = call.unit().lending().end(call.cx.now) {
+            return Step::Pause(then);
+        }
         self.lock = Lock::ask(call.unit(), call.cx, self.range);
         if self.lock.is_none() && call.hold(self.range, true) { self.begin(call) } else { Step::Wait }
     }

@@ -7,10 +7,11 @@
 //! ```
 //!
 //! A [`Task`] is a sans-IO machine: it names one operation at a time and is resumed with its outcome. The engine owns
-//! channels, buffers and threads.
+//! channels, buffers and threads. A plain READ or WRITE that its device does at once needs no task: [`ItNexusLun::read_at_once`].
 
 pub mod alua;
 mod api;
+mod at_once;
 mod atomic;
 mod attention;
 mod cache;
@@ -23,6 +24,7 @@ mod copy;
 mod diagnostics;
 mod forcing;
 mod inquiry;
+mod lending;
 mod lifecycle;
 mod limits;
 mod mode;
@@ -45,6 +47,7 @@ mod verify;
 pub mod reservation;
 
 pub use api::*;
+pub use at_once::{AT_ONCE_BYTES_MAX, blocks_of};
 pub use config::{ConfigError, IDENTITY_MAX, LuChange, LuConfig, LuKind, ModePage};
 pub use lifecycle::ResetKind;
 pub use mode_pages::parse_mode_page;

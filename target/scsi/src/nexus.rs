@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use crate::forcing::Telling;
+use crate::lending::Host;
 use crate::{LogicalUnit, Nexus};
 
 /// A nexus and a unit, as the tasks of the nexus hold it.
@@ -15,12 +16,14 @@ pub(crate) struct Attached {
     clear: [AtomicU64; 2],
     /// What the nexus was told of failed flushes.
     pub(crate) told: Arc<Telling>,
+    pub(crate) host: Host,
 }
 
 impl Attached {
     pub(crate) fn new(unit: Arc<LogicalUnit>, nexus: Nexus, told: Arc<Telling>) -> Self {
         let clear = [AtomicU64::new(0), AtomicU64::new(0)];
-        Attached { unit, nexus, clear, told }
+        let host = Host::of(&nexus.initiator.name);
+        Attached { unit, nexus, clear, told, host }
     }
 
     /// Whether a command of this class passed every check at `epoch`.

@@ -119,6 +119,15 @@ impl RangeLock {
         (ticket, !blocked)
     }
 
+    /// Acquires `range` shared, where that takes no waiting.
+    pub(crate) fn share_now(&self, range: Range) -> Option<Ticket> {
+        let mut t = self.lock();
+        t.orders += 1;
+        let order = t.orders;
+        let blocked = t.exclusives > 0 && t.blocked(range, false, order);
+        (!blocked).then(|| t.insert(Entry { range, exclusive: false, order, waker: None }))
+    }
+
     /// Gives back what is held, or leaves the queue. A ticket that was given back before changes nothing.
     pub(crate) fn release(&self, ticket: Ticket) {
         let wakers = {

@@ -373,6 +373,9 @@ fn admit(call: &mut Call<'_>, entry: Option<&Entry>) -> Result<(), Refusal> {
     if needs.writable || (entry.steers(call.cdb()) && state.only_reads(call.at.nexus.id)) {
         state.writable(call.at.nexus.id)?;
     }
+    if needs.writable {
+        unit.lending().written_by(call.at.host);
+    }
     if let Some(write) = class {
         call.at.set_clear(write, epoch);
     }
@@ -392,7 +395,7 @@ fn unknown(known: Option<u8>) -> Refusal {
 const LUN_OF_SCSI_2: u8 = 0xe0;
 
 /// Length, reserved bits and NACA (SPC-4 4.2.5, SAM-5 5.2). Bits of the control byte other than NACA are ignored.
-fn check_cdb(entry: &Entry, cdb: &[u8]) -> Result<(), Sense> {
+pub(crate) fn check_cdb(entry: &Entry, cdb: &[u8]) -> Result<(), Sense> {
     let n = entry.usage.len();
     if cdb.len() < n {
         return Err(Sense::field(cdb.len()));

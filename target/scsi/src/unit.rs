@@ -15,6 +15,7 @@ use crate::attention::Attentions;
 use crate::cluster::Tie;
 use crate::copy::Copies;
 use crate::forcing::{Failures, Heard, Telling};
+use crate::lending::Lending;
 use crate::range_lock::RangeLock;
 use crate::reservation::shared::Shared;
 use crate::sense::{Asc, Key, Refusal, Sense};
@@ -46,6 +47,7 @@ pub struct LogicalUnit {
 struct Atomics {
     begun: AtomicU64,
     ended: AtomicU64,
+    lending: Lending,
 }
 
 /// What a unit remembers of one nexus.
@@ -247,6 +249,12 @@ impl LogicalUnit {
     pub(crate) fn atomic_write(&self) -> AtomicWrite {
         self.atomics.begun.fetch_add(1, Ordering::SeqCst);
         AtomicWrite(Arc::clone(&self.atomics))
+    }
+
+    /// Of its disk.
+    #[inline]
+    pub(crate) fn lending(&self) -> &Lending {
+        &self.atomics.lending
     }
 
     /// Atomic writes that began.

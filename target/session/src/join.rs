@@ -131,14 +131,12 @@ impl Machine {
             }
             return Ok(());
         };
-        if place.thread != self.config.thread {
+        // One that is on its way here comes with the mail, and so must this login.
+        let Some(&session) = self.by_key.get(key).filter(|_| place.thread == self.config.thread) else {
             self.login_leaves(id, place.thread);
             return Ok(());
-        }
+        };
         if pdu.tsih != 0 {
-            let Some(&session) = self.by_key.get(key) else {
-                return Err((LoginStatus::SessionDoesNotExist, "the session is gone".into()));
-            };
             self.may_join(session, pdu)?;
             if let Some(conn) = self.conns.get_mut(id) {
                 conn.login_mut().joins = Some(session);

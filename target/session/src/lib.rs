@@ -15,15 +15,18 @@
 //! [`Machine::take_tx`] give comes back by [`Machine::rx_done`] and [`Machine::tx_done`]; a command's data goes with
 //! [`Action::Execute`] and comes back in its [`scsi::Reply`].
 //!
+//! An engine whose units do reads and writes at once takes the short way: [`Machine::rx_put`], [`Machine::pump_at_once`].
+//!
 //! Invariants:
-//! * Every accepted connection ends with exactly one [`Action::Close`], or with [`Machine::extract`].
+//! * Every accepted connection ends with exactly one [`Action::Close`], or with [`Machine::extract`] or [`Machine::move_out`].
 //! * Every session that was announced by [`Action::SessionUp`] ends with exactly one [`Action::SessionDown`], after the last
-//!   of its tasks is gone.
+//!   of its tasks is gone: of this machine, or of the one that it has moved to.
 //! * Every [`Action::Execute`] is answered once, by `task_done` or (after [`Action::AbortTask`]) `task_aborted`; the command's
 //!   tag is free only then.
 //! * What a peer can make the machine hold is bounded by `base::limits` and the constants beside the code that holds it.
 
 mod api;
+mod at_once;
 mod close;
 mod command;
 mod conn;
@@ -32,6 +35,7 @@ mod full;
 mod join;
 mod login;
 mod machine;
+mod moving;
 mod room;
 mod rx;
 mod session;
@@ -44,4 +48,7 @@ mod tx;
 mod write;
 
 pub use api::*;
+pub use at_once::Units;
 pub use machine::Machine;
+pub use moving::{Leaving, Moved};
+pub use session::IdMap;

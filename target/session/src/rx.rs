@@ -17,7 +17,7 @@ use crate::conn::Phase;
 use crate::machine::{Ending, Machine};
 
 /// What is left of a data segment for it to be received in place.
-const DIRECT_MIN: u32 = 16 * 1024;
+pub(crate) const DIRECT_MIN: u32 = 16 * 1024;
 
 /// Where a data segment goes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -42,8 +42,8 @@ enum Stage {
 /// See the module.
 #[derive(Default)]
 pub(crate) struct Rx {
-    staging: Staging,
-    out: bool,
+    pub staging: Staging,
+    pub out: bool,
     /// A command's memory is out, from this offset on.
     direct: Option<(TaskId, u32)>,
     stage: Stage,
@@ -56,6 +56,8 @@ pub(crate) struct Rx {
     left: u32,
     crc: Crc32c,
     gathered: Vec<u8>,
+    /// LUN fields and blocks of the writes of this receive that the short way has left to tasks.
+    pub unbegun: Vec<(u64, std::ops::Range<u64>)>,
     /// Nobody reads until a resume; the engine was told so.
     pub paused: bool,
     /// Input is not to be looked at: the login waits for something.
@@ -75,6 +77,11 @@ impl Rx {
     /// The header of the current PDU.
     pub fn bhs(&self) -> &Bhs {
         &self.bhs.0
+    }
+
+    /// Whether the next byte is the first of a PDU.
+    pub fn is_between_pdus(&self) -> bool {
+        self.stage == Stage::Header
     }
 
     pub fn ahs(&self) -> &[u8] {
@@ -134,10 +141,17 @@ impl Machine {
 
     /// Takes back what [`Machine::take_rx`] gave, with `n` bytes in it; 0 is the end of the stream.
     pub fn rx_done(&mut self, cx: &mut Cx<'_>, id: ConnId, batch: RxBatch, n: usize) {
+        self.rx_put(cx, id, batch, n);
+        self.pump(cx, id);
+    }
+
+    /// The same without a look at the bytes: [`Machine::pump_at_once`] or [`Machine::pump`] has to follow.
+    pub fn rx_put(&mut self, cx: &mut Cx<'_>, id: ConnId, batch: RxBatch, n: usize) {
         let Some(conn) = self.conns.get_mut(id) else { return };
         let mut staged = n;
         let rx = &mut conn.rx;
         rx.out = false;
+        rx.unbegun.clear();
         let alone = batch.direct.is_none();
         if let (Some(buf), Some((task, at))) = (batch.direct, rx.direct.take()) {
             let got = n.min(buf.len());
@@ -158,24 +172,24 @@ impl Machine {
         }
         conn.last_rx = cx.now;
         conn.pings = 0;
-        self.pump(cx, id);
     }
 
     /// Looks at everything that was received.
-    pub(crate) fn pump(&mut self, cx: &mut Cx<'_>, id: ConnId) {
-        loop {
-            let Some(conn) = self.conns.get_mut(id) else { return };
-            if conn.phase == Phase::Closing || conn.rx.hold {
-                return;
-            }
-            let more = match conn.rx.stage {
-                Stage::Header => self.on_header(cx, id),
-                Stage::Data => self.on_data(cx, id),
-                Stage::Trailer => self.on_trailer(cx, id),
-            };
-            if !more {
-                return;
-            }
+    pub fn pump(&mut self, cx: &mut Cx<'_>, id: ConnId) {
+        while self.step(cx, id) {}
+    }
+
+    /// Looks at the next part of a PDU; false where that is not there, or not to be looked at.
+    #[inline]
+    pub(crate) fn step(&mut self, cx: &mut Cx<'_>, id: ConnId) -> bool {
+        let Some(conn) = self.conns.get_mut(id) else { return false };
+        if conn.phase == Phase::Closing || conn.rx.hold {
+            return false;
+        }
+        match conn.rx.stage {
+            Stage::Header => self.on_header(cx, id),
+            Stage::Data => self.on_data(cx, id),
+            Stage::Trailer => self.on_trailer(cx, id),
         }
     }
 

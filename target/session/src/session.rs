@@ -19,11 +19,13 @@ use smallvec::SmallVec;
 use crate::api::{ConnId, SessionId, SessionInfo, TargetLogin, TaskId, TmfId};
 use crate::tx::Out;
 
-/// A multiplicative hash: keys are tags of one peer, of which there are few at a time.
+/// A multiplicative hash, for keys that cannot be made to collide by the thousand: tags of one peer, of which there are few at a time,
+/// and numbers that no peer chooses.
 #[derive(Default)]
-pub(crate) struct TagHasher(u64);
+pub struct TagHasher(u64);
 
 impl Hasher for TagHasher {
+    #[inline]
     fn finish(&self) -> u64 {
         self.0
     }
@@ -32,13 +34,19 @@ impl Hasher for TagHasher {
             self.write_u32(u32::from(b));
         }
     }
+    #[inline]
+    fn write_u64(&mut self, n: u64) {
+        self.write_u32(n as u32);
+    }
+    #[inline]
     fn write_u32(&mut self, n: u32) {
         self.0 = (self.0.rotate_left(5) ^ u64::from(n)).wrapping_mul(0x9e37_79b9_7f4a_7c15);
         self.0 ^= self.0 >> 32;
     }
 }
 
-pub(crate) type TagMap<T> = HashMap<u32, T, BuildHasherDefault<TagHasher>>;
+/// A table by such keys.
+pub type IdMap<K, V> = HashMap<K, V, BuildHasherDefault<TagHasher>>;
 
 /// Whether a session is for commands or for discovery.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -90,7 +98,7 @@ pub(crate) struct Session {
     pub active: u32,
     /// Immediate ones.
     pub immediate: u32,
-    pub tasks: TagMap<TaskId>,
+    pub tasks: IdMap<u32, TaskId>,
     pub held: Vec<(Serial, Held)>,
     pub held_bytes: usize,
     /// Task management for a task set, until the commands before it are here.
@@ -139,7 +147,7 @@ impl Session {
             queue_max,
             active: 0,
             immediate: 0,
-            tasks: TagMap::default(),
+            tasks: IdMap::default(),
             held: Vec::new(),
             held_bytes: 0,
             barriers: Vec::new(),

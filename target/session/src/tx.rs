@@ -12,7 +12,7 @@
 use std::collections::VecDeque;
 
 use base::Mono;
-use block::{Buf, Bufs};
+use block::{Buf, Bufs, Loan};
 use iscsi::batch::PutPdu;
 use iscsi::digest::Crc32c;
 use iscsi::pdu::{Bhs, DataIn, Opcode, Residual, Tag, TargetNumbers, set_data_len};
@@ -27,6 +27,10 @@ pub(crate) enum Payload {
     None,
     Bytes(Vec<u8>),
     Bufs(Bufs),
+    /// This one and the next only where nothing is kept, and without a data digest.
+    Zeroes(u32),
+    /// So many bytes. The loan goes into the batch, and all of its PDUs with it.
+    Lent(Option<Loan>, u32),
 }
 
 impl Payload {
@@ -35,6 +39,7 @@ impl Payload {
             Payload::None => 0,
             Payload::Bytes(b) => b.len(),
             Payload::Bufs(b) => b.iter().map(|b| b.len()).sum(),
+            Payload::Zeroes(len) | Payload::Lent(_, len) => *len as usize,
         }
     }
 }
@@ -135,6 +140,7 @@ pub(crate) struct Tx {
 }
 
 impl Tx {
+    #[inline]
     pub fn push(&mut self, out: Out) {
         self.queued_bytes += out.cost();
         self.queue.push_back(out);
@@ -157,6 +163,10 @@ impl Tx {
 
     pub fn queued_bytes(&self) -> usize {
         self.queued_bytes
+    }
+
+    pub fn ends_with_loan(&self) -> bool {
+        self.queue.back().is_some_and(|last| matches!(last.payload, Payload::Lent(..)))
     }
 
     /// Everything is sent.
@@ -188,20 +198,22 @@ impl Tx {
             return None;
         }
         let mut batch = spare();
-        while !batch.is_full(limits) {
-            let Some(mut entry) = self.queue.pop_front() else { break };
+        // Entries are large: they are written where they are.
+        let mut queue = std::mem::take(&mut self.queue);
+        while let Some(entry) = queue.front_mut().filter(|_| !batch.is_full(limits)) {
             let before = entry.cost();
-            if self.write_entry(&mut batch, &mut entry, numbers, format, limits) {
-                self.queued_bytes -= before;
-                if entry.keep {
-                    self.kept.push(entry);
-                }
-            } else {
+            if !self.write_entry(&mut batch, entry, numbers, format, limits) {
                 self.queued_bytes -= (before - entry.cost()).min(self.queued_bytes);
-                self.queue.push_front(entry);
                 break;
             }
+            self.queued_bytes -= before;
+            if entry.keep {
+                self.kept.extend(queue.pop_front());
+            } else {
+                queue.pop_front();
+            }
         }
+        self.queue = queue;
         self.out = true;
         Some(batch)
     }
@@ -242,6 +254,15 @@ impl Tx {
                     let at = plan.at as usize;
                     batch.put_data(&bytes[at..at + len as usize], format.data_digest);
                 }
+                Payload::Zeroes(_) => {
+                    batch.put_zeroes(len as usize);
+                    batch.end_data(len as usize, None);
+                }
+                Payload::Lent(loan, _) => {
+                    batch.loans.extend(loan.take());
+                    batch.put_lent(len as usize);
+                    batch.end_data(len as usize, None);
+                }
                 Payload::None => {}
             }
             self.pdus += 1;
@@ -251,7 +272,7 @@ impl Tx {
             if plan.at >= plan.end {
                 break true;
             }
-            if batch.is_full(limits) {
+            if batch.is_full(limits) && !matches!(entry.payload, Payload::Lent(..)) {
                 break false;
             }
         };

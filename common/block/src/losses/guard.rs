@@ -5,7 +5,7 @@ use std::rc::{Rc, Weak};
 use std::sync::Arc;
 
 use super::{Begun, Losses};
-use crate::{Channel, Complete, IoError, IoErrorKind, Op, Request};
+use crate::{Channel, Complete, Found, IoError, IoErrorKind, Op, Request};
 
 /// Asks a device whether it failed to write something back since it was asked last, by whichever channel.
 pub type News = Box<dyn Fn() -> Option<IoError>>;
@@ -55,6 +55,19 @@ impl Channel for Guard {
             request.push_frame(me, token);
         }
         self.below.submit(request);
+    }
+
+    fn read_now(&self, offset: u64, len: u32, lend: bool) -> Option<Found> {
+        self.below.read_now(offset, len, lend)
+    }
+
+    fn write_now(&self, offset: u64, data: &[u8]) -> bool {
+        let epoch = self.losses.epoch();
+        let is_written = self.volatile && self.below.write_now(offset, data);
+        if is_written {
+            self.losses.written(epoch, offset, data.len() as u64);
+        }
+        is_written
     }
 }
 

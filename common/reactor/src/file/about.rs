@@ -14,13 +14,15 @@ use super::Way;
 pub(super) struct Ways {
     pub reads: Way,
     pub writes: Way,
+    /// Pages that are there go into a pipe without a lock that a waiting write may have.
+    pub splices: bool,
 }
 
 impl Ways {
     /// Those of O_DIRECT.
     pub fn direct(meta: &Metadata) -> Ways {
         let way = if stands_on_a_process(device(meta)) { Way::Workers } else { Way::Ring };
-        Ways { reads: way, writes: way }
+        Ways { reads: way, writes: way, splices: false }
     }
 
     /// Those of the page cache.
@@ -32,7 +34,7 @@ impl Ways {
         let kind =
             if meta.file_type().is_block_device() { 0 } else { rustix::fs::fstatfs(file)?.f_type as u64 };
         if kind == TMPFS {
-            return Ok(Ways { reads: Way::Here, writes: Way::Here });
+            return Ok(Ways { reads: Way::Here, writes: Way::Here, splices: true });
         }
         if kind == EXT4 {
             // Else a read that finds no page looks for its place on the disk, and waits for that.
@@ -46,7 +48,9 @@ impl Ways {
         };
         // Two file systems take a buffered write that must not wait.
         let writes = if matches!(kind, XFS | BTRFS) { Way::Ring } else { Way::Writer };
-        Ok(Ways { reads, writes })
+        // The kernel tells which pages it has to those who may leave out the time of access; to others it says that it has all.
+        let owns = rustix::fs::fcntl_getfl(file)?.contains(rustix::fs::OFlags::NOATIME);
+        Ok(Ways { reads, writes, splices: owns && reads == Way::Ring && matches!(kind, 0 | EXT4) })
     }
 }
 

@@ -7,11 +7,12 @@
 use std::rc::{Rc, Weak};
 use std::sync::Arc;
 
-use block::{Buf, Channel, Extent, ExtentState, IoError, IoErrorKind, Op, Request, check};
+use block::{Buf, Channel, Extent, ExtentState, Found, IoError, IoErrorKind, Op, Request, check};
 use io_uring::{opcode, squeue, types};
 
 use super::job::{FileJob, failure};
-use super::{FileShared, Way, workers};
+use super::window::Window;
+use super::{FileShared, Way, at_once, workers};
 use crate::handle::Handle;
 use crate::ring::{Ring, target};
 use crate::slot::{FileOp, vector};
@@ -28,12 +29,17 @@ pub(crate) struct ChannelFile {
 pub(crate) struct FileChannel {
     ring: Weak<Ring>,
     file: Rc<ChannelFile>,
+    window: Window,
 }
 
 impl FileChannel {
     pub fn new(ring: &Rc<Ring>, shared: Arc<FileShared>) -> Self {
         let handle = Handle::new(ring, Arc::clone(&shared.fd));
-        FileChannel { ring: Rc::downgrade(ring), file: Rc::new(ChannelFile { shared, handle }) }
+        if shared.options.direct {
+            ring.pool().draw_on(&crate::huge::RESERVE);
+        }
+        let file = Rc::new(ChannelFile { shared, handle });
+        FileChannel { ring: Rc::downgrade(ring), file, window: Window::default() }
     }
 }
 
@@ -69,6 +75,15 @@ impl Channel for FileChannel {
             Way::Writer => ring.queue(job(&ring, shared, request, 0)),
             Way::Workers => workers::hand(job(&ring, shared, request, 0), ring.offloaded()),
         }
+    }
+
+    fn read_now(&self, offset: u64, len: u32, lend: bool) -> Option<Found> {
+        let window = lend.then_some(&self.window);
+        at_once::read(&*self.ring.upgrade()?, &self.file.shared, offset, len as usize, window)
+    }
+
+    fn write_now(&self, offset: u64, data: &[u8]) -> bool {
+        at_once::write(&self.file.shared, offset, data)
     }
 }
 
@@ -152,14 +167,16 @@ fn build(fd: types::Fd, op: &FileOp) -> squeue::Entry {
 
 /// Takes the kernel's result of `op`: done, failed, or to be continued.
 pub(crate) fn completed(ring: &Ring, mut op: Box<FileOp>, result: i32) {
-    let shared = Arc::clone(&op.file.shared);
+    // Not the count of `shared`, which all threads would write to.
+    let file = Rc::clone(&op.file);
+    let shared = &file.shared;
     let at = op.request.offset + op.done;
     match result {
         n if n == -libc::EINTR => ring.submit_file(prepared(op)),
         n if n == -libc::EAGAIN || n == -libc::EOPNOTSUPP => {
             let FileOp { mut request, done, bounce, .. } = *op;
             give_back(&mut request, bounce.as_ref(), done as usize);
-            workers::hand(job(ring, &shared, request, done), ring.offloaded());
+            workers::hand(job(ring, shared, request, done), ring.offloaded());
         }
         n if n < 0 => {
             let error = failure(-n, Some(at));

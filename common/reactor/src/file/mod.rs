@@ -4,9 +4,11 @@
 //! that it could not write and forgets the error; this device does not: see [`block::Losses`].
 
 mod about;
+mod at_once;
 pub(crate) mod channel;
 mod disk;
 pub(crate) mod job;
+mod window;
 pub(crate) mod workers;
 mod write_back;
 pub(crate) mod writer;
@@ -46,11 +48,20 @@ pub struct FileOptions {
     pub block_bytes: u32,
     /// Refuse a file that another process has open as a device of ours, or a block device in use (mounted).
     pub exclusive: bool,
+    /// Large reads may be given pages of the page cache in the place of a copy: see [`block::Loan`].
+    pub lends: bool,
 }
 
 impl Default for FileOptions {
     fn default() -> Self {
-        FileOptions { direct: false, sync: false, read_only: false, block_bytes: 512, exclusive: true }
+        FileOptions {
+            direct: false,
+            sync: false,
+            read_only: false,
+            block_bytes: 512,
+            exclusive: true,
+            lends: false,
+        }
     }
 }
 
@@ -197,6 +208,11 @@ impl FileDevice {
         })))
     }
 
+    /// Whether large reads are given pages of the page cache: [`FileOptions::lends`], where the file can.
+    pub fn lends(&self) -> bool {
+        self.0.lends()
+    }
+
     /// The path it was opened by.
     pub fn path(&self) -> &Path {
         &self.0.path
@@ -292,6 +308,10 @@ impl FileShared {
             Op::Write { .. } => self.ways.writes,
             Op::Flush | Op::Discard | Op::WriteZeroes { .. } | Op::Map => Way::Workers,
         }
+    }
+
+    pub fn lends(&self) -> bool {
+        self.options.lends && self.ways.splices
     }
 
     pub fn is_memory(&self) -> bool {

@@ -57,6 +57,7 @@ impl Device {
             read_only: !write,
             block_bytes,
             exclusive,
+            lends: false,
         };
         let since =
             Instant::now().checked_sub(TAKEOVER_WAIT.saturating_sub(LETTING_GO)).unwrap_or_else(Instant::now);

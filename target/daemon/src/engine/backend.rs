@@ -95,6 +95,7 @@ impl EngineBackend {
     pub(super) fn ask<T: Send>(&self, question: impl Fn(Answer<T>) -> Mail) -> Vec<T> {
         let posts = self.shared.posts();
         let (answer, answers): (Answer<T>, Receiver<T>) = sync_channel(posts.len().max(1));
+        let to_all = self.shared.to_all();
         for post in posts {
             let mut mail = question(answer.clone());
             while let Err(full) = post.send(mail) {
@@ -105,7 +106,7 @@ impl EngineBackend {
                 std::thread::sleep(Duration::from_millis(1));
             }
         }
-        drop(answer);
+        drop((answer, to_all));
         let mut got = Vec::with_capacity(posts.len());
         while got.len() < posts.len() {
             match answers.recv_timeout(ANSWER_WAIT) {
@@ -173,6 +174,7 @@ impl EngineBackend {
             read_only: false,
             block_bytes: spec.block_size,
             exclusive: !allow_in_use,
+            lends: spec.own_options().any(|word| word == "zero-copy"),
         };
         let opened = FileDevice::take_over(Path::new(path), &options, self.started).or_else(|e| {
             // A medium that cannot be written is served read-only, as tgt does, and says so in every MODE SENSE.
@@ -197,7 +199,14 @@ impl EngineBackend {
             FileDevice::open(Path::new(path), FileOptions { direct: false, ..options.clone() })
         });
         match opened {
-            Ok(device) => Ok(Some(Arc::new(device))),
+            Ok(device) => {
+                if options.lends && !device.lends() {
+                    tracing::warn!(
+                        "{path}: zero-copy has no effect: it is for disks and files on ext4 or tmpfs that this user owns, without direct IO"
+                    );
+                }
+                Ok(Some(Arc::new(device)))
+            }
             Err(e) => {
                 tracing::error!("lun {}: {e}", spec.lun);
                 Err(Refusal::invalid(e.to_string()))

@@ -137,7 +137,7 @@ impl Worker {
         }
     }
 
-    fn add_conn(&mut self, id: ConnId, handle: Rc<Handle>, peer: PeerInfo) {
+    pub fn add_conn(&mut self, id: ConnId, handle: Rc<Handle>, peer: PeerInfo) {
         let index = id.index();
         if self.conns.len() <= index {
             self.conns.resize_with(index + 1, || None);
@@ -153,7 +153,7 @@ impl Worker {
         self.rearm.push(id);
     }
 
-    fn remove_conn(&mut self, id: ConnId) -> Option<Conn> {
+    pub fn remove_conn(&mut self, id: ConnId) -> Option<Conn> {
         self.conn(id)?;
         if let Some(load) = self.shared.load.get(self.index as usize) {
             load.fetch_sub(1, Ordering::Relaxed);
@@ -178,7 +178,13 @@ impl Worker {
     pub fn received(&mut self, id: ConnId, batch: RxBatch, result: io::Result<usize>) {
         let Some(conn) = self.conn(id) else { return };
         match result {
-            Ok(n) => with_machine!(self, rx_done, id, batch, n),
+            Ok(n) => {
+                with_machine!(self, rx_put, id, batch, n);
+                if !self.answer_at_once(id) {
+                    with_machine!(self, pump, id);
+                }
+                self.balance();
+            }
             Err(e) => {
                 tracing::debug!("{}: receive failed: {e}", conn.peer.peer);
                 with_machine!(self, conn_failed, id);
@@ -212,9 +218,24 @@ impl Worker {
     }
 
     fn arm(&mut self, id: ConnId) {
+        if self.pauses(id) {
+            return;
+        }
         let Some(handle) = self.conn(id).map(|c| Rc::clone(&c.handle)) else { return };
         let Some(batch) = with_machine!(self, take_rx, id) else { return };
         self.ring.receive(&handle, self.conn_token(id), batch);
+    }
+
+    /// Sends what is ready within this call; false where that was not all of it.
+    pub fn send_now(&mut self, id: ConnId) -> bool {
+        let Some(handle) = self.conn(id).map(|c| Rc::clone(&c.handle)) else { return false };
+        let Some(batch) = with_machine!(self, take_tx, id, SEGMENTS_MAX, SEND_BYTES_MAX) else {
+            return false;
+        };
+        let result = self.ring.send_now(&handle, &batch);
+        let is_all = matches!(result, Ok(n) if n == batch.total);
+        self.sent(id, batch, result);
+        is_all
     }
 
     fn send_ready(&mut self, id: ConnId) {

@@ -11,6 +11,7 @@ use scsi::NexusId;
 use target_session::{PeerInfo, Transfer};
 
 use super::admission::{Closing, Swept};
+use super::moving::Traveller;
 use crate::keeper::{Order, Underway};
 use target_control::backend::{LunHandle, NexusStats, SessionView, Tid};
 
@@ -40,6 +41,12 @@ pub(crate) enum Mail {
     Connection { socket: OwnedFd, peer: PeerInfo },
     /// A connection whose session lives here.
     Adopt { socket: Arc<OwnedFd>, peer: PeerInfo, transfer: Transfer },
+    /// A session that was another worker's.
+    Session(Box<Traveller>),
+    /// A busy worker looks for one that is less so; answered by `Busy`.
+    HowBusy { from: u32 },
+    /// Thousandths of its time.
+    Busy { busy: u64, from: u32 },
     /// A task may go on.
     Wake { key: usize, serial: u64 },
     /// A task's reservation state is durable, or is not.

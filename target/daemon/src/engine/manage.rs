@@ -88,8 +88,15 @@ impl Worker {
         if let Some(first) = info.connections.first().filter(|_| served) {
             services.note(nexus.id, &key.target, Some((first.peer.local, first.peer.peer)));
         }
-        let mut state =
-            SessionState { tid: info.tid, nexus, tsih: info.tsih, served, party, places: Vec::new() };
+        let mut state = SessionState {
+            tid: info.tid,
+            nexus,
+            tsih: info.tsih,
+            served,
+            party,
+            places: Vec::new(),
+            worked: 0,
+        };
         match state.target(&snapshot) {
             Some(target) => self.update_places(&mut state, target),
             // The target went away while the login was on its way; another one may have its number.
@@ -238,10 +245,14 @@ impl Worker {
         own.open += workers;
         self.jobs.own.insert(job, own);
         let order = AbortOrder { from: self.index, job, units, nexuses, spare, close };
-        for to in (0..workers as u32).filter(|&to| to != self.index) {
-            self.send(to, Mail::Abort(order.clone()));
+        // A session that is on its way here has no tasks, but may have to be closed: that comes after it.
+        let is_mailed = |to: &u32| *to != self.index || close.is_some();
+        let to_all = self.shared.to_all();
+        (0..workers as u32).filter(is_mailed).for_each(|to| self.send(to, Mail::Abort(order.clone())));
+        drop(to_all);
+        if close.is_none() {
+            self.abort_part(&order);
         }
-        self.abort_part(&order);
     }
 
     /// Aborts what is this worker's of somebody's job.

@@ -8,14 +8,16 @@
 //!                                         └──────────┘ └──────────┘
 //! ```
 //!
-//! Invariants: a session lives on one worker with all of its connections; a request is submitted and completed on
+//! Invariants: a session lives on one worker at a time, with all of its connections; a request is submitted and completed on
 //! that worker; nothing on the way of a request waits for another thread, but for task management, reservations that
 //! abort, and the durable write of a reservation. What threads share is in [`shared::Shared`]: the snapshot that
 //! logins are decided by, the table of units, the table of sessions.
 
 mod admission;
+mod at_once;
 mod away;
 mod backend;
+mod balance;
 mod connections;
 mod convert;
 mod counters;
@@ -24,6 +26,7 @@ mod fence;
 mod identity;
 mod mail;
 mod manage;
+mod moving;
 mod publish;
 mod served;
 mod shared;

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::io;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, RwLock};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use std::time::Duration;
 
 use block::{BlockDevice, Geometry, ResizeWatcher};
@@ -59,7 +59,14 @@ impl Unit {
 /// The handle of a unit, or 0. Alone in its cache line: it is written twice a request.
 #[derive(Default)]
 #[repr(align(64))]
-pub(crate) struct Submits(pub AtomicU64);
+pub(crate) struct Submits(AtomicU64);
+
+impl Submits {
+    #[inline]
+    pub fn set(&self, unit: Option<LunHandle>) {
+        self.0.store(unit.map_or(0, |unit| unit.0), Ordering::Relaxed);
+    }
+}
 
 /// Carries a device's new size to its unit.
 pub(crate) struct SizeCarrier(pub std::sync::Weak<LogicalUnit>);
@@ -101,6 +108,13 @@ impl SessionTable {
         self.places.get(key).copied()
     }
 
+    /// The session is that thread's now.
+    pub fn moved(&mut self, key: &SessionKey, thread: u32) {
+        if let Some(place) = self.places.get_mut(key) {
+            place.thread = thread;
+        }
+    }
+
     /// How many sessions each target has.
     pub fn counts(&self) -> BTreeMap<String, usize> {
         let mut counts = BTreeMap::new();
@@ -120,6 +134,7 @@ impl SessionTable {
 pub(crate) struct Shared {
     pub config: EngineConfig,
     posts: OnceLock<Vec<Post<Mail>>>,
+    to_all: RwLock<()>,
     snapshot: RwLock<Arc<Snapshot>>,
     units: RwLock<HashMap<LunHandle, Arc<Unit>>>,
     sessions: Mutex<SessionTable>,
@@ -143,6 +158,7 @@ impl Shared {
         Ok(Shared {
             config,
             posts: OnceLock::new(),
+            to_all: RwLock::default(),
             snapshot: RwLock::default(),
             units: RwLock::default(),
             sessions: Mutex::default(),
@@ -165,6 +181,16 @@ impl Shared {
     /// The workers' mailboxes, by number.
     pub fn posts(&self) -> &[Post<Mail>] {
         self.posts.get().map_or(&[], Vec::as_slice)
+    }
+
+    /// Held while something is posted to all workers that has to find each session: none moves meanwhile.
+    pub fn to_all(&self) -> RwLockReadGuard<'_, ()> {
+        self.to_all.read().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Held while a session moves; none where somebody has [`Shared::to_all`].
+    pub fn nobody_posts_to_all(&self) -> Option<RwLockWriteGuard<'_, ()>> {
+        self.to_all.try_write().ok()
     }
 
     pub fn snapshot(&self) -> Arc<Snapshot> {

@@ -1,13 +1,13 @@
 //! SCSI tasks on their way: from the session machine to a channel and back.
 
 use std::cell::RefCell;
+use std::collections::hash_map::Entry;
 use std::rc::Rc;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use base::Mono;
-use block::{Channel, Complete, IoErrorKind, Op, Request};
+use block::{Bufs, Channel, ChannelContext, Complete, IoErrorKind, Op, Pool, Request};
 use scsi::{
     DataIn, Input, Inventory, IoOp, ItNexusLun, LogicalUnit, Nexus, Reply, Step, StepContext, Task, Victims,
 };
@@ -58,6 +58,8 @@ pub(super) struct SessionState {
     pub party: Rc<Party>,
     /// By LUN.
     pub places: Vec<Rc<Place>>,
+    /// What it had done at the last look of [`super::balance`].
+    pub worked: u64,
 }
 
 impl SessionState {
@@ -73,7 +75,9 @@ impl SessionState {
 }
 
 fn at_lun(places: &[Rc<Place>], lun: u64) -> Option<&Rc<Place>> {
-    places.binary_search_by_key(&lun, |p| p.lun).ok().and_then(|i| places.get(i))
+    // Most targets number their units without a gap.
+    let unbroken = places.get(lun as usize).filter(|p| p.lun == lun);
+    unbroken.or_else(|| places.binary_search_by_key(&lun, |p| p.lun).ok().and_then(|i| places.get(i)))
 }
 
 /// What the target has, as the session sees it.
@@ -95,8 +99,7 @@ pub(super) struct Running {
     pub id: Option<TaskId>,
     pub session: SessionId,
     pub place: Rc<Place>,
-    /// None while the throttle holds it back, or while it is being stepped.
-    task: Option<Task>,
+    task: Task,
     serial: u64,
     began: Mono,
     way: Way,
@@ -120,7 +123,7 @@ impl Running {
 
     /// Whether it is a copy that names this unit, and came for another one.
     pub fn names(&self, unit: &Unit) -> bool {
-        self.task.as_ref().is_some_and(|task| task.names(&unit.lu))
+        self.task.names(&unit.lu)
     }
 
     /// Whether it is a read, a write or a copy of that session, with that unit.
@@ -141,7 +144,7 @@ impl Running {
 
     /// Whether it makes a change durable that was made already: it is to come to its end.
     pub fn settles(&self) -> bool {
-        self.task.as_ref().is_some_and(Task::settles)
+        self.task.settles()
     }
 }
 
@@ -192,7 +195,7 @@ impl Worker {
             id: Some(id),
             session,
             place,
-            task: Some(task),
+            task,
             serial: self.serial,
             began: self.now,
             way,
@@ -218,7 +221,7 @@ impl Worker {
     }
 
     /// Whether so many buffers are out (to slow readers, mostly) that further reads wait.
-    fn lacks_memory(&self) -> bool {
+    pub fn lacks_memory(&self) -> bool {
         !self.starved.is_empty() || self.ring.pool().used_bytes() > base::limits::REACTOR_BUFFER_BYTES_MAX
     }
 
@@ -267,7 +270,6 @@ impl Worker {
         let mut input = input;
         loop {
             let Some(running) = self.tasks.get_mut(key) else { return };
-            let Some(mut task) = running.task.take() else { return };
             let serial = running.serial;
             let post = &self.post;
             let waker = || -> scsi::Waker {
@@ -279,9 +281,7 @@ impl Worker {
                 })
             };
             let cx = StepContext { now: self.now, pool: self.ring.pool(), waker: &waker };
-            let step = task.step(&cx, input);
-            running.task = Some(task);
-            match step {
+            match running.task.step(&cx, input) {
                 Step::Io { on, op } => return self.submit(key, on.as_ref(), op),
                 Step::Abort(victims) => return self.abort_for(key, &victims),
                 Step::Persist => return self.persist(key, serial),
@@ -318,66 +318,36 @@ impl Worker {
         if running.outdated {
             return self.drive(key, failed(IoErrorKind::Gone));
         }
-        let unit = match on {
-            None => Arc::clone(&running.place.unit),
+        running.elsewhere = match on {
+            None => None,
             Some(lu) => match self.shared.units().into_iter().find(|u| Arc::ptr_eq(&u.lu, lu)) {
-                Some(unit) if unit.lu.is_served() => unit,
+                Some(unit) if unit.lu.is_served() => Some(unit),
                 _ => return self.drive(key, failed(IoErrorKind::Gone)),
             },
         };
+        let unit = running.works_on();
+        let handle = unit.handle;
+        let channel = match self.channels.entry(handle) {
+            Entry::Occupied(known) => known.into_mut(),
+            Entry::Vacant(place) => match open(unit, &self.context) {
+                Some(channel) => place.insert(channel),
+                None => return self.drive(key, failed(IoErrorKind::Gone)),
+            },
+        };
         running.busy = true;
-        running.elsewhere = on.map(|_| Arc::clone(&unit));
-        let mut request = self.request(op);
-        let Some(channel) = self.channel(&unit) else {
-            if let Some(running) = self.tasks.get_mut(key) {
-                running.busy = false;
-            }
-            return self.drive(key, failed(IoErrorKind::Gone));
-        };
+        let mut request = request(op, self.ring.pool());
         request.push_frame(Rc::clone(&self.finished) as Rc<dyn Complete>, key as u64);
-        let submits = self.shared.submits.get(self.index as usize);
-        let tell = |handle| submits.into_iter().for_each(|s| s.0.store(handle, Ordering::Relaxed));
-        tell(unit.handle.0);
+        let submits = &self.shared.submits[self.index as usize];
+        submits.set(Some(handle));
         channel.submit(request);
-        tell(0);
-    }
-
-    fn request(&self, op: IoOp) -> Request {
-        match op {
-            IoOp::Read { offset, len } => {
-                Request::read(offset, std::iter::once(self.ring.pool().get(len as usize)).collect())
-            }
-            IoOp::Write { offset, bufs, fua } => Request::write(offset, bufs, fua),
-            IoOp::Flush => Request::flush(),
-            IoOp::Discard { offset, len } => Request::new(Op::Discard, offset, len),
-            IoOp::WriteZeroes { offset, len, unmap } => Request::new(Op::WriteZeroes { unmap }, offset, len),
-            IoOp::Map { offset, len } => Request::new(Op::Map, offset, len),
-        }
-    }
-
-    /// This worker's channel to the unit's device.
-    fn channel(&mut self, unit: &Arc<Unit>) -> Option<Rc<dyn Channel>> {
-        if let Some(channel) = self.channels.get(&unit.handle) {
-            return Some(Rc::clone(channel));
-        }
-        let channel = match unit.device()?.open(&self.context) {
-            Ok(channel) => channel,
-            Err(e) => {
-                tracing::error!("{} lun {}: no channel to its device: {e}", unit.target, unit.lun);
-                return None;
-            }
-        };
-        self.channels.insert(unit.handle, Rc::clone(&channel));
-        Some(channel)
+        submits.set(None);
     }
 
     pub fn request_done(&mut self, key: usize, request: Request) {
         let Some(running) = self.tasks.get_mut(key) else { return };
         running.busy = false;
         if running.aborted {
-            if let Some(task) = &mut running.task {
-                task.ended_aborted(request.result);
-            }
+            running.task.ended_aborted(request.result);
             return self.finish_aborted(key);
         }
         if let Err(e) = request.result {
@@ -470,7 +440,7 @@ impl Worker {
             return;
         };
         let closing = self.jobs.is_closing(running.place.unit.handle);
-        if !closing && running.task.as_ref().is_some_and(Task::outlives_abort) {
+        if !closing && running.task.outlives_abort() {
             // A sanitize operation goes on without its command.
             running.id = None;
             with_machine!(self, task_aborted, id);
@@ -512,8 +482,26 @@ impl Worker {
     }
 }
 
+fn request(op: IoOp, pool: &Pool) -> Request {
+    match op {
+        IoOp::Read { offset, len } => Request::read(offset, Bufs::from_buf([pool.get(len as usize)])),
+        IoOp::Write { offset, bufs, fua } => Request::write(offset, bufs, fua),
+        IoOp::Flush => Request::flush(),
+        IoOp::Discard { offset, len } => Request::new(Op::Discard, offset, len),
+        IoOp::WriteZeroes { offset, len, unmap } => Request::new(Op::WriteZeroes { unmap }, offset, len),
+        IoOp::Map { offset, len } => Request::new(Op::Map, offset, len),
+    }
+}
+
+/// A worker's channel to the unit's device.
+#[cold]
+fn open(unit: &Unit, context: &ChannelContext) -> Option<Rc<dyn Channel>> {
+    let complain = |e: &_| tracing::error!("{}: no channel to its device: {e}", unit.name());
+    unit.device()?.open(context).inspect_err(complain).ok()
+}
+
 fn failed(kind: IoErrorKind) -> Input {
-    Input::Io { result: Err(kind.into()), bufs: block::Bufs::new(), extents: Vec::new() }
+    Input::Io { result: Err(kind.into()), bufs: Bufs::new(), extents: Vec::new() }
 }
 
 /// Which way the data of a command go and how many bytes were asked for, by what the initiator said.

@@ -92,6 +92,7 @@ fn give((shared, unit): &(Weak<Shared>, LunHandle), order: &Order, underway: &Ar
     let Some(shared) = shared.upgrade() else { return };
     // An abort is one worker's job, who has the others do their parts.
     let workers = if matches!(order, Order::Cut) { usize::MAX } else { 1 };
+    let _to_all = shared.to_all();
     for post in shared.posts().iter().take(workers) {
         let mut mail = Mail::Order { unit: *unit, order: order.clone(), underway: Arc::clone(underway) };
         while let Some(full) = post.send(mail).err().filter(|_| post.is_open()) {

@@ -1,7 +1,6 @@
 //! One reactor thread: its ring, its session machine, its tasks, and the loop that drives them.
 
 use std::cell::RefCell;
-use std::collections::HashMap;
 use std::net::SocketAddr;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -11,12 +10,14 @@ use base::Mono;
 use block::{Channel, ChannelContext, Complete, Request};
 use reactor::{Event, Handle, HomeContext, Mailbox, Post, Resident, Ring, SystemEntropy, clock};
 use slab::Slab;
-use target_session::{Action, ConnId, Machine, MachineConfig, SessionId};
+use target_session::{Action, ConnId, IdMap, Machine, MachineConfig, SessionId};
 
+use super::balance::Balance;
 use super::connections::{Conn, conn_of};
 use super::directory::SharedDirectory;
 use super::mail::Mail;
 use super::manage::Jobs;
+use super::moving::Departure;
 use super::shared::Shared;
 use super::tasks::{Running, SessionState, Throttled};
 use target_control::backend::LunHandle;
@@ -61,8 +62,9 @@ pub(super) struct Worker {
     pub rearm: Vec<ConnId>,
     /// Connections with something to send.
     pub transmit: Vec<ConnId>,
-    pub sessions: HashMap<SessionId, SessionState>,
-    pub channels: HashMap<LunHandle, Rc<dyn Channel>>,
+    pub last_received: ConnId,
+    pub sessions: IdMap<SessionId, SessionState>,
+    pub channels: IdMap<LunHandle, Rc<dyn Channel>>,
     pub tasks: Slab<Running>,
     /// Keys of tasks by the index of their [`target_session::TaskId`].
     pub by_task: Vec<usize>,
@@ -74,6 +76,10 @@ pub(super) struct Worker {
     pub serial: u64,
     pub finished: Rc<Finished>,
     pub jobs: Jobs,
+    pub load: Balance,
+    /// When it was looked last whether a session should leave.
+    pub balanced: Mono,
+    pub leaving: Option<Departure>,
     /// Held open by the ring: see [`crate::engine::admission`].
     _alive: Rc<Handle>,
     slow_logged: (u64, u32),
@@ -124,8 +130,9 @@ impl Worker {
             conns: Vec::new(),
             rearm: Vec::new(),
             transmit: Vec::new(),
-            sessions: HashMap::new(),
-            channels: HashMap::new(),
+            last_received: ConnId(0),
+            sessions: IdMap::default(),
+            channels: IdMap::default(),
             tasks: Slab::new(),
             by_task: Vec::new(),
             throttled: std::collections::BinaryHeap::new(),
@@ -134,6 +141,9 @@ impl Worker {
             serial: 0,
             finished: Rc::default(),
             jobs: Jobs::default(),
+            load: Balance::default(),
+            balanced: Mono::ZERO,
+            leaving: None,
             _alive: alive,
             slow_logged: (0, 0),
         }
@@ -175,10 +185,13 @@ impl Worker {
         }
     }
 
-    fn mail(&mut self, mail: Mail) {
+    pub fn mail(&mut self, mail: Mail) {
         match mail {
             Mail::Connection { socket, peer } => self.take_connection(socket, peer),
             Mail::Adopt { socket, peer, transfer } => self.adopt(socket, peer, transfer),
+            Mail::Session(traveller) => self.move_in(*traveller),
+            Mail::HowBusy { from } => self.tell_load(from),
+            Mail::Busy { busy, from } => self.load.heard(busy, from),
             Mail::Wake { key, serial } => self.wake(key, serial, scsi::Input::Woken),
             Mail::Persisted { key, serial, result } => self.wake(key, serial, scsi::Input::Persisted(result)),
             Mail::Abort(order) => self.abort_part(&order),
@@ -286,6 +299,9 @@ impl Resident for Worker {
         if self.progress() {
             return true;
         }
+        if self.depart() {
+            return true;
+        }
         if self.deadline() <= now {
             with_machine!(self, tick);
             self.start_throttled();
@@ -299,6 +315,7 @@ impl Resident for Worker {
     fn deadline(&self) -> Mono {
         let throttled = self.throttled.peek().map_or(Mono::NEVER, |t| t.at);
         let accept = self.accept_again.iter().map(|&(when, _)| when).min().unwrap_or(Mono::NEVER);
-        self.machine.next_deadline().min(throttled).min(accept).min(self.relief_at())
+        let departure = self.leaving.as_ref().map_or(Mono::NEVER, |departure| departure.until);
+        self.machine.next_deadline().min(throttled).min(accept).min(departure).min(self.relief_at())
     }
 }

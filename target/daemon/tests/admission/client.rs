@@ -238,6 +238,31 @@ impl Client {
         }
     }
 
+    /// Begins a read.
+    pub fn ask_for(&mut self, block: u32, blocks: u32) -> io::Result<()> {
+        self.start(&transfer(0x28, block, blocks), true, blocks * BLOCK, &[])
+    }
+
+    /// Waits until the first byte of an answer is here.
+    pub fn wait_for_input(&self) -> io::Result<()> {
+        self.stream.peek(&mut [0]).map(drop)
+    }
+
+    /// The data of the next read that ends, which is GOOD.
+    pub fn data(&mut self) -> io::Result<Vec<u8>> {
+        let mut all = Vec::new();
+        loop {
+            let (Response::DataIn(pdu), data) = self.receive()? else { panic!("no data") };
+            assert_eq!(pdu.offset as usize, all.len());
+            all.extend(data);
+            if let Some(status) = pdu.status {
+                assert_eq!((status, pdu.sn.stat_sn), (0, self.stat_sn));
+                self.stat_sn = self.stat_sn.next();
+                return Ok(all);
+            }
+        }
+    }
+
     /// Reads a block; its status.
     pub fn read(&mut self, block: u32) -> io::Result<u8> {
         self.start(&transfer(0x28, block, 1), true, BLOCK, &[])?;

@@ -2,6 +2,7 @@
 #![allow(clippy::disallowed_methods, clippy::disallowed_types, clippy::unwrap_used)]
 
 mod client;
+mod moving;
 mod reach;
 mod served;
 mod units;

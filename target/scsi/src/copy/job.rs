@@ -426,6 +426,7 @@ fn usable(call: &Call<'_>, unit: &LogicalUnit, write: bool) -> Result<(), Sense>
     state.ready().map_err(as_copy)?;
     if write {
         state.writable(nexus.id).map_err(as_copy)?;
+        unit.lending().written_by(call.at.host);
     }
     Ok(())
 }

@@ -366,3 +366,12 @@ proptest! {
         let _ = copy(&rig, &mut at, &l);
     }
 }
+
+#[test]
+fn a_copy_is_a_write_of_its_host_to_whoever_is_lent_pages() {
+    let rig = rig(1, 512);
+    let (mut copier, reader) = (rig.attach(1), rig.attach(2));
+    copy(&rig, &mut copier, &list(0, 3, &[cscd(1, 512)], &[blocks(0, 0, 8, 0, 100)])).good();
+    let is_open = |at: &ItNexusLun| rig.unit.lending().is_open_to(at.attached.host);
+    assert!(is_open(&copier) && !is_open(&reader));
+}

@@ -13,6 +13,7 @@ use block::{
 
 use crate::*;
 
+mod at_once;
 mod basics;
 mod copy;
 mod forcing;

@@ -3,6 +3,7 @@
 //!
 //! [`Mutation`]s make it do one thing wrong each: they are how the simulator is tested.
 
+mod at_once;
 mod directory;
 mod fence;
 mod manage;
@@ -72,6 +73,7 @@ pub struct TargetConfig {
 struct Unit {
     lu: Arc<LogicalUnit>,
     channel: Rc<dyn Channel>,
+    disk: FaultDevice,
 }
 
 struct Session {
@@ -197,7 +199,7 @@ impl Target {
                 }
                 Err(e) => crate::fail!("no channel to disk {i}: {e}"),
             };
-            units.push(Unit { lu, channel });
+            units.push(Unit { lu, channel, disk: disk.clone() });
         }
         Ok(Target {
             machine: Machine::new(MachineConfig::default()),

@@ -42,7 +42,8 @@ impl Target {
         let n = pieces::fill(&mut batch, &mut c.inbox, &mut self.random);
         c.rearm = true;
         trace.note(self.now, "rx", &[link.0, n as u64]);
-        machine!(self, rx_done, id, batch, n);
+        machine!(self, rx_put, id, batch, n);
+        self.look_at(id);
         true
     }
 

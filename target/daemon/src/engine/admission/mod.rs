@@ -141,6 +141,7 @@ impl Admission {
         let shared = self.shared.upgrade().ok_or(ENDED)?;
         let posts = shared.posts();
         let (answer, answers): (SyncSender<(usize, Swept)>, Receiver<_>) = sync_channel(posts.len().max(1));
+        let to_all = shared.to_all();
         for (index, post) in posts.iter().enumerate() {
             let mut mail = Mail::Fence { closing: Arc::clone(closing), index, answer: answer.clone() };
             while let Err(full) = post.send(mail) {
@@ -154,7 +155,7 @@ impl Admission {
                 std::thread::sleep(Duration::from_millis(1));
             }
         }
-        drop(answer);
+        drop((answer, to_all));
         let mut silent: Vec<usize> = (0..posts.len()).collect();
         let mut all = Swept { over: true, ..Swept::default() };
         while !silent.is_empty() {

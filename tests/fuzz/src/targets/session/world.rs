@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use base::Mono;
 use base::random::SeededRandom;
-use block::{Buf, Bufs, Pool};
+use block::{Buf, Bufs, Found, Pool};
 use iscsi::chap::Account;
 use iscsi::digest;
 use iscsi::params::Settings;
@@ -15,7 +15,7 @@ use scsi::{DataIn, Reply, Status};
 use target_session::{
     Action, AsyncEvent, AuthPolicy, CloseHow, ConnId, Cx, Directory, Fenced, LoginRefusal, Machine,
     MachineConfig, PeerInfo, PortalAddress, SessionId, SessionKey, SessionPlace, SessionSlot, TargetListing,
-    TargetLogin, TaskId, TmfId, TmfResponse, Who,
+    TargetLogin, TaskId, TmfId, TmfResponse, Units, Who,
 };
 
 const TARGET: &str = "iqn.2001-04.com.example:disk";
@@ -104,6 +104,24 @@ struct Wire {
     exp_stat_sn: u32,
     exp_cmd_sn: u32,
     closed: bool,
+}
+
+/// LUNs 2 and 3 do everything at once.
+struct Quick;
+
+impl Units for Quick {
+    fn read(&mut self, _: SessionId, lun: u64, _: &[u8; 16], len: u32, _: bool) -> Option<Found> {
+        match lun >> 48 {
+            _ if !(1..=scsi::AT_ONCE_BYTES_MAX).contains(&len) => None,
+            2 => Some(Found::Zeroes),
+            3 => Some(Found::Bytes(block::Buf::zeroed(len as usize))),
+            _ => None,
+        }
+    }
+
+    fn write(&mut self, _: SessionId, lun: u64, _: &[u8; 16], _: &[u8]) -> bool {
+        matches!(lun >> 48, 2 | 3)
+    }
 }
 
 struct Running {
@@ -257,6 +275,7 @@ impl World {
         put(
             20,
             match opcode {
+                Opcode::ScsiCommand if extra >= 0xfc => data.len() as u32,
                 Opcode::ScsiCommand => u32::from(extra) * 512,
                 Opcode::TmfRequest => u32::from(extra & 15),
                 Opcode::LoginRequest | Opcode::LogoutRequest => u32::from(extra & 3) << 16,
@@ -266,6 +285,7 @@ impl World {
         put(24, wire.exp_cmd_sn.wrapping_add(off(number)));
         put(28, wire.exp_stat_sn.wrapping_sub(off(number >> 5)));
         match opcode {
+            Opcode::ScsiCommand if flags & 0x20 != 0 => put(32, 0x2a00_0000),
             Opcode::ScsiCommand => put(32, 0x2800_0000),
             Opcode::TmfRequest => put(32, wire.exp_cmd_sn.wrapping_sub(u32::from(number >> 3 & 3))),
             Opcode::DataOut => {
@@ -426,7 +446,10 @@ impl World {
             }
             assert!(n > 0, "a receive without room");
             self.wires[i].to_target.drain(..n);
-            self.machine.rx_done(cx!(self), id, batch, n);
+            self.machine.rx_put(cx!(self), id, batch, n);
+            if self.machine.pump_at_once(cx!(self), id, &mut Quick, 16 * 1024) {
+                self.machine.pump(cx!(self), id);
+            }
             self.drain(i);
             moved = true;
         }

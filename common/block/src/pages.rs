@@ -1,0 +1,135 @@
+//! The memory behind buffers: of the allocator, or of a [`Reserve`].
+
+use std::ops::{Deref, DerefMut};
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+use zerocopy::{FromBytes, FromZeros, Immutable, IntoBytes, KnownLayout};
+
+/// Alignment and granularity of buffers, bytes: enough for O_DIRECT on every device of today.
+pub const PAGE_BYTES: usize = 4096;
+
+/// Sizes that are kept for reuse: 1, 2, 4 ... 256 pages.
+pub(crate) const SHELVES: usize = 9;
+
+#[derive(Clone, Copy, FromBytes, IntoBytes, Immutable, KnownLayout)]
+#[repr(C, align(4096))]
+pub(crate) struct Page([u8; PAGE_BYTES]);
+
+/// See the module.
+pub(crate) enum Pages {
+    Heap(Box<[Page]>),
+    Reserved(Piece),
+}
+
+impl Pages {
+    /// So many of the allocator's, zeroed.
+    pub fn new(n: usize) -> Pages {
+        // An allocation failure of a few pages has no better answer than the allocator's own.
+        let fail = |_| std::alloc::handle_alloc_error(std::alloc::Layout::new::<Page>());
+        Pages::Heap(Page::new_vec_zeroed(n).unwrap_or_else(fail).into_boxed_slice())
+    }
+}
+
+impl Default for Pages {
+    #[inline]
+    fn default() -> Self {
+        Pages::Heap(Box::default())
+    }
+}
+
+impl Deref for Pages {
+    type Target = [Page];
+
+    #[inline]
+    fn deref(&self) -> &[Page] {
+        match self {
+            Pages::Heap(pages) => pages,
+            Pages::Reserved(piece) => piece.pages,
+        }
+    }
+}
+
+impl DerefMut for Pages {
+    #[inline]
+    fn deref_mut(&mut self) -> &mut [Page] {
+        match self {
+            Pages::Heap(pages) => pages,
+            Pages::Reserved(piece) => piece.pages,
+        }
+    }
+}
+
+type Free = [Vec<&'static mut [Page]>; SHELVES];
+
+/// Memory of a kind that the allocator does not have, such as huge pages, for the pools of all threads. What it got, it keeps.
+pub struct Reserve {
+    grow: fn() -> Option<&'static mut [u8]>,
+    free: Mutex<Free>,
+}
+
+impl Reserve {
+    /// One that gets more from `grow`, while that has any: whole pages, 256 at least.
+    pub const fn new(grow: fn() -> Option<&'static mut [u8]>) -> Reserve {
+        Reserve { grow, free: Mutex::new([const { Vec::new() }; SHELVES]) }
+    }
+
+    /// Memory of the size of `shelf`.
+    pub(crate) fn take(&'static self, shelf: usize) -> Option<Pages> {
+        let free = self.lock().get_mut(shelf)?.pop();
+        let pages = free.or_else(|| {
+            let more = <[Page]>::mut_from_bytes((self.grow)()?).ok()?;
+            let mut pieces = more.chunks_exact_mut(1 << shelf);
+            let first = pieces.next();
+            self.lock()[shelf].extend(pieces);
+            first
+        })?;
+        Some(Pages::Reserved(Piece { pages, home: self }))
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Free> {
+        self.free.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// Goes back to its reserve, on whichever thread it ends.
+pub(crate) struct Piece {
+    pages: &'static mut [Page],
+    home: &'static Reserve,
+}
+
+impl Drop for Piece {
+    fn drop(&mut self) {
+        let pages = std::mem::take(&mut self.pages);
+        self.home.lock()[pages.len().trailing_zeros() as usize].push(pages);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::atomic::{AtomicBool, Ordering};
+
+    use super::*;
+    use crate::{Buf, Pool};
+
+    #[test]
+    fn large_buffers_come_from_the_reserve_while_it_has_any_and_go_back_from_anywhere() {
+        static IS_SPENT: AtomicBool = AtomicBool::new(false);
+        static RESERVE: Reserve = Reserve::new(|| {
+            let pages = Page::new_vec_zeroed(256).ok().filter(|_| !IS_SPENT.swap(true, Ordering::Relaxed))?;
+            let bytes = pages.leak().as_mut_bytes();
+            bytes.fill(7);
+            Some(bytes)
+        });
+        let pool = Pool::default();
+        drop(pool.get(256 << 10));
+        pool.draw_on(&RESERVE);
+        assert_eq!(pool.get(4096)[0], 0, "a small one");
+        let of_reserve = |bufs: &[Buf]| bufs.iter().filter(|buf| buf.iter().all(|&byte| byte == 7)).count();
+        let bufs: Vec<Buf> = (0..6).map(|_| pool.get(256 << 10)).collect();
+        assert_eq!((of_reserve(&bufs), pool.used_bytes()), (4, 6 << 18));
+        let loose: Vec<_> = bufs.into_iter().map(Buf::loosen).collect();
+        std::thread::scope(|scope| scope.spawn(move || drop(loose)).join()).unwrap();
+        let bufs: Vec<Buf> = (0..6).map(|_| pool.get(256 << 10)).collect();
+        assert_eq!(of_reserve(&bufs), 4);
+    }
+}

@@ -1,0 +1,51 @@
+//! Reads and writes of a file that are over within the call, and wait for no disk.
+
+use std::io::IoSliceMut;
+use std::os::fd::AsFd;
+
+use block::Found;
+use rustix::io::{ReadWriteFlags, preadv2};
+
+use super::window::Window;
+use super::{FileShared, Way};
+use crate::Ring;
+use crate::loan::LOAN_BYTES_MIN;
+
+/// With a `window`, pages may be lent.
+pub(super) fn read(
+    ring: &Ring,
+    file: &FileShared,
+    offset: u64,
+    len: usize,
+    window: Option<&Window>,
+) -> Option<Found> {
+    if file.options.direct || file.ways.reads == Way::Workers || !file.geometry().has(offset, len as u64) {
+        return None;
+    }
+    let fd = file.fd.as_fd();
+    if let Some(window) = window.filter(|_| len >= LOAN_BYTES_MIN && file.lends()) {
+        // A splice would wait for what is missing.
+        let is_there = if file.is_memory() { Some(true) } else { window.has_all(fd, offset, len) };
+        if is_there == Some(false) {
+            return None;
+        }
+        if let Some(loan) = is_there.and_then(|_| ring.pipes.lend(fd, offset, len)) {
+            return Some(Found::Lent(loan));
+        }
+    }
+    let mut buf = ring.pool().get(len);
+    let read = if file.is_memory() {
+        rustix::io::pread(fd, &mut *buf, offset)
+    } else {
+        preadv2(fd, &mut [IoSliceMut::new(&mut buf)], offset, ReadWriteFlags::NOWAIT)
+    };
+    (read == Ok(len)).then_some(Found::Bytes(buf))
+}
+
+/// Only memory is sure to take all of a write without waiting.
+pub(super) fn write(file: &FileShared, offset: u64, data: &[u8]) -> bool {
+    file.is_memory()
+        && !file.options.read_only
+        && file.geometry().has(offset, data.len() as u64)
+        && rustix::io::pwrite(&*file.fd, data, offset) == Ok(data.len())
+}

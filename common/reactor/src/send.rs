@@ -1,0 +1,52 @@
+//! A send by plain calls, none of which waits.
+
+use std::io;
+use std::os::fd::AsFd;
+
+use block::{Segment, TxBatch};
+use rustix::io::Errno;
+
+use crate::Handle;
+use crate::loan::Lent;
+use crate::slot::{Message, vector};
+
+/// Sends what `socket` has room for; how many bytes these were.
+pub(crate) fn now(socket: &Handle, batch: &TxBatch, message: &mut Message) -> io::Result<usize> {
+    let is_plain = |segment: &Segment| !matches!(segment, Segment::Lent { .. });
+    let mut all = 0;
+    for run in batch.segments.chunk_by(|one, next| is_plain(one) && is_plain(next)) {
+        message.vectors.clear();
+        let (len, sent) = if let [Segment::Lent { index, len }] = *run {
+            let len = len as usize;
+            (len, lent(socket, batch.loans[index as usize].holder(), len, all + len < batch.total))
+        } else {
+            message.vectors.extend(run.iter().map(|&segment| vector(batch.bytes(segment))));
+            let len = message.vectors.iter().map(|vector| vector.iov_len).sum();
+            (len, plain(socket, message, all + len < batch.total))
+        };
+        match sent {
+            Ok(n) if n == len => all += n,
+            Ok(n) => return Ok(all + n),
+            Err(Errno::AGAIN | Errno::INTR) => break,
+            Err(e) => return Err(e.into()),
+        }
+    }
+    Ok(all)
+}
+
+fn plain(socket: &Handle, message: &mut Message, more: bool) -> Result<usize, Errno> {
+    message.seal();
+    let flags = libc::MSG_NOSIGNAL | libc::MSG_DONTWAIT | if more { libc::MSG_MORE } else { 0 };
+    // SAFETY: the header points at the vectors, and these at bytes of a batch that is borrowed for longer than this call.
+    let sent = unsafe { libc::sendmsg(socket.raw(), &raw const message.header, flags) };
+    let failed = |_| Errno::from_io_error(&io::Error::last_os_error()).unwrap_or(Errno::IO);
+    usize::try_from(sent).map_err(failed)
+}
+
+fn lent(socket: &Handle, loan: Option<&Lent>, len: usize, more: bool) -> Result<usize, Errno> {
+    if !socket.never_waits.replace(true) {
+        // A splice has no flag for that. The ring's operations wait as before.
+        rustix::io::ioctl_fionbio(socket, true)?;
+    }
+    loan.ok_or(Errno::INVAL)?.send(socket.as_fd(), len, more)
+}

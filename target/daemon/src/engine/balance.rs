@@ -1,0 +1,146 @@
+//! Which session leaves a busy worker, and where it goes. [`super::moving`] carries that out.
+//!
+//! A worker looks at itself only while it has input, so that an idle one costs nothing. When it is busy it asks the others how busy they
+//! are, and goes by their answers at its next look: one that hangs gives none, and gets nothing.
+
+use std::time::Duration;
+
+use base::Mono;
+use target_session::{SessionId, Stats};
+
+use super::mail::Mail;
+use super::worker::Worker;
+
+/// Between two looks.
+const LOOK: Duration = Duration::from_millis(250);
+/// The part of its time in which a worker has work, in thousandths, from which on it gives sessions away.
+const BUSY: u64 = 800;
+/// And how much less another one must have.
+const GAP: u64 = 300;
+/// What a command costs beside its data, as bytes.
+const COMMAND_BYTES: u64 = 8192;
+
+/// What a worker remembers between two looks.
+#[derive(Default)]
+pub(super) struct Balance {
+    looked: Mono,
+    waited: Duration,
+    busy: u64,
+    /// Answers since the last look: how busy, and who.
+    least: Option<(u64, u32)>,
+}
+
+impl Balance {
+    /// Brings `busy` up to date, where the last look is long enough ago.
+    fn look(&mut self, now: Mono, waited: Duration) {
+        let passed = now.since(self.looked);
+        if passed < LOOK {
+            return;
+        }
+        let idle = waited.saturating_sub(self.waited).as_nanos() * 1000 / passed.as_nanos();
+        (self.looked, self.waited, self.busy) = (now, waited, 1000u64.saturating_sub(idle as u64));
+    }
+
+    /// Another worker is so busy.
+    pub fn heard(&mut self, busy: u64, from: u32) {
+        self.least = Some(self.least.map_or((busy, from), |least| least.min((busy, from))));
+    }
+}
+
+fn work(stats: &Stats) -> u64 {
+    stats.commands * COMMAND_BYTES + stats.bytes_in + stats.bytes_out
+}
+
+/// Of sessions with the work that each had, those whose move makes two workers that are so busy more even; the best first.
+fn choose(own: u64, other: u64, sessions: &[(SessionId, u64)]) -> Vec<SessionId> {
+    let (gap, all) = (own.saturating_sub(other), sessions.iter().map(|(_, work)| work).sum::<u64>());
+    if own < BUSY || gap < GAP || all == 0 {
+        return Vec::new();
+    }
+    let shares = sessions.iter().map(|&(id, work)| (own * work / all, id));
+    let mut worth: Vec<_> = shares.filter(|(share, _)| (1..=gap * 3 / 4).contains(share)).collect();
+    worth.sort_unstable_by_key(|&(share, id)| (share.abs_diff(gap / 2), id));
+    worth.into_iter().map(|(_, id)| id).collect()
+}
+
+impl Worker {
+    /// Called with each input.
+    #[inline]
+    pub fn balance(&mut self) {
+        if self.now.since(self.balanced) >= LOOK {
+            self.look_at_load();
+        }
+    }
+
+    #[cold]
+    fn look_at_load(&mut self) {
+        self.balanced = self.now;
+        self.load.look(self.now, self.ring.waited());
+        let (least, workers) = (self.load.least.take(), self.shared.posts().len() as u32);
+        if self.load.busy < BUSY || workers == 1 || self.leaving.is_some() {
+            return;
+        }
+        let mut active = Vec::new();
+        for (&id, state) in &mut self.sessions {
+            let all = self.machine.session(id).map_or(0, |info| work(&info.stats));
+            let since = all.saturating_sub(std::mem::replace(&mut state.worked, all));
+            active.extend(Some((id, since)).filter(|_| since > 0));
+        }
+        if let Some((other, to)) = least
+            && let Some(session) =
+                choose(self.load.busy, other, &active).into_iter().find(|&id| self.may_leave(id))
+        {
+            // Without questions now, the next look moves nothing: it would go by figures of before the move.
+            return self.send_away(session, to, self.now + LOOK);
+        }
+        if active.len() > 1 {
+            let others = (0..workers).filter(|&to| to != self.index);
+            others.for_each(|to| self.tell(to, Mail::HowBusy { from: self.index }));
+        }
+    }
+
+    /// Answers worker `from`.
+    pub fn tell_load(&mut self, from: u32) {
+        // One that had no input for long has a long time to tell of, which says little of now.
+        let is_recent = self.now.since(self.load.looked) < LOOK * 4;
+        self.load.look(self.now, self.ring.waited());
+        if is_recent {
+            self.tell(from, Mail::Busy { busy: self.load.busy, from: self.index });
+        }
+    }
+
+    /// What finds a full mailbox is not worth waiting for.
+    fn tell(&self, to: u32, mail: Mail) {
+        let _ = self.shared.posts().get(to as usize).map(|post| post.send(mail));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_session_moves_where_that_evens_two_workers_out() {
+        let chosen = |own, other, works: &[u64]| {
+            let sessions: Vec<_> = (0..).map(SessionId).zip(works.iter().copied()).collect();
+            choose(own, other, &sessions).iter().map(|id| id.0).collect::<Vec<_>>()
+        };
+        assert_eq!(chosen(1000, 0, &[5, 5]), [0, 1]);
+        assert_eq!(chosen(1000, 0, &[10, 45, 45]), [1, 2, 0]);
+        assert_eq!(chosen(1000, 0, &[9, 1]), [1], "the large one would only take the load along");
+        assert_eq!(chosen(1000, 0, &[7]), [0u64; 0]);
+        assert_eq!(chosen(1000, 600, &[5, 5]), [0u64; 0], "it would come back");
+        assert_eq!(chosen(1000, 750, &[1; 20]), [0u64; 0]);
+        assert_eq!(chosen(700, 0, &[5, 5]), [0u64; 0], "nobody waits for this worker");
+        assert_eq!(chosen(1000, 0, &[]), [0u64; 0]);
+    }
+
+    #[test]
+    fn busy_is_what_was_not_waited() {
+        let (mut load, ms) = (Balance::default(), Duration::from_millis);
+        for (now, waited, busy) in [(1000, 900, 100), (1100, 900, 100), (1500, 950, 900)] {
+            load.look(Mono::ZERO + ms(now), ms(waited));
+            assert_eq!(load.busy, busy);
+        }
+    }
+}

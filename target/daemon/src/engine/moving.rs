@@ -1,0 +1,162 @@
+//! A session on its way to another worker.
+//!
+//! ```text
+//!   chosen ── a receive ends, no data are expected ──▶ not read ── its commands and sends have ended ──▶ Mail::Session
+//!      └────────────── too late: it stays ◀───────────────┘
+//! ```
+//!
+//! What all workers are told (a fence, a reset, a unit that goes) must find each session on one of them. It is posted to all under
+//! [`Shared::to_all`](super::shared::Shared::to_all), and a session leaves only while nobody has that and its worker has no mail: so
+//! either this worker has seen it before the session left, or the other one gets it after the session.
+
+use std::cell::RefCell;
+use std::os::fd::OwnedFd;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+
+use base::Mono;
+use reactor::Handle;
+use scsi::{ItNexusLun, Nexus};
+use target_session::{ConnId, Leaving, Moved, PeerInfo, SessionId};
+
+use super::counters::Counters;
+use super::mail::Mail;
+use super::shared::Unit;
+use super::tasks::{Party, Place, SessionState};
+use super::worker::{Worker, with_machine};
+
+/// How long a session is not read for the sake of its move.
+const PAUSE_MAX: Duration = Duration::from_millis(20);
+
+/// A session that is to go.
+pub(super) struct Departure {
+    session: SessionId,
+    conn: ConnId,
+    to: u32,
+    /// Then it stays.
+    pub until: Mono,
+    is_paused: bool,
+}
+
+/// All that a worker has of a session.
+pub(crate) struct Traveller {
+    moved: Moved,
+    socket: Arc<OwnedFd>,
+    peer: PeerInfo,
+    nexus: Nexus,
+    served: bool,
+    worked: u64,
+    places: Vec<Seat>,
+}
+
+/// A [`Place`], for another thread.
+struct Seat {
+    lun: u64,
+    unit: Arc<Unit>,
+    itl: RefCell<ItNexusLun>,
+    counters: RefCell<Option<Box<Counters>>>,
+}
+
+impl Worker {
+    /// Not where it would leave the thread that has its devices: each request would have to come back.
+    pub fn may_leave(&self, id: SessionId) -> bool {
+        let config = &self.shared.config;
+        let names =
+            if self.index == 0 && config.home.is_some() { config.registry.names() } else { Vec::new() };
+        let is_here = |place: &Rc<Place>| {
+            place.counters.borrow().is_some() && names.iter().any(|name| self.shared.is_on(&place.unit, name))
+        };
+        self.machine.movable(id).is_some()
+            && self.sessions.get(&id).is_some_and(|s| !s.places.iter().any(is_here))
+    }
+
+    /// Moves a session to worker `to`, if there is a moment for that before `until`.
+    pub fn send_away(&mut self, session: SessionId, to: u32, until: Mono) {
+        self.leaving = self.machine.movable(session).map(|conn| Departure {
+            session,
+            conn,
+            to,
+            until,
+            is_paused: false,
+        });
+    }
+
+    /// Whether a connection that could be read is not to be.
+    #[inline]
+    pub fn pauses(&mut self, conn: ConnId) -> bool {
+        let Some(departure) = self.leaving.as_mut().filter(|departure| departure.conn == conn) else {
+            return false;
+        };
+        if !departure.is_paused && self.machine.leaving(departure.session) != Leaving::No {
+            (departure.is_paused, departure.until) = (true, self.now + PAUSE_MAX);
+        }
+        departure.is_paused
+    }
+
+    /// Goes on with a departure, once all actions are taken; true where it is over.
+    pub fn depart(&mut self) -> bool {
+        let Some(Departure { session, conn, to, until, is_paused }) = self.leaving else { return false };
+        let is_over = match is_paused.then(|| self.machine.leaving(session)) {
+            _ if until <= self.now => true,
+            Some(Leaving::Now) => self.move_out(session, conn, to).is_some(),
+            Some(Leaving::No) => true,
+            Some(Leaving::Soon) | None => false,
+        };
+        if is_over {
+            self.leaving = None;
+            self.rearm.push(conn);
+        }
+        is_over
+    }
+
+    fn move_out(&mut self, id: SessionId, conn: ConnId, to: u32) -> Option<()> {
+        let shared = Arc::clone(&self.shared);
+        let post = shared.posts().get(to as usize)?;
+        let _alone = shared.nobody_posts_to_all().filter(|_| self.mailbox.is_empty())?;
+        // A task that goes on in the background has its place.
+        self.sessions
+            .get(&id)
+            .filter(|state| state.places.iter().all(|place| Rc::strong_count(place) == 1))?;
+        self.conn(conn)?;
+        let moved = self.machine.move_out(id)?;
+        let (state, conn) = (self.sessions.remove(&id)?, self.remove_conn(conn)?);
+        let places = state.places.into_iter().filter_map(Rc::into_inner);
+        let places =
+            places.map(|Place { lun, unit, itl, counters, .. }| Seat { lun, unit, itl, counters }).collect();
+        let key = Arc::clone(&moved.info().key);
+        let socket = conn.handle.share();
+        let SessionState { nexus, served, worked, .. } = state;
+        let traveller = Traveller { moved, socket, peer: conn.peer, nexus, served, worked, places };
+        // A login that finds it there is sent after it.
+        let mut table = shared.sessions();
+        match post.send(Mail::Session(Box::new(traveller))) {
+            Ok(()) => table.moved(&key, to),
+            Err(full) => {
+                drop(table);
+                self.mail(full.0);
+            }
+        }
+        Some(())
+    }
+
+    /// A session comes.
+    pub fn move_in(&mut self, traveller: Traveller) {
+        let Traveller { moved, socket, peer, nexus, served, worked, places } = traveller;
+        let (tid, tsih, life) = (moved.info().tid, moved.info().tsih, moved.info().life.clone());
+        tracing::debug!(
+            "{}: session {tsih} of {} has moved to reactor {}",
+            nexus.target.name,
+            nexus.initiator.name,
+            self.index
+        );
+        let party = Rc::new(Party { initiator: Arc::clone(&nexus.initiator), life });
+        let place = |Seat { lun, unit, itl, counters }| {
+            Rc::new(Place { lun, unit, party: Rc::clone(&party), itl, counters })
+        };
+        let places = places.into_iter().map(place).collect();
+        let (session, conn) = with_machine!(self, move_in, moved);
+        self.sessions.insert(session, SessionState { tid, nexus, tsih, served, party, places, worked });
+        self.add_conn(conn, Handle::new(&self.ring, socket), peer);
+    }
+}

@@ -1,0 +1,241 @@
+//! The short way: a READ or WRITE that its unit does at once becomes no task. It goes from the bytes that were received to the queue of
+//! what is sent.
+//!
+//! Of the commands that were received with it, it overtakes only reads and writes with the SIMPLE attribute, and no write of its own
+//! blocks: behind any other PDU, the rest of a receive goes the long way. Commands of earlier receives have begun.
+
+use std::ops::Range;
+
+use block::{Found, Pool};
+use iscsi::pdu::{
+    BHS_LEN, DIGEST_LEN, Request, Residual, Response, ScsiCommand, ScsiResponse, ScsiResponseCode,
+    TaskAttribute,
+};
+use iscsi::serial::Serial;
+use scsi::Status;
+
+use crate::api::{ConnId, Cx, SessionId};
+use crate::conn::{Conn, Phase};
+use crate::machine::Machine;
+use crate::rx::DIRECT_MIN;
+use crate::session::{Admit, Kind, Session, State};
+use crate::tx::{Out, Payload, Plan, Shape};
+
+/// Each Data-In of a loan costs two system calls: smaller ones are better copied.
+const LENT_SEGMENT_MIN: u32 = 64 * 1024;
+/// Large reads that are copied go so many at a time, up to so many bytes: a send for each one costs a quarter more.
+const GATHERED_READS: u32 = 4;
+const GATHERED_BYTES_MAX: u32 = 1 << 20;
+/// After so many commands in a row that had to go the long way, the rest of what was received is not asked for.
+const DECLINED_MAX: u32 = 4;
+
+/// The units of sessions. What they do here ends with GOOD, and all bytes transferred; the rest they decline.
+pub trait Units {
+    /// The data of a READ of `len` bytes. `lend`: a loan will do.
+    fn read(&mut self, session: SessionId, lun: u64, cdb: &[u8; 16], len: u32, lend: bool) -> Option<Found>;
+    /// Whether a WRITE is done.
+    fn write(&mut self, session: SessionId, lun: u64, cdb: &[u8; 16], data: &[u8]) -> bool;
+}
+
+/// What became of the next PDU.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Next {
+    Answered,
+    /// It is not there yet.
+    Missing,
+    /// Enough is to be sent.
+    Full,
+    /// It goes the long way, and may be overtaken.
+    Declined,
+    /// It goes the long way.
+    Other,
+}
+
+impl Machine {
+    /// Looks at what was received, and has `units` do what they can. True where it stopped since `bytes_max` wait to be sent, or
+    /// a few large reads: this call or [`Machine::pump`] has to follow then.
+    pub fn pump_at_once(
+        &mut self,
+        cx: &mut Cx<'_>,
+        id: ConnId,
+        units: &mut dyn Units,
+        bytes_max: usize,
+    ) -> bool {
+        let mut declined = 0;
+        while declined < DECLINED_MAX {
+            let Some(conn) = self.conns.get_mut(id) else { return false };
+            let session = conn.session.and_then(|session| self.sessions.get_mut(session));
+            let Some(session) = session.filter(|session| is_calm(conn, session)) else { break };
+            let (next, any) = run(conn, session, cx.pool, units, bytes_max);
+            if any {
+                declined = 0;
+                self.announce(id);
+            }
+            match next {
+                Next::Full => return true,
+                Next::Missing => return false,
+                Next::Declined => declined += 1,
+                Next::Other | Next::Answered => break,
+            }
+            loop {
+                if !self.step(cx, id) {
+                    return false;
+                }
+                if self.conns.get(id).is_none_or(|conn| conn.rx.is_between_pdus()) {
+                    break;
+                }
+            }
+        }
+        self.pump(cx, id);
+        false
+    }
+}
+
+/// Whether nothing goes on that a command would have to wait for, and no answer has to be kept.
+fn is_calm(conn: &Conn, session: &Session) -> bool {
+    (conn.phase, session.kind, session.state) == (Phase::Full, Kind::Normal, State::LoggedIn)
+        && !conn.rx.hold
+        && !conn.keeps
+        && session.conns.len() == 1
+        && session.held.is_empty()
+        && session.barriers.is_empty()
+        && session.jobs.is_empty()
+}
+
+/// Answers one command after the other: why that ended, and whether there were any.
+fn run(
+    conn: &mut Conn,
+    session: &mut Session,
+    pool: &Pool,
+    units: &mut dyn Units,
+    bytes_max: usize,
+) -> (Next, bool) {
+    if !conn.rx.is_between_pdus() {
+        return match conn.rx.request {
+            Some(Request::ScsiCommand(pdu)) if is_plain(&pdu) => (left_write(conn, &pdu), false),
+            _ => (Next::Other, false),
+        };
+    }
+    let mut any = false;
+    loop {
+        match answer(conn, session, pool, units, bytes_max) {
+            Next::Answered => any = true,
+            next => return (next, any),
+        }
+    }
+}
+
+fn is_plain(pdu: &ScsiCommand) -> bool {
+    let opcodes = if pdu.write { [0x2a, 0x8a, 0xaa] } else { [0x28, 0x88, 0xa8] };
+    opcodes.contains(&pdu.cdb[0])
+        && pdu.read != pdu.write
+        && matches!(pdu.attribute, TaskAttribute::Simple | TaskAttribute::Untagged)
+        && !pdu.immediate
+        && pdu.ahs_len == 0
+}
+
+#[inline]
+fn answer(
+    conn: &mut Conn,
+    session: &mut Session,
+    pool: &Pool,
+    units: &mut dyn Units,
+    bytes_max: usize,
+) -> Next {
+    let (bytes, format) = (conn.rx.staging.bytes(), conn.format);
+    let head = BHS_LEN + if format.header_digest { DIGEST_LEN } else { 0 };
+    let Some(bhs) = bytes.first_chunk::<BHS_LEN>().filter(|_| bytes.len() >= head) else {
+        return Next::Missing;
+    };
+    let Ok(Request::ScsiCommand(pdu)) = Request::parse(bhs) else { return Next::Other };
+    if !is_plain(&pdu)
+        || (format.header_digest && iscsi::digest::header(bhs, &[]) != bytes[BHS_LEN..head])
+        || session.admit(pdu.cmd_sn, false) != Admit::Due
+        || (!session.tasks.is_empty() && session.tasks.contains_key(&pdu.itt.0))
+    {
+        return Next::Other;
+    }
+    let len = pdu.expected_len;
+    let gathered = if pdu.read && !conn.tx.ends_with_loan() {
+        len.saturating_mul(GATHERED_READS).min(GATHERED_BYTES_MAX)
+    } else {
+        0
+    };
+    if conn.tx.queued_bytes() >= bytes_max.max(gathered as usize) {
+        return Next::Full;
+    }
+    let out = if pdu.write {
+        let params = &session.info.params;
+        let most = params.first_burst_len.min(conn.max_recv_segment).min(DIRECT_MIN);
+        let is_whole =
+            pdu.final_ && pdu.data_len == len && len <= most && len % 4 == 0 && params.immediate_data;
+        // Writes keep their order.
+        if !is_whole || format.data_digest || !session.tasks.is_empty() {
+            return left_write(conn, &pdu);
+        }
+        let Some(data) = bytes.get(head..head + len as usize) else { return Next::Missing };
+        if !units.write(session.id, pdu.lun, &pdu.cdb, data) {
+            return left_write(conn, &pdu);
+        }
+        Out::whole(good(&pdu), Payload::None, conn.next_stat_sn())
+    } else {
+        let overlaps = |(lun, written): &(u64, Range<u64>)| {
+            let read = scsi::blocks_of(&pdu.cdb);
+            *lun == pdu.lun && read.start < written.end && written.start < read.end
+        };
+        if conn.rx.unbegun.iter().any(overlaps) {
+            return Next::Declined;
+        }
+        let lend = !format.data_digest && format.max_segment.min(format.max_burst) >= LENT_SEGMENT_MIN;
+        let copy = |buf| Payload::Bufs(block::Bufs::from_buf([buf]));
+        let payload = match units.read(session.id, pdu.lun, &pdu.cdb, len, lend) {
+            None => return Next::Declined,
+            Some(Found::Bytes(buf)) => copy(buf),
+            Some(Found::Zeroes) if format.data_digest => copy(pool.get_zeroed(len as usize)),
+            Some(Found::Zeroes) => Payload::Zeroes(len),
+            Some(Found::Lent(loan)) => Payload::Lent(Some(loan), len),
+        };
+        let (status, max_burst) = (Some((Status::Good as u8, Residual::None)), format.max_burst);
+        let plan = Plan { itt: pdu.itt, total: len, max_burst, at: 0, end: len, data_sn: 0, status };
+        Out { shape: Shape::Data(plan), payload, stat_sn: conn.next_stat_sn(), keep: false, plain: false }
+    };
+    conn.tx.push(out);
+    conn.rx.staging.consume(head + pdu.data_len as usize);
+    conn.pdus_in += 1;
+    if pdu.exp_stat_sn.within(conn.acked, conn.stat_sn.minus(1)) {
+        conn.acked = pdu.exp_stat_sn;
+    }
+    session.exp_cmd_sn = session.exp_cmd_sn.next();
+    let stats = &mut session.info.stats;
+    stats.pdus_in += 1;
+    stats.commands += 1;
+    stats.responses += 1;
+    stats.bytes_in += u64::from(pdu.data_len);
+    Next::Answered
+}
+
+/// A write goes the long way.
+fn left_write(conn: &mut Conn, pdu: &ScsiCommand) -> Next {
+    if conn.rx.unbegun.len() >= base::limits::COMMANDS_PER_SESSION_MAX as usize {
+        return Next::Other;
+    }
+    conn.rx.unbegun.push((pdu.lun, scsi::blocks_of(&pdu.cdb)));
+    Next::Declined
+}
+
+fn good(command: &ScsiCommand) -> iscsi::pdu::Bhs {
+    let pdu = ScsiResponse {
+        response: ScsiResponseCode::Completed,
+        status: Status::Good as u8,
+        itt: command.itt,
+        snack_tag: 0,
+        sn: Conn::no_numbers(),
+        exp_data_sn: Serial(0),
+        bidi_residual: Residual::None,
+        residual: Residual::None,
+        data_len: 0,
+    };
+    let mut bhs = [0; BHS_LEN];
+    Response::Scsi(pdu).encode(&mut bhs);
+    bhs
+}

@@ -1,0 +1,125 @@
+//! A session goes to another thread's machine, and its initiator notices nothing.
+//!
+//! Only numbers move. So it is one of a single connection at recovery level 0, at a moment when it has no command, nothing to send, and
+//! no receive out. The engine brings that moment about by not receiving.
+
+use std::sync::Arc;
+
+use base::Mono;
+use iscsi::serial::Serial;
+
+use crate::api::{ConnId, Cx, PeerInfo, SessionId, SessionInfo, TargetLogin};
+use crate::conn::{Conn, Phase};
+use crate::machine::Machine;
+use crate::session::{Kind, Session, State};
+use crate::task::TaskState;
+use crate::tx::Format;
+
+/// Whether the session of a connection can move.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Leaving {
+    /// At this moment.
+    Now,
+    /// Once what is under way has ended, for which nothing has to be received.
+    Soon,
+    /// Not without more from its initiator, or not at all.
+    No,
+}
+
+/// A session between two machines.
+#[derive(Debug)]
+pub struct Moved {
+    info: SessionInfo,
+    target: Option<Arc<TargetLogin>>,
+    exp_cmd_sn: Serial,
+    queue_max: u32,
+    peer: PeerInfo,
+    cid: u16,
+    format: Format,
+    max_recv_segment: u32,
+    stat_sn: Serial,
+    acked: Serial,
+    ping_tag: u32,
+    /// The beginning of a PDU.
+    unread: Vec<u8>,
+}
+
+impl Moved {
+    /// Which one it is.
+    pub fn info(&self) -> &SessionInfo {
+        &self.info
+    }
+}
+
+impl Machine {
+    /// The connection of a session of the kind that moves.
+    pub fn movable(&self, id: SessionId) -> Option<ConnId> {
+        let s = self.sessions.get(id).filter(|s| s.kind == Kind::Normal && s.recovery_level() == 0)?;
+        let [conn] = s.conns[..] else { return None };
+        Some(conn)
+    }
+
+    /// See [`Leaving`]. For an engine that has taken all actions.
+    pub fn leaving(&self, id: SessionId) -> Leaving {
+        let conn = self.movable(id).and_then(|conn| self.conns.get(conn));
+        let (Some(s), Some(conn)) = (self.sessions.get(id), conn) else { return Leaving::No };
+        let executes = |task| self.tasks.get(task).is_some_and(|task| task.state == TaskState::Executing);
+        let is_quiet = (s.state, conn.phase, s.close_by) == (State::LoggedIn, Phase::Full, Mono::NEVER)
+            && (s.held.is_empty() && s.barriers.is_empty() && s.jobs.is_empty())
+            && (s.successors.is_empty() && s.expects == 0)
+            && (conn.rx.is_between_pdus() && !conn.rx.out && !conn.rx.hold && conn.text.is_none())
+            && s.tasks.values().copied().all(executes);
+        let logs_in =
+            |conn: &Conn| conn.login.as_ref().is_some_and(|login| login.key.as_ref() == Some(&s.info.key));
+        match is_quiet {
+            true if !s.tasks.is_empty() || !conn.tx.idle() => Leaving::Soon,
+            true if !self.conns.iter().any(logs_in) => Leaving::Now,
+            _ => Leaving::No,
+        }
+    }
+
+    /// Gives a session away that can go [`Leaving::Now`]; its id and that of its connection are dead. It stays registered: the engine
+    /// tells the directory where it is.
+    pub fn move_out(&mut self, id: SessionId) -> Option<Moved> {
+        let conn = self.movable(id).filter(|_| self.leaving(id) == Leaving::Now)?;
+        let (s, conn) = (self.sessions.remove(id)?, self.conns.remove(conn)?);
+        self.by_key.remove(&s.info.key);
+        Some(Moved {
+            info: s.info,
+            target: s.target,
+            exp_cmd_sn: s.exp_cmd_sn,
+            queue_max: s.queue_max,
+            peer: conn.peer,
+            cid: conn.cid,
+            format: conn.format,
+            max_recv_segment: conn.max_recv_segment,
+            stat_sn: conn.stat_sn,
+            acked: conn.acked,
+            ping_tag: conn.ping_tag,
+            unread: conn.rx.unread(),
+        })
+    }
+
+    /// Takes it, whatever this machine's limits are: it was counted where it logged in. No [`crate::Action::SessionUp`] follows.
+    pub fn move_in(&mut self, cx: &mut Cx<'_>, moved: Moved) -> (SessionId, ConnId) {
+        let Moved { mut info, target, exp_cmd_sn, queue_max, peer, unread, .. } = moved;
+        let Moved { cid, format, max_recv_segment, stat_sn, acked, ping_tag, .. } = moved;
+        let new = Conn::new(peer, cx.now, Mono::NEVER);
+        let conn =
+            Conn { phase: Phase::Full, cid, format, max_recv_segment, stat_sn, acked, ping_tag, ..new };
+        let conn = self.conns.insert_with(|_| conn);
+        info.connections.iter_mut().for_each(|known| known.id = conn);
+        let key = Arc::clone(&info.key);
+        let session = self.sessions.insert_with(|id| {
+            let new = Session::new(id, Kind::Normal, info, target, exp_cmd_sn, queue_max);
+            Session { conns: smallvec::smallvec![conn], announced: true, ..new }
+        });
+        self.by_key.insert(key, session);
+        if let Some(conn) = self.conns.get_mut(conn) {
+            conn.session = Some(session);
+            conn.rx.staging.put(cx.pool, &unread);
+        }
+        self.arm_conn(conn);
+        (session, conn)
+    }
+}
