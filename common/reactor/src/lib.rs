@@ -11,7 +11,7 @@
 //!
 //! Invariants: an operation owns its buffers and keeps its file open until the kernel is done with it; dropping the
 //! ring cancels and waits for every operation before any buffer is freed; a thread that has nothing to do sleeps in the
-//! kernel, and spins at most [`SPIN_NS_MAX`] before it does, only while recent gaps were shorter than that.
+//! kernel, and spins at most [`SPIN_NS_MAX`] before it does, only while recent gaps were short.
 //!
 //! This is the one crate with unsafe code: each block says why it is sound.
 

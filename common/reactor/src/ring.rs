@@ -33,6 +33,8 @@ const SPARE_MESSAGES_MAX: usize = 1024;
 const WRITER_MAX: Duration = Duration::from_millis(100);
 /// Looks at the completion queue between two looks at the clock while spinning.
 const SPIN_LOOKS: u32 = 32;
+/// A gap that ends asleep has the time of waking up in it. So where gaps are a little too long for spinning, one in so many is tried.
+const TRY_EVERY: u32 = 16;
 
 /// Something that happened on a socket or in the mail.
 #[derive(Debug)]
@@ -141,6 +143,7 @@ pub struct Ring {
     #[allow(clippy::vec_box)]
     spare: RefCell<Vec<Box<Message>>>,
     gap_ns: Cell<u64>,
+    waits: Cell<u32>,
     spins: Cell<bool>,
     offloaded: RefCell<Option<Mailbox<Offloaded>>>,
     parked: RefCell<Slab<block::Request>>,
@@ -185,6 +188,7 @@ impl Ring {
             wake,
             spare: RefCell::default(),
             gap_ns: Cell::new(u64::MAX),
+            waits: Cell::default(),
             spins: Cell::new(true),
             offloaded: RefCell::default(),
             parked: RefCell::default(),
@@ -451,7 +455,10 @@ impl Ring {
 
     fn wait(&self, until: Mono) -> io::Result<()> {
         let began = clock::now();
-        if self.spins.get() && self.gap_ns.get() < SPIN_NS_MAX && self.spin(began)? {
+        self.waits.set(self.waits.get().wrapping_add(1));
+        let tries = self.gap_ns.get() < SPIN_NS_MAX * 3 && self.waits.get().is_multiple_of(TRY_EVERY);
+        if self.spins.get() && (self.gap_ns.get() < SPIN_NS_MAX || tries) && self.spin(began)? {
+            self.gap_ns.set(self.gap_ns.get().min(SPIN_NS_MAX - 1));
             self.note_gap(clock::now().since(began));
             return Ok(());
         }
