@@ -98,6 +98,7 @@ fn is_calm(conn: &Conn, session: &Session) -> bool {
         && !conn.keeps
         && session.conns.len() == 1
         && session.held.is_empty()
+        && session.order.is_free()
         && session.barriers.is_empty()
         && session.jobs.is_empty()
 }

@@ -156,6 +156,18 @@ impl Machine {
         if !task.immediate {
             s.active += 1;
         }
+        if s.order.enter(task) {
+            self.enable_task(cx, id);
+        } else {
+            let session = task.session;
+            self.look_at_dormant(cx.now, session);
+        }
+    }
+
+    /// A command that waits for no other one.
+    pub(crate) fn enable_task(&mut self, cx: &mut Cx<'_>, id: TaskId) {
+        let Some(task) = self.tasks.get_mut(id) else { return };
+        let Some(s) = self.sessions.get_mut(task.session) else { return };
         task.state = TaskState::Gathering;
         let len = task.write.len();
         if len > 0 {
@@ -233,7 +245,9 @@ impl Machine {
         // Data of a command that is over or was aborted is still under way now and then: it goes nowhere, silently.
         let Some(&task_id) = s.tasks.get(&pdu.itt.0) else { return };
         let Some(task) = self.tasks.get_mut(task_id) else { return };
-        if task.conn != id || !matches!(task.state, TaskState::Held | TaskState::Gathering) {
+        if task.conn != id
+            || !matches!(task.state, TaskState::Held | TaskState::Dormant | TaskState::Gathering)
+        {
             return;
         }
         if !pdu.ttt.is_reserved() && pdu.lun != task.lun {
@@ -373,7 +387,11 @@ impl Machine {
                 false
             }
             TaskState::Aborting => false,
-            TaskState::Arriving | TaskState::Held | TaskState::Gathering | TaskState::Replied => {
+            TaskState::Arriving
+            | TaskState::Held
+            | TaskState::Dormant
+            | TaskState::Gathering
+            | TaskState::Replied => {
                 self.release_aborted(cx, id);
                 true
             }
@@ -423,6 +441,9 @@ impl Machine {
             s.waiting.retain(|t| *t != id);
         }
         let waits = !s.waiting.is_empty() && s.state == State::LoggedIn;
+        if s.order.leave(&task) {
+            self.look_at_dormant(cx.now, task.session);
+        }
         if waits || (task.room > 0 && self.room.is_wanted()) {
             self.want_room(cx, task.session);
         }
@@ -510,6 +531,7 @@ fn new_task(s: &Session, conn: ConnId, pdu: &ScsiCommand, ahs: &Ahs<'_>) -> Task
         },
         write,
         owes_status: false,
+        bars: false,
         waits_for_room: false,
         budget: 0,
         room: 0,

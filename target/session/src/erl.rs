@@ -197,7 +197,7 @@ impl Machine {
                 }
                 self.task_done(cx, task_id, *reply);
             }
-            (TaskState::Gathering, _) => {
+            (TaskState::Dormant | TaskState::Gathering, _) => {
                 if let Some(task) = self.tasks.get_mut(task_id) {
                     task.write.stop_waiting();
                     task.last_data = cx.now;

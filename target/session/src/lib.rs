@@ -36,6 +36,7 @@ mod join;
 mod login;
 mod machine;
 mod moving;
+mod order;
 mod room;
 mod rx;
 mod session;

@@ -41,6 +41,7 @@ pub(crate) enum Ending {
 pub(crate) enum Timer {
     Conn(ConnId),
     Session(SessionId),
+    Order(SessionId),
     Room,
 }
 
@@ -326,6 +327,7 @@ impl Machine {
                     self.session_due(cx, id);
                     self.arm_session(id);
                 }
+                Timer::Order(id) => self.order_due(cx, id),
                 Timer::Room if self.room.look_at == at => self.room_due(cx),
                 Timer::Room => {}
             }

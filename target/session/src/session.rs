@@ -17,6 +17,7 @@ use iscsi::serial::Serial;
 use smallvec::SmallVec;
 
 use crate::api::{ConnId, SessionId, SessionInfo, TargetLogin, TaskId, TmfId};
+use crate::order::Order;
 use crate::tx::Out;
 
 /// A multiplicative hash, for keys that cannot be made to collide by the thousand: tags of one peer, of which there are few at a time,
@@ -101,6 +102,7 @@ pub(crate) struct Session {
     pub tasks: IdMap<u32, TaskId>,
     pub held: Vec<(Serial, Held)>,
     pub held_bytes: usize,
+    pub order: Order,
     /// Task management for a task set, until the commands before it are here.
     pub barriers: Vec<(ConnId, TmfRequest)>,
     pub write_bytes: usize,
@@ -150,6 +152,7 @@ impl Session {
             tasks: IdMap::default(),
             held: Vec::new(),
             held_bytes: 0,
+            order: Order::default(),
             barriers: Vec::new(),
             write_bytes: 0,
             room: 0,

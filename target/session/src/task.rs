@@ -5,6 +5,8 @@
 //!                  └───────────────due────────────────────────▲              │
 //!      aborted in any of these: (free) at once                               └─aborted─▶ Aborting ──gone──▶ (free)
 //! ```
+//!
+//! Task attributes may keep it Dormant before it is Gathering ([`crate::order`]).
 
 use iscsi::pdu::Tag;
 use iscsi::serial::Serial;
@@ -18,6 +20,8 @@ pub(crate) enum TaskState {
     Arriving,
     /// Complete or not, but its CmdSN is not due.
     Held,
+    /// Complete or not, but it waits for other commands.
+    Dormant,
     /// Data is still coming.
     Gathering,
     /// With the engine.
@@ -41,6 +45,8 @@ pub(crate) struct Task {
     pub state: TaskState,
     /// Another nexus aborts it: its initiator waits for a status.
     pub owes_status: bool,
+    /// Later commands wait for it.
+    pub bars: bool,
     pub command: scsi::Command,
     pub write: WriteData,
     /// It waits in the session's queue for room.

@@ -117,6 +117,19 @@ fn only_plain_reads_and_writes_are_overtaken() {
 }
 
 #[test]
+fn a_read_waits_for_an_ordered_command_of_an_earlier_receive() {
+    let (mut w, mut i, _) = logged_in(&[]);
+    let (first, mut units) =
+        (ScsiCommand { attribute: TaskAttribute::Ordered, ..i.read10(512) }, Quick::default());
+    i.start(&mut w, first);
+    w.wait(0);
+    let second = i.read10(512);
+    short(&mut w, &i, &mut units, &bytes(&i, second, &[]));
+    w.wait(0);
+    assert_eq!((w.executes(), units.reads), (1, 0));
+}
+
+#[test]
 fn writes_keep_their_order() {
     let (mut w, mut i, _) = logged_in(&[]);
     let (first, second, mut units) =

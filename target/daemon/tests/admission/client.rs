@@ -21,6 +21,8 @@ pub struct Client {
     cmd_sn: u32,
     stat_sn: Serial,
     tag: u32,
+    /// Of the next commands.
+    pub attribute: TaskAttribute,
 }
 
 /// Why there is no session: the status, and the text that came with it.
@@ -46,7 +48,7 @@ impl Client {
     pub fn connect(at: SocketAddr) -> io::Result<Client> {
         let stream = TcpStream::connect(at)?;
         stream.set_nodelay(true)?;
-        Ok(Client { stream, cmd_sn: 1, stat_sn: Serial(0), tag: 0 })
+        Ok(Client { stream, cmd_sn: 1, stat_sn: Serial(0), tag: 0, attribute: TaskAttribute::Simple })
     }
 
     /// One step of a login, from a stage to another one.
@@ -148,7 +150,7 @@ impl Client {
             final_: true,
             read,
             write: expected > 0 && !read,
-            attribute: TaskAttribute::Simple,
+            attribute: self.attribute,
             priority: 0,
             lun: iscsi::lun::encode(1).unwrap(),
             itt: Tag(self.tag),

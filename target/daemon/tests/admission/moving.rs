@@ -119,3 +119,17 @@ fn only_with_zero_copy_does_a_later_write_reach_a_reader() {
         assert_eq!(client.data().unwrap() != data[..512 * 512], is_lent);
     }
 }
+
+#[test]
+fn no_read_overtakes_an_ordered_write() {
+    let dir = tempfile::tempdir().unwrap();
+    let (_rig, mut client, _) = lending(dir.path(), "");
+    for round in 0..40 {
+        client.attribute = iscsi::pdu::TaskAttribute::Ordered;
+        client.write(0, BLOCK, &[round; BLOCK as usize]).unwrap();
+        client.attribute = iscsi::pdu::TaskAttribute::Simple;
+        client.ask_for(0, 1).unwrap();
+        assert_eq!(client.ended().unwrap(), 0);
+        assert_eq!(client.data().unwrap(), [round; BLOCK as usize]);
+    }
+}

@@ -358,7 +358,11 @@ impl Initiator {
             final_: unsolicited == 0,
             read: ask.read > 0,
             write: len > 0,
-            attribute: TaskAttribute::Simple,
+            attribute: match itt % 23 {
+                7 | 9 => TaskAttribute::Ordered,
+                16 => TaskAttribute::HeadOfQueue,
+                _ => TaskAttribute::Simple,
+            },
             priority: 0,
             lun: iscsi::lun::encode(ask.unit).unwrap_or(0),
             itt: Tag(itt),
