@@ -7,6 +7,7 @@ use std::sync::{Arc, Weak};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
+use base::lock;
 use block::BlockDevice;
 use clvm_metadata::commit::text_for;
 use clvm_metadata::survey::targets;
@@ -26,7 +27,7 @@ use crate::pools::of_text;
 use crate::refused::Refused;
 use crate::spec::{Leg, View, What, bytes_of};
 use crate::together::here;
-use crate::volumes::{Volumes, lock};
+use crate::volumes::Volumes;
 
 /// Between two looks.
 const LOOK: Duration = Duration::from_millis(500);

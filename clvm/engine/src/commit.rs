@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use base::lock;
 use clvm_metadata::{Uuid, VolumeGroup};
 use clvm_store::Looked;
 use clvm_store::commit::{Change, CommitError, commit_group};
@@ -13,7 +14,7 @@ use crate::exchange::Wish;
 use crate::group::{Group, Mode};
 use crate::refused::Refused;
 use crate::together::{Asked, check_devices, gone_back};
-use crate::volumes::{Volumes, lock};
+use crate::volumes::Volumes;
 
 impl Volumes {
     /// Where the PVs of a group are: as the request says, or as it was before.

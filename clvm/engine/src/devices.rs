@@ -8,6 +8,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::time::{Duration, Instant};
 
+use base::lock;
 use block::{BlockDevice, IoError, Registry};
 use clvm_metadata::Uuid;
 use clvm_store::look::{LIMIT, Looked, look};
@@ -17,7 +18,7 @@ use reactor::{Blocking, FileDevice, FileError, FileOptions};
 use crate::api::{Device, PIECE_BYTES_MAX, Piece};
 use crate::digits;
 use crate::refused::Refused;
-use crate::volumes::{Around, Stacked, lock};
+use crate::volumes::{Around, Stacked};
 
 /// How long a file may take to be flushed once nobody uses it any more.
 const PUT_AWAY: Duration = Duration::from_secs(10);

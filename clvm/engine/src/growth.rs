@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
+use base::lock;
 use clvm_metadata::{LogicalVolume, Uuid};
 use clvm_snapshot::Health;
 use clvm_store::Conf;
@@ -13,7 +14,7 @@ use clvm_volume::{Occasion, Refusal};
 use crate::group::Group;
 use crate::pools::of_text;
 use crate::refused::Refused;
-use crate::volumes::{Volumes, lock};
+use crate::volumes::Volumes;
 
 /// The log tells from here on, in hundredths of a percent, and again after each step.
 const TOLD_FROM: u32 = 8000;

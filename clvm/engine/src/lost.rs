@@ -4,6 +4,7 @@
 use std::collections::BTreeSet;
 use std::sync::mpsc::{RecvTimeoutError, channel};
 
+use base::lock;
 use clvm_metadata::{Uuid, VolumeGroup};
 use clvm_store::{Conf, Looked, owner};
 
@@ -12,7 +13,7 @@ use crate::group::Group;
 use crate::kept::{KeptGroup, KeptVolume};
 use crate::refused::Refused;
 use crate::together::SILENT;
-use crate::volumes::{Volumes, lock};
+use crate::volumes::Volumes;
 
 /// A group as it was while its volumes were in use.
 struct Known<'k> {

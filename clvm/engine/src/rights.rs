@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use base::lock;
 use clvm_metadata::vg::SegmentKind;
 use clvm_metadata::{LogicalVolume, Uuid, VolumeGroup};
 use clvm_store::Looked;
@@ -18,7 +19,7 @@ use crate::exchange::Wish;
 use crate::group::Group;
 use crate::refused::Refused;
 use crate::together::{is_recast, moved};
-use crate::volumes::{Volumes, lock};
+use crate::volumes::Volumes;
 
 /// How long another node may take to write a group's text.
 const WRITTEN: Duration = Duration::from_secs(20);

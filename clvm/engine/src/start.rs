@@ -4,6 +4,7 @@
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
+use base::lock;
 use clvm_metadata::vg::Flags;
 use clvm_metadata::{LogicalVolume, Uuid, VolumeGroup};
 use clvm_store::Conf;
@@ -17,7 +18,7 @@ use crate::group::Mode;
 use crate::kept::{KeptGroup, KeptVolume};
 use crate::refused::Refused;
 use crate::together::here;
-use crate::volumes::{Volumes, lock};
+use crate::volumes::Volumes;
 
 /// It is gone after a start of the machine, and there after one of the daemon.
 const FILE: &str = "/run/plinth/volumes-started.json";

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::sync::mpsc::{RecvTimeoutError, channel};
 use std::time::Duration;
 
+use base::lock;
 use clvm_cluster::Step;
 use clvm_metadata::vg::{Flags, PhysicalVolume as Pv, SegmentKind};
 use clvm_metadata::{LogicalVolume, Uuid, VolumeGroup};
@@ -21,7 +22,7 @@ use crate::exchange::{Suspended, Wish};
 use crate::group::Group;
 use crate::kept::KeptGroup;
 use crate::refused::Refused;
-use crate::volumes::{Volumes, lock};
+use crate::volumes::Volumes;
 
 /// How long requests to volumes that are given up may take before that is told.
 pub(crate) const SILENT: Duration = Duration::from_secs(10);

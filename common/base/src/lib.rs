@@ -1,5 +1,5 @@
 //! What everyone stands on: time and randomness as arguments, identifiers, limits, the configuration root, command
-//! lines, hints for misspelt words, text from outside, the shape of values that are kept, a checksum, shares in percent, and the latency
+//! lines, hints for misspelt words, text from outside, the shape of values that are kept, a checksum, shares in percent, locks, and the latency
 //! histogram. Nothing here reads a clock, a file or the environment.
 
 pub mod cluster;
@@ -7,6 +7,7 @@ pub mod crc32;
 pub mod histogram;
 mod life;
 pub mod limits;
+mod lock;
 mod nearest;
 pub mod random;
 pub mod root;
@@ -19,6 +20,7 @@ pub mod time;
 pub use cluster::{Epoch, Incarnation, NODES_MAX, NodeId, ViewId};
 pub use histogram::Histogram;
 pub use life::{LIFE_FENCED, LIFE_KEY, Life, NoLife};
+pub use lock::lock;
 pub use nearest::nearest;
 pub use random::Entropy;
 pub use root::Root;

@@ -6,6 +6,7 @@ use std::sync::mpsc::sync_channel;
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
+use base::lock;
 use block::{
     BlockDevice, Channel, ChannelContext, Features, Geometry, IoError, IoErrorKind, Losses, Request,
     ResizeWatcher,
@@ -14,7 +15,6 @@ use reactor::Blocking;
 use serde::{Deserialize, Serialize};
 
 use crate::name::Address;
-use crate::table::lock;
 
 /// Spellings of one disk that are remembered.
 const NAMES_MAX: usize = 16;

@@ -4,9 +4,10 @@
 //! disk's last life is over, so that nothing of that lands over what the next one writes.
 
 use std::io;
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Condvar, Mutex, PoisonError, Weak};
 use std::time::{Duration, Instant};
 
+use base::lock;
 use block::Losses;
 
 use crate::Disk;
@@ -42,10 +43,6 @@ struct Entry {
 }
 
 static TABLE: Mutex<Vec<Entry>> = Mutex::new(Vec::new());
-
-pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
 
 impl<T: Clone> Once<T> {
     fn new(value: Option<T>) -> Arc<Once<T>> {

@@ -2,9 +2,10 @@
 
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
+use base::lock;
 use block::BlockDevice;
 use gfs2_core::{FileSystem, Unmountable};
 use gfs2_ondisk::{Disk, Kind, SUPERBLOCK_AT, Superblock, text};
@@ -40,10 +41,6 @@ pub struct Mounts {
     /// Devices and lock tables that are about to be among these.
     coming: Mutex<Vec<String>>,
     count: AtomicU64,
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// The lockspace of a lock table.

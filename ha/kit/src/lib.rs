@@ -9,10 +9,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::sync::mpsc::{Receiver, Sender, channel};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use base::{Epoch, Incarnation, Life, Mono, NodeId};
+use base::{Epoch, Incarnation, Life, Mono, NodeId, lock};
 use ha_link::ClusterKey;
 use ha_locks::{Cluster, Locks, Member};
 use ha_node::group::{Members, News};
@@ -20,10 +20,6 @@ use ha_stream::{Card, Cipher, Terms};
 
 /// Addresses that this process has used: a lock manager listens until it ends.
 static USED: AtomicU32 = AtomicU32::new(1);
-
-fn lock<T>(of: &Mutex<T>) -> MutexGuard<'_, T> {
-    of.lock().unwrap_or_else(PoisonError::into_inner)
-}
 
 fn life(node: NodeId) -> Life {
     Life { cluster: "kit".into(), node, incarnation: Incarnation(1), epoch: Epoch(1) }

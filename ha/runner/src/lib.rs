@@ -17,10 +17,10 @@ mod questions;
 mod session;
 mod sight;
 
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Condvar, Mutex, PoisonError};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-use base::Root;
+use base::{Root, lock};
 use ha_agents::Agents;
 use ha_engine::Engine;
 use ha_manager::Catalog;
@@ -67,10 +67,6 @@ pub struct Runner {
     check: Check,
     standing: Mutex<Standing>,
     changed: Condvar,
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 fn unix_ms() -> u64 {

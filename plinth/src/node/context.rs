@@ -3,9 +3,9 @@
 use std::any::{Any, TypeId};
 use std::collections::HashMap;
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 
-use base::Root;
+use base::{Root, lock};
 use block::{BlockDevice, Registry};
 use reactor::Home;
 
@@ -38,11 +38,6 @@ pub struct Context {
     stopped: Mutex<Vec<(&'static str, String)>>,
     /// What parts keep, and offer each other.
     states: Mutex<HashMap<TypeId, Arc<dyn Any + Send + Sync>>>,
-}
-
-/// What a panic of another thread left is as good as it gets.
-pub fn lock<T: ?Sized>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl Context {

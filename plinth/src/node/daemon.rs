@@ -8,11 +8,11 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail};
-use base::Root;
+use base::{Root, lock};
 use control::Server;
 use service::PidFile;
 
-use super::context::{Settings, lock};
+use super::context::Settings;
 use super::control::Control;
 use super::parts::Parts;
 use super::view;

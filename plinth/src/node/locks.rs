@@ -5,7 +5,7 @@ use std::net::{IpAddr, ToSocketAddrs};
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
-use base::{Incarnation, Life, Mono, NodeId, Root};
+use base::{Incarnation, Life, Mono, NodeId, Root, lock};
 use control::Failure;
 use ha_engine::Group;
 use ha_locks::api::{self, About, Asked, Asks, GivesUp, Ticket, Wanted};
@@ -16,7 +16,7 @@ use ha_stream::{Card, Cipher, Terms};
 use serde_json::Value;
 
 use super::cluster::{self, Seat};
-use super::context::{Context, lock};
+use super::context::Context;
 use super::membership::Membership;
 use super::part::Part;
 use super::question::{Question, answer, done};

@@ -11,10 +11,9 @@
 use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-use base::{Epoch, Life, Root};
+use base::{Epoch, Life, Root, lock};
 use initiator_engine::api::{Error, ErrorKind};
 
-use super::context::lock;
 use super::status::{Evicted, SessionLine};
 
 /// First and longest pause before a node that the storage refuses again and again comes back.

@@ -4,7 +4,7 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result};
-use base::Root;
+use base::{Root, lock};
 use clap::builder::{PossibleValue, PossibleValuesParser};
 use control::Failure;
 use prometheus_client::registry::Registry;
@@ -13,7 +13,7 @@ use serde_json::Value;
 
 use super::attachments::Attachments;
 use super::cluster::{Cluster, QuorumDisk};
-use super::context::{Context, Settings, lock};
+use super::context::{Context, Settings};
 use super::file_systems::FileSystems;
 use super::initiator::Initiator;
 use super::locks::Locks;

@@ -9,12 +9,13 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
+use base::lock;
 use control::Failure;
 use prometheus_client::encoding::DescriptorEncoder;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use super::context::{Context, lock};
+use super::context::Context;
 use super::metrics::gauge;
 use super::part::Part;
 use super::question::{Question, answer, done};

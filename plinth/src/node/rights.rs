@@ -4,12 +4,13 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
+use base::lock;
 use ha_dlm::{Mode, Refusal};
 use ha_locks::api::{GivesUp, Wanted};
 use ha_locks::{Locks, Trouble};
 
 use super::cluster::{self, Seat};
-use super::context::{Context, lock};
+use super::context::Context;
 use super::locks;
 use super::membership::Membership;
 

@@ -5,14 +5,14 @@ use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
-use base::Root;
+use base::{Root, lock};
 use prometheus_client::encoding::DescriptorEncoder;
 use service::Ending;
 use target_daemon::Admission;
 use target_daemon::persist::Store;
 use target_daemon::tgtd::{Daemon, Handle, METRICS_PREFIX, Options};
 
-use super::context::{Context, lock};
+use super::context::Context;
 use super::part::{Configuration, Part};
 use super::status::{Problems, Status};
 

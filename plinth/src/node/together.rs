@@ -16,7 +16,7 @@ use std::sync::{Arc, Mutex, PoisonError, RwLock, Weak};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use base::{NODES_MAX, NodeId};
+use base::{NODES_MAX, NodeId, lock};
 use clvm_cluster::{Act, Asker, Everywhere, GROUP, QUESTIONS_MAX, Step, Task};
 use clvm_engine::{Others, Refused, Start, Volumes};
 use clvm_metadata::vg::Flags;
@@ -28,7 +28,7 @@ use ha_locks::{Locks, Relies, Trouble};
 use ha_node::group::{MESSAGE_BYTES_MAX, News};
 
 use super::cluster::Seat;
-use super::context::{Context, lock};
+use super::context::Context;
 use super::{cluster, locks};
 
 /// Until a group that could not be joined is tried again.

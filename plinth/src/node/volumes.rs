@@ -4,6 +4,7 @@ use std::fmt;
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
+use base::lock;
 use clvm_backup::serve;
 use clvm_engine::api::{self, Active};
 use clvm_engine::{Around, Clerk, Refused, Stacked, Volumes};
@@ -11,7 +12,7 @@ use control::Failure;
 use prometheus_client::encoding::DescriptorEncoder;
 use serde_json::Value;
 
-use super::context::{Context, lock, names_of};
+use super::context::{Context, names_of};
 use super::membership::Membership;
 use super::metrics::{Labels, gauge};
 use super::part::Part;

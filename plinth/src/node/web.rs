@@ -3,6 +3,7 @@
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use base::lock;
 use control::Failure;
 use serde_json::Value;
 use target_control::backend::SessionView;
@@ -11,7 +12,7 @@ use target_daemon::Activity;
 use web::api::{Target, TargetSession, Unit};
 use web::{Options, STATUS, ServedTarget, Server, TARGETS};
 
-use super::context::{Context, lock};
+use super::context::Context;
 use super::part::Part;
 use super::question::{Question, answer};
 use super::status::{Problems, Status};

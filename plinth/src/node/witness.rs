@@ -6,12 +6,12 @@ use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use base::Life;
+use base::{Life, lock};
 use ha_engine::KEY;
 use ha_engine::witness::{Admission, KEYS, PORT, STATE, Server, is_configured, read_keys};
 use prometheus_client::encoding::DescriptorEncoder;
 
-use super::context::{Context, lock};
+use super::context::Context;
 use super::metrics::gauge;
 use super::part::{Configuration, Part};
 use super::status::{Problems, ServedCluster, Status, WitnessView};

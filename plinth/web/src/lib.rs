@@ -43,11 +43,11 @@ pub mod users;
 
 use std::net::{Ipv4Addr, SocketAddr, TcpListener};
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use anyhow::Context as _;
-use base::Root;
+use base::{Root, lock};
 use serde::{Deserialize, Serialize};
 
 pub use command::{main, run};
@@ -160,11 +160,6 @@ impl Drop for Server {
 /// Passwords cross no network in the clear.
 fn is_encrypted(address: SocketAddr) -> bool {
     !address.ip().to_canonical().is_loopback()
-}
-
-/// What a panic of another thread left is as good as it gets.
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 fn now_ms() -> u64 {

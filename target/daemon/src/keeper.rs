@@ -14,10 +14,10 @@ use std::fmt;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, SyncSender, TrySendError, channel, sync_channel};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
+use std::sync::{Arc, Mutex, PoisonError, RwLock};
 use std::time::{Duration, Instant};
 
-use base::{Mono, NodeId, Root};
+use base::{Mono, NodeId, Root, lock};
 use ha_node::group::{News, SendError};
 use scsi::cluster::Wish;
 use scsi::{LogicalUnit, Victims};
@@ -101,10 +101,6 @@ enum Input {
 fn put(inbox: &Sender<Input>, input: Input) {
     // Without the thread there is nobody who could be told.
     let _ = inbox.send(input);
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 fn spawn(name: &str, body: impl FnOnce() + Send + 'static) -> Result<(), String> {

@@ -8,6 +8,7 @@ use std::sync::{Mutex, PoisonError};
 use std::time::{Instant, SystemTime, UNIX_EPOCH};
 
 use anyhow::{Context, Result, bail};
+use base::lock;
 use clap::Parser;
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use plinth_sim::cluster::Schedule;
@@ -123,10 +124,6 @@ impl Soak {
             println!("replay: {command} --schedule '{}'", small.schedule);
         }
     }
-}
-
-fn lock<T>(of: &Mutex<T>) -> std::sync::MutexGuard<'_, T> {
-    of.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 fn plans(names: &[String]) -> Result<Vec<Plan>> {

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use base::Entropy;
+use base::{Entropy, lock};
 use block::{BlockDevice, Buf};
 use clvm_cluster::Step;
 use clvm_metadata::vg::{Flags, PhysicalVolume};
@@ -17,7 +17,7 @@ use super::turn::{Lvm, TAG, Turn, room_of};
 use crate::api::{self, Deactivate};
 use crate::exchange::Suspended;
 use crate::refused::Refused;
-use crate::volumes::{Volumes, lock};
+use crate::volumes::Volumes;
 
 /// The room is this part of the volume for each node, unless somebody says otherwise.
 const ROOM_SHARE: u64 = 10;

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use base::lock;
 use block::BlockDevice;
 use clvm_cluster::Step;
 use clvm_metadata::VolumeGroup;
@@ -9,7 +10,7 @@ use clvm_metadata::VolumeGroup;
 use super::turn::{Lvm, Turn};
 use crate::api::{Activate, Share};
 use crate::refused::Refused;
-use crate::volumes::{Volumes, lock};
+use crate::volumes::Volumes;
 
 /// A restore under way. Whatever fails after [`Restore::borrow`] was called, [`Restore::end`] follows.
 pub struct Restore<'a> {

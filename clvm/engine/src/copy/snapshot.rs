@@ -5,6 +5,7 @@ use std::ops::Range;
 use std::sync::{Arc, Condvar, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
+use base::lock;
 use block::{BlockDevice, Buf, Caller, IoError, IoErrorKind};
 use clvm_map::{Guard, Volume};
 use clvm_metadata::Uuid;
@@ -13,7 +14,6 @@ use clvm_snapshot::shared::{BATCH_MAX, CHUNK_BYTES, Known, Layout};
 use reactor::Blocking;
 
 use crate::refused::Refused;
-use crate::volumes::lock;
 
 /// How long changes wait for one copy: the room may lie on another disk, which hangs.
 const STALL: Duration = Duration::from_secs(20);

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
 
+use base::lock;
 use block::BlockDevice;
 use clvm_cluster::Step;
 use clvm_metadata::{LogicalVolume, Uuid, VolumeGroup};
@@ -15,7 +16,7 @@ use crate::group::Group;
 use crate::kept::KeptGroup;
 use crate::refused::Refused;
 use crate::together::{here, is_clustered};
-use crate::volumes::{Volumes, lock};
+use crate::volumes::Volumes;
 
 /// Snapshots that a node knows of at a time.
 const SNAPSHOTS_MAX: usize = 64;

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use base::lock;
 use clvm_cluster::Step;
 use clvm_metadata::{LogicalVolume, Uuid, VolumeGroup};
 use clvm_volume::Refusal;
@@ -10,7 +11,7 @@ use clvm_volume::Refusal;
 use crate::api::{Activate, Share};
 use crate::refused::Refused;
 use crate::together::{Others, here, is_clustered};
-use crate::volumes::{Volumes, lock};
+use crate::volumes::Volumes;
 
 /// Begins the tag of a snapshot's room; the UUID of its volume follows.
 pub(super) const TAG: &str = "plinth_backup_of_";

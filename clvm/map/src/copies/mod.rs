@@ -22,9 +22,9 @@ mod state;
 use std::fmt;
 use std::rc::Rc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Mutex, Weak};
 
-use base::Mono;
+use base::{Mono, lock};
 use block::{
     BlockDevice, Called, Caller, Channel, ChannelContext, Features, Geometry, IoError, ResizeWatcher,
 };
@@ -109,10 +109,6 @@ impl fmt::Debug for Shared {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{} images of {} bytes", self.images.len(), self.geometry.size_bytes)
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl Copies {

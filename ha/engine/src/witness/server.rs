@@ -16,11 +16,11 @@ use std::net::{IpAddr, SocketAddr, TcpListener};
 use std::os::fd::{AsFd, OwnedFd};
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-use base::{Mono, NodeId};
+use base::{Mono, NodeId, lock};
 use ha_witness::channel::{Fault, Keys};
 use ha_witness::{Answer, Request};
 use reactor::clock;
@@ -63,10 +63,6 @@ struct Shared {
     ends: AtomicBool,
     requests: AtomicU64,
     refused: AtomicU64,
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl Shared {

@@ -2,10 +2,10 @@
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use base::{Life, Mono, NodeId};
+use base::{Life, Mono, NodeId, lock};
 use ha_fence::Verb;
 use ha_witness::fenced::Fenced;
 use ha_witness::lease::{Kept, Lease};
@@ -28,10 +28,6 @@ pub trait Admission: Send + Sync {
     fn is_closed(&self, life: &Life) -> Option<String>;
     /// Whether there is storage that could be closed.
     fn check(&self) -> Result<(), String>;
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// What follows from a request.

@@ -24,10 +24,10 @@ mod stored;
 use std::net::SocketAddr;
 use std::sync::atomic::Ordering;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, sync_channel};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, TryLockError, Weak};
+use std::sync::{Arc, Mutex, TryLockError, Weak};
 use std::time::{Duration, Instant};
 
-use base::Root;
+use base::{Root, lock};
 use lvs_model::api::{Change, Refusal, TableView};
 use lvs_model::{Connection, sync};
 
@@ -68,10 +68,6 @@ pub struct Engine {
     signs: Arc<Signs>,
     /// What the last glance saw.
     seen: Mutex<Arc<Status>>,
-}
-
-fn lock<T: ?Sized>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl Engine {

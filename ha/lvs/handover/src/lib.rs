@@ -8,11 +8,11 @@ mod sys;
 use std::io;
 use std::os::fd::OwnedFd;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-use base::{Entropy, Mono};
+use base::{Entropy, Mono, lock};
 use lvs_model::sync::{Reach, Settings, View};
 use lvs_model::{Shared, Timeouts};
 use lvs_sync::Machine;
@@ -26,10 +26,6 @@ use crate::socket::Socket;
 const READS_MAX: usize = 256;
 /// How often it looks whether the interface is still the same.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
-
-fn lock<T: ?Sized>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
 
 /// What a [`Handover`] and its thread both have. Nobody waits for the plane with one of these locks.
 struct Between {

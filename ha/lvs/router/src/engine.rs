@@ -5,7 +5,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use base::Mono;
+use base::{Mono, lock};
 use lvs_model::vrrp::{Instance, Setup};
 use lvs_vrrp::{Action, Machine, Packet};
 use reactor::clock::now;
@@ -14,7 +14,7 @@ use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use crate::holder::{Failure, Holder};
 use crate::notifier::Notifier;
 use crate::requests::Events;
-use crate::shared::{Shared, lock};
+use crate::shared::Shared;
 use crate::trackers::Trackers;
 use crate::wire::{Arrival, Wire};
 

@@ -21,10 +21,11 @@ use std::io;
 use std::sync::{Arc, Mutex};
 use std::thread::JoinHandle;
 
+use base::lock;
 use lvs_model::vrrp::{Setup, View};
 
 use crate::engine::Engine;
-use crate::shared::{Shared, lock};
+use crate::shared::Shared;
 
 /// The virtual routers of a machine, in the network namespace of the thread that starts them. They stop when this is dropped.
 pub struct Routers {

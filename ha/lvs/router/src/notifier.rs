@@ -5,9 +5,8 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Condvar, Mutex};
 use std::time::Duration;
 
+use base::lock;
 use lvs_model::wanted::Script;
-
-use crate::shared::lock;
 
 /// That wait, of one name.
 const WAITING_MAX: usize = 64;

@@ -2,7 +2,7 @@
 
 use std::io;
 use std::os::fd::OwnedFd;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::Mutex;
 
 use lvs_model::vrrp::{Setup, View};
 use rustix::event::{EventfdFlags, eventfd};
@@ -29,8 +29,4 @@ impl Shared {
         // It fails only where it has been rung already.
         let _ = rustix::io::write(&self.bell, &1u64.to_ne_bytes());
     }
-}
-
-pub fn lock<T>(of: &Mutex<T>) -> MutexGuard<'_, T> {
-    of.lock().unwrap_or_else(PoisonError::into_inner)
 }

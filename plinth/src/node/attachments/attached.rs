@@ -10,12 +10,12 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
 use attach::{AttachError, Attacher, Attachment, Links, Options};
-use base::Root;
+use base::{Root, lock};
 use block::{BlockDevice, Registry};
 use reactor::{Blocking, FileDevice, FileError, FileOptions, Home};
 
 use super::turns::Turns;
-use crate::node::context::{lock, names_of};
+use crate::node::context::names_of;
 
 /// How long what was not flushed is waited for when a file is closed.
 const PUT_AWAY_WAIT: Duration = Duration::from_secs(1);

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::sync::{Condvar, Mutex, PoisonError};
 
-use crate::node::context::lock;
+use base::lock;
 
 /// See the module.
 #[derive(Debug, Default)]

@@ -5,10 +5,10 @@ use std::sync::{Arc, Mutex, Weak};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-use base::Life;
+use base::{Life, lock};
 
 use super::member::Member;
-use crate::node::context::{Context, lock};
+use crate::node::context::Context;
 use crate::node::initiator;
 use crate::node::membership::{Action, Membership};
 

@@ -3,7 +3,7 @@
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
-use base::NodeId;
+use base::{NodeId, lock};
 use control::Failure;
 use ha_engine::{Engine, Gone, Group, Surroundings, Watcher};
 use ha_node::api::{About, Configured, Leave, NOT_JOINED, NodeVotes, Proposal, Standing, Votes, Whom};
@@ -12,7 +12,7 @@ use serde_json::Value;
 
 use super::agents;
 use super::figures::Figures;
-use crate::node::context::{Context, lock};
+use crate::node::context::Context;
 use crate::node::membership::Membership;
 use crate::node::question::{Question, answer, done};
 

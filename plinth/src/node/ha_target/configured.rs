@@ -3,12 +3,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
 
+use base::lock;
 use ha_conf::rm::{Resource, Rm};
 use target_daemon::Services;
 
 use super::{TARGET, UNIT};
 use crate::node::cluster;
-use crate::node::context::{Context, lock};
+use crate::node::context::Context;
 
 /// Targets by their names in small letters, with the numbers of their units.
 #[derive(Debug, Default, PartialEq, Eq)]

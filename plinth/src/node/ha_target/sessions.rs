@@ -10,6 +10,7 @@ use std::sync::{Arc, Condvar, Mutex, PoisonError, RwLock, Weak};
 use std::time::Duration;
 
 use base::limits::TARGETS_MAX;
+use base::lock;
 use ha_engine::Group;
 use ha_node::group::News;
 use serde::{Deserialize, Serialize};
@@ -18,7 +19,7 @@ use target_daemon::{Cluster, Services};
 
 use super::tickle;
 use crate::node::cluster;
-use crate::node::context::{Context, lock};
+use crate::node::context::Context;
 use crate::node::target::Running;
 
 const GROUP: &str = "targets";

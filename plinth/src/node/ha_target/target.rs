@@ -5,6 +5,7 @@
 
 use std::sync::{Arc, Mutex};
 
+use base::lock;
 use base::text::same_name;
 use ha_conf::rm::Operation;
 use ha_manager::agent::{Call, Code, Outcome};
@@ -13,7 +14,7 @@ use target_daemon::tgtd::Handle;
 
 use super::configured::{self, Configured};
 use super::{TARGET, error, parameters, portals, replica, sessions};
-use crate::node::context::{Context, lock};
+use crate::node::context::Context;
 use crate::node::part::Part;
 use crate::node::target::{Running, Target};
 

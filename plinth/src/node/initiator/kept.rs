@@ -4,13 +4,11 @@
 use std::path::{Path, PathBuf};
 use std::sync::Mutex;
 
-use base::Root;
+use base::{Root, lock};
 use initiator_adm::startup::Place;
 use initiator_engine::api::Connect;
 use serde::{Deserialize, Serialize};
 use state::Stored;
-
-use crate::node::context::lock;
 
 const FILE: &str = "/run/plinth/sessions.json";
 

@@ -9,7 +9,7 @@ use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
 use anyhow::Context as _;
-use base::{Life, Root};
+use base::{Life, Root, lock};
 use control::Failure;
 use initiator_adm::startup::{Login, Place};
 use initiator_engine::Initiator as Engine;
@@ -19,7 +19,7 @@ use serde::Deserialize;
 use serde_json::Value;
 
 use super::attachments;
-use super::context::{Context, lock};
+use super::context::Context;
 use super::metrics::{Labels, counter, gauge};
 use super::part::{Configuration, Part};
 use super::question::{Question, answer, done};

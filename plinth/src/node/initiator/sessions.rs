@@ -12,7 +12,7 @@ use std::sync::{Arc, Mutex, MutexGuard, Weak};
 use std::time::Duration;
 
 use attach::Attachment;
-use base::{Life, Root};
+use base::{Life, Root, lock};
 use block::Registry;
 use initiator_adm::startup::{Login, Place};
 use initiator_engine::api::{Connect, DiskView, Error, ErrorKind, SessionView, Sid};
@@ -22,7 +22,7 @@ use serde::Serialize;
 use super::kept::Kept;
 use super::startup::Wanted;
 use crate::node::attachments::{self, Attached};
-use crate::node::context::{Context, lock, names_of};
+use crate::node::context::{Context, names_of};
 use crate::node::membership::Membership;
 use crate::node::target;
 

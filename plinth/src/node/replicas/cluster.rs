@@ -13,7 +13,7 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use attach::Attachment;
-use base::{Life, NodeId, Root};
+use base::{Life, NodeId, Root, lock};
 use ha_engine::Group;
 use ha_node::group::News;
 use reactor::clock;
@@ -23,7 +23,7 @@ use replicator_engine::Replicator;
 use replicator_engine::cluster::{Cluster, Happened, Manner};
 
 use super::peers::Peers;
-use crate::node::context::{Context, lock};
+use crate::node::context::Context;
 use crate::node::membership::Membership;
 use crate::node::{attachments, cluster, target};
 

@@ -8,8 +8,8 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
-use base::Root;
 use base::root::ROOT_VARIABLE;
+use base::{Root, lock};
 use clvm_engine::Stacked;
 use control::Failure;
 use prometheus_client::encoding::DescriptorEncoder;
@@ -22,7 +22,7 @@ use replicator_wire::Role;
 use serde_json::Value;
 use service::program::Program;
 
-use super::context::{Context, lock, names_of};
+use super::context::{Context, names_of};
 use super::part::{Configuration, Part};
 use super::question::{Question, answer};
 use super::status::{Problems, Status};

@@ -6,13 +6,12 @@ use std::net::{IpAddr, ToSocketAddrs};
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 
-use base::{Epoch, Incarnation, Life, NodeId, Root};
+use base::{Epoch, Incarnation, Life, NodeId, Root, lock};
 use ha_conf::ClusterConf;
 use ha_node::group::News;
 use ha_stream::{Card, Cipher, Terms};
 use replicator_conf::Address;
 
-use crate::node::context::lock;
 use crate::node::membership::Membership;
 
 /// See the module.

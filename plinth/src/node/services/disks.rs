@@ -5,9 +5,10 @@ use std::path::Path;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
+use base::lock;
 use ha_agents::Call;
 
-use crate::node::context::{Context, lock};
+use crate::node::context::Context;
 use crate::node::membership::Membership;
 use crate::node::{attachments, initiator};
 

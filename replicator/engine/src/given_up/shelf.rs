@@ -5,9 +5,10 @@ use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Instant;
 
+use base::lock;
 use block::{BlockDevice, IoError, IoErrorKind, PAGE_BYTES, Registry};
 use reactor::{Blocking, FileDevice, FileOptions};
 use replicator_ondisk::Superblock;
@@ -65,10 +66,6 @@ impl Entry {
     fn about(&self) -> &About {
         &self.snapshot.header.about
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// The name in the registry.

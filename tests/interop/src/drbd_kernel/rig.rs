@@ -2,10 +2,11 @@
 
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, MutexGuard, PoisonError, RwLock};
+use std::sync::{Mutex, PoisonError, RwLock};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
+use base::lock;
 use replicator_ondisk::{Place, Superblock};
 
 use crate::command::until;
@@ -83,10 +84,6 @@ fn configuration(specs: &[Spec], dir: &Path, me: &str, ports: &[[String; 2]]) ->
     };
     let all: String = specs.iter().enumerate().map(resource).collect();
     format!("global {{ usage-count no; }}\n{all}")
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl Rig {
