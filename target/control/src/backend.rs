@@ -231,6 +231,18 @@ impl LunSpec {
         self.options().filter(|(is_cephs, _)| !is_cephs).map(|(_, word)| word)
     }
 
+    /// What is to be said of those that mean nothing. They are no errors: tgt takes any.
+    pub fn idle_options(&self) -> impl Iterator<Item = String> {
+        const WORDS: [&str; 2] = [ZERO_COPY, crate::config::ALLOW_IN_USE];
+        let is_known = |word: &&str| {
+            WORDS.contains(word) || matches!(word.split_once('='), Some(("cluster" | "shared", _)))
+        };
+        self.own_options().filter(move |word| !is_known(word)).map(|word| match base::nearest(word, WORDS) {
+            Some(meant) => format!("bsopts {word:?} is not known; is {meant} meant?"),
+            None => format!("bsopts {word:?} is not known; {}, cluster=NAME and shared=NAME are, with colons between them", WORDS.join(", ")),
+        })
+    }
+
     /// tgt has `cluster=` for Ceph's cluster, and no colons: what follows one is the unit's.
     fn options(&self) -> impl Iterator<Item = (bool, &str)> {
         let parts = self.bsopts.iter().flat_map(|options| options.split(':')).enumerate();
@@ -243,6 +255,9 @@ impl LunSpec {
         })
     }
 }
+
+/// Among bsopts: large reads are sent from the page cache without a copy.
+pub const ZERO_COPY: &str = "zero-copy";
 
 /// What a unit is at this moment.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

@@ -259,7 +259,8 @@ impl Control {
         let opened = backend.open_lun(tid, target, spec).or_else(|refusal| {
             let room = self.let_go(backend);
             if room { backend.open_lun(tid, target, spec) } else { Err(refusal) }
-        })?;
+        });
+        let opened = opened.inspect_err(|why| tracing::error!("lun {}: {}", spec.lun, why.detail))?;
         self.work.done.push(Done::OpenedUnit(opened));
         Ok(opened)
     }

@@ -314,6 +314,18 @@ mod tests {
         assert_eq!(read("shared=x:allow-in-use"), ("rbd:pool/image".into(), "shared=x allow-in-use".into()));
     }
 
+    #[test]
+    fn options_that_mean_nothing_are_named() {
+        let said = |options: &str| {
+            parse_new(1, &format!("path=/a,bsopts={options}")).unwrap().idle_options().collect::<Vec<_>>()
+        };
+        assert!(said("zero-copy:allow-in-use;shared=x:cluster=y").is_empty());
+        for wrong in ["zerocopy", "Zero_Copy", "zero-copy=1"] {
+            assert_eq!(said(wrong), [format!("bsopts {wrong:?} is not known; is zero-copy meant?")]);
+        }
+        assert!(said("allow-in-use zero-copy")[0].ends_with("with colons between them"));
+    }
+
     proptest! {
         #[test]
         fn any_text_is_read_or_refused(text in ".{0,80}") {

@@ -20,7 +20,7 @@ use super::shared::{Shared, SizeCarrier, Unit};
 use super::throttle::Throttle;
 use target_control::backend::{
     Backend, DeviceType, LunChange, LunHandle, LunInfo, LunSpec, NexusStats, SessionView, Snapshot,
-    StoreType, Tid,
+    StoreType, Tid, ZERO_COPY,
 };
 use target_control::error::{Refusal, TgtError};
 
@@ -148,6 +148,7 @@ impl EngineBackend {
             return Ok(None);
         }
         self.shared.check_cache(spec)?;
+        spec.idle_options().for_each(|what| tracing::warn!("lun {}: {what}", spec.lun));
         if spec.store == StoreType::Null {
             return Ok(Some(Arc::new(NullDevice::new(NULL_BYTES, spec.block_size))));
         }
@@ -174,7 +175,7 @@ impl EngineBackend {
             read_only: false,
             block_bytes: spec.block_size,
             exclusive: !allow_in_use,
-            lends: spec.own_options().any(|word| word == "zero-copy"),
+            lends: spec.own_options().any(|word| word == ZERO_COPY),
         };
         let opened = FileDevice::take_over(Path::new(path), &options, self.started).or_else(|e| {
             // A medium that cannot be written is served read-only, as tgt does, and says so in every MODE SENSE.
@@ -202,15 +203,12 @@ impl EngineBackend {
             Ok(device) => {
                 if options.lends && !device.lends() {
                     tracing::warn!(
-                        "{path}: zero-copy has no effect: it is for disks and files on ext4 or tmpfs that this user owns, without direct IO"
+                        "{path}: zero-copy has no effect: it is for disks and files on ext4 or tmpfs that this user owns, without direct IO or aio, and not on loop, nbd or ublk devices"
                     );
                 }
                 Ok(Some(Arc::new(device)))
             }
-            Err(e) => {
-                tracing::error!("lun {}: {e}", spec.lun);
-                Err(Refusal::invalid(e.to_string()))
-            }
+            Err(e) => Err(Refusal::invalid(e.to_string())),
         }
     }
 
@@ -230,7 +228,8 @@ impl EngineBackend {
         self.ask(|answer| Mail::ReopenUnit { unit: unit.handle, answer });
         old.iter().for_each(|old| self.put_away(&**old));
         drop(old);
-        let device = self.open_device(spec)?;
+        let device =
+            self.open_device(spec).inspect_err(|why| tracing::error!("lun {}: {}", spec.lun, why.detail))?;
         if let Some(device) = &device {
             self.shared.identify(unit, spec)?;
             unit.lu.resized(device.geometry());
