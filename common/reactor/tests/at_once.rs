@@ -113,15 +113,19 @@ fn a_peer_that_goes_ends_a_send_and_what_is_left_reaches_nobody_else() {
 }
 
 #[test]
-fn loans_are_few_and_large_and_everything_else_is_copied() {
+fn loans_are_few_and_large_and_only_what_is_small_is_copied() {
     let (ring, file) = (Ring::new().unwrap(), file_in("/dev/shm"));
     let channel = open(&ring, &file, true);
-    let is_copied = |channel: &dyn Channel, len: usize, lend| matches!(channel.read_now(512, len as u32, lend), Some(Found::Bytes(buf)) if *buf == pattern()[512..512 + len]);
-    assert!(is_copied(&*channel, LEN, false) && is_copied(&*channel, 4096, true));
-    assert!(is_copied(&*channel, 1 << 20, true), "more pages than a pipe has");
-    assert!(is_copied(&*open(&ring, &file, false), LEN, true));
+    for len in [4096, 64 << 10] {
+        let found = channel.read_now(512, len as u32, true);
+        assert!(matches!(found, Some(Found::Bytes(buf)) if *buf == pattern()[512..512 + len]));
+    }
+    let is_left = |channel: &dyn Channel, len: usize, lend| channel.read_now(512, len as u32, lend).is_none();
+    assert!(is_left(&*channel, LEN, false));
+    assert!(is_left(&*channel, 1 << 20, true), "more pages than a pipe has");
+    assert!(is_left(&*open(&ring, &file, false), LEN, true));
     let loans: Vec<Loan> = (0..32).map(|_| loan(&*channel, 0)).collect();
-    assert!(is_copied(&*channel, LEN, true));
+    assert!(is_left(&*channel, LEN, true));
     drop(loans);
     loan(&*channel, 0);
     assert!(channel.read_now(100, 512, false).is_none() && channel.read_now(4 << 20, 512, false).is_none());

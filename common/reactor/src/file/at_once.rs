@@ -11,6 +11,9 @@ use super::{FileShared, Way};
 use crate::Ring;
 use crate::loan::LOAN_BYTES_MIN;
 
+/// Larger copies are left to requests: a tenth faster for libiscsi, whose commands come one by one.
+const COPY_BYTES_MAX: usize = 64 << 10;
+
 /// With a `window`, pages may be lent.
 pub(super) fn read(
     ring: &Ring,
@@ -32,6 +35,9 @@ pub(super) fn read(
         if let Some(loan) = is_there.and_then(|_| ring.pipes.lend(fd, offset, len)) {
             return Some(Found::Lent(loan));
         }
+    }
+    if len > COPY_BYTES_MAX {
+        return None;
     }
     let mut buf = ring.pool().get(len);
     let read = if file.is_memory() {
