@@ -5,8 +5,8 @@ use plinth_sim::run::{Plan, Wrong, first_failure, one, scheduled};
 use plinth_sim::shrink::shrink;
 use plinth_sim::{cluster, host, target};
 
-/// Seeds that are tried for a mutation.
-const SEEDS: u64 = 150;
+/// Seeds that are tried for a mutation, until one finds it. The rarest is found by about one in a hundred.
+const SEEDS: u64 = 800;
 
 /// Both disks fail, and the old one is back first; the source of a resync fails a write of the other node, and one of its own.
 #[test]
