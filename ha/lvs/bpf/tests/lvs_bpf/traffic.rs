@@ -139,6 +139,8 @@ fn all_ways(hook: Hook, offloads: bool) -> u64 {
         // Nothing is left to tc.
         site.director.sh("tc qdisc del dev e1 clsact; tc qdisc del dev e2 clsact; tc qdisc add dev e1 ingress; tc qdisc add dev e2 ingress
             for name in e1 e2; do tc filter add dev $name ingress prio 49589 protocol all u32 match u32 0 0 flowid 1:1; done");
+        // One finished checksum in 65,536 looks unfinished. Such a segment is sent again; the director's own TCP would answer with a reset.
+        site.director.sh("nft 'add table inet t; add chain inet t c { type filter hook prerouting priority 0; }; add rule inet t c meta l4proto tcp drop'");
     }
     for family in FAMILIES {
         for (forward, port) in [(Forward::Nat, 80), (Forward::FullNat, 81), (Forward::Route, 82)] {
