@@ -27,7 +27,8 @@ fn begun<const N: usize>(w: &mut World, marks: [u8; N]) -> [TaskId; N] {
 #[test]
 fn an_ordered_command_runs_alone_on_its_unit() {
     let (mut w, mut i, _) = logged_in(&[]);
-    let all = [(Simple, 1), (Simple, 1), (Ordered, 1), (Simple, 1), (Simple, 1), (Ordered, 1), (Simple, 2)];
+    let all =
+        [(Simple, 1), (Simple, 1), (Ordered, 0x4001), (Simple, 1), (Simple, 1), (Ordered, 1), (Simple, 2)];
     for (mark, (attribute, lun)) in (1..).zip(all) {
         send(&mut w, &mut i, mark, attribute, lun);
     }
