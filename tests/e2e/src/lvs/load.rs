@@ -5,12 +5,12 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
+use base::lock;
 
 use super::becomes;
 use super::client::{Flow, Protocol, Said};
 use super::net::Address;
 use super::rules::family;
-use super::server::locked;
 use crate::worker::Worker;
 
 /// Connections that ask at a time.
@@ -43,13 +43,13 @@ impl Load {
         let (shared, count, mut at) = (tally.clone(), flows.len(), 0);
         let worker = Worker::start(flows, move |flows| {
             // One that is lost takes all patience, and the case has failed anyway.
-            if locked(&shared).lost.is_empty() {
+            if lock(&shared).lost.is_empty() {
                 let batch = &flows[at..flows.len().min(at + BATCH)];
                 let asked = batch.iter().try_for_each(|(flow, _)| flow.send(b"who\n"));
                 let heard = |(flow, said): &(Flow, Said)| super::same("an answer", &flow.hear()?, said);
                 let lost = asked.and_then(|()| batch.iter().try_for_each(heard)).err();
                 at = (at + batch.len()) % flows.len();
-                let mut tally = locked(&shared);
+                let mut tally = lock(&shared);
                 tally.lost.extend(lost.map(|error| format!("{error:#}")));
                 tally.answers += batch.len();
             }
@@ -61,10 +61,10 @@ impl Load {
 
     /// Waits until each of them has been answered by its own server from now on; demands that none was ever lost.
     pub fn is_whole(&self) -> Result<()> {
-        let enough = locked(&self.tally).answers + self.count + BATCH;
+        let enough = lock(&self.tally).answers + self.count + BATCH;
         // Each answer has its own limit.
         interop::command::until(2 * super::PATIENCE, "all connections are answered", || {
-            let tally = locked(&self.tally);
+            let tally = lock(&self.tally);
             ensure!(tally.lost.is_empty(), "a connection is lost: {}", tally.lost.concat());
             Ok((tally.answers >= enough).then_some(()))
         })
@@ -93,7 +93,7 @@ impl Probe {
             socket.send_to(b"who\n", to)?;
             std::thread::sleep(PAUSE);
             while socket.recv(&mut [0; 256]).is_ok() {
-                let mut heard = locked(&shared);
+                let mut heard = lock(&shared);
                 let longest = heard.longest.max(heard.last.elapsed());
                 *heard = Heard { last: Instant::now(), longest, answers: heard.answers + 1 };
             }
@@ -104,8 +104,8 @@ impl Probe {
 
     /// Waits until it is answered; the longest silence since this was asked.
     pub fn silence(&self) -> Result<Duration> {
-        let enough = locked(&self.heard).answers + 5;
-        becomes("the virtual address answers", &true, || Ok(locked(&self.heard).answers >= enough))?;
-        Ok(std::mem::take(&mut locked(&self.heard).longest))
+        let enough = lock(&self.heard).answers + 5;
+        becomes("the virtual address answers", &true, || Ok(lock(&self.heard).answers >= enough))?;
+        Ok(std::mem::take(&mut lock(&self.heard).longest))
     }
 }

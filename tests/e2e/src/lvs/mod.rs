@@ -29,6 +29,7 @@ use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, anyhow, ensure};
+use base::lock;
 use interop::cases::Cases;
 use interop::target::Programs;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
@@ -117,7 +118,7 @@ pub fn all(programs: &Programs, scratch: &std::path::Path, options: &Options, ca
     let world = World { programs, scratch, logs: &options.logs, runs: options.runs, token_ms: options.token };
     let queue = Mutex::new(wanted.into_iter());
     let work = || {
-        for (name, path, case) in std::iter::from_fn(|| server::locked(&queue).next()) {
+        for (name, path, case) in std::iter::from_fn(|| lock(&queue).next()) {
             cases.run(&name, || {
                 run(&world, name.split([' ', ',', ':']).nth(2).unwrap_or_default(), path, case)
             });

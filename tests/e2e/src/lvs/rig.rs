@@ -4,13 +4,14 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use anyhow::{Context, Result, ensure};
+use base::lock;
 use interop::namespace::enter;
 use interop::node::{Node, Place};
 
 use super::World;
 use super::director::Director;
 use super::net::{Host, Net, SERVERS};
-use super::server::{self, Sockets, State, locked};
+use super::server::{self, Sockets, State};
 use super::tunnel::Tunnel;
 use crate::worker::Worker;
 
@@ -106,7 +107,7 @@ impl<'a> Rig<'a> {
 
     /// What a real server has seen.
     pub fn state(&self, id: u8) -> MutexGuard<'_, State> {
-        locked(&self.servers[usize::from(id) - 1].state)
+        lock(&self.servers[usize::from(id) - 1].state)
     }
 
     pub fn tunnel(&self, id: u8) -> &Tunnel {

@@ -7,9 +7,10 @@ use std::collections::HashMap;
 use std::io::{Read, Write};
 use std::net::{IpAddr, Ipv6Addr, SocketAddr, TcpListener, TcpStream, UdpSocket};
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use anyhow::Result;
+use base::lock;
 use rustix::event::{Timespec, epoll};
 
 use super::{PATIENCE, sys};
@@ -19,10 +20,6 @@ use crate::worker::Worker;
 pub const PORTS: [u16; 4] = [53, 80, 443, 8080];
 /// How soon a thread sees that it is to end.
 pub const TICK: Timespec = Timespec { tv_sec: 0, tv_nsec: 100_000_000 };
-
-pub fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
 
 /// Bytes in which no shift goes unseen.
 pub fn pattern(length: usize) -> Vec<u8> {
@@ -103,7 +100,7 @@ impl Sockets {
             } else if let Some(socket) = self.datagrams.iter().find(|s| s.as_raw_fd() == ready) {
                 let own_port = socket.local_addr()?.port();
                 let _ = sys::answer(socket, |datagram, peer, port, own| {
-                    locked(&self.state).clients += 1;
+                    lock(&self.state).clients += 1;
                     let (peer, own) = (plain((peer, port).into()), plain((own, own_port).into()));
                     [format!("{} {peer} {own} -\n", self.id).as_bytes(), datagram].concat()
                 });
@@ -135,12 +132,12 @@ impl Sockets {
         let words: Vec<&str> = std::str::from_utf8(&request[..length])?.split_whitespace().collect();
         match words[..] {
             ["who"] => {
-                locked(&self.state).clients += u64::from(!std::mem::replace(&mut peer.is_counted, true));
+                lock(&self.state).clients += u64::from(!std::mem::replace(&mut peer.is_counted, true));
                 peer.stream.write_all(peer.said.as_bytes())?;
                 return Ok(true);
             }
             ["GET", ..] => {
-                let mut state = locked(&self.state);
+                let mut state = lock(&self.state);
                 state.checks += 1;
                 let fails = state.checks.is_multiple_of(state.fails_each);
                 let (status, body) = if fails { ("503 Unavailable", "sick") } else { ("200 OK", "fine") };

@@ -9,11 +9,12 @@ use std::os::fd::OwnedFd;
 use std::sync::{Arc, Mutex};
 
 use anyhow::Result;
+use base::lock;
 use interop::namespace::ip;
 use rustix::event::{PollFd, PollFlags, poll};
 use rustix::net::{AddressFamily, Protocol, RecvFlags, SocketFlags, SocketType, recv, socket_with, sockopt};
 
-use super::server::{TICK, locked};
+use super::server::TICK;
 use super::sys;
 use crate::worker::Worker;
 
@@ -64,7 +65,7 @@ impl Tunnel {
                 if let Some((wrapping, inner)) =
                     buffer.get(outer..length).and_then(|p| unwrapped(*wrapping, p))
                 {
-                    locked(&shared).insert(wrapping);
+                    lock(&shared).insert(wrapping);
                     device.write_all(inner)?;
                 }
             }
@@ -75,7 +76,7 @@ impl Tunnel {
 
     /// How packets have come since this was asked.
     pub fn seen(&self) -> BTreeSet<Wrapping> {
-        std::mem::take(&mut locked(&self.seen))
+        std::mem::take(&mut lock(&self.seen))
     }
 }
 
