@@ -45,6 +45,12 @@ pub const fn decode(field: u64) -> Result<u32, LunError> {
     }
 }
 
+/// Whether two fields name one unit: its number can be written in several ways.
+#[inline]
+pub fn same(one: u64, other: u64) -> bool {
+    one == other || matches!((decode(one), decode(other)), (Ok(one), Ok(other)) if one == other)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

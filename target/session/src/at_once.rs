@@ -182,7 +182,7 @@ fn answer(
     } else {
         let overlaps = |(lun, written): &(u64, Range<u64>)| {
             let read = scsi::blocks_of(&pdu.cdb);
-            *lun == pdu.lun && read.start < written.end && written.start < read.end
+            read.start < written.end && written.start < read.end && iscsi::lun::same(*lun, pdu.lun)
         };
         if conn.rx.unbegun.iter().any(overlaps) {
             return Next::Declined;

@@ -85,15 +85,13 @@ impl Machine {
 
 /// The units that have commands, and whether later ones wait for one of these.
 #[derive(Default)]
-struct Ahead(SmallVec<[(Option<u32>, bool); 8]>);
+struct Ahead(SmallVec<[(u64, bool); 8]>);
 
 impl Ahead {
     /// Whether it has to wait for those that were added before.
     fn add(&mut self, task: &Task) -> bool {
-        // A unit's number can be written in several ways.
-        let unit = iscsi::lun::decode(task.lun).ok();
-        let Some((_, barred)) = self.0.iter_mut().find(|(other, _)| *other == unit) else {
-            self.0.push((unit, task.bars));
+        let Some((_, barred)) = self.0.iter_mut().find(|(lun, _)| iscsi::lun::same(*lun, task.lun)) else {
+            self.0.push((task.lun, task.bars));
             return false;
         };
         *barred |= task.bars;

@@ -6,6 +6,7 @@
 //! the response does not wait for it, since common initiators stop sending it once they have asked for the abort.
 
 use base::limits::IMMEDIATE_COMMANDS_PER_SESSION_MAX;
+use iscsi::lun;
 use iscsi::params::TaskReporting;
 use iscsi::pdu::{self, RejectReason, Response, Tag, TmfRequest, TmfResponsePdu};
 
@@ -92,7 +93,7 @@ impl Machine {
         let Some(s) = self.sessions.get(session) else { return };
         let kind = TmfKind::Function { conn: id, itt: pdu.itt, cold: false };
         let found = s.tasks.get(&pdu.ref_itt.0).copied();
-        if let Some(task) = found.filter(|t| self.tasks.get(*t).is_some_and(|t| t.lun == pdu.lun)) {
+        if let Some(task) = found.filter(|t| self.tasks.get(*t).is_some_and(|t| lun::same(t.lun, pdu.lun))) {
             self.start_job(cx, session, kind, vec![task], false);
             return;
         }
@@ -117,7 +118,7 @@ impl Machine {
             _ => (TmfFunction::TargetColdReset, true),
         };
         let victims = self.tasks_of(session, |t| {
-            (all || t.lun == pdu.lun) && (t.immediate || t.cmd_sn.precedes(pdu.cmd_sn))
+            (all || lun::same(t.lun, pdu.lun)) && (t.immediate || t.cmd_sn.precedes(pdu.cmd_sn))
         });
         let cold = function == TmfFunction::TargetColdReset;
         let kind = TmfKind::Function { conn: id, itt: pdu.itt, cold };
@@ -227,7 +228,8 @@ impl Machine {
             self.actions.push_back(Action::TasksAborted { token });
             return 0;
         };
-        let victims = self.tasks_of(session, |t| lun.is_none_or(|l| l == t.lun) && Some(t.id) != except);
+        let victims =
+            self.tasks_of(session, |t| lun.is_none_or(|l| lun::same(l, t.lun)) && Some(t.id) != except);
         let n = victims.len();
         // With FastAbort the event stands for their answers.
         let is_told = reporting == TaskReporting::FastAbort && lun.is_some();

@@ -376,3 +376,23 @@ fn who_loses_a_task_to_another_nexus_is_told_when_it_is_over() {
     assert_eq!(i.recv_tmf(&mut w), (tmf, R::Complete));
     assert!(i.silent(&w), "who aborts a task itself expects no status");
 }
+
+#[test]
+fn an_abort_finds_commands_however_their_lun_is_written() {
+    for function in [Some(F::AbortTask), Some(F::LogicalUnitReset), None] {
+        let (mut w, mut i, session) = logged_in(&[]);
+        let (flat, other) = (
+            ScsiCommand { lun: 0x4001 << 48, ..i.read10(512) },
+            ScsiCommand { lun: 0x4002 << 48, ..i.read10(512) },
+        );
+        i.start(&mut w, flat);
+        i.start(&mut w, other);
+        let (task, ..) = w.executed();
+        match function {
+            Some(function) => drop(i.tmf(&mut w, function, flat.itt, flat.cmd_sn.0)),
+            None => drop(w.m.abort_tasks(cx!(w), session, Some(1 << 48), None, 7)),
+        }
+        w.turn();
+        assert_eq!(aborts(&mut w), [task], "{function:?}");
+    }
+}
