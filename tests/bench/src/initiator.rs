@@ -8,10 +8,10 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
-use interop::command::Run;
 use interop::node::Node;
 use interop::target::{Kind as Make, Lun, Options, Programs, Target, sparse_file};
 use serde_json::Value;
+use testkit::command::Run;
 
 use crate::cpu;
 use crate::files::{Store, UNIT_READ};

@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use interop::cases::Cases;
-use interop::command::{Output, Run};
 use interop::target::{Target, sparse_file};
+use testkit::command::{Output, Run};
 
 use crate::client::Client;
 use crate::daemon::{IQN, Tmpfs, World};

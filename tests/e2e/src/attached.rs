@@ -5,7 +5,8 @@ use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use interop::cases::Cases;
-use interop::command::{Run, until};
+use testkit::command::Run;
+use testkit::wait::until;
 
 use crate::daemon::{IQN, World};
 use crate::net::{TARGET, portal};

@@ -9,12 +9,13 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use interop::cases::Cases;
-use interop::command::{Guard, Output, Run, until};
 use interop::node::Node;
 use interop::target::{our_binary, sparse_file};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::fs::{CWD, Mode};
 use serde_json::{Value, json};
+use testkit::command::{Guard, Output, Run};
+use testkit::wait::until;
 
 use crate::daemon::{Tmpfs, World};
 

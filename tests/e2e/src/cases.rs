@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
 use interop::cases::Cases;
-use interop::command::until;
 use interop::target::Target;
+use testkit::wait::until;
 
 use crate::client::Client;
 use crate::daemon::{IQN, Tmpfs, World};

@@ -5,8 +5,9 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, Result};
-use interop::command::{Run, until};
 use interop::target::{Lun, Options, Programs, Target, sparse_file};
+use testkit::command::Run;
+use testkit::wait::until;
 
 use crate::net::Net;
 

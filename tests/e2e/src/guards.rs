@@ -195,7 +195,7 @@ fn counters(world: &World) -> Result<()> {
         client.settle(1)?;
         (0..50).try_for_each(|n| client.read(1, n * 8, 8).map(drop))
     })?;
-    interop::command::until(Duration::from_secs(10), "the session ends", || {
+    testkit::wait::until(Duration::from_secs(10), "the session ends", || {
         let shown = target.admin_output(&["--mode", "conn", "--op", "show", "--tid", "1"])?;
         Ok((!shown.stdout.contains("Session")).then_some(()))
     })?;

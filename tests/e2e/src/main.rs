@@ -66,7 +66,7 @@ fn main() -> ExitCode {
 
 fn run(cli: &Cli) -> Result<bool> {
     ensure!(rustix::process::geteuid().is_root(), "this makes network namespaces and mounts: run it as root");
-    interop::interrupt::catch()?;
+    testkit::interrupt::catch()?;
     packages::require(&[
         ("iproute2", "ip"),
         ("libiscsi-bin", "iscsi-ls"),

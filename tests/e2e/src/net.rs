@@ -3,8 +3,8 @@
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
 use anyhow::{Context, Result};
-use interop::command::Run;
-use interop::namespace::{enter, inside, ip};
+use testkit::command::Run;
+use testkit::netns::{enter, inside, ip};
 
 /// The target's address.
 pub const TARGET: IpAddr = IpAddr::V4(Ipv4Addr::new(10, 77, 0, 1));

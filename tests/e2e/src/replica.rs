@@ -5,9 +5,10 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use interop::cases::Cases;
-use interop::command::{Run, until};
 use interop::node::{Node, Place};
 use interop::target::sparse_file;
+use testkit::command::Run;
+use testkit::wait::until;
 
 use crate::daemon::World;
 use crate::initiator::stage::{Mounted, check_file_system, make_file_system};

@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use interop::cases::Cases;
-use interop::command::Run;
 use interop::target::{Lun, Options, Target, sparse_file};
+use testkit::command::Run;
 
 use crate::client::{Answer, Client, rw};
 use crate::daemon::{IQN, Tmpfs, World};

@@ -6,10 +6,10 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use interop::cases::Cases;
-use interop::command::until;
 use interop::node::{Attached, Node};
 use interop::pattern::{self, Pattern};
 use interop::target::sparse_file;
+use testkit::wait::until;
 
 use crate::daemon::{IQN, World};
 use crate::initiator::load::{KernelLog, Load};

@@ -5,8 +5,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Instant;
 
 use anyhow::{Result, anyhow};
-
-use crate::interrupt;
+use testkit::interrupt;
 
 /// A run of cases.
 pub struct Cases {

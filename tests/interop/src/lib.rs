@@ -8,14 +8,12 @@
 
 pub mod backends;
 pub mod cases;
-pub mod command;
 pub mod conformance;
 pub mod drbd;
 pub mod drbd_kernel;
 pub mod gfs2;
 pub mod import;
 pub mod initiator;
-pub mod interrupt;
 pub mod iscsiadm;
 pub mod kernel;
 pub mod libiscsi;
@@ -23,7 +21,6 @@ pub mod log;
 pub mod lvm;
 pub mod lvm_kernel;
 pub mod lvs;
-pub mod namespace;
 pub mod node;
 pub mod package;
 pub mod packages;

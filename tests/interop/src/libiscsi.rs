@@ -4,9 +4,9 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Result, bail, ensure};
+use testkit::command::{Output, Run};
 
 use crate::cases::Cases;
-use crate::command::{Output, Run};
 use crate::packages;
 use crate::target::{Kind, Lun, Options, Programs, Target, sparse_file};
 

@@ -58,7 +58,7 @@ enum Round {
 
 fn main() -> ExitCode {
     let cli = Cli::parse();
-    if let Err(error) = interop::interrupt::catch() {
+    if let Err(error) = testkit::interrupt::catch() {
         eprintln!("plinth-interop: {error:#}");
         return ExitCode::FAILURE;
     }

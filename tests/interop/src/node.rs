@@ -8,8 +8,9 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
+use testkit::command::{Guard, Output, Run};
+use testkit::wait::until;
 
-use crate::command::{Guard, Output, Run, until};
 use crate::target::{Programs, tail};
 
 /// How long a command of ours may take: longer than any of its own limits.

@@ -8,8 +8,8 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
+use testkit::command::{Run, find_program};
 
-use crate::command::{Run, find_program};
 use crate::kernel::image::cache;
 
 /// apt's own folder: whoever of the tests' processes holds its lock installs, and the others wait.

@@ -8,9 +8,10 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use base::Root;
 use serde_json::{Value, json};
+use testkit::command::Output;
+use testkit::netns::ip;
+use testkit::wait::until;
 
-use crate::command::{Output, until};
-use crate::namespace::ip;
 use crate::node::Node;
 use crate::star::{Host, Star};
 use crate::target::{Programs, our_binary, tail};

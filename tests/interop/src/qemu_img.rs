@@ -5,9 +5,9 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
+use testkit::command::{Output, Run};
 
 use crate::cases::Cases;
-use crate::command::{Output, Run};
 use crate::packages;
 use crate::target::{Kind, Lun, Options, Programs, Target, sparse_file};
 

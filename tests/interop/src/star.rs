@@ -5,9 +5,9 @@ use std::fmt::Write;
 use std::net::Ipv4Addr;
 
 use anyhow::{Context, Result};
+use testkit::command::Run;
+use testkit::netns::{inside, ip};
 
-use crate::command::Run;
-use crate::namespace::{inside, ip};
 use crate::packages;
 
 /// A machine, by the last number of its address.

@@ -12,8 +12,9 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
+use testkit::command::{Guard, Output, Run, find_program};
+use testkit::wait::until;
 
-use crate::command::{Guard, Output, Run, find_program, until};
 use crate::packages;
 
 /// Which implementation.

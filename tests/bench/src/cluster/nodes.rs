@@ -6,8 +6,9 @@ use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
-use interop::command::{Run, until};
 use interop::star::{Host, Star};
+use testkit::command::Run;
+use testkit::wait::until;
 
 use super::journal::Journal;
 

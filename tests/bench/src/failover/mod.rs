@@ -126,13 +126,13 @@ struct Results {
 
 /// Measures, and prints the tables for docs/performance.md. A subject that fails does not cost what was measured, nor the others' turn.
 pub fn run(wishes: &Wishes, dir: &Path) -> Result<()> {
-    interop::interrupt::catch()?;
+    testkit::interrupt::catch()?;
     let programs = Programs::locate(Kind::Ours, dir)?;
     if wishes.of.iter().any(|whose| *whose != Whose::Plinth) {
         peer::unpacked()?;
     }
     let (mut results, mut failed) = (Results::default(), Vec::new());
-    for (turn, &whose) in wishes.of.iter().enumerate().take_while(|_| !interop::interrupt::asked()) {
+    for (turn, &whose) in wishes.of.iter().enumerate().take_while(|_| !testkit::interrupt::asked()) {
         let began = Instant::now();
         if let Err(error) = subject(whose, wishes, &programs, &dir.join(turn.to_string()), &mut results) {
             eprintln!("{}: {error:#}", whose.name());
@@ -146,7 +146,7 @@ pub fn run(wishes: &Wishes, dir: &Path) -> Result<()> {
         print!("\n{}", tables::budget(&results.runs, budget));
     }
     ensure!(failed.is_empty(), "not all runs were made of: {}", failed.join("; "));
-    ensure!(!interop::interrupt::asked(), "not all runs were made");
+    ensure!(!testkit::interrupt::asked(), "not all runs were made");
     Ok(())
 }
 

@@ -8,9 +8,9 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, ensure};
-use interop::command::until;
 use interop::log::now;
 use interop::pair::PATIENCE;
+use testkit::wait::until;
 
 const BLOCK: usize = 4096;
 /// Between two writes: the daemons need the processors.

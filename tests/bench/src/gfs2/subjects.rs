@@ -4,12 +4,13 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
-use interop::command::{Run, until};
 use interop::node::Node;
 use interop::star::{Host, Star};
 use interop::target::{self, Programs, sparse_file};
 use reactor::Home;
 use rustix::thread::{CpuSet, Pid, sched_getaffinity, sched_setaffinity};
+use testkit::command::Run;
+use testkit::wait::until;
 
 use super::through;
 

@@ -123,7 +123,7 @@ impl Datagrams {
                     silences < TRIES_MAX,
                     "nothing comes to the servers any more, after {delivered} packets"
                 );
-                ensure!(!interop::interrupt::asked(), "asked to end");
+                ensure!(!testkit::interrupt::asked(), "asked to end");
             } else {
                 std::thread::sleep(Duration::from_micros(1));
             }

@@ -16,7 +16,6 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use interop::command::Run;
 use interop::target::{Kind, Programs, our_binary};
 
 use crate::cpu;
@@ -27,6 +26,7 @@ use net::Net;
 use ours::Ours;
 use subjects::{DataPath, Director, Kit, Rival, Subject, Variant, Way};
 use tables::{Sample, Samples};
+use testkit::command::Run;
 
 const STEADY_FLOWS: u32 = 1000;
 /// Test runs of a program for each millisecond that a load lasts.
@@ -147,7 +147,7 @@ impl Wishes {
 
 /// Measures, and prints the tables for docs/performance.md.
 pub fn run(wishes: &Wishes, dir: &Path) -> Result<()> {
-    interop::interrupt::catch()?;
+    testkit::interrupt::catch()?;
     interop::packages::require(&[("iproute2", "ip"), ("nftables", "nft"), ("ethtool", "ethtool")])?;
     let mut turns = wishes.turns();
     ensure!(!turns.is_empty(), "none of these loads is for one of these directors");
@@ -158,7 +158,7 @@ pub fn run(wishes: &Wishes, dir: &Path) -> Result<()> {
     cpu::pin(None, CLIENT_CORE).context("the bench needs two cores")?;
     let (mut samples, mut failures, began) = (Samples::default(), 0, Instant::now());
     for round in 1..=wishes.rounds {
-        for (subject, loads) in turns.iter().take_while(|_| !interop::interrupt::asked()) {
+        for (subject, loads) in turns.iter().take_while(|_| !testkit::interrupt::asked()) {
             let mut keep = |load: Load, sample: Sample| {
                 eprintln!("round {round}: {subject}: {load:?}: {:.0} ns", sample.ns);
                 samples.add(load, *subject, round, sample);
@@ -174,7 +174,7 @@ pub fn run(wishes: &Wishes, dir: &Path) -> Result<()> {
     println!("{}{}", samples.tables(wishes.million), versions(&kit)?);
     eprintln!("ended after {} s", began.elapsed().as_secs());
     ensure!(failures == 0, "{failures} turns have failed, and are not or not wholly in the tables");
-    ensure!(!interop::interrupt::asked(), "not all rounds were made");
+    ensure!(!testkit::interrupt::asked(), "not all rounds were made");
     Ok(())
 }
 

@@ -14,8 +14,8 @@ use std::net::{Ipv4Addr, SocketAddrV4};
 use std::sync::atomic::{AtomicU32, Ordering};
 
 use anyhow::{Context, Result};
-use interop::command::Run;
-use interop::namespace::{inside, ip};
+use testkit::command::Run;
+use testkit::netns::{inside, ip};
 
 use crate::cpu;
 use crate::server::{CLIENT_CORE, SERVER_CORE};

@@ -6,11 +6,11 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use interop::command::until;
 use interop::node::{Node, Place};
 use interop::target::tail;
 use lvs_model::{PathView, sync};
 use serde::de::DeserializeOwned;
+use testkit::wait::until;
 
 use super::net::{Host, Net, Port, SERVICE, servers};
 use super::subjects::{DataPath, Kit, Variant, Way};

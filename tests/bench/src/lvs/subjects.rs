@@ -5,9 +5,10 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use interop::command::{Guard, Run, until};
 use interop::packages::{libraries, unpacked};
 use interop::target::{Programs, tail};
+use testkit::command::{Guard, Run};
+use testkit::wait::until;
 
 use super::net::{Host, Net, Port, SERVERS, SERVICE, servers};
 use super::ours::Ours;

@@ -6,10 +6,10 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
-use interop::command::until;
 use interop::node::{Node, Place};
 use interop::star::{Host, Star};
 use interop::target::{Kind as Make, Programs};
+use testkit::wait::until;
 
 use super::{Row, SIZE_BYTES};
 use crate::cpu;

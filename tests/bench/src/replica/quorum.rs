@@ -5,9 +5,9 @@ use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
-use interop::command::until;
 use interop::star::Star;
 use serde_json::Value;
+use testkit::wait::until;
 
 use super::pair::{THERE, fill};
 use super::{DEPTHS, Row, SIZE_BYTES, in_turns};

@@ -11,10 +11,10 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, anyhow, ensure};
-use interop::command::until;
 use interop::node::{Node, readable};
 use interop::star::{Host, STORAGE, between};
 use interop::target::{sparse_file, tail};
+use testkit::wait::until;
 
 use super::World;
 use super::rig::{Cluster, Member, PATIENCE, Plan};

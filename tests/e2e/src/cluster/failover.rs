@@ -3,9 +3,9 @@
 use std::path::Path;
 
 use anyhow::{Context, Result, ensure};
-use interop::command::until;
 use interop::star::{Host, between};
 use interop::target::sparse_file;
+use testkit::wait::until;
 
 use super::World;
 use super::rig::{Cluster, Member, PATIENCE, Plan};

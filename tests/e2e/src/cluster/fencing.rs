@@ -1,7 +1,7 @@
 //! Devices that cannot fence, and votes that are gone: the cluster waits, and says for what.
 
 use anyhow::{Context, Result, ensure};
-use interop::command::until;
+use testkit::wait::until;
 
 use super::World;
 use super::members::has_lines;

@@ -6,10 +6,11 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 
 use anyhow::{Context, Result, ensure};
-use interop::command::{Run, until};
 use interop::pair::{ADDRESSES, INITIATOR, IQN, PATIENCE, Pair, THIRD};
 use interop::star::Host;
 use interop::target::sparse_file;
+use testkit::command::Run;
+use testkit::wait::until;
 
 use super::World;
 use crate::client::Client;

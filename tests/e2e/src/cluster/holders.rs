@@ -3,10 +3,11 @@
 use std::path::{Path, PathBuf};
 
 use anyhow::{Result, ensure};
-use interop::command::{Guard, until};
 use interop::star::Host;
 use interop::target::our_binary;
 use rustix::process::{Pid, Signal, kill_process};
+use testkit::command::Guard;
+use testkit::wait::until;
 
 use super::World;
 use super::rig::{Cluster, PATIENCE, Plan};

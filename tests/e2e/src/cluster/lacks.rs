@@ -1,7 +1,7 @@
 //! Nodes whose machine lacks something for a while: room for their state, or the names of the nodes.
 
 use anyhow::{Context, Result, ensure};
-use interop::command::until;
+use testkit::wait::until;
 
 use super::World;
 use super::rig::{Cluster, PATIENCE, Plan};

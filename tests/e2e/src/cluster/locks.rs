@@ -3,7 +3,7 @@
 use std::thread;
 
 use anyhow::{Context, Result, ensure};
-use interop::command::until;
+use testkit::wait::until;
 
 use super::World;
 use super::fencing::has;

@@ -4,11 +4,11 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use interop::command::until;
 
 use super::World;
 use super::rig::{Cluster, PATIENCE, Plan};
 use interop::star::{Host, between, one_way};
+use testkit::wait::until;
 
 pub fn all(world: &World) -> Result<()> {
     let cluster = world.cluster("partitions", &Plan::nodes(5))?;

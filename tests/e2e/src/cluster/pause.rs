@@ -3,10 +3,11 @@
 use std::path::Path;
 
 use anyhow::{Context, Result, ensure};
-use interop::command::{Guard, Run, until};
 use interop::node::Attached;
 use interop::star::{Host, between};
 use interop::target::tail;
+use testkit::command::{Guard, Run};
+use testkit::wait::until;
 
 use super::World;
 use super::log::now;

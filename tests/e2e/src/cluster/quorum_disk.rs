@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use interop::command::until;
 use interop::star::{Host, STORAGE, between};
+use testkit::wait::until;
 
 use super::World;
 use super::log::Line;

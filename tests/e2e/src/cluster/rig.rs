@@ -14,11 +14,12 @@ use std::time::Duration;
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use base::Root;
 use ha_node::api::{Cluster as Shown, FenceDomain, Standing};
-use interop::command::{Output, until};
 use interop::node::{Node, Place};
 use interop::star::{Host, Star};
 use interop::target::{Programs, tail};
 use serde::Deserialize;
+use testkit::command::Output;
+use testkit::wait::until;
 
 use super::load;
 use super::log::{self, Line};

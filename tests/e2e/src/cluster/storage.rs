@@ -4,10 +4,10 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
-use interop::command::Run;
 use interop::node::{Attached, Node};
 use interop::star::{STORAGE, Star};
 use interop::target::{Programs, sparse_file};
+use testkit::command::Run;
 
 use super::rig::{KEY, Member};
 

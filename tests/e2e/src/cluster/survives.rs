@@ -6,10 +6,10 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
-use interop::command::Run;
 use interop::pair::{ADDRESSES, INITIATOR, IQN, Pair, THIRD};
 use interop::star::{Host, between};
 use interop::target::{sparse_file, tail};
+use testkit::command::Run;
 
 use super::World;
 use super::dual::{DISK_MIB, Writers, disk, same, stall};

@@ -5,10 +5,10 @@ use std::path::Path;
 use std::time::Instant;
 
 use anyhow::{Context, Result, anyhow, ensure};
-use interop::command::until;
 use interop::node::Node;
 use interop::star::{Host, STORAGE};
 use interop::target::{sparse_file, tail};
+use testkit::wait::until;
 
 use super::World;
 use super::dual::{self, INITIATOR, NODES, PINGS, Writers, both_say, drbdadm};

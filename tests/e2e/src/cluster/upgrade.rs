@@ -3,8 +3,9 @@
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, ensure};
-use interop::command::{Run, until};
 use interop::target::Programs;
+use testkit::command::Run;
+use testkit::wait::until;
 
 use super::World;
 use super::log::now;

@@ -7,9 +7,9 @@ use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::Path;
 
 use anyhow::{Context, Result, ensure};
-use interop::command::until;
 use interop::star::STORAGE;
 use interop::target::tail;
+use testkit::wait::until;
 
 use super::World;
 use super::dual::{BLOCK, DISK_MIB, aligned, both_say, drbdadm, prepare, whole};

@@ -5,8 +5,8 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use interop::command::{Guard, Run};
 use interop::target::tail;
+use testkit::command::{Guard, Run};
 
 /// What fio may need beyond its time: it reads back everything at its end.
 const REST: Duration = Duration::from_secs(240);

@@ -9,7 +9,6 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use interop::cases::Cases;
-use interop::command::{Run, until};
 use interop::node::{Node, readable};
 use interop::pattern::Pattern;
 use interop::target::{Lun, Target, sparse_file};
@@ -18,6 +17,8 @@ use crate::daemon::{IQN, Stopped, World};
 use crate::net::{SIDE, TARGET, portal};
 use load::{KernelLog, Load};
 use stage::{Mounted, check_file_system, comes_back, make_file_system, only, paths};
+use testkit::command::Run;
+use testkit::wait::until;
 
 const MIB: u64 = 1 << 20;
 /// The target's portal, as records have it.

@@ -4,8 +4,9 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
-use interop::command::{Run, until};
 use interop::node::{Attached, Node};
+use testkit::command::Run;
+use testkit::wait::until;
 
 use crate::daemon::{IQN, World};
 

@@ -5,10 +5,10 @@ use std::net::{Ipv4Addr, SocketAddr, TcpStream};
 use std::path::PathBuf;
 
 use anyhow::{Context, Result, ensure};
-use interop::command::Output;
-use interop::namespace::inside;
 use interop::node::Node;
 use interop::target::tail;
+use testkit::command::Output;
+use testkit::netns::inside;
 
 use super::client::Protocol;
 use super::net::{Address, FAMILIES, SERVERS};

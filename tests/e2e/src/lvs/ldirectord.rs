@@ -4,8 +4,8 @@ use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 
 use anyhow::Result;
-use interop::command::Run;
 use interop::packages;
+use testkit::command::Run;
 
 use super::client::Protocol::Tcp;
 use super::client::spread;

@@ -63,7 +63,7 @@ impl Load {
     pub fn is_whole(&self) -> Result<()> {
         let enough = lock(&self.tally).answers + self.count + BATCH;
         // Each answer has its own limit.
-        interop::command::until(2 * super::PATIENCE, "all connections are answered", || {
+        testkit::wait::until(2 * super::PATIENCE, "all connections are answered", || {
             let tally = lock(&self.tally);
             ensure!(tally.lost.is_empty(), "a connection is lost: {}", tally.lost.concat());
             Ok((tally.answers >= enough).then_some(()))

@@ -151,7 +151,7 @@ fn becomes<T: PartialEq + Debug>(what: &str, right: &T, mut look: impl FnMut() -
     let began = Instant::now();
     loop {
         let found = look()?;
-        if found == *right || began.elapsed() > PATIENCE || interop::interrupt::asked() {
+        if found == *right || began.elapsed() > PATIENCE || testkit::interrupt::asked() {
             return same(what, &found, right);
         }
         std::thread::sleep(Duration::from_millis(100));

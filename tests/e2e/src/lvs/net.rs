@@ -13,8 +13,8 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::atomic::{AtomicU32, Ordering};
 
 use anyhow::{Context, Result};
-use interop::command::Run;
-use interop::namespace::inside;
+use testkit::command::Run;
+use testkit::netns::inside;
 
 /// Of addresses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -259,7 +259,7 @@ impl Net {
     /// A director's kernel starts anew, and knows nothing.
     pub fn reboot(&self, id: u8) -> Result<()> {
         self.ip(Host::Router, &format!("link del front{id}\nlink del back{id}\n"))?;
-        interop::namespace::ip(&["netns", "del", &self.name(Host::Director(id))])?;
+        testkit::netns::ip(&["netns", "del", &self.name(Host::Director(id))])?;
         self.director(id)
     }
 

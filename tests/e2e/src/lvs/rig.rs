@@ -5,8 +5,8 @@ use std::sync::{Arc, Mutex, MutexGuard};
 
 use anyhow::{Context, Result, ensure};
 use base::lock;
-use interop::namespace::enter;
 use interop::node::{Node, Place};
+use testkit::netns::enter;
 
 use super::World;
 use super::director::Director;

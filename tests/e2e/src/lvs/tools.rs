@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 
 use anyhow::{Result, ensure};
-use interop::command::Run;
+use testkit::command::Run;
 
 use super::client::Protocol::{Tcp, Udp};
 use super::client::{Flow, knock, spread};

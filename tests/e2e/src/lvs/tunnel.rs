@@ -10,9 +10,9 @@ use std::sync::{Arc, Mutex};
 
 use anyhow::Result;
 use base::lock;
-use interop::namespace::ip;
 use rustix::event::{PollFd, PollFlags, poll};
 use rustix::net::{AddressFamily, Protocol, RecvFlags, SocketFlags, SocketType, recv, socket_with, sockopt};
+use testkit::netns::ip;
 
 use super::server::TICK;
 use super::sys;

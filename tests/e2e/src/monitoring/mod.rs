@@ -8,11 +8,12 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use interop::cases::Cases;
-use interop::command::{Run, until};
 use serde_json::Value;
 
 use crate::tour::Demo;
 use prometheus::Prometheus;
+use testkit::command::Run;
+use testkit::wait::until;
 
 const DASHBOARD: &str = include_str!("../../../../packaging/grafana/plinth.json");
 const RULES: &str = include_str!("../../../../packaging/prometheus/plinth.rules.yml");

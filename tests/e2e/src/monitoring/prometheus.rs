@@ -5,9 +5,10 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, ensure};
-use interop::command::{Guard, Run, until};
 use interop::packages;
 use serde_json::{Value, json};
+use testkit::command::{Guard, Run};
+use testkit::wait::until;
 
 use super::{PATIENCE, RULES};
 use crate::tour::Desk;

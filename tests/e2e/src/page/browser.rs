@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use base64ct::{Base64, Encoding};
-use interop::command::until;
 use serde_json::{Value, json};
+use testkit::wait::until;
 
 use super::webdriver::Session;
 

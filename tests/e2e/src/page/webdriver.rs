@@ -6,9 +6,10 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use interop::command::{Guard, Run, find_program, until};
-use interop::namespace::inside;
 use serde_json::{Value, json};
+use testkit::command::{Guard, Run, find_program};
+use testkit::netns::inside;
+use testkit::wait::until;
 
 /// For the start of a browser, and for any one command, on a machine that has other things to do.
 const PATIENCE: Duration = Duration::from_secs(120);

@@ -3,8 +3,9 @@
 use std::path::{Path, PathBuf};
 
 use anyhow::{Result, ensure};
-use interop::command::{Run, until};
 use rustix::process::Signal;
+use testkit::command::Run;
+use testkit::wait::until;
 
 use super::rig::{Demo, Desk, PATIENCE};
 

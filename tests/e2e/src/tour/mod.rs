@@ -50,7 +50,7 @@ fn tour(scratch: &Path) -> Result<()> {
 /// Asks the web site until each of `nodes` has answered; all requests have to succeed.
 fn all_answer(demo: &Demo, site: &str, nodes: &[&str]) -> Result<()> {
     let mut pages = String::new();
-    interop::command::until(rig::PATIENCE, &format!("{nodes:?} answer"), || {
+    testkit::wait::until(rig::PATIENCE, &format!("{nodes:?} answer"), || {
         pages += &demo.desk.get(&format!("http://{site}/"))?;
         Ok(nodes.iter().all(|node| pages.contains(&format!("Hello from {node}"))).then_some(()))
     })

@@ -7,11 +7,12 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use interop::command::{Guard, Run, until};
-use interop::namespace::ip;
 use interop::target::{our_binary, tail};
 use rustix::process::{Pid, Signal, kill_process};
 use serde::Deserialize;
+use testkit::command::{Guard, Run};
+use testkit::netns::ip;
+use testkit::wait::until;
 
 /// How long anything may take that has to happen. Nothing is measured by it.
 pub const PATIENCE: Duration = Duration::from_secs(240);

@@ -3,10 +3,10 @@
 use std::path::{Path, PathBuf};
 
 use anyhow::Result;
+use testkit::command::{Guard, Run};
 
 use super::put;
 use super::store::{DISK_MIB, Network, Store};
-use crate::command::{Guard, Run};
 use crate::packages;
 
 const PACKAGES: [&str; 8] = [

@@ -1,11 +1,12 @@
 //! What only Ceph has, under a plain tgtd: `bstype rbd`, snapshots, another size, the blocklist.
 
 use anyhow::{Context, Result, ensure};
+use testkit::command::{Output, Run};
+use testkit::wait::until;
 
 use super::ceph::{Ceph, POOL};
 use super::store::{DISK_MIB, PATIENCE, Store};
 use crate::cases::Cases;
-use crate::command::{Output, Run, until};
 use crate::target::{Options, Programs, Target};
 
 const IQN: &str = "iqn.2026-11.org.plinth.backends:images";

@@ -3,9 +3,10 @@
 use std::collections::BTreeMap;
 
 use anyhow::{Context, Result, ensure};
+use testkit::command::{Guard, Run};
+use testkit::wait::until;
 
 use super::store::{DISK_MIB, Network, PATIENCE, Store};
-use crate::command::{Guard, Run, until};
 use crate::node::Node;
 use crate::target::Programs;
 

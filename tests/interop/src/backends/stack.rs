@@ -8,10 +8,11 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, ensure};
 use serde_json::Value;
+use testkit::command::Run;
+use testkit::wait::until;
 
 use super::put;
 use super::store::{PATIENCE, Store};
-use crate::command::{Run, until};
 use crate::node::Node;
 use crate::pattern::Pattern;
 use crate::target::{Programs, tail};

@@ -5,9 +5,8 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::Result;
-
-use crate::command::Run;
-use crate::namespace::ip;
+use testkit::command::Run;
+use testkit::netns::ip;
 
 /// The size of each disk.
 pub const DISK_MIB: u64 = 64;

@@ -6,11 +6,11 @@ use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
+use testkit::command::Run;
 
 use super::known;
 use super::parse::{Outcome, parse};
 use super::{Args, LunKind};
-use crate::command::Run;
 use crate::packages;
 use crate::target::{Lun, Options, Programs, Target, sparse_file, tail};
 

@@ -6,9 +6,9 @@
 use std::path::Path;
 
 use anyhow::{Context, Result, bail, ensure};
+use testkit::command::{Output, Run};
 
 use crate::cases::Cases;
-use crate::command::{Output, Run};
 
 /// The one of 8.4: /usr/sbin/drbdadm speaks for the kernel's release.
 const STOCK: &str = "/usr/lib/drbd/drbdadm-84";

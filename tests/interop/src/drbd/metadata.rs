@@ -14,9 +14,9 @@ use base::random::SeededRandom;
 use replicator_ondisk::log::{Begun, EXTENT_BLOCKS, Extents, Step};
 use replicator_ondisk::{ActivityLog, Flags, Layout, Place, Stripes, Superblock};
 use rustix::fs::{SeekFrom, seek};
+use testkit::command::{Output, Run};
 
 use crate::cases::Cases;
-use crate::command::{Output, Run};
 
 const MIB: u64 = 1 << 20;
 const SIZES: [u64; 12] = [

@@ -7,9 +7,10 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
+use testkit::command::Run;
+use testkit::wait::until;
 
 use crate::cases::Cases;
-use crate::command::{Run, until};
 use crate::node::{Node, Place};
 use crate::target::{Kind, Programs, sparse_file};
 

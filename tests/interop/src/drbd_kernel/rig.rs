@@ -8,8 +8,8 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 use base::lock;
 use replicator_ondisk::{Place, Superblock};
+use testkit::wait::until;
 
-use crate::command::until;
 use crate::kernel::guest::Machine;
 use crate::kernel::image::Image;
 use crate::kernel::relay::Relay;

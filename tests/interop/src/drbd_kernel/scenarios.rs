@@ -4,10 +4,11 @@
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
+use testkit::command::Run;
+use testkit::wait::until;
 
 use super::rig::{Pair, Rig, Spec};
 use crate::cases::Cases;
-use crate::command::{Run, until};
 use crate::pattern::scatter;
 
 const MIB: u64 = 1 << 20;

@@ -5,10 +5,11 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
+use testkit::command::{Run, find_program};
+use testkit::wait::until;
 
 use super::served::{FRIEND, LINES, OPTIONS, OWNER, Served};
 use super::{clean, make};
-use crate::command::{Run, find_program, until};
 use crate::kernel::guest::Machine;
 use crate::kernel::image::Image;
 use crate::kernel::shell::Shell;

@@ -11,9 +11,9 @@ use anyhow::{Context, Result, ensure};
 use gfs2_core::{Mount, Options, Quotas, Time};
 use gfs2_kit::{FileDisk, fill};
 use gfs2_make::Plan;
+use testkit::command::Run;
 
 use crate::cases::Cases;
-use crate::command::Run;
 use crate::kernel::image;
 use crate::packages;
 

@@ -9,8 +9,9 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, ensure};
 use rustix::fs::{CWD, FallocateFlags, FileType, IFlags, Mode, XattrFlags};
+use testkit::command::Run;
+use testkit::wait::until;
 
-use crate::command::{Run, until};
 use crate::node::Node;
 
 /// Who owns `special`, who may write to `special/owned` by its ACL, and the limit of the first in MiB.

@@ -4,8 +4,8 @@ use std::path::Path;
 
 use anyhow::{Context, Result, ensure};
 use gfs2_kit::{Damage, FileDisk, Specimen};
+use testkit::command::{Output, Run};
 
-use crate::command::{Output, Run};
 use crate::target::our_binary;
 
 const UUID: &str = "00112233-4455-6677-8899-aabbccddeeff";

@@ -5,9 +5,10 @@ use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use serde_json::Value;
+use testkit::command::Run;
+use testkit::wait::until;
 
 use super::{import, sample};
-use crate::command::{Run, until};
 use crate::kernel::guest::Machine;
 use crate::kernel::image;
 use crate::kernel::shell::Shell;

@@ -8,7 +8,6 @@ use std::path::Path;
 use anyhow::{Result, ensure};
 
 use crate::cases::Cases;
-use crate::command::Run;
 use crate::target::our_binary;
 
 /// What to run.
@@ -25,6 +24,7 @@ macro_rules! sample {
     };
 }
 use sample;
+use testkit::command::Run;
 
 /// Runs the round.
 pub fn main(args: &Args) -> Result<bool> {

@@ -4,9 +4,10 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
+use testkit::command::Run;
+use testkit::wait::until;
 
 use super::{import, sample};
-use crate::command::{Run, until};
 use crate::node::Node;
 use crate::star::{Host, Star};
 use crate::target::{Kind, Programs, our_binary, sparse_file, tail};

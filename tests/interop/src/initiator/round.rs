@@ -4,9 +4,9 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
+use testkit::command::Run;
 
 use super::peer::{ACCOUNT, IQN, Peer, TARGET_ACCOUNT};
-use crate::command::Run;
 use crate::node::{Attached, Node};
 use crate::pattern::{self, Pattern};
 use crate::target::Programs;

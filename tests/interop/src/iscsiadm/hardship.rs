@@ -4,8 +4,7 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 
 use anyhow::{Context, Result, bail, ensure};
-
-use crate::command::Run;
+use testkit::command::Run;
 
 const TARGET: &str = "iqn.2020-01.com.example:hard";
 /// Keys that are changed at the same time, every other one by open-iscsi.

@@ -21,8 +21,8 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
+use testkit::command::Run;
 
-use crate::command::Run;
 use crate::packages;
 use crate::target::{Kind, Options, Programs, Target, our_binary};
 

@@ -5,8 +5,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 
 use anyhow::Result;
-
-use crate::command::Run;
+use testkit::command::Run;
 
 /// Every path below `dir` with its kind, its mode, and its text or where it leads.
 fn read(dir: &Path) -> Result<BTreeMap<String, String>> {

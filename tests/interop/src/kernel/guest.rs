@@ -10,11 +10,11 @@ use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
+use testkit::command::Guard;
+use testkit::interrupt;
 
 use super::cpio::Archive;
 use super::image::{Image, add_program};
-use crate::command::Guard;
-use crate::interrupt;
 use crate::target::tail;
 
 const LIBRARY: &str = include_str!("../../guest/lib.sh");

@@ -8,9 +8,9 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
+use testkit::command::{Run, find_program};
 
 use super::cpio::Archive;
-use crate::command::{Run, find_program};
 use crate::packages;
 
 /// Raised when images are made in another way. What is in them has its part in their name anyhow.

@@ -4,11 +4,11 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
+use testkit::command::Run;
 
 use super::guest::{Guest, Machine};
 use super::image::Image;
 use super::relay::Relay;
-use crate::command::Run;
 use crate::target::{Lun, Options, Programs, Target, sparse_file};
 
 const IQN: &str = "iqn.2026-11.org.plinth.kernel:1";

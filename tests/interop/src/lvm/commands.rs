@@ -6,12 +6,12 @@ use std::path::Path;
 use anyhow::{Result, ensure};
 use base::random::SeededRandom;
 use clvm_metadata::label::Plan;
+use testkit::command::{Output, Run};
 
 use super::kinds::{every_group, new_pvs};
 use super::lines::{GROUPS, PLACES, PROGRAMS, REPORTS, SITES, VOLUMES};
 use super::rig::Rig;
 use crate::cases::Cases;
-use crate::command::{Output, Run};
 use crate::target::our_binary;
 
 /// In MiB.

@@ -7,10 +7,10 @@ use clvm_metadata::VolumeGroup;
 use clvm_metadata::survey::{Fault, Group, Survey};
 use clvm_metadata::vg::Flags;
 use std::os::unix::fs::FileExt;
+use testkit::interrupt;
 
 use super::twins::Twin;
 use crate::cases::Cases;
-use crate::interrupt;
 
 const DISKS: usize = 5;
 const DISK_MIB: u64 = 24;

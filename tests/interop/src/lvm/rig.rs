@@ -14,9 +14,8 @@ use clvm_metadata::survey::{Group, Survey, targets};
 use clvm_metadata::text::{Form, LocalTime};
 use clvm_metadata::vg::Made;
 use clvm_metadata::{Uuid, VolumeGroup};
-
-use crate::command::{Output, Run};
-use crate::interrupt;
+use testkit::command::{Output, Run};
+use testkit::interrupt;
 
 /// What lvm2 says of the machine, whatever it is asked.
 pub const USUAL: [&str; 5] = [

@@ -9,11 +9,11 @@ use base::Entropy;
 use base::random::SeededRandom;
 use clvm_metadata::VolumeGroup;
 use clvm_metadata::survey::Survey;
+use testkit::interrupt;
 
 use super::Args;
 use super::twins::{Came, Step, Twin, Twins, Who};
 use crate::cases::Cases;
-use crate::interrupt;
 
 /// In MiB: extents are few, so that all kinds of holes come up.
 const SIZES: [u64; 4] = [24, 40, 24, 17];

@@ -7,9 +7,9 @@ use std::sync::mpsc::{Receiver, channel};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
+use testkit::interrupt;
 
 use super::rig::{Rig, USUAL};
-use crate::interrupt;
 
 /// How long a command may take.
 const LIMIT: Duration = Duration::from_secs(60);

@@ -8,12 +8,13 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
+use testkit::command::Run;
+use testkit::wait::until;
 
 use super::kinds::{SPECS, check_pool, same_images};
 use super::rig::Rig;
 use super::rig::Side::{self, Kernel, Ours};
 use crate::cases::Cases;
-use crate::command::{Run, until};
 
 /// Who is written to.
 const VOLUMES: [&str; 5] = ["plain/striped", "raid/r1", "cow/origin", "cow/before", "thin/one"];

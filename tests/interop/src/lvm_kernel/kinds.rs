@@ -1,11 +1,11 @@
 //! What each side does with the volumes of the other one. Each kind has a group of its own, made by us.
 
 use anyhow::{Result, ensure};
+use testkit::command::Run;
 
 use super::rig::Side::{self, Kernel, Ours};
 use super::rig::{Rig, Spec};
 use crate::cases::Cases;
-use crate::command::Run;
 
 /// The groups.
 pub const SPECS: &[Spec] = &[

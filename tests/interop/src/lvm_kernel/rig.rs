@@ -7,8 +7,9 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
+use testkit::command::Run;
+use testkit::wait::until;
 
-use crate::command::{Run, until};
 use crate::kernel::guest::Machine;
 use crate::kernel::image::Image;
 use crate::kernel::shell::Shell;

@@ -3,10 +3,10 @@
 use std::path::Path;
 
 use anyhow::{Context, Result, bail, ensure};
+use testkit::command::{Output, Run};
+use testkit::netns::inside;
 
 use super::net::{Net, PATIENCE};
-use crate::command::{Output, Run};
-use crate::namespace::inside;
 use crate::node::Node;
 use crate::target::{Kind, Programs, tail};
 

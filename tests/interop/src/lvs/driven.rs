@@ -1,10 +1,10 @@
 //! Our daemon on a real ip_vs: stock ipvsadm sees there what ours was told.
 
 use anyhow::{Context, Result, ensure};
+use testkit::netns::inside;
 
 use super::director::{Director, difference};
 use super::traffic::Servers;
-use crate::namespace::inside;
 
 const TABLE: &str = "\
 -A -t 10.6.0.1:443 -s sh -b sh-port -p 60 -M 255.255.255.0

@@ -4,10 +4,10 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
+use testkit::command::{Run, find_program};
 
 use super::director::{Director, Transcript, Who};
 use super::{calls, driven, plays};
-use crate::command::{Run, find_program};
 use crate::kernel::guest::Machine;
 use crate::kernel::image;
 use crate::kernel::shell::Shell;

@@ -12,9 +12,8 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use anyhow::{Context, Result};
-
-use crate::command::Run;
-use crate::namespace::inside;
+use testkit::command::Run;
+use testkit::netns::inside;
 
 /// Real servers, from 1 on.
 pub const SERVERS: u8 = 4;

@@ -6,12 +6,12 @@ use std::net::{IpAddr, SocketAddr};
 
 use anyhow::{Context, Result, ensure};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+use testkit::netns::inside;
+use testkit::wait::until;
 
 use super::director::{Director, Transcript};
 use super::net::{GUE_PORT, PATIENCE, address};
 use super::traffic::{PORT, Pair, Servers};
-use crate::command::until;
-use crate::namespace::inside;
 
 /// Connections of each play of [`WAYS`], and the bytes that each sends: more than a tunnel takes at once.
 const FEW: (u16, usize) = (12, 6000);

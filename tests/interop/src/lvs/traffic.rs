@@ -9,9 +9,9 @@ use anyhow::{Context, Result, bail, ensure};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::io::Errno;
 use rustix::net::{AddressFamily, SocketFlags, SocketType, bind, connect, socket_with};
+use testkit::netns::inside;
 
 use super::net::{Net, SERVERS};
-use crate::namespace::inside;
 
 /// Of all real servers.
 pub const PORT: u16 = 80;

@@ -7,9 +7,10 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use serde_json::{Value, json};
+use testkit::command::{Guard, Run};
+use testkit::wait::until;
 
 use super::LIMIT;
-use crate::command::{Guard, Run, until};
 use crate::node::{Node, terminate};
 use crate::packages;
 use crate::star::{Host, STORAGE, STRANGER, Star};

@@ -5,8 +5,8 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, Result};
+use testkit::command::Run;
 
-use crate::command::Run;
 use crate::kernel::image::cache;
 use crate::packages;
 

@@ -6,9 +6,9 @@ use std::sync::mpsc::{Receiver, RecvTimeoutError, channel};
 use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, ensure};
+use testkit::command::Run;
 
 use super::{LIBRARY, debian};
-use crate::command::Run;
 use crate::kernel::guest::{Guest, Machine};
 use crate::kernel::image;
 use crate::node::Node;

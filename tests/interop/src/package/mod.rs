@@ -10,9 +10,9 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, ensure};
+use testkit::command::Run;
 
 use crate::cases::Cases;
-use crate::command::Run;
 use crate::packages;
 use crate::target::{our_binary, tail};
 

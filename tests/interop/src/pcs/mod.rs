@@ -11,9 +11,9 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 
 use anyhow::{Context, Result, ensure};
+use testkit::command::Run;
 
 use crate::cases::Cases;
-use crate::command::Run;
 use crate::target::our_binary;
 
 const TRANSCRIPTS: [(&str, &str, usize); 2] =

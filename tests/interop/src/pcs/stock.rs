@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 use tempfile::TempDir;
+use testkit::command::Run;
 
 use super::{Answer, put_agents};
-use crate::command::Run;
 use crate::packages;
 
 pub const CIB: &str = "cib.xml";

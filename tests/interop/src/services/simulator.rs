@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, ensure};
+use testkit::command::{Run, find_program};
 
-use crate::command::{Run, find_program};
 use crate::packages;
 
 const PACKAGE: &str = "pacemaker-cli-utils";

@@ -18,8 +18,9 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
+use testkit::command::{Guard, Output, Run};
+use testkit::wait::until;
 
-use crate::command::{Guard, Output, Run, until};
 use crate::target::{Kind, Options, Programs, Target};
 
 /// What to run.

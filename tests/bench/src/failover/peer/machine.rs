@@ -4,13 +4,14 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use interop::command::{Guard, Run, until};
 use interop::log::{Line, now};
 use interop::packages;
 use interop::pair::{ADDRESSES, PATIENCE};
 use interop::star::{Host, Star};
 use interop::target::tail;
 use rustix::process::{Pid, Signal, kill_process};
+use testkit::command::{Guard, Run};
+use testkit::wait::until;
 
 use super::conf;
 

@@ -8,7 +8,6 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use interop::command::until;
 use interop::log::{Line, now};
 use interop::node::Node;
 use interop::pair::{ADDRESSES, INITIATOR, IQN, PATIENCE};
@@ -18,6 +17,7 @@ use interop::target::{Programs, sparse_file};
 use super::{Accident, DISK_BYTES, Subject};
 use conf::{GROUP, LAST};
 use machine::Machine;
+use testkit::wait::until;
 
 pub use machine::unpacked;
 

@@ -8,8 +8,9 @@ use anyhow::{Context, Result, anyhow, ensure};
 use base::Root;
 use ha_agents::{Agents, Call, Code};
 use ha_conf::rm::Operation::{self, Monitor, Start, Stop};
-use interop::command::{Run, until};
 use interop::star::{Host, STRANGER, Star};
+use testkit::command::Run;
+use testkit::wait::until;
 
 use crate::cluster::World;
 use crate::cluster::rig::PATIENCE;

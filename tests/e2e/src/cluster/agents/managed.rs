@@ -7,8 +7,9 @@ use anyhow::{Context, Result, ensure};
 use base::Root;
 use ha_conf::rm::Role;
 use ha_manager::api::{Status, op};
-use interop::command::{Run, until};
 use interop::target::tail;
+use testkit::command::Run;
+use testkit::wait::until;
 
 use crate::cluster::World;
 use crate::cluster::gfs2::CALM;

@@ -6,7 +6,8 @@ use std::path::{Path, PathBuf};
 use std::time::Instant;
 
 use anyhow::{Context, Result, anyhow, ensure};
-use interop::command::{Guard, Run, until};
+use testkit::command::{Guard, Run};
+use testkit::wait::until;
 
 use crate::cluster::World;
 use crate::cluster::gfs2::own_mounts;

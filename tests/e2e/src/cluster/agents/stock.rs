@@ -10,9 +10,9 @@ use std::path::Path;
 use anyhow::{Context, Result, ensure};
 use base::Root;
 use ha_conf::rm::Role::{Promoted, Started};
-use interop::command::Run;
 use interop::packages;
 use interop::star::{Host, STRANGER};
+use testkit::command::Run;
 
 use super::managed::{Managed, NODES, named};
 use crate::cluster::World;
@@ -178,7 +178,7 @@ fn story(world: &World, pair: &mut Managed<'_>, stock: &Path) -> Result<()> {
     serves(world, pair, 2)?;
     pair.nothing_has_failed()?;
     end_servers(world)?;
-    interop::command::until(PATIENCE, "a monitor misses nginx", || Ok(pair.status()?.failures.pop()))?;
+    testkit::wait::until(PATIENCE, "a monitor misses nginx", || Ok(pair.status()?.failures.pop()))?;
     serves(world, pair, 2).context("after the death of nginx")?;
     NODES.into_iter().try_for_each(|id| pair.cluster.member_mut(id).node.stop())?;
     ensure!(pair.cluster.asked()?.is_empty(), "a node was fenced");

@@ -4,10 +4,11 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, ensure};
-use interop::command::{Guard, Run, until};
 use interop::pair::{INITIATOR, IQN, PATIENCE};
 use interop::target::tail;
 use sha2::{Digest, Sha256};
+use testkit::command::{Guard, Run};
+use testkit::wait::until;
 
 use super::service::{FILE_SYSTEM, LUN, Service};
 use super::{Initiator, KEY, LOAD, World};

@@ -3,10 +3,10 @@
 use std::net::SocketAddr;
 
 use anyhow::{Context, Result};
-use interop::command::until;
 use interop::pair::{ADDRESSES, IQN, PATIENCE, Pair, THIRD};
 use interop::star::{Host, Star, between};
 use serde_json::{Value, json};
+use testkit::wait::until;
 
 use super::World;
 use crate::daemon::Stopped;

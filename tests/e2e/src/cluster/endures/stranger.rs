@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
 use anyhow::{Context, Result, ensure};
-use interop::command::until;
 use interop::pair::{INITIATOR, IQN, PATIENCE};
+use testkit::wait::until;
 
 use super::service::{LUN, Mode, Service};
 use super::{KEY, World};

@@ -4,7 +4,7 @@ use std::fs;
 use std::os::unix::process::ExitStatusExt;
 
 use anyhow::{Result, ensure};
-use interop::command::{Guard, Run};
+use testkit::command::{Guard, Run};
 
 use super::rig::{CALM, Shared, comes};
 use crate::cluster::World;

@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst};
 use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, ensure};
-use interop::command::Run;
+use testkit::command::Run;
 
 use super::rig::{CALM, DEADLY, MIB, Shared, comes, pattern, refuses};
 use crate::backup::Stream;

@@ -5,10 +5,10 @@ use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
 use anyhow::{Result, ensure};
-use interop::command::Run;
 use interop::node::Node;
 use interop::target::sparse_file;
 use serde_json::{Value, json};
+use testkit::command::Run;
 
 use super::rig::{CALM, MIB, Shared, comes, fails, refuses};
 use crate::cluster::World;

@@ -4,9 +4,9 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, ensure};
-use interop::command::Run;
 use interop::target::sparse_file;
 use rustix::time::{ClockId, clock_gettime};
+use testkit::command::Run;
 
 use super::calls::{Watcher, contents, step};
 use super::content::Dice;

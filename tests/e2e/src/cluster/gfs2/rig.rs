@@ -7,8 +7,9 @@ use std::sync::mpsc::{RecvTimeoutError, channel};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, anyhow, ensure};
-use interop::command::{Output, Run, until};
 use interop::target::sparse_file;
+use testkit::command::{Output, Run};
+use testkit::wait::until;
 
 use super::sys;
 use crate::cluster::rig::{Cluster, Member, PATIENCE, Plan};
@@ -42,7 +43,7 @@ pub fn apart(world: &World, case: fn(&World) -> Result<()>) -> Result<()> {
             let thread = scope.spawn(move || (case(world), drop(runs)).0);
             let mut hung = false;
             while ended.recv_timeout(Duration::from_secs(1)) == Err(RecvTimeoutError::Timeout) {
-                if began.elapsed() > HANGS * world.options.runs || interop::interrupt::asked() {
+                if began.elapsed() > HANGS * world.options.runs || testkit::interrupt::asked() {
                     hung = true;
                     tear_off();
                 }

@@ -5,7 +5,7 @@ use std::io::{Read, Write};
 use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt, PermissionsExt, chown, fchown};
 
 use anyhow::{Context, Result, ensure};
-use interop::command::Run;
+use testkit::command::Run;
 
 use super::calls::within;
 use super::rig::{CALM, MIB, Shared, at_once, comes, fails, open, pattern};

@@ -4,9 +4,9 @@ use std::fs::{self, File};
 use std::io::Write;
 
 use anyhow::{Context, Result, ensure};
-use interop::command::Run;
 use rustix::fs::{FlockOperation, flock};
 use rustix::process::{Pid, Signal, kill_process};
+use testkit::command::Run;
 
 use super::load::Writer;
 use super::locks::Waiter;

@@ -12,9 +12,9 @@ use std::path::Path;
 use std::process::Command;
 use std::ptr::{null, null_mut};
 
-use interop::command::Guard;
 use rustix::fs::{MemfdFlags, memfd_create};
 use rustix::mm::{MapFlags, MsyncFlags, ProtFlags};
+use testkit::command::Guard;
 
 fn checked(result: impl Into<i64>) -> io::Result<i32> {
     i32::try_from(result.into()).ok().filter(|result| *result >= 0).ok_or_else(io::Error::last_os_error)

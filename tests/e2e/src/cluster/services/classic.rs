@@ -3,8 +3,9 @@
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use interop::command::{Run, until};
 use interop::target::sparse_file;
+use testkit::command::Run;
+use testkit::wait::until;
 
 use super::site::{Site, domains, service};
 use crate::cluster::World;

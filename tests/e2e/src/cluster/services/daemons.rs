@@ -2,8 +2,8 @@
 
 use anyhow::{Result, ensure};
 use ha_manager::api::NodeState;
-use interop::command::until;
 use interop::star::{Host, between};
+use testkit::wait::until;
 
 use super::site::{Site, domains, prefers, primitive, service};
 use crate::cluster::World;

@@ -1,7 +1,7 @@
 //! Agents that fail, hang and are killed.
 
 use anyhow::{Result, ensure};
-use interop::command::until;
+use testkit::wait::until;
 
 use super::site::{Site, domains, prefers, primitive, service};
 use super::stops;

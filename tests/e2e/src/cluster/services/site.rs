@@ -10,10 +10,11 @@ use anyhow::{Context, Result, ensure};
 use base::Root;
 use control::Client;
 use ha_manager::api::{NodeState, Status, Wait, op};
-use interop::command::{Output, until};
 use interop::target::tail;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
+use testkit::command::Output;
+use testkit::wait::until;
 
 use super::journal::{Lines, never_twice};
 use crate::cluster::World;

@@ -3,8 +3,8 @@
 //! without a command. Times, and requests that went to a lost node, are counted and not judged.
 
 use anyhow::{Context, Result, ensure};
-use interop::command::until;
 use interop::star::{Host, STORAGE, between};
+use testkit::wait::until;
 
 use super::http::Client;
 use super::io::{self, Load};

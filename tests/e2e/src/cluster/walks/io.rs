@@ -7,9 +7,9 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use interop::command::Guard;
 use interop::star::Host;
 use serde_json::Value;
+use testkit::command::Guard;
 
 use super::machines::{Machines, name};
 use crate::cluster::gfs2::comes;

@@ -6,12 +6,13 @@ use std::path::{Path, PathBuf};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use anyhow::{Context, Result, ensure};
-use interop::command::{Guard, Run, until};
 use interop::packages;
 use interop::star::{Host, STORAGE, STRANGER};
 use interop::target::{our_binary, tail};
 use rustix::fs::{CWD, FileType, Mode, mknodat};
 use rustix::process::{Pid, Signal, kill_process};
+use testkit::command::{Guard, Run};
+use testkit::wait::until;
 
 use crate::cluster::World;
 use crate::cluster::gfs2::at_once;

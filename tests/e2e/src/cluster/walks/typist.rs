@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
-use interop::command::until;
 use interop::star::Host;
+use testkit::wait::until;
 
 use super::machines::{Machines, name};
 use super::page::{Step, fits};

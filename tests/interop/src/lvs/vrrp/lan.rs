@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 use interfaces::Kernel;
-
-use crate::command::{Run, until};
-use crate::namespace::{inside, ip};
+use testkit::command::Run;
+use testkit::netns::{inside, ip};
+use testkit::wait::until;
 
 /// Far more than anything takes.
 pub const PATIENCE: Duration = Duration::from_secs(60);

@@ -9,12 +9,12 @@ use std::time::Duration;
 use anyhow::{Context, Result, anyhow, ensure};
 use lvs_model::vrrp::State;
 use rustix::process::Signal;
+use testkit::wait::until;
 
 use self::lan::PATIENCE;
 use self::lan::Side::{self, Ours, Stock};
 use self::pair::{Pair, signal};
 use crate::cases::Cases;
-use crate::command::until;
 use crate::packages;
 
 const V4: &str = "10.9.0.100";

@@ -6,10 +6,11 @@ use std::time::Duration;
 use anyhow::{Context, Result};
 use lvs_model::vrrp::View;
 use rustix::process::{Pid, Signal, kill_process};
+use testkit::command::{Guard, Run};
+use testkit::netns::inside;
+use testkit::wait::until;
 
 use super::lan::{Lan, PATIENCE, Side};
-use crate::command::{Guard, Run, until};
-use crate::namespace::inside;
 use crate::node::Node;
 use crate::packages::{libraries, unpacked};
 use crate::target::{Kind, Programs, tail};

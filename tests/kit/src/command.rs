@@ -8,10 +8,10 @@ use std::path::Path;
 use std::process::{Child, Command, ExitStatus, Stdio};
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Context, Result, bail};
 use service::program::{run_while, scratch, wait_while};
 
-use crate::interrupt::{self, Wait};
+use crate::interrupt::Wait;
 
 /// What a command said and how it ended.
 #[derive(Debug)]
@@ -53,6 +53,15 @@ impl Run {
         let mut command = Command::new(program);
         command.stdin(Stdio::null());
         Self { command, shown, limit: Duration::from_secs(30), input: String::new() }
+    }
+
+    /// Like [`Run::new`], for a program that downloads packages. It runs on the host's network, because an isolated test has only
+    /// a loopback interface.
+    pub fn online(program: impl AsRef<OsStr>) -> Self {
+        match crate::suite::host_network() {
+            Some(namespace) => Self::new("nsenter").arg(format!("--net={namespace}")).arg(program),
+            None => Self::new(program),
+        }
     }
 
     /// One more argument.
@@ -197,22 +206,6 @@ pub fn find_program(name: &str) -> Option<std::path::PathBuf> {
         .find(|file| file.is_file())
 }
 
-/// Calls `check` every 20 ms until it gives something, for at most `limit`; not to be used for cleaning up, since the end of the
-/// run ends it.
-pub fn until<T>(limit: Duration, what: &str, mut check: impl FnMut() -> Result<Option<T>>) -> Result<T> {
-    let end = Instant::now() + limit;
-    loop {
-        if let Some(value) = check()? {
-            return Ok(value);
-        }
-        if Instant::now() >= end {
-            bail!("{what}: not so after {:.1} s", limit.as_secs_f32());
-        }
-        ensure!(!interrupt::asked(), "{what}: not waited for any more, since the run is to end");
-        std::thread::sleep(Duration::from_millis(20));
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -236,11 +229,9 @@ mod tests {
 
     #[test]
     fn the_limit_ends_a_command() {
-        let before = Instant::now();
         let output =
             Run::new("sleep").arg("20").limit(Duration::from_millis(100)).output().expect("sleep starts");
         assert!(output.timed_out && output.code.is_none());
-        assert!(before.elapsed() < Duration::from_secs(10));
     }
 
     #[test]

@@ -1,0 +1,67 @@
+//! Runs one case in a child process with its own namespaces, and enforces its timeout.
+
+use std::fs::{self, File, Permissions};
+use std::os::unix::fs::PermissionsExt;
+use std::os::unix::process::CommandExt;
+use std::process::{Child, Command, ExitStatus, Stdio};
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, bail, ensure};
+use rustix::process::{Pid, Signal, kill_process_group};
+use service::program::wait_while;
+
+use super::{CASE_VARIABLE, logs_of};
+use crate::interrupt;
+
+/// How long a case may take to thaw file systems and detach loop devices after SIGTERM. Namespaces do not clean those up.
+const CLEANUP_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Runs the case `name`. If `captures`, its output is part of the error; otherwise it goes to this process's output.
+pub(super) fn run(name: &str, timeout: Duration, captures: bool) -> Result<()> {
+    ensure!(rustix::process::geteuid().is_root(), "this test creates namespaces and mounts: run it as root");
+    ensure!(!interrupt::asked(), "interrupted");
+    let logs = logs_of(name);
+    if logs.exists() {
+        fs::remove_dir_all(&logs).with_context(|| format!("cannot remove {}", logs.display()))?;
+    }
+    fs::create_dir_all(&logs).with_context(|| format!("cannot create {}", logs.display()))?;
+    // The name is short because paths of Unix sockets are limited to 108 bytes.
+    let scratch = tempfile::Builder::new().prefix("pt").tempdir()?;
+    fs::set_permissions(scratch.path(), Permissions::from_mode(0o1777))?;
+
+    let mut command = Command::new("setpriv");
+    command.args(["--pdeathsig", "KILL", "unshare", "--mount", "--ipc", "--uts", "--pid", "--mount-proc"]);
+    command.args(["--kill-child", "sh", "-ec", include_str!("isolate.sh"), "sh"]);
+    command.arg(std::env::temp_dir()).arg(std::env::current_exe()?).args(std::env::args_os().skip(1));
+    command.env(CASE_VARIABLE, name).env("TMPDIR", scratch.path()).stdin(Stdio::null()).process_group(0);
+    let output = logs.join("output.log");
+    if captures {
+        let file = File::create(&output).with_context(|| format!("cannot create {}", output.display()))?;
+        command.stdout(file.try_clone()?).stderr(file);
+    }
+    let mut child = command.spawn().context("cannot start setpriv; install util-linux")?;
+    let failure = match wait(&mut child, timeout)? {
+        Some(status) if status.success() => {
+            return scratch.close().context("cannot remove the test's temporary directory");
+        }
+        Some(status) => status.to_string(),
+        None if interrupt::asked() => "interrupted".to_owned(),
+        None => format!("timed out after {} s", timeout.as_secs()),
+    };
+    let output = if captures { fs::read(&output)? } else { Vec::new() };
+    bail!("{}{failure}; logs are in {}", String::from_utf8_lossy(&output), logs.display())
+}
+
+/// Returns `None` if the child had to be terminated.
+fn wait(child: &mut Child, timeout: Duration) -> Result<Option<ExitStatus>> {
+    let status = wait_while(child, Instant::now() + timeout, || !interrupt::asked())?;
+    if status.is_none() {
+        let group = Pid::from_child(child);
+        kill_process_group(group, Signal::TERM)?;
+        if wait_while(child, Instant::now() + CLEANUP_TIMEOUT, || true)?.is_none() {
+            kill_process_group(group, Signal::KILL)?;
+            child.wait()?;
+        }
+    }
+    Ok(status)
+}
