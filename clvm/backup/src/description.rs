@@ -103,6 +103,7 @@ pub fn read_sum(path: &Path) -> Result<String> {
 }
 
 /// Any bytes as either file.
+#[cfg(feature = "fuzzing")]
 pub fn fuzz(bytes: &[u8]) {
     if let Ok(description) = Description::parse(bytes) {
         let again = description.text().and_then(|text| Description::parse(text.as_bytes()));

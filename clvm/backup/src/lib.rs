@@ -23,6 +23,8 @@ mod sys;
 mod talk;
 
 pub use backup::{Backup, Made};
-pub use description::{Description, fuzz, hex};
+#[cfg(feature = "fuzzing")]
+pub use description::fuzz;
+pub use description::{Description, hex};
 pub use names::Names;
 pub use restore::{Restore, Restored};

@@ -18,6 +18,7 @@
 mod anchored;
 mod channel;
 pub mod copies;
+#[cfg(feature = "fuzzing")]
 mod fuzz;
 mod guard;
 mod join;
@@ -30,6 +31,7 @@ mod volume;
 
 pub use anchored::Anchored;
 pub use copies::{Copies, Keeper};
+#[cfg(feature = "fuzzing")]
 pub use fuzz::fuzz;
 pub use guard::Guard;
 pub use table::{At, Kind, PARTS_MAX, Part, STRIPES_MAX, Sizes, Table, TableError, is_same};

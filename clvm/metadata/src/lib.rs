@@ -25,6 +25,7 @@ pub mod area;
 mod bytes;
 pub mod commit;
 mod crc;
+#[cfg(feature = "fuzzing")]
 mod fuzz;
 pub mod label;
 pub mod scan;
@@ -36,6 +37,7 @@ mod uuid;
 pub mod vg;
 
 pub use crc::checksum;
+#[cfg(feature = "fuzzing")]
 pub use fuzz::fuzz;
 pub use uuid::{UUID_BYTES, Uuid, UuidError};
 pub use vg::{LogicalVolume, VolumeGroup};

@@ -29,6 +29,7 @@
 mod copier;
 mod devices;
 mod door;
+#[cfg(feature = "fuzzing")]
 mod fuzz;
 mod header;
 mod holds;
@@ -42,6 +43,7 @@ mod table;
 mod tests;
 
 pub use devices::{Origin, Snapshot};
+#[cfg(feature = "fuzzing")]
 pub use fuzz::fuzz;
 pub use header::{HEADER_BYTES, Header, Unusable};
 pub use merger::Merger;

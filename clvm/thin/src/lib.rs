@@ -32,6 +32,7 @@ mod channel;
 mod commit;
 mod committer;
 mod data;
+#[cfg(feature = "fuzzing")]
 mod fuzz;
 mod layout;
 mod mapping;
@@ -46,6 +47,7 @@ mod tree;
 mod volume;
 
 pub use admin::{Ask, Failure, Io, Message, Part};
+#[cfg(feature = "fuzzing")]
 pub use fuzz::fuzz;
 pub use layout::{BLOCK_BYTES, Damage, Unusable};
 pub use mapping::{Details, Refused};

@@ -24,6 +24,7 @@ use reactor::Home;
 use serde::{Deserialize, Serialize};
 
 pub use links::Links;
+#[cfg(feature = "fuzzing")]
 pub use nbd::fuzz_nbd;
 
 /// How a device is given to the kernel.

@@ -16,6 +16,7 @@ mod change;
 mod client;
 mod device;
 mod doubts;
+#[cfg(feature = "fuzzing")]
 mod fuzz;
 mod handshake;
 mod link;
@@ -25,5 +26,6 @@ pub mod wire;
 pub use address::{Address, Server};
 pub use client::Client;
 pub use device::Device;
+#[cfg(feature = "fuzzing")]
 pub use fuzz::fuzz_server;
 pub use handshake::{Export, handshake};

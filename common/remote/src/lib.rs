@@ -15,7 +15,9 @@ mod name;
 mod table;
 
 pub use disk::{Disk, View};
-pub use name::{check, check_shared, common_name, fuzz_name, is_name, is_same};
+#[cfg(feature = "fuzzing")]
+pub use name::fuzz_name;
+pub use name::{check, check_shared, common_name, is_name, is_same};
 pub use table::{CLOSE_WAIT, OPEN_WAIT, all, close_all, find, hurry, open, wait_closed};
 
 /// The operation of the node daemon's control socket that has it keep a disk among its devices; it takes the name.

@@ -45,6 +45,7 @@ pub fn is_same(one: &str, other: &str) -> bool {
 }
 
 /// For tests/fuzz.
+#[cfg(feature = "fuzzing")]
 pub fn fuzz_name(input: &[u8]) {
     let name = String::from_utf8_lossy(input);
     assert_eq!(is_same(&name, &name), check(&name).is_ok());

@@ -52,6 +52,8 @@ pub use host::{Host, Job, Level, Told, Value, Wish};
 pub use known::{FileId, Found};
 pub use names::{Listed, Making};
 pub use node::{Atime, Error, Node, Settings};
-pub use ranges::{Holder, Range, fuzz};
+#[cfg(feature = "fuzzing")]
+pub use ranges::fuzz;
+pub use ranges::{Holder, Range};
 pub use rights::{Caller, Capability, Root};
 pub use status::{Counts, GlockView, Status};

@@ -137,6 +137,7 @@ fn decode(bytes: &[u8]) -> Option<Word> {
 }
 
 /// For the fuzzer: what another node says.
+#[cfg(feature = "fuzzing")]
 pub fn fuzz(bytes: &[u8]) {
     if let Some(Word::Has(_, files)) = decode(&[&[VERSION], bytes].concat()) {
         for (_, own) in files {

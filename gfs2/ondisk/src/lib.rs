@@ -24,6 +24,7 @@ mod dinode;
 pub mod dirents;
 mod disk;
 mod fault;
+#[cfg(feature = "fuzzing")]
 mod fuzz;
 mod geometry;
 pub mod group;
@@ -38,6 +39,7 @@ mod tests;
 pub use dinode::{Dinode, Flags, Leaf, Type, height_for};
 pub use disk::{Disk, Overlay};
 pub use fault::{Fault, Faults};
+#[cfg(feature = "fuzzing")]
 pub use fuzz::fuzz;
 pub use geometry::{BLOCK_BYTES_MAX, BLOCK_BYTES_MIN, Geometry, HEIGHT_MAX};
 pub use header::{HEADER_BYTES, Kind, MAGIC};

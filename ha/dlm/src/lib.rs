@@ -60,6 +60,7 @@
 //! [`Lockspace::handle_end`] before anything of the next one comes or goes, and the two nodes tell each other anew what they have.
 
 mod core;
+#[cfg(feature = "fuzzing")]
 mod fuzz;
 mod members;
 mod mode;
@@ -70,6 +71,7 @@ mod types;
 pub mod wire;
 
 pub use core::{IDLE_MAX, VALUE_BYTES, Value};
+#[cfg(feature = "fuzzing")]
 pub use fuzz::fuzz;
 pub use members::AHEAD_BYTES_MAX;
 pub use mode::{Flags, Mode, ValueUse};

@@ -19,6 +19,7 @@ mod device;
 mod document;
 mod driver;
 mod files;
+#[cfg(feature = "fuzzing")]
 mod fuzz;
 mod group;
 mod heuristics;
@@ -42,6 +43,7 @@ use base::{Life, Root};
 use block::Registry;
 
 pub use agents::{check_agents, describe_agent};
+#[cfg(feature = "fuzzing")]
 pub use fuzz::{fuzz_questions, fuzz_state};
 pub use group::Group;
 pub use names::find as addresses_of;

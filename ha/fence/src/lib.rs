@@ -26,6 +26,7 @@ mod api;
 mod carry;
 mod drill;
 mod fence;
+#[cfg(feature = "fuzzing")]
 mod fuzz;
 mod job;
 mod plan;
@@ -34,5 +35,6 @@ mod words;
 
 pub use api::*;
 pub use fence::Fence;
+#[cfg(feature = "fuzzing")]
 pub use fuzz::fuzz;
 pub use plan::STANDSTILL;

@@ -25,6 +25,7 @@
 
 mod api;
 mod association;
+#[cfg(feature = "fuzzing")]
 mod fuzz;
 mod incoming;
 mod links;
@@ -37,6 +38,7 @@ mod shared;
 mod wire;
 
 pub use api::*;
+#[cfg(feature = "fuzzing")]
 pub use fuzz::fuzz;
 pub use links::Links;
 pub use noise::handshake;

@@ -26,6 +26,7 @@
 mod api;
 mod change;
 mod decide;
+#[cfg(feature = "fuzzing")]
 mod fuzz;
 mod log;
 mod membership;
@@ -33,6 +34,7 @@ pub mod parts;
 mod wire;
 
 pub use api::*;
+#[cfg(feature = "fuzzing")]
 pub use fuzz::fuzz;
 pub use membership::Membership;
 pub use wire::VIEWS_FORMAT;

@@ -26,9 +26,11 @@ mod types;
 mod words;
 
 pub use arbiter::{KNOWLEDGE_FORMAT, is_knowledge};
+#[cfg(feature = "fuzzing")]
+pub use configuration::fuzz_configuration;
 pub use configuration::{
     Addresses, Ballot, Change, ConfigurationJob, File, Objection, Prepared, Record as ConfigurationRecord,
-    Version, Work, fuzz_configuration,
+    Version, Work,
 };
 pub use explain::explain;
 pub use node::Node;

@@ -40,6 +40,7 @@ pub fn crm(args: &[OsString]) -> i32 {
 
 /// What the command `line`, which begins with `pcs` or `crm`, makes of the cluster.conf `text`, and what it prints; none where it is
 /// refused or needs a machine. Every agent is there, and every file that the line names is `file`. For the fuzzer.
+#[cfg(feature = "fuzzing")]
 pub fn rehearse(line: &str, text: &str, file: &str) -> Option<(String, String)> {
     let words = words::script(line).ok()?.into_iter().next()?.1;
     let tried = Work::attempt(text, 0, &Nowhere { file }, true, &|work| run_words(work, &words));

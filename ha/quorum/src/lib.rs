@@ -15,11 +15,13 @@
 
 mod api;
 pub mod disk;
+#[cfg(feature = "fuzzing")]
 mod fuzz;
 mod last_man;
 mod quorum;
 
 pub use api::*;
+#[cfg(feature = "fuzzing")]
 pub use fuzz::fuzz;
 pub use last_man::LastMan;
 pub use quorum::{Quorum, is_whole, shorter};

@@ -27,6 +27,7 @@
 
 mod card;
 mod fault;
+#[cfg(feature = "fuzzing")]
 mod fuzz;
 mod keys;
 mod meeting;
@@ -36,6 +37,7 @@ mod tests;
 
 pub use card::Card;
 pub use fault::Fault;
+#[cfg(feature = "fuzzing")]
 pub use fuzz::fuzz;
 pub use keys::Cipher;
 pub use meeting::{Meeting, Met, Step, Terms, is_sealed};

@@ -301,6 +301,7 @@ fn called(terms: &Terms, entropy: &mut dyn Entropy, body: &[u8]) -> Result<Calle
 }
 
 /// Somebody with the key calls, and says whatever it likes.
+#[cfg(feature = "fuzzing")]
 pub(crate) fn fuzz_words(called: &Terms, caller: &Terms, entropy: &mut dyn Entropy, words: &[u8]) {
     let words = &words[..words.len().min(BODY_BYTES_MAX / 2)];
     let Some(body) = noise(caller, entropy, true).and_then(|mut noise| write(&mut noise, words)) else {

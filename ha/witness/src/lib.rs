@@ -38,10 +38,12 @@
 
 pub mod channel;
 pub mod fenced;
+#[cfg(feature = "fuzzing")]
 mod fuzz;
 pub mod holder;
 pub mod lease;
 mod messages;
 
+#[cfg(feature = "fuzzing")]
 pub use fuzz::fuzz_witness;
 pub use messages::*;

@@ -124,6 +124,7 @@ fn make(inputs: &[Input], machine: &Machine, plan: &mut Plan) {
 
 /// The files that would be made of `texts` on an empty machine, by their places, and what would be said. For the fuzzer: kinds that
 /// include other files are passed over.
+#[cfg(feature = "fuzzing")]
 pub fn rehearse(texts: &[&[u8]]) -> (Vec<(PathBuf, String)>, String) {
     let root = Root::new("/nonexistent");
     let machine = Machine { root, variables: BTreeMap::new(), is_real: false, trusts_dump: false };

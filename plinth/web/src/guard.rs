@@ -172,6 +172,7 @@ impl Cookie {
 }
 
 /// For the fuzzer: lines that are the headers Host, Origin, Cookie and Content-Type, and a body.
+#[cfg(feature = "fuzzing")]
 pub fn fuzz(input: &[u8]) {
     let (mut lines, mut headers) = (input.splitn(5, |byte| *byte == b'\n'), HeaderMap::new());
     for (name, line) in

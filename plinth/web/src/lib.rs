@@ -52,7 +52,9 @@ use serde::{Deserialize, Serialize};
 
 pub use command::{main, run};
 pub use facts::ServedTarget;
+#[cfg(feature = "fuzzing")]
 pub use guard::fuzz as fuzz_request;
+#[cfg(feature = "fuzzing")]
 pub use overview::fuzz as fuzz_report;
 
 use routes::Site;

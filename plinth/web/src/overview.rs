@@ -235,6 +235,7 @@ fn add_line(all: &mut Overview, machine: &str, line: &str) {
 }
 
 /// For the fuzzer: what another machine tells of itself, and what it asks.
+#[cfg(feature = "fuzzing")]
 pub fn fuzz(input: &[u8]) {
     drop(serde_json::from_slice::<crate::channel::Question>(input));
     let Ok(told) = serde_json::from_slice::<crate::channel::Told>(input) else { return };

@@ -19,6 +19,7 @@
 //!    nodes of the cluster.
 //! 4. All servers queue the locks of atomic writes in the one order, so that none waits for another in a circle.
 
+#[cfg(feature = "fuzzing")]
 mod fuzz;
 mod ledger;
 mod machine;
@@ -27,6 +28,7 @@ mod resume;
 mod server;
 mod wire;
 
+#[cfg(feature = "fuzzing")]
 pub use fuzz::fuzz;
 pub use ledger::{Refusal, UNITS_MAX};
 pub use machine::{Event, Machine, Output, Post, Told};

@@ -19,6 +19,7 @@ use std::collections::HashMap;
 use block::{Buf, IoError};
 
 use crate::{Ask, Io};
+#[cfg(feature = "fuzzing")]
 pub use record::fuzz;
 use record::{Entry, Name, RECORD_BYTES};
 

@@ -71,6 +71,7 @@ pub fn decode(name: Name, block: &[u8]) -> Option<Vec<Entry>> {
 }
 
 /// Any bytes as a record, also with the right name and checksum.
+#[cfg(feature = "fuzzing")]
 pub fn fuzz(bytes: &[u8]) {
     let name = Name { snapshot: 1, area: 2, number: 3 };
     drop(decode(name, bytes));

@@ -8,6 +8,7 @@
 //! The driver knows one error, EIO.
 
 mod driver;
+#[cfg(feature = "fuzzing")]
 mod fuzz;
 mod server;
 
@@ -28,6 +29,7 @@ use crate::record::Record;
 use crate::resize::Watcher;
 use crate::{AttachError, Backend, helper};
 use driver::{Driver, Setup};
+#[cfg(feature = "fuzzing")]
 pub use fuzz::fuzz_nbd;
 pub use server::Server;
 use server::Service;

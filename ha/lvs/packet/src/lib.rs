@@ -12,6 +12,7 @@ pub mod build;
 pub mod checksum;
 mod forwarder;
 mod fragments;
+#[cfg(feature = "fuzzing")]
 mod fuzz;
 mod icmp;
 mod nat;
@@ -21,6 +22,7 @@ mod tunnel;
 pub use api::{Arrival, Counts, Cx, Exit, Output, Way, Ways};
 pub use forwarder::Forwarder;
 pub use fragments::{FRAGMENT_BYTES_MAX, FRAGMENT_WAIT};
+#[cfg(feature = "fuzzing")]
 pub use fuzz::fuzz;
 pub use icmp::ERRORS_MAX;
 pub use nat::CLIENT_OPTION;

@@ -25,6 +25,7 @@
 
 mod decide;
 mod fetch;
+#[cfg(feature = "fuzzing")]
 mod fuzz;
 mod machine;
 #[cfg(test)]
@@ -40,6 +41,7 @@ use ha_conf::{ClusterConf, UpdateError};
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
+#[cfg(feature = "fuzzing")]
 pub use fuzz::fuzz_configuration;
 pub(crate) use machine::{Configuration, Output, Seen};
 pub(crate) use wire::is_ours;
