@@ -9,10 +9,6 @@ use clap::{CommandFactory, Parser, Subcommand, value_parser};
 use crate::plan::{NODES_MAX, Shape};
 use crate::{load, serve};
 
-/// Names the folder where `--dir` does not.
-const DIR_VARIABLE: &str = "PLINTH_DEMO";
-pub const DIR: &str = "plinth-demo";
-
 /// Starts an iSCSI target with a disk, or with --cluster a whole SAN, in the foreground, and says how to reach it. The commands
 /// are for a cluster that runs.
 #[derive(Debug, Parser)]
@@ -21,15 +17,11 @@ pub struct Arguments {
     /// where its files are kept; without it $PLINTH_DEMO, or plinth-demo
     #[arg(long, value_name = "DIR", global = true)]
     dir: Option<PathBuf>,
-    /// size of the target's disk, MiB
-    #[arg(long, value_name = "MIB", default_value_t = 1024, conflicts_with = "cluster")]
-    #[arg(value_parser = clap::value_parser!(u64).range(1..1 << 40))]
-    pub size: u64,
-    /// the target's port on 127.0.0.1; without it 3260, or any that is free
-    #[arg(long, conflicts_with = "cluster")]
-    pub port: Option<u16>,
+    #[command(flatten)]
+    pub target: quickstart::Options,
     /// a storage machine san1 and the nodes web1, web2 ...; 4 unless it is said. Needs root
     #[arg(long, value_name = "NODES", num_args = 0..=1, default_missing_value = "4")]
+    #[arg(conflicts_with_all = ["size", "port"])]
     #[arg(value_parser = value_parser!(u8).range(2..=i64::from(NODES_MAX)))]
     cluster: Option<u8>,
     /// starts nothing, and writes the cluster's steps as a script for real machines; without FILE to standard output
@@ -109,8 +101,7 @@ impl Arguments {
     }
 
     pub fn dir(&self) -> PathBuf {
-        let named = || std::env::var_os(DIR_VARIABLE).filter(|dir| !dir.is_empty()).map(PathBuf::from);
-        self.dir.clone().or_else(named).unwrap_or_else(|| DIR.into())
+        quickstart::directory(self.dir.clone())
     }
 
     pub fn shape(&self) -> Option<Shape> {

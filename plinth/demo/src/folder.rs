@@ -39,7 +39,7 @@ impl Folder {
     /// How the user calls the demo of this folder.
     pub fn command(&self) -> String {
         let program = std::env::args().next().unwrap_or_else(|| "plinth".into());
-        let dir = match self.dir == Path::new(crate::arguments::DIR) {
+        let dir = match self.dir == Path::new(quickstart::DIR) {
             true => String::new(),
             false => format!(" --dir {}", for_shell(&self.dir.to_string_lossy())),
         };

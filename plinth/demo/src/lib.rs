@@ -31,7 +31,6 @@ mod room;
 mod script;
 mod serve;
 mod status;
-mod target;
 mod verbs;
 
 use std::ffi::OsString;
@@ -62,7 +61,7 @@ fn run(arguments: &Arguments, words: &[OsString]) -> Result<i32> {
     let (dir, json) = (arguments.dir(), arguments.json);
     let folder = Folder::of(&dir);
     match (&arguments.verb, arguments.shape()) {
-        (None, None) => target::run(&dir, arguments.size, arguments.port)?,
+        (None, None) => quickstart::run(&dir, &arguments.target, &quickstart::own_command())?,
         (None, Some(shape)) => match &arguments.print {
             Some(file) => script::print(shape, file)?,
             None => cluster::run(&folder, shape, arguments)?,

@@ -1,16 +1,18 @@
-//! `plinth demo`: a target with a disk of its own in a folder of its own, from examples/targets.conf, with nothing to
-//! configure.
+//! The single-target demo, behind both `plinth demo` and `cargo demo`: an iSCSI target with one disk, configured from
+//! examples/targets.conf, with all of its files in one directory.
+
+#![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 
 use std::fs::{self, File};
 use std::net::{Ipv4Addr, SocketAddr, TcpListener};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::Arc;
 
 use anyhow::{Context as _, Result, bail};
 use base::Root;
 use service::Ending;
-use target_daemon::tgtd::{Daemon, Options};
+use target_daemon::tgtd::{self, Daemon};
 use tool::output::for_shell;
 
 const EXAMPLE: &str = include_str!("../../../examples/targets.conf");
@@ -20,20 +22,49 @@ const TARGET: &str = "iqn.2026-01.com.example:disk1";
 /// The port of iSCSI, where it is free.
 const PORT: u16 = 3260;
 
-/// Runs it in the foreground, with a disk of `mib`.
-pub fn run(dir: &Path, mib: u64, port: Option<u16>) -> Result<()> {
+/// Overrides [`DIR`].
+const DIR_VARIABLE: &str = "PLINTH_DEMO";
+/// The default directory of a demo.
+pub const DIR: &str = "plinth-demo";
+
+/// The target's command-line options.
+#[derive(Debug, clap::Args)]
+pub struct Options {
+    /// size of the target's disk, MiB
+    #[arg(long, value_name = "MIB", default_value_t = 1024)]
+    #[arg(value_parser = clap::value_parser!(u64).range(1..1 << 40))]
+    size: u64,
+    /// the target's port on 127.0.0.1 [default: 3260 if it is free, otherwise any free port]
+    #[arg(long)]
+    port: Option<u16>,
+}
+
+/// The demo's directory: `option` if it was given, otherwise `$PLINTH_DEMO` or [`DIR`].
+pub fn directory(option: Option<PathBuf>) -> PathBuf {
+    let from_environment = || std::env::var_os(DIR_VARIABLE).filter(|dir| !dir.is_empty()).map(PathBuf::from);
+    option.or_else(from_environment).unwrap_or_else(|| DIR.into())
+}
+
+/// The running program, quoted for a shell.
+pub fn own_command() -> String {
+    std::env::current_exe().map_or_else(|_| "plinth".into(), |path| for_shell(&path.to_string_lossy()))
+}
+
+/// Runs the target until SIGINT or SIGTERM. The running program must have the commands `tgt-admin` and `tgtadm`. `full_program` is
+/// how the user runs the complete `plinth`, for the hint about the cluster demo.
+pub fn run(dir: &Path, &Options { size, port }: &Options, full_program: &str) -> Result<()> {
     service::logging::start(false);
     fs::create_dir_all(dir).with_context(|| dir.display().to_string())?;
     let dir = dir.canonicalize().with_context(|| dir.display().to_string())?;
     let disk = dir.join("disk1.img");
-    let mib = make_disk(&disk, mib)?;
+    let mib = make_disk(&disk, size)?;
     let conf = dir.join("etc/tgt/targets.conf");
     fs::create_dir_all(dir.join("etc/tgt"))?;
     fs::write(&conf, EXAMPLE.replace(EXAMPLE_DISK, &disk.to_string_lossy()))
         .with_context(|| conf.display().to_string())?;
     let at = SocketAddr::from((Ipv4Addr::LOCALHOST, free_port(port)?));
     let ending = Ending::default();
-    let options = Options {
+    let options = tgtd::Options {
         foreground: true,
         control_port: 0,
         threads: 0,
@@ -62,7 +93,7 @@ pub fn run(dir: &Path, mib: u64, port: Option<u16>) -> Result<()> {
         daemon.stop();
         bail!("tgt-admin could not apply {} ({admin})", conf.display());
     }
-    say!("{}", welcome(at, &disk, &dir, mib));
+    tool::output::print(format_args!("{}\n", welcome(at, &disk, &dir, mib, full_program)));
     let ended = ending.wait();
     daemon.stop();
     ended
@@ -89,16 +120,15 @@ fn free_port(wanted: Option<u16>) -> Result<u16> {
     Ok(bound.local_addr()?.port())
 }
 
-fn welcome(at: SocketAddr, disk: &Path, dir: &Path, mib: u64) -> String {
+fn welcome(at: SocketAddr, disk: &Path, dir: &Path, mib: u64, full_program: &str) -> String {
     let root = format!("PLINTH_ROOT={}", for_shell(&dir.to_string_lossy()));
-    let program =
-        std::env::current_exe().map_or_else(|_| "plinth".into(), |p| for_shell(&p.to_string_lossy()));
+    let program = own_command();
     format!(
         "\nAn iSCSI target is ready.\n\n  portal   {at}\n  target   {TARGET}\n  LUN 1    {} ({mib} MiB)\n\n\
          Discover it:   iscsi-ls -s iscsi://{at}\n\
          or:            iscsiadm -m discovery -t sendtargets -p {at}\n\
          Look at it:    {root} {program} tgtadm --lld iscsi --mode target --op show\n\
-         A whole SAN:   {program} demo --cluster\n\
+         A whole SAN:   {full_program} demo --cluster\n\
          End it:        Ctrl-C\n",
         disk.display()
     )

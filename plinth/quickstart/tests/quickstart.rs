@@ -1,0 +1,46 @@
+//! The README's first command serves its disk.
+#![allow(clippy::disallowed_methods, clippy::disallowed_types)]
+
+use std::fs;
+use std::os::unix::fs::FileExt;
+
+use anyhow::{Result, ensure};
+use testkit::command::Run;
+use testkit::wait::{DEFAULT_TIMEOUT, until};
+
+const PROGRAM: &str = env!("CARGO_BIN_EXE_plinth-quickstart");
+
+#[test]
+fn serves_its_disk_and_keeps_the_data_across_restarts() -> Result<()> {
+    let scratch = tempfile::tempdir()?;
+    let dir = scratch.path().join("demo");
+    for (round, size) in ["8", "16"].into_iter().enumerate() {
+        let log = scratch.path().join(format!("log{round}"));
+        let mut demo = Run::new(PROGRAM).args(["--size", size, "--dir"]).arg(&dir).background(&log)?;
+        let portal = until(DEFAULT_TIMEOUT, "the demo's welcome text", || {
+            let output = fs::read_to_string(&log)?;
+            ensure!(demo.runs(), "the demo exited:\n{output}");
+            let complete = output.contains("Ctrl-C");
+            Ok(output
+                .lines()
+                .find_map(|line| line.strip_prefix("  portal   "))
+                .filter(|_| complete)
+                .map(str::to_owned))
+        })?;
+        std::net::TcpStream::connect(&portal)?;
+        let show = Run::new(PROGRAM).args(["tgtadm", "--mode", "target", "--op", "show"]);
+        let targets = show.env("PLINTH_ROOT", &dir).success()?.stdout;
+        assert!(targets.contains("Target 1: iqn.2026-01.com.example:disk1"), "{targets}");
+        assert!(targets.contains("Size: 8 MB"), "an existing disk keeps its size:\n{targets}");
+
+        let disk = fs::File::options().read(true).write(true).open(dir.join("disk1.img"))?;
+        let mut marker = [0];
+        disk.read_exact_at(&mut marker, 0)?;
+        assert_eq!(usize::from(marker[0]), round);
+        disk.write_all_at(&[1], 0)?;
+
+        Run::new("sh").args(["-c", &format!("kill -INT {}", demo.pid())]).success()?;
+        assert!(demo.wait(DEFAULT_TIMEOUT)?.0.success());
+    }
+    Ok(())
+}
