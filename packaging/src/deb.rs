@@ -8,7 +8,7 @@ use std::process::Command;
 use anyhow::{Context as _, Result};
 
 use crate::output;
-use crate::package::{EVENTS, Package, VERSION};
+use crate::package::{EVENTS, Package, Tree, VERSION};
 
 const SCRIPTS: &[(&str, &str)] = &[
     ("postinst", include_str!("../debian/postinst")),
@@ -16,18 +16,24 @@ const SCRIPTS: &[(&str, &str)] = &[
     ("postrm", include_str!("../debian/postrm")),
 ];
 
-/// Makes it in `out`; its file.
+/// Builds `plinth` and `plinth-dbgsym` in `out`, and returns the path of the first.
 pub fn pack(package: &Package, out: &Path) -> Result<PathBuf> {
     let architecture = output(Command::new("dpkg").arg("--print-architecture"))?;
-    let (tree, architecture) = (&package.tree.0, architecture.trim());
+    let architecture = architecture.trim();
+    let build = |name: &str, tree: &Tree| -> Result<PathBuf> {
+        let file = out.join(format!("{name}_{VERSION}-{}_{architecture}.deb", package.revision));
+        let compression = if package.is_plain { "-Znone" } else { "-Zgzip" };
+        let mut command = Command::new("dpkg-deb");
+        fs::set_permissions(tree.0.join("DEBIAN"), fs::Permissions::from_mode(0o755))?;
+        output(command.args(["--root-owner-group", compression, "--build"]).arg(&tree.0).arg(&file))?;
+        fs::remove_dir_all(tree.0.join("DEBIAN"))?;
+        Ok(file)
+    };
+    let control = package.fill(include_str!("../debian/control-dbgsym"), str::to_owned);
+    package.symbols.write("DEBIAN/control", 0o644, control.replace("@ARCHITECTURE@", architecture))?;
+    build("plinth-dbgsym", &package.symbols)?;
     add_control(package, architecture)?;
-    let file = out.join(format!("plinth_{VERSION}-{}_{architecture}.deb", package.revision));
-    let compression = if package.is_plain { "-Znone" } else { "-Zgzip" };
-    output(
-        Command::new("dpkg-deb").args(["--root-owner-group", compression, "--build"]).arg(tree).arg(&file),
-    )?;
-    fs::remove_dir_all(tree.join("DEBIAN"))?;
-    Ok(file)
+    build("plinth", &package.tree)
 }
 
 fn add_control(package: &Package, architecture: &str) -> Result<()> {
@@ -53,7 +59,7 @@ fn add_control(package: &Package, architecture: &str) -> Result<()> {
     for (name, script) in SCRIPTS {
         tree.write(&format!("DEBIAN/{name}"), 0o755, format!("#!/bin/sh\n{EVENTS}{script}"))?;
     }
-    Ok(fs::set_permissions(tree.0.join("DEBIAN"), fs::Permissions::from_mode(0o755))?)
+    Ok(())
 }
 
 /// The newest version of libc's symbols that the program names, in what `readelf --version-info` says.

@@ -12,6 +12,7 @@ mod licenses;
 mod manual;
 mod package;
 mod rpm;
+mod symbols;
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode};
@@ -29,7 +30,7 @@ enum Format {
     Rpm,
 }
 
-/// Builds a package, and prints where it is.
+/// Builds a package and prints its path. A second package with the symbols is written next to it.
 #[derive(Debug, Parser)]
 #[command(name = "cargo deb")]
 struct Arguments {
@@ -85,7 +86,8 @@ fn run(arguments: &Arguments) -> Result<Vec<PathBuf>> {
     std::fs::create_dir_all(&out).with_context(|| out.display().to_string())?;
     let work = tempfile::Builder::new().prefix("making-").tempdir_in(&out)?;
     let (tree, tools) = package::lay_out(repository, &program, work.path())?;
-    let package = Package { tree, tools, revision: arguments.revision, is_plain: arguments.plain };
+    let symbols = symbols::split(&tree.0.join("usr/bin/plinth"), &work.path().join("symbols"))?;
+    let package = Package { tree, symbols, tools, revision: arguments.revision, is_plain: arguments.plain };
     let pack = |format: &Format| match format {
         Format::Deb => deb::pack(&package, &out),
         Format::Rpm => rpm::pack(&package, work.path(), &out),
@@ -93,12 +95,28 @@ fn run(arguments: &Arguments) -> Result<Vec<PathBuf>> {
     arguments.format.iter().map(pack).collect()
 }
 
-/// Builds the program with all of it optimised; where cargo has put it.
+/// Builds the program with the release profile, and returns its path.
 fn build(repository: &Path) -> Result<PathBuf> {
     let cargo = std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into());
-    let arguments =
-        ["build", "--profile", "dist", "--package", "plinth", "--message-format", "json-render-diagnostics"];
+    let arguments = [
+        "build",
+        "--release",
+        "--locked",
+        "--package",
+        "plinth",
+        "--message-format",
+        "json-render-diagnostics",
+    ];
     let mut command = Command::new(cargo);
+    // `cargo run` sets these for this crate. ring's build script watches them, so they would cause a rebuild after `cargo build`.
+    for (name, _) in std::env::vars_os() {
+        if name
+            .to_str()
+            .is_some_and(|name| name.starts_with("CARGO_PKG_") || name.starts_with("CARGO_MANIFEST_"))
+        {
+            command.env_remove(name);
+        }
+    }
     let output =
         command.args(arguments).current_dir(repository).stderr(std::process::Stdio::inherit()).output()?;
     if !output.status.success() {

@@ -42,12 +42,15 @@ const FILES: &[(&str, &str)] = &[
     ("docs", "usr/share/doc/plinth"),
     ("README.md", "usr/share/doc/plinth/"),
     ("CHANGELOG.md", "usr/share/doc/plinth/"),
+    ("SECURITY.md", "usr/share/doc/plinth/"),
     ("LICENSE", "usr/share/doc/plinth/"),
 ];
 
 /// All that a format is made of.
 pub struct Package {
     pub tree: Tree,
+    /// The files of the separate package with the symbols.
+    pub symbols: Tree,
     /// The names that other packages may have, too.
     pub tools: Vec<String>,
     pub revision: u32,

@@ -7,9 +7,9 @@ use std::process::Command;
 use anyhow::{Context as _, Result};
 
 use crate::output;
-use crate::package::{EVENTS, Package, VERSION};
+use crate::package::{EVENTS, Package, Tree, VERSION};
 
-/// Makes it in `out`, with the folder `work` for rpmbuild; its file.
+/// Builds `plinth` and `plinth-debuginfo` in `out`, and returns the path of the first. `work` is rpmbuild's directory.
 pub fn pack(package: &Package, work: &Path, out: &Path) -> Result<PathBuf> {
     let architecture = output(Command::new("rpm").args(["--eval", "%{_arch}"]))
         .context("rpm and rpmbuild are needed (Debian's package rpm, or rpm-build)")?;
@@ -22,21 +22,27 @@ pub fn pack(package: &Package, work: &Path, out: &Path) -> Result<PathBuf> {
         .replace("@EVENTS@", &EVENTS.replace('%', "%%"))
         .replace("@NAMES@", &package.contested().collect::<Vec<_>>().join(" "))
         .replace("@FILES@", &entries.join("\n"));
-    fs::write(work.join("plinth.spec"), spec)?;
-    let name = format!("plinth-{VERSION}-{}.{}.rpm", package.revision, architecture.trim());
-    let mut rpmbuild = Command::new("rpmbuild");
-    for definition in [
-        format!("tree {}", package.tree.0.display()),
-        format!("_topdir {}", work.display()),
-        format!("_dbpath {}", work.join("database").display()),
-        format!("_rpmdir {}", out.display()),
-        format!("_rpmfilename {name}"),
-        format!("_binary_payload w{}.gzdio", if package.is_plain { 0 } else { 9 }),
-    ] {
-        rpmbuild.arg("--define").arg(definition);
-    }
-    output(rpmbuild.args(["-bb", "--quiet"]).arg(work.join("plinth.spec")))?;
-    Ok(out.join(name))
+    let build = |name: &str, spec: &str, tree: &Tree| -> Result<PathBuf> {
+        let spec_file = work.join(format!("{name}.spec"));
+        fs::write(&spec_file, spec)?;
+        let file = format!("{name}-{VERSION}-{}.{}.rpm", package.revision, architecture.trim());
+        let mut rpmbuild = Command::new("rpmbuild");
+        for definition in [
+            format!("tree {}", tree.0.display()),
+            format!("_topdir {}", work.display()),
+            format!("_dbpath {}", work.join("database").display()),
+            format!("_rpmdir {}", out.display()),
+            format!("_rpmfilename {file}"),
+            format!("_binary_payload w{}.gzdio", if package.is_plain { 0 } else { 9 }),
+        ] {
+            rpmbuild.arg("--define").arg(definition);
+        }
+        output(rpmbuild.args(["-bb", "--quiet"]).arg(spec_file))?;
+        Ok(out.join(file))
+    };
+    let symbols_spec = package.fill(include_str!("../rpm/plinth-debuginfo.spec"), str::to_owned);
+    build("plinth-debuginfo", &symbols_spec, &package.symbols)?;
+    build("plinth", &spec, &package.tree)
 }
 
 /// A line of `%files`.

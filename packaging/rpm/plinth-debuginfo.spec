@@ -1,0 +1,20 @@
+%global debug_package %{nil}
+%global __os_install_post %{nil}
+%global _build_id_links none
+
+Name: plinth-debuginfo
+Version: @VERSION@
+Release: @REVISION@
+Summary: symbols of Plinth, for backtraces and profiles
+License: Apache-2.0
+AutoReqProv: no
+Requires: plinth = @VERSION@-@REVISION@
+
+%description
+Function names for backtraces, gdb and perf.
+
+%install
+cp -al "%{tree}/." "%{buildroot}"
+
+%files
+/usr/lib/debug/.build-id/*/*.debug
