@@ -1,131 +1,115 @@
-//! `cargo test-all`: every tier of the proof, one after the other or beside others, on a machine with nothing but a toolchain
-//! and apt.
+//! `cargo test-quick`, `cargo test-integration` and `cargo test-all`: the test levels of CONTRIBUTING.md.
 //!
-//! Each tier is a command whose whole output goes to `build/logs/check/TIER.log`; what looks like a failure is shown while it
-//! runs. The last line is `N passed, N failed` (and `, N skipped` if anything was), and the exit code says the same.
+//! A level is a list of steps that run one after the other. Scheduling, timeouts and reports are cargo-nextest's job; see
+//! .config/nextest.toml.
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 
-mod execute;
-mod tally;
-mod tiers;
+mod command;
+mod needs;
+mod steps;
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::ExitCode;
-use std::thread::ScopedJoinHandle;
 use std::time::Instant;
 
-use anyhow::{Context, Result, anyhow, bail};
-use clap::Parser;
+use crate::steps::{Level, STEPS, Step};
 
-use crate::tally::Tally;
-use crate::tiers::{Place, TIERS, Tier};
+const USAGE: &str = "\
+Usage: cargo test-quick|test-integration|test-all [--list] [STEP...]
 
-/// Runs every tier of tests.
-#[derive(Parser)]
-#[command(name = "cargo test-all")]
-struct Cli {
-    /// Only these tiers
-    #[arg(long, value_delimiter = ',')]
-    tier: Vec<String>,
-    /// All but these tiers
-    #[arg(long, value_delimiter = ',')]
-    without: Vec<String>,
-    /// Only say what there is
-    #[arg(long)]
-    list: bool,
-    /// Where the logs go
-    #[arg(long, default_value = "build/logs/check")]
-    logs: PathBuf,
-}
+Runs the steps of a test level, or only the named ones.
+  --list   print the steps instead of running them";
+
+type Result<T> = std::result::Result<T, Box<dyn std::error::Error>>;
 
 fn main() -> ExitCode {
-    match run(&Cli::parse()) {
-        Ok(true) => ExitCode::SUCCESS,
-        Ok(false) => ExitCode::FAILURE,
+    let arguments: Vec<String> = std::env::args().skip(1).collect();
+    let arguments: Vec<&str> = arguments.iter().map(String::as_str).collect();
+    if arguments.iter().any(|argument| ["-h", "--help"].contains(argument)) {
+        println!("{USAGE}");
+        return ExitCode::SUCCESS;
+    }
+    let names: Vec<&str> = arguments.iter().copied().filter(|argument| *argument != "--list").collect();
+    match select(&names) {
+        Ok(steps) if names.len() < arguments.len() => {
+            steps.iter().for_each(|step| println!("{:12} {}", step.name, step.about));
+            ExitCode::SUCCESS
+        }
+        Ok(steps) => run(&steps),
         Err(error) => {
-            eprintln!("test-all: {error:#}");
-            ExitCode::FAILURE
+            eprintln!("error: {error}\n\n{USAGE}");
+            ExitCode::from(2)
         }
     }
 }
 
-fn run(cli: &Cli) -> Result<bool> {
-    if cli.list {
-        TIERS.iter().for_each(|t| println!("{:12} {}\n{:12} {}", t.name, t.about, "", t.shown()));
-        return Ok(true);
-    }
-    if !Path::new("Cargo.toml").is_file() || !Path::new("tests/check").is_dir() {
-        bail!("run this from the root of the repository");
-    }
-    let chosen = choose(cli)?;
-    std::fs::create_dir_all(&cli.logs).with_context(|| format!("cannot create {}", cli.logs.display()))?;
-    let began = Instant::now();
-    let done = std::thread::scope(|scope| -> Result<Vec<Done>> {
-        let mut tiers = Vec::new();
-        for tier in chosen {
-            println!("== {}: {}", tier.name, tier.about);
-            tiers.push(match tier.place {
-                Place::InTurn => State::Over(run_tier(tier, &cli.logs)),
-                Place::Beside { .. } => State::Running(scope.spawn(|| run_tier(tier, &cli.logs))),
-            });
-        }
-        let done = |tier| match tier {
-            State::Over(done) => Ok(done),
-            State::Running(thread) => thread.join().map_err(|_| anyhow!("a thread panicked")),
-        };
-        tiers.into_iter().map(done).collect()
-    })?;
-    println!("\n== all tiers, {:.0} s; logs in {}", began.elapsed().as_secs_f32(), cli.logs.display());
-    let (mut total, mut failures) = (Tally::default(), Vec::new());
-    for tier in done {
-        println!("{}", tier.line);
-        total += tier.tally;
-        failures.extend(tier.failures);
-    }
-    // Last, where whoever sees only the end of this looks.
-    failures.iter().for_each(|line| println!("{line}"));
-    println!("{total}");
-    Ok(total.failed == 0)
-}
-
-enum State<'a> {
-    Over(Done),
-    Running(ScopedJoinHandle<'a, Done>),
-}
-
-/// A tier that is over.
-struct Done {
-    line: String,
-    tally: Tally,
-    /// Each with the tier's name before it.
-    failures: Vec<String>,
-}
-
-/// Runs a tier and says how it went. One that cannot run has failed.
-fn run_tier(tier: &'static Tier, logs: &Path) -> Done {
-    let began = Instant::now();
-    let done = execute::tier(tier, logs).unwrap_or_else(|error| {
-        println!("   {}: {error:#}", tier.name);
-        let failures = vec![format!("{error:#}")];
-        execute::Done { tally: Tally { failed: 1, ..Tally::default() }, failures, took: began.elapsed() }
-    });
-    let word = if done.tally.failed == 0 { "ok" } else { "FAILED" };
-    let line = format!("{word:6} {:12} {:4.0} s  {}", tier.name, done.took.as_secs_f32(), done.tally);
-    println!("{line}");
-    let failures = done.failures.iter().map(|line| format!("{}: {line}", tier.name)).collect();
-    Done { line, tally: done.tally, failures }
-}
-
-fn choose(cli: &Cli) -> Result<Vec<&'static Tier>> {
-    if let Some(name) =
-        cli.tier.iter().chain(&cli.without).find(|n| !TIERS.iter().any(|t| t.name == n.as_str()))
-    {
-        let names: Vec<&str> = TIERS.iter().map(|t| t.name).collect();
-        bail!("no tier {name:?}; there are: {}", names.join(" "));
-    }
-    let wanted = |t: &&Tier| {
-        (cli.tier.is_empty() || cli.tier.iter().any(|n| n == t.name))
-            && !cli.without.iter().any(|n| n == t.name)
+/// The steps that a level's name, and optionally some step names, stand for.
+fn select(arguments: &[&str]) -> Result<Vec<&'static Step>> {
+    let (level, names) = match arguments {
+        ["quick", names @ ..] => (Level::Quick, names),
+        ["integration", names @ ..] => (Level::Integration, names),
+        ["all", names @ ..] => (Level::All, names),
+        _ => return Err("expected a level: quick, integration or all".into()),
     };
-    Ok(TIERS.iter().filter(wanted).collect())
+    let steps: Vec<&Step> = STEPS.iter().filter(|step| step.levels.contains(&level)).collect();
+    let known: Vec<&str> = steps.iter().map(|step| step.name).collect();
+    if let Some(name) = names.iter().find(|name| !known.contains(name)) {
+        return Err(format!("unknown step {name:?}: expected one of {}", known.join(", ")).into());
+    }
+    Ok(steps.into_iter().filter(|step| names.is_empty() || names.contains(&step.name)).collect())
+}
+
+/// Runs every step, also after one has failed, and prints a summary.
+fn run(steps: &[&Step]) -> ExitCode {
+    if let Err(error) = std::env::set_current_dir(Path::new(env!("CARGO_MANIFEST_DIR")).join("../..")) {
+        eprintln!("error: cannot change into the repository: {error}");
+        return ExitCode::FAILURE;
+    }
+    let (start, mut summary, mut status) = (Instant::now(), Vec::new(), ExitCode::SUCCESS);
+    for step in steps {
+        println!("== {}: {}", step.name, step.about);
+        let step_start = Instant::now();
+        let (verdict, detail) = match (step.run)() {
+            Ok(detail) => ("ok", detail),
+            Err(error) => {
+                status = ExitCode::FAILURE;
+                ("FAILED", error.to_string())
+            }
+        };
+        summary.push(format!(
+            "{verdict:6} {:12} {:5} s  {detail}",
+            step.name,
+            step_start.elapsed().as_secs()
+        ));
+    }
+    println!("\n== finished in {} s", start.elapsed().as_secs());
+    summary.iter().for_each(|line| println!("{}", line.trim_end()));
+    status
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn names(arguments: &[&str]) -> Vec<&'static str> {
+        select(arguments).unwrap().iter().map(|step| step.name).collect()
+    }
+
+    #[test]
+    fn named_steps_run_in_the_order_of_the_level() {
+        assert_eq!(names(&["quick", "lint", "format"]), ["format", "lint"]);
+    }
+
+    #[test]
+    fn the_full_level_includes_the_quick_one() {
+        let all = names(&["all"]);
+        assert!(names(&["quick"]).iter().all(|name| all.contains(name)), "{all:?}");
+    }
+
+    #[test]
+    fn unknown_levels_steps_and_options_are_rejected() {
+        for arguments in [&["fast"][..], &[], &["quick", "deny"], &["all", "--tier"]] {
+            assert!(select(arguments).is_err(), "{arguments:?}");
+        }
+    }
 }

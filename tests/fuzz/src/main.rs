@@ -24,6 +24,9 @@ struct Args {
     /// Seconds for each target
     #[arg(long, default_value_t = 60)]
     seconds: u64,
+    /// Seed of libFuzzer's mutations; 0 picks a random one
+    #[arg(long, default_value_t = 0)]
+    seed: u32,
     /// Runs one input through --target, without libFuzzer
     #[arg(long, value_name = "FILE")]
     replay: Option<PathBuf>,
@@ -74,8 +77,6 @@ fn run(args: &Args) -> Result<bool> {
         [] => TARGETS.to_vec(),
         names => names.iter().map(|name| named(name)).collect::<Result<_>>()?,
     };
-    // libFuzzer is C++.
-    interop::packages::require(&[("g++", "c++"), ("util-linux", "prlimit")])?;
     let harness = build()?;
     let (mut passed, mut failed) = (0, 0);
     if args.self_check {
@@ -90,7 +91,7 @@ fn run(args: &Args) -> Result<bool> {
     let work = || {
         let mut good = Vec::new();
         while let Some(target) = { next.lock().unwrap_or_else(PoisonError::into_inner).next() } {
-            good.push(judge(&harness, target, args.seconds)?);
+            good.push(judge(&harness, target, args.seconds, args.seed)?);
         }
         Ok::<_, anyhow::Error>(good)
     };
@@ -102,14 +103,14 @@ fn run(args: &Args) -> Result<bool> {
     for good in results.into_iter().flatten() {
         *(if good { &mut passed } else { &mut failed }) += 1;
     }
-    println!("tally: {passed} passed, {failed} failed, 0 skipped");
+    println!("{passed} targets without findings, {failed} with");
     Ok(failed == 0)
 }
 
 /// Runs `target` and prints how it went; whether nothing was found.
-fn judge(harness: &Path, target: &Target, seconds: u64) -> Result<bool> {
+fn judge(harness: &Path, target: &Target, seconds: u64, seed: u32) -> Result<bool> {
     println!("{}: {} for {seconds} s", target.name, target.about);
-    let Some((finding, log)) = fuzz_one(harness, target, seconds)? else {
+    let Some((finding, log)) = fuzz_one(harness, target, seconds, seed)? else {
         println!("{}: nothing found", target.name);
         return Ok(true);
     };
@@ -151,18 +152,33 @@ fn build() -> Result<PathBuf> {
     // Naming the host as --target keeps the flags from build scripts and procedural macros.
     let status = Command::new(cargo)
         .current_dir(repository()?)
-        .args(["build", "-q", "-p", "plinth-fuzz", "--bin", "fuzz-harness", "--features", "harness"])
+        .args([
+            "build",
+            "-q",
+            "--locked",
+            "-p",
+            "plinth-fuzz",
+            "--bin",
+            "fuzz-harness",
+            "--features",
+            "harness",
+        ])
         .args(["--profile", "fuzz", "--target", host, "--target-dir"])
         .arg(&dir)
         .env("CARGO_ENCODED_RUSTFLAGS", COVERAGE.join("\u{1f}"))
         .status()
         .context("cargo build")?;
-    ensure!(status.success(), "the harness does not build");
+    ensure!(status.success(), "cannot build the harness; libFuzzer needs a C++ compiler (Debian: g++)");
     Ok(dir.join(host).join("fuzz/fuzz-harness"))
 }
 
 /// Runs `target`; the file of what was found and libFuzzer's last words, if anything was.
-fn fuzz_one(harness: &Path, target: &Target, seconds: u64) -> Result<Option<(PathBuf, Vec<String>)>> {
+fn fuzz_one(
+    harness: &Path,
+    target: &Target,
+    seconds: u64,
+    seed: u32,
+) -> Result<Option<(PathBuf, Vec<String>)>> {
     let corpus = repository()?.join("build/fuzz/corpus").join(target.name);
     let artifacts = home().join("artifacts").join(target.name);
     for dir in [&corpus, &artifacts] {
@@ -173,6 +189,7 @@ fn fuzz_one(harness: &Path, target: &Target, seconds: u64) -> Result<Option<(Pat
     command
         .env("PLINTH_FUZZ_TARGET", target.name)
         .arg(format!("-max_total_time={seconds}"))
+        .arg(format!("-seed={seed}"))
         .arg(format!("-max_len={}", target.input_bytes_max))
         .arg(format!("-artifact_prefix={}/", artifacts.display()))
         // A hang is a finding, and so is growth.
@@ -226,7 +243,7 @@ fn files(dir: &Path) -> Result<Vec<PathBuf>> {
 /// Whether the planted bug is found: coverage and comparisons reach libFuzzer. That takes less than a second.
 fn self_check(harness: &Path) -> Result<bool> {
     let target = fuzz::targets::SELF_CHECK;
-    let found = fuzz_one(harness, &target, 60)?;
+    let found = fuzz_one(harness, &target, 60, 1)?;
     match &found {
         Some((file, _)) => fs::remove_file(file).with_context(|| format!("{}", file.display()))?,
         None => println!("FAILED {}: not found in 60 s: the harness sees no coverage", target.name),

@@ -71,3 +71,27 @@ fn names_are_distinct() {
     assert_eq!(names.len(), TARGETS.len());
     assert!(names.iter().all(|name| fuzz::target(name).is_some()));
 }
+
+mod libfuzzer {
+    use std::process::Command;
+
+    /// A coverage-guided run of every target, with a fixed seed.
+    ///
+    /// Optimizing the instrumented workspace would take several times as long as this run. It has the lowest priority because it
+    /// runs next to the end-to-end cases and uses the CPU time that they leave.
+    #[test]
+    fn short_run_finds_nothing() {
+        let mut command = Command::new("nice");
+        command.args([
+            "-n",
+            "19",
+            env!("CARGO_BIN_EXE_plinth-fuzz"),
+            "--self-check",
+            "--seed",
+            "1",
+            "--seconds",
+            "3",
+        ]);
+        assert!(command.env("CARGO_PROFILE_FUZZ_OPT_LEVEL", "0").status().unwrap().success());
+    }
+}

@@ -13,8 +13,8 @@ pub struct Source {
     /// The crate's folder.
     folder: String,
     /// The file below it.
-    path: String,
-    text: String,
+    pub path: String,
+    pub text: String,
 }
 
 impl Source {
@@ -50,9 +50,8 @@ impl Source {
 }
 
 /// All of the crate in `folder`, by path.
-pub fn sources(folder: &Path) -> Result<Vec<Source>> {
-    let root = std::env::current_dir()?;
-    let shown = folder.strip_prefix(&root).unwrap_or(folder).display().to_string();
+pub fn sources(root: &Path, folder: &Path) -> Result<Vec<Source>> {
+    let shown = folder.strip_prefix(root).unwrap_or(folder).display().to_string();
     let mut sources = Vec::new();
     for part in ["src", "tests", "benches", "examples"] {
         walk(folder, part, &shown, &mut sources)?;

@@ -93,7 +93,6 @@ pub struct Crate {
 }
 
 /// A rule that is broken.
-#[expect(missing_docs, reason = "each variant names its fields in its text")]
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Violation {
     /// The crate says no layer.

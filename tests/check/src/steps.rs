@@ -1,0 +1,166 @@
+//! The steps, and the levels that they belong to.
+//!
+//! Every Cargo command selects the whole workspace. Another selection would enable other features of shared dependencies, and Cargo
+//! would compile most crates again.
+
+use std::process::Command;
+
+use crate::Result;
+use crate::command::{command, output, run};
+use crate::needs::{self, Skip};
+
+/// The versions that are installed on a machine that has none.
+const NEXTEST_VERSION: &str = "0.9.143";
+const DENY_VERSION: &str = "0.19.0";
+/// The names of the tests that are not part of the quick level. nextest's default profile leaves out the same.
+const SUITES: [&str; 3] = ["interop::", "e2e::", "libfuzzer::"];
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Level {
+    Quick,
+    Integration,
+    All,
+}
+
+pub struct Step {
+    pub name: &'static str,
+    pub about: &'static str,
+    pub levels: &'static [Level],
+    /// Returns a remark for the summary.
+    pub run: fn() -> Result<String>,
+}
+
+const BUILD: &str = "build -q --locked --workspace --tests";
+const QUICK: &[Level] = &[Level::Quick, Level::All];
+const ALL: &[Level] = &[Level::All];
+
+pub const STEPS: &[Step] = &[
+    Step { name: "format", about: "rustfmt", levels: QUICK, run: || cargo("fmt --all --check") },
+    Step {
+        name: "lint",
+        about: "clippy on all code, with warnings as errors",
+        levels: QUICK,
+        run: || cargo("clippy -q --locked --workspace --all-targets -- -D warnings"),
+    },
+    Step {
+        name: "build",
+        about: "compile the tests",
+        levels: &[Level::Quick, Level::Integration, Level::All],
+        run: || cargo(BUILD),
+    },
+    Step {
+        name: "tests",
+        about: "layer rules, unit and property tests, simulators, one smoke test per subsystem",
+        levels: QUICK,
+        run: tests,
+    },
+    Step {
+        name: "doctests",
+        about: "examples in doc comments",
+        levels: QUICK,
+        run: || cargo("test -q --locked --workspace --doc"),
+    },
+    Step {
+        name: "suites",
+        about: "the most valuable interop and e2e cases, and a short fuzz run",
+        levels: &[Level::Integration],
+        run: || suites("integration"),
+    },
+    Step {
+        name: "suites",
+        about: "all interop and e2e cases, including those of the packages, and a short fuzz run",
+        levels: ALL,
+        run: || suites("suites"),
+    },
+    Step { name: "simulator", about: "200 fixed seeds and 100 new ones", levels: ALL, run: simulator },
+    Step { name: "packages", about: "the release build as .deb and .rpm", levels: ALL, run: packages },
+    Step { name: "deny", about: "licenses, advisories and sources of dependencies", levels: ALL, run: deny },
+    Step { name: "doc", about: "rustdoc, with warnings as errors", levels: ALL, run: doc },
+];
+
+fn cargo(arguments: &str) -> Result<String> {
+    run(&mut command(&format!("cargo {arguments}"))).map(|()| String::new())
+}
+
+fn tests() -> Result<String> {
+    let skips = needs::satisfy()?;
+    let patterns = SUITES.into_iter().chain(skips.iter().map(|skip| skip.pattern.as_str()));
+    let filter: String = patterns.map(|pattern| format!(" --skip {pattern}")).collect();
+    let result = if needs::has_cargo_command("nextest") {
+        cargo(&format!("nextest run --locked --workspace --tests --{filter}"))
+    } else {
+        println!(
+            "cargo-nextest is not installed: using cargo test, which is slower and writes no JUnit report"
+        );
+        cargo(&format!("test -q --locked --workspace --tests --no-fail-fast --{filter}"))
+    };
+    let remark = list_skipped(&skips);
+    result.and(remark)
+}
+
+/// Prints the name of each skipped test with the reason.
+fn list_skipped(skips: &[Skip]) -> Result<String> {
+    if skips.is_empty() {
+        return Ok(String::new());
+    }
+    let list = output(&mut command("cargo test -q --locked --workspace --tests -- --list --format terse"))?;
+    let skipped = skipped(&list, skips);
+    skipped.iter().for_each(|line| println!("{line}"));
+    Ok(format!("{} tests skipped, listed above; run as root to include them", skipped.len()))
+}
+
+fn skipped(list: &str, skips: &[Skip]) -> Vec<String> {
+    let names = list.lines().filter_map(|line| line.strip_suffix(": test"));
+    let quick = names.filter(|name| !SUITES.iter().any(|suite| name.contains(suite)));
+    let line = |name: &str| {
+        let skip = skips.iter().find(|skip| name.contains(&skip.pattern))?;
+        Some(format!("skipped ({}): {name}", skip.reason))
+    };
+    quick.filter_map(line).collect()
+}
+
+fn suites(profile: &str) -> Result<String> {
+    if !needs::is_root()? {
+        return Err("the interop and e2e cases create namespaces and mounts: run this as root".into());
+    }
+    needs::satisfy()?;
+    needs::install_cargo_command("nextest", NEXTEST_VERSION)?;
+    // Most cases wait for timers. .config/nextest.toml gives those that compute two of these slots.
+    let slots = 2 * std::thread::available_parallelism()?.get();
+    cargo(&format!("nextest run --locked --workspace --tests --profile {profile} --test-threads {slots}"))
+}
+
+fn simulator() -> Result<String> {
+    cargo(BUILD)?;
+    let simulator = std::env::current_exe()?.with_file_name("plinth-sim");
+    run(Command::new(&simulator).args(["--seed", "1", "--seeds", "200"]))?;
+    run(Command::new(&simulator).args(["--seeds", "100"]))?;
+    Ok(String::new())
+}
+
+fn packages() -> Result<String> {
+    needs::install(&[("rpmbuild", "rpm"), ("objcopy", "binutils")])?;
+    cargo("deb --format deb,rpm")
+}
+
+fn deny() -> Result<String> {
+    needs::install_cargo_command("deny", DENY_VERSION)?;
+    cargo("deny --locked check")
+}
+
+fn doc() -> Result<String> {
+    run(command("cargo doc -q --locked --workspace --no-deps").env("RUSTDOCFLAGS", "-D warnings"))?;
+    Ok(String::new())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn skipped_tests_are_listed_with_their_reason() {
+        let list = "a::parses: test\nb::needs_root::mounts: test\ne2e::c_needs_root: test\n\n3 tests\n";
+        let skips = [Skip { pattern: "needs_root".into(), reason: "needs root".into() }];
+        assert_eq!(skipped(list, &skips), ["skipped (needs root): b::needs_root::mounts"]);
+    }
+}

@@ -1,0 +1,98 @@
+//! Project rules that the compiler does not check: layers, import cycles, file lengths, and the layout of test programs.
+#![allow(clippy::disallowed_methods, clippy::disallowed_types)]
+
+mod imports;
+mod layers;
+mod layout;
+mod lengths;
+mod sources;
+
+use std::fmt::Display;
+
+use anyhow::{Context, Result, ensure};
+use cargo_metadata::{DependencyKind, Metadata, MetadataCommand, Package};
+
+use crate::imports::{Module, circles};
+use crate::layers::{Crate, Dependency};
+use crate::sources::Source;
+
+#[test]
+fn crates_use_only_lower_layers() -> Result<()> {
+    assert_none(&layers::check(&graph(&metadata()?)));
+    Ok(())
+}
+
+#[test]
+fn files_are_short_and_have_no_import_cycles() -> Result<()> {
+    let (metadata, mut violations) = (metadata()?, Vec::new());
+    for package in metadata.workspace_packages() {
+        let sources = sources_of(&metadata, package)?;
+        violations.extend(sources.iter().filter_map(lengths::check));
+        let modules = sources.iter().filter_map(Source::module).collect::<Result<Vec<Module>>>()?;
+        violations.extend(circles(&modules).into_iter().map(|cycle| format!("{}: {cycle}", package.name)));
+    }
+    assert_none(&violations);
+    Ok(())
+}
+
+#[test]
+fn every_test_runs_and_no_test_program_is_empty() -> Result<()> {
+    let (metadata, mut violations) = (metadata()?, Vec::new());
+    for package in metadata.workspace_packages() {
+        violations.extend(layout::check(package, &sources_of(&metadata, package)?));
+    }
+    assert_none(&violations);
+    Ok(())
+}
+
+/// The features that add test code are enabled only by crates under tests/ and by dev-dependencies.
+#[test]
+fn product_contains_no_test_code() -> Result<()> {
+    let metadata = metadata()?;
+    let product = metadata.workspace_packages().into_iter().filter(|p| p.metadata["plinth"]["layer"] != "T");
+    let mut violations = Vec::new();
+    for package in product {
+        for used in package.dependencies.iter().filter(|d| d.kind != DependencyKind::Development) {
+            let features = used.features.iter().filter(|f| ["fuzzing", "testing"].contains(&f.as_str()));
+            violations.extend(features.map(|f| format!("{} enables {}/{f}", package.name, used.name)));
+        }
+        let entry_points = sources_of(&metadata, package)?.into_iter().filter(layout::has_ungated_fuzz_code);
+        violations
+            .extend(entry_points.map(|s| format!("{}: fuzz code without the feature fuzzing", s.shown())));
+    }
+    assert_none(&violations);
+    Ok(())
+}
+
+#[track_caller]
+fn assert_none(violations: &[impl Display]) {
+    let lines: Vec<String> = violations.iter().map(ToString::to_string).collect();
+    assert!(lines.is_empty(), "\n{}", lines.join("\n"));
+}
+
+fn metadata() -> Result<Metadata> {
+    MetadataCommand::new().no_deps().exec().context("cargo metadata failed")
+}
+
+fn sources_of(metadata: &Metadata, package: &Package) -> Result<Vec<Source>> {
+    let directory = package.manifest_path.parent().context("the manifest has no directory")?;
+    let sources = sources::sources(metadata.workspace_root.as_std_path(), directory.as_std_path())?;
+    ensure!(!sources.is_empty(), "{directory}: no source files");
+    Ok(sources)
+}
+
+fn graph(metadata: &Metadata) -> Vec<Crate> {
+    let packages = metadata.workspace_packages();
+    let names: Vec<&str> = packages.iter().map(|p| p.name.as_str()).collect();
+    let dependency = |d: &cargo_metadata::Dependency| Dependency {
+        name: d.name.clone(),
+        workspace: names.contains(&d.name.as_str()),
+        dev: d.kind == DependencyKind::Development,
+    };
+    let of = |package: &&cargo_metadata::Package| Crate {
+        name: package.name.to_string(),
+        layer: package.metadata["plinth"]["layer"].as_str().map(str::to_owned),
+        dependencies: package.dependencies.iter().map(dependency).collect(),
+    };
+    packages.iter().map(of).collect()
+}
