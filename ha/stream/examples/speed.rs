@@ -1,4 +1,4 @@
-//! What a stream costs the processor: `cargo run --profile dist -p plinth-ha-stream --example speed`.
+//! What a stream costs the processor: `cargo run --release -p plinth-ha-stream --example speed`.
 #![allow(clippy::disallowed_methods, clippy::unwrap_used, reason = "a program that reads how long it ran")]
 
 use base::random::SeededRandom;

@@ -1,4 +1,4 @@
-//! `cargo test-quick`, `cargo test-integration` and `cargo test-all`: the test levels of CONTRIBUTING.md.
+//! `cargo test-quick`, `cargo test-integration` and `cargo test-all`: the test levels of CONTRIBUTING.md. Also `cargo interop` and `cargo e2e`.
 //!
 //! A level is a list of steps that run one after the other. Scheduling, timeouts and reports are cargo-nextest's job; see
 //! .config/nextest.toml.
@@ -25,6 +25,15 @@ type Result<T> = std::result::Result<T, Box<dyn std::error::Error>>;
 fn main() -> ExitCode {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
     let arguments: Vec<&str> = arguments.iter().map(String::as_str).collect();
+    if let [suite @ ("interop" | "e2e"), options @ ..] = &arguments[..] {
+        return match steps::one_suite(suite, options) {
+            Ok(()) => ExitCode::SUCCESS,
+            Err(error) => {
+                eprintln!("error: {error}");
+                ExitCode::FAILURE
+            }
+        };
+    }
     if arguments.iter().any(|argument| ["-h", "--help"].contains(argument)) {
         println!("{USAGE}");
         return ExitCode::SUCCESS;

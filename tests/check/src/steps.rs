@@ -130,6 +130,14 @@ fn suites(profile: &str) -> Result<String> {
     cargo(&format!("nextest run --locked --workspace --tests --profile {profile} --test-threads {slots}"))
 }
 
+/// Runs cases of one suite without nextest, which cannot pass options to them.
+pub fn one_suite(suite: &str, options: &[&str]) -> Result<()> {
+    // `cargo test` alone would not rebuild the program under test.
+    cargo(&format!("build --locked --workspace --bins --test {suite}"))?;
+    let test = format!("cargo test -q --locked --workspace --test {suite} -- --nocapture --test-threads 1");
+    run(command(&test).args(options))
+}
+
 fn simulator() -> Result<String> {
     cargo(BUILD)?;
     let simulator = std::env::current_exe()?.with_file_name("plinth-sim");
