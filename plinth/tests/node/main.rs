@@ -8,6 +8,7 @@ mod cluster;
 mod disks;
 mod fenced;
 mod life;
+mod names;
 mod restart;
 mod rig;
 mod split;

@@ -1,0 +1,132 @@
+//! What fence agents get, and what they say about themselves.
+
+use plinth_ha_conf::Parameters;
+use plinth_ha_conf::agent::{
+    Action, AgentAction, BadInput, Metadata, Outcome, Parameter, input, outcome, read_input,
+};
+use proptest::prelude::*;
+
+/// In the form of fence-agents 4.12.
+const METADATA: &str = r#"<?xml version="1.0" ?>
+<resource-agent name="fence_socket" shortdesc="Switches sockets" >
+<symlink name="fence_plug" shortdesc="Switches plugs"/>
+<longdesc>Switches a socket off &amp; on.</longdesc>
+<vendor-url></vendor-url>
+<parameters>
+	<parameter name="action" unique="0" required="1">
+		<getopt mixed="-o, --action=[action]" />
+		<content type="string" default="reboot"  />
+		<shortdesc lang="en">What to do</shortdesc>
+	</parameter>
+	<parameter name="ip" unique="0" required="1" obsoletes="ipaddr">
+		<content type="string"  />
+		<shortdesc lang="en">Where the switch is</shortdesc>
+	</parameter>
+	<parameter name="ipaddr" unique="0" required="1" deprecated="1">
+		<content type="string"  />
+	</parameter>
+	<parameter name="auth" unique="0" required="0">
+		<content type="select"  >
+			<option value="md5" />
+			<option value="none" />
+		</content>
+	</parameter>
+	<parameter name="port" unique="0" required="1"/>
+</parameters>
+<actions>
+	<action name="on" on_target="1" automatic="1"/>
+	<action name="off" />
+	<action name="diag" />
+</actions>
+</resource-agent>
+"#;
+
+fn parameters(all: &[(&str, &str)]) -> Parameters {
+    all.iter().map(|(name, value)| (name.to_string(), value.to_string())).collect()
+}
+
+#[test]
+fn metadata() {
+    let data = Metadata::parse(METADATA).unwrap();
+    assert_eq!((data.name.as_str(), data.long.as_str()), ("fence_socket", "Switches a socket off & on."));
+    let names: Vec<_> = data.parameters.iter().map(|p| p.name.as_str()).collect();
+    assert_eq!(names, ["action", "ip", "ipaddr", "auth", "port"]);
+    let ip = Parameter {
+        name: "ip".into(),
+        required: true,
+        kind: "string".into(),
+        short: "Where the switch is".into(),
+        obsoletes: Some("ipaddr".into()),
+        ..Parameter::default()
+    };
+    assert_eq!(data.parameters[1], ip);
+    assert_eq!((data.parameters[3].kind.as_str(), data.parameters[3].options.len()), ("select", 2));
+    assert_eq!(data.parameters[0].default.as_deref(), Some("reboot"));
+    assert_eq!(data.actions[0], AgentAction { name: "on".into(), on_target: true, automatic: true });
+
+    assert_eq!(data.missing(&Parameters::new()), ["ip", "port"]);
+    assert_eq!(data.missing(&parameters(&[("ipaddr", "10.0.0.1")])), ["port"]);
+    assert!(data.missing(&parameters(&[("ip", "10.0.0.1"), ("port", "1")])).is_empty());
+
+    let problem = Metadata::parse("<cluster/>").unwrap_err();
+    assert_eq!(problem.to_string(), "line 1, column 1: this is not about an agent: resource-agent is right");
+}
+
+#[test]
+fn what_an_agent_gets() {
+    let given = parameters(&[
+        ("agent", "fence_x"),
+        ("action", "status"),
+        ("passwd", "a=b #c"),
+        ("nodename", "other"),
+    ]);
+    let text = input(&given, Action::Off, "web1").unwrap();
+    assert_eq!(
+        text, "agent=fence_x\npasswd=a=b #c\nnodename=other\naction=off\n",
+        "a device's own name for the node counts"
+    );
+    assert_eq!(input(&Parameters::new(), Action::On, "web1").unwrap(), "nodename=web1\naction=on\n");
+    let told = |name: &str, value: &str| input(&parameters(&[(name, value)]), Action::Off, "n");
+    assert_eq!(told("port", "1\naction=on"), Err(BadInput::Value("port".into())));
+    assert_eq!(told("a b", "1"), Err(BadInput::Name("a b".into())));
+    assert_eq!(told("a", &"x".repeat(100_000)), Err(BadInput::Long));
+    assert_eq!(input(&Parameters::new(), Action::Off, "n\n"), Err(BadInput::Value("nodename".into())));
+}
+
+#[test]
+fn reading_it_as_an_agent_does() {
+    let read = read_input("# a comment\n  port=1\nport=2\nnothing\noption = on\nv=a=b\n").unwrap();
+    assert_eq!(read, parameters(&[("port", "2"), ("option", " on"), ("v", "a=b")]));
+}
+
+#[test]
+fn only_zero_is_a_success() {
+    for action in ["off", "ON", "Reboot", "status", "monitor", "list", "metadata", "validate-all"] {
+        let action: Action = action.parse().unwrap();
+        let off =
+            if matches!(action, Action::Status | Action::Monitor) { Outcome::Off } else { Outcome::Failed };
+        let ends = [Some(0), Some(1), Some(2), Some(255), None].map(|code| outcome(action, code));
+        assert_eq!(ends, [Outcome::Done, Outcome::Failed, off, Outcome::Failed, Outcome::Failed], "{action}");
+    }
+    assert!("explode".parse::<Action>().unwrap_err().to_string().contains("off, on, reboot"));
+}
+
+proptest! {
+    #[test]
+    fn an_agent_reads_what_it_was_told(given in prop::collection::btree_map("[a-z_][a-z0-9_.-]{0,8}", "[ -~äß]{0,12}", 0..8)) {
+        let mut expected = given.clone();
+        expected.remove("option");
+        expected.entry("nodename".into()).or_insert_with(|| "web1".into());
+        expected.insert("action".into(), "off".into());
+        prop_assert_eq!(read_input(&input(&given, Action::Off, "web1").unwrap()), Ok(expected));
+    }
+}
+
+#[test]
+fn what_was_made_plain_stays_as_it_is() {
+    for text in ["web, st \u{1}", "\u{1b}[31m red \u{1b}[0m", "\n a\n\n b \n", "\u{202e} x"] {
+        let once = plinth_ha_conf::agent::plain(text);
+        assert_eq!(plinth_ha_conf::agent::plain(&once), once, "{text:?}");
+    }
+    assert_eq!(plinth_ha_conf::agent::plain("web, st \u{1}"), "web, st");
+}

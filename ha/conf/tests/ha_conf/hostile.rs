@@ -1,0 +1,183 @@
+//! Files that mean harm, and files that nobody would write: no panic, no long wait, and each configuration comes back as it
+//! was written.
+
+use base::NodeId;
+use plinth_ha_conf::agent::Metadata;
+use plinth_ha_conf::{
+    BYTES_MAX, ClusterConf, ClusterNode, Heuristic, Method, MethodDevice, NewNode, PROBLEMS_MAX, Parameters,
+    Quorumd, Timers, add_node, delete_node, list_nodes, parse, write,
+};
+use proptest::prelude::*;
+
+fn first(text: &str) -> String {
+    parse(text).unwrap_err()[0].to_string()
+}
+
+#[test]
+fn entities_are_not_unfolded() {
+    let bomb = "<!DOCTYPE c [<!ENTITY a \"ha\"><!ENTITY b \"&a;&a;\">]>\n<cluster name=\"&b;\"/>";
+    let said = "line 1, column 1: a document type has no place here: take it out";
+    assert_eq!(first(bomb), said);
+    assert_eq!(Metadata::parse(bomb).unwrap_err().to_string(), said);
+    assert!(list_nodes(bomb, false).is_err());
+    assert!(first("<cluster name=\"&b;\"/>").contains("unknown entity reference 'b'"));
+}
+
+/// On a small stack: depth costs none.
+#[test]
+fn deep_nesting() {
+    let deep = |n: usize| {
+        format!(
+            "<cluster name=\"c\" config_version=\"1\"><rm>{}{}</rm></cluster>",
+            "<a>".repeat(n),
+            "</a>".repeat(n)
+        )
+    };
+    let run = move || {
+        assert_eq!(
+            first(&deep(40_000)),
+            "line 1, column 1: cluster needs clusternodes with a clusternode for each node"
+        );
+        assert_eq!(first(&deep(120_000)), "line 1, column 1: more than 100000 elements and texts");
+        assert_eq!(
+            first(&"<cluster>".repeat(50_000)),
+            "line 1, column 450001: the end comes before the last </...>"
+        );
+    };
+    std::thread::Builder::new().stack_size(256 * 1024).spawn(run).unwrap().join().unwrap();
+}
+
+#[test]
+fn more_than_anybody_needs() {
+    let wide: String = (0..100_000).map(|i| format!(" a{i}=\"\"")).collect();
+    assert_eq!(
+        first(&format!("<cluster>\n<cman{wide}/></cluster>")),
+        "line 2, column 1: more than 2048 attributes in one element"
+    );
+    let names: String = (0..17).map(|i| format!("<a xmlns:n{i}=\"u\">")).collect();
+    assert_eq!(first(&names), "line 1, column 266: more than 16 namespaces");
+    assert_eq!(
+        first(&" ".repeat(BYTES_MAX + 1)),
+        "line 1, column 1: 1048577 bytes are too many; 1048576 is the most"
+    );
+    let devices: String = (0..5000).map(|i| format!("<device name=\"{}{i}\"/>", "n".repeat(60))).collect();
+    let known: String =
+        (0..5000).map(|i| format!("<fencedevice agent=\"x\" name=\"{}{i}\"/>", "m".repeat(60))).collect();
+    let text = format!(
+        "<cluster name=\"c\" config_version=\"1\"><clusternodes><clusternode name=\"a\" nodeid=\"1\"><fence><method name=\"m\">\
+         {devices}</method></fence></clusternode></clusternodes><fencedevices>{known}</fencedevices></cluster>"
+    );
+    let problems = parse(&text).unwrap_err();
+    assert_eq!(
+        (problems.len(), problems[PROBLEMS_MAX].message.as_str()),
+        (PROBLEMS_MAX + 1, "there are more problems, which are not told")
+    );
+}
+
+fn name() -> impl Strategy<Value = String> {
+    "[a-zA-Z0-9][a-zA-Z0-9.-]{0,12}"
+}
+
+fn parameter_list() -> impl Strategy<Value = Parameters> {
+    let key = "[a-zA-Z_][a-zA-Z0-9_.-]{0,8}".prop_filter("they mean something else", |k| {
+        !["name", "action", "option", "agent", "xmlns", "xml"].contains(&k.as_str())
+    });
+    prop::collection::btree_map(key, "[ -~äß€😀]{0,12}", 0..4)
+}
+
+prop_compose! {
+    fn timers()(
+        heartbeat in any::<bool>(), keepalive in 1u32..1000, more in 1u32..1000, deadtime in 2000u32..1_000_000,
+        (token, consensus, join) in (prop::option::of(100_000u32..), prop::option::of(1u32..1000), prop::option::of(1u32..1000)),
+    ) -> Timers {
+        let token = token.filter(|t| !heartbeat && *t < i32::MAX as u32);
+        let given = |ms: u32| heartbeat.then_some(ms);
+        Timers {
+            token, consensus, join,
+            keepalive: given(keepalive), warntime: given(keepalive + more), deadtime: given(deadtime),
+            initdead: given(deadtime * 2 + more),
+        }
+    }
+}
+
+prop_compose! {
+    fn quorum_disk()(
+        (interval, tko, votes) in (1u32..3, 6u32..12, prop::option::of(0u32..20)),
+        (label, device) in ("[ -~]{0,10}x", any::<bool>()),
+        (allow_kill, reboot) in any::<(bool, bool)>(),
+        heuristics in prop::collection::vec(("[ -~]{0,20}x", 1u32..100, 1u32..100, 1u32..100), 0..10),
+    ) -> Quorumd {
+        let heuristic = |(program, score, interval, tko)| Heuristic { program, score, interval, tko };
+        let heuristics: Vec<_> = heuristics.into_iter().map(heuristic).collect();
+        let (label, device) = if device { (None, Some(label)) } else { (Some(label), None) };
+        Quorumd {
+            votes, label, device, allow_kill, reboot,
+            min_score: heuristics.first().map(|h| h.score), heuristics, ..Quorumd::timed(interval, tko)
+        }
+    }
+}
+
+prop_compose! {
+    fn cluster()(
+        (name, version) in ("[a-zA-Z&<\"' ]{0,14}x", 1u64..=i32::MAX as u64),
+        devices in prop::collection::btree_map("[ -~]{0,8}x", parameter_list(), 1..5),
+        nodes in prop::collection::btree_map(1u32..=16, (name(), prop::collection::vec(name(), 0..2)), 1..=16),
+        picks in prop::collection::vec((any::<prop::sample::Index>(), parameter_list()), 16 * 3),
+        (timers, quorumd) in (timers(), prop::option::of(quorum_disk())),
+        (lower_after_fence, wait_for_all, port) in any::<(Option<bool>, Option<bool>, Option<u16>)>(),
+        rm in prop::option::of(Just("<rm log_level='5'>\n<!-- x --><service name=\"&lt;\"/></rm>".to_owned())),
+    ) -> ClusterConf {
+        let names: Vec<&String> = devices.keys().collect();
+        let mut picks = picks.into_iter().map(|(i, parameters)| MethodDevice { name: names[i.index(names.len())].clone(), parameters });
+        let mut conf = ClusterConf { name: name.trim_start().into(), version, timers, quorumd, rm, ..ClusterConf::default() };
+        for (id, (name, others)) in nodes {
+            let mut node = ClusterNode::new(id, &format!("{name}-{id}"));
+            node.alternatives = others.iter().enumerate().map(|(i, n)| format!("{n}-{id}-{i}")).collect();
+            node.methods = vec![Method { name: "1".into(), devices: picks.by_ref().take(2).collect() }];
+            node.unfence = picks.by_ref().take(1).collect();
+            conf.nodes.push(node);
+        }
+        conf.devices = devices.into_iter().map(|(name, mut p)| { p.insert("agent".into(), "x".into()); (name, p) }).collect();
+        conf.cman.lower_after_fence = lower_after_fence;
+        conf.cman.wait_for_all = wait_for_all;
+        conf.cman.port = port.filter(|p| *p > 0);
+        conf
+    }
+}
+
+proptest! {
+    #[test]
+    fn every_configuration_comes_back(conf in cluster()) {
+        let text = write(&conf);
+        prop_assert_eq!(parse(&text), Ok(conf), "{}", text);
+    }
+
+    /// A node that comes and goes leaves no trace but the version; all else is untouched.
+    #[test]
+    fn a_node_comes_and_goes(conf in cluster()) {
+        prop_assume!(conf.version < i32::MAX as u64 - 2 && conf.node(NodeId(16)).is_none());
+        let text = write(&conf);
+        let added = add_node(&text, &NewNode { name: "new".into(), id: 16, ..NewNode::default() }).unwrap();
+        let mut expected = ClusterConf { version: conf.version + 1, ..conf.clone() };
+        expected.nodes.push(ClusterNode::new(16, "new"));
+        if conf.cman.expected_votes.is_none() {
+            prop_assert_eq!(parse(&added), Ok(expected), "{}", added);
+        }
+        let version = |v: u64| format!("config_version=\"{v}\"");
+        let gone = delete_node(&added, "new").unwrap();
+        prop_assert_eq!(gone, text.replacen(&version(conf.version), &version(conf.version + 2), 1));
+    }
+
+    /// Any part of a file taken out, doubled or changed: an answer, and each place in it is in the text.
+    #[test]
+    fn mangled_files(at in any::<prop::sample::Index>(), length in 0usize..60, with in "[<>/=\"a-z0-9&;! -]{0,6}", two in any::<bool>()) {
+        let text = if two { include_str!("data/two.conf") } else { include_str!("data/four.conf") };
+        let start = at.index(text.len());
+        let mangled = format!("{}{with}{}", &text[..start], &text[(start + length).min(text.len())..]);
+        for problem in parse(&mangled).err().into_iter().flatten() {
+            let line = mangled.split('\n').nth(problem.line as usize - 1);
+            prop_assert!(line.is_some_and(|l| problem.column as usize <= l.chars().count() + 1), "{}\n{}", problem, mangled);
+        }
+        let _ = (list_nodes(&mangled, true), add_node(&mangled, &NewNode::default()), delete_node(&mangled, "a"));
+    }
+}

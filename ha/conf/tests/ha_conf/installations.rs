@@ -1,0 +1,252 @@
+//! Files as RHCS 2 and 3 had them, written by its tools, by guides and by hand: what they say holds, and what has no effect here is
+//! no error.
+
+use plinth_ha_conf as ha_conf;
+
+use ha_conf::agent::Metadata;
+use ha_conf::{FenceDaemon, Known, Problem, Reading, Timers, check_agents, read};
+
+/// A whole file around two nodes and some more.
+fn pair(inside: &str) -> String {
+    let node = |id: u32| {
+        format!(
+            "<clusternode name=\"web{id}\" nodeid=\"{id}\" votes=\"1\"><fence><method name=\"1\"><device name=\"apc\" port=\"{id}\"/>\
+             </method></fence></clusternode>"
+        )
+    };
+    format!(
+        "<?xml version=\"1.0\"?>\n<cluster config_version=\"7\" name=\"web\">\n{inside}\n<clusternodes>{}{}</clusternodes>\n\
+         <fencedevices><fencedevice agent=\"fence_apc\" ipaddr=\"apc\" login=\"apc\" name=\"apc\" passwd=\"apc\"/></fencedevices>\n\
+         </cluster>\n",
+        node(1),
+        node(2)
+    )
+}
+
+fn told(problems: &[Problem]) -> Vec<String> {
+    problems.iter().map(|p| format!("{}: {}", p.line, p.message)).collect()
+}
+
+fn accepted(text: &str) -> Reading {
+    read(text).unwrap_or_else(|problems| panic!("{text}\n{:#?}", told(&problems)))
+}
+
+#[test]
+fn what_pcs_writes_for_two_rings() {
+    let text = r#"<cluster config_version="14" name="cname">
+  <fence_daemon/>
+  <clusternodes>
+    <clusternode name="rh1" nodeid="1">
+      <altname name="rh1-2"/>
+      <fence>
+        <method name="pcmk-method">
+          <device name="pcmk-redirect" port="rh1"/>
+        </method>
+      </fence>
+    </clusternode>
+  </clusternodes>
+  <cman broadcast="no" expected_votes="1" transport="udp">
+    <multicast addr="239.255.1.1" port="5405" ttl="2"/>
+    <altmulticast addr="239.255.2.1" port="5409"/>
+  </cman>
+  <fencedevices>
+    <fencedevice agent="fence_pcmk" name="pcmk-redirect"/>
+  </fencedevices>
+  <rm>
+    <failoverdomains/>
+    <resources/>
+  </rm>
+  <totem rrp_mode="passive" clear_node_high_bit="yes"/>
+</cluster>"#;
+    let reading = accepted(text);
+    assert_eq!(reading.conf.nodes[0].alternatives, ["rh1-2"]);
+    assert_eq!(reading.conf.multicast_address(), "239.255.1.1");
+    let unicast = "messages go to each node by itself";
+    assert_eq!(
+        told(&reading.notes),
+        [
+            format!("13: broadcast has no effect: {unicast}"),
+            format!("13: transport has no effect: {unicast}"),
+            "14: port has no effect: all messages use the port of cman".into(),
+            format!("14: ttl has no effect: {unicast}"),
+            format!("15: altmulticast has no effect: {unicast}"),
+            "24: rrp_mode has no effect: all addresses of a node are used, and one that fails is left by itself".into(),
+            "24: clear_node_high_bit has no effect: there is no ring that it could tune".into(),
+        ]
+    );
+}
+
+/// RHCS looked for each setting in all sections of a name.
+#[test]
+fn sections_in_parts() {
+    let inside = "<totem token=\"45000\"/><totem consensus=\"4800\"/>\n<fence_daemon post_fail_delay=\"0\" post_join_delay=\"3\"/> \
+                  <fence_daemon clean_start=\"1\"/>\n<cman port=\"6809\"/><cman two_node=\"1\" expected_votes=\"1\"/>";
+    let conf = accepted(&pair(inside)).conf;
+    let daemon = FenceDaemon { post_join_delay: 3, clean_start: true, ..FenceDaemon::default() };
+    assert_eq!(conf.fence_daemon, daemon);
+    assert_eq!(conf.timers, Timers { token: Some(45_000), consensus: Some(4800), ..Timers::default() });
+    assert_eq!((conf.cman.port, conf.cman.two_node), (Some(6809), true));
+    let twice = read(&pair("<totem token=\"45000\"/>\n<totem token=\"5000\"/>")).unwrap_err();
+    assert_eq!(told(&twice), ["4: a second token: another totem says it already"]);
+}
+
+#[test]
+fn sections_without_effect_may_hold_anything() {
+    let inside = r#"<logging to_stderr="yes"><logger ident="CPG" debug="on" tags="enter|leave"/>of RHEL 5</logging>
+<dlm plock_ownership="1" plock_rate_limit="0" new_setting="1"><lockspace name="x"><master name="web1"/></lockspace></dlm>
+<gfs_controld plock_rate_limit="0" enable_plock="1"/><group groupd_compat="0"/><clvmd interface="cman"/>
+<fence_xvmd multicast_interface="eth0" family="ipv4"/><uidgid uid="0" gid="0"/>"#;
+    let reading = accepted(&pair(inside));
+    assert_eq!(reading.notes.len(), 7, "{:?}", told(&reading.notes));
+    assert_eq!(
+        told(&reading.notes)[0],
+        "3: logging has no effect: the node daemon has one log for everything"
+    );
+    let meant = read(&pair("<totem tokn=\"5000\"/>")).unwrap_err();
+    assert_eq!(told(&meant), ["3: totem has no \"tokn\"; is it token?"]);
+}
+
+/// The quorum disk of Red Hat's guides, and what qdiskd makes of the rest.
+#[test]
+fn quorum_disks() {
+    let reading = accepted(&pair(
+        "<cman expected_votes=\"3\" quorum_dev_poll=\"21000\"/><totem token=\"21000\"/>\n\
+         <quorumd device=\"\" interval=\"1\" label=\"myQDisk\" min_score=\"1\" master_wins=\"1\" tko=\"10\" votes=\"1\">\n\
+         <heuristic program=\"ping -c1 -w1 192.168.2.1\" score=\"1\"/></quorumd>",
+    ));
+    let disk = reading.conf.quorumd.as_ref().unwrap();
+    assert!(!disk.master_wins && disk.device.is_none() && disk.score_needed() == 1);
+    // As many tries as the disk itself has for a node that does not write.
+    assert_eq!((disk.heuristics[0].interval, disk.heuristics[0].tko), (2, 4));
+    let notes = told(&reading.notes).join("\n");
+    assert!(
+        notes.contains("device has no effect: it is empty") && notes.contains("master_wins has no effect"),
+        "{notes}"
+    );
+
+    let reading = accepted(&pair(
+        "<cman expected_votes=\"2\"/><quorumd label=\"q\" min_score=\"1\" tko=\"9\" master_wait=\"2\"/>",
+    ));
+    let disk = reading.conf.quorumd.as_ref().unwrap();
+    assert_eq!((disk.master_wait, disk.score_needed(), reading.conf.all_votes()), (4, 1, 3));
+    assert_eq!(
+        told(&reading.notes),
+        [
+            "3: expected_votes has no effect: it is 2, and the nodes and quorumd have 3, which are expected; with fewer, two sides \
+             could go on at a time",
+            "3: master_wait is 2, and the least is 4, which holds",
+        ]
+    );
+}
+
+#[test]
+fn devices_that_never_fence_are_told() {
+    let warnings = |from: &str, to: &str| told(&accepted(&pair("").replace(from, to)).warnings);
+    assert_eq!(warnings("", ""), [""; 0]);
+    let by_hand = "4: no device fences web1, web2: when such a node is lost, the cluster waits until a person says that it is off \
+                   (fence_ack_manual)";
+    assert_eq!(warnings("fence_apc", "fence_manual"), [by_hand]);
+    let empty = pair("")
+        .replace("<device name=\"apc\" port=\"1\"/>", "")
+        .replace("<device name=\"apc\" port=\"2\"/>", "");
+    let never = "4: a method without a device never fences";
+    assert_eq!(told(&accepted(&empty).warnings), [by_hand, never, never]);
+    for (from, to, why) in [
+        ("port=\"1\"", "port=\"1\" action=\"Reboot\"", None),
+        ("port=\"1\"", "port=\"1\" option=\"DISABLE\"", None),
+        ("fence_apc", "/usr/local/sbin/fence_of_us", None),
+        (
+            "port=\"1\"",
+            "port=\"1\" action=\"poweroff\"",
+            Some("action \"poweroff\" of apc: off, on or reboot it is"),
+        ),
+        ("port=\"1\"", "port=\"1\" delay=\"soon\"", Some("delay \"soon\" of apc: seconds")),
+        (
+            "fence_apc",
+            "../fence_apc",
+            Some("agent \"../fence_apc\": a name such as fence_apc, or a whole path is right"),
+        ),
+        (
+            "fence_apc",
+            "fence_apc -v",
+            Some("agent \"fence_apc -v\": a name such as fence_apc, or a whole path is right"),
+        ),
+        ("login=", "action=\"reboot\" login=", None),
+    ] {
+        let said = warnings(from, to);
+        let right = why.map(|why| format!("4: this never fences: {why}"));
+        assert_eq!(said.first(), right.as_ref(), "{to}");
+    }
+    let lun = pair("").replace("fence_apc", "/sbin/fence_scsi");
+    assert!(told(&accepted(&lun).warnings)[0].contains("web1 is fenced by fence_scsi, and has no <unfence>"));
+    let keyed = |method: &str, registered: &str| {
+        let unfence = format!("</fence><unfence><device name=\"apc\" {registered} action=\"on\"/></unfence>");
+        let text = lun.replace("</fence>", &unfence).replace("port=\"1\"", method);
+        told(&accepted(&text).warnings)
+    };
+    assert_eq!(keyed("key=\"5\"", "key=\"5\"").len(), 1, "the other node registers 5, and is fenced by none");
+    let other = "web1 is fenced by another key of apc than <unfence> registers";
+    assert!(keyed("key=\"5\"", "")[0].contains(other));
+    let shared = lun.replace("fence_scsi\"", "fence_scsi\" key=\"abc\"");
+    assert!(told(&accepted(&shared).warnings)[0].contains("the key of apc would be that of every node"));
+    let stays = |name: &str, agent: &str| {
+        format!(
+            "4: {name} is fenced by {agent}, and has no <unfence> with that device: once it was fenced, it stays cut off"
+        )
+    };
+    let port = pair("").replace("fence_apc", "fence_ifmib");
+    assert_eq!(told(&accepted(&port).warnings), ["web1", "web2"].map(|name| stays(name, "fence_ifmib")));
+    // Others say it themselves.
+    let says = |actions: &str| {
+        let text = format!("<resource-agent name=\"x\"><actions>{actions}</actions></resource-agent>");
+        let said = check_agents(&pair(""), |_| Known::Told(Metadata::parse(&text).unwrap()));
+        told(&said).into_iter().filter(|line| line.contains("unfence")).collect::<Vec<_>>()
+    };
+    let (off, on, reboot) = ("<action name=\"off\"/>", "<action name=\"on\"/>", "<action name=\"reboot\"/>");
+    assert_eq!(says(&format!("{off}{on}")), ["web1", "web2"].map(|name| stays(name, "fence_apc")));
+    assert_eq!(says(&format!("{off}{on}{reboot}")), [""; 0]);
+    assert_eq!(says(off), [""; 0], "fence_kdump");
+    let let_in =
+        pair("").replace("</fence>", "</fence><unfence><device name=\"apc\" action=\"on\"/></unfence>");
+    assert_eq!(told(&accepted(&let_in.replace("fence_apc", "fence_ifmib")).warnings), [""; 0]);
+    let reboot = told(&accepted(&lun.replace("login=", "action=\"reboot\" login=")).warnings);
+    assert!(reboot[1].ends_with("apc cuts off from storage and has no reboot: use off"), "{reboot:?}");
+}
+
+/// As today's fence_ilo prints it, in part.
+const ILO: &str = r#"<?xml version="1.0" ?>
+<resource-agent name="fence_ilo" shortdesc="Fence agent for HP iLO" >
+<parameters>
+	<parameter name="action" unique="0" required="1"><content type="string" default="reboot"  /></parameter>
+	<parameter name="ip" unique="0" required="1" obsoletes="ipaddr"><content type="string"  /></parameter>
+	<parameter name="ipaddr" unique="0" required="1" deprecated="1"><content type="string"  /></parameter>
+	<parameter name="ssl_secure" unique="0" required="0"><content type="boolean"  /></parameter>
+</parameters>
+</resource-agent>"#;
+
+#[test]
+fn agents_are_asked_what_they_know() {
+    let text = pair("")
+        .replace("ipaddr=\"apc\" login=", "ssl-secure=\"1\" hostname=\"ilo2\" timeout=\"90\" verbos=")
+        .replace(" port=\"2\"", "");
+    let said = check_agents(&text, |_| Known::Told(Metadata::parse(ILO).unwrap()));
+    assert_eq!(
+        told(&said),
+        [
+            "4: fence_apc needs ip for web1",
+            "4: fence_apc does not know \"port\"",
+            "4: fence_apc needs ip for web2",
+            "5: fence_apc does not know \"hostname\"; today it is ipaddr",
+            "5: fence_apc does not know \"verbos\"",
+            "5: fence_apc does not know \"passwd\"",
+        ]
+    );
+    assert_eq!(check_agents(&text, |_| Known::Silent), []);
+    let said =
+        check_agents(&text, |parameters| Known::Missing(format!("there is no {}", parameters["agent"])));
+    assert_eq!(told(&said), ["5: this device never fences: there is no fence_apc"]);
+    let storage = pair("").replace("fence_apc", "fence_plinth").replace("ipaddr=", "host=");
+    let said =
+        check_agents(&storage, |p| Metadata::of_built_in(&p["agent"]).map_or(Known::Silent, Known::Told));
+    assert!(told(&said).contains(&"4: fence_plinth needs ipaddr for web1".to_owned()), "{said:?}");
+}

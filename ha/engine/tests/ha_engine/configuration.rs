@@ -1,0 +1,121 @@
+//! Three nodes with real sockets and files, in one process, whose cluster.conf changes while they run.
+
+use std::net::UdpSocket;
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+use base::Root;
+use ha_node::api::{Cluster, Standing};
+use ha_node::{Change, Objection};
+use plinth_ha_engine::{CONFIGURATION, Engine, KEY, NAME, Surroundings};
+
+const LIMIT: Duration = Duration::from_secs(60);
+
+fn text(port: u16, version: u64, nodes: u32, more: &str) -> String {
+    let node = |n| format!("<clusternode name=\"127.0.0.{n}\" nodeid=\"{n}\" votes=\"1\"/>");
+    let nodes: String = (1..=nodes).map(node).collect();
+    format!(
+        "<?xml version=\"1.0\"?><cluster name=\"mycluster\" config_version=\"{version}\"><cman port=\"{port}\"/><totem token=\"500\"/>{more}\
+         <clusternodes>{nodes}</clusternodes></cluster>"
+    )
+}
+
+fn prepare(dir: &Path, port: u16, id: u32) -> Root {
+    let root = Root::new(dir.join(format!("n{id}")));
+    std::fs::create_dir_all(root.join("/etc/cluster")).unwrap();
+    std::fs::write(root.join(CONFIGURATION), text(port, 1, 3, "")).unwrap();
+    std::fs::write(root.join(KEY), [9; 32]).unwrap();
+    std::fs::write(root.join(NAME), format!("127.0.0.{id}\n")).unwrap();
+    root
+}
+
+fn start(root: &Root) -> Engine {
+    Engine::start(root, Surroundings::default()).unwrap()
+}
+
+/// Waits until all of them see so many members, and have quorum.
+fn members(engines: &[&Engine], count: usize) {
+    let until = Instant::now() + LIMIT;
+    let here = |c: &Cluster| -> Vec<bool> {
+        c.nodes.iter().filter(|n| n.standing == Standing::Member).map(|n| n.usable).collect()
+    };
+    loop {
+        let ask = |e: &&Engine| e.ask(LIMIT, |node, report, _| report.cluster(node)).unwrap();
+        let all: Vec<Cluster> = engines.iter().map(ask).collect();
+        if all.iter().all(|c| c.quorum.quorate && here(c) == vec![true; count]) {
+            return;
+        }
+        assert!(Instant::now() < until, "not {count} members: {all:#?}");
+        std::thread::sleep(Duration::from_millis(20));
+    }
+}
+
+fn configure(engine: &Engine, text: String) -> Result<Change, Objection> {
+    engine.configure(LIMIT, |_| Ok(text)).unwrap()
+}
+
+/// Waits until the node goes by that text, and has it in its file.
+fn goes_by(engine: &Engine, root: &Root, text: &str) {
+    let until = Instant::now() + LIMIT;
+    loop {
+        let now = engine.ask(LIMIT, |node, _, _| node.text().to_owned()).unwrap();
+        if now == text {
+            assert_eq!(std::fs::read_to_string(root.join(CONFIGURATION)).unwrap(), text);
+            return;
+        }
+        assert!(Instant::now() < until, "{now}");
+        std::thread::sleep(Duration::from_millis(20));
+    }
+}
+
+#[test]
+fn all_nodes_take_another_configuration_or_none() {
+    let dir = tempfile::tempdir().unwrap();
+    let port = UdpSocket::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
+    let roots = [1, 2, 3].map(|id| prepare(dir.path(), port, id));
+    let [one, two, three] = [0, 1, 2].map(|n| start(&roots[n]));
+    members(&[&one, &two, &three], 3);
+
+    let second = text(port, 2, 3, "<totem consensus=\"400\"/>");
+    let change = configure(&one, second.clone()).unwrap();
+    assert_eq!((change.from, change.to, change.later.len()), (1, 2, 1), "{change:?}");
+    for (engine, root) in [&one, &two, &three].into_iter().zip(&roots) {
+        goes_by(engine, root, &second);
+        let old = std::fs::read_to_string(root.join("/etc/cluster/cluster.conf.old")).unwrap();
+        assert_eq!(old, text(port, 1, 3, ""));
+    }
+    for (text, kind, words) in [
+        (second.clone(), "not_newer", "Current config_version :: 2"),
+        (text(port, 3, 2, ""), "refused", "127.0.0.3, which is a member"),
+        (text(port + 1, 3, 3, ""), "refused", "another address or port"),
+        (second.replace("mycluster", "other"), "other_cluster", "<other>"),
+        ("<cluster/>".into(), "invalid", "line 1"),
+    ] {
+        let why = configure(&two, text).unwrap_err();
+        assert!(why.kind() == kind && why.to_string().contains(words), "{why:?}");
+    }
+
+    // One is away, and meanwhile a node comes that it does not know.
+    three.leave(LIMIT).unwrap();
+    members(&[&one, &two], 2);
+    let third = text(port, 3, 4, "");
+    assert_eq!(configure(&two, third.clone()).unwrap().to, 3);
+    goes_by(&one, &roots[0], &third);
+    let fourth = prepare(dir.path(), port, 4);
+    std::fs::write(fourth.join(CONFIGURATION), &third).unwrap();
+    let four = start(&fourth);
+    members(&[&one, &two, &four], 3);
+    let three = start(&roots[2]);
+    members(&[&one, &two, &three, &four], 4);
+    goes_by(&three, &roots[2], &third);
+
+    // Who left may be deleted.
+    four.leave(LIMIT).unwrap();
+    members(&[&one, &two, &three], 3);
+    let last = text(port, 4, 3, "");
+    assert_eq!(configure(&three, last.clone()).unwrap().from, 3);
+    goes_by(&two, &roots[1], &last);
+    for engine in [one, two, three] {
+        engine.leave(LIMIT).unwrap();
+    }
+}

@@ -1,0 +1,283 @@
+//! Three nodes with real sockets and files, in one process: they come together, one leaves and comes back in another life.
+
+use std::collections::BTreeMap;
+use std::fs::File;
+use std::net::{SocketAddr, UdpSocket};
+use std::os::unix::fs::FileExt;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use base::{Life, NodeId, Root};
+use ha_conf::qdisk::{Header, Layout, State, Status};
+use ha_link::ClusterKey;
+use ha_node::api::{Cluster, Standing};
+use ha_node::group::{JoinError, News};
+use ha_node::{Run, Verb};
+use plinth_ha_engine::witness::{Admission, Server};
+use plinth_ha_engine::{CONFIGURATION, Engine, Group, KEY, NAME, Surroundings};
+
+const LIMIT: Duration = Duration::from_secs(60);
+
+fn prepare(dir: &Path, port: u16, id: u32) -> Root {
+    configure(dir, port, id, 3, "")
+}
+
+fn configure(dir: &Path, port: u16, id: u32, nodes: u32, more: &str) -> Root {
+    let root = Root::new(dir.join(format!("n{id}")));
+    let nodes: String = (1..=nodes)
+        .map(|n| format!("<clusternode name=\"127.0.0.{n}\" nodeid=\"{n}\" votes=\"1\"/>"))
+        .collect();
+    let conf = format!(
+        "<?xml version=\"1.0\"?><cluster name=\"mycluster\" config_version=\"1\"><cman port=\"{port}\"/><totem token=\"500\"/>{more}\
+         <clusternodes>{nodes}</clusternodes></cluster>"
+    );
+    std::fs::create_dir_all(root.join("/etc/cluster")).unwrap();
+    std::fs::write(root.join(CONFIGURATION), conf).unwrap();
+    std::fs::write(root.join(KEY), [9; 32]).unwrap();
+    std::fs::write(root.join(NAME), format!("127.0.0.{id}\n")).unwrap();
+    root
+}
+
+fn start(root: &Root) -> Engine {
+    Engine::start(root, Surroundings::default()).unwrap()
+}
+
+fn status(engine: &Engine) -> Cluster {
+    engine.ask(LIMIT, |node, report, _| report.cluster(node)).unwrap()
+}
+
+/// Waits until all of them are as they should be.
+fn wait(engines: &[&Engine], fits: impl Fn(&Cluster) -> bool) {
+    let until = Instant::now() + LIMIT;
+    loop {
+        let all: Vec<Cluster> = engines.iter().map(|e| status(e)).collect();
+        if all.iter().all(&fits) {
+            return;
+        }
+        assert!(Instant::now() < until, "{all:#?}");
+        std::thread::sleep(Duration::from_millis(20));
+    }
+}
+
+/// Waits until all of them see so many members, and have quorum.
+fn members(engines: &[&Engine], count: usize) {
+    let here = |c: &Cluster| -> Vec<bool> {
+        c.nodes.iter().filter(|n| n.standing == Standing::Member).map(|n| n.usable).collect()
+    };
+    wait(engines, |c| c.quorum.quorate && here(c) == vec![true; count]);
+}
+
+#[test]
+fn three_nodes_come_together_and_one_leaves_and_returns() {
+    let dir = tempfile::tempdir().unwrap();
+    let port = UdpSocket::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
+    let roots = [1, 2, 3].map(|id| prepare(dir.path(), port, id));
+    let [one, two, three] = [0, 1, 2].map(|n| start(&roots[n]));
+    members(&[&one, &two, &three], 3);
+    let second = start(&roots[0]);
+    let why = second.ask(LIMIT, |_, _, _| ()).unwrap_err().to_string();
+    assert!(why.contains("another node") && second.problems() == [why.clone()], "{why}");
+    second.leave(LIMIT).unwrap();
+
+    let life = |engine: &Engine| {
+        engine.ask(LIMIT, |node, _, _| node.view().unwrap().member(node.me()).unwrap().incarnation.0).unwrap()
+    };
+    let first = life(&three);
+    three.leave(LIMIT).unwrap();
+    assert!(!three.is_running() && three.ask(LIMIT, |_, _, _| ()).is_err());
+    members(&[&one, &two], 2);
+    let domain = one.ask(LIMIT, |node, report, cx| report.fencing(cx, node)).unwrap();
+    assert!(
+        domain.victims.is_empty() && domain.history.is_empty(),
+        "nobody fences who left cleanly: {domain:?}"
+    );
+
+    let three = start(&roots[2]);
+    members(&[&one, &two, &three], 3);
+    assert_eq!(life(&three), first + 1);
+    for engine in [one, two, three] {
+        engine.leave(LIMIT).unwrap();
+    }
+}
+
+#[test]
+fn members_of_a_group_hear_the_same_and_one_leaves() {
+    let dir = tempfile::tempdir().unwrap();
+    let port = UdpSocket::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
+    let engines = [1, 2].map(|id| start(&configure(dir.path(), port, id, 2, "")));
+    members(&engines.each_ref(), 2);
+    let groups = engines.each_ref().map(|e| e.join("g", LIMIT).unwrap().unwrap());
+    let again = engines[0].join("g", LIMIT).unwrap().map(|_| ());
+    assert_eq!(again, Err(JoinError::Joined("g".into())));
+    let hear = |group: &Group, fits: &dyn Fn(&News) -> bool| {
+        let until = Instant::now() + LIMIT;
+        while !group.next(LIMIT).is_some_and(|news| fits(&news)) {
+            assert!(Instant::now() < until);
+        }
+    };
+    let both = |news: &News| matches!(news, News::Members(m) if m.all.len() == 2);
+    groups.iter().for_each(|group| hear(group, &both));
+    let until = Instant::now() + LIMIT;
+    while !groups.iter().all(Group::may_act) {
+        assert!(Instant::now() < until);
+        std::thread::sleep(Duration::from_millis(1));
+    }
+    groups[0].send(b"hello", LIMIT).unwrap();
+    let hello =
+        |news: &News| matches!(news, News::Message { from: NodeId(1), bytes } if **bytes == *b"hello");
+    groups.iter().for_each(|group| hear(group, &hello));
+    let [one, two] = groups;
+    drop(one);
+    hear(&two, &|news| matches!(news, News::Harmless(life) if life.node == NodeId(1)));
+    let [first, second] = engines;
+    let leaves = std::thread::spawn(move || second.leave(LIMIT));
+    hear(&two, &|news| matches!(news, News::Ended { .. }));
+    assert!(two.may_act() && two.send(b"the last word", LIMIT).is_ok(), "it has to give up what it holds");
+    std::thread::sleep(Duration::from_millis(100));
+    assert!(!leaves.is_finished(), "it may still have to give something up");
+    drop(two);
+    leaves.join().unwrap().unwrap();
+    first.leave(LIMIT).unwrap();
+}
+
+/// A machine without storage.
+struct Nothing;
+
+impl Admission for Nothing {
+    fn close(&self, _: &Life, _: &[String], _: Duration) -> Result<(), String> {
+        Err("there is nothing to close".into())
+    }
+    fn open(&self, _: &Life) -> Result<(), String> {
+        Ok(())
+    }
+    fn is_closed(&self, _: &Life) -> Option<String> {
+        None
+    }
+    fn check(&self) -> Result<(), String> {
+        Err("there is nothing to close".into())
+    }
+}
+
+#[test]
+fn of_two_nodes_with_a_witness_each_can_be_the_last_one() {
+    let dir = tempfile::tempdir().unwrap();
+    let witness = |address: SocketAddr| {
+        let keys = BTreeMap::from([("mycluster".to_owned(), ClusterKey([9; 32]))]);
+        Server::start(address, keys, Arc::new(Nothing), dir.path().join("witness")).unwrap()
+    };
+    let server = witness("127.0.0.9:0".parse().unwrap());
+    let address = server.address();
+    let port = UdpSocket::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
+    let quorumd = format!("<quorumd witness=\"{address}\"/>");
+    let roots = [1, 2].map(|id| configure(dir.path(), port, id, 2, &quorumd));
+    let [one, two] = [0, 1].map(|n| start(&roots[n]));
+    let votes = |total| move |c: &Cluster| c.quorum.quorate && c.quorum.total == total;
+    wait(&[&one, &two], votes(3));
+    let holder = server.status().clusters["mycluster"];
+
+    let (first, second) = if holder == Some(NodeId(1)) { (one, two) } else { (two, one) };
+    first.leave(LIMIT).unwrap();
+    wait(&[&second], votes(2));
+    let other = server.status().clusters["mycluster"];
+    assert!(other.is_some() && other != holder, "{other:?}");
+    let disk = status(&second).disk.unwrap();
+    assert!(disk.online && disk.state == "this node has its vote", "{disk:?}");
+
+    // Its lease outlives the restart.
+    drop(server);
+    let server = witness(address);
+    wait(&[&second], |c| {
+        assert!(c.quorum.quorate, "{c:#?}");
+        server.status().clusters["mycluster"] == other
+    });
+    second.leave(LIMIT).unwrap();
+}
+
+/// What `mkqdisk -c` writes.
+fn make_quorum_disk(path: &Path, label: &str) {
+    let layout = Layout::new(512).unwrap();
+    let file = File::create(path).unwrap();
+    file.set_len(1 << 20).unwrap();
+    let header = Header { label: label.into(), host: "web1".into(), created_s: 7, sector: Some(512) };
+    file.write_all_at(&header.encode(layout), layout.header()).unwrap();
+    for node in (1..=16).map(NodeId) {
+        file.write_all_at(&Status::unused(node, 7).encode(layout), layout.slot(node).unwrap()).unwrap();
+    }
+}
+
+/// Two nodes and a disk that their machines show as sdb: the last one is quorate, and it is so by the disk.
+#[test]
+fn a_quorum_disk_votes_for_its_master() {
+    let dir = tempfile::tempdir().unwrap();
+    let disk = dir.path().join("disk");
+    make_quorum_disk(&disk, "mycluster-qdisk");
+    let port = UdpSocket::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
+    let quorumd = "<quorumd label=\"mycluster-qdisk\" votes=\"1\" interval=\"1\" tko=\"3\" min_score=\"2\">\
+                   <heuristic program=\"true\" score=\"2\"/><heuristic program=\"false\"/></quorumd>";
+    let roots = [1, 2].map(|id| configure(dir.path(), port, id, 2, quorumd));
+    for root in &roots {
+        std::fs::create_dir_all(root.join("/sys/class/block/sdb")).unwrap();
+        std::fs::create_dir_all(root.join("/dev")).unwrap();
+        std::os::unix::fs::symlink(&disk, root.join("/dev/sdb")).unwrap();
+    }
+    let [one, two] = [0, 1].map(|n| start(&roots[n]));
+    let until = |what: &str, engine: &Engine, f: &dyn Fn(&Cluster) -> bool| {
+        let end = Instant::now() + LIMIT;
+        while !f(&status(engine)) {
+            assert!(Instant::now() < end, "not {what}: {:#?}", status(engine));
+            std::thread::sleep(Duration::from_millis(20));
+        }
+    };
+    for engine in [&one, &two] {
+        until("three votes", engine, &|c| c.quorum.total == 3 && c.quorum.device == Some(1));
+        until("node 1 as master", engine, &|c| c.disk.as_ref().unwrap().master == Some(NodeId(1)));
+    }
+    let shown = status(&two).disk.unwrap();
+    assert!(shown.online && shown.device.ends_with("/dev/sdb"), "{shown:?}");
+    assert_eq!(shown.state, "node 1 is the master: its side has the votes; score 2/3, 2 is needed");
+
+    one.leave(LIMIT).unwrap();
+    until("quorate by the disk", &two, &|c| {
+        let q = &c.quorum;
+        q.quorate && (q.total, q.quorum, q.device) == (2, 2, Some(1))
+    });
+    assert_eq!(status(&two).disk.unwrap().master, Some(NodeId(2)));
+
+    // Nobody writes any more, and it says so.
+    two.leave(LIMIT).unwrap();
+    let layout = Layout::new(512).unwrap();
+    for node in [1, 2].map(NodeId) {
+        let mut block = [0; 512];
+        File::open(&disk).unwrap().read_exact_at(&mut block, layout.slot(node).unwrap()).unwrap();
+        assert_eq!(Status::decode(node, &block).unwrap().state, State::None);
+    }
+}
+
+#[test]
+fn a_node_that_is_in_the_cluster_tells_the_storage_that_could_fence_it() {
+    let dir = tempfile::tempdir().unwrap();
+    let port = UdpSocket::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
+    let root = configure(dir.path(), port, 1, 1, "");
+    let conf = std::fs::read_to_string(root.join(CONFIGURATION)).unwrap();
+    let fence = "><fence><method name=\"1\"><device name=\"san\" initiator=\"iqn.a\"/></method></fence></clusternode>";
+    let conf = conf.replacen("/></clusternodes>", &format!("{fence}</clusternodes>"), 1);
+    let device = "<fencedevices><fencedevice name=\"san\" agent=\"fence_plinth\" ipaddr=\"x\"/></fencedevices></cluster>";
+    std::fs::write(root.join(CONFIGURATION), conf.replace("</cluster>", device)).unwrap();
+    let (tell, told) = std::sync::mpsc::channel();
+    // It fails once.
+    let agent = move |run: &Run, _: &str| {
+        let first = tell.send(run.clone()).is_ok() && run.verb == Verb::On;
+        let again = FAILED.swap(true, std::sync::atomic::Ordering::Relaxed);
+        Some(if first && !again { Err("it is not there".to_owned().into()) } else { Ok(()) })
+    };
+    static FAILED: std::sync::atomic::AtomicBool = std::sync::atomic::AtomicBool::new(false);
+    let engine =
+        Engine::start(&root, Surroundings { agent: Arc::new(agent), ..Surroundings::default() }).unwrap();
+    let runs = [told.recv_timeout(LIMIT).unwrap(), told.recv_timeout(LIMIT).unwrap()];
+    assert_eq!(runs[0], runs[1], "tried again");
+    let life = engine.ask(LIMIT, |node, _, _| node.life()).unwrap();
+    assert!(runs[0].verb == Verb::On && runs[0].last() == life && life.epoch.0 > 0, "{runs:?}");
+    assert_eq!(runs[0].parameters["initiator"], "iqn.a");
+    engine.leave(LIMIT).unwrap();
+}

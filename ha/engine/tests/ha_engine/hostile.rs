@@ -1,0 +1,176 @@
+//! Two nodes with real sockets, and somebody who sends them everything that is not theirs: nothing that they agreed on moves, nobody
+//! is answered, and no handshake is computed for it.
+
+use std::net::{SocketAddr, UdpSocket};
+use std::time::{Duration, Instant};
+
+use base::random::SeededRandom;
+use base::{Entropy, Incarnation, Mono, NodeId, Root};
+use ha_link::{ClusterKey, Cx, LinkConfig, Links, Peer, Timers};
+use plinth_ha_engine::{CONFIGURATION, Engine, KEY, NAME, Surroundings};
+
+const LIMIT: Duration = Duration::from_secs(60);
+const CLUSTER_KEY: [u8; 32] = [9; 32];
+/// A silent node is dead after this time, ms.
+const TOKEN_MS: u64 = 1000;
+/// How long a flood lasts: signs of life that it held back would be missed.
+const FLOOD: Duration = Duration::from_millis(TOKEN_MS * 3 / 2);
+/// Who sends it.
+const FLOODERS: u32 = 4;
+/// Datagrams of each at most.
+const FLOOD_MAX: u64 = 1_000_000;
+
+/// What must not move: views, epoch, quorum; and how often a handshake was computed.
+type Sight = (u64, u64, bool, u64);
+
+fn sight(engine: &Engine) -> Sight {
+    let seen = engine.ask(LIMIT, |node, _, _| {
+        let epoch = node.view().map_or(0, |v| v.id.epoch.0);
+        (node.counts().views, epoch, node.quorum().quorate, node.handshakes())
+    });
+    seen.unwrap()
+}
+
+fn foreign(engine: &Engine) -> u64 {
+    engine.ask(LIMIT, |node, _, _| node.foreign()).unwrap()
+}
+
+fn until(what: &str, mut check: impl FnMut() -> bool) {
+    let end = Instant::now() + LIMIT;
+    while !check() {
+        assert!(Instant::now() < end, "{what}: not so after {LIMIT:?}");
+        std::thread::sleep(Duration::from_millis(20));
+    }
+}
+
+/// The third node of the cluster, as far as its links: with the right key, or with another one.
+struct Third {
+    socket: UdpSocket,
+    links: Links,
+    random: SeededRandom,
+    start: Instant,
+    /// Everything that it sent, and that came.
+    recorded: Vec<Vec<u8>>,
+}
+
+impl Third {
+    fn new(port: u16, key: [u8; 32]) -> Third {
+        let socket = UdpSocket::bind(("127.0.0.3", port)).unwrap();
+        socket.set_read_timeout(Some(Duration::from_millis(5))).unwrap();
+        let address = |id: u8| vec![SocketAddr::from(([127, 0, 0, id], port))];
+        let peers = [1, 2].map(|id| Peer { id: NodeId(id.into()), addresses: address(id) }).to_vec();
+        let (mut random, timers) = (SeededRandom::new(3), Timers::default());
+        let (cluster, key, incarnation) = ("mycluster".to_owned(), ClusterKey(key), Incarnation(1));
+        let config = LinkConfig { cluster, me: NodeId(3), incarnation, key, peers, timers };
+        let links = Links::new(&mut Cx { now: Mono::from_nanos(1), entropy: &mut random }, config);
+        Third { socket, links, random, start: Instant::now(), recorded: Vec::new() }
+    }
+
+    /// Talks for a moment; how many of the others it is connected with.
+    fn talk(&mut self) -> usize {
+        let now = Mono::from_nanos(1 + self.start.elapsed().as_nanos() as u64);
+        let mut cx = Cx { now, entropy: &mut self.random };
+        self.links.tick(&mut cx);
+        while let Some(datagram) = self.links.poll_datagram(&mut cx) {
+            self.socket.send_to(&datagram.bytes, datagram.to).unwrap();
+            self.recorded.push(datagram.bytes);
+        }
+        let mut buffer = [0; 2048];
+        while let Ok((n, from)) = self.socket.recv_from(&mut buffer) {
+            self.links.handle_datagram(&mut cx, 0, from, &buffer[..n]);
+            self.recorded.push(buffer[..n].to_vec());
+        }
+        while self.links.poll_event().is_some() {}
+        self.links.status().iter().filter(|p| p.incarnation.is_some()).count()
+    }
+}
+
+fn start(dir: &std::path::Path, port: u16, id: u8) -> Engine {
+    let root = Root::new(dir.join(format!("n{id}")));
+    let node = |n| format!("<clusternode name=\"127.0.0.{n}\" nodeid=\"{n}\" votes=\"1\"/>");
+    let nodes: String = (1..=3).map(node).collect();
+    let conf = format!(
+        "<?xml version=\"1.0\"?><cluster name=\"mycluster\" config_version=\"1\"><cman port=\"{port}\"/>\
+         <totem token=\"{TOKEN_MS}\"/><clusternodes>{nodes}</clusternodes></cluster>"
+    );
+    std::fs::create_dir_all(root.join("/etc/cluster")).unwrap();
+    std::fs::write(root.join(CONFIGURATION), conf).unwrap();
+    std::fs::write(root.join(KEY), CLUSTER_KEY).unwrap();
+    std::fs::write(root.join(NAME), format!("127.0.0.{id}\n")).unwrap();
+    Engine::start(&root, Surroundings::default()).unwrap()
+}
+
+/// Sends as fast as it can.
+fn flood(targets: &[SocketAddr]) {
+    let socket = UdpSocket::bind("127.0.0.4:0").unwrap();
+    let end = Instant::now() + FLOOD;
+    for n in (0..FLOOD_MAX).take_while(|_| Instant::now() < end) {
+        let mut bytes = [0; 64];
+        bytes[0] = 0x50 + (n % 8) as u8;
+        for to in targets {
+            // A full queue is what it is about.
+            let _ = socket.send_to(&bytes, to);
+        }
+    }
+}
+
+#[test]
+fn nobody_without_the_key_moves_anything() {
+    let dir = tempfile::tempdir().unwrap();
+    let port = UdpSocket::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
+    let engines = [1, 2].map(|id| start(dir.path(), port, id));
+    until("quorum of two", || engines.iter().all(|e| sight(e).2));
+    // A conversation with the right key, to be sent again later.
+    let mut third = Third::new(port, CLUSTER_KEY);
+    until("the third node is connected", || third.talk() == 2);
+    let recorded = std::mem::take(&mut third.recorded);
+    drop(third);
+    let connected = |engine: &Engine| {
+        let count =
+            engine.ask(LIMIT, |node, _, _| node.links().iter().filter(|l| l.incarnation.is_some()).count());
+        count.unwrap()
+    };
+    until("the third node is forgotten", || engines.iter().all(|e| connected(e) == 1));
+    until("nothing changes any more", || {
+        let before = [0, 1].map(|n: usize| sight(&engines[n]));
+        std::thread::sleep(Duration::from_millis(300));
+        before == [0, 1].map(|n: usize| sight(&engines[n]))
+    });
+
+    let before = [0, 1].map(|n: usize| sight(&engines[n]));
+    let still = |what: &str| assert_eq!(before, [0, 1].map(|n: usize| sight(&engines[n])), "{what}");
+    let targets = [1, 2].map(|id| SocketAddr::from(([127, 0, 0, id], port)));
+
+    let mut other = Third::new(port, [8; 32]);
+    (0..100).for_each(|_| assert_eq!(other.talk(), 0, "connected with another key"));
+    drop(other);
+    still("another key");
+
+    let stranger = UdpSocket::bind("127.0.0.4:0").unwrap();
+    stranger.set_nonblocking(true).unwrap();
+    let hit = |bytes: &[u8]| {
+        for to in &targets {
+            stranger.send_to(bytes, to).unwrap();
+        }
+    };
+    recorded.iter().chain(recorded.iter().rev()).for_each(|bytes| hit(bytes));
+    still("a recorded conversation");
+
+    let mut random = SeededRandom::new(4);
+    let mut garbage = vec![0; 65_000];
+    random.fill(&mut garbage);
+    for n in 0..2000 {
+        garbage[0] = 0x50 + random.below(8) as u8;
+        hit(&garbage[..if n % 100 == 0 { garbage.len() } else { random.below(1500) as usize }]);
+    }
+    still("garbage, and datagrams that are too long");
+
+    let counted = engines.iter().map(foreign).sum::<u64>();
+    std::thread::scope(|scope| (0..FLOODERS).for_each(|_| drop(scope.spawn(|| flood(&targets)))));
+    still("a flood");
+    assert!(engines.iter().map(foreign).sum::<u64>() > counted, "it came");
+    assert!(stranger.recv_from(&mut [0; 64]).is_err(), "a stranger got an answer");
+    for engine in engines {
+        engine.leave(LIMIT).unwrap();
+    }
+}

@@ -1,0 +1,327 @@
+//! The witness's server over loopback: nodes with the right key, and everybody else.
+
+use std::collections::BTreeMap;
+use std::io::{Read, Write};
+use std::net::{SocketAddr, TcpListener, TcpStream};
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Condvar, Mutex};
+use std::time::Duration;
+
+use base::{Epoch, Incarnation, Life, NodeId};
+use ha_link::ClusterKey;
+use ha_node::{Run, Verb};
+use ha_witness::{Answer, Claim, Request, Who, channel::Keys};
+use plinth_ha_engine::NotFenced;
+use plinth_ha_engine::witness::{Admission, Channel, Server, fence_plinth};
+use tempfile::TempDir;
+
+const LIMIT: Duration = Duration::from_secs(60);
+const KEY: [u8; 32] = [7; 32];
+
+/// Storage that says what it was told, and closes only when `open_way` lets it.
+#[derive(Default)]
+struct Storage {
+    closed: Mutex<Vec<Life>>,
+    initiators: Mutex<Vec<String>>,
+    /// Closings wait while this is true.
+    drains: Mutex<bool>,
+    drained: Condvar,
+}
+
+impl Admission for Storage {
+    fn close(&self, last: &Life, initiators: &[String], limit: Duration) -> Result<(), String> {
+        self.initiators.lock().unwrap().extend_from_slice(initiators);
+        let drains = self.drains.lock().unwrap();
+        let drained = self.drained.wait_timeout_while(drains, limit, |drains| *drains).unwrap();
+        if drained.1.timed_out() {
+            return Err("it still writes".into());
+        }
+        self.closed.lock().unwrap().push(last.clone());
+        Ok(())
+    }
+    fn open(&self, _back: &Life) -> Result<(), String> {
+        Ok(())
+    }
+    fn is_closed(&self, life: &Life) -> Option<String> {
+        let closed = self.closed.lock().unwrap();
+        closed.iter().find(|last| life.is_within(last)).map(|last| format!("{last} was fenced"))
+    }
+    fn check(&self) -> Result<(), String> {
+        Ok(())
+    }
+}
+
+struct World {
+    storage: Arc<Storage>,
+    server: Server,
+    dir: TempDir,
+}
+
+fn keys() -> Keys {
+    BTreeMap::from([("mycluster".into(), ClusterKey(KEY)), ("other".into(), ClusterKey([8; 32]))])
+}
+
+fn start(address: &str, dir: TempDir) -> World {
+    let storage = Arc::new(Storage::default());
+    let admission: Arc<dyn Admission> = storage.clone();
+    let server =
+        Server::start(address.parse().unwrap(), keys(), admission, dir.path().join("witness")).unwrap();
+    World { storage, server, dir }
+}
+
+fn world() -> World {
+    start("127.0.0.1:0", tempfile::tempdir().unwrap())
+}
+
+impl World {
+    fn address(&self) -> SocketAddr {
+        self.server.address()
+    }
+
+    fn name(&self) -> String {
+        self.address().to_string()
+    }
+
+    fn open(&self) -> Channel {
+        Channel::open(&self.name(), "mycluster", &ClusterKey(KEY), LIMIT).unwrap()
+    }
+
+    fn run(&self, by: u32, node: u32, verb: Verb) -> Run {
+        let parameters = BTreeMap::from([
+            ("ipaddr".to_owned(), self.name()),
+            ("initiator".to_owned(), "iqn.a, iqn.b".to_owned()),
+        ]);
+        Run {
+            id: 1,
+            device: "storage".into(),
+            parameters,
+            verb,
+            node: NodeId(node),
+            epoch: Epoch(17),
+            incarnation: None,
+            power: false,
+            by: life(by, 3),
+            limit: LIMIT,
+        }
+    }
+
+    fn fence(&self, by: u32, node: u32) -> Result<(), NotFenced> {
+        fence_plinth(&self.run(by, node, Verb::Off), &ClusterKey(KEY))
+    }
+}
+
+fn life(node: u32, incarnation: u64) -> Life {
+    Life {
+        cluster: "mycluster".into(),
+        node: NodeId(node),
+        incarnation: Incarnation(incarnation),
+        epoch: Epoch(17),
+    }
+}
+
+/// Grows.
+fn number() -> u64 {
+    static LAST: AtomicU64 = AtomicU64::new(0);
+    LAST.fetch_add(1, Ordering::Relaxed) + 1
+}
+
+fn claim(node: u32, holds: bool) -> Request {
+    let by = Who::from(&life(node, 1));
+    Request::Vote(Claim { by, number: number(), lease_ms: 60_000, handover_ms: 0, holds })
+}
+
+#[test]
+fn the_storage_closes_to_a_node_that_then_fences_nobody() {
+    let world = world();
+    assert_eq!(fence_plinth(&world.run(1, 2, Verb::Status), &ClusterKey(KEY)), Ok(()));
+    assert_eq!(world.fence(1, 2), Ok(()));
+    assert_eq!(*world.storage.closed.lock().unwrap(), [life(2, u64::MAX)]);
+    assert_eq!(*world.storage.initiators.lock().unwrap(), ["iqn.a", "iqn.b"]);
+    let refused = world.fence(2, 1).unwrap_err();
+    assert!(matches!(&refused, NotFenced::Refused(why) if why.contains("was fenced")), "{refused}");
+    let drill = fence_plinth(&world.run(2, 1, Verb::Status), &ClusterKey(KEY)).unwrap_err();
+    assert!(matches!(drill, NotFenced::Failed(_)), "a drill hurts nobody: {drill}");
+}
+
+#[test]
+fn of_two_that_fence_each_other_one_is_refused() {
+    let world = world();
+    *world.storage.drains.lock().unwrap() = true;
+    std::thread::scope(|scope| {
+        let first = scope.spawn(|| world.fence(1, 2));
+        while world.storage.initiators.lock().unwrap().is_empty() {
+            std::thread::yield_now();
+        }
+        // The first one is not closed out yet, only about to be.
+        let second = world.fence(2, 1);
+        assert!(matches!(second, Err(NotFenced::Refused(_))), "{second:?}");
+        *world.storage.drains.lock().unwrap() = false;
+        world.storage.drained.notify_all();
+        assert_eq!(first.join().unwrap(), Ok(()));
+    });
+}
+
+#[test]
+fn storage_that_does_not_drain_in_time_is_a_failure() {
+    let world = world();
+    *world.storage.drains.lock().unwrap() = true;
+    let run = Run { limit: Duration::from_millis(700), ..world.run(1, 2, Verb::Off) };
+    assert!(matches!(fence_plinth(&run, &ClusterKey(KEY)), Err(NotFenced::Failed(_))));
+}
+
+#[test]
+fn errors_say_what_would_be_right() {
+    let world = world();
+    let said = |cluster: &str, key: u8| {
+        Channel::open(&world.name(), cluster, &ClusterKey([key; 32]), LIMIT).err().unwrap().to_string()
+    };
+    assert!(said("mycluster", 9).contains("another key for cluster mycluster: copy /etc/cluster/key"));
+    assert!(said("unknown", 7).contains("no key for cluster unknown: copy /etc/cluster/key"));
+    let free = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().to_string();
+    let nobody = Channel::open(&free, "mycluster", &ClusterKey(KEY), LIMIT).err().unwrap().to_string();
+    assert!(nobody.contains("plinthd has to run there"), "{nobody}");
+    let mut run = world.run(1, 2, Verb::Off);
+    run.parameters.remove("ipaddr");
+    assert!(fence_plinth(&run, &ClusterKey(KEY)).unwrap_err().to_string().contains("ipaddr=\"HOST\""));
+}
+
+/// Sends bytes, and waits until the server closes the connection.
+fn say(address: SocketAddr, bytes: &[u8]) -> Vec<u8> {
+    let mut socket = TcpStream::connect(address).unwrap();
+    socket.set_read_timeout(Some(LIMIT)).unwrap();
+    socket.write_all(bytes).unwrap();
+    let mut answer = Vec::new();
+    // It may be reset where the server did not take all of it.
+    let _ = socket.read_to_end(&mut answer);
+    answer
+}
+
+#[test]
+fn garbage_and_oversize_end_their_connection_and_nothing_else() {
+    let world = world();
+    assert_eq!(say(world.address(), b"\x00\x10GET / HTTP/1.1\r\n"), [0, 1, 1]);
+    assert_eq!(say(world.address(), &[0xff; 5000]), [0u8; 0]);
+    assert_eq!(say(world.address(), &[0, 0]), [0, 1, 1]);
+    assert_eq!(world.fence(1, 2), Ok(()));
+    let status = world.server.status();
+    assert_eq!((status.requests, status.refused), (1, 3));
+}
+
+/// Passes one connection on, and gives what the client sent.
+fn record(to: SocketAddr, client: impl FnOnce(String)) -> Vec<u8> {
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let name = listener.local_addr().unwrap().to_string();
+    std::thread::scope(|scope| {
+        let recorder = scope.spawn(move || {
+            let mut near = listener.accept().unwrap().0;
+            let mut far = TcpStream::connect(to).unwrap();
+            let (mut back, mut from) = (near.try_clone().unwrap(), far.try_clone().unwrap());
+            let answers = std::thread::spawn(move || std::io::copy(&mut from, &mut back));
+            let (mut piece, mut sent) = ([0; 4096], Vec::new());
+            while let Ok(n @ 1..) = near.read(&mut piece) {
+                far.write_all(&piece[..n]).unwrap();
+                sent.extend_from_slice(&piece[..n]);
+            }
+            far.shutdown(std::net::Shutdown::Both).unwrap();
+            answers.join().unwrap().unwrap();
+            sent
+        });
+        client(name);
+        recorder.join().unwrap()
+    })
+}
+
+#[test]
+fn a_recorded_request_is_worth_nothing() {
+    let world = world();
+    let sent = record(world.address(), |name| {
+        let mut run = world.run(1, 2, Verb::Off);
+        run.parameters.insert("ipaddr".into(), name);
+        assert_eq!(fence_plinth(&run, &ClusterKey(KEY)), Ok(()));
+    });
+    assert_eq!(world.storage.closed.lock().unwrap().len(), 1);
+    let answer = say(world.address(), &sent);
+    assert_eq!(answer.len(), 50, "the second message of a handshake, and no more");
+    assert_eq!(world.storage.closed.lock().unwrap().len(), 1);
+    assert_eq!(world.server.status().refused, 1);
+}
+
+#[test]
+fn strangers_who_say_nothing_keep_nobody_out() {
+    let world = world();
+    let mut known = world.open();
+    // More than there is room for; some begin a frame and do not end it.
+    let slow: Vec<TcpStream> = (0..300)
+        .map(|n| {
+            let mut socket = TcpStream::connect(world.address()).unwrap();
+            // The oldest ones are closed by then.
+            let _ = socket.write_all(&[0, 60, 1][..n % 4]);
+            socket
+        })
+        .collect();
+    assert_eq!(world.fence(1, 2), Ok(()));
+    drop(slow);
+    // It had no request yet, and was one of the strangers: whoever loses its place asks anew.
+    if known.ask(&claim(1, false), LIMIT).is_err() {
+        known = world.open();
+        known.ask(&claim(1, false), LIMIT).unwrap();
+    }
+    assert_eq!(known.ask(&claim(1, true), LIMIT).unwrap(), Answer::Yours { memory: Vec::new() });
+}
+
+#[test]
+fn a_cluster_whose_key_was_removed_is_served_no_more() {
+    let world = world();
+    let mut channel = world.open();
+    assert!(matches!(channel.ask(&claim(1, false), LIMIT), Ok(Answer::Yours { .. })));
+    world.server.set_keys(Keys::new());
+    assert!(
+        matches!(channel.ask(&claim(1, true), LIMIT), Ok(Answer::Failed(why)) if why.contains("its key is gone"))
+    );
+    assert!(Channel::open(&world.name(), "mycluster", &ClusterKey(KEY), LIMIT).is_err());
+    world.server.set_keys(keys());
+    assert!(matches!(channel.ask(&claim(1, true), LIMIT), Ok(Answer::Yours { .. })));
+}
+
+#[test]
+fn many_nodes_ask_at_a_time_and_one_has_the_vote() {
+    let world = world();
+    let ask = |node| {
+        let mut channel = world.open();
+        let answers: Vec<Answer> =
+            (0..20).map(|_| channel.ask(&claim(node, false), LIMIT).unwrap()).collect();
+        answers.iter().filter(|a| matches!(a, Answer::Yours { .. })).count()
+    };
+    let won: Vec<usize> = std::thread::scope(|scope| {
+        let all: Vec<_> = (1..=16).map(|node| scope.spawn(move || ask(node))).collect();
+        all.into_iter().map(|t| t.join().unwrap()).collect()
+    });
+    assert_eq!(won.iter().filter(|n| **n > 0).count(), 1, "{won:?}");
+    let holder = u32::try_from(won.iter().position(|n| *n == 20).unwrap()).unwrap() + 1;
+    let status = world.server.status();
+    assert_eq!(status.clusters["mycluster"], Some(NodeId(holder)));
+    assert_eq!((status.clusters["other"], status.requests), (None, 320));
+}
+
+#[test]
+fn a_witness_that_restarts_knows_its_memory_and_the_holder_alone_goes_on_at_once() {
+    let world = world();
+    let mut one = world.open();
+    assert_eq!(one.ask(&claim(1, false), LIMIT).unwrap(), Answer::Yours { memory: Vec::new() });
+    let by = Who::from(&life(1, 1));
+    let remember = || Request::Remember { by, number: number(), memory: vec![1, 2, 3] };
+    assert_eq!(one.ask(&remember(), LIMIT).unwrap(), Answer::Done);
+    let World { server, dir, .. } = world;
+    drop(server);
+    assert!(one.ask(&claim(1, true), LIMIT).is_err());
+
+    let world = start("127.0.0.1:0", dir);
+    let mut two = world.open();
+    let answer = two.ask(&claim(2, false), LIMIT).unwrap();
+    assert!(matches!(answer, Answer::Taken { by: None, left_ms: 1.. }), "{answer:?}");
+    let mut one = world.open();
+    assert!(matches!(one.ask(&remember(), LIMIT).unwrap(), Answer::Taken { .. }), "it has to ask first");
+    assert!(matches!(one.ask(&claim(1, true), LIMIT).unwrap(), Answer::Yours { .. }));
+    assert_eq!(one.ask(&Request::LetGo { by, number: number() }, LIMIT).unwrap(), Answer::Done);
+    assert_eq!(two.ask(&claim(2, false), LIMIT).unwrap(), Answer::Yours { memory: vec![1, 2, 3] });
+}

@@ -1,0 +1,446 @@
+//! Each rule by itself.
+
+mod cluster;
+mod supplies;
+mod two;
+
+use std::time::Duration;
+
+use base::random::SeededRandom;
+use base::{Entropy, NodeId};
+use ha_conf::Method;
+use plinth_ha_fence::{Check, Output, Proof, Refusal, Slower, Verb};
+
+use cluster::{Cluster, NEW, ON, conf, device};
+
+#[test]
+fn a_lost_member_is_fenced_once_by_the_lowest() {
+    let mut c = Cluster::whole(conf(3, &[&["ipmi"]]));
+    c.view(true, &[(1, ON), (2, ON)]);
+    let run = c.run();
+    assert_eq!((run.by, run.device.as_str(), run.verb, run.node), (1, "ipmi", Verb::Off, 3));
+    let text = format!("{:?}", run.parameters);
+    assert_eq!(text, r#"{"agent": "fence_ipmilan", "login": "root", "nodename": "web3"}"#);
+    assert!(c.fenced().is_empty() && !c.at(2).is_settled());
+    assert!(c.state(1).contains("3: waits for ipmi, 60 s at most: web1, m0 (ipmi)"), "{}", c.state(1));
+    // What proves it is on its way: nobody asks again meanwhile.
+    c.held = true;
+    c.answer(&run, Ok(()));
+    let on = c.run();
+    assert_eq!(on.verb, Verb::On);
+    c.pass(100);
+    assert!(c.runs.is_empty() && c.fenced().is_empty());
+    c.held = false;
+    c.settle();
+    assert_eq!(c.fenced(), [(1, 3), (2, 3)]);
+    let logs: Vec<&str> = c.logs.iter().filter(|l| l.0 == 1).map(|l| l.1.as_str()).collect();
+    let words = [
+        "web3 not a cluster member after 0 sec post_fail_delay",
+        "fencing node \"web3\"",
+        "fence \"web3\" success",
+    ];
+    assert_eq!(logs[..2], words[..2]);
+    assert!(logs.contains(&words[2]));
+    assert!(c.logs.contains(&(2, "fencing \"web3\" deferred to \"web1\"".into())));
+    let history = c.at(2).history();
+    assert_eq!((history.len(), history[0].success, history[0].proof), (1, true, Proof::Devices));
+}
+
+#[test]
+fn a_lost_member_that_may_not_know_it_is_given_time_to_stop() {
+    let mut c = Cluster::whole(conf(3, &[&["san"]]));
+    let until = c.cx().now + Duration::from_secs(2);
+    c.at(1).acts(NodeId(3), until);
+    c.view(true, &[(1, ON), (2, ON)]);
+    c.pass(1);
+    assert!(c.runs.is_empty());
+    c.pass(1);
+    assert_eq!(c.run().node, 3);
+}
+
+#[test]
+fn methods_come_in_order_and_a_timeout_is_a_failure() {
+    let mut c = Cluster::whole(conf(3, &[&["san"], &["ipmi"]]));
+    c.view(true, &[(1, ON), (2, ON)]);
+    let first = c.run();
+    assert_eq!((first.device.as_str(), first.verb), ("san", Verb::Off));
+    c.pass(9);
+    assert!(c.runs.is_empty());
+    c.pass(1);
+    let second = c.run();
+    assert_eq!(second.device, "ipmi");
+    c.answer(&second, Err("no route to host"));
+    assert!(c.runs.is_empty() && c.fenced().is_empty());
+    c.pass(1);
+    let third = c.run();
+    assert_eq!(third.device, "san");
+    // What was given up works in the end, and ends it once.
+    c.answer(&first, Ok(()));
+    assert_eq!(c.fenced(), [(1, 3), (2, 3)]);
+    c.answer(&third, Ok(()));
+    c.answer(&first, Ok(()));
+    c.pass(100);
+    assert!(c.fenced().is_empty() && c.runs.is_empty());
+    let cx = c.cx();
+    let told = c.at(2).explain(cx, NodeId(3)).join(" ");
+    assert!(told.contains("It was fenced last by web1, m0 (san), late"), "{told}");
+}
+
+#[test]
+fn it_is_tried_for_ever_with_pauses() {
+    let mut c = Cluster::whole(conf(3, &[&["ipmi"]]));
+    c.view(true, &[(1, ON), (2, ON)]);
+    let mut waited = Vec::new();
+    for _ in 0..9 {
+        let run = c.run();
+        let before = c.now;
+        c.answer(&run, Err("no"));
+        while c.runs.is_empty() {
+            c.pass(1);
+        }
+        waited.push((c.now - before) / 1_000_000_000);
+    }
+    assert_eq!(waited, [1, 2, 4, 8, 16, 30, 30, 30, 30]);
+    let cx = c.cx();
+    assert_eq!(c.at(2).victims(cx)[0].attempts, 9);
+}
+
+#[test]
+fn without_a_method_a_person_says_it() {
+    let mut c = Cluster::whole(conf(3, &[]));
+    let cx = c.cx();
+    assert_eq!(c.at(1).acknowledge(cx, NodeId(3)), Err(Refusal::NoVictim("web3".into())));
+    c.view(true, &[(1, ON), (2, ON)]);
+    c.pass(1000);
+    assert!(c.fenced().is_empty() && c.runs.is_empty());
+    assert!(c.state(2).contains("fence_ack_manual web3"), "{}", c.state(2));
+    c.at(2).acknowledge(cx, NodeId(3)).unwrap();
+    c.settle();
+    assert_eq!(c.fenced(), [(1, 3), (2, 3)]);
+    assert!(c.at(1).acknowledge(cx, NodeId(3)).is_err());
+    assert!(c.logs.iter().any(|l| l.1.contains("overridden by administrator intervention")));
+}
+
+#[test]
+fn another_configuration_is_tried_at_once() {
+    let mut c = Cluster::whole(conf(3, &[]));
+    c.view(true, &[(1, ON), (2, ON)]);
+    let (cx, better) = (c.cx(), conf(3, &[&["ipmi"]]));
+    c.nodes.values_mut().for_each(|n| n.configure(cx, &better));
+    c.settle();
+    assert_eq!(c.run().device, "ipmi");
+}
+
+#[test]
+fn who_leaves_cleanly_is_left_alone() {
+    let mut c = Cluster::whole(conf(4, &[&["ipmi"]]));
+    let cx = c.cx();
+    c.at(4).leave(cx);
+    c.settle();
+    assert_eq!(c.said, [(4, Output::Released)]);
+    c.view(true, &[(1, ON), (2, ON), (3, ON)]);
+    c.view_after(true, &[(1, ON), (2, ON)], &[3]);
+    c.pass(100);
+    assert!(c.runs.is_empty() && c.at(1).is_settled());
+    let cx = c.cx();
+    assert!(c.at(1).explain(cx, NodeId(3)).join(" ").contains("left cleanly"));
+}
+
+#[test]
+fn another_goes_on_where_one_dies() {
+    let mut c = Cluster::whole(conf(5, &[&["ipmi"]]));
+    c.view(true, &[(1, ON), (2, ON), (3, ON), (4, ON)]);
+    assert_eq!((c.run().by, c.epoch), (1, 2));
+    c.view(true, &[(2, ON), (3, ON), (4, ON)]);
+    let mut runs: Vec<_> = c.runs.iter().map(|r| (r.by, r.node)).collect();
+    runs.sort_unstable();
+    assert_eq!(runs, [(2, 1), (2, 5)]);
+}
+
+#[test]
+fn a_change_of_views_does_not_fence_twice() {
+    let mut c = Cluster::whole(conf(5, &[&["ipmi"]]));
+    c.view(true, &[(1, ON), (2, ON), (3, ON), (4, ON)]);
+    let run = c.run();
+    c.view_after(true, &[(1, ON), (2, ON), (3, ON)], &[4]);
+    assert!(c.runs.is_empty());
+    c.answer(&run, Ok(()));
+    assert_eq!(c.fenced(), [(1, 5), (2, 5), (3, 5)]);
+}
+
+#[test]
+fn nothing_is_begun_without_quorum_and_what_ran_is_unknown() {
+    let mut c = Cluster::whole(conf(3, &[&["ipmi"]]));
+    c.view(true, &[(1, ON), (2, ON)]);
+    let run = c.run();
+    c.view(false, &[(1, ON)]);
+    c.pass(100);
+    assert_eq!(c.run().verb, Verb::On, "what may be off is not left so");
+    assert!(c.state(1).contains("waits for quorum"));
+    // It worked, and says so before there is a quorum again: that is heard by all then.
+    c.held = true;
+    c.answer(&run, Ok(()));
+    assert!(c.fenced().is_empty());
+    c.start(2);
+    c.view(true, &[(1, ON), (2, NEW)]);
+    assert!(c.runs.iter().all(|r| r.node != 3), "{:?}", c.runs);
+    c.held = false;
+    c.settle();
+    assert!(c.fenced().contains(&(1, 3)));
+
+    let mut c = Cluster::whole(conf(3, &[&["ipmi"]]));
+    c.view(true, &[(1, ON), (2, ON)]);
+    c.run();
+    c.view(false, &[(1, ON), (2, ON)]);
+    c.view(true, &[(1, ON), (2, ON)]);
+    assert!(c.runs.is_empty(), "the first time may still hit: {:?}", c.runs);
+    c.pass(60);
+    assert_eq!(c.run().node, 3, "what is unknown is done again");
+}
+
+#[test]
+fn where_others_bring_the_quorum_back_the_rest_may_come_too() {
+    let mut conf = conf(5, &[&["ipmi"]]);
+    conf.fence_daemon.post_join_delay = 6;
+    let mut c = Cluster::whole(conf);
+    // Two, two and one; then three of them meet, and a moment later all.
+    c.view(false, &[(1, ON), (2, ON)]);
+    c.start(3);
+    c.view(true, &[(1, ON), (2, ON), (3, NEW)]);
+    c.pass(5);
+    assert!(c.runs.is_empty() && c.state(1).contains("post_join_delay"), "{}", c.state(1));
+    c.start(4);
+    c.view(true, &[(1, ON), (2, ON), (3, ON), (4, NEW)]);
+    assert!(c.runs.is_empty(), "{:?}", c.runs);
+    assert!(c.at(1).is_usable(NodeId(4)));
+    // It does not wait for ever, and not for one that was there and dies.
+    c.pass(2);
+    assert_eq!(c.run().node, 5);
+    c.view(true, &[(1, ON), (2, ON), (3, ON)]);
+    assert!(c.runs.iter().any(|r| r.node == 4), "{:?}", c.runs);
+}
+
+#[test]
+fn who_comes_back_in_time_is_spared() {
+    let mut conf = conf(3, &[&["ipmi"]]);
+    conf.fence_daemon.post_fail_delay = 20;
+    let mut c = Cluster::whole(conf);
+    c.view(true, &[(1, ON), (2, ON)]);
+    c.pass(19);
+    assert!(c.runs.is_empty() && c.state(1).contains("post_fail_delay"));
+    c.start(3);
+    // It is in the view, and has not said yet which life it is.
+    c.held = true;
+    c.view(true, &[(1, ON), (2, ON), (3, NEW)]);
+    c.pass(5);
+    assert!(c.runs.is_empty());
+    c.held = false;
+    c.settle();
+    assert!(c.runs.is_empty());
+    assert_eq!(c.fenced().len(), 3);
+    assert!(c.logs.iter().any(|l| l.1.starts_with("averting fence of node \"web3\"")));
+    assert!(c.at(1).is_usable(NodeId(3)));
+}
+
+#[test]
+fn the_storage_refuses_the_old_life_only() {
+    let mut c = Cluster::whole(conf(3, &[&["ipmi"], &["san"]]));
+    c.start(3);
+    c.view(true, &[(1, ON), (2, ON), (3, NEW)]);
+    let run = c.run();
+    assert_eq!((run.device.as_str(), run.verb, run.epoch), ("san", Verb::Off, c.epoch - 1));
+    assert!(!c.at(1).is_usable(NodeId(3)), "not before the old one is harmless");
+    c.answer(&run, Ok(()));
+    assert!(c.at(1).is_usable(NodeId(3)) && c.at(3).is_usable(NodeId(3)));
+}
+
+#[test]
+fn nodes_that_never_came_are_fenced_after_post_join_delay() {
+    let mut c = Cluster::new(conf(4, &[&["ipmi"]]), &[1, 2, 3]);
+    c.pass(5);
+    assert!(c.runs.is_empty() && !c.at(1).is_settled());
+    c.pass(1);
+    let run = c.run();
+    assert_eq!((run.by, run.node), (1, 4));
+    c.answer(&run, Ok(()));
+    assert!(c.at(3).is_settled());
+
+    let mut clean = conf(4, &[&["ipmi"]]);
+    clean.fence_daemon.clean_start = true;
+    let mut c = Cluster::new(clean, &[1, 2, 3]);
+    c.pass(100);
+    assert!(c.runs.is_empty() && c.at(1).is_settled());
+}
+
+#[test]
+fn nodes_that_may_only_be_slower_are_waited_for_longer() {
+    let start = |why| {
+        let mut c = Cluster::new(conf(4, &[&["ipmi"]]), &[1, 2, 3]);
+        c.at(1).expect(NodeId(4), why);
+        c
+    };
+    for (why, seconds) in [(Slower::Stopped, 60), (Slower::Boots, 20)] {
+        let mut c = start(why);
+        c.pass(6);
+        c.pass(seconds - 1);
+        assert!(c.runs.is_empty() && !c.at(1).is_settled());
+        assert!(c.state(1).contains("may still come, for 1 s more"), "{}", c.state(1));
+        c.pass(1);
+        assert_eq!(c.run().node, 4);
+    }
+    let mut c = start(Slower::Stopped);
+    c.pass(30);
+    c.start(4);
+    c.view(true, &[(1, ON), (2, ON), (3, ON), (4, NEW)]);
+    assert!(c.runs.is_empty() && c.at(1).is_settled(), "it came");
+}
+
+#[test]
+fn delays_are_waited_for_here() {
+    let mut c = Cluster::whole(conf(3, &[&["ipmi delay=15"]]));
+    c.view(true, &[(1, ON), (2, ON)]);
+    c.pass(14);
+    assert!(c.runs.is_empty() && c.state(1).contains("before ipmi is asked (delay)"));
+    c.pass(1);
+    assert!(!c.run().parameters.contains_key("delay"));
+}
+
+#[test]
+fn what_cannot_work_is_said_and_the_next_is_tried() {
+    let wrong: &[&[&str]] =
+        &[&["scsi action=reboot"], &["ipmi action=on"], &["none"], &["nothing"], &["ipmi action=melt"]];
+    let mut c = Cluster::whole(conf(3, &[wrong, &[&["scsi"]]].concat()));
+    c.view(true, &[(1, ON), (2, ON)]);
+    let run = c.run();
+    assert_eq!((run.device.as_str(), run.verb), ("scsi", Verb::Off));
+    let why: Vec<String> = c.at(1).history().into_iter().filter_map(|r| r.why).collect();
+    assert_eq!(
+        why,
+        [
+            "scsi cuts off from storage and has no reboot: use off",
+            "no device of it turns anything off",
+            "no fence device \"none\" is configured",
+            "fence device \"nothing\" has no agent",
+            "action \"melt\" of ipmi: off, on or reboot it is",
+        ]
+    );
+    c.answer(&run, Ok(()));
+    assert!(c.runs.is_empty(), "what was cut off is not turned on by itself");
+}
+
+#[test]
+fn a_node_is_let_in_before_it_is_used() {
+    let mut conf = conf(2, &[&["scsi"]]);
+    for node in &mut conf.nodes {
+        node.unfence = vec![device("scsi")];
+    }
+    let mut c = Cluster::new(conf, &[1, 2]);
+    assert_eq!(c.runs.len(), 2);
+    let (one, two) = (c.runs.remove(0), c.runs.remove(0));
+    assert_eq!((one.by, one.node, one.verb, two.by), (1, 1, Verb::On, 2));
+    c.answer(&one, Ok(()));
+    assert!(c.at(2).is_usable(NodeId(1)) && !c.at(2).is_usable(NodeId(2)));
+    c.answer(&two, Err("no such key"));
+    c.pass(1);
+    assert!(!c.at(1).is_usable(NodeId(2)));
+    let again = c.run();
+    c.answer(&again, Ok(()));
+    assert!(c.at(1).is_usable(NodeId(2)));
+}
+
+#[test]
+fn a_node_is_fenced_by_hand() {
+    let mut c = Cluster::whole(conf(3, &[&["san"]]));
+    let cx = c.cx();
+    c.at(3).request(cx, NodeId(2)).unwrap();
+    c.settle();
+    let run = c.run();
+    assert_eq!((run.by, run.node), (1, 2));
+    assert!(!c.at(1).is_usable(NodeId(2)));
+    c.answer(&run, Ok(()));
+    assert!(c.said.contains(&(2, Output::Evicted)));
+    assert_eq!(c.fenced().len(), 3);
+    // It gives everything up and comes back.
+    c.view(true, &[(1, ON), (2, NEW), (3, ON)]);
+    assert!(c.runs.is_empty() && c.at(1).is_usable(NodeId(2)));
+    c.view(true, &[(1, ON)]);
+    c.runs.clear();
+    let refused = c.at(1).request(cx, NodeId(1));
+    assert_eq!(refused, Err(Refusal::NobodyLeft("web1".into())));
+}
+
+#[test]
+fn a_newcomer_learns_it_all() {
+    let mut c = Cluster::whole(conf(4, &[&["ipmi"]]));
+    c.view(true, &[(1, ON), (2, ON), (3, ON)]);
+    let run = c.run();
+    c.answer(&run, Err("no"));
+    c.start(3);
+    c.view(true, &[(1, ON), (2, ON), (3, NEW)]);
+    let (cx, history) = (c.cx(), c.at(1).history());
+    assert_eq!(c.at(3).history(), history);
+    assert_eq!(c.at(3).victims(cx).len(), 1);
+    c.runs.clear();
+    c.view(true, &[(3, ON)]);
+    assert!(c.runs.iter().any(|r| (r.by, r.node) == (3, 4)), "and goes on with it");
+}
+
+#[test]
+fn a_drill_asks_everything_and_hurts_nobody() {
+    let mut conf = conf(3, &[&["apc1 port=1", "apc2 port=1"], &["ipmi"]]);
+    conf.nodes[1].methods = vec![Method { name: "m0".into(), devices: vec![device("none")] }];
+    conf.nodes[2].methods = Vec::new();
+    let mut c = Cluster::whole(conf);
+    let cx = c.cx();
+    c.at(2).drill(cx).unwrap();
+    assert_eq!(c.at(2).drill(cx), Err(Refusal::Drilling));
+    c.settle();
+    let runs = std::mem::take(&mut c.runs);
+    assert_eq!(runs.len(), 3);
+    assert!(runs.iter().all(|r| r.verb == Verb::Status && r.by == 2));
+    c.answer(&runs[0], Ok(()));
+    c.answer(&runs[1], Err("login refused"));
+    c.pass(20);
+    let Some((2, Output::Drilled(checks))) = c.said.pop() else { panic!("{:?}", c.said) };
+    let found = |c: &Check| (c.node.0, c.device.clone(), c.problem.clone().unwrap_or_default());
+    let found: Vec<_> = checks.iter().map(found).collect();
+    let expected = [
+        (1, "apc1", ""),
+        (1, "apc2", "login refused"),
+        (1, "ipmi", "no answer within 20 s"),
+        (2, "none", "no fence device \"none\" is configured"),
+        (3, "", "no method is configured: fencing would wait for fence_ack_manual"),
+    ];
+    assert_eq!(found, expected.map(|(n, d, p)| (n, d.to_owned(), p.to_owned())));
+    assert!(c.fenced().is_empty());
+}
+
+/// Whatever a member sends, nothing panics, and nothing grows without bound.
+#[test]
+fn messages_are_hostile() {
+    let mut random = SeededRandom::new(7);
+    let mut seen: Vec<Vec<u8>> = Vec::new();
+    for round in 0..300 {
+        let mut c = Cluster::whole(conf(3, &[&["ipmi"]]));
+        c.held = true;
+        c.view(true, &[(1, ON), (2, ON)]);
+        c.start(3);
+        c.view(true, &[(1, ON), (2, ON), (3, NEW)]);
+        seen.extend(c.words.iter().map(|w| w.1.clone()).filter(|_| round == 0));
+        for _ in 0..50 {
+            let mut bytes = seen[random.below(seen.len() as u64) as usize].clone();
+            for _ in 0..random.below(4) {
+                let at = random.below(bytes.len() as u64) as usize;
+                bytes[at] = random.next_u64() as u8;
+            }
+            bytes.truncate(bytes.len() - random.below(2) as usize);
+            let cx = c.cx();
+            let from = NodeId(1 + random.below(4) as u32);
+            c.nodes.values_mut().for_each(|n| n.delivered(cx, from, &bytes));
+        }
+        c.held = false;
+        c.settle();
+        c.pass(10);
+        assert!(c.at(1).history().len() <= 128);
+    }
+}

@@ -1,0 +1,186 @@
+//! Switches that turn nodes off and on, and may do so late.
+
+use base::NodeId;
+use plinth_ha_fence::Verb;
+
+use super::cluster::{Cluster, NEW, ON, conf};
+
+/// The node would come back, and be let in, before the switch turns it off.
+#[test]
+fn a_late_success_waits_for_the_switch_that_was_asked_since() {
+    for answers in [true, false] {
+        let mut c = Cluster::whole(conf(3, &[&["san"], &["ipmi"]]));
+        c.view(true, &[(1, ON), (2, ON)]);
+        let storage = c.run();
+        c.pass(10);
+        let power = c.run();
+        c.answer(&storage, Ok(()));
+        assert!(c.fenced().is_empty());
+        if answers {
+            c.answer(&power, Err("no route to host"));
+        } else {
+            c.pass(100);
+        }
+        assert_eq!(c.fenced(), [(1, 3), (2, 3)]);
+    }
+}
+
+#[test]
+fn two_supplies_go_off_before_one_comes_on() {
+    let mut c = Cluster::whole(conf(3, &[&["apc1 port=3", "apc2 port=3"]]));
+    c.view(true, &[(1, ON), (2, ON)]);
+    for (device, verb) in [("apc1", Verb::Off), ("apc2", Verb::Off), ("apc1", Verb::On)] {
+        assert!(c.fenced().is_empty());
+        let run = c.run();
+        assert_eq!((run.device.as_str(), run.verb), (device, verb));
+        let fails = verb == Verb::On;
+        c.answer(&run, if fails { Err("no") } else { Ok(()) });
+        if device == "apc2" {
+            assert_eq!(c.fenced(), [(1, 3), (2, 3)], "harmless once both are off");
+        }
+    }
+    let run = c.run();
+    assert_eq!((run.device.as_str(), run.verb), ("apc2", Verb::On));
+    // Another one turns it on where this one dies.
+    c.view(true, &[(2, ON), (3, NEW)]);
+    let runs: Vec<_> = c.runs.drain(..).map(|r| (r.by, r.device, r.verb, r.node)).collect();
+    assert!(runs.contains(&(2, "apc1".into(), Verb::On, 3)), "{runs:?}");
+}
+
+/// Others may fence the node meanwhile: were the first supply on again as the second one goes off, it would run on, and count
+/// as fenced.
+#[test]
+fn without_quorum_no_supply_of_several_comes_on() {
+    let mut c = Cluster::whole(conf(3, &[&["apc1 port=3", "apc2 port=3"]]));
+    c.view(true, &[(1, ON), (2, ON)]);
+    let first = c.run();
+    c.answer(&first, Ok(()));
+    let second = c.run();
+    c.view(false, &[(1, ON)]);
+    c.answer(&second, Ok(()));
+    c.pass(100);
+    assert!(c.runs.is_empty(), "{:?}", c.runs);
+    // The others have fenced it, and are back.
+    c.start(2);
+    c.start(3);
+    c.view(true, &[(1, ON), (2, NEW), (3, NEW)]);
+    for device in ["apc1", "apc2"] {
+        let run = c.run();
+        assert_eq!((run.device.as_str(), run.verb, run.node), (device, Verb::On, 3));
+        c.answer(&run, Ok(()));
+    }
+    c.pass(100);
+    assert!(c.runs.is_empty() && c.at(1).is_settled());
+}
+
+#[test]
+fn a_supply_that_went_off_in_vain_comes_on_again() {
+    let mut c = Cluster::whole(conf(3, &[&["apc1 port=3", "apc2 port=3"], &["san"]]));
+    c.view(true, &[(1, ON), (2, ON)]);
+    for (device, result) in [("apc1", Ok(())), ("apc2", Err("no route to host")), ("san", Ok(()))] {
+        let run = c.run();
+        assert_eq!((run.device.as_str(), run.verb), (device, Verb::Off));
+        c.answer(&run, result);
+    }
+    let run = c.run();
+    assert_eq!((run.device.as_str(), run.verb), ("apc1", Verb::On));
+}
+
+#[test]
+fn what_a_person_has_turned_off_stays_off() {
+    let mut c = Cluster::whole(conf(3, &[&["ipmi"]]));
+    c.view(true, &[(1, ON), (2, ON)]);
+    let run = c.run();
+    let cx = c.cx();
+    c.at(2).acknowledge(cx, NodeId(3)).unwrap();
+    c.settle();
+    c.answer(&run, Ok(()));
+    c.pass(100);
+    assert!(c.runs.is_empty() && c.at(1).is_settled(), "{:?}", c.runs);
+}
+
+#[test]
+fn a_supply_that_fails_is_no_proof() {
+    let mut c = Cluster::whole(conf(3, &[&["apc1", "apc2"]]));
+    c.view(true, &[(1, ON), (2, ON)]);
+    let run = c.run();
+    c.answer(&run, Ok(()));
+    let run = c.run();
+    c.answer(&run, Err("no"));
+    assert!(c.fenced().is_empty());
+    c.pass(1);
+    assert_eq!(c.run().device, "apc1");
+}
+
+#[test]
+fn who_comes_back_is_not_let_in_while_a_switch_may_still_turn_it_off() {
+    for answers in [true, false] {
+        let mut c = Cluster::whole(conf(3, &[&["ipmi"]]));
+        c.view(true, &[(1, ON), (2, ON)]);
+        let run = c.run();
+        // There is no quorum for a moment, and it comes back without state meanwhile.
+        c.start(3);
+        c.view(false, &[(1, ON), (2, ON), (3, NEW)]);
+        c.view(true, &[(1, ON), (2, ON), (3, NEW)]);
+        c.pass(5);
+        assert!(c.fenced().is_empty() && !c.at(3).is_usable(NodeId(3)));
+        assert!(c.state(1).contains("was asked before"), "{}", c.state(1));
+        if answers {
+            c.answer(&run, Err("no route to host"));
+        } else {
+            c.pass(60);
+        }
+        assert_eq!(c.fenced().len(), 3);
+        assert!(c.at(1).is_usable(NodeId(3)) && c.at(3).is_usable(NodeId(3)));
+    }
+}
+
+/// The same where a third node fences it.
+#[test]
+fn what_one_had_turned_off_comes_on_again_though_another_fences_it() {
+    let mut c = Cluster::whole(conf(4, &[&["san"], &["ipmi"]]));
+    c.view(true, &[(1, ON), (2, ON), (3, ON)]);
+    let san = c.run();
+    c.answer(&san, Err("no route to host"));
+    let power = c.run();
+    assert_eq!((power.by, power.device.as_str()), (1, "ipmi"));
+    // ClusterNode 1 is lost as well, and both come back in new lives.
+    let asker = c.nodes.remove(&NodeId(1)).unwrap();
+    c.view(true, &[(2, ON), (3, ON)]);
+    for _ in 0..2 {
+        let san = c.runs.remove(0);
+        assert_eq!((san.by, san.device.as_str()), (2, "san"));
+        c.answer(&san, Ok(()));
+    }
+    c.nodes.insert(NodeId(1), asker);
+    c.start(4);
+    c.view(true, &[(1, NEW), (2, ON), (3, ON), (4, NEW)]);
+    assert!(c.at(2).is_usable(NodeId(4)) && c.runs.is_empty(), "{:?}", c.runs);
+    // Now the switch does it, and the lowest of the others sees that the node is gone.
+    c.view(true, &[(1, ON), (2, ON), (3, ON)]);
+    c.answer(&power, Ok(()));
+    while let Some(run) = c.runs.pop() {
+        if run.verb == Verb::On {
+            return;
+        }
+        c.answer(&run, Ok(()));
+    }
+    panic!("node 4 stays off");
+}
+
+#[test]
+fn who_is_turned_on_again_and_does_not_come_is_fenced() {
+    let mut c = Cluster::whole(conf(4, &[&["apc1", "apc2"]]));
+    c.view(true, &[(1, ON), (2, ON), (3, ON)]);
+    let off = c.run();
+    // Nobody knows anything any more.
+    c.start(2);
+    c.start(3);
+    c.view(true, &[(1, NEW), (2, NEW), (3, NEW)]);
+    c.answer(&off, Ok(()));
+    let on = c.run();
+    assert_eq!((on.verb, on.node), (Verb::On, 4));
+    c.pass(70);
+    // It may have come where nobody sees it.
+    assert!(c.runs.iter().any(|run| (run.verb, run.node) == (Verb::Off, 4)), "{:?}", c.runs);
+}

@@ -1,0 +1,227 @@
+//! Two nodes, of which one is alone.
+
+use std::time::Duration;
+
+use base::{Epoch, Incarnation, NodeId, ViewId};
+use ha_conf::ClusterConf;
+use plinth_ha_fence::{Alone, Member, Output, Standing, Verb, View};
+
+use super::cluster::{Cluster, NEW, ON, Run, conf, device};
+
+/// Lets a node of two do what it wants while it is alone.
+fn alone(c: &mut Cluster) {
+    let cx = c.cx();
+    while let Some(output) = c.at(1).poll_output() {
+        match output {
+            Output::Broadcast(bytes) => c.at(1).said_alone(cx, &bytes),
+            Output::Run { id, device, parameters, verb, node, epoch, power, .. } => {
+                let (by, node, epoch) = (1, node.0, epoch.0);
+                c.runs.push(Run { by, id, device, parameters, verb, node, epoch, power });
+            }
+            _ => {}
+        }
+    }
+}
+
+/// ClusterNode 1 has lost that life of node 2.
+fn race(c: &mut Cluster, life: u64) {
+    c.epoch += 1;
+    let member = Member { id: NodeId(1), incarnation: Incarnation(1), standing: ON };
+    let (epoch, left) = (Epoch(c.epoch), vec![(NodeId(2), Incarnation(life))]);
+    let view = View {
+        id: ViewId { epoch, proposer: 1 },
+        quorate: true,
+        members: vec![member],
+        left,
+        left_cleanly: Vec::new(),
+    };
+    let cx = c.cx();
+    c.at(1).race(cx, view, None);
+    alone(c);
+}
+
+fn answer_alone(c: &mut Cluster, run: &Run, result: Result<(), &str>) {
+    let cx = c.cx();
+    c.at(1).device_done(cx, run.id, result.map_err(str::to_owned));
+    alone(c);
+}
+
+/// The second of two nodes is turned off by a switch that was asked before it came back, and is fenced by the storage then.
+fn turned_off_too_late(restarts: bool) {
+    let mut c = Cluster::whole(conf(2, &[&["san"], &["ipmi"]]));
+    race(&mut c, 1);
+    let san = c.run();
+    answer_alone(&mut c, &san, Err("no route to host"));
+    let power = c.run();
+    assert_eq!((power.device.as_str(), power.verb), ("ipmi", Verb::Off));
+    // They meet again, the second one without state, before the switch has done it.
+    c.view(true, &[(1, ON), (2, if restarts { ON } else { Standing::Stale })]);
+    if restarts {
+        c.start(2);
+    }
+    c.view(true, &[(1, ON), (2, NEW)]);
+    race(&mut c, 1 + u64::from(restarts));
+    c.runs.clear();
+    answer_alone(&mut c, &power, Ok(()));
+    c.runs.retain(|run| run.verb == Verb::Off);
+    let san = c.run();
+    assert_eq!(san.device, "san");
+    answer_alone(&mut c, &san, Ok(()));
+    assert!(c.runs.iter().any(|run| run.verb == Verb::On), "{:?}", c.runs);
+}
+
+#[test]
+fn who_was_turned_off_too_late_comes_on_again_however_it_is_fenced() {
+    turned_off_too_late(true);
+    turned_off_too_late(false);
+}
+
+/// As above, and the one that asked the switch was fenced itself meanwhile, and comes back knowing nothing.
+#[test]
+fn who_gave_up_its_state_still_turns_on_what_it_had_turned_off() {
+    let mut c = Cluster::whole(conf(2, &[&["san"], &["ipmi"]]));
+    race(&mut c, 1);
+    let san = c.run();
+    answer_alone(&mut c, &san, Err("no route to host"));
+    let power = c.run();
+    c.view(true, &[(1, NEW), (2, ON)]);
+    let old = c.run();
+    assert_eq!((old.by, old.device.as_str(), old.node), (2, "san", 1));
+    c.answer(&old, Ok(()));
+    assert!(c.at(2).is_usable(NodeId(1)) && c.runs.is_empty());
+    race(&mut c, 1);
+    answer_alone(&mut c, &power, Ok(()));
+    let san = c.runs.pop().unwrap();
+    assert_eq!((san.device.as_str(), san.verb), ("san", Verb::Off));
+    answer_alone(&mut c, &san, Ok(()));
+    assert!(c.runs.iter().any(|run| run.verb == Verb::On), "{:?}", c.runs);
+}
+
+#[test]
+fn of_two_nodes_the_higher_one_waits() {
+    let waits = |two: bool, methods: &[&[&str]], me: u32| {
+        let mut conf = conf(2, methods);
+        conf.cman.two_node = two;
+        let mut c = Cluster::whole(conf);
+        c.view(true, &[(me, ON)]);
+        c.pass(4);
+        let waits = c.runs.is_empty();
+        c.pass(1);
+        c.run();
+        waits
+    };
+    assert!(!waits(true, &[&["ipmi"]], 1) && waits(true, &[&["ipmi"]], 2));
+    assert!(!waits(true, &[&["ipmi delay=0"]], 2), "a delay that is configured decides");
+    assert!(!waits(true, &[&["san"]], 2), "the storage refuses whom it refused");
+    assert!(!waits(false, &[&["ipmi"]], 2));
+}
+
+#[test]
+fn who_stood_still_lets_the_other_one_go_first() {
+    let waits = |me: u32, since_then: u64| {
+        let mut conf = conf(2, &[&["ipmi"]]);
+        conf.cman.two_node = true;
+        let mut c = Cluster::whole(conf);
+        let cx = c.cx();
+        c.at(me).stood_still(cx);
+        c.pass(since_then);
+        c.view(true, &[(me, ON)]);
+        (0..20).find(|_| {
+            let is_asked = !c.runs.is_empty();
+            c.pass(1);
+            is_asked
+        })
+    };
+    // However long both stood still, one is first.
+    assert_eq!([waits(1, 0), waits(2, 0)], [Some(5), Some(10)]);
+    assert_eq!([waits(1, 6), waits(2, 6)], [Some(0), Some(5)], "it has been awake for long");
+}
+
+/// ClusterNode 1 does not find node 2, and has not since it started.
+fn see_nobody(c: &mut Cluster, patience: Option<u64>) {
+    c.epoch += 1;
+    let member = Member { id: NodeId(1), incarnation: Incarnation(1), standing: NEW };
+    let (epoch, members) = (Epoch(c.epoch), vec![member]);
+    let view = View {
+        id: ViewId { epoch, proposer: 1 },
+        quorate: true,
+        members,
+        left: Vec::new(),
+        left_cleanly: Vec::new(),
+    };
+    let cx = c.cx();
+    c.at(1).race(cx, view, Some(Alone { patience: patience.map(Duration::from_secs) }));
+    c.settle();
+}
+
+fn start_alone(methods: &[&[&str]], patience: Option<u64>) -> Cluster {
+    start_alone_by(conf(2, methods), patience)
+}
+
+fn start_alone_by(conf: ClusterConf, patience: Option<u64>) -> Cluster {
+    let mut c = Cluster::new(conf, &[]);
+    c.start(1);
+    c.alone = true;
+    see_nobody(&mut c, patience);
+    c
+}
+
+#[test]
+fn who_starts_alone_turns_the_other_one_off_once() {
+    // The storage would refuse it, and leave it its quorum.
+    let mut c = start_alone(&[&["san"], &["ipmi"]], Some(20));
+    c.pass(10);
+    see_nobody(&mut c, Some(20));
+    c.pass(15);
+    assert!(c.runs.is_empty() && c.state(1).contains("may still come"), "{}", c.state(1));
+    c.pass(2);
+    let off = c.run();
+    assert_eq!((off.device.as_str(), off.verb, off.node), ("ipmi", Verb::Off, 2));
+    assert!(off.power && !c.at(1).is_usable(NodeId(1)));
+    c.answer(&off, Ok(()));
+    assert_eq!(c.fenced(), [(1, 2)]);
+    let on = c.run();
+    assert!(on.verb == Verb::On && !on.power);
+    c.answer(&on, Ok(()));
+    c.alone = false;
+    c.view(true, &[(1, NEW)]);
+    c.pass(600);
+    assert!(c.at(1).is_usable(NodeId(1)) && c.runs.is_empty(), "{:?}", c.runs);
+}
+
+#[test]
+fn a_person_lets_it_go_on_where_it_may_not_fence() {
+    let cases = [
+        (None, &["ipmi"], "may be running"),
+        (Some(0), &["san"], "no method that turns it off"),
+        (Some(0), &["apc2"], "no method that turns it off"),
+    ];
+    for (patience, method, why) in cases {
+        let mut conf = conf(2, &[method]);
+        // A port of a switch, which lets it in again.
+        conf.nodes[1].unfence = vec![device("apc2")];
+        let mut c = start_alone_by(conf, patience);
+        c.pass(600);
+        assert!(c.runs.is_empty());
+        assert!(
+            c.logs.iter().any(|l| l.1.contains(why) && l.1.ends_with("fence_ack_manual web2")),
+            "{:?}",
+            c.logs
+        );
+        let cx = c.cx();
+        c.at(1).acknowledge(cx, NodeId(2)).unwrap();
+        c.settle();
+        assert_eq!(c.fenced(), [(1, 2)]);
+    }
+}
+
+#[test]
+fn where_the_other_one_comes_in_time_nobody_is_fenced() {
+    let mut c = start_alone(&[&["ipmi"]], Some(20));
+    c.pass(20);
+    c.start(2);
+    c.alone = false;
+    c.view(true, &[(1, NEW), (2, NEW)]);
+    c.pass(600);
+    assert!(c.runs.is_empty() && c.at(2).is_usable(NodeId(1)) && c.at(1).is_usable(NodeId(2)));
+}

@@ -1,0 +1,482 @@
+//! Members with one ordered group, and devices that work, fail, hang and answer late: who is fenced is fenced with proof, by
+//! agreement, once, and everybody who has to be is in the end.
+
+mod accidents;
+mod devices;
+mod views;
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::time::Duration;
+
+use base::random::SeededRandom;
+use base::{Epoch, Mono, NodeId};
+use ha_conf::ClusterConf;
+use plinth_ha_fence::{Cx, Fence, Output, Record, Standing, View};
+use world::{Dice, Timeline, Trace, Turn, caught, each_seed, seeds};
+
+use devices::{Mood, conf};
+
+const MS: Duration = Duration::from_millis(1);
+const S: Duration = Duration::from_secs(1);
+
+/// A fault in the wiring around the machine: each of them has to be found.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Fault {
+    None,
+    /// A device that was given up counts as one that worked.
+    TimeoutIsSuccess,
+    /// A side without quorum is told that it has it.
+    EverybodyQuorate,
+    /// One member hears the broadcasts in another order.
+    Disorder,
+    /// A node that was stale comes back without giving anything up.
+    KeepsState,
+    /// Some broadcasts are lost.
+    DropsBroadcasts,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+enum Entry {
+    Interrupted,
+    View(View),
+    Group(Vec<NodeId>),
+    /// Its number, who said it, what.
+    Word(u64, NodeId, Vec<u8>),
+}
+
+enum What {
+    /// A node handles the next entry of its inbox.
+    Handle(NodeId, u64),
+    /// Views follow what is reachable.
+    Reform,
+    /// The next broadcast of a node gets its place.
+    Order(NodeId, u64),
+    /// A device does it.
+    Effect {
+        device: String,
+        node: NodeId,
+        on: bool,
+        epoch: u64,
+    },
+    /// A device answers.
+    Answer {
+        to: NodeId,
+        life: u64,
+        id: u64,
+        result: Result<(), String>,
+    },
+    Boot(NodeId),
+    /// A node writes; where it is refused, it learns that it was fenced.
+    Write(NodeId),
+}
+
+struct Node {
+    machine: Option<Fence>,
+    life: u64,
+    /// Both of its supplies.
+    power: [bool; 2],
+    /// What its management controller says.
+    chassis: bool,
+    /// The quorate view whose state it holds.
+    held: Option<Epoch>,
+    inbox: VecDeque<Entry>,
+    /// Broadcasts that have no place yet; none: it joins the group.
+    pending: VecDeque<Option<Vec<u8>>>,
+    side: u32,
+    /// It was let in, in the life that came then, and has given nothing up since.
+    dangerous: Option<Epoch>,
+    /// The latest view that it was given.
+    view: Option<View>,
+    fenced: BTreeSet<(NodeId, Epoch)>,
+}
+
+impl Node {
+    fn is_powered(&self) -> bool {
+        self.chassis && self.power != [false; 2]
+    }
+}
+
+struct World {
+    time: Timeline<What>,
+    trace: Trace,
+    random: SeededRandom,
+    fault: Fault,
+    conf: ClusterConf,
+    nodes: BTreeMap<NodeId, Node>,
+    epoch: u64,
+    words: u64,
+    /// Quorate views, and who is in the group there.
+    quorate: BTreeMap<Epoch, (View, BTreeSet<NodeId>)>,
+    moods: BTreeMap<String, Mood>,
+    /// The storage: the last life that it refuses.
+    refused: BTreeMap<NodeId, u64>,
+    /// What all know after each word.
+    known: BTreeMap<u64, (Vec<Record>, Vec<bool>)>,
+    /// Lives that a device, or a person who looked, made harmless.
+    proven: BTreeSet<(NodeId, u64)>,
+    /// When lives were let in; those that ended cleanly are taken out again.
+    let_in: BTreeSet<(NodeId, Epoch)>,
+    ended: BTreeSet<(NodeId, Epoch)>,
+    /// The last time that nobody was left who knew anything.
+    forgotten: Epoch,
+    /// When the present view came.
+    formed: Mono,
+    /// Whom a person wants to be fenced.
+    asked: BTreeSet<NodeId>,
+    shots: u32,
+    fenced: u32,
+    /// Whom a switch turned off, and which lives had asked for that.
+    off: BTreeMap<NodeId, Vec<(NodeId, u64)>>,
+    /// A switch did not turn them on when it was asked, or a person has to.
+    stuck: BTreeSet<NodeId>,
+}
+
+impl World {
+    fn new(n: u32, seed: u64, fault: Fault) -> World {
+        let node = |id| {
+            let node = Node {
+                machine: None,
+                life: 0,
+                power: [true; 2],
+                chassis: true,
+                held: None,
+                inbox: VecDeque::new(),
+                pending: VecDeque::new(),
+                side: 0,
+                dangerous: None,
+                view: None,
+                fenced: BTreeSet::new(),
+            };
+            (NodeId(id), node)
+        };
+        let mut world = World {
+            time: Timeline::default(),
+            trace: Trace::as_asked(),
+            random: SeededRandom::new(seed),
+            fault,
+            conf: conf(n, seed % 3),
+            nodes: (1..=n).map(node).collect(),
+            epoch: 0,
+            words: 0,
+            quorate: BTreeMap::new(),
+            moods: BTreeMap::new(),
+            refused: BTreeMap::new(),
+            known: BTreeMap::new(),
+            proven: BTreeSet::new(),
+            let_in: BTreeSet::new(),
+            ended: BTreeSet::new(),
+            forgotten: Epoch(0),
+            formed: Mono::ZERO,
+            asked: BTreeSet::new(),
+            shots: 0,
+            fenced: 0,
+            off: BTreeMap::new(),
+            stuck: BTreeSet::new(),
+        };
+        for id in world.ids() {
+            world.boot(id);
+        }
+        world
+    }
+
+    fn ids(&self) -> Vec<NodeId> {
+        self.nodes.keys().copied().collect()
+    }
+
+    fn node(&mut self, id: NodeId) -> &mut Node {
+        self.nodes.get_mut(&id).unwrap()
+    }
+
+    fn cx(&self) -> Cx {
+        Cx { now: self.time.now(), unix: self.time.now().as_nanos() / 1_000_000_000 }
+    }
+
+    /// It happens soon, and within that time.
+    fn within(&mut self, time: Duration, what: What) {
+        self.time.after(self.random.time(Duration::ZERO, time), what);
+    }
+
+    fn boot(&mut self, id: NodeId) {
+        let (cx, conf) = (self.cx(), self.conf.clone());
+        let node = self.node(id);
+        if node.machine.is_some() || !node.is_powered() {
+            return;
+        }
+        node.life += 1;
+        node.machine = Some(Fence::new(cx, id, &conf));
+        node.pending.push_back(None);
+        self.changed();
+    }
+
+    fn crash(&mut self, id: NodeId) {
+        let node = self.node(id);
+        node.machine = None;
+        (node.held, node.dangerous, node.view) = (None, None, None);
+        (node.inbox, node.pending, node.fenced) = Default::default();
+        self.changed();
+    }
+
+    fn put(&mut self, id: NodeId, entry: Entry) {
+        self.node(id).inbox.push_back(entry);
+        let time = if self.random.one_in(20) { 200 * MS } else { 5 * MS };
+        self.within(time, What::Handle(id, self.nodes[&id].life));
+    }
+
+    fn running(&self) -> Vec<NodeId> {
+        self.nodes.iter().filter(|(_, n)| n.machine.is_some()).map(|(&id, _)| id).collect()
+    }
+
+    fn handle(&mut self, id: NodeId) {
+        if self.fault == Fault::Disorder && id.0 == 1 {
+            let inbox = &mut self.node(id).inbox;
+            if let (Some(Entry::Word(..)), Some(Entry::Word(..))) = (inbox.front(), inbox.get(1)) {
+                inbox.swap(0, 1);
+            }
+        }
+        let Some(entry) = self.node(id).inbox.pop_front() else { return };
+        if matches!(entry, Entry::View(_) | Entry::Group(_)) {
+            self.trace.say(self.time.now(), format_args!("{id}: {entry:?}"));
+        }
+        let cx = self.cx();
+        let keeps = self.fault == Fault::KeepsState;
+        let node = self.node(id);
+        let machine = node.machine.as_mut().unwrap();
+        match entry {
+            Entry::Interrupted => machine.interrupted(cx),
+            Entry::View(view) => {
+                let stale = view.members.iter().any(|m| m.id == id && m.standing == Standing::Stale);
+                machine.view(cx, view);
+                if stale {
+                    self.give_up(id, keeps);
+                }
+            }
+            Entry::Group(members) => machine.group(cx, &members),
+            Entry::Word(number, from, bytes) => {
+                machine.delivered(cx, from, &bytes);
+                self.compare(id, number);
+            }
+        }
+        self.outputs(id);
+    }
+
+    /// A node gives up all that it does, and comes back with nothing.
+    fn give_up(&mut self, id: NodeId, keeps: bool) {
+        let node = self.node(id);
+        (node.held, node.inbox) = (None, VecDeque::new());
+        node.pending = VecDeque::from([None]);
+        if !keeps {
+            node.dangerous = None;
+        }
+        // It does not take part any more until the next view.
+        node.view = None;
+        self.changed();
+    }
+
+    /// Who knows what is known knows the same after the same word.
+    fn compare(&mut self, id: NodeId, number: u64) {
+        let machine = self.nodes[&id].machine.as_ref().unwrap();
+        let usable: Vec<bool> = self.ids().iter().map(|&n| machine.is_usable(n)).collect();
+        if usable.iter().all(|u| !u) {
+            return;
+        }
+        let mine = (machine.history(), usable);
+        let known = self.known.entry(number).or_insert_with(|| mine.clone());
+        assert_eq!(*known, mine, "{id} knows something else after word {number}");
+    }
+
+    fn outputs(&mut self, id: NodeId) {
+        while let Some(output) = self.node(id).machine.as_mut().and_then(Fence::poll_output) {
+            if !matches!(output, Output::Broadcast(_)) {
+                self.trace.say(self.time.now(), format_args!("{id}: {output:?}"));
+            }
+            match output {
+                Output::Broadcast(bytes) => {
+                    self.node(id).pending.push_back(Some(bytes));
+                    let life = self.nodes[&id].life;
+                    self.within(3 * MS, What::Order(id, life));
+                }
+                Output::Run { id: run, device, parameters, verb, node, epoch, limit, .. } => {
+                    assert!(!parameters.contains_key("delay") && !parameters.contains_key("action"));
+                    self.run_device(id, run, &device, verb, node, epoch, limit);
+                }
+                Output::Fenced { node, incarnation, epoch } => self.is_fenced(id, node, incarnation, epoch),
+                Output::Released => {
+                    self.gave_up_all(id);
+                    self.crash(id);
+                }
+                Output::Evicted => self.give_up(id, false),
+                Output::Unfenced { node, epoch, .. } if node == id => {
+                    self.node(id).dangerous = Some(epoch);
+                    self.let_in.insert((id, epoch));
+                    self.time.after(S, What::Write(id));
+                }
+                _ => {}
+            }
+        }
+    }
+
+    fn gave_up_all(&mut self, id: NodeId) {
+        let came = self.nodes[&id].dangerous;
+        self.let_in.retain(|l| l.0 != id || Some(l.1) != came);
+    }
+
+    fn run(&mut self, time: Duration) {
+        let until = self.time.now() + time;
+        loop {
+            let due = self.nodes.values().filter_map(|n| n.machine.as_ref()).map(Fence::next_deadline);
+            match self.time.next(due.min().unwrap_or(Mono::NEVER), until) {
+                Turn::Event(what) => self.happen(what),
+                Turn::Deadline => self.tick(),
+                Turn::Over => return,
+            }
+        }
+    }
+
+    fn tick(&mut self) {
+        let cx = self.cx();
+        for id in self.running() {
+            let machine = self.node(id).machine.as_mut().unwrap();
+            if machine.next_deadline() <= cx.now {
+                machine.tick(cx);
+                assert!(machine.next_deadline() > cx.now, "{id} wants to be called for ever");
+            }
+            self.outputs(id);
+        }
+    }
+
+    fn happen(&mut self, what: What) {
+        match what {
+            What::Handle(id, life) if self.nodes[&id].machine.is_some() && self.nodes[&id].life == life => {
+                self.handle(id);
+            }
+            What::Order(id, life) if self.nodes[&id].machine.is_some() && self.nodes[&id].life == life => {
+                self.place(id);
+            }
+            What::Handle(..) | What::Order(..) => {}
+            What::Reform => self.reform(),
+            What::Effect { device, node, on, epoch } => self.effect(&device, node, on, epoch),
+            What::Answer { to, life, id, result } => {
+                let cx = self.cx();
+                let node = self.node(to);
+                if node.life == life
+                    && let Some(machine) = &mut node.machine
+                {
+                    machine.device_done(cx, id, result);
+                    self.outputs(to);
+                }
+            }
+            What::Boot(id) => self.boot(id),
+            What::Write(id) => {
+                let refused = self.refused.get(&id).copied().unwrap_or(0);
+                if self.nodes[&id].dangerous.is_some_and(|came| came.0 <= refused) {
+                    self.give_up(id, false);
+                }
+            }
+        }
+    }
+}
+
+fn play(n: u32, seed: u64, fault: Fault) -> World {
+    let mut world = World::new(n, seed, fault);
+    for _ in 0..25 {
+        let most = if world.random.one_in(3) { 40 * S } else { 2 * S };
+        let pause = world.random.time(Duration::ZERO, most);
+        world.run(pause);
+        world.accident();
+    }
+    // Devices work again, the network is whole; whoever is down stays down, and is a victim for good where it was lost.
+    world.moods.clear();
+    world.heal();
+    for id in world.ids() {
+        if world.random.one_in(2) {
+            world.boot(id);
+        }
+    }
+    if world.running().is_empty() {
+        (world.node(NodeId(1)).power, world.node(NodeId(1)).chassis) = ([true; 2], true);
+        world.boot(NodeId(1));
+    }
+    world.run(300 * S);
+    let running = world.running();
+    if running.len() * 2 > n as usize {
+        for &(node, came) in world.let_in.iter().filter(|l| l.1 > world.forgotten) {
+            let lives = world.nodes[&node].dangerous == Some(came);
+            let ended = world.ended.range((node, came)..).next().is_some_and(|e| e.0 == node);
+            assert!(lives || ended, "nobody made sure of the life of {node} that came at {came}");
+        }
+        for (node, askers) in &world.off {
+            let Node { chassis, power, .. } = world.nodes[node];
+            let knows = |&(by, life): &(NodeId, u64)| {
+                world.nodes[&by].machine.is_some() && world.nodes[&by].life == life
+            };
+            let on = chassis && power == [true; 2];
+            assert!(
+                on || world.stuck.contains(node) || !askers.iter().all(knows),
+                "{node} was turned off by {askers:?}, and stays off"
+            );
+        }
+        for id in &running {
+            let machine = world.nodes[id].machine.as_ref().unwrap();
+            let victims = machine.victims(world.cx());
+            assert!(machine.is_settled(), "{id}: {victims:?}");
+            for other in &running {
+                assert!(machine.is_usable(*other), "{id}: {other} is not in use");
+            }
+        }
+    }
+    world
+}
+
+#[test]
+fn clusters_fence_with_proof() {
+    let sizes = match std::env::var("NODES").ok().and_then(|s| s.parse().ok()) {
+        Some(n) => vec![n],
+        None => vec![2, 3, 4, 5],
+    };
+    let (mut shots, mut fenced) = (0, 0);
+    each_seed(300, |seed| {
+        for &n in &sizes {
+            let world = play(n, seed, Fault::None);
+            (shots, fenced) = (shots + world.shots, fenced + world.fenced);
+        }
+    });
+    let seeds = seeds(300).count() as u32;
+    assert!(seeds == 1 || (shots > seeds && fenced > seeds), "{shots} shots, {fenced} fenced");
+}
+
+/// Both sides of two nodes are quorate when they lose each other.
+#[test]
+fn of_two_nodes_one_is_left() {
+    for seed in 1..200 {
+        let mut world = World::new(2, seed * 3 + 2, Fault::None);
+        world.run(30 * S);
+        assert!(world.running().len() == 2 && world.shots == 0);
+        world.node(NodeId(2)).side = 1;
+        for _ in 0..2 {
+            world.changed();
+        }
+        world.run(20 * S);
+        world.heal();
+        world.run(60 * S);
+        let lives = world.nodes.values().map(|n| n.life).collect::<Vec<_>>();
+        assert_eq!((world.shots, lives), (1, vec![1, 2]), "seed {seed}");
+        assert_eq!(world.running().len(), 2, "seed {seed}");
+    }
+}
+
+#[test]
+fn broken_wiring_is_found() {
+    let hook = std::panic::take_hook();
+    std::panic::set_hook(Box::new(|_| {}));
+    let faults = [
+        Fault::TimeoutIsSuccess,
+        Fault::EverybodyQuorate,
+        Fault::Disorder,
+        Fault::KeepsState,
+        Fault::DropsBroadcasts,
+    ];
+    let finds = |fault| (1..1000).any(|seed| caught(|| play(3, seed, fault)).is_err());
+    let missed: Vec<Fault> = faults.into_iter().filter(|&fault| !finds(fault)).collect();
+    std::panic::set_hook(hook);
+    assert!(missed.is_empty(), "not found: {missed:?}");
+}

@@ -1,0 +1,573 @@
+//! What two nodes promise one another, case by case, on a network that does as it is told.
+
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use base::random::SeededRandom;
+use base::{Entropy, Incarnation, Mono, NodeId};
+use plinth_ha_link::{
+    ClusterKey, Cx, Event, LinkConfig, Links, MESSAGE_BYTES_MAX, Peer, QUEUE_BYTES_MAX, SendError, Timers,
+};
+use world::{Datagrams, Timeline, Turn};
+
+const ONE_WAY: Duration = Duration::from_micros(100);
+const MS: Duration = Duration::from_millis(1);
+const SEALED: u8 = 0x56;
+
+fn address(id: u32, path: usize) -> SocketAddr {
+    Datagrams::address(NodeId(id), path)
+}
+
+fn peer(id: u32, paths: usize) -> Peer {
+    Peer { id: NodeId(id), addresses: (0..paths).map(|path| address(id, path)).collect() }
+}
+
+#[derive(Clone, Debug)]
+struct Flying {
+    at: Mono,
+    from: u32,
+    to: u32,
+    path: usize,
+    bytes: Vec<u8>,
+}
+
+struct Net {
+    time: Timeline<Flying>,
+    random: SeededRandom,
+    /// Nodes 1 and 2; `None` where one does not run or is paused.
+    nodes: [Option<Links>; 2],
+    /// Everything that was ever sent.
+    log: Vec<Flying>,
+    events: Vec<(Mono, u32, Event)>,
+    /// From, path: nothing passes.
+    cut: Vec<(u32, usize)>,
+    /// At these paths a node's machine says that nobody listens.
+    closed: Vec<(u32, usize)>,
+}
+
+fn config(id: u32, life: u64, paths: usize) -> LinkConfig {
+    LinkConfig {
+        cluster: "mycluster".into(),
+        me: NodeId(id),
+        incarnation: Incarnation(life),
+        key: ClusterKey([9; 32]),
+        peers: vec![peer(3 - id, paths)],
+        timers: Timers::default(),
+    }
+}
+
+impl Net {
+    fn new(configs: [LinkConfig; 2]) -> Net {
+        let time = Timeline::starting(Mono::from_nanos(1_000_000_000));
+        let (log, events, cut, closed) = Default::default();
+        let random = SeededRandom::new(1);
+        let mut net = Net { time, random, nodes: [None, None], log, events, cut, closed };
+        configs.into_iter().for_each(|config| net.start(config));
+        net
+    }
+
+    /// Connected over so many paths, and quiet.
+    fn up(paths: usize) -> Net {
+        let mut net = Net::new([config(1, 1, paths), config(2, 1, paths)]);
+        net.run(100 * MS);
+        assert_eq!(net.changes(), ["1 up", "2 up"]);
+        net
+    }
+
+    fn now(&self) -> Mono {
+        self.time.now()
+    }
+
+    fn start(&mut self, config: LinkConfig) {
+        let at = config.me.0 as usize - 1;
+        let mut cx = Cx { now: self.time.now(), entropy: &mut self.random };
+        self.nodes[at] = Some(Links::new(&mut cx, config));
+    }
+
+    fn with<T>(&mut self, id: u32, f: impl FnOnce(&mut Links, &mut Cx<'_>) -> T) -> T {
+        let mut cx = Cx { now: self.time.now(), entropy: &mut self.random };
+        let result = f(self.nodes[id as usize - 1].as_mut().unwrap(), &mut cx);
+        self.collect();
+        result
+    }
+
+    fn collect(&mut self) {
+        let now = self.now();
+        for (id, links) in (1..).zip(&mut self.nodes) {
+            let Some(links) = links else { continue };
+            while let Some(event) = links.poll_event() {
+                self.events.push((now, id, event));
+            }
+            let mut cx = Cx { now, entropy: &mut self.random };
+            while let Some(datagram) = links.poll_datagram(&mut cx) {
+                assert_eq!(datagram.to, address(3 - id, datagram.path));
+                let at = now + ONE_WAY;
+                let flying = Flying { at, from: id, to: 3 - id, path: datagram.path, bytes: datagram.bytes };
+                self.log.push(flying.clone());
+                if !self.cut.contains(&(id, datagram.path)) {
+                    self.time.at(at, flying);
+                }
+            }
+        }
+    }
+
+    fn deliver(&mut self, datagram: &Flying) {
+        let (path, to) = (datagram.path, datagram.to);
+        if self.closed.contains(&(to, path)) {
+            self.with(datagram.from, |l, cx| l.refused(cx, path, address(to, path)));
+        }
+        if self.nodes[datagram.to as usize - 1].is_some() {
+            let from = address(datagram.from, datagram.path);
+            self.with(datagram.to, |l, cx| l.handle_datagram(cx, datagram.path, from, &datagram.bytes));
+        }
+    }
+
+    fn run(&mut self, time: Duration) {
+        let until = self.now() + time;
+        loop {
+            self.collect();
+            let due = self.nodes.iter().flatten().map(Links::next_deadline).min().unwrap_or(Mono::NEVER);
+            match self.time.next(due, until) {
+                Turn::Event(datagram) => self.deliver(&datagram),
+                Turn::Over => return,
+                Turn::Deadline => {
+                    let now = self.now();
+                    for links in self.nodes.iter_mut().flatten().filter(|l| l.next_deadline() <= now) {
+                        links.tick(&mut Cx { now, entropy: &mut self.random });
+                    }
+                }
+            }
+        }
+    }
+
+    fn send(&mut self, from: u32, bytes: &[u8]) -> Result<(), SendError> {
+        self.with(from, |links, cx| links.send(cx, NodeId(3 - from), bytes))
+    }
+
+    /// What came at `id` since this was asked last.
+    fn messages(&mut self, id: u32) -> Vec<Vec<u8>> {
+        let mut messages = Vec::new();
+        self.events.retain_mut(|(_, at, event)| match event {
+            Event::Message { bytes, .. } if *at == id => {
+                messages.push(std::mem::take(bytes));
+                false
+            }
+            _ => true,
+        });
+        messages
+    }
+
+    /// Ups and downs since this was asked last.
+    fn changes(&mut self) -> Vec<String> {
+        let name = |(_, id, event): (Mono, u32, Event)| match event {
+            Event::Up { .. } => Some(format!("{id} up")),
+            Event::Down { why, .. } => Some(format!("{id} down: {why}")),
+            _ => None,
+        };
+        std::mem::take(&mut self.events).into_iter().filter_map(name).collect()
+    }
+
+    fn downs(&self) -> Vec<(u32, Duration)> {
+        let down = |(at, id, event): &(Mono, u32, Event)| {
+            matches!(event, Event::Down { .. }).then_some((*id, self.now().since(*at)))
+        };
+        self.events.iter().filter_map(down).collect()
+    }
+}
+
+#[test]
+fn a_small_message_is_one_datagram_at_once_and_acknowledgements_ride_along() {
+    let mut net = Net::up(1);
+    // The keepalives of both are some time off.
+    net.run(5 * MS);
+    let before = net.log.len();
+    net.send(1, b"question").unwrap();
+    assert_eq!(net.log.len(), before + 1, "it left within the call");
+    net.run(ONE_WAY);
+    assert_eq!(net.messages(2), [b"question"]);
+    net.send(2, b"answer").unwrap();
+    net.run(ONE_WAY);
+    assert_eq!(net.messages(1), [b"answer"]);
+    assert!(net.with(1, |l, _| l.is_flushed()), "the answer acknowledged the question");
+    assert_eq!(net.log.len(), before + 2);
+}
+
+#[test]
+fn messages_of_every_size_arrive_and_the_queue_has_an_end() {
+    let mut net = Net::up(1);
+    let message = |len: usize| (0..len).map(|n| (n * 31 + len) as u8).collect::<Vec<_>>();
+    let sizes = [0, 1, 3, 1299, 1300, 1301, 100_000, MESSAGE_BYTES_MAX, 0, 7];
+    sizes.iter().for_each(|len| net.send(1, &message(*len)).unwrap());
+    net.run(2000 * MS);
+    assert!(net.messages(2).into_iter().eq(sizes.map(message)));
+    assert_eq!(net.send(1, &vec![0; MESSAGE_BYTES_MAX + 1]), Err(SendError::TooLong(MESSAGE_BYTES_MAX + 1)));
+    let mut taken = 0;
+    while net.send(1, &message(MESSAGE_BYTES_MAX)).is_ok() {
+        taken += 1;
+    }
+    assert_eq!(taken, QUEUE_BYTES_MAX / MESSAGE_BYTES_MAX - 1, "heads take room too");
+    assert_eq!(net.send(1, &message(MESSAGE_BYTES_MAX)), Err(SendError::Full(NodeId(2))));
+    net.run(5000 * MS);
+    assert_eq!(net.messages(2).len(), taken);
+    assert!(net.send(1, b"again").is_ok());
+}
+
+#[test]
+fn a_lost_datagram_is_repeated_as_soon_as_others_overtake_it() {
+    let mut net = Net::up(1);
+    net.run(5 * MS);
+    net.send(1, &vec![5; 30_000]).unwrap();
+    let mut n = 0;
+    net.time.cancel_all(|_| (n += 1, n == 8).1);
+    net.run(4 * ONE_WAY);
+    assert_eq!(net.messages(2), [vec![5; 30_000]]);
+    assert_eq!(net.with(1, |l, _| l.status()[0].repetitions), 1);
+}
+
+#[test]
+fn another_key_cluster_or_node_gets_no_answer() {
+    let other_key = LinkConfig { key: ClusterKey([8; 32]), ..config(2, 1, 1) };
+    let other_cluster = LinkConfig { cluster: "mycluster2".into(), ..config(2, 1, 1) };
+    let other_node = LinkConfig { me: NodeId(7), peers: vec![peer(1, 1)], ..config(2, 1, 1) };
+    for other in [other_key, other_cluster] {
+        let mut net = Net::new([config(1, 1, 1), other]);
+        net.run(2000 * MS);
+        assert!(net.events.is_empty());
+        assert!(net.log.iter().all(|f| f.bytes.len() < 40), "nothing but calls and knocks");
+        assert!(net.nodes.iter().flatten().all(|l| l.foreign() > 5));
+    }
+    let mut net = Net::new([config(1, 1, 1), config(2, 1, 1)]);
+    let mut cx = Cx { now: net.now(), entropy: &mut net.random };
+    let mut stranger = Links::new(&mut cx, other_node);
+    let knock = stranger.poll_datagram(&mut cx).unwrap();
+    net.collect();
+    let before = net.log.len();
+    net.with(1, |l, cx| l.handle_datagram(cx, 0, address(7, 0), &knock.bytes));
+    assert_eq!(net.log.len(), before);
+}
+
+#[test]
+fn what_was_recorded_does_nothing_when_it_comes_again_or_back() {
+    let mut net = Net::up(2);
+    net.send(1, b"once").unwrap();
+    net.run(10 * MS);
+    net.start(config(2, 2, 2));
+    net.run(500 * MS);
+    assert_eq!(net.messages(2), [b"once"]);
+    assert_eq!(net.changes().len(), 3, "1 sees the new life, and that sees 1");
+    let log = std::mem::take(&mut net.log);
+    for datagram in &log {
+        let back = Flying { from: datagram.to, to: datagram.from, ..datagram.clone() };
+        for again in [datagram, &back] {
+            net.deliver(again);
+        }
+    }
+    let handshakes = |log: &[Flying]| log.iter().filter(|f| f.bytes[0] != SEALED).count();
+    // A recorded call is answered, a recorded knock asks once a keepalive; neither is work with a key.
+    assert!(net.log.iter().all(|f| f.bytes.len() < 60 || f.bytes[0] == SEALED));
+    assert!(handshakes(&net.log) <= handshakes(&log));
+    net.run(1000 * MS);
+    assert_eq!(net.changes(), [""; 0]);
+    net.send(2, b"still there").unwrap();
+    net.run(MS);
+    assert_eq!(net.messages(1), [b"still there"]);
+}
+
+#[test]
+fn a_new_life_replaces_the_old_one_at_once() {
+    for id in [1, 2] {
+        let mut net = Net::up(1);
+        net.start(config(id, 2, 1));
+        net.run(110 * MS);
+        let other = 3 - id;
+        let mut changes = net.changes();
+        changes.sort();
+        let mut expected =
+            vec![format!("{id} up"), format!("{other} down: it was started again"), format!("{other} up")];
+        expected.sort();
+        assert_eq!(changes, expected);
+        // A life that is over does not come back.
+        net.start(config(id, 1, 1));
+        net.run(2000 * MS);
+        assert_eq!(net.changes(), [format!("{other} down: it was not heard for 500 ms")]);
+        assert_eq!(net.with(other, |l, _| l.status()[0].refused), Some(Incarnation(1)));
+    }
+}
+
+#[test]
+fn silence_is_death_after_the_deadtime() {
+    let mut net = Net::up(2);
+    net.nodes[1] = None;
+    let killed = net.now();
+    net.run(600 * MS);
+    let (at, _, _) = net.events.iter().find(|(_, _, e)| matches!(e, Event::Down { .. })).unwrap();
+    let took = at.since(killed);
+    assert!(took > 450 * MS - ONE_WAY && took <= 500 * MS + ONE_WAY, "{took:?}");
+    assert!(net.events.iter().any(|(_, _, e)| matches!(e, Event::Late { .. })));
+    assert_eq!(net.send(1, b"?"), Err(SendError::Down(NodeId(2))));
+}
+
+#[test]
+fn when_one_end_is_deaf_both_know_it_within_the_deadtime() {
+    for deaf in [1, 2] {
+        let mut net = Net::up(2);
+        net.cut = vec![(3 - deaf, 0), (3 - deaf, 1)];
+        net.run(500 * MS + 2 * ONE_WAY);
+        let mut downs: Vec<_> = net.downs().into_iter().map(|(id, _)| id).collect();
+        downs.sort_unstable();
+        assert_eq!(downs, [1, 2]);
+        net.run(2000 * MS);
+        assert_eq!(net.downs().len(), 2, "nothing comes up while one end is deaf");
+        net.cut.clear();
+        net.run(250 * MS);
+        assert_eq!(net.changes().iter().filter(|c| c.ends_with("up")).count(), 2);
+    }
+}
+
+/// What a node may do while it is not heard counts from that.
+#[test]
+fn a_node_knows_what_was_heard_of_it() {
+    let mut net = Net::up(2);
+    net.run(200 * MS);
+    let (sent, deadtime) = net.with(1, |l, _| l.heard_by(NodeId(2))).unwrap();
+    assert!(deadtime == 500 * MS && net.now().since(sent) <= 101 * MS, "two keepalives and the way");
+    // It hears the other one as before.
+    net.cut.extend([(1, 0), (1, 1)]);
+    let last = net.now();
+    net.run(400 * MS);
+    let (sent, _) = net.with(1, |l, _| l.heard_by(NodeId(2))).unwrap();
+    assert!(sent <= last);
+    net.run(200 * MS);
+    let dead = net.events.iter().find(|e| e.1 == 2 && matches!(e.2, Event::Down { .. })).unwrap().0;
+    assert!(dead >= sent + deadtime, "not before");
+    assert_eq!(net.with(1, |l, _| l.heard_by(NodeId(2))), None);
+}
+
+#[test]
+fn who_was_paused_learns_it_first() {
+    let mut net = Net::up(2);
+    let sleeper = net.nodes[1].take();
+    let asleep = net.now();
+    net.run(520 * MS);
+    net.nodes[1] = sleeper;
+    // What waited in the socket comes before the tick.
+    let waited: Vec<_> = net.log.iter().filter(|f| f.to == 2 && f.at > asleep).cloned().collect();
+    assert!(waited.len() > 10);
+    net.deliver(&waited[0]);
+    let down = net.changes().pop().unwrap();
+    let silent: u64 =
+        down.strip_prefix("2 down: it was not heard for ").unwrap().replace(" ms", "").parse().unwrap();
+    assert!((520..=570).contains(&silent), "the pause, and the time since the last keepalive: {silent}");
+    waited.iter().for_each(|datagram| net.deliver(datagram));
+    assert_eq!(net.changes(), [""; 0]);
+    net.run(300 * MS);
+    assert_eq!(net.changes().len(), 2, "and both are connected anew");
+}
+
+#[test]
+fn messages_move_to_another_path_without_an_event_above() {
+    for both in [false, true] {
+        let mut net = Net::up(2);
+        let active = |net: &mut Net| {
+            net.with(1, |l, _| l.status()[0].paths.iter().position(|path| path.active).unwrap())
+        };
+        let first = active(&mut net);
+        net.cut = if both { vec![(1, first), (2, first)] } else { vec![(1, first)] };
+        for n in 0..100 {
+            net.send(1, &[n]).unwrap();
+            net.run(MS);
+        }
+        net.run(20 * MS);
+        assert!(net.messages(2).into_iter().eq((0..100).map(|n| vec![n])));
+        assert_ne!(active(&mut net), first);
+        net.run(400 * MS);
+        let left = |(_, _, e): &(Mono, u32, Event)| matches!(e, Event::Path { works: false, path, .. } if *path == first);
+        assert_eq!(net.events.iter().filter(|e| left(e)).count(), 2, "both ends say that the path is gone");
+        net.cut.clear();
+        net.run(200 * MS);
+        let works = |l: &Links| l.status()[0].paths.iter().all(|path| path.works);
+        assert!(net.nodes.iter().flatten().all(works));
+        assert_eq!(net.changes(), [""; 0]);
+        net.run(600 * MS);
+        assert!(active(&mut net) == 0, "the first path is the one to go back to");
+    }
+}
+
+#[test]
+fn good_bye_is_seen_at_once() {
+    for id in [1, 2] {
+        let mut net = Net::up(2);
+        net.with(id, |l, cx| l.close(cx));
+        assert_eq!(
+            net.with(id, |l, cx| l.send(cx, NodeId(3 - id), b"late")),
+            Err(SendError::Down(NodeId(3 - id)))
+        );
+        net.run(ONE_WAY);
+        assert_eq!(net.changes(), [format!("{} down: it said good-bye", 3 - id)]);
+        net.run(1000 * MS);
+        assert_eq!(net.changes(), [""; 0]);
+        assert_eq!(net.nodes[id as usize - 1].as_ref().unwrap().next_deadline(), Mono::NEVER);
+    }
+}
+
+#[test]
+fn keys_are_replaced_without_a_trace_above() {
+    let mut net = Net::up(1);
+    let mut indexes = [0, 1].map(|_| std::collections::BTreeSet::new());
+    for n in 0..700_u32 {
+        net.log.clear();
+        net.send(1 + n % 2, &n.to_le_bytes()).unwrap();
+        net.run(3000 * MS);
+        for f in net.log.iter().filter(|f| f.bytes[0] == SEALED) {
+            indexes[f.from as usize - 1].insert(f.bytes[1..5].to_vec());
+        }
+    }
+    assert_eq!(net.messages(1).len() + net.messages(2).len(), 700);
+    assert_eq!(net.changes(), [""; 0]);
+    assert_eq!(indexes.map(|i| i.len()), [4, 4], "35 minutes: the first keys, and three more");
+}
+
+#[test]
+fn new_keys_are_used_once_the_peer_has_them() {
+    let mut net = Net::up(1);
+    let index = |net: &Net| {
+        net.log.iter().rev().find(|f| f.from == 2 && f.bytes[0] == SEALED).unwrap().bytes[1..5].to_vec()
+    };
+    let first = index(&net);
+    net.run(599_890 * MS);
+    // The answer to the call for new keys is lost again and again, while the caller goes on.
+    net.cut = vec![(2, 0)];
+    for _ in 0..20 {
+        net.send(1, b"more").unwrap();
+        net.run(10 * MS);
+    }
+    assert_eq!(index(&net), first);
+    net.cut.clear();
+    net.run(400 * MS);
+    assert_ne!(index(&net), first);
+    assert_eq!(net.messages(2).len(), 20);
+    assert_eq!(net.changes(), [""; 0]);
+}
+
+#[test]
+fn peers_come_go_and_move() {
+    let mut net = Net::up(1);
+    net.send(1, b"before").unwrap();
+    for id in [1, 2] {
+        net.with(id, |l, cx| l.set_peers(cx, vec![peer(3 - id, 2), peer(id, 2)]));
+    }
+    net.run(100 * MS);
+    assert_eq!(net.messages(2), [b"before"]);
+    assert_eq!(net.changes(), [""; 0]);
+    assert_eq!(net.with(1, |l, _| l.status()[0].paths.iter().filter(|p| p.works).count()), 2);
+    net.with(1, |l, cx| l.set_peers(cx, vec![]));
+    net.run(ONE_WAY);
+    assert_eq!(
+        net.changes(),
+        [
+            "1 down: the configuration does not name it any more",
+            "2 down: its configuration does not name this node"
+        ]
+    );
+    net.run(1000 * MS);
+    net.with(1, |l, cx| l.set_peers(cx, vec![peer(2, 1)]));
+    net.run(250 * MS);
+    assert_eq!(net.changes(), ["1 up", "2 up"]);
+}
+
+#[test]
+fn garbage_does_nothing() {
+    let mut net = Net::up(1);
+    let mut random = SeededRandom::new(5);
+    let log = net.log.clone();
+    for _ in 0..20_000 {
+        let mut bytes = log[random.below(log.len() as u64) as usize].bytes.clone();
+        match random.below(3) {
+            0 => random.fill(&mut bytes[1..]),
+            1 => bytes.resize(random.below(3000) as usize, 0x56),
+            _ => {
+                let at = random.below(bytes.len() as u64) as usize;
+                bytes[at] = bytes[at].wrapping_add(1 + random.below(255) as u8);
+            }
+        }
+        let before = net.log.len();
+        let path = random.below(3) as usize;
+        net.with(1 + random.below(2) as u32, |l, cx| l.handle_datagram(cx, path, address(1, 0), &bytes));
+        assert_eq!(net.log.len(), before, "an answer to {bytes:x?}");
+    }
+    assert_eq!(net.changes(), [""; 0]);
+}
+
+/// As while nodes are started again one after the other, with another cluster.conf.
+#[test]
+fn of_two_nodes_with_different_times_the_slower_ones_hold() {
+    let slow = Timers { keepalive: 1000 * MS, warntime: 5000 * MS, deadtime: 10_000 * MS };
+    for slower in [1, 2] {
+        let with = |id| {
+            let timers = if id == slower { slow } else { Timers::default() };
+            LinkConfig { timers, ..config(id, 1, 2) }
+        };
+        let mut net = Net::new([with(1), with(2)]);
+        net.run(1000 * MS);
+        assert_eq!(net.changes(), ["1 up", "2 up"]);
+        net.run(60_000 * MS);
+        assert!(net.events.is_empty(), "{:?}", net.events);
+        assert!((1..=2).all(|id| net.with(id, |l, _| l.status()[0].deadtime) == Some(slow.deadtime)));
+        net.nodes[slower as usize - 1] = None;
+        net.run(9000 * MS);
+        assert_eq!(net.downs(), []);
+        net.run(2100 * MS);
+        assert_eq!(net.downs().len(), 1, "{:?}", net.events);
+    }
+}
+
+/// A cluster of RHCS notices a silent node after ten seconds.
+fn patient(id: u32) -> LinkConfig {
+    let timers = Timers { keepalive: 250 * MS, warntime: 5000 * MS, deadtime: 10_000 * MS };
+    LinkConfig { timers, ..config(id, 1, 2) }
+}
+
+#[test]
+fn a_process_that_ended_is_lost_long_before_a_silent_one() {
+    for closed in [&[(2, 0), (2, 1)][..], &[(2, 0)], &[]] {
+        let mut net = Net::new([patient(1), patient(2)]);
+        net.run(1000 * MS);
+        assert_eq!(net.changes(), ["1 up", "2 up"]);
+        net.nodes[1] = None;
+        net.closed = closed.to_vec();
+        net.run(1500 * MS);
+        let all = closed.len() == 2;
+        let told = if all { vec!["1 down: its machine answers, and it has ended there"] } else { vec![] };
+        assert_eq!(net.changes(), told, "a path that says nothing may lead to it");
+        net.run(10_000 * MS);
+        assert_eq!(net.changes().len(), usize::from(!all));
+    }
+}
+
+#[test]
+fn who_is_heard_has_not_ended_whatever_is_said_in_its_name() {
+    let mut net = Net::new([patient(1), patient(2)]);
+    net.run(1000 * MS);
+    net.changes();
+    net.closed = vec![(2, 0), (2, 1)];
+    net.run(60_000 * MS);
+    assert_eq!(net.changes(), [""; 0]);
+}
+
+#[test]
+fn after_a_pause_a_lost_datagram_is_repeated_as_soon_as_before() {
+    let mut net = Net::new([patient(1), patient(2)]);
+    net.run(1000 * MS);
+    let (two, before) = (net.nodes[1].take(), net.log.len());
+    net.run(3000 * MS);
+    // Its socket has kept what came meanwhile.
+    let kept: Vec<Flying> = net.log[before..].to_vec();
+    net.nodes[1] = two;
+    net.run(Duration::ZERO);
+    kept.iter().for_each(|datagram| net.deliver(datagram));
+    net.run(300 * MS);
+    net.send(1, b"lost once").unwrap();
+    net.time.cancel_all(|datagram| datagram.from == 1);
+    net.run(1000 * MS);
+    assert_eq!(net.messages(2), [b"lost once"]);
+}

@@ -1,0 +1,519 @@
+//! Nodes on a virtual network that loses, repeats, reorders, delays, corrupts and replays datagrams, cuts paths in one direction or
+//! both, and nodes that pause, crash and start again. Within an association every message comes once and in order, silence is
+//! noticed in time by both ends, and what heals works again.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use base::random::SeededRandom;
+use base::{Entropy, Incarnation, Mono, NodeId};
+use plinth_ha_link::{ClusterKey, Cx, Datagram, Event, LinkConfig, Links, Peer, SendError, Timers};
+use world::{Datagrams, Dice, Timeline, Trace, Turn, Weather, each_seed, seeds};
+
+const MS: Duration = Duration::from_millis(1);
+const KEEPALIVE: Duration = Duration::from_millis(50);
+const DEADTIME: Duration = Duration::from_millis(500);
+/// A datagram takes so long at most.
+const DELAY: Duration = Duration::from_millis(5);
+
+/// A network that loses, repeats and delays so many of a thousand datagrams.
+fn weather(lost: u64, twice: u64, late: u64) -> Weather {
+    let least = MS / 10;
+    Weather { least, most: least, lateness: DELAY - least, lost, late, twice }
+}
+
+/// What one end knows of an association.
+#[derive(Default)]
+struct End {
+    /// How often this node had one with the peer.
+    count: u64,
+    incarnation: u64,
+    sent: u64,
+    /// The life and count of the other end, by its first message.
+    source: Option<(u64, u64)>,
+    next: u64,
+    since: Mono,
+}
+
+struct Node {
+    links: Option<Links>,
+    entropy: SeededRandom,
+    life: u64,
+    paused: bool,
+    /// When it started, or took in last what had waited in its socket.
+    resumed: Mono,
+    socket: VecDeque<(usize, SocketAddr, Vec<u8>)>,
+    ends: BTreeMap<NodeId, End>,
+    counts: BTreeMap<NodeId, u64>,
+}
+
+/// A datagram under way.
+struct Flight {
+    from: NodeId,
+    to: NodeId,
+    path: usize,
+    bytes: Vec<u8>,
+}
+
+struct World {
+    time: Timeline<Flight>,
+    random: SeededRandom,
+    paths: usize,
+    net: Datagrams,
+    /// After so many of a thousand datagrams an enemy without the key, who listens, sends one.
+    enemy: u64,
+    nodes: BTreeMap<NodeId, Node>,
+    /// When a path was repaired last.
+    healed: Mono,
+    recorded: VecDeque<Vec<u8>>,
+    trace: Trace,
+    delivered: u64,
+    downs: u64,
+}
+
+impl World {
+    fn new(n: u32, paths: usize, seed: u64, weather: Weather, enemy: u64) -> World {
+        let start = Mono::ZERO + MS;
+        let node = |id| {
+            let entropy = SeededRandom::new(seed << 8 | u64::from(id));
+            let (ends, counts, socket) = Default::default();
+            let node =
+                Node { links: None, entropy, life: 0, paused: false, resumed: start, socket, ends, counts };
+            (NodeId(id), node)
+        };
+        let mut world = World {
+            time: Timeline::starting(start),
+            random: SeededRandom::new(seed),
+            paths,
+            net: Datagrams::new(paths, weather),
+            enemy,
+            nodes: (1..=n).map(node).collect(),
+            healed: Mono::ZERO,
+            recorded: VecDeque::new(),
+            trace: Trace::as_asked(),
+            delivered: 0,
+            downs: 0,
+        };
+        world.ids().into_iter().for_each(|id| world.start(id));
+        world
+    }
+
+    fn now(&self) -> Mono {
+        self.time.now()
+    }
+
+    /// Of somebody, a hash and numbers that tell it from anything else.
+    fn note(&mut self, what: &'static str, id: NodeId, bytes: &[u8]) {
+        let words = bytes.chunks(8).map(|c| c.iter().fold(c.len() as u64, |n, b| n << 8 | u64::from(*b)));
+        let numbers: Vec<u64> = std::iter::once(u64::from(id.0)).chain(words).collect();
+        self.trace.note(self.time.now(), what, &numbers);
+    }
+
+    fn ids(&self) -> Vec<NodeId> {
+        self.nodes.keys().copied().collect()
+    }
+
+    fn start(&mut self, id: NodeId) {
+        let peers = self.ids().into_iter().filter(|peer| *peer != id);
+        let peers = peers.map(|id| Peer { id, addresses: self.net.addresses(id) }).collect();
+        let now = self.now();
+        let node = self.nodes.get_mut(&id).unwrap();
+        node.life += 1;
+        node.ends.clear();
+        node.socket.clear();
+        (node.paused, node.resumed) = (false, now);
+        let config = LinkConfig {
+            cluster: "mycluster".into(),
+            me: id,
+            incarnation: Incarnation(node.life),
+            key: ClusterKey([7; 32]),
+            peers,
+            timers: Timers::default(),
+        };
+        node.links = Some(Links::new(&mut Cx { now, entropy: &mut node.entropy }, config));
+        self.drain(id);
+    }
+
+    fn stop(&mut self, id: NodeId, politely: bool) {
+        if politely && !self.nodes[&id].paused {
+            self.with(id, |links, cx| links.close(cx));
+        }
+        let node = self.nodes.get_mut(&id).unwrap();
+        node.links = None;
+        node.ends.clear();
+    }
+
+    fn with<T: Default>(&mut self, id: NodeId, f: impl FnOnce(&mut Links, &mut Cx<'_>) -> T) -> T {
+        let now = self.now();
+        let node = self.nodes.get_mut(&id).unwrap();
+        let Some(links) = &mut node.links else { return T::default() };
+        let result = f(links, &mut Cx { now, entropy: &mut node.entropy });
+        self.drain(id);
+        result
+    }
+
+    fn drain(&mut self, id: NodeId) {
+        let now = self.now();
+        loop {
+            let node = self.nodes.get_mut(&id).unwrap();
+            let links = node.links.as_mut().unwrap();
+            if let Some(event) = links.poll_event() {
+                self.happened(id, event);
+            } else if let Some(datagram) = links.poll_datagram(&mut Cx { now, entropy: &mut node.entropy }) {
+                self.carry(id, datagram);
+            } else {
+                return;
+            }
+        }
+    }
+
+    fn carry(&mut self, from: NodeId, datagram: Datagram) {
+        let Datagram { path, to, bytes } = datagram;
+        assert!(bytes.len() <= 1400);
+        self.note("datagram", from, &bytes);
+        let to = self.ids().into_iter().find(|id| Datagrams::address(*id, path) == to);
+        let to = to.expect("an address of path n");
+        let arrivals = self.net.carry(self.now(), from, to, path, &mut self.random);
+        if arrivals.is_empty() {
+            return;
+        }
+        // What was lost is not recorded: an enemy who delivers it is a slow network, and keeps an association alive.
+        if self.enemy > 0 {
+            self.recorded.push_back(bytes.clone());
+            if self.recorded.len() > 300 {
+                self.recorded.pop_front();
+            }
+        }
+        for delay in arrivals {
+            self.time.after(delay, Flight { from, to, path, bytes: bytes.clone() });
+        }
+        if self.random.permille(self.enemy) {
+            self.attack();
+        }
+    }
+
+    /// Somebody without the key sends something.
+    fn attack(&mut self) {
+        let at = self.random.below(self.recorded.len() as u64) as usize;
+        let mut bytes = self.recorded[at].clone();
+        match self.random.below(4) {
+            0 => {
+                let at = self.random.below(bytes.len() as u64) as usize;
+                bytes[at] ^= 1 << self.random.below(8);
+            }
+            1 => bytes.truncate(self.random.below(bytes.len() as u64) as usize),
+            _ => {}
+        }
+        let ids = self.ids();
+        let [from, to] = [0; 2].map(|_| self.random.pick(&ids));
+        let path = self.random.below(self.paths as u64) as usize;
+        let delay = self.random.time(MS / 10, DELAY);
+        self.time.after(delay, Flight { from, to, path, bytes });
+    }
+
+    fn happened(&mut self, id: NodeId, event: Event) {
+        match &event {
+            Event::Message { bytes, .. } => self.note("message", id, bytes),
+            other => {
+                self.note("event", id, format!("{other:?}").as_bytes());
+                self.trace.say(self.time.now(), format_args!("{id}: {other:?}"));
+            }
+        }
+        let now = self.now();
+        let node = self.nodes.get_mut(&id).unwrap();
+        match event {
+            Event::Up { peer, incarnation } => {
+                let count = node.counts.entry(peer).or_default();
+                *count += 1;
+                let end = End { count: *count, incarnation: incarnation.0, since: now, ..End::default() };
+                assert!(node.ends.insert(peer, end).is_none(), "{id}: {peer} is up twice");
+                assert!(incarnation.0 <= self.nodes[&peer].life);
+            }
+            Event::Down { peer, .. } => {
+                assert!(node.ends.remove(&peer).is_some(), "{id}: {peer} was not up");
+                self.downs += 1;
+            }
+            Event::Message { peer, bytes } => {
+                let end =
+                    node.ends.get_mut(&peer).unwrap_or_else(|| panic!("{id}: {peer} speaks, and is down"));
+                let field = |n: usize| u64::from_le_bytes(bytes[8 * n..8 * n + 8].try_into().unwrap());
+                assert_eq!(field(0), end.incarnation, "{id}: {peer}'s message of another life");
+                let source = (field(0), field(1));
+                assert_eq!(
+                    *end.source.get_or_insert(source),
+                    source,
+                    "{id}: {peer}'s of another association"
+                );
+                assert_eq!(field(2), end.next, "{id}: {peer}'s message out of order");
+                assert_eq!(bytes.len() as u64, field(3));
+                assert!(bytes[32..].iter().enumerate().all(|(n, b)| *b == (n as u64 + field(2)) as u8));
+                end.next += 1;
+                self.delivered += 1;
+            }
+            Event::Refused { peer, .. } => panic!("{id}: {peer} calls in an earlier life"),
+            Event::Late { peer, silent } => {
+                assert!(node.ends.contains_key(&peer) && silent >= 250 * MS);
+            }
+            Event::Path { peer, path, .. } => {
+                assert!(node.ends.contains_key(&peer) && path < self.paths);
+            }
+        }
+    }
+
+    fn run(&mut self, time: Duration) {
+        let until = self.now() + time;
+        loop {
+            let due = |n: &Node| n.links.as_ref().filter(|_| !n.paused).map(Links::next_deadline);
+            let due = self.nodes.values().filter_map(due).min().unwrap_or(Mono::NEVER);
+            match self.time.next(due, until) {
+                Turn::Event(flight) => self.arrive(flight),
+                Turn::Deadline => self.tick(),
+                Turn::Over => return self.check(),
+            }
+        }
+    }
+
+    fn tick(&mut self) {
+        for id in self.ids() {
+            let node = &self.nodes[&id];
+            let due = |l: &Links| l.next_deadline() <= self.now();
+            if !node.paused && node.links.as_ref().is_some_and(due) {
+                self.with(id, |links, cx| {
+                    links.tick(cx);
+                    assert!(links.next_deadline() > cx.now, "a deadline stays after its tick");
+                });
+            }
+        }
+    }
+
+    fn arrive(&mut self, Flight { from, to, path, bytes }: Flight) {
+        let node = self.nodes.get_mut(&to).unwrap();
+        let from = Datagrams::address(from, path);
+        if node.paused {
+            node.socket.push_back((path, from, bytes));
+        } else {
+            self.with(to, |links, cx| links.handle_datagram(cx, path, from, &bytes));
+        }
+    }
+
+    /// Whoever hears nothing knows it within the dead time, and the other end within some keepalives more: a good-bye may be
+    /// lost.
+    fn check(&self) {
+        for (&id, node) in &self.nodes {
+            for (&peer, end) in node.ends.iter().filter(|_| !node.paused) {
+                let resumed = node.resumed.max(self.nodes[&peer].resumed);
+                let since = |from, to| self.net.cut_since(from, to).map(|at| at.max(end.since).max(resumed));
+                if let Some(since) = since(peer, id) {
+                    assert!(
+                        self.now() <= since + DELAY + DEADTIME,
+                        "{id} does not notice that {peer} is silent"
+                    );
+                }
+                let other = &self.nodes[&peer];
+                let hears = other.links.is_some() && !other.paused && since(peer, id).is_none();
+                if let Some(since) = since(id, peer).filter(|_| hears) {
+                    let again = if self.net.weather.lost == 0 { 1 } else { 8 };
+                    let since = since.max(self.healed);
+                    let late = since + (2 * DELAY + DEADTIME + again * KEEPALIVE);
+                    assert!(self.now() <= late, "{id} does not notice that {peer} is deaf");
+                }
+            }
+        }
+    }
+
+    fn pause(&mut self, id: NodeId, time: Duration) {
+        self.nodes.get_mut(&id).unwrap().paused = true;
+        self.run(time);
+        let now = self.now();
+        let node = self.nodes.get_mut(&id).unwrap();
+        if !node.paused {
+            return;
+        }
+        (node.paused, node.resumed) = (false, now);
+        let before: Vec<_> = node.ends.iter().map(|(peer, end)| (*peer, end.count)).collect();
+        let socket = std::mem::take(&mut node.socket);
+        if self.random.one_in(2) {
+            self.with(id, |links, cx| links.tick(cx));
+        }
+        for (path, from, bytes) in socket {
+            self.with(id, |links, cx| links.handle_datagram(cx, path, from, &bytes));
+        }
+        self.with(id, |links, cx| links.tick(cx));
+        let node = &self.nodes[&id];
+        for (peer, count) in before.into_iter().filter(|_| time >= DEADTIME) {
+            let same = node.ends.get(&peer).is_some_and(|end| end.count == count);
+            assert!(!same, "{id} slept for {time:?}, and still trusts {peer}");
+        }
+    }
+
+    fn say(&mut self, id: NodeId, peer: NodeId, len: usize) -> bool {
+        let node = self.nodes.get_mut(&id).unwrap();
+        if node.paused || node.links.is_none() {
+            return false;
+        }
+        let life = node.life;
+        let Some(end) = node.ends.get_mut(&peer) else {
+            let refused = self.with(id, |links, cx| links.send(cx, peer, b"lost").err());
+            assert_eq!(refused, Some(SendError::Down(peer)));
+            return false;
+        };
+        let len = len.max(32);
+        let mut bytes: Vec<u8> =
+            [life, end.count, end.sent, len as u64].into_iter().flat_map(u64::to_le_bytes).collect();
+        let sent = end.sent;
+        bytes.extend((0..len as u64 - 32).map(|n| (n + sent) as u8));
+        end.sent += 1;
+        let refused = self.with(id, |links, cx| links.send(cx, peer, &bytes).err());
+        if refused.is_some()
+            && let Some(end) = self.nodes.get_mut(&id).unwrap().ends.get_mut(&peer)
+        {
+            end.sent -= 1;
+        }
+        refused.is_none()
+    }
+
+    fn talk(&mut self) {
+        for id in self.ids() {
+            for peer in self.ids().into_iter().filter(|peer| *peer != id) {
+                let len = match self.random.below(1000) {
+                    0 => self.random.below(200_000),
+                    1..10 => self.random.below(20_000),
+                    10..200 => self.random.below(400),
+                    _ => continue,
+                };
+                self.say(id, peer, len as usize);
+            }
+        }
+    }
+
+    fn accident(&mut self) {
+        let ids = self.ids();
+        let one = self.random.pick(&ids);
+        let others: Vec<_> = ids.into_iter().filter(|id| *id != one).collect();
+        let other = self.random.pick(&others);
+        let path = self.random.below(self.paths as u64) as usize;
+        let (now, what) = (self.now(), self.random.below(12));
+        self.trace.say(now, format_args!("accident {what}: {one}, {other}, path {path}"));
+        match what {
+            0 | 1 if self.nodes[&one].links.is_some() => {
+                let politely = self.random.one_in(2);
+                self.stop(one, politely);
+                if self.random.one_in(2) {
+                    self.start(one);
+                }
+            }
+            0..=3 if self.nodes[&one].links.is_none() => self.start(one),
+            2 | 3 => {
+                let time = self.random.time(Duration::ZERO, 2 * DEADTIME);
+                self.pause(one, time);
+            }
+            4 | 5 => self.net.cut_path(now, one, other, path),
+            6 | 7 => self.net.cut(now, one, other),
+            8 => {
+                self.net.cut(now, one, other);
+                self.net.cut(now, other, one);
+            }
+            9 => {
+                self.net.restore_path(path);
+                self.healed = now;
+            }
+            _ => {
+                self.net.restore();
+                self.healed = now;
+            }
+        }
+    }
+
+    /// All run, nothing is cut: all are connected, and all that is said arrives.
+    fn heal(&mut self) {
+        self.net.restore();
+        for id in self.ids() {
+            if self.nodes[&id].links.is_none() {
+                self.start(id);
+            }
+        }
+        // Where one of its five datagrams is lost, a handshake begins anew up to four keepalives later.
+        let dead_times = if self.net.weather.lost == 0 { 2 } else { 10 };
+        self.run(dead_times * DEADTIME);
+        let ids = self.ids();
+        let pairs: BTreeSet<_> =
+            ids.iter().flat_map(|a| ids.iter().map(move |b| (*a, *b))).filter(|(a, b)| a != b).collect();
+        for &(a, b) in &pairs {
+            assert!(self.nodes[&a].ends.contains_key(&b), "{a} has no association with {b} after all healed");
+            assert!(self.say(a, b, 5000));
+        }
+        let end = self.now() + 2000 * MS;
+        while self.now() < end && !self.nodes.values().all(|n| n.links.as_ref().unwrap().is_flushed()) {
+            self.run(20 * MS);
+        }
+        for &(a, b) in &pairs {
+            let (from, to) = (&self.nodes[&a].ends[&b], &self.nodes[&b].ends[&a]);
+            assert_eq!(to.source, Some((self.nodes[&a].life, from.count)));
+            assert_eq!(from.sent, to.next, "what {a} said has not all arrived at {b}");
+        }
+    }
+}
+
+fn play(seed: u64) -> (u64, u64) {
+    let mut random = SeededRandom::new(!seed);
+    let (n, paths) = (2 + random.below(3) as u32, 1 + random.below(3) as usize);
+    let weather = weather(random.pick(&[0, 10, 100]), random.below(50), random.below(300));
+    let mut world = World::new(n, paths, seed, weather, random.below(200));
+    for _ in 0..12 {
+        let until = world.now() + world.random.time(Duration::ZERO, 600 * MS);
+        while world.now() < until {
+            world.talk();
+            world.run(until.since(world.now()).min(10 * MS));
+        }
+        world.accident();
+    }
+    world.heal();
+    (world.trace.hash(), world.delivered)
+}
+
+#[test]
+fn messages_come_once_and_in_order_whatever_happens() {
+    // SEEDS=10000 runs for some minutes.
+    let mut delivered = 0;
+    each_seed(200, |seed| delivered += play(seed).1);
+    assert!(delivered > 50 * seeds(200).count() as u64, "only {delivered} messages arrived");
+}
+
+#[test]
+fn a_seed_replays_exactly() {
+    for seed in 1000..1005 {
+        assert_eq!(play(seed), play(seed), "seed {seed}");
+    }
+    assert_ne!(play(1), play(2));
+}
+
+#[test]
+fn a_bad_network_alone_breaks_no_association() {
+    for seed in 0..20 {
+        let mut world = World::new(3, 2, seed, weather(100, 50, 300), 100);
+        world.run(500 * MS);
+        let downs = world.downs;
+        for _ in 0..200 {
+            world.talk();
+            world.run(10 * MS);
+        }
+        assert_eq!(world.downs, downs, "seed {seed}");
+        world.heal();
+    }
+}
+
+#[test]
+fn keys_are_replaced_on_a_bad_network() {
+    for seed in 0..8 {
+        let mut world = World::new(2, 1, seed, weather(200, 50, 300), 0);
+        world.run(599_000 * MS);
+        let downs = world.downs;
+        for _ in 0..300 {
+            world.talk();
+            world.run(10 * MS);
+        }
+        assert_eq!(world.downs, downs, "seed {seed}");
+        world.heal();
+    }
+}

@@ -1,0 +1,283 @@
+//! A target that is played by hand: it answers the login, and then says what a test has it say.
+#![allow(dead_code)]
+
+use std::time::Duration;
+
+use base::Mono;
+use base::random::SeededRandom;
+use block::{Buf, Pool};
+use initiator_scsi::{Command, Completed, Data};
+use initiator_session::*;
+use iscsi::address::TargetAddress;
+use iscsi::isid::Isid;
+use iscsi::negotiate::{Negotiator, Role};
+use iscsi::params::Settings;
+use iscsi::pdu::*;
+use iscsi::serial::Serial;
+use iscsi::text::{Repeats, Text, TextLimits, TextWriter};
+
+pub struct Peer {
+    pub s: Session,
+    pub pool: Pool,
+    pub rng: SeededRandom,
+    pub now: Mono,
+    pub conn: ConnId,
+    pub stat_sn: u32,
+    pub cmd_sn: u32,
+    pub window: u32,
+    pub actions: Vec<Action>,
+    pub done: Vec<(u64, Completed)>,
+    /// Bytes that a receive gets at most.
+    pub piece: usize,
+    pub closed: bool,
+}
+
+#[macro_export]
+macro_rules! near {
+    ($p:expr, $method:ident $(, $arg:expr)*) => {{
+        let mut cx = initiator_session::Cx { now: $p.now, pool: &$p.pool, entropy: &mut $p.rng };
+        $p.s.$method(&mut cx $(, $arg)*)
+    }};
+}
+
+pub fn config() -> SessionConfig {
+    SessionConfig {
+        initiator: "iqn.2026-11.plinth.test:initiator".into(),
+        alias: None,
+        purpose: Purpose::Normal { target: "iqn.2026-11.plinth.test:target".into() },
+        life: None,
+        isid: Isid([0x80, 1, 2, 3, 0, 1]),
+        portal: TargetAddress::parse("10.0.0.1:3260").unwrap(),
+        credentials: Credentials::default(),
+        settings: Settings::default(),
+        connections: 1,
+        commands_max: 128,
+        initial_attempts: 1,
+        timeouts: Timeouts::default(),
+    }
+}
+
+/// A PDU with its data, as it travels without digests.
+pub fn wire(pdu: &Response, data: &[u8]) -> Vec<u8> {
+    let mut bhs = [0; BHS_LEN];
+    pdu.encode(&mut bhs);
+    set_data_len(&mut bhs, data.len() as u32);
+    let mut bytes = bhs.to_vec();
+    bytes.extend_from_slice(data);
+    bytes.resize(bytes.len() + padding(data.len() as u32), 0);
+    bytes
+}
+
+impl Peer {
+    /// Connected, with the first request on its way.
+    pub fn connected(config: SessionConfig) -> Peer {
+        let (pool, mut rng, now) = (Pool::default(), SeededRandom::new(5), Mono::from_nanos(1_000_000_000));
+        let s = Session::new(&mut Cx { now, pool: &pool, entropy: &mut rng }, config);
+        let mut p = Peer {
+            s,
+            pool,
+            rng,
+            now,
+            conn: ConnId(0),
+            stat_sn: 100,
+            cmd_sn: 1,
+            window: 64,
+            actions: vec![],
+            done: vec![],
+            piece: usize::MAX,
+            closed: false,
+        };
+        p.connect();
+        p
+    }
+
+    /// Takes the connection that is asked for.
+    pub fn connect(&mut self) {
+        let conn = loop {
+            match self.s.poll_action().expect("a connection is wanted") {
+                Action::Connect { conn, .. } => break conn,
+                other => self.actions.push(other),
+            }
+        };
+        (self.conn, self.closed, self.cmd_sn) = (conn, false, 1);
+        near!(self, connected, conn);
+    }
+
+    pub fn up(config: SessionConfig) -> Peer {
+        let mut p = Peer::connected(config);
+        p.login();
+        p.poll();
+        assert!(matches!(p.actions[..], [Action::Up]), "{:?}", p.actions);
+        p.actions.clear();
+        p
+    }
+
+    pub fn sn(&mut self) -> TargetNumbers {
+        self.stat_sn = self.stat_sn.wrapping_add(1);
+        self.numbers(self.stat_sn.wrapping_sub(1))
+    }
+
+    pub fn numbers(&self, stat_sn: u32) -> TargetNumbers {
+        TargetNumbers {
+            stat_sn: Serial(stat_sn),
+            exp_cmd_sn: Serial(self.cmd_sn),
+            max_cmd_sn: Serial(self.cmd_sn.wrapping_add(self.window).wrapping_sub(1)),
+        }
+    }
+
+    /// Answers the login as a target would that agrees to everything.
+    pub fn login(&mut self) {
+        let mut negotiator = Negotiator::leading(Role::Target, Settings::default());
+        loop {
+            let [(Request::Login(p), data)] = &self.requests()[..] else { panic!("one Login Request") };
+            let text = Text::parse(data.clone(), TextLimits::NEGOTIATION, Repeats::Refused).unwrap();
+            let mut out = TextWriter::new();
+            let security = negotiator.receive(&text, p.stage, &mut out).unwrap().security.len();
+            if security > 0 {
+                out.pair("AuthMethod", "None");
+                out.pair("TargetPortalGroupTag", 1);
+            }
+            let sn = self.sn();
+            let response = LoginResponse {
+                continues: false,
+                stage: p.stage,
+                transit: p.transit,
+                version_max: 0,
+                version_active: 0,
+                isid: p.isid,
+                tsih: 77,
+                itt: p.itt,
+                sn,
+                status: LoginStatus::Success,
+                data_len: 0,
+            };
+            self.say(&Response::Login(response), out.as_bytes());
+            if p.transit == Some(LoginStage::FullFeature) {
+                return;
+            }
+        }
+    }
+
+    /// Everything that the initiator sends now.
+    pub fn sent(&mut self) -> Vec<u8> {
+        let mut bytes = vec![];
+        while let Some(batch) = near!(self, take_tx, self.conn, 64, 256 * 1024) {
+            batch.segments.iter().for_each(|&s| bytes.extend_from_slice(batch.bytes(s)));
+            let n = batch.total;
+            near!(self, tx_done, self.conn, batch, n);
+        }
+        bytes
+    }
+
+    /// The same as PDUs with their data.
+    pub fn requests(&mut self) -> Vec<(Request, Vec<u8>)> {
+        let bytes = self.sent();
+        let (mut at, mut out) = (0, vec![]);
+        while at < bytes.len() {
+            let bhs: &Bhs = bytes[at..].first_chunk().unwrap();
+            let frame = Frame::of(bhs);
+            let pdu = Request::parse(bhs).unwrap();
+            if let Request::ScsiCommand(c) = &pdu {
+                assert_eq!(c.cmd_sn.0, self.cmd_sn);
+                self.cmd_sn = self.cmd_sn.wrapping_add(1);
+            }
+            let data = bytes[at + frame.header_len()..][..frame.data_len as usize].to_vec();
+            out.push((pdu, data));
+            at += frame.wire_len(false, false);
+        }
+        out
+    }
+
+    pub fn say(&mut self, pdu: &Response, data: &[u8]) {
+        self.feed(&wire(pdu, data));
+    }
+
+    pub fn feed(&mut self, bytes: &[u8]) {
+        let mut rest = bytes;
+        while !rest.is_empty() {
+            let Some(mut batch) = near!(self, take_rx, self.conn) else { break };
+            let mut n = 0;
+            for to in batch.direct.iter_mut().chain([&mut batch.staging]) {
+                let k = to.len().min(rest.len()).min(self.piece - n);
+                to[..k].copy_from_slice(&rest[..k]);
+                rest = &rest[k..];
+                n += k;
+            }
+            assert!(n > 0, "no room to receive into");
+            near!(self, rx_done, self.conn, batch, n);
+        }
+        self.poll();
+    }
+
+    pub fn poll(&mut self) {
+        while let Some(action) = self.s.poll_action() {
+            match action {
+                Action::Transmit(_) | Action::Resume(_) => {}
+                Action::Close(conn) => {
+                    assert!(!std::mem::replace(&mut self.closed, true));
+                    assert_eq!(conn, self.conn);
+                }
+                Action::Completed { token, completed } => self.done.push((token, completed)),
+                other => self.actions.push(other),
+            }
+        }
+    }
+
+    pub fn wait(&mut self, time: Duration) {
+        let until = self.now + time;
+        while self.s.next_deadline() <= until {
+            self.now = self.now.max(self.s.next_deadline());
+            near!(self, tick);
+        }
+        self.now = until;
+        self.poll();
+    }
+
+    pub fn submit(&mut self, token: u64, data: Data) {
+        let command = Command { lun: 0, cdb: [0x28; 16], data, timeout: Duration::from_secs(30) };
+        near!(self, submit, token, command);
+    }
+
+    /// Sends a command and gives its tag.
+    pub fn command(&mut self, token: u64, data: Data) -> Tag {
+        self.submit(token, data);
+        match &self.requests()[..] {
+            [(Request::ScsiCommand(c), _), ..] => c.itt,
+            other => panic!("{other:?}"),
+        }
+    }
+
+    /// Why the session was lost.
+    pub fn why(&mut self) -> String {
+        self.poll();
+        let at = self.actions.iter().position(|a| matches!(a, Action::Down { .. }));
+        match at.map(|at| self.actions.remove(at)) {
+            Some(Action::Down { why }) => why,
+            _ => panic!("it is up: {:?}", self.actions),
+        }
+    }
+}
+
+pub fn room(len: usize) -> Data {
+    Data::In(std::iter::once(Buf::zeroed(len)).collect())
+}
+
+pub fn content(len: usize) -> Data {
+    Data::Out(std::iter::once(Buf::copy_of(&vec![7; len])).collect())
+}
+
+pub fn data_in(itt: Tag, sn: TargetNumbers, data_sn: u32, offset: u32, status: Option<u8>) -> DataIn {
+    DataIn {
+        final_: status.is_some(),
+        acknowledge: false,
+        status,
+        residual: Residual::None,
+        lun: 0,
+        itt,
+        ttt: Tag::RESERVED,
+        sn,
+        data_sn: Serial(data_sn),
+        offset,
+        data_len: 0,
+    }
+}

@@ -1,0 +1,230 @@
+//! What goes out in a login, where the pair tests against the real target cannot see it.
+
+use std::time::Duration;
+
+use crate::common::{Peer, config};
+use initiator_session::{Action, End, LoginFailure, Purpose};
+use iscsi::chap::{Account, Algorithm};
+use iscsi::pdu::*;
+
+fn asked(p: &mut Peer) -> (LoginRequest, String) {
+    let requests = p.requests();
+    let [(Request::Login(request), text)] = &requests[..] else { panic!("{requests:?}") };
+    (*request, String::from_utf8(text.clone()).unwrap())
+}
+
+fn answer(p: &mut Peer, to: &LoginRequest, status: LoginStatus, text: &str) {
+    let sn = p.sn();
+    let response = LoginResponse {
+        continues: false,
+        stage: to.stage,
+        transit: to.transit.filter(|_| status.is_success()),
+        version_max: 0,
+        version_active: 0,
+        isid: to.isid,
+        tsih: 9,
+        itt: to.itt,
+        sn,
+        status,
+        data_len: 0,
+    };
+    p.say(&Response::Login(response), text.as_bytes());
+}
+
+/// As stock tgt does it.
+#[test]
+fn a_target_that_cannot_do_what_it_chose_is_offered_the_other_algorithms() {
+    for (algorithms, again) in [
+        (vec![], Some("CHAP_A=8,6,5\0")),
+        (vec![Algorithm::Sha256, Algorithm::Md5], Some("CHAP_A=5\0")),
+        (vec![Algorithm::Sha256], None),
+    ] {
+        let mut c = config();
+        c.credentials.initiator = Some(Account { user: "bob".into(), secret: b"a secret".to_vec() });
+        c.credentials.algorithms = algorithms;
+        let mut p = Peer::connected(c);
+        let (first, text) = asked(&mut p);
+        assert!(text.ends_with("AuthMethod=CHAP,None\0") && first.transit.is_none());
+        answer(&mut p, &first, LoginStatus::Success, "AuthMethod=CHAP\0");
+        let (second, _) = asked(&mut p);
+        answer(&mut p, &second, LoginStatus::Success, "CHAP_A=7\0CHAP_I=1\0CHAP_C=0x0102030405\0");
+        let (third, text) = asked(&mut p);
+        assert!(text.starts_with("CHAP_N=bob\0CHAP_R=0x") && third.transit == Some(LoginStage::Operational));
+        answer(&mut p, &third, LoginStatus::InitiatorError, "");
+        let Some(again) = again else {
+            let end = p.actions.pop();
+            let refused = LoginFailure::Refused(LoginStatus::InitiatorError);
+            assert!(matches!(&end, Some(Action::Ended(End::Failed(f))) if *f == refused), "{end:?}");
+            continue;
+        };
+        let Some(Action::Connect { conn, .. }) = p.actions.pop() else { panic!("no other attempt") };
+        (p.conn, p.closed) = (conn, false);
+        near!(p, connected, conn);
+        let (first, _) = asked(&mut p);
+        answer(&mut p, &first, LoginStatus::Success, "AuthMethod=CHAP\0");
+        assert_eq!(asked(&mut p).1, again);
+    }
+}
+
+#[test]
+fn a_long_text_goes_out_in_pieces_and_may_come_in_pieces() {
+    let mut c = config();
+    c.alias = Some("long ".repeat(2000));
+    let mut p = Peer::connected(c);
+    let (first, mut text) = asked(&mut p);
+    assert!(first.continues && first.transit.is_none() && text.len() == 8192);
+    answer(&mut p, &first, LoginStatus::Success, "");
+    let (second, rest) = asked(&mut p);
+    assert!(!second.continues && second.transit == Some(LoginStage::Operational));
+    text += &rest;
+    assert!(text.contains(&"long ".repeat(2000)) && text.ends_with("AuthMethod=None\0"));
+    let sn = p.sn();
+    let mut piece = LoginResponse {
+        continues: true,
+        stage: LoginStage::Security,
+        transit: None,
+        version_max: 0,
+        version_active: 0,
+        isid: second.isid,
+        tsih: 0,
+        itt: second.itt,
+        sn,
+        status: LoginStatus::Success,
+        data_len: 0,
+    };
+    p.say(&Response::Login(piece), b"AuthMethod=No");
+    let (third, text) = asked(&mut p);
+    assert!(text.is_empty() && third.transit.is_none());
+    (piece.continues, piece.sn) = (false, p.sn());
+    p.say(&Response::Login(piece), b"ne\0X-vendor.key=1\0");
+    let (fourth, text) = asked(&mut p);
+    assert_eq!(
+        (fourth.transit, text.as_str()),
+        (Some(LoginStage::Operational), "X-vendor.key=NotUnderstood\0")
+    );
+}
+
+#[test]
+fn a_target_may_change_what_it_takes_later() {
+    let mut p = Peer::up(config());
+    let (lun, sn) = (0, p.sn());
+    let event = AsyncEvent::NegotiationRequest;
+    let pdu = AsyncMessage {
+        event,
+        vendor_code: 0,
+        lun,
+        sn,
+        parameter1: 0,
+        parameter2: 0,
+        parameter3: 9,
+        data_len: 0,
+    };
+    p.say(&Response::Async(pdu), &[]);
+    let requests = p.requests();
+    let [(Request::Text(asked), text)] = &requests[..] else { panic!("{requests:?}") };
+    assert_eq!(text, b"MaxRecvDataSegmentLength=262144\0");
+    let (sn, itt) = (p.sn(), asked.itt);
+    let pdu =
+        TextResponse { final_: true, continues: false, lun: 0, itt, ttt: Tag::RESERVED, sn, data_len: 0 };
+    p.say(&Response::Text(pdu), b"MaxRecvDataSegmentLength=1024\0");
+    assert_eq!(p.s.info().connections[0].1.max_send_len, 1024);
+    p.submit(1, crate::common::content(4096));
+    assert_eq!(p.requests()[0].1.len(), 1024);
+}
+
+#[test]
+fn another_connection_names_its_session_and_not_its_type() {
+    let mut c = config();
+    c.connections = 2;
+    let mut p = Peer::connected(c);
+    p.login();
+    let Some(Action::Connect { conn, .. }) = p.actions.pop() else { panic!("no second connection") };
+    p.conn = conn;
+    near!(p, connected, conn);
+    let (request, text) = asked(&mut p);
+    assert_eq!((request.tsih, request.cid), (77, 1));
+    assert!(text.contains("InitiatorName=") && text.contains("TargetName=") && !text.contains("SessionType"));
+}
+
+fn of_a_node() -> initiator_session::SessionConfig {
+    initiator_session::SessionConfig { life: Some("mycluster/4/12/17".parse().unwrap()), ..config() }
+}
+
+const FENCED: &str = "X-dev.plinth.life=Fenced\0";
+
+#[test]
+fn every_login_of_a_session_names_the_life_of_its_node() {
+    let named = "X-dev.plinth.life=mycluster/4/12/17\0";
+    let mut c = of_a_node();
+    c.connections = 2;
+    let mut p = Peer::connected(c.clone());
+    let (first, text) = asked(&mut p);
+    assert!(text.contains(named), "{text}");
+    // A target that knows nothing of it says so, and gets no answer to that.
+    answer(&mut p, &first, LoginStatus::Success, "AuthMethod=None\0X-dev.plinth.life=NotUnderstood\0");
+    assert!(!asked(&mut p).1.contains("life"));
+
+    let mut p = Peer::connected(c.clone());
+    p.login();
+    let Some(Action::Connect { conn, .. }) = p.actions.pop() else { panic!("no second connection") };
+    p.conn = conn;
+    near!(p, connected, conn);
+    assert!(asked(&mut p).1.contains(named), "another connection");
+
+    let mut p = Peer::up(of_a_node());
+    let conn = p.conn;
+    near!(p, conn_failed, conn, "lost");
+    p.why();
+    p.now = p.s.next_deadline();
+    near!(p, tick);
+    p.connect();
+    assert!(asked(&mut p).1.contains(named), "after a loss");
+
+    let mut p = Peer::connected(initiator_session::SessionConfig { purpose: Purpose::Discovery, ..c });
+    assert!(!asked(&mut p).1.contains("life"), "a discovery has no units to keep anybody from");
+}
+
+#[test]
+fn a_fenced_life_is_over_for_good() {
+    // At the first login, where others would be tried again.
+    let fenced = End::Failed(LoginFailure::Fenced("mycluster/4/12/17".parse().unwrap()));
+    let mut c = of_a_node();
+    c.initial_attempts = 8;
+    let mut p = Peer::connected(c);
+    let (first, _) = asked(&mut p);
+    answer(&mut p, &first, LoginStatus::AuthorizationFailure, FENCED);
+    assert!(matches!(&p.actions[..], [Action::Ended(end)] if *end == fenced), "{:?}", p.actions);
+
+    // When the session comes back: what waits ends at once.
+    let mut p = Peer::up(of_a_node());
+    p.command(1, crate::common::content(512));
+    let conn = p.conn;
+    near!(p, conn_failed, conn, "lost");
+    p.why();
+    p.now = p.s.next_deadline();
+    near!(p, tick);
+    p.connect();
+    p.submit(2, crate::common::content(512));
+    let (first, _) = asked(&mut p);
+    answer(&mut p, &first, LoginStatus::AuthorizationFailure, FENCED);
+    assert!(matches!(&p.actions[..], [Action::Ended(end)] if *end == fenced), "{:?}", p.actions);
+    assert_eq!(p.done.iter().map(|d| d.0).collect::<Vec<_>>(), [1, 2]);
+    p.wait(Duration::from_secs(3600));
+    assert_eq!(p.actions.len(), 1, "it asks nobody any more");
+}
+
+#[test]
+fn other_refusals_are_not_the_end_of_a_life() {
+    for (life, status, text) in [
+        (None, LoginStatus::AuthorizationFailure, FENCED),
+        (of_a_node().life, LoginStatus::AuthorizationFailure, ""),
+        (of_a_node().life, LoginStatus::AuthorizationFailure, "X-dev.plinth.life=NotUnderstood\0"),
+        (of_a_node().life, LoginStatus::NotFound, FENCED),
+    ] {
+        let mut p = Peer::connected(initiator_session::SessionConfig { life, ..config() });
+        let (first, _) = asked(&mut p);
+        answer(&mut p, &first, status, text);
+        let refused = End::Failed(LoginFailure::Refused(status));
+        assert!(matches!(&p.actions[..], [Action::Ended(end)] if *end == refused), "{:?}", p.actions);
+    }
+}

@@ -1,0 +1,8 @@
+//! The initiator's session state machine, driven by a scripted target.
+#![allow(missing_docs, clippy::unwrap_used)]
+
+mod common;
+mod data;
+mod hostile;
+mod logins;
+mod time;

@@ -1,0 +1,91 @@
+//! Commands by name, by link and as the first argument.
+
+use std::process::{Command, Output};
+
+const PLINTH: &str = env!("CARGO_BIN_EXE_plinth");
+
+fn text(output: &Output) -> String {
+    String::from_utf8_lossy(&output.stdout).into_owned() + &String::from_utf8_lossy(&output.stderr)
+}
+
+#[test]
+fn a_command_is_the_same_by_link_and_by_argument() {
+    let dir = tempfile::tempdir().unwrap();
+    let made = Command::new(PLINTH).args(["links"]).arg(dir.path()).output().unwrap();
+    assert!(made.status.success(), "{}", text(&made));
+    for name in ["tgtd", "tgtadm", "tgt-admin", "tgtimg", "plinthd", "iscsiadm", "iscsi-iname", "cman_tool"] {
+        for args in [&["--version"][..], &["-V"], &["--no-such-option", "7"]] {
+            let by_link = Command::new(dir.path().join(name)).args(args).output().unwrap();
+            let by_argument = Command::new(PLINTH).arg(name).args(args).output().unwrap();
+            assert_eq!(text(&by_link), text(&by_argument), "{name} {args:?}");
+            assert_eq!(by_link.status.code(), by_argument.status.code(), "{name} {args:?}");
+        }
+    }
+    let port =
+        Command::new(dir.path().join("tgtadm")).args(["-C", "32001", "-m", "sys", "-o", "show"]).output();
+    assert!(text(&port.unwrap()).contains("Transport endpoint is not connected"));
+}
+
+#[test]
+fn plinth_itself_is_linked_where_it_does_not_lie() {
+    let dir = tempfile::tempdir().unwrap();
+    let own = dir.path().join("plinth");
+    // By a program of its own: one that this process has open for writing cannot be started.
+    assert!(Command::new("cp").arg(PLINTH).arg(&own).status().unwrap().success());
+    let elsewhere = dir.path().join("bin");
+    let path = std::env::join_paths([&elsewhere, dir.path()]).unwrap();
+    for at in [&elsewhere, dir.path(), &elsewhere] {
+        let made = Command::new(&own).env("PATH", &path).arg("links").arg(at).output().unwrap();
+        assert!(made.status.success(), "{}", text(&made));
+        let help = Command::new(at.join("plinth")).args(["links", "--help"]).output().unwrap();
+        assert!(text(&help).starts_with("Usage: plinth links DIR"), "{}", text(&help));
+    }
+    assert!(own.symlink_metadata().unwrap().is_file());
+    assert_eq!(std::fs::read_link(elsewhere.join("plinth")).unwrap(), own.canonicalize().unwrap());
+}
+
+#[test]
+fn a_usage_line_is_what_one_types() {
+    for name in [
+        "status",
+        "devices",
+        "attach",
+        "detach",
+        "multipath",
+        "remote",
+        "explain",
+        "iscsi",
+        "iscsi copy",
+        "replica",
+        "replica watch",
+        "ha init",
+        "demo",
+        "plinthd",
+    ] {
+        let help = Command::new(PLINTH).args(name.split(' ')).arg("--help").output().unwrap();
+        let said = text(&help);
+        let usage = said.lines().find_map(|line| line.strip_prefix("Usage: ")).unwrap_or_default();
+        let typed = if name == "plinthd" { name.to_owned() } else { format!("plinth {name}") };
+        assert!(help.status.success() && usage.starts_with(&typed), "{usage}");
+    }
+}
+
+#[test]
+fn an_unknown_command_is_named_and_a_file_is_not_replaced_by_a_link() {
+    let output = Command::new(PLINTH).arg("frobnicate").output().unwrap();
+    assert_eq!(output.status.code(), Some(2));
+    assert!(text(&output).contains("there is no command 'frobnicate'"));
+    let dir = tempfile::tempdir().unwrap();
+    std::fs::write(dir.path().join("tgtd"), "somebody's").unwrap();
+    let refused = Command::new(PLINTH).arg("links").arg(dir.path()).output().unwrap();
+    assert!(!refused.status.success() && text(&refused).contains("is not a link"), "{}", text(&refused));
+    assert_eq!(std::fs::read_to_string(dir.path().join("tgtd")).unwrap(), "somebody's");
+}
+
+#[test]
+fn lvs_is_the_load_balancer_before_one_of_its_words_and_otherwise_lists_volumes() {
+    let said = |args: &[&str]| text(&Command::new(PLINTH).args(args).output().unwrap());
+    assert!(said(&["lvs", "help"]).contains("The load balancer"));
+    assert_eq!(said(&["lvs", "--json", "drain", "--help"]), said(&["balancer", "drain", "--help"]));
+    assert!(said(&["lvs", "--help"]).contains("--noheadings"));
+}

@@ -1,0 +1,5 @@
+//! Initiator and target on a virtual wire, and tests of the simulator itself.
+#![allow(missing_docs, clippy::unwrap_used)]
+
+mod pair;
+mod worlds;
