@@ -206,6 +206,12 @@ pub fn find_program(name: &str) -> Option<std::path::PathBuf> {
         .find(|file| file.is_file())
 }
 
+/// Writes an executable file, and creates its directory. A child process does the writing: if this process had the file open while
+/// another thread forked, executing it could fail with ETXTBSY.
+pub fn write_script(path: &Path, text: &str) -> Result<()> {
+    Run::new("install").args(["-D", "-m", "755", "/dev/stdin"]).arg(path).input(text).success().map(drop)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -5,5 +5,6 @@
 pub mod command;
 pub mod interrupt;
 pub mod netns;
+pub mod ports;
 pub mod suite;
 pub mod wait;

@@ -43,8 +43,9 @@ impl Namespace {
 
     /// Runs `ip` commands in the namespace, one per line, and stops at the first that fails.
     pub fn ip(&self, commands: &str) -> Result<()> {
-        let run = Run::new("ip").args(["-n", &self.name, "-batch", "-"]).input(&format!("{commands}\n"));
-        run.success().map(drop).with_context(|| format!("ip commands:\n{commands}"))
+        // `ip -n` would copy the mount table, which keeps file systems busy that other tests have just unmounted.
+        let run = Run::new("ip").args(["-batch", "-"]).input(&format!("{commands}\n"));
+        self.inside(|| run.success()).map(drop).with_context(|| format!("ip commands:\n{commands}"))
     }
 
     /// Runs a shell script in the namespace with `sh -e`, and returns its standard output.

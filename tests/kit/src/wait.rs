@@ -47,6 +47,25 @@ pub fn wait_for(what: &str, mut condition: impl FnMut() -> bool) {
     wait_for_value(what, || condition().then_some(()));
 }
 
+/// Polls `observe` until `accept` is true of its result, and returns that result. Panics with the last result after
+/// [`DEFAULT_TIMEOUT`].
+#[track_caller]
+pub fn wait_for_state<T: std::fmt::Debug>(
+    what: &str,
+    mut observe: impl FnMut() -> T,
+    mut accept: impl FnMut(&T) -> bool,
+) -> T {
+    let mut last = None;
+    let result = until(DEFAULT_TIMEOUT, what, || {
+        last = Some(observe());
+        Ok(last.take_if(|state| accept(state)))
+    });
+    match result {
+        Ok(state) => state,
+        Err(error) => panic!("{error}; last state: {last:#?}"),
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
