@@ -9,6 +9,9 @@ use std::time::Duration;
 use plinth_control::{CallError, Client, Failure, Handler, Peer, Server};
 use serde_json::{Value, json};
 
+/// The operation `sleep` does not reply while the test holds this lock.
+static STALL: std::sync::Mutex<()> = std::sync::Mutex::new(());
+
 struct Echo;
 
 impl Handler for Echo {
@@ -26,7 +29,7 @@ impl Handler for Echo {
                 Ok(body)
             }
             "sleep" => {
-                std::thread::sleep(Duration::from_secs(2));
+                drop(STALL.lock());
                 Ok(body)
             }
             _ => Err(Failure::new("unknown_op", format!("there is no `{op}`"))),
@@ -47,8 +50,10 @@ fn questions_answers_progress_refusals_and_limits() {
     assert_eq!((said, steps), (json!({"a": [1]}), vec![json!(1), json!(2)]));
     let refused = client.call::<Value>("nothing", &(), limit).unwrap_err();
     assert!(matches!(refused, CallError::Refused(f) if f.kind == "unknown_op"));
+    let stall = STALL.lock().unwrap();
     let late = client.call::<Value>("sleep", &(), Duration::from_millis(50)).unwrap_err();
     assert!(matches!(late, CallError::TimedOut { .. }), "{late}");
+    drop(stall);
     let mut other = UnixStream::connect(&path).unwrap();
     other.write_all(b"{\"version\":99,\"op\":\"echo\"}\n").unwrap();
     let mut answer = String::new();

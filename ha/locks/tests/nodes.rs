@@ -2,13 +2,14 @@
 #![allow(clippy::unwrap_used, clippy::disallowed_methods, clippy::disallowed_types)]
 
 use std::sync::mpsc::{Receiver, channel};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use ha_dlm::{Completion, Flags, Mode, Name, Refusal, Status};
 use ha_kit::Nodes;
 use plinth_ha_locks::api::{GivesUp, Wanted};
 use plinth_ha_locks::session::{Ask, Heard, Session, TOKEN_MAX};
 use plinth_ha_locks::{Locks, Trouble};
+use testkit::wait::wait_for_value;
 
 /// After which a test gives up.
 const PATIENCE: Duration = Duration::from_secs(60);
@@ -103,17 +104,6 @@ fn exclusive(number: u64, token: u64) -> Ask {
     Ask::Lock { name: name(number), mode: Mode::Ex, flags: Flags::VALBLK, token }
 }
 
-fn until<T>(mut look: impl FnMut() -> Option<T>) -> T {
-    let began = Instant::now();
-    loop {
-        match look() {
-            Some(found) => return found,
-            None => assert!(began.elapsed() < PATIENCE, "it never happens"),
-        }
-        std::thread::sleep(Duration::from_millis(5));
-    }
-}
-
 #[test]
 fn batches_are_answered_and_holders_called_back() {
     let nodes = Nodes::start(2).unwrap();
@@ -157,7 +147,7 @@ fn a_node_that_is_in_no_lockspace_asks_the_others_and_joins_none() {
     holder.wants(1, 1);
     holder.done();
     waiter.wants(1, 2);
-    until(|| nodes.node(2).why("fs", "inode1").unwrap().waiters.pop());
+    wait_for_value("a waiter", || nodes.node(2).why("fs", "inode1").unwrap().waiters.pop());
     for stranger in [1, 4].map(|node| nodes.node(node)) {
         let why = stranger.why_among(&all, "fs", "inode1").unwrap();
         assert_eq!((why.holders[0].node, why.waiters[0].node, why.is_partial), (2, 3, false));
@@ -184,24 +174,28 @@ fn all_nodes_explain_what_a_lost_one_holds_up() {
     lost.done();
     waiter.wants(1, 2);
     let explained = || nodes.node(1).explain(&[]).unwrap().remove(0);
-    let (resource, why) = until(|| explained().contended.pop());
+    let (resource, why) = wait_for_value("a contended resource", || explained().contended.pop());
     assert_eq!((&*resource, why.holders[0].node, why.waiters[0].node), ("inode1", 3, 2));
     assert!(!why.holders[0].command.is_empty() && why.holders[0].pid == std::process::id());
     nodes.lose(3);
-    until(|| explained().waits_for.into_iter().find(|what| what.starts_with("the fencing of node 3")));
+    wait_for_value("the wait for fencing", || {
+        explained().waits_for.into_iter().find(|what| what.starts_with("the fencing of node 3"))
+    });
     nodes.evict(3);
-    until(|| (lost.next() == Heard::Lost).then_some(()));
+    wait_for_value("the loss of the lock", || (lost.next() == Heard::Lost).then_some(()));
     assert_eq!(lost.0.try_lock(name(9), Mode::Nl, Flags::NONE, 1), Err(Refusal::NoMember.into()));
     assert!(!nodes.has_released(3), "its session may still use what it had");
     drop(lost);
-    until(|| nodes.has_released(3).then_some(()));
+    wait_for_value("the release by node 3", || nodes.has_released(3).then_some(()));
     assert!(waiter.1.try_iter().all(|heard| matches!(heard, Heard::Waits { .. })));
     nodes.fence(3);
     assert!(matches!(
         waiter.done(),
         Completion { token: 2, status: Status::Granted, is_value_lost: true, .. }
     ));
-    until(|| Some(explained()).filter(|all| all.waits_for.is_empty() && all.contended.is_empty()));
+    wait_for_value("the end of contention", || {
+        Some(explained()).filter(|all| all.waits_for.is_empty() && all.contended.is_empty())
+    });
     let diary: Vec<String> = nodes.node(1).diary().unwrap().into_iter().map(|line| line.text).collect();
     for part in
         ["members 1 2; joined; left 3; to be fenced 3", "node 3 is harmless", "change 2 is over after"]

@@ -2,7 +2,7 @@
 //! socket would. Run it with `--release`.
 #![allow(missing_docs, clippy::unwrap_used, clippy::disallowed_methods, clippy::disallowed_types)]
 
-#[path = "../tests/common/mod.rs"]
+#[path = "../tests/initiator_session/common/mod.rs"]
 mod common;
 
 use std::time::Duration;

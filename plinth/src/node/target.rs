@@ -207,7 +207,6 @@ fn apply_targets_conf(root: &Root, daemon: Handle) {
 
 #[cfg(test)]
 mod tests {
-    use std::net::TcpListener;
     use std::sync::atomic::{AtomicBool, Ordering};
     use std::sync::mpsc::channel;
 
@@ -250,7 +249,7 @@ mod tests {
     #[test]
     fn a_fence_waits_for_no_change_of_the_configuration() {
         let folder = world::Folder::new();
-        let port = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
+        let port = testkit::ports::reserve_port();
         let settings =
             Settings { iscsi: format!("portal=127.0.0.1:{port}"), threads: 1, ..Settings::default() };
         let context = Arc::new(Context::new(folder.root().clone(), settings).unwrap());

@@ -7,7 +7,9 @@ use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::process::{Command, Output, Stdio};
 
-use crate::rig::{PLINTH, Rig, text, tool, until};
+use testkit::wait::wait_for_value;
+
+use crate::rig::{PLINTH, Rig, text, tool};
 
 /// A user and a group that no file of the machine belongs to.
 const STRANGER: u32 = 61234;
@@ -66,7 +68,7 @@ fn end(rig: &Rig) {
     let pid = std::fs::read_to_string(rig.at("run/plinth/plinthd.pid")).unwrap();
     tool("kill", &[pid.trim()]);
     let program = Path::new("/proc").join(pid.trim()).join("exe");
-    until("its end", || std::fs::read_link(&program).is_err().then_some(()));
+    wait_for_value("its end", || std::fs::read_link(&program).is_err().then_some(()));
 }
 
 /// Files and folders below `dir` that others than their owner may write.

@@ -1,9 +1,12 @@
 //! A cluster of one node in the daemon: its metrics, a drill, and what it explains.
 
 use std::io::{Read, Write};
-use std::net::{TcpListener, TcpStream, UdpSocket};
+use std::net::{TcpStream, UdpSocket};
 
-use crate::rig::{Rig, text, until};
+use testkit::ports::reserve_port;
+use testkit::wait::wait_for_value;
+
+use crate::rig::{Rig, text};
 
 /// What the metrics endpoint says.
 fn scrape(port: u16) -> Option<String> {
@@ -17,8 +20,8 @@ fn scrape(port: u16) -> Option<String> {
 #[test]
 fn a_cluster_of_one_counts_drills_and_explains() {
     let mut rig = Rig::new();
-    let cluster_port = UdpSocket::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
-    let metrics_port = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
+    let cluster_port = reserve_port();
+    let metrics_port = reserve_port();
     rig.write(
         "/etc/cluster/cluster.conf",
         &format!(
@@ -31,7 +34,8 @@ fn a_cluster_of_one_counts_drills_and_explains() {
     rig.run(&["keygen"]);
     rig.start(&["--metrics", &format!("127.0.0.1:{metrics_port}")]);
     let quorate = "\nplinth_cluster_quorate 1.0\n";
-    let said = until("quorum in the metrics", || scrape(metrics_port).filter(|s| s.contains(quorate)));
+    let said =
+        wait_for_value("quorum in the metrics", || scrape(metrics_port).filter(|s| s.contains(quorate)));
     for line in [
         "plinth_cluster_votes{kind=\"expected\"} 1.0",
         "plinth_cluster_votes{kind=\"total\"} 1.0",
@@ -52,12 +56,14 @@ fn a_cluster_of_one_counts_drills_and_explains() {
     };
     assert!(of("plinth_cluster_epoch") >= 1.0 && of("plinth_cluster_view_changes_total") >= 1.0);
     UdpSocket::bind("127.0.0.1:0").unwrap().send_to(b"noise", ("127.0.0.1", cluster_port)).unwrap();
-    until("noise in the metrics", || (of("plinth_cluster_foreign_datagrams_total") == 1.0).then_some(()));
+    wait_for_value("noise in the metrics", || {
+        (of("plinth_cluster_foreign_datagrams_total") == 1.0).then_some(())
+    });
 
     rig.run(&["cman_tool", "debug"]);
     rig.run(&["cman_tool", "expected", "-e", "1"]);
     for words in [" asks cluster.expected", "[TOTEM] state ", "[TOTEM] the view is being replaced"] {
-        until(words, || rig.log().contains(words).then_some(()));
+        wait_for_value(words, || rig.log().contains(words).then_some(()));
     }
     rig.run(&["cman_tool", "debug", "-d", "0"]);
     rig.run(&["cman_tool", "status"]);

@@ -1,6 +1,8 @@
 //! Devices: files, LUNs on them, and disks of a target.
 
-use crate::rig::{Rig, mount_point, text, tool, unmount, until};
+use testkit::wait::wait_for_value;
+
+use crate::rig::{Rig, mount_point, text, tool, unmount};
 
 const IQN: &str = "iqn.2026-01.com.example:disks";
 
@@ -78,7 +80,7 @@ fn a_disk_of_a_target_is_logged_in_to_mounted_and_there_again_after_a_kill() {
     // The file system waits while there is no daemon, and goes on with the next one's session.
     host.end("KILL");
     host.start(&[]);
-    until("the disk", || {
+    wait_for_value("the disk", || {
         let status = host.json(&["status"]);
         (status["attachments"][0]["waiting"] == false).then_some(())
     });
@@ -95,9 +97,11 @@ fn a_disk_of_a_target_is_logged_in_to_mounted_and_there_again_after_a_kill() {
         host.run(&["iscsiadm", "-m", "session", "--rescan"]);
     };
     unit(&["delete"]);
-    until("the loss", || text(&host.try_run(&["status"])).contains("has lost").then_some(()));
+    wait_for_value("the loss", || text(&host.try_run(&["status"])).contains("has lost").then_some(()));
     unit(&["new", "-b", &image]);
-    until("the disk again", || (!text(&host.try_run(&["status"])).contains("has lost")).then_some(()));
+    wait_for_value("the disk again", || {
+        (!text(&host.try_run(&["status"])).contains("has lost")).then_some(())
+    });
     tool("e2fsck", &["-fn", &device]);
     drop(open);
     host.run(&["iscsiadm", "-m", "node", "-T", IQN, "--logout"]);

@@ -1,11 +1,12 @@
 //! A cluster node that was paused for so long that the others went on without it.
 
-use std::net::UdpSocket;
 use std::process::{Command, Stdio};
 
 use serde_json::Value;
+use testkit::ports::reserve_port;
+use testkit::wait::wait_for_value;
 
-use crate::rig::{Rig, mount_point, tool, unmount, until};
+use crate::rig::{Rig, mount_point, tool, unmount};
 
 const IQN: &str = "iqn.2026-01.com.example:shared";
 const KEY: &str = "a key of thirty-two bytes for it";
@@ -66,7 +67,7 @@ fn log_in(rig: &Rig, storage: &Rig) -> (String, String) {
 
 /// Waits until the node is back in its cluster, in another life and with a session.
 fn is_back(rig: &Rig, first: &str) -> Value {
-    let status = until("its return", || {
+    let status = wait_for_value("its return", || {
         let status = rig.json(&["status"]);
         let news = life(&status).filter(|life| life != first);
         (status["evicted"]["back"] == true && news.is_some()).then_some(status)
@@ -75,13 +76,9 @@ fn is_back(rig: &Rig, first: &str) -> Value {
     status
 }
 
-fn free_port() -> u16 {
-    UdpSocket::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port()
-}
-
 /// Waits until the node sees so many members, and quorum.
 fn members(rig: &Rig, count: usize) {
-    until(&format!("{count} members"), || {
+    wait_for_value(&format!("{count} members"), || {
         let status = rig.json(&["cluster", "status"])["cluster"].take();
         let nodes = status["nodes"].as_array()?;
         let there = nodes.iter().filter(|n| n["standing"] == "member" && n["usable"] == true).count();
@@ -96,7 +93,7 @@ fn life(status: &Value) -> Option<String> {
 #[test]
 fn a_node_that_was_paused_too_long_gives_up_its_disks_and_logs_in_anew() {
     let (storage, _) = storage();
-    let [one, two, three] = cluster(free_port(), None);
+    let [one, two, three] = cluster(reserve_port(), None);
     members(&three, 3);
     let (first, device) = log_in(&three, &storage);
     let mount = mount_point(&three);
@@ -117,7 +114,7 @@ fn a_node_that_was_paused_too_long_gives_up_its_disks_and_logs_in_anew() {
     assert!(lost.is_err(), "the file system of the old life still writes");
     tool("umount", &["-l", mount]);
     let path = || three.json(&["status"])["attachments"][0]["path"].as_str().map(str::to_owned);
-    let again = until("the disk", path);
+    let again = wait_for_value("the disk", path);
     tool("mount", &[&again, mount]);
     assert_eq!(std::fs::read_to_string(format!("{mount}/file")).unwrap(), "before");
     unmount(mount);
@@ -132,7 +129,7 @@ fn a_node_that_was_paused_too_long_gives_up_its_disks_and_logs_in_anew() {
 fn the_storage_refuses_the_writes_of_a_node_that_it_fenced() {
     let (storage, image) = storage();
     let service = format!("127.0.0.4:{}", storage.port);
-    let [one, two, three] = cluster(free_port(), Some(&service));
+    let [one, two, three] = cluster(reserve_port(), Some(&service));
     members(&three, 3);
     let (first, device) = log_in(&three, &storage);
     // It writes until a write fails.
@@ -140,12 +137,12 @@ fn the_storage_refuses_the_writes_of_a_node_that_it_fenced() {
     let mut writer = Command::new("sh").args(["-c", write, &device]).stderr(Stdio::null()).spawn().unwrap();
     let content = || tool("sha256sum", &[&image]);
     let before = content();
-    until("the first writes", || (content() != before).then_some(()));
+    wait_for_value("the first writes", || (content() != before).then_some(()));
 
     three.signal("STOP");
     members(&one, 2);
     let log = || one.log() + &two.log();
-    until("the fence", || log().contains("fence \"127.0.0.3\" success").then_some(()));
+    wait_for_value("the fence", || log().contains("fence \"127.0.0.3\" success").then_some(()));
     let fenced = content();
     three.signal("CONT");
     assert!(writer.wait().unwrap().success());

@@ -5,7 +5,9 @@ use std::os::unix::net::{UnixDatagram, UnixListener};
 use std::process::{Command, Stdio};
 use std::time::Instant;
 
-use crate::rig::{Rig, exists, text, until};
+use testkit::wait::{wait_for, wait_for_value};
+
+use crate::rig::{Rig, exists, text};
 
 #[test]
 fn it_starts_answers_ends_and_starts_again_after_a_kill() {
@@ -47,7 +49,7 @@ fn engines_come_with_their_configuration() {
         |more: &str| format!("<target iqn.2026-01.com.example:t>\n backing-store {image}\n{more}</target>\n");
     rig.write("/etc/tgt/targets.conf", &conf(""));
     rig.signal("HUP");
-    until("the target", || {
+    wait_for_value("the target", || {
         let status = rig.json(&["status"]);
         (status["target"]["targets"][0]["units"][0]["path"] == image.as_str()).then_some(())
     });
@@ -56,10 +58,13 @@ fn engines_come_with_their_configuration() {
     // tgtadm ends the target, not the node; SIGHUP brings it back.
     rig.run(&["tgtadm", "--mode", "target", "--op", "delete", "--tid", "1", "--force"]);
     rig.run(&["tgtadm", "--mode", "system", "--op", "delete"]);
-    let status = until("the target's end", || Some(rig.json(&["status"])).filter(|s| s["target"].is_null()));
+    let status =
+        wait_for_value("the target's end", || Some(rig.json(&["status"])).filter(|s| s["target"].is_null()));
     assert!(status["degraded"][0].as_str().unwrap().contains("tgtadm ended it"), "{status}");
     rig.signal("HUP");
-    until("the target again", || (rig.json(&["status"])["target"]["targets"][0]["tid"] == 1).then_some(()));
+    wait_for_value("the target again", || {
+        (rig.json(&["status"])["target"]["targets"][0]["tid"] == 1).then_some(())
+    });
     // A file that is away at the start is its unit's again when it is back.
     rig.end("KILL");
     std::fs::rename(&image, rig.at("away.img")).unwrap();
@@ -67,7 +72,7 @@ fn engines_come_with_their_configuration() {
     let missing = || rig.json(&["status"])["target"]["targets"][0]["units"][0]["missing"].as_bool();
     assert_eq!(missing(), Some(true));
     std::fs::rename(rig.at("away.img"), &image).unwrap();
-    until("the unit's medium", || (missing() == Some(false)).then_some(()));
+    wait_for_value("the unit's medium", || (missing() == Some(false)).then_some(()));
     assert_eq!(rig.end("TERM"), Some(0), "{}", rig.log());
 }
 
@@ -80,7 +85,7 @@ fn it_goes_to_the_background_when_it_is_ready() {
     let pid = rig.json(&["status"])["pid"].as_u64().unwrap().to_string();
     assert_eq!(std::fs::read_to_string(rig.at("run/plinth/plinthd.pid")).unwrap().trim(), pid);
     crate::rig::tool("kill", &[&pid]);
-    until("its end", || (!exists(&rig.at("run/plinth/plinthd.pid"))).then_some(()));
+    wait_for_value("its end", || (!exists(&rig.at("run/plinth/plinthd.pid"))).then_some(()));
 }
 
 /// What systemd does for a unit with Type=notify, WatchdogSec= and a socket.

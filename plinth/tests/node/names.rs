@@ -21,8 +21,10 @@ fn a_command_is_the_same_by_link_and_by_argument() {
             assert_eq!(by_link.status.code(), by_argument.status.code(), "{name} {args:?}");
         }
     }
-    let port =
-        Command::new(dir.path().join("tgtadm")).args(["-C", "32001", "-m", "sys", "-o", "show"]).output();
+    let port = Command::new(dir.path().join("tgtadm"))
+        .env("PLINTH_ROOT", dir.path())
+        .args(["-C", "32001", "-m", "sys", "-o", "show"])
+        .output();
     assert!(text(&port.unwrap()).contains("Transport endpoint is not connected"));
 }
 

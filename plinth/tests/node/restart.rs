@@ -1,8 +1,9 @@
 //! What a package's scripts and units ask: whether a restart harms anybody, and a device for a mount.
 
-use std::net::UdpSocket;
+use testkit::ports::reserve_port;
+use testkit::wait::wait_for_value;
 
-use crate::rig::{Rig, text, until};
+use crate::rig::{Rig, text};
 
 fn says(rig: &Rig, args: &[&str], code: i32, words: &str) {
     let said = rig.try_run(args);
@@ -11,7 +12,7 @@ fn says(rig: &Rig, args: &[&str], code: i32, words: &str) {
 
 /// The first `N` nodes of a cluster with these `nodes`, once they have quorum.
 fn cluster<const N: usize>(nodes: u8, services: &str) -> [Rig; N] {
-    let port = UdpSocket::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
+    let port = reserve_port();
     let node = |id| format!("<clusternode name=\"127.0.0.{id}\" nodeid=\"{id}\"/>");
     let nodes: String = (1..=nodes).map(node).collect();
     let mut rigs = [(); N].map(|()| Rig::new());
@@ -32,7 +33,7 @@ fn cluster<const N: usize>(nodes: u8, services: &str) -> [Rig; N] {
         rig.start(&[]);
     }
     for rig in &rigs {
-        until("quorum", || rig.try_run(&["clustat", "-Q"]).status.success().then_some(()));
+        wait_for_value("quorum", || rig.try_run(&["clustat", "-Q"]).status.success().then_some(()));
     }
     rigs
 }
@@ -46,7 +47,9 @@ fn a_disk_in_use_and_a_lock_keep_a_member_from_its_restart() {
     drop(open);
     rig.run(&["detach", device.trim()]);
     says(&rig, &["lock", "job", "--", crate::rig::PLINTH, "restart"], 28, "would lose the lock \"job\"");
-    until("nothing in the way", || rig.try_run(&["restart", "--check"]).status.success().then_some(()));
+    wait_for_value("nothing in the way", || {
+        rig.try_run(&["restart", "--check"]).status.success().then_some(())
+    });
     says(&rig, &["restart"], 1, "is not systemd's");
     assert_eq!(rig.end("TERM"), Some(0), "{}", rig.log());
 }
@@ -61,9 +64,9 @@ fn a_node_whose_vote_is_needed_is_not_restarted() {
 fn a_target_that_is_a_service_is_in_the_way() {
     let target = "<rm><primitive id=\"san\" agent=\"ocf:plinth:iSCSITarget\">\
                   <params iqn=\"iqn.2026-01.com.example:san\" portals=\"127.0.0.1:PORT\"/></primitive></rm>";
-    let port = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
+    let port = reserve_port();
     let [rig] = cluster(1, &target.replace("PORT", &port.to_string()));
-    until("the target", || text(&rig.try_run(&["crm_mon", "-1"])).contains("Started").then_some(()));
+    wait_for_value("the target", || text(&rig.try_run(&["crm_mon", "-1"])).contains("Started").then_some(()));
     says(&rig, &["restart", "--check"], 28, "the target san is a service");
 }
 

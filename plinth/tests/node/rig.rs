@@ -1,17 +1,15 @@
 //! A daemon below a root of its own, and commands that talk to it.
 
-use std::net::TcpListener;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Output, Stdio};
-use std::time::{Duration, Instant};
 
 use serde_json::Value;
+use testkit::ports::reserve_port;
+use testkit::wait::wait_for_value;
 use world::Folder;
 
 /// The program.
 pub const PLINTH: &str = env!("CARGO_BIN_EXE_plinth");
-/// How long anything may take; the machine may be busy.
-const LIMIT: Duration = Duration::from_secs(120);
 
 /// A folder that stands for `/`, and the daemon in it.
 pub struct Rig {
@@ -26,18 +24,6 @@ pub fn text(output: &Output) -> String {
     String::from_utf8_lossy(&output.stdout).into_owned() + &String::from_utf8_lossy(&output.stderr)
 }
 
-/// Waits until `what` gives something.
-pub fn until<T>(name: &str, what: impl Fn() -> Option<T>) -> T {
-    let end = Instant::now() + LIMIT;
-    loop {
-        if let Some(found) = what() {
-            return found;
-        }
-        assert!(Instant::now() < end, "{name}: not within {LIMIT:?}");
-        std::thread::sleep(Duration::from_millis(20));
-    }
-}
-
 /// Runs a program of the machine; it has to succeed.
 pub fn tool(name: &str, args: &[&str]) -> String {
     let output = Command::new(name).args(args).output().unwrap_or_else(|e| panic!("{name}: {e}"));
@@ -47,7 +33,7 @@ pub fn tool(name: &str, args: &[&str]) -> String {
 
 /// Unmounts. A program that another test starts has a copy of each open file until its exec, which keeps the mount busy.
 pub fn unmount(at: &str) {
-    until("umount", || {
+    wait_for_value("umount", || {
         let output = Command::new("umount").arg(at).env("LC_ALL", "C").output().unwrap();
         assert!(output.status.success() || text(&output).contains("busy"), "{}", text(&output));
         output.status.success().then_some(())
@@ -57,7 +43,7 @@ pub fn unmount(at: &str) {
 impl Rig {
     /// An empty root and a free port for the target.
     pub fn new() -> Rig {
-        let port = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
+        let port = reserve_port();
         Rig { root: Folder::new(), port, host: "alice", daemon: None }
     }
 
@@ -122,7 +108,7 @@ impl Rig {
     /// Takes care of a daemon from now on, and waits until it answers.
     pub fn adopt(&mut self, daemon: Child) {
         self.daemon = Some(daemon);
-        until("the daemon's answer", || {
+        wait_for_value("the daemon's answer", || {
             let status = self.try_run(&["status"]);
             matches!(status.status.code(), Some(0 | 3)).then_some(())
         });

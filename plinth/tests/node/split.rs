@@ -1,18 +1,18 @@
 //! A split brain of two daemons: what differs, and what is left of the data that one of them gives up.
 
-use std::net::TcpListener;
 use std::path::{Path, PathBuf};
 
 use serde_json::Value;
+use testkit::ports::reserve_port;
+use testkit::wait::wait_for_value;
 
-use crate::rig::{Rig, mount_point, text, tool, unmount, until};
+use crate::rig::{Rig, mount_point, text, tool, unmount};
 
 const MIB: u64 = 1 << 20;
 
 /// Two nodes with one file system on both disks, connected.
 fn pair() -> [Rig; 2] {
-    let bound = [(); 2].map(|()| TcpListener::bind("127.0.0.1:0").unwrap());
-    let ports = bound.map(|listener| listener.local_addr().unwrap().port());
+    let ports = [reserve_port(), reserve_port()];
     let mut rigs = [Rig::new(), Rig::new()];
     rigs[1].host = "bob";
     let disks = rigs.each_ref().map(|rig| rig.image("disk.img", 64));
@@ -44,7 +44,7 @@ fn drbdadm(rig: &Rig, line: &str) -> String {
 }
 
 fn waits_for(rig: &Rig, what: &str) {
-    until(what, || drbdadm(rig, "status r0").contains(what).then_some(()));
+    wait_for_value(what, || drbdadm(rig, "status r0").contains(what).then_some(()));
 }
 
 fn attach(rig: &Rig, command: &[&str]) -> PathBuf {
@@ -83,7 +83,7 @@ fn end_it(alice: &Rig, bob: &Rig) {
         drbdadm(rig, "connect r0");
     }
     for rig in [alice, bob] {
-        until("nothing is merged", || (drbdadm(rig, "cstate r0") == "StandAlone\n").then_some(()));
+        wait_for_value("nothing is merged", || (drbdadm(rig, "cstate r0") == "StandAlone\n").then_some(()));
     }
     drbdadm(bob, "-- --discard-my-data connect r0");
     drbdadm(alice, "connect r0");

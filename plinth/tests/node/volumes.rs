@@ -1,6 +1,8 @@
 //! Logical volumes: made by lvm2's commands, used as units and file systems, changed under these.
 
-use crate::rig::{Rig, mount_point, text, tool, unmount, until};
+use testkit::wait::wait_for_value;
+
+use crate::rig::{Rig, mount_point, text, tool, unmount};
 
 const IQN: &str = "iqn.2026-01.com.example:volumes";
 
@@ -35,7 +37,7 @@ fn a_file_system_stays_mounted_while_its_volume_moves_and_the_daemon_is_killed()
     rig.end("KILL");
     rig.start(&["--engines", "target"]);
     let left = || rig.run(&["pvs", "--noheadings", "-o", "pv_used", &disks[0]]);
-    until("the move, which goes on", || (left().trim() == "0").then_some(()));
+    wait_for_value("the move, which goes on", || (left().trim() == "0").then_some(()));
     tool("cmp", &[&format!("{mount}/before"), rig.at("before").to_str().unwrap()]);
     tool("dd", &["if=/dev/urandom", &format!("of={mount}/after"), "bs=1M", "count=4", "conv=fsync"]);
     let status = rig.json(&["status"]);
@@ -66,7 +68,7 @@ fn a_volume_is_attached_by_its_mapper_name_and_leaves_a_disk_while_nobody_asks_f
     assert!(!is_free());
     rig.run(&["pvmove", &disks[0], &disks[1]]);
     assert_eq!(deps(), "1 dependencies\t: (b)\n");
-    until("the end of the old disk's lock", || is_free().then_some(()));
+    wait_for_value("the end of the old disk's lock", || is_free().then_some(()));
     rig.run(&["detach", "/dev/mapper/vgx-at--rest"]);
     assert_eq!(rig.end("TERM"), Some(0), "{}", rig.log());
 }
@@ -95,11 +97,11 @@ fn a_unit_has_its_volume_again_after_a_restart() {
         rig.end(signal);
         rig.start(&["--engines", "target"]);
         let unit = || rig.json(&["status"])["target"]["targets"][0]["units"][0].clone();
-        until("the unit's medium", || (unit()["missing"] == false).then_some(()));
+        wait_for_value("the unit's medium", || (unit()["missing"] == false).then_some(()));
     }
     rig.run(&["lvextend", "-L", "24M", "vgx/unit"]);
     let synced = || rig.run(&["lvs", "--noheadings", "-o", "copy_percent", "vgx/unit"]);
-    until("the images", || (synced().trim() == "100.00").then_some(()));
+    wait_for_value("the images", || (synced().trim() == "100.00").then_some(()));
     rig.run(&["tgtadm", "--mode", "logicalunit", "--op", "delete", "--tid", "1", "--lun", "1"]);
     rig.run(&["lvremove", "-y", "vgx/unit"]);
     assert_eq!(rig.json(&["status"])["more"]["Volumes"], serde_json::Value::Null);
@@ -120,7 +122,7 @@ fn the_tools_of_gfs2_reach_a_volume_attached_or_not_unless_it_is_in_use() {
     let busy = rig.try_run(&["fsck.gfs2", "-y", "/dev/vgx/shared"]);
     assert!(busy.status.code() == Some(8) && text(&busy).contains("busy"), "{}", text(&busy));
     drop(user);
-    until("the block device's end", || {
+    wait_for_value("the block device's end", || {
         rig.try_run(&["detach", "/dev/vgx/shared"]).status.success().then_some(())
     });
     assert_eq!(rig.run(&["gfs2_edit", "-p", "sb", "field", "sb_locktable", "/dev/vgx/shared"]), "c:g\n");

@@ -4,13 +4,15 @@
 mod browser;
 
 use std::io::Write;
-use std::net::{TcpListener, UdpSocket};
-use std::os::unix::fs::PermissionsExt;
+use std::net::TcpListener;
 use std::process::Stdio;
 
 use serde_json::{Value, json};
+use testkit::command::write_script;
+use testkit::ports::reserve_port;
+use testkit::wait::wait_for_value;
 
-use crate::rig::{Rig, until};
+use crate::rig::Rig;
 use browser::{Browser, PASSWORD, find};
 
 const A: &str = "127.0.19.1";
@@ -29,13 +31,11 @@ struct San {
 
 impl San {
     fn new() -> San {
-        let bound = [(); 3].map(|()| TcpListener::bind((SAN, 0)).unwrap());
-        let [peers, witness, replica] = bound.map(|listener| listener.local_addr().unwrap().port());
-        let cman = UdpSocket::bind((A, 0)).unwrap().local_addr().unwrap().port();
+        let [peers, witness, replica, cman] = [(); 4].map(|()| reserve_port());
         let mut san = San { rigs: [Rig::new(), Rig::new(), Rig::new()], peers, witness };
         san.rigs[1].host = "bob";
-        let script = san.rigs[2].root.put("/script", SCRIPT);
-        std::fs::set_permissions(&script, std::fs::Permissions::from_mode(0o755)).unwrap();
+        let script = san.rigs[2].at("/script");
+        write_script(&script, SCRIPT).unwrap();
         let node = |name, id| {
             format!(
                 "<clusternode name='{name}' nodeid='{id}'><fence><method name='storage'><device name='san'/></method></fence></clusternode>"
@@ -119,7 +119,7 @@ fn act_well(ann: &Browser, action: &Value) -> Value {
 fn explain_all(ann: &Browser, value: &Value, commands: &mut Vec<String>) {
     if let Some(topic) = value.get("explain").filter(|topic| topic.is_object()) {
         // A part may be slow on a busy machine, and then it is not asked.
-        let told = until("an explanation", || {
+        let told = wait_for_value("an explanation", || {
             Some(ann.post("explain", topic)).filter(|told| !told.body.contains("no answer"))
         })
         .json();
@@ -277,14 +277,14 @@ fn the_page_shows_a_san_steers_it_and_outlives_its_quorum() {
 
 #[test]
 fn a_page_that_cannot_listen_leaves_the_node_running() {
-    let taken = TcpListener::bind("127.0.0.1:0").unwrap();
+    let taken = TcpListener::bind(("127.0.0.1", reserve_port())).unwrap();
     let mut rig = Rig::new();
     rig.start(&["--web", &taken.local_addr().unwrap().port().to_string()]);
     let degraded = rig.json(&["status"])["degraded"].to_string();
     assert!(degraded.contains("the page does not run") && degraded.contains("in use"), "{degraded}");
     drop(taken);
-    // Another test may have the port for a moment.
-    until("the page", || {
+    // A child that another test is starting keeps the listener until its exec.
+    wait_for_value("the page", || {
         rig.signal("HUP");
         rig.try_run(&["web"]).status.success().then_some(())
     });

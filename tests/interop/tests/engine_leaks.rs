@@ -8,6 +8,8 @@ mod rig;
 use initiator_engine::api::{Connect, Limits};
 use reactor::Blocking;
 use rig::Rig;
+use testkit::ports::reserve_port;
+use testkit::wait::wait_for_state;
 
 fn count(what: &str) -> usize {
     std::fs::read_dir(format!("/proc/self/{what}")).unwrap().count()
@@ -19,7 +21,7 @@ fn sessions_that_are_over_hold_nothing() {
     let limits = Limits { initial_login_retry_max: 1, ..Limits::default() };
     let good = Connect { limits, ..rig.connect(0) };
     let missing = Connect { target: Some("iqn.2001-04.com.example:missing".into()), ..good.clone() };
-    let closed = Connect { port: 1, ..good.clone() };
+    let closed = Connect { port: reserve_port(), ..good.clone() };
     let round = || {
         let sids = [0, 1, 2].map(|qualifier| {
             rig.initiator.login(&Connect { qualifier, connections: 2, ..good.clone() }).unwrap()
@@ -35,20 +37,11 @@ fn sessions_that_are_over_hold_nothing() {
         rig.initiator.discover(&good).unwrap();
     };
     round();
-    let settled = |want: (usize, usize)| {
-        // A socket is closed when the kernel has ended its last operation.
-        let end = std::time::Instant::now() + std::time::Duration::from_secs(20);
-        loop {
-            let now = (count("fd"), count("task"));
-            if now.0 <= want.0 && now.1 <= want.1 {
-                return;
-            }
-            assert!(std::time::Instant::now() < end, "descriptors and threads: {now:?}, were {want:?}");
-            std::thread::sleep(std::time::Duration::from_millis(20));
-        }
-    };
+    // This only makes the baseline stricter: sockets that are still closing would raise it.
     std::thread::sleep(std::time::Duration::from_millis(200));
     let first = (count("fd"), count("task"));
     (0..20).for_each(|_| round());
-    settled(first);
+    // A socket is closed when the kernel has completed its last operation.
+    let what = format!("at most {first:?} descriptors and threads");
+    wait_for_state(&what, || (count("fd"), count("task")), |now| now.0 <= first.0 && now.1 <= first.1);
 }

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::fs::File;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use base::random::SeededRandom;
 use block::Registry;
@@ -18,6 +18,7 @@ use clvm_volume::{Change, Occasion};
 use plinth_clvm_engine::api::{Activate, Active, Commit, Deactivate};
 use plinth_clvm_engine::{Around, Clerk, Refused, Stacked, Volumes};
 use reactor::Blocking;
+use testkit::wait::wait_for_state;
 use world::Folder;
 
 pub const MIB: u64 = 1 << 20;
@@ -214,11 +215,7 @@ impl Node {
     }
 
     pub fn until(&self, what: &str, is_so: impl Fn(&Node) -> bool) {
-        let end = Instant::now() + Duration::from_secs(60);
-        while !is_so(self) {
-            assert!(Instant::now() < end, "{what}: {:?}", self.volumes.list());
-            std::thread::sleep(Duration::from_millis(20));
-        }
+        wait_for_state(what, || self.volumes.list(), |_| is_so(self));
     }
 }
 

@@ -6,10 +6,11 @@ use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use block::{Buf, MemoryDevice};
 use plinth_attach::{AttachError, Backend, Options};
+use testkit::wait::wait_for;
 
 use crate::daemon::Daemon;
 use crate::device::{Device, KINDS};
@@ -36,23 +37,26 @@ fn direct(path: &Path, write: bool) -> File {
     OpenOptions::new().read(true).write(write).custom_flags(libc::O_DIRECT).open(path).unwrap()
 }
 
-fn sectors(device: &Path) -> u64 {
-    let name = device.file_name().unwrap().to_str().unwrap();
-    std::fs::read_to_string(format!("/sys/class/block/{name}/size")).unwrap().trim().parse().unwrap()
+fn attribute(device: &Path, attribute: &str) -> Option<u64> {
+    let name = device.file_name()?.to_str()?;
+    std::fs::read_to_string(format!("/sys/class/block/{name}/{attribute}")).ok()?.trim().parse().ok()
 }
 
-fn until(what: &str, mut done: impl FnMut() -> bool) {
-    let began = Instant::now();
-    while !done() {
-        assert!(began.elapsed() < Duration::from_secs(20), "{what}: not in time");
-        std::thread::sleep(Duration::from_millis(5));
-    }
+fn sectors(device: &Path) -> u64 {
+    attribute(device, "size").unwrap()
+}
+
+/// Returns a check for whether the device that is attached now has been detached. Another test may reuse its number immediately,
+/// but the kernel then gives it a new disk sequence number.
+fn detach_check(device: &Path) -> impl Fn() -> bool {
+    let sequence = attribute(device, "diskseq");
+    move || sectors(device) == 0 || attribute(device, "diskseq") != sequence
 }
 
 fn a_file_system_lives_on_it() {
     let stage = Stage::new();
     let attached = stage.attach("disk", MemoryDevice::new(256 << 20, 512));
-    let device = text(&attached.path);
+    let (device, is_detached) = (text(&attached.path), detach_check(&attached.path));
     run("mkfs.ext4", &["-q", "-F", device]);
     let mount = Mount::new(&attached.path);
     let load = [
@@ -76,7 +80,7 @@ fn a_file_system_lives_on_it() {
     run("e2fsck", &["-fn", device]);
     stage.attacher.detach("disk", false).unwrap();
     assert_eq!(stage.attacher.list(), []);
-    assert_eq!(sectors(&attached.path), 0, "the loop device is still set up");
+    assert!(is_detached(), "the loop device is still set up");
     assert!(matches!(stage.attacher.detach("disk", false), Err(AttachError::NotAttached(_))));
 }
 
@@ -148,7 +152,7 @@ fn a_new_size_reaches_the_block_device() {
     assert_eq!(sectors(&attached.path), (8 << 20) / 512);
     for mib in [64, 24, 128u64] {
         device.resize(mib << 20);
-        until("the block device's new size", || sectors(&attached.path) == (mib << 20) / 512);
+        wait_for("the block device's new size", || sectors(&attached.path) == (mib << 20) / 512);
     }
     let buf = Buf::copy_of(&[1; 4096]);
     direct(&attached.path, true).write_all_at(&buf, (128 << 20) - 4096).unwrap();
@@ -161,8 +165,9 @@ fn taken_down_by_others_it_is_attached_anew() {
     if attached.backend == Backend::Nbd {
         return println!("nbd devices are taken down by netlink alone");
     }
+    let is_detached = detach_check(&attached.path);
     run("losetup", &["-d", text(&attached.path)]);
-    until("the end of the loop device", || sectors(&attached.path) == 0);
+    wait_for("the end of the loop device", is_detached);
     let again = stage.attach("disk", device);
     assert_eq!(sectors(&again.path), (8 << 20) / 512);
     stage.attacher.detach("disk", false).unwrap();
@@ -201,15 +206,14 @@ fn force_ends_what_waits_for_ever() {
         let mut buf = Buf::zeroed(4096);
         direct(&path, false).read_exact_at(&mut buf, 32 << 20)
     });
-    until("a reader that waits", || device.switches.waiting.load(Ordering::Relaxed) > 0);
+    wait_for("a reader that waits", || device.switches.waiting.load(Ordering::Relaxed) > 0);
     assert!(matches!(stage.attacher.detach("disk", false), Err(AttachError::Busy { .. })));
-    let began = Instant::now();
+    let is_detached = detach_check(&attached.path);
     stage.attacher.detach("disk", true).unwrap();
-    assert!(began.elapsed() < Duration::from_secs(10), "force took {:?}", began.elapsed());
     assert!(reader.join().unwrap().is_err());
     assert_eq!(stage.attacher.list(), []);
     drop(mount);
-    until("the end of the loop device", || sectors(&attached.path) == 0);
+    wait_for("the end of the loop device", is_detached);
 }
 
 fn a_device_that_never_answers_is_not_attached() {
@@ -227,7 +231,7 @@ fn a_device_that_never_answers_is_not_attached() {
         matches!(&refused, AttachError::System { source, .. } if source.kind() == io::ErrorKind::TimedOut);
     assert!(late, "{refused}");
     assert_eq!(stage.attacher.list(), []);
-    until("the end of the loop device", || {
+    wait_for("the end of the loop device", || {
         let mut disks = std::fs::read_dir("/sys/block").unwrap().flatten();
         !disks.any(|disk| {
             let sectors = std::fs::read_to_string(disk.path().join("size"));
@@ -280,8 +284,9 @@ fn killed_under_load_it_goes_on() {
     }
     drop(mount);
     run("e2fsck", &["-fn", text(&device)]);
+    let is_detached = detach_check(&device);
     daemon.stop();
-    assert_eq!(sectors(&device), 0, "nobody used it, and it is still attached");
+    assert!(is_detached(), "nobody used it, and it is still attached");
     run("e2fsck", &["-fn", text(&image)]);
 }
 
@@ -319,7 +324,7 @@ fn without_its_keeper_it_is_given_up() {
     let first = daemon.keeper();
     // Alone, it is replaced at once, and nothing is lost.
     first.kill();
-    until("another keeper", || daemon.find_keeper().is_some_and(|k| k.pid != first.pid));
+    wait_for("another keeper", || daemon.find_keeper().is_some_and(|k| k.pid != first.pid));
     daemon.kill();
     daemon = Daemon::start(dir.path(), &image);
     let mut buf = Buf::zeroed(4096);

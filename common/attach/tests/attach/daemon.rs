@@ -10,6 +10,7 @@ use base::Root;
 use block::{BlockDevice, MemoryDevice};
 use plinth_attach::{Attacher, helper};
 use reactor::{FileDevice, FileOptions, Home};
+use testkit::wait::wait_for_state;
 
 use crate::tools::{Process, options, state, text};
 
@@ -32,14 +33,8 @@ pub fn run(words: &[&str]) -> ExitCode {
 
 /// The kernel takes the ring of a killed process apart in its own time, and the file's lock with it.
 fn open(image: &Path) -> FileDevice {
-    let began = std::time::Instant::now();
-    loop {
-        match FileDevice::open(image, FileOptions::default()) {
-            Ok(device) => return device,
-            Err(e) if began.elapsed() > Duration::from_secs(10) => panic!("{e}"),
-            Err(_) => std::thread::sleep(Duration::from_millis(10)),
-        }
-    }
+    wait_for_state("the image is unlocked", || FileDevice::open(image, FileOptions::default()), Result::is_ok)
+        .unwrap()
 }
 
 /// Such a daemon, from outside.

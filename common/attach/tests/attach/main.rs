@@ -11,8 +11,9 @@ mod device;
 mod tools;
 
 use std::ffi::OsString;
-use std::panic::catch_unwind;
 use std::process::ExitCode;
+
+use libtest_mimic::{Arguments, Trial};
 
 fn main() -> ExitCode {
     let arguments: Vec<OsString> = std::env::args_os().skip(1).collect();
@@ -24,24 +25,19 @@ fn main() -> ExitCode {
         Some(&"daemon") => return daemon::run(&words[1..]),
         _ => {}
     }
-    if words.contains(&"--list") {
-        cases::ALL.iter().for_each(|(name, _)| println!("{name}: test"));
-        return ExitCode::SUCCESS;
-    }
-    let fuse =
-        tools::backend() == Some(plinth_attach::Backend::Nbd) || std::path::Path::new("/dev/fuse").exists();
-    assert!(fuse, "there is no /dev/fuse, which these tests attach devices by");
-    assert!(rustix::process::geteuid().is_root(), "only root can attach devices");
-    let wanted: Vec<&&str> = words.iter().filter(|w| !w.starts_with('-')).collect();
-    let mut failed = 0;
-    for (name, case) in cases::ALL {
-        if !wanted.is_empty() && !wanted.iter().any(|w| name.contains(**w)) {
-            continue;
-        }
-        let ok = catch_unwind(case).is_ok();
-        println!("test {name} ... {}", if ok { "ok" } else { "FAILED" });
-        failed += usize::from(!ok);
-    }
-    println!("{failed} failed");
-    if failed == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+    let mut options = Arguments::from_args();
+    // A child that one case forks would keep the devices of another case open until its exec, and detaching them would fail.
+    options.test_threads = Some(1);
+    libtest_mimic::run(&options, cases::ALL.iter().map(trial).collect()).exit_code()
+}
+
+fn trial(&(name, case): &cases::Case) -> Trial {
+    Trial::test(format!("needs_root::{name}"), move || {
+        let fuse = tools::backend() == Some(plinth_attach::Backend::Nbd)
+            || std::path::Path::new("/dev/fuse").exists();
+        assert!(fuse, "there is no /dev/fuse, which these tests attach devices by");
+        assert!(rustix::process::geteuid().is_root(), "only root can attach devices");
+        case();
+        Ok(())
+    })
 }

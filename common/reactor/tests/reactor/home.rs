@@ -10,6 +10,7 @@ use block::{
     ResizeWatcher,
 };
 use plinth_reactor::{AskError, Blocking, Event, Home, Resident, relay};
+use testkit::wait::wait_for;
 
 #[derive(Debug)]
 struct Homely {
@@ -94,9 +95,7 @@ fn residents_are_asked_told_and_woken_in_time() {
     let counter = home.install(limit, make).unwrap();
     assert!(counter.tell(|c| c.due = plinth_reactor::clock::now() + Duration::from_millis(20)));
     let woken = || counter.ask(limit, |c| c.woken);
-    while woken() == Ok(0) {
-        std::thread::sleep(Duration::from_millis(1));
-    }
+    wait_for("the wakeup", || woken() != Ok(0));
     assert_eq!(woken(), Ok(1));
     // What happens after a sleep does not happen at the time before it.
     std::thread::sleep(Duration::from_millis(50));

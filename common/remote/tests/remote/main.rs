@@ -4,12 +4,13 @@
 use std::io::{self, Read, Write};
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::sync::{Arc, Mutex};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use block::{BlockDevice, IoErrorKind};
 use nbd::wire::{self, Kind};
 use plinth_remote as remote;
 use reactor::Blocking;
+use testkit::wait::wait_for;
 
 const BYTES: usize = 1 << 20;
 const PATIENCE: Duration = Duration::from_secs(60);
@@ -115,11 +116,9 @@ fn what_a_server_may_have_lost_fails_flushes_also_after_the_disk_was_closed() {
     let user = Blocking::open(disk.clone()).unwrap();
     user.write(0, &[1; 1024], false).unwrap();
     assert_eq!(user.flush().unwrap_err().kind, IoErrorKind::TimedOut);
-    let began = Instant::now();
-    while !disk.view().trouble.unwrap().ends_with("requests fail until it is back") || disk.lost().is_none() {
-        assert!(began.elapsed() < PATIENCE);
-        std::thread::sleep(Duration::from_millis(20));
-    }
+    wait_for("the disk is reported as lost", || {
+        disk.view().trouble.unwrap().ends_with("requests fail until it is back") && disk.lost().is_some()
+    });
     drop((disk, user));
     remote::wait_closed(PATIENCE);
     server.state.lock().unwrap().is_down = false;

@@ -7,14 +7,13 @@ mod processes;
 mod scripts;
 mod systemd;
 
-use std::io::Write;
 use std::path::PathBuf;
-use std::process::{Command, Stdio};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use base::Root;
 use ha_conf::rm::Operation;
 use plinth_ha_agents::{Agents, Call, Code};
+use testkit::command::write_script;
 
 /// For what has to happen.
 const PATIENCE: Duration = Duration::from_secs(60);
@@ -43,14 +42,6 @@ fn call(operation: Operation, agent: &str, parameters: &[(&str, &str)]) -> Call 
     }
 }
 
-fn comes(what: &str, is: impl Fn() -> bool) {
-    let began = Instant::now();
-    while !is() {
-        assert!(began.elapsed() < PATIENCE, "never: {what}");
-        std::thread::sleep(Duration::from_millis(10));
-    }
-}
-
 impl Node {
     fn new() -> Node {
         let dir = tempfile::tempdir().unwrap();
@@ -58,15 +49,10 @@ impl Node {
         Node { agents: Agents::new(&root, Vec::new()), root, _dir: dir }
     }
 
-    /// A script that works in the root. Another process writes it: a child of another test could inherit the open file, and it would be busy.
+    /// Writes a script that runs in the root directory.
     fn write(&self, path: &str, text: &str) -> PathBuf {
         let path = self.root.join(path);
-        std::fs::create_dir_all(path.parent().unwrap()).unwrap();
-        let mut sh = Command::new("sh");
-        let mut writer =
-            sh.args(["-c", "cat >$0; chmod +x $0"]).arg(&path).stdin(Stdio::piped()).spawn().unwrap();
-        writeln!(writer.stdin.take().unwrap(), "#!/bin/sh\ncd $PLINTH_ROOT\n{text}").unwrap();
-        assert!(writer.wait().unwrap().success());
+        write_script(&path, &format!("#!/bin/sh\ncd $PLINTH_ROOT\n{text}\n")).unwrap();
         path
     }
 

@@ -7,8 +7,9 @@ use std::sync::{Arc, Mutex};
 use base::Root;
 use ha_conf::rm::Operation::{Monitor, Start, Stop};
 use plinth_ha_agents::{Agents, BuiltIn, Call, Code, Outcome};
+use testkit::wait::wait_for;
 
-use crate::{AGENT, Node, OCF, call, comes};
+use crate::{AGENT, Node, OCF, call};
 
 #[test]
 fn a_late_one_is_asked_to_end_and_then_ended_with_its_children() {
@@ -21,7 +22,7 @@ fn a_late_one_is_asked_to_end_and_then_ended_with_its_children() {
         assert!(timeout_ms < 60_000, "it never gets SIGTERM");
         assert_eq!(node.agents.run(&Call { timeout_ms, ..call(Stop, AGENT, &[]) }).code, Code::Late);
     }
-    comes("its child ends", || !node.runs("child"));
+    wait_for("its child ends", || !node.runs("child"));
 }
 
 #[test]
@@ -62,16 +63,16 @@ fn what_was_started_outlives_the_daemon_and_a_start_does_not() {
     daemon.args(["--exact", NAME]).env("AS_DAEMON_OF", node.root.dir()).env("NOTIFY_SOCKET", "/nonexistent");
     let mut daemon = daemon.stdout(std::process::Stdio::null()).spawn().unwrap();
     let beats = || node.read("beats").len();
-    comes("the second start", || !node.read("agent").is_empty());
+    wait_for("the second start", || !node.read("agent").is_empty());
     let before = beats();
-    comes("the service is heard", || beats() > before + 20);
+    wait_for("the service is heard", || beats() > before + 20);
     daemon.kill().and_then(|()| daemon.wait()).unwrap();
-    comes("the start ends", || !node.runs("agent") && !node.runs("work"));
+    wait_for("the start ends", || !node.runs("agent") && !node.runs("work"));
     let before = beats();
-    comes("the service goes on", || beats() > before + 20);
+    wait_for("the service goes on", || beats() > before + 20);
     assert!(!node.read("told").contains("NOTIFY_SOCKET"));
     node.write("enough", "");
-    comes("the service ends", || !node.runs("daemon"));
+    wait_for("the service ends", || !node.runs("daemon"));
 }
 
 /// Its starts wait for a word.

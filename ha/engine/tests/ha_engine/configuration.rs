@@ -1,13 +1,14 @@
 //! Three nodes with real sockets and files, in one process, whose cluster.conf changes while they run.
 
-use std::net::UdpSocket;
 use std::path::Path;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use base::Root;
 use ha_node::api::{Cluster, Standing};
 use ha_node::{Change, Objection};
 use plinth_ha_engine::{CONFIGURATION, Engine, KEY, NAME, Surroundings};
+use testkit::ports::reserve_port;
+use testkit::wait::wait_for_state;
 
 const LIMIT: Duration = Duration::from_secs(60);
 
@@ -35,19 +36,15 @@ fn start(root: &Root) -> Engine {
 
 /// Waits until all of them see so many members, and have quorum.
 fn members(engines: &[&Engine], count: usize) {
-    let until = Instant::now() + LIMIT;
     let here = |c: &Cluster| -> Vec<bool> {
         c.nodes.iter().filter(|n| n.standing == Standing::Member).map(|n| n.usable).collect()
     };
-    loop {
-        let ask = |e: &&Engine| e.ask(LIMIT, |node, report, _| report.cluster(node)).unwrap();
-        let all: Vec<Cluster> = engines.iter().map(ask).collect();
-        if all.iter().all(|c| c.quorum.quorate && here(c) == vec![true; count]) {
-            return;
-        }
-        assert!(Instant::now() < until, "not {count} members: {all:#?}");
-        std::thread::sleep(Duration::from_millis(20));
-    }
+    let ask = |e: &&Engine| e.ask(LIMIT, |node, report, _| report.cluster(node)).unwrap();
+    wait_for_state(
+        &format!("{count} members"),
+        || engines.iter().map(ask).collect::<Vec<Cluster>>(),
+        |all| all.iter().all(|c| c.quorum.quorate && here(c) == vec![true; count]),
+    );
 }
 
 fn configure(engine: &Engine, text: String) -> Result<Change, Objection> {
@@ -56,22 +53,15 @@ fn configure(engine: &Engine, text: String) -> Result<Change, Objection> {
 
 /// Waits until the node goes by that text, and has it in its file.
 fn goes_by(engine: &Engine, root: &Root, text: &str) {
-    let until = Instant::now() + LIMIT;
-    loop {
-        let now = engine.ask(LIMIT, |node, _, _| node.text().to_owned()).unwrap();
-        if now == text {
-            assert_eq!(std::fs::read_to_string(root.join(CONFIGURATION)).unwrap(), text);
-            return;
-        }
-        assert!(Instant::now() < until, "{now}");
-        std::thread::sleep(Duration::from_millis(20));
-    }
+    let current = || engine.ask(LIMIT, |node, _, _| node.text().to_owned()).unwrap();
+    wait_for_state("the new configuration", current, |current| current == text);
+    assert_eq!(std::fs::read_to_string(root.join(CONFIGURATION)).unwrap(), text);
 }
 
 #[test]
 fn all_nodes_take_another_configuration_or_none() {
     let dir = tempfile::tempdir().unwrap();
-    let port = UdpSocket::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
+    let port = reserve_port();
     let roots = [1, 2, 3].map(|id| prepare(dir.path(), port, id));
     let [one, two, three] = [0, 1, 2].map(|n| start(&roots[n]));
     members(&[&one, &two, &three], 3);

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::fs::File;
-use std::net::{SocketAddr, UdpSocket};
+use std::net::SocketAddr;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::sync::Arc;
@@ -16,6 +16,8 @@ use ha_node::group::{JoinError, News};
 use ha_node::{Run, Verb};
 use plinth_ha_engine::witness::{Admission, Server};
 use plinth_ha_engine::{CONFIGURATION, Engine, Group, KEY, NAME, Surroundings};
+use testkit::ports::reserve_port;
+use testkit::wait::{wait_for, wait_for_state};
 
 const LIMIT: Duration = Duration::from_secs(60);
 
@@ -49,15 +51,8 @@ fn status(engine: &Engine) -> Cluster {
 
 /// Waits until all of them are as they should be.
 fn wait(engines: &[&Engine], fits: impl Fn(&Cluster) -> bool) {
-    let until = Instant::now() + LIMIT;
-    loop {
-        let all: Vec<Cluster> = engines.iter().map(|e| status(e)).collect();
-        if all.iter().all(&fits) {
-            return;
-        }
-        assert!(Instant::now() < until, "{all:#?}");
-        std::thread::sleep(Duration::from_millis(20));
-    }
+    let all = || engines.iter().map(|e| status(e)).collect::<Vec<_>>();
+    wait_for_state("the cluster status", all, |all| all.iter().all(&fits));
 }
 
 /// Waits until all of them see so many members, and have quorum.
@@ -71,7 +66,7 @@ fn members(engines: &[&Engine], count: usize) {
 #[test]
 fn three_nodes_come_together_and_one_leaves_and_returns() {
     let dir = tempfile::tempdir().unwrap();
-    let port = UdpSocket::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
+    let port = reserve_port();
     let roots = [1, 2, 3].map(|id| prepare(dir.path(), port, id));
     let [one, two, three] = [0, 1, 2].map(|n| start(&roots[n]));
     members(&[&one, &two, &three], 3);
@@ -104,7 +99,7 @@ fn three_nodes_come_together_and_one_leaves_and_returns() {
 #[test]
 fn members_of_a_group_hear_the_same_and_one_leaves() {
     let dir = tempfile::tempdir().unwrap();
-    let port = UdpSocket::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
+    let port = reserve_port();
     let engines = [1, 2].map(|id| start(&configure(dir.path(), port, id, 2, "")));
     members(&engines.each_ref(), 2);
     let groups = engines.each_ref().map(|e| e.join("g", LIMIT).unwrap().unwrap());
@@ -118,11 +113,7 @@ fn members_of_a_group_hear_the_same_and_one_leaves() {
     };
     let both = |news: &News| matches!(news, News::Members(m) if m.all.len() == 2);
     groups.iter().for_each(|group| hear(group, &both));
-    let until = Instant::now() + LIMIT;
-    while !groups.iter().all(Group::may_act) {
-        assert!(Instant::now() < until);
-        std::thread::sleep(Duration::from_millis(1));
-    }
+    wait_for("valid leases", || groups.iter().all(Group::may_act));
     groups[0].send(b"hello", LIMIT).unwrap();
     let hello =
         |news: &News| matches!(news, News::Message { from: NodeId(1), bytes } if **bytes == *b"hello");
@@ -166,9 +157,9 @@ fn of_two_nodes_with_a_witness_each_can_be_the_last_one() {
         let keys = BTreeMap::from([("mycluster".to_owned(), ClusterKey([9; 32]))]);
         Server::start(address, keys, Arc::new(Nothing), dir.path().join("witness")).unwrap()
     };
-    let server = witness("127.0.0.9:0".parse().unwrap());
+    let server = witness(([127, 0, 0, 9], reserve_port()).into());
     let address = server.address();
-    let port = UdpSocket::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
+    let port = reserve_port();
     let quorumd = format!("<quorumd witness=\"{address}\"/>");
     let roots = [1, 2].map(|id| configure(dir.path(), port, id, 2, &quorumd));
     let [one, two] = [0, 1].map(|n| start(&roots[n]));
@@ -212,7 +203,7 @@ fn a_quorum_disk_votes_for_its_master() {
     let dir = tempfile::tempdir().unwrap();
     let disk = dir.path().join("disk");
     make_quorum_disk(&disk, "mycluster-qdisk");
-    let port = UdpSocket::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
+    let port = reserve_port();
     let quorumd = "<quorumd label=\"mycluster-qdisk\" votes=\"1\" interval=\"1\" tko=\"3\" min_score=\"2\">\
                    <heuristic program=\"true\" score=\"2\"/><heuristic program=\"false\"/></quorumd>";
     let roots = [1, 2].map(|id| configure(dir.path(), port, id, 2, quorumd));
@@ -223,11 +214,7 @@ fn a_quorum_disk_votes_for_its_master() {
     }
     let [one, two] = [0, 1].map(|n| start(&roots[n]));
     let until = |what: &str, engine: &Engine, f: &dyn Fn(&Cluster) -> bool| {
-        let end = Instant::now() + LIMIT;
-        while !f(&status(engine)) {
-            assert!(Instant::now() < end, "not {what}: {:#?}", status(engine));
-            std::thread::sleep(Duration::from_millis(20));
-        }
+        wait_for_state(what, || status(engine), f);
     };
     for engine in [&one, &two] {
         until("three votes", engine, &|c| c.quorum.total == 3 && c.quorum.device == Some(1));
@@ -257,7 +244,7 @@ fn a_quorum_disk_votes_for_its_master() {
 #[test]
 fn a_node_that_is_in_the_cluster_tells_the_storage_that_could_fence_it() {
     let dir = tempfile::tempdir().unwrap();
-    let port = UdpSocket::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
+    let port = reserve_port();
     let root = configure(dir.path(), port, 1, 1, "");
     let conf = std::fs::read_to_string(root.join(CONFIGURATION)).unwrap();
     let fence = "><fence><method name=\"1\"><device name=\"san\" initiator=\"iqn.a\"/></method></fence></clusternode>";

@@ -8,6 +8,8 @@ use base::random::SeededRandom;
 use base::{Entropy, Incarnation, Mono, NodeId, Root};
 use ha_link::{ClusterKey, Cx, LinkConfig, Links, Peer, Timers};
 use plinth_ha_engine::{CONFIGURATION, Engine, KEY, NAME, Surroundings};
+use testkit::ports::reserve_port;
+use testkit::wait::wait_for;
 
 const LIMIT: Duration = Duration::from_secs(60);
 const CLUSTER_KEY: [u8; 32] = [9; 32];
@@ -33,14 +35,6 @@ fn sight(engine: &Engine) -> Sight {
 
 fn foreign(engine: &Engine) -> u64 {
     engine.ask(LIMIT, |node, _, _| node.foreign()).unwrap()
-}
-
-fn until(what: &str, mut check: impl FnMut() -> bool) {
-    let end = Instant::now() + LIMIT;
-    while !check() {
-        assert!(Instant::now() < end, "{what}: not so after {LIMIT:?}");
-        std::thread::sleep(Duration::from_millis(20));
-    }
 }
 
 /// The third node of the cluster, as far as its links: with the right key, or with another one.
@@ -117,12 +111,12 @@ fn flood(targets: &[SocketAddr]) {
 #[test]
 fn nobody_without_the_key_moves_anything() {
     let dir = tempfile::tempdir().unwrap();
-    let port = UdpSocket::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
+    let port = reserve_port();
     let engines = [1, 2].map(|id| start(dir.path(), port, id));
-    until("quorum of two", || engines.iter().all(|e| sight(e).2));
+    wait_for("quorum of two", || engines.iter().all(|e| sight(e).2));
     // A conversation with the right key, to be sent again later.
     let mut third = Third::new(port, CLUSTER_KEY);
-    until("the third node is connected", || third.talk() == 2);
+    wait_for("the third node is connected", || third.talk() == 2);
     let recorded = std::mem::take(&mut third.recorded);
     drop(third);
     let connected = |engine: &Engine| {
@@ -130,8 +124,8 @@ fn nobody_without_the_key_moves_anything() {
             engine.ask(LIMIT, |node, _, _| node.links().iter().filter(|l| l.incarnation.is_some()).count());
         count.unwrap()
     };
-    until("the third node is forgotten", || engines.iter().all(|e| connected(e) == 1));
-    until("nothing changes any more", || {
+    wait_for("the third node is forgotten", || engines.iter().all(|e| connected(e) == 1));
+    wait_for("nothing changes any more", || {
         let before = [0, 1].map(|n: usize| sight(&engines[n]));
         std::thread::sleep(Duration::from_millis(300));
         before == [0, 1].map(|n: usize| sight(&engines[n]))

@@ -14,6 +14,8 @@ use ha_witness::{Answer, Claim, Request, Who, channel::Keys};
 use plinth_ha_engine::NotFenced;
 use plinth_ha_engine::witness::{Admission, Channel, Server, fence_plinth};
 use tempfile::TempDir;
+use testkit::ports::reserve_port;
+use testkit::wait::wait_for;
 
 const LIMIT: Duration = Duration::from_secs(60);
 const KEY: [u8; 32] = [7; 32];
@@ -149,9 +151,7 @@ fn of_two_that_fence_each_other_one_is_refused() {
     *world.storage.drains.lock().unwrap() = true;
     std::thread::scope(|scope| {
         let first = scope.spawn(|| world.fence(1, 2));
-        while world.storage.initiators.lock().unwrap().is_empty() {
-            std::thread::yield_now();
-        }
+        wait_for("the first fence request", || !world.storage.initiators.lock().unwrap().is_empty());
         // The first one is not closed out yet, only about to be.
         let second = world.fence(2, 1);
         assert!(matches!(second, Err(NotFenced::Refused(_))), "{second:?}");
@@ -177,7 +177,7 @@ fn errors_say_what_would_be_right() {
     };
     assert!(said("mycluster", 9).contains("another key for cluster mycluster: copy /etc/cluster/key"));
     assert!(said("unknown", 7).contains("no key for cluster unknown: copy /etc/cluster/key"));
-    let free = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().to_string();
+    let free = format!("127.0.0.1:{}", reserve_port());
     let nobody = Channel::open(&free, "mycluster", &ClusterKey(KEY), LIMIT).err().unwrap().to_string();
     assert!(nobody.contains("plinthd has to run there"), "{nobody}");
     let mut run = world.run(1, 2, Verb::Off);

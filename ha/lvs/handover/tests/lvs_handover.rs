@@ -3,9 +3,8 @@
 #![allow(clippy::disallowed_methods, clippy::disallowed_types, clippy::unwrap_used)]
 
 use std::net::SocketAddr;
-use std::process::Command;
-use std::sync::{Arc, Mutex, mpsc};
-use std::time::{Duration, Instant};
+use std::sync::{Arc, Mutex};
+use std::time::Instant;
 
 use lvs_model::sync::{GROUP, Reach, Settings};
 use lvs_model::{
@@ -13,34 +12,18 @@ use lvs_model::{
 };
 use lvs_table::Table;
 use plinth_lvs_handover::Handover;
-use rustix::thread::UnshareFlags;
+use testkit::netns::Namespace;
+use testkit::wait::wait_for;
 
-type Job = Box<dyn FnOnce() + Send>;
-
-/// A thread in a network namespace of its own, which goes with it.
-struct Host(mpsc::Sender<Job>);
+struct Host(Namespace);
 
 impl Host {
     fn new() -> Host {
-        let (jobs, queue) = mpsc::channel::<Job>();
-        std::thread::spawn(move || {
-            #[allow(deprecated, reason = "it is only unsafe for the table of files")]
-            rustix::thread::unshare(UnshareFlags::NEWNET).expect("a network namespace needs root");
-            queue.into_iter().for_each(|job| job());
-        });
-        Host(jobs)
+        Host(Namespace::new("handover").unwrap())
     }
 
-    fn run<T: Send + 'static>(&self, job: impl FnOnce() -> T + Send + 'static) -> T {
-        let (answer, answered) = mpsc::channel();
-        self.0.send(Box::new(move || drop(answer.send(job())))).expect("a network namespace needs root");
-        answered.recv().expect("a network namespace needs root")
-    }
-
-    fn ip(&self, words: &str) {
-        let words: Vec<String> = words.split(' ').map(str::to_owned).collect();
-        let output = self.run(move || Command::new("ip").args(words).output()).unwrap();
-        assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    fn ip(&self, command: &str) {
+        self.0.ip(command).unwrap();
     }
 
     fn start(
@@ -50,12 +33,12 @@ impl Host {
         table: &Arc<Mutex<Table>>,
     ) -> std::io::Result<Handover> {
         let (key, table) = (key.map(<[u8]>::to_vec), table.clone());
-        self.run(move || Handover::start(&Settings { id: 7, reach, bytes_max: 0 }, key, table))
+        self.0.inside(|| Ok(Handover::start(&Settings { id: 7, reach, bytes_max: 0 }, key, table))).unwrap()
     }
 }
 
 fn connect(hosts: &[Host; 2]) {
-    let other = hosts[1].run(|| rustix::thread::gettid().as_raw_nonzero());
+    let other = hosts[1].0.name();
     hosts[0].ip(&format!("link add sync0 type veth peer name sync0 netns {other}"));
     for (n, host) in (1..).zip(hosts) {
         host.ip(&format!("address add 10.9.0.{n}/24 dev sync0"));
@@ -105,14 +88,6 @@ fn entries(table: &Mutex<Table>) -> u32 {
     table.lock().unwrap().path().entries as u32
 }
 
-fn until(what: &str, holds: impl Fn() -> bool) {
-    let begun = Instant::now();
-    while !holds() {
-        assert!(begun.elapsed() < Duration::from_secs(120), "in vain: {what}");
-        std::thread::sleep(Duration::from_millis(10));
-    }
-}
-
 /// `ENTRIES=1000000` for a large table.
 fn hands_over(reaches: &[Reach; 2], key: Option<&[u8]>) {
     let count = std::env::var("ENTRIES").map_or(20_000, |count| count.parse().unwrap());
@@ -121,21 +96,21 @@ fn hands_over(reaches: &[Reach; 2], key: Option<&[u8]>) {
     let first = hosts[0].start(reaches[0].clone(), key, &tables[0]).unwrap();
     let begun = Instant::now();
     let second = hosts[1].start(reaches[1].clone(), key, &tables[1]).unwrap();
-    until("the whole table", || entries(&tables[1]) == count && second.view().is_whole);
+    wait_for("the whole table", || entries(&tables[1]) == count && second.view().is_whole);
     println!("{count} entries after {:?}", begun.elapsed());
-    until("counts", || {
+    wait_for("counts", || {
         first.view().peers.iter().any(|peer| peer.hears_us && peer.entries == u64::from(count))
     });
     assert_eq!(second.view().is_keyed, key.is_some());
 
     servers.push(send(&tables[1], count));
-    until("a change the other way", || entries(&tables[0]) == count + 1);
+    wait_for("a change the other way", || entries(&tables[0]) == count + 1);
     assert_eq!(send(&tables[0], count), servers[count as usize]);
 
     servers.extend((count + 1..count + 500).map(|client| send(&tables[0], client)));
     drop(first);
-    until("what was left", || entries(&tables[1]) == count + 500);
-    until("the goodbye", || second.view().peers.is_empty());
+    wait_for("what was left", || entries(&tables[1]) == count + 500);
+    wait_for("the goodbye", || second.view().peers.is_empty());
     for (client, server) in servers.iter().enumerate().rev() {
         assert_eq!(send(&tables[1], client as u32), *server);
     }
@@ -170,13 +145,13 @@ fn between_peers_of_ipv6() {
 fn an_interface_that_is_made_anew_is_found_again() {
     let (hosts, tables) = (hosts(), [table(), table()]);
     let both = [0, 1].map(|n| hosts[n].start(group(GROUP), None, &tables[n]).unwrap());
-    until("company", || both[0].view().peers.iter().any(|peer| peer.hears_us));
+    wait_for("company", || both[0].view().peers.iter().any(|peer| peer.hears_us));
     hosts[0].ip("link delete sync0");
     let says = |words| both[1].view().problems.iter().any(|problem| problem.contains(words));
-    until("the problems", || says("there is no interface sync0") && says("10.9.0.1 is silent"));
+    wait_for("the problems", || says("there is no interface sync0") && says("10.9.0.1 is silent"));
     send(&tables[0], 1);
     connect(&hosts);
-    until("the change", || entries(&tables[1]) == 1 && both[1].view().problems.is_empty());
+    wait_for("the change", || entries(&tables[1]) == 1 && both[1].view().problems.is_empty());
 }
 
 #[test]

@@ -3,10 +3,9 @@
 #![allow(clippy::disallowed_methods, clippy::disallowed_types, clippy::unwrap_used)]
 
 use std::net::{IpAddr, UdpSocket};
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::{Duration, Instant};
 
 use lvs_model::vrrp::{
     Address, ArgumentMatch, Instance, Notify, Route, Setup, State, Track, Tracked, TrackedFile,
@@ -14,44 +13,9 @@ use lvs_model::vrrp::{
 };
 use lvs_model::wanted::Script;
 use plinth_lvs_router::Routers;
-use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
-
-/// A process that ends with the test.
-struct Process(Child);
-
-impl Process {
-    fn start(words: &[&str]) -> Process {
-        Process(Command::new(words[0]).args(&words[1..]).stdin(Stdio::piped()).spawn().unwrap())
-    }
-
-    /// One in a new network namespace.
-    fn apart() -> Process {
-        let process = Process::start(&["unshare", "--net", "cat"]);
-        let name = || std::fs::read_to_string(format!("/proc/{}/comm", process.0.id())).unwrap();
-        until("a network namespace is made, which needs root", || name() == "cat\n");
-        process
-    }
-
-    fn enter(&self) {
-        let file = std::fs::File::open(format!("/proc/{}/ns/net", self.0.id())).unwrap();
-        move_into_link_name_space(std::os::fd::AsFd::as_fd(&file), Some(LinkNameSpaceType::Network)).unwrap();
-    }
-}
-
-impl Drop for Process {
-    fn drop(&mut self) {
-        let _ = self.0.kill();
-        let _ = self.0.wait();
-    }
-}
-
-fn until(what: &str, mut holds: impl FnMut() -> bool) {
-    let end = Instant::now() + Duration::from_secs(60);
-    while !holds() {
-        assert!(Instant::now() < end, "not so: {what}");
-        std::thread::sleep(Duration::from_millis(30));
-    }
-}
+use testkit::command::Guard;
+use testkit::netns::Namespace;
+use testkit::wait::wait_for;
 
 fn ip(words: &str) -> String {
     let said = Command::new("ip").args(words.split(' ')).output().unwrap();
@@ -60,17 +24,15 @@ fn ip(words: &str) -> String {
 }
 
 /// Two machines with a cable between their `eth0`; this thread is on the first.
-fn machines() -> [Process; 2] {
-    let both = [Process::apart(), Process::apart()];
-    both[1].enter();
-    ip(&format!("link add eth0 type veth peer name eth0 netns {}", both[0].0.id()));
-    for (number, machine) in [(2, &both[1]), (1, &both[0])] {
-        machine.enter();
-        ip(&format!("address add 10.9.0.{number}/24 dev eth0"));
-        ip(&format!("address add fd09::{number}/64 dev eth0 nodad"));
-        ip("link set eth0 up");
-        ip("link set lo up");
+fn machines() -> [Namespace; 2] {
+    let both = ["first", "second"].map(|label| Namespace::new(label).unwrap());
+    both[0].connect("eth0", &both[1], "eth0", "").unwrap();
+    for (number, machine) in (1..).zip(&both) {
+        machine
+            .add_addresses("eth0", &[format!("10.9.0.{number}/24"), format!("fd09::{number}/64")])
+            .unwrap();
     }
+    both[0].enter().unwrap();
     both
 }
 
@@ -101,7 +63,7 @@ fn start(setup: &Setup) -> Routers {
 }
 
 fn reach(routers: &Routers, state: State) {
-    until(state.word(), || routers.views().first().is_some_and(|view| view.state == state));
+    wait_for(state.word(), || routers.views().first().is_some_and(|view| view.state == state));
 }
 
 fn shell(text: &str) -> Script {
@@ -143,7 +105,7 @@ fn a_master_has_its_addresses_and_routes_gets_them_back_and_leaves_nothing() {
     let asked = may_take.clone();
     let routers = Routers::start(Arc::new(move || asked.load(Ordering::Relaxed))).unwrap();
     routers.set(&alone(one));
-    until("it waits", || routers.views().iter().any(|view| view.why.concat().contains("fetching")));
+    wait_for("it waits", || routers.views().iter().any(|view| view.why.concat().contains("fetching")));
     assert!(!all().contains("10.9.0.100") && !all().contains("10.7.0.0"), "left over: {}", all());
     may_take.store(true, Ordering::Relaxed);
     reach(&routers, State::Master);
@@ -151,11 +113,11 @@ fn a_master_has_its_addresses_and_routes_gets_them_back_and_leaves_nothing() {
     assert!(is_whole(), "{}", all());
     ip("address del 10.9.0.100/24 dev eth0");
     ip("route del 10.7.0.0/16");
-    until("what was deleted is back", is_whole);
+    wait_for("what was deleted is back", is_whole);
     ip("link set eth0 down");
     reach(&routers, State::Fault);
     ip("link set eth0 up");
-    until("all is back with the link", is_whole);
+    wait_for("all is back with the link", is_whole);
     routers.stop();
     assert!(wanted.iter().all(|one| !all().contains(one)), "{}", all());
 }
@@ -174,10 +136,10 @@ fn routers_without_an_address_elect_a_master() {
     };
     assert_eq!(with(1).check(), Ok(()));
     let lower = start(&with(100));
-    second.enter();
+    second.enter().unwrap();
     let higher = start(&with(255));
     reach(&higher, State::Master);
-    until("the other one hears it", || lower.views().iter().any(|view| view.master.is_some()));
+    wait_for("the other one hears it", || lower.views().iter().any(|view| view.master.is_some()));
     reach(&lower, State::Backup);
     higher.stop();
     reach(&lower, State::Master);
@@ -201,9 +163,9 @@ fn static_addresses_and_routes_go_with_their_lines_and_not_with_the_daemon() {
     let static_addresses = vec![own("10.8.0.1"), own("10.6.0.1")];
     let routers = start(&Setup { static_addresses, static_routes: vec![route], ..Setup::default() });
     let has = |words| ip("route").contains(words);
-    until("they are there", || has("10.7.0.0/16 via 10.8.0.2") && has("10.6.0.1"));
+    wait_for("they are there", || has("10.7.0.0/16 via 10.8.0.2") && has("10.6.0.1"));
     routers.set(&Setup { static_addresses: vec![own("10.8.0.1")], ..Setup::default() });
-    until("two are gone", || !has("10.7.0.0") && !has("10.6.0.1"));
+    wait_for("two are gone", || !has("10.7.0.0") && !has("10.6.0.1"));
     routers.stop();
     assert!(has("10.8.0.1") && !ip("-4 address").contains("dynamic"), "{}", ip("address"));
 }
@@ -227,10 +189,10 @@ fn a_virtual_mac_answers_and_moves() {
         reach(&routers, State::Master);
         let server = UdpSocket::bind((address(vip), 7)).unwrap();
         server.set_nonblocking(true).unwrap();
-        second.enter();
+        second.enter().unwrap();
         let client = UdpSocket::bind(if vip.contains(':') { "[::]:0" } else { "0.0.0.0:0" }).unwrap();
         client.set_nonblocking(true).unwrap();
-        until("an answer comes", || {
+        wait_for("an answer comes", || {
             let _ = client.send_to(b"?", (address(vip), 7));
             let _ = server.recv_from(&mut [0]).and_then(|(_, from)| server.send_to(b"!", from));
             client.recv(&mut [0]).is_ok()
@@ -238,8 +200,8 @@ fn a_virtual_mac_answers_and_moves() {
         assert!(ip(&format!("neighbour show {vip}")).contains(mac), "{}", ip("neighbour"));
         let higher = start(&with(150));
         reach(&higher, State::Master);
-        first.enter();
-        until("the first has given way", || {
+        first.enter().unwrap();
+        wait_for("the first has given way", || {
             routers.views()[0].state == State::Backup && !ip("link").contains(mac)
         });
     }
@@ -274,10 +236,11 @@ fn scripts_files_and_processes_are_tracked_and_notify_scripts_run_in_order() {
         ..alone(Instance { tracks, notify, ..instance("10.9.0.100") })
     });
     reach(&routers, State::Master);
-    let priority =
-        |wanted: u8| until(&format!("priority {wanted}"), || routers.views()[0].effective_priority == wanted);
+    let priority = |wanted: u8| {
+        wait_for(&format!("priority {wanted}"), || routers.views()[0].effective_priority == wanted)
+    };
     priority(106);
-    let running = Process::start(&words);
+    let running = Guard(Command::new(words[0]).args(&words[1..]).stdin(Stdio::piped()).spawn().unwrap());
     priority(116);
     std::fs::write(path("number"), "-20\n").unwrap();
     priority(70);
@@ -287,7 +250,7 @@ fn scripts_files_and_processes_are_tracked_and_notify_scripts_run_in_order() {
     reach(&routers, State::Fault);
     routers.stop();
     let told = || std::fs::read_to_string(path("told")).unwrap_or_default();
-    until("the last script has run", || told().contains("STOP"));
+    wait_for("the last script has run", || told().contains("STOP"));
     assert!(
         told().ends_with("INSTANCE V BACKUP\nslow\nINSTANCE V MASTER\nINSTANCE V FAULT\nINSTANCE V STOP\n"),
         "{}",

@@ -208,14 +208,6 @@ mod tests {
         Wanted { login: Login { connect, attach: true, scan: true }, leading }
     }
 
-    fn until(what: impl Fn() -> bool) {
-        let end = Instant::now() + Duration::from_secs(60);
-        while !what() {
-            assert!(Instant::now() < end, "it does not come");
-            std::thread::sleep(Duration::from_millis(5));
-        }
-    }
-
     #[test]
     fn a_session_is_tried_until_it_is_there_and_others_do_not_wait_for_it() {
         let attempts = Arc::new(AtomicU32::new(0));
@@ -236,7 +228,9 @@ mod tests {
             wanted("iqn.there", false),
             wanted("iqn.quick", false),
         ]);
-        until(|| attempts.load(Ordering::SeqCst) == 2 && startup.missing().len() == 1);
+        testkit::wait::wait_for("the second login attempt", || {
+            attempts.load(Ordering::SeqCst) == 2 && startup.missing().len() == 1
+        });
         let missing = startup.missing();
         assert!(missing[0].contains("iqn.never") && missing[0].contains("no route"), "{missing:?}");
         startup.forget(&wanted("iqn.never", false).login.connect);
@@ -260,7 +254,7 @@ mod tests {
             wanted("iqn.b", true),
             wanted("iqn.a", false),
         ]);
-        until(|| startup.list().waiting.is_empty());
+        testkit::wait::wait_for("no login is pending", || startup.list().waiting.is_empty());
         assert_eq!(logins.load(Ordering::SeqCst), 3);
         startup.stop();
     }

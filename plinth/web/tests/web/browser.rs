@@ -5,6 +5,7 @@ use std::net::{SocketAddr, TcpStream};
 use std::time::Duration;
 
 use serde_json::{Value, json};
+use testkit::wait::wait_for_state;
 
 pub const PASSWORD: &str = "correct horse";
 
@@ -93,15 +94,7 @@ impl Browser {
 
     /// Asks for `what` until the answer `is` as wanted.
     pub fn until(&self, what: &str, is: impl Fn(&Value) -> bool) -> Value {
-        let began = std::time::Instant::now();
-        loop {
-            let answer = self.get(what).json();
-            if is(&answer) {
-                return answer;
-            }
-            assert!(began.elapsed() < Duration::from_secs(120), "{answer:#}");
-            std::thread::sleep(Duration::from_millis(100));
-        }
+        wait_for_state(what, || self.get(what).json(), is)
     }
 }
 

@@ -1,26 +1,18 @@
 //! What looking costs, and what is seen of parts and machines that do not answer.
 
 use std::net::{SocketAddr, TcpListener};
-use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
+use testkit::wait::wait_for;
 
 use crate::browser::find;
 use crate::rig::Machine;
-
-fn until(what: &str, is_there: impl Fn() -> bool) {
-    let began = Instant::now();
-    while !is_there() {
-        assert!(began.elapsed() < Duration::from_secs(120), "{what} does not come");
-        std::thread::sleep(Duration::from_millis(50));
-    }
-}
 
 #[test]
 fn while_nobody_looks_only_graphs_and_the_timeline_are_fed() {
     let mut machine = Machine::new();
     let stranger = machine.serve();
-    until("a second look", || machine.node.asked(plinth_web::TARGETS) >= 2);
+    wait_for("a second look", || machine.node.asked(plinth_web::TARGETS) >= 2);
     for op in ["status", "lock.explain", "volumes.list"] {
         assert_eq!(machine.node.asked(op), 0, "{op}");
     }
@@ -68,7 +60,7 @@ fn the_timeline_outlives_the_server_and_a_bad_file_keeps_nobody_out() {
     assert!(machine.folder.path("/var/lib/plinth/web/timeline.unread").exists());
     ann.until("events", |all| find(&all["events"], "text", "iqn.i has logged in to iqn.t").is_object());
     let file = machine.folder.path("/var/lib/plinth/web/timeline");
-    until("the file", || std::fs::read_to_string(&file).is_ok_and(|kept| kept.contains("iqn.i")));
+    wait_for("the file", || std::fs::read_to_string(&file).is_ok_and(|kept| kept.contains("iqn.i")));
     machine.node.hang(&[plinth_web::TARGETS]);
     let events = machine.serve().login("ann").get("events").json();
     assert!(find(&events["events"], "text", "iqn.i has logged in").is_object(), "{events}");

@@ -1,6 +1,5 @@
 //! The agent as Pacemaker calls it, against a played plinthd and played programs of Pacemaker's.
 
-use std::os::unix::fs::PermissionsExt;
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use control::{Failure, Handler, Peer, Server};
@@ -9,6 +8,7 @@ use replicator_engine::Kept;
 use replicator_engine::api::{self, News, Resource};
 use replicator_wire::{ConnectionState, DiskState, Role};
 use serde_json::{Value, json};
+use testkit::command::write_script;
 use tool::Terminal;
 
 use crate::replica::tests::{resource, state};
@@ -100,9 +100,7 @@ impl Stage {
         let log = folder.path("scores");
         let master = format!("#!/bin/sh\necho \"$*\" >> {}\n", log.display());
         for (name, script) in [("crm_master", master.as_str()), ("crm_resource", "#!/bin/sh\n")] {
-            folder.put(&format!("sbin/{name}"), script);
-            let path = folder.path(&format!("sbin/{name}"));
-            std::fs::set_permissions(path, std::fs::Permissions::from_mode(0o755)).unwrap();
+            write_script(&folder.path(&format!("sbin/{name}")), script).unwrap();
         }
         let create =
             ["drbdmeta", "--force", "0", "v08", &disk.display().to_string(), "internal", "create-md"];

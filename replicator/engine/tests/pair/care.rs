@@ -4,6 +4,7 @@ use std::sync::mpsc::{Receiver, channel};
 
 use plinth_replicator_engine::{Caller, Kept, api};
 use replicator_conf::request::Changes;
+use testkit::wait::wait_for;
 
 use super::*;
 
@@ -134,14 +135,6 @@ fn is_lent(node: &Node) -> bool {
     resource(node).connection.unwrap().two_primaries_lent.is_some()
 }
 
-fn until(what: &str, found: impl Fn() -> bool) {
-    let began = Instant::now();
-    while !found() {
-        assert!(began.elapsed() < Duration::from_secs(20), "{what}");
-        std::thread::sleep(Duration::from_millis(20));
-    }
-}
-
 fn promotes(node: &Node) -> u8 {
     node.call(&Request::Device { minor: node.minor, action: Action::Primary { force: false } }).code
 }
@@ -153,7 +146,7 @@ fn two_primaries_that_a_migration_needed_are_refused_after_it() {
     assert_eq!(promotes(&b), 11);
     // Each of both may be told first, and one is enough.
     allow(&b, [two, one], "yes");
-    until("the peer hears of it", || is_lent(&a));
+    wait_for("the peer hears of it", || is_lent(&a));
     allow(&a, [one, two], "yes");
     assert_eq!(promotes(&b), 0);
     // The daemon of one of them starts anew in the middle.
@@ -162,13 +155,13 @@ fn two_primaries_that_a_migration_needed_are_refused_after_it() {
     b.stop();
     let b = Node::without_resources(folder.path(), 1);
     assert_eq!(b.replicator.restore(&kept), Vec::<String>::new());
-    until("both are primary again", || b.device(Action::Role) == "Primary/Primary\n");
+    wait_for("both are primary again", || b.device(Action::Role) == "Primary/Primary\n");
     std::thread::sleep(Duration::from_secs(6));
     assert!(is_lent(&a) && is_lent(&b));
     // The old home of the machine is secondary: that was it.
     a.device(Action::Secondary);
     assert_eq!(promotes(&a), 11);
-    until("both have ended it", || !is_lent(&a) && !is_lent(&b));
+    wait_for("both have ended it", || !is_lent(&a) && !is_lent(&b));
     assert_eq!(promotes(&a), 11);
     assert!(a.replicator.kept().loans.is_empty() && b.replicator.kept().loans.is_empty());
     // The next one, which its tool ends itself.
@@ -189,21 +182,21 @@ fn a_permission_that_nobody_used_ends_and_keeps_no_peer_away() {
     let folder = tempfile::tempdir().unwrap();
     let (a, b, [one, two]) = Node::two(folder.path());
     allow(&a, [one, two], "yes");
-    until("the peer hears of it", || is_lent(&b));
+    wait_for("the peer hears of it", || is_lent(&b));
     // One node's time is over when it comes back; both still agree.
     let kept = later(&b.replicator.kept(), "loans", 700);
     b.stop();
     let b = Node::without_resources(folder.path(), 1);
     assert_eq!(b.replicator.restore(&kept), Vec::<String>::new());
     b.wait_for("the peer", synced);
-    until("its time is over", || !is_lent(&b));
+    wait_for("its time is over", || !is_lent(&b));
     assert_eq!((promotes(&b), is_lent(&a)), (11, true));
     // The other one's machine starts with its drbd.conf alone.
     b.stop();
     let b = Node::start(folder.path(), 1);
     b.connect([two, one], false);
     b.wait_for("the peer", synced);
-    until("both have ended it", || !is_lent(&a) && !is_lent(&b));
+    wait_for("both have ended it", || !is_lent(&a) && !is_lent(&b));
     assert_eq!(promotes(&b), 11);
     a.stop();
     b.stop();
@@ -273,7 +266,7 @@ fn a_full_copy_makes_a_comparison_needless() {
     a.device(Action::NewCurrentUuid { clear_bitmap: true });
     b.wait_for("both count as equal", synced);
     b.device(Action::Invalidate);
-    until("the copy has begun", || !volume(&a).is_uncompared && !volume(&b).is_uncompared);
+    wait_for("the copy has begun", || !volume(&a).is_uncompared && !volume(&b).is_uncompared);
     b.wait_for("the copy", synced);
     a.stop();
     b.stop();

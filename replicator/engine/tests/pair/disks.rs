@@ -12,6 +12,7 @@ use replicator_conf::MetaDisk;
 use replicator_conf::options::DiskOptions;
 use replicator_conf::request::{Action, Changes, Request};
 use replicator_ondisk::Place;
+use testkit::wait::wait_for_value;
 
 use super::{Node, SIZE, courts, create_at, create_with, handler, ports, synced};
 
@@ -312,13 +313,8 @@ fn a_connection_whose_address_comes_late_is_made_then() {
     let (a, b, [one, _]) = Node::two(folder.path());
     let kept = a.replicator.kept();
     a.stop();
-    let taken = loop {
-        // The kernel may still have it.
-        if let Ok(taken) = std::net::TcpListener::bind(("127.0.0.1", one)) {
-            break taken;
-        }
-        std::thread::sleep(Duration::from_millis(10));
-    };
+    // The kernel may still hold the listener.
+    let taken = wait_for_value("the port is free", || std::net::TcpListener::bind(("127.0.0.1", one)).ok());
     let a = Node::without_resources(folder.path(), 0);
     assert_eq!(a.replicator.restore(&kept), Vec::<String>::new());
     drop(taken);

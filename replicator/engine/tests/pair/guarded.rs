@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, AtomicU8, Ordering};
 use std::sync::{Arc, Mutex};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use base::{Epoch, Incarnation, Life, NodeId};
 use block::IoErrorKind;
@@ -13,6 +13,7 @@ use plinth_replicator_engine::cluster::{Cluster, Happened, Manner, Word};
 use reactor::Ring;
 use replicator_conf::Address;
 use replicator_conf::request::Action;
+use testkit::wait::{wait_for, wait_for_state};
 
 use super::{Node, ports, synced};
 
@@ -77,11 +78,7 @@ impl Cluster for Court {
 
 impl Court {
     pub fn waits_for(&self, what: &Happened) {
-        let began = Instant::now();
-        while !self.heard.lock().unwrap().contains(what) {
-            assert!(began.elapsed() < Duration::from_secs(30), "{what:?}: {:?}", self.heard);
-            std::thread::sleep(Duration::from_millis(5));
-        }
+        wait_for_state(&format!("{what:?}"), || &self.heard, |heard| heard.lock().unwrap().contains(what));
     }
 }
 
@@ -146,8 +143,9 @@ fn the_cluster_says_which_of_two_primaries_goes_on() {
     courts[0].acts.store(false, Ordering::Release);
     std::thread::scope(|scope| {
         let held = scope.spawn(|| a.open().write(8192, &[4; 4096], false));
+        wait_for("the write reaches the peer", || b.bytes(8192, 4096) == [4; 4096]);
         std::thread::sleep(Duration::from_millis(200));
-        assert!(!held.is_finished() && b.bytes(8192, 4096) == [4; 4096]);
+        assert!(!held.is_finished());
         courts[0].acts.store(true, Ordering::Release);
         held.join().unwrap().unwrap();
     });
@@ -164,8 +162,15 @@ fn requests_that_meet_the_closing_door_are_refused_as_fenced() {
     let (go_on, held) = std::sync::mpsc::channel::<()>();
     assert!(b.home.run(move |_| held.recv().unwrap()));
     std::thread::scope(|scope| {
-        scope.spawn(|| b.replicator.heed("r0", &Word::GiveUp("the other one goes on".into())));
-        std::thread::sleep(Duration::from_millis(100));
+        let (sender, receiver) = std::sync::mpsc::channel();
+        let replicator = &b.replicator;
+        scope.spawn(move || {
+            sender.send(std::fs::canonicalize("/proc/thread-self/stat").unwrap()).unwrap();
+            replicator.heed("r0", &Word::GiveUp("the other one goes on".into()));
+        });
+        // The thread sleeps once it has queued its message and waits for the reply.
+        let stat = receiver.recv().unwrap();
+        wait_for("the verdict is queued", || std::fs::read_to_string(&stat).unwrap().contains(") S "));
         let write = scope.spawn(|| b.open().write(0, &[3; 4096], false).unwrap_err().kind);
         let read = scope.spawn(|| b.open().read(0, 4096).unwrap_err().kind);
         std::thread::sleep(Duration::from_millis(100));

@@ -23,6 +23,7 @@ use replicator_conf::options::{DiskOptions, Fencing, NetOptions};
 use replicator_conf::request::{Action, Answer, Request};
 use replicator_conf::{Address, Family, MetaDisk};
 use replicator_ondisk::{Layout, Place, Stripes, Superblock};
+use testkit::wait::{wait_for, wait_for_state};
 
 #[test]
 fn a_write_is_on_both_disks_and_what_was_missed_is_copied() {
@@ -244,11 +245,7 @@ fn both_disks_grow_while_the_device_is_in_use() {
     }
     let resize = Action::Resize { size_sectors: 0, assume_peer_has_space: false, assume_clean: false };
     a.device(resize.clone());
-    let began = Instant::now();
-    while size() == before {
-        assert!(began.elapsed() < Duration::from_secs(30), "it does not grow");
-        std::thread::sleep(Duration::from_millis(20));
-    }
+    wait_for("the device grows", || size() != before);
     assert!(size() > before + (31 << 20));
     a.wait_for("the resync", synced);
     b.wait_for("the resync", synced);
@@ -278,9 +275,11 @@ fn a_resync_keeps_to_the_speed_that_somebody_wants() {
     a.device(Action::Primary { force: true });
     let left = || b.replicator.view().unwrap()[0].volumes[0].out_of_sync_bytes.unwrap();
     b.wait_for("the resync", |s| s.contains("SyncTarget"));
-    let before = left();
+    let (began, before) = (Instant::now(), left());
     std::thread::sleep(Duration::from_millis(500));
-    assert!(before - left() < 8 << 20, "{before} and {}", left());
+    // The bound is a rate, because the sleep can take much longer on a loaded machine.
+    let (copied, elapsed) = (before - left(), began.elapsed());
+    assert!((copied as f64) < f64::from(16 << 20) * elapsed.as_secs_f64(), "{copied} bytes in {elapsed:?}");
     let fast = replicator_conf::request::Changes { set_defaults: true, settings: Vec::new() };
     b.ask(&Request::DiskOptions { minor: 1, changes: fast });
     b.wait_for("the resync", synced);
@@ -423,11 +422,7 @@ fn a_part_of_the_disks_is_used_and_more_of_it_later() {
     a.connect([one, two], false);
     b.connect([two, one], false);
     let both_have = |found: &dyn Fn(u64) -> bool| {
-        let began = Instant::now();
-        while !(found(sectors(&a)) && sectors(&a) == sectors(&b)) {
-            assert!(began.elapsed() < Duration::from_secs(30), "{} {}", sectors(&a), sectors(&b));
-            std::thread::sleep(Duration::from_millis(20));
-        }
+        wait_for_state("equal sizes", || [&a, &b].map(sectors), |[a, b]| found(*a) && a == b);
     };
     a.wait_for("both have met", |s| s.contains("peer-disk:Inconsistent"));
     both_have(&|size| size == 65536);
@@ -498,11 +493,7 @@ fn a_dry_run_copies_nothing_and_ends() {
     let [one, two] = ports();
     a.connect([one, two], false);
     b.connect_as([two, one], false, true);
-    let began = Instant::now();
-    while b.device(Action::ConnectionState) != "StandAlone\n" {
-        assert!(began.elapsed() < Duration::from_secs(30), "the dry run does not end");
-        std::thread::sleep(Duration::from_millis(20));
-    }
+    wait_for("the end of the dry run", || b.device(Action::ConnectionState) == "StandAlone\n");
     assert_eq!(
         (b.device(Action::DiskState), b.bytes(0, 4096)),
         ("Inconsistent/DUnknown\n".into(), vec![0; 4096])
@@ -538,16 +529,16 @@ fn a_split_brain_is_told_to_those_whom_the_configuration_names() {
     }
     a.connect([one, two], false);
     b.connect([two, one], false);
-    let began = Instant::now();
     let told = |node: &Node| {
         let called = CALLED.lock().unwrap();
         let names = called.iter().filter(|(_, minor)| *minor == node.minor).map(|(name, _)| name.clone());
         names.filter(|name| name.contains("split")).collect::<Vec<_>>()
     };
-    while [&a, &b].iter().all(|node| told(node).len() < 2) {
-        assert!(began.elapsed() < Duration::from_secs(30), "{:?} {:?}", told(&a), told(&b));
-        std::thread::sleep(Duration::from_millis(20));
-    }
+    wait_for_state(
+        "both split-brain handlers",
+        || [&a, &b].map(told),
+        |told| told.iter().any(|names| names.len() >= 2),
+    );
     assert!([&a, &b].iter().any(|node| told(node) == ["initial-split-brain", "split-brain"]));
     assert_eq!((a.bytes(0, 1), b.bytes(0, 1)), (vec![6], vec![7]), "nothing is merged");
     a.stop();

@@ -3,7 +3,6 @@
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
-use std::time::{Duration, Instant};
 
 use block::Registry;
 use plinth_replicator_engine::Replicator;
@@ -14,6 +13,8 @@ use replicator_conf::request::{Action, Answer, Request};
 use replicator_conf::{Address, Family, MetaDisk};
 use replicator_ondisk::change::{self, Step};
 use replicator_ondisk::{Layout, Place, Stripes, Superblock};
+use testkit::ports::reserve_port;
+use testkit::wait::wait_for_state;
 
 use super::losses;
 
@@ -171,15 +172,8 @@ impl Node {
     }
 
     pub fn wait_for(&self, what: &str, found: impl Fn(&str) -> bool) {
-        let began = Instant::now();
-        loop {
-            let status = self.ask(&Request::Status { resource: Some("r0".into()) });
-            if found(&status) {
-                return;
-            }
-            assert!(began.elapsed() < Duration::from_secs(30), "{what}: {status}");
-            std::thread::sleep(Duration::from_millis(20));
-        }
+        let status = || self.ask(&Request::Status { resource: Some("r0".into()) });
+        wait_for_state(what, status, |status| found(status));
     }
 
     pub fn open(&self) -> Blocking {
@@ -200,8 +194,7 @@ impl Node {
 }
 
 pub fn ports() -> [u16; 2] {
-    let bound = [(); 2].map(|()| std::net::TcpListener::bind("127.0.0.1:0").unwrap());
-    bound.map(|listener| listener.local_addr().unwrap().port())
+    [reserve_port(), reserve_port()]
 }
 
 pub fn synced(status: &str) -> bool {

@@ -5,30 +5,23 @@ use std::net::{Ipv4Addr, Shutdown, TcpListener, TcpStream};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::thread::JoinHandle;
-use std::time::{Duration, Instant};
 
 use base::NodeId;
 use ha_stream::Cipher;
 use plinth_replicator_engine::cluster::Happened;
 use replicator_conf::request::{Action, Request};
 use replicator_conf::{Address, Family};
+use testkit::wait::wait_for_state;
 
 use super::{Node, courts, ports, synced};
 
 impl Node {
     /// Waits until the connection is as `found` says of what it is encrypted with, and of why there is none.
     fn connection(&self, what: &str, found: impl Fn(Option<&str>, &str) -> bool) {
-        let began = Instant::now();
-        loop {
-            let view = self.replicator.view().unwrap();
-            let connection = view[0].connection.as_ref().unwrap();
-            let complaint = connection.complaint.as_deref().unwrap_or_default();
-            if found(connection.encryption.as_deref(), complaint) {
-                return;
-            }
-            assert!(began.elapsed() < Duration::from_secs(60), "{what}: {connection:?}");
-            std::thread::sleep(Duration::from_millis(10));
-        }
+        let connection = || self.replicator.view().unwrap()[0].connection.clone().unwrap();
+        wait_for_state(what, connection, |c| {
+            found(c.encryption.as_deref(), c.complaint.as_deref().unwrap_or_default())
+        });
     }
 
     fn complains(&self, words: &str) {

@@ -10,6 +10,7 @@ use block::{Buf, Bufs, Channel, Complete, Gate, GateState, Gated};
 use reactor::{FileDevice, FileOptions, Ring};
 use replicator_conf::options::DiskOptions;
 use replicator_conf::request::{Action, Request};
+use testkit::wait::wait_for;
 
 use super::guarded::two_primaries;
 use super::{Node, courts, ports, synced};
@@ -102,9 +103,7 @@ fn a_read_waits_for_a_write_that_the_peer_does_not_have_and_for_no_other() {
     assert!(far.set(GateState::Frozen { epoch: 1 }));
     std::thread::scope(|scope| {
         scope.spawn(|| a.open().write(0, &[2; 4096], false).unwrap());
-        while a.bytes(0, 1) != [2] {
-            std::thread::sleep(Duration::from_millis(5));
-        }
+        wait_for("the local write", || a.bytes(0, 1) == [2]);
         assert_eq!(user.reads_past(&a, 1 << 20), 1);
         let waits = user.asks(0).waits();
         assert!(far.set(GateState::Open { epoch: 2 }));

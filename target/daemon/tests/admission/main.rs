@@ -7,7 +7,7 @@ mod reach;
 mod served;
 mod units;
 
-use std::net::{Ipv4Addr, SocketAddr, TcpListener};
+use std::net::{Ipv4Addr, SocketAddr};
 use std::path::Path;
 use std::rc::Rc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -24,6 +24,8 @@ use service::Ending;
 use target_control::mgmt::{Answer, Mode, Op, Request as Ask};
 use target_daemon::tgtd::{Daemon, Options};
 use target_daemon::{Services, socket};
+use testkit::ports::reserve_port;
+use testkit::wait::wait_for;
 use world::disk::{Effect, Fault, FaultConfig, FaultDevice, On};
 
 use client::{BLOCK, Client, Refused};
@@ -50,9 +52,7 @@ impl Rig {
     }
 
     fn in_cluster(dir: &Path, registry: &Arc<Registry>, services: Arc<Services>) -> anyhow::Result<Rig> {
-        let free = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
-        let at = free.local_addr().unwrap();
-        drop(free);
+        let at = SocketAddr::from((Ipv4Addr::LOCALHOST, reserve_port()));
         let options = Options {
             foreground: true,
             control_port: 0,
@@ -249,9 +249,7 @@ fn a_medium_that_hangs_is_named_and_never_confirmed() {
     let stall = disk.inject(Fault::everywhere(On::Writes, Effect::Stall));
     let mut client = rig.login("4/12/17").unwrap();
     client.write(0, 4096, &[7; 4096]).unwrap();
-    while disk.held().is_empty() {
-        std::thread::yield_now();
-    }
+    wait_for("a stalled request", || !disk.held().is_empty());
     for _ in 0..2 {
         let e = admission.close(&node("4/12/17"), &[], Duration::from_millis(50)).unwrap_err();
         assert!(e.contains("node 4 of mycluster") && e.contains(&format!("{TARGET} lun 1")), "{e}");

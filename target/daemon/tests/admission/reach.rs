@@ -3,6 +3,7 @@
 use block::MemoryDevice;
 use iscsi::pdu::LoginStage::{FullFeature, Operational};
 use target_control::batch::{Batch, BatchDone};
+use testkit::wait::wait_for;
 
 use super::units::{log_in_to, start};
 use super::*;
@@ -85,9 +86,7 @@ fn a_copy_writes_no_unit_that_is_protected_hidden_or_taken_away_meanwhile() {
     }
     let stall = source.inject(Fault::everywhere(On::Reads, Effect::Stall));
     copy(&mut client, "*");
-    while source.held().is_empty() {
-        std::thread::yield_now();
-    }
+    wait_for("a stalled request", || !source.held().is_empty());
     map(&rig, 2, READER);
     source.clear(stall);
     // The disk ends a request when it gets the next one; the first of these meets a unit attention.

@@ -4,6 +4,7 @@ use std::time::Instant;
 
 use block::MemoryDevice;
 use iscsi::pdu::LoginStage::{FullFeature, Operational};
+use testkit::wait::wait_for;
 
 use super::*;
 
@@ -36,9 +37,7 @@ fn a_reset_waits_for_writes_that_came_by_another_target() {
     let (mut first, mut second) = (log_in_to(&rig, TARGET, WEB1), log_in_to(&rig, OTHER, WEB1));
     let stall = disk.inject(Fault::everywhere(On::Writes, Effect::Stall));
     first.write(0, 4096, &[7; 4096]).unwrap();
-    while disk.held().is_empty() {
-        std::thread::yield_now();
-    }
+    wait_for("a stalled request", || !disk.held().is_empty());
     assert!(!second.reset_unit(Duration::from_millis(200)).unwrap(), "the write is still under way");
     disk.clear(stall);
     // The disk ends a request on the thread that it came from.
@@ -95,9 +94,7 @@ fn a_copy_does_not_go_on_with_another_medium_of_the_unit_that_it_writes() {
     assert_eq!(client.ended().unwrap(), 0, "it can copy");
     let stall = source.inject(Fault::everywhere(On::Reads, Effect::Stall));
     client.copy("second", 8).unwrap();
-    while source.held().is_empty() {
-        std::thread::yield_now();
-    }
+    wait_for("a stalled request", || !source.held().is_empty());
     let delete = Ask { tid: 1, lun: 2, ..Ask::new(Mode::Device, Op::Delete) };
     let answer = socket::call(rig.daemon.socket_path(), &delete).unwrap();
     assert!(!matches!(answer, Answer::Text(_)), "the unit is in use: {answer:?}");

@@ -1,11 +1,11 @@
 //! Units as block devices.
 
 use std::sync::{Arc, Mutex, Weak};
-use std::time::{Duration, Instant};
 
 use block::{Geometry, IoErrorKind, Op, ResizeWatcher};
 use initiator_engine::Change;
 use reactor::Blocking;
+use testkit::wait::wait_for;
 
 use crate::rig::{MIB, Rig};
 
@@ -70,14 +70,6 @@ impl ResizeWatcher for Sizes {
     }
 }
 
-fn until(what: &str, mut holds: impl FnMut() -> bool) {
-    let end = Instant::now() + Duration::from_secs(20);
-    while !holds() {
-        assert!(Instant::now() < end, "{what}: not within 20 s");
-        std::thread::sleep(Duration::from_millis(10));
-    }
-}
-
 #[test]
 fn units_come_grow_and_go_with_a_rescan_and_without() {
     let mut rig = Rig::new(1);
@@ -94,14 +86,14 @@ fn units_come_grow_and_go_with_a_rescan_and_without() {
     // The target says by itself that a unit grew, and that one is gone, as soon as somebody talks to it.
     let disk = Blocking::open(Arc::clone(&first)).unwrap();
     std::fs::OpenOptions::new().write(true).open(rig.file(1)).unwrap().set_len(80 * MIB).unwrap();
-    until("the new size", || {
+    wait_for("the new size", || {
         disk.read(0, 512).unwrap();
         first.geometry().size_bytes == 80 * MIB
     });
     assert_eq!(*sizes.0.lock().unwrap(), [80 * MIB]);
 
     rig.target.admin(&["--mode", "logicalunit", "--op", "delete", "--tid", "1", "--lun", "2"]).unwrap();
-    until("the unit that is gone", || {
+    wait_for("the unit that is gone", || {
         disk.read(0, 512).unwrap();
         rig.initiator.disks().unwrap().len() == 1
     });

@@ -3,6 +3,7 @@
 use std::net::TcpListener;
 
 use initiator_engine::api::{Account, Connect, ErrorKind, Limits};
+use testkit::ports::reserve_port;
 
 use crate::rig::{IQN, Rig};
 
@@ -82,9 +83,9 @@ fn what_cannot_be_reached_is_said_by_its_kind() {
     let connect = Connect { limits, ..rig.connect(0) };
     let kind = |connect: &Connect| rig.initiator.login(connect).unwrap_err().kind;
 
-    // A port that was free a moment ago refuses; one that listens and says nothing lets the login time out.
+    // An unused port refuses; one that listens and says nothing lets the login time out.
     let silent = TcpListener::bind("127.0.0.1:0").unwrap();
-    let free = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
+    let free = reserve_port();
     assert_eq!(kind(&Connect { port: free, ..connect.clone() }), ErrorKind::TransportTimeout);
     let port = silent.local_addr().unwrap().port();
     assert_eq!(kind(&Connect { port, ..connect.clone() }), ErrorKind::PduTimeout);

@@ -4,11 +4,11 @@ use std::io::{Read, Write};
 use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
-use std::time::Duration;
 
 use block::BlockDevice;
 use initiator_engine::api::{Connect, Limits};
 use reactor::Blocking;
+use testkit::wait::{wait_for, wait_for_state};
 
 use crate::rig::{MIB, Rig};
 
@@ -49,11 +49,7 @@ impl Load {
     /// Waits until `more` further rounds were done.
     fn proceed(&self, more: u64) {
         let want = self.rounds.load(Ordering::Relaxed) + more;
-        let end = std::time::Instant::now() + Duration::from_secs(60);
-        while self.rounds.load(Ordering::Relaxed) < want {
-            assert!(std::time::Instant::now() < end, "the load stands still");
-            std::thread::sleep(Duration::from_millis(5));
-        }
+        wait_for("the load makes progress", || self.rounds.load(Ordering::Relaxed) >= want);
     }
 
     fn end(self) {
@@ -72,8 +68,7 @@ fn a_target_that_is_killed_and_comes_back_costs_no_error() {
     for _ in 0..3 {
         load.proceed(100);
         rig.target.kill().unwrap();
-        std::thread::sleep(Duration::from_millis(300));
-        assert_eq!(rig.initiator.sessions().unwrap()[0].session_state, "FAILED");
+        wait_for("the session fails", || rig.initiator.sessions().unwrap()[0].session_state == "FAILED");
         rig.target.restart().unwrap();
     }
     load.proceed(100);
@@ -151,13 +146,9 @@ fn of_two_paths_one_may_be_cut() {
         let wire = &wires[round % 2];
         wire.cut();
         load.proceed(50);
-        assert!(states().contains(&"failed".to_owned()), "{:?}", states());
+        wait_for_state("a failed path", states, |states| states.contains(&"failed".to_owned()));
         wire.mend();
-        let end = std::time::Instant::now() + Duration::from_secs(30);
-        while states() != ["active", "active"] {
-            assert!(std::time::Instant::now() < end, "{:?}", states());
-            std::thread::sleep(Duration::from_millis(20));
-        }
+        wait_for_state("both paths are active", states, |states| *states == ["active", "active"]);
     }
     load.end();
     let disk = &rig.initiator.disks().unwrap()[0];
@@ -176,11 +167,7 @@ fn a_session_that_does_not_come_back_fails_its_requests_and_can_be_logged_out() 
     assert_eq!(rig.initiator.sessions().unwrap()[0].units[1].state, "offline");
     rig.target.restart().unwrap();
     // It still tries, and comes back.
-    let end = std::time::Instant::now() + Duration::from_secs(30);
-    while disk.read(0, 4096).is_err() {
-        assert!(std::time::Instant::now() < end, "it does not come back");
-        std::thread::sleep(Duration::from_millis(20));
-    }
+    wait_for("the session recovers", || disk.read(0, 4096).is_ok());
     assert!(disk.read(0, 4096).unwrap().iter().all(|&b| b == 7));
     rig.target.kill().unwrap();
     rig.initiator.logout(sid).unwrap();
@@ -202,11 +189,7 @@ fn a_target_that_hangs_is_noticed_and_can_be_left() {
     let device = rig.only_device();
     signal(&rig, Signal::STOP);
     let reader = std::thread::spawn(move || Blocking::open(device).unwrap().read(0, 4096).map(drop));
-    let end = std::time::Instant::now() + Duration::from_secs(30);
-    while rig.initiator.sessions().unwrap()[0].session_state != "FAILED" {
-        assert!(std::time::Instant::now() < end, "nobody notices that the target hangs");
-        std::thread::sleep(Duration::from_millis(20));
-    }
+    wait_for("the session fails", || rig.initiator.sessions().unwrap()[0].session_state == "FAILED");
     assert_eq!(rig.initiator.sessions().unwrap()[0].units[1].state, "blocked");
     signal(&rig, Signal::CONT);
     reader.join().unwrap().unwrap();

@@ -4,7 +4,7 @@ use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream, UdpSocket};
 use std::num::NonZeroU32;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use lvs_model::{
     Ending, Family, Forward, Persistence, Plane, Protocol, Scheduler, Server, Service, ServiceKey, Tunnel,
@@ -16,6 +16,7 @@ use plinth_lvs_bpf::{Accelerator, Hook};
 use reactor::clock::now;
 use rustix::net::sockopt::set_socket_recv_buffer_size_force;
 use rustix::net::{AddressFamily, SocketType, socket};
+use testkit::wait::wait_for;
 
 use crate::differential::{frame, ip, open, run, walk};
 use crate::net::Net;
@@ -40,7 +41,7 @@ impl Site {
             site.director.sh(&format!(
                 "ip link add e{n} type veth peer name eth0 netns {}; ethtool -K e{n} tx off
                 ip address add 10.{n}.0.254/24 dev e{n}; ip address add fd0{n}::fe/64 dev e{n} nodad; ip link set e{n} up",
-                net.pid()
+                net.name()
             ));
             net.sh(&format!(
                 "ip address add 10.{n}.0.1/24 dev eth0; ip address add fd0{n}::1/64 dev eth0 nodad; ip link set eth0 up
@@ -54,7 +55,7 @@ impl Site {
             ip address add 10.9.0.2/32 dev lo; ip address add fd09::2/128 dev lo
             for v in 4:10.9.0.2 6:fd09::2; do ip -${{v%%:*}} route add default dev direct table 9; ip -${{v%%:*}} rule add from ${{v#*:}} table 9; done
             for client in 10.1.0.1 fd01::1; do ip neighbour add $client lladdr 2:0:0:0:0:1 dev direct; done",
-            site.client.pid()
+            site.client.name()
         ));
         site.client.sh("ip link set direct up");
         [&site.client, &site.director, &site.server].into_iter().for_each(Net::wait_for_addresses);
@@ -63,7 +64,6 @@ impl Site {
 
     /// Tends until client and server are known neighbours, and a probe goes both ways by the program.
     fn settle(&self, plane: &mut Accelerator) {
-        let start = Instant::now();
         for family in FAMILIES {
             let (client, server) =
                 (SocketAddr::new(ip(family, 1, 1), 9), SocketAddr::new(ip(family, 2, 1), 9));
@@ -73,14 +73,16 @@ impl Site {
             plane.set_server(&key, &Server::new(server, Forward::Nat, 1)).unwrap();
             let probes =
                 [(client, address), (server, client)].map(|(from, to)| frame(&build::udp(from, to, b"")));
-            while !probes.iter().all(|probe| run(plane, Kind::Tc, probe, now()).is_ok()) {
-                assert!(start.elapsed() < PATIENCE, "no way to {client} and {server}");
+            wait_for(&format!("a path to {client} and {server}"), || {
+                if probes.iter().all(|probe| run(plane, Kind::Tc, probe, now()).is_ok()) {
+                    return true;
+                }
                 self.director.within(|| {
                     UdpSocket::bind((ip(family, 1, 254), 0)).unwrap().send_to(b"", client).unwrap()
                 });
-                std::thread::sleep(Duration::from_millis(20));
                 plane.tend(now()).unwrap();
-            }
+                false
+            });
             plane.end(&key, server, Ending::All).unwrap();
             plane.remove_service(&key).unwrap();
         }

@@ -3,11 +3,12 @@
 use std::fs::{self, Permissions};
 use std::os::unix::fs::{PermissionsExt, symlink};
 use std::sync::mpsc::channel;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use lvs_model::check::{Check, Probe};
 use lvs_model::wanted::Script;
 use plinth_lvs_checks::{Checker, run_script};
+use testkit::wait::wait_for_value;
 
 use crate::{check, verdict};
 
@@ -19,17 +20,6 @@ fn local(probe: Probe) -> Check {
 
 fn sh(text: &str) -> Script {
     Script { words: vec!["sh".into(), "-c".into(), text.into()], ..Script::default() }
-}
-
-fn wait<T>(what: &str, mut look: impl FnMut() -> Option<T>) -> T {
-    let begin = Instant::now();
-    loop {
-        if let Some(found) = look() {
-            return found;
-        }
-        assert!(begin.elapsed() < LONG, "{what}");
-        std::thread::sleep(Duration::from_millis(10));
-    }
 }
 
 #[test]
@@ -47,10 +37,11 @@ fn changes_wake_and_a_script_that_nobody_wants_is_killed_with_its_children() {
     assert_eq!(next(), Some(true));
     fs::write(&flag, "").unwrap();
     assert_eq!(next(), Some(false));
-    let child: u32 = wait("the script starts", || fs::read_to_string(&pid).ok()?.trim().parse().ok());
+    let child: u32 =
+        wait_for_value("the script starts", || fs::read_to_string(&pid).ok()?.trim().parse().ok());
     checker.set(&[watched.clone()].into());
     assert_eq!(checker.health()[&watched].is_up, Some(false));
-    wait("its child ends", || {
+    wait_for_value("its child ends", || {
         (!fs::read_to_string(format!("/proc/{child}/stat")).is_ok_and(|stat| !stat.contains(") Z")))
             .then_some(())
     });

@@ -13,8 +13,9 @@ use lvs_model::{
     ServiceKey,
 };
 use lvs_packet::{Headers, build};
-use net::{BOTH, FAMILIES, Net, PATIENCE, any, at, connection, datagram, exchange, ip, transfer, until};
+use net::{BOTH, FAMILIES, Net, PATIENCE, any, at, connection, datagram, exchange, ip, transfer};
 use rustix::net::{RecvFlags, SendFlags, recv, sendto};
+use testkit::wait::wait_for;
 
 const FORWARDING: &str =
     "echo 1 > /proc/sys/net/ipv4/ip_forward; echo 1 > /proc/sys/net/ipv6/conf/all/forwarding";
@@ -260,7 +261,7 @@ fn a_clients_error_reaches_the_real_server() {
             let source = datagram(&near, service, &far, 1);
             drop(near);
             far.connect(source).unwrap();
-            until("port unreachable", || {
+            wait_for("port unreachable", || {
                 far.send(b"x").is_err_and(|e| e.kind() == ErrorKind::ConnectionRefused)
             });
         }
@@ -455,7 +456,7 @@ fn connections_outlast_a_table_that_is_cleared_and_restored() {
     }
     net.set();
     (&near).write_all(b"x").unwrap();
-    until("the segment is dropped", || net.view().counts.dropped > 0);
+    wait_for("the segment is dropped", || net.view().counts.dropped > 0);
     net.serve(service, server, Forward::Nat);
     far.set_read_timeout(Some(PATIENCE)).unwrap();
     (&far).read_exact(&mut [0]).unwrap();

@@ -1,25 +1,25 @@
-//! Machines that are network namespaces without a name: they are gone with the test.
+//! The test hosts, each in its own network namespace.
 //!
 //! ```text
 //!   client ── net 1 ── director ── net 2 ── server ── net 3 ── client        10.N.0.H and fd00:N::H
 //! ```
 
-use std::fs::File;
 use std::io::{ErrorKind, Read, Write};
 use std::net::{IpAddr, Shutdown, SocketAddr, TcpListener, TcpStream, UdpSocket};
 use std::num::NonZeroU32;
-use std::os::fd::{AsFd, AsRawFd, OwnedFd};
-use std::process::Command;
+use std::os::fd::OwnedFd;
 use std::sync::{Arc, Mutex};
 use std::thread;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use lvs_model::{Family, Forward, Plane, Protocol, Scheduler, Server, Service, ServiceKey};
 use lvs_table::Table;
 use plinth_lvs_trap::Trap;
 use rustix::net::sockopt::{Timeout, set_socket_timeout};
 use rustix::net::{AddressFamily, SocketFlags, SocketType, socket_with};
-use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
+use testkit::command::Run;
+use testkit::netns::Namespace;
+use testkit::wait::{DEFAULT_TIMEOUT, wait_for, wait_for_value};
 
 pub const PATIENCE: Duration = Duration::from_secs(60);
 pub const FAMILIES: [Family; 2] = [Family::Inet, Family::Inet6];
@@ -40,66 +40,35 @@ pub fn any(family: Family, port: u16) -> SocketAddr {
     SocketAddr::new(family.mask(0), port)
 }
 
-pub fn until(what: &str, mut is: impl FnMut() -> bool) {
-    let begun = Instant::now();
-    while !is() {
-        assert!(begun.elapsed() < PATIENCE, "in vain: {what}");
-        thread::sleep(Duration::from_millis(10));
-    }
-}
-
-pub struct Machine(File);
+pub struct Machine(Namespace);
 
 impl Machine {
     fn new() -> Machine {
-        // A process has the namespace until its input ends.
-        let mut command = Command::new("unshare");
-        command
-            .args(["--net", "sh", "-c", "echo; cat"])
-            .stdin(std::process::Stdio::piped())
-            .stdout(std::process::Stdio::piped());
-        let mut child = command.spawn().unwrap();
-        child
-            .stdout
-            .take()
-            .unwrap()
-            .read_exact(&mut [0])
-            .expect("these tests need root, for network namespaces");
-        let machine = Machine(File::open(format!("/proc/{}/ns/net", child.id())).unwrap());
-        child.wait().unwrap();
+        let machine = Machine(Namespace::new("trap").unwrap());
         machine.sh(
-            "ip link set lo up; cd /proc/sys/net; echo 0 > ipv6/conf/default/accept_dad
+            "cd /proc/sys/net; echo 0 > ipv6/conf/default/accept_dad
             echo 0 > ipv4/conf/all/rp_filter; echo 0 > ipv4/conf/default/rp_filter; echo 0 > ipv4/ip_forward",
         );
         machine
     }
 
     pub fn run<T: Send>(&self, work: impl FnOnce() -> T + Send) -> T {
-        let inside = || {
-            move_into_link_name_space(self.0.as_fd(), Some(LinkNameSpaceType::Network)).unwrap();
-            work()
-        };
-        thread::scope(|scope| scope.spawn(inside).join())
-            .unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+        self.0.inside(|| Ok(work())).unwrap()
     }
 
     pub fn sh(&self, script: &str) -> String {
-        let ended = self.run(|| {
-            Command::new("sh")
-                .args(["-ec", &format!("PATH=$PATH:/usr/sbin:/sbin\n{script}")])
-                .output()
-                .unwrap()
-        });
-        assert!(ended.status.success(), "{script}: {}", String::from_utf8_lossy(&ended.stderr));
-        String::from_utf8(ended.stdout).unwrap()
+        let run = Run::new("sh")
+            .args(["-ec", &format!("PATH=$PATH:/usr/sbin:/sbin\n{script}")])
+            .limit(DEFAULT_TIMEOUT);
+        self.0.inside(|| run.success()).unwrap().stdout
     }
 
     /// Both ends are called `nN`.
     fn join(&self, host: u8, other: &Machine, others: u8, net: u8) {
-        let path = format!("/proc/{}/fd/{}", std::process::id(), other.0.as_raw_fd());
+        let peer = other.0.name();
         // Numbers that take more than a byte.
         let index = u32::from(net) * 70_001;
-        self.sh(&format!("ip link add n{net} index {index} type veth peer name n{net} netns {path}"));
+        self.sh(&format!("ip link add n{net} index {index} type veth peer name n{net} netns {peer}"));
         for (machine, host) in [(self, host), (other, others)] {
             machine.sh(&format!(
                 "ip addr add 10.{net}.0.{host}/24 dev n{net}; ip addr add fd00:{net}::{host}/64 dev n{net} nodad; ip link set n{net} up"
@@ -109,13 +78,9 @@ impl Machine {
 
     /// A program that another test is just starting still has the sockets that were closed.
     fn bind<T: Send>(&self, bind: impl Fn() -> std::io::Result<T> + Sync) -> T {
-        let mut bound = None;
-        until("a free address", || {
-            bound =
-                Some(self.run(&bind)).filter(|b| !matches!(b, Err(e) if e.kind() == ErrorKind::AddrInUse));
-            bound.is_some()
-        });
-        bound.unwrap().unwrap()
+        let is_in_use =
+            |bound: &std::io::Result<T>| matches!(bound, Err(e) if e.kind() == ErrorKind::AddrInUse);
+        wait_for_value("a free address", || Some(self.run(&bind)).filter(|bound| !is_in_use(bound))).unwrap()
     }
 
     pub fn raw(&self, family: Family, protocol: u32) -> OwnedFd {
@@ -256,7 +221,7 @@ pub fn transfer(near: &TcpStream, far: &TcpStream) {
 pub fn datagram(from: &UdpSocket, to: SocketAddr, receiver: &UdpSocket, bytes: usize) -> SocketAddr {
     let (data, mut got, mut source) = (pattern(bytes), vec![0; 1 << 16], None);
     receiver.set_read_timeout(Some(Duration::from_millis(200))).unwrap();
-    until(&format!("{bytes} bytes from {from:?} to {to}"), || {
+    wait_for(&format!("{bytes} bytes from {from:?} to {to}"), || {
         from.send_to(&data, to).unwrap();
         while let Ok((n, sender)) = receiver.recv_from(&mut got) {
             // Others are earlier ones that came twice.

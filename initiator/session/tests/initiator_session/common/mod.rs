@@ -1,5 +1,5 @@
 //! A target that is played by hand: it answers the login, and then says what a test has it say.
-#![allow(dead_code)]
+#![allow(dead_code, missing_docs, clippy::unwrap_used)]
 
 use std::time::Duration;
 

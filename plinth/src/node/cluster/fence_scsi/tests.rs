@@ -1,7 +1,6 @@
 //! The agent against our own target, with three nodes.
 
 use std::collections::BTreeMap;
-use std::net::TcpListener;
 use std::sync::Arc;
 
 use base::{Epoch, Incarnation, Life};
@@ -98,7 +97,7 @@ fn a_fenced_node_writes_nothing_and_the_others_go_on() {
     std::fs::File::create(&image).unwrap().set_len(1 << 20).unwrap();
     let conf = format!("<target {IQN}>\n backing-store {}\n</target>\n", image.display());
     folder.put(TARGETS_CONF, conf);
-    let port = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
+    let port = testkit::ports::reserve_port();
     let setup = Setup {
         root: folder.root().clone(),
         engines: Some(vec!["target".into()]),
