@@ -400,14 +400,22 @@ fn remarks_in_any_encoding_are_read_and_kept() {
 }
 
 #[test]
+fn lvmconf_keeps_another_users_ownership_needs_root() {
+    use std::os::unix::fs::MetadataExt;
+    let machine = Machine::new(0);
+    let path = machine.folder.path("/etc/lvm/lvm.conf");
+    std::os::unix::fs::chown(&path, Some(12), Some(34)).unwrap();
+    machine.does("lvmconf --enable-cluster");
+    assert_eq!(machine.does("lvmconfig global/locking_type"), "locking_type=3\n");
+    assert_eq!(path.metadata().map(|file| (file.uid(), file.gid())).unwrap(), (12, 34));
+}
+
+#[test]
 fn lvmconf_keeps_the_owner_and_changes_nothing_in_vain() {
     use std::os::unix::fs::{MetadataExt, PermissionsExt};
     let machine = Machine::new(0);
     let path = machine.folder.path("/etc/lvm/lvm.conf");
-    // Only root can give a file away.
-    if path.metadata().unwrap().uid() == 0 {
-        std::os::unix::fs::chown(&path, Some(12), Some(34)).unwrap();
-    }
+
     std::fs::set_permissions(&path, std::fs::Permissions::from_mode(0o660)).unwrap();
     let owner = || path.metadata().map(|file| (file.uid(), file.gid(), file.mode())).unwrap();
     let before = owner();

@@ -250,7 +250,7 @@ impl FileSystem for Tree {
 }
 
 #[test]
-fn files_folders_links_and_locks() {
+fn files_folders_links_and_locks_needs_root() {
     let home = Home::start("tree").unwrap();
     let server =
         home.install(Duration::from_secs(9), |context, lane| Ok(Server::new(context, lane))).unwrap();

@@ -100,7 +100,7 @@ fn whatever_the_umask_is_others_cannot_write_to_a_daemons_files() {
 }
 
 #[test]
-fn a_group_may_look_on_and_others_are_told_that_they_may_not_ask() {
+fn a_group_may_look_on_and_others_are_told_that_they_may_not_ask_needs_root() {
     let mut rig = Rig::new();
     rig.start(&["--engines", "target", "--view-group", &STRANGER.to_string()]);
     let image = rig.image("disk.img", 16);

@@ -7,7 +7,7 @@ use crate::rig::{Rig, mount_point, text, tool, unmount};
 const IQN: &str = "iqn.2026-01.com.example:disks";
 
 #[test]
-fn a_file_is_attached_and_backs_a_unit_at_the_same_time() {
+fn a_file_is_attached_and_backs_a_unit_at_the_same_time_needs_root() {
     let mut rig = Rig::new();
     rig.start(&["--engines", "target"]);
     let image = rig.image("disk.img", 64);
@@ -47,7 +47,7 @@ fn a_file_is_attached_and_backs_a_unit_at_the_same_time() {
 }
 
 #[test]
-fn a_disk_of_a_target_is_logged_in_to_mounted_and_there_again_after_a_kill() {
+fn a_disk_of_a_target_is_logged_in_to_mounted_and_there_again_after_a_kill_needs_root() {
     let mut rig = Rig::new();
     let image = rig.image("disk.img", 256);
     rig.write("/etc/tgt/targets.conf", &format!("<target {IQN}>\n backing-store {image}\n</target>\n"));

@@ -91,7 +91,7 @@ fn life(status: &Value) -> Option<String> {
 }
 
 #[test]
-fn a_node_that_was_paused_too_long_gives_up_its_disks_and_logs_in_anew() {
+fn a_node_that_was_paused_too_long_gives_up_its_disks_and_logs_in_anew_needs_root() {
     let (storage, _) = storage();
     let [one, two, three] = cluster(reserve_port(), None);
     members(&three, 3);
@@ -126,7 +126,7 @@ fn a_node_that_was_paused_too_long_gives_up_its_disks_and_logs_in_anew() {
 }
 
 #[test]
-fn the_storage_refuses_the_writes_of_a_node_that_it_fenced() {
+fn the_storage_refuses_the_writes_of_a_node_that_it_fenced_needs_root() {
     let (storage, image) = storage();
     let service = format!("127.0.0.4:{}", storage.port);
     let [one, two, three] = cluster(reserve_port(), Some(&service));

@@ -39,7 +39,7 @@ fn cluster<const N: usize>(nodes: u8, services: &str) -> [Rig; N] {
 }
 
 #[test]
-fn a_disk_in_use_and_a_lock_keep_a_member_from_its_restart() {
+fn a_disk_in_use_and_a_lock_keep_a_member_from_its_restart_needs_root() {
     let [mut rig] = cluster(1, "");
     let device = rig.run(&["attach", &rig.image("disk", 1)]);
     let open = std::fs::File::open(device.trim()).unwrap();
@@ -71,7 +71,7 @@ fn a_target_that_is_a_service_is_in_the_way() {
 }
 
 #[test]
-fn a_volume_is_waited_for_and_activated() {
+fn a_volume_is_waited_for_and_activated_needs_root() {
     let mut rig = Rig::new();
     rig.write("disks/none", "");
     rig.write("/etc/lvm/lvm.conf", &format!("devices {{ scan = [\"{}\"] }}\n", rig.at("disks").display()));

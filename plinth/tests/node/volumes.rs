@@ -20,7 +20,7 @@ fn start() -> (Rig, [String; 2]) {
 }
 
 #[test]
-fn a_file_system_stays_mounted_while_its_volume_moves_and_the_daemon_is_killed() {
+fn a_file_system_stays_mounted_while_its_volume_moves_and_the_daemon_is_killed_needs_root() {
     let (mut rig, disks) = start();
     rig.run(&["lvcreate", "-n", "data", "-L", "40M", "vgx", &disks[0]]);
     let device = rig.run(&["attach", "/dev/vgx/data"]);
@@ -55,7 +55,7 @@ fn a_file_system_stays_mounted_while_its_volume_moves_and_the_daemon_is_killed()
 }
 
 #[test]
-fn a_volume_is_attached_by_its_mapper_name_and_leaves_a_disk_while_nobody_asks_for_anything() {
+fn a_volume_is_attached_by_its_mapper_name_and_leaves_a_disk_while_nobody_asks_for_anything_needs_root() {
     let (mut rig, disks) = start();
     rig.run(&["lvcreate", "-n", "at-rest", "-L", "4M", "vgx", &disks[0]]);
     let device = rig.run(&["attach", "/dev/mapper/vgx-at--rest"]);
@@ -109,7 +109,7 @@ fn a_unit_has_its_volume_again_after_a_restart() {
 }
 
 #[test]
-fn the_tools_of_gfs2_reach_a_volume_attached_or_not_unless_it_is_in_use() {
+fn the_tools_of_gfs2_reach_a_volume_attached_or_not_unless_it_is_in_use_needs_root() {
     let (mut rig, _) = start();
     rig.run(&["lvcreate", "-n", "shared", "-L", "40M", "vgx"]);
     rig.run(&["mkfs.gfs2", "-O", "-t", "c:f", "/dev/vgx/shared"]);

@@ -122,27 +122,27 @@ fn peers(one: &str, two: &str) -> [Reach; 2] {
 }
 
 #[test]
-fn in_a_group_of_ipv4() {
+fn in_a_group_of_ipv4_needs_root() {
     hands_over(&[group(GROUP), group(GROUP)], None);
 }
 
 #[test]
-fn in_a_group_of_ipv6() {
+fn in_a_group_of_ipv6_needs_root() {
     hands_over(&[(); 2].map(|()| group(address("[ff02::81]:8848"))), Some(b"secret"));
 }
 
 #[test]
-fn between_peers_of_ipv4() {
+fn between_peers_of_ipv4_needs_root() {
     hands_over(&peers("10.9.0.1:8848", "10.9.0.2:8848"), Some(b"secret"));
 }
 
 #[test]
-fn between_peers_of_ipv6() {
+fn between_peers_of_ipv6_needs_root() {
     hands_over(&peers("[fd09::1]:8848", "[fd09::2]:8849"), None);
 }
 
 #[test]
-fn an_interface_that_is_made_anew_is_found_again() {
+fn an_interface_that_is_made_anew_is_found_again_needs_root() {
     let (hosts, tables) = (hosts(), [table(), table()]);
     let both = [0, 1].map(|n| hosts[n].start(group(GROUP), None, &tables[n]).unwrap());
     wait_for("company", || both[0].view().peers.iter().any(|peer| peer.hears_us));
@@ -155,7 +155,7 @@ fn an_interface_that_is_made_anew_is_found_again() {
 }
 
 #[test]
-fn bad_settings_are_refused_in_words() {
+fn bad_settings_are_refused_in_words_needs_root() {
     let (hosts, table) = (hosts(), table());
     let refusal = |reach| hosts[0].start(reach, None, &table).err().unwrap().to_string();
     let elsewhere = Reach::Group { interface: "eth9".into(), address: GROUP, ttl: 1 };

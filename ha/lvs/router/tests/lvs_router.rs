@@ -71,7 +71,7 @@ fn shell(text: &str) -> Script {
 }
 
 #[test]
-fn a_master_has_its_addresses_and_routes_gets_them_back_and_leaves_nothing() {
+fn a_master_has_its_addresses_and_routes_gets_them_back_and_leaves_nothing_needs_root() {
     let _machines = machines();
     let mut one = instance("10.9.0.100");
     one.addresses[0] = Address { prefix: 24, label: Some("eth0:1".into()), ..one.addresses[0].clone() };
@@ -123,7 +123,7 @@ fn a_master_has_its_addresses_and_routes_gets_them_back_and_leaves_nothing() {
 }
 
 #[test]
-fn routers_without_an_address_elect_a_master() {
+fn routers_without_an_address_elect_a_master_needs_root() {
     let [_first, second] = machines();
     let with = |priority| {
         alone(Instance {
@@ -146,7 +146,7 @@ fn routers_without_an_address_elect_a_master() {
 }
 
 #[test]
-fn an_owner_leaves_the_interfaces_own_address_alone() {
+fn an_owner_leaves_the_interfaces_own_address_alone_needs_root() {
     let _machines = machines();
     let routers = start(&alone(Instance { priority: 255, ..instance("10.9.0.1") }));
     reach(&routers, State::Master);
@@ -156,7 +156,7 @@ fn an_owner_leaves_the_interfaces_own_address_alone() {
 }
 
 #[test]
-fn static_addresses_and_routes_go_with_their_lines_and_not_with_the_daemon() {
+fn static_addresses_and_routes_go_with_their_lines_and_not_with_the_daemon_needs_root() {
     let _machines = machines();
     let own = |text| Address { prefix: 24, interface: Some("eth0".into()), ..Address::new(address(text)) };
     let route = Route { via: Some(address("10.8.0.2")), ..Route::new(address("10.7.0.0"), 16) };
@@ -171,7 +171,7 @@ fn static_addresses_and_routes_go_with_their_lines_and_not_with_the_daemon() {
 }
 
 #[test]
-fn an_address_that_the_kernel_refuses_is_a_fault() {
+fn an_address_that_the_kernel_refuses_is_a_fault_needs_root() {
     let _machines = machines();
     let mut one = instance("10.9.0.100");
     one.addresses[0].prefix = 33;
@@ -181,7 +181,7 @@ fn an_address_that_the_kernel_refuses_is_a_fault() {
 }
 
 #[test]
-fn a_virtual_mac_answers_and_moves() {
+fn a_virtual_mac_answers_and_moves_needs_root() {
     for (vip, mac) in [("10.9.0.100", "00:00:5e:00:01:33"), ("fd09::100", "00:00:5e:00:02:33")] {
         let [first, second] = machines();
         let with = |priority| alone(Instance { vmac: Some("vrrp.51".into()), priority, ..instance(vip) });
@@ -208,7 +208,7 @@ fn a_virtual_mac_answers_and_moves() {
 }
 
 #[test]
-fn scripts_files_and_processes_are_tracked_and_notify_scripts_run_in_order() {
+fn scripts_files_and_processes_are_tracked_and_notify_scripts_run_in_order_needs_root() {
     let _machines = machines();
     let folder = tempfile::tempdir().unwrap();
     let path = |name: &str| folder.path().join(name).display().to_string();

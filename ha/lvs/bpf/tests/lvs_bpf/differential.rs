@@ -487,7 +487,7 @@ fn pair(net: &Net, seed: u64) -> Pair {
 
 /// `SEEDS=1000` for more, from `FIRST_SEED` on.
 #[test]
-fn random_tables_and_packets() {
+fn random_tables_and_packets_needs_root() {
     let number = |name, usual| std::env::var(name).map_or(usual, |text| text.parse().unwrap());
     let (net, first) = (director(), number("FIRST_SEED", 0));
     for seed in first..first + number("SEEDS", 13) {
@@ -508,7 +508,7 @@ fn random_tables_and_packets() {
 }
 
 #[test]
-fn the_last_of_256_servers_is_found_by_every_scheduler() {
+fn the_last_of_256_servers_is_found_by_every_scheduler_needs_root() {
     let net = director();
     let mut pair = pair(&net, 0);
     let (key, now) = (pair.keys[0], pair.now);

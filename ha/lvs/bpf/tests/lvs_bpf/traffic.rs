@@ -182,17 +182,17 @@ fn all_ways(hook: Hook, offloads: bool) -> u64 {
 }
 
 #[test]
-fn tcp_flows_at_xdp() {
+fn tcp_flows_at_xdp_needs_root() {
     assert!(all_ways(Hook::Xdp, false) <= 1500);
 }
 
 #[test]
-fn xdp_leaves_unfinished_checksums_to_tc() {
+fn xdp_leaves_unfinished_checksums_to_tc_needs_root() {
     all_ways(Hook::Xdp, true);
 }
 
 #[test]
-fn tcp_flows_at_tc_in_large_packets() {
+fn tcp_flows_at_tc_in_large_packets_needs_root() {
     assert!(all_ways(Hook::Auto, true) > 1500);
 }
 
@@ -223,7 +223,7 @@ fn unwrap(server: &Net, tunnel: Tunnel, outer: Family, is_over: &AtomicBool) -> 
 }
 
 #[test]
-fn large_packets_go_through_tunnels_at_tc() {
+fn large_packets_go_through_tunnels_at_tc_needs_root() {
     let site = Site::new(true);
     site.server.sh("ethtool -K eth0 gro off");
     // Nobody would tell it that the tunnel is narrower.
@@ -256,7 +256,7 @@ fn large_packets_go_through_tunnels_at_tc() {
 }
 
 #[test]
-fn connections_outlive_the_daemon_and_the_next_one_takes_over() {
+fn connections_outlive_the_daemon_and_the_next_one_takes_over_needs_root() {
     let site = Site::new(false);
     let mut first = open(&site.director, Hook::Xdp, 1000);
     site.settle(&mut first);
@@ -313,7 +313,7 @@ fn connections_outlive_the_daemon_and_the_next_one_takes_over() {
 }
 
 #[test]
-fn counts_stay_right_while_the_daemon_ends_what_packets_change() {
+fn counts_stay_right_while_the_daemon_ends_what_packets_change_needs_root() {
     let site = Site::new(false);
     let mut plane = open(&site.director, Hook::Tc, 1000);
     site.settle(&mut plane);

@@ -61,6 +61,10 @@ fn scripts() {
         run_script(&sh("sleep 600"), Duration::from_millis(50)).unwrap_err(),
         "sh: no end within 0.05 s"
     );
+}
+
+#[test]
+fn script_runs_as_the_configured_user_needs_root() {
     let as_user = |user: &str| Script {
         user: Some(user.into()),
         ..sh("test $(id -un) = $USER -a $HOME = ~nobody -a $(id -G) = 65534")
@@ -70,7 +74,7 @@ fn scripts() {
 }
 
 #[test]
-fn a_guarded_script_is_roots_alone() {
+fn a_guarded_script_is_roots_alone_needs_root() {
     let folder = tempfile::tempdir().unwrap();
     let (inner, link) = (folder.path().join("inner"), folder.path().join("link"));
     fs::create_dir(&inner).unwrap();

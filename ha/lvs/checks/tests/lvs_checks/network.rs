@@ -41,7 +41,7 @@ fn datagram(probe: Probe, answer: impl Fn(&[u8]) -> Vec<u8> + Send + 'static) ->
 }
 
 #[test]
-fn connections_and_pings() {
+fn connections() {
     assert_eq!(against(&Probe::Tcp, "").0, "up");
     let silent = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = silent.local_addr().unwrap();
@@ -51,6 +51,10 @@ fn connections_and_pings() {
     assert_eq!(verdict(&check(taken.local_addr().unwrap(), Probe::Tcp)), "Connection refused");
     let foreign = Check { source: "192.0.2.1".parse().ok(), ..check(address, Probe::Tcp) };
     assert!(verdict(&foreign).starts_with("untried: cannot send from 192.0.2.1"));
+}
+
+#[test]
+fn pings_needs_root() {
     for own in ["127.0.0.1:0", "[::1]:0"] {
         assert_eq!(verdict(&check(own.parse().unwrap(), Probe::Ping(2))), "up", "this needs root");
     }
@@ -101,7 +105,7 @@ fn pages() {
 }
 
 #[test]
-fn tls() {
+fn tls_needs_openssl() {
     let folder = tempfile::tempdir().unwrap();
     let path = |name: &str| folder.path().join(name).display().to_string();
     for arguments in [

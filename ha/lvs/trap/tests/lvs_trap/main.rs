@@ -27,7 +27,7 @@ fn loopback(family: Family, port: u16) -> SocketAddr {
 }
 
 #[test]
-fn nat_maps_ports_whether_or_not_the_address_is_there() {
+fn nat_maps_ports_whether_or_not_the_address_is_there_needs_root() {
     let mut net = Net::new();
     for family in FAMILIES {
         for host in [1, 2] {
@@ -46,7 +46,7 @@ fn nat_maps_ports_whether_or_not_the_address_is_there() {
 }
 
 #[test]
-fn full_nat_needs_no_route_to_the_client() {
+fn full_nat_needs_no_route_to_the_client_needs_root() {
     let mut net = Net::new();
     net.server.sh("ip route del default; ip -6 route del default");
     for family in FAMILIES {
@@ -58,7 +58,7 @@ fn full_nat_needs_no_route_to_the_client() {
 }
 
 #[test]
-fn direct_routing_serves_all_ports_of_an_address() {
+fn direct_routing_serves_all_ports_of_an_address_needs_root() {
     let mut net = Net::with_way_back();
     for family in FAMILIES {
         net.serve(at(family, 9, 1, 0), at(family, 2, 2, 0), Forward::Route);
@@ -70,7 +70,7 @@ fn direct_routing_serves_all_ports_of_an_address() {
 }
 
 #[test]
-fn marks_of_the_firewall_choose_the_service() {
+fn marks_of_the_firewall_choose_the_service_needs_root() {
     let mut net = Net::new();
     net.director.sh("nft 'table inet admin {
         chain marks { type filter hook prerouting priority 0; th dport 81 meta mark set 1; th dport 82 meta mark set 0x80c1f00d; }
@@ -88,7 +88,7 @@ fn marks_of_the_firewall_choose_the_service() {
 }
 
 #[test]
-fn servers_and_clients_on_the_director() {
+fn servers_and_clients_on_the_director_needs_root() {
     let mut net = Net::new();
     for family in FAMILIES {
         let service = |port| at(family, 9, 1, port);
@@ -120,7 +120,7 @@ fn servers_and_clients_on_the_director() {
 
 /// All of the server's packets are caught here, since it serves all ports.
 #[test]
-fn what_is_no_services_goes_on_through_a_stateful_firewall() {
+fn what_is_no_services_goes_on_through_a_stateful_firewall_needs_root() {
     let mut net = Net::new();
     net.director.sh(FORWARDING);
     net.director.sh("nft 'table inet admin {
@@ -152,7 +152,7 @@ fn what_is_no_services_goes_on_through_a_stateful_firewall() {
 }
 
 #[test]
-fn a_segment_without_a_connection_is_reset_by_the_machine() {
+fn a_segment_without_a_connection_is_reset_by_the_machine_needs_root() {
     let mut net = Net::new();
     for family in FAMILIES {
         let (address, server) = (at(family, 9, 1, 80), at(family, 2, 2, 8080));
@@ -170,7 +170,7 @@ fn a_segment_without_a_connection_is_reset_by_the_machine() {
 }
 
 #[test]
-fn without_a_daemon_nothing_is_reset_and_the_rest_of_the_machine_works() {
+fn without_a_daemon_nothing_is_reset_and_the_rest_of_the_machine_works_needs_root() {
     let mut net = Net::new();
     net.director.sh(FORWARDING);
     for family in FAMILIES {
@@ -199,7 +199,7 @@ fn without_a_daemon_nothing_is_reset_and_the_rest_of_the_machine_works() {
 }
 
 #[test]
-fn refusals_reach_the_client() {
+fn refusals_reach_the_client_needs_root() {
     let mut net = Net::new();
     for family in FAMILIES {
         for protocol in BOTH {
@@ -224,7 +224,7 @@ fn refusals_reach_the_client() {
 }
 
 #[test]
-fn both_ends_learn_of_a_narrow_way() {
+fn both_ends_learn_of_a_narrow_way_needs_root() {
     for narrow in [1, 2] {
         let mut net = Net::new();
         net.director.sh(&format!(
@@ -247,7 +247,7 @@ fn both_ends_learn_of_a_narrow_way() {
 }
 
 #[test]
-fn a_clients_error_reaches_the_real_server() {
+fn a_clients_error_reaches_the_real_server_needs_root() {
     for forward in [Forward::Nat, Forward::FullNat, Forward::Route] {
         let mut net = if forward == Forward::Route { Net::with_way_back() } else { Net::new() };
         for family in FAMILIES {
@@ -269,7 +269,7 @@ fn a_clients_error_reaches_the_real_server() {
 }
 
 #[test]
-fn what_somebody_takes_away_is_made_again() {
+fn what_somebody_takes_away_is_made_again_needs_root() {
     let mut net = Net::new();
     for family in FAMILIES {
         net.serve(at(family, 9, 1, 80), at(family, 2, 2, 8080), Forward::Nat);
@@ -299,7 +299,7 @@ fn what_somebody_takes_away_is_made_again() {
 }
 
 #[test]
-fn a_firewall_that_lets_nothing_out_is_named() {
+fn a_firewall_that_lets_nothing_out_is_named_needs_root() {
     let mut net = Net::new();
     let (service, server) = (at(Family::Inet, 9, 1, 80), at(Family::Inet, 2, 2, 8080));
     net.serve(service, server, Forward::Nat);
@@ -314,7 +314,7 @@ fn a_firewall_that_lets_nothing_out_is_named() {
 }
 
 #[test]
-fn the_director_is_one_hop_and_leaves_the_rest_of_a_header_alone() {
+fn the_director_is_one_hop_and_leaves_the_rest_of_a_header_alone_needs_root() {
     let (mut net, family) = (Net::new(), Family::Inet);
     let (client, service, server) = (at(family, 1, 2, 999), at(family, 9, 1, 80), at(family, 2, 2, 8080));
     net.serve(service, server, Forward::FullNat);
@@ -340,7 +340,7 @@ fn the_director_is_one_hop_and_leaves_the_rest_of_a_header_alone() {
 }
 
 #[test]
-fn nobody_reaches_a_server_as_the_director_itself() {
+fn nobody_reaches_a_server_as_the_director_itself_needs_root() {
     let mut net = Net::new();
     for family in FAMILIES {
         let (service, server) = (at(family, 9, 1, 80), loopback(family, 8080));
@@ -357,7 +357,7 @@ fn nobody_reaches_a_server_as_the_director_itself() {
 }
 
 #[test]
-fn the_largest_table_is_caught() {
+fn the_largest_table_is_caught_needs_root() {
     let (mut net, family) = (Net::new(), Family::Inet6);
     let (service, server) = (at(family, 9, 1, 80), at(family, 2, 2, 8080));
     net.serve(service, server, Forward::Nat);
@@ -373,7 +373,7 @@ fn the_largest_table_is_caught() {
 }
 
 #[test]
-fn a_change_to_the_rules_of_others_leaves_ours_alone() {
+fn a_change_to_the_rules_of_others_leaves_ours_alone_needs_root() {
     let mut net = Net::new();
     net.serve(at(Family::Inet, 9, 1, 80), at(Family::Inet, 2, 2, 8080), Forward::Nat);
     net.tend();
@@ -385,7 +385,7 @@ fn a_change_to_the_rules_of_others_leaves_ours_alone() {
 }
 
 #[test]
-fn a_bridge_is_an_interface_like_any_other() {
+fn a_bridge_is_an_interface_like_any_other_needs_root() {
     let mut net = Net::new();
     net.director
         .sh("ip link add b2 type bridge mcast_snooping 0; ip addr flush dev n2; ip link set n2 master b2
@@ -398,7 +398,7 @@ fn a_bridge_is_an_interface_like_any_other() {
 }
 
 #[test]
-fn input_chains_that_would_have_guarded_a_service_are_named() {
+fn input_chains_that_would_have_guarded_a_service_are_named_needs_root() {
     let mut net = Net::new();
     net.serve(at(Family::Inet, 9, 1, 80), at(Family::Inet, 2, 2, 8080), Forward::Nat);
     net.director.sh("nft 'table inet admin {
@@ -425,7 +425,7 @@ fn input_chains_that_would_have_guarded_a_service_are_named() {
 }
 
 #[test]
-fn replies_and_errors_follow_rules_for_the_virtual_address() {
+fn replies_and_errors_follow_rules_for_the_virtual_address_needs_root() {
     let mut net = Net::new();
     net.director.sh("ip route add unreachable 10.1.0.2; ip route add unreachable fd00:1::2
         ip route add default dev n1 table 7 mtu 1400; ip -6 route add default dev n1 table 7 mtu 1400
@@ -446,7 +446,7 @@ fn replies_and_errors_follow_rules_for_the_virtual_address() {
 }
 
 #[test]
-fn connections_outlast_a_table_that_is_cleared_and_restored() {
+fn connections_outlast_a_table_that_is_cleared_and_restored_needs_root() {
     let (mut net, family) = (Net::new(), Family::Inet);
     let (service, server) = (at(family, 9, 1, 80), at(family, 2, 2, 8080));
     net.serve(service, server, Forward::Nat);
@@ -464,7 +464,7 @@ fn connections_outlast_a_table_that_is_cleared_and_restored() {
 }
 
 #[test]
-fn frames_that_are_only_bridged_are_not_served() {
+fn frames_that_are_only_bridged_are_not_served_needs_root() {
     let mut net = Net::new();
     net.director.sh("ip link add br0 address 02:00:00:00:00:01 type bridge nf_call_iptables 1 nf_call_ip6tables 1 mcast_snooping 0
         for n in 1 2; do ip addr flush dev n$n scope global; ip link set n$n master br0
@@ -495,7 +495,7 @@ fn frames_that_are_only_bridged_are_not_served() {
 }
 
 #[test]
-fn a_daemon_without_rights_is_told_which_it_needs() {
+fn a_daemon_without_rights_is_told_which_it_needs_needs_root() {
     let net = Net::new();
     let plane = std::sync::Arc::clone(&net.table);
     let refusal = net.client.run(|| {

@@ -49,7 +49,7 @@ fn through(net: &mut Net, tunnel: Tunnel, inner: Family, outer: Family, port: u1
 }
 
 #[test]
-fn tunnels_carry_either_family_in_either() {
+fn tunnels_carry_either_family_in_either_needs_root() {
     let mut net = Net::with_way_back();
     let gue = Tunnel::Gue { port: 6080, checksum: TunnelChecksum::Outer };
     let mut port = 80;
