@@ -3,7 +3,7 @@
 use std::os::unix::fs::FileExt;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use block::{FencedReads, Gate, GateState, Gated};
 use plinth_replicator_engine::cluster::Happened;
@@ -11,8 +11,8 @@ use reactor::{FileDevice, FileOptions};
 use replicator_conf::MetaDisk;
 use replicator_conf::options::DiskOptions;
 use replicator_conf::request::{Action, Changes, Request};
-use replicator_ondisk::Place;
-use testkit::wait::wait_for_value;
+use replicator_ondisk::{Layout, Place, Stripes};
+use testkit::wait::{wait_for, wait_for_value};
 
 use super::{Node, SIZE, courts, create_at, create_with, handler, ports, synced};
 
@@ -100,8 +100,11 @@ fn nobody_takes_the_device_while_a_disk_grows() {
 fn after_a_resync_a_restart_copies_nothing_again() {
     let folder = tempfile::tempdir().unwrap();
     let (a, b, [one, two]) = Node::two(folder.path());
-    // The bitmap is written meanwhile.
-    std::thread::sleep(Duration::from_millis(500));
+    let layout = Layout::new(Place::Internal, SIZE, Stripes::default()).unwrap();
+    for node in [&a, &b] {
+        let bitmap = || node.bytes(layout.bitmap, layout.bitmap_bytes as usize);
+        wait_for("a clean bitmap on disk", || bitmap().iter().all(|byte| *byte == 0));
+    }
     let disk = b.disk.clone();
     b.stop();
     a.wait_for("the peer is gone", |s| s.contains("connection:Connecting"));

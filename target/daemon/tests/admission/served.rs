@@ -71,7 +71,7 @@ fn logins_are_put_off_until_it_is_open_and_once_it_is_closed() {
 fn it_is_reached_at_its_own_portals_alone() {
     let dir = tempfile::tempdir().unwrap();
     let (rig, ..) = rig(dir.path(), Arc::new(NullDevice::new(MIB, BLOCK)));
-    let taken = TcpListener::bind((Ipv4Addr::LOCALHOST, reserve_port())).unwrap();
+    let taken = std::net::TcpListener::bind((Ipv4Addr::LOCALHOST, reserve_port())).unwrap();
     let (own, daemon) = (taken.local_addr().unwrap(), rig.daemon.handle());
     assert!(daemon.serve(TARGET, &target(vec![own])).unwrap_err().detail.contains(&own.to_string()));
     assert!(daemon.served().is_empty());
