@@ -87,7 +87,7 @@ fn open_to_others(dir: &Path) -> Vec<String> {
 }
 
 #[test]
-fn whatever_the_umask_is_others_cannot_write_to_a_daemons_files() {
+fn whatever_the_umask_is_others_cannot_write_to_a_daemons_files_needs_root() {
     let rig = Rig::new();
     let image = rig.image("disk.img", 16);
     std::fs::set_permissions(&image, std::fs::Permissions::from_mode(0o600)).unwrap();

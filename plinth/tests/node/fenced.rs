@@ -6,7 +6,7 @@ use serde_json::Value;
 use testkit::ports::reserve_port;
 use testkit::wait::wait_for_value;
 
-use crate::rig::{Rig, mount_point, tool, unmount};
+use crate::rig::{Rig, mount_point, node_address, tool, unmount};
 
 const IQN: &str = "iqn.2026-01.com.example:shared";
 const KEY: &str = "a key of thirty-two bytes for it";
@@ -14,9 +14,10 @@ const KEY: &str = "a key of thirty-two bytes for it";
 /// Three nodes, the third of which is an initiator; with `fence`, the storage at that address ends their lives.
 fn cluster(port: u16, fence: Option<&str>) -> [Rig; 3] {
     let method = "<fence><method name=\"san\"><device name=\"san\"/></method></fence>";
-    let node = |n: u32| {
+    let node = |n| {
+        let name = node_address(port, n);
         let method = if fence.is_some() { method } else { "" };
-        format!("<clusternode name=\"127.0.0.{n}\" nodeid=\"{n}\" votes=\"1\">{method}</clusternode>")
+        format!("<clusternode name=\"{name}\" nodeid=\"{n}\" votes=\"1\">{method}</clusternode>")
     };
     let device = fence.map(|at| {
         format!(
@@ -30,14 +31,14 @@ fn cluster(port: u16, fence: Option<&str>) -> [Rig; 3] {
         device.unwrap_or_default()
     );
     [1, 2, 3].map(|id| {
-        let mut rig = Rig::new();
+        let (mut rig, address) = (Rig::new(), node_address(port, id));
         rig.write("/etc/cluster/cluster.conf", &conf);
         rig.write("/etc/cluster/key", KEY);
-        rig.write("/etc/cluster/nodename", &format!("127.0.0.{id}\n"));
+        rig.write("/etc/cluster/nodename", &format!("{address}\n"));
         if id == 3 {
             rig.write("/etc/iscsi/initiatorname.iscsi", "InitiatorName=iqn.2026-01.com.example:host\n");
         }
-        rig.start(&["--witness", &format!("127.0.0.{id}:{port}")]);
+        rig.start(&["--witness", &format!("{address}:{port}")]);
         rig
     })
 }
@@ -129,7 +130,8 @@ fn a_node_that_was_paused_too_long_gives_up_its_disks_and_logs_in_anew_needs_roo
 fn the_storage_refuses_the_writes_of_a_node_that_it_fenced_needs_root() {
     let (storage, image) = storage();
     let service = format!("127.0.0.4:{}", storage.port);
-    let [one, two, three] = cluster(reserve_port(), Some(&service));
+    let port = reserve_port();
+    let [one, two, three] = cluster(port, Some(&service));
     members(&three, 3);
     let (first, device) = log_in(&three, &storage);
     // It writes until a write fails.
@@ -142,7 +144,8 @@ fn the_storage_refuses_the_writes_of_a_node_that_it_fenced_needs_root() {
     three.signal("STOP");
     members(&one, 2);
     let log = || one.log() + &two.log();
-    wait_for_value("the fence", || log().contains("fence \"127.0.0.3\" success").then_some(()));
+    let success = format!("fence \"{}\" success", node_address(port, 3));
+    wait_for_value("the fence", || log().contains(&success).then_some(()));
     let fenced = content();
     three.signal("CONT");
     assert!(writer.wait().unwrap().success());

@@ -5,7 +5,7 @@ use std::os::unix::net::{UnixDatagram, UnixListener};
 use std::process::{Command, Stdio};
 use std::time::Instant;
 
-use testkit::wait::{wait_for, wait_for_value};
+use testkit::wait::wait_for_value;
 
 use crate::rig::{Rig, exists, text};
 

@@ -3,7 +3,7 @@
 use testkit::ports::reserve_port;
 use testkit::wait::wait_for_value;
 
-use crate::rig::{Rig, text};
+use crate::rig::{Rig, node_address, text};
 
 fn says(rig: &Rig, args: &[&str], code: i32, words: &str) {
     let said = rig.try_run(args);
@@ -13,7 +13,7 @@ fn says(rig: &Rig, args: &[&str], code: i32, words: &str) {
 /// The first `N` nodes of a cluster with these `nodes`, once they have quorum.
 fn cluster<const N: usize>(nodes: u8, services: &str) -> [Rig; N] {
     let port = reserve_port();
-    let node = |id| format!("<clusternode name=\"127.0.0.{id}\" nodeid=\"{id}\"/>");
+    let node = |id| format!("<clusternode name=\"{}\" nodeid=\"{id}\"/>", node_address(port, id));
     let nodes: String = (1..=nodes).map(node).collect();
     let mut rigs = [(); N].map(|()| Rig::new());
     rigs[0].run(&["keygen"]);
@@ -26,7 +26,7 @@ fn cluster<const N: usize>(nodes: u8, services: &str) -> [Rig; N] {
             "/etc/cluster/cluster.conf",
             &format!("<cluster name=\"few\" config_version=\"1\">{all}</cluster>"),
         );
-        rig.write("/etc/cluster/nodename", &format!("127.0.0.{}\n", at + 1));
+        rig.write("/etc/cluster/nodename", &format!("{}\n", node_address(port, at as u8 + 1)));
         if at > 0 {
             std::fs::copy(&key, rig.at("/etc/cluster/key")).unwrap();
         }

@@ -1,5 +1,6 @@
 //! A daemon below a root of its own, and commands that talk to it.
 
+use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Output, Stdio};
 
@@ -147,6 +148,13 @@ impl Drop for Rig {
         let _ = Command::new("kill").arg(daemon.id().to_string()).output();
         let _ = daemon.wait();
     }
+}
+
+/// The address of node `id` in the cluster that uses the reserved `port`. Clusters cannot share addresses, because the lock
+/// manager always listens on the same port.
+pub fn node_address(port: u16, id: u8) -> Ipv4Addr {
+    let [high, low] = port.to_be_bytes();
+    Ipv4Addr::new(127, high, low, id)
 }
 
 /// A folder to mount at.

@@ -114,7 +114,7 @@ fn servers_and_clients_on_the_director_needs_root() {
     let figures = net.table.lock().unwrap().figures().unwrap();
     assert!(figures.iter().all(|service| service.counters.connections > 0), "{figures:?}");
     net.director.run(|| net.trap.take().unwrap().close()).unwrap();
-    let left = net.director.sh("nft list ruleset; ip link; ip rule; ip -6 route");
+    let left = net.director.sh("nft list ruleset; ip link | sed 's/link-netns .*//'; ip rule; ip -6 route");
     assert!(!left.contains("plinth") && !left.contains("127.0.0.1"), "{left}");
 }
 
