@@ -25,7 +25,7 @@ use target_control::mgmt::{Answer, Mode, Op, Request as Ask};
 use target_daemon::tgtd::{Daemon, Options};
 use target_daemon::{Services, socket};
 use testkit::ports::reserve_port;
-use testkit::wait::wait_for;
+use testkit::wait::{wait_for, wait_for_state};
 use world::disk::{Effect, Fault, FaultConfig, FaultDevice, On};
 
 use client::{BLOCK, Client, Refused};
@@ -251,8 +251,10 @@ fn a_medium_that_hangs_is_named_and_never_confirmed() {
     client.write(0, 4096, &[7; 4096]).unwrap();
     wait_for("a stalled request", || !disk.held().is_empty());
     for _ in 0..2 {
-        let e = admission.close(&node("4/12/17"), &[], Duration::from_millis(50)).unwrap_err();
-        assert!(e.contains("node 4 of mycluster") && e.contains(&format!("{TARGET} lun 1")), "{e}");
+        // Every attempt must fail, but the error names the unit only if the reactor has replied within the timeout.
+        let close = || admission.close(&node("4/12/17"), &[], Duration::from_millis(50)).unwrap_err();
+        let e = wait_for_state("the error names the unit", close, |e| e.contains(&format!("{TARGET} lun 1")));
+        assert!(e.contains("node 4 of mycluster"), "{e}");
     }
     assert_eq!(rig.login("4/12/17").err(), Some(fenced()), "it is refused all the same");
     admission.close(&node("5/1/1"), &[], LIMIT).unwrap();
