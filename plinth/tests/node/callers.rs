@@ -7,7 +7,9 @@ use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::process::{Command, Output, Stdio};
 
-use crate::rig::{PLINTH, Rig, text, tool, until};
+use testkit::wait::wait_for_value;
+
+use crate::rig::{PLINTH, Rig, text, tool};
 
 /// A user and a group that no file of the machine belongs to.
 const STRANGER: u32 = 61234;
@@ -66,7 +68,7 @@ fn end(rig: &Rig) {
     let pid = std::fs::read_to_string(rig.at("run/plinth/plinthd.pid")).unwrap();
     tool("kill", &[pid.trim()]);
     let program = Path::new("/proc").join(pid.trim()).join("exe");
-    until("its end", || std::fs::read_link(&program).is_err().then_some(()));
+    wait_for_value("its end", || std::fs::read_link(&program).is_err().then_some(()));
 }
 
 /// Files and folders below `dir` that others than their owner may write.
@@ -85,7 +87,7 @@ fn open_to_others(dir: &Path) -> Vec<String> {
 }
 
 #[test]
-fn whatever_the_umask_is_others_cannot_write_to_a_daemons_files() {
+fn whatever_the_umask_is_others_cannot_write_to_a_daemons_files_needs_root() {
     let rig = Rig::new();
     let image = rig.image("disk.img", 16);
     std::fs::set_permissions(&image, std::fs::Permissions::from_mode(0o600)).unwrap();
@@ -98,7 +100,7 @@ fn whatever_the_umask_is_others_cannot_write_to_a_daemons_files() {
 }
 
 #[test]
-fn a_group_may_look_on_and_others_are_told_that_they_may_not_ask() {
+fn a_group_may_look_on_and_others_are_told_that_they_may_not_ask_needs_root() {
     let mut rig = Rig::new();
     rig.start(&["--engines", "target", "--view-group", &STRANGER.to_string()]);
     let image = rig.image("disk.img", 16);

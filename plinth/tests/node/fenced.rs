@@ -1,11 +1,12 @@
 //! A cluster node that was paused for so long that the others went on without it.
 
-use std::net::UdpSocket;
 use std::process::{Command, Stdio};
 
 use serde_json::Value;
+use testkit::ports::reserve_port;
+use testkit::wait::wait_for_value;
 
-use crate::rig::{Rig, mount_point, tool, unmount, until};
+use crate::rig::{Rig, mount_point, node_address, tool, unmount};
 
 const IQN: &str = "iqn.2026-01.com.example:shared";
 const KEY: &str = "a key of thirty-two bytes for it";
@@ -13,9 +14,10 @@ const KEY: &str = "a key of thirty-two bytes for it";
 /// Three nodes, the third of which is an initiator; with `fence`, the storage at that address ends their lives.
 fn cluster(port: u16, fence: Option<&str>) -> [Rig; 3] {
     let method = "<fence><method name=\"san\"><device name=\"san\"/></method></fence>";
-    let node = |n: u32| {
+    let node = |n| {
+        let name = node_address(port, n);
         let method = if fence.is_some() { method } else { "" };
-        format!("<clusternode name=\"127.0.0.{n}\" nodeid=\"{n}\" votes=\"1\">{method}</clusternode>")
+        format!("<clusternode name=\"{name}\" nodeid=\"{n}\" votes=\"1\">{method}</clusternode>")
     };
     let device = fence.map(|at| {
         format!(
@@ -29,14 +31,14 @@ fn cluster(port: u16, fence: Option<&str>) -> [Rig; 3] {
         device.unwrap_or_default()
     );
     [1, 2, 3].map(|id| {
-        let mut rig = Rig::new();
+        let (mut rig, address) = (Rig::new(), node_address(port, id));
         rig.write("/etc/cluster/cluster.conf", &conf);
         rig.write("/etc/cluster/key", KEY);
-        rig.write("/etc/cluster/nodename", &format!("127.0.0.{id}\n"));
+        rig.write("/etc/cluster/nodename", &format!("{address}\n"));
         if id == 3 {
             rig.write("/etc/iscsi/initiatorname.iscsi", "InitiatorName=iqn.2026-01.com.example:host\n");
         }
-        rig.start(&["--witness", &format!("127.0.0.{id}:{port}")]);
+        rig.start(&["--witness", &format!("{address}:{port}")]);
         rig
     })
 }
@@ -66,7 +68,7 @@ fn log_in(rig: &Rig, storage: &Rig) -> (String, String) {
 
 /// Waits until the node is back in its cluster, in another life and with a session.
 fn is_back(rig: &Rig, first: &str) -> Value {
-    let status = until("its return", || {
+    let status = wait_for_value("its return", || {
         let status = rig.json(&["status"]);
         let news = life(&status).filter(|life| life != first);
         (status["evicted"]["back"] == true && news.is_some()).then_some(status)
@@ -75,13 +77,9 @@ fn is_back(rig: &Rig, first: &str) -> Value {
     status
 }
 
-fn free_port() -> u16 {
-    UdpSocket::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port()
-}
-
 /// Waits until the node sees so many members, and quorum.
 fn members(rig: &Rig, count: usize) {
-    until(&format!("{count} members"), || {
+    wait_for_value(&format!("{count} members"), || {
         let status = rig.json(&["cluster", "status"])["cluster"].take();
         let nodes = status["nodes"].as_array()?;
         let there = nodes.iter().filter(|n| n["standing"] == "member" && n["usable"] == true).count();
@@ -94,9 +92,9 @@ fn life(status: &Value) -> Option<String> {
 }
 
 #[test]
-fn a_node_that_was_paused_too_long_gives_up_its_disks_and_logs_in_anew() {
+fn a_node_that_was_paused_too_long_gives_up_its_disks_and_logs_in_anew_needs_root() {
     let (storage, _) = storage();
-    let [one, two, three] = cluster(free_port(), None);
+    let [one, two, three] = cluster(reserve_port(), None);
     members(&three, 3);
     let (first, device) = log_in(&three, &storage);
     let mount = mount_point(&three);
@@ -117,7 +115,7 @@ fn a_node_that_was_paused_too_long_gives_up_its_disks_and_logs_in_anew() {
     assert!(lost.is_err(), "the file system of the old life still writes");
     tool("umount", &["-l", mount]);
     let path = || three.json(&["status"])["attachments"][0]["path"].as_str().map(str::to_owned);
-    let again = until("the disk", path);
+    let again = wait_for_value("the disk", path);
     tool("mount", &[&again, mount]);
     assert_eq!(std::fs::read_to_string(format!("{mount}/file")).unwrap(), "before");
     unmount(mount);
@@ -129,10 +127,11 @@ fn a_node_that_was_paused_too_long_gives_up_its_disks_and_logs_in_anew() {
 }
 
 #[test]
-fn the_storage_refuses_the_writes_of_a_node_that_it_fenced() {
+fn the_storage_refuses_the_writes_of_a_node_that_it_fenced_needs_root() {
     let (storage, image) = storage();
     let service = format!("127.0.0.4:{}", storage.port);
-    let [one, two, three] = cluster(free_port(), Some(&service));
+    let port = reserve_port();
+    let [one, two, three] = cluster(port, Some(&service));
     members(&three, 3);
     let (first, device) = log_in(&three, &storage);
     // It writes until a write fails.
@@ -140,12 +139,13 @@ fn the_storage_refuses_the_writes_of_a_node_that_it_fenced() {
     let mut writer = Command::new("sh").args(["-c", write, &device]).stderr(Stdio::null()).spawn().unwrap();
     let content = || tool("sha256sum", &[&image]);
     let before = content();
-    until("the first writes", || (content() != before).then_some(()));
+    wait_for_value("the first writes", || (content() != before).then_some(()));
 
     three.signal("STOP");
     members(&one, 2);
     let log = || one.log() + &two.log();
-    until("the fence", || log().contains("fence \"127.0.0.3\" success").then_some(()));
+    let success = format!("fence \"{}\" success", node_address(port, 3));
+    wait_for_value("the fence", || log().contains(&success).then_some(()));
     let fenced = content();
     three.signal("CONT");
     assert!(writer.wait().unwrap().success());

@@ -1,8 +1,9 @@
 //! What a package's scripts and units ask: whether a restart harms anybody, and a device for a mount.
 
-use std::net::UdpSocket;
+use testkit::ports::reserve_port;
+use testkit::wait::wait_for_value;
 
-use crate::rig::{Rig, text, until};
+use crate::rig::{Rig, node_address, text};
 
 fn says(rig: &Rig, args: &[&str], code: i32, words: &str) {
     let said = rig.try_run(args);
@@ -11,8 +12,8 @@ fn says(rig: &Rig, args: &[&str], code: i32, words: &str) {
 
 /// The first `N` nodes of a cluster with these `nodes`, once they have quorum.
 fn cluster<const N: usize>(nodes: u8, services: &str) -> [Rig; N] {
-    let port = UdpSocket::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
-    let node = |id| format!("<clusternode name=\"127.0.0.{id}\" nodeid=\"{id}\"/>");
+    let port = reserve_port();
+    let node = |id| format!("<clusternode name=\"{}\" nodeid=\"{id}\"/>", node_address(port, id));
     let nodes: String = (1..=nodes).map(node).collect();
     let mut rigs = [(); N].map(|()| Rig::new());
     rigs[0].run(&["keygen"]);
@@ -25,20 +26,20 @@ fn cluster<const N: usize>(nodes: u8, services: &str) -> [Rig; N] {
             "/etc/cluster/cluster.conf",
             &format!("<cluster name=\"few\" config_version=\"1\">{all}</cluster>"),
         );
-        rig.write("/etc/cluster/nodename", &format!("127.0.0.{}\n", at + 1));
+        rig.write("/etc/cluster/nodename", &format!("{}\n", node_address(port, at as u8 + 1)));
         if at > 0 {
             std::fs::copy(&key, rig.at("/etc/cluster/key")).unwrap();
         }
         rig.start(&[]);
     }
     for rig in &rigs {
-        until("quorum", || rig.try_run(&["clustat", "-Q"]).status.success().then_some(()));
+        wait_for_value("quorum", || rig.try_run(&["clustat", "-Q"]).status.success().then_some(()));
     }
     rigs
 }
 
 #[test]
-fn a_disk_in_use_and_a_lock_keep_a_member_from_its_restart() {
+fn a_disk_in_use_and_a_lock_keep_a_member_from_its_restart_needs_root() {
     let [mut rig] = cluster(1, "");
     let device = rig.run(&["attach", &rig.image("disk", 1)]);
     let open = std::fs::File::open(device.trim()).unwrap();
@@ -46,7 +47,9 @@ fn a_disk_in_use_and_a_lock_keep_a_member_from_its_restart() {
     drop(open);
     rig.run(&["detach", device.trim()]);
     says(&rig, &["lock", "job", "--", crate::rig::PLINTH, "restart"], 28, "would lose the lock \"job\"");
-    until("nothing in the way", || rig.try_run(&["restart", "--check"]).status.success().then_some(()));
+    wait_for_value("nothing in the way", || {
+        rig.try_run(&["restart", "--check"]).status.success().then_some(())
+    });
     says(&rig, &["restart"], 1, "is not systemd's");
     assert_eq!(rig.end("TERM"), Some(0), "{}", rig.log());
 }
@@ -61,14 +64,14 @@ fn a_node_whose_vote_is_needed_is_not_restarted() {
 fn a_target_that_is_a_service_is_in_the_way() {
     let target = "<rm><primitive id=\"san\" agent=\"ocf:plinth:iSCSITarget\">\
                   <params iqn=\"iqn.2026-01.com.example:san\" portals=\"127.0.0.1:PORT\"/></primitive></rm>";
-    let port = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
+    let port = reserve_port();
     let [rig] = cluster(1, &target.replace("PORT", &port.to_string()));
-    until("the target", || text(&rig.try_run(&["crm_mon", "-1"])).contains("Started").then_some(()));
+    wait_for_value("the target", || text(&rig.try_run(&["crm_mon", "-1"])).contains("Started").then_some(()));
     says(&rig, &["restart", "--check"], 28, "the target san is a service");
 }
 
 #[test]
-fn a_volume_is_waited_for_and_activated() {
+fn a_volume_is_waited_for_and_activated_needs_root() {
     let mut rig = Rig::new();
     rig.write("disks/none", "");
     rig.write("/etc/lvm/lvm.conf", &format!("devices {{ scan = [\"{}\"] }}\n", rig.at("disks").display()));

@@ -13,8 +13,9 @@ use lvs_model::{
     ServiceKey,
 };
 use lvs_packet::{Headers, build};
-use net::{BOTH, FAMILIES, Net, PATIENCE, any, at, connection, datagram, exchange, ip, transfer, until};
+use net::{BOTH, FAMILIES, Net, PATIENCE, any, at, connection, datagram, exchange, ip, transfer};
 use rustix::net::{RecvFlags, SendFlags, recv, sendto};
+use testkit::wait::wait_for;
 
 const FORWARDING: &str =
     "echo 1 > /proc/sys/net/ipv4/ip_forward; echo 1 > /proc/sys/net/ipv6/conf/all/forwarding";
@@ -26,7 +27,7 @@ fn loopback(family: Family, port: u16) -> SocketAddr {
 }
 
 #[test]
-fn nat_maps_ports_whether_or_not_the_address_is_there() {
+fn nat_maps_ports_whether_or_not_the_address_is_there_needs_root() {
     let mut net = Net::new();
     for family in FAMILIES {
         for host in [1, 2] {
@@ -45,7 +46,7 @@ fn nat_maps_ports_whether_or_not_the_address_is_there() {
 }
 
 #[test]
-fn full_nat_needs_no_route_to_the_client() {
+fn full_nat_needs_no_route_to_the_client_needs_root() {
     let mut net = Net::new();
     net.server.sh("ip route del default; ip -6 route del default");
     for family in FAMILIES {
@@ -57,7 +58,7 @@ fn full_nat_needs_no_route_to_the_client() {
 }
 
 #[test]
-fn direct_routing_serves_all_ports_of_an_address() {
+fn direct_routing_serves_all_ports_of_an_address_needs_root() {
     let mut net = Net::with_way_back();
     for family in FAMILIES {
         net.serve(at(family, 9, 1, 0), at(family, 2, 2, 0), Forward::Route);
@@ -69,7 +70,7 @@ fn direct_routing_serves_all_ports_of_an_address() {
 }
 
 #[test]
-fn marks_of_the_firewall_choose_the_service() {
+fn marks_of_the_firewall_choose_the_service_needs_root() {
     let mut net = Net::new();
     net.director.sh("nft 'table inet admin {
         chain marks { type filter hook prerouting priority 0; th dport 81 meta mark set 1; th dport 82 meta mark set 0x80c1f00d; }
@@ -87,7 +88,7 @@ fn marks_of_the_firewall_choose_the_service() {
 }
 
 #[test]
-fn servers_and_clients_on_the_director() {
+fn servers_and_clients_on_the_director_needs_root() {
     let mut net = Net::new();
     for family in FAMILIES {
         let service = |port| at(family, 9, 1, port);
@@ -113,13 +114,13 @@ fn servers_and_clients_on_the_director() {
     let figures = net.table.lock().unwrap().figures().unwrap();
     assert!(figures.iter().all(|service| service.counters.connections > 0), "{figures:?}");
     net.director.run(|| net.trap.take().unwrap().close()).unwrap();
-    let left = net.director.sh("nft list ruleset; ip link; ip rule; ip -6 route");
+    let left = net.director.sh("nft list ruleset; ip link | sed 's/link-netns .*//'; ip rule; ip -6 route");
     assert!(!left.contains("plinth") && !left.contains("127.0.0.1"), "{left}");
 }
 
 /// All of the server's packets are caught here, since it serves all ports.
 #[test]
-fn what_is_no_services_goes_on_through_a_stateful_firewall() {
+fn what_is_no_services_goes_on_through_a_stateful_firewall_needs_root() {
     let mut net = Net::new();
     net.director.sh(FORWARDING);
     net.director.sh("nft 'table inet admin {
@@ -151,7 +152,7 @@ fn what_is_no_services_goes_on_through_a_stateful_firewall() {
 }
 
 #[test]
-fn a_segment_without_a_connection_is_reset_by_the_machine() {
+fn a_segment_without_a_connection_is_reset_by_the_machine_needs_root() {
     let mut net = Net::new();
     for family in FAMILIES {
         let (address, server) = (at(family, 9, 1, 80), at(family, 2, 2, 8080));
@@ -169,7 +170,7 @@ fn a_segment_without_a_connection_is_reset_by_the_machine() {
 }
 
 #[test]
-fn without_a_daemon_nothing_is_reset_and_the_rest_of_the_machine_works() {
+fn without_a_daemon_nothing_is_reset_and_the_rest_of_the_machine_works_needs_root() {
     let mut net = Net::new();
     net.director.sh(FORWARDING);
     for family in FAMILIES {
@@ -198,7 +199,7 @@ fn without_a_daemon_nothing_is_reset_and_the_rest_of_the_machine_works() {
 }
 
 #[test]
-fn refusals_reach_the_client() {
+fn refusals_reach_the_client_needs_root() {
     let mut net = Net::new();
     for family in FAMILIES {
         for protocol in BOTH {
@@ -223,7 +224,7 @@ fn refusals_reach_the_client() {
 }
 
 #[test]
-fn both_ends_learn_of_a_narrow_way() {
+fn both_ends_learn_of_a_narrow_way_needs_root() {
     for narrow in [1, 2] {
         let mut net = Net::new();
         net.director.sh(&format!(
@@ -246,7 +247,7 @@ fn both_ends_learn_of_a_narrow_way() {
 }
 
 #[test]
-fn a_clients_error_reaches_the_real_server() {
+fn a_clients_error_reaches_the_real_server_needs_root() {
     for forward in [Forward::Nat, Forward::FullNat, Forward::Route] {
         let mut net = if forward == Forward::Route { Net::with_way_back() } else { Net::new() };
         for family in FAMILIES {
@@ -260,7 +261,7 @@ fn a_clients_error_reaches_the_real_server() {
             let source = datagram(&near, service, &far, 1);
             drop(near);
             far.connect(source).unwrap();
-            until("port unreachable", || {
+            wait_for("port unreachable", || {
                 far.send(b"x").is_err_and(|e| e.kind() == ErrorKind::ConnectionRefused)
             });
         }
@@ -268,7 +269,7 @@ fn a_clients_error_reaches_the_real_server() {
 }
 
 #[test]
-fn what_somebody_takes_away_is_made_again() {
+fn what_somebody_takes_away_is_made_again_needs_root() {
     let mut net = Net::new();
     for family in FAMILIES {
         net.serve(at(family, 9, 1, 80), at(family, 2, 2, 8080), Forward::Nat);
@@ -298,7 +299,7 @@ fn what_somebody_takes_away_is_made_again() {
 }
 
 #[test]
-fn a_firewall_that_lets_nothing_out_is_named() {
+fn a_firewall_that_lets_nothing_out_is_named_needs_root() {
     let mut net = Net::new();
     let (service, server) = (at(Family::Inet, 9, 1, 80), at(Family::Inet, 2, 2, 8080));
     net.serve(service, server, Forward::Nat);
@@ -313,7 +314,7 @@ fn a_firewall_that_lets_nothing_out_is_named() {
 }
 
 #[test]
-fn the_director_is_one_hop_and_leaves_the_rest_of_a_header_alone() {
+fn the_director_is_one_hop_and_leaves_the_rest_of_a_header_alone_needs_root() {
     let (mut net, family) = (Net::new(), Family::Inet);
     let (client, service, server) = (at(family, 1, 2, 999), at(family, 9, 1, 80), at(family, 2, 2, 8080));
     net.serve(service, server, Forward::FullNat);
@@ -339,7 +340,7 @@ fn the_director_is_one_hop_and_leaves_the_rest_of_a_header_alone() {
 }
 
 #[test]
-fn nobody_reaches_a_server_as_the_director_itself() {
+fn nobody_reaches_a_server_as_the_director_itself_needs_root() {
     let mut net = Net::new();
     for family in FAMILIES {
         let (service, server) = (at(family, 9, 1, 80), loopback(family, 8080));
@@ -356,7 +357,7 @@ fn nobody_reaches_a_server_as_the_director_itself() {
 }
 
 #[test]
-fn the_largest_table_is_caught() {
+fn the_largest_table_is_caught_needs_root() {
     let (mut net, family) = (Net::new(), Family::Inet6);
     let (service, server) = (at(family, 9, 1, 80), at(family, 2, 2, 8080));
     net.serve(service, server, Forward::Nat);
@@ -372,7 +373,7 @@ fn the_largest_table_is_caught() {
 }
 
 #[test]
-fn a_change_to_the_rules_of_others_leaves_ours_alone() {
+fn a_change_to_the_rules_of_others_leaves_ours_alone_needs_root() {
     let mut net = Net::new();
     net.serve(at(Family::Inet, 9, 1, 80), at(Family::Inet, 2, 2, 8080), Forward::Nat);
     net.tend();
@@ -384,7 +385,7 @@ fn a_change_to_the_rules_of_others_leaves_ours_alone() {
 }
 
 #[test]
-fn a_bridge_is_an_interface_like_any_other() {
+fn a_bridge_is_an_interface_like_any_other_needs_root() {
     let mut net = Net::new();
     net.director
         .sh("ip link add b2 type bridge mcast_snooping 0; ip addr flush dev n2; ip link set n2 master b2
@@ -397,7 +398,7 @@ fn a_bridge_is_an_interface_like_any_other() {
 }
 
 #[test]
-fn input_chains_that_would_have_guarded_a_service_are_named() {
+fn input_chains_that_would_have_guarded_a_service_are_named_needs_root() {
     let mut net = Net::new();
     net.serve(at(Family::Inet, 9, 1, 80), at(Family::Inet, 2, 2, 8080), Forward::Nat);
     net.director.sh("nft 'table inet admin {
@@ -424,7 +425,7 @@ fn input_chains_that_would_have_guarded_a_service_are_named() {
 }
 
 #[test]
-fn replies_and_errors_follow_rules_for_the_virtual_address() {
+fn replies_and_errors_follow_rules_for_the_virtual_address_needs_root() {
     let mut net = Net::new();
     net.director.sh("ip route add unreachable 10.1.0.2; ip route add unreachable fd00:1::2
         ip route add default dev n1 table 7 mtu 1400; ip -6 route add default dev n1 table 7 mtu 1400
@@ -445,7 +446,7 @@ fn replies_and_errors_follow_rules_for_the_virtual_address() {
 }
 
 #[test]
-fn connections_outlast_a_table_that_is_cleared_and_restored() {
+fn connections_outlast_a_table_that_is_cleared_and_restored_needs_root() {
     let (mut net, family) = (Net::new(), Family::Inet);
     let (service, server) = (at(family, 9, 1, 80), at(family, 2, 2, 8080));
     net.serve(service, server, Forward::Nat);
@@ -455,7 +456,7 @@ fn connections_outlast_a_table_that_is_cleared_and_restored() {
     }
     net.set();
     (&near).write_all(b"x").unwrap();
-    until("the segment is dropped", || net.view().counts.dropped > 0);
+    wait_for("the segment is dropped", || net.view().counts.dropped > 0);
     net.serve(service, server, Forward::Nat);
     far.set_read_timeout(Some(PATIENCE)).unwrap();
     (&far).read_exact(&mut [0]).unwrap();
@@ -463,7 +464,7 @@ fn connections_outlast_a_table_that_is_cleared_and_restored() {
 }
 
 #[test]
-fn frames_that_are_only_bridged_are_not_served() {
+fn frames_that_are_only_bridged_are_not_served_needs_root() {
     let mut net = Net::new();
     net.director.sh("ip link add br0 address 02:00:00:00:00:01 type bridge nf_call_iptables 1 nf_call_ip6tables 1 mcast_snooping 0
         for n in 1 2; do ip addr flush dev n$n scope global; ip link set n$n master br0
@@ -494,7 +495,7 @@ fn frames_that_are_only_bridged_are_not_served() {
 }
 
 #[test]
-fn a_daemon_without_rights_is_told_which_it_needs() {
+fn a_daemon_without_rights_is_told_which_it_needs_needs_root() {
     let net = Net::new();
     let plane = std::sync::Arc::clone(&net.table);
     let refusal = net.client.run(|| {
