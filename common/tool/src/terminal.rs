@@ -23,6 +23,8 @@ pub struct Terminal<'a> {
     pub input: &'a mut dyn BufRead,
     /// Standard output.
     pub out: &'a mut dyn Write,
+    /// Whether `out` is the process's standard output, and not a buffer.
+    pub is_stdout: bool,
     /// Standard error.
     pub err: &'a mut dyn Write,
     /// The configuration root.
@@ -48,8 +50,14 @@ impl Terminal<'_> {
         let text =
             |(name, value): (OsString, OsString)| name.into_string().ok().zip(value.into_string().ok());
         let variables = std::env::vars_os().filter_map(text).collect();
-        let mut terminal =
-            Terminal { input: &mut input, out: &mut out, err: &mut err, root: root(), variables };
+        let mut terminal = Terminal {
+            input: &mut input,
+            out: &mut out,
+            is_stdout: true,
+            err: &mut err,
+            root: root(),
+            variables,
+        };
         let code = command(&args, &mut terminal);
         let _ = terminal.out.flush();
         code
@@ -66,6 +74,7 @@ impl Terminal<'_> {
         let code = command(&mut Terminal {
             input: &mut input,
             out: &mut out,
+            is_stdout: false,
             err: &mut err,
             root: root.clone(),
             variables: BTreeMap::new(),

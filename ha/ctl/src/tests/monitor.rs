@@ -220,7 +220,8 @@ fn it_goes_on_without_a_daemon_until_nobody_reads() {
     let (machine, mut screen) = (Machine::quiet(), [0; 2000]);
     let (input, err) = (&mut std::io::empty(), &mut Vec::new());
     let (root, variables) = (machine.folder.root().clone(), Default::default());
-    let mut terminal = tool::Terminal { input, out: &mut &mut screen[..], err, root, variables };
+    let mut terminal =
+        tool::Terminal { input, out: &mut &mut screen[..], is_stdout: false, err, root, variables };
     assert_eq!(crm_mon::run(&["crm_mon".into(), "-i1ms".into()], &mut terminal), 0);
     assert!(String::from_utf8_lossy(&screen).matches("Waiting until the cluster is available").count() > 1);
 }

@@ -45,6 +45,7 @@ pub(super) fn quietly(args: &[&str], t: &Terminal<'_>) -> (i32, String) {
         &mut Terminal {
             input: &mut std::io::empty(),
             out: &mut out,
+            is_stdout: false,
             err: &mut err,
             root: t.root.clone(),
             variables: t.variables.clone(),

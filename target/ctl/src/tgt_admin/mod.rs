@@ -20,7 +20,6 @@ mod step;
 #[cfg(test)]
 mod tests;
 
-use std::io::IsTerminal;
 use std::path::PathBuf;
 
 use target_control::config::{Loaded, TargetsConf, load};
@@ -217,7 +216,7 @@ impl<'a, 'b> Run<'a, 'b> {
     fn dump(&mut self) -> Result<i32, Stop> {
         let current = Current::get(&*self.link, None)?;
         let stdout = std::io::stdout();
-        let is_file = !stdout.is_terminal()
+        let is_file = self.terminal.is_stdout
             && rustix::fs::fstat(&stdout)
                 .is_ok_and(|stat| rustix::fs::FileType::from_raw_mode(stat.st_mode).is_file());
         if is_file {
