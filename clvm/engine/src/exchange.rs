@@ -16,7 +16,7 @@ use crate::group::{Group, Mode, Parts};
 use crate::keepers::{Keepers, Kept};
 use crate::made::Images;
 use crate::next::{Next, as_kept};
-use crate::pools::origins;
+use crate::pools::{InUse, origins};
 use crate::refused::Refused;
 use crate::spec::{Spec, Spot, What, specs};
 
@@ -47,6 +47,24 @@ impl Suspended {
         volume.suspend(move || _ = tell.send(()));
         told.recv_timeout(SETTLED).map_err(|_| late())?;
         flush(volume)
+    }
+
+    /// Resumes every volume except the thin volumes of `parts`.
+    fn resume_all_but_thin(&mut self, parts: &Parts) {
+        let is_thin = |volume: &Arc<Volume>| {
+            parts.nodes.iter().any(|node| Arc::ptr_eq(&node.base, volume) && pool_of(&node.spec).is_some())
+        };
+        let (thin, others) = std::mem::take(&mut self.0).into_iter().partition(is_thin);
+        self.0 = thin;
+        drop(Suspended(others));
+    }
+}
+
+/// The pool of a thin volume.
+fn pool_of(spec: &Spec) -> Option<Uuid> {
+    match spec.parts.first() {
+        Some((_, What::Thin(pool, _))) => Some(*pool),
+        _ => None,
     }
 }
 
@@ -123,9 +141,17 @@ fn suspend(
     specs: &[Spec],
     (changed, frozen): (&[Uuid], &[Uuid]),
 ) -> Result<(Suspended, Halted), Refused> {
+    // A pool whose options change is opened again from its metadata on disk. A chunk that the old instance allocated after its last
+    // commit would be lost, so its volumes must stop first.
+    let is_reopened = |pool: &&Arc<InUse>| {
+        let next = specs.iter().find(|spec| spec.uuid == pool.lv).and_then(|spec| spec.parts.first());
+        !matches!(next, Some((_, What::Pool(of))) if *of == pool.of)
+    };
+    let reopened: Vec<Uuid> = parts.pools.iter().filter(is_reopened).map(|pool| pool.lv).collect();
     let is_concerned = |old: &Spec| {
         let next = specs.iter().find(|spec| spec.uuid == old.uuid);
         next != Some(old)
+            || pool_of(old).is_some_and(|pool| reopened.contains(&pool))
             || frozen.contains(&old.uuid)
             || old.parts.iter().any(|(_, what)| is_on(what, changed))
     };
@@ -220,15 +246,18 @@ pub(crate) fn exchange<T>(
     // Whoever has one open still is told that there is nothing.
     gone.iter().for_each(|volume| volume.exchange(nothing.clone()));
     halted.0.clear();
-    for pool in &parts.pools {
+    (group.text, group.pvs, group.wanted, group.parts) = (wish.text, wish.pvs, wish.wanted, parts);
+    // Changing a pool waits for a commit in progress, which may be queued at a suspended volume below the pool. Thin volumes stay
+    // suspended, because a snapshot of one needs it idle.
+    suspended.resume_all_but_thin(&group.parts);
+    keep(group, keepers);
+    for pool in &group.parts.pools {
         // It is tried again, and whoever wants to use what comes of it is told.
-        if let Err(e) = pool.tell(&wish.text) {
-            tracing::error!("VG {}: {e}", wish.text.name);
+        if let Err(e) = pool.tell(&group.text) {
+            tracing::error!("VG {}: {e}", group.text.name);
         }
     }
-    (group.text, group.pvs, group.wanted, group.parts) = (wish.text, wish.pvs, wish.wanted, parts);
     drop(suspended);
-    keep(group, keepers);
     Ok(given)
 }
 

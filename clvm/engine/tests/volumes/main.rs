@@ -5,6 +5,7 @@ mod disks;
 mod exchange;
 mod node;
 mod owners;
+mod pools;
 mod raids;
 mod together;
 mod writer;

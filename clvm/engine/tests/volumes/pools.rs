@@ -1,0 +1,98 @@
+//! Changes to a thin pool while its volumes allocate chunks.
+
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst};
+
+use clvm_metadata::VolumeGroup;
+use clvm_metadata::vg::{Discards, SegmentKind};
+use clvm_volume::choice::Choice;
+use clvm_volume::thin::{Content, CreatePool, CreateThin, create_pool, create_thin};
+use clvm_volume::{Amount, Change, Occasion, policy};
+use reactor::Blocking;
+use testkit::wait::wait_for;
+
+use crate::node::Node;
+
+const CHUNK_BYTES: u64 = 64 << 10;
+const POOL_EXTENTS: u32 = 16;
+/// Each round lets the writer allocate at most so many chunks, so that the pool never fills up.
+const CHUNKS_PER_ROUND: u64 = 64;
+const ROUNDS: u64 = 12;
+
+fn node_with_thin_volume() -> Node {
+    let mut node = Node::new(&[200]);
+    node.create("vgx");
+    node.change("vgx", |group, occasion| {
+        let request = CreatePool {
+            name: Some("pool"),
+            size: Amount::Extents(POOL_EXTENTS),
+            metadata_size: None,
+            chunk_size: 128,
+            discards: Discards::Passdown,
+            zero_new_blocks: false,
+            choice: Choice::all(group),
+        };
+        create_pool(group, &request, occasion)
+    });
+    node.change("vgx", |group, occasion| {
+        let content = Content::New(Amount::Extents(POOL_EXTENTS));
+        create_thin(group, &CreateThin { name: Some("thin"), pool: "pool", content }, occasion)
+    });
+    node.activate("vgx", &["thin"]).unwrap();
+    node
+}
+
+/// Applies `change` repeatedly while a thread writes to new chunks with FUA. Every write must complete and survive a restart.
+fn change_during_first_writes(change: fn(&VolumeGroup, &mut Occasion<'_>) -> Change) {
+    let mut node = node_with_thin_volume();
+    let device = node.registry.get("/dev/vgx/thin").unwrap();
+    let data = |chunk: u64| (chunk + 1).to_le_bytes().repeat(64);
+    let (allowed, written, is_done) = (AtomicU64::new(0), AtomicU64::new(0), AtomicBool::new(false));
+    std::thread::scope(|scope| {
+        scope.spawn(|| {
+            let user = Blocking::open(device).unwrap();
+            for chunk in 0.. {
+                wait_for("the next round", || chunk < allowed.load(SeqCst) || is_done.load(SeqCst));
+                if is_done.load(SeqCst) {
+                    return;
+                }
+                user.write(chunk * CHUNK_BYTES, &data(chunk), true).unwrap();
+                written.store(chunk + 1, SeqCst);
+            }
+        });
+        for _ in 0..ROUNDS {
+            let before = written.load(SeqCst);
+            allowed.store(before + CHUNKS_PER_ROUND, SeqCst);
+            wait_for("a write", || written.load(SeqCst) > before);
+            node.change("vgx", change);
+        }
+        is_done.store(true, SeqCst);
+    });
+    node.restart();
+    let user = node.open("/dev/vgx/thin");
+    for chunk in 0..written.into_inner() {
+        assert!(
+            user.read(chunk * CHUNK_BYTES, 512).unwrap()[..] == data(chunk)[..],
+            "chunk {chunk} was lost"
+        );
+    }
+}
+
+#[test]
+fn extending_a_pool_does_not_deadlock_with_a_commit() {
+    change_during_first_writes(|group, occasion| {
+        policy::grow(group, "pool", group.lv("pool").unwrap().extents() + 1, Choice::all(group), occasion)
+    });
+}
+
+#[test]
+fn changing_pool_options_loses_no_write() {
+    change_during_first_writes(|group, _| {
+        let mut next = group.clone();
+        let lv = next.lvs.iter_mut().find(|lv| lv.name == "pool").unwrap();
+        let SegmentKind::ThinPool(pool) = &mut lv.segments[0].kind else { panic!("not a pool") };
+        pool.discards =
+            if pool.discards == Discards::Passdown { Discards::NoPassdown } else { Discards::Passdown };
+        next.seqno += 1;
+        Ok(next)
+    });
+}
