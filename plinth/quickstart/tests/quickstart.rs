@@ -14,9 +14,11 @@ const PROGRAM: &str = env!("CARGO_BIN_EXE_plinth-quickstart");
 fn serves_its_disk_and_keeps_the_data_across_restarts() -> Result<()> {
     let scratch = tempfile::tempdir()?;
     let dir = scratch.path().join("demo");
+    let port = testkit::ports::reserve_port().to_string();
     for (round, size) in ["8", "16"].into_iter().enumerate() {
         let log = scratch.path().join(format!("log{round}"));
-        let mut demo = Run::new(PROGRAM).args(["--size", size, "--dir"]).arg(&dir).background(&log)?;
+        let mut demo =
+            Run::new(PROGRAM).args(["--size", size, "--port", &port, "--dir"]).arg(&dir).background(&log)?;
         let portal = until(DEFAULT_TIMEOUT, "the demo's welcome text", || {
             let output = fs::read_to_string(&log)?;
             ensure!(demo.runs(), "the demo exited:\n{output}");

@@ -14,6 +14,7 @@ const PROGRAMS: &[(&str, &str)] = &[
     ("fusermount3", "fuse3"),
     ("ip", "iproute2"),
     ("iscsi-ls", "libiscsi-bin"),
+    ("kill", "procps"),
     ("losetup", "mount"),
     ("mkfs.ext4", "e2fsprogs"),
     ("nft", "nftables"),
