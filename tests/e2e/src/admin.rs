@@ -4,25 +4,23 @@ use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use interop::cases::Cases;
 use interop::target::{Target, sparse_file};
 use testkit::command::{Output, Run};
 
+use crate::Registry;
 use crate::client::Client;
 use crate::daemon::{IQN, Tmpfs, World};
 use crate::net::{TARGET, portal};
 
 const MIB: u64 = 1 << 20;
 
-/// All of them.
-pub fn all(world: &World, cases: &Cases) {
-    cases.run("a new CHAP secret opens the target at no moment, also where its update is killed", || {
-        secrets(world)
-    });
-    cases.run("a change that there is no space for is refused, and has not happened", || no_space(world));
-    cases.run("Debian's tgt.service stops and starts, and --persist keeps", || service(world));
-    cases.run("a host that targets.conf names no more loses its session by force", || excluded(world));
-    cases.run("tgt-admin passes by what others have open on a dead file system", || dead_files(world));
+/// Registers the cases.
+pub fn register(registry: &mut Registry<'_, '_>) {
+    registry.add_on_two_hosts("e2e::target::chap_update_never_opens_target", secrets);
+    registry.add_on_two_hosts("e2e::target::change_is_refused_when_state_disk_is_full", no_space);
+    registry.add_on_two_hosts("e2e::target::debian_service_restart_keeps_configuration", service);
+    registry.add_on_two_hosts("e2e::target::forced_update_drops_excluded_initiator", excluded);
+    registry.add_on_two_hosts("e2e::target::tgt_admin_skips_dead_file_systems", dead_files);
 }
 
 /// A daemon that keeps its configuration, with the root that it has.

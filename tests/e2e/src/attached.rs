@@ -4,10 +4,10 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use interop::cases::Cases;
 use testkit::command::Run;
 use testkit::wait::until;
 
+use crate::Registry;
 use crate::daemon::{IQN, World};
 use crate::net::{TARGET, portal};
 
@@ -16,9 +16,9 @@ const PORTAL: &str = "10.77.0.1:3260";
 /// How long the kernel's news of a device may take.
 const NEWS: Duration = Duration::from_secs(30);
 
-/// All of them.
-pub fn all(world: &World, cases: &Cases) {
-    cases.run("attached: names below /dev/disk live as long as their disk", || names(world));
+/// Registers the cases.
+pub fn register(registry: &mut Registry<'_, '_>) {
+    registry.add_on_two_hosts("e2e::initiator::dev_disk_links_follow_the_disk", names);
 }
 
 /// Where a link leads, if it is there.

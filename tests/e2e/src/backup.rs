@@ -8,7 +8,6 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use interop::cases::Cases;
 use interop::node::Node;
 use interop::target::{our_binary, sparse_file};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
@@ -17,6 +16,7 @@ use serde_json::{Value, json};
 use testkit::command::{Guard, Output, Run};
 use testkit::wait::until;
 
+use crate::Registry;
 use crate::daemon::{Tmpfs, World};
 
 const MIB: usize = 1 << 20;
@@ -107,7 +107,8 @@ impl Machine {
         fs::write(etc.join("tgt/targets.conf"), "")?;
         fs::write(etc.join("lvm/lvm.conf"), format!("devices {{ scan = [ \"{}\" ] }}\n", disks.display()))?;
         sparse_file(&disks.join("one"), 1 << 30)?;
-        let machine = Machine { node: Node::start(&world.programs, &dir, Some(&world.net.target))?, dir };
+        let machine =
+            Machine { node: Node::start(&world.programs, &dir, Some(world.net.target.name()))?, dir };
         machine.ok(&format!("vgcreate data {}/one", disks.display()))?;
         Ok(machine)
     }
@@ -299,17 +300,18 @@ fn refusals(machine: &Machine) -> Result<()> {
     Ok(())
 }
 
-pub fn all(world: &World, cases: &Cases) {
-    cases.run("backup: an ext4 in use is copied as it was, and restored", || {
+/// Registers the cases.
+pub fn register(registry: &mut Registry<'_, '_>) {
+    registry.add_on_two_hosts("e2e::backup::mounted_ext4_is_restored", |world| {
         let is_clean = "e2fsck -fn DEVICE && e2fsck -fn image && ! dumpe2fs -h image | grep needs_recovery";
         file_system(world, "ext4", (32, is_clean))
     });
-    cases.run("backup: a unit in use; too little room, a full disk, and what a restore refuses", || {
+    registry.add_on_two_hosts("e2e::backup::exported_lun_and_refusals", |world| {
         let machine = Machine::start(world, "backup-unit")?;
         unit(&machine).context("a unit")?;
         refusals(&machine)
     });
-    cases.run("backup: the same of an XFS", || {
+    registry.add_on_two_hosts("e2e::backup::mounted_xfs_is_restored", |world| {
         interop::packages::require(&[("xfsprogs", "mkfs.xfs")])?;
         file_system(world, "xfs", (300, "xfs_repair -n DEVICE"))
     });

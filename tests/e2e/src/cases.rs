@@ -4,32 +4,32 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
-use interop::cases::Cases;
 use interop::target::Target;
-use testkit::wait::until;
+use testkit::wait::{DEFAULT_TIMEOUT, until};
 
+use crate::Registry;
 use crate::client::Client;
 use crate::daemon::{IQN, Tmpfs, World};
 use crate::net::{TARGET, TARGET_2, TARGET_6, portal};
 
 const MIB: u64 = 1 << 20;
 
-/// All of them.
-pub fn all(world: &World, cases: &Cases) {
-    cases.run("several portals, IPv4 and IPv6", || portals(world));
-    cases.run("what was configured is there after kill -9", || configuration(world));
-    cases.run("what was acknowledged as synced is there after kill -9", || synced(world));
-    cases.run("an initiator goes on after kill -9 and restart", || goes_on(world));
-    cases.run("the link is cut and comes back", || link(world));
-    cases.run("a full disk: SPACE ALLOCATION FAILED, nothing corrupt", || full_disk(world));
-    cases.run("a disk grows without an offline step", || grows(world));
+/// Registers the cases.
+pub fn register(registry: &mut Registry<'_, '_>) {
+    registry.add_on_two_hosts("e2e::target::serves_ipv4_and_ipv6_portals", portals);
+    registry.add_on_two_hosts("e2e::target::configuration_survives_kill", configuration);
+    registry.add_on_two_hosts("e2e::target::synced_writes_survive_kill", synced);
+    registry.add_on_two_hosts("e2e::target::initiator_resumes_after_restart", goes_on);
+    registry.add_on_two_hosts("e2e::target::session_survives_link_outage", link);
+    registry.add_on_two_hosts("e2e::target::full_thin_lun_reports_allocation_failure", full_disk);
+    registry.add_on_two_hosts("e2e::target::lun_grows_online", grows);
 }
 
 fn portals(world: &World) -> Result<()> {
     let all = [portal(TARGET), portal(TARGET_2), portal(TARGET_6)];
     let target = world.target("portals", &all, 64 * MIB, "")?;
     for (number, at) in target.portals().iter().enumerate() {
-        let listed = world.net.program("iscsi-ls").arg(format!("iscsi://{at}")).success()?;
+        let listed = world.net.initiator.command("iscsi-ls").arg(format!("iscsi://{at}")).success()?;
         ensure!(listed.stdout.contains(&format!("Target:{IQN} Portal:{at},1")), "{at}: {}", listed.text());
         world.net.inside(|| {
             let mut client = Client::login(*at, 100 + u32::try_from(number)?, IQN)?;
@@ -162,9 +162,8 @@ fn goes_on(world: &World) -> Result<()> {
         target.kill()?;
         ensure!(client.read(1, 0, 8).is_err(), "a dead target answers");
         target.restart()?;
-        let mut again = until(Duration::from_secs(30), "logging in again", || {
-            Ok(Client::login(portal(TARGET), 7, IQN).ok())
-        })?;
+        let mut again =
+            until(DEFAULT_TIMEOUT, "logging in again", || Ok(Client::login(portal(TARGET), 7, IQN).ok()))?;
         again.settle(1)?;
         ensure!(again.read(1, 0, 8)? == block(1), "other data");
         let after = again.command(1, &[0x12, 1, 0x83, 0, 255, 0], &[], 255)?.good()?;
@@ -244,7 +243,7 @@ fn grows(world: &World) -> Result<()> {
         ensure!(capacity(&mut client)? == 64 * MIB, "it does not begin with 64 MiB");
         std::fs::File::options().write(true).open(&file)?.set_len(96 * MIB)?;
         // SBC-3 4.10: UNIT ATTENTION, CAPACITY DATA HAS CHANGED.
-        let sense = until(Duration::from_secs(15), "the unit attention", || {
+        let sense = until(DEFAULT_TIMEOUT, "the unit attention", || {
             let answer = client.command(1, &[0; 6], &[], 0)?;
             Ok((answer.status != 0).then_some(answer.sense))
         })?;

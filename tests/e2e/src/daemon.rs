@@ -5,16 +5,16 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, Result};
-use interop::target::{Lun, Options, Programs, Target, sparse_file};
+use interop::target::{Kind, Lun, Options, Programs, Target, sparse_file};
 use testkit::command::Run;
-use testkit::wait::until;
+use testkit::wait::{DEFAULT_TIMEOUT, until};
 
 use crate::net::Net;
 
 /// The target's name.
 pub const IQN: &str = "iqn.2026-11.org.plinth.e2e:target";
 
-/// What all cases share.
+/// A target host and an initiator host.
 pub struct World {
     /// The namespaces.
     pub net: Net,
@@ -24,7 +24,30 @@ pub struct World {
     pub scratch: PathBuf,
 }
 
+/// Gives the calling thread and its children a private layer over `/dev`.
+///
+/// Daemons create links such as `/dev/disk/by-path/*` and `/dev/VG/LV`, and cases that run in parallel use the same names. The
+/// layer is an overlay, so loop devices that the kernel creates later still appear.
+pub fn isolate_dev() -> Result<()> {
+    const SCRIPT: &str = "mkdir /run/dev && cd /run/dev && mkdir upper work merged
+        mount -t overlay -o lowerdir=/dev,upperdir=/run/dev/upper,workdir=/run/dev/work overlay merged
+        for below in pts shm; do mount --bind /dev/$below merged/$below; done
+        mount --move merged /dev";
+    crate::cluster::own_mounts()?;
+    Run::new("sh").args(["-ec", SCRIPT]).success().map(drop).context("cannot mount an overlay on /dev")
+}
+
 impl World {
+    /// Creates the hosts. No daemon runs yet.
+    pub fn new(kind: Kind, scratch: &Path) -> Result<Self> {
+        isolate_dev()?;
+        Ok(Self {
+            programs: Programs::locate(kind, scratch)?,
+            net: Net::make()?,
+            scratch: scratch.to_owned(),
+        })
+    }
+
     /// A target with one unit of `size_bytes`, in a folder of that name.
     pub fn target(
         &self,
@@ -45,7 +68,7 @@ impl World {
         let options = Options {
             portals: portals.to_vec(),
             persist: true,
-            namespace: Some(self.net.target.clone()),
+            namespace: Some(self.net.target.name().to_owned()),
             extra: Vec::new(),
         };
         let mut target = Target::start(&self.programs, &self.scratch.join(name), options)?;
@@ -98,7 +121,7 @@ impl Stopped {
             let stat = std::fs::read_to_string(task.path().join("stat")).unwrap_or_default();
             stat.rsplit_once(") ").is_some_and(|(_, rest)| rest.starts_with(['R', 'S']))
         };
-        until(Duration::from_secs(10), "all threads are stopped", || {
+        until(DEFAULT_TIMEOUT, "all threads are stopped", || {
             Ok((!std::fs::read_dir(format!("/proc/{pid}/task"))?.flatten().any(goes_on)).then_some(()))
         })?;
         Ok(stopped)

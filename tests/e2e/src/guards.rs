@@ -6,9 +6,10 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use base::limits;
-use interop::cases::Cases;
 use interop::target::{Lun, Target, sparse_file};
+use testkit::wait::{DEFAULT_TIMEOUT, until};
 
+use crate::Registry;
 use crate::client::{Client, Pdu, rw};
 use crate::daemon::{IQN, World};
 use crate::net::{SIDE, TARGET, portal};
@@ -17,13 +18,13 @@ const MIB: u64 = 1 << 20;
 const CONFLICT: u8 = 0x18;
 const OTHER: &str = "iqn.2026-11.org.plinth.e2e:Other";
 
-/// All of them.
-pub fn all(world: &World, cases: &Cases) {
-    cases.run("silent connections of one host keep no other one out", || silent(world));
-    cases.run("hosts that stop in the middle of writes leave room for others", || stopped_writers(world));
-    cases.run("logins: letter case, hidden targets, names that forge lines", || names(world));
-    cases.run("reservations: two paths to one disk, a new disk, a broken file", || reservations(world));
-    cases.run("counters of a unit outlive its sessions", || counters(world));
+/// Registers the cases.
+pub fn register(registry: &mut Registry<'_, '_>) {
+    registry.add_on_two_hosts("e2e::target::silent_connections_do_not_block_other_hosts", silent);
+    registry.add_on_two_hosts("e2e::target::stalled_writers_do_not_block_others", stopped_writers);
+    registry.add_on_two_hosts("e2e::target::login_names_are_folded_hidden_and_escaped", names);
+    registry.add_on_two_hosts("e2e::target::reservations_follow_the_disk", reservations);
+    registry.add_on_two_hosts("e2e::target::lun_counters_outlive_sessions", counters);
 }
 
 fn silent(world: &World) -> Result<()> {
@@ -31,7 +32,7 @@ fn silent(world: &World) -> Result<()> {
     world.net.inside(|| {
         let many = limits::CONNECTIONS_UNAUTHENTICATED_MAX + 100;
         let _silent: Vec<TcpStream> = (0..many)
-            .map(|_| Ok(TcpStream::connect_timeout(&portal(SIDE), Duration::from_secs(5))?))
+            .map(|_| Ok(TcpStream::connect_timeout(&portal(SIDE), DEFAULT_TIMEOUT)?))
             .collect::<Result<_>>()?;
         for number in 0..20 {
             Client::login(portal(TARGET), 300 + number, IQN).context("from another address")?.settle(1)?;
@@ -195,7 +196,7 @@ fn counters(world: &World) -> Result<()> {
         client.settle(1)?;
         (0..50).try_for_each(|n| client.read(1, n * 8, 8).map(drop))
     })?;
-    testkit::wait::until(Duration::from_secs(10), "the session ends", || {
+    until(DEFAULT_TIMEOUT, "the session ends", || {
         let shown = target.admin_output(&["--mode", "conn", "--op", "show", "--tid", "1"])?;
         Ok((!shown.stdout.contains("Session")).then_some(()))
     })?;

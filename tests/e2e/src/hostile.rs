@@ -7,20 +7,21 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
 use base::limits;
-use interop::cases::Cases;
 use interop::target::Target;
+use testkit::wait::{DEFAULT_TIMEOUT, until};
 
+use crate::Registry;
 use crate::client::{Client, Pdu, rw};
 use crate::daemon::{IQN, World, resident_kib};
 use crate::net::{TARGET, portal};
 
-/// All of them.
-pub fn all(world: &World, cases: &Cases) {
-    cases.run("garbage instead of PDUs", || garbage(world));
-    cases.run("mutated PDUs in a session", || mutated(world));
-    cases.run("a flood of connections that never log in", || flood(world));
-    cases.run("a connection that stops reading is dropped, and starves nobody", || stops_reading(world));
-    cases.run("a slow initiator does not hold up the other", || slow(world));
+/// Registers the cases.
+pub fn register(registry: &mut Registry<'_, '_>) {
+    registry.add_on_two_hosts("e2e::target::survives_garbage", garbage);
+    registry.add_on_two_hosts("e2e::target::survives_mutated_pdus", mutated);
+    registry.add_on_two_hosts("e2e::target::limits_unauthenticated_connections", flood);
+    registry.add_on_two_hosts("e2e::target::drops_connection_that_stops_reading", stops_reading);
+    registry.add_on_two_hosts("e2e::target::slow_initiator_does_not_block_others", slow);
 }
 
 /// Numbers that look random and are the same in every run.
@@ -132,7 +133,7 @@ fn flood(world: &World) -> Result<()> {
         let began = Instant::now();
         let count = limits::CONNECTIONS_UNAUTHENTICATED_MAX + 300;
         let flood: Vec<TcpStream> = (0..count)
-            .map(|_| Ok(TcpStream::connect_timeout(&portal(TARGET), Duration::from_secs(5))?))
+            .map(|_| Ok(TcpStream::connect_timeout(&portal(TARGET), DEFAULT_TIMEOUT)?))
             .collect::<Result<_>>()?;
         std::thread::sleep(Duration::from_secs(1));
         let refused = closed(&flood)?;
@@ -230,7 +231,7 @@ fn slow(world: &World) -> Result<()> {
         let over = AtomicBool::new(false);
         std::thread::scope(|scope| -> Result<()> {
             let hog = scope.spawn(|| -> Result<u32> {
-                world.net.enter()?;
+                world.net.initiator.enter()?;
                 let mut hog = Client::login(portal(TARGET), 81, IQN)?;
                 hog.settle(1)?;
                 let mut number = 0;

@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use interop::cases::Cases;
 
+use crate::Registry;
 use crate::client::Client;
 use crate::daemon::{IQN, World, cpu_ticks, resident_kib};
 use crate::net::{TARGET, portal};
@@ -13,10 +13,11 @@ const IDLE: Duration = Duration::from_secs(3);
 /// A tick is 10 ms; one may fall on the edge.
 const TICKS_MAX: u64 = 1;
 
-/// All of them.
-pub fn all(world: &World, cases: &Cases) {
-    cases.run("idle: no CPU in 3 seconds, with one session", || one_session(world));
-    cases.run("idle: 1,000 sessions cost no CPU and less than 64 MiB", || many_sessions(world));
+/// Registers the cases.
+pub fn register(registry: &mut Registry<'_, '_>) {
+    registry.add_on_two_hosts("e2e::target::idle_session_uses_no_cpu", one_session);
+    registry
+        .add_on_two_hosts("e2e::target::thousand_idle_sessions_use_no_cpu_and_little_memory", many_sessions);
 }
 
 fn one_session(world: &World) -> Result<()> {

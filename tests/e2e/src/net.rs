@@ -2,9 +2,8 @@
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
-use anyhow::{Context, Result};
-use testkit::command::Run;
-use testkit::netns::{enter, inside, ip};
+use anyhow::Result;
+use testkit::netns::Namespace;
 
 /// The target's address.
 pub const TARGET: IpAddr = IpAddr::V4(Ipv4Addr::new(10, 77, 0, 1));
@@ -24,77 +23,41 @@ pub fn portal(address: IpAddr) -> SocketAddr {
 /// The two namespaces.
 pub struct Net {
     /// The target's.
-    pub target: String,
+    pub target: Namespace,
     /// The initiators'.
-    pub initiator: String,
+    pub initiator: Namespace,
 }
 
 impl Net {
     /// Makes them; needs root.
     pub fn make() -> Result<Self> {
-        let id = std::process::id();
-        let net = Self { target: format!("plinth-{id}-t"), initiator: format!("plinth-{id}-i") };
-        let (t, i) = (net.target.as_str(), net.initiator.as_str());
-        for name in [t, i] {
-            ip(&["netns", "add", name]).context("network namespaces need root")?;
-        }
-        ip(&["-n", t, "link", "add", "veth0", "type", "veth", "peer", "name", "veth0", "netns", i])?;
-        for (name, addresses) in
-            [(t, &["10.77.0.1/24", "10.77.0.3/24", "fd77::1/64"][..]), (i, &["10.77.0.2/24", "fd77::2/64"])]
-        {
-            for address in addresses {
-                let mut args = vec!["-n", name, "addr", "add", address, "dev", "veth0"];
-                args.extend(address.contains(':').then_some("nodad"));
-                ip(&args)?;
-            }
-            ip(&["-n", name, "link", "set", "lo", "up"])?;
-            ip(&["-n", name, "link", "set", "veth0", "up"])?;
-        }
-        ip(&["-n", t, "link", "add", "veth1", "type", "veth", "peer", "name", "veth1", "netns", i])?;
-        for (name, address) in [(t, "10.78.0.1/24"), (i, "10.78.0.2/24")] {
-            ip(&["-n", name, "addr", "add", address, "dev", "veth1"])?;
-            ip(&["-n", name, "link", "set", "veth1", "up"])?;
-        }
-        Ok(net)
+        let (target, initiator) = (Namespace::new("target")?, Namespace::new("initiator")?);
+        target.connect("veth0", &initiator, "veth0", "")?;
+        target.add_addresses("veth0", &["10.77.0.1/24", "10.77.0.3/24", "fd77::1/64"])?;
+        initiator.add_addresses("veth0", &["10.77.0.2/24", "fd77::2/64"])?;
+        target.connect("veth1", &initiator, "veth1", "")?;
+        target.add_addresses("veth1", &["10.78.0.1/24"])?;
+        initiator.add_addresses("veth1", &["10.78.0.2/24"])?;
+        Ok(Self { target, initiator })
     }
 
     /// Cuts or mends the network of [`SIDE`]. What is sent into the cut is lost without a word.
     pub fn side(&self, up: bool) -> Result<()> {
-        ip(&["-n", &self.target, "link", "set", "veth1", if up { "up" } else { "down" }])
+        self.target.set_link("veth1", up)
     }
 
     /// Cuts or mends the link.
     pub fn link(&self, up: bool) -> Result<()> {
-        ip(&["-n", &self.initiator, "link", "set", "veth0", if up { "up" } else { "down" }])?;
+        self.initiator.set_link("veth0", up)?;
         if up {
             // IPv6 addresses go with the link.
-            ip(&["-n", &self.initiator, "addr", "replace", "fd77::2/64", "dev", "veth0", "nodad"])?;
+            self.initiator.add_addresses("veth0", &["fd77::2/64"])?;
         }
         Ok(())
     }
 
     /// Runs `work` on a thread that lives in the initiators' namespace.
     pub fn inside<T: Send>(&self, work: impl FnOnce() -> Result<T> + Send) -> Result<T> {
-        inside(&self.initiator, work)
-    }
-
-    /// Moves the calling thread into the initiators' namespace.
-    pub fn enter(&self) -> Result<()> {
-        enter(&self.initiator)
-    }
-
-    /// A program to run in the initiators' namespace.
-    pub fn program(&self, name: &str) -> Run {
-        Run::new("ip").args(["netns", "exec", &self.initiator, name])
-    }
-}
-
-impl Drop for Net {
-    fn drop(&mut self) {
-        for name in [&self.target, &self.initiator] {
-            if let Err(error) = ip(&["netns", "del", name]) {
-                eprintln!("cannot remove the namespace {name}: {error:#}");
-            }
-        }
+        self.initiator.inside(work)
     }
 }

@@ -1,19 +1,19 @@
 //! An initiator's files, names and units as people have them.
 
 use anyhow::{Context, Result, ensure};
-use interop::cases::Cases;
 use interop::node::Node;
 use interop::pattern::Pattern;
 
+use crate::Registry;
 use crate::daemon::{IQN, World};
 use crate::net::{TARGET, portal};
 
 const MIB: u64 = 1 << 20;
 const PORTAL: &str = "10.77.0.1:3260";
 
-/// All of them.
-pub fn all(world: &World, cases: &Cases) {
-    cases.run("records: what a killed daemon had sent ends before the next one writes", || killed(world));
+/// Registers the cases.
+pub fn register(registry: &mut Registry<'_, '_>) {
+    registry.add_on_two_hosts("e2e::initiator::resets_lun_after_daemon_crash", killed);
 }
 
 /// Task management functions that the only session sent.

@@ -4,12 +4,12 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use interop::cases::Cases;
 use interop::node::{Node, Place};
 use interop::target::sparse_file;
 use testkit::command::Run;
 use testkit::wait::until;
 
+use crate::Registry;
 use crate::daemon::World;
 use crate::initiator::stage::{Mounted, check_file_system, make_file_system};
 
@@ -17,10 +17,10 @@ use crate::initiator::stage::{Mounted, check_file_system, make_file_system};
 const SYNC: Duration = Duration::from_secs(60);
 const DISK_MIB: u64 = 96;
 
-/// All of them.
-pub fn all(world: &World, cases: &Cases) {
-    cases.run("replica: a file system moves to the other node, after kills and cuts", || moves(world));
-    cases.run("replica: both went on alone: nothing is merged, and an admin's word ends it", || split(world));
+/// Registers the cases.
+pub fn register(registry: &mut Registry<'_, '_>) {
+    registry.add_on_two_hosts("smoke::replicator", moves);
+    registry.add_on_two_hosts("e2e::replica::split_brain_needs_manual_recovery", split);
 }
 
 /// One of two nodes.
@@ -51,7 +51,7 @@ fn pair(world: &World, name: &str) -> Result<[Side; 2]> {
         std::fs::write(root.join("etc/drbd.conf"), text)?;
         // Its handlers have to know who it is, too.
         let around = vec!["env".to_owned(), format!("__DRBD_NODE__={host}")];
-        let place = Place { namespace: Some(namespace.clone()), around };
+        let place = Place { namespace: Some(namespace.name().to_owned()), around };
         let node = Node::start_in(&world.programs, &dir, place)?;
         sides.push(Side { name: host, node, disk });
     }

@@ -6,10 +6,10 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use interop::cases::Cases;
 use interop::target::{Lun, Options, Target, sparse_file};
 use testkit::command::Run;
 
+use crate::Registry;
 use crate::client::{Answer, Client, rw};
 use crate::daemon::{IQN, Tmpfs, World};
 use crate::net::{TARGET, portal};
@@ -18,13 +18,13 @@ const MIB: usize = 1 << 20;
 /// Force unit access, in the second byte of a WRITE.
 const FUA: u8 = 0x08;
 
-/// All of them.
-pub fn all(world: &World, cases: &Cases) {
-    cases.run("a full disk below a unit: who is told GOOD has its data", || full_for_many(world));
-    cases.run("a full disk below a unit: flushes fail until lost data are written again", || full(world));
-    cases.run("a disk that hangs stops its own units alone", || hangs(world));
-    cases.run("zeroes where the file system makes none", || zeroes(world));
-    cases.run("a file on an attached device is attached as well", || on_itself(world));
+/// Registers the cases.
+pub fn register(registry: &mut Registry<'_, '_>) {
+    registry.add_on_two_hosts("e2e::target::full_disk_keeps_acknowledged_writes", full_for_many);
+    registry.add_on_two_hosts("e2e::target::flush_fails_until_lost_writes_are_repeated", full);
+    registry.add_on_two_hosts("e2e::target::hung_disk_blocks_only_its_luns", hangs);
+    registry.add_on_two_hosts("e2e::target::write_same_works_without_zero_range", zeroes);
+    registry.add_on_two_hosts("e2e::target::attaches_file_on_attached_device", on_itself);
 }
 
 /// A loop device; gone when dropped.
@@ -179,7 +179,7 @@ fn hangs(world: &World) -> Result<()> {
     let options = Options {
         portals: vec![portal(TARGET)],
         persist: false,
-        namespace: Some(world.net.target.clone()),
+        namespace: Some(world.net.target.name().to_owned()),
         extra: ["-t", "1"].map(str::to_owned).into(),
     };
     let mut target = Target::start(&world.programs, &dir, options)?;

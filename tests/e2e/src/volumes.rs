@@ -5,12 +5,12 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use interop::cases::Cases;
 use interop::node::{Attached, Node};
 use interop::pattern::{self, Pattern};
 use interop::target::sparse_file;
 use testkit::wait::until;
 
+use crate::Registry;
 use crate::daemon::{IQN, World};
 use crate::initiator::load::{KernelLog, Load};
 
@@ -29,16 +29,16 @@ const PATIENCE: Duration = Duration::from_secs(60);
 /// Moves that may be over before the daemon is killed.
 const TRIES: usize = 8;
 
-/// All of them.
-pub fn all(world: &World, load_seconds: u64, cases: &Cases) {
-    cases.run("a LUN on a volume that grows, has a snapshot and moves, under load", || {
-        changes(world, load_seconds)
+/// Registers the cases.
+pub fn register(registry: &mut Registry<'_, '_>) {
+    let seconds = registry.options.hardness.load_seconds;
+    registry.add_on_two_hosts("e2e::volumes::extend_snapshot_and_pvmove_under_load", move |world| {
+        changes(world, seconds)
     });
-    cases.run("a LUN on a volume that moves while its daemon is killed, under load", || {
-        killed(world, load_seconds)
-    });
-    cases.run("volumes: a pool and a snapshot grow by themselves, onto another disk", || grows(world));
-    cases.run("volumes: a raid is copied anew, and a snapshot is merged", || copies(world));
+    registry
+        .add_on_two_hosts("e2e::volumes::pvmove_survives_daemon_kill", move |world| killed(world, seconds));
+    registry.add_on_two_hosts("e2e::volumes::pool_and_snapshot_autoextend", grows);
+    registry.add_on_two_hosts("smoke::volumes", copies);
 }
 
 /// A node with a group of two disks, and a target on a volume of it.
@@ -62,7 +62,8 @@ impl Storage {
         )?;
         let disks = ["one", "two"].map(|name| folder.join(name));
         disks.iter().try_for_each(|disk| sparse_file(disk, DISK_MIB << 20))?;
-        let storage = Storage { node: Node::start(&world.programs, &dir, Some(&world.net.target))?, disks };
+        let storage =
+            Storage { node: Node::start(&world.programs, &dir, Some(world.net.target.name()))?, disks };
         let [one, two] = storage.disks.each_ref().map(|disk| disk.display().to_string());
         storage.ok(&format!("vgcreate data {one} {two}"))?;
         storage.ok(&format!("lvcreate -y -L {}M -n lun data {one}", MIB[0]))?;

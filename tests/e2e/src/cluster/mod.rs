@@ -30,23 +30,25 @@ mod walks;
 mod watch;
 mod wire;
 
+pub use gfs2::own_mounts;
 pub use walks::fits;
 
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
-use anyhow::{Context, Result};
-use interop::cases::Cases;
+use anyhow::Result;
 use interop::star::Star;
-use interop::target::Programs;
+use interop::target::{Kind, Programs};
 
-use crate::daemon::Tmpfs;
+use crate::daemon::{Tmpfs, isolate_dev};
+use crate::{LONG_TIMEOUT, Registry};
 use rig::{Cluster, Plan};
 use storage::Storage;
 use story::Story;
 
 /// How the cases of clusters are run.
 #[derive(Clone, Debug, clap::Args)]
-pub struct Options {
+pub struct ClusterOptions {
     /// How often a node of a cluster is killed, how often each partition happens, and how long the loads of GFS2 are
     #[arg(long, default_value_t = 1)]
     pub runs: u32,
@@ -65,9 +67,6 @@ pub struct Options {
     /// Also upgrades a cluster of this commit or tag, which is built for that
     #[arg(long, value_name = "REVISION")]
     pub release: Option<String>,
-    /// Where the logs of the clusters' nodes are put
-    #[arg(long, default_value = "build/logs/cluster")]
-    pub logs: PathBuf,
 }
 
 /// Nodes of the largest cluster.
@@ -75,13 +74,13 @@ const NODES_MAX: u8 = 5;
 /// What all files of a case may take.
 const SCRATCH_MIB: u32 = 512;
 
-/// What the cases share.
+/// The hosts and files of one case.
 pub struct World {
     star: Star,
     programs: Programs,
     /// In memory: a node that waits a second for a busy disk is lost to the others, rightly.
     scratch: Tmpfs,
-    options: Options,
+    options: ClusterOptions,
     story: Story,
 }
 
@@ -102,89 +101,84 @@ impl World {
     }
 }
 
-/// A case.
-type Case = (&'static str, fn(&World) -> Result<()>);
+/// A case: its name, the number of hosts that it needs besides the storage server and the stranger, and its body.
+type Case = (&'static str, u8, fn(&World) -> Result<()>);
 
 const CASES: &[Case] = &[
-    ("cluster: five nodes come together, one leaves and comes back", members::together),
-    ("cluster: kill -9 of a node: a view without it, fenced, logged in order and in time", members::killed),
-    ("cluster: partitions never make two quorate sides, and end when they are healed", partitions::all),
-    (
-        "cluster: a fence device that never succeeds is waited for, and a person's word ends that",
-        fencing::stuck,
-    ),
-    (
-        "cluster: without a quorum disk the survivors of three deaths lose quorum, and say why",
-        fencing::too_few,
-    ),
-    ("cluster: who has no key changes nothing: replays, garbage, oversize, another key", hostile::strangers),
-    (
-        "cluster: a node that was stopped under IO is fenced by the storage, and knows it when it goes on",
-        pause::stopped,
-    ),
-    ("cluster: four nodes and a quorum disk: three die, the last one is quorate", quorum_disk::last_one),
-    ("cluster: two halves and a quorum disk: the side that has the disk goes on", quorum_disk::halves),
-    ("upgrade: daemons start again one by one, and no other node notices", upgrade::restarts),
-    ("cluster: two nodes lose each other: one goes on, with a witness and without", two::alone),
-    ("cluster: one of two nodes starts without the other: it fences that one, and goes on", two::starts),
-    (
-        "replica: two primaries with one LUN lose each other: no write is lost, and nobody does anything",
-        dual::lost,
-    ),
-    ("ha target: made by one command, it survives moves and crashes under load", survives::with_witness),
-    ("ha target: it fails over on full disks, and keeps its rules and accounts", guarded::all),
-    (
-        "units: reservations outlive a crash, a pause and a power cut, and no older ones come back",
-        units::travel,
-    ),
-    (
-        "units: two nodes serve one LUN: reservations, resets and COMPARE AND WRITE hold across both",
-        units::shared,
-    ),
-    ("volumes: two nodes use one group, and change it at once; one dies with its lock", volumes::shared),
-    ("volumes: groups on a LUN fail over, are shared, and stay as they are without quorum", failover::all),
-    ("cluster: a lock is held by one node at a time, and outlives nobody who was not fenced", locks::taken),
-    ("cluster: a lock lasts as long as its command, and a command no longer than its lock", holders::all),
-    ("cluster: a node that cannot store its state is out, says so, and comes back", lacks::room),
-    ("cluster: names that are not known yet are waited for, and the daemon does not", lacks::names),
+    ("e2e::cluster::five_nodes_join_and_leave", 5, members::together),
+    ("e2e::cluster::killed_node_is_fenced", 5, members::killed),
+    ("e2e::cluster::partitions_leave_one_quorate_side", 5, partitions::all),
+    ("e2e::cluster::failed_fencing_waits_for_manual_ack", 3, fencing::stuck),
+    ("e2e::cluster::survivors_lose_quorum_without_quorum_disk", 4, fencing::too_few),
+    ("e2e::cluster::unauthenticated_traffic_changes_nothing", 3, hostile::strangers),
+    ("e2e::cluster::paused_node_is_fenced_by_storage", 3, pause::stopped),
+    ("e2e::cluster::quorum_disk_keeps_last_node_quorate", 4, |w| {
+        quorum_disk::three_die(w, quorum_disk::THREE)
+    }),
+    ("e2e::cluster::quorum_disk_master_outlives_all_others", 4, |w| quorum_disk::three_die(w, [4, 3, 2])),
+    ("e2e::cluster::quorum_disk_master_dies_three_times", 4, |w| quorum_disk::three_die(w, [1, 2, 3])),
+    ("e2e::cluster::quorum_disk_breaks_tie", 4, quorum_disk::halves),
+    ("e2e::cluster::one_of_two_nodes_survives_partition", 2, two::alone),
+    ("e2e::cluster::lone_node_fences_peer_at_startup", 2, two::starts),
+    ("smoke::cluster", 3, locks::taken),
+    ("e2e::cluster::lock_lasts_as_long_as_its_command", 3, holders::all),
+    ("e2e::cluster::node_without_writable_state_drops_out", 3, lacks::room),
+    ("e2e::cluster::waits_for_unresolvable_node_names", 2, lacks::names),
+    ("e2e::upgrade::rolling_restart_goes_unnoticed", 3, upgrade::restarts),
+    ("e2e::replica::dual_primary_loses_no_writes", 4, dual::lost),
+    ("e2e::ha_target::fails_over_with_witness", 4, |w| survives::with_witness(w, &survives::ACCIDENTS)),
+    ("e2e::ha_target::survives_kills_and_partition", 4, |w| {
+        survives::with_witness(w, &survives::MORE_ACCIDENTS)
+    }),
+    ("e2e::ha_target::fails_over_with_quorum_disk", 4, survives::with_quorum_disk),
+    ("e2e::ha_target::keeps_access_rules_on_full_disks", 4, guarded::all),
+    ("e2e::ha_target::reservations_survive_crash_and_pause", 4, units::travel),
+    ("e2e::ha_target::reservations_hold_across_two_nodes", 4, units::shared),
+    ("e2e::volumes::clustered_group_survives_node_death", 2, volumes::shared),
+    ("e2e::volumes::groups_fail_over_and_need_quorum", 3, failover::all),
 ];
 
-/// Those that take too long for each run: they are for `--runs` above 1.
-const LONG_CASES: &[Case] =
-    &[("ha target: with a quorum disk in the witness's place", survives::with_quorum_disk)];
-
-/// Those for `--release`.
+/// The cases that `--release` adds.
 const UPGRADES: &[Case] = &[
-    ("upgrade: machine by machine under load, without an error", upgrade::rolling),
-    ("upgrade: nodes of two releases fence each other, and share one cluster.conf", upgrade::mixed),
+    ("e2e::upgrade::rolling_upgrade_under_load", 3, upgrade::rolling),
+    ("e2e::upgrade::mixed_releases_fence_each_other", 3, upgrade::mixed),
 ];
 
-/// All of them.
-pub fn all(programs: &Programs, scratch: &Path, options: &Options, cases: &Cases) -> Result<()> {
-    let long = || LONG_CASES.iter().filter(|_| options.runs > 1);
-    let all = || CASES.iter().chain(services::CASES).chain(agents::CASES).chain(gfs2::CASES).chain(long());
-    let all = || all().chain(walks::CASES);
-    let all =
-        || all().chain(endures::cases(options)).chain(UPGRADES.iter().filter(|_| options.release.is_some()));
-    if !all().any(|(name, _)| cases.wants(name)) {
-        return Ok(());
+/// The timeout of cases that first build an old release or a guest image.
+const BUILD_TIMEOUT: Duration = Duration::from_secs(2700);
+
+/// Registers the cases.
+pub fn register(registry: &mut Registry<'_, '_>) {
+    let options = &registry.options.clusters;
+    let always = [CASES, services::CASES, agents::CASES, gfs2::CASES, walks::CASES, endures::CASES];
+    let optional = [(options.kernel, endures::KERNEL_CASES), (options.release.is_some(), UPGRADES)];
+    let optional = optional.into_iter().filter_map(|(is_on, cases)| is_on.then_some((cases, BUILD_TIMEOUT)));
+    for (cases, timeout) in always.map(|cases| (cases, LONG_TIMEOUT)).into_iter().chain(optional) {
+        for &(name, hosts, body) in cases {
+            let case = registry.add(name, move |scratch| run(scratch, options, hosts, body));
+            if name.starts_with("e2e::") {
+                case.timeout(timeout);
+            }
+        }
     }
-    let (programs, scratch) = (programs.clone(), Tmpfs::mount(&scratch.join("cluster"), SCRATCH_MIB)?);
-    let (star, story) = (Star::make(NODES_MAX)?, Story::default());
-    let world = World { star, programs, scratch, options: options.clone(), story };
-    for (name, case) in all() {
-        cases.run(name, || {
-            let result = case(&world);
-            let kept = logs(&world).and_then(|logs| {
-                world.story.tell(&logs)?;
-                keep(&logs, &world.options.logs)
-            });
-            let emptied =
-                std::fs::read_dir(world.scratch.at())?.try_for_each(|e| std::fs::remove_dir_all(e?.path()));
-            result.and(kept).and(Ok(emptied?))
-        });
-    }
-    Ok(())
+}
+
+/// Builds the world, runs `body` in it, prints the timeline and saves the daemons' logs.
+fn run(scratch: &Path, options: &ClusterOptions, hosts: u8, body: fn(&World) -> Result<()>) -> Result<()> {
+    isolate_dev()?;
+    let world = World {
+        programs: Programs::locate(Kind::Ours, scratch)?,
+        scratch: Tmpfs::mount(&scratch.join("cluster"), SCRATCH_MIB)?,
+        star: Star::make(hosts)?,
+        options: options.clone(),
+        story: Story::default(),
+    };
+    let result = body(&world);
+    let saved = logs(&world).and_then(|logs| {
+        world.story.tell(&logs)?;
+        keep(&logs, &testkit::suite::logs()?)
+    });
+    result.and(saved)
 }
 
 /// A daemon's log: who wrote it, the name of its cluster, and where it is.
@@ -211,7 +205,6 @@ fn logs(world: &World) -> Result<Vec<Log>> {
 
 /// Keeps them as `CLUSTER-NODE.log` in the folder `to`.
 fn keep(logs: &[Log], to: &Path) -> Result<()> {
-    std::fs::create_dir_all(to).with_context(|| format!("cannot create {}", to.display()))?;
     for log in logs {
         std::fs::copy(&log.path, to.join(format!("{}-{}.log", log.cluster, log.by)))?;
     }

@@ -27,16 +27,6 @@ fn shows(cluster: &Cluster<'_>, id: u8, lines: &[&str]) -> Result<()> {
 /// Who dies, one after the other.
 pub const THREE: [u8; 3] = [1, 4, 3];
 
-/// The disk's votes are gone with a node that has the disk, until another one has it: the lowest is the first.
-pub fn last_one(world: &World) -> Result<()> {
-    three_die(world, THREE)?;
-    if world.options.runs > 1 {
-        three_die(world, [4, 3, 2]).context("nobody who dies has the disk")?;
-        three_die(world, [1, 2, 3]).context("everybody who dies has the disk")?;
-    }
-    Ok(())
-}
-
 const WHOLE: [&str; 5] =
     ["Expected votes: 6", "Quorum device votes: 2", "Total votes: 6", "Quorum: 4", "Cluster Id: 56756"];
 
@@ -85,7 +75,8 @@ pub fn halves(world: &World) -> Result<()> {
     cluster.one_side(watch)
 }
 
-fn three_die(world: &World, victims: [u8; 3]) -> Result<()> {
+/// Kills three of four nodes. The disk's votes are lost with its master until the lowest surviving node takes over.
+pub fn three_die(world: &World, victims: [u8; 3]) -> Result<()> {
     let (_storage, mut cluster) = with_disk(world, &victims.map(|id| id.to_string()).concat())?;
     let mut left = cluster.ids();
     let watch = cluster.watch();

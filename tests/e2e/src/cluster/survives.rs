@@ -27,9 +27,9 @@ const CHECK_CONDITION: u8 = 2;
 /// Before each accident: its stall is not the one of the last.
 const REST: Duration = Duration::from_millis(800);
 /// Each has its turn on the node that has the service then.
-const ACCIDENTS: [&str; 4] = ["a move", "a move back", "power off", "SIGSTOP"];
-/// With `--runs`, these as well.
-const MORE_ACCIDENTS: [&str; 4] = ["kill -9", "the link is cut", "SIGTERM", "kill -9 of the other node"];
+pub const ACCIDENTS: [&str; 4] = ["a move", "a move back", "power off", "SIGSTOP"];
+/// The faults of a second case.
+pub const MORE_ACCIDENTS: [&str; 4] = ["kill -9", "the link is cut", "SIGTERM", "kill -9 of the other node"];
 
 /// Four daemons, and the folder with their files and both disks.
 pub fn start<'w>(world: &'w World, name: &str) -> Result<(Pair<'w>, std::path::PathBuf)> {
@@ -152,14 +152,14 @@ fn strike(world: &World, pair: &mut Pair<'_>, accident: &str, owner: u8) -> Resu
 }
 
 /// Has the accidents happen under load, and prints the table of stalls.
-fn endure(world: &World, pair: &mut Pair<'_>, dir: &Path, accidents: &[&str], runs: u32) -> Result<()> {
+fn endure(world: &World, pair: &mut Pair<'_>, dir: &Path, accidents: &[&str]) -> Result<()> {
     let (_, device) = pair.log_in()?;
     register(world)?;
     let before = identity(world)?;
     ensure!(before.last().is_some_and(|status| status.windows(8).any(|key| key == KEY)), "no registration");
     let writers = Writers::start(&device, dir.join("load"));
     let mut marks = Vec::new();
-    for run in 0..runs {
+    for run in 0..world.options.runs {
         for &accident in accidents {
             let owner = pair.well()?;
             std::thread::sleep(REST + Duration::from_millis(u64::from(run) * 137 % 500));
@@ -196,7 +196,7 @@ fn endure(world: &World, pair: &mut Pair<'_>, dir: &Path, accidents: &[&str], ru
 }
 
 /// With a witness and two addresses.
-pub fn with_witness(world: &World) -> Result<()> {
+pub fn with_witness(world: &World, accidents: &[&str]) -> Result<()> {
     let (mut pair, dir) = start(world, "survives")?;
     let options = format!("--address {}/24 --witness {} {TOKEN}", ADDRESSES[1], THIRD.address());
     is_careful(&pair, &dir, &options)?;
@@ -219,15 +219,14 @@ pub fn with_witness(world: &World) -> Result<()> {
     pair.node(owner).command("tgt-admin").args(["--delete", "ALL", "--force"]).success()?;
     ensure!(pair.log_in()?.0 == 2, "a discovery does not name both addresses");
     pair.initiator.iscsiadm_ok(&["-m", "node", "-T", IQN, "--logout"])?;
-    let more = if world.options.runs > 1 { &MORE_ACCIDENTS[..] } else { &[] };
-    endure(world, &mut pair, &dir, &[&ACCIDENTS[..], more].concat(), world.options.runs)?;
+    endure(world, &mut pair, &dir, accidents)?;
     let mut kept = vec![0; KEPT.0.len()];
     std::fs::File::open(disk(&dir, 2))?.read_exact_at(&mut kept, KEPT.1)?;
     ensure!(kept == KEPT.0, "the data of before are lost");
     Ok(())
 }
 
-/// With a quorum disk, whose reservations fence. A master's death takes seconds: it is for `--runs`.
+/// With a quorum disk, whose reservations fence.
 pub fn with_quorum_disk(world: &World) -> Result<()> {
     let _storage: Storage = world.storage("san")?;
     let (mut pair, dir) = start(world, "survives-disk")?;
@@ -244,5 +243,5 @@ pub fn with_quorum_disk(world: &World) -> Result<()> {
     }
     pair.made(1, &format!("--quorum-disk {name} --overwrite {TOKEN}"))?;
     pair.well()?;
-    endure(world, &mut pair, &dir, &["kill -9", "kill -9 of the other node"], world.options.runs - 1)
+    endure(world, &mut pair, &dir, &["kill -9", "kill -9 of the other node"])
 }

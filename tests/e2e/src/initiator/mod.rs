@@ -8,17 +8,17 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use interop::cases::Cases;
 use interop::node::{Node, readable};
 use interop::pattern::Pattern;
 use interop::target::{Lun, Target, sparse_file};
+use testkit::wait::{DEFAULT_TIMEOUT, until};
 
+use crate::Registry;
 use crate::daemon::{IQN, Stopped, World};
 use crate::net::{SIDE, TARGET, portal};
 use load::{KernelLog, Load};
 use stage::{Mounted, check_file_system, comes_back, make_file_system, only, paths};
 use testkit::command::Run;
-use testkit::wait::until;
 
 const MIB: u64 = 1 << 20;
 /// The target's portal, as records have it.
@@ -42,18 +42,22 @@ pub struct Hardness {
     pub kills: u32,
 }
 
-/// All of them.
-pub fn all(world: &World, hardness: Hardness, cases: &Cases) {
-    cases.run("initiator: a file system lives through kills of the target", || survives(world, hardness));
-    cases.run(
-        "initiator: past replacement_timeout there are errors, and a login brings the disk back",
-        || gives_up(world),
-    );
-    cases.run("initiator: two paths, one cut off under load", || two_paths(world, hardness));
-    cases.run("initiator: a file system lives through kill -9 of plinthd", || daemon_killed(world, hardness));
-    cases.run("initiator: sessions with startup automatic come up with plinthd", || automatic(world));
-    cases.run("initiator: a target that is stuck holds up no command", || stuck(world));
-    cases.run("initiator: records of open-iscsi are taken over", || taken_over(world));
+/// Registers the cases.
+pub fn register(registry: &mut Registry<'_, '_>) {
+    let hardness = registry.options.hardness;
+    registry.add_on_two_hosts("e2e::initiator::file_system_survives_target_kills", move |world| {
+        survives(world, hardness)
+    });
+    registry.add_on_two_hosts("e2e::initiator::io_fails_after_replacement_timeout", gives_up);
+    registry.add_on_two_hosts("e2e::initiator::multipath_survives_path_loss", move |world| {
+        two_paths(world, hardness)
+    });
+    registry.add_on_two_hosts("e2e::initiator::file_system_survives_daemon_kill", move |world| {
+        daemon_killed(world, hardness)
+    });
+    registry.add_on_two_hosts("smoke::initiator", automatic);
+    registry.add_on_two_hosts("e2e::initiator::stuck_target_blocks_no_command", stuck);
+    registry.add_on_two_hosts("e2e::initiator::uses_open_iscsi_records", taken_over);
 }
 
 /// Kills the target and starts it again, `kills` times, evenly over the load's time.
@@ -116,7 +120,7 @@ fn two_paths(world: &World, hardness: Hardness) -> Result<()> {
     let disk = world.login(&node, PORTAL, &values)?;
     world.login(&node, SIDE_PORTAL, &values).context("the second portal")?;
     let both = |what| {
-        until(Duration::from_secs(60), what, || {
+        until(DEFAULT_TIMEOUT, what, || {
             let paths = paths(&node)?;
             Ok((paths.len() == 2 && paths.iter().all(|p| p.1 == "active")).then_some(paths))
         })
@@ -126,7 +130,7 @@ fn two_paths(world: &World, hardness: Hardness) -> Result<()> {
         Load::on_device(&disk.device, &world.scratch.join("two-paths/load"), hardness.load_seconds)?;
     std::thread::sleep(Duration::from_secs(2));
     world.net.side(false)?;
-    let noticed = until(Duration::from_secs(30), "one failed path", || {
+    let noticed = until(DEFAULT_TIMEOUT, "one failed path", || {
         let paths = paths(&node)?;
         Ok(paths.iter().any(|p| p.1 == "failed").then_some(paths))
     });
@@ -139,7 +143,7 @@ fn two_paths(world: &World, hardness: Hardness) -> Result<()> {
     );
     let before = both("both paths again")?;
     load.goes_on().context("the load is over before both paths are back: give it more --load-seconds")?;
-    until(Duration::from_secs(30), "commands on both paths again", || {
+    until(DEFAULT_TIMEOUT, "commands on both paths again", || {
         let now = paths(&node)?;
         let more = |p: &(String, String, u64)| before.iter().any(|b| b.0 == p.0 && b.2 < p.2);
         Ok(now.iter().all(more).then_some(()))

@@ -64,7 +64,7 @@ impl World {
     pub fn node(&self, name: &str) -> Result<Node> {
         let dir = self.scratch.join(name).join("node");
         std::fs::create_dir_all(&dir)?;
-        Node::start(&self.programs, &dir, Some(&self.net.initiator))
+        Node::start(&self.programs, &dir, Some(self.net.initiator.name()))
     }
 
     /// Logs `node` in to the usual target at `portal`, and gives its only disk.

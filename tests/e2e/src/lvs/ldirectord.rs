@@ -24,9 +24,9 @@ fn modules(root: &Path) -> Result<OsString> {
     Ok(std::env::join_paths(compiled.chain([root.join("usr/share/perl5")]))?)
 }
 
-/// Where it is. The first call needs the machine's own network.
-pub fn unpacked() -> Result<PathBuf> {
-    packages::require(&[("perl", "prove")])?;
+/// Downloads and unpacks it, and returns its root directory.
+fn unpacked() -> Result<PathBuf> {
+    packages::require(&[("perl", "prove"), ("netbase", "/etc/services")])?;
     packages::unpacked(&["ldirectord"], |root| {
         Ok(Run::new("perl").env("PERL5LIB", modules(root)?).arg("-c").arg(root.join(PROGRAM)).output()?.ok())
     })

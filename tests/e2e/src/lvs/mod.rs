@@ -1,6 +1,6 @@
 //! Load balancing: real connections from many clients through directors to four real servers.
 //!
-//! Each case has a network of its own ([`net`]), so that several run at a time.
+//! Each case has its own network ([`net`]), and is registered once for each forwarding path.
 
 mod checks;
 mod client;
@@ -25,119 +25,86 @@ mod tools;
 mod tunnel;
 
 use std::fmt::Debug;
-use std::sync::Mutex;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, ensure};
-use base::lock;
-use interop::cases::Cases;
-use interop::target::Programs;
+use interop::target::{Kind, Programs};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+use testkit::wait::until;
 
-use crate::cluster::Options;
+use crate::Registry;
+use crate::cluster::ClusterOptions;
 use crate::daemon::Tmpfs;
-use rig::Path::{Packet, Tc, Xdp};
 use rig::{Path, Rig};
 
 /// How long anything may take that has to happen. Nothing is measured by it.
 const PATIENCE: Duration = Duration::from_secs(60);
-/// Cases that run at a time: they mostly wait.
-const AT_A_TIME: usize = 3;
 
-/// What the cases share.
-pub struct World<'a> {
-    programs: &'a Programs,
+/// The programs, files and options of one case.
+pub struct World {
+    programs: Programs,
     scratch: Tmpfs,
-    logs: &'a std::path::Path,
     runs: u32,
     token_ms: u32,
 }
 
-/// A case: its name, whose first word names its files; the paths on which each run has it; itself. `--runs` has it on all.
-type Case = (&'static str, &'static [Path], fn(&mut Rig) -> Result<()>);
+type Body = fn(&mut Rig) -> Result<()>;
 
-const ALL: &[Path] = &[Xdp, Tc, Packet];
-const PLANES: &[Path] = &[Xdp, Packet];
-
-/// The longest ones come first.
-const CASES: &[Case] = &[
-    (
-        "vrrp moves the address after kill -9 and power off, and back: no flow is lost",
-        PLANES,
-        failover::by_vrrp,
-    ),
-    ("cluster services move it in the same ways", &[Xdp], failover::by_cluster),
-    ("sync that is blocked is noticed, and catches up", &[Tc], failover::blocked),
-    ("schedulers, times ways to forward, families and protocols, choose as ip_vs", ALL, scheduling::matrix),
-    ("limits of servers, weight 0, and the flags of schedulers", PLANES, scheduling::limits),
-    ("persistence by port, network, client and mark, and its end", PLANES, persistence::kinds),
-    ("marks of nftables make services", PLANES, persistence::marks),
-    (
-        "transfers are whole in both directions, by each way and tunnel, and with one arm",
-        ALL,
-        packets::transfers,
-    ),
-    ("errors of ICMP follow their connection, and narrow paths are found", ALL, packets::errors),
-    ("fragments come whole", PLANES, packets::fragments),
-    ("local real servers, and what else the director serves", PLANES, packets::local),
-    ("restarts of the daemon, another path and a flushed firewall lose nothing", ALL, restarts::all),
-    ("machines change: neighbours, cards, a firewall, a bridge", ALL, machine::changes),
-    ("clients on the director itself", PLANES, machine::own_clients),
-    ("full tables keep what they have", PLANES, machine::full),
-    ("ldirectord of Debian drives our ipvsadm", &[Xdp], ldirectord::drives),
-    ("servers are killed, drained and brought back", PLANES, checks::lives),
-    ("sessions of iSCSI leave a server that is drained", &[Tc], sessions::drained),
-    ("checks that are equal are made once, and one that flaps moves nothing", &[Xdp], checks::rhythm),
-    ("reloads touch only what has changed, and bad files nothing", &[Tc], files::reloads),
-    ("hands beat files, until these are read again", &[Xdp], files::hands),
-    ("counters, connections and metrics say what went through", ALL, tools::counters),
-    ("saved tables are restored", &[Xdp], tools::saved),
-    ("scripts of directors and real servers work", &[Tc], tools::scripts),
-    ("rig alone, with nftables as its director", &[Tc], tools::rig_alone),
+const CASES: &[(&str, Body)] = &[
+    ("vrrp_failover_keeps_flows", failover::by_vrrp),
+    ("cluster_failover_keeps_flows", failover::by_cluster),
+    ("blocked_sync_catches_up", failover::blocked),
+    ("schedulers_match_ip_vs", scheduling::matrix),
+    ("thresholds_weights_and_flags", scheduling::limits),
+    ("persistence", persistence::kinds),
+    ("firewall_marks", persistence::marks),
+    ("transfers_are_intact", packets::transfers),
+    ("icmp_errors_and_path_mtu", packets::errors),
+    ("fragments", packets::fragments),
+    ("local_real_servers", packets::local),
+    ("restarts_keep_flows", restarts::all),
+    ("host_changes_keep_flows", machine::changes),
+    ("clients_on_director", machine::own_clients),
+    ("full_table_keeps_flows", machine::full),
+    ("ldirectord_drives_ipvsadm", ldirectord::drives),
+    ("health_checks_and_drain", checks::lives),
+    ("drain_moves_iscsi_sessions", sessions::drained),
+    ("equal_checks_are_merged", checks::rhythm),
+    ("reload_changes_only_differences", files::reloads),
+    ("manual_changes_last_until_reload", files::hands),
+    ("counters_and_metrics", tools::counters),
+    ("save_and_restore", tools::saved),
+    ("init_scripts", tools::scripts),
+    ("fixture_works_with_nftables", tools::rig_alone),
 ];
 
-/// All of them.
-pub fn all(programs: &Programs, scratch: &std::path::Path, options: &Options, cases: &Cases) -> Result<()> {
-    let on_paths = |&(name, paths, case): &Case| {
-        let paths = if options.runs > 1 { ALL } else { paths };
-        paths.iter().map(move |&path| (format!("lvs: {name} ({})", path.name()), path, case))
-    };
-    let wanted: Vec<_> = CASES.iter().flat_map(on_paths).filter(|(name, ..)| cases.wants(name)).collect();
-    if wanted.is_empty() {
-        return Ok(());
-    }
-    let needs = [("nftables", "nft"), ("ethtool", "ethtool"), ("curl", "curl"), ("netbase", "/etc/services")];
-    interop::packages::require(&needs)?;
-    if wanted.iter().any(|(name, ..)| name.contains("ldirectord")) {
-        ldirectord::unpacked()?;
-    }
-    let most = getrlimit(Resource::Nofile).maximum;
-    setrlimit(Resource::Nofile, Rlimit { current: most, maximum: most })?;
-    std::fs::create_dir_all(&options.logs)?;
-    let scratch = Tmpfs::mount(&scratch.join("lvs"), 512)?;
-    let world = World { programs, scratch, logs: &options.logs, runs: options.runs, token_ms: options.token };
-    let queue = Mutex::new(wanted.into_iter());
-    let work = || {
-        for (name, path, case) in std::iter::from_fn(|| lock(&queue).next()) {
-            cases.run(&name, || {
-                run(&world, name.split([' ', ',', ':']).nth(2).unwrap_or_default(), path, case)
-            });
+/// Registers the cases.
+pub fn register(registry: &mut Registry<'_, '_>) {
+    let options = &registry.options.clusters;
+    for &(name, body) in CASES {
+        for path in [Path::Xdp, Path::Tc, Path::Packet] {
+            let name = match (name, path) {
+                ("health_checks_and_drain", Path::Packet) => "smoke::load_balancer".to_owned(),
+                _ => format!("e2e::lvs::{name}::{}", path.name()),
+            };
+            registry.add(&name, move |scratch| run(scratch, options, path, body));
         }
-    };
-    // The long failovers need all descriptors that there are.
-    let threads = if options.runs > 1 { 1 } else { AT_A_TIME };
-    std::thread::scope(|scope| (0..threads).for_each(|_| drop(scope.spawn(work))));
-    Ok(())
+    }
 }
 
-/// On a thread of its own, which stays among the clients.
-fn run(world: &World, name: &str, path: Path, case: fn(&mut Rig) -> Result<()>) -> Result<()> {
-    let whole = || {
-        let mut rig = Rig::make(world, name, path)?;
-        let done = case(&mut rig).map_err(|error| anyhow!("{error:#}{}", rig.account()));
-        done.and(rig.keep_logs())
+fn run(scratch: &std::path::Path, options: &ClusterOptions, path: Path, body: Body) -> Result<()> {
+    interop::packages::require(&[("nftables", "nft"), ("ethtool", "ethtool")])?;
+    let most = getrlimit(Resource::Nofile).maximum;
+    setrlimit(Resource::Nofile, Rlimit { current: most, maximum: most })?;
+    let world = World {
+        programs: Programs::locate(Kind::Ours, scratch)?,
+        scratch: Tmpfs::mount(&scratch.join("lvs"), 512)?,
+        runs: options.runs,
+        token_ms: options.token,
     };
-    std::thread::scope(|scope| scope.spawn(whole).join().map_err(|_| anyhow!("it panicked"))?)
+    let mut rig = Rig::make(&world, path)?;
+    let done = body(&mut rig).map_err(|error| anyhow!("{error:#}{}", rig.account()));
+    done.and(rig.keep_logs())
 }
 
 /// Demands that something is as it should be.
@@ -148,14 +115,9 @@ fn same<T: PartialEq + Debug>(what: &str, found: &T, right: &T) -> Result<()> {
 
 /// Waits until it is.
 fn becomes<T: PartialEq + Debug>(what: &str, right: &T, mut look: impl FnMut() -> Result<T>) -> Result<()> {
-    let began = Instant::now();
-    loop {
-        let found = look()?;
-        if found == *right || began.elapsed() > PATIENCE || testkit::interrupt::asked() {
-            return same(what, &found, right);
-        }
-        std::thread::sleep(Duration::from_millis(100));
-    }
+    let mut last = None;
+    let waited = until(PATIENCE, what, || Ok((*last.insert(look()?) == *right).then_some(())));
+    waited.with_context(|| format!("expected {right:?}, last saw {last:?}"))
 }
 
 /// Demands that a text has all of `words`.

@@ -10,11 +10,10 @@
 
 use std::fmt::Write;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
-use std::sync::atomic::{AtomicU32, Ordering};
 
 use anyhow::{Context, Result};
 use testkit::command::Run;
-use testkit::netns::inside;
+use testkit::netns::Namespace;
 
 /// Of addresses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -105,43 +104,47 @@ const FORWARDS: &str = "ipv4/ip_forward=1 ipv6/conf/all/forwarding=1";
 pub const ANY_SOURCE: &str = "ipv6/ip_nonlocal_bind=1";
 const POOL_IS_LOCAL: &str = "route add local 10.3.0.0/24 dev lo\nroute add local fd00:3::/64 dev lo\n";
 
-/// See the module.
+/// The hosts of a case. It starts with one director.
 pub struct Net {
-    prefix: String,
+    clients: Namespace,
+    router: Namespace,
+    servers: Vec<Namespace>,
+    directors: Vec<Namespace>,
     /// Whether frames come to the directors as a network card has them: with their checksums, and no longer than the MTU.
     is_plain: bool,
 }
 
 impl Net {
-    pub fn make(directors: u8, is_plain: bool) -> Result<Net> {
-        static MADE: AtomicU32 = AtomicU32::new(0);
-        let prefix = format!("plinth-{}-lvs{}", std::process::id(), MADE.fetch_add(1, Ordering::Relaxed));
-        let net = Net { prefix, is_plain };
-        net.add(&[&[Host::Clients, Host::Router][..], &SERVERS.map(Host::Server)].concat())?;
+    pub fn make(is_plain: bool) -> Result<Net> {
+        let servers = SERVERS.iter().map(|_| Namespace::new("server")).collect::<Result<_>>()?;
+        let (clients, router) = (Namespace::new("clients")?, Namespace::new("router")?);
+        let mut net = Net { clients, router, servers, directors: Vec::new(), is_plain };
+        for host in [Host::Clients, Host::Router].into_iter().chain(SERVERS.map(Host::Server)) {
+            net.sysctl(host, EVERYWHERE)?;
+        }
         net.router()?;
         net.sysctl(Host::Clients, ANY_SOURCE)?;
         let local = "route add local 10.100.0.0/16 dev lo\nroute add local fd00:100::/64 dev lo\n";
         let (own, default) = (Address(0, 2).on("eth0"), Address(0, 1).gateway(""));
-        net.ip(Host::Clients, &format!("link set lo up\nlink set eth0 up\n{own}{default}{local}"))?;
+        net.ip(Host::Clients, &format!("{own}{default}{local}"))?;
         SERVERS.into_iter().try_for_each(|id| net.server(id))?;
-        (1..=directors).try_for_each(|id| net.director(id))?;
+        net.add_director()?;
         Ok(net)
     }
 
-    pub fn name(&self, host: Host) -> String {
+    pub fn host(&self, host: Host) -> &Namespace {
         match host {
-            Host::Clients => format!("{}-c", self.prefix),
-            Host::Router => format!("{}-w", self.prefix),
-            Host::Director(id) => format!("{}-d{id}", self.prefix),
-            Host::Server(id) => format!("{}-r{id}", self.prefix),
+            Host::Clients => &self.clients,
+            Host::Router => &self.router,
+            Host::Director(id) => &self.directors[usize::from(id) - 1],
+            Host::Server(id) => &self.servers[usize::from(id) - 1],
         }
     }
 
-    fn add(&self, hosts: &[Host]) -> Result<()> {
-        let lines: Vec<String> =
-            hosts.iter().map(|&host| format!("netns add {}\n", self.name(host))).collect();
-        Run::new("ip").args(["-batch", "-"]).input(&lines.concat()).success()?;
-        hosts.iter().try_for_each(|&host| self.sysctl(host, EVERYWHERE))
+    /// Adds the next director.
+    pub fn add_director(&mut self) -> Result<()> {
+        self.directors.push(Namespace::new("director")?);
+        self.director(self.directors.len() as u8)
     }
 
     fn router(&self) -> Result<()> {
@@ -149,8 +152,8 @@ impl Net {
             Host::Router,
             &format!("{FORWARDS} ipv4/conf/all/arp_ignore=1 ipv4/conf/all/arp_announce=2"),
         )?;
-        let mut lines =
-            format!("link add far up type veth peer name eth0 netns {}\n", self.name(Host::Clients));
+        self.router.connect("far", &self.clients, "eth0", "")?;
+        let mut lines = String::new();
         for (switch, net) in [("front", FRONT), ("back", BACK)] {
             // Without an address of its own a bridge takes that of a port, and loses it with that.
             writeln!(
@@ -159,17 +162,19 @@ impl Net {
             )?;
             lines += &Address(net, 254).on(switch);
         }
-        for id in SERVERS {
-            let name = self.name(Host::Server(id));
-            writeln!(
-                lines,
-                "link add r{id} master back up type veth peer name eth0 netns {name} address 02:00:00:00:02:2{id}"
-            )?;
-        }
         lines += &Address(0, 1).on("far");
         lines += "route add 10.100.0.0/16 via 10.0.0.2\nroute add fd00:100::/64 via fd00::2\n\
                   route add 10.3.0.0/24 via 10.1.0.100\nroute add fd00:3::/64 via fd00:1::100\n";
         self.ip(Host::Router, &lines)?;
+        for (id, server) in SERVERS.into_iter().zip(&self.servers) {
+            self.router.plug(
+                "back",
+                &format!("r{id}"),
+                server,
+                "eth0",
+                &format!("address 02:00:00:00:02:2{id}"),
+            )?;
+        }
         // Clients and servers get frames as from a wire, and so check their sums.
         for port in ["far", "r1", "r2", "r3", "r4"] {
             self.run(Host::Router, &format!("ethtool -K {port} tx off"))?;
@@ -185,7 +190,6 @@ impl Net {
         let host = Host::Server(id);
         self.sysctl(host, &format!("{ANY_SOURCE} ipv4/conf/all/arp_ignore=1 ipv4/conf/all/arp_announce=2"))?;
         let lines = [
-            "link set lo up\nlink set eth0 up\n".into(),
             Address::server(id).on("eth0"),
             VIP.on("lo"),
             NEAR_VIP.on("lo"),
@@ -203,15 +207,13 @@ impl Net {
 
     fn director(&self, id: u8) -> Result<()> {
         let host = Host::Director(id);
-        self.add(&[host])?;
-        self.sysctl(host, FORWARDS)?;
-        let (mut cables, mut own) = (String::new(), String::from("link set lo up\n"));
+        self.sysctl(host, &format!("{EVERYWHERE} {FORWARDS}"))?;
+        let mut own = String::new();
         for (switch, net, device) in [("front", FRONT, "eth0"), ("back", BACK, "eth1")] {
-            let peer = format!("name {device} netns {} address 02:00:00:00:0{net}:1{id}", self.name(host));
-            writeln!(cables, "link add {switch}{id} master {switch} up type veth peer {peer}")?;
-            write!(own, "link set {device} up\n{}", Address(net, 10 + u16::from(id)).on(device))?;
+            let mac = format!("address 02:00:00:00:0{net}:1{id}");
+            self.router.plug(switch, &format!("{switch}{id}"), self.host(host), device, &mac)?;
+            own += &Address(net, 10 + u16::from(id)).on(device);
         }
-        self.ip(Host::Router, &cables)?;
         for switch in ["front", "back"].into_iter().filter(|_| self.is_plain) {
             // Only with GRO does a veth take what XDP sends from its other end.
             self.run(Host::Router, &format!("ethtool -K {switch}{id} tx off gro on"))?;
@@ -259,13 +261,13 @@ impl Net {
     /// A director's kernel starts anew, and knows nothing.
     pub fn reboot(&self, id: u8) -> Result<()> {
         self.ip(Host::Router, &format!("link del front{id}\nlink del back{id}\n"))?;
-        testkit::netns::ip(&["netns", "del", &self.name(Host::Director(id))])?;
+        self.host(Host::Director(id)).recreate()?;
         self.director(id)
     }
 
     /// Runs `work` on a thread that has the network of a machine.
     pub fn inside<T: Send>(&self, host: Host, work: impl FnOnce() -> Result<T> + Send) -> Result<T> {
-        inside(&self.name(host), work)
+        self.host(host).inside(work)
     }
 
     /// `settings`: `PATH=VALUE` below /proc/sys/net.
@@ -294,22 +296,10 @@ impl Net {
     }
 
     pub fn ip(&self, host: Host, lines: &str) -> Result<()> {
-        self.fed(host, "ip -batch -", lines).map(drop)
+        self.host(host).ip(lines)
     }
 
     pub fn nft(&self, host: Host, rules: &str) -> Result<()> {
         self.fed(host, "nft -f -", &format!("{rules}\n")).map(drop)
-    }
-}
-
-impl Drop for Net {
-    fn drop(&mut self) {
-        let others = [Host::Clients, Host::Router, Host::Director(1), Host::Director(2)];
-        let names = others.into_iter().chain(SERVERS.map(Host::Server)).map(|host| self.name(host));
-        let made = names.filter(|name| std::path::Path::new("/run/netns").join(name).exists());
-        let lines: Vec<String> = made.map(|name| format!("netns del {name}\n")).collect();
-        if let Err(error) = Run::new("ip").args(["-force", "-batch", "-"]).input(&lines.concat()).success() {
-            eprintln!("cannot remove the namespaces {}-*: {error:#}", self.prefix);
-        }
     }
 }

@@ -6,7 +6,6 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use anyhow::{Context, Result, ensure};
 use base::lock;
 use interop::node::{Node, Place};
-use testkit::netns::enter;
 
 use super::World;
 use super::director::Director;
@@ -43,11 +42,11 @@ struct Real {
 
 /// See the module.
 pub struct Rig<'a> {
-    pub world: &'a World<'a>,
+    pub world: &'a World,
     pub path: Path,
     /// For the case's files.
     pub dir: PathBuf,
-    name: String,
+
     directors: Vec<Director>,
     servers: Vec<Real>,
     pub net: Net,
@@ -55,14 +54,12 @@ pub struct Rig<'a> {
 
 impl<'a> Rig<'a> {
     /// No daemon runs yet. The calling thread is among the clients from now on.
-    pub fn make(world: &'a World<'a>, name: &str, path: Path) -> Result<Rig<'a>> {
-        let name = format!("{name}-{}", path.name());
-        let dir = world.scratch.at().join(&name);
-        std::fs::create_dir_all(&dir)?;
+    pub fn make(world: &'a World, path: Path) -> Result<Rig<'a>> {
+        let dir = world.scratch.at().to_owned();
         // The other paths get frames as containers send them: merged, and without their checksums.
-        let net = Net::make(2, path == Path::Xdp).context("cannot make the network")?;
-        enter(&net.name(Host::Clients))?;
-        let mut rig = Rig { world, path, dir, name, directors: Vec::new(), servers: Vec::new(), net };
+        let net = Net::make(path == Path::Xdp).context("cannot make the network")?;
+        net.host(Host::Clients).enter()?;
+        let mut rig = Rig { world, path, dir, directors: Vec::new(), servers: Vec::new(), net };
         for id in SERVERS {
             let tunnel = rig.net.inside(Host::Server(id), Tunnel::start)?;
             rig.servers.push(Real { state: Arc::default(), worker: None, tunnel });
@@ -75,9 +72,12 @@ impl<'a> Rig<'a> {
     pub fn start(&mut self) -> Result<()> {
         let id = self.directors.len() as u8 + 1;
         let around = ["sh", "-c", &format!("exec \"$@\" --metrics 127.0.0.1:{METRICS_PORT}"), "sh"];
-        let namespace = self.net.name(Host::Director(id));
+        if id > 1 {
+            self.net.add_director()?;
+        }
+        let namespace = self.net.host(Host::Director(id)).name().to_owned();
         let place = Place { namespace: Some(namespace.clone()), around: around.map(str::to_owned).into() };
-        let node = Node::start_in(self.world.programs, &self.dir.join(id.to_string()), place)?;
+        let node = Node::start_in(&self.world.programs, &self.dir.join(id.to_string()), place)?;
         self.directors.push(Director { node, namespace });
         self.director(id).ok(&format!("plinth lvs path --{}", self.path.name())).map(drop)
     }
@@ -134,7 +134,7 @@ impl<'a> Rig<'a> {
     pub fn keep_logs(&self) -> Result<()> {
         for (director, id) in self.directors.iter().zip(1..) {
             let log = director.log()?;
-            std::fs::write(self.world.logs.join(format!("lvs-{}-d{id}.log", self.name)), &log)?;
+            std::fs::write(testkit::suite::logs()?.join(format!("director{id}.log")), &log)?;
             ensure!(!log.contains("panicked"), "director {id} has panicked");
         }
         Ok(())

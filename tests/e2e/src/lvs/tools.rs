@@ -134,6 +134,7 @@ pub fn saved(rig: &mut Rig) -> Result<()> {
 }
 
 pub fn scripts(rig: &mut Rig) -> Result<()> {
+    interop::packages::require(&[("curl", "curl"), ("netbase", "/etc/services")])?;
     rig.start()?;
     let path = format!("{}:/usr/sbin:/usr/bin:/sbin:/bin", rig.world.programs.dir.display());
     let script = |rig: &Rig, action: &str| {

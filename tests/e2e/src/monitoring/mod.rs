@@ -7,10 +7,10 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use interop::cases::Cases;
 use serde_json::Value;
 
 use crate::tour::Demo;
+use crate::{LONG_TIMEOUT, Registry};
 use prometheus::Prometheus;
 use testkit::command::Run;
 use testkit::wait::until;
@@ -33,13 +33,12 @@ const DEATH: [&str; 4] = ["PlinthDown", "PlinthNodeMissing", "PlinthReplicaAlone
 /// Those that are about the past, or about this machine's speed.
 const LASTING: [&str; 2] = ["PlinthSlowFailover", "PlinthSlowDisk"];
 
-/// `grafana`: also the case that needs npm.
-pub fn all(scratch: &Path, grafana: bool, cases: &Cases) {
-    let folder = || tempfile::tempdir_in(scratch);
-    cases.run("monitoring: promtool finds the alerts right", || prometheus::check_rules(folder()?.path()));
-    cases.run("monitoring: Prometheus fills the dashboard, and tells of a dead node", || watched(scratch));
-    if grafana {
-        cases.run("monitoring: the dashboard fits Grafana's schema", || schema(folder()?.path()));
+/// Registers the cases.
+pub fn register(registry: &mut Registry<'_, '_>) {
+    registry.add("e2e::monitoring::promtool_accepts_alert_rules", prometheus::check_rules);
+    registry.add("e2e::monitoring::prometheus_fills_dashboard_and_alerts", watched).timeout(LONG_TIMEOUT);
+    if registry.options.grafana {
+        registry.add("e2e::monitoring::dashboard_matches_grafana_schema", schema);
     }
 }
 
@@ -48,7 +47,7 @@ fn schema(dir: &Path) -> Result<()> {
     std::fs::write(dir.join("plinth.json"), DASHBOARD)?;
     std::fs::write(dir.join("grafana.mjs"), include_str!("grafana.mjs"))?;
     let packages = ["@grafana/schema@13", "ts-json-schema-generator@2", "ajv@8"];
-    let install = Run::new("npm").args(["install", "--prefix", ".", "--ignore-scripts"]).args(packages);
+    let install = Run::online("npm").args(["install", "--prefix", ".", "--ignore-scripts"]).args(packages);
     install.dir(dir).limit(PATIENCE).success()?;
     Run::new("node").args(["grafana.mjs", "plinth.json"]).dir(dir).limit(PATIENCE).success().map(drop)
 }

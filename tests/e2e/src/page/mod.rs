@@ -1,4 +1,4 @@
-//! The page in Chromium, against a demo of three nodes. Pictures of it are put below [`PICTURES`].
+//! The page in Chromium, against a demo of three nodes. Screenshots go to the case's log directory.
 
 mod actions;
 mod browser;
@@ -10,37 +10,43 @@ mod webdriver;
 use std::path::Path;
 
 use anyhow::{Context, Result};
-use interop::cases::Cases;
 
 use self::stage::Stage;
+use crate::{LONG_TIMEOUT, Registry};
 
-const PICTURES: &str = "build/logs/page";
+/// A step's name and body. Steps share a demo and a browser, which are slow to start, so each step restores what it changes.
+type Step = (&'static str, fn(&Stage) -> Result<()>);
 
-type Case = fn(&Stage) -> Result<()>;
-
-/// Each one leaves the demo as it has found it.
-const CASES: [(&str, Case); 10] = [
-    ("page: a wrong login, a right one, a logout", looks::login),
-    ("page: all sections say what the commands say", looks::sections),
-    ("page: a write shows in the graphs", looks::graphs),
-    ("page: dark, light and a phone", looks::themes),
-    ("page: who waits for a lock, whose name is markup", looks::lock),
-    ("page: a machine with only a target, and a user who may only look", looks::storage),
-    ("page: 16 nodes, 500 services, 1000 sessions", looks::large),
-    ("page: each action by the keyboard", actions::all),
-    ("page: a node dies and returns", deaths::other),
-    ("page: its own node dies", deaths::own),
+const VIEWS: &[Step] = &[
+    ("login and logout", looks::login),
+    ("sections match the commands", looks::sections),
+    ("graphs show a write", looks::graphs),
+    ("themes and phone layout", looks::themes),
+    ("lock waiters", looks::lock),
+    ("storage host and read-only user", looks::storage),
+    ("large cluster", looks::large),
 ];
 
-pub fn all(scratch: &Path, cases: &Cases) {
-    let mut stage = None;
-    for (name, case) in CASES {
-        cases.run(name, || {
-            // After a failure the next case gets a new one.
-            let used = stage.take().map_or_else(|| Stage::start(scratch, Path::new(PICTURES)), Ok)?;
-            case(&used).and_then(|()| used.was_quiet()).with_context(|| used.picture_of_failure(name))?;
-            stage = Some(used);
-            Ok(())
-        });
-    }
+const CHANGES: &[Step] = &[
+    ("actions by keyboard", actions::all),
+    ("another node dies", deaths::other),
+    ("the serving node dies", deaths::own),
+];
+
+/// Registers the cases.
+pub fn register(registry: &mut Registry<'_, '_>) {
+    registry
+        .add("e2e::web::chromium_shows_cluster_state", |scratch| run(scratch, VIEWS))
+        .timeout(LONG_TIMEOUT);
+    registry
+        .add("e2e::web::chromium_runs_actions_and_shows_failures", |scratch| run(scratch, CHANGES))
+        .timeout(LONG_TIMEOUT);
+}
+
+fn run(scratch: &Path, steps: &[Step]) -> Result<()> {
+    let stage = Stage::start(scratch, &testkit::suite::logs()?)?;
+    steps.iter().try_for_each(|(name, step)| {
+        let result = step(&stage).and_then(|()| stage.was_quiet());
+        result.with_context(|| format!("{name}: {}", stage.picture_of_failure(name)))
+    })
 }

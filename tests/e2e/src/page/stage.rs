@@ -28,7 +28,7 @@ impl Stage {
     pub fn start(scratch: &Path, pictures: &Path) -> Result<Stage> {
         interop::packages::require(&[("chromium", "chromium"), ("chromium-driver", "chromedriver")])?;
         let demo = Demo::start(scratch, NODES)?;
-        let browser = Browser::start(&demo.desk.namespace, scratch, pictures)?;
+        let browser = Browser::start(demo.desk.namespace.name(), scratch, pictures)?;
         Ok(Stage { browser, status: demo.status()?, demo })
     }
 

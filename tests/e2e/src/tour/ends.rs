@@ -13,12 +13,12 @@ use super::rig::{Demo, Desk, PATIENCE};
 const SOME_STEPS: [usize; 3] = [1, 8, 13];
 const BARE: [&str; 2] = ["2", "--bare"];
 
-/// With more than one run, at each step.
-pub fn interrupted(scratch: &Path, runs: u32) -> Result<()> {
+/// Sends SIGINT at each of [`SOME_STEPS`], or at each of the other steps.
+pub fn interrupted(scratch: &Path, at_main_steps: bool) -> Result<()> {
     let desk = Desk::make(scratch)?;
     let script = desk.command("plinth").args(["demo", "--cluster", "--print"]).success()?.stdout;
     let steps = 1 + script.matches("\necho '== ").count();
-    for step in (1..=steps).filter(|step| runs > 1 || SOME_STEPS.contains(step)) {
+    for step in (1..=steps).filter(|step| SOME_STEPS.contains(step) == at_main_steps) {
         let mut demo = Demo::launch(&desk, "demo", &["2"])?;
         demo.says(&format!("[{step:>2}/{steps},"))?;
         let code = demo.signal(Signal::INT)?;

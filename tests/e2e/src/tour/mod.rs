@@ -7,22 +7,28 @@ mod text;
 use std::fmt::Write as _;
 use std::path::Path;
 
+use crate::{LONG_TIMEOUT, Registry};
 use anyhow::{Context, Result, ensure};
-use interop::cases::Cases;
 pub use rig::{Demo, Desk, Status};
 
 const TOUR: &str = include_str!("../../../../docs/tour.md");
 /// Stands between what two commands print.
 const MARK: &str = "-- the next command --\n";
 
-pub fn all(scratch: &Path, runs: u32, cases: &Cases) {
-    cases.run("tour: docs/tour.md as a script", || tour(scratch));
-    cases.run("tour: the printed script makes a SAN of empty machines", || printed(scratch));
-    cases.run("tour: Ctrl-C on the way leaves nothing", || ends::interrupted(scratch, runs));
-    cases.run("tour: a power-off and a killed demo leave no device", || ends::killed(scratch));
-    cases.run("tour: two demos at once", || ends::side_by_side(scratch));
-    cases.run("tour: what a demo refuses", || ends::refusals(scratch));
-    cases.run("tour: two nodes, one of which dies", || two(scratch));
+/// Registers the cases.
+pub fn register(registry: &mut Registry<'_, '_>) {
+    registry.add("e2e::tour::documented_commands_work", tour).timeout(LONG_TIMEOUT);
+    registry.add("e2e::tour::printed_script_builds_san", printed).timeout(LONG_TIMEOUT);
+    registry
+        .add("e2e::tour::sigint_at_main_steps_leaves_nothing", |scratch| ends::interrupted(scratch, true))
+        .timeout(LONG_TIMEOUT);
+    registry
+        .add("e2e::tour::sigint_at_other_steps_leaves_nothing", |scratch| ends::interrupted(scratch, false))
+        .timeout(LONG_TIMEOUT);
+    registry.add("e2e::tour::killed_demo_leaves_no_device", ends::killed).timeout(LONG_TIMEOUT);
+    registry.add("e2e::tour::two_demos_run_side_by_side", ends::side_by_side).timeout(LONG_TIMEOUT);
+    registry.add("e2e::tour::invalid_requests_are_refused", ends::refusals).timeout(LONG_TIMEOUT);
+    registry.add("e2e::tour::two_nodes_survive_one_death", two).timeout(LONG_TIMEOUT);
 }
 
 /// One shell gets all commands, as from a reader. Whatever goes wrong, it takes its demo along.

@@ -3,7 +3,6 @@
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
@@ -11,7 +10,7 @@ use interop::target::{our_binary, tail};
 use rustix::process::{Pid, Signal, kill_process};
 use serde::Deserialize;
 use testkit::command::{Guard, Run};
-use testkit::netns::ip;
+use testkit::netns::Namespace;
 use testkit::wait::until;
 
 /// How long anything may take that has to happen. Nothing is measured by it.
@@ -19,22 +18,17 @@ pub const PATIENCE: Duration = Duration::from_secs(240);
 
 /// The user's machine: a namespace with nothing but its loopback, and a folder to work in.
 pub struct Desk {
-    pub namespace: String,
+    pub namespace: Namespace,
     dir: tempfile::TempDir,
 }
 
 impl Desk {
     pub fn make(scratch: &Path) -> Result<Arc<Desk>> {
-        static MADE: AtomicU32 = AtomicU32::new(0);
         interop::packages::require(&[("iproute2", "ip"), ("nftables", "nft"), ("curl", "curl")])?;
-        let namespace = format!("plinth-{}-desk{}", std::process::id(), MADE.fetch_add(1, Ordering::Relaxed));
         let dir = tempfile::Builder::new().prefix("desk-").tempdir_in(scratch)?;
         std::fs::create_dir(dir.path().join("bin"))?;
         std::os::unix::fs::symlink(our_binary()?.canonicalize()?, dir.path().join("bin/plinth"))?;
-        ip(&["netns", "add", &namespace])?;
-        let desk = Desk { namespace, dir };
-        ip(&["-n", &desk.namespace, "link", "set", "lo", "up"])?;
-        Ok(Arc::new(desk))
+        Ok(Arc::new(Desk { namespace: Namespace::new("desk")?, dir }))
     }
 
     pub fn dir(&self) -> &Path {
@@ -44,7 +38,7 @@ impl Desk {
     /// A program there, which finds our `plinth` and knows no proxy.
     pub fn command(&self, program: &str) -> Run {
         let path = format!("PATH={}/bin:/usr/sbin:/usr/bin:/sbin:/bin", self.dir().display());
-        let run = Run::new("nsenter").arg(format!("--net=/run/netns/{}", self.namespace));
+        let run = Run::new("nsenter").arg(format!("--net=/run/netns/{}", self.namespace.name()));
         run.args(["env", "-i", &path, program]).dir(self.dir()).limit(PATIENCE)
     }
 
@@ -80,14 +74,6 @@ impl Desk {
         let left = [self.left_of(name)?, self.interfaces()?].concat();
         ensure!(left.is_empty(), "the demo has left {left:?}");
         Ok(())
-    }
-}
-
-impl Drop for Desk {
-    fn drop(&mut self) {
-        if let Err(error) = ip(&["netns", "delete", &self.namespace]) {
-            eprintln!("{error:#}");
-        }
     }
 }
 

@@ -10,7 +10,7 @@ use ha_agents::{Agents, Call, Code};
 use ha_conf::rm::Operation::{self, Monitor, Start, Stop};
 use interop::star::{Host, STRANGER, Star};
 use testkit::command::Run;
-use testkit::wait::until;
+use testkit::wait::{DEFAULT_TIMEOUT, until};
 
 use crate::cluster::World;
 use crate::cluster::rig::PATIENCE;
@@ -76,7 +76,7 @@ impl<'a> Machine<'a> {
     fn tells(&self, client: &Machine<'_>, ip: &str) -> Result<()> {
         let link = self.ip("-br link show eth0")?;
         let mac = link.split_whitespace().nth(2).context("no address of the link")?;
-        until(Duration::from_secs(20), &format!("the client knows where {ip} is"), || {
+        until(DEFAULT_TIMEOUT, &format!("the client knows where {ip} is"), || {
             self.agents.renew();
             Ok(client.ip(&format!("neigh show {ip}"))?.contains(mac).then_some(()))
         })

@@ -5,7 +5,7 @@ use std::fs;
 use anyhow::{Context, Result, ensure};
 use ha_conf::rm::Role::Started;
 
-use super::managed::{Managed, NODES, named};
+use super::managed::{Managed, NODES};
 use crate::cluster::World;
 use crate::cluster::storage::{DATA, Storage};
 
@@ -15,41 +15,41 @@ const SERVICES: &str = r#"
 </failoverdomain></failoverdomains>
 <service name="files" domain="pair">
   <ip address="10.79.0.61"/>
-  <fs name="data" device="/dev/{tagged}/data" mountpoint="DIR/tagged"/>
-  <clusterfs name="home" device="/dev/{shared}/data" mountpoint="DIR/shared" fstype="gfs2"/>
+  <fs name="data" device="/dev/tagged/data" mountpoint="DIR/tagged"/>
+  <clusterfs name="home" device="/dev/shared/data" mountpoint="DIR/shared" fstype="gfs2"/>
   <netfs name="served" host="server" export="/export" mountpoint="DIR/served" fstype="tmpfs"/>
-  <lvm name="volumes" vg_name="{tagged}"/>
+  <lvm name="volumes" vg_name="tagged"/>
 </service>
 <group id="owned-all">
-  <primitive id="owned" agent="ocf:plinth:LVM-activate"><params vgname="{owned}" lvname="data" vg_access_mode="system_id"/></primitive>
-  <primitive id="owned-fs" agent="ocf:plinth:Filesystem"><params device="/dev/{owned}/data" directory="DIR/owned" fstype="ext4"/></primitive>
+  <primitive id="owned" agent="ocf:plinth:LVM-activate"><params vgname="owned" lvname="data" vg_access_mode="system_id"/></primitive>
+  <primitive id="owned-fs" agent="ocf:plinth:Filesystem"><params device="/dev/owned/data" directory="DIR/owned" fstype="ext4"/></primitive>
 </group>
 <colocation rsc="owned-all" with-rsc="service:files" score="INFINITY"/>
 <clone id="everywhere" interleave="1"><group id="shared-all">
   <primitive id="shared-locks" agent="ocf:pacemaker:controld"/>
-  <primitive id="shared" agent="ocf:plinth:LVM-activate"><params vgname="{shared}" vg_access_mode="lvmlockd" activation_mode="shared"/></primitive>
-  <primitive id="shared-fs" agent="ocf:plinth:Filesystem"><params device="/dev/{shared}/data" directory="DIR/shared"/></primitive>
+  <primitive id="shared" agent="ocf:plinth:LVM-activate"><params vgname="shared" vg_access_mode="lvmlockd" activation_mode="shared"/></primitive>
+  <primitive id="shared-fs" agent="ocf:plinth:Filesystem"><params device="/dev/shared/data" directory="DIR/shared"/></primitive>
 </group></clone>
 <order first="everywhere" then="service:files"/>"#;
 
 fn prepare(pair: &Managed<'_>) -> Result<()> {
     let (one, empty) = (pair.on(1), pair.dir.join("empty"));
     fs::create_dir(&empty)?;
-    pair.group("{tagged}", "--systemid=", &empty)?;
-    pair.group("{owned}", "--systemid=web1", &empty)?;
+    pair.group("tagged", "--systemid=", &empty)?;
+    pair.group("owned", "--systemid=web1", &empty)?;
     NODES.into_iter().try_for_each(|id| Storage::import(pair.on(id), DATA, false).map(drop))?;
     let devices = one.ok("plinth devices")?;
     let lun =
         devices.split_whitespace().find(|word| word.starts_with("/dev/disk/by-id/")).context("no LUN")?;
-    one.ok(&(named("vgcreate --shared {shared} ") + lun))?;
+    one.ok(&format!("vgcreate --shared shared {lun}"))?;
     for command in [
-        "lvcreate -y -L48M -n data {shared}",
+        "lvcreate -y -L48M -n data shared",
         // Through the daemon's control socket, mkfs.gfs2 is slow.
-        "plinth attach /dev/{shared}/data",
-        "mkfs.gfs2 -O -q -t mycluster:home -j 2 -J 8 -r 32 /dev/{shared}/data",
-        "vgchange -an {shared}",
+        "plinth attach /dev/shared/data",
+        "mkfs.gfs2 -O -q -t mycluster:home -j 2 -J 8 -r 32 /dev/shared/data",
+        "vgchange -an shared",
     ] {
-        one.ok(&named(command))?;
+        one.ok(command)?;
     }
     pair.configure(&SERVICES.replace("DIR", &pair.dir.display().to_string()))
 }
@@ -60,7 +60,7 @@ fn is_on(pair: &Managed<'_>, id: u8) -> Result<()> {
     pair.has("owned", Started, &[&name])?;
     for node in NODES {
         let devices = pair.on(node).ok("plinth devices")?;
-        for group in ["{tagged}", "{owned}"].map(named) {
+        for group in ["tagged", "owned"] {
             ensure!(devices.contains(&format!("/dev/{group}/data")) == (node == id), "web{node}: {devices}");
         }
         for folder in ["tagged", "owned"] {
@@ -73,7 +73,7 @@ fn is_on(pair: &Managed<'_>, id: u8) -> Result<()> {
         let mounts = fs::read_to_string(format!("/proc/{}/mounts", pair.on(node).node.pid()?))?;
         ensure!(mounts.contains("server:/export ") == (node == id), "web{node}: {mounts}");
     }
-    let owners = pair.on(id).ok(&named("vgs --noheadings -o vg_tags,vg_systemid {owned} {tagged}"))?;
+    let owners = pair.on(id).ok("vgs --noheadings -o vg_tags,vg_systemid owned tagged")?;
     ensure!(owners.split_whitespace().eq([&name, &name]), "{owners}");
     Ok(())
 }
@@ -81,8 +81,8 @@ fn is_on(pair: &Managed<'_>, id: u8) -> Result<()> {
 /// A disk that only the owner sees.
 fn lacks_a_disk(pair: &Managed<'_>) -> Result<()> {
     let (two, disk) = (pair.on(2), pair.disk("2/disks/more", 16)?);
-    two.ok(&(named("vgextend {tagged} ") + &disk))?;
-    two.ok(&(named("lvcreate -y -L4M -n more {tagged} ") + &disk))?;
+    two.ok(&format!("vgextend tagged {disk}"))?;
+    two.ok(&format!("lvcreate -y -L4M -n more tagged {disk}"))?;
     two.run("clusvcadm -r files -m web1")?;
     is_on(pair, 2)?;
     let failures = pair.status()?.failures;
@@ -90,7 +90,7 @@ fn lacks_a_disk(pair: &Managed<'_>) -> Result<()> {
         failures.len() == 1 && failures[0].node == "web1" && failures[0].reason.contains(&disk),
         "{failures:?}"
     );
-    let counts = two.ok(&named("vgs --noheadings -o pv_count,lv_count,vg_attr {tagged}"))?;
+    let counts = two.ok("vgs --noheadings -o pv_count,lv_count,vg_attr tagged")?;
     ensure!(counts.split_whitespace().eq(["2", "2", "wz--n-"]), "{counts}");
     Ok(())
 }

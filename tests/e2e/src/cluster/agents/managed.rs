@@ -19,13 +19,6 @@ pub const NODES: [u8; 2] = [1, 2];
 /// Each has a volume `data`, which is mounted at the folder of the same name.
 const GROUPS: [&str; 4] = ["tagged", "owned", "shared", "web"];
 
-/// With the name of a group in the place of `{NAME}`: that is in the machine's /dev, where other runs have theirs.
-pub fn named(text: &str) -> String {
-    GROUPS.iter().fold(text.to_owned(), |text, name| {
-        text.replace(&format!("{{{name}}}"), &format!("{name}{}", std::process::id()))
-    })
-}
-
 pub struct Managed<'a> {
     pub cluster: Cluster<'a>,
     pub dir: PathBuf,
@@ -65,7 +58,7 @@ impl<'a> Managed<'a> {
 
     /// A group whose volume `data` has an ext4 with the files of `content`, and is active nowhere.
     pub fn group(&self, name: &str, options: &str, content: &Path) -> Result<()> {
-        let (one, name) = (self.on(1), &named(name));
+        let one = self.on(1);
         one.ok(&format!("vgcreate {options} {name} {}", self.disk(&format!("disks/{name}"), 24)?))?;
         one.ok(&format!("lvcreate -y -L16M -n data {name}"))?;
         let device = one.ok(&format!("plinth attach /dev/{name}/data"))?;
@@ -78,7 +71,7 @@ impl<'a> Managed<'a> {
         let text = fs::read_to_string(self.on(1).node.root().join("etc/cluster/cluster.conf"))?;
         let text = text.replace("config_version=\"1\"", "config_version=\"2\"");
         let next = self.dir.join("next.conf");
-        fs::write(&next, text.replace("</cluster>", &format!("<rm>{}</rm></cluster>", named(rm))))?;
+        fs::write(&next, text.replace("</cluster>", &format!("<rm>{rm}</rm></cluster>")))?;
         self.on(1).ok(&format!("ccs_tool update {}", next.display())).map(drop)
     }
 
@@ -125,10 +118,6 @@ impl Drop for Managed<'_> {
             let unmount =
                 Run::new("nsenter").args(["--mount", "--target", &daemon.to_string(), "umount", "-cilq"]);
             let _ = unmount.args(GROUPS.map(|name| self.dir.join(name))).output();
-        }
-        for name in GROUPS.map(|name| named(&format!("{{{name}}}"))) {
-            let _ = (fs::remove_file(format!("/dev/{name}/data")), fs::remove_dir(format!("/dev/{name}")));
-            let _ = fs::remove_file(format!("/dev/mapper/{name}-data"));
         }
     }
 }

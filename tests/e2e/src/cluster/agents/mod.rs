@@ -9,11 +9,8 @@ mod stock;
 use super::Case;
 
 pub const CASES: &[Case] = &[
-    (
-        "agents: an address moves, is announced, resets its connections, and goes with its lease",
-        addresses::all,
-    ),
-    ("agents: a file system is stopped once its device is free, whoever used it", mounts::all),
-    ("agents: volume groups and their file systems move; a missing disk is named", built_in::all),
-    ("agents: Debian's resource-agents run under our manager, with our tools", stock::all),
+    ("e2e::agents::address_moves_and_expires_with_lease", 2, addresses::all),
+    ("e2e::agents::file_system_stops_despite_users", 0, mounts::all),
+    ("e2e::agents::volume_groups_and_file_systems_move", 2, built_in::all),
+    ("e2e::agents::debian_resource_agents_run", 2, stock::all),
 ];

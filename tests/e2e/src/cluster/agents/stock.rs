@@ -14,7 +14,7 @@ use interop::packages;
 use interop::star::{Host, STRANGER};
 use testkit::command::Run;
 
-use super::managed::{Managed, NODES, named};
+use super::managed::{Managed, NODES};
 use crate::cluster::World;
 use crate::cluster::rig::PATIENCE;
 
@@ -32,9 +32,9 @@ const AGENTS: &[&str] = &[
 
 const SERVICES: &str = r#"
 <group id="san" resource-stickiness="100">
-  <primitive id="san-group" agent="ocf:heartbeat:LVM-activate"><params vgname="{web}" vg_access_mode="system_id"/></primitive>
+  <primitive id="san-group" agent="ocf:heartbeat:LVM-activate"><params vgname="web" vg_access_mode="system_id"/></primitive>
   <primitive id="san-files" agent="ocf:heartbeat:Filesystem">
-    <params device="/dev/{web}/data" directory="DIR/web" fstype="ext4" force_unmount="safe"/></primitive>
+    <params device="/dev/web/data" directory="DIR/web" fstype="ext4" force_unmount="safe"/></primitive>
   <primitive id="san-target" agent="ocf:heartbeat:iSCSITarget"><params implementation="tgt" iqn="IQN" tid="7" allowed_initiators="ALL"/></primitive>
   <primitive id="san-lun" agent="ocf:heartbeat:iSCSILogicalUnit">
     <params implementation="tgt" target_iqn="IQN" lun="1" path="DIR/lun" scsi_sn="stock1"/></primitive>
@@ -103,7 +103,7 @@ fn prepare(world: &World, pair: &Managed<'_>, stock: &Path) -> Result<()> {
     fs::create_dir(&content)?;
     fs::write(content.join("nginx.conf"), filled(NGINX))?;
     fs::write(content.join("page"), "from the volume")?;
-    pair.group("{web}", "--systemid=web1", &content)?;
+    pair.group("web", "--systemid=web1", &content)?;
     pair.disk("lun", 4)?;
     pair.configure(&filled(SERVICES))
 }
@@ -129,7 +129,7 @@ fn serves(world: &World, pair: &Managed<'_>, id: u8) -> Result<()> {
     let left =
         ["ip -o addr", "tgtadm --op show --mode target", "plinth devices"].map(|command| other.ok(command));
     let left = left.into_iter().collect::<Result<String>>()?;
-    ensure!(![ADDRESS, IQN, &named("/dev/{web}/data")].iter().any(|word| left.contains(word)), "{left}");
+    ensure!(![ADDRESS, IQN, "/dev/web/data"].iter().any(|word| left.contains(word)), "{left}");
     Ok(())
 }
 

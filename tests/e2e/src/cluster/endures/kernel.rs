@@ -33,7 +33,7 @@ pub fn start(world: &World, service: &Service<'_>, dir: &Path) -> Result<Box<dyn
         ("size", FILE_SYSTEM.to_owned()),
     ];
     let script = format!("{LOAD}\n{}", include_str!("kernel.sh"));
-    let logs = world.options.logs.join(dir.file_name().unwrap_or_default());
+    let logs = testkit::suite::logs()?.join(dir.file_name().unwrap_or_default());
     let shell = world.star.at_switch(|| Shell::boot(&image, &logs, &values, &script, &machine))?;
     Ok(Box::new(Kernel(shell)))
 }

@@ -19,7 +19,7 @@ use interop::target::tail;
 
 use super::dual::{disk, same};
 use super::gfs2::own_mounts;
-use super::{Case, Options, World, survives};
+use super::{Case, World, survives};
 use crate::initiator::stage::check_file_system;
 use service::{Accident, Mode, Service};
 use stranger::Stranger;
@@ -29,20 +29,23 @@ const LOAD: &str = include_str!("load.sh");
 /// Of the initiator's registrations. One of them holds the reservation: write exclusive, registrants only.
 const KEY: u64 = 0x0c0f_fee0_0c0f_fee0;
 
-/// Those that `options` ask for.
-pub fn cases(options: &Options) -> impl Iterator<Item = &'static Case> {
-    const ALL: &[Case] = &[
-        ("endurance: ours, active/active", |w| apart(w, "ours", Mode::Active, ours::start, usual)),
-        ("endurance: ours, active/passive", |w| apart(w, "ours", Mode::Passive, ours::start, usual)),
-        ("endurance: kernel, active/active", |w| apart(w, "kernel", Mode::Active, kernel::start, usual)),
-        ("endurance: kernel, active/passive", |w| apart(w, "kernel", Mode::Passive, kernel::start, usual)),
-        ("ha target: two active nodes stand still, are cut off, and end", |w| {
-            apart(w, "more", Mode::Active, ours::start, |_| Accident::RARE.into())
-        }),
-    ];
-    let wanted = [true, options.runs > 1, options.kernel, options.kernel, options.runs > 1];
-    ALL.iter().zip(wanted).filter_map(|(case, is_wanted)| is_wanted.then_some(case))
-}
+pub const CASES: &[Case] = &[
+    ("e2e::ha_target::active_active_endurance", 4, |w| apart(w, "ours", Mode::Active, ours::start, usual)),
+    ("e2e::ha_target::active_passive_endurance", 4, |w| apart(w, "ours", Mode::Passive, ours::start, usual)),
+    ("e2e::ha_target::active_active_survives_rare_faults", 4, |w| {
+        apart(w, "more", Mode::Active, ours::start, |_| Accident::RARE.into())
+    }),
+];
+
+/// The cases that `--kernel` adds.
+pub const KERNEL_CASES: &[Case] = &[
+    ("e2e::ha_target::qemu_active_active_endurance", 4, |w| {
+        apart(w, "kernel", Mode::Active, kernel::start, usual)
+    }),
+    ("e2e::ha_target::qemu_active_passive_endurance", 4, |w| {
+        apart(w, "kernel", Mode::Passive, kernel::start, usual)
+    }),
+];
 
 /// An initiator that is logged in at all portals and holds the reservation, with fio at work on a new file system.
 trait Initiator {

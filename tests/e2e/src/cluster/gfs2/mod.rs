@@ -21,24 +21,18 @@ pub use rig::{at_once, comes};
 pub use sys::own_mounts;
 
 pub const CASES: &[Case] = &[
-    ("gfs2: POSIX calls do what they do on ext4: alone, on one node, in turns", |w| apart(w, posix::suite)),
-    ("gfs2: random names end as on ext4: on one node, on any, on all at once", |w| apart(w, posix::random)),
-    ("gfs2: random content is its model's: on one node, on any, on all at once", |w| apart(w, content::all)),
-    ("gfs2: locks of fcntl and flock count on all nodes", |w| apart(w, locks::all)),
-    ("gfs2: inode numbers, handles, appends, mappings and quotas of two nodes", |w| {
-        apart(w, situations::all)
-    }),
-    ("gfs2: an image is mounted once, read-only where it is that, and closed before what it lies on", |w| {
-        apart(w, guards::all)
-    }),
-    ("gfs2: Pacemaker's agent starts a clone, and stops it in spite of users", |w| apart(w, agent::all)),
-    ("gfs2: a damaged inode costs no other node anything", |w| apart(w, situations::damaged)),
-    ("gfs2: a volume grows, is frozen and copied; nodes withdraw and stop", |w| apart(w, stories::kept)),
-    ("gfs2: kill -9 of one node and of all: what was synced is there", |w| apart(w, stories::killed)),
-    ("gfs2: a fence that fails blocks only what the dead node had", |w| apart(w, stories::unfenced)),
-    ("backup: a GFS2 that all nodes write to is copied as of one moment, and restored", |w| {
-        apart(w, backup::restored)
-    }),
-    ("backup: nodes die and join meanwhile: it fails, and nobody else does", |w| apart(w, backup::killed)),
-    ("gfs2: four nodes and a quorum disk: three die, the last one writes", |w| apart(w, stories::last_one)),
+    ("e2e::gfs2::posix_calls_match_ext4", 3, |w| apart(w, posix::suite)),
+    ("e2e::gfs2::random_namespace_operations_match_ext4", 3, |w| apart(w, posix::random)),
+    ("e2e::gfs2::random_io_matches_model", 3, |w| apart(w, content::all)),
+    ("smoke::gfs2", 3, |w| apart(w, locks::all)),
+    ("e2e::gfs2::handles_appends_mappings_and_quotas", 3, |w| apart(w, situations::all)),
+    ("e2e::gfs2::mount_guards_and_nested_mounts", 2, |w| apart(w, guards::all)),
+    ("e2e::gfs2::agent_stops_clone_despite_users", 3, |w| apart(w, agent::all)),
+    ("e2e::gfs2::corrupt_inode_withdraws_one_node", 2, |w| apart(w, situations::damaged)),
+    ("e2e::gfs2::grow_freeze_and_withdraw", 3, |w| apart(w, stories::kept)),
+    ("e2e::gfs2::synced_data_survives_kills", 3, |w| apart(w, stories::killed)),
+    ("e2e::gfs2::failed_fence_blocks_only_locks_of_dead_node", 3, |w| apart(w, stories::unfenced)),
+    ("e2e::gfs2::last_of_four_nodes_writes", 4, |w| apart(w, stories::last_one)),
+    ("e2e::backup::gfs2_image_is_consistent", 3, |w| apart(w, backup::restored)),
+    ("e2e::backup::gfs2_backup_fails_on_membership_change", 3, |w| apart(w, backup::killed)),
 ];

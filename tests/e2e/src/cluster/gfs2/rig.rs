@@ -4,7 +4,7 @@ use std::fs::File;
 use std::io::{self, Seek, SeekFrom};
 use std::path::{Path, PathBuf};
 use std::sync::mpsc::{RecvTimeoutError, channel};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, ensure};
 use interop::target::sparse_file;
@@ -24,16 +24,14 @@ const VOLUME_AT: u64 = MIB;
 /// After which a silent node is dead, in milliseconds: where nobody dies, and where that is waited for.
 pub const CALM: u64 = 10_000;
 pub const DEADLY: u64 = 2500;
-/// After which a case is taken to hang, for each of its runs.
-const HANGS: Duration = Duration::from_secs(300);
 
 fn mount_point(dir: &Path, id: u8) -> PathBuf {
     dir.join(format!("{id}/mnt"))
 }
 
-/// Runs a case with mounts of its own. They are torn off at its end, and where it hangs.
+/// Runs a case with mounts of its own. They are detached when it ends or is interrupted.
 pub fn apart(world: &World, case: fn(&World) -> Result<()>) -> Result<()> {
-    let (dir, began) = (world.scratch.at().join(NAME), Instant::now());
+    let dir = world.scratch.at().join(NAME);
     // Most are not mounted.
     let tear_off = || (1..=NODES_MAX).for_each(|id| _ = sys::tear_off(&mount_point(&dir, id)));
     let watched = || {
@@ -43,7 +41,7 @@ pub fn apart(world: &World, case: fn(&World) -> Result<()>) -> Result<()> {
             let thread = scope.spawn(move || (case(world), drop(runs)).0);
             let mut hung = false;
             while ended.recv_timeout(Duration::from_secs(1)) == Err(RecvTimeoutError::Timeout) {
-                if began.elapsed() > HANGS * world.options.runs || testkit::interrupt::asked() {
+                if testkit::interrupt::asked() {
                     hung = true;
                     tear_off();
                 }
@@ -51,7 +49,7 @@ pub fn apart(world: &World, case: fn(&World) -> Result<()>) -> Result<()> {
             (thread.join().unwrap_or_else(|_| Err(anyhow!("the case panicked"))), hung)
         });
         tear_off();
-        ensure!(!hung, "it had no end, and its mounts were torn off: {done:?}");
+        ensure!(!hung, "the test was interrupted, and its mounts were detached: {done:?}");
         done
     };
     at_once([()], |()| watched()).map(drop)

@@ -16,9 +16,14 @@ pub fn all(world: &World) -> Result<()> {
     site.step("a daemon is killed and is back at once", killed)?;
     site.step("a machine is back before it was missed", rebooted)?;
     site.step("the owner is cut off", cut_off)?;
-    site.step("a node that comes back gets only what is to fail back", failback)?;
+
     site.step("services that depend on each other lose their node", |site| chain(site, world.options.runs))?;
     site.step("all stop, and one is late at the next start, beyond post_join_delay", slow_boot)
+}
+
+/// Services fail over when their node is killed, and only some of them fail back when it returns.
+pub fn failover(world: &World) -> Result<()> {
+    Site::start(world, "failover", 3, "")?.step("failover and failback", failback)
 }
 
 /// One of each vocabulary, which stay on web3 once they are there.

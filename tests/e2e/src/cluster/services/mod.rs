@@ -12,9 +12,10 @@ mod stops;
 use super::Case;
 
 pub const CASES: &[Case] = &[
-    ("services: four nodes stop, crash and come back; the last one runs the service", classic::four),
-    ("services: what admins ask for: commands, moves, freezes, changes of the file", commands::all),
-    ("services: agents fail, hang and are killed; a stop that fails fences", failures::all),
-    ("services: daemons restart, are killed and cut off, and nothing runs twice", daemons::all),
-    ("services: pcs and crm make, move and delete them, also on all nodes at once", pcs::all),
+    ("smoke::services", 3, daemons::failover),
+    ("e2e::services::last_of_four_nodes_runs_service", 4, classic::four),
+    ("e2e::services::admin_commands_and_configuration_changes", 3, commands::all),
+    ("e2e::services::agent_failures_are_recovered_or_fenced", 3, failures::all),
+    ("e2e::services::daemon_failures_never_run_service_twice", 3, daemons::all),
+    ("e2e::services::pcs_and_crm_manage_resources", 3, pcs::all),
 ];

@@ -2,7 +2,7 @@
 //! files at their places. What else a walk needs of a machine is in the folder `machine`.
 
 use std::collections::BTreeMap;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use anyhow::{Context, Result, ensure};
@@ -20,7 +20,7 @@ use crate::cluster::rig::PATIENCE;
 
 /// A file of the repository.
 pub fn source(path: &str) -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("../..").join(path)
+    testkit::suite::repository().join(path)
 }
 
 /// What a walk calls it.

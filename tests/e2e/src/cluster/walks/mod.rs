@@ -17,9 +17,9 @@ pub use faults::USUAL_FAULTS;
 use machines::Machines;
 
 pub const CASES: &[Case] = &[
-    ("walk: two nodes, a mirrored disk and a clustered volume group", two),
-    ("walk: four nodes, a quorum disk, GFS2 and a service", four),
-    ("walk: faults of the four nodes under fio and HTTP", faults::all),
+    ("e2e::walks::two_nodes", 2, two),
+    ("e2e::walks::four_nodes", 4, four),
+    ("e2e::walks::faults_under_load", 4, faults::all),
 ];
 
 fn two(world: &World) -> Result<()> {
