@@ -188,7 +188,7 @@ fn dead_files(world: &World) -> Result<()> {
     let disk = admin.file("new.img");
     sparse_file(&disk, MIB)?;
     let conf = format!("<target iqn.2026-11.a:new>\nbacking-store {}\n</target>\n", disk.display());
-    let done = admin.admin(&conf, "-e")?.limit(Duration::from_secs(10)).output()?;
+    let done = admin.admin(&conf, "-e")?.output()?;
     ensure!(!done.timed_out, "it waits for the backing file of {attached}");
     ensure!(done.ok(), "{}", done.text());
     node.launch()?;

@@ -129,14 +129,17 @@ fn synced(world: &World) -> Result<()> {
                     }
                     Ok(())
                 });
-                std::thread::sleep(Duration::from_millis(300));
+                let written = until(DEFAULT_TIMEOUT, "50 more blocks are synced", || {
+                    Ok((acknowledged.load(Ordering::SeqCst) >= from + 50).then_some(()))
+                });
                 target.kill()?;
+                written?;
                 ensure!(writer.join().is_ok_and(|r| r.is_err()), "the writer did not notice");
                 Ok(())
             })
         })?;
         let count = acknowledged.into_inner();
-        ensure!(count > from, "nothing was written in 300 ms");
+
         target.restart()?;
         world.net.inside(|| {
             let mut client = Client::login(portal(TARGET), 300 + round, IQN)?;

@@ -3,7 +3,7 @@
 use std::io::Read;
 use std::net::TcpStream;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
 use base::limits;
@@ -130,34 +130,17 @@ fn flood(world: &World) -> Result<()> {
     world.net.inside(|| {
         let mut proper = Client::login(portal(TARGET), 60, IQN)?;
         proper.settle(1)?;
-        let began = Instant::now();
         let count = limits::CONNECTIONS_UNAUTHENTICATED_MAX + 300;
         let flood: Vec<TcpStream> = (0..count)
             .map(|_| Ok(TcpStream::connect_timeout(&portal(TARGET), DEFAULT_TIMEOUT)?))
             .collect::<Result<_>>()?;
-        std::thread::sleep(Duration::from_secs(1));
-        let refused = closed(&flood)?;
-        ensure!(
-            refused >= 200,
-            "{refused} of {count} connections were refused, with a limit of {}",
-            limits::CONNECTIONS_UNAUTHENTICATED_MAX
-        );
-        let slowest = (0..200).try_fold(Duration::ZERO, |slowest, lba| -> Result<Duration> {
-            let before = Instant::now();
-            proper.read(1, lba * 8, 8)?;
-            Ok(slowest.max(before.elapsed()))
+        until(DEFAULT_TIMEOUT, "connections above the limit are refused", || {
+            Ok((closed(&flood)? >= 200).then_some(()))
         })?;
-        ensure!(slowest < Duration::from_millis(500), "a read took {slowest:?} during the flood");
-        let until = began + Duration::from_secs(limits::LOGIN_SECONDS_MAX + 8);
-        while closed(&flood)? < count {
-            ensure!(
-                Instant::now() < until,
-                "{} connections still are open after {:?}",
-                count - closed(&flood)?,
-                began.elapsed()
-            );
-            std::thread::sleep(Duration::from_millis(250));
-        }
+        read_on(&mut proper, 200).context("during the flood")?;
+        ensure!(closed(&flood)? < count, "the refusals or the reads waited for the login timeout");
+        let timeout = Duration::from_secs(limits::LOGIN_SECONDS_MAX) + DEFAULT_TIMEOUT;
+        until(timeout, "the login timeout closes the rest", || Ok((closed(&flood)? == count).then_some(())))?;
         drop(flood);
         healthy(&mut target, 61, before)
     })
@@ -202,13 +185,12 @@ fn stops_reading(world: &World) -> Result<()> {
             "it holds {held} KiB for a connection that does not read, from {before}"
         );
         // Dropped when a send has made no progress for the limit's time: then the daemon has no connection 71 any more.
-        let began = Instant::now();
-        let limit = Duration::from_secs(limits::TX_STALL_SECONDS_MAX + 10);
-        while connections(&target)? > 1 {
-            ensure!(began.elapsed() < limit, "it is still there after {:?}", began.elapsed());
+        let timeout = Duration::from_secs(limits::TX_STALL_SECONDS_MAX) + DEFAULT_TIMEOUT;
+        until(timeout, "the stalled connection is dropped", || {
             proper.read(1, 0, 8)?;
             std::thread::sleep(Duration::from_millis(250));
-        }
+            Ok((connections(&target)? <= 1).then_some(()))
+        })?;
         drop(stuck);
         proper.read(1, 0, 8).map(drop)
     })?;

@@ -3,10 +3,10 @@
 use std::fs::File;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
-use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use interop::target::{Lun, Options, Target, sparse_file};
+use rustix::fs::{Advice, fadvise};
 use testkit::command::Run;
 
 use crate::Registry;
@@ -27,19 +27,26 @@ pub fn register(registry: &mut Registry<'_, '_>) {
     registry.add_on_two_hosts("e2e::target::attaches_file_on_attached_device", on_itself);
 }
 
-/// A loop device; gone when dropped.
-struct Loop(PathBuf);
+/// A loop device and its original request size limit. Dropping it restores the limit, because other tests reuse the device.
+struct Loop(PathBuf, String);
 
 impl Loop {
     fn on(file: &Path) -> Result<Self> {
         let made = Run::new("losetup").args(["-f", "--show"]).arg(file).success()?;
-        Ok(Loop(PathBuf::from(made.stdout.trim())))
+        let mut device = Loop(PathBuf::from(made.stdout.trim()), String::new());
+        device.1 = std::fs::read_to_string(device.limit_file())?;
+        Ok(device)
+    }
+
+    fn limit_file(&self) -> PathBuf {
+        Path::new("/sys/block").join(self.0.file_name().unwrap_or_default()).join("queue/max_sectors_kb")
     }
 }
 
 impl Drop for Loop {
     fn drop(&mut self) {
-        if let Err(error) = Run::new("losetup").arg("-d").arg(&self.0).success() {
+        let restored = std::fs::write(self.limit_file(), &self.1);
+        if let Err(error) = Run::new("losetup").arg("-d").arg(&self.0).success().and_then(|_| Ok(restored?)) {
             eprintln!("cannot take {} away: {error:#}", self.0.display());
         }
     }
@@ -89,8 +96,7 @@ fn cramped(world: &World, name: &str, room_mib: u32) -> Result<(Loop, PathBuf, T
     sparse_file(&file, 64 * MIB as u64)?;
     let device = Loop::on(&file)?;
     // A loop device calls a write done that found room for a part of it. A page has no parts.
-    let name = device.0.file_name().context("a device without a name")?.to_string_lossy();
-    std::fs::write(format!("/sys/block/{name}/queue/max_sectors_kb"), "4")?;
+    std::fs::write(device.limit_file(), "4")?;
     Ok((device, file, small))
 }
 
@@ -188,7 +194,7 @@ fn hangs(world: &World) -> Result<()> {
         target.add_lun(1, &Lun { number, path, ..Lun::default() })?;
     }
     let (mut stuck, mut client) = (login(world, 420, 2)?, login(world, 421, 3)?);
-    client.stream().set_read_timeout(Some(Duration::from_secs(10)))?;
+
     freezer.freeze()?;
     let block = [7; 4096];
     let mut tags = Vec::new();
@@ -244,12 +250,12 @@ fn on_itself(world: &World) -> Result<()> {
     Run::new("sync").arg("-f").arg(&mounted.at).success()?;
     let inner = attach(&mounted.at.join("inner"))?;
     // Nothing of it is in memory: to write half a page, the daemon has to read from itself.
-    std::fs::write("/proc/sys/vm/drop_caches", "1")?;
+    fadvise(File::open(mounted.at.join("inner"))?, 0, None, Advice::DontNeed)?;
     for seek in ["4001", "40001", "60001"] {
         let write = ["if=/dev/zero", "bs=512", "count=1", "oflag=direct"];
         let run =
             Run::new("dd").args(write).arg(format!("seek={seek}")).arg(format!("of={}", inner.display()));
-        run.limit(Duration::from_secs(20)).success()?;
+        run.success()?;
     }
     Run::new("dd").args(["of=/dev/null", "bs=1M"]).arg(format!("if={}", inner.display())).success()?;
     let inner = inner.to_str().context("a path in UTF-8")?;

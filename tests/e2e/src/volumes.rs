@@ -111,33 +111,23 @@ struct User {
     disk: Attached,
     log: KernelLog,
     load: Load,
-    dir: PathBuf,
 }
 
 impl User {
-    fn start(world: &World, name: &str, load_seconds: u64) -> Result<User> {
+    fn start(world: &World, name: &str) -> Result<User> {
         let node = world.node(name)?;
         let disk = world.login(&node, PORTAL, &SESSION)?;
         ensure!(pattern::size(&disk.device)? == MIB[0] << 20, "{} has another size", disk.device.display());
         let log = KernelLog::new()?;
         let dir = world.scratch.join(name).join("load");
-        let load = Load::on_device(&disk.device, &dir, load_seconds)?;
-        Ok(User { node, disk, log, load, dir })
-    }
-
-    /// On a busy machine a load is over before the changes are: it is judged, and another one begins.
-    fn go_on(mut self, load_seconds: u64) -> Result<User> {
-        if self.load.goes_on().is_err() {
-            self.load.finish(load_seconds)?;
-            self.load = Load::on_device(&self.disk.device, &self.dir, load_seconds)?;
-        }
-        Ok(self)
+        let load = Load::on_device(&disk.device, &dir)?;
+        Ok(User { node, disk, log, load })
     }
 
     /// Waits for the load's end: nothing failed, and nothing differs. Then all of the disk can be used.
     fn finish(self, load_seconds: u64, mib: u64) -> Result<()> {
-        let User { node, disk, log, load, .. } = self;
-        load.finish(load_seconds)?;
+        let User { node, disk, log, load } = self;
+        load.end_after(load_seconds)?;
         let errors = log.errors(&disk.device)?;
         ensure!(errors.is_empty(), "the kernel's log has errors of {}: {errors:#?}", disk.device.display());
         let mut pattern = Pattern::new(1);
@@ -149,16 +139,18 @@ impl User {
 
 fn changes(world: &World, load_seconds: u64) -> Result<()> {
     let storage = Storage::start(world, "volume-changes")?;
-    let mut user = User::start(world, "volume-changes", load_seconds)?;
+    let mut user = User::start(world, "volume-changes")?;
     storage.ok(&format!("lvextend -L {}M data/lun {}", MIB[1], storage.disks[0].display()))?;
     let device = user.disk.device.clone();
     until(PATIENCE, "the initiator sees the new size", || {
         Ok((pattern::size(&device)? == MIB[1] << 20).then_some(()))
     })?;
     storage.ok("lvcreate -y -s -L 128M -n before data/lun")?;
-    std::thread::sleep(Duration::from_secs(2));
+    until(PATIENCE, "the load has filled a tenth of the snapshot", || {
+        Ok((field(&storage, "before", "data_percent")?.parse::<f32>()? >= 10.0).then_some(()))
+    })?;
     storage.ok("lvremove -f data/before")?;
-    user = user.go_on(load_seconds)?;
+    user.load.goes_on()?;
     storage.ok(&format!("pvmove {}", storage.disks[0].display()))?;
     storage.moved_to(1)?;
     user.finish(load_seconds, MIB[1])
@@ -166,10 +158,10 @@ fn changes(world: &World, load_seconds: u64) -> Result<()> {
 
 fn killed(world: &World, load_seconds: u64) -> Result<()> {
     let mut storage = Storage::start(world, "volume-killed")?;
-    let mut user = User::start(world, "volume-killed", load_seconds)?;
+    let mut user = User::start(world, "volume-killed")?;
     let mut from = 0;
     for _ in 0..TRIES {
-        user = user.go_on(load_seconds)?;
+        user.load.goes_on()?;
         storage.ok(&format!("pvmove -b {}", storage.disks[from].display()))?;
         storage.node.kill()?;
         // As the disks have it, which is all that there is now.

@@ -34,7 +34,7 @@ const WRITERS: u64 = 4;
 /// What fio has of the disk, and how long one of its runs is.
 const FIO_MIB: Range<u64> = 46..47;
 const FIO_SECONDS: u64 = 3;
-/// How long a node is away: more than the others need to go on without it.
+/// How long a network outage lasts.
 const AWAY: Duration = Duration::from_secs(2);
 /// Where the nodes' replicators talk to each other.
 const PORT: u16 = 7789;
@@ -252,7 +252,7 @@ fn strike(
     match accident {
         "kill -9" => {
             cluster.kill(victim)?;
-            std::thread::sleep(AWAY);
+            cluster.settles(&[3 - victim])?;
             cluster.launch(victim)?;
         }
         "SIGSTOP" => {
@@ -260,7 +260,7 @@ fn strike(
             cluster.member(victim).ok("plinth attach /dev/drbd0")?;
             cluster.story.mark(format!("SIGSTOP of web{victim}"));
             let stopped = Stopped::new(cluster.member(victim).node.pid()?)?;
-            std::thread::sleep(AWAY);
+            cluster.settles(&[3 - victim])?;
             drop(stopped);
             cluster.story.mark(format!("SIGCONT of web{victim}"));
         }

@@ -40,7 +40,7 @@ pub fn stuck(world: &World) -> Result<()> {
 
     let not_sure = one.node.command("fence_ack_manual").arg("web3").input("yes\n").output()?;
     ensure!(not_sure.code == Some(1) && not_sure.stdout.ends_with("Aborted.\n"), "{not_sure:?}");
-    cluster.mark("web1# echo absolutely | fence_ack_manual web3")?;
+    cluster.mark("web1# echo absolutely | fence_ack_manual web3");
     let sure = one.node.command("fence_ack_manual").arg("web3").input("absolutely\n").output()?;
     ensure!(sure.ok() && sure.stdout.ends_with("Done\n"), "{sure:?}");
     cluster.settles(&[1, 2])?;
@@ -79,7 +79,7 @@ fn dies_out(cluster: &mut Cluster<'_>, enough: usize) -> Result<()> {
             cluster.settles(&left)?;
         }
     }
-    let since = cluster.mark("all start again")?.at;
+    let since = cluster.mark("all start again").at;
     cluster.answer(true)?;
     for id in THREE {
         cluster.launch(id)?;

@@ -59,7 +59,7 @@ fn datagrams_read(snmp: &str) -> Option<u64> {
 /// and that no node did more than to throw them away.
 fn unmoved(cluster: &Cluster<'_>, what: &str, act: impl FnOnce() -> Result<u32> + Send) -> Result<()> {
     let before = cluster.members.iter().map(|m| state(cluster, m)).collect::<Result<Vec<_>>>()?;
-    let since = cluster.mark(what)?.at;
+    let since = cluster.mark(what).at;
     let count = cluster.star.inside(STRANGER, act).with_context(|| what.to_owned())?;
     // Longer than a silent node lives.
     std::thread::sleep(cluster.budget()?);
@@ -198,7 +198,7 @@ fn wrong_key(cluster: &Cluster<'_>) -> Result<()> {
     let others = &cluster.members[..2];
     let before = others.iter().map(|m| state(cluster, m)).collect::<Result<Vec<_>>>()?;
     std::fs::write(&key, [7; KEY.len()])?;
-    let since = cluster.mark("web3 joins with another key")?.at;
+    let since = cluster.mark("web3 joins with another key").at;
     three.ok("cman_tool join")?;
     three.says(since, &["[TOTEM] view ", ": nodes 3, not quorate"])?;
     std::thread::sleep(cluster.budget()?);
@@ -209,7 +209,7 @@ fn wrong_key(cluster: &Cluster<'_>) -> Result<()> {
     }
     three.ok("cman_tool leave")?;
     std::fs::write(&key, KEY)?;
-    cluster.mark("nothing moved; web3 joins with the right key")?;
+    cluster.mark("nothing moved; web3 joins with the right key");
     three.ok("cman_tool join")?;
     cluster.settles(&[1, 2, 3])
 }

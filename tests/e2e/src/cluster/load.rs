@@ -5,9 +5,6 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 
-/// A clock tick of /proc.
-const TICK: Duration = Duration::from_millis(10);
-
 /// How long the threads of a process stood ready and did not run, all together.
 pub fn stood(pid: u32) -> Result<Duration> {
     let tasks = std::fs::read_dir(format!("/proc/{pid}/task")).context("the daemon is gone")?;
@@ -25,13 +22,6 @@ fn waited(schedstat: &str) -> Option<Duration> {
     schedstat.split_whitespace().nth(1)?.parse().ok().map(Duration::from_nanos)
 }
 
-/// How long this machine's processors were somebody else's, all together.
-pub fn stolen() -> Result<Duration> {
-    let text = std::fs::read_to_string("/proc/stat")?;
-    let ticks = text.lines().next().and_then(|l| l.split_whitespace().nth(8)?.parse::<u32>().ok());
-    Ok(TICK * ticks.context("/proc/stat")?)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -40,6 +30,6 @@ mod tests {
     fn time_without_a_processor_is_read() {
         assert_eq!(waited("14310293 2500000 2\n"), Some(Duration::from_micros(2500)));
         assert_eq!(waited(""), None);
-        assert!(stood(std::process::id()).is_ok() && stolen().is_ok());
+        assert!(stood(std::process::id()).is_ok());
     }
 }

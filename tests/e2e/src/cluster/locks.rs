@@ -61,7 +61,7 @@ fn outlived(cluster: &mut Cluster<'_>) -> Result<()> {
         let busy = one.run("plinth lock -t 0 vg -- true")?;
         ensure!(busy.code == Some(75), "the lock was taken from a command that runs: {busy:?}");
         has(&cluster.show(1, "plinth dlm why vg")?, &["vg is held as EX by process", "(sleep) on node 3"])?;
-        let since = cluster.mark("kill -9 of web3, which holds the lock")?;
+        let since = cluster.mark("kill -9 of web3, which holds the lock");
         kill(cluster.member(3).node.pid()?)?;
         let ended = holds.join().ok().context("a thread panicked")??;
         ensure!(ended.code == Some(75), "its command goes on without the lock: {ended:?}");

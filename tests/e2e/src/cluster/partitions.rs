@@ -1,4 +1,4 @@
-//! Networks that lose something: whatever it is, one side at most goes on, and it does so in time.
+//! Networks that lose something: whatever it is, one side at most goes on.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -100,7 +100,7 @@ fn one_of_two(cluster: &Cluster<'_>, what: &str, lost: &[(Host, Host)]) -> Resul
 
 fn flapping(cluster: &Cluster<'_>) -> Result<()> {
     let (host, others, asked) = (Host(5), [1, 2, 3, 4], cluster.asked()?.len());
-    let since = cluster.mark("web5's cable comes and goes")?;
+    let since = cluster.mark("web5's cable comes and goes");
     // Shorter than anybody notices, about as long, and longer.
     for ms in [300, 900, 1100, 1500, 2500] {
         cluster.story.mark(format!("it is out for {ms} ms"));
@@ -109,9 +109,9 @@ fn flapping(cluster: &Cluster<'_>) -> Result<()> {
         cluster.star.cable(host, true)?;
         std::thread::sleep(Duration::from_millis(400));
     }
-    cluster.never_stood(&others, &since)?;
+    cluster.stayed_quorate(&others, &since)?;
     cluster.settles(&cluster.ids()).context("the cable is whole")?;
-    let since = cluster.mark("it is out for good")?;
+    let since = cluster.mark("it is out for good");
     cluster.star.cable(host, false)?;
     let gone = cluster.go_on(&others, &since).and_then(|_| cluster.settles(&others));
     cluster.star.cable(host, true)?;

@@ -51,7 +51,7 @@ fn stands_still(cluster: &Cluster<'_>, storage: &Storage, alone: bool) -> Result
     let empty = content()?;
     until(PATIENCE, "something is written", || Ok((content()? != empty).then_some(())))?;
 
-    let since = cluster.mark("SIGSTOP of web3, with writes on their way")?;
+    let since = cluster.mark("SIGSTOP of web3, with writes on their way");
     let stopped = Stopped::new(three.node.pid()?)?;
     cluster.go_on(&[1, 2], &since)?;
     cluster.settles(&[1, 2])?;
@@ -63,7 +63,7 @@ fn stands_still(cluster: &Cluster<'_>, storage: &Storage, alone: bool) -> Result
     if alone {
         cluster.lose("web3 loses the other nodes", &between(&[Host(3)], &[Host(1), Host(2)]))?;
     }
-    let goes_on = cluster.mark("SIGCONT of web3")?.at;
+    let goes_on = cluster.mark("SIGCONT of web3").at;
     drop(stopped);
 
     let (status, killed) = writer.wait(PATIENCE)?;

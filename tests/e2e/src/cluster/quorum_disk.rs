@@ -100,7 +100,7 @@ pub fn three_die(world: &World, victims: [u8; 3]) -> Result<()> {
 
 /// A clean leave and a return: nobody is fenced.
 fn comes_and_goes(cluster: &Cluster<'_>, id: u8) -> Result<()> {
-    let since = cluster.mark(format!("web{id} leaves"))?.at;
+    let since = cluster.mark(format!("web{id} leaves")).at;
     cluster.show(id, "cman_tool leave")?;
     let others: Vec<u8> = cluster.ids().into_iter().filter(|&other| other != id).collect();
     cluster.settles(&others)?;

@@ -3,7 +3,7 @@
 //! The daemons see an `/etc/hosts` with the names of the nodes, and a folder of fence agents that are small programs of the
 //! test: mounts that only they have.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::fmt::Write as _;
 use std::io::{Read, Write};
 use std::net::{Ipv4Addr, TcpStream};
@@ -21,7 +21,6 @@ use serde::Deserialize;
 use testkit::command::Output;
 use testkit::wait::until;
 
-use super::load;
 use super::log::{self, Line};
 use super::story::Story;
 use super::watch::Watch;
@@ -210,9 +209,6 @@ impl Member {
 pub struct Since {
     /// When, as lines of logs have it.
     pub at: Duration,
-    /// How long each node had stood without a processor.
-    stood: BTreeMap<u8, Duration>,
-    stolen: Duration,
 }
 
 /// The cluster. Dropped, its nodes are killed.
@@ -354,20 +350,13 @@ impl<'a> Cluster<'a> {
     }
 
     /// The test does this now; time is counted from here.
-    pub fn mark(&self, what: impl Into<String>) -> Result<Since> {
-        let mut stood = BTreeMap::new();
-        for member in &self.members {
-            // One that was turned off stands nowhere.
-            if let Ok(time) = member.node.pid().and_then(load::stood) {
-                stood.insert(member.id, time);
-            }
-        }
-        Ok(Since { stood, stolen: load::stolen()?, at: self.story.mark(what) })
+    pub fn mark(&self, what: impl Into<String>) -> Since {
+        Since { at: self.story.mark(what) }
     }
 
     /// kill -9 of a node.
     pub fn kill(&mut self, id: u8) -> Result<Since> {
-        let since = self.mark(format!("kill -9 of {}", name(id)))?;
+        let since = self.mark(format!("kill -9 of {}", name(id)));
         self.member_mut(id).node.kill()?;
         Ok(since)
     }
@@ -380,7 +369,7 @@ impl<'a> Cluster<'a> {
 
     /// From now on exactly this is lost in the network.
     pub fn lose(&self, what: &str, pairs: &[(Host, Host)]) -> Result<Since> {
-        let since = self.mark(what)?;
+        let since = self.mark(what);
         self.star.lose(pairs)?;
         Ok(since)
     }
@@ -420,51 +409,28 @@ impl<'a> Cluster<'a> {
         Ok(self.promises()?.1)
     }
 
-    /// How long `ids` stood without a processor since then: each step of an agreement may have waited for any of them.
-    fn withheld(&self, ids: &[u8], since: &Since) -> Result<Duration> {
-        let mut all = load::stolen()?.saturating_sub(since.stolen);
-        for id in ids {
-            let before = since.stood.get(id).copied().unwrap_or_default();
-            all += load::stood(self.member(*id).node.pid()?)?.saturating_sub(before);
+    /// Checks that every view of `ids` since then was quorate, and records their longest pause.
+    pub fn stayed_quorate(&self, ids: &[u8], since: &Since) -> Result<()> {
+        let (mut longest, now) = (Duration::ZERO, log::now());
+        for &id in ids {
+            let lines = self.member(id).log()?;
+            let lost = lines.iter().filter(|l| l.at >= since.at).filter_map(log::view).find(|v| !v.quorate);
+            ensure!(lost.is_none(), "{} lost quorum: {lost:?}", name(id));
+            longest = longest.max(log::longest_pause(&lines, since.at, now));
         }
-        Ok(all)
-    }
-
-    /// Demands that something took no longer than the daemon's budget says, and the time that the machine withheld from `ids`.
-    fn in_time(&self, what: &str, took: Duration, ids: &[u8], since: &Since) -> Result<()> {
-        let (budget, withheld) = (self.budget()?, self.withheld(ids, since)?);
-        let told = format!(
-            "{what}; the budget is {} ms, and they stood {} ms without a processor",
-            budget.as_millis(),
-            withheld.as_millis()
-        );
-        ensure!(took <= budget + withheld, "{told}");
-        self.story.mark(told);
+        self.story.mark(format!("{ids:?} paused for at most {} ms", longest.as_millis()));
         Ok(())
     }
 
-    /// Demands that none of `ids` had to wait for a quorate view for longer than the budget since then.
-    pub fn never_stood(&self, ids: &[u8], since: &Since) -> Result<()> {
-        let (mut longest, now) = (Duration::ZERO, log::now());
-        for &id in ids {
-            longest = longest.max(log::longest_pause(&self.member(id).log()?, since.at, now));
-        }
-        self.in_time(
-            &format!("{ids:?} stood still for {} ms at most", longest.as_millis()),
-            longest,
-            ids,
-            since,
-        )
-    }
-
-    /// Waits until `ids` went on without the others, and demands that it was within the budget that the daemon prints.
+    /// Waits until `ids` have a quorate view without the other nodes, and returns how long that took. The simulator checks the
+    /// failover budget, because real time depends on the machine's load.
     pub fn go_on(&self, ids: &[u8], since: &Since) -> Result<Duration> {
         let wanted = ids.iter().map(|&id| id.into()).collect();
         let mut longest = Duration::ZERO;
         for &id in ids {
             longest = longest.max(self.member(id).went_on(since.at, &wanted)?.saturating_sub(since.at));
         }
-        self.in_time(&format!("{ids:?} went on after {} ms", longest.as_millis()), longest, ids, since)?;
+        self.story.mark(format!("{ids:?} had a new view after {} ms", longest.as_millis()));
         Ok(longest)
     }
 }

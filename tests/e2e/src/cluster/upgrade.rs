@@ -121,7 +121,7 @@ fn has_all_votes(cluster: &Cluster<'_>) -> Result<()> {
 }
 
 fn upgrade(world: &World, cluster: &mut Cluster<'_>, id: u8) -> Result<()> {
-    cluster.mark(format!("web{id} is upgraded"))?;
+    cluster.mark(format!("web{id} is upgraded"));
     cluster.member_mut(id).node.upgrade(&world.programs)?;
     cluster.settles(&NODES)?;
     has_all_votes(cluster)
@@ -144,7 +144,7 @@ fn roll(
                 loads.insert(place, load(cluster.member(id))?);
             }
             Machine::Storage => {
-                cluster.mark("the storage is upgraded")?;
+                cluster.mark("the storage is upgraded");
                 storage.node.upgrade(&world.programs)?;
                 has_all_votes(cluster)?;
             }

@@ -2,7 +2,7 @@
 
 use std::ops::Range;
 use std::path::{Path, PathBuf};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use interop::target::tail;
@@ -11,34 +11,37 @@ use testkit::command::{Guard, Run};
 /// What fio may need beyond its time: it reads back everything at its end.
 const REST: Duration = Duration::from_secs(240);
 
+/// The run time of a load that the test ends.
+const ENDLESS_SECONDS: u64 = 86_400;
+const JSON: &str = "--output-format=json";
+const DEEP: [&str; 5] = ["--name=deep", "--ioengine=libaio", "--iodepth=16", "--direct=1", "--bs=16k"];
+
 /// fio jobs that write, read back and compare.
 pub struct Load {
     fio: Guard,
     log: PathBuf,
+    started: Instant,
 }
 
 impl Load {
-    /// On files in `dir`: one job with a deep queue around the page cache, one that syncs often.
-    pub fn on_files(dir: &Path, seconds: u64) -> Result<Self> {
+    /// On files in `dir`: one job with a deep queue around the page cache, one that syncs often. Runs until [`Load::end`].
+    pub fn on_files(dir: &Path) -> Result<Self> {
         let at = format!("--directory={}", dir.display());
-        let deep =
-            ["--name=deep", "--ioengine=libaio", "--iodepth=16", "--direct=1", "--bs=16k", "--size=48m"];
         let synced = ["--name=synced", "--ioengine=psync", "--bs=4k", "--size=8m", "--fsync=16"];
-        Self::start(&at, &[&deep[..], &synced[..]].concat(), dir, seconds)
+        Self::start(&at, &[&DEEP[..], &["--size=48m"], &synced, &[JSON]].concat(), dir, ENDLESS_SECONDS)
     }
 
-    /// On the first 128 MiB of a device.
-    pub fn on_device(device: &Path, log_dir: &Path, seconds: u64) -> Result<Self> {
-        Self::on_part(device, 0..128, log_dir, seconds)
+    /// On the first 128 MiB of a device. Runs until [`Load::end`].
+    pub fn on_device(device: &Path, log_dir: &Path) -> Result<Self> {
+        let at = format!("--filename={}", device.display());
+        Self::start(&at, &[&DEEP[..], &["--size=128m", JSON]].concat(), log_dir, ENDLESS_SECONDS)
     }
 
     /// On these MiB of a device.
     pub fn on_part(device: &Path, mib: Range<u64>, log_dir: &Path, seconds: u64) -> Result<Self> {
         let at = format!("--filename={}", device.display());
         let (offset, size) = (format!("--offset={}m", mib.start), format!("--size={}m", mib.end - mib.start));
-        let job =
-            ["--name=deep", "--ioengine=libaio", "--iodepth=16", "--direct=1", "--bs=16k", &offset, &size];
-        Self::start(&at, &job, log_dir, seconds)
+        Self::start(&at, &[&DEEP[..], &[&offset, &size]].concat(), log_dir, seconds)
     }
 
     /// On these MiB of a device at a modest rate, until [`Load::end`].
@@ -47,11 +50,17 @@ impl Load {
         let (offset, size) = (format!("--offset={}m", mib.start), format!("--size={}m", mib.end - mib.start));
         let job =
             ["--name=steady", "--ioengine=libaio", "--iodepth=4", "--direct=1", "--bs=16k", "--fsync=32"];
-        let more = ["--rate_iops=300", "--output-format=json", &offset, &size];
-        Self::start(&at, &[&job[..], &more].concat(), log_dir, 86_400)
+        let more = ["--rate_iops=300", JSON, &offset, &size];
+        Self::start(&at, &[&job[..], &more].concat(), log_dir, ENDLESS_SECONDS)
     }
 
-    /// Ends a steady one, and demands that no IO failed and nothing differed. Gives the time of its slowest request.
+    /// Lets it run until it is at least `seconds` old, then calls [`Load::end`].
+    pub fn end_after(self, seconds: u64) -> Result<()> {
+        std::thread::sleep(Duration::from_secs(seconds).saturating_sub(self.started.elapsed()));
+        self.end().map(drop)
+    }
+
+    /// Ends an endless one, and demands that no IO failed and nothing differed. Gives the time of its slowest request.
     pub fn end(mut self) -> Result<Duration> {
         self.goes_on()?;
         Run::new("kill").args(["-INT", &self.fio.pid().to_string()]).success()?;
@@ -60,11 +69,19 @@ impl Load {
         let place = text.find('{').zip(text.rfind('}')).with_context(|| format!("fio says {text}"))?;
         let (figures, words) = (&text[place.0..=place.1], [&text[..place.0], &text[place.1 + 1..]].concat());
         let figures: serde_json::Value = serde_json::from_str(figures).context("fio's figures")?;
-        let job = &figures["jobs"][0];
-        ensure!(job["error"] == 0 && !words.contains("verify:"), "fio says {words}, error {}", job["error"]);
-        ensure!(job["read"]["total_ios"].as_u64() > Some(0), "fio has compared nothing");
-        let slowest = ["read", "write", "sync"].map(|kind| job[kind]["lat_ns"]["max"].as_u64());
-        Ok(Duration::from_nanos(slowest.into_iter().flatten().max().context("fio has no times")?))
+        let mut slowest = None;
+        for job in figures["jobs"].as_array().context("fio reports no jobs")? {
+            ensure!(
+                job["error"] == 0 && !words.contains("verify:"),
+                "fio says {words}, error {}",
+                job["error"]
+            );
+            ensure!(job["read"]["total_ios"].as_u64() > Some(0), "fio has compared nothing");
+            for kind in ["read", "write", "sync"] {
+                slowest = slowest.max(job[kind]["lat_ns"]["max"].as_u64());
+            }
+        }
+        Ok(Duration::from_nanos(slowest.context("fio has no times")?))
     }
 
     fn start(at: &str, jobs: &[&str], dir: &Path, seconds: u64) -> Result<Self> {
@@ -88,7 +105,7 @@ impl Load {
             .arg(format!("--runtime={seconds}"))
             .args(jobs)
             .background(&log)?;
-        Ok(Self { fio, log })
+        Ok(Self { fio, log, started: Instant::now() })
     }
 
     /// Demands that it is still at it.

@@ -34,7 +34,7 @@ const AWAY: Duration = Duration::from_secs(2);
 /// How hard the load is.
 #[derive(Clone, Copy, Debug, clap::Args)]
 pub struct Hardness {
-    /// Seconds of verified load in each case that has one
+    /// Minimum seconds of verified load in each case that has one
     #[arg(long, default_value_t = 20)]
     pub load_seconds: u64,
     /// How often the target is killed and started again under the load
@@ -68,7 +68,7 @@ fn survives(world: &World, hardness: Hardness) -> Result<()> {
     let kernel = KernelLog::new()?;
     make_file_system(&disk.device)?;
     let mounted = Mounted::new(&disk.device, &world.scratch.join("survives/mnt"))?;
-    let mut load = Load::on_files(&mounted.at, hardness.load_seconds)?;
+    let mut load = Load::on_files(&mounted.at)?;
     let pause = Duration::from_secs(hardness.load_seconds) / (hardness.kills + 1);
     for _ in 0..hardness.kills {
         std::thread::sleep(pause.saturating_sub(AWAY));
@@ -77,7 +77,7 @@ fn survives(world: &World, hardness: Hardness) -> Result<()> {
         std::thread::sleep(AWAY);
         target.restart()?;
     }
-    load.finish(hardness.load_seconds)?;
+    load.end_after(hardness.load_seconds)?;
     mounted.unmount()?;
     check_file_system(&disk.device)?;
     let errors = kernel.errors(&disk.device)?;
@@ -126,8 +126,7 @@ fn two_paths(world: &World, hardness: Hardness) -> Result<()> {
         })
     };
     both("two active paths")?;
-    let mut load =
-        Load::on_device(&disk.device, &world.scratch.join("two-paths/load"), hardness.load_seconds)?;
+    let mut load = Load::on_device(&disk.device, &world.scratch.join("two-paths/load"))?;
     std::thread::sleep(Duration::from_secs(2));
     world.net.side(false)?;
     let noticed = until(DEFAULT_TIMEOUT, "one failed path", || {
@@ -142,13 +141,13 @@ fn two_paths(world: &World, hardness: Hardness) -> Result<()> {
         "the wrong path has failed: {cut:?}"
     );
     let before = both("both paths again")?;
-    load.goes_on().context("the load is over before both paths are back: give it more --load-seconds")?;
+    load.goes_on()?;
     until(DEFAULT_TIMEOUT, "commands on both paths again", || {
         let now = paths(&node)?;
         let more = |p: &(String, String, u64)| before.iter().any(|b| b.0 == p.0 && b.2 < p.2);
         Ok(now.iter().all(more).then_some(()))
     })?;
-    load.finish(hardness.load_seconds)?;
+    load.end_after(hardness.load_seconds)?;
     node.logout(IQN, SIDE_PORTAL)?;
     ensure!(readable(&disk.device, Duration::from_secs(20))?, "the disk is gone with one of its paths");
     node.logout(IQN, PORTAL)
@@ -160,7 +159,7 @@ fn daemon_killed(world: &World, hardness: Hardness) -> Result<()> {
     let disk = world.login(&node, PORTAL, &[("node.startup", "automatic")])?;
     make_file_system(&disk.device)?;
     let mounted = Mounted::new(&disk.device, &world.scratch.join("killed/mnt"))?;
-    let mut load = Load::on_files(&mounted.at, hardness.load_seconds)?;
+    let mut load = Load::on_files(&mounted.at)?;
     std::thread::sleep(Duration::from_secs(hardness.load_seconds) / 3);
     load.goes_on()?;
     node.kill()?;
@@ -168,7 +167,7 @@ fn daemon_killed(world: &World, hardness: Hardness) -> Result<()> {
     node.launch()?;
     let back = comes_back(&node)?;
     ensure!(back.device == disk.device, "{} is {} now", disk.device.display(), back.device.display());
-    load.finish(hardness.load_seconds)?;
+    load.end_after(hardness.load_seconds)?;
     mounted.unmount()?;
     check_file_system(&disk.device)?;
     node.logout(IQN, PORTAL)?;

@@ -49,9 +49,7 @@ fn make_folder(path: &Path) -> Result<()> {
 /// Returns when the clock that the kernel stamps files with is past the present.
 fn tick() {
     let now = clock_gettime(ClockId::Realtime);
-    while clock_gettime(ClockId::RealtimeCoarse) <= now {
-        std::thread::sleep(std::time::Duration::from_millis(1));
-    }
+    testkit::wait::wait_for("the coarse clock ticks", || clock_gettime(ClockId::RealtimeCoarse) > now);
 }
 
 /// What each step said and left behind, and what the files have in the end. The mounts take turns, and another one may watch.

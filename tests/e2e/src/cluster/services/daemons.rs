@@ -142,7 +142,7 @@ fn slow_boot(site: &mut Site) -> Result<()> {
     site.runs("web", &[])?;
     site.runs("db", &[])?;
     site.news()?;
-    let since = site.cluster.mark("web1 and web2 start")?.at;
+    let since = site.cluster.mark("web1 and web2 start").at;
     site.cluster.launch(1)?;
     site.cluster.launch(2)?;
     site.cluster.member(1).says(since, &["web3 may only be slower, since it was not lost", "60 s more"])?;
