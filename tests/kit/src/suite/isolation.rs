@@ -7,7 +7,7 @@ use std::process::{Child, Command, ExitStatus, Stdio};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
-use rustix::process::{Pid, Signal, kill_process_group};
+use rustix::process::{Pid, Signal, kill_process, kill_process_group};
 use service::program::wait_while;
 
 use super::{CASE_VARIABLE, logs_of};
@@ -56,12 +56,23 @@ pub(super) fn run(name: &str, timeout: Duration, captures: bool) -> Result<()> {
 fn wait(child: &mut Child, timeout: Duration) -> Result<Option<ExitStatus>> {
     let status = wait_while(child, Instant::now() + timeout, || !interrupt::asked())?;
     if status.is_none() {
-        let group = Pid::from_child(child);
-        kill_process_group(group, Signal::TERM)?;
-        if wait_while(child, Instant::now() + CLEANUP_TIMEOUT, || true)?.is_none() {
-            kill_process_group(group, Signal::KILL)?;
+        // Only the case gets SIGTERM: it needs its daemons to unmount their file systems and detach their loop devices.
+        let is_cleaning_up = case_process(child).is_some_and(|case| kill_process(case, Signal::TERM).is_ok());
+        if wait_while(child, Instant::now() + CLEANUP_TIMEOUT, || is_cleaning_up)?.is_none() {
+            kill_process_group(Pid::from_child(child), Signal::KILL)?;
             child.wait()?;
         }
     }
     Ok(status)
+}
+
+/// The process that runs the case, once it has started. It is the first child of `isolate.sh`, which is the child of `unshare`.
+fn case_process(unshare: &Child) -> Option<Pid> {
+    let first_child = |pid: u32| {
+        let children = fs::read_to_string(format!("/proc/{pid}/task/{pid}/children")).ok()?;
+        children.split(' ').next()?.parse::<u32>().ok()
+    };
+    let case = first_child(first_child(unshare.id())?)?;
+    let is_this_program = fs::read_link(format!("/proc/{case}/exe")).ok()? == std::env::current_exe().ok()?;
+    Pid::from_raw(case.cast_signed()).filter(|_| is_this_program)
 }
