@@ -10,6 +10,8 @@ use crate::interrupt;
 pub const DEFAULT_TIMEOUT: Duration = Duration::from_secs(60);
 const POLL_INTERVAL_MIN: Duration = Duration::from_millis(1);
 const POLL_INTERVAL_MAX: Duration = Duration::from_millis(20);
+/// After a slow check, such as one that starts a program, polling pauses for as long as the check took, up to this limit.
+const SLOW_CHECK_PAUSE_MAX: Duration = Duration::from_millis(200);
 
 /// Polls `check` until it returns a value or an error, or until `timeout` expires.
 ///
@@ -19,7 +21,8 @@ pub fn until<T>(timeout: Duration, what: &str, mut check: impl FnMut() -> Result
     let mut interval = POLL_INTERVAL_MIN;
     loop {
         // Read the clock first, so that a test that was descheduled checks once more before it fails.
-        let has_expired = Instant::now() >= deadline;
+        let started = Instant::now();
+        let has_expired = started >= deadline;
         if let Some(value) = check()? {
             return Ok(value);
         }
@@ -27,7 +30,7 @@ pub fn until<T>(timeout: Duration, what: &str, mut check: impl FnMut() -> Result
             bail!("timed out after {:.1} s waiting for: {what}", timeout.as_secs_f32());
         }
         ensure!(!interrupt::asked(), "interrupted while waiting for: {what}");
-        std::thread::sleep(interval);
+        std::thread::sleep(interval.max(started.elapsed().min(SLOW_CHECK_PAUSE_MAX)));
         interval = (interval * 2).min(POLL_INTERVAL_MAX);
     }
 }
