@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 use interop::target::tail;
 use testkit::command::{Guard, Run};
+use testkit::wait::until;
 
 /// What fio may need beyond its time: it reads back everything at its end.
 const REST: Duration = Duration::from_secs(240);
@@ -55,8 +56,11 @@ impl Load {
     }
 
     /// Lets it run until it is at least `seconds` old, then calls [`Load::end`].
-    pub fn end_after(self, seconds: u64) -> Result<()> {
-        std::thread::sleep(Duration::from_secs(seconds).saturating_sub(self.started.elapsed()));
+    pub fn end_after(mut self, seconds: u64) -> Result<()> {
+        let duration = Duration::from_secs(seconds);
+        until(duration, "the load has run long enough", || {
+            self.goes_on().map(|()| (self.started.elapsed() >= duration).then_some(()))
+        })?;
         self.end().map(drop)
     }
 
