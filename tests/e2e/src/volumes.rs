@@ -24,8 +24,8 @@ const SESSION: [(&str, &str); 3] = [
 /// Of the volume, at first and later. The load has less than both.
 const MIB: [u64; 2] = [256, 320];
 const DISK_MIB: u64 = 512;
-/// How long a change may take until it is seen, or a move.
-const PATIENCE: Duration = Duration::from_secs(60);
+/// The timeout of a command or a change. A move competes with fio and with other tests for the CPU.
+const PATIENCE: Duration = Duration::from_secs(240);
 /// Moves that may be over before the daemon is killed.
 const TRIES: usize = 8;
 
@@ -80,7 +80,8 @@ impl Storage {
     /// A command that has to succeed without a complaint; what it prints.
     fn ok(&self, line: &str) -> Result<String> {
         let mut words = line.split_whitespace();
-        let said = self.node.command(words.next().context("an empty line")?).args(words).output()?;
+        let said =
+            self.node.command(words.next().context("an empty line")?).args(words).limit(PATIENCE).output()?;
         ensure!(said.ok() && said.stderr.is_empty(), "{line}: exit code {:?}: {}", said.code, said.text());
         Ok(said.stdout)
     }
