@@ -5,12 +5,12 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use interop::cases::Cases;
 use interop::node::{Attached, Node};
 use interop::pattern::{self, Pattern};
 use interop::target::sparse_file;
 use testkit::wait::until;
 
+use crate::Registry;
 use crate::daemon::{IQN, World};
 use crate::initiator::load::{KernelLog, Load};
 
@@ -24,21 +24,21 @@ const SESSION: [(&str, &str); 3] = [
 /// Of the volume, at first and later. The load has less than both.
 const MIB: [u64; 2] = [256, 320];
 const DISK_MIB: u64 = 512;
-/// How long a change may take until it is seen, or a move.
-const PATIENCE: Duration = Duration::from_secs(60);
+/// The timeout of a command or a change. A move competes with fio and with other tests for the CPU.
+const PATIENCE: Duration = Duration::from_secs(240);
 /// Moves that may be over before the daemon is killed.
 const TRIES: usize = 8;
 
-/// All of them.
-pub fn all(world: &World, load_seconds: u64, cases: &Cases) {
-    cases.run("a LUN on a volume that grows, has a snapshot and moves, under load", || {
-        changes(world, load_seconds)
+/// Registers the cases.
+pub fn register(registry: &mut Registry<'_, '_>) {
+    let seconds = registry.options.hardness.load_seconds;
+    registry.add_on_two_hosts("e2e::volumes::extend_snapshot_and_pvmove_under_load", move |world| {
+        changes(world, seconds)
     });
-    cases.run("a LUN on a volume that moves while its daemon is killed, under load", || {
-        killed(world, load_seconds)
-    });
-    cases.run("volumes: a pool and a snapshot grow by themselves, onto another disk", || grows(world));
-    cases.run("volumes: a raid is copied anew, and a snapshot is merged", || copies(world));
+    registry
+        .add_on_two_hosts("e2e::volumes::pvmove_survives_daemon_kill", move |world| killed(world, seconds));
+    registry.add_on_two_hosts("e2e::volumes::pool_and_snapshot_autoextend", grows);
+    registry.add_on_two_hosts("smoke::volumes", copies);
 }
 
 /// A node with a group of two disks, and a target on a volume of it.
@@ -62,7 +62,8 @@ impl Storage {
         )?;
         let disks = ["one", "two"].map(|name| folder.join(name));
         disks.iter().try_for_each(|disk| sparse_file(disk, DISK_MIB << 20))?;
-        let storage = Storage { node: Node::start(&world.programs, &dir, Some(&world.net.target))?, disks };
+        let storage =
+            Storage { node: Node::start(&world.programs, &dir, Some(world.net.target.name()))?, disks };
         let [one, two] = storage.disks.each_ref().map(|disk| disk.display().to_string());
         storage.ok(&format!("vgcreate data {one} {two}"))?;
         storage.ok(&format!("lvcreate -y -L {}M -n lun data {one}", MIB[0]))?;
@@ -79,7 +80,8 @@ impl Storage {
     /// A command that has to succeed without a complaint; what it prints.
     fn ok(&self, line: &str) -> Result<String> {
         let mut words = line.split_whitespace();
-        let said = self.node.command(words.next().context("an empty line")?).args(words).output()?;
+        let said =
+            self.node.command(words.next().context("an empty line")?).args(words).limit(PATIENCE).output()?;
         ensure!(said.ok() && said.stderr.is_empty(), "{line}: exit code {:?}: {}", said.code, said.text());
         Ok(said.stdout)
     }
@@ -110,33 +112,23 @@ struct User {
     disk: Attached,
     log: KernelLog,
     load: Load,
-    dir: PathBuf,
 }
 
 impl User {
-    fn start(world: &World, name: &str, load_seconds: u64) -> Result<User> {
+    fn start(world: &World, name: &str) -> Result<User> {
         let node = world.node(name)?;
         let disk = world.login(&node, PORTAL, &SESSION)?;
         ensure!(pattern::size(&disk.device)? == MIB[0] << 20, "{} has another size", disk.device.display());
         let log = KernelLog::new()?;
         let dir = world.scratch.join(name).join("load");
-        let load = Load::on_device(&disk.device, &dir, load_seconds)?;
-        Ok(User { node, disk, log, load, dir })
-    }
-
-    /// On a busy machine a load is over before the changes are: it is judged, and another one begins.
-    fn go_on(mut self, load_seconds: u64) -> Result<User> {
-        if self.load.goes_on().is_err() {
-            self.load.finish(load_seconds)?;
-            self.load = Load::on_device(&self.disk.device, &self.dir, load_seconds)?;
-        }
-        Ok(self)
+        let load = Load::on_device(&disk.device, &dir)?;
+        Ok(User { node, disk, log, load })
     }
 
     /// Waits for the load's end: nothing failed, and nothing differs. Then all of the disk can be used.
     fn finish(self, load_seconds: u64, mib: u64) -> Result<()> {
-        let User { node, disk, log, load, .. } = self;
-        load.finish(load_seconds)?;
+        let User { node, disk, log, load } = self;
+        load.end_after(load_seconds)?;
         let errors = log.errors(&disk.device)?;
         ensure!(errors.is_empty(), "the kernel's log has errors of {}: {errors:#?}", disk.device.display());
         let mut pattern = Pattern::new(1);
@@ -148,16 +140,18 @@ impl User {
 
 fn changes(world: &World, load_seconds: u64) -> Result<()> {
     let storage = Storage::start(world, "volume-changes")?;
-    let mut user = User::start(world, "volume-changes", load_seconds)?;
+    let mut user = User::start(world, "volume-changes")?;
     storage.ok(&format!("lvextend -L {}M data/lun {}", MIB[1], storage.disks[0].display()))?;
     let device = user.disk.device.clone();
     until(PATIENCE, "the initiator sees the new size", || {
         Ok((pattern::size(&device)? == MIB[1] << 20).then_some(()))
     })?;
     storage.ok("lvcreate -y -s -L 128M -n before data/lun")?;
-    std::thread::sleep(Duration::from_secs(2));
+    until(PATIENCE, "the load has filled a tenth of the snapshot", || {
+        Ok((field(&storage, "before", "data_percent")?.parse::<f32>()? >= 10.0).then_some(()))
+    })?;
     storage.ok("lvremove -f data/before")?;
-    user = user.go_on(load_seconds)?;
+    user.load.goes_on()?;
     storage.ok(&format!("pvmove {}", storage.disks[0].display()))?;
     storage.moved_to(1)?;
     user.finish(load_seconds, MIB[1])
@@ -165,10 +159,10 @@ fn changes(world: &World, load_seconds: u64) -> Result<()> {
 
 fn killed(world: &World, load_seconds: u64) -> Result<()> {
     let mut storage = Storage::start(world, "volume-killed")?;
-    let mut user = User::start(world, "volume-killed", load_seconds)?;
+    let mut user = User::start(world, "volume-killed")?;
     let mut from = 0;
     for _ in 0..TRIES {
-        user = user.go_on(load_seconds)?;
+        user.load.goes_on()?;
         storage.ok(&format!("pvmove -b {}", storage.disks[from].display()))?;
         storage.node.kill()?;
         // As the disks have it, which is all that there is now.
