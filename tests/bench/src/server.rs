@@ -6,9 +6,9 @@ use std::net::{Ipv4Addr, SocketAddr, TcpStream};
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
-use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
+use testkit::wait::{DEFAULT_TIMEOUT, until};
 
 use crate::cpu;
 use crate::files::{Files, Store};
@@ -125,18 +125,17 @@ impl Server {
         // Ours has a reactor for each core that it may run on.
         let child = spawn_pinned(&mut command, cores)?;
         let mut server = Server { kind, child, portal: SocketAddr::from((Ipv4Addr::LOCALHOST, port)) };
-        let end = Instant::now() + Duration::from_secs(5);
         let lld = ["--lld", "iscsi", "--mode"];
         let new = ["target", "--op", "new", "--tid", "1", "-T", TARGET];
-        while let Err(e) = run(adm, &control, &[&lld[..], &new[..]].concat()) {
+        let mut last_error = String::new();
+        let created = until(DEFAULT_TIMEOUT, "the daemon accepts a new target", || {
             if let Some(status) = server.child.try_wait()? {
                 bail!("{} ended at once with {status}: {}", kind.name(), places.log(kind));
             }
-            if Instant::now() > end {
-                return Err(e);
-            }
-            std::thread::sleep(Duration::from_millis(50));
-        }
+            let result = run(adm, &control, &[&lld[..], &new[..]].concat());
+            Ok(result.inspect_err(|error| last_error = format!("{error:#}")).ok())
+        });
+        created.with_context(|| format!("last error of tgtadm: {last_error}"))?;
         // Two of ours have the same files.
         let own =
             [(kind == Kind::Before, "allow-in-use"), (kind != Kind::Tgt && setup.zero_copy, "zero-copy")];
@@ -196,17 +195,10 @@ impl Server {
 
     /// A connection to the bare ring, once it listens.
     pub fn connect(&self) -> Result<TcpStream> {
-        let end = Instant::now() + Duration::from_secs(5);
-        loop {
-            match TcpStream::connect(self.portal) {
-                Ok(socket) => {
-                    socket.set_nodelay(true)?;
-                    return Ok(socket);
-                }
-                Err(e) if Instant::now() > end => return Err(e).context("connect to the bare ring"),
-                Err(_) => std::thread::sleep(Duration::from_millis(20)),
-            }
-        }
+        let socket =
+            until(DEFAULT_TIMEOUT, "the bare ring listens", || Ok(TcpStream::connect(self.portal).ok()))?;
+        socket.set_nodelay(true)?;
+        Ok(socket)
     }
 }
 

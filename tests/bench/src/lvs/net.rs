@@ -15,7 +15,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 
 use anyhow::{Context, Result};
 use testkit::command::Run;
-use testkit::netns::{inside, ip};
+use testkit::netns::Namespace;
 
 use crate::cpu;
 use crate::server::{CLIENT_CORE, SERVER_CORE};
@@ -127,7 +127,8 @@ impl Port {
 pub struct Net {
     /// In the names of its interfaces, by which their threads are told from all others of the machine.
     tag: String,
-    made: Vec<String>,
+    /// In the order of [`HOSTS`].
+    hosts: Vec<Namespace>,
 }
 
 impl Net {
@@ -135,11 +136,9 @@ impl Net {
     pub fn make(bypass: bool) -> Result<Net> {
         static SERIAL: AtomicU32 = AtomicU32::new(0);
         let serial = SERIAL.fetch_add(1, Ordering::Relaxed) % 0x1000;
-        let mut net = Net { tag: format!("b{:x}n{serial:x}", std::process::id()), made: Vec::new() };
+        let hosts = HOSTS.iter().map(|host| Namespace::new(&format!("{host:?}"))).collect::<Result<_>>()?;
+        let net = Net { tag: format!("b{:x}n{serial:x}", std::process::id()), hosts };
         for host in HOSTS {
-            let name = net.namespace(host);
-            ip(&["netns", "add", &name]).context("network namespaces need root")?;
-            net.made.push(name);
             net.set(host, "ipv4/conf/all/rp_filter", "0")?;
             net.set(host, "ipv4/conf/default/rp_filter", "0")?;
             net.set(host, "ipv4/conf/all/arp_ignore", "1")?;
@@ -150,7 +149,7 @@ impl Net {
         for (one, other) in CABLES {
             let _ = writeln!(cables, "link add {} type veth peer {}", net.end(one), net.end(other));
         }
-        Run::new("ip").args(["-n", &net.namespace(Host::Client), "-batch", "-"]).input(&cables).success()?;
+        net.host(Host::Client).ip(&cables)?;
         HOSTS.into_iter().try_for_each(|host| net.configure(host, bypass))?;
         Ok(net)
     }
@@ -162,7 +161,7 @@ impl Net {
     }
 
     fn configure(&self, host: Host, bypass: bool) -> Result<()> {
-        let mut script = String::from("ip -batch - <<END\nlink set lo up\n");
+        let mut script = String::from("ip -batch - <<END\n");
         for port in CABLES.into_iter().flat_map(<[Port; 2]>::from).filter(|port| port.host() == host) {
             let name = self.name(port);
             for address in port.addresses() {
@@ -208,11 +207,15 @@ impl Net {
     }
 
     fn shell(&self, host: Host, script: &str) -> Result<()> {
-        self.command(host, "sh").args(["-ec", script]).success().map(drop)
+        self.host(host).sh(script).map(drop)
+    }
+
+    fn host(&self, host: Host) -> &Namespace {
+        &self.hosts[host as usize]
     }
 
     pub fn namespace(&self, host: Host) -> String {
-        format!("plinth-{}-{host:?}", self.tag)
+        self.host(host).name().to_owned()
     }
 
     pub fn name(&self, port: Port) -> String {
@@ -220,11 +223,11 @@ impl Net {
     }
 
     pub fn command(&self, host: Host, program: &str) -> Run {
-        Run::new("ip").args(["netns", "exec", &self.namespace(host), program])
+        self.host(host).command(program)
     }
 
     pub fn inside<T: Send>(&self, host: Host, work: impl FnOnce() -> Result<T> + Send) -> Result<T> {
-        inside(&self.namespace(host), work)
+        self.host(host).inside(work)
     }
 
     /// A file below /proc/sys/net.
@@ -282,14 +285,4 @@ fn kernel_threads() -> Result<Vec<(u32, String)>> {
     };
     let pids = std::fs::read_dir("/proc")?.filter_map(|entry| entry.ok()?.file_name().to_str()?.parse().ok());
     Ok(pids.filter_map(thread).collect())
-}
-
-impl Drop for Net {
-    fn drop(&mut self) {
-        for name in &self.made {
-            if let Err(error) = ip(&["netns", "del", name]) {
-                eprintln!("cannot remove the namespace {name}: {error:#}");
-            }
-        }
-    }
 }
