@@ -227,7 +227,7 @@ impl Node {
     /// Takes everything from the machine that this node has put there: mounts, loop devices, the processes that keep them.
     fn clean(&mut self) {
         let devices = self.devices();
-        for device in &devices {
+        for (device, _) in &devices {
             for _ in 0..mounts_of(device) {
                 quietly(Run::new("umount").arg("-l").arg(device));
             }
@@ -245,21 +245,30 @@ impl Node {
         for pid in holders(&self.root) {
             quietly(Run::new("kill").args(["-9", &pid.to_string()]));
         }
-        for device in devices.iter().filter(|d| is_bound(d)) {
-            quietly(Run::new("losetup").arg("-d").arg(device));
+        // Another test may have been given the same loop device since. The helper detaches it only if it still has this tag.
+        for (device, id) in devices.iter().filter(|(device, _)| is_bound(device)) {
+            match crate::target::our_binary()
+                .map(|binary| Run::new(binary).args(["attach-helper", "loop-detach"]))
+            {
+                Ok(detach) => quietly(detach.arg(device).args([&format!("plinth:{id}"), "force"])),
+                Err(error) => eprintln!("cannot detach {}: {error:#}", device.display()),
+            }
         }
     }
 
-    /// The block devices that the daemon's records of attachments name.
-    fn devices(&self) -> Vec<PathBuf> {
+    /// The block devices that the daemon's records of attachments name, each with the attachment's id.
+    fn devices(&self) -> Vec<(PathBuf, String)> {
         let Ok(records) = std::fs::read_dir(self.root.join("run/plinth/attach")) else { return Vec::new() };
         let records = records
             .filter_map(|e| Some(e.ok()?.path()))
             .filter(|p| p.extension().is_some_and(|e| e == "json"));
         let paths = records.filter_map(|file| {
-            let text = std::fs::read_to_string(file).ok()?;
-            let (_, rest) = text.split_once("\"path\":")?;
-            rest.split('"').nth(1).filter(|p| p.starts_with("/dev/")).map(PathBuf::from)
+            // A checksum line follows the JSON.
+            let text = std::fs::read(file).ok()?;
+            let record: serde_json::Value =
+                serde_json::Deserializer::from_slice(&text).into_iter().next()?.ok()?;
+            let path = record["path"].as_str().filter(|path| path.starts_with("/dev/"))?;
+            Some((PathBuf::from(path), record["id"].as_str()?.to_owned()))
         });
         paths.collect()
     }

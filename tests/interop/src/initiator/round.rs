@@ -85,10 +85,13 @@ impl Round {
     }
 
     fn logout(&self, disk: &Attached) -> Result<()> {
+        let sysfs = Path::new("/sys/class/block").join(disk.device.file_name().context("a device's name")?);
+        // Another test may reuse the loop device immediately, but then it has a new sequence number.
+        let sequence = || std::fs::read_to_string(sysfs.join("diskseq")).ok();
+        let before = sequence();
         self.node.logout(IQN, &self.portal)?;
-        let name = disk.device.file_name().context("a device's name")?;
-        let backing = Path::new("/sys/class/block").join(name).join("loop");
-        ensure!(!backing.exists(), "{} is still there after the logout", disk.device.display());
+        let is_bound = sysfs.join("loop").exists() && sequence() == before;
+        ensure!(!is_bound, "{} is still there after the logout", disk.device.display());
         Ok(())
     }
 
