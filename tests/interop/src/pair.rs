@@ -51,11 +51,12 @@ impl<'a> Pair<'a> {
         let (nodes, third, initiator) =
             ([start(Host(1))?, start(Host(2))?], start(THIRD)?, start(INITIATOR)?);
         // In ssh's place: `HOST plinth ...`, where the last number of an address is the machine.
-        let namespaces = star.namespace(Host(1));
+        let namespaces = [Host(1), Host(2), THIRD, INITIATOR]
+            .map(|host| format!("{}) net={};;", host.0, star.namespace(host)));
         let script = format!(
-            "#!/bin/sh\nid=${{1##*.}}\nshift 2\nPLINTH_ROOT={}/$id/root exec nsenter --net=/run/netns/{}$id {} \"$@\"\n",
+            "#!/bin/sh\nid=${{1##*.}}\nshift 2\ncase $id in {} esac\nPLINTH_ROOT={}/$id/root exec nsenter --net=/run/netns/$net {} \"$@\"\n",
+            namespaces.join(" "),
             dir.display(),
-            namespaces.strip_suffix('1').context("a namespace ends with its machine's number")?,
             our_binary()?.display()
         );
         std::fs::write(dir.join("ssh"), script)?;

@@ -1,12 +1,12 @@
 //! Machines around one switch: a network namespace each, with a cable of its own. The switch can lose what one of them sends to
 //! another, which no end of the cable notices.
 
+use std::collections::BTreeMap;
 use std::fmt::Write;
 use std::net::Ipv4Addr;
 
 use anyhow::{Context, Result};
-use testkit::command::Run;
-use testkit::netns::{inside, ip};
+use testkit::netns::Namespace;
 
 use crate::packages;
 
@@ -45,64 +45,43 @@ const SWITCH: &str = "table bridge switch {
 
 /// All of it; gone when dropped.
 pub struct Star {
-    prefix: String,
-    /// Namespaces that are there.
-    made: Vec<String>,
+    switch: Namespace,
+    hosts: BTreeMap<Host, Namespace>,
 }
 
 impl Star {
     /// A switch with machines 1 to `members`, the storage and the stranger.
     pub fn make(members: u8) -> Result<Self> {
         packages::require(&[("iproute2", "ip"), ("nftables", "nft")])?;
-        let mut star = Self { prefix: format!("plinth-{}", std::process::id()), made: Vec::new() };
-        let switch = star.switch();
-        star.add(&switch)?;
-        ip(&["-n", &switch, "link", "add", "switch", "type", "bridge"])?;
-        ip(&["-n", &switch, "link", "set", "switch", "up"])?;
+        let hosts = (1..=members).map(Host).chain([STORAGE, STRANGER]);
+        let hosts = hosts.map(|host| Ok((host, Namespace::new(&host.0.to_string())?)));
+        let star = Self { switch: Namespace::new("switch")?, hosts: hosts.collect::<Result<_>>()? };
+        star.switch.add_bridge("switch")?;
         star.nft(SWITCH).context("the switch needs nftables of the kernel, with its bridge family")?;
-        for host in (1..=members).map(Host).chain([STORAGE, STRANGER]) {
-            star.add(&star.namespace(host))?;
-            star.connect(host)?;
-        }
+        star.hosts.keys().try_for_each(|host| star.connect(*host))?;
         Ok(star)
     }
 
     fn connect(&self, host: Host) -> Result<()> {
-        let (switch, name, port) = (self.switch(), self.namespace(host), host.port());
-        let card = format!("02:00:0a:4f:00:{:02x}", host.0);
-        let peer = ["peer", "name", "eth0", "address", &card, "netns", &name];
-        ip(&[&["-n", &switch, "link", "add", &port, "type", "veth"], &peer[..]].concat())?;
-        ip(&["-n", &switch, "link", "set", &port, "master", "switch", "up"])?;
-        ip(&["-n", &name, "addr", "add", &format!("{}/24", host.address()), "dev", "eth0"])?;
-        ip(&["-n", &name, "link", "set", "eth0", "up"])?;
-        ip(&["-n", &name, "link", "set", "lo", "up"])
+        let (namespace, mac) = (&self.hosts[&host], format!("address 02:00:0a:4f:00:{:02x}", host.0));
+        self.switch.plug("switch", &host.port(), namespace, "eth0", &mac)?;
+        namespace.add_addresses("eth0", &[format!("{}/24", host.address())])
     }
 
     /// A machine's network is as after a boot: the same card and address, and nothing else of what it had.
     pub fn renew(&self, host: Host) -> Result<()> {
-        ip(&["-n", &self.switch(), "link", "del", &host.port()])?;
-        ip(&["netns", "del", &self.namespace(host)])?;
-        ip(&["netns", "add", &self.namespace(host)])?;
+        self.switch.ip(&format!("link del {}", host.port()))?;
+        self.hosts[&host].recreate()?;
         self.connect(host)
-    }
-
-    fn add(&mut self, name: &str) -> Result<()> {
-        ip(&["netns", "add", name]).context("network namespaces need root")?;
-        self.made.push(name.to_owned());
-        Ok(())
-    }
-
-    fn switch(&self) -> String {
-        format!("{}-switch", self.prefix)
     }
 
     /// The network namespace of a machine.
     pub fn namespace(&self, host: Host) -> String {
-        format!("{}-{}", self.prefix, host.0)
+        self.hosts[&host].name().to_owned()
     }
 
     fn nft(&self, rules: &str) -> Result<()> {
-        Run::new("ip").args(["netns", "exec", &self.switch(), "nft", rules]).success().map(drop)
+        self.switch.command("nft").arg(rules).success().map(drop)
     }
 
     /// From now on exactly this is lost: what the first of a pair sends to the second. Changes at one moment for all.
@@ -126,33 +105,22 @@ impl Star {
 
     /// Pulls a machine's cable out of the switch, or puts it back.
     pub fn cable(&self, host: Host, plugged: bool) -> Result<()> {
-        ip(&["-n", &self.switch(), "link", "set", &host.port(), if plugged { "up" } else { "down" }])
+        self.switch.set_link(&host.port(), plugged)
     }
 
     /// Gives the switch a port for a guest that is started [`Self::at_switch`]: a tap device of that name.
     pub fn tap(&self, name: &str) -> Result<()> {
-        ip(&["-n", &self.switch(), "tuntap", "add", name, "mode", "tap"])?;
-        ip(&["-n", &self.switch(), "link", "set", name, "master", "switch", "up"])
+        self.switch.ip(&format!("tuntap add {name} mode tap\nlink set {name} master switch up"))
     }
 
     /// Runs `work` on a thread that has the network of a machine.
     pub fn inside<T: Send>(&self, host: Host, work: impl FnOnce() -> Result<T> + Send) -> Result<T> {
-        inside(&self.namespace(host), work)
+        self.hosts[&host].inside(work)
     }
 
     /// The same at the switch, where everything passes.
     pub fn at_switch<T: Send>(&self, work: impl FnOnce() -> Result<T> + Send) -> Result<T> {
-        inside(&self.switch(), work)
-    }
-}
-
-impl Drop for Star {
-    fn drop(&mut self) {
-        for name in &self.made {
-            if let Err(error) = ip(&["netns", "del", name]) {
-                eprintln!("cannot remove the namespace {name}: {error:#}");
-            }
-        }
+        self.switch.inside(work)
     }
 }
 
