@@ -3,11 +3,11 @@
 //! Everything here drives processes; what is judged is what they say. [`target::Target`] starts either stock tgtd or ours on
 //! loopback ports and a control socket of its own, so that each round can be shown against both.
 //!
-//! The binary's subcommands are the rounds: see `plinth-interop --help` and CONTRIBUTING.md.
+//! Each round has a `register` function, which `tests/interop.rs` calls. The end-to-end suite and the benchmarks use the fixtures.
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 
 pub mod backends;
-pub mod cases;
+mod cache;
 pub mod conformance;
 pub mod drbd;
 pub mod drbd_kernel;
@@ -29,6 +29,7 @@ pub mod pattern;
 pub mod pcs;
 pub mod qemu_img;
 pub mod release;
+mod round;
 pub mod services;
 pub mod star;
 pub mod target;

@@ -5,9 +5,10 @@ use std::time::Duration;
 
 use anyhow::{Result, bail, ensure};
 use testkit::command::{Output, Run};
+use testkit::suite::Suite;
 
-use crate::cases::Cases;
-use crate::packages;
+use crate::packages::{self, Need};
+use crate::round::{Round, TIMEOUT};
 use crate::target::{Kind, Lun, Options, Programs, Target, sparse_file};
 
 const OPEN: &str = "iqn.2026-11.org.plinth.tools:open";
@@ -16,38 +17,35 @@ const SIZE_BYTES: u64 = 64 << 20;
 /// RFC 7143 12.1.3 wants at least 96 bits of secret.
 const SECRET: &str = "in-the-round-of-tools";
 const OTHER_SECRET: &str = "the-target-says-this";
+const NEEDS: &[Need<'_>] = &[("libiscsi-bin", "iscsi-ls")];
 
-/// What to run.
-#[derive(Clone, Debug, clap::Args)]
-pub struct Args {
-    /// The implementation to test
-    #[arg(long, value_enum, default_value = "ours")]
-    pub target: Kind,
-    /// Only cases whose name contains one of these
-    pub names: Vec<String>,
-}
-
-/// Runs the round; true if all is well.
-pub fn main(args: &Args) -> Result<bool> {
-    packages::require(&[("libiscsi-bin", "iscsi-ls")])?;
-    let scratch = tempfile::Builder::new().prefix("plinth-tools-").tempdir()?;
-    let programs = Programs::locate(args.target, scratch.path())?;
-    let target = configure(&programs, scratch.path())?;
-    let cases = Cases::new(&args.names);
-    cases.run("discovery lists every target at each portal", || discovery(&target));
-    cases.run("iscsi-ls -s lists the units", || units(&target));
-    cases.run("iscsi-inq: standard data and pages", || inquiry(&target));
-    cases.run("iscsi-readcapacity16", || capacity(&target));
-    cases.run("a target or unit that is not there", || absent(&target));
-    cases.run("CHAP: the right secret", || chap(&target, "bob", SECRET, true));
-    cases.run("CHAP: a wrong secret", || chap(&target, "bob", "not-the-right-secret", false));
-    cases.run("CHAP: an unknown name", || chap(&target, "eve", SECRET, false));
-    cases.run("CHAP: no name at all", || no_name(&target));
-    cases.run("CHAP: mutual, the right secret", || mutual(&target, OTHER_SECRET, true));
-    cases.run("CHAP: mutual, the target's secret is not what we expect", || {
-        mutual(&target, "something-else-entirely", false)
+/// Registers the cases, and the target's smoke test.
+pub fn register(suite: &mut Suite<'_>, kind: Kind) {
+    let run = move |check: fn(&Target) -> Result<()>| {
+        let scratch = tempfile::tempdir()?;
+        let target = configure(&Programs::locate(kind, scratch.path())?, scratch.path())?;
+        check(&target)
+    };
+    let smoke = move || {
+        packages::require(NEEDS)?;
+        run(|target| discovery(target).and_then(|()| inquiry(target)).and_then(|()| capacity(target)))
+    };
+    suite.add("smoke::target", smoke).timeout(TIMEOUT);
+    let mut round = Round::new(suite, "libiscsi", NEEDS);
+    round.add("iscsi_ls_lists_the_units", move || run(units));
+    round.add("unknown_target_or_unit_is_refused", move || run(absent));
+    round.add("chap_accepts_the_right_secret", move || run(|target| chap(target, "bob", SECRET, true)));
+    round.add("chap_refuses_a_wrong_secret", move || {
+        run(|target| chap(target, "bob", "not-the-right-secret", false))
     });
-    Ok(cases.finish())
+    round.add("chap_refuses_an_unknown_user", move || run(|target| chap(target, "eve", SECRET, false)));
+    round.add("chap_refuses_an_anonymous_login", move || run(no_name));
+    round.add("mutual_chap_accepts_the_right_secret", move || {
+        run(|target| mutual(target, OTHER_SECRET, true))
+    });
+    round.add("mutual_chap_detects_a_wrong_target_secret", move || {
+        run(|target| mutual(target, "something-else-entirely", false))
+    });
 }
 
 fn configure(programs: &Programs, dir: &Path) -> Result<Target> {

@@ -2,15 +2,16 @@
 //! named in the error. Nothing is skipped because a tool is missing.
 
 use std::ffi::OsString;
-use std::fs::File;
+use std::fs::{File, TryLockError};
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
 use testkit::command::{Run, find_program};
+use testkit::wait::until;
 
-use crate::kernel::image::cache;
+use crate::cache;
 
 /// apt's own folder: whoever of the tests' processes holds its lock installs, and the others wait.
 const APT: &str = "/var/lib/apt";
@@ -29,20 +30,46 @@ fn present(shown_by: &str) -> bool {
     }
 }
 
-/// Waits until no other process of the tests installs anything; the lock goes with the file. `None` where there is no apt.
-fn turn() -> Result<Option<File>> {
-    let folder = match File::open(APT) {
-        Ok(folder) => folder,
-        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
-        Err(error) => return Err(error).context(APT),
-    };
-    folder.lock().with_context(|| format!("cannot lock {APT}"))?;
-    Ok(Some(folder))
+/// The directory whose lock serializes the tests' use of apt, or `None` on a machine without apt.
+fn apt_directory() -> Result<Option<File>> {
+    match File::open(APT) {
+        Ok(directory) => Ok(Some(directory)),
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
+        Err(error) => Err(error).context(APT),
+    }
+}
+
+/// Waits until no other test process uses apt. Dropping the file releases the lock. Do not take a lock of the cache while you hold it.
+fn lock_apt() -> Result<Option<File>> {
+    let directory = apt_directory()?;
+    directory.iter().try_for_each(File::lock).with_context(|| format!("cannot lock {APT}"))?;
+    Ok(directory)
+}
+
+/// Whether another test process is still installing one of `needs`. dpkg unpacks a program before its libraries and configuration
+/// files are in place, so the program's presence is not enough.
+fn is_being_installed(needs: &[Need<'_>]) -> Result<bool> {
+    let Some(directory) = apt_directory()? else { return Ok(false) };
+    match directory.try_lock_shared() {
+        Ok(()) => return Ok(false),
+        Err(TryLockError::WouldBlock) => {}
+        Err(TryLockError::Error(error)) => return Err(error).with_context(|| format!("cannot lock {APT}")),
+    }
+    let query = Run::new("dpkg-query").args(["--show", "--showformat", "${db:Status-Status}\\n"]);
+    let states = query.args(needs.iter().map(|(package, _)| package)).output()?;
+    let is_final = |state| matches!(state, "installed" | "not-installed" | "config-files");
+    // Exit code 1 means that dpkg does not know a package: the program was installed in another way.
+    Ok(!matches!(states.code, Some(0 | 1)) || !states.stdout.lines().all(is_final))
 }
 
 /// Makes sure that everything in `needs` is there.
 pub fn require(needs: &[Need<'_>]) -> Result<()> {
-    let _one_at_a_time = turn()?;
+    if needs.is_empty()
+        || (needs.iter().all(|(_, shown_by)| present(shown_by)) && !is_being_installed(needs)?)
+    {
+        return Ok(());
+    }
+    let _lock = lock_apt()?;
     let missing: Vec<Need<'_>> = needs.iter().copied().filter(|(_, shown_by)| !present(shown_by)).collect();
     if missing.is_empty() {
         return Ok(());
@@ -67,26 +94,19 @@ pub fn require(needs: &[Need<'_>]) -> Result<()> {
 /// The folder, in the user's cache, into which packages are unpacked that would start daemons if they were installed; with the libraries
 /// that the machine lacks. It has the name of the first, and is made anew unless it `works`: a library that the machine had then may be gone.
 pub fn unpacked(names: &[&str], works: impl Fn(&Path) -> Result<bool>) -> Result<PathBuf> {
-    let cache = cache()?;
-    let root = cache.join(names.first().context("no package is named")?);
-    if root.is_dir() && works(&root)? {
-        return Ok(root);
-    }
-    std::fs::create_dir_all(&cache).with_context(|| format!("cannot create {}", cache.display()))?;
-    // Made beside and moved in place at the end, so that what is there is whole.
-    let work = tempfile::Builder::new().prefix("making-").tempdir_in(&cache)?;
-    if download(names, work.path()).is_err() {
-        update()?;
-        download(names, work.path())?;
-    }
-    for deb in std::fs::read_dir(work.path())?.collect::<Result<Vec<_>, _>>()? {
-        Run::new("dpkg").arg("-x").arg(deb.path()).arg(work.path().join("root")).success()?;
-    }
-    if root.is_dir() {
-        std::fs::rename(&root, work.path().join("old"))?;
-    }
-    std::fs::rename(work.path().join("root"), &root)?;
-    Ok(root)
+    cache::entry(names.first().context("no package is named")?, works, |work, root| {
+        // Which libraries the machine lacks is not known while another process installs packages.
+        let lock = lock_apt()?;
+        if download(names, work).is_err() {
+            update_locked()?;
+            download(names, work)?;
+        }
+        drop(lock);
+        for deb in std::fs::read_dir(work)?.collect::<Result<Vec<_>, _>>()? {
+            Run::new("dpkg").arg("-x").arg(deb.path()).arg(root).limit(PATIENCE).success()?;
+        }
+        Ok(())
+    })
 }
 
 /// `LD_LIBRARY_PATH` for what was [`unpacked`].
@@ -104,7 +124,7 @@ fn download(names: &[&str], folder: &Path) -> Result<()> {
 }
 
 fn apt(args: &[&str]) -> Run {
-    Run::new("apt-get")
+    Run::online("apt-get")
         .args(["-o", &format!("DPkg::Lock::Timeout={}", PATIENCE.as_secs())])
         .args(args)
         .env("DEBIAN_FRONTEND", "noninteractive")
@@ -112,26 +132,28 @@ fn apt(args: &[&str]) -> Run {
         .limit(Duration::from_secs(600))
 }
 
-/// Fetches the package lists. apt waits for dpkg's lock, but not for that of its lists, which a daily update may hold.
+/// Fetches the package lists.
 pub(crate) fn update() -> Result<()> {
-    let start = Instant::now();
-    loop {
-        let said = apt(&["update", "-qq"]).output()?;
-        if said.ok() {
-            return Ok(());
+    let _lock = lock_apt()?;
+    update_locked()
+}
+
+/// apt waits for dpkg's lock, but not for that of its lists, which the system's daily update may hold.
+fn update_locked() -> Result<()> {
+    until(PATIENCE, "the lock of apt's package lists", || {
+        let output = apt(&["update", "-qq"]).output()?;
+        if !output.ok() && !output.text().contains("Could not get lock") {
+            bail!("cannot fetch the package lists:\n{}", output.text());
         }
-        if !said.text().contains("Could not get lock") || start.elapsed() > PATIENCE {
-            bail!("the package lists cannot be fetched:\n{}", said.text());
-        }
-        std::thread::sleep(Duration::from_secs(1));
-    }
+        Ok(output.ok().then_some(()))
+    })
 }
 
 /// Installs `names`. The qemu packages insist on one another's exact version, and a release and its security archive may
 /// offer two: when a plain install finds no way, all of them are asked for in the version that the newest qemu-utils has.
 fn install(names: &[&str]) -> Result<()> {
     eprintln!("installing: {}", names.join(" "));
-    update()?;
+    update_locked()?;
     let options = ["install", "-y", "-qq", "--no-install-recommends", "--allow-downgrades"];
     // Without this, apt may take a package away that another need has installed.
     let plain = apt(&[&options[..], &["--no-remove"], names].concat()).output()?;

@@ -6,52 +6,44 @@ use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use testkit::command::{Output, Run};
+use testkit::suite::Suite;
 
-use crate::cases::Cases;
-use crate::packages;
+use crate::packages::Need;
+use crate::round::{Round, step};
 use crate::target::{Kind, Lun, Options, Programs, Target, sparse_file};
 
 const IQN: &str = "iqn.2026-11.org.plinth.qemu-img:1";
 const SIZE_BYTES: u64 = 64 << 20;
 const BLOCK_DRIVER: &str = "/usr/lib/x86_64-linux-gnu/qemu/block-iscsi.so";
+const NEEDS: &[Need<'_>] = &[
+    ("qemu-utils", "qemu-img"),
+    ("qemu-block-extra", if cfg!(target_arch = "x86_64") { BLOCK_DRIVER } else { "qemu-img" }),
+];
 
-/// What to run.
-#[derive(Clone, Debug, clap::Args)]
-pub struct Args {
-    /// The implementation to test
-    #[arg(long, value_enum, default_value = "ours")]
-    pub target: Kind,
-    /// Only cases whose name contains one of these
-    pub names: Vec<String>,
-}
-
-/// Runs the round; true if all is well.
-pub fn main(args: &Args) -> Result<bool> {
-    let driver = if cfg!(target_arch = "x86_64") { BLOCK_DRIVER } else { "qemu-img" };
-    packages::require(&[("qemu-utils", "qemu-img"), ("qemu-block-extra", driver)])?;
-    let scratch = tempfile::Builder::new().prefix("plinth-qemu-img-").tempdir()?;
-    let round = Round::start(args.target, scratch.path())?;
-    let cases = Cases::new(&args.names);
+/// Registers the cases.
+pub fn register(suite: &mut Suite<'_>, target: Kind) {
+    let mut round = Round::new(suite, "qemu_img", NEEDS);
     for (number, name) in UNITS {
-        cases.run(&format!("info: {name}"), || round.info(number));
-        cases.run(&format!("convert to, compare, convert back, compare: {name}"), || {
-            round.there_and_back(number)
+        round.add(&format!("round_trip_through_{name}_unit"), move || {
+            let scratch = tempfile::tempdir()?;
+            let rig = Rig::start(target, scratch.path())?;
+            step("info", || rig.info(number))?;
+            step("convert, compare, convert back, compare", || rig.there_and_back(number))?;
+            step("compare finds one changed byte", || rig.difference(number))?;
+            if name == "thin" { step("convert a qcow2 image", || rig.qcow2()) } else { Ok(()) }
         });
-        cases.run(&format!("compare finds one changed byte: {name}"), || round.difference(number));
     }
-    cases.run("convert a qcow2 image to a LUN", || round.qcow2());
-    Ok(cases.finish())
 }
 
-const UNITS: [(u64, &str); 3] = [(1, "plain"), (2, "thin"), (3, "4096-byte blocks")];
+const UNITS: [(u64, &str); 3] = [(1, "plain"), (2, "thin"), (3, "4k")];
 
-struct Round {
+struct Rig {
     dir: PathBuf,
     source: PathBuf,
     target: Target,
 }
 
-impl Round {
+impl Rig {
     fn start(kind: Kind, dir: &Path) -> Result<Self> {
         let programs = Programs::locate(kind, dir)?;
         let mut target = Target::start(&programs, &dir.join("target"), Options::loopback(1)?)?;

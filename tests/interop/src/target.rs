@@ -69,15 +69,15 @@ pub fn our_binary() -> Result<PathBuf> {
     if let Some(path) = std::env::var_os("PLINTH_BINARY") {
         return Ok(PathBuf::from(path));
     }
+    built_program("plinth").context("set PLINTH_BINARY to test another binary")
+}
+
+/// A program of the workspace, from the same build directory as this one.
+pub(crate) fn built_program(name: &str) -> Result<PathBuf> {
     let me = std::env::current_exe()?;
-    // build/PROFILE/plinth-interop, or build/PROFILE/deps/TEST
-    let found = me.ancestors().skip(1).take(2).map(|dir| dir.join("plinth")).find(|file| file.is_file());
-    found.with_context(|| {
-        format!(
-            "no plinth binary beside {}; build it (cargo build -p plinth) or set PLINTH_BINARY",
-            me.display()
-        )
-    })
+    // build/PROFILE/plinth-bench, or build/PROFILE/deps/TEST
+    let found = me.ancestors().skip(1).take(2).map(|dir| dir.join(name)).find(|file| file.is_file());
+    found.with_context(|| format!("cannot find {name} near {}: run cargo build --workspace", me.display()))
 }
 
 /// How a daemon is started.

@@ -6,7 +6,7 @@ use testkit::wait::until;
 
 use super::ceph::{Ceph, POOL};
 use super::store::{DISK_MIB, PATIENCE, Store};
-use crate::cases::Cases;
+use crate::round::step;
 use crate::target::{Options, Programs, Target};
 
 const IQN: &str = "iqn.2026-11.org.plinth.backends:images";
@@ -17,20 +17,22 @@ struct Rig<'a> {
     target: Target,
 }
 
-pub fn run(cases: &Cases, ceph: &Ceph, programs: &Programs) -> Result<()> {
+pub fn run(ceph: &Ceph, programs: &Programs) -> Result<()> {
     let network = ceph.network();
-    let options =
-        Options { namespace: Some(network.namespace.clone()), persist: true, ..Options::loopback(1)? };
+    let options = Options {
+        namespace: Some(network.namespace.name().to_owned()),
+        persist: true,
+        ..Options::loopback(1)?
+    };
     let mut rig =
         Rig { ceph, programs, target: Target::start(programs, &network.dir.join("tgtd"), options)? };
     rig.target.add_target(1, IQN)?;
     ceph.create("one")?;
-    cases.run("ceph: tgtd has bstype rbd and its bsopts, in a dump and after a kill", || rig.plain());
-    cases.run("ceph: a snapshot is read-only, and what is discarded is given back", || rig.snapshot());
-    cases.run("ceph: another size is noticed", || rig.resized());
-    cases.run("ceph: what is wrong is said", || rig.refusals());
-    cases
-        .run("ceph: a client on the blocklist is refused until its LUN is opened anew", || rig.blocklisted());
+    step("tgtd has bstype rbd and its bsopts, in a dump and after a kill", || rig.plain())?;
+    step("a snapshot is read-only, and what is discarded is given back", || rig.snapshot())?;
+    step("another size is noticed", || rig.resized())?;
+    step("what is wrong is said", || rig.refusals())?;
+    step("a client on the blocklist is refused until its LUN is opened anew", || rig.blocklisted())?;
     Ok(())
 }
 

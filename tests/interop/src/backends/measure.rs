@@ -4,7 +4,6 @@ use anyhow::{Context, Result};
 
 use super::stack::{IQN, node_with_lun};
 use super::store::Store;
-use crate::cases::Cases;
 use crate::target::Programs;
 
 /// What it is called, bytes, requests at a time, and whether they write.
@@ -32,17 +31,14 @@ fn rates(store: &dyn Store, place: &str) -> Result<Vec<f64>> {
     LOADS.iter().map(|load| rate(load, (rate(load, 128)? * SECONDS) as u64 + 1)).collect()
 }
 
-pub fn run(cases: &Cases, store: &mut dyn Store, programs: &Programs) -> Result<()> {
+pub fn run(store: &mut dyn Store, programs: &Programs) -> Result<()> {
     let (name, place) = (store.network().name, store.make("lun")?);
-    cases.run(&format!("{name}: measured"), || {
-        let direct = rates(store, &place)?;
-        let _node = node_with_lun(store, programs, "lun")?;
-        let ours = rates(store, &format!("iscsi://127.0.0.1/{IQN}/1"))?;
-        println!("| {name}, requests a second | qemu, directly | qemu, through a LUN |\n|---|---|---|");
-        for (((load, ..), direct), ours) in LOADS.iter().zip(direct).zip(ours) {
-            println!("| {load} | {direct:.0} | {ours:.0} |");
-        }
-        Ok(())
-    });
+    let direct = rates(store, &place)?;
+    let _node = node_with_lun(store, programs, "lun")?;
+    let ours = rates(store, &format!("iscsi://127.0.0.1/{IQN}/1"))?;
+    println!("| {name}, requests a second | qemu, directly | qemu, through a LUN |\n|---|---|---|");
+    for (((load, ..), direct), ours) in LOADS.iter().zip(direct).zip(ours) {
+        println!("| {load} | {direct:.0} | {ours:.0} |");
+    }
     Ok(())
 }

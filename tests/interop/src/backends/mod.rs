@@ -10,10 +10,11 @@ mod store;
 
 use std::path::Path;
 
-use anyhow::{Context, Result, anyhow};
+use anyhow::{Context, Result};
+use testkit::suite::Suite;
 
-use crate::cases::Cases;
-use crate::packages;
+use crate::packages::Need;
+use crate::round::{LONG_TIMEOUT, Round, step};
 use crate::target::{Kind, Programs};
 use ceph::Ceph;
 use qemu_nbd::QemuNbd;
@@ -21,64 +22,59 @@ use stack::Stack;
 use store::{Network, Store};
 
 const RBD_DRIVER: &str = "/usr/lib/x86_64-linux-gnu/qemu/block-rbd.so";
+const NEEDS: &[Need<'_>] = &[
+    ("iproute2", "ip"),
+    ("python3", "/usr/bin/python3"),
+    ("qemu-utils", "qemu-nbd"),
+    ("qemu-block-extra", if cfg!(target_arch = "x86_64") { RBD_DRIVER } else { "qemu-img" }),
+];
 
-/// What to run.
+/// Command-line options of this round.
 #[derive(Clone, Debug, clap::Args)]
+#[group(skip)]
 pub struct Args {
     /// Instead of the cases, measure a LUN beside qemu's own way to the same store (PLINTH_BINARY names an optimised build)
     #[arg(long)]
     pub measure: bool,
-    /// Only this store
-    #[arg(value_parser = ["nbd", "ceph"])]
-    pub store: Option<String>,
 }
 
-/// Runs the round; true if all is well.
-pub fn main(args: &Args) -> Result<bool> {
-    let driver = if cfg!(target_arch = "x86_64") { RBD_DRIVER } else { "qemu-img" };
-    packages::require(&[
-        ("iproute2", "ip"),
-        ("python3", "/usr/bin/python3"),
-        ("qemu-utils", "qemu-nbd"),
-        ("qemu-block-extra", driver),
-    ])?;
-    let scratch = tempfile::Builder::new().prefix("plinth-backends-").tempdir()?;
-    let (dir, programs) = (scratch.path(), Programs::locate(Kind::Ours, scratch.path())?);
-    let wants = |name: &str| args.store.as_deref().is_none_or(|store| store == name);
-    let cases = Cases::new(&[]);
-    let nbd = || -> Result<()> {
-        let mut store = QemuNbd::new(Network::make("nbd", dir)?);
-        if args.measure {
-            return measure::run(&cases, &mut store, &programs);
-        }
-        cases.run("nbd: what is wrong is said", || store.refusals(&programs));
-        stacked(&cases, &mut store, &programs)
-    };
-    let ceph = || -> Result<()> {
-        let mut store = Ceph::start(Network::make("ceph", dir)?).context("Ceph does not start")?;
-        if args.measure {
-            return measure::run(&cases, &mut store, &programs);
-        }
-        images::run(&cases, &store, &programs)?;
-        stacked(&cases, &mut store, &programs)
-    };
-    let (nbd, ceph) =
-        (|| if wants("nbd") { nbd() } else { Ok(()) }, || if wants("ceph") { ceph() } else { Ok(()) });
+/// Registers the cases.
+pub fn register(suite: &mut Suite<'_>, args: &Args) {
+    let mut round = Round::new(suite, "backends", NEEDS);
     if args.measure {
-        nbd().and_then(|()| ceph())?;
-    } else {
-        std::thread::scope(|scope| {
-            let other = scope.spawn(nbd);
-            ceph().and(other.join().map_err(|_| anyhow!("a thread panicked"))?)
-        })?;
+        round.add("measure_nbd_exclusive", || with_nbd(|nbd, programs| measure::run(nbd, programs)));
+        round
+            .add("measure_ceph_exclusive", || with_ceph(|ceph, programs| measure::run(ceph, programs)))
+            .timeout(LONG_TIMEOUT);
+        return;
     }
-    Ok(cases.finish())
+    round.add("nbd_errors_are_reported", || with_nbd(QemuNbd::refusals));
+    round.add("nbd_backs_luns_replicas_and_volumes", || with_nbd(|nbd, programs| stacked(nbd, programs)));
+    let images_and_stack = |ceph: &mut Ceph, programs: &Programs| {
+        images::run(ceph, programs)?;
+        stacked(ceph, programs)
+    };
+    round
+        .add("ceph_backs_luns_replicas_and_volumes", move || with_ceph(images_and_stack))
+        .timeout(LONG_TIMEOUT);
 }
 
-/// Each case goes on with what the one before has left.
-fn stacked(cases: &Cases, store: &mut dyn Store, programs: &Programs) -> Result<()> {
-    type Case = fn(&mut Stack<'_>) -> Result<()>;
-    let all: [(&str, Case); 6] = [
+fn with_nbd(test: impl FnOnce(&mut QemuNbd, &Programs) -> Result<()>) -> Result<()> {
+    let scratch = tempfile::tempdir()?;
+    let mut nbd = QemuNbd::new(Network::make("nbd", scratch.path())?);
+    test(&mut nbd, &Programs::locate(Kind::Ours, scratch.path())?)
+}
+
+fn with_ceph(test: impl FnOnce(&mut Ceph, &Programs) -> Result<()>) -> Result<()> {
+    let scratch = tempfile::tempdir()?;
+    let mut ceph = Ceph::start(Network::make("ceph", scratch.path())?).context("cannot start Ceph")?;
+    test(&mut ceph, &Programs::locate(Kind::Ours, scratch.path())?)
+}
+
+/// Each step continues with the state that the previous one left.
+fn stacked(store: &mut dyn Store, programs: &Programs) -> Result<()> {
+    type Step = fn(&mut Stack<'_>) -> Result<()>;
+    let all: [(&str, Step); 6] = [
         ("the store has what a LUN, a replica, a volume and an attachment write, and the reverse", |s| {
             s.both_ways()
         }),
@@ -91,16 +87,8 @@ fn stacked(cases: &Cases, store: &mut dyn Store, programs: &Programs) -> Result<
     let name = store.network().name;
     let mut stack = Stack::build(store, programs).with_context(|| format!("{name}: building on it"))?;
     // An OSD has no cache to lose.
-    for (what, case) in all.into_iter().filter(|(what, _)| name == "nbd" || !what.starts_with("a flush")) {
-        let mut is_good = false;
-        cases.run(&format!("{name}: {what}"), || {
-            case(&mut stack).with_context(|| stack.logs())?;
-            is_good = true;
-            Ok(())
-        });
-        if !is_good {
-            break;
-        }
+    for (what, run) in all.into_iter().filter(|(what, _)| name == "nbd" || !what.starts_with("a flush")) {
+        step(what, || run(&mut stack).with_context(|| stack.logs()))?;
     }
     Ok(())
 }

@@ -57,7 +57,7 @@ impl QemuNbd {
     /// Names that are wrong, an export that is read-only, and one that comes back with another size.
     pub fn refusals(&mut self, programs: &Programs) -> Result<()> {
         let name = self.make("odd")?;
-        let node = Node::start(programs, &self.network.dir.join("odd"), Some(&self.network.namespace))?;
+        let node = Node::start(programs, &self.network.dir.join("odd"), Some(self.network.namespace.name()))?;
         let wrong =
             [(name.replace("odd", "even"), "no export `even`"), ("nbd://127.0.0.1:9/a".into(), "refused")];
         for (name, words) in wrong {

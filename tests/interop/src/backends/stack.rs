@@ -50,7 +50,7 @@ pub fn node_with_lun(store: &dyn Store, programs: &Programs, disk: &str) -> Resu
         &format!("<target {IQN}>\n{}\n</target>\n", store.backing_store(disk)),
     )?;
     put(&etc.join("lvm/lvm.conf"), &format!("devices {{ scan = [ {:?} ] }}\n", etc.join("lvm")))?;
-    Node::start(programs, &dir, Some(&store.network().namespace))
+    Node::start(programs, &dir, Some(store.network().namespace.name()))
 }
 
 fn attach(node: &Node, name: &str) -> Result<PathBuf> {
@@ -66,8 +66,11 @@ impl<'a> Stack<'a> {
         let disks = ["lun", "replica", "volume", "plain"];
         let names = disks.iter().map(|disk| store.make(disk)).collect::<Result<Vec<_>>>()?;
         let node = node_with_lun(store, programs, "lun")?;
-        let client =
-            Node::start(programs, &store.network().dir.join("client"), Some(&store.network().namespace))?;
+        let client = Node::start(
+            programs,
+            &store.network().dir.join("client"),
+            Some(store.network().namespace.name()),
+        )?;
         let mut stack = Stack { client, node, store, fronts: Vec::new(), seed: 1 };
         let devices = stack.devices(&names).with_context(|| stack.logs())?;
         let fronts = disks.into_iter().zip(names).zip(devices).zip([0, 0, 1 << 20, 0]);

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use anyhow::Result;
 use testkit::command::Run;
-use testkit::netns::ip;
+use testkit::netns::Namespace;
 
 /// The size of each disk.
 pub const DISK_MIB: u64 = 64;
@@ -16,30 +16,22 @@ pub const PATIENCE: Duration = Duration::from_secs(120);
 /// A namespace with nothing but its loopback, and a folder.
 pub struct Network {
     pub name: &'static str,
-    pub namespace: String,
+    pub namespace: Namespace,
     pub dir: PathBuf,
 }
 
 impl Network {
     pub fn make(name: &'static str, within: &Path) -> Result<Network> {
-        let (namespace, dir) = (format!("plinth-{}-{name}", std::process::id()), within.join(name));
+        let dir = within.join(name);
         std::fs::create_dir(&dir)?;
-        ip(&["netns", "add", &namespace])?;
-        let network = Network { name, namespace, dir };
-        ip(&["-n", &network.namespace, "link", "set", "lo", "up"])?;
-        Ok(network)
+        Ok(Network { name, namespace: Namespace::new(name)?, dir })
     }
 
     pub fn run(&self, program: impl AsRef<OsStr>) -> Run {
-        Run::new("nsenter").arg(format!("--net=/run/netns/{}", self.namespace)).arg(program).limit(PATIENCE)
-    }
-}
-
-impl Drop for Network {
-    fn drop(&mut self) {
-        if let Err(error) = ip(&["netns", "del", &self.namespace]) {
-            eprintln!("cannot remove the namespace {}: {error:#}", self.namespace);
-        }
+        Run::new("nsenter")
+            .arg(format!("--net=/run/netns/{}", self.namespace.name()))
+            .arg(program)
+            .limit(PATIENCE)
     }
 }
 

@@ -53,13 +53,10 @@ pub fn one_by_one(suite: &str) -> bool {
 }
 
 /// Why `test` is not run on `kind`, if it is not.
-pub fn not_applicable(test: &str, kind: LunKind, quick: bool) -> Option<&'static str> {
+pub fn not_applicable(test: &str, kind: LunKind) -> Option<&'static str> {
     let writes = ["ProutReserve.Access", "WriteVerify10.Dpo", "WriteVerify12.Dpo", "WriteVerify16.Dpo"];
     if kind == LunKind::ReadOnly && writes.iter().any(|name| test.starts_with(name)) {
         return Some("it writes, whatever the options, and demands that the write succeeds");
-    }
-    if quick && test.starts_with("Sanitize.") && kind != LunKind::Thin {
-        return Some("minutes long; --quick runs it on the thin unit only");
     }
     None
 }

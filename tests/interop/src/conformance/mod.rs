@@ -28,10 +28,10 @@ pub mod parse;
 pub mod report;
 pub mod run;
 
-use std::path::PathBuf;
+use anyhow::{Result, ensure};
+use testkit::suite::Suite;
 
-use anyhow::Result;
-
+use crate::round::{LONG_TIMEOUT, Round};
 use crate::target::Kind as TargetKind;
 
 /// A kind of logical unit.
@@ -85,34 +85,57 @@ impl LunKind {
     }
 }
 
-/// What to run.
+/// Command-line options of this round.
 #[derive(Clone, Debug, clap::Args)]
+#[group(skip)]
 pub struct Args {
-    /// The implementation to test
-    #[arg(long, value_enum, default_value = "ours")]
-    pub target: TargetKind,
     /// Only these kinds of logical unit
     #[arg(long, value_enum, value_delimiter = ',')]
     pub kind: Vec<LunKind>,
-    /// Only suites or tests whose name contains one of these (`Unmap`, `Write10.Simple`)
-    #[arg(value_name = "NAME")]
-    pub names: Vec<String>,
-    /// How many kinds at a time
-    #[arg(long, default_value_t = 2)]
-    pub parallel: usize,
-    /// The round for every day: the slow SANITIZE suite on the thin unit only
-    #[arg(long)]
-    pub quick: bool,
-    /// Where the logs go
-    #[arg(long, default_value = "build/logs/conformance")]
-    pub logs: PathBuf,
+    /// Only tests of iscsi-test-cu whose name contains one of these, such as `Unmap` or `Write10.Simple`
+    #[arg(long, value_name = "NAME", value_delimiter = ',')]
+    pub cu_test: Vec<String>,
     /// Print the tests that did not pass whole, in the form of the baseline in known.rs
     #[arg(long)]
     pub baseline: bool,
 }
 
-/// Runs the round; true if the judgement is good.
-pub fn main(args: &Args) -> Result<bool> {
-    let results = run::run(args)?;
-    Ok(report::print(args, &results))
+/// The cases, each with the name prefixes of the suites that it runs on every kind. `other_commands` runs the remaining suites.
+const GROUPS: [(&str, &[&str]); 4] = [
+    ("reads", &["Read", "Verify", "Prefetch"]),
+    ("writes", &["Write", "OrWrite", "CompareAndWrite", "Unmap"]),
+    ("reservations", &["Prin", "Prout", "Reserve6"]),
+    ("iscsi_and_multipath", &["iSCSI", "MultipathIO"]),
+];
+/// This suite takes more than a minute on each kind.
+const SANITIZE: &str = "Sanitize.";
+
+/// Registers the cases. With any of the round's options, the single case `selection` replaces them.
+pub fn register<'a>(suite: &mut Suite<'a>, target: TargetKind, args: &'a Args) {
+    let mut round = Round::new(suite, "conformance", &[("libiscsi-bin", run::TOOL)]);
+    let check = move |kinds: &[LunKind], is_wanted: &dyn Fn(&str) -> bool| -> Result<()> {
+        let results = run::run(target, kinds, is_wanted)?;
+        ensure!(
+            report::print(&results, args.baseline),
+            "a test failed or never passed whole; see the table above"
+        );
+        Ok(())
+    };
+    if args.baseline || !args.kind.is_empty() || !args.cu_test.is_empty() {
+        let kinds = if args.kind.is_empty() { &LunKind::ALL[..] } else { &args.kind };
+        let is_wanted =
+            |test: &str| args.cu_test.is_empty() || args.cu_test.iter().any(|name| test.contains(name));
+        round.add("selection", move || check(kinds, &is_wanted)).timeout(LONG_TIMEOUT);
+        return;
+    }
+    let is_in = |prefixes: &[&str], test: &str| prefixes.iter().any(|prefix| test.starts_with(prefix));
+    for (name, prefixes) in GROUPS {
+        round.add(name, move || check(&LunKind::ALL, &|test| is_in(prefixes, test)));
+    }
+    let is_sanitize = |test: &str| test.starts_with(SANITIZE);
+    let is_other =
+        move |test: &str| !is_sanitize(test) && !GROUPS.iter().any(|(_, prefixes)| is_in(prefixes, test));
+    round.add("other_commands", move || check(&LunKind::ALL, &is_other));
+    round.add("sanitize_on_thin_unit", move || check(&[LunKind::Thin], &is_sanitize));
+    round.add("sanitize_on_every_kind", move || check(&LunKind::ALL, &is_sanitize)).timeout(LONG_TIMEOUT);
 }

@@ -1,9 +1,9 @@
 //! The table test by test, and the judgement.
 
+use super::LunKind;
 use super::known;
 use super::parse::Outcome;
 use super::run::Results;
-use super::{Args, LunKind};
 
 /// How a test did over all kinds.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -66,7 +66,7 @@ impl Row<'_> {
 }
 
 /// Prints everything; true if the judgement is good.
-pub fn print(args: &Args, results: &Results) -> bool {
+pub fn print(results: &Results, prints_baseline: bool) -> bool {
     let rows: Vec<Row<'_>> = results
         .tests
         .iter()
@@ -80,12 +80,10 @@ pub fn print(args: &Args, results: &Results) -> bool {
     for death in &results.deaths {
         println!("the target died in {death}");
     }
-    if args.baseline {
+    if prints_baseline {
         baseline(&rows);
     }
-    let good = judgement(&rows, results) && results.deaths.is_empty();
-    println!("logs: {}; {:.0} s", args.logs.display(), results.took.as_secs_f32());
-    good
+    judgement(&rows, results) && results.deaths.is_empty()
 }
 
 fn table(rows: &[Row<'_>], results: &Results) {
@@ -149,8 +147,5 @@ fn judgement(rows: &[Row<'_>], results: &Results) -> bool {
         rows.len(),
         results.columns.len()
     );
-    let ok = good == rows.len();
-    println!("tally: {good} passed, {} failed", never + fails);
-    println!("conformance: {}", if ok { "good" } else { "NOT good" });
-    ok
+    good == rows.len()
 }

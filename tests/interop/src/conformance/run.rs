@@ -1,22 +1,21 @@
 //! Starting the target with a unit of each kind, and the test tool against each.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
-use std::sync::Mutex;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
 use testkit::command::Run;
 
+use super::LunKind;
 use super::known;
 use super::parse::{Outcome, parse};
-use super::{Args, LunKind};
-use crate::packages;
-use crate::target::{Lun, Options, Programs, Target, sparse_file, tail};
+use crate::target::{Kind, Lun, Options, Programs, Target, sparse_file, tail};
 
 /// Large enough for every test, small enough for READ(6): at most 1fffffh blocks.
 const LUN_SIZE_BYTES: u64 = 256 << 20;
-const TOOL: &str = "iscsi-test-cu";
+/// The test tool.
+pub const TOOL: &str = "iscsi-test-cu";
 
 /// The outcomes of one kind, by `Suite.Test`.
 pub type Column = BTreeMap<String, Outcome>;
@@ -27,8 +26,6 @@ pub struct Results {
     pub tests: Vec<String>,
     /// One column for each kind.
     pub columns: Vec<(LunKind, Column)>,
-    /// How long it took.
-    pub took: Duration,
     /// How often the daemon died, and in which suite.
     pub deaths: Vec<String>,
 }
@@ -49,46 +46,22 @@ fn list() -> Result<Vec<String>> {
     Ok(tests)
 }
 
-/// Runs what `args` ask for.
-pub fn run(args: &Args) -> Result<Results> {
-    packages::require(&[("libiscsi-bin", TOOL)])?;
-    let began = Instant::now();
-    let all = list()?;
-    let wanted =
-        |test: &String| args.names.is_empty() || args.names.iter().any(|n| test.contains(n.as_str()));
-    let tests: Vec<String> = all.into_iter().filter(wanted).collect();
+/// Runs the wanted tests on each of `kinds`.
+pub fn run(target: Kind, kinds: &[LunKind], is_wanted: &dyn Fn(&str) -> bool) -> Result<Results> {
+    let tests: Vec<String> = list()?.into_iter().filter(|test| is_wanted(test)).collect();
     if tests.is_empty() {
-        bail!("no test has a name with any of {:?} in it", args.names);
+        bail!("no test of {TOOL} matches the selection");
     }
-    let kinds = if args.kind.is_empty() { LunKind::ALL.to_vec() } else { args.kind.clone() };
-    let scratch = tempfile::Builder::new().prefix("plinth-conformance-").tempdir()?;
-    let programs = Programs::locate(args.target, scratch.path())?;
-    let queue = Mutex::new(kinds.iter().copied().collect::<VecDeque<_>>());
-    let done = Mutex::new(Vec::new());
-    let worker = || -> Result<()> {
-        while let Some(kind) = queue.lock().unwrap_or_else(std::sync::PoisonError::into_inner).pop_front() {
-            let mut round = Round::start(args, &programs, scratch.path(), kind)?;
-            round.run(&tests)?;
-            done.lock().unwrap_or_else(std::sync::PoisonError::into_inner).push((
-                kind,
-                round.column,
-                round.deaths,
-            ));
-        }
-        Ok(())
-    };
-    std::thread::scope(|scope| -> Result<()> {
-        let workers: Vec<_> = (0..args.parallel.clamp(1, kinds.len())).map(|_| scope.spawn(worker)).collect();
-        for worker in workers {
-            worker.join().map_err(|_| anyhow::anyhow!("a worker panicked"))??;
-        }
-        Ok(())
-    })?;
-    let mut done = done.into_inner().unwrap_or_else(std::sync::PoisonError::into_inner);
-    done.sort_by_key(|(kind, ..)| *kind);
-    let deaths = done.iter().flat_map(|(.., deaths)| deaths.clone()).collect();
-    let columns = done.into_iter().map(|(kind, column, _)| (kind, column)).collect();
-    Ok(Results { tests, columns, took: began.elapsed(), deaths })
+    let scratch = tempfile::tempdir()?;
+    let programs = Programs::locate(target, scratch.path())?;
+    let mut results = Results { tests, columns: Vec::new(), deaths: Vec::new() };
+    for &kind in kinds {
+        let mut round = Round::start(&programs, scratch.path(), kind)?;
+        round.run(&results.tests)?;
+        results.columns.push((kind, round.column));
+        results.deaths.extend(round.deaths);
+    }
+    Ok(results)
 }
 
 /// One kind's round, against a daemon of its own.
@@ -97,15 +70,14 @@ struct Round {
     iqn: String,
     target: Target,
     logs: PathBuf,
-    quick: bool,
     column: Column,
     deaths: Vec<String>,
 }
 
 impl Round {
-    fn start(args: &Args, programs: &Programs, scratch: &Path, kind: LunKind) -> Result<Self> {
+    fn start(programs: &Programs, scratch: &Path, kind: LunKind) -> Result<Self> {
         let dir = scratch.join(kind.name());
-        let logs = args.logs.join(kind.name());
+        let logs = testkit::suite::logs()?.join(kind.name());
         std::fs::create_dir_all(&logs).with_context(|| format!("cannot create {}", logs.display()))?;
         let mut target = Target::start(programs, &dir, Options::loopback(2)?)?;
         let file = dir.join("lun.img");
@@ -115,7 +87,7 @@ impl Round {
         let lun =
             Lun { number: 1, path: file, block_size: kind.block_size(), params: kind.params().to_owned() };
         target.add_lun(1, &lun).with_context(|| format!("cannot make the {} unit", kind.name()))?;
-        Ok(Self { kind, iqn, target, logs, quick: args.quick, column: Column::new(), deaths: Vec::new() })
+        Ok(Self { kind, iqn, target, logs, column: Column::new(), deaths: Vec::new() })
     }
 
     fn run(&mut self, tests: &[String]) -> Result<()> {
@@ -124,7 +96,7 @@ impl Round {
         for suite in suites {
             let mut pending = Vec::new();
             for test in tests.iter().filter(|t| t.split('.').next() == Some(suite)) {
-                match known::not_applicable(test, self.kind, self.quick) {
+                match known::not_applicable(test, self.kind) {
                     Some(why) => drop(self.column.insert(test.clone(), Outcome::NotApplicable(why))),
                     None => pending.push(test.clone()),
                 }

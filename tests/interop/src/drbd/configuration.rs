@@ -8,7 +8,8 @@ use std::path::Path;
 use anyhow::{Context, Result, bail, ensure};
 use testkit::command::{Output, Run};
 
-use crate::cases::Cases;
+use crate::round::Round;
+use crate::target::our_binary;
 
 /// The one of 8.4: /usr/sbin/drbdadm speaks for the kernel's release.
 const STOCK: &str = "/usr/lib/drbd/drbdadm-84";
@@ -48,24 +49,30 @@ struct Case {
     differences: Vec<(String, String)>,
 }
 
-/// Runs the cases.
-pub fn run(cases: &Cases, binary: &Path) {
-    let (good, bad) = (read(include_str!("good.txt")), read(include_str!("bad.txt")));
-    for case in &good {
-        cases.run(&format!("configuration: {}", case.name), || same(case, binary, "\n"));
+/// Registers the cases.
+pub fn register(round: &mut Round<'_, '_>) {
+    let good = || read(include_str!("good.txt"));
+    round.add("configurations_are_read_like_stock", move || {
+        check_all(&good(), |case, binary| same(case, binary, "\n"))
+    });
+    round.add("configuration_with_crlf_is_read_like_stock", move || {
+        check_all(&good()[..1], |case, binary| same(case, binary, "\r\n"))
+    });
+    round.add("invalid_configurations_are_rejected", || check_all(&read(include_str!("bad.txt")), refused));
+}
+
+/// Checks every configuration, and reports all that fail.
+fn check_all(cases: &[Case], check: fn(&Case, &Path) -> Result<()>) -> Result<()> {
+    ensure!(!cases.is_empty(), "the file has no configurations");
+    let (binary, mut failures) = (our_binary()?, Vec::new());
+    for case in cases {
+        for (command, why) in &case.differences {
+            println!("intended difference: {} {command}\n    {why}", case.name);
+        }
+        failures.extend(check(case, &binary).err().map(|error| format!("{}: {error:#}", case.name)));
     }
-    if let Some(first) = good.first() {
-        cases.run("configuration: saved on Windows", || same(first, binary, "\r\n"));
-    }
-    for case in &bad {
-        cases.run(&format!("configuration refused: {}", case.name), || refused(case, binary));
-    }
-    let why: Vec<_> =
-        good.iter().chain(&bad).flat_map(|c| c.differences.iter().map(move |d| (c, d))).collect();
-    if !why.is_empty() && cases.wants("configuration") {
-        println!("\nIntended differences:");
-        why.iter().for_each(|(case, (command, why))| println!("  {} {command}\n      {why}", case.name));
-    }
+    ensure!(failures.is_empty(), "{}", failures.join("\n\n"));
+    Ok(())
 }
 
 /// Cases as their files have them; their first lines say how.

@@ -16,7 +16,8 @@ use replicator_ondisk::{ActivityLog, Flags, Layout, Place, Stripes, Superblock};
 use rustix::fs::{SeekFrom, seek};
 use testkit::command::{Output, Run};
 
-use crate::cases::Cases;
+use crate::round::Round;
+use crate::target::our_binary;
 
 const MIB: u64 = 1 << 20;
 const SIZES: [u64; 12] = [
@@ -143,14 +144,14 @@ fn facts(dump: &str) -> String {
     dump.lines().skip_while(|l| !l.starts_with("version")).filter(is_fact).collect::<Vec<_>>().join("\n")
 }
 
-/// Runs the cases.
-pub fn run(cases: &Cases, binary: &Path) {
-    cases.run("metadata: created alike, read by each other", || create(&Both::new(binary)?));
-    cases.run("metadata: changed alike", || change(&Both::new(binary)?));
-    cases.run("metadata: dumped by one, restored by the other", || restore(&Both::new(binary)?));
-    cases.run("metadata: the log of a crash, applied alike", || crash(&Both::new(binary)?));
-    cases.run("metadata: a device that grows", || grow(&Both::new(binary)?));
-    cases.run("metadata: refused alike", || refuse(&Both::new(binary)?));
+/// Registers the cases.
+pub fn register(round: &mut Round<'_, '_>) {
+    round.add("metadata_is_created_like_stock", || create(&Both::new(&our_binary()?)?));
+    round.add("metadata_is_changed_like_stock", || change(&Both::new(&our_binary()?)?));
+    round.add("metadata_dumps_are_interchangeable", || restore(&Both::new(&our_binary()?)?));
+    round.add("activity_log_is_applied_like_stock", || crash(&Both::new(&our_binary()?)?));
+    round.add("metadata_follows_a_growing_device", || grow(&Both::new(&our_binary()?)?));
+    round.add("metadata_errors_match_stock", || refuse(&Both::new(&our_binary()?)?));
 }
 
 fn create(both: &Both<'_>) -> Result<()> {

@@ -4,26 +4,14 @@ mod configuration;
 mod metadata;
 mod said;
 
-use anyhow::Result;
+use testkit::suite::Suite;
 
-use crate::cases::Cases;
-use crate::packages;
-use crate::target::our_binary;
+use crate::round::Round;
 
-/// What to run.
-#[derive(Clone, Debug, clap::Args)]
-pub struct Args {
-    /// Only cases whose name contains one of these
-    names: Vec<String>,
-}
-
-/// Runs the round.
-pub fn main(args: &Args) -> Result<bool> {
-    packages::require(&[("drbd-utils", "drbdmeta"), ("xz-utils", "xz")])?;
-    let binary = our_binary()?;
-    let cases = Cases::new(&args.names);
-    configuration::run(&cases, &binary);
-    metadata::run(&cases, &binary);
-    said::run(&cases, &binary);
-    Ok(cases.finish())
+/// Registers the cases.
+pub fn register(suite: &mut Suite<'_>) {
+    let mut round = Round::new(suite, "drbd", &[("drbd-utils", "drbdmeta"), ("xz-utils", "xz")]);
+    configuration::register(&mut round);
+    metadata::register(&mut round);
+    said::register(&mut round);
 }

@@ -10,8 +10,9 @@ use anyhow::{Context, Result, ensure};
 use testkit::command::Run;
 use testkit::wait::until;
 
-use crate::cases::Cases;
 use crate::node::{Node, Place};
+use crate::round::Round;
+use crate::target::our_binary;
 use crate::target::{Kind, Programs, sparse_file};
 
 /// The one of 8.4. It is only ever asked about itself.
@@ -19,11 +20,11 @@ const STOCK: &str = "/usr/lib/drbd/drbdsetup-84";
 const NAMES: [&str; 2] = ["alice", "bob"];
 const LIMIT: Duration = Duration::from_secs(60);
 
-/// Runs the cases.
-pub fn run(cases: &Cases, binary: &Path) {
-    cases.run("setup: each command has stock's options, with their ranges and defaults", || options(binary));
-    cases.run("said: a pair says what a pair of DRBD said", pair);
-    cases.run("agent: Pacemaker's calls move a device from one node to the other", agent);
+/// Registers the cases.
+pub fn register(round: &mut Round<'_, '_>) {
+    round.add("drbdsetup_options_match_stock", || options(&our_binary()?));
+    round.add("pair_output_matches_recorded_drbd", pair);
+    round.add("resource_agent_moves_the_primary", agent);
 }
 
 /// Commands that stock's help lists.

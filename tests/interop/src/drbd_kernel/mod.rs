@@ -3,36 +3,36 @@
 mod rig;
 mod scenarios;
 
-use std::path::PathBuf;
-
 use anyhow::Result;
+use testkit::suite::{Suite, logs};
 
-use crate::cases::Cases;
 use crate::kernel::image;
+use crate::round::{LONG_TIMEOUT, Round};
 use crate::target::{Kind, Programs};
 
-/// What to run.
+/// Command-line options of this round.
 #[derive(Clone, Debug, clap::Args)]
+#[group(skip)]
 pub struct Args {
-    /// Where the guest's console and our daemon's log go
-    #[arg(long, default_value = "build/logs/drbd-kernel")]
-    logs: PathBuf,
     /// So many rounds of deaths more: of either node and of both, while they write and in resyncs; each boots the guest three times
     #[arg(long, default_value_t = 0)]
     deaths: u32,
-    /// Only cases whose name contains one of these
-    names: Vec<String>,
 }
 
-/// Runs the round; true if all is well.
-pub fn main(args: &Args) -> Result<bool> {
-    let image = image::prepare()?;
-    let scratch = tempfile::Builder::new().prefix("plinth-drbd-").tempdir()?;
+/// Registers the cases.
+pub fn register(suite: &mut Suite<'_>, args: &Args) {
+    let deaths = args.deaths;
+    let mut round = Round::new(suite, "drbd_kernel", &[]);
+    round
+        .add("qemu_replicates_with_kernel_drbd", move || run(deaths))
+        .timeout(LONG_TIMEOUT * deaths.saturating_add(1));
+}
+
+fn run(deaths: u32) -> Result<()> {
+    let (image, scratch, logs) = (image::prepare()?, tempfile::tempdir()?, logs()?);
     let programs = Programs::locate(Kind::Ours, scratch.path())?;
-    std::fs::create_dir_all(&args.logs)?;
-    let rig = rig::Rig::start(&programs, image, scratch.path(), &args.logs, scenarios::SPECS)?;
-    let cases = Cases::new(&args.names);
-    scenarios::run(&rig, &cases, args.deaths);
-    rig.finish(&args.logs)?;
-    Ok(cases.finish())
+    let rig = rig::Rig::start(&programs, image, scratch.path(), &logs, scenarios::SPECS)?;
+    let result = scenarios::run(&rig, deaths);
+    // This saves the daemon's log, which is needed most after a failure.
+    result.and(rig.finish(&logs))
 }

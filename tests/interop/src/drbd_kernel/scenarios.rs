@@ -8,8 +8,8 @@ use testkit::command::Run;
 use testkit::wait::until;
 
 use super::rig::{Pair, Rig, Spec};
-use crate::cases::Cases;
 use crate::pattern::scatter;
+use crate::round::step;
 
 const MIB: u64 = 1 << 20;
 const PRIMARY: [&str; 2] = ["Primary", "Secondary"];
@@ -35,31 +35,36 @@ pub const SPECS: &[Spec] = &[
     Spec { name: "ahead", net: "protocol A; on-congestion pull-ahead; congestion-fill 64;", bytes: 24 * MIB },
 ];
 
-/// Runs all of them.
-pub fn run(rig: &Rig, cases: &Cases, deaths: u32) {
-    std::thread::scope(|scope| {
-        scope.spawn(|| case(rig, cases, "a link that is cut", "cut", cut));
-        scope.spawn(|| case(rig, cases, "a file system that moves", "moves", moves));
-        scope.spawn(|| case(rig, cases, "two primaries", "both", both_write));
-        scope.spawn(|| case(rig, cases, "protocol B, digests, verify", "digests", digests));
-        scope.spawn(|| case(rig, cases, "protocol A, a full bitmap", "behind", behind));
-        scope.spawn(|| case(rig, cases, "a link that is too slow", "ahead", ahead));
+/// Runs one scenario on each resource concurrently, and then the crash scenarios.
+pub fn run(rig: &Rig, deaths: u32) -> Result<()> {
+    type Scenario = fn(Pair<'_>) -> Result<()>;
+    let scenarios: [(&str, &str, Scenario); 6] = [
+        ("cut", "the link is cut", cut),
+        ("moves", "a file system moves between the nodes", moves),
+        ("both", "two primaries", both_write),
+        ("digests", "protocol B, digests, verify", digests),
+        ("behind", "protocol A, a full bitmap", behind),
+        ("ahead", "a congested link", ahead),
+    ];
+    let results = std::thread::scope(|scope| {
+        let threads = scenarios
+            .map(|(resource, name, run)| scope.spawn(move || step(name, || run(rig.pair(resource)?))));
+        threads.map(|thread| thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)))
     });
-    let killed = "deaths: our daemon is killed while both write";
-    cases.run(killed, || deaths_of(rig, Rig::kill));
-    for _ in 0..deaths {
-        cases.run(killed, || deaths_of(rig, Rig::kill));
-        cases.run("deaths: our daemon is killed in resyncs", || in_resyncs(rig, Rig::kill));
-        cases.run("deaths: the kernel loses its power while both write", || deaths_of(rig, Rig::cut_power));
-        cases.run("deaths: the kernel loses its power in resyncs", || in_resyncs(rig, Rig::cut_power));
-        cases.run("deaths: both die while both write, and get each other's disks", || {
-            deaths_of(rig, Rig::exchange_disks)
-        });
-    }
-}
+    let failures: Vec<_> =
+        results.into_iter().filter_map(Result::err).map(|error| format!("{error:#}")).collect();
+    ensure!(failures.is_empty(), "{}", failures.join("\n\n"));
 
-fn case(rig: &Rig, cases: &Cases, what: &str, name: &str, case: fn(Pair<'_>) -> Result<()>) {
-    cases.run(&format!("{name}: {what}"), || case(rig.pair(name)?));
+    let killed = || step("our daemon is killed while both write", || deaths_of(rig, Rig::kill));
+    killed()?;
+    for _ in 0..deaths {
+        killed()?;
+        step("our daemon is killed during resyncs", || in_resyncs(rig, Rig::kill))?;
+        step("the kernel loses power while both write", || deaths_of(rig, Rig::cut_power))?;
+        step("the kernel loses power during resyncs", || in_resyncs(rig, Rig::cut_power))?;
+        step("both crash while writing, and swap disks", || deaths_of(rig, Rig::exchange_disks))?;
+    }
+    Ok(())
 }
 
 /// The first resync goes from us to the kernel. Then the link breaks while we write, and only what changed is copied.

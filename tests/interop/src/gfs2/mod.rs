@@ -4,7 +4,7 @@ mod kernel;
 mod served;
 mod tools;
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use anyhow::{Context, Result, ensure};
@@ -12,44 +12,34 @@ use gfs2_core::{Mount, Options, Quotas, Time};
 use gfs2_kit::{FileDisk, fill};
 use gfs2_make::Plan;
 use testkit::command::Run;
+use testkit::suite::{Suite, logs};
 
-use crate::cases::Cases;
 use crate::kernel::image;
-use crate::packages;
+use crate::round::{LONG_TIMEOUT, Round};
 
-/// What to run.
+/// Command-line options of this round.
 #[derive(Clone, Debug, clap::Args)]
+#[group(skip)]
 pub struct Args {
-    /// Where the guest's console goes
-    #[arg(long, default_value = "build/logs/gfs2")]
-    logs: PathBuf,
     /// How many damaged file systems are repaired for the stock fsck.gfs2 to look at; 200 has each sort twice
     #[arg(long, default_value_t = 8)]
     repairs: u64,
     /// Names in the largest directory that the kernel reads
     #[arg(long, default_value_t = kernel::ENTRIES)]
     entries: usize,
-    /// Only cases whose name contains one of these
-    names: Vec<String>,
 }
 
-/// Runs the round; true if all is well.
-pub fn main(args: &Args) -> Result<bool> {
-    packages::require(&[("gfs2-utils", "fsck.gfs2"), ("attr", "getfattr")])?;
-    let scratch = tempfile::Builder::new().prefix("plinth-gfs2-").tempdir()?;
-    let cases = Cases::new(&args.names);
-    cases.run("ours: new and filled ones are clean to fsck.gfs2", || ours(scratch.path()));
-    cases.run("mkfs.gfs2: what it made is filled, and clean", || theirs(scratch.path()));
-    cases.run("tools: mkfs.gfs2 says what the stock one does", || tools::mkfs(scratch.path()));
-    cases.run("tools: tunegfs2 and fsck.gfs2 end as the stock ones do", || tools::tune(scratch.path()));
-    cases.run("tools: gfs2_edit prints what the stock one does", || tools::edit(scratch.path()));
-    cases.run("tools: what we repaired is clean to fsck.gfs2", || {
-        tools::repairs(scratch.path(), args.repairs)
-    });
-    cases.run("kernel: it and our mount read what the other wrote, also after a kill", || {
-        kernel::run(&image::prepare()?, scratch.path(), &args.logs, args.entries)
-    });
-    Ok(cases.finish())
+/// Registers the cases.
+pub fn register<'a>(suite: &mut Suite<'a>, args: &'a Args) {
+    let mut round = Round::new(suite, "gfs2", &[("gfs2-utils", "fsck.gfs2"), ("attr", "getfattr")]);
+    round.add("our_file_systems_pass_stock_fsck", || ours(tempfile::tempdir()?.path()));
+    round.add("stock_file_systems_pass_fsck_after_our_writes", || theirs(tempfile::tempdir()?.path()));
+    round.add("mkfs_output_matches_stock", || tools::mkfs(tempfile::tempdir()?.path()));
+    round.add("tunegfs2_and_fsck_match_stock", || tools::tune(tempfile::tempdir()?.path()));
+    round.add("gfs2_edit_output_matches_stock", || tools::edit(tempfile::tempdir()?.path()));
+    round.add("our_repairs_pass_stock_fsck", || tools::repairs(tempfile::tempdir()?.path(), args.repairs));
+    let with_kernel = || kernel::run(&image::prepare()?, tempfile::tempdir()?.path(), &logs()?, args.entries);
+    round.add("qemu_shares_file_systems_with_the_kernel", with_kernel).timeout(LONG_TIMEOUT);
 }
 
 fn now() -> Result<Time> {

@@ -6,16 +6,11 @@ mod nodes;
 use std::path::Path;
 
 use anyhow::{Result, ensure};
+use testkit::command::Run;
+use testkit::suite::Suite;
 
-use crate::cases::Cases;
+use crate::round::{LONG_TIMEOUT, Round};
 use crate::target::our_binary;
-
-/// What to run.
-#[derive(Clone, Debug, clap::Args)]
-pub struct Args {
-    /// Only the cases with one of these in their names
-    names: Vec<String>,
-}
 
 /// A sample of the crate's own tests, with its name.
 macro_rules! sample {
@@ -24,18 +19,15 @@ macro_rules! sample {
     };
 }
 use sample;
-use testkit::command::Run;
 
-/// Runs the round.
-pub fn main(args: &Args) -> Result<bool> {
-    let cases = Cases::new(&args.names);
-    cases.run("cluster.conf: its service runs", || nodes::service(&[sample!("cluster.conf")]));
-    cases.run("heartbeat: its group runs", || nodes::service(&[sample!("ha.cf"), sample!("haresources")]));
-    cases
-        .run("pacemaker: its group runs", || nodes::service(&[sample!("corosync.conf"), sample!("cib.xml")]));
-    cases.run("drbd: the disks are the same without a resync", nodes::replica);
-    cases.run("LIO and tgt: a kernel sees the same disks", disks::same);
-    Ok(cases.finish())
+/// Registers the cases.
+pub fn register(suite: &mut Suite<'_>) {
+    let mut round = Round::new(suite, "import", &[]);
+    round.add("cluster_conf_service_runs", || nodes::service(&[sample!("cluster.conf")]));
+    round.add("heartbeat_group_runs", || nodes::service(&[sample!("ha.cf"), sample!("haresources")]));
+    round.add("pacemaker_group_runs", || nodes::service(&[sample!("corosync.conf"), sample!("cib.xml")]));
+    round.add("drbd_disks_need_no_resync", nodes::replica);
+    round.add("qemu_sees_the_same_disks_as_from_lio_and_tgt", disks::same).timeout(LONG_TIMEOUT);
 }
 
 /// Imports files of these names and texts into the root below `dir`; all of it has to be carried over.

@@ -3,10 +3,9 @@
 //! tool goes on with what the other wrote.
 //!
 //! ```text
-//!   plinth-interop ─ unshare(1) ─ plinth-interop --inside DIR     mounts, network and sockets of its own
-//!                                   stock iscsiadm ─ /etc/iscsi (a mount of DIR/stock/etc/iscsi), a played iscsid, a /sys with a
-//!                                                    transport but no session, and for discoveries a real target on loopback
-//!                                   our iscsiadm   ─ PLINTH_ROOT=DIR/ours, a played plinthd
+//!   stock iscsiadm ─ /etc/iscsi (a mount of DIR/stock/etc/iscsi), a mock iscsid, a /sys with a transport but no session, and for
+//!                    discoveries a real target on loopback
+//!   our iscsiadm   ─ PLINTH_ROOT=DIR/ours, a mock plinthd
 //! ```
 //!
 //! An intended difference says what ours does instead, which is checked, and why, which is printed; stock's then goes on with a
@@ -20,21 +19,12 @@ mod tree;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result, ensure};
 use testkit::command::Run;
+use testkit::suite::Suite;
 
-use crate::packages;
+use crate::round::Round;
 use crate::target::{Kind, Options, Programs, Target, our_binary};
-
-/// What to run.
-#[derive(Clone, Debug, clap::Args)]
-pub struct Args {
-    /// Print every call with what both said
-    #[arg(long)]
-    verbose: bool,
-    #[arg(long, hide = true)]
-    inside: Option<PathBuf>,
-}
 
 /// An intended difference.
 #[derive(Clone, Debug)]
@@ -69,28 +59,16 @@ const EXCHANGE_EVERY: usize = 20;
 /// What the round's targets are called.
 const TARGETS: [&str; 2] = ["iqn.2020-01.com.example:disk1", "iqn.2020-01.com.example:disk2"];
 
-/// Runs the round.
-pub fn main(args: &Args) -> Result<bool> {
-    if let Some(dir) = &args.inside {
-        return inside(dir, args.verbose);
-    }
-    if !rustix::process::geteuid().is_root() {
-        bail!("this round makes mount and network namespaces: run it as root");
-    }
-    packages::require(&[("open-iscsi", "iscsiadm")])?;
-    let binary = our_binary()?;
-    let dir = tempfile::Builder::new().prefix("plinth-iscsiadm-").tempdir()?;
-    let mut again = std::process::Command::new("unshare");
-    again.args(["--mount", "--net", "--"]).arg(std::env::current_exe()?).arg("iscsiadm").arg("--inside");
-    again.arg(dir.path()).env("PLINTH_BINARY", binary);
-    if args.verbose {
-        again.arg("--verbose");
-    }
-    Ok(again.status().context("unshare")?.success())
+/// Registers the cases.
+pub fn register(suite: &mut Suite<'_>, verbose: bool) {
+    let mut round = Round::new(suite, "iscsiadm", &[("open-iscsi", "iscsiadm")]);
+    round.add("calls_and_records_match_stock", move || compare(tempfile::tempdir()?.path(), verbose));
+    round.add("records_survive_a_full_disk", || {
+        hardship::full_disk(&our_binary()?, &tempfile::tempdir()?.path().join("full"))
+    });
 }
 
-fn inside(dir: &Path, verbose: bool) -> Result<bool> {
-    Run::new("ip").args(["link", "set", "lo", "up"]).success()?;
+fn compare(dir: &Path, verbose: bool) -> Result<()> {
     let programs = Programs::locate(Kind::Ours, &dir.join("tools"))?;
     let mut target = Target::start(&programs, &dir.join("target"), Options::loopback(1)?)?;
     for (tid, name) in (1..).zip(TARGETS) {
@@ -124,10 +102,8 @@ fn inside(dir: &Path, verbose: bool) -> Result<bool> {
         }
     }
     println!("\n{same} the same, {intended} differ as intended, {wrong} wrong");
-    hardship::together(&stage.binary)?;
-    hardship::full_disk(&stage.binary, &dir.join("full"))?;
-    println!("tally: {} passed, {wrong} failed", same + intended + 2);
-    Ok(wrong == 0)
+    ensure!(wrong == 0, "{wrong} calls differ from stock iscsiadm");
+    hardship::together(&stage.binary).context("concurrent updates of one record")
 }
 
 struct Stage {

@@ -11,7 +11,7 @@ use anyhow::{Context, Result, bail};
 use testkit::command::{Run, find_program};
 
 use super::cpio::Archive;
-use crate::packages;
+use crate::{cache, packages};
 
 /// Raised when images are made in another way. What is in them has its part in their name anyhow.
 const VERSION: u32 = 4;
@@ -152,35 +152,19 @@ pub struct Image {
     pub initramfs: PathBuf,
 }
 
-/// The folder in which images are kept.
-pub(crate) fn cache() -> Result<PathBuf> {
-    if let Some(dir) = std::env::var_os("XDG_CACHE_HOME").filter(|d| !d.is_empty()) {
-        return Ok(PathBuf::from(dir).join("plinth"));
-    }
-    let home = std::env::var_os("HOME").context("neither HOME nor XDG_CACHE_HOME is set")?;
-    Ok(PathBuf::from(home).join(".cache/plinth"))
-}
-
 /// Makes the image unless it is there.
 pub fn prepare() -> Result<Image> {
     packages::require(PACKAGES)?;
     let mut content = DefaultHasher::new();
     (VERSION, PROGRAMS, MODULES, INIT).hash(&mut content);
-    let dir = cache()?.join(format!("kernel-peer-{:016x}", content.finish()));
-    let image = Image { kernel: dir.join("vmlinuz"), initramfs: dir.join("initramfs") };
-    if image.kernel.is_file() && image.initramfs.is_file() {
-        return Ok(image);
-    }
-    std::fs::create_dir_all(&dir).with_context(|| format!("cannot create {}", dir.display()))?;
-    // Made beside and moved in place at the end, so that an image that is there is whole.
-    let work = tempfile::Builder::new().prefix("making-").tempdir_in(&dir)?;
-    let (modules, version) = fetch_kernel(work.path())?;
-    let kernel = modules.join(format!("boot/vmlinuz-{version}"));
-    let made = work.path().join("initramfs");
-    write_initramfs(&modules, &version, &made)?;
-    std::fs::rename(&made, &image.initramfs)?;
-    std::fs::rename(&kernel, &image.kernel)?;
-    Ok(image)
+    let image = |dir: &Path| Image { kernel: dir.join("vmlinuz"), initramfs: dir.join("initramfs") };
+    let is_complete = |dir: &Path| Ok(image(dir).kernel.is_file() && image(dir).initramfs.is_file());
+    let dir = cache::entry(&format!("kernel-peer-{:016x}", content.finish()), is_complete, |work, dir| {
+        let (modules, version) = fetch_kernel(work)?;
+        write_initramfs(&modules, &version, &image(dir).initramfs)?;
+        Ok(std::fs::rename(modules.join(format!("boot/vmlinuz-{version}")), image(dir).kernel)?)
+    })?;
+    Ok(image(&dir))
 }
 
 /// Downloads and unpacks Debian's kernel; its root and version.
@@ -200,8 +184,9 @@ fn fetch_kernel(work: &Path) -> Result<(PathBuf, String)> {
             depends()?.context("apt knows no linux-image-amd64; this round needs Debian's kernel")?
         }
     };
-    let download =
-        || Run::new("apt-get").args(["download", "-q", &package]).dir(work).limit(Duration::from_secs(300));
+    let download = || {
+        Run::online("apt-get").args(["download", "-q", &package]).dir(work).limit(Duration::from_secs(300))
+    };
     if !download().output()?.ok() {
         packages::update()?;
         download().success().with_context(|| format!("cannot download {package}"))?;

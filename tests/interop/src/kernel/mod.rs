@@ -12,61 +12,28 @@ pub mod relay;
 mod scenarios;
 pub mod shell;
 
-use std::path::PathBuf;
-
 use anyhow::Result;
+use testkit::suite::{Suite, logs};
 
-use crate::cases::Cases;
+use crate::round::{LONG_TIMEOUT, Round};
 use crate::target::{Kind, Programs};
 
-/// What to run.
-#[derive(Clone, Debug, clap::Args)]
-pub struct Args {
-    /// The implementation to test
-    #[arg(long, value_enum, default_value = "ours")]
-    pub target: Kind,
-    /// Only make the guest's image
-    #[arg(long)]
-    pub prepare: bool,
-    /// Where consoles and daemons' logs go
-    #[arg(long, default_value = "build/logs/kernel")]
-    pub logs: PathBuf,
-    /// Only cases whose name contains one of these
-    pub names: Vec<String>,
-}
-
-/// Runs the round; true if all is well.
-pub fn main(args: &Args) -> Result<bool> {
-    let image = image::prepare()?;
-    if args.prepare {
-        println!("{}\n{}", image.kernel.display(), image.initramfs.display());
-        return Ok(true);
+/// Registers the cases.
+pub fn register(suite: &mut Suite<'_>, target: Kind) {
+    let mut round = Round::new(suite, "kernel", &[]);
+    let mut add = |name, scenario: fn(&scenarios::Round) -> Result<()>| {
+        let case = move || {
+            let (image, dir) = (image::prepare()?, tempfile::tempdir()?);
+            let programs = Programs::locate(target, dir.path())?;
+            scenario(&scenarios::Round { image, programs, scratch: dir.path().to_owned(), logs: logs()? })
+        };
+        round.add(name, case).timeout(LONG_TIMEOUT);
+    };
+    add("qemu_ext4_survives_a_target_restart", scenarios::Round::recovery);
+    add("qemu_multipath_survives_the_loss_of_each_portal", scenarios::Round::multipath);
+    // Stock tgt does not keep reservations across a restart, and cannot attach devices.
+    if target == Kind::Ours {
+        add("qemu_reservations_survive_a_target_restart", scenarios::Round::reservations);
+        add("qemu_attached_devices_survive_a_daemon_restart", scenarios::Round::attach);
     }
-    let scratch = tempfile::Builder::new().prefix("plinth-kernel-").tempdir()?;
-    let programs = Programs::locate(args.target, scratch.path())?;
-    let round =
-        scenarios::Round { image, programs, scratch: scratch.path().to_owned(), logs: args.logs.clone() };
-    let cases = Cases::new(&args.names);
-    let ours = args.target == Kind::Ours;
-    // A guest that is emulated takes one processor.
-    std::thread::scope(|scope| {
-        if ours {
-            scope.spawn(|| {
-                cases.run("attach: devices by nbd and by FUSE, killed and restarted", || round.attach());
-            });
-        }
-        cases.run("recovery: mutual CHAP, both digests, ext4, the target killed and restarted", || {
-            round.recovery()
-        });
-        cases.run("multipath: two portals, the loss of each in turn", || round.multipath());
-        if ours {
-            cases.run("reservations: APTPL over a restart", || round.reservations());
-        }
-    });
-    if !ours {
-        println!(
-            "stock tgt keeps no persistent reservations over a restart: that case, and attaching, are ours alone"
-        );
-    }
-    Ok(cases.finish())
 }

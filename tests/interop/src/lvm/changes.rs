@@ -18,16 +18,15 @@ use clvm_volume::{Amount, Change, Occasion, group, remove, rename};
 use super::Args;
 use super::kinds::new_pvs;
 use super::rig::Rig;
-use crate::cases::Cases;
+use crate::round::Round;
 
 /// In MiB: extents are few, so that all kinds of holes come up.
 const SIZES: [u64; 4] = [24, 40, 24, 17];
 
-/// Runs the cases.
-pub fn run(cases: &Cases, args: &Args) {
+/// Registers the cases.
+pub fn register<'a>(round: &mut Round<'_, 'a>, args: &'a Args) {
     for seed in args.seed..args.seed + args.sequences {
-        let name = format!("changes: {} of both, seed {seed}", args.changes);
-        cases.run(&name, || sequence(seed, args.changes));
+        round.add(&format!("random_changes_seed_{seed}"), move || sequence(seed, args.changes));
     }
 }
 

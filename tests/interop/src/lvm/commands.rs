@@ -11,7 +11,7 @@ use testkit::command::{Output, Run};
 use super::kinds::{every_group, new_pvs};
 use super::lines::{GROUPS, PLACES, PROGRAMS, REPORTS, SITES, VOLUMES};
 use super::rig::Rig;
-use crate::cases::Cases;
+use crate::round::Round;
 use crate::target::our_binary;
 
 /// In MiB.
@@ -28,14 +28,14 @@ const OF_KERNEL: [&str; 5] = [
 pub const LEFT: &str = "pvs --segments -o pv_name,pv_attr,pv_size,pv_tags,pe_start,vg_name,vg_attr,vg_tags,max_lv,max_pv,vg_extent_size,\
                     vg_autoactivation,lv_count,pvseg_start,pvseg_size,lv_name,lv_attr,lv_tags,lv_read_ahead,lv_minor";
 
-/// Runs the cases.
-pub fn run(cases: &Cases) {
-    cases.run("commands: volumes", || changes(VOLUMES));
-    cases.run("commands: PVs and groups", || changes(GROUPS));
-    cases.run("commands: places and sizes", || changes(PLACES));
-    cases.run("commands: sites", || changes(SITES));
-    cases.run("commands: reports", || reports(REPORTS));
-    cases.run("commands: what programs ask for", || reports(PROGRAMS));
+/// Registers the cases.
+pub fn register(round: &mut Round<'_, '_>) {
+    round.add("volume_commands_match_lvm2", || changes(VOLUMES));
+    round.add("pv_and_group_commands_match_lvm2", || changes(GROUPS));
+    round.add("allocation_and_sizes_match_lvm2", || changes(PLACES));
+    round.add("site_commands_match_lvm2", || changes(SITES));
+    round.add("reports_match_lvm2", || reports(REPORTS));
+    round.add("reports_for_programs_match_lvm2", || reports(PROGRAMS));
 }
 
 /// Ours, with the settings of a rig.

@@ -10,14 +10,14 @@ use std::os::unix::fs::FileExt;
 use testkit::interrupt;
 
 use super::twins::Twin;
-use crate::cases::Cases;
+use crate::round::Round;
 
 const DISKS: usize = 5;
 const DISK_MIB: u64 = 24;
 
-/// Runs the cases.
-pub fn run(cases: &Cases) {
-    cases.run("cuts: lvm2 goes on after a power cut at any write of any command", all);
+/// Registers the cases.
+pub fn register(round: &mut Round<'_, '_>) {
+    round.add("lvm2_recovers_from_a_power_cut_at_any_write", all);
 }
 
 /// Devices that get what a cut left.

@@ -19,18 +19,18 @@ use clvm_volume::thin::{Content, CreatePool, CreateThin, create_pool, create_thi
 use clvm_volume::{Amount, Occasion, convert};
 
 use super::rig::Rig;
-use crate::cases::Cases;
+use crate::round::Round;
 
-/// Runs the cases.
-pub fn run(cases: &Cases) {
-    cases.run("kinds: PVs are divided alike", pvcreate);
-    cases.run("kinds: what we make, lvm2 reads, checks and changes", ours);
-    cases.run("kinds: what is under way can be read, too", under_way);
-    cases.run("kinds: a commit that was cut off", cut_off);
-    cases.run("kinds: a PV that is away", away);
-    cases.run("kinds: groups that only some may use", guarded);
-    cases.run("kinds: a metadata area that is full", full_area);
-    cases.run("kinds: 2,000 LVs", many);
+/// Registers the cases.
+pub fn register(round: &mut Round<'_, '_>) {
+    round.add("pv_layout_matches_lvm2", pvcreate);
+    round.add("lvm2_reads_and_changes_our_volumes", ours);
+    round.add("lvm2_reads_operations_in_progress", under_way);
+    round.add("interrupted_commit", cut_off);
+    round.add("missing_pv", away);
+    round.add("groups_with_restricted_access", guarded);
+    round.add("full_metadata_area", full_area);
+    round.add("group_with_2000_volumes", many);
 }
 
 /// PVs that we make on all devices of a rig.

@@ -4,13 +4,12 @@ use anyhow::{Result, ensure};
 
 use super::Args;
 use super::twins::Twin;
-use crate::cases::Cases;
+use crate::round::Round;
 
-/// Runs the cases.
-pub fn run(cases: &Cases, args: &Args) {
-    let count = args.volumes;
-    cases.run(&format!("many: {count} LVs that lvm2 makes, and we change"), || many(count, false));
-    cases.run(&format!("many: {count} LVs that we make, and lvm2 changes"), || many(count, true));
+/// Registers the cases.
+pub fn register<'a>(round: &mut Round<'_, 'a>, args: &'a Args) {
+    round.add("we_change_many_volumes_of_lvm2", || many(args.volumes, false));
+    round.add("lvm2_changes_many_volumes_of_ours", || many(args.volumes, true));
 }
 
 fn does(twin: &mut Twin, is_ours: bool, line: &str) -> Result<()> {

@@ -20,16 +20,14 @@ pub use rig::{Device, Rig};
 pub use shell::Said;
 pub use twins::Twin;
 
-use anyhow::Result;
+use testkit::suite::Suite;
 
-use crate::cases::Cases;
-use crate::packages;
+use crate::round::Round;
 
-/// What to run.
+/// Command-line options of this round.
 #[derive(Clone, Debug, clap::Args)]
+#[group(skip)]
 pub struct Args {
-    /// Only cases whose name contains one of these
-    names: Vec<String>,
     /// Changes of each sequence that both make
     #[arg(long, default_value_t = 60)]
     changes: usize,
@@ -50,16 +48,14 @@ pub struct Args {
     volumes: u32,
 }
 
-/// Runs the round.
-pub fn main(args: &Args) -> Result<bool> {
-    packages::require(&[("lvm2", "lvm"), ("util-linux", "losetup")])?;
-    let cases = Cases::new(&args.names);
-    kinds::run(&cases);
-    changes::run(&cases, args);
-    commands::run(&cases);
-    programs::run(&cases);
-    sequences::run(&cases, args);
-    many::run(&cases, args);
-    cuts::run(&cases);
-    Ok(cases.finish())
+/// Registers the cases.
+pub fn register<'a>(suite: &mut Suite<'a>, args: &'a Args) {
+    let mut round = Round::new(suite, "lvm", &[("lvm2", "lvm"), ("util-linux", "losetup")]);
+    kinds::register(&mut round);
+    changes::register(&mut round, args);
+    commands::register(&mut round);
+    programs::register(&mut round);
+    sequences::register(&mut round, args);
+    many::register(&mut round, args);
+    cuts::register(&mut round);
 }

@@ -5,8 +5,8 @@
 use anyhow::{Context, Result, ensure};
 
 use super::rig::Rig;
-use crate::cases::Cases;
 use crate::node::Node;
+use crate::round::Round;
 use crate::target::{Kind, Programs};
 
 /// A call, and what its output begins with and has in it; `!` before that: it fails. P0 and P1 are devices.
@@ -213,20 +213,16 @@ const OTHERS: Calls = &[
     ),
 ];
 
-/// Runs the cases.
-pub fn run(cases: &Cases) {
-    for (name, calls) in [
-        ("Proxmox", PROXMOX),
-        ("libvirt", LIBVIRT),
-        ("LVM-activate", LVM_ACTIVATE),
-        ("Cinder", CINDER),
-        ("Proxmox, thin", PROXMOX_THIN),
-        ("Cinder, thin", CINDER_THIN),
-        ("libblockdev", LIBBLOCKDEV),
-        ("Ansible and LINSTOR", OTHERS),
-    ] {
-        cases.run(&format!("programs: {name}"), || with_daemon(calls));
-    }
+/// Registers the cases.
+pub fn register(round: &mut Round<'_, '_>) {
+    round.add("calls_of_proxmox", || with_daemon(PROXMOX));
+    round.add("calls_of_libvirt", || with_daemon(LIBVIRT));
+    round.add("calls_of_lvm_activate", || with_daemon(LVM_ACTIVATE));
+    round.add("calls_of_cinder", || with_daemon(CINDER));
+    round.add("calls_of_proxmox_thin", || with_daemon(PROXMOX_THIN));
+    round.add("calls_of_cinder_thin", || with_daemon(CINDER_THIN));
+    round.add("calls_of_libblockdev", || with_daemon(LIBBLOCKDEV));
+    round.add("calls_of_ansible_and_linstor", || with_daemon(OTHERS));
 }
 
 /// The calls on devices of a rig, with a node daemon.

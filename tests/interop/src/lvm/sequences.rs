@@ -13,7 +13,7 @@ use testkit::interrupt;
 
 use super::Args;
 use super::twins::{Came, Step, Twin, Twins, Who};
-use crate::cases::Cases;
+use crate::round::Round;
 
 /// In MiB: extents are few, so that all kinds of holes come up.
 const SIZES: [u64; 4] = [24, 40, 24, 17];
@@ -22,11 +22,10 @@ const THREADS: usize = 3;
 /// Sequences that fail until the rest is left out.
 const FAULTS_MAX: usize = 12;
 
-/// Runs the cases.
-pub fn run(cases: &Cases, args: &Args) {
-    let seeds: Vec<u64> = (args.seed..args.seed + args.runs).collect();
-    cases.run(&format!("sequences: {} of both in turns, from seed {}", args.runs, args.seed), || {
-        all(&seeds, args)
+/// Registers the cases.
+pub fn register<'a>(round: &mut Round<'_, 'a>, args: &'a Args) {
+    round.add("random_command_sequences_match_lvm2", || {
+        all(&Vec::from_iter(args.seed..args.seed + args.runs), args)
     });
 }
 

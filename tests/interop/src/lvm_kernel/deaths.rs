@@ -14,7 +14,7 @@ use testkit::wait::until;
 use super::kinds::{SPECS, check_pool, same_images};
 use super::rig::Rig;
 use super::rig::Side::{self, Kernel, Ours};
-use crate::cases::Cases;
+use crate::round::step;
 
 /// Who is written to.
 const VOLUMES: [&str; 5] = ["plain/striped", "raid/r1", "cow/origin", "cow/before", "thin/one"];
@@ -24,10 +24,10 @@ const BLOCK: usize = 64 << 10;
 const ENOUGH: usize = 8;
 
 /// Runs all.
-pub fn run(rig: &Rig, cases: &Cases) {
-    cases.run("deaths: the kernel loses its power while it writes, moves and merges", || kernel(rig));
-    cases.run("deaths: we lose our power, and the kernel goes on", || ours(rig));
-    cases.run("deaths: the kernel loses its power between the two commits that end a move", || ending(rig));
+pub fn run(rig: &Rig) -> Result<()> {
+    step("deaths: the kernel loses its power while it writes, moves and merges", || kernel(rig))?;
+    step("deaths: we lose our power, and the kernel goes on", || ours(rig))?;
+    step("deaths: the kernel loses its power between the two commits that end a move", || ending(rig))
 }
 
 /// New groups, which we have.

@@ -5,7 +5,7 @@ use testkit::command::Run;
 
 use super::rig::Side::{self, Kernel, Ours};
 use super::rig::{Rig, Spec};
-use crate::cases::Cases;
+use crate::round::step;
 
 /// The groups.
 pub const SPECS: &[Spec] = &[
@@ -16,11 +16,11 @@ pub const SPECS: &[Spec] = &[
 ];
 
 /// Runs all of them.
-pub fn run(rig: &Rig, cases: &Cases) {
-    cases.run("plain: linear and striped volumes, extended and moved by both", || plain(rig));
-    cases.run("raid: images that one side left behind, and the other one fills", || raid(rig));
-    cases.run("cow: snapshots that both write to, and merge", || cow(rig));
-    cases.run("thin: a pool that both change", || thin(rig));
+pub fn run(rig: &Rig) -> Result<()> {
+    step("plain: linear and striped volumes, extended and moved by both", || plain(rig))?;
+    step("raid: images that one side left behind, and the other one fills", || raid(rig))?;
+    step("cow: snapshots that both write to, and merge", || cow(rig))?;
+    step("thin: a pool that both change", || thin(rig))
 }
 
 fn plain(rig: &Rig) -> Result<()> {

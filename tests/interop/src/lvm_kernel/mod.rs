@@ -5,34 +5,25 @@ mod deaths;
 mod kinds;
 mod rig;
 
-use std::path::PathBuf;
-
 use anyhow::Result;
+use testkit::suite::{Suite, logs};
 
-use crate::cases::Cases;
 use crate::kernel::image;
+use crate::round::{LONG_TIMEOUT, Round};
 use crate::target::{Kind, Programs};
 
-/// What to run.
-#[derive(Clone, Debug, clap::Args)]
-pub struct Args {
-    /// Where the guest's console and our daemon's log go
-    #[arg(long, default_value = "build/logs/lvm-kernel")]
-    logs: PathBuf,
-    /// Only cases whose name contains one of these
-    names: Vec<String>,
+/// Registers the cases.
+pub fn register(suite: &mut Suite<'_>) {
+    Round::new(suite, "lvm_kernel", &[])
+        .add("qemu_shares_volumes_with_device_mapper", run)
+        .timeout(LONG_TIMEOUT);
 }
 
-/// Runs the round; true if all is well.
-pub fn main(args: &Args) -> Result<bool> {
-    let image = image::prepare()?;
-    let scratch = tempfile::Builder::new().prefix("plinth-lvm-").tempdir()?;
+fn run() -> Result<()> {
+    let (image, scratch) = (image::prepare()?, tempfile::tempdir()?);
     let programs = Programs::locate(Kind::Ours, scratch.path())?;
-    std::fs::create_dir_all(&args.logs)?;
-    let rig = rig::Rig::start(&programs, image, scratch.path(), &args.logs, kinds::SPECS)?;
-    let cases = Cases::new(&args.names);
-    kinds::run(&rig, &cases);
-    deaths::run(&rig, &cases);
-    rig.finish()?;
-    Ok(cases.finish())
+    let rig = rig::Rig::start(&programs, image, scratch.path(), &logs()?, kinds::SPECS)?;
+    let result = kinds::run(&rig).and_then(|()| deaths::run(&rig));
+    // This saves the daemon's log, which is needed most after a failure.
+    result.and(rig.finish())
 }

@@ -4,7 +4,6 @@ use std::path::Path;
 
 use anyhow::{Context, Result, bail, ensure};
 use testkit::command::{Output, Run};
-use testkit::netns::inside;
 
 use super::net::{Net, PATIENCE};
 use crate::node::Node;
@@ -57,7 +56,7 @@ impl Director {
             let ours = Node::start(
                 &Programs::locate(Kind::Ours, folder.path())?,
                 folder.path(),
-                Some(&net.director()),
+                Some(net.director.name()),
             )?;
             ours.plinth(&["lvs", "path", &format!("--{}", who.name())])?.success()?;
             node = Some(ours);
@@ -68,7 +67,7 @@ impl Director {
     /// Any program of the machine, in its namespace.
     pub fn run(&self, program: impl AsRef<Path>, line: &str, input: &str) -> Result<Output> {
         let run = Run::new(program.as_ref()).args(line.split_whitespace()).input(input).limit(PATIENCE);
-        inside(&self.net.director(), || run.output())
+        self.net.director.inside(|| run.output())
     }
 
     /// Its ipvsadm, whatever that says.

@@ -1,7 +1,6 @@
 //! Our daemon on a real ip_vs: stock ipvsadm sees there what ours was told.
 
 use anyhow::{Context, Result, ensure};
-use testkit::netns::inside;
 
 use super::director::{Director, difference};
 use super::traffic::Servers;
@@ -38,7 +37,7 @@ fn drain(director: &Director) -> Result<()> {
     )?;
     let (servers, node) =
         (Servers::start(&director.net)?, director.node.as_ref().context("stock has no daemon")?);
-    let server = || inside(&director.net.client(), || servers.ask(from.parse()?, to.parse()?));
+    let server = || director.net.client.inside(|| servers.ask(from.parse()?, to.parse()?));
     ensure!(server()? == Some(1), "the heavier server is not the first");
     let said = node.plinth(&["lvs", "explain", &format!("udp:{to}"), from, "--json"])?.success()?.stdout;
     ensure!(said.contains(from) && said.contains("expires_ms"), "explain finds no connection: {said}");

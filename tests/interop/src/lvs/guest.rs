@@ -1,9 +1,11 @@
 //! The stock kernel: this program runs in it, plays a part there, and prints what it saw.
 
 use std::path::{Path, PathBuf};
+use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
+use clap::Parser;
 use testkit::command::{Run, find_program};
 
 use super::director::{Director, Transcript, Who};
@@ -16,6 +18,8 @@ use crate::target::our_binary;
 
 /// Begins each line of a transcript.
 const SAID: &str = "said ";
+/// The name of this test program in the guest.
+const GUEST_PROGRAM: &str = "lvs-guest";
 const LIFE: Duration = Duration::from_secs(1800);
 const SCRIPT: &str = r"
 export LD_LIBRARY_PATH=/sbin
@@ -49,12 +53,26 @@ pub fn play(part: Part, who: Who, connections: u16) -> Result<Transcript> {
     director.explained(done)
 }
 
-/// The same in the guest, for its host.
-pub fn tell(part: Part, who: Who, connections: u16) -> Result<()> {
-    for entry in play(part, who, connections)? {
-        println!("{SAID}{}", serde_json::to_string(&entry)?);
+#[derive(Parser)]
+struct GuestArgs {
+    part: Part,
+    who: Who,
+    connections: u16,
+}
+
+/// If this program is the guest's copy, runs [`play`] and prints the transcript for the host. Otherwise returns `None`.
+pub fn guest_main() -> Option<ExitCode> {
+    if !Path::new(&std::env::args_os().next()?).ends_with(GUEST_PROGRAM) {
+        return None;
     }
-    Ok(())
+    let GuestArgs { part, who, connections } = GuestArgs::parse();
+    let printed = play(part, who, connections).and_then(|transcript| {
+        for entry in transcript {
+            println!("{SAID}{}", serde_json::to_string(&entry)?);
+        }
+        Ok(ExitCode::SUCCESS)
+    });
+    Some(printed.inspect_err(|error| eprintln!("error: {error:#}")).unwrap_or(ExitCode::FAILURE))
 }
 
 /// See the module.
@@ -69,7 +87,7 @@ impl Guest {
         for name in ["nft", "ethtool", "nsenter"] {
             programs.push(find_program(name).with_context(|| format!("{name} is not installed"))?);
         }
-        for (name, program) in [("plinth", our_binary()?), ("plinth-interop", std::env::current_exe()?)] {
+        for (name, program) in [("plinth", our_binary()?), (GUEST_PROGRAM, std::env::current_exe()?)] {
             let small = scratch.path().join(name);
             Run::new("strip").arg("-o").arg(&small).arg(program).limit(LIFE).success()?;
             programs.push(small);
@@ -82,7 +100,7 @@ impl Guest {
 
     /// Has it play a part.
     pub fn play(&mut self, part: Part, who: Who, connections: u16) -> Result<Transcript> {
-        let line = format!("plinth-interop lvs --part {part:?} --by {who:?} --connections {connections}");
+        let line = format!("{GUEST_PROGRAM} {part:?} {who:?} {connections}");
         let said = self.0.run_for(&line.to_lowercase(), LIFE)?;
         said.lines()
             .filter_map(|line| line.strip_prefix(SAID))

@@ -8,12 +8,11 @@
 //! has a twin of IPv6 in fd00::/96.
 
 use std::net::{IpAddr, Ipv6Addr};
-use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use anyhow::{Context, Result};
 use testkit::command::Run;
-use testkit::netns::inside;
+use testkit::netns::Namespace;
 
 /// Real servers, from 1 on.
 pub const SERVERS: u8 = 4;
@@ -50,74 +49,57 @@ fn both(line: &str) -> String {
     format!("{line}\n{}\n", line.split(' ').map(twin).collect::<Vec<_>>().join(" "))
 }
 
-fn batch(lines: &str) -> Result<()> {
-    Run::new("ip").args(["-batch", "-"]).input(lines).limit(PATIENCE).success().map(drop)
+/// The hosts. Dropping it deletes their namespaces.
+pub struct Net {
+    pub client: Namespace,
+    pub director: Namespace,
+    servers: Vec<Namespace>,
 }
-
-/// They go with it.
-pub struct Net(String);
 
 impl Net {
     /// Makes them.
     pub fn new() -> Result<Net> {
-        static MADE: AtomicU32 = AtomicU32::new(0);
-        let net = Net(format!("plinth-lvs-{}-{}", std::process::id(), MADE.fetch_add(1, Ordering::Relaxed)));
-        batch(&net.all().map(|name| format!("netns add {name}\n")).collect::<String>())?;
-        for name in net.all() {
+        let host = |label: &str| {
             let set = |(path, value): &(&str, &str)| {
                 std::fs::write(format!("/proc/sys/net/{path}"), value).context(path.to_string())
             };
-            inside(&name, || SETTINGS.iter().try_for_each(set))?;
-        }
-        let (client, director) = (net.client(), net.director());
-        let mut cables = format!("link add eth0 netns {director} type veth peer name eth0 netns {client}\n");
-        let end = |link: &str, address: String| {
-            format!("link set {link} up\n{}", both(&format!("address add {address}/24 dev {link}")))
+            let namespace = Namespace::new(label)?;
+            namespace.inside(|| SETTINGS.iter().try_for_each(set))?;
+            Ok(namespace)
         };
+        let servers = (1..=SERVERS).map(|n| host(&format!("server{n}"))).collect::<Result<_>>()?;
+        let net = Net { client: host("client")?, director: host("director")?, servers };
+        net.director.connect("eth0", &net.client, "eth0", "")?;
+        let end = |link: &str, address: String| both(&format!("address add {address}/24 dev {link}"));
         let local = |net: u8| both(&format!("route add local 10.{net}.0.0/16 dev lo"));
         let via = |net: u8, gateway: &str| both(&format!("route add 10.{net}.0.0/16 via {gateway}"));
         let mut of_client = [end("eth0", "10.9.0.2".into()), local(7), local(8), via(6, "10.9.0.1")].concat();
         let mut of_director =
             [end("eth0", "10.9.0.1".into()), local(6), via(7, "10.9.0.2"), via(8, "10.9.0.2")].concat();
-        let mut scripts = Vec::new();
         for n in 1..=SERVERS {
             let server = net.server(n);
-            cables += &format!("link add eth{n} netns {director} type veth peer name eth0 netns {server}\n");
-            cables += &format!("link add eth{n} netns {client} type veth peer name eth1 netns {server}\n");
+            net.director.connect(&format!("eth{n}"), server, "eth0", "")?;
+            net.client.connect(&format!("eth{n}"), server, "eth1", "")?;
             of_director += &end(&format!("eth{n}"), format!("10.9.{n}.1"));
             of_client += &end(&format!("eth{n}"), format!("10.5.{n}.1"));
             let ends = end("eth0", format!("10.9.{n}.2")) + &end("eth1", format!("10.5.{n}.2"));
-            scripts.push((
-                server,
-                [ends, local(6), via(7, &format!("10.5.{n}.1")), via(8, &format!("10.9.{n}.1"))].concat(),
-            ));
+            server
+                .ip(&[ends, local(6), via(7, &format!("10.5.{n}.1")), via(8, &format!("10.9.{n}.1"))]
+                    .concat())?;
         }
-        // Older kernels look for a new name in the caller's network.
-        inside(&client, || batch(&cables))?;
-        scripts.extend([(client, of_client), (director, of_director)]);
-        for (name, script) in scripts {
-            inside(&name, || batch(&format!("link set lo up\n{script}")))?;
-        }
+        net.client.ip(&of_client)?;
+        net.director.ip(&of_director)?;
         Ok(net)
     }
 
-    fn all(&self) -> impl Iterator<Item = String> {
-        [self.client(), self.director()].into_iter().chain((1..=SERVERS).map(|n| self.server(n)))
+    /// All hosts except the director.
+    fn endpoints(&self) -> impl Iterator<Item = &Namespace> {
+        std::iter::once(&self.client).chain(&self.servers)
     }
 
-    /// The clients' namespace.
-    pub fn client(&self) -> String {
-        format!("{}-c", self.0)
-    }
-
-    /// The director's.
-    pub fn director(&self) -> String {
-        format!("{}-d", self.0)
-    }
-
-    /// A server's.
-    pub fn server(&self, n: u8) -> String {
-        format!("{}-{n}", self.0)
+    /// The real server `n`, counted from 1.
+    pub fn server(&self, n: u8) -> &Namespace {
+        &self.servers[usize::from(n) - 1]
     }
 
     /// The kernel's own ends of tunnels on the servers, where it has them. All take IP in IP of both families and GUE; the second
@@ -131,7 +113,7 @@ impl Net {
                  link add gre6 up type ip6gre local fd00::10.9.{n}.2 remote fd00::10.9.{n}.1{checksum}\n\
                  fou add port {GUE_PORT} gue\nfou add port {GUE_PORT} gue -6\n"
             );
-            inside(&self.server(n), || batch(&script))?;
+            self.server(n).ip(&script)?;
         }
         Ok(())
     }
@@ -142,23 +124,13 @@ impl Net {
         let table =
             "table inet calm { chain out { type filter hook output priority 0; tcp flags rst drop; }; }";
         let nft = || Run::new("nft").arg(table).limit(PATIENCE).success();
-        self.all().filter(|name| *name != self.director()).try_for_each(|name| inside(&name, nft).map(drop))
+        self.endpoints().try_for_each(|host| host.inside(nft).map(drop))
     }
 
     /// What XDP needs of the other end of a veth: finished checksums, and a queue for what is redirected to it.
     pub fn suit_xdp(&self) -> Result<()> {
         let ethtool =
             || Run::new("ethtool").args(["-K", "eth0", "tx", "off", "gro", "on"]).limit(PATIENCE).success();
-        self.all()
-            .filter(|name| *name != self.director())
-            .try_for_each(|name| inside(&name, ethtool).map(drop))
-    }
-}
-
-impl Drop for Net {
-    fn drop(&mut self) {
-        let lines: String = self.all().map(|name| format!("netns delete {name}\n")).collect();
-        // Those that were never made cannot be deleted.
-        let _ = Run::new("ip").args(["-force", "-batch", "-"]).input(&lines).output();
+        self.endpoints().try_for_each(|host| host.inside(ethtool).map(drop))
     }
 }

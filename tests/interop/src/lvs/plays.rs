@@ -6,7 +6,6 @@ use std::net::{IpAddr, SocketAddr};
 
 use anyhow::{Context, Result, ensure};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
-use testkit::netns::inside;
 use testkit::wait::until;
 
 use super::director::{Director, Transcript};
@@ -290,7 +289,7 @@ pub fn play(director: &Director, plays: &[Play], count: Option<u16>) -> Result<T
     let mut transcript = Transcript::new();
     for mut stage in stages {
         let name = format!("play {} ({} {})", stage.number, stage.play.0, stage.play.1.join(", "));
-        let seen = inside(&director.net.client(), || stage.run(count)).context(name.clone())?;
+        let seen = director.net.client.inside(|| stage.run(count)).context(name.clone())?;
         transcript.extend(seen.into_iter().map(|(what, said)| (format!("{name}: {what}"), said)));
     }
     director.check_path()?;

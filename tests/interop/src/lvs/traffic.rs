@@ -9,7 +9,6 @@ use anyhow::{Context, Result, bail, ensure};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::io::Errno;
 use rustix::net::{AddressFamily, SocketFlags, SocketType, bind, connect, socket_with};
-use testkit::netns::inside;
 
 use super::net::{Net, SERVERS};
 
@@ -62,7 +61,7 @@ impl Servers {
     /// Listens.
     pub fn start(net: &Net) -> Result<Servers> {
         let any = (Ipv6Addr::UNSPECIFIED, PORT);
-        let both = |n| inside(&net.server(n), || Ok((TcpListener::bind(any)?, UdpSocket::bind(any)?)));
+        let both = |n| net.server(n).inside(|| Ok((TcpListener::bind(any)?, UdpSocket::bind(any)?)));
         let (tcp, udp) = (1..=SERVERS).map(both).collect::<Result<_>>()?;
         Ok(Servers { tcp, udp })
     }

@@ -7,8 +7,7 @@ use std::time::Duration;
 use anyhow::{Context, Result};
 use testkit::command::Run;
 
-use crate::kernel::image::cache;
-use crate::packages;
+use crate::{cache, packages};
 
 /// Raised when they are made in another way.
 const VERSION: u32 = 4;
@@ -23,16 +22,11 @@ const LONG: Duration = Duration::from_secs(1200);
 /// What `make` puts into a folder, by the archive and the release, unless that is there.
 fn kept(kind: &str, make: fn(&Path, &str, &str) -> Result<()>) -> Result<PathBuf> {
     let (archive, release) = archive()?;
-    let cache = cache()?;
-    let dir = cache.join(format!("debian-{release}-{kind}-{VERSION}"));
-    if !dir.is_dir() {
-        fs::create_dir_all(&cache).with_context(|| format!("cannot create {}", cache.display()))?;
-        let work = tempfile::Builder::new().prefix("debian-").tempdir_in(&cache)?;
-        let root = work.path().join("root");
-        make(&root, &archive, &release)?;
-        fs::rename(root, &dir)?;
-    }
-    Ok(dir)
+    cache::entry(
+        &format!("debian-{release}-{kind}-{VERSION}"),
+        |_| Ok(true),
+        |_, root| make(root, &archive, &release),
+    )
 }
 
 /// One that boots, with systemd. Its apt has [`OTHERS`] with all that they need.
@@ -40,14 +34,14 @@ pub fn whole() -> Result<PathBuf> {
     kept("whole", |root, archive, release| {
         packages::require(&[("debootstrap", "debootstrap")])?;
         let words = ["--variant=minbase", &format!("--include={WHOLE}"), release];
-        Run::new("debootstrap").args(words).arg(root).arg(archive).limit(LONG).success()?;
+        Run::online("debootstrap").args(words).arg(root).arg(archive).limit(LONG).success()?;
         for file in ["etc/resolv.conf", "etc/hosts"] {
             // The guest has no use for them, apt in here has.
             fs::copy(Path::new("/").join(file), root.join(file)).with_context(|| file.to_owned())?;
         }
         let fetch = "apt-get install -qq -y --no-install-recommends --download-only";
         let script = format!("apt-get clean; apt-get update -qq; {fetch} {OTHERS}");
-        Run::new("chroot").arg(root).args(["sh", "-ec", &script]).limit(LONG).success().map(drop)
+        Run::online("chroot").arg(root).args(["sh", "-ec", &script]).limit(LONG).success().map(drop)
     })
 }
 
@@ -55,7 +49,7 @@ pub fn whole() -> Result<PathBuf> {
 pub fn bare() -> Result<PathBuf> {
     kept("bare", |root, _, _| {
         let make = || {
-            let script = Run::new("sh").args(["-ec", include_str!("../../guest/package/bare.sh")]);
+            let script = Run::online("sh").args(["-ec", include_str!("../../guest/package/bare.sh")]);
             script.env("root", root).env("bare", BARE).env("others", OTHERS).limit(LONG).success().map(drop)
         };
         // The lists may name files that the archive has no longer.

@@ -6,15 +6,15 @@ mod debian;
 mod machine;
 
 use std::fs;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, ensure};
 use testkit::command::Run;
+use testkit::suite::{Suite, logs};
 
-use crate::cases::Cases;
-use crate::packages;
-use crate::target::{our_binary, tail};
+use crate::round::{LONG_TIMEOUT, Round};
+use crate::target::{built_program, our_binary, tail};
 
 const LIBRARY: &str =
     concat!(include_str!("../../guest/lib.sh"), include_str!("../../guest/package/common.sh"));
@@ -29,73 +29,49 @@ mknod -m 666 dev/null c 1 3; mknod -m 666 dev/urandom c 1 9; ln -s /proc/self/fd
 printf '#!/bin/sh\nexit 101\n' >usr/sbin/policy-rc.d; chmod +x usr/sbin/policy-rc.d
 exec env -i HOME=/root "$(command -v chroot)" . /bin/bash -c "$4""#;
 
-/// What to run.
-#[derive(Clone, Debug, clap::Args)]
-pub struct Args {
-    /// Only cases with one of these in their names: names, rpm, container, machine
-    pub names: Vec<String>,
-    /// Only the cases in a chroot, where other packages are unpacked and not set up
-    #[arg(long)]
-    pub quick: bool,
-    /// Only make the Debians that it needs
-    #[arg(long)]
-    pub prepare: bool,
-    /// Where consoles and logs go
-    #[arg(long, default_value = "build/logs/package")]
-    pub logs: PathBuf,
+/// Registers the cases.
+pub fn register(suite: &mut Suite<'_>) {
+    const NAMES: &str = include_str!("../../guest/package/names.sh");
+    const RPM: &str = include_str!("../../guest/package/rpm.sh");
+    let mut round = Round::new(
+        suite,
+        "package",
+        &[("rpm", "rpmbuild"), ("binutils", "strip"), ("util-linux", "unshare")],
+    );
+    let mut add = |name, test: fn(&Path, &Path) -> Result<()>| {
+        let case = move || {
+            let scratch = tempfile::tempdir()?;
+            let job = scratch.path().join("job");
+            pack(scratch.path(), &job)?;
+            test(&job, scratch.path())
+        };
+        // The first case also bootstraps a Debian.
+        round.add(name, case).timeout(2 * LONG_TIMEOUT);
+    };
+    add("deb_coexists_with_unpacked_stock_packages", |job, dir| in_chroot(false, job, dir, NAMES));
+    add("deb_coexists_with_installed_stock_packages", |job, dir| in_chroot(true, job, dir, NAMES));
+    add("rpm_installs_upgrades_and_erases", |job, dir| in_chroot(false, job, dir, RPM));
+    add("container_serves_as_target_and_witness", |job, dir| container::run(&debian::bare()?, job, dir));
+    add("qemu_upgrades_under_load_reboots_and_purges", |job, dir| {
+        machine::run(&debian::whole()?, job, dir, &logs()?)
+    });
 }
 
-/// Runs the round; true if all is well.
-pub fn main(args: &Args) -> Result<bool> {
-    packages::require(&[("rpm", "rpmbuild"), ("binutils", "strip"), ("util-linux", "unshare")])?;
-    let bare = debian::bare()?;
-    let system = if args.quick { bare.clone() } else { debian::whole()? };
-    if args.prepare {
-        if !args.quick {
-            crate::kernel::image::prepare()?;
-        }
-        println!("{}", system.display());
-        return Ok(true);
-    }
-    fs::create_dir_all(&args.logs)?;
-    let scratch = tempfile::Builder::new().prefix("plinth-package-").tempdir()?;
-    let (dir, job) = (scratch.path(), scratch.path().join("job"));
-    pack(dir, &job)?;
-    let in_chroot = |name: &str, root: &Path, script: &str| {
-        let (log, place) = (args.logs.join(format!("{name}.log")), dir.join(name));
-        fs::create_dir(&place)?;
-        let script = format!("{LIBRARY}others='{}' whole={}\n{script}", debian::OTHERS, !args.quick);
-        let alone = ["--mount", "--net", "--uts", "--pid", "--kill-child", "sh", "-ec", CHROOT, "sh"];
-        let run = Run::new("unshare").args(alone).args([root, &place, &job]).arg(script);
-        ensure!(run.limit(LIMIT).to_log(&log)?.0 == Some(0), "{}:\n{}", log.display(), tail(&log, 25));
-        Ok(())
-    };
-    let cases = Cases::new(&args.names);
-    std::thread::scope(|scope| {
-        scope.spawn(|| {
-            cases.run("package: names beside, before and after others; purge", || {
-                in_chroot("names", &system, include_str!("../../guest/package/names.sh"))
-            });
-        });
-        cases.run("package: the rpm installed, upgraded, erased", || {
-            in_chroot("rpm", &bare, include_str!("../../guest/package/rpm.sh"))
-        });
-        if !args.quick {
-            cases.run("package: the container as target and witness", || container::run(&bare, &job, dir));
-        }
-    });
-    if !args.quick {
-        cases.run("package: a machine upgraded under load, switched off and on, purged", || {
-            machine::run(&system, &job, dir, &args.logs)
-        });
-    }
-    Ok(cases.finish())
+/// Runs `script` in a chroot of [`debian::whole`] or [`debian::bare`], with the packages in `job`.
+fn in_chroot(is_whole: bool, job: &Path, dir: &Path, script: &str) -> Result<()> {
+    let root = if is_whole { debian::whole()? } else { debian::bare()? };
+    let (log, overlay) = (logs()?.join("chroot.log"), dir.join("chroot"));
+    fs::create_dir(&overlay)?;
+    let script = format!("{LIBRARY}others='{}' whole={is_whole}\n{script}", debian::OTHERS);
+    let alone = ["--mount", "--net", "--uts", "--pid", "--kill-child", "sh", "-ec", CHROOT, "sh"];
+    let run = Run::new("unshare").args(alone).args([&root, &overlay, job]).arg(script);
+    ensure!(run.limit(LIMIT).to_log(&log)?.0 == Some(0), "{}:\n{}", log.display(), tail(&log, 25));
+    Ok(())
 }
 
 /// first.deb, second.deb, first.rpm and second.rpm of our binary in `job`, by the program that makes them for everybody.
 fn pack(dir: &Path, job: &Path) -> Result<()> {
-    let packer = std::env::current_exe()?.with_file_name("plinth-package");
-    ensure!(packer.is_file(), "no {}: build the workspace (cargo build --workspace)", packer.display());
+    let packer = built_program("plinth-package")?;
     let program = dir.join("plinth");
     Run::new("strip").arg("-o").arg(&program).arg(our_binary()?).limit(LIMIT).success()?;
     let make = |name: &str, revision: &str| -> Result<()> {

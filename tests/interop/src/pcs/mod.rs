@@ -12,8 +12,9 @@ use std::path::Path;
 
 use anyhow::{Context, Result, ensure};
 use testkit::command::Run;
+use testkit::suite::Suite;
 
-use crate::cases::Cases;
+use crate::round::Round;
 use crate::target::our_binary;
 
 const TRANSCRIPTS: [(&str, &str, usize); 2] =
@@ -29,8 +30,9 @@ const CLUSTER: &str = r#"<cluster name="shop" config_version="1">
 </cluster>
 "#;
 
-/// What to run.
+/// Command-line options of this round.
 #[derive(Clone, Debug, clap::Args)]
+#[group(skip)]
 pub struct Args {
     /// Ask Debian's pcs and crmsh (unpacked, not installed; as root), and write their answers into the transcripts
     #[arg(long)]
@@ -101,18 +103,19 @@ fn put_agents(root: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Runs the round.
-pub fn main(args: &Args) -> Result<bool> {
-    let (binary, cases) = (our_binary()?, Cases::new(&[]));
-    let stock = args.record.then(stock::Tools::unpack).transpose()?;
+/// Registers the cases.
+pub fn register<'a>(suite: &mut Suite<'a>, args: &'a Args) {
+    let mut round = Round::new(suite, "pcs", &[]);
     for (tool, recorded, least) in TRANSCRIPTS {
-        let text =
-            stock.as_ref().map_or_else(|| Ok(recorded.to_owned()), |stock| record(stock, tool, recorded))?;
-        cases.run(&format!("{tool} answers as the stock one, or differs for a known reason"), || {
-            compare(&binary, tool, &text, least)
+        round.add(&format!("{tool}_matches_recorded_stock_output"), move || {
+            let text = if args.record {
+                record(&stock::Tools::unpack()?, tool, recorded)?
+            } else {
+                recorded.to_owned()
+            };
+            compare(&our_binary()?, tool, &text, least)
         });
     }
-    Ok(cases.finish())
 }
 
 fn record(stock: &stock::Tools, tool: &str, old: &str) -> Result<String> {

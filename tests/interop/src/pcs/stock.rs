@@ -53,7 +53,7 @@ impl Tools {
         let needed = lacking.filter(|name| {
             (name.starts_with("lib") || name.starts_with("python3")) && !name.contains("ruby")
         });
-        Run::new("apt-get")
+        Run::online("apt-get")
             .args(["download", "-q"])
             .args(own)
             .args(needed)

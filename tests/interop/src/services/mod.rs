@@ -14,60 +14,67 @@ use anyhow::{Result, anyhow, bail, ensure};
 use ha_conf::rm::{Rm, Role};
 use ha_kit::services::{Mix, random};
 use ha_services::{State, plan};
+use testkit::suite::Suite;
 
 use self::simulator::{Placement, Simulator};
-use crate::cases::Cases;
+use crate::round::Round;
 
 const SAME: &str = "the same";
 const INVALID: &str = "crm_simulate calls its own transition invalid";
 
-/// What to run.
+/// Command-line options of this round.
 #[derive(Clone, Debug, clap::Args)]
+#[group(skip)]
 pub struct Args {
     /// So many configurations
     #[arg(long, default_value_t = 100)]
     configurations: u64,
 }
 
-/// Runs the round.
-pub fn main(args: &Args) -> Result<bool> {
-    let (simulator, folder, cases) = (Simulator::prepare()?, tempfile::tempdir()?, Cases::new(&[]));
-    cases.run("placements are those of crm_simulate, or differ for a known reason", || {
-        let (mut outcomes, mut unknown) = (BTreeMap::<&str, Vec<u64>>::new(), 0);
-        for seed in 0..args.configurations {
-            match compare(&simulator, seed, &folder.path().join("cib.xml")) {
-                Ok(outcome) => outcomes.entry(outcome).or_default().push(seed),
-                Err(error) => {
-                    println!("seed {seed}: {error:#}");
-                    unknown += 1;
-                }
+/// Registers the cases.
+pub fn register<'a>(suite: &mut Suite<'a>, args: &'a Args) {
+    let mut round = Round::new(suite, "services", &[]);
+    round.add("placements_match_crm_simulate", || placements(args));
+    round.add("status_matches_crm_mon", || status(args));
+}
+
+fn placements(args: &Args) -> Result<()> {
+    let (simulator, folder) = (Simulator::prepare()?, tempfile::tempdir()?);
+    let (mut outcomes, mut unknown) = (BTreeMap::<&str, Vec<u64>>::new(), 0);
+    for seed in 0..args.configurations {
+        match compare(&simulator, seed, &folder.path().join("cib.xml")) {
+            Ok(outcome) => outcomes.entry(outcome).or_default().push(seed),
+            Err(error) => {
+                println!("seed {seed}: {error:#}");
+                unknown += 1;
             }
         }
-        for (outcome, seeds) in &outcomes {
-            let which = if *outcome == SAME { String::new() } else { format!(" {seeds:?}") };
-            println!("{:4}  {outcome}{which}", seeds.len());
-        }
-        ensure!(unknown == 0, "{unknown} differ for no known reason");
-        let same = outcomes.get(SAME).map_or(0, Vec::len) as u64;
-        ensure!(3 * same >= 2 * args.configurations, "only {same} are the same");
-        Ok(())
-    });
-    cases.run("crm_mon shows a state as pacemaker's does, in its text and its XML", || {
-        let (states, mut compared, mut different) = (args.configurations.div_ceil(5), 0, 0);
-        for seed in 0..states {
-            match monitor::compare(&simulator, seed, folder.path()) {
-                Ok(was_there) => compared += u64::from(was_there),
-                Err(error) => {
-                    println!("seed {seed}: {error:#}");
-                    different += 1;
-                }
+    }
+    for (outcome, seeds) in &outcomes {
+        let which = if *outcome == SAME { String::new() } else { format!(" {seeds:?}") };
+        println!("{:4}  {outcome}{which}", seeds.len());
+    }
+    ensure!(unknown == 0, "{unknown} differ for no known reason");
+    let same = outcomes.get(SAME).map_or(0, Vec::len) as u64;
+    ensure!(3 * same >= 2 * args.configurations, "only {same} are the same");
+    Ok(())
+}
+
+fn status(args: &Args) -> Result<()> {
+    let (simulator, folder) = (Simulator::prepare()?, tempfile::tempdir()?);
+    let (states, mut compared, mut different) = (args.configurations.div_ceil(5), 0, 0);
+    for seed in 0..states {
+        match monitor::compare(&simulator, seed, folder.path()) {
+            Ok(was_there) => compared += u64::from(was_there),
+            Err(error) => {
+                println!("seed {seed}: {error:#}");
+                different += 1;
             }
         }
-        println!("{compared:4}  are shown alike");
-        ensure!(different == 0 && 2 * compared >= states, "{different} of {states} differ");
-        Ok(())
-    });
-    Ok(cases.finish())
+    }
+    println!("{compared:4}  are shown alike");
+    ensure!(different == 0 && 2 * compared >= states, "{different} of {states} differ");
+    Ok(())
 }
 
 fn compare(simulator: &Simulator, seed: u64, file: &Path) -> Result<&'static str> {

@@ -17,22 +17,13 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result, bail, ensure};
 use testkit::command::{Guard, Output, Run};
+use testkit::suite::Suite;
 use testkit::wait::until;
 
+use crate::round::Round;
 use crate::target::{Kind, Options, Programs, Target};
-
-/// What to run.
-#[derive(Clone, Debug, clap::Args)]
-pub struct Args {
-    /// Print every call with what it said
-    #[arg(long)]
-    pub verbose: bool,
-    /// Only these combinations (tools+daemon), as in stock+ours; all by default
-    #[arg(long, value_delimiter = ',')]
-    pub only: Vec<String>,
-}
 
 /// Whose tools talk to whose daemon.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -45,8 +36,6 @@ pub(crate) enum Pair {
 }
 
 impl Pair {
-    const OTHERS: [Pair; 3] = [Pair::OursOurs, Pair::StockOurs, Pair::OursStock];
-
     fn tools(self) -> Kind {
         match self {
             Pair::StockStock | Pair::StockOurs => Kind::Stock,
@@ -187,27 +176,23 @@ impl Said {
     }
 }
 
-/// Runs the round; true if all is well.
-pub fn main(args: &Args) -> Result<bool> {
-    crate::packages::require(&[("tgt", "/usr/sbin/tgtd"), ("libiscsi-bin", "iscsi-perf")])?;
-    let scratch = tempfile::Builder::new().prefix("plinth-transcript-").tempdir()?;
-    let steps = script::steps();
-    let compared = steps.iter().filter(|s| !s.quiet).count();
-    println!("{compared} calls, {} more to set the scene", steps.len() - compared);
-    let reference = play(Pair::StockStock, &steps, scratch.path(), args.verbose)?;
-    let (mut passed, mut failed) = (0, 0);
-    for pair in Pair::OTHERS {
-        if !args.only.is_empty() && !args.only.iter().any(|n| n == pair.name()) {
-            continue;
-        }
-        let said = play(pair, &steps, scratch.path(), args.verbose)?;
-        let wrong = compare(pair, &steps, &reference, &said);
-        passed += compared - wrong;
-        failed += wrong;
-    }
+/// Registers the cases.
+pub fn register(suite: &mut Suite<'_>, verbose: bool) {
+    let mut round =
+        Round::new(suite, "transcript", &[("tgt", "/usr/sbin/tgtd"), ("libiscsi-bin", "iscsi-perf")]);
+    round.add("our_tools_with_our_daemon", move || check(Pair::OursOurs, verbose));
+    round.add("stock_tools_with_our_daemon", move || check(Pair::StockOurs, verbose));
+    round.add("our_tools_with_stock_daemon", move || check(Pair::OursStock, verbose));
+}
+
+fn check(pair: Pair, verbose: bool) -> Result<()> {
+    let (scratch, steps) = (tempfile::tempdir()?, script::steps());
+    let reference = play(Pair::StockStock, &steps, scratch.path(), verbose)?;
+    let said = play(pair, &steps, scratch.path(), verbose)?;
     print_differences(&steps);
-    println!("tally: {passed} passed, {failed} failed");
-    Ok(failed == 0 && passed > 0)
+    let wrong = compare(pair, &steps, &reference, &said);
+    ensure!(wrong == 0, "{wrong} calls differ from stock tgt");
+    Ok(())
 }
 
 fn play(pair: Pair, steps: &[Step], scratch: &Path, verbose: bool) -> Result<Vec<Said>> {

@@ -1,13 +1,11 @@
 //! Two routers and a client around a switch, a network namespace each.
 
 use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream};
-use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
-use anyhow::{Context, Result};
+use anyhow::Result;
 use interfaces::Kernel;
-use testkit::command::Run;
-use testkit::netns::{inside, ip};
+use testkit::netns::Namespace;
 use testkit::wait::until;
 
 /// Far more than anything takes.
@@ -19,27 +17,6 @@ const PORT: u16 = 7;
 pub enum Side {
     Ours = 1,
     Stock = 2,
-}
-
-struct Namespace(String);
-
-impl Namespace {
-    fn add(name: String) -> Result<Namespace> {
-        ip(&["netns", "add", &name]).context("network namespaces need root")?;
-        Ok(Namespace(name))
-    }
-
-    fn ip(&self, lines: &str) -> Result<()> {
-        Run::new("ip").args(["-n", &self.0, "-batch", "-"]).input(lines).success().map(drop)
-    }
-}
-
-impl Drop for Namespace {
-    fn drop(&mut self) {
-        if let Err(error) = ip(&["netns", "del", &self.0]) {
-            eprintln!("cannot remove the namespace {}: {error:#}", self.0);
-        }
-    }
 }
 
 struct Machine {
@@ -57,18 +34,17 @@ pub struct Lan {
 
 impl Lan {
     pub fn make() -> Result<Lan> {
-        static MADE: AtomicU32 = AtomicU32::new(0);
-        let prefix = format!("plinth-vrrp-{}-{}", std::process::id(), MADE.fetch_add(1, Ordering::Relaxed));
-        let switch = Namespace::add(format!("{prefix}-switch"))?;
+        let switch = Namespace::new("switch")?;
         switch.ip("link add switch up type bridge mcast_snooping 0\n")?;
         let plug = |n: u8| -> Result<Namespace> {
-            let one = Namespace::add(format!("{prefix}-{n}"))?;
+            let one = Namespace::new(&n.to_string())?;
+            // Not `Namespace::plug`: the address generation mode must be set before the link is up.
             switch.ip(&format!(
                 "link add port{n} up master switch type veth peer name eth0 netns {}\n",
-                one.0
+                one.name()
             ))?;
             one.ip(&format!(
-                "link set eth0 address 02:00:00:00:00:0{n} addrgenmode none\nlink set eth0 up\nlink set lo up\n\
+                "link set eth0 address 02:00:00:00:00:0{n} addrgenmode none\nlink set eth0 up\n\
                  address add 10.9.0.{n}/24 dev eth0\naddress add fd09::{n}/64 dev eth0 nodad\n\
                  address add fe80::{n}/64 dev eth0 nodad\n"
             ))?;
@@ -77,7 +53,7 @@ impl Lan {
         let machine = |side: Side| -> Result<Machine> {
             let namespace = plug(side as u8)?;
             let (kernel, listener) =
-                inside(&namespace.0, || Ok((Kernel::open()?, TcpListener::bind(("::", PORT))?)))?;
+                namespace.inside(|| Ok((Kernel::open()?, TcpListener::bind(("::", PORT))?)))?;
             listener.set_nonblocking(true)?;
             Ok(Machine { side, kernel, listener, namespace })
         };
@@ -90,7 +66,7 @@ impl Lan {
     }
 
     pub fn namespace(&self, side: Side) -> &str {
-        &self.routers[side as usize - 1].namespace.0
+        self.routers[side as usize - 1].namespace.name()
     }
 
     /// From now on the switch drops what any of these nftables matches fits.
@@ -99,12 +75,12 @@ impl Lan {
         let all = format!(
             "flush ruleset\ntable bridge switch {{\nchain forward {{ type filter hook forward priority 0; {rules}}}\n}}\n"
         );
-        inside(&self.switch.0, || Run::new("nft").args(["-f", "-"]).input(&all).success().map(drop))
+        self.switch.command("nft").args(["-f", "-"]).input(&all).success().map(drop)
     }
 
     /// Plugs a router's cable in, or pulls it.
     pub fn cable(&self, side: Side, is_plugged: bool) -> Result<()> {
-        self.switch.ip(&format!("link set port{} {}\n", side as u8, if is_plugged { "up" } else { "down" }))
+        self.switch.set_link(&format!("port{}", side as u8), is_plugged)
     }
 
     /// Who has the address.
@@ -127,7 +103,7 @@ impl Lan {
     /// Whom the client reaches by the address.
     pub fn reached(&self, vip: IpAddr, limit: Duration) -> Result<Option<Side>> {
         let connect = || Ok(TcpStream::connect_timeout(&SocketAddr::new(vip, PORT), limit).ok());
-        let Some(stream) = inside(&self.client.0, connect)? else { return Ok(None) };
+        let Some(stream) = self.client.inside(connect)? else { return Ok(None) };
         let port = stream.local_addr()?.port();
         let has_it = |router: &&Machine| {
             std::iter::from_fn(|| router.listener.accept().ok()).any(|(_, from)| from.port() == port)

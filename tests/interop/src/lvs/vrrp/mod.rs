@@ -1,4 +1,4 @@
-//! Our VRRP with Debian's keepalived as the other router, from the same sort of file. The cases mostly wait, and run at once.
+//! Our VRRP with Debian's keepalived as the other router, from the same sort of file.
 
 mod lan;
 mod pair;
@@ -6,7 +6,7 @@ mod pair;
 use std::net::{IpAddr, Ipv4Addr};
 use std::time::Duration;
 
-use anyhow::{Context, Result, anyhow, ensure};
+use anyhow::{Context, Result, ensure};
 use lvs_model::vrrp::State;
 use rustix::process::Signal;
 use testkit::wait::until;
@@ -14,8 +14,7 @@ use testkit::wait::until;
 use self::lan::PATIENCE;
 use self::lan::Side::{self, Ours, Stock};
 use self::pair::{Pair, signal};
-use crate::cases::Cases;
-use crate::packages;
+use crate::round::Round;
 
 const V4: &str = "10.9.0.100";
 const V6: &str = "fd09::100";
@@ -30,40 +29,30 @@ const ADVERTS: &str = "ip protocol 112";
 type Case = fn(&mut Pair) -> Result<()>;
 
 const CASES: &[(&str, Case)] = &[
-    ("version 2 with a password, both ways", |pair| both_ways(pair, V4, PASSWORD)),
-    ("version 3, both ways", |pair| both_ways(pair, V4, FAST)),
-    ("IPv6, both ways", |pair| both_ways(pair, V6, FAST)),
-    ("unicast, both ways", |pair| both_ways(pair, V4, &format!("{FAST}; {}", unicast("10.9.0.")))),
-    ("unicast in IPv6, both ways", |pair| both_ways(pair, V6, &format!("{FAST}; {}", unicast("fd09::")))),
-    ("a virtual MAC address, both ways", |pair| both_ways(pair, V4, &format!("{FAST}; use_vmac"))),
-    ("a sync group moves as one, by a tracked file", group),
-    ("a wrong password is said once", wrong_password),
-    ("the address of a frozen or killed daemon goes, and that of a pulled cable", accidents),
-    ("adverts are filtered, and a second owner is named", filtered),
-    ("the client follows after each heal", heals),
-    ("with nopreempt a restart moves nothing", restarts),
-    ("with nopreempt a weight moves nothing, and a fault does", weights),
-    ("a reload touches none of 20 instances", reload),
+    ("v2_with_password_fails_over", |pair| both_ways(pair, V4, PASSWORD)),
+    ("v3_fails_over", |pair| both_ways(pair, V4, FAST)),
+    ("ipv6_fails_over", |pair| both_ways(pair, V6, FAST)),
+    ("unicast_fails_over", |pair| both_ways(pair, V4, &format!("{FAST}; {}", unicast("10.9.0.")))),
+    ("unicast_ipv6_fails_over", |pair| both_ways(pair, V6, &format!("{FAST}; {}", unicast("fd09::")))),
+    ("virtual_mac_fails_over", |pair| both_ways(pair, V4, &format!("{FAST}; use_vmac"))),
+    ("sync_group_follows_a_tracked_file", group),
+    ("wrong_password_is_logged_once", wrong_password),
+    ("address_moves_after_freeze_kill_or_link_loss", accidents),
+    ("second_owner_is_reported", filtered),
+    ("client_follows_after_a_partition", heals),
+    ("nopreempt_ignores_a_restart", restarts),
+    ("nopreempt_ignores_weights_but_not_faults", weights),
+    ("reload_keeps_running_instances", reload),
 ];
 
-/// Runs those that are wanted.
-pub fn run(cases: &Cases) {
-    let named = CASES.iter().map(|(name, case)| (format!("vrrp: {name}"), case));
-    let wanted: Vec<_> = named.filter(|(name, _)| cases.wants(name)).collect();
-    if wanted.is_empty() {
-        return;
+/// Registers the cases.
+pub fn register(round: &mut Round<'_, '_>) {
+    for (name, case) in CASES {
+        round.add(&format!("vrrp_{name}"), move || {
+            let mut pair = Pair::make(&pair::keepalived()?)?;
+            case(&mut pair).with_context(|| pair.logs())
+        });
     }
-    let stock =
-        packages::require(&[("iproute2", "ip"), ("nftables", "nft")]).and_then(|()| pair::keepalived());
-    let one = |case: &Case| {
-        let mut pair = Pair::make(stock.as_ref().map_err(|error| anyhow!("{error:#}"))?)?;
-        case(&mut pair).with_context(|| pair.logs())
-    };
-    std::thread::scope(|scope| {
-        for (name, case) in &wanted {
-            scope.spawn(|| cases.run(name, || one(case)));
-        }
-    });
 }
 
 fn unicast(network: &str) -> String {
