@@ -72,7 +72,8 @@ impl Node {
             MembershipOutput::Persist { number, stored } => {
                 if self.hold.until.is_some() {
                     if self.arbiter.is_counted_on() {
-                        self.hold.wait(cx.now, self.timing.consensus / 2, number);
+                        // The other members wait `storing` for this write. Give the device up while they still do.
+                        self.hold.wait(cx.now, self.timing.storing / 2, number);
                     }
                     let memory = hold::memory(stored.clone());
                     self.outputs.push_back(Output::Remember { number, memory });

@@ -99,11 +99,7 @@ fn release(world: &World) -> Result<Programs> {
 fn start<'a>(world: &'a World, old: &Programs, name: &str) -> Result<(Storage, Cluster<'a>)> {
     let dir = |name: &str| world.scratch.at().join(name);
     let storage = Storage::start(&world.star, old, &dir(&format!("san-{name}")), DATA_BYTES)?;
-    // During a view change, the master loses the quorum disk's votes unless it writes to the disk within half of `consensus`. The
-    // default leaves 100 ms, which is too short on a loaded machine.
-    let more = format!(
-        "<totem consensus=\"4000\"/><quorumd interval=\"1\" tko=\"5\" votes=\"2\" label=\"{LABEL}\"/>"
-    );
+    let more = format!("<quorumd interval=\"1\" tko=\"5\" votes=\"2\" label=\"{LABEL}\"/>");
     let dead_ms = world.options.token.into();
     let plan = Plan { device: Storage::fences(), more, dead_ms, ..Plan::nodes(3) };
     let cluster = Cluster::start((&world.star, &world.story), old, &dir(name), &plan)?;
