@@ -114,7 +114,7 @@ impl Server {
     pub fn target(kind: Kind, places: &Places, setup: Setup) -> Result<Server> {
         let (daemon, adm) =
             places.programs.get(&kind).with_context(|| format!("no daemon of {}", kind.name()))?;
-        let port = free_port()?;
+        let port = testkit::ports::reserve_port();
         // tgtd takes control ports up to 32767.
         let control = (port % 30_000 + 1_000).to_string();
         let log = File::create(places.dir.join(format!("{}.log", kind.name())))?;
@@ -160,7 +160,7 @@ impl Server {
     ) -> Result<Server> {
         let start =
             |command: &mut Command| spawn_pinned(command.args(["--store", store.name()]), &[SERVER_CORE]);
-        let portal = SocketAddr::from((Ipv4Addr::LOCALHOST, free_port()?));
+        let portal = SocketAddr::from((Ipv4Addr::LOCALHOST, testkit::ports::reserve_port()));
         Server::bare_on(portal, &places.files.of(store, lun)?, connections, spin_us, start)
     }
 
@@ -230,9 +230,4 @@ fn run(adm: &Program, control: &str, arguments: &[&str]) -> Result<()> {
         bail!("tgtadm {}: {}", arguments.join(" "), String::from_utf8_lossy(&out.stderr).trim());
     }
     Ok(())
-}
-
-fn free_port() -> Result<u16> {
-    let listener = std::net::TcpListener::bind("127.0.0.1:0")?;
-    Ok(listener.local_addr()?.port())
 }

@@ -87,7 +87,9 @@ fn tests() -> Result<String> {
     let patterns = SUITES.into_iter().chain(skips.iter().map(|skip| skip.pattern.as_str()));
     let filter: String = patterns.map(|pattern| format!(" --skip {pattern}")).collect();
     let result = if needs::has_cargo_command("nextest") {
-        cargo(&format!("nextest run --locked --workspace --tests --{filter}"))
+        // One slot is for the tests that need root, which mostly wait.
+        let slots = std::thread::available_parallelism()?.get() + 1;
+        cargo(&format!("nextest run --locked --workspace --tests --test-threads {slots} --{filter}"))
     } else {
         println!(
             "cargo-nextest is not installed: using cargo test, which is slower and writes no JUnit report"

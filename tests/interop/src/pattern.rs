@@ -142,7 +142,8 @@ mod tests {
     #[test]
     fn what_is_written_is_found_and_a_moved_block_is_noticed() {
         // Not in /tmp: that may be a tmpfs without direct IO.
-        let dir = tempfile::tempdir_in(".").expect("a folder");
+        let program = std::env::current_exe().expect("the test program's path");
+        let dir = tempfile::tempdir_in(program.parent().expect("the build directory")).expect("a folder");
         let path = dir.path().join("disk");
         File::create(&path).and_then(|f| f.set_len(4 << 20)).expect("a file");
         zeroes(&path, 4).expect("zeroes");

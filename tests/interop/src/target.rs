@@ -3,11 +3,8 @@
 //! Stock tgtd forgets everything when it ends; ours is started with `--persist` where a test asks for it. What was configured
 //! is recorded here and replayed after a restart of a daemon that does not keep it, so that scenarios read the same for both.
 
-use std::hash::{BuildHasher, RandomState};
-use std::net::{Ipv4Addr, SocketAddr, TcpListener};
-use std::ops::Range;
+use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
-use std::sync::LazyLock;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
@@ -96,27 +93,14 @@ pub struct Options {
 impl Options {
     /// On `count` free ports of 127.0.0.1.
     pub fn loopback(count: usize) -> Result<Self> {
-        let portals = (0..count).map(|_| free_port()).collect::<Result<Vec<_>>>()?;
+        let portals = (0..count).map(|_| free_port()).collect();
         Ok(Self { portals, persist: false, namespace: None, extra: Vec::new() })
     }
 }
 
-/// Ports that no kernel gives to outgoing connections: one that is free stays so until somebody listens there.
-const PORTS: Range<u32> = 10_000..32_000;
-
-/// A free port of 127.0.0.1, another one with each call.
-pub fn free_port() -> Result<SocketAddr> {
-    static NEXT: LazyLock<AtomicU32> = LazyLock::new(|| {
-        // Other processes look for ports as well.
-        AtomicU32::new(RandomState::new().hash_one(std::process::id()) as u32)
-    });
-    for _ in PORTS {
-        let next = NEXT.fetch_add(1, Ordering::Relaxed) % (PORTS.end - PORTS.start) + PORTS.start;
-        if let Ok(listener) = TcpListener::bind((Ipv4Addr::LOCALHOST, next as u16)) {
-            return Ok(listener.local_addr()?);
-        }
-    }
-    bail!("no free port on loopback from {} to {}", PORTS.start, PORTS.end)
+/// An address on 127.0.0.1 with a port that is reserved for this process.
+pub fn free_port() -> SocketAddr {
+    (Ipv4Addr::LOCALHOST, testkit::ports::reserve_port()).into()
 }
 
 /// A logical unit to make.

@@ -1,4 +1,4 @@
-//! ipvsadm against a daemon that is played. What it has to say call by call, `plinth-interop lvs` learns from the stock one.
+//! ipvsadm against a daemon that is played. What it has to say call by call, `interop::lvs` learns from the stock one.
 #![allow(clippy::disallowed_methods, clippy::disallowed_types, clippy::unwrap_used)]
 
 use std::net::{IpAddr, SocketAddr};

@@ -1,4 +1,4 @@
-//! What needs no ip_vs. The plane itself is tried in `plinth-interop lvs`.
+//! What needs no ip_vs. The plane itself is tried in `interop::lvs`.
 #![allow(clippy::unwrap_used)]
 
 use lvs_model::*;

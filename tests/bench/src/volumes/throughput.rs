@@ -86,7 +86,7 @@ fn serve(dir: &Path, memory: &Path) -> Result<(Node, SocketAddr)> {
         node.command(program).args(rest.split(' ')).success()?;
         Ok(())
     };
-    let portal = free_port()?;
+    let portal = free_port();
     for line in [
         format!("vgcreate vg {0}/a {0}/b", scan.display()),
         format!("lvcreate -L {SIZE_MIB}m -n linear vg"),

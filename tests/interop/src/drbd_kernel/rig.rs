@@ -100,7 +100,7 @@ impl Rig {
             for side in ["ours", "peer"] {
                 sparse_file(&dir.join(format!("{side}{minor}.img")), spec.bytes)?;
             }
-            let (here, guest) = (free_port()?, free_port()?);
+            let (here, guest) = (free_port(), free_port());
             let pair = [Relay::start(here)?, Relay::start(guest)?];
             let inside = GUEST_PORT + minor as u16;
             forwards.push((guest.port(), inside));

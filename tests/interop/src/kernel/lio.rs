@@ -36,7 +36,7 @@ pub struct Lio {
 impl Lio {
     /// Boots a guest, whose console goes to `logs`, and waits until its target listens.
     pub fn start(image: &Image, logs: &Path, config: &Config<'_>, life: Duration) -> Result<Self> {
-        let portal = free_port()?;
+        let portal = free_port();
         let machine = Machine {
             memory_mib: 640 + (config.size_bytes >> 20) * 5 / 4,
             forwards: vec![(portal.port(), ISCSI_PORT)],

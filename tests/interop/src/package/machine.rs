@@ -43,7 +43,7 @@ pub fn run(system: &Path, job: &Path, dir: &Path, logs: &Path) -> Result<()> {
         sparse_file(&path, mib << 20)?;
         target.add_lun(1, &Lun { number, path, ..Lun::default() })?;
     }
-    let (here, there, portal) = (free_port()?, free_port()?, free_port()?);
+    let (here, there, portal) = (free_port(), free_port(), free_port());
     let (copy, host) = (dir.join("replica.img"), fs::read_to_string("/proc/sys/kernel/hostname")?);
     sparse_file(&copy, 32 << 20)?;
     let peer = Node::start(&programs, &dir.join("peer"), None)?;

@@ -2,7 +2,7 @@
 //! loses, doubles, delays and cuts off, a storage that refuses lives, and power switches.
 //!
 //! Checked at every step. The numbers are those of the high-availability layer's invariants; each check has been seen to fail with
-//! a part that is wrong on purpose ([`Mutation`]; tests/sim/tests/worlds.rs runs them all and looks at the words):
+//! a part that is wrong on purpose ([`Mutation`]; tests/sim/tests/sim/worlds.rs runs them all and looks at the words):
 //!
 //! | | what must hold | where it is checked | what breaks it |
 //! |---|---|---|---|
