@@ -79,7 +79,7 @@ mod tests {
         std::thread::scope(|scope| {
             for _ in 0..4 {
                 scope.spawn(|| {
-                    assert!(entry_in(cache.path(), "image", is_usable, build).unwrap().join("file").exists())
+                    assert!(entry_in(cache.path(), "image", is_usable, build).unwrap().join("file").exists());
                 });
             }
         });

@@ -237,7 +237,7 @@ fn scripts_files_and_processes_are_tracked_and_notify_scripts_run_in_order_needs
     });
     reach(&routers, State::Master);
     let priority = |wanted: u8| {
-        wait_for(&format!("priority {wanted}"), || routers.views()[0].effective_priority == wanted)
+        wait_for(&format!("priority {wanted}"), || routers.views()[0].effective_priority == wanted);
     };
     priority(106);
     let running = Guard(Command::new(words[0]).args(&words[1..]).stdin(Stdio::piped()).spawn().unwrap());

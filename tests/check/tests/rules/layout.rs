@@ -13,7 +13,7 @@ pub fn check(package: &Package, sources: &[Source]) -> Vec<String> {
     let mut compare = |key: &str, exists: bool, runs: bool| match (exists, runs) {
         (true, false) => violations.push(format!("{}: `{key} = false` hides tests in src/", package.name)),
         (false, true) => {
-            violations.push(format!("{}: no such tests in src/; set `{key} = false`", package.name))
+            violations.push(format!("{}: no such tests in src/; set `{key} = false`", package.name));
         }
         _ => {}
     };
