@@ -84,3 +84,66 @@ impl Node {
         self.arbiter.holder()
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use std::collections::VecDeque;
+    use std::time::Duration;
+
+    use base::Incarnation;
+    use base::random::SeededRandom;
+
+    use super::*;
+    use crate::{ClusterKey, File, Mark, NodeConfig, Output, Stored};
+
+    /// Starts one of two nodes alone, holding a quorum device whose writes take `latency`. Returns whether it still holds the
+    /// device, and has quorum through it, ten seconds later.
+    fn is_quorate_with_device_latency(latency: Duration) -> bool {
+        let conf = ha_conf::parse(
+            "<cluster name='c' config_version='1'><quorumd witness='10.0.0.3'/><clusternodes>\
+             <clusternode name='n1' nodeid='1'/><clusternode name='n2' nodeid='2'/></clusternodes></cluster>",
+        )
+        .unwrap();
+        let config = NodeConfig {
+            me: NodeId(1),
+            incarnation: Incarnation(1),
+            key: ClusterKey([1; 32]),
+            addresses: [1, 2].map(|id| (NodeId(id.into()), vec![([10, 0, 0, id], 5405).into()])).into(),
+            stored: Stored::default(),
+            mark: Mark::default(),
+            file: File::of(&conf),
+            conf,
+        };
+        let cx = &mut Cx { now: Mono::ZERO, unix: 0, entropy: &mut SeededRandom::new(1) };
+        let mut node = Node::new(cx, config);
+        node.set_device(cx, Some(cx.now + Duration::from_secs(60)));
+        let mut device_writes = VecDeque::new();
+        for _ in 0..10_000 {
+            cx.now = cx.now + Duration::from_millis(1);
+            node.tick(cx);
+            while let Some(output) = node.poll_output() {
+                match output {
+                    Output::Persist { number, .. } => node.persisted(cx, number),
+                    Output::Remember { number, .. } => device_writes.push_back((cx.now + latency, number)),
+                    _ => {}
+                }
+            }
+            if let Some(&(_, number)) = device_writes.front().filter(|(done, _)| *done <= cx.now) {
+                device_writes.pop_front();
+                node.remembered(cx, number);
+            }
+        }
+        node.device_holder() == Some(NodeId(1)) && node.view().is_some_and(|view| view.quorate)
+    }
+
+    #[test]
+    fn slow_quorum_device_keeps_its_vote() {
+        assert!(is_quorate_with_device_latency(Duration::from_millis(1)));
+        assert!(is_quorate_with_device_latency(Duration::from_millis(500)));
+    }
+
+    #[test]
+    fn hung_quorum_device_loses_its_vote() {
+        assert!(!is_quorate_with_device_latency(Duration::from_secs(5)));
+    }
+}
