@@ -68,7 +68,12 @@ struct Joined {
 
 impl Member for Joined {
     fn next(&self, patience: Duration) -> Option<News> {
-        lock(&self.news).recv_timeout(patience).ok()
+        let news = lock(&self.news).recv_timeout(patience).ok();
+        if matches!(news, Some(News::Active { .. })) {
+            // On a loaded machine, activation can arrive well after the join. Every test gets that gap.
+            std::thread::sleep(Duration::from_millis(20));
+        }
+        news
     }
 
     fn send(&self, bytes: &[u8]) -> Result<(), String> {

@@ -17,7 +17,7 @@ use crate::diary::{self, Diary};
 use crate::links::{self, Kind, Link, Made};
 use crate::processes;
 use crate::session::Sessions;
-use crate::spaces::{Space, Watcher, tell_all};
+use crate::spaces::{Space, Watcher};
 
 /// How often it is looked until when the node may act.
 const LEASE_LOOK: Duration = Duration::from_millis(50);
@@ -143,7 +143,11 @@ impl Driver {
             Input::Call(call) => call(self, now),
             Input::News(name, news) => {
                 match news {
-                    News::Active { .. } => self.act(&name, None),
+                    News::Active { .. } => {
+                        // A request in the same batch needs the new lease.
+                        self.renew(now);
+                        self.act(&name, None);
+                    }
                     News::Suspended => self.act(&name, Some(now)),
                     _ => {}
                 }
@@ -235,7 +239,7 @@ impl Driver {
                 self.diary.note(name, "joined".into());
                 if let Some(space) = self.spaces.get_mut(name) {
                     space.is_joined = true;
-                    tell_all(&mut space.joins);
+                    space.complete_joins();
                 }
             }
             Event::Lost { why } => {

@@ -136,8 +136,8 @@ impl Locks {
     pub(crate) fn enter(&self, lockspace: &str, tail: u8) -> Result<bool, Trouble> {
         let _door = self.doors.lock().unwrap_or_else(PoisonError::into_inner);
         let name = lockspace.to_owned();
-        if let Some(is_joined) = self.ask(move |driver, _| Some(driver.spaces.get(&name)?.is_joined))? {
-            return Ok(is_joined);
+        if let Some(is_ready) = self.ask(move |driver, _| Some(driver.spaces.get(&name)?.is_ready()))? {
+            return Ok(is_ready);
         }
         let member = self.cluster.join(&group_name(lockspace)).map_err(Trouble::Failed)?;
         let name = lockspace.to_owned();
@@ -148,7 +148,7 @@ impl Locks {
     fn joined(&self, lockspace: &str) -> Result<(), Trouble> {
         let (name, (tell, told)) = (lockspace.to_owned(), sync_channel(1));
         self.ask(move |driver, _| match driver.spaces.get_mut(&name) {
-            Some(space) if !space.is_joined => space.joins.push(tell),
+            Some(space) if !space.is_ready() => space.joins.push(tell),
             Some(_) => drop(tell.try_send(())),
             None => {}
         })?;

@@ -26,6 +26,8 @@ pub(crate) struct Space {
     pub member: Arc<dyn Member>,
     pub words: SyncSender<Vec<u8>>,
     pub is_joined: bool,
+    /// The group has been activated on this node. That is a separate event after the join, and requests are refused until then.
+    was_active: bool,
     /// Who may still hold something, and is to be fenced.
     pub feared: Vec<base::Life>,
     /// Since when its side of the cluster may not act.
@@ -37,6 +39,20 @@ pub(crate) struct Space {
     /// Who waits until it can be used, or is left.
     pub joins: Vec<SyncSender<()>>,
     pub leaves: Vec<SyncSender<()>>,
+}
+
+impl Space {
+    /// Whether joining is complete, so that a first request is not refused for lack of quorum.
+    pub fn is_ready(&self) -> bool {
+        self.is_joined && self.was_active
+    }
+
+    /// Wakes the callers that wait for [`Self::is_ready`].
+    pub fn complete_joins(&mut self) {
+        if self.is_ready() {
+            tell_all(&mut self.joins);
+        }
+    }
 }
 
 /// Who wants to know when a lockspace is lost, for as long as it does.
@@ -51,6 +67,8 @@ impl Driver {
     pub fn act(&mut self, name: &str, suspended: Option<Mono>) {
         if let Some(space) = self.spaces.get_mut(name) {
             (space.suspended, space.is_quorate) = (suspended, suspended.is_none() || space.is_quorate);
+            space.was_active |= suspended.is_none();
+            space.complete_joins();
         }
     }
 
@@ -214,6 +232,7 @@ impl Driver {
             member,
             words,
             is_joined: false,
+            was_active: false,
             feared: Vec::new(),
             suspended: None,
             recovers: None,
