@@ -14,12 +14,11 @@ use super::cpio::Archive;
 use crate::{cache, packages};
 
 /// Raised when images are made in another way. What is in them has its part in their name anyhow.
-const VERSION: u32 = 4;
+const VERSION: u32 = 5;
 
 const PACKAGES: &[packages::Need] = &[
     ("qemu-system-x86", "qemu-system-x86_64"),
     ("seabios", "/usr/share/seabios/bios-256k.bin"),
-    ("busybox-static", "/bin/busybox"),
     ("kmod", "modprobe"),
     ("open-iscsi", "iscsid"),
     ("multipath-tools", "multipathd"),
@@ -204,6 +203,15 @@ fn fetch_kernel(work: &Path) -> Result<(PathBuf, String)> {
     Ok((root, version))
 }
 
+/// Unpacked instead of installed, because it conflicts with the package busybox, which lacks `su`.
+fn static_busybox() -> Result<PathBuf> {
+    let find = |root: &Path| {
+        ["usr/bin/busybox", "bin/busybox"].map(|path| root.join(path)).into_iter().find(|p| p.is_file())
+    };
+    let root = packages::unpacked(&["busybox-static"], |root| Ok(find(root).is_some()))?;
+    find(&root).context("the package busybox-static has no busybox")
+}
+
 fn path(path: &Path) -> Result<&str> {
     path.to_str().with_context(|| format!("{} is not UTF-8", path.display()))
 }
@@ -242,7 +250,7 @@ fn write_initramfs(kernel: &Path, version: &str, to: &Path) -> Result<()> {
         b"InitiatorName=iqn.2026-11.org.plinth.peer:kernel\n",
     )?;
     archive.copy(Path::new("/etc/iscsi/iscsid.conf"), Path::new("etc/iscsi/iscsid.conf"))?;
-    archive.copy(Path::new("/bin/busybox"), Path::new("bin/busybox"))?;
+    archive.copy(&static_busybox()?, Path::new("bin/busybox"))?;
     add_programs(&mut archive)?;
     add_modules(&mut archive, kernel, version)?;
     archive.finish()?;
