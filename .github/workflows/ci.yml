@@ -27,7 +27,7 @@ jobs:
           - { name: lint, command: cargo test-quick format lint }
           - { name: quick, command: cargo test-quick build tests doctests }
           - { name: integration, command: cargo test-integration }
-          - { name: deny and doc, command: cargo test-all deny doc }
+          - { name: static checks, command: cargo test-all product deny doc }
     runs-on: ubuntu-24.04
     timeout-minutes: 60
     # The tests need root, namespaces, loop devices, FUSE and io_uring, and they compare Plinth with Debian 12's packages.

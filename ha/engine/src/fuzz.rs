@@ -12,7 +12,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
-use crate::read_state;
+use crate::store::read as read_state;
 
 /// Outputs that may follow from a minute; more would never end.
 const OUTPUTS_MAX: usize = 20_000;

@@ -55,7 +55,6 @@ use driver::Inbox;
 use ha_node::api::DrillProgress;
 use ha_node::{Change, Check, Cx, Event, Node, Objection, Report, Run};
 use start::Start;
-pub(crate) use store::read as read_state;
 
 /// How often it is told how far a drill is.
 const DRILL_LOOK: Duration = Duration::from_millis(200);

@@ -196,12 +196,14 @@ impl Links {
     }
 
     /// For [`crate::fuzz`]: the bytes, and the code that somebody with the key puts behind them.
+    #[cfg(feature = "fuzzing")]
     pub(crate) fn with_code(&mut self, bytes: &[u8]) -> Vec<u8> {
         let code = self.shared.secret.code(bytes);
         [bytes, &code].concat()
     }
 
     /// For [`crate::fuzz`]: a datagram with any body, sealed for the first peer.
+    #[cfg(feature = "fuzzing")]
     pub(crate) fn sealed(&mut self, body: &[u8]) -> Option<Vec<u8>> {
         self.peers.first_mut()?.association.as_mut()?.seal(body)
     }

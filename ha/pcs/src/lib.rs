@@ -25,7 +25,7 @@ use std::ffi::OsString;
 
 use tool::Terminal;
 
-use crate::surroundings::{Agents, Nowhere};
+use crate::surroundings::Agents;
 use crate::work::{Remark, Work};
 
 /// `pcs`
@@ -43,7 +43,8 @@ pub fn crm(args: &[OsString]) -> i32 {
 #[cfg(feature = "fuzzing")]
 pub fn rehearse(line: &str, text: &str, file: &str) -> Option<(String, String)> {
     let words = words::script(line).ok()?.into_iter().next()?.1;
-    let tried = Work::attempt(text, 0, &Nowhere { file }, true, &|work| run_words(work, &words));
+    let tried =
+        Work::attempt(text, 0, &surroundings::Nowhere { file }, true, &|work| run_words(work, &words));
     Some((tried.next.ok()?.map_or_else(|| text.to_owned(), |(next, _)| next), tried.report.out))
 }
 

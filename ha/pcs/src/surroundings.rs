@@ -92,10 +92,12 @@ impl Surroundings for Machine {
 }
 
 /// No machine: each agent is there and takes anything, nothing runs, and each file is the same.
+#[cfg(feature = "fuzzing")]
 pub struct Nowhere<'a> {
     pub file: &'a str,
 }
 
+#[cfg(feature = "fuzzing")]
 impl Surroundings for Nowhere<'_> {
     fn agent(&self, name: &str) -> Result<Metadata, String> {
         Ok(Metadata { name: name.into(), ..Metadata::default() })

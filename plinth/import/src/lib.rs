@@ -25,7 +25,7 @@ use base::Root;
 use clap::Parser;
 use tool::{Stop, Terminal};
 
-use crate::input::{Input, Kind};
+use crate::input::Input;
 use crate::plan::{Level, Plan};
 
 /// The exit code where something is not carried over.
@@ -130,7 +130,7 @@ pub fn rehearse(texts: &[&[u8]]) -> (Vec<(PathBuf, String)>, String) {
     let machine = Machine { root, variables: BTreeMap::new(), is_real: false, trusts_dump: false };
     let inputs = texts.iter().filter_map(|bytes| Input::of("/nonexistent/given".as_ref(), bytes).ok());
     let inputs: Vec<Input> =
-        inputs.filter(|input| !matches!(input.kind, Kind::TargetsConf | Kind::Drbd)).collect();
+        inputs.filter(|input| !matches!(input.kind, input::Kind::TargetsConf | input::Kind::Drbd)).collect();
     let mut plan = Plan::default();
     make(&inputs, &machine, &mut plan);
     let said = report::text(&plan);

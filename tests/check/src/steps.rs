@@ -73,6 +73,12 @@ pub const STEPS: &[Step] = &[
         run: || suites("suites"),
     },
     Step { name: "simulator", about: "200 fixed seeds and 100 new ones", levels: ALL, run: simulator },
+    Step {
+        name: "product",
+        about: "clippy without the features of the tests, which finds test code left in the product",
+        levels: ALL,
+        run: || cargo("clippy -q --locked -p plinth -p plinth-quickstart -- -D warnings"),
+    },
     Step { name: "packages", about: "the release build as .deb and .rpm", levels: ALL, run: packages },
     Step { name: "deny", about: "licenses, advisories and sources of dependencies", levels: ALL, run: deny },
     Step { name: "doc", about: "rustdoc, with warnings as errors", levels: ALL, run: doc },

@@ -23,6 +23,7 @@ use thiserror::Error;
 pub(crate) use printer::Printer;
 pub use printer::{Form, LocalTime};
 pub(crate) use reader::{Next, Reader};
+#[cfg(feature = "fuzzing")]
 pub(crate) use usual::agrees;
 
 /// Sections within sections.

@@ -88,6 +88,7 @@ fn list(inside: &str) -> Option<(&str, Item<'_>)> {
 }
 
 /// Whether the grammar reads alike what is taken here.
+#[cfg(any(test, feature = "fuzzing"))]
 pub(crate) fn agrees(text: &str) -> bool {
     head(text).is_none_or(|usual| super::grammar::head(text) == Ok(usual))
 }

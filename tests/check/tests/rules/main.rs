@@ -92,7 +92,12 @@ fn graph(metadata: &Metadata) -> Vec<Crate> {
     let of = |package: &&cargo_metadata::Package| Crate {
         name: package.name.to_string(),
         layer: package.metadata["plinth"]["layer"].as_str().map(str::to_owned),
-        dependencies: package.dependencies.iter().map(dependency).collect(),
+        dependencies: package
+            .dependencies
+            .iter()
+            .filter(|d| d.name != *package.name)
+            .map(dependency)
+            .collect(),
     };
     packages.iter().map(of).collect()
 }
