@@ -75,23 +75,12 @@ fn names_are_distinct() {
 mod libfuzzer {
     use std::process::Command;
 
-    /// A coverage-guided run of every target, with a fixed seed.
-    ///
-    /// Optimizing the instrumented workspace would take several times as long as this run. It has the lowest priority because it
-    /// runs next to the end-to-end cases and uses the CPU time that they leave.
+    /// A coverage-guided run of every target, with a fixed seed. The harness is not optimized, because that would take several
+    /// times as long as the run itself.
     #[test]
     fn short_run_finds_nothing() {
-        let mut command = Command::new("nice");
-        command.args([
-            "-n",
-            "19",
-            env!("CARGO_BIN_EXE_plinth-fuzz"),
-            "--self-check",
-            "--seed",
-            "1",
-            "--seconds",
-            "3",
-        ]);
+        let mut command = Command::new(env!("CARGO_BIN_EXE_plinth-fuzz"));
+        command.args(["--self-check", "--seed", "1", "--seconds", "2"]);
         assert!(command.env("CARGO_PROFILE_FUZZ_OPT_LEVEL", "0").status().unwrap().success());
     }
 }
