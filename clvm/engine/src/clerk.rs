@@ -106,7 +106,7 @@ impl Volumes {
             desk.committed = Some(Instant::now());
             let groups = lock(&self.groups).clone();
             for pool in groups.iter().flat_map(|group| &group.parts.pools) {
-                if let Err(e) = pool.commit() {
+                if let Err(e) = pool.commit_through_gates() {
                     tracing::error!("{e}");
                 }
             }

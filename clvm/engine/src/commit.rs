@@ -63,7 +63,7 @@ impl Volumes {
         Ok(pvs)
     }
 
-    /// [`api::COMMIT`]: what there is to tell of it.
+    /// [`crate::api::COMMIT`]: what there is to tell of it.
     ///
     /// # Errors
     /// Nothing was changed.

@@ -141,17 +141,17 @@ fn suspend(
     specs: &[Spec],
     (changed, frozen): (&[Uuid], &[Uuid]),
 ) -> Result<(Suspended, Halted), Refused> {
-    // A pool whose options change is opened again from its metadata on disk. A chunk that the old instance allocated after its last
-    // commit would be lost, so its volumes must stop first.
-    let is_reopened = |pool: &&Arc<InUse>| {
+    // A pool is closed if it is deactivated or its options change. A chunk that it allocated after its last commit would be lost, so
+    // its volumes must stop first.
+    let is_closed = |pool: &&Arc<InUse>| {
         let next = specs.iter().find(|spec| spec.uuid == pool.lv).and_then(|spec| spec.parts.first());
         !matches!(next, Some((_, What::Pool(of))) if *of == pool.of)
     };
-    let reopened: Vec<Uuid> = parts.pools.iter().filter(is_reopened).map(|pool| pool.lv).collect();
+    let closed: Vec<Uuid> = parts.pools.iter().filter(is_closed).map(|pool| pool.lv).collect();
     let is_concerned = |old: &Spec| {
         let next = specs.iter().find(|spec| spec.uuid == old.uuid);
         next != Some(old)
-            || pool_of(old).is_some_and(|pool| reopened.contains(&pool))
+            || pool_of(old).is_some_and(|pool| closed.contains(&pool))
             || frozen.contains(&old.uuid)
             || old.parts.iter().any(|(_, what)| is_on(what, changed))
     };
@@ -163,7 +163,8 @@ fn suspend(
         let goes = |images: &&Arc<Images>| {
             images.lv == node.spec.uuid && (!stays(images, specs) || is_on(&images.what, changed))
         };
-        let pool = parts.pools.iter().find(|pool| pool.lv == node.spec.uuid);
+        // A pool that stays open needs no commit, and must not wait for one that is queued at a volume held for another node.
+        let pool = parts.pools.iter().find(|pool| pool.lv == node.spec.uuid && closed.contains(&pool.lv));
         if let Some(Err(e)) = pool.map(|pool| pool.commit()) {
             tracing::error!("{}: what changed last is not on the medium: {e}", node.spec.name);
         }

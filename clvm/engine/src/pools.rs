@@ -51,7 +51,7 @@ pub(crate) struct InUse {
     losses: Arc<AtomicU64>,
 }
 
-/// Ways of one thread to both volumes of a pool, beside their gates.
+/// One thread's blocking access to both volumes of a pool.
 struct Ways {
     metadata: Blocking,
     data: Blocking,
@@ -75,6 +75,10 @@ impl Ways {
         }
         Ok(Buf::zeroed(0))
     }
+}
+
+fn failed(failure: impl std::fmt::Display) -> Refused {
+    Refused::new(format!("a thin pool: {failure}"))
 }
 
 fn beside(volume: &Volume) -> Arc<Volume> {
@@ -103,7 +107,7 @@ impl InUse {
         let [metadata, data] = &self.volumes;
         let ways = Ways::open([beside(metadata), beside(data)])?;
         let done = work(&self.pool, &mut |ask| ways.carry_out(ask));
-        done.map_err(|e| Refused::new(format!("a thin pool: {e}")))
+        done.map_err(failed)
     }
 
     /// A volume of the pool for users that outlive this process.
@@ -120,9 +124,16 @@ impl InUse {
         }
     }
 
-    /// Brings what changed to the medium.
+    /// Commits the metadata, bypassing the gates of the pool's volumes. The caller must hold `Volumes::changes`, so that their
+    /// tables cannot be replaced meanwhile.
     pub fn commit(&self) -> Result<(), Refused> {
         self.with_io(Pool::commit)
+    }
+
+    /// Commits the metadata as a user's flush does: a table change waits for each write, and later writes use the new table.
+    pub fn commit_through_gates(&self) -> Result<(), Refused> {
+        let ways = Ways::open(self.volumes.clone())?;
+        self.pool.commit(&mut |ask| ways.carry_out(ask)).map_err(failed)
     }
 
     /// The volumes that it has.

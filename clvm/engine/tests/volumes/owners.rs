@@ -31,7 +31,7 @@ fn with_volume(names: &[&str]) -> Node {
 }
 
 /// Another machine writes the next text, beside the node daemon.
-fn write_elsewhere(node: &Node, next: &VolumeGroup) {
+pub fn write_elsewhere(node: &Node, next: &VolumeGroup) {
     let (looked, text) = (node.look(), next.print(&Made::default(), Form::Disk));
     commit(&looked, &Change { uuid: next.uuid, from: next.seqno - 1, text: &text }).unwrap();
 }

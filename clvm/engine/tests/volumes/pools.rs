@@ -2,6 +2,7 @@
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst};
 
+use base::random::SeededRandom;
 use clvm_metadata::VolumeGroup;
 use clvm_metadata::vg::{Discards, SegmentKind};
 use clvm_volume::choice::Choice;
@@ -11,6 +12,7 @@ use reactor::Blocking;
 use testkit::wait::wait_for;
 
 use crate::node::Node;
+use crate::owners::write_elsewhere;
 
 const CHUNK_BYTES: u64 = 64 << 10;
 const POOL_EXTENTS: u32 = 16;
@@ -42,7 +44,7 @@ fn node_with_thin_volume() -> Node {
 }
 
 /// Applies `change` repeatedly while a thread writes to new chunks with FUA. Every write must complete and survive a restart.
-fn change_during_first_writes(change: fn(&VolumeGroup, &mut Occasion<'_>) -> Change) {
+fn change_during_first_writes(mut change: impl FnMut(&mut Node)) {
     let mut node = node_with_thin_volume();
     let device = node.registry.get("/dev/vgx/thin").unwrap();
     let data = |chunk: u64| (chunk + 1).to_le_bytes().repeat(64);
@@ -63,7 +65,7 @@ fn change_during_first_writes(change: fn(&VolumeGroup, &mut Occasion<'_>) -> Cha
             let before = written.load(SeqCst);
             allowed.store(before + CHUNKS_PER_ROUND, SeqCst);
             wait_for("a write", || written.load(SeqCst) > before);
-            node.change("vgx", change);
+            change(&mut node);
         }
         is_done.store(true, SeqCst);
     });
@@ -77,16 +79,31 @@ fn change_during_first_writes(change: fn(&VolumeGroup, &mut Occasion<'_>) -> Cha
     }
 }
 
+fn extend_pool(group: &VolumeGroup, occasion: &mut Occasion<'_>) -> Change {
+    policy::grow(group, "pool", group.lv("pool").unwrap().extents() + 1, Choice::all(group), occasion)
+}
+
 #[test]
 fn extending_a_pool_does_not_deadlock_with_a_commit() {
-    change_during_first_writes(|group, occasion| {
-        policy::grow(group, "pool", group.lv("pool").unwrap().extents() + 1, Choice::all(group), occasion)
+    change_during_first_writes(|node| drop(node.change("vgx", extend_pool)));
+}
+
+#[test]
+fn extending_a_pool_from_another_node_does_not_deadlock_with_a_commit() {
+    let (mut place, mut random) = (0, SeededRandom::new(1));
+    change_during_first_writes(|node| {
+        let group = node.group("vgx");
+        let changed = ["pool", "pool_tdata"].map(|name| group.lv(name).unwrap().uuid);
+        node.volumes.hold(group.uuid, &changed, place).unwrap();
+        write_elsewhere(node, &extend_pool(&group, &mut Occasion::new(&mut random, 0, "node2")).unwrap());
+        node.volumes.reload(group.uuid, place + 1).unwrap();
+        place += 2;
     });
 }
 
 #[test]
 fn changing_pool_options_loses_no_write() {
-    change_during_first_writes(|group, _| {
+    let toggle_discards = |group: &VolumeGroup, _: &mut Occasion<'_>| {
         let mut next = group.clone();
         let lv = next.lvs.iter_mut().find(|lv| lv.name == "pool").unwrap();
         let SegmentKind::ThinPool(pool) = &mut lv.segments[0].kind else { panic!("not a pool") };
@@ -94,5 +111,6 @@ fn changing_pool_options_loses_no_write() {
             if pool.discards == Discards::Passdown { Discards::NoPassdown } else { Discards::Passdown };
         next.seqno += 1;
         Ok(next)
-    });
+    };
+    change_during_first_writes(|node| drop(node.change("vgx", toggle_discards)));
 }
