@@ -154,7 +154,7 @@ impl Locks {
         })?;
         told.recv_timeout(JOIN).map_err(|e| {
             let why = match e {
-                RecvTimeoutError::Timeout => "its members have not said yet what they have",
+                RecvTimeoutError::Timeout => "timed out joining it: the cluster has no quorum, or its members have not reported their locks",
                 RecvTimeoutError::Disconnected => "this node is not in it any more",
             };
             Trouble::Failed(format!("lockspace {lockspace}: {why}"))

@@ -142,7 +142,7 @@ impl Driver {
         users.extend(self.relying.iter().cloned());
         let grace = if self.processes.is_empty() { Duration::ZERO } else { GRACE };
         let Some(space) = self.spaces.get_mut(name) else { return };
-        space.is_joined = false;
+        (space.is_joined, space.was_active) = (false, false);
         let (member, name) = (Arc::clone(&space.member), name.to_owned());
         let body = move || {
             std::thread::sleep(grace);
