@@ -98,9 +98,16 @@ fn tests() -> Result<String> {
         cargo(&format!("nextest run --locked --workspace --tests --test-threads {slots} --{filter}"))
     } else {
         println!(
-            "cargo-nextest is not installed: using cargo test, which is slower and writes no JUnit report"
+            "cargo-nextest is not installed: using cargo test, which is slower, has no timeouts and writes no JUnit report"
         );
-        cargo(&format!("test -q --locked --workspace --tests --no-fail-fast --{filter}"))
+        // Tests that need root run one at a time; .config/nextest.toml says why.
+        let test = "test -q --locked --workspace --tests --no-fail-fast --";
+        let unprivileged = cargo(&format!("{test}{filter} --skip needs_root"));
+        if needs::is_root()? {
+            unprivileged.and(cargo(&format!("{test} needs_root --test-threads 1")))
+        } else {
+            unprivileged
+        }
     };
     let remark = list_skipped(&skips);
     result.and(remark)
@@ -140,6 +147,7 @@ fn suites(profile: &str) -> Result<String> {
 
 /// Runs cases of one suite without nextest, which cannot pass options to them.
 pub fn one_suite(suite: &str, options: &[&str]) -> Result<()> {
+    needs::satisfy()?;
     // `cargo test` alone would not rebuild the program under test.
     cargo(&format!("build --locked --workspace --bins --test {suite}"))?;
     let test = format!("cargo test -q --locked --workspace --test {suite} -- --nocapture --test-threads 1");
