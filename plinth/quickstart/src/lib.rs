@@ -30,7 +30,7 @@ pub const DIR: &str = "plinth-demo";
 /// The target's command-line options.
 #[derive(Debug, clap::Args)]
 pub struct Options {
-    /// size of the target's disk, MiB
+    /// size of a new disk, MiB; an existing disk keeps its size
     #[arg(long, value_name = "MIB", default_value_t = 1024)]
     #[arg(value_parser = clap::value_parser!(u64).range(1..1 << 40))]
     size: u64,
@@ -128,7 +128,7 @@ fn welcome(at: SocketAddr, disk: &Path, dir: &Path, mib: u64, full_program: &str
          Discover it:   iscsi-ls -s iscsi://{at}\n\
          or:            iscsiadm -m discovery -t sendtargets -p {at}\n\
          Look at it:    {root} {program} tgtadm --lld iscsi --mode target --op show\n\
-         A whole SAN:   {full_program} demo --cluster\n\
+         A whole SAN:   {full_program} demo --cluster   # as root\n\
          End it:        Ctrl-C\n",
         disk.display()
     )

@@ -8,6 +8,9 @@ use std::process::ExitCode;
 
 use clap::Parser;
 
+/// How the user runs the complete program.
+const FULL_PROGRAM: &str = "cargo run --release";
+
 /// Starts an iSCSI target with one disk in the foreground, and prints how to connect to it.
 #[derive(Debug, Parser)]
 #[command(name = "cargo demo", bin_name = "cargo demo", version)]
@@ -25,6 +28,12 @@ fn main() -> ExitCode {
     let status = match arguments.get(1).and_then(|command| command.to_str()) {
         Some("tgtadm") => target_ctl::tgtadm(&arguments[1..]),
         Some("tgt-admin") => target_ctl::tgt_admin(&arguments[1..]),
+        _ if arguments.iter().any(|argument| argument.as_encoded_bytes().starts_with(b"--cluster")) => {
+            tool::output::complain(format_args!(
+                "cargo demo: this builds only the iSCSI target; as root, run: {FULL_PROGRAM} demo --cluster\n"
+            ));
+            2
+        }
         _ => demo(Arguments::parse()),
     };
     service::logging::flush();
@@ -32,11 +41,7 @@ fn main() -> ExitCode {
 }
 
 fn demo(Arguments { dir, target }: Arguments) -> i32 {
-    match plinth_quickstart::run(
-        &plinth_quickstart::directory(dir),
-        &target,
-        "cargo build --release; build/release/plinth",
-    ) {
+    match plinth_quickstart::run(&plinth_quickstart::directory(dir), &target, FULL_PROGRAM) {
         Ok(()) => 0,
         Err(error) => {
             tool::output::complain(format_args!("cargo demo: {error:#}\n"));
