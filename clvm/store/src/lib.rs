@@ -11,7 +11,7 @@
 //! |---|---|
 //! | [`Device`] | what is read and written: a file, a kernel device, or what the caller has |
 //! | [`conf`], [`filter`], [`places`] | lvm.conf, and the devices that it has looked at |
-//! | [`look`] | what they say, each within a time limit |
+//! | [`mod@look`] | what they say, each within a time limit |
 //! | [`owner`] | which machine a group belongs to |
 //! | [`lock`] | locks of groups that one machine has for itself |
 //! | [`commit`] | the writes of a change, also of one that the node daemon makes |

@@ -11,7 +11,7 @@
 //! | [`register`] | whether all users of a block saw one disk |
 //! | [`schedule`] | accidents in order, as text and back, and the fewest of them that still fail |
 //! | [`trace`] | what happened: as a hash to compare, in words to read |
-//! | [`seeds`] | one test, many seeds; the one that fails is named |
+//! | [`mod@seeds`] | one test, many seeds; the one that fails is named |
 //! | [`folder`] | a folder of files that lasts as long as its test |
 //!
 //! None of them knows a protocol or calls anybody: a world owns its machines, asks the [`Timeline`] whose turn it is, and carries

@@ -1,6 +1,6 @@
 //! The formats of a cluster that people know.
 //!
-//! - cluster.conf, RHCS's XML, as types ([`parse`], [`write`]). Every unknown or contradictory setting is a problem with its
+//! - cluster.conf, RHCS's XML, as types ([`parse`], [`write()`]). Every unknown or contradictory setting is a problem with its
 //!   line and column, all of them at once; what has no effect here is said ([`read`]); the `rm` section is kept as it is.
 //! - The services in that section ([`rm`]).
 //! - Its changes as text, by ccs_tool's rules ([`add_node`], [`update`]), and those of services and fencing ([`draft`]).

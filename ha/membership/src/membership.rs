@@ -404,7 +404,7 @@ impl Membership {
     }
 
     /// This node gave up all state of quorate views (its services are stopped, its locks gone, its storage closed): it comes
-    /// back as [`Standing::Fresh`].
+    /// back as [`crate::Standing::Fresh`].
     pub fn reset(&mut self, cx: &mut Cx<'_>) {
         if !matches!(self.phase, Phase::Operational | Phase::Gather { .. }) {
             // What was promised in this round speaks of state that is gone.

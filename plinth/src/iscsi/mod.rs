@@ -19,6 +19,7 @@ use clvm_backup::hex;
 use place::{Access, Units};
 
 /// Reads and writes units of iSCSI targets, by iscsi://[user[%password]@]host[:port]/iqn.../lun
+#[allow(rustdoc::broken_intra_doc_links, reason = "the brackets are part of the help text")]
 #[derive(Debug, Parser)]
 #[command(name = "plinth iscsi", version)]
 struct Arguments {

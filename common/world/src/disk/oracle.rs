@@ -13,7 +13,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::ops::Range;
 
-/// What a block was filled with, as [`Oracle::fill`] writes it; 0 is a block of zeroes.
+/// What a block was filled with, as [`Oracle::write`] writes it; 0 is a block of zeroes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Stamp(pub u64);
 

@@ -8,7 +8,7 @@ use crate::{Cx, hold};
 
 impl Node {
     /// This node holds the quorum device until then, by its own clock; none: not any more. Exactly one node may hold it at any
-    /// time, and before another one does, [`Timing::handover`] has to pass. When this returns, nothing goes on here that needs
+    /// time, and before another one does, [`crate::Timing::handover`] has to pass. When this returns, nothing goes on here that needs
     /// votes of the device that this node does not have.
     pub fn set_device(&mut self, cx: &mut Cx<'_>, until: Option<Mono>) {
         self.look(cx);
@@ -34,7 +34,7 @@ impl Node {
         self.go_on(cx);
     }
 
-    /// The quorum device remembers an [`Output::Remember`], and all before.
+    /// The quorum device remembers an [`crate::Output::Remember`], and all before.
     pub fn remembered(&mut self, cx: &mut Cx<'_>, number: u64) {
         self.look(cx);
         let number = self.hold.remembered(number);

@@ -35,9 +35,9 @@ pub enum MetaPacket {
     RsCancel(BlockAck),
     /// The epoch is on stable storage.
     BarrierAck(BarrierAck),
-    /// The answer to [`DataPacket::StateChgReq`].
+    /// The answer to [`crate::DataPacket::StateChgReq`].
     StateChgReply(StateAnswer),
-    /// The answer to [`DataPacket::ConnStChgReq`].
+    /// The answer to [`crate::DataPacket::ConnStChgReq`].
     ConnStChgReply(StateAnswer),
     /// What online verify found.
     OvResult(OvResult),
