@@ -287,7 +287,12 @@ impl Pair<'_> {
     /// Waits until both say that they have the same, with these roles (ours first), and demands that it is so.
     pub fn same(&self, roles: [&str; 2]) -> Result<()> {
         self.both(roles, ["UpToDate"; 2])?;
-        self.compare()
+        if !["protocol A", "protocol B"].iter().any(|name| self.rig.specs[self.minor].net.contains(name)) {
+            return self.compare();
+        }
+        // These protocols complete a write before the peer's disk has it. Nothing copies a lost write later, so that still fails.
+        let converged = until(PATIENCE, "the peer's disk catches up", || Ok(self.compare().ok()));
+        converged.or_else(|_| self.compare())
     }
 
     /// Waits until both say that they are connected, with these roles and disks (ours first).
