@@ -41,8 +41,8 @@ pub fn run(command: &mut Command) -> Result<()> {
 pub fn output(command: &mut Command) -> Result<String> {
     let output = command.output().map_err(|error| format!("cannot start {}: {error}", shown(command)))?;
     if !output.status.success() {
-        let errors = String::from_utf8_lossy(&output.stderr);
-        return Err(format!("{}: {}\n{errors}", shown(command), output.status).into());
+        let text = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
+        return Err(format!("{}: {}\n{text}", shown(command), output.status).into());
     }
     Ok(String::from_utf8(output.stdout)?)
 }

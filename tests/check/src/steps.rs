@@ -54,12 +54,7 @@ pub const STEPS: &[Step] = &[
         levels: QUICK,
         run: tests,
     },
-    Step {
-        name: "doctests",
-        about: "examples in doc comments",
-        levels: QUICK,
-        run: || cargo("test -q --locked --workspace --doc"),
-    },
+    Step { name: "doctests", about: "examples in doc comments", levels: QUICK, run: doctests },
     Step {
         name: "suites",
         about: "the most valuable interop and e2e cases, and a short fuzz run",
@@ -111,6 +106,15 @@ fn tests() -> Result<String> {
     };
     let remark = list_skipped(&skips);
     result.and(remark)
+}
+
+/// `--doc` would run rustdoc on every library, despite `doctest = false`. Only the names of doctests contain `(line`.
+fn doctests() -> Result<String> {
+    let report = output(&mut command("cargo test --locked --workspace -- (line"))?;
+    match report.lines().filter(|line| line.starts_with("test ") && line.ends_with("... ok")).count() {
+        0 => Err(format!("no doctest ran:\n{report}").into()),
+        count => Ok(format!("{count} examples")),
+    }
 }
 
 /// Prints the name of each skipped test with the reason.
