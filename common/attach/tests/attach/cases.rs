@@ -286,7 +286,7 @@ fn killed_under_load_it_goes_on() {
     run("e2fsck", &["-fn", text(&device)]);
     let is_detached = detach_check(&device);
     daemon.stop();
-    assert!(is_detached(), "nobody used it, and it is still attached");
+    assert!(is_detached(), "the unused device is still attached");
     run("e2fsck", &["-fn", text(&image)]);
 }
 

@@ -189,7 +189,7 @@ fn a_permission_that_nobody_used_ends_and_keeps_no_peer_away() {
     let b = Node::without_resources(folder.path(), 1);
     assert_eq!(b.replicator.restore(&kept), Vec::<String>::new());
     b.wait_for("the peer", synced);
-    wait_for("its time is over", || !is_lent(&b));
+    wait_for("the timeout expires", || !is_lent(&b));
     assert_eq!((promotes(&b), is_lent(&a)), (11, true));
     // The other one's machine starts with its drbd.conf alone.
     b.stop();
