@@ -164,6 +164,7 @@ impl Parts {
             ..Status::default()
         };
         let mut problems = Problems::default();
+        problems.lost.extend(health::verdict().problems().map(ToString::to_string));
         for part in PARTS {
             part.status(&self.context, &mut status, &mut problems);
             let Some(configuration) = part.configuration() else { continue };

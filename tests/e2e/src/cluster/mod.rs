@@ -18,6 +18,7 @@ mod partitions;
 mod pause;
 mod quorum_disk;
 mod rig;
+mod safety;
 mod services;
 mod storage;
 mod story;
@@ -154,11 +155,18 @@ pub fn register(registry: &mut Registry<'_, '_>) {
     let optional = [(options.kernel, endures::KERNEL_CASES), (options.release.is_some(), UPGRADES)];
     let optional = optional.into_iter().filter_map(|(is_on, cases)| is_on.then_some((cases, BUILD_TIMEOUT)));
     for (cases, timeout) in always.map(|cases| (cases, LONG_TIMEOUT)).into_iter().chain(optional) {
-        for &(name, hosts, body) in cases {
-            let case = registry.add(name, move |scratch| run(scratch, options, hosts, body));
-            if name.starts_with("e2e::") {
-                case.timeout(timeout);
-            }
+        add(registry, cases, timeout);
+    }
+    safety::register(registry);
+}
+
+/// Registers cases that run in a [`World`].
+fn add(registry: &mut Registry<'_, '_>, cases: &[Case], timeout: Duration) {
+    let options = &registry.options.clusters;
+    for &(name, hosts, body) in cases {
+        let case = registry.add(name, move |scratch| run(scratch, options, hosts, body));
+        if name.starts_with("e2e::") {
+            case.timeout(timeout);
         }
     }
 }

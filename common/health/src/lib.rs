@@ -1,0 +1,224 @@
+//! The health verdict of a process, judged by progress.
+//!
+//! A subsystem creates a [`Probe`] for each thread, device or connection that can stall, and records there since when its oldest
+//! request has been waiting. [`verdict`] reads all probes without a request to their owners, so it works while they are stuck.
+//! `plinth status`, the web UI, the metrics, the resource monitors, the witness vote and the watchdog all read that verdict.
+#![allow(clippy::disallowed_methods, clippy::disallowed_types)]
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::sync::{Arc, Mutex, Weak};
+use std::time::{Duration, Instant};
+
+use base::lock;
+
+static PROBES: Mutex<Vec<Weak<Inner>>> = Mutex::new(Vec::new());
+
+/// What a failure affects.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Scope {
+    /// The whole node: it stops renewing its witness vote and feeding its watchdog.
+    Node,
+    /// One device, named as in the registry, or one mount point: the monitors of its resources fail.
+    Device(String),
+    /// Nothing is done automatically; the failure is only reported.
+    Report,
+}
+
+/// What a probe watches.
+#[derive(Clone, Debug)]
+pub struct Subject {
+    /// A noun phrase for messages, such as `the disk /dev/sdb of replica r0`. Also the label of its metrics.
+    pub name: String,
+    /// What a failure affects.
+    pub scope: Scope,
+    /// A request that has waited longer than this is a stall.
+    pub stall_timeout: Duration,
+    /// What the operator should do about a stall, with the command to type.
+    pub remedy: String,
+}
+
+#[derive(Debug, Default)]
+struct State {
+    /// Set by [`Probe::set_oldest`].
+    oldest: Option<Instant>,
+    /// The start of each [`InFlight`], by its number.
+    in_flight: BTreeMap<u64, Instant>,
+    next_request: u64,
+    failure: Option<String>,
+}
+
+#[derive(Debug)]
+struct Inner {
+    subject: Subject,
+    state: Mutex<State>,
+}
+
+/// The progress of one [`Subject`]. It is part of the verdict until its last clone is dropped.
+///
+/// Each call takes a mutex. On a data path, call [`Probe::set_oldest`] from a timer, not for each request.
+#[derive(Clone, Debug)]
+pub struct Probe(Arc<Inner>);
+
+impl Probe {
+    /// Adds an idle, healthy subject to the verdict.
+    pub fn new(subject: Subject) -> Probe {
+        let inner = Arc::new(Inner { subject, state: Mutex::default() });
+        let mut probes = lock(&PROBES);
+        // Pruning only when the list would grow keeps the cost per probe constant.
+        if probes.len() == probes.capacity() {
+            probes.retain(|probe| probe.strong_count() > 0);
+        }
+        probes.push(Arc::downgrade(&inner));
+        Probe(inner)
+    }
+
+    /// Records when the oldest unanswered request was submitted, or that there is none. A thread that must keep running passes
+    /// the current time in each iteration of its loop.
+    pub fn set_oldest(&self, submitted: Option<Instant>) {
+        lock(&self.0.state).oldest = submitted;
+    }
+
+    /// Counts one request as unanswered until the result is dropped.
+    pub fn begin(&self) -> InFlight {
+        let mut state = lock(&self.0.state);
+        let number = state.next_request;
+        state.next_request += 1;
+        state.in_flight.insert(number, Instant::now());
+        InFlight { probe: self.clone(), number }
+    }
+
+    /// Records a failure other than a stall, such as a device that is no longer the one that was opened, or clears it. The text
+    /// follows the subject's name, and ends with the command that repairs it.
+    pub fn set_failure(&self, failure: Option<String>) {
+        lock(&self.0.state).failure = failure;
+    }
+
+    /// The subject's state at `now`.
+    pub fn read(&self, now: Instant) -> Reading {
+        let state = lock(&self.0.state);
+        let oldest = state.oldest.into_iter().chain(state.in_flight.values().next().copied()).min();
+        Reading {
+            subject: self.0.subject.clone(),
+            oldest_request: oldest.map(|submitted| now.saturating_duration_since(submitted)),
+            failure: state.failure.clone(),
+        }
+    }
+}
+
+/// An unanswered request; see [`Probe::begin`].
+#[derive(Debug)]
+#[must_use = "the request counts as answered when this is dropped"]
+pub struct InFlight {
+    probe: Probe,
+    number: u64,
+}
+
+impl Drop for InFlight {
+    fn drop(&mut self) {
+        lock(&self.probe.0.state).in_flight.remove(&self.number);
+    }
+}
+
+/// The state of one subject at one moment.
+#[derive(Clone, Debug)]
+pub struct Reading {
+    /// What was read.
+    pub subject: Subject,
+    /// How long its oldest unanswered request has waited.
+    pub oldest_request: Option<Duration>,
+    /// See [`Probe::set_failure`].
+    pub failure: Option<String>,
+}
+
+impl Reading {
+    /// Whether it has neither failed nor stalled.
+    pub fn is_healthy(&self) -> bool {
+        self.failure.is_none() && self.oldest_request.is_none_or(|age| age <= self.subject.stall_timeout)
+    }
+}
+
+impl fmt::Display for Reading {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Subject { name, remedy, .. } = &self.subject;
+        match (&self.failure, self.oldest_request) {
+            (Some(failure), _) => write!(f, "{name}: {failure}"),
+            (None, Some(age)) if !self.is_healthy() => {
+                write!(f, "{name} has not answered for {} s: {remedy}", age.as_secs())
+            }
+            (None, _) => write!(f, "{name} is healthy"),
+        }
+    }
+}
+
+/// The readings of all probes of the process.
+#[derive(Clone, Debug, Default)]
+pub struct Verdict {
+    /// In the order in which the probes were created.
+    pub readings: Vec<Reading>,
+}
+
+impl Verdict {
+    /// Every subject that has failed or stalled.
+    pub fn problems(&self) -> impl Iterator<Item = &Reading> {
+        self.readings.iter().filter(|reading| !reading.is_healthy())
+    }
+
+    /// Why the node must not keep its witness vote or feed its watchdog, if it must not.
+    pub fn node_problem(&self) -> Option<&Reading> {
+        self.problems().find(|reading| reading.subject.scope == Scope::Node)
+    }
+
+    /// Why the monitor of a resource that uses `device` must fail, if it must.
+    pub fn device_problem(&self, device: &str) -> Option<&Reading> {
+        self.problems()
+            .find(|reading| matches!(&reading.subject.scope, Scope::Device(name) if name == device))
+    }
+}
+
+/// Reads all probes.
+pub fn verdict() -> Verdict {
+    verdict_at(Instant::now())
+}
+
+fn verdict_at(now: Instant) -> Verdict {
+    let probes: Vec<Probe> = lock(&PROBES).iter().filter_map(Weak::upgrade).map(Probe).collect();
+    Verdict { readings: probes.iter().map(|probe| probe.read(now)).collect() }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const TIMEOUT: Duration = Duration::from_secs(3600);
+
+    fn probe(device: &str) -> Probe {
+        let (name, scope) = (format!("the disk {device}"), Scope::Device(device.into()));
+        Probe::new(Subject { name, scope, stall_timeout: TIMEOUT, remedy: "replace it".into() })
+    }
+
+    #[test]
+    fn oldest_request_stalls_its_device_until_it_is_answered() {
+        let (stalling, _idle) = (probe("a"), probe("b"));
+        let (first, second) = (stalling.begin(), stalling.begin());
+        assert!(verdict().device_problem("a").is_none());
+        let later = Instant::now() + 2 * TIMEOUT;
+        drop(second);
+        let problem = verdict_at(later).device_problem("a").map(Reading::to_string);
+        assert!(problem.is_some_and(|text| text.starts_with("the disk a has not answered for 72")));
+        assert!(verdict_at(later).device_problem("b").is_none());
+        assert!(verdict_at(later).node_problem().is_none());
+        drop(first);
+        assert!(verdict_at(later).device_problem("a").is_none());
+    }
+
+    #[test]
+    fn failure_is_reported_until_the_probe_is_dropped() {
+        let failed = probe("c");
+        failed.set_failure(Some("it was replaced".into()));
+        let problem = verdict().device_problem("c").map(Reading::to_string);
+        assert_eq!(problem.as_deref(), Some("the disk c: it was replaced"));
+        drop(failed);
+        assert!(verdict().device_problem("c").is_none());
+    }
+}
