@@ -24,6 +24,10 @@ pub fn main(arguments: &[OsString]) -> i32 {
         println!("{USAGE}");
         return 0;
     }
+    if dir.as_encoded_bytes().starts_with(b"-") {
+        eprintln!("plinth links: unknown option {}\n\n{USAGE}", dir.display());
+        return 2;
+    }
     match make(Path::new(dir)) {
         Ok(made) => {
             for path in made {

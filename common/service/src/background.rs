@@ -63,6 +63,7 @@ pub fn run(how: How<'_>, body: impl FnOnce(&Service) -> Result<()>) -> Result<()
     if !how.foreground && !in_background {
         return to_background(how);
     }
+    crate::panics::install();
     // For pidof, pkill and ps: the kernel knows it by the name of the file.
     if let Err(e) =
         CString::new(how.name).map_err(io::Error::from).and_then(|n| Ok(rustix::thread::set_name(&n)?))

@@ -17,9 +17,11 @@ pub mod logging;
 pub mod metrics;
 pub mod mounts;
 pub mod notify;
+pub mod panics;
 mod pid_file;
 pub mod program;
 mod syslog;
+pub mod watchdog;
 
 pub use background::{How, Service, run};
 pub use ending::{End, Ending, Teller};

@@ -73,13 +73,6 @@ fn start_lines(level: LevelFilter, out: impl Out, terminal: Option<bool>) {
     }
     let _ = (LEVEL.set(handle), LINES.set(lines));
     IN_FOREGROUND.store(terminal.is_some(), Ordering::Release);
-    // A thread that dies says so here, and not on a standard error that nobody may read.
-    std::panic::set_hook(Box::new(|panic| {
-        let thread = std::thread::current();
-        let trace = std::backtrace::Backtrace::capture();
-        tracing::error!("thread {}: {panic}\n{trace}", thread.name().unwrap_or("without a name"));
-        flush();
-    }));
 }
 
 /// Waits a moment for the lines that are not written yet: for processes that end.

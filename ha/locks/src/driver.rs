@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::sync::atomic::AtomicBool;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender};
 use std::sync::{Arc, Weak};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use base::{Mono, NodeId};
 use ha_dlm::{Completion, Dlm, Event, group_name};
@@ -16,6 +16,7 @@ use crate::cluster::Cluster;
 use crate::diary::{self, Diary};
 use crate::links::{self, Kind, Link, Made};
 use crate::processes;
+use crate::progress::Progress;
 use crate::session::Sessions;
 use crate::spaces::{Space, Watcher};
 
@@ -75,6 +76,7 @@ pub(crate) struct Driver {
     pub answers: HashMap<u64, SyncSender<Vec<u8>>>,
     pub sessions: Sessions,
     pub diary: Diary,
+    progress: Progress,
 }
 
 impl Driver {
@@ -97,6 +99,7 @@ impl Driver {
             answers: HashMap::new(),
             sessions: Sessions::default(),
             diary: Diary::default(),
+            progress: Progress::new(),
         }
     }
 
@@ -105,7 +108,10 @@ impl Driver {
             let now = clock::now();
             let look = if self.spaces.is_empty() { Mono::NEVER } else { now + LEASE_LOOK };
             let look = if self.sessions.have_asked() { now } else { look };
-            match inputs.recv_timeout(self.dlm.next_deadline().min(look).since(now)) {
+            self.progress.thread.set_oldest(None);
+            let received = inputs.recv_timeout(self.dlm.next_deadline().min(look).since(now));
+            self.progress.thread.set_oldest(Some(Instant::now()));
+            match received {
                 Ok(first) => {
                     self.renew(clock::now());
                     self.take(first);
@@ -122,6 +128,11 @@ impl Driver {
             }
             self.follow_callbacks(now);
             self.settle(now);
+            if self.progress.is_due(now) {
+                let members = self.dlm.list().into_iter().flat_map(|(.., change)| change.members);
+                let members = members.filter(|node| *node != self.me && !self.links.contains_key(node));
+                self.progress.set_disconnected(now, &members.collect());
+            }
         }
     }
 

@@ -25,6 +25,7 @@ pub mod family;
 mod links;
 mod locks;
 mod processes;
+mod progress;
 mod questions;
 mod reports;
 pub mod session;

@@ -14,6 +14,7 @@ use base::NodeId;
 use block::TxBatch;
 use ha_stream::{LooseOpener, LooseSealer, Meeting, Met, Sealer, Step, Terms};
 use reactor::SystemEntropy;
+use rustix::net::sockopt;
 
 use crate::cluster::Cluster;
 
@@ -29,6 +30,11 @@ const MESSAGE_MAX: usize = ha_dlm::wire::FRAME_BYTES_MAX + 1;
 const WAITING_BYTES_MAX: usize = 200 * (ha_dlm::OWN_LOCKS_MAX + ha_dlm::IDLE_MAX);
 /// How long the other end may take for a step of the handshake, and to take what it is sent.
 const PATIENCE: Duration = Duration::from_secs(5);
+
+/// A connection ends after the peer has acknowledged nothing for this long, also an idle one. The failed reconnects that follow
+/// show a firewall, which would otherwise stall locks unnoticed.
+const DEAD_PEER_TIMEOUT: Duration = Duration::from_secs(15);
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(5);
 
 /// What a message is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -156,6 +162,10 @@ impl Made {
     ) -> std::io::Result<Link> {
         let Made { socket, sealer, opener, .. } = self;
         socket.set_read_timeout(None)?;
+        sockopt::set_socket_keepalive(&socket, true)?;
+        sockopt::set_tcp_keepidle(&socket, KEEPALIVE_INTERVAL)?;
+        sockopt::set_tcp_keepintvl(&socket, KEEPALIVE_INTERVAL)?;
+        sockopt::set_tcp_user_timeout(&socket, DEAD_PEER_TIMEOUT.as_millis() as u32)?;
         let ((out, waiting), waiting_bytes) = (channel(), Arc::default());
         let bytes = Arc::clone(&waiting_bytes);
         let (reads, writes) = (socket.try_clone()?, socket.try_clone()?);

@@ -4,6 +4,7 @@ use std::ffi::OsString;
 use std::io::{IsTerminal, Write};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use base::text::shown;
 use clap::Parser;
 use tool::output::{self, Output};
 use tool::size;
@@ -74,26 +75,26 @@ pub(super) fn evicted_text(evicted: &Evicted) -> String {
 
 fn show(s: &Status) -> String {
     let up = duration_text(s.uptime_s);
-    let mut text = format!("plinthd {}, pid {}, root {}, up {up}\n", s.version, s.pid, s.root);
+    let mut text = format!("plinthd {}, pid {}, root {}, up {up}\n", s.version, s.pid, shown(&s.root));
     if super::restart::is_outdated(s.pid) {
         text.push_str("Its program was replaced since it started: `plinth restart` runs the new one.\n");
     }
     for e in &s.engines {
         let state = match &e.why {
             None => "running".to_owned(),
-            Some(why) => format!("not running ({why})"),
+            Some(why) => format!("not running ({})", shown(why)),
         };
         text.push_str(&format!("  {:<10} {state}\n", e.engine));
     }
     if let Some(evicted) = &s.evicted {
-        text.push_str(&format!("\n{}\n", evicted_text(evicted)));
+        text.push_str(&format!("\n{}\n", shown(&evicted_text(evicted))));
     }
     if let Some(target) = &s.target {
         text.push_str(&format!("\nTarget at {}\n", target.portals.join(", ")));
         for t in &target.targets {
-            text.push_str(&format!("  {} (sessions: {})\n", t.name, t.sessions));
+            text.push_str(&format!("  {} (sessions: {})\n", shown(&t.name), t.sessions));
             for u in &t.units {
-                let path = u.path.as_deref().unwrap_or("no medium");
+                let path = shown(u.path.as_deref().unwrap_or("no medium"));
                 text.push_str(&format!("    LUN {} {} {path}\n", u.lun, size::text(u.size_bytes)));
             }
         }
@@ -131,13 +132,31 @@ fn show(s: &Status) -> String {
 fn section<T>(text: &mut String, title: &str, rows: &[T], line: impl Fn(&T) -> String) {
     if !rows.is_empty() {
         text.push_str(&format!("\n{title}\n"));
-        rows.iter().for_each(|r| text.push_str(&format!("  {}\n", line(r))));
+        rows.iter().for_each(|r| text.push_str(&format!("  {}\n", shown(&line(r)))));
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn names_cannot_forge_lines() {
+        use target_control::summary::{Summary, TargetView, UnitView};
+        let forged = || "x\x1b[2J\nforged".to_owned();
+        let units = vec![UnitView { lun: 1, path: Some(forged()), size_bytes: 0, missing: false }];
+        let targets = vec![TargetView { tid: 1, name: forged(), sessions: 0, units }];
+        let status = Status {
+            root: forged(),
+            target: Some(Summary { targets, ..Summary::default() }),
+            degraded: vec![forged()],
+            more: [("replicas".to_owned(), vec![forged()])].into(),
+            ..Status::default()
+        };
+        let text = show(&status);
+        assert!(!text.contains('\x1b') && !text.contains("\nforged"), "{text}");
+        assert_eq!(text.matches("forged").count(), 5);
+    }
 
     #[test]
     fn a_part_tells_its_lines_below_its_name() {

@@ -31,6 +31,7 @@ mod membership;
 mod metrics;
 mod part;
 mod parts;
+mod progress;
 mod question;
 pub(crate) mod remotes;
 mod replicas;
@@ -45,6 +46,7 @@ mod units;
 mod users;
 mod view;
 mod volumes;
+mod watchdog;
 mod web;
 mod witness;
 
@@ -59,6 +61,7 @@ use service::{Ending, How, notify};
 
 use context::Settings;
 use daemon::{Daemon, Setup};
+use watchdog::Feeder;
 
 /// The node daemon: the iSCSI target and initiator of this machine, and devices attached to it.
 #[derive(Debug, Parser)]
@@ -108,6 +111,12 @@ struct Arguments {
     /// how long a clean end may take, seconds
     #[arg(long, value_name = "SECONDS", default_value_t = 30)]
     stop_timeout: u64,
+    /// feed this watchdog device, such as /dev/watchdog, while the daemon is healthy; otherwise it resets the machine
+    #[arg(long, value_name = "DEVICE")]
+    watchdog: Option<PathBuf>,
+    /// the time without feeding after which the watchdog resets the machine
+    #[arg(long, value_name = "SECONDS", default_value_t = 15, requires = "watchdog", value_parser = clap::value_parser!(u16).range(2..))]
+    watchdog_timeout: u16,
 }
 
 /// Runs the command; gives its exit code.
@@ -149,7 +158,12 @@ fn run(service: &service::Service, arguments: Arguments) -> anyhow::Result<()> {
         },
     };
     let ending = Ending::default();
-    let daemon = Daemon::start(setup, listener)?;
+    let watchdog = arguments.watchdog.map(|path| Feeder::start(&path, arguments.watchdog_timeout));
+    let mut watchdog = watchdog.transpose()?;
+    // A mistake in the configuration must not cause a reboot loop.
+    let daemon = Daemon::start(setup, listener)
+        .inspect_err(|_| watchdog.take().into_iter().for_each(Feeder::disarm))?;
+    watchdog.iter_mut().for_each(Feeder::started);
     let reread = std::sync::Arc::clone(&daemon.parts);
     ending.serve_signals(move || reread.reread())?;
     service.ready();
@@ -157,5 +171,6 @@ fn run(service: &service::Service, arguments: Arguments) -> anyhow::Result<()> {
     let ended = ending.wait();
     notify::stopping();
     daemon.stop(Duration::from_secs(arguments.stop_timeout))?;
+    watchdog.into_iter().for_each(Feeder::disarm);
     ended
 }

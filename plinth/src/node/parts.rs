@@ -20,6 +20,7 @@ use super::locks::Locks;
 use super::lvs::{AsIpvs, Lvs};
 use super::metrics::{gauge, written};
 use super::part::Part;
+use super::progress::{self, Collectors};
 use super::question::{Question, answer, done};
 use super::remotes::Remotes;
 use super::replicas::Replicas;
@@ -55,6 +56,9 @@ pub static PARTS: &[&dyn Part] = &[
 /// How much of the time for a clean end one part may take: this part of it.
 const SHARE: u32 = 3;
 
+/// How long the status waits for a part.
+const STATUS_TIMEOUT: Duration = Duration::from_secs(8);
+
 /// The values of `--engines`.
 pub fn engines() -> PossibleValuesParser {
     let value = |part: &&dyn Part| Some(PossibleValue::new(part.name()).help(part.configuration()?.about));
@@ -79,11 +83,30 @@ pub struct Parts {
     context: Arc<Context>,
     /// Held while parts start.
     starting: Mutex<()>,
+    collectors: Collectors,
 }
 
 #[derive(Deserialize)]
 struct LogLevel {
     debug: bool,
+}
+
+/// Asks each part for its status, and announces it to `step` first.
+fn collect_status(context: &Context, mut status: Status, step: &dyn Fn(&'static str)) -> Status {
+    let (stopped, mut problems) = (context.stopped(), Problems::default());
+    for part in PARTS {
+        step(part.name());
+        part.status(context, &mut status, &mut problems);
+        let Some(configuration) = part.configuration() else { continue };
+        let running = part.is_running(context);
+        let why = stopped.iter().find(|(name, _)| *name == part.name()).map(|(_, why)| why.clone());
+        let why = why.unwrap_or_else(|| format!("not configured: {}", configuration.advice));
+        let why = (!running).then_some(why);
+        status.engines.push(EngineView { engine: part.name().into(), running, why });
+    }
+    let stopped = stopped.iter().map(|(name, why)| format!("the {name} does not run: {why}"));
+    status.degraded = stopped.chain(problems.into_lines()).collect();
+    status
 }
 
 impl Parts {
@@ -92,8 +115,10 @@ impl Parts {
         let context = Context::new(root, settings)
             .map_err(crate::rings::explain)
             .context("the node's thread cannot be started")?;
+        let (starting, collectors) = Default::default();
         let parts =
-            Parts { started: Instant::now(), chosen, context: Arc::new(context), starting: Mutex::default() };
+            Parts { started: Instant::now(), chosen, context: Arc::new(context), starting, collectors };
+        progress::watch_reactor(&parts.context)?;
         PARTS.iter().for_each(|part| part.prepare(&parts.context));
         parts.start_wanted(true)?;
         Ok(Arc::new(parts))
@@ -153,29 +178,27 @@ impl Parts {
         }
     }
 
-    /// Everything, as it is now.
+    /// Everything, as it is now. If a part does not answer, only the health verdict and that part's name.
     pub fn status(&self) -> Status {
-        let stopped = self.context.stopped();
-        let mut status = Status {
+        let base = Status {
             version: env!("CARGO_PKG_VERSION").into(),
             pid: std::process::id(),
             root: self.context.root.dir().display().to_string(),
             uptime_s: self.started.elapsed().as_secs(),
             ..Status::default()
         };
-        let mut problems = Problems::default();
-        problems.lost.extend(health::verdict().problems().map(ToString::to_string));
-        for part in PARTS {
-            part.status(&self.context, &mut status, &mut problems);
-            let Some(configuration) = part.configuration() else { continue };
-            let running = part.is_running(&self.context);
-            let why = stopped.iter().find(|(name, _)| *name == part.name()).map(|(_, why)| why.clone());
-            let why = why.unwrap_or_else(|| format!("not configured: {}", configuration.advice));
-            let why = (!running).then_some(why);
-            status.engines.push(EngineView { engine: part.name().into(), running, why });
-        }
-        let stopped = stopped.iter().map(|(name, why)| format!("the {name} does not run: {why}"));
-        status.degraded = stopped.chain(problems.into_lines()).collect();
+        let (context, status) = (Arc::clone(&self.context), base.clone());
+        let collected =
+            self.collectors.run(STATUS_TIMEOUT, move |step| collect_status(&context, status, step));
+        let mut status = collected.unwrap_or_else(|part| {
+            let problem = format!(
+                "the daemon's {part} part does not report its status; if that lasts, run `systemctl restart plinthd`"
+            );
+            Status { degraded: vec![problem], ..base }
+        });
+        let mut stalled: Vec<String> = health::verdict().problems().map(ToString::to_string).collect();
+        stalled.dedup();
+        status.degraded.splice(..0, stalled);
         status
     }
 
@@ -214,6 +237,7 @@ impl Parts {
         let degraded = written(move |mut encoder| {
             let count = parts.upgrade().map(|parts| parts.status().degraded.len() as i64);
             let rows = count.map(|count| (Vec::new(), count));
+            progress::metrics(&mut encoder)?;
             gauge(&mut encoder, "degraded", "Things that are not as they should be", rows)
         });
         registry.sub_registry_with_prefix("plinth").register_collector(degraded);

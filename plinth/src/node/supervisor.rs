@@ -29,9 +29,10 @@ pub(super) fn start(parts: &Arc<Parts>) -> std::io::Result<()> {
 fn tell_alive(parts: &Weak<Parts>, interval: Duration) {
     while let Some(parts) = parts.upgrade() {
         let began = Instant::now();
-        match parts.is_alive(interval) {
-            Ok(()) => notify::alive(),
-            Err(e) => tracing::error!("the watchdog is not told that all is well: {e}"),
+        match (parts.is_alive(interval), health::verdict().node_problem()) {
+            (Ok(()), None) => notify::alive(),
+            (Err(error), _) => tracing::error!("systemd's watchdog is not fed: {error}"),
+            (_, Some(problem)) => tracing::error!("systemd's watchdog is not fed: {problem}"),
         }
         drop(parts);
         std::thread::sleep(interval.saturating_sub(began.elapsed()));

@@ -121,6 +121,12 @@ impl Part for Target {
 
     fn status(&self, context: &Context, status: &mut Status, problems: &mut Problems) {
         status.target = context.state::<Running>().handle().and_then(|daemon| daemon.summary());
+        problems.missing.extend(status.target.iter().flat_map(|t| &t.failed_portals).map(|portal| {
+            format!(
+                "the target does not listen at {portal}: another program has the port (see `ss -ltnp`), or this machine lacks the \
+                 address; when that is fixed, run `tgtadm --mode portal --op new --param portal={portal}`"
+            )
+        }));
         let targets = status.target.iter().flat_map(|t| &t.targets);
         let units = targets.flat_map(|t| t.units.iter().map(move |u| (t, u)));
         problems.without_device.extend(units.filter(|(_, u)| u.missing).map(|(t, u)| {

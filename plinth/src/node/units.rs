@@ -14,6 +14,7 @@ use target_daemon::keeper::{Cluster, Keeper, Member};
 
 use super::cluster;
 use super::context::Context;
+use super::ha_target::TARGET;
 use super::membership::Membership;
 use super::part::Part;
 use super::question::{Question, answer, done};
@@ -34,6 +35,16 @@ impl Link {
 impl Cluster for Link {
     fn is_configured(&self) -> bool {
         cluster::is_configured(&self.1)
+    }
+
+    fn name(&self) -> Option<String> {
+        ha_engine::configured(&self.1).ok().map(|conf| conf.name)
+    }
+
+    fn has_moving_target(&self) -> bool {
+        let text = self.context().ok().and_then(|context| cluster::configuration(&context));
+        let reading = text.and_then(|text| ha_conf::rm::read(&text).ok());
+        reading.is_some_and(|reading| reading.rm.resources.iter().any(|resource| resource.agent == TARGET))
     }
 
     fn nodes(&self) -> Result<(NodeId, BTreeSet<NodeId>), String> {

@@ -8,7 +8,7 @@ use scsi::cluster::{Cluster, Wish};
 use scsi::{LogicalUnit, LuConfig};
 
 use crate::wire::Message;
-use crate::{Event, File, Kept, Machine, Opening, Output, Seat};
+use crate::{Event, FenceTable, File, Kept, Machine, Opening, Output, Seat};
 
 #[derive(Debug)]
 struct Silent;
@@ -34,12 +34,19 @@ fn run(machine: &mut Machine, posted: &Mutex<Vec<Event>>, event: Event) {
         while let Some(output) = machine.poll() {
             next.extend(match output {
                 Output::Send(bytes) => {
-                    assert!(Message::decode(&bytes).is_some(), "it says what nobody understands");
+                    assert!(
+                        crate::fences::is_fence_message(&bytes) || Message::decode(&bytes).is_some(),
+                        "it sends an invalid message"
+                    );
                     Some(Event::News(News::Message { from: NodeId(1), bytes: bytes.into() }))
                 }
                 Output::Store(kept) => {
                     assert_eq!(kept.check(), Ok(()), "it stores what it would not read");
                     Some(Event::Stored)
+                }
+                Output::Enforce(table) => {
+                    assert!(table.is_valid(), "it stores a table that it would not read");
+                    Some(Event::Enforced)
                 }
                 Output::Abort(seat, _, round) => Some(Event::Done(seat, round)),
                 Output::Cut(_) => Some(Event::Cut),
@@ -56,7 +63,8 @@ pub fn fuzz(data: &[u8]) {
     let posted = Arc::new(Mutex::new(Vec::new()));
     let to = Arc::clone(&posted);
     let post = move |event| to.lock().unwrap_or_else(PoisonError::into_inner).push(event);
-    let mut machine = Machine::new(kept.map_or(File::Missing, File::Whole), Arc::new(post));
+    let mut machine =
+        Machine::new(kept.map_or(File::Missing, File::Whole), FenceTable::new(1), Arc::new(post));
     machine.configure(NodeId(1), [NodeId(1)].into());
     let unit = LogicalUnit::controller(LuConfig::default());
     unit.tie(Box::new(Silent), true);
@@ -78,6 +86,8 @@ pub fn fuzz(data: &[u8]) {
         run(&mut machine, &posted, Event::News(members(0, &[1], &[1], &[])));
         run(&mut machine, &posted, Event::News(members(1, &[1, 2], &[2], &[])));
     }
+    let fence = [&[2], data].concat();
+    run(&mut machine, &posted, Event::News(News::Message { from: NodeId(2), bytes: fence.into() }));
     let mut rest = data;
     while let [kind, length, more @ ..] = rest {
         let bytes;

@@ -31,6 +31,9 @@ pub enum Refusal {
          `plinth unit forget` makes room"
     )]
     Full,
+    /// The table of fences is full.
+    #[error("the cluster's table of fenced nodes or initiators is full")]
+    Fences,
     /// Nothing is remembered by that name.
     #[error("the cluster has no unit of that name")]
     Unknown,
@@ -243,6 +246,17 @@ impl Ledger {
     /// What every keeper has stored.
     fn durable(&self) -> Stamp {
         self.keepers.values().copied().min().unwrap_or_default()
+    }
+
+    /// Whether every keeper has stored it as it is now.
+    pub fn is_durable(&self) -> bool {
+        self.durable() >= self.stamp
+    }
+
+    /// The nodes that have left the group while they served a unit, and are not fenced yet.
+    pub fn lost_servers(&self) -> BTreeSet<NodeId> {
+        let servers = self.units.values().flat_map(|unit| &unit.servers);
+        servers.filter(|(_, server)| server.is_lost).map(|(&node, _)| node).collect()
     }
 
     /// Keepers whose files a round of a unit waits for.

@@ -18,7 +18,9 @@
 //!    there: whoever went on later is one of these, or was let in by one of these, whose file would then be later. No file names all
 //!    nodes of the cluster.
 //! 4. All servers queue the locks of atomic writes in the one order, so that none waits for another in a circle.
+//! 5. A node that was fenced at one member's target is refused by every later server of a unit; see the module `fences`.
 
+mod fences;
 #[cfg(feature = "fuzzing")]
 mod fuzz;
 mod ledger;
@@ -28,6 +30,7 @@ mod resume;
 mod server;
 mod wire;
 
+pub use fences::{FenceChange, FenceEntry, FenceTable};
 #[cfg(feature = "fuzzing")]
 pub use fuzz::fuzz;
 pub use ledger::{Refusal, UNITS_MAX};

@@ -7,7 +7,9 @@ use base::NodeId;
 use ha_node::group::{Members, News};
 use scsi::Victims;
 use scsi::cluster::Wish;
+use target_control::admission::Closed;
 
+use crate::fences::{FenceChange, FenceTable, Fences, is_fence_message};
 use crate::ledger::{Ledger, Refusal};
 use crate::resume::Finding;
 use crate::server::{Opening, Seat, Servers};
@@ -46,6 +48,12 @@ pub enum Event {
     Forget(String, Told),
     /// The latest file of those who are there is to count, whoever is missing.
     Accept,
+    /// This node's target has fenced a node or admitted it again. Told once every member has enforced that.
+    Fence(FenceChange, Option<Told>),
+    /// This node's target has started, and has these fences in its own file.
+    TargetStarted(Vec<Closed>),
+    /// [`Output::Enforce`] is done.
+    Enforced,
 }
 
 /// What a machine wants done, in this order.
@@ -55,6 +63,8 @@ pub enum Output {
     Send(Vec<u8>),
     /// Replace the file, however long that takes; then [`Event::Stored`].
     Store(Kept),
+    /// Store the table, and have the target refuse its nodes and finish their commands; then [`Event::Enforced`].
+    Enforce(FenceTable),
     /// Abort tasks of a unit; [`Event::Done`] with that round once they are gone.
     Abort(Seat, Victims, u64),
     /// End the sessions that have a unit, without a word; [`Event::Cut`] once none of its tasks runs.
@@ -110,14 +120,16 @@ pub struct Machine {
     /// The stay is over, and this is said once all sessions are cut.
     ending: Option<Output>,
     pub(crate) servers: Servers,
+    pub(crate) fences: Fences,
 }
 
 impl Machine {
-    /// A node that is in no group yet, and has found that file.
-    pub fn new(file: File, post: Post) -> Machine {
+    /// A node that is in no group yet, and has found these files.
+    pub fn new(file: File, fences: FenceTable, post: Post) -> Machine {
         let (configured, stay) = Default::default();
         let me = NodeId(0);
-        Machine { me, configured, file, is_storing: false, stay, ending: None, servers: Servers::new(post) }
+        let (servers, fences) = (Servers::new(post), Fences::new(fences));
+        Machine { me, configured, file, is_storing: false, stay, ending: None, servers, fences }
     }
 
     /// Who this node is, and which nodes its cluster.conf has: before the first news of a stay, and whenever that changes.
@@ -145,8 +157,16 @@ impl Machine {
 
     /// Takes an event.
     pub fn handle(&mut self, event: Event) {
+        self.servers.awaits_fences = !self.fences.is_enforced();
         let ledger = self.stay.ledger.as_ref();
         match event {
+            Event::Fence(change, told) => self.fences.change(&change, told, &mut self.servers.outputs),
+            Event::TargetStarted(own) => self.fences.target_started(own, &mut self.servers.outputs),
+            Event::Enforced => {
+                self.fences.enforced();
+                self.servers.awaits_fences = !self.fences.is_enforced();
+                self.stay.ledger.iter_mut().for_each(|ledger| self.servers.follow_all(ledger));
+            }
             Event::News(news) => self.hear(news),
             Event::Stored => {
                 self.is_storing = false;
@@ -178,6 +198,7 @@ impl Machine {
 
     fn give_up(&mut self, then: Output) {
         self.stay = Stay::default();
+        self.fences.left();
         self.outputs().retain(|output| !matches!(output, Output::Send(_)));
         self.servers.cut_all();
         if self.ending != Some(Output::Part) {
@@ -186,6 +207,9 @@ impl Machine {
     }
 
     fn hear(&mut self, news: News) {
+        if self.ending.is_none() {
+            self.fences.hear(self.me, &news, &mut self.servers.outputs);
+        }
         match &news {
             News::Evicted { .. } => return self.give_up(Output::Released),
             News::Ended { .. } => return self.give_up(Output::Part),
@@ -200,6 +224,7 @@ impl Machine {
                 stay.members = Some(members.clone());
             }
             News::Harmless(life) => drop(self.stay.feared.remove(&life.node)),
+            News::Message { bytes, .. } if is_fence_message(bytes) => return,
             News::Message { .. } => {}
         }
         if self.stay.ledger.is_some() { self.enter(&news) } else { self.hear_without_ledger(news) }
@@ -312,10 +337,12 @@ impl Machine {
             self.greet();
             self.resume();
         }
+        self.fences.tend(self.stay.ledger.as_ref(), &mut self.servers.outputs);
         let Some(ledger) = &self.stay.ledger else { return };
         let offers = !self.stay.is_offering && ledger.keepers.keys().next() == Some(&self.me);
         let newcomers = if offers { ledger.newcomers() } else { Vec::new() };
-        if !self.is_storing && self.stay.written != Some(ledger.stamp) {
+        let may_store = self.stay.written.is_some() || self.fences.is_enforced();
+        if may_store && !self.is_storing && self.stay.written != Some(ledger.stamp) {
             let kept = ledger.kept();
             (self.is_storing, self.stay.written, self.file) =
                 (true, Some(kept.stamp), File::Whole(kept.clone()));

@@ -18,6 +18,9 @@ pub struct Report {
     pub can_accept: bool,
     /// Why this node cannot store it; its driver knows.
     pub trouble: Option<String>,
+    /// The members that have not confirmed a fence of this node's target yet.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub fence_unconfirmed: Vec<u32>,
     /// The nodes that store it.
     pub keepers: Vec<u32>,
     /// Units that are remembered, served, or wanted here.
@@ -100,6 +103,7 @@ impl Machine {
             units: names.into_iter().map(unit).collect(),
             can_accept: self.stay.finding().is_some_and(|finding| !finding.is_certain()),
             keepers: ledger.into_iter().flat_map(|ledger| ledger.keepers.keys().map(|id| id.0)).collect(),
+            fence_unconfirmed: self.fences.unconfirmed().iter().map(|id| id.0).collect(),
             unknown,
             trouble: None,
         }
@@ -130,6 +134,7 @@ impl Machine {
         let lost: Vec<&NodeId> = servers.filter(|(_, server)| server.is_lost).map(|(id, _)| id).collect();
         match (local.stage, ledger.admits(&local.name, self.me, local.is_shared)) {
             (Stage::Wanted, Err(refusal)) => refusal.to_string(),
+            _ if !self.fences.is_enforced() => "this node has not stored the list of fenced nodes yet".into(),
             _ if !lost.is_empty() => format!("the fencing of {} is waited for", nodes(lost)),
             _ => "the other nodes have not agreed, or not stored it yet".into(),
         }

@@ -133,6 +133,8 @@ pub(crate) struct Servers {
     pub cuts: usize,
     /// The ledger is not of this moment yet.
     pub is_catching_up: bool,
+    /// No unit is opened, because the target does not refuse all fenced nodes yet.
+    pub awaits_fences: bool,
 }
 
 impl Servers {
@@ -150,6 +152,7 @@ impl Servers {
             waiting,
             cuts: 0,
             is_catching_up: false,
+            awaits_fences: false,
         }
     }
 
@@ -187,7 +190,7 @@ impl Servers {
     }
 
     fn ask_to_serve(&mut self, seat: Seat) {
-        let Some(local) = self.locals.get_mut(&seat) else { return };
+        let Some(local) = self.locals.get_mut(&seat).filter(|_| !self.awaits_fences) else { return };
         let (name, path) = (local.name.clone(), local.path());
         (local.stage, local.said) = (Stage::Asked(self.last_id + 1), Some(path.clone()));
         let op = Op::Open { is_shared: local.is_shared, path };
@@ -367,7 +370,10 @@ impl Servers {
 
     fn follow_seat(&mut self, seat: Seat, ledger: &Ledger, over: &[u64]) {
         let Some(local) = self.locals.get_mut(&seat) else { return };
-        if local.stage == Stage::Wanted && ledger.admits(&local.name, self.me, local.is_shared).is_ok() {
+        // A unit whose opener still waits for a reply asks in any case, to get its refusal.
+        if local.stage == Stage::Wanted
+            && (local.told.is_some() || ledger.admits(&local.name, self.me, local.is_shared).is_ok())
+        {
             return self.ask_to_serve(seat);
         }
         let Some(unit) = ledger.units.get(&local.name).filter(|_| local.is_server()) else { return };

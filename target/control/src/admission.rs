@@ -30,6 +30,50 @@ pub struct Closed {
     pub initiators: Vec<String>,
 }
 
+impl Closed {
+    /// Whether a table could have this entry.
+    pub fn is_valid(&self) -> bool {
+        self.cluster.len() <= CLUSTER_NAME_BYTES_MAX
+            && self.last.len() <= FENCED_LIVES_MAX
+            && self.initiators.len() <= FENCED_INITIATORS_MAX
+            && names(&self.initiators).is_ok()
+    }
+
+    /// Refuses everything that this entry or `other` refuses.
+    pub fn union(&self, other: &Closed) -> Closed {
+        let mut refused = Refused::default();
+        refused.add(self);
+        refused.add(other);
+        refused.entry(&self.cluster, NodeId(self.node))
+    }
+
+    /// This entry after its node has rejoined as `back`; see [`Table::open`].
+    pub fn opened(&self, back: &Life) -> Closed {
+        let mut refused = Refused::default();
+        refused.add(self);
+        refused.open(back);
+        refused.entry(&self.cluster, NodeId(self.node))
+    }
+
+    /// One of the node's incarnations.
+    pub fn life(&self, (incarnation, epoch): (u64, u64)) -> Life {
+        let (incarnation, epoch) = (Incarnation(incarnation), Epoch(epoch));
+        Life { cluster: self.cluster.clone(), node: NodeId(self.node), incarnation, epoch }
+    }
+
+    /// The closings that together concern all sessions that this entry refuses.
+    pub fn closings(&self) -> Vec<Closing> {
+        let initiators = names(&self.initiators).unwrap_or_default();
+        let known = self.last.iter().map(|&last| (last, false));
+        let closing =
+            |(last, any_start)| Closing { last: self.life(last), any_start, initiators: initiators.clone() };
+        known.chain(self.any_start.map(|epoch| ((0, epoch), true))).map(closing).collect()
+    }
+}
+
+/// More than the name of any cluster has.
+const CLUSTER_NAME_BYTES_MAX: usize = 255;
+
 /// By what a login is refused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ShutOut {
@@ -83,6 +127,14 @@ impl Closing {
         Ok(Closing { last: last.clone(), any_start: false, initiators })
     }
 
+    /// What it refuses, as an entry of a table.
+    pub fn entry(&self) -> Closed {
+        let Life { cluster, node, incarnation, epoch } = &self.last;
+        let (any_start, initiators) =
+            (self.any_start.then_some(*epoch), self.initiators.iter().cloned().collect());
+        Refused { last: vec![(*incarnation, *epoch)], any_start, initiators }.entry(cluster, *node)
+    }
+
     /// Whether it closes a session. Who names a life is judged by that: the name may be that of a foreign initiator beside it.
     pub fn concerns(&self, life: Option<&Life>, initiator: &str) -> bool {
         match life {
@@ -96,6 +148,37 @@ impl Closing {
 }
 
 impl Refused {
+    /// Also refuses what a valid entry refuses.
+    fn add(&mut self, closed: &Closed) {
+        closed
+            .last
+            .iter()
+            .for_each(|&(incarnation, epoch)| self.refuse(Incarnation(incarnation), Epoch(epoch)));
+        self.any_start = self.any_start.max(closed.any_start.map(Epoch));
+        self.initiators.extend(closed.initiators.iter().filter_map(|name| IscsiName::parse(name).ok()));
+    }
+
+    fn open(&mut self, back: &Life) {
+        self.initiators.clear();
+        for (incarnation, epoch) in std::mem::take(&mut self.last) {
+            let unknown = incarnation == UNKNOWN && epoch < back.epoch;
+            self.refuse(if unknown { back.incarnation } else { incarnation }, epoch);
+        }
+        if let Some(epoch) = self.any_start.take_if(|epoch| *epoch < back.epoch) {
+            self.refuse(back.incarnation, epoch);
+        }
+    }
+
+    fn entry(&self, cluster: &str, node: NodeId) -> Closed {
+        Closed {
+            cluster: cluster.to_owned(),
+            node: node.0,
+            last: self.last.iter().map(|&(i, e)| (i.0, e.0)).collect(),
+            any_start: self.any_start.map(|e| e.0),
+            initiators: self.initiators.iter().map(IscsiName::to_string).collect(),
+        }
+    }
+
     fn refuse(&mut self, incarnation: Incarnation, epoch: Epoch) {
         if self.last.iter().any(|&(i, e)| incarnation <= i && epoch <= e) {
             return;
@@ -143,16 +226,14 @@ impl Table {
     /// The node is in the cluster again, as `back`: its foreign initiators may log in. Lives stay refused; but a fence that
     /// did not know the incarnation meant none after this one.
     pub fn open(&mut self, back: &Life) {
-        let Some(node) = self.nodes.get_mut(&(back.cluster.clone(), back.node)) else { return };
-        node.initiators.clear();
-        let last = std::mem::take(&mut node.last);
-        for (incarnation, epoch) in last {
-            let unknown = incarnation == UNKNOWN && epoch < back.epoch;
-            node.refuse(if unknown { back.incarnation } else { incarnation }, epoch);
+        if let Some(node) = self.nodes.get_mut(&(back.cluster.clone(), back.node)) {
+            node.open(back);
         }
-        if let Some(epoch) = node.any_start.take_if(|epoch| *epoch < back.epoch) {
-            node.refuse(back.incarnation, epoch);
-        }
+    }
+
+    /// Also refuses what a valid entry of another target's table refuses.
+    pub fn add(&mut self, closed: &Closed) {
+        self.nodes.entry((closed.cluster.clone(), NodeId(closed.node))).or_default().add(closed);
     }
 
     /// The last life that refuses this one.
@@ -188,14 +269,7 @@ impl Table {
 
     /// All of it.
     pub fn closed(&self) -> Vec<Closed> {
-        let view = |((cluster, node), refused): (&(String, NodeId), &Refused)| Closed {
-            cluster: cluster.clone(),
-            node: node.0,
-            last: refused.last.iter().map(|&(i, e)| (i.0, e.0)).collect(),
-            any_start: refused.any_start.map(|e| e.0),
-            initiators: refused.initiators.iter().map(IscsiName::to_string).collect(),
-        };
-        self.nodes.iter().map(view).collect()
+        self.nodes.iter().map(|((cluster, node), refused)| refused.entry(cluster, *node)).collect()
     }
 
     /// Its file: with a checksum, since a digit that changed would let a fenced node in.

@@ -584,6 +584,11 @@ pub trait Backend {
     /// Stops listening there. Connections that were accepted go on.
     fn close_portal(&mut self, address: SocketAddr) -> Result<(), Refusal>;
 
+    /// The addresses that the last successful [`Backend::open_portal`] left out because they are in use.
+    fn taken_portals(&self) -> &[SocketAddr] {
+        &[]
+    }
+
     /// `--mode system --op update --name debug`: verbose logging on or off.
     fn set_debug(&mut self, on: bool);
 }

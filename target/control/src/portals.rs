@@ -3,7 +3,6 @@
 use super::Control;
 use super::backend::{Backend, Portal};
 use super::error::{Refusal, TgtError};
-use super::number::atoi;
 use crate::mgmt::{Op, Request, Response};
 
 /// The port of iSCSI.
@@ -81,6 +80,17 @@ impl Control {
             closed.retain(|portal| !opened.contains(&portal.address));
         }
         opened.into_iter().for_each(|address| self.conf.portals.insert(0, Portal { address, tag }));
+        for &address in backend.taken_portals() {
+            if self
+                .conf
+                .portals
+                .iter()
+                .chain(&self.conf.absent_portals)
+                .all(|portal| portal.address != address)
+            {
+                self.conf.absent_portals.push(Portal { address, tag });
+            }
+        }
         Ok(())
     }
 
@@ -124,10 +134,11 @@ fn parse(text: &str) -> Result<Vec<Word>, Refusal> {
             *tag = word.parse().ok().filter(|tag| (1..=TAG_MAX).contains(tag)).ok_or_else(wrong)?;
             continue;
         }
+        let number = || value.parse().map_err(|_| Refusal::invalid(format!("{word}: expected a number")));
         match key {
             "portal" => words.push(portal(value)?),
-            "nop_interval" => words.push(Word::NopInterval(atoi(value))),
-            "nop_count" => words.push(Word::NopCount(atoi(value))),
+            "nop_interval" => words.push(Word::NopInterval(number()?)),
+            "nop_count" => words.push(Word::NopCount(number()?)),
             _ => {
                 return Err(Refusal::invalid(format!(
                     "{word}: known are portal=, nop_interval= and nop_count="
@@ -180,9 +191,16 @@ mod tests {
         assert_eq!(one("portal=[::1]:99"), is("::1", 99));
         assert_eq!(one("portal=[::1]"), is("::1", 3260));
         assert_eq!(one("portal=::1"), is("::1", 3260));
-        for wrong in
-            ["portal=", "portal=:3", "portal=[::1", "portal=[::1]x", "portal=a:70000", "portal=a:b", "zork=1"]
-        {
+        for wrong in [
+            "portal=",
+            "portal=:3",
+            "portal=[::1",
+            "portal=[::1]x",
+            "portal=a:70000",
+            "portal=a:b",
+            "zork=1",
+            "nop_count=x",
+        ] {
             assert!(parse(wrong).is_err(), "{wrong}");
         }
         let tags = |text| {

@@ -13,6 +13,9 @@ use crate::admission::Closed;
 pub struct Summary {
     /// Where it listens.
     pub portals: Vec<String>,
+    /// Configured portals that could not be opened.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub failed_portals: Vec<String>,
     /// Its targets.
     pub targets: Vec<TargetView>,
     /// Nodes of clusters that it refuses.
@@ -67,6 +70,7 @@ impl Control {
         });
         Summary {
             portals: self.conf.portals.iter().map(|p| p.address.to_string()).collect(),
+            failed_portals: self.conf.absent_portals.iter().map(|p| p.address.to_string()).collect(),
             targets: targets.collect(),
             fenced: Vec::new(),
         }

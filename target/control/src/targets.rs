@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use base::limits::TARGETS_MAX;
 
-use super::acl::Acl;
+use super::acl::{Acl, is_address_rule};
 use super::backend::{Backend, Redirect, Tid};
 use super::error::{Refusal, TgtError};
 use super::number::atoi;
@@ -34,7 +34,11 @@ impl Control {
             Op::Bind | Op::Unbind if request.payload.is_empty() => {
                 self.bind_host(op == Op::Bind, request, backend)?;
             }
-            Op::Bind => self.change_acl(request, Acl::add_address, Acl::add_name)?,
+            Op::Bind => {
+                self.target(request.tid)?;
+                AclRules::parse(&request.payload)?.check_can_match()?;
+                self.change_acl(request, Acl::add_address, Acl::add_name)?;
+            }
             Op::Unbind => self.change_acl(request, Acl::remove_address, Acl::remove_name)?,
             Op::Update => self.update_target(request)?,
             Op::Show if request.tid < 0 => return Ok(self.show_targets(backend)),
@@ -277,6 +281,24 @@ impl<'a> AclRules<'a> {
             return Err(Refusal::invalid("an empty access rule"));
         }
         Ok(AclRules { address, name })
+    }
+
+    /// Refuses a rule that no initiator can match. Stored rules are not checked, so that they can be loaded and unbound.
+    fn check_can_match(&self) -> Result<(), Refusal> {
+        // tgtadm prints the reason only with this code.
+        let refuse = |why: String| Err(Refusal::new(TgtError::Unknown, why));
+        match (self.address, self.name) {
+            (Some(rule), _) if !is_address_rule(rule) => refuse(format!(
+                "initiator-address {rule} matches no initiator: expected one address, a network such as 10.0.0.0/8, or ALL"
+            )),
+            (_, Some(rule)) if is_address_rule(rule) => refuse(format!(
+                "initiator-name {rule} matches no initiator: use --initiator-address for that"
+            )),
+            (_, Some(rule)) if rule.contains(['*', '?', ',']) => refuse(format!(
+                "initiator-name {rule} matches no initiator: expected one complete name, without wildcards"
+            )),
+            _ => Ok(()),
+        }
     }
 }
 

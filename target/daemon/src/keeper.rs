@@ -21,7 +21,12 @@ use base::{Mono, NodeId, Root, lock};
 use ha_node::group::{News, SendError};
 use scsi::cluster::Wish;
 use scsi::{LogicalUnit, Victims};
-use target_cluster::{Event, File, Kept, Machine, Opening, Output, Refusal, Report, Seat, Told};
+use target_cluster::{
+    Event, FenceChange, FenceTable, File, Kept, Machine, Opening, Output, Refusal, Report, Seat, Told,
+};
+
+use crate::Admission;
+use crate::fences::FenceStore;
 
 /// Where it is kept, below the root.
 const FILE: &str = "/var/lib/plinth/cluster/units.json";
@@ -45,6 +50,10 @@ const WORDS_MAX: usize = 16 * 1024;
 pub trait Cluster: Send + Sync {
     /// Whether the node is to be in one.
     fn is_configured(&self) -> bool;
+    /// The name in cluster.conf.
+    fn name(&self) -> Option<String>;
+    /// Whether cluster.conf has a target that moves between nodes.
+    fn has_moving_target(&self) -> bool;
     /// This node, and all that cluster.conf names.
     fn nodes(&self) -> Result<(NodeId, BTreeSet<NodeId>), String>;
     /// Becomes a member of a group, until that is dropped.
@@ -62,6 +71,9 @@ pub trait Member: Send + Sync {
     /// Until when this node may act.
     fn acts_until(&self) -> Mono;
 }
+
+/// Receives the result of [`Keeper::share_fence`].
+pub(crate) type Confirmation = Receiver<Result<(), Refusal>>;
 
 /// What the engine is to do with a unit.
 #[derive(Clone, Debug)]
@@ -93,6 +105,9 @@ enum Input {
     Heard(u64, Option<News>),
     /// Why the file is not written.
     Trouble(Option<String>),
+    /// Why the fences are not stored or not enforced.
+    FenceTrouble(Option<String>),
+    TargetStarted,
     Report(SyncSender<Report>),
     /// The node has come to its cluster.
     Came,
@@ -123,6 +138,7 @@ pub struct Keeper {
     /// The units of this node by their names in the cluster, and what they are called here.
     names: Mutex<BTreeMap<String, String>>,
     seats: AtomicU64,
+    fences: FenceStore,
 }
 
 impl fmt::Debug for Keeper {
@@ -137,7 +153,52 @@ impl Keeper {
         let (inbox, inputs) = channel();
         let (member, until, is_shut, names, seats) = Default::default();
         let (path, inputs) = (root.join(FILE), Mutex::new(Some(inputs)));
-        Arc::new(Keeper { cluster, path, inbox, inputs, member, until, is_shut, names, seats })
+        let fences = FenceStore::new(root);
+        Arc::new(Keeper { cluster, path, inbox, inputs, member, until, is_shut, names, seats, fences })
+    }
+
+    /// The node's target has started. It serves no unit of the cluster before it refuses all fenced nodes.
+    pub(crate) fn target_started(&self, admission: Admission) {
+        self.fences.set_target(admission);
+        put(&self.inbox, Input::TargetStarted);
+    }
+
+    /// Sends a change of the target's fences to the other members. If another member can take over a unit of this target, returns
+    /// a receiver for their confirmation.
+    pub(crate) fn share_fence(self: &Arc<Self>, change: FenceChange) -> Result<Option<Confirmation>, String> {
+        if !self.cluster.is_configured() {
+            return Ok(None);
+        }
+        self.came()?;
+        let (tell, confirmation) = sync_channel(1);
+        let must_wait = if self.cluster.name().as_deref() == Some(change.cluster()) {
+            // The group forms only after the cluster's startup fencing, which therefore cannot wait for it.
+            self.is_used() && self.may_act()
+        } else {
+            self.is_used() || self.cluster.has_moving_target()
+        };
+        // The requester may have timed out.
+        let told: Told = Box::new(move |result| tell.send(result).unwrap_or_default());
+        put(&self.inbox, Input::Event(Event::Fence(change, must_wait.then_some(told))));
+        Ok(must_wait.then_some(confirmation))
+    }
+
+    /// Waits until every member has enforced a change of the fences.
+    pub(crate) fn await_fence(&self, confirmation: &Confirmation, until: Instant) -> Result<(), String> {
+        let why = match confirmation.recv_timeout(until.saturating_duration_since(Instant::now())) {
+            Ok(Ok(())) => return Ok(()),
+            Ok(Err(refusal)) => refusal.to_string(),
+            Err(_) => match self.report() {
+                Some(Report { unknown: Some(why), .. }) => why,
+                Some(report) if !report.fence_unconfirmed.is_empty() => format!(
+                    "nodes {:?} have not confirmed it; run `plinth status` there, and upgrade them if they run an older release",
+                    report.fence_unconfirmed
+                ),
+                _ => "they have no quorum, or one of them is lost and not fenced yet; run `plinth status`"
+                    .into(),
+            },
+        };
+        Err(format!("the other nodes of this target's cluster do not refuse the node yet: {why}"))
     }
 
     /// The node is in its cluster, or on its way there.
@@ -311,6 +372,7 @@ struct Driver {
     /// When the group is joined, or the sessions of a suspended node end.
     due: Option<Instant>,
     trouble: Option<String>,
+    fence_trouble: Option<String>,
 }
 
 impl Driver {
@@ -327,8 +389,12 @@ impl Driver {
             }
         };
         let inbox = keeper.inbox.clone();
-        let machine = Machine::new(file, Arc::new(move |event| put(&inbox, Input::Event(event))));
-        Driver { keeper, machine, engines: BTreeMap::new(), stay: None, stays: 0, due: None, trouble: None }
+        // Without its fences, this node's ledger must not count as the latest.
+        let (file, fences) =
+            keeper.fences.read().map_or((File::Damaged, FenceStore::empty()), |table| (file, table));
+        let machine = Machine::new(file, fences, Arc::new(move |event| put(&inbox, Input::Event(event))));
+        let (engines, stay, due, trouble, fence_trouble) = Default::default();
+        Driver { keeper, machine, engines, stay, stays: 0, due, trouble, fence_trouble }
     }
 
     fn run(mut self, inputs: &Receiver<Input>) {
@@ -366,9 +432,12 @@ impl Driver {
             }
             Input::Heard(_, None) => self.machine.leave(),
             Input::Trouble(trouble) => self.trouble = trouble,
+            Input::FenceTrouble(trouble) => self.fence_trouble = trouble,
+            Input::TargetStarted => self.machine.handle(Event::TargetStarted(self.keeper.fences.of_target())),
             // Who asked may have given up.
             Input::Report(tell) => {
-                drop(tell.send(Report { trouble: self.trouble.clone(), ..self.machine.report() }));
+                let trouble = self.trouble.clone().or_else(|| self.fence_trouble.clone());
+                drop(tell.send(Report { trouble, ..self.machine.report() }));
             }
             Input::Came if self.stay.is_none() => self.join(),
             Input::Came => {}
@@ -456,6 +525,12 @@ impl Driver {
                     store(&self.keeper, &kept);
                 }
             }
+            Output::Enforce(table) => {
+                let (keeper, copy) = (Arc::clone(&self.keeper), table.clone());
+                if spawn("units-fence", move || enforce(&keeper, &copy)).is_err() {
+                    enforce(&self.keeper, &table);
+                }
+            }
             Output::Part => {
                 self.stay.take().into_iter().for_each(|stay| stay.is_over.store(true, Ordering::Release));
                 *self.keeper.member.write().unwrap_or_else(PoisonError::into_inner) = None;
@@ -496,6 +571,21 @@ fn listen(stay: u64, room: &SyncSender<()>, (member, inbox, is_over): &Ends) {
             return;
         }
     }
+}
+
+/// Retries until it succeeds: no fence is confirmed and no unit is opened before.
+fn enforce(keeper: &Keeper, table: &FenceTable) {
+    let mut has_failed = false;
+    while let Err(error) = keeper.fences.enforce(table) {
+        if !std::mem::replace(&mut has_failed, true) {
+            let trouble = format!("{error}; fences at the cluster's targets wait for that");
+            tracing::error!("{trouble}");
+            put(&keeper.inbox, Input::FenceTrouble(Some(trouble)));
+        }
+        std::thread::sleep(AGAIN);
+    }
+    put(&keeper.inbox, Input::FenceTrouble(None));
+    put(&keeper.inbox, Input::Event(Event::Enforced));
 }
 
 /// Nothing is answered in its place: changes of reservations wait, on all nodes, until the file is written.

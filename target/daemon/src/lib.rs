@@ -3,6 +3,7 @@
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 
 pub mod engine;
+mod fences;
 pub mod keeper;
 mod metrics;
 mod onlooker;

@@ -293,6 +293,9 @@ impl Machine {
 
     /// A command ended.
     pub fn task_done(&mut self, cx: &mut Cx<'_>, id: TaskId, reply: Reply) {
+        if let Some(sense) = &reply.sense {
+            self.abort_dormant_after_reset(cx, id, sense);
+        }
         let Some(task) = self.tasks.get_mut(id) else { return };
         match task.state {
             TaskState::Executing => {}

@@ -62,6 +62,21 @@ impl Machine {
         }
     }
 
+    /// Aborts the commands that are dormant behind `id`, if its reply reports a reset or a cleared task set.
+    ///
+    /// The unit attention can be reported before the abort reaches this thread. The dormant commands were in the task set too, and
+    /// would otherwise run although the command before them has failed.
+    pub(crate) fn abort_dormant_after_reset(&mut self, cx: &mut Cx<'_>, id: TaskId, sense: &[u8]) {
+        let Some(task) = self.tasks.get(id).filter(|_| reports_aborted_task_set(sense)) else { return };
+        let (session, lun) = (task.session, task.lun);
+        let victims =
+            self.tasks_of(session, |t| t.state == TaskState::Dormant && iscsi::lun::same(t.lun, lun));
+        for victim in victims {
+            self.tasks.get_mut(victim).into_iter().for_each(|task| task.owes_status = true);
+            self.abort_task(cx, victim);
+        }
+    }
+
     /// Enables the dormant commands that wait for nothing any more.
     pub(crate) fn order_due(&mut self, cx: &mut Cx<'_>, session: SessionId) {
         let Some(s) = self.sessions.get_mut(session) else { return };
@@ -81,6 +96,18 @@ impl Machine {
             self.enable_task(cx, id);
         }
     }
+}
+
+/// Whether sense data are a unit attention for a target reset, a logical unit reset or CLEAR TASK SET (SPC-4 4.5).
+fn reports_aborted_task_set(sense: &[u8]) -> bool {
+    const UNIT_ATTENTION: u8 = 6;
+    let (key, code) = match *sense {
+        [0x72, key, asc, ascq, ..] | [0x70, _, key, _, _, _, _, _, _, _, _, _, asc, ascq, ..] => {
+            (key, [asc, ascq])
+        }
+        _ => return false,
+    };
+    key & 0xf == UNIT_ATTENTION && matches!(code, [0x29, 2 | 3] | [0x2f, 0])
 }
 
 /// The units that have commands, and whether later ones wait for one of these.

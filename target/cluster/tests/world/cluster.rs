@@ -11,7 +11,7 @@ use block::{Buf, Bufs, Features, Geometry, Pool};
 use ha_node::group::{MESSAGE_BYTES_MAX, Members, News};
 use scsi::cluster::{Verdict, Wish};
 use scsi::*;
-use target_cluster::{Event, File, Kept, Machine, Opening, Output, Refusal, Seat};
+use target_cluster::{Event, FenceTable, File, Kept, Machine, Opening, Output, Refusal, Seat};
 use world::Dice;
 
 pub const BLOCK: usize = 512;
@@ -26,6 +26,8 @@ pub enum Mutation {
     ActsWithoutLease,
     AbortedWithoutWaiting,
     LockedOnOneNode,
+    FencesLostAtRestart,
+    FencesStayOnOneNode,
 }
 
 type Events = Arc<Mutex<VecDeque<Event>>>;
@@ -107,6 +109,7 @@ pub struct Daemon {
     inbox: VecDeque<News>,
     outbox: VecDeque<Vec<u8>>,
     storing: Option<Kept>,
+    enforcing: Option<FenceTable>,
     /// It is in the group, or thinks so.
     has_joined: bool,
     /// It was lost, and is not told yet.
@@ -118,6 +121,8 @@ pub struct Daemon {
 pub struct Node {
     pub daemon: Option<Daemon>,
     pub file: Option<Vec<u8>>,
+    /// What its target refuses, as it is stored.
+    pub fences: Option<FenceTable>,
     /// No write of it ends.
     pub is_stuck: bool,
 }
@@ -250,11 +255,26 @@ impl World {
         };
         let (events, may_act, inbox, outbox) = <(Events, _, _, _)>::default();
         let to = Arc::clone(&events);
-        let mut machine = Machine::new(file, Arc::new(move |event| to.lock().unwrap().push_back(event)));
+        if self.mutation == Some(Mutation::FencesLostAtRestart) {
+            self.nodes[node].fences = None;
+        }
+        let fences = self.nodes[node].fences.clone().unwrap_or_else(|| FenceTable::new(self.next()));
+        let mut machine =
+            Machine::new(file, fences, Arc::new(move |event| to.lock().unwrap().push_back(event)));
         machine.configure(id(node), (0..self.nodes.len()).map(id).collect());
-        let (storing, has_joined, is_outside, lun) = Default::default();
-        self.nodes[node].daemon =
-            Some(Daemon { machine, events, may_act, inbox, outbox, storing, has_joined, is_outside, lun });
+        let (storing, enforcing, has_joined, is_outside, lun) = Default::default();
+        self.nodes[node].daemon = Some(Daemon {
+            machine,
+            events,
+            may_act,
+            inbox,
+            outbox,
+            storing,
+            enforcing,
+            has_joined,
+            is_outside,
+            lun,
+        });
     }
 
     /// The others go on without it. It goes on, too, until its lease ends.
@@ -380,6 +400,13 @@ impl World {
                 self.publish(&News::Message { from: id(node), bytes: bytes.into() });
                 return true;
             }
+            3 if !is_stuck
+                && daemon.enforcing.is_some()
+                && (daemon.storing.is_none() || self.random.one_in(2)) =>
+            {
+                self.nodes[node].fences = daemon.enforcing.take();
+                Some(Event::Enforced)
+            }
             3 if !is_stuck => {
                 let Some(kept) = daemon.storing.take() else { return false };
                 self.nodes[node].file = Some(base::stored::to_bytes(&kept).unwrap());
@@ -393,7 +420,16 @@ impl World {
             6 => return self.reap(node),
             _ => None,
         };
-        let Some(event) = event else { return false };
+        let event = match event {
+            None => return false,
+            Some(Event::Fence(change, Some(told)))
+                if self.mutation == Some(Mutation::FencesStayOnOneNode) =>
+            {
+                told(Ok(()));
+                Event::Fence(change, None)
+            }
+            Some(event) => event,
+        };
         self.daemon(node).machine.handle(event);
         while let Some(output) = self.daemon(node).machine.poll() {
             self.carry_out(node, output);
@@ -432,6 +468,7 @@ impl World {
                 }
                 return;
             }
+            Output::Enforce(table) => return daemon.enforcing = Some(table),
             Output::Released | Output::Part => {
                 (daemon.has_joined, daemon.is_outside, daemon.inbox, daemon.outbox) = Default::default();
                 self.suspend(node);

@@ -4,6 +4,7 @@
 mod accidents;
 mod cdb;
 mod cluster;
+mod fences;
 mod situations;
 
 use std::collections::BTreeMap;

@@ -1,6 +1,6 @@
 //! targets.conf and what it includes, from the machine's file systems.
 
-use std::io;
+use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 
 use base::Root;
@@ -12,11 +12,12 @@ pub struct SystemFiles(pub Root);
 
 impl Files for SystemFiles {
     fn read(&self, path: &Path) -> io::Result<Vec<u8>> {
-        let size = std::fs::metadata(path)?.len();
-        if size > BYTES_MAX as u64 {
-            return Err(io::Error::other(format!("{size} bytes, at most {BYTES_MAX} are read")));
+        // A device or a pipe has no size to check beforehand.
+        let mut bytes = Vec::new();
+        if std::fs::File::open(path)?.take(BYTES_MAX as u64 + 1).read_to_end(&mut bytes)? > BYTES_MAX {
+            return Err(io::Error::other(format!("it has more than {BYTES_MAX} bytes, which is the limit")));
         }
-        std::fs::read(path)
+        Ok(bytes)
     }
 
     fn is_dir(&self, path: &Path) -> bool {
@@ -31,5 +32,17 @@ impl Files for SystemFiles {
 
     fn absolute(&self, path: &Path) -> PathBuf {
         self.0.join(path)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn endless_file_is_refused() {
+        let files = SystemFiles(Root::default());
+        assert!(files.read(Path::new("/dev/zero")).is_err());
+        assert_eq!(files.read(Path::new("/dev/null")).unwrap(), b"");
     }
 }

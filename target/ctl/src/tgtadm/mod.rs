@@ -190,6 +190,16 @@ mod tests {
             ("tgtadm -m lu -o new -t 1", 22, "tgtadm: 'lun' option is necessary\n"),
             ("tgtadm -m portal -o new", 22, "tgtadm: you must specify --param portal=<portal>\n"),
             ("tgtadm -m portal -P portal=x -o new -C", 22, "tgtadm: option requires an argument -- 'C'\n"),
+            (
+                "tgtadm -m sys -o delete -t 1",
+                22,
+                "tgtadm: system mode: option '-t' is not allowed/supported\n",
+            ),
+            (
+                "tgtadm -m target -o unbind -t 1 -I ALL -I 10.0.0.1",
+                22,
+                "tgtadm: option '-I' is given twice; use one call for each value\n",
+            ),
             ("tgtadm -t abc", 22, "-t argument value 'abc' invalid\n"),
         ];
         for (line, code, text) in cases {
@@ -222,6 +232,18 @@ mod tests {
         assert_eq!(run("-m target -o new -t 1 -T iqn.a").2, "tgtadm: this target already exists\n");
         let debug = run("-d -m target -o new -t 1 -T iqn.a").2;
         assert_eq!(debug, "tgtadm: this target already exists\ntgtadm: tid 1 is taken\n");
+        for rule in [
+            "-I 10.0.0.*",
+            "-I 10.0.0.1/8",
+            "-I web1",
+            "-I all",
+            "-Q ALL",
+            "-Q 10.0.0.1",
+            "-Q iqn.2001-04.com.*",
+        ] {
+            let (code, _, error) = run(&format!("-m target -o bind -t 1 {rule}"));
+            assert!(code == 22 && error.contains("matches no initiator"), "{rule}: {error}");
+        }
         assert_eq!(run("-m lu -o new -t 1 -l 1 -b /x"), none());
         assert_eq!(run("-m lu -o update -t 1 -l 1 --param iops_limit=100"), none());
         assert!(run("-m target -o show").1.starts_with("Target 1: iqn.a\n"));

@@ -156,12 +156,20 @@ impl Options {
             unit_params: None,
             given: Vec::new(),
         };
+        let mut arguments = std::collections::BTreeMap::new();
         for item in parsed.items {
             match item {
                 Item::Bad(message) => return Err(Stop::misuse(message)),
                 Item::Option(c, argument) => {
+                    let argument = argument.unwrap_or_default();
+                    // tgt uses the last one and drops the others, such as all but one access rule.
+                    if *arguments.entry(c).or_insert_with(|| argument.clone()) != argument {
+                        return Err(Stop::misuse(format!(
+                            "tgtadm: option '-{c}' is given twice; use one call for each value"
+                        )));
+                    }
                     options.given.push(c);
-                    options.take(c, argument.unwrap_or_default())?;
+                    options.take(c, argument)?;
                 }
             }
         }
@@ -194,10 +202,7 @@ impl Options {
             JSON => self.json = true,
             EXTENDED => self.extended = true,
             ROOT => self.root = Some(argument),
-            _ => {
-                self.words.retain(|(other, _)| *other != c);
-                self.words.push((c, argument));
-            }
+            _ => self.words.push((c, argument)),
         }
         Ok(())
     }
@@ -302,7 +307,7 @@ fn out_of_range(c: char, text: &str) -> Stop {
     Stop::misuse(format!("-{c} argument value '{text}' out of range"))
 }
 
-/// strtoull with base 0: a sign wraps around, what follows the digits is ignored, the highest number is no number.
+/// strtoull with base 0: a sign wraps around, and the highest number is invalid. Unlike tgt, it refuses text after the digits.
 fn integer(c: char, text: &str) -> Result<u64, Stop> {
     let trimmed = text.trim_start_matches([' ', '\t', '\n', '\x0b', '\x0c', '\r']);
     let (negative, digits) = match trimmed.strip_prefix('-') {
@@ -313,6 +318,9 @@ fn integer(c: char, text: &str) -> Result<u64, Stop> {
         return Err(invalid(c, text));
     }
     let (base, digits) = radix(digits);
+    if !digits.trim_end().chars().all(|digit| digit.is_digit(base)) {
+        return Err(invalid(c, text));
+    }
     let value = accumulate(digits, base).ok_or_else(|| invalid(c, text))?;
     let value = if negative { value.wrapping_neg() } else { value };
     if value == u64::MAX { Err(invalid(c, text)) } else { Ok(value) }
@@ -350,9 +358,8 @@ mod tests {
     fn numbers_as_strtoull() {
         assert_eq!(integer('l', "0x10"), Ok(16));
         assert_eq!(integer('l', "010"), Ok(8));
-        assert_eq!(integer('l', "5x"), Ok(5));
         assert_eq!(integer('l', "18446744073709551614"), Ok(u64::MAX - 1));
-        for wrong in ["", "x", "-1", "18446744073709551615", "99999999999999999999"] {
+        for wrong in ["", "x", "5x", "1,2", "08", "-1", "18446744073709551615", "99999999999999999999"] {
             assert_eq!(integer('l', wrong), Err(invalid('l', wrong)), "{wrong}");
         }
         assert_eq!(not_negative::<i32>('t', "-5"), Err(out_of_range('t', "-5")));
@@ -373,7 +380,7 @@ mod tests {
         assert_eq!(payload("t -m pt -P portal=a"), "portalOps portal=a,");
         assert_eq!(payload("t -P portal=a -m pt"), "targetOps portal=a,");
         assert_eq!(payload("t -n x"), "x=(null)");
-        assert_eq!(payload("t -u b -p c -u d"), "user=d,password=c");
+        assert_eq!(payload("t -u d -p c -u d"), "user=d,password=c");
         assert_eq!(payload("t -Y tape -E x"), "bstype=ssc");
     }
 }

@@ -17,6 +17,8 @@ pub(super) fn check(options: &mut Options) -> Result<(Mode, Op), Stop> {
         Mode::Device => logical_unit(options, op, &name)?,
         Mode::Portal => portal(options, op, &name)?,
         Mode::Lld => driver(options, op)?,
+        Mode::Connection if op == Op::Delete => only(options, "connection", "LmotscCF")?,
+        // These change nothing.
         Mode::Session | Mode::Connection | Mode::Plinth => {}
     }
     Ok((mode, op))
@@ -61,7 +63,8 @@ fn system(options: &Options, op: Op, name: &str) -> Result<(), Stop> {
             only(options, "system", "LmonvC")?;
             need_name_and_value(options)
         }
-        Op::Show | Op::Delete | Op::Stats => Ok(()),
+        Op::Delete => only(options, "system", "LmoCF"),
+        Op::Show | Op::Stats => Ok(()),
         _ => Err(unsupported(name, "system")),
     }
 }
@@ -90,7 +93,8 @@ fn target(options: &Options, op: Op, name: &str) -> Result<(), Stop> {
                 let text = format!("{name} operation requires initiator-address, initiator-nameor bus");
                 return Err(Stop::complaint(text));
             }
-            Ok(())
+            let has_rule = options.word('I').or(options.word('Q')).is_some();
+            only(options, mode, if has_rule { "LmotIQC" } else { "LmotBHC" })
         }
         Op::Update => {
             only(options, mode, "LmotnvC")?;

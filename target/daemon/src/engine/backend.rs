@@ -15,6 +15,7 @@ use scsi::LogicalUnit;
 use super::admission::Admission;
 use super::convert;
 use super::counters::Past;
+use super::health::BackingFile;
 use super::mail::{Answer, Mail};
 use super::shared::{Shared, SizeCarrier, Unit};
 use super::throttle::Throttle;
@@ -43,6 +44,8 @@ pub struct EngineBackend {
     pub(super) listening: Vec<SocketAddr>,
     /// Where it listens for services alone.
     pub(super) for_services: Vec<SocketAddr>,
+    /// The addresses of the last portal that another program has.
+    taken_portals: Vec<SocketAddr>,
     carriers: HashMap<LunHandle, Arc<SizeCarrier>>,
     /// Since when media are being closed, and when the last one was.
     putting_away: (Instant, Instant),
@@ -56,6 +59,7 @@ impl EngineBackend {
             shared,
             listening: Vec::new(),
             for_services: Vec::new(),
+            taken_portals: Vec::new(),
             carriers: HashMap::new(),
             putting_away: (now, now),
         }
@@ -167,7 +171,7 @@ impl EngineBackend {
             }
             return Ok(Some(device));
         }
-        let allow_in_use = spec.bsopts.as_deref().is_some_and(|o| o.contains("allow-in-use"));
+        let allow_in_use = spec.own_options().any(|word| word == target_control::config::ALLOW_IN_USE);
         let options = FileOptions {
             direct: spec.flags.direct || spec.store == StoreType::Aio,
             sync: spec.flags.sync,
@@ -212,6 +216,16 @@ impl EngineBackend {
         }
     }
 
+    fn watch_path(&self, unit: &Unit, spec: &LunSpec) {
+        let is_local = |path: &str| {
+            spec.store != StoreType::Null
+                && !remote::is_name(path)
+                && self.shared.config.registry.get(path).is_none()
+        };
+        let path = spec.medium().filter(|path| is_local(path));
+        *base::lock(&unit.backing_file) = path.and_then(|path| BackingFile::opened(unit, Path::new(&*path)));
+    }
+
     fn watch_size(&mut self, unit: &Unit, device: &dyn BlockDevice) {
         let carrier = Arc::new(SizeCarrier(Arc::downgrade(&unit.lu)));
         let watcher: Weak<dyn block::ResizeWatcher> = Arc::downgrade(&carrier) as _;
@@ -225,6 +239,7 @@ impl EngineBackend {
             std::mem::replace(&mut *unit.device.lock().unwrap_or_else(PoisonError::into_inner), device)
         };
         let old = set(None);
+        *base::lock(&unit.backing_file) = None;
         self.ask(|answer| Mail::ReopenUnit { unit: unit.handle, answer });
         old.iter().for_each(|old| self.put_away(&**old));
         drop(old);
@@ -232,6 +247,7 @@ impl EngineBackend {
             self.open_device(spec).inspect_err(|why| tracing::error!("lun {}: {}", spec.lun, why.detail))?;
         if let Some(device) = &device {
             self.shared.identify(unit, spec)?;
+            self.watch_path(unit, spec);
             unit.lu.resized(device.geometry());
             follow(unit, &**device);
             self.watch_size(unit, &**device);
@@ -294,6 +310,7 @@ impl Backend for EngineBackend {
             lun: spec.lun,
             lu,
             device: Mutex::new(device.clone()),
+            backing_file: Mutex::default(),
             throttle: Throttle::default(),
             past: Past::default(),
             identity: Mutex::default(),
@@ -306,6 +323,7 @@ impl Backend for EngineBackend {
         unit.throttle.set(spec.limits.iops, spec.limits.bytes_per_second);
         if let Some(device) = &device {
             self.shared.identify(&unit, spec)?;
+            self.watch_path(&unit, spec);
             follow(&unit, &**device);
             self.watch_size(&unit, &**device);
         }
@@ -438,18 +456,23 @@ impl Backend for EngineBackend {
                 }
                 Err(e) => {
                     why = format!("portal {address}: {e}");
-                    missed.extend(is_taken(&e).then(|| why.clone()));
+                    missed.extend(is_taken(&e).then(|| (address, why.clone())));
                 }
             }
         }
         if opened.is_empty() {
             return Err(Refusal::invalid(why));
         }
-        for why in missed {
+        self.taken_portals = missed.iter().map(|(address, _)| *address).collect();
+        for (_, why) in missed {
             tracing::error!("{why}; another program answers there, and this one only at {opened:?}");
         }
         self.listening.extend(&opened);
         Ok(opened)
+    }
+
+    fn taken_portals(&self) -> &[SocketAddr] {
+        &self.taken_portals
     }
 
     fn close_portal(&mut self, address: SocketAddr) -> Result<(), Refusal> {

@@ -23,6 +23,7 @@ mod convert;
 mod counters;
 mod directory;
 mod fence;
+mod health;
 mod identity;
 mod mail;
 mod manage;
@@ -129,6 +130,7 @@ impl Engine {
             return Err(e);
         }
         engine.shared.watch_sizes();
+        engine.shared.config.keeper.iter().for_each(|keeper| keeper.target_started(engine.admission()));
         Ok(engine)
     }
 

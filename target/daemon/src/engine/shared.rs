@@ -14,6 +14,7 @@ use target_session::{SessionKey, SessionPlace, SessionSlot};
 use super::EngineConfig;
 use super::admission::Book;
 use super::counters::Past;
+use super::health::BackingFile;
 use super::identity::{Identities, Identity};
 use super::mail::Mail;
 use super::state_writer::StateWriter;
@@ -32,6 +33,8 @@ pub(crate) struct Unit {
     pub lu: Arc<LogicalUnit>,
     /// None: no medium (a controller, or an ejected unit without a path).
     pub device: Mutex<Option<Arc<dyn BlockDevice>>>,
+    /// None unless the device was opened by a path of this machine.
+    pub backing_file: Mutex<Option<BackingFile>>,
     pub throttle: Throttle,
     pub past: Past,
     /// Which disk it is to initiators; none while there is nothing behind it.
@@ -252,6 +255,8 @@ impl Shared {
                     return;
                 }
                 for unit in shared.units() {
+                    let backing_file = base::lock(&unit.backing_file).clone();
+                    backing_file.iter().for_each(BackingFile::check);
                     if let Some(Err(e)) = unit.device().map(|d| d.refresh()) {
                         tracing::warn!("{} lun {}: cannot look at the size: {e}", unit.target, unit.lun);
                     }

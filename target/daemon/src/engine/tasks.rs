@@ -102,6 +102,8 @@ pub(super) struct Running {
     task: Task,
     serial: u64,
     began: Mono,
+    /// When its request was handed to the device, while that has not answered.
+    submitted: Option<Mono>,
     way: Way,
     bytes: u64,
     /// The initiator is not to be answered; the machine is told when nothing runs any more.
@@ -131,6 +133,11 @@ impl Running {
         Rc::ptr_eq(&self.place.party, &place.party)
             && (self.way != Way::Other || self.cdb[0] == 0x83)
             && (self.place.unit.handle == place.unit.handle || self.names(&place.unit))
+    }
+
+    /// Since when it has been waiting for its device.
+    pub fn submitted(&self) -> Option<Mono> {
+        self.submitted
     }
 
     pub fn medium_is_gone(&mut self) {
@@ -198,6 +205,7 @@ impl Worker {
             task,
             serial: self.serial,
             began: self.now,
+            submitted: None,
             way,
             bytes,
             aborted: false,
@@ -335,6 +343,7 @@ impl Worker {
             },
         };
         running.busy = true;
+        running.submitted = Some(self.now);
         let mut request = request(op, self.ring.pool());
         request.push_frame(Rc::clone(&self.finished) as Rc<dyn Complete>, key as u64);
         let submits = &self.shared.submits[self.index as usize];
@@ -346,6 +355,7 @@ impl Worker {
     pub fn request_done(&mut self, key: usize, request: Request) {
         let Some(running) = self.tasks.get_mut(key) else { return };
         running.busy = false;
+        running.submitted = None;
         if running.aborted {
             running.task.ended_aborted(request.result);
             return self.finish_aborted(key);

@@ -15,6 +15,7 @@ use target_session::{Action, ConnId, IdMap, Machine, MachineConfig, SessionId};
 use super::balance::Balance;
 use super::connections::{Conn, conn_of};
 use super::directory::SharedDirectory;
+use super::health::Stalls;
 use super::mail::Mail;
 use super::manage::Jobs;
 use super::moving::Departure;
@@ -76,6 +77,7 @@ pub(super) struct Worker {
     pub serial: u64,
     pub finished: Rc<Finished>,
     pub jobs: Jobs,
+    pub stalls: Stalls,
     pub load: Balance,
     /// When it was looked last whether a session should leave.
     pub balanced: Mono,
@@ -138,6 +140,7 @@ impl Worker {
             throttled: std::collections::BinaryHeap::new(),
             starved: std::collections::VecDeque::new(),
             relieved: Mono::ZERO,
+            stalls: Stalls::default(),
             serial: 0,
             finished: Rc::default(),
             jobs: Jobs::default(),
@@ -307,6 +310,7 @@ impl Resident for Worker {
             self.start_throttled();
             self.relieve_starved();
             self.accept_due();
+            self.check_stalls();
             return true;
         }
         self.arm_and_send()
@@ -316,6 +320,12 @@ impl Resident for Worker {
         let throttled = self.throttled.peek().map_or(Mono::NEVER, |t| t.at);
         let accept = self.accept_again.iter().map(|&(when, _)| when).min().unwrap_or(Mono::NEVER);
         let departure = self.leaving.as_ref().map_or(Mono::NEVER, |departure| departure.until);
-        self.machine.next_deadline().min(throttled).min(accept).min(departure).min(self.relief_at())
+        self.machine
+            .next_deadline()
+            .min(throttled)
+            .min(accept)
+            .min(departure)
+            .min(self.relief_at())
+            .min(self.stalls_due())
     }
 }

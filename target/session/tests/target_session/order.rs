@@ -4,6 +4,7 @@ use crate::common::*;
 
 use iscsi::pdu::TaskAttribute::{self, HeadOfQueue, Ordered, Simple};
 use iscsi::pdu::{Request, ScsiCommand, Tag, TmfFunction};
+use scsi::{DataIn, Reply, Status};
 use target_session::{Action, Cx, MachineConfig, TaskId};
 
 /// Sends a command that `begun` knows by `mark`.
@@ -112,4 +113,21 @@ fn none_of_an_aborted_set_begins_since_the_one_before_it_went_first() {
         assert!(w.action(|action| matches!(action, Action::AbortTask { .. })).is_none());
         assert_eq!((w.session_down(), w.m.sessions().map(|s| s.tasks).sum::<u32>()), (is_lost, 0));
     }
+}
+
+#[test]
+fn dormant_commands_do_not_run_after_a_reset_was_reported() {
+    let (mut w, mut i, _) = logged_in(&[]);
+    for (mark, lun) in [(1, 1), (2, 1), (3, 1), (4, 2), (5, 2)] {
+        send(&mut w, &mut i, mark, Ordered, lun);
+    }
+    let [first, other_unit] = begun(&mut w, [1, 4]);
+    let sense = Some(vec![0x70, 0, 6, 0, 0, 0, 0, 10, 0, 0, 0, 0, 0x29, 3, 0, 0, 0, 0]);
+    w.done(first, Reply { status: Status::CheckCondition, sense, data_in: DataIn::None, transfer_len: 0 });
+    begun(&mut w, []);
+    let mut statuses = [(); 3].map(|()| i.recv_scsi(&mut w).0.status);
+    statuses.sort_unstable();
+    assert_eq!(statuses, [Status::CheckCondition, Status::TaskAborted, Status::TaskAborted].map(|s| s as u8));
+    w.good(other_unit, &[], 0);
+    begun(&mut w, [5]);
 }

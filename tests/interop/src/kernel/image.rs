@@ -89,6 +89,7 @@ const MODULES: &[&str] = &[
     "scsi_dh_alua",
     "ext4",
     "nbd",
+    "softdog",
     "fuse",
     "loop",
     "crc32c_generic",

@@ -35,5 +35,6 @@ pub fn register(suite: &mut Suite<'_>, target: Kind) {
     if target == Kind::Ours {
         add("qemu_reservations_survive_a_target_restart", scenarios::Round::reservations);
         add("qemu_attached_devices_survive_a_daemon_restart", scenarios::Round::attach);
+        add("qemu_watchdog_resets_a_frozen_node", scenarios::Round::watchdog);
     }
 }

@@ -139,6 +139,22 @@ impl Round {
         let script = include_str!("../../guest/attach.sh");
         Guest::boot_with(&self.image, &programs, &logs, &[], script, &Machine::new(ATTACH))?.finish()
     }
+
+    /// softdog spares a healthy daemon and one that has ended cleanly, and resets the guest when the daemon is frozen.
+    pub fn watchdog(&self) -> Result<()> {
+        let (plinth, logs) = (crate::target::our_binary()?, self.logs.join("watchdog"));
+        let machine = Machine { memory_mib: 1024, ..Machine::new(ATTACH) };
+        let script = include_str!("../../guest/watchdog.sh");
+        let mut guest = Guest::boot_with(&self.image, &[("plinth", &plinth)], &logs, &[], script, &machine)?;
+        guest.mark("frozen", ATTACH)?;
+        let until = std::time::Instant::now() + STEP;
+        while let Some(line) = guest.next(until)? {
+            if line.contains("softdog: Initiating system reboot") {
+                return Ok(());
+            }
+        }
+        anyhow::bail!("the guest ended without a reset by softdog\n{}", guest.tail())
+    }
 }
 
 /// Where cargo has built them.

@@ -13,6 +13,7 @@ use std::time::{Duration, Instant};
 use base::{Life, Root};
 use block::IoError;
 use rustix::fs::FlockOperation;
+use target_cluster::FenceEntry;
 use target_control::admission::{Closed, Closing, ShutOut, Table};
 use target_session::{Fenced, Who};
 
@@ -100,6 +101,18 @@ impl Book {
             Ok(())
         });
         kept?.wait(Instant::now() + WRITE_WAIT)
+    }
+
+    /// Takes over the fences of the cluster's other targets. None if the daemon has ended.
+    pub fn add(&self, entries: &[FenceEntry]) -> Option<Kept> {
+        let add = |table: &mut Table| {
+            for FenceEntry { closed, rejoined, .. } in entries {
+                rejoined.iter().for_each(|&back| table.open(&closed.life(back)));
+                table.add(closed);
+            }
+            Ok(())
+        };
+        self.change(add).ok()
     }
 
     fn change(&self, how: impl FnOnce(&mut Table) -> Result<(), String>) -> Result<Kept, String> {

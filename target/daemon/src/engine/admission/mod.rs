@@ -10,7 +10,8 @@
 //!
 //! Invariants: nobody is told that a node is fenced while a command of it may still change a medium, in this daemon or in one
 //! before it that was killed; what was confirmed holds over a restart and a loss of power. A file that cannot be read is an
-//! error at the start and opens nothing.
+//! error at the start and opens nothing. If a unit of this target can move to another node, a fence is confirmed only after all
+//! members of the target's cluster enforce it too.
 
 mod book;
 
@@ -19,6 +20,7 @@ use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use base::Life;
+use target_cluster::{FenceChange, FenceEntry};
 use target_control::admission::Closed;
 
 pub(crate) use book::Book;
@@ -26,11 +28,16 @@ pub(crate) use target_control::admission::Closing;
 
 use crate::engine::Shared;
 use crate::engine::mail::Mail;
+use crate::keeper::Keeper;
 
 /// Between two looks at what is still under way: first, and at most.
 const PAUSES: (Duration, Duration) = (Duration::from_micros(500), Duration::from_millis(10));
 /// Nobody knows what it had under way.
 const ENDED: &str = "the target has ended";
+/// How long one attempt to enforce the cluster's fences waits for commands and for the disk.
+const ENFORCE_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long an unfence waits for the other members, which apply it later if they miss it.
+const UNFENCE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Units that an error names.
 const NAMED_MAX: usize = 8;
 
@@ -76,10 +83,15 @@ impl Admission {
         let began = Instant::now();
         let mut closing = Closing::new(last, initiators)?;
         let kept = self.book.close(&mut closing)?;
+        let keeper = self.keeper();
+        let shared = keeper.as_ref().map(|keeper| keeper.share_fence(FenceChange::Close(closing.entry())));
         let closing = Arc::new(closing);
         let swept = self.drain(&closing, began + limit)?;
         kept.wait(began + limit)?;
         self.book.wait_for_predecessor(began + limit)?;
+        if let Some((keeper, confirmation)) = keeper.zip(shared.transpose()?.flatten()) {
+            keeper.await_fence(&confirmation, began + limit)?;
+        }
         tracing::info!(
             "fence: node {} of {}: {} sessions closed, {} commands drained in {} ms",
             last.node,
@@ -94,7 +106,30 @@ impl Admission {
     /// The node is in the cluster again, as `back`: initiators that were shut out by their names are let in. Its fenced lives
     /// stay refused.
     pub fn open(&self, back: &Life) -> Result<(), String> {
-        self.book.open_for(back)
+        self.book.open_for(back)?;
+        if let Some(keeper) = self.keeper()
+            && let Some(confirmation) = keeper.share_fence(FenceChange::Open(back.clone()))?
+            && keeper.await_fence(&confirmation, Instant::now() + UNFENCE_TIMEOUT).is_err()
+        {
+            tracing::warn!("unfence of {back}: not all nodes of this target's cluster have confirmed it yet");
+        }
+        Ok(())
+    }
+
+    /// Refuses the nodes that were fenced at any target of this cluster, and waits until their commands have ended. A target that
+    /// has ended has nothing to do.
+    pub(crate) fn enforce(&self, entries: &[FenceEntry]) -> Result<(), String> {
+        let until = Instant::now() + ENFORCE_TIMEOUT;
+        let Some(stored) = self.book.add(entries) else { return Ok(()) };
+        for closing in entries.iter().flat_map(|entry| entry.closed.closings()) {
+            self.drain(&Arc::new(closing), until)?;
+        }
+        stored.wait(until)?;
+        self.book.wait_for_predecessor(until)
+    }
+
+    fn keeper(&self) -> Option<Arc<Keeper>> {
+        self.shared.upgrade()?.config.keeper.clone()
     }
 
     /// Why a login of this life is refused; none where it is not.

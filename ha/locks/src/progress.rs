@@ -1,0 +1,59 @@
+//! The lock manager's part in the health verdict: its thread, and members that it has no connection to.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::{Duration, Instant};
+
+use base::{Mono, NodeId};
+use health::{Probe, Scope, Subject};
+
+use crate::links::PORT;
+
+/// How often the connections are checked.
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+const THREAD_STALL_TIMEOUT: Duration = Duration::from_secs(20);
+/// Longer than a connection attempt and its handshake.
+const DISCONNECTED_TIMEOUT: Duration = Duration::from_secs(10);
+
+pub(crate) struct Progress {
+    /// Every node that shares a lockspace waits for a stuck lock manager, so this counts against the whole node.
+    pub thread: Probe,
+    disconnected: BTreeMap<NodeId, Probe>,
+    next_check: Mono,
+}
+
+impl Progress {
+    pub fn new() -> Progress {
+        let thread = Probe::new(Subject {
+            name: "the lock manager's thread".into(),
+            scope: Scope::Node,
+            stall_timeout: THREAD_STALL_TIMEOUT,
+            remedy: "restart the daemon with `systemctl restart plinthd`".into(),
+        });
+        Progress { thread, disconnected: BTreeMap::new(), next_check: Mono::ZERO }
+    }
+
+    /// Whether [`Progress::set_disconnected`] is due.
+    pub fn is_due(&self, now: Mono) -> bool {
+        now >= self.next_check || !self.disconnected.is_empty()
+    }
+
+    /// These members of this node's lockspaces have no connection to it.
+    pub fn set_disconnected(&mut self, now: Mono, members: &BTreeSet<NodeId>) {
+        self.next_check = now + CHECK_INTERVAL;
+        self.disconnected.retain(|node, _| members.contains(node));
+        for &node in members {
+            self.disconnected.entry(node).or_insert_with(|| {
+                let probe = Probe::new(Subject {
+                    name: format!("the lock manager of node {node}"),
+                    scope: Scope::Report,
+                    stall_timeout: DISCONNECTED_TIMEOUT,
+                    remedy: format!(
+                        "locks wait for it; open TCP port {PORT} between the nodes, or remove that node with `fence_node NAME`"
+                    ),
+                });
+                probe.set_oldest(Some(Instant::now()));
+                probe
+            });
+        }
+    }
+}

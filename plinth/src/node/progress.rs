@@ -1,0 +1,135 @@
+//! The daemon's own part in the health verdict: its main reactor thread, a status that does not hang, and the metrics.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::sync::mpsc::sync_channel;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use base::lock;
+use health::{Probe, Scope, Subject};
+use prometheus_client::encoding::DescriptorEncoder;
+use reactor::AskError;
+
+use super::context::Context;
+use super::metrics::gauge;
+
+/// How often the reactor thread is asked to respond.
+const PING_INTERVAL: Duration = Duration::from_secs(2);
+/// No call of a reactor thread waits for a disk, so this is far more than a busy machine needs.
+const REACTOR_STALL_TIMEOUT: Duration = Duration::from_secs(20);
+/// Status requests that may be waiting for a stuck subsystem.
+const COLLECTORS_MAX: usize = 16;
+
+/// Starts the thread that keeps the probe of the main reactor thread current.
+pub fn watch_reactor(context: &Arc<Context>) -> std::io::Result<()> {
+    let probe = Probe::new(Subject {
+        name: "the daemon's main I/O thread".into(),
+        scope: Scope::Node,
+        stall_timeout: REACTOR_STALL_TIMEOUT,
+        remedy: "restart the daemon with `systemctl restart plinthd`".into(),
+    });
+    let context = Arc::downgrade(context);
+    let body = move || {
+        while let Some(home) = context.upgrade().map(|context| context.home.clone()) {
+            let ping = probe.begin();
+            // Any other error means that the thread has ended with the daemon.
+            while let Err(AskError::TimedOut) = home.ask(REACTOR_STALL_TIMEOUT, |_| ()) {}
+            drop((ping, home));
+            std::thread::sleep(PING_INTERVAL);
+        }
+    };
+    std::thread::Builder::new().name("reactor-ping".into()).spawn(body).map(drop)
+}
+
+/// Runs status requests with a timeout, because any subsystem may be stuck.
+#[derive(Default)]
+pub struct Collectors {
+    /// Cloned by each running request.
+    running: Arc<()>,
+    /// The step that the last request timed out in.
+    stuck_in: Mutex<&'static str>,
+}
+
+impl Collectors {
+    /// The result of `collect`, or the step that it did not finish in time. `collect` announces each step.
+    pub fn run<T: Send + 'static>(
+        &self,
+        timeout: Duration,
+        collect: impl FnOnce(&dyn Fn(&'static str)) -> T + Send + 'static,
+    ) -> Result<T, &'static str> {
+        if Arc::strong_count(&self.running) > COLLECTORS_MAX && !lock(&self.stuck_in).is_empty() {
+            return Err(*lock(&self.stuck_in));
+        }
+        let (running, step) = (Arc::clone(&self.running), Arc::new(Mutex::new("status")));
+        let ((send, receive), announced) = (sync_channel(1), Arc::clone(&step));
+        let body = move || {
+            let result = collect(&|name| *lock(&announced) = name);
+            drop(running);
+            // The requester may have timed out.
+            drop(send.send(result));
+        };
+        if let Err(error) = std::thread::Builder::new().name("status".into()).spawn(body) {
+            tracing::error!("cannot start a thread for the status: {error}");
+        }
+        let result = receive.recv_timeout(timeout).map_err(|_| *lock(&step));
+        *lock(&self.stuck_in) = result.as_ref().err().copied().unwrap_or_default();
+        result
+    }
+}
+
+/// Writes the verdict.
+pub fn metrics(encoder: &mut DescriptorEncoder<'_>) -> fmt::Result {
+    // Several threads may each have a probe for one subject.
+    let mut subjects = BTreeMap::<String, (bool, Duration)>::new();
+    for reading in health::verdict().readings {
+        let (is_healthy, oldest) = (reading.is_healthy(), reading.oldest_request.unwrap_or_default());
+        let known = subjects.entry(reading.subject.name).or_insert((true, Duration::ZERO));
+        *known = (known.0 && is_healthy, known.1.max(oldest));
+    }
+    let rows = || subjects.iter().map(|(name, state)| (vec![("subject", label(name))], state));
+    let healthy = rows().map(|(labels, state)| (labels, i64::from(state.0)));
+    gauge(encoder, "healthy", "0 if a thread, device or connection has failed or stalled", healthy)?;
+    let ages = rows().map(|(labels, state)| (labels, state.1.as_secs_f64()));
+    gauge(encoder, "oldest_request_seconds", "How long its oldest unanswered request has waited", ages)
+}
+
+/// The encoder does not escape label values, and subjects contain file names.
+fn label(name: &str) -> String {
+    base::text::shown(name).replace('\\', "\\\\").replace('"', "\\\"")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn stuck_subsystem_is_named_and_takes_a_bounded_number_of_threads() {
+        let (collectors, gate) = (Collectors::default(), Arc::new(Mutex::new(())));
+        let collect = |timeout| {
+            let gate = Arc::clone(&gate);
+            collectors.run(timeout, move |step| {
+                step("target");
+                drop(lock(&gate));
+            })
+        };
+        let closed = lock(&gate);
+        while collect(Duration::from_millis(200)).unwrap_err() != "target" {
+            assert!(Arc::strong_count(&collectors.running) <= COLLECTORS_MAX);
+        }
+        for _ in 0..2 * COLLECTORS_MAX {
+            assert!(collect(Duration::ZERO).is_err());
+        }
+        assert_eq!(Arc::strong_count(&collectors.running), 1 + COLLECTORS_MAX);
+        drop(closed);
+        while Arc::strong_count(&collectors.running) > 1 {
+            std::thread::yield_now();
+        }
+        assert_eq!(collect(Duration::from_secs(600)), Ok(()));
+    }
+
+    #[test]
+    fn subject_cannot_forge_metrics() {
+        assert_eq!(label("a\"} 1\nb"), "a\\\"} 1\\\\nb");
+    }
+}

@@ -1,0 +1,91 @@
+//! `plinthd --watchdog`: the machine is reset if the daemon freezes, dies and is not restarted, or is unfit by its health verdict.
+//!
+//! Without it, a node whose daemon is frozen keeps its addresses and programs running after the cluster has moved them.
+
+use std::path::Path;
+use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender, sync_channel};
+use std::thread::JoinHandle;
+use std::time::Duration;
+
+use anyhow::{Context as _, Result};
+use health::{InFlight, Probe, Scope, Subject};
+use service::watchdog::Watchdog;
+
+/// How often the watchdog is fed within its timeout.
+const FEEDS_PER_TIMEOUT: u32 = 4;
+/// How long the daemon may take to start. Services of a crashed predecessor may be running meanwhile.
+const STARTUP_TIMEOUT: Duration = Duration::from_secs(120);
+
+/// The thread that feeds the watchdog. If this is dropped, the watchdog stays armed and resets the machine.
+pub struct Feeder {
+    disarm: SyncSender<()>,
+    thread: JoinHandle<()>,
+    startup: Option<InFlight>,
+}
+
+impl Feeder {
+    /// Arms the device.
+    pub fn start(path: &Path, seconds: u16) -> Result<Feeder> {
+        let watchdog = Watchdog::arm(path, seconds).with_context(|| {
+            format!(
+                "cannot use the watchdog {}; load its driver, and stop any other program that has it open",
+                path.display()
+            )
+        })?;
+        tracing::info!(
+            "watchdog {} armed with a timeout of {} s",
+            path.display(),
+            watchdog.timeout().as_secs()
+        );
+        let startup = Probe::new(Subject {
+            name: "the daemon's startup".into(),
+            scope: Scope::Node,
+            stall_timeout: STARTUP_TIMEOUT,
+            remedy: "see `journalctl -u plinthd`".into(),
+        });
+        let (disarm, disarmed) = sync_channel(1);
+        let thread = std::thread::Builder::new()
+            .name("hw-watchdog".into())
+            .spawn(move || feed(watchdog, &disarmed))?;
+        Ok(Feeder { disarm, thread, startup: Some(startup.begin()) })
+    }
+
+    /// The daemon has started.
+    pub fn started(&mut self) {
+        self.startup = None;
+    }
+
+    /// The daemon ends, and leaves nothing running that the cluster will start elsewhere.
+    pub fn disarm(self) {
+        if self.disarm.send(()).is_err() || self.thread.join().is_err() {
+            tracing::error!("cannot disarm the watchdog: it will reset this machine");
+        }
+    }
+}
+
+fn feed(watchdog: Watchdog, disarmed: &Receiver<()>) {
+    let mut was_fed = true;
+    loop {
+        let fed = match health::verdict().node_problem() {
+            Some(problem) => Err(problem.to_string()),
+            None => watchdog.feed().map_err(|error| error.to_string()),
+        };
+        match &fed {
+            Err(why) if was_fed => {
+                tracing::error!("the watchdog is not fed, and will reset this machine: {why}")
+            }
+            Ok(()) if !was_fed => tracing::warn!("the watchdog is fed again"),
+            _ => {}
+        }
+        was_fed = fed.is_ok();
+        match disarmed.recv_timeout(watchdog.timeout() / FEEDS_PER_TIMEOUT) {
+            Err(RecvTimeoutError::Timeout) => {}
+            Err(RecvTimeoutError::Disconnected) => return,
+            Ok(()) => break,
+        }
+    }
+    match watchdog.disarm() {
+        Ok(()) => tracing::info!("watchdog disarmed"),
+        Err(error) => tracing::error!("cannot disarm the watchdog, which will reset this machine: {error}"),
+    }
+}

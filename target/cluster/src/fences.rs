@@ -1,0 +1,367 @@
+//! Fences that travel with the cluster's units: a node that was fenced at one member's target is refused by all of them.
+//!
+//! The table has one entry per fenced node, with a version vector. Members merge every entry that they receive: a later version
+//! replaces an earlier one, and concurrent versions refuse what either refuses. Each member sends its whole table when a node joins.
+//!
+//! Invariants:
+//! 1. A fence is confirmed once every member has stored and enforced it, and every lost server of a unit is fenced itself.
+//! 2. A member neither opens a unit nor stores the ledger for the first time while it has entries that it has not enforced. The
+//!    member that hands it the ledger has sent its table before. So the node with the latest ledger has every confirmed fence, and
+//!    invariant 3 of the crate covers fences too.
+//!
+//! Nodes of release f40cc369 ignore these messages. No fence is confirmed while one of them is a member.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+
+use base::limits::FENCED_NODES_MAX;
+use base::stored::{self, Stored};
+use base::{Life, NodeId};
+use ha_node::group::News;
+use serde::{Deserialize, Serialize};
+use target_control::admission::Closed;
+
+use crate::ledger::{Ledger, Refusal};
+use crate::machine::{Output, Told};
+
+/// The first byte of these messages. Those about units begin with 1.
+const VERSION: u8 = 2;
+/// Tables that have changed one entry: one per node, and another whenever a node lost its file.
+const REPLICAS_MAX: usize = 1024;
+/// Requests that wait for confirmation, and confirmations that are due. The oldest is dropped first.
+const PENDING_MAX: usize = 1024;
+
+/// A change that this node's target has made.
+#[derive(Clone, Debug)]
+pub enum FenceChange {
+    /// A node was fenced.
+    Close(Closed),
+    /// A node has rejoined its cluster in this incarnation.
+    Open(Life),
+}
+
+impl FenceChange {
+    /// The cluster of the node.
+    pub fn cluster(&self) -> &str {
+        match self {
+            FenceChange::Close(closed) => &closed.cluster,
+            FenceChange::Open(back) => &back.cluster,
+        }
+    }
+}
+
+/// One fenced node.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct FenceEntry {
+    /// What is refused.
+    pub closed: Closed,
+    /// The incarnation and epoch in which the node rejoined, if that was the last change.
+    pub rejoined: Option<(u64, u64)>,
+    /// The number of changes by each table.
+    versions: BTreeMap<u64, u64>,
+}
+
+impl FenceEntry {
+    fn is_valid(&self) -> bool {
+        self.versions.len() <= REPLICAS_MAX && self.closed.is_valid()
+    }
+
+    fn is_of(&self, cluster: &str, node: u32) -> bool {
+        self.closed.cluster == cluster && self.closed.node == node
+    }
+
+    fn has_seen(&self, other: &FenceEntry) -> bool {
+        other.versions.iter().all(|(replica, count)| self.versions.get(replica) >= Some(count))
+    }
+
+    fn merged(&self, other: &FenceEntry) -> FenceEntry {
+        if self.has_seen(other) {
+            return self.clone();
+        }
+        if other.has_seen(self) {
+            return other.clone();
+        }
+        let mut versions = self.versions.clone();
+        for (&replica, &count) in &other.versions {
+            versions.entry(replica).and_modify(|known| *known = count.max(*known)).or_insert(count);
+        }
+        let rejoined = self.rejoined.zip(other.rejoined).map(|(one, other)| one.max(other));
+        FenceEntry { closed: self.closed.union(&other.closed), rejoined, versions }
+    }
+}
+
+/// A node's copy of the table, as it is stored.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct FenceTable {
+    /// Identifies this copy in version vectors.
+    replica: u64,
+    /// One for each node that is or was fenced.
+    pub entries: Vec<FenceEntry>,
+}
+
+impl Stored for FenceTable {
+    const VERSION: u32 = 1;
+}
+
+impl FenceTable {
+    /// An empty table. `replica` is a random number.
+    pub fn new(replica: u64) -> FenceTable {
+        FenceTable { replica, entries: Vec::new() }
+    }
+
+    /// Whether a node could have written it.
+    pub fn is_valid(&self) -> bool {
+        self.entries.len() <= FENCED_NODES_MAX && self.entries.iter().all(FenceEntry::is_valid)
+    }
+
+    fn entry(&self, cluster: &str, node: u32) -> Option<&FenceEntry> {
+        self.entries.iter().find(|entry| entry.is_of(cluster, node))
+    }
+
+    /// Returns whether the table changed.
+    fn merge(&mut self, entry: &FenceEntry) -> Result<bool, Refusal> {
+        let has_space = self.entries.len() < FENCED_NODES_MAX;
+        match self.entries.iter_mut().find(|known| known.is_of(&entry.closed.cluster, entry.closed.node)) {
+            Some(known) => {
+                let merged = Some(known.merged(entry)).filter(FenceEntry::is_valid).ok_or(Refusal::Fences)?;
+                Ok(std::mem::replace(known, merged) != *known)
+            }
+            None if has_space && entry.is_valid() => {
+                self.entries.push(entry.clone());
+                Ok(true)
+            }
+            None => Err(Refusal::Fences),
+        }
+    }
+
+    /// The next version of the entry that `change` is about. None if a node rejoins that was never fenced.
+    fn next_version(&self, change: &FenceChange) -> Option<FenceEntry> {
+        let mut entry = match change {
+            FenceChange::Close(closed) => match self.entry(&closed.cluster, closed.node) {
+                Some(known) => {
+                    FenceEntry { closed: known.closed.union(closed), rejoined: None, ..known.clone() }
+                }
+                None => FenceEntry { closed: closed.clone(), rejoined: None, versions: BTreeMap::new() },
+            },
+            FenceChange::Open(back) => {
+                let known = self.entry(&back.cluster, back.node.0)?;
+                let rejoined = Some((back.incarnation.0, back.epoch.0));
+                FenceEntry { closed: known.closed.opened(back), rejoined, ..known.clone() }
+            }
+        };
+        let count = entry.versions.entry(self.replica).or_default();
+        *count = count.saturating_add(1);
+        Some(entry)
+    }
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+enum Message {
+    /// With a request number, every member confirms the entry.
+    Entry { entry: FenceEntry, request: Option<u64> },
+    /// The sender has stored and enforced the entry of this request.
+    Enforced { origin: u32, request: u64 },
+}
+
+impl Stored for Message {
+    const VERSION: u32 = 1;
+}
+
+/// Whether a message of the group is one of this module.
+pub(crate) fn is_fence_message(bytes: &[u8]) -> bool {
+    bytes.first() == Some(&VERSION)
+}
+
+/// A change of this node that is not confirmed yet.
+struct Pending {
+    /// The nodes that have not confirmed it. None until its message is delivered.
+    unconfirmed: Option<BTreeSet<NodeId>>,
+    /// The fenced node, if it is one of this cluster: its units cannot be waited for, because it is lost until this fence is done.
+    fenced_member: Option<NodeId>,
+    told: Told,
+}
+
+/// One node's part in the protocol.
+pub(crate) struct Fences {
+    table: FenceTable,
+    /// Counts the changes of the table.
+    revision: u64,
+    /// The revision of the [`Output::Enforce`] that is running, and of the last one that has finished.
+    enforcing: Option<u64>,
+    enforced: u64,
+    own_cluster: Option<String>,
+    members: BTreeSet<NodeId>,
+    last_request: u64,
+    pending: BTreeMap<u64, Pending>,
+    /// Confirmations that are sent once their revision is enforced.
+    due: VecDeque<(u64, NodeId, u64)>,
+}
+
+impl Fences {
+    pub fn new(table: FenceTable) -> Fences {
+        Fences {
+            revision: u64::from(!table.entries.is_empty()),
+            table,
+            enforcing: None,
+            enforced: 0,
+            own_cluster: None,
+            members: BTreeSet::new(),
+            last_request: 0,
+            pending: BTreeMap::new(),
+            due: VecDeque::new(),
+        }
+    }
+
+    /// Whether all that this node knows is stored and enforced.
+    pub fn is_enforced(&self) -> bool {
+        self.enforced == self.revision
+    }
+
+    /// The members that a fence is waiting for.
+    pub fn unconfirmed(&self) -> BTreeSet<NodeId> {
+        self.pending.values().flat_map(|pending| pending.unconfirmed.iter().flatten()).copied().collect()
+    }
+
+    fn send(&self, message: &Message, outputs: &mut VecDeque<Output>) {
+        match stored::to_bytes(message) {
+            Ok(bytes) if !self.members.is_empty() => {
+                outputs.push_back(Output::Send([&[VERSION], &bytes[..]].concat()));
+            }
+            // The whole table is sent when this node joins.
+            Ok(_) => {}
+            Err(error) => tracing::error!("cannot encode a fence for the other nodes: {error}"),
+        }
+    }
+
+    /// A target has started, with these fences of its own. It gets the table before it serves a unit.
+    pub fn target_started(&mut self, own: Vec<Closed>, outputs: &mut VecDeque<Output>) {
+        for closed in own {
+            if self.table.entry(&closed.cluster, closed.node).is_none() {
+                self.change(&FenceChange::Close(closed), None, outputs);
+            }
+        }
+        self.revision += u64::from(!self.table.entries.is_empty());
+    }
+
+    /// Applies a change of this node's target. `told` learns when all members have enforced it.
+    pub fn change(&mut self, change: &FenceChange, told: Option<Told>, outputs: &mut VecDeque<Output>) {
+        let Some(entry) = self.table.next_version(change) else {
+            return told.into_iter().for_each(|told| told(Ok(())));
+        };
+        if let Err(refusal) = self.table.merge(&entry) {
+            tracing::error!("the fence of node {} of {}: {refusal}", entry.closed.node, entry.closed.cluster);
+            return told.into_iter().for_each(|told| told(Err(refusal)));
+        }
+        self.revision += 1;
+        let is_own = self.own_cluster.as_ref() == Some(&entry.closed.cluster);
+        let fenced_member = is_own.then_some(NodeId(entry.closed.node));
+        let request = told.and_then(|told| self.request(Pending { unconfirmed: None, fenced_member, told }));
+        self.send(&Message::Entry { entry, request }, outputs);
+    }
+
+    fn request(&mut self, pending: Pending) -> Option<u64> {
+        if self.members.is_empty() {
+            (pending.told)(Err(Refusal::Again));
+            return None;
+        }
+        if self.pending.len() >= PENDING_MAX
+            && let Some((_, oldest)) = self.pending.pop_first()
+        {
+            (oldest.told)(Err(Refusal::Again));
+        }
+        self.last_request += 1;
+        self.pending.insert(self.last_request, pending);
+        Some(self.last_request)
+    }
+
+    pub fn hear(&mut self, me: NodeId, news: &News, outputs: &mut VecDeque<Output>) {
+        match news {
+            News::Active { life, .. } => self.own_cluster = Some(life.cluster.clone()),
+            News::Members(members) => {
+                if self.members.is_empty() {
+                    // A confirmation for an earlier membership of this node must match no request of this one.
+                    self.last_request = self.last_request.max(members.place << 24);
+                }
+                self.members = members.all.iter().copied().collect();
+                for unconfirmed in
+                    self.pending.values_mut().filter_map(|pending| pending.unconfirmed.as_mut())
+                {
+                    // Invariant 2 covers a node that has joined again.
+                    unconfirmed.retain(|&node| members.joined.iter().all(|life| life.node != node));
+                }
+                for entry in self.table.entries.iter().filter(|_| !members.joined.is_empty()) {
+                    self.send(&Message::Entry { entry: entry.clone(), request: None }, outputs);
+                }
+            }
+            News::Message { from, bytes } => match bytes.strip_prefix(&[VERSION]).map(stored::from_bytes) {
+                Some(Ok(message)) => self.receive(me, *from, message),
+                Some(Err(error)) => tracing::warn!("ignoring a fence message of node {from}: {error}"),
+                None => {}
+            },
+            _ => {}
+        }
+    }
+
+    fn receive(&mut self, me: NodeId, from: NodeId, message: Message) {
+        match message {
+            Message::Entry { entry, request } => {
+                if let Some(pending) = request.filter(|_| from == me).and_then(|id| self.pending.get_mut(&id))
+                {
+                    pending.unconfirmed = Some(self.members.clone());
+                }
+                match self.table.merge(&entry) {
+                    Ok(is_changed) => self.revision += u64::from(is_changed),
+                    Err(refusal) => {
+                        return tracing::error!("cannot accept a fence from node {from}: {refusal}");
+                    }
+                }
+                self.due.extend(request.map(|request| (self.revision, from, request)));
+                if self.due.len() > PENDING_MAX {
+                    self.due.pop_front();
+                }
+            }
+            Message::Enforced { origin, request } if origin == me.0 => {
+                let pending = self.pending.get_mut(&request).and_then(|pending| pending.unconfirmed.as_mut());
+                pending.into_iter().for_each(|unconfirmed| unconfirmed.retain(|&node| node != from));
+            }
+            Message::Enforced { .. } => {}
+        }
+    }
+
+    /// The running [`Output::Enforce`] has finished.
+    pub fn enforced(&mut self) {
+        self.enforced = self.enforcing.take().unwrap_or(self.enforced);
+    }
+
+    /// This node has left the group.
+    pub fn left(&mut self) {
+        self.members.clear();
+        self.due.clear();
+        std::mem::take(&mut self.pending)
+            .into_values()
+            .for_each(|pending| (pending.told)(Err(Refusal::Again)));
+    }
+
+    /// Does what is due.
+    pub fn tend(&mut self, ledger: Option<&Ledger>, outputs: &mut VecDeque<Output>) {
+        if self.enforcing.is_none() && !self.is_enforced() {
+            self.enforcing = Some(self.revision);
+            outputs.push_back(Output::Enforce(self.table.clone()));
+        }
+        while let Some((_, origin, request)) = self.due.pop_front_if(|due| due.0 <= self.enforced) {
+            self.send(&Message::Enforced { origin: origin.0, request }, outputs);
+        }
+        // Until the ledger is stored, the file of a node that has left may count as the latest.
+        let Some(ledger) = ledger.filter(|ledger| !self.pending.is_empty() && ledger.is_durable()) else {
+            return;
+        };
+        let lost = ledger.lost_servers();
+        let is_confirmed = |_: &u64, pending: &mut Pending| {
+            lost.iter().all(|&node| pending.fenced_member == Some(node))
+                && pending.unconfirmed.as_ref().is_some_and(|nodes| nodes.is_disjoint(&self.members))
+        };
+        self.pending.extract_if(.., is_confirmed).for_each(|(_, pending)| (pending.told)(Ok(())));
+    }
+}

@@ -1,0 +1,121 @@
+//! Nodes of another cluster are fenced at whichever member serves the unit, while members crash and the unit moves.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex};
+
+use base::Entropy;
+use target_cluster::{Event, FenceChange, Refusal};
+use target_control::admission::Closed;
+use world::{caught, each_seed};
+
+use crate::cluster::{Mutation, World};
+
+const FOREIGN: &str = "iqn.2004-10.com.example:web1";
+
+fn closed(node: u32, epoch: u64) -> Closed {
+    Closed {
+        cluster: "web".into(),
+        node,
+        last: vec![(1, epoch)],
+        any_start: None,
+        initiators: vec![FOREIGN.into()],
+    }
+}
+
+fn entry(world: &World, member: usize, node: u32) -> Option<Closed> {
+    let entries = &world.nodes[member].fences.as_ref()?.entries;
+    entries.iter().find(|entry| entry.closed.node == node).map(|entry| entry.closed.clone())
+}
+
+/// Returns the number of fences that were confirmed.
+fn run(seed: u64, mutation: Option<Mutation>) -> usize {
+    let members = 2 + (seed % 3) as usize;
+    let mut world = World::new(seed, members, mutation);
+    // The latest epoch of each fenced node, and all confirmations.
+    let confirmed = Arc::new(Mutex::new((BTreeMap::<u32, u64>::new(), 0)));
+    for step in 0..8000 {
+        let member = world.random.below(members as u64) as usize;
+        match world.random.below(2000) {
+            0 | 1 => world.crash(member),
+            2 => world.lose(member),
+            3 => world.power_cut(),
+            4 => world.leave(member),
+            5..8 => world.close(member),
+            10..30 => world.fence(member),
+            30..60 => world.start(member),
+            60..200 => world.open(member, "u", seed % 2 == 1),
+            200..230 if world.nodes[member].daemon.is_some() => {
+                let (node, confirmed) = (world.random.below(3) as u32, Arc::clone(&confirmed));
+                let told = move |result: Result<(), Refusal>| {
+                    let (epochs, count) = &mut *confirmed.lock().unwrap();
+                    if result.is_ok() {
+                        epochs.entry(node).and_modify(|epoch| *epoch = step.max(*epoch)).or_insert(step);
+                        *count += 1;
+                    }
+                };
+                world
+                    .post(member, Event::Fence(FenceChange::Close(closed(node, step)), Some(Box::new(told))));
+            }
+            _ => {}
+        }
+        (0..members).for_each(|_| world.stir());
+        for server in (0..members).filter(|&member| world.serves(member)) {
+            for (&node, &epoch) in &confirmed.lock().unwrap().0 {
+                let refuses = entry(&world, server, node).is_some_and(|closed| closed.last[0].1 >= epoch);
+                assert!(
+                    refuses,
+                    "member {server} serves the unit and admits node {node}, fenced at step {epoch}"
+                );
+            }
+        }
+    }
+    confirmed.lock().unwrap().1
+}
+
+#[test]
+fn every_server_refuses_every_confirmed_fence() {
+    let (mut seeds, mut confirmed) = (0, 0);
+    each_seed(60, |seed| (seeds, confirmed) = (seeds + 1, confirmed + run(seed, None)));
+    assert!(seeds < 30 || confirmed > 10 * seeds, "only {confirmed} fences were confirmed");
+}
+
+#[test]
+fn fences_that_are_not_stored_or_not_shared_are_detected() {
+    for mutation in [Mutation::FencesLostAtRestart, Mutation::FencesStayOnOneNode] {
+        let fails =
+            |seed: u64| caught(|| run(seed, Some(mutation))).is_err_and(|e| e.contains("admits node"));
+        assert!((0..100).any(fails), "{mutation:?} is not detected");
+    }
+}
+
+#[test]
+fn unfence_reaches_a_member_that_was_down() {
+    let mut world = World::new(1, 2, None);
+    (0..2).for_each(|member| world.start(member));
+    world.settle();
+    world.post(0, Event::Fence(FenceChange::Close(closed(7, 5)), None));
+    world.settle();
+    world.crash(0);
+    world.fence(0);
+    world.post(1, Event::Fence(FenceChange::Open("web/7/2/6".parse().unwrap()), None));
+    world.settle();
+    world.start(0);
+    world.settle();
+    let expected = Closed { initiators: Vec::new(), ..closed(7, 5) };
+    assert_eq!([entry(&world, 0, 7), entry(&world, 1, 7)], [Some(expected.clone()), Some(expected)]);
+}
+
+#[test]
+fn fences_of_the_previous_release_reach_the_other_members() {
+    let mut world = World::new(1, 2, None);
+    (0..2).for_each(|member| world.start(member));
+    world.post(0, Event::TargetStarted(vec![closed(7, 5)]));
+    world.post(1, Event::TargetStarted(vec![closed(7, 9), closed(8, 1)]));
+    world.settle();
+    for member in 0..2 {
+        assert_eq!(
+            [entry(&world, member, 7), entry(&world, member, 8)],
+            [Some(closed(7, 9)), Some(closed(8, 1))]
+        );
+    }
+}

@@ -1,0 +1,99 @@
+//! The target's part in the health verdict: requests that a device does not answer, and backing files that were replaced.
+
+use std::collections::HashMap;
+use std::os::unix::fs::{FileTypeExt, MetadataExt};
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+
+use base::Mono;
+use health::{Probe, Scope, Subject};
+use target_control::backend::LunHandle;
+
+use super::shared::Unit;
+use super::worker::Worker;
+
+/// How often a worker that has tasks looks for old ones.
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// The default command timeout of Linux and VMware initiators.
+const STALL_TIMEOUT: Duration = Duration::from_secs(30);
+
+fn probe(unit: &Unit) -> Probe {
+    Probe::new(Subject {
+        name: format!("the backing store of {} LUN {}", unit.target, unit.lun),
+        scope: Scope::Report,
+        stall_timeout: STALL_TIMEOUT,
+        remedy: "check its disk in `dmesg`, or run `plinth explain` on its device".into(),
+    })
+}
+
+/// The units for which one worker has an old request.
+#[derive(Default)]
+pub(super) struct Stalls {
+    checked: Mono,
+    probes: HashMap<LunHandle, Probe>,
+}
+
+impl Worker {
+    /// When [`Worker::check_stalls`] is due. Never for an idle worker.
+    pub fn stalls_due(&self) -> Mono {
+        let is_idle = self.tasks.is_empty() && self.stalls.probes.is_empty();
+        if is_idle { Mono::NEVER } else { self.stalls.checked + CHECK_INTERVAL }
+    }
+
+    pub fn check_stalls(&mut self) {
+        if self.now < self.stalls_due() {
+            return;
+        }
+        let mut oldest = HashMap::<LunHandle, (&Unit, Duration)>::new();
+        for (_, task) in &self.tasks {
+            if let Some(age) =
+                task.submitted().map(|at| self.now.since(at)).filter(|age| *age >= CHECK_INTERVAL)
+            {
+                let known = oldest.entry(task.works_on().handle).or_insert((task.works_on(), age));
+                known.1 = known.1.max(age);
+            }
+        }
+        self.stalls.checked = self.now;
+        self.stalls.probes.retain(|handle, _| oldest.contains_key(handle));
+        for (handle, (unit, age)) in oldest {
+            let probe = self.stalls.probes.entry(handle).or_insert_with(|| probe(unit));
+            probe.set_oldest(Instant::now().checked_sub(age));
+        }
+    }
+}
+
+/// The file or block device that a unit has opened by its path.
+#[derive(Clone)]
+pub(crate) struct BackingFile {
+    path: PathBuf,
+    identity: (u64, u64),
+    probe: Probe,
+}
+
+/// The device number of a block device; the file system and inode of a file.
+fn identity(path: &Path) -> std::io::Result<(u64, u64)> {
+    let file = path.metadata()?;
+    Ok(if file.file_type().is_block_device() { (file.rdev(), 0) } else { (file.dev(), file.ino()) })
+}
+
+impl BackingFile {
+    /// Remembers what `path` is, right after `unit` has opened it.
+    pub fn opened(unit: &Unit, path: &Path) -> Option<BackingFile> {
+        Some(BackingFile { path: path.to_owned(), identity: identity(path).ok()?, probe: probe(unit) })
+    }
+
+    /// Reports it if the path no longer leads to the open file. Writes to a deleted file are lost when the daemon ends.
+    pub fn check(&self) {
+        let is_same = match identity(&self.path) {
+            Ok(identity) => identity == self.identity,
+            Err(error) => error.kind() != std::io::ErrorKind::NotFound,
+        };
+        self.probe.set_failure((!is_same).then(|| {
+            format!(
+                "{} was deleted or replaced, and the LUN still uses the old one; move it back, or save the LUN with \
+                 `plinth iscsi copy` before the daemon restarts",
+                self.path.display()
+            )
+        }));
+    }
+}
