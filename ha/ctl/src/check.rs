@@ -106,6 +106,10 @@ const OLD: i32 = 254;
 
 /// `ccs_config_validate`; the exit code.
 pub fn validate(args: &[String], t: &mut Terminal<'_>) -> i32 {
+    if args.get(1).is_some_and(|argument| argument == "--help") {
+        t.print(USAGE);
+        return 0;
+    }
     let Some(given) = Given::read(args, &Grammar::short("t:hVnC:f:l:rR:ovqu"), t) else {
         t.complain(USAGE);
         return UNUSABLE;

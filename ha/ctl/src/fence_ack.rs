@@ -17,7 +17,11 @@ releases of fence_ack_manual, and is no longer required.
 pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
     let words: Vec<&str> = args.iter().skip(1).map(String::as_str).collect();
     let node = match words.as_slice() {
-        ["-h" | "--help", ..] | [] | ["-n"] => None,
+        ["--help", ..] => {
+            t.print(USAGE);
+            return 0;
+        }
+        ["-h", ..] | [] | ["-n"] => None,
         ["-n", node, ..] | [node, ..] => Some((*node).to_owned()),
     };
     let Some(node) = node else {

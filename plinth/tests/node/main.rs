@@ -7,6 +7,7 @@ mod callers;
 mod cluster;
 mod disks;
 mod fenced;
+mod health;
 mod life;
 mod names;
 mod restart;

@@ -91,3 +91,26 @@ fn lvs_is_the_load_balancer_before_one_of_its_words_and_otherwise_lists_volumes(
     assert_eq!(said(&["lvs", "--json", "drain", "--help"]), said(&["balancer", "drain", "--help"]));
     assert!(said(&["lvs", "--help"]).contains("--noheadings"));
 }
+
+#[test]
+fn every_command_takes_help() {
+    let dir = tempfile::tempdir().unwrap();
+    let run = |args: &[&str]| {
+        Command::new(PLINTH)
+            .args(args)
+            .env("PLINTH_ROOT", dir.path())
+            .current_dir(dir.path())
+            .output()
+            .unwrap()
+    };
+    let list = text(&run(&["--help"]));
+    let names: Vec<&str> =
+        list.lines().filter_map(|line| line.strip_prefix("  ")?.split(' ').next()).collect();
+    assert!(names.len() > 50, "{list}");
+    for name in names {
+        let help = run(&[name, "--help"]);
+        assert!(help.status.success() && !text(&help).is_empty(), "{name}: {}", text(&help));
+    }
+    assert_eq!(run(&["links", "--verbose"]).status.code(), Some(2));
+    assert!(!dir.path().join("--verbose").exists());
+}

@@ -124,6 +124,7 @@ impl Server {
             .enable_all()
             .max_blocking_threads(WAITING_THREADS_MAX)
             .thread_name("web-waits")
+            .on_thread_start(service::panics::isolate_thread)
             .build()?;
         let site = Arc::new(Site::new(Arc::clone(&station)));
         {
@@ -134,6 +135,7 @@ impl Server {
         let (end, ended) = tokio::sync::oneshot::channel();
         let server = Server { station, listening: Listening { url, fingerprint }, _end: end };
         let body = move || {
+            service::panics::isolate_thread();
             let _ = runtime.block_on(ended);
             runtime.shutdown_background();
         };

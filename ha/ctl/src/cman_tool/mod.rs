@@ -111,11 +111,12 @@ fn usage(operation: Option<Operation>) -> String {
 }
 
 fn read(args: &[String], t: &mut Terminal<'_>) -> Result<Line, Stop> {
-    let Some(given) = Given::read(args, &GRAMMAR, t) else {
+    let short = |argument: &String| if argument == "--help" { "-h".to_owned() } else { argument.clone() };
+    let Some(given) = Given::read(&args.iter().map(short).collect::<Vec<_>>(), &GRAMMAR, t) else {
         t.complain("Please use '-h' for usage.\n");
         return Err(Stop::said(1));
     };
-    let (mut line, mut help) = (Line::default(), args.iter().any(|a| a == "--help"));
+    let (mut line, mut help) = (Line::default(), false);
     for (letter, value) in given.options {
         match letter {
             'n' => line.nodes.push(value),

@@ -53,6 +53,9 @@ pub struct ClusterOptions {
     /// How often a node of a cluster is killed, how often each partition happens, and how long the loads of GFS2 are
     #[arg(long, default_value_t = 1)]
     pub runs: u32,
+    /// The seed of the first round of overlapping failures; `--runs` is the number of rounds
+    #[arg(long, default_value_t = 1)]
+    pub seed: u64,
     /// The POSIX suite, the random loads and the locks of GFS2 run on a clustered volume of a shared LUN, not on a file
     #[arg(long)]
     pub on_volume: bool,

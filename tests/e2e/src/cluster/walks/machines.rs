@@ -101,6 +101,12 @@ impl<'a> Machines<'a> {
 
     /// Boots it, and starts the units that are enabled.
     pub fn switch_on(&self, host: Host) -> Result<()> {
+        self.boot(host)?;
+        self.ok(host, "systemctl default").map(drop)
+    }
+
+    /// Boots it, and starts nothing.
+    pub fn boot(&self, host: Host) -> Result<()> {
         ensure!(!self.running().contains_key(&host), "{} is on", name(host));
         let (home, star) = (self.home(host), &self.world.star);
         let (log, told) = (home.join("boot.log"), home.join("init"));
@@ -121,7 +127,12 @@ impl<'a> Machines<'a> {
             Ok(std::fs::read_to_string(&told)?.trim().parse().ok())
         })?;
         self.running().insert(host, Running { outside, init });
-        self.ok(host, "systemctl default").map(drop)
+        Ok(())
+    }
+
+    /// Kills all of its processes, without waiting for them.
+    pub fn kill(&self, host: Host) -> Result<()> {
+        Ok(kill_process(Pid::from_raw(self.init(host)?).context("no process")?, Signal::KILL)?)
     }
 
     /// It says nothing any more, from one moment to the next.
@@ -130,7 +141,10 @@ impl<'a> Machines<'a> {
         let Some(mut running) = self.running().remove(&host) else { return Ok(()) };
         // A fence may have been first.
         if running.outside.runs() {
-            kill_process(Pid::from_raw(running.init).context("no process")?, Signal::KILL)?;
+            match kill_process(Pid::from_raw(running.init).context("no process")?, Signal::KILL) {
+                Ok(()) | Err(rustix::io::Errno::SRCH) => {}
+                Err(error) => return Err(error.into()),
+            }
         }
         ensure!(!running.outside.wait(PATIENCE)?.1, "a process of {} cannot be ended", name(host));
         Ok(())

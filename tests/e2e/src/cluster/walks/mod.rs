@@ -3,7 +3,7 @@
 mod faults;
 mod http;
 mod io;
-mod machines;
+pub mod machines;
 mod page;
 mod table;
 mod typist;

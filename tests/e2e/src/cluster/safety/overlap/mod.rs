@@ -1,6 +1,195 @@
-//! Seeded overlapping failures of whole machines.
+//! Seeded overlapping failures of whole machines, under a load that knows which writes were acknowledged.
+//!
+//! Each round starts two to four faults at random times, so that later ones hit the recovery from earlier ones. When all have
+//! ended, the cluster must become healthy by itself or through the commands that `plinth status` names, and no write may be lost.
+//! The seed decides the faults and their times; the processes are real, so a failing seed need not fail again.
+
+mod disks;
+mod files;
+mod lun;
+mod site;
+
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, bail};
+use base::Entropy;
+use base::random::SeededRandom;
 
 use crate::Registry;
+use crate::cluster::walks::machines::name;
+use crate::cluster::{Case, World};
+use disks::Condition;
+use site::{Fault, NODES, REPLICA_PORT, Site, WITNESS};
+
+const LOCK_MANAGER_PORT: u16 = 21064;
+/// How long the cluster gets to recover before the operator steps in, and after each intervention.
+const OPERATOR_DELAY: Duration = Duration::from_secs(40);
+const INTERVENTIONS_MAX: usize = 4;
+/// The beginnings of commands that change something. The operator types them if `plinth status` names them.
+const REPAIRS: &[&str] = &[
+    "drbdadm attach",
+    "drbdadm adjust",
+    "drbdadm connect",
+    "drbdadm up",
+    "pcs resource cleanup",
+    "clusvcadm",
+    "cman_tool join",
+    "umount",
+    "systemctl restart plinthd",
+];
+
+const CASES: &[Case] = &[
+    ("e2e::overlap::ha_target_loses_no_write", 2, run::<lun::Lun>),
+    ("e2e::overlap::gfs2_loses_no_write", 2, run::<files::Files>),
+];
 
 /// Registers the cases.
-pub fn register(_registry: &mut Registry<'_, '_>) {}
+pub fn register(registry: &mut Registry<'_, '_>) {
+    let timeout = crate::LONG_TIMEOUT + OPERATOR_DELAY * 3 * registry.options.clusters.runs;
+    crate::cluster::add(registry, CASES, timeout);
+}
+
+/// The services on top of the replica, and their load.
+trait Stack: Default + Sync {
+    const PRIMARIES: u8;
+
+    fn configure(&self, site: &Site<'_>) -> Result<()>;
+    /// Runs the part of the load that is in the test, until `stop` is set.
+    fn load(&self, site: &Site<'_>, stop: &AtomicBool) -> Result<()>;
+    /// The number of acknowledged durable writes of each writer.
+    fn progress(&self, site: &Site<'_>) -> Result<Vec<u64>>;
+    /// Checks that all of them are there. The cluster is healthy.
+    fn verify(&self, site: &Site<'_>) -> Result<()>;
+}
+
+fn run<S: Stack>(world: &World) -> Result<()> {
+    let (site, stack, stop) = (Site::start(world, S::PRIMARIES)?, S::default(), AtomicBool::new(false));
+    stack.configure(&site)?;
+    site.sync()?;
+    std::thread::scope(|scope| {
+        let load = scope.spawn(|| stack.load(&site, &stop));
+        let result = rounds(&site, &stack);
+        stop.store(true, Ordering::Relaxed);
+        result.and(load.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)))
+    })
+}
+
+fn rounds(site: &Site<'_>, stack: &impl Stack) -> Result<()> {
+    let options = &site.machines.world.options;
+    recover(site, stack).context("before the first round")?;
+    let mut repaired = 0;
+    for seed in options.seed..options.seed + u64::from(options.runs) {
+        let mut random = SeededRandom::new(seed);
+        let schedule = schedule(&mut random, Duration::from_millis(options.token.into()));
+        println!("seed {seed}: {schedule:?}");
+        let mut round = || {
+            inject(site, &schedule, &mut random)?;
+            repaired += u32::from(recover(site, stack)? > 0);
+            stack.verify(site)
+        };
+        round().with_context(|| format!("seed {seed}: {schedule:?}"))?;
+    }
+    let writes: u64 = stack.progress(site)?.iter().sum();
+    println!("{} rounds, {repaired} of them with a repair; {writes} durable writes, none lost", options.runs);
+    Ok(())
+}
+
+/// Faults with their beginnings and ends.
+type Schedule = Vec<(Fault, Duration, Duration)>;
+
+fn schedule(random: &mut SeededRandom, token: Duration) -> Schedule {
+    let mut begin = Duration::ZERO;
+    let faults = (0..2 + random.below(3)).map(|_| {
+        let node = NODES[random.below(2) as usize];
+        let fault = match random.below(16) {
+            0..3 => Fault::PowerLoss(node),
+            3 => Fault::PowerLoss(WITNESS),
+            4 | 5 => Fault::PowerLossOfAll,
+            6 => Fault::Unplugged(node),
+            7 => Fault::Partition(NODES[0], NODES[1]),
+            8 => Fault::Partition(node, WITNESS),
+            9 => Fault::ClosedPort(REPLICA_PORT),
+            10 => Fault::ClosedPort(LOCK_MANAGER_PORT),
+            11 => Fault::Disk(node, Condition::Failing),
+            12 => Fault::Disk(node, Condition::Hung),
+            13 | 14 => Fault::DaemonKilled(node),
+            _ => Fault::DaemonPaused(node),
+        };
+        let mut tokens = |most: u64| token * random.below(most * 10) as u32 / 10;
+        let entry = (fault, begin, begin + token / 5 + tokens(4));
+        begin += tokens(4);
+        entry
+    });
+    faults.collect()
+}
+
+fn inject(site: &Site<'_>, schedule: &Schedule, random: &mut SeededRandom) -> Result<()> {
+    let mut events: Vec<_> = schedule
+        .iter()
+        .flat_map(|&(fault, begin, end)| [(begin, fault, true), (end, fault, false)])
+        .collect();
+    events.sort_by_key(|(at, ..)| *at);
+    let (started, mut active) = (Instant::now(), Vec::new());
+    for (at, fault, begins) in events {
+        std::thread::sleep(at.saturating_sub(started.elapsed()));
+        if begins {
+            active.push(fault);
+            site.begin(fault, &active, random)?;
+        } else {
+            active.remove(
+                active.iter().position(|&other| other == fault).context("a fault ends before it begins")?,
+            );
+            site.end(fault, &active)?;
+        }
+    }
+    Ok(())
+}
+
+/// Waits until every writer makes progress and both nodes are healthy and in sync. Returns the number of interventions.
+fn recover(site: &Site<'_>, stack: &impl Stack) -> Result<usize> {
+    const IS_HEALTHY: &str = r#"plinth status && [ "$(drbdadm dstate r0)" = UpToDate/UpToDate ]"#;
+    let on_nodes = |line: &str| NODES.map(|host| site.machines.shell(host, line)?.output());
+    for interventions in 0..=INTERVENTIONS_MAX {
+        let (started, mut before) = (Instant::now(), None);
+        while started.elapsed() < OPERATOR_DELAY {
+            std::thread::sleep(Duration::from_secs(1));
+            let progress = stack.progress(site)?;
+            let advances = before
+                .replace(progress.clone())
+                .is_some_and(|old| old.iter().zip(&progress).all(|(a, b)| a < b));
+            if advances && on_nodes(IS_HEALTHY).iter().all(|said| said.as_ref().is_ok_and(|said| said.ok())) {
+                return Ok(interventions);
+            }
+        }
+        if interventions == INTERVENTIONS_MAX || !intervene(site)? {
+            break;
+        }
+    }
+    let state = on_nodes("plinth status; drbdadm status; pcs status")
+        .map(|said| said.map_or_else(|error| format!("{error:#}"), |said| said.text()));
+    bail!(
+        "the cluster does not recover, and `plinth status` names no command that helps:\n{}",
+        state.join("\n")
+    )
+}
+
+/// Types the repairs that `plinth status` names. Returns whether there were any.
+fn intervene(site: &Site<'_>) -> Result<bool> {
+    let mut has_typed = false;
+    for host in NODES {
+        let status = site.machines.shell(host, "plinth status --json")?.output()?;
+        let status: serde_json::Value = serde_json::from_str(&status.stdout).unwrap_or_default();
+        for problem in status["degraded"].as_array().into_iter().flatten().filter_map(|line| line.as_str()) {
+            let mut commands = problem.split('`').skip(1).step_by(2);
+            if let Some(command) =
+                commands.find(|command| REPAIRS.iter().any(|repair| command.starts_with(repair)))
+            {
+                let said = site.machines.shell(host, command)?.output()?;
+                println!("{}: {problem}\n{}# {command}\n{}", name(host), name(host), said.text());
+                has_typed = true;
+            }
+        }
+    }
+    Ok(has_typed)
+}

@@ -1,6 +1,42 @@
 //! What `plinth status` reports, and the repairs that it names.
 
-use crate::Registry;
+use anyhow::Result;
+use testkit::wait::until;
+
+use crate::cluster::World;
+use crate::cluster::rig::{PATIENCE, Plan};
+use crate::{LONG_TIMEOUT, Registry};
 
 /// Registers the cases.
-pub fn register(_registry: &mut Registry<'_, '_>) {}
+pub fn register(registry: &mut Registry<'_, '_>) {
+    crate::cluster::add(
+        registry,
+        &[("e2e::status::blocked_lock_manager_port_is_reported", 2, lock_port)],
+        LONG_TIMEOUT,
+    );
+}
+
+/// A firewall drops the lock manager's idle connection, while the heartbeats go on.
+fn lock_port(world: &World) -> Result<()> {
+    let cluster = world.cluster("locks", &Plan::nodes(2))?;
+    cluster.settles(&[1, 2])?;
+    let all_report = |is_reported: bool| {
+        until(PATIENCE, "the status of both nodes", || {
+            let statuses = [1, 2].map(|id| cluster.member(id).run("plinth status"));
+            let statuses = statuses.into_iter().collect::<Result<Vec<_>>>()?;
+            Ok(statuses
+                .iter()
+                .all(|status| status.stdout.contains("open TCP port 21064") == is_reported)
+                .then_some(()))
+        })
+    };
+    for id in [1, 2] {
+        cluster.member(id).ok("dlm_tool join jobs")?;
+    }
+    all_report(false)?;
+    world.star.close(&[21064])?;
+    all_report(true)?;
+    world.star.close(&[])?;
+    all_report(false)?;
+    cluster.member(2).ok("plinth lock -l jobs -t 50 job -- true").map(drop)
+}

@@ -1,0 +1,218 @@
+//! The disks of a machine, which lose unflushed writes when its power fails.
+
+use std::fs::File;
+use std::os::fd::AsRawFd;
+use std::path::{Path, PathBuf};
+use std::rc::Rc;
+use std::sync::{Arc, Condvar, Mutex, PoisonError};
+use std::time::Duration;
+
+use anyhow::{Context, Result, anyhow, ensure};
+use base::random::SeededRandom;
+use base::{Entropy, lock};
+use block::Bufs;
+use fuse::wire::{Attributes, Opened, Operation, Range, Request, Space};
+use fuse::{FileSystem, Mounted, Reply, Server};
+use reactor::Home;
+use rustix::fs::CWD;
+use rustix::mount::{MoveMountFlags, move_mount};
+use testkit::command::Run;
+use testkit::wait::DEFAULT_TIMEOUT;
+
+/// The size that the machines' boot script gives their data disk.
+const DATA_BYTES: usize = 64 << 20;
+const SECTOR_BYTES: usize = 512;
+
+/// How a data disk treats requests.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Condition {
+    Working,
+    Failing,
+    Hung,
+}
+
+struct Cache {
+    /// What reads return.
+    visible: Vec<u8>,
+    /// What survives a power loss.
+    durable: Vec<u8>,
+    unflushed: Vec<std::ops::Range<usize>>,
+    condition: Condition,
+    /// Counts power losses. It is the handle of open files, so requests from before the last one fail.
+    boot: u64,
+}
+
+#[derive(Clone)]
+struct DiskFile(Arc<(Mutex<Cache>, Condvar)>);
+
+impl DiskFile {
+    /// Runs `work` once the disk is not hung, unless it fails.
+    fn request<T>(&self, handle: u64, work: impl FnOnce(&mut Cache) -> Option<T>) -> Option<T> {
+        let is_hung = |cache: &mut Cache| cache.condition == Condition::Hung && cache.boot == handle;
+        let mut cache = self.0.1.wait_while(lock(&self.0.0), is_hung).unwrap_or_else(PoisonError::into_inner);
+        (cache.condition == Condition::Working && cache.boot == handle).then(|| work(&mut cache))?
+    }
+}
+
+fn flush(cache: &mut Cache) -> Option<()> {
+    for bytes in cache.unflushed.drain(..) {
+        cache.durable[bytes.clone()].copy_from_slice(&cache.visible[bytes]);
+    }
+    Some(())
+}
+
+impl FileSystem for DiskFile {
+    fn call(&self, request: &Request<'_>, reply: Reply) {
+        match request.operation {
+            Operation::Getattr | Operation::Setattr(_) => {
+                let (size, mode) = (DATA_BYTES as u64, libc::S_IFREG | 0o600);
+                let attributes =
+                    Attributes { ino: 1, size, mode, nlink: 1, blksize: 4096, ..Attributes::default() };
+                reply.attributes(&attributes, Duration::from_secs(1 << 20));
+            }
+            Operation::Open { .. } => {
+                let flags = Opened::DIRECT_IO | Opened::NOFLUSH | Opened::PARALLEL_DIRECT_WRITES;
+                reply.opened(&Opened { handle: lock(&self.0.0).boot, flags, backing: 0 });
+            }
+            Operation::Read(Range { handle, offset, len, .. }) => {
+                let end = DATA_BYTES.min(offset as usize + len as usize);
+                match self
+                    .request(handle, |cache| Some(cache.visible[end.min(offset as usize)..end].to_vec()))
+                {
+                    Some(bytes) => reply.bytes(&bytes),
+                    None => reply.error(libc::EIO),
+                }
+            }
+            Operation::Fsync { handle, .. } => match self.request(handle, flush) {
+                Some(()) => reply.done(),
+                None => reply.error(libc::EIO),
+            },
+            Operation::Statfs => reply.space(&Space { bsize: 4096, frsize: 4096, ..Space::default() }),
+            Operation::Flush { .. } | Operation::Release { .. } => reply.done(),
+            _ => reply.error(libc::ENOSYS),
+        }
+    }
+
+    fn write(&self, _: &Request<'_>, range: Range, data: Bufs, reply: Reply) {
+        let data = data.iter().map(|buf| &buf[..]).collect::<Vec<_>>().concat();
+        let bytes = range.offset as usize..range.offset as usize + data.len();
+        let write = |cache: &mut Cache| {
+            cache.visible.get_mut(bytes.clone())?.copy_from_slice(&data);
+            if range.flags & libc::O_DSYNC as u32 == 0 {
+                cache.unflushed.push(bytes);
+            } else {
+                cache.durable[bytes].copy_from_slice(&data);
+            }
+            Some(())
+        };
+        match self.request(range.handle, write) {
+            Some(()) => reply.written(range.len),
+            None => reply.error(libc::EIO),
+        }
+    }
+}
+
+/// A file that behaves like a disk with a volatile write cache, and can fail or hang.
+pub struct DataDisk {
+    file: DiskFile,
+    mounted: Mounted,
+    server: Home,
+}
+
+impl DataDisk {
+    /// Mounts an empty disk at the new file `path`.
+    pub fn mount(path: &Path) -> Result<DataDisk> {
+        let (visible, durable) = (vec![0; DATA_BYTES], vec![0; DATA_BYTES]);
+        let cache = Cache { visible, durable, unflushed: Vec::new(), condition: Condition::Working, boot: 1 };
+        let file = DiskFile(Arc::new((Mutex::new(cache), Condvar::new())));
+        let (server, mounted) =
+            (Home::start("data-disk")?, fuse::mount("disk", libc::S_IFREG | 0o600, &["allow_other"])?);
+        let (connection, served) = (Arc::clone(&mounted.fuse), file.clone());
+        let add = move |server: &mut Server| {
+            server
+                .add(connection, false, |_, _| Ok::<_, std::io::Error>(Rc::new(served) as Rc<dyn FileSystem>))
+        };
+        let resident = server.install(DEFAULT_TIMEOUT, |context, lane| Ok(Server::new(context, lane)))?;
+        resident.ask(DEFAULT_TIMEOUT, add).map_err(|error| anyhow!("{error}"))??;
+        File::create(path)?;
+        move_mount(&*mounted.root, "", CWD, path, MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH)?;
+        Ok(DataDisk { file, mounted, server })
+    }
+
+    pub fn set(&self, condition: Condition) {
+        lock(&self.file.0.0).condition = condition;
+        self.file.0.1.notify_all();
+    }
+
+    /// Keeps none, about half, or most of the unflushed sectors.
+    pub fn lose_power(&self, random: &mut SeededRandom) {
+        let (cache, kept_percent) = (&mut *lock(&self.file.0.0), [0, 0, 50, 90][random.below(4) as usize]);
+        for start in cache.unflushed.drain(..).flat_map(|bytes| bytes.step_by(SECTOR_BYTES)) {
+            let sector = start..DATA_BYTES.min(start + SECTOR_BYTES);
+            if random.below(100) < kept_percent {
+                cache.durable[sector.clone()].copy_from_slice(&cache.visible[sector]);
+            } else {
+                cache.visible[sector.clone()].copy_from_slice(&cache.durable[sector]);
+            }
+        }
+        cache.boot += 1;
+        self.file.0.1.notify_all();
+    }
+
+    /// Its first `bytes`, as reads return them.
+    pub fn content(&self, bytes: usize) -> Vec<u8> {
+        lock(&self.file.0.0).visible[..bytes].to_vec()
+    }
+}
+
+impl Drop for DataDisk {
+    fn drop(&mut self) {
+        self.set(Condition::Failing);
+        if let Err(error) = self.mounted.abort() {
+            eprintln!("cannot unmount a data disk: {error}");
+        }
+        self.server.stop();
+    }
+}
+
+/// An ext4 for everything that a machine changes below `/`: its configuration and the daemon's state.
+pub struct RootDisk {
+    image: PathBuf,
+    at: PathBuf,
+}
+
+impl RootDisk {
+    /// Creates it, and mounts it at the new directory `at`.
+    pub fn create(at: &Path) -> Result<RootDisk> {
+        let disk = RootDisk { image: at.with_extension("img"), at: at.to_owned() };
+        std::fs::create_dir(at)?;
+        File::create(&disk.image)?.set_len(48 << 20)?;
+        Run::new("mkfs.ext4").args(["-q", "-m", "0", "-b", "4096"]).arg(&disk.image).success()?;
+        disk.mount().map(|()| disk)
+    }
+
+    fn mount(&self) -> Result<()> {
+        // Always a new loop device: a machine that is booting may still hold the last one's file system.
+        let script =
+            r#"loop=$(losetup -f --show "$0"); mount $loop "$1"; code=$?; losetup -d $loop; exit $code"#;
+        Run::new("sh").args(["-c", script]).args([&self.image, &self.at]).success().map(drop)
+    }
+
+    /// Discards what is not in the journal yet. Every later access fails until [`RootDisk::recover`].
+    #[allow(unsafe_code)]
+    pub fn lose_power(&self) -> Result<()> {
+        const EXT4_IOC_SHUTDOWN: libc::Ioctl = libc::_IOR::<u32>(b'X' as u32, 125);
+        const NO_LOG_FLUSH: u32 = 2;
+        let (root, flags) = (File::open(&self.at).context("cannot open a root disk")?, NO_LOG_FLUSH);
+        // SAFETY: the descriptor is open, and the request reads one u32.
+        let result = unsafe { libc::ioctl(root.as_raw_fd(), EXT4_IOC_SHUTDOWN, &raw const flags) };
+        ensure!(result == 0, "cannot shut a root disk down: {}", std::io::Error::last_os_error());
+        Ok(())
+    }
+
+    /// Mounts it again, which replays its journal.
+    pub fn recover(&self) -> Result<()> {
+        Run::new("umount").arg("-l").arg(&self.at).success()?;
+        self.mount()
+    }
+}
