@@ -24,8 +24,9 @@ use site::{Fault, NODES, REPLICA_PORT, Site, WITNESS};
 
 const LOCK_MANAGER_PORT: u16 = 21064;
 /// How long the cluster gets to recover before the operator steps in, and after each intervention.
-const OPERATOR_DELAY: Duration = Duration::from_secs(40);
-const INTERVENTIONS_MAX: usize = 4;
+const OPERATOR_DELAY: Duration = Duration::from_secs(15);
+/// How often the operator looks before the round fails.
+const OPERATOR_VISITS_MAX: usize = 10;
 /// The beginnings of commands that change something. The operator types them if `plinth status` names them.
 const REPAIRS: &[&str] = &[
     "drbdadm attach",
@@ -46,7 +47,7 @@ const CASES: &[Case] = &[
 
 /// Registers the cases.
 pub fn register(registry: &mut Registry<'_, '_>) {
-    let timeout = crate::LONG_TIMEOUT + OPERATOR_DELAY * 3 * registry.options.clusters.runs;
+    let timeout = crate::LONG_TIMEOUT + OPERATOR_DELAY * 8 * registry.options.clusters.runs;
     crate::cluster::add(registry, CASES, timeout);
 }
 
@@ -85,7 +86,7 @@ fn rounds(site: &Site<'_>, stack: &impl Stack) -> Result<()> {
         println!("seed {seed}: {schedule:?}");
         let mut round = || {
             inject(site, &schedule, &mut random)?;
-            repaired += u32::from(recover(site, stack)? > 0);
+            repaired += u32::from(recover(site, stack)?);
             stack.verify(site)
         };
         round().with_context(|| format!("seed {seed}: {schedule:?}"))?;
@@ -146,11 +147,12 @@ fn inject(site: &Site<'_>, schedule: &Schedule, random: &mut SeededRandom) -> Re
     Ok(())
 }
 
-/// Waits until every writer makes progress and both nodes are healthy and in sync. Returns the number of interventions.
-fn recover(site: &Site<'_>, stack: &impl Stack) -> Result<usize> {
+/// Waits until every writer makes progress and both nodes are healthy and in sync. Returns whether that took a repair.
+fn recover(site: &Site<'_>, stack: &impl Stack) -> Result<bool> {
     const IS_HEALTHY: &str = r#"plinth status && [ "$(drbdadm dstate r0)" = UpToDate/UpToDate ]"#;
     let on_nodes = |line: &str| NODES.map(|host| site.machines.shell(host, line)?.output());
-    for interventions in 0..=INTERVENTIONS_MAX {
+    let mut is_repaired = false;
+    for _ in 0..OPERATOR_VISITS_MAX {
         let (started, mut before) = (Instant::now(), None);
         while started.elapsed() < OPERATOR_DELAY {
             std::thread::sleep(Duration::from_secs(1));
@@ -159,12 +161,10 @@ fn recover(site: &Site<'_>, stack: &impl Stack) -> Result<usize> {
                 .replace(progress.clone())
                 .is_some_and(|old| old.iter().zip(&progress).all(|(a, b)| a < b));
             if advances && on_nodes(IS_HEALTHY).iter().all(|said| said.as_ref().is_ok_and(|said| said.ok())) {
-                return Ok(interventions);
+                return Ok(is_repaired);
             }
         }
-        if interventions == INTERVENTIONS_MAX || !intervene(site)? {
-            break;
-        }
+        is_repaired |= intervene(site)?;
     }
     let state = on_nodes("plinth status; drbdadm status; pcs status")
         .map(|said| said.map_or_else(|error| format!("{error:#}"), |said| said.text()));
@@ -181,6 +181,13 @@ fn intervene(site: &Site<'_>) -> Result<bool> {
         let status = site.machines.shell(host, "plinth status --json")?.output()?;
         let status: serde_json::Value = serde_json::from_str(&status.stdout).unwrap_or_default();
         for problem in status["degraded"].as_array().into_iter().flatten().filter_map(|line| line.as_str()) {
+            let explain = problem.split('`').find(|command| command.starts_with("plinth replica explain"));
+            let explanation =
+                explain.map(|command| site.machines.shell(host, command)?.output()).transpose()?;
+            let about_this_node = explanation.iter().flat_map(|said| said.stdout.lines());
+            let about_this_node =
+                about_this_node.filter(|line| line.contains("no disk here") || line.contains("does not try"));
+            let problem = std::iter::once(problem).chain(about_this_node).collect::<Vec<_>>().join(" ");
             let mut commands = problem.split('`').skip(1).step_by(2);
             if let Some(command) =
                 commands.find(|command| REPAIRS.iter().any(|repair| command.starts_with(repair)))
