@@ -15,6 +15,7 @@ mod connection;
 mod mount;
 pub mod notify;
 mod server;
+mod sys;
 pub mod wire;
 
 pub use connection::{Connection, Reply};

@@ -34,6 +34,21 @@ pub fn forget_pages(fuse: impl AsFd, node: u64, bytes: &Range<u64>) -> Result<bo
     forget(fuse, node, offset, i64::try_from(bytes.end).map_or(0, |end| end - offset))
 }
 
+/// Raises the node's size to at least `size`. Returns false if the kernel does not know the node.
+///
+/// FUSE_NOTIFY_STORE is the only notification that sets a size. It does so before it copies its data, so the data here are one
+/// unreadable byte, and no page changes. Afterwards the kernel waits for the lock of the last page, as in [`forget_pages`].
+pub fn grow(fuse: impl AsFd, node: u64, size: u64) -> Result<bool, Errno> {
+    let Some(last) = size.checked_sub(1) else { return Ok(true) };
+    let store = [[node, last].as_bytes(), [1u32, 0].as_bytes()].concat();
+    let head = [OutHeader::store(store.len() + 1).as_bytes(), &store].concat();
+    match crate::sys::write_with_unreadable_tail(fuse.as_fd(), &head, 1) {
+        Ok(()) | Err(Errno::FAULT) => Ok(true),
+        Err(Errno::NOENT) => Ok(false),
+        Err(e) => Err(e),
+    }
+}
+
 /// A name in a folder, with all below it that nobody uses. This waits for the folder's lock, and so for requests, as [`forget_pages`] does.
 pub fn forget_name(fuse: impl AsFd, folder: u64, name: &[u8]) -> Result<bool, Errno> {
     let what = [folder.as_bytes(), [name.len() as u32, 0].as_bytes(), name, &[0]].concat();

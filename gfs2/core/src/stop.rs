@@ -49,6 +49,9 @@ pub enum Refused {
     /// EPERM
     #[error("only the owner of the file may do that")]
     NotOwner,
+    /// EACCES
+    #[error("permission denied")]
+    AccessDenied,
     /// EPERM
     #[error("the file is marked as immutable or append-only")]
     Immutable,

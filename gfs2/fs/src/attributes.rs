@@ -1,12 +1,13 @@
 //! The kernel's requests about what files say of themselves.
 
 use std::rc::Rc;
+use std::time::Duration;
 
 use fuse::Reply;
 use fuse::wire::{Operation, Request, When};
 use gfs2_core::attributes::Expect;
 use gfs2_core::files::Settings;
-use gfs2_node::{Changes, Error, FileId, Host as _, Refused};
+use gfs2_node::{Changes, Error, FileId, Host as _};
 use gfs2_ondisk::Dinode;
 
 use crate::calls::{Calls, done, end};
@@ -35,12 +36,20 @@ impl Calls {
     pub fn of_attributes(self: &Rc<Self>, request: &Request<'_>, reply: Reply) {
         let (file, uid) = (self.numbers.file(request.node), request.uid);
         let (numbers, who) = (self.numbers, Process::of(request));
-        let attributes = move |reply: Reply, inode| reply.attributes(&numbers.attributes(&inode), LONG);
         match request.operation {
-            Operation::Getattr => self.task(async move |c| end(reply, c.stat(file).await, attributes)),
-            Operation::Setattr(given) => {
-                self.task(async move |c| end(reply, c.set(file, &given, who).await, attributes));
-            }
+            Operation::Getattr => self.task(async move |c| {
+                end(reply, c.getattr(file, who.pid).await, |reply, (inode, may_cache)| {
+                    let valid = if may_cache { c.host.attribute_timeout() } else { Duration::ZERO };
+                    reply.attributes(&numbers.attributes(&inode), valid);
+                });
+            }),
+            Operation::Setattr(given) => self.task(async move |c| {
+                // The kernel applies this reply even if an invalidation overtakes it.
+                let valid = if c.is_shared() { Duration::ZERO } else { LONG };
+                end(reply, c.set(file, &given, who).await, |r, inode| {
+                    r.attributes(&numbers.attributes(&inode), valid)
+                });
+            }),
             Operation::Readlink => {
                 self.task(async move |c| end(reply, c.node.read_link(file).await, |r, to| r.bytes(&to)));
             }
@@ -102,9 +111,15 @@ impl Calls {
         reply: Reply,
     ) {
         const GET_FLAGS: u32 = 0x6601;
-        const SET_FLAGS: u32 = 0x6602;
         const GET_XFLAGS: u32 = 0x581f;
         const TRIM: u32 = 0x5879;
+        // The kernel checks the caller and the mount for exactly these two numbers, and passes on any other size unchecked.
+        const SET_FLAGS: u32 = libc::FS_IOC_SETFLAGS as u32;
+        const SET_XFLAGS: u32 = 0x401c_5820;
+        let flags_set = |reply: Reply, ()| {
+            self.host.forget_attributes(file);
+            reply.ioctl(&[]);
+        };
         match (command & 0xffff, input.first_chunk().map(|bytes| u32::from_ne_bytes(*bytes))) {
             (TRIM, _) if !who.is_admin() => reply.error(libc::EPERM),
             (TRIM, _) if !self.can_discard => reply.error(libc::EOPNOTSUPP),
@@ -120,16 +135,16 @@ impl Calls {
                     reply.ioctl(&output);
                 });
             }
-            (SET_FLAGS, Some(flags)) => {
-                let set = async {
-                    let flags = convert::own_flags(&self.node.stat(file).await?, flags)
-                        .ok_or(Refused::Unsupported)?;
-                    self.node.set_flags(file, flags, &who).await
-                };
-                end(reply, set.await, |reply, ()| {
-                    self.host.forget_attributes(file);
-                    reply.ioctl(&[]);
-                });
+            (_, Some(flags)) if command == SET_FLAGS => {
+                let set = self.node.update_flags(file, |inode| convert::own_flags(inode, flags), &who);
+                end(reply, set.await, flags_set);
+            }
+            (_, Some(xflags)) if command == SET_XFLAGS => {
+                // GFS2 has no extent size hints and no project IDs. The third field is read-only.
+                let is_plain = [1, 3, 4].iter().all(|field| input.as_chunks().0.get(*field) == Some(&[0; 4]));
+                let flags =
+                    |inode: &Dinode| convert::own_flags_from_xflags(inode, xflags).filter(|_| is_plain);
+                end(reply, self.node.update_flags(file, flags, &who).await, flags_set);
             }
             _ => reply.error(libc::ENOTTY),
         }

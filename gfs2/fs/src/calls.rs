@@ -7,10 +7,10 @@ use std::time::Duration;
 use base::Histogram;
 use block::Bufs;
 use fuse::Reply;
-use fuse::wire::{Attributes, Entry, Folder, Operation, Range, Request, Space, feature};
+use fuse::wire::{Attributes, Entry, Folder, Offer, Operation, Range, Request, Space, feature};
 use gfs2_core::Map;
 use gfs2_core::names::{New, Taken};
-use gfs2_node::{Error, FileId, Found, Host as _, Making, Node};
+use gfs2_node::{Access, Error, FileId, Found, Host as _, Making, Node};
 use gfs2_ondisk::Dinode;
 use reactor::clock;
 
@@ -125,7 +125,11 @@ impl Calls {
         if self.is_place(name, found) {
             self.host.places.borrow_mut().put(FileId::of(found.inode.inum), (directory, name.to_vec()));
         }
-        self.numbers.entry(found)
+        self.plain_entry(found)
+    }
+
+    pub fn plain_entry(&self, found: &Found) -> Entry {
+        self.numbers.entry(found, self.host.attribute_timeout())
     }
 
     fn forget(&self, file: FileId, lookups: u64) {
@@ -143,11 +147,11 @@ impl Calls {
         Ok(())
     }
 
-    pub async fn stat(&self, file: FileId) -> Result<Dinode, Error> {
+    pub async fn getattr(&self, file: FileId, thread: u32) -> Result<(Dinode, bool), Error> {
         if self.host.places.borrow().loses_a_name(file) {
             self.wait_while(OLD_PARENT, |places| places.loses_a_name(file)).await?;
         }
-        self.node.stat(file).await
+        self.node.getattr(file, thread).await
     }
 
     async fn find(&self, directory: FileId, name: &[u8]) -> Result<Option<Found>, Error> {
@@ -180,6 +184,9 @@ impl Calls {
     async fn list(&self, directory: FileId, range: Range, plus: bool, reply: Reply) {
         let wanted = (range.len / ENTRY_BYTES[usize::from(plus)]).max(1) as usize;
         end(reply, self.node.list(directory, range.offset, wanted, plus).await, |reply, names| {
+            if range.flags & libc::O_NOATIME as u32 == 0 {
+                self.node.accessed(directory);
+            }
             let mut folder = Folder::new(range.len, plus);
             for (named, inode) in names {
                 let attributes = Attributes {
@@ -190,7 +197,7 @@ impl Calls {
                 let found = inode.map(|inode| self.node.listed(directory, inode));
                 let told = found.filter(|found| !self.is_elsewhere(directory, &named.name, found));
                 let entry =
-                    told.map_or(Entry { attributes, ..Entry::default() }, |told| self.numbers.entry(&told));
+                    told.map_or(Entry { attributes, ..Entry::default() }, |told| self.plain_entry(&told));
                 let fits = folder.push(&named.name, named.cookie, &entry);
                 match (found, told) {
                     (_, Some(told)) if fits => _ = self.entry(directory, &named.name, &told),
@@ -219,6 +226,47 @@ impl Calls {
             };
             reply.space(&Space { bsize: bytes, frsize: bytes, namelen: 255, ..space });
         });
+    }
+
+    /// Repeats the permission check that the kernel made before it sent a request.
+    fn recheck_access(&self, request: &Request<'_>) -> Result<(), Error> {
+        /// __FMODE_EXEC
+        const EXECUTES: u32 = 0x20;
+        let check =
+            |node, wanted| self.node.recheck_access(self.numbers.file(node), &Process::of(request), wanted);
+        let wanted = match request.operation {
+            Operation::Open { flags } if flags & EXECUTES != 0 => Access::EXECUTE,
+            Operation::Open { flags } | Operation::Opendir { flags } => {
+                match flags as i32 & libc::O_ACCMODE {
+                    libc::O_RDONLY => Access::READ,
+                    libc::O_WRONLY => Access::WRITE,
+                    _ => Access::READ_WRITE,
+                }
+            }
+            // The kernel looks these two up only to resolve file handles.
+            Operation::Lookup { name } if name != b"." && name != b".." => Access::EXECUTE,
+            Operation::Rename { to, .. } => {
+                check(to, Access::MODIFY_DIRECTORY).map(|()| Access::MODIFY_DIRECTORY)?
+            }
+            Operation::Create { .. }
+            | Operation::Mknod { .. }
+            | Operation::Mkdir { .. }
+            | Operation::Symlink { .. }
+            | Operation::Link { .. }
+            | Operation::Unlink { .. }
+            | Operation::Rmdir { .. } => Access::MODIFY_DIRECTORY,
+            Operation::Setattr(changes) if changes.size.is_some() && changes.handle.is_none() => {
+                Access::WRITE
+            }
+            Operation::Getxattr { name, .. } if name.starts_with(b"user.") => Access::READ,
+            Operation::Setxattr { name, .. } | Operation::Removexattr { name }
+                if name.starts_with(b"user.") =>
+            {
+                Access::WRITE
+            }
+            _ => return Ok(()),
+        };
+        check(request.node, wanted)
     }
 
     fn of_names(self: &Rc<Self>, request: &Request<'_>, reply: Reply) {
@@ -277,7 +325,7 @@ impl Calls {
                 let (of, name) = (self.numbers.file(of), name.to_vec());
                 self.task(async move |c| {
                     end(reply, c.node.link(file, &name, of, uid).await, |r, found| {
-                        r.entry(&c.numbers.entry(&found));
+                        r.entry(&c.plain_entry(&found));
                     });
                 });
             }
@@ -296,11 +344,21 @@ impl fuse::FileSystem for Door {
             EXPORT_SUPPORT | DONT_MASK | READDIRPLUS | READDIRPLUS_AUTO | PARALLEL_DIROPS | CACHE_SYMLINKS;
         let more = [
             (true, HANDLE_KILLPRIV_V2),
-            (self.0.is_shared(), AUTO_INVAL_DATA),
+            (self.0.is_shared(), AUTO_INVAL_DATA | DIRECT_IO_ALLOW_MMAP),
             (self.0.has_locks, POSIX_LOCKS | FLOCK_LOCKS),
             (self.0.node.settings().has_acls, POSIX_ACL),
         ];
         more.into_iter().filter(|(is_wanted, _)| *is_wanted).fold(always, |all, (_, more)| all | more)
+    }
+
+    fn begun(&self, offer: &Offer) {
+        let can_map = offer.has(feature::DIRECT_IO_ALLOW_MMAP);
+        self.0.host.can_map_uncached.set(can_map && self.0.is_shared());
+        if self.0.is_shared() && !can_map {
+            let line = "this kernel cannot map uncached files, so reads use the page cache and can return zeros \
+                        while another node changes a file's size; use Linux 6.6 or newer";
+            self.0.host.log(gfs2_node::Level::Warning, line);
+        }
     }
 
     fn in_flight_max(&self) -> u32 {
@@ -308,15 +366,18 @@ impl fuse::FileSystem for Door {
     }
 
     fn call(&self, request: &Request<'_>, reply: Reply) {
+        if let Err(e) = self.0.recheck_access(request) {
+            return reply.error(errno(&e));
+        }
         let gives_up = matches!(request.operation, Operation::Flush { .. } | Operation::Release { .. });
         self.0.asker.set((!gives_up).then_some((request.unique, Process::of(request))));
         self.0.of_names(request, reply);
     }
 
     fn write(&self, request: &Request<'_>, range: Range, data: Bufs, reply: Reply) {
-        let node = request.node;
+        let (node, thread) = (request.node, request.pid);
         self.0.asker.set(Some((request.unique, Process::of(request))));
-        self.0.task(async move |c| c.write(c.numbers.file(node), range, data, reply).await);
+        self.0.task(async move |c| c.write(c.numbers.file(node), range, data, thread, reply).await);
     }
 
     fn forget(&self, node: u64, lookups: u64) {

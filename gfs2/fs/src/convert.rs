@@ -60,9 +60,9 @@ impl Numbers {
         }
     }
 
-    pub fn entry(&self, Found { inode, lease }: &Found) -> Entry {
+    pub fn entry(&self, Found { inode, lease }: &Found, valid: Duration) -> Entry {
         let (node, attributes) = (self.node(FileId::of(inode.inum)), self.attributes(inode));
-        Entry { node, generation: inode.inum.formal, attributes, valid: LONG, name_valid: *lease }
+        Entry { node, generation: inode.inum.formal, attributes, valid, name_valid: *lease }
     }
 }
 
@@ -99,6 +99,16 @@ pub fn own_flags(inode: &Dinode, flags: u32) -> Option<u32> {
         .then(|| all().filter(|(_, flag, _)| flags & flag != 0).fold(kept, |own, (flag, ..)| own | flag))
 }
 
+/// The inode's flags after FS_IOC_FSSETXATTR with these. Flags that this call cannot express stay.
+pub fn own_flags_from_xflags(inode: &Dinode, xflags: u32) -> Option<u32> {
+    let expressed = || FLAGS.into_iter().filter(|(.., xflag)| *xflag != 0);
+    let unknown = expressed().fold(xflags, |left, (.., xflag)| left & !xflag);
+    let apply = |all: u32, (_, flag, xflag): (u32, u32, u32)| {
+        if xflags & xflag != 0 { all | flag } else { all & !flag }
+    };
+    own_flags(inode, expressed().fold(flags(inode).0, apply)).filter(|_| unknown == 0)
+}
+
 pub fn errno(error: &Error) -> i32 {
     let refused = match error {
         Error::Refused(refused) => refused,
@@ -123,6 +133,7 @@ pub fn errno(error: &Error) -> i32 {
         Refused::NoAttribute => libc::ENODATA,
         Refused::ValueTooLarge => libc::E2BIG,
         Refused::Immutable | Refused::NotOwner => libc::EPERM,
+        Refused::AccessDenied => libc::EACCES,
         Refused::Unsupported => libc::EOPNOTSUPP,
         Refused::Stale => libc::ESTALE,
         Refused::ReadOnly => libc::EROFS,

@@ -2,24 +2,20 @@
 
 use std::rc::Rc;
 
-use block::Bufs;
 use fuse::Reply;
-use fuse::wire::{Lock, Opened, Operation, Range, Request};
+use fuse::wire::{Lock, Opened, Operation, Request};
 use gfs2_core::names::New;
-use gfs2_node::{Changes, Error, FileId, Holder, Host as _, Making, Refused, Root, Writing};
+use gfs2_node::{Changes, Error, FileId, Holder, Host as _, Making, Refused, Root};
 use gfs2_ondisk::Flags;
 
 use crate::calls::{Calls, done, end};
 
-/// Bits of a handle: its file can be mapped and written to; root opened it; the kernel passes its pages by.
-const MAPS: u64 = 1;
-const PRIVILEGED: u64 = 1 << 1;
-const DIRECT: u64 = 1 << 2;
-const HANDLE_BITS: u32 = 3;
-/// Pieces of one answer: a system call takes 1024.
-const PIECES_MAX: usize = 512;
+/// Bits of a handle: its file can be mapped and written to; root opened it.
+pub const MAPS: u64 = 1;
+pub const PRIVILEGED: u64 = 1 << 1;
+const HANDLE_BITS: u32 = 2;
 
-fn has(flags: u32, flag: i32) -> bool {
+pub fn has(flags: u32, flag: i32) -> bool {
     flags & flag as u32 != 0
 }
 
@@ -34,27 +30,37 @@ fn range(lock: &Lock) -> gfs2_node::Range {
 }
 
 impl Calls {
-    /// In a cluster, who only writes has no use for pages, and who appends does not know where they would be.
+    /// Whether a file that is opened with these flags bypasses the page cache.
+    ///
+    /// On a cluster mount all do. A cached read takes the page first and the size afterwards, so it can return zeros where another
+    /// node has just appended or truncated, and splice does not ask for the size at all.
+    fn is_uncached(&self, flags: u32) -> bool {
+        let wants_pages = match flags as i32 & libc::O_ACCMODE {
+            libc::O_RDONLY => self.node.settings().uses_page_cache || !self.host.can_map_uncached.get(),
+            libc::O_RDWR => !self.host.can_map_uncached.get() && !has(flags, libc::O_APPEND),
+            _ => false,
+        };
+        has(flags, libc::O_DIRECT) || self.is_shared() && !wants_pages
+    }
+
     fn opening(&self, flags: u32, uid: u32) -> Opened {
-        let access = flags as i32 & libc::O_ACCMODE;
-        let passes_by = access == libc::O_WRONLY
-            || has(flags, libc::O_DIRECT)
-            || access == libc::O_RDWR && has(flags, libc::O_APPEND);
-        let is_direct = self.is_shared() && passes_by;
-        let maps = self.is_shared() && access == libc::O_RDWR && !is_direct;
+        let is_uncached = self.is_uncached(flags);
+        let maps = flags as i32 & libc::O_ACCMODE == libc::O_RDWR
+            && (!is_uncached || self.host.can_map_uncached.get());
         self.handles.set(self.handles.get() + 1);
-        let bits = [(maps, MAPS), (uid == 0, PRIVILEGED), (is_direct, DIRECT)];
+        let bits = [(maps, MAPS), (uid == 0, PRIVILEGED)];
         let handle =
             bits.iter().filter(|bit| bit.0).fold(self.handles.get() << HANDLE_BITS, |all, bit| all | bit.1);
+        // Without a flush, close(2) does not report a failed writeback.
         let more = [
-            (is_direct || has(flags, libc::O_DIRECT), Opened::DIRECT_IO | Opened::PARALLEL_DIRECT_WRITES),
-            (!self.has_locks, Opened::NOFLUSH),
+            (is_uncached, Opened::DIRECT_IO | Opened::PARALLEL_DIRECT_WRITES),
+            (!self.has_locks && !maps, Opened::NOFLUSH),
         ];
         let flags = more.iter().filter(|more| more.0).fold(Opened::KEEP_CACHE, |all, more| all | more.1);
         Opened { handle, flags, backing: 0 }
     }
 
-    async fn open(&self, file: FileId, flags: u32, opened: Opened) -> Result<Opened, Error> {
+    async fn open(&self, file: FileId, flags: u32, opened: Opened, thread: u32) -> Result<Opened, Error> {
         let maps = opened.handle & MAPS != 0;
         let inode = self.node.open(file, maps).await?;
         let writes = flags as i32 & libc::O_ACCMODE != libc::O_RDONLY;
@@ -64,10 +70,19 @@ impl Calls {
             self.node.release(file, maps);
             return Err(Refused::Immutable.into());
         }
+        self.node.note_user(file, thread);
+        self.node.catch_up_size(file).await.inspect_err(|_| self.node.release(file, maps))?;
         Ok(opened)
     }
 
-    async fn create(&self, directory: FileId, name: &[u8], making: &Making, flags: u32, reply: Reply) {
+    async fn create(
+        &self,
+        directory: FileId,
+        name: &[u8],
+        making: &Making,
+        (flags, thread): (u32, u32),
+        reply: Reply,
+    ) {
         let made = self.node.create(directory, name, making).await.map_err(|e| match e {
             // Another node was quicker. The kernel looks again, and asks who may open that file.
             Error::Refused(Refused::Exists) if !has(flags, libc::O_EXCL) => Refused::Stale.into(),
@@ -76,36 +91,9 @@ impl Calls {
         end(reply, made, |reply, found| {
             let opened = self.opening(flags, making.new.uid);
             self.node.opened(FileId::of(found.inode.inum), opened.handle & MAPS != 0);
-            reply.created(&self.numbers.entry(&found), &opened);
+            self.node.note_user(FileId::of(found.inode.inum), thread);
+            reply.created(&self.plain_entry(&found), &opened);
         });
-    }
-
-    async fn read(&self, file: FileId, range: Range, reply: Reply) {
-        let read = self.node.read(file, range.offset, range.len.into(), range.how & Range::DIRECT == 0).await;
-        end(reply, read, |reply, chunks| match chunks.len() {
-            ..=PIECES_MAX => reply.pieces(&chunks, chunks.iter().map(|chunk| chunk.len()).sum()),
-            _ => reply.bytes(&chunks.iter().flat_map(|chunk| chunk.iter().copied()).collect::<Vec<u8>>()),
-        });
-    }
-
-    pub async fn write(&self, file: FileId, range: Range, data: Bufs, reply: Reply) {
-        let is_mapped = range.how & Range::MAPPED != 0;
-        let how = Writing {
-            appends: has(range.flags, libc::O_APPEND) && !is_mapped && self.is_shared(),
-            is_cached: range.how & Range::DIRECT == 0,
-            is_mapped,
-            takes_privileges: range.how & Range::TAKES_PRIVILEGES != 0,
-            is_privileged: range.handle & PRIVILEGED != 0,
-        };
-        let written = async {
-            let written = self.node.write(file, range.offset, data, how).await?;
-            // The kernel asks for that itself only after a write to its pages.
-            if !how.is_cached && has(range.flags, libc::O_DSYNC) {
-                self.node.sync(file, range.flags as i32 & libc::O_SYNC != libc::O_SYNC).await?;
-            }
-            Ok(written)
-        };
-        end(reply, written.await, |reply, written| reply.written(written as u32));
     }
 
     async fn fallocate(
@@ -130,30 +118,32 @@ impl Calls {
         self.node.allocate(file, (offset, len), keeps_size, uid).await
     }
 
-    async fn lock(&self, file: FileId, lock: Lock, waits: Option<u64>) -> Result<(), Error> {
-        match lock.kind as i32 {
-            libc::F_UNLCK => self.node.unlock(file, &range(&lock)).await,
-            _ => self.node.lock(file, &range(&lock), waits).await,
+    async fn lock(&self, file: FileId, lock: Lock, waits: Option<u64>, thread: u32) -> Result<(), Error> {
+        if lock.kind as i32 == libc::F_UNLCK {
+            return self.node.unlock(file, &range(&lock)).await;
         }
+        self.node.lock(file, &range(&lock), waits).await?;
+        // The new holder must see the size that the previous one left, also in calls that never ask for it.
+        self.node.sync_size(file, thread).await
     }
 
     pub fn of_files(self: &Rc<Self>, request: &Request<'_>, reply: Reply) {
-        let (file, Request { uid, gid, unique, .. }) = (self.numbers.file(request.node), *request);
+        let (file, Request { uid, gid, pid, unique, .. }) = (self.numbers.file(request.node), *request);
         match request.operation {
             Operation::Open { flags } => self.task(async move |c| {
-                end(reply, c.open(file, flags, c.opening(flags, uid)).await, |reply, opened| {
+                end(reply, c.open(file, flags, c.opening(flags, uid), pid).await, |reply, opened| {
                     reply.opened(&opened);
                 });
             }),
             Operation::Create { name, flags, mode, umask } => {
                 let (name, making) =
                     (name.to_vec(), Making { new: New { mode, uid, gid, ..New::default() }, umask });
-                self.task(async move |c| c.create(file, &name, &making, flags, reply).await);
+                self.task(async move |c| c.create(file, &name, &making, (flags, pid), reply).await);
             }
             // Alone, the kernel needs no word for that, and keeps what it has listed.
             Operation::Opendir { .. } if self.is_shared() => reply.opened(&Opened::default()),
             Operation::Releasedir { .. } => reply.done(),
-            Operation::Read(range) => self.task(async move |c| c.read(file, range, reply).await),
+            Operation::Read(range) => self.task(async move |c| c.read(file, range, pid, reply).await),
             Operation::Flush { owner, .. } if self.has_locks => self.task(async move |c| {
                 let all = gfs2_node::Range {
                     holder: Holder { owner, ..Holder::default() },
@@ -172,7 +162,14 @@ impl Calls {
             }
             Operation::Fsyncdir { .. } => self.task(async move |c| done(reply, c.node.commit().await)),
             Operation::Fallocate { offset, len, mode, .. } => {
-                self.task(async move |c| done(reply, c.fallocate(file, (offset, len), mode, uid).await));
+                self.task(async move |c| {
+                    let allocated = c.fallocate(file, (offset, len), mode, uid).await;
+                    // The kernel assumes that a failed call has changed nothing.
+                    if allocated.is_err() {
+                        c.host.forget_attributes(file);
+                    }
+                    done(reply, allocated);
+                });
             }
             Operation::Lseek { offset, whence, .. } => self.task(async move |c| {
                 end(
@@ -200,7 +197,7 @@ impl Calls {
                 });
             }),
             Operation::Setlk { lock, wait } => {
-                self.task(async move |c| done(reply, c.lock(file, lock, wait.then_some(unique)).await));
+                self.task(async move |c| done(reply, c.lock(file, lock, wait.then_some(unique), pid).await));
             }
             _ => reply.error(libc::ENOSYS),
         }

@@ -17,6 +17,8 @@ use rustix::io::{Errno, retry_on_intr};
 use rustix::net::{AddressFamily, SendFlags, Shutdown, SocketFlags, SocketType, send, socketpair};
 
 use crate::api::Number;
+use crate::resize;
+use crate::writeback::Registration;
 
 /// Its name among the commands of the binary.
 pub const COMMAND: &str = "gfs2-helper";
@@ -28,6 +30,12 @@ const LOOK: std::time::Duration = std::time::Duration::from_millis(500);
 const WORDS_MAX: usize = 8192;
 /// A packet whose number has this bit is about a name in the node, and has a word for each byte of it.
 pub(crate) const OF_NAME: u64 = 1 << 63;
+/// A packet whose number has this bit raises the node's size to its next word.
+pub(crate) const GROW: u64 = 1 << 62;
+/// A packet whose number has this bit names an inode instead of a node, and a thread through which its size is reloaded.
+pub(crate) const RELOAD: u64 = 1 << 61;
+/// Set in the answer to one of these two if it had no effect.
+pub(crate) const FAILED: u64 = 1 << 60;
 
 fn receive(socket: impl AsFd, bytes: &mut [u8]) -> Option<Vec<u64>> {
     let len = retry_on_intr(|| rustix::io::read(&socket, &mut *bytes)).ok().filter(|len| *len > 0)?;
@@ -59,11 +67,12 @@ impl Forgetter {
             .process_group(0);
         let mut child = command.stdin(theirs).stdout(fuse.try_clone()?).spawn()?;
         let ours = Arc::new(ours);
-        let socket = Arc::clone(&ours);
+        let (socket, registration) = (Arc::clone(&ours), Registration::new(number));
         std::thread::Builder::new().name("gfs2-pages".into()).spawn(move || {
             while let Some(words) = receive(&socket, &mut [0; 8]) {
                 hear(words.first().copied());
             }
+            drop(registration);
             hear(None);
             // It has no more to say.
             let _ = child.wait();
@@ -80,6 +89,14 @@ impl Forgetter {
             words[WORDS_MAX - 1] = u64::MAX;
         }
         say(&self.0, &words)
+    }
+
+    pub fn grow(&self, number: u64, node: u64, size: u64) -> io::Result<()> {
+        say(&self.0, &[number | GROW, node, size])
+    }
+
+    pub fn reload(&self, number: u64, inode: u64, thread: u32) -> io::Result<()> {
+        say(&self.0, &[number | RELOAD, inode, thread.into()])
     }
 
     pub fn forget_name(&self, number: u64, node: u64, name: &[u8]) -> io::Result<()> {
@@ -117,7 +134,28 @@ fn forget_pages(node: u64, bytes: &Range<u64>) {
     }
 }
 
-fn work((calls, more): &(Mutex<Calls>, Condvar)) {
+fn perform(device: Number, number: u64, node: u64, what: &[u64]) {
+    // Without the daemon, the first thread ends all.
+    let answer = |is_done: bool| _ = say(stdin(), &[if is_done { number } else { number | FAILED }]);
+    match *what {
+        [size] if number & GROW != 0 => resize::grow(node, size, answer),
+        [thread] if number & RELOAD != 0 => answer(resize::reload(device, node, thread as u32)),
+        _ if number & OF_NAME != 0 => {
+            let name: Vec<u8> = what.iter().map(|byte| *byte as u8).collect();
+            // A name that stays costs a rename one more try.
+            let _ = fuse::notify::forget_name(stdout(), node, &name);
+            answer(true);
+        }
+        _ => {
+            for [start, end] in what.as_chunks().0 {
+                forget_pages(node, &(*start..*end));
+            }
+            answer(true);
+        }
+    }
+}
+
+fn work((calls, more): &(Mutex<Calls>, Condvar), device: Number) {
     loop {
         let all = calls.lock().unwrap_or_else(PoisonError::into_inner);
         let mut all =
@@ -126,17 +164,7 @@ fn work((calls, more): &(Mutex<Calls>, Condvar)) {
         all.busy += 1;
         drop(all);
         if let [number, node, what @ ..] = &words[..] {
-            if number & OF_NAME != 0 {
-                let name: Vec<u8> = what.iter().map(|byte| *byte as u8).collect();
-                // A name that stays costs a rename one more try.
-                let _ = fuse::notify::forget_name(stdout(), *node, &name);
-            } else {
-                for [start, end] in what.as_chunks().0 {
-                    forget_pages(*node, &(*start..*end));
-                }
-            }
-            // Without the daemon, the first thread ends all.
-            let _ = say(stdin(), &[*number]);
+            perform(device, *number, *node, what);
         }
         calls.lock().unwrap_or_else(PoisonError::into_inner).busy -= 1;
     }
@@ -180,7 +208,9 @@ pub fn main(arguments: &[OsString]) -> i32 {
         calls.waiting.push_back(words);
         if calls.busy + calls.waiting.len() > calls.threads && calls.threads < THREADS_MAX {
             let theirs = Arc::clone(&shared);
-            let thread = std::thread::Builder::new().stack_size(64 << 10).spawn(move || work(&theirs));
+            let thread = std::thread::Builder::new()
+                .stack_size(128 << 10)
+                .spawn(move || work(&theirs, (major, minor)));
             calls.threads += usize::from(thread.is_ok());
         }
         shared.1.notify_one();

@@ -6,20 +6,26 @@ use std::ops::Range;
 use std::os::fd::OwnedFd;
 use std::rc::Rc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::mpsc::{Receiver, TryRecvError};
 use std::sync::{Arc, Mutex, PoisonError};
-use std::time::{SystemTime, UNIX_EPOCH};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use base::Mono;
 use block::BlockDevice;
-use gfs2_node::{FileId, Job, Level, Node, Time, Told, Wish};
+use gfs2_node::{Error, FileId, Job, Level, Node, Time, Told, Wish, WriteCall};
 use ha_locks::session::{Heard, Session};
 use reactor::{Event, Home, Resident, clock};
 
-use crate::convert::Numbers;
+use crate::convert::{LONG, Numbers};
 use crate::device::Waiting;
-use crate::forgetter::{Forgetter, OF_NAME};
+use crate::forgetter::{FAILED, Forgetter, GROW, OF_NAME, RELOAD};
+use crate::inspect;
 use crate::locks::Locks;
 use crate::places::Places;
+use crate::writeback::Writeback;
+
+/// Write calls that are checked concurrently.
+const CALL_CHECKS_MAX: usize = 64;
 
 /// What other threads have for a node.
 pub enum Mail {
@@ -82,6 +88,13 @@ pub struct Host {
     pub places: RefCell<Places>,
     /// Counts the names that the kernel was to forget.
     names: Cell<u64>,
+    /// The kernel can map files that bypass its page cache.
+    pub can_map_uncached: Cell<bool>,
+    pub writeback: RefCell<Writeback>,
+    /// Checks in flight whether a write call has returned.
+    call_checks: RefCell<VecDeque<(WriteCall, Receiver<bool>)>>,
+    /// The end of the lease as of the last loop iteration, while the lease is valid.
+    lease_end: Cell<Option<Mono>>,
 }
 
 impl Host {
@@ -94,8 +107,46 @@ impl Host {
     ) -> Host {
         let (session, locks, told, kernel) =
             (RefCell::new(session.map(Arc::new)), RefCell::default(), RefCell::default(), RefCell::default());
-        let (places, names) = Default::default();
-        Host { name, device, numbers, inbox, session, locks, told, kernel, places, names }
+        Host {
+            name,
+            device,
+            numbers,
+            inbox,
+            session,
+            locks,
+            told,
+            kernel,
+            places: RefCell::default(),
+            names: Cell::default(),
+            can_map_uncached: Cell::default(),
+            writeback: RefCell::default(),
+            call_checks: RefCell::default(),
+            lease_end: Cell::default(),
+        }
+    }
+
+    /// For how long the kernel may cache attributes. A node can be fenced once its lease has expired, even while its daemon is frozen.
+    pub fn attribute_timeout(&self) -> Duration {
+        self.session
+            .borrow()
+            .as_ref()
+            .map_or(LONG, |session| session.acts_until().since(clock::now()).min(LONG))
+    }
+
+    /// Whether the lease has expired since the last call.
+    fn has_lease_expired(&self, now: Mono) -> bool {
+        let end = self.session.borrow().as_ref().map(|session| session.acts_until()).filter(|end| now < *end);
+        self.lease_end.replace(end).is_some() && end.is_none()
+    }
+
+    pub fn report_lost_writeback(&self, file: FileId, error: &Error) {
+        self.writeback.borrow_mut().fail(&self.name, file, error, clock::now());
+    }
+
+    fn resize(&self, number: u64, send: impl FnOnce(&Forgetter) -> std::io::Result<()>) {
+        if self.kernel.borrow().as_ref().is_none_or(|kernel| send(&kernel.forgetter).is_err()) {
+            self.told.borrow_mut().push_back(Told::Resized(number, false));
+        }
     }
 
     /// Has the kernel forget the name that it has for a directory.
@@ -198,6 +249,28 @@ impl gfs2_node::Host for Host {
         }
     }
 
+    fn grow_size(&self, number: u64, file: FileId, size: u64) {
+        self.resize(number, |helper| helper.grow(number, self.numbers.node(file), size));
+    }
+
+    fn reload_size(&self, number: u64, file: FileId, thread: u32) {
+        self.resize(number, |helper| helper.reload(number, file.block(), thread));
+    }
+
+    fn has_returned(&self, call: WriteCall) -> bool {
+        let checks = &mut *self.call_checks.borrow_mut();
+        let Some(index) = checks.iter().position(|(checked, _)| *checked == call) else {
+            checks.truncate(CALL_CHECKS_MAX - 1);
+            checks.push_front((call, inspect::start(move || inspect::has_returned(call))));
+            return false;
+        };
+        let result = checks[index].1.try_recv();
+        if result != Err(TryRecvError::Empty) {
+            checks.remove(index);
+        }
+        result == Ok(true)
+    }
+
     fn log(&self, level: Level, line: &str) {
         match level {
             Level::Info => tracing::info!("{}: {line}", self.name),
@@ -227,6 +300,9 @@ impl Resident for Runner {
                     self.host.places.borrow_mut().left(number);
                     None
                 }
+                Mail::Told(Told::Forgotten(number)) if number & (GROW | RELOAD) != 0 => {
+                    Some(Told::Resized(number & !(GROW | RELOAD | FAILED), number & FAILED == 0))
+                }
                 Mail::Told(told) => Some(told),
                 Mail::Broken(why) => {
                     self.node.withdraw(&why);
@@ -238,13 +314,19 @@ impl Resident for Runner {
         for told in self.host.told.take() {
             self.node.hear(told);
         }
+        if self.host.has_lease_expired(now) {
+            self.node.lease_expired();
+        }
+        self.host.writeback.borrow_mut().expire(now);
         any |= self.node.run();
         self.host.submit(now);
         any || !self.host.told.borrow().is_empty()
     }
 
     fn deadline(&self) -> Mono {
-        self.node.deadline().min(self.host.locks.borrow().deadline())
+        let own =
+            self.host.lease_end.get().unwrap_or(Mono::NEVER).min(self.host.writeback.borrow().deadline());
+        self.node.deadline().min(self.host.locks.borrow().deadline()).min(own)
     }
 }
 

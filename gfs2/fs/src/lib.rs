@@ -12,18 +12,22 @@
 pub mod api;
 mod attributes;
 mod calls;
+mod content;
 mod convert;
 mod device;
 mod files;
 pub mod forgetter;
 pub mod handover;
 mod host;
+mod inspect;
 mod locks;
 mod mounted;
 mod mounts;
 mod orders;
 mod places;
 mod process;
+mod resize;
+mod writeback;
 
 pub use device::lent_file;
 pub use mounts::{Mounts, Surroundings};

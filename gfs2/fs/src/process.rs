@@ -17,7 +17,7 @@ const DUMPING: [i32; 10] = {
 pub struct Process {
     uid: u32,
     gid: u32,
-    pid: u32,
+    pub pid: u32,
 }
 
 fn field<'a>(status: &'a str, key: &str) -> &'a str {
@@ -65,6 +65,17 @@ impl Process {
             && is_mapped(&self.read("gid_map"), gid)
     }
 
+    /// Whether it has a capability in the initial user namespace. If /proc does not show the thread, only root has.
+    fn has_globally(&self, capability: u32) -> bool {
+        match self.read("status").as_str() {
+            "" => self.uid == 0,
+            status => {
+                bits(status, "CapEff:") >> capability & 1 == 1
+                    && self.read("uid_map").split_whitespace().eq(["0", "0", "4294967295"])
+            }
+        }
+    }
+
     pub fn is_admin(&self) -> bool {
         self.has(ADMIN, 0, 0)
     }
@@ -88,6 +99,9 @@ impl Caller for Process {
     }
 
     fn is_capable(&self, capability: Capability, inode: &Dinode) -> bool {
+        if capability == Capability::LinuxImmutable {
+            return self.has_globally(capability as u32);
+        }
         // For this one the kernel does not look at the group.
         let gid = if capability == Capability::Fowner { self.gid } else { inode.gid };
         self.has(capability as u32, inode.uid, gid)

@@ -24,7 +24,13 @@ impl Node {
     /// The value of an attribute.
     pub async fn attribute(&self, file: FileId, name: &[u8]) -> Result<Vec<u8>, Error> {
         self.offered(name)?;
-        self.look(|view| self.inode(view, file).and_then(|_| attributes::get(view, file.block(), name))).await
+        let get =
+            |view: &dyn View| self.inode(view, file).and_then(|_| attributes::get(view, file.block(), name));
+        let value = self.look(get).await;
+        if name == acl::ACCESS {
+            self.known(file, |known| known.access.has_acl = value.is_ok());
+        }
+        value
     }
 
     /// The names of all of them.

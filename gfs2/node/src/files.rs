@@ -2,12 +2,11 @@
 
 use std::cell::Cell;
 
-use block::Bufs;
 use gfs2_core::{Change, Glock, Mode, Refused, Step, Stop, Time, View, acl, attributes, files, names, quota};
 use gfs2_ondisk::{Dinode, Flags, StatfsChange};
 
 use crate::attempt::Doer;
-use crate::content::{Chunk, copy_out};
+use crate::content::Chunk;
 use crate::known::FileId;
 use crate::node::{Atime, Error, Node};
 use crate::rights::{Caller, SET_GROUP};
@@ -17,21 +16,6 @@ const GROUP_RUNS: u32 = 0o010;
 /// Privileges of who runs a file.
 const CAPABILITIES: &[u8] = b"security.capability";
 const DAY: i64 = 24 * 60 * 60;
-
-/// How content is written.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Writing {
-    /// At the file's end, wherever the kernel thinks that is.
-    pub appends: bool,
-    /// It goes through the kernel's pages.
-    pub is_cached: bool,
-    /// It comes from pages that were mapped.
-    pub is_mapped: bool,
-    /// The file loses its set-ID bits.
-    pub takes_privileges: bool,
-    /// Limits of quotas do not count.
-    pub is_privileged: bool,
-}
 
 /// What `setattr` changes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -47,7 +31,7 @@ pub struct Changes {
 }
 
 /// Takes from a file that somebody changes what it would give to who runs it; whether its mode is another one.
-fn take_privileges(change: &mut Change<'_>, inode: &Dinode, with_bits: bool) -> Step<bool> {
+pub(crate) fn take_privileges(change: &mut Change<'_>, inode: &Dinode, with_bits: bool) -> Step<bool> {
     let at = inode.inum.addr;
     if inode.attributes != 0 && !inode.is_directory() {
         match attributes::remove(change, at, CAPABILITIES) {
@@ -80,7 +64,7 @@ impl Node {
     }
 
     /// Notes an access where that costs no other node its glock, and no wait.
-    pub(crate) fn accessed(&self, file: FileId) {
+    pub fn accessed(&self, file: FileId) {
         let (now, (atime, of_directories)) = (self.host.time(), self.atime.get());
         if atime == Atime::Never || self.settings.is_read_only || !self.has_alone(file.glock()) {
             return;
@@ -99,7 +83,7 @@ impl Node {
     }
 
     /// Pages of a file that can be mapped and written to may be dirty at any time: the kernel has them only under an exclusive glock.
-    fn mapped(&self, view: &dyn View, file: FileId) -> Step<()> {
+    pub(crate) fn mapped(&self, view: &dyn View, file: FileId) -> Step<()> {
         let lacks = view.file_system().right(file.glock()) != Some(Mode::Exclusive);
         if lacks && self.known(file, |known| known.mappers > 0) == Some(true) {
             return Err(Stop::Lock(file.glock(), Mode::Exclusive));
@@ -125,6 +109,7 @@ impl Node {
             return Err(Refused::Stale.into());
         }
         self.opened(file, maps);
+        self.kernel_size(file, |size| size.observe(inode.size));
         Ok(inode)
     }
 
@@ -140,9 +125,12 @@ impl Node {
         let left = self.known(file, |known| {
             known.opens = known.opens.saturating_sub(1);
             known.mappers = known.mappers.saturating_sub(maps.into());
-            known.opens
+            (known.opens, known.mappers)
         });
-        if left == Some(0) {
+        if left.is_none_or(|(_, mappers)| mappers == 0) {
+            self.files.borrow_mut().unbacked.remove(&file);
+        }
+        if left.is_some_and(|(opens, _)| opens == 0) {
             self.closed(file);
         }
     }
@@ -156,15 +144,20 @@ impl Node {
         is_cached: bool,
     ) -> Result<Vec<Chunk>, Error> {
         let work = async {
-            let pieces = self.look(|view| {
+            let find = |view: &dyn View| {
                 if is_cached {
                     self.mapped(view, file)?;
                 }
-                self.inode(view, file)?;
-                files::read(view, file.block(), offset, len)
-            });
-            let pieces = pieces.await?;
-            self.accessed(file);
+                let inode = self.inode(view, file)?;
+                self.kernel_size(file, |size| size.observe(inode.size));
+                Ok((inode, files::read(view, file.block(), offset, len)?))
+            };
+            let (inode, pieces) =
+                if is_cached { self.with_kernel_size(find).await? } else { self.look(find).await? };
+            if is_cached {
+                // A short read reduces the kernel's size.
+                self.kernel_size(file, |size| size.report(inode.size));
+            }
             self.fetch(pieces).await
         };
         if is_cached {
@@ -172,89 +165,6 @@ impl Node {
         } else {
             work.await
         }
-    }
-
-    /// Writes; how many bytes, which are fewer where there is no room for more.
-    pub async fn write(&self, file: FileId, offset: u64, data: Bufs, how: Writing) -> Result<usize, Error> {
-        let len: usize = data.iter().map(|buf| buf.len()).sum();
-        let (end, work) = (offset.saturating_add(len as u64), self.write_all(file, offset, data, how));
-        let written = match how {
-            // Who launders is waited for; any other write leaves its last page locked.
-            Writing { is_mapped: true, .. }
-                if self.peek(file.glock(), |e| e.held == Some(Mode::Exclusive)) =>
-            {
-                work.await
-            }
-            Writing { is_mapped: true, .. } => self.with_pages(file, offset..end, work).await,
-            Writing { is_cached: true, .. } => self.with_pages(file, end.saturating_sub(1)..end, work).await,
-            _ => work.await,
-        };
-        let (written, is_sync) = written?;
-        // Its page has content by now: a glock that goes meanwhile has to wait for it.
-        if is_sync {
-            self.commit().await?;
-        }
-        Ok(written)
-    }
-
-    /// Also whether the file asks for a commit.
-    async fn write_all(
-        &self,
-        file: FileId,
-        offset: u64,
-        mut data: Bufs,
-        how: Writing,
-    ) -> Result<(usize, bool), Error> {
-        let launders = how.is_mapped.then(|| file.glock());
-        let doer = Doer { is_privileged: how.is_privileged || how.is_mapped, launders, ..Doer::default() };
-        let len: usize = data.iter().map(|buf| buf.len()).sum();
-        let (mut done, mut most, mut commits) = (0, len, false);
-        while done < len {
-            let (lost_bits, is_elsewhere) = (Cell::new(false), Cell::new(false));
-            let step = self.begin(doer, |change| {
-                let inode = self.inode(change, file)?;
-                let meant = offset.saturating_add(done as u64);
-                let at = if how.appends { inode.size } else { meant };
-                is_elsewhere.set(at != meant);
-                lost_bits.set(!how.is_mapped && take_privileges(change, &inode, how.takes_privileges)?);
-                let first = |len| {
-                    let mut bytes = vec![0; len];
-                    copy_out(&data, 0, &mut bytes);
-                    bytes
-                };
-                let written = files::write_from(change, file.block(), at, most.min(len - done), first)?;
-                Ok((written, at + written as u64 > inode.size, inode.has(Flags::SYNC)))
-            });
-            let ((written, grows, is_sync), puts, moves) = match step.await {
-                Err(Error::Refused(Refused::NoSpace | Refused::Quota)) if most > self.sector as usize => {
-                    most = (most / 2).next_multiple_of(self.sector as usize);
-                    continue;
-                }
-                Err(Error::Refused(_)) if done > 0 => break,
-                step => step?,
-            };
-            if grows || moves || puts.is_empty() {
-                self.reshaped();
-            }
-            self.put(puts, &mut data, moves || grows).await?;
-            if lost_bits.get() {
-                self.host.forget_attributes(file);
-            }
-            // Between two steps, another node may have written over the first one.
-            if how.is_cached && (is_elsewhere.get() || done > 0 && self.is_shared()) {
-                self.pass_all(file);
-            }
-            commits |= is_sync;
-            let mut gone = written;
-            data.retain(|buf| {
-                let now = gone.min(buf.len());
-                buf.advance(now);
-                gone -= now;
-                !buf.is_empty()
-            });
-            done += written;
-        }
-        Ok((done, commits))
     }
 
     /// Changes what a file says of itself, and its size.
@@ -285,7 +195,16 @@ impl Node {
         if has_new_owner.get() {
             self.owner_is_known(file).await?;
         }
-        self.stat(file).await
+        let inode = self.stat(file).await?;
+        self.known(file, |known| {
+            known.access.set(&inode);
+            if changes.size.is_some() {
+                known.size.truncate(inode.size)
+            } else {
+                known.size.report(inode.size)
+            }
+        });
+        Ok(inode)
     }
 
     /// Gives blocks to a range, as fallocate(2) does.
@@ -327,8 +246,20 @@ impl Node {
 
     /// Changes the flags that chattr(1) does.
     pub async fn set_flags(&self, file: FileId, flags: u32, caller: &dyn Caller) -> Result<(), Error> {
+        self.update_flags(file, |_| Some(flags), caller).await
+    }
+
+    /// The same with flags that depend on the inode. `flags` returns `None` for flags that GFS2 does not have.
+    pub async fn update_flags(
+        &self,
+        file: FileId,
+        flags: impl Fn(&Dinode) -> Option<u32>,
+        caller: &dyn Caller,
+    ) -> Result<(), Error> {
         let set = |change: &mut Change<'_>| {
-            self.as_owner(caller, &self.inode(change, file)?)?;
+            let inode = self.inode(change, file)?;
+            let flags = flags(&inode).ok_or(Refused::Unsupported)?;
+            self.judge_flags(caller, &inode, flags)?;
             files::set_flags(change, file.block(), flags)
         };
         self.change(Doer::default(), set).await

@@ -6,6 +6,7 @@ use base::{Mono, NodeId};
 use gfs2_core::{Glock, Mode, Time};
 use gfs2_ondisk::Disk;
 
+use crate::append::WriteCall;
 use crate::known::FileId;
 
 /// A glock's value block.
@@ -51,6 +52,8 @@ pub enum Told {
     Done(u64),
     /// The pages that were asked for by that number are forgotten.
     Forgotten(u64),
+    /// The [`Host::grow_size`] or [`Host::reload_size`] of that number has finished, and whether it took effect.
+    Resized(u64, bool),
 }
 
 /// How much a line of the log matters.
@@ -82,6 +85,13 @@ pub trait Host {
     fn forget_attributes(&self, file: FileId) -> bool;
     /// Has it write and forget these bytes of a file. That waits for pages whose requests are not answered.
     fn forget_pages(&self, number: u64, file: FileId, ranges: Vec<Range<u64>>);
+    /// Raises the kernel's size of a file to at least `size`. This waits for no request.
+    fn grow_size(&self, number: u64, file: FileId, size: u64);
+    /// Has the kernel request a file's attributes until it applies a reply. This is the only way to reduce its size, and it needs a
+    /// `thread` that has a descriptor of the file.
+    fn reload_size(&self, number: u64, file: FileId, thread: u32);
+    /// Whether a system call is known to have returned. The node asks again until it has.
+    fn has_returned(&self, call: WriteCall) -> bool;
     /// A line for the log.
     fn log(&self, level: Level, line: &str);
 }

@@ -28,16 +28,22 @@ const UNKNOWN_MAX: u32 = 500;
 const PAGE: u64 = 4096;
 const ALL: Range<u64> = 0..u64::MAX;
 
-/// All bytes but these.
-fn around(mut held: Vec<Range<u64>>) -> Vec<Range<u64>> {
+/// The parts of `bytes` outside of these ranges.
+fn around(bytes: &Range<u64>, mut held: Vec<Range<u64>>) -> Vec<Range<u64>> {
     held.sort_by_key(|range| range.start);
-    let (mut free, mut next) = (Vec::new(), 0);
+    let (mut free, mut next) = (Vec::new(), bytes.start);
     for range in held {
-        free.extend(Some(next..range.start).filter(|range| !range.is_empty()));
+        free.push(next..range.start.min(bytes.end));
         next = next.max(range.end);
     }
-    free.push(next..u64::MAX);
+    free.push(next..bytes.end);
+    free.retain(|range| !range.is_empty());
     free
+}
+
+/// The whole pages that contain these bytes.
+fn pages_of(bytes: Range<u64>) -> Range<u64> {
+    bytes.start / PAGE * PAGE..bytes.end.checked_next_multiple_of(PAGE).unwrap_or(u64::MAX)
 }
 
 impl Node {
@@ -98,10 +104,7 @@ impl Node {
         bytes: Range<u64>,
         work: impl Future<Output = T>,
     ) -> T {
-        if !self.is_shared() {
-            return work.await;
-        }
-        let (number, pages) = (self.number(), bytes.start / PAGE * PAGE..bytes.end.next_multiple_of(PAGE));
+        let (number, pages) = (self.number(), pages_of(bytes));
         self.known(file, |known| known.held.push((number, pages)));
         let value = work.await;
         self.known(file, |known| {
@@ -161,7 +164,28 @@ impl Node {
         if self.known(file, |known| std::mem::take(&mut known.has_pages)) != Some(true) {
             return Ok(());
         }
-        let (mut passes, mut passed) = (vec![self.pass_all(file)], Vec::new());
+        self.files.borrow_mut().unbacked.remove(&file);
+        self.drop_pages(file).await
+    }
+
+    /// The node's lease has expired, so another node may soon write without asking for glocks. The kernel drops its pages; a read or a
+    /// fault then waits as every request does. Attributes need nothing, because they are never valid beyond the lease.
+    pub fn lease_expired(&self) {
+        for file in self.files_where(|known| known.has_pages) {
+            // This fails only if the mount ends, which drops the pages too.
+            self.start(async move |node| _ = node.drop_pages(file).await);
+        }
+    }
+
+    /// Has the kernel write and drop all pages of a file, except those that it has locked for requests.
+    pub(crate) async fn drop_pages(&self, file: FileId) -> Result<(), Error> {
+        self.drop_range(file, ALL).await
+    }
+
+    /// The same for the pages of these bytes.
+    pub(crate) async fn drop_range(&self, file: FileId, bytes: Range<u64>) -> Result<(), Error> {
+        let bytes = pages_of(bytes);
+        let (mut passes, mut passed) = (vec![self.pass(file, vec![bytes.clone()])], Vec::new());
         loop {
             let is_over = || passes.iter().any(|pass| !self.files.borrow().passes.contains_key(pass));
             if self.before(Topic::Glock(file.glock()), self.host.now() + STUCK, is_over).await? {
@@ -169,7 +193,9 @@ impl Node {
             }
             let held = self.known(file, |known| known.held.clone()).unwrap_or_default();
             if held.iter().any(|one| !passed.contains(one)) && holds(Rule::PassHeldPages) {
-                passes.push(self.pass(file, around(held.iter().map(|(_, pages)| pages.clone()).collect())));
+                passes.push(
+                    self.pass(file, around(&bytes, held.iter().map(|(_, pages)| pages.clone()).collect())),
+                );
                 passed = held;
             }
         }

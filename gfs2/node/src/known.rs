@@ -8,9 +8,12 @@ use base::Mono;
 use gfs2_core::{Glock, Reading, Refused, Step, Stop, View, orphans};
 use gfs2_ondisk::{Dinode, Flags, Inum};
 
+use crate::access::ReportedAccess;
+use crate::append::OpenCall;
 use crate::attempt::Doer;
 use crate::host::Level;
 use crate::node::Node;
+use crate::size::KernelSize;
 use crate::tasks::Topic;
 
 /// Names a file, on all nodes and across mounts: its dinode's block, and 16 bits of its formal number.
@@ -65,6 +68,13 @@ pub(crate) struct Known {
     pub has_pages: bool,
     /// Pages that it has locked for requests, by the numbers of these.
     pub held: Vec<(u64, Range<u64>)>,
+    /// Bytes that uncached writes have changed while the kernel may still have older pages of them, by request number.
+    pub bypassed: Vec<(u64, Range<u64>)>,
+    pub size: KernelSize,
+    pub access: ReportedAccess,
+    /// Requests that keep the glock on this node.
+    pub holds: u32,
+    pub open_call: Option<OpenCall>,
 }
 
 #[derive(Debug, Default)]
@@ -72,6 +82,10 @@ pub(crate) struct Files {
     pub known: BTreeMap<FileId, Known>,
     /// Files whose pages the kernel is forgetting, by the numbers of these passes.
     pub passes: BTreeMap<u64, FileId>,
+    /// Size notifications in flight, by number, with their outcome once it is known.
+    pub resizes: BTreeMap<u64, Option<bool>>,
+    /// Blocks of holes that the kernel has cached and that a mapping may have dirtied.
+    pub unbacked: BTreeMap<FileId, u64>,
 }
 
 impl Files {
@@ -90,6 +104,16 @@ impl Node {
     /// Changes what is noted of a file, if it is known.
     pub(crate) fn known<T>(&self, file: FileId, change: impl FnOnce(&mut Known) -> T) -> Option<T> {
         self.files.borrow_mut().known.get_mut(&file).map(change)
+    }
+
+    pub(crate) fn files_where(&self, is_wanted: impl Fn(&Known) -> bool) -> Vec<FileId> {
+        self.files
+            .borrow()
+            .known
+            .iter()
+            .filter(|(_, known)| is_wanted(known))
+            .map(|(file, _)| *file)
+            .collect()
     }
 
     /// The inode of a file, where that is still there. It comes first in each operation: a freed dinode looks as before.
@@ -118,11 +142,17 @@ impl Node {
         let file = FileId::of(inode.inum);
         let era = self.fs.borrow().era(file.glock());
         let mut files = self.files.borrow_mut();
-        let known = files.known.entry(file).or_default();
+        let known = files.known.entry(file).or_insert_with(|| {
+            let mut known = Known { size: KernelSize::new(inode.size), ..Known::default() };
+            known.access.set(&inode);
+            known
+        });
         if inode.has(Flags::TRUNCATING) && known.checked != Some(era) && !self.settings.is_read_only {
             self.resume_truncate(file);
         }
         (known.lookups, known.checked, known.is_gone) = (known.lookups + 1, Some(era), false);
+        drop(files);
+        self.report(&inode);
         Found { inode, lease }
     }
 

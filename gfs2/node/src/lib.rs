@@ -18,8 +18,12 @@
 //! 5. Nothing is written while this node may not act.
 //! 6. An inode is freed once, and not while any node has it open.
 //! 7. No node writes between the answer to a freeze and the thaw.
+//! 8. No request acts on a size or a mode that the kernel kept because it discarded a reply.
+//! 9. No other node writes between two requests of one append.
 
+mod access;
 mod admin;
+mod append;
 mod attempt;
 mod attributes;
 mod content;
@@ -31,6 +35,7 @@ mod journal;
 mod kernel;
 mod known;
 mod lower;
+mod mappings;
 mod mount;
 mod names;
 mod node;
@@ -39,17 +44,22 @@ mod ranges;
 mod recovery;
 mod rights;
 mod rules;
+mod size;
 mod status;
 mod sums;
 mod tasks;
 #[cfg(test)]
 mod tests;
+mod write;
 
+pub use access::Access;
+pub use append::{Placement, WriteCall};
 pub use content::Chunk;
-pub use files::{Changes, Writing};
+pub use files::Changes;
 pub use gfs2_core::{Glock, Mode, Quotas, Refused, Time};
 pub use host::{Host, Job, Level, Told, Value, Wish};
 pub use known::{FileId, Found};
+pub use mappings::PageFault;
 pub use names::{Listed, Making};
 pub use node::{Atime, Error, Node, Settings};
 #[cfg(feature = "fuzzing")]
@@ -57,3 +67,4 @@ pub use ranges::fuzz;
 pub use ranges::{Holder, Range};
 pub use rights::{Caller, Capability, Root};
 pub use status::{Counts, GlockView, Status};
+pub use write::Writing;

@@ -88,7 +88,7 @@ impl Node {
             self.finish_turn(glock).await?;
             self.entry(glock, |entry| entry.is_due = true);
             self.before(topic, self.host.now() + PINNED_MAX, || self.peek(glock, |e| e.pins == 0)).await?;
-            self.until(topic, || self.peek(glock, |entry| entry.asked.is_none() && !entry.is_kept)).await?;
+            self.await_release(glock).await?;
             let began = self.host.now();
             let to = self
                 .peek(glock, |entry| entry.wanted.filter(|mode| *mode == Mode::Shared && entry.is_usable));
@@ -112,10 +112,27 @@ impl Node {
                 entry.hold = (now.since(began) * 2).min(HOLD_MAX);
             });
             self.give(glock, to);
+            if let (Glock::Inode(at), None) = (glock, to) {
+                self.watch_size(at);
+            }
             self.counts.borrow_mut().moves += 1;
             self.tasks.wake(topic);
         }
         Ok(())
+    }
+
+    /// Returns at a moment at which nothing keeps a glock that is due.
+    async fn await_release(&self, glock: Glock) -> Result<(), Error> {
+        let is_free = || self.peek(glock, |entry| entry.asked.is_none() && !entry.is_kept);
+        loop {
+            self.until(Topic::Glock(glock), is_free).await?;
+            if !self.await_glock_holds(glock).await? {
+                return self.until(Topic::Glock(glock), is_free).await;
+            }
+            if is_free() {
+                return Ok(());
+            }
+        }
     }
 
     /// Lets nothing stay in memory that may only be there with more of the glock than `to`.

@@ -113,6 +113,7 @@ impl Node {
         let file = FileId::of(found.inode.inum);
         let inode = async { self.commit().await.and(self.stat(file).await) };
         let inode = inode.await.inspect_err(|_| self.forget(file, 1))?;
+        self.report(&inode);
         Ok(Found { inode, lease: found.lease.map(|_| Duration::ZERO) })
     }
 
@@ -207,7 +208,6 @@ impl Node {
         if plus && self.gather(&names).await? {
             names = self.look(read).await?;
         }
-        self.accessed(directory);
         let fs = self.fs.borrow();
         let inode = |one: &Named| fs.look(|view| named(view, directory.block(), one.inum)).ok();
         let is_own = |one: &Named| plus && one.name != b"." && one.name != b"..";

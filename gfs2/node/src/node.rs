@@ -276,6 +276,7 @@ impl Node {
             Told::Lost => self.lost(),
             Told::Done(number) => self.returns.end(number, None),
             Told::Forgotten(number) => self.forgotten(number),
+            Told::Resized(number, is_done) => self.resized(number, is_done),
         }
     }
 

@@ -3,7 +3,7 @@
 
 use gfs2_core::files::Settings;
 use gfs2_core::{Refused, Step};
-use gfs2_ondisk::Dinode;
+use gfs2_ondisk::{Dinode, Flags};
 
 use crate::files::Changes;
 use crate::node::Node;
@@ -18,8 +18,10 @@ const OTHERS_WRITE: u32 = 0o022;
 pub enum Capability {
     Chown = 0,
     DacOverride = 1,
+    DacReadSearch = 2,
     Fowner = 3,
     Fsetid = 4,
+    LinuxImmutable = 9,
 }
 
 /// Who asks for a change.
@@ -71,6 +73,13 @@ impl Node {
                 || caller.uid() == inode.uid
                 || caller.is_capable(Capability::Fowner, inode),
         )
+    }
+
+    /// Refuses new flags that the caller may not set. Root needs the capability too, as on other file systems.
+    pub(crate) fn judge_flags(&self, caller: &dyn Caller, inode: &Dinode, flags: u32) -> Step<()> {
+        self.as_owner(caller, inode)?;
+        let changes_protection = (inode.flags ^ flags) & (Flags::IMMUTABLE | Flags::APPEND_ONLY) != 0;
+        demand(!changes_protection || caller.is_capable(Capability::LinuxImmutable, inode))
     }
 
     /// What becomes of an inode by these changes, as chown(2), chmod(2) and utimensat(2) have it.

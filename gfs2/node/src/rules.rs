@@ -41,6 +41,20 @@ pub(crate) enum Rule {
     AwaitOwner,
     /// A name that is lent stays so in the directory that it is moved to.
     MoveLeases,
+    /// GETATTR for an open file sets the kernel's size, because the kernel may discard the reply.
+    PushSize,
+    /// The kernel has a file's size before it gets a page of it.
+    SizeBeforePages,
+    /// The size of an open file follows other nodes' writes without a request.
+    WatchSize,
+    /// The glock stays until the system call of an append has returned.
+    HoldAppend,
+    /// A write whose offset may be an outdated end of file is checked for `RWF_APPEND`.
+    AskPlacement,
+    /// Requests are checked against a mode that the kernel may have discarded.
+    RecheckAccess,
+    /// The writeback of an older page does not undo an uncached write.
+    MaskWriteback,
 }
 
 #[cfg(test)]

@@ -36,6 +36,11 @@ impl OutHeader {
         OutHeader { error: 3, ..OutHeader::ok(0, payload) }
     }
 
+    /// Stores data in a node's page cache (FUSE_NOTIFY_STORE).
+    pub(crate) fn store(payload: usize) -> Self {
+        OutHeader { error: 4, ..OutHeader::ok(0, payload) }
+    }
+
     /// Asks the kernel to send again what was read from it and not answered (FUSE_NOTIFY_RESEND).
     pub fn resend() -> Self {
         OutHeader { len: size_of::<OutHeader>() as u32, error: 7, unique: 0 }

@@ -32,6 +32,8 @@ pub mod feature {
     pub const POSIX_ACL: u64 = 1 << 20;
     /// Targets of symbolic links are kept.
     pub const CACHE_SYMLINKS: u64 = 1 << 23;
+    /// Files that bypass the page cache can still be mapped with MAP_SHARED (Linux 6.6).
+    pub const DIRECT_IO_ALLOW_MMAP: u64 = 1 << 36;
     /// No question about a file's privileges with each write: the file system takes them away itself, or nobody runs its files.
     pub const HANDLE_KILLPRIV_V2: u64 = 1 << 28;
 }

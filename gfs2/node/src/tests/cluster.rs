@@ -35,6 +35,7 @@ pub enum Event {
     Job(Who, u64, Job),
     Step(Who, u64),
     Pass(Who, u64, FileId, Vec<Range<u64>>),
+    Resize(Who, u64, FileId, Option<u64>),
     Fear(Who, u8),
     Fence(Who),
     Resume(Who),
@@ -212,7 +213,11 @@ impl World {
                 self.announce(&self.feared());
             }
             Event::Resume(who) => self.life(who).has_lease.set(true),
-            Event::Tell(who, _) | Event::Job(who, ..) | Event::Step(who, _) | Event::Pass(who, ..)
+            Event::Tell(who, _)
+            | Event::Job(who, ..)
+            | Event::Step(who, _)
+            | Event::Pass(who, ..)
+            | Event::Resize(who, ..)
                 if self.life(who).is_dead.get() => {}
             Event::Tell(who, told) => {
                 self.note(who, format_args!("hears {}", short(&told)));
@@ -220,7 +225,9 @@ impl World {
             }
             Event::Job(who, number, job) => self.life(who).run_job(number, job),
             Event::Step(who, number) => self.life(who).step_job(number),
+            Event::Resize(who, number, file, size) => self.life(who).resize(number, file, size),
             Event::Pass(who, number, file, ranges) => {
+                self.life(who).kernel.borrow_mut().forget_attributes(file);
                 self.life(who).kernel.borrow_mut().passes.push(Pass { number, file, ranges, next: 0 });
             }
         }

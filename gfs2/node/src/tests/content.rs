@@ -6,7 +6,7 @@ use block::{Buf, Bufs};
 use gfs2_core::files::Settings;
 use gfs2_ondisk::Flags;
 
-use super::kernel::PAGE;
+use super::kernel::{PAGE, USER};
 use super::oracle::{Bytes, Edit};
 use super::users::{Done, Ended, FILE, User};
 use crate::{Changes, Error, FileId, Refused, Root, Writing};
@@ -23,6 +23,7 @@ pub fn bufs(bytes: &[u8]) -> Bufs {
 impl User<'_> {
     async fn fetch(&self, file: FileId, (at, len): (usize, usize), is_cached: bool) -> Done<Vec<u8>> {
         let chunks = self.judge(self.node.read(file, at as u64, len as u64, is_cached).await, &[])?;
+        self.node.accessed(file);
         Ok(chunks.iter().map(|chunk| &chunk[..]).collect::<Vec<_>>().concat())
     }
 
@@ -54,12 +55,12 @@ impl User<'_> {
     }
 
     async fn stat(&self, file: FileId) -> Done {
-        let size = match self.life.inode(file, |inode| inode.size) {
-            Some(size) => size,
-            None => self.judge(self.node.stat(file).await, &[])?.size,
-        };
-        self.life.inode(file, |inode| inode.size = Some(size));
-        self.oracle()?.size(self.who, file, size);
+        if self.life.inode(file, |inode| inode.size.is_none()) {
+            self.judge(self.life.getattr(file, USER, 2000).await, &[])?;
+        }
+        if let Some(size) = self.life.inode(file, |inode| inode.size) {
+            self.oracle()?.size(self.who, file, size);
+        }
         Ok(())
     }
 
@@ -191,7 +192,8 @@ impl User<'_> {
         let done = work.await;
         self.world.note(self.who, format_args!("{file:?}: {done:?}"));
         self.life.inode(file, |inode| {
-            (inode.size, inode.changes) = (None, inode.changes + 1);
+            inode.invalidate();
+            inode.changes += 1;
             inode.pages.clear();
         });
         self.oracle()?.finish(self.who, file, done == Ok(true));

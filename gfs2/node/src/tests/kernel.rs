@@ -1,17 +1,25 @@
 //! A node's kernel: it keeps attributes and pages until it is told not to, and locks pages while their requests are not answered.
+//!
+//! As fs/fuse does, it discards a GETATTR reply if the inode's attribute version changed between the request and the moment at which the
+//! caller runs again, and it uses `i_size` without asking for faults, writeback and the offset of an append.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::rc::Rc;
+use std::time::Duration;
 
 use base::Mono;
 use block::Buf;
+use gfs2_ondisk::Dinode;
 
 use super::life::Life;
 use crate::tasks::Topic;
-use crate::{FileId, Mode, Told, Writing};
+use crate::{Error, FileId, Mode, Told, Writing};
 
 pub const PAGE: usize = 4096;
+/// The threads that send GETATTR.
+pub const USER: u32 = 1;
+pub const HELPER: u32 = 2;
 /// A page was unlocked.
 pub const PAGES: Topic = Topic::Number(u64::MAX);
 
@@ -20,7 +28,13 @@ pub struct Inode {
     pub lookups: u64,
     /// Users that are at it: it is not forgotten meanwhile.
     pub users: u32,
+    /// The size, while the attributes are valid.
     pub size: Option<u64>,
+    /// What the kernel uses, whether or not the attributes are valid.
+    pub i_size: u64,
+    pub i_mode: u32,
+    /// `attr_version`: counts invalidations, writes and replies that were applied.
+    pub version: u64,
     /// That it goes by without a question, and until when.
     pub owner: Option<(u32, Mono)>,
     pub pages: BTreeMap<usize, Vec<u8>>,
@@ -44,11 +58,30 @@ pub struct Pass {
 pub struct Kernel {
     pub inodes: BTreeMap<FileId, Inode>,
     pub passes: Vec<Pass>,
+    /// Write calls that have not returned.
+    pub calls: Vec<crate::WriteCall>,
+}
+
+impl Inode {
+    pub fn invalidate(&mut self) {
+        (self.size, self.version) = (None, self.version + 1);
+    }
+
+    pub fn apply(&mut self, attributes: &Dinode, may_cache: bool) {
+        (self.i_size, self.i_mode, self.version) = (attributes.size, attributes.mode, self.version + 1);
+        self.size = may_cache.then_some(attributes.size);
+    }
+
+    /// `fuse_write_update_attr`
+    pub fn extend(&mut self, end: u64) {
+        self.i_size = self.i_size.max(end);
+        self.invalidate();
+    }
 }
 
 impl Kernel {
     pub fn forget_attributes(&mut self, file: FileId) -> bool {
-        self.inodes.get_mut(&file).map(|inode| inode.size = None).is_some()
+        self.inodes.get_mut(&file).map(Inode::invalidate).is_some()
     }
 
     pub fn check_lowered(&self, at: u64, to: Option<Mode>) {
@@ -63,6 +96,47 @@ impl Kernel {
 impl Life {
     pub fn inode<T>(&self, file: FileId, change: impl FnOnce(&mut Inode) -> T) -> T {
         change(self.kernel.borrow_mut().inodes.entry(file).or_default())
+    }
+
+    /// Sends GETATTR for a caller that runs again up to `delay` microseconds after the reply. Returns the reply, and whether the
+    /// kernel applied it.
+    pub async fn getattr(&self, file: FileId, thread: u32, delay: u64) -> Result<(Dinode, bool), Error> {
+        let (node, version) = (self.node(), self.inode(file, |inode| inode.version));
+        let (attributes, may_cache) = node.getattr(file, thread).await?;
+        node.sleep(Duration::from_micros(self.world().below(delay + 1))).await?;
+        let mut kernel = self.kernel.borrow_mut();
+        let inode = kernel.inodes.get_mut(&file).filter(|inode| inode.version == version);
+        Ok((attributes, inode.map(|inode| inode.apply(&attributes, may_cache)).is_some()))
+    }
+
+    /// `fuse_update_attributes`, as before `SEEK_END` and a permission check. Returns `i_size` and `i_mode`.
+    pub async fn update_attributes(&self, file: FileId, delay: u64) -> Result<(u64, u32), Error> {
+        if self.inode(file, |inode| inode.size.is_none()) {
+            self.getattr(file, USER, delay).await?;
+        }
+        Ok(self.inode(file, |inode| (inode.i_size, inode.i_mode)))
+    }
+
+    /// What the helper process does for [`crate::Host::grow_size`], or without a size for [`crate::Host::reload_size`].
+    pub fn resize(self: &Rc<Self>, number: u64, file: FileId, size: Option<u64>) {
+        let is_known = self.kernel.borrow().inodes.contains_key(&file);
+        if is_known && size.is_none() {
+            let life = Rc::clone(self);
+            self.inode(file, |inode| inode.users += 1);
+            self.node().spawn(async move {
+                let mut is_applied = false;
+                for _ in 0..32 {
+                    is_applied = is_applied || matches!(life.getattr(file, HELPER, 100).await, Ok((_, true)));
+                }
+                life.inode(file, |inode| inode.users = inode.users.saturating_sub(1));
+                life.node().hear(Told::Resized(number, is_applied));
+            });
+            return;
+        }
+        if let Some(size) = size.filter(|_| is_known) {
+            self.inode(file, |inode| inode.extend(size));
+        }
+        self.node().hear(Told::Resized(number, is_known));
     }
 
     pub async fn lock_page(&self, file: FileId, page: usize) {

@@ -11,9 +11,9 @@ use gfs2_ondisk::Overlay;
 
 use super::cluster::{Event, World};
 use super::image::{Deed, Noting, Visible};
-use super::kernel::Kernel;
+use super::kernel::{HELPER, Kernel};
 use super::manager::Who;
-use crate::{Error, FileId, Glock, Host, Job, Level, Node, Time, Told, Wish};
+use crate::{Error, FileId, Glock, Host, Job, Level, Node, Time, Told, Wish, WriteCall};
 
 pub struct Life {
     pub world: Weak<World>,
@@ -206,6 +206,24 @@ impl Host for Life {
     fn forget_pages(&self, number: u64, file: FileId, ranges: Vec<Range<u64>>) {
         let world = self.world();
         world.after(world.delay(), Event::Pass(self.who, number, file, ranges));
+    }
+
+    fn grow_size(&self, number: u64, file: FileId, size: u64) {
+        let world = self.world();
+        world.after(world.delay(), Event::Resize(self.who, number, file, Some(size)));
+    }
+
+    fn reload_size(&self, number: u64, file: FileId, thread: u32) {
+        let world = self.world();
+        let event = match thread {
+            HELPER => Event::Tell(self.who, Told::Resized(number, false)),
+            _ => Event::Resize(self.who, number, file, None),
+        };
+        world.after(world.delay(), event);
+    }
+
+    fn has_returned(&self, call: WriteCall) -> bool {
+        !self.kernel.borrow().calls.contains(&call)
     }
 
     fn log(&self, level: Level, line: &str) {

@@ -4,6 +4,7 @@
 
 mod cases;
 mod cluster;
+mod coherence;
 mod content;
 mod image;
 mod kernel;
@@ -36,6 +37,12 @@ fn witness(rule: Rule) -> (fn(u64), u64) {
         Rule::KeepWish => (cases::wishes_cross, 0),
         Rule::AwaitOwner => (promises::a_file_is_given_away, 0),
         Rule::MoveLeases => (promises::a_lent_name_is_moved, 0),
+        Rule::PushSize => (coherence::records_are_written_at_the_end, 0),
+        Rule::SizeBeforePages => (coherence::a_mapped_file_is_extended, 0),
+        Rule::WatchSize => (coherence::an_open_file_is_resized, 0),
+        Rule::HoldAppend | Rule::AskPlacement => (coherence::appends_arrive_in_pieces, 0),
+        Rule::RecheckAccess => (coherence::a_file_is_made_private, 0),
+        Rule::MaskWriteback => (coherence::a_page_is_mapped_and_written, 0),
         Rule::PassHeldPages => (story, 40),
         Rule::Barrier => (story, 33),
         Rule::ContentFirst => (cases::content_is_late, 0),
@@ -73,6 +80,13 @@ fn each_rule_is_missed_where_it_is_broken() {
         Publish,
         AwaitOwner,
         MoveLeases,
+        PushSize,
+        SizeBeforePages,
+        WatchSize,
+        HoldAppend,
+        AskPlacement,
+        RecheckAccess,
+        MaskWriteback,
     ];
     for rule in rules {
         let (world, first) = witness(rule);

@@ -147,7 +147,7 @@ fn it_is_mounted_again_where_the_power_went_in_the_checkpoint_of_new_groups_or_a
 }
 
 /// User 1, in group 1 alone, and with this capability.
-struct User(Option<Capability>);
+pub struct User(pub Option<Capability>);
 
 impl Caller for User {
     fn uid(&self) -> u32 {

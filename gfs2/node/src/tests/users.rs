@@ -121,8 +121,8 @@ impl<'a> User<'a> {
     fn meet(&mut self, key: &Key, found: &Found) -> Done<FileId> {
         let file = FileId::of(found.inode.inum);
         self.life.inode(file, |inode| {
-            (inode.lookups, inode.users, inode.size) =
-                (inode.lookups + 1, inode.users + 1, Some(found.inode.size));
+            (inode.lookups, inode.users) = (inode.lookups + 1, inode.users + 1);
+            inode.apply(&found.inode, true);
         });
         self.held.push(file);
         if let Some(lease) = found.lease {
@@ -274,6 +274,7 @@ impl<'a> User<'a> {
 
     pub async fn list(&mut self, at: FileId) -> Done<Vec<Vec<u8>>> {
         let mut listed = self.judge(self.node.list(at, 0, 1000, self.world.one_in(2)).await, &[at])?;
+        self.node.accessed(at);
         listed.retain(|(named, _)| named.name[0] != b'.');
         let mut names = self.oracle()?.keys(at, false);
         names.extend(listed.iter().map(|(named, _)| named.name.clone()));

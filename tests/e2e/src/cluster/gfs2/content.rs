@@ -82,7 +82,7 @@ struct Open {
     file: File,
 }
 
-fn same(found: &[u8], model: &[u8], at: usize) -> Result<()> {
+pub fn same(found: &[u8], model: &[u8], at: usize) -> Result<()> {
     ensure!(found.len() == model.len(), "{} bytes, not {}", found.len(), model.len());
     if found != model {
         let place = found.iter().zip(model).take_while(|(found, model)| found == model).count();
@@ -95,7 +95,7 @@ fn direct(path: &Path) -> Result<File> {
     Ok(File::options().read(true).write(true).custom_flags(libc::O_DIRECT).open(path)?)
 }
 
-fn put(model: &mut Vec<u8>, at: usize, bytes: &[u8]) {
+pub fn put(model: &mut Vec<u8>, at: usize, bytes: &[u8]) {
     model.resize(model.len().max(at + bytes.len()), 0);
     model[at..at + bytes.len()].copy_from_slice(bytes);
 }

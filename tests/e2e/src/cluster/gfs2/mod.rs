@@ -3,6 +3,7 @@
 mod agent;
 mod backup;
 mod calls;
+mod coherence;
 mod content;
 mod guards;
 mod load;
@@ -24,6 +25,7 @@ pub const CASES: &[Case] = &[
     ("e2e::gfs2::posix_calls_match_ext4", 3, |w| apart(w, posix::suite)),
     ("e2e::gfs2::random_namespace_operations_match_ext4", 3, |w| apart(w, posix::random)),
     ("e2e::gfs2::random_io_matches_model", 3, |w| apart(w, content::all)),
+    ("e2e::gfs2::two_busy_nodes_match_one_model", 2, |w| apart(w, coherence::all)),
     ("smoke::gfs2", 3, |w| apart(w, locks::all)),
     ("e2e::gfs2::handles_appends_mappings_and_quotas", 3, |w| apart(w, situations::all)),
     ("e2e::gfs2::mount_guards_and_nested_mounts", 2, |w| apart(w, guards::all)),

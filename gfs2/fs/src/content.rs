@@ -1,0 +1,127 @@
+//! The kernel's READ and WRITE requests.
+
+use block::Bufs;
+use fuse::Reply;
+use fuse::wire::Range;
+use gfs2_node::{Chunk, Error, FileId, PageFault, Placement, Refused, WriteCall, Writing};
+use reactor::clock;
+
+use crate::calls::{Calls, end};
+use crate::files::{MAPS, PRIVILEGED, has};
+use crate::inspect::{self, MAYBE_ASYNCHRONOUS, SYNCHRONOUS, Syscall, in_background};
+use crate::writeback;
+
+/// Pieces of one answer: a system call takes 1024.
+const PIECES_MAX: usize = 512;
+
+fn concatenate(chunks: &[Chunk]) -> Vec<u8> {
+    chunks.iter().map(|chunk| &chunk[..]).collect::<Vec<_>>().concat()
+}
+
+impl Calls {
+    pub async fn read(&self, file: FileId, range: Range, thread: u32, reply: Reply) {
+        let read = match range.how & Range::DIRECT {
+            0 => self.read_pages(file, range, thread).await,
+            _ => self.read_direct(file, range, thread).await,
+        };
+        if read.is_ok() && !has(range.flags, libc::O_NOATIME) {
+            self.node.accessed(file);
+        }
+        end(reply, read, |reply, chunks| match chunks.len() {
+            ..=PIECES_MAX => reply.pieces(&chunks, chunks.iter().map(|chunk| chunk.len()).sum()),
+            _ => reply.bytes(&concatenate(&chunks)),
+        });
+    }
+
+    async fn read_pages(&self, file: FileId, range: Range, thread: u32) -> Result<Vec<Chunk>, Error> {
+        let (offset, len) = (range.offset, range.len.into());
+        if range.handle & MAPS != 0 {
+            let is_read_call = async || {
+                let call = in_background(&self.node, move || Syscall::of(thread, MAYBE_ASYNCHRONOUS)).await;
+                call.flatten().is_some_and(|call| call.is_read())
+            };
+            let fault = PageFault { offset, len, is_privileged: range.handle & PRIVILEGED != 0 };
+            self.node.admit_fault(file, fault, is_read_call).await?;
+        }
+        self.node.read(file, offset, len, true).await
+    }
+
+    async fn read_direct(&self, file: FileId, range: Range, thread: u32) -> Result<Vec<Chunk>, Error> {
+        let arrival = clock::now();
+        let chunks = self.node.read(file, range.offset, range.len.into(), false).await?;
+        self.node.catch_up_size(file).await?;
+        // With O_DIRECT the caller may not be waiting, and has asked for the kernel's usual rules for pinned pages.
+        let is_at_risk = !has(range.flags, libc::O_DIRECT)
+            && !chunks.is_empty()
+            && self.host.writeback.borrow_mut().may_have_lost_buffer(thread, arrival, clock::now());
+        if is_at_risk {
+            self.store_in_mapping(thread, range.offset, &chunks).await?;
+        }
+        Ok(chunks)
+    }
+
+    /// Stores the data of a read through the caller's page tables if its buffer is a shared mapping. See [`writeback`].
+    async fn store_in_mapping(&self, thread: u32, offset: u64, chunks: &[Chunk]) -> Result<(), Error> {
+        let bytes = (offset, chunks.iter().map(|chunk| chunk.len() as u64).sum());
+        let find = move || inspect::mapped_destination(thread, bytes, &writeback::devices());
+        let Some(address) = in_background(&self.node, find).await.flatten() else { return Ok(()) };
+        let data = concatenate(chunks);
+        // The caller must stay blocked until the store has finished, so this has no timeout.
+        let stored = inspect::start(move || inspect::store(thread, address, &data));
+        match inspect::finish(&self.node, &stored, base::Mono::NEVER).await {
+            Some(Ok(())) => Ok(()),
+            _ => Err(Error::Other("cannot store data in a shared mapping".into())),
+        }
+    }
+
+    async fn write_call(&self, thread: u32, may_be_asynchronous: bool) -> Option<WriteCall> {
+        if may_be_asynchronous {
+            in_background(&self.node, move || inspect::write_call(thread)).await.flatten()
+        } else {
+            inspect::write_call(thread)
+        }
+    }
+
+    pub async fn write(&self, file: FileId, range: Range, data: Bufs, thread: u32, reply: Reply) {
+        let (is_mapped, appends) = (range.how & Range::MAPPED != 0, has(range.flags, libc::O_APPEND));
+        let mut how = Writing {
+            appends: appends && !is_mapped && self.is_shared(),
+            is_cached: range.how & Range::DIRECT == 0,
+            is_mapped,
+            takes_privileges: range.how & Range::TAKES_PRIVILEGES != 0,
+            is_privileged: range.handle & PRIVILEGED != 0,
+            call: None,
+        };
+        if is_mapped {
+            writeback::note_writeback(clock::now());
+        } else {
+            self.node.note_user(file, thread);
+        }
+        let may_be_asynchronous = has(range.flags, libc::O_DIRECT) && !how.is_cached;
+        if self.node.needs_write_call(file, (range.offset, range.len.into()), &how) {
+            how.call = self.write_call(thread, may_be_asynchronous).await;
+        }
+        let timeout = if may_be_asynchronous { MAYBE_ASYNCHRONOUS } else { SYNCHRONOUS };
+        let placement = async || {
+            let placement =
+                in_background(&self.node, move || inspect::placement(thread, appends, timeout)).await;
+            placement.unwrap_or(Placement::Unknown)
+        };
+        let written = async {
+            let written = self.node.write_asking(file, range.offset, data, how, placement).await?;
+            // The kernel asks for that itself only after a write to its pages.
+            if !how.is_cached && has(range.flags, libc::O_DSYNC) {
+                self.node.sync(file, range.flags as i32 & libc::O_SYNC != libc::O_SYNC).await?;
+            }
+            Ok(written)
+        };
+        let written = written.await;
+        match &written {
+            // The withdrawal itself is reported.
+            Err(Error::Refused(Refused::Withdrawn)) => {}
+            Err(e) if is_mapped => self.host.report_lost_writeback(file, e),
+            _ => {}
+        }
+        end(reply, written, |reply, written| reply.written(written as u32));
+    }
+}

@@ -1,0 +1,159 @@
+//! Makes appends atomic across nodes.
+//!
+//! The kernel splits a system call into several WRITE requests after 256 pages or buffers, and does not mark the last one. The node
+//! therefore keeps the glock until the call has returned. The kernel also does not pass on `RWF_APPEND`: it only sets the offset to its
+//! own `i_size`, which may be outdated. If an offset may be such a size, the node asks what the caller meant.
+
+use std::time::Duration;
+
+use base::Mono;
+use gfs2_core::{Glock, Refused};
+
+use crate::known::FileId;
+use crate::node::{Error, Node};
+use crate::rules::{Rule, holds};
+use crate::tasks::Topic;
+use crate::write::Writing;
+
+/// A direct write of fewer bytes than this cannot fill a request, so it ends its system call.
+const FULL_REQUEST_MIN: u64 = 256;
+/// Between two checks whether a call has returned, while another node waits.
+const POLL_INTERVAL: Duration = Duration::from_micros(300);
+/// How long another node waits for one request of a call at most.
+const HOLD_TIMEOUT: Duration = Duration::from_secs(2);
+/// How many requests of one call are accepted while another node waits.
+const LATE_REQUESTS_MAX: u32 = 64;
+
+/// Identifies one write system call.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct WriteCall {
+    /// The calling thread.
+    pub thread: u32,
+    /// How many write calls that thread had completed before.
+    pub serial: u64,
+}
+
+/// Where the caller of a write wants its data.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Placement {
+    /// At the offset of the request.
+    Offset,
+    /// At the end of the file.
+    End,
+    /// The host cannot tell, as with io_uring and AIO.
+    Unknown,
+}
+
+/// A call that may send more requests.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct OpenCall {
+    call: WriteCall,
+    late_requests: u32,
+}
+
+/// Keeps a file's glock on this node until it is dropped, or for [`HOLD_TIMEOUT`].
+pub(crate) struct GlockHold<'a>(&'a Node, FileId);
+
+impl Drop for GlockHold<'_> {
+    fn drop(&mut self) {
+        self.0.known(self.1, |known| known.holds = known.holds.saturating_sub(1));
+        self.0.tasks.wake(Topic::Glock(self.1.glock()));
+    }
+}
+
+fn may_continue(len: u64, how: &Writing) -> bool {
+    len >= FULL_REQUEST_MIN || how.is_cached
+}
+
+impl Node {
+    pub(crate) fn hold_glock(&self, file: FileId) -> GlockHold<'_> {
+        self.known(file, |known| known.holds += 1);
+        GlockHold(self, file)
+    }
+
+    /// Whether [`Writing::call`] matters for this request: it may begin or continue an append of several requests.
+    pub fn needs_write_call(&self, file: FileId, (offset, len): (u64, u64), how: &Writing) -> bool {
+        let matters = self.known(file, |known| {
+            let extends = how.appends || offset.saturating_add(len) > known.size.low;
+            known.open_call.is_some()
+                || may_continue(len, how) && (extends || known.size.may_be_stale_end(offset))
+        });
+        self.is_shared() && !how.is_mapped && matters == Some(true)
+    }
+
+    /// Lets the next request of an open call pass. A new call waits if the glock is about to go to another node.
+    pub(crate) async fn admit_write(&self, file: FileId, call: Option<WriteCall>) -> Result<(), Error> {
+        let (topic, is_due) = (Topic::Glock(file.glock()), || self.peek(file.glock(), |entry| entry.is_due));
+        let is_late = is_due();
+        let continues = self.known(file, |known| {
+            known
+                .open_call
+                .take_if(|open| Some(open.call) != call || open.late_requests >= LATE_REQUESTS_MAX);
+            known.open_call.as_mut().map(|open| open.late_requests += u32::from(is_late)).is_some()
+        });
+        if is_late && continues != Some(true) {
+            self.tasks.wake(topic);
+            self.until(topic, || !is_due() || self.is_killed()).await?;
+        }
+        Ok(())
+    }
+
+    /// Records that a request of `len` bytes was written, and that its call may send another one.
+    pub(crate) fn note_write_call(&self, file: FileId, len: u64, how: &Writing) {
+        let call = how.call.filter(|_| may_continue(len, how) && holds(Rule::HoldAppend));
+        self.known(file, |known| {
+            let late_requests = known.open_call.map_or(0, |open| open.late_requests);
+            known.open_call = call.map(|call| OpenCall { call, late_requests });
+        });
+    }
+
+    /// Whether a request or an open call still needs the glock.
+    pub(crate) fn is_glock_held(&self, glock: Glock) -> bool {
+        let Glock::Inode(at) = glock else { return false };
+        let files = self.files.borrow().at(at);
+        files.into_iter().any(|file| self.known(file, |k| k.holds > 0 || k.open_call.is_some()) == Some(true))
+    }
+
+    /// Waits until no request and no open call needs the glock; returns false after a timeout.
+    pub(crate) async fn await_glock_holds(&self, glock: Glock) -> Result<bool, Error> {
+        let Glock::Inode(at) = glock else { return Ok(true) };
+        let (mut deadline, mut progress) = (Mono::ZERO, None);
+        while self.is_glock_held(glock) {
+            let (files, mut requests) = (self.files.borrow().at(at), 0);
+            for file in &files {
+                let Some((holds, Some(open))) = self.known(*file, |k| (k.holds, k.open_call)) else {
+                    continue;
+                };
+                requests += open.late_requests;
+                if holds == 0 && self.host.has_returned(open.call) {
+                    self.known(*file, |known| known.open_call = None);
+                }
+            }
+            let now = self.host.now();
+            if progress < Some(requests) {
+                (deadline, progress) = (now + HOLD_TIMEOUT, Some(requests));
+            } else if now >= deadline {
+                files.into_iter().for_each(|file| _ = self.known(file, |known| known.open_call = None));
+                return Ok(false);
+            }
+            self.before(Topic::Glock(glock), now + POLL_INTERVAL, || !self.is_glock_held(glock)).await?;
+        }
+        Ok(true)
+    }
+
+    /// Refuses a write of unknown placement if it would overwrite data at the point where the kernel believed the file to end.
+    /// The kernel has the right size afterwards, so the caller can repeat the write.
+    pub(crate) async fn refuse_blind_overwrite(
+        &self,
+        file: FileId,
+        offset: u64,
+        len: u64,
+    ) -> Result<(), Error> {
+        let chunks = self.read(file, offset, len, false).await?;
+        if chunks.iter().all(|chunk| chunk.iter().all(|byte| *byte == 0)) {
+            return Ok(());
+        }
+        self.catch_up_size(file).await?;
+        Err(Refused::Stale.into())
+    }
+}

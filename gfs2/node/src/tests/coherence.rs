@@ -1,0 +1,277 @@
+//! Programs on two nodes that depend on the kernel's copy of a size, a mode or a page.
+
+use std::cell::Cell;
+use std::rc::Rc;
+use std::time::Duration;
+
+use gfs2_core::files::Settings;
+use gfs2_ondisk::{Flags, Owner};
+
+use super::cases::{BLOCK, SECOND, by, fill, key, pair};
+use super::cluster::World;
+use super::content::bufs;
+use super::kernel::{PAGE, USER};
+use super::life::Life;
+use super::promises::User;
+use super::users::FILE;
+use crate::{
+    Access, Capability, Changes, Error, FileId, PageFault, Placement, Refused, Root, WriteCall, Writing,
+};
+
+/// How long a caller on a busy node may take to run again, in microseconds.
+const DELAY: u64 = 20_000;
+const RECORD: usize = 100;
+
+/// Two nodes that have one empty file open.
+fn shared_file(seed: u64) -> (Rc<World>, [Rc<Life>; 2], FileId) {
+    let (world, a, b) = pair(seed);
+    let [file, _] = [&a, &b].map(|life| {
+        by(life, async |user| {
+            let file = user.provide(&key(user, "f"), FILE).await?;
+            user.life.inode(file, |inode| inode.users += 1);
+            user.node.opened(file, true);
+            Ok(file)
+        })
+    });
+    (world, [a, b], file)
+}
+
+async fn pause(life: &Life, micros: u64) {
+    life.node().sleep(Duration::from_micros(1 + life.world().below(micros))).await.unwrap();
+}
+
+async fn pwrite(life: &Life, file: FileId, offset: u64, bytes: &[u8]) {
+    assert_eq!(life.node().write(file, offset, bufs(bytes), Writing::default()).await, Ok(bytes.len()));
+    life.inode(file, |inode| inode.extend(offset + bytes.len() as u64));
+}
+
+async fn truncate(life: &Life, file: FileId, size: u64) {
+    let changes = Changes { size: Some(size), ..Changes::default() };
+    let attributes = life.node().set(file, &changes, &Root).await.unwrap();
+    life.inode(file, |inode| inode.apply(&attributes, false));
+}
+
+async fn read(life: &Life, file: FileId, len: usize, is_cached: bool) -> Vec<u8> {
+    let chunks = life.node().read(file, 0, len as u64, is_cached).await.unwrap();
+    chunks.iter().flat_map(|chunk| chunk.iter().copied()).collect()
+}
+
+/// Under a lock that is not the file's, each node seeks to the end and writes or truncates. Other programs keep the glock moving.
+pub fn records_are_written_at_the_end(seed: u64) {
+    let (world, lives, file) = shared_file(seed);
+    let is_over = Rc::new(Cell::new(false));
+    for life in &lives {
+        let is_over = Rc::clone(&is_over);
+        world.begin(life, async move |life| {
+            while !is_over.get() {
+                life.node().set(file, &Changes::default(), &Root).await.unwrap();
+                life.inode(file, super::kernel::Inode::invalidate);
+                pause(life, DELAY).await;
+            }
+        });
+    }
+    let mut size = 0;
+    for _ in 0..12 {
+        size = world.on(&lives[world.below(2) as usize], async move |life| {
+            let (end, _) = life.update_attributes(file, DELAY).await.unwrap();
+            assert_eq!(end, size, "SEEK_END returns an outdated size");
+            if life.world().one_in(4) {
+                truncate(life, file, end / 2).await;
+                return end / 2;
+            }
+            pwrite(life, file, end, &[1; RECORD]).await;
+            end + RECORD as u64
+        });
+    }
+    is_over.set(true);
+}
+
+#[test]
+fn seek_end_is_right_although_the_kernel_discards_replies() {
+    world::each_seed(40, records_are_written_at_the_end);
+}
+
+pub fn a_mapped_file_is_extended(seed: u64) {
+    let (world, [a, b], file) = shared_file(seed);
+    world.on(&a, async move |life| pwrite(life, file, 0, &[1; RECORD]).await);
+    world.on(&b, async move |life| {
+        let page = read(life, file, PAGE, true).await;
+        assert_eq!(
+            life.inode(file, |inode| inode.i_size),
+            page.len() as u64,
+            "writeback would stop too early"
+        );
+    });
+}
+
+#[test]
+fn the_kernel_has_the_size_before_it_gets_a_page() {
+    world::each_seed(5, a_mapped_file_is_extended);
+}
+
+pub fn an_open_file_is_resized(seed: u64) {
+    let (world, [a, b], file) = shared_file(seed);
+    for size in [9000, 100, 5000] {
+        world.on(&a, async move |life| truncate(life, file, size).await);
+        world.pass(SECOND);
+        assert_eq!(b.inode(file, |inode| inode.i_size), size);
+    }
+}
+
+#[test]
+fn the_size_of_an_open_file_follows_without_a_request() {
+    world::each_seed(5, an_open_file_is_resized);
+}
+
+/// One system call of three requests, with O_APPEND or with RWF_APPEND, which the requests do not show.
+async fn append_in_pieces(life: &Life, file: FileId, tag: u8, has_flag: bool) {
+    let (node, call) = (life.node(), WriteCall { thread: USER, serial: tag.into() });
+    let mut offset = life.inode(file, |inode| inode.i_size);
+    life.kernel.borrow_mut().calls.push(call);
+    for len in [300, 300, RECORD] {
+        pause(life, DELAY).await;
+        let mut how = Writing { appends: has_flag, ..Writing::default() };
+        how.call = node.needs_write_call(file, (offset, len as u64), &how).then_some(call);
+        let written = node.write_asking(file, offset, bufs(&vec![tag; len]), how, async || Placement::End);
+        assert_eq!(written.await, Ok(len));
+        offset += len as u64;
+    }
+    life.inode(file, |inode| inode.extend(offset));
+    life.kernel.borrow_mut().calls.clear();
+}
+
+pub fn appends_arrive_in_pieces(seed: u64) {
+    const CALLS: u8 = 6;
+    let (world, lives, file) = shared_file(seed);
+    let writers = [0, 1].map(|index| {
+        world.begin(&lives[usize::from(index)], async move |life| {
+            for call in 0..CALLS {
+                append_in_pieces(life, file, 1 + index * CALLS + call, life.world().one_in(2)).await;
+            }
+        })
+    });
+    writers.iter().for_each(|writer| world.finish(writer));
+    let content = world.on(&lives[0], async move |life| read(life, file, 1 << 20, false).await);
+    assert_eq!(content.len(), 2 * usize::from(CALLS) * 700, "an append overwrote another one");
+    assert!(content.chunks(700).all(|record| record == [record[0]; 700]), "an append is torn");
+}
+
+#[test]
+fn appends_of_several_requests_stay_in_one_piece() {
+    world::each_seed(40, appends_arrive_in_pieces);
+}
+
+#[test]
+fn a_write_of_unknown_placement_does_not_overwrite_at_an_outdated_end() {
+    let (world, [a, b], file) = shared_file(1);
+    world.on(&a, async move |life| pwrite(life, file, 0, &[1; RECORD]).await);
+    let write = || {
+        world.on(&b, async move |life| {
+            life.node()
+                .write_asking(file, 0, bufs(&[2]), Writing::default(), async || Placement::Unknown)
+                .await
+        })
+    };
+    assert_eq!(write(), Err(Refused::Stale.into()));
+    assert_eq!(b.inode(file, |inode| inode.i_size), RECORD as u64);
+    assert_eq!(write(), Ok(1));
+}
+
+pub fn a_file_is_made_private(seed: u64) {
+    let (world, [a, b], file) = shared_file(seed);
+    let set = move |life: &Rc<Life>, mode| {
+        let settings = Settings { mode: Some(mode), uid: Some(0), gid: Some(0), ..Settings::default() };
+        world.on(life, async move |life| {
+            life.node().set(file, &Changes { settings, ..Changes::default() }, &Root).await
+        })
+    };
+    let may_open = async move |life: &Life| {
+        let (_, mode) = life.update_attributes(file, 10 * DELAY).await.unwrap();
+        mode & 0o004 != 0 && life.node().recheck_access(file, &User(None), Access::READ).is_ok()
+    };
+    set(&a, 0o644).unwrap();
+    assert!(b.world().on(&b, may_open));
+    set(&a, 0o600).unwrap();
+    let opened = b.world().begin(&b, may_open);
+    b.world().pass(DELAY);
+    set(&a, 0o600).unwrap();
+    assert!(!b.world().finish(&opened), "a user opens a file of mode 600");
+}
+
+#[test]
+fn a_discarded_mode_still_denies_access() {
+    world::each_seed(10, a_file_is_made_private);
+}
+
+/// A program dirties a page between the kernel's invalidation for an uncached write and that write.
+pub fn a_page_is_mapped_and_written(seed: u64) {
+    let (world, [a, _], file) = shared_file(seed);
+    let content = world.on(&a, async move |life| {
+        pwrite(life, file, 0, &[1; 6]).await;
+        let mut page = read(life, file, PAGE, true).await;
+        (page[0], page[5]) = (2, 2);
+        life.inode(file, |inode| (inode.pages.insert(0, page), inode.dirty.insert(0)));
+        pwrite(life, file, 2, &[3; 2]).await;
+        read(life, file, PAGE, false).await
+    });
+    assert_eq!(content, [2, 1, 3, 3, 1, 2]);
+}
+
+#[test]
+fn writeback_does_not_undo_a_write_to_the_same_page() {
+    world::each_seed(3, a_page_is_mapped_and_written);
+}
+
+#[test]
+fn pages_are_dropped_when_the_lease_expires() {
+    let (world, [a, _], file) = shared_file(1);
+    world.on(&a, async move |life| {
+        pwrite(life, file, 0, &[1; 6]).await;
+        let page = read(life, file, PAGE, true).await;
+        life.inode(file, |inode| inode.pages.insert(0, page));
+    });
+    a.has_lease.set(false);
+    a.node().lease_expired();
+    world.pass(SECOND);
+    assert!(a.inode(file, |inode| inode.pages.is_empty()));
+}
+
+#[test]
+fn faults_and_writeback_stop_at_the_quota() {
+    let (world, a, _b) = pair(1);
+    world.on(&a, async |life| {
+        let (node, len) = (life.node(), BLOCK as u64);
+        node.set_quota(Owner::User(1), [Some(20), None, None]).await.unwrap();
+        fill(life, "f", 0).await;
+        let file = FileId::of(node.lookup(node.root(), b"f").await.unwrap().unwrap().inode.inum);
+        node.opened(file, true);
+        truncate(life, file, 100 * len).await;
+        let fault = |page: u64| PageFault { offset: page * len, len, is_privileged: false };
+        let mut pages = 0;
+        while node.admit_fault(file, fault(pages), async || false).await.is_ok() {
+            life.inode(file, |inode| {
+                (inode.pages.insert(pages as usize, vec![1; PAGE]), inode.dirty.insert(pages as usize))
+            });
+            pages += 1;
+        }
+        assert_eq!((pages, life.inode(file, |inode| inode.has_failed)), (19, false));
+        assert_eq!(node.admit_fault(file, fault(pages), async || true).await, Ok(()));
+        let how = Writing { is_mapped: true, is_cached: true, ..Writing::default() };
+        let partly_backed = node.write(file, (pages - 1) * len, bufs(&[1; 2 * BLOCK]), how).await;
+        assert_eq!(partly_backed, Err(Error::Refused(Refused::Quota)));
+    });
+}
+
+#[test]
+fn the_owner_cannot_clear_protecting_flags() {
+    let (world, a, _b) = pair(1);
+    world.on(&a, async |life| {
+        let (node, file) = (life.node(), fill(life, "f", 0).await.0.unwrap());
+        for flag in [Flags::IMMUTABLE, Flags::APPEND_ONLY] {
+            node.set_flags(file, flag, &Root).await.unwrap();
+            assert_eq!(node.set_flags(file, 0, &User(None)).await, Err(Refused::NotOwner.into()));
+            assert_eq!(node.set_flags(file, 0, &User(Some(Capability::LinuxImmutable))).await, Ok(()));
+        }
+        assert_eq!(node.set_flags(file, Flags::NO_ATIME, &User(None)).await, Ok(()));
+    });
+}

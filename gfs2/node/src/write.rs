@@ -1,0 +1,304 @@
+//! Writes to files: one request of the kernel, in as many transactions as it needs.
+
+use std::ops::Range;
+
+use block::Bufs;
+use gfs2_core::{Change, Mode, Refused, Step, View, files};
+use gfs2_ondisk::{Dinode, Flags};
+
+use crate::append::{Placement, WriteCall};
+use crate::attempt::Doer;
+use crate::content::copy_out;
+use crate::files::take_privileges;
+use crate::known::FileId;
+use crate::node::{Error, Node};
+use crate::rules::{Rule, holds};
+
+/// How content is written.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Writing {
+    /// At the file's end, wherever the kernel thinks that is.
+    pub appends: bool,
+    /// It goes through the kernel's pages.
+    pub is_cached: bool,
+    /// It comes from pages that were mapped.
+    pub is_mapped: bool,
+    /// The file loses its set-ID bits.
+    pub takes_privileges: bool,
+    /// Limits of quotas do not count.
+    pub is_privileged: bool,
+    /// The system call that the request belongs to, if [`Node::needs_write_call`].
+    pub call: Option<WriteCall>,
+}
+
+/// The part of a request that is still to be written.
+struct Remainder {
+    file: FileId,
+    /// Identifies the request in `Known::bypassed`.
+    number: u64,
+    /// Where the kernel believes that it goes.
+    offset: u64,
+    data: Bufs,
+    len: usize,
+    /// The largest transaction to try. It shrinks when space runs out.
+    step_max: usize,
+    how: Writing,
+    /// The caller has confirmed `how.appends`.
+    is_placed: bool,
+}
+
+/// The result of one transaction.
+enum Outcome {
+    Written(Written),
+    /// Nothing was written, because the offset does not tell where the caller wants its data.
+    Ambiguous,
+    /// So many bytes of mapped pages are outdated and must not be written.
+    Skipped(usize),
+}
+
+struct Written {
+    at: u64,
+    len: usize,
+    grows: bool,
+    has_lost_privileges: bool,
+    /// The inode afterwards.
+    inode: Dinode,
+}
+
+/// What the transactions of one request have done together.
+#[derive(Default)]
+struct Summary {
+    len: usize,
+    needs_commit: bool,
+    /// The kernel's pages do not show what the file contains.
+    has_wrong_pages: bool,
+}
+
+impl Remainder {
+    fn advance(&mut self, mut bytes: usize) {
+        (self.offset, self.len) = (self.offset.saturating_add(bytes as u64), self.len - bytes);
+        self.data.retain(|buf| {
+            let now = bytes.min(buf.len());
+            buf.advance(now);
+            bytes -= now;
+            !buf.is_empty()
+        });
+    }
+}
+
+impl Node {
+    /// Writes, and returns the number of bytes. That is less than requested if space runs out.
+    pub async fn write(&self, file: FileId, offset: u64, data: Bufs, how: Writing) -> Result<usize, Error> {
+        let placement = if how.appends { Placement::End } else { Placement::Offset };
+        self.write_asking(file, offset, data, how, async || placement).await
+    }
+
+    /// The same for a request of the kernel. `placement` is called if the flags and the offset leave that open.
+    pub async fn write_asking(
+        &self,
+        file: FileId,
+        offset: u64,
+        data: Bufs,
+        how: Writing,
+        placement: impl AsyncFn() -> Placement,
+    ) -> Result<usize, Error> {
+        let len: usize = data.iter().map(|buf| buf.len()).sum();
+        let is_placed = how.is_mapped || !self.is_shared() || !holds(Rule::AskPlacement);
+        let number = self.number();
+        let remainder = Remainder { file, number, offset, data, len, step_max: len, how, is_placed };
+        let work = async {
+            let summary = self.write_all(remainder, placement).await;
+            self.drop_bypassed_pages(file, number).await?;
+            let summary = summary?;
+            if summary.has_wrong_pages {
+                self.drop_pages(file).await?;
+            }
+            Ok::<_, Error>(summary)
+        };
+        let end = offset.saturating_add(len as u64);
+        let is_exclusive = !self.is_shared() || self.peek(file.glock(), |e| e.held == Some(Mode::Exclusive));
+        let summary = match how {
+            // A glock waits for the writeback of its pages. Any other cached write keeps its last page locked.
+            Writing { is_mapped: true, .. } if is_exclusive => work.await,
+            Writing { is_mapped: true, .. } => self.with_pages(file, offset..end, work).await,
+            Writing { is_cached: true, .. } => self.with_pages(file, end.saturating_sub(1)..end, work).await,
+            _ => work.await,
+        };
+        if how.is_mapped && matches!(summary, Err(Error::Refused(Refused::NoSpace | Refused::Quota))) {
+            // Reads must not return data that the disk does not have.
+            self.pass(file, std::iter::once(offset..end).collect());
+        }
+        let summary = summary?;
+        // The page has content by now, so a glock that goes meanwhile has to wait for it.
+        if summary.needs_commit {
+            self.commit().await?;
+        }
+        Ok(summary.len)
+    }
+
+    async fn write_all(
+        &self,
+        mut rest: Remainder,
+        placement: impl AsyncFn() -> Placement,
+    ) -> Result<Summary, Error> {
+        let (file, how, len) = (rest.file, rest.how, rest.len);
+        let assumed_end = self.kernel_size(file, |size| size.low);
+        if how.appends || how.call.is_some() {
+            self.admit_write(file, how.call).await?;
+        }
+        let launders = how.is_mapped.then(|| file.glock());
+        let doer = Doer { is_privileged: how.is_privileged, launders, ..Doer::default() };
+        // The next request of an open call may wait for blocks before its first transaction.
+        let continues =
+            how.call.is_some() && self.known(file, |known| known.open_call.is_some()) == Some(true);
+        let (mut summary, mut hold, mut last) =
+            (Summary::default(), continues.then(|| self.hold_glock(file)), None);
+        while rest.len > 0 {
+            let (written, puts, moves) = match self.begin(doer, |change| self.write_step(change, &rest)).await
+            {
+                Ok((Outcome::Written(written), puts, moves)) => (written, puts, moves),
+                Ok((Outcome::Ambiguous, ..)) => {
+                    let is_at_assumed_end = assumed_end == Some(rest.offset);
+                    self.place(&mut rest, placement().await, is_at_assumed_end).await?;
+                    continue;
+                }
+                Ok((Outcome::Skipped(bytes), ..)) => {
+                    rest.advance(bytes);
+                    summary.len += bytes;
+                    continue;
+                }
+                Err(Error::Refused(Refused::NoSpace | Refused::Quota))
+                    if rest.step_max > self.sector as usize =>
+                {
+                    rest.step_max = (rest.step_max / 2).next_multiple_of(self.sector as usize);
+                    continue;
+                }
+                // The kernel takes a short writeback for a complete one.
+                Err(Error::Refused(_)) if summary.len > 0 && !how.is_mapped => break,
+                Err(e) => return Err(e),
+            };
+            if self.is_shared() && (rest.how.appends || how.call.is_some()) {
+                hold.get_or_insert_with(|| self.hold_glock(file));
+                self.note_write_call(file, len as u64, &how);
+            }
+            self.note_written(&rest, &written, &mut summary);
+            if written.grows || moves || puts.is_empty() {
+                self.reshaped();
+            }
+            self.put(puts, &mut rest.data, moves || written.grows).await?;
+            if written.has_lost_privileges {
+                self.host.forget_attributes(file);
+            }
+            rest.advance(written.len);
+            last = Some(written.inode);
+        }
+        if let Some(inode) = last.filter(|_| hold.is_some() && self.has_alone(file.glock())) {
+            self.grow_kernel_size(&inode).await?;
+        }
+        Ok(summary)
+    }
+
+    async fn place(
+        &self,
+        rest: &mut Remainder,
+        placement: Placement,
+        is_at_assumed_end: bool,
+    ) -> Result<(), Error> {
+        rest.is_placed = true;
+        match placement {
+            Placement::Offset => rest.how.appends = false,
+            Placement::End => rest.how.appends = true,
+            Placement::Unknown if is_at_assumed_end && !rest.how.appends => {
+                self.refuse_blind_overwrite(rest.file, rest.offset, rest.len as u64).await?;
+            }
+            Placement::Unknown => {}
+        }
+        Ok(())
+    }
+
+    fn write_step(&self, change: &mut Change<'_>, rest: &Remainder) -> Step<Outcome> {
+        let (inode, how) = (self.inode(change, rest.file)?, &rest.how);
+        let may_be_stale_end = self.kernel_size(rest.file, |size| {
+            size.observe(inode.size);
+            size.may_be_stale_end(rest.offset)
+        });
+        // An offset other than the end means RWF_APPEND or a plain write if the kernel's size was outdated, and RWF_NOAPPEND if not.
+        if !rest.is_placed && rest.offset != inode.size && may_be_stale_end == Some(!how.appends) {
+            return Ok(Outcome::Ambiguous);
+        }
+        let at = if how.appends { inode.size } else { rest.offset };
+        let mut len = rest.step_max.min(rest.len);
+        if how.is_mapped && self.is_shared() {
+            match self.writable_part(&inode, at..at.saturating_add(len as u64)) {
+                part if part.start > at => return Ok(Outcome::Skipped((part.start - at) as usize)),
+                part => len = (part.end - at) as usize,
+            }
+        }
+        let has_lost_privileges = !how.is_mapped && take_privileges(change, &inode, how.takes_privileges)?;
+        let first = |len| {
+            let mut bytes = vec![0; len];
+            copy_out(&rest.data, 0, &mut bytes);
+            bytes
+        };
+        let len = files::write_from(change, rest.file.block(), at, len, first)?;
+        let (grows, inode) = (at + len as u64 > inode.size, change.inode(rest.file.block())?);
+        Ok(Outcome::Written(Written { at, len, grows, has_lost_privileges, inode }))
+    }
+
+    /// The first part of a writeback that may be written. It is not empty unless it starts later than `bytes`.
+    fn writable_part(&self, inode: &Dinode, bytes: Range<u64>) -> Range<u64> {
+        // The kernel's size may be too large after another node truncated the file.
+        if bytes.start >= inode.size {
+            return bytes.end..bytes.end;
+        }
+        let mut part = bytes.start..bytes.end.min(inode.size);
+        self.known(FileId::of(inode.inum), |known| {
+            for (_, newer) in known.bypassed.iter().filter(|_| holds(Rule::MaskWriteback)) {
+                if newer.contains(&bytes.start) {
+                    part.start = newer.end.min(bytes.end);
+                } else if newer.start > bytes.start {
+                    part.end = part.end.min(newer.start);
+                }
+            }
+        });
+        part
+    }
+
+    /// Drops the pages that an uncached write has outdated. The kernel does that before the write, but a fault can load them again.
+    async fn drop_bypassed_pages(&self, file: FileId, number: u64) -> Result<(), Error> {
+        let bypassed = self.known(file, |known| {
+            let own = known.bypassed.iter().filter(|(of, _)| *of == number).map(|(_, bytes)| bytes.clone());
+            let all = own.reduce(|all, bytes| all.start.min(bytes.start)..all.end.max(bytes.end));
+            all.filter(|_| known.has_pages || !known.held.is_empty())
+        });
+        let dropped = async {
+            let Some(bytes) = bypassed.flatten() else { return Ok(()) };
+            self.content_done().await?;
+            self.drop_range(file, bytes).await
+        };
+        let dropped = dropped.await;
+        self.known(file, |known| known.bypassed.retain(|(of, _)| *of != number));
+        dropped
+    }
+
+    fn note_written(&self, rest: &Remainder, written: &Written, summary: &mut Summary) {
+        let (how, is_elsewhere) = (&rest.how, written.at != rest.offset);
+        let end = rest.offset.saturating_add(written.len as u64);
+        self.known(rest.file, |known| {
+            if !how.is_mapped {
+                known.size.extend(end, written.inode.size);
+            }
+            if is_elsewhere {
+                known.size.expect_stale_offset(end);
+            }
+            if !how.is_cached && !how.is_mapped && self.is_shared() {
+                known.bypassed.push((rest.number, written.at..written.at + written.len as u64));
+            }
+        });
+        // Between two transactions, another node may have overwritten the first one.
+        let may_be_overwritten = how.is_cached && !how.is_mapped && summary.len > 0 && self.is_shared();
+        summary.has_wrong_pages |= how.is_cached && is_elsewhere || may_be_overwritten;
+        summary.needs_commit |= written.inode.has(Flags::SYNC);
+        summary.len += written.len;
+    }
+}

@@ -1,0 +1,285 @@
+//! Random system calls on two mounts against one model, on a busy processor.
+//!
+//! Descriptors and mappings stay open, and other threads keep the glock moving, so the kernel often holds an outdated size and discards
+//! the reply that would correct it.
+
+use std::fs::{self, File, FileTimes};
+use std::io::{IoSlice, Read, Seek, SeekFrom, Write};
+use std::os::unix::fs::FileExt;
+use std::path::Path;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, SystemTime};
+
+use anyhow::{Context, Result, ensure};
+use rustix::fs::{FallocateFlags, FlockOperation, IFlags, fallocate, flock, ioctl_getflags, ioctl_setflags};
+use rustix::io::{ReadWriteFlags, pwritev2};
+use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};
+
+use super::calls::within;
+use super::content::{Dice, put, same};
+use super::rig::{CALM, MIB, Shared, at_once, fails, open, pattern};
+use super::sys::Mapping;
+use crate::cluster::World;
+
+const BOTH: [u8; 2] = [1, 2];
+/// For each run.
+const STEPS: u32 = 150;
+/// The file stays below this size.
+const MAPPED: usize = 1 << 20;
+const WRITE_MAX: usize = 6000;
+
+#[derive(Clone, Copy, Debug)]
+enum Call {
+    Stat,
+    Read,
+    ReadTail,
+    Write,
+    SeekEndAndWrite,
+    Append,
+    AppendByFlag,
+    Truncate,
+    Allocate,
+    /// The kernel never asks for the size in this call and the following ones, so they take a lock first.
+    AppendAndTell,
+    SendTail,
+    CopyTail,
+    ReadMappedTail,
+    WriteMappedTail,
+}
+
+const CALLS: [Call; 16] = {
+    use Call::*;
+    [
+        Stat,
+        Read,
+        ReadTail,
+        Write,
+        SeekEndAndWrite,
+        SeekEndAndWrite,
+        SeekEndAndWrite,
+        Append,
+        AppendByFlag,
+        Truncate,
+        Allocate,
+        AppendAndTell,
+        SendTail,
+        CopyTail,
+        ReadMappedTail,
+        WriteMappedTail,
+    ]
+};
+
+/// The file as one node has it open.
+struct Descriptors {
+    file: File,
+    appender: File,
+    copy: File,
+    mapping: Mapping,
+}
+
+impl Descriptors {
+    fn new(mount: &Path, name: &str, id: u8) -> Result<Descriptors> {
+        let (file, copy) = (open(&mount.join(name))?, open(&mount.join(format!("{name}.copy{id}")))?);
+        let appender = File::options().append(true).open(mount.join(name))?;
+        Ok(Descriptors { mapping: Mapping::new(&file, MAPPED, true)?, file, appender, copy })
+    }
+
+    fn step(&mut self, model: &mut Vec<u8>, call: Call, at: usize, bytes: &[u8]) -> Result<()> {
+        let (size, len) = (model.len(), bytes.len());
+        match call {
+            Call::Stat => ensure!(self.file.metadata()?.len() == size as u64, "fstat returns another size"),
+            Call::Read | Call::ReadTail => {
+                let (at, mut buffer) = (
+                    if matches!(call, Call::Read) { at } else { size.saturating_sub(len / 2) },
+                    vec![0; len],
+                );
+                let read = self.file.read_at(&mut buffer, at as u64)?;
+                same(&buffer[..read], &model[at.min(size)..(at + len).min(size)], at)?;
+            }
+            Call::Write => self.file.write_all_at(bytes, at as u64).map(|()| put(model, at, bytes))?,
+            Call::SeekEndAndWrite => {
+                let end = self.file.seek(SeekFrom::End(0))?;
+                ensure!(end == size as u64, "SEEK_END returns {end}");
+                self.file.write_all(bytes).map(|()| model.extend(bytes))?;
+            }
+            Call::Append => self.appender.write_all(bytes).map(|()| model.extend(bytes))?,
+            Call::AppendByFlag => {
+                let written = pwritev2(&self.file, &[IoSlice::new(bytes)], 0, ReadWriteFlags::APPEND)?;
+                model.extend(&bytes[..written]);
+            }
+            Call::Truncate => self.file.set_len(at as u64).map(|()| model.resize(at, 0))?,
+            Call::Allocate => {
+                fallocate(&self.file, FallocateFlags::empty(), at as u64, len as u64)?;
+                model.resize(size.max(at + len), 0);
+            }
+            _ => {
+                flock(&self.file, FlockOperation::LockExclusive)?;
+                self.locked_step(model, call, bytes)?;
+                flock(&self.file, FlockOperation::Unlock)?;
+            }
+        }
+        Ok(())
+    }
+
+    fn locked_step(&mut self, model: &mut Vec<u8>, call: Call, bytes: &[u8]) -> Result<()> {
+        let at = model.len().saturating_sub(bytes.len());
+        let (mut offset, len) = (at as u64, model.len() - at);
+        let tail = match call {
+            Call::AppendAndTell => {
+                self.appender.write_all(bytes).map(|()| model.extend(bytes))?;
+                let position = self.appender.stream_position()?;
+                ensure!(position == model.len() as u64, "the position after the append is {position}");
+                return Ok(());
+            }
+            Call::WriteMappedTail => {
+                self.mapping.write(at, &bytes[..len])?;
+                put(model, at, &bytes[..len]);
+                return Ok(self.mapping.sync()?);
+            }
+            Call::SendTail => {
+                let ((mut reader, writer), mut tail) = (std::io::pipe()?, Vec::new());
+                while rustix::fs::sendfile(&writer, &self.file, Some(&mut offset), WRITE_MAX)? > 0 {}
+                drop(writer);
+                reader.read_to_end(&mut tail).map(|_| tail)?
+            }
+            Call::CopyTail => {
+                let mut copied = 0;
+                while rustix::fs::copy_file_range(
+                    &self.file,
+                    Some(&mut offset),
+                    &self.copy,
+                    Some(&mut copied),
+                    WRITE_MAX,
+                )? > 0
+                {}
+                let mut tail = vec![0; copied as usize];
+                self.copy.read_exact_at(&mut tail, 0).map(|()| tail)?
+            }
+            _ => self.mapping.read(at, len)?,
+        };
+        same(&tail, &model[at..], at)
+    }
+}
+
+/// Moves the calling thread to the first processor that it may use.
+fn pin() -> Result<()> {
+    let (allowed, mut first) = (sched_getaffinity(None)?, CpuSet::new());
+    first.set((0..CpuSet::MAX_CPU).find(|cpu| allowed.is_set(*cpu)).context("no processor")?);
+    Ok(sched_setaffinity(None, &first)?)
+}
+
+/// Runs `work` at a low priority on a processor that another thread keeps busy, while both nodes stat and touch the file.
+fn under_load(shared: &Shared<'_>, name: &str, work: impl FnOnce() -> Result<()> + Send) -> Result<()> {
+    let (is_over, files) = (AtomicBool::new(false), BOTH.map(|id| open(&shared.at(id).join(name))));
+    let running = || std::iter::from_fn(|| (!is_over.load(Ordering::Relaxed)).then_some(()));
+    std::thread::scope(|scope| {
+        let disturb = |file: Result<File>| {
+            scope.spawn(move || {
+                let file = file?;
+                running().try_for_each(|()| {
+                    file.set_times(FileTimes::new().set_accessed(SystemTime::now()))?;
+                    std::thread::sleep(Duration::from_millis(5));
+                    anyhow::Ok(file.metadata().map(drop)?)
+                })
+            })
+        };
+        let mut others = Vec::from(files.map(disturb));
+        others.push(scope.spawn(|| pin().map(|()| running().for_each(|()| std::hint::spin_loop()))));
+        let worker = scope.spawn(|| {
+            pin()?;
+            rustix::process::nice(3)?;
+            work()
+        });
+        let worked = worker.join();
+        is_over.store(true, Ordering::Relaxed);
+        let mut all = std::iter::once(worked).chain(others.into_iter().map(|thread| thread.join()));
+        all.try_for_each(|result| result.ok().context("a thread panicked")?)
+    })
+}
+
+fn exercise(shared: &Shared<'_>, seed: u64) -> Result<()> {
+    let (name, mounts) = (format!("random{seed}"), shared.places());
+    under_load(shared, &name, || {
+        let (mut dice, mut model, mut past) = (Dice::new(seed), Vec::new(), Vec::new());
+        let mut nodes = [Descriptors::new(&mounts[0], &name, 1)?, Descriptors::new(&mounts[1], &name, 2)?];
+        for step in 0..STEPS {
+            let (node, call) = (dice.below(2), CALLS[dice.below(CALLS.len())]);
+            let (at, len) = (dice.below(model.len().min(MAPPED / 16) + 100), 1 + dice.below(WRITE_MAX));
+            past.push(format!("{step}: mount {node}: {call:?} {at}+{len} of {}", model.len()));
+            let done = nodes[node].step(&mut model, call, at, &pattern(step.into(), len));
+            done.with_context(|| {
+                format!("seed {seed}:\n{}\n", past[past.len().saturating_sub(15)..].join("\n"))
+            })?;
+        }
+        mounts.iter().try_for_each(|mount| same(&fs::read(mount.join(&name))?, &model, 0))
+    })
+}
+
+/// Both nodes append concurrently, with calls that the kernel splits into several requests.
+fn appends_stay_whole(shared: &Shared<'_>, calls: usize) -> Result<()> {
+    const PIECES: usize = 600;
+    at_once(BOTH, |id| {
+        let (plain, piece) = (open(&shared.at(id).join("log"))?, [id; 5]);
+        let mut appender = File::options().append(true).open(shared.at(id).join("log"))?;
+        let pieces = [IoSlice::new(&piece); PIECES];
+        (0..calls).try_for_each(|call| {
+            let written = match call % 2 {
+                0 => appender.write_vectored(&pieces)?,
+                _ => pwritev2(&plain, &pieces, 0, ReadWriteFlags::APPEND)?,
+            };
+            ensure!(written == 5 * PIECES, "a short write of {written} bytes");
+            Ok(())
+        })
+    })?;
+    let log = fs::read(shared.at(1).join("log"))?;
+    ensure!(
+        log.len() == 2 * calls * 5 * PIECES,
+        "appends overwrote each other: the log has {} bytes",
+        log.len()
+    );
+    ensure!(
+        log.chunks(5 * PIECES).all(|record| record.iter().all(|byte| *byte == record[0])),
+        "an append is torn"
+    );
+    Ok(())
+}
+
+/// An ordinary user meets a quota limit through a mapping, and an immutable file.
+fn limits_hold(shared: &Shared<'_>) -> Result<()> {
+    let (sparse, protected) = (open(&shared.at(1).join("sparse"))?, open(&shared.at(1).join("protected"))?);
+    [&sparse, &protected]
+        .into_iter()
+        .try_for_each(|file| std::os::unix::fs::fchown(file, Some(1001), None))?;
+    sparse.set_len(4 * MIB)?;
+    ioctl_setflags(&protected, ioctl_getflags(&protected)? | IFlags::IMMUTABLE)?;
+    shared.ok(1, "gfs2_quota limit -u 1001 -l 1 -f")?;
+    let written = within(&shared.at(1), "@a", || {
+        fails(
+            "clearing the immutable flag",
+            ioctl_setflags(File::open("protected")?, IFlags::empty()),
+            libc::EPERM,
+        )?;
+        let mut mapping = Mapping::new(&open(Path::new("sparse"))?, 4 * MIB as usize, true)?;
+        Ok((0..4 * MIB as usize)
+            .step_by(4096)
+            .take_while(|at| mapping.write(*at, &[1; 4096]).is_ok())
+            .count()
+            * 4096)
+    })?;
+    let stored = fs::read(shared.at(2).join("sparse"))?.iter().filter(|byte| **byte == 1).count();
+    ensure!(
+        written > 0 && written <= MIB as usize && stored == written,
+        "{written} bytes were accepted and {stored} stored"
+    );
+    Ok(ioctl_setflags(&protected, IFlags::empty())?)
+}
+
+pub fn all(world: &World) -> Result<()> {
+    let (shared, runs) = (Shared::on_file(world, 2, CALM)?, world.options.runs);
+    shared.mount(&BOTH, "quota=on")?;
+    (1..=u64::from(runs)).try_for_each(|seed| exercise(&shared, seed))?;
+    world.story.mark("the files match their models");
+    appends_stay_whole(&shared, 40 * runs as usize).context("concurrent appends")?;
+    limits_hold(&shared).context("limits")?;
+    shared.end(&BOTH)
+}
