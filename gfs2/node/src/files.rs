@@ -199,9 +199,9 @@ impl Node {
         self.known(file, |known| {
             known.access.set(&inode);
             if changes.size.is_some() {
-                known.size.truncate(inode.size)
+                known.size.truncate(inode.size);
             } else {
-                known.size.report(inode.size)
+                known.size.report(inode.size);
             }
         });
         Ok(inode)
