@@ -8,7 +8,7 @@ use reactor::clock;
 
 use crate::calls::{Calls, end};
 use crate::files::{MAPS, PRIVILEGED, has};
-use crate::inspect::{self, MAYBE_ASYNCHRONOUS, SYNCHRONOUS, Syscall, in_background};
+use crate::inspect::{self, MAYBE_ASYNCHRONOUS, SYNCHRONOUS, in_background};
 use crate::writeback;
 
 /// Pieces of one answer: a system call takes 1024.
@@ -37,8 +37,8 @@ impl Calls {
         let (offset, len) = (range.offset, range.len.into());
         if range.handle & MAPS != 0 {
             let is_read_call = async || {
-                let call = in_background(&self.node, move || Syscall::of(thread, MAYBE_ASYNCHRONOUS)).await;
-                call.flatten().is_some_and(|call| call.is_read())
+                in_background(&self.node, move || inspect::is_reading(thread, file.block())).await
+                    == Some(true)
             };
             let fault = PageFault { offset, len, is_privileged: range.handle & PRIVILEGED != 0 };
             self.node.admit_fault(file, fault, is_read_call).await?;

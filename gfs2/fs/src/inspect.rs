@@ -109,20 +109,15 @@ impl Syscall {
         }
     }
 
-    /// Whether it copies file content, so that the pages it reads are not mapped.
-    pub fn is_read(&self) -> bool {
+    /// The descriptor from which it copies file content.
+    fn source(&self) -> Option<u64> {
         use libc::*;
-        [
-            SYS_read,
-            SYS_pread64,
-            SYS_readv,
-            SYS_preadv,
-            SYS_preadv2,
-            SYS_splice,
-            SYS_sendfile,
-            SYS_copy_file_range,
-        ]
-        .contains(&self.number)
+        let readers =
+            [SYS_read, SYS_pread64, SYS_readv, SYS_preadv, SYS_preadv2, SYS_splice, SYS_copy_file_range];
+        if self.number == SYS_sendfile {
+            return Some(self.arguments[1]);
+        }
+        readers.contains(&self.number).then_some(self.arguments[0])
     }
 
     fn placement(&self, has_append_flag: bool) -> Placement {
@@ -135,6 +130,14 @@ impl Syscall {
             _ => Placement::Offset,
         }
     }
+}
+
+/// Whether `thread` is copying the content of this inode. A call that reads another file may be faulting in its buffer.
+pub fn is_reading(thread: u32, inode: u64) -> bool {
+    let source = Syscall::of(thread, MAYBE_ASYNCHRONOUS).and_then(|call| call.source());
+    let info = source.and_then(|descriptor| read(thread, &format!("fdinfo/{descriptor}")));
+    // Linux before 5.14 does not show the inode.
+    info.is_some_and(|info| field(&info, "ino:").is_none_or(|number| number.parse() == Ok(inode)))
 }
 
 /// Where the write that `thread` has requested is meant to go.

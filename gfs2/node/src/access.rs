@@ -16,6 +16,7 @@ use crate::rules::{Rule, holds};
 
 /// For how long after a change requests are checked again. It bounds how long a caller may stall between two requests of one call.
 const RECHECK_PERIOD: Duration = Duration::from_secs(60);
+const SET_ID: u32 = 0o6000;
 
 /// The permission bits that a request needs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -35,10 +36,19 @@ impl Access {
 #[derive(Debug, Default)]
 pub(crate) struct ReportedAccess {
     mode_and_owner: (u32, u32, u32),
-    /// After a change that the kernel may have missed: the inode, and when it was first reported.
-    changed: Option<Box<(Dinode, Mono)>>,
+    changed: Option<Box<AccessChange>>,
     /// The kernel's last request for the access ACL found one.
     pub has_acl: bool,
+}
+
+/// A change that the kernel may have missed.
+#[derive(Clone, Copy, Debug)]
+struct AccessChange {
+    inode: Dinode,
+    /// When it was first reported.
+    reported: Mono,
+    /// An earlier mode had a set-ID bit.
+    was_set_id: bool,
 }
 
 impl ReportedAccess {
@@ -46,14 +56,16 @@ impl ReportedAccess {
     pub fn set(&mut self, inode: &Dinode) {
         self.mode_and_owner = (inode.mode, inode.uid, inode.gid);
         if let Some(changed) = &mut self.changed {
-            changed.0 = *inode;
+            changed.inode = *inode;
         }
     }
 
     /// The kernel may discard these attributes.
     fn report(&mut self, inode: &Dinode, now: Mono) {
         if self.mode_and_owner != (inode.mode, inode.uid, inode.gid) {
-            self.changed = Some(Box::new((*inode, now)));
+            let was_set_id = self.mode_and_owner.0 & SET_ID != 0 && !inode.is_directory()
+                || self.changed.as_ref().is_some_and(|earlier| earlier.was_set_id);
+            self.changed = Some(Box::new(AccessChange { inode: *inode, reported: now, was_set_id }));
             self.set(inode);
         }
     }
@@ -89,15 +101,20 @@ impl Node {
         if caller.uid() == 0 || !holds(Rule::RecheckAccess) {
             return Ok(());
         }
+        let now = self.host.now();
         let changed = self.known(file, |known| {
-            known.access.changed.take_if(|changed| self.host.now().since(changed.1) > RECHECK_PERIOD);
-            known.access.changed.as_ref().map(|changed| (changed.0, known.access.has_acl))
+            known.access.changed.take_if(|changed| now.since(changed.reported) > RECHECK_PERIOD);
+            known.access.changed.as_deref().map(|changed| (*changed, known.access.has_acl))
         });
-        match changed.flatten() {
-            Some((inode, has_acl)) if !is_permitted(&inode, has_acl, caller, wanted) => {
-                Err(Refused::AccessDenied.into())
-            }
-            _ => Ok(()),
+        let Some((changed, has_acl)) = changed.flatten() else { return Ok(()) };
+        // The kernel takes a program's privileges from its own copy. While invalidations keep overtaking replies, that may be the old one.
+        let may_run_as_old_owner = changed.was_set_id
+            && wanted == Access::EXECUTE
+            && self.is_contended(file.glock(), now)
+            && self.peek(file.glock(), |entry| entry.moves.1 >= changed.reported);
+        if may_run_as_old_owner || !is_permitted(&changed.inode, has_acl, caller, wanted) {
+            return Err(Refused::AccessDenied.into());
         }
+        Ok(())
     }
 }

@@ -203,6 +203,26 @@ fn a_discarded_mode_still_denies_access() {
     world::each_seed(10, a_file_is_made_private);
 }
 
+#[test]
+fn a_program_does_not_run_with_a_set_id_bit_that_the_kernel_may_have_kept() {
+    let (world, [a, b], file) = shared_file(1);
+    let chmod = |mode| {
+        let changes =
+            Changes { settings: Settings { mode: Some(mode), ..Settings::default() }, ..Changes::default() };
+        world.on(&a, async move |life| life.node().set(file, &changes, &Root).await).unwrap();
+    };
+    let execute = || b.node().recheck_access(file, &User(None), Access::EXECUTE);
+    for mode in [0o4755, 0o755] {
+        chmod(mode);
+        world.on(&b, async move |life| life.update_attributes(file, 0).await).unwrap();
+    }
+    assert_eq!(execute(), Ok(()));
+    chmod(0o755);
+    assert_eq!(execute(), Err(Refused::AccessDenied.into()));
+    world.pass(6 * SECOND);
+    assert_eq!(execute(), Ok(()));
+}
+
 /// A program dirties a page between the kernel's invalidation for an uncached write and that write.
 pub fn a_page_is_mapped_and_written(seed: u64) {
     let (world, [a, _], file) = shared_file(seed);
