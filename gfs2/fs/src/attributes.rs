@@ -47,7 +47,7 @@ impl Calls {
                 // The kernel applies this reply even if an invalidation overtakes it.
                 let valid = if c.is_shared() { Duration::ZERO } else { LONG };
                 end(reply, c.set(file, &given, who).await, |r, inode| {
-                    r.attributes(&numbers.attributes(&inode), valid)
+                    r.attributes(&numbers.attributes(&inode), valid);
                 });
             }),
             Operation::Readlink => {
