@@ -81,11 +81,14 @@ impl Node {
 
     /// Notes an access where that costs no other node its glock, and no wait.
     pub(crate) fn accessed(&self, file: FileId) {
-        let (now, atime) = (self.host.time(), self.settings.atime);
+        let (now, (atime, of_directories)) = (self.host.time(), self.atime.get());
         if atime == Atime::Never || self.settings.is_read_only || !self.has_alone(file.glock()) {
             return;
         }
         let Ok(inode) = self.fs.borrow().look(|view| self.inode(view, file)) else { return };
+        if inode.is_directory() && of_directories == Atime::Never {
+            return;
+        }
         let last = Time(inode.atime, inode.atime_ns);
         let newest = Time(inode.mtime, inode.mtime_ns).max(Time(inode.ctime, inode.ctime_ns));
         let is_old = atime == Atime::Always || last <= newest || now.0.saturating_sub(last.0) >= DAY;

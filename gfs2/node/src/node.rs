@@ -63,6 +63,10 @@ pub struct Settings {
     pub quotas: Quotas,
     /// See [`Atime`].
     pub atime: Atime,
+    /// Listing a directory never updates its access time (`nodiratime`).
+    pub skips_directory_atime: bool,
+    /// On a cluster mount, files that are opened read-only are read through the kernel's page cache (`pagecache`).
+    pub uses_page_cache: bool,
     /// How long a change may be in memory alone.
     pub commit: Duration,
     /// How long other nodes may not know of this one's changes of the totals.
@@ -88,6 +92,8 @@ impl Default for Settings {
             discards: false,
             quotas: Quotas::Off,
             atime: Atime::Relative,
+            skips_directory_atime: false,
+            uses_page_cache: false,
             commit: Duration::from_secs(5),
             statfs_quantum: Duration::from_secs(30),
             quota_quantum: Duration::from_secs(60),
@@ -153,6 +159,8 @@ pub struct Node {
     pub(crate) recovery: RefCell<Recovery>,
     pub(crate) counts: RefCell<Counts>,
     pub(crate) is_frozen: Cell<bool>,
+    /// When access times are updated for files, and for directories. See [`Node::set_atime`].
+    pub(crate) atime: Cell<(Atime, Atime)>,
     /// The disk has refused the last discard, and the log has that.
     pub(crate) keeps_blocks: Cell<bool>,
     pub(crate) streak: Cell<Streak>,
@@ -170,7 +178,8 @@ impl Node {
         settings: Settings,
     ) -> Rc<Node> {
         let tasks = Rc::<Tasks>::default();
-        Rc::new_cyclic(|me| Node {
+        let (atime, skips_directories) = (settings.atime, settings.skips_directory_atime);
+        let node = Rc::new_cyclic(|me| Node {
             me: me.clone(),
             host,
             channel,
@@ -190,11 +199,19 @@ impl Node {
             recovery: RefCell::default(),
             counts: RefCell::default(),
             is_frozen: Cell::new(false),
+            atime: Cell::default(),
             keeps_blocks: Cell::new(false),
             streak: Cell::default(),
             warned: RefCell::default(),
             numbers: Cell::new(0),
-        })
+        });
+        node.set_atime(atime, skips_directories);
+        node
+    }
+
+    /// Changes when access times are updated. A remount to read-only passes [`Atime::Never`].
+    pub fn set_atime(&self, atime: Atime, skips_directories: bool) {
+        self.atime.set((atime, if skips_directories { Atime::Never } else { atime }));
     }
 
     /// Has `task` run beside all others, from the next [`Node::run`] on. Operations are awaited in such tasks alone, and to their end.
