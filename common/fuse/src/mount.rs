@@ -32,8 +32,8 @@ pub struct MountError {
 }
 
 /// Makes a file system that is called `source`. The kernel's first request waits at its server's end. `root_mode` says what its root
-/// is (`libc::S_IFDIR`, or `S_IFREG` for a file system of one file) and who may do what with it; `options` are those of FUSE without a
-/// value, as `default_permissions`.
+/// is (`libc::S_IFDIR`, or `S_IFREG` for a file system of one file) and who may do what with it; `options` are flags such as
+/// `default_permissions`, or `NAME=VALUE`.
 pub fn mount(source: &str, root_mode: u32, options: &[&str]) -> Result<Mounted, MountError> {
     let attributes = MountAttrFlags::MOUNT_ATTR_NODEV
         | MountAttrFlags::MOUNT_ATTR_NOSUID
@@ -58,7 +58,10 @@ pub fn mount_as(
         fsconfig_set_string(&context, "rootmode", format!("{root_mode:o}"))?;
         fsconfig_set_string(&context, "user_id", rustix::process::getuid().as_raw().to_string())?;
         fsconfig_set_string(&context, "group_id", rustix::process::getgid().as_raw().to_string())?;
-        options.iter().try_for_each(|option| fsconfig_set_flag(&context, *option))?;
+        options.iter().try_for_each(|option| match option.split_once('=') {
+            Some((name, value)) => fsconfig_set_string(&context, name, value),
+            None => fsconfig_set_flag(&context, *option),
+        })?;
         fsconfig_create(&context)?;
         Ok(fsmount(&context, FsMountFlags::FSMOUNT_CLOEXEC, attributes)?)
     };

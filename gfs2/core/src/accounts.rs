@@ -5,6 +5,9 @@ use std::sync::Arc;
 
 use gfs2_ondisk::{Dinode, Geometry, HEADER_BYTES, Kind, Owner, QuotaChange, StatfsChange};
 
+/// Capacity of [`Accounts::unlimited`].
+const UNLIMITED_MAX: usize = 1 << 16;
+
 /// What quotas do.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Quotas {
@@ -34,6 +37,10 @@ pub struct Accounts {
     each: usize,
     /// Blocks that do not say what is so.
     touched: BTreeSet<usize>,
+    /// Owners that had no limit when the quota file was last read for them.
+    pub unlimited: BTreeSet<Owner>,
+    /// The glock of the quota file is overdue, so [`Accounts::unlimited`] is used instead of the file.
+    pub is_quota_file_overdue: bool,
 }
 
 /// The changes that a block of a node's `quota_change` has, with their places in it.
@@ -60,6 +67,8 @@ impl Accounts {
             blocks: changes.iter().map(|(at, _)| *at).collect(),
             each,
             touched: BTreeSet::new(),
+            unlimited: BTreeSet::new(),
+            is_quota_file_overdue: false,
         };
         let all = changes.iter().enumerate().flat_map(|(number, (_, block))| {
             noted_changes(block).map(move |(place, record)| (number * each + place, record))
@@ -89,6 +98,15 @@ impl Accounts {
 
     pub fn quota(&self, owner: Owner) -> i64 {
         self.quotas.get(&owner).map_or(0, |(_, change)| *change)
+    }
+
+    /// Remembers whether the quota file has a limit for `owner`.
+    pub fn note_limit(&mut self, owner: Owner, limit: u64) {
+        if limit > 0 {
+            self.unlimited.remove(&owner);
+        } else if self.unlimited.insert(owner) && self.unlimited.len() > UNLIMITED_MAX {
+            self.unlimited = BTreeSet::from([owner]);
+        }
     }
 
     pub fn has_quotas(&self) -> bool {

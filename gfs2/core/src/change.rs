@@ -232,8 +232,11 @@ impl<'a> Change<'a> {
     }
 
     pub(crate) fn charge_owner(&mut self, owner: Owner, blocks: i64) -> Step<()> {
-        if blocks > 0 && self.fs.options.quotas == Quotas::On && !self.is_privileged {
+        let is_exempt = self.is_privileged
+            || self.fs.accounts.is_quota_file_overdue && self.fs.accounts.unlimited.contains(&owner);
+        if blocks > 0 && self.fs.options.quotas == Quotas::On && !is_exempt {
             let quota = crate::quota::of(&Reading(self), owner)?;
+            self.fs.accounts.note_limit(owner, quota.limit);
             let here = self.quotas.get(&owner).copied().unwrap_or(0);
             let value = quota.value.saturating_add(here).saturating_add(blocks);
             let is_beyond = |level: u64| level > 0 && value > level.min(i64::MAX as u64) as i64;

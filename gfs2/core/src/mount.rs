@@ -175,6 +175,21 @@ impl FileSystem {
         self.options.quotas = quotas;
     }
 
+    /// The glock of the quota file.
+    pub fn quota_glock(&self) -> Glock {
+        Glock::Inode(self.system.quota.addr)
+    }
+
+    /// Whether owners that had no limit allocate blocks without reading the quota file.
+    pub fn is_quota_file_overdue(&self) -> bool {
+        self.accounts.is_quota_file_overdue
+    }
+
+    /// Sets [`FileSystem::is_quota_file_overdue`].
+    pub fn set_quota_file_overdue(&mut self, is_overdue: bool) {
+        self.accounts.is_quota_file_overdue = is_overdue;
+    }
+
     /// Whether this node has changes of the totals, and of quotas, that others do not know.
     pub fn has_sums(&self) -> (bool, bool) {
         (self.accounts.local() != StatfsChange::default(), self.accounts.has_quotas())

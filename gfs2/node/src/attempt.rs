@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use gfs2_core::{Change, FileSystem, Glock, Put, Refused, Step, Stop, View, files};
+use gfs2_core::{Change, FileSystem, Glock, Mode, Put, Refused, Step, Stop, View, files};
 use gfs2_ondisk::Fault;
 
 use crate::glocks::Pins;
@@ -14,6 +14,8 @@ use crate::tasks::{Fate, Topic};
 const ROOM_TRIES_MAX: u32 = 16;
 /// Times that it reads blocks with nothing else in between: on a damaged disk two inodes can take one from each other for ever.
 const READS_MAX: u32 = 1 << 17;
+/// How long an owner without a limit waits for the quota file, whose glock may be held by a node that is not fenced yet.
+const QUOTA_FILE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Who an operation is for.
 #[derive(Clone, Copy, Debug, Default)]
@@ -98,6 +100,9 @@ impl Node {
                 blocks.first().into_iter().for_each(|(owner, _)| pins.add(*owner));
                 self.load(&blocks).await
             }
+            Stop::Lock(glock, _) if doer.is_change && !doer.is_own && self.is_timely_quota_glock(glock) => {
+                self.await_quota_file(pins, glock).await
+            }
             Stop::Lock(glock, mode) => self.acquire(pins, glock, mode, doer.launders).await,
             Stop::Commit if attempt.room_tries >= ROOM_TRIES_MAX => Err(Refused::NoSpace.into()),
             Stop::Commit => {
@@ -122,6 +127,27 @@ impl Node {
             Stop::Refused(refused) => Err(refused.into()),
             Stop::Damaged(fault) => Err(self.damaged(doer, fault)),
         }
+    }
+
+    fn is_timely_quota_glock(&self, glock: Glock) -> bool {
+        let fs = self.fs.borrow();
+        glock == fs.quota_glock() && !fs.is_quota_file_overdue()
+    }
+
+    /// Waits for the quota file. After [`QUOTA_FILE_TIMEOUT`], owners that had no limit continue without it until it is granted.
+    async fn await_quota_file(&self, pins: &mut Pins<'_>, glock: Glock) -> Result<(), Error> {
+        let deadline = self.host.now() + QUOTA_FILE_TIMEOUT;
+        if self.before(Topic::Glock(glock), deadline, || self.request(glock, Mode::Shared)).await? {
+            pins.add(glock);
+        } else if self.is_timely_quota_glock(glock) {
+            self.fs.borrow_mut().set_quota_file_overdue(true);
+            self.start(async move |node| {
+                if node.acquire(&mut Pins::new(node), glock, Mode::Shared, None).await.is_ok() {
+                    node.fs.borrow_mut().set_quota_file_overdue(false);
+                }
+            });
+        }
+        Ok(())
     }
 
     /// Who only reads something that is damaged gets an error. Who would build on it takes the mount away.

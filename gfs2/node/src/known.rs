@@ -8,7 +8,10 @@ use base::Mono;
 use gfs2_core::{Glock, Reading, Refused, Step, Stop, View, orphans};
 use gfs2_ondisk::{Dinode, Flags, Inum};
 
+use crate::attempt::Doer;
+use crate::host::Level;
 use crate::node::Node;
+use crate::tasks::Topic;
 
 /// Names a file, on all nodes and across mounts: its dinode's block, and 16 bits of its formal number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -116,8 +119,29 @@ impl Node {
         let era = self.fs.borrow().era(file.glock());
         let mut files = self.files.borrow_mut();
         let known = files.known.entry(file).or_default();
+        if inode.has(Flags::TRUNCATING) && known.checked != Some(era) && !self.settings.is_read_only {
+            self.resume_truncate(file);
+        }
         (known.lookups, known.checked, known.is_gone) = (known.lookups + 1, Some(era), false);
         Found { inode, lease }
+    }
+
+    /// Finishes a truncate that a crash interrupted, in the background. An unmount waits for it, as for orphans.
+    fn resume_truncate(&self, file: FileId) {
+        let freeing = &self.orphans.freeing;
+        freeing.set(freeing.get() + 1);
+        self.start(async move |node| {
+            let step = |change: &mut gfs2_core::Change<'_>| match node.inode(change, file) {
+                Err(Stop::Refused(Refused::Stale)) => Ok(true),
+                inode => inode.and_then(|_| gfs2_core::files::go_on(change, file.block())),
+            };
+            let finished = node.until_done(Doer { is_heir: true, ..Doer::OWN }, step).await;
+            if let (Err(e), Ok(())) = (finished, node.alive()) {
+                node.log(Level::Warning, format!("cannot finish truncating inode {}: {e}", file.block()));
+            }
+            node.orphans.freeing.set(node.orphans.freeing.get() - 1);
+            node.tasks.wake(Topic::Orphans);
+        });
     }
 
     /// Whether the kernel knows a file.
