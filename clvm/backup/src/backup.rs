@@ -1,10 +1,10 @@
 //! `plinth backup`.
 
-use std::fs::File;
+use std::fs::{File, Permissions};
 use std::io::{IsTerminal, Write};
 use std::os::fd::AsFd;
 use std::os::unix::ffi::OsStrExt;
-use std::os::unix::fs::MetadataExt;
+use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::time::Instant;
 
@@ -111,14 +111,16 @@ impl Backup {
         let wish = Out { name: name.clone(), room_bytes: self.room.map(|room| room.0), mounted };
         let work = |line| self.receive(line, (root, &name, system.as_ref()), quiet, &mut write);
         let (made, remarks) = converse(root, BACKUP, &wish, work)?;
-        match image {
-            Some(image) => self.keep(image, &made.description, quiet).with_context(writing)?,
-            None if out.metadata()?.is_file() => out.sync_all().with_context(writing)?,
-            None => {}
-        }
-        if let Some(path) = &self.description {
-            let written = state::write_durably(path, made.description.text()?.as_bytes(), 0o644);
-            written.with_context(|| path.display().to_string())?;
+        if let Some(image) = image {
+            self.keep(image, &made.description, quiet).with_context(writing)?;
+        } else {
+            if out.metadata()?.is_file() {
+                out.sync_all().with_context(writing)?;
+            }
+            if let Some(path) = &self.description {
+                let written = state::write_durably(path, made.description.text()?.as_bytes(), 0o644);
+                written.with_context(|| path.display().to_string())?;
+            }
         }
         Ok(Made { seconds: began.elapsed().as_secs_f64(), remarks, ..made })
     }
@@ -206,11 +208,18 @@ impl Backup {
         };
         let name = self.to.file_name().unwrap_or_default().as_bytes();
         let mut all = vec![small(&beside(&self.to, ".sha256"), &sum_line(&about.sha256, name))?];
-        if self.description.is_none() {
-            all.push(small(&beside(&self.to, ".json"), about.text()?.as_bytes())?);
+        let path = self.description.clone().unwrap_or_else(|| beside(&self.to, ".json"));
+        let description =
+            small(&path, about.text()?.as_bytes()).with_context(|| path.display().to_string())?;
+        if self.description.is_some() {
+            description.0.file.set_permissions(Permissions::from_mode(0o644))?;
         }
-        all.push((image, self.to.clone()));
+        all.extend([description, (image, self.to.clone())]);
         self.names().check()?;
+        // A new directory entry may need space too, and a rename over an old one does not.
+        for (file, path) in &mut all {
+            file.link(path).with_context(|| path.display().to_string())?;
+        }
         self.names().remove_outdated()?;
         Ok(all.into_iter().try_for_each(|(file, path)| file.name(&path))?)
     }

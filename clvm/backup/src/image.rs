@@ -79,17 +79,23 @@ impl Image {
         Ok(rustix::fs::fadvise(&self.file, 0, None, Advice::DontNeed)?)
     }
 
-    /// Gives it its name, in the place of what has that.
-    pub fn name(mut self, path: &Path) -> io::Result<()> {
-        let partial = beside(path, ".partial");
+    /// Gives it a temporary name next to `path`, unless it has one.
+    pub fn link(&mut self, path: &Path) -> io::Result<()> {
         if self.partial.is_none() {
+            let partial = beside(path, ".partial");
             fs::remove_file(&partial)
                 .or_else(|e| if e.kind() == ErrorKind::NotFound { Ok(()) } else { Err(e) })?;
             let own = format!("/proc/self/fd/{}", self.file.as_raw_fd());
             rustix::fs::linkat(CWD, own, CWD, &partial, AtFlags::SYMLINK_FOLLOW)?;
-            self.partial = Some(partial.clone());
+            self.partial = Some(partial);
         }
-        fs::rename(partial, path)?;
+        Ok(())
+    }
+
+    /// Gives it its name, in the place of what has that.
+    pub fn name(mut self, path: &Path) -> io::Result<()> {
+        self.link(path)?;
+        fs::rename(beside(path, ".partial"), path)?;
         self.partial = None;
         File::open(folder(path))?.sync_all()
     }

@@ -95,6 +95,7 @@ impl Shared {
     pub fn start(home: &Home, root: &Root) -> io::Result<Shared> {
         let dir = root.join(DIR);
         state::make_dir(&dir)?;
+        crate::namespace::pin()?;
         // Memory that is short may have to be written to a device of ours first: its thread must not wait for that.
         let flusher = home.ask(HOME, |_| rustix::process::configure_io_flusher_behavior(true));
         if let Err(e) = flusher.map_err(io::Error::other)? {

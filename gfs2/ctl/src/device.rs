@@ -14,7 +14,8 @@ use block::{IoError, IoErrorKind};
 use clvm_engine::api::{self, PIECE_BYTES_MAX, Piece};
 use clvm_engine::digits;
 use control::{CallError, Client};
-use gfs2_ondisk::Disk;
+use gfs2_fs::api::ToolClaim;
+use gfs2_ondisk::{Disk, Kind, SUPERBLOCK_AT, Superblock};
 use rustix::fs::{FallocateFlags, FlockOperation, Mode, OFlags};
 use rustix::io::Errno;
 
@@ -30,7 +31,7 @@ pub enum Access {
     Look,
     /// Reads it while nobody on this node uses it.
     Check,
-    /// Changes it while nobody on this node uses it.
+    /// Changes it while nobody in the cluster uses it.
     Change,
 }
 
@@ -103,11 +104,35 @@ pub struct Device {
     sector_bytes: u32,
     /// What the daemon said of the last request that failed.
     said: Option<String>,
+    /// Declared after `way`, so that the device is closed before other nodes are admitted.
+    claim: Option<ToolClaim>,
 }
 
 impl Device {
     /// Opens what `name` names. The daemon of `root` is asked first, if one runs.
     pub fn open(root: &Root, name: &str, access: Access) -> Result<Device, Unopened> {
+        let mut device = Device::open_here(root, name, access)?;
+        let mut bytes = [0; 512];
+        if access != Access::Change || device.size_bytes < SUPERBLOCK_AT + 512 {
+            return Ok(device);
+        }
+        // No node can have mounted a device without a readable superblock, and fsck.gfs2 may have to rebuild it.
+        if device.read(SUPERBLOCK_AT, &mut bytes).is_ok() && Kind::Superblock.is(&bytes) {
+            let name = match &device.way {
+                Way::Daemon(_, name) => name.clone(),
+                _ => {
+                    fs::canonicalize(name).map_or_else(|_| name.to_owned(), |path| path.display().to_string())
+                }
+            };
+            let claim = crate::claim::acquire(root, name, &Superblock::read(&bytes));
+            device.claim = claim
+                .map_err(|why| Unopened { is_busy: true, why: format!("Device or resource busy: {why}") })?;
+        }
+        Ok(device)
+    }
+
+    /// Checks only the users on this node.
+    fn open_here(root: &Root, name: &str, access: Access) -> Result<Device, Unopened> {
         let known = match tool::view::<Vec<Known>>(root, "devices") {
             Ok(all) => all.into_iter().find(|known| known.is_named(name)),
             Err(CallError::NoDaemon { .. } | CallError::Refused(_)) => None,
@@ -134,7 +159,13 @@ impl Device {
         }
         let client = Client::connect(root).map_err(|error| Unopened::other(error.to_string()))?;
         let way = Way::Daemon(client, known.name);
-        Ok(Device { way, size_bytes: known.size_bytes, sector_bytes: known.block_bytes, said: None })
+        Ok(Device {
+            way,
+            size_bytes: known.size_bytes,
+            sector_bytes: known.block_bytes,
+            said: None,
+            claim: None,
+        })
     }
 
     fn of_path(path: &Path, access: Access) -> Result<Device, Unopened> {
@@ -176,13 +207,13 @@ impl Device {
         }
         let size_bytes = file.seek(SeekFrom::End(0))?;
         if !is_block {
-            return Ok(Device { way: Way::File(file), size_bytes, sector_bytes: 1, said: None });
+            return Ok(Device { way: Way::File(file), size_bytes, sector_bytes: 1, said: None, claim: None });
         }
         let sector_bytes = rustix::fs::ioctl_blksszget(&file).map_err(io::Error::from)?;
         let (major, minor) = (rustix::fs::major(known.rdev()), rustix::fs::minor(known.rdev()));
         let own = PathBuf::from(format!("/sys/dev/block/{major}:{minor}"));
         let queue = own.join(if own.join("partition").exists() { "../queue" } else { "queue" });
-        Ok(Device { way: Way::Direct(file, queue), size_bytes, sector_bytes, said: None })
+        Ok(Device { way: Way::Direct(file, queue), size_bytes, sector_bytes, said: None, claim: None })
     }
 
     /// The least that it writes at a time; 1 for a file.
@@ -339,6 +370,11 @@ impl Disk for Device {
 
     fn write(&mut self, mut at: u64, bytes: &[u8]) -> Result<(), IoError> {
         self.within(at, bytes.len())?;
+        if self.claim.as_ref().is_some_and(|claim| !claim.is_held()) {
+            let why =
+                "this node has left its cluster, so other nodes may use the device; run the command again";
+            return Err(self.refused(at, why.into()));
+        }
         let said = match &mut self.way {
             Way::File(file) => return file.write_all_at(bytes, at).map_err(failed(at)),
             Way::Direct(file, _) => {

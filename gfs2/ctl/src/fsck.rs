@@ -204,6 +204,23 @@ fn is_done_at_a_glance(device: &mut Device, name: &str) -> Result<bool, Stop> {
     Err(Stop::new(ERROR, format!("{name}: {why}. Other nodes may have it mounted: {way}.")))
 }
 
+/// Opens a device unless it holds something other than GFS2.
+fn open(root: &base::Root, name: &str, access: Access) -> Result<Device, Stop> {
+    let mut device = Device::open(root, name, access).map_err(|unopened| {
+        Stop::new(
+            if unopened.is_busy { ERROR } else { USAGE },
+            format!("Unable to open device: {name}\n{}", unopened.why),
+        )
+    })?;
+    let signatures = device.signatures().map_err(|why| Stop::new(ERROR, format!("{name}: {why}")))?;
+    if let Some(other) = signatures.first().filter(|_| !signatures.contains(&"gfs2")) {
+        let words =
+            format!("{name} has no superblock of GFS2, and looks like {other}: a repair would destroy that");
+        return Err(Stop::new(ERROR, words));
+    }
+    Ok(device)
+}
+
 fn check(command: &str, given: &Given, t: &mut Terminal<'_>) -> Result<i32, Stop> {
     if given.has('h') || given.has('V') {
         t.print(&if given.has('h') { format!("Usage: {command}{HELP}") } else { words::version(command) });
@@ -227,25 +244,17 @@ fn check(command: &str, given: &Given, t: &mut Terminal<'_>) -> Result<i32, Stop
         has_declined: false,
     };
     user.say("Initializing fsck\n");
-    let access = if manner == Manner::No { Access::Check } else { Access::Change };
-    let mut device = Device::open(&user.t.root, name, access).map_err(|unopened| {
-        Stop::new(
-            if unopened.is_busy { ERROR } else { USAGE },
-            format!("Unable to open device: {name}\n{}", unopened.why),
-        )
-    })?;
-    let signatures = device.signatures().map_err(|why| Stop::new(ERROR, format!("{name}: {why}")))?;
-    if let Some(other) = signatures.first().filter(|_| !signatures.contains(&"gfs2")) {
-        let words =
-            format!("{name} has no superblock of GFS2, and looks like {other}: a repair would destroy that");
-        return Err(Stop::new(ERROR, words));
-    }
-    if manner == Manner::Preen && !given.has('f') && is_done_at_a_glance(&mut device, name)? {
+    let root = user.t.root.clone();
+    if manner == Manner::Preen
+        && !given.has('f')
+        && is_done_at_a_glance(&mut open(&root, name, Access::Check)?, name)?
+    {
         if given.has(JSON) {
             user.t.json(&json!({ "device": name, "exit_code": 0, "checked": false, "findings": [] }))?;
         }
         return Err(Stop::new(0, if is_quiet { String::new() } else { format!("{name}: clean.") }));
     }
+    let mut device = open(&root, name, if manner == Manner::No { Access::Check } else { Access::Change })?;
     let mut options =
         Options { is_dry: manner == Manner::No, now: (tool::time::now() as i64, 0), uuid: [0; 16] };
     SystemEntropy.fill(&mut options.uuid);

@@ -5,6 +5,7 @@
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 
 pub mod agent;
+mod claim;
 pub mod device;
 mod edit;
 mod fsck;

@@ -69,7 +69,8 @@ pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
 
 fn number(given: &Given, letter: char, range: (u64, u64), bad: &str) -> Result<Option<u64>, Stop> {
     let Some(text) = given.option(letter) else { return Ok(None) };
-    match text.parse().ok().filter(|number| (range.0..=range.1).contains(number)) {
+    let number = if letter == 'j' { text.parse().ok() } else { words::megabytes(text) };
+    match number.filter(|number| (range.0..=range.1).contains(number)) {
         None => refuse(format!("{bad}\n-{letter} takes {} to {}, not {text}.", range.0, range.1)),
         number => Ok(number),
     }

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 pub use service::mounts::{Place, all};
 
 /// What the kernel calls our mounts.
-pub const TYPE: &str = "fuse.gfs2";
+pub const TYPE: &str = gfs2_fs::api::MOUNT_TYPE;
 
 /// Where a GFS2 of that device is mounted, by us or by the kernel.
 pub fn of_device(name: &str) -> Option<PathBuf> {

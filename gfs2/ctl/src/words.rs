@@ -3,6 +3,7 @@
 use std::fmt::Write as _;
 
 use gfs2_ondisk::LOCK_PROTOCOLS;
+use tool::getopt::Grammar;
 
 const CLUSTER_BYTES_MAX: usize = 32;
 const NAME_BYTES_MAX: usize = 30;
@@ -63,6 +64,22 @@ pub fn check_table(table: &str) -> Result<(), String> {
         "Invalid lock table: {why}\nIt is CLUSTER:NAME, of letters, digits, - and _: up to {CLUSTER_BYTES_MAX} for the cluster, up to \
          {NAME_BYTES_MAX} for the name."
     ))
+}
+
+/// The grammar of a command that has no JSON output, and so rejects `--json`.
+pub const fn without_json(letters: &'static str) -> Grammar {
+    Grammar { whole: &[], ..Grammar::short(letters) }
+}
+
+/// A size in MiB, with an optional unit such as `M` or `G`.
+pub fn megabytes(text: &str) -> Option<u64> {
+    let (digits, unit) = text.split_at(text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len()));
+    let factor = match unit.to_ascii_lowercase().as_str() {
+        "" | "m" | "mb" | "mib" => 1,
+        "g" | "gb" | "gib" => 1024,
+        _ => return None,
+    };
+    digits.parse::<u64>().ok()?.checked_mul(factor)
 }
 
 /// `args`, with `--help` and `--version` as the letters that the stock tools know alone.

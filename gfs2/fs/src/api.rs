@@ -1,8 +1,13 @@
 //! What the commands ask the node daemon, and what it answers.
 
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 
 use serde::{Deserialize, Serialize};
+
+pub use crate::mounts::ClusterState;
+pub use crate::mounts::claim::tools::ToolClaim;
+pub use crate::mounts::watch::{DeviceCheck, MOUNT_TYPE, UTAB, utab_escaped};
 
 /// A [`Wish`]; [`Step`]s are told meanwhile.
 pub const MOUNT: &str = "gfs2.mount";
@@ -10,6 +15,15 @@ pub const MOUNT: &str = "gfs2.mount";
 pub const LIST: &str = "gfs2.list";
 /// An [`Ordered`]; what takes long tells how many bytes are done.
 pub const ORDER: &str = "gfs2.order";
+/// A [`ClaimRequest`]; [`Step`]s are reported meanwhile. Returns false if the node is in no cluster that could be asked.
+pub const CLAIM: &str = "gfs2.claim";
+
+/// A tool is about to write to a device, which no other node may use meanwhile.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ClaimRequest {
+    /// An absolute path, or a name in the registry.
+    pub device: String,
+}
 
 /// The major and minor number that the files of a mount have.
 pub type Number = (u32, u32);
@@ -42,14 +56,28 @@ pub struct Wish {
     pub localflocks: bool,
     pub acl: bool,
     pub suiddir: bool,
+    pub sync: bool,
     pub dirsync: bool,
     pub discard: bool,
+    pub pagecache: bool,
     pub noatime: bool,
     pub strictatime: bool,
+    pub nodiratime: bool,
     pub quota: Quotas,
     pub commit: Option<u32>,
     pub statfs_quantum: Option<u32>,
     pub quota_quantum: Option<u32>,
+    /// `context`, `fscontext`, `defcontext` and `rootcontext`, by name.
+    pub selinux: BTreeMap<String, String>,
+}
+
+/// The options of a [`Wish`] that say when access times are updated.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[expect(missing_docs, reason = "docs/gfs2.md has the options")]
+pub struct AccessTimes {
+    pub noatime: bool,
+    pub strictatime: bool,
+    pub nodiratime: bool,
 }
 
 /// How far a mount is.
@@ -65,6 +93,10 @@ pub enum Step {
         /// The name that the device is known by.
         device: String,
     },
+    /// The device is mounted already, with this device number. The request fails, and the caller may bind that mount.
+    AlreadyMounted(Number),
+    /// The device is claimed for as long as the caller stays connected to this socket.
+    Claimed(PathBuf),
 }
 
 /// A mount.
@@ -91,6 +123,8 @@ pub struct Mount {
     pub groups: usize,
     /// The block behind the last of them.
     pub end: u64,
+    /// Free blocks, as last seen by this node.
+    pub free_blocks: Option<u64>,
     /// Blocks of the device.
     pub device_blocks: u64,
     /// Blocks of this node's journal that are in use, and all of them.
@@ -230,6 +264,13 @@ pub enum Order {
     Usage,
     /// Nothing.
     SetQuotas(Quotas),
+    /// Nothing.
+    SetAccessTimes {
+        /// The new options.
+        times: AccessTimes,
+        /// No access time is updated until the next such order.
+        is_read_only: bool,
+    },
     /// [`Glock`]s: those that somebody waits for first.
     Glocks,
     /// A [`Why`] of these names, from the root on.

@@ -6,13 +6,12 @@ use std::os::fd::OwnedFd;
 use std::rc::Rc;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, sync_channel};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use block::BlockDevice;
 use gfs2_core::FileSystem;
 use gfs2_node::{Atime, Error, FileId, Node, Settings, Told};
 use gfs2_ondisk::text;
-use ha_locks::Locks;
 use reactor::{Home, ResidentRef};
 
 use crate::api::{self, Number, Wish};
@@ -22,14 +21,18 @@ use crate::device::Waiting;
 use crate::forgetter::Forgetter;
 use crate::host::{Host, Inbox, Kernel, Mail, Runner};
 use crate::locks::TAIL;
+use crate::mounts::claim::{Claim, LossHandler};
+use crate::mounts::lockspace::{Lockspace, LockspaceUser};
+use crate::mounts::watch::{self, DeviceCheck, ProbedChannel, Probes};
 
 /// How long the mount's thread may take for what needs no disk.
 const QUICK: Duration = Duration::from_secs(10);
 /// Between two signs of life to who waits.
 const BEAT: Duration = Duration::from_secs(1);
-/// Times that the lockspace cannot be left yet, and what lies between two.
-const LEAVE_TRIES: u32 = 50;
-const LEAVE_PAUSE: Duration = Duration::from_millis(20);
+/// How long a view waits for the number of free blocks, which needs a glock.
+const STATFS_TIMEOUT: Duration = Duration::from_millis(50);
+/// All glocks are examined only in every so many health checks.
+const GLOCK_SCAN_PERIOD: u64 = 5;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub enum Phase {
@@ -47,16 +50,29 @@ pub struct State {
     pub number: Option<Number>,
     /// Counts freezes, and the words that followed them.
     pub freezes: u64,
+    /// Set by a remount.
+    pub access_times: Option<api::AccessTimes>,
     fuse: Option<(Arc<OwnedFd>, ResidentRef<fuse::Server>)>,
     /// The device, and the lock on its file.
     device: Option<(Arc<dyn BlockDevice>, Option<File>)>,
+    claim: Option<Claim>,
+    lockspace_user: Option<LockspaceUser>,
+    /// The last known number of free blocks, and the request for a newer one.
+    free_blocks: (Option<u64>, Option<Receiver<Option<u64>>>),
+}
+
+impl State {
+    /// Whether the mount relies on its node's membership in the cluster, although it may have no glocks.
+    pub fn has_mandatory_claim(&self) -> bool {
+        self.claim.as_ref().is_some_and(|claim| claim.is_mandatory)
+    }
 }
 
 pub struct Mounted {
     /// With the lock protocol and table that count.
     pub wish: Wish,
     /// The lock manager, and the lockspace there.
-    pub lockspace: Option<(Arc<Locks>, String)>,
+    pub lockspace: Option<Lockspace>,
     runner: ResidentRef<Runner>,
     state: Mutex<State>,
     ended: Condvar,
@@ -70,40 +86,61 @@ pub fn quotas(quotas: api::Quotas) -> gfs2_node::Quotas {
     }
 }
 
+pub fn atime(noatime: bool, strictatime: bool) -> Atime {
+    match (noatime, strictatime) {
+        (true, _) => Atime::Never,
+        (_, true) => Atime::Always,
+        _ => Atime::Relative,
+    }
+}
+
 fn settings(wish: &Wish, node: Option<base::NodeId>) -> Settings {
+    // No `..`: a new option does not compile until it is read. The first five have selected the device and the kind of locks.
+    let Wish {
+        device: _,
+        path: _,
+        lockproto: _,
+        locktable: _,
+        localflocks: _,
+        // The kernel applies these.
+        selinux: _,
+        jid,
+        ro,
+        spectator,
+        acl,
+        suiddir,
+        sync,
+        dirsync,
+        discard,
+        pagecache,
+        noatime,
+        strictatime,
+        nodiratime,
+        quota,
+        commit,
+        statfs_quantum,
+        quota_quantum,
+    } = *wish;
     let usual = Settings::default();
     let seconds = |given: Option<u32>, usual| given.map_or(usual, |given| Duration::from_secs(given.into()));
     Settings {
         node,
-        jid: wish.jid,
-        is_read_only: wish.ro || wish.spectator,
-        is_spectator: wish.spectator,
-        has_acls: wish.acl,
-        is_suiddir: wish.suiddir,
-        is_dirsync: wish.dirsync,
-        discards: wish.discard,
-        quotas: quotas(wish.quota),
-        atime: match (wish.noatime, wish.strictatime) {
-            (true, _) => Atime::Never,
-            (_, true) => Atime::Always,
-            _ => Atime::Relative,
-        },
-        commit: seconds(wish.commit.filter(|seconds| *seconds > 0), usual.commit),
-        statfs_quantum: seconds(wish.statfs_quantum, usual.statfs_quantum),
-        quota_quantum: seconds(wish.quota_quantum, usual.quota_quantum),
+        jid,
+        is_read_only: ro || spectator,
+        is_spectator: spectator,
+        has_acls: acl,
+        is_suiddir: suiddir,
+        is_dirsync: dirsync || sync,
+        discards: discard,
+        uses_page_cache: pagecache,
+        quotas: quotas(quota),
+        atime: atime(noatime, strictatime),
+        skips_directory_atime: nodiratime,
+        commit: seconds(commit.filter(|seconds| *seconds > 0), usual.commit),
+        statfs_quantum: seconds(statfs_quantum, usual.statfs_quantum),
+        quota_quantum: seconds(quota_quantum, usual.quota_quantum),
         ..usual
     }
-}
-
-/// The masters of the last glocks have to answer first. A node that stayed would go on deciding on glocks, and be waited for at its death.
-fn leave(locks: &Locks, name: &str) -> Result<(), ha_locks::Trouble> {
-    for _ in 0..LEAVE_TRIES {
-        if locks.leave(name).is_ok() {
-            return Ok(());
-        }
-        std::thread::sleep(LEAVE_PAUSE);
-    }
-    locks.leave(name)
 }
 
 impl Mounted {
@@ -111,7 +148,8 @@ impl Mounted {
     pub fn start(
         wish: Wish,
         (device, lock): (Arc<dyn BlockDevice>, Option<File>),
-        lockspace: Option<(Arc<Locks>, String)>,
+        (lockspace, lockspace_user): (Option<Lockspace>, Option<LockspaceUser>),
+        (claim, is_same_device): (Claim, DeviceCheck),
     ) -> Result<Arc<Mounted>, String> {
         let mut disk = Waiting::open(Arc::clone(&device), || None).map_err(|e| e.to_string())?;
         let system = FileSystem::find(&mut disk).map_err(|e| e.to_string())?;
@@ -123,14 +161,14 @@ impl Mounted {
         }
         let home = Home::start("gfs2").map_err(|e| format!("its thread cannot be started: {e}"))?;
         let (inbox, own) = (Inbox::new(home.clone()), Arc::clone(&device));
-        let open = |(locks, name): &(Arc<Locks>, String)| {
+        let open = |Lockspace { locks, name }: &Lockspace| {
             let inbox = inbox.clone();
             locks
                 .open(name, TAIL, move |heard, _| inbox.hear(heard))
                 .map_err(|e| format!("lockspace {name}: {e}"))
         };
         let session = lockspace.as_ref().map(open).transpose().inspect_err(|_| home.stop())?;
-        let mut settings = settings(&wish, lockspace.as_ref().map(|(locks, _)| locks.me()));
+        let mut settings = settings(&wish, lockspace.as_ref().map(|lockspace| lockspace.locks.me()));
         let can_discard = device.features().discard;
         let table = wish.locktable.as_deref().filter(|table| !table.is_empty());
         let name = format!("GFS2: fsid={}", table.unwrap_or(&wish.device));
@@ -139,9 +177,12 @@ impl Mounted {
             settings.discards = false;
         }
         let has_locks = session.is_some() && !wish.localflocks;
+        let probes = Probes::new(&wish);
+        let disk_probe = probes.disk.clone();
         let runner = home.install(QUICK, move |context, _| {
             let numbers = Numbers { root: FileId::of(system.superblock.root), block_bytes };
             let channel = own.open(&context.ring().channel_context()).map_err(io::Error::other)?;
+            let channel: Rc<dyn block::Channel> = Rc::new(ProbedChannel(channel, disk_probe));
             let host = Rc::new(Host::new(name, own, numbers, inbox, session));
             let node =
                 Node::new(host.clone(), (channel, context.ring().pool().clone(), sector), system, settings);
@@ -160,8 +201,105 @@ impl Mounted {
             Ok(Runner { node, host, calls })
         });
         let runner = runner.map_err(|e| e.to_string()).inspect_err(|_| home.stop())?;
-        let state = Mutex::new(State { device: Some((device, lock)), ..State::default() });
-        Ok(Arc::new(Mounted { wish, lockspace, runner, state, ended: Condvar::new() }))
+        let state = Mutex::new(State { device: Some((device, lock)), lockspace_user, ..State::default() });
+        let mounted = Arc::new(Mounted { wish, lockspace, runner, state, ended: Condvar::new() });
+        if let Err(e) = mounted.supervise(claim, probes, is_same_device) {
+            mounted.close();
+            mounted.await_end(QUICK);
+            return Err(e.to_string());
+        }
+        Ok(mounted)
+    }
+
+    /// Ties the mount to its claim, and starts its health checks.
+    fn supervise(
+        self: &Arc<Self>,
+        claim: Claim,
+        probes: Probes,
+        is_same_device: DeviceCheck,
+    ) -> io::Result<()> {
+        let weak = Arc::downgrade(self);
+        let on_loss: LossHandler = Arc::new(move || {
+            let withdraw = async |node: &Node| {
+                node.withdraw("this node was evicted from its cluster, so other nodes may use the device");
+                node.left().await;
+            };
+            // A thread that is gone writes nothing.
+            let _ = weak.upgrade().map(|mounted| mounted.begin(withdraw).recv());
+        });
+        // A mount with glocks learns of the loss from its own session.
+        if self.lockspace.is_none() {
+            claim.on_loss(&on_loss).map_err(io::Error::other)?;
+        }
+        self.state().claim = Some(claim);
+        // A withdrawn mount may be unable to answer challenges, which would keep all other nodes from mounting.
+        let (me, left) = (Arc::clone(self), self.begin(async |node| node.left().await));
+        std::thread::Builder::new().name("gfs2-release".into()).spawn(move || {
+            let has_left = left.recv().is_ok();
+            let mut state = me.state();
+            let claim = (has_left && state.phase == Phase::Mounted).then(|| state.claim.take());
+            drop(state);
+            drop(claim);
+        })?;
+        let me = Arc::clone(self);
+        let body = move || {
+            for round in (0..).take_while(|_| me.await_end(BEAT).is_none()) {
+                me.check_health(&probes, &is_same_device, round % GLOCK_SCAN_PERIOD == 0);
+            }
+        };
+        std::thread::Builder::new().name("gfs2-health".into()).spawn(body).map(drop)
+    }
+
+    fn check_health(&self, probes: &Probes, is_same_device: &DeviceCheck, scans_glocks: bool) {
+        if self.state().phase != Phase::Mounted {
+            probes.mount.set_failure(None);
+            return probes.glocks.set_oldest(None);
+        }
+        let check =
+            async move |node: &Node| (node.withdrawn(), scans_glocks.then(|| node.longest_glock_wait()));
+        let unanswered = probes.mount.begin();
+        let Ok((withdrawn, longest_wait)) = self.begin(check).recv() else {
+            let is_mounted = self.state().phase == Phase::Mounted;
+            let failure = is_mounted.then(|| watch::withdrawn(&self.wish, "its thread has ended"));
+            return probes.mount.set_failure(failure);
+        };
+        drop(unanswered);
+        if let Some(wait) = longest_wait {
+            probes.glocks.set_oldest(wait.and_then(|wait| Instant::now().checked_sub(wait)));
+        }
+        let withdrawn = withdrawn.map(|why| watch::withdrawn(&self.wish, &why));
+        probes
+            .mount
+            .set_failure(withdrawn.or_else(|| (!is_same_device()).then(|| watch::replaced(&self.wish))));
+    }
+
+    /// Makes the kernel write back the dirty pages of shared mappings. Returns false if that does not finish within `limit`.
+    pub fn write_back_mappings(&self, limit: Duration) -> bool {
+        let write_back = async |node: &Node| {
+            node.thaw();
+            node.write_back_mappings().await
+        };
+        self.state().phase != Phase::Mounted || self.begin(write_back).recv_timeout(limit).is_ok()
+    }
+
+    fn free_blocks(&self) -> Option<u64> {
+        let mut state = self.state();
+        if state.phase != Phase::Mounted {
+            return None;
+        }
+        let pending = state.free_blocks.1.take();
+        drop(state);
+        let request = pending.unwrap_or_else(|| {
+            self.begin(async |node| node.statfs().await.ok().map(|totals| totals.free.max(0) as u64))
+        });
+        let result = request.recv_timeout(STATFS_TIMEOUT);
+        let known = &mut self.state().free_blocks;
+        match result {
+            Ok(free) => known.0 = free,
+            Err(RecvTimeoutError::Timeout) => known.1 = Some(request),
+            Err(RecvTimeoutError::Disconnected) => {}
+        }
+        known.0
     }
 
     pub fn state(&self) -> MutexGuard<'_, State> {
@@ -263,11 +401,10 @@ impl Mounted {
         let closed = self.run(&mut || (), async |node| node.close().await);
         self.runner.home().stop();
         self.runner.home().join();
-        if let Some((locks, name)) = &self.lockspace
-            && let Err(e) = leave(locks, name)
-        {
-            tracing::info!("lockspace {name} is not left: {e}");
-        }
+        let mut state = self.state();
+        let memberships = (state.claim.take(), state.lockspace_user.take());
+        drop(state);
+        drop(memberships);
         let (device, failed) = (self.state().device.take(), closed.err().filter(|_| !was_withdrawn));
         drop(device);
         tracing::info!("GFS2: {} is not mounted any more", self.wish.device);
@@ -289,10 +426,14 @@ impl Mounted {
     /// As it is now.
     pub fn view(&self) -> api::Mount {
         let seen = self.runner.ask(QUICK, |runner| view(&runner.node, &runner.calls));
-        let (state, mut view) = (self.state(), seen.unwrap_or_default());
+        let free_blocks = self.free_blocks();
+        let (state, mut view) = (self.state(), api::Mount { free_blocks, ..seen.unwrap_or_default() });
         let size = state.device.as_ref().map_or(0, |(device, _)| device.geometry().size_bytes);
         view.device_blocks = size / u64::from(view.superblock.block_bytes.max(1));
         (view.options, view.number) = (Wish { quota: view.options.quota, ..self.wish.clone() }, state.number);
+        if let Some(api::AccessTimes { noatime, strictatime, nodiratime }) = state.access_times {
+            view.options = Wish { noatime, strictatime, nodiratime, ..view.options };
+        }
         match state.phase {
             Phase::Mounting => view.state = "mounting".into(),
             Phase::Mounted => {}

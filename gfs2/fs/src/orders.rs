@@ -4,12 +4,12 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use gfs2_node::{Error, FileId, GlockView, Mode, Node, Refused};
+use gfs2_node::{Atime, Error, FileId, GlockView, Mode, Node, Refused};
 use gfs2_ondisk::dirents;
 use serde_json::{Value, json};
 
 use crate::api::{self, Order};
-use crate::mounted::{Mounted, Phase, quotas};
+use crate::mounted::{Mounted, Phase, atime, quotas};
 
 /// Glocks that are listed.
 const GLOCKS_MAX: usize = 50_000;
@@ -75,7 +75,7 @@ fn why(mounted: &Mounted, names: &[String]) -> Result<api::Why, String> {
         mounted.look(move |node| (node.glocks(|view| view.glock == file.glock()), node.waits_for()))?;
     let unknown =
         || api::Glock { name: file.glock().to_string(), state: "UN".into(), ..api::Glock::default() };
-    let cluster = mounted.lockspace.as_ref().map(|(locks, space)| locks.why(space, &file.glock().name()));
+    let cluster = mounted.lockspace.as_ref().map(|space| space.locks.why(&space.name, &file.glock().name()));
     Ok(api::Why {
         path: format!("/{}", names[..count].join("/")),
         glock: own.first().map_or_else(unknown, glock),
@@ -139,6 +139,12 @@ pub fn carry_out(mounted: &Arc<Mounted>, order: Order, tell: &mut dyn FnMut(u64)
             let device = mounted.device().ok_or("it is not mounted any more")?;
             device.refresh().map(|_| Value::Null).map_err(|e| e.to_string())
         }
+        Order::SetAccessTimes { times, is_read_only } => {
+            let atime = if is_read_only { Atime::Never } else { atime(times.noatime, times.strictatime) };
+            mounted.look(move |node| node.set_atime(atime, times.nodiratime))?;
+            mounted.state().access_times = Some(times);
+            Ok(Value::Null)
+        }
         Order::Await => await_end(mounted, beat).map(|()| Value::Null),
         Order::Why(names) => why(mounted, &names).map(|why| json!(why)),
         order => mounted.run(beat, async move |node| on_node(node, order).await),
@@ -178,7 +184,13 @@ async fn on_node(node: &Node, order: Order) -> Result<Value, Error> {
             all.sort_by_key(|view| view.asked.is_none() && view.wanted.is_none());
             return Ok(json!(all.iter().take(GLOCKS_MAX).map(glock).collect::<Vec<_>>()));
         }
-        Order::Grow | Order::Await | Order::Why(_) | Order::Freeze | Order::StayFrozen | Order::Measure => {
+        Order::Grow
+        | Order::Await
+        | Order::Why(_)
+        | Order::Freeze
+        | Order::StayFrozen
+        | Order::Measure
+        | Order::SetAccessTimes { .. } => {
             return Err(Refused::Invalid.into());
         }
     }

@@ -13,8 +13,16 @@ use crate::tasks::Topic;
 /// Times that all journals are found taken: another node has a dead one's for a moment.
 const JOURNAL_TRIES: u32 = 4;
 const JOURNAL_PAUSE: Duration = Duration::from_millis(250);
+/// Files whose pages are written back concurrently.
+const WRITE_BACKS_MAX: usize = 32;
 
 impl Node {
+    /// The glock that is shared by all nodes that have mounted a file system with this UUID.
+    pub fn mounted_glock(uuid: [u8; 16]) -> Glock {
+        let uuid = u128::from_be_bytes(uuid);
+        Glock::Mounted(((uuid >> 64) ^ uuid) as u64 | 1)
+    }
+
     /// Takes a journal, and replays all that nobody has. The node has left where this fails.
     pub async fn mount(&self) -> Result<(), Error> {
         let mounted = self.begin_mount().await;
@@ -76,8 +84,7 @@ impl Node {
 
     /// Fails where other nodes have another file system mounted in this lockspace: each would take the other's journals for its own.
     async fn join_its_likes(&self) -> Result<(), Error> {
-        let uuid = u128::from_be_bytes(self.system(|system| system.superblock.uuid));
-        let glocks = [0, ((uuid >> 64) ^ uuid) as u64 | 1].map(Glock::Mounted);
+        let glocks = [Glock::Mounted(0), Node::mounted_glock(self.system(|system| system.superblock.uuid))];
         let is_in = || self.peek(glocks[1], |entry| entry.held.is_some());
         // A node that leaves gives up one before the other.
         for _ in 0..JOURNAL_TRIES {
@@ -224,6 +231,26 @@ impl Node {
     /// Returns when the node has done with the disk and the lock manager.
     pub async fn left(&self) {
         self.wait(Topic::State, || self.recovery.borrow().has_left).await;
+    }
+
+    /// Makes the kernel write back the dirty pages of all open files. `sync` does not reach them, and [`Node::close`] would lose them.
+    pub async fn write_back_mappings(&self) -> Result<(), Error> {
+        let open: Vec<_> = self
+            .files
+            .borrow()
+            .known
+            .iter()
+            .filter(|(_, known)| known.opens > 0)
+            .map(|(file, _)| *file)
+            .collect();
+        for files in open.chunks(WRITE_BACKS_MAX) {
+            let passes: Vec<_> = files.iter().map(|file| (*file, self.pass_all(*file))).collect();
+            for (file, pass) in passes {
+                self.until(Topic::Glock(file.glock()), || !self.files.borrow().passes.contains_key(&pass))
+                    .await?;
+            }
+        }
+        Ok(())
     }
 
     /// Unmounts, when no user is left: the journal has nothing to replay then. The node has left, whatever this gives.

@@ -18,8 +18,10 @@ use crate::tasks::Topic;
 
 /// The first byte of what nodes say.
 const VERSION: u8 = 1;
-/// Locks of one node on one file, and in one word: a word has room for twice as many.
-const RANGES_MAX: usize = 1024;
+/// Locks of one node on one file.
+const RANGES_MAX: usize = 1 << 16;
+/// Locks of one file in one message, and the count at which no more files are added. A message has space for twice as many.
+const MESSAGE_RANGES_MAX: usize = 1024;
 
 /// Whose a lock is.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -55,6 +57,37 @@ enum Word {
     Leaves,
     /// It has unmounted, and left sums or orphans.
     Chores,
+}
+
+/// The next part of a file's long list. It follows an empty [`Word::Has`] in the same message, where older releases ignore it.
+///
+/// Every part but the last ends with [`placeholders`] for the rest, which the next part replaces. So a node that knows only the
+/// first parts refuses too many locks, and never too few.
+#[derive(Debug, Serialize, Deserialize)]
+struct Continuation {
+    file: u64,
+    /// How many locks the earlier parts had, without placeholders.
+    offset: usize,
+    ranges: Vec<Range>,
+}
+
+/// For fcntl and for flock, one lock that conflicts with everything that `ranges` conflict with.
+fn placeholders(ranges: &[Range]) -> impl Iterator<Item = Range> {
+    let join = |all: Range, next: Range| Range {
+        start: all.start.min(next.start),
+        end: all.end.max(next.end),
+        is_exclusive: all.is_exclusive || next.is_exclusive,
+        ..all
+    };
+    let of_kind =
+        move |is_flock| ranges.iter().filter(|range| range.holder.is_flock == is_flock).copied().reduce(join);
+    [false, true].into_iter().filter_map(of_kind)
+}
+
+/// The part of `ranges` that begins at `offset`.
+fn part(ranges: &[Range], offset: usize) -> Vec<Range> {
+    let (part, rest) = ranges[offset..].split_at(MESSAGE_RANGES_MAX.min(ranges.len() - offset));
+    part.iter().copied().chain(placeholders(rest)).collect()
 }
 
 #[derive(Debug, Default)]
@@ -120,6 +153,56 @@ impl Locks {
 }
 
 impl Ranges {
+    /// The messages for some of the unpublished files, with their numbers. `said` counts all of them immediately.
+    fn next_messages(&mut self) -> Vec<(u64, Vec<u8>)> {
+        let (mut files, mut continuations, mut count) = (Vec::new(), Vec::new(), 0);
+        while let Some(file) = (count < MESSAGE_RANGES_MAX).then(|| self.untold.pop_first()).flatten() {
+            let locks = self.files.entry(file).or_default();
+            locks.told.clone_from(&locks.own);
+            count += locks.own.len() + 1;
+            files.push((file.0, part(&locks.own, 0)));
+            let offsets = (0..locks.own.len()).step_by(MESSAGE_RANGES_MAX).skip(1);
+            continuations.extend(offsets.map(|offset| Continuation {
+                file: file.0,
+                offset,
+                ranges: part(&locks.own, offset),
+            }));
+            self.tidy(file);
+        }
+        self.said += 1;
+        let mut messages = vec![(self.said, encode(&Word::Has(self.said, files)))];
+        for continuation in continuations {
+            self.said += 1;
+            messages.push((
+                self.said,
+                [encode(&Word::Has(self.said, Vec::new())), encode(&continuation)].concat(),
+            ));
+        }
+        messages
+    }
+
+    /// Records what another node has published.
+    fn receive(&mut self, from: NodeId, files: Vec<(u64, Vec<Range>)>, continuation: Option<Continuation>) {
+        for (file, locks) in files {
+            let others = &mut self.files.entry(FileId(file)).or_default().others;
+            if locks.is_empty() {
+                others.remove(&from)
+            } else {
+                others.insert(from, locks)
+            };
+            self.tidy(FileId(file));
+        }
+        // A node that missed the first part gets the whole list again at its roll call.
+        if let Some(Continuation { file, offset, ranges }) = continuation
+            && let Some(known) =
+                self.files.get_mut(&FileId(file)).and_then(|locks| locks.others.get_mut(&from))
+            && offset <= known.len().min(RANGES_MAX)
+        {
+            known.truncate(offset);
+            known.extend(ranges);
+        }
+    }
+
     fn tidy(&mut self, file: FileId) {
         if self.files.get(&file).is_some_and(|l| l.own.is_empty() && l.told.is_empty() && l.others.is_empty())
         {
@@ -132,14 +215,19 @@ impl Ranges {
     }
 }
 
-fn decode(bytes: &[u8]) -> Option<Word> {
-    postcard::from_bytes(bytes.strip_prefix(&[VERSION])?).ok()
+fn decode(bytes: &[u8]) -> Option<(Word, Option<Continuation>)> {
+    let (word, rest) = postcard::take_from_bytes(bytes.strip_prefix(&[VERSION])?).ok()?;
+    Some((word, rest.strip_prefix(&[VERSION]).and_then(|rest| postcard::from_bytes(rest).ok())))
+}
+
+fn encode(value: &impl Serialize) -> Vec<u8> {
+    postcard::to_extend(value, vec![VERSION]).unwrap_or_default()
 }
 
 /// For the fuzzer: what another node says.
 #[cfg(feature = "fuzzing")]
 pub fn fuzz(bytes: &[u8]) {
-    if let Some(Word::Has(_, files)) = decode(&[&[VERSION], bytes].concat()) {
+    if let Some((Word::Has(_, files), _)) = decode(&[&[VERSION], bytes].concat()) {
         for (_, own) in files {
             let locks = Locks { own, ..Locks::default() };
             locks.own.iter().take(8).for_each(|range| _ = (locks.conflict(range), locks.after(range, true)));
@@ -164,10 +252,13 @@ impl Node {
         let locks = ranges.files.entry(file).or_default();
         let own = change(locks);
         let fits = own.len() <= RANGES_MAX;
+        // Locks keep their order, so this finds every published lock that was released or changed.
+        let mut remaining = own.iter();
+        let has_released = fits && !locks.told.iter().all(|told| remaining.any(|own| own == told));
         if fits {
             locks.own = own;
         }
-        if locks.told.iter().any(|told| !locks.own.contains(told)) {
+        if has_released {
             ranges.untold.insert(file);
             self.tasks.wake(Topic::Words);
         }
@@ -273,25 +364,18 @@ impl Node {
     /// Tells what is to be told, a word at a time.
     pub(crate) async fn keep_telling(&self) -> Result<(), Error> {
         loop {
-            let is_due = |ranges: &Ranges| !ranges.untold.is_empty() && ranges.heard >= ranges.said;
-            self.until(Topic::Words, || is_due(&self.ranges.borrow())).await?;
-            let ranges = &mut *self.ranges.borrow_mut();
-            let (mut files, mut count) = (Vec::new(), 0);
-            while let Some(file) = (count < RANGES_MAX).then(|| ranges.untold.pop_first()).flatten() {
-                let locks = ranges.files.entry(file).or_default();
-                locks.told.clone_from(&locks.own);
-                count += locks.own.len() + 1;
-                files.push((file.0, locks.own.clone()));
-                ranges.tidy(file);
-            }
-            ranges.said += 1;
-            self.say(&Word::Has(ranges.said, files));
+            self.until(Topic::Words, || !self.ranges.borrow().untold.is_empty()).await?;
+            let messages = self.ranges.borrow_mut().next_messages();
             self.tasks.wake(Topic::Words);
+            for (number, bytes) in messages {
+                self.host.say(bytes);
+                self.until(Topic::Words, || self.ranges.borrow().heard >= number).await?;
+            }
         }
     }
 
     fn say(&self, word: &Word) {
-        self.host.say(postcard::to_extend(word, vec![VERSION]).unwrap_or_default());
+        self.host.say(encode(word));
     }
 
     /// This node's locks are over.
@@ -307,25 +391,20 @@ impl Node {
 
     pub(crate) fn heard(&self, from: NodeId, bytes: &[u8]) {
         match decode(bytes) {
-            Some(Word::Has(number, _)) if Some(from) == self.settings.node => {
+            // Other sessions of the lockspace begin their messages this way.
+            Some((Word::Has(0, _), _)) => {}
+            Some((Word::Has(number, _), _)) if Some(from) == self.settings.node => {
                 self.ranges.borrow_mut().heard = number;
                 self.tasks.wake(Topic::Words);
             }
-            Some(Word::Has(_, files)) => {
-                let ranges = &mut *self.ranges.borrow_mut();
-                for (file, locks) in files {
-                    let others = &mut ranges.files.entry(FileId(file)).or_default().others;
-                    if locks.is_empty() {
-                        others.remove(&from)
-                    } else {
-                        others.insert(from, locks)
-                    };
-                    ranges.tidy(FileId(file));
-                    self.tasks.wake(Topic::Ranges(file));
-                }
+            Some((Word::Has(_, files), continuation)) => {
+                let changed =
+                    files.iter().map(|(file, _)| *file).chain(continuation.as_ref().map(|more| more.file));
+                changed.for_each(|file| self.tasks.wake(Topic::Ranges(file)));
+                self.ranges.borrow_mut().receive(from, files, continuation);
             }
-            Some(Word::Leaves) => self.forget_ranges_of(from),
-            Some(Word::Chores) => self.inherit_chores(),
+            Some((Word::Leaves, _)) => self.forget_ranges_of(from),
+            Some((Word::Chores, _)) => self.inherit_chores(),
             None => {
                 self.log(
                     Level::Error,
@@ -342,5 +421,45 @@ impl Node {
             ranges.tidy(file);
             self.tasks.wake(Topic::Ranges(file.0));
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const FILE: FileId = FileId(7);
+
+    fn record(number: u64) -> Range {
+        let holder = Holder { owner: u64::MAX, handle: u64::MAX, pid: u32::MAX, is_flock: false };
+        Range {
+            holder,
+            start: (1 << 62) + number * 128,
+            end: (1 << 62) + number * 128 + 63,
+            is_exclusive: true,
+        }
+    }
+
+    #[test]
+    fn long_list_is_published_in_parts_that_never_hide_a_lock() {
+        let (mut sender, mut receiver) = (Ranges::default(), Ranges::default());
+        let own: Vec<Range> = (0..5000).map(record).collect();
+        sender.files.entry(FILE).or_default().own.clone_from(&own);
+        sender.untold.insert(FILE);
+        for (_, bytes) in sender.next_messages() {
+            assert!(bytes.len() < 64 << 10);
+            assert!(
+                matches!(postcard::from_bytes(&bytes[1..]), Ok(Word::Has(..))),
+                "older releases cannot read it"
+            );
+            let Some((Word::Has(_, files), continuation)) = decode(&bytes) else {
+                panic!("not a list of locks")
+            };
+            receiver.receive(NodeId(1), files, continuation);
+            assert!(
+                [0, 1023, 1024, 3000, 4999].iter().all(|n| receiver.conflict(FILE, &record(*n)).is_some())
+            );
+        }
+        assert!(receiver.files[&FILE].others[&NodeId(1)] == own);
     }
 }

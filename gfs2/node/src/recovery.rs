@@ -217,7 +217,10 @@ impl Node {
                 continue;
             }
             let has_left_something = self.recover(jid).await?;
-            self.note_journal(jid, has_left_something);
+            // Nobody has checked that a spectator reads the same device as the nodes that mounted after it.
+            if has_left_something || !self.settings.is_spectator {
+                self.note_journal(jid, has_left_something);
+            }
             self.recovery.borrow_mut().has_looked |= !of_all && !self.settings.is_spectator;
             is_whole &= !(has_left_something && self.settings.is_spectator);
             if has_left_something && !self.settings.is_spectator {

@@ -101,16 +101,29 @@ impl Node {
         })
     }
 
+    /// Why the mount was withdrawn, if it was.
+    pub fn withdrawn(&self) -> Option<String> {
+        match &*self.state.borrow() {
+            State::Withdrawn(why) => Some(why.clone()),
+            _ => None,
+        }
+    }
+
+    /// The age of the oldest glock request that an operation waits for. Waiting for a thaw does not count.
+    pub fn longest_glock_wait(&self) -> Option<Duration> {
+        let glocks = self.glocks.borrow();
+        let awaited =
+            glocks.all.iter().filter(|(glock, entry)| entry.waiters > 0 && **glock != Glock::Freeze);
+        awaited.filter_map(|(_, entry)| entry.asked).map(|(_, since)| self.host.now().since(since)).max()
+    }
+
     /// The mount as it is.
     pub fn status(&self) -> Status {
         let (fs, files) = (self.fs.borrow(), self.files.borrow());
         Status {
             jid: self.recovery.borrow().jid,
             journal: fs.journal_use(),
-            withdrawn: match &*self.state.borrow() {
-                State::Withdrawn(why) => Some(why.clone()),
-                _ => None,
-            },
+            withdrawn: self.withdrawn(),
             is_frozen: self.is_frozen.get(),
             waits_for: self.waits_for(),
             quotas: fs.options().quotas,

@@ -15,6 +15,8 @@ use crate::{Failure, Pass};
 const SLACK: u64 = 64;
 /// Bytes of a group at most, with some room for its alignment.
 const GROUP_BYTES_MAX: u64 = 4 << 30;
+/// Memory for each inode.
+const INODE_BYTES: u64 = 150;
 
 #[derive(Clone, Copy)]
 struct Placed {
@@ -288,11 +290,17 @@ impl Run<'_> {
             self.guess(&mut layout, total)?;
         }
         let count = layout.0.len();
+        // Three bitmaps with two bits for each block.
+        let map_bytes = layout.data() / 4 * 3;
+        crate::run::require_memory(0, map_bytes)?;
         let mut parts = Vec::with_capacity(count);
         for placed in layout.0.into_values() {
             self.progress(Pass::Groups, parts.len(), count);
             parts.push(self.read_group(placed)?);
         }
+        let inodes: u64 =
+            parts.iter().map(|part| u64::from(group::count(&part.found, part.index.data)[3])).sum();
+        crate::run::require_memory(map_bytes, inodes * INODE_BYTES)?;
         self.map.parts = parts;
         if count == 0 { Err(Failure::NoFileSystem) } else { Ok(()) }
     }

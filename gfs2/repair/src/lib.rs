@@ -142,6 +142,9 @@ pub enum Failure {
         "what would be replayed and repaired is more than {HELD_BYTES_MAX} bytes, too much to look at without writing it"
     )]
     TooMuch,
+    /// The process cannot allocate so many bytes.
+    #[error("not enough memory: checking this file system needs at least {} MiB; add memory or swap, or raise the limit", .0.div_ceil(1 << 20))]
+    OutOfMemory(u64),
     /// The judge said so.
     #[error("stopped; what was not looked at may be damaged, too")]
     Stopped,

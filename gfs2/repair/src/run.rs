@@ -15,6 +15,9 @@ pub type Done<T = ()> = Result<T, Failure>;
 /// Bytes that are read or written at a time, where they lie together.
 pub const PIECE_BYTES: usize = 1 << 20;
 
+/// Memory for buffers and small tables.
+const SPARE_BYTES: u64 = 8 << 20;
+
 pub struct Run<'a> {
     pub store: Store<'a>,
     pub geometry: Geometry,
@@ -64,6 +67,14 @@ pub fn differences(at: u64, fields: &[Field], found: &[u8], right: &[u8]) -> Vec
         }
     }
     faults
+}
+
+/// Fails unless `more` bytes can be allocated in addition to the `used` ones. A failed allocation later would abort the process.
+pub fn require_memory(used: u64, more: u64) -> Done {
+    let mut trial = Vec::<u8>::new();
+    let reserved = trial.try_reserve_exact(usize::try_from(more + SPARE_BYTES).unwrap_or(usize::MAX));
+    std::hint::black_box(&trial);
+    reserved.map_err(|_| Failure::OutOfMemory(used + more + SPARE_BYTES))
 }
 
 impl<'a> Run<'a> {
@@ -133,6 +144,8 @@ impl<'a> Run<'a> {
 
     fn verify(&mut self) -> Done {
         self.progress(Pass::Verify, 0, 1);
+        // The checker builds its own tables.
+        (self.map, self.inodes) = Default::default();
         let faults = match gfs2_check::check(&mut self.store) {
             Ok(report) => report.faults,
             Err(Trouble::Io(error)) => return Err(error.into()),

@@ -7,10 +7,12 @@ use std::time::Duration;
 
 use block::BlockDevice;
 use control::Failure;
-use gfs2_fs::{Mounts, Surroundings, api};
+use gfs2_fs::api::{self, ClusterState, DeviceCheck};
+use gfs2_fs::{Mounts, Surroundings};
 use prometheus_client::encoding::DescriptorEncoder;
 use serde_json::Value;
 
+use super::cluster::{self, Seat};
 use super::context::{Context, names_of};
 use super::membership::Membership;
 use super::metrics::{counter, gauge};
@@ -40,6 +42,33 @@ impl Surroundings for Around<'_> {
         Ok((locks, life.ok_or("this node has just left its cluster")?.cluster))
     }
 
+    fn cluster(&self) -> ClusterState {
+        let why = match cluster::seat(self.0) {
+            Seat::Out => return ClusterState::Outside,
+            Seat::NoQuorum(why) => why,
+            Seat::Waits => "this node has not been admitted to its cluster yet".into(),
+            Seat::In => match self.locks() {
+                Ok((locks, cluster)) => return ClusterState::Member { locks, cluster },
+                Err(why) => why,
+            },
+        };
+        let cluster = ha_engine::configured(&self.0.root).map(|conf| conf.name).unwrap_or_default();
+        ClusterState::Inquorate { cluster, why }
+    }
+
+    fn check_registered(&self, name: &str, device: &Arc<dyn BlockDevice>) -> DeviceCheck {
+        let (registry, name, device) =
+            (Arc::clone(&self.0.registry), name.to_owned(), Arc::downgrade(device));
+        Box::new(move || {
+            let is_it = |name: &String| {
+                registry
+                    .get(name)
+                    .is_some_and(|found| std::ptr::addr_eq(Arc::as_ptr(&found), device.as_ptr()))
+            };
+            is_it(&name) || registry.names().iter().any(is_it)
+        })
+    }
+
     fn folder(&self) -> PathBuf {
         self.0.root.join("/run/plinth/gfs2")
     }
@@ -64,7 +93,7 @@ impl Part for FileSystems {
     }
 
     fn operations(&self) -> &'static [&'static str] {
-        &[api::MOUNT, api::LIST, api::ORDER]
+        &[api::MOUNT, api::LIST, api::ORDER, api::CLAIM]
     }
 
     fn views(&self) -> &'static [&'static str] {
@@ -79,6 +108,14 @@ impl Part for FileSystems {
                 mounts.mount(&Around(context), wish, &mut |step| question.tell(step)).map_err(refused)?;
                 Ok(done())
             }
+            api::CLAIM => {
+                let api::ClaimRequest { device } = question.body()?;
+                answer(
+                    mounts
+                        .claim(&Around(context), &device, &mut |step| question.tell(step))
+                        .map_err(refused)?,
+                )
+            }
             api::LIST => answer(mounts.list()),
             api::ORDER => mounts.order(question.body()?, &mut |bytes| question.tell(bytes)).map_err(refused),
             _ => Err(question.unknown()),
@@ -86,10 +123,14 @@ impl Part for FileSystems {
     }
 
     fn status(&self, context: &Context, status: &mut Status, problems: &mut Problems) {
-        for mount in context.state::<Mounts>().list() {
+        let mounts = context.state::<Mounts>();
+        let list = mounts.list();
+        let mut failures = mounts.failures(&context.root, &list);
+        failures.retain(|failure| !problems.lost.contains(failure));
+        problems.lost.extend(failures);
+        for mount in list {
             status.more.entry("File systems".into()).or_default().push(line(&mount));
             let path = &mount.options.path;
-            problems.lost.extend(mount.why.map(|why| format!("the GFS2 at {path} is withdrawn: {why}")));
             problems
                 .missing
                 .extend(mount.waits_for.map(|what| format!("the GFS2 at {path} waits for {what}")));

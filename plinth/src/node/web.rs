@@ -29,6 +29,16 @@ type State = Mutex<Option<Server>>;
 fn targets(running: &Running) -> Vec<ServedTarget> {
     let Some(summary) = running.handle().and_then(|daemon| daemon.summary()) else { return Vec::new() };
     let mut activity = running.onlooker().map(|onlooker| onlooker.activity()).unwrap_or_default();
+    let services = running.handle().map(|daemon| daemon.served()).unwrap_or_default();
+    // A target that is a service of the cluster is reachable only at its own portals, if it has any.
+    let portals = |name: &str| {
+        let own = services
+            .iter()
+            .filter(|service| service.target.name == name)
+            .flat_map(|service| &service.target.portals);
+        let own: Vec<String> = own.map(|portal| portal.address.to_string()).collect();
+        if own.is_empty() { summary.portals.clone() } else { own }
+    };
     let unit = |unit: UnitView| Unit {
         lun: unit.lun,
         path: unit.path.unwrap_or_default(),
@@ -45,8 +55,8 @@ fn targets(running: &Running) -> Vec<ServedTarget> {
         let ways = [&stats.read, &stats.write];
         ServedTarget {
             target: Target {
+                portals: portals(&name),
                 name,
-                portals: summary.portals.clone(),
                 units: units.into_iter().map(unit).collect(),
                 sessions: sessions.into_iter().map(session).collect(),
                 ..Target::default()

@@ -17,8 +17,8 @@ const columns = (name) => [
   ['Why', ({ why }) => why],
 ];
 
-function one({ name, size_bytes, journals, mounts }) {
-  const facts = [bytes(size_bytes), plural(journals, 'journal'), plural(mounts.length, 'mount')];
+function one({ name, size_bytes, free_bytes, journals, mounts }) {
+  const facts = [bytes(size_bytes), Number.isFinite(free_bytes) && `${bytes(free_bytes)} free`, plural(journals, 'journal'), plural(mounts.length, 'mount')];
   return item({ name, facts }, table(`Mounts of ${name}`, columns(name), mounts, ({ machine, path }) => `${machine} ${path}`));
 }
 

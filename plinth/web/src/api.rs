@@ -295,6 +295,8 @@ data! {
         pub name: String,
         pub level: Level,
         pub size_bytes: u64,
+        /// None until a node has read the totals.
+        pub free_bytes: Option<u64>,
         pub journals: u32,
         pub mounts: Vec<Mount>,
     }

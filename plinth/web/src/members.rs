@@ -206,12 +206,16 @@ fn places(status: &Status, Explained { explanation, deaths, .. }: &Explained) ->
     let mut places = Vec::new();
     for candidate in &explanation.nodes {
         let name = &candidate.node;
-        let allowed = is_online(name) && candidate.score >= Score::ZERO;
         let takes_over = deaths.iter().any(|(_, after)| after.planned.iter().any(|spot| spot.node == *name));
+        // A service that is colocated with a promoted replica scores badly on the secondary, but can move there with the role.
+        let follows = takes_over && !candidate.chosen && candidate.score < Score::ZERO;
+        let allowed = is_online(name) && (candidate.score >= Score::ZERO || follows);
         let terms =
             candidate.terms.iter().filter(|term| term.counted && (allowed || term.score < Score::ZERO));
         let reasons = terms.map(|term| term.why.as_str()).collect::<Vec<_>>().join("; ");
-        let why = if reasons.is_empty() {
+        let why = if allowed && follows {
+            "it can move there together with the resources that it depends on".to_owned()
+        } else if reasons.is_empty() {
             candidate.verdict.clone()
         } else {
             format!("{}: {reasons}", candidate.verdict)

@@ -7,6 +7,8 @@ use crate::report::{Report, topic};
 
 /// In an overview; one more says that there are others.
 const PROBLEMS_MAX: usize = 100;
+/// A file system with less than its size divided by this free is reported.
+const FULL_DIVISOR: u64 = 50;
 
 /// What is known of a machine.
 pub struct Sight {
@@ -136,6 +138,7 @@ fn add_storage(all: &mut Overview, groups: &mut Vec<Group>, report: Report) {
         {
             Some(known) => {
                 known.level = known.level.max(system.level);
+                known.free_bytes = known.free_bytes.into_iter().chain(system.free_bytes).min();
                 known.mounts.extend(system.mounts);
             }
             None => all.file_systems.push(system),
@@ -203,6 +206,16 @@ fn troubles(all: &Overview) -> Vec<Problem> {
         };
         say(mount.level, Some(&mount.machine), &mount.explain, format!("{} {what}", mount.path));
     }
+    for system in &all.file_systems {
+        let free = system.free_bytes.filter(|free| *free < system.size_bytes / FULL_DIVISOR);
+        if let (Some(free), Some(mount)) = (free, system.mounts.first()) {
+            let (path, free) = (&mount.path, tool::size::text(free));
+            let text = format!(
+                "{path} is nearly full, with {free} free: delete files, or extend its device and run `gfs2_grow {path}`"
+            );
+            say(Level::Warn, Some(&mount.machine), &mount.explain, text);
+        }
+    }
     for wait in all.lock_waits.iter().filter(|wait| wait.level > Level::Ok) {
         say(
             wait.level,
@@ -253,4 +266,38 @@ pub fn fuzz(input: &[u8]) {
         all.problems.len() <= PROBLEMS_MAX + 1
             && all.problems.iter().all(|one| one.level <= all.level.max(Level::Warn))
     );
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::api::{FileSystem, Mount};
+
+    fn overview(report: Report) -> Overview {
+        of(&[Sight { name: "a".into(), role: "single".into(), report: Some(Ok(report)) }])
+    }
+
+    #[test]
+    fn every_problem_of_plinth_status_is_shown() {
+        let degraded = vec!["the GFS2 at /a is dead".to_owned(), "/dev/loop3 has not answered".to_owned()];
+        let shown = overview(Report { degraded: degraded.clone(), ..Report::default() });
+        assert_eq!(shown.problems.iter().map(|problem| problem.text.clone()).collect::<Vec<_>>(), degraded);
+        assert_eq!(shown.level, Level::Warn);
+    }
+
+    #[test]
+    fn full_file_system_is_a_warning() {
+        let level = |free_bytes| {
+            let mounts = vec![Mount { state: "mounted".into(), level: Level::Ok, ..Mount::default() }];
+            let system = FileSystem {
+                size_bytes: 1000,
+                free_bytes,
+                mounts,
+                level: Level::Ok,
+                ..FileSystem::default()
+            };
+            overview(Report { file_systems: vec![system], ..Report::default() }).level
+        };
+        assert_eq!([None, Some(500), Some(0)].map(level), [Level::Ok, Level::Ok, Level::Warn]);
+    }
 }

@@ -95,6 +95,9 @@ pub fn file_systems(facts: &Facts, me: &str) -> Vec<FileSystem> {
             name: file_system_name(mount),
             level,
             size_bytes: mount.end.saturating_mul(mount.superblock.block_bytes.into()),
+            free_bytes: mount
+                .free_blocks
+                .map(|free| free.saturating_mul(mount.superblock.block_bytes.into())),
             journals: mount.journals as u32,
             mounts: vec![Mount {
                 machine: me.to_owned(),

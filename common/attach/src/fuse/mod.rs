@@ -186,7 +186,8 @@ impl LoopDevice {
         resend: bool,
     ) -> Result<Serving, AttachError> {
         let (started, ended) = sync_channel(1);
-        let (end, device, read_only) = (Arc::clone(&fuse), Arc::clone(device), self.record.read_only);
+        let (end, device, read_only) =
+            (Arc::clone(&fuse), crate::probe::watch(device, &self.record.name), self.record.read_only);
         let added = self.tools.fuse.ask(HOME, move |server| {
             server.add(end, resend, |ring, connection| {
                 let file = File::open(device, read_only, started, ring, connection);

@@ -7,12 +7,14 @@
 //! | `drop KEY` | `ok` |
 //! | `list` | the keys, each on a line |
 //!
-//! It ends when it keeps nothing and nobody is connected.
+//! It ends when it keeps nothing and nobody is connected. While no daemon is connected, it releases devices that are mounted only in a
+//! namespace in which it is the last process: nobody could unmount them, and `sync` would wait for them forever.
 
 use std::collections::BTreeMap;
 use std::os::fd::OwnedFd;
+use std::path::Path;
 
-use rustix::event::{PollFd, PollFlags, poll};
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::net::{SocketFlags, accept_with};
 
 use super::keeper::{Packet, receive, send};
@@ -21,9 +23,14 @@ use super::keeper::{Packet, receive, send};
 const KEYS_MAX: usize = 1024;
 /// Connections at a time.
 const CLIENTS_MAX: usize = 16;
+/// How long no daemon has to be connected before each check for orphaned devices.
+const ORPHAN_CHECK_INTERVAL: Timespec = Timespec { tv_sec: 3, tv_nsec: 0 };
 
-/// Serves the listening socket that is standard input.
-pub fn run() -> i32 {
+/// Serves the listening socket that is standard input. `dir` has the records of the attachments.
+pub fn run(dir: &Path) -> i32 {
+    if crate::namespace::pin().is_err() {
+        return 1;
+    }
     // A terminal's signals are for the daemon; where this is a group's leader already, it has its own.
     let _ = rustix::process::setsid();
     let Ok(listener) = rustix::io::dup(std::io::stdin()) else { return 1 };
@@ -37,7 +44,8 @@ pub fn run() -> i32 {
             waiting[0].clear_revents();
             waiting.remove(0);
         }
-        match poll(&mut waiting, None) {
+        match poll(&mut waiting, (met && clients.is_empty()).then_some(&ORPHAN_CHECK_INTERVAL)) {
+            Ok(0) => crate::namespace::orphaned(dir).iter().for_each(|id| drop(kept.remove(id))),
             Ok(_) | Err(rustix::io::Errno::INTR) => {}
             Err(_) => return 1,
         }

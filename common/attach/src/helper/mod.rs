@@ -20,7 +20,7 @@ pub const COMMAND: &str = "attach-helper";
 pub fn main(arguments: &[OsString]) -> i32 {
     let words: Option<Vec<&str>> = arguments.iter().skip(1).map(|a| a.to_str()).collect();
     match words.as_deref() {
-        Some(["hold", _]) => hold::run(),
+        Some(["hold", dir]) => hold::run(dir.as_ref()),
         Some(job) if jobs::run(job) => 0,
         _ => {
             let text = "the node daemon runs this to attach devices; it is of no use by hand";

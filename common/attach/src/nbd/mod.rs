@@ -177,7 +177,7 @@ fn serve(
     let socket = Arc::new(ours);
     let service = Service {
         socket: Arc::clone(&socket),
-        device: Arc::clone(device),
+        device: crate::probe::watch(device, &record.name),
         read_only: record.read_only,
         _open: open,
     };

@@ -46,7 +46,22 @@ pub struct Daemon {
 
 impl Daemon {
     pub fn start(root: &Path, image: &Path) -> Daemon {
-        let mut child = Command::new("/proc/self/exe")
+        Daemon::spawn(Command::new("/proc/self/exe"), root, image)
+    }
+
+    /// The same in a mount namespace of its own.
+    pub fn start_unshared(root: &Path, image: &Path) -> Daemon {
+        let mut command = Command::new("unshare");
+        command.arg("--mount").arg(std::env::current_exe().unwrap());
+        Daemon::spawn(command, root, image)
+    }
+
+    pub fn process(&self) -> Process {
+        Process { pid: self.child.id() as i32 }
+    }
+
+    fn spawn(mut command: Command, root: &Path, image: &Path) -> Daemon {
+        let mut child = command
             .args(["daemon", text(root), text(image)])
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())

@@ -8,6 +8,7 @@
 mod cases;
 mod daemon;
 mod device;
+mod namespace;
 mod tools;
 
 use std::ffi::OsString;
@@ -28,7 +29,7 @@ fn main() -> ExitCode {
     let mut options = Arguments::from_args();
     // A child that one case forks would keep the devices of another case open until its exec, and detaching them would fail.
     options.test_threads = Some(1);
-    libtest_mimic::run(&options, cases::ALL.iter().map(trial).collect()).exit_code()
+    libtest_mimic::run(&options, cases::ALL.iter().chain(namespace::ALL).map(trial).collect()).exit_code()
 }
 
 fn trial(&(name, case): &cases::Case) -> Trial {

@@ -39,11 +39,11 @@ type Work = fn(&Given, &str, &mut Terminal<'_>) -> Result<(), Stop>;
 
 fn run(
     args: &[String],
-    (name, letters, help): (&str, &'static str, &str),
+    (name, grammar, help): (&str, Grammar, &str),
     work: Work,
     t: &mut Terminal<'_>,
 ) -> i32 {
-    let Some(given) = Given::read(&words::with_letters(args), &Grammar::short(letters), t) else { return 1 };
+    let Some(given) = Given::read(&words::with_letters(args), &grammar, t) else { return 1 };
     if given.has('h') || given.has('V') {
         t.print(&if given.has('h') { help.to_owned() } else { words::version(name) });
         return 0;
@@ -56,11 +56,11 @@ fn run(
 }
 
 pub fn grow(args: &[String], t: &mut Terminal<'_>) -> i32 {
-    run(args, ("gfs2_grow", "DhKqTV", GROW), grow_one, t)
+    run(args, ("gfs2_grow", words::without_json("DhKqTV"), GROW), grow_one, t)
 }
 
 pub fn jadd(args: &[String], t: &mut Terminal<'_>) -> i32 {
-    run(args, ("gfs2_jadd", "c:DhJ:j:qV", JADD), add, t)
+    run(args, ("gfs2_jadd", words::without_json("c:DhJ:j:qV"), JADD), add, t)
 }
 
 fn grow_one(given: &Given, path: &str, t: &mut Terminal<'_>) -> Result<(), Stop> {
@@ -111,7 +111,8 @@ fn add(given: &Given, path: &str, t: &mut Terminal<'_>) -> Result<(), Stop> {
         let read = |text: &str| {
             let wrong =
                 || format!("-{letter} cannot be {text:?}; it can be {} to {}", range.start(), range.end());
-            text.parse().ok().filter(|number| range.contains(number)).ok_or_else(wrong)
+            let number = if letter == 'j' { text.parse().ok() } else { words::megabytes(text) };
+            number.filter(|number| range.contains(number)).ok_or_else(wrong)
         };
         given.option(letter).map(read).transpose()
     };

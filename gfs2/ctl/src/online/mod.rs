@@ -6,8 +6,10 @@ mod mount;
 mod options;
 pub(crate) mod place;
 mod quota;
+mod remount;
 mod status;
 mod tool;
+mod umount;
 mod utab;
 
 use std::ffi::OsString;
@@ -21,7 +23,7 @@ pub fn mount(args: &[OsString]) -> i32 {
 
 /// `umount.fuse.gfs2`
 pub fn umount(args: &[OsString]) -> i32 {
-    Terminal::run("umount.fuse.gfs2", args, mount::umount)
+    Terminal::run("umount.fuse.gfs2", args, umount::umount)
 }
 
 /// `gfs2_tool`

@@ -1,23 +1,22 @@
-//! mount.gfs2 and umount.fuse.gfs2, as mount(8) and umount(8) call them.
+//! mount.gfs2, as mount(8) calls it.
 
 use std::io;
 use std::path::{Path, PathBuf};
 
 use base::text::shown;
 use control::{CallError, Client};
-use gfs2_fs::api::{self, Order, Step, Wish};
+use gfs2_fs::api::{self, Number, Step, Wish};
 use rustix::fs::CWD;
-use rustix::mount::{MountAttrFlags as Attributes, MountFlags, MoveMountFlags, UnmountFlags};
-use tool::getopt::Grammar;
+use rustix::mount::MoveMountFlags;
 use tool::{Given, SLOW, Stop, Terminal};
 
 use super::options::Options;
 use super::place::Place;
-use super::utab;
+use super::{remount, utab};
 use crate::words;
 
 /// mount(8)'s exit codes: for a wrong call, and for a mount that failed.
-const USAGE: i32 = 1;
+pub const USAGE: i32 = 1;
 const FAILED: i32 = 32;
 /// What the kernel reads ahead, KiB: one request.
 const READ_AHEAD: &str = "1024";
@@ -38,15 +37,17 @@ Mounts a GFS2; plinthd has to run. DEVICE is a file, a block device, or one of `
   statfs_quantum=SECONDS  until other nodes' df knows of them (30)
   minor=N               its files have the device number 0:N, as NFS handles need it on all nodes
   discard               tells the device of blocks that are freed
-  ro, noatime, strictatime, nodev, nosuid, noexec, sync, dirsync, remount
+  pagecache             in a cluster, caches files that are opened read-only
+  context=LABEL         for SELinux; also fscontext, defcontext, rootcontext
+  ro, noatime, strictatime, nodiratime, nodev, nosuid, noexec, nosymfollow, sync, dirsync, remount
 ";
 
-fn failed(words: impl Into<String>) -> Stop {
+pub fn failed(words: impl Into<String>) -> Stop {
     Stop::new(FAILED, words)
 }
 
 pub fn mount(args: &[String], t: &mut Terminal<'_>) -> i32 {
-    let Some(given) = Given::read(&words::with_letters(args), &Grammar::short("hVfnrsvwo:t:"), t) else {
+    let Some(given) = Given::read(&words::with_letters(args), &words::without_json("hVfnrsvwo:t:"), t) else {
         return USAGE;
     };
     if given.has('h') || given.has('V') {
@@ -60,6 +61,35 @@ pub fn mount(args: &[String], t: &mut Terminal<'_>) -> i32 {
     t.end("mount.gfs2", done.map(|()| 0))
 }
 
+fn has_selinux() -> bool {
+    std::fs::read_to_string("/proc/filesystems")
+        .is_ok_and(|all| all.split_whitespace().any(|name| name == "selinuxfs"))
+        && std::fs::read("/proc/self/attr/current").is_ok_and(|label| label.contains(&b':'))
+}
+
+/// A mount point of the whole file system with that device number, unless `path` is one already.
+fn other_mount_point(number: Number, path: &Path) -> Option<Place> {
+    let all = crate::mounts::all().ok()?;
+    let is_visible =
+        |place: &&crate::mounts::Place| all.iter().rfind(|top| top.at == place.at) == Some(*place);
+    let points = || {
+        all.iter().filter(|place| place.number == number && place.root == Path::new("/")).filter(is_visible)
+    };
+    points().next().filter(|_| points().all(|place| place.at != path)).cloned().map(Place)
+}
+
+fn announce(given: &Given, device: &str, (source, path): (&Path, &Path), t: &mut Terminal<'_>) {
+    if let Err(e) = utab::note(&t.root, path, Some(source)) {
+        t.complain(&format!(
+            "mount.gfs2: warning: /run/mount/utab: {e}; `umount {}` may return before all is written\n",
+            path.display()
+        ));
+    }
+    if given.has('v') {
+        t.print(&format!("mount.gfs2: {} mounted on {}.\n", shown(device), path.display()));
+    }
+}
+
 fn mount_at(given: &Given, device: &str, at: &str, t: &mut Terminal<'_>) -> Result<(), Stop> {
     let text = given.options.iter().filter_map(|(letter, value)| match letter {
         'o' => Some(value.as_str()),
@@ -67,14 +97,22 @@ fn mount_at(given: &Given, device: &str, at: &str, t: &mut Terminal<'_>) -> Resu
         'w' => Some("rw"),
         _ => None,
     });
-    let options = Options::read(&text.collect::<Vec<_>>().join(","), given.has('s'))
-        .map_err(|e| Stop::new(USAGE, e))?;
+    let text = text.collect::<Vec<_>>().join(",");
+    let mut options =
+        Options::read(&text, Wish::default(), given.has('s')).map_err(|e| Stop::new(USAGE, e))?;
+    if !has_selinux() {
+        options.warnings.extend(
+            options.wish.selinux.keys().map(|name| format!("{name} has no effect: SELinux is disabled")),
+        );
+    }
     options.warnings.iter().for_each(|warning| t.complain(&format!("mount.gfs2: warning: {warning}\n")));
     if given.has('f') {
         return Ok(());
     }
     if options.is_remount {
-        return remount(&options, at, t).map_err(|stop| failed(stop.message));
+        return Place::of(at)
+            .and_then(|(place, _)| remount::remount(&text, &place, t))
+            .map_err(|stop| failed(stop.message));
     }
     let path = std::fs::canonicalize(at).map_err(|e| failed(format!("mount point {at}: {e}")))?;
     match std::fs::metadata(&path) {
@@ -83,24 +121,32 @@ fn mount_at(given: &Given, device: &str, at: &str, t: &mut Terminal<'_>) -> Resu
         Err(e) => return Err(failed(format!("mount point {at}: {e}; unmount what is there first"))),
     }
     let source = std::path::absolute(device).map_err(|e| failed(format!("{device}: {e}")))?;
-    let (source, device) = (gfs2_fs::lent_file(&source).unwrap_or(source), shown(device));
-    let flags: Vec<&str> =
-        ["default_permissions", "allow_other"].into_iter().chain(options.flags.clone()).collect();
+    let source = gfs2_fs::lent_file(&source).unwrap_or(source);
+    let (flags, attributes) = (options.kernel_options(has_selinux()), options.attributes());
+    let flags: Vec<&str> = flags.iter().map(String::as_str).collect();
     let wish =
         Wish { device: source.display().to_string(), path: path.display().to_string(), ..options.wish };
     let hand_over = |socket: &Path, name: &str| {
-        let mount = || {
-            fuse::mount_as((name, Some("gfs2")), 0o40_000, &flags, options.attributes)
-                .map_err(io::Error::other)
-        };
+        let mount =
+            || fuse::mount_as((name, Some("gfs2")), 0o40_000, &flags, attributes).map_err(io::Error::other);
         let mounted = options.minor.map_or_else(mount, |minor| super::minor::mount_with(minor, mount))?;
         let number = mounted.device()?;
         gfs2_fs::handover::send(socket, &mounted.fuse, number)?;
         Ok((mounted, number, PathBuf::from(name)))
     };
-    let (mounted, number, source) = ask(&wish, t, hand_over).map_err(|e| {
+    let mut existing = None;
+    let asked = ask(&wish, t, hand_over, &mut existing);
+    if let Some(first) =
+        existing.and_then(|number| other_mount_point(number, &path)).filter(|_| asked.is_err())
+    {
+        remount::bind(&text, &first, &path, t)
+            .map_err(|stop| failed(format!("{}: {}", shown(device), stop.message)))?;
+        announce(given, device, (&first.source, &path), t);
+        return Ok(());
+    }
+    let (mounted, number, source) = asked.map_err(|e| {
         // The daemon names the device where that is what it cannot open.
-        failed(if e.starts_with(&wish.device) { e } else { format!("{device}: {e}") })
+        failed(if e.starts_with(&wish.device) { e } else { format!("{}: {e}", shown(device)) })
     })?;
     // Without the daemon, nothing may keep the connection.
     let fuse::Mounted { fuse, root } = mounted;
@@ -108,30 +154,25 @@ fn mount_at(given: &Given, device: &str, at: &str, t: &mut Terminal<'_>) -> Resu
     let placed = rustix::fs::fstat(&root).and_then(|_| {
         rustix::mount::move_mount(&root, "", CWD, &path, MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH)
     });
-    placed.map_err(|e| failed(format!("{device} cannot be put at {at}: {e}")))?;
-    if let Err(e) = utab::note(&t.root, &path, Some(&source)) {
-        t.complain(&format!(
-            "mount.gfs2: warning: /run/mount/utab: {e}; `umount {at}` may return before all is written\n"
-        ));
-    }
+    placed.map_err(|e| failed(format!("{} cannot be put at {at}: {e}", shown(device))))?;
     // Where sysfs is not to be written, reads go in smaller pieces.
     let _ = std::fs::write(format!("/sys/class/bdi/{}:{}/read_ahead_kb", number.0, number.1), READ_AHEAD);
-    if given.has('v') {
-        t.print(&format!("mount.gfs2: {device} mounted on {}.\n", path.display()));
-    }
+    announce(given, device, (&source, &path), t);
     Ok(())
 }
 
-/// Has the daemon mount it, and says what that waits for.
+/// Has the daemon mount it, and says what that waits for. If the device is mounted already, `existing` gets that mount's number.
 fn ask<T>(
     wish: &Wish,
     t: &mut Terminal<'_>,
     hand_over: impl Fn(&Path, &str) -> io::Result<T>,
+    existing: &mut Option<Number>,
 ) -> Result<T, String> {
     let mut client = Client::connect(&t.root).map_err(|e| e.to_string())?;
     let (mut waits, mut handed) = (0, None);
     let progress = |step| match serde_json::from_value(step) {
         Ok(Step::Ready { socket, device }) => handed = Some(hand_over(&socket, &device)),
+        Ok(Step::AlreadyMounted(number)) => *existing = Some(number),
         Ok(Step::Waits(Some(what))) => {
             waits += 1;
             if waits == TOLD_AFTER {
@@ -144,85 +185,4 @@ fn ask<T>(
     let handed = handed.transpose().map_err(|e| e.to_string())?;
     mounted.map_err(|e| e.to_string())?;
     handed.ok_or_else(|| "the node daemon did not ask for the kernel's connection".into())
-}
-
-/// What the kernel sees to can change, and what quotas do.
-fn remount(options: &Options, at: &str, t: &mut Terminal<'_>) -> Result<(), Stop> {
-    let (place, _) = Place::of(at)?;
-    let (old, new) = (place.mount(t)?.options, &options.wish);
-    let fixed = [
-        ("ro", (old.ro || old.spectator) && !(new.ro || new.spectator)),
-        ("noatime", new.noatime && !old.noatime),
-        ("strictatime", new.strictatime && !old.strictatime),
-        ("acl", new.acl && !old.acl),
-        ("suiddir", new.suiddir && !old.suiddir),
-        ("minor", options.minor.is_some_and(|minor| minor != place.number.1)),
-        (options.flags.last().unwrap_or(&"dirsync"), new.dirsync && !old.dirsync),
-        ("discard", options.has_discard && new.discard != old.discard),
-        ("localflocks", new.localflocks && !old.localflocks),
-        ("commit", new.commit.is_some() && new.commit != old.commit),
-        ("statfs_quantum", new.statfs_quantum.is_some() && new.statfs_quantum != old.statfs_quantum),
-        ("quota_quantum", new.quota_quantum.is_some() && new.quota_quantum != old.quota_quantum),
-        ("lockproto", new.lockproto.is_some() && new.lockproto != old.lockproto),
-        ("locktable", new.locktable.is_some() && new.locktable != old.locktable),
-    ];
-    if let Some((name, _)) = fixed.iter().find(|(_, differs)| *differs) {
-        return Err(format!("{at}: {name} cannot change while it is mounted; unmount it first").into());
-    }
-    let pairs = [
-        (Attributes::MOUNT_ATTR_RDONLY, MountFlags::RDONLY),
-        (Attributes::MOUNT_ATTR_NODEV, MountFlags::NODEV),
-        (Attributes::MOUNT_ATTR_NOSUID, MountFlags::NOSUID),
-        (Attributes::MOUNT_ATTR_NOEXEC, MountFlags::NOEXEC),
-    ];
-    let flags = pairs
-        .iter()
-        .filter(|(given, _)| options.attributes.contains(*given))
-        .fold(MountFlags::BIND, |all, pair| all | pair.1);
-    rustix::mount::mount_remount(&place.at, flags, "").map_err(|e| format!("{at}: {e}"))?;
-    if options.has_quota {
-        place.order::<()>(t, Order::SetQuotas(new.quota))?;
-    }
-    place.order(t, Order::Sync)
-}
-
-pub fn umount(args: &[String], t: &mut Terminal<'_>) -> i32 {
-    let Some(given) = Given::read(&words::with_letters(args), &Grammar::short("hVflnrvt:"), t) else {
-        return USAGE;
-    };
-    let usage = "Usage: umount.fuse.gfs2 DIRECTORY [-f] [-l]";
-    if given.has('h') || given.has('V') {
-        let help = format!("{usage}\n\nUnmounts a GFS2, and returns when all of it is on the device.\n");
-        t.print(&if given.has('h') { help } else { words::version("umount.fuse.gfs2") });
-        return 0;
-    }
-    let done = match &given.operands[..] {
-        [at] => unmount(&given, at, t).map_err(|stop| failed(stop.message)),
-        _ => Err(Stop::new(USAGE, usage)),
-    };
-    t.end("umount", done.map(|()| 0))
-}
-
-fn unmount(given: &Given, at: &str, t: &mut Terminal<'_>) -> Result<(), Stop> {
-    let (place, _) = Place::of(at)?;
-    let known = place.mount(t).ok();
-    let mut flags = UnmountFlags::empty();
-    flags.set(UnmountFlags::FORCE, given.has('f'));
-    // Force ends the connection, whoever uses it: nothing is left to keep.
-    flags.set(UnmountFlags::DETACH, given.has('l') || given.has('f'));
-    let target = if Path::new(at) == place.source { place.at.as_path() } else { Path::new(at) };
-    rustix::mount::unmount(target, flags).map_err(|e| match (e, &known) {
-        (rustix::io::Errno::BUSY, Some(mount)) if mount.open_files > 0 => {
-            format!(
-                "{at}: target is busy: {} files are open; `fuser -vm {at}` lists by whom.",
-                mount.open_files
-            )
-        }
-        (rustix::io::Errno::BUSY, _) => format!("{at}: target is busy."),
-        _ => format!("{at}: {}.", io::Error::from(e)),
-    })?;
-    // A note that stays is replaced by the next mount.
-    let _ = utab::note(&t.root, &place.at, None);
-    // A daemon that has ended has nothing to close.
-    known.map_or(Ok(()), |_| place.order(t, Order::Await))
 }

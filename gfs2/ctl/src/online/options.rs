@@ -1,69 +1,152 @@
-//! The options of a mount.
+//! The options of a mount. Each is in one table, which says whether it is implemented, ignored or rejected.
 
 use gfs2_fs::api::{Quotas, Wish};
 use rustix::mount::MountAttrFlags as Attributes;
 
+use self::Effect::{Flag, Ignored, Rejected, Value, Warning};
 use super::minor::MINOR_MAX;
 
-/// Those that are for mount(8) and systemd, that a remount repeats from /proc/mounts, or that say what is so anyway.
-const SILENT: &str = "defaults auto noauto nofail _netdev user users nouser owner group async diratime iversion noiversion \
-    lazytime nolazytime silent loud nomand ignore_local_fs localcaching upgrade barrier rgrplvb norgrplvb loccookie \
-    nodebug debug data=ordered errors=withdraw default_permissions allow_other";
-/// Those that have no effect here, with what is so instead.
-const TOLD: [(&str, &str); 5] = [
-    ("data=writeback", "content is always written before the transaction that speaks of it"),
-    ("nobarrier", "the device's cache is always flushed"),
-    ("errors=panic", "an error withdraws this mount, and other nodes go on without a fence"),
-    ("statfs_percent", "totals are told to other nodes each statfs_quantum"),
-    ("loop", "a file is mounted as it is"),
+/// What an option does. A name that ends with `=` takes a value.
+enum Effect {
+    Flag(fn(&mut Options)),
+    Value(fn(&mut Options, &str) -> Result<(), String>),
+    /// Programs cannot tell the difference.
+    Ignored,
+    /// It has no effect, and what happens instead is at least as safe.
+    Warning(&'static str),
+    Rejected(&'static str),
+}
+
+const NODEV: Attributes = Attributes::MOUNT_ATTR_NODEV;
+const NOSUID: Attributes = Attributes::MOUNT_ATTR_NOSUID;
+const NOEXEC: Attributes = Attributes::MOUNT_ATTR_NOEXEC;
+const NOSYMFOLLOW: Attributes = Attributes::MOUNT_ATTR_NOSYMFOLLOW;
+
+/// Names are separated by spaces. The first match counts.
+const OPTIONS: &[(&str, Effect)] = &[
+    ("remount", Flag(|o| o.is_remount = true)),
+    ("ro", Flag(|o| o.wish.ro = true)),
+    ("rw", Flag(|o| o.wish.ro = false)),
+    ("nodev", Flag(|o| o.restrictions.insert(NODEV))),
+    ("dev", Flag(|o| o.restrictions.remove(NODEV))),
+    ("nosuid", Flag(|o| o.restrictions.insert(NOSUID))),
+    ("suid", Flag(|o| o.restrictions.remove(NOSUID))),
+    ("noexec", Flag(|o| o.restrictions.insert(NOEXEC))),
+    ("exec", Flag(|o| o.restrictions.remove(NOEXEC))),
+    ("nosymfollow", Flag(|o| o.restrictions.insert(NOSYMFOLLOW))),
+    ("symfollow", Flag(|o| o.restrictions.remove(NOSYMFOLLOW))),
+    ("user user= users", Flag(|o| o.restrictions.insert(NODEV | NOSUID | NOEXEC))),
+    ("owner group", Flag(|o| o.restrictions.insert(NODEV | NOSUID))),
+    ("noatime", Flag(|o| (o.wish.noatime, o.wish.strictatime) = (true, false))),
+    ("strictatime", Flag(|o| (o.wish.noatime, o.wish.strictatime) = (false, true))),
+    ("relatime", Flag(|o| (o.wish.noatime, o.wish.strictatime) = (false, false))),
+    ("atime", Flag(|o| o.wish.noatime = false)),
+    ("nostrictatime", Flag(|o| o.wish.strictatime = false)),
+    ("nodiratime", Flag(|o| o.wish.nodiratime = true)),
+    ("diratime", Flag(|o| o.wish.nodiratime = false)),
+    ("sync", Flag(|o| o.wish.sync = true)),
+    ("async", Flag(|o| o.wish.sync = false)),
+    ("dirsync", Flag(|o| o.wish.dirsync = true)),
+    ("spectator norecovery", Flag(|o| o.wish.spectator = true)),
+    ("localflocks", Flag(|o| o.wish.localflocks = true)),
+    ("acl", Flag(|o| o.wish.acl = true)),
+    ("noacl", Flag(|o| o.wish.acl = false)),
+    ("suiddir", Flag(|o| o.wish.suiddir = true)),
+    ("nosuiddir", Flag(|o| o.wish.suiddir = false)),
+    ("discard", Flag(|o| o.wish.discard = true)),
+    ("nodiscard", Flag(|o| o.wish.discard = false)),
+    ("pagecache", Flag(|o| o.wish.pagecache = true)),
+    ("nopagecache", Flag(|o| o.wish.pagecache = false)),
+    ("quota quota=on quota=quiet", Flag(|o| o.wish.quota = Quotas::On)),
+    ("quota=account", Flag(|o| o.wish.quota = Quotas::Account)),
+    ("noquota quota=off", Flag(|o| o.wish.quota = Quotas::Off)),
+    ("quota=", Rejected("it can be off, account or on")),
+    ("lockproto=", Value(|o, value| store(&mut o.wish.lockproto, value))),
+    ("locktable=", Value(|o, value| store(&mut o.wish.locktable, value))),
+    ("hostdata=", Value(Options::set_host_data)),
+    ("minor=", Value(Options::set_minor)),
+    ("commit=0", Warning("the interval is at least one second; use `sync` to commit every change")),
+    ("commit=", Value(|o, value| store(&mut o.wish.commit, value))),
+    ("statfs_quantum=", Value(|o, value| store(&mut o.wish.statfs_quantum, value))),
+    ("quota_quantum=", Value(|o, value| store(&mut o.wish.quota_quantum, value))),
+    ("context=", Value(|o, value| o.set_label("context", value))),
+    ("fscontext=", Value(|o, value| o.set_label("fscontext", value))),
+    ("defcontext=", Value(|o, value| o.set_label("defcontext", value))),
+    ("rootcontext=", Value(|o, value| o.set_label("rootcontext", value))),
+    // These are for mount(8) and systemd, as are all that begin with `x-`.
+    ("defaults auto noauto nofail _netdev nouser comment comment= helper= uhelper=", Ignored),
+    // A remount repeats these from /proc/mounts.
+    ("default_permissions allow_other user_id= group_id= seclabel", Ignored),
+    // These are always in effect.
+    ("barrier data=ordered errors=withdraw nomand norelatime", Ignored),
+    // These tune or debug the kernel's GFS2, or are obsolete there too.
+    ("iversion noiversion lazytime nolazytime silent loud debug nodebug", Ignored),
+    ("ignore_local_fs localcaching upgrade rgrplvb norgrplvb loccookie noloccookie", Ignored),
+    ("data=writeback", Warning("content is always written before the transaction that refers to it")),
+    ("nobarrier", Warning("the device's cache is always flushed")),
+    ("errors=panic", Warning("an error withdraws this mount, and other nodes go on without a fence")),
+    ("statfs_percent statfs_percent=", Warning("other nodes learn the totals every statfs_quantum seconds")),
+    ("loop loop=", Warning("a file is mounted as it is")),
+    ("meta", Rejected("the file system's own files are not shown; `gfs2_edit -p master` prints them")),
 ];
 
 /// What `-o` says.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Options {
     pub wish: Wish,
-    /// What the kernel sees to for the mount, and for the file system.
-    pub attributes: Attributes,
-    pub flags: Vec<&'static str>,
+    /// `nodev` and the like, which the kernel enforces for each mount point.
+    restrictions: Attributes,
     /// Of the device number that its files are to have.
     pub minor: Option<u32>,
     pub is_remount: bool,
-    /// Whether any says what quotas do.
-    pub has_quota: bool,
-    /// And whether freed blocks are discarded.
-    pub has_discard: bool,
     pub warnings: Vec<String>,
 }
 
-fn number<T: std::str::FromStr>(option: &str, value: &str) -> Result<T, String> {
-    value.parse().map_err(|_| format!("{option}: {value:?} is no whole number"))
+fn store<T: std::str::FromStr>(field: &mut Option<T>, value: &str) -> Result<(), String> {
+    *field = Some(value.parse().map_err(|_| format!("{value:?} is no whole number"))?);
+    Ok(())
+}
+
+/// Splits at commas outside double quotes.
+fn split(text: &str) -> Result<Vec<&str>, String> {
+    let mut is_quoted = false;
+    let is_separator = |c: char| {
+        is_quoted ^= c == '"';
+        c == ',' && !is_quoted
+    };
+    let options = text.split(is_separator).filter(|option| !option.is_empty()).collect();
+    if is_quoted { Err(format!("a closing quote is missing in the options {text:?}")) } else { Ok(options) }
+}
+
+fn effect(option: &str) -> Option<&'static Effect> {
+    let matches = |name: &str| name == option || name.ends_with('=') && option.starts_with(name);
+    let found = OPTIONS.iter().find(|(names, _)| names.split(' ').any(matches)).map(|(_, effect)| effect);
+    found.or_else(|| option.to_ascii_lowercase().starts_with("x-").then_some(&Ignored))
 }
 
 impl Options {
-    /// With `is_sloppy`, those that nobody knows are left out.
-    pub fn read(text: &str, is_sloppy: bool) -> Result<Options, String> {
-        let (wish, flags, warnings) = Default::default();
+    /// Applies `text` to `current`, the options of an existing mount or the defaults. With `is_sloppy`, unknown options are warnings.
+    pub fn read(text: &str, current: Wish, is_sloppy: bool) -> Result<Options, String> {
+        let wish = Wish { ro: false, ..current };
         let mut options = Options {
             wish,
-            attributes: Attributes::empty(),
-            flags,
+            restrictions: Attributes::empty(),
             minor: None,
             is_remount: false,
-            has_quota: false,
-            has_discard: false,
-            warnings,
+            warnings: Vec::new(),
         };
-        for option in text.split(',').filter(|option| !option.is_empty()) {
-            let name = option.split('=').next().unwrap_or(option);
-            let is_silent = SILENT.split_whitespace().any(|silent| silent == option);
-            if let Some((_, instead)) = TOLD.iter().find(|(told, _)| [option, name].contains(told)) {
-                options.warnings.push(format!("{option} has no effect: {instead}"));
-            } else if is_silent
-                || ["comment", "user_id", "group_id"].contains(&name)
-                || name.to_ascii_lowercase().starts_with("x-")
-            {
-            } else if !options.take_general(option) && !options.take(option)? && !is_sloppy {
-                return Err(format!("there is no option {option:?}; `mount.gfs2 -h` lists them"));
+        for option in split(text)? {
+            match effect(option) {
+                Some(Flag(set)) => set(&mut options),
+                Some(Value(set)) => {
+                    let value = option.split_once('=').map_or("", |(_, value)| value);
+                    set(&mut options, value.trim_matches('"')).map_err(|why| format!("{option}: {why}"))?;
+                }
+                Some(Ignored) => {}
+                Some(Warning(instead)) => options.warnings.push(format!("{option} has no effect: {instead}")),
+                Some(Rejected(why)) => return Err(format!("{option}: {why}")),
+                None if is_sloppy => options.warnings.push(format!("ignoring the unknown option {option:?}")),
+                None => return Err(format!("there is no option {option:?}; `mount.gfs2 -h` lists them")),
             }
         }
         if options.wish.localflocks {
@@ -71,68 +154,102 @@ impl Options {
                 .warnings
                 .push("localflocks: other nodes do not see the locks that programs take here".into());
         }
-        options.attributes.set(Attributes::MOUNT_ATTR_RDONLY, options.wish.ro || options.wish.spectator);
-        options.attributes.set(Attributes::MOUNT_ATTR_NOATIME, options.wish.noatime);
-        options.attributes.set(Attributes::MOUNT_ATTR_STRICTATIME, options.wish.strictatime);
         Ok(options)
     }
 
-    /// Those of all file systems.
-    fn take_general(&mut self, option: &str) -> bool {
-        match option {
-            "ro" | "rw" => self.wish.ro = option == "ro",
-            "dev" | "nodev" => self.attributes.set(Attributes::MOUNT_ATTR_NODEV, option == "nodev"),
-            "suid" | "nosuid" => self.attributes.set(Attributes::MOUNT_ATTR_NOSUID, option == "nosuid"),
-            "exec" | "noexec" => self.attributes.set(Attributes::MOUNT_ATTR_NOEXEC, option == "noexec"),
-            "nodiratime" => self.attributes.insert(Attributes::MOUNT_ATTR_NODIRATIME),
-            "atime" | "noatime" | "relatime" | "strictatime" | "norelatime" | "nostrictatime" => {
-                (self.wish.noatime, self.wish.strictatime) = (option == "noatime", option == "strictatime");
-            }
-            "sync" | "dirsync" => {
-                self.wish.dirsync = true;
-                self.flags.push(if option == "sync" { "sync" } else { "dirsync" });
-            }
-            "remount" => self.is_remount = true,
-            _ => return false,
-        }
-        true
+    fn set_host_data(&mut self, value: &str) -> Result<(), String> {
+        value.split(':').filter(|part| !part.is_empty()).try_for_each(|part| match part.split_once('=') {
+            Some(("jid", jid)) => store(&mut self.wish.jid, jid),
+            // The kernel accepts these from old mount helpers, and ignores them.
+            Some(("id" | "first" | "nodir", _)) => Ok(()),
+            _ => Err(format!("unknown field {part:?}; expected jid=N")),
+        })
     }
 
-    fn take(&mut self, option: &str) -> Result<bool, String> {
-        let wish = &mut self.wish;
-        self.has_quota |= ["quota", "noquota"].contains(&option) || option.starts_with("quota=");
-        match option.split_once('=').map_or((option, None), |(name, value)| (name, Some(value))) {
-            ("lockproto", Some(value)) => wish.lockproto = Some(value.into()),
-            ("locktable", Some(value)) => wish.locktable = Some(value.into()),
-            ("hostdata", Some(value)) => {
-                let jid = value.split(':').find_map(|part| part.strip_prefix("jid="));
-                wish.jid = jid.map(|jid| number(option, jid)).transpose()?;
-            }
-            ("spectator" | "norecovery", None) => wish.spectator = true,
-            ("localflocks", None) => wish.localflocks = true,
-            ("acl" | "noacl", None) => wish.acl = option == "acl",
-            ("suiddir" | "nosuiddir", None) => wish.suiddir = option == "suiddir",
-            ("discard" | "nodiscard", None) => (wish.discard, self.has_discard) = (option == "discard", true),
-            ("quota", None | Some("on" | "quiet")) => wish.quota = Quotas::On,
-            ("quota", Some("account")) => wish.quota = Quotas::Account,
-            ("quota", Some("off")) | ("noquota", None) => wish.quota = Quotas::Off,
-            ("quota", Some(_)) => return Err(format!("{option}: it can be off, account or on")),
-            ("minor", Some(value)) => {
-                let minor = Some(number(option, value)?).filter(|minor| (1..=MINOR_MAX).contains(minor));
-                self.minor = Some(minor.ok_or_else(|| format!("{option}: it can be 1 to {MINOR_MAX}"))?);
-            }
-            ("commit", Some(value)) => wish.commit = Some(number(option, value)?),
-            ("statfs_quantum", Some(value)) => wish.statfs_quantum = Some(number(option, value)?),
-            ("quota_quantum", Some(value)) => wish.quota_quantum = Some(number(option, value)?),
-            ("meta", None) => {
-                return Err(
-                    "meta: the file system's own files are not shown; `gfs2_edit -p master` prints them"
-                        .into(),
-                );
-            }
-            _ => return Ok(false),
+    fn set_minor(&mut self, value: &str) -> Result<(), String> {
+        store(&mut self.minor, value)?;
+        let is_valid = self.minor.is_some_and(|minor| (1..=MINOR_MAX).contains(&minor));
+        if is_valid { Ok(()) } else { Err(format!("it can be 1 to {MINOR_MAX}")) }
+    }
+
+    fn set_label(&mut self, name: &str, value: &str) -> Result<(), String> {
+        if value.is_empty() {
+            return Err("expected an SELinux context".into());
         }
-        Ok(true)
+        self.wish.selinux.insert(name.to_owned(), value.to_owned());
+        Ok(())
+    }
+
+    /// The flags of the mount point.
+    pub fn attributes(&self) -> Attributes {
+        let mut attributes = self.restrictions;
+        attributes.set(Attributes::MOUNT_ATTR_RDONLY, self.wish.ro || self.wish.spectator);
+        attributes.set(Attributes::MOUNT_ATTR_NOATIME, self.wish.noatime);
+        attributes.set(Attributes::MOUNT_ATTR_STRICTATIME, self.wish.strictatime);
+        attributes.set(Attributes::MOUNT_ATTR_NODIRATIME, self.wish.nodiratime);
+        attributes
+    }
+
+    /// The options of the kernel's FUSE file system. A kernel without SELinux rejects labels.
+    pub fn kernel_options(&self, has_selinux: bool) -> Vec<String> {
+        let flags = [
+            ("default_permissions", true),
+            ("allow_other", true),
+            ("sync", self.wish.sync),
+            ("dirsync", self.wish.dirsync),
+        ];
+        let labels =
+            self.wish.selinux.iter().filter(|_| has_selinux).map(|(name, label)| format!("{name}={label}"));
+        flags.iter().filter(|(_, is_set)| *is_set).map(|(name, _)| (*name).to_owned()).chain(labels).collect()
+    }
+
+    /// The first option that differs from `old` and cannot change while the file system is mounted with device number `minor`.
+    pub fn fixed_difference(&self, old: &Wish, minor: u32) -> Option<&'static str> {
+        // No `..`: a new option does not compile until it is compared here, or a remount changes it.
+        let Wish {
+            device: _,
+            path: _,
+            noatime: _,
+            strictatime: _,
+            nodiratime: _,
+            quota: _,
+            lockproto,
+            locktable,
+            jid,
+            ro,
+            spectator,
+            localflocks,
+            acl,
+            suiddir,
+            sync,
+            dirsync,
+            discard,
+            pagecache,
+            commit,
+            statfs_quantum,
+            quota_quantum,
+            selinux,
+        } = &self.wish;
+        let differences = [
+            ("ro", (old.ro || old.spectator) && !(*ro || *spectator)),
+            ("spectator", *spectator != old.spectator),
+            ("lockproto", *lockproto != old.lockproto),
+            ("locktable", *locktable != old.locktable),
+            ("hostdata", *jid != old.jid),
+            ("localflocks", *localflocks != old.localflocks),
+            ("acl", *acl != old.acl),
+            ("suiddir", *suiddir != old.suiddir),
+            ("sync", *sync != old.sync),
+            ("dirsync", *dirsync != old.dirsync),
+            ("discard", *discard != old.discard),
+            ("pagecache", *pagecache != old.pagecache),
+            ("commit", *commit != old.commit),
+            ("statfs_quantum", *statfs_quantum != old.statfs_quantum),
+            ("quota_quantum", *quota_quantum != old.quota_quantum),
+            ("context", *selinux != old.selinux),
+            ("minor", self.minor.is_some_and(|wanted| wanted != minor)),
+        ];
+        differences.into_iter().find(|(_, differs)| *differs).map(|(name, _)| name)
     }
 }
 
@@ -140,31 +257,87 @@ impl Options {
 mod tests {
     use super::*;
 
+    fn read(text: &str) -> Result<Options, String> {
+        Options::read(text, Wish::default(), false)
+    }
+
     #[test]
     fn lines_of_fstab_are_read() {
-        let read = Options::read(
+        let options = read(
             "rw,_netdev,noatime,acl,quota=account,hostdata=id=7:jid=2:first=0,x-systemd.requires=a,nodev",
-            false,
-        );
-        let read = read.unwrap();
+        )
+        .unwrap();
         assert_eq!(
-            read.wish,
+            options.wish,
             Wish { noatime: true, acl: true, quota: Quotas::Account, jid: Some(2), ..Wish::default() }
         );
-        assert_eq!(read.attributes, Attributes::MOUNT_ATTR_NODEV | Attributes::MOUNT_ATTR_NOATIME);
-        assert!(read.warnings.is_empty());
-        let listed = "rw,relatime,user_id=0,group_id=0,default_permissions,allow_other,remount";
-        assert!(Options::read(listed, false).unwrap().is_remount);
-        assert_eq!(Options::read("nobarrier,statfs_percent=5,localflocks", false).unwrap().warnings.len(), 3);
+        assert_eq!(options.attributes(), NODEV | Attributes::MOUNT_ATTR_NOATIME);
+        assert!(options.warnings.is_empty());
+        assert!(
+            read("rw,relatime,user_id=0,group_id=0,default_permissions,allow_other,remount")
+                .unwrap()
+                .is_remount
+        );
+        assert_eq!(read("nobarrier,statfs_percent=5,localflocks").unwrap().warnings.len(), 3);
+        assert_eq!(read("users,exec").unwrap().attributes(), NODEV | NOSUID);
+    }
+
+    #[test]
+    fn selinux_context_may_contain_commas() {
+        let options = read("context=\"u:r:t:s0:c1,c2\",sync").unwrap();
+        assert_eq!(options.kernel_options(true)[2..], ["sync", "context=u:r:t:s0:c1,c2"]);
+        assert_eq!(options.kernel_options(false)[2..], ["sync"]);
     }
 
     #[test]
     fn what_is_wrong_is_named() {
-        assert!(Options::read("acls", false).unwrap_err().contains("\"acls\""));
-        assert!(Options::read("acls", true).is_ok());
-        assert_eq!(
-            Options::read("commit=soon", true).unwrap_err(),
-            "commit=soon: \"soon\" is no whole number"
-        );
+        assert!(read("acls").unwrap_err().contains("\"acls\""));
+        assert_eq!(Options::read("acls", Wish::default(), true).unwrap().warnings.len(), 1);
+        assert_eq!(read("commit=soon").unwrap_err(), "commit=soon: \"soon\" is no whole number");
+        for text in
+            ["hostdata=jd=1", "quota=yes", "context=\"a,ro", "data=journal", "acl=0", "minor=0", "meta"]
+        {
+            assert!(read(text).is_err(), "{text}");
+        }
+    }
+
+    #[test]
+    fn every_implemented_option_changes_something() {
+        let all_on = "ro,users,nosymfollow,noatime,nodiratime,sync,acl,suiddir,discard,pagecache,quota";
+        let implemented = OPTIONS.iter().filter(|(_, effect)| matches!(effect, Flag(_) | Value(_)));
+        for name in implemented.flat_map(|(names, _)| names.split(' ')) {
+            let value = if name == "hostdata=" {
+                "jid=7"
+            } else if name.ends_with('=') {
+                "7"
+            } else {
+                ""
+            };
+            let changes =
+                |before: &&str| read(&format!("{before},{name}{value}")).unwrap() != read(before).unwrap();
+            assert!(["", all_on, "strictatime"].iter().any(changes), "{name} has no effect");
+        }
+    }
+
+    #[test]
+    fn remount_refuses_fixed_options_in_both_directions() {
+        let difference = |mounted: &str, text: &str| {
+            let old = read(mounted).unwrap().wish;
+            Options::read(text, old.clone(), false).unwrap().fixed_difference(&old, 1)
+        };
+        let pairs = [
+            ("acl", "noacl"),
+            ("suiddir", "nosuiddir"),
+            ("sync", "async"),
+            ("discard", "nodiscard"),
+            ("pagecache", "nopagecache"),
+            ("hostdata=jid=0", "hostdata=jid=1"),
+            ("context=a", "context=b"),
+        ];
+        for (on, off) in pairs {
+            assert!(difference(on, off).is_some() && difference(off, on).is_some(), "{on}");
+            assert_eq!((difference(on, on), difference(on, "ro,noatime,quota")), (None, None), "{on}");
+        }
+        assert_eq!((difference("ro", "rw"), difference("rw", "spectator")), (Some("ro"), Some("spectator")));
     }
 }

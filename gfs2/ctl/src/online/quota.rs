@@ -117,6 +117,7 @@ impl Asked<'_> {
         let set =
             |t: &Terminal<'_>, owner, numbers| self.place.order::<()>(t, Order::SetQuota(owner, numbers));
         match action {
+            "list" if self.given.has('u') || self.given.has('g') => return self.act("get", t),
             "list" => self.show(&self.place.order::<Vec<Quota>>(t, Order::Quotas)?, t)?,
             "get" => self.show(&[self.place.order(t, Order::Quota(owner(self.given)?))?], t)?,
             "limit" => set(t, owner(self.given)?, [Some(self.level()?), None, None])?,
@@ -169,6 +170,14 @@ fn work(given: &Given, t: &mut Terminal<'_>) -> Result<i32, Stop> {
         [action] if ACTIONS.contains(&action.as_str()) => action,
         _ => return Err(format!("name one action of {}; -h tells more", ACTIONS.join(", ")).into()),
     };
+    // `reset -u anna` must not remove everybody's limits.
+    let takes = |letter| match letter {
+        'l' => ["limit", "warn"].contains(&action.as_str()),
+        _ => ["get", "limit", "warn", "sync", "list"].contains(&action.as_str()),
+    };
+    if let Some(letter) = ['u', 'g', 'l'].into_iter().find(|letter| given.has(*letter) && !takes(*letter)) {
+        return Err(format!("{action} does not take -{letter}; `gfs2_quota -h` lists the options").into());
+    }
     let (place, _) = Place::of(given.option('f').ok_or("need a filesystem to work on: -f DIRECTORY")?)?;
     let mount = place.mount(t)?;
     if mount.options.quota != Quotas::On && ["limit", "warn"].contains(&action.as_str()) {

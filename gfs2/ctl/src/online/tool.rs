@@ -13,7 +13,7 @@ use crate::{sb, words};
 
 const HELP: &str = "Usage: gfs2_tool ACTION ... [--json]
 
-  df DIRECTORY                  locking, journals and space
+  df DIRECTORY                  locking, journals and space; -k in KiB, -H with units
   journals DIRECTORY            the journals and their sizes
   list                          the file systems that are mounted
   getargs DIRECTORY             the options of a mount
@@ -73,7 +73,7 @@ fn work(given: &Given, t: &mut Terminal<'_>) -> Result<(), Stop> {
         ["df", path] => {
             let place = place(path)?;
             let all = (place.mount(t)?, place.order::<[i64; 3]>(t, Order::Totals)?);
-            show(given, &all, |(mount, totals)| df(&place, mount, *totals), t)?;
+            show(given, &all, |(mount, totals)| df(given, &place, mount, *totals), t)?;
         }
         ["journals", path] => {
             let line = |(jid, bytes): (usize, &u64)| format!("journal{jid} - {}MB\n", bytes >> 20);
@@ -125,7 +125,7 @@ fn work(given: &Given, t: &mut Terminal<'_>) -> Result<(), Stop> {
     Ok(())
 }
 
-fn df(place: &Place, mount: &Mount, [total, free, inodes]: [i64; 3]) -> String {
+fn df(given: &Given, place: &Place, mount: &Mount, [total, free, inodes]: [i64; 3]) -> String {
     let (sb, options) = (&mount.superblock, &mount.options);
     let quoted = |text: &Option<String>| format!("{:?}", text.as_deref().unwrap_or_default());
     let flag = |is_set: bool| if is_set { "TRUE" } else { "FALSE" }.to_owned();
@@ -146,17 +146,34 @@ fn df(place: &Place, mount: &Mount, [total, free, inodes]: [i64; 3]) -> String {
         ("Local flocks", flag(options.localflocks || is_alone)),
         ("Local caching", flag(is_alone)),
     ];
+    let amount = |blocks: i64| {
+        let bytes = (blocks.max(0) as u64).saturating_mul(sb.block_bytes.into());
+        match (given.has('H'), given.has('k')) {
+            (true, _) => tool::size::text(bytes),
+            (_, true) => (bytes >> 10).to_string(),
+            _ => blocks.to_string(),
+        }
+    };
+    let unit = if given.has('H') {
+        "Size"
+    } else if given.has('k') {
+        "KiB"
+    } else {
+        "Blocks"
+    };
     let row = |kind: &str, all: i64, used: i64| {
         let percent = (i128::from(used) * 100 + i128::from(all) / 2).checked_div(all.into()).unwrap_or(0);
-        format!("  {kind:<15}{all:<15}{used:<15}{:<15}{percent}%\n", all - used)
+        let [all, used, free] =
+            [all, used, all - used].map(|n| if kind == "data" { amount(n) } else { n.to_string() });
+        format!("  {kind:<15}{all:<15}{used:<15}{free:<15}{percent}%\n")
     };
     let lines: String = lines.iter().map(|(name, value)| format!("  {name} = {value}\n")).collect();
     let heading = format!(
         "  {:<15}{:<15}{:<15}{:<15}{:<15}\n  {}\n",
         "Type",
-        "Total Blocks",
-        "Used Blocks",
-        "Free Blocks",
+        format!("Total {unit}"),
+        format!("Used {unit}"),
+        format!("Free {unit}"),
         "use%",
         "-".repeat(72)
     );

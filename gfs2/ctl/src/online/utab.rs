@@ -3,19 +3,10 @@
 
 use std::fs::{self, File};
 use std::io;
-use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 
 use base::Root;
-
-const FILE: &str = "/run/mount/utab";
-
-fn escaped(path: &Path) -> Vec<u8> {
-    let one = |byte: &u8| {
-        if b" \t\n\\".contains(byte) { format!("\\{byte:03o}").into_bytes() } else { vec![*byte] }
-    };
-    path.as_os_str().as_bytes().iter().flat_map(one).collect()
-}
+use gfs2_fs::api::{UTAB as FILE, utab_escaped as escaped};
 
 /// Has the notes say that `source` is mounted at `at`; none: that nothing is.
 pub fn note(root: &Root, at: &Path, source: Option<&Path>) -> io::Result<()> {

@@ -3,6 +3,7 @@
 mod edit;
 mod fsck;
 mod mkfs;
+mod options;
 mod superblock;
 
 use std::fs::File;

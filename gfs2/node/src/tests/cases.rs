@@ -344,6 +344,38 @@ fn two_nodes_pass_a_quota_by_a_quarter_at_most() {
 }
 
 #[test]
+fn owner_without_a_limit_does_not_wait_for_the_quota_file_of_an_unfenced_node() {
+    let (world, a, b) = pair(18);
+    let file = world.on(&a, async |life| fill(life, "a", 4).await).0.unwrap();
+    world.on(&a, async |life| life.node().lookup(life.node().root(), b"a").await).unwrap();
+    world.pass(3 * SECOND);
+    world.on(&b, async |life| life.node().set_quota(Owner::User(2), [Some(400), None, None]).await).unwrap();
+    world.kill(&b, None);
+    let append = async move |life: &Life| {
+        life.node().write(file, 4 * BLOCK as u64, bufs(&[7; BLOCK]), Writing::default()).await
+    };
+    world.on(&a, append).unwrap();
+}
+
+#[test]
+fn lookup_finishes_an_interrupted_truncate() {
+    let world =
+        World::new(1, Shape { block_bytes: BLOCK as u32, journals: 1, groups: 6 }, Settings::default());
+    let life = world.mount(1);
+    by(&life, async |user| user.grow(6000).await);
+    let file = world.on(&life, async |life| fill(life, "f", 4200).await).0.unwrap();
+    let first_step =
+        move |change: &mut gfs2_core::Change<'_>| gfs2_core::files::truncate(change, file.block(), 0);
+    let is_done =
+        world.on(&life, async move |life| life.node().change(crate::attempt::Doer::OWN, first_step).await);
+    assert_eq!(is_done, Ok(false));
+    world.on(&life, async |life| life.node().lookup(life.node().root(), b"f").await).unwrap();
+    world.pass(SECOND);
+    let inode = world.on(&life, async move |life| life.node().stat(file).await).unwrap();
+    assert_eq!((inode.blocks, inode.has(Flags::TRUNCATING)), (1, false));
+}
+
+#[test]
 fn a_node_without_a_journal_gets_one_once_the_disk_has_grown() {
     let (world, a, b) = pair(19);
     assert!(world.try_mount(3).err().unwrap().to_string().contains("gfs2_jadd"));

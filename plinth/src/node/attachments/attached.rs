@@ -12,8 +12,10 @@ use std::time::{Duration, Instant};
 use attach::{AttachError, Attacher, Attachment, Links, Options};
 use base::{Root, lock};
 use block::{BlockDevice, Registry};
+use health::Probe;
 use reactor::{Blocking, FileDevice, FileError, FileOptions, Home};
 
+use super::identity;
 use super::turns::Turns;
 use crate::node::context::names_of;
 
@@ -90,7 +92,9 @@ pub struct Attached {
     /// Devices that the node itself should attach and could not, and why.
     failed: Mutex<BTreeMap<String, String>>,
     /// Devices that are gone for good while somebody uses what is attached of them.
-    gone: Mutex<BTreeSet<String>>,
+    gone: Mutex<BTreeMap<String, Probe>>,
+    /// The device and inode numbers that the path of each attached file had when it was opened.
+    identities: Mutex<BTreeMap<String, (u64, u64)>>,
 }
 
 impl Attached {
@@ -106,6 +110,7 @@ impl Attached {
             files: Mutex::default(),
             failed: Mutex::default(),
             gone: Mutex::default(),
+            identities: Mutex::default(),
         };
         attached.keep_names();
         for left in attached.list().into_iter().filter(|a| a.waiting) {
@@ -235,6 +240,7 @@ impl Attached {
             return Err(Error::Taken(name));
         }
         self.files().insert(name.clone());
+        lock(&self.identities).extend(identity::of(&name).map(|identity| (name.clone(), identity)));
         Ok((name, device))
     }
 
@@ -255,6 +261,7 @@ impl Attached {
 
     /// A file that was opened for an attachment goes with it.
     fn forget(&self, name: &str) {
+        lock(&self.identities).remove(name);
         let is_its = self.files().remove(name);
         if is_its && let Some(file) = self.registry.remove(name) {
             file.put_away(PUT_AWAY_WAIT);
@@ -282,7 +289,7 @@ impl Attached {
             return Err(AttachError::NotAttached(name.to_owned()).into());
         };
         // One that is gone has no last flush.
-        let gone = lock(&self.gone).contains(&found.name) && self.in_use(&found.name).is_none();
+        let gone = lock(&self.gone).contains_key(&found.name) && self.in_use(&found.name).is_none();
         self.attacher.detach(&found.name, force || gone)?;
         lock(&self.gone).remove(&found.name);
         self.links.set(&found.path, []);
@@ -294,7 +301,7 @@ impl Attached {
     /// Attaches again what waits for the device called `name`, or has lost it, as it was; none: nothing does.
     pub fn came(&self, name: &str) -> Option<Attachment> {
         self.name_all();
-        if lock(&self.gone).remove(name)
+        if lock(&self.gone).remove(name).is_some()
             && let Err(e) = self.attacher.suspend(name, GONE_WAIT)
         {
             tracing::error!("{name} is back, and what is attached does not get it: {e}");
@@ -322,11 +329,11 @@ impl Attached {
     /// The device called `name` is gone for good: what is attached of it goes too, unless somebody uses it.
     pub fn went(&self, name: &str) {
         self.failures().remove(name);
-        if self.list().iter().any(|a| a.name == name)
+        if let Some(attachment) = self.list().into_iter().find(|a| a.name == name)
             && let Err(e) = self.detach(name, false)
         {
             tracing::error!("{name} is gone: {e}");
-            lock(&self.gone).insert(name.to_owned());
+            lock(&self.gone).insert(name.to_owned(), identity::lost(&attachment));
         }
     }
 
@@ -343,10 +350,9 @@ impl Attached {
         }
     }
 
-    /// What is attached of devices that are gone.
-    pub fn orphans(&self) -> Vec<Attachment> {
-        let gone = lock(&self.gone);
-        self.list().into_iter().filter(|a| gone.contains(&a.name)).collect()
+    /// The attached files, and what [`identity::of`] returned when they were opened.
+    pub(super) fn identities(&self) -> BTreeMap<String, (u64, u64)> {
+        lock(&self.identities).clone()
     }
 
     /// Detaches by force what is attached of devices that are gone for good: nothing that the kernel still holds of them is

@@ -1,6 +1,7 @@
 //! Devices of the node as block devices of the machine, and the list of all devices.
 
 mod attached;
+mod identity;
 mod turns;
 
 use std::fmt;
@@ -77,8 +78,13 @@ impl Part for Attachments {
         if started.0.get().is_none() {
             let attached = Attached::start(&context.home, &context.root, Arc::clone(&context.registry))
                 .context("attached devices cannot be taken over")?;
+            let attached = Arc::new(attached);
+            let watched = Arc::downgrade(&attached);
+            std::thread::Builder::new()
+                .name("attach-health".into())
+                .spawn(move || identity::watch(&watched))?;
             // Nobody else sets it.
-            let _ = started.0.set(Arc::new(attached));
+            let _ = started.0.set(attached);
         }
         Ok(())
     }
@@ -124,11 +130,7 @@ impl Part for Attachments {
                 a.name
             )
         });
-        let orphans = attached.orphans().into_iter().map(|a| {
-            let (path, name) = (a.path.display(), a.name);
-            format!("{path} has lost {name}: whoever uses it gets errors until that is back")
-        });
-        problems.without_device.extend(failed.chain(waiting).chain(orphans));
+        problems.without_device.extend(failed.chain(waiting));
     }
 
     fn metrics(&self, context: &Context, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {

@@ -10,7 +10,8 @@ use interop::target::sparse_file;
 use serde_json::{Value, json};
 use testkit::command::Run;
 
-use super::rig::{CALM, MIB, Shared, comes, fails, refuses};
+use super::rig::{CALM, MIB, Shared, comes, fails, open, refuses};
+use super::sys::Mapping;
 use crate::cluster::World;
 use crate::cluster::rig::PATIENCE;
 
@@ -77,6 +78,58 @@ fn in_the_cluster(shared: &Shared<'_>) -> Result<()> {
     shared.unmount(&[1])
 }
 
+/// Node 1 has the file system mounted. Node 2 may do anything to a copy except mount it in the cluster, and nothing to the original.
+fn copies_and_tools(shared: &Shared<'_>) -> Result<()> {
+    let copy = shared.dir.join("snapshot").display().to_string();
+    // The second mount leaves a stamp on the device, which the copy then has too.
+    shared.mount(&[1, 2], "rw")?;
+    shared.unmount(&[2])?;
+    shared.ok(1, "gfs2_tool freeze")?;
+    fs::copy(&shared.image.0, &copy)?;
+    shared.ok(1, "gfs2_tool unfreeze")?;
+    for options in ["rw", "spectator"] {
+        refuses(&shared.run(2, &format!("mount.gfs2 -o {options} {copy}"))?, "is a copy")?;
+    }
+    shared.ok(2, &format!("mount.gfs2 -o {ALONE} {copy}"))?;
+    shared.unmount(&[1])?;
+    shared.mount(&[1], "rw")?;
+    shared.unmount(&[2])?;
+    shared.on(2).ok(&format!("tunegfs2 -o locktable=mycluster:copy {copy}"))?;
+    // The loop device hides node 1's mount from the local checks, as another machine would.
+    let device = Looped::of(&shared.image.0, "-f")?;
+    for tool in ["fsck.gfs2 -y", "mkfs.gfs2 -O -p lock_nolock -J 8", "tunegfs2 -L a:b"] {
+        refuses(&shared.on(2).run(&format!("{tool} {}", device.0))?, "node 1 has it mounted")?;
+    }
+    let other_table = format!("mount.gfs2 -o locktable=mycluster:other {}", shared.device);
+    refuses(&shared.run(2, &other_table)?, "node 1 has it mounted")?;
+    shared.unmount(&[1])
+}
+
+/// A second mount point, a remount, and what `plinth status` reports.
+fn options_and_health(shared: &Shared<'_>) -> Result<()> {
+    let (node, second) = (shared.on(1), shared.at(2));
+    shared.mount(&[1], "acl,noatime")?;
+    refuses(&shared.run(1, &format!("mount.gfs2 -o remount,noacl {}", shared.device))?, "cannot change")?;
+    shared.mount(&[1], "remount,relatime")?;
+    ensure!(
+        shared.ok(1, "gfs2_tool --json getargs")?.replace(' ', "").contains("\"noatime\":false"),
+        "noatime stays"
+    );
+    node.ok(&format!("mount.gfs2 -o ro {} {}", shared.device, second.display()))?;
+    ensure!(fs::read(second.join("kept"))? == b"kept", "the second mount point shows something else");
+    fails("a write", fs::write(second.join("more"), ""), libc::EROFS)?;
+    node.ok(&format!("umount.fuse.gfs2 {}", second.display()))?;
+    let moved = shared.dir.join("moved");
+    fs::rename(&shared.image.0, &moved)?;
+    comes("the lost device is reported", || {
+        Ok(node.run("plinth status")?.text().contains("removed or replaced"))
+    })?;
+    fs::rename(&moved, &shared.image.0)?;
+    shared.ok(1, "gfs2_tool withdraw")?;
+    refuses(&node.run("plinth status")?, &format!("`umount {}`", shared.at(1).display()))?;
+    shared.unmount(&[1])
+}
+
 /// The device number is the same on one node after the other; on one machine, they cannot both have it.
 fn numbered(shared: &Shared<'_>) -> Result<()> {
     let mount = |id| shared.run(id, &format!("mount.gfs2 -o minor=1234 {}", shared.device));
@@ -108,12 +161,19 @@ fn nested(world: &World, shared: &Shared<'_>) -> Result<()> {
     node.command("mkfs.gfs2").args(["-O", "-q", "-p", "lock_nolock", "-J", "8"]).arg(&file).success()?;
     mount(&node, &file, &inner)?;
     fs::write(inner.join("late"), "late")?;
+    fs::write(inner.join("mapped"), "old")?;
+    let mut mapping = Mapping::new(&open(&inner.join("mapped"))?, 3, true)?;
+    mapping.bytes().copy_from_slice(b"new");
     node.stop()?;
-    [&inner, &outer].into_iter().try_for_each(|at| unmount(&node, at))?;
+    drop(mapping);
     node.launch()?;
+    refuses(&node.command("plinth").arg("status").output()?, &format!("`umount {}`", inner.display()))?;
+    [&inner, &outer].into_iter().try_for_each(|at| unmount(&node, at))?;
+    node.command("plinth").arg("status").success()?;
     mount(&node, &shared.image.0, &outer)?;
     mount(&node, &file, &inner)?;
     ensure!(fs::read(inner.join("late"))? == b"late", "what was written before the daemon's end is lost");
+    ensure!(fs::read(inner.join("mapped"))? == b"new", "a mapped write before SIGTERM is lost");
     // Its files on its own mount are closed when nobody answers any more.
     node.kill()?;
     [&inner, &outer].into_iter().try_for_each(|at| unmount(&node, at))
@@ -125,6 +185,8 @@ pub fn all(world: &World) -> Result<()> {
     twice(&shared)?;
     protected(&shared)?;
     in_the_cluster(&shared)?;
+    copies_and_tools(&shared)?;
+    options_and_health(&shared)?;
     numbered(&shared)?;
     nested(world, &shared)
 }

@@ -1,17 +1,24 @@
 //! All mounts of a node.
 
+pub(crate) mod claim;
+pub(crate) mod lockspace;
+pub(crate) mod watch;
+
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use base::lock;
+use base::{Root, lock};
 use block::BlockDevice;
 use gfs2_core::{FileSystem, Unmountable};
 use gfs2_ondisk::{Disk, Kind, SUPERBLOCK_AT, Superblock, text};
 use ha_locks::Locks;
 use serde_json::Value;
 
+use self::claim::{self, Claim, Medium, Usage};
+use self::lockspace::Lockspace;
+use self::watch::{self, DeviceCheck};
 use crate::api::{self, Ordered, Step, Wish};
 use crate::device::{self, Others, Waiting};
 use crate::handover::Receiver;
@@ -24,12 +31,36 @@ const HANDOVER: Duration = Duration::from_secs(10);
 /// How long a mount waits for the end of the last one of its device.
 const UNMOUNTING: Duration = Duration::from_secs(30);
 
+/// Whether this node can ask other nodes about their mounts.
+pub enum ClusterState {
+    /// It is in no cluster.
+    Outside,
+    /// It belongs to a cluster, but is not a member of a quorate view.
+    Inquorate {
+        /// The cluster's name.
+        cluster: String,
+        /// The reason.
+        why: String,
+    },
+    /// It is a member of a quorate view.
+    Member {
+        /// The lock manager.
+        locks: Arc<Locks>,
+        /// The cluster's name.
+        cluster: String,
+    },
+}
+
 /// What mounts need of their node.
 pub trait Surroundings {
     /// The device of the registry that a name or a path stands for, with the name that it has there.
     fn device(&self, name: &str) -> Option<(String, Arc<dyn BlockDevice>)>;
     /// The lock manager, and the name of its cluster; or why there is none.
     fn locks(&self) -> Result<(Arc<Locks>, String), String>;
+    /// This node's state in its cluster.
+    fn cluster(&self) -> ClusterState;
+    /// Checks that `device`, which was opened as `name`, is still in the registry under any name.
+    fn check_registered(&self, name: &str, device: &Arc<dyn BlockDevice>) -> DeviceCheck;
     /// A folder for sockets.
     fn folder(&self) -> PathBuf;
 }
@@ -44,7 +75,7 @@ pub struct Mounts {
 }
 
 /// The lockspace of a lock table.
-fn lockspace(around: &dyn Surroundings, table: &str) -> Result<(Arc<Locks>, String), String> {
+fn lockspace(around: &dyn Surroundings, table: &str) -> Result<Lockspace, String> {
     let (cluster, name) = table.split_once(':').filter(|(_, name)| !name.is_empty()).ok_or_else(|| {
         format!(
             "its lock table is {table:?}, and has to be CLUSTER:NAME; `tunegfs2 -o locktable=` changes it"
@@ -57,7 +88,7 @@ fn lockspace(around: &dyn Surroundings, table: &str) -> Result<(Arc<Locks>, Stri
             "it is of the cluster {cluster:?}, and this node is in {own:?}; `tunegfs2 -o locktable={own}:{name}` changes that"
         ));
     }
-    Ok((locks, name.to_owned()))
+    Ok(Lockspace { locks, name: name.to_owned() })
 }
 
 fn superblock(disk: &mut dyn Disk) -> Result<Superblock, String> {
@@ -73,6 +104,38 @@ fn superblock(disk: &mut dyn Disk) -> Result<Superblock, String> {
         ),
         e => e.to_string(),
     })
+}
+
+fn medium(known: Option<&Arc<dyn BlockDevice>>, path: &str, is_read_only: bool) -> std::io::Result<Medium> {
+    known.map_or_else(|| Medium::open(path, is_read_only), |device| Ok(Medium::Registry(Arc::clone(device))))
+}
+
+/// Opens the device unless it is `known` to the registry, claims it in the cluster, and starts the mount's thread.
+fn open_and_start(
+    around: &dyn Surroundings,
+    (wish, superblock): (Wish, &Superblock),
+    known: Option<Arc<dyn BlockDevice>>,
+    lockspace: Option<Lockspace>,
+    tell: &mut dyn FnMut(Step),
+) -> Result<Arc<Mounted>, String> {
+    let others = if lockspace.is_some() { Others::Nodes } else { Others::None };
+    let (device, is_same_device) = match &known {
+        Some(device) => ((Arc::clone(device), None), around.check_registered(&wish.device, device)),
+        None => (device::open(&wish.device, others, wish.spectator)?, watch::check_path(&wish.device)),
+    };
+    let user = lockspace.as_ref().map(Lockspace::add_user);
+    let usage = match (lockspace.clone(), wish.spectator) {
+        (Some(lockspace), false) => Some(Usage::Shared(lockspace)),
+        (Some(lockspace), true) => Some(Usage::Spectator(lockspace)),
+        (None, false) => Some(Usage::Exclusive),
+        // It neither writes nor takes locks.
+        (None, true) => None,
+    };
+    let open = || medium(known.as_ref(), &wish.device, wish.spectator);
+    let progress = &mut |what| tell(Step::Waits(Some(what)));
+    let claim = usage.map(|usage| Claim::acquire(around, superblock, &usage, &open, progress));
+    let claim = claim.transpose().map_err(|e| e.to_string())?.unwrap_or_default();
+    Mounted::start(wish, device, (lockspace, user), (claim, is_same_device))
 }
 
 impl Mounts {
@@ -94,7 +157,8 @@ impl Mounts {
 
     /// Where file systems of the cluster are mounted.
     pub fn shared(&self) -> Vec<String> {
-        self.all().iter().filter(|one| one.lockspace.is_some()).map(|one| one.wish.path.clone()).collect()
+        let is_shared = |one: &&Arc<Mounted>| one.lockspace.is_some() || one.state().has_mandatory_claim();
+        self.all().iter().filter(is_shared).map(|one| one.wish.path.clone()).collect()
     }
 
     /// Mounts, and takes the kernel's connection from who hears the steps.
@@ -104,7 +168,7 @@ impl Mounts {
         wish: Wish,
         tell: &mut dyn FnMut(Step),
     ) -> Result<(), String> {
-        let mounted = self.start(around, wish)?;
+        let mounted = self.start(around, wish, tell)?;
         let served = self.serve(around, &mounted, tell);
         if served.is_err() {
             mounted.close();
@@ -113,7 +177,12 @@ impl Mounts {
         served
     }
 
-    fn start(&self, around: &dyn Surroundings, mut wish: Wish) -> Result<Arc<Mounted>, String> {
+    fn start(
+        &self,
+        around: &dyn Surroundings,
+        mut wish: Wish,
+        tell: &mut dyn FnMut(Step),
+    ) -> Result<Arc<Mounted>, String> {
         let known = around.device(&wish.device);
         let seen = match &known {
             Some((_, device)) => Arc::clone(device),
@@ -121,12 +190,13 @@ impl Mounts {
         };
         let real = || Some(std::fs::canonicalize(&wish.device).ok()?.to_str()?.to_owned());
         wish.device = known.as_ref().map(|(name, _)| name.clone()).or_else(real).unwrap_or(wish.device);
+        let known = known.map(|(_, device)| device);
         let mut disk = Waiting::open(seen, || None).map_err(|e| e.to_string())?;
         let superblock = superblock(&mut disk)?;
         drop(disk);
         if known
             .as_ref()
-            .map_or_else(|| device::is_protected(&wish.device), |(_, device)| device.features().read_only)
+            .map_or_else(|| device::is_protected(&wish.device), |device| device.features().read_only)
         {
             if !wish.ro && !wish.spectator {
                 return Err("the device is read-only on this node, as a replica in the secondary role is; mount it with `-o ro`".into());
@@ -151,16 +221,8 @@ impl Mounts {
         };
         let names: Vec<String> =
             [wish.device.clone()].into_iter().chain(lockspace.as_ref().map(|_| table)).collect();
-        self.reserve(&names)?;
-        let device = match known {
-            Some((_, device)) => Ok((device, None)),
-            None => device::open(
-                &wish.device,
-                if lockspace.is_some() { Others::Nodes } else { Others::None },
-                wish.spectator,
-            ),
-        };
-        let mounted = device.and_then(|device| Mounted::start(wish, device, lockspace));
+        self.reserve(&names, tell)?;
+        let mounted = open_and_start(around, (wish, &superblock), known, lockspace, tell);
         let mut all = lock(&self.all);
         all.retain(|one| !matches!(one.state().phase, Phase::Over(_)));
         all.extend(mounted.iter().cloned());
@@ -169,8 +231,51 @@ impl Mounts {
         mounted
     }
 
+    /// Claims a device for a tool; see [`api::CLAIM`].
+    pub fn claim(
+        &self,
+        around: &dyn Surroundings,
+        device: &str,
+        tell: &mut dyn FnMut(Step),
+    ) -> Result<bool, String> {
+        if matches!(around.cluster(), ClusterState::Outside) {
+            return Ok(false);
+        }
+        let known = around.device(device).map(|(_, device)| device);
+        let seen = known
+            .clone()
+            .map_or_else(|| device::open(device, Others::Unknown, true).map(|opened| opened.0), Ok)?;
+        let mut bytes = [0; 512];
+        let mut disk = Waiting::open(seen, || None).map_err(|e| e.to_string())?;
+        disk.read(SUPERBLOCK_AT, &mut bytes).map_err(|e| e.to_string())?;
+        drop(disk);
+        let open = || medium(known.as_ref(), device, false);
+        let progress = &mut |what| tell(Step::Waits(Some(what)));
+        let claim = Claim::acquire(around, &Superblock::read(&bytes), &Usage::Exclusive, &open, progress);
+        let claim = claim.map_err(|e| e.to_string())?;
+        if !claim.is_empty() {
+            let socket = around.folder().join(self.count.fetch_add(1, Ordering::Relaxed).to_string());
+            let held = claim::tools::hold(claim, &socket, || tell(Step::Claimed(socket.clone())));
+            held.map_err(|e| format!("cannot hand over the claim at {}: {e}", socket.display()))?;
+        }
+        Ok(true)
+    }
+
+    /// Dead and withdrawn mounts. A withdrawal has the same text as in the health verdict, which follows within a second.
+    pub fn failures(&self, root: &Root, mounts: &[api::Mount]) -> Vec<String> {
+        let withdrawn = mounts.iter().filter_map(|mount| {
+            let failure = watch::withdrawn(&mount.options, mount.why.as_ref()?);
+            Some(format!("{}: {failure}", watch::subject(&mount.options)))
+        });
+        let number =
+            |one: &Arc<Mounted>| Some(one.state()).filter(|state| state.phase == Phase::Mounted)?.number;
+        withdrawn
+            .chain(watch::dead_mounts(root, &|| self.all().iter().filter_map(number).collect()))
+            .collect()
+    }
+
     /// A device is mounted once, and so is a lock table.
-    fn reserve(&self, names: &[String]) -> Result<(), String> {
+    fn reserve(&self, names: &[String], tell: &mut dyn FnMut(Step)) -> Result<(), String> {
         let is_in_the_way = |one: &Arc<Mounted>| {
             let table = one.wish.locktable.as_ref().filter(|_| one.lockspace.is_some());
             names.contains(&one.wish.device) || table.is_some_and(|table| names.contains(table))
@@ -181,10 +286,14 @@ impl Mounts {
                 one.await_end(UNMOUNTING);
             }
         }
+        let same_device = self.all().into_iter().find(|one| names.contains(&one.wish.device));
+        if let Some(number) = same_device.and_then(|one| one.state().number) {
+            tell(Step::AlreadyMounted(number));
+        }
         let (mut coming, all) = (lock(&self.coming), self.all());
         match all.iter().find(|one| is_in_the_way(one)).map(|one| &one.wish) {
             Some(other) if names.contains(&other.device) => Err(format!(
-                "it is mounted at {} already, or still in use after `umount -l`; `mount --bind` shows a mount in another place, too",
+                "it is mounted at {} already, possibly in another mount namespace, or is still in use after `umount -l`",
                 other.path
             )),
             Some(other) => {
@@ -236,6 +345,12 @@ impl Mounts {
         let (all, began) = (self.all(), Instant::now());
         // One may lie on a file of an earlier one.
         let is_closed = |one: &Arc<Mounted>| {
+            if !one.write_back_mappings(limit.saturating_sub(began.elapsed()) * 2 / 3) {
+                tracing::error!(
+                    "GFS2: {}: timed out writing back mapped files; changes since their last msync may be lost",
+                    one.wish.device
+                );
+            }
             one.close();
             one.await_end(limit.saturating_sub(began.elapsed())).is_some()
         };

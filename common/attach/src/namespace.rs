@@ -1,0 +1,63 @@
+//! Keeps the end of a mount namespace from waiting for an attached device that nobody serves.
+//!
+//! The last process of a mount namespace unmounts its file systems as it exits. ext4 then writes to its device while it holds a lock
+//! that `sync` needs. So that write must fail if no daemon is left to answer it, or `sync` hangs on the whole machine.
+
+use std::collections::BTreeSet;
+use std::fs::{self, File};
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::OnceLock;
+
+use crate::record::Record;
+use crate::usage;
+
+/// Makes this process close its FUSE connections before it can end its mount namespace.
+///
+/// An exiting process defers both, and runs the deferred work in reverse order: it would unmount first, and wait for a connection
+/// that only it keeps open. If a file holds the last reference to the namespace, the unmounts are deferred once more, until all
+/// files are closed.
+pub fn pin() -> io::Result<()> {
+    static NAMESPACE: OnceLock<File> = OnceLock::new();
+    let namespace = File::open("/proc/self/ns/mnt")?;
+    NAMESPACE.get_or_init(|| namespace);
+    Ok(())
+}
+
+/// One process of every other mount namespace. None if another process shares this one.
+fn other_namespaces() -> Option<Vec<PathBuf>> {
+    let (own, me) = (fs::read_link("/proc/self/ns/mnt").ok()?, fs::read_link("/proc/self").ok()?);
+    let (mut seen, mut processes) = (BTreeSet::new(), Vec::new());
+    for entry in fs::read_dir("/proc").ok()?.flatten() {
+        let name = entry.file_name();
+        let is_other = name.as_encoded_bytes().iter().all(u8::is_ascii_digit) && name != me.as_os_str();
+        // A process that has exited has no namespace.
+        let Some(namespace) = is_other.then(|| fs::read_link(entry.path().join("ns/mnt")).ok()).flatten()
+        else {
+            continue;
+        };
+        if namespace == own {
+            return None;
+        }
+        processes.extend(seen.insert(namespace).then(|| entry.path()));
+    }
+    Some(processes)
+}
+
+/// The attachments in `dir`, by id, that are mounted only in a namespace in which this process is the last one.
+pub fn orphaned(dir: &Path) -> Vec<String> {
+    let Some(others) = other_namespaces() else { return Vec::new() };
+    let own = service::mounts::all().unwrap_or_default();
+    let is_orphaned = |device: &Path| {
+        let points = usage::places(device);
+        let numbers: Vec<_> =
+            own.iter().filter(|place| points.contains(&place.at)).map(|place| place.number).collect();
+        let has_it = |process: &PathBuf| {
+            service::mounts::of_process(process)
+                .is_ok_and(|all| all.iter().any(|place| numbers.contains(&place.number)))
+        };
+        !numbers.is_empty() && !others.iter().any(has_it)
+    };
+    let records = Record::load_all(dir).unwrap_or_default().into_iter();
+    records.filter(|record| record.path.as_deref().is_some_and(is_orphaned)).map(|record| record.id).collect()
+}

@@ -1,0 +1,77 @@
+//! The health probe of an attached device.
+
+use std::rc::Rc;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use base::text::shown;
+use block::{
+    BlockDevice, Channel, ChannelContext, Complete, Features, Geometry, IoError, Request, ResizeWatcher,
+};
+use health::{InFlight, Probe, Scope, Subject};
+
+const STALL_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// A channel whose requests count as unanswered in the health verdict until they complete.
+struct ProbedChannel(Rc<dyn Channel>, Probe);
+
+struct Pending {
+    _in_flight: InFlight,
+}
+
+impl Complete for Pending {
+    fn complete(&self, _: u64, request: Request) {
+        let result = request.result;
+        request.complete(result);
+    }
+}
+
+impl Channel for ProbedChannel {
+    fn submit(&self, mut request: Request) {
+        request.push_frame(Rc::new(Pending { _in_flight: self.1.begin() }), 0);
+        self.0.submit(request);
+    }
+}
+
+/// A device whose channels are watched.
+#[derive(Debug)]
+struct ProbedDevice {
+    device: Arc<dyn BlockDevice>,
+    name: String,
+}
+
+/// Watches the kernel's requests to the device called `name`.
+pub fn watch(device: &Arc<dyn BlockDevice>, name: &str) -> Arc<dyn BlockDevice> {
+    Arc::new(ProbedDevice { device: Arc::clone(device), name: name.to_owned() })
+}
+
+impl BlockDevice for ProbedDevice {
+    fn open(&self, context: &ChannelContext) -> Result<Rc<dyn Channel>, IoError> {
+        let name = shown(&self.name);
+        let subject = Subject {
+            name: format!("the attached device {name}"),
+            scope: Scope::Device(self.name.clone()),
+            stall_timeout: STALL_TIMEOUT,
+            remedy: format!(
+                "repair the storage below it, or fail its users' requests with `plinth detach --force {name}`"
+            ),
+        };
+        Ok(Rc::new(ProbedChannel(self.device.open(context)?, Probe::new(subject))))
+    }
+
+    fn geometry(&self) -> Geometry {
+        self.device.geometry()
+    }
+
+    fn features(&self) -> Features {
+        self.device.features()
+    }
+
+    fn refresh(&self) -> Result<Geometry, IoError> {
+        self.device.refresh()
+    }
+
+    fn watch(&self, watcher: Weak<dyn ResizeWatcher>) {
+        self.device.watch(watcher);
+    }
+}

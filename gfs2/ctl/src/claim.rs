@@ -1,0 +1,33 @@
+//! Asks the node daemon to keep all other nodes off a device while a tool writes to it.
+
+use base::Root;
+use control::{CallError, Client, Failure};
+use gfs2_fs::api::{self, ClaimRequest, Step, ToolClaim};
+use gfs2_ondisk::{Superblock, text};
+
+const CLUSTER_CONF: &str = "/etc/cluster/cluster.conf";
+
+/// Claims `device`, which has `superblock`. None: this node is in no cluster that could be asked.
+pub fn acquire(root: &Root, device: String, superblock: &Superblock) -> Result<Option<ToolClaim>, String> {
+    let (request, mut claim) = (ClaimRequest { device }, None);
+    let progress = |step| {
+        if let Ok(Step::Claimed(socket)) = serde_json::from_value(step) {
+            claim = Some(ToolClaim::connect(&socket));
+        }
+    };
+    let was_checked = match Client::connect(root)
+        .and_then(|mut c| c.call_with(api::CLAIM, &request, tool::SLOW, progress))
+    {
+        Ok(was_checked) => was_checked,
+        Err(CallError::NoDaemon { .. }) => false,
+        Err(CallError::Refused(failure)) if failure.kind == Failure::UNKNOWN_OP => false,
+        Err(e) => return Err(e.to_string()),
+    };
+    if !was_checked && text(&superblock.lock_protocol).ends_with("_dlm") && root.join(CLUSTER_CONF).exists() {
+        tool::output::complain(format_args!(
+            "Warning: cannot check whether other nodes have {} mounted: this node has not joined its cluster, or its daemon is outdated\n",
+            base::text::shown(&request.device)
+        ));
+    }
+    claim.transpose().map_err(|e| format!("cannot take over the claim from the node daemon: {e}"))
+}

@@ -1,0 +1,97 @@
+//! Changes to a file system that is mounted already: `-o remount`, and a second mount point.
+
+use std::path::Path;
+
+use gfs2_fs::api::{AccessTimes, Mount, Order, Wish};
+use rustix::mount::{MountAttrFlags as Attributes, MountFlags, MountPropagationFlags, UnmountFlags};
+use tool::{Stop, Terminal};
+
+use super::options::Options;
+use super::place::Place;
+
+/// The options that are in effect, and those that result from applying `text` to them.
+fn apply(text: &str, place: &Place, mount: Mount) -> Result<(Wish, Options), Stop> {
+    let at = place.at.display();
+    if let Some(why) = mount.why {
+        return Err(format!("{at} is withdrawn: {why}; run `umount {at}` first").into());
+    }
+    let old = Wish { jid: mount.jid, ..mount.options };
+    // The caller has reported unknown options.
+    let new = Options::read(text, old.clone(), true)?;
+    match new.fixed_difference(&old, place.number.1) {
+        Some(name) => Err(format!("{at}: {name} cannot change while it is mounted; unmount it first").into()),
+        None => Ok((old, new)),
+    }
+}
+
+fn set_attributes(at: &Path, attributes: Attributes) -> Result<(), Stop> {
+    let pairs = [
+        (Attributes::MOUNT_ATTR_RDONLY, MountFlags::RDONLY),
+        (Attributes::MOUNT_ATTR_NODEV, MountFlags::NODEV),
+        (Attributes::MOUNT_ATTR_NOSUID, MountFlags::NOSUID),
+        (Attributes::MOUNT_ATTR_NOEXEC, MountFlags::NOEXEC),
+        (Attributes::MOUNT_ATTR_NOSYMFOLLOW, MountFlags::NOSYMFOLLOW),
+        (Attributes::MOUNT_ATTR_NOATIME, MountFlags::NOATIME),
+        (Attributes::MOUNT_ATTR_STRICTATIME, MountFlags::STRICTATIME),
+        (Attributes::MOUNT_ATTR_NODIRATIME, MountFlags::NODIRATIME),
+    ];
+    // Without any atime flag, the kernel would keep the old ones. The others override RELATIME.
+    let flags = pairs
+        .iter()
+        .filter(|(given, _)| attributes.contains(*given))
+        .fold(MountFlags::BIND | MountFlags::RELATIME, |all, pair| all | pair.1);
+    rustix::mount::mount_remount(at, flags, "").map_err(|e| format!("{}: {e}", at.display()).into())
+}
+
+fn access_times(wish: &Wish) -> AccessTimes {
+    AccessTimes { noatime: wish.noatime, strictatime: wish.strictatime, nodiratime: wish.nodiratime }
+}
+
+/// Changes the flags of the mount point, access times and quotas. Any other change is an error.
+pub fn remount(text: &str, place: &Place, t: &Terminal<'_>) -> Result<(), Stop> {
+    let (old, new) = apply(text, place, place.mount(t)?)?;
+    set_attributes(&place.at, new.attributes())?;
+    place.order::<()>(
+        t,
+        Order::SetAccessTimes { times: access_times(&new.wish), is_read_only: new.wish.ro },
+    )?;
+    if new.wish.quota != old.quota {
+        place.order::<()>(t, Order::SetQuotas(new.wish.quota))?;
+    }
+    place.order(t, Order::Sync)
+}
+
+/// `umount -r`. The other flags of the mount point stay.
+pub fn make_read_only(place: &Place, t: &Terminal<'_>) -> Result<(), Stop> {
+    let table = std::fs::read("/proc/self/mountinfo").map_err(|e| format!("/proc/self/mountinfo: {e}"))?;
+    let (table, id) = (String::from_utf8_lossy(&table), format!("{} ", place.id));
+    let flags = table.lines().find(|line| line.starts_with(&id)).and_then(|line| line.split(' ').nth(5));
+    remount(&format!("{},ro", flags.ok_or("it is not mounted any more")?), place, t)
+}
+
+/// Shows the file system at `first` at `path` too. Only the flags of the mount point may differ.
+pub fn bind(text: &str, first: &Place, path: &Path, t: &Terminal<'_>) -> Result<(), Stop> {
+    let (old, new) = apply(text, first, first.mount(t)?)?;
+    let at = first.at.display();
+    if new.wish.quota != old.quota || access_times(&new.wish) != access_times(&old) {
+        return Err(format!(
+            "it is mounted at {at} with other quota or atime options; use the same ones here"
+        )
+        .into());
+    }
+    rustix::mount::mount_bind(&first.at, path)
+        .map_err(|e| format!("cannot bind {at} to {}: {e}", path.display()))?;
+    // As with separate mounts, what is mounted below one mount point does not appear below the other.
+    let separated = rustix::mount::mount_change(path, MountPropagationFlags::PRIVATE);
+    let done = separated
+        .map_err(|e| format!("{}: {e}", path.display()).into())
+        .and_then(|()| set_attributes(path, new.attributes()));
+    if done.is_err()
+        && let Err(e) = rustix::mount::unmount(path, UnmountFlags::DETACH)
+    {
+        return Err(
+            format!("{0} is mounted with the wrong flags: {e}; run `umount {0}`", path.display()).into()
+        );
+    }
+    done
+}

@@ -1,0 +1,66 @@
+//! umount.fuse.gfs2, as umount(8) calls it.
+
+use std::io;
+use std::path::Path;
+
+use gfs2_fs::api::Order;
+use rustix::mount::UnmountFlags;
+use tool::{Given, Stop, Terminal};
+
+use super::mount::{USAGE, failed};
+use super::place::Place;
+use super::{remount, utab};
+use crate::words;
+
+pub fn umount(args: &[String], t: &mut Terminal<'_>) -> i32 {
+    let Some(given) = Given::read(&words::with_letters(args), &words::without_json("hVflnrvt:"), t) else {
+        return USAGE;
+    };
+    let usage = "Usage: umount.fuse.gfs2 DIRECTORY [-flrv]";
+    if given.has('h') || given.has('V') {
+        let help = format!("{usage}\n\nUnmounts a GFS2, and returns when all of it is on the device.\n");
+        t.print(&if given.has('h') { help } else { words::version("umount.fuse.gfs2") });
+        return 0;
+    }
+    let done = match &given.operands[..] {
+        [at] => unmount(&given, at, t).map_err(|stop| failed(stop.message)),
+        _ => Err(Stop::new(USAGE, usage)),
+    };
+    t.end("umount", done.map(|()| 0))
+}
+
+fn unmount(given: &Given, at: &str, t: &mut Terminal<'_>) -> Result<(), Stop> {
+    let (place, _) = Place::of(at)?;
+    let known = place.mount(t).ok();
+    let mut flags = UnmountFlags::empty();
+    flags.set(UnmountFlags::FORCE, given.has('f'));
+    // Force ends the connection, whoever uses it: nothing is left to keep.
+    flags.set(UnmountFlags::DETACH, given.has('l') || given.has('f'));
+    let target = if Path::new(at) == place.source { place.at.as_path() } else { Path::new(at) };
+    let unmounted = rustix::mount::unmount(target, flags);
+    if unmounted == Err(rustix::io::Errno::BUSY)
+        && given.has('r')
+        && remount::make_read_only(&place, t).is_ok()
+    {
+        t.complain(&format!("umount: {at} busy - remounted read-only\n"));
+        return Ok(());
+    }
+    unmounted.map_err(|e| match (e, &known) {
+        (rustix::io::Errno::BUSY, Some(mount)) if mount.open_files > 0 => {
+            format!(
+                "{at}: target is busy: {} files are open; `fuser -vm {at}` lists by whom.",
+                mount.open_files
+            )
+        }
+        (rustix::io::Errno::BUSY, _) => format!("{at}: target is busy."),
+        _ => format!("{at}: {}.", io::Error::from(e)),
+    })?;
+    // A note that stays is replaced by the next mount.
+    let _ = utab::note(&t.root, &place.at, None);
+    // A daemon that has ended has nothing to close.
+    known.map_or(Ok(()), |_| place.order(t, Order::Await))?;
+    if given.has('v') {
+        t.print(&format!("umount: {at} unmounted\n"));
+    }
+    Ok(())
+}

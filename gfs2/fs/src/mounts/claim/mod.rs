@@ -1,0 +1,292 @@
+//! Cluster-wide claims on the device of a file system. Every mount and every tool that writes holds one.
+//!
+//! A UUID cannot tell a device from its copy, and a device has different names on different nodes. So a newcomer challenges the
+//! current users of the UUID to write a fresh [`stamp`] to their device, and looks for it on its own. Two rules follow:
+//!
+//! 1. Mounts that share a lockspace use the same device. Otherwise a node would replay the journal of a failed node on a copy.
+//! 2. Users of the same device share a lockspace. This keeps out `lock_nolock`, another lock table, fsck.gfs2 and mkfs.gfs2.
+//!
+//! Users announce themselves with a shared lock, and are admitted one at a time under a gate lock. Spectators, and mounts of
+//! releases without claims, cannot answer. They are found by their glock, and block every user outside their lockspace.
+
+mod session;
+mod stamp;
+pub mod tools;
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::mpsc::{RecvTimeoutError, sync_channel};
+use std::time::{Duration, Instant};
+
+use base::Entropy;
+use gfs2_ondisk::{Superblock, text};
+use ha_dlm::Mode;
+use ha_locks::api::Party;
+use reactor::SystemEntropy;
+
+pub use self::session::LossHandler;
+use self::session::{Addressee, ClaimSession, Message, POLL_INTERVAL, Responder};
+pub use self::stamp::Medium;
+use crate::mounts::lockspace::Lockspace;
+use crate::mounts::{ClusterState, Surroundings};
+
+/// The lockspace for claims on file systems whose lock table does not belong to this cluster.
+const FALLBACK_LOCKSPACE: &str = "gfs2_devices";
+/// How long a user without glocks waits for the other nodes. A cluster mount waits without a limit, as it does for its journal.
+const ADMISSION_TIMEOUT: Duration = Duration::from_secs(12);
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Why a claim is refused.
+#[derive(Debug, thiserror::Error)]
+pub enum ClaimError {
+    #[error(
+        "node {0} has it mounted, or is running a tool on it; unmount it there (`gfs2_tool list` on that node shows the mounts)"
+    )]
+    InUse(u32),
+    #[error(
+        "node {0} has mounted another device with the same UUID and lock table, so one of the two is a copy; mount a copy with \
+         `-o lockproto=lock_nolock`, or give it its own lock table with `tunegfs2 -o locktable=CLUSTER:NAME`"
+    )]
+    Copy(u32),
+    #[error(
+        "node {0} has mounted a file system with this UUID as a spectator or with an older release, and cannot show whether that \
+         is the same device; unmount it there"
+    )]
+    Unverifiable(u32),
+    #[error(
+        "cannot check whether other nodes have it mounted: no answer within {} s; `plinth dlm explain` shows what is missing",
+        ADMISSION_TIMEOUT.as_secs()
+    )]
+    Timeout,
+    #[error(
+        "cannot check whether other nodes have it mounted: {0}; if you are sure that none has, run `cman_tool leave` on this node \
+         and try again"
+    )]
+    NoQuorum(String),
+    #[error("cannot check whether other nodes have it mounted: this node was evicted from its cluster")]
+    Evicted,
+    #[error("cannot check whether other nodes have it mounted: {0}")]
+    Locks(#[from] ha_locks::Trouble),
+    #[error("cannot check whether other nodes have it mounted: {0}")]
+    Io(#[from] std::io::Error),
+}
+
+/// How a claimant uses the device.
+#[derive(Clone)]
+pub enum Usage {
+    /// A mount that writes, with its glocks in this lockspace.
+    Shared(Lockspace),
+    /// A mount that never writes, with its glocks in this lockspace.
+    Spectator(Lockspace),
+    /// A tool or a `lock_nolock` mount.
+    Exclusive,
+}
+
+/// The right to use a device, until it is dropped. It is empty on a node outside any cluster.
+#[derive(Default)]
+pub struct Claim {
+    sessions: Vec<ClaimSession>,
+    /// The file system belongs to this cluster, so writes must stop when the claim is lost.
+    pub is_mandatory: bool,
+}
+
+impl Claim {
+    /// Claims the device that has `superblock`. While it waits, `progress` is told for what, once a second.
+    pub fn acquire(
+        around: &dyn Surroundings,
+        superblock: &Superblock,
+        usage: &Usage,
+        open: &dyn Fn() -> std::io::Result<Medium>,
+        progress: &mut dyn FnMut(String),
+    ) -> Result<Claim, ClaimError> {
+        let table = text(&superblock.lock_table);
+        let is_clustered = text(&superblock.lock_protocol).ends_with("_dlm");
+        let name_in =
+            |cluster: &str| table.strip_prefix(cluster)?.strip_prefix(':').filter(|name| !name.is_empty());
+        let (home, is_mandatory) = match around.cluster() {
+            ClusterState::Member { locks, cluster } => {
+                let name = name_in(&cluster).unwrap_or(FALLBACK_LOCKSPACE).to_owned();
+                (Some(Lockspace { locks, name }), is_clustered && name_in(&cluster).is_some())
+            }
+            ClusterState::Inquorate { cluster, why }
+                if is_clustered && name_in(&cluster).is_some() && matches!(usage, Usage::Exclusive) =>
+            {
+                return Err(ClaimError::NoQuorum(why));
+            }
+            ClusterState::Inquorate { .. } | ClusterState::Outside => (None, false),
+        };
+        let lockspaces = match usage {
+            Usage::Spectator(own) => vec![own.clone()],
+            Usage::Shared(own) => {
+                home.filter(|home| home.name != own.name).into_iter().chain([own.clone()]).collect()
+            }
+            Usage::Exclusive => home.into_iter().collect(),
+        };
+        let mut claim = Claim { sessions: Vec::new(), is_mandatory };
+        for lockspace in lockspaces {
+            let (medium, is_abandoned) = (Arc::new(open()?), Arc::default());
+            let admission =
+                Admission { lockspace, uuid: superblock.uuid, usage: usage.clone(), medium, is_abandoned };
+            claim.sessions.extend(admission.wait(progress)?);
+        }
+        Ok(claim)
+    }
+
+    /// Whether no cluster was asked.
+    pub fn is_empty(&self) -> bool {
+        self.sessions.is_empty()
+    }
+
+    /// Has `handler` stop all writes before other nodes can be admitted, if this node loses a mandatory claim.
+    pub fn on_loss(&self, handler: &LossHandler) -> Result<(), ClaimError> {
+        let mut sessions = self.sessions.iter().filter(|_| self.is_mandatory);
+        sessions.try_for_each(|session| session.on_loss(Arc::clone(handler)))
+    }
+}
+
+/// The check of one newcomer in one lockspace.
+struct Admission {
+    lockspace: Lockspace,
+    uuid: [u8; 16],
+    usage: Usage,
+    medium: Arc<Medium>,
+    is_abandoned: Arc<AtomicBool>,
+}
+
+/// The result of a challenge.
+struct Proof {
+    node: u32,
+    is_same_device: bool,
+    lockspace: Option<String>,
+}
+
+impl Admission {
+    /// Runs the check on a thread of its own, because joining a lockspace cannot be interrupted.
+    fn wait(self, progress: &mut dyn FnMut(String)) -> Result<Option<ClaimSession>, ClaimError> {
+        let (lockspace, is_abandoned) = (self.lockspace.clone(), Arc::clone(&self.is_abandoned));
+        let deadline = matches!(self.usage, Usage::Exclusive).then(|| Instant::now() + ADMISSION_TIMEOUT);
+        let (sender, result) = sync_channel(1);
+        // A result that comes too late is dropped, which releases the claim.
+        std::thread::Builder::new()
+            .name("gfs2-admission".into())
+            .spawn(move || drop(sender.send(self.run())))?;
+        loop {
+            match result.recv_timeout(PROGRESS_INTERVAL) {
+                Ok(result) => return result,
+                Err(RecvTimeoutError::Timeout) if deadline.is_none_or(|end| Instant::now() < end) => {
+                    progress(obstacle(&lockspace));
+                }
+                Err(_) => {
+                    is_abandoned.store(true, Ordering::Release);
+                    return Err(ClaimError::Timeout);
+                }
+            }
+        }
+    }
+
+    fn go_on(&self) -> Result<(), ClaimError> {
+        if self.is_abandoned.load(Ordering::Acquire) { Err(ClaimError::Timeout) } else { Ok(()) }
+    }
+
+    fn lock_name(&self, kind: &str) -> String {
+        format!("gfs2 {kind} {:032x}", u128::from_be_bytes(self.uuid))
+    }
+
+    fn run(&self) -> Result<Option<ClaimSession>, ClaimError> {
+        let (session, go_on) = (ClaimSession::open(&self.lockspace)?, &|| self.go_on());
+        let gate = session.lock(&self.lock_name("gate"), Mode::Ex, go_on)?;
+        let own = match &self.usage {
+            Usage::Shared(own) | Usage::Spectator(own) => Some(own.name.clone()),
+            Usage::Exclusive => None,
+        };
+        let (is_peer, is_spectator) =
+            (own.as_ref() == Some(&self.lockspace.name), matches!(self.usage, Usage::Spectator(_)));
+        let (peers, others) = (self.lock_name("peer"), self.lock_name("other"));
+        for holder in self.holders(&session, &others)?.iter().filter(|_| !is_spectator) {
+            let proof = self.challenge(&session, &others, Addressee::Holder(holder.node, holder.lock))?;
+            if proof.is_some_and(|proof| proof.is_same_device && (own.is_none() || proof.lockspace != own)) {
+                return Err(ClaimError::InUse(holder.node));
+            }
+        }
+        // All peers use one device, so the first reply speaks for all of them.
+        match self.challenge(&session, &peers, Addressee::Peers)? {
+            Some(Proof { node, is_same_device: false, .. }) if is_peer => return Err(ClaimError::Copy(node)),
+            Some(Proof { node, is_same_device: true, .. }) if !is_peer => {
+                return Err(ClaimError::InUse(node));
+            }
+            None if !is_peer => {
+                if let Some(holder) =
+                    self.holders(&session, &gfs2_node::Node::mounted_glock(self.uuid).name())?.first()
+                {
+                    return Err(ClaimError::Unverifiable(holder.node));
+                }
+            }
+            _ => {}
+        }
+        if is_spectator {
+            return Ok(None);
+        }
+        let held = session.lock(if is_peer { &peers } else { &others }, Mode::Pr, go_on)?;
+        let address =
+            if is_peer { Addressee::Peers } else { Addressee::Holder(self.lockspace.locks.me().0, held.0) };
+        session.answer_as(Responder {
+            uuid: self.uuid,
+            address,
+            lockspace: own,
+            medium: Arc::clone(&self.medium),
+        });
+        session.unlock(gate, go_on)?;
+        Ok(Some(session))
+    }
+
+    /// Waits until the list of a lock's holders is certain to be complete.
+    fn holders(&self, session: &ClaimSession, name: &str) -> Result<Vec<Party>, ClaimError> {
+        loop {
+            self.go_on()?;
+            let mut why = self.lockspace.locks.why(&self.lockspace.name, name)?;
+            if !why.is_partial && why.waits_for.is_empty() && !session.awaits_fence() {
+                why.holders.retain(|holder| holder.mode.is_some_and(|mode| mode != Mode::Nl));
+                return Ok(why.holders);
+            }
+            std::thread::sleep(POLL_INTERVAL);
+        }
+    }
+
+    /// Challenges holders of the lock `name` until one replies. None: no such holder is left.
+    fn challenge(
+        &self,
+        session: &ClaimSession,
+        name: &str,
+        to: Addressee,
+    ) -> Result<Option<Proof>, ClaimError> {
+        let is_addressed =
+            |holder: &Party| to == Addressee::Peers || to == Addressee::Holder(holder.node, holder.lock);
+        let mut pending = None;
+        while let Some(holder) = self.holders(session, name)?.into_iter().find(is_addressed) {
+            let (nonce, before) = match pending.take() {
+                Some(pending) => pending,
+                None => (SystemEntropy.below(u64::MAX), self.medium.read()?),
+            };
+            let Some(Message::Stamped { lockspace, .. }) = session.challenge(self.uuid, to, nonce)? else {
+                pending = Some((nonce, before));
+                continue;
+            };
+            if let Some(is_same_device) = stamp::is_same_device(&before, &self.medium.read()?, nonce) {
+                return Ok(Some(Proof { node: holder.node, is_same_device, lockspace }));
+            }
+        }
+        Ok(None)
+    }
+}
+
+/// What an admission waits for.
+fn obstacle(lockspace: &Lockspace) -> String {
+    let all = lockspace.locks.lockspaces().unwrap_or_default();
+    match all.iter().find(|one| one.name == lockspace.name) {
+        Some(one) if !one.fencing.is_empty() => {
+            format!("the fencing of node {} (`fence_tool ls`)", one.fencing[0])
+        }
+        Some(one) if one.is_joined && !one.is_quorate => "quorum (`cman_tool status`)".into(),
+        _ => "other nodes to show which device they use (`plinth dlm explain`)".into(),
+    }
+}

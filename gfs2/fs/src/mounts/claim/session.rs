@@ -1,0 +1,259 @@
+//! A claim's session with the lock manager: its locks, its messages, and the thread that answers challenges.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Condvar, Mutex, PoisonError};
+use std::time::Duration;
+
+use base::lock;
+use ha_dlm::{Completion, Flags, LockId, Mode, Name, Refusal, Status};
+use ha_locks::session::{Ask, Heard, Session};
+use serde::{Deserialize, Serialize};
+
+use super::ClaimError;
+use super::stamp::Medium;
+use crate::locks::TAIL;
+use crate::mounts::lockspace::{Lockspace, LockspaceUser};
+
+/// Mounts of every release read the first four bytes as an empty list of byte-range locks. The last byte is the version.
+const PREFIX: &[u8] = b"\x01\0\0\0claim\x01";
+pub const POLL_INTERVAL: Duration = Duration::from_millis(200);
+
+/// Who has to answer a challenge.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Addressee {
+    /// All mounts that have their glocks in this lockspace.
+    Peers,
+    /// One other user, by its node and the lock that announces it.
+    Holder(u32, u64),
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub enum Message {
+    /// Asks for a new stamp.
+    Challenge { uuid: [u8; 16], to: Addressee, nonce: u64 },
+    /// The stamp is on the device. `lockspace` is that of the sender's glocks, if it has any.
+    Stamped { nonce: u64, lockspace: Option<String> },
+}
+
+/// What an admitted claim answers to, and with.
+pub struct Responder {
+    pub uuid: [u8; 16],
+    pub address: Addressee,
+    pub lockspace: Option<String>,
+    pub medium: Arc<Medium>,
+}
+
+/// Stops all writes to the device before it returns.
+pub type LossHandler = Arc<dyn Fn() + Send + Sync>;
+
+/// Challenges are serialized by the gate lock, so one slot for each kind of event is enough.
+#[derive(Default)]
+struct Events {
+    done: Option<Result<Completion, Refusal>>,
+    challenge: Option<u64>,
+    /// The challenge that this claim has sent, and the reply.
+    awaited: (u64, Option<Message>),
+    responder: Option<Arc<Responder>>,
+    on_loss: Option<LossHandler>,
+    awaits_fence: bool,
+    is_lost: bool,
+    is_closed: bool,
+}
+
+#[derive(Default)]
+struct Shared {
+    events: Mutex<Events>,
+    changed: Condvar,
+    session: Mutex<Option<Session>>,
+    is_stamping: AtomicBool,
+}
+
+/// Dropping it releases its locks.
+pub struct ClaimSession {
+    shared: Arc<Shared>,
+    _user: LockspaceUser,
+}
+
+impl Events {
+    fn record(&mut self, heard: &Heard) {
+        match heard {
+            Heard::Lost | Heard::Done(Completion { status: Status::Lost, .. }) => self.is_lost = true,
+            Heard::Done(done) => self.done = Some(Ok(*done)),
+            Heard::Refused { why, .. } => self.done = Some(Err(*why)),
+            Heard::Feared(nodes) => self.awaits_fence = !nodes.is_empty(),
+            Heard::Said(_, bytes) => match bytes.strip_prefix(PREFIX).map(serde_json::from_slice) {
+                Some(Ok(Message::Challenge { uuid, to, nonce }))
+                    if self.responder.as_ref().is_some_and(|own| (own.uuid, own.address) == (uuid, to)) =>
+                {
+                    self.challenge = Some(nonce);
+                }
+                Some(Ok(reply @ Message::Stamped { nonce, .. })) if nonce == self.awaited.0 => {
+                    self.awaited.1 = Some(reply);
+                }
+                _ => {}
+            },
+            Heard::Waits { .. } | Heard::Blocks { .. } | Heard::Harmless(_) => {}
+        }
+    }
+}
+
+impl Shared {
+    fn with_session<T>(
+        &self,
+        call: impl FnOnce(&Session) -> Result<T, ha_locks::Trouble>,
+    ) -> Result<T, ClaimError> {
+        Ok(call(lock(&self.session).as_ref().ok_or(ClaimError::Evicted)?)?)
+    }
+
+    fn send(&self, message: &Message) -> Result<(), ClaimError> {
+        let body = serde_json::to_vec(message).map_err(std::io::Error::from)?;
+        self.with_session(|session| session.say([PREFIX, &body].concat()))
+    }
+
+    fn stamp(&self, responder: &Responder, nonce: u64) -> Result<(), ClaimError> {
+        if self.with_session(|session| Ok(reactor::clock::now() < session.acts_until()))? {
+            responder.medium.write(nonce)?;
+            self.send(&Message::Stamped { nonce, lockspace: responder.lockspace.clone() })?;
+        }
+        Ok(())
+    }
+
+    /// Stamps are written on a thread of their own, because a hung disk must not delay the release of lost locks. A challenge
+    /// that is not answered is repeated by its sender.
+    fn respond(self: &Arc<Self>) {
+        loop {
+            let is_idle = |e: &mut Events| e.challenge.is_none() && !e.is_lost && !e.is_closed;
+            let events = self.changed.wait_while(lock(&self.events), is_idle);
+            let mut events = events.unwrap_or_else(PoisonError::into_inner);
+            if events.is_lost || events.is_closed {
+                let on_loss = events.on_loss.take().filter(|_| !events.is_closed);
+                drop(events);
+                on_loss.inspect(|stop_writes| stop_writes());
+                return drop(lock(&self.session).take());
+            }
+            let (Some(nonce), Some(responder)) = (events.challenge.take(), events.responder.clone()) else {
+                continue;
+            };
+            drop(events);
+            if self.is_stamping.swap(true, Ordering::AcqRel) {
+                continue;
+            }
+            let shared = Arc::clone(self);
+            let body = move || {
+                if let Err(e) = shared.stamp(&responder, nonce) {
+                    tracing::warn!("GFS2: cannot show another node which device this node uses: {e}");
+                }
+                shared.is_stamping.store(false, Ordering::Release);
+            };
+            if let Err(e) = std::thread::Builder::new().name("gfs2-stamp".into()).spawn(body) {
+                tracing::error!("GFS2: cannot start a thread: {e}");
+                self.is_stamping.store(false, Ordering::Release);
+            }
+        }
+    }
+}
+
+impl ClaimSession {
+    pub fn open(lockspace: &Lockspace) -> Result<ClaimSession, ClaimError> {
+        let own = ClaimSession { shared: Arc::default(), _user: lockspace.add_user() };
+        let listener = Arc::clone(&own.shared);
+        let session = lockspace.locks.open(&lockspace.name, TAIL, move |heard, _| {
+            let mut events = lock(&listener.events);
+            heard.iter().for_each(|one| events.record(one));
+            listener.changed.notify_all();
+        })?;
+        *lock(&own.shared.session) = Some(session);
+        let shared = Arc::clone(&own.shared);
+        std::thread::Builder::new().name("gfs2-claim".into()).spawn(move || shared.respond())?;
+        Ok(own)
+    }
+
+    /// Waits for at most [`POLL_INTERVAL`] until `take` finds something.
+    fn poll<T>(&self, mut take: impl FnMut(&mut Events) -> Option<T>) -> Result<Option<T>, ClaimError> {
+        let mut found = None;
+        let is_pending = |events: &mut Events| {
+            found = take(events);
+            found.is_none() && !events.is_lost
+        };
+        let events =
+            self.shared.changed.wait_timeout_while(lock(&self.shared.events), POLL_INTERVAL, is_pending);
+        let is_lost = events.unwrap_or_else(PoisonError::into_inner).0.is_lost;
+        if is_lost { Err(ClaimError::Evicted) } else { Ok(found) }
+    }
+
+    fn request(&self, ask: Ask, go_on: &dyn Fn() -> Result<(), ClaimError>) -> Result<LockId, ClaimError> {
+        self.shared.with_session(|session| session.submit(vec![ask]))?;
+        loop {
+            go_on()?;
+            match self.poll(|events| events.done.take())? {
+                None => {}
+                Some(Ok(Completion { status: Status::Granted | Status::Unlocked, lock, .. })) => {
+                    return Ok(lock);
+                }
+                Some(Ok(_) | Err(Refusal::NoQuorum | Refusal::Full)) => {
+                    std::thread::sleep(POLL_INTERVAL);
+                    self.shared.with_session(|session| session.submit(vec![ask]))?;
+                }
+                Some(Err(refusal)) => return Err(ClaimError::Locks(refusal.into())),
+            }
+        }
+    }
+
+    /// Waits for a lock until `go_on` fails.
+    pub fn lock(
+        &self,
+        name: &str,
+        mode: Mode,
+        go_on: &dyn Fn() -> Result<(), ClaimError>,
+    ) -> Result<LockId, ClaimError> {
+        let too_long = ClaimError::Locks(Refusal::Invalid("the name of the lock is too long").into());
+        let name = Name::new(name.as_bytes()).ok_or(too_long)?;
+        self.request(Ask::Lock { name, mode, flags: Flags::NONE, token: 1 }, go_on)
+    }
+
+    pub fn unlock(&self, lock: LockId, go_on: &dyn Fn() -> Result<(), ClaimError>) -> Result<(), ClaimError> {
+        self.request(Ask::Unlock { lock, flags: Flags::NONE, token: 1, value: None }, go_on).map(drop)
+    }
+
+    /// Sends a challenge. Returns the reply if one comes within [`POLL_INTERVAL`], or has come since the last call with `nonce`.
+    pub fn challenge(
+        &self,
+        uuid: [u8; 16],
+        to: Addressee,
+        nonce: u64,
+    ) -> Result<Option<Message>, ClaimError> {
+        let mut events = lock(&self.shared.events);
+        if events.awaited.0 != nonce {
+            events.awaited = (nonce, None);
+        }
+        drop(events);
+        self.shared.send(&Message::Challenge { uuid, to, nonce })?;
+        self.poll(|events| events.awaited.1.take())
+    }
+
+    /// Whether a failed member of the lockspace has not been fenced yet. Its locks may be unknown.
+    pub fn awaits_fence(&self) -> bool {
+        lock(&self.shared.events).awaits_fence
+    }
+
+    pub fn answer_as(&self, responder: Responder) {
+        lock(&self.shared.events).responder = Some(Arc::new(responder));
+    }
+
+    /// Fails if the locks are lost already.
+    pub fn on_loss(&self, handler: LossHandler) -> Result<(), ClaimError> {
+        let mut events = lock(&self.shared.events);
+        events.on_loss = Some(handler);
+        if events.is_lost { Err(ClaimError::Evicted) } else { Ok(()) }
+    }
+}
+
+impl Drop for ClaimSession {
+    fn drop(&mut self) {
+        let mut events = lock(&self.shared.events);
+        (events.is_closed, events.responder) = (true, None);
+        drop(events);
+        self.shared.changed.notify_all();
+        drop(lock(&self.shared.session).take());
+    }
+}

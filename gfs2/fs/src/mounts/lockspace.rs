@@ -1,0 +1,62 @@
+//! Counts the users of each lockspace in this daemon, so that the node leaves a lockspace only after its last mount or claim.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use base::lock;
+use ha_locks::Locks;
+
+/// The masters of the last locks have to answer before the node can leave.
+const LEAVE_TRIES: u32 = 50;
+const LEAVE_RETRY_DELAY: Duration = Duration::from_millis(20);
+
+/// The number of users by lockspace. A count stays locked while the node leaves its lockspace.
+static USERS: Mutex<BTreeMap<String, Arc<Mutex<usize>>>> = Mutex::new(BTreeMap::new());
+
+/// A lockspace of this node's cluster.
+#[derive(Clone)]
+pub struct Lockspace {
+    pub locks: Arc<Locks>,
+    pub name: String,
+}
+
+/// One user of a lockspace. Create it before a session is opened there, and drop it after the session.
+pub struct LockspaceUser {
+    lockspace: Lockspace,
+    count: Arc<Mutex<usize>>,
+}
+
+impl Lockspace {
+    pub fn add_user(&self) -> LockspaceUser {
+        let mut all = lock(&USERS);
+        all.retain(|_, count| Arc::strong_count(count) > 1);
+        let count = Arc::clone(all.entry(self.name.clone()).or_default());
+        drop(all);
+        *lock(&count) += 1;
+        LockspaceUser { lockspace: self.clone(), count }
+    }
+
+    /// A node that stayed would remain the master of locks, and the others would wait for its fencing if it failed.
+    fn leave(&self) -> Result<(), ha_locks::Trouble> {
+        for _ in 0..LEAVE_TRIES {
+            if self.locks.leave(&self.name).is_ok() {
+                return Ok(());
+            }
+            std::thread::sleep(LEAVE_RETRY_DELAY);
+        }
+        self.locks.leave(&self.name)
+    }
+}
+
+impl Drop for LockspaceUser {
+    fn drop(&mut self) {
+        let mut count = lock(&self.count);
+        *count -= 1;
+        if *count == 0
+            && let Err(e) = self.lockspace.leave()
+        {
+            tracing::info!("cannot leave lockspace {}: {e}", self.lockspace.name);
+        }
+    }
+}

@@ -1,0 +1,57 @@
+//! Reports attached devices that are no longer the ones that were opened.
+
+use std::collections::BTreeMap;
+use std::os::unix::fs::{FileTypeExt, MetadataExt};
+use std::sync::Weak;
+use std::time::Duration;
+
+use attach::Attachment;
+use base::text::shown;
+use health::{Probe, Scope, Subject};
+
+use super::Attached;
+
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The device and inode numbers of a file, or the number of a block device.
+pub fn of(path: &str) -> Option<(u64, u64)> {
+    let known = std::fs::metadata(path).ok()?;
+    Some(if known.file_type().is_block_device() { (known.rdev(), 0) } else { (known.dev(), known.ino()) })
+}
+
+fn failed(name: String, device: &str, failure: String) -> Probe {
+    let scope = Scope::Device(device.to_owned());
+    let probe = Probe::new(Subject { name, scope, stall_timeout: Duration::MAX, remedy: String::new() });
+    probe.set_failure(Some(failure));
+    probe
+}
+
+/// The failure of an attachment whose device has left the registry.
+pub fn lost(attachment: &Attachment) -> Probe {
+    let (path, name) = (attachment.path.display(), shown(&attachment.name));
+    let failure =
+        format!("whoever uses it gets errors until that is back; `plinth detach --force {path}` gives it up");
+    failed(format!("{path} has lost {name}"), &attachment.name, failure)
+}
+
+fn replaced(path: &str) -> Probe {
+    let name = shown(path);
+    let failure = format!(
+        "it was deleted or replaced after it was attached; copy the data that you need from its block device, then run \
+         `plinth detach {name}`"
+    );
+    failed(format!("the attached file {name}"), path, failure)
+}
+
+/// Checks the paths of attached files until the daemon exits. It needs a thread of its own, because `stat` may hang.
+pub fn watch(attached: &Weak<Attached>) {
+    let mut failures: BTreeMap<String, Probe> = BTreeMap::new();
+    while let Some(mut files) = attached.upgrade().map(|attached| attached.identities()) {
+        files.retain(|path, opened| of(path) != Some(*opened));
+        failures.retain(|path, _| files.contains_key(path));
+        for path in files.into_keys() {
+            failures.entry(path).or_insert_with_key(|path| replaced(path));
+        }
+        std::thread::sleep(CHECK_INTERVAL);
+    }
+}
