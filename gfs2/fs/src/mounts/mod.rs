@@ -16,9 +16,9 @@ use gfs2_ondisk::{Disk, Kind, SUPERBLOCK_AT, Superblock, text};
 use ha_locks::Locks;
 use serde_json::Value;
 
-use self::claim::{self, Claim, Medium, Usage};
+use self::claim::{Claim, Medium, Usage};
 use self::lockspace::Lockspace;
-use self::watch::{self, DeviceCheck};
+use self::watch::DeviceCheck;
 use crate::api::{self, Ordered, Step, Wish};
 use crate::device::{self, Others, Waiting};
 use crate::handover::Receiver;
