@@ -75,3 +75,19 @@ impl BlockDevice for ProbedDevice {
         self.device.watch(watcher);
     }
 }
+
+#[test]
+fn request_of_the_kernel_is_unanswered_until_it_completes() -> Result<(), IoError> {
+    let device: Arc<dyn BlockDevice> = Arc::new(block::MemoryDevice::new(1 << 20, 512));
+    let context = ChannelContext::hostless();
+    let channel = watch(&device, "probed").open(&context)?;
+    let is_waiting = || {
+        let is_ours = |reading: &&health::Reading| reading.subject.scope == Scope::Device("probed".into());
+        health::verdict().readings.iter().find(is_ours).map(|reading| reading.oldest_request.is_some())
+    };
+    channel.submit(Request::flush());
+    assert_eq!(is_waiting(), Some(true));
+    context.completions.run();
+    assert_eq!(is_waiting(), Some(false));
+    Ok(())
+}
