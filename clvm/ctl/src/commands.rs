@@ -15,7 +15,7 @@ pub struct Command {
     pub least: usize,
     /// Its options, by their keys, beside [`COMMON`].
     pub options: &'static str,
-    /// What is done.
+    /// Checks the options against the command's modes, then runs it.
     pub run: fn(&mut Session<'_, '_>) -> Done,
 }
 
@@ -64,7 +64,7 @@ macro_rules! commands {
             operands: $operands,
             least: $least,
             options: $options,
-            run: $run,
+            run: |session| crate::options::admit(session).and_then(|()| $run(session)),
         }),*];
     };
 }

@@ -1,5 +1,8 @@
 //! Whole commands on files below a folder: without a node daemon, and with one that is made here.
 
+mod options;
+mod refusals;
+
 use std::sync::{Arc, Mutex, PoisonError};
 
 use clvm_engine::api::{self, Activate, Active, Deactivate, Piece};

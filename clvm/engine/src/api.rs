@@ -141,6 +141,9 @@ pub struct Active {
     pub users: Vec<String>,
     /// How far a raid, a mirror or a move is, in hundredths of a percent.
     pub sync: Option<u32>,
+    /// The positions of the images that hold all data. Older daemons do not report this.
+    #[serde(default)]
+    pub current_images: Option<Vec<usize>>,
     /// How full a snapshot store or a pool is, or how much of a thin volume is there.
     pub data: Option<u32>,
     /// Bytes that a snapshot store holds.

@@ -124,6 +124,7 @@ impl Group {
                 uuid: uuid.to_string(),
                 users,
                 sync,
+                current_images: self.current_images(*uuid),
                 data,
                 held_bytes,
                 metadata,
@@ -132,6 +133,12 @@ impl Group {
             }
         };
         self.parts.nodes.iter().map(active).collect()
+    }
+
+    /// The positions of the images of a raid that are neither missing, failed nor rebuilding.
+    fn current_images(&self, lv: Uuid) -> Option<Vec<usize>> {
+        let standings = self.parts.images.iter().find(|images| images.lv == lv)?.copies.progress().images;
+        Some((0..standings.len()).filter(|at| standings[*at] == Standing::Counts).collect())
     }
 
     /// The LVs that lie on this one.

@@ -33,14 +33,15 @@ impl BlockDevice for Origin {
         self.below.geometry()
     }
 
+    /// An origin does not discard, as in device-mapper: one `fstrim` would copy all free space to the stores and invalidate them.
     fn features(&self) -> Features {
-        self.below.features()
+        Features { discard: false, discard_zeroes: false, ..self.below.features() }
     }
 
     fn open(&self, context: &ChannelContext) -> Result<Rc<dyn Channel>, IoError> {
         let below = self.below.open(context)?;
         let door = Door::new(&self.stores, Cause::Origin, (&below, Rc::clone(&below)), context)?;
-        Ok(Rc::new(OriginChannel { below, door }))
+        Ok(Rc::new(OriginChannel { below, door, completions: context.completions.clone() }))
     }
 
     fn refresh(&self) -> Result<Geometry, IoError> {
@@ -71,13 +72,16 @@ impl BlockDevice for Origin {
 struct OriginChannel {
     below: Rc<dyn Channel>,
     door: Rc<Door>,
+    completions: CompletionQueue,
 }
 
 impl Channel for OriginChannel {
     fn submit(&self, request: Request) {
         match request.op {
             Op::Read | Op::Flush | Op::Map => self.below.submit(request),
-            Op::Write { .. } | Op::Discard | Op::WriteZeroes { .. } => self.door.submit(request),
+            // A discard is only a hint. Users who opened the volume before its first snapshot still send it.
+            Op::Discard => self.completions.push(request, Ok(())),
+            Op::Write { .. } | Op::WriteZeroes { .. } => self.door.submit(request),
         }
     }
 }

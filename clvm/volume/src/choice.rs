@@ -115,6 +115,21 @@ impl Choice {
         self
     }
 
+    /// The same without some extents of one PV.
+    #[must_use]
+    pub fn without_extents(mut self, pv: usize, excluded: &[Range<u32>]) -> Choice {
+        for (_, ranges) in self.pvs.iter_mut().filter(|(at, _)| *at == pv) {
+            for gap in excluded {
+                let around = |range: &Range<u32>| {
+                    [range.start..range.end.min(gap.start), range.start.max(gap.end)..range.end]
+                };
+                *ranges = ranges.iter().flat_map(around).filter(|range| !range.is_empty()).collect();
+            }
+        }
+        self.pvs.retain(|(_, ranges)| !ranges.is_empty());
+        self
+    }
+
     /// Free extents that it names.
     pub fn free(&self, space: &Space) -> u64 {
         let ranges = self.pvs.iter().flat_map(|(pv, ranges)| ranges.iter().map(move |range| (*pv, range)));
@@ -127,8 +142,11 @@ fn is_allocatable(flags: &Flags) -> bool {
     flags.has(&Flags::ALLOCATABLE) && !flags.has(&Flags::MISSING)
 }
 
-/// `5`, `5-9`, `5-`, `-9` or `5+10`.
-fn parse_range(text: &str, count: u32) -> Result<Range<u32>, Refusal> {
+/// Parses `5`, `5-9`, `5-`, `-9` or `5+10` for a PV with `count` extents.
+///
+/// # Errors
+/// The text is not a range, or the range exceeds the PV.
+pub fn parse_range(text: &str, count: u32) -> Result<Range<u32>, Refusal> {
     let wrong = || Refusal::Ranges(text.to_owned());
     let number = |text: &str, otherwise: u32| {
         if text.is_empty() { Ok(otherwise) } else { text.parse::<u32>().map_err(|_| wrong()) }

@@ -73,6 +73,7 @@ fn add(
 
 fn find<'g>(group: &'g VolumeGroup, name: &str) -> Result<&'g LogicalVolume, Refusal> {
     let lv = group.lv(name).ok_or_else(|| Refusal::NoLv(name.to_owned(), group.name.clone()))?;
+    crate::unsupported::check(group, name, "convert")?;
     if crate::relocate::is_moving(group, name) {
         Err(Refusal::Locked("convert", name.to_owned()))
     } else {
@@ -160,7 +161,7 @@ pub fn repair(
     let mut repaired = next_of_partial(group)?;
     for _ in 0..count {
         repaired = add(repaired.clone(), &repaired, (name, choice), occasion)?;
-        repaired = take(repaired.clone(), &repaired, name, None)?;
+        repaired = take(repaired.clone(), &repaired, name, &[])?;
     }
     Ok((repaired, count))
 }
@@ -171,11 +172,46 @@ pub fn repair(
 /// # Errors
 /// The LV is no raid1, or has no image there; or no image would be left that has all data.
 pub fn remove_image(group: &VolumeGroup, name: &str, pv: Option<usize>) -> Change {
-    // That one disk is missing is a reason to do it.
-    take(next_of_partial(group)?, group, name, pv)
+    remove_image_on(group, name, pv.as_slice())
 }
 
-fn take(mut next: VolumeGroup, group: &VolumeGroup, name: &str, pv: Option<usize>) -> Change {
+/// Like [`remove_image`], for an image on any of the PVs `on`. An empty list allows any image.
+///
+/// # Errors
+/// See [`remove_image`].
+pub fn remove_image_on(group: &VolumeGroup, name: &str, on: &[usize]) -> Change {
+    // A missing disk is a common reason for this change.
+    take(next_of_partial(group)?, group, name, on)
+}
+
+/// Whether a raid has data of an image on the PV.
+pub fn has_image_on(group: &VolumeGroup, name: &str, pv: usize) -> bool {
+    images(group, name).iter().any(|image| pvs(group, image).contains(&pv))
+}
+
+/// The names of a raid's images, in order. Empty for other volumes.
+pub fn images<'g>(group: &'g VolumeGroup, name: &str) -> Vec<&'g str> {
+    match group.lv(name).and_then(|lv| lv.segments.first()).map(|segment| &segment.kind) {
+        Some(SegmentKind::Raid(raid)) => raid.legs.iter().map(|leg| leg.image.as_str()).collect(),
+        _ => Vec::new(),
+    }
+}
+
+/// Records which images of a running raid hold all data. `current` lists their positions.
+///
+/// The metadata lags behind the running raid: it learns late that a rebuild has finished, and never that an image has failed.
+pub fn with_current_images(group: &VolumeGroup, name: &str, current: &[usize]) -> VolumeGroup {
+    let mut next = group.clone();
+    for (at, image) in images(group, name).into_iter().enumerate().filter(|(_, image)| !is_lost(group, image))
+    {
+        if let Some(image) = next.lv_mut(image) {
+            image.flags.set(&Flags::REBUILD, !current.contains(&at));
+        }
+    }
+    next
+}
+
+fn take(mut next: VolumeGroup, group: &VolumeGroup, name: &str, on: &[usize]) -> Change {
     let lv = find(group, name)?;
     let Some(SegmentKind::Raid(raid)) = lv.segments.first().map(|segment| &segment.kind) else {
         return Err(kind(lv));
@@ -183,11 +219,11 @@ fn take(mut next: VolumeGroup, group: &VolumeGroup, name: &str, pv: Option<usize
     if raid.level != "raid1" {
         return Err(kind(lv));
     }
-    let is_there = |leg: &RaidLeg| pv.is_none_or(|pv| pvs(group, &leg.image).contains(&pv));
+    let is_there = |leg: &RaidLeg| on.is_empty() || pvs(group, &leg.image).iter().any(|pv| on.contains(pv));
     let there = || raid.legs.iter().enumerate().rev().filter(|(_, leg)| is_there(leg));
     let lacks = there().find(|(_, leg)| is_lost(group, &leg.image));
     let lacks = lacks.or_else(|| there().find(|(_, leg)| !is_whole(group, &leg.image)));
-    let (gone, _) = lacks.or_else(|| there().next()).ok_or(Refusal::NoSpaceOnPvs)?;
+    let (gone, _) = lacks.or_else(|| there().next()).ok_or_else(|| Refusal::NoImageOnPvs(name.to_owned()))?;
     let mut raid = raid.clone();
     let gone = raid.legs.remove(gone);
     if !raid.legs.iter().any(|leg| is_whole(group, &leg.image)) {
@@ -219,23 +255,6 @@ pub fn image_filled(group: &VolumeGroup, image: &str) -> Change {
     let no_lv = || Refusal::NoLv(image.to_owned(), group.name.clone());
     next.lv_mut(image).ok_or_else(no_lv)?.flags.set(&Flags::REBUILD, false);
     Ok(next)
-}
-
-/// All images of a raid whose disks are there have all data now.
-///
-/// # Errors
-/// There is no such LV.
-pub fn images_filled(group: &VolumeGroup, name: &str) -> Change {
-    let mut filled = group.clone();
-    let lv = find(group, name)?;
-    if let Some(SegmentKind::Raid(raid)) = lv.segments.first().map(|segment| &segment.kind) {
-        for leg in raid.legs.iter().filter(|leg| !is_lost(group, &leg.image)) {
-            if let Some(image) = filled.lv_mut(&leg.image) {
-                image.flags.set(&Flags::REBUILD, false);
-            }
-        }
-    }
-    Ok(filled)
 }
 
 /// `lvconvert --merge`: from now on users see the origin as the snapshot has it, and the differences go back there.

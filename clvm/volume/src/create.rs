@@ -143,7 +143,7 @@ pub(crate) fn new_name(group: &VolumeGroup, wanted: Option<&str>) -> Result<Stri
 }
 
 /// The stripe size, which is an extent at most.
-fn check_stripes(
+pub(crate) fn check_stripes(
     group: &VolumeGroup,
     choice: &Choice,
     policy: Option<Allocation>,

@@ -255,28 +255,50 @@ pub fn remove_missing(group: &VolumeGroup, is_forced: bool) -> Change {
         return Err(Refusal::Partial(group.name.clone(), names.join(" ")));
     }
     check_sure(group)?;
-    let is_partial = |name: &str| in_pieces.iter().any(|lv| lv.name == name);
-    for lv in &in_pieces {
-        if next.lv(&lv.name).is_none() || is_part(group, &lv.name) {
-            continue;
-        }
-        if let Some(SegmentKind::Raid(raid)) = lv.segments.first().map(|segment| &segment.kind)
-            && raid.level == "raid1"
-            && raid.legs.iter().any(|leg| !is_partial(&leg.image))
-        {
-            let names =
-                |leg: &clvm_metadata::vg::RaidLeg| leg.metadata.iter().chain([&leg.image]).cloned().collect();
-            let lost: Vec<Vec<String>> =
-                raid.legs.iter().filter(|leg| is_partial(&leg.image)).map(names).collect();
-            lost.concat().iter().for_each(|name| lose(&mut next, name));
-            continue;
-        }
+    let unsupported = crate::unsupported::affected(group);
+    if let Some((lv, kind)) = in_pieces.iter().find_map(|lv| Some((lv, unsupported.get(lv.name.as_str())?))) {
+        return Err(crate::unsupported::refusal(group, &lv.name, kind, "remove missing PVs from"));
+    }
+    let lost = unreadable(group, &in_pieces);
+    let is_lost = |name: &str| lost.contains(&name);
+    for lv in in_pieces.iter().filter(|lv| is_lost(&lv.name) && !is_part(group, &lv.name)) {
         for gone in dependents(&next, &lv.name).iter().chain([&lv.name]) {
             remove_one(&mut next, gone)?;
         }
     }
+    for segment in in_pieces.iter().filter(|lv| !is_lost(&lv.name)).flat_map(|lv| &lv.segments) {
+        let SegmentKind::Raid(raid) = &segment.kind else { continue };
+        for leg in &raid.legs {
+            let parts = leg.metadata.iter().chain([&leg.image]);
+            parts.filter(|part| is_lost(part) || is_lost(&leg.image)).for_each(|part| lose(&mut next, part));
+        }
+    }
     take_out(&mut next, &missing);
     done(next)
+}
+
+/// The volumes among `partial` that have lost data. A raid1 with one intact image has not, and neither has what is built on it.
+fn unreadable<'g>(group: &VolumeGroup, partial: &[&'g LogicalVolume]) -> Vec<&'g str> {
+    let is_missing = |pv: usize| group.pvs.get(pv).is_some_and(|pv| pv.flags.has(&Flags::MISSING));
+    let mut lost: Vec<&str> = Vec::new();
+    loop {
+        let has_lost_data = |segment: &Segment| {
+            if let SegmentKind::Raid(raid) = &segment.kind {
+                return raid.legs.iter().all(|leg| lost.contains(&leg.image.as_str()));
+            }
+            let mut found = false;
+            for_each_pv(segment, |pv, _, _| found |= is_missing(pv));
+            segment.for_each_below(|name| found |= lost.contains(&name));
+            found
+        };
+        let is_new =
+            |lv: &&&LogicalVolume| !lost.contains(&lv.name.as_str()) && lv.segments.iter().any(has_lost_data);
+        let more: Vec<&str> = partial.iter().filter(is_new).map(|lv| lv.name.as_str()).collect();
+        if more.is_empty() {
+            return lost;
+        }
+        lost.extend(more);
+    }
 }
 
 /// Whether another LV has it as a part: it goes with that one.

@@ -13,6 +13,7 @@
 //! | [`convert`] | mirrors that come and go, snapshots that are merged |
 //! | [`relocate`] | extents that move while they are in use |
 //! | [`space`], [`choice`], [`allocate`] | free extents, those that a command may take, and which of them it takes |
+//! | [`unsupported`] | segment types that are read but not operated on |
 //! | [`mapping`] | what an active LV is made of |
 //! | [`attributes`] | the letters of `lvs`, `vgs` and `pvs` |
 //!
@@ -40,6 +41,7 @@ pub mod space;
 #[cfg(test)]
 mod tests;
 pub mod thin;
+pub mod unsupported;
 
 pub use names::{check_lv_name, is_reserved};
 pub use occasion::Occasion;

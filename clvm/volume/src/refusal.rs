@@ -155,6 +155,24 @@ pub enum Refusal {
     /// A type that nobody here knows has a name or extents in it.
     #[error("Cannot change VG {0} with unknown segments in it!")]
     Unknown(String),
+    /// See [`crate::unsupported`].
+    #[error(
+        "Cannot {operation} {lv}: segment type {segment_type} is not supported. Use lvm2 for this volume."
+    )]
+    Unsupported {
+        /// A verb.
+        operation: &'static str,
+        /// `VG/LV`
+        lv: String,
+        /// As the metadata names it.
+        segment_type: String,
+    },
+    /// The command names PVs, and the raid has too few images on them.
+    #[error("Unable to extract enough images of {0} from the specified PVs. See lvs -a -o+devices.")]
+    NoImageOnPvs(String),
+    /// The mappings may be anywhere in the volume.
+    #[error("Thin pool metadata volume {0} cannot be reduced.")]
+    ReduceMetadata(String),
 
     /// New size, old size.
     #[error("New size ({0} extents) matches existing size ({1} extents)")]

@@ -33,7 +33,7 @@ pub struct Relocate<'a> {
     pub from: (usize, Vec<Range<u32>>),
     /// `-n`: only those of that LV and its parts.
     pub lv: Option<&'a str>,
-    /// Where they go; the PV itself is left out.
+    /// The destinations. The source PV is one only with the policy `anywhere`.
     pub choice: Choice,
     /// `None`: as the group has it.
     pub allocation: Option<Allocation>,
@@ -132,7 +132,12 @@ pub fn begin(group: &VolumeGroup, wish: &Relocate<'_>, occasion: &mut Occasion<'
     };
     let is_meant = |lv: &LogicalVolume| only.as_ref().is_none_or(|only| only.contains(&lv.name));
     ranges.iter().for_each(|range| split_at_ends(&mut next, *from, range));
-    let choice = wish.choice.clone().without(&[*from]).without(&twins(group, *from));
+    let policy = wish.allocation.or(group.allocation).unwrap_or(Allocation::Normal);
+    let choice = wish.choice.clone().without(&twins(group, *from));
+    let choice = match policy {
+        Allocation::Anywhere => choice.without_extents(*from, ranges),
+        _ => choice.without(&[*from]),
+    };
     let name = numbered(group, "pvmove");
     let given = loop {
         let pieces = pieces(&next, *from, ranges, is_meant);
@@ -140,7 +145,6 @@ pub fn begin(group: &VolumeGroup, wish: &Relocate<'_>, occasion: &mut Occasion<'
         if extents == 0 {
             return Err(Refusal::NothingToMove(group.name.clone()));
         }
-        let policy = wish.allocation.or(group.allocation).unwrap_or(Allocation::Normal);
         let wanted =
             Wanted { name: &name, legs: 1, multiple: 1, extents, policy, before: None, is_at_most: false };
         let given = allocate(&next, &choice, &wanted)?;

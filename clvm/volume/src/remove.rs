@@ -80,7 +80,7 @@ pub(crate) fn remove_one(group: &mut VolumeGroup, name: &str) -> Result<(), Refu
     if lv.flags.has(&Flags::LOCKED) {
         return Err(Refusal::Locked("remove", name.to_owned()));
     }
-    if !is_known(lv) {
+    if !is_known(lv) || crate::unsupported::is_referenced(group, name) {
         return Err(Refusal::Unknown(group.name.clone()));
     }
     let lv = group.lvs.remove(at);

@@ -7,7 +7,6 @@ use crate::choice::Choice;
 use crate::create::{ERROR, Grow, ZERO, append, metadata_extents, round};
 use crate::occasion::{done, next};
 use crate::relocate::is_moving;
-use crate::remove::is_known;
 use crate::{Amount, Change, Occasion, Refusal, display_size};
 
 /// What `lvextend` is asked for.
@@ -35,10 +34,10 @@ fn with_extents<'g>(group: &'g VolumeGroup, name: &str) -> Result<&'g LogicalVol
     if is_moving(group, name) {
         return Err(Refusal::Locked("resize", name.to_owned()));
     }
+    crate::unsupported::check(group, name, "resize")?;
     match lv.segments.first().map(|segment| &segment.kind) {
         Some(SegmentKind::ThinPool(pool)) => group.lv(&pool.data).ok_or_else(no_lv),
         _ if !group.visible()[at] && !name.ends_with("_tmeta") => Err(Refusal::Hidden(name.to_owned())),
-        _ if !is_known(lv) => Err(Refusal::Unknown(group.name.clone())),
         _ => Ok(lv),
     }
 }
@@ -95,6 +94,11 @@ pub fn extend(group: &VolumeGroup, wish: &Extend<'_>, occasion: &mut Occasion<'_
     let name = lv.name.clone();
     let mut lv = lv.clone();
     lv.allocation = wish.allocation.or(lv.allocation);
+    let is_striped = matches!(lv.segments.last().map(|segment| &segment.kind), Some(SegmentKind::Striped(_)));
+    if !is_striped && wish.stripes.is_some_and(|(stripes, _)| stripes > 1) {
+        let kind = lv.segments.last().map_or("", |segment| segment.type_name());
+        return Err(Refusal::Kind(name, format!("{kind} with --stripes")));
+    }
     match lv.segments.last().map(|segment| segment.kind.clone()) {
         Some(kind) if is_virtual(&kind) => {
             if let Some(last) = lv.segments.last_mut() {
@@ -175,6 +179,9 @@ pub fn reduce(group: &VolumeGroup, name: &str, extents: u32, store_used: Option<
     let old = lv.extents();
     if lv.name != name {
         return Err(Refusal::ReducePool(name.to_owned()));
+    }
+    if name.ends_with("_tmeta") {
+        return Err(Refusal::ReduceMetadata(format!("{}/{name}", group.name)));
     }
     match extents {
         0 => return Err(Refusal::SizeZero),

@@ -10,7 +10,7 @@ use clvm_metadata::vg::{Discards, Flags, Segment, SegmentKind, Thin, ThinMessage
 use clvm_metadata::{LogicalVolume, VolumeGroup};
 
 use crate::choice::Choice;
-use crate::create::{Grow, append, new_name};
+use crate::create::{Grow, append, check_stripes, new_name, round};
 use crate::occasion::{done, next};
 use crate::remove::SPARE;
 use crate::space::{Space, for_each_pv};
@@ -44,13 +44,39 @@ pub struct CreatePool<'a> {
     pub choice: Choice,
 }
 
+/// How the components of a new pool are laid out.
+#[derive(Clone, Copy, Debug)]
+pub struct PoolLayout {
+    /// The number of stripes of the data volume.
+    pub stripes: usize,
+    /// In sectors.
+    pub stripe_size: u32,
+    /// Whether the group gets a spare metadata volume if it has none.
+    pub has_spare: bool,
+}
+
 /// Makes a thin pool, and the spare LV that repairs of its metadata need.
 ///
 /// # Errors
 /// There is no room.
 pub fn create_pool(group: &VolumeGroup, wish: &CreatePool<'_>, occasion: &mut Occasion<'_>) -> Change {
+    create_pool_with(group, wish, PoolLayout { stripes: 1, stripe_size: 0, has_spare: true }, occasion)
+}
+
+/// Like [`create_pool`], with another layout.
+///
+/// # Errors
+/// There is not enough free space, or there are fewer PVs than stripes.
+pub fn create_pool_with(
+    group: &VolumeGroup,
+    wish: &CreatePool<'_>,
+    layout: PoolLayout,
+    occasion: &mut Occasion<'_>,
+) -> Change {
     let mut next = next(group)?;
     let name = new_name(group, wish.name)?;
+    let stripe_size =
+        check_stripes(group, &wish.choice, group.allocation, layout.stripes, layout.stripe_size)?;
     let chunk = u64::from(wish.chunk_size);
     if !(u64::from(CHUNK_SIZE)..=u64::from(CHUNK_SIZE_MAX)).contains(&chunk)
         || !chunk.is_multiple_of(CHUNK_SIZE.into())
@@ -59,6 +85,7 @@ pub fn create_pool(group: &VolumeGroup, wish: &CreatePool<'_>, occasion: &mut Oc
     }
     let extent = u64::from(group.extent_size);
     let data_extents = wish.size.extents(group, &wish.choice, occasion)?;
+    let data_extents = round(group, data_extents, layout.stripes, occasion)?;
     if u64::from(data_extents) * extent < chunk {
         return Err(Refusal::PoolSize("thin-pool"));
     }
@@ -72,28 +99,28 @@ pub fn create_pool(group: &VolumeGroup, wish: &CreatePool<'_>, occasion: &mut Oc
         }
     };
     let hidden = Flags::READ.with(&Flags::WRITE);
-    let mut part = |group: &mut VolumeGroup, name: String, extents, choice: &Choice, is_at_most| {
+    let mut part = |group: &mut VolumeGroup, name: String, (extents, legs), choice: &Choice, is_at_most| {
         let mut lv = occasion.new_lv(name, hidden.clone());
-        let grow = Grow { lv: &lv, extents, legs: 1, is_striped: true, is_at_most };
+        let grow = Grow { lv: &lv, extents, legs, is_striped: true, is_at_most };
         let given = grow.allocate(group, choice)?;
-        append(&mut lv, given, 0);
+        append(&mut lv, given, stripe_size);
         group.lvs.push(lv.clone());
         Ok::<LogicalVolume, Refusal>(lv)
     };
     let spare = group.lv(SPARE).map_or(0, LogicalVolume::extents);
-    if spare == 0 {
-        part(&mut next, SPARE.to_owned(), metadata_extents, &wish.choice, false)?;
+    if spare == 0 && layout.has_spare {
+        part(&mut next, SPARE.to_owned(), (metadata_extents, 1), &wish.choice, false)?;
     }
     // Data that take all that is left take it after the metadata.
     let is_at_most = wish.size.is_at_most();
     let (data_name, metadata_name) = (format!("{name}_tdata"), format!("{name}_tmeta"));
     let (data, metadata) = if is_at_most {
-        let metadata = part(&mut next, metadata_name, metadata_extents, &wish.choice, false)?;
-        (part(&mut next, data_name, data_extents, &wish.choice, true)?, metadata)
+        let metadata = part(&mut next, metadata_name, (metadata_extents, 1), &wish.choice, false)?;
+        (part(&mut next, data_name, (data_extents, layout.stripes), &wish.choice, true)?, metadata)
     } else {
-        let data = part(&mut next, data_name, data_extents, &wish.choice, false)?;
+        let data = part(&mut next, data_name, (data_extents, layout.stripes), &wish.choice, false)?;
         let apart = beside(&next, &wish.choice, &data, metadata_extents);
-        (data, part(&mut next, metadata_name, metadata_extents, &apart, false)?)
+        (data, part(&mut next, metadata_name, (metadata_extents, 1), &apart, false)?)
     };
     let mut pool = occasion.new_lv(name, hidden.with(&Flags::VISIBLE));
     let kind = ThinPool {

@@ -9,7 +9,7 @@ use crate::session::{Done, Fail, Session};
 use crate::world::World;
 
 /// Options that change the text.
-const CHANGES: [&str; 20] = [
+const CHANGES: [&str; 18] = [
     "contiguous",
     "permission",
     "readahead",
@@ -20,8 +20,6 @@ const CHANGES: [&str; 20] = [
     "deltag",
     "alloc",
     "detachprofile",
-    "metadataprofile",
-    "profile",
     "setautoactivation",
     "errorwhenfull",
     "discards",
@@ -47,11 +45,7 @@ pub fn run(session: &mut Session<'_, '_>) -> Done {
     {
         return Err(session.syntax());
     }
-    if given.has("resync")
-        && CHANGES.iter().chain(&OTHERS).any(|other| *other != "resync" && given.has(other))
-    {
-        return Err(session.usage("--resync goes with no other change."));
-    }
+    super::create::check_minor(session)?;
     super::each(session, false, |session, name, lvs| {
         if session.given.has("resync") {
             return lvs.iter().try_for_each(|lv| {
@@ -156,9 +150,7 @@ fn one(session: &Session<'_, '_>, group: &VolumeGroup, name: &str) -> Done<Volum
         }
         None => {}
     }
-    if let Some(profile) = given.value("metadataprofile") {
-        lv.profile = Some(profile.to_owned());
-    } else if given.has("detachprofile") {
+    if given.has("detachprofile") {
         lv.profile = None;
     }
     if let Some(SegmentKind::ThinPool(pool)) = lv.segments.first_mut().map(|segment| &mut segment.kind) {
@@ -170,7 +162,7 @@ fn one(session: &Session<'_, '_>, group: &VolumeGroup, name: &str) -> Done<Volum
             pool.discards =
                 found.ok_or_else(|| Fail::failed("Discards are passdown, nopassdown or ignore."))?;
         }
-    } else if given.has_any(&["zero", "discards"]) {
+    } else if given.has_any(&["zero", "discards", "errorwhenfull"]) {
         return Err(Fail::failed(format!("Logical volume {path} is not a thin pool.")));
     }
     Ok(next)

@@ -4,10 +4,14 @@ use std::time::{Duration, Instant};
 
 use clvm_metadata::VolumeGroup;
 use clvm_metadata::vg::{Flags, SegmentKind};
-use clvm_volume::convert::{add_image, broken_images, images_filled, merge_snapshot, remove_image, repair};
+use clvm_volume::convert::{
+    self, add_image, broken_images, has_image_on, merge_snapshot, remove_image_on, repair,
+    with_current_images,
+};
 use clvm_volume::snapshot::of_store;
 use clvm_volume::thin::replace_origin;
 
+use super::create::with_policy;
 use crate::activate;
 use crate::options::{Signed, number};
 use crate::session::{Done, Fail, Session};
@@ -19,39 +23,30 @@ const PAUSE: Duration = Duration::from_millis(250);
 /// `lvconvert`
 pub fn run(session: &mut Session<'_, '_>) -> Done {
     let given = &session.given;
-    if given.has_any(&["merge", "mergesnapshot"]) {
+    if given.has_any(&["merge", "mergesnapshot", "mergethin"]) {
         return merge(session);
     }
     if given.has("repair") {
         return repaired(session);
     }
-    let kind = given.value("type");
-    let is_known = matches!(kind, None | Some("raid1" | "mirror" | "linear"));
-    if !is_known
-        || given.has_any(&[
-            "thinpool",
-            "cachepool",
-            "cache",
-            "vdopool",
-            "snapshot",
-            "splitmirrors",
-            "replace",
-        ])
-    {
-        return Err(Fail::failed("This conversion is not made here: -m Number, --merge and --repair are."));
-    }
-    let asked = given.value("mirrors").and_then(number);
-    let asked = asked.or(match kind {
-        Some("linear") => Some((Signed::To, 0)),
-        Some(_) => Some((Signed::To, 1)),
-        None => None,
-    });
-    let Some(asked) = asked else { return Err(session.syntax()) };
+    let asked = match (given.value("type"), given.value("mirrors").and_then(number)) {
+        (Some("linear"), None | Some((Signed::To, 0))) => Some((Signed::To, 0)),
+        (Some("linear"), Some(_)) => {
+            return Err(session.usage("A linear volume has no mirrors. Use --type raid1."));
+        }
+        (Some("raid1"), asked) | (None, asked @ Some(_)) => asked,
+        (Some(kind), _) => {
+            return Err(Fail::failed(format!(
+                "Conversion to type {kind} is not supported. The supported types are linear and raid1."
+            )));
+        }
+        (None, None) => return Err(session.syntax()),
+    };
     images(session, asked)
 }
 
-/// So many images beside the first one.
-fn images(session: &mut Session<'_, '_>, (sign, count): (Signed, u32)) -> Done {
+/// Changes the number of mirrors. `None` asks for a raid1 with any number of them.
+fn images(session: &mut Session<'_, '_>, asked: Option<(Signed, u32)>) -> Done {
     let operands = session.given.operands.clone();
     let (group, name) = super::one(session, &operands[0])?;
     let (_locks, world) = session.begin(&[&group])?;
@@ -61,15 +56,24 @@ fn images(session: &mut Session<'_, '_>, (sign, count): (Signed, u32)) -> Done {
     if lv.flags.has(&Flags::LOCKED) {
         return Err(Fail::failed(format!("Command not permitted on LV {path}: extents of it move.")));
     }
-    let old = match lv.segments.first().map(|segment| &segment.kind) {
-        Some(SegmentKind::Raid(raid)) => raid.legs.len() as u32 - 1,
-        _ => 0,
+    clvm_volume::unsupported::check(group, &name, "convert")?;
+    let old = convert::images(group, &name).len().saturating_sub(1) as u32;
+    let new = match asked {
+        None => old.max(1),
+        Some((Signed::To, count)) => count,
+        Some((Signed::More, count)) => old.saturating_add(count),
+        Some((Signed::Less, count)) => old.checked_sub(count).ok_or_else(|| {
+            Fail::failed(format!("Unable to reduce images by specified amount - only {} in {path}", old + 1))
+        })?,
     };
-    let new = match sign {
-        Signed::To => count,
-        Signed::More => old + count,
-        Signed::Less => old.saturating_sub(count),
-    };
+    let other_type =
+        lv.segments.iter().map(crate::world::type_name).find(|kind| !["linear", "raid1"].contains(kind));
+    if let Some(kind) = other_type.filter(|_| session.given.has("type")) {
+        return Err(Fail::failed(format!("Conversion of {path} from type {kind} is not supported.")));
+    }
+    if new > old {
+        crate::options::check_settings(session, "lvcreate of a raid1")?;
+    }
     if new == old {
         session.say(&format!("Logical volume {path} already has {} images.", old + 1));
         return Ok(());
@@ -90,17 +94,11 @@ fn images(session: &mut Session<'_, '_>, (sign, count): (Signed, u32)) -> Done {
         return Err(Fail::failed(format!("Logical volume {path} NOT converted.")));
     }
     let pvs: Vec<&str> = operands[1..].iter().map(String::as_str).collect();
-    let mut next = group.clone();
-    if new < old {
-        next = whole_images(&world, next, &name, (old - new) as usize)?;
-    }
+    let mut next =
+        if new < old { without_images(&world, group, &name, old - new, &pvs)? } else { group.clone() };
     for _ in old..new {
         let choice = session.choice(&next, &pvs)?;
-        next = session.plan(|occasion| add_image(&next, &name, &choice, occasion))?;
-    }
-    for _ in new..old {
-        let pv = pvs.first().and_then(|pv| group.pvs.iter().position(|known| known.device == *pv));
-        next = remove_image(&next, &name, pv)?;
+        next = with_policy(session, &next, |group, occasion| add_image(group, &name, &choice, occasion))?;
     }
     super::fresh::clear(session, &world, group, &next)?;
     session.commit(&world, Some(group), Some(&next))?;
@@ -108,26 +106,68 @@ fn images(session: &mut Session<'_, '_>, (sign, count): (Signed, u32)) -> Done {
     Ok(())
 }
 
-/// Only the node that has a raid in use knows whether its images are the same, and does so before the group's text says it. Images that lack
-/// data can go at any time.
-fn whole_images(world: &World, group: VolumeGroup, name: &str, less: usize) -> Done<VolumeGroup> {
-    let lv = crate::chosen::lv(&group, name)?;
-    let lack = broken_images(&group, name);
-    if let Some(10_000) = world.states.active(lv).and_then(|active| active.sync) {
-        return Ok(images_filled(&group, name)?);
+/// The group with what the node daemon knows about the images of an active raid.
+fn with_live_state(world: &World, group: &VolumeGroup, name: &str) -> VolumeGroup {
+    let Some(active) = group.lv(name).and_then(|lv| world.states.active(lv)) else { return group.clone() };
+    let is_healthy = active.sync == Some(base::share::WHOLE) && active.trouble.is_none();
+    let all = || (0..convert::images(group, name).len()).collect();
+    match active.current_images.clone().or_else(|| is_healthy.then(all)) {
+        Some(current) => with_current_images(group, name, &current),
+        None => group.clone(),
     }
-    if lack.len() >= less {
-        return Ok(group);
-    }
+}
+
+/// Removes `count` images, from the named PVs if there are any. An image that may hold the only current data is never removed.
+fn without_images(
+    world: &World,
+    group: &VolumeGroup,
+    name: &str,
+    count: u32,
+    pvs: &[&str],
+) -> Done<VolumeGroup> {
     let path = format!("{}/{name}", group.name);
-    match world.states.active(lv) {
+    let mut on = Vec::new();
+    for operand in pvs {
+        let is_named = |at: &usize| match operand.strip_prefix('@') {
+            Some(tag) => group.pvs[*at].tags.iter().any(|has| has == tag),
+            None => group.pvs[*at].device == *operand,
+        };
+        let named: Vec<usize> =
+            (0..group.pvs.len()).filter(is_named).filter(|at| has_image_on(group, name, *at)).collect();
+        if named.is_empty() {
+            return Err(Fail::failed(format!(
+                "{path} has no image on {operand}. See lvs -a -o+devices {}.",
+                group.name
+            )));
+        }
+        on.extend(named);
+    }
+    let live = with_live_state(world, group, name);
+    let next = (0..count).try_fold(live.clone(), |next, _| remove_image_on(&next, name, &on))?;
+    // Of two images, the one that stays becomes the volume itself, so find the remaining ones by their extents.
+    let remains = |image: &str| {
+        next.lv(image).is_some()
+            || live.lv(image).map(|lv| &lv.segments) == next.lv(name).map(|lv| &lv.segments)
+    };
+    let (images, broken) = (convert::images(&live, name), broken_images(&live, name));
+    if (0..images.len()).all(|at| broken.contains(&at) || remains(images[at])) {
+        return Ok(next);
+    }
+    match world.states.active(crate::chosen::lv(group, name)?) {
         None => Err(Fail::failed(format!(
             "{path} must be active for that: only then it is known whether its images are the same."
         ))),
-        Some(active) if active.sync.is_some_and(|sync| sync < 10_000) => Err(Fail::failed(format!(
-            "Unable to extract an image of {path} while the RAID array is not in-sync: wait until Cpy%Sync is 100."
-        ))),
-        Some(_) => Ok(group),
+        Some(active) if active.sync.is_some_and(|sync| sync < base::share::WHOLE) => {
+            Err(Fail::failed(format!(
+                "Unable to extract an image of {path} while the RAID array is not in-sync: wait until Cpy%Sync is 100."
+            )))
+        }
+        Some(active) if active.trouble.is_some() && active.current_images.is_none() => {
+            Err(Fail::failed(format!(
+                "Unable to extract an image of {path}: it is degraded, and this version of plinthd does not report which image failed. Restart plinthd."
+            )))
+        }
+        Some(_) => Ok(next),
     }
 }
 
@@ -137,21 +177,31 @@ fn repaired(session: &mut Session<'_, '_>) -> Done {
     let (group, name) = super::one(session, &operands[0])?;
     let (_locks, world) = session.begin(&[&group])?;
     let group = session.group(&world, &group)?;
-    crate::chosen::lv(group, &name)?;
+    let lv = crate::chosen::lv(group, &name)?;
     let path = format!("{}/{name}", group.name);
     let question = "Attempt to replace failed RAID images (requires full device resync)? [y/n]: ";
-    if !session.is_sure(question) {
+    if session.given.has("usepolicies") {
+        if session.conf.text("activation/raid_fault_policy") != "allocate" {
+            session.warn(&format!("Use 'lvconvert --repair {path}' to replace failed device."));
+            return Ok(());
+        }
+    } else if !session.is_sure(question) {
         return Err(Fail::failed(format!("Logical volume {path} NOT repaired.")));
     }
     let pvs: Vec<&str> = operands[1..].iter().map(String::as_str).collect();
     let choice = session.choice(group, &pvs)?;
     let mut replaced = 0;
-    let next = session.plan(|occasion| {
+    let next = with_policy(session, &with_live_state(&world, group, &name), |group, occasion| {
         let (next, count) = repair(group, &name, &choice, occasion)?;
         replaced = count;
         Ok(next)
     })?;
     if replaced == 0 {
+        if let Some(problem) = world.states.active(lv).and_then(|active| active.trouble.as_ref()) {
+            return Err(Fail::failed(format!(
+                "Cannot repair {path}: {problem}, but no PV is missing. Drop the failed image with lvconvert -m-1 {path}, then add one with lvconvert -m+1 {path} PV."
+            )));
+        }
         session.say(&format!("{path} does not contain devices that are missing: nothing to repair."));
         return Ok(());
     }

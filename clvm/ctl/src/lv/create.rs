@@ -2,12 +2,14 @@
 
 use clvm_metadata::vg::{Discards, Flags, SegmentKind};
 use clvm_metadata::{LogicalVolume, VolumeGroup};
+use clvm_store::lists::{AUTOMATIC, List};
 use clvm_volume::create::{Create, ERROR, Layout, ZERO, create};
 use clvm_volume::snapshot::{self, CreateSnapshot, create_snapshot};
-use clvm_volume::thin::{Content, CreatePool, CreateThin, create_pool, create_thin};
+use clvm_volume::thin::{Content, CreatePool, CreateThin, PoolLayout, create_pool_with, create_thin};
 use clvm_volume::{Amount, Refusal, display_size};
 
-use super::wipe::wipe;
+use super::kind::VolumeKind;
+use super::wipe::{Wipe, wipe};
 use crate::activate::{self, Wanted};
 use crate::chosen::split;
 use crate::daemon::Daemon;
@@ -60,7 +62,7 @@ pub const MADE: usize = 8;
 
 /// What is to be made, and of what.
 struct Wish {
-    kind: String,
+    kind: VolumeKind,
     group: String,
     /// `None`: lvol and a number.
     name: Option<String>,
@@ -78,53 +80,36 @@ pub fn run(session: &mut Session<'_, '_>) -> Done {
     check(session, &wish)?;
     let (_locks, world) = session.begin(&[&wish.group])?;
     let group = session.group(&world, &wish.group)?;
-    // A snapshot of a thin volume is one of the same pool.
-    if wish.kind == "snapshot" && !session.given.has_any(&["size", "extents"]) {
-        let origin = crate::chosen::lv(group, wish.origin.as_deref().unwrap_or_default())?;
-        let Some(SegmentKind::Thin(thin)) = origin.segments.first().map(|segment| &segment.kind) else {
-            return Err(session.usage("Please specify either size or extents with snapshots."));
-        };
-        (wish.kind, wish.pool) = ("thin".to_owned(), Some(thin.pool.clone()));
+    if wish.kind == VolumeKind::ThinSnapshot {
+        wish.pool = Some(pool_of_origin(session, group, &wish)?);
     }
-    let is_active = Wanted::of(session) != Some(Wanted::Inactive);
     let is_skipped = is_skipped(session, &wish);
-    let is_left = is_skipped && !session.given.has("ignoreactivationskip");
-    if is_active && !is_left {
+    let is_ignored = session.given.has("ignoreactivationskip");
+    let is_active = Wanted::of(session) != Some(Wanted::Inactive) && (!is_skipped || is_ignored);
+    if is_active {
         activate::check(&world, &format!("a new volume of {}", group.name))?;
     }
-    let can_be_zeroed = !["snapshot", "thin", "thin-pool", "zero", "error"].contains(&wish.kind.as_str());
-    let is_zeroed = can_be_zeroed && session.given.is_yes("zero") != Some(false);
-    let is_made = is_active && !is_left && !matches!(world.states.daemon, Daemon::Unasked);
-    let pool = wish.pool.clone();
-    let has_pool = pool.as_ref().is_none_or(|pool| group.lv(pool).is_some());
-    let mut next = group.clone();
-    // `lvcreate -T -L 1G -V 10G vg/pool` makes both.
-    if wish.kind == "thin" && !has_pool && session.given.has_any(&["size", "extents"]) {
-        next = new_pool(
-            session,
-            group,
-            &Wish {
-                name: pool,
-                kind: "thin-pool".to_owned(),
-                pvs: wish.pvs.clone(),
-                group: wish.group.clone(),
-                origin: None,
-                pool: None,
-            },
-        )?;
-    }
+    let next = match wish.kind {
+        VolumeKind::PoolAndThin => new_pool(session, group, wish.pool.as_deref(), &wish)?,
+        _ => group.clone(),
+    };
     let next = make(session, &next, &wish)?;
     let name = made(group, &next, &wish);
     let next = with_options(session, next, &name, is_skipped)?;
+    let is_active = is_active
+        && (Wanted::of(session) != Some(Wanted::Automatic) || is_autoactivated(session, &next, &name));
+    let can_be_zeroed = matches!(wish.kind, VolumeKind::Linear | VolumeKind::Raid1);
+    let to_wipe = if can_be_zeroed { to_wipe(session, is_active)? } else { Wipe::default() };
+    let is_made = is_active && !matches!(world.states.daemon, Daemon::Unasked);
     super::fresh::clear(session, &world, group, &next)?;
     let is_new = |lv: &&LogicalVolume| group.lv(&lv.name).is_none();
     next.lvs.iter().filter(is_new).for_each(|lv| super::thin::tell_limit(session, &next, &lv.name));
     session.commit(&world, Some(group), Some(&next))?;
     if is_made && !session.is_test() {
         let world = session.again(world);
-        finish(session, &world, &wish.group, &name, is_zeroed)?;
+        finish(session, &world, &wish.group, &name, to_wipe)?;
     }
-    if can_be_zeroed && !(is_made && is_zeroed) && !session.is_test() {
+    if can_be_zeroed && !(is_made && to_wipe.start) && !session.is_test() {
         session.warn(&format!("WARNING: Logical volume {}/{name} not zeroed.", wish.group));
     }
     super::thin::tell_promises(session, &next, &name);
@@ -132,16 +117,63 @@ pub fn run(session: &mut Session<'_, '_>) -> Done {
     Ok(())
 }
 
+/// A snapshot without a size goes into the pool of its origin.
+fn pool_of_origin(session: &Session<'_, '_>, group: &VolumeGroup, wish: &Wish) -> Done<String> {
+    let origin =
+        wish.origin.as_deref().ok_or_else(|| session.usage("Please specify an origin volume, or a size."))?;
+    match crate::chosen::lv(group, origin)?.segments.first().map(|segment| &segment.kind) {
+        Some(SegmentKind::Thin(thin)) if wish.pool.as_ref().is_none_or(|pool| *pool == thin.pool) => {
+            Ok(thin.pool.clone())
+        }
+        _ if wish.pool.is_some() => Err(Fail::failed(format!(
+            "{origin} is not in that pool, and external origins are not supported."
+        ))),
+        _ => Err(session.usage("Please specify either size or extents with snapshots.")),
+    }
+}
+
+/// Whether `-aay` activates the new volume.
+fn is_autoactivated(session: &Session<'_, '_>, group: &VolumeGroup, name: &str) -> bool {
+    let is_enabled = |flags: &Flags| !flags.has(&Flags::NOAUTOACTIVATE);
+    let list = List::of(&session.conf, AUTOMATIC);
+    group
+        .lv(name)
+        .is_some_and(|lv| is_enabled(&group.flags) && is_enabled(&lv.flags) && list.admits(group, lv))
+}
+
+/// Only an active, writable volume can be wiped. Otherwise the default is skipped, and an explicit request is refused.
+fn to_wipe(session: &Session<'_, '_>, is_active: bool) -> Done<Wipe> {
+    let given = &session.given;
+    let (zero, signatures) = (given.is_yes("zero"), given.is_yes("wipesignatures"));
+    if is_active && given.value("permission") != Some("r") {
+        let start = zero != Some(false);
+        let default = start && session.conf.is_on("allocation/wipe_signatures_when_zeroing_new_lvs");
+        return Ok(Wipe { start, signatures: signatures.unwrap_or(default) });
+    }
+    if zero == Some(true) || signatures == Some(true) {
+        return Err(session.usage("Cannot zero or wipe a logical volume that is read-only or not activated. Use -Zn -Wn, or run lvchange afterwards."));
+    }
+    Ok(Wipe::default())
+}
+
+/// Runs `plan` with `--alloc` as the policy of the group, for planners that have no policy of their own.
+pub fn with_policy(
+    session: &mut Session<'_, '_>,
+    group: &VolumeGroup,
+    plan: impl FnOnce(&VolumeGroup, &mut clvm_volume::Occasion<'_>) -> clvm_volume::Change,
+) -> Done<VolumeGroup> {
+    let policy = session.policy().filter(|policy| *policy != clvm_metadata::vg::Allocation::Inherit);
+    let changed = VolumeGroup { allocation: policy.or(group.allocation), ..group.clone() };
+    let next = session.plan(|occasion| plan(&changed, occasion))?;
+    Ok(VolumeGroup { allocation: group.allocation, ..next })
+}
+
 /// Activates a new volume and wipes its start. Where that fails, the volume is not left behind.
-fn finish(session: &mut Session<'_, '_>, world: &World, group: &str, name: &str, is_zeroed: bool) -> Done {
+fn finish(session: &mut Session<'_, '_>, world: &World, group: &str, name: &str, to_wipe: Wipe) -> Done {
     let group = session.group(world, group)?;
     let names = [name.to_owned()];
-    let wants_signatures = session.given.is_yes("wipesignatures");
-    let has_signatures = wants_signatures
-        .unwrap_or(is_zeroed && session.conf.is_on("allocation/wipe_signatures_when_zeroing_new_lvs"));
     let made = activate::change(session, world, group, &names, Wanted::Active);
-    let made = made
-        .and_then(|()| if is_zeroed { wipe(session, world, group, name, has_signatures) } else { Ok(()) });
+    let made = made.and_then(|()| wipe(session, world, group, name, to_wipe));
     let Err(fail) = made else { return Ok(()) };
     let fail = session.say_fail(fail);
     let undone = activate::deactivate(session, world, group, &names)
@@ -158,21 +190,18 @@ fn wish(session: &mut Session<'_, '_>) -> Done<Wish> {
     let given = &session.given;
     let operands = given.operands.clone();
     let has_size = given.has_any(&["size", "extents"]);
-    let kind = match given.value("type") {
-        Some(kind) if !TYPES.contains(&kind) => {
-            let kind = kind.to_owned();
-            let why = format!("WARNING: Unrecognised segment type {kind}");
-            return Err(session.bad_argument("type", &kind, Some(&why)));
+    let Some(kind) = VolumeKind::of(given) else {
+        let kind = given.value("type").unwrap_or_default().to_owned();
+        if TYPES.contains(&kind.as_str()) {
+            return Err(Fail::failed(format!(
+                "Volumes of type {kind} are not made here: {} are.",
+                TYPES[..MADE].join(", ")
+            )));
         }
-        Some(kind) => kind.to_owned(),
-        None if given.has("snapshot") => "snapshot".to_owned(),
-        None if given.has("virtualsize") => "thin".to_owned(),
-        None if given.has("thin") || given.has("thinpool") => "thin-pool".to_owned(),
-        None if given.has("mirrors") => "raid1".to_owned(),
-        None if given.number("stripes").is_some_and(|stripes| stripes > 1) => "striped".to_owned(),
-        None => "linear".to_owned(),
+        let why = format!("WARNING: Unrecognised segment type {kind}");
+        return Err(session.bad_argument("type", &kind, Some(&why)));
     };
-    let is_whole = has_size || given.has("virtualsize") || kind == "snapshot" || kind == "thin";
+    let is_whole = has_size || given.has("virtualsize") || kind == VolumeKind::ThinSnapshot;
     let name = given.value("name").map(str::to_owned);
     let named = name.as_deref().map(split).transpose()?;
     // The group may stand before the name, or before the pool.
@@ -195,14 +224,31 @@ fn wish(session: &mut Session<'_, '_>) -> Done<Wish> {
         Some((_, Some(name)) | (name, None)) => Some(name),
         None => None,
     };
-    let pool = session.given.value("thinpool").map(split).transpose()?.map(|(pool, lv)| lv.unwrap_or(pool));
+    let pool = match session.given.value("thinpool").map(split).transpose()? {
+        Some((other, Some(_))) if other != group => {
+            return Err(
+                session.usage(format!("Inconsistent volume group names given: \"{other}\" and \"{group}\""))
+            );
+        }
+        Some((_, Some(pool)) | (pool, None)) => Some(pool),
+        None => None,
+    };
+    let one_pool = |names: &[&Option<String>]| {
+        let mut names = names.iter().copied().flatten();
+        let first = names.next();
+        match first.zip(names.find(|name| Some(*name) != first)) {
+            Some((one, other)) => {
+                Err(session.usage(format!("Different thin pool names given: \"{one}\" and \"{other}\"")))
+            }
+            None => Ok(first.cloned()),
+        }
+    };
     let mut wish =
         Wish { kind, group, name, origin: None, pool, pvs: operands.into_iter().skip(1).collect() };
-    match wish.kind.as_str() {
-        "snapshot" => wish.origin = lv,
-        "thin" if lv.is_some() && !session.given.has("virtualsize") => wish.origin = lv,
-        "thin" => wish.pool = lv.or(wish.pool),
-        "thin-pool" => wish.name = lv.or(wish.pool.take()).or(wish.name),
+    match kind {
+        VolumeKind::Snapshot | VolumeKind::ThinSnapshot => wish.origin = lv,
+        VolumeKind::Thin | VolumeKind::PoolAndThin => wish.pool = one_pool(&[&lv, &wish.pool])?,
+        VolumeKind::Pool => wish.name = one_pool(&[&lv, &wish.pool, &wish.name])?,
         _ if lv.is_some() => return Err(session.syntax()),
         _ => {}
     }
@@ -237,15 +283,35 @@ fn check(session: &mut Session<'_, '_>, wish: &Wish) -> Done {
     {
         return Err(session.usage(refusal.to_string()));
     }
-    if !TYPES[..MADE].contains(&wish.kind.as_str()) {
-        let words =
-            format!("Volumes of type {} are not made here: {} are.", wish.kind, TYPES[..MADE].join(", "));
-        return Err(Fail::failed(words));
+    if given.has("virtualsize") && wish.kind == VolumeKind::Virtual && given.has_any(&["size", "extents"]) {
+        return Err(session.usage("Please specify either size or virtual size (not both)."));
     }
+    if given.value("mirrors").is_some_and(|count| count.starts_with('-')) {
+        return Err(session.usage("Mirrors argument may not be negative."));
+    }
+    match given.number("stripes") {
+        Some(0) => return Err(session.usage("--stripes may not be zero.")),
+        Some(2..) if given.value("type") == Some("linear") => {
+            return Err(session.usage("A linear volume has one stripe. Use --type striped."));
+        }
+        _ => {}
+    }
+    check_minor(session)?;
     if let Some(size) = given.sectors("stripesize", 'k')
         && (size < 8 || !size.is_power_of_two())
     {
         return Err(session.usage(format!("Invalid stripe size {}.", display_size(size))));
+    }
+    Ok(())
+}
+
+/// A device number is stored only with `--persistent y`.
+///
+/// # Errors
+/// `--minor` would be ignored.
+pub fn check_minor(session: &Session<'_, '_>) -> Done {
+    if session.given.has("minor") && session.given.is_yes("persistent") != Some(true) {
+        return Err(session.usage("--minor requires --persistent y."));
     }
     Ok(())
 }
@@ -285,9 +351,9 @@ fn make(session: &mut Session<'_, '_>, group: &VolumeGroup, wish: &Wish) -> Done
     let pvs: Vec<&str> = wish.pvs.iter().map(String::as_str).collect();
     let name = wish.name.as_deref();
     let is_read_only = session.given.value("permission") == Some("r");
-    match wish.kind.as_str() {
-        "thin-pool" => new_pool(session, group, wish),
-        "thin" => {
+    match wish.kind {
+        VolumeKind::Pool => new_pool(session, group, name, wish),
+        VolumeKind::Thin | VolumeKind::PoolAndThin | VolumeKind::ThinSnapshot => {
             let content = match &wish.origin {
                 Some(origin) => Content::Snapshot(origin),
                 None => Content::New(Amount::Sectors(session.given.sectors("virtualsize", 'm').unwrap_or(0))),
@@ -301,7 +367,7 @@ fn make(session: &mut Session<'_, '_>, group: &VolumeGroup, wish: &Wish) -> Done
             let wish = CreateThin { name, pool, content };
             session.plan(|occasion| create_thin(group, &wish, occasion))
         }
-        "snapshot" => {
+        VolumeKind::Snapshot => {
             let origin = wish.origin.as_deref().ok_or_else(|| {
                 session.usage("Please specify a logical volume to act as the snapshot origin.")
             })?;
@@ -309,18 +375,19 @@ fn make(session: &mut Session<'_, '_>, group: &VolumeGroup, wish: &Wish) -> Done
             let chunk_size = chunk(session, snapshot::CHUNK_SIZE);
             let choice = session.choice(group, &pvs)?;
             let wish = CreateSnapshot { name, origin, size, chunk_size, choice, is_read_only };
-            session.plan(|occasion| create_snapshot(group, &wish, occasion))
+            with_policy(session, group, |group, occasion| create_snapshot(group, &wish, occasion))
         }
-        "zero" | "error" => {
+        VolumeKind::Virtual => {
             let size = match session.given.sectors("virtualsize", 'm') {
                 Some(sectors) => Amount::Sectors(sectors),
                 None => amount(session, group, wish)?,
             };
-            let layout = Layout::Virtual(if wish.kind == ZERO { ZERO } else { ERROR });
+            let layout =
+                Layout::Virtual(if session.given.value("type") == Some(ZERO) { ZERO } else { ERROR });
             let wish = Create { name, layout, allocation: session.policy(), ..Create::linear(group, size) };
             session.plan(|occasion| create(group, &wish, occasion))
         }
-        _ => {
+        VolumeKind::Linear | VolumeKind::Raid1 => {
             let size = amount(session, group, wish)?;
             let layout = layout(session, wish);
             let tags = session
@@ -339,24 +406,42 @@ fn make(session: &mut Session<'_, '_>, group: &VolumeGroup, wish: &Wish) -> Done
 
 fn layout(session: &mut Session<'_, '_>, wish: &Wish) -> Layout {
     let given = &session.given;
-    if wish.kind == "raid1" {
+    if wish.kind == VolumeKind::Raid1 {
         let images = given.number("mirrors").unwrap_or(1) as usize + 1;
         let region_size =
             given.sectors("regionsize", 'm').map(|sectors| u32::try_from(sectors).unwrap_or(u32::MAX));
         return Layout::Raid1 { images, region_size, is_synced: given.has("nosync") };
     }
-    let stripes = given.number("stripes").unwrap_or(1) as usize;
+    let (stripes, stripe_size) = stripes(session);
+    Layout::Striped { stripes, stripe_size }
+}
+
+/// The number of stripes, and their size in sectors.
+fn stripes(session: &mut Session<'_, '_>) -> (usize, u32) {
+    let stripes = session.given.number("stripes").unwrap_or(1) as usize;
     if stripes < 2 {
-        return Layout::LINEAR;
+        return (1, 0);
     }
-    let size = given.sectors("stripesize", 'k').map(|sectors| u32::try_from(sectors).unwrap_or(u32::MAX));
+    let size =
+        session.given.sectors("stripesize", 'k').map(|sectors| u32::try_from(sectors).unwrap_or(u32::MAX));
     if size.is_none() {
         session.say("Using default stripesize 64.00 KiB.");
     }
-    Layout::Striped { stripes, stripe_size: size.unwrap_or(128) }
+    (stripes, size.unwrap_or(128))
 }
 
-fn new_pool(session: &mut Session<'_, '_>, group: &VolumeGroup, wish: &Wish) -> Done<VolumeGroup> {
+fn new_pool(
+    session: &mut Session<'_, '_>,
+    group: &VolumeGroup,
+    name: Option<&str>,
+    wish: &Wish,
+) -> Done<VolumeGroup> {
+    let (stripes, stripe_size) = stripes(session);
+    let layout = PoolLayout {
+        stripes,
+        stripe_size,
+        has_spare: session.given.is_yes("poolmetadataspare") != Some(false),
+    };
     let size = amount(session, group, wish)?;
     let pvs: Vec<&str> = wish.pvs.iter().map(String::as_str).collect();
     let choice = session.choice(group, &pvs)?;
@@ -371,7 +456,7 @@ fn new_pool(session: &mut Session<'_, '_>, group: &VolumeGroup, wish: &Wish) -> 
         u32::try_from(kib.saturating_mul(2)).unwrap_or(u32::MAX)
     });
     let wish = CreatePool {
-        name: wish.name.as_deref(),
+        name,
         size,
         metadata_size: given.sectors("poolmetadatasize", 'm').map(Amount::Sectors),
         chunk_size: chunk(session, usual_chunk),
@@ -379,7 +464,17 @@ fn new_pool(session: &mut Session<'_, '_>, group: &VolumeGroup, wish: &Wish) -> 
         zero_new_blocks: given.is_yes("zero").unwrap_or(session.conf.is_on("allocation/thin_pool_zero")),
         choice,
     };
-    session.plan(|occasion| create_pool(group, &wish, occasion))
+    let fails_when_full = given.is_yes("errorwhenfull") == Some(true);
+    let mut next =
+        with_policy(session, group, |group, occasion| create_pool_with(group, &wish, layout, occasion))?;
+    for pool in next.lvs.iter_mut().filter(|lv| is_pool(lv) && group.lv(&lv.name).is_none()) {
+        pool.flags.set(&Flags::ERROR_WHEN_FULL, fails_when_full);
+    }
+    Ok(next)
+}
+
+fn is_pool(lv: &LogicalVolume) -> bool {
+    lv.segments.first().is_some_and(|segment| segment.type_name() == "thin-pool")
 }
 
 /// The name of what users see as the new volume.
@@ -387,15 +482,13 @@ fn made(old: &VolumeGroup, next: &VolumeGroup, wish: &Wish) -> String {
     let visible = next.visible();
     let mut new =
         next.lvs.iter().zip(visible).filter(|(lv, is_visible)| *is_visible && old.lv(&lv.name).is_none());
-    let is_pool =
-        |lv: &LogicalVolume| lv.segments.first().is_some_and(|segment| segment.type_name() == "thin-pool");
-    let found = new.find(|(lv, _)| is_pool(lv) == (wish.kind == "thin-pool"));
+    let found = new.find(|(lv, _)| is_pool(lv) == (wish.kind == VolumeKind::Pool));
     found.map_or_else(|| wish.name.clone().unwrap_or_default(), |(lv, _)| lv.name.clone())
 }
 
 /// Whether the volume is one of those that are usually not activated.
 fn is_skipped(session: &Session<'_, '_>, wish: &Wish) -> bool {
-    let is_thin_snapshot = wish.kind == "thin" && wish.origin.is_some();
+    let is_thin_snapshot = wish.kind == VolumeKind::ThinSnapshot;
     let usual = is_thin_snapshot && session.conf.is_on("activation/auto_set_activation_skip");
     session.given.is_yes("setactivationskip").unwrap_or(usual)
 }
@@ -412,7 +505,6 @@ fn with_options(
     let lv = next.lv_mut(name).ok_or(missing)?;
     lv.flags.set(&Flags::ACTIVATION_SKIP, is_skipped);
     lv.flags.set(&Flags::NOAUTOACTIVATE, given.is_yes("setautoactivation") == Some(false));
-    lv.flags.set(&Flags::ERROR_WHEN_FULL, given.is_yes("errorwhenfull") == Some(true));
     lv.flags.set(&Flags::WRITE, given.value("permission") != Some("r"));
     lv.read_ahead = read_ahead(given.value("readahead"))?;
     super::rates::set(&given, lv, name)?;

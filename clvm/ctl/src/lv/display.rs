@@ -22,7 +22,8 @@ pub fn run(session: &mut Session<'_, '_>) -> Done {
     for (view, lvs) in found {
         session.tell_missing(view.group);
         let row = Row::of(&world, Some(view));
-        for row in lvs.into_iter().map(|lv| Row { lv: Some(lv), ..row }) {
+        let rows = lvs.into_iter().map(|lv| Row { lv: Some(lv), ..row }).collect();
+        for row in report::chosen(session, Kind::Lvs, rows)? {
             if session.given.has("colon") { colons(session, &row) } else { full(session, &row) }
         }
     }

@@ -122,6 +122,20 @@ impl FileSystem {
             made_for: is_made.then(|| t.root.clone()),
         };
         found.kind = kind(&found.device, &path)?;
+        match (session.given.value("fsmode"), &found.mounted) {
+            (Some("offline"), Some(at)) => {
+                return Err(Fail::failed(format!(
+                    "{path} is mounted at {}. Unmount it to resize it with --fsmode offline.",
+                    at.display()
+                )));
+            }
+            (Some(mode @ ("nochange" | "offline")), None) if found.kind == Kind::Xfs => {
+                return Err(Fail::failed(format!(
+                    "XFS on {path} must be mounted to resize it, which --fsmode {mode} does not allow."
+                )));
+            }
+            _ => {}
+        }
         Ok(found)
     }
 

@@ -1,11 +1,13 @@
 //! Commands for LVs.
 
 pub mod change;
+mod contents;
 pub mod convert;
 pub mod create;
 pub mod display;
 mod filesystem;
 mod fresh;
+pub mod kind;
 mod rates;
 pub mod remove;
 pub mod resize;

@@ -36,8 +36,9 @@ pub fn run(session: &mut Session<'_, '_>) -> Done {
             return done;
         }
         let taken = take_all(session, &world, group, &sure)?;
-        if taken.gone.is_empty() {
-            return Err(Fail::said(5));
+        // A volume that could not be removed was reported, and must also fail the command.
+        if !sure.iter().all(|lv| taken.gone.contains(lv)) {
+            done = Err(Fail::said(5));
         }
         deactivate(session, &world, group, &taken.active)?;
         session.commit(&world, Some(group), Some(&taken.next))?;

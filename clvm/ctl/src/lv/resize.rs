@@ -1,6 +1,6 @@
 //! `lvextend`, `lvreduce` and `lvresize`
 
-use clvm_metadata::vg::SegmentKind;
+use clvm_metadata::vg::{Segment, SegmentKind};
 use clvm_metadata::{LogicalVolume, SECTOR_BYTES, VolumeGroup};
 use clvm_volume::choice::Choice;
 use clvm_volume::policy::Policy;
@@ -51,16 +51,128 @@ fn run(session: &mut Session<'_, '_>, way: Way) -> Done {
     let group = session.group(&world, &group)?;
     let missing = || Fail::failed(format!("Logical volume {name} not found in volume group {}.", group.name));
     let lv = group.lv(&name).ok_or_else(missing)?;
-    let wants_fs = session.given.has("resizefs") && !session.is_test();
-    let file_system = if wants_fs { Some(FileSystem::of(session, &world, group, lv)?) } else { None };
-    let (lv, name) = match session.given.value("poolmetadatasize") {
-        Some(_) => pool_metadata(group, lv)?,
-        None => (lv, name),
+    check_layout(session, group, lv)?;
+    let policy = FsPolicy::of(session, group, lv);
+    let file_system = match policy {
+        FsPolicy::Resize if !session.is_test() => Some(FileSystem::of(session, &world, group, lv)?),
+        _ => None,
     };
-    let extents = sized(group, &name, lv);
-    let Some(wish) = wish(session, &world, group, lv, extents)? else { return Ok(()) };
     let pvs: Vec<&str> = operands[1..].iter().map(String::as_str).collect();
-    let choice = session.choice(group, &pvs)?;
+    // The volumes to resize: the named one, its pool metadata, or both.
+    let mut targets = Vec::new();
+    if session.given.has_any(&["size", "extents"]) || !session.given.has("poolmetadatasize") {
+        let Some(wish) = wish(session, &world, group, lv, sized(group, lv))? else { return Ok(()) };
+        targets.push((name, wish));
+    }
+    if let Some(size) = session.given.value("poolmetadatasize") {
+        let (sign, sectors) = options::size(size, 'm').map_err(Fail::failed)?;
+        targets
+            .push((pool_metadata(group, lv)?.name.clone(), Wish { sign, amount: Amount::Sectors(sectors) }));
+    }
+    let mut next = group.clone();
+    for (name, wish) in &targets {
+        next = plan(session, &world, &next, (name, wish), way, &pvs)?;
+    }
+    let extents = |group: &VolumeGroup, name: &str| group.lv(name).map_or(0, |lv| sized(group, lv));
+    let sectors = u64::from(extents(&next, &lv.name)) * u64::from(group.extent_size);
+    let is_less = extents(&next, &lv.name) < sized(group, lv);
+    if is_less {
+        check_reduction(session, &world, group, lv, sectors, policy)?;
+        file_system.iter().try_for_each(|file_system| file_system.shrink(sectors))?;
+    }
+    session.commit(&world, Some(group), Some(&next))?;
+    let size = |extents: u32| Units::usual().long(u64::from(extents) * u64::from(group.extent_size));
+    for (name, _) in &targets {
+        let (old, new) = (extents(group, name), extents(&next, name));
+        let how = match new == old {
+            true => format!("unchanged from {} ({old} extents)", size(old)),
+            false => format!("changed from {} ({old} extents) to {} ({new} extents)", size(old), size(new)),
+        };
+        session.say(&format!("Size of logical volume {}/{name} {how}.", group.name));
+    }
+    let name = targets.first().map_or(&lv.name, |(name, _)| name);
+    if !is_less {
+        super::thin::tell_promises(session, &next, name);
+    }
+    session.say(&format!("Logical volume {}/{name} successfully resized.", group.name));
+    file_system.filter(|_| !is_less).map_or(Ok(()), |file_system| file_system.grow(sectors))
+}
+
+/// What happens to the file system on the volume.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum FsPolicy {
+    /// A reduction must not cut it off.
+    CheckSize,
+    /// It is resized with the volume.
+    Resize,
+    /// The user has waived the check.
+    Ignore,
+    /// The size of this volume is not the size of a file system.
+    NotApplicable,
+}
+
+impl FsPolicy {
+    fn of(session: &mut Session<'_, '_>, group: &VolumeGroup, lv: &LogicalVolume) -> FsPolicy {
+        let policy = match (session.given.value("fs"), session.given.has("resizefs")) {
+            (Some("resize" | "resize_fsadm"), _) | (_, true) => FsPolicy::Resize,
+            (Some("ignore"), _) => FsPolicy::Ignore,
+            _ => FsPolicy::CheckSize,
+        };
+        let is_store = clvm_volume::snapshot::of_store(group, &lv.name).is_some();
+        let kind = if is_store { "snapshot" } else { lv.segments.first().map_or("", Segment::type_name) };
+        if !["snapshot", "thin-pool", "zero", "error"].contains(&kind) {
+            return policy;
+        }
+        if policy == FsPolicy::Resize {
+            session.say(&format!("Ignoring fs resizing options for LV type {kind}."));
+        }
+        FsPolicy::NotApplicable
+    }
+}
+
+/// The volume whose segments grow: for a pool, its data volume.
+fn extended<'g>(group: &'g VolumeGroup, lv: &'g LogicalVolume) -> &'g LogicalVolume {
+    match lv.segments.first().map(|segment| &segment.kind) {
+        Some(SegmentKind::ThinPool(pool)) => group.lv(&pool.data).unwrap_or(lv),
+        _ => lv,
+    }
+}
+
+/// `--type` and `--mirrors` must describe the volume as it is, because new extents get the existing layout.
+fn check_layout(session: &Session<'_, '_>, group: &VolumeGroup, lv: &LogicalVolume) -> Done {
+    let (path, extended) = (format!("{}/{}", group.name, lv.name), extended(group, lv));
+    let has_type = |lv: &LogicalVolume, wanted: &str| {
+        lv.segments
+            .last()
+            .is_some_and(|segment| [segment.type_name(), crate::world::type_name(segment)].contains(&wanted))
+    };
+    if let Some(wanted) =
+        session.given.value("type").filter(|wanted| !has_type(lv, wanted) && !has_type(extended, wanted))
+    {
+        return Err(Fail::failed(format!(
+            "Cannot extend {path} with segment type {wanted}: it has another type."
+        )));
+    }
+    let mirrors = clvm_volume::convert::images(group, &extended.name).len().saturating_sub(1);
+    if session.given.value("mirrors").is_some_and(|wanted| wanted != mirrors.to_string()) {
+        return Err(Fail::failed(format!(
+            "Cannot vary number of mirrors in LV {path} while resizing it. Use lvconvert -m."
+        )));
+    }
+    Ok(())
+}
+
+/// Plans the new size of one volume.
+fn plan(
+    session: &mut Session<'_, '_>,
+    world: &World,
+    group: &VolumeGroup,
+    (name, wish): (&str, &Wish),
+    way: Way,
+    pvs: &[&str],
+) -> Done<VolumeGroup> {
+    let lv = crate::chosen::lv(group, name)?;
+    let (extents, choice) = (sized(group, lv), session.choice(group, pvs)?);
     let is_less = match (way, wish.sign) {
         (Way::Up, Signed::Less) | (Way::Down, Signed::More) => {
             return Err(session.usage(format!("{} argument has the wrong sign.", session.command.name)));
@@ -69,69 +181,78 @@ fn run(session: &mut Session<'_, '_>, way: Way) -> Done {
         (Way::Down, _) | (_, Signed::Less) => true,
         (Way::Any, Signed::To) => wish.extents(session, (group, lv), &choice)? < extents,
     };
-    let next = if is_less {
+    if is_less {
+        if !pvs.is_empty() {
+            session.warn("WARNING: Ignoring PVs on command line when reducing.");
+        }
         let asked = wish.extents(session, (group, lv), &choice)?;
-        less(session, &world, group, (lv, &name), (wish.sign, asked), extents)?
-    } else {
-        let given = &session.given;
-        let stripe_size =
-            given.sectors("stripesize", 'k').map_or(128, |sectors| u32::try_from(sectors).unwrap_or(0));
-        let stripes = given
-            .number("stripes")
-            .map(|stripes| (stripes as usize, if stripes > 1 { stripe_size } else { 0 }));
-        let allocation = session.policy();
-        let wish = Extend {
-            name: &name,
-            size: wish.amount,
-            is_added: wish.sign == Signed::More,
-            stripes,
-            choice,
-            allocation,
-        };
-        let grown = session.plan(|occasion| match grow(group, &wish, occasion) {
-            Err(Refusal::LargestStore(_)) => Ok(group.clone()),
-            grown => grown,
-        });
-        grown?
-    };
-    let new = next.lv(&name).map_or(0, |lv| sized(&next, &name, lv));
-    let sectors = u64::from(new) * u64::from(group.extent_size);
-    if let Some(file_system) = file_system.as_ref().filter(|_| is_less) {
-        file_system.shrink(sectors)?;
+        return less(world, group, lv, (wish.sign, asked), extents);
     }
-    session.commit(&world, Some(group), Some(&next))?;
-    let size = |extents: u32| Units::usual().long(u64::from(extents) * u64::from(group.extent_size));
-    let path = format!("{}/{name}", group.name);
-    let (old_size, new_size) = (size(extents), size(new));
-    let how = match new == extents {
-        true => format!("unchanged from {old_size} ({extents} extents)"),
-        false => format!("changed from {old_size} ({extents} extents) to {new_size} ({new} extents)"),
+    // With both sizes, --stripes is about the data of the pool.
+    let is_second = session.given.has("poolmetadatasize")
+        && session.given.has_any(&["size", "extents"])
+        && name.ends_with("_tmeta");
+    let stripes = stripes(session, extended(group, lv)).filter(|_| !is_second);
+    let wish = Extend {
+        name,
+        size: wish.amount,
+        is_added: wish.sign == Signed::More,
+        stripes,
+        choice,
+        allocation: session.policy(),
     };
-    session.say(&format!("Size of logical volume {path} {how}."));
-    if !is_less {
-        super::thin::tell_promises(session, &next, &name);
+    session.plan(|occasion| match grow(group, &wish, occasion) {
+        Err(Refusal::LargestStore(_)) => Ok(group.clone()),
+        grown => grown,
+    })
+}
+
+/// `--stripes` and `--stripesize`. Without either, the last segment is continued.
+fn stripes(session: &Session<'_, '_>, lv: &LogicalVolume) -> Option<(usize, u32)> {
+    let size = session.given.sectors("stripesize", 'k').map(|sectors| u32::try_from(sectors).unwrap_or(0));
+    let existing = size.and(lv.segments.last()).map(|segment| segment.parts().len());
+    let count = session.given.number("stripes").map(|count| count as usize).or(existing)?;
+    Some((count, if count > 1 { size.unwrap_or(128) } else { 0 }))
+}
+
+/// Checks that reducing `lv` to `sectors` loses nothing, or that the user accepts the loss.
+fn check_reduction(
+    session: &mut Session<'_, '_>,
+    world: &World,
+    group: &VolumeGroup,
+    lv: &LogicalVolume,
+    sectors: u64,
+    policy: FsPolicy,
+) -> Done {
+    if policy == FsPolicy::CheckSize {
+        super::contents::check_fits(world, group, lv, sectors * SECTOR_BYTES)?;
     }
-    session.say(&format!("Logical volume {path} successfully resized."));
-    file_system.filter(|_| !is_less).map_or(Ok(()), |file_system| file_system.grow(sectors))
+    if world.states.active(lv).is_none() || policy == FsPolicy::Resize || session.given.has("force") {
+        return Ok(());
+    }
+    let (path, size) = (format!("{}/{}", group.name, lv.name), Units::usual().long(sectors));
+    session.warn(&format!(
+        "WARNING: Reducing active logical volume to {size}.\nTHIS MAY DESTROY YOUR DATA (filesystem etc.)"
+    ));
+    if session.is_sure(&format!("Do you really want to reduce {path}? [y/n]: ")) {
+        return Ok(());
+    }
+    Err(Fail::failed(format!("Logical volume {path} NOT reduced.")))
 }
 
 /// The extents that count as an LV's size.
-fn sized(group: &VolumeGroup, _: &str, lv: &LogicalVolume) -> u32 {
-    match lv.segments.first().map(|segment| &segment.kind) {
-        Some(SegmentKind::ThinPool(pool)) => group.lv(&pool.data).map_or(0, LogicalVolume::extents),
-        _ => lv.extents(),
-    }
+fn sized(group: &VolumeGroup, lv: &LogicalVolume) -> u32 {
+    extended(group, lv).extents()
 }
 
 /// `--poolmetadatasize` is about the LV with the mappings.
-fn pool_metadata<'g>(group: &'g VolumeGroup, lv: &LogicalVolume) -> Done<(&'g LogicalVolume, String)> {
+fn pool_metadata<'g>(group: &'g VolumeGroup, lv: &LogicalVolume) -> Done<&'g LogicalVolume> {
     let pool = lv.segments.first().and_then(|segment| match &segment.kind {
         SegmentKind::ThinPool(pool) => Some(pool),
         _ => None,
     });
     let metadata = pool.and_then(|pool| group.lv(&pool.metadata));
-    let metadata = metadata.ok_or_else(|| Fail::from(Refusal::NoPool(lv.name.clone())))?;
-    Ok((metadata, metadata.name.clone()))
+    metadata.ok_or_else(|| Refusal::NoPool(lv.name.clone()).into())
 }
 
 struct Wish {
@@ -173,7 +294,7 @@ fn wish(
     extents: u32,
 ) -> Done<Option<Wish>> {
     let given = &session.given;
-    if let Some(size) = given.value("size").or(given.value("poolmetadatasize")) {
+    if let Some(size) = given.value("size") {
         let (sign, sectors) = options::size(size, 'm').map_err(Fail::failed)?;
         return Ok(Some(Wish { sign, amount: Amount::Sectors(sectors) }));
     }
@@ -211,14 +332,13 @@ fn wish(
 }
 
 fn less(
-    session: &mut Session<'_, '_>,
     world: &World,
     group: &VolumeGroup,
-    (lv, name): (&LogicalVolume, &str),
+    lv: &LogicalVolume,
     (sign, asked): (Signed, u32),
     extents: u32,
 ) -> Done<VolumeGroup> {
-    let path = format!("{}/{name}", group.name);
+    let path = format!("{}/{}", group.name, lv.name);
     let new = match sign {
         Signed::To => asked,
         _ if asked >= extents => {
@@ -229,16 +349,5 @@ fn less(
     crate::change::check_kernel(world, group, lv)?;
     let active = world.states.active(lv);
     let used = active.and_then(|active| active.held_bytes).map(|bytes| bytes.div_ceil(SECTOR_BYTES));
-    let next = shrink(group, name, new, used)?;
-    // A file system that goes with it loses nothing.
-    if active.is_some() && !session.given.has_any(&["force", "resizefs"]) {
-        let size = Units::usual().long(u64::from(new) * u64::from(group.extent_size));
-        session.warn(&format!(
-            "WARNING: Reducing active logical volume to {size}.\nTHIS MAY DESTROY YOUR DATA (filesystem etc.)"
-        ));
-        if !session.is_sure(&format!("Do you really want to reduce {path}? [y/n]: ")) {
-            return Err(Fail::failed(format!("Logical volume {path} NOT reduced.")));
-        }
-    }
-    Ok(next)
+    Ok(shrink(group, &lv.name, new, used)?)
 }

@@ -12,6 +12,24 @@ use crate::world::World;
 /// Bytes that are zeroed.
 const ZEROES: usize = 4096;
 
+/// The device of an active volume, if a node daemon runs.
+pub fn device(world: &World, group: &VolumeGroup, name: &str) -> Option<Registered> {
+    let Daemon::Runs(root) = &world.states.daemon else { return None };
+    let size_bytes = u64::from(group.lv(name)?.extents()) * u64::from(group.extent_size) * 512;
+    let name = format!("/dev/{}/{name}", group.name);
+    let device = api::Device { name, size_bytes, block_bytes: 512, passed_over: None, is_below: false };
+    Some(Registered { device, root: root.clone() })
+}
+
+/// What to erase on a new volume.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Wipe {
+    /// `--wipesignatures`
+    pub signatures: bool,
+    /// `--zero`
+    pub start: bool,
+}
+
 /// Wipes a volume that was activated just now.
 ///
 /// # Errors
@@ -21,17 +39,12 @@ pub fn wipe(
     world: &World,
     group: &VolumeGroup,
     name: &str,
-    has_signatures: bool,
+    what: Wipe,
 ) -> Done {
-    let Daemon::Runs(root) = &world.states.daemon else { return Ok(()) };
-    let path = format!("/dev/{}/{name}", group.name);
-    let size = group.lv(name).map_or(0, |lv| u64::from(lv.extents()) * u64::from(group.extent_size) * 512);
-    let (passed_over, is_below) = (None, false);
-    let device =
-        api::Device { name: path.clone(), size_bytes: size, block_bytes: 512, passed_over, is_below };
-    let device = Registered { device, root: root.clone() };
+    let Some(device) = device(world, group, name).filter(|_| what != Wipe::default()) else { return Ok(()) };
+    let (path, size) = (device.name(), device.size_bytes());
     let failed = |e: std::io::Error| Fail::failed(format!("Failed to wipe start of new LV {path}: {e}"));
-    if has_signatures {
+    if what.signatures {
         let found = signatures::find(&device).map_err(failed)?;
         for signature in &found {
             let signs =
@@ -46,6 +59,9 @@ pub fn wipe(
             session.say(&format!("Wiping {} signature on {path}.", signature.name));
         }
         signatures::wipe(&device, &found).map_err(failed)?;
+    }
+    if !what.start {
+        return device.flush().map_err(failed);
     }
     let zeroes = vec![0; ZEROES.min(usize::try_from(size).unwrap_or(ZEROES))];
     device.write(0, &zeroes).and_then(|()| device.flush()).map_err(failed)

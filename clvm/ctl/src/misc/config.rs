@@ -15,8 +15,7 @@ pub fn run(session: &mut Session<'_, '_>) -> Done {
         session.given.value("type").or(session.given.value("typeconfig")).unwrap_or("current").to_owned();
     let kind = if session.given.has("list") { "list".to_owned() } else { kind };
     let text = match kind.as_str() {
-        "current" | "full" if !names.is_empty() => return named(session, &names, kind == "full"),
-        "default" if !names.is_empty() => return named(session, &names, true),
+        "current" | "diff" | "full" | "default" if !names.is_empty() => return named(session, &names, &kind),
         "current" | "diff" => current(session, kind == "diff"),
         "full" | "default" => complete(session, kind == "full"),
         "list" => {
@@ -25,11 +24,27 @@ pub fn run(session: &mut Session<'_, '_>) -> Done {
             };
             all().map(one).collect()
         }
-        "missing" | "new" => String::new(),
+        "missing" | "new" => {
+            return Err(Fail::failed(format!(
+                "--type {kind} is not supported. Use current, diff, full, default or list."
+            )));
+        }
         other => return Err(session.usage(format!("Unrecognised type of configuration: {other}"))),
     };
-    session.t.print(&text);
-    Ok(())
+    output(session, &text)
+}
+
+/// Prints the listing, or writes it to `--file`.
+fn output(session: &mut Session<'_, '_>, text: &str) -> Done {
+    match session.given.value("file") {
+        Some(file) => {
+            std::fs::write(file, text).map_err(|e| Fail::failed(format!("Failed to write {file}: {e}")))
+        }
+        None => {
+            session.t.print(text);
+            Ok(())
+        }
+    }
 }
 
 fn validate(session: &mut Session<'_, '_>) -> Done {
@@ -38,11 +53,15 @@ fn validate(session: &mut Session<'_, '_>) -> Done {
     if !idle.is_empty() {
         session.say(&format!("Without an effect here: {}", idle.join(", ")));
     }
+    let unsupported = session.conf.unsupported();
+    for (name, _, hint) in &unsupported {
+        session.warn(&format!("Configuration setting \"{name}\" is not supported with this value: {hint}."));
+    }
     for name in &unknown {
         let why = if name.contains('/') { "Not known to lvm2." } else { "It's not part of any section." };
         session.warn(&format!("Configuration setting \"{name}\" invalid. {why}"));
     }
-    if unknown.is_empty() {
+    if unknown.is_empty() && unsupported.is_empty() {
         session.say("LVM configuration valid.");
         return Ok(());
     }
@@ -73,24 +92,27 @@ fn line(name: &str, item: &Item<'_>, has_blanks: bool) -> String {
 }
 
 /// Settings, or sections, by their names.
-fn named(session: &mut Session<'_, '_>, names: &[String], has_defaults: bool) -> Done {
+fn named(session: &mut Session<'_, '_>, names: &[String], kind: &str) -> Done {
     let has_blanks = session.given.has("withspaces");
-    let mut done = Ok(());
+    let (mut text, mut done) = (String::new(), Ok(()));
     for name in names {
         let set = session.conf.set().iter().find(|(other, _)| other == name).map(|(_, item)| item.clone());
-        let found = set.or_else(|| default(name).filter(|_| has_defaults));
+        let found = match kind {
+            "default" => default(name),
+            "full" => set.or_else(|| default(name)),
+            _ => set,
+        };
         let key = name.rsplit('/').next().unwrap_or(name);
         if let Some(item) = found {
             let shown = line(key, &item, has_blanks);
-            session.t.print(&format!("{shown}\n"));
+            text.push_str(&format!("{shown}\n"));
         } else if session.conf.sections().contains(name) {
-            let section = section(session, name, false);
-            session.t.print(&section);
+            text.push_str(&section(session, name, kind == "diff"));
         } else {
             done = Err(session.say_fail(Fail::failed(format!("Configuration node {name} not found"))));
         }
     }
-    done
+    output(session, &text).and(done)
 }
 
 fn section(session: &Session<'_, '_>, name: &str, is_diff: bool) -> String {

@@ -1,7 +1,7 @@
 //! `--help`
 
 use crate::commands::{COMMON, Command};
-use crate::options::Opt;
+use crate::options::{Opt, Support, modes};
 
 /// What a command does, how it is called, and its options.
 pub fn help(command: &Command) -> String {
@@ -14,12 +14,27 @@ pub fn help(command: &Command) -> String {
         command.all_options().partition(|opt| common.contains(&opt.key));
     for (title, options) in [("", own), ("\n  Common options for lvm:\n", common)] {
         text.push_str(title);
-        let (known, idle): (Vec<&Opt>, Vec<&Opt>) =
-            options.into_iter().partition(|opt| !opt.about.is_empty());
-        known.into_iter().for_each(|opt| text.push_str(&format!("\t{:<44} {}\n", shown(opt), opt.about)));
-        if !idle.is_empty() {
-            let names: Vec<String> = idle.into_iter().map(|opt| format!("--{}", opt.name())).collect();
-            text.push_str(&format!("\tAccepted, without an effect here: {}\n", names.join(" ")));
+        let (mut ignored, mut rejected) = (Vec::new(), Vec::new());
+        for opt in options {
+            match opt.support {
+                Support::Read(_) if !modes::of(command.name).any(|mode| mode.lists(opt.key)) => {
+                    rejected.push(opt)
+                }
+                Support::Read(about) | Support::Advisory(about) => {
+                    text.push_str(&format!("\t{:<44} {about}\n", shown(opt)))
+                }
+                Support::Harmless(_) => ignored.push(opt),
+                Support::Only(values, _) => {
+                    text.push_str(&format!("\t{:<44} only {}\n", shown(opt), values[0]))
+                }
+                Support::Unsupported(_) => rejected.push(opt),
+            }
+        }
+        for (title, options) in [("Accepted, without an effect here", ignored), ("Not supported", rejected)] {
+            if !options.is_empty() {
+                let names: Vec<String> = options.into_iter().map(|opt| format!("--{}", opt.name())).collect();
+                text.push_str(&format!("\t{title}: {}\n", names.join(" ")));
+            }
         }
     }
     text

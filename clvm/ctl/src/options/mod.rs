@@ -1,13 +1,18 @@
 //! Command lines: one table of options for all commands, from which reading, checks and help follow.
 
+mod guard;
 mod help;
+pub mod modes;
 mod read;
 mod table;
 mod values;
 
+pub use guard::{admit, check_settings};
 pub use help::help;
+#[cfg(test)]
+pub use read::READS;
 pub use read::{Given, read};
-pub use table::{OPTIONS, Opt};
+pub use table::{OPTIONS, Opt, Support};
 pub use values::{Signed, check, extents, number, size};
 
 /// What an option takes.
@@ -37,6 +42,10 @@ pub enum Takes {
     Activation,
     /// Units of reports.
     Units,
+    /// One of these words.
+    OneOf(&'static [&'static str]),
+    /// A number of metadata copies, `all` or `unmanaged`.
+    Copies,
     /// Anything.
     Text,
 }
@@ -58,7 +67,8 @@ impl Takes {
             Takes::Permission => " rw|r",
             Takes::Activation => " y|n|ay",
             Takes::Units => " Units",
-            Takes::Text => " String",
+            Takes::Copies => " all|unmanaged|Number",
+            Takes::OneOf(_) | Takes::Text => " String",
         }
     }
 }

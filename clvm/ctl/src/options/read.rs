@@ -17,9 +17,34 @@ pub struct Given {
     pub operands: Vec<String>,
 }
 
+#[cfg(test)]
+thread_local! {
+    /// The options that commands on this thread have read. Testing only for the presence of an option that takes a value does not count.
+    pub static READS: std::cell::RefCell<std::collections::BTreeSet<String>> = std::cell::RefCell::default();
+}
+
+#[cfg(test)]
+fn record_read(name: &str, has_read_value: bool) {
+    if has_read_value || OPTIONS.iter().any(|opt| opt.key == name && opt.takes == Takes::Nothing) {
+        READS.with_borrow_mut(|reads| reads.insert(name.to_owned()));
+    }
+}
+
 impl Given {
+    /// Every option with its argument, in order.
+    pub(super) fn all(&self) -> &[(&'static str, String)] {
+        &self.options
+    }
+
+    /// Gives an option a value unless the command line has one.
+    pub(super) fn set_default(&mut self, name: &'static str, value: String) {
+        self.options.insert(0, (name, value));
+    }
+
     /// So often was an option given.
     pub fn count(&self, name: &str) -> usize {
+        #[cfg(test)]
+        record_read(name, false);
         self.options.iter().filter(|(other, _)| *other == name).count()
     }
 
@@ -30,11 +55,15 @@ impl Given {
 
     /// Its argument; the last one counts.
     pub fn value(&self, name: &str) -> Option<&str> {
+        #[cfg(test)]
+        record_read(name, true);
         self.options.iter().rfind(|(other, _)| *other == name).map(|(_, value)| value.as_str())
     }
 
     /// All of its arguments.
     pub fn values(&self, name: &str) -> Vec<&str> {
+        #[cfg(test)]
+        record_read(name, true);
         let all = self.options.iter().filter(|(other, _)| *other == name);
         all.map(|(_, value)| value.as_str()).collect()
     }
@@ -56,7 +85,7 @@ impl Given {
 
     /// Whether any of these was given.
     pub fn has_any(&self, names: &[&str]) -> bool {
-        names.iter().any(|name| self.has(name))
+        self.options.iter().any(|(name, _)| names.contains(name))
     }
 }
 

@@ -34,6 +34,9 @@ pub fn check(takes: Takes, text: &str) -> Result<(), Vec<String>> {
     match takes {
         // Of units, more is known later.
         Takes::Nothing | Takes::Text | Takes::Units => Ok(()),
+        Takes::OneOf(words) if words.contains(&text) => Ok(()),
+        Takes::OneOf(words) => Err(vec![format!("Expected one of: {}.", words.join(", "))]),
+        Takes::Copies => wrong(["all", "unmanaged"].contains(&text) || text.parse::<u32>().is_ok()),
         Takes::YesNo => wrong(["y", "n", "0", "1"].contains(&text)),
         Takes::Number => wrong(text.parse::<u32>().is_ok()),
         Takes::SignedNumber => wrong(number(text).is_some()),

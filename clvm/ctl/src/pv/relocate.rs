@@ -3,7 +3,9 @@
 use std::ops::Range;
 
 use clvm_engine::api::Share;
-use clvm_metadata::VolumeGroup;
+use clvm_metadata::vg::Flags;
+use clvm_metadata::{LogicalVolume, VolumeGroup};
+use clvm_volume::choice::parse_range;
 use clvm_volume::relocate::{Relocate, abort, begin, finish, leftover, moves, tidy};
 
 use crate::activate::{activate_as, deactivate};
@@ -44,8 +46,16 @@ pub fn run(session: &mut Session<'_, '_>) -> Done {
         .rfind(|lv| group.lv(&lv.name).is_none())
         .map(|lv| lv.name.clone())
         .unwrap_or_default();
+    for lv in next.lvs.iter().filter(|lv| is_newly_locked(group, lv)) {
+        clvm_volume::unsupported::check(group, &lv.name, "move")?;
+    }
+    let users = above(&next, &name);
+    if users.is_empty() {
+        // Only hidden volumes without users, such as the pool metadata spare. The daemon would never start this move.
+        return alone(session, &world, group, &operands);
+    }
     // The daemon copies what is in use.
-    let idle: Vec<String> = above(&next, &name)
+    let idle: Vec<String> = users
         .into_iter()
         .filter(|lv| group.lv(lv).is_some_and(|lv| world.states.active(lv).is_none()))
         .collect();
@@ -63,6 +73,11 @@ pub fn run(session: &mut Session<'_, '_>) -> Done {
     let world = session.look()?;
     let group = session.group(&world, &owner)?;
     deactivate(session, &world, group, &idle)
+}
+
+/// Whether the planned move locks `lv`, which it does with every volume whose extents it moves.
+fn is_newly_locked(before: &VolumeGroup, lv: &LogicalVolume) -> bool {
+    lv.flags.has(&Flags::LOCKED) && before.lv(&lv.name).is_some_and(|old| !old.flags.has(&Flags::LOCKED))
 }
 
 /// The volumes for users that lie on an LV.
@@ -96,24 +111,10 @@ fn planned(session: &mut Session<'_, '_>, group: &VolumeGroup, operands: &[Strin
     let from = group.pvs.iter().position(|pv| pv.device == device);
     let from = from.ok_or_else(|| Fail::failed(format!("Failed to find physical volume \"{device}\".")))?;
     let count = group.pvs[from].pe_count;
-    let wrong = || Fail::failed(format!("Physical extent parsing error at {ranges}."));
-    let range = |text: &str| -> Option<Range<u32>> {
-        let (start, end) = match (text.split_once('+'), text.split_once('-')) {
-            (Some((start, len)), _) => {
-                (start.parse().ok()?, start.parse::<u32>().ok()?.checked_add(len.parse().ok()?)?)
-            }
-            (_, Some((start, end))) => (
-                start.parse().unwrap_or(0),
-                if end.is_empty() { count } else { end.parse::<u32>().ok()?.checked_add(1)? },
-            ),
-            _ => (text.parse().ok()?, text.parse::<u32>().ok()?.checked_add(1)?),
-        };
-        (start < end && end <= count).then_some(start..end)
-    };
-    let ranges: Option<Vec<Range<u32>>> = if ranges.is_empty() {
-        Some(std::iter::once(0..count).collect())
+    let ranges: Vec<Range<u32>> = if ranges.is_empty() {
+        std::iter::once(0..count).collect()
     } else {
-        ranges.split(':').map(range).collect()
+        ranges.split(':').map(|range| parse_range(range, count)).collect::<Result<_, _>>()?
     };
     let pvs: Vec<&str> = operands[1..].iter().map(String::as_str).collect();
     let lv = session
@@ -121,7 +122,7 @@ fn planned(session: &mut Session<'_, '_>, group: &VolumeGroup, operands: &[Strin
         .value("name")
         .map(|name| crate::chosen::plain(name).rsplit('/').next().unwrap_or_default().to_owned());
     let wish = Relocate {
-        from: (from, ranges.ok_or_else(wrong)?),
+        from: (from, ranges),
         lv: lv.as_deref(),
         choice: session.choice(group, &pvs)?,
         allocation: session.policy(),
@@ -223,6 +224,9 @@ fn watch(session: &mut Session<'_, '_>, group: &str, name: &str, device: &str) -
 /// Without a PV: moves that were begun are watched to their end, or given up.
 fn go_on(session: &mut Session<'_, '_>, operands: &[String]) -> Done {
     let world = session.look()?;
+    if let Some(unknown) = operands.iter().find(|name| world.looked.device(name).is_none()) {
+        return Err(Fail::failed(format!("Cannot use {unknown}: device not found")));
+    }
     let all = world
         .looked
         .survey

@@ -100,8 +100,10 @@ pub fn run(session: &mut Session<'_, '_>, kind: Kind) -> Done {
     let Some(wish) = wanted(session, kind)? else { return Ok(()) };
     let world = session.look()?;
     let views: Vec<View<'_>> = session.views(&world);
-    let about = about(kind, &wish, kind.key())?;
+    let selected = wish.select.iter().flat_map(Select::fields);
+    let about = about(kind, wish.fields.iter().copied().chain(selected))?;
     let rows = rows::rows(session, &world, &views, kind, about);
+    wish.select.iter().try_for_each(|select| select.check(&rows.lines))?;
     let text = table(session, &wish, kind, rows.lines);
     session.t.print(&text);
     rows.done
@@ -120,11 +122,8 @@ pub struct Wish {
 }
 
 /// What each line is about: the narrowest thing that a field asks for.
-fn about(kind: Kind, wish: &Wish, name: &str) -> Done<About> {
-    let selected = wish.select.iter().flat_map(Select::fields);
-    let mut abouts: Vec<About> =
-        wish.fields.iter().copied().chain(selected).map(|field| field.about).collect();
-    abouts.extend(wish.order.iter().map(|(field, _)| field.about).filter(|about| *about == kind.about()));
+fn about(kind: Kind, fields: impl Iterator<Item = &'static Field>) -> Done<About> {
+    let (name, mut abouts) = (kind.key(), fields.map(|field| field.about).collect::<Vec<About>>());
     abouts.push(kind.about());
     let has = |about: About| abouts.contains(&about);
     let (is_pv, is_lv) = (has(About::Pv) || has(About::PvSegment), has(About::Lv) || has(About::Segment));
@@ -215,8 +214,19 @@ fn compact(fields: &mut Vec<&'static Field>, lines: &mut [Vec<Value>], style: &S
 /// Looks for what `--select` wants among lines of one kind, for commands that change things.
 pub fn chosen<'v>(session: &Session<'_, '_>, kind: Kind, rows: Vec<Row<'v>>) -> Done<Vec<Row<'v>>> {
     let Some(text) = session.given.value("select") else { return Ok(rows) };
-    let select = Select::parse(text, kind.usual()).map_err(|lines| Fail { code: 5, lines })?;
-    Ok(rows.into_iter().filter(|row| select.holds(row)).collect())
+    if text.trim().is_empty() {
+        return Err(session.usage("The selection is empty, and would match everything."));
+    }
+    let select = Select::parse(text, kind.usual(), session.local).map_err(|lines| Fail { code: 5, lines })?;
+    let about = about(kind, select.fields().into_iter())?;
+    let mut matching = Vec::new();
+    for row in rows {
+        // As in a report, an object matches if one of its volumes, PVs or segments does.
+        let parts = rows::expand(row, kind, about);
+        select.check(&parts)?;
+        matching.extend(parts.iter().any(|part| select.holds(part)).then_some(row));
+    }
+    Ok(matching)
 }
 
 impl Session<'_, '_> {

@@ -1,5 +1,7 @@
 //! The lines of a report, before anything is left out or sorted.
 
+use clvm_metadata::survey::Fault;
+
 use super::Kind;
 use super::fields::About;
 use super::row::Row;
@@ -25,13 +27,13 @@ pub fn rows<'v>(
 ) -> Rows<'v> {
     let has_all = session.given.has("all");
     let mut lines = Vec::new();
+    views.iter().for_each(|view| warn_of_corruption(session, world, view));
     let done = match kind {
         Kind::Vgs => {
             let Chosen { found, done } = groups(session, views);
             for view in found {
                 session.tell_missing(view.group);
-                let lvs = (0..view.group.lvs.len()).filter(|at| view.visible[*at]).collect();
-                lines.extend(of_group(world, view, about, view.in_order(lvs)));
+                lines.extend(expand(Row::of(world, Some(view)), kind, about));
             }
             done
         }
@@ -47,12 +49,41 @@ pub fn rows<'v>(
             let Chosen { found, done } = pvs(session, world, views, has_all);
             for row in found {
                 row.group().into_iter().for_each(|group| session.tell_missing(group));
-                if about == About::PvSegment { lines.extend(segments(row)) } else { lines.push(row) }
+                lines.extend(expand(row, kind, about));
             }
             done
         }
     };
     Rows { lines, done }
+}
+
+/// Names the disks whose copy of a group's metadata is corrupt, while another copy is still intact.
+fn warn_of_corruption(session: &mut Session<'_, '_>, world: &World, view: &View<'_>) {
+    let name = &view.group.name;
+    for finding in world.looked.group(view.group.uuid).iter().flat_map(|found| &found.findings) {
+        if matches!(finding.what, Fault::Damaged(_) | Fault::Senseless(_)) {
+            let device = world.looked.devices[finding.at.device].name();
+            session.warn(&format!(
+                "WARNING: The metadata of VG {name} on {device} is corrupt: {}. To repair it, run: vgck --updatemetadata {name}",
+                finding.what
+            ));
+        }
+    }
+}
+
+/// The lines of one group, LV or PV (as `kind` says), in a report that has a line for each `about`.
+pub fn expand(row: Row<'_>, kind: Kind, about: About) -> Vec<Row<'_>> {
+    match (kind, row.view) {
+        (Kind::Vgs, Some(view)) => {
+            let lvs = (0..view.group.lvs.len()).filter(|at| view.visible[*at]).collect();
+            of_group(row.world, view, about, view.in_order(lvs))
+        }
+        (Kind::Lvs | Kind::Segs, Some(view)) => {
+            of_group(row.world, view, about, row.lv.into_iter().collect())
+        }
+        _ if about == About::PvSegment => segments(row),
+        _ => vec![row],
+    }
 }
 
 /// The lines of a group.

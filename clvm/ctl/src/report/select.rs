@@ -9,12 +9,16 @@
 //!
 //! `[a,b]` is a list that has these words and no others, `{a,b}` one that has them all, with `||` in the place of `,` any of them.
 
+use std::ops::RangeInclusive;
+
+use clvm_metadata::text::LocalTime;
 use regex_lite::Regex;
 
 use super::fields::{Field, find};
 use super::row::Row;
 use super::value::Value;
 use crate::options;
+use crate::session::{Done, Fail};
 
 /// Conditions within each other.
 const DEPTH_MAX: usize = 64;
@@ -45,7 +49,8 @@ enum Operator {
 
 /// What a field is compared with.
 enum Wanted {
-    Text(String),
+    /// A value, and the time zone in case it is a time.
+    Text(String, LocalTime),
     Regex(Regex),
     /// The words, whether all of them have to be there, and whether others may be.
     List(Vec<String>, bool, bool),
@@ -68,6 +73,7 @@ struct Reader<'t> {
     text: &'t str,
     rest: &'t str,
     usual: &'t str,
+    local: LocalTime,
     depth: usize,
 }
 
@@ -79,8 +85,8 @@ impl Select {
     ///
     /// # Errors
     /// What is wrong, in lvm2's words.
-    pub fn parse(text: &str, usual: &str) -> Parsed<Select> {
-        let mut reader = Reader { text, rest: text, usual, depth: 0 };
+    pub fn parse(text: &str, usual: &str, local: LocalTime) -> Parsed<Select> {
+        let mut reader = Reader { text, rest: text, usual, local, depth: 0 };
         if text.trim().is_empty() {
             return Ok(Select::All(Vec::new()));
         }
@@ -98,6 +104,28 @@ impl Select {
             Select::All(parts) | Select::Any(parts) => parts.iter().flat_map(Select::fields).collect(),
             Select::Not(part) => part.fields(),
             Select::Field(field, ..) => vec![*field],
+        }
+    }
+
+    /// Rejects comparisons that make no sense for the type of their field. With `!=` or `!`, they would match every line.
+    ///
+    /// # Errors
+    /// There is such a comparison.
+    pub fn check(&self, rows: &[Row<'_>]) -> Done {
+        match self {
+            Select::All(parts) | Select::Any(parts) => parts.iter().try_for_each(|part| part.check(rows)),
+            Select::Not(part) => part.check(rows),
+            Select::Field(field, operator, wanted) => {
+                let Some(problem) =
+                    rows.iter().find_map(|row| mismatch(&(field.value)(row), *operator, wanted))
+                else {
+                    return Ok(());
+                };
+                Err(Fail {
+                    code: 5,
+                    lines: vec![format!("{problem} for selection field {}.", field.name), HELP.to_owned()],
+                })
+            }
         }
     }
 
@@ -176,6 +204,12 @@ impl<'t> Reader<'t> {
         let Some(field) = find(name, self.usual) else {
             return self.wrong(format!("Unrecognised selection field: {name}"));
         };
+        if field.words.is_empty() {
+            return self.wrong(format!(
+                "Selection field {} is not supported: Plinth does not know its value.",
+                field.name
+            ));
+        }
         let rest = rest.trim_start();
         let Some((sign, operator)) = OPERATORS.into_iter().find(|(sign, _)| rest.starts_with(sign)) else {
             return self.wrong(format!("Unrecognised comparison operator: {rest}"));
@@ -194,7 +228,7 @@ impl<'t> Reader<'t> {
         }) {
             self.list(field, end)?
         } else {
-            Wanted::Text(self.word(field)?)
+            Wanted::Text(self.word(field)?, self.local)
         };
         Ok(Select::Field(field, operator, wanted))
     }
@@ -262,8 +296,38 @@ impl<'t> Reader<'t> {
     }
 }
 
+/// Words that stand for a value that is not known.
+const UNDEFINED: [&str; 4] = ["unknown", "undefined", "undef", "-1"];
+
+/// Why `value` cannot be compared in this way.
+fn mismatch(value: &Value, operator: Operator, wanted: &Wanted) -> Option<&'static str> {
+    let is_equality = matches!(operator, Operator::Is(_));
+    let is_reserved = |text: &str| {
+        is_equality && (UNDEFINED.contains(&text) || ["", "auto", "none", "unmanaged"].contains(&text))
+    };
+    match (value, wanted) {
+        (Value::Blank, _) => None,
+        (Value::Size(_) | Value::Percent(_) | Value::Time(_), Wanted::Regex(_)) => {
+            Some("Regular expressions are not supported")
+        }
+        (_, Wanted::Regex(_)) => None,
+        (_, Wanted::Text(text, local)) if value.as_number().is_some() => {
+            (range_of(value, text, *local).is_none() && !is_reserved(text))
+                .then_some("Failed to parse numeric or time value")
+        }
+        _ if !is_equality => Some("Only =, !=, =~ and !~ can be used"),
+        (Value::Is(_, word), Wanted::Text(text, _)) => {
+            let is_known = [*word, "yes", "1", "no", "0", ""].contains(&text.as_str())
+                || UNDEFINED.contains(&text.as_str());
+            (!is_known).then_some("Failed to parse yes/no value")
+        }
+        (Value::List(..) | Value::Text(_) | Value::Named(..), _) => None,
+        _ => Some("A list cannot be used"),
+    }
+}
+
 fn compare(value: &Value, operator: Operator, wanted: &Wanted) -> bool {
-    let text = match wanted {
+    let (text, local) = match wanted {
         Wanted::Regex(regex) => {
             let fits = match value {
                 Value::List(words, _) => words.iter().any(|word| regex.is_match(word)),
@@ -274,27 +338,30 @@ fn compare(value: &Value, operator: Operator, wanted: &Wanted) -> bool {
         Wanted::List(words, is_all, may_have_others) => {
             let Value::List(has, _) = value else { return operator == Operator::Is(false) };
             let found = words.iter().filter(|word| has.contains(word)).count();
-            let is_so = (if *is_all { found == words.len() } else { found > 0 })
-                && (*may_have_others || has.len() == words.len());
+            let is_so = if *is_all {
+                found == words.len() && (*may_have_others || has.len() == words.len())
+            } else {
+                found > 0
+            };
             return is_so == (operator == Operator::Is(true));
         }
-        Wanted::Text(text) => text,
+        Wanted::Text(text, local) => (text, *local),
     };
     if let Some(number) = value.as_number() {
-        let Some(wanted) = number_of(value, text) else { return operator == Operator::Is(false) };
+        let Some(wanted) = range_of(value, text, local) else { return operator == Operator::Is(false) };
         return match operator {
-            Operator::Is(is_so) => (number == wanted) == is_so,
-            Operator::More => number > wanted,
-            Operator::Less => number < wanted,
-            Operator::AtLeast => number >= wanted,
-            Operator::AtMost => number <= wanted,
+            Operator::Is(is_so) => wanted.contains(&number) == is_so,
+            Operator::More => number > *wanted.end(),
+            Operator::Less => number < *wanted.start(),
+            Operator::AtLeast => number >= *wanted.start(),
+            Operator::AtMost => number <= *wanted.end(),
             Operator::Fits(_) => false,
         };
     }
     let is_equal = match value {
         Value::Is(Some(true), word) => [*word, "yes", "1"].contains(&text.as_str()),
         Value::Is(Some(false), _) => ["no", "0", ""].contains(&text.as_str()),
-        Value::Is(None, _) => ["unknown", "undefined", "undef", "-1"].contains(&text.as_str()),
+        Value::Is(None, _) => UNDEFINED.contains(&text.as_str()),
         Value::List(words, _) if !text.is_empty() => words.contains(text),
         _ => value.key() == *text,
     };
@@ -304,32 +371,60 @@ fn compare(value: &Value, operator: Operator, wanted: &Wanted) -> bool {
     }
 }
 
-/// The number that a text stands for where `value` is of that kind.
-fn number_of(value: &Value, text: &str) -> Option<f64> {
-    match value {
-        Value::Size(_) => options::size(text, 'm').ok().map(|(_, sectors)| sectors as f64 * 512.0),
-        Value::Time(_) => seconds(text).map(|seconds| seconds as f64),
+/// The numbers that `text` stands for in a field with values like `value`. Only an incomplete time stands for more than one.
+fn range_of(value: &Value, text: &str, local: LocalTime) -> Option<RangeInclusive<f64>> {
+    let size = || {
+        options::size(text, 'm')
+            .ok()
+            .filter(|(sign, _)| *sign != options::Signed::Less)
+            .map(|(_, sectors)| sectors as f64 * 512.0)
+    };
+    let number = || text.trim_end_matches('%').parse().ok().filter(|number: &f64| number.is_finite());
+    let exact = match value {
+        Value::Time(_) => return period(text, local).map(|(first, last)| first as f64..=last as f64),
+        Value::Size(_) => size(),
         Value::Word(word, number) if *word == text => Some(*number as f64),
-        _ => text.trim_end_matches('%').parse().ok(),
-    }
+        Value::Word(..) => number().or_else(size),
+        _ => number(),
+    };
+    exact.map(|number| number..=number)
 }
 
-/// `2026-12-21 14:39:27`, or its first parts, or seconds since 1970; in UTC.
-fn seconds(text: &str) -> Option<u64> {
-    if let Ok(seconds) = text.trim_start_matches('@').parse::<u64>()
+/// The first and last second of `2026-12-21 14:39:27 +0100` or of its leading parts. Also accepts seconds since 1970.
+fn period(text: &str, local: LocalTime) -> Option<(i64, i64)> {
+    if let Ok(seconds) = text.trim_start_matches('@').parse::<i64>()
         && seconds > 9999
     {
-        return Some(seconds);
+        return Some((seconds, seconds));
     }
-    let numbers: Option<Vec<i64>> = text.split(['-', ' ', ':', 'T']).map(|part| part.parse().ok()).collect();
-    let numbers = numbers?;
-    let part = |at: usize, usual| numbers.get(at).copied().unwrap_or(usual);
+    let (text, offset) = match text.rsplit_once(' ').filter(|(_, zone)| zone.starts_with(['+', '-'])) {
+        Some((time, zone)) => {
+            let digits = zone.replace(':', "");
+            let zone = i64::from(digits.parse::<i16>().ok()?) * if digits.len() <= 3 { 100 } else { 1 };
+            (time, zone / 100 * 3600 + zone % 100 * 60)
+        }
+        None => (text, i64::from(local.offset_seconds)),
+    };
+    let parts: Vec<i64> =
+        text.split(['-', ' ', ':', 'T']).map(|part| part.parse().ok()).collect::<Option<_>>()?;
+    let limits = [1970..=9999, 1..=12, 1..=31, 0..=23, 0..=59, 0..=60];
+    if parts.len() > limits.len() || !parts.iter().zip(&limits).all(|(part, limit)| limit.contains(part)) {
+        return None;
+    }
+    let mut next = parts.clone();
+    *next.last_mut()? += 1;
+    Some((epoch_seconds(&parts) - offset, epoch_seconds(&next) - offset - 1))
+}
+
+/// Converts year, month, day, hour, minute and second in UTC. The last part may exceed its range by one.
+fn epoch_seconds(parts: &[i64]) -> i64 {
+    let part = |at: usize, default| parts.get(at).copied().unwrap_or(default);
     let (year, month, day) = (part(0, 1970), part(1, 1), part(2, 1));
-    // Years are counted from March, so that the day which some of them lack is their last.
-    let (from_march, year) = ((month + 9) % 12, if month < 3 { year - 1 } else { year });
+    // Years are counted from March, so that the leap day is their last day.
+    let (from_march, year) = if month < 3 { (month + 9, year - 1) } else { (month - 3, year) };
     let days =
         365 * year + year / 4 - year / 100 + year / 400 + (153 * from_march + 2) / 5 + day - 1 - 719_468;
-    u64::try_from(((days * 24 + part(3, 0)) * 60 + part(4, 0)) * 60 + part(5, 0)).ok()
+    ((days * 24 + part(3, 0)) * 60 + part(4, 0)) * 60 + part(5, 0)
 }
 
 #[cfg(test)]
@@ -337,7 +432,7 @@ mod tests {
     use super::*;
 
     fn holds(value: &Value, condition: &str) -> bool {
-        match Select::parse(&format!("lv_name{condition}"), "lv_").unwrap() {
+        match Select::parse(&format!("lv_name{condition}"), "lv_", LocalTime::default()).unwrap() {
             Select::Field(_, operator, wanted) => compare(value, operator, &wanted),
             _ => panic!("{condition}"),
         }
@@ -361,8 +456,25 @@ mod tests {
     }
 
     #[test]
+    fn times_are_local_and_incomplete_times_are_periods() {
+        let (utc, berlin) = (LocalTime::default(), LocalTime { offset_seconds: 3600 });
+        let second = Some((1_797_863_967, 1_797_863_967));
+        assert_eq!(period("2026-12-21 15:39:27", berlin), second);
+        assert_eq!(period("2026-12-21 09:09:27 -05:30", berlin), second);
+        assert_eq!(period("2026-12", utc).unwrap().1 + 1, period("2027", utc).unwrap().0);
+        assert_eq!([period("2026-13-01", utc), period("yesterday", utc)], [None, None]);
+        let time = Value::Time(1_797_863_967);
+        assert!(
+            holds(&time, "=2026-12-21")
+                && holds(&time, " until 2026-12-21")
+                && !holds(&time, " after 2026-12-21")
+        );
+    }
+
+    #[test]
     fn conditions_are_put_together_and_errors_named() {
-        let select = Select::parse("!(lv_name=a || lv_name=b), lv_size>1", "lv_").unwrap();
+        let select =
+            Select::parse("!(lv_name=a || lv_name=b), lv_size>1", "lv_", LocalTime::default()).unwrap();
         assert_eq!(select.fields().len(), 3);
         assert!(matches!(select, Select::All(parts) if matches!(&parts[0], Select::Not(_))));
         for (text, words) in [
@@ -372,9 +484,9 @@ mod tests {
             ("lv_size>", "Failed to parse numeric value for selection field lv_size."),
             ("(lv_name=a", "Syntax error"),
         ] {
-            let said = Select::parse(text, "lv_").err().unwrap();
+            let said = Select::parse(text, "lv_", LocalTime::default()).err().unwrap();
             assert!(said[0].starts_with(words), "{said:?}");
         }
-        assert!(Select::parse(&"!".repeat(1000), "lv_").is_err());
+        assert!(Select::parse(&"!".repeat(1000), "lv_", LocalTime::default()).is_err());
     }
 }

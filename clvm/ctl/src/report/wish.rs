@@ -57,10 +57,13 @@ pub fn wanted(session: &mut Session<'_, '_>, kind: Kind) -> Done<Option<Wish>> {
             session.t.complain(&format!("{}{}", help(), SELECT_HELP));
             return Ok(None);
         }
-        Some(text) => Some(Select::parse(text, kind.usual()).map_err(|lines| Fail { code: 5, lines })?),
+        Some(text) => {
+            Some(Select::parse(text, kind.usual(), session.local).map_err(|lines| Fail { code: 5, lines })?)
+        }
         None => None,
     };
-    let order = session.given.value("sort").map_or(order, str::to_owned);
+    let sort = session.given.values("sort");
+    let order = if sort.is_empty() { order } else { sort.join(",") };
     let by = |name: &String| -> Done<(&'static Field, bool)> {
         let is_turned = name.starts_with('-');
         let plain = name.trim_start_matches(['+', '-']);

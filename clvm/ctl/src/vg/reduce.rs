@@ -1,14 +1,17 @@
 //! `vgreduce` and `vgremove`
 
-use clvm_metadata::VolumeGroup;
+use std::collections::BTreeSet;
+
 use clvm_metadata::survey::targets;
 use clvm_metadata::vg::Flags;
+use clvm_metadata::{LogicalVolume, VolumeGroup};
 use clvm_volume::group::{partial, reduce_group, remove_missing};
+use clvm_volume::remove::dependents;
 use clvm_volume::space::Space;
 
 use crate::activate::deactivate;
+use crate::change::check_kernel;
 use crate::chosen::plain;
-use crate::lv::remove::take_all;
 use crate::session::{Done, Fail, Session};
 use crate::world::World;
 
@@ -23,20 +26,7 @@ pub fn run(session: &mut Session<'_, '_>) -> Done {
     let (_locks, world) = session.begin(&[&name])?;
     let group = session.group(&world, &name)?;
     if is_missing {
-        if !group.pvs.iter().any(|pv| pv.flags.has(&Flags::MISSING)) {
-            session.say(&format!("Volume group \"{name}\" is already consistent."));
-            return Ok(());
-        }
-        let is_forced = session.given.has("force");
-        if !is_forced {
-            for lv in partial(group) {
-                session.warn(&format!("WARNING: Partial LV {} needs to be repaired or removed. ", lv.name));
-            }
-        }
-        let next = remove_missing(group, is_forced)?;
-        session.commit(&world, Some(group), Some(&next))?;
-        session.say(&format!("Wrote out consistent volume group {name}."));
-        return Ok(());
+        return without_missing(session, &world, group);
     }
     let pvs = if pvs.is_empty() {
         // All that have nothing on them, but for the last one.
@@ -77,6 +67,51 @@ pub fn run(session: &mut Session<'_, '_>) -> Done {
     done
 }
 
+/// `--removemissing`
+fn without_missing(session: &mut Session<'_, '_>, world: &World, group: &VolumeGroup) -> Done {
+    let name = &group.name;
+    if !group.pvs.iter().any(|pv| pv.flags.has(&Flags::MISSING)) {
+        session.say(&format!("Volume group \"{name}\" is already consistent."));
+        return Ok(());
+    }
+    let is_forced = session.given.has("force");
+    if !is_forced {
+        for lv in partial(group) {
+            session.warn(&format!("WARNING: Partial LV {} needs to be repaired or removed. ", lv.name));
+        }
+    }
+    let next = remove_missing(group, is_forced)?;
+    let removed: Vec<&LogicalVolume> = visible(group).filter(|lv| next.lv(&lv.name).is_none()).collect();
+    if session.given.has("mirrorsonly") && !removed.is_empty() {
+        let lines = removed.iter().map(|lv| format!("Non-mirror-image LV {} found: can't remove.", lv.name));
+        return Err(Fail { code: 5, lines: lines.collect() });
+    }
+    take_out_of_use(session, world, group, &removed)?;
+    session.commit(world, Some(group), Some(&next))?;
+    removed
+        .iter()
+        .for_each(|lv| session.say(&format!("Logical volume \"{}\" successfully removed.", lv.name)));
+    session.say(&format!("Wrote out consistent volume group {name}."));
+    Ok(())
+}
+
+fn visible(group: &VolumeGroup) -> impl Iterator<Item = &LogicalVolume> {
+    group.lvs.iter().zip(group.visible()).filter(|(_, is_visible)| *is_visible).map(|(lv, _)| lv)
+}
+
+/// Deactivates volumes that are about to be removed.
+fn take_out_of_use(
+    session: &mut Session<'_, '_>,
+    world: &World,
+    group: &VolumeGroup,
+    lvs: &[&LogicalVolume],
+) -> Done {
+    lvs.iter().try_for_each(|lv| check_kernel(world, group, lv))?;
+    let active: Vec<String> =
+        lvs.iter().filter(|lv| world.states.active(lv).is_some()).map(|lv| lv.name.clone()).collect();
+    deactivate(session, world, group, &active)
+}
+
 /// Takes metadata areas into use again where the last ones in use are to leave.
 fn with_area(session: &mut Session<'_, '_>, world: World, next: &VolumeGroup) -> Done<World> {
     let looked = &world.looked;
@@ -100,20 +135,23 @@ pub fn remove(session: &mut Session<'_, '_>) -> Done {
         if group.flags.has(&Flags::EXPORTED) {
             return Err(Fail::failed(format!("Volume group {name} is exported")));
         }
-        if group.pvs.iter().any(|pv| pv.flags.has(&Flags::MISSING)) {
+        if !group.flags.has(&Flags::WRITE) {
+            return Err(clvm_volume::Refusal::ReadOnly(name.to_owned()).into());
+        }
+        let is_forced = session.given.has("force");
+        if !is_forced && group.pvs.iter().any(|pv| pv.flags.has(&Flags::MISSING)) {
             let words = format!(
-                "Volume group \"{name}\" not removed: PVs are missing. See vgreduce --removemissing."
+                "Volume group \"{name}\" not removed: PVs are missing. See vgreduce --removemissing, or use --force."
             );
             return Err(Fail::failed(words));
         }
-        let visible: Vec<String> = group
-            .lvs
-            .iter()
-            .zip(group.visible())
-            .filter(|(_, is_visible)| *is_visible)
-            .map(|(lv, _)| lv.name.clone())
-            .collect();
-        let is_forced = session.given.has("force");
+        if let Some(moving) = clvm_volume::relocate::moves(group).first() {
+            return Err(Fail::failed(format!(
+                "Volume group \"{name}\" not removed: {} is in progress. See pvmove --abort.",
+                moving.name
+            )));
+        }
+        let visible: Vec<&LogicalVolume> = visible(group).collect();
         if !visible.is_empty() && !is_forced {
             let question = format!(
                 "Do you really want to remove volume group \"{name}\" containing {} logical volumes? [y/n]: ",
@@ -123,13 +161,15 @@ pub fn remove(session: &mut Session<'_, '_>) -> Done {
                 return Err(Fail::failed(format!("Volume group \"{name}\" not removed")));
             }
         }
-        let taken = take_all(session, &world, group, &visible)?;
-        deactivate(session, &world, group, &taken.active)?;
+        // Snapshots and thin volumes are removed before what they depend on.
+        let in_order =
+            visible.iter().flat_map(|lv| dependents(group, &lv.name).into_iter().chain([lv.name.clone()]));
+        let mut seen = BTreeSet::new();
+        let names: Vec<String> = in_order.filter(|name| seen.insert(name.clone())).collect();
+        let lvs: Vec<&LogicalVolume> = names.iter().filter_map(|name| group.lv(name)).collect();
+        take_out_of_use(session, &world, group, &lvs)?;
         session.commit(&world, Some(group), None)?;
-        taken
-            .gone
-            .iter()
-            .for_each(|lv| session.say(&format!("Logical volume \"{lv}\" successfully removed.")));
+        names.iter().for_each(|lv| session.say(&format!("Logical volume \"{lv}\" successfully removed.")));
         session.say(&format!("Volume group \"{name}\" successfully removed"));
         Ok(())
     })

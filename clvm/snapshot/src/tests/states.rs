@@ -179,3 +179,17 @@ fn what_is_no_store_is_refused_with_what_would_be_right() {
     assert!(refused(2, 2).contains("1 would be right"));
     assert!(refused(3, 12).contains("a power of two from 8 to 1024"));
 }
+
+#[test]
+fn discarding_the_origin_uses_no_snapshot_space() {
+    let mut machine = Machine::new(1, &[256 << 10]);
+    let before = machine.fill(&mut SeededRandom::new(1));
+    let stores = [machine.store(1, 8).unwrap()];
+    let used = stores[0].figures().used_bytes;
+    assert!(!Origin::new(machine.disk(0), stores.to_vec()).features().discard);
+    let origin = machine.origin(&stores);
+    machine.ask(&*origin, Request::new(Op::Discard, 0, SIZE)).result.unwrap();
+    assert_eq!(stores[0].figures().used_bytes, used);
+    let snapshot = machine.snapshot(&stores[0]);
+    assert!(machine.look(&*snapshot).unwrap() == before);
+}

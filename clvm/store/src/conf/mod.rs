@@ -1,8 +1,10 @@
 //! lvm.conf: what it says, and what counts where it says nothing.
 //!
-//! Everything that lvm2 knows is accepted. What has no meaning here changes nothing, and [`Conf::idle`] names it.
+//! Every setting that lvm2 knows can be parsed. `support` says which are implemented, which are harmless to ignore, and which make
+//! the commands that they would affect fail.
 
 mod settings;
+mod support;
 
 use std::fs;
 use std::io::{self, Read};
@@ -11,53 +13,12 @@ use std::path::{Path, PathBuf};
 use base::Root;
 use clvm_metadata::text::{COMMENT, Entry, Item, Section, TextError, Value};
 use settings::SECTIONS;
+use support::{Support, support};
 
 /// Where lvm.conf is, below the root.
 pub const SYSTEM_DIR: &str = "/etc/lvm";
 /// Bytes of a file of settings.
 const BYTES_MAX: u64 = 4 << 20;
-/// Settings that change something here; sections that end with `/` as a whole.
-const HEEDED: &[&str] = &[
-    "report/",
-    "tags/",
-    "local/",
-    "backup/",
-    "devices/scan",
-    "devices/scan_lvs",
-    "devices/filter",
-    "devices/global_filter",
-    "devices/preferred_names",
-    "devices/pv_min_size",
-    "devices/md_component_detection",
-    "devices/multipath_component_detection",
-    "allocation/cling_tag_list",
-    "allocation/physical_extent_size",
-    "allocation/thin_pool_zero",
-    "allocation/thin_pool_discards",
-    "allocation/thin_pool_chunk_size",
-    "allocation/wipe_signatures_when_zeroing_new_lvs",
-    "log/prefix",
-    "global/test",
-    "global/units",
-    "global/suffix",
-    "global/locking_dir",
-    "global/locking_type",
-    "global/fallback_to_local_locking",
-    "global/wait_for_locks",
-    "global/metadata_read_only",
-    "global/system_id_source",
-    "global/system_id_file",
-    "activation/volume_list",
-    "activation/auto_activation_volume_list",
-    "activation/auto_set_activation_skip",
-    "activation/activation_mode",
-    "activation/monitoring",
-    "activation/snapshot_autoextend_threshold",
-    "activation/snapshot_autoextend_percent",
-    "activation/thin_pool_autoextend_threshold",
-    "activation/thin_pool_autoextend_percent",
-    "metadata/pvmetadatacopies",
-];
 
 /// Why settings cannot be read.
 #[derive(Debug, thiserror::Error)]
@@ -111,20 +72,28 @@ impl Conf {
     pub fn read(root: &Root, dir: Option<&Path>, over: &[&str]) -> Result<Conf, ConfError> {
         let dir = below(root, dir.unwrap_or(Path::new(SYSTEM_DIR)));
         let mut conf = Conf { dir, root: root.clone(), ..Conf::default() };
-        for name in ["lvm.conf", "lvmlocal.conf"] {
-            let path = conf.dir.join(name);
-            let io = |source| ConfError::Io { path: path.clone(), source };
-            let mut text = Vec::new();
-            match fs::File::open(&path) {
-                Ok(file) => file.take(BYTES_MAX).read_to_end(&mut text).map_err(io)?,
-                Err(e) if e.kind() == io::ErrorKind::NotFound => continue,
-                Err(e) => return Err(io(e)),
-            };
-            // Remarks are in whatever encoding their authors had.
-            conf.add(&path.to_string_lossy(), &String::from_utf8_lossy(&text))?;
+        conf.add_file("lvm.conf")?;
+        conf.add_file("lvmlocal.conf")?;
+        // lvm.conf(5): each host tag may have its own file. It typically holds the host's `volume_list`.
+        for tag in crate::lists::host_tags(&conf).iter().filter(|tag| !tag.contains('/')) {
+            conf.add_file(&format!("lvm_{tag}.conf"))?;
         }
         over.iter().try_for_each(|text| conf.add("--config", text))?;
         Ok(conf)
+    }
+
+    /// Adds the settings of a file in the configuration directory, if it exists.
+    fn add_file(&mut self, name: &str) -> Result<(), ConfError> {
+        let path = self.dir.join(name);
+        let io = |source| ConfError::Io { path: path.clone(), source };
+        let mut text = Vec::new();
+        match fs::File::open(&path) {
+            Ok(file) => file.take(BYTES_MAX).read_to_end(&mut text).map_err(io)?,
+            Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(()),
+            Err(e) => return Err(io(e)),
+        };
+        // Comments may be in any encoding.
+        self.add(&path.to_string_lossy(), &String::from_utf8_lossy(&text))
     }
 
     /// Takes the settings of a text; they count before those that were there.
@@ -231,12 +200,22 @@ impl Conf {
 
     /// Settings that were made, are known, and change nothing here.
     pub fn idle(&self) -> Vec<&str> {
-        let is_heeded = |name: &str| {
-            HEEDED.iter().any(|heeded| name == *heeded || (heeded.ends_with('/') && name.starts_with(heeded)))
-        };
-        let as_default = |name: &str, item: &Item<'static>| default(name).as_ref() == Some(item);
-        let idle = self.values.iter().filter(|(name, item)| !is_heeded(name) && !as_default(name, item));
-        idle.map(|(name, _)| name.as_str()).filter(|name| is_known(name)).collect()
+        let changed = self.changed().filter(|name| matches!(support(name), Some(Support::Harmless(_))));
+        changed.collect()
+    }
+
+    /// Settings with a value that is not implemented: the name, the command modes that it would affect, and a hint.
+    pub fn unsupported(&self) -> Vec<(&'static str, &'static [&'static str], &'static str)> {
+        let changed =
+            support::UNSUPPORTED.iter().filter(|(name, ..)| self.changed().any(|changed| changed == *name));
+        changed.copied().collect()
+    }
+
+    /// The settings that differ from their default.
+    fn changed(&self) -> impl Iterator<Item = &str> {
+        let is_default =
+            |name: &str| default(name).is_some() && Conf::default().list(name) == self.list(name);
+        self.values.iter().map(|(name, _)| name.as_str()).filter(move |name| !is_default(name))
     }
 
     /// Settings that nobody knows.
@@ -316,6 +295,15 @@ mod tests {
         folder.put("/elsewhere/lvm.conf", "backup { archive = ");
         let wrong = Conf::read(folder.root(), Some(&dir), &[]).unwrap_err().to_string();
         assert!(wrong.contains("elsewhere/lvm.conf: line 1:"), "{wrong}");
+    }
+
+    #[test]
+    fn host_tags_select_further_files() {
+        let folder = world::Folder::new();
+        folder.put("/etc/lvm/lvm.conf", "tags { web { } }");
+        folder.put("/etc/lvm/lvm_web.conf", "activation { volume_list = [ \"root\" ] }");
+        folder.put("/etc/lvm/lvm_db.conf", "activation { volume_list = [ \"db\" ] }");
+        assert_eq!(Conf::read(folder.root(), None, &[]).unwrap().list("activation/volume_list"), ["root"]);
     }
 
     #[test]

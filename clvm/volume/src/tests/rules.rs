@@ -6,8 +6,8 @@ use clvm_metadata::vg::{Allocation, Discards, Flags, SegmentKind, ThinMessage, T
 use super::{group, refusal, with};
 use crate::choice::Choice;
 use crate::convert::{
-    add_image, broken_images, image_filled, images_filled, merge_snapshot, remove_image, repair,
-    snapshot_merged,
+    add_image, broken_images, image_filled, merge_snapshot, remove_image, repair, snapshot_merged,
+    with_current_images,
 };
 use crate::create::{Create, Layout, create};
 use crate::group::{extend_group, partial, reduce_group, remove_missing, resize_pv};
@@ -111,7 +111,7 @@ fn images_come_and_go() {
     assert_eq!(broken_images(&two, "lv"), [1]);
     assert!(matches!(remove_image(&two, "lv", Some(1)), Err(crate::Refusal::LastImage(_))));
     let full = image_filled(&two, "lv_rimage_1").unwrap();
-    assert_eq!(images_filled(&two, "lv").unwrap().lvs, full.lvs);
+    assert_eq!(with_current_images(&two, "lv", &[0, 1]).lvs, full.lvs);
     assert_eq!(pvs(&remove_image(&full, "lv", Some(1)).unwrap(), "lv"), [full.pvs[0].uuid]);
     let mut lost = full.clone();
     lost.pvs[1].flags.set(&Flags::MISSING, true);

@@ -91,6 +91,11 @@ impl FileSystem for File {
             Operation::Fsync { .. } => self.submit(Request::flush(), reply),
             Operation::Fallocate { .. } if self.0.read_only => reply.error(libc::EROFS),
             Operation::Fallocate { offset, len, mode, .. } => match zeroes(mode) {
+                // A loop device sends discards this way. If the device cannot discard, zeroing would turn `fstrim` into a write of all
+                // free space. After this error the kernel drops a discard, and writes the zeroes itself if it needs them.
+                Some(Op::WriteZeroes { unmap: true }) if !self.0.device.features().discard => {
+                    reply.error(libc::EOPNOTSUPP)
+                }
                 Some(op) => self.submit(Request::new(op, offset, len), reply),
                 None => reply.error(libc::EOPNOTSUPP),
             },

@@ -1,0 +1,81 @@
+//! The modes of the commands that create and change logical volumes.
+
+use super::{ACTIVATION, Ignored, Mode, NO_BACKUP, NO_WRITE, NOT_ACTIVATED, activates, ignore, mode, only};
+use crate::lv::change::has_changes;
+use crate::lv::kind::VolumeKind::{
+    self, Linear, Pool, PoolAndThin, Raid1, Snapshot, Thin, ThinSnapshot, Virtual,
+};
+use crate::options::Given;
+
+const NEW_LV: &str = "activate addtag autobackup ignoreactivationskip major minor name persistent readahead setactivationskip setautoactivation";
+const ALLOCATED: &str = "alloc contiguous extents size";
+const NEW_POOL: &str =
+    "chunksize discards errorwhenfull poolmetadatasize poolmetadataspare stripes stripesize thinpool zero";
+const PROPERTIES: &str = "addtag alloc autobackup contiguous deltag detachprofile discards errorwhenfull maxrecoveryrate minor \
+                          minrecoveryrate permission persistent readahead select setactivationskip setautoactivation zero";
+const RESIZED: &str = "autobackup extents fs fsmode nofsck resizefs size";
+const EXTENDED: &str = "alloc autobackup mirrors stripes stripesize type";
+
+const NO_MIRROR: Ignored =
+    only("mirrors", &["0"], "create the volume first, then add images with lvconvert -m");
+const NO_STRIPES: Ignored = only("stripes", &["1"], "only plain volumes and thin pools can be striped");
+const ONE_STRIPE: Ignored = ignore("stripesize", "there is only one stripe");
+const STARTS_EMPTY: Ignored = ignore("wipesignatures zero", "the volume cannot expose old data");
+const NO_SIGNATURES: Ignored = ignore("wipesignatures", "a new thin volume or pool has no signatures");
+const NO_EXTENTS: Ignored = ignore("alloc contiguous", "no extents are allocated");
+const DYNAMIC_MAJOR: Ignored = ignore("major", "the kernel assigns major numbers, as with lvm2");
+const ALWAYS_SYNCED: Ignored = ignore("nosync", "new raid regions are synchronized, which is only slower");
+const NO_FILE_SYSTEM: Ignored =
+    ignore("fs fsmode nofsck resizefs", "pools and snapshot stores hold no file system");
+const NO_CHANGE: Ignored = only("permission", &["rw"], "a thin pool is always writable");
+
+fn is(given: &Given, kind: VolumeKind) -> bool {
+    VolumeKind::of(given) == Some(kind)
+}
+
+#[rustfmt::skip]
+pub(super) const MODES: &[Mode] = &[
+    mode("lvchange --resync", &["autobackup select resync"]).when(|given| given.has("resync"))
+        .ignoring(&[ignore("activationmode ignoreactivationskip partial", "the raid must be complete and active")]),
+    mode("lvchange of properties with activation", &[PROPERTIES, ACTIVATION]).when(|given| has_changes(given) && activates(given))
+        .ignoring(&[DYNAMIC_MAJOR]),
+    mode("lvchange of properties", &[PROPERTIES, "activate refresh"]).when(has_changes).ignoring(&[DYNAMIC_MAJOR, NOT_ACTIVATED]),
+    mode("lvchange -ay", &[ACTIVATION]).when(activates).ignoring(&[NO_BACKUP, NO_WRITE]),
+    mode("lvchange -an or --refresh", &["activate refresh select"]).ignoring(&[NO_BACKUP, NO_WRITE, NOT_ACTIVATED]),
+
+    mode("lvconvert --merge", &["select"]).when(|given| given.has_any(&["merge", "mergesnapshot", "mergethin"]))
+        .selected_by("merge mergesnapshot mergethin"),
+    mode("lvconvert --repair", &["alloc repair usepolicies"]).when(|given| given.has("repair")),
+    mode("lvconvert between linear and raid1", &["alloc mirrors type"]).ignoring(&[NO_STRIPES]),
+
+    mode("lvcreate of a linear or striped volume", &[NEW_LV, ALLOCATED, "permission stripes stripesize type wipesignatures zero"])
+        .when(|given| is(given, Linear)).ignoring(&[NO_MIRROR]),
+    mode("lvcreate of a raid1", &[NEW_LV, ALLOCATED, "maxrecoveryrate minrecoveryrate mirrors nosync permission regionsize wipesignatures zero"])
+        .when(|given| is(given, Raid1)).selected_by("type").ignoring(&[NO_STRIPES, ONE_STRIPE]),
+    mode("lvcreate of a snapshot", &[NEW_LV, ALLOCATED, "chunksize permission"])
+        .when(|given| is(given, Snapshot)).selected_by("snapshot type").ignoring(&[NO_MIRROR, NO_STRIPES, ONE_STRIPE, STARTS_EMPTY]),
+    mode("lvcreate of a thin snapshot", &[NEW_LV, "permission thinpool"])
+        .when(|given| is(given, ThinSnapshot)).selected_by("snapshot thin type").ignoring(&[NO_EXTENTS, STARTS_EMPTY]),
+    mode("lvcreate of a thin pool with a thin volume", &[NEW_LV, ALLOCATED, NEW_POOL, "permission virtualsize"])
+        .when(|given| is(given, PoolAndThin)).selected_by("thin type").ignoring(&[NO_MIRROR, NO_SIGNATURES]),
+    mode("lvcreate of a thin pool", &[NEW_LV, ALLOCATED, NEW_POOL])
+        .when(|given| is(given, Pool)).selected_by("thin type").ignoring(&[NO_MIRROR, NO_SIGNATURES, NO_CHANGE]),
+    mode("lvcreate of a thin volume", &[NEW_LV, "permission thinpool virtualsize"])
+        .when(|given| is(given, Thin)).selected_by("thin type").ignoring(&[NO_EXTENTS, NO_MIRROR, NO_STRIPES, ONE_STRIPE, STARTS_EMPTY]),
+    mode("lvcreate of a zero or error volume", &[NEW_LV, ALLOCATED, "permission type virtualsize"])
+        .when(|given| is(given, Virtual)).ignoring(&[STARTS_EMPTY]),
+    mode("lvcreate of an unsupported type", &["type"]).ignoring(&[
+        ignore(NEW_LV, REFUSED), ignore(ALLOCATED, REFUSED), ignore(NEW_POOL, REFUSED),
+        ignore("maxrecoveryrate minrecoveryrate mirrors nosync permission regionsize snapshot thin virtualsize wipesignatures", REFUSED),
+    ]),
+
+    mode("lvextend --usepolicies", &["alloc autobackup usepolicies"]).when(|given| given.has("usepolicies")).ignoring(&[NO_FILE_SYSTEM]),
+    mode("lvextend", &[RESIZED, EXTENDED, "poolmetadatasize"]).ignoring(&[ALWAYS_SYNCED]),
+    mode("lvreduce", &[RESIZED]).operands(1),
+    mode("lvresize --usepolicies", &["alloc autobackup usepolicies"]).when(|given| given.has("usepolicies")).ignoring(&[NO_FILE_SYSTEM]),
+    mode("lvresize", &[RESIZED, EXTENDED, "poolmetadatasize"]).ignoring(&[ALWAYS_SYNCED]),
+    mode("lvremove", &["autobackup select"]),
+    mode("lvrename", &["autobackup"]),
+];
+
+const REFUSED: &str = "the command fails and names the supported types";

@@ -1,0 +1,88 @@
+//! The modes of reports, and of the commands for groups, physical volumes and settings.
+
+use super::{ACTIVATION, Ignored, Mode, NO_BACKUP, NO_WRITE, NOT_ACTIVATED, activates, ignore, mode, only};
+use crate::options::Given;
+
+const TABLE: &str = "aligned binary foreign noheadings nosuffix options select separator sort unbuffered";
+const REPORT: &str = "nameprefixes rows unquoted";
+const DISPLAY: &str = "colon foreign nosuffix select";
+const NEW_PV: &str = "dataalignment dataalignmentoffset metadatacopies metadatasize pvmetadatacopies";
+
+const LISTING: Ignored = ignore(
+    "partial readonly shared",
+    "listings take no lock, write nothing, and include partial and shared groups",
+);
+const NO_TABLE: Ignored =
+    ignore("aligned binary noheadings separator unbuffered", "the output is not a table");
+const ZEROED: Ignored = only("zero", &["y", "1"], "the first four sectors of a new PV are always zeroed");
+const AREAS_IN_USE: Ignored =
+    only("metadataignore", &["n", "0"], "run pvchange --metadataignore y afterwards");
+const ALL_COPIES: Ignored =
+    only("vgmetadatacopies", &["0", "all", "unmanaged"], "all metadata areas are used");
+const NO_CACHE: Ignored = ignore("cache-", "every command reads the devices");
+
+fn has_columns(given: &Given) -> bool {
+    given.has("columns")
+}
+
+#[rustfmt::skip]
+pub(super) const MODES: &[Mode] = &[
+    mode("lvs", &[TABLE, REPORT, "all segments"]).ignoring(&[LISTING]),
+    mode("pvs", &[TABLE, REPORT, "all segments"]).ignoring(&[LISTING]),
+    mode("vgs", &[TABLE, REPORT]).ignoring(&[LISTING, ignore("all", "no group is hidden")]),
+    mode("lvdisplay --columns", &[TABLE, "all columns segments"]).when(has_columns).ignoring(&[LISTING]),
+    mode("lvdisplay", &[DISPLAY, "all maps"]).ignoring(&[LISTING, NO_TABLE]),
+    mode("pvdisplay --columns", &[TABLE, "all columns"]).when(has_columns).ignoring(&[LISTING]),
+    mode("pvdisplay", &[DISPLAY, "maps short"]).ignoring(&[LISTING, NO_TABLE]),
+    mode("vgdisplay --columns", &[TABLE, "columns"]).when(has_columns).ignoring(&[LISTING]),
+    mode("vgdisplay", &[DISPLAY, "activevolumegroups short"]).ignoring(&[LISTING, NO_TABLE]),
+    mode("lvscan", &["all"]).ignoring(&[LISTING]),
+    mode("vgscan", &[]).ignoring(&[LISTING, NO_CACHE]),
+    mode("pvscan --cache -aay", &["activate cache-"]).when(|given| given.has("cache-") && given.has("activate")),
+    mode("pvscan --cache", &["cache-"]).when(|given| given.has("cache-")).ignoring(&[ignore("major minor", "all devices are scanned")]),
+    mode("pvscan without --cache", &["exported novolumegroup short uuid-"]),
+
+    mode("pvchange", &["addtag allocatable autobackup deltag metadataignore select uuid-"]).selected_by("all"),
+    mode("pvck --dump metadata", &["dump file"]).when(|given| given.value("dump") == Some("metadata")),
+    mode("pvck", &["dump repair"]),
+    mode("pvcreate --uuid", &[NEW_PV, "bootloaderareasize restorefile setphysicalvolumesize uuid"]).when(|given| given.has("uuid"))
+        .selected_by("norestorefile").ignoring(&[ZEROED, AREAS_IN_USE]).operands(1),
+    mode("pvcreate without --uuid", &[NEW_PV, "bootloaderareasize setphysicalvolumesize"])
+        .ignoring(&[ZEROED, AREAS_IN_USE, ignore("norestorefile", "no restore file is read")]),
+    mode("pvmove --abort, or without a PV", &[]).when(|given| given.has("abort") || given.operands.is_empty())
+        .selected_by("abort").ignoring(&[ignore("autobackup", "the commit applies it if a move is aborted")]),
+    mode("pvmove", &["alloc autobackup name"]),
+    mode("pvremove", &[]),
+    mode("pvresize", &["setphysicalvolumesize"]),
+
+    mode("vgcfgbackup", &["file foreign select"]).ignoring(&[LISTING]),
+    mode("vgcfgrestore --list", &["list"]).when(|given| given.has("list")).operands(1),
+    mode("vgcfgrestore", &["file"]).operands(1),
+    mode("vgchange --lockstart", &["lockstart select"]).when(|given| given.has("lockstart")),
+    mode("vgchange --lockstop", &["lockstop select"]).when(|given| given.has("lockstop")),
+    mode("vgchange of properties", &[
+        "addtag alloc autobackup clustered deltag detachprofile locktype logicalvolume majoritypvs maxphysicalvolumes physicalextentsize \
+         resizeable select setautoactivation systemid uuid- vgmetadatacopies",
+    ]).when(crate::vg::change::has_changes).ignoring(&[NOT_ACTIVATED]),
+    mode("vgchange --autoactivation", &[ACTIVATION]).when(|given| activates(given) && given.has("autoactivation")).ignoring(&[NO_BACKUP, NO_WRITE]),
+    mode("vgchange -ay", &[ACTIVATION]).when(activates).ignoring(&[NO_BACKUP, NO_WRITE]),
+    mode("vgchange -an or --refresh", &["activate refresh select"]).ignoring(&[NO_BACKUP, NO_WRITE, NOT_ACTIVATED]),
+    mode("vgck", &["select updatemetadata"]),
+    mode("vgcreate", &[
+        NEW_PV, "addtag alloc autobackup clustered locktype maxlogicalvolumes maxphysicalvolumes physicalextentsize setautoactivation shared systemid",
+    ]).ignoring(&[ZEROED, ALL_COPIES]),
+    mode("vgexport", &["select"]).selected_by("all"),
+    mode("vgextend --restoremissing", &["autobackup restoremissing"]).when(|given| given.has("restoremissing")),
+    mode("vgextend with new PVs", &[NEW_PV, "autobackup"]).ignoring(&[ZEROED, AREAS_IN_USE]),
+    mode("vgimport", &["all select"]),
+    mode("vgreduce --removemissing", &["autobackup mirrorsonly removemissing"]).when(|given| given.has("removemissing")).operands(1),
+    mode("vgreduce --all", &["all autobackup"]).when(|given| given.has("all")).operands(1),
+    mode("vgreduce with named PVs", &["autobackup"]),
+    mode("vgremove", &["select"]),
+    mode("vgrename", &["autobackup"]),
+
+    mode("lvmconf", &["file"]).selected_by("disable-cluster disable-halvm enable-cluster enable-halvm").operands(0),
+    mode("lvmconfig --validate", &["validate"]).when(|given| given.has("validate")),
+    mode("lvmconfig", &["file list type typeconfig withspaces"]),
+    mode("lvmdevices", &[]),
+];

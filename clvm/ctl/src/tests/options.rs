@@ -1,0 +1,239 @@
+//! Enforces the tables of options and modes: nothing that a command accepts goes unread.
+
+use super::*;
+use crate::commands::{COMMANDS, find};
+use crate::options::modes::{self, Mode};
+use crate::options::{OPTIONS, READS, Support, Takes, read};
+
+/// A command line for each mode, by the mode's name. `vg` uses the disks 0 to 3, and disk 5 is blank.
+const SAMPLES: &str = "
+lvchange --resync = lvchange -t -y --resync vg/raid
+lvchange of properties with activation = lvchange -ay --addtag a vg/skipped vg/raid vg/pool
+lvchange of properties = lvchange -t --addtag a vg/skipped vg/raid vg/pool
+lvchange -ay = lvchange -ay vg
+lvchange -an or --refresh = lvchange -t -an vg
+lvconvert --merge = lvconvert -t --merge vg/snap
+lvconvert --repair = lvconvert -t -y --repair vg/raid
+lvconvert between linear and raid1 = lvconvert -t -y -m1 vg/plain
+lvcreate of a linear or striped volume = lvcreate -t -l2 -i2 vg
+lvcreate of a raid1 = lvcreate -t -l1 -m1 vg
+lvcreate of a snapshot = lvcreate -t -l1 -s vg/plain
+lvcreate of a thin snapshot = lvcreate -t -s vg/thin
+lvcreate of a thin pool with a thin volume = lvcreate -t -l2 -i2 -V4m -T vg/new
+lvcreate of a thin pool = lvcreate -t -l2 -i2 -T vg/new
+lvcreate of a thin volume = lvcreate -t -V4m vg/pool
+lvcreate of a zero or error volume = lvcreate -t -l1 --type zero vg
+lvcreate of an unsupported type = lvcreate -t -l1 --type raid5 vg
+lvextend --usepolicies = lvextend -t --usepolicies --config activation/thin_pool_autoextend_threshold=50 vg/pool
+lvextend = lvextend -t -l+1 vg/plain
+lvreduce = lvreduce -t -l-1 vg/plain
+lvresize --usepolicies = lvresize -t --usepolicies --config activation/thin_pool_autoextend_threshold=50 vg/pool
+lvresize = lvresize -t -l+1 vg/plain
+lvremove = lvremove -t -f vg/plain
+lvrename = lvrename -t vg plain new
+lvs = lvs
+pvs = pvs
+vgs = vgs
+lvdisplay --columns = lvdisplay -C
+lvdisplay = lvdisplay
+pvdisplay --columns = pvdisplay -C
+pvdisplay = pvdisplay
+vgdisplay --columns = vgdisplay -C
+vgdisplay = vgdisplay
+lvscan = lvscan
+vgscan = vgscan
+pvscan --cache -aay = pvscan -t --cache -aay
+pvscan --cache = pvscan --cache
+pvscan without --cache = pvscan
+pvchange = pvchange -t --addtag a %0
+pvck --dump metadata = pvck --dump metadata %0
+pvck = pvck %0
+pvcreate --uuid = pvcreate -t --norestorefile -u aqCc6F-buGg-B8Au-0jfW-jA8N-d0UJ-CEsHjP %5
+pvcreate without --uuid = pvcreate -t %5
+pvmove --abort, or without a PV = pvmove --abort
+pvmove = pvmove -t -b %0
+pvremove = pvremove -t -ff -y %0
+pvresize = pvresize -t %0
+vgcfgbackup = vgcfgbackup vg
+vgcfgrestore --list = vgcfgrestore --list vg
+vgcfgrestore = vgcfgrestore -t -y --force vg
+vgchange --lockstart = vgchange --lockstart vg
+vgchange --lockstop = vgchange --lockstop vg
+vgchange of properties = vgchange -t --addtag a vg
+vgchange --autoactivation = vgchange -aay --autoactivation event vg
+vgchange -ay = vgchange -ay vg
+vgchange -an or --refresh = vgchange -t -an vg
+vgck = vgck -t vg
+vgcreate = vgcreate -t new %5
+vgexport = vgexport -t idle
+vgextend --restoremissing = vgextend -t --restoremissing idle %7
+vgextend with new PVs = vgextend -t vg %5
+vgimport = vgimport -t -a
+vgreduce --removemissing = vgreduce -t --removemissing --force idle
+vgreduce --all = vgreduce -t -a vg
+vgreduce with named PVs = vgreduce -t vg %3
+vgremove = vgremove -t -f vg
+vgrename = vgrename -t vg new
+lvmconf = lvmconf -t --enable-cluster
+lvmconfig --validate = lvmconfig --validate
+lvmconfig = lvmconfig
+lvmdevices = lvmdevices
+";
+
+/// Options that are read only in a state that these samples do not set up: a real file system, a full pool, a PV that has returned, or a
+/// degraded group. The pairs are a prefix of the mode's name and the option.
+const NEEDS_STATE: [(&str, &str); 9] = [
+    ("lvextend", "fsmode"),
+    ("lvextend", "nofsck"),
+    ("lvreduce", "fsmode"),
+    ("lvreduce", "nofsck"),
+    ("lvresize", "fsmode"),
+    ("lvresize", "nofsck"),
+    ("lvconvert --repair", "autobackup"),
+    ("vgextend --restoremissing", "autobackup"),
+    ("pvmove", "autobackup"),
+];
+
+/// `line` with the option added.
+fn with_option(line: &str, key: &str, file: &str) -> String {
+    let opt = OPTIONS.iter().find(|opt| opt.key == key).unwrap();
+    let value = match (key, opt.takes) {
+        ("minor" | "major", _) => "5 -My --minor 5",
+        ("select", _) => "vg_name=vg",
+        ("file", _) => file,
+        ("readahead", _) => "128",
+        ("discards", _) => "ignore",
+        ("options" | "sort", _) => "vg_name",
+        ("dump", _) => "headers",
+        ("metadatacopies" | "pvmetadatacopies", _) => "1",
+        ("type", _) if line.starts_with("lvconvert") => "raid1",
+        ("type" | "typeconfig", _) if line.starts_with("lvmconfig") => "full",
+        ("type", _) => "striped",
+        ("activate", _) => "n",
+        (_, Takes::Nothing) => "",
+        (_, Takes::YesNo) => "n",
+        (_, Takes::Number | Takes::SignedNumber | Takes::Copies) => "1",
+        (_, Takes::Size('k')) => "64",
+        (_, Takes::Size(_) | Takes::SignedSize) => "4",
+        (_, Takes::Policy) => "normal",
+        (_, Takes::Permission) => "r",
+        (_, Takes::OneOf(words)) => words[0],
+        _ => "name",
+    };
+    format!("{line} --{} {value}", opt.name())
+}
+
+/// The mode that a line selects, and the options that it has.
+fn parse(machine: &Machine, line: &str) -> (&'static Mode, crate::options::Given) {
+    let args: Vec<String> = line.split_whitespace().map(str::to_owned).collect();
+    let mut given = None;
+    let (_, _, err) = Terminal::capture(machine.folder.root(), "", |t| {
+        given = read(find(&args[0]).unwrap(), &args, t);
+        0
+    });
+    let given = given.unwrap_or_else(|| panic!("{line}: {err}"));
+    (modes::select(&args[0], &given).unwrap(), given)
+}
+
+fn machine_with_every_kind_of_volume() -> (Machine, Server) {
+    let machine = Machine::new(8);
+    for line in [
+        "vgcreate -s 1m vg %0 %1 %2 %3",
+        "lvcreate -an -l4 -n plain vg %0",
+        "lvcreate -an -l1 -n origin vg %1",
+        "lvcreate -an -l1 -s -n snap vg/origin %1",
+        "lvcreate -an -l1 -ky -n skipped vg %1",
+        "lvcreate -an -l1 -m1 -n raid vg %1 %2",
+        "lvcreate -an -l4 -V4m -T vg/pool -n thin %1",
+        "vgcreate --systemid other foreign %4",
+        "vgcreate idle %6 %7",
+    ] {
+        let (code, _, err) = machine.says(line, "");
+        assert_eq!(code, 0, "{line}: {err}");
+    }
+    std::fs::remove_file(machine.disk(7)).unwrap();
+    let active = |name: &str| Active { sync: Some(10_000), data: Some(9_000), ..machine.active("vg", name) };
+    let server = machine.daemon(vec![active("raid"), active("pool")]);
+    (machine, server)
+}
+
+#[test]
+fn every_accepted_option_is_read() {
+    let (machine, _server) = machine_with_every_kind_of_volume();
+    let file = machine.folder.path("file").to_string_lossy().into_owned();
+    let mut unread = Vec::new();
+    // Modes that activate volumes change the state, so they come last.
+    let mut all: Vec<&Mode> = COMMANDS.iter().flat_map(|command| modes::of(command.name)).collect();
+    all.sort_by_key(|mode| mode.reads("activationmode"));
+    for mode in all {
+        let sample = SAMPLES.lines().find_map(|line| line.strip_prefix(mode.name)?.strip_prefix(" = "));
+        let sample = sample.unwrap_or_else(|| panic!("{} has no sample", mode.name));
+        let (selected, given) = parse(&machine, sample);
+        assert_eq!(selected.name, mode.name, "{sample}");
+        for key in mode.read.iter().flat_map(|list| list.split_whitespace()) {
+            let line = match key {
+                _ if NEEDS_STATE
+                    .iter()
+                    .any(|(name, option)| mode.name.starts_with(name) && *option == key) =>
+                {
+                    continue;
+                }
+                _ if given.has(key) => sample.to_owned(),
+                "size" => sample.replace(" -l", " -L"),
+                _ => with_option(sample, key, &file),
+            };
+            READS.take();
+            let (_, _, err) = machine.says(&line, "");
+            if !READS.take().contains(key) {
+                unread.push(format!("{}: --{key} in `{line}`: {err}", mode.name));
+            }
+        }
+    }
+    assert!(unread.is_empty(), "accepted but never read:\n{}", unread.join("\n"));
+}
+
+#[test]
+fn modes_list_only_implemented_options_of_their_command() {
+    for command in COMMANDS {
+        assert!(modes::of(command.name).next().is_some(), "{} has no mode", command.name);
+        for mode in modes::of(command.name) {
+            for key in mode.read.iter().flat_map(|list| list.split_whitespace()) {
+                let support = command.all_options().find(|opt| opt.key == key).map(|opt| opt.support);
+                assert!(matches!(support, Some(Support::Read(_))), "{}: --{key} is {support:?}", mode.name);
+            }
+        }
+    }
+}
+
+#[test]
+fn command_lines_of_ansible_ganeti_and_the_resource_agents_are_accepted() {
+    let (machine, _server) = machine_with_every_kind_of_volume();
+    // What the packages install, and what administrators commonly set.
+    let conf = machine.folder.text("/etc/lvm/lvm.conf");
+    let common = "devices { issue_discards = 1 obtain_device_list_from_udev = 1 } global { use_lvmetad = 1 mirror_segtype_default = \"mirror\" }
+                  activation { raid_fault_policy = \"warn\" udev_sync = 0 } dmeventd { } log { syslog = 1 }";
+    machine.folder.put("/etc/lvm/lvm.conf", format!("{conf}{common}"));
+    for line in [
+        "lvcreate -L4m -nnew -i1 vg %0",
+        "lvcreate --yes -Wn -L4m -nnew -i2 vg %0 %1",
+        "lvcreate --yes -n new -V 4m -T vg/pool",
+        "lvcreate --yes -L 4m -s -n new vg/plain",
+        "lvcreate -n new vg -L 4m -m 1 --nosync --mirrorlog mirrored -R 2",
+        "lvextend --alloc contiguous -L +4096k vg/plain",
+        "lvreduce --force -L 2m vg/plain",
+        "lvs --noheadings --separator=| --units=k --nosuffix --unbuffered -ovg_name,lv_name,lv_attr,lv_kernel_major,stripes",
+        "pvcreate -f -Zy -M2 %5",
+        "vgchange -aly --monitor y --partial vg",
+        "vgchange -aey --activationmode degraded vg",
+        "vgchange -aay --sysinit --ignorelockingfailure --poll n --noudevsync",
+        "vgchange -aln --partial vg",
+        "vgchange --monitor n",
+        "vgchange --lockstart --lockopt auto",
+        "vgreduce --removemissing --mirrorsonly --force vg",
+        "vgreduce --force vg %3",
+        "lvconvert --repair --use-policies vg/raid",
+    ] {
+        let (code, _, err) = machine.says(&format!("{line} --test"), "");
+        assert_eq!(code, 0, "{line}: {err}");
+    }
+}

@@ -1,0 +1,261 @@
+//! Commands do what they were asked for, or fail without changing anything.
+
+use super::*;
+
+impl Machine {
+    /// A machine with the group `vg` on all of its disks, after `lines`.
+    fn with(disks: usize, lines: &[&str]) -> Machine {
+        let machine = Machine::new(disks);
+        let pvs: Vec<String> = (0..disks).map(|number| format!("%{number}")).collect();
+        machine.succeeds(&format!("vgcreate -s 1m vg {}", pvs.join(" ")));
+        lines.iter().for_each(|line| _ = machine.succeeds(line));
+        machine
+    }
+
+    fn succeeds(&self, line: &str) -> String {
+        let (code, out, err) = self.says(line, "");
+        assert_eq!(code, 0, "{line}: {out}{err}");
+        out
+    }
+
+    /// The values of a report, separated by spaces.
+    fn report(&self, line: &str) -> String {
+        let out = self.succeeds(&format!("{line} --noheadings --nosuffix --units m"));
+        out.split_whitespace().collect::<Vec<_>>().join(" ")
+    }
+
+    /// Asserts that the command fails with `message`, and changes no group.
+    fn refuses(&self, line: &str, message: &str) {
+        let before = self.report("vgs -o vg_name,vg_seqno");
+        let (code, out, err) = self.says(line, "");
+        assert!(code != 0 && err.contains(message), "{line}: {code}: {out}{err}");
+        assert_eq!(self.report("vgs -o vg_name,vg_seqno"), before, "{line}");
+    }
+
+    /// What a daemon would report for an active volume.
+    pub(super) fn active(&self, group: &str, name: &str) -> Active {
+        let uuid = self.report(&format!("lvs -o lv_uuid {group}/{name}"));
+        Active { group: group.to_owned(), name: name.to_owned(), uuid, ..Active::default() }
+    }
+
+    pub(super) fn daemon(&self, active: Vec<Active>) -> Server {
+        let root = self.folder.root().clone();
+        let node = Node { root: root.clone(), active: Mutex::new(active), asked: Mutex::default() };
+        Server::bind(&root.join(control::SOCKET), Arc::new(node)).unwrap()
+    }
+
+    /// Edits the metadata of `vg`, as lvm2 would to create a segment type that Plinth cannot.
+    fn edit(&self, change: impl Fn(String) -> String) {
+        let file = self.folder.path("text").to_string_lossy().into_owned();
+        self.succeeds(&format!("vgcfgbackup -f {file} vg"));
+        std::fs::write(&file, change(std::fs::read_to_string(&file).unwrap())).unwrap();
+        self.succeeds(&format!("vgcfgrestore --force -f {file} vg"));
+    }
+}
+
+#[test]
+fn options_that_would_be_ignored_are_rejected() {
+    let machine = Machine::with(3, &["lvcreate -an -l2 -n data vg"]);
+    for (line, message) in [
+        ("lvcreate -an -l2 -m1 -i2 vg", "does not accept option: --stripes 2"),
+        ("lvcreate -an -l2 -T -m1 vg/pool", "does not accept option: --mirrors 1"),
+        ("lvcreate -an -l2 -m1 --raidintegrity y vg", "--raidintegrity y is not supported"),
+        ("lvcreate -an -l2 --vdo -V8m vg/pool", "--vdo is not supported"),
+        ("lvcreate -an -l2 -s -V8m vg/data", "--virtualsize"),
+        ("lvcreate -an -l2 --type linear -i2 vg", "one stripe"),
+        ("lvcreate -an -l2 -Zy vg", "Cannot zero"),
+        ("lvcreate -an -l2 -l3 vg", "may not be repeated"),
+        ("lvcreate -an -l2 --minor 4 vg", "requires --persistent"),
+        ("lvcreate -an -l2 -m1 --config activation/raid_fault_policy=\"allocate\" vg", "raid_fault_policy"),
+        ("lvchange --metadataprofile grows vg/data", "profiles are not read"),
+        ("lvchange --addtag a --errorwhenfull y vg/data", "not a thin pool"),
+        ("lvconvert -y -m1 --type mirror vg/data", "not supported"),
+        ("lvconvert -y -m1 --splitmirrors 1 vg/data", "not supported"),
+        ("lvextend -l+1 -m1 vg/data", "Cannot vary number of mirrors"),
+        ("lvextend -l+1 --type raid1 vg/data", "another type"),
+        ("lvreduce -l-1 --fs shrink vg/data", "Invalid argument for --fs"),
+        ("lvrename -S lv_name=other vg data new", "--select"),
+        ("vgchange --addtag a -an vg", "--activate"),
+        ("vgreduce -a vg %2", "does not accept argument"),
+        ("vgreduce --mirrorsonly vg %2", "--mirrorsonly"),
+        ("pvmove %0:x-1", "parsing error"),
+    ] {
+        machine.refuses(line, message);
+    }
+}
+
+#[test]
+fn lvcreate_honors_layout_options_and_their_defaults() {
+    let machine = Machine::with(
+        2,
+        &[
+            "lvcreate -an -l2 -m0 -n plain vg",
+            "lvcreate -an -l4 -i2 -V1m -n thin --errorwhenfull y --poolmetadataspare n -T vg/pool",
+            "lvcreate -an -l2 -i2 -n wide --config metadata/stripesize=16 vg",
+        ],
+    );
+    assert_eq!(machine.report("lvs -o segtype,stripes vg/plain vg/pool_tdata"), "linear 1 striped 2");
+    assert_eq!(machine.report("lvs -o lv_when_full vg/pool"), "error");
+    assert_eq!(machine.report("lvs -o lv_name -S stripe_size=16k"), "wide");
+    assert!(!machine.report("lvs -a -o lv_name").contains("pmspare"));
+    let _server = machine.daemon(Vec::new());
+    let (code, _, err) = machine.says("lvcreate -pr -l1 -n base vg", "");
+    assert_eq!((code, err.contains("not zeroed")), (0, true), "{err}");
+}
+
+#[test]
+fn lvreduce_keeps_a_file_system_whole() {
+    let machine = Machine::with(2, &["lvcreate -an -l16 -i2 -I4 -n data vg"]);
+    // An ext4 superblock for 12,288 blocks of 1 KiB. The first stripe begins at 1 MiB.
+    let disk = open(machine.disk(0).as_ref()).unwrap();
+    disk.write((1 << 20) + 1028, &12_288_u32.to_le_bytes()).unwrap();
+    disk.write((1 << 20) + 1080, b"\x53\xef").unwrap();
+    for line in
+        ["lvreduce -f -l8 vg/data", "lvresize -y -l8 vg/data", "lvreduce -y --fs checksize -l8 vg/data"]
+    {
+        machine.refuses(line, "File system reduce is required");
+    }
+    machine.refuses("lvreduce -y --fs resize -l8 vg/data", "must be activated");
+    machine.succeeds("lvreduce -l12 vg/data");
+    machine.succeeds("lvreduce --fs ignore -l8 vg/data");
+}
+
+#[test]
+fn pool_data_and_metadata_grow_together_and_never_shrink() {
+    let machine = Machine::with(1, &["lvcreate -an -T -L8m --poolmetadatasize 4m -V4m -n thin vg/pool"]);
+    machine.refuses("lvresize --poolmetadatasize 2m vg/pool", "cannot be reduced");
+    machine.refuses("lvreduce -L2m vg/pool_tmeta", "cannot be reduced");
+    machine.refuses("lvreduce -f -L2m vg/thin", "must be active");
+    machine.succeeds("lvextend -L+8m --poolmetadatasize +2m vg/pool");
+    assert_eq!(machine.report("lvs -o lv_size,lv_metadata_size vg/pool"), "16.00 6.00");
+}
+
+#[test]
+fn lvconvert_drops_the_named_images_and_never_the_last_current_one() {
+    let machine =
+        Machine::with(3, &["lvcreate -an -l1 -m2 -n three vg", "lvcreate -an -l1 -m1 -n two vg %0 %1"]);
+    let synced = |name: &str| Active { sync: Some(10_000), ..machine.active("vg", name) };
+    let degraded =
+        Active { current_images: Some(vec![1]), trouble: Some("image 0 failed".into()), ..synced("two") };
+    let _server = machine.daemon(vec![synced("three"), degraded]);
+    machine.refuses("lvconvert -y -m0 vg/two %2", "has no image on");
+    machine.refuses("lvconvert -y -m0 vg/three %0", "enough images");
+    machine.refuses("lvconvert -y -m0 vg/two %1", "last image");
+    machine.succeeds("lvconvert -y --type raid1 vg/three");
+    machine.succeeds("lvconvert -y -m0 vg/three %0 %1");
+    machine.succeeds("lvconvert -y -m0 vg/two");
+    assert_eq!(machine.report("lvs -o devices vg/three vg/two"), "/disks/2(1) /disks/1(3)");
+}
+
+#[test]
+fn a_rebuilt_image_is_kept_before_the_metadata_knows() {
+    let machine = Machine::with(3, &["lvcreate -an -l1 -n data vg %0", "lvconvert -y -m1 vg/data %1"]);
+    std::fs::remove_file(machine.disk(0)).unwrap();
+    let _server =
+        machine.daemon(vec![Active { current_images: Some(vec![1]), ..machine.active("vg", "data") }]);
+    machine.succeeds("lvconvert -y --repair vg/data");
+}
+
+#[test]
+fn removing_a_missing_pv_keeps_everything_that_is_mirrored() {
+    let machine = Machine::with(
+        2,
+        &[
+            "lvcreate -an -T -l4 -V4m -n thin vg/pool %1",
+            "lvconvert -y -m1 vg/pool_tdata",
+            "lvconvert -y -m1 vg/pool_tmeta",
+            "lvcreate -an -l1 -m1 -n home vg",
+            "lvcreate -an -l1 -s -n snap vg/home %1",
+            "lvcreate -an -l1 -n lost vg %0",
+        ],
+    );
+    std::fs::remove_file(machine.disk(0)).unwrap();
+    machine.refuses("vgreduce --removemissing --mirrorsonly --force vg", "Non-mirror-image LV lost");
+    assert!(
+        machine.succeeds("vgreduce --removemissing --force vg").contains("\"lost\" successfully removed")
+    );
+    assert_eq!(machine.report("lvs -o lv_name"), "home pool snap thin");
+}
+
+#[test]
+fn a_group_with_a_missing_pv_is_removed_only_by_force() {
+    let machine = Machine::with(2, &["lvcreate -an -l100 -n data vg"]);
+    std::fs::remove_file(machine.disk(1)).unwrap();
+    machine.refuses("vgremove -y vg", "PVs are missing");
+    machine.succeeds("vgremove -ff vg");
+    assert_eq!(machine.report("vgs"), "");
+}
+
+#[test]
+fn components_of_unsupported_segment_types_are_left_alone() {
+    let machine = Machine::with(
+        3,
+        &[
+            "lvcreate -an -l2 -n slow vg %0",
+            "lvcreate -an -l2 -n fast vg %1",
+            "lvcreate -an -l2 --type zero -n cached vg",
+            "lvcreate -an -l2 -n other vg %2",
+        ],
+    );
+    machine.edit(|text| {
+        text.replace("type = \"zero\"", "type = \"writecache\"\norigin = \"slow\"\nwritecache = \"fast\"")
+    });
+    machine.refuses("lvremove vg/fast", "unknown segments");
+    let server = machine.daemon(Vec::new());
+    for line in ["lvextend -l+1 vg/slow", "lvreduce -l-1 vg/cached", "lvconvert -y -m1 vg/fast", "pvmove %0"]
+    {
+        machine.refuses(line, "segment type writecache is not supported");
+    }
+    drop(server);
+    machine.succeeds("lvextend -l+1 vg/other");
+    std::fs::remove_file(machine.disk(1)).unwrap();
+    machine.refuses("vgreduce --removemissing --force vg", "segment type writecache is not supported");
+}
+
+#[test]
+fn selections_look_at_related_objects_and_reject_nonsense() {
+    let machine = Machine::new(2);
+    for line in [
+        "vgcreate keep %0",
+        "vgcreate shop %1",
+        "lvcreate -an -l1 -n db keep",
+        "lvcreate -an -l1 -n www shop",
+    ] {
+        machine.succeeds(line);
+    }
+    for (selection, message) in [
+        ("lv_size!=big", "Failed to parse"),
+        ("!(lv_name>db)", "Only ="),
+        ("lv_skip_activation!=maybe", "Failed to parse"),
+        ("cache_mode!=writeback", "not supported"),
+        ("pv_name!=x", "Can't report LV and PV fields"),
+        (" ", "empty"),
+    ] {
+        machine.refuses(&format!("lvremove -f -S '{selection}'"), message);
+    }
+    assert!(!machine.succeeds("lvdisplay -S lv_name=db").contains("www"));
+    machine.succeeds("pvchange --addtag a -S lv_name=db");
+    assert_eq!(machine.report("pvs -o vg_name -S pv_tags=a"), "keep");
+    machine.succeeds("vgremove -f -S lv_name!=db");
+    assert_eq!(machine.report("vgs -o vg_name"), "keep");
+}
+
+#[test]
+fn extents_move_within_one_pv_only_with_alloc_anywhere() {
+    let machine = Machine::with(1, &["lvcreate -an -l2 -n end vg %0:48-49"]);
+    machine.refuses("pvmove %0:48-49 %0:0-15", "");
+    machine.refuses("pvmove --alloc anywhere %0", "");
+    machine.succeeds("pvmove --alloc anywhere %0:48-49 %0:0-15");
+    assert_eq!(machine.report("lvs -o devices"), "/disks/0(0)");
+}
+
+#[test]
+fn reports_name_a_disk_with_corrupt_metadata() {
+    let machine = Machine::with(2, &[]);
+    let bytes = std::fs::read(machine.disk(1)).unwrap();
+    let at = bytes[..1 << 20].windows(11).rposition(|word| word == b"extent_size").unwrap();
+    open(machine.disk(1).as_ref()).unwrap().write(at as u64, b"XXXX").unwrap();
+    assert!(machine.says("vgs", "").2.contains("/disks/1 is corrupt"));
+    machine.succeeds("vgck --updatemetadata vg");
+    machine.does("vgs");
+}
