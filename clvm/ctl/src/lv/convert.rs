@@ -102,7 +102,6 @@ fn images(session: &mut Session<'_, '_>, (sign, count): (Signed, u32)) -> Done {
         let pv = pvs.first().and_then(|pv| group.pvs.iter().position(|known| known.device == *pv));
         next = remove_image(&next, &name, pv)?;
     }
-    super::fresh::clear(session, &world, group, &next)?;
     session.commit(&world, Some(group), Some(&next))?;
     session.say(&format!("Logical volume {path} successfully converted."));
     Ok(())
@@ -155,7 +154,6 @@ fn repaired(session: &mut Session<'_, '_>) -> Done {
         session.say(&format!("{path} does not contain devices that are missing: nothing to repair."));
         return Ok(());
     }
-    super::fresh::clear(session, &world, group, &next)?;
     session.commit(&world, Some(group), Some(&next))?;
     session.say(&format!("Faulty devices in {path} successfully replaced."));
     Ok(())

@@ -116,7 +116,6 @@ pub fn run(session: &mut Session<'_, '_>) -> Done {
     let next = make(session, &next, &wish)?;
     let name = made(group, &next, &wish);
     let next = with_options(session, next, &name, is_skipped)?;
-    super::fresh::clear(session, &world, group, &next)?;
     let is_new = |lv: &&LogicalVolume| group.lv(&lv.name).is_none();
     next.lvs.iter().filter(is_new).for_each(|lv| super::thin::tell_limit(session, &next, &lv.name));
     session.commit(&world, Some(group), Some(&next))?;

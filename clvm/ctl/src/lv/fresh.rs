@@ -9,25 +9,7 @@ use crate::world::World;
 /// Bytes that are zeroed: every header that says where the notes begin is among them.
 const ZEROES: u64 = 64 << 10;
 
-/// Those of `next` that `group` has not.
-fn new_ones<'g>(group: &VolumeGroup, next: &'g VolumeGroup) -> Vec<&'g str> {
-    let mut names: Vec<&str> = Vec::new();
-    for segment in next.lvs.iter().flat_map(|lv| &lv.segments) {
-        match &segment.kind {
-            SegmentKind::ThinPool(pool) => names.push(&pool.metadata),
-            SegmentKind::Snapshot(snapshot) => names.push(&snapshot.store),
-            SegmentKind::Raid(raid) => {
-                names.extend(raid.legs.iter().filter_map(|leg| leg.metadata.as_deref()));
-            }
-            _ => {}
-        }
-    }
-    let known: std::collections::HashSet<_> = group.lvs.iter().map(|lv| lv.uuid).collect();
-    names.retain(|name| next.lv(name).is_some_and(|lv| !known.contains(&lv.uuid)));
-    names
-}
-
-/// Where they begin: the place of the PV, the sector there, and how many bytes.
+/// Where the named volumes begin: the place of the PV, the sector there, and how many bytes.
 fn starts(next: &VolumeGroup, names: &[&str]) -> Vec<(usize, u64, u64)> {
     let mut starts = Vec::new();
     for lv in names.iter().filter_map(|name| next.lv(name)) {
@@ -48,15 +30,7 @@ fn starts(next: &VolumeGroup, names: &[&str]) -> Vec<(usize, u64, u64)> {
     starts
 }
 
-/// Zeroes the start of new ones, in extents that nobody has yet: whatever happens then, they are empty or not there.
-///
-/// # Errors
-/// A device does not take it; nothing was changed.
-pub fn clear(session: &Session<'_, '_>, world: &World, group: &VolumeGroup, next: &VolumeGroup) -> Done {
-    clear_named(session, world, next, &new_ones(group, next))
-}
-
-/// The same for those of these names, which nobody has in use.
+/// Zeroes the start of the named volumes, which must be inactive.
 ///
 /// # Errors
 /// A device does not take it.
