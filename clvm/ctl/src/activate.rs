@@ -3,7 +3,9 @@
 use clvm_engine::api::{self, Activate, Deactivate, Share};
 use clvm_metadata::vg::Flags;
 use clvm_metadata::{LogicalVolume, VolumeGroup};
+use clvm_store::devices_file::DevicesFile;
 use clvm_store::lists::{self, List};
+use clvm_volume::snapshot;
 
 use crate::daemon::Daemon;
 use crate::session::{Done, Fail, Session};
@@ -43,12 +45,17 @@ pub fn change(
     wanted: Wanted,
 ) -> Done {
     if wanted == Wanted::Inactive {
-        // Only the other nodes know what is active there.
-        let is_shared = clvm_engine::is_clustered(group);
-        let is_used = |lv| world.states.active(lv).is_some() || world.states.left(group, lv).is_some();
-        let active = |name: &&String| is_shared || group.lv(name).is_some_and(is_used);
-        let active: Vec<String> = lvs.iter().filter(active).cloned().collect();
-        return deactivate(session, world, group, &active);
+        confirm_origins(session, group, lvs)?;
+        let lvs = with_snapshots(group, lvs);
+        // Also those that are not active: another node may have them, or the daemon may be waiting to activate them again.
+        deactivate(session, world, group, &lvs)?;
+        let mapped =
+            lvs.iter().filter(|name| group.lv(name).is_some_and(|lv| world.states.is_in_kernel(group, lv)));
+        let lines: Vec<String> = mapped.map(|lv| clvm_store::mapper::refusal(&group.name, lv)).collect();
+        return if lines.is_empty() { Ok(()) } else { Err(Fail { code: 5, lines }) };
+    }
+    if wanted == Wanted::Automatic {
+        warn_of_unused_devices_file(session);
     }
     let is_meant = |name: &&String| group.lv(name).is_some_and(|lv| is_meant(session, group, lv, wanted));
     let meant: Vec<String> = lvs.iter().filter(is_meant).cloned().collect();
@@ -66,7 +73,67 @@ pub fn change(
             session.warn(&words);
         }
     }
-    activate(session, world, group, &listed)
+    activate(session, world, group, &with_snapshots(group, &listed))
+}
+
+/// These volumes, with their origins and all snapshots of those: an origin and its snapshots are active together.
+fn with_snapshots(group: &VolumeGroup, lvs: &[String]) -> Vec<String> {
+    let snapshots: Vec<_> = snapshot::all(group).filter(|snapshot| !snapshot.is_merging).collect();
+    let named =
+        snapshots.iter().filter(|snapshot| lvs.contains(&snapshot.origin) || lvs.contains(&snapshot.store));
+    let origins: Vec<&String> = named.map(|snapshot| &snapshot.origin).collect();
+    let related = snapshots.iter().filter(|snapshot| origins.contains(&&snapshot.origin));
+    let mut all = lvs.to_vec();
+    for name in related.flat_map(|snapshot| [&snapshot.origin, &snapshot.store]) {
+        // The virtual origin of a sparse volume is hidden, and has no device.
+        if !all.contains(name)
+            && (!origins.contains(&name) || group.lv(name).is_some_and(|lv| lv.flags.has(&Flags::VISIBLE)))
+        {
+            all.push(name.clone());
+        }
+    }
+    all
+}
+
+/// Asks, as lvm2 does, before the deactivation of a snapshot takes an origin along that was not named.
+fn confirm_origins(session: &mut Session<'_, '_>, group: &VolumeGroup, lvs: &[String]) -> Done {
+    for snapshot in snapshot::all(group).filter(|snapshot| lvs.contains(&snapshot.store)) {
+        let is_visible = group.lv(&snapshot.origin).is_some_and(|lv| lv.flags.has(&Flags::VISIBLE));
+        if !is_visible || lvs.contains(&snapshot.origin) {
+            continue;
+        }
+        let (vg, store, origin) = (&group.name, &snapshot.store, &snapshot.origin);
+        let others = match snapshot::all(group).filter(|other| other.origin == *origin).count() {
+            ..2 => String::new(),
+            count => format!(" and {} other snapshot(s)", count - 1),
+        };
+        let question = format!(
+            "Change of snapshot {vg}/{store} will also change its origin {vg}/{origin}{others}. Proceed? [y/n]: "
+        );
+        if !session.is_sure(&question) {
+            return Err(Fail::failed(format!("Logical volume {vg}/{store} not changed.")));
+        }
+    }
+    Ok(())
+}
+
+/// Some builds of lvm2 use the devices file although lvm.conf does not say so.
+fn warn_of_unused_devices_file(session: &mut Session<'_, '_>) {
+    let path = DevicesFile::path(&session.conf, &session.conf.text("devices/devicesfile"));
+    let is_decided = session.conf.set().iter().any(|(name, _)| name == "devices/use_devicesfile");
+    if !is_decided && !session.given.has_any(&["devicesfile", "devices"]) && path.exists() {
+        let path = path.display();
+        session.warn_later(&format!(
+            "WARNING: {path} is ignored. Set devices/use_devicesfile = 1 in lvm.conf to use it."
+        ));
+    }
+}
+
+/// The failure of a deactivation while the daemon does not answer.
+pub fn not_deactivated(why: &str) -> Fail {
+    Fail::failed(format!(
+        "Cannot deactivate volumes: {why}. They may still be active; check `plinth status`, and try again."
+    ))
 }
 
 /// Whether an LV is among those that `-a` means.
@@ -125,6 +192,9 @@ pub fn is_by_node(group: &VolumeGroup) -> bool {
 /// # Errors
 /// The daemon refuses.
 pub fn refresh(session: &mut Session<'_, '_>, world: &World, group: &VolumeGroup, lvs: &[String]) -> Done {
+    if let Daemon::Silent(why) = &world.states.daemon {
+        return Err(Fail::failed(format!("Cannot refresh volumes: {why}.")));
+    }
     let is_active = |lv: &&String| group.lv(lv).is_some_and(|lv| world.states.active(lv).is_some());
     let active: Vec<String> = lvs.iter().filter(is_active).cloned().collect();
     activate_as(session, world, group, &active, Share::Same)
@@ -145,6 +215,10 @@ pub fn activate_as(
         return Ok(());
     }
     check(world, &format!("{}/{}", group.name, lvs.join(", ")))?;
+    session.check_duplicates(&world.looked, group, "activate LVs in", true)?;
+    let list = List::read_only(&session.conf);
+    let is_read_only = |name: &&String| group.lv(name).is_some_and(|lv| list.admits(group, lv));
+    let read_only = Some(lvs.iter().filter(is_read_only).cloned().collect());
     let mode = session
         .given
         .value("activationmode")
@@ -156,6 +230,7 @@ pub fn activate_as(
         partial: mode == "partial" || session.given.has("partial"),
         degraded: mode != "complete",
         share,
+        read_only,
     };
     let ask = |body: &Activate| {
         world.states.daemon.ask::<serde_json::Value>(api::ACTIVATE, body).map(drop).map_err(Fail::from)
@@ -183,10 +258,21 @@ pub fn deactivate(session: &Session<'_, '_>, world: &World, group: &VolumeGroup,
     if let Some((lv, left)) = named.find(|(lv, _)| lvs.contains(&lv.name)) {
         return Err(crate::change::is_left(group, &lv.name, &left.path));
     }
-    if lvs.is_empty() || session.is_test() || !world.states.daemon.runs() {
+    if lvs.is_empty() || session.is_test() {
         return Ok(());
     }
-    let is_local = session.given.value("activate") == Some("ln") || is_by_node(group);
+    match &world.states.daemon {
+        Daemon::Runs(_) => {}
+        Daemon::Unasked => return Ok(()),
+        Daemon::Silent(why) => return Err(not_deactivated(why)),
+        Daemon::Absent => {
+            let forgotten = clvm_engine::forget_saved(&session.t.root, group, lvs);
+            return forgotten.map_err(|e| {
+                Fail::failed(format!("The next node daemon would activate the volumes again: {e}"))
+            });
+        }
+    }
+    let is_local = session.given.value("activate") == Some("ln") || !group.flags.has(&Flags::CLUSTERED);
     let body = Deactivate { group: group.name.clone(), volumes: lvs.to_vec(), is_local, is_lost: false };
     let _: serde_json::Value = world.states.daemon.ask(api::DEACTIVATE, &body)?;
     Ok(())

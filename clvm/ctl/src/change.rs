@@ -1,247 +1,24 @@
 //! Changes of groups: under the group's lock, with a copy of the text before and after, through the node daemon where there is one.
 
 use std::collections::BTreeMap;
-use std::time::{Duration, Instant};
 
 use clvm_engine::api;
 use clvm_metadata::commit::text_for;
-use clvm_metadata::survey::{Group, targets};
-use clvm_metadata::vg::{Flags, Segment, SegmentKind};
+use clvm_metadata::survey::targets;
+use clvm_metadata::vg::Segment;
 use clvm_metadata::{LogicalVolume, VolumeGroup};
 use clvm_store::backup::{Backups, Stamp};
-use clvm_store::commit::{Change, commit_group};
-use clvm_store::{Looked, lock, owner};
+use clvm_store::commit::{self, Change, commit_group};
+use clvm_store::zeroing::{new_metadata_volumes, zero_starts};
+use clvm_store::{Looked, mapper, owner};
 use control::{CallError, Failure};
-use ha_dlm::Mode;
-use ha_locks::api::{About, Asks, GivesUp, Party, Wanted, Why};
-use ha_locks::waiter::{Round, Sign, Waiter};
-use serde::Deserialize;
 
-use crate::activate::is_by_node;
 use crate::daemon::Daemon;
-use crate::lost;
+use crate::locks::lockspace;
 use crate::session::{Done, Fail, Session};
 use crate::world::{View, World};
 
-/// A node that may not act for longer has lost its quorum.
-const SUSPENDED_MAX: Duration = Duration::from_secs(5);
-/// After which time it is said who is waited for.
-const SILENT: Duration = Duration::from_secs(3);
-/// How long a node may take to come to a lockspace.
-const JOIN: Duration = Duration::from_secs(60);
-
-/// Locks of this command; free once it is dropped.
-#[derive(Default)]
-pub struct Locks {
-    /// In the order in which they were taken.
-    _local: Vec<lock::Lock>,
-    cluster: Vec<(base::Root, GivesUp, Sign)>,
-}
-
-impl Drop for Locks {
-    fn drop(&mut self) {
-        for (root, gives, _) in &self.cluster {
-            // The daemon frees what a process has left behind.
-            let _: Result<serde_json::Value, _> = tool::ask(root, ha_locks::api::UNLOCK, gives, tool::QUICK);
-        }
-    }
-}
-
-/// How long a pool in use may take to do what the last command had it do, and what to wait between two looks at it.
-const TOLD: Duration = Duration::from_secs(15);
-const PAUSE: Duration = Duration::from_millis(25);
-
-/// Whether the daemon is about to note that a pool has done something.
-fn is_told(world: &World, group: &VolumeGroup) -> bool {
-    let is_waiting = |lv: &LogicalVolume| {
-        lv.segments
-            .iter()
-            .any(|segment| matches!(&segment.kind, SegmentKind::ThinPool(pool) if !pool.messages.is_empty()))
-    };
-    let is_active = |pool: &LogicalVolume| {
-        let is_of = |lv: &LogicalVolume| {
-            lv.segments
-                .iter()
-                .any(|segment| matches!(&segment.kind, SegmentKind::Thin(thin) if thin.pool == pool.name))
-        };
-        group.lvs.iter().any(|lv| (lv.uuid == pool.uuid || is_of(lv)) && world.states.active(lv).is_some())
-    };
-    group.lvs.iter().any(|lv| is_waiting(lv) && is_active(lv))
-}
-
-/// What the node says of its cluster, as far as it matters here.
-#[derive(Deserialize)]
-struct Cluster {
-    quorum: Quorum,
-}
-
-#[derive(Deserialize)]
-struct Quorum {
-    quorate: bool,
-    why: String,
-}
-
-/// A group's lock in a cluster.
-struct ClusterLock {
-    group: String,
-    at: About,
-    /// What a change takes.
-    mode: Mode,
-}
-
-/// As clvmd has them, or lvmlockd.
-fn cluster_lock(group: &VolumeGroup) -> Option<ClusterLock> {
-    let lock = |lockspace: String, name: String, mode| {
-        Some(ClusterLock { group: group.name.clone(), at: About { lockspace, name }, mode })
-    };
-    if group.flags.has(&Flags::CLUSTERED) {
-        return lock("clvmd".to_owned(), format!("V_{}", group.name), Mode::Pw);
-    }
-    let is_dlm = group.lock_type.as_deref() == Some("dlm");
-    if is_dlm { lock(format!("lvm_{}", group.name), "VGLK".to_owned(), Mode::Ex) } else { None }
-}
-
 impl Session<'_, '_> {
-    /// Locks groups that are to be changed, and looks at what is there.
-    ///
-    /// # Errors
-    /// Somebody else has one of them.
-    pub fn begin(&mut self, groups: &[&str]) -> Done<(Locks, World)> {
-        self.end_talk();
-        let limit = if self.conf.is_on("global/wait_for_locks") { lock::LIMIT } else { Duration::ZERO };
-        let is_locked = !self.given.has("nolocking") && self.conf.text("global/locking_type") != "0";
-        let mut paths: Vec<_> = groups.iter().map(|group| lock::path(&self.conf, group)).collect();
-        // In one order, so that two commands never wait for each other.
-        paths.sort_unstable();
-        paths.dedup();
-        // Only they need what a pool was to do first: an origin stays until its snapshots are there.
-        let has_to_wait = ["lvremove", "lvconvert"].contains(&self.command.name);
-        let until = Instant::now() + TOLD;
-        let (mut locks, mut world) = loop {
-            let mut locks = Locks::default();
-            for path in paths.iter().filter(|_| is_locked) {
-                locks._local.push(lock::take(path, lock::Mode::Write, limit)?);
-            }
-            let world = self.look()?;
-            let is_busy = groups
-                .iter()
-                .flat_map(|name| world.looked.named(name))
-                .any(|found| is_told(&world, &found.group));
-            if !is_busy || !has_to_wait || Instant::now() > until {
-                break (locks, world);
-            }
-            // The daemon needs the lock for that.
-            drop(locks);
-            std::thread::sleep(PAUSE);
-        };
-        let shared: Vec<_> = groups
-            .iter()
-            .flat_map(|name| world.looked.named(name))
-            .filter_map(|found| cluster_lock(&found.group))
-            .collect();
-        // What a node gives up is in nobody's way, and it has to be able to stop without quorum.
-        let is_local = |found: &Group| self.given.value("activate") == Some("ln") || is_by_node(&found.group);
-        let is_leaving =
-            lost::is_leaving(self) && groups.iter().flat_map(|name| world.looked.named(name)).all(is_local);
-        if shared.is_empty() || !is_locked || is_leaving {
-            return Ok((locks, world));
-        }
-        for lock in shared {
-            let (gives, sign) = self.lock_in_cluster(&lock, limit)?;
-            locks.cluster.push((self.t.root.clone(), gives, sign));
-        }
-        // What another node did in between.
-        world = self.look()?;
-        Ok((locks, world))
-    }
-
-    /// Takes a lock of the cluster. Each change of members suspends a node for a moment, which is waited for.
-    fn lock_in_cluster(&mut self, lock: &ClusterLock, limit: Duration) -> Done<(GivesUp, Sign)> {
-        let ClusterLock { group, at, mode } = lock;
-        let failed = |why: &dyn std::fmt::Display| Fail::failed(format!("Cannot lock VG {group}: {why}"));
-        if let Some(why) = self.lost_quorum() {
-            return Err(failed(&why));
-        }
-        let sign = Sign::new().map_err(|e| failed(&e))?;
-        let (began, mut waiter, mut is_told) = (Instant::now(), Waiter::default(), false);
-        loop {
-            let About { lockspace, name } = at.clone();
-            let patience_ms = limit.saturating_sub(began.elapsed()).as_millis() as u64;
-            let wanted = Wanted { lockspace, name, mode: *mode, patience_ms, pid: std::process::id() };
-            let asks = Asks { wanted, pipes: sign.pipes(), within: None, writes: false };
-            let (why, most) = match waiter.ask(&self.t.root, &asks) {
-                Ok(Round::Held(held)) => {
-                    let gives = GivesUp { lockspace: at.lockspace.clone(), lock: held.lock, value: None };
-                    return Ok((gives, sign));
-                }
-                Ok(Round::Waits) => {
-                    if !is_told && began.elapsed() >= SILENT {
-                        is_told = true;
-                        let holder = self.in_use(at, Duration::ZERO);
-                        self.warn(&format!("VG {group} is {holder}: waiting for it."));
-                    }
-                    continue;
-                }
-                // The others cannot say what they have before there is quorum.
-                Ok(Round::Joins(why)) => match self.lacks_quorum() {
-                    Some(why) => (why, SUSPENDED_MAX),
-                    None => (why, JOIN),
-                },
-                Ok(Round::Suspended(why)) => (why, SUSPENDED_MAX),
-                Err(CallError::Refused(failure)) if failure.kind == Failure::BUSY => {
-                    return Err(failed(&self.in_use(at, limit)));
-                }
-                Err(e) => return Err(failed(&e)),
-            };
-            if began.elapsed() >= most {
-                return Err(failed(&why));
-            }
-        }
-    }
-
-    /// The same where that has lasted longer than a change of members does: nobody waits for it.
-    pub fn lost_quorum(&self) -> Option<String> {
-        let suspended: Option<u64> = self.t.ask(api::SUSPENDED, &(), tool::QUICK).ok()?;
-        suspended.filter(|ms| Duration::from_millis(*ms) >= SUSPENDED_MAX).and_then(|_| self.lacks_quorum())
-    }
-
-    /// Whether `global/locking_type` lets groups be changed.
-    fn check_locking(&mut self, group: &VolumeGroup) -> Done {
-        let refused = |why: &str| Err(Fail::failed(format!("Cannot change VG {}: {why}.", group.name)));
-        match self.conf.text("global/locking_type").as_str() {
-            _ if self.conf.is_on("global/metadata_read_only") => refused("global/metadata_read_only is set"),
-            kind @ ("4" | "5") => refused(&format!("global/locking_type {kind} is read-only")),
-            "3" if !group.is_shared()
-                && self.t.ask::<Cluster>("cluster.status", &(), tool::QUICK).is_err() =>
-            {
-                if !self.conf.is_on("global/fallback_to_local_locking") {
-                    return refused(
-                        "this node is in no cluster, global/locking_type is 3, and fallback_to_local_locking is off",
-                    );
-                }
-                self.warn_later(
-                    "WARNING: Falling back to local file-based locking: this node is in no cluster.",
-                );
-                Ok(())
-            }
-            _ => Ok(()),
-        }
-    }
-
-    /// Why this side of the cluster may not go on.
-    fn lacks_quorum(&self) -> Option<String> {
-        let cluster: Cluster = self.t.ask("cluster.status", &(), tool::QUICK).ok()?;
-        (!cluster.quorum.quorate).then(|| format!("no quorum: {}", cluster.quorum.why))
-    }
-
-    /// Who has a lock that was not to be had.
-    fn in_use(&self, at: &About, limit: Duration) -> String {
-        let why: Result<Why, CallError> = self.t.ask(ha_locks::api::WHY, at, tool::QUICK);
-        let waited = if limit.is_zero() { String::new() } else { format!("; waited {} s", limit.as_secs()) };
-        // Who had it may have given it up since.
-        format!("in use on {}{waited}", Party::first_of(&why.map(|why| why.holders).unwrap_or_default()))
-    }
-
     /// The group of that name, which is to be changed.
     ///
     /// # Errors
@@ -304,12 +81,37 @@ impl Session<'_, '_> {
         owner::system_id(&self.conf, &self.t.root)
     }
 
+    /// Whether this machine may change the group now. A command that writes labels before its commit calls this first.
+    ///
+    /// # Errors
+    /// It may not.
+    pub fn check_change(
+        &mut self,
+        world: &World,
+        old: Option<&VolumeGroup>,
+        next: Option<&VolumeGroup>,
+    ) -> Done {
+        for group in old.into_iter().chain(next) {
+            self.check_duplicates(&world.looked, group, "update", false)?;
+        }
+        if let Some(old) = old
+            && let Some(lv) = world.states.kernel.outdated_by(old, next)
+        {
+            return Err(Fail::failed(mapper::refusal(&old.name, &lv.name)));
+        }
+        let Some(group) = next.or(old).filter(|_| !self.is_test()) else { return Ok(()) };
+        self.check_locking(group)?;
+        check_answers(&world.states.daemon, group)?;
+        old.filter(|_| !world.states.daemon.runs()).map_or(Ok(()), |old| check_left(world, old, next))
+    }
+
     /// Brings a changed group to its devices; of a new one, `old` is nothing, and of one that goes, `next`.
     ///
     /// # Errors
     /// Nothing was changed, or nobody knows.
     pub fn commit(&mut self, world: &World, old: Option<&VolumeGroup>, next: Option<&VolumeGroup>) -> Done {
         let Some(group) = next.or(old) else { return Ok(()) };
+        self.check_change(world, old, next)?;
         let backups = Backups::of(&self.conf)?;
         // Of a group that goes, and of one that comes from a backup, nobody expects another one.
         let is_kept = next.is_some() || old.is_some_and(|old| !old.lvs.is_empty());
@@ -320,13 +122,9 @@ impl Session<'_, '_> {
         if self.is_test() {
             return Ok(());
         }
-        self.check_locking(group)?;
         let made = self.made();
         let line = self.line.clone();
         let stamp = Stamp { made: &made, local: self.local, command: &line };
-        if let Some(old) = old.filter(|_| !world.states.daemon.runs()) {
-            check_left(world, old, next)?;
-        }
         // Who wants no copies gets by where there is no room for them.
         if let Some(old) = old.filter(|_| self.given.is_yes("autobackup") != Some(false)) {
             let kept = backups.before(old, &stamp, &mut reactor::SystemEntropy);
@@ -347,27 +145,30 @@ impl Session<'_, '_> {
             Daemon::Unasked => Daemon::find(&self.t.root)?.0,
             known => known.clone(),
         };
-        if let Daemon::Silent(why) = &daemon {
-            return Err(Fail::failed(format!(
-                "VG {} is not changed while its volumes may be in use: {why}",
-                group.name
-            )));
-        }
-        if daemon.runs() {
-            let devices = devices(&world.looked, old.into_iter().chain(next.as_ref()));
-            let body = api::Commit { group: group.uuid.to_string(), from, text: text.clone(), devices };
-            // What there is to tell, if anything.
-            let said: serde_json::Value = daemon.ask(api::COMMIT, &body)?;
-            let remarks = said.as_array().into_iter().flatten().filter_map(|remark| remark.as_str());
-            remarks.for_each(|remark| self.warn(&format!("WARNING: {remark}")));
+        check_answers(&daemon, group)?;
+        // A restored group has its metadata volumes already.
+        let planned = old.zip(next.as_ref()).filter(|_| self.command.name != "vgcfgrestore");
+        let zero = planned.map_or_else(Vec::new, |(old, next)| new_metadata_volumes(old, next));
+        let devices = devices(&world.looked, old.into_iter().chain(next.as_ref()));
+        let remarks = if daemon.runs() {
+            let commit = api::Commit { group: group.uuid.to_string(), from, text: text.clone(), devices };
+            commit_in_daemon(&daemon, commit, zero)?
         } else {
-            let checked = next.iter().try_for_each(VolumeGroup::check);
-            checked.map_err(|e| Fail::failed(format!("Failed to write VG {}: {e}", group.name)))?;
-            let written = commit_group(&world.looked, &change, next.as_ref());
-            let remarks =
-                written.map_err(|e| Fail::failed(format!("Failed to write VG {}: {e}", group.name)))?;
-            remarks.iter().for_each(|remark| self.warn(&format!("WARNING: {remark}")));
-        }
+            // Another machine may have changed the group while this command waited for an answer.
+            let is_used = |device: &&std::sync::Arc<dyn clvm_store::Device>| {
+                devices.values().any(|name| name == device.name())
+            };
+            let now = clvm_store::look(
+                world.looked.devices.iter().filter(is_used).cloned().collect(),
+                clvm_store::look::LIMIT,
+            );
+            let written = commit_directly(&now, &change, next.as_ref(), &zero);
+            written.map_err(|e| Fail::failed(format!("Failed to write VG {}: {e}", group.name)))?
+        };
+        remarks.iter().for_each(|remark| self.warn(&format!("WARNING: {remark}")));
+        let next_lockspace = next.as_ref().and_then(lockspace);
+        self.stale_lockspaces
+            .extend(old.and_then(lockspace).filter(|old| Some(old) != next_lockspace.as_ref()));
         let kept = match &next {
             _ if self.given.is_yes("autobackup") == Some(false) => Ok(()),
             Some(next) => backups.after(next, &stamp),
@@ -386,6 +187,47 @@ impl Session<'_, '_> {
         }
         World { looked: self.read(world.looked.devices), ..world }
     }
+}
+
+fn check_answers(daemon: &Daemon, group: &VolumeGroup) -> Done {
+    let Daemon::Silent(why) = daemon else { return Ok(()) };
+    Err(Fail::failed(format!("VG {} is not changed while its volumes may be in use: {why}", group.name)))
+}
+
+/// Has the node daemon write a change. Returns its warnings.
+fn commit_in_daemon(daemon: &Daemon, commit: api::Commit, zero: Vec<String>) -> Done<Vec<String>> {
+    let answer: Result<serde_json::Value, CallError> = if zero.is_empty() {
+        daemon.ask(api::COMMIT, &commit)
+    } else {
+        daemon.ask(api::COMMIT_ZEROING, &api::ZeroingCommit { commit, zero })
+    };
+    let remarks = answer.map_err(|error| match error {
+        CallError::Refused(failure) if failure.kind == Failure::UNKNOWN_OP => Fail::failed(
+            "The running node daemon is older than this command, and cannot make this change safely: run `systemctl restart plinthd` first.",
+        ),
+        other => other.into(),
+    })?;
+    Ok(remarks
+        .as_array()
+        .into_iter()
+        .flatten()
+        .filter_map(|remark| Some(remark.as_str()?.to_owned()))
+        .collect())
+}
+
+/// Writes a change without a node daemon. Returns its warnings.
+fn commit_directly(
+    looked: &Looked,
+    change: &Change<'_>,
+    next: Option<&VolumeGroup>,
+    zero: &[String],
+) -> Result<Vec<String>, Box<dyn std::error::Error>> {
+    if let Some(next) = next {
+        next.check()?;
+        commit::check(looked, change, Some(next))?;
+        zero_starts(looked, next, zero)?;
+    }
+    Ok(commit_group(looked, change, next)?)
 }
 
 /// Where the PVs of groups are.
@@ -444,9 +286,7 @@ pub fn is_left(group: &VolumeGroup, name: &str, path: &std::path::Path) -> Fail 
 /// Another program has it active.
 pub fn check_kernel(world: &World, group: &VolumeGroup, lv: &LogicalVolume) -> Done {
     if world.states.is_in_kernel(group, lv) {
-        let words =
-            "is active in the kernel's device-mapper; deactivate it there first (lvm2's own lvchange -an).";
-        return Err(Fail::failed(format!("Logical volume {}/{} {words}", group.name, lv.name)));
+        return Err(Fail::failed(mapper::refusal(&group.name, &lv.name)));
     }
     Ok(())
 }

@@ -73,6 +73,13 @@ impl Daemon {
         };
         match ask() {
             Ok((active, devices)) => Ok((Daemon::Runs(root.clone()), active, devices)),
+            // Its backlog of connections is full.
+            Err(CallError::NoDaemon { source, .. })
+                if matches!(source.kind(), io::ErrorKind::WouldBlock | io::ErrorKind::TimedOut) =>
+            {
+                let why = format!("the node daemon accepts no connection: {source}");
+                Ok((Daemon::Silent(why), Vec::new(), Vec::new()))
+            }
             Err(CallError::NoDaemon { source, .. }) if source.kind() != io::ErrorKind::PermissionDenied => {
                 Ok((Daemon::Absent, Vec::new(), Vec::new()))
             }

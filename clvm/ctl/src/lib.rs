@@ -10,7 +10,8 @@
 //! | part | what it is |
 //! |---|---|
 //! | [`commands`], [`options`] | the tables of commands and options, from which reading, checks and help follow |
-//! | `session`, `world`, `change` | what a command knows, and how it changes something |
+//! | `session`, `scan`, `world` | what a command knows |
+//! | `locks`, `change` | how it changes something |
 //! | `report` | reports, with a table of fields |
 //! | `pv`, `vg`, `lv`, `misc` | the commands |
 //!
@@ -22,12 +23,16 @@ mod change;
 mod chosen;
 mod commands;
 mod daemon;
+#[cfg(test)]
+mod disk_tests;
+mod locks;
 mod lost;
 mod lv;
 mod misc;
 mod options;
 mod pv;
 mod report;
+mod scan;
 mod session;
 #[cfg(test)]
 mod tests;
@@ -90,7 +95,7 @@ pub fn run_on(open: &Open, args: &[String], t: &mut Terminal<'_>) -> i32 {
         t.complain("  No such command.  Try 'lvm help'.\n");
         return 2;
     };
-    let Some(mut given) = options::read(command, args, t) else { return 3 };
+    let Some(given) = options::read(command, args, t) else { return 3 };
     if given.has_any(&["help", "longhelp"]) {
         t.print(&options::help(command));
         return 0;
@@ -99,10 +104,14 @@ pub fn run_on(open: &Open, args: &[String], t: &mut Terminal<'_>) -> i32 {
         t.print(&misc::version(false));
         return 0;
     }
-    daemon::name_disks(&t.root, &mut given.operands);
     let few = given.operands.len() < command.least && !given.has("select");
     let done = Session::new(command, given, args, t, open).and_then(|mut session| {
-        let done = if few { Err(session.syntax()) } else { (command.run)(&mut session) };
+        let done = if few {
+            Err(session.syntax())
+        } else {
+            session.name_disks().and_then(|()| (command.run)(&mut session))
+        };
+        session.leave_stale_lockspaces();
         let done = done.map_err(|fail| session.say_fail(fail));
         session.end_talk();
         done

@@ -6,20 +6,19 @@ use std::path::Path;
 use std::sync::Arc;
 
 use clvm_metadata::text::LocalTime;
-use clvm_metadata::vg::{Allocation, Flags, Made};
+use clvm_metadata::vg::{Allocation, Flags, Made, PhysicalVolume};
 use clvm_metadata::{SECTOR_BYTES, Uuid, VolumeGroup};
-use clvm_store::look::Remark;
-use clvm_store::{Conf, Device, Looked, look, places};
+use clvm_store::identity::Attached;
+use clvm_store::look::Rules;
+use clvm_store::{Conf, Device, Looked, look};
 use clvm_volume::choice::Choice;
 use clvm_volume::{Occasion, Refusal};
 use tool::Terminal;
 
 use crate::Open;
 use crate::commands::Command;
-use crate::daemon::{self, Daemon, Registered};
 use crate::options::Given;
 use crate::units::Units;
-use crate::world::{States, World};
 
 /// What lvm2 this is like: programs look for what it can do.
 pub const VERSION: &str = "2.03.17(2) (2022-11-10)";
@@ -108,7 +107,14 @@ pub struct Session<'s, 't> {
     told: Vec<String>,
     /// Where PVs were last that are not there now.
     last_seen: HashMap<Uuid, String>,
-    open: &'s Open,
+    /// How files and kernel devices are opened.
+    pub open: &'s Open,
+    /// Which devices counted as PVs in the last scan.
+    pub rules: Rules,
+    /// The attachments at the time of the last scan.
+    pub attached: Attached,
+    /// The lockspaces of shared groups that this command removed or renamed. They are left once its locks are released.
+    pub stale_lockspaces: Vec<String>,
 }
 
 impl<'s, 't> Session<'s, 't> {
@@ -166,6 +172,9 @@ impl<'s, 't> Session<'s, 't> {
             told: Vec::new(),
             last_seen: HashMap::new(),
             open,
+            rules: Rules::default(),
+            attached: Attached::default(),
+            stale_lockspaces: Vec::new(),
         })
     }
 
@@ -279,75 +288,25 @@ impl<'s, 't> Session<'s, 't> {
         self.given.has("test") || self.conf.is_on("global/test")
     }
 
-    /// What is there.
-    ///
-    /// # Errors
-    /// The settings are wrong, or nobody knows what is in use.
-    pub fn look(&mut self) -> Done<World> {
-        self.begin_talk();
-        let asks = self.given.is_yes("driverloaded") != Some(false);
-        if asks && !self.is_test() && ["pvcreate", "vgcreate", "vgextend"].contains(&self.command.name) {
-            // A remote disk that is to be a PV becomes one of the node's devices.
-            for name in self.given.operands.iter().filter(|name| remote::is_name(name)) {
-                self.t.ask::<serde_json::Value>(remote::ADD, name, daemon::CHANGE)?;
-            }
-        }
-        let (daemon, active, registered) =
-            if asks { Daemon::find(&self.t.root)? } else { (Daemon::Unasked, Vec::new(), Vec::new()) };
-        if let Daemon::Silent(why) = &daemon {
-            self.warn(&format!("WARNING: Nobody knows which volumes are active: {why}."));
-        }
-        let only: Vec<String> =
-            self.given.values("devices").iter().flat_map(|list| list.split(',')).map(str::to_owned).collect();
-        let filters = clvm_store::filter::Filter::of(&self.conf)?;
-        let below = daemon::below(&daemon, &registered, &self.t.root);
-        let mut devices: Vec<Arc<dyn Device>> = Vec::new();
-        let passed_over = registered
-            .iter()
-            .filter_map(|device| Some((device.name.clone(), device.passed_over.clone()?)))
-            .collect();
-        for device in registered {
-            let is_volume = active.iter().any(|lv| device.name == format!("/dev/{}/{}", lv.group, lv.name));
-            let is_meant = only.is_empty() || only.contains(&device.name);
-            let is_admitted = is_meant && filters.iter().all(|filter| filter.accepts(&[&device.name]));
-            if device.passed_over.is_none()
-                && is_admitted
-                && (!is_volume || self.conf.is_on("devices/scan_lvs"))
-            {
-                devices.push(Arc::new(Registered { device, root: self.t.root.clone() }));
-            }
-        }
-        for place in places::places(&self.conf, &only, &below)? {
-            if devices.iter().any(|device| place.names.iter().any(|name| name == device.name())) {
-                continue;
-            }
-            match (self.open)(&place.path) {
-                Ok(device) => devices.push(device),
-                // A drive without a medium.
-                Err(e) if e.raw_os_error() == Some(rustix::io::Errno::NOMEDIUM.raw_os_error()) => {}
-                Err(e) => self.warn(&format!("{}: open failed: {e}", place.path.display())),
-            }
-        }
-        let mut looked = self.read(devices);
-        // As lvm2 has them: what was found last comes first.
-        looked.survey.groups.reverse();
-        for remark in &looked.remarks {
-            self.warn(&format!("WARNING: {remark}"));
-            if let Remark::Silent(name, _) = remark
-                && let Some(at) = looked.device(name)
-            {
-                looked.devices[at].leave();
-            }
-        }
-        let left = if daemon.runs() { Vec::new() } else { attach::left(&self.t.root) };
-        self.tell_smaller(&looked);
-        Ok(World { looked, states: States::of(daemon, active, left), passed_over })
-    }
-
     /// What devices say. A PV that is not there has no name: another disk may have the one that it had.
     pub fn read(&mut self, devices: Vec<Arc<dyn Device>>) -> Looked {
-        let mut looked = look(devices, look::LIMIT);
+        let mut looked = look::look_with(devices, look::LIMIT, &self.rules);
+        self.close_attached(&looked);
         let there: Vec<Uuid> = looked.found.iter().flatten().map(|found| found.label.uuid).collect();
+        for found in &mut looked.survey.groups {
+            // As in lvm2, a PV that reappears and holds no extents is a full member again.
+            let group = &mut found.group;
+            let is_back = |pv: &PhysicalVolume| pv.flags.has(&Flags::MISSING) && there.contains(&pv.uuid);
+            if group.pvs.iter().any(is_back) {
+                let space = clvm_volume::space::Space::of(group);
+                let unused = group
+                    .pvs
+                    .iter_mut()
+                    .enumerate()
+                    .filter(|(at, pv)| is_back(pv) && space.used_count(*at) == 0);
+                unused.for_each(|(_, pv)| pv.flags.set(&Flags::MISSING, false));
+            }
+        }
         let pvs = looked.survey.groups.iter_mut().flat_map(|found| &mut found.group.pvs);
         for pv in pvs.filter(|pv| pv.flags.has(&Flags::MISSING) && !there.contains(&pv.uuid)) {
             self.last_seen.insert(pv.uuid, std::mem::replace(&mut pv.device, UNKNOWN.to_owned()));
@@ -366,7 +325,7 @@ impl<'s, 't> Session<'s, 't> {
     }
 
     /// Says which devices lack a part of their PVs.
-    fn tell_smaller(&mut self, looked: &Looked) {
+    pub fn tell_smaller(&mut self, looked: &Looked) {
         for pv in looked.survey.groups.iter().flat_map(|found| &found.group.pvs) {
             let Some(device) = looked.place(pv.uuid).and_then(|at| looked.devices.get(at)) else { continue };
             let sectors = device.size_bytes() / SECTOR_BYTES;
@@ -386,7 +345,12 @@ impl<'s, 't> Session<'s, 't> {
             return;
         }
         self.told.push(group.uuid.to_string());
-        let missing: Vec<_> = group.pvs.iter().filter(|pv| pv.flags.has(&Flags::MISSING)).collect();
+        let flagged = group.pvs.iter().filter(|pv| pv.flags.has(&Flags::MISSING));
+        let (missing, back): (Vec<_>, Vec<_>) = flagged.partition(|pv| pv.device == UNKNOWN);
+        for pv in back {
+            let (name, device) = (&group.name, &pv.device);
+            self.warn(&format!("WARNING: VG {name} was changed while PV {device} was missing. If its data is intact, run: vgextend --restoremissing {name} {device}"));
+        }
         missing
             .iter()
             .for_each(|pv| self.warn(&format!("WARNING: Couldn't find device with uuid {}.", pv.uuid)));

@@ -1,13 +1,13 @@
 //! What a command knows of the machine: devices, groups, and which LVs are in use.
 
 use std::collections::{BTreeSet, HashMap};
-use std::fs;
 
 use attach::Attachment;
 use clvm_engine::api::Active;
 use clvm_metadata::vg::{Segment, SegmentKind};
 use clvm_metadata::{LogicalVolume, VolumeGroup};
 use clvm_store::Looked;
+use clvm_store::mapper::Mapped;
 use clvm_store::places::Below;
 use clvm_volume::attributes::{Attributes, State};
 use clvm_volume::space::Space;
@@ -42,7 +42,7 @@ pub struct States {
     /// By the UUID of the LV.
     active: HashMap<String, Active>,
     /// LVs that device-mapper has: another program activated them.
-    kernel: Vec<String>,
+    pub kernel: Mapped,
     /// Devices that are attached although no node daemon runs: their users wait for the next one.
     left: Vec<Attachment>,
 }
@@ -51,7 +51,7 @@ impl States {
     /// Asks the node daemon, and looks at the kernel's devices.
     pub fn of(daemon: Daemon, active: Vec<Active>, left: Vec<Attachment>) -> States {
         let active = active.into_iter().map(|active| (active.uuid.clone(), active)).collect();
-        States { daemon, active, kernel: kernel_lvs(), left }
+        States { daemon, active, kernel: Mapped::read(), left }
     }
 
     /// What the node daemon says of an LV that it has in use.
@@ -72,9 +72,7 @@ impl States {
 
     /// Whether device-mapper has it.
     pub fn is_in_kernel(&self, group: &VolumeGroup, lv: &LogicalVolume) -> bool {
-        let name =
-            [group.uuid, lv.uuid].map(|uuid| String::from_utf8_lossy(uuid.as_bytes()).into_owned()).concat();
-        self.kernel.iter().any(|known| known.starts_with(&name))
+        self.kernel.has(group.uuid, lv.uuid)
     }
 
     /// Whether anybody has it in use.
@@ -116,17 +114,11 @@ impl States {
             let kinds = other.segments.iter().map(|segment| &segment.kind);
             kinds.into_iter().any(|kind| matches!(kind, SegmentKind::Thin(thin) if thin.pool == lv.name))
         };
+        let is_pool =
+            matches!(lv.segments.first().map(|segment| &segment.kind), Some(SegmentKind::ThinPool(_)));
         self.active(lv).is_some_and(|active| !active.users.is_empty())
-            || group.lvs.iter().filter(is_on).any(|other| self.active(other).is_some())
+            || is_pool && group.lvs.iter().filter(is_on).any(|other| self.active(other).is_some())
     }
-}
-
-/// The UUIDs of device-mapper's LVs: that of the group, and then the LV's.
-fn kernel_lvs() -> Vec<String> {
-    let devices = fs::read_dir("/sys/block").into_iter().flatten().flatten();
-    let uuid = |device: fs::DirEntry| fs::read_to_string(device.path().join("dm/uuid")).ok();
-    let devices = devices.filter(|device| device.file_name().as_encoded_bytes().starts_with(b"dm-"));
-    devices.filter_map(uuid).filter_map(|uuid| uuid.strip_prefix("LVM-").map(str::to_owned)).collect()
 }
 
 /// A group with what follows from its text.

@@ -15,6 +15,11 @@ pub const READ: &str = "volumes.read";
 pub const WRITE: &str = "volumes.write";
 /// Brings a changed group to its devices and its active volumes: [`Commit`]. The answer is a list of what there is to tell, in words.
 pub const COMMIT: &str = "volumes.commit";
+/// Like [`COMMIT`], and zeroes the start of new metadata volumes once the change is certain: [`ZeroingCommit`]. It is a separate
+/// operation so that an older daemon rejects it instead of ignoring the volumes.
+pub const COMMIT_ZEROING: &str = "volumes.commit-zeroing";
+/// The names of the devices that active volumes use, by the UUIDs of their PVs.
+pub const OPEN_PVS: &str = "volumes.open-pvs";
 /// Makes devices of volumes: [`Activate`].
 pub const ACTIVATE: &str = "volumes.activate";
 /// Takes them away: [`Deactivate`]. The answer is a list of the devices that are not in use or waited for any more.
@@ -61,8 +66,16 @@ pub struct Piece {
     pub data: String,
 }
 
-/// A group's next text. Who makes metadata of raids and pools, or stores of snapshots, has filled their starts with zeroes: the daemon reads
-/// them before it writes the text.
+/// A change that creates raid logs, pool metadata or snapshot stores.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ZeroingCommit {
+    /// The change.
+    pub commit: Commit,
+    /// The names of these volumes.
+    pub zero: Vec<String>,
+}
+
+/// A group's next text.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Commit {
     /// The group's UUID.
@@ -91,6 +104,9 @@ pub struct Activate {
     /// Which nodes of the cluster are meant, where the group is clustered.
     #[serde(default)]
     pub share: Share,
+    /// The volumes to activate read-only. `None`: those of `activation/read_only_volume_list` in the daemon's lvm.conf.
+    #[serde(default)]
+    pub read_only: Option<Vec<String>>,
 }
 
 /// Who may use a volume of a clustered group.
@@ -141,6 +157,9 @@ pub struct Active {
     pub users: Vec<String>,
     /// How far a raid, a mirror or a move is, in hundredths of a percent.
     pub sync: Option<u32>,
+    /// The positions of the images that hold all data. Older daemons do not report this.
+    #[serde(default)]
+    pub current_images: Option<Vec<usize>>,
     /// How full a snapshot store or a pool is, or how much of a thin volume is there.
     pub data: Option<u32>,
     /// Bytes that a snapshot store holds.

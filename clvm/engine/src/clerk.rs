@@ -24,6 +24,7 @@ use crate::exchange::{Wish, keep};
 use crate::group::Group;
 use crate::growth::Growth;
 use crate::pools::of_text;
+use crate::probes::{self, PvWatch};
 use crate::refused::Refused;
 use crate::spec::{Leg, View, What, bytes_of};
 use crate::together::here;
@@ -68,6 +69,7 @@ struct Desk {
     tried: Option<Instant>,
     owners: Option<Instant>,
     growth: Growth,
+    pvs: PvWatch,
     renewed: Option<Instant>,
     is_renewing: Arc<AtomicBool>,
     /// Devices of the registry when it looked last.
@@ -84,7 +86,10 @@ impl Volumes {
         let volumes = Arc::clone(self);
         let body = move || {
             let mut desk = Desk::default();
+            let probe = probes::background();
             while ended.recv_timeout(LOOK) == Err(RecvTimeoutError::Timeout) {
+                probe.set_oldest(Some(Instant::now()));
+                desk.pvs.update(&lock(&volumes.groups), Instant::now());
                 volumes.work(&mut desk);
                 if desk.renewed.is_none_or(|renewed| renewed.elapsed() >= AGAIN) {
                     desk.renewed = Some(Instant::now());
@@ -179,7 +184,8 @@ impl Volumes {
                 && let Ok(looked) = self.look_at_all().inspect_err(unsought)
             {
                 let found = kept.uuid.parse().ok().and_then(|uuid| looked.group(uuid));
-                kept.devices.extend(found.into_iter().flat_map(|found| here(&looked, &found.group).devices));
+                let wish = found.and_then(|found| here(&looked, &found.group).inspect_err(unsought).ok());
+                kept.devices.extend(wish.into_iter().flat_map(|wish| wish.devices));
             }
             let found = self.find_again(&kept);
             let found =
@@ -214,12 +220,12 @@ impl Volumes {
         names.extend(group.pvs.values().map(|pv| pv.name.clone()));
         names.extend(self.devices.registry().names());
         names.retain(|name| !name.starts_with(&format!("/dev/{}/", group.text.name)));
-        self.devices.look(names.iter())
+        self.devices.look_with(names.iter(), &self.known_device_rules())
     }
 
     /// Gives volumes that lack something what came since.
     fn complete(&self) {
-        let _alone = lock(&self.changes);
+        let _alone = self.changes.lock();
         let groups = lock(&self.groups).clone();
         for group in groups.into_iter().filter(Group::lacks_something) {
             let looked = self.look_for_missing(&group);
@@ -280,6 +286,9 @@ impl Volumes {
         let _agreed = others.map(|others| others.lock(&group.text)).transpose()?;
         // Also those that nothing in use lies on: they get the text, and may be where new extents are.
         let looked = self.look_at(group);
+        if looked.duplicates_of(next).any(|duplicate| !duplicate.is_in_use) {
+            return Err(Refused::duplicates(next, &looked));
+        }
         let place =
             |uuid: Uuid| Some((uuid.to_string(), looked.devices[looked.place(uuid)?].name().to_owned()));
         let mut devices = BTreeMap::new();

@@ -5,7 +5,8 @@ use std::collections::BTreeMap;
 use base::lock;
 use clvm_metadata::{Uuid, VolumeGroup};
 use clvm_store::Looked;
-use clvm_store::commit::{Change, CommitError, commit_group};
+use clvm_store::commit::{Change, CommitError, check, commit_group};
+use clvm_store::zeroing::zero_starts;
 use clvm_volume::mapping;
 
 use crate::api::Commit;
@@ -31,8 +32,36 @@ impl Volumes {
         Ok(names)
     }
 
-    /// The PVs that LVs of a group need, opened. What is not there is left out.
+    /// Refuses if `looked` has a PV of active volumes on another disk than the one that they use. That disk may be a copy.
+    pub(crate) fn check_same_disks(&self, group: &Group, looked: &Looked) -> Result<(), Refused> {
+        for (uuid, pv) in &group.pvs {
+            let Some(found) = looked.place(*uuid).map(|at| &*looked.devices[at]) else { continue };
+            if !self.devices.is_same_disk(pv, found) {
+                let name = &group.text.name;
+                return Err(Refused::new(format!(
+                    "VG {name}: active volumes use PV {uuid} on the disk that was opened as {}, but {} is another disk with that UUID. \
+                     If it is a copy, disconnect it. If it is the same disk after a reconnect, run `vgchange --refresh {name}`.",
+                    pv.name,
+                    found.name()
+                )));
+            }
+        }
+        Ok(())
+    }
+
+    /// Opens the PVs that these LVs need, as far as they are present. PVs that are open stay on their disks.
     pub(crate) fn open(
+        &self,
+        (text, old): (&VolumeGroup, Option<&Group>),
+        looked: &Looked,
+        wanted: &BTreeMap<Uuid, Mode>,
+    ) -> Result<BTreeMap<Uuid, Pv>, Refused> {
+        old.map_or(Ok(()), |old| self.check_same_disks(old, looked))?;
+        self.reopen((text, old), looked, wanted)
+    }
+
+    /// The same, but a PV moves to the disk where `looked` has it.
+    pub(crate) fn reopen(
         &self,
         (text, old): (&VolumeGroup, Option<&Group>),
         looked: &Looked,
@@ -47,16 +76,21 @@ impl Volumes {
         let mut pvs = BTreeMap::new();
         for uuid in needed {
             let known = old.and_then(|old| old.pvs.get(&uuid));
-            let found = looked.place(uuid).map(|at| looked.devices[at].name().to_owned());
-            // One that is in use is not taken away because it was slow to answer.
-            let Some(name) = found.or_else(|| known.map(|known| known.name.clone())) else { continue };
-            let known = known.filter(|known| {
-                let now = self.devices.registry().get(&name);
-                known.name == name && now.is_none_or(|now| clvm_map::is_same(&now, &known.device))
-            });
-            let pv = match known {
-                Some(known) => known.clone(),
-                None => self.devices.open(&name)?,
+            let found = looked.place(uuid).map(|at| &*looked.devices[at]);
+            let is_duplicate =
+                looked.duplicates.iter().any(|other| other.label.uuid == uuid && !other.is_in_use);
+            let pv = match (known, found) {
+                (Some(known), Some(found)) if !self.devices.is_same_disk(known, found) => {
+                    self.devices.open(found.name())?
+                }
+                // One that is in use is not taken away because it was slow to answer.
+                (Some(known), _) => match self.devices.registry().get(&known.name) {
+                    Some(now) if !clvm_map::is_same(&now, &known.device) => self.devices.open(&known.name)?,
+                    _ => known.clone(),
+                },
+                (None, Some(_)) if is_duplicate => return Err(Refused::duplicates(text, looked)),
+                (None, Some(found)) => self.devices.open(found.name())?,
+                (None, None) => continue,
             };
             pvs.insert(uuid, pv);
         }
@@ -68,6 +102,14 @@ impl Volumes {
     /// # Errors
     /// Nothing was changed.
     pub fn commit(&self, wish: &Commit) -> Result<Vec<String>, Refused> {
+        self.commit_zeroing(wish, &[])
+    }
+
+    /// [`crate::api::COMMIT_ZEROING`]
+    ///
+    /// # Errors
+    /// The group was not changed.
+    pub fn commit_zeroing(&self, wish: &Commit, zero: &[String]) -> Result<Vec<String>, Refused> {
         let uuid: Uuid = wish.group.parse().map_err(|e| Refused::new(format!("{}: {e}", wish.group)))?;
         let next = (!wish.text.is_empty()).then(|| VolumeGroup::parse(&wish.text)).transpose();
         let next =
@@ -75,20 +117,20 @@ impl Volumes {
         if let Some(next) = &next {
             check_devices(next, &self.names(Some(uuid), &wish.devices)?)?;
         }
-        self.once_met(|| self.commit_together(uuid, wish, next.as_ref()))
+        self.once_met(|| self.commit_together(uuid, (wish, zero), next.as_ref()))
     }
 
     fn commit_together(
         &self,
         uuid: Uuid,
-        wish: &Commit,
+        (wish, zero): (&Commit, &[String]),
         next: Option<&VolumeGroup>,
     ) -> Result<Vec<String>, Refused> {
         let _agreed = self.change_alone(uuid, wish, next)?;
         let mut asked = Asked::default();
         let committed = {
-            let _alone = lock(&self.changes);
-            self.commit_alone(uuid, wish, next, &mut asked)
+            let _alone = self.changes.lock();
+            self.commit_alone(uuid, (wish, zero), next, &mut asked)
         };
         // Also after a failure: they may hold volumes for it. Each may be changing another group, and needs to be let in here for that.
         let troubles = self.tell_others(uuid, &asked, committed.is_ok());
@@ -116,7 +158,7 @@ impl Volumes {
     fn commit_alone(
         &self,
         uuid: Uuid,
-        wish: &Commit,
+        (wish, zero): (&Commit, &[String]),
         next: Option<&VolumeGroup>,
         asked: &mut Asked,
     ) -> Result<Vec<String>, Refused> {
@@ -139,6 +181,16 @@ impl Volumes {
         if let (Some(before), true) = (before, others.is_some()) {
             self.claim_alone(before, next, asked)?;
         }
+        let known = lock(&self.groups).iter().find(|group| group.text.uuid == uuid).cloned();
+        known.iter().try_for_each(|known| self.check_same_disks(known, &looked))?;
+        let refused = |e: CommitError| {
+            let name = before.or(next).map_or(&*wish.group, |group| &group.name);
+            Refused::new(format!("VG {name}: {e}"))
+        };
+        if let Some(next) = next.filter(|_| !zero.is_empty()) {
+            check(&looked, &change, Some(next)).map_err(refused)?;
+            zero_starts(&looked, next, zero).map_err(|e| Refused::new(e.to_string()))?;
+        }
         let suspend = || match (&others, before) {
             (Some(others), Some(before)) => Volumes::suspend_there(&**others, before, next),
             _ => Ok(()),
@@ -150,12 +202,8 @@ impl Volumes {
                 let is_there = now.group(uuid).is_some_and(|now| now.group.seqno > wish.from);
                 if is_there { Ok(Vec::new()) } else { Err(Refused::new(format!("{device}: {source}"))) }
             }
-            written => written.map_err(|e| {
-                let name = before.or(next).map_or(&*wish.group, |group| &group.name);
-                Refused::new(format!("VG {name}: {e}"))
-            }),
+            written => written.map_err(refused),
         };
-        let known = lock(&self.groups).iter().find(|group| group.text.uuid == uuid).cloned();
         let Some(group) = known else { return write() };
         if group.text.seqno != wish.from && looked.group(uuid).is_none_or(|now| now.group.seqno != wish.from)
         {

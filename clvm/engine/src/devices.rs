@@ -1,8 +1,7 @@
 //! The devices that PVs are on: those of the registry by their names, and files and kernel devices by their paths.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashSet};
 use std::io;
-use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError, Weak};
@@ -11,7 +10,8 @@ use std::time::{Duration, Instant};
 use base::lock;
 use block::{BlockDevice, IoError, Registry};
 use clvm_metadata::Uuid;
-use clvm_store::look::{LIMIT, Looked, look};
+use clvm_store::Identity;
+use clvm_store::look::{LIMIT, Looked, Rules, look_with};
 use clvm_store::places::Below;
 use reactor::{Blocking, FileDevice, FileError, FileOptions};
 
@@ -118,6 +118,23 @@ fn with_data(piece: &Piece, bytes: &[u8]) -> Piece {
 pub(crate) struct Pv {
     pub name: String,
     pub device: Arc<dyn BlockDevice>,
+    /// The file or kernel device that was opened; `None` for a device of the registry.
+    pub identity: Option<Identity>,
+}
+
+impl Pv {
+    /// A handle for reading its label. A file or kernel device is opened by name, so it may be another disk by now.
+    pub fn reader(&self) -> io::Result<Arc<dyn clvm_store::Device>> {
+        match self.identity {
+            Some(_) => clvm_store::open(Path::new(&self.name)),
+            None => Ok(Arc::new(Registered { name: self.name.clone(), device: Arc::clone(&self.device) })),
+        }
+    }
+}
+
+/// Identifies a device of the registry under all of its names.
+pub(crate) fn address(device: &Arc<dyn BlockDevice>) -> usize {
+    Arc::as_ptr(device).cast::<()>().addr()
 }
 
 /// See the module.
@@ -130,14 +147,6 @@ pub(crate) struct Devices {
     /// Files and kernel devices that were opened. A user's thread keeps the table that it saw last until its next turn, and with it a
     /// disk that the volume has left, and that disk's lock.
     opened: Mutex<BTreeMap<Identity, Weak<dyn BlockDevice>>>,
-}
-
-/// What a path leads to: the file system and inode of a file, or the number of a device.
-type Identity = (u64, Option<u64>);
-
-fn identity(path: &Path) -> Option<Identity> {
-    let known = std::fs::metadata(path).ok()?;
-    Some(if known.is_file() { (known.dev(), Some(known.ino())) } else { (known.rdev(), None) })
 }
 
 impl Devices {
@@ -163,13 +172,16 @@ impl Devices {
     /// What these devices say. One that is not there is left out, and so is one that others lie on: a group's text may have names of other
     /// machines.
     pub fn look<'n>(&self, names: impl Iterator<Item = &'n String>) -> Looked {
+        self.look_with(names, &Rules::default())
+    }
+
+    /// The same for devices that no command has selected.
+    pub fn look_with<'n>(&self, names: impl Iterator<Item = &'n String>, rules: &Rules) -> Looked {
         let mut devices: Vec<Arc<dyn clvm_store::Device>> = Vec::new();
-        let below = self.below();
-        for name in names {
-            if devices.iter().any(|known| known.name() == name) || below.has(name) {
-                continue;
-            }
+        let (below, mut seen) = (self.below(), HashSet::new());
+        for name in names.filter(|name| !below.has(name)) {
             match self.registry.get(name) {
+                Some(device) if !seen.insert(address(&device)) => {}
                 Some(device) => devices.push(Arc::new(Registered { name: name.clone(), device })),
                 None => match clvm_store::open(Path::new(name)) {
                     Ok(device) => devices.push(device),
@@ -177,7 +189,18 @@ impl Devices {
                 },
             }
         }
-        look(devices, LIMIT)
+        look_with(devices, LIMIT, rules)
+    }
+
+    /// Whether `found` is the disk that `pv` has open. A name in the registry stays with its disk when the device is replaced.
+    pub fn is_same_disk(&self, pv: &Pv, found: &dyn clvm_store::Device) -> bool {
+        if let Some(open) = pv.identity {
+            // A file may have entered the registry under its path since it was opened.
+            let now = found.identity().or_else(|| Identity::of(found.name()));
+            return now.is_some_and(|now| now.is_path_to(open));
+        }
+        let is_alias = |device: Arc<dyn BlockDevice>| clvm_map::is_same(&device, &pv.device);
+        found.name() == pv.name || self.registry.get(found.name()).is_some_and(is_alias)
     }
 
     /// What the nodes of a cluster call a device that several of them may have: one that is imported, remote, or replicated with two primaries.
@@ -190,11 +213,11 @@ impl Devices {
 
     /// Opens a device for volumes.
     pub fn open(&self, name: &str) -> Result<Pv, Refused> {
-        let pv = |device| Pv { name: name.to_owned(), device };
         if let Some(device) = self.registry.get(name) {
-            return Ok(pv(device));
+            return Ok(Pv { name: name.to_owned(), device, identity: None });
         }
-        let identity = identity(Path::new(name));
+        let identity = Identity::of(name);
+        let pv = |device| Pv { name: name.to_owned(), device, identity };
         if let Some(device) = identity.and_then(|identity| lock(&self.opened).get(&identity)?.upgrade()) {
             return Ok(pv(device));
         }
@@ -227,8 +250,8 @@ impl Devices {
     }
 
     /// Those of the registry that may be PVs: none that is one of our own volumes.
-    pub fn list(&self, is_ours: impl Fn(&Arc<dyn BlockDevice>) -> bool) -> Vec<Device> {
-        let mut known: Vec<Arc<dyn BlockDevice>> = Vec::new();
+    pub fn list(&self, volumes: impl Iterator<Item = Arc<dyn BlockDevice>>) -> Vec<Device> {
+        let mut seen: HashSet<usize> = volumes.map(|volume| address(&volume)).collect();
         let stacked = self.around.stacked();
         let on = |name: &str| stacked.iter().find(|one| one.below.iter().any(|below| below == name));
         let taken = |on: &Stacked| Some(format!("{} lies on it", on.name));
@@ -241,7 +264,7 @@ impl Devices {
         let mut all: Vec<Device> = paths.map(path).collect();
         for name in self.registry.names() {
             let Some(device) = self.registry.get(&name) else { continue };
-            if is_ours(&device) || known.iter().any(|other| clvm_map::is_same(other, &device)) {
+            if !seen.insert(address(&device)) {
                 continue;
             }
             let (geometry, features) = (device.geometry(), device.features());
@@ -259,7 +282,6 @@ impl Devices {
             let (size_bytes, block_bytes) = (geometry.size_bytes, geometry.logical_block_bytes);
             let is_below = on(&name).is_some();
             all.push(Device { name, size_bytes, block_bytes, passed_over, is_below });
-            known.push(device);
         }
         all
     }

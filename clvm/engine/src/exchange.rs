@@ -188,7 +188,7 @@ fn check_room(wish: &Wish, spec: &Spec) -> Result<(), Refused> {
         };
         for spot in spots {
             let Spot::Pv(uuid, start) = spot else { continue };
-            let Some(Pv { name, device }) = wish.pvs.get(uuid) else { continue };
+            let Some(Pv { name, device, .. }) = wish.pvs.get(uuid) else { continue };
             let end = start.saturating_add(bytes);
             if end <= device.geometry().size_bytes {
                 continue;
@@ -215,7 +215,10 @@ pub(crate) fn exchange<T>(
     write: impl FnOnce() -> Result<T, Refused>,
 ) -> Result<T, Refused> {
     let wanted: Vec<Uuid> = wish.wanted.keys().copied().collect();
-    let specs = specs(&wish.text, &wanted, &|uuid| wish.pvs.contains_key(&uuid))?;
+    let mut specs = specs(&wish.text, &wanted, &|uuid| wish.pvs.contains_key(&uuid))?;
+    for spec in &mut specs {
+        spec.read_only |= wish.wanted.get(&spec.uuid).is_some_and(|mode| mode.read_only);
+    }
     specs.iter().try_for_each(|spec| check_room(&wish, spec))?;
     let is_other = |(uuid, old): (&Uuid, &Pv)| {
         let next = wish.pvs.get(uuid);

@@ -1,6 +1,6 @@
 //! A volume group of which LVs are in use.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
 use block::BlockDevice;
@@ -25,6 +25,9 @@ pub(crate) struct Mode {
     /// No other node may use it.
     #[serde(default)]
     pub exclusive: bool,
+    /// Writes are refused on this node, whatever the volume's permission is.
+    #[serde(default)]
+    pub read_only: bool,
 }
 
 /// An LV that is in use, itself or by others that lie on it.
@@ -105,25 +108,69 @@ struct Told {
     trouble: Option<String>,
 }
 
+/// The parts of a group by LV, so that listing all volumes takes linear time.
+#[derive(Default)]
+struct Index<'g> {
+    /// The names of the LVs that lie on each one.
+    above: HashMap<Uuid, Vec<&'g str>>,
+    images: HashMap<Uuid, Vec<&'g Arc<Images>>>,
+    stores: HashMap<Uuid, &'g Arc<Store>>,
+    pools: HashMap<Uuid, &'g Arc<InUse>>,
+    /// The mapped chunks of each thin volume, by its pool and its number.
+    mapped: HashMap<(Uuid, u32), u64>,
+}
+
+impl<'g> Index<'g> {
+    fn of(parts: &'g Parts) -> Index<'g> {
+        let mut index = Index::default();
+        for Node { spec, .. } in &parts.nodes {
+            let mut lower: Vec<Uuid> = spec.parts.iter().flat_map(|(_, what)| below(what)).collect();
+            lower.sort_unstable();
+            lower.dedup();
+            lower.into_iter().for_each(|lv| index.above.entry(lv).or_default().push(&spec.name));
+        }
+        parts.images.iter().for_each(|images| index.images.entry(images.lv).or_default().push(images));
+        index.stores.extend(parts.stores.iter().map(|(lv, store)| (*lv, store)));
+        for pool in &parts.pools {
+            index.pools.insert(pool.lv, pool);
+            // A pool whose metadata cannot be read reports that itself.
+            let volumes = pool.volumes().into_iter().flatten();
+            index.mapped.extend(volumes.map(|(number, details)| ((pool.lv, number), details.mapped)));
+        }
+        index
+    }
+
+    /// The positions of the images of a raid that are neither missing, failed nor rebuilding.
+    fn current_images(&self, lv: Uuid) -> Option<Vec<usize>> {
+        let standings = self.images.get(&lv)?.first()?.copies.progress().images;
+        Some((0..standings.len()).filter(|at| standings[*at] == Standing::Counts).collect())
+    }
+}
+
 impl Group {
-    /// What is in use of it, with the LVs that others lie on. `users` tells who uses a device.
+    /// The active volumes, with the LVs that others lie on. `users` gives the users of a device.
     pub fn list(&self, users: impl Fn(&str) -> Vec<String>) -> Vec<Active> {
+        let (index, group_uuid) = (Index::of(&self.parts), self.text.uuid.to_string());
         let active = |node: &Node| {
             let Spec { uuid, name, .. } = &node.spec;
             // A pool has no device of its own.
             let is_pool = matches!(node.spec.parts.first(), Some((_, What::Pool(_))));
             let users = match self.wanted.contains_key(uuid) && !is_pool {
-                true => self.device_name(*uuid).map(|name| users(&name)).unwrap_or_default(),
-                false => self.above(*uuid),
+                true => users(&format!("/dev/{}/{name}", self.text.name)),
+                false => {
+                    let above = index.above.get(uuid).into_iter().flatten();
+                    above.map(|name| format!("logical volume {name}")).collect()
+                }
             };
-            let Told { sync, data, held_bytes, metadata, trouble } = self.told(node);
+            let Told { sync, data, held_bytes, metadata, trouble } = self.told(&index, node);
             Active {
                 group: self.text.name.clone(),
-                group_uuid: self.text.uuid.to_string(),
+                group_uuid: group_uuid.clone(),
                 name: name.clone(),
                 uuid: uuid.to_string(),
                 users,
                 sync,
+                current_images: index.current_images(*uuid),
                 data,
                 held_bytes,
                 metadata,
@@ -134,17 +181,9 @@ impl Group {
         self.parts.nodes.iter().map(active).collect()
     }
 
-    /// The LVs that lie on this one.
-    fn above(&self, lv: Uuid) -> Vec<String> {
-        let is_on = |spec: &Spec| spec.parts.iter().any(|(_, what)| below(what).contains(&lv));
-        let above = self.parts.nodes.iter().filter(|node| is_on(&node.spec));
-        above.map(|node| format!("logical volume {}", node.spec.name)).collect()
-    }
-
-    fn told(&self, node: &Node) -> Told {
+    fn told(&self, index: &Index<'_>, node: &Node) -> Told {
         let mut told = Told::default();
-        let images: Vec<&Arc<Images>> =
-            self.parts.images.iter().filter(|images| images.lv == node.spec.uuid).collect();
+        let images = index.images.get(&node.spec.uuid).map_or(&[][..], Vec::as_slice);
         if !images.is_empty() {
             // Parts that are not kept the same are where they should be.
             let kept: u64 = images.iter().map(|images| images.place.1).sum();
@@ -164,9 +203,9 @@ impl Group {
         if told.trouble.is_none() && node.spec.parts.iter().any(is_missing) {
             told.trouble = Some("partial: a PV is missing".to_owned());
         }
-        self.tell_thin(node, &mut told);
+        self.tell_thin(index, node, &mut told);
         if let View::Snapshot(_, of) = &node.spec.view
-            && let Some((_, store)) = self.parts.stores.iter().find(|(lv, _)| *lv == of.lv)
+            && let Some(store) = index.stores.get(&of.lv)
         {
             let figures = store.figures();
             told.data = Some(figures.fill());
@@ -182,11 +221,11 @@ impl Group {
 
 impl Group {
     /// How full a pool is, and how much of a thin volume is there.
-    fn tell_thin(&self, node: &Node, told: &mut Told) {
+    fn tell_thin(&self, index: &Index<'_>, node: &Node, told: &mut Told) {
         let share = |(used, all): (u64, u64)| (all > 0).then(|| base::share(used, all));
         match node.spec.parts.first() {
             Some((_, What::Pool(_))) => {
-                let Some(pool) = self.parts.pools.iter().find(|pool| pool.lv == node.spec.uuid) else {
+                let Some(pool) = index.pools.get(&node.spec.uuid) else {
                     return;
                 };
                 let figures = pool.pool.figures();
@@ -195,15 +234,13 @@ impl Group {
                 told.trouble = figures.read_only.map(|cause| cause.to_string()).or(full);
             }
             Some((bytes, What::Thin(of, number))) => {
-                let Some(pool) = self.parts.pools.iter().find(|pool| pool.lv == *of) else { return };
+                let Some(pool) = index.pools.get(of) else { return };
                 if pool.pool.figures().is_full {
                     let name = of_text(&self.text, *of).map_or("", |(lv, _)| &lv.name);
                     told.trouble = Some(format!("its pool {name} is full: {}", pool.when_full()));
                 }
                 let chunk = u64::from(pool.of.options.chunk_sectors) * 512;
-                let volumes = pool.volumes().unwrap_or_default();
-                let mapped =
-                    volumes.iter().find(|(volume, _)| volume == number).map(|(_, details)| details.mapped);
+                let mapped = index.mapped.get(&(*of, *number));
                 told.data = mapped.and_then(|mapped| share((mapped.saturating_mul(chunk), *bytes)));
             }
             _ => {}

@@ -65,8 +65,9 @@ impl KeptGroup {
     }
 
     pub fn of(group: &Group) -> KeptGroup {
+        let by_uuid = group.text.by_uuid();
         let volume = |(uuid, mode): (&clvm_metadata::Uuid, &Mode)| {
-            let lv = group.text.lvs.iter().find(|lv| lv.uuid == *uuid)?;
+            let lv = *by_uuid.get(uuid)?;
             // No backup outlives the daemon.
             crate::copy::room_of(lv).is_none().then(|| KeptVolume {
                 name: lv.name.clone(),
@@ -95,6 +96,7 @@ impl KeptGroup {
             partial: volume.mode.partial,
             degraded: volume.mode.degraded,
             share: if volume.mode.exclusive { Share::Exclusive } else { Share::Local },
+            read_only: volume.mode.read_only.then(|| vec![volume.name.clone()]),
         }
     }
 }
@@ -122,4 +124,20 @@ pub(crate) fn save(root: &Root, mut groups: Vec<KeptGroup>, awaited: &[KeptGroup
 
 pub(crate) fn load(root: &Root) -> Result<Vec<KeptGroup>, StateError> {
     Ok(state::read::<Kept>(&root.join(FILE))?.unwrap_or_default().groups)
+}
+
+/// Deactivates volumes while no daemon runs, so that the next daemon does not activate them again.
+///
+/// # Errors
+/// The file of active volumes cannot be read or written.
+pub fn forget_saved(root: &Root, group: &VolumeGroup, volumes: &[String]) -> Result<(), StateError> {
+    let uuids: Vec<String> =
+        volumes.iter().filter_map(|name| Some(group.lv(name)?.uuid.to_string())).collect();
+    let saved = load(root)?;
+    let mut groups = saved.clone();
+    for kept in groups.iter_mut().filter(|kept| kept.uuid == group.uuid.to_string()) {
+        kept.volumes.retain(|volume| !uuids.contains(&volume.uuid));
+    }
+    groups.retain(|kept| !kept.volumes.is_empty());
+    if groups == saved { Ok(()) } else { save(root, groups, &[]) }
 }

@@ -25,6 +25,7 @@ mod lost;
 mod made;
 mod next;
 mod pools;
+mod probes;
 mod refused;
 mod rights;
 mod spec;
@@ -33,7 +34,7 @@ mod together;
 mod volumes;
 
 pub use clerk::Clerk;
-pub use kept::FILE;
+pub use kept::{FILE, forget_saved};
 pub use refused::Refused;
 pub use start::Start;
 pub use together::{Others, can_be_shared, is_clustered, is_recast, moved};

@@ -77,7 +77,7 @@ impl Volumes {
         let groups = lock(&self.groups).clone();
         let is_owned = |group: &&Group| !group.text.is_shared() && !owner_of(&group.text).is_empty();
         for group in groups.iter().filter(is_owned).filter(|group| self.why_lost(group).is_some()) {
-            let _alone = lock(&self.changes);
+            let _alone = self.changes.lock();
             // It may have been a change of this node.
             let now = lock(&self.groups).iter().find(|now| now.text.uuid == group.text.uuid).cloned();
             let Some((group, why)) = now.and_then(|now| self.why_lost(&now).map(|why| (now, why))) else {
@@ -125,7 +125,9 @@ impl Volumes {
             let gone =
                 || Refused::new(format!("Failed to find logical volume \"{}/{}\"", group.name, volume.name));
             let lv = lv.ok_or_else(gone)?;
-            Ok(Activate { group: group.name.clone(), volumes: vec![lv.name.clone()], ..wish })
+            let volumes = vec![lv.name.clone()];
+            let read_only = volume.mode.read_only.then(|| volumes.clone());
+            Ok(Activate { group: group.name.clone(), volumes, read_only, ..wish })
         };
         Ok(kept.volumes.iter().map(|volume| (volume.clone(), again(volume))).collect())
     }

@@ -1,6 +1,8 @@
 //! Why something is not done, in words that say what would be right.
 
 use clvm_metadata::{LogicalVolume, VolumeGroup};
+use clvm_store::Looked;
+use clvm_store::look::Duplicate;
 use clvm_volume::Refusal;
 
 /// See the module.
@@ -30,6 +32,15 @@ impl Refused {
         Refused::new(format!(
             "Logical volume {}/{} has type {kind}, which this node cannot use. Linear, striped, raid1, thin and snapshot volumes work.",
             group.name, lv.name
+        ))
+    }
+
+    pub(crate) fn duplicates(group: &VolumeGroup, looked: &Looked) -> Refused {
+        let advice: Vec<String> = looked.duplicates_of(group).map(Duplicate::advice).collect();
+        let name = &group.name;
+        Refused::new(format!(
+            "Cannot activate LVs in VG {name} while PVs appear on duplicate devices. {}",
+            advice.join(" ")
         ))
     }
 

@@ -103,7 +103,7 @@ impl Volumes {
             .map_or(Ok(()), |silent| Err(Refused::new(silent.to_string())));
         for text in looked.survey.groups.iter().map(|found| &found.group) {
             if text.flags.has(&Flags::CLUSTERED) && !self.is_started(text.uuid) {
-                done = self.start_group(&conf, text, &here(&looked, text)).and(done);
+                done = here(&looked, text).and_then(|wish| self.start_group(&conf, text, &wish)).and(done);
             }
         }
         done

@@ -12,8 +12,10 @@ use base::lock;
 use clvm_cluster::Step;
 use clvm_metadata::vg::{Flags, PhysicalVolume as Pv, SegmentKind};
 use clvm_metadata::{LogicalVolume, Uuid, VolumeGroup};
+use clvm_store::identity::{Attached, Presents};
 use clvm_store::lists::{self, List};
-use clvm_store::places::Below;
+use clvm_store::look::Rules;
+use clvm_store::places::{Below, Place};
 use clvm_store::{Conf, Looked};
 use clvm_volume::mapping::{self, Role};
 
@@ -81,7 +83,7 @@ pub(crate) struct Held {
     /// Later changes that are over, by their groups.
     over: BTreeMap<Uuid, u64>,
     /// By their groups, with the place of who wanted it.
-    volumes: BTreeMap<Uuid, (u64, Suspended)>,
+    volumes: BTreeMap<Uuid, (u64, Suspended, health::InFlight)>,
 }
 
 /// Rights to use LVs as they were: whether for this node alone; none: there was none.
@@ -182,11 +184,17 @@ pub fn moved(old: &VolumeGroup, next: &VolumeGroup) -> Vec<Uuid> {
 }
 
 /// What activates volumes of a clustered group on this node, beside others.
-pub(crate) fn here(looked: &Looked, text: &VolumeGroup) -> Activate {
+///
+/// # Errors
+/// A PV is on two disks, and nothing shows which one is the original.
+pub(crate) fn here(looked: &Looked, text: &VolumeGroup) -> Result<Activate, Refused> {
+    if looked.duplicates_of(text).any(|duplicate| !duplicate.is_in_use) {
+        return Err(Refused::duplicates(text, looked));
+    }
     let place =
         |pv: &Pv| Some((pv.uuid.to_string(), looked.devices[looked.place(pv.uuid)?].name().to_owned()));
     let devices = text.pvs.iter().filter_map(place).collect();
-    Activate { group: text.name.clone(), devices, share: Share::Local, ..Activate::default() }
+    Ok(Activate { group: text.name.clone(), devices, share: Share::Local, ..Activate::default() })
 }
 
 impl Volumes {
@@ -274,7 +282,7 @@ impl Volumes {
         let mut held = lock(&self.held);
         // The change may be over by now.
         if held.over.get(&group).is_none_or(|over| *over < place) {
-            held.volumes.insert(group, (place, suspended));
+            held.volumes.insert(group, (place, suspended, self.held_probe.begin()));
         }
         Ok(())
     }
@@ -297,12 +305,12 @@ impl Volumes {
                 held.over.insert(group, place);
             }
         }
-        let _alone = lock(&self.changes);
+        let _alone = self.changes.lock();
         let known = lock(&self.groups).iter().find(|known| known.text.uuid == group).cloned();
         let lacks = known.map(|known| self.take_over(known)).transpose()?.flatten();
         let mut held = lock(&self.held);
         // The next change may have begun.
-        let is_its = held.volumes.get(&group).is_some_and(|(began, _)| *began < place);
+        let is_its = held.volumes.get(&group).is_some_and(|(began, ..)| *began < place);
         let volumes = if is_its { held.volumes.remove(&group) } else { None };
         drop(held);
         drop(volumes);
@@ -315,19 +323,44 @@ impl Volumes {
         let unknown =
             |why| Refused::new(format!("nobody knows which disks are those of replicated devices: {why}"));
         let promised = Below::new(self.around.promised().map_err(unknown)?);
-        let registered = self.devices().into_iter().filter(|device| device.passed_over.is_none());
+        let registered = self.devices();
+        // Reading an attachment would make this daemon a user of its own device. A partition is reachable in no other way.
+        let attached = Attached::new(self.around.attached());
+        let is_scanned = |place: &Place| match attached.presents(place.identity) {
+            Some(Presents::Whole(_)) => false,
+            Some(Presents::Partition(of)) => {
+                registered.iter().any(|one| one.name == of && one.passed_over.is_none())
+            }
+            None => true,
+        };
         let places = Conf::read(&self.root, None, &[])
             .and_then(|conf| clvm_store::places::places(&conf, &[], &self.devices.below()))
             .inspect_err(|e| tracing::warn!("{e}: only devices of this daemon are looked at"));
-        let paths = places.into_iter().flatten().map(|place| place.path.to_string_lossy().into_owned());
-        let mut all: [Vec<String>; 2] = [registered.map(|device| device.name).collect(), paths.collect()];
+        let paths = places.into_iter().flatten().filter(is_scanned);
+        let paths = paths.map(|place| place.path.to_string_lossy().into_owned()).collect();
+        let usable = registered.into_iter().filter(|device| device.passed_over.is_none());
+        let mut all: [Vec<String>; 2] = [usable.map(|device| device.name).collect(), paths];
         all.iter_mut().for_each(|names| names.retain(|name| !promised.has(name)));
         Ok(all)
     }
 
     /// What all devices of this machine say.
     pub(crate) fn look_at_all(&self) -> Result<Looked, Refused> {
-        Ok(self.devices.look(self.candidates()?.iter().flatten()))
+        Ok(self.devices.look_with(self.candidates()?.iter().flatten(), &self.scan_rules()?))
+    }
+
+    /// Which devices count as PVs when this daemon searches for them.
+    pub(crate) fn scan_rules(&self) -> Result<Rules, Refused> {
+        let rules = Conf::read(&self.root, None, &[]).and_then(|conf| Rules::of(&conf, None));
+        Ok(Rules { in_use: self.open_pvs(), ..rules.map_err(|e| Refused::new(e.to_string()))? })
+    }
+
+    /// The rules for devices that a group's metadata names. Such a name may lead to a copy or to a member of an array by now.
+    pub(crate) fn known_device_rules(&self) -> Rules {
+        // Volumes in use must keep working while lvm.conf has an error.
+        let rules =
+            self.scan_rules().unwrap_or_else(|_| Rules { in_use: self.open_pvs(), ..Rules::default() });
+        Rules { devices_file: None, ..rules }
     }
 
     /// What the PVs of a group in use say, also those that nothing of it lies on here. It may have got some, and other machines have other
@@ -338,14 +371,14 @@ impl Volumes {
             pvs.all(|pv| looked.place(pv.uuid).is_some())
         };
         let mut names: Vec<String> = KeptGroup::of(known).devices.into_values().collect();
-        let mut looked = self.devices.look(names.iter());
-        if !is_whole(&looked) {
-            let candidates = self
-                .candidates()
-                .inspect_err(|e| tracing::warn!("VG {}: no PV is looked for: {e}", known.text.name));
-            for more in candidates.into_iter().flatten() {
+        let mut looked = self.devices.look_with(names.iter(), &self.known_device_rules());
+        if !is_whole(&looked)
+            && let Ok((candidates, rules)) = (self.candidates().and_then(|all| Ok((all, self.scan_rules()?))))
+                .inspect_err(|e| tracing::warn!("VG {}: no PV is looked for: {e}", known.text.name))
+        {
+            for more in candidates {
                 names.extend(more);
-                looked = self.devices.look(names.iter());
+                looked = self.devices.look_with(names.iter(), &rules);
                 if is_whole(&looked) {
                     break;
                 }
@@ -356,7 +389,7 @@ impl Volumes {
 
     /// Takes what the disks say, where somebody has changed the group past this daemon, or a PV has come or gone. Whether `seen` is out of date.
     pub(crate) fn catch_up(&self, seen: &Group) -> bool {
-        let _alone = lock(&self.changes);
+        let _alone = self.changes.lock();
         let known = lock(&self.groups).iter().find(|known| known.text.uuid == seen.text.uuid).cloned();
         let Some(known) = known.filter(|known| known.text.seqno == seen.text.seqno) else { return true };
         let looked = self.look_at(&known);
@@ -471,7 +504,7 @@ impl Volumes {
         if volumes.is_empty() {
             return Ok(());
         }
-        self.activate(&Activate { volumes, ..here(&looked, text) })
+        self.activate(&Activate { volumes, ..here(&looked, text)? })
     }
 
     /// Another node wants them active nowhere.
@@ -585,7 +618,7 @@ impl Volumes {
         };
         // Nobody waits for a change that is under way: it may wait for the others. It may also end with more volumes.
         fence();
-        let alone = lock(&self.changes);
+        let alone = self.changes.lock();
         let groups = fence();
         drop(settles);
         for group in groups {

@@ -1,26 +1,30 @@
 //! The volumes of a node: what it is asked for.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashMap};
 use std::fmt;
+use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use base::{Root, lock};
 use block::{BlockDevice, Registry};
 use clvm_metadata::{Uuid, VolumeGroup};
-use clvm_store::Looked;
+use clvm_store::lists::List;
+use clvm_store::mapper::{self, Mapped};
+use clvm_store::{Conf, Looked};
 use clvm_volume::mapping;
 
 use crate::api::{self, Activate, Active, Deactivate, Piece, Share};
 use crate::copy::Copies;
 use crate::devices::{Devices, Pv};
 use crate::exchange::{Wish, exchange};
-use crate::group::{Group, Mode};
+use crate::group::{Group, Mode, Node};
 use crate::growth::Policies;
 use crate::keepers::Keepers;
 use crate::kept::{self, KeptGroup};
+use crate::probes::{self, ChangeLock};
 use crate::refused::Refused;
-use crate::spec::{What, check};
+use crate::spec::{What, check, specs};
 use crate::start::Started;
 use crate::together::{Held, Others};
 
@@ -53,7 +57,15 @@ pub trait Around: Send + Sync {
     fn give_back(&self, name: &str);
     /// Who uses the device called `name`, in words.
     fn users(&self, name: &str) -> Vec<String>;
-    /// Those of them that are file systems.
+    /// The users of many volumes, by device name. A node implements this in time that is linear in their number.
+    fn users_of_all(&self, names: &[String]) -> HashMap<String, Vec<String>> {
+        names.iter().map(|name| (name.clone(), self.users(name))).collect()
+    }
+    /// The devices that are attached, by name, with their kernel block devices.
+    fn attached(&self) -> Vec<(String, PathBuf)> {
+        Vec::new()
+    }
+    /// The users of a device that are file systems.
     fn mounts(&self, _name: &str) -> Vec<String> {
         Vec::new()
     }
@@ -85,13 +97,14 @@ pub struct Volumes {
     pub(crate) keepers: Keepers,
     pub(crate) around: Arc<dyn Around>,
     /// Held by who changes something; others are answered meanwhile.
-    pub(crate) changes: Mutex<()>,
+    pub(crate) changes: ChangeLock,
     pub(crate) groups: Mutex<Vec<Group>>,
     /// Groups whose volumes could not all be activated again.
     pub(crate) awaited: Mutex<Vec<KeptGroup>>,
     /// The other nodes of the cluster, while this one is in it.
     pub(crate) others: Mutex<Option<Arc<dyn Others>>>,
     pub(crate) held: Mutex<Held>,
+    pub(crate) held_probe: health::Probe,
     /// Rights that another node has to what is in use here: the volume, and who.
     pub(crate) contested: Mutex<BTreeMap<String, (String, String)>>,
     /// What grows by itself, as lvm.conf had it when it was read last.
@@ -117,11 +130,12 @@ impl Volumes {
             devices: Devices::new(registry, Arc::clone(&around)),
             keepers: Keepers::default(),
             around,
-            changes: Mutex::default(),
+            changes: ChangeLock::new(),
             groups: Mutex::default(),
             awaited: Mutex::default(),
             others: Mutex::default(),
             held: Mutex::default(),
+            held_probe: probes::held(),
             contested: Mutex::default(),
             policies: Mutex::default(),
             copies: Copies::default(),
@@ -133,8 +147,22 @@ impl Volumes {
     pub fn devices(&self) -> Vec<api::Device> {
         let groups = lock(&self.groups).clone();
         let ours = groups.iter().flat_map(|group| &group.parts.nodes).map(|node| Arc::clone(&node.outer));
-        let ours: Vec<Arc<dyn BlockDevice>> = ours.map(|volume| volume as Arc<dyn BlockDevice>).collect();
-        self.devices.list(|device| ours.iter().any(|own| clvm_map::is_same(own, device)))
+        self.devices.list(ours.map(|volume| volume as Arc<dyn BlockDevice>))
+    }
+
+    /// [`api::OPEN_PVS`]
+    pub fn open_pvs(&self) -> BTreeMap<Uuid, String> {
+        lock(&self.groups)
+            .iter()
+            .flat_map(|group| &group.pvs)
+            .map(|(uuid, pv)| (*uuid, pv.name.clone()))
+            .collect()
+    }
+
+    /// Whether no volume is active or waited for.
+    pub fn is_idle(&self) -> bool {
+        let has_groups = !lock(&self.groups).is_empty();
+        !has_groups && lock(&self.awaited).iter().all(|kept| kept.volumes.is_empty())
     }
 
     /// [`api::READ`]
@@ -166,44 +194,91 @@ impl Volumes {
     /// # Errors
     /// An LV cannot be used. None of them is, then, that was not before.
     pub fn activate(&self, wish: &Activate) -> Result<(), Refused> {
-        let _alone = lock(&self.changes);
+        let _alone = self.changes.lock();
         let known = lock(&self.groups).iter().find(|group| group.text.name == wish.group).cloned();
         let names = self.names(known.as_ref().map(|group| group.text.uuid), &wish.devices)?;
         let looked = self.devices.look(names.values());
         let text = self.text_of(&looked, &wish.group, known.as_ref())?;
         crate::together::check_devices(&text, &names)?;
+        if let Some(known) = known.as_ref().filter(|_| wish.share == Share::Same) {
+            self.check_refresh(known, &text, &looked)?;
+        }
         let exclusive = wish.share == Share::Exclusive;
-        let mode = Mode { partial: wish.partial, degraded: wish.degraded, exclusive };
+        let mode = Mode { partial: wish.partial, degraded: wish.degraded, exclusive, read_only: false };
+        let (read_only, visible) = (self.read_only(wish, &text)?, text.visible());
         let mut new = Vec::new();
         let there = |uuid: Uuid| looked.place(uuid).is_some();
         let mut wanted = known.as_ref().map(|group| group.wanted.clone()).unwrap_or_default();
         for name in &wish.volumes {
             let at = text.lvs.iter().position(|lv| lv.name == *name);
             let at = at.ok_or_else(|| clvm_volume::Refusal::NoLv(name.clone(), text.name.clone()))?;
-            if text.visible().get(at) != Some(&true) {
+            if visible.get(at) != Some(&true) {
                 let words = format!("{}/{name} is a part of another volume; activate that one", text.name);
                 return Err(Refused::new(words));
             }
+            let (uuid, is_listed) = (text.lvs[at].uuid, read_only.contains(name));
             if wish.share == Share::Same {
+                wanted.entry(uuid).and_modify(|mode| mode.read_only = is_listed);
                 continue;
             }
+            // Only a refresh changes the access of a volume that is active.
+            let mode = Mode { read_only: wanted.get(&uuid).map_or(is_listed, |mode| mode.read_only), ..mode };
             check(&text, name, &there, (mode.partial, mode.degraded))?;
             if wanted.insert(text.lvs[at].uuid, mode).is_none_or(|before| before.exclusive != exclusive) {
                 new.push(text.lvs[at].uuid);
             }
         }
+        check_not_mapped(&text, &new, &there)?;
         let rights = self.claim(&text, &new, exclusive)?;
         let pool_of = |name: &String| Some(mapping::volume(&text, name).ok()?.table);
         let tables: Vec<_> = wish.volumes.iter().filter_map(pool_of).flatten().collect();
-        let turned = self
-            .open((&text, known.as_ref()), &looked, &wanted)
-            .and_then(|pvs| self.turn(known, Wish { text: text.clone(), pvs, wanted }, || Ok(())));
+        let pvs = match wish.share {
+            Share::Same => self.reopen((&text, known.as_ref()), &looked, &wanted),
+            _ => self.open((&text, known.as_ref()), &looked, &wanted),
+        };
+        let turned =
+            pvs.and_then(|pvs| self.turn(known, Wish { text: text.clone(), pvs, wanted }, || Ok(())));
         if turned.is_err() {
             self.give_back(&text, &rights);
         }
         turned?;
         self.note_started(&text);
         self.check_told(&wish.group, &tables)
+    }
+
+    /// A refresh may move a PV to another device only if the open one no longer has it, and the metadata is not older.
+    fn check_refresh(&self, known: &Group, text: &VolumeGroup, looked: &Looked) -> Result<(), Refused> {
+        let Err(refused) = self.check_same_disks(known, looked) else { return Ok(()) };
+        let open = self.devices.look(known.pvs.values().map(|pv| &pv.name));
+        let is_on = |looked: &Looked, uuid: Uuid, pv: &Pv| {
+            looked.place(uuid).map(|at| self.devices.is_same_disk(pv, &*looked.devices[at]))
+        };
+        let leaves_working_disk = |(uuid, pv): (&Uuid, &Pv)| {
+            is_on(looked, *uuid, pv) == Some(false) && is_on(&open, *uuid, pv) == Some(true)
+        };
+        if text.seqno >= known.text.seqno && !known.pvs.iter().any(leaves_working_disk) {
+            return Ok(());
+        }
+        tracing::warn!("{refused}");
+        Err(Refused::new(format!(
+            "VG {0} is not refreshed from a copy of its PVs. To switch to the copy, run `vgchange -an {0}` first.",
+            text.name
+        )))
+    }
+
+    /// The names of the requested volumes that are to be read-only on this node.
+    fn read_only(&self, wish: &Activate, text: &VolumeGroup) -> Result<Vec<String>, Refused> {
+        let mut names = match &wish.read_only {
+            Some(names) => names.clone(),
+            None => {
+                let conf = Conf::read(&self.root, None, &[]).map_err(|e| Refused::new(e.to_string()))?;
+                let list = List::read_only(&conf);
+                text.lvs.iter().filter(|lv| list.admits(text, lv)).map(|lv| lv.name.clone()).collect()
+            }
+        };
+        // The store of a backup's snapshot is written by the daemon itself.
+        names.retain(|name| text.lv(name).is_some_and(|lv| crate::copy::room_of(lv).is_none()));
+        Ok(names)
     }
 
     /// Whether the pools of volumes have made them.
@@ -252,7 +327,7 @@ impl Volumes {
     /// # Errors
     /// Somebody uses one of them: all stay.
     pub fn deactivate(&self, wish: &Deactivate) -> Result<Vec<String>, Refused> {
-        let _alone = lock(&self.changes);
+        let _alone = self.changes.lock();
         let mut left = Vec::new();
         // Those that are waited for are no more.
         lock(&self.awaited).retain_mut(|kept| {
@@ -392,10 +467,20 @@ impl Volumes {
 
     /// Who uses the device called `name`.
     pub(crate) fn users(&self, name: &str) -> Vec<String> {
-        let groups = lock(&self.groups).clone();
-        let is_on = |group: &&Group| group.pvs.values().any(|pv| pv.name == name);
-        let above = groups.iter().filter(is_on).map(|group| format!("volume group {}", group.text.name));
-        above.chain(self.around.users(name)).collect()
+        let above = groups_by_pv(&lock(&self.groups)).remove(name).unwrap_or_default();
+        [above, self.around.users(name)].concat()
+    }
+
+    /// The device names of the active volumes that lie on the device called `name`.
+    pub fn on(&self, name: &str) -> Vec<String> {
+        let mut found = Vec::new();
+        for group in lock(&self.groups).iter() {
+            let Some((pv, _)) = group.pvs.iter().find(|(_, pv)| pv.name == name) else { continue };
+            let names = group.parts.nodes.iter().map(|node| &node.spec.name);
+            let on_it = names.filter(|lv| mapping::pvs(&group.text, lv).contains(pv));
+            found.extend(on_it.map(|lv| format!("/dev/{}/{lv}", group.text.name)));
+        }
+        found
     }
 
     /// [`api::LIST`]
@@ -406,13 +491,14 @@ impl Volumes {
             true => format!("grows by {}% when it is {}% full", policy.percent, policy.threshold),
             false => "does not grow by itself".to_owned(),
         };
-        let mut all: Vec<Active> =
-            groups.iter().flat_map(|group| group.list(|name| self.users(name))).collect();
-        let contested = lock(&self.contested).clone();
+        let names: Vec<String> = groups.iter().flat_map(|group| devices_of(group).into_keys()).collect();
+        let users = [groups_by_pv(&groups), self.around.users_of_all(&names)];
+        let users =
+            |name: &str| users.iter().filter_map(|users| users.get(name)).flatten().cloned().collect();
+        let mut all: Vec<Active> = groups.iter().flat_map(|group| group.list(users)).collect();
+        let contested: HashMap<String, String> = lock(&self.contested).values().cloned().collect();
         for one in &mut all {
-            let is_it =
-                |(volume, _): &&(String, String)| volume.split_once('/') == Some((&one.group, &one.name));
-            if let Some((_, words)) = contested.values().find(is_it) {
+            if let Some(words) = contested.get(&format!("{}/{}", one.group, one.name)) {
                 one.trouble = Some(words.clone());
             }
         }
@@ -468,7 +554,7 @@ impl Volumes {
     /// Ends what works for the volumes. They stay in the file of those that are in use.
     pub fn stop(&self) {
         self.copies.spoil_all("the node daemon ends", false);
-        let _alone = lock(&self.changes);
+        let _alone = self.changes.lock();
         let groups = std::mem::take(&mut *lock(&self.groups));
         for group in &groups {
             for images in &group.parts.images {
@@ -492,13 +578,38 @@ impl Volumes {
 
 /// The devices that users see, by their names.
 fn devices_of(group: &Group) -> BTreeMap<String, Arc<dyn BlockDevice>> {
-    let device = |uuid: &Uuid| {
-        let node = group.parts.node(*uuid)?;
-        if matches!(node.spec.parts.first(), Some((_, What::Pool(_)))) {
-            return None;
-        }
-        let outer = Arc::clone(&node.outer);
-        Some((group.device_name(*uuid)?, outer as Arc<dyn BlockDevice>))
+    let has_device = |node: &&Node| {
+        group.wanted.contains_key(&node.spec.uuid)
+            && !matches!(node.spec.parts.first(), Some((_, What::Pool(_))))
     };
-    group.wanted.keys().filter_map(device).collect()
+    let device = |node: &Node| {
+        (
+            format!("/dev/{}/{}", group.text.name, node.spec.name),
+            Arc::clone(&node.outer) as Arc<dyn BlockDevice>,
+        )
+    };
+    group.parts.nodes.iter().filter(has_device).map(device).collect()
+}
+
+/// The groups as users of their PVs, by device name.
+fn groups_by_pv(groups: &[Group]) -> HashMap<String, Vec<String>> {
+    let mut users: HashMap<String, Vec<String>> = HashMap::new();
+    for group in groups {
+        for pv in group.pvs.values() {
+            users.entry(pv.name.clone()).or_default().push(format!("volume group {}", group.text.name));
+        }
+    }
+    users
+}
+
+/// Refuses volumes that device-mapper has active, or whose pool, origin or snapshots it has.
+fn check_not_mapped(text: &VolumeGroup, lvs: &[Uuid], there: &dyn Fn(Uuid) -> bool) -> Result<(), Refused> {
+    let mapped = Mapped::read();
+    if !text.lvs.iter().any(|lv| mapped.has(text.uuid, lv.uuid)) {
+        return Ok(());
+    }
+    match specs(text, lvs, there)?.iter().find(|spec| mapped.has(text.uuid, spec.uuid)) {
+        Some(spec) => Err(Refused::busy(mapper::refusal(&text.name, &spec.name))),
+        None => Ok(()),
+    }
 }

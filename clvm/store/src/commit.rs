@@ -59,6 +59,9 @@ pub enum CommitError {
     /// A PV that is to join is in another group.
     #[error("PV {0} belongs to volume group {1}")]
     Taken(String, String),
+    /// A PV that is to join is no longer on its device.
+    #[error("PV {0} was changed or removed by another command")]
+    Gone(String),
     /// It does not fit, or there is nowhere to write.
     #[error(transparent)]
     Refused(#[from] Refused),
@@ -101,27 +104,16 @@ pub fn commit_group(
     change: &Change<'_>,
     next: Option<&VolumeGroup>,
 ) -> Result<Remarks, CommitError> {
-    let &Change { uuid, from, text } = change;
+    let &Change { uuid, text, .. } = change;
     debug_assert_eq!(VolumeGroup::parse(text).ok().map(|(read, _)| read.seqno), next.map(|next| next.seqno));
+    check(looked, change, next)?;
     let current = looked.group(uuid);
-    let found = current.map_or(0, |current| current.group.seqno);
-    if found != from {
-        return Err(CommitError::Stale { found, from });
-    }
     let left = |next: Option<&VolumeGroup>| -> Vec<usize> {
         let is_left = |uuid: Uuid| next.is_none_or(|next| !next.pvs.iter().any(|pv| pv.uuid == uuid));
         let pvs = current.iter().flat_map(|current| &current.group.pvs);
         pvs.filter(|pv| is_left(pv.uuid)).filter_map(|pv| looked.place(pv.uuid)).collect()
     };
     let Some(next) = next else { return free(looked, &left(None)) };
-    if next.uuid != uuid || next.seqno <= from {
-        return Err(CommitError::Other { found: next.uuid, seqno: next.seqno, expected: uuid, from });
-    }
-    for pv in &next.pvs {
-        if let Some(owner) = looked.owner(pv.uuid).filter(|owner| owner.uuid != uuid) {
-            return Err(CommitError::Taken(pv.device.clone(), owner.name.clone()));
-        }
-    }
     let targets = targets(next, &looked.found);
     let mut remarks = Remarks::new();
     let percent = fill_percent(text.len() as u64 + 1, &targets);
@@ -138,6 +130,34 @@ pub fn commit_group(
     }
     remarks.extend(free(looked, &left(Some(next)))?);
     Ok(remarks)
+}
+
+/// Checks, without a write, that the disks still have what a change was planned from, and that its text fits.
+///
+/// # Errors
+/// See [`CommitError`].
+pub fn check(looked: &Looked, change: &Change<'_>, next: Option<&VolumeGroup>) -> Result<(), CommitError> {
+    let &Change { uuid, from, text } = change;
+    let current = looked.group(uuid).map(|current| &current.group);
+    let found = current.map_or(0, |current| current.seqno);
+    if found != from {
+        return Err(CommitError::Stale { found, from });
+    }
+    let Some(next) = next else { return Ok(()) };
+    if next.uuid != uuid || next.seqno <= from {
+        return Err(CommitError::Other { found: next.uuid, seqno: next.seqno, expected: uuid, from });
+    }
+    for pv in &next.pvs {
+        if let Some(owner) = looked.owner(pv.uuid).filter(|owner| owner.uuid != uuid) {
+            return Err(CommitError::Taken(pv.device.clone(), owner.name.clone()));
+        }
+        let is_member = current.is_some_and(|current| current.pvs.iter().any(|old| old.uuid == pv.uuid));
+        if !is_member && !pv.flags.has(&Flags::MISSING) && looked.place(pv.uuid).is_none() {
+            return Err(CommitError::Gone(pv.device.clone()));
+        }
+    }
+    Commit::new(text, targets(next, &looked.found))?;
+    Ok(())
 }
 
 /// The text and its headers, step by step.

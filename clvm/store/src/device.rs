@@ -8,10 +8,13 @@ use std::os::unix::fs::{FileExt, FileTypeExt};
 use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::process::{Command, Stdio};
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, Mutex};
 
-use rustix::fs::{Advice, Mode, OFlags, fadvise};
+use base::lock;
+use rustix::fs::{Advice, FlockOperation, Mode, OFlags, fadvise};
 use rustix::io::Errno;
+
+use crate::Identity;
 
 /// Pages of the kernel's cache; what it keeps of a disk it keeps by these.
 const PAGE_BYTES: u64 = 4096;
@@ -24,7 +27,17 @@ pub trait Device: Send + Sync {
     fn name(&self) -> &str;
     /// Its size.
     fn size_bytes(&self) -> u64;
-    /// Of two devices with the same PV, one of a higher layer lies on the other, and is the one to use.
+    /// Which file or kernel device it is; `None` for a device of the node daemon.
+    fn identity(&self) -> Option<Identity> {
+        None
+    }
+    /// Whether another user, such as an iSCSI target, has it open exclusively.
+    fn is_claimed(&self) -> bool {
+        false
+    }
+    /// Closes it until the next read or write, so that this process does not count as its user.
+    fn close(&self) {}
+    /// 1 for a device of the node daemon, which may be backed by a file or kernel device.
     fn layer(&self) -> u8 {
         0
     }
@@ -58,10 +71,27 @@ impl fmt::Debug for dyn Device {
 #[derive(Debug)]
 pub struct FileDevice {
     name: String,
-    file: File,
-    writer: OnceLock<File>,
+    identity: Identity,
+    handles: Mutex<Handles>,
     size_bytes: u64,
-    is_block: bool,
+}
+
+#[derive(Debug, Default)]
+struct Handles {
+    reader: Option<Arc<File>>,
+    writer: Option<Arc<File>>,
+}
+
+/// Opens a file or a block device for reading. Opening anything else could block.
+fn open_disk(path: &Path) -> io::Result<(File, Identity)> {
+    let identify = |metadata| {
+        let invalid = || io::Error::new(io::ErrorKind::InvalidInput, "neither a file nor a block device");
+        Identity::from_metadata(&metadata).ok_or_else(invalid)
+    };
+    identify(std::fs::metadata(path)?)?;
+    let file = File::open(path)?;
+    let identity = identify(file.metadata()?)?;
+    Ok((file, identity))
 }
 
 impl FileDevice {
@@ -70,33 +100,45 @@ impl FileDevice {
     /// # Errors
     /// There is none, or it is neither a file nor a block device.
     pub fn open(path: &Path) -> io::Result<FileDevice> {
-        let kind = std::fs::metadata(path)?.file_type();
-        if !kind.is_file() && !kind.is_block_device() {
-            return Err(io::Error::new(io::ErrorKind::InvalidInput, "neither a file nor a block device"));
-        }
-        let mut file = File::open(path)?;
+        let (mut file, identity) = open_disk(path)?;
         let size_bytes = file.seek(SeekFrom::End(0))?;
-        let (name, is_block) = (path.to_string_lossy().into_owned(), kind.is_block_device());
-        Ok(FileDevice { name, file, writer: OnceLock::new(), size_bytes, is_block })
+        let handles = Mutex::new(Handles { reader: Some(Arc::new(file)), writer: None });
+        Ok(FileDevice { name: path.to_string_lossy().into_owned(), identity, handles, size_bytes })
+    }
+
+    fn is_block(&self) -> bool {
+        matches!(self.identity, Identity::Block(_))
+    }
+
+    fn reader(&self) -> io::Result<Arc<File>> {
+        if let Some(reader) = &lock(&self.handles).reader {
+            return Ok(Arc::clone(reader));
+        }
+        let (file, identity) = open_disk(Path::new(&self.name))?;
+        if identity != self.identity {
+            return Err(io::Error::other("it is no longer the device that was scanned"));
+        }
+        Ok(Arc::clone(lock(&self.handles).reader.insert(Arc::new(file))))
     }
 
     /// The same device, and not what has its name by now.
-    fn writer(&self) -> io::Result<&File> {
-        if let Some(writer) = self.writer.get() {
-            return Ok(writer);
+    fn writer(&self) -> io::Result<Arc<File>> {
+        if let Some(writer) = &lock(&self.handles).writer {
+            return Ok(Arc::clone(writer));
         }
-        let same = format!("/proc/self/fd/{}", self.file.as_raw_fd());
+        let reader = self.reader()?;
+        let same = format!("/proc/self/fd/{}", reader.as_raw_fd());
         let opened = OpenOptions::new().read(true).write(true).open(same)?;
-        Ok(self.writer.get_or_init(|| opened))
+        Ok(Arc::clone(lock(&self.handles).writer.get_or_insert(Arc::new(opened))))
     }
 
     /// Another machine may have written to a shared disk since the kernel read these pages.
-    fn forget_pages(&self, offset: u64, bytes: usize) {
-        if self.is_block {
+    fn forget_pages(&self, file: &File, offset: u64, bytes: usize) {
+        if self.is_block() {
             let start = offset - offset % PAGE_BYTES;
             let len = std::num::NonZeroU64::new((offset - start + bytes as u64).next_multiple_of(PAGE_BYTES));
             // Without it, the pages are as fresh as they were.
-            let _ = fadvise(&self.file, start, len, Advice::DontNeed);
+            let _ = fadvise(file, start, len, Advice::DontNeed);
         }
     }
 }
@@ -111,13 +153,14 @@ impl Device for FileDevice {
     }
 
     fn read(&self, offset: u64, bytes: &mut [u8]) -> io::Result<()> {
-        self.forget_pages(offset, bytes.len());
-        self.file.read_exact_at(bytes, offset)
+        let file = self.reader()?;
+        self.forget_pages(&file, offset, bytes.len());
+        file.read_exact_at(bytes, offset)
     }
 
     fn write(&self, offset: u64, bytes: &[u8]) -> io::Result<()> {
         // A page is read before a part of it is written.
-        self.forget_pages(offset, bytes.len());
+        self.forget_pages(&*self.reader()?, offset, bytes.len());
         if offset.saturating_add(bytes.len() as u64) > self.size_bytes {
             return Err(io::Error::new(io::ErrorKind::UnexpectedEof, "beyond the end of the device"));
         }
@@ -125,14 +168,33 @@ impl Device for FileDevice {
     }
 
     fn flush(&self) -> io::Result<()> {
-        self.writer.get().unwrap_or(&self.file).sync_data()
+        let writer = lock(&self.handles).writer.clone();
+        writer.map_or_else(|| self.reader(), Ok)?.sync_data()
+    }
+
+    fn identity(&self) -> Option<Identity> {
+        Some(self.identity)
+    }
+
+    fn is_claimed(&self) -> bool {
+        if self.is_block() {
+            return is_used(Path::new(&self.name)).unwrap_or(false);
+        }
+        let probe = |file: File| rustix::fs::flock(file, FlockOperation::NonBlockingLockShared);
+        File::open(&self.name).is_ok_and(|file| probe(file) == Err(Errno::WOULDBLOCK))
+    }
+
+    fn close(&self) {
+        let handles = std::mem::take(&mut *lock(&self.handles));
+        drop(handles);
     }
 
     /// Who closes a block device last waits for what is being read, and cannot be ended. So somebody else keeps it open until this
     /// process is gone.
     fn leave(&self) {
-        let Ok(file) = self.file.try_clone() else { return };
-        if self.is_block {
+        let reader = lock(&self.handles).reader.clone();
+        let Some(Ok(file)) = reader.map(|file| file.try_clone()) else { return };
+        if self.is_block() {
             let mut keeper = Command::new("sleep");
             keeper.arg(KEPT_SECONDS).stdin(file).stdout(Stdio::null()).stderr(Stdio::null());
             // Without it, the end takes as long as the device.
@@ -183,6 +245,18 @@ mod tests {
         assert!(device.write(8000, &[1; 512]).is_err());
         assert!(device.read(8000, &mut bytes).is_err());
         assert!(open(folder.dir()).is_err());
+    }
+
+    #[test]
+    fn closed_device_is_reopened_only_if_its_name_leads_to_it() {
+        let folder = world::Folder::new();
+        let path = folder.put("disk", vec![7; 8192]);
+        let device = open(&path).unwrap();
+        device.close();
+        device.write(0, &[1; 512]).unwrap();
+        device.close();
+        std::fs::rename(folder.put("other", vec![7; 8192]), &path).unwrap();
+        assert!(device.write(0, &[1; 512]).is_err());
     }
 
     #[test]

@@ -11,6 +11,9 @@
 //! |---|---|
 //! | [`Device`] | what is read and written: a file, a kernel device, or what the caller has |
 //! | [`conf`], [`filter`], [`places`] | lvm.conf, and the devices that it has looked at |
+//! | [`identity`], [`devices_file`] | which disk a path leads to, and whether it may be used |
+//! | [`mapper`] | volumes that the kernel's device-mapper has active |
+//! | [`zeroing`] | the start of new metadata volumes |
 //! | [`mod@look`] | what they say, each within a time limit |
 //! | [`owner`] | which machine a group belongs to |
 //! | [`lock`] | locks of groups that one machine has for itself |
@@ -23,17 +26,22 @@ pub mod backup;
 pub mod commit;
 pub mod conf;
 mod device;
+pub mod devices_file;
 pub mod filter;
+pub mod identity;
 pub mod lists;
 pub mod lock;
 pub mod look;
+pub mod mapper;
 pub mod owner;
 pub mod places;
 pub mod pv;
 pub mod signatures;
 #[cfg(test)]
 mod tests;
+pub mod zeroing;
 
 pub use conf::Conf;
 pub use device::{Device, FileDevice, is_used, open};
+pub use identity::Identity;
 pub use look::{Looked, look};

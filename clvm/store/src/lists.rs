@@ -8,6 +8,8 @@ use crate::Conf;
 pub const VOLUMES: &str = "activation/volume_list";
 /// What becomes active without being named.
 pub const AUTOMATIC: &str = "activation/auto_activation_volume_list";
+/// What is activated read-only.
+const READ_ONLY: &str = "activation/read_only_volume_list";
 
 /// The machine's tags: its name where `tags/hosttags` says so, and each section below `tags` that is for all machines or names this one.
 pub fn host_tags(conf: &Conf) -> Vec<String> {
@@ -35,6 +37,11 @@ impl List {
         let host_tags = host_tags(conf);
         let usual = (setting == VOLUMES && !host_tags.is_empty()).then(|| vec!["@*".to_owned()]);
         List { entries: conf.get(setting).map(|_| conf.list(setting)).or(usual), host_tags }
+    }
+
+    /// The volumes that are activated read-only; none if the setting is absent.
+    pub fn read_only(conf: &Conf) -> List {
+        List { entries: Some(conf.list(READ_ONLY)), host_tags: host_tags(conf) }
     }
 
     /// Whether it names an LV, its group, or a tag of either; `@*` stands for the machine's tags.

@@ -2,19 +2,22 @@
 //!
 //! Each device is read by a thread of its own and has a time limit. One that does not answer is named, and the rest is told all the same.
 
-use std::collections::{HashMap, VecDeque};
+use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
 use std::ops::Range;
 use std::sync::mpsc::{RecvTimeoutError, Sender, channel};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use clvm_metadata::label::LabelError;
+use clvm_metadata::label::{Label, LabelError};
 use clvm_metadata::scan::{FoundPv, Scan};
 use clvm_metadata::survey::{Group, Survey};
 use clvm_metadata::vg::Flags;
 use clvm_metadata::{Uuid, VolumeGroup};
 
-use crate::Device;
+use crate::conf::ConfError;
+use crate::devices_file::DevicesFile;
+use crate::signatures::{ArrayChecks, array_member};
+use crate::{Conf, Device, Identity};
 
 /// How long a device may take to say what it is.
 pub const LIMIT: Duration = Duration::from_secs(3);
@@ -32,6 +35,61 @@ pub struct Looked {
     pub survey: Survey,
     /// What was not as it should be.
     pub remarks: Vec<Remark>,
+    /// Devices with a PV that another device has too.
+    pub duplicates: Vec<Duplicate>,
+    /// The names of devices that the devices file excludes. They are not in `devices`.
+    pub unlisted: Vec<String>,
+}
+
+/// A second disk with the UUID of a PV: a clone, a snapshot of an array, or an image.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Duplicate {
+    /// The label of the device that is ignored.
+    pub label: Label,
+    /// The name of that device.
+    pub ignored: String,
+    /// The name of the device that stands for the PV in reports.
+    pub chosen: String,
+    /// Whether active volumes use the chosen device. Otherwise nothing shows which one is the original.
+    pub is_in_use: bool,
+}
+
+impl Duplicate {
+    /// Names both devices, and says how to get rid of one.
+    pub fn advice(&self) -> String {
+        let Duplicate { label, ignored, chosen, .. } = self;
+        format!(
+            "{chosen} and {ignored} both have PV {}. Disconnect the copy, reject it in devices/filter of lvm.conf, or erase it with `pvremove -ff COPY`.",
+            label.uuid
+        )
+    }
+}
+
+/// Which of the devices that were read count as PVs.
+#[derive(Clone, Debug, Default)]
+pub struct Rules {
+    /// Members of arrays are no PVs.
+    pub arrays: ArrayChecks,
+    /// Nor are devices that this file does not list.
+    pub devices_file: Option<DevicesFile>,
+    /// The names of the devices that active volumes use, by their PVs. A copy never replaces one of them.
+    pub in_use: BTreeMap<Uuid, String>,
+}
+
+impl Rules {
+    /// The rules of lvm.conf. `devices_file` is the argument of `--devicesfile`.
+    ///
+    /// # Errors
+    /// The devices file cannot be read.
+    pub fn of(conf: &Conf, devices_file: Option<&str>) -> Result<Rules, ConfError> {
+        let md_start = conf.is_on("devices/md_component_detection");
+        let arrays = ArrayChecks {
+            md_start,
+            md_end: md_start && conf.text("devices/md_component_checks") != "start",
+            firmware: conf.is_on("devices/fw_raid_component_detection"),
+        };
+        Ok(Rules { arrays, devices_file: DevicesFile::read(conf, devices_file)?, in_use: BTreeMap::new() })
+    }
 }
 
 /// See [`Looked::remarks`].
@@ -61,12 +119,46 @@ enum Said {
     Read(usize, Box<Answer>),
 }
 
-/// Reads all of `devices`. Of two with the same PV, the first one counts.
+/// Reads devices that were selected before.
 pub fn look(devices: Vec<Arc<dyn Device>>, limit: Duration) -> Looked {
-    let mut looked = Looked { found: vec![None; devices.len()], ..Looked::default() };
+    look_with(devices, limit, &Rules::default())
+}
+
+/// Reads devices, and applies `rules`. Several names of one device count once.
+pub fn look_with(mut devices: Vec<Arc<dyn Device>>, limit: Duration, rules: &Rules) -> Looked {
+    let (mut looked, mut seen) = (Looked::default(), HashSet::new());
+    devices.retain(|device| device.identity().is_none_or(|identity| seen.insert(identity)));
+    if let Some(file) = &rules.devices_file {
+        let unlisted = devices.extract_if(.., |device| !file.may_list(&**device));
+        looked.unlisted.extend(unlisted.map(|device| device.name().to_owned()));
+    }
+    let answers = read_all(&devices, limit, rules.arrays);
+    let pv = |answer: &Option<Answer>| Some(answer.as_ref()?.as_ref().ok()?.as_ref().ok()?.label.uuid);
+    let listed = rules.devices_file.as_ref().map(|file| {
+        file.lists(
+            &devices.iter().zip(&answers).map(|(device, answer)| (&**device, pv(answer))).collect::<Vec<_>>(),
+        )
+    });
+    for (at, (device, answer)) in devices.into_iter().zip(answers).enumerate() {
+        // A device that could not be read may be a listed one.
+        if matches!(answer, Some(Ok(_))) && listed.as_ref().is_some_and(|listed| !listed[at]) {
+            looked.unlisted.push(device.name().to_owned());
+        } else {
+            looked.take(device, answer, limit);
+        }
+    }
+    looked.count_once(&rules.in_use);
+    looked.survey = Survey::of(&looked.found);
+    looked.place_pvs();
+    looked
+}
+
+/// The answer of each device; `None` if it did not answer in time.
+fn read_all(devices: &[Arc<dyn Device>], limit: Duration, arrays: ArrayChecks) -> Vec<Option<Answer>> {
+    let mut answers: Vec<Option<Answer>> = devices.iter().map(|_| None).collect();
     let queue: Arc<Queue> = Arc::new(Mutex::new(devices.iter().cloned().enumerate().collect()));
     let (tell, hear) = channel();
-    (0..devices.len().min(AT_A_TIME)).for_each(|_| reader(&queue, &tell));
+    (0..devices.len().min(AT_A_TIME)).for_each(|_| reader(&queue, &tell, arrays));
     let mut open: HashMap<usize, Instant> = HashMap::new();
     let mut left = devices.len();
     while left > 0 {
@@ -77,7 +169,7 @@ pub fn look(devices: Vec<Arc<dyn Device>>, limit: Duration) -> Looked {
                 // One that was given up may answer after all.
                 if open.remove(&at).is_some() {
                     left -= 1;
-                    looked.take(&devices, at, *answer);
+                    answers[at] = Some(*answer);
                 }
             }
             Err(RecvTimeoutError::Timeout) => {
@@ -86,35 +178,38 @@ pub fn look(devices: Vec<Arc<dyn Device>>, limit: Duration) -> Looked {
                 for at in late {
                     open.remove(&at);
                     left -= 1;
-                    let name = devices[at].name().to_owned();
-                    looked.remarks.push(Remark::Silent(name, limit.as_secs()));
                     // Its thread waits with it.
-                    reader(&queue, &tell);
+                    reader(&queue, &tell, arrays);
                 }
             }
             Err(RecvTimeoutError::Disconnected) => break,
         }
     }
-    looked.devices = devices;
-    looked.count_once();
-    looked.survey = Survey::of(&looked.found);
-    looked.place_pvs();
-    looked
+    answers
 }
 
-fn reader(queue: &Arc<Queue>, tell: &Sender<Said>) {
+fn reader(queue: &Arc<Queue>, tell: &Sender<Said>, arrays: ArrayChecks) {
     let (queue, tell) = (queue.clone(), tell.clone());
     std::thread::spawn(move || {
         loop {
             let next = queue.lock().unwrap_or_else(PoisonError::into_inner).pop_front();
             let Some((at, device)) = next else { return };
-            let was_heard =
-                tell.send(Said::Begun(at)).and_then(|()| tell.send(Said::Read(at, Box::new(scan(&*device)))));
+            let was_heard = tell
+                .send(Said::Begun(at))
+                .and_then(|()| tell.send(Said::Read(at, Box::new(scan_unless_member(&*device, arrays)))));
             if was_heard.is_err() {
                 return;
             }
         }
     });
+}
+
+/// Writing to one member of an array would make the members differ, so its label does not count.
+fn scan_unless_member(device: &dyn Device, arrays: ArrayChecks) -> Answer {
+    let found = scan(device)?;
+    // A PV stays usable if its last sectors are bad, or if the user may read only metadata.
+    let is_member = |pv: &FoundPv| array_member(device, &pv.label, arrays).is_ok_and(|name| name.is_some());
+    Ok(if found.as_ref().is_ok_and(is_member) { Err(LabelError::None) } else { found })
 }
 
 /// What a device has.
@@ -136,31 +231,60 @@ pub fn scan(device: &dyn Device) -> Answer {
 }
 
 impl Looked {
-    fn take(&mut self, devices: &[Arc<dyn Device>], at: usize, answer: Answer) {
-        let name = || devices[at].name().to_owned();
+    fn take(&mut self, device: Arc<dyn Device>, answer: Option<Answer>, limit: Duration) {
+        let (name, mut found) = (|| device.name().to_owned(), None);
         match answer {
-            Ok(Ok(pv)) => self.found[at] = Some(pv),
-            Ok(Err(LabelError::None)) => {}
-            Ok(Err(error)) => self.remarks.push(Remark::Label(name(), error)),
-            Err(error) => self.remarks.push(Remark::Unreadable(name(), error.to_string())),
+            Some(Ok(Ok(pv))) => found = Some(pv),
+            Some(Ok(Err(LabelError::None))) => {}
+            Some(Ok(Err(error))) => self.remarks.push(Remark::Label(name(), error)),
+            Some(Err(error)) => self.remarks.push(Remark::Unreadable(name(), error.to_string())),
+            None => self.remarks.push(Remark::Silent(name(), limit.as_secs())),
+        }
+        self.found.push(found);
+        self.devices.push(device);
+    }
+
+    /// Leaves one device for each PV in `found`, and records the others.
+    fn count_once(&mut self, in_use: &BTreeMap<Uuid, String>) {
+        let mut by_pv: BTreeMap<Uuid, Vec<usize>> = BTreeMap::new();
+        for (at, found) in self.found.iter().enumerate() {
+            found.iter().for_each(|pv| by_pv.entry(pv.label.uuid).or_default().push(at));
+        }
+        for (uuid, mut others) in by_pv.into_iter().filter(|(_, all)| all.len() > 1) {
+            let used = in_use.get(&uuid).and_then(|name| self.device(name));
+            others.sort_by_key(|at| (Some(*at) != used, std::cmp::Reverse(self.devices[*at].layer())));
+            let first = others.remove(0);
+            for at in others {
+                let is_same_disk = self.is_same_disk(first, at);
+                let Some(FoundPv { label, .. }) = self.found[at].take().filter(|_| !is_same_disk) else {
+                    continue;
+                };
+                let [chosen, ignored] = [first, at].map(|at| self.devices[at].name().to_owned());
+                self.remarks.push(Remark::Twice(ignored.clone(), uuid, chosen.clone()));
+                self.duplicates.push(Duplicate { label, ignored, chosen, is_in_use: used == Some(first) });
+            }
         }
     }
 
-    fn count_once(&mut self) {
-        let mut known: HashMap<Uuid, usize> = HashMap::new();
-        for (at, found) in self.found.iter_mut().enumerate() {
-            let Some(uuid) = found.as_ref().map(|pv| pv.label.uuid) else { continue };
-            let first = *known.entry(uuid).or_insert(at);
-            if first == at {
-                continue;
-            }
-            *found = None;
-            let (one, other) = (&self.devices[first], &self.devices[at]);
-            // The node daemon has a device that lies on this one.
-            if one.layer() <= other.layer() {
-                self.remarks.push(Remark::Twice(other.name().to_owned(), uuid, one.name().to_owned()));
-            }
-        }
+    /// Whether two devices with one PV are paths to the same disk: they have one WWID, or `other` is the backing store of a
+    /// target from which the node daemon has imported `first`.
+    fn is_same_disk(&self, first: usize, other: usize) -> bool {
+        let is_identical = self.found[first] == self.found[other];
+        let (first, other) = (&self.devices[first], &self.devices[other]);
+        let is_path = || first.identity().zip(other.identity()).is_some_and(|(a, b)| a.is_path_to(b));
+        is_identical && (is_path() || first.layer() > other.layer() && other.is_claimed())
+    }
+
+    /// The duplicates of the PVs of a group.
+    pub fn duplicates_of<'l>(&'l self, group: &'l VolumeGroup) -> impl Iterator<Item = &'l Duplicate> {
+        self.duplicates.iter().filter(|duplicate| group.pvs.iter().any(|pv| pv.uuid == duplicate.label.uuid))
+    }
+
+    /// The label of a device, even if it is an ignored duplicate.
+    pub fn label(&self, at: usize) -> Option<&Label> {
+        let duplicate =
+            || self.duplicates.iter().find(|duplicate| duplicate.ignored == self.devices[at].name());
+        self.found[at].as_ref().map(|found| &found.label).or_else(|| Some(&duplicate()?.label))
     }
 
     fn place_pvs(&mut self) {
@@ -184,9 +308,12 @@ impl Looked {
         self.survey.groups.iter().find(|found| found.group.uuid == uuid)
     }
 
-    /// The place of a device, by its name.
+    /// The index of a device, by any of its names.
     pub fn device(&self, name: &str) -> Option<usize> {
-        self.devices.iter().position(|device| device.name() == name)
+        self.devices.iter().position(|device| device.name() == name).or_else(|| {
+            let identity = Identity::of(name)?;
+            self.devices.iter().position(|device| device.identity() == Some(identity))
+        })
     }
 
     /// The place of the device that has that PV.

@@ -8,6 +8,7 @@ use std::fs;
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
+use crate::Identity;
 use crate::conf::{Conf, ConfError};
 use crate::filter::Filter;
 
@@ -22,24 +23,24 @@ const OTHERS: [&str; 6] = ["/dev/fd", "/dev/pts", "/dev/shm", "/dev/mqueue", "/d
 #[derive(Clone, Debug, Default)]
 pub struct Below {
     names: Vec<String>,
-    keys: Vec<Key>,
+    keys: Vec<Identity>,
 }
 
 impl Below {
     /// Those of these names.
     pub fn new(names: Vec<String>) -> Below {
         let paths = names.iter().map(Path::new);
-        let keys = paths.flat_map(|path| key_of(path).into_iter().chain(backing_file(path))).collect();
+        let keys = paths.flat_map(|path| Identity::of(path).into_iter().chain(backing_file(path))).collect();
         Below { names, keys }
     }
 
     /// Whether a device or file is one of them, by any of its names.
     pub fn has(&self, name: &str) -> bool {
-        let is_it = |key: Key| self.keys.contains(&key);
+        let is_it = |key: Identity| self.keys.contains(&key);
         let path = Path::new(name);
         self.names.iter().any(|below| below == name)
             || !self.keys.is_empty()
-                && (key_of(path).is_some_and(is_it) || backing_file(path).is_some_and(is_it))
+                && (Identity::of(path).is_some_and(is_it) || backing_file(path).is_some_and(is_it))
     }
 }
 
@@ -50,6 +51,8 @@ pub struct Place {
     pub path: PathBuf,
     /// All of them.
     pub names: Vec<String>,
+    /// What they lead to.
+    pub identity: Identity,
 }
 
 /// What the folders of `devices/scan` have, and the filters accept: devices by their numbers, then files by their names. `only` are the paths of `--devices`: others
@@ -66,21 +69,22 @@ pub fn places(conf: &Conf, only: &[String], below: &Below) -> Result<Vec<Place>,
         gather(Path::new(&dir), dir.starts_with("/dev"), 0, &mut found);
     }
     let mut places: Vec<Place> = Vec::new();
-    let mut found: Vec<(Key, Vec<String>)> = found.into_iter().collect();
+    let mut found: Vec<(Identity, Vec<String>)> = found.into_iter().collect();
     // Files have numbers that nobody gave them.
     found.sort_by_cached_key(|(key, names)| match key {
-        Key::Block(device) => (false, *device, None),
-        Key::File(..) => (true, 0, names.iter().min().cloned()),
+        Identity::Block(device) => (false, *device, None),
+        Identity::File(..) => (true, 0, names.iter().min().cloned()),
     });
-    let mut backing: Vec<Key> = Vec::new();
+    let mut backing: Vec<Identity> = Vec::new();
+    let only_identities: Vec<Identity> = only.iter().filter_map(Identity::of).collect();
     for (key, mut names) in found {
-        let is_meant = only.is_empty() || names.iter().any(|name| only.contains(name));
+        let is_meant = only.is_empty() || only_identities.contains(&key);
         if !is_meant || !filters.iter().all(|filter| filter.accepts(&names)) {
             continue;
         }
-        if let Key::Block(device) = key {
+        if let Some(dir) = key.sysfs() {
             backing.extend(backing_file(Path::new(&names[0])));
-            if lies_below(device, conf) {
+            if lies_below(&dir, conf) || is_hidden_volume(key, conf) {
                 continue;
             }
         }
@@ -89,10 +93,9 @@ pub fn places(conf: &Conf, only: &[String], below: &Below) -> Result<Vec<Place>,
         }
         let is_preferred = |name: &str| !preferred.is_empty() && preferred.accepts(&[name]);
         names.sort_by_key(|name| (!is_preferred(name), is_link(name), name.len(), name.clone()));
-        places.push(Place { path: PathBuf::from(&names[0]), names });
+        places.push(Place { path: PathBuf::from(&names[0]), names, identity: key });
     }
-    places
-        .retain(|place| backing.is_empty() || key_of(&place.path).is_none_or(|key| !backing.contains(&key)));
+    places.retain(|place| !backing.contains(&place.identity));
     Ok(places)
 }
 
@@ -106,22 +109,7 @@ fn as_patterns(names: &[String]) -> Vec<String> {
     patterns
 }
 
-/// What names stand for.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum Key {
-    /// By its number.
-    Block(u64),
-    /// By its file system and inode.
-    File(u64, u64),
-}
-
-fn key_of(path: &Path) -> Option<Key> {
-    let known = fs::metadata(path).ok()?;
-    let is_block = known.file_type().is_block_device();
-    Some(if is_block { Key::Block(known.rdev()) } else { Key::File(known.dev(), known.ino()) })
-}
-
-fn gather(dir: &Path, is_dev: bool, depth: usize, found: &mut BTreeMap<Key, Vec<String>>) {
+fn gather(dir: &Path, is_dev: bool, depth: usize, found: &mut BTreeMap<Identity, Vec<String>>) {
     if depth > DEPTH_MAX || (is_dev && OTHERS.iter().any(|other| dir == Path::new(other))) {
         return;
     }
@@ -135,9 +123,9 @@ fn gather(dir: &Path, is_dev: bool, depth: usize, found: &mut BTreeMap<Key, Vec<
         }
         let Ok(known) = fs::metadata(&path) else { continue };
         let key = if known.file_type().is_block_device() {
-            Key::Block(known.rdev())
+            Identity::Block(known.rdev())
         } else if known.is_file() && !is_dev && known.len() > 0 {
-            Key::File(known.dev(), known.ino())
+            Identity::File(known.dev(), known.ino())
         } else {
             continue;
         };
@@ -152,8 +140,10 @@ fn is_link(name: &str) -> bool {
     !name.starts_with("/dev/mapper/") && fs::symlink_metadata(name).is_ok_and(|m| m.file_type().is_symlink())
 }
 
-fn sysfs(device: u64) -> PathBuf {
-    PathBuf::from(format!("/sys/dev/block/{}:{}", rustix::fs::major(device), rustix::fs::minor(device)))
+/// Whether a device is a logical volume in device-mapper, whose content belongs to its user unless `devices/scan_lvs` is set.
+fn is_hidden_volume(device: Identity, conf: &Conf) -> bool {
+    device.attribute("dm/uuid").is_some_and(|uuid| uuid.starts_with("LVM-"))
+        && !conf.is_on("devices/scan_lvs")
 }
 
 fn children(dir: &Path) -> impl Iterator<Item = String> {
@@ -162,8 +152,7 @@ fn children(dir: &Path) -> impl Iterator<Item = String> {
 }
 
 /// Whether a device is not there for its own sake: others lie on it, or it has partitions, or no sectors.
-fn lies_below(device: u64, conf: &Conf) -> bool {
-    let dir = sysfs(device);
+fn lies_below(dir: &Path, conf: &Conf) -> bool {
     let read = |path: PathBuf| fs::read_to_string(path).unwrap_or_default();
     if read(dir.join("size")).trim() == "0" {
         return true;
@@ -175,14 +164,12 @@ fn lies_below(device: u64, conf: &Conf) -> bool {
             || holder.starts_with("drbd")
     };
     children(&dir.join("holders")).any(is_upper)
-        || children(&dir).any(|child| dir.join(child).join("partition").exists())
+        || children(dir).any(|child| dir.join(child).join("partition").exists())
 }
 
 /// The file that a loop device lies on.
-fn backing_file(path: &Path) -> Option<Key> {
-    let known = fs::metadata(path).ok().filter(|known| known.file_type().is_block_device())?;
-    let file = fs::read_to_string(sysfs(known.rdev()).join("loop/backing_file")).ok()?;
-    key_of(Path::new(file.trim_end_matches('\n')))
+fn backing_file(path: &Path) -> Option<Identity> {
+    Identity::of(Identity::of(path)?.attribute("loop/backing_file")?)
 }
 
 #[cfg(test)]

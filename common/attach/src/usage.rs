@@ -1,6 +1,6 @@
 //! Who uses a block device. Only the texts of /proc and /sys are read: a look at the device itself could wait for it.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashMap};
 use std::fmt;
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -40,6 +40,41 @@ impl fmt::Display for Usage {
 pub fn of(device: &Path) -> Option<Usage> {
     let parts = Parts::of(device);
     mounted(&parts).or_else(|| held(&parts)).or_else(|| swapped(&parts)).or_else(|| open(&parts))
+}
+
+/// The same for many devices. It reads the mount table and the open files of all processes only once.
+pub fn of_all(devices: &[PathBuf]) -> Vec<Option<Usage>> {
+    if devices.is_empty() {
+        return Vec::new();
+    }
+    let all: Vec<Parts> = devices.iter().map(|device| Parts::of(device)).collect();
+    let (mut by_number, mut by_path) = (HashMap::new(), HashMap::new());
+    for (index, parts) in all.iter().enumerate() {
+        by_number.extend(parts.0.keys().map(|number| (number.as_str(), index)));
+        by_path.extend(parts.0.values().map(|path| (path.as_path(), index)));
+    }
+    let mut usages: Vec<Option<Usage>> = vec![None; devices.len()];
+    for mount in service::mounts::all().unwrap_or_default() {
+        let number = format!("{}:{}", mount.number.0, mount.number.1);
+        if let Some(index) = by_number.get(number.as_str()).or_else(|| by_path.get(Path::new(&mount.source)))
+        {
+            let at = base::text::shown(&mount.at.to_string_lossy()).to_string();
+            usages[*index].get_or_insert(Usage::Mounted(at));
+        }
+    }
+    for (usage, parts) in usages.iter_mut().zip(&all).filter(|(usage, _)| usage.is_none()) {
+        *usage = held(parts).or_else(|| swapped(parts));
+    }
+    if usages.iter().any(Option::is_none) {
+        for process in Process::all() {
+            let files = process.files().filter_map(|link| fs::read_link(link).ok());
+            for index in files.filter_map(|path| by_path.get(path.as_path()).copied()) {
+                usages[index]
+                    .get_or_insert_with(|| Usage::Open { pid: process.0.to_string(), name: process.name() });
+            }
+        }
+    }
+    usages
 }
 
 /// Where `device` and its partitions are mounted.

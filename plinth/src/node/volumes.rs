@@ -1,6 +1,8 @@
 //! Logical volumes (clvm_engine). Those that are in use stay so until somebody deactivates them: the next daemon makes them again.
 
+use std::collections::{BTreeMap, HashMap};
 use std::fmt;
+use std::path::PathBuf;
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
@@ -78,6 +80,41 @@ impl Around for Surroundings {
         users
     }
 
+    fn users_of_all(&self, names: &[String]) -> HashMap<String, Vec<String>> {
+        let Some(context) = self.0.upgrade() else { return HashMap::new() };
+        let (units, mounts) = (context.state::<target::Running>(), context.state::<gfs2_fs::Mounts>());
+        // A volume has only one name in the registry.
+        let in_daemon = |name: &String| {
+            let names = std::slice::from_ref(name);
+            (name.clone(), [units.users(names), mounts.users(names)].concat())
+        };
+        let mut users: HashMap<String, Vec<String>> = names.iter().map(in_daemon).collect();
+        for replica in replicas::stacked(&context) {
+            for disk in &replica.below {
+                if let Some(users) = users.get_mut(disk).filter(|users| !users.contains(&replica.name)) {
+                    users.push(replica.name.clone());
+                }
+            }
+        }
+        let (names, paths): (Vec<String>, Vec<PathBuf>) =
+            self.attached().into_iter().filter(|(name, _)| users.contains_key(name)).unzip();
+        for ((name, path), usage) in names.into_iter().zip(&paths).zip(attach::usage::of_all(&paths)) {
+            users
+                .entry(name)
+                .or_default()
+                .extend(usage.map(|usage| format!("{}, which {usage}", path.display())));
+        }
+        users
+    }
+
+    fn attached(&self) -> Vec<(String, PathBuf)> {
+        let Some(context) = self.0.upgrade() else { return Vec::new() };
+        // While the daemon starts, the attachments of the one before it are still in the kernel.
+        let all = attachments::attached(&context)
+            .map_or_else(|| attach::left(&context.root), |attached| attached.list());
+        all.into_iter().map(|one| (one.name, one.path)).collect()
+    }
+
     fn mounts(&self, name: &str) -> Vec<String> {
         let Some(context) = self.0.upgrade() else { return Vec::new() };
         let mut mounts = context.state::<gfs2_fs::Mounts>().users(&[name.to_owned()]);
@@ -131,16 +168,13 @@ fn running(context: &Context) -> Option<Arc<Volumes>> {
 
 /// Volumes in use that lie on the device called `name`.
 pub fn on(context: &Context, name: &str) -> Vec<String> {
-    let Some(volumes) = running(context) else { return Vec::new() };
-    let is_on =
-        |lv: &Active| volumes.below(&lv.group, &lv.name).is_some_and(|pvs| pvs.iter().any(|pv| pv == name));
-    volumes.list().into_iter().filter(is_on).map(|lv| format!("/dev/{}/{}", lv.group, lv.name)).collect()
+    running(context).map(|volumes| volumes.on(name)).unwrap_or_default()
 }
 
 /// Has somebody look after volumes while there are any.
 pub fn staff(context: &Context, volumes: &Arc<Volumes>) {
     let state = context.state::<State>();
-    let is_needed = !volumes.list().is_empty() || !volumes.awaited().is_empty();
+    let is_needed = !volumes.is_idle();
     let mut running = lock(&state);
     if !is_needed {
         let clerk = running.clerk.take();
@@ -226,6 +260,8 @@ impl Part for LogicalVolumes {
             api::READ,
             api::WRITE,
             api::COMMIT,
+            api::COMMIT_ZEROING,
+            api::OPEN_PVS,
             api::ACTIVATE,
             api::DEACTIVATE,
             api::LIST,
@@ -239,7 +275,7 @@ impl Part for LogicalVolumes {
 
     /// Reports read which PVs there are, and of what groups: that, and no data.
     fn views(&self) -> &'static [&'static str] {
-        &[api::DEVICES, api::LIST, api::READ, api::BELOW]
+        &[api::DEVICES, api::LIST, api::READ, api::BELOW, api::OPEN_PVS]
     }
 
     fn answer(&self, context: &Arc<Context>, question: &mut Question<'_>) -> Result<Value, Failure> {
@@ -247,6 +283,10 @@ impl Part for LogicalVolumes {
         let answered = match question.op {
             api::DEVICES => return answer(volumes.devices()),
             api::LIST => return answer(volumes.list()),
+            api::OPEN_PVS => {
+                let open = volumes.open_pvs().into_iter().map(|(pv, name)| (pv.to_string(), name));
+                return answer(open.collect::<BTreeMap<String, String>>());
+            }
             api::SUSPENDED => {
                 let suspended =
                     lock(&context.state::<State>()).together.as_ref().and_then(Together::suspended);
@@ -265,6 +305,10 @@ impl Part for LogicalVolumes {
             }
             api::WRITE => return volumes.write(&question.body()?).map(|()| done()).map_err(|e| refused(&e)),
             api::COMMIT => volumes.commit(&question.body()?).map(answer),
+            api::COMMIT_ZEROING => {
+                let api::ZeroingCommit { commit, zero } = question.body()?;
+                volumes.commit_zeroing(&commit, &zero).map(answer)
+            }
             api::ACTIVATE => volumes.activate_together(&question.body()?).map(|()| Ok(done())),
             api::DEACTIVATE => volumes.deactivate_together(&question.body()?).map(answer),
             clvm_backup::api::BACKUP => {

@@ -3,8 +3,9 @@
 use clvm_metadata::Uuid;
 use clvm_metadata::label::{Label, Plan};
 use clvm_store::signatures::{self, Signature};
-use clvm_store::{Device, backup, pv};
+use clvm_store::{backup, look, pv};
 
+use crate::daemon::Daemon;
 use crate::session::{Done, Fail, Session};
 use crate::units::Units;
 use crate::world::World;
@@ -72,14 +73,15 @@ pub fn run(session: &mut Session<'_, '_>) -> Done {
     let (mut done, mut names) = (Ok(()), Vec::new());
     for name in session.given.operands.clone() {
         match check(session, &world, &name, &wish) {
+            Ok(()) if names.contains(&name) => {}
             Ok(()) => names.push(name),
             Err(fail) => done = Err(session.say_fail(fail)),
         }
     }
     // All or none, as for lvm2.
-    done.clone()?;
-    prepare(session, &world, &names, &wish)?;
-    done
+    done?;
+    let planned = plan(session, &world, &names, &wish)?;
+    write(session, &world, &planned)
 }
 
 fn check(session: &mut Session<'_, '_>, world: &World, name: &str, wish: &Wish) -> Done {
@@ -96,16 +98,13 @@ fn check(session: &mut Session<'_, '_>, world: &World, name: &str, wish: &Wish) 
             looked.devices[other].name()
         )));
     }
-    let found = looked.found[at].as_ref();
-    let owner = found.and_then(|found| looked.owner(found.label.uuid)).map(|group| group.name.clone());
-    // A PV whose group nobody knows may have one all the same.
-    let is_used = found.is_some_and(|found| found.label.is_used() == Some(true));
-    if let Some(owner) = owner.or(is_used.then(|| "[unknown]".to_owned())) {
+    if let Some(owner) = owner_name(world, at) {
         if session.given.count("force") < 2 {
             return refused(Some(format!(
                 "Can't initialize physical volume \"{name}\" of volume group \"{owner}\" without -ff"
             )));
         }
+        check_inactive(world, at)?;
         let question =
             format!("Really INITIALIZE physical volume \"{name}\" of volume group \"{owner}\" [y/n]? ");
         if !session.is_sure(&question) {
@@ -127,6 +126,55 @@ fn check(session: &mut Session<'_, '_>, world: &World, name: &str, wish: &Wish) 
     Ok(())
 }
 
+/// The name of a group that is not visible.
+pub const UNKNOWN_GROUP: &str = "[unknown]";
+
+/// The group of the PV on a device. A label may say that it is in use although no metadata of its group can be seen.
+pub fn owner_name(world: &World, at: usize) -> Option<String> {
+    let label = world.looked.label(at)?;
+    let owner = world.looked.owner(label.uuid).map(|group| group.name.clone());
+    owner.or_else(|| (label.is_used() == Some(true)).then(|| UNKNOWN_GROUP.to_owned()))
+}
+
+/// Refuses a PV that active volumes lie on, even with `-ff`. An ignored duplicate has none.
+fn check_inactive(world: &World, at: usize) -> Done {
+    let Some(pv) = world.looked.found[at].as_ref().map(|found| found.label.uuid) else { return Ok(()) };
+    let Some(group) = world.looked.owner(pv) else { return Ok(()) };
+    let name = world.looked.devices[at].name();
+    if let Daemon::Silent(why) = &world.states.daemon {
+        return Err(Fail::failed(format!("Cannot use {name}: its volumes may be in use: {why}")));
+    }
+    let is_on_it = |lv: &&clvm_metadata::LogicalVolume| {
+        world.states.active(lv).is_some() && clvm_volume::mapping::pvs(group, &lv.name).contains(&pv)
+    };
+    let Some(lv) = group.lvs.iter().find(is_on_it) else { return Ok(()) };
+    let vg = &group.name;
+    Err(Fail::failed(format!(
+        "Cannot use {name}: {vg}/{} is active on it. Run `vgchange -an {vg}` first.",
+        lv.name
+    )))
+}
+
+/// Refuses a device whose label has changed since the scan: a machine that does not take the global lock may have written it.
+fn check_unchanged(world: &World, at: usize) -> Done {
+    let (device, scanned) = (&world.looked.devices[at], world.looked.label(at));
+    let name = device.name();
+    let now = look::scan(&**device).map_err(|e| Fail::failed(format!("{name}: {e}")))?.ok();
+    // The scan ignores the label of a member of an array.
+    let is_member = |label: &Label| {
+        let checks = signatures::ArrayChecks { md_start: true, md_end: true, firmware: true };
+        scanned.is_none()
+            && signatures::array_member(&**device, label, checks).is_ok_and(|name| name.is_some())
+    };
+    let now = now.as_ref().map(|found| &found.label);
+    if now == scanned || now.is_some_and(is_member) {
+        return Ok(());
+    }
+    Err(Fail::failed(format!(
+        "Cannot use {name}: another command has changed it. Check `pvs {name}`, and try again."
+    )))
+}
+
 /// Whether nobody would lose a device that becomes another thing.
 fn check_free(name: &str) -> Done {
     match clvm_store::is_used(name.as_ref()) {
@@ -139,21 +187,30 @@ fn check_free(name: &str) -> Done {
     }
 }
 
-/// Makes PVs of devices that were checked, and gives their labels.
+/// A PV that is about to be created.
+pub struct PlannedPv {
+    /// The index of its device.
+    pub at: usize,
+    /// Its label.
+    pub label: Label,
+    wipe: Vec<Signature>,
+}
+
+/// Plans PVs on devices that were checked, and asks about their signatures. Nothing is written.
 ///
 /// # Errors
 /// One of them has something else on it that is to be kept, or is too small.
-pub fn prepare(
+pub fn plan(
     session: &mut Session<'_, '_>,
     world: &World,
     names: &[String],
     wish: &Wish,
-) -> Done<Vec<(String, Label)>> {
+) -> Done<Vec<PlannedPv>> {
     names.iter().try_for_each(|name| check_free(name))?;
-    let mut wipes: Vec<Vec<Signature>> = Vec::new();
+    let mut planned = Vec::new();
     for name in names {
         let at = world.looked.device(name).ok_or_else(|| Fail::failed(world.no_device(name)))?;
-        let device: &dyn Device = &*world.looked.devices[at];
+        let device = &*world.looked.devices[at];
         let found = signatures::find(device).map_err(|e| Fail::failed(format!("{name}: {e}")))?;
         // The label of a PV that is made anew is written over.
         let found: Vec<Signature> =
@@ -176,32 +233,38 @@ pub fn prepare(
                 });
             }
         }
-        wipes.push(found);
-    }
-    let mut labels = Vec::new();
-    for (name, wipe) in names.iter().zip(wipes) {
-        let Some(at) = world.looked.device(name) else { continue };
-        let device: &dyn Device = &*world.looked.devices[at];
         let uuid = wish.uuid.unwrap_or_else(|| Uuid::random(&mut reactor::SystemEntropy));
         let bytes = wish.bytes.unwrap_or(device.size_bytes());
         let least = session.conf.number("devices/pv_min_size")?.unsigned_abs() * 1024;
         if device.size_bytes() < least {
             return Err(Fail::failed(format!("Cannot use {name}: device is too small (pv_min_size)")));
         }
-        let failed =
-            |e: std::io::Error| Fail::failed(format!("Failed to write physical volume \"{name}\": {e}"));
         let label =
             Label::plan(uuid, bytes, &wish.plan).map_err(|e| Fail::failed(format!("{name}: {e}.")))?;
+        planned.push(PlannedPv { at, label, wipe: found });
+    }
+    Ok(planned)
+}
+
+/// Wipes the signatures and writes the labels. The caller holds the global lock.
+///
+/// # Errors
+/// A device has changed since the scan, or a write failed.
+pub fn write(session: &mut Session<'_, '_>, world: &World, planned: &[PlannedPv]) -> Done {
+    planned.iter().try_for_each(|pv| check_unchanged(world, pv.at))?;
+    for PlannedPv { at, label, wipe } in planned {
+        let device = &*world.looked.devices[*at];
+        let name = device.name();
         if !session.is_test() {
             wipe.iter().for_each(|signature| {
-                session.say(&format!("Wiping {} signature on {name}.", signature.name));
+                session.say(&format!("Wiping {} signature on {name}.", signature.name))
             });
-            signatures::wipe(device, &wipe).and_then(|()| pv::write(device, &label)).map_err(failed)?;
+            let written = signatures::wipe(device, wipe).and_then(|()| pv::write(device, label));
+            written.map_err(|e| Fail::failed(format!("Failed to write physical volume \"{name}\": {e}")))?;
         }
-        labels.push((name.clone(), label));
         session.say(&format!("Physical volume \"{name}\" successfully created."));
     }
-    Ok(labels)
+    Ok(())
 }
 
 /// `pvremove`
@@ -220,31 +283,32 @@ pub fn remove(session: &mut Session<'_, '_>) -> Done {
 fn remove_one(session: &mut Session<'_, '_>, world: &World, name: &str) -> Done {
     let looked = &world.looked;
     let at = looked.device(name).ok_or_else(|| Fail::failed(world.no_device(name)))?;
-    let found =
-        looked.found[at].as_ref().ok_or_else(|| Fail::failed(format!("No PV found on device {name}.")))?;
-    if let Some(owner) = looked.owner(found.label.uuid) {
+    looked.label(at).ok_or_else(|| Fail::failed(format!("No PV found on device {name}.")))?;
+    if let Some(owner) = owner_name(world, at) {
         let last = format!("{name}: physical volume label not removed.");
         if session.given.count("force") < 2 {
             let lines = [
-                format!("PV {name} is used by VG {} so please use vgreduce first.", owner.name),
+                if owner == UNKNOWN_GROUP {
+                    format!("PV {name} is used by a VG but its metadata is missing.")
+                } else {
+                    format!("PV {name} is used by VG {owner} so please use vgreduce first.")
+                },
                 "(If you are certain you need pvremove, then confirm by using --force twice.)".to_owned(),
             ];
             return Err(Fail { code: 5, lines: lines.into_iter().chain([last]).collect() });
         }
-        session.warn(&format!("WARNING: PV {name} is used by VG {}.", owner.name));
-        let question = format!(
-            "Really WIPE LABELS from physical volume \"{name}\" of volume group \"{}\" [y/n]? ",
-            owner.name
-        );
+        check_inactive(world, at)?;
+        session.warn(&format!("WARNING: PV {name} is used by VG {owner}."));
+        let question =
+            format!("Really WIPE LABELS from physical volume \"{name}\" of volume group \"{owner}\" [y/n]? ");
         if !session.is_sure(&question) {
             return Err(Fail::failed(last));
         }
-        session.warn(&format!(
-            "WARNING: Wiping physical volume label from {name} of volume group \"{}\"",
-            owner.name
-        ));
+        session
+            .warn(&format!("WARNING: Wiping physical volume label from {name} of volume group \"{owner}\""));
     }
     check_free(name)?;
+    check_unchanged(world, at)?;
     if !session.is_test() {
         pv::remove(&*looked.devices[at]).map_err(|e| Fail::failed(format!("{name}: {e}")))?;
     }

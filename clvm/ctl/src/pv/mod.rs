@@ -8,20 +8,17 @@ pub mod relocate;
 pub mod scan;
 
 use clvm_metadata::label::Label;
-use clvm_store::lock::{self, Lock, Mode};
 use clvm_volume::group::resize_pv;
 
+use crate::locks::Locks;
 use crate::session::{Done, Fail, Session};
 
 /// Locks all PVs without a group.
 ///
 /// # Errors
 /// Somebody else has them.
-pub fn lock_all(session: &Session<'_, '_>) -> Done<Option<Lock>> {
-    if session.given.has("nolocking") || session.conf.text("global/locking_type") == "0" {
-        return Ok(None);
-    }
-    Ok(Some(lock::take(&lock::global_path(&session.conf), Mode::Write, lock::LIMIT)?))
+pub fn lock_all(session: &mut Session<'_, '_>) -> Done<Locks> {
+    session.lock_global()
 }
 
 /// `pvresize`
@@ -45,6 +42,16 @@ pub fn resize(session: &mut Session<'_, '_>) -> Done {
 
 fn resize_one(session: &mut Session<'_, '_>, name: &str) -> Done {
     let world = session.look()?;
+    let label = world.looked.device(name).and_then(|at| world.looked.label(at));
+    let owner = label.and_then(|label| world.looked.owner(label.uuid)).map(|group| group.name.clone());
+    let (locks, world) = match &owner {
+        Some(owner) => session.begin(&[owner])?,
+        None => (Locks::default(), world),
+    };
+    let group = owner.as_ref().map(|owner| session.group(&world, owner)).transpose()?;
+    if group.is_some() {
+        session.check_change(&world, group, group)?;
+    }
     let at = world
         .looked
         .device(name)
@@ -58,7 +65,7 @@ fn resize_one(session: &mut Session<'_, '_>, name: &str) -> Done {
         write(session, &world, name, &Label { metadata, ..found.label.clone() })?;
         session
             .warn(&format!("WARNING: {name}: its second metadata area lay beyond its end, and is given up."));
-        drop(world);
+        drop((world, locks));
         return resize_one(session, name);
     }
     let asked = session.given.sectors("setphysicalvolumesize", 'm').map(|sectors| sectors * 512);
@@ -83,11 +90,7 @@ fn resize_one(session: &mut Session<'_, '_>, name: &str) -> Done {
     let label = found.label.resized(bytes - bytes % 512).map_err(|e| Fail::failed(format!("{name}: {e}")))?;
     let moves = label.metadata != found.label.metadata;
     let moves_away = moves && label.data_area().end() >= found.label.data_area().end();
-    let owner = world.looked.owner(label.uuid).map(|group| group.name.clone());
-    if let Some(owner) = owner {
-        drop(world);
-        let (_locks, world) = session.begin(&[&owner])?;
-        let group = session.group(&world, &owner)?;
+    if let Some(group) = group {
         let next = resize_pv(group, name, bytes / 512, label.data_area().end() / 512)?;
         // Extents and a metadata area never lie on each other, wherever the power goes.
         if moves_away {

@@ -70,6 +70,7 @@ pub fn restore(session: &mut Session<'_, '_>) -> Done {
             next.name
         )));
     }
+    let _global = session.lock_global()?;
     let (_locks, world) = session.begin(&[&name])?;
     let old = match world.looked.group(next.uuid) {
         Some(found) => Some(&found.group),

@@ -7,7 +7,7 @@ use clvm_volume::group::{
 };
 
 use crate::chosen::plain;
-use crate::pv::create::{Wish, prepare};
+use crate::pv::create::{self as pvcreate, PlannedPv, UNKNOWN_GROUP, Wish, owner_name};
 use crate::session::{Done, Fail, Session};
 use crate::world::World;
 
@@ -30,12 +30,10 @@ pub fn run(session: &mut Session<'_, '_>) -> Done {
         .conf
         .number("allocation/physical_extent_size")
         .map_or(EXTENT_SIZE, |kib| u32::try_from(kib * 2).unwrap_or(EXTENT_SIZE));
-    let _global = crate::pv::lock_all(session)?;
+    let _global = session.lock_global()?;
     let (_locks, world) = session.begin(&[&name])?;
-    if world.looked.named(&name).next().is_some() {
-        return Err(Fail::failed(format!("A volume group called {name} already exists.")));
-    }
-    let (world, pvs) = new_pvs(session, world)?;
+    check_unused_name(&world, &name)?;
+    let (planned, pvs) = plan_pvs(session, &world)?;
     let wish = CreateGroup {
         extent_size: extent_size.map_or(usual, |sectors| u32::try_from(sectors).unwrap_or(u32::MAX)),
         max_lv: max_lv.unwrap_or(0),
@@ -55,11 +53,21 @@ pub fn run(session: &mut Session<'_, '_>) -> Done {
     if let Some(id) = system_id.or(own).filter(|id| !id.is_empty()) {
         group = set_system_id(&group, Some(&id))?;
     }
+    session.check_change(&world, None, Some(&group))?;
+    let world = write_pvs(session, world, &planned)?;
+    check_unused_name(&world, &name)?;
     session.commit(&world, None, Some(&group))?;
     let kind = if is_clustered { "Clustered volume group" } else { "Volume group" };
     let owner = group.system_id.iter().map(|id| format!(" with system ID {id}")).collect::<String>();
     session.say(&format!("{kind} \"{name}\" successfully created{owner}"));
     Ok(())
+}
+
+fn check_unused_name(world: &World, name: &str) -> Done {
+    match world.looked.named(name).next() {
+        Some(_) => Err(Fail::failed(format!("A volume group called {name} already exists."))),
+        None => Ok(()),
+    }
 }
 
 /// What the lock manager has to know: the cluster's name.
@@ -86,59 +94,76 @@ pub fn lock_args(session: &Session<'_, '_>, kind: &str) -> Done<String> {
     Ok(format!("1.0.0:{name}"))
 }
 
-/// The devices that the operands name, as PVs without a group: those that are none are made.
-fn new_pvs(session: &mut Session<'_, '_>, world: World) -> Done<(World, Vec<NewPv>)> {
-    let names = session.given.operands[1..].to_vec();
+/// The devices that the operands name, as PVs without a group, and the labels that have to be written first.
+fn plan_pvs(session: &mut Session<'_, '_>, world: &World) -> Done<(Vec<PlannedPv>, Vec<NewPv>)> {
+    let mut names = session.given.operands[1..].to_vec();
+    let mut seen = std::collections::HashSet::new();
+    names.retain(|name| seen.insert(name.clone()));
     let missing: Vec<&String> = names.iter().filter(|name| world.looked.device(name).is_none()).collect();
     if !missing.is_empty() {
         missing.iter().for_each(|name| session.warn(&world.no_device(name)));
         return Err(Fail::failed("Command requires all devices to be found."));
     }
-    let mut wanted = Vec::new();
-    for name in &names {
-        let found = world.looked.device(name).and_then(|at| world.looked.found[at].as_ref());
-        if let Some(owner) = found.and_then(|found| world.looked.owner(found.label.uuid)) {
-            return Err(Fail {
-                code: 5,
-                lines: vec![
-                    format!("Physical volume '{name}' is already in volume group '{}'", owner.name),
-                    format!("Unable to add physical volume '{name}' to volume group '{}'", owner.name),
-                    format!("{name}: physical volume not initialized."),
-                ],
-            });
-        }
-        if found.is_none() {
-            wanted.push(name.clone());
+    let devices: Vec<usize> = names.iter().filter_map(|name| world.looked.device(name)).collect();
+    let mut unlabeled = Vec::new();
+    for (name, at) in names.iter().zip(&devices) {
+        check_orphan(world, name, *at)?;
+        if world.looked.found[*at].is_none() {
+            unlabeled.push(name.clone());
         }
     }
     let wish = Wish::of(session)?;
-    // A trial has no new labels to find again.
-    let mut labels = prepare(session, &world, &wanted, &wish)?;
-    let world = if wanted.is_empty() { world } else { session.again(world) };
-    let new = |name: &String| {
-        let at = world.looked.device(name)?;
-        let known = world.looked.found[at].as_ref().map(|found| found.label.clone());
-        let label = known
-            .or_else(|| labels.iter().position(|(of, _)| of == name).map(|at| labels.swap_remove(at).1))?;
-        Some(NewPv::of(&label, name))
+    let planned = pvcreate::plan(session, world, &unlabeled, &wish)?;
+    let new = |(name, at): (&String, &usize)| {
+        let planned = planned.iter().find(|pv| pv.at == *at).map(|pv| &pv.label);
+        Some(NewPv::of(planned.or(world.looked.label(*at))?, name))
     };
-    let pvs: Option<Vec<NewPv>> = names.iter().map(new).collect();
-    let pvs = pvs.ok_or_else(|| Fail::failed("A new PV is not there any more."))?;
-    Ok((world, pvs))
+    let pvs = names.iter().zip(&devices).filter_map(new).collect();
+    Ok((planned, pvs))
+}
+
+/// Refuses a device that belongs to a group, or whose PV is on another disk too.
+fn check_orphan(world: &World, name: &str, at: usize) -> Done {
+    let uuid = world.looked.label(at).map(|label| label.uuid);
+    let duplicate = world.looked.duplicates.iter().find(|duplicate| Some(duplicate.label.uuid) == uuid);
+    let mut lines = match (owner_name(world, at), duplicate) {
+        (None, None) => return Ok(()),
+        (_, Some(duplicate)) => {
+            vec![format!("Cannot use device {name} with duplicates."), duplicate.advice()]
+        }
+        (Some(owner), None) if owner == UNKNOWN_GROUP => vec![
+            format!("PV {name} is used by a VG but its metadata is missing."),
+            format!("Connect the other disks of that VG. If it no longer exists, run `pvremove -ff {name}`."),
+        ],
+        (Some(owner), None) => vec![
+            format!("Physical volume '{name}' is already in volume group '{owner}'"),
+            format!("Unable to add physical volume '{name}' to volume group '{owner}'"),
+        ],
+    };
+    lines.push(format!("{name}: physical volume not initialized."));
+    Err(Fail { code: 5, lines })
+}
+
+/// Writes the labels of new PVs, and reads the devices again.
+fn write_pvs(session: &mut Session<'_, '_>, world: World, planned: &[PlannedPv]) -> Done<World> {
+    pvcreate::write(session, &world, planned)?;
+    Ok(if planned.is_empty() { world } else { session.again(world) })
 }
 
 /// `vgextend`
 pub fn extend(session: &mut Session<'_, '_>) -> Done {
     let name = plain(&session.given.operands[0].clone());
-    let _global = crate::pv::lock_all(session)?;
+    let _global = session.lock_global()?;
     let (_locks, world) = session.begin(&[&name])?;
     if session.given.has("restoremissing") {
         return restore_missing(session, &world, &name);
     }
-    let (world, pvs) = new_pvs(session, world)?;
-    let group = session.group(&world, &name)?;
-    let next: VolumeGroup = extend_group(group, &pvs)?;
-    session.commit(&world, Some(group), Some(&next))?;
+    let group = session.group(&world, &name)?.clone();
+    let (planned, pvs) = plan_pvs(session, &world)?;
+    let next: VolumeGroup = extend_group(&group, &pvs)?;
+    session.check_change(&world, Some(&group), Some(&next))?;
+    let world = write_pvs(session, world, &planned)?;
+    session.commit(&world, Some(&group), Some(&next))?;
     session.say(&format!("Volume group \"{name}\" successfully extended"));
     Ok(())
 }

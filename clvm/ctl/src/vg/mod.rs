@@ -64,6 +64,7 @@ pub fn rename(session: &mut Session<'_, '_>) -> Done {
         Err(_) if old == new => return Err(Fail::failed("Old and new volume group names must differ")),
         Err(_) => old,
     };
+    let _global = session.lock_global()?;
     let (_locks, world) = session.begin(&[&old, &new])?;
     let group = session.group(&world, &old)?;
     if world.looked.named(&new).next().is_some() {
@@ -119,6 +120,7 @@ pub fn check(session: &mut Session<'_, '_>) -> Done {
         let group = session.group(&world, name)?;
         let Some(found) = world.looked.group(group.uuid) else { return Err(no_group(session, name)) };
         if session.given.has("updatemetadata") && !session.is_test() {
+            session.check_change(&world, Some(group), Some(group))?;
             let written = clvm_store::commit::repair(&world.looked, group.uuid);
             let written = written.map_err(|e| Fail::failed(format!("Failed to write VG {name}: {e}")))?;
             written

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use base::{Entropy, lock};
+use base::Entropy;
 use block::{BlockDevice, Buf};
 use clvm_cluster::Step;
 use clvm_metadata::vg::{Flags, PhysicalVolume};
@@ -160,7 +160,7 @@ impl<'a> Backup<'a> {
         let (turn, group) = (&self.turn, self.text.uuid);
         let _agreed = turn.others.as_ref().map(|others| others.alone(&self.text)).transpose()?;
         let begin = || {
-            let _alone = lock(&turn.volumes.changes);
+            let _alone = turn.volumes.changes.lock();
             let mut suspended = Suspended::default();
             suspended.add(&self.share()?.volume)?;
             turn.others.as_ref().map_or(Ok(()), |others| others.suspend(group, vec![turn.lv]))?;

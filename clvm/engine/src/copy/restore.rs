@@ -2,7 +2,6 @@
 
 use std::sync::Arc;
 
-use base::lock;
 use block::BlockDevice;
 use clvm_cluster::Step;
 use clvm_metadata::VolumeGroup;
@@ -61,7 +60,7 @@ impl<'a> Restore<'a> {
         let (volumes, lv) = (self.turn.volumes, self.turn.lv);
         self.turn.there(Step::Lend).map_err(|e| Refused::busy(e.words))?;
         self.turn.activate(&self.text, &self.name, Share::Exclusive, lvm)?;
-        let _alone = lock(&volumes.changes);
+        let _alone = volumes.changes.lock();
         let (name, gone) = (self.turn.device_name()?, || Refused::new("the volume was deactivated"));
         let group = volumes.group_using(lv).ok_or_else(gone)?;
         volumes.check_unused(&group, &[lv])?;
@@ -74,7 +73,7 @@ impl<'a> Restore<'a> {
     /// Gives it back to the nodes that had it. What could not be done, in words.
     pub fn end(self) -> Vec<String> {
         let (volumes, lv) = (self.turn.volumes, self.turn.lv);
-        let alone = lock(&volumes.changes);
+        let alone = volumes.changes.lock();
         let name = volumes.group_using(lv).and_then(|group| group.device_name(lv));
         if let Some((name, device)) = name.zip(self.hidden) {
             // A volume that was renamed meanwhile is there already.

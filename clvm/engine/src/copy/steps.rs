@@ -171,7 +171,7 @@ impl Volumes {
         may_be_mounted: bool,
     ) -> Result<(), Refused> {
         // An activation comes before this, or finds the snapshot.
-        let alone = lock(&self.changes);
+        let alone = self.changes.lock();
         let group = self.group_using(lv);
         let snapshot = Snapshot::new(id, group.as_ref().is_none_or(|group| is_clustered(&group.text)));
         self.copies.add(lv, &snapshot)?;
@@ -189,7 +189,7 @@ impl Volumes {
         if let Some(room) = room {
             self.activate(&Activate {
                 volumes: vec![room.to_owned()],
-                ..here(&self.look_at(&group), &group.text)
+                ..here(&self.look_at(&group), &group.text)?
             })?;
         }
         let gone = || Refused::new("the volume was deactivated");

@@ -111,7 +111,7 @@ impl<'a> Turn<'a> {
             None if is_clustered(text) => volumes.activate(&Activate {
                 volumes: vec![name.to_owned()],
                 share,
-                ..here(&volumes.look_at_all()?, text)
+                ..here(&volumes.look_at_all()?, text)?
             }),
             // It knows whose the group is.
             None => lvm(&["lvchange", "-ay", "-K", &format!("{}/{name}", text.name)]),

@@ -2,11 +2,15 @@
 
 use std::fs::File;
 
+use base::random::SeededRandom;
 use clvm_metadata::VolumeGroup;
+use clvm_metadata::text::Form;
+use clvm_metadata::vg::Made;
 use clvm_volume::choice::Choice;
 use clvm_volume::convert::{add_image, remove_image};
 use clvm_volume::create::{Create, create};
 use clvm_volume::{Amount, Change, Occasion};
+use plinth_clvm_engine::api::{Activate, Commit, Share};
 
 use crate::node::{MIB, Node};
 
@@ -51,4 +55,81 @@ fn a_disk_that_a_volume_has_left_can_be_taken_again_while_its_user_is_idle() {
     node.change("vgx", |group, _| remove_image(group, "lin", None));
     node.change("vgx", |group, occasion| add_image(group, "lin", &Choice::all(group), occasion));
     assert_eq!(user.read(0, 4096).unwrap()[..], [7; 4096]);
+}
+
+#[test]
+fn copy_of_a_disk_never_replaces_the_one_in_use() {
+    let mut node = Node::new(&[17]);
+    node.create("vgx");
+    let group = node.change("vgx", linear("home", 1));
+    node.activate("vgx", &["home"]).unwrap();
+    let copy = node.folder.put("copy", std::fs::read(&node.disks[0]).unwrap());
+    let user = node.open("/dev/vgx/home");
+    user.write(0, &[7; 4096], true).unwrap();
+    node.disks[0] = copy.to_str().unwrap().to_owned();
+    let next = clvm_volume::group::tag_group(&group, &["tag"], &[]).unwrap();
+    let refused = node.commit(group.seqno, &next).unwrap_err().words;
+    assert!(refused.contains("copy is another disk with that UUID"), "{refused}");
+    for share in [Share::Usual, Share::Same] {
+        let (group, volumes) = ("vgx".to_owned(), vec!["home".to_owned()]);
+        let request = Activate { group, volumes, devices: node.devices(), share, ..Activate::default() };
+        node.volumes.activate(&request).unwrap_err();
+    }
+    assert_eq!(user.read(0, 4096).unwrap()[..], [7; 4096]);
+    // Another name of the original is the same disk.
+    let link = node.folder.path("link");
+    std::os::unix::fs::symlink(node.folder.path("disk0"), &link).unwrap();
+    node.disks[0] = link.to_str().unwrap().to_owned();
+    node.commit(group.seqno, &next).unwrap();
+}
+
+#[test]
+fn change_that_lost_a_race_zeroes_nothing() {
+    let mut node = Node::new(&[24, 24]);
+    node.create("vgx");
+    let planned_from = node.change("vgx", linear("old", 1));
+    let mut random = SeededRandom::new(9);
+    let mut occasion = Occasion::new(&mut random, 1_800_000_000, "node2");
+    let late = add_image(&planned_from, "old", &Choice::all(&planned_from), &mut occasion).unwrap();
+    // The faster change takes the extent that the late one has planned for its first log.
+    node.change("vgx", linear("new", 1));
+    node.activate("vgx", &["new"]).unwrap();
+    let user = node.open("/dev/vgx/new");
+    user.write(0, &[7; 4096], true).unwrap();
+    let (group, text) = (late.uuid.to_string(), late.print(&Made::default(), Form::Disk));
+    let commit = Commit { group, from: planned_from.seqno, text, devices: node.devices() };
+    let zero = clvm_store::zeroing::new_metadata_volumes(&planned_from, &late);
+    let refused = node.volumes.commit_zeroing(&commit, &zero).unwrap_err().words;
+    assert!(refused.contains("read it again"), "{refused}");
+    assert_eq!(user.read(0, 4096).unwrap()[..], [7; 4096]);
+}
+
+#[test]
+fn read_only_volume_list_holds_across_a_restart_until_a_refresh() {
+    let mut node = Node::new(&[17]);
+    node.create("vgx");
+    node.change("vgx", linear("listed", 1));
+    node.change("vgx", linear("other", 1));
+    node.folder.put("/etc/lvm/lvm.conf", "activation { read_only_volume_list = [ \"vgx/listed\" ] }");
+    node.activate("vgx", &["listed", "other"]).unwrap();
+    let is_writable = |node: &Node, name: &str| node.open(name).write(0, &[1; 512], true).is_ok();
+    assert!(!is_writable(&node, "/dev/vgx/listed") && is_writable(&node, "/dev/vgx/other"));
+    node.folder.put("/etc/lvm/lvm.conf", "");
+    node.restart();
+    assert!(!is_writable(&node, "/dev/vgx/listed"));
+    let (group, volumes) = ("vgx".to_owned(), vec!["listed".to_owned()]);
+    node.volumes.activate(&Activate { group, volumes, share: Share::Same, ..Activate::default() }).unwrap();
+    assert!(is_writable(&node, "/dev/vgx/listed"));
+}
+
+#[test]
+fn volume_that_was_deactivated_without_a_daemon_stays_inactive() {
+    let mut node = Node::new(&[17]);
+    node.create("vgx");
+    node.change("vgx", linear("stopped", 1));
+    let group = node.change("vgx", linear("running", 1));
+    node.activate("vgx", &["stopped", "running"]).unwrap();
+    plinth_clvm_engine::forget_saved(node.folder.root(), &group, &["stopped".to_owned()]).unwrap();
+    node.restart();
+    assert_eq!(node.registry.names(), ["/dev/vgx/running"]);
 }

@@ -159,7 +159,7 @@ impl Node {
         self.look().named(name).next().unwrap().group.clone()
     }
 
-    fn devices(&self) -> std::collections::BTreeMap<String, String> {
+    pub fn devices(&self) -> std::collections::BTreeMap<String, String> {
         let looked = self.look();
         let pvs = looked.devices.iter().zip(&looked.found);
         pvs.filter_map(|(device, pv)| Some((pv.as_ref()?.label.uuid.to_string(), device.name().to_owned())))

@@ -1,0 +1,206 @@
+//! Which disks commands use, and that they write nothing before a change is certain.
+
+use std::sync::{Arc, Mutex};
+
+use base::lock;
+use clvm_engine::api;
+use control::{Failure, Handler, Peer, Server};
+use serde_json::{Value, json};
+use tool::Terminal;
+use world::Folder;
+
+const DISK_BYTES: u64 = 16 << 20;
+const MD_MAGIC: &[u8] = b"\xfc\x4e\x2b\xa9";
+
+/// A machine with the disks `@/a`, `@/b` and `@/c`.
+struct Machine(Folder);
+
+impl Machine {
+    fn new() -> Machine {
+        let folder = Folder::new();
+        for name in ["a", "b", "c"] {
+            let disk = std::fs::File::options().write(true).open(folder.put(&format!("disks/{name}"), ""));
+            disk.unwrap().set_len(DISK_BYTES).unwrap();
+        }
+        folder
+            .put("/etc/lvm/lvm.conf", format!("devices {{ scan = \"{}\" }}", folder.path("disks").display()));
+        Machine(folder)
+    }
+
+    fn path(&self, disk: &str) -> std::path::PathBuf {
+        self.0.path(&format!("disks/{disk}"))
+    }
+
+    fn write(&self, disk: &str, offset: u64, bytes: &[u8]) {
+        clvm_store::open(&self.path(disk)).unwrap().write(offset, bytes).unwrap();
+    }
+
+    /// The exit code, standard output and standard error.
+    fn run(&self, line: &str) -> (i32, String, String) {
+        let dir = self.0.path("disks").to_string_lossy().into_owned();
+        let words: Vec<String> = line.split_whitespace().map(|word| word.replace('@', &dir)).collect();
+        let (code, out, err) = Terminal::capture(self.0.root(), "", |t| super::run(&words, t));
+        (code, out.replace(&dir, "@"), err.replace(&dir, "@"))
+    }
+
+    fn ok(&self, line: &str) -> String {
+        let (code, out, err) = self.run(line);
+        assert_eq!(code, 0, "{line}: {err}");
+        out.split_whitespace().collect::<Vec<_>>().join(" ")
+    }
+
+    /// The command fails with this text, and changes no disk.
+    fn refuses(&self, line: &str, text: &str) {
+        let disks = || ["a", "b", "c"].map(|disk| std::fs::read(self.path(disk)).ok());
+        let before = disks();
+        let (code, _, err) = self.run(line);
+        assert!(code == 5 && err.contains(text), "{line}: exit code {code}: {err}");
+        assert!(disks() == before, "{line} wrote to a disk");
+    }
+}
+
+/// A daemon that records requests, and has nothing active.
+#[derive(Default)]
+struct Recorder(Mutex<Vec<(String, Value)>>);
+
+impl Handler for Recorder {
+    fn handle(&self, _: Peer, op: &str, body: Value, _: &mut dyn FnMut(Value)) -> Result<Value, Failure> {
+        lock(&self.0).push((op.to_owned(), body));
+        Ok(json!([]))
+    }
+}
+
+#[test]
+fn group_with_a_duplicate_pv_is_neither_changed_nor_activated() {
+    let machine = Machine::new();
+    machine.ok("vgcreate vg @/b");
+    machine.ok("lvcreate -an -l1 -n home vg");
+    std::fs::copy(machine.path("b"), machine.path("a")).unwrap();
+    machine.refuses("lvcreate -an -l1 vg", "Cannot update VG vg while PVs appear on duplicate devices");
+    machine.refuses("vgextend vg @/c", "duplicate devices");
+    for disk in ["@/a", "@/b"] {
+        machine.refuses(&format!("pvcreate {disk}"), "without -ff");
+        machine.refuses(&format!("vgcreate other {disk}"), "with duplicates");
+    }
+    let server = Server::bind(&machine.0.root().join(control::SOCKET), Arc::<Recorder>::default()).unwrap();
+    machine.refuses("vgchange -ay vg", "Cannot activate LVs in VG vg while PVs appear on duplicate devices");
+    machine.ok("vgchange -an vg");
+    machine.ok("vgchange -ay --devices @/b vg");
+    machine.ok("pvremove -ff -y @/a");
+    machine.ok("vgchange -ay vg");
+    drop(server);
+}
+
+#[test]
+fn member_of_an_md_array_is_no_pv() {
+    for superblock in [DISK_BYTES - 8192, DISK_BYTES - 65536] {
+        let machine = Machine::new();
+        machine.ok("pvcreate -y --setphysicalvolumesize 15m @/a");
+        machine.ok("vgcreate vg @/a @/b");
+        machine.write("a", superblock, MD_MAGIC);
+        // Within a PV, it belongs to the user of a volume.
+        machine.write("b", superblock, MD_MAGIC);
+        assert_eq!(machine.ok("pvs --noheadings -o pv_name"), "@/b [unknown]");
+        machine.refuses("pvcreate @/a", "linux_raid_member signature detected");
+        assert_eq!(
+            machine.ok("pvs --noheadings -o pv_name --config devices/md_component_detection=0"),
+            "@/a @/b"
+        );
+        machine.ok("pvcreate -y @/a");
+    }
+}
+
+#[test]
+fn pv_of_an_invisible_group_is_not_free() {
+    let machine = Machine::new();
+    machine.ok("pvcreate --metadatacopies 0 @/b");
+    machine.ok("vgcreate vg @/a @/b");
+    machine.ok("vgcreate other @/c");
+    std::fs::remove_file(machine.path("a")).unwrap();
+    for line in ["vgextend other @/b", "vgcreate third @/b", "pvremove @/b"] {
+        machine.refuses(line, "is used by a VG but its metadata is missing");
+    }
+    machine.ok("pvremove -ff -y @/b");
+    machine.ok("vgextend other @/b");
+}
+
+#[test]
+fn every_name_of_a_disk_names_it() {
+    let machine = Machine::new();
+    std::os::unix::fs::symlink("a", machine.path("wwn-1")).unwrap();
+    std::os::unix::fs::symlink("b", machine.path("pci-0000:00:1f.2")).unwrap();
+    machine.ok("vgcreate vg @/wwn-1 @/a");
+    machine.ok("vgextend vg @/pci-0000:00:1f.2");
+    machine.ok("lvcreate -an -l1 -n home vg @/pci-0000:00:1f.2:1-2");
+    assert_eq!(machine.ok("lvs --noheadings -o devices"), "@/b(1)");
+    machine.ok("pvmove @/pci-0000:00:1f.2 @/../disks/a");
+    machine.ok("vgreduce vg @/pci-0000:00:1f.2");
+    assert_eq!(machine.ok("pvs --noheadings -o pv_name,vg_name @/wwn-1"), "@/a vg");
+}
+
+#[test]
+fn devices_file_hides_other_disks_and_follows_a_renamed_one() {
+    let machine = Machine::new();
+    machine.ok("vgcreate own @/a");
+    machine.ok("vgcreate guest @/b");
+    let uuid = machine.ok("pvs --noheadings -o pv_uuid @/a").replace('-', "");
+    let groups = || machine.ok("vgs --noheadings -o vg_name --config devices/use_devicesfile=1");
+    assert_eq!(groups(), "guest own");
+    for name in ["a", "b"] {
+        let name = machine.path(name).to_string_lossy().into_owned();
+        let entry = format!("VERSION=1.1.1\nIDTYPE=devname IDNAME={name} DEVNAME={name} PVID={uuid}\n");
+        machine.0.put("/etc/lvm/devices/system.devices", entry);
+        assert_eq!(groups(), "own");
+    }
+    machine.refuses("pvremove -ff -y --devicesfile system.devices @/b", "device is not in devices file");
+    machine.refuses("vgs --devicesfile missing.devices", "missing.devices");
+}
+
+#[test]
+fn refused_command_writes_no_label() {
+    let machine = Machine::new();
+    machine.ok("vgcreate -p 1 vg @/a");
+    machine.write("b", 1080, b"\x53\xef");
+    machine.refuses("vgextend -y missing @/b", "not found");
+    machine.refuses("vgextend -y vg @/b", "vg");
+    machine.refuses("vgcreate -y -s 1g other @/b", "@/b");
+    machine.refuses("pvcreate -y --config global/metadata_read_only=1 @/b", "metadata_read_only");
+}
+
+#[test]
+fn origin_and_snapshots_are_activated_and_deactivated_together() {
+    let machine = Machine::new();
+    machine.ok("vgcreate vg @/a");
+    machine.ok("lvcreate -an -l1 -n home vg");
+    machine.ok("lvcreate -an -s -l1 -n before vg/home");
+    let daemon = Arc::<Recorder>::default();
+    let _server = Server::bind(&machine.0.root().join(control::SOCKET), daemon.clone()).unwrap();
+    machine.refuses("lvchange -an vg/before", "will also change its origin vg/home");
+    for (line, op) in [
+        ("lvchange -ay vg/home", api::ACTIVATE),
+        ("lvchange -ay vg/before", api::ACTIVATE),
+        ("lvchange -an vg/home", api::DEACTIVATE),
+        ("lvchange -y -an vg/before", api::DEACTIVATE),
+    ] {
+        machine.ok(line);
+        let (_, body) =
+            std::mem::take(&mut *lock(&daemon.0)).into_iter().find(|(asked, _)| asked == op).unwrap();
+        let mut volumes: Vec<String> = serde_json::from_value(body["volumes"].clone()).unwrap();
+        volumes.sort();
+        assert_eq!(volumes, ["before", "home"], "{line}");
+    }
+}
+
+#[test]
+fn deactivation_fails_if_the_daemon_does_not_answer() {
+    let machine = Machine::new();
+    machine.ok("vgcreate vg @/a");
+    machine.ok("lvcreate -an -l1 -n home vg");
+    let socket = machine.0.root().join(control::SOCKET);
+    std::fs::create_dir_all(socket.parent().unwrap()).unwrap();
+    let listener = std::os::unix::net::UnixListener::bind(socket).unwrap();
+    std::thread::spawn(move || listener.incoming().for_each(drop));
+    for line in ["lvchange -an vg/home", "vgchange -an"] {
+        machine.refuses(line, "Cannot deactivate volumes");
+    }
+}

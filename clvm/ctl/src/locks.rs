@@ -1,0 +1,337 @@
+//! The locks that a command takes before it writes: files on this machine, then locks of the cluster.
+//!
+//! The global lock protects PVs without a group and the names of groups. It is always taken before the lock of a group.
+
+use std::time::{Duration, Instant};
+
+use clvm_engine::api;
+use clvm_metadata::survey::Group;
+use clvm_metadata::vg::{Flags, SegmentKind};
+use clvm_metadata::{LogicalVolume, VolumeGroup};
+use clvm_store::lock;
+use control::{CallError, Failure};
+use ha_dlm::Mode;
+use ha_locks::api::{About, Asks, GivesUp, Party, Wanted, Why};
+use ha_locks::waiter::{Round, Sign, Waiter};
+use serde::Deserialize;
+
+use crate::activate::is_by_node;
+use crate::lost;
+use crate::session::{Done, Fail, Session};
+use crate::world::World;
+
+/// A node that may not act for longer has lost its quorum.
+const SUSPENDED_MAX: Duration = Duration::from_secs(5);
+/// After which time it is said who is waited for.
+const SILENT: Duration = Duration::from_secs(3);
+/// How long a node may take to come to a lockspace.
+const JOIN: Duration = Duration::from_secs(60);
+
+/// Locks of this command; free once it is dropped.
+#[derive(Default)]
+pub struct Locks {
+    /// In the order in which they were taken.
+    _local: Vec<lock::Lock>,
+    cluster: Vec<(base::Root, GivesUp, Sign)>,
+}
+
+impl Drop for Locks {
+    fn drop(&mut self) {
+        for (root, gives, _) in &self.cluster {
+            // The daemon frees what a process has left behind.
+            let _: Result<serde_json::Value, _> = tool::ask(root, ha_locks::api::UNLOCK, gives, tool::QUICK);
+        }
+    }
+}
+
+/// How long a pool in use may take to do what the last command had it do, and what to wait between two looks at it.
+const TOLD: Duration = Duration::from_secs(15);
+const PAUSE: Duration = Duration::from_millis(25);
+
+/// Whether the daemon is about to note that a pool has done something.
+fn is_told(world: &World, group: &VolumeGroup) -> bool {
+    let is_waiting = |lv: &LogicalVolume| {
+        lv.segments
+            .iter()
+            .any(|segment| matches!(&segment.kind, SegmentKind::ThinPool(pool) if !pool.messages.is_empty()))
+    };
+    let is_active = |pool: &LogicalVolume| {
+        let is_of = |lv: &LogicalVolume| {
+            lv.segments
+                .iter()
+                .any(|segment| matches!(&segment.kind, SegmentKind::Thin(thin) if thin.pool == pool.name))
+        };
+        group.lvs.iter().any(|lv| (lv.uuid == pool.uuid || is_of(lv)) && world.states.active(lv).is_some())
+    };
+    group.lvs.iter().any(|lv| is_waiting(lv) && is_active(lv))
+}
+
+/// What the node says of its cluster, as far as it matters here.
+#[derive(Deserialize)]
+struct Cluster {
+    quorum: Quorum,
+}
+
+#[derive(Deserialize)]
+struct Quorum {
+    quorate: bool,
+    why: String,
+}
+
+/// A lock in a cluster.
+struct ClusterLock {
+    /// For messages: `VG data`.
+    subject: String,
+    at: About,
+    /// What a change takes.
+    mode: Mode,
+}
+
+/// As clvmd has them, or lvmlockd.
+fn cluster_lock(group: &VolumeGroup) -> Option<ClusterLock> {
+    let lock = |lockspace: String, name: String, mode| {
+        Some(ClusterLock { subject: format!("VG {}", group.name), at: About { lockspace, name }, mode })
+    };
+    if group.flags.has(&Flags::CLUSTERED) {
+        return lock("clvmd".to_owned(), format!("V_{}", group.name), Mode::Pw);
+    }
+    lock(lockspace(group)?, "VGLK".to_owned(), Mode::Ex)
+}
+
+/// The lockspace that a shared group has for itself.
+pub fn lockspace(group: &VolumeGroup) -> Option<String> {
+    (group.lock_type.as_deref() == Some("dlm")).then(|| format!("lvm_{}", group.name))
+}
+
+impl Session<'_, '_> {
+    /// How long to wait for a lock; `None` if this command takes no locks.
+    fn lock_timeout(&self) -> Option<Duration> {
+        let limit = if self.conf.is_on("global/wait_for_locks") { lock::LIMIT } else { Duration::ZERO };
+        (!self.given.has("nolocking") && self.conf.text("global/locking_type") != "0").then_some(limit)
+    }
+
+    /// Takes the global lock; on a member of a cluster also as lvmlockd's `GLLK`.
+    ///
+    /// # Errors
+    /// Another command holds it, lvm.conf allows no changes, or the command needs the cluster and there is no quorum.
+    pub fn lock_global(&mut self) -> Done<Locks> {
+        if let Some(why) = self.read_only_setting().filter(|_| !self.is_test()) {
+            return Err(Fail::failed(format!("Cannot change PVs or volume groups: {why}.")));
+        }
+        let mut locks = Locks::default();
+        let Some(limit) = self.lock_timeout() else { return Ok(locks) };
+        locks._local.push(lock::take(&lock::global_path(&self.conf), lock::Mode::Write, limit)?);
+        if self.is_test() {
+            return Ok(locks);
+        }
+        let quorum = match self.t.ask::<Cluster>("cluster.status", &(), tool::QUICK) {
+            Ok(cluster) => cluster.quorum,
+            Err(e @ (CallError::TimedOut { .. } | CallError::Broken { .. })) => {
+                return Err(Fail::failed(format!("Cannot take the global lock: {e}")));
+            }
+            // No daemon runs, or its node is in no cluster.
+            Err(_) => return Ok(locks),
+        };
+        if !quorum.quorate && !self.needs_cluster() {
+            self.warn("WARNING: Skipping the cluster's global lock, because there is no quorum.");
+            return Ok(locks);
+        }
+        let at = About { lockspace: "lvm_global".to_owned(), name: "GLLK".to_owned() };
+        let global = ClusterLock { subject: "LVM's global lock".to_owned(), at, mode: Mode::Ex };
+        let (gives, sign) = self.lock_in_cluster(&global, limit)?;
+        locks.cluster.push((self.t.root.clone(), gives, sign));
+        Ok(locks)
+    }
+
+    /// Whether the settings, options or operands show that other nodes use the disks of this command.
+    fn needs_cluster(&self) -> bool {
+        let given = &self.given;
+        let has_imported_disk = || {
+            let devices: Result<Vec<api::Device>, _> = tool::view(&self.t.root, api::DEVICES);
+            let is_imported = |name: &String| {
+                name.starts_with("/dev/disk/by-id/")
+                    && devices
+                        .as_ref()
+                        .map_or(true, |devices| devices.iter().any(|device| device.name == *name))
+            };
+            given.operands.iter().any(|name| remote::is_name(name) || is_imported(name))
+        };
+        let creates_shared = || {
+            given.has("shared")
+                || given.is_yes("clustered") == Some(true)
+                || given.value("locktype").is_some_and(|kind| kind != "none")
+        };
+        self.conf.is_on("global/use_lvmlockd")
+            || self.conf.text("global/locking_type") == "3"
+            || self.command.name == "vgcreate" && creates_shared()
+            || has_imported_disk()
+    }
+
+    /// Leaves the lockspaces of groups that no longer exist under that name.
+    pub fn leave_stale_lockspaces(&mut self) {
+        for lockspace in std::mem::take(&mut self.stale_lockspaces) {
+            let joined: Result<Vec<ha_locks::api::Lockspace>, _> =
+                self.t.ask(ha_locks::api::LIST, &(), tool::QUICK);
+            if !joined.is_ok_and(|joined| joined.iter().any(|space| space.name == lockspace)) {
+                continue;
+            }
+            let about = About { lockspace: lockspace.clone(), name: String::new() };
+            if let Err(e) = self.t.ask::<serde_json::Value>(ha_locks::api::LEAVE, &about, tool::SLOW) {
+                self.warn(&format!(
+                    "WARNING: Cannot leave the lockspace: {e}. Run `dlm_tool leave {lockspace}`."
+                ));
+            }
+        }
+    }
+
+    /// The setting that forbids all changes, if there is one.
+    fn read_only_setting(&self) -> Option<String> {
+        match self.conf.text("global/locking_type").as_str() {
+            _ if self.conf.is_on("global/metadata_read_only") => {
+                Some("global/metadata_read_only is set".to_owned())
+            }
+            kind @ ("4" | "5") => Some(format!("global/locking_type {kind} is read-only")),
+            _ => None,
+        }
+    }
+
+    /// Locks groups that are to be changed, and looks at what is there.
+    ///
+    /// # Errors
+    /// Somebody else has one of them.
+    pub fn begin(&mut self, groups: &[&str]) -> Done<(Locks, World)> {
+        self.end_talk();
+        let (is_locked, limit) = self.lock_timeout().map_or((false, Duration::ZERO), |limit| (true, limit));
+        let mut paths: Vec<_> = groups.iter().map(|group| lock::path(&self.conf, group)).collect();
+        // In one order, so that two commands never wait for each other.
+        paths.sort_unstable();
+        paths.dedup();
+        // Only they need what a pool was to do first: an origin stays until its snapshots are there.
+        let has_to_wait = ["lvremove", "lvconvert"].contains(&self.command.name);
+        let until = Instant::now() + TOLD;
+        let (mut locks, mut world) = loop {
+            let mut locks = Locks::default();
+            for path in paths.iter().filter(|_| is_locked) {
+                locks._local.push(lock::take(path, lock::Mode::Write, limit)?);
+            }
+            let world = self.look()?;
+            let is_busy = groups
+                .iter()
+                .flat_map(|name| world.looked.named(name))
+                .any(|found| is_told(&world, &found.group));
+            if !is_busy || !has_to_wait || Instant::now() > until {
+                break (locks, world);
+            }
+            // The daemon needs the lock for that.
+            drop(locks);
+            std::thread::sleep(PAUSE);
+        };
+        let shared: Vec<_> = groups
+            .iter()
+            .flat_map(|name| world.looked.named(name))
+            .filter_map(|found| cluster_lock(&found.group))
+            .collect();
+        // What a node gives up is in nobody's way, and it has to be able to stop without quorum.
+        let is_local = |found: &Group| self.given.value("activate") == Some("ln") || is_by_node(&found.group);
+        let is_leaving =
+            lost::is_leaving(self) && groups.iter().flat_map(|name| world.looked.named(name)).all(is_local);
+        if shared.is_empty() || !is_locked || is_leaving {
+            return Ok((locks, world));
+        }
+        for lock in shared {
+            let (gives, sign) = self.lock_in_cluster(&lock, limit)?;
+            locks.cluster.push((self.t.root.clone(), gives, sign));
+        }
+        // What another node did in between.
+        world = self.look()?;
+        Ok((locks, world))
+    }
+
+    /// Takes a lock of the cluster. Each change of members suspends a node for a moment, which is waited for.
+    fn lock_in_cluster(&mut self, lock: &ClusterLock, limit: Duration) -> Done<(GivesUp, Sign)> {
+        let ClusterLock { subject, at, mode } = lock;
+        let failed = |why: &dyn std::fmt::Display| Fail::failed(format!("Cannot lock {subject}: {why}"));
+        if let Some(why) = self.lost_quorum() {
+            return Err(failed(&why));
+        }
+        let sign = Sign::new().map_err(|e| failed(&e))?;
+        let (began, mut waiter, mut is_told) = (Instant::now(), Waiter::default(), false);
+        loop {
+            let About { lockspace, name } = at.clone();
+            let patience_ms = limit.saturating_sub(began.elapsed()).as_millis() as u64;
+            let wanted = Wanted { lockspace, name, mode: *mode, patience_ms, pid: std::process::id() };
+            let asks = Asks { wanted, pipes: sign.pipes(), within: None, writes: false };
+            let (why, most) = match waiter.ask(&self.t.root, &asks) {
+                Ok(Round::Held(held)) => {
+                    let gives = GivesUp { lockspace: at.lockspace.clone(), lock: held.lock, value: None };
+                    return Ok((gives, sign));
+                }
+                Ok(Round::Waits) => {
+                    if !is_told && began.elapsed() >= SILENT {
+                        is_told = true;
+                        let holder = self.in_use(at, Duration::ZERO);
+                        self.warn(&format!("{subject} is {holder}: waiting for it."));
+                    }
+                    continue;
+                }
+                // The others cannot say what they have before there is quorum.
+                Ok(Round::Joins(why)) => match self.lacks_quorum() {
+                    Some(why) => (why, SUSPENDED_MAX),
+                    None => (why, JOIN),
+                },
+                Ok(Round::Suspended(why)) => (why, SUSPENDED_MAX),
+                Err(CallError::Refused(failure)) if failure.kind == Failure::BUSY => {
+                    return Err(failed(&self.in_use(at, limit)));
+                }
+                Err(e) => return Err(failed(&e)),
+            };
+            if began.elapsed() >= most {
+                return Err(failed(&why));
+            }
+        }
+    }
+
+    /// The same where that has lasted longer than a change of members does: nobody waits for it.
+    pub fn lost_quorum(&self) -> Option<String> {
+        let suspended: Option<u64> = self.t.ask(api::SUSPENDED, &(), tool::QUICK).ok()?;
+        suspended.filter(|ms| Duration::from_millis(*ms) >= SUSPENDED_MAX).and_then(|_| self.lacks_quorum())
+    }
+
+    /// Whether `global/locking_type` lets groups be changed.
+    pub fn check_locking(&mut self, group: &VolumeGroup) -> Done {
+        let refused = |why: &str| Err(Fail::failed(format!("Cannot change VG {}: {why}.", group.name)));
+        if let Some(why) = self.read_only_setting() {
+            return refused(&why);
+        }
+        match self.conf.text("global/locking_type").as_str() {
+            "3" if !group.is_shared()
+                && self.t.ask::<Cluster>("cluster.status", &(), tool::QUICK).is_err() =>
+            {
+                if !self.conf.is_on("global/fallback_to_local_locking") {
+                    return refused(
+                        "this node is in no cluster, global/locking_type is 3, and fallback_to_local_locking is off",
+                    );
+                }
+                self.warn_later(
+                    "WARNING: Falling back to local file-based locking: this node is in no cluster.",
+                );
+                Ok(())
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Why this side of the cluster may not go on.
+    fn lacks_quorum(&self) -> Option<String> {
+        let cluster: Cluster = self.t.ask("cluster.status", &(), tool::QUICK).ok()?;
+        (!cluster.quorum.quorate).then(|| format!("no quorum: {}", cluster.quorum.why))
+    }
+
+    /// Who has a lock that was not to be had.
+    fn in_use(&self, at: &About, limit: Duration) -> String {
+        let why: Result<Why, CallError> = self.t.ask(ha_locks::api::WHY, at, tool::QUICK);
+        let waited = if limit.is_zero() { String::new() } else { format!("; waited {} s", limit.as_secs()) };
+        // Who had it may have given it up since.
+        format!("in use on {}{waited}", Party::first_of(&why.map(|why| why.holders).unwrap_or_default()))
+    }
+}

@@ -1,0 +1,235 @@
+//! Which devices a command reads, and by which name it knows each of them.
+//!
+//! A command reads a device of the node daemon through the daemon, and not through its attachment. It does not read logical
+//! volumes unless `devices/scan_lvs` is set. It keeps no attachment open, because it would count as a user of the volume.
+
+use std::collections::{BTreeMap, HashSet};
+use std::sync::Arc;
+
+use attach::Attachment;
+use clvm_engine::api::{self, Active};
+use clvm_store::filter::Filter;
+use clvm_store::identity::{Attached, Presents};
+use clvm_store::look::{Remark, Rules};
+use clvm_store::places::{self, Below, Place};
+use clvm_store::{Device, Identity, Looked};
+
+use crate::daemon::{self, Daemon, Registered};
+use crate::session::{Done, Fail, Session};
+use crate::world::{States, World};
+
+/// The devices to read, and the names of others with the reason why they are not read.
+#[derive(Default)]
+struct Selection {
+    devices: Vec<Arc<dyn Device>>,
+    passed_over: Vec<(String, String)>,
+}
+
+/// The index of a command's first operand that may name a PV.
+fn first_pv_operand(command: &str) -> Option<usize> {
+    match command {
+        "vgcreate" | "vgextend" | "vgreduce" | "lvextend" | "lvresize" | "lvconvert" => Some(1),
+        "lvcreate" => Some(0),
+        _ => command.starts_with("pv").then_some(0),
+    }
+}
+
+fn attached(attachments: &[Attachment]) -> Attached {
+    Attached::new(attachments.iter().map(|one| (one.name.clone(), one.path.clone())))
+}
+
+impl Session<'_, '_> {
+    /// Replaces each operand that is a path to a disk by the name that scans give the disk. Extent ranges are kept.
+    ///
+    /// # Errors
+    /// The settings are wrong.
+    pub fn name_disks(&mut self) -> Done {
+        daemon::name_disks(&self.t.root, &mut self.given.operands);
+        let Some(first) = first_pv_operand(self.command.name) else { return Ok(()) };
+        let is_path = |operand: &str| ["/", "./", "../"].iter().any(|start| operand.starts_with(start));
+        if !self.given.operands.iter().skip(first).any(|operand| is_path(operand)) {
+            return Ok(());
+        }
+        let attached = attached(&attach::left(&self.t.root));
+        let places = places::places(&self.conf, &[], &Below::default())?;
+        let filters = Filter::of(&self.conf)?;
+        let mut registered: Option<Vec<api::Device>> = None;
+        let root = self.t.root.clone();
+        let mut scanned_name = |path: &str| {
+            let identity = Identity::of(path)?;
+            let place = || places.iter().find(|place| place.identity == identity)?.path.to_str();
+            let Some(Presents::Whole(name)) = attached.presents(identity) else {
+                return place().map(str::to_owned);
+            };
+            // The scan that follows reports a daemon that does not answer.
+            let registered =
+                registered.get_or_insert_with(|| tool::view(&root, api::DEVICES).unwrap_or_default());
+            match registered.iter().any(|device| device.name == name) {
+                true if filters.iter().all(|filter| filter.accepts(&[name])) => Some(name.to_owned()),
+                // The path of a logical volume stays as it is: the operand may mean the volume.
+                false if self.command.name == "lvcreate" && path == name => None,
+                false if !self.conf.is_on("devices/scan_lvs") => None,
+                _ => place().map(str::to_owned),
+            }
+        };
+        for operand in self.given.operands.iter_mut().skip(first).filter(|operand| is_path(operand)) {
+            // Names in /dev/disk/by-path contain colons too, so the longest path that exists counts.
+            let mut ends =
+                std::iter::once(operand.len()).chain(operand.rmatch_indices(':').map(|(at, _)| at));
+            if let Some(end) = ends.find(|end| Identity::of(&operand[..*end]).is_some())
+                && let Some(name) = scanned_name(&operand[..end])
+            {
+                operand.replace_range(..end, &name);
+            }
+        }
+        Ok(())
+    }
+
+    /// Scans the devices, and asks the node daemon what is active.
+    ///
+    /// # Errors
+    /// The settings are wrong, or the command needs to know what is active and the daemon does not answer.
+    pub fn look(&mut self) -> Done<World> {
+        self.begin_talk();
+        let asks = self.given.is_yes("driverloaded") != Some(false);
+        if asks && !self.is_test() && ["pvcreate", "vgcreate", "vgextend"].contains(&self.command.name) {
+            // A remote disk that is to be a PV becomes one of the node's devices.
+            for name in self.given.operands.iter().filter(|name| remote::is_name(name)) {
+                self.t.ask::<serde_json::Value>(remote::ADD, name, daemon::CHANGE)?;
+            }
+        }
+        let (daemon, active, registered) =
+            if asks { Daemon::find(&self.t.root)? } else { (Daemon::Unasked, Vec::new(), Vec::new()) };
+        if let Daemon::Silent(why) = &daemon {
+            if crate::lost::is_leaving(self) {
+                return Err(crate::activate::not_deactivated(why));
+            }
+            self.warn(&format!("WARNING: Nobody knows which volumes are active: {why}."));
+        }
+        let attachments = attach::left(&self.t.root);
+        self.attached = attached(&attachments);
+        self.rules = Rules::of(&self.conf, self.given.value("devicesfile"))?;
+        if self.given.has("devices") {
+            // As in lvm2, the option replaces the file.
+            self.rules.devices_file = None;
+        }
+        let Selection { devices, mut passed_over } = self.select(&daemon, &active, &registered)?;
+        let mut looked = self.read(devices.clone());
+        if !looked.duplicates.is_empty() && !active.is_empty() {
+            // An older daemon cannot say. Then the duplicates stay unresolved, which refuses more.
+            let open: BTreeMap<String, String> = tool::view(&self.t.root, api::OPEN_PVS).unwrap_or_default();
+            self.rules.in_use =
+                open.into_iter().filter_map(|(pv, name)| Some((pv.parse().ok()?, name))).collect();
+            looked = self.read(devices);
+        }
+        // As lvm2 has them: what was found last comes first.
+        looked.survey.groups.reverse();
+        for remark in &looked.remarks {
+            self.warn(&format!("WARNING: {remark}"));
+            if let Remark::Silent(name, _) = remark
+                && let Some(at) = looked.device(name)
+            {
+                looked.devices[at].leave();
+            }
+        }
+        if let Some(file) = &self.rules.devices_file {
+            let why = |name: &str| {
+                let entry = format!("IDTYPE=devname IDNAME={name} DEVNAME={name} PVID=.");
+                format!("device is not in devices file; add the line \"{entry}\" to {}", file.path.display())
+            };
+            passed_over.extend(looked.unlisted.iter().map(|name| (name.clone(), why(name))));
+        }
+        self.tell_smaller(&looked);
+        let left = if daemon.runs() { Vec::new() } else { attachments };
+        Ok(World { looked, states: States::of(daemon, active, left), passed_over })
+    }
+
+    fn select(&mut self, daemon: &Daemon, active: &[Active], registered: &[api::Device]) -> Done<Selection> {
+        let mut only: Vec<String> =
+            self.given.values("devices").iter().flat_map(|list| list.split(',')).map(str::to_owned).collect();
+        daemon::name_disks(&self.t.root, &mut only);
+        let filters = Filter::of(&self.conf)?;
+        let volumes: HashSet<String> =
+            active.iter().map(|lv| format!("/dev/{}/{}", lv.group, lv.name)).collect();
+        let scans_volumes = self.conf.is_on("devices/scan_lvs");
+        let mut selection = Selection::default();
+        let mut through_daemon: HashSet<&str> = HashSet::new();
+        for device in registered {
+            let is_meant = only.is_empty() || only.contains(&device.name);
+            let is_admitted = is_meant && filters.iter().all(|filter| filter.accepts(&[&device.name]));
+            if let Some(why) = &device.passed_over {
+                selection.passed_over.push((device.name.clone(), why.clone()));
+            } else if is_admitted && (scans_volumes || !volumes.contains(&device.name)) {
+                through_daemon.insert(&device.name);
+                selection
+                    .devices
+                    .push(Arc::new(Registered { device: device.clone(), root: self.t.root.clone() }));
+            }
+        }
+        let below = daemon::below(daemon, registered, &self.t.root);
+        for Place { path, names, identity } in places::places(&self.conf, &only, &below)? {
+            let presents = self.attached.presents(identity);
+            let is_read = matches!(presents, Some(Presents::Whole(name)) if through_daemon.contains(name));
+            if is_read || names.iter().any(|name| through_daemon.contains(name.as_str())) {
+                continue;
+            }
+            let why_not =
+                presents.and_then(|(Presents::Whole(name) | Presents::Partition(name))| match daemon {
+                    Daemon::Absent | Daemon::Silent(_) => {
+                        Some("its requests wait for the node daemon".to_owned())
+                    }
+                    _ if volumes.contains(name) && !scans_volumes => Some(
+                        "device is an LV; set devices/scan_lvs = 1 in lvm.conf to use it as a PV".to_owned(),
+                    ),
+                    _ => registered.iter().find(|device| device.name == name)?.passed_over.clone(),
+                });
+            if let Some(why) = why_not {
+                selection.passed_over.push((path.to_string_lossy().into_owned(), why));
+                continue;
+            }
+            match (self.open)(&path) {
+                Ok(device) => selection.devices.push(device),
+                // A drive without a medium.
+                Err(e) if e.raw_os_error() == Some(rustix::io::Errno::NOMEDIUM.raw_os_error()) => {}
+                Err(e) => self.warn(&format!("{}: open failed: {e}", path.display())),
+            }
+        }
+        Ok(selection)
+    }
+
+    /// Closes the attachments that were read. One that hangs stays open, because closing it could block.
+    pub fn close_attached(&self, looked: &Looked) {
+        let hangs = |name: &str| {
+            looked.remarks.iter().any(|remark| matches!(remark, Remark::Silent(silent, _) if silent == name))
+        };
+        for device in &looked.devices {
+            if device.identity().is_some_and(|id| self.attached.presents(id).is_some())
+                && !hangs(device.name())
+            {
+                device.close();
+            }
+        }
+    }
+
+    /// Refuses a group with a PV that is on two disks, unless lvm.conf allows it. `action` is what would be done to the group.
+    /// With `accepts_in_use`, a PV that active volumes use is no obstacle.
+    ///
+    /// # Errors
+    /// Names the disks, and says what to do.
+    pub fn check_duplicates(
+        &self,
+        looked: &Looked,
+        group: &clvm_metadata::VolumeGroup,
+        action: &str,
+        accepts_in_use: bool,
+    ) -> Done {
+        let duplicates =
+            looked.duplicates_of(group).filter(|duplicate| !(accepts_in_use && duplicate.is_in_use));
+        let advice: Vec<String> = duplicates.map(clvm_store::look::Duplicate::advice).collect();
+        if advice.is_empty() || self.conf.is_on("devices/allow_changes_with_duplicate_pvs") {
+            return Ok(());
+        }
+        let refusal = format!("Cannot {action} VG {} while PVs appear on duplicate devices.", group.name);
+        Err(Fail { code: 5, lines: std::iter::once(refusal).chain(advice).collect() })
+    }
+}

@@ -1,0 +1,187 @@
+//! The health probes of the volume engine: changes that stall, and PVs that hang or are no longer the disk that was opened.
+
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard};
+use std::time::{Duration, Instant};
+
+use clvm_metadata::label::{LABEL_SECTORS_MAX, Label};
+use clvm_metadata::{SECTOR_BYTES, Uuid};
+use health::{InFlight, Probe, Scope, Subject};
+
+use crate::devices::{Pv, address};
+use crate::group::Group;
+
+/// Longer than a change waits for another node to be fenced.
+const CHANGE_TIMEOUT: Duration = Duration::from_secs(90);
+/// How long a PV may take to return its label.
+const PV_TIMEOUT: Duration = Duration::from_secs(30);
+const PV_CHECK_INTERVAL: Duration = Duration::from_secs(10);
+
+fn change_probe(name: &str, remedy: &str) -> Probe {
+    let (name, remedy) = (name.to_owned(), remedy.to_owned());
+    Probe::new(Subject { name, scope: Scope::Report, stall_timeout: CHANGE_TIMEOUT, remedy })
+}
+
+/// For the thread that commits pools, extends volumes and finishes moves.
+pub(crate) fn background() -> Probe {
+    change_probe("the background thread of the logical volumes", "run `pvs` to find a disk that hangs")
+}
+
+/// For volumes whose I/O is suspended during a change on another node.
+pub(crate) fn held() -> Probe {
+    change_probe(
+        "a node that suspended logical volumes here for a change",
+        "run `fence_tool ls` to see whether it has to be fenced, and `plinth status` on that node",
+    )
+}
+
+/// Serializes changes, and reports one that does not finish.
+pub(crate) struct ChangeLock {
+    mutex: Mutex<()>,
+    probe: Probe,
+}
+
+/// A change in progress.
+pub(crate) struct ChangeGuard<'l> {
+    _in_flight: InFlight,
+    _guard: MutexGuard<'l, ()>,
+}
+
+impl ChangeLock {
+    pub fn new() -> ChangeLock {
+        let remedy =
+            "run `pvs` to find a disk that hangs, and `fence_tool ls` to find a node that has to be fenced";
+        ChangeLock { mutex: Mutex::default(), probe: change_probe("a change of a volume group", remedy) }
+    }
+
+    pub fn lock(&self) -> ChangeGuard<'_> {
+        let guard = base::lock(&self.mutex);
+        ChangeGuard { _in_flight: self.probe.begin(), _guard: guard }
+    }
+}
+
+/// Reads the label of each open PV periodically. Each read has its own thread, and a PV has at most one in flight.
+#[derive(Default)]
+pub(crate) struct PvWatch {
+    /// By PV and by the address of its open device.
+    watched: BTreeMap<(Uuid, usize), Watched>,
+}
+
+struct Watched {
+    probe: Probe,
+    checked: Instant,
+    is_checking: Arc<AtomicBool>,
+}
+
+impl PvWatch {
+    /// Follows the PVs of these groups, and starts the checks that are due.
+    pub fn update(&mut self, groups: &[Group], now: Instant) {
+        let mut before = std::mem::take(&mut self.watched);
+        for group in groups {
+            for (uuid, pv) in &group.pvs {
+                let key = (*uuid, address(&pv.device));
+                let mut watched =
+                    before.remove(&key).unwrap_or_else(|| Watched::new(&group.text.name, pv, now));
+                if now.saturating_duration_since(watched.checked) >= PV_CHECK_INTERVAL {
+                    watched.checked = now;
+                    watched.start_check(&group.text.name, *uuid, pv);
+                }
+                self.watched.insert(key, watched);
+            }
+        }
+    }
+}
+
+impl Watched {
+    fn new(group: &str, pv: &Pv, now: Instant) -> Watched {
+        let probe = Probe::new(Subject {
+            name: format!("PV {} of VG {group}", pv.name),
+            // A mirror keeps serving without one of its PVs.
+            scope: Scope::Report,
+            stall_timeout: PV_TIMEOUT,
+            remedy: format!(
+                "check the disk and the path to it; `lvs -o +devices {group}` shows the volumes on it"
+            ),
+        });
+        Watched { probe, checked: now, is_checking: Arc::default() }
+    }
+
+    fn start_check(&self, group: &str, uuid: Uuid, pv: &Pv) {
+        if self.is_checking.swap(true, Ordering::AcqRel) {
+            return;
+        }
+        let (probe, is_checking) = (self.probe.clone(), Arc::clone(&self.is_checking));
+        let (group, pv) = (group.to_owned(), pv.clone());
+        let body = move || {
+            let in_flight = probe.begin();
+            let remedy = format!("reconnect the disk, then run `vgchange --refresh {group}`");
+            probe.set_failure(check(uuid, &pv).err().map(|fault| format!("{fault}; {remedy}")));
+            drop(in_flight);
+            is_checking.store(false, Ordering::Release);
+        };
+        if let Err(e) = std::thread::Builder::new().name("volumes-probe".into()).spawn(body) {
+            tracing::error!("cannot start a thread to check PV {uuid}: {e}");
+            self.is_checking.store(false, Ordering::Release);
+        }
+    }
+}
+
+#[derive(Debug, thiserror::Error)]
+enum PvFault {
+    #[error("it cannot be read: {0}")]
+    Unreadable(#[from] std::io::Error),
+    #[error("it is no longer the device that was opened")]
+    Replaced,
+    #[error("it no longer has the label of PV {0}")]
+    Relabeled(Uuid),
+}
+
+fn check(uuid: Uuid, pv: &Pv) -> Result<(), PvFault> {
+    let device = pv.reader()?;
+    if device.identity() != pv.identity {
+        return Err(PvFault::Replaced);
+    }
+    let mut start = [0; (LABEL_SECTORS_MAX * SECTOR_BYTES) as usize];
+    device.read(0, &mut start)?;
+    if Label::find(&start).is_ok_and(|label| label.uuid == uuid) {
+        Ok(())
+    } else {
+        Err(PvFault::Relabeled(uuid))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use base::random::SeededRandom;
+    use clvm_store::Identity;
+
+    use super::*;
+
+    #[test]
+    fn pv_that_is_replaced_or_overwritten_fails_its_check() {
+        let folder = world::Folder::new();
+        let path = folder.put("disk", vec![0; 4 << 20]);
+        let uuid = Uuid::random(&mut SeededRandom::new(1));
+        let disk = clvm_store::open(&path).unwrap();
+        clvm_store::pv::create(&*disk, uuid, None, &clvm_metadata::label::Plan::default()).unwrap();
+        let device = Arc::new(reactor::FileDevice::open(&path, reactor::FileOptions::default()).unwrap());
+        let pv = Pv { name: disk.name().to_owned(), device, identity: Identity::of(&path) };
+        check(uuid, &pv).unwrap();
+        let copy = folder.put("copy", std::fs::read(&path).unwrap());
+        clvm_store::pv::remove(&*disk).unwrap();
+        assert!(matches!(check(uuid, &pv), Err(PvFault::Relabeled(_))));
+        std::fs::rename(copy, &path).unwrap();
+        assert!(matches!(check(uuid, &pv), Err(PvFault::Replaced)));
+    }
+
+    #[test]
+    fn change_that_does_not_finish_is_a_stall() {
+        let changes = ChangeLock::new();
+        let is_healthy_later = || changes.probe.read(Instant::now() + 2 * CHANGE_TIMEOUT).is_healthy();
+        let guard = changes.lock();
+        assert!(!is_healthy_later());
+        drop(guard);
+        assert!(is_healthy_later());
+    }
+}

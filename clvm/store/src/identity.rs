@@ -1,0 +1,97 @@
+//! What a path leads to. Names of disks change, and one disk has many, so disks are compared by [`Identity`].
+
+use std::collections::HashMap;
+use std::fs::{self, Metadata};
+use std::os::unix::fs::{FileTypeExt, MetadataExt};
+use std::path::{Path, PathBuf};
+
+/// A block device or a file, independent of its names.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub enum Identity {
+    /// The device number.
+    Block(u64),
+    /// The file system and the inode.
+    File(u64, u64),
+}
+
+impl Identity {
+    /// What `path` leads to now.
+    pub fn of(path: impl AsRef<Path>) -> Option<Identity> {
+        Identity::from_metadata(&fs::metadata(path).ok()?)
+    }
+
+    /// `None` for anything but a block device or a regular file.
+    pub fn from_metadata(metadata: &Metadata) -> Option<Identity> {
+        if metadata.file_type().is_block_device() {
+            return Some(Identity::Block(metadata.rdev()));
+        }
+        metadata.is_file().then(|| Identity::File(metadata.dev(), metadata.ino()))
+    }
+
+    /// The sysfs directory of a block device.
+    pub fn sysfs(self) -> Option<PathBuf> {
+        let Identity::Block(number) = self else { return None };
+        let (major, minor) = (rustix::fs::major(number), rustix::fs::minor(number));
+        Some(PathBuf::from(format!("/sys/dev/block/{major}:{minor}")))
+    }
+
+    /// A sysfs attribute such as `dm/uuid`, unless it is missing or empty.
+    pub fn attribute(self, name: &str) -> Option<String> {
+        let text = fs::read_to_string(self.sysfs()?.join(name)).ok()?;
+        Some(text.trim().to_owned()).filter(|text| !text.is_empty())
+    }
+
+    /// The disk that a partition belongs to, and the partition's number.
+    pub fn partition_of(self) -> Option<(Identity, u32)> {
+        let partition = self.attribute("partition")?.parse().ok()?;
+        let number = self.attribute("../dev")?;
+        let (major, minor) = number.split_once(':')?;
+        Some((Identity::Block(rustix::fs::makedev(major.parse().ok()?, minor.parse().ok()?)), partition))
+    }
+
+    /// The WWID of the disk, as the kernel reports it for SCSI and NVMe.
+    pub fn wwid(self) -> Option<String> {
+        self.attribute("device/wwid").or_else(|| self.attribute("wwid"))
+    }
+
+    /// Whether both are paths to the same disk or partition. Only NAA and EUI identifiers count, because unrelated disks often
+    /// share a vendor identifier.
+    pub fn is_path_to(self, other: Identity) -> bool {
+        let global = |identity: Identity| {
+            let (disk, partition) = identity.partition_of().unwrap_or((identity, 0));
+            let wwid = disk.wwid().filter(|wwid| wwid.starts_with("naa.") || wwid.starts_with("eui."))?;
+            Some((wwid, partition))
+        };
+        self == other || global(self).is_some_and(|id| Some(id) == global(other))
+    }
+}
+
+/// The kernel block devices that present devices of the node daemon (`plinth attach`).
+#[derive(Clone, Debug, Default)]
+pub struct Attached(HashMap<Identity, String>);
+
+/// How a kernel block device relates to a device of the node daemon, which is given by its name.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Presents<'a> {
+    /// It is that device.
+    Whole(&'a str),
+    /// It is a partition of that device.
+    Partition(&'a str),
+}
+
+impl Attached {
+    /// From the daemon's name and the block device of each attachment.
+    pub fn new(attachments: impl IntoIterator<Item = (String, PathBuf)>) -> Attached {
+        let entry = |(name, path): (String, PathBuf)| Some((Identity::of(path)?, name));
+        Attached(attachments.into_iter().filter_map(entry).collect())
+    }
+
+    /// What `identity` presents, if it belongs to an attachment.
+    pub fn presents(&self, identity: Identity) -> Option<Presents<'_>> {
+        if self.0.is_empty() {
+            return None;
+        }
+        let partition = || Some(Presents::Partition(self.0.get(&identity.partition_of()?.0)?));
+        self.0.get(&identity).map(|name| Presents::Whole(name)).or_else(partition)
+    }
+}

@@ -1,0 +1,65 @@
+//! Zeroes the start of new pool metadata, snapshot stores and raid logs, so that old data in their extents is not read as a header.
+//!
+//! The extents are free only according to the metadata that the change was planned from. Call [`zero_starts`] only while holding the
+//! group's lock, and after checking that the disks still have that metadata.
+
+use std::collections::HashSet;
+use std::io;
+
+use clvm_metadata::vg::{Part, SegmentKind};
+use clvm_metadata::{SECTOR_BYTES, VolumeGroup};
+
+use crate::Looked;
+
+/// Covers the headers of all three formats.
+const ZEROED_BYTES: u64 = 64 << 10;
+
+/// Why a volume was not zeroed.
+#[derive(Debug, thiserror::Error)]
+#[error("Failed to wipe the start of new metadata on {device}: {source}")]
+pub struct ZeroError {
+    device: String,
+    source: io::Error,
+}
+
+/// The names of the volumes in `next` that need zeroing and that `old` does not have.
+pub fn new_metadata_volumes(old: &VolumeGroup, next: &VolumeGroup) -> Vec<String> {
+    let mut names: HashSet<&str> = HashSet::new();
+    for segment in next.lvs.iter().flat_map(|lv| &lv.segments) {
+        match &segment.kind {
+            SegmentKind::ThinPool(pool) => names.extend([pool.metadata.as_str()]),
+            SegmentKind::Snapshot(snapshot) => names.extend([snapshot.store.as_str()]),
+            SegmentKind::Raid(raid) => {
+                names.extend(raid.legs.iter().filter_map(|leg| leg.metadata.as_deref()))
+            }
+            _ => {}
+        }
+    }
+    let known = old.by_uuid();
+    let new = next.lvs.iter().filter(|lv| names.contains(lv.name.as_str()) && !known.contains_key(&lv.uuid));
+    new.map(|lv| lv.name.clone()).collect()
+}
+
+/// Durably zeroes the start of each stripe of these volumes of `next`.
+///
+/// # Errors
+/// A PV is missing, or a write failed.
+pub fn zero_starts(looked: &Looked, next: &VolumeGroup, names: &[String]) -> Result<(), ZeroError> {
+    let extent_bytes = u64::from(next.extent_size) * SECTOR_BYTES;
+    for segment in names.iter().filter_map(|name| next.lv(name)?.segments.first()) {
+        let SegmentKind::Striped(striped) = &segment.kind else { continue };
+        let stripe_bytes = u64::from(segment.extent_count) * extent_bytes / striped.stripes.len() as u64;
+        let zeroes = vec![0; ZEROED_BYTES.min(stripe_bytes) as usize];
+        for part in &striped.stripes {
+            let Part::Pv { pv, extent } = part else { continue };
+            let pv = &next.pvs[*pv];
+            let offset = pv.pe_start * SECTOR_BYTES + u64::from(*extent) * extent_bytes;
+            let written = match looked.place(pv.uuid).map(|at| &looked.devices[at]) {
+                Some(device) => device.write(offset, &zeroes).and_then(|()| device.flush()),
+                None => Err(io::Error::new(io::ErrorKind::NotFound, "the PV is missing")),
+            };
+            written.map_err(|source| ZeroError { device: pv.device.clone(), source })?;
+        }
+    }
+    Ok(())
+}
