@@ -100,7 +100,6 @@ fn images(session: &mut Session<'_, '_>, asked: Option<(Signed, u32)>) -> Done {
         let choice = session.choice(&next, &pvs)?;
         next = with_policy(session, &next, |group, occasion| add_image(group, &name, &choice, occasion))?;
     }
-    super::fresh::clear(session, &world, group, &next)?;
     session.commit(&world, Some(group), Some(&next))?;
     session.say(&format!("Logical volume {path} successfully converted."));
     Ok(())
@@ -205,7 +204,6 @@ fn repaired(session: &mut Session<'_, '_>) -> Done {
         session.say(&format!("{path} does not contain devices that are missing: nothing to repair."));
         return Ok(());
     }
-    super::fresh::clear(session, &world, group, &next)?;
     session.commit(&world, Some(group), Some(&next))?;
     session.say(&format!("Faulty devices in {path} successfully replaced."));
     Ok(())

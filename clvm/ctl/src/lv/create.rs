@@ -101,7 +101,6 @@ pub fn run(session: &mut Session<'_, '_>) -> Done {
     let can_be_zeroed = matches!(wish.kind, VolumeKind::Linear | VolumeKind::Raid1);
     let to_wipe = if can_be_zeroed { to_wipe(session, is_active)? } else { Wipe::default() };
     let is_made = is_active && !matches!(world.states.daemon, Daemon::Unasked);
-    super::fresh::clear(session, &world, group, &next)?;
     let is_new = |lv: &&LogicalVolume| group.lv(&lv.name).is_none();
     next.lvs.iter().filter(is_new).for_each(|lv| super::thin::tell_limit(session, &next, &lv.name));
     session.commit(&world, Some(group), Some(&next))?;
