@@ -539,8 +539,9 @@ impl Node {
                     .map_err(|e| e.to_string())?;
                 Value::Null
             }
-            api::COMMIT => {
-                let wish: api::Commit = read(body)?;
+            api::COMMIT | api::COMMIT_ZEROING => {
+                let wish =
+                    if op == api::COMMIT { read(body)? } else { read::<api::ZeroingCommit>(body)?.commit };
                 let devices = wish.devices.values().map(|name| open(&self.path(name)).unwrap()).collect();
                 let change = Change { uuid: wish.group.parse().unwrap(), from: wish.from, text: &wish.text };
                 json!(commit(&look(devices, look::LIMIT), &change).map_err(|e| e.to_string())?)

@@ -6,7 +6,6 @@ pub mod convert;
 pub mod create;
 pub mod display;
 mod filesystem;
-mod fresh;
 pub mod kind;
 mod rates;
 pub mod remove;

@@ -40,6 +40,7 @@ pub fn run(session: &mut Session<'_, '_>) -> Done {
         if !sure.iter().all(|lv| taken.gone.contains(lv)) {
             done = Err(Fail::said(5));
         }
+        session.check_change(&world, Some(group), Some(&taken.next))?;
         deactivate(session, &world, group, &taken.active)?;
         session.commit(&world, Some(group), Some(&taken.next))?;
         taken

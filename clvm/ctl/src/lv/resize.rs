@@ -77,6 +77,7 @@ fn run(session: &mut Session<'_, '_>, way: Way) -> Done {
     let sectors = u64::from(extents(&next, &lv.name)) * u64::from(group.extent_size);
     let is_less = extents(&next, &lv.name) < sized(group, lv);
     if is_less {
+        session.check_change(&world, Some(group), Some(&next))?;
         check_reduction(session, &world, group, lv, sectors, policy)?;
         file_system.iter().try_for_each(|file_system| file_system.shrink(sectors))?;
     }

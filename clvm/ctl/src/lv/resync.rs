@@ -3,6 +3,7 @@
 use clvm_engine::api::Share;
 use clvm_metadata::VolumeGroup;
 use clvm_metadata::vg::{Flags, SegmentKind};
+use clvm_store::zeroing::zero_starts;
 
 use crate::activate::{activate_as, deactivate};
 use crate::session::{Done, Fail, Session};
@@ -44,10 +45,11 @@ pub fn run(session: &mut Session<'_, '_>, world: &World, group: &VolumeGroup, na
     let names = [name.to_owned()];
     deactivate(session, world, group, &names)?;
     // An image without a log is a new one.
-    let logs: Vec<&str> = raid.legs.iter().skip(1).filter_map(|leg| leg.metadata.as_deref()).collect();
+    let logs: Vec<String> = raid.legs.iter().skip(1).filter_map(|leg| leg.metadata.clone()).collect();
+    let logs = if session.is_test() { &[] } else { &logs[..] };
     let done = session
         .commit(world, Some(group), Some(&next))
-        .and_then(|()| super::fresh::clear_named(session, world, group, &logs));
+        .and_then(|()| zero_starts(&world.looked, group, logs).map_err(|e| Fail::failed(e.to_string())));
     let again = activate_as(session, world, group, &names, Share::Exclusive);
     done.and(again)
 }

@@ -24,10 +24,10 @@ lvcreate of a thin pool = lvcreate -t -l2 -i2 -T vg/new
 lvcreate of a thin volume = lvcreate -t -V4m vg/pool
 lvcreate of a zero or error volume = lvcreate -t -l1 --type zero vg
 lvcreate of an unsupported type = lvcreate -t -l1 --type raid5 vg
-lvextend --usepolicies = lvextend -t --usepolicies --config activation/thin_pool_autoextend_threshold=50 vg/pool
+lvextend --usepolicies = lvextend -t --usepolicies --config activation/snapshot_autoextend_threshold=50 vg/snap
 lvextend = lvextend -t -l+1 vg/plain
 lvreduce = lvreduce -t -l-1 vg/plain
-lvresize --usepolicies = lvresize -t --usepolicies --config activation/thin_pool_autoextend_threshold=50 vg/pool
+lvresize --usepolicies = lvresize -t --usepolicies --config activation/snapshot_autoextend_threshold=50 vg/snap
 lvresize = lvresize -t -l+1 vg/plain
 lvremove = lvremove -t -f vg/plain
 lvrename = lvrename -t vg plain new
@@ -80,8 +80,8 @@ lvmconfig = lvmconfig
 lvmdevices = lvmdevices
 ";
 
-/// Options that are read only in a state that these samples do not set up: a real file system, a full pool, a PV that has returned, or a
-/// degraded group. The pairs are a prefix of the mode's name and the option.
+/// Options that are read only in a state that these samples do not set up: a real file system, a PV that has returned, a degraded
+/// raid, or a move that is really made. The pairs are a prefix of the mode's name and the option.
 const NEEDS_STATE: [(&str, &str); 9] = [
     ("lvextend", "fsmode"),
     ("lvextend", "nofsck"),
@@ -140,7 +140,7 @@ fn machine_with_every_kind_of_volume() -> (Machine, Server) {
     for line in [
         "vgcreate -s 1m vg %0 %1 %2 %3",
         "lvcreate -an -l4 -n plain vg %0",
-        "lvcreate -an -l1 -n origin vg %1",
+        "lvcreate -an -l8 -n origin vg %1",
         "lvcreate -an -l1 -s -n snap vg/origin %1",
         "lvcreate -an -l1 -ky -n skipped vg %1",
         "lvcreate -an -l1 -m1 -n raid vg %1 %2",
@@ -153,7 +153,7 @@ fn machine_with_every_kind_of_volume() -> (Machine, Server) {
     }
     std::fs::remove_file(machine.disk(7)).unwrap();
     let active = |name: &str| Active { sync: Some(10_000), data: Some(9_000), ..machine.active("vg", name) };
-    let server = machine.daemon(vec![active("raid"), active("pool")]);
+    let server = machine.daemon(vec![active("raid"), active("snap")]);
     (machine, server)
 }
 
@@ -179,6 +179,9 @@ fn every_accepted_option_is_read() {
                     continue;
                 }
                 _ if given.has(key) => sample.to_owned(),
+                "virtualsize" => sample.replace(" -l", " -V"),
+                // The later samples need the flag as it is.
+                "setactivationskip" => with_option(&format!("{sample} -t"), key, &file),
                 "size" => sample.replace(" -l", " -L"),
                 _ => with_option(sample, key, &file),
             };

@@ -60,6 +60,7 @@ pub fn run(session: &mut Session<'_, '_>) -> Done {
     }
     if !gone.is_empty() {
         let old = group.clone();
+        session.check_change(&world, Some(group), Some(&next))?;
         let world = with_area(session, world, &next)?;
         session.commit(&world, Some(&old), Some(&next))?;
         gone.iter().for_each(|pv| session.say(&format!("Removed \"{pv}\" from volume group \"{name}\"")));
@@ -86,6 +87,7 @@ fn without_missing(session: &mut Session<'_, '_>, world: &World, group: &VolumeG
         let lines = removed.iter().map(|lv| format!("Non-mirror-image LV {} found: can't remove.", lv.name));
         return Err(Fail { code: 5, lines: lines.collect() });
     }
+    session.check_change(world, Some(group), Some(&next))?;
     take_out_of_use(session, world, group, &removed)?;
     session.commit(world, Some(group), Some(&next))?;
     removed
@@ -167,6 +169,7 @@ pub fn remove(session: &mut Session<'_, '_>) -> Done {
         let mut seen = BTreeSet::new();
         let names: Vec<String> = in_order.filter(|name| seen.insert(name.clone())).collect();
         let lvs: Vec<&LogicalVolume> = names.iter().filter_map(|name| group.lv(name)).collect();
+        session.check_change(&world, Some(group), None)?;
         take_out_of_use(session, &world, group, &lvs)?;
         session.commit(&world, Some(group), None)?;
         names.iter().for_each(|lv| session.say(&format!("Logical volume \"{lv}\" successfully removed.")));

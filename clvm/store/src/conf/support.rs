@@ -15,13 +15,14 @@ pub(super) enum Support {
 /// Settings that are read by their full name.
 const READ: &str = "
     devices: scan scan_lvs filter global_filter preferred_names pv_min_size md_component_detection multipath_component_detection
-        data_alignment default_data_alignment
+        data_alignment default_data_alignment use_devicesfile devicesfile md_component_checks fw_raid_component_detection
+        allow_changes_with_duplicate_pvs
     allocation: cling_tag_list physical_extent_size thin_pool_zero thin_pool_discards thin_pool_chunk_size wipe_signatures_when_zeroing_new_lvs
     log: prefix
     backup: backup backup_dir archive archive_dir retain_min retain_days
     global: test units suffix activation locking_dir locking_type fallback_to_local_locking wait_for_locks metadata_read_only
-        system_id_source system_id_file
-    activation: volume_list auto_activation_volume_list auto_set_activation_skip activation_mode monitoring error_when_full
+        system_id_source system_id_file use_lvmlockd
+    activation: volume_list read_only_volume_list auto_activation_volume_list auto_set_activation_skip activation_mode monitoring error_when_full
         mirror_region_size raid_region_size polling_interval thin_pool_autoextend_threshold thin_pool_autoextend_percent
     metadata: pvmetadatacopies pvmetadatasize stripesize
     report: output_format compact_output buffered headings separator prefixes quoted columns_as_rows binary_values_as_numeric time_format
@@ -30,9 +31,6 @@ const READ: &str = "
 
 /// Settings whose reader computes the name.
 const READ_BY_PATTERN: &str = "
-    devices: use_devicesfile devicesfile md_component_checks fw_raid_component_detection allow_changes_with_duplicate_pvs
-    global: use_lvmlockd
-    activation: read_only_volume_list
     activation: snapshot_autoextend_threshold snapshot_autoextend_percent
     report: lvs_sort lvs_cols lvs_cols_verbose vgs_sort vgs_cols vgs_cols_verbose pvs_sort pvs_cols pvs_cols_verbose
         segs_sort segs_cols segs_cols_verbose pvsegs_sort pvsegs_cols pvsegs_cols_verbose

@@ -21,8 +21,8 @@ const NO_KERNEL: [&str; 5] =
     ["device-mapper", "driver", "activation", "Cannot activate thin pool", "RAID module"];
 
 /// What we refuse on purpose, and lvm2 does: a store of a snapshot is never cut below what it holds, and all of it counts while nobody can
-/// ask.
-const REFUSED: [&str; 1] = ["cannot be reduced below"];
+/// ask. Like lvm2 2.03.17, we also refuse to reduce a volume that cannot be checked for a file system.
+const REFUSED: [&str; 2] = ["cannot be reduced below", "must be active to safely reduce"];
 
 /// One of the two.
 pub struct Twin {

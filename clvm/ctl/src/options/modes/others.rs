@@ -49,8 +49,8 @@ pub(super) const MODES: &[Mode] = &[
         .selected_by("norestorefile").ignoring(&[ZEROED, AREAS_IN_USE]).operands(1),
     mode("pvcreate without --uuid", &[NEW_PV, "bootloaderareasize setphysicalvolumesize"])
         .ignoring(&[ZEROED, AREAS_IN_USE, ignore("norestorefile", "no restore file is read")]),
-    mode("pvmove --abort, or without a PV", &[]).when(|given| given.has("abort") || given.operands.is_empty())
-        .selected_by("abort").ignoring(&[ignore("autobackup", "the commit applies it if a move is aborted")]),
+    mode("pvmove --abort, or without a PV", &["autobackup"]).when(|given| given.has("abort") || given.operands.is_empty())
+        .selected_by("abort"),
     mode("pvmove", &["alloc autobackup name"]),
     mode("pvremove", &[]),
     mode("pvresize", &["setphysicalvolumesize"]),
@@ -58,8 +58,8 @@ pub(super) const MODES: &[Mode] = &[
     mode("vgcfgbackup", &["file foreign select"]).ignoring(&[LISTING]),
     mode("vgcfgrestore --list", &["list"]).when(|given| given.has("list")).operands(1),
     mode("vgcfgrestore", &["file"]).operands(1),
-    mode("vgchange --lockstart", &["lockstart select"]).when(|given| given.has("lockstart")),
-    mode("vgchange --lockstop", &["lockstop select"]).when(|given| given.has("lockstop")),
+    mode("vgchange --lockstart", &["select"]).when(|given| given.has("lockstart")).selected_by("lockstart"),
+    mode("vgchange --lockstop", &["select"]).when(|given| given.has("lockstop")).selected_by("lockstop"),
     mode("vgchange of properties", &[
         "addtag alloc autobackup clustered deltag detachprofile locktype logicalvolume majoritypvs maxphysicalvolumes physicalextentsize \
          resizeable select setautoactivation systemid uuid- vgmetadatacopies",
