@@ -66,7 +66,7 @@ struct Recorder(Mutex<Vec<(String, Value)>>);
 impl Handler for Recorder {
     fn handle(&self, _: Peer, op: &str, body: Value, _: &mut dyn FnMut(Value)) -> Result<Value, Failure> {
         lock(&self.0).push((op.to_owned(), body));
-        Ok(json!([]))
+        if op.starts_with("volumes.") { Ok(json!([])) } else { Err(Failure::new(Failure::UNKNOWN_OP, op)) }
     }
 }
 

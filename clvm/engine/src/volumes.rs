@@ -221,10 +221,18 @@ impl Volumes {
                 wanted.entry(uuid).and_modify(|mode| mode.read_only = is_listed);
                 continue;
             }
-            // Only a refresh changes the access of a volume that is active.
-            let mode = Mode { read_only: wanted.get(&uuid).map_or(is_listed, |mode| mode.read_only), ..mode };
+            // Only a refresh changes the access of a volume that is active. An origin that is activated again along with a new
+            // snapshot stays exclusive, also after the snapshot is removed.
+            let mode = match wanted.get(&uuid) {
+                Some(before) => {
+                    let exclusive = exclusive || before.exclusive && !crate::can_be_shared(&text, name);
+                    Mode { read_only: before.read_only, exclusive, ..mode }
+                }
+                None => Mode { read_only: is_listed, ..mode },
+            };
             check(&text, name, &there, (mode.partial, mode.degraded))?;
-            if wanted.insert(text.lvs[at].uuid, mode).is_none_or(|before| before.exclusive != exclusive) {
+            if wanted.insert(text.lvs[at].uuid, mode).is_none_or(|before| before.exclusive != mode.exclusive)
+            {
                 new.push(text.lvs[at].uuid);
             }
         }

@@ -38,6 +38,7 @@ pub fn register(registry: &mut Registry<'_, '_>) {
     registry
         .add_on_two_hosts("e2e::volumes::pvmove_survives_daemon_kill", move |world| killed(world, seconds));
     registry.add_on_two_hosts("e2e::volumes::pool_and_snapshot_autoextend", grows);
+    registry.add_on_two_hosts("e2e::volumes::scan_is_no_user_of_an_attached_volume", scanned);
     registry.add_on_two_hosts("smoke::volumes", copies);
 }
 
@@ -104,6 +105,22 @@ impl Storage {
         });
         found.with_context(|| format!("{last:?}"))
     }
+}
+
+/// An attached volume can be deactivated although its block device is among those that commands scan.
+fn scanned(world: &World) -> Result<()> {
+    let storage = Storage::start(world, "scanned")?;
+    storage.ok("lvcreate -y -L 8M -n home data")?;
+    let link = storage.disks[0].with_file_name("attached");
+    for scan_lvs in [0, 1] {
+        storage.ok("lvchange -ay data/home")?;
+        let attached = storage.node.plinth(&["attach", "/dev/data/home"])?.limit(PATIENCE).output()?;
+        ensure!(attached.ok(), "plinth attach: {}", attached.text());
+        std::os::unix::fs::symlink(attached.stdout.trim(), &link)?;
+        storage.ok(&format!("lvchange -an --config devices/scan_lvs={scan_lvs} data/home"))?;
+        std::fs::remove_file(&link)?;
+    }
+    Ok(())
 }
 
 /// The initiator, its disk, and the load on it.

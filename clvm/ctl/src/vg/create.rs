@@ -158,8 +158,8 @@ pub fn extend(session: &mut Session<'_, '_>) -> Done {
     if session.given.has("restoremissing") {
         return restore_missing(session, &world, &name);
     }
-    let group = session.group(&world, &name)?.clone();
     let (planned, pvs) = plan_pvs(session, &world)?;
+    let group = session.group(&world, &name)?.clone();
     let next: VolumeGroup = extend_group(&group, &pvs)?;
     session.check_change(&world, Some(&group), Some(&next))?;
     let world = write_pvs(session, world, &planned)?;

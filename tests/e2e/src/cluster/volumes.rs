@@ -166,6 +166,32 @@ fn only_primaries_have_it(cluster: &Cluster<'_>, dir: &Path) -> Result<()> {
     is_refused(two, "lvcreate -an -l1 vg0", "not found")
 }
 
+/// Commands that take free disks or name groups wait for the cluster's global lock, and a removed group leaves no lockspace.
+fn global_lock(cluster: &Cluster<'_>, dir: &Path) -> Result<()> {
+    let (one, two) = (cluster.member(1), cluster.member(2));
+    let program = ["lock", "--lockspace", "lvm_global", "GLLK", "--", "sleep", "600"];
+    let holder = one.node.plinth(&program)?.background(&dir.join("global.log"))?;
+    until(PATIENCE, "node 1 holds the global lock", || {
+        let why = one.run("plinth dlm why --lockspace lvm_global GLLK")?;
+        Ok(why.stdout.contains("(sleep) on node 1").then_some(()))
+    })?;
+    for command in
+        ["pvcreate /dev/drbd0", "vgcreate new /dev/drbd0", "vgextend vg0 /dev/drbd0", "vgrename vg0 new"]
+    {
+        is_refused(
+            two,
+            &format!("{command} --config global/wait_for_locks=0"),
+            "global lock: in use on node 1",
+        )?;
+    }
+    drop(holder);
+    two.ok("vgcreate --shared scratch /dev/drbd0")?;
+    two.ok("vgremove scratch")?;
+    let lockspaces = two.ok("dlm_tool ls")?;
+    ensure!(!lockspaces.contains("lvm_scratch"), "the lockspace outlived its group: {lockspaces}");
+    Ok(())
+}
+
 /// Both at once: none is lost, none is there twice. Gives their names.
 fn storms(cluster: &Cluster<'_>) -> Result<Vec<String>> {
     let names = |id: u8| (0..STORM).map(move |n| format!("v{id}{n}"));
@@ -292,6 +318,7 @@ pub fn shared(world: &World) -> Result<()> {
 
     cluster.member(2).ok("lvremove -f vg0")?;
     cluster.member(1).ok("vgremove vg0")?;
+    global_lock(&cluster, &dir)?;
     cluster.member(2).ok("pvremove /dev/drbd0")?;
     cluster.members.iter().try_for_each(|member| drbdadm(member, "down r0").map(drop))
 }
