@@ -94,7 +94,7 @@ impl FileSystem for File {
                 // A loop device sends discards this way. If the device cannot discard, zeroing would turn `fstrim` into a write of all
                 // free space. After this error the kernel drops a discard, and writes the zeroes itself if it needs them.
                 Some(Op::WriteZeroes { unmap: true }) if !self.0.device.features().discard => {
-                    reply.error(libc::EOPNOTSUPP)
+                    reply.error(libc::EOPNOTSUPP);
                 }
                 Some(op) => self.submit(Request::new(op, offset, len), reply),
                 None => reply.error(libc::EOPNOTSUPP),
