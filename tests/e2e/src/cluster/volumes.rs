@@ -169,11 +169,13 @@ fn only_primaries_have_it(cluster: &Cluster<'_>, dir: &Path) -> Result<()> {
 /// Commands that take free disks or name groups wait for the cluster's global lock, and a removed group leaves no lockspace.
 fn global_lock(cluster: &Cluster<'_>, dir: &Path) -> Result<()> {
     let (one, two) = (cluster.member(1), cluster.member(2));
-    let program = ["lock", "--lockspace", "lvm_global", "GLLK", "--", "sleep", "600"];
+    let release = dir.join("release-global-lock");
+    let script = format!("until [ -e '{}' ]; do sleep 0.1; done", release.display());
+    let program = ["lock", "--lockspace", "lvm_global", "GLLK", "--", "sh", "-c", &script];
     let holder = one.node.plinth(&program)?.background(&dir.join("global.log"))?;
     until(PATIENCE, "node 1 holds the global lock", || {
         let why = one.run("plinth dlm why --lockspace lvm_global GLLK")?;
-        Ok(why.stdout.contains("(sleep) on node 1").then_some(()))
+        Ok(why.stdout.contains("(sh) on node 1").then_some(()))
     })?;
     for command in
         ["pvcreate /dev/drbd0", "vgcreate new /dev/drbd0", "vgextend vg0 /dev/drbd0", "vgrename vg0 new"]
@@ -184,8 +186,9 @@ fn global_lock(cluster: &Cluster<'_>, dir: &Path) -> Result<()> {
             "global lock: in use on node 1",
         )?;
     }
-    drop(holder);
+    std::fs::write(release, "")?;
     two.ok("vgcreate --shared scratch /dev/drbd0")?;
+    drop(holder);
     two.ok("vgremove scratch")?;
     let lockspaces = two.ok("dlm_tool ls")?;
     ensure!(!lockspaces.contains("lvm_scratch"), "the lockspace outlived its group: {lockspaces}");
