@@ -5,6 +5,7 @@ use std::ffi::OsString;
 use anyhow::{Result, bail};
 use clap::Parser;
 use initiator_engine::api::{DiskView, SessionView};
+use replicator_engine::api::Resource;
 use tool::size;
 
 use super::common::{Common, command, print_json};
@@ -30,7 +31,11 @@ pub fn main(arguments: &[OsString]) -> i32 {
             false => a.common.view("iscsi.sessions")?,
         };
         let path = std::fs::canonicalize(&a.device).unwrap_or_else(|_| a.device.clone().into());
-        let lines = explain(&status, &sessions, &a.device, &path)?;
+        let replicas: Vec<Resource> = match status.more.contains_key("Replicas") {
+            true => a.common.view(replicator_engine::api::VIEW)?,
+            false => Vec::new(),
+        };
+        let lines = explain(&status, (&sessions, &replicas), &a.device, &path)?;
         if a.common.json {
             return print_json(&lines);
         }
@@ -41,7 +46,7 @@ pub fn main(arguments: &[OsString]) -> i32 {
 
 fn explain(
     status: &Status,
-    sessions: &[SessionView],
+    (sessions, replicas): (&[SessionView], &[Resource]),
     device: &str,
     path: &std::path::Path,
 ) -> Result<Vec<String>> {
@@ -54,6 +59,16 @@ fn explain(
         lines.push(format!("{} is {}", a.path.display(), a.name));
         if a.waiting {
             lines.push("Its device is not there: its requests wait until it is. `plinth detach --force` gives it up.".into());
+        }
+    }
+    for resource in replicas {
+        if let Some(volume) = resource.volumes.iter().find(|volume| volume.device == name) {
+            lines.push(format!(
+                "{name} is volume {} of the replicated resource {}",
+                volume.number, resource.name
+            ));
+            lines.extend(replicator_ctl::explain_resource(resource));
+            return Ok(lines);
         }
     }
     if let Some(disk) = status.remotes.iter().find(|r| r.names.iter().any(|own| remote::is_same(own, name))) {
@@ -166,7 +181,7 @@ mod tests {
             }],
             ..Status::default()
         };
-        let ask = |s: &Status, device: &str| explain(s, &[], device, std::path::Path::new(device));
+        let ask = |s: &Status, device: &str| explain(s, (&[], &[]), device, std::path::Path::new(device));
         let lines = ask(&status(disk("active")), "/dev/loop7").unwrap();
         assert_eq!(lines[0], "/dev/loop7 is /dev/disk/by-id/scsi-3600");
         assert_eq!(lines.last().unwrap(), "It works; 3 commands are in flight.");

@@ -19,6 +19,7 @@ pub mod handler {
 pub use agent::inside;
 pub use drbdadm::{main_file, own_hosts, read_files};
 pub use drbdmeta::{contents, superblock_at};
+pub use replica::explain_resource;
 
 use std::ffi::OsString;
 

@@ -1,7 +1,7 @@
 //! Handlers that tell an admin of something, and that nothing waits for.
 
 use replicator_conf::options::{AfterSb1Pri, AfterSb2Pri, NetOptions, RrConflict};
-use replicator_peer::decide::{Decision, Refusal};
+use replicator_peer::decide::{Decision, Refusal, Solved};
 use replicator_wire::{DiskState, Role, State};
 
 use crate::engine::Engine;
@@ -47,10 +47,10 @@ fn of_meeting(decision: &Decision, net: &NetOptions) -> Vec<&'static str> {
         Err(Refusal::PrimaryWouldLose) => {
             let calls = net.after_sb_1pri == AfterSb1Pri::CallPriLostAfterSb
                 || net.after_sb_2pri == AfterSb2Pri::CallPriLostAfterSb;
-            if split && calls {
-                names.push("pri-lost-after-sb");
-            }
-            if net.rr_conflict == RrConflict::CallPriLost {
+            if decision.solved == Some(Solved::Automatically) && calls {
+                // The split brain remains until that handler has made this node secondary.
+                names.extend(["pri-lost-after-sb", "split-brain"]);
+            } else if net.rr_conflict == RrConflict::CallPriLost {
                 names.push("pri-lost");
             }
         }
@@ -61,7 +61,7 @@ fn of_meeting(decision: &Decision, net: &NetOptions) -> Vec<&'static str> {
 
 #[cfg(test)]
 mod tests {
-    use replicator_peer::decide::{Solved, Verdict};
+    use replicator_peer::decide::Verdict;
     use replicator_peer::generation::{Comparison, Relation};
 
     use super::*;
@@ -82,7 +82,7 @@ mod tests {
             ..NetOptions::default()
         };
         let loses = Err(Refusal::PrimaryWouldLose);
-        assert_eq!(names(loses, solved, &calls), ["initial-split-brain", "pri-lost-after-sb", "pri-lost"]);
+        assert_eq!(names(loses, solved, &calls), ["initial-split-brain", "pri-lost-after-sb", "split-brain"]);
         assert_eq!((names(loses, None, &calls), names(loses, None, &plain)), (vec!["pri-lost"], vec![]));
     }
 }

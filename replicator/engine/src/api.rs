@@ -99,6 +99,9 @@ pub struct Volume {
     /// An admin said that both disks have the same data, and nobody has compared them since.
     #[serde(default)]
     pub is_uncompared: bool,
+    /// For how long the oldest request to its disk has waited, if the disk is stalled.
+    #[serde(default)]
+    pub disk_stalled_seconds: Option<u64>,
 }
 
 /// Somebody for whom requests wait.
@@ -254,6 +257,7 @@ impl Resource {
                 && (disk, peer_disk) == (DiskState::UpToDate, DiskState::UpToDate)
                 && v.out_of_sync_bytes == Some(0)
                 && !v.waits()
+                && v.disk_stalled_seconds.is_none()
         };
         !self.volumes.is_empty() && self.volumes.iter().all(is_well)
     }

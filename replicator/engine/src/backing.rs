@@ -6,10 +6,9 @@ use std::fs::File;
 use std::io::{Seek, SeekFrom};
 use std::path::Path;
 use std::sync::Arc;
-use std::time::Instant;
 
 use block::{BlockDevice, IoError, IoErrorKind, Op, Registry};
-use reactor::{Blocking, FileDevice, FileOptions};
+use reactor::{Blocking, FileDevice, TAKEOVER_WAIT};
 use replicator_conf::MetaDisk;
 use replicator_ondisk::change::{self, Step, relocate};
 use replicator_ondisk::log::replay;
@@ -17,6 +16,8 @@ use replicator_ondisk::{BLOCK_BYTES, Layout, Place, Stripes, Superblock};
 use replicator_peer::Attachment;
 
 use crate::calls::Refused;
+use crate::disk_watch::OpenPath;
+use crate::local_disk::{self, Access};
 
 /// A disk with its metadata.
 pub(crate) struct Backing {
@@ -24,6 +25,38 @@ pub(crate) struct Backing {
     pub disk: Arc<dyn BlockDevice>,
     /// The device that has the metadata; often the same.
     pub metadata: Arc<dyn BlockDevice>,
+    /// The same as `disk`, if that is a local block device or image file.
+    pub file: Option<FileDevice>,
+    /// See [`local_disk::open_uncached`].
+    pub uncached: Option<FileDevice>,
+    /// Keeps the path of a local disk checked.
+    pub open_path: Option<Arc<OpenPath>>,
+}
+
+/// An open disk.
+#[derive(Clone)]
+struct Opened {
+    device: Arc<dyn BlockDevice>,
+    /// The same, if it is local.
+    file: Option<FileDevice>,
+}
+
+impl Opened {
+    /// A channel for this thread, to a disk that has forgotten its earlier errors.
+    fn reset(&self, path: &str) -> Result<Blocking, Refused> {
+        let blocking = Blocking::open(Arc::clone(&self.device));
+        let blocking = blocking.map_err(|e| Refused::new(118, format!("{path}: {e}")))?;
+        if self.file.is_some() || !is_volume(path) {
+            local_disk::reset_errors(&*self.device, self.file.as_ref(), &blocking).map_err(broken(path))?;
+        } else if let Some(error) = self.device.lost() {
+            // Resetting a logical volume would hide the loss from the other volumes on its disks.
+            let words = format!(
+                "{path}: a physical volume below it lost writes ({error}). Check the other volumes on it, then restart plinthd"
+            );
+            return Err(Refused::new(118, words));
+        }
+        Ok(blocking)
+    }
 }
 
 /// Whether it is `/dev/VG/LV`, and not device-mapper's: such a volume comes when its PVs do.
@@ -36,21 +69,21 @@ pub(crate) fn is_volume(path: &str) -> bool {
         && std::fs::canonicalize(path).ok().is_none_or(|to| is_attached(&to))
 }
 
-fn open(registry: &Registry, path: &str) -> Result<Arc<dyn BlockDevice>, Refused> {
+fn open(registry: &Registry, path: &str, place: Place) -> Result<Opened, Refused> {
     if remote::is_name(path) {
-        return Ok(remote::open(path).map_err(|why| Refused::new(104, why))?);
+        return Ok(Opened { device: remote::open(path).map_err(|why| Refused::new(104, why))?, file: None });
     }
     if let Some(device) = registry.get(path) {
-        return Ok(device);
+        return Ok(Opened { device, file: None });
     }
     if is_volume(path) && Path::new(path).exists() {
         // The attachment of an earlier daemon: a read of it would wait for this one.
         return Err(Refused::new(104, format!("{path}: this node has no active volume of that name")));
     }
     // One that was given back, or had a daemon that ended, may be held by its ring for a moment.
-    let device = FileDevice::take_over(Path::new(path), &FileOptions::default(), Instant::now());
-    let device = device.map_err(|e| Refused::new(104, format!("{e}")))?;
-    Ok(Arc::new(device))
+    let file = local_disk::open(Path::new(path), place, Access::Write, TAKEOVER_WAIT);
+    let file = file.map_err(|e| Refused::new(104, format!("{e}")))?;
+    Ok(Opened { device: Arc::new(file.clone()), file: Some(file) })
 }
 
 fn broken(path: &str) -> impl Fn(IoError) -> Refused + '_ {
@@ -59,16 +92,25 @@ fn broken(path: &str) -> impl Fn(IoError) -> Refused + '_ {
 
 /// Opens a disk, and applies its activity log where nobody has.
 pub(crate) fn prepare(registry: &Registry, path: &str, meta: &MetaDisk) -> Result<Backing, Refused> {
-    let disk = open(registry, path)?;
+    let data = open(registry, path, Place::Internal)?;
+    let disk = Arc::clone(&data.device);
+    let features = disk.features();
+    if features.read_only {
+        return Err(Refused::new(104, format!("{path}: it is read-only")));
+    }
     let (meta_path, place) = match meta {
         MetaDisk::Internal => (path, Place::Internal),
         MetaDisk::Whole(path) => (path.as_str(), Place::Flexible),
         MetaDisk::Indexed(path, index) => (path.as_str(), Place::Indexed(*index)),
     };
-    let metadata = if meta_path == path { Arc::clone(&disk) } else { open(registry, meta_path)? };
+    let metadata = if meta_path == path {
+        data.clone()
+    } else {
+        data.reset(path)?;
+        open(registry, meta_path, place)?
+    };
     let wrong = broken(meta_path);
-    let blocking = Blocking::open(Arc::clone(&metadata));
-    let blocking = blocking.map_err(|e| Refused::new(118, format!("{meta_path}: {e}")))?;
+    let (blocking, metadata) = (metadata.reset(meta_path)?, metadata.device);
     let device_bytes = blocking.geometry().size_bytes;
     let data_bytes = disk.geometry().size_bytes;
     let superblock = || read_superblock(&blocking, meta_path, place, device_bytes);
@@ -82,23 +124,26 @@ pub(crate) fn prepare(registry: &Registry, path: &str, meta: &MetaDisk) -> Resul
     }
     recovery.steps.into_iter().try_for_each(|step| carry_out(&blocking, step)).map_err(&wrong)?;
     let (superblock, layout) = superblock()?;
-    let features = disk.features();
-    if features.read_only {
-        return Err(Refused::new(104, format!("{path}: it is read-only")));
+    let data_sectors = match place {
+        Place::Internal => layout.data_sectors_max(),
+        // A larger bitmap would overwrite the metadata of the next index.
+        _ => layout.data_sectors_max().min(data_bytes / 512),
+    };
+    if place != Place::Internal && data_sectors < data_bytes / 512 {
+        tracing::warn!(
+            "{path}: only {data_sectors} sectors are used, because the metadata on {meta_path} cover no more"
+        );
     }
     let attachment = Attachment {
         layout,
         superblock,
-        data_sectors: if matches!(place, Place::Internal) {
-            layout.data_sectors_max()
-        } else {
-            data_bytes / 512
-        },
+        data_sectors,
         geometry: disk.geometry(),
         volatile_cache: features.volatile_cache || metadata.features().volatile_cache,
         discards: features.discard,
     };
-    Ok(Backing { attachment, disk, metadata })
+    let uncached = data.file.as_ref().and_then(|file| local_disk::open_uncached(file.path()));
+    Ok(Backing { attachment, disk, metadata, file: data.file, uncached, open_path: None })
 }
 
 /// Where the metadata of a device of that size are, and what they say.
@@ -119,7 +164,7 @@ fn read_superblock(
 pub(crate) fn has_grown(registry: &Registry, path: &str, before: u64) -> Result<bool, Refused> {
     let now = match registry.get(path) {
         Some(device) => device.geometry().size_bytes,
-        None if remote::is_name(path) => open(registry, path)?.geometry().size_bytes,
+        None if remote::is_name(path) => open(registry, path, Place::Internal)?.device.geometry().size_bytes,
         // Only looked at: it is in use.
         None => File::open(path)
             .and_then(|mut file| file.seek(SeekFrom::End(0)))
@@ -139,7 +184,7 @@ pub(crate) fn move_to_end(
         return Ok(());
     }
     let wrong = broken(path);
-    let device = Blocking::open(open(registry, path)?);
+    let device = Blocking::open(open(registry, path, Place::Internal)?.device);
     let device = device.map_err(|e| Refused::new(104, format!("{path}: {e}")))?;
     let (found, layout) = read_superblock(&device, path, Place::Internal, before)?;
     let moved = relocate(&found, &layout, device.geometry().size_bytes);

@@ -14,7 +14,7 @@ use replicator_wire::state::StateAnswer;
 
 use crate::connection::{Connection, Stage};
 use crate::engine::Engine;
-use crate::options::{check_protocol, volume_config};
+use crate::options::{check_algorithms, check_protocol, volume_config};
 use crate::resource::{Resource, Volume};
 use crate::shortcut::Shortcut;
 
@@ -35,6 +35,10 @@ impl Refused {
 
     pub fn minor() -> Refused {
         Refused::new(127, "Device minor not allocated".into())
+    }
+
+    pub fn attached_already() -> Refused {
+        Refused::new(124, "Device is attached to a disk (use detach first)".into())
     }
 
     pub fn of(self, what: impl fmt::Display) -> Refused {
@@ -187,6 +191,8 @@ impl Engine {
             waiters: Vec::new(),
             options: options.clone(),
             has_fenced: false,
+            may_have_fenced: false,
+            fencing_since: None,
             since: self.now,
             guard: Guard::default(),
         });
@@ -238,6 +244,7 @@ impl Engine {
         let (local, peer) = (socket_address(local)?, socket_address(peer)?);
         let now = self.now;
         check_protocol(options)?;
+        check_algorithms(options, &NetOptions::default())?;
         self.tell_idle(&format!("drbd {name}"), options.beside(&NetOptions::default()));
         // The process before had it; after a disconnect there is none.
         let loan = self.kept().loans.get(name).cloned().filter(|_| !options.allow_two_primaries);

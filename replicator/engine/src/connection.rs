@@ -153,7 +153,7 @@ impl Connection {
         }
     }
 
-    fn config(&self) -> Result<Config, Refused> {
+    pub fn config(&self) -> Result<Config, Refused> {
         let net = &self.options;
         let wrong = |what: &str, why: String| Refused::new(162, format!("{what}: {why}"));
         let secret = match (net.cram_hmac_alg.as_str(), net.shared_secret.as_str()) {
@@ -233,6 +233,11 @@ impl Connection {
     /// The shortest pause between two tries: a peer that is here and refuses is no reason for haste.
     pub fn pause(&self) -> Duration {
         Duration::from_secs(self.options.connect_int_seconds.into())
+    }
+
+    /// How long the connection is idle before the peer is pinged.
+    pub fn ping_interval(&self) -> Duration {
+        Duration::from_secs(self.options.ping_int_seconds.into())
     }
 
     /// How long the peer may take for an answer.
@@ -638,7 +643,7 @@ impl Engine {
         else {
             return Mono::NEVER;
         };
-        let ping_int = Duration::from_secs(connection.options.ping_int_seconds.into());
+        let ping_int = connection.ping_interval();
         let ping_timeout = connection.ping_timeout();
         match &mut connection.stage {
             Stage::StandAlone | Stage::Asking => Mono::NEVER,

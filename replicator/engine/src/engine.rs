@@ -20,12 +20,14 @@ use slab::Slab;
 use crate::api;
 use crate::bulk::Bulk;
 use crate::cluster::Cluster;
+use crate::disk_watch::DiskWatch;
 use crate::given_up::Shelf;
 use crate::kept::Kept;
 use crate::news::Log;
 use crate::replicator::Helper;
 use crate::resize::Grown;
-use crate::resource::{Purpose, Resource};
+use crate::resource::{DiskIo, Resource};
+use crate::revisions::Revisions;
 use crate::sockets::Socket;
 
 /// Where requests to disks come back to.
@@ -58,7 +60,9 @@ pub(crate) struct Engine {
     pub devices: Slab<(u32, u16)>,
     pub sockets: Slab<Socket>,
     pub serial: u32,
-    pub ios: Slab<Purpose>,
+    pub ios: Slab<DiskIo>,
+    pub watch: DiskWatch,
+    pub revisions: Arc<Revisions>,
     pub answers: Rc<Answers>,
     pub inbox: Rc<Inbox>,
     /// Resources whose machine was called.
@@ -73,6 +77,8 @@ pub(crate) struct Engine {
     pub idle_options: BTreeSet<(String, &'static str)>,
     /// Some device's state or options changed: another one's resync may have its turn.
     pub is_order_due: bool,
+    /// Some device has had `resync-after`.
+    pub has_resync_order: bool,
     events: Vec<Event>,
     pub due: Mono,
     /// What listeners know of each resource.
@@ -92,7 +98,7 @@ impl Engine {
         (helper, cluster): (Helper, Arc<dyn Cluster>),
         news: Arc<Log>,
         grown: Grown,
-        next: Arc<Mutex<Kept>>,
+        (next, revisions): (Arc<Mutex<Kept>>, Arc<Revisions>),
     ) -> Engine {
         Engine {
             lane,
@@ -107,6 +113,8 @@ impl Engine {
             sockets: Slab::new(),
             serial: 0,
             ios: Slab::new(),
+            watch: DiskWatch::default(),
+            revisions,
             answers: Rc::default(),
             inbox: Rc::default(),
             called: Vec::new(),
@@ -116,6 +124,7 @@ impl Engine {
             grown,
             idle_options: BTreeSet::new(),
             is_order_due: false,
+            has_resync_order: false,
             events: Vec::new(),
             due: Mono::NEVER,
             told: BTreeMap::new(),
@@ -183,6 +192,9 @@ impl Resident for Engine {
         }
         any |= self.take_requests();
         any |= self.take_answers();
+        if self.watch.due <= now {
+            self.watch_disks();
+        }
         if self.due <= now {
             self.tend_all();
         }
@@ -204,7 +216,7 @@ impl Resident for Engine {
     }
 
     fn deadline(&self) -> Mono {
-        self.due.min(self.bulk.deadline())
+        self.due.min(self.bulk.deadline()).min(self.watch.due)
     }
 }
 

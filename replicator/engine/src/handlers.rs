@@ -4,9 +4,11 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use replicator_conf::options::Fencing;
 use replicator_wire::{ConnectionState, DiskState};
 
 use crate::cluster::Happened;
+use crate::disk_watch::DiskPolicy;
 use crate::engine::Engine;
 use crate::given_up::Making;
 use crate::news::unix_us;
@@ -16,7 +18,58 @@ use crate::show;
 /// Between two runs of a handler that has to work in the end.
 const AGAIN: Duration = Duration::from_secs(10);
 
+/// What the exit code of `fence-peer` means, by DRBD's rules.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Fenced {
+    PeerIsInconsistent,
+    PeerIsOutdated,
+    /// The peer is unreachable, and this node does not know whether it has newer data.
+    Unknown,
+    PeerIsPrimary,
+    Failed,
+}
+
+impl Fenced {
+    /// `disks` are the states of this node's disks.
+    fn of(code: Option<i32>, disks: &[DiskState]) -> Fenced {
+        let is_current = disks.contains(&DiskState::UpToDate) && !disks.contains(&DiskState::Consistent);
+        match code {
+            Some(3) => Fenced::PeerIsInconsistent,
+            Some(4 | 7) => Fenced::PeerIsOutdated,
+            Some(5) if is_current => Fenced::PeerIsOutdated,
+            Some(5) => Fenced::Unknown,
+            Some(6) => Fenced::PeerIsPrimary,
+            _ => Fenced::Failed,
+        }
+    }
+}
+
+impl Resource {
+    fn disk_states(&self) -> Vec<DiskState> {
+        self.volumes.keys().filter_map(|&number| Some(self.machine.state(number)?.disk)).collect()
+    }
+}
+
 impl Engine {
+    /// Runs `local-io-error` once for each attached disk, and only if `on-io-error` asks for it: it often halts the machine.
+    pub fn report_io_error(&mut self, key: u32, number: u16) {
+        let Some(volume) = self.volume(key, number) else { return };
+        let minor = volume.minor;
+        if DiskPolicy::of(&volume.options).runs_error_handler
+            && volume.disk.as_mut().is_some_and(|disk| !std::mem::replace(&mut disk.has_run_handler, true))
+        {
+            self.run_helper("local-io-error", minor);
+        }
+    }
+
+    /// As in DRBD, `unfence-peer` follows each resync from this node if fencing is configured.
+    pub fn expect_unfencing(&mut self, key: u32) {
+        if let Some(resource) = self.resources.get_mut(key as usize) {
+            resource.may_have_fenced |=
+                resource.volumes.values().any(|v| v.options.fencing != Fencing::DontCare);
+        }
+    }
+
     /// Runs a handler, and calls `then` with its exit code on the home's thread.
     pub fn help(
         &self,
@@ -60,6 +113,10 @@ impl Engine {
     /// A primary lost its peer: requests go on once that can do no harm.
     pub fn fence_peer(&mut self, key: u32, minor: u32) {
         let guarded = self.resources.get(key as usize).is_some_and(Resource::is_guarded);
+        // All volumes lose the peer together, and the handler runs once for the resource.
+        if !guarded && self.resources.get(key as usize).is_some_and(|r| r.fencing_since == Some(r.since)) {
+            return;
+        }
         self.outdate_peer(key, minor, move |engine, is_harmless| {
             let state = engine.find_minor(minor).ok().and_then(|(key, number)| {
                 engine.resources.get(key as usize).and_then(|r| r.machine.state(number))
@@ -89,28 +146,50 @@ impl Engine {
         let is_free = guarded.is_none();
         let since = self.resources.get(key as usize).map(|r| r.since);
         guarded.into_iter().for_each(|resource| self.cluster.hear(Happened::Apart { resource }));
+        let Some(resource) = self.resources.get_mut(key as usize) else { return };
+        if resource.disk_states().iter().all(|disk| *disk < DiskState::Consistent) {
+            // The peer may have the only usable data.
+            tracing::warn!("drbd {}: Not fencing peer, I'm not even Consistent myself.", resource.name);
+            return then(self, false);
+        }
+        resource.fencing_since = since;
         self.help("fence-peer", minor, move |engine, code| {
-            // 3: inconsistent, 4: outdated, 5: not there, 7: switched off.
-            let is_harmless = matches!(code, Some(3 | 4 | 5 | 7));
+            let Some(resource) = engine.resources.get_mut(key as usize) else { return then(engine, false) };
+            resource.fencing_since.take_if(|running| Some(*running) == since);
+            let fenced = Fenced::of(code, &resource.disk_states());
             // The peer may have had all data since, and been lost again: then another handler runs.
-            let decides = is_free && engine.resources.get(key as usize).map(|r| r.since) == since;
-            if is_harmless {
-                if let Some(resource) = engine.resources.get_mut(key as usize) {
-                    resource.has_fenced = true;
+            let decides = is_free && Some(resource.since) == since;
+            resource.has_fenced |= !matches!(fenced, Fenced::PeerIsPrimary | Fenced::Failed);
+            match fenced {
+                _ if !decides => {}
+                Fenced::PeerIsInconsistent => {
+                    engine.machine(key, replicator_peer::Resource::peer_is_inconsistent)
                 }
-                if decides {
-                    engine.machine(key, replicator_peer::Resource::peer_is_harmless);
+                Fenced::PeerIsOutdated => engine.machine(key, replicator_peer::Resource::peer_is_harmless),
+                Fenced::Unknown => tracing::warn!(
+                    "drbd {name}: the peer is unreachable and may have newer data. If it will not come back, \
+                     `drbdadm primary --force {name}` uses this node's data",
+                    name = resource.name
+                ),
+                Fenced::PeerIsPrimary => {
+                    tracing::warn!("drbd {}: Peer is primary, outdating myself.", resource.name);
+                    engine.machine(key, replicator_peer::Resource::outdate_self);
                 }
-                // Where the peer came back while the handler ran, nothing else would let it in again.
-                engine.unfence_peer(key, minor);
+                Fenced::Failed => {}
             }
-            then(engine, is_harmless && decides);
+            // If the peer came back while the handler ran, nothing else would unfence it.
+            engine.unfence_peer(key, minor);
+            then(engine, decides && matches!(fenced, Fenced::PeerIsInconsistent | Fenced::PeerIsOutdated));
         });
     }
 
     /// Once a peer that was fenced has all data again, it may be promoted again.
     pub fn unfence_peer(&mut self, key: u32, minor: u32) {
-        let Some(resource) = self.resources.get_mut(key as usize).filter(|r| r.has_fenced) else { return };
+        let Some(resource) =
+            self.resources.get_mut(key as usize).filter(|r| r.has_fenced || r.may_have_fenced)
+        else {
+            return;
+        };
         let whole = |volume: &u16| {
             resource
                 .machine
@@ -120,7 +199,7 @@ impl Engine {
         if !resource.volumes.keys().all(whole) {
             return;
         }
-        resource.has_fenced = false;
+        (resource.has_fenced, resource.may_have_fenced) = (false, false);
         self.help("unfence-peer", minor, move |engine, code| {
             if code == Some(0) {
                 return;
@@ -159,5 +238,25 @@ impl Engine {
             let answer = code.map_or("nothing".to_owned(), |code| code.to_string());
             engine.end_line(key, &format!("{name} handler returned {answer}, dropping connection."), true);
         });
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use DiskState::{Consistent, Diskless, UpToDate};
+
+    use super::*;
+
+    #[test]
+    fn unreachable_peer_counts_as_fenced_only_beside_current_data() {
+        for (disks, expected) in [
+            (&[UpToDate][..], Fenced::PeerIsOutdated),
+            (&[UpToDate, Diskless], Fenced::PeerIsOutdated),
+            (&[Consistent], Fenced::Unknown),
+            (&[UpToDate, Consistent], Fenced::Unknown),
+            (&[Diskless], Fenced::Unknown),
+        ] {
+            assert_eq!(Fenced::of(Some(5), disks), expected, "{disks:?}");
+        }
     }
 }

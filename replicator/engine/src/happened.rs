@@ -3,12 +3,13 @@
 use block::BlockDevice as _;
 use replicator_peer::Event;
 use replicator_peer::decide::{Decision, Direction, Verdict};
-use replicator_wire::{ConnectionState, State};
+use replicator_wire::{ConnectionState, DiskState, State};
 
 use crate::calls::ok;
 use crate::cluster::Happened;
 use crate::engine::Engine;
 use crate::pace::Pace;
+use crate::resource::Disk;
 use crate::wishes::{Awaited, over};
 
 impl Engine {
@@ -36,7 +37,15 @@ impl Engine {
                 if new.role != old.role {
                     self.set_doors(key);
                 }
+                if new.connection == ConnectionState::SyncSource {
+                    self.expect_unfencing(key);
+                }
                 self.unfence_peer(key, minor);
+                let disk = self.volume(key, number).and_then(|volume| volume.disk.as_ref());
+                let begins_to_detach = new.disk == DiskState::Failed && old.disk != new.disk;
+                if begins_to_detach && disk.is_some_and(|disk| disk.progress.has_timed_out()) {
+                    self.let_go_of_disk(minor);
+                }
                 if new.connection >= ConnectionState::Connected {
                     self.answer(key, Awaited::Connected, &over(ok(String::new())));
                 }
@@ -166,16 +175,16 @@ impl Engine {
                 tracing::error!(
                     "block drbd{minor}: Local IO failed: the disk stays, since nobody else has the data"
                 );
-                self.run_helper("local-io-error", minor);
+                self.report_io_error(key, number);
             }
             Event::DiskFailed => {
                 tracing::error!("block drbd{minor}: Local IO failed: the disk is not used any more");
                 self.cluster.hear(Happened::DiskFailed { minor });
-                self.run_helper("local-io-error", minor);
+                self.report_io_error(key, number);
             }
             Event::Detached => {
-                volume.disk = None;
                 volume.shortcut.set_disk(None);
+                self.watch.detached(volume.disk.take().map(Disk::close).unwrap_or_default());
                 self.answer(key, Awaited::Detached(number), &over(ok(String::new())));
             }
             _ => {}

@@ -72,7 +72,9 @@ impl Kept {
     /// # Errors
     /// It cannot be read.
     pub fn load(root: &Root) -> Result<Option<Kept>, StateError> {
-        Ok(state::read::<Resources>(&root.join(Kept::FILE))?.map(|resources| resources.kept))
+        let Some(Resources { mut kept }) = state::read(&root.join(Kept::FILE))? else { return Ok(None) };
+        crate::journal::replay(root, &mut kept)?;
+        Ok(Some(kept))
     }
 
     /// Keeps it for the next one.
@@ -86,16 +88,22 @@ impl Kept {
 
     /// The files and devices that a replicated device lies on: its disk, and where its metadata are.
     pub fn below(&self, of: u32) -> Vec<String> {
-        let attached = self.requests.iter().find_map(|request| match request {
-            Request::Attach { minor, disk, meta_disk, .. } if *minor == of => Some((disk, meta_disk)),
-            _ => None,
-        });
-        let Some((disk, meta_disk)) = attached else { return Vec::new() };
+        let Some((disk, meta_disk, _)) = self.disk(of) else { return Vec::new() };
         let apart = match meta_disk {
             MetaDisk::Internal => None,
             MetaDisk::Whole(path) | MetaDisk::Indexed(path, _) => Some(path.clone()),
         };
-        iter::once(disk.clone()).chain(apart).collect()
+        iter::once(disk.to_owned()).chain(apart).collect()
+    }
+
+    /// The disk of a device, where its metadata are, and its options.
+    pub fn disk(&self, of: u32) -> Option<(&str, &MetaDisk, &DiskOptions)> {
+        self.requests.iter().find_map(|request| match request {
+            Request::Attach { minor, disk, meta_disk, options } if *minor == of => {
+                Some((disk.as_str(), meta_disk, options))
+            }
+            _ => None,
+        })
     }
 
     /// All devices, by their numbers.
@@ -120,22 +128,19 @@ impl Kept {
             Request::NewMinor { resource, minor, volume } if resource == name => Some((*volume, *minor)),
             _ => None,
         };
-        let disk = |of: u32| {
-            self.requests.iter().find_map(|request| match request {
-                Request::Attach { minor, disk, meta_disk, options } if *minor == of => {
-                    Some((disk.as_str(), meta_disk, options))
-                }
-                _ => None,
-            })
-        };
         let found = self.requests.iter().filter_map(of_it);
-        found.map(|(number, minor)| KeptVolume { number, minor, disk: disk(minor) }).collect()
+        found.map(|(number, minor)| KeptVolume { number, minor, disk: self.disk(minor) }).collect()
     }
 
     /// Whether a device is a primary's.
     pub fn is_primary(&self, of: u32) -> bool {
         let is_it = |request: &Request| matches!(request, Request::Device { minor, action: Action::Primary { .. } } if *minor == of);
         self.requests.iter().any(is_it)
+    }
+
+    /// Whether `suspend-io` is in force for a device.
+    pub fn is_suspended(&self, minor: u32) -> bool {
+        self.suspensions.get(&minor).is_some_and(Suspensions::hold)
     }
 
     /// The connection of a resource.
@@ -159,9 +164,15 @@ impl Kept {
                     all.push(request.clone());
                 }
             }
-            Request::NewMinor { .. } | Request::Attach { .. } => {
+            Request::NewMinor { .. } => {
                 if !all.contains(request) {
                     all.push(request.clone());
+                }
+            }
+            Request::Attach { minor, .. } => {
+                match all.iter_mut().find(|r| matches!(r, Request::Attach { minor: other, .. } if other == minor)) {
+                    Some(earlier) => earlier.clone_from(request),
+                    None => all.push(request.clone()),
                 }
             }
             // Whoever asks for that does not want it to stay.

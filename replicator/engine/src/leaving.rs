@@ -145,6 +145,7 @@ impl Engine {
         self.refuse_held(key, block::IoErrorKind::Gone);
         let Some(resource) = self.resources.try_remove(key as usize) else { return Ok(()) };
         resource.volumes.values().for_each(|volume| self.forget_device(volume));
+        self.note_gone(name);
         Ok(())
     }
 

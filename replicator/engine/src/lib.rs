@@ -14,6 +14,10 @@
 //! | [`cluster`] | what a cluster says to a resource whose peer is one of its nodes |
 //! | `door` | what users open of a volume |
 //! | `backing` | a volume's disk, recovered and opened |
+//! | [`local_disk`] | how a block device or an image file is opened |
+//! | `small_sectors` | sectors of 512 bytes on a disk with larger ones |
+//! | `disk_watch` | disks that hang or are replaced |
+//! | `revisions` | disks that were rolled back to a snapshot |
 //! | `calls` | the calls of drbdsetup |
 //! | `options` | what drbd.conf's options mean for the machine, also while it runs |
 //! | `wishes` | what an admin wants of a device, and who waits for the answer |
@@ -26,6 +30,7 @@
 //! | `questions` | those of them that change nothing |
 //! | `given_up` | data that go after a split brain, and where they are kept |
 //! | `kept` | what makes the resources what they are, for the next process |
+//! | `journal` | how that is saved |
 //! | [`api`] | resources and changes of them as data; `view`, `pace` and `news` make them |
 //! | [`show`] | the same as DRBD's tools print it |
 
@@ -38,14 +43,17 @@ mod bulk;
 mod calls;
 pub mod cluster;
 mod connection;
+mod disk_watch;
 mod door;
 mod engine;
 mod given_up;
 mod handlers;
 mod happened;
+mod journal;
 mod kept;
 mod leaving;
 mod loans;
+pub mod local_disk;
 mod news;
 mod options;
 mod order;
@@ -54,15 +62,18 @@ mod questions;
 mod replicator;
 mod resize;
 mod resource;
+mod revisions;
 mod sealed;
 mod shortcut;
 pub mod show;
+mod small_sectors;
 mod sockets;
 mod stream;
 mod suspensions;
 mod view;
 mod wishes;
 
+pub use journal::{Change, Journal};
 pub use kept::{Kept, KeptConnection, KeptVolume};
 pub use news::Log;
 pub use replicator::{Handler, Replicator};

@@ -7,13 +7,15 @@ use replicator_conf::options::{
     DiskOptions, Fencing as Wanted, NetOptions, OnCongestion, OnNoDataAccessible, Protocol, ResourceOptions,
     Spec, idle,
 };
-use replicator_conf::request::Changes;
+use replicator_conf::request::{Changes, Request};
 use replicator_peer::epochs::Ordering;
 use replicator_peer::state::{Fencing, Rules};
 use replicator_peer::{Congestion, VolumeConfig};
+use replicator_wire::auth::SharedSecret;
 use replicator_wire::{Algorithm, DataPacket};
 
 use crate::calls::{Refused, socket_address};
+use crate::disk_watch::DiskPolicy;
 use crate::engine::Engine;
 use crate::resource::Resource;
 
@@ -33,7 +35,7 @@ pub(crate) fn volume_config(
         fencing,
         suspend_without_data: resource.on_no_data_accessible == OnNoDataAccessible::SuspendIo,
         two_primaries: net.is_some_and(|net| net.allow_two_primaries),
-        verifies: net.is_some_and(|net| !net.verify_alg.is_empty()),
+        verifies: net.is_some_and(|net| Algorithm::from_name(&net.verify_alg).is_some()),
         ..Rules::default()
     };
     let ordering = match (disk.disk_flushes, disk.disk_drain) {
@@ -43,10 +45,11 @@ pub(crate) fn volume_config(
     };
     let log_extents = u16::try_from(disk.al_extents).unwrap_or(u16::MAX);
     let compress_bitmap = net.is_none_or(|net| net.use_rle);
-    let default = DiskOptions::default().c_max_rate_kib_per_second;
+    let has_max_rate = disk.c_max_rate_kib_per_second != DiskOptions::default().c_max_rate_kib_per_second
+        || disk.explicit_defaults.contains("c-max-rate");
     let kib_per_second = match disk.c_plan_ahead_tenths {
         0 => Some(disk.resync_rate_kib_per_second),
-        _ => Some(disk.c_max_rate_kib_per_second).filter(|rate| *rate != default),
+        _ => has_max_rate.then_some(disk.c_max_rate_kib_per_second),
     };
     let resync_bytes_per_second = kib_per_second.map(|rate| u64::from(rate) * 1024);
     // 0 means that nobody is spared.
@@ -87,6 +90,50 @@ pub(crate) fn check_protocol(options: &NetOptions) -> Result<(), Refused> {
     Ok(())
 }
 
+/// Refuses digests that are not implemented, with DRBD's error numbers. Those of `old` may have come from the peer, and are not checked.
+pub(crate) fn check_algorithms(new: &NetOptions, old: &NetOptions) -> Result<(), Refused> {
+    for (number, option, name, before) in [
+        (141, "data-integrity-alg", &new.data_integrity_alg, &old.data_integrity_alg),
+        (144, "csums-alg", &new.csums_alg, &old.csums_alg),
+        (146, "verify-alg", &new.verify_alg, &old.verify_alg),
+    ] {
+        if !name.is_empty() && name != before && Algorithm::from_name(name).is_none() {
+            let known = Algorithm::ALL.map(Algorithm::name).join(", ");
+            return Err(Refused::new(
+                number,
+                format!("{option} {name} is not supported: use one of {known}"),
+            ));
+        }
+    }
+    if !new.cram_hmac_alg.is_empty() {
+        SharedSecret::new(&new.cram_hmac_alg, &new.shared_secret)
+            .map_err(|e| Refused::new(120, e.to_string()))?;
+    }
+    Ok(())
+}
+
+/// The same request without a `verify-alg` or `csums-alg` that is not implemented. Older releases accepted those and replicated.
+pub(crate) fn without_unknown_digests(request: &Request) -> Request {
+    let mut request = request.clone();
+    if let Request::Connect { resource, options, .. } = &mut request {
+        for name in [&mut options.verify_alg, &mut options.csums_alg] {
+            if !name.is_empty() && Algorithm::from_name(name).is_none() {
+                tracing::error!(
+                    "drbd {resource}: the digest {name} is not supported: replace it in drbd.conf with sha256"
+                );
+                name.clear();
+            }
+        }
+    }
+    request
+}
+
+/// ko-count times timeout: how long the peer may leave requests unanswered.
+fn request_timeout(net: &NetOptions) -> Option<Duration> {
+    let tenths = u64::from(net.timeout_tenths) * u64::from(net.ko_count);
+    (tenths > 0).then(|| Duration::from_millis(tenths * 100))
+}
+
 fn congestion(net: &NetOptions) -> Option<Congestion> {
     let disconnects = match net.on_congestion {
         OnCongestion::Block => return None,
@@ -119,11 +166,13 @@ impl Engine {
         if let Some(resource) = self.resources.get_mut(key as usize) {
             if let Some(volume) = resource.volumes.get_mut(&number) {
                 volume.options = options.clone();
+                volume.disk.iter().for_each(|disk| disk.configure(DiskPolicy::of(options)));
             }
             resource.configure();
         }
         self.tell_idle(&format!("block drbd{minor}"), options.beside(&DiskOptions::default()));
         self.is_order_due = true;
+        self.has_resync_order |= options.resync_after.is_some();
         self.called.push(key);
         Ok((key, number))
     }
@@ -171,6 +220,7 @@ impl Engine {
         let mut options = connection.options.clone();
         options.apply(changes).map_err(wrong)?;
         check_protocol(&options)?;
+        check_algorithms(&options, &connection.options)?;
         let old = std::mem::replace(&mut connection.options, options);
         let talks = connection.line().is_some();
         let fixed = |o: &NetOptions| (o.data_integrity_alg.clone(), o.cram_hmac_alg.clone());
@@ -213,11 +263,7 @@ impl Resource {
     pub fn configure(&mut self) {
         let guarded = self.is_guarded();
         let net = self.connection.as_ref().map(|c| &c.options);
-        let patience = |net: &NetOptions| {
-            let tenths = u64::from(net.timeout_tenths) * u64::from(net.ko_count);
-            (tenths > 0).then(|| Duration::from_millis(tenths * 100))
-        };
-        self.machine.be_patient(net.and_then(patience));
+        self.machine.be_patient(net.and_then(request_timeout));
         for volume in self.volumes.values_mut() {
             let mut config = volume_config(volume.number, &volume.options, &self.options, net);
             if guarded {
@@ -226,6 +272,88 @@ impl Resource {
             }
             volume.write_ordering = ordering_word(config.ordering);
             self.machine.configure(config);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use replicator_conf::Family;
+    use replicator_conf::options::{Kind, Section};
+
+    use super::*;
+    use crate::connection::Connection;
+
+    /// Everything that the engine derives from these settings.
+    fn effect(settings: &[(&str, &str)]) -> String {
+        let (mut disk, mut net, mut resource) = <(DiskOptions, NetOptions, ResourceOptions)>::default();
+        for (name, value) in settings {
+            disk.set(name, value).and(net.set(name, value)).and(resource.set(name, value)).unwrap();
+        }
+        let address = Address { family: Family::Ipv4, ip: "127.0.0.1".into(), port: 1 };
+        let socket = socket_address(&address).unwrap();
+        let connection = Connection::new((address.clone(), address), (socket, socket), net.clone(), false);
+        let config = connection.config().unwrap();
+        let secret =
+            config.secret.as_ref().map(|secret| Ok(secret) == SharedSecret::new("md5", "a").as_ref());
+        let of_volume = (volume_config(0, &disk, &resource, Some(&net)), DiskPolicy::of(&disk));
+        let timers = (request_timeout(&net), connection.ping_interval());
+        format!("{:?}", (of_volume, timers, secret, &config, connection.policies(), connection.sync_param()))
+    }
+
+    /// Values of an option that differ from each other.
+    fn values(kind: Kind) -> Vec<String> {
+        match kind {
+            Kind::Switch { .. } => vec!["yes".into(), "no".into()],
+            Kind::Number { min, max, .. } => vec![min.to_string(), max.to_string()],
+            Kind::Choice(words) => words.iter().map(ToString::to_string).collect(),
+            Kind::Text(_) => vec!["md5".into(), "sha1".into(), "a".into()],
+            Kind::Volume => vec!["1".into(), "2".into()],
+        }
+    }
+
+    #[test]
+    fn each_option_has_an_effect_or_is_documented_as_having_none() {
+        // Some options apply only together with others.
+        let secret = [("cram-hmac-alg", "md5"), ("shared-secret", "a")];
+        let contexts =
+            [&[][..], &[("on-congestion", "pull-ahead"), ("c-plan-ahead", "0"), ("disk-flushes", "no")]];
+        for option in [Section::Disk, Section::Net, Section::Options].into_iter().flat_map(Section::options) {
+            let mut values = values(option.kind);
+            values.retain(|value| value != "a" || option.name == "shared-secret");
+            let has_effect = contexts.iter().any(|context| {
+                let with = |value: &String| effect(&[&secret, *context, &[(option.name, value)]].concat());
+                values.iter().any(|value| with(value) != with(&values[0]))
+            });
+            assert_eq!(has_effect, idle(option).is_none(), "{}", option.name);
+        }
+    }
+
+    #[test]
+    fn c_max_rate_is_a_limit_even_if_it_has_the_default_value() {
+        let mut disk = DiskOptions::default();
+        let limit = |disk: &DiskOptions| {
+            volume_config(0, disk, &ResourceOptions::default(), None).resync_bytes_per_second
+        };
+        assert_eq!(limit(&disk), None);
+        disk.set("c-max-rate", "100M").unwrap();
+        assert_eq!((limit(&disk), disk.beside(&DiskOptions::default()).len()), (Some(100 << 20), 1));
+    }
+
+    #[test]
+    fn unknown_digests_are_refused_by_name() {
+        let check = |option: &str, name: &str| {
+            let mut net = NetOptions { shared_secret: "secret".into(), ..NetOptions::default() };
+            net.set(option, name).unwrap();
+            check_algorithms(&net, &NetOptions::default()).map_err(|refused| refused.to_string())
+        };
+        for option in ["verify-alg", "csums-alg", "data-integrity-alg", "cram-hmac-alg"] {
+            assert!(check(option, "crct10dif").unwrap_err().contains("crct10dif"), "{option}");
+            assert_eq!(
+                (check(option, "SHA1"), check(option, "sha256-generic")),
+                (Ok(()), Ok(())),
+                "{option}"
+            );
         }
     }
 }

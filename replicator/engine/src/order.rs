@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use replicator_wire::{ConnectionState as Conn, State};
 
+use crate::disk_watch::DiskPolicy;
 use crate::engine::Engine;
 
 /// What a device's turn depends on.
@@ -35,11 +36,14 @@ fn waits(places: &BTreeMap<u32, Place>, minor: u32) -> bool {
 impl Engine {
     /// Has each resync wait, or go on, as its turn is.
     pub fn order_resyncs(&mut self) {
+        if !self.has_resync_order {
+            return;
+        }
         let mut places = BTreeMap::new();
         for (resource, r) in &self.resources {
             for (&volume, v) in &r.volumes {
                 let Some(state) = r.machine.state(volume) else { continue };
-                let after = v.options.resync_after;
+                let after = DiskPolicy::of(&v.options).resync_after;
                 places.insert(v.minor, Place { resource: resource as u32, volume, after, state });
             }
         }

@@ -14,10 +14,13 @@ use replicator_conf::request::{Action, Answer, Request};
 use crate::backing;
 use crate::calls::{Outcome, Refused, Reply};
 use crate::cluster::{Cluster, Word};
+use crate::disk_watch::OpenPaths;
 use crate::engine::Engine;
 use crate::kept::{Kept, KeptVolume};
 use crate::news::{Log, unix_us};
+use crate::options::without_unknown_digests;
 use crate::resize::{self, PeersGrew};
+use crate::revisions::Revisions;
 use crate::suspensions::Caller;
 use crate::wishes::Peer;
 use crate::{api, show};
@@ -55,6 +58,8 @@ pub struct Replicator {
     pub(crate) registry: Arc<Registry>,
     kept: Arc<Mutex<Kept>>,
     news: Arc<Log>,
+    revisions: Arc<Revisions>,
+    paths: Arc<OpenPaths>,
     pub(crate) peers_grew: PeersGrew,
     pub(crate) growing: resize::Growing,
 }
@@ -96,7 +101,8 @@ impl Replicator {
         let around = (handler, Arc::clone(&cluster));
         let (grown, peers_grew) = resize::grown();
         let kept = Arc::<Mutex<Kept>>::default();
-        let next = Arc::clone(&kept);
+        let revisions = Arc::<Revisions>::default();
+        let next = (Arc::clone(&kept), Arc::clone(&revisions));
         let engine = home.install(QUICK, move |context, lane| {
             Ok(Engine::new(context, lane, devices, around, log, grown, next))
         })?;
@@ -107,9 +113,19 @@ impl Replicator {
             registry,
             kept,
             news,
+            revisions,
+            paths: OpenPaths::start()?,
             peers_grew,
             growing: resize::Growing::default(),
         })
+    }
+
+    /// Detects disks that were rolled back, by records in `directory`. To be called before there are resources.
+    ///
+    /// # Errors
+    /// The thread that writes them cannot be started.
+    pub fn record_revisions_in(&self, directory: std::path::PathBuf) -> io::Result<()> {
+        self.revisions.start(directory)
     }
 
     /// Does what was asked for, and waits until it is done.
@@ -122,7 +138,10 @@ impl Replicator {
         let answer = match request {
             &Request::Device { minor, action: Action::SuspendIo } => {
                 let by = by.clone();
-                self.wait(SLOW, move |engine| engine.suspend(minor, &by).into())
+                match self.wait(SLOW, move |engine| engine.suspend(minor, &by).into()) {
+                    Answer { code: 0, .. } => self.wait(SLOW, move |engine| engine.flush_disk(minor).into()),
+                    refused => refused,
+                }
             }
             &Request::Device { minor, action: Action::ResumeIo } => {
                 let by = by.clone();
@@ -145,6 +164,13 @@ impl Replicator {
         };
         if answer.code == 0 {
             self.kept_mut().note(request);
+        }
+        // A rollback may follow immediately.
+        if matches!(
+            request,
+            Request::Down { .. } | Request::Detach { .. } | Request::Device { action: Action::ResumeIo, .. }
+        ) {
+            self.revisions.record();
         }
         answer
     }
@@ -188,6 +214,17 @@ impl Replicator {
     fn attach(&self, request: &Request) -> Answer {
         let Request::Attach { minor, disk, meta_disk, options } = request else { return silent() };
         let (minor, path, options) = (*minor, disk.clone(), options.clone());
+        let asked = disk.clone();
+        match self.wait(LEGACY, move |engine| engine.may_attach(minor, &asked).into()) {
+            Answer { code: 0, .. } => {}
+            answer if answer == silent() => {
+                let words = format!(
+                    "{disk} has not answered the requests of its last use: attach it again when it responds"
+                );
+                return Refused::new(104, words).at(minor).answer();
+            }
+            refused => return refused,
+        }
         let before = self.kept_mut().disk_bytes.get(&minor).copied();
         let prepared = backing::prepare(&self.registry, disk, meta_disk).or_else(|refused| {
             // It may have grown while nobody used it.
@@ -198,6 +235,9 @@ impl Replicator {
             backing::prepare(&self.registry, disk, meta_disk)
         });
         let attached = prepared.and_then(|mut backing| {
+            self.revisions.check(minor, disk, &mut backing.attachment.superblock)?;
+            let open_path = backing.file.as_ref().map(|_| self.paths.add(minor, disk)).transpose();
+            backing.open_path = open_path.map_err(|e| Refused::new(104, format!("{disk}: {e}")))?;
             self.meet_versions(disk, &mut backing.attachment.superblock);
             self.kept_mut().disk_bytes.insert(minor, backing.disk.geometry().size_bytes);
             let attach = move |engine: &mut Engine| {
@@ -271,6 +311,8 @@ impl Replicator {
     pub fn stand_down(&self, limit: Duration) {
         let end = Instant::now() + limit;
         let names: Vec<String> = self.kept().resources().map(|(name, _)| name.to_owned()).collect();
+        // If the engine does not answer, the calls below say so.
+        let _ = self.engine.ask(QUICK, Engine::revise_all);
         for name in names {
             let left = end.saturating_duration_since(Instant::now());
             let asked = name.clone();
@@ -282,6 +324,7 @@ impl Replicator {
                 );
             }
         }
+        self.revisions.record();
     }
 
     /// Everything that there is; none where the engine does not answer in time.
@@ -320,6 +363,11 @@ impl Replicator {
     /// What makes the resources what they are.
     pub fn kept(&self) -> Kept {
         self.kept_mut().clone()
+    }
+
+    /// Reads the same without a copy. `read` must not block.
+    pub fn with_kept<T>(&self, read: impl FnOnce(&Kept) -> T) -> T {
+        read(&self.kept_mut())
     }
 
     /// The next process does not attach the disk of a device.
@@ -412,6 +460,7 @@ impl Replicator {
                         returns(volume.minor, Peer::IsToBeCalled);
                     }
                 }
+                let request = &without_unknown_digests(request);
                 let answer = self.call_until(request, until);
                 if !answer.complaint.contains(NO_ADDRESS) {
                     return answer;

@@ -17,7 +17,7 @@ use crate::backing;
 use crate::calls::{Refused, ok};
 use crate::engine::Engine;
 use crate::kept::Kept;
-use crate::replicator::{QUICK, Replicator, SLOW};
+use crate::replicator::{PAUSE, QUICK, Replicator, SLOW};
 use crate::wishes::Peer;
 
 /// For the nodes to meet again, once the metadata have moved.
@@ -31,6 +31,15 @@ impl Growing {
     fn set(&self, minor: u32, until: Option<Instant>) {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).insert(minor, until);
     }
+}
+
+/// How a device grows.
+#[derive(Clone, Copy)]
+struct Growth {
+    /// The new value of the option `size`, in sectors.
+    limit: Option<u64>,
+    assume_clean: bool,
+    peer: Peer,
 }
 
 /// Devices whose peer has a larger disk: perhaps this node's has grown, too.
@@ -114,8 +123,16 @@ impl Replicator {
         let is_connected = self.is_connected(minor);
         let is_alone = assume_peer_has_space && !is_connected;
         let peer = if is_connected { Peer::IsToCome } else { Peer::WasGone };
-        self.use_growth(minor, assume_clean, peer)
-            .and_then(|()| limit.map_or(Ok(()), |limit| self.limit(minor, limit)))
+        let set_limit = |sectors| {
+            // Nodes that meet take the smaller of their limits, so the new one is sent after they have met.
+            let deadline = Instant::now() + MEETING;
+            while is_connected && sectors > 0 && !self.is_connected(minor) && Instant::now() < deadline {
+                std::thread::sleep(PAUSE);
+            }
+            self.limit(minor, sectors)
+        };
+        self.use_growth(minor, Growth { limit, assume_clean, peer })
+            .and_then(|()| limit.map_or(Ok(()), set_limit))
             .and_then(|()| match is_alone {
                 true => self.engine_wish(minor, Wish::PeerHasSpace),
                 false => Ok(()),
@@ -128,7 +145,7 @@ impl Replicator {
         self.engine.ask(QUICK, limit).unwrap_or_else(|e| Err(Refused::new(122, e.to_string())))
     }
 
-    fn use_growth(&self, minor: u32, assume_clean: bool, peer: Peer) -> Result<(), Refused> {
+    fn use_growth(&self, minor: u32, growth: Growth) -> Result<(), Refused> {
         let kept = self.kept();
         let of_it = |name: &str| kept.volumes(name).into_iter().find(|volume| volume.minor == minor);
         let found =
@@ -144,7 +161,7 @@ impl Replicator {
         let primaries: Vec<u32> =
             kept.volumes(&name).iter().map(|v| v.minor).filter(|of| kept.is_primary(*of)).collect();
         primaries.iter().for_each(|of| self.growing.set(*of, None));
-        let grown = self.grow(&kept, (&name, minor), assume_clean, peer, || {
+        let grown = self.grow(&kept, (&name, minor), growth, || {
             backing::move_to_end(&self.registry, disk, meta_disk, before)
         });
         primaries.iter().for_each(|of| self.growing.set(*of, Some(Instant::now() + MEETING)));
@@ -156,8 +173,7 @@ impl Replicator {
         &self,
         kept: &Kept,
         (name, minor): (&str, u32),
-        assume_clean: bool,
-        peer: Peer,
+        Growth { limit, assume_clean, peer }: Growth,
         move_to_end: impl FnOnce() -> Result<(), Refused>,
     ) -> Result<(), Refused> {
         let is_it = name.to_owned();
@@ -173,7 +189,14 @@ impl Replicator {
             Request::Connect { resource, .. } => resource == name,
             _ => false,
         });
-        let made: Vec<Answer> = again.map(|request| self.call(request)).collect();
+        let (disks, connections): (Vec<_>, Vec<_>) =
+            again.partition(|request| matches!(request, Request::Attach { .. }));
+        let mut made: Vec<Answer> = disks.into_iter().map(|request| self.call(request)).collect();
+        if let Some(sectors) = limit {
+            // Before the nodes meet, or they would use all that they have. The caller sets it again, and reports a refusal.
+            let _ = self.limit(minor, sectors);
+        }
+        made.extend(connections.into_iter().map(|request| self.call(request)));
         if assume_clean {
             self.engine_wish(minor, Wish::GrowthIsClean)?;
         }

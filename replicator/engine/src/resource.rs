@@ -1,31 +1,33 @@
 //! A resource as the engine has it, and what its machine wants done.
 
 use std::collections::BTreeMap;
-use std::rc::Rc;
+use std::rc::{Rc, Weak};
 use std::sync::Arc;
 use std::sync::mpsc::SyncSender;
 
 use base::Mono;
-use block::{Buf, Bufs, IoError, Op, Request, Tether};
-use reactor::{Port, ServedDevice, SystemEntropy};
+use block::{BlockDevice, Buf, Bufs, Channel, ChannelContext, IoError, Op, Request, Tether};
+use reactor::{FileDevice, Port, ServedDevice, SystemEntropy};
 use replicator_cluster::Guard;
 use replicator_conf::options::{DiskOptions, ResourceOptions};
 use replicator_ondisk::{Io, IoId, IoKind, Layout, Superblock};
 use replicator_peer::state::NOTHING;
 use replicator_peer::{Cx, DiskToken, Output, Resource as Machine};
 use replicator_snapshot::Keeper;
-use replicator_wire::State;
+use replicator_wire::{ConnectionState, State};
 
 use crate::api::{Done, PeerWas};
 use crate::backing::Backing;
-use crate::calls::{Refused, Reply};
+use crate::calls::{Outcome, Refused, Reply, ok};
 use crate::connection::Connection;
+use crate::disk_watch::{DiskPolicy, OpenPath, Progress};
 use crate::door::Door;
 use crate::engine::Engine;
 use crate::given_up::Making;
 use crate::pace::Pace;
 use crate::resize;
 use crate::shortcut::Shortcut;
+use crate::small_sectors::SmallSectors;
 use crate::suspensions::Suspensions;
 use crate::view::peer_was;
 use crate::wishes::Awaited;
@@ -45,6 +47,27 @@ pub(crate) struct Disk {
     pub block_bytes: u32,
     /// Somebody was told of an error of it.
     has_erred: bool,
+    /// The handler `local-io-error` has run for it.
+    pub has_run_handler: bool,
+    pub progress: Progress,
+    /// The revision of the last superblock that was submitted.
+    revision: u64,
+    /// The data disk, if it is local.
+    file: Option<FileDevice>,
+    /// The same image file without the page cache, and the channel to it from the first verify on.
+    uncached: Option<(FileDevice, Option<Rc<Tether>>)>,
+    /// What `data` and `metadata` lead to.
+    below: [Weak<dyn Channel>; 2],
+    _open_path: Option<Arc<OpenPath>>,
+}
+
+/// Where a request goes.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Route {
+    Data,
+    /// A verify must read the disk, not the page cache.
+    Uncached,
+    Metadata,
 }
 
 impl Disk {
@@ -52,6 +75,37 @@ impl Disk {
     pub fn let_go(&self) {
         self.data.cut();
         self.metadata.cut();
+        self.uncached.iter().filter_map(|(_, channel)| channel.as_ref()).for_each(|channel| channel.cut());
+    }
+
+    /// Closes it. The channels that are returned exist until the disk has answered every request.
+    pub fn close(self) -> Vec<(String, Weak<dyn Channel>)> {
+        self.let_go();
+        self.below.iter().map(|channel| (self.path.clone(), Weak::clone(channel))).collect()
+    }
+
+    pub fn configure(&self, policy: DiskPolicy) {
+        self.file.iter().for_each(|file| file.set_zeroing_by_discard(policy.zeroes_by_discard));
+    }
+
+    fn channel(
+        &mut self,
+        route: Route,
+        request: &Request,
+        context: impl FnOnce() -> ChannelContext,
+    ) -> Rc<Tether> {
+        if let Some((file, channel)) = self.uncached.as_mut().filter(|_| route == Route::Uncached)
+            && file.geometry().has(request.offset, request.len)
+        {
+            if channel.is_none() {
+                let context = context();
+                *channel = file.open(&context).ok().map(|opened| Tether::new(opened, context.completions));
+            }
+            if let Some(channel) = channel {
+                return Rc::clone(channel);
+            }
+        }
+        Rc::clone(if route == Route::Metadata { &self.metadata } else { &self.data })
     }
 }
 
@@ -132,16 +186,34 @@ pub(crate) struct Resource {
     pub options: ResourceOptions,
     /// The fence-peer handler has worked, and the peer was not let in again since.
     pub has_fenced: bool,
+    /// The peer may have been fenced by an earlier daemon, so `unfence-peer` runs once it is up to date.
+    pub may_have_fenced: bool,
+    /// The value of `since` for which `fence-peer` is running.
+    pub fencing_since: Option<Mono>,
     /// When it was made, or had its peer last: what a handler says of an earlier time does not count.
     pub since: Mono,
     pub guard: Guard,
 }
 
+/// A request that a disk has not answered.
+pub(crate) struct DiskIo {
+    pub resource: u32,
+    pub volume: u16,
+    /// The round of the disk watch in which it was submitted.
+    pub round: u64,
+    purpose: Purpose,
+}
+
 /// What a request to a disk is for.
-pub(crate) enum Purpose {
-    Data { resource: u32, volume: u16, token: DiskToken },
-    Metadata { resource: u32, volume: u16, id: IoId },
-    Superblock { resource: u32, volume: u16, number: u64 },
+enum Purpose {
+    Data(DiskToken),
+    Metadata(IoId),
+    Superblock {
+        number: u64,
+        revision: u64,
+    },
+    /// The flush of `suspend-io`.
+    Flush,
 }
 
 impl Engine {
@@ -171,16 +243,25 @@ impl Engine {
     fn carry_out(&mut self, key: u32, output: Output) {
         match output {
             Output::Disk { volume, token, request } => {
-                if let Some(Volume { done, shortcut, .. }) = self.volume(key, volume) {
+                let (round, mut route) = (self.watch.round, Route::Data);
+                if let Some(Volume { done, shortcut, disk, told, .. }) = self.volume(key, volume) {
                     shortcut.begins(&request);
                     match request.op {
                         Op::Read => done.read_bytes += request.len,
                         Op::Write { .. } => done.written_bytes += request.len,
                         _ => {}
                     }
+                    let verifies =
+                        matches!(told.connection, ConnectionState::VerifyS | ConnectionState::VerifyT);
+                    match (request.op, disk) {
+                        (Op::Read, _) if verifies => route = Route::Uncached,
+                        (Op::Write { .. } | Op::WriteZeroes { .. }, Some(disk)) => {
+                            disk.progress.written_since.get_or_insert(round);
+                        }
+                        _ => {}
+                    }
                 }
-                let io = self.ios.insert(Purpose::Data { resource: key, volume, token }) as u64;
-                self.ask_disk(key, volume, io, request, |disk| &disk.data);
+                self.ask_disk((key, volume), Purpose::Data(token), route, request);
             }
             Output::Metadata { volume, io } => {
                 self.count_metadata(key, volume, &io);
@@ -190,8 +271,7 @@ impl Engine {
                     }
                     IoKind::Write(block) => durable(io.offset, &block[..]),
                 };
-                let io = self.ios.insert(Purpose::Metadata { resource: key, volume, id: io.id }) as u64;
-                self.ask_disk(key, volume, io, request, |disk| &disk.metadata);
+                self.ask_disk((key, volume), Purpose::Metadata(io.id), Route::Metadata, request);
             }
             Output::Superblock { volume, number, superblock } => self.save(key, volume, number, &superblock),
             Output::Data { volume, packet, payload } => {
@@ -233,25 +313,41 @@ impl Engine {
     }
 
     fn save(&mut self, key: u32, volume: u16, number: u64, superblock: &Superblock) {
-        let Some(layout) = self.volume(key, volume).and_then(|v| v.disk.as_ref()).map(|d| d.layout) else {
-            return;
-        };
-        let request = durable(layout.superblock, &superblock.encode(&layout));
-        let io = self.ios.insert(Purpose::Superblock { resource: key, volume, number }) as u64;
-        self.ask_disk(key, volume, io, request, |disk| &disk.metadata);
+        let Some(disk) = self.volume(key, volume).and_then(|v| v.disk.as_mut()) else { return };
+        disk.revision = disk.revision.wrapping_add(1);
+        disk.progress.written_since = None;
+        let revision = disk.revision;
+        let request =
+            durable(disk.layout.superblock, &Superblock { revision, ..*superblock }.encode(&disk.layout));
+        self.ask_disk((key, volume), Purpose::Superblock { number, revision }, Route::Metadata, request);
+    }
+
+    /// Puts all answered writes of a device on its own disk, for a snapshot below the page cache.
+    pub fn flush_disk(&mut self, minor: u32) -> Result<Outcome, Refused> {
+        let (key, number) = self.find_minor(minor)?;
+        if self.volume(key, number).is_none_or(|volume| volume.disk.is_none()) {
+            return Ok(Outcome::Done(ok(String::new())));
+        }
+        if self.is_awaited(key, Awaited::Flushed(number)) {
+            return Ok(Outcome::Again);
+        }
+        let (_, answer) = self.later(key, Awaited::Flushed(number));
+        self.ask_disk((key, number), Purpose::Flush, Route::Data, Request::flush());
+        Ok(Outcome::Later(answer))
     }
 
     fn ask_disk(
         &mut self,
-        key: u32,
-        volume: u16,
-        io: u64,
+        (resource, volume): (u32, u16),
+        purpose: Purpose,
+        route: Route,
         mut request: Request,
-        which: impl FnOnce(&Disk) -> &Rc<Tether>,
     ) {
-        request.push_frame(self.answers.clone(), io);
-        let channel =
-            self.volume(key, volume).and_then(|v| v.disk.as_ref()).map(|disk| Rc::clone(which(disk)));
+        let io = self.ios.insert(DiskIo { resource, volume, round: self.watch.round, purpose });
+        request.push_frame(self.answers.clone(), io as u64);
+        let entry = self.resources.get_mut(resource as usize).and_then(|r| r.volumes.get_mut(&volume));
+        let disk = entry.and_then(|entry| entry.disk.as_mut());
+        let channel = disk.map(|disk| disk.channel(route, &request, || self.ring.channel_context()));
         match channel {
             Some(channel) => self.bulk.submit(channel, request),
             None => self.ring.completions().push(request, Err(block::IoErrorKind::Gone.into())),
@@ -275,26 +371,39 @@ impl Engine {
         let done = self.answers.take();
         let any = !done.is_empty();
         for (io, request) in done {
-            match self.ios.try_remove(io as usize) {
-                Some(Purpose::Data { resource, volume, token }) => {
-                    if let Err(error) = &request.result {
-                        self.disk_erred(resource, volume, &request, error);
-                    }
+            let Some(DiskIo { resource, volume, purpose, .. }) = self.ios.try_remove(io as usize) else {
+                continue;
+            };
+            if let Err(error) = &request.result {
+                self.disk_erred(resource, volume, &request, error);
+            }
+            match purpose {
+                Purpose::Data(token) => {
                     let place = Request::new(request.op, request.offset, request.len);
                     self.machine(resource, |m, cx| m.disk_done(cx, volume, token, request));
                     // Only now: after an error the disk is not to be read.
                     self.volume(resource, volume).inspect(|volume| volume.shortcut.ends(&place));
                 }
-                Some(Purpose::Superblock { resource, volume, number }) => {
+                Purpose::Superblock { number, revision } => {
                     let ok = request.result.is_ok();
+                    if let Some(minor) =
+                        self.volume(resource, volume).filter(|_| ok).map(|volume| volume.minor)
+                    {
+                        self.revisions.note(minor, revision);
+                    }
                     self.machine(resource, |m, cx| m.superblock_saved(cx, volume, number, ok));
                 }
-                Some(Purpose::Metadata { resource, volume, id }) => {
+                Purpose::Metadata(id) => {
                     let bytes = request.bufs.first().map_or(&[][..], |buf| buf);
                     let bytes = request.result.is_ok().then_some(bytes);
                     self.machine(resource, |m, cx| m.metadata_done(cx, volume, id, bytes));
                 }
-                None => {}
+                Purpose::Flush => {
+                    let failed =
+                        |error| Refused::new(118, format!("the disk could not be flushed: {error}")).answer();
+                    let answer = request.result.map_or_else(failed, |()| ok(String::new()));
+                    self.answer(resource, Awaited::Flushed(volume), &Reply::Over(answer));
+                }
             }
         }
         any
@@ -303,18 +412,20 @@ impl Engine {
     /// Gives a volume its disk.
     pub fn attach(&mut self, key: u32, volume: u16, path: String, backing: &Backing) -> Result<(), Refused> {
         let context = self.ring.channel_context();
-        let open = |device: &Arc<dyn block::BlockDevice>| {
+        let open = |device: &Arc<dyn BlockDevice>| {
             device.open(&context).map_err(|e| Refused::new(104, format!("{path}: {e}")))
         };
         let (data, metadata) = (open(&backing.disk)?, open(&backing.metadata)?);
-        let keeper = Keeper::new(data, &context);
         let (layout, geometry) = (backing.attachment.layout, backing.disk.geometry());
+        let keeper = Keeper::new(SmallSectors::wrap(data, geometry.logical_block_bytes, &context), &context);
+        let data: Rc<dyn Channel> = Rc::new(keeper.clone());
+        let name = self.resources.get(key as usize).map(|r| r.name.clone()).unwrap_or_default();
         let (shelf, me) = (self.shelf.clone(), self.me.clone());
         let device = self.resources.get_mut(key as usize).and_then(|r| r.machine.geometry(volume));
         let device = device.map_or(0, |geometry| geometry.size_bytes / 512);
         let Some(entry) = self.volume(key, volume) else { return Err(Refused::minor()) };
         if entry.disk.is_some() {
-            return Err(Refused::new(124, "Device is attached to a disk (use detach first)".into()));
+            return Err(Refused::attached_already());
         }
         let (data_sectors, wanted) = (backing.attachment.data_sectors, entry.options.size_sectors);
         if wanted > data_sectors {
@@ -324,7 +435,8 @@ impl Engine {
         resize::holds_all(device, &backing.attachment)
             .map_err(|why| Refused::new(111, format!("{path}: {why}")))?;
         let disk = Disk {
-            data: Tether::new(Rc::new(keeper.clone()), context.completions.clone()),
+            below: [Rc::downgrade(&data), Rc::downgrade(&metadata)],
+            data: Tether::new(data, context.completions.clone()),
             keeper,
             metadata: Tether::new(metadata, context.completions.clone()),
             layout,
@@ -332,14 +444,25 @@ impl Engine {
             data_sectors,
             block_bytes: geometry.logical_block_bytes,
             has_erred: false,
+            has_run_handler: false,
+            progress: Progress::new(&name, entry.minor, &path),
+            revision: backing.attachment.superblock.revision,
+            file: backing.file.clone(),
+            uncached: backing.uncached.clone().map(|file| (file, None)),
+            _open_path: backing.open_path.clone(),
             path,
         };
+        disk.configure(DiskPolicy::of(&entry.options));
         if let Some(shelf) = shelf {
             disk.go_on_keeping(entry.minor, backing.attachment.superblock.snapshot_uuid, &shelf, me)?;
         }
         entry.disk = Some(disk);
         entry.shortcut.set_disk(Some(Arc::clone(&backing.disk)));
         entry.peer_was = peer_was(&backing.attachment.superblock);
+        if entry.peer_was == PeerWas::Outdated {
+            self.expect_unfencing(key);
+        }
+        self.watch.attached(self.now);
         let mut result = Ok(());
         self.machine(key, |m, cx| result = m.attach(cx, volume, backing.attachment));
         result.map_err(|e| Refused::new(122, e.to_string()))

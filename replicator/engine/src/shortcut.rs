@@ -11,7 +11,7 @@
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::sync::atomic::Ordering::{Relaxed, SeqCst};
-use std::sync::atomic::{AtomicBool, AtomicU64};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 
 use block::{
@@ -42,7 +42,9 @@ struct Shared {
     disk_number: AtomicU64,
     disk: Mutex<Readers>,
     read_bytes: AtomicU64,
-    under_way: AtomicU64,
+    /// Reads in flight, in two groups. New ones join the group `current_group`.
+    under_way: [AtomicU64; 2],
+    current_group: AtomicUsize,
 }
 
 /// A disk, and the threads that have opened it.
@@ -98,7 +100,8 @@ impl Shortcut {
             disk_number: AtomicU64::new(0),
             disk: Mutex::default(),
             read_bytes: AtomicU64::new(0),
-            under_way: AtomicU64::new(0),
+            under_way: Default::default(),
+            current_group: AtomicUsize::new(0),
         });
         Arc::new(Shortcut { served, shared })
     }
@@ -139,7 +142,17 @@ impl Shortcut {
 
     /// Reads that the disk has this way.
     pub fn under_way(&self) -> u64 {
-        self.shared.under_way.load(Relaxed)
+        self.shared.under_way.iter().map(|group| group.load(Relaxed)).sum()
+    }
+
+    /// Whether a read is in flight that began before the last call that returned false.
+    pub fn has_old_reads(&self) -> bool {
+        let old = self.shared.current_group.load(Relaxed) ^ 1;
+        let has_old = self.shared.under_way[old].load(Relaxed) > 0;
+        if !has_old {
+            self.shared.current_group.store(old, Relaxed);
+        }
+        has_old
     }
 
     /// What was read this way.
@@ -197,8 +210,8 @@ struct Reader {
     disk_number: Cell<u64>,
     /// The thread does not always answer calls: it would keep a disk that is gone.
     is_deaf: Cell<bool>,
-    /// With the version that they found.
-    reads: RefCell<Slab<(Request, u64)>>,
+    /// With the version that they found, and their group.
+    reads: RefCell<Slab<(Request, u64, usize)>>,
 }
 
 impl Reader {
@@ -235,19 +248,22 @@ impl Channel for ShortChannel {
         // A request of its own: a third frame on the user's would need memory.
         let mut read = Request::new(Op::Read, request.offset, request.len);
         read.bufs = std::mem::take(&mut request.bufs);
-        let key = reader.reads.borrow_mut().insert((request, version));
+        let group = reader.shared.current_group.load(Relaxed);
+        let key = reader.reads.borrow_mut().insert((request, version, group));
         read.push_frame(Rc::<Reader>::clone(reader), key as u64);
-        reader.shared.under_way.fetch_add(1, Relaxed);
+        reader.shared.under_way[group].fetch_add(1, Relaxed);
         disk.submit(read);
     }
 }
 
 impl Complete for Reader {
     fn complete(&self, key: u64, read: Request) {
-        let Some((mut request, version)) = self.reads.borrow_mut().try_remove(key as usize) else { return };
+        let Some((mut request, version, group)) = self.reads.borrow_mut().try_remove(key as usize) else {
+            return;
+        };
         request.bufs = read.bufs;
         let shared = &self.shared;
-        shared.under_way.fetch_sub(1, Relaxed);
+        shared.under_way[group].fetch_sub(1, Relaxed);
         let holds = read.result.is_ok() && shared.version(&request) == Some(version);
         if holds && (!shared.is_guarded.load(SeqCst) || shared.cluster.may_act()) {
             shared.read_bytes.fetch_add(request.len, Relaxed);
@@ -274,6 +290,6 @@ impl Drop for Reader {
     fn drop(&mut self) {
         self.shared.readers().threads.try_remove(self.key);
         // Only where the thread stops.
-        self.reads.get_mut().drain().for_each(|(request, _)| request.abandon());
+        self.reads.get_mut().drain().for_each(|(request, ..)| request.abandon());
     }
 }

@@ -10,7 +10,7 @@ use crate::engine::Engine;
 use crate::loans::Loan;
 use crate::news::unix_us;
 use crate::pace::Pace;
-use crate::resource::{Purpose, Resource, Volume};
+use crate::resource::{Resource, Volume};
 use crate::show;
 
 /// A volume's state; the connection's where there is none.
@@ -48,8 +48,7 @@ impl Engine {
     pub fn view_of(&mut self, key: u32) -> Option<api::Resource> {
         let now = self.now;
         let lower = |number: u16| {
-            let of_it = |purpose: &Purpose| purpose.is_of(key, number);
-            self.ios.iter().filter(|(_, purpose)| of_it(purpose)).count() as u64
+            self.ios.iter().filter(|(_, io)| (io.resource, io.volume) == (key, number)).count() as u64
         };
         let numbers: Vec<u16> = self.resources.get(key as usize)?.volumes.keys().copied().collect();
         let lower: Vec<u64> = numbers.iter().map(|&number| lower(number)).collect();
@@ -112,15 +111,15 @@ impl Engine {
         self.told.insert(new.name.clone(), new);
     }
 
-    /// Tells of resources that are new or gone, and of connections that are further or ended.
-    pub fn note_all(&mut self) {
-        let names: Vec<&str> = self.resources.iter().map(|(_, r)| r.name.as_str()).collect();
-        let gone: Vec<String> =
-            self.told.keys().filter(|name| !names.contains(&name.as_str())).cloned().collect();
-        for name in gone {
-            let old = self.told.remove(&name);
-            self.news.tell(show::changes(old.as_ref(), None, unix_us()));
+    /// Tells that a resource is gone.
+    pub fn note_gone(&mut self, name: &str) {
+        if let Some(old) = self.told.remove(name) {
+            self.news.tell(show::changes(Some(&old), None, unix_us()));
         }
+    }
+
+    /// Tells of resources that are new, and of connections that are further or ended.
+    pub fn note_all(&mut self) {
         let is_other = |resource: &Resource| {
             let state = resource.connection.as_ref().map(|c| c.state());
             self.told.get(&resource.name).is_none_or(|told| {
@@ -131,15 +130,6 @@ impl Engine {
         let changed: Vec<u32> =
             self.resources.iter().filter(|(_, r)| is_other(r)).map(|(key, _)| key as u32).collect();
         changed.into_iter().for_each(|key| self.note(key));
-    }
-}
-
-impl Purpose {
-    fn is_of(&self, key: u32, number: u16) -> bool {
-        let (Purpose::Data { resource, volume, .. }
-        | Purpose::Metadata { resource, volume, .. }
-        | Purpose::Superblock { resource, volume, .. }) = self;
-        (*resource, *volume) == (key, number)
     }
 }
 
@@ -162,6 +152,7 @@ impl Volume {
             asks_to_return: false,
             suspensions: self.suspensions.view(),
             is_uncompared: false,
+            disk_stalled_seconds: self.disk.as_ref().and_then(|disk| disk.progress.stalled_seconds()),
         }
     }
 }

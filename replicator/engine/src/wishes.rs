@@ -21,6 +21,8 @@ pub(crate) enum Awaited {
     Wish(u16),
     /// A disk that is given back.
     Detached(u16),
+    /// The flush of a disk.
+    Flushed(u16),
     /// The peer.
     Connected,
     /// The end of the connection.
@@ -121,6 +123,11 @@ impl Engine {
                 tracing::warn!("block drbd{minor}: Forced into split brain situation!");
                 engine.machine(key, replicator_peer::Resource::peer_is_harmless);
                 return engine.machine(key, |m, cx| m.promote(cx, number, true));
+            }
+            let state = engine.resources.get(key as usize).and_then(|r| r.machine.state(number));
+            if state.is_some_and(|state| state.disk == DiskState::Outdated) {
+                // The refusal follows once the metadata say that the disk is outdated.
+                return engine.machine(key, |m, cx| m.promote(cx, number, false));
             }
             engine.answer_wish(key, Awaited::Wish(number), minor, answer);
         });

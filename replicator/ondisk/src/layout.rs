@@ -46,6 +46,15 @@ impl fmt::Display for Place {
     }
 }
 
+impl Place {
+    /// The bytes of a shared metadata disk that belong to this index; `None` if the disk is not shared.
+    pub fn region(self) -> Option<std::ops::Range<u64>> {
+        let Place::Indexed(index) = self else { return None };
+        let start = u64::from(index) * INDEXED_BYTES;
+        Some(start..start + INDEXED_BYTES)
+    }
+}
+
 impl FromStr for Place {
     type Err = LayoutError;
 

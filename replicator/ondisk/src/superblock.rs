@@ -14,12 +14,18 @@ pub type Block = [u8; BLOCK_BYTES as usize];
 const MAGIC_CLEAN: u32 = 0x8374_026b;
 /// Of version 08, while a node has it attached, or where one lost it without a word.
 const MAGIC_ATTACHED: u32 = 0x8374_026c;
+/// Of version 09, which DRBD 9 uses.
+const MAGIC_09: u32 = 0x8374_026d;
 /// The data generation of a device that never had one.
 const JUST_CREATED: u64 = 4;
 /// What create-md says of the extents of the activity log; the node that attaches it has its own number.
 const CREATED_EXTENTS: u32 = 257;
 /// Where the name of the snapshots is. DRBD has nothing there, and writes zeroes: that it had the disk is seen, too.
 const SNAPSHOT_UUID: usize = 0x60;
+/// The offset of [`Superblock::revision`]. DRBD and older releases write zeroes there.
+const REVISION: usize = 0x68;
+/// The position of the three flag bits that hold the sector size: 0 for the disk's own, 1 to 4 for 512 to 4096 bytes.
+const SECTOR_SHIFT: u32 = 26;
 
 /// What is known of the data.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -50,6 +56,19 @@ impl Flags {
 
     /// A verify found blocks that differ, and nobody has copied them since. DRBD keeps flags that it does not know.
     pub const FOUND_DIFFERING: Flags = Flags(1 << 29);
+
+    /// The device's sector size in bytes, if it is not that of the disk.
+    pub fn sector_bytes(self) -> Option<u32> {
+        let code = self.0 >> SECTOR_SHIFT & 7;
+        (1..=4).contains(&code).then(|| 256 << code)
+    }
+
+    /// The same flags with another [`Flags::sector_bytes`].
+    #[must_use]
+    pub fn with_sector_bytes(self, bytes: Option<u32>) -> Flags {
+        let code = bytes.and_then(|bytes| (bytes / 256).checked_ilog2()).unwrap_or(0) & 7;
+        Flags(self.0 & !(7 << SECTOR_SHIFT) | code << SECTOR_SHIFT)
+    }
 
     /// Whether all of `flags` are set.
     pub fn has(self, flags: Flags) -> bool {
@@ -105,6 +124,8 @@ pub struct Superblock {
     pub peer_request_bytes: u32,
     /// Names the snapshots for which everything that is overwritten is copied first; 0: there are none.
     pub snapshot_uuid: u64,
+    /// Grows with each write by the replicator, which detects a rollback of the disk by it; 0 if unknown.
+    pub revision: u64,
 }
 
 /// Why a block is no superblock.
@@ -113,6 +134,12 @@ pub enum SuperblockError {
     /// It has another magic number.
     #[error("no metadata of version 08: the magic number is {0:#010x}")]
     Magic(u32),
+    /// DRBD 9 wrote it.
+    #[error(
+        "the metadata are those of DRBD 9 (v09), and only v08 is supported. Convert them with DRBD's own `drbdmeta MINOR v08 DISK PLACE \
+         create-md`, or replace them with `drbdadm create-md`"
+    )]
+    Version09,
     /// A bit stands for another number of bytes.
     #[error("a bit stands for {0} bytes; version 08 has 4096")]
     BytesPerBit(u32),
@@ -147,6 +174,7 @@ impl Default for Superblock {
             log_extents: CREATED_EXTENTS,
             peer_request_bytes: 0,
             snapshot_uuid: 0,
+            revision: 0,
         }
     }
 }
@@ -161,6 +189,7 @@ impl Superblock {
         let is_attached = match u32_at(block, 0x3c) {
             MAGIC_CLEAN => false,
             MAGIC_ATTACHED => true,
+            MAGIC_09 => return Err(SuperblockError::Version09),
             other => return Err(SuperblockError::Magic(other)),
         };
         let bytes_per_bit = u32_at(block, 0x50);
@@ -179,6 +208,7 @@ impl Superblock {
             log_extents: u32_at(block, 0x48),
             peer_request_bytes: u32_at(block, 0x54),
             snapshot_uuid: u64_at(block, SNAPSHOT_UUID),
+            revision: u64_at(block, REVISION),
         };
         Ok((superblock, layout))
     }
@@ -210,6 +240,7 @@ impl Superblock {
             put(&mut block, 0x38 + 4 * i, &word.to_be_bytes());
         }
         put(&mut block, SNAPSHOT_UUID, &self.snapshot_uuid.to_be_bytes());
+        put(&mut block, REVISION, &self.revision.to_be_bytes());
         block
     }
 
@@ -344,6 +375,7 @@ mod tests {
             Superblock::decode(&block(words), Place::Internal, 16 << 20).unwrap_err()
         };
         assert_eq!(with(15, 7), SuperblockError::Magic(7));
+        assert_eq!(with(15, MAGIC_09), SuperblockError::Version09);
         assert_eq!(with(20, 8192), SuperblockError::BytesPerBit(8192));
         assert_eq!(with(22, 0), LayoutError::LogTooSmall.into());
         assert_eq!(with(22, u32::MAX), LayoutError::LogTooLarge.into());

@@ -217,7 +217,7 @@ pub enum HangUp {
     Broken(String),
     /// Both nodes are primary, and that is not allowed: there is no sense in another try.
     TwoPrimaries,
-    /// The peer's disk is smaller than the device: there is no sense in another try.
+    /// The peer's disk is smaller than the device, or its sectors are too large: there is no sense in another try.
     TooSmall(String),
     /// Users write more than the link takes, and the connection is not to hold them up.
     Congested,

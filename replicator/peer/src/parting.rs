@@ -131,6 +131,13 @@ impl Resource {
             // The peer is a primary that wants to know that this node will not go on with old data.
             return self.ask_to_part(Parting { outdates_own: true, ..parting });
         }
+        let cannot_outdate =
+            fences || matches!(answer, StateAnswer::IS_DISKLESS | StateAnswer::LOWER_THAN_OUTDATED);
+        if cannot_outdate && self.lacks_a_disk() {
+            // As in DRBD, a node without a disk leaves without agreement, and the primary fences it like any lost peer.
+            self.tell_parted(Ok(()));
+            return self.put(Output::HangUp(HangUp::Asked));
+        }
         self.tell_parted(Err(answer));
     }
 

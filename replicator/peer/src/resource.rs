@@ -9,8 +9,8 @@ use replicator_ondisk::IoId;
 use replicator_wire::packet::{BarrierAck, BlockRequest, DataHead};
 use replicator_wire::state::StateAnswer;
 use replicator_wire::{
-    Algorithm, BlockId, ConnectionState as Conn, DataPacket, Digest, Extent, MetaPacket, Protocol, Seq,
-    State, Uuids,
+    Algorithm, BlockId, ConnectionState as Conn, DataPacket, Digest, DiskState, Extent, MetaPacket, Protocol,
+    Seq, State, Uuids,
 };
 
 use crate::api::{Agreement, Attachment, Cx, DiskToken, HangUp, Output, Pending, VolumeConfig};
@@ -111,6 +111,11 @@ impl Resource {
     /// Whether all volumes may lose the peer that way.
     pub(crate) fn may_part(&self, parting: Parting) -> Result<(), StateAnswer> {
         self.volumes.values().try_for_each(|volume| volume.may_part(parting))
+    }
+
+    /// Whether a volume has no disk that could be marked as outdated.
+    pub(crate) fn lacks_a_disk(&self) -> bool {
+        self.volumes.values().any(|volume| volume.state().disk < DiskState::Inconsistent)
     }
 
     // What is known.
@@ -346,6 +351,21 @@ impl Resource {
     /// The peer can do no harm any more, though it is not there: requests go on without it.
     pub fn peer_is_harmless(&mut self, cx: &mut Cx<'_>) {
         self.each(cx, Volume::peer_is_harmless);
+    }
+
+    /// The same as [`Resource::peer_is_harmless`], for a peer whose disks are known to be inconsistent.
+    pub fn peer_is_inconsistent(&mut self, cx: &mut Cx<'_>) {
+        self.each(cx, |v, env| v.peer_is_fenced(env, DiskState::Inconsistent));
+    }
+
+    /// The unreachable peer is primary: the disks of this secondary are outdated.
+    pub fn outdate_self(&mut self, cx: &mut Cx<'_>) {
+        self.each(cx, Volume::outdate_self);
+    }
+
+    /// Writes a volume's superblock again, unchanged.
+    pub fn rewrite_superblock(&mut self, cx: &mut Cx<'_>, volume: u16) {
+        self.with(cx, volume, Volume::rewrite_superblock);
     }
 
     /// Others may go on without this node: it is no primary any more, and refuses what its users asked for. To be called while nobody is

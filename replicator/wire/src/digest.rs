@@ -150,9 +150,14 @@ algorithms! {
 }
 
 impl Algorithm {
-    /// The algorithm of that name.
+    /// The algorithm of that name, in any letter case. The name of a kernel driver, such as `crc32c-intel`, means its algorithm.
     pub fn from_name(name: &str) -> Option<Algorithm> {
-        Algorithm::ALL.into_iter().find(|algorithm| algorithm.name() == name)
+        const DRIVERS: [&str; 9] = ["generic", "intel", "ssse3", "avx", "avx2", "ni", "ce", "neon", "lib"];
+        let name = match name.split_once('-') {
+            Some((algorithm, driver)) if DRIVERS.contains(&driver) => algorithm,
+            _ => name,
+        };
+        Algorithm::ALL.into_iter().find(|algorithm| algorithm.name().eq_ignore_ascii_case(name))
     }
 
     /// The digest of all of `bytes`.

@@ -22,7 +22,7 @@ const LOST_DISKS_MAX: usize = 64;
 
 /// What tells a disk from all others, also from one that has its number later.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-enum Id {
+pub(super) enum Id {
     File {
         device: u64,
         inode: u64,
@@ -36,7 +36,7 @@ enum Id {
 }
 
 impl Id {
-    fn of(meta: &Metadata) -> Id {
+    pub(super) fn of(meta: &Metadata) -> Id {
         if !meta.file_type().is_block_device() {
             return Id::File { device: meta.dev(), inode: meta.ino(), born: meta.created().ok() };
         }

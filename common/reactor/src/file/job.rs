@@ -3,6 +3,7 @@
 use std::io::{IoSlice, IoSliceMut};
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use block::{Buf, Extent, ExtentState, IoError, IoErrorKind, Op};
 use rustix::fs::FallocateFlags;
@@ -14,6 +15,8 @@ use crate::ring::{LooseBufs, Offloaded};
 
 /// Zeroes written at a time where nothing else makes a range zero.
 const ZEROES_BYTES: usize = 256 * 1024;
+/// The unit in which a discarded range is checked: the smallest chunk of a thin pool.
+static ZERO_BLOCK: [u8; 64 << 10] = [0; 64 << 10];
 /// Extents that one [`Op::Map`] reports at most; what lies behind them is reported as mapped.
 const EXTENTS_MAX: usize = 4096;
 /// Vectors that one system call takes.
@@ -161,12 +164,45 @@ impl FileJob {
     fn zero(&mut self, unmap: bool) -> Result<(), IoError> {
         let ways = [FallocateFlags::PUNCH_HOLE, FallocateFlags::ZERO_RANGE];
         for how in &ways[usize::from(!unmap)..] {
+            if unmap
+                && *how == FallocateFlags::ZERO_RANGE
+                && self.file.zeroes_by_discard.load(Ordering::Relaxed)
+            {
+                return self.zero_by_discard();
+            }
             match self.allocate(*how) {
                 Err(Errno::OPNOTSUPP | Errno::NOSYS | Errno::INVAL) => {}
                 done => return done.map_err(|e| self.error(e)),
             }
         }
         self.zero_by_hand()
+    }
+
+    /// Discards the range, then overwrites what still has data: a device ignores partial chunks, and may ignore all of it.
+    fn zero_by_discard(&mut self) -> Result<(), IoError> {
+        self.discard()?;
+        let mut buffer = Buf::zeroed(ZEROES_BYTES.min(self.len as usize));
+        while self.done < self.len {
+            let (at, len) = (self.offset + self.done, buffer.len().min((self.len - self.done) as usize));
+            let read = retried(|| rustix::io::pread(self.fd(), &mut buffer[..len], at))
+                .map_err(|e| self.error(e))?;
+            if read == 0 {
+                return Err(IoError::at(IoErrorKind::Medium, at));
+            }
+            for (start, block) in
+                (at..).step_by(ZERO_BLOCK.len()).zip(buffer[..read].chunks_mut(ZERO_BLOCK.len()))
+            {
+                if *block != ZERO_BLOCK[..block.len()] {
+                    block.fill(0);
+                    let written = retried(|| rustix::io::pwrite(self.fd(), block, start));
+                    if written.map_err(|e| self.error(e))? < block.len() {
+                        return Err(IoError::at(IoErrorKind::Medium, start));
+                    }
+                }
+            }
+            self.done += read as u64;
+        }
+        Ok(())
     }
 
     fn zero_by_hand(&mut self) -> Result<(), IoError> {

@@ -8,6 +8,7 @@ mod at_once;
 pub(crate) mod channel;
 mod disk;
 pub(crate) mod job;
+mod region;
 mod window;
 pub(crate) mod workers;
 mod write_back;
@@ -16,11 +17,12 @@ pub(crate) mod writer;
 use std::fmt;
 use std::fs::File;
 use std::io;
+use std::ops::Range;
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::fs::{FileTypeExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
@@ -128,6 +130,10 @@ pub(crate) struct FileShared {
     discard_granularity: u32,
     size: AtomicU64,
     pub disk: Disk,
+    /// See [`FileDevice::set_zeroing_by_discard`].
+    pub zeroes_by_discard: AtomicBool,
+    /// Set if only a region of the disk is locked.
+    region: Option<region::Claim>,
     watchers: Watchers,
 }
 
@@ -162,6 +168,36 @@ impl FileDevice {
 
     /// Opens `path`.
     pub fn open(path: &Path, options: FileOptions) -> Result<FileDevice, FileError> {
+        FileDevice::open_locking(path, options, None)
+    }
+
+    /// Opens `path` for the exclusive use of `bytes`. Others may open other regions in the same way, but not the whole disk. Offsets
+    /// remain those of the whole disk, and the caller must stay within its region.
+    pub fn open_region(
+        path: &Path,
+        options: FileOptions,
+        bytes: &Range<u64>,
+    ) -> Result<FileDevice, FileError> {
+        FileDevice::open_locking(path, FileOptions { exclusive: false, ..options }, Some(bytes))
+    }
+
+    /// Lets a block device without WRITE ZEROES free the space of ranges that are zeroed with `unmap`. The range is discarded and read
+    /// back, and only blocks that do not read as zeroes are written. This requires that discarded blocks keep reading the same.
+    pub fn set_zeroing_by_discard(&self, enabled: bool) {
+        let applies = self.0.is_block_device && self.0.features.discard;
+        self.0.zeroes_by_discard.store(enabled && applies, Ordering::Relaxed);
+    }
+
+    /// Drops the file's clean pages from the page cache. After a failed write-back they hold data that the disk does not have.
+    pub fn drop_cache(&self) -> io::Result<()> {
+        Ok(rustix::fs::fadvise(&*self.0.fd, 0, None, rustix::fs::Advice::DontNeed)?)
+    }
+
+    fn open_locking(
+        path: &Path,
+        options: FileOptions,
+        region: Option<&Range<u64>>,
+    ) -> Result<FileDevice, FileError> {
         let fail = |source| FileError::Open { path: path.to_owned(), source };
         let meta = std::fs::metadata(path).map_err(fail)?;
         let is_block_device = meta.file_type().is_block_device();
@@ -170,6 +206,7 @@ impl FileDevice {
         }
         let file = open_file(path, &options, is_block_device)?;
         lock(&file, path, &options, is_block_device)?;
+        let region = region.map(|bytes| region::acquire(&file, path, &options, bytes)).transpose()?;
         let mut limits =
             if is_block_device { Limits::of_device(meta.rdev()) } else { Limits::of_file(&meta) };
         if options.direct {
@@ -204,6 +241,8 @@ impl FileDevice {
             options,
             features,
             disk,
+            zeroes_by_discard: AtomicBool::new(false),
+            region,
             watchers: Watchers::default(),
         })))
     }
@@ -293,6 +332,9 @@ impl Drop for FileShared {
     fn drop(&mut self) {
         // Without a lock there is nothing to undo.
         let _ = rustix::fs::flock(&*self.fd, FlockOperation::NonBlockingUnlock);
+        if self.region.is_some() {
+            region::release(self.fd.as_fd());
+        }
     }
 }
 

@@ -17,7 +17,7 @@ use replicator_conf::Address;
 use replicator_conf::request::{Action, Answer, OPERATION, Request};
 use replicator_ctl::handler;
 use replicator_engine::api::{self, News, Resource, Since};
-use replicator_engine::{Caller, Kept, Replicator};
+use replicator_engine::{Caller, Journal, Kept, Replicator};
 use replicator_wire::Role;
 use serde_json::Value;
 use service::program::Program;
@@ -40,6 +40,8 @@ pub struct Replicas;
 
 /// Where data are kept that were given up after a split brain.
 const KEPT_FOLDER: &str = "/var/lib/plinth/kept";
+/// Where the revision of each disk is recorded, by which a rollback is detected.
+const REVISIONS_DIRECTORY: &str = "/var/lib/plinth/replica-revisions";
 /// What DRBD's users write. Without it there may still be resources of an earlier daemon.
 const CONFIGURATION: &[&str] = &["/etc/drbd-84.conf", "/etc/drbd-83.conf", "/etc/drbd.conf"];
 /// How long a device that is to become secondary waits for who has it open.
@@ -54,6 +56,7 @@ struct Running {
     replicator: Option<Arc<Replicator>>,
     watch: Option<Watch>,
     problems: Vec<String>,
+    journal: Journal,
 }
 
 type State = Mutex<Running>;
@@ -102,12 +105,15 @@ fn attached_minor(request: &Request) -> Option<u32> {
     if let Request::Attach { minor, .. } = request { Some(*minor) } else { None }
 }
 
+fn minors_of(replicator: &Replicator, resource: &str) -> Vec<u32> {
+    replicator.with_kept(|kept| kept.volumes(resource).iter().map(|volume| volume.minor).collect())
+}
+
 /// Refuses to take a device from its users, after a moment in which those who only look at it may go.
 fn held_open(context: &Context, replicator: &Replicator, request: &Request) -> Option<Answer> {
-    let kept = replicator.kept();
     let minors: Vec<u32> = match request {
         Request::Device { minor, action: Action::Secondary } => vec![*minor],
-        Request::Down { resource } => kept.volumes(resource).iter().map(|volume| volume.minor).collect(),
+        Request::Down { resource } => minors_of(replicator, resource),
         _ => return None,
     };
     let all = replicator.view()?;
@@ -152,11 +158,16 @@ pub fn stacked(context: &Context) -> Vec<Stacked> {
         None => Kept::load(&context.root).ok().flatten().unwrap_or_default(),
     };
     let one = |minor: u32| {
-        let waits = "it is in the secondary role, and cannot be read here";
+        let passed_over = if kept.is_primary(minor) {
+            kept.is_suspended(minor)
+                .then(|| format!("its I/O is suspended; `drbdadm resume-io minor-{minor}` resumes it"))
+        } else {
+            Some("it is in the secondary role, and cannot be read here".to_owned())
+        };
         Stacked {
             name: format!("/dev/drbd{minor}"),
             below: kept.below(minor).into_iter().flat_map(super::users::spellings).collect(),
-            passed_over: (!kept.is_primary(minor)).then(|| waits.to_owned()),
+            passed_over,
         }
     };
     kept.minors().map(one).collect()
@@ -165,8 +176,8 @@ pub fn stacked(context: &Context) -> Vec<Stacked> {
 /// Devices that end are no block devices of the machine any more. Nobody has them open.
 fn let_go(context: &Context, replicator: &Replicator, request: &Request) {
     let Request::Down { resource } = request else { return };
-    for volume in replicator.kept().volumes(resource) {
-        let name = format!("/dev/drbd{}", volume.minor);
+    for minor in minors_of(replicator, resource) {
+        let name = format!("/dev/drbd{minor}");
         let attached = attachments::attached(context).filter(|a| a.list().iter().any(|one| one.name == name));
         if let Some(Err(e)) = attached.map(|attached| attached.detach(&name, false)) {
             tracing::warn!("{name} stays attached: {e}");
@@ -188,20 +199,18 @@ fn came(context: &Context, replicator: &Replicator, minor: u32) {
 }
 
 impl Running {
-    fn save(&self, root: &Root) {
+    fn save(&mut self, root: &Root) {
         let Some(replicator) = &self.replicator else { return };
-        let kept = replicator.kept();
-        for volume in kept.resources().flat_map(|(name, _)| kept.volumes(name)) {
-            if let (Some((disk, ..)), Some(&bytes)) = (volume.disk, kept.disk_bytes.get(&volume.minor))
-                && let Err(e) = replicator_ctl::remember_size(root, volume.minor, disk, bytes)
-            {
+        let mut change = replicator.with_kept(|kept| self.journal.change_to(kept));
+        if let Err(e) = self.journal.save(root, &mut change) {
+            tracing::error!("{e}: a daemon that follows this one will not know of the replicated devices");
+        }
+        for (minor, disk, bytes) in self.journal.disks_of(&change) {
+            if let Err(e) = replicator_ctl::remember_size(root, minor, disk, bytes) {
                 tracing::error!(
                     "{e}: after {disk} has grown and this machine has crashed, its metadata will not be found"
                 );
             }
-        }
-        if let Err(e) = kept.save(root) {
-            tracing::error!("{e}: a daemon that follows this one will not know of the replicated devices");
         }
     }
 }
@@ -351,6 +360,9 @@ impl Part for Replicas {
         watch.start(context, &replicator).context("nobody listens to the cluster")?;
         running.watch = Some(watch);
         replicator.keep_in(context.root.join(KEPT_FOLDER));
+        replicator
+            .record_revisions_in(context.root.join(REVISIONS_DIRECTORY))
+            .context("cannot start the thread that records revisions")?;
         match Kept::load(&context.root) {
             Ok(None) => {}
             Ok(Some(found)) => {
@@ -418,7 +430,11 @@ impl Part for Replicas {
         let unwell = all.iter().filter(|resource| !resource.is_well());
         problems.missing.extend(unwell.map(|resource| {
             let name = &resource.name;
-            format!("{name} is not the same on both nodes, or not connected: `plinth replica explain {name}`")
+            let problem = match resource.volumes.iter().any(|volume| volume.disk_stalled_seconds.is_some()) {
+                true => "has a disk that does not answer",
+                false => "is not the same on both nodes, or not connected",
+            };
+            format!("{name} {problem}: `plinth replica explain {name}`")
         }));
     }
 
@@ -433,6 +449,9 @@ impl Part for Replicas {
         let state = context.state::<State>();
         let (watch, replicator) = {
             let mut running = lock(&state);
+            if let Err(e) = running.journal.close(&context.root) {
+                tracing::error!("{e}: a daemon of an older release will not know of all replicated devices");
+            }
             (running.watch.take(), running.replicator.take())
         };
         // It gives the devices of the cluster up, which needs the replicator.

@@ -15,6 +15,8 @@ pub const FILE: &str = "/run/plinth/proc/drbd";
 /// How old its counters get while something goes on, and while nothing does. States are there at once.
 const BUSY: Duration = Duration::from_secs(1);
 const IDLE: Duration = Duration::from_secs(5);
+/// The pause after an update, for each byte of the file: about 2 ms for each device.
+const PAUSE_PER_BYTE: Duration = Duration::from_micros(10);
 
 /// Keeps the file up to date for as long as there is `replicator`, and takes it away then.
 pub fn keep(root: &Root, replicator: &Arc<Replicator>) -> io::Result<()> {
@@ -33,6 +35,8 @@ pub fn keep(root: &Root, replicator: &Arc<Replicator>) -> io::Result<()> {
                     Err(e) => tracing::error!("{}: {e}", path.display()),
                 }
             }
+            // The cost of an update grows with the number of devices, so their frequency must shrink.
+            std::thread::sleep(BUSY.min(PAUSE_PER_BYTE * u32::try_from(last.len()).unwrap_or(u32::MAX)));
             news.read(next, limit);
         }
         // Where it is gone already, nothing is to be done.

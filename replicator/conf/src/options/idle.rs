@@ -12,16 +12,11 @@ pub const IDLE: &[(&[&str], &str)] = &[
         &["sndbuf-size", "rcvbuf-size", "tcp-cork"],
         "the kernel sizes the buffers as the link needs it, and packets are gathered anyway",
     ),
-    (
-        &["on-io-error"],
-        "a disk that errs goes where the peer has the data, and stays where nobody else has them",
-    ),
-    (&["disk-timeout"], "a request that a disk holds cannot be taken back from the kernel"),
     (&["disk-barrier"], "flushes do the same"),
     (&["md-flushes"], "metadata are always flushed"),
     (&["al-updates"], "the activity log is always kept"),
     (
-        &["discard-zeroes-if-aligned", "rs-discard-granularity", "disable-write-same"],
+        &["rs-discard-granularity", "disable-write-same"],
         "discards leave zeroes on both disks, and blocks of zeroes take no room after a resync",
     ),
     (&["c-fill-target", "c-delay-target"], "a resync finds out by itself how much it may have under way"),

@@ -1,5 +1,7 @@
 //! The table. Ranges, defaults and units are those that `drbdsetup xml-help` of 8.4 prints.
 
+use std::collections::BTreeSet;
+
 use serde::{Deserialize, Serialize};
 
 use super::kind::{Kind, Unit, Value, WrongValue};
@@ -16,6 +18,9 @@ pub const COMMAND_BYTES_MAX: usize = 4096;
 pub const MINOR_MAX: u32 = 0xf_ffff;
 /// Bytes that a disk has at most, in sectors.
 const DISK_SECTORS_MAX: u64 = 1 << 41;
+
+/// Options whose default in DRBD has no effect here unless the user sets it.
+const APPLIES_ONLY_IF_SET: [&str; 1] = ["c-max-rate"];
 
 /// What a field of typed options is made of.
 trait Field: Sized {
@@ -233,7 +238,12 @@ macro_rules! options {
         $(#[$meta])*
         #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
         #[serde(default, deny_unknown_fields)]
-        pub struct $struct { $(#[doc = $about] pub $field: $type,)* }
+        pub struct $struct {
+            $(#[doc = $about] pub $field: $type,)*
+            /// Options that were set to their default value, if that differs from leaving them out.
+            #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+            pub explicit_defaults: BTreeSet<String>,
+        }
 
         impl $struct {
             /// Their lines of the table.
@@ -245,7 +255,15 @@ macro_rules! options {
             pub fn set(&mut self, name: &str, value: &str) -> Result<(), WrongValue> {
                 match name {
                     $($name => self.$field = Field::of($kind.read(value)?),)*
-                    _ => {}
+                    _ => return Ok(()),
+                }
+                if APPLIES_ONLY_IF_SET.contains(&name) {
+                    let is_default = |spec: &Spec| spec.name == name && spec.kind.read(value) == Ok(spec.kind.default());
+                    if Self::OPTIONS.iter().any(is_default) {
+                        self.explicit_defaults.insert(name.to_owned());
+                    } else {
+                        self.explicit_defaults.remove(name);
+                    }
                 }
                 Ok(())
             }
@@ -258,7 +276,8 @@ macro_rules! options {
             /// Options whose values are not those of `other`, with the values here.
             pub fn beside(&self, other: &$struct) -> Vec<(&'static Spec, String)> {
                 let both = self.settings().into_iter().zip(other.settings());
-                both.filter(|(own, other)| own.1 != other.1).map(|(own, _)| own).collect()
+                let is_explicit = |spec: &Spec| [self, other].map(|of| of.explicit_defaults.contains(spec.name));
+                both.filter(|(own, other)| own.1 != other.1 || matches!(is_explicit(own.0), [a, b] if a != b)).map(|(own, _)| own).collect()
             }
 
             /// Sets those of `changes`, all others to their defaults where it says so.
@@ -275,7 +294,7 @@ macro_rules! options {
 
         impl Default for $struct {
             fn default() -> Self {
-                $struct { $($field: Field::of($kind.default()),)* }
+                $struct { $($field: Field::of($kind.default()),)* explicit_defaults: BTreeSet::new() }
             }
         }
     )* };
@@ -386,7 +405,7 @@ options! {
         "max-bio-bvecs" since "8.3", max_bio_bvecs: u32 = count(0, 128, 0),
             "Parts that a request for the disk may have; 0 leaves it to the disk";
         "on-io-error" since "8.3", on_io_error: OnIoError = Kind::Choice(OnIoError::WORDS),
-            "What follows an error of the disk";
+            "Whether a disk error also runs the handler `local-io-error`. `pass_on` acts like `detach`";
         "fencing" since "8.3", fencing: Fencing = Kind::Choice(Fencing::WORDS),
             "What is done before a primary goes on alone";
         "disk-barrier" since "8.3", disk_barrier: bool = OFF, "Writes are kept in order by barriers of the disk";
@@ -402,7 +421,7 @@ options! {
         "al-updates" since "8.4", al_updates: bool = ON,
             "The activity log is kept; without it a crash means a full resync";
         "discard-zeroes-if-aligned" since "8.4", discard_zeroes_if_aligned: bool = ON,
-            "Discards of whole chunks count as zeroes, also on disks that do not say so";
+            "A block device without WRITE ZEROES is zeroed by a discard, which is checked by reading. With `no`, zeroes are written";
         "disable-write-same" since "8.4", disable_write_same: bool = OFF, "WRITE SAME is not offered";
         "c-plan-ahead" since "8.3", c_plan_ahead_tenths: u32 = tenths(0, 300, 20),
             "How far the resync's speed is planned; 0 keeps to resync-rate";
@@ -411,11 +430,11 @@ options! {
         "c-fill-target" since "8.3", c_fill_target_sectors: u32 = sectors(1_048_576, 100),
             "Data of a resync that is kept under way";
         "c-max-rate" since "8.3", c_max_rate_kib_per_second: u32 = rate(250, 102_400),
-            "The fastest that a resync gets";
+            "The highest resync rate. There is no limit unless you set this option";
         "c-min-rate" since "8.3", c_min_rate_kib_per_second: u32 = rate(0, 250),
             "The slowest that a resync gets while somebody uses the device; 0 does not spare them";
         "disk-timeout" since "8.3", disk_timeout_tenths: u32 = tenths(0, 6000, 0),
-            "How long the disk may take before it is given up; 0 waits for ever";
+            "How long a request may wait for the disk before the node detaches it, if the peer is up to date; 0 means 30 seconds";
         "read-balancing" since "8.4", read_balancing: ReadBalancing = Kind::Choice(ReadBalancing::WORDS),
             "Whose disk is read";
         "rs-discard-granularity" since "8.4", rs_discard_granularity_bytes: u32
@@ -449,7 +468,7 @@ pub const HANDLERS: &[Spec] = &[
     handler("pri-lost", "8.3", "This primary would have to be resynced"),
     handler("fence-peer", "8.3", "The peer is lost and has to be fenced"),
     handler("unfence-peer", "8.4", "The peer is up to date again"),
-    handler("local-io-error", "8.3", "The disk failed"),
+    handler("local-io-error", "8.3", "The disk failed, and `on-io-error` is `call-local-io-error`"),
     handler("initial-split-brain", "8.3", "A split brain was seen, and may be solved by itself"),
     handler("split-brain", "8.3", "A split brain was seen that nothing solves by itself"),
     handler("before-resync-target", "8.3", "This node is about to be resynced"),

@@ -132,8 +132,8 @@ impl<'a, 't> Agent<'a, 't> {
 
     /// Whether a daemon that is away had the resource, and the next one makes it again.
     fn is_kept(&self) -> bool {
-        let kept = std::fs::read_to_string(self.t.root.join(Kept::FILE)).unwrap_or_default();
-        kept.contains(&format!("\"{}\"", self.p.resource))
+        let kept = Kept::load(&self.t.root).ok().flatten().unwrap_or_default();
+        kept.resources().any(|(name, _)| name == self.p.resource)
     }
 
     /// Waits a moment before another try; an error where Pacemaker would not wait for it.

@@ -90,8 +90,7 @@ impl Present {
     fn disk(&self, minor: u32, wanted: &Request) -> Option<Vec<Planned>> {
         let Request::Attach { disk, meta_disk, options, .. } = wanted else { return None };
         let number = minor.to_string();
-        let volumes = self.kept.resources().flat_map(|(name, _)| self.kept.volumes(name));
-        let (own, own_meta, own_options) = volumes.into_iter().find(|v| v.minor == minor)?.disk?;
+        let (own, own_meta, own_options) = self.kept.disk(minor)?;
         if (own, own_meta) != (disk.as_str(), meta_disk) {
             return Some(vec![node(&["detach", &number], Request::Detach { minor, force: false })]);
         }

@@ -7,6 +7,7 @@
 
 mod adjust;
 mod arguments;
+mod backend;
 mod command;
 mod files;
 pub mod handler;
@@ -131,6 +132,7 @@ fn work(arguments: &Arguments, t: &mut Terminal<'_>) -> Result<i32, Stop> {
     if !arguments.test.is_empty() && !matches!(name, "dump" | "sh-nop") {
         return Err("-t is for dump and sh-nop".into());
     }
+    let arguments = &Arguments { backend: backend::check(command, &arguments.backend)?, ..arguments.clone() };
     let file = arguments.configuration.clone().or_else(|| files::of_device(&t.root, &arguments.names));
     let reading = files::read(&t.root, file.as_deref(), &arguments.test)?;
     let reading = reading.map_err(|problems| {

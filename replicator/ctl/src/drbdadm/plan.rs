@@ -51,6 +51,34 @@ impl Step {
         }
     }
 
+    /// The device that the step is about.
+    pub fn minor(&self) -> Option<u32> {
+        match self {
+            Step::Meta(words) => words.first()?.parse().ok(),
+            Step::Node(_, request) => match **request {
+                Request::NewMinor { minor, .. }
+                | Request::Attach { minor, .. }
+                | Request::DiskOptions { minor, .. }
+                | Request::Detach { minor, .. }
+                | Request::DelMinor { minor }
+                | Request::Device { minor, .. } => Some(minor),
+                _ => None,
+            },
+            _ => None,
+        }
+    }
+
+    /// The resource that the step makes, extends or connects.
+    pub fn resource(&self) -> Option<&str> {
+        let Step::Node(_, request) = self else { return None };
+        match &**request {
+            Request::NewResource { resource, .. }
+            | Request::NewMinor { resource, .. }
+            | Request::Connect { resource, .. } => Some(resource),
+            _ => None,
+        }
+    }
+
     /// What the program for it would be called with.
     pub fn words(&self) -> &[String] {
         match self {
@@ -206,7 +234,7 @@ impl Job<'_> {
             "dstate" => or_meta(Action::DiskState),
             "show-gi" => or_meta(Action::ShowGi),
             "get-gi" => or_meta(Action::GetGi),
-            "wait-connect" | "wait-con-int" => vec![self.wait(one, volume).into()],
+            "wait-connect" | "wait-con-int" => vec![self.wait(one, volume)?.into()],
             _ => {
                 return Err(format!(
                     "{name}: DRBD Proxy is a product of its own; drbd-proxy-ctl works on it"
@@ -342,9 +370,10 @@ impl Job<'_> {
         })
     }
 
-    fn wait(&self, one: &Chosen<'_>, volume: &Volume) -> Step {
+    fn wait(&self, one: &Chosen<'_>, volume: &Volume) -> Result<Step, Stop> {
         let settings = self.configuration.settings(one.resource, Section::Startup);
-        let options = self.configuration.startup_options(one.resource);
+        let mut options = self.configuration.startup_options(one.resource);
+        set(&self.changes(Section::Startup)?.settings, |name, value| options.set(name, value))?;
         let minor = volume.device.minor;
         let wait = Wait {
             minor,
@@ -355,7 +384,7 @@ impl Job<'_> {
             after_split_brain: options.wait_after_sb,
         };
         let head = ["wait-connect".to_owned(), minor.to_string()];
-        Step::Wait(self.words(head.into_iter().chain(as_words(&settings))), wait)
+        Ok(Step::Wait(self.words(head.into_iter().chain(as_words(&settings))), wait))
     }
 
     fn becomes_primary(&self, one: &Chosen<'_>) -> bool {

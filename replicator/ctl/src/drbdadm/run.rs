@@ -1,11 +1,14 @@
 //! Steps are done, or printed.
 
+use std::collections::BTreeSet;
+
 use replicator_conf::request::Request;
 use tool::{Stop, Terminal};
 
 use super::adjust::Present;
 use super::command::{Group, Scope};
 use super::plan::{Planned, Step, quoted_for_shell};
+use super::selection::Chosen;
 use super::{Job, files, handler, meta, show};
 use crate::node::{self, Refused};
 
@@ -34,31 +37,90 @@ pub(super) fn job(job: &Job<'_>, t: &mut Terminal<'_>) -> Result<i32, Stop> {
     if matches!(job.command.name, "up" | "connect" | "adjust" | "adjust-with-progress") {
         job.verify_addresses(&chosen, t)?;
     }
-    let mut code = 0;
-    for Planned { step, otherwise } in &steps {
+    if matches!(job.command.name, "up" | "attach") && !job.arguments.dry_run {
+        // The activity log of an attached disk is in use. The node refuses the attach that follows, and says why.
+        let kept = node::kept(t).unwrap_or_default();
+        let is_attached = |step: &Step| step.minor().is_some_and(|minor| kept.disk(minor).is_some());
+        steps.retain(|planned| !(matches!(planned.step, Step::Meta(_)) && is_attached(&planned.step)));
+    }
+    carry_out(job, &chosen, &steps, t)
+}
+
+/// What is left out after a failure while resources are brought up. All other resources and devices go on.
+#[derive(Default)]
+struct Skipped<'c> {
+    minors: BTreeSet<u32>,
+    resources: BTreeSet<&'c str>,
+}
+
+impl<'c> Skipped<'c> {
+    fn has(&self, step: &Step) -> bool {
+        step.minor().is_some_and(|minor| self.minors.contains(&minor))
+            || step.resource().is_some_and(|name| self.resources.contains(name))
+    }
+
+    /// `adjust` connects a device whose disk cannot be attached, so that it can use the peer's. `up` leaves its resource unconnected, so
+    /// that it can be repeated.
+    fn add(&mut self, failed: &Step, job: &Job<'_>, chosen: &[Chosen<'c>]) {
+        self.minors.extend(failed.minor());
+        let minors =
+            |one: &Chosen<'c>| one.volumes.iter().map(|volume| volume.device.minor).collect::<Vec<_>>();
+        for one in chosen {
+            if failed.resource() == Some(&one.resource.name) {
+                self.minors.extend(minors(one));
+                self.resources.insert(&one.resource.name);
+            } else if job.command.name == "up"
+                && failed.minor().is_some_and(|minor| minors(one).contains(&minor))
+            {
+                self.resources.insert(&one.resource.name);
+            }
+        }
+    }
+}
+
+/// Runs the steps. The first failure decides the exit code.
+fn carry_out(
+    job: &Job<'_>,
+    chosen: &[Chosen<'_>],
+    steps: &[Planned],
+    t: &mut Terminal<'_>,
+) -> Result<i32, Stop> {
+    let brings_up = matches!(job.command.name, "up" | "adjust" | "adjust-with-progress");
+    let (mut code, mut skipped) = (0, Skipped::default());
+    for Planned { step, otherwise } in steps {
+        if skipped.has(step) {
+            continue;
+        }
         let mut done = job.step(step, t);
         if let Some(otherwise) = otherwise
             && (job.arguments.dry_run || done.as_ref().is_err_and(|refused| refused.disk_is_free))
         {
             done = job.step(otherwise, t);
         }
-        // The first that goes wrong says how the command ends; what needs it would fail, too, and is left out.
-        match done {
-            Ok(()) => {}
-            Err(refused) if matches!(step, Step::Missing(_)) => code = t.end("drbdadm", Err(refused.stop)),
+        let ended = match done {
+            Ok(()) => continue,
             Err(refused) if refused.by_node => {
                 let Stop { code: ended, message } = refused.stop;
                 let words = step.words().join(" ");
                 t.complain(&format!(
                     "{message}\nCommand 'drbdsetup {words}' terminated with exit code {ended}\n"
                 ));
-                if !step.stands_alone() {
+                if !brings_up && !step.stands_alone() {
                     return Ok(ended);
                 }
-                code = if code == 0 { ended } else { code };
+                ended
+            }
+            Err(refused)
+                if matches!(step, Step::Missing(_)) || brings_up && matches!(step, Step::Meta(_)) =>
+            {
+                t.end("drbdadm", Err(refused.stop))
             }
             Err(refused) => return Err(refused.stop),
+        };
+        if brings_up {
+            skipped.add(step, job, chosen);
         }
+        code = if code == 0 { ended } else { code };
     }
     Ok(code)
 }
@@ -73,6 +135,12 @@ fn present(job: &Job<'_>, t: &Terminal<'_>) -> Result<Present, Stop> {
 }
 
 impl Job<'_> {
+    /// The options of a command that attaches disks are the node's, although they are printed with `apply-al` too.
+    pub(super) fn words_for_drbdmeta<'w>(&self, words: &'w [String]) -> &'w [String] {
+        let attaches = matches!(self.command.name, "attach" | "up" | "adjust" | "adjust-with-progress");
+        &words[..words.len().saturating_sub(if attaches { self.arguments.backend.len() } else { 0 })]
+    }
+
     fn step(&self, step: &Step, t: &mut Terminal<'_>) -> Result<(), Refused> {
         let arguments = self.arguments;
         let words = step.words();
@@ -104,7 +172,7 @@ impl Job<'_> {
             }
             Step::Wait(_, wait) => wait.run(t),
             Step::NoteSize(_, minor) => node::note_size(*minor, t),
-            _ => match meta::run(arguments.drbdmeta.as_deref(), words, t)? {
+            _ => match meta::run(arguments.drbdmeta.as_deref(), self.words_for_drbdmeta(words), t)? {
                 0 => Ok(()),
                 code => Err(Stop::said(code).into()),
             },

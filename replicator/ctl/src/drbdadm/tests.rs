@@ -300,3 +300,75 @@ fn command_lines() {
     );
     assert!(read("drbdadm connect --s x r").unwrap_err().starts_with("--s may be"));
 }
+
+#[test]
+fn failed_disk_leaves_the_other_resources_and_devices() {
+    let brought_up = |command: &str| {
+        let folder = folder();
+        // A drbdmeta that does not find the disk of minor 5.
+        folder.put("meta", "#!/bin/sh\n[ $1 != 5 ]\n");
+        let program = folder.path("meta");
+        std::fs::set_permissions(&program, std::os::unix::fs::PermissionsExt::from_mode(0o755)).unwrap();
+        let ((code, ..), asked) = with_node(&format!("-m {} {command} all", program.display()), done(""));
+        assert_eq!(code, 1);
+        let name = |request: Request| match request {
+            Request::Attach { minor, .. } => Some(minor.to_string()),
+            Request::Connect { resource, .. } => Some(resource),
+            _ => None,
+        };
+        asked.into_iter().filter_map(name).collect::<Vec<_>>()
+    };
+    assert_eq!(brought_up("adjust"), ["0", "1", "r", "q"]);
+    assert_eq!(brought_up("up"), ["0", "1", "q"]);
+}
+
+#[test]
+fn each_accepted_option_changes_what_is_done() {
+    use replicator_conf::options::{Kind, Section};
+    let folder = folder();
+    let configuration =
+        super::files::read(folder.root(), None, &[]).unwrap().unwrap().configuration.seen_by("alice");
+    let effect = |command: &'static super::command::Command, backend: Vec<String>| {
+        let arguments = &Arguments { names: vec!["q".into()], backend, ..Arguments::default() };
+        let node = replicator_conf::Node { name: "alice", has_address: &|_| true };
+        let job = super::Job { arguments, command, configuration: &configuration, node };
+        let steps = job.plan(&job.chosen().unwrap()).unwrap();
+        // The words of a step repeat every option, so only those that drbdmeta reads count.
+        let effect = |planned: Planned| match planned.step {
+            Step::Node(_, request) => format!("{request:?}"),
+            Step::Wait(_, wait) => format!("{wait:?}"),
+            Step::Meta(words) => job.words_for_drbdmeta(&words).join(" "),
+            _ => String::new(),
+        };
+        steps.into_iter().map(effect).collect::<Vec<_>>()
+    };
+    for command in COMMANDS {
+        for (name, needs_value) in super::backend::options(command) {
+            let kind = Section::ALL.iter().find_map(|section| section.option(name)).map(|spec| spec.kind);
+            let value = match kind {
+                Some(Kind::Number { max, .. }) => max.to_string(),
+                Some(Kind::Choice(words)) => words[1].to_owned(),
+                Some(Kind::Switch { default: true }) => "no".to_owned(),
+                _ => if needs_value { "7" } else { "yes" }.to_owned(),
+            };
+            let backend = super::backend::check(command, &[format!("--{name}={value}")]).unwrap();
+            assert_ne!(effect(command, backend), effect(command, Vec::new()), "{} --{name}", command.name);
+        }
+    }
+}
+
+#[test]
+fn options_behind_two_dashes_are_checked() {
+    let folder = folder();
+    for (line, complaint) in [
+        ("-d -- --dry-run connect q", "connect has no option --dry-run"),
+        ("-d -- --al-stripes=2 resize q", "resize has no option --al-stripes=2"),
+        ("-d -W -D connect q", "connect has no option -D"),
+        ("-d primary --force=false q", "invalid value \"false\" for --force"),
+    ] {
+        let (code, out, err) = say(&folder, line);
+        assert!(code == 1 && out.is_empty() && err.contains(complaint), "{line}: {err}");
+    }
+    assert_eq!(say(&folder, "-d -- -o primary q").1, "drbdsetup primary 1 --force\n");
+    assert_eq!(say(&folder, "-d -- --sta 1M verify q").1, "drbdsetup verify 1 --start=1M\n");
+}

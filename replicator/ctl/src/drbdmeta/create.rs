@@ -1,6 +1,8 @@
 //! New metadata, and none any more.
 
-use replicator_ondisk::{BLOCK_BYTES, Layout, LayoutError, Place, SECTOR_BYTES, Stripes, Superblock, change};
+use replicator_ondisk::{
+    BLOCK_BYTES, Layout, LayoutError, Place, SECTOR_BYTES, Stripes, Superblock, SuperblockError, change,
+};
 use tool::Stop;
 
 use super::contents::{Contents, LOOKED_AT_BYTES, look};
@@ -41,6 +43,8 @@ pub fn create(work: &mut Work<'_, '_>) -> Result<i32, Stop> {
             "The device has grown, and has metadata at its former end, which check-resize would move.\n\
              Do you really want new ones, which forget what is known of its data?",
         )?;
+    } else {
+        confirm_unusable(work, &layout)?;
     }
     spare_data(work, &layout)?;
     let sectors = work.device.bytes / SECTOR_BYTES;
@@ -53,6 +57,18 @@ pub fn create(work: &mut Work<'_, '_>) -> Result<i32, Stop> {
     work.remember(&superblock);
     work.t.print("New drbd meta data block successfully created.\n");
     Ok(0)
+}
+
+/// Asks before metadata are replaced that DRBD wrote, but that cannot be used here.
+fn confirm_unusable(work: &mut Work<'_, '_>, layout: &Layout) -> Result<(), Stop> {
+    let block = work.device.read(layout.superblock, BLOCK_BYTES)?;
+    let kind = match Superblock::decode(&block, work.place, work.device.bytes) {
+        Ok(_) | Err(SuperblockError::Magic(_)) => return Ok(()),
+        Err(SuperblockError::Version09) => "metadata of DRBD 9 (v09)",
+        Err(_) => "metadata with another layout",
+    };
+    let (path, at) = (work.device.path.clone(), layout.superblock);
+    work.confirm(&format!("{path} has {kind} at byte {at}.\nDo you really want to overwrite them?"))
 }
 
 pub fn layout(work: &Work<'_, '_>, stripes: Stripes) -> Result<Layout, Stop> {

@@ -2,18 +2,17 @@
 
 use std::path::Path;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use block::{BlockDevice, IoError, Op};
-use reactor::{Blocking, FileDevice, FileError, FileOptions, TAKEOVER_WAIT};
-use replicator_ondisk::BLOCK_BYTES;
+use reactor::Blocking;
+use replicator_engine::local_disk::{self, Access};
 use replicator_ondisk::change::Step;
+use replicator_ondisk::{BLOCK_BYTES, Place};
 use tool::Stop;
 
 use super::code;
 
-/// The sectors of most devices.
-const SECTOR: u32 = 512;
 /// Threads that read a disk which was detached just now close it once it has answered them.
 const LETTING_GO: Duration = Duration::from_millis(500);
 
@@ -34,38 +33,32 @@ impl Drop for Closed {
 }
 
 impl Device {
-    /// Opens it for this command alone: what is mounted, or a daemon's, is refused.
-    pub fn open(path: &str, write: bool) -> Result<Device, Stop> {
-        Device::open_as(path, write, true)
+    /// Opens it, or the index `place` of it, for this command alone: what is mounted, or a daemon's, is refused.
+    pub fn open(path: &str, place: Place, write: bool) -> Result<Device, Stop> {
+        Device::open_as(path, place, if write { Access::Write } else { Access::Read })
     }
 
     /// Opens it to be read beside whoever uses it.
     pub fn look_at(path: &str) -> Result<Device, Stop> {
-        Device::open_as(path, false, false)
+        Device::open_as(path, Place::Internal, Access::Inspect)
     }
 
-    fn open_as(path: &str, write: bool, exclusive: bool) -> Result<Device, Stop> {
+    fn open_as(path: &str, place: Place, access: Access) -> Result<Device, Stop> {
         let failed = |why: String| Stop::new(code::USAGE, why);
-        if remote::is_name(path) {
-            return Device::of(path, remote::open(path).map_err(failed)?);
+        let (device, file): (Arc<dyn BlockDevice>, _) = if remote::is_name(path) {
+            (remote::open(path).map_err(failed)?, None)
+        } else {
+            let file = local_disk::open(Path::new(path), place, access, LETTING_GO)
+                .map_err(|e| failed(e.to_string()))?;
+            (Arc::new(file.clone()), Some(file))
+        };
+        let opened = Device::of(path, Arc::clone(&device))?;
+        if access == Access::Write {
+            // This may be the daemon's process, which remembers that the disk failed.
+            local_disk::reset_errors(&*device, file.as_ref(), &opened.blocks)
+                .map_err(|e| opened.failed("flush", 0, &e))?;
         }
-        let file = Path::new(path);
-        let is_file = std::fs::metadata(file).map_err(|e| failed(format!("{path}: {e}")))?.is_file();
-        let options = |block_bytes| FileOptions {
-            direct: !is_file,
-            sync: false,
-            read_only: !write,
-            block_bytes,
-            exclusive,
-            lends: false,
-        };
-        let since =
-            Instant::now().checked_sub(TAKEOVER_WAIT.saturating_sub(LETTING_GO)).unwrap_or_else(Instant::now);
-        let device = match FileDevice::take_over(file, &options(SECTOR), since) {
-            Err(FileError::BlockSize { own, .. }) => FileDevice::take_over(file, &options(own), since),
-            opened => opened,
-        };
-        Device::of(path, Arc::new(device.map_err(|e| failed(e.to_string()))?))
+        Ok(opened)
     }
 
     fn of(path: &str, device: Arc<dyn BlockDevice>) -> Result<Device, Stop> {

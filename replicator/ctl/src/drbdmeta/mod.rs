@@ -76,6 +76,8 @@ Options:
     --al-stripes N            Stripes of the activity log (create-md, restore-md)
     --al-stripe-size-kB N     KiB of each (create-md, restore-md)
     --peer-max-bio-size N     Bytes of a request that the peer takes (create-md)
+    --initialize-bitmap MODE  Has no effect: a new bitmap is always zeroed
+    --ignore-sanity-checks    Has no effect: metadata are always checked
     --help                    Prints this
 ";
 
@@ -181,6 +183,14 @@ fn start(args: &[String], given: &Given, t: &mut Terminal<'_>) -> Result<i32, St
     if has_stripes && !["create-md", "restore-md"].contains(&&**name) {
         return Err(usage(format!("{name} takes no --al-stripes and no --al-stripe-size-kB")));
     }
+    if given.has('i') {
+        return Err(usage(
+            "--node-id is only for metadata of format v09, which are not supported".to_owned(),
+        ));
+    }
+    if given.has('p') && name != "create-md" {
+        return Err(usage(format!("{name} takes no --peer-max-bio-size")));
+    }
     let takes = usize::from(command.operand || of_text);
     if rest.len() < takes {
         return Err(Stop::new(code::VALUE, format!("{name} needs an argument")));
@@ -191,7 +201,7 @@ fn start(args: &[String], given: &Given, t: &mut Terminal<'_>) -> Result<i32, St
     if of_text {
         return restore::verify(&rest[0], t);
     }
-    let device = Device::open(device, command.writes)?;
+    let device = Device::open(device, place, command.writes)?;
     (command.run)(&mut Work { t, given, line: args.join(" "), minor, device, place })
 }
 

@@ -77,6 +77,7 @@ fn resource(state: ConnectionState) -> Resource {
         asks_to_return: false,
         suspensions: Vec::new(),
         is_uncompared: false,
+        disk_stalled_seconds: None,
     };
     let connection = Connection {
         local: String::new(),
@@ -239,4 +240,45 @@ fn texts_about_the_commands() {
         assert!(code == 0 && xml.starts_with("<command name=") && xml.ends_with("</command>\n"), "{xml}");
     }
     assert!(help("help attahc").2.contains("is it attach?") && help("xml-help").0 == 20);
+}
+
+#[test]
+fn each_accepted_option_is_read_or_refused() {
+    use replicator_conf::options::Kind;
+
+    use super::arguments::Given;
+    use super::command::{Argument, Takes};
+    // Commands that make no request read their options by name in these files.
+    let readers = [include_str!("look.rs"), include_str!("events.rs"), include_str!("mod.rs")].concat();
+    let folder = world::Folder::new();
+    for command in COMMANDS {
+        let argument = |argument: &Argument| match argument {
+            Argument::Local | Argument::Remote => "10.0.0.1",
+            _ => "0",
+        };
+        let request = |options| {
+            let arguments = command.arguments.iter().map(|one| argument(one).to_owned()).collect();
+            let mut request = None;
+            Terminal::capture(folder.root(), "", |t| {
+                request = Some(super::change::request(&Given { command, arguments, options }, t));
+                0
+            });
+            request.unwrap()
+        };
+        let plain = request(Vec::new());
+        for (name, takes) in command.options() {
+            let value = match takes {
+                Takes::Value(Kind::Number { max, .. }) => max.to_string(),
+                Takes::Value(Kind::Choice(words)) => words[1].to_owned(),
+                Takes::Value(Kind::Switch { default: true }) => "no".to_owned(),
+                Takes::Value(Kind::Volume) => "7".to_owned(),
+                _ => "yes".to_owned(),
+            };
+            let is_read = match plain {
+                Ok(_) => request(vec![(name, value)]) != plain,
+                Err(_) => readers.contains(&format!("(\"{name}\")")),
+            };
+            assert!(is_read, "{} --{name}", command.name);
+        }
+    }
 }

@@ -5,7 +5,7 @@ use replicator_wire::{ConnectionState as Conn, DiskState as Disk, Role};
 use tool::time;
 
 /// Sentences about a resource: its connection first, then each device.
-pub(super) fn explain(r: &Resource) -> Vec<String> {
+pub fn explain(r: &Resource) -> Vec<String> {
     let name = &r.name;
     if r.volumes.is_empty() {
         return vec![format!("{name} has no devices. `drbdadm up {name}` makes those of drbd.conf.")];
@@ -112,7 +112,9 @@ fn connection(r: &Resource) -> String {
 fn device(r: &Resource, v: &Volume) -> Vec<String> {
     let mut said: Vec<String> = Vec::new();
     said.extend(suspended(r, v));
+    said.extend(stalled(r, v));
     said.extend(disk(r, v));
+    said.extend(peer_disk(r, v));
     said.extend(sync(v));
     let behind = v.out_of_sync_bytes.unwrap_or_default();
     if behind > 0 && v.state.connection < Conn::Connected {
@@ -134,7 +136,9 @@ fn device(r: &Resource, v: &Volume) -> Vec<String> {
         };
         said.push(match source {
             Some(source) => format!(
-                "{what} `drbdadm disconnect {name}` and `drbdadm connect {name}` have them copied from {source}."
+                "{what} Either copy may be the damaged one: the log lists the sectors, so check which side is right first. If it is \
+                 {source}, `drbdadm disconnect {name}` and `drbdadm connect {name}` overwrite the other side. If not, make the other node \
+                 primary before you run them."
             ),
             None => format!(
                 "{what} Nobody says which side is right: on the one whose data are wrong, `drbdadm invalidate {name}` gets all of the other's."
@@ -179,14 +183,34 @@ fn suspended(r: &Resource, v: &Volume) -> Option<String> {
     })
 }
 
+fn stalled(r: &Resource, v: &Volume) -> Option<String> {
+    let (seconds, disk, name) = (v.disk_stalled_seconds?, v.disk.as_ref()?, &r.name);
+    let advice = if v.state.connection >= Conn::Connected && v.state.peer_disk == Disk::UpToDate {
+        format!(
+            "It is detached after `disk-timeout` (30 s by default). `drbdadm detach --force {name}` does that now."
+        )
+    } else {
+        format!(
+            "No other copy is up to date, so requests wait for it. `drbdadm detach --force {name}` makes them fail instead."
+        )
+    };
+    Some(format!("The disk {disk} has not answered for {seconds} s. {advice}"))
+}
+
+fn peer_disk(r: &Resource, v: &Volume) -> Option<String> {
+    (v.state.connection >= Conn::Connected && v.state.peer_disk == Disk::Diskless).then(|| {
+        format!("The peer has no disk. Once its disk works, run `drbdadm attach {}` on the peer.", r.name)
+    })
+}
+
 fn disk(r: &Resource, v: &Volume) -> Option<String> {
     let name = &r.name;
     let alone = v.state.connection < Conn::Connected;
     Some(match v.state.disk {
         Disk::UpToDate => return None,
         Disk::Diskless if v.state.peer_disk == Disk::UpToDate => format!(
-            "It has no disk here, and works with the peer's. If the disk failed, replace it, make metadata (`drbdadm create-md {name}`) and \
-             run `drbdadm attach {name}`."
+            "It has no disk here, and works with the peer's. If the disk failed and works again, run `drbdadm attach {name}`. If you \
+             replace it, run `drbdadm create-md {name}` first."
         ),
         Disk::Diskless => format!("It has no disk here. `drbdadm attach {name}` gives it one."),
         Disk::Failed => "Its disk failed, and is being given up.".to_owned(),
@@ -205,14 +229,20 @@ fn disk(r: &Resource, v: &Volume) -> Option<String> {
         }
         Disk::Inconsistent => "Its disk gets its data from the peer.".to_owned(),
         Disk::Outdated => {
-            "The peer has newer data. This node cannot become primary before it has them: bring the peer back.".to_owned()
+            format!(
+                "The peer has newer data. This node cannot become primary before it has them: bring the peer back. If the peer's data are \
+                 lost for good, `drbdadm primary --force {name}` goes on with the older data here."
+            )
         }
         Disk::Consistent => {
             let peer = match v.peer_was {
                 PeerWas::Outdated => "the peer had older ones",
                 PeerWas::Away | PeerWas::There => "the peer may have newer ones",
             };
-            format!("Its data are whole, and {peer}: that is known once both have met.")
+            format!(
+                "Its data are whole, and {peer}: that is known once both have met. If the peer is off and will not come back, \
+                 `drbdadm primary --force {name}` goes on with the data here, without any writes that only the peer has."
+            )
         }
         Disk::DUnknown => return None,
     })
@@ -277,6 +307,7 @@ pub(crate) mod tests {
             asks_to_return: false,
             suspensions: Vec::new(),
             is_uncompared: false,
+            disk_stalled_seconds: None,
         };
         let connection = Connection {
             local: "10.0.0.1:7789".into(),
@@ -304,6 +335,8 @@ pub(crate) mod tests {
             ("Secondary/Secondary Connected Inconsistent/Inconsistent", "`drbdadm primary --force r0`"),
             ("Primary/Secondary Connected Diskless/UpToDate", "works with the peer's"),
             ("Secondary/Unknown WFConnection Outdated/DUnknown", "The peer has newer data"),
+            ("Secondary/Unknown WFConnection Consistent/DUnknown", "`drbdadm primary --force r0`"),
+            ("Primary/Secondary Connected UpToDate/Diskless", "`drbdadm attach r0` on the peer"),
             ("Secondary/Primary SyncTarget Inconsistent/UpToDate", "copied from the peer"),
             ("Secondary/Primary VerifyT UpToDate/UpToDate", "Both disks are compared"),
         ] {
@@ -312,6 +345,15 @@ pub(crate) mod tests {
             assert!(all.contains(said), "{words}: {all}");
             assert_eq!(r0.is_well(), words.ends_with("Connected UpToDate/UpToDate"), "{words}");
         }
+    }
+
+    #[test]
+    fn stalled_disk_and_verify_result_come_with_advice() {
+        let mut r0 = resource(state("Primary/Secondary Connected UpToDate/UpToDate"));
+        (r0.volumes[0].disk, r0.volumes[0].disk_stalled_seconds) = (Some("/dev/sdb".into()), Some(12));
+        assert!(!r0.is_well() && explain(&r0).join("\n").contains("/dev/sdb has not answered for 12 s"));
+        r0.volumes[0].out_of_sync_bytes = Some(4096);
+        assert!(explain(&r0).join("\n").contains("Either copy may be the damaged one"));
     }
 
     #[test]

@@ -5,6 +5,7 @@ mod diff;
 mod explain;
 mod kept;
 mod table;
+pub use explain::explain as explain_resource;
 #[cfg(test)]
 pub(crate) use explain::tests;
 

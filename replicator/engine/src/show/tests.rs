@@ -26,6 +26,7 @@ fn volume(number: u16, state: State) -> Volume {
         progress: None,
         suspensions: Vec::new(),
         is_uncompared: false,
+        disk_stalled_seconds: None,
         asks_to_return: false,
     }
 }

@@ -1,8 +1,10 @@
 //! Two replicators on one machine, with files for disks and real sockets between them.
 #![allow(clippy::disallowed_methods, clippy::disallowed_types, clippy::unwrap_used)]
 
+mod backing_disks;
 mod care;
 mod disks;
+mod fence_handlers;
 mod given_up;
 mod guarded;
 mod losses;
@@ -437,6 +439,25 @@ fn a_part_of_the_disks_is_used_and_more_of_it_later() {
     // The other node was told, too: it may lift the limit.
     assert_eq!(limit(0, &b).code, 0);
     both_have(&|size| size > 130_000);
+    a.stop();
+    b.stop();
+}
+
+#[test]
+fn resize_with_a_size_grows_the_peer_too() {
+    let folder = tempfile::tempdir().unwrap();
+    let (a, b, _) = Node::two(folder.path());
+    for node in [&a, &b] {
+        std::fs::File::options().write(true).open(&node.disk).unwrap().set_len(SIZE + (32 << 20)).unwrap();
+    }
+    let wanted = SIZE + (8 << 20);
+    a.device(Action::Resize {
+        size_sectors: wanted / 512,
+        assume_peer_has_space: false,
+        assume_clean: false,
+    });
+    let bytes = |node: &Node| node.replicator.view().unwrap()[0].volumes[0].size_bytes;
+    wait_for_state("both have the new size", || [&a, &b].map(bytes), |sizes| *sizes == [wanted; 2]);
     a.stop();
     b.stop();
 }

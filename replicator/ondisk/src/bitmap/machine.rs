@@ -155,7 +155,7 @@ impl Bitmap {
     }
 
     /// Whether a page has no bit set; false where that is not known.
-    pub(super) fn is_empty(&self, page: u32) -> bool {
+    pub fn is_empty(&self, page: u32) -> bool {
         self.counts.get(page as usize) == Some(&0)
     }
 

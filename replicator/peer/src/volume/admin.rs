@@ -65,6 +65,7 @@ impl Volume {
                 if !suspended {
                     self.give_up_hope();
                 }
+                self.before_resuming(env, suspended);
                 self.set(env, State { suspended, ..self.state });
             }
             Wish::NewGeneration { clear_bitmap } => {
@@ -76,6 +77,7 @@ impl Volume {
                     }
                 }
                 self.answer_admin(env, answer);
+                self.advance(env);
             }
             Wish::GrowthIsClean => {
                 self.growth_is_clean();
@@ -90,9 +92,26 @@ impl Volume {
 
     /// Requests wait, or go on as far as that was in the way: nobody asks for it now, and nobody gets an answer.
     pub fn hold(&mut self, env: &mut Env<'_, '_>, suspended: bool) {
+        self.before_resuming(env, suspended);
         self.change(env, State { suspended, ..self.state });
         self.thaw(env);
         self.advance(env);
+    }
+
+    /// A snapshot that was taken during a suspension must have an older superblock than the writes that follow it.
+    fn before_resuming(&mut self, env: &mut Env<'_, '_>, stays_suspended: bool) {
+        if self.state.suspended && !stays_suspended {
+            self.rewrite_superblock(env);
+        }
+    }
+
+    /// The `fence-peer` handler found that the peer is primary. A primary cannot outdate the data that it is using.
+    pub fn outdate_self(&mut self, env: &mut Env<'_, '_>) {
+        let State { connection, role, disk, .. } = self.state;
+        if connection < Conn::WFReportParams && role == Role::Secondary && disk > DiskState::Outdated {
+            self.change(env, State { disk: DiskState::Outdated, ..self.state });
+            self.advance(env);
+        }
     }
 
     /// A resync waits for another device's, or goes on.

@@ -28,6 +28,8 @@ const MARKS_MAX: usize = 40_000;
 pub(super) struct Exchange {
     /// Blocks whose bits are to be set, or cleared.
     marks: VecDeque<Mark>,
+    /// How many of them clear bits. A write sets its bits without this queue, so writes wait while there is one.
+    clears: usize,
     /// The page of the first of them, which is held.
     held: Option<u32>,
     outgoing: Option<Outgoing>,
@@ -95,6 +97,11 @@ impl Exchange {
         self.marks.is_empty()
     }
 
+    /// Whether the bitmap is being cleared.
+    pub(super) fn is_clearing(&self) -> bool {
+        self.clears > 0
+    }
+
     /// A new exchange.
     pub(super) fn restart(&mut self) {
         (self.incoming, self.is_received, self.is_sent) = (None, false, false);
@@ -126,7 +133,15 @@ impl Volume {
             let blocks = disk.metadata.bitmap().blocks();
             (disk.all_differ, disk.marked) = (false, Marked::Yes);
             self.bitmaps.marks.push_back(Mark { blocks: 0..blocks, differ: false });
+            self.bitmaps.clears += 1;
         }
+    }
+
+    /// Drops the marks of a disk that is gone. Returns whether there were any.
+    pub(super) fn drop_marks(&mut self) -> bool {
+        self.is_thawing |= std::mem::take(&mut self.bitmaps.clears) > 0;
+        self.bitmaps.held = None;
+        !std::mem::take(&mut self.bitmaps.marks).is_empty()
     }
 
     /// The peer wrote something that it did not send.
@@ -245,17 +260,15 @@ impl Volume {
     }
 
     fn advance_marks(&mut self, env: &mut Env<'_, '_>) -> bool {
-        let Some(disk) = &mut self.disk else {
-            let moved = !self.bitmaps.marks.is_empty();
-            self.bitmaps.marks.clear();
-            return moved;
-        };
+        let Some(disk) = &mut self.disk else { return self.drop_marks() };
         let bitmap = disk.metadata.bitmap();
         let mut moved = false;
         let mut failed = false;
         while let Some(first) = self.bitmaps.marks.front_mut() {
             let page = Bitmap::page_of(first.blocks.start);
-            if self.bitmaps.held.is_none() {
+            // A page without bits need not be read to clear it: that is every page of a new device.
+            let is_clear = !first.differ && self.bitmaps.held.is_none() && bitmap.is_empty(page);
+            if self.bitmaps.held.is_none() && !is_clear {
                 match bitmap.hold(page) {
                     Ok(Held::Ready | Held::Loading) => self.bitmaps.held = Some(page),
                     Err(replicator_ondisk::bitmap::BitmapError::NoRoom) => break,
@@ -265,23 +278,28 @@ impl Volume {
                     }
                 }
             }
-            if !bitmap.is_ready(page) {
+            if !is_clear && !bitmap.is_ready(page) {
                 break;
             }
             let end = first.blocks.end.min((u64::from(page) + 1) * PAGE_BLOCKS);
             let part = first.blocks.start..end;
-            failed |= if first.differ { bitmap.set(part) } else { bitmap.clear(part) }.is_err();
+            if !is_clear {
+                failed |= if first.differ { bitmap.set(part) } else { bitmap.clear(part) }.is_err();
+            }
             moved = true;
             first.blocks.start = end;
             let next = if first.blocks.is_empty() {
+                if !first.differ {
+                    self.bitmaps.clears -= 1;
+                    self.is_thawing = true;
+                }
                 self.bitmaps.marks.pop_front();
                 self.bitmaps.marks.front().map(|mark| Bitmap::page_of(mark.blocks.start))
             } else {
                 Some(page + 1)
             };
-            if next != Some(page) {
+            if next != Some(page) && self.bitmaps.held.take().is_some() {
                 bitmap.release(page);
-                self.bitmaps.held = None;
             }
         }
         if failed {

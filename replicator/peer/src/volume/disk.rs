@@ -63,6 +63,7 @@ impl Volume {
             found = found.min(DiskState::Outdated);
         }
         self.lost_newest = false;
+        self.sector_size.attached(&attachment, self.state.role);
         self.disk = Some(Disk {
             attachment,
             metadata,
@@ -119,6 +120,7 @@ impl Volume {
     /// Gives the disk back, once everything is on it. [`Event::Detached`] follows. The peer has agreed.
     pub(super) fn let_disk_go(&mut self, env: &mut Env<'_, '_>) {
         if self.disk.is_some() && self.going == Going::No {
+            self.rewrite_superblock(env);
             self.going = Going::InOrder;
             self.change(env, State { disk: DiskState::Failed, ..self.state });
         }
@@ -163,6 +165,9 @@ impl Volume {
         self.leave_log();
         self.change(env, State { disk: DiskState::Diskless, ..self.state });
         self.tell(env, Event::Detached);
+        if self.drop_marks() {
+            self.thaw(env);
+        }
         true
     }
 

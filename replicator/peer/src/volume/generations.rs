@@ -83,6 +83,9 @@ impl Volume {
         } else if self.going == Going::Flushed {
             disk.superblock.flags = before.flags.with(Flags::PRIMARY, primary);
         }
+        let sector = Some(self.sector_size.bytes())
+            .filter(|bytes| *bytes != disk.attachment.geometry.logical_block_bytes);
+        disk.superblock.flags = disk.superblock.flags.with_sector_bytes(sector);
         disk.superblock.size_sectors = self.met.size_sectors();
         disk.superblock.is_attached = true;
         if disk.superblock == before && disk.saves > 0 {
@@ -95,6 +98,13 @@ impl Volume {
     pub(super) fn mark_outdated(&mut self, env: &mut Env<'_, '_>) {
         if let Some(disk) = &mut self.disk {
             disk.superblock.flags = disk.superblock.flags.with(Flags::WAS_UP_TO_DATE, false);
+            self.save_superblock(env);
+        }
+    }
+
+    /// Writes the superblock although nothing in it changed, so that it gets a new revision.
+    pub fn rewrite_superblock(&mut self, env: &mut Env<'_, '_>) {
+        if self.has_disk() {
             self.save_superblock(env);
         }
     }

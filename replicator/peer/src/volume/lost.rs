@@ -101,13 +101,18 @@ impl Volume {
 
     /// The peer can do no harm any more: requests that waited for this go on without it.
     pub fn peer_is_harmless(&mut self, env: &mut Env<'_, '_>) {
+        self.peer_is_fenced(env, DiskState::Outdated);
+    }
+
+    /// The same, for a peer whose disk is known to be in the state `peer_disk`.
+    pub fn peer_is_fenced(&mut self, env: &mut Env<'_, '_>, peer_disk: DiskState) {
         if self.state.connection >= Conn::Connected {
             return;
         }
         // Then no newer data are anywhere.
         let disk =
             if self.state.disk == DiskState::Consistent { DiskState::UpToDate } else { self.state.disk };
-        let state = State { disk, peer_disk: DiskState::Outdated, suspended_fencing: false, ..self.state };
+        let state = State { disk, peer_disk, suspended_fencing: false, ..self.state };
         self.change(env, state);
         self.thaw(env);
         self.go_on_alone(env);

@@ -98,12 +98,14 @@ impl Volume {
         if self.state.connection == Conn::Connected && fresh && uuids.flags.has(UuidFlags::SKIP_INITIAL_SYNC)
         {
             self.take_as_equal(env, uuids);
+            self.advance(env);
         }
     }
 
     /// The peer's admin says that both disks have the same data.
     fn take_as_equal(&mut self, env: &mut Env<'_, '_>, uuids: &Uuids) {
         self.take_uncompared(env);
+        self.sector_size.follow_peer();
         self.save(env, |own| {
             *own = Uuids { current: uuids.current, ..Uuids::default() };
         });

@@ -33,6 +33,7 @@ mod replaced;
 mod resync;
 mod returning;
 mod roles;
+mod sector_size;
 mod serve;
 mod sizes;
 mod sparse;
@@ -117,6 +118,7 @@ pub(crate) struct Volume {
     state: State,
     disk: Option<Disk>,
     met: Met,
+    sector_size: sector_size::SectorSize,
     works: Slab<Work>,
     ranges: Ranges,
     /// What the peer numbered, and the next number of this node.
@@ -206,6 +208,7 @@ impl Volume {
             state: NOTHING,
             disk: None,
             met: Met::default(),
+            sector_size: sector_size::SectorSize::default(),
             works: Slab::new(),
             ranges: Ranges::default(),
             seen: Seen::default(),
@@ -276,11 +279,12 @@ impl Volume {
     /// Bytes for data; none until a disk or the peer said how many there are.
     pub fn geometry(&self) -> Geometry {
         let own = self.disk.as_ref().map(|d| d.attachment.geometry);
-        let block = own.map_or(SECTOR_BYTES as u32, |g| g.logical_block_bytes);
+        let block = self.sector_size.bytes();
+        let bytes = self.met.size_sectors() * SECTOR_BYTES;
         Geometry {
-            size_bytes: self.met.size_sectors() * SECTOR_BYTES,
+            size_bytes: bytes - bytes % u64::from(block),
             logical_block_bytes: block,
-            physical_block_bytes: own.map_or(4096, |g| g.physical_block_bytes),
+            physical_block_bytes: own.map_or(4096, |g| g.physical_block_bytes).max(block),
             optimal_io_bytes: 0,
             discard_granularity_bytes: own.map_or(0, |g| g.discard_granularity_bytes),
         }
@@ -485,7 +489,7 @@ impl Volume {
     }
 
     fn tell_answers(&mut self, env: &mut Env<'_, '_>) {
-        if self.has_disk() && self.is_saving() {
+        if self.has_disk() && (self.is_saving() || self.bitmaps.is_clearing()) {
             return;
         }
         for answer in std::mem::take(&mut self.unsaved_answers) {
@@ -517,6 +521,7 @@ impl Volume {
             return;
         }
         self.state = new;
+        self.sector_size.state_changed(&new);
         self.is_thawing |= is_suspended(&old) && !is_suspended(&new);
         self.look_for_data(env.cx.now, &old, &new);
         if new.disk == DiskState::UpToDate || new.peer_disk == DiskState::UpToDate {
@@ -531,6 +536,7 @@ impl Volume {
         is_suspended(&self.state)
             || self.is_returning()
             || self.hopes.is_some()
+            || self.bitmaps.is_clearing()
             || self.state.connection == Conn::WFReportParams
             || self.state.disk == DiskState::Negotiating
     }

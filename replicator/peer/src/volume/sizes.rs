@@ -7,7 +7,7 @@
 use replicator_wire::packet::{QueueLimits, Sizes, SizesFlags};
 use replicator_wire::{ConnectionState as Conn, DataPacket, DiskState, Role, Sector, State};
 
-use super::{BLOCK_SECTORS, Env, SECTOR_BYTES, Volume};
+use super::{BLOCK_SECTORS, Env, Volume};
 use crate::api::{Attachment, Event, HangUp, Output};
 use crate::decide::Direction;
 use crate::generation::Rulebook;
@@ -116,8 +116,7 @@ impl Volume {
         known.told = (disk, known.limit);
         let known = *known;
         let sector = |n| Sector::new(n).unwrap_or_default();
-        let block =
-            self.disk.as_ref().map_or(SECTOR_BYTES as u32, |d| d.attachment.geometry.logical_block_bytes);
+        let block = self.sector_size.bytes();
         let limits = QueueLimits {
             physical_block: self.geometry().physical_block_bytes,
             logical_block: block,
@@ -131,7 +130,9 @@ impl Volume {
             current: sector(if has_data || !is_plinth(env) { known.device } else { 0 }),
             max_request: 1 << 20,
             queue_order: 0,
-            flags: SizesFlags::NONE.with(SizesFlags::NO_RESYNC, known.is_clean),
+            flags: SizesFlags::NONE
+                .with(SizesFlags::NO_RESYNC, known.is_clean)
+                .with(SizesFlags::ANY_SECTOR_SIZE, is_plinth(env)),
             limits,
         };
         self.send(env, DataPacket::Sizes(sizes));
@@ -145,7 +146,7 @@ impl Volume {
         }
         let is_news = std::mem::take(&mut self.met.sizes.is_news);
         let known = self.met.sizes;
-        if is_news && known.peer > known.capacity && known.capacity > 0 && known.limit == 0 {
+        if is_news && known.peer > known.capacity && known.capacity > 0 {
             self.tell(env, Event::PeerGrew);
         }
         let has_more = known.told != (known.own(), known.limit) && known.own() > known.device;
@@ -159,6 +160,9 @@ impl Volume {
     }
 
     pub fn take_sizes(&mut self, env: &mut Env<'_, '_>, sizes: &Sizes) {
+        if let Err(why) = self.take_sector_size(sizes) {
+            return env.out.push_back(Output::HangUp(HangUp::TooSmall(why)));
+        }
         let meets = self.state.connection < Conn::Connected;
         let peer_device = if is_plinth(env) { sizes.current.get() } else { 0 };
         let has_data = self.has_whole_data();

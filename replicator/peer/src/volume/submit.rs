@@ -44,7 +44,7 @@ pub(super) fn packet_bytes(env: &Env<'_, '_>) -> u64 {
 impl Volume {
     /// Takes a user's request; it comes back by [`Output::Finish`].
     pub fn submit(&mut self, env: &mut Env<'_, '_>, request: Request) {
-        if let Err(error) = check(&request, &self.geometry(), self.features()) {
+        if let Err(error) = self.admit(&request) {
             return finish(env, request, Err(error));
         }
         if request.len == 0 && request.op != Op::Flush {
@@ -56,6 +56,16 @@ impl Volume {
         }
         self.start(env, request);
         self.advance(env);
+    }
+
+    /// Checks a user's request. As in DRBD, a secondary cannot be read: the primary may have replaced its data without it.
+    fn admit(&self, request: &Request) -> Result<(), IoError> {
+        let features = self.features();
+        check(request, &self.geometry(), features)?;
+        if request.op == Op::Read && features.read_only {
+            return Err(IoErrorKind::Fenced.into());
+        }
+        Ok(())
     }
 
     fn start(&mut self, env: &mut Env<'_, '_>, request: Request) {
@@ -79,7 +89,7 @@ impl Volume {
             && let Some(request) = self.frozen.pop_front()
         {
             // Meanwhile it may have become secondary, or smaller.
-            match check(&request, &self.geometry(), self.features()) {
+            match self.admit(&request) {
                 Ok(()) => self.start(env, request),
                 Err(error) => finish(env, request, Err(error)),
             }

@@ -1,10 +1,12 @@
 //! One machine alone: what it wants of its disk and of its peer, step by step.
 
+use ::world::{FaultConfig, FaultDevice};
 use base::Mono;
+use block::{Buf, Bufs, Request};
 use plinth_replicator_peer::{Output, Wish};
 use replicator_wire::{ConnectionState as Conn, DataPacket};
 
-use crate::machine::Machine;
+use crate::machine::{Machine, create};
 use crate::world::{self as pair, Plan, World};
 
 fn machine() -> Machine {
@@ -60,4 +62,29 @@ fn an_old_peer_is_asked_to_part_with_the_words_that_it_knows() {
         assert_eq!(asked.connection, Some(Conn::Disconnecting));
         assert_eq!(matches!(packet, Some(DataPacket::ConnStChgReq(_))), knows, "{packet:?}");
     }
+}
+
+#[test]
+fn write_during_clear_bitmap_keeps_its_bit() {
+    let disk = FaultDevice::new(FaultConfig::harsh(32 << 30, 512, 1));
+    create(&disk);
+    let (mut node, mut now) = (Machine::start(disk, pair::config(), 1, Mono::ZERO), Mono::ZERO);
+    let mut settle = |node: &mut Machine| {
+        loop {
+            node.drain();
+            if !node.take_answers(now) {
+                let Some(due) = node.next_due() else { return };
+                now = now.max(due);
+            }
+        }
+    };
+    node.call(Mono::ZERO, |r, cx| r.promote(cx, 0, true));
+    node.call(Mono::ZERO, |r, cx| r.wish(cx, 0, Wish::InvalidatePeer));
+    settle(&mut node);
+    // Clearing takes a read and a write for each of 256 pages, and the last one comes last.
+    node.call(Mono::ZERO, |r, cx| r.wish(cx, 0, Wish::NewGeneration { clear_bitmap: true }));
+    let write = Request::write(node.data_bytes() - 4096, Bufs::from_iter([Buf::zeroed(4096)]), false);
+    node.call(Mono::ZERO, |r, cx| r.submit(cx, 0, write));
+    settle(&mut node);
+    assert_eq!(node.resource.out_of_sync(0), Some(1));
 }

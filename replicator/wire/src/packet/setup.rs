@@ -73,6 +73,8 @@ flags! {
         FORCED = 1;
         /// What was added counts as equal on both sides.
         NO_RESYNC = 2;
+        /// The sender takes requests for sectors of 512 bytes, whatever its disk has. Only sent to Plinth.
+        ANY_SECTOR_SIZE = 0x4000;
     }
 }
 

@@ -1,0 +1,63 @@
+//! Options behind `--` or `-W`. DRBD's drbdadm leaves them to drbdsetup, so here they are checked in its place: a command either reads an
+//! option or refuses it.
+
+use replicator_conf::options::{Kind, Section};
+
+use super::command::Command;
+
+/// Commands whose options go to drbdmeta, which checks them.
+const OF_DRBDMETA: [&str; 5] = ["create-md", "dump-md", "wipe-md", "apply-al", "set-gi"];
+
+/// The options that `command` reads, and whether each needs a value.
+pub(super) fn options(command: &Command) -> Vec<(&'static str, bool)> {
+    let (sections, more): (&[Section], &[(&str, bool)]) = match command.name {
+        "up" | "adjust" | "adjust-with-progress" => {
+            (&[Section::Options, Section::Disk, Section::Net], &[("discard-my-data", false)])
+        }
+        "new-resource" => (&[Section::Options], &[]),
+        "wait-connect" | "wait-con-int" => (&[Section::Startup], &[]),
+        _ => (command.section.as_slice(), &[]),
+    };
+    let specs = sections.iter().flat_map(|section| section.options());
+    let specs = specs.filter(|spec| !command.is_change() || !matches!(spec.name, "size" | "max-bio-bvecs"));
+    let of_file = specs.map(|spec| (spec.name, !matches!(spec.kind, Kind::Switch { .. })));
+    command.flags.iter().chain(more).copied().chain(of_file).collect()
+}
+
+/// Brings `words` into the form `--name` or `--name=value`, with full names. An error names the option that `command` does not take.
+pub(super) fn check(command: &Command, words: &[String]) -> Result<Vec<String>, String> {
+    if OF_DRBDMETA.contains(&command.name) {
+        return Ok(words.to_vec());
+    }
+    let mut known = options(command);
+    // Scripts add it to any command. Without a meaning of its own, it only answers drbdmeta's questions.
+    known.push(("force", false));
+    known.sort_unstable();
+    known.dedup();
+    let (mut words, mut checked) = (words.iter(), Vec::new());
+    while let Some(word) = words.next() {
+        let long = match word.as_str() {
+            "-f" => "force",
+            "-o" if command.name == "primary" => "force",
+            word => word.strip_prefix("--").unwrap_or_default(),
+        };
+        let (typed, value) = long.split_once('=').map_or((long, None), |(name, value)| (name, Some(value)));
+        let begun: Vec<_> =
+            known.iter().filter(|(name, _)| !typed.is_empty() && name.starts_with(typed)).collect();
+        let only = begun.first().filter(|_| begun.len() == 1);
+        let Some(&&(name, needs_value)) = begun.iter().find(|(name, _)| *name == typed).or(only) else {
+            return Err(format!("{0} has no option {word}; drbdadm help {0} has its options", command.name));
+        };
+        checked.push(match (value, needs_value) {
+            (None, false) => format!("--{name}"),
+            (Some(value @ ("yes" | "no")), false) | (Some(value), true) => format!("--{name}={value}"),
+            (Some(value), false) => {
+                return Err(format!("invalid value \"{value}\" for --{name}: expected yes or no"));
+            }
+            (None, true) => {
+                format!("--{name}={}", words.next().ok_or_else(|| format!("--{name} needs a value"))?)
+            }
+        });
+    }
+    Ok(checked)
+}

@@ -1,0 +1,311 @@
+//! Disks that hang or are replaced.
+//!
+//! Once a second the engine finds the oldest request of each disk and reports it to the disk's health probe. After `disk-timeout`, a disk
+//! whose peer is up to date is detached. The peer must agree as to any detach, so two nodes never give up both disks. Ages are counted in
+//! rounds and not read from the clock, so a process that was paused does not blame its disks.
+
+use std::collections::BTreeMap;
+use std::os::unix::fs::{FileTypeExt, MetadataExt};
+use std::rc::Weak as LocalWeak;
+use std::sync::{Arc, Mutex, Weak};
+use std::time::{Duration, Instant};
+
+use base::{Mono, lock};
+use block::Channel;
+use health::{Probe, Scope, Subject};
+use replicator_conf::options::{DiskOptions, OnIoError};
+use replicator_wire::{ConnectionState, DiskState};
+
+use crate::calls::{Outcome, Refused, ok};
+use crate::engine::Engine;
+
+const ROUND: Duration = Duration::from_secs(1);
+/// A disk is reported when a request has waited this many rounds.
+const STALL_ROUNDS: u64 = 10;
+/// The meaning of `disk-timeout 0`.
+const DEFAULT_TIMEOUT_ROUNDS: u64 = 30;
+/// How many rounds the peer has to agree to a detach.
+const AGREEMENT_ROUNDS: u64 = 10;
+/// A disk that is written to gets a new revision at least this often, in rounds.
+const REVISION_ROUNDS: u64 = 60;
+/// How often the paths of the disks are checked.
+const PATH_INTERVAL: Duration = Duration::from_secs(5);
+
+/// What a disk's options ask of the engine, as opposed to the state machine.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct DiskPolicy {
+    pub timeout_rounds: u64,
+    pub runs_error_handler: bool,
+    pub zeroes_by_discard: bool,
+    pub resync_after: Option<u32>,
+}
+
+impl DiskPolicy {
+    pub fn of(options: &DiskOptions) -> DiskPolicy {
+        DiskPolicy {
+            timeout_rounds: match options.disk_timeout_tenths {
+                0 => DEFAULT_TIMEOUT_ROUNDS,
+                tenths => tenths.div_ceil(10).into(),
+            },
+            runs_error_handler: options.on_io_error == OnIoError::CallLocalIoError,
+            zeroes_by_discard: options.discard_zeroes_if_aligned,
+            resync_after: options.resync_after,
+        }
+    }
+}
+
+/// The progress of one attached disk.
+pub(crate) struct Progress {
+    probe: Probe,
+    /// Full rounds that its oldest request has waited.
+    waited: u64,
+    /// The same for reads on the fast path.
+    reads_waited: u64,
+    /// The round in which the peer was asked to agree to a detach.
+    timed_out_in: Option<u64>,
+    /// The round of the first write since the last revision.
+    pub written_since: Option<u64>,
+}
+
+impl Progress {
+    pub fn new(resource: &str, minor: u32, path: &str) -> Progress {
+        let probe = Probe::new(Subject {
+            name: format!("the disk {path} of replica {resource}"),
+            scope: Scope::Device(format!("/dev/drbd{minor}")),
+            stall_timeout: ROUND * STALL_ROUNDS as u32,
+            remedy: format!(
+                "check the disk and its connection; `plinth replica explain {resource}` says how to go on without it"
+            ),
+        });
+        Progress { probe, waited: 0, reads_waited: 0, timed_out_in: None, written_since: None }
+    }
+
+    /// For how long the disk has been stalled, if it is.
+    pub fn stalled_seconds(&self) -> Option<u64> {
+        Some(self.waited).filter(|waited| *waited >= STALL_ROUNDS)
+    }
+
+    pub fn has_timed_out(&self) -> bool {
+        self.timed_out_in.is_some()
+    }
+}
+
+/// The engine's part.
+pub(crate) struct DiskWatch {
+    pub round: u64,
+    pub due: Mono,
+    /// Detached disks that may still have requests, by path. Each channel exists until its disk has answered all of them.
+    abandoned: Vec<(String, LocalWeak<dyn Channel>)>,
+}
+
+impl Default for DiskWatch {
+    fn default() -> Self {
+        DiskWatch { round: 0, due: Mono::NEVER, abandoned: Vec::new() }
+    }
+}
+
+impl DiskWatch {
+    pub fn attached(&mut self, now: Mono) {
+        self.due = self.due.min(now + ROUND);
+    }
+
+    pub fn detached(&mut self, channels: Vec<(String, LocalWeak<dyn Channel>)>) {
+        self.abandoned.extend(channels);
+        self.abandoned.retain(|(_, channel)| channel.strong_count() > 0);
+    }
+}
+
+impl Engine {
+    /// Whether a disk may be attached. One that still has requests must wait: an old write could land on top of newer data.
+    pub fn may_attach(&mut self, minor: u32, disk: &str) -> Result<Outcome, Refused> {
+        let (key, number) = self.find_minor(minor)?;
+        let state = self.resources.get(key as usize).and_then(|r| r.machine.state(number));
+        if state.is_some_and(|state| state.disk > DiskState::Failed) {
+            return Err(Refused::attached_already().at(minor));
+        }
+        let is_detaching = self.volume(key, number).is_some_and(|volume| volume.disk.is_some());
+        let is_busy =
+            self.watch.abandoned.iter().any(|(path, channel)| path == disk && channel.strong_count() > 0);
+        Ok(if is_detaching || is_busy { Outcome::Again } else { Outcome::Done(ok(String::new())) })
+    }
+
+    /// Runs one round.
+    pub fn watch_disks(&mut self) {
+        let round = self.watch.round;
+        let mut waited: BTreeMap<(u32, u16), u64> = BTreeMap::new();
+        for (key, resource) in &self.resources {
+            let attached = resource.volumes.values().filter(|volume| volume.disk.is_some());
+            waited.extend(attached.map(|volume| ((key as u32, volume.number), 0)));
+        }
+        for (_, io) in &self.ios {
+            waited.entry((io.resource, io.volume)).and_modify(|most| *most = (round - io.round).max(*most));
+        }
+        self.watch.round += 1;
+        self.watch.due = if waited.is_empty() { Mono::NEVER } else { self.now + ROUND };
+        for ((key, number), waited) in waited {
+            self.watch_disk(key, number, waited);
+        }
+    }
+
+    fn watch_disk(&mut self, key: u32, number: u16, waited: u64) {
+        let round = self.watch.round;
+        let Some(resource) = self.resources.get_mut(key as usize) else { return };
+        let (Some(state), Some(volume)) = (resource.machine.state(number), resource.volumes.get_mut(&number))
+        else {
+            return;
+        };
+        let Some(disk) = &mut volume.disk else { return };
+        let progress = &mut disk.progress;
+        progress.reads_waited = if volume.shortcut.has_old_reads() { progress.reads_waited + 1 } else { 0 };
+        progress.waited = waited.max(progress.reads_waited);
+        progress.timed_out_in.take_if(|asked| round - *asked > AGREEMENT_ROUNDS);
+        let age = Some(Duration::from_secs(progress.waited)).filter(|age| !age.is_zero());
+        progress.probe.set_oldest(age.and_then(|age| Instant::now().checked_sub(age)));
+        let peer_has_data =
+            state.connection >= ConnectionState::Connected && state.peer_disk == DiskState::UpToDate;
+        let minor = volume.minor;
+        if progress.waited < DiskPolicy::of(&volume.options).timeout_rounds {
+            if progress.written_since.is_some_and(|since| round - since >= REVISION_ROUNDS) {
+                self.machine(key, |m, cx| m.rewrite_superblock(cx, number));
+            }
+        } else if state.disk == DiskState::Diskless || state.disk == DiskState::Failed && peer_has_data {
+            self.let_go_of_disk(minor);
+        } else if peer_has_data {
+            if progress.timed_out_in.replace(round).is_none() {
+                tracing::error!(
+                    "block drbd{minor}: {} has not answered for {} s (disk-timeout): detaching it, because the peer is up to date",
+                    disk.path,
+                    progress.waited
+                );
+            }
+            self.machine(key, |m, cx| m.detach(cx, number, false));
+        }
+    }
+
+    /// Gives each disk that was written to a new revision.
+    pub fn revise_all(&mut self) {
+        let mut written = Vec::new();
+        for (key, resource) in &self.resources {
+            for volume in resource.volumes.values() {
+                if volume.disk.as_ref().is_some_and(|disk| disk.progress.written_since.is_some()) {
+                    written.push((key as u32, volume.number));
+                }
+            }
+        }
+        for (key, number) in written {
+            self.machine(key, |m, cx| m.rewrite_superblock(cx, number));
+        }
+    }
+}
+
+/// What a path leads to.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Identity {
+    BlockDevice(u64),
+    File { device: u64, inode: u64 },
+}
+
+impl Identity {
+    fn of(path: &str) -> std::io::Result<Identity> {
+        let meta = std::fs::metadata(path)?;
+        Ok(match meta.file_type().is_block_device() {
+            true => Identity::BlockDevice(meta.rdev()),
+            false => Identity::File { device: meta.dev(), inode: meta.ino() },
+        })
+    }
+}
+
+/// The path of an open local disk. It is checked until it is dropped.
+pub(crate) struct OpenPath {
+    minor: u32,
+    path: String,
+    opened: Identity,
+    /// Exists while the path leads elsewhere. The open disk still works, so this is only reported.
+    problem: Mutex<Option<Probe>>,
+}
+
+impl OpenPath {
+    fn check(&self) {
+        let (minor, path) = (self.minor, &self.path);
+        let is_same = Identity::of(path)
+            .map_or_else(|e| e.kind() != std::io::ErrorKind::NotFound, |now| now == self.opened);
+        let mut problem = lock(&self.problem);
+        if is_same {
+            *problem = None;
+        } else if problem.is_none() {
+            let name = format!("the path {path} of /dev/drbd{minor}");
+            let probe = Probe::new(Subject {
+                name,
+                scope: Scope::Report,
+                stall_timeout: Duration::MAX,
+                remedy: String::new(),
+            });
+            probe.set_failure(Some(format!(
+                "it no longer leads to the disk that was attached, so the next attach will not find these data. Restore the path, or run \
+                 `drbdadm detach minor-{minor}` while the peer is up to date and attach another disk"
+            )));
+            *problem = Some(probe);
+        }
+    }
+}
+
+/// All paths that are checked. A thread of its own does that, because a file system may hang.
+#[derive(Default)]
+pub(crate) struct OpenPaths(Mutex<Vec<Weak<OpenPath>>>);
+
+impl OpenPaths {
+    pub fn start() -> std::io::Result<Arc<OpenPaths>> {
+        let paths = Arc::<OpenPaths>::default();
+        let me = Arc::downgrade(&paths);
+        let body = move || {
+            loop {
+                std::thread::sleep(PATH_INTERVAL);
+                let Some(me) = me.upgrade() else { return };
+                me.check();
+            }
+        };
+        std::thread::Builder::new().name("replica-paths".into()).spawn(body)?;
+        Ok(paths)
+    }
+
+    pub fn add(&self, minor: u32, path: &str) -> std::io::Result<Arc<OpenPath>> {
+        let opened = Identity::of(path)?;
+        let open = Arc::new(OpenPath { minor, path: path.to_owned(), opened, problem: Mutex::default() });
+        lock(&self.0).push(Arc::downgrade(&open));
+        Ok(open)
+    }
+
+    fn check(&self) {
+        let all = {
+            let mut all = lock(&self.0);
+            all.retain(|path| path.strong_count() > 0);
+            all.clone()
+        };
+        all.iter().filter_map(Weak::upgrade).for_each(|path| path.check());
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn replaced_image_file_is_reported_until_its_path_is_restored() {
+        let directory = tempfile::tempdir().unwrap();
+        let [path, moved] = ["disk", "moved"].map(|name| directory.path().join(name).display().to_string());
+        std::fs::write(&path, "").unwrap();
+        let paths = OpenPaths::default();
+        let _open = paths.add(0, &path).unwrap();
+        let is_reported = || {
+            paths.check();
+            health::verdict().problems().any(|problem| problem.subject.name.contains(&path))
+        };
+        assert!(!is_reported());
+        std::fs::rename(&path, &moved).unwrap();
+        assert!(is_reported());
+        std::fs::write(&path, "").unwrap();
+        assert!(is_reported());
+        std::fs::rename(&moved, &path).unwrap();
+        assert!(!is_reported());
+    }
+}

@@ -1,0 +1,84 @@
+//! How the replicator and `drbdmeta` open a block device or an image file.
+//!
+//! A block device is opened for direct I/O with its own sector size. An image file goes through the page cache, except for a verify.
+
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+use block::{BlockDevice, IoError};
+use reactor::{Blocking, FileDevice, FileError, FileOptions};
+use replicator_ondisk::{BLOCK_BYTES, Place};
+
+/// The pause between two attempts to open a disk that is in use.
+const RETRY_DELAY: Duration = Duration::from_millis(50);
+
+/// What a disk is opened for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Access {
+    /// Reading and writing, with no other user.
+    Write,
+    /// Reading, with no writer.
+    Read,
+    /// Reading, whoever else uses it.
+    Inspect,
+}
+
+/// Opens a disk, and waits up to `timeout` for its previous user to close it. With an indexed `place`, only that index is locked.
+///
+/// # Errors
+/// The disk cannot be opened, or is still in use.
+pub fn open(path: &Path, place: Place, access: Access, timeout: Duration) -> Result<FileDevice, FileError> {
+    let mut options = FileOptions {
+        direct: !path.is_file(),
+        read_only: access != Access::Write,
+        exclusive: access != Access::Inspect,
+        ..FileOptions::default()
+    };
+    let region = place.region().filter(|_| options.exclusive);
+    let deadline = Instant::now() + timeout;
+    loop {
+        let opened = match &region {
+            Some(bytes) => FileDevice::open_region(path, options.clone(), bytes),
+            None => FileDevice::open(path, options.clone()),
+        };
+        match opened {
+            Err(FileError::BlockSize { own, .. }) if own > options.block_bytes => options.block_bytes = own,
+            Err(FileError::InUse { .. }) if Instant::now() < deadline => std::thread::sleep(RETRY_DELAY),
+            result => return result,
+        }
+    }
+}
+
+/// Opens an image file a second time, for reads of whole 4 KiB blocks that bypass the page cache. `None` for a block device, which
+/// needs none, and on a file system without direct I/O.
+pub(crate) fn open_uncached(path: &Path) -> Option<FileDevice> {
+    let options = FileOptions {
+        direct: true,
+        read_only: true,
+        exclusive: false,
+        block_bytes: BLOCK_BYTES as u32,
+        ..FileOptions::default()
+    };
+    path.is_file().then(|| FileDevice::open(path, options).ok())?
+}
+
+/// Ends the error state that an earlier use of the disk left behind, in which every flush fails. The replicator needs no memory of the
+/// lost writes, because the activity log or the peer's bitmap covers them. `blocking` is a channel to `device`, and `file` is the same
+/// device if it is local.
+///
+/// # Errors
+/// The disk still fails.
+pub fn reset_errors(
+    device: &dyn BlockDevice,
+    file: Option<&FileDevice>,
+    blocking: &Blocking,
+) -> Result<(), IoError> {
+    if blocking.flush().is_ok() {
+        return Ok(());
+    }
+    device.accept_loss();
+    if let Some(Err(error)) = file.map(FileDevice::drop_cache) {
+        return Err(IoError { errno: error.raw_os_error(), ..block::IoErrorKind::Other.into() });
+    }
+    blocking.flush()
+}

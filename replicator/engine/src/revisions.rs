@@ -1,0 +1,118 @@
+//! Detection of a disk that was rolled back to a snapshot.
+//!
+//! Generation UUIDs do not change while both nodes are connected, so a disk that was rolled back together with its metadata would look
+//! as current as its peer. Therefore each write of a superblock carries a growing revision, and the newest one that is known to be on the
+//! disk is also recorded outside it. A disk with an older revision than its record is not attached.
+//!
+//! The upper half of a revision is random and names one set of metadata. The lower half counts.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::sync::mpsc::{SyncSender, sync_channel};
+use std::sync::{Arc, Mutex, OnceLock};
+use std::time::Duration;
+
+use base::{Entropy, lock};
+use reactor::SystemEntropy;
+use replicator_ondisk::{Flags, Superblock};
+use serde::{Deserialize, Serialize};
+use state::Stored;
+
+use crate::calls::Refused;
+
+/// How long the background thread collects revisions before it records them.
+const BATCH_DELAY: Duration = Duration::from_millis(500);
+
+#[derive(Serialize, Deserialize)]
+struct Record {
+    revision: u64,
+}
+
+impl Stored for Record {
+    const VERSION: u32 = 1;
+}
+
+/// The records of a node, by minor.
+#[derive(Default)]
+pub(crate) struct Revisions {
+    /// Their directory, and the wake-up call of the thread that writes them.
+    store: OnceLock<(PathBuf, SyncSender<()>)>,
+    unrecorded: Mutex<BTreeMap<u32, u64>>,
+    /// Held while records are written, so that an older one cannot replace a newer one.
+    writing: Mutex<()>,
+}
+
+fn file(directory: &Path, minor: u32) -> PathBuf {
+    directory.join(format!("minor-{minor}.json"))
+}
+
+impl Revisions {
+    /// Keeps the records in `directory` from now on.
+    pub fn start(self: &Arc<Self>, directory: PathBuf) -> std::io::Result<()> {
+        let (wake, woken) = sync_channel(1);
+        self.store.get_or_init(|| (directory, wake));
+        let me = Arc::downgrade(self);
+        let body = move || {
+            for () in woken {
+                std::thread::sleep(BATCH_DELAY);
+                me.upgrade().inspect(|me| me.record());
+            }
+        };
+        std::thread::Builder::new().name("replica-revision".into()).spawn(body).map(drop)
+    }
+
+    /// A superblock with this revision is on stable storage. Does not block.
+    pub fn note(&self, minor: u32, revision: u64) {
+        let Some((_, wake)) = self.store.get() else { return };
+        lock(&self.unrecorded).insert(minor, revision);
+        // If the channel is full, the thread has been woken already.
+        let _ = wake.try_send(());
+    }
+
+    /// Writes the records of all revisions that were noted.
+    pub fn record(&self) {
+        let Some((directory, _)) = self.store.get() else { return };
+        let _writing = lock(&self.writing);
+        let unrecorded = std::mem::take(&mut *lock(&self.unrecorded));
+        for (minor, revision) in unrecorded {
+            if let Err(error) = state::write(&file(directory, minor), &Record { revision }, 0o644) {
+                tracing::warn!("block drbd{minor}: {error}: a rollback of its disk may not be detected");
+            }
+        }
+    }
+
+    /// Refuses a disk that was rolled back. Metadata that have no record get a new series of revisions.
+    pub fn check(&self, minor: u32, disk: &str, superblock: &mut Superblock) -> Result<(), Refused> {
+        let Some((directory, _)) = self.store.get() else { return Ok(()) };
+        let path = file(directory, minor);
+        let unrecorded = {
+            let _writing = lock(&self.writing);
+            lock(&self.unrecorded).get(&minor).copied()
+        };
+        let recorded = unrecorded.or_else(|| match state::read::<Record>(&path) {
+            Ok(record) => record.map(|record| record.revision),
+            Err(error) => {
+                tracing::warn!("block drbd{minor}: {error}: cannot check whether {disk} was rolled back");
+                None
+            }
+        });
+        let is_invalidated =
+            superblock.flags.has(Flags::FULL_SYNC) && !superblock.flags.has(Flags::CONSISTENT);
+        match recorded.filter(|recorded| recorded >> 32 == superblock.revision >> 32 && !is_invalidated) {
+            None => superblock.revision = (SystemEntropy.next_u64() | 1) << 32,
+            Some(recorded) if superblock.revision >= recorded => {}
+            Some(_) => {
+                let words = format!(
+                    "{disk} was rolled back: its metadata are older than those that this node wrote last, so its data differ from the \
+                     peer's in unknown places. To copy the peer's data onto it, run `drbdadm create-md` and `drbdadm adjust` for the \
+                     resource. To keep the rolled-back data, run `drbdadm down`, `create-md` and `up` on both nodes, then \
+                     `drbdadm primary --force` here. To attach it unchecked, remove {}",
+                    path.display()
+                );
+                tracing::error!("block drbd{minor}: {words}");
+                return Err(Refused::new(119, words));
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,210 @@
+//! Disks as disks: sector sizes, the page cache, errors, hangs and rollbacks.
+
+use std::os::unix::fs::{FileExt, MetadataExt};
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Instant;
+
+use block::{FencedReads, Gate, GateState, Gated, Op};
+use reactor::{FileDevice, FileOptions};
+use replicator_conf::MetaDisk;
+use replicator_conf::options::{DiskOptions, Fencing, OnIoError};
+use replicator_conf::request::{Action, Answer, Request};
+use testkit::command::Run;
+use testkit::wait::wait_for;
+
+use super::node::create;
+use super::{CALLED, Node, SIZE, ports, synced};
+
+/// Connects both nodes and copies the data of `primary`.
+pub fn join(primary: &Node, secondary: &Node) {
+    let [one, two] = ports();
+    primary.device(Action::Primary { force: true });
+    primary.connect([one, two], false);
+    secondary.connect([two, one], false);
+    [primary, secondary].into_iter().for_each(|node| node.wait_for("the first sync", synced));
+}
+
+fn attach(node: &Node, disk: &str) -> Answer {
+    let (disk, options) = (disk.to_owned(), DiskOptions::default());
+    node.call(&Request::Attach { minor: node.minor, disk, meta_disk: MetaDisk::Internal, options })
+}
+
+fn sector_bytes(node: &Node) -> u32 {
+    node.registry.get(&format!("/dev/drbd{}", node.minor)).unwrap().geometry().logical_block_bytes
+}
+
+/// A node whose disk is `/dev/gated`, and the gate that makes it hang or fail.
+fn gated(directory: &Path, minor: u32, options: DiskOptions) -> (Node, Arc<Gate>) {
+    let (node, gate) = (Node::without_resources(directory, minor), Arc::new(Gate::new(FencedReads::Refused)));
+    assert!(gate.set(GateState::Open { epoch: 1 }));
+    let file = FileDevice::open(&node.disk, FileOptions::default()).unwrap();
+    node.registry.insert("/dev/gated", Arc::new(Gated::new(Arc::new(file), Arc::clone(&gate)))).unwrap();
+    (node.attached_to("/dev/gated".into(), options), gate)
+}
+
+/// A node whose disk has sectors of 4096 bytes.
+fn with_large_sectors(directory: &Path, minor: u32) -> Node {
+    let node = Node::without_resources(directory, minor);
+    let options = FileOptions { block_bytes: 4096, ..FileOptions::default() };
+    let file = FileDevice::take_over(&node.disk, &options, Instant::now()).unwrap();
+    node.registry.insert("/dev/4kn", Arc::new(file)).unwrap();
+    node.attached_to("/dev/4kn".into(), DiskOptions::default())
+}
+
+#[test]
+fn sector_size_follows_the_data_and_survives_a_restart() {
+    let directory = tempfile::tempdir().unwrap();
+    let (a, b) = (Node::start(directory.path(), 0), with_large_sectors(directory.path(), 1));
+    assert_eq!(sector_bytes(&b), 4096);
+    join(&a, &b);
+    a.open().write(512, &[7; 512], true).unwrap();
+    a.device(Action::Secondary);
+    b.wait_for("the peer keeps its disk", synced);
+    a.stop();
+    b.stop();
+    let b = with_large_sectors(directory.path(), 1);
+    b.device(Action::Primary { force: true });
+    assert_eq!(sector_bytes(&b), 512);
+    b.open().write(1024, &[8; 512], true).unwrap();
+    assert_eq!(b.open().read(512, 1024).unwrap()[..], [[7; 512], [8; 512]].concat());
+    // In the other direction, the disk with small sectors gets the large ones.
+    let (c, d) = (with_large_sectors(directory.path(), 2), Node::start(directory.path(), 3));
+    join(&c, &d);
+    assert_eq!(sector_bytes(&d), 4096);
+    [b, c, d].into_iter().for_each(Node::stop);
+}
+
+#[test]
+fn hung_disk_is_detached_only_while_the_peer_is_up_to_date() {
+    let directory = tempfile::tempdir().unwrap();
+    let options = DiskOptions { disk_timeout_tenths: 30, ..DiskOptions::default() };
+    let ((a, gate), b) = (gated(directory.path(), 80, options), Node::start(directory.path(), 1));
+    join(&a, &b);
+    assert!(gate.set(GateState::Frozen { epoch: 2 }));
+    // The write waits for the activity log, which is on the hung disk.
+    a.open().write(0, &[1; 4096], true).unwrap();
+    assert_eq!(
+        (a.device(Action::DiskState).as_str(), b.bytes(0, 4096)),
+        ("Diskless/UpToDate\n", vec![1; 4096])
+    );
+    assert!(!CALLED.lock().unwrap().contains(&("local-io-error".into(), 80)));
+    let refused = attach(&a, "/dev/gated");
+    assert!(refused.complaint.contains("has not answered the requests of its last use"), "{refused:?}");
+    assert!(gate.set(GateState::Open { epoch: 3 }));
+    assert_eq!(attach(&a, "/dev/gated").code, 0);
+    a.wait_for("the resync", synced);
+    assert_eq!(a.bytes(0, 4096), [1; 4096]);
+    // The only disk stays, and its probe reports the request.
+    let options = DiskOptions { disk_timeout_tenths: 1, ..DiskOptions::default() };
+    let (alone, gate) = gated(directory.path(), 81, options);
+    alone.device(Action::Primary { force: true });
+    assert!(gate.set(GateState::Frozen { epoch: 2 }));
+    std::thread::scope(|scope| {
+        let read = scope.spawn(|| alone.open().read(0, 4096).map(drop));
+        wait_for("the probe has a request that is older than disk-timeout", || {
+            let readings = health::verdict().readings;
+            let mut own = readings
+                .iter()
+                .filter(|one| one.subject.scope == health::Scope::Device("/dev/drbd81".into()));
+            own.any(|one| one.oldest_request.is_some_and(|age| age.as_secs() >= 2))
+        });
+        assert!(gate.set(GateState::Open { epoch: 3 }));
+        read.join().unwrap().unwrap();
+    });
+    assert_eq!(alone.device(Action::DiskState), "UpToDate/DUnknown\n");
+    [a, b, alone].into_iter().for_each(Node::stop);
+}
+
+#[test]
+fn secondary_with_a_failed_disk_runs_its_handler_and_can_be_taken_down() {
+    let directory = tempfile::tempdir().unwrap();
+    let fencing = DiskOptions { fencing: Fencing::ResourceAndStonith, ..DiskOptions::default() };
+    let a = Node::without_resources(directory.path(), 0).attached(fencing.clone());
+    let (b, gate) =
+        gated(directory.path(), 82, DiskOptions { on_io_error: OnIoError::CallLocalIoError, ..fencing });
+    join(&a, &b);
+    assert!(gate.set(GateState::Fenced { epoch: 2 }));
+    a.open().write(0, &[1; 4096], true).unwrap();
+    wait_for("local-io-error", || CALLED.lock().unwrap().contains(&("local-io-error".into(), 82)));
+    a.wait_for("the peer's disk is gone", |status| status.contains("peer-disk:Diskless"));
+    b.ask(&Request::Down { resource: "r0".into() });
+    a.open().write(0, &[2; 4096], true).unwrap();
+    a.stop();
+    b.stop();
+}
+
+#[test]
+fn rolled_back_disk_is_refused_until_it_has_new_metadata() {
+    let directory = tempfile::tempdir().unwrap();
+    let a = Node::without_resources(directory.path(), 0);
+    a.replicator.record_revisions_in(directory.path().join("revisions")).unwrap();
+    let (a, b) = (a.attached(DiskOptions::default()), Node::start(directory.path(), 1));
+    join(&a, &b);
+    let (disk, snapshot) = (a.disk.display().to_string(), directory.path().join("snapshot"));
+    let detach = || a.ask(&Request::Detach { minor: 0, force: false });
+    detach();
+    assert_eq!(attach(&a, &disk).code, 0, "a disk that was not rolled back");
+    a.wait_for("the disk is back", synced);
+    a.device(Action::SuspendIo);
+    std::fs::copy(&disk, &snapshot).unwrap();
+    a.device(Action::ResumeIo);
+    a.open().write(32 << 20, &[1; 4096], true).unwrap();
+    detach();
+    std::fs::copy(&snapshot, &disk).unwrap();
+    let refused = attach(&a, &disk);
+    assert!(refused.complaint.contains("was rolled back"), "{refused:?}");
+    create(&a.disk);
+    assert_eq!(attach(&a, &disk).code, 0);
+    a.wait_for("the full resync", synced);
+    assert_eq!(a.bytes(32 << 20, 4096), [1; 4096]);
+    a.stop();
+    b.stop();
+}
+
+/// A loop device.
+struct Loop(String);
+
+impl Loop {
+    fn on(image: &Path) -> Loop {
+        let made =
+            Run::new("losetup").args(["--find", "--show", "--sector-size", "4096"]).arg(image).success();
+        Loop(made.unwrap().stdout.trim().to_owned())
+    }
+}
+
+impl Drop for Loop {
+    fn drop(&mut self) {
+        let _ = Run::new("losetup").args(["--detach", &self.0]).output();
+    }
+}
+
+#[test]
+fn block_device_is_used_directly_and_stays_thin_needs_root_needs_losetup() {
+    // A loop device on tmpfs can discard, but has no WRITE ZEROES: like a thin volume.
+    let (directory, memory) = (tempfile::tempdir().unwrap(), tempfile::tempdir_in("/dev/shm").unwrap());
+    let image = memory.path().join("image");
+    create(&image);
+    let disk = Loop::on(&image);
+    let _ = Run::new("blkdiscard").args(["--zeroout", "--length", "4096", &disk.0]).output();
+    let a = Node::start(directory.path(), 0);
+    let b = Node::without_resources(directory.path(), 1).attached_to(disk.0.clone(), DiskOptions::default());
+    join(&a, &b);
+    let image = std::fs::File::options().read(true).write(true).open(image).unwrap();
+    let used = || image.metadata().unwrap().blocks() * 512;
+    assert!(used() < SIZE / 8, "the first sync allocated {} bytes", used());
+    let device = a.open();
+    device.write(0, &vec![7; 16 << 20], false).unwrap();
+    let mut bytes = [0; 512];
+    image.read_exact_at(&mut bytes, 1 << 20).unwrap();
+    assert_eq!(bytes, [7; 512], "an acknowledged write is still in the page cache");
+    image.write_all_at(b"rot", 1 << 20).unwrap();
+    a.device(Action::Verify { start_sector: 0, stop_sector: 4096 });
+    a.wait_for("the verify", |status| status.contains("replication:Established"));
+    assert_eq!(a.replicator.view().unwrap()[0].volumes[0].out_of_sync_bytes, Some(4096));
+    device.apply(Op::Discard, 0, 16 << 20).unwrap();
+    assert!(used() < SIZE / 8, "{} bytes are allocated after a discard", used());
+    drop(device);
+    a.stop();
+    b.stop();
+}

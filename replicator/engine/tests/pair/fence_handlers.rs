@@ -1,0 +1,76 @@
+//! DRBD's rules for the handlers `fence-peer` and `unfence-peer`.
+
+use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicI32, AtomicUsize, Ordering};
+
+use replicator_conf::options::{DiskOptions, Fencing};
+use replicator_conf::request::{Action, Request};
+use testkit::wait::wait_for;
+
+use super::backing_disks::join;
+use super::{Node, ports, synced};
+
+#[derive(Default)]
+struct Handlers {
+    fence_code: AtomicI32,
+    unfenced: AtomicUsize,
+}
+
+fn start(directory: &Path, minor: u32, handlers: &Arc<Handlers>) -> Node {
+    let handlers = Arc::clone(handlers);
+    let run = move |name: &str, _: u32| {
+        handlers.unfenced.fetch_add(usize::from(name == "unfence-peer"), Ordering::SeqCst);
+        Some(if name == "fence-peer" { handlers.fence_code.load(Ordering::SeqCst) } else { 0 })
+    };
+    let options = DiskOptions { fencing: Fencing::ResourceOnly, ..DiskOptions::default() };
+    Node::of_cluster(directory, minor, Arc::new(()), Arc::new(run)).attached(options)
+}
+
+#[test]
+fn exit_code_of_fence_peer_decides_whether_a_consistent_disk_is_promoted() {
+    for (code, exit, disks) in [
+        (3, 0, "UpToDate/Inconsistent\n"),
+        (4, 0, "UpToDate/Outdated\n"),
+        (5, 17, "Consistent/DUnknown\n"),
+        (6, 17, "Outdated/DUnknown\n"),
+        (7, 0, "UpToDate/Outdated\n"),
+        (1, 17, "Consistent/DUnknown\n"),
+    ] {
+        let (directory, handlers) = (tempfile::tempdir().unwrap(), Arc::<Handlers>::default());
+        let (a, b, [one, two]) =
+            (start(directory.path(), 0, &handlers), Node::start(directory.path(), 1), ports());
+        a.connect([one, two], false);
+        b.connect([two, one], false);
+        a.wait_for("both have met", |status| status.contains("peer-disk:Inconsistent"));
+        a.device(Action::NewCurrentUuid { clear_bitmap: true });
+        a.stop();
+        b.stop();
+        let a = start(directory.path(), 0, &handlers);
+        handlers.fence_code.store(code, Ordering::SeqCst);
+        let answer = a.call(&Request::Device { minor: 0, action: Action::Primary { force: false } });
+        assert_eq!((answer.code, a.device(Action::DiskState).as_str()), (exit, disks), "exit code {code}");
+        assert_eq!(a.open().read(0, 512).is_ok(), exit == 0, "only a primary can be read");
+        a.stop();
+    }
+}
+
+#[test]
+fn peer_is_unfenced_by_the_next_daemon() {
+    let (directory, before) = (tempfile::tempdir().unwrap(), Arc::<Handlers>::default());
+    before.fence_code.store(4, Ordering::SeqCst);
+    let (a, b) = (start(directory.path(), 0, &before), Node::start(directory.path(), 1));
+    join(&a, &b);
+    b.stop();
+    a.wait_for("the peer is fenced", |_| a.device(Action::DiskState) == "UpToDate/Outdated\n");
+    a.device(Action::Secondary);
+    a.stop();
+    let (after, [one, two]) = (Arc::<Handlers>::default(), ports());
+    let (a, b) = (start(directory.path(), 0, &after), Node::start(directory.path(), 1));
+    a.connect([one, two], false);
+    b.connect([two, one], false);
+    a.wait_for("the peer is back", synced);
+    wait_for("unfence-peer", || after.unfenced.load(Ordering::SeqCst) > 0);
+    a.stop();
+    b.stop();
+}

@@ -1,0 +1,87 @@
+//! The device's sector size, on which both nodes agree.
+//!
+//! Partition tables and file systems depend on the sector size that they were made with, so it follows the data: a node that gets its
+//! data from the peer takes the peer's sector size, and records it in its metadata if its own disk has another one. The engine emulates
+//! smaller sectors on a disk with larger ones. DRBD and older releases cannot, so they are refused if their disk could not take our writes.
+
+use replicator_ondisk::Flags;
+use replicator_wire::packet::{Sizes, SizesFlags};
+use replicator_wire::{ConnectionState as Conn, DiskState, Role, State};
+
+use super::{BLOCK_BYTES, SECTOR_BYTES, Volume};
+use crate::api::Attachment;
+
+/// What is known about the sector sizes of both nodes, in bytes.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct SectorSize {
+    own: u32,
+    peer: Option<u32>,
+    /// The device has had data of this sector size since its disk was attached.
+    is_fixed: bool,
+}
+
+impl Default for SectorSize {
+    fn default() -> Self {
+        SectorSize { own: SECTOR_BYTES as u32, peer: None, is_fixed: false }
+    }
+}
+
+impl SectorSize {
+    pub fn bytes(&self) -> u32 {
+        self.own
+    }
+
+    /// A disk was attached. A primary keeps the sector size that its users know.
+    pub fn attached(&mut self, attachment: &Attachment, role: Role) {
+        if role == Role::Primary && self.is_fixed {
+            return;
+        }
+        let flags = attachment.superblock.flags;
+        self.own = flags.sector_bytes().unwrap_or(attachment.geometry.logical_block_bytes);
+        self.is_fixed = flags.has(Flags::CONSISTENT);
+    }
+
+    /// Takes the peer's sector size, unless this node has data of its own.
+    pub fn follow_peer(&mut self) {
+        if let Some(peer) = self.peer.filter(|_| !self.is_fixed) {
+            self.own = peer;
+        }
+    }
+
+    /// To be called with each new state, before it is saved.
+    pub fn state_changed(&mut self, new: &State) {
+        if new.connection < Conn::WFReportParams {
+            self.peer = None;
+        }
+        let has_peers_data = new.connection >= Conn::Connected && new.peer_disk == DiskState::UpToDate;
+        if has_peers_data && new.disk != DiskState::UpToDate {
+            self.follow_peer();
+        }
+        self.is_fixed |= has_peers_data || new.disk == DiskState::UpToDate;
+    }
+}
+
+impl Volume {
+    /// Notes the peer's sector size. An error says why both nodes cannot work together.
+    pub(super) fn take_sector_size(&mut self, sizes: &Sizes) -> Result<(), String> {
+        let peer = sizes.limits.logical_block;
+        // Old protocol versions send none.
+        if !peer.is_power_of_two() || !(SECTOR_BYTES..=BLOCK_BYTES).contains(&u64::from(peer)) {
+            return Ok(());
+        }
+        let size = &mut self.sector_size;
+        size.peer = Some(peer);
+        if peer <= size.own || sizes.disk.get() == 0 || sizes.flags.has(SizesFlags::ANY_SECTOR_SIZE) {
+            return Ok(());
+        }
+        if size.is_fixed {
+            return Err(format!(
+                "the peer's disk has sectors of {peer} bytes, and this device has data with sectors of {own} bytes. Give the peer a disk \
+                 with sectors of {own} bytes, or run a current plinthd there, which emulates them",
+                own = size.own
+            ));
+        }
+        size.own = peer;
+        Ok(())
+    }
+}
