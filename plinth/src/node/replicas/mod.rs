@@ -18,7 +18,7 @@ use replicator_conf::request::{Action, Answer, OPERATION, Request};
 use replicator_ctl::handler;
 use replicator_engine::api::{self, News, Resource, Since};
 use replicator_engine::{Caller, Journal, Kept, Replicator};
-use replicator_wire::Role;
+use replicator_wire::{ConnectionState, DiskState, Role};
 use serde_json::Value;
 use service::program::Program;
 
@@ -329,6 +329,24 @@ fn line(resource: &Resource) -> String {
     format!("{}: {}, {connection}, {}", resource.name, resource.role(), states.join(", "))
 }
 
+/// What is wrong with a resource, and the command that repairs it.
+fn problem(resource: &Resource) -> String {
+    let name = &resource.name;
+    let any = |is: fn(&api::Volume) -> bool| resource.volumes.iter().any(is);
+    let advice = if any(|volume| volume.disk_stalled_seconds.is_some()) {
+        format!("has a disk that does not answer: check the disk, or run `drbdadm detach --force {name}`")
+    } else if any(|volume| volume.state.disk == DiskState::Diskless) {
+        format!("has no disk on this node: once the disk works, run `drbdadm attach {name}`")
+    } else if resource.connection_state() == ConnectionState::StandAlone {
+        format!("is not connected: unless it has a split brain, run `drbdadm connect {name}`")
+    } else {
+        return format!(
+            "{name} is not the same on both nodes, or not connected: `plinth replica explain {name}`"
+        );
+    };
+    format!("{name} {advice}; `plinth replica explain {name}` has the details")
+}
+
 impl Part for Replicas {
     fn name(&self) -> &'static str {
         "replicator"
@@ -428,14 +446,7 @@ impl Part for Replicas {
             status.more.insert("Replicas".to_owned(), lines);
         }
         let unwell = all.iter().filter(|resource| !resource.is_well());
-        problems.missing.extend(unwell.map(|resource| {
-            let name = &resource.name;
-            let problem = match resource.volumes.iter().any(|volume| volume.disk_stalled_seconds.is_some()) {
-                true => "has a disk that does not answer",
-                false => "is not the same on both nodes, or not connected",
-            };
-            format!("{name} {problem}: `plinth replica explain {name}`")
-        }));
+        problems.missing.extend(unwell.map(problem));
     }
 
     fn metrics(&self, context: &Context, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {

@@ -56,7 +56,7 @@ fn with_large_sectors(directory: &Path, minor: u32) -> Node {
 fn sector_size_follows_the_data_and_survives_a_restart() {
     let directory = tempfile::tempdir().unwrap();
     let (a, b) = (Node::start(directory.path(), 0), with_large_sectors(directory.path(), 1));
-    assert_eq!(sector_bytes(&b), 4096);
+    wait_for("the device has the sectors of its disk", || sector_bytes(&b) == 4096);
     join(&a, &b);
     a.open().write(512, &[7; 512], true).unwrap();
     a.device(Action::Secondary);
