@@ -154,6 +154,7 @@ fn status(as_json: bool, t: &mut Terminal<'_>) -> Result<i32, Stop> {
     }
     let whole = now.quorum.quorate
         && domain.victims.is_empty()
+        && now.problems.is_empty()
         && now.disk.as_ref().is_none_or(|d| d.online)
         && now.nodes.iter().all(|n| n.standing == Standing::Member && n.paths.iter().all(|p| p.works));
     Ok(if whole { 0 } else { DEGRADED })
@@ -201,6 +202,9 @@ fn status_text(c: &Cluster, domain: &FenceDomain) -> String {
     for victim in &domain.victims {
         let name = c.nodes.iter().find(|n| n.id == victim.node).map_or("?", |n| &n.name);
         let _ = writeln!(text, "  {name}: {} (failed attempts: {})", victim.state, victim.attempts);
+    }
+    if !c.problems.is_empty() {
+        let _ = writeln!(text, "\nProblems\n  {}", c.problems.join("\n  "));
     }
     text
 }

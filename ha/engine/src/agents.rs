@@ -24,7 +24,7 @@ const CHECK_LIMIT: Duration = Duration::from_secs(30);
 const PROGRAM_BYTES_MAX: u64 = 4 * 1024 * 1024;
 
 /// The program of an agent, by its name or its whole path.
-fn program(agent: &str) -> Result<PathBuf, String> {
+pub(super) fn program(agent: &str) -> Result<PathBuf, String> {
     let runs = |path: &Path| {
         std::fs::metadata(path).is_ok_and(|m| m.is_file() && m.permissions().mode() & 0o111 != 0)
     };

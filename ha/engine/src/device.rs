@@ -13,7 +13,9 @@ use ha_node::{ClusterKey, Node};
 use ha_quorum::disk::Side;
 
 use super::driver::Inbox;
+use super::liveness::Liveness;
 use super::qdisk::QuorumDiskThread;
+use super::quorum_disk::AttachedAs;
 use super::witness::vote::Witness;
 
 /// A device as the node's thread sees it. Only `stop` may wait, and not for long.
@@ -26,6 +28,10 @@ pub(super) trait QuorumDevice: Send {
     fn fenced(&self, node: NodeId, incarnation: Option<Incarnation>);
     /// As people are told.
     fn status(&self) -> QuorumDisk;
+    /// Members that have not been writing to it, although this node can.
+    fn absent_members(&self) -> Vec<NodeId> {
+        Vec::new()
+    }
     /// The node is about to leave. Where the others would have to wait for the device then, one of them gets it now; `done` is dropped
     /// after that.
     fn give_way(&self, _done: SyncSender<()>) {}
@@ -38,6 +44,8 @@ pub(super) struct Around {
     pub root: Root,
     pub key: ClusterKey,
     pub registry: Arc<Registry>,
+    pub attached_as: AttachedAs,
+    pub liveness: Arc<Liveness>,
     pub inbox: Arc<Inbox>,
 }
 

@@ -7,16 +7,20 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, TryLockError};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use std::{io, mem};
 
-use base::{Life, Mono};
+use base::Life;
 use ha_conf::Quorumd;
-use ha_node::{Change, Check, ConfigurationJob, Cx, Event, Node, NodeConfig, Objection, Output, Report, Run};
+use ha_node::{
+    Change, Check, ConfigurationJob, Cx, Event, Node, NodeConfig, Objection, Output, Report, Run, Timing,
+};
 use ha_quorum::disk::Side;
 use reactor::SystemEntropy;
 use rustix::event::{EventfdFlags, PollFd, PollFlags, Timespec, eventfd, poll};
 
 use super::detail::{self, Detail};
 use super::device::{self, QuorumDevice};
+use super::fence_monitor::FenceMonitor;
 use super::group::Mails;
+use super::liveness::{HEARTBEAT_INTERVAL, Liveness};
 use super::places::{Places, Problem};
 use super::setup::{Setup, SetupError};
 use super::sockets::{Heard, Sockets};
@@ -100,12 +104,14 @@ pub(super) struct Driver {
     pub groups: Mails,
     /// Who waits for this node to be out.
     pub leavers: Vec<SyncSender<()>>,
+    pub fence_monitor: FenceMonitor,
     sockets: Sockets,
     store: Writer,
     files: SyncSender<ConfigurationJob>,
     inbox: Arc<Inbox>,
     watcher: Watcher,
     agent: BuiltIn,
+    uses_iscsi: Arc<dyn Fn() -> bool + Send + Sync>,
     /// The life that the storage is told of.
     back: back::Told,
     around: device::Around,
@@ -144,8 +150,16 @@ impl Driver {
         };
         let files = files.start(configured).map_err(SetupError::Thread)?;
         let NodeConfig { me, incarnation, key, .. } = &config;
-        let Surroundings { watcher, agent, registry } = around;
-        let around = device::Around { root, key: key.clone(), registry, inbox: Arc::clone(&inbox) };
+        let Surroundings { watcher, agent, registry, attached_as, node_problem, uses_iscsi } = around;
+        let liveness = Arc::new(Liveness::new(Timing::of(&config.conf).timers.deadtime, node_problem));
+        let around = device::Around {
+            root,
+            key: key.clone(),
+            registry,
+            attached_as,
+            liveness,
+            inbox: Arc::clone(&inbox),
+        };
         tracing::info!("cluster {}: node {me}, start {}", config.conf.name, incarnation.0);
         let node = with_cx(|cx| Node::new(cx, config));
         let (drills, leavers, askers) = (Vec::new(), Vec::new(), BTreeMap::new());
@@ -158,12 +172,14 @@ impl Driver {
             askers,
             groups: Mails::default(),
             leavers,
+            fence_monitor: FenceMonitor::default(),
             sockets,
             store,
             files,
             inbox,
             watcher,
             agent,
+            uses_iscsi,
             back: back::Told::default(),
             around,
             device: None,
@@ -179,6 +195,7 @@ impl Driver {
 
     pub fn run(mut self) {
         while !self.left {
+            self.around.liveness.beat();
             self.sockets.follow(self.node.me(), self.node.addresses());
             self.seek();
             with_cx(|cx| self.obey(cx));
@@ -191,6 +208,7 @@ impl Driver {
             }
             with_cx(|cx| self.wake(cx));
         }
+        self.around.liveness.finish();
         back::forget(&self.back);
         if let Some(device) = self.device.take() {
             device.stop();
@@ -200,16 +218,14 @@ impl Driver {
 
     /// Until something comes, or the node wants to be called.
     fn sleep(&self) -> io::Result<()> {
-        let due = self.node.next_deadline();
-        let left = due.since(reactor::clock::now());
+        let left = self.node.next_deadline().since(reactor::clock::now()).min(HEARTBEAT_INTERVAL);
         let time = Timespec {
             tv_sec: left.as_secs().try_into().unwrap_or(i64::MAX),
             tv_nsec: left.subsec_nanos().into(),
         };
-        let time = (due != Mono::NEVER).then_some(&time);
         let wake = PollFd::from_borrowed_fd(self.inbox.wake.as_fd(), PollFlags::IN);
         let mut all: Vec<PollFd<'_>> = self.sockets.wanted().chain([wake]).collect();
-        match poll(&mut all, time) {
+        match poll(&mut all, Some(&time)) {
             Ok(_) | Err(rustix::io::Errno::INTR) => Ok(()),
             Err(e) => Err(e.into()),
         }
@@ -228,6 +244,7 @@ impl Driver {
             self.node.tick(cx);
         }
         self.detail.links(cx.now, &self.node);
+        self.fence_monitor.poll(cx.now, &self.node, &self.agent, &self.inbox);
     }
 
     /// Does what the node wants.
@@ -332,7 +349,15 @@ impl Driver {
         self.report.device = self.device.as_ref().map(|device| device.status());
         let store =
             self.store.trouble().map(|why| format!("{why}: this node agrees to no view until that is done"));
-        self.report.problems = store.into_iter().chain(self.lost.iter().map(ToString::to_string)).collect();
+        let absent = self.device.iter().flat_map(|device| device.absent_members());
+        let absent = absent.filter_map(|id| self.node.conf().node(id)).map(|node| {
+            let name = &node.name;
+            format!("{name} does not write to the quorum disk and cannot use its votes: run `plinth cluster status` on {name}")
+        });
+        let mut problems: Vec<String> = store.into_iter().chain(absent).chain(self.node.problems()).collect();
+        problems.extend(self.lost.iter().map(ToString::to_string));
+        problems.extend_from_slice(self.fence_monitor.problems());
+        self.report.problems = problems;
     }
 
     fn answer(&mut self, ticket: u64, result: Result<Change, Objection>) {
@@ -372,11 +397,16 @@ impl Driver {
         let unfences = conf.node(run.node).is_some_and(|n| n.unfence.iter().any(|d| d.name == run.device));
         let cluster_id = conf.cluster_id();
         let (id, by, inbox) = (run.id, run.by.clone(), Arc::clone(&self.inbox));
+        let uses_iscsi = Arc::clone(&self.uses_iscsi);
         let tell = move |result: Result<(), NotFenced>| {
+            let is_unused = matches!(result, Err(NotFenced::Unreachable(_))) && !uses_iscsi();
             inbox.put(Box::new(move |driver: &mut Driver, cx: &mut Cx<'_>| {
                 tracing::debug!("fenced: request {id} {}", if result.is_ok() { "done" } else { "failed" });
                 let refused = matches!(result, Err(NotFenced::Refused(_)));
-                driver.node.device_done(cx, id, result.map_err(|why| why.to_string()));
+                match result.map_err(|why| why.to_string()) {
+                    Err(why) if is_unused => driver.node.unused_storage_unreachable(cx, id, why),
+                    result => driver.node.device_done(cx, id, result),
+                }
                 // It may have joined again since it asked.
                 if refused && driver.node.life().is_within(&by) {
                     driver.node.refused(cx);

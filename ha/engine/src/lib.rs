@@ -18,11 +18,13 @@ mod detail;
 mod device;
 mod document;
 mod driver;
+mod fence_monitor;
 mod files;
 #[cfg(feature = "fuzzing")]
 mod fuzz;
 mod group;
 mod heuristics;
+mod liveness;
 mod names;
 mod places;
 mod qdisk;
@@ -46,9 +48,10 @@ pub use agents::{check_agents, describe_agent};
 #[cfg(feature = "fuzzing")]
 pub use fuzz::{fuzz_questions, fuzz_state};
 pub use group::Group;
+pub use liveness::NodeProblem;
 pub use names::find as addresses_of;
 pub use places::Problem;
-pub use quorum_disk::{QuorumDevice, block_devices};
+pub use quorum_disk::{AttachedAs, QuorumDevice, block_devices};
 pub use setup::{CONFIGURATION, KEY, NAME, SetupError, configured, is_configured, read_key, warn_of_readers};
 
 use driver::Inbox;
@@ -78,6 +81,9 @@ pub enum NotFenced {
     /// The device refuses this node itself: it was fenced, and gives up its state.
     #[error("{0}")]
     Refused(String),
+    /// No connection to the storage server could be established.
+    #[error("{0}")]
+    Unreachable(String),
 }
 
 impl From<String> for NotFenced {
@@ -94,6 +100,12 @@ pub struct Surroundings {
     pub agent: BuiltIn,
     /// Devices by name, for the quorum disk.
     pub registry: Arc<Registry>,
+    /// Which of them a block device of the kernel is, so that the quorum disk does not depend on the attachment.
+    pub attached_as: AttachedAs,
+    /// While it reports a problem, this node does not renew the witness's vote or write to the quorum disk.
+    pub node_problem: NodeProblem,
+    /// Whether this node has iSCSI sessions, or is about to log in. May block.
+    pub uses_iscsi: Arc<dyn Fn() -> bool + Send + Sync>,
 }
 
 impl Default for Surroundings {
@@ -103,6 +115,9 @@ impl Default for Surroundings {
             watcher: Box::new(|_, _, _| {}),
             agent: Arc::new(|_, _| None),
             registry: Arc::new(Registry::default()),
+            attached_as: Arc::new(|_| None),
+            node_problem: Arc::new(|| None),
+            uses_iscsi: Arc::new(|| true),
         }
     }
 }

@@ -8,9 +8,10 @@
 //!
 //! Only the IO thread waits for the disk. Where that hangs, the machine still knows when its lease is over.
 
+use std::collections::BTreeMap;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender, sync_channel};
 use std::sync::{Arc, Mutex, PoisonError};
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use base::{Incarnation, Life, Mono, NodeId};
 use ha_conf::Quorumd;
@@ -23,6 +24,7 @@ use super::device::{Around, QuorumDevice};
 use super::driver::{Driver, Inbox};
 use super::heuristics::{self, Programs};
 use super::hurry;
+use super::liveness::{Liveness, thread_probe};
 use super::qdisk_io::{self, Done, Order};
 
 /// Mail that waits for the thread, which never waits for anything itself.
@@ -35,6 +37,8 @@ const LOST: Duration = Duration::from_secs(20);
 const FAREWELL: Duration = Duration::from_secs(1);
 /// The longest sleep, so that the status is true.
 const LOOK: Duration = Duration::from_secs(1);
+/// The thread never waits for the disk, so it is stuck after this.
+const STALL_TIMEOUT: Duration = Duration::from_secs(30);
 
 enum Mail {
     Side(Side),
@@ -53,6 +57,7 @@ enum Mail {
 pub(super) struct QuorumDiskThread {
     mail: SyncSender<Mail>,
     status: Arc<Mutex<QuorumDisk>>,
+    absent: Arc<Mutex<Vec<NodeId>>>,
 }
 
 impl QuorumDiskThread {
@@ -61,8 +66,9 @@ impl QuorumDiskThread {
         let state = "it is looked for".to_owned();
         let status = Arc::new(Mutex::new(QuorumDisk { device, state, ..QuorumDisk::default() }));
         let (mail, post) = sync_channel(MAIL_MAX);
-        let this = QuorumDiskThread { mail: mail.clone(), status: Arc::clone(&status) };
-        if let Err(e) = run(settings, node, around, (mail, post), status) {
+        let this =
+            QuorumDiskThread { mail: mail.clone(), status: Arc::clone(&status), absent: Arc::default() };
+        if let Err(e) = run(settings, node, around, (mail, post), status, Arc::clone(&this.absent)) {
             tracing::error!("qdiskd: no thread for the quorum disk: {e}");
             this.status.lock().unwrap_or_else(PoisonError::into_inner).state =
                 format!("no thread for it: {e}");
@@ -95,6 +101,10 @@ impl QuorumDevice for QuorumDiskThread {
         self.status.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
+    fn absent_members(&self) -> Vec<NodeId> {
+        base::lock(&self.absent).clone()
+    }
+
     fn give_way(&self, done: SyncSender<()>) {
         self.post(Mail::GiveWay(done));
     }
@@ -113,13 +123,14 @@ fn run(
     around: &Around,
     (mail, post): (SyncSender<Mail>, Receiver<Mail>),
     status: Arc<Mutex<QuorumDisk>>,
+    absent: Arc<Mutex<Vec<NodeId>>>,
 ) -> std::io::Result<()> {
     let to = mail.clone();
     let tell = move |done| {
         // Nobody is there at the end.
         let _ = to.send(Mail::Done(done));
     };
-    let io = qdisk_io::start(&around.root, &around.registry, settings, tell)?;
+    let io = qdisk_io::start(around, settings, tell)?;
     let to = mail.clone();
     let programs = heuristics::start(&settings.heuristics, move |place, missed| {
         let _ = to.send(Mail::Heuristic(place, missed));
@@ -144,12 +155,18 @@ fn run(
         mail,
         inbox: Arc::clone(&around.inbox),
         status,
+        absent,
+        absent_since: BTreeMap::new(),
+        liveness: Arc::clone(&around.liveness),
         _programs: programs,
     };
     let thread = std::thread::Builder::new().name("qdisk".into());
     let body = move || {
         hurry();
-        while this.turn(&post) {}
+        let probe = thread_probe("the quorum disk's thread", health::Scope::Node, STALL_TIMEOUT);
+        while this.turn(&post) {
+            probe.set_oldest(Some(Instant::now()));
+        }
     };
     thread.spawn(body).map(drop)
 }
@@ -181,6 +198,10 @@ struct Thread {
     mail: SyncSender<Mail>,
     inbox: Arc<Inbox>,
     status: Arc<Mutex<QuorumDisk>>,
+    /// Members that have not written for too long, and since when each member has not.
+    absent: Arc<Mutex<Vec<NodeId>>>,
+    absent_since: BTreeMap<NodeId, Mono>,
+    liveness: Arc<Liveness>,
     _programs: Programs,
 }
 
@@ -211,6 +232,7 @@ impl Thread {
             }
         });
         self.tell();
+        self.find_absent_members();
         let is_coming = |disk: &Disk| disk.has_candidate() && disk.status(cx()).master.is_none();
         self.successor.take_if(|_| !self.disk.as_ref().is_some_and(is_coming));
         !self.is_over()
@@ -335,8 +357,15 @@ impl Thread {
 
     fn obey(&mut self, output: Output) {
         match output {
-            Output::Read { offset, bytes } => self.order(Order::Read { offset, bytes }),
-            Output::Write { offset, data } => self.order(Order::Write { offset, data }),
+            // To the other nodes, an unhealthy node looks like one that has lost the disk.
+            Output::Read { offset, bytes } => match self.suspension() {
+                Some(why) => self.with(|disk, cx| disk.read_done(cx, Err(why))),
+                None => self.order(Order::Read { offset, bytes }),
+            },
+            Output::Write { offset, data } => match self.suspension() {
+                Some(why) => self.with(|disk, cx| disk.write_done(cx, Err(why))),
+                None => self.order(Order::Write { offset, data }),
+            },
             Output::Holds { until, memory } => {
                 let memory = (!std::mem::replace(&mut self.holds, true)).then_some(memory);
                 self.put(move |node, cx| {
@@ -370,6 +399,24 @@ impl Thread {
             Output::Log(text) => tracing::info!("qdiskd: {text}"),
             Output::Ended => self.disk = None,
         }
+    }
+
+    /// Why this node must not write its heartbeat, if it must not.
+    fn suspension(&self) -> Option<String> {
+        self.liveness.problem().map(|problem| format!("this node has suspended its heartbeat: {problem}"))
+    }
+
+    fn find_absent_members(&mut self) {
+        let now = clock::now();
+        let status = self.disk.as_ref().map(|disk| disk.status(cx())).filter(|status| status.online);
+        let is_absent = |id: &NodeId| status.as_ref().is_some_and(|status| !status.nodes.contains(id));
+        let since = |id: NodeId| (id, self.absent_since.get(&id).copied().unwrap_or(now));
+        self.absent_since = self.side.members.keys().copied().filter(is_absent).map(since).collect();
+        // A new member has to find the disk, and write `tko_up` times before it counts.
+        let Quorumd { interval, tko, tko_up, .. } = self.settings;
+        let grace = Duration::from_secs(interval.max(1).into()) * tko.max(tko_up).saturating_add(2);
+        let overdue = self.absent_since.iter().filter(|(_, since)| now >= **since + grace);
+        *base::lock(&self.absent) = overdue.map(|(id, _)| *id).collect();
     }
 
     /// Writes down how things are.

@@ -10,9 +10,11 @@ use base::Root;
 use block::Registry;
 use ha_conf::Quorumd;
 use ha_conf::qdisk::{Header, Layout};
+use health::{Probe, Scope, Subject};
 
+use super::device::Around;
 use super::hurry;
-use super::quorum_disk::{QuorumDevice, block_devices};
+use super::quorum_disk::{AttachedAs, DiskExtent, QuorumDevice, block_devices};
 
 /// How long a device is asked whether it is the one. One that hangs is asked again once it has answered.
 const PROBE: Duration = Duration::from_secs(3);
@@ -52,6 +54,7 @@ impl std::fmt::Display for Place {
 pub(super) struct Finder {
     root: Root,
     registry: Arc<Registry>,
+    attached_as: AttachedAs,
     device: Option<String>,
     label: Option<String>,
     /// Devices that have not answered yet.
@@ -62,19 +65,31 @@ pub(super) struct Finder {
 
 /// Starts the thread; it ends when nobody can send orders any more.
 pub(super) fn start(
-    root: &Root,
-    registry: &Arc<Registry>,
+    around: &Around,
     settings: &Quorumd,
     tell: impl Fn(Done) + Send + 'static,
 ) -> std::io::Result<SyncSender<Order>> {
     let (send, orders) = sync_channel::<Order>(1);
-    let (root, registry) = (root.clone(), Arc::clone(registry));
+    let (root, registry) = (around.root.clone(), Arc::clone(&around.registry));
+    let attached_as = Arc::clone(&around.attached_as);
+    // The node loses the disk's votes by then, and may go on without them.
+    let probe = Probe::new(Subject {
+        name: "the quorum disk".into(),
+        scope: Scope::Report,
+        stall_timeout: Duration::from_secs(
+            u64::from(settings.interval.max(1)) * u64::from(settings.tko.max(1)),
+        ),
+        remedy: "check the path to it with `iscsiadm -m session -P 1` or `dmesg`".into(),
+    });
     let (device, label) = (settings.device.clone(), settings.label.clone());
     let body = move || {
         hurry();
         let hanging = BTreeMap::new();
-        let mut finder = Finder { root, registry, device, label, hanging, found: None, open: None };
+        let mut finder =
+            Finder { root, registry, attached_as, device, label, hanging, found: None, open: None };
         while let Ok(order) = orders.recv() {
+            // A search waits for every device of the machine in turn.
+            let _in_flight = (!matches!(order, Order::Find)).then(|| probe.begin());
             tell(finder.obey(order));
         }
     };
@@ -113,7 +128,7 @@ impl Finder {
     }
 
     fn open(&self, place: &Place) -> Result<QuorumDevice, String> {
-        open(&self.registry, place, true)
+        open(&self.registry, &self.attached_as, place, true)
     }
 
     fn find(&mut self) -> Result<Done, String> {
@@ -133,7 +148,7 @@ impl Finder {
         if !header.fits(disk.layout) {
             return Err(format!("{place} was made for other sectors than the {} bytes here", disk.sector));
         }
-        let size = disk.blocks.geometry().size_bytes;
+        let size = disk.size();
         if size < disk.layout.bytes() {
             return Err(format!("{place} has {size} bytes; a quorum disk needs {}", disk.layout.bytes()));
         }
@@ -167,8 +182,9 @@ impl Finder {
             None => {
                 let (tell, told) = sync_channel(1);
                 let (registry, place) = (Arc::clone(&self.registry), place.clone());
+                let attached_as = Arc::clone(&self.attached_as);
                 let look = move || {
-                    let disk = open(&registry, &place, false).ok();
+                    let disk = open(&registry, &attached_as, &place, false).ok();
                     let header = disk.and_then(|d| d.header().ok().filter(|h| h.fits(d.layout)));
                     // Who asked may have given up.
                     let _ = tell.send(header);
@@ -191,12 +207,25 @@ impl Finder {
     }
 }
 
-fn open(registry: &Registry, place: &Place, write: bool) -> Result<QuorumDevice, String> {
+/// A device that this daemon has attached, or a partition of one, is used without the kernel. Attachments stop before the quorum disk
+/// does, and a request to a stopped one would keep the daemon from exiting.
+fn open(
+    registry: &Registry,
+    attached_as: &AttachedAs,
+    place: &Place,
+    write: bool,
+) -> Result<QuorumDevice, String> {
+    let registered = |name: &str| {
+        let device = registry.get(name).ok_or_else(|| format!("there is no device {name} any more"))?;
+        QuorumDevice::registered(name, device)
+    };
     match place {
-        Place::Registered(name) => {
-            let device = registry.get(name).ok_or_else(|| format!("there is no device {name} any more"))?;
-            QuorumDevice::registered(name, device)
+        Place::Registered(name) => registered(name),
+        Place::Path(path) => {
+            match DiskExtent::of(path).and_then(|extent| Some((attached_as(extent.disk)?, extent))) {
+                Some((name, extent)) => Ok(registered(&name)?.within(extent)),
+                None => QuorumDevice::open(path, write, false),
+            }
         }
-        Place::Path(path) => QuorumDevice::open(path, write, false),
     }
 }

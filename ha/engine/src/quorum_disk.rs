@@ -1,5 +1,6 @@
 //! A quorum disk as a device: of the registry, of the machine, or a file.
 
+use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -11,6 +12,41 @@ use reactor::{Blocking, FileDevice, FileError, FileOptions};
 /// The sectors of most devices.
 const SECTOR: u32 = 512;
 
+/// The registry's name for the device that this daemon has attached under a device number.
+pub type AttachedAs = Arc<dyn Fn(u64) -> Option<String> + Send + Sync>;
+
+/// The part of a whole disk that a block device of the kernel covers.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct DiskExtent {
+    /// The device number of the whole disk.
+    pub disk: u64,
+    pub offset: u64,
+    pub bytes: u64,
+}
+
+impl DiskExtent {
+    /// None unless `path` is a block device that sysfs describes.
+    pub fn of(path: &Path) -> Option<DiskExtent> {
+        let number = std::fs::metadata(path).ok().filter(|m| m.file_type().is_block_device())?.rdev();
+        let dir = format!("/sys/dev/block/{}:{}", rustix::fs::major(number), rustix::fs::minor(number));
+        DiskExtent::read(Path::new(&dir))
+    }
+
+    fn read(dir: &Path) -> Option<DiskExtent> {
+        let text = |name: &str| std::fs::read_to_string(dir.join(name)).ok();
+        // sysfs counts in units of 512 bytes, whatever the sector size is.
+        let bytes = |name: &str| text(name)?.trim().parse::<u64>().ok()?.checked_mul(512);
+        let (disk, offset) = if dir.join("partition").exists() {
+            (text("../dev")?, bytes("start")?)
+        } else {
+            (text("dev")?, 0)
+        };
+        let (major, minor) = disk.trim().split_once(':')?;
+        let disk = rustix::fs::makedev(major.parse().ok()?, minor.parse().ok()?);
+        Some(DiskExtent { disk, offset, bytes: bytes("size")? })
+    }
+}
+
 /// A device, and where things are on it. For the thread that opened it.
 pub struct QuorumDevice {
     /// The way to it.
@@ -19,6 +55,8 @@ pub struct QuorumDevice {
     pub sector: u32,
     /// Where things are.
     pub layout: Layout,
+    /// The partition of `blocks` that holds the quorum disk.
+    extent: Option<DiskExtent>,
 }
 
 impl QuorumDevice {
@@ -59,18 +97,39 @@ impl QuorumDevice {
         let blocks = Blocking::open(device).map_err(|e| format!("{name}: {e}"))?;
         let layout = Layout::new(sector)
             .ok_or_else(|| format!("{name}: no quorum disk has sectors of {sector} bytes"))?;
-        Ok(QuorumDevice { blocks, sector, layout })
+        Ok(QuorumDevice { blocks, sector, layout, extent: None })
+    }
+
+    /// Confines it to a partition.
+    pub(crate) fn within(self, extent: DiskExtent) -> QuorumDevice {
+        QuorumDevice { extent: Some(extent), ..self }
+    }
+
+    /// Its size in bytes.
+    pub(crate) fn size(&self) -> u64 {
+        self.extent.map_or_else(|| self.blocks.geometry().size_bytes, |extent| extent.bytes)
+    }
+
+    /// Where a range of the quorum disk is on `blocks`.
+    fn locate(&self, offset: u64, bytes: usize) -> Result<u64, String> {
+        match self.extent {
+            None => Ok(offset),
+            Some(extent) if offset.saturating_add(bytes as u64) <= extent.bytes => Ok(extent.offset + offset),
+            Some(_) => Err(format!("offset {offset} is beyond the end of the partition")),
+        }
     }
 
     /// Reads whole sectors.
     pub fn read(&self, offset: u64, bytes: usize) -> Result<Vec<u8>, String> {
-        let block = self.blocks.read(offset, bytes);
+        let block = self.blocks.read(self.locate(offset, bytes)?, bytes);
         block.map(|b| b.to_vec()).map_err(|e| format!("read at {offset}: {e}"))
     }
 
     /// Writes whole sectors, and has them on the medium.
     pub fn write(&self, offset: u64, block: &[u8]) -> Result<(), String> {
-        self.blocks.write(offset, block, true).map_err(|e| format!("write at {offset}: {e}"))
+        self.blocks
+            .write(self.locate(offset, block.len())?, block, true)
+            .map_err(|e| format!("write at {offset}: {e}"))
     }
 
     /// Its header. A device that cannot be read has none.
@@ -94,4 +153,33 @@ pub fn block_devices(root: &Root) -> Vec<PathBuf> {
         .collect();
     found.sort();
     found
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn io_to_a_partition_stays_inside_it() {
+        let folder = world::Folder::new();
+        for (name, text) in
+            [("dev", "7:3"), ("size", "64"), ("p1/partition", "1"), ("p1/start", "8"), ("p1/size", "2")]
+        {
+            folder.put(&format!("/loop3/{name}"), format!("{text}\n"));
+        }
+        let disk = rustix::fs::makedev(7, 3);
+        assert_eq!(
+            DiskExtent::read(&folder.path("/loop3")),
+            Some(DiskExtent { disk, offset: 0, bytes: 32768 })
+        );
+        let extent = DiskExtent::read(&folder.path("/loop3/p1")).unwrap();
+        assert_eq!(extent, DiskExtent { disk, offset: 4096, bytes: 1024 });
+
+        let path = folder.put("/lun", vec![0; 32768]);
+        let partition = QuorumDevice::open(&path, true, false).unwrap().within(extent);
+        partition.write(512, &[7; 512]).unwrap();
+        assert!(partition.write(1024, &[7; 512]).is_err());
+        assert_eq!(partition.read(512, 512).unwrap(), [7; 512]);
+        assert_eq!(std::fs::read(&path).unwrap().iter().position(|&byte| byte == 7), Some(4608));
+    }
 }

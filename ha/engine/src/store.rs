@@ -8,6 +8,7 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use base::{Epoch, Incarnation};
 use ha_node::{KNOWLEDGE_FORMAT, Last, Mark, Stored, is_knowledge};
+use health::{Probe, Scope, Subject};
 use rustix::fs::{FlockOperation, flock};
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
@@ -23,6 +24,11 @@ const INCARNATION_MAX: u64 = 1 << 48;
 const PAUSES: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(1));
 /// How long the node before may need for its last write.
 const HANDOVER: Duration = Duration::from_millis(500);
+
+/// A write that takes longer means that the disk hangs.
+const WRITE_STALL_TIMEOUT: Duration = Duration::from_secs(60);
+/// A new node's incarnation follows the clock if that is further ahead than this, in seconds.
+const CLOCK_STEP_MIN: u64 = 60;
 
 /// The file.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -100,6 +106,21 @@ pub(super) struct Store {
     _dir: File,
 }
 
+fn unix_time() -> u64 {
+    SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |t| t.as_secs())
+}
+
+/// The incarnation for a node whose file would give it `next`. A reinstalled node took its first one from a clock that may have been
+/// behind, so it catches up until it has been a member. Any other node must not: the peers recognize an old copy by its number.
+fn catch_up(next: u64, stored: &Stored, mark: &Mark, unix_time: u64) -> u64 {
+    if !stored.is_new() {
+        return next;
+    }
+    let by_clock = Some(unix_time).filter(|&time| time > next + CLOCK_STEP_MIN);
+    let used = by_clock.max(mark.used_incarnation).filter(|&used| used < INCARNATION_MAX / 2);
+    used.map_or(next, |used| next.max(used + 1))
+}
+
 /// Waits for the node before, which may still be writing.
 fn lock(dir: &Path) -> io::Result<File> {
     let (file, until) = (File::open(dir)?, Instant::now() + HANDOVER);
@@ -125,11 +146,12 @@ impl Store {
             Ok(bytes) => read(&bytes).map_err(named)?,
             // A node that was set up anew comes after all of its earlier starts, which the others may know.
             Err(e) if e.kind() == io::ErrorKind::NotFound => {
-                let seconds = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |t| t.as_secs());
-                (seconds + 1, Stored::default(), Mark::default())
+                (unix_time() + 1, Stored::default(), Mark::default())
             }
             Err(e) => return Err(named(e)),
         };
+        let incarnation = catch_up(incarnation, &stored, &mark, unix_time());
+        let mark = Mark { used_incarnation: None, ..mark };
         let store = Store { path, incarnation, stored, mark, _dir: dir };
         store.write()?;
         Ok(store)
@@ -174,12 +196,20 @@ impl Store {
 
     fn work(&mut self, queue: &Queue, done: impl Fn(u64)) {
         let (mut pause, mut last) = (PAUSES.0, None);
+        let probe = Probe::new(Subject {
+            name: format!("the disk that holds {}", self.path.display()),
+            scope: Scope::Node,
+            stall_timeout: WRITE_STALL_TIMEOUT,
+            remedy: "look for its errors with `dmesg`".into(),
+        });
         while let Some(news) = queue.next() {
             self.mark = news.mark.unwrap_or_else(|| self.mark());
             if let Some((number, stored)) = news.state {
                 (self.stored, last) = (stored, Some(number));
             }
+            let writing = probe.begin();
             let result = self.write();
+            drop(writing);
             let failed = result.is_err();
             queue.tell(result.err().map(|e| e.to_string()));
             if !failed {
@@ -299,7 +329,7 @@ mod tests {
         assert_eq!(Store::open(path.clone()).unwrap_err().kind(), io::ErrorKind::ResourceBusy);
         let knowledge = read(VERSION_0.as_bytes()).unwrap().1.knowledge;
         let written = Stored { epoch: Epoch(7), knowledge, views: vec![0] };
-        let mark = Mark { last: Last::Alone, falls: 3, parted: [base::NodeId(2)].into() };
+        let mark = Mark { last: Last::Alone, falls: 3, parted: [base::NodeId(2)].into(), ..Mark::default() };
         let write = store.start(|_| {}).unwrap();
         write.put(1, written.clone());
         write.mark(mark.clone());
@@ -322,6 +352,14 @@ mod tests {
         assert_eq!(serde_json::to_value(Last::Race).unwrap(), "feud", "as releases wrote it");
         let later = VERSION_0.replace("{\"life", "{\"version\":2,\"life");
         assert!(read(later.as_bytes()).unwrap_err().to_string().contains("a later release wrote it"));
+    }
+
+    #[test]
+    fn only_a_new_node_catches_up_with_the_clock() {
+        let (_, member, mark) = read(VERSION_0.as_bytes()).unwrap();
+        assert_eq!(catch_up(1000, &Stored::default(), &mark, 5000), 5001);
+        assert_eq!(catch_up(1000, &Stored::default(), &mark, 7), 1000);
+        assert_eq!(catch_up(1000, &member, &Mark { used_incarnation: Some(9000), ..mark }, 5000), 1000);
     }
 
     #[test]

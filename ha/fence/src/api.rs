@@ -193,6 +193,9 @@ pub enum Refusal {
     /// It is not a member.
     #[error("{0} is not a member: nothing of it is left to fence")]
     NoMember(String),
+    /// It is in the view, but has not announced itself yet.
+    #[error("cannot fence {0} while it is joining the cluster: try again in a moment")]
+    Joining(String),
     /// Fencing it would leave nobody.
     #[error(
         "nobody would be left to fence {0}: another member has to be there that is not being fenced itself"

@@ -7,7 +7,7 @@ use ha_conf::FenceDaemon;
 
 use crate::job::{Call, FenceJob, Late, Pause, Stage};
 use crate::plan::{self, Way};
-use crate::state::{Cause, Known, Life, Target, Word};
+use crate::state::{Cause, Life, Target, Word};
 use crate::{Alone, Cx, Fence, Output, Proof, Record, Standing, Verb};
 
 /// Devices that were given up and may still answer; the oldest is forgotten beyond.
@@ -49,6 +49,9 @@ impl Fence {
         words.extend(orphans.map(|(&node, v)| Word::Begin { node, life: v.life }));
         let asleep = shared.asleep.iter().filter(|(_, a)| !able.contains(&a.carrier));
         words.extend(asleep.map(|(&node, _)| Word::Wake(node)));
+        let unseen = shared.victims.iter().filter(|(_, victim)| victim.life.is_none() && !victim.back);
+        let confirmed = unseen.filter_map(|(node, _)| self.confirmed_off.get(node).cloned());
+        words.extend(confirmed.map(|record| Word::Done { life: None, record, wake: None }));
         if !shared.screened && cx.now >= self.screening() {
             let missing = self.conf.nodes.iter().map(|n| n.id).filter(|id| !shared.seen.contains(id));
             let missing = missing.filter(|_| !self.conf.fence_daemon.clean_start || self.alone.is_some());
@@ -76,8 +79,9 @@ impl Fence {
 
     /// Until when nodes may come that were not there at the start.
     fn screening(&self) -> Mono {
+        let is_seen = |id| self.shared.as_ref().is_some_and(|s| s.seen.contains(id));
         let all_here =
-            self.shared.as_ref().is_some_and(|s| self.conf.nodes.iter().all(|n| s.seen.contains(&n.id)));
+            self.conf.nodes.iter().all(|n| is_seen(&n.id) || self.confirmed_off.contains_key(&n.id));
         let delay = self.conf.fence_daemon.post_join_delay;
         // Somebody may want to say of a node that it is off, though nobody fences it.
         let waits_for_ever = self.alone.is_some() && delay == FenceDaemon::FOREVER;
@@ -104,13 +108,12 @@ impl Fence {
         let left: Vec<NodeId> = self.jobs.iter().filter(|(n, job)| left(n, job)).map(|(&n, _)| n).collect();
         left.into_iter().for_each(|node| self.keep_late(node));
         let wakes = |node: &NodeId| asleep.get(node).is_some_and(|a| a.carrier == me);
+        let unfences =
+            members.get(&me).filter(|known| !victims.contains_key(&me) && self.needs_unfencing(known));
         let off = &mut self.off;
         self.jobs.retain(|node, job| {
             let wanted = match victims.get(node) {
-                victim if job.unfences => {
-                    let waits = |k: &Known| Some(k.life) == job.life && !k.usable;
-                    victim.is_none() && members.get(node).is_some_and(waits)
-                }
+                _ if job.unfences => unfences.is_some_and(|known| Some(known.life) == job.life),
                 Some(v) if own(v) && job.proven => !job.undone && v.life <= job.life,
                 Some(v) if own(v) => job.is_touching() || job.back == v.back,
                 Some(_) => false,
@@ -135,19 +138,8 @@ impl Fence {
         }
         self.mind_off(cx);
         // Nobody begins to use anything while it only fences.
-        let me = members.get(&self.me).filter(|k| k.synced && !k.usable && !self.is_in_race());
-        if let Some(known) = me.filter(|_| !victims.contains_key(&self.me)) {
-            let said = self.flight.contains(&Word::Usable(known.life));
-            if !said && !self.jobs.contains_key(&self.me) {
-                let way = plan::unfencing(&self.conf, self.me);
-                if way.steps.is_empty() && way.fault.is_none() {
-                    self.say(Word::Usable(known.life));
-                } else {
-                    let stage = Stage::Pause(cx.now, Pause::PostFail);
-                    let job = FenceJob::new(Some(known.life), false, vec![way], 0, stage);
-                    self.jobs.insert(self.me, FenceJob { unfences: true, ..job });
-                }
-            }
+        if let Some(known) = unfences.filter(|known| known.synced && !self.is_in_race()) {
+            self.unfence(cx, known.life);
         }
     }
 
@@ -186,6 +178,9 @@ impl Fence {
             ways.retain(|way| patience.flatten().is_some() && way.turns_off(unfence));
         }
         let learned = self.learned.get(&node).copied().unwrap_or(cx.now);
+        if let Some(life) = victim.life {
+            self.outwait_unfencing(cx, (node, life), learned, &mut ways);
+        }
         let post_fail = Duration::from_secs(self.conf.fence_daemon.post_fail_delay.into());
         let stage = match victim.cause {
             _ if ways.is_empty() => {
@@ -214,7 +209,9 @@ impl Fence {
         };
         if !matches!(victim.cause, Cause::Requested(_)) {
             let stood_still = self.woke.is_some_and(|woke| cx.now.since(woke) < plan::RACE);
-            let head_start = plan::race(&self.conf, self.me, node, stood_still);
+            // The other node may be turning this one off right now.
+            let is_wanted = self.shared.as_ref().is_some_and(|shared| shared.is_wanted(self.me));
+            let head_start = plan::race(&self.conf, self.me, node, stood_still || is_wanted);
             for step in ways.iter_mut().filter_map(|w| w.steps.first_mut()) {
                 step.delay += head_start;
             }
@@ -392,9 +389,30 @@ impl Fence {
         self.outputs.push_back(run);
     }
 
+    /// Like a failure in [`Fence::device_done`], if the storage server could not be reached and this node uses no iSCSI disk.
+    ///
+    /// If the victim is back, the storage is only asked to discard old writes that are still in flight. If that storage is just the
+    /// witness of two nodes, no such write can interfere with a takeover, and the return is proof enough, as with power fencing.
+    pub fn unused_storage_unreachable(&mut self, cx: Cx, id: u64, why: String) {
+        let is_moot = |(node, job): &(&NodeId, &FenceJob)| {
+            let victim = self.shared.as_ref().and_then(|shared| shared.victims.get(node));
+            let is_back = job.back && victim.is_some_and(|victim| victim.back && victim.life == job.life);
+            job.waits_for(id) && is_back && plan::is_only_the_witness(&self.conf, &job.ways)
+        };
+        let moot = self.jobs.iter().find(is_moot).map(|(&node, job)| (node, job.life));
+        if let Some((node, life)) = moot.filter(|_| self.flows() && !self.is_in_race()) {
+            self.jobs.remove(&node);
+            let by = "it is back without state, and the witness is unreachable".to_owned();
+            let record = self.success(cx, node, Proof::Returned, by, self.waited_ms(cx, node));
+            self.say(Word::Done { life, record, wake: None });
+        }
+        self.device_done(cx, id, Err(why));
+    }
+
     /// The end of an [`Output::Run`]. `Ok` only where the device said so: a program that was ended because it took too long
     /// has failed.
     pub fn device_done(&mut self, cx: Cx, id: u64, result: Result<(), String>) {
+        self.offline_device_done(cx, id, &result);
         if let Some(call) = self.calls.remove(&id) {
             if let Some(job) = self.jobs.get_mut(&call.node)
                 && matches!(job.stage, Stage::Pause(_, Pause::Asked))
@@ -463,7 +481,7 @@ impl Fence {
         let (life, begun, wake) = (job.life, job.begun, job.current().and_then(Way::wakes));
         if unfences {
             if let Some(life) = life {
-                self.say(Word::Usable(life));
+                self.report_unfenced(life);
             }
             return;
         }
@@ -499,6 +517,7 @@ impl Fence {
         job.fail(cx.now);
         if unfences {
             self.log(format!("unfence {name:?} failed: {why}"));
+            self.unfencing.error = Some(why);
             return;
         }
         let record = Record {
@@ -576,6 +595,9 @@ impl Fence {
         let screens = flows && !screened && !said && self.shared.as_ref().is_some_and(leads);
         let screening = if screens { self.screening() } else { Mono::NEVER };
         let calls = self.calls.values().map(|c| c.until);
-        jobs.chain(calls).chain([screening, self.drill_deadline()]).min().unwrap_or(Mono::NEVER)
+        jobs.chain(calls)
+            .chain([screening, self.drill_deadline(), self.offline.next_deadline()])
+            .min()
+            .unwrap_or(Mono::NEVER)
     }
 }

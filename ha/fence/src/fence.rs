@@ -8,7 +8,9 @@ use ha_conf::ClusterConf;
 
 use crate::drill::Drill;
 use crate::job::{Call, FenceJob, Late};
+use crate::offline::OfflineFencing;
 use crate::state::{Event, Hello, Life, Shared, Word};
+use crate::unfence::Unfencing;
 use crate::{Alone, Cx, Output, Proof, Record, Refusal, Slower, Standing, View};
 
 /// Words that a newcomer keeps until it knows what they are about.
@@ -89,6 +91,10 @@ pub struct Fence {
     /// Turned off, or one of several supplies was, by a method that was given up: it turns them on again, however the node is
     /// fenced then, and by whom.
     pub(crate) off: BTreeSet<(NodeId, String)>,
+    /// Nodes that an operator confirmed to be off while the starting cluster still waited for them.
+    pub(crate) confirmed_off: BTreeMap<NodeId, Record>,
+    pub(crate) unfencing: Unfencing,
+    pub(crate) offline: OfflineFencing,
     pub(crate) drill: Option<Drill>,
     pub(crate) last_id: u64,
     pub(crate) outputs: VecDeque<Output>,
@@ -124,6 +130,9 @@ impl Fence {
             calls: BTreeMap::new(),
             proofs: BTreeMap::new(),
             off: BTreeSet::new(),
+            confirmed_off: BTreeMap::new(),
+            unfencing: Unfencing::default(),
+            offline: OfflineFencing::default(),
             drill: None,
             last_id: 0,
             outputs: VecDeque::new(),
@@ -149,13 +158,18 @@ impl Fence {
             self.go_on_alone(&mut view);
         }
         self.alone = alone;
+        let mut proofs = Vec::new();
         if self.race.is_none() {
             self.ended.clear();
+            proofs = self.abandon_broadcasts();
         }
         let before = || Race { shared: self.shared.clone(), agreed: self.agreed.clone(), heard: Vec::new() };
         let race = self.race.take().unwrap_or_else(before);
         self.race = Some(race);
         self.enter(cx, view);
+        // A node that had to forget its state has no proofs either.
+        proofs.retain(|proof| self.flight.contains(proof));
+        self.repeat_proofs(&proofs);
     }
 
     pub(crate) fn is_in_race(&self) -> bool {
@@ -263,6 +277,7 @@ impl Fence {
             self.greeting.gone.clear();
         }
         self.flight.clear();
+        self.confirmed_off.clear();
         self.learned.clear();
         self.awaited = None;
         self.clean.clear();
@@ -335,6 +350,15 @@ impl Fence {
         let Some(shared) = &mut self.shared else { return };
         self.woken.extend(shared.asleep.keys().map(|&id| (id, cx.now)));
         let asks = matches!(word, Word::Hello { epoch, .. } if epoch == view.id.epoch);
+        match &word {
+            Word::Unfenced { life, config_version } => self.unfencing.report(from, *life, *config_version),
+            Word::Done { life: None, record, .. }
+                if record.proof == Proof::Acknowledged && !shared.screened =>
+            {
+                self.confirmed_off.insert(record.node, record.clone());
+            }
+            _ => {}
+        }
         let events = shared.apply(view, from, word);
         let known = shared.members.get(&from).is_some_and(|k| k.synced);
         if asks && !known && shared.able(view).first() == Some(&self.me) {
@@ -408,12 +432,15 @@ impl Fence {
             }
             Event::Begun(..) => {}
             Event::Failed(record) => {
+                self.offline.results.remove(&record.node);
                 let (name, why) = (self.name(record.node), record.why.unwrap_or_default());
                 self.log(format!("fence {name:?} failed: {}: {why}", record.by));
             }
             Event::Fenced(life, record) => {
                 let node = record.node;
                 self.learned.remove(&node);
+                self.confirmed_off.remove(&node);
+                self.offline.results.remove(&node);
                 if record.proof == Proof::Acknowledged {
                     self.leave_off(node);
                 }
@@ -449,8 +476,11 @@ impl Fence {
     /// `fence_ack_manual`: a person says that the node is off.
     pub fn acknowledge(&mut self, cx: Cx, node: NodeId) -> Result<(), Refusal> {
         let shared = self.shared.as_ref().ok_or(Refusal::NotThere)?;
-        let victim = shared.victims.get(&node).ok_or_else(|| Refusal::NoVictim(self.name(node)))?;
-        let life = victim.life;
+        let life = match shared.victims.get(&node) {
+            Some(victim) => victim.life,
+            None if !shared.screened && !shared.seen.contains(&node) => None,
+            None => return Err(Refusal::NoVictim(self.name(node))),
+        };
         let record = Record {
             node,
             master: self.me,
@@ -494,6 +524,7 @@ impl Fence {
 
     /// Another configuration.
     pub fn configure(&mut self, cx: Cx, conf: &ClusterConf) {
+        self.note_unfence_changes(conf);
         self.conf = conf.clone();
         // What waits begins anew with other methods; what was begun is ended first.
         self.jobs.retain(|_, job| job.is_touching() || job.proven);
@@ -514,6 +545,7 @@ impl Fence {
     pub(crate) fn work(&mut self, cx: Cx) {
         self.expire(cx);
         self.go_on_drilling(cx);
+        self.advance_offline(cx);
         self.greet();
         if self.flows() {
             self.lead(cx);

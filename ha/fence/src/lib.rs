@@ -21,6 +21,7 @@
 //! * A success speaks for the life that was to be fenced when the method began, not for a later one.
 //! * A node that is back is hurt by no device; only the storage, which tells lives apart, is asked to refuse the old one.
 //! * No node is used before its own devices let it in.
+//! * In a fence race, nothing waits for a broadcast that was sent to the lost node ([`race`]).
 
 mod api;
 mod carry;
@@ -29,8 +30,11 @@ mod fence;
 #[cfg(feature = "fuzzing")]
 mod fuzz;
 mod job;
+mod offline;
 mod plan;
+mod race;
 mod state;
+mod unfence;
 mod words;
 
 pub use api::*;

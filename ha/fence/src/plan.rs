@@ -126,6 +126,18 @@ pub(crate) fn fencing(conf: &ClusterConf, node: NodeId, back: bool) -> Vec<Way> 
     methods.map(|m| way(conf, &node.name, m).unwrap_or_else(|fault| faulty(&m.name, fault))).collect()
 }
 
+/// Whether `ways` ask nobody but the witness of a two-node cluster, and only about Plinth's own initiator.
+pub(crate) fn is_only_the_witness(conf: &ClusterConf, ways: &[Way]) -> bool {
+    let host = |server: &String| ha_conf::server(server.trim()).map(|(host, _)| host.to_owned());
+    let witness = conf.quorumd.as_ref().and_then(|quorumd| quorumd.witness.as_ref()).and_then(host);
+    let asks_witness = |step: &Step| {
+        agent_name(&step.parameters) == STORAGE
+            && !step.parameters.contains_key("initiator")
+            && step.parameters.get("ipaddr").and_then(host) == witness
+    };
+    conf.nodes.len() == 2 && witness.is_some() && ways.iter().flat_map(|way| &way.steps).all(asks_witness)
+}
+
 /// What lets a node in: its `unfence` devices. The storage itself needs none, since it refuses lives and not nodes.
 pub(crate) fn unfencing(conf: &ClusterConf, node: NodeId) -> Way {
     let Some(node) = conf.node(node) else { return Way::default() };

@@ -105,6 +105,9 @@ pub(crate) enum Word {
     Leave(Life),
     /// A switch that I had asked turned it off, and nobody turns it on again by that method: I do.
     Off { node: NodeId, method: String },
+    /// The sender has run the `unfence` devices of this configuration. It does not change [`Shared`], because earlier releases log
+    /// and ignore it.
+    Unfenced { life: Life, config_version: u64 },
 }
 
 impl Word {
@@ -167,7 +170,7 @@ impl Shared {
     }
 
     /// The present life of a member is to be fenced.
-    fn is_wanted(&self, id: NodeId) -> bool {
+    pub fn is_wanted(&self, id: NodeId) -> bool {
         let life = self.members.get(&id).map(|k| k.life);
         self.victims.get(&id).is_some_and(|v| v.life.is_some() && v.life >= life)
     }
@@ -225,7 +228,7 @@ impl Shared {
                 let events = missing.into_iter().flat_map(lose).collect();
                 self.carry(view, from, events)
             }
-            Word::Unseen(_) => Vec::new(),
+            Word::Unseen(_) | Word::Unfenced { .. } => Vec::new(),
             Word::Begin { node, life } => self.begin(view, from, node, life),
             Word::Failed { life, record } => {
                 let Some(victim) = self.victims.get_mut(&record.node).filter(|v| v.life == life) else {

@@ -39,7 +39,7 @@ impl Fence {
 
     /// What was done, the latest last, bounded.
     pub fn history(&self) -> Vec<Record> {
-        self.shared.iter().flat_map(|s| &s.history).cloned().collect()
+        self.shared.iter().flat_map(|s| &s.history).chain(self.offline.results.values()).cloned().collect()
     }
 
     /// Nobody is left who could still do harm, as far as the members know: everybody who was not there at the start came or
@@ -196,10 +196,11 @@ impl Fence {
             None if !shared.seen.contains(&node) && !shared.screened => {
                 let delay = self.conf.fence_daemon.post_join_delay;
                 said.push(format!("{name} was not seen yet; it has {delay} s to come (post_join_delay)."));
+                said.push(format!("If it is off, `fence_ack_manual {name}` ends the wait."));
             }
             None => said.push(format!("{name} is not a member, and nothing of it is left to fence.")),
         }
-        match shared.history.iter().rev().find(|r| r.node == node) {
+        match self.history().iter().rfind(|r| r.node == node) {
             Some(r) if r.success && r.proof == Proof::Returned => {
                 said.push(format!("The last time it was not fenced: {}.", r.by));
             }

@@ -129,6 +129,13 @@ pub enum Event {
         /// The latest one that was seen.
         latest: Incarnation,
     },
+    /// The peer refuses this node, because it has seen a later incarnation of it. Repeated for each attempt to connect.
+    Outdated {
+        /// Who refuses.
+        peer: NodeId,
+        /// The latest incarnation of this node that it has seen.
+        latest: Incarnation,
+    },
     /// The peer has not been heard for the warntime.
     Late {
         /// Who.

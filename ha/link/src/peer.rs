@@ -130,7 +130,7 @@ impl Peer {
                 let accepted = shared.secret.accept(cx.entropy, purpose, own, noise);
                 let Some((keys, theirs, noise)) = accepted else { return };
                 self.challenge = cx.entropy.next_u64();
-                if self.is_current(shared, theirs.incarnation) {
+                if self.is_current(shared, (path, to), theirs.incarnation) {
                     let paths = self.addresses.len();
                     let theirs = Hello { timers: theirs.timers.slower(shared.timers), ..theirs };
                     let new = Association::new(cx.now, *token, self.id, keys, theirs, path, paths);
@@ -141,23 +141,36 @@ impl Peer {
             (Plain::Accept { token, noise }, true) => {
                 let Some((begun, _)) = self.begun.take_if(|(_, asked)| asked == token) else { return };
                 let Some((keys, theirs)) = begun.finish(noise) else { return };
-                if self.is_current(shared, theirs.incarnation) {
+                if self.is_current(shared, (path, to), theirs.incarnation) {
                     let paths = self.addresses.len();
                     let theirs = Hello { timers: theirs.timers.slower(shared.timers), ..theirs };
                     let new = Association::new(cx.now, *token, self.id, keys, theirs, path, paths);
                     self.establish(shared, Box::new(new.into_caller()));
                 }
             }
+            // A replay names an incarnation that this node has passed by now, or repeats what is still true.
+            (Plain::Outdated { latest }, _) if Incarnation(*latest) > shared.incarnation => {
+                shared.event(Event::Outdated { peer: self.id, latest: Incarnation(*latest) });
+            }
             _ => {}
         }
     }
 
     /// Lives only get greater: an earlier one than the last is a leftover, or another node with the same id.
-    fn is_current(&mut self, shared: &mut Shared, incarnation: Incarnation) -> bool {
+    fn is_current(
+        &mut self,
+        shared: &mut Shared,
+        (path, to): (usize, SocketAddr),
+        incarnation: Incarnation,
+    ) -> bool {
         let current = incarnation >= self.highest;
         let refused = (!current).then_some(incarnation);
         if std::mem::replace(&mut self.refused, refused) != refused && !current {
             shared.event(Event::Refused { peer: self.id, incarnation, latest: self.highest });
+        }
+        // While the later incarnation is connected, the caller is a second machine with the same id, and must not overtake it.
+        if !current && self.association.is_none() {
+            shared.say(self.id, path, to, &Plain::Outdated { latest: self.highest.0 });
         }
         current
     }

@@ -7,6 +7,7 @@
 //!   Ready   nonce 8 | token 8 | association 8                              higher to lower
 //!   Begin   token 8 | Noise message 60                                     lower to higher
 //!   Accept  token 8 | Noise message 60                                     higher to lower
+//!   Outdated  latest incarnation 8                                         to a refused node; earlier releases ignore it
 //!
 //! with keys:              kind 1 | index 4 | number 8 | sealed body | tag 16
 //!   body    stamp 8 | echo 8 | held 4 | next 8 | flags 1 | reason 1 or words 8 each | sequence 8 | segment
@@ -49,6 +50,7 @@ const READY: u8 = 0x53;
 const BEGIN: u8 = 0x54;
 const ACCEPT: u8 = 0x55;
 const SEALED: u8 = 0x56;
+const OUTDATED: u8 = 0x57;
 
 const SEGMENT: u8 = 0x80;
 const BYE: u8 = 0x40;
@@ -85,6 +87,7 @@ pub(crate) enum Plain {
     Ready { nonce: u64, token: u64, association: u64 },
     Begin { token: u64, noise: [u8; NOISE] },
     Accept { token: u64, noise: [u8; NOISE] },
+    Outdated { latest: u64 },
 }
 
 /// A datagram, as far as it can be read without a key.
@@ -115,6 +118,7 @@ pub(crate) fn parse(bytes: &[u8]) -> Option<Packet<'_>> {
         READY => Plain::Ready { nonce: r.u64()?, token: r.u64()?, association: r.u64()? },
         BEGIN => Plain::Begin { token: r.u64()?, noise: r.take()? },
         ACCEPT => Plain::Accept { token: r.u64()?, noise: r.take()? },
+        OUTDATED => Plain::Outdated { latest: r.u64()? },
         _ => return None,
     };
     let code = r.take()?;
@@ -131,13 +135,14 @@ pub(crate) fn plain(from: NodeId, to: NodeId, said: &Plain) -> Vec<u8> {
         Plain::Ready { .. } => READY,
         Plain::Begin { .. } => BEGIN,
         Plain::Accept { .. } => ACCEPT,
+        Plain::Outdated { .. } => OUTDATED,
     };
     b.push(kind);
     b.extend(from.0.to_le_bytes());
     b.extend(to.0.to_le_bytes());
     match said {
         Plain::Knock => {}
-        Plain::Call { nonce } => b.extend(nonce.to_le_bytes()),
+        Plain::Call { nonce: number } | Plain::Outdated { latest: number } => b.extend(number.to_le_bytes()),
         Plain::Ready { nonce, token, association } => {
             [nonce, token, association].into_iter().for_each(|n| b.extend(n.to_le_bytes()));
         }

@@ -105,6 +105,12 @@ impl Stored {
         views && self.epoch.0 < EPOCH_MAX
     }
 
+    /// Whether the node has never seen a quorate view: it is new, or was reinstalled.
+    #[must_use]
+    pub fn is_new(&self) -> bool {
+        decode_views(&self.views).is_empty()
+    }
+
     /// Without the older half of its views; false where there is one at most. For a place that is too small for all.
     pub fn forget_views(&mut self) -> bool {
         let mut views = decode_views(&self.views);

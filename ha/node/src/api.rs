@@ -141,6 +141,9 @@ pub struct Cluster {
     pub nodes: Vec<NodeStatus>,
     /// How long a failover takes.
     pub budget: FailoverBudget,
+    /// What needs an operator, one sentence each.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub problems: Vec<String>,
 }
 
 /// The quorum disk, or a witness.

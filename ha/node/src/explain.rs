@@ -16,6 +16,7 @@ pub fn explain(cx: &Cx<'_>, node: &Node, about: Option<NodeId>) -> Vec<String> {
     let Some(id) = about else {
         let away = node.conf().nodes.iter().map(|n| n.id);
         said.extend(away.filter_map(|id| why_not_here(node, id)));
+        said.extend(node.problems().iter().map(|problem| format!("Problem: {problem}.")));
         said.extend(what_brings_quorum(node));
         let victims = node.victims(cx);
         said.extend(victims.iter().map(|v| format!("{} is to be fenced: {}.", name(node, v.node), v.state)));
@@ -67,6 +68,13 @@ fn what_brings_quorum(node: &Node) -> Option<String> {
     let here = |id| node.view().is_some_and(|v| v.active().any(|m| m == id));
     let away = node.conf().nodes.iter().filter(|n| n.votes > 0 && !here(n.id));
     let mut away: Vec<String> = away.map(|n| format!("{} ({})", n.name, n.votes)).collect();
+    if !node.excluded_voters().is_empty() {
+        return Some(format!(
+            "Start the nodes that ran last; not here: {}. If they are off for good and you accept losing their last writes, run \
+             `cman_tool expected -e 1`.",
+            away.join(", ")
+        ));
+    }
     away.extend(quorum.device.filter(|&votes| votes == 0).map(|_| "the quorum device".into()));
     Some(format!("Votes that are missing: {missing}. They can come from {}.", away.join(", ")))
 }

@@ -6,7 +6,7 @@ mod heard;
 mod member;
 mod seen;
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::SocketAddr;
 use std::time::Duration;
 
@@ -82,6 +82,10 @@ pub struct Node {
     /// The view in which this node was paused for too long.
     lapsed: Option<ViewId>,
     way: Way,
+    /// It had seen no quorate view before this start.
+    is_new: bool,
+    /// Peers that refuse this incarnation, because they have seen a later one.
+    refused_by: BTreeSet<NodeId>,
     tally: Tally,
     outputs: VecDeque<Output>,
 }
@@ -184,6 +188,8 @@ impl Node {
             lease: None,
             lapsed: None,
             way: Way::In,
+            is_new: stored.is_new(),
+            refused_by: BTreeSet::new(),
             tally: Tally::default(),
             outputs: VecDeque::new(),
         };
@@ -234,6 +240,14 @@ impl Node {
         self.tally.answered(id, result.is_ok());
         self.look(cx);
         self.fence.device_done(fence_cx(cx), id, result);
+        self.go_on(cx);
+    }
+
+    /// The end of an [`Output::Run`] whose storage server could not be reached, while this node uses no iSCSI disk.
+    pub fn unused_storage_unreachable(&mut self, cx: &mut Cx<'_>, id: u64, why: String) {
+        self.tally.answered(id, false);
+        self.look(cx);
+        self.fence.unused_storage_unreachable(fence_cx(cx), id, why);
         self.go_on(cx);
     }
 
@@ -369,7 +383,15 @@ impl Node {
         Ok(())
     }
 
-    /// `fence_node`: fence it now, whatever it does.
+    /// `fence_node`: like [`Node::fence`], but also runs the devices of a node that is not a member.
+    pub fn fence_by_operator(&mut self, cx: &mut Cx<'_>, node: NodeId) -> Result<(), Refusal> {
+        self.look(cx);
+        let result = self.fence.request_by_operator(fence_cx(cx), node);
+        self.go_on(cx);
+        result
+    }
+
+    /// Fences a member now, whatever it does.
     pub fn fence(&mut self, cx: &mut Cx<'_>, node: NodeId) -> Result<(), Refusal> {
         self.look(cx);
         let result = self.fence.request(fence_cx(cx), node);

@@ -92,6 +92,7 @@ impl Report {
             disk: self.device.clone(),
             nodes: all.into_iter().map(|id| self.node(node, id)).collect(),
             budget: node.timing().budget().into(),
+            problems: self.problems.clone(),
         }
     }
 

@@ -20,8 +20,8 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use base::NodeId;
 use base::cluster::View;
+use base::{Incarnation, NodeId};
 use serde::{Deserialize, Serialize};
 
 /// The head start of a node that was alone before one that was not, and of the lower of two before the higher one: more than what
@@ -56,6 +56,9 @@ pub struct Mark {
     /// Nodes from which this one parted with a good-bye, theirs or its own, and which it has not met since.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub parted: BTreeSet<NodeId>,
+    /// A peer has seen this incarnation of the node before it was reinstalled: the next start must use a later one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub used_incarnation: Option<u64>,
 }
 
 impl Mark {
@@ -119,6 +122,12 @@ impl Start {
         let mut mark = self.now.clone();
         mark.parted.remove(&node);
         self.keep(mark)
+    }
+
+    /// See [`Mark::used_incarnation`].
+    pub fn outdated(&mut self, latest: Incarnation) -> Option<Mark> {
+        let used_incarnation = self.now.used_incarnation.max(Some(latest.0));
+        self.keep(Mark { used_incarnation, ..self.now.clone() })
     }
 
     /// It says good-bye to these.

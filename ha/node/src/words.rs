@@ -94,3 +94,13 @@ pub(crate) fn refused(name: &str, incarnation: Incarnation, latest: Incarnation)
         incarnation.0, latest.0
     )
 }
+
+/// `peer` has seen a later incarnation of this node.
+pub(crate) fn outdated(peer: &str, is_new: bool) -> String {
+    let (cause, repair) = if is_new {
+        ("this node was reinstalled while its clock was behind", "")
+    } else {
+        ("its state is an old copy", "`rm /var/lib/plinth/cluster/state` and ")
+    };
+    format!("{peer} refuses this node because {cause}: run {repair}`systemctl restart plinthd` here")
+}

@@ -243,6 +243,15 @@ impl Quorum {
         voters.filter(|(id, votes)| *votes > 0 && !self.present.contains(id)).map(|v| v.0).collect()
     }
 
+    /// Members whose votes were taken out when they left or were fenced, if this side lacks quorum even with the device's votes.
+    pub fn excluded(&self) -> Vec<NodeId> {
+        if self.quorate || self.would_go_on(true) {
+            return Vec::new();
+        }
+        let is_excluded = |id: &NodeId| self.known.settled.out.contains(id) && !self.counts(*id);
+        self.present.iter().copied().filter(is_excluded).collect()
+    }
+
     /// They are not expected any more once a quorate view agrees to that. True where quorum is to be judged again.
     pub fn give_up(&mut self, away: &BTreeSet<NodeId>) -> bool {
         self.given_up = away.iter().copied().filter(|id| !self.present.contains(id)).collect();
@@ -307,8 +316,14 @@ impl Quorum {
         } else {
             let mut why = format!("{total} of {expected} votes are here, {quorum} are needed; missing: ");
             why.push_str(&if missing.is_empty() { "nobody".into() } else { missing.join(", ") });
-            if device == Some(0) {
+            let excluded = self.excluded();
+            if device == Some(0) && excluded.is_empty() {
                 why.push_str(", the quorum device");
+            }
+            for id in excluded {
+                why.push_str(&format!(
+                    "; node {id} has no vote because the cluster went on without it, so its data may be outdated"
+                ));
             }
             for id in &self.known.forgot {
                 why.push_str(&format!("; node {id} is new, and too few others know what was agreed on"));

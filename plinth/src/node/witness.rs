@@ -35,7 +35,9 @@ struct Storage(Arc<target::Running>);
 impl Storage {
     fn admission(&self) -> Result<target_daemon::Admission, String> {
         self.0.admission().ok_or_else(|| {
-            "no target runs on this machine: there is nothing that it could close to a node".to_owned()
+            "no target runs on this machine, and fence_plinth needs one even if it exports nothing: run \
+             `mkdir -p /etc/tgt; touch /etc/tgt/targets.conf; systemctl reload plinthd` there"
+                .to_owned()
         })
     }
 }
@@ -132,6 +134,8 @@ impl Part for Witness {
             let at = address.map_or_else(|| format!("TCP port {PORT}"), |a| format!("TCP {a}"));
             anyhow::anyhow!("{at}: {e}; `plinthd --witness ADDRESS:PORT` takes another one")
         })?;
+        let root = root.clone();
+        server.follow_keys(move || read_keys(&root).0);
         let names = keys.keys().cloned().collect::<Vec<_>>().join(", ");
         tracing::info!("witness and fence service at {} for {names}", server.address());
         serving.server = Some(server);

@@ -177,6 +177,7 @@ fn four() -> Cluster {
         }),
         nodes: (1..=4).map(node).collect(),
         budget: FailoverBudget { detection_ms: 550, agreement_ms: 210, post_fail_delay_ms: 0 },
+        problems: Vec::new(),
     }
 }
 

@@ -6,7 +6,7 @@ use ha_link::ClusterKey;
 use ha_node::{Run, Verb};
 use ha_witness::{Answer, INITIATOR_BYTES_MAX, INITIATORS_MAX, Request, Who};
 
-use super::client::Channel;
+use super::client::{AskError, Channel};
 use crate::NotFenced;
 
 /// Storage servers of one device.
@@ -56,8 +56,14 @@ fn ask(
     until: Instant,
 ) -> Result<(), NotFenced> {
     let left = || until.saturating_duration_since(Instant::now());
-    let failed = |e: super::AskError| NotFenced::Failed(e.to_string());
-    let mut channel = Channel::open(server, &run.by.cluster, key, left().min(GREETING)).map_err(failed)?;
+    let failed = |e: AskError| NotFenced::Failed(e.to_string());
+    let mut channel =
+        Channel::open(server, &run.by.cluster, key, left().min(GREETING)).map_err(|e| match e {
+            AskError::Name(..) | AskError::Unreachable(..) | AskError::Late(_) => {
+                NotFenced::Unreachable(e.to_string())
+            }
+            AskError::Key(_) | AskError::Broken(..) => failed(e),
+        })?;
     let limit = left();
     let request = Request::Fence {
         by: Who::from(&run.by),

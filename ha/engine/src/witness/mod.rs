@@ -4,6 +4,7 @@
 //! |---|---|
 //! | `server`, `caller` | the thread that serves, and its connections |
 //! | `service` | what is done for a request: the storage's admission, votes and their files |
+//! | `vote_files` | where each cluster's state is stored |
 //! | `keys` | the clusters that a machine serves |
 //! | `client`, `agent` | the other end, and `fence_plinth` |
 //! | `vote` | a node's thread that asks for the vote, and renews it |
@@ -15,6 +16,7 @@ mod keys;
 mod server;
 mod service;
 pub(crate) mod vote;
+mod vote_files;
 
 pub use agent::fence_plinth;
 pub use client::{AskError, Channel};

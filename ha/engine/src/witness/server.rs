@@ -16,7 +16,7 @@ use std::net::{IpAddr, SocketAddr, TcpListener};
 use std::os::fd::{AsFd, OwnedFd};
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
@@ -29,6 +29,7 @@ use rustix::event::{EventfdFlags, PollFd, PollFlags, Timespec, eventfd, poll};
 use super::caller::{Caller, Turn};
 use super::service::{Admission, Service, Work};
 use crate::hurry;
+use crate::liveness::thread_probe;
 
 /// Connections that have not proven a key.
 const STRANGERS_MAX: usize = 128;
@@ -42,6 +43,14 @@ const FULL: Duration = Duration::from_secs(1);
 const BATCH: usize = 16;
 /// Lines about callers that are refused, at most one in so long.
 const COMPLAINTS: Duration = Duration::from_secs(10);
+
+/// Refused callers cause the key files to be read again at most this often.
+const KEY_RELOAD_INTERVAL: Duration = Duration::from_secs(1);
+/// The serving thread never blocks, so it is stuck if one iteration takes longer.
+const STALL_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Reads the current keys. May block.
+type KeySource = Arc<dyn Fn() -> Keys + Send + Sync>;
 
 /// What a server is doing.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -57,6 +66,7 @@ pub struct Status {
 struct Shared {
     service: Service,
     keys: Mutex<Arc<Keys>>,
+    key_source: OnceLock<KeySource>,
     /// Answers from other threads, by the number of the connection.
     done: Mutex<Vec<(u64, Answer)>>,
     wake: OwnedFd,
@@ -66,6 +76,17 @@ struct Shared {
 }
 
 impl Shared {
+    /// Replaces the keys of clusters that are already served. Adding or removing a cluster takes [`Server::set_keys`].
+    fn replace_keys(&self, current: Keys) {
+        let mut served = lock(&self.keys);
+        for (name, key) in current {
+            if served.get(&name).is_some_and(|old| old.0 != key.0) {
+                tracing::info!("witness: the key of cluster {name} has changed; using the new one");
+                Arc::make_mut(&mut served).insert(name, key);
+            }
+        }
+    }
+
     fn wake(&self) {
         // It fails only where the counter is full, and then it wakes anyway.
         let _ = rustix::io::write(&self.wake, &1u64.to_ne_bytes());
@@ -95,6 +116,7 @@ impl Server {
         let shared = Arc::new(Shared {
             service,
             keys: Mutex::new(Arc::new(keys)),
+            key_source: OnceLock::new(),
             done: Mutex::default(),
             wake: eventfd(0, EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK)?,
             ends: AtomicBool::new(false),
@@ -108,10 +130,16 @@ impl Server {
             last: 0,
             working: 0,
             complained: None,
+            key_reload: None,
             full_until: None,
         };
         let thread = std::thread::Builder::new().name("witness".into()).spawn(move || serving.run())?;
         Ok(Server { shared, thread: Some(thread), address })
+    }
+
+    /// Calls `source` after a caller was refused, so that a replaced key works without a reload. Only the first source counts.
+    pub fn follow_keys(&self, source: impl Fn() -> Keys + Send + Sync + 'static) {
+        self.shared.key_source.get_or_init(|| Arc::new(source));
     }
 
     /// Where it listens.
@@ -153,6 +181,8 @@ struct Serving {
     last: u64,
     working: usize,
     complained: Option<Mono>,
+    /// The last thread that read the keys again, and when it started.
+    key_reload: Option<(JoinHandle<()>, Mono)>,
     /// The system has no descriptor for another connection; it is asked again then.
     full_until: Option<Mono>,
 }
@@ -160,6 +190,7 @@ struct Serving {
 impl Serving {
     fn run(mut self) {
         hurry();
+        let probe = thread_probe("the witness service", health::Scope::Report, STALL_TIMEOUT);
         while !self.shared.ends.load(Ordering::Acquire) {
             let ready = match self.sleep() {
                 Ok(ready) => ready,
@@ -168,6 +199,7 @@ impl Serving {
                     return;
                 }
             };
+            let _busy = probe.begin();
             let keys = Arc::clone(&lock(&self.shared.keys));
             let now = clock::now();
             self.tell(now);
@@ -243,6 +275,7 @@ impl Serving {
                 let caller = self.callers.remove(&number);
                 if let (Some(caller), Some(fault)) = (caller, fault) {
                     self.complain(now, caller.from, &fault);
+                    self.reload_keys(now);
                 }
             }
         }
@@ -272,6 +305,22 @@ impl Serving {
                     Err(e) => self.answer(now, number, &Answer::Failed(format!("no thread for it: {e}"))),
                 }
             }
+        }
+    }
+
+    fn reload_keys(&mut self, now: Mono) {
+        let is_recent =
+            |(thread, at): &(JoinHandle<()>, Mono)| !thread.is_finished() || now < *at + KEY_RELOAD_INTERVAL;
+        let source =
+            self.shared.key_source.get().filter(|_| !self.key_reload.as_ref().is_some_and(is_recent));
+        let Some(source) = source.cloned() else { return };
+        let shared = Arc::clone(&self.shared);
+        match std::thread::Builder::new()
+            .name("witness-keys".into())
+            .spawn(move || shared.replace_keys(source()))
+        {
+            Ok(thread) => self.key_reload = Some((thread, now)),
+            Err(e) => tracing::debug!("witness: cannot read the keys again: no thread: {e}"),
         }
     }
 

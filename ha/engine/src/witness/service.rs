@@ -1,17 +1,17 @@
 //! What is done for a node that proved its cluster's key.
 
 use std::collections::BTreeMap;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use base::{Life, Mono, NodeId, lock};
 use ha_fence::Verb;
 use ha_witness::fenced::Fenced;
-use ha_witness::lease::{Kept, Lease};
+use ha_witness::lease::Lease;
 use ha_witness::{Answer, Claim, Request};
 
-use crate::document::Document;
+use super::vote_files;
 use crate::hurry;
 
 /// The storage may take so long to close, whatever is asked for.
@@ -119,7 +119,8 @@ fn fence(
         lock(fenced).closed(last, result.is_ok());
     }
     match (&result, verb) {
-        (Ok(()), Verb::Status) => {}
+        // Nodes check their devices periodically, and report a failure themselves.
+        (_, Verb::Status) => {}
         (Ok(()), _) => tracing::info!("{verb:?} of {last} for {by}: done"),
         (Err(why), _) => tracing::error!("{verb:?} of {last} for {by}: {why}"),
     }
@@ -135,13 +136,6 @@ struct Votes {
     writing: Mutex<()>,
 }
 
-fn read(path: &Path) -> Result<Kept, String> {
-    let hint =
-        "the witness gives no vote without it; where all nodes of the cluster are off, it can be deleted";
-    let file = state::read(path).map(Option::unwrap_or_default);
-    file.map(|Document(kept)| kept).map_err(|e| format!("{e}: {hint}"))
-}
-
 impl Votes {
     fn load<'a>(&self, now: Mono, clusters: impl Iterator<Item = &'a String>) {
         for name in clusters {
@@ -149,7 +143,7 @@ impl Votes {
             if matches!(lock(&self.leases).get(name), Some(Ok(_))) {
                 continue;
             }
-            let lease = read(&self.dir.join(name)).map(|kept| Lease::new(now, kept));
+            let lease = vote_files::read(&self.dir, name).map(|kept| Lease::new(now, kept));
             if let Err(why) = &lease {
                 tracing::error!("{why}");
             }
@@ -215,7 +209,7 @@ impl Votes {
             Some(Ok(lease)) => lease.kept().clone(),
             _ => return Err(format!("cluster {cluster} is not served here any more")),
         };
-        let written = state::write_reserved(&self.dir.join(cluster), &Document(kept.clone()), 0o600);
+        let written = vote_files::write(&self.dir, cluster, &kept);
         written.map_err(|e| format!("{e}: the witness gives no vote before it can write that"))?;
         if let Some(Ok(lease)) = lock(&self.leases).get_mut(cluster) {
             lease.stored(&kept);

@@ -16,6 +16,7 @@ use super::{AskError, Channel};
 use crate::device::{Around, QuorumDevice};
 use crate::driver::{Driver, Inbox};
 use crate::hurry;
+use crate::liveness::{Liveness, thread_probe};
 
 /// To connect, and to see that the key fits.
 const GREETING: Duration = Duration::from_secs(2);
@@ -25,6 +26,9 @@ const FAREWELL: Duration = Duration::from_secs(1);
 const STOP: Duration = Duration::from_millis(100);
 /// Of a request that waits for the witness's disk.
 const WRITTEN: Duration = Duration::from_secs(2);
+
+/// Each request has a shorter timeout, so the thread itself is stuck after this.
+const STALL_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// What the node's thread wants, and what the witness's thread tells.
 struct Post {
@@ -70,6 +74,8 @@ impl Witness {
             channel: None,
             shared: Arc::clone(&shared),
             inbox: Arc::clone(&around.inbox),
+            liveness: Arc::clone(&around.liveness),
+            is_withheld: false,
             trouble: None,
         };
         let thread = std::thread::Builder::new().name("cluster-witness".into());
@@ -125,6 +131,9 @@ struct Asker {
     channel: Option<Channel>,
     shared: Arc<Shared>,
     inbox: Arc<Inbox>,
+    liveness: Arc<Liveness>,
+    /// The vote is not being renewed, because this node is unhealthy.
+    is_withheld: bool,
     /// What was logged last.
     trouble: Option<String>,
 }
@@ -132,7 +141,11 @@ struct Asker {
 impl Asker {
     fn run(mut self, end: &SyncSender<()>) {
         hurry();
+        // If this thread stalls, the vote expires and the node goes on without it.
+        let probe =
+            thread_probe("the thread that renews the witness's vote", health::Scope::Report, STALL_TIMEOUT);
         while self.listen() {
+            let _busy = probe.begin();
             match self.holder.next(clock::now()) {
                 Next::Wait(_) => {}
                 Next::Ask => self.ask(),
@@ -219,7 +232,22 @@ impl Asker {
         Ok((claim.holds, self.channel()?.ask(&Request::Vote(claim), patience)?))
     }
 
+    /// Lets the vote expire, so that a healthy node can take it.
+    fn withhold(&mut self, problem: &str) {
+        let state = format!("this node does not ask for its vote: {problem}");
+        if !std::mem::replace(&mut self.is_withheld, true) {
+            tracing::error!("witness {}: {state}", self.server);
+        }
+        self.holder.failed(clock::now());
+        let mut post = self.shared.post();
+        (post.online, post.state) = (false, state);
+    }
+
     fn ask(&mut self) {
+        if let Some(problem) = self.liveness.problem() {
+            return self.withhold(&problem);
+        }
+        self.is_withheld = false;
         let kept = self.channel.is_some();
         let mut result = self.question();
         if kept && matches!(result, Err(AskError::Broken(..))) {
@@ -306,6 +334,8 @@ impl Asker {
         tracing::info!("witness {}: its vote is given back: {why}", self.server);
         self.give_back();
         self.holder.let_go();
+        self.shared.post().state =
+            "this node gave its vote back, because it would not be enough for quorum".into();
     }
 
     fn give_back(&mut self) {

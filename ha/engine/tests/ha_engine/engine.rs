@@ -6,6 +6,7 @@ use std::net::SocketAddr;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
 use base::{Life, NodeId, Root};
@@ -255,10 +256,10 @@ fn a_node_that_is_in_the_cluster_tells_the_storage_that_could_fence_it() {
     // It fails once.
     let agent = move |run: &Run, _: &str| {
         let first = tell.send(run.clone()).is_ok() && run.verb == Verb::On;
-        let again = FAILED.swap(true, std::sync::atomic::Ordering::Relaxed);
+        let again = FAILED.swap(true, Ordering::Relaxed);
         Some(if first && !again { Err("it is not there".to_owned().into()) } else { Ok(()) })
     };
-    static FAILED: std::sync::atomic::AtomicBool = std::sync::atomic::AtomicBool::new(false);
+    static FAILED: AtomicBool = AtomicBool::new(false);
     let engine =
         Engine::start(&root, Surroundings { agent: Arc::new(agent), ..Surroundings::default() }).unwrap();
     let runs = [told.recv_timeout(LIMIT).unwrap(), told.recv_timeout(LIMIT).unwrap()];
@@ -267,4 +268,113 @@ fn a_node_that_is_in_the_cluster_tells_the_storage_that_could_fence_it() {
     assert!(runs[0].verb == Verb::On && runs[0].last() == life && life.epoch.0 > 0, "{runs:?}");
     assert_eq!(runs[0].parameters["initiator"], "iqn.a");
     engine.leave(LIMIT).unwrap();
+}
+
+/// Starts a witness for `mycluster`, and configures two nodes that use it.
+fn with_witness(dir: &Path) -> (Server, [Root; 2]) {
+    let keys = BTreeMap::from([("mycluster".to_owned(), ClusterKey([9; 32]))]);
+    let address = ([127, 0, 0, 9], reserve_port()).into();
+    let server = Server::start(address, keys, Arc::new(Nothing), dir.join("witness")).unwrap();
+    let (port, quorumd) = (reserve_port(), format!("<quorumd witness=\"{address}\"/>"));
+    (server, [1, 2].map(|id| configure(dir, port, id, 2, &quorumd)))
+}
+
+#[test]
+fn witness_vote_moves_away_from_an_unhealthy_or_stuck_node() {
+    let dir = tempfile::tempdir().unwrap();
+    let (server, roots) = with_witness(dir.path());
+    let unhealthy = Arc::new(AtomicU32::new(2));
+    let engines = [1, 2].map(|id| {
+        let unhealthy = Arc::clone(&unhealthy);
+        let node_problem =
+            Arc::new(move || (unhealthy.load(Ordering::Relaxed) == id).then(|| "it hangs".to_owned()));
+        Engine::start(&roots[id as usize - 1], Surroundings { node_problem, ..Surroundings::default() })
+            .unwrap()
+    });
+    let holds = |id| wait_for("the vote", || server.status().clusters["mycluster"] == Some(NodeId(id)));
+    holds(1);
+    members(&engines.each_ref(), 2);
+    unhealthy.store(1, Ordering::Relaxed);
+    holds(2);
+
+    let (resume, resumed) = std::sync::mpsc::channel::<()>();
+    let (stuck, is_stuck) = std::sync::mpsc::channel();
+    let block = move |_: &mut ha_node::Node, _: &ha_node::Report, _: &mut ha_node::Cx<'_>| {
+        stuck.send(()).unwrap();
+        resumed.recv()
+    };
+    assert!(engines[1].ask(Duration::ZERO, block).is_err());
+    is_stuck.recv().unwrap();
+    unhealthy.store(0, Ordering::Relaxed);
+    holds(1);
+    drop(resume);
+    engines.iter().for_each(|engine| engine.leave(LIMIT).unwrap());
+}
+
+#[test]
+fn fence_device_that_cannot_fence_is_reported_until_it_works() {
+    let dir = tempfile::tempdir().unwrap();
+    let (port, works) = (reserve_port(), Arc::new(AtomicBool::new(false)));
+    let engines = [1, 2].map(|id| {
+        let device = "<fencedevices><fencedevice name='san' agent='fence_plinth' ipaddr='x'/></fencedevices>";
+        let root = configure(dir.path(), port, id, 2, device);
+        let fence = "votes=\"1\"><fence><method name='1'><device name='san'/></method></fence></clusternode>";
+        let conf = std::fs::read_to_string(root.join(CONFIGURATION)).unwrap();
+        std::fs::write(root.join(CONFIGURATION), conf.replace("votes=\"1\"/>", fence)).unwrap();
+        let works = Arc::clone(&works);
+        let agent = Arc::new(move |run: &Run, _: &str| {
+            let fails = run.verb == Verb::Status && !works.load(Ordering::Relaxed);
+            Some(if fails { Err("no target runs".to_owned().into()) } else { Ok(()) })
+        });
+        Engine::start(&root, Surroundings { agent, ..Surroundings::default() }).unwrap()
+    });
+    wait(&engines.each_ref(), |c| c.problems.iter().any(|p| p.contains("san cannot fence: no target runs")));
+    works.store(true, Ordering::Relaxed);
+    wait(&engines.each_ref(), |c| c.problems.is_empty());
+    engines.iter().for_each(|engine| engine.leave(LIMIT).unwrap());
+}
+
+#[test]
+fn reinstalled_node_joins_after_a_restart_although_its_clock_is_behind() {
+    let dir = tempfile::tempdir().unwrap();
+    let port = reserve_port();
+    let roots = [1, 2].map(|id| configure(dir.path(), port, id, 2, ""));
+    let state = roots[1].join("/var/lib/plinth/cluster/state");
+    std::fs::create_dir_all(state.parent().unwrap()).unwrap();
+    std::fs::write(&state, r#"{"life":99000000000,"epoch":0,"knowledge":[],"views":[]}"#).unwrap();
+    let [one, two] = roots.each_ref().map(start);
+    members(&[&one, &two], 2);
+    two.leave(LIMIT).unwrap();
+    // The last write of a node can follow its departure.
+    let lock = File::open(state.parent().unwrap()).unwrap();
+    lock.lock().unwrap();
+    std::fs::remove_file(&state).unwrap();
+    drop(lock);
+
+    let two = start(&roots[1]);
+    wait_for("the refusal", || two.problems().iter().any(|p| p.contains("run `systemctl restart plinthd`")));
+    two.leave(LIMIT).unwrap();
+    let two = start(&roots[1]);
+    wait_for("the restart", || two.ask(LIMIT, |_, _, _| ()).is_ok());
+    members(&[&one, &two], 2);
+    [one, two].iter().for_each(|engine| engine.leave(LIMIT).unwrap());
+}
+
+#[test]
+fn member_without_the_quorum_disk_is_named_by_the_other() {
+    let dir = tempfile::tempdir().unwrap();
+    let (port, disk) = (reserve_port(), dir.path().join("disk"));
+    make_quorum_disk(&disk, "votes");
+    let quorumd = "<quorumd label=\"votes\" votes=\"1\" interval=\"1\" tko=\"3\"/>";
+    let roots = [1, 2].map(|id| configure(dir.path(), port, id, 2, quorumd));
+    for root in &roots {
+        std::fs::create_dir_all(root.join("/sys/class/block/sdb")).unwrap();
+        std::fs::create_dir_all(root.join("/dev")).unwrap();
+    }
+    std::os::unix::fs::symlink(&disk, roots[0].join("/dev/sdb")).unwrap();
+    let [one, two] = roots.each_ref().map(start);
+    wait(&[&one], |c| {
+        c.problems.iter().any(|p| p.starts_with("127.0.0.2 does not write to the quorum disk"))
+    });
+    [two, one].iter().for_each(|engine| engine.leave(LIMIT).unwrap());
 }

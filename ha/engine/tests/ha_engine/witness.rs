@@ -325,3 +325,12 @@ fn a_witness_that_restarts_knows_its_memory_and_the_holder_alone_goes_on_at_once
     assert_eq!(one.ask(&Request::LetGo { by, number: number() }, LIMIT).unwrap(), Answer::Done);
     assert_eq!(two.ask(&claim(2, false), LIMIT).unwrap(), Answer::Yours { memory: vec![1, 2, 3] });
 }
+
+#[test]
+fn replaced_key_is_used_without_a_reload() {
+    let world = world();
+    world.server.follow_keys(|| BTreeMap::from([("mycluster".into(), ClusterKey([1; 32]))]));
+    let opens = |cluster, key| Channel::open(&world.name(), cluster, &ClusterKey(key), LIMIT).is_ok();
+    wait_for("the new key", || opens("mycluster", [1; 32]));
+    assert!(!opens("mycluster", KEY) && opens("other", [8; 32]));
+}

@@ -252,6 +252,7 @@ impl World {
                 self.delivered += 1;
             }
             Event::Refused { peer, .. } => panic!("{id}: {peer} calls in an earlier life"),
+            Event::Outdated { peer, .. } => panic!("{id}: {peer} has seen a later incarnation of it"),
             Event::Late { peer, silent } => {
                 assert!(node.ends.contains_key(&peer) && silent >= 250 * MS);
             }

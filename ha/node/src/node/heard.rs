@@ -17,6 +17,7 @@ impl Node {
         match event {
             LinkEvent::Up { peer, incarnation } => {
                 self.tally.up(peer);
+                self.refused_by.remove(&peer);
                 let deadtime = self.links().iter().find(|l| l.id == peer).and_then(|l| l.deadtime);
                 if let Some(longer) = deadtime.filter(|&time| time > self.timing.timers.deadtime) {
                     self.log(words::slower(&self.name(peer), longer));
@@ -38,6 +39,14 @@ impl Node {
             }
             LinkEvent::Refused { peer, incarnation, latest } => {
                 self.log(words::refused(&self.name(peer), incarnation, latest));
+            }
+            LinkEvent::Outdated { peer, latest } => {
+                if self.is_new {
+                    self.outputs.extend(self.start.outdated(latest).map(Output::Mark));
+                }
+                if self.refused_by.insert(peer) {
+                    self.log(format!("[TOTEM] {}", words::outdated(&self.name(peer), self.is_new)));
+                }
             }
             LinkEvent::Late { peer, silent } => {
                 self.tally.late(cx.now, peer, silent);

@@ -13,7 +13,7 @@ use ha_quorum::Status;
 use super::{Node, Way, fence_cx};
 use crate::api::DrillProgress;
 use crate::tally::Counts;
-use crate::{Cx, Timing};
+use crate::{Cx, Timing, words};
 
 impl Node {
     /// The present view.
@@ -67,6 +67,20 @@ impl Node {
             Some((false, why)) if status.quorate => Status { quorate: false, why: why.clone(), ..status },
             _ => status,
         }
+    }
+
+    /// Members whose votes no longer count, if that keeps this side from quorum.
+    pub(crate) fn excluded_voters(&self) -> Vec<NodeId> {
+        self.arbiter.quorum.excluded()
+    }
+
+    /// What needs an operator on this node, one sentence each.
+    pub fn problems(&self) -> Vec<String> {
+        let refusals = self.refused_by.iter().map(|&peer| words::outdated(&self.name(peer), self.is_new));
+        let unfence = self.fence.unfence_error().map(|why| {
+            format!("unfencing this node failed and is being retried: {why}; check the device with `plinth fence --drill`")
+        });
+        refusals.chain(unfence).collect()
     }
 
     /// What it counted since it started.

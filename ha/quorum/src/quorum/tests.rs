@@ -315,3 +315,23 @@ fn who_knows_nothing_does_not_count_where_others_know_something() {
     assert!(why.contains("node 3 is new"), "{why}");
     assert!(c.all(&[1, 2, 3]) && c.all(&[2, 3]));
 }
+
+#[test]
+fn node_that_left_first_is_told_that_the_witness_cannot_give_it_quorum() {
+    let mut c = Cluster::new(&rules(2, 1));
+    c.1 = Some(NodeId(2));
+    assert!(c.all(&[1, 2]) && c.all(&[2]));
+    c.fence(&[2], 1);
+    assert!(c.all(&[2]));
+    let memory = c.0[&NodeId(2)].knowledge();
+    c.0.get_mut(&NodeId(1)).unwrap().recall(&memory);
+    assert!(!c.view(&ids(&[1]), false, 1));
+    let first = c.0.get_mut(&NodeId(1)).unwrap();
+    let why = first.status().why;
+    assert!(why.contains("node 1 has no vote") && !why.contains("quorum device"), "{why}");
+    // The repair that `plinth cluster explain` names.
+    first.set_expected(1).unwrap();
+    assert!(first.would_go_on(true));
+    c.1 = Some(NodeId(1));
+    assert!(c.view(&ids(&[1]), false, 1));
+}

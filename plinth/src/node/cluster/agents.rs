@@ -2,6 +2,7 @@
 
 use std::path::Path;
 use std::sync::Arc;
+use std::time::Duration;
 
 use base::Root;
 use ha_engine::witness::fence_plinth;
@@ -9,10 +10,14 @@ use ha_engine::{BuiltIn, NotFenced, read_key};
 use ha_node::{Run, Verb};
 
 use super::fence_scsi::{self, Agent, Registered};
+use super::{Seat, seat};
 use crate::node::attachments;
 use crate::node::context::{Context, names_of};
 use crate::node::initiator;
 use crate::node::membership::Membership;
+
+/// When `fence_scsi` is added to a running cluster, the time for all members to register before the first one reserves a disk.
+const REGISTRATION_WINDOW: Duration = Duration::from_secs(2);
 
 /// All of them: an arm for each. One runs on a thread of its own and may take as long as the request's limit.
 pub fn built_in(context: &Arc<Context>) -> BuiltIn {
@@ -49,7 +54,9 @@ fn reservations(context: &Context, run: &Run, registered: &Registered) -> Option
         Err(why) => return Some(Err(why.into())),
     };
     let coming = || running.is_coming_up();
-    Some(Agent { initiator, registered, name_of: &name_of, coming: &coming }.run(run))
+    let is_in_use = run.verb == Verb::On && seat(context) == Seat::In;
+    let reserve_delay = if is_in_use { REGISTRATION_WINDOW } else { Duration::ZERO };
+    Some(Agent { initiator, registered, name_of: &name_of, coming: &coming, reserve_delay }.run(run))
 }
 
 fn storage(root: &Root, run: &Run) -> Result<(), NotFenced> {

@@ -3,9 +3,10 @@
 
 use std::sync::{Arc, Mutex, Weak};
 use std::thread::JoinHandle;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use base::{Life, lock};
+use health::{Probe, Scope, Subject};
 
 use super::member::Member;
 use crate::node::context::Context;
@@ -14,6 +15,9 @@ use crate::node::membership::{Action, Membership};
 
 /// Until sessions that did not end are looked at again.
 const AGAIN: Duration = Duration::from_secs(1);
+
+/// Ending the sessions and detaching their disks takes seconds; after this it is stuck.
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(300);
 
 #[derive(Default)]
 struct Thread(Mutex<Option<JoinHandle<()>>>);
@@ -48,12 +52,21 @@ fn give_up(membership: &Membership, context: &Context, life: &Life, pause: Durat
         "this node was evicted from its cluster: its iSCSI sessions end, and their disks are detached by force; file systems on \
          them get errors"
     );
+    // The others may be taking over already, so a node that cannot release its disks must not count as healthy.
+    let probe = Probe::new(Subject {
+        name: "the release of this evicted node's disks".into(),
+        scope: Scope::Node,
+        stall_timeout: RELEASE_TIMEOUT,
+        remedy: "run `systemctl reboot` on this node".into(),
+    });
+    probe.set_oldest(Some(Instant::now()));
     while let Err(why) = context.state::<initiator::Running>().give_up(life) {
         tracing::error!("this node cannot join its cluster again yet: {why}");
         if !membership.wait(AGAIN) {
             return;
         }
     }
+    drop(probe);
     if !pause.is_zero() {
         tracing::warn!("the storage refused this node again: it waits for {pause:?} before it joins");
     }

@@ -50,6 +50,8 @@ pub struct Agent<'a> {
     pub name_of: &'a dyn Fn(&str) -> String,
     /// Sessions of this node are still on their way.
     pub coming: &'a dyn Fn() -> bool,
+    /// How long `on` waits between registering and reserving. A reservation fails the writes of members that have not registered yet.
+    pub reserve_delay: Duration,
 }
 
 /// Why a unit did not do something.
@@ -167,17 +169,23 @@ impl Agent<'_> {
         };
         let aptpl =
             run.parameters.get("aptpl").is_none_or(|v| !matches!(v.as_str(), "0" | "no" | "off" | "false"));
-        for disk in &disks {
-            match self.register(disk, key, aptpl) {
+        let mut registered = Vec::new();
+        for disk in disks {
+            match self.register(&disk, key, aptpl) {
+                Ok(()) => registered.push(disk),
                 Err(UnitError::Unsupported(why)) if !named => tracing::info!("fence_scsi: {why}"),
-                done => done?,
+                Err(error) => return Err(error.into()),
             }
         }
         self.registered.lock().0 = Some(key);
+        if !registered.is_empty() {
+            std::thread::sleep(self.reserve_delay);
+            self.each(run, &registered, |unit| unit.hold(key))?;
+        }
         Ok(())
     }
 
-    /// Registers by all paths that work, and reserves the disk where nobody has.
+    /// Registers through all paths that work.
     fn register(&self, disk: &DiskView, key: u64, aptpl: bool) -> Result<(), UnitError> {
         let mut last = UnitError::Path(format!("{}: no path works", disk.device));
         let mut done = false;
@@ -324,7 +332,6 @@ impl Unit<'_> {
     /// Registers this path with `key`.
     fn register(&self, key: u64, aptpl: bool) -> Result<(), UnitError> {
         self.reserve(Reserve::RegisterAndIgnore, 0, key, aptpl)?;
-        self.hold(key)?;
         self.is_registered(key)
     }
 

@@ -1,11 +1,13 @@
 //! The cluster's engine of this node, and what the control socket is asked about it (ha_node::api).
 
+use std::os::unix::fs::MetadataExt;
+use std::path::Path;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use base::{NodeId, lock};
 use control::Failure;
-use ha_engine::{Engine, Gone, Group, Surroundings, Watcher};
+use ha_engine::{AttachedAs, Engine, Gone, Group, Surroundings, Watcher};
 use ha_node::api::{About, Configured, Leave, NOT_JOINED, NodeVotes, Proposal, Standing, Votes, Whom};
 use ha_node::{Cx, Event, Node, Objection, Report, explain};
 use serde_json::Value;
@@ -15,6 +17,7 @@ use super::figures::Figures;
 use crate::node::context::Context;
 use crate::node::membership::Membership;
 use crate::node::question::{Question, answer, done};
+use crate::node::{attachments, initiator};
 
 /// How long a question may wait for the cluster's thread.
 const ANSWER: Duration = Duration::from_secs(10);
@@ -64,6 +67,26 @@ fn watcher(membership: Arc<Membership>) -> Watcher {
     })
 }
 
+fn attached_as(context: &Arc<Context>) -> AttachedAs {
+    let context = Arc::downgrade(context);
+    Arc::new(move |number| {
+        let attached = attachments::attached(&*context.upgrade()?)?;
+        let has_number = |path: &Path| std::fs::metadata(path).is_ok_and(|m| m.rdev() == number);
+        attached.list().into_iter().find(|a| has_number(&a.path)).map(|a| a.name)
+    })
+}
+
+/// If in doubt, the answer is yes.
+fn uses_iscsi(context: &Arc<Context>) -> Arc<dyn Fn() -> bool + Send + Sync> {
+    let context = Arc::downgrade(context);
+    Arc::new(move || {
+        let Some(context) = context.upgrade() else { return true };
+        let running = context.state::<initiator::Running>();
+        let Ok(engine) = running.engine() else { return false };
+        running.is_coming_up() || !engine.sessions().is_ok_and(|sessions| sessions.is_empty())
+    })
+}
+
 /// By value, as `map_err` gives it.
 #[allow(clippy::needless_pass_by_value)]
 fn refused(why: impl ToString) -> Failure {
@@ -101,6 +124,9 @@ impl Member {
                 watcher: watcher(Arc::clone(&membership)),
                 agent: agents::built_in(context),
                 registry: Arc::clone(&context.registry),
+                attached_as: attached_as(context),
+                node_problem: Arc::new(|| health::verdict().node_problem().map(ToString::to_string)),
+                uses_iscsi: uses_iscsi(context),
             };
             let engine = Engine::start(&context.root, around).map_err(|e| e.to_string())?;
             // Before any session: the first ones may lead to the quorum disk.
@@ -266,8 +292,11 @@ impl Member {
                 self.ask(move |node, _, cx| node.set_expected(cx, votes).map_err(refused))?.map(ok)
             }
             "cluster.explain" => answer(self.explain(question.body()?)?),
-            "cluster.kill" | "fence.node" => {
+            "cluster.kill" => {
                 self.about(question.body()?, |n, cx, id| n.fence(cx, id).map_err(refused)).map(ok)
+            }
+            "fence.node" => {
+                self.about(question.body()?, |n, cx, id| n.fence_by_operator(cx, id).map_err(refused)).map(ok)
             }
             "fence.acknowledge" => {
                 self.about(question.body()?, |n, cx, id| n.acknowledge(cx, id).map_err(refused)).map(ok)

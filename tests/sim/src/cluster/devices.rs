@@ -55,6 +55,11 @@ impl Devices {
         self.closed.iter().any(|last| life.is_within(last))
     }
 
+    /// Whether some node counts `life` as fenced.
+    pub fn is_fenced(&self, life: &Life) -> bool {
+        self.harmless.iter().any(|last| life.is_within(last))
+    }
+
     /// The storage has taken a write of a node, which is on the medium then.
     pub fn is_busy(&mut self, node: NodeId, until: u64) {
         let busy = self.busy.entry(node).or_default();

@@ -182,6 +182,13 @@ pub const ALL: &[Scenario] = &[
         ..CALM
     },
     Scenario {
+        name: "cluster-fenced",
+        about: "an operator fences a live member, and the others keep or regain quorum",
+        nodes: &[2, 2, 2, 3],
+        story: Some(Story::Fenced),
+        ..CALM
+    },
+    Scenario {
         name: "cluster-everything",
         about: "two to five nodes, now and then sixteen, under all accidents",
         nodes: &[2, 3, 4, 5, 2, 3, 4, 5, 16],

@@ -172,9 +172,12 @@ impl Draw<'_> {
             Story::Leavers => [Kind::Leave; 3],
             Story::Starts => [Kind::Crash, Kind::Blackout, Kind::Pair],
             Story::Ended => [Kind::End, Kind::End, Kind::Pause],
+            Story::Fenced => [Kind::Calm, Kind::Crash, Kind::Pair],
         };
         let kind = kinds[self.below(3) as usize];
         let ms = if kind == Kind::Pause { 500 + self.below(6000) } else { self.below(4000) };
+        // Broadcasts take about a millisecond, and devices up to a second.
+        let ms = if story == Story::Fenced { ms >> self.below(13) } else { ms };
         Accident { after_ms: 1 + self.below(1500), kind, node: NodeId(node), what: 0, ms }
     }
 

@@ -16,6 +16,8 @@ const ALONE: u64 = 90 * S;
 const APART: u64 = 60 * S;
 /// Until the others go on without a node whose process ended: far below the token.
 const NOTICE: u64 = 3 * S;
+/// Until the others go on after a member was to be fenced.
+const FAILOVER: u64 = 15 * S;
 
 /// What a world is about.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -26,6 +28,8 @@ pub enum Story {
     Starts,
     /// Processes end while their machines live, and others only stand still.
     Ended,
+    /// An operator has a live member fenced, by storage or by a switch that really ends it.
+    Fenced,
 }
 
 fn is_active(machine: &Machine) -> bool {
@@ -44,6 +48,7 @@ impl Cluster {
             (Story::Starts, kind) => self.start_alone(node, kind, time),
             (Story::Ended, Kind::Pause) => self.stand_still(node, time),
             (Story::Ended, _) => self.end_process(node),
+            (Story::Fenced, kind) => self.fence_member(node, kind, time),
         }
     }
 
@@ -120,6 +125,40 @@ impl Cluster {
             fail!("node {node} stood still for {} ms, and the others went on without it", time / MS);
         }
         Ok(())
+    }
+
+    /// Has `victim` fenced, and expects the others to go on without it. After `delay` it may also crash or be cut off, so that any
+    /// step of the fencing can be the one that is never delivered.
+    fn fence_member(&mut self, victim: NodeId, kind: Kind, delay: u64) -> Result<(), Failure> {
+        let ids = self.ids();
+        let requester = ids[self.random.below(ids.len() as u64) as usize];
+        let Some(life) = self.life(victim) else { fail!("node {victim} is not in use") };
+        if self.with(requester, |node, cx| node.fence(cx, victim)) != Some(Ok(())) {
+            fail!("node {requester} refuses to have node {victim} fenced");
+        }
+        // It does not boot again when the switch turns it on.
+        self.machine(victim).broken = true;
+        self.run_until(self.now() + delay)?;
+        match kind {
+            Kind::Crash => self.crash(victim),
+            Kind::Pair => {
+                for &other in ids.iter().filter(|&&id| id != victim) {
+                    self.cut(victim, other);
+                    self.cut(other, victim);
+                }
+            }
+            _ => {}
+        }
+        if kind == Kind::Pair {
+            // Either side may win a fence race; the invariants check that only one does.
+            self.talk_for(FAILOVER)?;
+        } else {
+            let what = format!("the others have not gone on without node {victim}, which was to be fenced");
+            let others_go_on = |c: &Cluster| c.machines.values().filter(|m| m.id != victim).all(is_active);
+            self.wait(FAILOVER, &what, |c| c.devices.is_fenced(&life) && others_go_on(c))?;
+        }
+        self.make_peace();
+        self.come_together()
     }
 
     fn end_process(&mut self, node: NodeId) -> Result<(), Failure> {

@@ -1,6 +1,7 @@
 //! Each rule by itself.
 
 mod cluster;
+mod operator;
 mod supplies;
 mod two;
 

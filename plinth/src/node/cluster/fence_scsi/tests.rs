@@ -65,6 +65,7 @@ impl Host {
             registered: &self.registered,
             name_of: &|name| name.to_owned(),
             coming: &|| false,
+            reserve_delay: Duration::ZERO,
         };
         agent.run(&run)
     }

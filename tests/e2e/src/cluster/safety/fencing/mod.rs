@@ -1,6 +1,35 @@
 //! Fencing, quorum, the witness and the watchdog.
 
-use crate::Registry;
+use anyhow::{Context, Result, ensure};
+
+use super::super::rig::Plan;
+use super::super::{Case, World, add};
+use crate::{LONG_TIMEOUT, Registry};
+
+const CASES: &[Case] =
+    &[("e2e::cluster::survivor_of_two_has_quorum_after_fencing_a_member", 2, fence_live_member)];
 
 /// Registers the cases.
-pub fn register(_registry: &mut Registry<'_, '_>) {}
+pub fn register(registry: &mut Registry<'_, '_>) {
+    add(registry, CASES, LONG_TIMEOUT);
+}
+
+/// The switch kills the victim's daemon, so the victim never acknowledges the report that it was fenced.
+fn fence_live_member(world: &World) -> Result<()> {
+    let more = "<cman two_node=\"1\" expected_votes=\"1\"/>".to_owned();
+    let mut cluster = world.cluster("two", &Plan { more, ..Plan::nodes(2) })?;
+    cluster.power()?;
+    cluster.settles(&[1, 2])?;
+    let watch = cluster.watch();
+    for (victim, survivor) in [(1, 2), (2, 1)] {
+        cluster.member(survivor).ok(&format!("fence_node web{victim}"))?;
+        cluster.settles(&[survivor]).with_context(|| format!("after fencing web{victim}"))?;
+        ensure!(!cluster.member_mut(victim).node.runs(), "web{victim} still runs");
+        let asked = cluster.asked()?;
+        let offs = asked.iter().filter(|action| **action == format!("off web{victim}")).count();
+        ensure!(offs == 1, "web{victim} was not turned off exactly once: {asked:?}");
+        cluster.launch(victim)?;
+        cluster.settles(&[1, 2])?;
+    }
+    cluster.one_side(watch)
+}

@@ -1,0 +1,132 @@
+//! Checks in the background that this node could fence the other members, so that `plinth status` reports it before a failure does.
+//!
+//! The built-in agents are asked for their status. For an external agent only the program is looked for: many power switches accept
+//! one session at a time, and a check must never delay a real fence.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use base::{Mono, NodeId};
+use ha_conf::Parameters;
+use ha_node::{Cx, Node, Run, Verb};
+
+use super::driver::{Driver, Inbox};
+use super::{BuiltIn, agents};
+
+/// Between two checks while all devices work.
+const CHECK_INTERVAL: Duration = Duration::from_secs(30);
+/// Between two checks while a device fails.
+const RETRY_DELAY: Duration = Duration::from_secs(1);
+/// The cluster thread calls for every datagram, but the members are compared only this often.
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// How long one device may take.
+const CHECK_TIMEOUT: Duration = Duration::from_secs(5);
+/// Consecutive failed checks before they are reported: a server may be restarting.
+const FAILURES_TO_REPORT: u32 = 3;
+
+/// See the module.
+#[derive(Debug, Default)]
+pub(super) struct FenceMonitor {
+    /// The `config_version` and the members that the results are about.
+    subject: (u64, Vec<NodeId>),
+    next_poll: Mono,
+    due: Mono,
+    is_running: bool,
+    failures: u32,
+    problems: Vec<String>,
+}
+
+/// The usable members other than this node; none unless this node could fence now.
+fn peers(node: &Node) -> Vec<NodeId> {
+    let view = node.view().filter(|view| view.quorate && node.is_usable(node.me()));
+    view.into_iter()
+        .flat_map(ha_node::View::active)
+        .filter(|&id| id != node.me() && node.is_usable(id))
+        .collect()
+}
+
+/// One status request for each device that fences one of `peers`.
+fn requests(node: &Node, peers: &[NodeId]) -> Vec<Run> {
+    let (conf, by) = (node.conf(), node.life());
+    let mut devices: BTreeMap<&str, (NodeId, Parameters)> = BTreeMap::new();
+    for peer in peers.iter().filter_map(|&id| conf.node(id)) {
+        for device in peer.methods.iter().filter(|m| conf.is_automatic(m)).flat_map(|m| &m.devices) {
+            // `plinth cluster check` and the drill report a device that cannot be read.
+            if let Ok(request) = conf.request(device) {
+                devices.entry(&device.name).or_insert((peer.id, request.parameters));
+            }
+        }
+    }
+    let request = |(device, (node, parameters)): (&str, _)| Run {
+        id: 0,
+        device: device.to_owned(),
+        parameters,
+        verb: Verb::Status,
+        node,
+        epoch: by.epoch,
+        incarnation: None,
+        power: false,
+        by: by.clone(),
+        limit: CHECK_TIMEOUT,
+    };
+    devices.into_iter().map(request).collect()
+}
+
+fn check(run: &Run, agent: &BuiltIn) -> Option<String> {
+    let why = match agent(run, "") {
+        Some(result) => result.err()?.to_string(),
+        None => agents::program(run.parameters.get("agent")?).err()?,
+    };
+    let (device, why) = (&run.device, ha_conf::agent::plain(&why));
+    Some(format!("the fence device {device} cannot fence: {why}; repair it, then run `plinth fence --drill`"))
+}
+
+impl FenceMonitor {
+    /// The devices that keep failing, one sentence each.
+    pub fn problems(&self) -> &[String] {
+        if self.failures >= FAILURES_TO_REPORT { &self.problems } else { &[] }
+    }
+
+    /// Starts a check on its own thread, if one is due.
+    pub fn poll(&mut self, now: Mono, node: &Node, agent: &BuiltIn, inbox: &Arc<Inbox>) {
+        if now < self.next_poll {
+            return;
+        }
+        self.next_poll = now + POLL_INTERVAL;
+        let subject = (node.conf().version, peers(node));
+        if subject != self.subject {
+            (self.subject, self.due) = (subject, now + RETRY_DELAY);
+        }
+        if self.is_running || now < self.due {
+            return;
+        }
+        let requests = requests(node, &self.subject.1);
+        if requests.is_empty() {
+            return self.finished(now, Vec::new());
+        }
+        let (agent, inbox, subject) = (Arc::clone(agent), Arc::clone(inbox), self.subject.clone());
+        let body = move || {
+            let problems = requests.iter().filter_map(|run| check(run, &agent)).collect();
+            inbox.put(Box::new(move |driver: &mut Driver, cx: &mut Cx<'_>| {
+                driver.fence_monitor.is_running = false;
+                if driver.fence_monitor.subject == subject {
+                    driver.fence_monitor.finished(cx.now, problems);
+                }
+            }));
+        };
+        match std::thread::Builder::new().name("fence-check".into()).spawn(body) {
+            Ok(_) => self.is_running = true,
+            Err(e) => self.finished(now, vec![format!("cannot check the fence devices: no thread: {e}")]),
+        }
+    }
+
+    fn finished(&mut self, now: Mono, problems: Vec<String>) {
+        self.failures = if problems.is_empty() { 0 } else { self.failures.saturating_add(1) };
+        if self.failures == FAILURES_TO_REPORT {
+            problems.iter().for_each(|problem| tracing::warn!("{problem}"));
+        }
+        self.due = now + if problems.is_empty() { CHECK_INTERVAL } else { RETRY_DELAY };
+        self.problems = problems;
+    }
+}

@@ -1,0 +1,67 @@
+//! Whether this node may keep its quorum device.
+//!
+//! The witness's vote and the quorum disk's heartbeat are renewed by their own threads. If they did so while the cluster thread is
+//! stuck, this node would serve nobody and still keep the other one from taking over. So they ask here before each renewal.
+
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
+
+use base::lock;
+use health::{Probe, Scope, Subject};
+
+/// The cluster thread reports progress at least this often.
+pub(crate) const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(500);
+/// A short token must not turn a busy machine into a stalled one.
+const STALL_TIMEOUT_MIN: Duration = Duration::from_secs(3);
+/// Reading the daemon's verdict visits every probe, so a healthy one is reused for this long.
+const VERDICT_LIFETIME: Duration = Duration::from_secs(1);
+
+/// Returns the daemon's reason for this node to give up its quorum device, if there is one.
+pub type NodeProblem = Arc<dyn Fn() -> Option<String> + Send + Sync>;
+
+/// A probe for a thread that never recovers from a stall without a restart.
+pub(crate) fn thread_probe(name: &str, scope: Scope, stall_timeout: Duration) -> Probe {
+    let remedy = "run `systemctl restart plinthd` on this node".into();
+    Probe::new(Subject { name: name.into(), scope, stall_timeout, remedy })
+}
+
+/// See the module.
+pub(crate) struct Liveness {
+    cluster_thread: Probe,
+    node_problem: NodeProblem,
+    healthy_at: Mutex<Option<Instant>>,
+}
+
+impl Liveness {
+    /// For a node that its peers declare dead after `deadtime` of silence.
+    pub fn new(deadtime: Duration, node_problem: NodeProblem) -> Liveness {
+        let timeout = deadtime.max(STALL_TIMEOUT_MIN) + HEARTBEAT_INTERVAL;
+        let cluster_thread = thread_probe("the cluster thread", Scope::Node, timeout);
+        Liveness { cluster_thread, node_problem, healthy_at: Mutex::default() }
+    }
+
+    /// The cluster thread is making progress.
+    pub fn beat(&self) {
+        self.cluster_thread.set_oldest(Some(Instant::now()));
+    }
+
+    /// The cluster thread has left the cluster in an orderly way.
+    pub fn finish(&self) {
+        self.cluster_thread.set_oldest(None);
+    }
+
+    /// Why the quorum device must not be renewed, if it must not.
+    pub fn problem(&self) -> Option<String> {
+        let now = Instant::now();
+        let reading = self.cluster_thread.read(now);
+        if !reading.is_healthy() {
+            return Some(reading.to_string());
+        }
+        if lock(&self.healthy_at).is_some_and(|at| now < at + VERDICT_LIFETIME) {
+            return None;
+        }
+        let problem = (self.node_problem)();
+        *lock(&self.healthy_at) = problem.is_none().then_some(now);
+        problem
+    }
+}

@@ -1,0 +1,87 @@
+//! Where a witness stores what it remembers of each cluster.
+//!
+//! A state file has companions such as `NAME.spare` and `NAME.new`, which could be the file of another cluster. So a cluster with a
+//! dot in its name gets its own directory. Earlier releases stored all clusters side by side; their files are copied when first read.
+
+use std::path::{Path, PathBuf};
+
+use ha_witness::channel::NAME_BYTES_MAX;
+use ha_witness::lease::Kept;
+
+use crate::document::Document;
+
+/// Longer than any cluster name, and without a dot.
+const DOTTED_NAMES: &str = "clusters-with-dotted-names";
+const _: () = assert!(DOTTED_NAMES.len() > NAME_BYTES_MAX);
+
+fn path(dir: &Path, cluster: &str) -> PathBuf {
+    if cluster.contains('.') { dir.join(DOTTED_NAMES).join(cluster).join("vote") } else { dir.join(cluster) }
+}
+
+/// Whether the file with this cluster's name is only a companion of another cluster's file.
+fn is_companion(dir: &Path, cluster: &str) -> bool {
+    let Some((owner, "spare" | "spare2" | "new")) = cluster.rsplit_once('.') else { return false };
+    // A cluster that was stored there has spares of its own.
+    dir.join(owner).is_file() && !dir.join(format!("{cluster}.spare")).exists()
+}
+
+/// What was stored for `cluster`; the default if nothing was.
+pub(super) fn read(dir: &Path, cluster: &str) -> Result<Kept, String> {
+    let hint =
+        "the witness gives no vote without it; where all nodes of the cluster are off, it can be deleted";
+    let read = |path: &Path| state::read(path).map(|file| file.map(|Document(kept)| kept));
+    let current = read(&path(dir, cluster)).map_err(|e| format!("{e}: {hint}"))?;
+    if current.is_some() || !cluster.contains('.') {
+        return Ok(current.unwrap_or_default());
+    }
+    match read(&dir.join(cluster)) {
+        Ok(Some(kept)) => {
+            // Now, before another cluster overwrites it. The vote works without the copy until its next write.
+            if let Err(e) = write(dir, cluster, &kept) {
+                tracing::error!("witness: cannot move the state of cluster {cluster}: {e}");
+            }
+            Ok(kept)
+        }
+        Err(e) if !is_companion(dir, cluster) => Err(format!("{e}: {hint}")),
+        Ok(None) | Err(_) => Ok(Kept::default()),
+    }
+}
+
+/// Stores `kept` durably.
+pub(super) fn write(dir: &Path, cluster: &str, kept: &Kept) -> Result<(), state::StateError> {
+    state::write_reserved(&path(dir, cluster), &Document(kept.clone()), 0o600)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn kept(number: u8) -> Kept {
+        Kept { longest_ms: 1000, memory: vec![number] }
+    }
+
+    #[test]
+    fn clusters_with_similar_names_keep_their_own_state() {
+        let dir = tempfile::tempdir().unwrap();
+        let names = ["web", "web.spare", "web.spare2", "web.new", "web.spare.spare"];
+        for (number, name) in (0..).zip(names) {
+            assert_eq!(read(dir.path(), name), Ok(Kept::default()), "{name}");
+            write(dir.path(), name, &kept(number)).unwrap();
+        }
+        write(dir.path(), "web", &kept(0)).unwrap();
+        for (number, name) in (0..).zip(names) {
+            assert_eq!(read(dir.path(), name), Ok(kept(number)), "{name}");
+        }
+    }
+
+    #[test]
+    fn state_of_an_earlier_release_is_read_and_damage_is_not_ignored() {
+        let dir = tempfile::tempdir().unwrap();
+        state::write_reserved(&dir.path().join("web.spare"), &Document(kept(7)), 0o600).unwrap();
+        assert_eq!(read(dir.path(), "web.spare"), Ok(kept(7)));
+        write(dir.path(), "web", &kept(1)).unwrap();
+        assert_eq!(read(dir.path(), "web.spare"), Ok(kept(7)));
+        std::fs::write(dir.path().join("web.lab"), "{").unwrap();
+        assert!(read(dir.path(), "web.lab").is_err());
+    }
+}

@@ -1,0 +1,131 @@
+//! Fencing a node that is not a member, at an operator's request: the usual way to try a power switch.
+//!
+//! Nothing waits for such a node, so the members need not agree on anything. The node that received the request tries each method
+//! once, and keeps the result in its own history.
+
+use std::collections::BTreeMap;
+
+use base::{Epoch, Mono, NodeId};
+
+use crate::job::{FenceJob, Pause, Stage};
+use crate::plan::{self, Way};
+use crate::{Cx, Fence, Output, Proof, Record, Refusal};
+
+/// The requests in progress, and their results.
+#[derive(Debug, Default)]
+pub(crate) struct OfflineFencing {
+    /// Each with the epoch of its request: the storage must not refuse a node that joins later.
+    jobs: BTreeMap<NodeId, (FenceJob, Epoch)>,
+    /// The last result for each node, until the members record a newer one.
+    pub results: BTreeMap<NodeId, Record>,
+}
+
+impl OfflineFencing {
+    pub fn next_deadline(&self) -> Mono {
+        let deadline = |(job, _): &(FenceJob, Epoch)| match job.stage {
+            Stage::Pause(until, _) | Stage::Asked { until, .. } => until,
+            Stage::Ready | Stage::Over => Mono::NEVER,
+        };
+        self.jobs.values().map(deadline).min().unwrap_or(Mono::NEVER)
+    }
+}
+
+impl Fence {
+    /// Like [`Fence::request`], but also runs the devices of a node that has left or was already fenced.
+    pub fn request_by_operator(&mut self, cx: Cx, node: NodeId) -> Result<(), Refusal> {
+        match self.request(cx, node) {
+            Err(Refusal::NoMember(_)) => {}
+            result => return result,
+        }
+        let view = self.view.as_ref().filter(|_| !self.is_in_race()).ok_or(Refusal::NotThere)?;
+        if view.member(node).is_some() {
+            return Err(Refusal::Joining(self.name(node)));
+        }
+        let (ways, epoch) = (plan::fencing(&self.conf, node, false), view.id.epoch);
+        if ways.is_empty() {
+            return Err(Refusal::NoMember(self.name(node)));
+        }
+        let mut job = FenceJob::new(None, false, ways, 0, Stage::Ready);
+        job.begun = cx.now;
+        job.arrive(cx.now);
+        self.log(format!("fencing node {:?}, which is not a member, by request", self.name(node)));
+        self.offline.jobs.entry(node).or_insert((job, epoch));
+        self.work(cx);
+        Ok(())
+    }
+
+    /// Runs the devices that are due, and fails those that have timed out.
+    pub(crate) fn advance_offline(&mut self, cx: Cx) {
+        for node in self.offline.jobs.keys().copied().collect::<Vec<_>>() {
+            while let Some((job, _)) = self.offline.jobs.get(&node) {
+                match job.stage {
+                    Stage::Pause(until, _) | Stage::Asked { until, .. } if cx.now < until => break,
+                    Stage::Asked { .. } => self.offline_step_ended(cx, node, Err("it timed out".into())),
+                    Stage::Pause(..) | Stage::Ready | Stage::Over => self.run_offline_step(cx, node),
+                }
+            }
+        }
+    }
+
+    fn run_offline_step(&mut self, cx: Cx, node: NodeId) {
+        let may_run = self.view.as_ref().is_some_and(|v| v.quorate && v.member(node).is_none());
+        let may_run = may_run && !self.is_in_race();
+        let Some((job, epoch)) = self.offline.jobs.get_mut(&node) else { return };
+        let Some(step) = job.next_step().filter(|_| may_run).cloned() else {
+            let fault = job.current().and_then(|way| way.fault.clone());
+            let why = fault.unwrap_or_else(|| "the node joined, or quorum was lost; try again".into());
+            return self.offline_step_ended(cx, node, Err(why));
+        };
+        self.last_id += 1;
+        let (id, limit) = (self.last_id, step.limit);
+        job.stage = Stage::Asked { id, until: cx.now + limit };
+        self.outputs.push_back(Output::Run {
+            id,
+            device: step.device,
+            parameters: step.parameters,
+            verb: step.verb,
+            node,
+            epoch: *epoch,
+            incarnation: None,
+            power: false,
+            limit,
+        });
+    }
+
+    /// Takes a device's result, if it belongs to one of these requests.
+    pub(crate) fn offline_device_done(&mut self, cx: Cx, id: u64, result: &Result<(), String>) {
+        if let Some((&node, _)) = self.offline.jobs.iter().find(|(_, (job, _))| job.waits_for(id)) {
+            self.offline_step_ended(cx, node, result.clone());
+        }
+    }
+
+    fn offline_step_ended(&mut self, cx: Cx, node: NodeId, result: Result<(), String>) {
+        let (own_name, name) = (self.name(self.me), self.name(node));
+        let Some((job, _)) = self.offline.jobs.get_mut(&node) else { return };
+        let by = job.current().map(|way| format!("{own_name}, {} ({})", way.name, way.devices()));
+        let took_ms = u64::try_from(cx.now.since(job.begun).as_millis()).unwrap_or(u64::MAX);
+        // The members turn a node on again once it is listed in `off`.
+        let (has_ended, wake) = if result.is_ok() {
+            let is_fenced = job.succeed(cx.now);
+            (is_fenced, job.current().and_then(Way::wakes).filter(|_| is_fenced))
+        } else {
+            let wake = job.leaves_off();
+            job.fail(cx.now);
+            (matches!(job.stage, Stage::Pause(_, Pause::Retry)), wake)
+        };
+        self.off.extend(wake.map(|method| (node, method)));
+        if !has_ended {
+            return;
+        }
+        self.offline.jobs.remove(&node);
+        let why = result.err().map(|why| ha_conf::agent::plain(&why));
+        self.log(match &why {
+            None => format!("fence {name:?} success"),
+            Some(why) => format!("fence {name:?} failed: {why}"),
+        });
+        let (by, success) = (by.unwrap_or_default(), why.is_none());
+        let record =
+            Record { node, master: self.me, unix: cx.unix, proof: Proof::Devices, by, success, why, took_ms };
+        self.offline.results.insert(node, record);
+    }
+}

@@ -1,0 +1,44 @@
+//! Broadcasts that are still undelivered when a fence race begins.
+//!
+//! A broadcast is delivered once every member has acknowledged it. If one of two nodes turns the other one off, the report of that
+//! success is never acknowledged, and the survivor cannot regain quorum without it. The survivor therefore handles such broadcasts
+//! itself. The originals stay queued and are delivered in the next quorate view, where a duplicate fences nobody.
+
+use crate::state::Word;
+use crate::{Fence, Output, Proof};
+
+impl Fence {
+    /// Stops waiting for undelivered broadcasts, so that the race derives them again. Returns the proofs that remain valid.
+    ///
+    /// A node that was only cut off from storage may have rejoined since, in a view that was never installed here. It is fenced again.
+    pub(crate) fn abandon_broadcasts(&mut self) -> Vec<Word> {
+        let mut proofs = Vec::new();
+        for word in std::mem::take(&mut self.flight) {
+            match &word {
+                Word::Lost { .. } | Word::Unseen(_) | Word::Begin { .. } => continue,
+                Word::Done { record, .. } => {
+                    let unfence =
+                        self.conf.node(record.node).map(|n| n.unfence.as_slice()).unwrap_or_default();
+                    let job = self.jobs.get(&record.node).filter(|job| job.proven && !job.undone);
+                    let is_off = job.and_then(|job| job.current()).map(|way| way.turns_off(unfence));
+                    if record.proof == Proof::Acknowledged || is_off == Some(true) {
+                        proofs.push(word.clone());
+                    } else {
+                        if is_off == Some(false) {
+                            self.jobs.remove(&record.node);
+                        }
+                        continue;
+                    }
+                }
+                _ => {}
+            }
+            self.flight.push(word);
+        }
+        proofs
+    }
+
+    /// Sends `proofs` again. Must follow the report of who was lost, so that a proof cannot count for a later incarnation.
+    pub(crate) fn repeat_proofs(&mut self, proofs: &[Word]) {
+        self.outputs.extend(proofs.iter().map(|proof| Output::Broadcast(proof.encode())));
+    }
+}

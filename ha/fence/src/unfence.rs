@@ -1,0 +1,116 @@
+//! Unfencing: a node runs its `unfence` devices before it is used, and again when cluster.conf changes them.
+//!
+//! In the second case the node is already writing. If it were fenced while it registers with a disk, the registration could arrive
+//! after the fence and undo it. So until the node reports that it has finished, those devices fence it only after its own request
+//! must have timed out.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use base::{Mono, NodeId};
+use ha_conf::ClusterConf;
+
+use crate::job::{FenceJob, Pause, Stage};
+use crate::plan::{self, Way};
+use crate::state::{Known, Life, Word};
+use crate::{Cx, Fence};
+
+/// Changes of members' `unfence` devices. Nodes apply a configuration at different times, so a report can precede its change.
+#[derive(Debug, Default)]
+pub(crate) struct Unfencing {
+    /// The `config_version` that last changed a member's devices.
+    required: BTreeMap<NodeId, (Life, u64)>,
+    /// The `config_version` whose devices a member has run.
+    reported: BTreeMap<NodeId, (Life, u64)>,
+    /// The `config_version` of this node's current attempt.
+    attempt: u64,
+    /// Why this node's last attempt failed.
+    pub error: Option<String>,
+}
+
+impl Unfencing {
+    pub fn report(&mut self, node: NodeId, life: Life, config_version: u64) {
+        self.reported.insert(node, (life, config_version));
+    }
+
+    /// Whether the member's devices have changed since it last ran them.
+    pub fn is_pending(&self, node: NodeId, life: Life) -> bool {
+        let required = self.required.get(&node).filter(|(of, _)| *of == life);
+        required.is_some_and(|required| self.reported.get(&node) < Some(required))
+    }
+}
+
+impl Fence {
+    /// Records whose devices differ in `next`, the configuration that is about to be applied.
+    pub(crate) fn note_unfence_changes(&mut self, next: &ClusterConf) {
+        // A node can fall back to an earlier version if the cluster refuses its file.
+        self.unfencing.required.values_mut().for_each(|(_, version)| *version = next.version.min(*version));
+        for (&node, known) in self.shared.iter().flat_map(|shared| &shared.members) {
+            let way = plan::unfencing(next, node);
+            if way.steps.is_empty() && way.fault.is_none() {
+                self.unfencing.required.remove(&node);
+            } else if way != plan::unfencing(&self.conf, node) {
+                self.unfencing.required.insert(node, (known.life, next.version));
+            }
+        }
+    }
+
+    /// Whether this node, described by `known`, has to run its devices.
+    pub(crate) fn needs_unfencing(&self, known: &Known) -> bool {
+        !known.usable || !self.is_in_race() && self.unfencing.is_pending(self.me, known.life)
+    }
+
+    /// Starts this node's unfencing, unless it is running or its result is being broadcast.
+    pub(crate) fn unfence(&mut self, cx: Cx, life: Life) {
+        let is_result =
+            |word: &Word| matches!(word, Word::Usable(of) | Word::Unfenced { life: of, .. } if *of == life);
+        if self.flight.iter().any(is_result) || self.jobs.contains_key(&self.me) {
+            return;
+        }
+        self.unfencing.attempt = self.conf.version;
+        let way = plan::unfencing(&self.conf, self.me);
+        if way.steps.is_empty() && way.fault.is_none() {
+            self.report_unfenced(life);
+        } else {
+            let job = FenceJob::new(Some(life), false, vec![way], 0, Stage::Pause(cx.now, Pause::PostFail));
+            self.jobs.insert(self.me, FenceJob { unfences: true, ..job });
+        }
+    }
+
+    /// Tells the members that this node's devices have succeeded.
+    pub(crate) fn report_unfenced(&mut self, life: Life) {
+        self.unfencing.error = None;
+        self.jobs.remove(&self.me);
+        if self.unfencing.is_pending(self.me, life) {
+            self.say(Word::Unfenced { life, config_version: self.unfencing.attempt });
+        }
+        self.say(Word::Usable(life));
+    }
+
+    /// Delays the methods that a registration of the victim, lost at `lost`, could still undo.
+    pub(crate) fn outwait_unfencing(
+        &self,
+        cx: Cx,
+        (node, life): (NodeId, Life),
+        lost: Mono,
+        ways: &mut [Way],
+    ) {
+        if !self.unfencing.is_pending(node, life) {
+            return;
+        }
+        let unfence = plan::unfencing(&self.conf, node);
+        let delay: Duration = (lost + unfence.patience()).since(cx.now);
+        for way in ways {
+            let mut steps = way.steps.iter_mut();
+            if let Some(step) = steps.find(|step| unfence.steps.iter().any(|on| on.device == step.device)) {
+                step.delay += delay;
+            }
+        }
+    }
+
+    /// Why this node's `unfence` devices fail, while it keeps trying them.
+    pub fn unfence_error(&self) -> Option<&str> {
+        let known = self.shared.as_ref()?.members.get(&self.me)?;
+        self.unfencing.error.as_deref().filter(|_| self.needs_unfencing(known))
+    }
+}

@@ -1,0 +1,111 @@
+//! What an operator does to a running cluster: confirming, fencing a stopped node, and adding devices.
+
+use base::NodeId;
+use ha_conf::{ClusterConf, Quorumd};
+use plinth_ha_fence::{Proof, Refusal, Verb};
+
+use super::cluster::{Cluster, NEW, ON, conf, device};
+
+#[test]
+fn confirmation_ends_the_wait_at_the_start_only_for_that_node() {
+    let mut conf = conf(5, &[&["ipmi"]]);
+    conf.fence_daemon.post_join_delay = 300;
+    let mut c = Cluster::new(conf, &[1, 2, 3]);
+    let cx = c.cx();
+    c.at(2).acknowledge(cx, NodeId(4)).unwrap();
+    c.pass(10);
+    assert!(c.runs.is_empty() && !c.at(1).is_settled());
+    c.at(3).acknowledge(cx, NodeId(5)).unwrap();
+    c.pass(1);
+    assert!(c.runs.is_empty() && c.at(1).is_settled(), "{:?}", c.runs);
+    assert_eq!(c.fenced().len(), 6);
+}
+
+#[test]
+fn stopped_node_is_power_cycled_only_at_an_operators_request() {
+    let mut c = Cluster::whole(conf(3, &[&["apc1"], &["ipmi"]]));
+    c.view_after(true, &[(1, ON), (2, ON)], &[3]);
+    let cx = c.cx();
+    assert_eq!(c.at(2).request(cx, NodeId(3)), Err(Refusal::NoMember("web3".into())));
+    c.at(2).request_by_operator(cx, NodeId(3)).unwrap();
+    c.settle();
+    for (name, verb, result) in
+        [("apc1", Verb::Off, Err("no")), ("ipmi", Verb::Off, Ok(())), ("ipmi", Verb::On, Ok(()))]
+    {
+        let run = c.run();
+        assert_eq!((run.by, run.node, run.device.as_str(), run.verb), (2, 3, name, verb));
+        c.answer(&run, result);
+    }
+    c.pass(100);
+    assert!(c.runs.is_empty() && c.at(2).history().last().is_some_and(|record| record.success));
+}
+
+fn with_reservations() -> ClusterConf {
+    let mut conf = conf(3, &[&["scsi"]]);
+    conf.version = 2;
+    conf.nodes.iter_mut().for_each(|node| node.unfence = vec![device("scsi")]);
+    conf
+}
+
+#[test]
+fn members_register_when_reservations_are_added() {
+    let mut c = Cluster::whole(conf(3, &[]));
+    // Node 3 has finished before node 1 applies the configuration.
+    for id in [3, 2, 1] {
+        let cx = c.cx();
+        c.at(id).configure(cx, &with_reservations());
+        c.settle();
+        let run = c.run();
+        assert_eq!((run.by, run.node, run.verb), (id, id, Verb::On));
+        c.answer(&run, Err("no such disk"));
+        assert!(c.at(id).unfence_error().is_some() && c.at(1).is_usable(NodeId(id)));
+        c.pass(1);
+        let run = c.run();
+        c.answer(&run, Ok(()));
+        assert_eq!(c.at(id).unfence_error(), None);
+    }
+    c.pass(100);
+    c.view(true, &[(1, ON), (2, ON)]);
+    assert_eq!(c.run().verb, Verb::Off);
+}
+
+#[test]
+fn fence_waits_for_a_registration_that_could_undo_it() {
+    let mut c = Cluster::whole(conf(3, &[]));
+    let cx = c.cx();
+    c.nodes.values_mut().for_each(|node| node.configure(cx, &with_reservations()));
+    c.settle();
+    for run in std::mem::take(&mut c.runs).iter().filter(|run| run.by != 3) {
+        c.answer(run, Ok(()));
+    }
+    c.view(true, &[(1, ON), (2, ON)]);
+    c.pass(9);
+    assert!(c.runs.is_empty(), "{:?}", c.runs);
+    while c.runs.is_empty() {
+        c.pass(1);
+    }
+    assert_eq!(c.run().verb, Verb::Off);
+}
+
+#[test]
+fn return_is_proof_only_if_the_unreachable_storage_is_just_the_witness() {
+    for (method, is_proof) in
+        [("san ipaddr=w", true), ("san ipaddr=other", false), ("san ipaddr=w initiator=iqn.a", false)]
+    {
+        let mut conf = conf(2, &[&[method]]);
+        conf.quorumd = Some(Quorumd { witness: Some("w".into()), ..Quorumd::default() });
+        let mut c = Cluster::whole(conf);
+        let fail = |c: &mut Cluster| {
+            c.pass(2);
+            let (cx, run) = (c.cx(), c.run());
+            c.at(1).unused_storage_unreachable(cx, run.id, "no route to host".into());
+            c.settle();
+            c.at(1).history().last().is_some_and(|record| record.proof == Proof::Returned)
+        };
+        c.view(true, &[(1, ON)]);
+        assert!(!fail(&mut c), "it is not back yet");
+        c.start(2);
+        c.view(true, &[(1, ON), (2, NEW)]);
+        assert_eq!(fail(&mut c), is_proof, "{method}");
+    }
+}
