@@ -21,6 +21,13 @@ pub struct Voters {
     pub out: BTreeSet<NodeId>,
 }
 
+impl Voters {
+    /// Whether the node's votes were taken out.
+    pub(crate) fn excludes(&self, node: NodeId) -> bool {
+        self.out.contains(&node) && !self.votes.contains_key(&node)
+    }
+}
+
 /// `cman_tool expected -e`: only who is here is expected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ByHand {

@@ -245,11 +245,17 @@ impl Quorum {
 
     /// Members whose votes were taken out when they left or were fenced, if this side lacks quorum even with the device's votes.
     pub fn excluded(&self) -> Vec<NodeId> {
+        let Some(voters) = self.excluding_voters() else { return Vec::new() };
+        self.present.iter().copied().filter(|id| voters.excludes(*id)).collect()
+    }
+
+    /// The latest voters that exclude a member. A quorum device remembers the last ones only as an attempt.
+    fn excluding_voters(&self) -> Option<&Voters> {
         if self.quorate || self.would_go_on(true) {
-            return Vec::new();
+            return None;
         }
-        let is_excluded = |id: &NodeId| self.known.settled.out.contains(id) && !self.counts(*id);
-        self.present.iter().copied().filter(is_excluded).collect()
+        let mut all = self.known.attempts.iter().rev().chain([&self.known.settled]);
+        all.find(|voters| self.present.iter().any(|id| voters.excludes(*id)))
     }
 
     /// They are not expected any more once a quorate view agrees to that. True where quorum is to be judged again.
@@ -301,7 +307,7 @@ impl Quorum {
             |v: &&Voters| !Count::of(v, &self.present, self.device).is_enough(self.rules.auto_tie_breaker);
         let settled = self.voters(&self.known);
         let tried = self.known.attempts.iter().filter(|_| !self.quorate && !lacks(&&settled)).find(lacks);
-        let voters = tried.cloned().unwrap_or(settled);
+        let voters = self.excluding_voters().or(tried).cloned().unwrap_or(settled);
         let count = Count::of(&voters, &self.present, self.device);
         let device = (voters.device > 0).then_some(if self.device { voters.device } else { 0 });
         let (expected, total, quorum) = (count.expected, count.total, count.quorum());

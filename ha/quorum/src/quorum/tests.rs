@@ -322,8 +322,9 @@ fn node_that_left_first_is_told_that_the_witness_cannot_give_it_quorum() {
     c.1 = Some(NodeId(2));
     assert!(c.all(&[1, 2]) && c.all(&[2]));
     c.fence(&[2], 1);
-    assert!(c.all(&[2]));
-    let memory = c.0[&NodeId(2)].knowledge();
+    // The device is written when a view is accepted, not when it is installed.
+    let case = Case { members: &ids(&[2]), left_cleanly: &[], known: &[], continues: true };
+    let memory = c.0[&NodeId(2)].judge(&case, true).knowledge;
     c.0.get_mut(&NodeId(1)).unwrap().recall(&memory);
     assert!(!c.view(&ids(&[1]), false, 1));
     let first = c.0.get_mut(&NodeId(1)).unwrap();
