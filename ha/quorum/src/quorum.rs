@@ -243,6 +243,21 @@ impl Quorum {
         voters.filter(|(id, votes)| *votes > 0 && !self.present.contains(id)).map(|v| v.0).collect()
     }
 
+    /// Members whose votes were taken out when they left or were fenced, if this side lacks quorum even with the device's votes.
+    pub fn excluded(&self) -> Vec<NodeId> {
+        let Some(voters) = self.excluding_voters() else { return Vec::new() };
+        self.present.iter().copied().filter(|id| voters.excludes(*id)).collect()
+    }
+
+    /// The latest voters that exclude a member. A quorum device remembers the last ones only as an attempt.
+    fn excluding_voters(&self) -> Option<&Voters> {
+        if self.quorate || self.would_go_on(true) {
+            return None;
+        }
+        let mut all = self.known.attempts.iter().rev().chain([&self.known.settled]);
+        all.find(|voters| self.present.iter().any(|id| voters.excludes(*id)))
+    }
+
     /// They are not expected any more once a quorate view agrees to that. True where quorum is to be judged again.
     pub fn give_up(&mut self, away: &BTreeSet<NodeId>) -> bool {
         self.given_up = away.iter().copied().filter(|id| !self.present.contains(id)).collect();
@@ -292,7 +307,7 @@ impl Quorum {
             |v: &&Voters| !Count::of(v, &self.present, self.device).is_enough(self.rules.auto_tie_breaker);
         let settled = self.voters(&self.known);
         let tried = self.known.attempts.iter().filter(|_| !self.quorate && !lacks(&&settled)).find(lacks);
-        let voters = tried.cloned().unwrap_or(settled);
+        let voters = self.excluding_voters().or(tried).cloned().unwrap_or(settled);
         let count = Count::of(&voters, &self.present, self.device);
         let device = (voters.device > 0).then_some(if self.device { voters.device } else { 0 });
         let (expected, total, quorum) = (count.expected, count.total, count.quorum());
@@ -307,8 +322,14 @@ impl Quorum {
         } else {
             let mut why = format!("{total} of {expected} votes are here, {quorum} are needed; missing: ");
             why.push_str(&if missing.is_empty() { "nobody".into() } else { missing.join(", ") });
-            if device == Some(0) {
+            let excluded = self.excluded();
+            if device == Some(0) && excluded.is_empty() {
                 why.push_str(", the quorum device");
+            }
+            for id in excluded {
+                why.push_str(&format!(
+                    "; node {id} has no vote because the cluster went on without it, so its data may be outdated"
+                ));
             }
             for id in &self.known.forgot {
                 why.push_str(&format!("; node {id} is new, and too few others know what was agreed on"));

@@ -13,7 +13,7 @@ use ha_quorum::Status;
 use super::{Node, Way, fence_cx};
 use crate::api::DrillProgress;
 use crate::tally::Counts;
-use crate::{Cx, Timing};
+use crate::{Cx, Timing, words};
 
 impl Node {
     /// The present view.
@@ -69,6 +69,20 @@ impl Node {
         }
     }
 
+    /// Members whose votes no longer count, if that keeps this side from quorum.
+    pub(crate) fn excluded_voters(&self) -> Vec<NodeId> {
+        self.arbiter.quorum.excluded()
+    }
+
+    /// What needs an operator on this node, one sentence each.
+    pub fn problems(&self) -> Vec<String> {
+        let refusals = self.refused_by.iter().map(|&peer| words::outdated(&self.name(peer), self.is_new));
+        let unfence = self.fence.unfence_error().map(|why| {
+            format!("unfencing this node failed and is being retried: {why}; check the device with `plinth fence --drill`")
+        });
+        refusals.chain(unfence).collect()
+    }
+
     /// What it counted since it started.
     pub fn counts(&self) -> Counts {
         self.tally.counts
@@ -102,6 +116,11 @@ impl Node {
     /// What was fenced, the latest last.
     pub fn fence_history(&self) -> Vec<Record> {
         self.fence.history()
+    }
+
+    /// Whether `node` has been a member since the cluster started.
+    pub fn has_seen(&self, node: NodeId) -> bool {
+        self.fence.has_seen(node)
     }
 
     /// Why a node was fenced, is being fenced, or was not: a sentence each.
