@@ -29,6 +29,8 @@ pub struct Catalog {
     pub(crate) rm: Rm,
     /// For how long quorum may be missing before `no-quorum-policy` counts.
     pub(crate) grace: Duration,
+    /// Services keep running without quorum, whatever `no-quorum-policy` says; see [`is_turned_off_before_takeover`].
+    pub(crate) outlasts_quorum: bool,
     /// What is wrong with `rm`: nothing is touched then.
     pub(crate) mistake: Option<String>,
     resources: BTreeMap<String, usize>,
@@ -102,6 +104,7 @@ impl Catalog {
         Ok(Catalog {
             version: conf.version,
             grace: grace(&conf),
+            outlasts_quorum: is_turned_off_before_takeover(&conf),
             resources: rm.resources.iter().enumerate().map(|(at, one)| (one.name.clone(), at)).collect(),
             services: rm.services.iter().enumerate().map(|(at, one)| (one.name.clone(), at)).collect(),
             families: families(&rm),
@@ -298,9 +301,37 @@ fn grace(conf: &ClusterConf) -> Duration {
     master.chain(conf.cman.two_node.then_some(TWO_NODE_GRACE)).fold(GRACE.max(views), Duration::max)
 }
 
+/// With `two_node`, the other node gains quorum only by fencing this one. If every method turns this node off, a node that still
+/// runs has not been taken over, so it need not stop anything. Storage, fabric and manual fencing may leave it running.
+fn is_turned_off_before_takeover(conf: &ClusterConf) -> bool {
+    let turns_off = |agent: &str| !ha_conf::cuts_off(agent) && agent != ha_conf::PERSON;
+    let is_switch = |device| conf.parameters(device).is_ok_and(|all| turns_off(ha_conf::agent_name(&all)));
+    let mut devices = conf.nodes.iter().flat_map(|node| &node.methods).flat_map(|method| &method.devices);
+    conf.cman.two_node
+        && conf.nodes.iter().all(|node| node.unfence.is_empty() && !node.methods.is_empty())
+        && devices.all(is_switch)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_power_fenced_two_node_clusters_keep_services_without_quorum() {
+        let keeps = |cman: &str, device: &str| {
+            let fence = r#"<fence><method name="1"><device name="d"/></method></fence>"#;
+            let node = |id| format!(r#"<clusternode name="n{id}" nodeid="{id}">{fence}</clusternode>"#);
+            let (nodes, head) = (node(1) + &node(2), r#"<cluster name="c" config_version="1">"#);
+            let devices = format!(
+                r#"<fencedevices><fencedevice name="d" ipaddr="x" agent="{device}"/></fencedevices>"#
+            );
+            Catalog::read(&format!("{head}{cman}<clusternodes>{nodes}</clusternodes>{devices}</cluster>"))
+                .unwrap()
+                .outlasts_quorum
+        };
+        let two_node = r#"<cman two_node="1" expected_votes="1"/>"#;
+        assert!(keeps(two_node, "fence_apc") && !keeps(two_node, "fence_plinth") && !keeps("", "fence_apc"));
+    }
 
     #[test]
     fn services_outlast_the_usual_time_without_quorum() {

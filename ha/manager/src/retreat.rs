@@ -63,6 +63,7 @@ impl Retreat {
             }
             let mut rm = catalog.rm.clone();
             rm.policy.no_quorum = match (reason, rm.policy.no_quorum) {
+                (Reason::NoQuorum, _) if catalog.outlasts_quorum => NoQuorum::Freeze,
                 // Nothing starts without the group.
                 (Reason::NoQuorum, NoQuorum::Freeze | NoQuorum::Ignore) => NoQuorum::Freeze,
                 (Reason::NoQuorum, NoQuorum::Demote) => NoQuorum::Demote,

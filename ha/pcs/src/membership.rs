@@ -113,6 +113,7 @@ impl Session<'_, '_> {
             .partition(|node| if node.id == own.id { goes } else { others.contains(&node.name.as_str()) });
         let (quorum, votes) = (&cluster.quorum, going.iter().map(|node| node.votes).sum());
         if !self.mode.force
+            && !cluster.two_node
             && quorum.quorate
             && !staying.is_empty()
             && quorum.total.saturating_sub(votes) < quorum.quorum
