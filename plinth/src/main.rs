@@ -200,7 +200,8 @@ static COMMANDS: &[Command] = &[
 fn main() -> ExitCode {
     let mut arguments: Vec<OsString> = std::env::args_os().collect();
     let own = arguments.first().map(|a| file_name(a)).unwrap_or_default();
-    let name = match find(&own).filter(|c| c.linked) {
+    // Resource agents find a `dmsetup` link in their PATH, but `plinth links` must not hide the machine's own.
+    let name = match find(&own).filter(|c| c.linked || c.name == "dmsetup") {
         Some(_) => own,
         None if arguments.len() > 1 => {
             arguments.remove(0);
