@@ -48,6 +48,11 @@ impl Fence {
         self.shared.as_ref().is_some_and(|s| s.screened && s.victims.is_empty())
     }
 
+    /// Whether `node` has been a member since the cluster started. True while the agreed state is unknown.
+    pub fn has_seen(&self, node: NodeId) -> bool {
+        self.agreed().is_none_or(|(shared, _)| shared.seen.contains(&node))
+    }
+
     /// The node may be used: it was let in, and nobody fences it.
     pub fn is_usable(&self, node: NodeId) -> bool {
         let usable = |s: &crate::state::Shared| {

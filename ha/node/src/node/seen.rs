@@ -104,6 +104,11 @@ impl Node {
         self.fence.history()
     }
 
+    /// Whether `node` has been a member since the cluster started.
+    pub fn has_seen(&self, node: NodeId) -> bool {
+        self.fence.has_seen(node)
+    }
+
     /// Why a node was fenced, is being fenced, or was not: a sentence each.
     pub fn explain_fencing(&self, cx: &Cx<'_>, node: NodeId) -> Vec<String> {
         self.fence.explain(fence_cx(cx), node)

@@ -110,6 +110,10 @@ impl Part for Cluster {
         &["cluster.", "fence."]
     }
 
+    fn views(&self) -> &'static [&'static str] {
+        &["cluster.status"]
+    }
+
     fn answer(&self, context: &Arc<Context>, question: &mut Question<'_>) -> Result<Value, Failure> {
         if question.op == "cluster.join" {
             eviction::start(context).map_err(|e| Failure::new("system", e.to_string()))?;
