@@ -18,10 +18,8 @@ const ICMPV6: u8 = 58;
 pub struct Announcer(Option<OwnedFd>);
 
 impl Announcer {
-    /// Says once that `ip` is at `link`.
-    pub fn send(&mut self, link: &Link, ip: IpAddr) -> io::Result<()> {
-        let Some(mac) = link.mac else { return Ok(()) };
-        let socket = match &mut self.0 {
+    fn socket(&mut self) -> io::Result<&OwnedFd> {
+        Ok(match &mut self.0 {
             Some(socket) => socket,
             none => none.insert(socket_with(
                 AddressFamily::PACKET,
@@ -29,10 +27,35 @@ impl Announcer {
                 SocketFlags::CLOEXEC,
                 None,
             )?),
+        })
+    }
+
+    /// Asks for the link-layer address of `neighbour` in the name of `ip`. A router that ignores unsolicited announcements still
+    /// learns the sender of a request for its own address (RFC 826, RFC 4861 7.2.3).
+    pub fn solicit(&mut self, link: &Link, ip: IpAddr, neighbour: IpAddr) -> io::Result<()> {
+        let Some(mac) = link.mac else { return Ok(()) };
+        let (to, protocol, packet) = match (ip, neighbour) {
+            (IpAddr::V4(ip), IpAddr::V4(neighbour)) => ([0xff; 6], libc::ETH_P_ARP, arp(mac, ip, neighbour)),
+            (IpAddr::V6(ip), IpAddr::V6(neighbour)) => {
+                let [.., a, b, c] = neighbour.octets();
+                // The solicited-node multicast address, RFC 4291 2.7.1.
+                let group = Ipv6Addr::from([0xff, 2, 0, 0, 0, 0, 0, 0, 0, 0, 0, 1, 0xff, a, b, c]);
+                let message = [&[135, 0, 0, 0, 0, 0, 0, 0][..], &neighbour.octets(), &[1, 1], &mac].concat();
+                ([0x33, 0x33, 0xff, a, b, c], libc::ETH_P_IPV6, icmp(ip, group, message))
+            }
+            // An IPv4 route may lead to an IPv6 gateway, which has no ARP cache.
+            _ => return Ok(()),
         };
+        send_frame(self.socket()?, link.index, to, protocol as u16, &packet)
+    }
+
+    /// Says once that `ip` is at `link`.
+    pub fn send(&mut self, link: &Link, ip: IpAddr) -> io::Result<()> {
+        let Some(mac) = link.mac else { return Ok(()) };
+        let socket = self.socket()?;
         match ip {
             IpAddr::V4(ip) => {
-                send_frame(socket, link.index, [0xff; 6], libc::ETH_P_ARP as u16, &arp(mac, ip))
+                send_frame(socket, link.index, [0xff; 6], libc::ETH_P_ARP as u16, &arp(mac, ip, ip))
             }
             IpAddr::V6(ip) => send_frame(
                 socket,
@@ -45,15 +68,19 @@ impl Announcer {
     }
 }
 
-/// RFC 5227 2.3: a request whose sender and target are the address.
-fn arp(mac: [u8; 6], ip: Ipv4Addr) -> Vec<u8> {
-    [&[0, 1, 8, 0, 6, 4, 0, 1][..], &mac, &ip.octets(), &[0; 6], &ip.octets()].concat()
+/// An ARP request. It is an announcement if `target` is the sender (RFC 5227 2.3).
+fn arp(mac: [u8; 6], ip: Ipv4Addr, target: Ipv4Addr) -> Vec<u8> {
+    [&[0, 1, 8, 0, 6, 4, 0, 1][..], &mac, &ip.octets(), &[0; 6], &target.octets()].concat()
 }
 
 /// RFC 4861 4.4 and 7.2.6: unsolicited, with the Override flag and the target's link-layer address.
 fn advertisement(mac: [u8; 6], ip: Ipv6Addr) -> Vec<u8> {
-    let mut message = [&[136, 0, 0, 0, 0x20, 0, 0, 0][..], &ip.octets(), &[2, 1], &mac].concat();
-    let (ends, bytes) = ([ip.octets(), ALL_NODES.octets()].concat(), message.len() as u8);
+    icmp(ip, ALL_NODES, [&[136, 0, 0, 0, 0x20, 0, 0, 0][..], &ip.octets(), &[2, 1], &mac].concat())
+}
+
+/// The IPv6 packet of a neighbour discovery message, with its checksum.
+fn icmp(from: Ipv6Addr, to: Ipv6Addr, mut message: Vec<u8>) -> Vec<u8> {
+    let (ends, bytes) = ([from.octets(), to.octets()].concat(), message.len() as u8);
     let summed = [&ends[..], &[0, bytes, 0, ICMPV6], &message].concat();
     let sum: u32 = summed.chunks(2).map(|pair| u32::from(pair[0]) << 8 | u32::from(pair[1])).sum();
     let folded = (sum >> 16) + (sum & 0xffff);

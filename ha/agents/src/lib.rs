@@ -65,7 +65,10 @@ pub struct Agents {
     all: Arc<All>,
     turns: Arc<Turns>,
     is_early: Box<dyn Fn(&Call) -> bool + Send + Sync>,
+    review: Review,
 }
+
+type Review = Box<dyn Fn(&Call, Outcome) -> Outcome + Send + Sync>;
 
 struct All {
     built_in: Vec<Arc<dyn BuiltIn>>,
@@ -78,7 +81,12 @@ impl Agents {
     pub fn new(root: &Root, built_in: Vec<Arc<dyn BuiltIn>>) -> Agents {
         sys::keep_descriptors();
         let all = All { built_in, addresses: Addresses::default(), surroundings: Surroundings::new(root) };
-        Agents { all: Arc::new(all), turns: Arc::default(), is_early: Box::new(|_| false) }
+        Agents {
+            all: Arc::new(all),
+            turns: Arc::default(),
+            is_early: Box::new(|_| false),
+            review: Box::new(|_, outcome| outcome),
+        }
     }
 
     /// A start waits while `is_early` says that something which it needs is on its way, for half of its timeout at most.
@@ -87,8 +95,18 @@ impl Agents {
         Agents { is_early: Box::new(is_early), ..self }
     }
 
+    /// Passes every outcome through `review`, which knows more about the resource's devices than its agent does.
+    #[must_use]
+    pub fn reviewed_by(self, review: impl Fn(&Call, Outcome) -> Outcome + Send + Sync + 'static) -> Agents {
+        Agents { review: Box::new(review), ..self }
+    }
+
     /// Waits for the agent, until the call's timeout and a short grace.
     pub fn run(&self, call: &Call) -> Outcome {
+        (self.review)(call, self.run_agent(call))
+    }
+
+    fn run_agent(&self, call: &Call) -> Outcome {
         let timeout = Duration::from_millis(call.timeout_ms).min(TIMEOUT_MAX);
         let began = Instant::now();
         let Some(turn) = self.turns.take(parameters::instance(call), timeout) else {

@@ -17,9 +17,9 @@ use crate::kind::OCF_ROOT;
 use crate::parameters::{Done, error, instance};
 use crate::process::{self, Ended, Work};
 
-/// Where agents find pacemaker's commands: ours, also on a machine that has pacemaker's own.
+/// Where agents find pacemaker's commands, and a `dmsetup` that knows Plinth's volumes: ours, also on a machine that has its own.
 const COMMANDS: &str = "/run/plinth/agents/bin";
-const LINKED: &[&str] = &["crm_attribute", "crm_master", "crm_mon", "crm_node"];
+const LINKED: &[&str] = &["crm_attribute", "crm_master", "crm_mon", "crm_node", "dmsetup"];
 const SCRATCH: &str = "/run/resource-agents";
 const PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 /// That of pacemaker 2.1.5. Agents choose their commands by it.

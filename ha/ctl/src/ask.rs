@@ -13,9 +13,9 @@ pub fn order(root: &Root, op: &str, body: &impl Serialize) -> Result<(), CallErr
     ask::<serde_json::Value>(root, op, body, SLOW).map(drop)
 }
 
-/// `cluster.status`
+/// `cluster.status`, which members of the group `plinth` may ask too.
 pub fn cluster(root: &Root) -> Result<Cluster, CallError> {
-    ask(root, "cluster.status", &serde_json::json!({}), QUICK)
+    tool::view(root, "cluster.status")
 }
 
 /// `fence.status`

@@ -234,6 +234,9 @@ pub struct Status {
     pub failures: Vec<FailureStatus>,
     /// What an admin should know first, a sentence each: what everything waits for, what is frozen, mistakes of `rm`.
     pub notices: Vec<String>,
+    /// Services that are down or have lost a node to a failure: one sentence each, with the command to type.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub problems: Vec<String>,
 }
 
 /// A node as a place for services.

@@ -191,7 +191,11 @@ impl Catalog {
         };
         let timeout =
             |operation| ops(operation).filter_map(|op| op.timeout_ms).max().unwrap_or(usual_ms(operation));
+        // The monitor of a promoted replica is what notices that it has lost its data, so it runs without an `op` of its own.
+        let inherits_monitor = ["ocf:plinth:drbd", "ocf:linbit:drbd"].contains(&resource.agent.as_str())
+            && ops(Operation::Monitor).all(|op| op.role != Role::Promoted);
         let interval = |role| {
+            let role = if inherits_monitor { Role::Started } else { role };
             let given = ops(Operation::Monitor).filter(|op| op.role == role).filter_map(|op| op.interval_ms);
             // An interval of 0 switches the monitor off.
             given.min_by_key(|&ms| (ms == 0, ms)).or_else(|| usual_interval_ms(resource)).filter(|&ms| ms > 0)

@@ -29,6 +29,7 @@ mod course;
 mod event;
 mod machine;
 mod newcomer;
+mod problems;
 mod retreat;
 mod status;
 mod stored;

@@ -1,5 +1,6 @@
 //! One node's manager: news, answers of agents and time go in; [`Act`]s come out.
 
+mod automatic;
 mod questions;
 mod telling;
 
@@ -99,6 +100,7 @@ pub struct Manager {
     wishes: BTreeMap<Ticket, (Option<String>, bool)>,
     last_wish: u64,
     telling: telling::Telling,
+    automatic: automatic::Automatic,
     deadline: Mono,
     out: Out,
 }
@@ -128,6 +130,7 @@ impl Manager {
             // Wishes of an earlier daemon may still be on their way.
             last_wish: now.unix_ms << 16,
             telling: telling::Telling::default(),
+            automatic: automatic::Automatic::default(),
             deadline: now.mono,
             out: Out::default(),
         };
@@ -404,6 +407,7 @@ impl Manager {
             }
             if is_success {
                 self.tell_end(&key, order.operation);
+                self.retry_dependents(&key, order.operation);
             }
         }
     }
@@ -457,6 +461,7 @@ impl Manager {
         if !self.worker.knows_all() {
             self.begin_to_probe();
         }
+        self.release_powered_off();
         let at = self.moment(now);
         let Seat::In(agreed) = &self.seat else { return };
         if self.probed.is_none() && self.worker.knows_all() && !self.worker.is_on_its_own() {

@@ -38,7 +38,7 @@ impl Teller<'_> {
         };
         let mut nodes: Vec<NodeStatus> = catalog.rm.hosts.iter().map(node).collect();
         nodes.sort_by_key(|node| node.id);
-        Status {
+        let status = Status {
             config_version: catalog.version,
             coordinator: agreed.coordinator().map(|node| catalog.node_name(node)),
             locked: agreed.kept.locked,
@@ -48,7 +48,8 @@ impl Teller<'_> {
             notices: self.notices(&nodes),
             nodes,
             ..Status::default()
-        }
+        };
+        Status { problems: self.problems(&status.services), ..status }
     }
 
     fn unix(&self, ms: u64) -> u64 {
@@ -197,6 +198,9 @@ impl Teller<'_> {
     fn notices(&self, nodes: &[NodeStatus]) -> Vec<String> {
         let (agreed, catalog) = (self.agreed, self.catalog);
         let mut all = Vec::new();
+        all.extend(catalog.rm.foreign.iter().map(|(element, line)| {
+            format!("<{element}> in line {line} of cluster.conf is not run: move it into a <service>, or remove it")
+        }));
         for NodeStatus { id, name, state } in nodes {
             let is_fenced = self.outlook.plan.steps.iter().any(|step| step.action == Action::Fence(*id));
             all.extend(match state {

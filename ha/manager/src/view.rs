@@ -24,6 +24,8 @@ pub enum Sign {
     Stale,
     /// It is being fenced.
     Victim,
+    /// Fencing switched it off when the cluster started, and it has not been a member since.
+    PoweredOff,
 }
 
 /// [`Sign`]s, and since when.
@@ -37,6 +39,10 @@ impl Signs {
             |node, sign| self.0.get(&node).filter(|(old, _)| *old == sign).map_or(now, |(_, since)| *since);
         let new = signs.iter().map(|(&node, &sign)| (node, (sign, since(node, sign)))).collect();
         std::mem::replace(&mut self.0, new) != self.0
+    }
+
+    pub fn is_powered_off(&self, node: NodeId) -> bool {
+        matches!(self.0.get(&node), Some((Sign::PoweredOff, _)))
     }
 
     /// Until when a member of the cluster is waited for that has no state yet.

@@ -83,7 +83,13 @@ impl Work<'_> {
         mut meta: Pairs,
         has_ops: bool,
     ) -> Result {
-        let unfences = take(&mut meta, "provides").is_some_and(|what| what == "unfencing");
+        let unfences = match take(&mut meta, "provides").as_deref() {
+            None | Some("") => false,
+            Some("unfencing") => true,
+            Some(other) => {
+                return refuse(format!("invalid value '{other}' of provides: expected 'unfencing'"));
+            }
+        };
         if let Some((name, _)) = meta.first() {
             return refuse(format!(
                 "a fence device is no resource that runs somewhere: it has no meta attribute {name}"

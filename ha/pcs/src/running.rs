@@ -1,6 +1,7 @@
 //! What is asked of a cluster that runs: wishes, waiting, and where resources are.
 
 use std::collections::BTreeSet;
+use std::io::ErrorKind;
 use std::time::{Duration, Instant};
 
 use control::CallError;
@@ -68,7 +69,16 @@ impl Session<'_, '_> {
         if self.mode.file.is_some() {
             return refuse("Specified option '-f' is not supported in this command");
         }
-        self.live_text()?.ok_or_else(|| NOT_RUNNING.to_owned())?;
+        // Members of the group `plinth` can reach only the read-only socket, which does not serve the configuration.
+        let is_running = match control::Client::connect(&self.t.root) {
+            Err(CallError::NoDaemon { source, .. }) if source.kind() == ErrorKind::PermissionDenied => {
+                self.cluster()?.is_some()
+            }
+            _ => self.live_text()?.is_some(),
+        };
+        if !is_running {
+            return refuse(NOT_RUNNING);
+        }
         Seen::ask(&self.t.root).map_err(|stop| match stop.code {
             ha_ctl::mon::NOT_CONNECTED => format!("{NOT_RUNNING}: {}", stop.message).into(),
             _ => stop.message.into(),

@@ -113,7 +113,7 @@ impl<'a, 't> Session<'a, 't> {
 
     /// The cluster that this node is in.
     pub fn cluster(&self) -> Result<Option<Cluster>> {
-        match self.t.ask("cluster.status", &json!({}), QUICK) {
+        match tool::view(&self.t.root, "cluster.status") {
             Err(e) if is_absent(&e) => Ok(None),
             other => Ok(Some(other?)),
         }

@@ -22,6 +22,8 @@ const LEDGER: &str = "/run/plinth/services/running";
 const KEPT: &str = "/var/lib/plinth/services/wishes";
 /// Between two looks at the cluster, and two renewals of what agents have leased.
 const BEAT: Duration = Duration::from_millis(200);
+/// One loop iteration may ask the cluster thread several times, for up to [`ANSWER`] each.
+const STALL_TIMEOUT: Duration = Duration::from_secs(60);
 /// Messages that wait for room in the group.
 const UNSAID_MAX: usize = 64 * 1024;
 /// None may be lost, so a message waits for as long as quorum may be missing.
@@ -252,7 +254,16 @@ impl<'a> Session<'a> {
     /// Until the manager parts.
     pub fn run(mut self) {
         let (shared, mut looked) = (Arc::clone(&self.shared), Instant::now());
+        // Without this thread the node neither monitors its services nor takes part in a failover.
+        let probe = health::Probe::new(health::Subject {
+            name: "the service manager's thread".into(),
+            scope: health::Scope::Node,
+            stall_timeout: STALL_TIMEOUT,
+            remedy: "restart the daemon with `systemctl kill -s KILL plinthd; systemctl start plinthd`"
+                .into(),
+        });
         loop {
+            probe.set_oldest(Some(Instant::now()));
             let inner = shared.inner();
             let limit =
                 inner.manager.deadline().since(clock::now()).min(BEAT.saturating_sub(looked.elapsed()));

@@ -4,7 +4,9 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use base::NodeId;
+use ha_conf::{ClusterConf, ClusterNode, MethodDevice};
 use ha_engine::Engine;
+use ha_fence::{Proof, Record};
 use ha_manager::Sign;
 use ha_node::api::Standing;
 
@@ -35,6 +37,11 @@ impl Sight {
             let cluster = report.cluster(node);
             let mut signs: BTreeMap<NodeId, Sign> = cluster.nodes.iter().filter_map(sign).collect();
             signs.extend(report.fencing(cx, node).victims.iter().map(|victim| (victim.node, Sign::Victim)));
+            for record in node.fence_history() {
+                if !node.has_seen(record.node) && proves_power_off(node.conf(), &record) {
+                    signs.entry(record.node).or_insert(Sign::PoweredOff);
+                }
+            }
             let version = node.conf().version;
             Sight {
                 me: node.me(),
@@ -46,6 +53,22 @@ impl Sight {
         };
         engine.ask(ANSWER, look).ok()
     }
+}
+
+/// Whether a fence has ended the node's programs. A fence at the storage or the fabric leaves them running.
+fn proves_power_off(conf: &ClusterConf, record: &Record) -> bool {
+    let is_switch = |device: &MethodDevice| {
+        conf.parameters(device).is_ok_and(|parameters| !ha_conf::cuts_off(ha_conf::agent_name(&parameters)))
+    };
+    let has_only_switches = |node: &ClusterNode| {
+        node.unfence.is_empty() && node.methods.iter().all(|method| method.devices.iter().any(is_switch))
+    };
+    record.success
+        && match record.proof {
+            Proof::Acknowledged => true,
+            Proof::Devices => conf.nodes.iter().any(|node| node.id == record.node && has_only_switches(node)),
+            Proof::Returned => false,
+        }
 }
 
 /// Whether the machine is so busy that anything may be late.

@@ -5,6 +5,7 @@
 //! to it.
 
 use crate::facts::Facts;
+use crate::gather::{Pin, gathered};
 use crate::hold::marked;
 use crate::place::{Trace, place};
 use crate::seats::{Placement, are_alike};
@@ -44,11 +45,15 @@ pub(crate) fn decide(facts: &Facts, watch: Option<usize>) -> Decision {
     Decision { now, next, trace, is_second_thought: chosen > 0 }
 }
 
-/// Ends, as each pass but the last bars a resource from a node, or lifts the bar of an order for the only time.
 fn round(facts: &Facts, now: &Placement, watch: Option<usize>) -> (Placement, Trace) {
+    gathered(facts, now, |pins| settled(facts, now, pins, watch))
+}
+
+/// Ends, as each pass but the last bars a resource from a node, or lifts the bar of an order for the only time.
+fn settled(facts: &Facts, now: &Placement, pins: &[Pin], watch: Option<usize>) -> (Placement, Trace) {
     let mut bars = Bars::none(facts.rm);
     loop {
-        let (mut next, trace) = place(facts, now, &bars, watch);
+        let (mut next, trace) = place(facts, now, &bars, pins, watch);
         if settle(facts, now, &mut next, &mut bars) && !bars.lift(facts.rm, &next) {
             return (next, trace);
         }

@@ -65,6 +65,24 @@ pub fn switched_off(rm: &Rm, state: &State) -> Vec<usize> {
     bans.filter(|(_, _, why)| *why == Why::SwitchedOff).map(|(resource, ..)| resource).collect()
 }
 
+/// A resource that its past failures keep from running.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Ban {
+    /// An index of [`Rm::resources`].
+    pub resource: usize,
+    /// An index of [`Rm::hosts`]; none if it may run nowhere.
+    pub host: Option<usize>,
+}
+
+/// The bans that last until a cleanup, a `failure-timeout` or the node's next join.
+pub fn bans(rm: &Rm, state: &State) -> Vec<Ban> {
+    let index = rm.resources.iter().enumerate().map(|(at, resource)| (resource.name.as_str(), at)).collect();
+    let Verdicts { bans, standby, .. } = judge(rm, state, &index);
+    let host = |nodes: Nodes| (nodes != ALL).then(|| nodes.trailing_zeros() as usize);
+    let bans = bans.into_iter().map(|(resource, nodes, _)| Ban { resource, host: host(nodes) });
+    bans.chain(standby.into_iter().map(|(host, resource)| Ban { resource, host: Some(host) })).collect()
+}
+
 /// Whether the last of `failures` asks for one restart more than there may be.
 fn is_one_too_many(failures: &[Failure], restarts: Restarts) -> bool {
     let Some((last, max)) = failures.last().zip(restarts.max) else { return false };

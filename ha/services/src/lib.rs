@@ -22,6 +22,7 @@ mod decide;
 mod explain;
 mod facts;
 mod failures;
+mod gather;
 mod graph;
 mod hold;
 mod place;
@@ -33,7 +34,7 @@ mod state;
 mod why;
 
 pub use explain::{Candidate, Explanation, Spot, Term, explain};
-pub use failures::switched_off;
+pub use failures::{Ban, bans, switched_off};
 pub use graph::plan;
 pub use plan::{Action, Plan, Step};
 pub use state::{Failure, Flaw, Instance, Move, Presence, Run, Severity, State};

@@ -9,6 +9,7 @@ use base::NODES_MAX;
 use ha_conf::rm::{Rm, Role, Score, Service};
 
 use crate::facts::Facts;
+use crate::gather::Pin;
 use crate::scores::{Part, Scores, located, to_promote, to_run};
 use crate::seats::{ALL, Nodes, Placement, Seat, beside, has, nodes, only};
 use crate::settle::Bars;
@@ -50,7 +51,13 @@ struct Pass<'a> {
 }
 
 /// Where everything is to be, and how the service `watch` came to that.
-pub(crate) fn place(facts: &Facts, now: &Placement, bars: &Bars, watch: Option<usize>) -> (Placement, Trace) {
+pub(crate) fn place(
+    facts: &Facts,
+    now: &Placement,
+    bars: &Bars,
+    pins: &[Pin],
+    watch: Option<usize>,
+) -> (Placement, Trace) {
     let rm = facts.rm;
     let mut parts = Vec::new();
     let own = |resource| {
@@ -75,6 +82,10 @@ pub(crate) fn place(facts: &Facts, now: &Placement, bars: &Bars, watch: Option<u
         trace: Trace::default(),
     };
     pass.wishes = rm.services.iter().map(|service| pass.wish(service)).collect();
+    for pin in pins {
+        let others = pass.wishes[pin.service].0.iter_mut().enumerate().filter(|(node, _)| *node != pin.node);
+        others.for_each(|(_, score)| *score = Score::NEVER);
+    }
     for service in &rm.services {
         pass.tenancy(service, now).for_each(|(node, sort)| pass.sitting[node][sort] += 1);
     }

@@ -181,7 +181,7 @@ lvmconf --enable-cluster",
 fn daemon() -> String {
     let daemon = format!("plinthd --web 0.0.0.0:{PAGE_PORT} --metrics 0.0.0.0:{METRICS_PORT}");
     format!(
-        "echo '@PASSWORD@' | plinth web passwd {USER} --stdin
+        "printf '%s\\n' '@PASSWORD@' | plinth web passwd {USER} --stdin
 [ -s {AT_BOOT} ] || echo '#!/bin/sh' > {AT_BOOT}
 sed -i '1a {daemon}' {AT_BOOT}
 chmod +x {AT_BOOT}

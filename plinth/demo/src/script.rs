@@ -22,6 +22,8 @@ fn head(shape: Shape, settings: &Settings) -> String {
     let machines: Vec<String> = shape.machines().into_iter().map(|(name, _)| name).collect();
     let values: String =
         settings.0.iter().map(|(name, value)| format!("{name}=${{{name}:-{value}}}\n")).collect();
+    let names = settings.0.iter().map(|(name, _)| name).filter(|name| *name != "PASSWORD");
+    let addresses: String = names.map(|name| format!("${name}")).collect();
     format!(
         r#"#!/bin/sh
 # Makes a SAN of the machines {}, as `plinth demo --cluster {}` does.
@@ -35,6 +37,11 @@ SSH=${{SSH:-ssh -l root}}
 # The machines' addresses. SITE and SOURCE are two free ones of their subnet: the web site's, and the one from which the load balancer
 # reaches its servers. PASSWORD is the page's.
 {values}
+# These values become part of commands that run as root on the machines.
+case {addresses} in *[!0-9A-Za-z.:-]*) echo "an address contains other characters than letters, digits and .:-" >&2; exit 2;; esac
+[ "$(printf %s "$PASSWORD" | wc -l)" -eq 0 ] || {{ echo "PASSWORD must be a single line" >&2; exit 2; }}
+QUOTED_PASSWORD=$(printf %s "$PASSWORD" | sed "s/'/'\\\\''/g")
+
 # Runs its input on each of these machines.
 on() {{
     commands=$(cat)
@@ -48,8 +55,9 @@ on() {{
 
 fn script(shape: Shape) -> String {
     let settings = Settings::of(shape, Subnet::FIRST, "$(od -An -N8 -tx1 /dev/urandom | tr -d ' ')");
-    let variables =
-        Settings(settings.0.iter().map(|(name, _)| (name.clone(), format!("${{{name}}}"))).collect());
+    // The password stands between single quotes in the machines' commands.
+    let variable = |name: &str| format!("${{{}}}", if name == "PASSWORD" { "QUOTED_PASSWORD" } else { name });
+    let variables = Settings(settings.0.iter().map(|(name, _)| (name.clone(), variable(name))).collect());
     let mut script = head(shape, &settings);
     for Step { title, on, work } in plan::steps(shape) {
         let on = on.join(" ");
@@ -71,7 +79,7 @@ fn script(shape: Shape) -> String {
     let (port, user) = (plan::PAGE_PORT, plan::USER);
     script
         + &format!(
-            "\necho \"Ready: http://$SITE/, and the page at https://$WEB1:{port}/ for {user} with $PASSWORD\""
+            "\nprintf '%s\\n' \"Ready: http://$SITE/, and the page at https://$WEB1:{port}/ for {user} with $PASSWORD\""
         )
 }
 
@@ -96,6 +104,25 @@ mod tests {
     use std::process::Command;
 
     use super::*;
+
+    #[test]
+    fn password_reaches_the_machines_unchanged_and_bad_addresses_are_refused() {
+        let dir = tempfile::tempdir().unwrap();
+        let (file, ssh) = (dir.path().join("script"), dir.path().join("ssh"));
+        print(Shape { nodes: 2, token_ms: 2000 }, &file).unwrap();
+        // Runs only the part of the command that prints the password.
+        std::fs::write(&ssh, r#"[ "$2" != sh ] || sed -n 's/| plinth web passwd.*//p' | sh"#).unwrap();
+        let run = |name: &str, value: &str| {
+            let mut sh = Command::new("/bin/sh");
+            sh.env_clear().env(name, value).env("SSH", format!("/bin/sh {}", ssh.display()));
+            sh.arg(&file).output().unwrap()
+        };
+        let password = r#"-n ann's \t "$HOME" `x` 'password'"#;
+        let said = run("PASSWORD", password);
+        assert!(String::from_utf8_lossy(&said.stdout).lines().any(|line| line == password), "{said:?}");
+        assert_eq!(run("PASSWORD", "two\nlines").status.code(), Some(2));
+        assert_eq!(run("SITE", "10.0.0.1; x").status.code(), Some(2));
+    }
 
     #[test]
     fn the_script_gives_each_machine_what_the_demo_gives_it() {

@@ -82,6 +82,15 @@ impl Kind {
     }
 }
 
+/// Whether it is the output of `crm configure show` or a script of such commands. Its `node` lines look like those of ha.cf.
+fn is_crm_syntax(text: &str) -> bool {
+    static STATEMENT: LazyLock<Regex> = LazyLock::new(|| {
+        let mark = r"(?m)^[ \t]*(crm[ \t]+configure[ \t]+)?(primitive[ \t]+[\w.-]+[ \t]+\S|(property|rsc_defaults|op_defaults)[ \t]+\S*[=:\\]|node[ \t]+(\d+:[ \t]|\$id=))";
+        Regex::new(mark).expect("the mark is constant")
+    });
+    matches!(Kind::of(text), None | Some(Kind::HaCf | Kind::Haresources)) && STATEMENT.is_match(text)
+}
+
 /// Whether it has nothing but what a stock `tgt-admin --dump` writes.
 fn is_dump(text: &str) -> bool {
     const WORDS: [&str; 7] = [
@@ -118,6 +127,12 @@ impl Input {
             return Err(format!("{name} is empty"));
         }
         let text: String = text.lines().flat_map(|line| [line.trim_end(), "\n"]).collect();
+        if is_crm_syntax(&text) {
+            return Err(format!(
+                "{name} is in the syntax of `crm configure`, which cannot be imported: run `cibadmin --query > cib.xml` on the old cluster, \
+                 and import that CIB instead"
+            ));
+        }
         // Any sentence looks like a line of haresources.
         let is_plausible =
             |kind: &Kind| *kind != Kind::Haresources || name.contains("haresources") || has_resource(&text);

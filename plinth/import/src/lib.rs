@@ -27,6 +27,7 @@ use tool::{Stop, Terminal};
 
 use crate::input::Input;
 use crate::plan::{Level, Plan};
+pub use crate::secret::hidden;
 
 /// The exit code where something is not carried over.
 const INCOMPLETE: i32 = 3;

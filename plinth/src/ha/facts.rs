@@ -69,6 +69,9 @@ pub struct Facts {
     pub resources: String,
     /// The state of the resource's disk, where it is up.
     pub replica: Option<DiskState>,
+    /// The resource is up without a disk. Absent from the answers of earlier releases.
+    #[serde(default)]
+    pub is_diskless: bool,
     /// The size that its users have.
     pub replica_bytes: u64,
     pub disk: Disk,
@@ -131,7 +134,10 @@ pub fn look(root: &Root, about: &About) -> Result<Facts, String> {
         let volume =
             all.into_iter().find(|r| r.name == about.name).and_then(|r| r.volumes.into_iter().next());
         facts.replica_bytes = volume.as_ref().map_or(0, |volume| volume.size_bytes);
-        facts.replica = volume.filter(|volume| volume.disk.is_some()).map(|volume| volume.state.disk);
+        facts.is_diskless = volume.as_ref().is_some_and(|volume| volume.state.disk == DiskState::Diskless);
+        facts.replica = volume
+            .filter(|volume| volume.disk.is_some() && !facts.is_diskless)
+            .map(|volume| volume.state.disk);
     }
     facts.has_systemd = root.dir().as_os_str() == "/" && root.join("/run/systemd/system").is_dir();
     network(&mut facts, about).map_err(|e| format!("its interfaces cannot be listed: {e}"))?;
@@ -143,7 +149,12 @@ pub fn look(root: &Root, about: &About) -> Result<Facts, String> {
             facts.resources =
                 run(root, &["drbdadm", "dump"], "").map_err(|why| format!("{DRBD_CONF}: {why}"))?;
         }
-        facts.disk = disk(root, path, facts.replica).map_err(|e| format!("{path}: {e}"))?;
+        facts.disk = disk(root, path, facts.replica).map_err(|e| match e.kind() {
+            io::ErrorKind::NotFound if path.starts_with("/dev/") => format!(
+                "{path} does not exist. If it is a logical volume or an iSCSI disk, attach it first: `plinth provide --attach {path}`"
+            ),
+            _ => format!("{path}: {e}"),
+        })?;
     }
     if let Some(name) = about.quorum_disk.as_ref().filter(|_| !facts.files.contains_key(CLUSTER_CONF)) {
         facts.quorum_disk_at = attached(root, name)?;

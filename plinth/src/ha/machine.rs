@@ -47,10 +47,12 @@ impl Order {
         Order::Run { words: line.split(' ').map(str::to_owned).collect(), input: String::new() }
     }
 
-    /// As it would be typed; none: it only waits.
+    /// As it would be typed, with passwords masked; none: it only waits.
     pub fn text(&self) -> Option<String> {
         match self {
-            Order::Write { path, text, .. } => Some(format!("cat > {path} <<'END'\n{text}END")),
+            Order::Write { path, text, .. } => {
+                Some(format!("cat > {path} <<'END'\n{}END", import::hidden(text)))
+            }
             Order::Key { path, .. } => {
                 Some(format!("install -D -m 600 KEY {path}    # the same 32 random bytes everywhere"))
             }

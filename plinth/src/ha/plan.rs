@@ -391,6 +391,10 @@ impl Plan {
         };
         let rm = ha_conf::rm::read(text).map_err(first)?.rm;
         if let Some(resources) = rm.named(name) {
+            // The agent attaches a disk only when it starts the replica.
+            for (at, _) in nodes.iter().filter(|(_, facts)| facts.is_diskless) {
+                self.run(*at, &format!("drbdadm attach {name}"));
+            }
             // A node that stayed in its cluster remembers that the replica did not start on the disk before.
             let is_member = |facts: &Facts| facts.engines.iter().flatten().any(|engine| engine == "cluster");
             let clone = format!("{name}-disk-clone");

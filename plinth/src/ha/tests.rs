@@ -292,3 +292,20 @@ fn what_cannot_be_is_refused_before_any_step() {
         ["10.0.0.5/33", "0.0.0.0", "san", "fd00::5/"].iter().all(|text| text.parse::<Address>().is_err())
     );
 }
+
+#[test]
+fn diskless_replica_is_attached_even_after_an_interrupted_run() {
+    let mut machines = Machines::after([EMPTY; 2], "");
+    machines.0[1].is_diskless = true;
+    assert_eq!(machines.lines(""), ["Peer drbdadm attach san"]);
+    machines.0[1].disk = EMPTY;
+    assert_eq!(machines.lines(""), ["Peer drbdadm -- --force create-md san", "Peer drbdadm attach san"]);
+}
+
+#[test]
+fn printed_files_contain_no_passwords() {
+    let text = r#"<fencedevice passwd="SECRET"/><params incoming_password="a SECRET" incoming_accounts='u:SECRET'/>
+        net { shared-secret "SECRET"; } <totem token="500"/>"#;
+    let shown = Order::Write { path: CLUSTER_CONF.into(), text: text.into(), mode: 0o600 }.text().unwrap();
+    assert!(!shown.contains("SECRET") && shown.contains("token=\"500\""), "{shown}");
+}

@@ -53,7 +53,7 @@ impl One {
         if self.due.last().is_some_and(|due| *due > now + EARLY) {
             return;
         }
-        match announcer.send(link, self.wanted.ip) {
+        match announce(announcer, link, self.wanted.ip) {
             Ok(()) => {
                 self.due.pop();
                 self.has_complained = false;
@@ -68,6 +68,19 @@ impl One {
             }
         }
     }
+}
+
+/// Announces `ip` to all neighbours, and to the default gateway if that is on `link`.
+fn announce(announcer: &mut Announcer, link: &Link, ip: IpAddr) -> io::Result<()> {
+    announcer.send(link, ip)?;
+    // Only the default route covers a documentation address (RFC 5737, RFC 3849). Nothing is sent to it.
+    let remote: IpAddr = match ip {
+        IpAddr::V4(_) => [198, 51, 100, 1].into(),
+        IpAddr::V6(_) => [0x2001, 0xdb8, 0, 0, 0, 0, 0, 1].into(),
+    };
+    // The lookup fails on a host without a default route.
+    let route = Kernel::open()?.route(remote).ok().filter(|route| route.link == link.index);
+    route.and_then(|route| route.gateway).map_or(Ok(()), |gateway| announcer.solicit(link, ip, gateway))
 }
 
 pub fn put(kernel: &Kernel, address: &Address, wanted: &Wanted) -> io::Result<()> {

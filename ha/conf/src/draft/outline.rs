@@ -1,7 +1,7 @@
 //! What those may know of cluster.conf who only look. Any parameter of an agent may be a password, so only what is known to be none stays.
 
 use super::{Draft, Element};
-use crate::rm::Kind;
+use crate::rm::{ELEMENTS, Kind};
 
 fn with(element: &Element, stays: impl Fn(&str) -> bool) -> Element {
     let attributes = element.attributes().filter(|(name, _)| stays(name));
@@ -25,6 +25,12 @@ fn part(element: &Element) -> Element {
     let children = element.children().filter(|child| child.tag() != "params");
     match element.tag() {
         "resources" | "service" | "vm" => resource(element),
+        // The attributes of a third-party agent's element are parameters. A file with other unknown elements is invalid anyway.
+        tag if !ELEMENTS.contains(&tag)
+            && !["rm", "op", "failoverdomain", "failoverdomainnode"].contains(&tag) =>
+        {
+            Element::new(tag).with("name", element.text("name"))
+        }
         _ => children.map(part).fold(with(element, |_| true), Element::around),
     }
 }

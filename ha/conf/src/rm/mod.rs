@@ -7,6 +7,7 @@
 mod circles;
 mod constraints;
 mod definitions;
+mod foreign;
 mod idle;
 mod kinds;
 mod model;
@@ -56,7 +57,7 @@ const POLICY: &[&str] = &[
 ];
 const LOGGING: &[&str] = &["log_level", "log_facility"];
 const TUNING: &[&str] = &["status_poll_interval", "status_child_max", "transition_throttling"];
-const ELEMENTS: &[&str] = &[
+pub(crate) const ELEMENTS: &[&str] = &[
     "failoverdomains",
     "resources",
     "service",
@@ -119,7 +120,8 @@ fn section(reader: &mut Reader, rm: Xml) {
     policy(reader, rm);
     let stopped = reader.found.flag(rm, "stop-all-resources").unwrap_or_default();
     let defaults = primitives::meta(reader, rm, Meta { stopped, ..Meta::default() });
-    let children = reader.children(rm, ELEMENTS);
+    foreign::report(reader, rm);
+    let children = reader.children_except(rm, ELEMENTS, foreign::is_foreign);
     let mut catalog = Catalog::default();
     // Nothing has to be written before what names it.
     for &node in &children {

@@ -34,6 +34,8 @@ pub struct Rm {
     pub orders: Vec<Order>,
     /// The start and the promotion of each resource, after all that they have to wait for.
     pub events: Vec<(usize, Role)>,
+    /// Top-level resources of third-party rgmanager agents, which are not run: the element's name and its line.
+    pub foreign: Vec<(String, u32)>,
 }
 
 impl Rm {

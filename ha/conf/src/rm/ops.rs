@@ -114,6 +114,12 @@ pub(super) fn op(reader: &mut Reader, node: Xml) -> Option<Op> {
         _ => {}
     }
     let [interval_ms, timeout_ms] = ["interval", "timeout"].map(|time| reader.duration(node, time));
+    if operation != Monitor {
+        reader.unused(node, "role", "only monitors differ by role");
+        if interval_ms.is_some_and(|ms| ms > 0) {
+            reader.unused(node, "interval", "only monitors are repeated");
+        }
+    }
     let enabled = reader.found.flag(node, "enabled").unwrap_or(true);
     enabled.then_some(Op { operation, role, interval_ms, timeout_ms, on_fail })
 }

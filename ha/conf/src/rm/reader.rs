@@ -70,7 +70,18 @@ impl Reader {
 
     /// The elements in `node`; those that are not `known` are problems.
     pub fn children<'a, 'i>(&mut self, node: Xml<'a, 'i>, known: &[&str]) -> Vec<Xml<'a, 'i>> {
-        let (good, bad): (Vec<_>, Vec<_>) = elements(node).partition(|child| known.contains(&tag(*child)));
+        self.children_except(node, known, |_| false)
+    }
+
+    /// Like [`Reader::children`], but skips the elements that the caller has dealt with.
+    pub fn children_except<'a, 'i>(
+        &mut self,
+        node: Xml<'a, 'i>,
+        known: &[&str],
+        skip: fn(Xml) -> bool,
+    ) -> Vec<Xml<'a, 'i>> {
+        let all = elements(node).filter(|child| !skip(*child));
+        let (good, bad): (Vec<_>, Vec<_>) = all.partition(|child| known.contains(&tag(*child)));
         for child in bad {
             let right = if known.is_empty() { "nothing".into() } else { list(known.iter().copied(), "or") };
             let message =

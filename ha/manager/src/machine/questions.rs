@@ -108,6 +108,7 @@ impl Manager {
         status.settled = known.is_ok() && self.is_settled_by(agreed, &outlook, None);
         if let Err(why) = known {
             status.coordinator = None;
+            status.problems.clear();
             status.notices = vec![format!("{}: only what runs here is shown", why.words)];
             for node in &mut status.nodes {
                 node.state = match node.state {

@@ -253,3 +253,80 @@ fn a_halt_stops_all_in_order_and_nothing_is_taken_over_while_the_nodes_leave() {
     world.grant(1, &Wish::Resume).unwrap();
     assert_eq!((world.places("p").len(), world.places("q").len()), (1, 1));
 }
+
+#[test]
+fn detached_node_is_released_once_startup_fencing_has_switched_it_off() {
+    for fences_at_start in [false, true] {
+        let mut world = start(2, WEB);
+        world.fences_at_start = fences_at_start;
+        world.leave(0, true);
+        world.pass(MINUTE);
+        world.leave(1, false);
+        world.pass(MINUTE);
+        world.boot(1);
+        world.pass(MINUTE);
+        assert_eq!(world.places(SCRIPT), [if fences_at_start { 2 } else { 1 }]);
+    }
+}
+
+#[test]
+fn status_reports_failed_starts_until_the_cleanup_that_it_names() {
+    let clone = format!(r#"<clone id="c">{}</clone>"#, primitive("p", ""));
+    for (rm, service, resource) in
+        [(&*primitive("p", ""), "p", "p"), (&clone, "c", "p"), (WEB, "service:web", SCRIPT)]
+    {
+        let mut world = start(2, "");
+        world.answers(resource, "start", Code::Error, 5);
+        world.configure(&text(2, rm));
+        world.come_to_rest(MINUTE);
+        let expected = ["n1", "n2"].map(|node| {
+            format!(
+                "service {service} cannot run on {node}: start of {resource} failed on {node} (error); \
+                 fix the cause, then run `pcs resource cleanup {service}`"
+            )
+        });
+        assert_eq!(world.status(1).problems, expected);
+        world.script.clear();
+        world.grant(0, &Wish::Cleanup { resource: Some(service.into()), node: Some("n1".into()) }).unwrap();
+        assert_eq!((world.places(resource), &world.status(0).problems[..]), (vec![1], &expected[1..]));
+        world.grant(0, &Wish::Disable { service: service.into() }).unwrap();
+        assert_eq!(world.status(0).problems, [""; 0]);
+    }
+}
+
+#[test]
+fn status_reports_services_that_constraints_keep_down_but_not_disabled_ones() {
+    let nowhere = |id: &str| {
+        ["n1", "n2"].map(|node| format!(r#"<location rsc="{id}" node="{node}" score="-INFINITY"/>"#)).concat()
+    };
+    let rm = [
+        primitive("off", r#"target-role="Stopped""#),
+        primitive("p", "") + &nowhere("p"),
+        format!(r#"<group id="g">{}{}</group>{}"#, primitive("a", ""), primitive("b", ""), nowhere("b")),
+    ];
+    let problems = start(2, &rm.concat()).status(0).problems;
+    let starts: Vec<&str> = problems.iter().filter_map(|line| line.split(':').next()).collect();
+    assert_eq!(starts, ["service p is not running on any node", "service g is running without b"]);
+}
+
+#[test]
+fn failed_start_is_retried_when_the_replica_below_is_promoted_again() {
+    let rm = format!(
+        r#"<clone id="m" promotable="1">{}</clone>{}<order first="m" first-action="promote" then="fs"/>"#,
+        primitive("r", ""),
+        primitive("fs", "")
+    );
+    let mut world = start(1, "");
+    world.answers("fs", "start", Code::Error, 5);
+    world.configure(&text(1, &rm));
+    world.come_to_rest(MINUTE);
+    let restart_replica = |world: &mut World| {
+        world.grant(0, &Wish::Restart { resource: "m".into() }).unwrap();
+        world.come_to_rest(MINUTE);
+    };
+    restart_replica(&mut world);
+    assert_eq!((world.count("start (\"fs\""), world.places("fs")), (2, vec![]));
+    world.script.clear();
+    restart_replica(&mut world);
+    assert_eq!((world.places("fs"), world.status(0).problems), (vec![1], vec![]));
+}

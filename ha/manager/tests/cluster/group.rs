@@ -1,6 +1,6 @@
 //! The cluster below the managers: one order, a fence that switches off, and nodes that prove their own end by coming back.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use base::{Epoch, Incarnation, Life, Mono, NodeId};
 use ha_node::group::{Members, News};
@@ -27,6 +27,8 @@ pub enum Standing {
 #[derive(Default)]
 pub struct Group {
     place: u64,
+    /// Nodes that the cluster's start switched off, and that have not come back.
+    fenced_at_start: BTreeSet<usize>,
 }
 
 fn life(node: usize) -> Life {
@@ -49,7 +51,10 @@ impl World {
         self.machines
             .iter()
             .enumerate()
-            .filter_map(|(node, machine)| Some((id(node), sign(machine.standing)?)))
+            .filter_map(|(node, machine)| {
+                let off = self.group.fenced_at_start.contains(&node).then_some(Sign::PoweredOff);
+                Some((id(node), sign(machine.standing).or(off)?))
+            })
             .collect()
     }
 
@@ -125,8 +130,10 @@ impl World {
             for other in self.those(Standing::Away).into_iter().filter(|&other| other != node) {
                 self.machines[other].real.clear();
                 self.machines[other].ledger = Default::default();
+                self.group.fenced_at_start.insert(other);
             }
         }
+        self.group.fenced_at_start.remove(&node);
         if std::mem::replace(&mut self.machines[node].standing, Standing::Outside) == Standing::Victim {
             self.tell_all(&News::Harmless(life(node)));
         }

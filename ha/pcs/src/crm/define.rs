@@ -98,6 +98,9 @@ fn node(work: &mut Work, words: &[String]) -> Result {
     {
         return refuse(format!("nodes have no attributes but standby and maintenance: there is no {other}"));
     }
+    if let Some((mode, value)) = given.attributes().find(|(_, value)| base::switch(value).is_none()) {
+        return refuse(format!("invalid value '{value}' of {mode}: expected on or off"));
+    }
     let name = name.trim_end_matches(":member");
     ["standby", "maintenance"].iter().try_for_each(|mode| work.switch_node(name, mode, given.is_on(mode)))
 }

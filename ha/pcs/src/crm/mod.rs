@@ -90,7 +90,8 @@ pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
                 );
             }
             // There are no colours to switch off.
-            Item::Option(..) => {}
+            Item::Option('D', _) => {}
+            Item::Option(other, _) => read = refuse(format!("option -{other} is not supported")),
             Item::Bad(message) => read = refuse(message),
         }
     }
@@ -229,6 +230,9 @@ impl Shell<'_, '_> {
                 }
                 self.commit()?;
                 self.level = "";
+            }
+            "commit" if words[1..].iter().any(|word| word != "force" && word != "replace") => {
+                return refuse("syntax: commit [force] [replace]");
             }
             "commit" => self.commit()?,
             "refresh" | "reset" if level == "configure" => self.pending.clear(),

@@ -58,16 +58,24 @@ impl Line {
                 ("--output-format", _) => return refuse("the output formats are 'json' and 'text'"),
                 other => other,
             };
+            let earlier = line.options.iter().find(|(own, _)| own == name);
+            if earlier.is_some_and(|(_, earlier)| earlier.as_deref() != value) {
+                return refuse(format!("{name} can only be used once"));
+            }
             line.options.push((name.into(), value.map(Into::into)));
         }
         Ok(line)
     }
 
     pub fn has(&self, name: &str) -> bool {
+        #[cfg(test)]
+        crate::tests::options::record_lookup(name);
         self.options.iter().any(|(own, _)| own == name)
     }
 
     pub fn value(&self, name: &str) -> Option<&str> {
+        #[cfg(test)]
+        crate::tests::options::record_lookup(name);
         self.options.iter().rfind(|(own, _)| own == name)?.1.as_deref()
     }
 

@@ -7,14 +7,14 @@ mod config;
 mod constraints;
 mod create;
 mod groups;
-mod line;
+pub(crate) mod line;
 mod listing;
 mod ops;
 mod resources;
 mod settings;
 mod status;
 mod stonith;
-mod table;
+pub(crate) mod table;
 
 use tool::Terminal;
 

@@ -196,7 +196,10 @@ pub fn restart(session: &mut Session, _: &Line, words: &[String]) -> Result {
 pub fn resource_and_node<'a>(line: &Line, words: &'a [String]) -> Result<(Option<&'a str>, Option<String>)> {
     let id = words.first().filter(|word| !word.contains('='));
     let mut options = pairs(&words[usize::from(id.is_some())..])?;
-    let node = take(&mut options, "node").or(line.value("--node").map(Into::into));
+    let node = match (take(&mut options, "node"), line.value("--node")) {
+        (Some(one), Some(other)) if one != other => return refuse("node= and --node name different nodes"),
+        (one, other) => one.or(other.map(Into::into)),
+    };
     match options.first() {
         Some((name, _)) => {
             refuse(format!("Unknown option '{name}'; failures are counted by resource and node"))

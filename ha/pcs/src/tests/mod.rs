@@ -2,6 +2,7 @@
 
 mod files;
 mod live;
+pub mod options;
 mod samples;
 
 use ha_conf::rm::Rm;

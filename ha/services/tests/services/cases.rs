@@ -277,3 +277,28 @@ fn what_leaves_the_configuration_stops_first_in_reverse() {
     c.rm = Cluster::new(1, "<rm><primitive id='c' agent='lsb:c'/></rm>").rm;
     assert_eq!(c.go(), "stop a on n1 | stop b on n1 | start c on n1");
 }
+
+#[test]
+fn service_with_two_primaries_brings_them_together() {
+    let rm = |more: &str| {
+        format!(
+            r#"<rm resource-stickiness="100"><primitive id="address" agent="ocf:x:y"/><primitive id="files" agent="ocf:x:y"/>
+            <clone id="m" promotable="1"><primitive id="r" agent="ocf:x:y"/></clone><primitive id="site" agent="ocf:x:y"/>
+            <colocation rsc="files" with-rsc="m" with-rsc-role="Promoted" score="INFINITY"/>
+            <colocation rsc="site" with-rsc="address" score="INFINITY"/><colocation rsc="site" with-rsc="files" score="INFINITY"/>
+            <location rsc="address" node="n1" score="500"/><location rsc="files" node="n2" score="500"/>{more}</rm>"#
+        )
+    };
+    for (more, node) in [
+        (r#"<location rsc="site" node="n1" score="50"/>"#, "n1"),
+        (r#"<location rsc="m" role="Promoted" node="n1" score="-INFINITY"/>"#, "n2"),
+    ] {
+        let mut c = Cluster::new(2, &rm(more));
+        let steps = c.go();
+        assert!(steps.contains(&format!("start site on {node}")), "{more}: {steps}");
+        assert_eq!(c.go(), "");
+    }
+    let apart = r#"<colocation rsc="address" with-rsc="files" score="-INFINITY"/>"#;
+    let steps = Cluster::new(2, &rm(apart)).go();
+    assert!(steps.contains("start address") && steps.contains("start files") && !steps.contains("site"));
+}

@@ -77,3 +77,15 @@ fn files_are_read_as_editors_save_them() {
         assert!(!made[0].is_empty() && made.iter().all(|files| *files == made[0]), "{names:?}: {made:#?}");
     }
 }
+
+#[test]
+fn crm_syntax_is_not_mistaken_for_heartbeat() {
+    for text in [
+        "node web1\nnode web2\nprimitive address ocf:heartbeat:IPaddr2 \\\n  params ip=10.9.0.5\n",
+        "node 1: web1\nnode 2: web2\n",
+        "node web1\nproperty cib-bootstrap-options: \\\n  stonith-enabled=false\n",
+        "crm configure primitive address IPaddr2 params ip=10.9.0.5\n",
+    ] {
+        has(&Machine::new().import(&[text], 1), &["crm configure", "cibadmin --query"]);
+    }
+}

@@ -21,6 +21,7 @@ use ha_agents::BuiltIn;
 use ha_manager::agent::{Call, Code, Outcome};
 
 pub use self::check::check;
+pub use self::replica::with_device;
 pub use self::sessions::ask_away;
 use super::context::Context;
 

@@ -3,9 +3,11 @@
 //! Who goes on when both nodes lose each other is the cluster's to say, whatever `fencing` drbd.conf has: a secondary that has missed
 //! writes then knows it, and is never promoted. And the role is the manager's: the replicator does not take it again by itself.
 
+use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use base::root::ROOT_VARIABLE;
 use ha_conf::rm::{Operation, Score};
 use ha_manager::agent::{Call, Code, Outcome};
 use replicator_conf::options::Fencing;
@@ -13,6 +15,7 @@ use replicator_conf::request::{Action, Changes, Request};
 use replicator_ctl::inside::{self, Replica, link_to};
 use replicator_engine::api::{Resource, Volume};
 use replicator_wire::{ConnectionState, DiskState, Role};
+use service::program::Program;
 use tool::ocf::Failed;
 
 use super::{error, parameters};
@@ -31,6 +34,8 @@ const AGAIN: Duration = Duration::from_millis(100);
 struct Agent<'a> {
     context: &'a Arc<Context>,
     replica: Replica,
+    /// The path of drbd.conf.
+    file: &'a str,
     began: Instant,
     /// Its failure is told before the manager stops waiting.
     until: Instant,
@@ -54,9 +59,14 @@ pub fn run(context: &Arc<Context>, call: &Call) -> Result<Outcome, Outcome> {
         (Err(_), Operation::Stop) => return Ok(Outcome::of(Code::Ok)),
         (Err(Failed(code, why)), _) => return Err(Outcome::because(Code::of(code as i32), &why)),
     };
-    let began = Instant::now();
-    let agent =
-        Agent { context, replica, began, until: began + Duration::from_millis(call.timeout_ms / 10 * 9) };
+    let (began, file) = (Instant::now(), parameters::given(call, "drbdconf").unwrap_or("/etc/drbd.conf"));
+    let agent = Agent {
+        context,
+        replica,
+        file,
+        began,
+        until: began + Duration::from_millis(call.timeout_ms / 10 * 9),
+    };
     let done = match (call.agent == SIMPLE, call.operation) {
         (true, Operation::Start) => agent.up().and_then(|()| agent.promote()),
         (true, Operation::Stop) | (false, Operation::Demote) => agent.demote(),
@@ -69,6 +79,20 @@ pub fn run(context: &Arc<Context>, call: &Call) -> Result<Outcome, Outcome> {
         (false, Operation::Promote) => agent.promote(),
         (false, Operation::Monitor) => agent.monitor(),
     };
+    let running = if call.agent == SIMPLE { Code::Ok } else { Code::Promoted };
+    // A replica that a probe finds primary is never promoted by this agent, and its users still need its block devices.
+    if call.operation == Operation::Monitor
+        && call.interval_ms == 0
+        && done == Ok(running)
+        && agent.replica.attaches()
+        && let Err(failed) = agent.attach()
+    {
+        tracing::warn!(
+            "drbd {} is primary, but has no block device: {}",
+            agent.replica.name(),
+            failed.reason
+        );
+    }
     let outcome = done.map_or_else(|failed| failed, Outcome::of);
     Ok(if call.agent == SIMPLE { outcome } else { Outcome { promotion: agent.score(), ..outcome } })
 }
@@ -162,6 +186,37 @@ impl Agent<'_> {
         Ok(true)
     }
 
+    /// Activates and attaches the backing disks that are logical volumes: both end with the daemon. If that fails, `drbdadm adjust`
+    /// reports the missing disk.
+    fn provide_volumes(&self) {
+        let plinth = |arguments: &[&str]| {
+            let program = Program {
+                path: Path::new("/proc/self/exe"),
+                arguments,
+                variables: &[(ROOT_VARIABLE, self.context.root.dir().as_os_str())],
+                input: "",
+                limit: self.until.saturating_duration_since(Instant::now()) / 2,
+                output_bytes_max: 64 << 10,
+            };
+            match program.run() {
+                Ok(ended) if ended.status.success() => Ok(ended.last(64 << 10)),
+                Ok(ended) => Err(ended.last(500)),
+                Err(e) => Err(e.to_string()),
+            }
+        };
+        let file = self.context.root.join(&self.file);
+        let disks = plinth(&["drbdadm", "-c", &file.to_string_lossy(), "sh-ll-dev", self.replica.name()]);
+        let is_volume =
+            |disk: &&str| disk.strip_prefix("/dev/").is_some_and(|rest| rest.matches('/').count() == 1);
+        for disk in disks.iter().flat_map(|disks| disks.lines()).filter(is_volume) {
+            if !Path::new(disk).exists()
+                && let Err(why) = plinth(&["provide", "--attach", "--timeout", "5", disk])
+            {
+                tracing::warn!("drbd {}: cannot provide its disk: {why}", self.replica.name());
+            }
+        }
+    }
+
     /// Makes it with its disks and its connection, and gives the peer some time to say what the data are worth.
     fn up(&self) -> Result<(), Outcome> {
         let is_up = |r: &Resource| r.connection.is_some() && all(r, |v| v.disk.is_some());
@@ -171,6 +226,7 @@ impl Agent<'_> {
             while control::Client::connect(&self.context.root).is_err() {
                 self.pause(AGAIN, "the daemon's control socket does not answer")?;
             }
+            self.provide_volumes();
             self.replica.adjust().map_err(error)?;
         }
         let kept = replicas::replicator(self.context).map(|r| r.kept()).unwrap_or_default();

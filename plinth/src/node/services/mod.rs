@@ -1,5 +1,6 @@
 //! The services of the cluster (ha_runner). They are handed over before any other part ends: their agents need those.
 
+mod device_health;
 mod disks;
 mod figures;
 
@@ -10,7 +11,7 @@ use std::time::Duration;
 use control::Failure;
 use ha_agents::{Agents, BuiltIn};
 use ha_manager::Refused;
-use ha_manager::api::{self, Detach, ServiceState, op};
+use ha_manager::api::{self, Detach, op};
 use ha_runner::{Runner, Slot};
 use prometheus_client::encoding::DescriptorEncoder;
 use serde_json::Value;
@@ -38,6 +39,18 @@ fn runner(context: &Context) -> Option<Arc<Runner>> {
     context.state::<Slot>().get().cloned()
 }
 
+/// Notices for logical units whose resources run here, while their target defers all logins.
+fn deferred_logins(context: &Arc<Context>) -> Vec<String> {
+    let target = context.state::<super::target::Running>().handle();
+    if target.is_none_or(|target| target.served().is_empty()) {
+        return Vec::new();
+    }
+    let units = super::units::keeper(context).report().into_iter().flat_map(|report| report.units);
+    units
+        .filter_map(|unit| Some(format!("{} accepts no logins on this node: {}", unit.name, unit.waits?)))
+        .collect()
+}
+
 fn refused(Refused { refusal, words }: Refused) -> Failure {
     Failure::new(refusal.kind(), words)
 }
@@ -52,8 +65,9 @@ impl Part for Services {
         if state.get().is_none() && super::cluster::is_configured(&context.root) {
             let weak = Arc::downgrade(context);
             let cluster = Box::new(move || super::cluster::engine(&*weak.upgrade()?).ok());
-            let agents =
-                Agents::new(&context.root, built_in(context)).waiting_while(disks::are_coming(context));
+            let agents = Agents::new(&context.root, built_in(context))
+                .waiting_while(disks::are_coming(context))
+                .reviewed_by(device_health::review(context));
             let runner = Runner::start(&context.root, cluster, agents, super::ha_target::check)
                 .map_err(anyhow::Error::msg)?;
             state.get_or_init(|| runner);
@@ -84,7 +98,11 @@ impl Part for Services {
             .filter(|_| super::cluster::seat(context) != super::cluster::Seat::Out)
             .ok_or_else(out)?;
         match question.op {
-            op::STATUS => answer(runner.status().map_err(refused)?),
+            op::STATUS => {
+                let mut status = runner.status().map_err(refused)?;
+                status.notices.extend(deferred_logins(context));
+                answer(status)
+            }
             op::CONFIGURATION => answer(runner.configuration().map_err(refused)?),
             op::OUTLINE => answer(runner.outline().map_err(refused)?),
             op::WISH => {
@@ -107,7 +125,8 @@ impl Part for Services {
     fn status(&self, context: &Context, status: &mut Status, problems: &mut Problems) {
         let Some(runner) = runner(context) else { return };
         problems.lost.extend(runner.problem().map(|why| format!("services are not run: {why}")));
-        let Some(api::Status { services, notices, .. }) = runner.glance() else { return };
+        let Some(api::Status { services, notices, problems: failed, .. }) = runner.glance() else { return };
+        problems.lost.extend(failed);
         problems.missing.extend(notices);
         for service in services {
             let owners = if service.owners.is_empty() {
@@ -116,7 +135,6 @@ impl Part for Services {
                 format!(" on {}", service.owners.join(", "))
             };
             let line = format!("{} {}{owners}", service.name, service.state.word());
-            problems.lost.extend((service.state == ServiceState::Failed).then(|| line.clone()));
             status.more.entry("Services".into()).or_default().push(line);
         }
     }

@@ -104,6 +104,7 @@ fn source(p: &Parameters, t: &Terminal<'_>) -> Result<PathBuf, Failed> {
 pub fn start(p: &Parameters, t: &mut Terminal<'_>) -> Result<Code, Failed> {
     validate(p)?;
     if let Some(own) = mounted(p, t)? {
+        check_attachment(&own, p, t)?;
         return note(&own, p, t).map(|()| Code::Success);
     }
     hides_nothing(&p.directory)?;
@@ -147,6 +148,7 @@ pub fn monitor(p: &Parameters, t: &mut Terminal<'_>) -> Result<Code, Failed> {
         };
     };
     note(&place, p, t)?;
+    check_attachment(&place, p, t)?;
     match p.depth()? {
         10 if number_of(&place.source).is_some() => {
             read(&place.source).map_err(|e| generic(format!("{}: {e}", p.device)))?;
@@ -155,6 +157,31 @@ pub fn monitor(p: &Parameters, t: &mut Terminal<'_>) -> Result<Code, Failed> {
         _ => {}
     }
     Ok(Code::Success)
+}
+
+/// Fails if the mount is on a block device that the daemon has detached by force, as it does after a crash or an eviction. The mount
+/// stays in the kernel's table, but all I/O fails until the file system is mounted again.
+fn check_attachment(place: &Place, p: &Parameters, t: &Terminal<'_>) -> Result<(), Failed> {
+    let source = place.source.to_string_lossy();
+    if !["/dev/loop", "/dev/nbd"].iter().any(|kind| source.starts_with(kind)) {
+        return Ok(());
+    }
+    // Without a daemon, requests to its devices wait for the next one, and so would the read below.
+    let Ok(attached) = tool::view::<Vec<serde_json::Value>>(&t.root, "attachments") else { return Ok(()) };
+    let is_device_or_partition =
+        |path: &str| source.strip_prefix(path).is_some_and(|rest| rest.is_empty() || rest.starts_with('p'));
+    if attached.iter().filter_map(|one| one["path"].as_str()).any(is_device_or_partition) {
+        return Ok(());
+    }
+    // It may also be somebody else's loop or NBD device, so only an I/O error counts.
+    match read(&place.source) {
+        Err(e) if e.kind() != std::io::ErrorKind::NotFound => Err(generic(format!(
+            "{} is mounted from {source}, which is no longer connected to {}: {e}",
+            p.directory.display(),
+            p.device
+        ))),
+        _ => Ok(()),
+    }
 }
 
 /// From the disk itself, not from memory.

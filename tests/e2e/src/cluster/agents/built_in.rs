@@ -4,9 +4,11 @@ use std::fs;
 
 use anyhow::{Context, Result, ensure};
 use ha_conf::rm::Role::Started;
+use testkit::wait::until;
 
 use super::managed::{Managed, NODES};
 use crate::cluster::World;
+use crate::cluster::rig::PATIENCE;
 use crate::cluster::storage::{DATA, Storage};
 
 const SERVICES: &str = r#"
@@ -22,7 +24,8 @@ const SERVICES: &str = r#"
 </service>
 <group id="owned-all">
   <primitive id="owned" agent="ocf:plinth:LVM-activate"><params vgname="owned" lvname="data" vg_access_mode="system_id"/></primitive>
-  <primitive id="owned-fs" agent="ocf:plinth:Filesystem"><params device="/dev/owned/data" directory="DIR/owned" fstype="ext4"/></primitive>
+  <primitive id="owned-fs" agent="ocf:plinth:Filesystem"><params device="/dev/owned/data" directory="DIR/owned" fstype="ext4"/>
+    <op name="monitor" interval="1s"/></primitive>
 </group>
 <colocation rsc="owned-all" with-rsc="service:files" score="INFINITY"/>
 <clone id="everywhere" interleave="1"><group id="shared-all">
@@ -95,6 +98,16 @@ fn lacks_a_disk(pair: &Managed<'_>) -> Result<()> {
     Ok(())
 }
 
+/// A forced detach is what a new daemon does to the disks of one that has crashed.
+fn is_mounted_again(pair: &Managed<'_>) -> Result<()> {
+    pair.on(2).ok("plinth detach --force /dev/owned/data")?;
+    until(PATIENCE, "the monitor finds the dead disk", || {
+        Ok(pair.status()?.failures.into_iter().find(|failure| failure.resource == "owned-fs"))
+    })?;
+    pair.has("owned-fs", Started, &["web2"])?;
+    Ok(fs::File::create(pair.seen_by(2, "owned")?.join("new"))?.sync_all()?)
+}
+
 /// All of it.
 pub fn all(world: &World) -> Result<()> {
     let _storage = world.storage_of("san", 56 << 20)?;
@@ -113,6 +126,7 @@ pub fn all(world: &World) -> Result<()> {
     ensure!(pair.seen_by(1, "shared")?.join("note").exists(), "the stop of a clusterfs has unmounted it");
     pair.nothing_has_failed()?;
     lacks_a_disk(&pair).context("a missing disk")?;
+    is_mounted_again(&pair).context("a disk that was detached by force")?;
     for id in NODES {
         pair.cluster.member_mut(id).node.stop()?;
         ensure!(!pair.on(id).ok("ip -o addr")?.contains("10.79.0.61"), "its address has stayed");

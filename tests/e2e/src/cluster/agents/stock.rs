@@ -80,10 +80,6 @@ fn prepare(world: &World, pair: &Managed<'_>, stock: &Path) -> Result<()> {
             .fold(text, |text, (word, path)| text.replace(word, &path.to_string_lossy()))
             .replace('\0', "_DIR")
     };
-    script(
-        &pair.dir.join("bin/dmsetup"),
-        &format!("exec {} dmsetup \"$@\"", interop::target::our_binary()?.display()),
-    )?;
     // LVM-activate would give the machine's own systemd a dependency.
     script(&pair.dir.join("bin/systemctl"), "echo After=blk-availability.service")?;
     for id in NODES {

@@ -64,6 +64,7 @@ fn cleanup(site: &Site) -> Result<()> {
     let tries = ["up app 1", "down app 1", "up app 2", "down app 2", "up app 3", "down app 3"];
     site.did(1, &tries)?;
     ensure!(status.failures.len() == 3, "{:?}", status.failures);
+    has(&site.ends(1, "plinth status", 3)?.stdout, &["(no licence)", "`pcs resource cleanup app`"])?;
     has(
         &site.ends(2, "clusvcadm -c app", 255)?.stderr,
         &["app start on web3 returned 'error' (no licence)", "app is stopped"],

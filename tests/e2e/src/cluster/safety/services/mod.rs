@@ -1,6 +1,13 @@
 //! Services and their agents.
 
+mod repairs;
+
 use crate::Registry;
+use crate::cluster::{Case, add};
+
+const CASES: &[Case] = &[("e2e::ha_target::documented_repairs_restore_the_target", 4, repairs::all)];
 
 /// Registers the cases.
-pub fn register(_registry: &mut Registry<'_, '_>) {}
+pub fn register(registry: &mut Registry<'_, '_>) {
+    add(registry, CASES, crate::LONG_TIMEOUT);
+}

@@ -1,0 +1,42 @@
+//! Top-level elements of third-party agents. rgmanager runs any agent's element directly in `rm`; products such as Proxmox VE use that.
+//!
+//! Such an element is reported and not run, and the other services start. A misspelled or CIB-style service or constraint remains an
+//! error, because ignoring it could stop a service or start one in the wrong place.
+
+use roxmltree::Node as Xml;
+
+use super::ELEMENTS;
+use super::reader::{Reader, tag};
+use crate::findings::{shown, start};
+use crate::xml::elements;
+
+/// Foreign elements that are listed in the status.
+const LISTED_MAX: usize = 16;
+/// Attributes that mark a resource or a constraint in Pacemaker's syntax.
+const PACEMAKER_ATTRIBUTES: &[&str] = &["agent", "class", "rsc", "with-rsc", "first", "then", "score"];
+/// Elements that are known, but not valid directly in `rm`.
+const MISPLACED: &[&str] = &["bundle", "failoverdomain", "op", "params", "nvpair", "resource_set", "rule"];
+
+pub(super) fn is_foreign(element: Xml) -> bool {
+    let is_known = |node: Xml| {
+        ELEMENTS.contains(&tag(node))
+            || MISPLACED.contains(&tag(node))
+            || PACEMAKER_ATTRIBUTES.iter().any(|name| node.has_attribute(*name))
+    };
+    let is_misspelled =
+        || base::nearest(tag(element), ELEMENTS.iter().copied().filter(|name| name.len() > 4)).is_some();
+    element.attributes().next().is_some()
+        && !element.descendants().filter(Xml::is_element).any(is_known)
+        && !is_misspelled()
+}
+
+pub(super) fn report(reader: &mut Reader, rm: Xml) {
+    for element in elements(rm).filter(|element| is_foreign(*element)) {
+        let name = shown(tag(element));
+        reader.found.warn(start(element), format!("{name} is not run: move it into a service, or remove it"));
+        if reader.rm.foreign.len() < LISTED_MAX {
+            let listed = (tag(element).chars().take(64).collect(), reader.line(start(element)));
+            reader.rm.foreign.push(listed);
+        }
+    }
+}

@@ -1,0 +1,132 @@
+//! Finds the services that need an operator, for `plinth status`.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use base::NodeId;
+use ha_conf::rm::{OnFail, Operation, Role, Service};
+use ha_services::{Ban, Instance, Run, State};
+
+use crate::api::{ServiceState, ServiceStatus};
+use crate::status::Teller;
+
+impl Teller<'_> {
+    /// [`crate::api::Status::problems`]. `services` is in the order of the configuration.
+    pub fn problems(&self, services: &[ServiceStatus]) -> Vec<String> {
+        let rm = &self.catalog.rm;
+        let state = State {
+            now_ms: self.at.agreed_ms,
+            failures: self.agreed.state.failures.clone(),
+            ..State::default()
+        };
+        let mut bans: BTreeMap<usize, Vec<Ban>> = BTreeMap::new();
+        for ban in ha_services::bans(rm, &state) {
+            bans.entry(rm.resources[ban.resource].service).or_default().push(ban);
+        }
+        let mut all = Vec::new();
+        for (index, (service, status)) in rm.services.iter().zip(services).enumerate() {
+            let mut lines: BTreeSet<String> = self.failed_instances(service).collect();
+            if self.is_wanted(service) {
+                lines.extend(
+                    bans.get(&index).into_iter().flatten().filter_map(|ban| self.banned(service, *ban)),
+                );
+                if lines.is_empty() && self.outlook.is_settled(Some(self.catalog.family(index))) {
+                    lines.extend(self.unplaced(service, status));
+                }
+            }
+            all.extend(lines);
+        }
+        all
+    }
+
+    /// Whether the administrator wants the service to run.
+    fn is_wanted(&self, service: &Service) -> bool {
+        let enabled = self.agreed.kept.enabled.get(&service.name).copied();
+        enabled.unwrap_or(service.tree.is_none_or(|tree| tree.autostart))
+            && !self.catalog.rm.resources[service.resources.start].meta.stopped
+            && !self.agreed.state.stopped.contains(&service.name)
+            && service.clone.is_none_or(|clone| clone.max > 0)
+    }
+
+    fn instances_of(&self, resource: &str) -> impl Iterator<Item = (&Instance, &Run)> {
+        let bound = |number, node| Instance { resource: resource.to_owned(), number, node: NodeId(node) };
+        self.agreed.state.running.range(bound(0, 0)..=bound(usize::MAX, u32::MAX))
+    }
+
+    /// Describes the latest failure of a service's resources, on one node or on any.
+    fn last_failure<'a>(
+        &self,
+        resources: impl Iterator<Item = &'a String>,
+        node: Option<NodeId>,
+    ) -> Option<String> {
+        let (first, last) = node.map_or((NodeId(0), NodeId(u32::MAX)), |node| (node, node));
+        let troubles = resources
+            .flat_map(|name| self.agreed.troubles.range((name.clone(), first)..=(name.clone(), last)));
+        let ((resource, node), (trouble, _)) = troubles.max_by_key(|(_, (_, at_ms))| *at_ms)?;
+        let reason = if trouble.reason.is_empty() { trouble.code.words() } else { &trouble.reason };
+        let (operation, node) = (trouble.operation.word(), self.catalog.node_name(*node));
+        Some(format!("{operation} of {resource} failed on {node} ({reason})"))
+    }
+
+    /// Instances that have failed and are not recovered yet.
+    fn failed_instances(&self, service: &Service) -> impl Iterator<Item = String> {
+        let resources = self.catalog.rm.resources[service.resources.clone()].iter();
+        let instances = resources.flat_map(|one| self.instances_of(&one.name).map(move |found| (one, found)));
+        instances.filter_map(|(resource, (instance, run))| {
+            let (operation, role) = run.failed?;
+            let (name, on_fail) = (&service.name, resource.on_fail(operation, role));
+            let advice = match on_fail {
+                OnFail::Ignore => return None,
+                _ if operation == Operation::Stop || on_fail == OnFail::Block => {
+                    format!("fix the cause, then run `pcs resource cleanup {name}`")
+                }
+                _ => format!("`plinth service explain {name}` shows its recovery"),
+            };
+            let failure = self.last_failure([&resource.name].into_iter(), Some(instance.node))?;
+            Some(format!("service {name} has failed: {failure}; {advice}"))
+        })
+    }
+
+    /// None if the ban concerns a node that is absent: its next join lifts the ban.
+    fn banned(&self, service: &Service, ban: Ban) -> Option<String> {
+        let (rm, name) = (&self.catalog.rm, &service.name);
+        let host = ban.host.map(|host| &rm.hosts[host]);
+        if host.is_some_and(|host| self.agreed.member(host.id).is_none()) {
+            return None;
+        }
+        // A tree is banned by its root, whichever of its resources failed.
+        let suspects =
+            if service.tree.is_some() { service.resources.clone() } else { ban.resource..ban.resource + 1 };
+        let failure =
+            self.last_failure(rm.resources[suspects].iter().map(|one| &one.name), host.map(|host| host.id));
+        Some(format!(
+            "service {name} cannot run on {}: {}; fix the cause, then run `pcs resource cleanup {name}`",
+            host.map_or("any node", |host| &host.name),
+            failure.as_deref().unwrap_or("it has failed"),
+        ))
+    }
+
+    /// A service that has nothing left to do, and still lacks a resource or its promoted role.
+    fn unplaced(&self, service: &Service, status: &ServiceStatus) -> Option<String> {
+        let (rm, name) = (&self.catalog.rm, &service.name);
+        let resources = &rm.resources[service.resources.clone()];
+        // These states have notices of their own, or are the administrator's choice.
+        let is_suspended = rm.policy.maintenance
+            || status.frozen
+            || resources.iter().any(|resource| resource.meta.unmanaged)
+            || self.agreed.members.iter().all(|member| member.is_halted);
+        if is_suspended || !matches!(status.state, ServiceState::Started | ServiceState::Stopped) {
+            return None;
+        }
+        let mut wanted = resources.iter().take_while(|resource| !resource.meta.stopped);
+        let wants_promotion = service.clone.and_then(|clone| clone.promoted_max).is_some_and(|max| max > 0)
+            && !resources[0].meta.unpromoted;
+        let is_promoted = || self.instances_of(&resources[0].name).any(|(_, run)| run.role == Role::Promoted);
+        let what = match wanted.find(|resource| self.instances_of(&resource.name).next().is_none()) {
+            Some(_) if status.owners.is_empty() => "is not running on any node".to_owned(),
+            Some(missing) => format!("is running without {}", missing.name),
+            None if wants_promotion && !is_promoted() => "is not promoted on any node".to_owned(),
+            None => return None,
+        };
+        Some(format!("service {name} {what}: `plinth service explain {name}` shows why"))
+    }
+}

@@ -1,0 +1,101 @@
+//! Every option in the command table of `pcs` is read by its command, or listed in the manual as having no effect.
+
+use std::cell::RefCell;
+use std::collections::BTreeSet;
+
+use super::{EMPTY, Node};
+use crate::pcs::table::{COMMANDS, Command, Run};
+
+const MANUAL: &str = include_str!("../../../../docs/pcs.md");
+
+/// Operands that take a command as far as its options. Commands that are not listed get none.
+const OPERANDS: &[(&str, &str)] = &[
+    ("cluster start", "absent"),
+    ("cluster stop", "absent"),
+    ("cluster cib-push", "@copy"),
+    ("resource describe", "lsb:x"),
+    ("resource create", "new lsb:x"),
+    ("resource manage", "a"),
+    ("resource unmanage", "a"),
+    ("resource move", "a"),
+    ("resource move-with-constraint", "a n1"),
+    ("resource ban", "a n1"),
+    ("resource clear", "a"),
+    ("resource group add", "g a"),
+    ("resource list", "x"),
+    ("stonith list", "absent"),
+    ("stonith describe", "fence_absent"),
+];
+
+/// `Session::work` applies these for commands that change the configuration. Any other command has to be listed with those it applies.
+const SESSION_OPTIONS: [&str; 3] = ["--wait", "--dry-run", "--force"];
+const APPLIED: &[(&str, &str)] = &[
+    ("cluster start", "--wait"),
+    ("cluster stop", "--wait --force"),
+    ("resource restart", "--wait --dry-run"),
+    ("resource move", "--wait --dry-run"),
+    ("resource cleanup", "--wait --dry-run"),
+    ("stonith confirm", "--force"),
+];
+
+thread_local! {
+    static LOOKUPS: RefCell<BTreeSet<String>> = RefCell::default();
+}
+
+/// Called whenever a command looks for an option.
+pub fn record_lookup(option: &str) {
+    LOOKUPS.with_borrow_mut(|all| all.insert(option.into()));
+}
+
+fn entry(table: &[(&str, &'static str)], command: &str) -> &'static str {
+    table.iter().find(|(own, _)| *own == command).map_or("", |(_, entry)| entry)
+}
+
+fn is_read(node: &Node, name: &str, command: &Command, option: &str) -> bool {
+    let line = format!("pcs {name} {}", entry(OPERANDS, name));
+    if option == "-f" {
+        return node.run(&format!("{line} -f @absent")).2.contains("absent");
+    }
+    if SESSION_OPTIONS.contains(&option) {
+        return !matches!(command.run, Run::Ask(_))
+            || entry(APPLIED, name).split(' ').any(|own| own == option);
+    }
+    LOOKUPS.take();
+    node.run(&line);
+    LOOKUPS.take().contains(option)
+}
+
+#[test]
+fn every_accepted_option_is_read_or_documented_as_ignored() {
+    let node = Node::with(EMPTY);
+    node.ok("pcs resource create a lsb:x op monitor interval=5s
+        pcs resource create b lsb:x
+        pcs constraint location a prefers n1
+        pcs constraint colocation add a with b
+        pcs constraint order a then b
+        pcs cluster cib @copy");
+    let (conf, mut unread) = (node.text(), Vec::new());
+    let (_, ignored) = MANUAL.split_once("## Options without effect").unwrap();
+    for command in COMMANDS {
+        let name =
+            command.words.split(' ').filter_map(|word| word.split('|').next()).collect::<Vec<_>>().join(" ");
+        for option in command.takes.split([' ', '[', ']', '|', '=']).filter(|word| word.starts_with('-')) {
+            node.0.put(super::CONF, &conf);
+            if !is_read(&node, &name, command, option) && !ignored.contains(&format!("`pcs {name} {option}`"))
+            {
+                unread.push(format!("pcs {name} {option}"));
+            }
+        }
+    }
+    assert_eq!(unread, [""; 0]);
+}
+
+#[test]
+fn contradictory_and_unknown_values_are_rejected() {
+    let node = Node::with(EMPTY);
+    node.refuses("pcs resource create a lsb:x --group g --group h", "--group can only be used once");
+    node.refuses("pcs resource cleanup node=n1 --node n2", "different nodes");
+    node.refuses("pcs stonith create s fence_x meta provides=unfence --force", "expected 'unfencing'");
+    node.refuses("crm configure node n1 attributes standby=ye", "expected on or off");
+    node.refuses("crm configure commit later", "syntax");
+}

@@ -1,0 +1,59 @@
+//! The repairs that docs/ha-target.md describes, typed as written there.
+
+use std::path::Path;
+
+use anyhow::{Context, Result, ensure};
+use interop::pair::{PATIENCE, Pair, THIRD};
+use interop::target::sparse_file;
+use testkit::wait::until;
+
+use crate::cluster::dual::{DISK_MIB, disk};
+use crate::cluster::{World, survives};
+
+pub fn all(world: &World) -> Result<()> {
+    let (mut pair, dir) = survives::start(world, "repairs")?;
+    let options = format!("--witness {} --token 2000", THIRD.address());
+    pair.made(1, &options)?;
+    replace_disk(&pair, &dir, &options).context("a replaced disk")?;
+    start_alone(&mut pair).context("one node after a power cut of both")
+}
+
+fn plinth(pair: &Pair<'_>, id: u8, line: &str) -> Result<testkit::command::Output> {
+    pair.node(id).plinth(&line.split(' ').collect::<Vec<_>>())?.limit(PATIENCE).output()
+}
+
+fn succeeds(pair: &Pair<'_>, id: u8, line: &str) -> Result<()> {
+    let said = plinth(pair, id, line)?;
+    ensure!(said.ok(), "`{line}` on node {id}: {}\n{}", said.text(), pair.logs());
+    Ok(())
+}
+
+fn replace_disk(pair: &Pair<'_>, dir: &Path, options: &str) -> Result<()> {
+    let standby = 3 - pair.well()?;
+    succeeds(pair, standby, "drbdadm detach san")?;
+    std::fs::remove_file(disk(dir, standby))?;
+    sparse_file(&disk(dir, standby), DISK_MIB << 20)?;
+    pair.made(1, options)?;
+    pair.well().map(drop)
+}
+
+fn start_alone(pair: &mut Pair<'_>) -> Result<()> {
+    let owner = pair.well()?;
+    // The standby first: the owner then has the latest data, and no time to note that.
+    pair.power_off(3 - owner)?;
+    pair.power_off(owner)?;
+    pair.power_on(owner)?;
+    let shows = |what: &str, line: &str, is_so: &dyn Fn(&str) -> bool| {
+        until(PATIENCE, what, || Ok(is_so(&plinth(pair, owner, line)?.stdout).then_some(())))
+            .with_context(|| pair.logs())
+    };
+    shows("the replica is up", "drbdadm dstate san", &|state| {
+        state.contains("Consistent/") || state.contains("UpToDate/")
+    })?;
+    succeeds(pair, owner, "drbdadm primary --force san")?;
+    pair.takes_over(owner)?;
+    shows("pcs names the next step", "pcs status", &|status| status.contains("plinth unit accept"))?;
+    succeeds(pair, owner, "unit accept")?;
+    pair.log_in()?;
+    pair.initiator.iscsiadm_ok(&["-m", "node", "--logout"]).map(drop)
+}
