@@ -66,10 +66,9 @@ fn listed(
     let filter = optional(words)?.to_lowercase();
     all.retain(|name| name.to_lowercase().contains(&filter));
     all.sort_by_key(|name| name.to_lowercase());
-    let all: Vec<_> = all
-        .iter()
-        .map(|name| (name, if line.has("--nodesc") { String::new() } else { short(name) }))
-        .collect();
+    let is_bare = line.has("--nodesc");
+    let all: Vec<_> =
+        all.iter().map(|name| (name, if is_bare { String::new() } else { short(name) })).collect();
     all.iter().for_each(|(name, short)| report.line(title(name, short)));
     report.tell("agents", all.iter().map(|(name, short)| json!({ "name": name, "short": short })).collect());
     Ok(all.len())

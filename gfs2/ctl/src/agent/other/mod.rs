@@ -173,15 +173,14 @@ fn check_attachment(place: &Place, p: &Parameters, t: &Terminal<'_>) -> Result<(
     if attached.iter().filter_map(|one| one["path"].as_str()).any(is_device_or_partition) {
         return Ok(());
     }
-    // It may also be somebody else's loop or NBD device, so only an I/O error counts.
-    match read(&place.source) {
-        Err(e) if e.kind() != std::io::ErrorKind::NotFound => Err(generic(format!(
-            "{} is mounted from {source}, which is no longer connected to {}: {e}",
-            p.directory.display(),
+    // It may also be somebody else's loop or NBD device, which can be read. A forced detach may have removed the device node too.
+    read(&place.source).map_err(|e| {
+        let directory = p.directory.display();
+        generic(format!(
+            "{directory} is mounted from {source}, which is no longer connected to {}: {e}",
             p.device
-        ))),
-        _ => Ok(()),
-    }
+        ))
+    })
 }
 
 /// From the disk itself, not from memory.
