@@ -4,7 +4,7 @@ use std::io;
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 
 use anyhow::{Result, bail};
-use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
+use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM, SIGUSR1, SIGUSR2};
 use signal_hook::iterator::Signals;
 
 /// Why a daemon ends.
@@ -61,15 +61,23 @@ impl Ending {
         Ok(())
     }
 
-    /// SIGTERM and SIGINT end the daemon, a second one at once; SIGHUP calls `reread`.
+    /// SIGTERM and SIGINT end the daemon, a second one at once; SIGHUP calls `reread`. The signals that ask keepalived for a dump of
+    /// its state are logged and ignored.
     pub fn serve_signals(&self, mut reread: impl FnMut() + Send + 'static) -> io::Result<()> {
-        let mut signals = Signals::new([SIGTERM, SIGINT, SIGHUP])?;
+        let ignored = [SIGUSR1, SIGUSR2].into_iter().chain(libc::SIGRTMIN()..=libc::SIGRTMIN() + 4);
+        let mut signals = Signals::new(ignored.chain([SIGTERM, SIGINT, SIGHUP]))?;
         let teller = self.teller();
         let body = move || {
             let mut ending = false;
             for number in signals.forever() {
                 if number == SIGHUP {
                     reread();
+                    continue;
+                }
+                if ![SIGTERM, SIGINT].contains(&number) {
+                    tracing::info!(
+                        "ignoring signal {number}; `plinth status --json` shows the daemon's state"
+                    );
                     continue;
                 }
                 if ending {

@@ -107,6 +107,7 @@ impl Accelerator {
             let services = Services::find(&maps)?;
             (maps, services)
         };
+        maps.finish_reclaim()?;
         maps.board.put(0, BOARD.steps(), &steps());
         set_clock(&maps);
         let (desk, places, ways) =
@@ -241,6 +242,11 @@ impl Plane for Accelerator {
     fn figures(&mut self) -> Result<Vec<ServiceFigures>, Fault> {
         self.settle().map_err(fault)?;
         Ok(self.services.all.values().map(|own| own.figures(&self.maps)).collect())
+    }
+
+    fn figures_of(&mut self, service: &ServiceKey) -> Result<Option<ServiceFigures>, Fault> {
+        self.settle().map_err(fault)?;
+        Ok(self.services.all.get(service).map(|own| own.figures(&self.maps)))
     }
 
     fn zero(&mut self, service: Option<&ServiceKey>) -> Result<(), Fault> {

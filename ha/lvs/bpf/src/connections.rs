@@ -122,6 +122,11 @@ impl Connections<'_> {
         Flow { key, entry, now: self.now_ms }
     }
 
+    /// Runs requests that may delete entries.
+    fn delete(self, works: &mut [Work]) -> io::Result<()> {
+        works.chunks_mut(DESK).try_for_each(|works| self.maps.reclaim(|| self.desk.ask_all(works)))
+    }
+
     /// Whatever stands under `key`.
     fn record(self, key: Key) -> io::Result<Option<Flow>> {
         let mut entry = Entry::new_zeroed();
@@ -178,7 +183,20 @@ impl Connections<'_> {
         let Some(key) = Key::of(&seen.tuple, false) else { return Ok(Verdict::Pass) };
         let flags = if seen.tuple.protocol == Protocol::Tcp { seen.flags.0 } else { 0 };
         let asked = work(request::PACKET, self.flow(key, Entry::new_zeroed()));
-        let done = self.desk.ask(Work { bytes: seen.bytes, mark: seen.mark, flags, ..asked })?;
+        let asked = Work { bytes: seen.bytes, mark: seen.mark, flags, ..asked };
+        let mut done = self.desk.ask(asked)?;
+        for _ in 0..RACES_MAX {
+            let removal = match done.verdict {
+                verdict::EXPIRED => request::REMOVE,
+                verdict::REPLACED => request::FINISH,
+                _ => break,
+            };
+            self.delete(&mut [work(removal, done.flow)])?;
+            done = self.desk.ask(asked)?;
+        }
+        if done.verdict == verdict::DONE && done.flow.entry.has(word::ONCE) {
+            self.delete(&mut [work(request::FINISH, done.flow)])?;
+        }
         Ok(match done.verdict {
             verdict::DONE => {
                 services.found(&done.flow, done.is_outbound != 0).map_or(Verdict::Drop, Verdict::Forward)
@@ -267,7 +285,7 @@ impl Connections<'_> {
                 let mut works: Vec<Work> =
                     flows.into_iter().filter(ends).map(|flow| work(request::FINISH, flow)).collect();
                 for _ in 0..RACES_MAX {
-                    self.desk.ask_all(&mut works)?;
+                    self.delete(&mut works)?;
                     works.retain(|work| work.verdict == verdict::AGAIN);
                 }
             }
@@ -301,7 +319,9 @@ impl Connections<'_> {
                 asked.scan.load = here.entry.word;
                 return Ok(self.desk.ask(asked)?.verdict);
             }
-            if self.desk.ask(work(request::REMOVE, here))?.verdict != verdict::DONE {
+            let mut removal = [work(request::REMOVE, here)];
+            self.delete(&mut removal)?;
+            if removal[0].verdict != verdict::DONE {
                 return Ok(verdict::AGAIN);
             }
         }
@@ -385,7 +405,8 @@ impl Connections<'_> {
             for flow in flows.extract_if(.., |flow| !flow.is_entry()) {
                 // The kernel refuses a program a bucket that is being read, and the tuple would be nobody's for ever.
                 if sweep.dying[1].contains(&flow.key) {
-                    self.maps.flows[flow.key.family() as usize].delete(flow.key.bytes())?;
+                    self.maps
+                        .reclaim(|| self.maps.flows[flow.key.family() as usize].delete(flow.key.bytes()))?;
                 } else {
                     sweep.dying[0].push(flow.key);
                 }
@@ -396,8 +417,7 @@ impl Connections<'_> {
             flows.retain(|flow| self.is_due(&flow.entry));
             flows.sort_by_key(|flow| flow.entry.expires_ms());
             is_urgent |= flows.len() > PIECE as usize / 16;
-            self.desk
-                .ask_all(&mut flows.into_iter().map(|flow| work(request::SWEEP, flow)).collect::<Vec<_>>())?;
+            self.delete(&mut flows.into_iter().map(|flow| work(request::SWEEP, flow)).collect::<Vec<_>>())?;
         }
         self.sweep_sets(services, sweep)
     }
@@ -420,7 +440,9 @@ impl Connections<'_> {
                 stale.push(place);
             }
         })?;
-        stale.iter().try_for_each(|place| self.maps.sets.delete(place.as_bytes()).map(drop))
+        stale
+            .iter()
+            .try_for_each(|place| self.maps.reclaim(|| self.maps.sets.delete(place.as_bytes())).map(drop))
     }
 }
 

@@ -7,7 +7,7 @@ use lvs_model::SERVERS_MAX;
 use crate::asm::record;
 
 /// Of all in this file. Maps with another one are not taken over.
-pub(crate) const VERSION: u64 = 1;
+pub(crate) const VERSION: u64 = 2;
 
 /// Rows for servers, and for removed ones that still have connections.
 pub(crate) const SLOTS: usize = 3 << 14;
@@ -91,6 +91,10 @@ pub(crate) mod verdict {
     pub const REFUSE: u8 = 3;
     /// Another processor was faster.
     pub const AGAIN: u8 = 4;
+    /// The entry in [`super::Work::flow`] has expired: the daemon removes it and repeats the request.
+    pub const EXPIRED: u8 = 5;
+    /// A new connection replaces that entry: the daemon finishes it and repeats the request.
+    pub const REPLACED: u8 = 6;
 }
 
 /// [`Link::flags`]
@@ -219,8 +223,10 @@ record! {
         local_count: u32,
         locals: [[u32; 4]; lvs_model::LOCAL_ADDRESSES_MAX],
         list: List,
-        /// Places in `list`.
+        /// The low 8 bits of each bucket's index in `list`.
         order: [u8; ORDER],
+        /// The high 2 bits, four buckets per byte. A plan with 16-bit indexes would exceed 8 KiB and take twice the memory.
+        order_high: [u8; ORDER / 4],
     }
 
     /// In the order of [`lvs_model::Counters`].
@@ -320,6 +326,13 @@ record! {
         list: List,
     }
 
+    /// The runs of packet programs on one processor, in a cache line of their own.
+    struct Readers {
+        /// Finished runs in the high 32 bits, current ones in the low 32 bits.
+        runs: u64,
+        padding: [u64; 7],
+    }
+
     /// What there is once.
     struct Board {
         version: u64,
@@ -328,6 +341,8 @@ record! {
         divisor: u64,
         ahead: u64,
         is_watched: u64,
+        /// The daemon is deleting elements, so packet programs must not insert any; see [`crate::reclaim`].
+        is_reclaiming: u64,
         /// Services by mark, of each family.
         marks: [u64; 2],
         /// In ms, by state.
@@ -348,4 +363,5 @@ record! {
     }
 }
 
+const _: () = assert!(SERVERS_MAX <= 1 << 10 && size_of::<Plan>() < 8000);
 const _: () = assert!(size_of::<ServerRow>() == 256 && size_of::<Reply>() == size_of::<Entry>());

@@ -8,7 +8,7 @@
 //! The daemon assembles the programs itself ([`asm`]) and loads them by bpf(2) ([`sys`]); they decide as `lvs_table` does and rewrite as
 //! `lvs_packet` does. What they cannot send on at once they pass, unchanged and uncounted: fragments, options, ICMP, VLAN tags, packets
 //! that are too large or too old, tunnels with a checksum, an unknown next hop, a server on this machine, and the first packet of each
-//! connection while its family has a service by mark.
+//! connection. With [`lvs_model::Scheduling::BeforeFirewall`] they schedule that packet themselves, unless its family has a service by mark.
 //!
 //! Programs and maps stay when the daemon ends, and the next one takes them over. It needs Linux 6.1.
 
@@ -22,6 +22,7 @@ mod layout;
 mod maps;
 mod places;
 mod program;
+mod reclaim;
 mod routes;
 mod services;
 pub mod sys;
@@ -51,4 +52,6 @@ pub struct Settings {
     pub interfaces: Vec<String>,
     /// For connections and templates.
     pub room: u32,
+    /// Whether the programs schedule new connections, or pass their first packets to the kernel.
+    pub scheduling: lvs_model::Scheduling,
 }

@@ -11,13 +11,16 @@ use zerocopy::{FromBytes, Immutable, IntoBytes};
 
 use crate::asm::{At, R0};
 use crate::layout::{
-    Board, Flow, LINKS, Link, Name, Place, Plan, Route, SLOTS, ServerRow, ServiceRow, Set, Tally, VERSION,
+    Board, Flow, LINKS, Link, Name, Place, Plan, Readers, Route, SLOTS, ServerRow, ServiceRow, Set, Tally,
+    VERSION,
 };
 use crate::sys::{Map, Memory, Program, Shape};
 
 pub(crate) const FAMILIES: [Family; 2] = [Family::Inet, Family::Inet6];
 /// Processors count apart from each other, up to so many.
 pub(crate) const STRIPES_MAX: usize = 16;
+/// The most that Linux supports.
+const PROCESSORS_MAX: usize = 8192;
 /// Plans that a program may still read.
 pub(crate) const OLD_PLANS_MAX: usize = 512;
 /// Of lblc and lblcr, in all services.
@@ -31,6 +34,7 @@ const SLACK: u32 = 4096;
 
 /// For [`Rows::word`].
 pub(crate) const BOARD: At<Board> = R0.to();
+pub(crate) const READERS: At<Readers> = R0.to();
 pub(crate) const SERVER: At<ServerRow> = R0.to();
 pub(crate) const SERVICE: At<ServiceRow> = R0.to();
 
@@ -114,6 +118,8 @@ pub(crate) struct Maps {
     /// [`SLOTS`] for each stripe.
     pub tallies: Rows<Tally>,
     pub links: Rows<Link>,
+    /// One row for each processor.
+    pub readers: Rows<Readers>,
     /// Connections, their replies, templates and their counts.
     pub flows: [Map; 2],
     pub routes: [Map; 2],
@@ -180,6 +186,7 @@ impl Maps {
             servers: Rows::new(array("servers", size_of::<ServerRow>(), SLOTS)?)?,
             tallies: Rows::new(array("tallies", size_of::<Tally>(), stripes * SLOTS)?)?,
             links: Rows::new(array("links", size_of::<Link>(), LINKS)?)?,
+            readers: Rows::new(array("readers", size_of::<Readers>(), processors.min(PROCESSORS_MAX))?)?,
             flows: [flows("flows4", Family::Inet)?, flows("flows6", Family::Inet6)?],
             routes: [routes("routes4", Family::Inet)?, routes("routes6", Family::Inet6)?],
             names: hash("names", [size_of::<Name>(), 4], SERVICES_MAX as u32)?,
@@ -229,6 +236,7 @@ impl Maps {
         let rows =
             [&self.board.map, &self.services.map, &self.servers.map, &self.tallies.map, &self.links.map];
         rows.into_iter().chain(&self.flows).chain(&self.routes).chain([
+            &self.readers.map,
             &self.names,
             &self.plans,
             &self.sets,

@@ -7,6 +7,7 @@ use std::io;
 use std::net::IpAddr;
 
 use interfaces::{Kernel, Link};
+use lvs_model::Scheduling;
 use zerocopy::{FromZeros, transmute};
 
 use crate::asm::R0;
@@ -38,6 +39,7 @@ struct Place {
 pub(crate) struct Places {
     hooks: Hooks,
     hook: Hook,
+    scheduling: Scheduling,
     names: Vec<String>,
     tc: Program,
     /// The ids of an earlier daemon's programs.
@@ -54,8 +56,8 @@ pub(crate) struct Places {
     pause: u32,
 }
 
-fn load(maps: &Maps, kind: Kind) -> io::Result<Program> {
-    let program = Program::load(kind, NAME, &program::for_frames(maps, kind)?)?;
+fn load(maps: &Maps, kind: Kind, scheduling: Scheduling) -> io::Result<Program> {
+    let program = Program::load(kind, NAME, &program::for_frames(maps, kind, scheduling)?)?;
     maps.all().try_for_each(|map| program.keep(map))?;
     Ok(program)
 }
@@ -138,17 +140,31 @@ impl Places {
     pub fn new(hooks: Hooks, settings: &Settings, maps: &Maps) -> io::Result<Places> {
         let rows =
             (0..LINKS).map(|row| (row, maps.links.get(row))).filter(|(_, link)| link.index != 0).collect();
-        let (hook, names, tc) = (settings.hook, settings.interfaces.clone(), load(maps, Kind::Tc)?);
+        let (hook, scheduling, names) = (settings.hook, settings.scheduling, settings.interfaces.clone());
+        let tc = load(maps, Kind::Tc, scheduling)?;
         let (places, flags, seen) = Default::default();
         let inherited = left(&hooks)?.iter().map(|program| program.id).collect();
-        Ok(Places { hooks, inherited, hook, names, tc, xdp: None, places, flags, rows, seen, pause: 0 })
+        Ok(Places {
+            hooks,
+            inherited,
+            hook,
+            scheduling,
+            names,
+            tc,
+            xdp: None,
+            places,
+            flags,
+            rows,
+            seen,
+            pause: 0,
+        })
     }
 
     pub fn program(&mut self, maps: &Maps, kind: Kind) -> io::Result<&Program> {
         Ok(match (kind, &mut self.xdp) {
             (Kind::Tc, _) => &self.tc,
             (Kind::Xdp, Some(loaded)) => loaded,
-            (Kind::Xdp, none) => none.insert(load(maps, kind)?),
+            (Kind::Xdp, none) => none.insert(load(maps, kind, self.scheduling)?),
         })
     }
 

@@ -32,8 +32,9 @@ const RTAX_MTU: u16 = 2;
 /// RTNH_F_DEAD; that or RTNH_F_LINKDOWN
 const DEAD: u32 = 1;
 const DOWN: u8 = 1 | 16;
-/// A rule with one of these is not for a forwarded packet without a mark: FRA_FWMARK, FRA_OIFNAME, FRA_L3MDEV, FRA_UID_RANGE.
-const OTHERS: [u16; 4] = [10, 17, 19, 20];
+/// A rule with one of these is not for a forwarded packet: FRA_OIFNAME, FRA_L3MDEV, FRA_UID_RANGE.
+const OTHERS: [u16; 3] = [17, 19, 20];
+const FRA_FWMARK: u16 = 10;
 const FIB_RULE_INVERT: u32 = 2;
 const FR_ACT_TO_TBL: u8 = 1;
 const MAIN: u32 = 254;
@@ -159,9 +160,12 @@ impl Routes {
             rules.iter().filter_map(|message| Item::of(message, family)).filter(|r| r.matters(sources))
         {
             if rule.header[7] == FR_ACT_TO_TBL {
+                // A mark that selects a local route is for packets to a service, not for replies.
+                let is_by_mark = rule.fields.get(FRA_FWMARK).is_some();
                 routes
                     .iter()
                     .filter(|route| route.table == rule.table)
+                    .filter(|route| !is_by_mark || route.header[7] != libc::RTN_LOCAL)
                     .for_each(|route| found.leave(route.to));
             } else {
                 found.leave(if rule.flags() & FIB_RULE_INVERT == 0 { rule.to } else { (family.mask(0), 0) });

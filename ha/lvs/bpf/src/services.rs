@@ -10,7 +10,7 @@ use lvs_model::{
     Counters, Family, LOCAL_ADDRESSES_MAX, SERVERS_MAX, SERVICES_MAX, Scheduler, Server, ServerFigures,
     Service, ServiceFigures, ServiceKey,
 };
-use lvs_table::Wrr;
+use lvs_table::{HashMember, Wrr, hash_order};
 use rustix::thread::{MembarrierCommand, membarrier};
 use zerocopy::{FromZeros, IntoBytes};
 
@@ -125,19 +125,18 @@ impl Virtual {
     fn plan(&self, maps: &Maps) -> Plan {
         let (mut plan, weights, mut wrr) = (Plan::of(&self.service), self.weights(maps), Wrr::default());
         wrr.changed(&weights);
-        let order = match self.service.scheduler {
-            Scheduler::Dh => lvs_table::dh_order(weights.len()),
-            Scheduler::Sh => lvs_table::sh_order(&weights),
-            Scheduler::Mh => {
-                let rows = self.list.iter().map(|slot| maps.servers.get(*slot));
-                let servers: Vec<_> = rows.map(|row| (row.whose().1, row.last_weight as u32)).collect();
-                lvs_table::mh_order(&servers, self.service.key.family() == Family::Inet6)
-            }
-            _ => Vec::new(),
+        let member = |row: ServerRow| HashMember {
+            address: row.whose().1,
+            weight: row.weight as u32,
+            last_weight: row.last_weight as u32,
         };
+        let order = hash_order(&self.service, self.list.iter().map(|slot| member(maps.servers.get(*slot))));
         (plan.step, plan.top, plan.buckets, plan.list.count) =
             (wrr.step, wrr.top, order.len() as u32, weights.len() as u64);
-        plan.order.iter_mut().zip(order).for_each(|(to, place)| *to = place as u8);
+        for (bucket, place) in order.into_iter().enumerate() {
+            plan.order[bucket] = place as u8;
+            plan.order_high[bucket / 4] |= ((place >> 8) as u8) << (bucket % 4 * 2);
+        }
         plan.list.slots.iter_mut().zip(&self.list).for_each(|(to, slot)| *to = *slot as u16);
         plan
     }
@@ -306,7 +305,7 @@ impl Services {
     /// Says which servers it had.
     pub fn remove_service(&mut self, maps: &Maps, key: &ServiceKey) -> io::Result<Vec<usize>> {
         let Some(own) = self.all.get(key).cloned() else { return Ok(Vec::new()) };
-        maps.names.delete(Name::of(key).as_bytes())?;
+        maps.reclaim(|| maps.names.delete(Name::of(key).as_bytes()))?;
         self.forget(maps, &own);
         self.count_marks(maps);
         own.list.iter().for_each(|slot| take_out(maps, *slot));

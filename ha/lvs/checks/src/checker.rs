@@ -84,6 +84,12 @@ fn runtime() -> io::Result<Runtime> {
 
 async fn serve(shared: Arc<Shared>) {
     let mut tasks: BTreeMap<u64, AbortHandle> = BTreeMap::new();
+    let probe = health::Probe::new(health::Subject {
+        name: "the load balancer's health check thread".into(),
+        scope: health::Scope::Device(lvs_model::HEALTH_SCOPE.into()),
+        stall_timeout: lvs_model::STALL_TIMEOUT,
+        remedy: "failed real servers are not detected; run `systemctl restart plinthd`".into(),
+    });
     while !shared.ends.load(Ordering::SeqCst) {
         let due = {
             let mut rhythm = shared.rhythm();
@@ -100,6 +106,8 @@ async fn serve(shared: Arc<Shared>) {
             }
             rhythm.due()
         };
+        // The loop is late if any task blocks this thread beyond the next deadline.
+        probe.set_oldest(due.and_then(|due| std::time::Instant::now().checked_add(due.since(now()))));
         match due {
             Some(due) => drop(tokio::time::timeout(due.since(now()), shared.news.notified()).await),
             None => shared.news.notified().await,

@@ -3,6 +3,8 @@
 //! A word that nobody knows is an error. One that means nothing here is a notice, said once. One that cannot be honoured and
 //! decides where traffic goes, or what a check finds, is an error that names the way around.
 
+#[cfg(test)]
+mod audit;
 mod files;
 mod glob;
 mod keepalived;

@@ -185,3 +185,8 @@ pub(crate) fn iscsi_name(text: &str) -> Parsed<String> {
     let is_name = (1..=223).contains(&text.len()) && !text.contains(char::is_whitespace);
     if is_name { Ok(text.into()) } else { Err(format!("{} is no iSCSI name", quoted(text))) }
 }
+
+/// An address. Like keepalived, it ignores a prefix length.
+pub(crate) fn host(text: &str) -> Parsed<IpAddr> {
+    if text.contains('/') { network(text).map(|(ip, _)| ip) } else { ip(text) }
+}

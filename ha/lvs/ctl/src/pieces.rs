@@ -9,11 +9,12 @@ use tool::SLOW;
 pub fn gather<T: DeserializeOwned, S: DeserializeOwned>(
     root: &Root,
     op: &str,
+    request: &impl serde::Serialize,
     services: fn(&mut T) -> &mut Vec<S>,
 ) -> Result<T, CallError> {
     let mut pieces = Vec::new();
     let piece = |piece| pieces.push(serde_json::from_value::<Vec<S>>(piece));
-    let mut whole: T = Client::connect_to_view(root)?.call_with(op, &(), SLOW, piece)?;
+    let mut whole: T = Client::connect_to_view(root)?.call_with(op, request, SLOW, piece)?;
     for piece in pieces {
         services(&mut whole)
             .extend(piece.map_err(|e| CallError::Broken { op: op.into(), source: e.into() })?);

@@ -39,8 +39,17 @@ impl Director {
 
     /// The services that the plane has, with their servers.
     pub fn services(&self) -> Vec<(Service, Vec<Server>)> {
-        let one = |f: &ServiceFigures| (f.service.clone(), f.servers.iter().map(|s| s.server).collect());
-        self.actual.values().map(one).collect()
+        self.actual.values().map(with_servers).collect()
+    }
+
+    /// One of them, if ipvsadm lists it.
+    pub fn listed_service(&self, key: &ServiceKey) -> Option<(Service, Vec<Server>)> {
+        self.actual.get(key).filter(|_| self.is_listed(key)).map(with_servers)
+    }
+
+    /// Those of them that have left their file, and only finish their connections.
+    pub fn closed_services(&self) -> BTreeSet<ServiceKey> {
+        self.plans.iter().filter(|(_, plan)| plan.is_leaving).map(|(key, _)| *key).collect()
     }
 
     /// Those of them that were set from here.
@@ -53,9 +62,9 @@ impl Director {
     }
 
     pub(crate) fn forget(&mut self, key: &ServiceKey) {
-        self.actual.remove(key);
+        self.server_count -= self.actual.remove(key).map_or(0, |actual| actual.servers.len());
         self.plans.remove(key);
-        self.held.iter_mut().for_each(|held| held.retain(|other| other != key));
+        self.held.iter_mut().for_each(|held| _ = held.remove(key));
         self.kept.owned.remove(key);
         if !self.wanted.contains_key(key) {
             self.memories.remove(key);
@@ -72,6 +81,7 @@ impl Director {
         if let Some(at) = actual.servers.iter().position(|figures| figures.server.address == server) {
             plane.remove_server(key, server)?;
             actual.servers.remove(at);
+            self.server_count -= 1;
         }
         Ok(())
     }
@@ -110,11 +120,13 @@ impl Director {
             return Ok(());
         };
         self.kept.owned.insert(*key);
-        self.set_service(&plan.service, plane)?;
+        if !self.actual.contains_key(key) {
+            self.set_service(&plan.service, plane)?;
+        }
         let (Some(actual), Some(memory)) = (self.actual.get(key), self.memories.get_mut(key)) else {
             return Ok(());
         };
-        let gone = memory.keep_leaving(&mut plan, actual, now);
+        let (gone, old_flags) = (memory.keep_leaving(&mut plan, actual, now), actual.service.flags);
         memory.trim(&plan);
         let old = self.plans.insert(*key, plan.clone());
         for (server, is_cut) in gone {
@@ -131,7 +143,14 @@ impl Director {
             self.forget(key);
             return Ok(());
         }
-        self.set_servers(&plan, plane).and(self.let_go(&plan, old.as_ref(), plane))
+        // While weights change, the service has both its old and its new flags, so that no client is refused in between.
+        let service = plan.effective_service();
+        let mut interim = service.clone();
+        interim.flags.fallback |= old_flags.fallback;
+        interim.flags.third |= old_flags.third;
+        self.set_service(&interim, plane)?;
+        let done = self.set_servers(&plan, plane).and(self.set_service(&service, plane));
+        done.and(self.let_go(&plan, old.as_ref(), plane))
     }
 
     fn set_service(&mut self, service: &Service, plane: &mut dyn Plane) -> Result<(), Fault> {
@@ -164,7 +183,10 @@ impl Director {
             }
             match actual.servers.iter_mut().find(|figures| figures.server.address == server.address) {
                 Some(figures) => figures.server = server,
-                None => actual.servers.insert(0, unused(server)),
+                None => {
+                    actual.servers.insert(0, unused(server));
+                    self.server_count += 1;
+                }
             }
         }
         done
@@ -197,6 +219,10 @@ impl Director {
         }
         Ok(())
     }
+}
+
+fn with_servers(figures: &ServiceFigures) -> (Service, Vec<Server>) {
+    (figures.service.clone(), figures.servers.iter().map(|s| s.server).collect())
 }
 
 pub(crate) fn unused(server: Server) -> ServerFigures {

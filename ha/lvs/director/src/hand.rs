@@ -245,7 +245,7 @@ impl Director {
             (false, false, _) => return Err(Refusal::NoEntry),
             (true, false, _) => {
                 validate::servers(self.actual.get(key).map_or(0, |actual| actual.servers.len()) + 1)?;
-                if self.actual.values().map(|actual| actual.servers.len()).sum::<usize>() >= ALL_SERVERS_MAX {
+                if self.server_count >= ALL_SERVERS_MAX {
                     return Err(Refusal::Invalid(format!(
                         "a director has {ALL_SERVERS_MAX} real servers at most"
                     )));

@@ -22,6 +22,28 @@ pub struct Kept {
     pub(crate) verdicts: Vec<(ServiceKey, SocketAddr, bool)>,
 }
 
+/// The part of [`Kept`] that a change to one service can alter.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ServiceRecord {
+    pub(crate) key: ServiceKey,
+    pub(crate) hand: Option<Hand>,
+    pub(crate) is_owned: bool,
+}
+
+impl Kept {
+    /// Applies later records, oldest first.
+    pub fn apply(&mut self, records: impl Iterator<Item = ServiceRecord>) {
+        let mut hands: BTreeMap<ServiceKey, Hand> = std::mem::take(&mut self.hand).into_iter().collect();
+        for ServiceRecord { key, hand, is_owned } in records {
+            hands.remove(&key);
+            hands.extend(hand.map(|hand| (key, hand)));
+            self.owned.remove(&key);
+            self.owned.extend(is_owned.then_some(key));
+        }
+        self.hand = hands.into_iter().collect();
+    }
+}
+
 /// What ipvsadm did to a service.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Hand {

@@ -30,7 +30,7 @@ use lvs_model::wanted::{Script, Wanted, WantedService};
 use lvs_model::{ALL_SERVERS_MAX, Counters, SERVICES_MAX, ServiceFigures, ServiceKey, Timeouts};
 
 use crate::kept::Hand;
-pub use crate::kept::{Drain, Kept};
+pub use crate::kept::{Drain, Kept, ServiceRecord};
 use crate::rates::Rates;
 pub use crate::report::{ServerReport, ServiceReport};
 pub use crate::standing::Standing;
@@ -76,6 +76,8 @@ pub struct Director {
     plans: BTreeMap<ServiceKey, Plan>,
     /// What the plane has.
     actual: BTreeMap<ServiceKey, ServiceFigures>,
+    /// The servers in `actual`.
+    server_count: usize,
     actual_timeouts: Option<Timeouts>,
     rates: Rates,
     faults: BTreeMap<Option<ServiceKey>, String>,
@@ -100,6 +102,24 @@ impl Director {
         self.kept = kept;
     }
 
+    /// Like [`Self::restore`], for single services.
+    pub fn restore_services(&mut self, records: Vec<ServiceRecord>) {
+        for ServiceRecord { key, hand, is_owned } in records {
+            self.hand.remove(&key);
+            self.hand.extend(hand.map(|hand| (key, hand)));
+            self.kept.owned.extend(is_owned.then_some(key));
+        }
+    }
+
+    /// What the next daemon needs to know about ipvsadm's changes to one service.
+    pub fn record(&self, key: &ServiceKey) -> ServiceRecord {
+        ServiceRecord {
+            key: *key,
+            hand: self.hand.get(key).cloned(),
+            is_owned: self.kept.owned.contains(key),
+        }
+    }
+
     /// What the next daemon needs.
     pub fn kept(&self) -> Kept {
         let verdicts = self
@@ -115,6 +135,16 @@ impl Director {
 
     /// These are all files from now on; an error changes nothing.
     pub fn set_files(&mut self, files: &[File]) -> Result<(), String> {
+        self.set_some_files(files)?;
+        let wanted = &self.wanted;
+        self.hand.retain(|key, hand| hand.over.is_none() || wanted.contains_key(key));
+        self.kept.prints.retain(|path, _| files.iter().any(|file| file.path == *path));
+        self.held = None;
+        Ok(())
+    }
+
+    /// Uses the files that could be read at the start. The last daemon's other services stay as they are until [`Self::set_files`].
+    pub fn set_some_files(&mut self, files: &[File]) -> Result<(), String> {
         let wanted = merged(files)?;
         let is_same = |path: &String| {
             files.iter().any(|file| file.path == *path && self.kept.prints.get(path) == Some(&file.print))
@@ -122,14 +152,13 @@ impl Director {
         for (key, hand) in std::mem::take(&mut self.hand) {
             let file = wanted.get(&key).map(|(path, _)| path);
             match (&hand.over, file) {
-                (None, None) => drop(self.hand.insert(key, hand)),
+                (_, None) => drop(self.hand.insert(key, hand)),
                 (_, Some(path)) if is_same(path) && !hand.is_deleted => drop(self.hand.insert(key, hand)),
                 (_, Some(path)) => {
                     self.effects.push(Effect::Note(format!(
                         "{key} is as {path} says, and not as it was set by hand"
                     )));
                 }
-                (Some(_), None) => {}
             }
         }
         for (key, (_, old)) in self.wanted.iter().filter(|(key, _)| !wanted.contains_key(key)) {
@@ -141,8 +170,8 @@ impl Director {
         if timeouts.is_some() && !files.iter().all(|file| is_same(&file.path)) {
             self.kept.timeouts = None;
         }
-        self.kept.prints = files.iter().map(|file| (file.path.clone(), file.print)).collect();
-        (self.wanted, self.file_timeouts, self.held) = (wanted, timeouts, None);
+        self.kept.prints.extend(files.iter().map(|file| (file.path.clone(), file.print)));
+        (self.wanted, self.file_timeouts) = (wanted, timeouts);
         Ok(())
     }
 
@@ -209,7 +238,18 @@ impl Director {
             self.actual_timeouts = None;
         }
         self.actual = figures.into_iter().map(|figures| (figures.service.key, figures)).collect();
+        self.server_count = self.actual.values().map(|actual| actual.servers.len()).sum();
         self.rates.sample(&self.actual, now);
+    }
+
+    /// Like [`Self::look`], for one service.
+    pub fn look_at(&mut self, key: &ServiceKey, figures: Option<ServiceFigures>) {
+        self.server_count -= self.actual.remove(key).map_or(0, |actual| actual.servers.len());
+        if let Some(figures) = figures {
+            self.server_count += figures.servers.len();
+            self.rates.count(&figures);
+            self.actual.insert(*key, figures);
+        }
     }
 }
 

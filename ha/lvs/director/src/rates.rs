@@ -27,12 +27,15 @@ fn growth(now: Counters, before: Counters) -> Counters {
 }
 
 impl Rates {
+    /// Adds to the total what a service has counted since it was last seen.
+    pub fn count(&mut self, figures: &ServiceFigures) {
+        let before = self.seen.insert(figures.service.key, figures.counters).unwrap_or_default();
+        self.total = self.total.zip(growth(figures.counters, before), u64::saturating_add);
+    }
+
     pub fn sample(&mut self, actual: &BTreeMap<ServiceKey, ServiceFigures>, now: Mono) {
-        for (key, figures) in actual {
-            let grown = growth(figures.counters, self.seen.get(key).copied().unwrap_or_default());
-            self.total = self.total.zip(grown, u64::saturating_add);
-        }
-        self.seen = actual.iter().map(|(key, figures)| (*key, figures.counters)).collect();
+        actual.values().for_each(|figures| self.count(figures));
+        self.seen.retain(|key, _| actual.contains_key(key));
         let passed = self.sampled.map_or(PERIOD, |then| now.since(then));
         if passed < PERIOD {
             return;
@@ -64,10 +67,14 @@ impl Rates {
     }
 
     pub fn zero(&mut self, service: Option<&ServiceKey>) {
-        self.all.retain(|(key, _), _| service.is_some_and(|service| service != key));
-        self.seen.retain(|key, _| service.is_some_and(|service| service != key));
-        if service.is_none() {
-            self.total = Counters::default();
+        let Some(service) = service else {
+            *self = Rates { sampled: self.sampled, ..Rates::default() };
+            return;
+        };
+        let own = self.all.range((*service, None)..).map(|(name, _)| *name);
+        for name in own.take_while(|(key, _)| key == service).collect::<Vec<_>>() {
+            self.all.remove(&name);
         }
+        self.seen.remove(service);
     }
 }

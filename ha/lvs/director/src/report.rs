@@ -58,18 +58,36 @@ impl ServiceReport {
 impl Director {
     /// As ipvsadm lists it.
     pub fn table(&self) -> TableView {
+        self.table_of(self.actual.iter())
+    }
+
+    /// The same with only one service.
+    pub fn table_with(&self, key: &ServiceKey) -> TableView {
+        self.table_of(self.actual.get_key_value(key).into_iter())
+    }
+
+    /// The service without the flags that the director has added.
+    fn configured(&self, actual: &Service) -> Service {
+        let plan = self.plans.get(&actual.key).filter(|plan| plan.effective_service() == *actual);
+        plan.map_or(actual, |plan| &plan.service).clone()
+    }
+
+    fn table_of<'a>(
+        &self,
+        services: impl Iterator<Item = (&'a ServiceKey, &'a ServiceFigures)>,
+    ) -> TableView {
         let service = |(key, figures): (&ServiceKey, &ServiceFigures)| {
             let listed =
                 |s: &&ServerFigures| self.planned(key, s.server.address).is_none_or(|p| p.listed.is_some());
             ServiceView {
-                service: figures.service.clone(),
+                service: self.configured(&figures.service),
                 counters: figures.counters,
                 rates: self.rates.of(*key, None),
                 servers: figures.servers.iter().filter(listed).map(|s| self.server_view(key, s)).collect(),
             }
         };
         TableView {
-            services: self.actual.iter().filter(|(key, _)| self.is_listed(key)).map(service).collect(),
+            services: services.filter(|(key, _)| self.is_listed(key)).map(service).collect(),
             timeouts: self.timeouts(),
             daemons: self.kept.daemons.iter().map(|(role, settings)| (*role, settings.clone())).collect(),
         }
@@ -141,7 +159,7 @@ impl Director {
         }
         servers.sort_by_key(|server| server.view.server.address);
         ServiceReport {
-            service: figures.service.clone(),
+            service: self.configured(&figures.service),
             place: file.map(|file| file.place.clone()),
             is_by_hand: hand.is_some(),
             remark: remark.map(str::to_owned),

@@ -83,6 +83,27 @@ pub(crate) struct Plan {
     pub servers: Vec<Planned>,
 }
 
+impl Plan {
+    /// The service with the flags that keep sh, mh and dh from refusing the clients of servers that the director has taken out.
+    ///
+    /// Such a server stays in the plane with weight 0, so that its connections survive. If keepalived would have removed it, it gets
+    /// no hash bucket. If it is still listed, only its own clients move. A weight that was configured as 0 behaves as in ip_vs.
+    pub fn effective_service(&self) -> Service {
+        let mut service = self.service.clone();
+        if matches!(service.scheduler, Scheduler::Sh | Scheduler::Mh | Scheduler::Dh) {
+            for out in
+                self.servers.iter().filter(|p| p.server.weight == 0 && p.standing != Standing::Quiesced)
+            {
+                service.flags.fallback = true;
+                service.flags.third |= out.listed.is_none()
+                    || out.standing == Standing::Spare
+                    || service.scheduler == Scheduler::Dh;
+            }
+        }
+        service
+    }
+}
+
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Planned {
     pub server: Server,
@@ -243,6 +264,9 @@ impl Memory {
             (was @ (None | Some(false)), true) => {
                 effects.extend(was.map(|_| Effect::Note(format!("{key} {has_enough}: {weights}"))));
                 effects.extend(file.quorum_up.clone().map(Effect::Run));
+            }
+            (None, false) if file.notifies_at_start => {
+                effects.extend(file.quorum_down.clone().map(Effect::Run))
             }
             _ => {}
         }

@@ -1,9 +1,11 @@
 //! What `plinth lvs` asks the node daemon.
 
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 
 pub use lvs_director::{Drain, ServerReport, ServiceReport, Standing};
-use lvs_model::{CONNECTIONS, Choice, Connection, Counters, PathView, Protocol, ServiceKey, sync, vrrp};
+use lvs_model::{
+    CONNECTIONS, Choice, Connection, Counters, PathView, Protocol, Scheduling, ServiceKey, sync, vrrp,
+};
 use serde::{Deserialize, Serialize};
 
 /// The operations, beside those of ipvsadm ([`lvs_model::api::op`]).
@@ -63,11 +65,19 @@ pub struct PathSettings {
     pub interfaces: Vec<String>,
     /// Room for connections and templates.
     pub connections: u32,
+    /// When new connections are scheduled.
+    #[serde(default)]
+    pub scheduling: Scheduling,
 }
 
 impl Default for PathSettings {
     fn default() -> PathSettings {
-        PathSettings { way: Way::Auto, interfaces: Vec::new(), connections: CONNECTIONS }
+        PathSettings {
+            way: Way::Auto,
+            interfaces: Vec::new(),
+            connections: CONNECTIONS,
+            scheduling: Scheduling::default(),
+        }
     }
 }
 
@@ -116,6 +126,9 @@ pub struct Status {
     pub drains: Vec<Drain>,
     /// Other directors; none: it tells nobody of its connections.
     pub sync: Option<sync::View>,
+    /// Some virtual addresses that get no new connections here, because they are not local. That is normal on a backup.
+    #[serde(default)]
+    pub absent_addresses: Vec<IpAddr>,
     /// Its virtual routers.
     pub routers: Vec<vrrp::View>,
     /// What is not as it should be.

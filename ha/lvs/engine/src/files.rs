@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 use base::Root;
 use lvs_checks::SystemFiles;
 use lvs_director::{Director, File};
+use lvs_model::wanted::Wanted;
 use lvs_model::{sync, vrrp};
 
 use crate::api::Loaded;
@@ -25,6 +26,8 @@ pub struct Read {
     pub vrrp: vrrp::Setup,
     pub sync: Option<sync::Settings>,
     pub loaded: Loaded,
+    /// Why a file was left out; see [`read_at_start`].
+    pub first_error: Option<String>,
 }
 
 /// What tells that a file is another one: inode, size, time of change.
@@ -36,6 +39,33 @@ pub struct Watched {
     paths: Vec<PathBuf>,
     read: Vec<Stamp>,
     seen: Vec<Stamp>,
+    /// The files that are only read at a reload.
+    in_force: Vec<InForce>,
+    /// The files that could not be read at the start, and have not been loaded since.
+    unread: Vec<String>,
+}
+
+/// A file as it was loaded, to notice edits that wait for a reload.
+struct InForce {
+    path: String,
+    wanted: Wanted,
+    /// The file, and all others that were opened to read it.
+    parts: Vec<PathBuf>,
+    stamps: Vec<Stamp>,
+    differs: bool,
+}
+
+impl InForce {
+    /// Parses the file only after a part has changed. A renewed certificate is such a change, but needs no reload.
+    fn differs(&mut self) -> bool {
+        let now = stamps(&self.parts);
+        if now != self.stamps {
+            let is_same = |new: Wanted| Wanted { notices: self.wanted.notices.clone(), ..new } == self.wanted;
+            self.differs = !lvs_conf::read(&self.path, &mut SystemFiles::default()).is_ok_and(is_same);
+            self.stamps = now;
+        }
+        self.differs
+    }
 }
 
 fn stamps(paths: &[PathBuf]) -> Vec<Stamp> {
@@ -48,6 +78,17 @@ impl Watched {
     pub fn has_changed(&mut self) -> bool {
         let now = stamps(&self.paths);
         std::mem::replace(&mut self.seen, now) == self.seen && self.seen != self.read
+    }
+
+    /// The first file whose text no longer says what is in force.
+    pub fn edited(&mut self) -> Option<String> {
+        self.in_force.iter_mut().find_map(|file| file.differs().then(|| file.path.clone()))
+    }
+
+    /// Whether the files that could not be read at the start can be read now.
+    pub fn has_become_readable(&self) -> bool {
+        !self.unread.is_empty()
+            && self.unread.iter().all(|path| lvs_conf::read(path, &mut SystemFiles::default()).is_ok())
     }
 }
 
@@ -130,10 +171,23 @@ pub fn check(paths: &[String]) -> Result<Loaded, String> {
     read(paths, &mut Watched::default()).map(|read| read.loaded)
 }
 
+/// Like [`read`], but leaves out the files that cannot be read, such as one with a host name that does not resolve yet.
+pub fn read_at_start(paths: &[String], watched: &mut Watched) -> Result<Read, String> {
+    read(paths, watched).or_else(|why| {
+        let (readable, unread): (Vec<_>, Vec<_>) =
+            paths.iter().cloned().partition(|path| lvs_conf::read(path, &mut SystemFiles::default()).is_ok());
+        tracing::error!("lvs: {why}");
+        let read = read(&readable, watched);
+        let first_error = (!unread.is_empty()).then_some(why);
+        watched.unread = unread;
+        read.map(|read| Read { first_error, ..read })
+    })
+}
+
 pub fn read(paths: &[String], watched: &mut Watched) -> Result<Read, String> {
     // A wrong file is tried again when it has changed again.
     watched.read = stamps(&watched.paths);
-    let (mut all, mut to_watch) = (Read::default(), Vec::new());
+    let (mut all, mut to_watch, mut in_force) = (Read::default(), Vec::new(), Vec::new());
     for path in paths {
         let mut system = SystemFiles::default();
         let wanted = lvs_conf::read(path, &mut system).map_err(|e| e.to_string())?;
@@ -146,13 +200,20 @@ pub fn read(paths: &[String], watched: &mut Watched) -> Result<Read, String> {
             return Err(format!("{path}: another file has another lvs_sync_daemon; a director has one"));
         }
         all.sync = all.sync.or(wanted.sync.clone());
-        to_watch.extend(system.seen.into_iter().filter(|_| wanted.reloads_itself));
+        let parts = Vec::from_iter(system.seen);
+        if wanted.reloads_itself {
+            to_watch.extend(parts);
+        } else {
+            let (path, wanted) = (path.clone(), wanted.clone());
+            in_force.push(InForce { path, wanted, stamps: stamps(&parts), parts, differs: false });
+        }
         all.files.push(File { path: path.clone(), print, wanted });
     }
     Director::check_files(&all.files)?;
     if to_watch != watched.paths {
-        *watched = Watched { read: stamps(&to_watch), seen: Vec::new(), paths: to_watch };
+        *watched = Watched { read: stamps(&to_watch), paths: to_watch, ..Watched::default() };
     }
+    (watched.in_force, watched.unread) = (in_force, Vec::new());
     let services = || all.files.iter().flat_map(|file| &file.wanted.services);
     let servers = || services().flat_map(|service| &service.servers);
     all.loaded = Loaded {

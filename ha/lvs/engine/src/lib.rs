@@ -14,6 +14,7 @@
 pub mod api;
 mod explain;
 mod files;
+mod journal;
 mod path;
 mod running;
 mod scripts;
@@ -28,13 +29,15 @@ use std::sync::{Arc, Mutex, TryLockError, Weak};
 use std::time::{Duration, Instant};
 
 use base::{Root, lock};
+use health::{Probe, Scope, Subject};
 use lvs_model::api::{Change, Refusal, TableView};
-use lvs_model::{Connection, sync};
+use lvs_model::{Connection, HEALTH_SCOPE, STALL_TIMEOUT, ServiceKey, sync};
+use lvs_trap::{FlushWatcher, Trap};
 
 use crate::api::{DrainWish, Explanation, Loaded, PathSettings, Status, Where};
 use crate::files::Watched;
 pub use crate::files::{FOLDER, check};
-use crate::running::Running;
+use crate::running::{EDITED, Running};
 use crate::signs::Signs;
 
 /// Between two pieces of the data path's housework.
@@ -85,7 +88,14 @@ impl Engine {
             signs,
             seen: Mutex::default(),
         });
-        if let Err(why) = engine.reload() {
+        match Trap::remove_stale_rules() {
+            Ok(false) => {}
+            Ok(true) => tracing::info!("lvs: removed the tables plinth_lvs that came from a saved ruleset"),
+            Err(e) => tracing::warn!("lvs: cannot remove the tables plinth_lvs of a saved ruleset: {e}"),
+        }
+        let read =
+            files::listed(root).and_then(|paths| files::read_at_start(&paths, &mut lock(&engine.watched)));
+        if let Err(why) = engine.with(|running| running.load(read)) {
             tracing::error!("lvs: {why}");
             engine.with(Running::round);
         }
@@ -95,6 +105,7 @@ impl Engine {
     /// Does something that may give the threads work.
     fn with<T>(self: &Arc<Self>, work: impl FnOnce(&mut Running) -> T) -> T {
         let mut running = lock(&self.running);
+        let was_at_work = running.is_at_work();
         let done = work(&mut running);
         if running.is_at_work() {
             if let Some(woken) = lock(&self.woken).take() {
@@ -108,7 +119,10 @@ impl Engine {
                     );
                 }
             }
-            self.signs.wake();
+            // A thread that is at work wakes up with each tick. Waking it for every change would make that cost grow with the table.
+            if !was_at_work {
+                self.signs.wake();
+            }
         }
         done
     }
@@ -120,7 +134,8 @@ impl Engine {
 
     /// Why it forwards nothing, where that is so.
     pub fn unfit(&self) -> Option<String> {
-        lock(&self.signs.unfit).clone()
+        let stalled = || health::verdict().device_problem(HEALTH_SCOPE).map(ToString::to_string);
+        lock(&self.signs.unfit).clone().or_else(stalled)
     }
 
     /// `ipvsadm`
@@ -132,8 +147,8 @@ impl Engine {
     }
 
     /// `ipvsadm -L`
-    pub fn table(&self) -> Result<TableView, String> {
-        lock(&self.running).table()
+    pub fn table(&self, only: Option<ServiceKey>) -> Result<TableView, String> {
+        lock(&self.running).table(only)
     }
 
     /// `ipvsadm -L -c`, piece by piece.
@@ -235,14 +250,18 @@ impl Engine {
 
 /// Takes out of the kernel what a daemon that has ended left there, and forgets what ipvsadm had set. Says whether there was something.
 pub fn withdraw(root: &Root) -> Result<bool, String> {
-    let left = state::read::<stored::Left>(&root.join(stored::LEFT)).map_err(|e| e.to_string())?;
-    let Some(left) = left.filter(|left| left.is_open) else { return Ok(false) };
+    let (left, _) = journal::read(root).map_err(|e| e.to_string())?;
+    if !left.is_open {
+        return Trap::remove_stale_rules().map_err(|e| e.to_string());
+    }
     let settings =
         state::read::<stored::Settings>(&root.join(stored::SETTINGS)).map_err(|e| e.to_string())?;
     let owned: Vec<_> = lvs_director::Director::new(left.director).owned().copied().collect();
     path::DataPath::open(&settings.unwrap_or_default().path)?.close(&owned, false)?;
-    for path in
-        [stored::CONNECTIONS, stored::LEFT].map(|path| root.join(path)).iter().filter(|path| path.exists())
+    for path in [stored::CONNECTIONS, stored::JOURNAL, stored::LEFT]
+        .map(|path| root.join(path))
+        .iter()
+        .filter(|path| path.exists())
     {
         std::fs::remove_file(path).map_err(|e| format!("{}: {e}", path.display()))?;
     }
@@ -250,7 +269,17 @@ pub fn withdraw(root: &Root) -> Result<bool, String> {
 }
 
 fn tend(engine: &Weak<Engine>, woken: &Receiver<()>) {
-    while let Some(is_at_work) = engine.upgrade().map(|engine| lock(&engine.running).tend()) {
+    let probe = Probe::new(Subject {
+        name: "the load balancer's director thread".into(),
+        scope: Scope::Device(HEALTH_SCOPE.into()),
+        stall_timeout: STALL_TIMEOUT,
+        remedy: "failed real servers stay in the table; run `systemctl restart plinthd`".into(),
+    });
+    let tend = |engine: Arc<Engine>| {
+        let _in_flight = probe.begin();
+        lock(&engine.running).tend()
+    };
+    while let Some(is_at_work) = engine.upgrade().map(tend) {
         let patience = if is_at_work { TICK } else { Duration::MAX };
         if woken.recv_timeout(patience) == Err(RecvTimeoutError::Disconnected) {
             return;
@@ -260,15 +289,37 @@ fn tend(engine: &Weak<Engine>, woken: &Receiver<()>) {
 
 /// What may wait for a disk or the name service.
 fn look(engine: &Weak<Engine>) {
-    let mut searched = Instant::now();
+    let (mut searched, mut was_edited) = (Instant::now(), false);
+    let probe = Probe::new(Subject {
+        name: "the thread that reads the load balancer's files".into(),
+        scope: Scope::Report,
+        stall_timeout: STALL_TIMEOUT,
+        remedy: "check the name service and the file systems behind `ls -lL /etc/plinth/lvs`".into(),
+    });
+    // Without it, the director's thread notices a flush with its next tick.
+    let flushes =
+        FlushWatcher::open().inspect_err(|e| tracing::debug!("lvs: cannot watch nftables: {e}")).ok();
     loop {
-        std::thread::sleep(LOOK);
+        let wake = || engine.upgrade().iter().for_each(|engine| engine.signs.wake());
+        if flushes.as_ref().is_none_or(|flushes| flushes.watch(LOOK, wake).is_err()) {
+            std::thread::sleep(LOOK);
+        }
         let Some(engine) = engine.upgrade() else { return };
-        let has_changed = lock(&engine.watched).has_changed();
-        if has_changed && let Err(why) = engine.reload() {
+        let (_in_flight, is_search_due) = (probe.begin(), searched.elapsed() >= LOOK * LOOKS_A_SEARCH);
+        let mut watched = lock(&engine.watched);
+        if (watched.has_changed() || (is_search_due && watched.has_become_readable()))
+            && let Err(why) = engine.load(&mut watched)
+        {
             tracing::error!("lvs: {why}");
         }
-        if searched.elapsed() >= LOOK * LOOKS_A_SEARCH {
+        let edited =
+            |path| format!("{path} has changed since it was read: run `plinth lvs reload` to apply it");
+        let edited = watched.edited().map(edited);
+        if std::mem::replace(&mut was_edited, edited.is_some()) || edited.is_some() {
+            lock(&engine.running).complain(EDITED, edited);
+        }
+        drop(watched);
+        if is_search_due {
             engine.search();
             searched = Instant::now();
         }

@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex};
 
 use lvs_bpf::{Accelerator, Hook};
 use lvs_kernel::Ipvs;
-use lvs_model::{Connection, Forward, Server, Service, ServiceKey, Shared};
+use lvs_model::{Connection, Forward, Scheduling, Server, Service, ServiceKey, Shared};
 use lvs_table::Table;
 use lvs_trap::Trap;
 
@@ -24,6 +24,7 @@ pub struct DataPath {
     /// The same, where it is ip_vs.
     pub kernel: Option<Arc<Mutex<Ipvs>>>,
     way: Way,
+    scheduling: Scheduling,
     why: Option<String>,
     trap: Option<Trap>,
 }
@@ -34,7 +35,8 @@ impl DataPath {
         if settings.way == Way::Kernel {
             return DataPath::open(settings);
         }
-        let trial = Trap::start(Arc::new(Mutex::new(Table::new(1, 0)))).map_err(|e| e.to_string())?;
+        let trial = Trap::start(Arc::new(Mutex::new(Table::new(1, 0))), settings.scheduling)
+            .map_err(|e| e.to_string())?;
         DataPath::open(settings).map_err(|why| match trial.close() {
             Ok(()) => why,
             Err(e) => format!("{why}; {e}"),
@@ -43,8 +45,16 @@ impl DataPath {
 
     /// The trap comes with [`Self::catch`]: until then that of an earlier daemon keeps packets from the kernel.
     pub fn open(settings: &PathSettings) -> Result<DataPath, String> {
-        let of =
-            |plane: Shared, way| DataPath { plane, table: None, kernel: None, way, why: None, trap: None };
+        let scheduling = settings.scheduling;
+        let of = |plane: Shared, way| DataPath {
+            plane,
+            table: None,
+            kernel: None,
+            way,
+            scheduling,
+            why: None,
+            trap: None,
+        };
         let own = |why| {
             let table =
                 Arc::new(Mutex::new(Table::new(settings.connections, RandomState::new().hash_one(0))));
@@ -61,8 +71,12 @@ impl DataPath {
                 return Ok(DataPath { kernel: Some(Arc::clone(&kernel)), ..of(kernel, Way::Kernel) });
             }
         };
-        let wanted =
-            lvs_bpf::Settings { hook, interfaces: settings.interfaces.clone(), room: settings.connections };
+        let wanted = lvs_bpf::Settings {
+            hook,
+            interfaces: settings.interfaces.clone(),
+            room: settings.connections,
+            scheduling,
+        };
         match Accelerator::open(&wanted) {
             Ok(accelerator) => Ok(of(Arc::new(Mutex::new(accelerator)), settings.way)),
             Err(e) if settings.way == Way::Auto => {
@@ -74,7 +88,11 @@ impl DataPath {
     }
 
     /// From now on what reaches the kernel's stack for these comes to the daemon.
-    pub fn catch(&mut self, services: &[(Service, Vec<Server>)]) -> Result<(), String> {
+    pub fn catch(
+        &mut self,
+        services: &[(Service, Vec<Server>)],
+        closed: BTreeSet<ServiceKey>,
+    ) -> Result<(), String> {
         if self.kernel.is_some() {
             return Ok(());
         }
@@ -84,9 +102,44 @@ impl DataPath {
         }
         let trap = match &mut self.trap {
             Some(trap) => trap,
-            none => none.insert(Trap::start(Arc::clone(&self.plane)).map_err(|e| e.to_string())?),
+            none => {
+                none.insert(Trap::start(Arc::clone(&self.plane), self.scheduling).map_err(|e| e.to_string())?)
+            }
         };
+        trap.set_closed(closed);
         trap.set(services).map_err(|e| e.to_string())
+    }
+
+    /// Catches these services in addition to the others. Returns false if [`Self::catch`] has to come first.
+    pub fn catch_more(&mut self, services: &[(Service, Vec<Server>)]) -> Result<bool, String> {
+        if let Some(table) = &self.table {
+            let sources = sources(services)?;
+            lock(table).add_sources(sources);
+        }
+        self.trap.as_mut().map_or(Ok(false), |trap| trap.add(services)).map_err(|e| e.to_string())
+    }
+
+    /// See [`Trap::is_flushed`].
+    pub fn is_flushed(&self) -> bool {
+        self.trap.as_ref().is_some_and(Trap::is_flushed)
+    }
+
+    /// Those of the first virtual addresses that routing keeps from the `input` hook.
+    pub fn absent_addresses(
+        &self,
+        services: impl Iterator<Item = ServiceKey>,
+    ) -> Result<Vec<IpAddr>, String> {
+        const LOOKUPS_MAX: usize = 256;
+        if self.kernel.is_none() && self.scheduling == Scheduling::BeforeFirewall {
+            return Ok(Vec::new());
+        }
+        let address =
+            |key| if let ServiceKey::Port { address, .. } = key { Some(address.ip()) } else { None };
+        let addresses: BTreeSet<IpAddr> = services.filter_map(address).collect();
+        let kernel =
+            interfaces::Kernel::open().map_err(|e| format!("cannot look up the virtual addresses: {e}"))?;
+        let is_absent = |ip: &IpAddr| !kernel.route(*ip).is_ok_and(|route| route.is_local);
+        Ok(addresses.into_iter().take(LOOKUPS_MAX).filter(is_absent).collect())
     }
 
     /// The daemon forwards no more: from now on the rules drop what it would have had.
@@ -127,7 +180,8 @@ impl DataPath {
         let mut untrapped = Ok(());
         if !trap_stays {
             // Also that of an earlier daemon.
-            let trap = self.trap.take().map_or_else(|| Trap::start(Arc::clone(&self.plane)), Ok);
+            let trap =
+                self.trap.take().map_or_else(|| Trap::start(Arc::clone(&self.plane), self.scheduling), Ok);
             untrapped = trap.and_then(|trap| trap.close()).map_err(|e| e.to_string());
         }
         drop(self.trap.take());

@@ -11,6 +11,7 @@ use crate::api::PathSettings;
 pub const MODE: u32 = 0o600;
 pub const SETTINGS: &str = "/var/lib/plinth/lvs.json";
 pub const LEFT: &str = "/run/plinth/lvs.json";
+pub const JOURNAL: &str = "/run/plinth/lvs.journal";
 pub const CONNECTIONS: &str = "/run/plinth/lvs-connections.json";
 
 /// What an admin has said for good.
@@ -30,6 +31,9 @@ pub struct Left {
     /// The kernel may have something of the data path.
     pub is_open: bool,
     pub director: Kept,
+    /// Grows with each write, and selects the entries of the journal that are newer. Earlier releases have none, and no journal.
+    #[serde(default)]
+    pub generation: u64,
 }
 
 impl Stored for Left {

@@ -106,8 +106,15 @@ struct Runner {
 impl Runner {
     fn run(mut self) {
         let (mut buffer, mut look_at) = (vec![0; 1 << 16], now() + LOOK_EVERY);
+        let probe = health::Probe::new(health::Subject {
+            name: "the load balancer's sync thread".into(),
+            scope: health::Scope::Device(lvs_model::HEALTH_SCOPE.into()),
+            stall_timeout: lvs_model::STALL_TIMEOUT,
+            remedy: "a failover would lose connections; run `systemctl restart plinthd`".into(),
+        });
         while !self.machine.has_left() {
             self.wait(self.machine.deadline());
+            let _in_flight = probe.begin();
             for _ in 0..READS_MAX {
                 let Ok((bytes, from)) = self.socket.udp.recv_from(&mut buffer) else { break };
                 self.machine.receive(from, &buffer[..bytes], now());

@@ -10,7 +10,7 @@ use crate::{Counters, Server, Service, ServiceKey, Timeouts, sync};
 pub mod op {
     /// A list of [`super::Change`] gives a list of `Option<`[`super::Refusal`]`>`, one for each: a refusal stops none of the others.
     pub const CHANGE: &str = "lvs.change";
-    /// Gives a [`super::TableView`]; lists of its services may come before, as its progress.
+    /// Gives a [`super::TableView`], limited to one service if the request has a [`crate::ServiceKey`]; lists of its services may come before, as its progress.
     pub const TABLE: &str = "lvs.table";
     /// Tells lists of [`crate::Connection`] as its progress.
     pub const CONNECTIONS: &str = "lvs.connections";
@@ -49,6 +49,23 @@ pub enum Change {
     StartDaemon(Role, sync::Settings),
     /// `--stop-daemon`
     StopDaemon(Role),
+}
+
+impl Change {
+    /// The one service that it concerns; none if it concerns the whole table.
+    pub fn service(&self) -> Option<ServiceKey> {
+        match self {
+            Change::AddService(service) | Change::EditService(service) => Some(service.key),
+            Change::DeleteService(key)
+            | Change::AddServer(key, _)
+            | Change::EditServer(key, _)
+            | Change::DeleteServer(key, _)
+            | Change::AddLocalAddress(key, _)
+            | Change::DeleteLocalAddress(key, _) => Some(*key),
+            Change::Zero(key) => *key,
+            Change::Clear | Change::SetTimeouts(_) | Change::StartDaemon(..) | Change::StopDaemon(_) => None,
+        }
+    }
 }
 
 /// What ipvsadm calls a sync daemon. Either of them both tells and hears.

@@ -17,8 +17,8 @@ pub mod wanted;
 
 pub use connection::{Connection, Direction, State, TcpFlags, Timeouts, Tuple};
 pub use plane::{
-    Changes, Choice, Counters, Course, Ending, Fault, Flows, Found, PathView, Plane, Seen, ServerFigures,
-    ServiceFigures, Shared, Verdict,
+    Changes, Choice, Counters, Course, Ending, Fault, Flows, Found, PathView, Plane, Scheduling, Seen,
+    ServerFigures, ServiceFigures, Shared, Verdict,
 };
 pub use service::{
     Family, Forward, Persistence, Protocol, Scheduler, SchedulerFlags, Server, Service, ServiceKey, Tunnel,
@@ -26,9 +26,9 @@ pub use service::{
 };
 
 /// Services of a director.
-pub const SERVICES_MAX: usize = 4096;
+pub const SERVICES_MAX: usize = 16_384;
 /// Real servers of a service.
-pub const SERVERS_MAX: usize = 256;
+pub const SERVERS_MAX: usize = 1024;
 /// Real servers of all services.
 pub const ALL_SERVERS_MAX: usize = 32_768;
 /// Addresses that a service with full NAT takes as sources.
@@ -39,3 +39,7 @@ pub const WEIGHT_MAX: u32 = i32::MAX as u32;
 pub const CONNECTIONS: u32 = 1 << 18;
 /// The most that an admin may say.
 pub const CONNECTIONS_MAX: u32 = 1 << 25;
+/// The device name under which a stalled thread of the director fails the monitor of `ocf:plinth:LVS`.
+pub const HEALTH_SCOPE: &str = "load balancer";
+/// A thread of the director counts as stalled after this long. Its slowest step is nft(8), which is limited to 60 s.
+pub const STALL_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(90);

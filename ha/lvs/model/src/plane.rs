@@ -3,8 +3,8 @@
 //! All planes decide as ip_vs does with its defaults, but for these:
 //!
 //! - A template that leads to a server of weight 0 holds only while that server has active connections.
-//! - A SYN for a connection whose server has weight 0 or is removed is scheduled anew, unless that connection is established on a
-//!   server which is there. So is a UDP packet whose server is removed.
+//! - A SYN for a connection whose server has weight 0 or is removed is scheduled again. So is a UDP packet whose server is removed.
+//! - With flag-3, sh, mh and dh give no hash bucket to a server of weight 0.
 //! - Where the table is full, a new connection is dropped and counted: none is ever evicted for it.
 
 use std::net::SocketAddr;
@@ -40,6 +40,10 @@ pub trait Plane: Send {
 
     /// The table as it is, also what an earlier daemon left in it; servers in the order in which schedulers look at them.
     fn figures(&mut self) -> Result<Vec<ServiceFigures>, Fault>;
+    /// One service of [`Self::figures`].
+    fn figures_of(&mut self, service: &ServiceKey) -> Result<Option<ServiceFigures>, Fault> {
+        Ok(self.figures()?.into_iter().find(|figures| figures.service.key == *service))
+    }
     /// Sets the counters of a service and its servers to 0, or of all.
     fn zero(&mut self, service: Option<&ServiceKey>) -> Result<(), Fault>;
     /// Adds a piece of all connections and templates to `found`, a few thousand at most, and says where the next piece is. A walk
@@ -67,6 +71,17 @@ pub trait Plane: Send {
     fn flows(&mut self) -> Option<&mut dyn Flows>;
     /// Takes away what it has put into the kernel. A plane that is only dropped goes on there, for the next daemon.
     fn close(&mut self) -> Result<(), Fault>;
+}
+
+/// When a new connection is assigned to a real server.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Scheduling {
+    /// After its first packet has passed PREROUTING, routing and INPUT, as with ip_vs.
+    #[default]
+    AfterFirewall,
+    /// As early as possible: in the XDP or tc program, where no firewall rule sees the packet.
+    BeforeFirewall,
 }
 
 /// What a plane does for a packet that the daemon forwards itself.

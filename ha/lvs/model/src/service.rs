@@ -178,7 +178,7 @@ pub struct SchedulerFlags {
     pub fallback: bool,
     /// flag-2: they hash the port, too.
     pub port: bool,
-    /// flag-3: no scheduler has a use for it.
+    /// flag-3: sh, mh and dh build their hash table without the servers of weight 0. ip_vs stores this flag and ignores it.
     pub third: bool,
 }
 

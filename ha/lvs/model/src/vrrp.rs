@@ -306,6 +306,8 @@ pub struct Address {
     pub scope: u8,
     /// `noprefixroute`
     pub no_prefix_route: bool,
+    /// `preferred_lft 0`: the host does not choose it as a source address.
+    pub is_deprecated: bool,
 }
 
 impl Address {
@@ -320,6 +322,7 @@ impl Address {
             broadcast: None,
             scope: 0,
             no_prefix_route: false,
+            is_deprecated: false,
         }
     }
 }

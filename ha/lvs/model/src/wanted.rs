@@ -56,6 +56,8 @@ pub struct WantedService {
     pub quorum_up: Option<Script>,
     /// Told when it is lost.
     pub quorum_down: Option<Script>,
+    /// `quorum_down` also runs if the service begins without a quorum, as ldirectord's `fallbackcommand` does.
+    pub notifies_at_start: bool,
     /// When the service goes, scripts are told that all is down.
     pub omega: bool,
     /// For how long the weight of a server that has come back grows.
@@ -77,6 +79,7 @@ impl WantedService {
             hysteresis: 0,
             quorum_up: None,
             quorum_down: None,
+            notifies_at_start: false,
             omega: false,
             slow_start_ms: 0,
             drain_ms: 900_000,

@@ -35,6 +35,9 @@ pub trait Ways {
     fn back(&mut self, _from: IpAddr, ip: IpAddr) -> Option<Way> {
         self.to(ip)
     }
+
+    /// Sets the firewall mark of the next packets, which routing rules can use to choose the route [`Self::back`].
+    fn set_mark(&mut self, _mark: u32) {}
 }
 
 /// Where a packet goes.

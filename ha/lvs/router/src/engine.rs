@@ -60,7 +60,14 @@ impl Engine {
     }
 
     pub fn run(mut self) {
+        let probe = health::Probe::new(health::Subject {
+            name: "the VRRP thread".into(),
+            scope: health::Scope::Device(lvs_model::HEALTH_SCOPE.into()),
+            stall_timeout: lvs_model::STALL_TIMEOUT,
+            remedy: "it sends no advertisements; run `systemctl restart plinthd`".into(),
+        });
         loop {
+            let in_flight = probe.begin();
             // Nothing to read is no fault.
             let _ = rustix::io::read(&self.shared.bell, &mut [0u8; 8]);
             let orders = std::mem::take(&mut *lock(&self.shared.orders));
@@ -73,6 +80,7 @@ impl Engine {
             if self.setup.instances.is_empty() {
                 self.wire = Wire::default();
             }
+            drop(in_flight);
             self.wait(deadline);
         }
     }

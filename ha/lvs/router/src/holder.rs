@@ -305,7 +305,8 @@ impl Holder {
             self.requests.add_scoped(&one, scope, lease_s)?;
         }
         // The machine's own connections must not begin from an address that moves.
-        self.kernel.put(&one, lease_s, if prefix == 128 && lease_s != FOREVER { 0 } else { FOREVER })?;
+        let is_deprecated = address.is_deprecated || (prefix == 128 && lease_s != FOREVER);
+        self.kernel.put(&one, lease_s, if is_deprecated { 0 } else { FOREVER })?;
         if !is_there {
             self.addresses.push(one);
         }

@@ -108,7 +108,6 @@ impl Table {
             State::Udp => real.service.is_none(),
             _ if !is_syn => false,
             _ if real.service.is_none() => true,
-            State::Established => false,
             _ if real.figures.server.weight == 0 => true,
             State::TimeWait | State::Close => entry.template.is_none(),
             _ => false,
@@ -168,6 +167,7 @@ impl Table {
         }
         let template = self.template(service, &seen.tuple);
         let held = template.filter(|template| self.holds(*template, service, now_ms));
+        template.into_iter().filter(|_| held.is_none()).for_each(|stale| self.finish(stale));
         let real = match held {
             Some(template) => self.entries[template].real as usize,
             None => {
@@ -193,7 +193,6 @@ impl Table {
         }
         if let Some(persistence) = persistence {
             let template = held.unwrap_or_else(|| {
-                template.into_iter().for_each(|stale| self.finish(stale));
                 let tuple = Connection::template_tuple(&key, seen.tuple.source.ip(), persistence.mask);
                 let template =
                     Connection { tuple, local: None, state: State::None, is_template: true, ..new };

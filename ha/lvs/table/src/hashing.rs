@@ -3,6 +3,8 @@
 
 use std::net::{IpAddr, SocketAddr};
 
+use lvs_model::{Family, Scheduler, Service};
+
 use crate::siphash::siphash;
 use crate::wrr::gcd;
 
@@ -46,6 +48,33 @@ fn mh_hash(key: u64, ip: IpAddr, port: u16, offset: usize) -> usize {
 /// As [`sh_bucket`], with [`MH_BUCKETS`].
 pub fn mh_bucket(client: IpAddr, port: u16, offset: usize) -> usize {
     mh_hash(MH_KEY, client, port, offset) % MH_BUCKETS
+}
+
+/// A server, as [`hash_order`] needs it.
+#[derive(Clone, Copy, Debug)]
+pub struct HashMember {
+    /// Its address.
+    pub address: SocketAddr,
+    /// Its current weight.
+    pub weight: u32,
+    /// Its last weight other than 0; see [`mh_order`].
+    pub last_weight: u32,
+}
+
+/// The order of a service with these servers; empty if its scheduler does not hash.
+pub fn hash_order(service: &Service, servers: impl Iterator<Item = HashMember>) -> Vec<u16> {
+    let (places, members): (Vec<u16>, Vec<HashMember>) =
+        (0..).zip(servers).filter(|(_, server)| server.weight > 0 || !service.flags.third).unzip();
+    let order = match service.scheduler {
+        Scheduler::Dh => dh_order(members.len()),
+        Scheduler::Sh => sh_order(&members.iter().map(|member| member.weight).collect::<Vec<_>>()),
+        Scheduler::Mh => {
+            let members: Vec<_> = members.iter().map(|member| (member.address, member.last_weight)).collect();
+            mh_order(&members, service.key.family() == Family::Inet6)
+        }
+        _ => Vec::new(),
+    };
+    order.into_iter().map(|member| places[usize::from(member)]).collect()
 }
 
 /// Each server in turn takes as many buckets as it weighs, and one where that is 0.

@@ -17,7 +17,8 @@ mod wrr;
 
 pub use flows::FULL_NAT_PORTS;
 pub use hashing::{
-    BUCKETS, GOLDEN, MH_BUCKETS, MH_KEY, dh_bucket, dh_order, fold, mh_bucket, mh_order, sh_bucket, sh_order,
+    BUCKETS, GOLDEN, HashMember, MH_BUCKETS, MH_KEY, dh_bucket, dh_order, fold, hash_order, mh_bucket,
+    mh_order, sh_bucket, sh_order,
 };
 pub use news::{CHANGES_MAX, stays};
 pub use real::{is_overloaded, overhead};

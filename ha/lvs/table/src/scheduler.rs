@@ -3,11 +3,11 @@
 use std::cmp::Reverse;
 use std::net::IpAddr;
 
-use lvs_model::{Family, Scheduler, Service, Tuple};
+use lvs_model::{Scheduler, Service, Tuple};
 
-use crate::hashing::{dh_bucket, dh_order, mh_bucket, mh_order, sh_bucket, sh_order};
+use crate::hashing::{HashMember, dh_bucket, hash_order, mh_bucket, sh_bucket};
 use crate::locality::Locality;
-use crate::real::Pool;
+use crate::real::{Pool, Real};
 use crate::wrr::Wrr;
 
 /// What the scheduler of a service remembers.
@@ -73,22 +73,26 @@ impl Memory {
             }
             Scheduler::Lblc => self.locality.pick(pool, destination, false, now_ms),
             Scheduler::Lblcr => self.locality.pick(pool, destination, true, now_ms),
-            Scheduler::Dh => {
-                open_in(self.order.get_or_insert_with(|| dh_order(servers)), pool, dh_bucket(destination))
-            }
-            Scheduler::Sh => {
-                let order = self.order.get_or_insert_with(|| sh_order(&weights(pool)));
-                by_client(order, sh_bucket, service, pool, tuple)
-            }
-            Scheduler::Mh => {
-                let order = self.order.get_or_insert_with(|| {
-                    let reals = pool.list.iter().map(|real| &pool.reals[*real]);
-                    let servers: Vec<_> = reals.map(|r| (r.figures.server.address, r.last_weight)).collect();
-                    mh_order(&servers, service.key.family() == Family::Inet6)
-                });
-                by_client(order, mh_bucket, service, pool, tuple)
-            }
+            Scheduler::Dh => open_in(self.order(service, pool), pool, dh_bucket(destination)),
+            Scheduler::Sh => by_client(self.order(service, pool), sh_bucket, service, pool, tuple),
+            Scheduler::Mh => by_client(self.order(service, pool), mh_bucket, service, pool, tuple),
         }
+    }
+
+    fn order(&mut self, service: &Service, pool: Pool<'_>) -> &[u16] {
+        self.order.get_or_insert_with(|| {
+            let member = |real: &Real| HashMember {
+                address: real.figures.server.address,
+                weight: real.figures.server.weight,
+                last_weight: real.last_weight,
+            };
+            hash_order(service, pool.list.iter().map(|real| member(&pool.reals[*real])))
+        })
+    }
+
+    /// The scheduler's flags have changed, and the hash table may depend on them.
+    pub fn discard_order(&mut self) {
+        self.order = None;
     }
 }
 

@@ -78,6 +78,11 @@ impl Table {
         self.sources = sources;
     }
 
+    /// Like [`Self::set_sources`], but keeps the sources towards all other servers.
+    pub fn add_sources(&mut self, sources: BTreeMap<IpAddr, IpAddr>) {
+        self.sources.extend(sources);
+    }
+
     pub(crate) fn real_of(&self, number: usize) -> &Real {
         &self.reals[self.entries[number].real as usize]
     }
@@ -191,6 +196,12 @@ impl Table {
         }
     }
 
+    fn service_figures(&self, number: usize) -> ServiceFigures {
+        let own = &self.services[number];
+        let servers = own.list.iter().map(|real| self.reals[*real].figures).collect();
+        ServiceFigures { service: own.service.clone(), counters: own.counters, servers }
+    }
+
     fn service(&self, key: &ServiceKey) -> Result<usize, Fault> {
         self.by_key.get(key).copied().ok_or_else(|| Fault(format!("there is no service {key}")))
     }
@@ -205,6 +216,7 @@ impl Plane for Table {
             return Ok(());
         };
         let old = std::mem::replace(&mut self.services[number].service, service.clone());
+        self.services[number].memory.discard_order();
         if old.scheduler != service.scheduler {
             self.services[number].memory = Memory::default();
             self.servers_changed(number);
@@ -272,12 +284,11 @@ impl Plane for Table {
     }
 
     fn figures(&mut self) -> Result<Vec<ServiceFigures>, Fault> {
-        let figures = |own: &Virtual| ServiceFigures {
-            service: own.service.clone(),
-            counters: own.counters,
-            servers: own.list.iter().map(|real| self.reals[*real].figures).collect(),
-        };
-        Ok(self.by_key.values().map(|number| figures(&self.services[*number])).collect())
+        Ok(self.by_key.values().map(|number| self.service_figures(*number)).collect())
+    }
+
+    fn figures_of(&mut self, service: &ServiceKey) -> Result<Option<ServiceFigures>, Fault> {
+        Ok(self.by_key.get(service).map(|number| self.service_figures(*number)))
     }
 
     fn zero(&mut self, service: Option<&ServiceKey>) -> Result<(), Fault> {

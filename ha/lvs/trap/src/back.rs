@@ -11,6 +11,7 @@ use base::Mono;
 use netlink::{Attributes, Protocol, Socket, flag};
 
 use crate::device::Device;
+use crate::divert::{TCA_INGRESS_REDIR, TCA_KIND, redirect};
 use crate::stamp::ETHERNET_BYTES;
 use crate::{about, unless};
 
@@ -21,14 +22,6 @@ const FILTERS_FOR: Duration = Duration::from_secs(10);
 
 const INGRESS: u32 = 0xffff_0000;
 const TC_H_INGRESS: u32 = 0xffff_fff1;
-const TCA_KIND: u16 = 1;
-const TCA_OPTIONS: u16 = 2;
-const TCA_U32_SEL: u16 = 5;
-const TCA_U32_ACT: u16 = 7;
-const TCA_MIRRED_PARMS: u16 = 2;
-const TC_U32_TERMINAL: u8 = 1;
-const TC_ACT_STOLEN: u32 = 4;
-const TCA_INGRESS_REDIR: u32 = 4;
 /// The frame's source address begins with the interface: so far before the IP header.
 const LINK_AT: i32 = -8;
 
@@ -81,23 +74,15 @@ impl Back {
         if self.filters.contains(&link) {
             return Ok(());
         }
-        // struct tc_u32_sel with one struct tc_u32_key, struct tc_mirred
-        let key = [[0xff; 4], link.to_be_bytes(), LINK_AT.to_ne_bytes(), [0; 4]];
-        let selector = [&[TC_U32_TERMINAL, 0, 1, 0], &[0; 12][..], key.as_flattened()].concat();
-        let mirred = [0, 0, TC_ACT_STOLEN, 0, 0, TCA_INGRESS_REDIR, link].map(u32::to_ne_bytes).concat();
-        let mirred = Attributes::new().bytes(TCA_MIRRED_PARMS, &mirred);
-        let actions = Attributes::new()
-            .nested(1, &Attributes::new().text(TCA_KIND, "mirred").nested(TCA_OPTIONS, &mirred));
-        let options = Attributes::new().bytes(TCA_U32_SEL, &selector).nested(TCA_U32_ACT, &actions);
-        let filter = Attributes::new().text(TCA_KIND, "u32").nested(TCA_OPTIONS, &options);
+        let filter = redirect(LINK_AT, u32::MAX, link, TCA_INGRESS_REDIR, link);
         let first_of_all = 1 << 16 | u32::from((libc::ETH_P_ALL as u16).to_be());
         self.ask(libc::RTM_NEWTFILTER, new, [0, INGRESS, first_of_all], &filter)?;
         self.filters.insert(link);
         Ok(())
     }
 
-    /// `packet` comes by `link`.
-    pub fn give(&mut self, link: u32, packet: &[u8], now: Mono) -> io::Result<()> {
+    /// `packet` comes by `link`. If it `may_begin` a connection, the rules take it again once it has passed the `input` hook.
+    pub fn give(&mut self, link: u32, packet: &[u8], may_begin: bool, now: Mono) -> io::Result<()> {
         self.prepare(link, now)?;
         let kind = if packet.first().is_some_and(|first| first >> 4 == 4) {
             libc::ETH_P_IP
@@ -107,6 +92,7 @@ impl Back {
         let mut header = [0; ETHERNET_BYTES];
         header[..6].copy_from_slice(&self.mac);
         header[6..10].copy_from_slice(&link.to_be_bytes());
+        header[11] = may_begin.into();
         header[12..].copy_from_slice(&(kind as u16).to_be_bytes());
         rustix::io::writev(&self.tap, &[IoSlice::new(&header), IoSlice::new(packet)])?;
         Ok(())

@@ -1,4 +1,4 @@
-//! The admin's input chains that can drop. With ip_vs they guard services, and here they never see their packets.
+//! Finds the administrator's chains that act on the packets of services with ip_vs, but may not see them here.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::{fs, io};
@@ -20,7 +20,6 @@ const NFTA_CHAIN_POLICY: u16 = 5;
 const NFTA_RULE_CHAIN: u16 = 2;
 const NFTA_RULE_EXPRESSIONS: u16 = 4;
 const NFTA_LOOKUP_DREG: u16 = 3;
-const INPUT: u32 = 1;
 const DROP: u32 = 0;
 const VERDICT_REGISTER: u32 = 0;
 
@@ -41,15 +40,31 @@ fn chain_of(message: &Message, name: u16) -> Option<[&str; 3]> {
     Some([family, fields.text(NFTA_TABLE)?, fields.text(name)?])
 }
 
+/// The kind of base chain to look for. The value is its hook.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Purpose {
+    /// An `input` chain that can drop.
+    Filter = 1,
+    /// A `postrouting` chain that can change the source address.
+    SourceNat = 4,
+}
+
 enum Effect<'a> {
-    MayDrop,
+    Matches,
     Leads(&'a str),
 }
 
 /// An expression has its name first and its data second, and so have a verdict its code and its chain.
-fn effect(expression: Fields<'_>) -> Option<Effect<'_>> {
+fn effect(expression: Fields<'_>, purpose: Purpose) -> Option<Effect<'_>> {
+    let (name, is_filter) = (expression.text(1)?, purpose == Purpose::Filter);
+    if !is_filter && ["masq", "nat"].contains(&name) {
+        return Some(Effect::Matches);
+    }
     let data = expression.nested(2)?;
-    let may_drop = match expression.text(1)? {
+    let may_drop = match name {
+        "target" if !is_filter => {
+            return matches!(data.text(1)?, "MASQUERADE" | "SNAT").then_some(Effect::Matches);
+        }
         "reject" | "queue" => true,
         "target" => matches!(data.text(1)?, "REJECT" | "NFQUEUE"),
         // What a map of verdicts has is not looked at.
@@ -63,15 +78,15 @@ fn effect(expression: Fields<'_>) -> Option<Effect<'_>> {
         }
         _ => false,
     };
-    may_drop.then_some(Effect::MayDrop)
+    (may_drop && is_filter).then_some(Effect::Matches)
 }
 
 /// Those of nftables, as `inet filter input`.
-pub fn chains(socket: &Socket) -> io::Result<Vec<String>> {
+pub fn chains(socket: &Socket, purpose: Purpose) -> io::Result<Vec<String>> {
     let chains = socket.dump(NFT_MSG_GETCHAIN, &[0; HEADER_BYTES])?;
     let hook =
         |chain: &Message| chain.attributes(HEADER_BYTES).nested(NFTA_CHAIN_HOOK)?.u32(1).map(u32::from_be);
-    let inputs: Vec<_> = chains.iter().filter(|chain| hook(chain) == Some(INPUT)).collect();
+    let inputs: Vec<_> = chains.iter().filter(|chain| hook(chain) == Some(purpose as u32)).collect();
     if inputs.is_empty() {
         return Ok(Vec::new());
     }
@@ -80,9 +95,9 @@ pub fn chains(socket: &Socket) -> io::Result<Vec<String>> {
     for rule in &rules {
         let Some(chain @ [family, table, _]) = chain_of(rule, NFTA_RULE_CHAIN) else { continue };
         let expressions = rule.attributes(HEADER_BYTES).nested(NFTA_RULE_EXPRESSIONS).into_iter().flatten();
-        for effect in expressions.filter_map(|(_, expression)| effect(Fields::new(expression))) {
+        for effect in expressions.filter_map(|(_, expression)| effect(Fields::new(expression), purpose)) {
             match effect {
-                Effect::MayDrop => found.push(chain),
+                Effect::Matches => found.push(chain),
                 Effect::Leads(other) => callers.entry([family, table, other]).or_default().push(chain),
             }
         }
@@ -95,7 +110,8 @@ pub fn chains(socket: &Socket) -> io::Result<Vec<String>> {
     let named = inputs.into_iter().filter_map(|chain| {
         let (name, policy) =
             (chain_of(chain, NFTA_CHAIN_NAME)?, chain.attributes(HEADER_BYTES).u32(NFTA_CHAIN_POLICY));
-        (policy == Some(DROP) || dropping.contains(&name)).then(|| name.join(" "))
+        ((purpose == Purpose::Filter && policy == Some(DROP)) || dropping.contains(&name))
+            .then(|| name.join(" "))
     });
     Ok(named.collect())
 }

@@ -48,6 +48,14 @@ impl<T: Copy + Ord> Left<T> {
         new.extend(self.0.keys());
     }
 
+    /// Adds `new` to `set`, and leaves in `new` only what `set` did not have.
+    fn add(&mut self, set: &mut BTreeSet<T>, new: &mut BTreeSet<T>) {
+        new.retain(|one| {
+            self.0.remove(one);
+            set.insert(*one)
+        });
+    }
+
     /// Whether some have gone from `set`.
     fn expire(&mut self, set: &mut BTreeSet<T>, linger: Duration, now: Mono) -> bool {
         let before = set.len();
@@ -66,10 +74,10 @@ pub struct Catcher {
 }
 
 impl Catcher {
-    /// Whether the catch has changed.
-    pub fn set(&mut self, table: &[(Service, Vec<Server>)], now: Mono) -> bool {
+    fn needed_for(&self, table: &[(Service, Vec<Server>)]) -> Catch {
         let mut new = Catch::default();
         for (service, servers) in table {
+            new.families.insert(service.key.family());
             let protocols = match service.key {
                 ServiceKey::Port { protocol, address } => {
                     new.services.insert((protocol, address));
@@ -89,6 +97,22 @@ impl Catcher {
                     .extend(ends.filter(|end| forward.translates() || self.catch.servers.contains(end)));
             }
         }
+        new
+    }
+
+    /// Catches these services too, and returns what was not caught before. The cost does not depend on the size of the table.
+    pub fn add(&mut self, services: &[(Service, Vec<Server>)]) -> Catch {
+        let mut new = self.needed_for(services);
+        self.services.add(&mut self.catch.services, &mut new.services);
+        self.marks.add(&mut self.catch.marks, &mut new.marks);
+        self.servers.add(&mut self.catch.servers, &mut new.servers);
+        new.families.retain(|family| self.catch.families.insert(*family));
+        new
+    }
+
+    /// Whether the catch has changed.
+    pub fn set(&mut self, table: &[(Service, Vec<Server>)], now: Mono) -> bool {
+        let mut new = self.needed_for(table);
         self.services.keep(&self.catch.services, &mut new.services, now);
         self.marks.keep(&self.catch.marks, &mut new.marks, now);
         self.servers.keep(&self.catch.servers, &mut new.servers, now);

@@ -14,7 +14,7 @@ use rustix::fs::{Mode, OFlags};
 
 use crate::bridges::Bridges;
 use crate::catch::Catch;
-use crate::{about, sys, unless};
+use crate::{about, divert, sys, unless};
 
 /// The device through which packets come to the daemon.
 pub const NAME: &str = "plinth-lvs";
@@ -40,7 +40,7 @@ const FRA_TABLE: u16 = 15;
 const FRA_SPORT_RANGE: u16 = 23;
 const FR_ACT_TO_TBL: u8 = 1;
 
-/// The neighbour that `dup` names. Nobody has this address (RFC 7600), and the device asks for none.
+/// The destination of probes into the device. Nobody has this address (RFC 7600), and the device asks for none.
 pub fn gateway(family: Family) -> IpAddr {
     match family {
         Family::Inet => Ipv4Addr::new(192, 0, 0, 8).into(),
@@ -97,6 +97,7 @@ impl Device {
         } else {
             Attributes::new()
         })?;
+        divert::install(&device.socket, device.index).map_err(about("a tc filter on lo"))?;
         Ok(device)
     }
 
@@ -116,6 +117,7 @@ impl Device {
             Err(e) if e.raw_os_error() == Some(libc::ENODEV) => return Ok(false),
             link => link?,
         };
+        divert::install(&self.socket, self.index).map_err(about("a tc filter on lo"))?;
         if !link.carries || link.mtu != MTU {
             self.raise(Attributes::new())?;
         }
@@ -195,6 +197,7 @@ impl Device {
     /// Takes it away, with what leads to it.
     pub fn remove(&self) -> io::Result<()> {
         self.set_rules(&BTreeSet::new())?;
+        divert::remove(&self.socket).map_err(about("the tc filter on lo"))?;
         unless(libc::ENODEV, self.change(libc::RTM_DELLINK, 0, &Attributes::new())).map_err(about(NAME))
     }
 }

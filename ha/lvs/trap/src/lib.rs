@@ -1,9 +1,9 @@
 //! Packets that the daemon forwards itself: how they get from the kernel's stack to the forwarder, and out again.
 //!
 //! ```text
-//!   prerouting, after the admin's chains ─┐ dup                         ┌─▶ raw socket: to a server, to a client
-//!                                         ├─────▶ TAP ─▶ forwarder ─────┤
-//!   output: clients and servers here ─────┘                             └─▶ TAP, mirred: in again by its own interface
+//!   input: first packets ──────────────┐ dup        mirred                ┌─▶ raw socket: to a server, to a client
+//!   prerouting: later ones, replies ───┼─────▶ lo ────▶ TAP ─▶ forwarder ─┤
+//!   output: clients and servers here ──┘                                  └─▶ TAP, mirred: in again by its own interface
 //! ```
 //!
 //! Why so:
@@ -13,7 +13,8 @@
 //! - For a device without offloads the kernel cuts merged packets and finishes checksums.
 //! - The rules drop what they have copied, and they and the device stay: while there is no daemon, nobody answers with a reset.
 //! - Whoever speaks to a real server directly is noted by the rules, and gets its replies without the daemon.
-//! - What the daemon takes and sends is not tracked, so that neither masquerading nor half-seen connections get in its way.
+//! - A first packet is tracked but never confirmed, as with ip_vs. All other packets of services are untracked, so neither masquerading
+//!   nor half-seen connections interfere with them.
 
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 
@@ -22,6 +23,8 @@ mod bridges;
 mod bypassed;
 mod catch;
 mod device;
+mod divert;
+mod flush;
 mod nft;
 mod out;
 mod pump;
@@ -29,22 +32,25 @@ mod rules;
 mod stamp;
 mod sys;
 
+use std::collections::BTreeSet;
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
 use base::Mono;
-use lvs_model::{Server, Service, Shared};
+use lvs_model::{Scheduling, Server, Service, ServiceKey, Shared};
 use lvs_packet::Counts;
 use reactor::clock;
 use serde::{Deserialize, Serialize};
 
 use crate::bridges::Bridges;
-use crate::catch::Catcher;
+use crate::bypassed::Purpose;
+use crate::catch::{Catch, Catcher};
 use crate::device::Device;
 pub use crate::device::NAME as DEVICE;
+pub use crate::flush::FlushWatcher;
 use crate::nft::Nft;
-use crate::pump::Pump;
+use crate::pump::{Closed, Pump};
 
 /// For how long a packet that the firewall has refused is a problem.
 const REMEMBERED: Duration = Duration::from_secs(10);
@@ -82,6 +88,8 @@ pub struct View {
     pub repairs: u64,
     /// The admin's input chains that can drop, and that the packets of services do not come to: `inet filter input`.
     pub passed_chains: Vec<String>,
+    /// The administrator's source NAT chains, which do not apply to packets for real servers: `ip nat POSTROUTING`.
+    pub source_nat_chains: Vec<String>,
     /// What is not as it should be.
     pub problems: Vec<String>,
 }
@@ -90,6 +98,8 @@ pub struct View {
 /// It belongs to the network namespace of the thread that calls it.
 pub struct Trap {
     plane: Shared,
+    scheduling: Scheduling,
+    closed: Closed,
     nft: Nft,
     /// None while it cannot be made again.
     open: Option<(Pump, Device)>,
@@ -103,14 +113,17 @@ pub struct Trap {
     written: Option<(Vec<u64>, Mono)>,
     repairs: u64,
     passed_chains: Vec<String>,
+    source_nat_chains: Vec<String>,
     problem: Option<String>,
 }
 
 impl Trap {
     /// Takes over what an earlier daemon has left, or makes the device. No rule changes before [`Self::set`].
-    pub fn start(plane: Shared) -> io::Result<Trap> {
+    pub fn start(plane: Shared, scheduling: Scheduling) -> io::Result<Trap> {
         let mut trap = Trap {
             plane,
+            scheduling,
+            closed: Closed::default(),
             nft: Nft::open()?,
             open: None,
             catcher: None,
@@ -119,6 +132,7 @@ impl Trap {
             written: None,
             repairs: 0,
             passed_chains: Vec::new(),
+            source_nat_chains: Vec::new(),
             problem: None,
         };
         trap.reopen()?;
@@ -128,7 +142,7 @@ impl Trap {
     fn reopen(&mut self) -> io::Result<()> {
         (self.open, self.generation) = (None, None);
         let device = Device::open()?;
-        self.open = Some((Pump::start(&device, Arc::clone(&self.plane))?, device));
+        self.open = Some((Pump::start(&device, Arc::clone(&self.plane), Arc::clone(&self.closed))?, device));
         Ok(())
     }
 
@@ -138,6 +152,43 @@ impl Trap {
             self.generation = None;
         }
         if self.generation.is_some() { Ok(()) } else { self.mend() }
+    }
+
+    /// Like [`Self::set`], but keeps all other services, at a cost that does not depend on their number. Returns false if it has done
+    /// nothing because no table has been set yet.
+    pub fn add(&mut self, services: &[(Service, Vec<Server>)]) -> io::Result<bool> {
+        let Some(catcher) = &mut self.catcher else { return Ok(false) };
+        let new = catcher.add(services);
+        base::lock(&self.closed).retain(|key| services.iter().all(|(service, _)| service.key != *key));
+        let needs_routes = new.servers.iter().any(|(_, end)| end.ip().is_loopback());
+        if new != Catch::default() {
+            let generation = self.generation.take().filter(|_| new.families.is_empty() && !needs_routes);
+            // If the sets are gone, `mend` writes all rules and reports any error.
+            let added = generation.filter(|_| self.nft.run(&rules::elements(&new)).is_ok());
+            self.generation = added.map(|generation| generation.wrapping_add(1));
+        }
+        if self.generation.is_some() { Ok(true) } else { self.mend().map(|()| true) }
+    }
+
+    /// These services only finish their connections. A new connection to one of them goes to the host, and is not refused.
+    pub fn set_closed(&mut self, services: BTreeSet<ServiceKey>) {
+        *base::lock(&self.closed) = services;
+    }
+
+    /// Whether a firewall reload has deleted the rules, so that [`Self::tend`] is urgent.
+    pub fn is_flushed(&self) -> bool {
+        self.generation.is_some() && !self.nft.has_table()
+    }
+
+    /// Deletes rules that were loaded from a saved ruleset: without the device they would drop the packets of former services.
+    /// Returns whether there were any.
+    pub fn remove_stale_rules() -> io::Result<bool> {
+        // A host without nftables has no rules.
+        let Some(nft) = Nft::open().ok().filter(Nft::has_table) else { return Ok(false) };
+        if interfaces::Kernel::open()?.links()?.iter().any(|link| link.name == DEVICE) {
+            return Ok(false);
+        }
+        nft.run(&rules::removal()).map(|()| true)
     }
 
     /// Makes again what somebody has taken away; each second.
@@ -188,7 +239,7 @@ impl Trap {
                     "lvs: somebody has flushed the director's rules of nftables; they are written again"
                 );
             }
-            let text = rules::text(catch, device.mac, &self.bridges);
+            let text = rules::text(catch, device.mac, &self.bridges, self.scheduling);
             // Tables of another version, or for another device, cannot be changed into these.
             self.nft.run(&text).or_else(|_| self.nft.run(&(rules::removal() + &text)))?;
             self.generation = Some(before.wrapping_add(1));
@@ -199,7 +250,16 @@ impl Trap {
     }
 
     fn find_passed_chains(&mut self) -> io::Result<()> {
-        let chains = self.nft.bypassed().map_err(about("the firewall's chains"))?;
+        let translates = self.catcher.as_ref().is_some_and(|catcher| !catcher.catch.servers.is_empty());
+        let mut find = |is_relevant: bool, purpose| {
+            if is_relevant {
+                self.nft.bypassed(purpose).map_err(about("the firewall's chains"))
+            } else {
+                Ok(Vec::new())
+            }
+        };
+        let chains = find(self.scheduling == Scheduling::BeforeFirewall, Purpose::Filter)?;
+        self.source_nat_chains = find(translates, Purpose::SourceNat)?;
         for chain in chains.iter().filter(|chain| !self.passed_chains.contains(chain)) {
             tracing::warn!(
                 "lvs: the firewall's chain `{chain}` does not see the packets of services, and guards none of them"
@@ -235,6 +295,7 @@ impl Trap {
             unsent: tally.unsent,
             repairs: self.repairs,
             passed_chains: self.passed_chains.clone(),
+            source_nat_chains: self.source_nat_chains.clone(),
             problems,
         }
     }

@@ -1,5 +1,6 @@
 //! The kernel's packet filter: nft(8) changes it, and netlink says whether somebody has.
 
+use std::collections::HashMap;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -7,7 +8,7 @@ use std::time::Duration;
 use netlink::{Attributes, Protocol, Socket};
 use service::program::Program;
 
-use crate::bypassed;
+use crate::bypassed::{self, Purpose};
 use crate::rules::TABLE;
 
 const FOLDERS: [&str; 4] = ["/usr/sbin", "/sbin", "/usr/bin", "/usr/local/sbin"];
@@ -24,8 +25,8 @@ const HEADER_BYTES: usize = 4;
 pub struct Nft {
     program: PathBuf,
     socket: Socket,
-    /// [`bypassed::chains`], and the generation that had them.
-    bypassed: (Vec<String>, Option<u32>),
+    /// [`bypassed::chains`] by purpose, and the generation that had them.
+    bypassed: HashMap<u32, (Vec<String>, Option<u32>)>,
 }
 
 impl Nft {
@@ -38,7 +39,7 @@ impl Nft {
         Ok(Nft {
             program: program.ok_or_else(lack)?,
             socket: Socket::open(Protocol::Netfilter)?,
-            bypassed: Default::default(),
+            bypassed: HashMap::new(),
         })
     }
 
@@ -90,12 +91,14 @@ impl Nft {
     }
 
     /// See [`bypassed`].
-    pub fn bypassed(&mut self) -> io::Result<Vec<String>> {
+    pub fn bypassed(&mut self, purpose: Purpose) -> io::Result<Vec<String>> {
         let generation = Some(self.generation()?);
-        if self.bypassed.1 != generation {
-            self.bypassed = (bypassed::chains(&self.socket)?, generation);
+        let cached = self.bypassed.entry(purpose as u32).or_default();
+        if cached.1 != generation {
+            *cached = (bypassed::chains(&self.socket, purpose)?, generation);
         }
-        Ok([self.bypassed.0.clone(), bypassed::legacy_chains()].concat())
+        let legacy = if purpose == Purpose::Filter { bypassed::legacy_chains() } else { Vec::new() };
+        Ok([cached.0.clone(), legacy].concat())
     }
 
     /// Whether the one of our tables is there that always is.

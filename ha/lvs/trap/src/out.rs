@@ -82,13 +82,14 @@ impl Out {
 }
 
 /// Netlink tells no route from an address that the machine lacks; a socket does, which sends nothing.
-fn mtu_between(from: IpAddr, to: IpAddr) -> io::Result<u32> {
+fn mtu_between(from: IpAddr, to: IpAddr, mark: u32) -> io::Result<u32> {
     let (domain, level, name) = match from {
         IpAddr::V4(_) => (AddressFamily::INET, libc::IPPROTO_IP, libc::IP_TRANSPARENT),
         IpAddr::V6(_) => (AddressFamily::INET6, libc::IPPROTO_IPV6, libc::IPV6_TRANSPARENT),
     };
     let socket = socket_with(domain, SocketType::DGRAM, SocketFlags::CLOEXEC, None)?;
     sys::set_option(&socket, level, name, 1)?;
+    sys::set_option(&socket, libc::SOL_SOCKET, libc::SO_MARK, mark)?;
     bind(&socket, &SocketAddr::new(from, 0))?;
     connect(&socket, &SocketAddr::new(to, DISCARD_PORT))?;
     Ok(if from.is_ipv4() { sockopt::ip_mtu(&socket) } else { sockopt::ipv6_mtu(&socket) }?)
@@ -97,12 +98,14 @@ fn mtu_between(from: IpAddr, to: IpAddr) -> io::Result<u32> {
 /// The kernel's routes, as they were when they were asked for.
 pub struct Routes {
     kernel: Kernel,
-    known: HashMap<(Option<IpAddr>, IpAddr), Way>,
+    /// By source and mark, which only replies have, and by destination.
+    known: HashMap<(Option<(IpAddr, u32)>, IpAddr), Way>,
+    mark: u32,
 }
 
 impl Routes {
     pub fn open() -> io::Result<Routes> {
-        Ok(Routes { kernel: Kernel::open()?, known: HashMap::new() })
+        Ok(Routes { kernel: Kernel::open()?, known: HashMap::new(), mark: 0 })
     }
 
     pub fn forget(&mut self) {
@@ -111,7 +114,7 @@ impl Routes {
 
     fn remembered(
         &mut self,
-        ends: (Option<IpAddr>, IpAddr),
+        ends: (Option<(IpAddr, u32)>, IpAddr),
         ask: impl FnOnce(&Kernel) -> Option<Way>,
     ) -> Option<Way> {
         if let Some(way) = self.known.get(&ends) {
@@ -136,8 +139,14 @@ impl Ways for Routes {
 
     fn back(&mut self, source: IpAddr, ip: IpAddr) -> Option<Way> {
         // A client on this machine is reached as any other.
-        let ask =
-            |_: &Kernel| Some(Way { source, mtu: mtu_between(source, ip).ok()? as usize, is_local: false });
-        self.remembered((Some(source), ip), ask)
+        let mark = self.mark;
+        let ask = |_: &Kernel| {
+            Some(Way { source, mtu: mtu_between(source, ip, mark).ok()? as usize, is_local: false })
+        };
+        self.remembered((Some((source, mark)), ip), ask)
+    }
+
+    fn set_mark(&mut self, mark: u32) {
+        self.mark = mark;
     }
 }

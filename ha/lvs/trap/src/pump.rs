@@ -1,15 +1,17 @@
 //! The thread that takes packets from the device, through the forwarder, and out again.
 
+use std::collections::BTreeSet;
 use std::io;
+use std::net::SocketAddr;
 use std::ops::Range;
 use std::os::fd::OwnedFd;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread::{self, JoinHandle};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use base::Mono;
-use lvs_model::Shared;
+use lvs_model::{Family, Flows, Found, Seen, ServiceKey, Shared, Tuple, Verdict};
 use lvs_packet::{Arrival, Counts, Cx, Exit, Forwarder, Ip, Output};
 use reactor::clock;
 use rustix::event::{EventfdFlags, PollFd, PollFlags, Timespec, eventfd, poll};
@@ -27,6 +29,30 @@ const FRAME_BYTES_MAX: usize = ETHERNET_BYTES + 0xffff;
 const BUFFER_BYTES: usize = 4 * FRAME_BYTES_MAX;
 /// How often routes are forgotten.
 const TEND: Duration = Duration::from_secs(1);
+
+/// The services that take no new connections; see [`crate::Trap::set_closed`].
+pub type Closed = Arc<Mutex<BTreeSet<ServiceKey>>>;
+
+/// A plane's connections, except that the host gets the packets that a closed service would refuse.
+struct WithClosed<'a>(&'a mut dyn Flows, &'a BTreeSet<ServiceKey>);
+
+impl Flows for WithClosed<'_> {
+    fn packet(&mut self, seen: &Seen, now: Mono) -> Verdict {
+        let Tuple { protocol, destination, .. } = seen.tuple;
+        let by_port = |port| ServiceKey::Port { protocol, address: SocketAddr::new(destination.ip(), port) };
+        let by_mark = ServiceKey::Mark { mark: seen.mark, family: Family::of(destination.ip()) };
+        let is_closed =
+            || [by_mark, by_port(destination.port()), by_port(0)].iter().any(|key| self.1.contains(key));
+        match self.0.packet(seen, now) {
+            Verdict::Refuse if is_closed() => Verdict::Pass,
+            verdict => verdict,
+        }
+    }
+
+    fn find(&mut self, tuple: &Tuple, now: Mono) -> Option<Found> {
+        self.0.find(tuple, now)
+    }
+}
 
 /// What a pump has done.
 #[derive(Debug, Default)]
@@ -57,7 +83,7 @@ pub struct Pump {
 }
 
 impl Pump {
-    pub fn start(device: &Device, plane: Shared) -> io::Result<Pump> {
+    pub fn start(device: &Device, plane: Shared, closed: Closed) -> io::Result<Pump> {
         let bell = eventfd(0, EventfdFlags::CLOEXEC)?;
         let common = Arc::new(Common { tally: Mutex::default(), has_ended: AtomicBool::new(false), bell });
         let mut seed = [0; 4];
@@ -66,6 +92,7 @@ impl Pump {
             common: Arc::clone(&common),
             tap: Arc::clone(&device.tap),
             plane,
+            closed,
             forwarder: Forwarder::new(u32::from_ne_bytes(seed)),
             routes: Routes::open()?,
             out: Out::open()?,
@@ -101,6 +128,7 @@ struct Work {
     common: Arc<Common>,
     tap: Arc<OwnedFd>,
     plane: Shared,
+    closed: Closed,
     forwarder: Forwarder,
     routes: Routes,
     out: Out,
@@ -115,6 +143,13 @@ struct Work {
 impl Work {
     fn run(mut self) {
         let mut tended = clock::now();
+        let probe = health::Probe::new(health::Subject {
+            name: "the load balancer's packet thread".into(),
+            scope: health::Scope::Device(lvs_model::HEALTH_SCOPE.into()),
+            stall_timeout: lvs_model::STALL_TIMEOUT,
+            remedy: "new connections are dropped; run `systemctl restart plinthd`".into(),
+        });
+        probe.set_oldest(Some(Instant::now()));
         while !self.common.has_ended.load(Ordering::Relaxed) {
             if let Err(e) = self.read() {
                 tracing::warn!("lvs: no more packets come from {}: {e}", crate::DEVICE);
@@ -123,16 +158,14 @@ impl Work {
             let now = clock::now();
             if now.since(tended) >= TEND {
                 tended = now;
+                probe.set_oldest(Some(Instant::now()));
                 self.routes.forget();
                 self.forwarder.tend(now);
             }
-            if !self.frames.is_empty() {
-                self.forward(now);
-            }
+            let received = if self.frames.is_empty() { 0 } else { self.forward(now) };
             // Who has seen a packet arrive finds it counted.
             let mut tally = self.common.tally();
-            (tally.received, tally.counts) =
-                (tally.received + self.frames.len() as u64, self.forwarder.counts());
+            (tally.received, tally.counts) = (tally.received + received, self.forwarder.counts());
             drop(tally);
             self.send(now);
         }
@@ -167,19 +200,22 @@ impl Work {
         Ok(())
     }
 
-    fn forward(&mut self, now: Mono) {
+    /// Returns how many of the frames came from the rules.
+    fn forward(&mut self, now: Mono) -> u64 {
         let mut plane = self.plane.lock().unwrap_or_else(PoisonError::into_inner);
-        let Some(flows) = plane.flows() else { return };
+        let Some(flows) = plane.flows() else { return 0 };
+        let (closed, mut received) = (base::lock(&self.closed), 0);
+        let flows = &mut WithClosed(flows, &closed);
         let mut cx = Cx { now, flows, ways: &mut self.routes, output: &mut self.output };
         for frame in &self.frames {
             let Some((stamp, packet)) = stamp::open(&mut self.buffer[frame.clone()]) else { continue };
-            self.forwarder.forward(
-                &mut cx,
-                packet,
-                Arrival { mark: stamp.mark, is_own: stamp.link.is_none() },
-            );
+            let mark = if stamp.is_reply { 0 } else { stamp.mark };
+            cx.ways.set_mark(stamp.mark);
+            self.forwarder.forward(&mut cx, packet, Arrival { mark, is_own: stamp.link.is_none() });
             self.stamps.resize(cx.output.iter().len(), stamp);
+            received += 1;
         }
+        received
     }
 
     fn send(&mut self, now: Mono) {
@@ -193,12 +229,21 @@ impl Work {
         {
             match (exit, stamp.link) {
                 (Exit::Pass, _) if stamp.is_copy => {}
-                (Exit::To(to), _) => leaving.push(Leaving { from, to, packet }),
-                (_, Some(link)) => self.back.give(link, packet, now).unwrap_or_else(&mut *failed),
+                (Exit::To(to), _) => leaving.push(Leaving {
+                    from,
+                    to,
+                    packet,
+                    mark: if from.is_some() { stamp.mark } else { 0 },
+                }),
+                (_, Some(link)) => {
+                    let may_begin = exit == Exit::Pass && stamp.is_reply;
+                    self.back.give(link, packet, may_begin, now).unwrap_or_else(&mut *failed);
+                }
                 (_, None) => leaving.extend(Ip::quoted(packet).map(|ip| Leaving {
                     from: Some(ip.source),
                     to: ip.destination,
                     packet,
+                    mark: 0,
                 })),
             }
         }

@@ -1,14 +1,15 @@
 //! The trap's tables, in the words of nft(8).
+//!
+//! Administrators save them with `nft list ruleset` and load them at boot, so the listing must name no interface except `lo`.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use lvs_model::Family;
+use lvs_model::{Family, Scheduling};
 
 use crate::bridges::Bridges;
-use crate::catch::{Catch, End};
-use crate::device::{NAME, gateway};
-use crate::stamp::{COPY, KIND, LINK, MAY_FRAGMENT, SENT, SPENT, TAKEN};
+use crate::catch::Catch;
+use crate::stamp::{COPY, KIND, LINK, MAY_FRAGMENT, REPLY, SENT, SPENT, TAKEN};
 
 /// Of each of the families ip, ip6 and netdev.
 pub const TABLE: &str = "plinth_lvs";
@@ -23,6 +24,11 @@ const LOOPBACK_MSS: u32 = 65_400;
 /// How those of VRRP begin. They always count as ours: one comes with a failover, and its frames cannot wait for new rules.
 const VIRTUAL_MACS: u32 = 0x0000_5e00;
 
+/// Set in each mask of an interface index, because nft lists a mask that equals an index as that interface's name.
+const NO_INDEX: u32 = 1 << 30;
+/// Matches the TCP segments that can begin a connection.
+const SYN: &str = "tcp flags & (syn | rst) == syn";
+
 /// One table, which is written anew without a moment in which its hooks are gone.
 struct Table {
     name: String,
@@ -36,13 +42,10 @@ impl Table {
         Table { declarations: format!("add table {name}\n"), contents: format!("flush table {name}\n"), name }
     }
 
-    fn set(&mut self, set: &str, kind: &str, elements: impl Iterator<Item = String>) {
-        let (name, elements) = (&self.name, elements.collect::<Vec<_>>().join(", "));
-        self.declarations += &format!("add set {name} {set} {{ type {kind}; }}\n");
+    fn set(&mut self, set: &str, kind: &str) {
+        let name = &self.name;
+        self.declarations += &format!("add set {name} {set} {{ {kind}; }}\n");
         self.contents += &format!("flush set {name} {set}\n");
-        if !elements.is_empty() {
-            self.contents += &format!("add element {name} {set} {{ {elements} }}\n");
-        }
     }
 
     fn chain(&mut self, chain: &str, hook: &str, rules: &[String]) {
@@ -76,10 +79,10 @@ fn hex(mac: &[u8; 6]) -> String {
 
 /// Lets frames go that a bridge carries to somebody else.
 fn only_bridged(bridges: &Bridges) -> Option<String> {
-    let links = Vec::from_iter(bridges.links.iter().map(u32::to_string)).join(", ");
+    let links = Vec::from_iter(bridges.links.values().map(|name| format!("\"{name}\""))).join(", ");
     let macs = Vec::from_iter(bridges.macs.iter().map(hex)).join(", ");
     (!links.is_empty()).then(|| {
-        format!("meta iif {{ {links} }} @ll,0,32 != {VIRTUAL_MACS:#x} @ll,0,48 != {{ {macs} }} accept")
+        format!("meta iifname {{ {links} }} @ll,0,32 != {VIRTUAL_MACS:#x} @ll,0,48 != {{ {macs} }} accept")
     })
 }
 
@@ -93,21 +96,51 @@ pub fn removal() -> String {
 }
 
 /// Makes them what `catch` needs. Frames to `mac` are those that the daemon gives back.
-pub fn text(catch: &Catch, mac: [u8; 6], bridges: &Bridges) -> String {
+pub fn text(catch: &Catch, mac: [u8; 6], bridges: &Bridges, scheduling: Scheduling) -> String {
     let of = |family| {
         if catch.families.contains(&family) {
-            Rules::new(family).text(catch, mac, bridges)
+            Rules::new(family).text(mac, bridges, scheduling)
         } else {
             removal_of(word(family))
         }
     };
-    stamping() + &of(Family::Inet) + &of(Family::Inet6)
+    stamping() + &of(Family::Inet) + &of(Family::Inet6) + &elements(catch)
+}
+
+/// Adds the members of `catch` to the sets of existing tables.
+pub fn elements(catch: &Catch) -> String {
+    let mut sets = BTreeMap::<(Family, String), BTreeSet<String>>::new();
+    let mut add =
+        |family, set: &str, element| sets.entry((family, set.to_owned())).or_default().insert(element);
+    for (set, ends) in [("services", &catch.services), ("servers", &catch.servers)] {
+        for (protocol, end) in ends {
+            let (family, host) = (Family::of(end.ip()), format!("{} . {}", end.ip(), protocol.number()));
+            match end.port() {
+                0 => add(family, &format!("{set}_all_ports"), host),
+                port => add(family, set, format!("{host} . {port}")),
+            };
+        }
+    }
+    for (_, end) in &catch.servers {
+        let number = match end.ip() {
+            IpAddr::V4(ip) => u128::from(ip.to_bits()),
+            IpAddr::V6(ip) => ip.to_bits(),
+        };
+        add(Family::of(end.ip()), "server_hosts", format!("{number:#x}"));
+    }
+    for (family, mark) in &catch.marks {
+        add(*family, "marks", mark.to_string());
+    }
+    let line = |((family, set), members): ((Family, String), BTreeSet<String>)| {
+        format!("add element {} {TABLE} {set} {{ {} }}\n", word(family), Vec::from_iter(members).join(", "))
+    };
+    sets.into_iter().map(line).collect()
 }
 
 /// nft copies no number into a field of another type, so that is done bit by bit; bytes that are 0 cost one rule.
 fn stamping() -> String {
     let mut table = Table::new("netdev");
-    let mut rules = vec![format!("meta priority & {} != {} drop", class(KIND), class(TAKEN))];
+    let mut rules = vec![format!("meta priority & {} != {} accept", class(KIND), class(TAKEN))];
     rules.push("@ll,0,32 set 0 @ll,32,32 set 0 @ll,64,32 set 0".into());
     for byte in 0..8 {
         let has = |bits: u32| match bits << (24 - byte % 4 * 8) {
@@ -119,7 +152,10 @@ fn stamping() -> String {
         table.chain(&format!("byte{byte}"), "", &bits.collect::<Vec<_>>());
         rules.push(format!("{} jump byte{byte}", has(0xff)));
     }
-    table.chain("stamp", &format!("type filter hook egress device \"{NAME}\" priority {LATE}"), &rules);
+    table.chain("stamp_copies", &format!("type filter hook egress device \"lo\" priority {LATE}"), &rules);
+    // Earlier releases had this chain on the TAP device.
+    table.chain("stamp", "", &[]);
+    table.contents += &format!("delete chain {} stamp\n", table.name);
     table.text()
 }
 
@@ -139,36 +175,30 @@ impl Rules {
         if self.family == Family::Inet { v4 } else { v6 }.to_owned()
     }
 
-    fn text(mut self, catch: &Catch, mac: [u8; 6], bridges: &Bridges) -> String {
-        let family = self.family;
-        self.ends("services", &catch.services);
-        self.ends("servers", &catch.servers);
-        let marks = catch.marks.iter().filter(|(of, _)| *of == family).map(|(_, mark)| mark.to_string());
-        self.table.set("marks", "mark", marks);
+    fn text(mut self, mac: [u8; 6], bridges: &Bridges, scheduling: Scheduling) -> String {
         let address = self.of_family("ipv4_addr", "ipv6_addr");
+        for set in ["services", "servers"] {
+            self.table.set(set, &format!("type {address} . inet_proto . inet_service"));
+            self.table.set(&format!("{set}_all_ports"), &format!("type {address} . inet_proto"));
+        }
+        self.table.set("server_hosts", &format!("typeof {}", self.quoted_destination()));
+        self.table.set("marks", "type mark");
         self.table.declarations += &format!(
             "add set {} direct {{ type {address} . inet_proto . inet_service . {address} . inet_service; \
              flags dynamic, timeout; timeout 15m; size {DIRECT_MAX}; }}\n",
             self.table.name
         );
-        self.hooks(catch, mac, bridges);
+        self.inbound_hooks(mac, bridges, scheduling);
+        self.outbound_hooks();
         self.handing_over();
         // Nothing leads here: that the rule exists has the kernel put fragments together, without tracking connections.
         self.table.chain("reassembly", "", &["meta l4proto udp tproxy to :1".into()]);
         self.table.text()
     }
 
-    fn ends(&mut self, set: &str, ends: &BTreeSet<End>) {
-        let (address, family) = (self.of_family("ipv4_addr", "ipv6_addr"), self.family);
-        let ends = ends.iter().filter(|(_, end)| Family::of(end.ip()) == family);
-        let host = |(protocol, end): &End| format!("{} . {}", end.ip(), protocol.number());
-        let ports = ends
-            .clone()
-            .filter(|end| end.1.port() != 0)
-            .map(|end| format!("{} . {}", host(end), end.1.port()));
-        self.table.set(set, &format!("{address} . inet_proto . inet_service"), ports);
-        let all = ends.filter(|end| end.1.port() == 0).map(host);
-        self.table.set(&format!("{set}_all_ports"), &format!("{address} . inet_proto"), all);
+    /// In an ICMP error, the destination of the packet that caused it.
+    fn quoted_destination(&self) -> String {
+        self.of_family("@th,192,32", "@th,256,128")
     }
 
     /// Does `what` where the source (`s`) or destination (`d`) is in `set`.
@@ -183,89 +213,129 @@ impl Rules {
         format!("{ip} {side}addr . meta l4proto . th {side}port . {ip} {other}addr . th {other}port")
     }
 
-    /// Does `what` with packets to a service, and with replies of a server but for those to somebody who has asked it directly.
-    fn ours(&self, what: &str) -> Vec<String> {
-        let mut rules = vec!["meta l4proto != { 6, 17 } accept".into(), format!("meta mark @marks {what}")];
-        rules.extend(self.among('d', "services", what));
-        rules.push(format!("{} @direct accept", self.flow('s')));
-        rules.extend(self.among('s', "servers", what));
-        rules
+    /// Does `what` with the replies of a server, except those to a client that connected to it directly.
+    fn replies(&self, what: &str) -> Vec<String> {
+        [&[format!("{} @direct accept", self.flow('s'))], &self.among('s', "servers", what)[..]].concat()
+    }
+
+    /// Does `what` with packets to a service, by address or by mark.
+    fn requests(&self, what: &str) -> Vec<String> {
+        let rules = ["meta l4proto != { 6, 17 } accept".into(), format!("meta mark @marks {what}")];
+        [rules, self.among('d', "services", what)].concat()
     }
 
     /// An error about a packet to a server must not go on as it is. Whether any other one is ours only the daemon knows.
-    fn errors(&self, catch: &Catch, take: &str, copy: &str) -> Vec<String> {
+    fn errors(&self, take: &str, copy: &str) -> Vec<String> {
         let error = self.of_family("icmp type { 3, 4, 11, 12 }", "icmpv6 type < 128");
-        let quoted = self.of_family("@th,192,32", "@th,256,128");
-        let hosts = catch.servers.iter().map(|(_, end)| end.ip()).filter(|ip| Family::of(*ip) == self.family);
-        let number = |ip| match ip {
-            IpAddr::V4(ip) => format!("{:#x}", ip.to_bits()),
-            IpAddr::V6(ip) => format!("{:#x}", ip.to_bits()),
-        };
-        let hosts = Vec::from_iter(hosts.map(number).collect::<BTreeSet<_>>()).join(", ");
-        let taken = (!hosts.is_empty()).then(|| format!("{error} {quoted} {{ {hosts} }} goto {take}"));
-        taken.into_iter().chain([format!("{error} goto {copy}")]).collect()
+        let quoted = self.quoted_destination();
+        vec![format!("{error} {quoted} @server_hosts goto {take}"), format!("{error} goto {copy}")]
     }
 
-    fn hooks(&mut self, catch: &Catch, mac: [u8; 6], bridges: &Bridges) {
+    fn note_direct_flows(&self) -> Vec<String> {
+        self.among('d', "servers", &format!("update @direct {{ {} }}", self.flow('d'))).to_vec()
+    }
+
+    /// A packet that can begin a connection is tracked, routed and taken at the end of `input`, where ip_vs takes it. Later segments
+    /// and replies are taken untracked at the end of `prerouting`: they belong to connections that the firewall has admitted.
+    fn inbound_hooks(&mut self, mac: [u8; 6], bridges: &Bridges, scheduling: Scheduling) {
         let given_back = format!("@ll,0,48 {}", hex(&mac));
-        let (sent, spent) =
-            (format!("meta priority {}", class(SENT)), format!("meta priority {}", class(SPENT)));
-        let direct = self.among('d', "servers", &format!("update @direct {{ {} }}", self.flow('d')));
+        let mut others = vec!["iif lo accept".to_owned(), "meta pkttype != host accept".into()];
+        others.extend(only_bridged(bridges));
+        let mut first_packets = vec!["meta l4proto != { 6, 17 } accept".to_owned()];
+        if scheduling == Scheduling::AfterFirewall {
+            for start in [SYN, "meta l4proto udp"] {
+                first_packets
+                    .extend(self.among('d', "services", "accept").map(|rule| format!("{start} {rule}")));
+            }
+        }
+        // Only routing knows whether a marked packet is for this host, so the first one always goes on to `input`.
+        let established = |what: &str| {
+            let marked = format!("meta mark @marks tcp flags & syn == 0 fib daddr type local {what}");
+            [&first_packets[..], &self.among('d', "services", what), &[marked]].concat()
+        };
+        let untrack = "notrack accept";
+        let early = [
+            others.clone(),
+            vec![format!("{given_back} accept")],
+            established(untrack),
+            self.replies(untrack),
+        ];
+        let leftovers = [
+            format!("iif lo meta priority {} drop", class(SPENT)),
+            // A copy comes back here if no tc filter diverts it, as after a boot with a saved ruleset.
+            format!("iif lo meta priority & {} == {} drop", class(KIND), class(TAKEN)),
+        ];
+        let late = [
+            leftovers.to_vec(),
+            others,
+            vec![format!("{given_back} goto forwarded")],
+            self.errors("take_in", "copy_in"),
+            established("goto take_in"),
+            self.replies("goto take_reply"),
+            self.note_direct_flows(),
+        ];
+        let mut input = vec!["iif lo accept".to_owned(), "meta pkttype != host accept".into()];
+        input.push(format!("{given_back} @ll,80,16 0 accept"));
+        input.extend(self.requests("goto take_in"));
+        self.table.chain(
+            "untrack_in",
+            &format!("type filter hook prerouting priority {EARLY}"),
+            &early.concat(),
+        );
+        self.table.chain("incoming", &format!("type filter hook prerouting priority {LATE}"), &late.concat());
+        self.table.chain("admitted", &format!("type filter hook input priority {LATE}"), &input);
+    }
+
+    fn outbound_hooks(&mut self) {
+        let sent = format!("meta priority {}", class(SENT));
         // The same ports may have been a direct flow's before.
         let forget = format!("meta l4proto {{ 6, 17 }} delete @direct {{ {} }}", self.flow('d'));
         self.table.chain("forwarded", "", &[forget, format!("{sent} meta priority set 0:0")]);
-
-        let mut others = vec!["iif lo accept".to_owned(), "meta pkttype != host accept".into()];
-        others.extend(only_bridged(bridges));
-        let early = [&others[..], &[format!("{given_back} accept")], &self.ours("notrack accept")].concat();
-        self.table.chain("untrack_in", &format!("type filter hook prerouting priority {EARLY}"), &early);
         let early = [format!("{sent} notrack")];
         self.table.chain("untrack_out", &format!("type filter hook output priority {EARLY}"), &early);
-
-        let mut rules = [&[format!("iif lo {spent} drop")], &others[..]].concat();
-        rules.push(format!("{given_back} goto forwarded"));
-        rules.extend(
-            [self.errors(catch, "take_in", "copy_in"), self.ours("goto take_in"), direct.to_vec()].concat(),
-        );
-        self.table.chain("incoming", &format!("type filter hook prerouting priority {LATE}"), &rules);
 
         let mut rules = vec![format!("meta priority & {} == {} accept", class(KIND), class(TAKEN))];
         rules.push(format!("{sent} goto forwarded"));
         rules.push(format!("oif lo tcp flags & syn != 0 tcp option maxseg size set {LOOPBACK_MSS}"));
+        rules.extend(self.errors("take_out", "copy_out"));
         rules.extend(
-            [self.errors(catch, "take_out", "copy_out"), self.ours("goto take_out"), direct.to_vec()]
+            [self.requests("goto take_out"), self.replies("goto take_out"), self.note_direct_flows()]
                 .concat(),
         );
         self.table.chain("outgoing", &format!("type route hook output priority {LATE}"), &rules);
     }
 
     fn handing_over(&mut self) {
+        let has = |mask: u32| format!("meta iif & {} != 0", mask | NO_INDEX);
         let bits = |range: std::ops::Range<u32>| {
-            range.map(|bit| format!("meta iif & {} != 0 {}", 1 << bit, flag(1 << bit))).collect::<Vec<_>>()
+            range.map(|bit| format!("{} {}", has(1 << bit), flag(1 << bit))).collect::<Vec<_>>()
         };
         self.table.chain("link_high", "", &bits(6..LINK.count_ones()));
-        self.table.chain("link", "", &[bits(0..6), vec!["meta iif > 63 jump link_high".into()]].concat());
-        let mut dup = vec![format!("dup to {} device \"{NAME}\"", gateway(self.family))];
+        self.table.chain(
+            "link",
+            "",
+            &[bits(0..6), vec![format!("{} jump link_high", has(LINK & !63))]].concat(),
+        );
+        let loopback = self.of_family("127.0.0.1", "::1");
+        let mut dup = vec![format!("dup to {loopback} device \"lo\"")];
         if self.family == Family::Inet {
             dup.insert(0, format!("ip frag-off & 0x4000 == 0 {}", flag(MAY_FRAGMENT)));
         }
         self.table.chain("hand_over", "", &dup);
         // A drop on the way out would be an error of the sender's socket, and TCP would take the segment for unsent.
-        let spend = format!(
-            "meta priority set {} {} daddr set {}",
-            class(SPENT),
-            self.ip,
-            self.of_family("127.0.0.1", "::1")
-        );
-        // Routing would have dropped these: a server must not take a stranger for this machine.
-        self.table.chain("take_in", "", &["fib saddr type { local, broadcast, multicast } drop".into()]);
+        let spend = format!("meta priority set {} {} daddr set {loopback}", class(SPENT), self.ip);
+        for chain in ["take_in", "take_reply"] {
+            // Routing would have dropped these: a server must not take a stranger for this machine.
+            self.table.chain(chain, "", &["fib saddr type { local, broadcast, multicast } drop".into()]);
+        }
         for (chain, flags, last) in [
             ("take_in", TAKEN, "drop"),
+            ("take_reply", TAKEN | REPLY, "drop"),
             ("copy_in", TAKEN | COPY, "meta priority set 0:0"),
             ("take_out", TAKEN, &spend),
             ("copy_out", TAKEN | COPY, "meta priority set 0:0"),
         ] {
-            let link = if chain.ends_with("_in") { "jump link" } else { "" };
+            let link = if chain.ends_with("_out") { "" } else { "jump link" };
             let rules =
                 [format!("meta priority set {} {link}", class(flags)), "jump hand_over".into(), last.into()];
             self.table.chain(chain, "", &rules);

@@ -15,6 +15,8 @@ pub const TAKEN: u32 = 0xb000_0000;
 pub const MAY_FRAGMENT: u32 = 0x0100_0000;
 /// The kernel has it, too.
 pub const COPY: u32 = 0x0200_0000;
+/// It was taken before routing, because it may be a real server's reply. Its mark must not begin a connection.
+pub const REPLY: u32 = 0x0400_0000;
 /// 0: this machine has sent it.
 pub const LINK: u32 = 0x00ff_ffff;
 /// The daemon sends it.
@@ -31,6 +33,8 @@ pub struct Stamp {
     pub link: Option<u32>,
     pub mark: u32,
     pub is_copy: bool,
+    /// See [`REPLY`].
+    pub is_reply: bool,
 }
 
 /// The stamp of a frame, and its packet as it was before `dup` took one from its TTL and set DF.
@@ -38,6 +42,8 @@ pub fn open(frame: &mut [u8]) -> Option<(Stamp, &[u8])> {
     let (header, packet) = frame.split_at_mut_checked(ETHERNET_BYTES)?;
     let word = |at: usize| header[at..].first_chunk().copied().map(u32::from_be_bytes);
     let (priority, mark) = (word(0).filter(|priority| priority & KIND == TAKEN)?, word(4)?);
+    // The kernel's own frames, such as router solicitations, have the device's address here.
+    word(8).filter(|padding| *padding == 0)?;
     let link = Some(priority & LINK).filter(|link| *link != 0);
     let start: &mut [u8; 20] = packet.first_chunk_mut()?;
     let is_v4 = start[0] >> 4 == 4;
@@ -47,5 +53,5 @@ pub fn open(frame: &mut [u8]) -> Option<(Stamp, &[u8])> {
         start[6] &= !0x40;
     }
     lvs_packet::build::seal(packet);
-    Some((Stamp { link, mark, is_copy: priority & COPY != 0 }, packet))
+    Some((Stamp { link, mark, is_copy: priority & COPY != 0, is_reply: priority & REPLY != 0 }, packet))
 }

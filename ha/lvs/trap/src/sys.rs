@@ -50,17 +50,21 @@ pub struct Leaving<'a> {
     pub from: Option<IpAddr>,
     pub to: IpAddr,
     pub packet: &'a [u8],
+    /// The firewall mark for routing rules. It counts only together with `from`.
+    pub mark: u32,
 }
 
-/// A control message with a struct in_pktinfo or in6_pktinfo.
+/// Two control messages: SO_MARK, and a struct in_pktinfo or in6_pktinfo.
 #[repr(C)]
 struct Source {
+    mark_header: libc::cmsghdr,
+    mark: u32,
     header: libc::cmsghdr,
     info: [u8; 20],
 }
 
 impl Source {
-    fn new(from: IpAddr) -> Source {
+    fn new(from: IpAddr, mark: u32) -> Source {
         // SAFETY: it has only numbers, for which zeros are valid.
         let mut source: Source = unsafe { std::mem::zeroed() };
         let (level, kind, bytes) = match from {
@@ -73,6 +77,8 @@ impl Source {
                 (libc::IPPROTO_IPV6, libc::IPV6_PKTINFO, 20)
             }
         };
+        (source.mark_header.cmsg_level, source.mark_header.cmsg_type) = (libc::SOL_SOCKET, libc::SO_MARK);
+        (source.mark_header.cmsg_len, source.mark) = ((size_of::<libc::cmsghdr>() + 4) as _, mark);
         (source.header.cmsg_level, source.header.cmsg_type) = (level, kind);
         source.header.cmsg_len = (size_of::<libc::cmsghdr>() + bytes) as _;
         source
@@ -98,7 +104,7 @@ pub fn send_all(socket: &OwnedFd, packets: &[Leaving<'_>], failed: &mut dyn FnMu
             iov_base: leaving.packet.as_ptr().cast_mut().cast(),
             iov_len: leaving.packet.len(),
         };
-        (socket_address(leaving.to), data, leaving.from.map(Source::new))
+        (socket_address(leaving.to), data, leaving.from.map(|from| Source::new(from, leaving.mark)))
     };
     let mut parts: Vec<_> = packets.iter().map(part).collect();
     let message = |(to, data, source): &mut ([u8; 28], libc::iovec, Option<Source>)| {
@@ -108,7 +114,7 @@ pub fn send_all(socket: &OwnedFd, packets: &[Leaving<'_>], failed: &mut dyn FnMu
         (header.msg_name, header.msg_namelen) = (to.as_mut_ptr().cast(), to.len() as _);
         (header.msg_iov, header.msg_iovlen) = (data, 1);
         if let Some(source) = source {
-            header.msg_controllen = source.header.cmsg_len as _;
+            header.msg_controllen = size_of::<Source>() as _;
             header.msg_control = std::ptr::from_mut(source).cast();
         }
         message

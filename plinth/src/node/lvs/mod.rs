@@ -96,7 +96,7 @@ impl Part for Lvs {
         match question.op {
             ipvsadm::CHANGE => answer(engine.change(&question.body::<Vec<Change>>()?)),
             ipvsadm::TABLE => {
-                let mut table = engine.table().map_err(refused)?;
+                let mut table = engine.table(question.body()?).map_err(refused)?;
                 tell(&std::mem::take(&mut table.services), question);
                 answer(table)
             }

@@ -116,3 +116,34 @@ pub fn hands(rig: &mut Rig) -> Result<()> {
     rig.state(1).fails_each = 1;
     step("quiescent=yes", || director.weighs(web, [0, 1, 1, 1].map(Some)))
 }
+
+/// A file that cannot be read at the start, an edit without a reload, and keepalived's signals.
+pub fn unloaded(rig: &mut Rig) -> Result<()> {
+    rig.alone()?;
+    let [web, mail] = [80, 25].map(|port| VIP.at(Family::V4, port));
+    let file = |service, servers: &[u8]| virtual_server(service, Way::Nat, "", servers, "");
+    rig.director(1).take(FILE, &file(web, &[1]))?;
+    rig.director(1).take("late.conf", &file(mail, &[1]))?;
+    rig.daemon(1).stop()?;
+    rig.director(1).ok("plinth lvs withdraw")?;
+    rig.director(1).write("late.conf", "include missing.conf\n")?;
+    rig.daemon(1).launch()?;
+    let (director, first) = (rig.director(1), [Some(1), None, None, None]);
+    director.weighs(web, first)?;
+    has(&director.status()?, &["missing.conf"])?;
+    director.write("missing.conf", &file(mail, &[1]))?;
+    director.weighs(mail, first)?;
+
+    director.write(FILE, &file(web, &[2]))?;
+    let is_reported = || Ok(director.status()?.contains("has changed since it was read"));
+    becomes("the edit is reported", &true, is_reported)?;
+    director.ok("plinth lvs reload")?;
+    same("the edit is reported after a reload", &is_reported()?, &false)?;
+
+    for (signal, count) in ["USR1", "USR2", "RTMIN+2"].into_iter().zip(1..) {
+        let kill = format!("kill -{signal} {}", director.node.pid()?);
+        testkit::command::Run::new("bash").args(["-c", &kill]).success()?;
+        becomes("ignored signals", &count, || director.said(&["ignoring signal"]))?;
+    }
+    director.weighs(mail, first)
+}

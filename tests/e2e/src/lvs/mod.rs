@@ -81,6 +81,9 @@ const CASES: &[(&str, Body)] = &[
 /// Registers the cases.
 pub fn register(registry: &mut Registry<'_, '_>) {
     let options = &registry.options.clusters;
+    registry.add("e2e::lvs::unloaded_files_and_signals", move |scratch| {
+        run(scratch, options, Path::Packet, files::unloaded)
+    });
     for &(name, body) in CASES {
         for path in [Path::Xdp, Path::Tc, Path::Packet] {
             let name = match (name, path) {

@@ -39,6 +39,12 @@ pub fn all(rig: &mut Rig) -> Result<()> {
     })?;
     // The daemon's own table ends with the daemon.
     if rig.path != Path::Packet {
+        step("kill -9 right after a change", || {
+            rig.director(1).ok("ipvsadm -A -u 10.3.0.99:53")?;
+            rig.daemon(1).kill()?;
+            rig.daemon(1).launch()?;
+            rig.director(1).ok("ipvsadm -D -u 10.3.0.99:53")
+        })?;
         step("kill -9", || {
             rig.daemon(1).kill()?;
             step("without a daemon", || load.is_whole())?;
@@ -47,10 +53,10 @@ pub fn all(rig: &mut Rig) -> Result<()> {
         })?;
         step("nft flush ruleset", || {
             rig.net.nft(Host::Director(1), "flush ruleset")?;
-            goes_on(rig)?;
             becomes("the rules are back", &true, || {
                 Ok(rig.net.run(Host::Director(1), "nft list tables")?.contains("plinth_lvs"))
-            })
+            })?;
+            goes_on(rig)
         })?;
     }
     if rig.path == Path::Tc {
@@ -71,7 +77,8 @@ pub fn all(rig: &mut Rig) -> Result<()> {
     let other = if rig.path == Path::Tc { Path::Packet } else { Path::Tc };
     for path in [other, rig.path] {
         step(format!("a change to {path:?}"), || {
-            rig.director(1).ok(&format!("plinth lvs path --{}", path.name()))?;
+            let when = if path == other { "before-firewall" } else { "after-firewall" };
+            rig.director(1).ok(&format!("plinth lvs path --{} --schedule {when}", path.name()))?;
             rig.is_on(path)?;
             goes_on(rig)
         })?;

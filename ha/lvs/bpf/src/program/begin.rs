@@ -64,6 +64,11 @@ impl Writer<'_> {
         let (entry, pass, drop) = (FLOW.entry(), a.label(), a.label());
         self.name_service(a, pass);
         self.service(a, WORK.service(), R8, R7, pass);
+        a.when(WORK.request().is(0), |a| {
+            self.board(a, R1, BOARD.is_reclaiming()).go_if(R1.u64(0).not(0), pass);
+            // The entry of one-packet scheduling is deleted immediately, which only the daemon may do.
+            if_udp(a, |a| a.go_if(PLAN.flags().has(plan::ONE_PACKET), pass))
+        });
         a.times(R9, RACES_MAX, |a, chosen| {
             run_with(a, self.own.choose, WORK, PLAN).go_if(R0.not(verdict::AGAIN), chosen)
         });
@@ -93,7 +98,7 @@ impl Writer<'_> {
         });
         a.when(PLAN.flags().has(plan::PERSISTENT), |a| run(a, self.own.tie, FLOW));
         run(a, self.own.insert, FLOW).when(R0.not(verdict::DONE), |a| {
-            a.set(R9, R0).when(entry.way().is(way::FULL_NAT), |a| run(a, self.own.unlink, FLOW));
+            a.set(R9, R0).when(entry.way().is(way::FULL_NAT), |a| run(a, self.own.abandon, FLOW));
             a.exit(R9)
         });
         a.all(&[entry.way().is(way::NAT), entry.word().lacks(word::ONCE)], |a| run(a, self.own.link, FLOW));
@@ -150,10 +155,10 @@ impl Writer<'_> {
                 .go_if(R0.is(word::DEAD), again);
             a.exit(verdict::DONE)
         });
+        a.when(entry.word().gt(word::DEAD), |a| a.copy(FLOW, TEMPLATE).exit(verdict::REPLACED));
         self.prepare_scan(a);
         run_with(a, self.all.schedule, WORK, PLAN).when(best.is(NOBODY), |a| a.exit(verdict::REFUSE));
         a.when(PLAN.flags().lacks(plan::PERSISTENT), |a| a.exit(verdict::DONE));
-        self.finish(a, TEMPLATE);
         take_way(row(a, &self.maps.servers.map, best, R8, again), entry);
         a.set(R2, PLAN.timeout_ms()).set(R3, State::None as u64 | word::SHARED);
         stamp(make_word(a, entry), TEMPLATE, entry);

@@ -1,5 +1,7 @@
 //! The program that the daemon runs: each run takes the next [`Work`] from the desk, and leaves its answer there.
 
+use lvs_model::Scheduling;
+
 use super::entries::{share, stamp};
 use super::track::{Exits, SERVER};
 use super::{OWN, Writer, run, run_with};
@@ -30,7 +32,8 @@ impl Writer<'_> {
             a.when(OWN.request().is(request), |a| body(a).go(answer));
         };
         case(a, request::PACKET, &|a| {
-            self.find(a, exits);
+            // The daemon's packets have passed the firewall already.
+            self.find(a, exits, Scheduling::BeforeFirewall);
             self.advance(a, false).set(flow.entry().word(), R9).set(R0, verdict::DONE)
         });
         case(a, request::PREDICT, &|a| {
@@ -56,7 +59,9 @@ impl Writer<'_> {
         case(a, request::SWEEP, &|a| self.sweep(a, answer, again));
         let verdicts =
             [(exits.pass, verdict::PASS), (exits.drop, verdict::DROP), (exits.refuse, verdict::REFUSE)];
-        a.each(verdicts.into_iter().chain([(again, verdict::AGAIN)]), |a, (label, verdict)| {
+        let repeated =
+            [(again, verdict::AGAIN), (exits.expired, verdict::EXPIRED), (exits.replaced, verdict::REPLACED)];
+        a.each(verdicts.into_iter().chain(repeated), |a, (label, verdict)| {
             a.place(label).set(R0, verdict).go(answer)
         })
     }

@@ -114,14 +114,14 @@ impl Writer<'_> {
         self.store(a, how)
     }
 
-    /// Takes away the reply that leads to [`FLOW`].
-    fn unlink(self, a: &mut Asm) -> &mut Asm {
+    /// Runs `remove` if a reply leads to [`FLOW`]; [`KEY`] is its tuple then, and R1 points to it.
+    fn unlink(self, a: &mut Asm, remove: impl FnOnce(&mut Asm) -> &mut Asm) -> &mut Asm {
         let reply: At<Reply> = R1.to();
         a.block(|a, done| {
             self.server(a, FLOW.entry().word(), R8, done);
             self.reply_key(a, R8.to());
             self.look_up(a, KEY, R1, done).go_if(reply.word().not(word::REPLY), done);
-            self.delete(a.go_unless_equal(reply.key(), FLOW.key(), key_bytes(self.family), done))
+            remove(a.go_unless_equal(reply.key(), FLOW.key(), key_bytes(self.family), done))
         })
     }
 
@@ -153,7 +153,10 @@ impl Writer<'_> {
         a.function("insert", self.own.insert, &flow, |a| self.insert(a));
         a.function("link", self.own.link, &flow, |a| self.link(a));
         a.function("end", self.own.end, &flow, |a| self.end(a));
-        a.function("unlink", self.own.unlink, &flow, |a| self.unlink(a).exit(verdict::DONE));
+        // The connection could not be inserted. A sweep deletes the reply that was reserved for it.
+        a.function("abandon", self.own.abandon, &flow, |a| {
+            self.unlink(a, |a| a.set(R1.u64(0), word::DEAD)).exit(verdict::DONE)
+        });
     }
 
     /// Makes a connection keep its client's template, where that leads to the same server. The caller stores the serial.
@@ -191,6 +194,7 @@ impl Writer<'_> {
                 self.copy_entry(a, VALUE, FLOW.entry());
                 self.store(a, IF_ABSENT).when(R0.is(0), |a| weigh(a, server).exit(verdict::DONE))
             });
+            // `untie` may delete the new template's count: no other program knows its serial.
             a.set(R7, R0).add32(R7, libc::EEXIST);
             self.account(a, server, -1);
             self.untie(a).when(R7.is(0), |a| a.exit(verdict::AGAIN));
@@ -221,7 +225,8 @@ impl Writer<'_> {
                     displace(a, gone);
                     a
                 });
-                self.offer_reply(a, server, ANY).go_if(R0.is(0), done)
+                // In place, because an update would free the old element.
+                self.copy_key(a, other.key(), FLOW.key()).go(done)
             });
             displace(self.copy_key(a, KEY, FLOW.key()), done);
             a
@@ -240,7 +245,7 @@ impl Writer<'_> {
             a.set(R1, word::DEAD).set(R0, R9).compare_exchange(entry.word(), R1).go_if(R0.not(R9), changed);
             self.copy_entry(a, FLOW.entry(), entry).set(FLOW.entry().word(), R9);
             let translates = [FLOW.entry().way().le(way::FULL_NAT), FLOW.key().kind().lacks(kind::TEMPLATE)];
-            a.all(&translates, |a| self.unlink(a));
+            a.all(&translates, |a| self.unlink(a, |a| self.delete(a)));
             self.untie(a);
             self.delete(self.copy_key(a, KEY, FLOW.key()));
             weigh(self.account(a, server, -1), server).exit(verdict::DONE)

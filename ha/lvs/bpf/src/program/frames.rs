@@ -3,10 +3,12 @@
 //! Nothing of a frame is changed or counted before it is sure to leave. What is passed comes to the daemon by the trap, or from XDP to
 //! the program at tc.
 
+use lvs_model::Scheduling;
+
 use super::track::{Exits, SERVER};
 use super::{BOARD, OWN, TCP, UDP, Writer, be, row};
 use crate::asm::{Asm, At, Helper, Label, Operand, R0, R1, R2, R3, R4, R5, R6, R7, R8, Reg, STACK};
-use crate::layout::{Board, Hop, LINKS, Link, Prefix, Route, kind, link, way};
+use crate::layout::{Board, Hop, LINKS, Link, Prefix, Readers, Route, kind, link, way};
 use crate::sys::Kind;
 
 /// The header of Ethernet.
@@ -51,7 +53,7 @@ pub(super) fn sum_header(a: &mut Asm, at: i16) -> &mut Asm {
     fold(a.set(R4, R2.u32(at)).each(1..5, |a, n| a.add(R4, R2.u32(at + 4 * n))))
 }
 
-pub(super) fn write(a: &mut Asm, writers: [Writer<'_>; 2], hook: Kind) {
+pub(super) fn write(a: &mut Asm, writers: [Writer<'_>; 2], hook: Kind, scheduling: Scheduling) {
     let exits = Exits::new(a);
     let [four, six] = writers.map(|writer| Frames { writer, hook, exits });
     let own: At<Link> = R7.to();
@@ -60,11 +62,11 @@ pub(super) fn write(a: &mut Asm, writers: [Writer<'_>; 2], hook: Kind) {
     a.set(R1, own.index()).go_if(R1.not(four.arrival()), exits.pass);
     four.reach(a, ETHERNET, exits.pass).go_unless_equal(R2.to(), own.mac(), 6, exits.pass);
     for (frames, ether_type) in [four, six].into_iter().zip(ETHER_TYPES) {
-        a.when(R2.u16(12).is(be(ether_type)), |a| frames.forward(a));
+        a.when(R2.u16(12).is(be(ether_type)), |a| frames.forward(a, scheduling));
     }
     // XDP_PASS, XDP_DROP; TC_ACT_UNSPEC, so that the next filter has its turn, TC_ACT_SHOT.
     let (pass, drop) = if hook == Kind::Xdp { (2, 1) } else { (-1, 2) };
-    a.place(exits.pass).place(exits.refuse).exit(pass).place(exits.drop).exit(drop);
+    a.place(exits.pass).exit(pass).place(exits.drop).exit(drop);
 }
 
 impl Frames<'_> {
@@ -191,12 +193,16 @@ impl Frames<'_> {
         })
     }
 
-    fn forward(self, a: &mut Asm) -> &mut Asm {
+    /// Adds to this processor's [`Readers::runs`]. The fetching form of the instruction is a full memory barrier.
+    fn count_run(self, a: &mut Asm, addend: u64) -> &mut Asm {
+        row(a.call(Helper::Processor).set(R1, R0), &self.writer.maps.readers.map, R1, R1, self.exits.pass);
+        a.wide(R2, addend).fetch_add(R1.to::<Readers>().runs(), R2)
+    }
+
+    /// Finds the packet's connection and next hop, and updates the connection. Only this part holds pointers into hash maps.
+    fn track(self, a: &mut Asm, scheduling: Scheduling) -> &mut Asm {
         let (writer, pass, entry) = (self.writer, self.exits.pass, OWN.flow().entry());
-        let board: At<Board> = R1.to();
-        self.parse(a).call(Helper::CoarseNow).set(R2, R0);
-        writer.board(a, R1, BOARD).div(R2, board.divisor()).add(R2, board.ahead()).set(OWN.flow().now(), R2);
-        writer.find(a, self.exits);
+        writer.find(a, self.exits, scheduling);
         self.find_hop(a).set(R1, LARGEST).go_if(R1.gt(MTU), pass).set(GROWTH, 0);
         a.block(|a, ready| {
             a.go_if(OWN.is_outbound().not(0), ready);
@@ -204,11 +210,25 @@ impl Frames<'_> {
             a.set(R1, OWN.flow().key().kind()).and(R1, kind::PROTOCOL);
             a.all(&[entry.way().is(way::FULL_NAT), R1.is(TCP)], |a| self.make_room_for_client(a))
         });
-        writer.advance(a, true);
+        writer.advance(a, true)
+    }
+
+    fn forward(self, a: &mut Asm, scheduling: Scheduling) -> &mut Asm {
+        const ENTER: u64 = 1;
+        const LEAVE: u64 = (1 << 32) - 1;
+        let (board, tracking): (At<Board>, _) = (R1.to(), Exits::new(a));
+        self.parse(a).call(Helper::CoarseNow).set(R2, R0);
+        self.writer.board(a, R1, BOARD).div(R2, board.divisor()).add(R2, board.ahead());
+        self.count_run(a.set(OWN.flow().now(), R2), ENTER);
+        Frames { exits: tracking, ..self }.track(a, scheduling);
+        self.count_run(a, LEAVE);
         self.rewrite(a).only(self.hook == Kind::Xdp, |a| {
             const XDP_TX: u32 = 3;
             a.set(R1, OUT.index()).when(R1.is(self.arrival()), |a| a.exit(XDP_TX))
         });
-        a.set(R1, OUT.index()).set(R2, 0).call(Helper::Redirect).exit(R0)
+        a.set(R1, OUT.index()).set(R2, 0).call(Helper::Redirect).exit(R0);
+        a.place(tracking.pass).place(tracking.refuse).place(tracking.expired).place(tracking.replaced);
+        self.count_run(a, LEAVE).go(self.exits.pass);
+        self.count_run(a.place(tracking.drop), LEAVE).go(self.exits.drop)
     }
 }

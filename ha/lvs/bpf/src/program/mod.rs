@@ -3,8 +3,11 @@
 //!
 //! ```text
 //!   frames ───▶ find ──▶ next hop, size ──▶ advance ──▶ rewrite ──▶ redirect
-//!   control ─┘   └─ begin ─ choose ─ schedule    └─ step ─ end
+//!   control ─┘   └─ begin ─ choose ─ schedule    └─ step
+//!      └─ end
 //! ```
+//!
+//! Only the control program ends entries; see [`crate::reclaim`].
 //!
 //! Functions find their [`Work`], or the [`Flow`] at its beginning, in R6. All stacks of a chain of calls share 512 bytes, and Linux 6.1
 //! takes keys and values for maps only from a stack.
@@ -19,7 +22,7 @@ mod track;
 
 use std::io;
 
-use lvs_model::{Family, State};
+use lvs_model::{Family, Scheduling, State};
 
 use crate::asm::{Asm, At, Code, Helper, Label, Operand, R0, R1, R2, R6, Reg, STACK};
 use crate::layout::{Entry, Flow, Key, ServiceRow, Work, kind, word};
@@ -56,7 +59,7 @@ macro_rules! functions {
         }
     };
 }
-functions!(OfFamily: begin choose claim step tie insert link end unlink);
+functions!(OfFamily: begin choose claim step tie insert link end abandon);
 functions!(OfAll: schedule turn probes probe locality first lc wlc sed nq fo ovf member crowded idle same shift options);
 
 /// Writes code for one family.
@@ -179,8 +182,8 @@ fn write(maps: &Maps, main: impl FnOnce(&mut Asm, [Writer<'_>; 2])) -> io::Resul
 }
 
 /// The program that forwards frames at `hook`.
-pub(crate) fn for_frames(maps: &Maps, hook: Kind) -> io::Result<Code> {
-    write(maps, |a, writers| frames::write(a, writers, hook))
+pub(crate) fn for_frames(maps: &Maps, hook: Kind, scheduling: Scheduling) -> io::Result<Code> {
+    write(maps, |a, writers| frames::write(a, writers, hook, scheduling))
 }
 
 /// The program that takes the next request from `desk`.

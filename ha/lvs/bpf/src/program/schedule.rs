@@ -226,6 +226,8 @@ impl Writer<'_> {
             |a| a.set(R1, R5).mul32(R1, GOLDEN).shr(R1, 24).add(R1, SCAN.level()).rem(R1, BUCKETS),
         );
         a.and(R1, ORDER - 1).set(SCAN.bucket(), R1).point(R2, PLAN.order()).add(R2, R1).set(R2, R2.u8(0));
+        a.set(R3, R1).shr(R3, 2).point(R4, PLAN.order_high()).add(R4, R3).set(R4, R4.u8(0));
+        a.and(R1, 3).shl(R1, 1).shr(R4, R1).and(R4, 3).shl(R4, 8).add(R2, R4);
         shifted(a, R1, PLAN.list(), R2).set(R8, R1.to::<List>().slots().nth(0));
         a.block(|a, closed| {
             row(a, &self.maps.servers.map, R8, R1, closed);

@@ -1,6 +1,6 @@
 //! A packet finds its connection, and moves it on.
 
-use lvs_model::{State, TcpFlags};
+use lvs_model::{Scheduling, State, TcpFlags};
 
 use super::entries::{share, stamp};
 use super::{BOARD, FLOW, IF_ABSENT, OWN, RACES_MAX, UDP, WORK, Writer, row, run, run_with};
@@ -18,11 +18,15 @@ pub(super) struct Exits {
     pub pass: Label,
     pub drop: Label,
     pub refuse: Label,
+    /// See [`verdict::EXPIRED`].
+    pub expired: Label,
+    /// See [`verdict::REPLACED`].
+    pub replaced: Label,
 }
 
 impl Exits {
     pub fn new(a: &mut Asm) -> Exits {
-        Exits { pass: a.label(), drop: a.label(), refuse: a.label() }
+        Exits { pass: a.label(), drop: a.label(), refuse: a.label(), expired: a.label(), replaced: a.label() }
     }
 }
 
@@ -38,7 +42,7 @@ fn consider_replacing(a: &mut Asm, replaced: Label) -> &mut Asm {
         a.when(R2.not(State::Udp as u8), |a| expect_syn(a, stays));
         a.go_if(SERVER.service().is(0), replaced);
         // Without a state it was made for this very packet, by a program that then passed it.
-        a.each([State::Udp, State::Established, State::None], |a, state| a.go_if(R2.is(state as u8), stays));
+        a.each([State::Udp, State::None], |a, state| a.go_if(R2.is(state as u8), stays));
         a.go_if(SERVER.weight().is(0), replaced).go_if(OWN.flow().entry().serial().not(0), stays);
         a.each([State::TimeWait, State::Close], |a, state| a.go_if(R2.is(state as u8), replaced))
     })
@@ -46,8 +50,8 @@ fn consider_replacing(a: &mut Asm, replaced: Label) -> &mut Asm {
 
 impl Writer<'_> {
     /// Finds the connection of the packet in [`OWN`], or makes one. Then [`OWN`] has a copy under the client's tuple, R7 points to the
-    /// entry, R8 to its server, and R9 is its word.
-    pub(super) fn find(self, a: &mut Asm, exits: Exits) -> &mut Asm {
+    /// entry, R8 to its server, and R9 is its word. With [`Scheduling::AfterFirewall`], every packet that could begin a connection is passed.
+    pub(super) fn find(self, a: &mut Asm, exits: Exits, scheduling: Scheduling) -> &mut Asm {
         let (flow, key) = (OWN.flow(), OWN.flow().key());
         let take = |a: &mut Asm| {
             self.copy_entry(a, flow.entry(), ENTRY).set(R9, flow.entry().word());
@@ -60,18 +64,23 @@ impl Writer<'_> {
                     self.look_up(a, key, R7, exits.pass)
                 });
                 take(a);
-                a.set(R1, R9).shr(R1, word::EXPIRY_AT).when(R1.le(flow.now()), |a| {
-                    run(a, self.own.end, flow).go_if(OWN.is_outbound().not(0), exits.pass).go(missing)
+                a.set(R1, R9).shr(R1, word::EXPIRY_AT).go_if(R1.le(flow.now()), exits.expired);
+                a.when(OWN.is_outbound().is(0), |a| {
+                    // A SYN that reuses the ports of an old connection must pass the firewall too.
+                    a.only(scheduling == Scheduling::AfterFirewall, |a| {
+                        a.block(|a, other| expect_syn(a, other).go(exits.pass))
+                    });
+                    consider_replacing(a, exits.replaced)
                 });
-                a.block(|a, replaced| {
-                    a.when(OWN.is_outbound().is(0), |a| consider_replacing(a, replaced));
-                    a.go_if(SERVER.service().not(0), found).go(exits.drop)
-                });
-                self.finish(a, flow)
+                a.go_if(SERVER.service().not(0), found).go(exits.drop)
             });
+            if scheduling == Scheduling::AfterFirewall {
+                return a.go(exits.pass);
+            }
             a.set(R1, key.kind()).and(R1, kind::PROTOCOL).when(R1.not(UDP), |a| expect_syn(a, exits.pass));
             run(a, self.own.begin, OWN).go_if(R0.is(verdict::PASS), exits.pass);
             a.go_if(R0.is(verdict::DROP), exits.drop).go_if(R0.is(verdict::REFUSE), exits.refuse);
+            a.go_if(R0.is(verdict::REPLACED), exits.replaced);
             take(self.look_up(a, key, R7, exits.drop));
             a.go_if(R9.le(word::DEAD), exits.drop)
         })
@@ -113,11 +122,7 @@ impl Writer<'_> {
         });
         self.next_word(a, OWN, R9).set(R4, R3).xor(R4, R9);
         a.block(|a, done| {
-            let is_plain = [
-                R4.lacks(word::STATE | word::ADOPTED),
-                R9.lacks(word::ONCE),
-                OWN.flow().entry().is_displaced().is(0),
-            ];
+            let is_plain = [R4.lacks(word::STATE | word::ADOPTED), OWN.flow().entry().is_displaced().is(0)];
             a.all(&is_plain, |a| {
                 // Who wins instead has prolonged it, too.
                 a.shr(R4, word::EXPIRY_AT)
@@ -159,10 +164,10 @@ impl Writer<'_> {
             a.set(R1, R8)
                 .xor(R1, FLOW.entry().word())
                 .when(R1.has(word::STATE), |a| self.tell(stamp(a, FLOW, ENTRY), FLOW));
-            a.when(ENTRY.is_displaced().not(0), |a| {
-                self.offer_reply(a, server, IF_ABSENT).when(R0.is(0), |a| a.set(ENTRY.is_displaced(), 0))
-            });
-            a.when(R8.has(word::ONCE), |a| run(a, self.own.end, FLOW));
+            self.board(a, R1, BOARD.is_reclaiming())
+                .all(&[R1.u64(0).is(0), ENTRY.is_displaced().not(0)], |a| {
+                    self.offer_reply(a, server, IF_ABSENT).when(R0.is(0), |a| a.set(ENTRY.is_displaced(), 0))
+                });
             a.place(gone).exit(verdict::DONE)
         });
     }

@@ -7,7 +7,8 @@ use base::random::SeededRandom;
 use base::{Entropy, Mono};
 use lvs_model::{
     Connection, Ending, Family, Flows, Forward, Persistence, Plane, Protocol, Scheduler, SchedulerFlags,
-    Seen, Server, Service, ServiceKey, State, TcpFlags, Timeouts, Tunnel, TunnelChecksum, Tuple, Verdict,
+    Scheduling, Seen, Server, Service, ServiceKey, State, TcpFlags, Timeouts, Tunnel, TunnelChecksum, Tuple,
+    Verdict,
 };
 use lvs_packet::{Arrival, Cx, Exit, Forwarder, Output, Way, Ways, build};
 use lvs_table::Table;
@@ -38,7 +39,11 @@ pub fn director() -> Net {
 }
 
 pub fn open(net: &Net, hook: Hook, room: u32) -> Accelerator {
-    let settings = Settings { hook, interfaces: Vec::new(), room };
+    open_with(net, hook, room, Scheduling::BeforeFirewall)
+}
+
+fn open_with(net: &Net, hook: Hook, room: u32, scheduling: Scheduling) -> Accelerator {
+    let settings = Settings { hook, interfaces: Vec::new(), room, scheduling };
     let mut plane = net.within(|| Accelerator::open(&settings).unwrap_or_else(|e| panic!("{e}")));
     plane.tend(Mono::ZERO).unwrap();
     plane
@@ -481,7 +486,8 @@ fn pair(net: &Net, seed: u64) -> Pair {
     });
     keys.push(port(other, Protocol::Udp, 123));
     let (random, scheduler) = (SeededRandom::new(seed), Scheduler::ALL[seed as usize % 13].0);
-    let (plane, now) = (open(net, Hook::Xdp, room), Mono::from_nanos(8_000_000_000));
+    let scheduling = if seed % 4 == 1 { Scheduling::AfterFirewall } else { Scheduling::BeforeFirewall };
+    let (plane, now) = (open_with(net, Hook::Xdp, room, scheduling), Mono::from_nanos(8_000_000_000));
     Pair { table, plane, random, now, keys, scheduler, recent: Vec::new(), fast: 0 }
 }
 
@@ -508,21 +514,22 @@ fn random_tables_and_packets_needs_root() {
 }
 
 #[test]
-fn the_last_of_256_servers_is_found_by_every_scheduler_needs_root() {
+fn the_last_of_1024_servers_is_found_by_every_scheduler_needs_root() {
     let net = director();
     let mut pair = pair(&net, 0);
     let (key, now) = (pair.keys[0], pair.now);
-    let server =
-        |n: usize, weight| Server::new((ip(Family::Inet, 3, n as u8), 80).into(), Forward::Route, weight);
+    let server = |n: usize, weight| {
+        Server::new((ip(Family::Inet, 3, n as u8), 80 + (n >> 8) as u16).into(), Forward::Route, weight)
+    };
     pair.both("set_service", |plane| plane.set_service(&Service::new(key, Scheduler::Rr))).unwrap();
     for (most, port) in [(1, 1000), (3, 2000)] {
         pair.both("set_service", |plane| plane.set_service(&Service::new(key, Scheduler::Rr))).unwrap();
-        for n in 0..256 {
+        for n in 0..lvs_model::SERVERS_MAX {
             let server = server(n, if n == 0 { 1 } else { pair.below(most) as u32 });
             pair.both("set_server", |plane| plane.set_server(&key, &server)).unwrap();
         }
         for (scheduler, name) in Scheduler::ALL {
-            let flags = SchedulerFlags { fallback: true, port: true, third: false };
+            let flags = SchedulerFlags { fallback: true, port: true, third: most == 3 };
             pair.both(name, |plane| plane.set_service(&Service { flags, ..Service::new(key, scheduler) }))
                 .unwrap();
             for port in port..port + 300 / (4 - most as u16) {
@@ -539,4 +546,50 @@ fn the_last_of_256_servers_is_found_by_every_scheduler_needs_root() {
     }
     let one_more = Server::new((ip(Family::Inet, 2, 1), 80).into(), Forward::Route, 1);
     pair.both("one more", |plane| plane.set_server(&key, &one_more)).unwrap_err();
+}
+
+/// A NAT service with one server, and a client's TCP segment to it with the given flags.
+fn one_connection(plane: &mut Accelerator) -> (Seen, impl Fn(u8) -> Vec<u8> + use<>) {
+    let [source, address, server] = [7, 9, 2].map(|net| SocketAddr::new(ip(Family::Inet, net, 1), 80));
+    let key = ServiceKey::Port { protocol: Protocol::Tcp, address };
+    plane.set_service(&Service::new(key, Scheduler::Rr)).unwrap();
+    plane.set_server(&key, &Server::new(server, Forward::Nat, 1)).unwrap();
+    let tuple = Tuple { protocol: Protocol::Tcp, source, destination: address };
+    let segment =
+        move |flags| frame(&build::tcp(source, address, &build::Segment { flags, ..Default::default() }));
+    (Seen { tuple, flags: TcpFlags(SYN), mark: 0, bytes: 40 }, segment)
+}
+
+#[test]
+fn by_default_programs_pass_every_syn_to_the_kernel_needs_root() {
+    let (net, now) = (director(), Mono::from_nanos(8_000_000_000));
+    let mut plane = open_with(&net, Hook::Xdp, 100, Scheduling::default());
+    let (syn, segment) = one_connection(&mut plane);
+    for hook in [Kind::Xdp, Kind::Tc] {
+        assert_eq!(run(&mut plane, hook, &segment(SYN), now), Err(false));
+    }
+    assert_eq!(plane.path().entries, 0);
+    assert!(matches!(plane.packet(&syn, now), Verdict::Forward(_)));
+    for hook in [Kind::Xdp, Kind::Tc] {
+        assert!(run(&mut plane, hook, &segment(ACK), now).is_ok());
+        assert_eq!(run(&mut plane, hook, &segment(SYN), now), Err(false));
+    }
+}
+
+#[test]
+fn programs_leave_the_deletion_of_entries_to_the_daemon_needs_root() {
+    let (net, now) = (director(), Mono::from_nanos(8_000_000_000));
+    let mut plane = open(&net, Hook::Tc, 100);
+    let (syn, segment) = one_connection(&mut plane);
+    for flags in [SYN, ACK, TcpFlags::RST] {
+        assert!(run(&mut plane, Kind::Tc, &segment(flags), now).is_ok());
+    }
+    // The entry is replaced by the first SYN, and has expired at the second one.
+    for (flags, seconds) in [(SYN, 9), (ACK, 9000), (SYN, 9000)] {
+        let later = Mono::from_nanos(seconds * 1_000_000_000);
+        assert_eq!(run(&mut plane, Kind::Tc, &segment(flags), later), Err(false));
+        assert_eq!(walk(&mut plane, now)[0].state, State::Close);
+    }
+    assert!(matches!(plane.packet(&syn, now), Verdict::Forward(_)));
+    assert_eq!((plane.path().entries, walk(&mut plane, now)[0].state), (1, State::SynRecv));
 }

@@ -232,8 +232,15 @@ fn each_interface_gets_what_it_can_have_and_says_why_needs_root() {
     has(&mut first, &[("plain", "xdp", ""), ("bare", "xdp", ""), taken, bridge]);
 
     let interfaces = ["plain", "br0", "nosuch"].map(str::to_owned).into();
-    let mut second =
-        net.within(|| Accelerator::open(&Settings { hook: Hook::Auto, interfaces, room: 100 }).unwrap());
+    let mut second = net.within(|| {
+        Accelerator::open(&Settings {
+            hook: Hook::Auto,
+            interfaces,
+            room: 100,
+            scheduling: lvs_model::Scheduling::default(),
+        })
+        .unwrap()
+    });
     assert!(net.sh("ip link show plain").contains("xdp"), "nothing changes before it is tended");
     second.tend(at(0)).unwrap();
     first.close().unwrap();
@@ -280,8 +287,8 @@ fn the_limits_are_reached_and_rows_are_used_again_needs_root() {
         plane.set_server(&key(port), &server).unwrap();
     }
     let refusal = plane.set_service(&Service::new(key(0), Scheduler::Rr)).unwrap_err();
-    assert!(refusal.0.contains("4096 services"), "{refusal}");
-    run(&mut plane, Kind::Tc, &segment(end(7, 1, 1), end(9, 1, 4096), TcpFlags::SYN), at(0)).unwrap();
+    assert!(refusal.0.contains("16384 services"), "{refusal}");
+    run(&mut plane, Kind::Tc, &segment(end(7, 1, 1), end(9, 1, 16_384), TcpFlags::SYN), at(0)).unwrap();
 
     // Each leads to a server that nobody knows.
     let first = walk(&mut plane, at(0))[0];
@@ -289,7 +296,7 @@ fn the_limits_are_reached_and_rows_are_used_again_needs_root() {
         let tuple = lvs_model::Tuple { source: end(7, 2, n), ..first.tuple };
         Connection { tuple, server: end(3, 1, n), ..first }
     });
-    assert_eq!(plane.adopt(&told.collect::<Vec<_>>(), at(0)), Ok(50_000 + 4096 - 49_152));
+    assert_eq!(plane.adopt(&told.collect::<Vec<_>>(), at(0)), Ok(50_000 + 16_384 - 49_152));
     let new = Server { address: end(2, 2, 80), ..server };
     assert!(plane.set_server(&key(1), &new).unwrap_err().0.contains("still have connections"));
     (0..4).for_each(|_| plane.tend(at(100)).unwrap());

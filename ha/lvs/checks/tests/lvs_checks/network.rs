@@ -328,3 +328,21 @@ fn iscsi_logins() {
     assert!(of(disk, &pdu(0x23, 0, [2, 3], "")).starts_with("login: target not found"));
     assert_eq!(of(None, &pdu(0x23, 0, [3, 1], "")), "login: service unavailable (0x0301)");
 }
+
+#[test]
+fn tls_without_an_authority_offers_schemes_for_p521_and_rsa_pss_keys() {
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let check = check(listener.local_addr().unwrap(), page(|http| http.tls = Some(Tls::default())));
+    let server = spawn(move || {
+        let (mut stream, mut acceptor) = (listener.accept().unwrap().0, rustls::server::Acceptor::default());
+        loop {
+            assert!(acceptor.read_tls(&mut stream).unwrap() > 0);
+            if let Some(accepted) = acceptor.accept().map_err(|(e, _)| e).unwrap() {
+                return accepted.client_hello().signature_schemes().to_vec();
+            }
+        }
+    });
+    verdict(&check);
+    let offered = server.join().unwrap();
+    assert!([0x0603, 0x0809].iter().all(|scheme| offered.contains(&(*scheme).into())), "{offered:?}");
+}

@@ -92,10 +92,16 @@ fn option(word: &str, address: &mut Address, args: &mut Args<'_>) -> Result {
         "peer" | "use_vmac" | "autojoin" => {
             return Err(args.error(format!("{word} is not supported: {BY_SCRIPT}")));
         }
-        _ => {
-            if word == "preferred_lft" {
-                args.text()?;
+        "preferred_lft" => {
+            let seconds =
+                args.one_of(&["forever"]).map_or_else(|| args.number(0..=u32::MAX), |_| Ok(u32::MAX))?;
+            // A countdown ends in the same state, and the master would restart it whenever it sets the address.
+            address.is_deprecated = seconds != u32::MAX;
+            if address.is_deprecated && seconds > 0 {
+                args.notice("a finite preferred_lft counts as 0: the address is deprecated immediately");
             }
+        }
+        _ => {
             let place = args.last_place();
             args.reader.notices.no_effect(
                 &place,

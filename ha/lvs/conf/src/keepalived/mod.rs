@@ -2,6 +2,8 @@
 
 mod addresses;
 mod checker;
+#[cfg(test)]
+mod contexts;
 mod global;
 mod instance;
 mod lines;
@@ -14,6 +16,8 @@ mod tree;
 use lvs_model::vrrp::{INSTANCES_MAX, Setup};
 use lvs_model::wanted::{Script, Wanted};
 
+#[cfg(test)]
+pub(crate) use self::contexts::contexts;
 use self::global::{Global, LINKS, PACING, PROCESS};
 use self::service::{Groups, Rest};
 use self::table::Do::{Refuse, Set, Skip};

@@ -243,7 +243,7 @@ pub(super) const REAL: Table<Real> = Table {
 fn address(args: &mut Args<'_>) -> Result<SocketAddr> {
     let apart = |text: &str| match text.parse::<SocketAddr>() {
         Ok(both) => Err(format!("write {} {}, with a space", both.ip(), both.port())),
-        Err(_) => value::ip(text),
+        Err(_) => value::host(text),
     };
     Ok(SocketAddr::new(args.parse(apart)?, args.port()?))
 }

@@ -58,7 +58,9 @@ impl<T> Table<T> {
         let is_word = |word: &str| self.find(word).is_some();
         for line in lines {
             let (mut rest, mut block) = (&line.words[..], line.block.as_deref());
-            while let Some((word, after)) = rest.split_first() {
+            while let Some((word, after)) =
+                rest.split_first().filter(|(word, _)| !word.is_remark() || block.is_some())
+            {
                 let action = self.find(&word.raw).ok_or_else(|| self.unknown(word, reader))?;
                 let mut args =
                     Args { word, last: word, rest: after, block, is_word: &is_word, files, reader };
@@ -69,6 +71,7 @@ impl<T> Table<T> {
                             "keepalived reads only the first statement of a line; here all of them count";
                         args.reader.notices.say(&next.place, text);
                     }
+                    Some(next) if next.is_remark() && args.block.is_none() => break,
                     _ => args.end()?,
                 }
                 (rest, block) = (&after[after.len() - args.rest.len()..], args.block.and(block));
@@ -186,7 +189,7 @@ impl<'a> Args<'a> {
 
     /// Whether a value follows, and not the next statement.
     pub fn has_more(&self) -> bool {
-        self.rest.first().is_some_and(|word| !(self.is_word)(&word.raw))
+        self.rest.first().is_some_and(|word| !(self.is_word)(&word.raw) && !word.is_remark())
     }
 
     pub fn optional(&mut self) -> Option<String> {
@@ -243,7 +246,7 @@ impl<'a> Args<'a> {
     }
 
     pub fn ip(&mut self) -> Result<IpAddr> {
-        self.parse(value::ip)
+        self.parse(value::host)
     }
 
     /// 0 where none follows.
@@ -366,7 +369,7 @@ impl<'a> Args<'a> {
                 files: self.files,
                 reader: self.reader,
             };
-            while !args.rest.is_empty() {
+            while args.has_more() {
                 entry(&mut args)?;
             }
             if args.block.is_some() {

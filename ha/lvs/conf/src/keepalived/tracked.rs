@@ -7,7 +7,7 @@ use lvs_model::wanted::Script;
 
 use super::table::Do::Set;
 use super::table::{Args, Table};
-use crate::problem::{Notices, Place, Result, hint};
+use crate::problem::{Error, Notices, Place, Result, hint};
 use crate::value::{self, COUNT_MAX};
 
 /// Of a priority.
@@ -18,6 +18,8 @@ const WEIGHT_MAX: i32 = 254;
 pub(super) struct Definitions {
     weights: BTreeMap<Tracked, (i32, bool)>,
     places: BTreeMap<Tracked, Place>,
+    /// Scripts that cannot run. That is an error only if something tracks them.
+    unusable: BTreeMap<Tracked, Error>,
     pub scripts: BTreeMap<String, TrackedScript>,
     pub files: BTreeMap<String, TrackedFile>,
     pub processes: BTreeMap<String, TrackedProcess>,
@@ -126,7 +128,9 @@ impl Definitions {
         if let Some(who) = user {
             (it.script.user, it.script.group) = who;
         }
-        args.vet(&it.script)?;
+        if let Err(error) = args.vet(&it.script) {
+            self.unusable.insert(Tracked::Script(name.clone()), error);
+        }
         self.scripts.insert(name, it);
         Ok(())
     }
@@ -158,6 +162,9 @@ impl Definitions {
 
     /// With the definition's weight where it has none of its own.
     pub fn resolve(&self, named: &Named) -> Result<Track> {
+        if let Some(error) = self.unusable.get(&named.what) {
+            return Err(error.clone());
+        }
         let (kind, name) = (std::mem::discriminant(&named.what), name_of(&named.what));
         let (weight, is_reversed) = match self.weights.get(&named.what) {
             Some(weight) => *weight,

@@ -12,6 +12,11 @@ pub(super) struct Word {
 }
 
 impl Word {
+    /// Whether it begins a `//` remark. keepalived has no such comments, but ignores the words after a statement's values.
+    pub fn is_remark(&self) -> bool {
+        self.raw.starts_with("//")
+    }
+
     /// Without double quotes. Only in scripts have single ones and backslashes a meaning.
     pub fn text(&self) -> String {
         let mut is_escaped = false;

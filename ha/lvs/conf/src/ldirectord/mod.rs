@@ -286,7 +286,33 @@ impl Section {
                 Some(Script { words: vec!["/bin/sh".into(), "-c".into(), line], ..Script::default() })
             };
             (wanted.quorum_down, wanted.quorum_up) = (script("start"), script("stop"));
+            wanted.notifies_at_start = true;
         }
         Ok(())
     }
+}
+
+/// For the audit of keywords: valid files with each kind of section.
+#[cfg(test)]
+pub(crate) fn contexts() -> Vec<crate::audit::Context> {
+    let section =
+        |more: &str| format!("virtual=10.0.0.80:80;\treal=10.0.0.1:80 masq;\tpersistent=9;\t{more};");
+    let kinds = [
+        "service=http",
+        "checktype=connect",
+        "checktype=ping",
+        "checktype=external;\tcheckcommand=/bin/false",
+        "service=radius;\tlogin=a;\tpasswd=b;\tsecret=c",
+        "service=mysql;\tlogin=a;\tdatabase=b;\trequest=c",
+    ];
+    let six = "virtual6=[fd00::80]:80;";
+    let texts = kinds.map(|kind| section(kind) + "\t@@").into_iter();
+    let texts = texts.chain([format!("@@;{}", section("service=http")), format!("{six}\t@@")]);
+    let words = || WORDS.iter().flat_map(|(names, ..)| names.split(' ')).collect();
+    let context = |(n, text)| crate::audit::Context {
+        path: "/a.cf",
+        text,
+        words: if n == 0 { words() } else { Vec::new() },
+    };
+    texts.enumerate().map(context).collect()
 }

@@ -32,7 +32,7 @@ const CHANGES: &[(&str, &str, &str, &str)] = &[
     ("gateway.conf", "brd +", "\ndev eth0 10.9.0.9", "the address comes before dev"),
     ("gateway.conf", "2001:db8::5/64", "}\nversion 3\nvirtual_routes {", "it needs a virtual_ipaddress"),
     ("resolvers.conf", "fwmark 7", "10.9.0.4 53", "UDP 10.9.0.4:53 is defined at"),
-    ("resolvers.conf", "10.9.0.3-4", "10.0.0.0/8", "more than the 4096 addresses"),
+    ("resolvers.conf", "10.9.0.3-4", "10.0.0.0/8", "more than the 16384 addresses"),
     ("resolvers.conf", "PING_CHECK", "BFD_CHECK", "BFD_CHECK is not supported"),
     ("templated.conf", "$NET=10.9.1", "$NET=${NET}", "a variable has itself in its value"),
     ("templated.conf", "1, 2, 3", "1, 0, 3", "write ~SEQ("),

@@ -303,3 +303,20 @@ fn however_they_were_saved() {
         }
     }
 }
+
+#[test]
+fn prefix_lengths_remarks_and_unused_scripts_are_accepted() {
+    let file = |prefix: &str, remark: &str, script: &str| {
+        let text = format!(
+            "vrrp_instance V {{ {remark};interface eth0;virtual_router_id 7;priority 90 {remark};nopreempt {remark};\
+             unicast_src_ip fd00::1{prefix};unicast_peer {{;fd00::2{prefix} {remark};}};virtual_ipaddress {{;fd00::80/64 preferred_lft 0;}};}};\
+             virtual_server 10.0.0.80{prefix} 80 {{;protocol TCP;real_server 10.0.1.1{prefix} 80 {{;}};}};{script}"
+        );
+        read(&[("a.conf", text.replace(';', "\n").as_bytes())]).map(|wanted| (wanted.vrrp, wanted.services))
+    };
+    let (plain, broken) = (file("", "", "").unwrap(), "vrrp_script old {;script \"</dev/tcp/missing/25\";};");
+    assert!(plain.0.instances[0].addresses[0].is_deprecated);
+    assert_eq!(file("/24", "//lower priority", broken).unwrap(), plain);
+    let tracked = format!("{broken}vrrp_sync_group G {{;group {{;V;}};track_script {{;old;}};}}");
+    assert!(file("", "", &tracked).unwrap_err().contains("no shell"));
+}

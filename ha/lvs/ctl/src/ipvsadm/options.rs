@@ -215,7 +215,25 @@ impl<'a> Options<'a> {
                 let found = names.endpoint(text, Protocol::Tcp).filter(|(_, port)| port.is_none());
                 self.local_address = Some(found.ok_or_else(|| illegal("local address"))?.0);
             }
-            _ => {}
+            // An empty value selects the default, as in ipvsadm.
+            Topic::Scheduler | Topic::Interface => {}
+            // These have no value. `order` reads them from `given`.
+            Topic::Numeric
+            | Topic::Connection
+            | Topic::Timeout
+            | Topic::Daemon
+            | Topic::Stats
+            | Topic::Rate
+            | Topic::Thresholds
+            | Topic::PersistentConn
+            | Topic::NoSort
+            | Topic::Exact
+            | Topic::OnePacket
+            | Topic::TunnelInfo
+            | Topic::NoChecksum
+            | Topic::Checksum
+            | Topic::RemoteChecksum
+            | Topic::Json => {}
         }
         Ok(())
     }

@@ -34,13 +34,13 @@ pub(super) fn show(subject: Subject, layout: Layout, t: &mut Terminal<'_>) -> Re
                 t.print(&rules(&view.service, &servers, &names));
             }
         }
-        Subject::Timeouts if layout.is_json => t.json(&table(t)?.timeouts)?,
+        Subject::Timeouts if layout.is_json => t.json(&table(None, t)?.timeouts)?,
         Subject::Timeouts => {
-            let all = table(t)?.timeouts;
+            let all = table(None, t)?.timeouts;
             t.print(&format!("Timeout (tcp tcpfin udp): {} {} {}\n", all.tcp, all.tcp_fin, all.udp));
         }
         Subject::Daemons => {
-            let daemons: BTreeMap<_, _> = table(t)?.daemons.into_iter().collect();
+            let daemons: BTreeMap<_, _> = table(None, t)?.daemons.into_iter().collect();
             if layout.is_json {
                 return Ok(t.json(&daemons)?);
             }
@@ -50,13 +50,13 @@ pub(super) fn show(subject: Subject, layout: Layout, t: &mut Terminal<'_>) -> Re
     Ok(())
 }
 
-fn table(t: &Terminal<'_>) -> Result<TableView, Stop> {
-    crate::pieces::gather(&t.root, op::TABLE, |table: &mut TableView| &mut table.services)
+fn table(only: Option<ServiceKey>, t: &Terminal<'_>) -> Result<TableView, Stop> {
+    crate::pieces::gather(&t.root, op::TABLE, &only, |table: &mut TableView| &mut table.services)
         .map_err(|e| unanswered(&e))
 }
 
 fn services(only: Option<ServiceKey>, layout: Layout, t: &Terminal<'_>) -> Result<Vec<ServiceView>, Stop> {
-    let mut services = table(t)?.services;
+    let mut services = table(only, t)?.services;
     services.retain(|view| only.is_none_or(|key| view.service.key == key));
     if only.is_some() && services.is_empty() {
         return Err("No such service".into());

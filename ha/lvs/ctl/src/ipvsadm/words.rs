@@ -258,3 +258,58 @@ impl<'a> Iterator for Words<'a> {
         Some(self.word(known, joined.map(|joined| joined.strip_prefix('=').unwrap_or(joined))))
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::ipvsadm::{Names, read};
+
+    /// A valid line for each command that takes options, with the words that these options depend on.
+    const LINES: [&str; 19] = [
+        "--add-service -u 10.0.0.1:80",
+        "--add-service -f 1 -p",
+        "--edit-service -u 10.0.0.1:80",
+        "--edit-service -f 1 -p",
+        "--delete-service -f 1",
+        "--add-server -f 1 -r 10.0.0.2",
+        "--add-server -f 1 -r 10.0.0.2 -i",
+        "--add-server -f 1 -r 10.0.0.2 -i --tun-type gue --tun-port 1",
+        "--edit-server -f 1 -r 10.0.0.2 -i --tun-type gre",
+        "--delete-server -f 1 -r 10.0.0.2",
+        "--list",
+        "--save",
+        "--zero",
+        "--clear",
+        "--restore",
+        "--start-daemon master",
+        "--stop-daemon master",
+        "--add-laddr -f 1 -z 10.0.0.3",
+        "--get-laddr",
+    ];
+    const VALUES: [&str; 8] = ["7", "10.0.0.7:7", "239.0.0.7", "255.255.255.0", "rr", "flag-1", "gre", "sip"];
+
+    #[test]
+    fn every_accepted_option_changes_the_request_or_is_documented() {
+        let manual = include_str!("../../../../../docs/ipvsadm.md");
+        let harmless =
+            manual.split("\n## ").find(|section| section.starts_with("Options without effect")).unwrap();
+        let parse = |line: &str| read(&line.split_whitespace().collect::<Vec<_>>(), &Names::none()).ok();
+        let mut ignored = Vec::new();
+        for known in KNOWN.iter().filter(|known| !matches!(known.meaning, Meaning::Command(_))) {
+            let values = if known.takes == Argument { &VALUES[..] } else { &[""] };
+            let row = harmless.lines().find(|row| row.starts_with(&format!("| `--{}` |", known.name)));
+            for line in LINES {
+                let plain = parse(line).unwrap();
+                let accepted: Vec<_> =
+                    values.iter().filter_map(|v| parse(&format!("{line} --{} {v}", known.name))).collect();
+                let command = line.split(' ').next().unwrap();
+                let is_documented =
+                    row.is_some_and(|row| row.contains(command) || row.contains("| always |"));
+                if !accepted.is_empty() && accepted.iter().all(|order| *order == plain) && !is_documented {
+                    ignored.push(format!("{line} --{}", known.name));
+                }
+            }
+        }
+        assert_eq!(ignored, [""; 0]);
+    }
+}

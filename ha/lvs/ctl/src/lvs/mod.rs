@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 
 use clap::{Args, Parser, Subcommand};
 use lvs_engine::api::{Drain, DrainWish, Explanation, Loaded, Status, Way, op};
+use lvs_model::Scheduling;
 use serde_json::{Value, json};
 use tool::{PAUSE, Progress, SLOW, Stop, Terminal, arguments};
 
@@ -108,6 +109,17 @@ struct PathWish {
     /// room for so many connections and templates
     #[arg(long, value_name = "COUNT")]
     connections: Option<u32>,
+    /// when a new connection is assigned to a real server
+    #[arg(long, value_name = "WHEN")]
+    schedule: Option<Schedule>,
+}
+
+#[derive(Clone, Copy, Debug, clap::ValueEnum)]
+enum Schedule {
+    /// after its first packet has passed PREROUTING, routing and INPUT, as with ip_vs (the default)
+    AfterFirewall,
+    /// in the XDP or tc program: faster, but the host's firewall does not protect services
+    BeforeFirewall,
 }
 
 #[derive(Debug, Args)]
@@ -189,7 +201,7 @@ fn run(Arguments { command, json }: Arguments, t: &mut Terminal<'_>) -> Result<(
 }
 
 fn asked(t: &Terminal<'_>) -> Result<Status, control::CallError> {
-    crate::pieces::gather(&t.root, op::STATUS, |status: &mut Status| &mut status.services)
+    crate::pieces::gather(&t.root, op::STATUS, &(), |status: &mut Status| &mut status.services)
 }
 
 fn show<T: serde::Serialize>(
@@ -303,10 +315,15 @@ fn path(wish: PathWish, json: bool, t: &mut Terminal<'_>) -> Result<(), Stop> {
         [(auto, Way::Auto), (xdp, Way::Xdp), (tc, Way::Tc), (packet, Way::Packet), (kernel, Way::Kernel)];
     let way = ways.into_iter().find_map(|(is_chosen, way)| is_chosen.then_some(way));
     let mut status = asked(t)?;
-    if way.is_some() || wish.connections.is_some() || !wish.interface.is_empty() {
+    if way.is_some() || wish.connections.is_some() || wish.schedule.is_some() || !wish.interface.is_empty() {
         let mut settings = status.settings;
         settings.way = way.unwrap_or(settings.way);
         settings.connections = wish.connections.unwrap_or(settings.connections);
+        settings.scheduling = match wish.schedule {
+            Some(Schedule::AfterFirewall) => Scheduling::AfterFirewall,
+            Some(Schedule::BeforeFirewall) => Scheduling::BeforeFirewall,
+            None => settings.scheduling,
+        };
         match wish.interface.as_slice() {
             [] => {}
             [all] if all == "all" => settings.interfaces.clear(),

@@ -1,7 +1,7 @@
 //! What `plinth lvs` prints for people.
 
 use lvs_engine::api::{Explanation, Loaded, ServerReport, ServiceReport, Standing, Status, Way};
-use lvs_model::{sync, vrrp};
+use lvs_model::{Scheduling, sync, vrrp};
 use tool::{Table, size};
 
 fn counted(count: usize, what: &str) -> String {
@@ -76,6 +76,19 @@ pub fn path(status: &Status) -> String {
     for (name, way, why) in &view.interfaces {
         text +=
             &format!("  {name}: {way}{}\n", why.as_ref().map(|why| format!(" ({why})")).unwrap_or_default());
+    }
+    if settings.scheduling == Scheduling::BeforeFirewall {
+        text += "  new connections bypass the firewall; `plinth lvs path --schedule after-firewall` changes that\n";
+    }
+    if !status.absent_addresses.is_empty() {
+        let addresses: Vec<String> = status.absent_addresses.iter().map(ToString::to_string).collect();
+        text +=
+            &format!("  not local, so they get no new connections on this host: {}\n", addresses.join(", "));
+    }
+    for chain in path.daemon.iter().flat_map(|daemon| &daemon.source_nat_chains) {
+        text += &format!(
+            "  SNAT and MASQUERADE in `{chain}` do not apply to services: if a real server has another gateway, use full NAT\n"
+        );
     }
     for chain in path.daemon.iter().flat_map(|daemon| &daemon.passed_chains) {
         text += &format!("  the firewall's chain `{chain}` does not see the packets of services\n");

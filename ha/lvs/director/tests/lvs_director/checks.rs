@@ -115,3 +115,48 @@ fn rates_come_to_what_is_counted_and_totals_outlive_services() {
     rig.round();
     assert_eq!(rig.director.total().in_packets, 6000);
 }
+
+/// How many of 240 clients go to each server, or to none.
+fn hashed_clients(rig: &mut Rig) -> std::collections::BTreeMap<Option<std::net::SocketAddr>, usize> {
+    use lvs_model::{Choice, Plane, Protocol, Tuple};
+    let mut counts = std::collections::BTreeMap::new();
+    for host in 0..240 {
+        let (source, destination) = (([10, 9, 0, host], 999).into(), ([10, 0, 0, host], 80).into());
+        let choice =
+            rig.table.predict(&web(), &Tuple { protocol: Protocol::Tcp, source, destination }, rig.now);
+        let server = if let Ok(Choice::Scheduled(server)) = choice { Some(server) } else { None };
+        *counts.entry(server).or_default() += 1;
+    }
+    counts
+}
+
+#[test]
+fn hashing_schedulers_serve_all_clients_with_a_failed_or_a_sorry_server() {
+    use lvs_model::Scheduler::{Dh, Mh, Sh};
+    for (scheduler, inhibit, has_sorry) in
+        [Sh, Mh, Dh].into_iter().flat_map(|one| [(one, false, false), (one, true, false), (one, false, true)])
+    {
+        let mut service = wanted(web(), &[1, 2, 3]);
+        (service.service.scheduler, service.sorry) = (scheduler, has_sorry.then(|| server(9, 1)));
+        service.servers.iter_mut().for_each(|server| server.inhibit = inhibit);
+        let mut rig = Rig::new(std::slice::from_ref(&service));
+        let before = hashed_clients(&mut rig);
+        assert!(before.len() == 3 && before.values().all(|count| (55..105).contains(count)), "{before:?}");
+        rig.verdict(2, false);
+        let servers: Vec<_> = hashed_clients(&mut rig).into_keys().collect();
+        assert_eq!(servers, [Some(at(1)), Some(at(3))], "{scheduler:?}");
+        assert_eq!(rig.director.table().services[0].service, service.service);
+        rig.verdict(2, true);
+        assert_eq!(hashed_clients(&mut rig), before);
+    }
+}
+
+#[test]
+fn fallback_command_runs_for_a_service_that_begins_without_servers() {
+    let mut service = wanted(web(), &[1]);
+    (service.servers[0].alpha, service.notifies_at_start, service.quorum_down) =
+        (true, true, script("start"));
+    let mut rig = Rig::new(&[service]);
+    rig.verdict(1, false);
+    assert_eq!(rig.scripts(), ["start"]);
+}

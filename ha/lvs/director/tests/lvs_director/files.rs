@@ -111,3 +111,30 @@ fn wrong_files_change_nothing() {
     rig.round();
     assert_eq!(rig.listed(web()).unwrap(), [(at(1), 1)]);
 }
+
+#[test]
+fn records_of_single_services_add_up_to_the_whole_state() {
+    let (mut rig, other) = (Rig::new(&[wanted(web(), &[1])]), key(Protocol::Udp, 53));
+    let mut journaled = rig.director.kept();
+    for change in [
+        Change::AddService(Service::new(other, Scheduler::Rr)),
+        Change::AddServer(other, server(2, 1)),
+        Change::EditServer(web(), server(1, 5)),
+        Change::DeleteService(other),
+    ] {
+        rig.change(&change).unwrap();
+        journaled.apply(change.service().iter().map(|key| rig.director.record(key)));
+        assert_eq!(journaled, rig.director.kept(), "{change:?}");
+    }
+}
+
+#[test]
+fn unreadable_file_at_the_start_leaves_its_services_and_the_other_files_in_force() {
+    let other = key(Protocol::Udp, 53);
+    let mut rig = Rig::new(&[wanted(web(), &[1])]);
+    rig.restart();
+    let readable = File { path: "other".into(), ..file(&[wanted(other, &[2])]) };
+    rig.director.set_some_files(&[readable]).unwrap();
+    rig.pass(2);
+    assert_eq!([rig.listed(web()), rig.listed(other)], [1, 2].map(|host| Some(vec![(at(host), 1)])));
+}

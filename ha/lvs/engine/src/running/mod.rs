@@ -1,5 +1,6 @@
 //! The director and all that it drives, behind one lock.
 
+mod change;
 mod status;
 mod switch;
 
@@ -12,8 +13,8 @@ use std::time::{Duration, Instant};
 use base::Root;
 use lvs_checks::Checker;
 use lvs_director::{Director, Effect};
-use lvs_model::api::{CHANGES_MAX, Change, Refusal, Role};
-use lvs_model::{ALL_SERVERS_MAX, Plane, ServiceKey, Shared, State, sync};
+use lvs_model::api::Role;
+use lvs_model::{ALL_SERVERS_MAX, ServiceKey, Shared, State, sync};
 use lvs_router::Routers;
 use reactor::clock::now;
 
@@ -24,7 +25,7 @@ use crate::scripts::Scripts;
 use crate::sharing::{Others, Sharing};
 use crate::signs::Signs;
 use crate::stored::{LEFT, Left, MODE, SETTINGS, Settings};
-use crate::{Node, lock};
+use crate::{Node, journal, lock};
 
 /// Between two comparisons of what is wanted with what is there.
 const ROUND: Duration = Duration::from_secs(1);
@@ -36,6 +37,8 @@ const EMPTY: Duration = Duration::from_secs(10);
 const FETCHING: Duration = Duration::from_secs(5);
 /// The topic of the complaint that nothing is forwarded.
 const PATH: &str = "path";
+/// The topic of the complaint that a file waits for a reload.
+pub const EDITED: &str = "edited";
 
 pub struct Running {
     root: Root,
@@ -44,6 +47,8 @@ pub struct Running {
     settings: Settings,
     /// As its file has it.
     left: Left,
+    /// The number of entries in the journal.
+    journal_entries: usize,
     director: Director,
     loaded: Loaded,
     file_sync: Option<sync::Settings>,
@@ -76,8 +81,11 @@ fn stored<T: state::Stored + Default>(root: &Root, path: &str) -> (T, Option<Str
 
 impl Running {
     pub fn new(root: &Root, node: Arc<dyn Node>, signs: Arc<Signs>) -> Running {
-        let ((settings, unset), (left, lost)) =
-            (stored::<Settings>(root, SETTINGS), stored::<Left>(root, LEFT));
+        let (settings, unset) = stored::<Settings>(root, SETTINGS);
+        let ((left, journal_entries), lost) = match journal::read(root) {
+            Ok(found) => (found, None),
+            Err(e) => (Default::default(), Some(format!("{e}; what it said is lost"))),
+        };
         let mut director = Director::new(left.director.clone());
         director.set_drains(&settings.drains);
         let mut running = Running {
@@ -86,6 +94,7 @@ impl Running {
             signs,
             settings,
             left,
+            journal_entries,
             director,
             loaded: Loaded::default(),
             file_sync: None,
@@ -122,7 +131,8 @@ impl Running {
     }
 
     pub fn is_at_work(&self) -> bool {
-        !self.has_ended && (self.path.is_some() || self.needs_path() || !self.loaded.files.is_empty())
+        let has_files = !self.loaded.files.is_empty() || self.complaints.contains_key("files");
+        !self.has_ended && (self.path.is_some() || self.needs_path() || has_files)
     }
 
     fn needs_path(&self) -> bool {
@@ -138,10 +148,14 @@ impl Running {
     }
 
     pub fn load(&mut self, read: Result<Read, String>) -> Result<Loaded, String> {
+        let unread = read.as_ref().ok().and_then(|read| read.first_error.clone());
         let loaded = read.and_then(|read| self.take_files(read));
-        match &loaded {
-            Ok(_) => self.complaints.remove("files"),
-            Err(why) => {
+        if loaded.is_ok() {
+            self.complaints.remove(EDITED);
+        }
+        match loaded.as_ref().err().or(unread.as_ref()) {
+            None => self.complaints.remove("files"),
+            Some(why) => {
                 self.complaints.insert("files", format!("the table is not what its files say: {why}"))
             }
         };
@@ -165,7 +179,11 @@ impl Running {
             let routers = Routers::start(Arc::new(move || signs.is_ready.load(Ordering::Acquire)));
             self.routers = Some(routers.map_err(|e| format!("VRRP cannot be spoken: {e}"))?);
         }
-        self.director.set_files(&read.files)?;
+        if read.first_error.is_some() {
+            self.director.set_some_files(&read.files)?;
+        } else {
+            self.director.set_files(&read.files)?;
+        }
         for notice in read.loaded.notices.iter().filter(|notice| !self.loaded.notices.contains(notice)) {
             tracing::warn!("lvs: {notice}");
         }
@@ -180,51 +198,6 @@ impl Running {
         self.round();
         self.routers.iter().for_each(|routers| routers.set(&read.vrrp));
         Ok(self.loaded.clone())
-    }
-
-    /// All that is refused leaves no trace; all else is in the kernel and in the file for the next daemon.
-    pub fn change(&mut self, changes: &[Change]) -> Vec<Option<Refusal>> {
-        let all = |why: String| vec![Some(Refusal::Failed(why)); changes.len()];
-        if self.has_ended || changes.len() > CHANGES_MAX {
-            return all(format!("the daemon is ending, or these are more than {CHANGES_MAX} changes"));
-        }
-        // ip_vs may have the services of another program.
-        let is_kernel = self.settings.path.way == crate::api::Way::Kernel;
-        if (is_kernel || self.needs_path() || changes.iter().any(Director::needs_plane))
-            && let Err(why) = self.open().and_then(|()| self.look())
-        {
-            return all(why);
-        }
-        let (before, plane) = (self.director.kept(), self.plane());
-        let mut one = |change: &Change| {
-            switch::check_daemon(change)?;
-            let mut plane = plane.as_ref().map(|plane| lock(plane));
-            self.director.change(change, plane.as_mut().map(|plane| &mut **plane as &mut dyn Plane), now())
-        };
-        let refusals: Vec<Option<Refusal>> = changes.iter().map(|change| one(change).err()).collect();
-        self.carry_out();
-        let adds = |change: &Change| {
-            !matches!(change, Change::Clear | Change::DeleteService(_) | Change::DeleteServer(..))
-        };
-        let starts = changes.iter().any(|change| matches!(change, Change::StartDaemon(..)));
-        let shared = self.share();
-        let done =
-            self.catch().and(self.save()).and(shared.or_else(|why| if starts { Err(why) } else { Ok(()) }));
-        self.judge();
-        match done {
-            Err(why) if changes.iter().any(adds) => {
-                self.director.restore(before);
-                self.round();
-                self.round();
-                refusals.into_iter().map(|own| own.or_else(|| Some(Refusal::Failed(why.clone())))).collect()
-            }
-            Err(why) => {
-                let failed =
-                    Refusal::Failed(format!("it is gone, but may be back with the next daemon: {why}"));
-                refusals.into_iter().map(|own| own.or_else(|| Some(failed.clone()))).collect()
-            }
-            Ok(()) => refusals,
-        }
     }
 
     pub fn drain(&mut self, wish: &DrainWish) -> Result<(), String> {
@@ -272,7 +245,7 @@ impl Running {
         }
         let tended = self.plane().map_or(Ok(()), |plane| lock(&plane).tend(now()));
         self.complain("tend", tended.err().map(|fault| fault.0));
-        if self.last_mended.elapsed() >= ROUND {
+        if self.last_mended.elapsed() >= ROUND || self.path.as_ref().is_some_and(DataPath::is_flushed) {
             self.path.iter_mut().for_each(DataPath::tend_trap);
             self.mind_room();
             self.last_mended = Instant::now();
@@ -332,7 +305,9 @@ impl Running {
             return Ok(());
         }
         self.fetches = None;
-        self.path.as_mut().map_or(Ok(()), |path| path.catch(&self.director.services()))
+        self.path
+            .as_mut()
+            .map_or(Ok(()), |path| path.catch(&self.director.services(), self.director.closed_services()))
     }
 
     fn share(&mut self) -> Result<(), String> {
@@ -367,10 +342,14 @@ impl Running {
     }
 
     fn leave(&mut self, is_open: bool) -> Result<(), String> {
-        let left = Left { is_open, director: self.director.kept() };
-        if left != self.left {
+        let mut left = Left { is_open, director: self.director.kept(), generation: self.left.generation };
+        if left != self.left || self.journal_entries > 0 {
+            left.generation += 1;
             state::write_reserved(&self.root.join(LEFT), &left, MODE).map_err(|e| e.to_string())?;
-            self.left = left;
+            (self.left, self.journal_entries) = (left, 0);
+            if let Err(e) = journal::remove(&self.root) {
+                tracing::warn!("lvs: cannot remove the obsolete journal: {e}");
+            }
             self.complain("left", None);
         }
         Ok(())

@@ -3,6 +3,7 @@
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
+use lvs_model::ServiceKey;
 use lvs_model::api::TableView;
 
 use super::{PATH, Running};
@@ -28,7 +29,11 @@ impl Running {
         self.complain("room", state.map(|state| format!("the table is {state}: {advice}")));
     }
 
-    pub fn table(&mut self) -> Result<TableView, String> {
+    pub fn table(&mut self, only: Option<ServiceKey>) -> Result<TableView, String> {
+        if let Some(key) = only.filter(|_| self.path.is_some()) {
+            self.look_at(&key)?;
+            return Ok(self.director.table_with(&key));
+        }
         if self.path.is_none() && self.settings.path.way == crate::api::Way::Kernel {
             // It may have the services of another program.
             let path = DataPath::open(&self.settings.path)?;
@@ -60,9 +65,15 @@ impl Running {
             total: self.director.total(),
             drains: self.settings.drains.clone(),
             sync: self.sharing.view(),
+            absent_addresses: Vec::new(),
             routers: self.routers.as_ref().map(lvs_router::Routers::views).unwrap_or_default(),
             problems: self.complaints.values().chain(self.director.faults()).cloned().chain(unseen).collect(),
         };
+        let keys = status.services.iter().map(|report| report.service.key);
+        match self.path.as_ref().map_or(Ok(Vec::new()), |path| path.absent_addresses(keys)) {
+            Ok(absent) => status.absent_addresses = absent,
+            Err(why) => status.problems.push(why),
+        }
         if let Some(path) = &status.path {
             status.problems.extend(path.view.problems.iter().cloned());
             status.problems.extend(path.daemon.iter().flat_map(|trap| &trap.problems).cloned());

@@ -113,6 +113,9 @@ impl Model {
         let holds =
             |k: &Kept| self.weight(k.c.server).is_some_and(|w| w > 0 || self.count(k.c.server)[0] > 0);
         let held = self.kept.iter().position(|k| is_its(k) && holds(k));
+        if held.is_none() {
+            self.kept.retain(|k| !is_its(k));
+        }
         let server =
             held.map(|place| self.kept[place].c.server).or_else(|| self.choose(scheduler, theirs))?;
         let state = if tuple.protocol == Protocol::Udp { State::Udp } else { State::None };
@@ -130,7 +133,6 @@ impl Model {
         };
         let template = known.zip(persistence).map(|(tuple, persistence)| {
             let place = held.unwrap_or_else(|| {
-                self.kept.retain(|k| !is_its(k));
                 self.keep(Connection { tuple, state: State::None, is_template: true, ..c }, None)
             });
             self.kept[place].until_ms = rig.ms + u64::from(persistence.timeout_s) * 1000;
@@ -164,7 +166,7 @@ impl Model {
         if let Some(place) = self.kept.iter().position(|k| !k.c.is_template && k.c.tuple == tuple) {
             let (k, weight) = (&self.kept[place], self.weight(self.kept[place].c.server));
             let is_over = matches!(k.c.state, State::TimeWait | State::Close) && k.template.is_none();
-            let is_quiesced = weight == Some(0) && k.c.state != State::Established;
+            let is_quiesced = weight == Some(0);
             if !if is_udp { weight.is_none() } else { is_syn && (weight.is_none() || is_quiesced || is_over) }
             {
                 return self.step(place, Direction::Inbound, flags, rig.ms);

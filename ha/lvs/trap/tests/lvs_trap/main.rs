@@ -2,6 +2,7 @@
 
 #![allow(clippy::disallowed_methods, clippy::disallowed_types, clippy::unwrap_used)]
 
+mod firewall;
 mod net;
 mod tunnels;
 
@@ -9,8 +10,8 @@ use std::io::{ErrorKind, Read, Write};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
 use lvs_model::{
-    ALL_SERVERS_MAX, Ending, Family, Forward, Plane, Protocol, SERVICES_MAX, Scheduler, Server, Service,
-    ServiceKey,
+    ALL_SERVERS_MAX, Ending, Family, Forward, Plane, Protocol, SERVICES_MAX, Scheduler, Scheduling, Server,
+    Service, ServiceKey,
 };
 use lvs_packet::{Headers, build};
 use net::{BOTH, FAMILIES, Net, PATIENCE, any, at, connection, datagram, exchange, ip, transfer};
@@ -27,10 +28,12 @@ fn loopback(family: Family, port: u16) -> SocketAddr {
 }
 
 #[test]
-fn nat_maps_ports_whether_or_not_the_address_is_there_needs_root() {
+fn before_the_firewall_nat_maps_ports_whether_or_not_the_address_is_local_needs_root() {
     let mut net = Net::new();
+    net.scheduling = Scheduling::BeforeFirewall;
+    net.start();
     for family in FAMILIES {
-        for host in [1, 2] {
+        for host in [1, 3] {
             let (service, server) = (at(family, 9, host, 80), at(family, 2, 2, 8080 + u16::from(host)));
             net.serve(service, server, Forward::Nat);
             assert_eq!(exchange(&net.client, service, &net.server, server), ip(family, 1, 2));
@@ -126,7 +129,7 @@ fn what_is_no_services_goes_on_through_a_stateful_firewall_needs_root() {
     net.director.sh("nft 'table inet admin {
         chain early { type filter hook prerouting priority mangle; ct state invalid drop; }
         chain inward { type filter hook input priority 0; policy drop; ct state established,related accept; iif lo accept
-            meta l4proto ipv6-icmp accept; iifname n2 th dport 22 accept; th dport 23 reject; }
+            meta l4proto ipv6-icmp accept; iifname n2 th dport 22 accept; iifname n1 th dport 80 ct state new accept; th dport 23 reject; }
         chain through { type filter hook forward priority 0; policy drop; ct state established,related accept; iifname n2 oifname n1 accept; }
         chain masq { type nat hook postrouting priority srcnat; oifname n1 masquerade; }
     }'");
@@ -400,6 +403,8 @@ fn a_bridge_is_an_interface_like_any_other_needs_root() {
 #[test]
 fn input_chains_that_would_have_guarded_a_service_are_named_needs_root() {
     let mut net = Net::new();
+    net.scheduling = Scheduling::BeforeFirewall;
+    net.start();
     net.serve(at(Family::Inet, 9, 1, 80), at(Family::Inet, 2, 2, 8080), Forward::Nat);
     net.director.sh("nft 'table inet admin {
         chain last { ip daddr 10.9.0.1 drop; }
@@ -502,7 +507,7 @@ fn a_daemon_without_rights_is_told_which_it_needs_needs_root() {
         let mut rights = rustix::thread::capabilities(None).unwrap();
         rights.effective.remove(rustix::thread::CapabilitySet::NET_ADMIN);
         rustix::thread::set_capabilities(None, rights).unwrap();
-        plinth_lvs_trap::Trap::start(plane).err().unwrap().to_string()
+        plinth_lvs_trap::Trap::start(plane, Scheduling::default()).err().unwrap().to_string()
     });
     assert!(refusal.contains("plinth-lvs") && refusal.contains("CAP_NET_ADMIN"), "{refusal}");
 }

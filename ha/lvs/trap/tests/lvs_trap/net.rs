@@ -12,7 +12,7 @@ use std::sync::{Arc, Mutex};
 use std::thread;
 use std::time::Duration;
 
-use lvs_model::{Family, Forward, Plane, Protocol, Scheduler, Server, Service, ServiceKey};
+use lvs_model::{Family, Forward, Plane, Protocol, Scheduler, Scheduling, Server, Service, ServiceKey};
 use lvs_table::Table;
 use plinth_lvs_trap::Trap;
 use rustix::net::sockopt::{Timeout, set_socket_timeout};
@@ -43,7 +43,7 @@ pub fn any(family: Family, port: u16) -> SocketAddr {
 pub struct Machine(Namespace);
 
 impl Machine {
-    fn new() -> Machine {
+    pub fn new() -> Machine {
         let machine = Machine(Namespace::new("trap").unwrap());
         machine.sh(
             "cd /proc/sys/net; echo 0 > ipv6/conf/default/accept_dad
@@ -115,23 +115,26 @@ pub struct Net {
     pub server: Machine,
     pub table: Arc<Mutex<Table>>,
     pub trap: Option<Trap>,
+    /// It counts from the next [`Self::start`] on.
+    pub scheduling: Scheduling,
     pub services: Vec<(Service, Vec<Server>)>,
 }
 
 impl Net {
-    /// The director does not forward, filters by the reverse path, and has the virtual address 1 but not 2.
+    /// The director does not forward, filters by the reverse path, and has the virtual addresses 1 and 2.
     pub fn new() -> Net {
         let (client, director, server) = (Machine::new(), Machine::new(), Machine::new());
         director.join(1, &client, 2, 1);
         director.join(1, &server, 2, 2);
         client.sh("ip route add default via 10.1.0.1; ip route add default via fd00:1::1");
         server.sh("ip route add default via 10.2.0.1; ip route add default via fd00:2::1");
-        director.sh("ip addr add 10.9.0.1/32 dev n1; ip addr add fd00:9::1/128 dev n1 nodad preferred_lft 0
+        director.sh("for h in 1 2; do ip addr add 10.9.0.$h/32 dev n1; ip addr add fd00:9::$h/128 dev n1 nodad preferred_lft 0; done
             echo 1 > /proc/sys/net/ipv4/conf/all/rp_filter");
         let table = Arc::new(Mutex::new(Table::new(4096, 1)));
         let sources = FAMILIES.map(|family| (ip(family, 2, 2), ip(family, 2, 1)));
         table.lock().unwrap().set_sources(sources.into());
-        let mut net = Net { client, director, server, table, trap: None, services: Vec::new() };
+        let scheduling = Scheduling::default();
+        let mut net = Net { client, director, server, table, scheduling, trap: None, services: Vec::new() };
         net.start();
         net
     }
@@ -148,7 +151,8 @@ impl Net {
 
     pub fn start(&mut self) {
         let plane = Arc::clone(&self.table);
-        self.trap = Some(self.director.run(|| Trap::start(plane)).unwrap());
+        self.trap = None;
+        self.trap = Some(self.director.run(|| Trap::start(plane, self.scheduling)).unwrap());
     }
 
     pub fn set(&mut self) {
