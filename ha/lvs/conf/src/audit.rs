@@ -7,10 +7,13 @@ use crate::{Error, Memory};
 
 const MANUAL: &str = include_str!("../../../../docs/lvs-files.md");
 /// Values that are tried for every keyword, separated by `|`.
-const VALUES: &str = "|2|7|255|off|on|10.0.0.7|10.0.0.7 81|224.0.0.7|ff02::7|255.255.255.0|eth7|root|/bin/true|/pem|MASTER|NONE|UDP|DR|inet6|rr\
+const VALUES: &str = "|2|3|7|255|off|on|10.0.0.7|10.0.0.7 81|224.0.0.7|ff02::7|255.255.255.0|eth7|root|/bin/true|/pem|MASTER|NONE|UDP|DR|inet6|rr\
     |tcp 7|initial|1.1|MX|never|HEAD|ping|udp|imap|flag-1|caseless|iqn.2026-01.a.b:c|0123456789abcdef0123456789abcdef|other|{ }|{ 10.0.0.7 }\
-    |{ eth7 }|{ other }|{ 10.0.7.0/24 dev eth7 }|{ auth_type NONE }|{ path /other }|{ connect_port 7 }|{ misc_path /bin/true }\
+    |{ eth7 }|{ other }|{ 10.0.7.0/24 dev eth7 }|{ auth_type NONE }|{ path /other }|{ url { path /other } }|{ connect_port 7 }|{ misc_path /bin/true }\
     |{ track_file other }|10.0.0.7 81 { }|10.0.0.7:81 masq|[fd00::7]:81 masq";
+
+/// Their only effect is that more files are rejected.
+const STRICTER: [&str; 2] = ["include_check", "unicast_fault_no_peer"];
 
 /// A valid file with one line `@@`, and the keywords that may be written there.
 pub(crate) struct Context {
@@ -24,6 +27,7 @@ fn parse(context: &Context, statement: &str) -> Result<Wanted, Error> {
     let text = context.text.replace(';', "\n").replace("@@", statement);
     machine.files.insert(context.path.into(), text.into());
     machine.files.insert("/pem".into(), b"CERTIFICATE-----\nPRIVATE KEY-----".into());
+    machine.files.insert("/certificate".into(), b"CERTIFICATE-----".into());
     crate::read(context.path, &mut machine)
 }
 
@@ -51,7 +55,7 @@ fn every_keyword_is_read_reported_rejected_or_documented() {
         MANUAL.split("\n## ").find(|section| section.starts_with("Keywords without effect")).unwrap();
     let mut ignored = Vec::new();
     for contexts in crate::keepalived::contexts().into_iter().chain([crate::ldirectord::contexts()]) {
-        for word in contexts.iter().flat_map(|context| &context.words) {
+        for word in contexts[0].words.iter().filter(|word| !STRICTER.contains(word)) {
             if !harmless.contains(&format!("`{word}`"))
                 && !contexts.iter().any(|context| is_accounted_for(context, word))
             {

@@ -6,6 +6,7 @@ use std::{fs, io};
 use netlink::{Fields, Message, Socket};
 use rustix::net::{AddressFamily, SocketFlags, SocketType, socket_with};
 
+use crate::rules::TABLE;
 use crate::sys;
 
 const NFT_MSG_GETCHAIN: u16 = 10 << 8 | 4;
@@ -86,7 +87,9 @@ pub fn chains(socket: &Socket, purpose: Purpose) -> io::Result<Vec<String>> {
     let chains = socket.dump(NFT_MSG_GETCHAIN, &[0; HEADER_BYTES])?;
     let hook =
         |chain: &Message| chain.attributes(HEADER_BYTES).nested(NFTA_CHAIN_HOOK)?.u32(1).map(u32::from_be);
-    let inputs: Vec<_> = chains.iter().filter(|chain| hook(chain) == Some(purpose as u32)).collect();
+    let is_foreign = |chain: &&Message| chain.attributes(HEADER_BYTES).text(NFTA_TABLE) != Some(TABLE);
+    let inputs: Vec<_> =
+        chains.iter().filter(is_foreign).filter(|chain| hook(chain) == Some(purpose as u32)).collect();
     if inputs.is_empty() {
         return Ok(Vec::new());
     }

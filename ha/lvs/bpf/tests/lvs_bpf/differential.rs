@@ -407,6 +407,9 @@ impl Pair {
         let what = format!("{hook:?} {tuple:?} {flags:#x} {packet:02x?}");
         let Ok(sent) = ran else { return assert_eq!(slowly.unwrap_or_default(), wanted, "{what}") };
         let [(Exit::To(next), wanted)] = &wanted[..] else { panic!("{what}: {wanted:?}") };
+        // Bytes behind the IP packet are link-layer padding, which the program may leave in the frame.
+        let padding = packet.len() - lvs_packet::Ip::parse(&packet).unwrap().bytes;
+        let sent = &sent[..sent.len() - if sent.len() == 14 + wanted.len() { 0 } else { padding }];
         assert_eq!(without_id(sent[14..].to_vec()), without_id(wanted.clone()), "{what}");
         let server = (1..=8).find(|n| ip(Family::of(*next), 2, *n) == *next);
         let ends = server.map_or([ROUTER, [2, 0, 0, 0, 1, 0]], |n| [[2, 0, 0, 0, 0, n], [2, 0, 0, 0, 2, 0]]);

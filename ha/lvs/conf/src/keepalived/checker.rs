@@ -114,6 +114,9 @@ const HTTP: Words<Draft> = &[
     ("fast_recovery tls_compliant", Set(|_, a| a.switch().map(drop))),
 ];
 
+const NO_PORTS: Words<Draft> = &[("connect_port bind_port", Skip("ICMP has no ports"))];
+const NO_TLS: Words<Draft> = &[("enable_sni sni_name", Skip("HTTP_GET uses no TLS; SSL_GET does"))];
+
 const SMTP: Words<Draft> = &[
     ("helo_name", Set(|d, a| a.text().map(|name| d.name = Some(name)))),
     (
@@ -188,8 +191,13 @@ type Probes = fn(&Checker, &Surroundings<'_>, &mut Check) -> Result<Vec<Probe>>;
 
 pub(super) static KINDS: [(Table<Draft>, Probes); 10] = [
     (Table { name: "TCP_CHECK", parts: &[CONNECTION, Draft::RHYTHM] }, |_, _, _| Ok(vec![Probe::Tcp])),
-    (Table { name: "PING_CHECK", parts: &[CONNECTION, Draft::RHYTHM] }, |_, _, _| Ok(vec![Probe::Ping(1)])),
-    (Table { name: "HTTP_GET", parts: &[HTTP, CONNECTION, Draft::RHYTHM, Draft::HOST] }, Checker::http),
+    (Table { name: "PING_CHECK", parts: &[NO_PORTS, CONNECTION, Draft::RHYTHM] }, |_, _, _| {
+        Ok(vec![Probe::Ping(1)])
+    }),
+    (
+        Table { name: "HTTP_GET", parts: &[NO_TLS, HTTP, CONNECTION, Draft::RHYTHM, Draft::HOST] },
+        Checker::http,
+    ),
     (Table { name: "SSL_GET", parts: &[HTTP, CONNECTION, Draft::RHYTHM, Draft::HOST] }, Checker::http),
     (Table { name: "SMTP_CHECK", parts: &[SMTP, CONNECTION, Draft::RHYTHM] }, Checker::smtp),
     (Table { name: "DNS_CHECK", parts: &[DNS, CONNECTION, Draft::RHYTHM] }, Checker::dns),

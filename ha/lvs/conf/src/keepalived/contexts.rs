@@ -4,13 +4,15 @@ use super::table::Table;
 use super::{TOP, checker, global, instance, service, tracked};
 use crate::audit::Context;
 
-/// Definitions that the blocks can name, and users of the global defaults.
-const PRELUDE: &str = "vrrp_script other {;script /bin/false;};track_file other {;file /other;};vrrp_track_process other {;process x;};\
-    local_address_group other {;10.0.0.9;};static_ipaddress {;10.0.0.8;};\
-    vrrp_instance other {;interface eth1;virtual_router_id 8;use_vmac;notify /bin/false;virtual_ipaddress {;10.0.1.80;};};\
+/// Definitions that the blocks can name.
+const DEFINITIONS: &str = "vrrp_script other {;script /bin/false;};vrrp_track_file other {;file /other;};\
+    vrrp_track_process other {;process x;};local_address_group other {;10.0.0.9;};";
+/// Blocks whose meaning depends on the global defaults and on the definitions that are called `used`.
+const USERS: &str = "static_ipaddress {;10.0.0.8;};virtual_server_group web {;10.0.9.1 443;};\
+    vrrp_instance other {;interface eth1;virtual_router_id 8;use_vmac;preempt_delay 1;notify /bin/false;\
+    virtual_ipaddress {;10.0.1.80;};track_script {;used;};track_file {;used;};track_process {;used;};};\
     vrrp_instance six {;interface eth1;virtual_router_id 6;virtual_ipaddress {;fe80::80;};};\
-    vrrp_instance used {;interface eth2;virtual_router_id 5;track_script {;used;};track_file {;used;};track_process {;used;};};\
-    virtual_server 10.0.9.1 443 {;protocol TCP;real_server 10.0.9.2 443 {;SSL_GET {;url {;path /;};};};};";
+    virtual_server group web {;protocol TCP;real_server 10.0.9.2 443 {;SSL_GET {;url {;path /;};};};};";
 const SCRIPT: &str = "vrrp_script used {;script /bin/false;";
 const FILE: &str = "track_file used {;file /used;";
 const PROCESS: &str = "vrrp_track_process used {;process x y;";
@@ -28,10 +30,14 @@ fn within<T>(table: &Table<T>, blocks: &[&[&str]]) -> Vec<Context> {
         let open = parts.concat();
         let closing = "};".repeat(open.matches('{').count() - open.matches('}').count());
         let others = [SCRIPT, FILE, PROCESS].into_iter().filter(|block| !open.starts_with(&block[..15]));
-        let others: String = others.flat_map(|block| [block, "};"]).collect();
+        let mut others: String = others.flat_map(|block| [block, "};"]).chain([USERS]).collect();
+        // Instances and services show the effect of their keywords themselves, and a short file is parsed faster.
+        if open.starts_with(INSTANCE) || open.starts_with("virtual_server") {
+            others = format!("{FILE}}};");
+        }
         Context {
             path: "/a.conf",
-            text: format!("{PRELUDE}{others};{open}@@;{closing}"),
+            text: format!("{DEFINITIONS}{others};{open}@@;{closing}"),
             words: table.words().collect(),
         }
     };
@@ -40,10 +46,10 @@ fn within<T>(table: &Table<T>, blocks: &[&[&str]]) -> Vec<Context> {
 
 /// For each table of keywords, the files in which to try them.
 pub(crate) fn contexts() -> Vec<Vec<Context>> {
-    let by_mark = "virtual_server fwmark 1 {;";
+    let by_mark = "virtual_server fwmark 1 {;lvs_method TUN;";
     let mut all = vec![
         within(&global::TABLE, &[&["global_defs {;"]]),
-        within(&global::SSL, &[&["SSL {;"], &["SSL {;certificate /./pem;"]]),
+        within(&global::SSL, &[&["SSL {;"], &["SSL {;certificate /certificate;"]]),
         within(&tracked::SCRIPT, &[&[SCRIPT]]),
         within(&tracked::FILE, &[&[FILE]]),
         within(&tracked::PROCESS, &[&[PROCESS], &["vrrp_track_process used {;process x;"]]),

@@ -309,10 +309,5 @@ pub(crate) fn contexts() -> Vec<crate::audit::Context> {
     let texts = kinds.map(|kind| section(kind) + "\t@@").into_iter();
     let texts = texts.chain([format!("@@;{}", section("service=http")), format!("{six}\t@@")]);
     let words = || WORDS.iter().flat_map(|(names, ..)| names.split(' ')).collect();
-    let context = |(n, text)| crate::audit::Context {
-        path: "/a.cf",
-        text,
-        words: if n == 0 { words() } else { Vec::new() },
-    };
-    texts.enumerate().map(context).collect()
+    texts.map(|text| crate::audit::Context { path: "/a.cf", text, words: words() }).collect()
 }

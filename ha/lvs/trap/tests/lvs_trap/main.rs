@@ -474,7 +474,7 @@ fn frames_that_are_only_bridged_are_not_served_needs_root() {
     net.director.sh("ip link add br0 address 02:00:00:00:00:01 type bridge nf_call_iptables 1 nf_call_ip6tables 1 mcast_snooping 0
         for n in 1 2; do ip addr flush dev n$n scope global; ip link set n$n master br0
             ip addr add 10.$n.0.1/24 dev br0; ip addr add fd00:$n::1/64 dev br0 nodad; done
-        ip link set br0 up");
+        ip addr add 10.9.0.1/32 dev lo; ip addr add fd00:9::1/128 dev lo nodad preferred_lft 0; ip link set br0 up");
     // The server is also another director, which has the virtual address 2 on the client's link.
     net.server.sh("ip addr add 10.1.0.3/24 dev n2; ip addr add fd00:1::3/64 dev n2 nodad
         ip addr add 10.9.0.2/32 dev lo; ip addr add fd00:9::2/128 dev lo nodad");
