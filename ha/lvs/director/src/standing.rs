@@ -266,7 +266,7 @@ impl Memory {
                 effects.extend(file.quorum_up.clone().map(Effect::Run));
             }
             (None, false) if file.notifies_at_start => {
-                effects.extend(file.quorum_down.clone().map(Effect::Run))
+                effects.extend(file.quorum_down.clone().map(Effect::Run));
             }
             _ => {}
         }
