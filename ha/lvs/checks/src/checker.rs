@@ -42,6 +42,7 @@ impl Checker {
         let shared = Arc::new(Shared { rhythm, news, ends, wake, complained });
         let (runtime, theirs) = (runtime()?, shared.clone());
         let thread = std::thread::Builder::new().name("lvs-checks".into()).spawn(move || {
+            service::panics::isolate_thread();
             runtime.block_on(serve(theirs));
             runtime.shutdown_timeout(FAREWELL);
         })?;
@@ -79,7 +80,8 @@ pub fn once(check: &Check) -> Outcome {
 }
 
 fn runtime() -> io::Result<Runtime> {
-    Builder::new_current_thread().enable_io().enable_time().thread_name("lvs-script").build()
+    let mut builder = Builder::new_current_thread();
+    builder.enable_io().enable_time().thread_name("lvs-script").on_thread_start(service::panics::isolate_thread).build()
 }
 
 async fn serve(shared: Arc<Shared>) {
