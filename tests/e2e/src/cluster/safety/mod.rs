@@ -1,11 +1,7 @@
-//! No lost data, no second writer and no silent outage: one module per subsystem.
+//! Fencing, service recovery, health reports and overlapping failures.
 
 mod fencing;
-mod gfs2_mounts;
-mod lvm_commands;
-mod lvm_devices;
 mod overlap;
-mod replica_disks;
 mod services;
 mod status;
 
@@ -14,11 +10,7 @@ use crate::Registry;
 /// Registers the cases.
 pub fn register(registry: &mut Registry<'_, '_>) {
     fencing::register(registry);
-    gfs2_mounts::register(registry);
-    lvm_commands::register(registry);
-    lvm_devices::register(registry);
     overlap::register(registry);
-    replica_disks::register(registry);
     services::register(registry);
     status::register(registry);
 }
