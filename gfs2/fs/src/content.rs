@@ -9,6 +9,7 @@ use reactor::clock;
 use crate::calls::{Calls, end};
 use crate::files::{MAPS, PRIVILEGED, has};
 use crate::inspect::{self, MAYBE_ASYNCHRONOUS, SYNCHRONOUS, in_background};
+use crate::read_buffer::{self, Destination, Read};
 use crate::writeback;
 
 /// Pieces of one answer: a system call takes 1024.
@@ -50,27 +51,44 @@ impl Calls {
         let arrival = clock::now();
         let chunks = self.node.read(file, range.offset, range.len.into(), false).await?;
         self.node.catch_up_size(file).await?;
-        // With O_DIRECT the caller may not be waiting, and has asked for the kernel's usual rules for pinned pages.
-        let is_at_risk = !has(range.flags, libc::O_DIRECT)
-            && !chunks.is_empty()
-            && self.host.writeback.borrow_mut().may_have_lost_buffer(thread, arrival, clock::now());
-        if is_at_risk {
-            self.store_in_mapping(thread, range.offset, &chunks).await?;
+        // With O_DIRECT the caller has asked for the kernel's usual rules for pinned pages.
+        if has(range.flags, libc::O_DIRECT) || chunks.is_empty() {
+            return Ok(chunks);
+        }
+        let evicted = writeback::evicted_inodes(arrival);
+        let is_at_risk = self.host.writeback.borrow_mut().may_have_lost_buffer(thread, arrival, clock::now());
+        if is_at_risk || !evicted.is_empty() {
+            let len: u64 = chunks.iter().map(|chunk| chunk.len() as u64).sum();
+            let read = Read { thread, inode: file.block(), bytes: range.offset..range.offset + len };
+            self.protect_buffer(read, evicted, &chunks).await?;
         }
         Ok(chunks)
     }
 
-    /// Stores the data of a read through the caller's page tables if its buffer is a shared mapping. See [`writeback`].
-    async fn store_in_mapping(&self, thread: u32, offset: u64, chunks: &[Chunk]) -> Result<(), Error> {
-        let bytes = (offset, chunks.iter().map(|chunk| chunk.len() as u64).sum());
-        let find = move || inspect::mapped_destination(thread, bytes, &writeback::devices());
-        let Some(address) = in_background(&self.node, find).await.flatten() else { return Ok(()) };
-        let data = concatenate(chunks);
-        // The caller must stay blocked until the store has finished, so this has no timeout.
-        let stored = inspect::start(move || inspect::store(thread, address, &data));
-        match inspect::finish(&self.node, &stored, base::Mono::NEVER).await {
-            Some(Ok(())) => Ok(()),
-            _ => Err(Error::Other("cannot store data in a shared mapping".into())),
+    /// Keeps the data of a read from being lost if its buffer is a shared mapping. See [`writeback`].
+    async fn protect_buffer(&self, read: Read, evicted: Vec<u64>, chunks: &[Chunk]) -> Result<(), Error> {
+        let thread = read.thread;
+        let find = move || read_buffer::destination(&read, &writeback::devices(), &evicted);
+        match in_background(&self.node, find).await.flatten() {
+            None | Some(Destination::Safe) => Ok(()),
+            Some(Destination::Unknown { evicted_inode }) => {
+                self.host.writeback.borrow_mut().log_refusal(
+                    &self.host.name,
+                    thread,
+                    evicted_inode,
+                    clock::now(),
+                );
+                Err(Refused::Stale.into())
+            }
+            Some(Destination::Mapped(buffer)) => {
+                let data = concatenate(chunks);
+                // The caller must stay blocked until the store has finished, so this has no timeout.
+                let stored = inspect::start(move || buffer.store(&data));
+                match inspect::finish(&self.node, &stored, base::Mono::NEVER).await {
+                    Some(Ok(())) => Ok(()),
+                    _ => Err(Error::Other("cannot store data in a shared mapping".into())),
+                }
+            }
         }
     }
 
@@ -94,6 +112,9 @@ impl Calls {
         };
         if is_mapped {
             writeback::note_writeback(clock::now());
+            if self.node.is_evicting_pages(file) {
+                writeback::note_eviction(file, clock::now());
+            }
         } else {
             self.node.note_user(file, thread);
         }

@@ -3,8 +3,6 @@
 //! Most of these files take a lock of the inspected process, which may itself be waiting for this mount. So they are read on a thread of
 //! their own, through [`in_background`].
 
-use std::fs::File;
-use std::os::unix::fs::FileExt;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::mpsc::{Receiver, TryRecvError, sync_channel};
 use std::time::{Duration, Instant};
@@ -12,8 +10,6 @@ use std::time::{Duration, Instant};
 use base::Mono;
 use gfs2_node::{Node, Placement, WriteCall};
 use reactor::clock;
-
-use crate::api::Number;
 
 /// Inspections in flight, for all mounts.
 const THREADS_MAX: usize = 256;
@@ -66,12 +62,12 @@ pub async fn finish<T>(node: &Node, result: &Receiver<T>, deadline: Mono) -> Opt
     }
 }
 
-fn read(thread: u32, name: &str) -> Option<String> {
+pub fn read(thread: u32, name: &str) -> Option<String> {
     let bytes = std::fs::read(format!("/proc/{thread}/task/{thread}/{name}")).ok()?;
     Some(String::from_utf8_lossy(&bytes).into_owned())
 }
 
-fn field<'a>(text: &'a str, key: &str) -> Option<&'a str> {
+pub fn field<'a>(text: &'a str, key: &str) -> Option<&'a str> {
     text.lines().find_map(|line| line.strip_prefix(key)).map(str::trim)
 }
 
@@ -110,7 +106,7 @@ impl Syscall {
     }
 
     /// The descriptor from which it copies file content.
-    fn source(&self) -> Option<u64> {
+    pub fn source(&self) -> Option<u64> {
         use libc::*;
         let readers =
             [SYS_read, SYS_pread64, SYS_readv, SYS_preadv, SYS_preadv2, SYS_splice, SYS_copy_file_range];
@@ -140,10 +136,21 @@ pub fn is_reading(thread: u32, inode: u64) -> bool {
     info.is_some_and(|info| field(&info, "ino:").is_none_or(|number| number.parse() == Ok(inode)))
 }
 
+pub fn is_io_uring_thread(thread: u32) -> bool {
+    read(thread, "comm").is_some_and(|name| name.starts_with("iou-"))
+}
+
+/// Whether `thread` is asleep outside of FUSE after a short pause.
+fn is_idle(thread: u32) -> bool {
+    std::thread::sleep(Duration::from_millis(5));
+    state(thread) == Some('S') && read(thread, "wchan").is_some_and(|place| !is_fuse_wait(&place))
+}
+
 /// Where the write that `thread` has requested is meant to go.
 pub fn placement(thread: u32, has_append_flag: bool, timeout: Duration) -> Placement {
-    if read(thread, "comm").is_some_and(|name| name.starts_with("iou-")) {
-        return Placement::Unknown;
+    if is_io_uring_thread(thread) {
+        // The kernel completes an append synchronously, so a worker that is idle again has sent an overwrite.
+        return if is_idle(thread) { Placement::Offset } else { Placement::Unknown };
     }
     Syscall::of(thread, timeout).map_or(Placement::Unknown, |call| call.placement(has_append_flag))
 }
@@ -158,52 +165,11 @@ pub fn write_call(thread: u32) -> Option<WriteCall> {
 /// The kernel does not count the calls of io_uring and AIO. Between two requests such a thread does not sleep, except for a request
 /// that the mount is about to read.
 pub fn has_returned(call: WriteCall) -> bool {
-    let is_asleep_after_pause = || {
-        std::thread::sleep(Duration::from_millis(5));
-        state(call.thread) == Some('S')
-            && read(call.thread, "wchan").is_some_and(|place| !is_fuse_wait(&place))
-    };
-    write_call(call.thread) != Some(call) || is_asleep_after_pause()
+    write_call(call.thread) != Some(call) || is_idle(call.thread)
 }
 
 fn is_fuse_wait(function: &str) -> bool {
     function == "0" || function.starts_with("fuse_") || function.starts_with("request_wait_answer")
-}
-
-/// Whether `line` of /proc/PID/maps is a shared mapping of one of these devices that overlaps `bytes`.
-fn overlaps_shared_mapping(line: &str, bytes: &std::ops::Range<u64>, devices: &[Number]) -> Option<bool> {
-    let [range, permissions, _, device] = *line.split_whitespace().collect::<Vec<_>>().first_chunk()?;
-    let pair = |text: &str, separator| {
-        let (first, second) = text.split_once(separator)?;
-        u64::from_str_radix(first, 16).ok().zip(u64::from_str_radix(second, 16).ok())
-    };
-    let ((start, end), (major, minor)) = (pair(range, '-')?, pair(device, ':')?);
-    let is_ours = devices.contains(&(major as u32, minor as u32));
-    Some(is_ours && permissions.ends_with('s') && start < bytes.end && bytes.start < end)
-}
-
-/// The address at which `thread`'s read of this file offset stores its data, if that is in a shared mapping of one of these devices.
-pub fn mapped_destination(thread: u32, (offset, len): (u64, u64), devices: &[Number]) -> Option<u64> {
-    let call = Syscall::of(thread, SYNCHRONOUS)?;
-    let [descriptor, buffer, count, position, ..] = call.arguments;
-    let position = match call.number {
-        libc::SYS_pread64 => position,
-        // The kernel updates the position when the call returns.
-        libc::SYS_read => field(&read(thread, &format!("fdinfo/{descriptor}"))?, "pos:")?.parse().ok()?,
-        _ => return None,
-    };
-    let skipped = offset.checked_sub(position).filter(|skipped| skipped.saturating_add(len) <= count)?;
-    let start = buffer.checked_add(skipped)?;
-    let bytes = start..start.checked_add(len)?;
-    let is_mapped = read(thread, "maps")?
-        .lines()
-        .any(|line| overlaps_shared_mapping(line, &bytes, devices) == Some(true));
-    is_mapped.then_some(start)
-}
-
-/// Stores data in the memory of `thread`.
-pub fn store(thread: u32, address: u64, data: &[u8]) -> std::io::Result<()> {
-    File::options().write(true).open(format!("/proc/{thread}/mem"))?.write_all_at(data, address)
 }
 
 #[cfg(test)]
@@ -223,14 +189,5 @@ mod tests {
         assert_eq!(placement(libc::SYS_write, 0x20, true), Placement::End);
         assert_eq!(placement(libc::SYS_io_submit, 0, false), Placement::Unknown);
         assert_eq!(Syscall::parse("running\n"), None);
-    }
-
-    #[test]
-    fn only_shared_mappings_of_a_mount_count() {
-        let overlaps = |line| overlaps_shared_mapping(line, &(0x1800..0x2800), &[(0, 0x2f)]);
-        assert_eq!(overlaps("2000-3000 rw-s 00000000 00:2f 77 /mnt/a b"), Some(true));
-        assert_eq!(overlaps("2000-3000 rw-p 00000000 00:2f 77 /mnt/a"), Some(false));
-        assert_eq!(overlaps("2000-3000 rw-s 00000000 00:01 77 /dev/zero"), Some(false));
-        assert_eq!(overlaps("2800-3000 rw-s 00000000 00:2f 77 /mnt/a"), Some(false));
     }
 }

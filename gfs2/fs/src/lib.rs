@@ -26,6 +26,7 @@ mod mounts;
 mod orders;
 mod places;
 mod process;
+mod read_buffer;
 mod resize;
 mod writeback;
 

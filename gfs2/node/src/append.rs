@@ -107,6 +107,11 @@ impl Node {
         });
     }
 
+    /// Whether the kernel is writing back and dropping the file's pages because its glock goes to another node.
+    pub fn is_evicting_pages(&self, file: FileId) -> bool {
+        self.peek(file.glock(), |entry| entry.launders)
+    }
+
     /// Whether a request or an open call still needs the glock.
     pub(crate) fn is_glock_held(&self, glock: Glock) -> bool {
         let Glock::Inode(at) = glock else { return false };

@@ -8,8 +8,10 @@
 //! So the node tracks bounds of `i_size` and pushes the size itself: before it answers a request for an open file, and shortly after
 //! another node took the glock of an open file.
 
+use std::collections::VecDeque;
 use std::time::Duration;
 
+use base::Mono;
 use gfs2_core::{Step, View};
 use gfs2_ondisk::{Dinode, Type};
 
@@ -20,9 +22,13 @@ use crate::tasks::Topic;
 
 /// How long after losing the glock of an open file the node fetches the size again. Each fetch costs the writer a journal flush.
 const REFRESH_DELAY: Duration = Duration::from_millis(25);
+/// How long a write may take from reading `i_size` to arriving at the node.
+const REQUEST_DELAY_MAX: Duration = Duration::from_secs(1);
+/// Earlier sizes that are remembered for one file.
+const FORMER_SIZES_MAX: usize = 256;
 
 /// What the node knows about the kernel's `i_size` of one file.
-#[derive(Clone, Copy, Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub(crate) struct KernelSize {
     /// `i_size` is at least this.
     pub low: u64,
@@ -34,6 +40,8 @@ pub(crate) struct KernelSize {
     shrinks: u64,
     /// If the next write may carry an outdated `i_size` as its offset: the lowest such offset.
     stale_floor: Option<u64>,
+    /// Earlier sizes that the kernel may have had, and until when a write may carry them as its offset.
+    former: VecDeque<(u64, Mono)>,
     is_refresh_scheduled: bool,
     /// A thread that recently had a descriptor of the file.
     user: u32,
@@ -49,8 +57,27 @@ impl KernelSize {
         if size != self.actual {
             self.stale_floor = Some(self.stale_floor.unwrap_or(size).min(self.low).min(size));
             self.shrinks += u64::from(size < self.actual);
+            self.remember(self.actual);
             self.actual = size;
         }
+    }
+
+    fn remember(&mut self, size: u64) {
+        self.former.retain(|(other, _)| *other != size);
+        self.former.truncate(FORMER_SIZES_MAX - 1);
+        self.former.push_front((size, Mono::NEVER));
+    }
+
+    /// The kernel has applied this size. Only writes that are already in flight can carry a smaller one.
+    fn confirm(&mut self, size: u64, now: Mono) {
+        self.remember(self.low);
+        self.low = self.low.max(size);
+        self.former.retain_mut(|(former, until)| {
+            if *former < size {
+                *until = (*until).min(now + REQUEST_DELAY_MAX);
+            }
+            now < *until
+        });
     }
 
     /// A reply carries this size. The kernel may apply or discard it.
@@ -63,6 +90,7 @@ impl KernelSize {
     pub fn truncate(&mut self, size: u64) {
         self.observe(size);
         (self.low, self.high, self.stale_floor) = (size, size, None);
+        self.former.clear();
     }
 
     /// The kernel believes that a write ended at `end`, and the file now has `size` bytes.
@@ -70,11 +98,20 @@ impl KernelSize {
         (self.low, self.high, self.actual) = (self.low.max(end), self.high.max(end), size);
         let is_exact = self.low == size && self.high == size;
         self.stale_floor = (!is_exact).then_some(self.low.min(size));
+        if is_exact {
+            self.former.clear();
+        }
     }
 
     /// The rest of a misplaced append arrives with offsets from `next` on.
     pub fn expect_stale_offset(&mut self, next: u64) {
         self.stale_floor = Some(self.stale_floor.map_or(next, |floor| floor.min(next)));
+    }
+
+    /// Whether `i_size` may have been exactly `offset` when the kernel built a write that arrives `now`.
+    pub fn may_have_been(&self, offset: u64, now: Mono) -> bool {
+        [self.low, self.high, self.actual].contains(&offset)
+            || self.former.iter().any(|(former, until)| *former == offset && now < *until)
     }
 
     /// Whether the kernel may have taken this offset from an outdated `i_size`.
@@ -129,12 +166,13 @@ impl Node {
         let file = FileId::of(inode.inum);
         let has_grown = self.grow_kernel_size(inode).await?;
         let is_file = self.is_shared() && inode.kind() == Some(Type::File);
-        let too_large = self.kernel_size(file, |size| (size.high > size.actual).then_some(*size));
+        let too_large =
+            self.kernel_size(file, |size| (size.high > size.actual).then_some((size.shrinks, size.high)));
         let Some(before) = too_large.flatten().filter(|_| is_file) else { return Ok(has_grown) };
         if self.notify(file, |number| self.host.reload_size(number, file, thread)).await? {
             self.kernel_size(file, |size| {
                 // A write or a truncate in the meantime makes the result inconclusive.
-                if (size.shrinks, size.high) == (before.shrinks, before.high) {
+                if (size.shrinks, size.high) == before {
                     size.high = size.actual.min(size.high).max(size.low);
                 }
             });
@@ -164,7 +202,7 @@ impl Node {
         self.kernel_size(file, |size| {
             size.high = size.high.max(inode.size);
             if is_done && size.shrinks == shrinks {
-                size.low = size.low.max(inode.size);
+                size.confirm(inode.size, self.host.now());
             }
         });
         Ok(is_done)

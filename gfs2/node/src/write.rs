@@ -142,7 +142,8 @@ impl Node {
         placement: impl AsyncFn() -> Placement,
     ) -> Result<Summary, Error> {
         let (file, how, len) = (rest.file, rest.how, rest.len);
-        let assumed_end = self.kernel_size(file, |size| size.low);
+        let (first_offset, arrival) = (rest.offset, self.host.now());
+        let was_end = self.kernel_size(file, |size| size.may_have_been(first_offset, arrival)) == Some(true);
         if how.appends || how.call.is_some() {
             self.admit_write(file, how.call).await?;
         }
@@ -158,7 +159,7 @@ impl Node {
             {
                 Ok((Outcome::Written(written), puts, moves)) => (written, puts, moves),
                 Ok((Outcome::Ambiguous, ..)) => {
-                    let is_at_assumed_end = assumed_end == Some(rest.offset);
+                    let is_at_assumed_end = was_end && rest.offset == first_offset;
                     self.place(&mut rest, placement().await, is_at_assumed_end).await?;
                     continue;
                 }

@@ -331,6 +331,7 @@ mod tests {
             instances: Vec::new(),
             failures: Vec::new(),
             notices: Vec::new(),
+            problems: Vec::new(),
         };
         let (alone, together) = (status(None), status(Some("web1")));
         assert_eq!(state(&alone, &service), (UNKNOWN, Level::Warn));

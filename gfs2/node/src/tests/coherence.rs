@@ -174,7 +174,26 @@ fn a_write_of_unknown_placement_does_not_overwrite_at_an_outdated_end() {
     };
     assert_eq!(write(), Err(Refused::Stale.into()));
     assert_eq!(b.inode(file, |inode| inode.i_size), RECORD as u64);
+    world.pass(2 * SECOND);
     assert_eq!(write(), Ok(1));
+}
+
+#[test]
+fn a_size_update_that_overtakes_a_write_does_not_hide_its_outdated_offset() {
+    let (world, [a, b], file) = shared_file(1);
+    let write = |offset| {
+        world.on(&b, async move |life| {
+            let placement = async || Placement::Unknown;
+            life.node().write_asking(file, offset, bufs(&[2]), Writing::default(), placement).await
+        })
+    };
+    for offset in [0, RECORD as u64] {
+        world.on(&a, async move |life| pwrite(life, file, offset, &[1; RECORD]).await);
+        world.on(&b, async move |life| life.node().sync_size(file, USER).await).unwrap();
+    }
+    assert_eq!(write(0), Err(Refused::Stale.into()));
+    assert_eq!(write(RECORD as u64), Err(Refused::Stale.into()));
+    assert_eq!(write(1), Ok(1), "the file never ended there");
 }
 
 pub fn a_file_is_made_private(seed: u64) {

@@ -1,8 +1,9 @@
 //! What users of shared file systems run into.
 
 use std::fs::{self, File, Permissions};
-use std::io::{Read, Write};
+use std::io::{IoSliceMut, Read, Write};
 use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt, PermissionsExt, chown, fchown};
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use anyhow::{Context, Result, ensure};
 use testkit::command::Run;
@@ -122,6 +123,47 @@ fn into_itself(shared: &Shared<'_>) -> Result<()> {
     Ok(())
 }
 
+/// Every kind of synchronous read fills a shared mapping, while the other node keeps taking the mapped file's glock.
+fn into_contended_mapping(shared: &Shared<'_>) -> Result<()> {
+    const SIZE: usize = 1 << 18;
+    const ROUNDS: u64 = 120;
+    let content = pattern(2, SIZE + ROUNDS as usize);
+    fs::write(shared.at(1).join("source"), &content)?;
+    fs::write(shared.at(1).join("mapped"), vec![0; 2 * SIZE])?;
+    let is_finished = AtomicBool::new(false);
+    let read_all = |file: &File| {
+        let (source, mut mapping) =
+            (File::open(shared.at(1).join("source"))?, Mapping::new(file, SIZE, true)?);
+        for offset in 0..ROUNDS {
+            if offset % 2 == 0 {
+                source.read_exact_at(mapping.bytes(), offset)?;
+            } else {
+                let (head, tail) = mapping.bytes().split_at_mut(5000);
+                let read =
+                    rustix::io::preadv(&source, &mut [IoSliceMut::new(head), IoSliceMut::new(tail)], offset)?;
+                ensure!(read == SIZE, "a short read of {read} bytes");
+            }
+            ensure!(mapping.bytes() == &content[offset as usize..][..SIZE], "read {offset} was lost");
+        }
+        Ok(())
+    };
+    at_once(BOTH, |id| {
+        let file = open(&shared.at(id).join("mapped"))?;
+        if id == 1 {
+            let result = read_all(&file);
+            is_finished.store(true, Ordering::Relaxed);
+            return result;
+        }
+        while !is_finished.load(Ordering::Relaxed) {
+            file.write_all_at(b"x", SIZE as u64)?;
+            // The source moves too, so that reads wait with their buffers pinned.
+            open(&shared.at(id).join("source"))?.write_all_at(&content[..1], 0)?;
+        }
+        Ok(())
+    })
+    .map(drop)
+}
+
 /// One user writes on both nodes: neither lets it have more than the limit, whatever it knows of the other one.
 fn quotas(shared: &Shared<'_>) -> Result<()> {
     fs::set_permissions(shared.at(1), fs::Permissions::from_mode(0o777))?;
@@ -188,6 +230,7 @@ pub fn all(world: &World) -> Result<()> {
     races(&shared).context("races")?;
     mappings(&shared).context("mappings")?;
     into_itself(&shared).context("a read into the file's own mapping")?;
+    into_contended_mapping(&shared).context("reads into a contended mapping")?;
     shared.end(&BOTH)
 }
 

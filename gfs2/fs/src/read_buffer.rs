@@ -1,0 +1,187 @@
+//! Finds the buffer of an uncached read in the caller's memory, if it lies in a shared mapping of a GFS2 file. See [`crate::writeback`].
+
+use std::fs::File;
+use std::io;
+use std::ops::Range;
+use std::os::unix::fs::FileExt;
+
+use crate::api::Number;
+use crate::inspect::{self, SYNCHRONOUS, Syscall};
+
+/// The kernel's limit for the buffers of one call.
+const IOVECS_MAX: u64 = 1024;
+const IOVEC_SIZE: usize = 16;
+
+/// One READ request.
+pub struct Read {
+    pub thread: u32,
+    pub inode: u64,
+    /// The bytes of the file that it returns.
+    pub bytes: Range<u64>,
+}
+
+/// Where the data of a read go.
+pub enum Destination {
+    /// Not into a mapping that may have lost pages.
+    Safe,
+    /// Partly or entirely into shared mappings.
+    Mapped(MappedBuffer),
+    /// The buffer belongs to io_uring or AIO and cannot be found, and the process maps an inode that has just lost modified pages.
+    Unknown { evicted_inode: u64 },
+}
+
+/// The parts of a read's buffer that are in shared mappings.
+pub struct MappedBuffer {
+    /// Opened before the inspection, so it cannot belong to a program that the caller has executed since.
+    memory: File,
+    pieces: Vec<Piece>,
+}
+
+/// A part of a read's data, and its address.
+#[derive(Debug, PartialEq, Eq)]
+struct Piece {
+    data: Range<usize>,
+    address: u64,
+}
+
+/// A line of /proc/PID/maps that describes a shared writable mapping.
+#[derive(Debug, PartialEq, Eq)]
+struct Mapping {
+    addresses: Range<u64>,
+    device: Number,
+    inode: u64,
+}
+
+impl MappedBuffer {
+    /// Stores the read's data through the caller's page tables.
+    pub fn store(&self, data: &[u8]) -> io::Result<()> {
+        self.pieces.iter().try_for_each(|piece| {
+            let bytes = data.get(piece.data.clone()).ok_or(io::ErrorKind::InvalidInput)?;
+            self.memory.write_all_at(bytes, piece.address)
+        })
+    }
+}
+
+impl Mapping {
+    fn parse(line: &str) -> Option<Mapping> {
+        let [range, permissions, _, device, inode] =
+            *line.split_whitespace().collect::<Vec<_>>().first_chunk()?;
+        let pair = |text: &str, separator| {
+            let (first, second) = text.split_once(separator)?;
+            u64::from_str_radix(first, 16).ok().zip(u64::from_str_radix(second, 16).ok())
+        };
+        let ((start, end), (major, minor)) = (pair(range, '-')?, pair(device, ':')?);
+        let mapping = Mapping {
+            addresses: start..end,
+            device: (major as u32, minor as u32),
+            inode: inode.parse().ok()?,
+        };
+        (permissions.contains('w') && permissions.ends_with('s')).then_some(mapping)
+    }
+}
+
+/// The address ranges that `call` reads into, in order.
+fn buffers(call: &Syscall, memory: &File) -> Option<Vec<Range<u64>>> {
+    let [_, address, count, ..] = call.arguments;
+    let range = |start: u64, len| Some(start..start.checked_add(len)?);
+    match call.number {
+        libc::SYS_read | libc::SYS_pread64 => Some(vec![range(address, count)?]),
+        libc::SYS_readv | libc::SYS_preadv | libc::SYS_preadv2 if count <= IOVECS_MAX => {
+            let mut iovecs = vec![0; count as usize * IOVEC_SIZE];
+            memory.read_exact_at(&mut iovecs, address).ok()?;
+            let words: Vec<u64> = iovecs.as_chunks().0.iter().map(|word| u64::from_ne_bytes(*word)).collect();
+            words.as_chunks().0.iter().map(|&[start, len]| range(start, len)).collect()
+        }
+        _ => None,
+    }
+}
+
+/// The file offset at which `call` started to read. `fdinfo` describes its descriptor.
+fn position(call: &Syscall, fdinfo: &str) -> Option<u64> {
+    match (call.number, call.arguments[3]) {
+        // The kernel updates the descriptor's position when the call returns.
+        (libc::SYS_read | libc::SYS_readv, _) | (libc::SYS_preadv2, u64::MAX) => {
+            inspect::field(fdinfo, "pos:")?.parse().ok()
+        }
+        (_, offset) => Some(offset),
+    }
+}
+
+/// The parts of `buffers` that lie in `mappings` and receive the bytes `wanted` of the call.
+fn mapped_pieces(buffers: &[Range<u64>], wanted: Range<u64>, mappings: &[Mapping]) -> Vec<Piece> {
+    let (mut pieces, mut filled) = (Vec::new(), 0u64);
+    for buffer in buffers {
+        let len = buffer.end - buffer.start;
+        let address = |in_call: u64| buffer.start + in_call.saturating_sub(filled).min(len);
+        for mapping in mappings {
+            let start = address(wanted.start).max(mapping.addresses.start);
+            let end = address(wanted.end).min(mapping.addresses.end);
+            if start < end {
+                let first = (filled + (start - buffer.start) - wanted.start) as usize;
+                pieces.push(Piece { data: first..first + (end - start) as usize, address: start });
+            }
+        }
+        filled = filled.saturating_add(len);
+    }
+    pieces
+}
+
+/// Inspects the caller of `read`. `devices` are those of all mounts, and `evicted` the inodes that have just lost modified pages.
+/// Returns `None` if the caller cannot be inspected, as with a kernel thread.
+pub fn destination(read: &Read, devices: &[Number], evicted: &[u64]) -> Option<Destination> {
+    let thread = read.thread;
+    let memory = File::options().read(true).write(true).open(format!("/proc/{thread}/mem")).ok()?;
+    let maps = inspect::read(thread, "maps")?;
+    let mappings: Vec<_> =
+        maps.lines().filter_map(Mapping::parse).filter(|mapping| devices.contains(&mapping.device)).collect();
+    if mappings.is_empty() {
+        return Some(Destination::Safe);
+    }
+    let is_worker = inspect::is_io_uring_thread(thread);
+    let call = if is_worker { None } else { Syscall::of(thread, SYNCHRONOUS) };
+    let synchronous = call.and_then(|call| {
+        let fdinfo = inspect::read(thread, &format!("fdinfo/{}", call.source()?))?;
+        let inode = inspect::field(&fdinfo, "ino:");
+        inode.is_none_or(|number| number.parse() == Ok(read.inode)).then_some((call, fdinfo))
+    });
+    let Some((call, fdinfo)) = synchronous else {
+        let is_asynchronous = is_worker || maps.contains("[aio]") || maps.contains("[io_uring]");
+        let at_risk = mappings.iter().find(|mapping| is_asynchronous && evicted.contains(&mapping.inode));
+        return Some(
+            at_risk.map_or(Destination::Safe, |one| Destination::Unknown { evicted_inode: one.inode }),
+        );
+    };
+    let start = position(&call, &fdinfo)?;
+    let wanted = read.bytes.start.checked_sub(start)?..read.bytes.end - start;
+    let pieces = mapped_pieces(&buffers(&call, &memory)?, wanted, &mappings);
+    Some(if pieces.is_empty() {
+        Destination::Safe
+    } else {
+        Destination::Mapped(MappedBuffer { memory, pieces })
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_shared_writable_mappings_count() {
+        let mapping = Mapping { addresses: 0x2000..0x3000, device: (0, 0x2f), inode: 77 };
+        assert_eq!(Mapping::parse("2000-3000 rw-s 00000000 00:2f 77 /mnt/a b"), Some(mapping));
+        assert_eq!(Mapping::parse("2000-3000 rw-p 00000000 00:2f 77 /mnt/a"), None);
+        assert_eq!(Mapping::parse("2000-3000 r--s 00000000 00:2f 77 /mnt/a"), None);
+    }
+
+    #[test]
+    fn a_request_is_scattered_over_the_mapped_parts_of_the_buffers() {
+        let mappings = [Mapping { addresses: 1000..2000, device: (0, 1), inode: 1 }];
+        let buffers = [1000..1010, 5000..5010, 995..1005, 1990..2100];
+        let piece = |data, address| Piece { data, address };
+        assert_eq!(
+            mapped_pieces(&buffers, 4..100, &mappings),
+            [piece(0..6, 1004), piece(21..26, 1000), piece(26..36, 1990)]
+        );
+        assert_eq!(mapped_pieces(&buffers, 10..25, &mappings), []);
+    }
+}
