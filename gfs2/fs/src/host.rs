@@ -76,7 +76,7 @@ pub struct Kernel {
 
 pub struct Host {
     /// What lines of the log begin with.
-    name: String,
+    pub name: String,
     device: Arc<dyn BlockDevice>,
     numbers: Numbers,
     pub inbox: Inbox,

@@ -23,9 +23,9 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use base::{Root, lock};
 use ha_agents::Agents;
 use ha_engine::Engine;
-use ha_manager::Catalog;
+use ha_manager::{Catalog, Ledger};
 
-use crate::session::{Session, Shared, UNHEARD};
+use crate::session::{LEDGER, Session, Shared, UNHEARD};
 use crate::sight::Sight;
 
 /// Between two looks at a cluster that has no services, or is not there.
@@ -192,4 +192,9 @@ impl Runner {
             standing = lock(&self.standing);
         }
     }
+}
+
+/// Whether resources that a daemon has started since the last boot may still be running.
+pub fn may_have_running_resources(root: &Root) -> bool {
+    state::read::<Ledger>(&root.join(LEDGER)).map_or(true, |ledger| ledger.is_some_and(|l| !l.is_empty()))
 }

@@ -18,7 +18,7 @@ use crate::alerts::Alerts;
 use crate::sight::{ANSWER, Sight, is_strained};
 use crate::{Runner, lock, spawn, unix_ms};
 
-const LEDGER: &str = "/run/plinth/services/running";
+pub(crate) const LEDGER: &str = "/run/plinth/services/running";
 const KEPT: &str = "/var/lib/plinth/services/wishes";
 /// Between two looks at the cluster, and two renewals of what agents have leased.
 const BEAT: Duration = Duration::from_millis(200);

@@ -160,9 +160,13 @@ fn run(service: &service::Service, arguments: Arguments) -> anyhow::Result<()> {
     let ending = Ending::default();
     let watchdog = arguments.watchdog.map(|path| Feeder::start(&path, arguments.watchdog_timeout));
     let mut watchdog = watchdog.transpose()?;
-    // A mistake in the configuration must not cause a reboot loop.
-    let daemon = Daemon::start(setup, listener)
-        .inspect_err(|_| watchdog.take().into_iter().for_each(Feeder::disarm))?;
+    // A mistake in the configuration must not cause a reboot loop. But only a reset stops the resources of a crashed daemon.
+    let root = setup.root.clone();
+    let daemon = Daemon::start(setup, listener).inspect_err(|_| {
+        if !ha_runner::may_have_running_resources(&root) {
+            watchdog.take().into_iter().for_each(Feeder::disarm);
+        }
+    })?;
     watchdog.iter_mut().for_each(Feeder::started);
     let reread = std::sync::Arc::clone(&daemon.parts);
     ending.serve_signals(move || reread.reread())?;

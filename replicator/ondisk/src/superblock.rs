@@ -249,9 +249,14 @@ impl Superblock {
         self.is_attached || !self.flags.has(Flags::LOG_CLEAN)
     }
 
-    /// The same for a disk that had `before`: its snapshots go on.
+    /// The same for a disk that had `before`: its snapshots continue, and its data keep their sector size.
     #[must_use]
-    pub fn of_same_disk(self, before: Option<Superblock>) -> Superblock {
+    pub fn of_same_disk(mut self, before: Option<Superblock>) -> Superblock {
+        if let (None, Some(bytes)) =
+            (self.flags.sector_bytes(), before.and_then(|old| old.flags.sector_bytes()))
+        {
+            self.flags = self.flags.with_sector_bytes(Some(bytes));
+        }
         match before {
             Some(Superblock { device_uuid, snapshot_uuid, .. }) if snapshot_uuid != 0 => {
                 Superblock { device_uuid, snapshot_uuid, ..self }
@@ -351,6 +356,13 @@ mod tests {
         assert_eq!(superblock.disk_state(), DiskState::Consistent);
         assert_eq!((layout.superblock, layout.bitmap), (16773120, 16736256));
         assert_eq!(superblock.encode(&layout)[..], block(CRASHED)[..]);
+    }
+
+    #[test]
+    fn new_metadata_keep_the_sector_size_of_the_data() {
+        let new = Superblock::default();
+        let old = Superblock { flags: new.flags.with_sector_bytes(Some(512)), ..new };
+        assert_eq!(new.of_same_disk(Some(old)).flags.sector_bytes(), Some(512));
     }
 
     #[test]
