@@ -107,8 +107,7 @@ impl Book {
     pub fn add(&self, entries: &[FenceEntry]) -> Option<Kept> {
         let add = |table: &mut Table| {
             for FenceEntry { closed, rejoined, .. } in entries {
-                rejoined.iter().for_each(|&back| table.open(&closed.life(back)));
-                table.add(closed);
+                adopt(table, closed, *rejoined);
             }
             Ok(())
         };
@@ -217,6 +216,14 @@ impl Book {
     }
 }
 
+fn adopt(table: &mut Table, closed: &Closed, rejoined: Option<(u64, u64)>) {
+    // If the incarnation that rejoined is refused, this target has a later fence than the entry.
+    if let Some(back) = rejoined.map(|back| closed.life(back)).filter(|back| table.refuses(back).is_none()) {
+        table.open(&back);
+    }
+    table.add(closed);
+}
+
 fn load(path: &Path) -> io::Result<Table> {
     let bad = |why: String| {
         let text = format!(
@@ -268,6 +275,19 @@ mod tests {
         );
         fs::write(&path, "").unwrap();
         assert!(Book::open(&root, 0).is_err());
+    }
+
+    #[test]
+    fn a_replayed_rejoin_does_not_lift_a_later_fence() {
+        const INITIATOR: &str = "iqn.2001-04.com.example:web4";
+        let fence = |last: &str| Closing::new(&last.parse().unwrap(), &[INITIATOR.into()]).unwrap();
+        let (mut table, back) = (Table::default(), "c/4/13/18".parse().unwrap());
+        let rejoined = fence("c/4/12/17").entry().opened(&back);
+        for (last, is_admitted) in [("c/4/12/17", true), ("c/4/13/18", false)] {
+            table.close(&mut fence(last)).unwrap();
+            adopt(&mut table, &rejoined, Some((13, 18)));
+            assert_eq!(table.admits(None, INITIATOR).is_ok(), is_admitted, "after the fence of {last}");
+        }
     }
 
     #[test]
