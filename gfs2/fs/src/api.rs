@@ -69,6 +69,14 @@ pub struct Wish {
     pub quota_quantum: Option<u32>,
     /// `context`, `fscontext`, `defcontext` and `rootcontext`, by name.
     pub selinux: BTreeMap<String, String>,
+    /// The [`pid_namespace`] of mount.gfs2. Older versions do not send it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub pid_namespace: Option<u64>,
+}
+
+/// Identifies the PID namespace of this process. Requests carry the process IDs of the namespace in which the mount was made.
+pub fn pid_namespace() -> Option<u64> {
+    std::fs::metadata("/proc/self/ns/pid").ok().map(|link| std::os::unix::fs::MetadataExt::ino(&link))
 }
 
 /// The options of a [`Wish`] that say when access times are updated.

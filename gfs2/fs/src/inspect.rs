@@ -22,6 +22,9 @@ pub const MAYBE_ASYNCHRONOUS: Duration = Duration::from_millis(20);
 /// RWF_NOAPPEND
 const NO_APPEND: u64 = 0x20;
 
+/// Also its numbers in 32-bit programs for x86 and Arm, which no 64-bit call has.
+const PWRITEV2: [libc::c_long; 3] = [libc::SYS_pwritev2, 379, 393];
+
 static THREADS: AtomicUsize = AtomicUsize::new(0);
 
 /// Starts `work` on a thread. The channel is disconnected if there are too many threads.
@@ -117,7 +120,7 @@ impl Syscall {
     }
 
     fn placement(&self, has_append_flag: bool) -> Placement {
-        let flags = if self.number == libc::SYS_pwritev2 { self.arguments[5] } else { 0 };
+        let flags = if PWRITEV2.contains(&self.number) { self.arguments[5] } else { 0 };
         match self.number {
             libc::SYS_io_submit | libc::SYS_io_uring_enter => Placement::Unknown,
             _ if flags & libc::RWF_APPEND as u64 != 0 || has_append_flag && flags & NO_APPEND == 0 => {
@@ -185,6 +188,7 @@ mod tests {
         };
         assert_eq!(placement(libc::SYS_pwritev2, 0x10, false), Placement::End);
         assert_eq!(placement(libc::SYS_pwritev2, 0x20, true), Placement::Offset);
+        assert_eq!(placement(379, 0x10, false), Placement::End);
         assert_eq!(placement(libc::SYS_pwrite64, 0x10, false), Placement::Offset);
         assert_eq!(placement(libc::SYS_write, 0x20, true), Placement::End);
         assert_eq!(placement(libc::SYS_io_submit, 0, false), Placement::Unknown);

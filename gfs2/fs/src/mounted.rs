@@ -104,6 +104,8 @@ fn settings(wish: &Wish, node: Option<base::NodeId>) -> Settings {
         localflocks: _,
         // The kernel applies these.
         selinux: _,
+        // Checked before the mount starts.
+        pid_namespace: _,
         jid,
         ro,
         spectator,

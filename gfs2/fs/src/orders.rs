@@ -109,8 +109,15 @@ fn await_end(mounted: &Mounted, beat: &mut dyn FnMut()) -> Result<(), String> {
     }
 }
 
+async fn write_back_unless_frozen(node: &Node) -> Result<(), Error> {
+    if node.status().is_frozen { Ok(()) } else { node.write_back_mappings().await }
+}
+
 fn freeze(mounted: &Arc<Mounted>, beat: &mut dyn FnMut()) -> Result<(), String> {
-    mounted.run(beat, async |node| node.freeze().await)?;
+    mounted.run(beat, async |node| {
+        write_back_unless_frozen(node).await?;
+        node.freeze().await
+    })?;
     mounted.state().freezes += 1;
     let (count, mounted) = (mounted.state().freezes, Arc::clone(mounted));
     let body = move || {
@@ -161,6 +168,7 @@ async fn on_node(node: &Node, order: Order) -> Result<Value, Error> {
             node.left().await;
         }
         Order::Sync => {
+            write_back_unless_frozen(node).await?;
             node.commit().await?;
             if !node.status().is_frozen {
                 node.fold_sums().await?;

@@ -37,7 +37,8 @@ pub fn check_fits(world: &World, group: &VolumeGroup, lv: &LogicalVolume, new_by
         found.map_err(|error| refuse(vec![format!("Cannot check {path} for a file system: {error}.")]))?;
     for signature in found {
         let (name, size) = (signature.name, |bytes: u64| Units::usual().long(bytes / SECTOR_BYTES));
-        match declared_bytes(name, &head) {
+        let grown = if name == "xfs" { xfs_secondary_bytes(device, &head) } else { None };
+        match declared_bytes(name, &head).map(|bytes| bytes.max(grown.unwrap_or(0))) {
             Some(bytes) if bytes <= new_bytes => {}
             Some(bytes) => {
                 let advice = if name.starts_with("ext") {
@@ -63,6 +64,15 @@ pub fn check_fits(world: &World, group: &VolumeGroup, lv: &LogicalVolume, new_by
         }
     }
     Ok(())
+}
+
+/// The size in the superblock of allocation group 1. After `xfs_growfs`, the primary superblock may be current only in the log.
+fn xfs_secondary_bytes(device: &dyn Device, head: &[u8]) -> Option<u64> {
+    // struct xfs_dsb: sb_blocksize, sb_agblocks.
+    let word = |at: usize| Some(u64::from(u32::from_be_bytes(*head.get(at..)?.first_chunk()?)));
+    let mut secondary = vec![0; 4096];
+    device.read(word(4)? * word(84)?, &mut secondary).ok()?;
+    declared_bytes("xfs", &secondary).filter(|_| secondary.starts_with(b"XFSB"))
 }
 
 /// The size that the superblock in `head` declares, for contents with this signature.

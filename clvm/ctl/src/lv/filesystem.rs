@@ -121,6 +121,14 @@ impl FileSystem {
             is_unchecked: session.given.has("nofsck"),
             made_for: is_made.then(|| t.root.clone()),
         };
+        // e2fsck and an offline resize need the volume for themselves. An attachment that existed is one user.
+        let users = world.states.active(lv).map_or(&[][..], |active| &active.users[..]);
+        if found.mounted.is_none() && users.len() > usize::from(!is_made) {
+            return Err(Fail::failed(format!(
+                "Cannot resize the file system of {path}, which is in use: {}. Resize it where it is mounted.",
+                users.join(", ")
+            )));
+        }
         found.kind = kind(&found.device, &path)?;
         match (session.given.value("fsmode"), &found.mounted) {
             (Some("offline"), Some(at)) => {

@@ -81,6 +81,10 @@ pub fn rename(session: &mut Session<'_, '_>) -> Done {
         }
         _ => return Err(session.syntax()),
     };
+    let is_elsewhere = |name: &&String| name.split_once('/').is_some_and(|(other, _)| other != group);
+    if let Some(name) = [&old, &new].into_iter().find(is_elsewhere) {
+        return Err(session.usage(format!("Logical volume {name} is not in volume group \"{group}\".")));
+    }
     let last = |name: String| name.rsplit('/').next().unwrap_or_default().to_owned();
     let (old, new) = (last(old), last(new));
     if old == new {

@@ -70,6 +70,17 @@ fn is_sure(session: &mut Session<'_, '_>, world: &World, group: &VolumeGroup, na
             active.users.join(", ")
         )));
     }
+    let is_snapshot =
+        |other: &&String| *other != name && clvm_volume::snapshot::of_store(group, other).is_some();
+    let snapshots = dependents.iter().filter(is_snapshot).count();
+    if !is_pool && snapshots > 0 && world.states.active(lv).is_none() && !is_forced {
+        let question = format!(
+            "Do you really want to remove logical volume origin {path} with {snapshots} snapshot(s)? [y/n]: "
+        );
+        if !session.is_sure(&question) {
+            return Err(Fail::failed(format!("Logical volume {path} not removed.")));
+        }
+    }
     let dependents = dependents.len();
     if is_pool && dependents > 0 && !is_forced {
         let question =

@@ -256,6 +256,12 @@ fn pool_metadata<'g>(group: &'g VolumeGroup, lv: &LogicalVolume) -> Done<&'g Log
     metadata.ok_or_else(|| Refusal::NoPool(lv.name.clone()).into())
 }
 
+/// Rounds `amount / per_extent` so that the volume does not end up smaller than requested.
+fn whole_extents(sign: Signed, amount: u64, per_extent: u64) -> u32 {
+    let count = if sign == Signed::Less { amount / per_extent } else { amount.div_ceil(per_extent) };
+    u32::try_from(count).unwrap_or(u32::MAX)
+}
+
 struct Wish {
     sign: Signed,
     amount: Amount,
@@ -271,9 +277,7 @@ impl Wish {
     ) -> Done<u32> {
         match self.amount {
             Amount::Extents(extents) => Ok(extents),
-            Amount::Sectors(sectors) => {
-                Ok(u32::try_from(sectors.div_ceil(group.extent_size.into())).unwrap_or(u32::MAX))
-            }
+            Amount::Sectors(sectors) => Ok(whole_extents(self.sign, sectors, group.extent_size.into())),
             share => {
                 let all = session.plan(|occasion| share.new_extents(group, choice, occasion))?;
                 Ok(match lv.segments.first().map(|segment| &segment.kind) {
@@ -302,8 +306,7 @@ fn wish(
     if let Some(text) = given.value("extents") {
         let asked = options::extents(text).map_err(|_| Fail::said(3))?;
         let of_extents = |extents: u32| {
-            let count = (u64::from(extents) * u64::from(asked.number)).div_ceil(100);
-            Amount::Extents(u32::try_from(count).unwrap_or(u32::MAX))
+            Amount::Extents(whole_extents(asked.sign, u64::from(extents) * u64::from(asked.number), 100))
         };
         let origin =
             clvm_volume::snapshot::of_store(group, &lv.name).and_then(|snapshot| group.lv(&snapshot.origin));

@@ -144,11 +144,15 @@ fn check_inactive(world: &World, at: usize) -> Done {
     if let Daemon::Silent(why) = &world.states.daemon {
         return Err(Fail::failed(format!("Cannot use {name}: its volumes may be in use: {why}")));
     }
-    let is_on_it = |lv: &&clvm_metadata::LogicalVolume| {
-        world.states.active(lv).is_some() && clvm_volume::mapping::pvs(group, &lv.name).contains(&pv)
-    };
-    let Some(lv) = group.lvs.iter().find(is_on_it) else { return Ok(()) };
+    let on_it = || group.lvs.iter().filter(|lv| clvm_volume::mapping::pvs(group, &lv.name).contains(&pv));
     let vg = &group.name;
+    let Some(lv) = on_it().find(|lv| world.states.active(lv).is_some()) else {
+        let Some(lv) = on_it().next().filter(|_| group.is_shared()) else { return Ok(()) };
+        return Err(Fail::failed(format!(
+            "Cannot use {name}: {vg}/{} may be active on another node. Run `vgremove {vg}`, or `wipefs -a {name}` if that cluster is gone.",
+            lv.name
+        )));
+    };
     Err(Fail::failed(format!(
         "Cannot use {name}: {vg}/{} is active on it. Run `vgchange -an {vg}` first.",
         lv.name
@@ -218,8 +222,9 @@ pub fn plan(
         for signature in &found {
             let signs =
                 format!("{} signature detected on {name} at offset {}", signature.name, signature.offset);
-            if !session.given.has("force") && !session.is_sure(&format!("WARNING: {signs}. Wipe it? [y/n]: "))
-            {
+            // lvm2 does not take a partitioned disk, even with --force.
+            let is_forced = session.given.has("force") && !["dos", "gpt"].contains(&signature.name);
+            if !is_forced && !session.is_sure(&format!("WARNING: {signs}. Wipe it? [y/n]: ")) {
                 let lines = [
                     format!("Aborted wiping of {}.", signature.name),
                     "1 existing signature left on the device.".to_owned(),

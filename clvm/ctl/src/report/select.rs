@@ -135,7 +135,15 @@ impl Select {
             Select::All(parts) => parts.iter().all(|part| part.holds(row)),
             Select::Any(parts) => parts.iter().any(|part| part.holds(row)),
             Select::Not(part) => !part.holds(row),
-            Select::Field(field, operator, wanted) => compare(&(field.value)(row), *operator, wanted),
+            Select::Field(field, operator, wanted) => match ((field.value)(row), wanted) {
+                // An unknown number neither equals another number nor differs from it.
+                (Value::Blank, Wanted::Text(text, _))
+                    if field.is_right && text.starts_with(|c: char| c.is_ascii_digit()) =>
+                {
+                    false
+                }
+                (value, _) => compare(&value, *operator, wanted),
+            },
         }
     }
 }
@@ -217,6 +225,10 @@ impl<'t> Reader<'t> {
         self.rest = rest[sign.len()..].trim_start();
         let wanted = if let Operator::Fits(_) = operator {
             let text = self.pattern(field)?;
+            if text.is_empty() {
+                return self
+                    .wrong(format!("Regular expression expected for selection field {}.", field.name));
+            }
             match Regex::new(&text) {
                 Ok(regex) => Wanted::Regex(regex),
                 Err(e) => return self.wrong(format!("{text:?} is no regular expression: {e}")),
@@ -245,11 +257,16 @@ impl<'t> Reader<'t> {
                         field.name
                     ));
                 }
+                if words.len() > 1 && is_all == is_any {
+                    return self
+                        .wrong("Only one type of logical operator allowed in selection list at a time.");
+                }
                 is_all &= !is_any;
             }
             words.push(self.word(field)?);
         }
-        Ok(Wanted::List(words, is_all, end == "}"))
+        let may_have_others = end == "}" && !words.is_empty();
+        Ok(Wanted::List(words, is_all, may_have_others))
     }
 
     /// A regular expression. Without quotes, a single `|` and what stands in brackets belong to it.
@@ -321,7 +338,7 @@ fn mismatch(value: &Value, operator: Operator, wanted: &Wanted) -> Option<&'stat
                 || UNDEFINED.contains(&text.as_str());
             (!is_known).then_some("Failed to parse yes/no value")
         }
-        (Value::List(..) | Value::Text(_) | Value::Named(..), _) => None,
+        (Value::List(..), _) | (Value::Text(_) | Value::Named(..), Wanted::Text(..)) => None,
         _ => Some("A list cannot be used"),
     }
 }

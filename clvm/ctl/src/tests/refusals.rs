@@ -259,3 +259,47 @@ fn reports_name_a_disk_with_corrupt_metadata() {
     machine.succeeds("vgck --updatemetadata vg");
     machine.does("vgs");
 }
+
+#[test]
+fn malformed_selections_remove_nothing() {
+    let machine = Machine::with(1, &["lvcreate -an -Zn -L4m -n db --addtag a vg"]);
+    machine.refuses("lvremove -f -S lv_name!={db,www}", "A list cannot be used");
+    machine.refuses("lvremove -f -S lv_name=~", "Regular expression expected");
+    machine.refuses("lvremove -f -S lv_tags={a,b||c}", "Only one type of logical operator");
+    assert_eq!(machine.report("lvs -o lv_name -S lv_tags={}"), "");
+    assert_eq!(machine.report("lvs -o lv_name -S data_percent!=0"), "");
+}
+
+#[test]
+fn a_relative_reduction_is_rounded_down() {
+    let machine = Machine::with(1, &["lvcreate -an -Zn -L8m -n db vg", "lvreduce -f -L-1500k vg/db"]);
+    assert_eq!(machine.report("lvs -o lv_size vg/db"), "7.00");
+    machine.succeeds("lvreduce -f -l-20%LV vg/db");
+    assert_eq!(machine.report("lvs -o lv_size vg/db"), "6.00");
+}
+
+#[test]
+fn lvrename_stays_within_one_group() {
+    let machine = Machine::with(1, &["lvcreate -an -Zn -L4m -n db vg"]);
+    machine.refuses("lvrename vg/db other/www", "is not in volume group");
+}
+
+#[test]
+fn a_name_of_two_groups_removes_neither() {
+    let (machine, other) = (Machine::with(1, &[]), Machine::with(1, &[]));
+    std::fs::copy(other.disk(0), machine.disk(1)).unwrap();
+    machine.refuses("vgremove -f vg", "Multiple VGs found with the same name");
+}
+
+#[test]
+fn force_does_not_wipe_a_partition_table() {
+    use std::os::unix::fs::FileExt;
+    let machine = Machine::new(1);
+    std::fs::File::options()
+        .write(true)
+        .open(machine.disk(0))
+        .unwrap()
+        .write_all_at(b"EFI PART", 512)
+        .unwrap();
+    machine.refuses("pvcreate -f %0", "Aborted wiping of gpt");
+}

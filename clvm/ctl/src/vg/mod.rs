@@ -30,7 +30,14 @@ pub fn names(session: &mut Session<'_, '_>, world: &World) -> Done<(Vec<(String,
     let rows = found.into_iter().map(|view| crate::report::row::Row::of(world, Some(view))).collect();
     let rows = crate::report::chosen(session, crate::report::Kind::Vgs, rows)?;
     let groups = rows.into_iter().filter_map(|row| row.group());
-    Ok((groups.map(|group| (group.name.clone(), group.uuid)).collect(), done))
+    let groups: Vec<_> = groups.map(|group| (group.name.clone(), group.uuid)).collect();
+    let is_ambiguous = |name: &String| groups.iter().filter(|(other, _)| other == name).count() > 1;
+    if let Some(name) = session.given.operands.iter().map(|operand| plain(operand)).find(is_ambiguous) {
+        return Err(Fail::failed(format!(
+            "Multiple VGs found with the same name: {name}. Use --select vg_uuid=<uuid> in place of the VG name."
+        )));
+    }
+    Ok((groups, done))
 }
 
 /// Does something with each group that is meant; what fails does not keep the others.

@@ -124,8 +124,12 @@ fn mount_at(given: &Given, device: &str, at: &str, t: &mut Terminal<'_>) -> Resu
     let source = gfs2_fs::lent_file(&source).unwrap_or(source);
     let (flags, attributes) = (options.kernel_options(has_selinux()), options.attributes());
     let flags: Vec<&str> = flags.iter().map(String::as_str).collect();
-    let wish =
-        Wish { device: source.display().to_string(), path: path.display().to_string(), ..options.wish };
+    let wish = Wish {
+        device: source.display().to_string(),
+        path: path.display().to_string(),
+        pid_namespace: gfs2_fs::api::pid_namespace(),
+        ..options.wish
+    };
     let hand_over = |socket: &Path, name: &str| {
         let mount =
             || fuse::mount_as((name, Some("gfs2")), 0o40_000, &flags, attributes).map_err(io::Error::other);

@@ -209,6 +209,7 @@ impl Options {
         let Wish {
             device: _,
             path: _,
+            pid_namespace: _,
             noatime: _,
             strictatime: _,
             nodiratime: _,

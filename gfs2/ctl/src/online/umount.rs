@@ -2,8 +2,11 @@
 
 use std::io;
 use std::path::Path;
+use std::sync::mpsc::sync_channel;
+use std::time::Duration;
 
-use gfs2_fs::api::Order;
+use control::Client;
+use gfs2_fs::api::{self, Order, Ordered};
 use rustix::mount::UnmountFlags;
 use tool::{Given, Stop, Terminal};
 
@@ -11,6 +14,9 @@ use super::mount::{USAGE, failed};
 use super::place::Place;
 use super::{remount, utab};
 use crate::words;
+
+/// How long a forced unmount waits for modified pages to be written.
+const SYNC_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub fn umount(args: &[String], t: &mut Terminal<'_>) -> i32 {
     let Some(given) = Given::read(&words::with_letters(args), &words::without_json("hVflnrvt:"), t) else {
@@ -29,9 +35,28 @@ pub fn umount(args: &[String], t: &mut Terminal<'_>) -> i32 {
     t.end("umount", done.map(|()| 0))
 }
 
+/// Returns false after a timeout. A mount that fails to sync is withdrawn, and has reported that itself.
+fn sync_briefly(place: &Place, t: &Terminal<'_>) -> bool {
+    let (root, ordered) = (t.root.clone(), Ordered { number: place.number, order: Order::Sync });
+    let (sender, finished) = sync_channel(1);
+    let sync = move || {
+        let result: Result<serde_json::Value, _> = Client::connect(&root).and_then(|mut client| {
+            client.call_with(api::ORDER, &ordered, SYNC_TIMEOUT, |_: serde_json::Value| ())
+        });
+        // The receiver is gone after a timeout.
+        let _ = sender.send(result.is_ok());
+    };
+    std::thread::Builder::new().spawn(sync).is_ok() && finished.recv_timeout(SYNC_TIMEOUT).is_ok()
+}
+
 fn unmount(given: &Given, at: &str, t: &mut Terminal<'_>) -> Result<(), Stop> {
     let (place, _) = Place::of(at)?;
     let known = place.mount(t).ok();
+    if given.has('f') && known.is_some() && !sync_briefly(&place, t) {
+        t.complain(&format!(
+            "umount: warning: {at} does not respond; changes that were not synced may be lost\n"
+        ));
+    }
     let mut flags = UnmountFlags::empty();
     flags.set(UnmountFlags::FORCE, given.has('f'));
     // Force ends the connection, whoever uses it: nothing is left to keep.

@@ -165,9 +165,13 @@ impl Mounts {
     pub fn mount(
         &self,
         around: &dyn Surroundings,
-        wish: Wish,
+        mut wish: Wish,
         tell: &mut dyn FnMut(Step),
     ) -> Result<(), String> {
+        if wish.pid_namespace.take().zip(api::pid_namespace()).is_some_and(|(theirs, ours)| theirs != ours) {
+            let text = "mount.gfs2 runs in another PID namespace than plinthd; mount it on the host, and bind-mount it into the container";
+            return Err(text.into());
+        }
         let mounted = self.start(around, wish, tell)?;
         let served = self.serve(around, &mounted, tell);
         if served.is_err() {
