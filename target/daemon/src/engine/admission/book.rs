@@ -286,7 +286,11 @@ mod tests {
         for (last, is_admitted) in [("c/4/12/17", true), ("c/4/13/18", false)] {
             table.close(&mut fence(last)).unwrap();
             adopt(&mut table, &rejoined, Some((13, 18)));
-            assert_eq!(table.admits(None, INITIATOR).is_ok(), is_admitted, "after the fence of {last}");
+            assert_eq!(
+                table.admits(None, &iscsi::name::IscsiName::parse(INITIATOR).unwrap()).is_ok(),
+                is_admitted,
+                "after the fence of {last}"
+            );
         }
     }
 
