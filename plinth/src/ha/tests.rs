@@ -299,7 +299,14 @@ fn diskless_replica_is_attached_even_after_an_interrupted_run() {
     machines.0[1].is_diskless = true;
     assert_eq!(machines.lines(""), ["Peer drbdadm attach san"]);
     machines.0[1].disk = EMPTY;
-    assert_eq!(machines.lines(""), ["Peer drbdadm -- --force create-md san", "Peer drbdadm attach san"]);
+    assert_eq!(
+        machines.lines(""),
+        [
+            "Peer drbdadm -- --force create-md san",
+            "Peer drbdadm attach san",
+            "Peer pcs resource cleanup san-disk-clone"
+        ]
+    );
 }
 
 #[test]
