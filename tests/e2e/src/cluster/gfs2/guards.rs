@@ -167,9 +167,9 @@ fn nested(world: &World, shared: &Shared<'_>) -> Result<()> {
     node.stop()?;
     drop(mapping);
     node.launch()?;
-    refuses(&node.command("plinth").arg("status").output()?, &format!("`umount {}`", inner.display()))?;
+    refuses(&node.plinth(&["status"])?.output()?, &format!("`umount {}`", inner.display()))?;
     [&inner, &outer].into_iter().try_for_each(|at| unmount(&node, at))?;
-    node.command("plinth").arg("status").success()?;
+    node.plinth(&["status"])?.success()?;
     mount(&node, &shared.image.0, &outer)?;
     mount(&node, &file, &inner)?;
     ensure!(fs::read(inner.join("late"))? == b"late", "what was written before the daemon's end is lost");
