@@ -30,7 +30,7 @@ pub fn new_metadata_volumes(old: &VolumeGroup, next: &VolumeGroup) -> Vec<String
             SegmentKind::ThinPool(pool) => names.extend([pool.metadata.as_str()]),
             SegmentKind::Snapshot(snapshot) => names.extend([snapshot.store.as_str()]),
             SegmentKind::Raid(raid) => {
-                names.extend(raid.legs.iter().filter_map(|leg| leg.metadata.as_deref()))
+                names.extend(raid.legs.iter().filter_map(|leg| leg.metadata.as_deref()));
             }
             _ => {}
         }

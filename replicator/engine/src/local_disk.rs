@@ -38,7 +38,7 @@ pub fn open(path: &Path, place: Place, access: Access, timeout: Duration) -> Res
     let deadline = Instant::now() + timeout;
     loop {
         let opened = match &region {
-            Some(bytes) => FileDevice::open_region(path, options.clone(), bytes),
+            Some(bytes) => FileDevice::open_region(path, &options, bytes),
             None => FileDevice::open(path, options.clone()),
         };
         match opened {

@@ -175,10 +175,10 @@ impl FileDevice {
     /// remain those of the whole disk, and the caller must stay within its region.
     pub fn open_region(
         path: &Path,
-        options: FileOptions,
+        options: &FileOptions,
         bytes: &Range<u64>,
     ) -> Result<FileDevice, FileError> {
-        FileDevice::open_locking(path, FileOptions { exclusive: false, ..options }, Some(bytes))
+        FileDevice::open_locking(path, FileOptions { exclusive: false, ..*options }, Some(bytes))
     }
 
     /// Lets a block device without WRITE ZEROES free the space of ranges that are zeroed with `unmap`. The range is discarded and read

@@ -88,7 +88,7 @@ mod tests {
     fn regions_exclude_each_other_and_users_of_the_whole_disk() {
         let file = tempfile::NamedTempFile::new().unwrap();
         file.as_file().set_len(1 << 20).unwrap();
-        let region = |bytes| FileDevice::open_region(file.path(), FileOptions::default(), &bytes);
+        let region = |bytes| FileDevice::open_region(file.path(), &FileOptions::default(), &bytes);
         let whole = || FileDevice::open(file.path(), FileOptions::default());
         let is_in_use = |opened| matches!(opened, Err(FileError::InUse { .. }));
         let (first, second) = (region(0..4096).unwrap(), region(4096..8192).unwrap());
