@@ -350,7 +350,9 @@ impl Fences {
             self.enforcing = Some(self.revision);
             outputs.push_back(Output::Enforce(self.table.clone()));
         }
-        while let Some((_, origin, request)) = self.due.pop_front_if(|due| due.0 <= self.enforced) {
+        while self.due.front().is_some_and(|due| due.0 <= self.enforced)
+            && let Some((_, origin, request)) = self.due.pop_front()
+        {
             self.send(&Message::Enforced { origin: origin.0, request }, outputs);
         }
         // Until the ledger is stored, the file of a node that has left may count as the latest.
