@@ -344,3 +344,36 @@ impl Flows for Accelerator {
         self.noted(answer, now)?
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use lvs_model::{Forward, Protocol, Scheduler, Scheduling, TcpFlags};
+    use lvs_packet::build;
+    use testkit::netns::Namespace;
+
+    use super::*;
+    use crate::Hook;
+    use crate::maps::READERS;
+
+    #[test]
+    fn programs_count_their_runs_and_insert_nothing_during_a_deletion_needs_root() {
+        let scheduling = Scheduling::BeforeFirewall;
+        let settings = Settings { hook: Hook::Tc, interfaces: Vec::new(), room: 16, scheduling };
+        let namespace = Namespace::new("reclaim").unwrap();
+        let mut plane = namespace.inside(|| Accelerator::open(&settings)).unwrap();
+        let [client, address, server] = [1, 2, 3].map(|host| SocketAddr::from(([10, 0, 0, host], 80)));
+        let key = ServiceKey::Port { protocol: Protocol::Tcp, address };
+        plane.set_service(&Service::new(key, Scheduler::Rr)).unwrap();
+        plane.set_server(&key, &Server::new(server, Forward::Route, 1)).unwrap();
+        let syn = build::tcp(client, address, &build::Segment { flags: TcpFlags::SYN, ..Default::default() });
+        let frame = [&[0; 12][..], &[8, 0], &syn].concat();
+        for (is_reclaiming, entries, finished_runs) in [(1, 0, 1), (0, 1, 2)] {
+            plane.maps.board.store(0, BOARD.is_reclaiming(), is_reclaiming);
+            plane.rehearse(Kind::Tc, &frame, &mut [0; 2048], 1, Mono::ZERO).unwrap();
+            let readers = &plane.maps.readers;
+            let processors = 0..readers.map.shape().entries as usize;
+            let runs: u64 = processors.map(|processor| readers.load(processor, READERS.runs())).sum();
+            assert_eq!((plane.path().entries, runs), (entries, finished_runs << 32));
+        }
+    }
+}

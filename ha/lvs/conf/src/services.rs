@@ -6,7 +6,7 @@ use std::net::{IpAddr, SocketAddr};
 use lvs_model::wanted::WantedService;
 use lvs_model::{
     ALL_SERVERS_MAX, Family, Forward, LOCAL_ADDRESSES_MAX, Persistence, Protocol, SERVERS_MAX, SERVICES_MAX,
-    Server, ServiceKey,
+    Scheduler, Server, ServiceKey,
 };
 
 use crate::problem::{Notices, Place, Result};
@@ -55,8 +55,30 @@ impl Services {
             notices.no_effect(place, "ops", "only UDP is scheduled packet by packet");
             service.one_packet = false;
         }
+        report_inapplicable(&wanted, place, notices);
         self.all.push(wanted);
         Ok(())
+    }
+}
+
+/// Reports settings that have no effect in combination with the rest of the service.
+fn report_inapplicable(wanted: &WantedService, place: &Place, notices: &mut Notices) {
+    use Scheduler::{Mh, Nq, Sed, Sh, Wlc, Wrr};
+    let service = &wanted.service;
+    if let ServiceKey::Port { address, .. } = service.key
+        && (address.ip().is_unspecified() || address.ip().is_multicast())
+    {
+        notices.say(place, format!("{} matches no packet: write the virtual address, or use a firewall mark", service.key));
+    }
+    if (service.flags.fallback || service.flags.port) && !matches!(service.scheduler, Sh | Mh) {
+        notices.no_effect(place, "a scheduler flag", "fallback and port apply only to sh and mh");
+    }
+    if wanted.slow_start_ms > 0 && !matches!(service.scheduler, Wrr | Wlc | Sed | Nq) {
+        notices.no_effect(place, "slow_start", "it applies only to wrr, wlc, sed and nq");
+    }
+    let mut servers = wanted.servers.iter().map(|one| &one.server).chain(&wanted.sorry);
+    if !service.local_addresses.is_empty() && !servers.any(|server| server.forward == Forward::FullNat) {
+        notices.no_effect(place, "local_address", "no real server of the service uses full NAT");
     }
 }
 

@@ -18,6 +18,10 @@ use crate::kept::Drain;
 const STEPS: u32 = 10;
 /// For how long a server keeps its connections, where no file says so any more.
 const DRAIN: Duration = Duration::from_secs(900);
+/// The buckets of sh, which go to the first servers of the list.
+const SH_BUCKETS: usize = 256;
+/// With more servers out than this for each one in use, mh may have no bucket for those in use.
+const OUT_PER_USED_MAX: usize = 7;
 const ISCSI_PORT: u16 = 3260;
 
 /// Why a server takes new connections, or does not.
@@ -87,15 +91,17 @@ impl Plan {
     /// The service with the flags that keep sh, mh and dh from refusing the clients of servers that the director has taken out.
     ///
     /// Such a server stays in the plane with weight 0, so that its connections survive. If keepalived would have removed it, it gets
-    /// no hash bucket. If it is still listed, only its own clients move. A weight that was configured as 0 behaves as in ip_vs.
+    /// no hash bucket. If it is still listed, only its own clients move, unless such servers could fill all buckets. A weight that was configured as 0 behaves as in ip_vs.
     pub fn effective_service(&self) -> Service {
         let mut service = self.service.clone();
         if matches!(service.scheduler, Scheduler::Sh | Scheduler::Mh | Scheduler::Dh) {
-            for out in
-                self.servers.iter().filter(|p| p.server.weight == 0 && p.standing != Standing::Quiesced)
-            {
+            let used = self.servers.iter().filter(|p| p.server.weight > 0).count();
+            let unused = self.servers.len() - used;
+            let is_crowded = unused >= SH_BUCKETS || unused > OUT_PER_USED_MAX * used.max(1);
+            for out in self.servers.iter().filter(|p| p.is_taken_out) {
                 service.flags.fallback = true;
-                service.flags.third |= out.listed.is_none()
+                service.flags.third |= is_crowded
+                    || out.listed.is_none()
                     || out.standing == Standing::Spare
                     || service.scheduler == Scheduler::Dh;
             }
@@ -110,11 +116,13 @@ pub(crate) struct Planned {
     pub standing: Standing,
     /// The weight that ipvsadm lists; none: it does not list it.
     pub listed: Option<u32>,
+    /// Its weight is 0 because of a check or the director, and not because the administrator set that.
+    pub is_taken_out: bool,
 }
 
 impl Planned {
     fn out(server: Server, standing: Standing, is_listed: bool) -> Planned {
-        Planned { server: Server { weight: 0, ..server }, standing, listed: is_listed.then_some(0) }
+        Planned { server: Server { weight: 0, ..server }, standing, listed: is_listed.then_some(0), is_taken_out: true }
     }
 }
 
@@ -197,6 +205,7 @@ impl Memory {
     ) -> Planned {
         let past = self.servers.entry(server.address).or_default();
         past.left = None;
+        let configured_weight = server.weight;
         let is_drained = known.drains.iter().any(|drain| drain.covers(server.address));
         if let Some(wanted) = wanted {
             let health = || wanted.checks.iter().map(|check| (check, known.health.get(check)));
@@ -239,7 +248,8 @@ impl Memory {
         }
         past.came_back = past.came_back.map(|at| at.min(known.now));
         let standing = if server.weight == 0 { Standing::Quiesced } else { Standing::Up };
-        Planned { server, standing, listed: Some(server.weight) }
+        let is_taken_out = server.weight == 0 && configured_weight > 0;
+        Planned { server, standing, listed: Some(server.weight), is_taken_out }
     }
 
     fn count(&mut self, file: &WantedService, servers: &[Planned], effects: &mut Vec<Effect>) -> bool {
@@ -350,7 +360,7 @@ fn place_sorry(
         let is_listed = of_file.get(&planned.server.address).is_none_or(|wanted| wanted.inhibit);
         *planned = Planned::out(planned.server, Standing::NoQuorum, is_listed);
     }
-    let planned = Planned { server: sorry, standing: Standing::Sorry, listed: Some(sorry.weight) };
+    let planned = Planned { server: sorry, standing: Standing::Sorry, listed: Some(sorry.weight), is_taken_out: false };
     match same {
         Some(at) => servers[at] = planned,
         None => servers.push(planned),

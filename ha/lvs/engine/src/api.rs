@@ -129,6 +129,9 @@ pub struct Status {
     /// Some virtual addresses that get no new connections here, because they are not local. That is normal on a backup.
     #[serde(default)]
     pub absent_addresses: Vec<IpAddr>,
+    /// Services whose recent new connections were all stopped by the firewall or routing, where that may be intended. Otherwise it is a problem.
+    #[serde(default)]
+    pub blocked: Vec<String>,
     /// Its virtual routers.
     pub routers: Vec<vrrp::View>,
     /// What is not as it should be.

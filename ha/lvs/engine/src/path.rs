@@ -9,7 +9,7 @@ use lvs_bpf::{Accelerator, Hook};
 use lvs_kernel::Ipvs;
 use lvs_model::{Connection, Forward, Scheduling, Server, Service, ServiceKey, Shared};
 use lvs_table::Table;
-use lvs_trap::Trap;
+use lvs_trap::{Blocked, Trap};
 
 use crate::api::{PathSettings, PathStatus, Way};
 use crate::lock;
@@ -122,6 +122,11 @@ impl DataPath {
     /// See [`Trap::is_flushed`].
     pub fn is_flushed(&self) -> bool {
         self.trap.as_ref().is_some_and(Trap::is_flushed)
+    }
+
+    /// See [`Trap::blocked`].
+    pub fn blocked(&mut self, services: impl Iterator<Item = ServiceKey>) -> std::io::Result<Vec<Blocked>> {
+        self.trap.as_mut().map_or(Ok(Vec::new()), |trap| trap.blocked(services))
     }
 
     /// Those of the first virtual addresses that routing keeps from the `input` hook.

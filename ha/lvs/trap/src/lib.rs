@@ -19,6 +19,7 @@
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 
 mod back;
+mod blocked;
 mod bridges;
 mod bypassed;
 mod catch;
@@ -32,7 +33,7 @@ mod rules;
 mod stamp;
 mod sys;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
@@ -43,6 +44,7 @@ use lvs_packet::Counts;
 use reactor::clock;
 use serde::{Deserialize, Serialize};
 
+pub use crate::blocked::{Blocked, Obstacle};
 use crate::bridges::Bridges;
 use crate::bypassed::Purpose;
 use crate::catch::{Catch, Catcher};
@@ -57,7 +59,7 @@ const REMEMBERED: Duration = Duration::from_secs(10);
 /// For how long rules that look the same are not written again, though somebody has changed something.
 const TRUSTED: Duration = Duration::from_secs(30);
 const BLOCKED: &str =
-    "the firewall's output chain drops the director's packets: begin it with `ct state untracked accept`";
+    "the firewall's output chain drops the director's packets: begin it with `ct state untracked accept` (iptables: `-m conntrack --ctstate UNTRACKED -j ACCEPT`)";
 const RIGHTS: &str = "; a director's plinthd runs as root, with CAP_NET_ADMIN and CAP_NET_RAW";
 
 /// Says what an error is about.
@@ -276,6 +278,22 @@ impl Trap {
             .families
             .iter()
             .try_fold(false, |is, family| Ok(is || out::is_blocked(*family, device.index)?))
+    }
+
+    /// Those of `services`, in their order, whose recent new connections were stopped by the host's firewall or routing.
+    pub fn blocked(&mut self, services: impl Iterator<Item = ServiceKey>) -> io::Result<Vec<Blocked>> {
+        const REPORTED_MAX: usize = 32;
+        let mut obstacles = BTreeMap::new();
+        for family in self.catcher.iter().flat_map(|catcher| &catcher.catch.families) {
+            obstacles.append(&mut blocked::obstacles(&self.nft, *family)?);
+        }
+        if obstacles.is_empty() {
+            return Ok(Vec::new());
+        }
+        let (chains, kernel) = (self.nft.bypassed(Purpose::Filter)?, interfaces::Kernel::open()?);
+        let is_local = |ip| kernel.route(ip).is_ok_and(|route| route.is_local);
+        let explain = |service| Some(Blocked::new(service, *obstacles.get(&service)?, &chains, is_local));
+        Ok(services.filter_map(explain).take(REPORTED_MAX).collect())
     }
 
     /// Its counters and problems.

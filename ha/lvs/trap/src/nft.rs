@@ -5,7 +5,8 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use netlink::{Attributes, Protocol, Socket};
+use lvs_model::Family;
+use netlink::{Attributes, Fields, Protocol, Socket, flag};
 use service::program::Program;
 
 use crate::bypassed::{self, Purpose};
@@ -14,10 +15,15 @@ use crate::rules::TABLE;
 const FOLDERS: [&str; 4] = ["/usr/sbin", "/sbin", "/usr/bin", "/usr/local/sbin"];
 const NFT_MSG_GETTABLE: u16 = 10 << 8 | 1;
 const NFT_MSG_GETRULE: u16 = 10 << 8 | 7;
+const NFT_MSG_GETSETELEM: u16 = 10 << 8 | 13;
 const NFT_MSG_GETGEN: u16 = 10 << 8 | 16;
 const NFTA_TABLE_NAME: u16 = 1;
 const NFTA_TABLE_HANDLE: u16 = 4;
 const NFTA_RULE_HANDLE: u16 = 3;
+const NFTA_SET_ELEM_LIST_SET: u16 = 2;
+const NFTA_SET_ELEM_LIST_ELEMENTS: u16 = 3;
+const NFTA_SET_ELEM_KEY: u16 = 1;
+const NFTA_DATA_VALUE: u16 = 1;
 const NFTA_GEN_ID: u16 = 1;
 /// struct nfgenmsg
 const HEADER_BYTES: usize = 4;
@@ -88,6 +94,21 @@ impl Nft {
         let ours = tables.filter(|table| table.text(NFTA_TABLE_NAME) == Some(TABLE));
         let rules = rules.iter().filter_map(|rule| rule.attributes(HEADER_BYTES).u64(NFTA_RULE_HANDLE));
         Ok(ours.filter_map(|table| table.u64(NFTA_TABLE_HANDLE)).chain(rules).collect())
+    }
+
+    /// The keys in one of our sets. There are none while a firewall reload has deleted the set.
+    pub fn set_keys(&self, family: Family, set: &str) -> io::Result<Vec<Vec<u8>>> {
+        let family = if family == Family::Inet { libc::NFPROTO_IPV4 } else { libc::NFPROTO_IPV6 };
+        let names = Attributes::new().text(NFTA_TABLE_NAME, TABLE).text(NFTA_SET_ELEM_LIST_SET, set);
+        let request = [&[family as u8, 0, 0, 0], names.as_bytes()].concat();
+        // Packets change these sets all the time, so there is no consistent dump to wait for.
+        let replies = match self.socket.ask(NFT_MSG_GETSETELEM, flag::DUMP, &request) {
+            Err(e) if e.raw_os_error() == Some(libc::ENOENT) => Vec::new(),
+            replies => replies?,
+        };
+        let lists = replies.iter().filter_map(|reply| reply.attributes(HEADER_BYTES).nested(NFTA_SET_ELEM_LIST_ELEMENTS));
+        let key = |element| Some(Fields::new(element).nested(NFTA_SET_ELEM_KEY)?.get(NFTA_DATA_VALUE)?.to_vec());
+        Ok(lists.flatten().filter_map(|(_, element)| key(element)).collect())
     }
 
     /// See [`bypassed`].

@@ -7,6 +7,7 @@ use std::net::IpAddr;
 
 use lvs_model::{Family, Scheduling};
 
+use crate::blocked::{Checkpoint, SELECTORS, WINDOW_S};
 use crate::bridges::Bridges;
 use crate::catch::Catch;
 use crate::stamp::{COPY, KIND, LINK, MAY_FRAGMENT, REPLY, SENT, SPENT, TAKEN};
@@ -17,6 +18,10 @@ pub const TABLE: &str = "plinth_lvs";
 const EARLY: i32 = -310;
 /// After the admin's chains have marked and dropped.
 const LATE: i32 = 1000;
+/// Before the administrator's `input` chains.
+const FIRST: i32 = -1000;
+/// After all of them. Only the confirmation of tracked connections comes later.
+const LAST: i32 = i32::MAX - 1;
 /// Flows that go to a real server without a service; the replies of further ones go through the daemon.
 const DIRECT_MAX: usize = 65_536;
 /// The largest segments of `lo` are a few bytes more than a TAP device takes. The kernel only ever lowers the option.
@@ -67,6 +72,10 @@ fn class(priority: u32) -> String {
 
 fn flag(bits: u32) -> String {
     format!("meta priority set meta priority | {}", class(bits))
+}
+
+fn note(checkpoint: Checkpoint) -> String {
+    format!("jump {}", checkpoint.name())
 }
 
 fn word(family: Family) -> &'static str {
@@ -188,12 +197,37 @@ impl Rules {
              flags dynamic, timeout; timeout 15m; size {DIRECT_MAX}; }}\n",
             self.table.name
         );
+        self.checkpoints(&address, scheduling);
         self.inbound_hooks(mac, bridges, scheduling);
         self.outbound_hooks();
         self.handing_over();
         // Nothing leads here: that the rule exists has the kernel put fragments together, without tracking connections.
         self.table.chain("reassembly", "", &["meta l4proto udp tproxy to :1".into()]);
         self.table.text()
+    }
+
+    /// The chains and sets of [`crate::blocked`]. The sets keep their elements when the table is written again.
+    fn checkpoints(&mut self, address: &str, scheduling: Scheduling) {
+        let host = format!("{} daddr . meta l4proto", self.ip);
+        let keys = [
+            (format!("{address} . inet_proto . inet_service"), format!("{host} . th dport")),
+            (format!("{address} . inet_proto"), host),
+            ("mark".to_owned(), "meta mark".to_owned()),
+        ];
+        for name in Checkpoint::ALL.map(Checkpoint::name) {
+            let mut rules =
+                vec!["meta l4proto != { 6, 17 } return".to_owned(), "tcp flags & (syn | rst) != syn return".into()];
+            for (selector, (kind, key)) in SELECTORS.into_iter().zip(&keys) {
+                self.table.declarations += &format!(
+                    "add set {} {name}_{selector} {{ type {kind}; flags dynamic, timeout; timeout {WINDOW_S}s; }}\n",
+                    self.table.name
+                );
+                if scheduling == Scheduling::AfterFirewall || selector == "marks" {
+                    rules.push(format!("{key} @{selector} update @{name}_{selector} {{ {key} }}"));
+                }
+            }
+            self.table.chain(name, "", &rules);
+        }
     }
 
     /// In an ICMP error, the destination of the packet that caused it.
@@ -256,7 +290,7 @@ impl Rules {
         let untrack = "notrack accept";
         let early = [
             others.clone(),
-            vec![format!("{given_back} accept")],
+            vec![format!("{given_back} accept"), note(Checkpoint::Arrived)],
             established(untrack),
             self.replies(untrack),
         ];
@@ -264,11 +298,12 @@ impl Rules {
             format!("iif lo meta priority {} drop", class(SPENT)),
             // A copy comes back here if no tc filter diverts it, as after a boot with a saved ruleset.
             format!("iif lo meta priority & {} == {} drop", class(KIND), class(TAKEN)),
+            format!("iif lo fib saddr type != local {}", note(Checkpoint::Returned)),
         ];
         let late = [
             leftovers.to_vec(),
             others,
-            vec![format!("{given_back} goto forwarded")],
+            vec![format!("{given_back} goto forwarded"), note(Checkpoint::Prerouted)],
             self.errors("take_in", "copy_in"),
             established("goto take_in"),
             self.replies("goto take_reply"),
@@ -276,6 +311,9 @@ impl Rules {
         ];
         let mut input = vec!["iif lo accept".to_owned(), "meta pkttype != host accept".into()];
         input.push(format!("{given_back} @ll,80,16 0 accept"));
+        let routed = [&input[..], &[note(Checkpoint::Routed)]].concat();
+        self.table.chain("routed", &format!("type filter hook input priority {FIRST}"), &routed);
+        input.push(note(Checkpoint::Admitted));
         input.extend(self.requests("goto take_in"));
         self.table.chain(
             "untrack_in",
@@ -283,7 +321,7 @@ impl Rules {
             &early.concat(),
         );
         self.table.chain("incoming", &format!("type filter hook prerouting priority {LATE}"), &late.concat());
-        self.table.chain("admitted", &format!("type filter hook input priority {LATE}"), &input);
+        self.table.chain("admitted", &format!("type filter hook input priority {LAST}"), &input);
     }
 
     fn outbound_hooks(&mut self) {

@@ -252,6 +252,18 @@ mod tests {
     use super::*;
 
     #[test]
+    fn drain_messages_wait_in_a_bounded_queue_while_the_target_is_busy() {
+        let (queue, busy_target) = sync_channel(DRAINS_MAX);
+        let ends = |port| (SocketAddr::from(([10, 0, 0, 1], 3260)), SocketAddr::from(([10, 0, 0, 2], port)));
+        for port in 0..1000 {
+            let message = Away { version: VERSION, away: vec![ends(port)] };
+            hear_of_drain(&queue, &serde_json::to_vec(&message).unwrap());
+        }
+        let queued: Vec<Ends> = busy_target.try_iter().flatten().collect();
+        assert_eq!(queued, Vec::from_iter((0..DRAINS_MAX as u16).map(ends)));
+    }
+
+    #[test]
     fn the_last_list_of_a_known_version_counts_and_the_longest_one_fits() {
         let far: SocketAddr = "[ffff:ffff:ffff:ffff:ffff:ffff:ffff:ffff%4294967295]:65535".parse().unwrap();
         let said = |version, count| {

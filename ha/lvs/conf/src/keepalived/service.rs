@@ -205,7 +205,7 @@ const WORDS: Words<Virtual> = &[
     ("hysteresis", Set(|v, a| a.number(0..=u32::MAX).map(|n| v.hysteresis = n))),
     ("quorum_up", Set(|v, a| a.script().map(|script| v.quorum_up = script))),
     ("quorum_down", Set(|v, a| a.script().map(|script| v.quorum_down = script))),
-    ("sorry_server", Set(|v, a| address(a).map(|address| v.sorry = Some((address, a.place()))))),
+    ("sorry_server", Set(sorry_server)),
     ("sorry_server_inhibit", Set(|v, a| a.switch().map(|on| v.lists_sorry = on))),
     ("sorry_server_lvs_method", Set(|v, a| forward(a).map(|way| v.sorry_forward = way))),
     ("slow_start", Set(|v, a| a.seconds(0).map(|ms| v.slow_start_ms = ms))),
@@ -246,6 +246,13 @@ fn address(args: &mut Args<'_>) -> Result<SocketAddr> {
         Err(_) => value::host(text),
     };
     Ok(SocketAddr::new(args.parse(apart)?, args.port()?))
+}
+
+fn sorry_server(into: &mut Virtual, args: &mut Args<'_>) -> Result {
+    if let Some((first, _)) = into.sorry.replace((address(args)?, args.place())) {
+        args.notice(format!("sorry_server {first} has no effect: a service has only one, and the last one counts"));
+    }
+    Ok(())
 }
 
 fn real_server(into: &mut Virtual, args: &mut Args<'_>) -> Result {
@@ -374,6 +381,9 @@ impl Virtual {
                 if self.protocol.is_none() {
                     notices.say(place, format!("the virtual_server of line {} names no protocol, and so is for UDP, as in keepalived", place.line));
                 }
+                if self.family.is_some_and(|family| family != Family::of(address.ip())) {
+                    notices.no_effect(place, "ip_family", "the virtual address decides the family");
+                }
                 ServiceKey::Port { protocol: self.protocol.unwrap_or(Protocol::Udp), address }
             }
             Entry::Mark(mark, family) => {
@@ -394,6 +404,9 @@ impl Virtual {
         if timeout_s.is_none() && matches!(key, ServiceKey::Port { address, .. } if address.port() == 0) {
             notices.say(place, format!("a service for all ports is persistent: for {PERSISTENCE_S} s, unless persistence_timeout says otherwise"));
             timeout_s = Some(PERSISTENCE_S);
+        }
+        if timeout_s.is_none() && self.mask.is_some() {
+            notices.no_effect(place, "persistence_granularity", "the service is not persistent");
         }
         let service = Service {
             flags: self.flags,

@@ -320,3 +320,33 @@ fn prefix_lengths_remarks_and_unused_scripts_are_accepted() {
     let tracked = format!("{broken}vrrp_sync_group G {{;group {{;V;}};track_script {{;old;}};}}");
     assert!(file("", "", &tracked).unwrap_err().contains("no shell"));
 }
+
+#[test]
+fn settings_that_do_not_apply_to_their_block_are_reported() {
+    let service = |address: &str, lines: &str| {
+        format!("virtual_server {address} 80 {{;protocol TCP;{lines};real_server 10.0.1.1 80 {{;}};}}")
+    };
+    let web = |lines| service("10.0.0.80", lines);
+    let router = |lines: &str| {
+        format!("vrrp_instance V {{;interface eth0;virtual_router_id 7;virtual_ipaddress {{;10.0.0.80;}};{lines};}}")
+    };
+    let notices = |text: &str| read(&[("a.conf", text.replace(';', "\n").as_bytes())]).unwrap().notices;
+    for (text, expected) in [
+        (service("0.0.0.0", ""), "matches no packet"),
+        (web("lb_algo rr;sh-port"), "a scheduler flag has no effect"),
+        (web("lb_algo sh;slow_start 9"), "slow_start has no effect"),
+        (web("local_address 10.0.1.9"), "local_address has no effect"),
+        (web("ip_family inet6"), "ip_family has no effect"),
+        (web("persistence_timeout 0;persistence_granularity 255.0.0.0"), "persistence_granularity has no effect"),
+        (web("sorry_server 10.0.1.7 80;sorry_server 10.0.1.8 80"), "sorry_server 10.0.1.7:80 has no effect"),
+        (router("check_unicast_src"), "check_unicast_src has no effect"),
+        (router("unicast_peer {;10.0.0.0/24;}"), "only that one address is a peer"),
+    ] {
+        assert!(matches!(&notices(&text)[..], [notice] if notice.contains(expected)), "{text}: {:?}", notices(&text));
+    }
+    let applicable = [
+        web("lb_algo mh;mh-port;lb_kind FNAT;local_address 10.0.1.9;ip_family inet"),
+        router("check_unicast_src;unicast_peer {;10.0.0.2;}"),
+    ];
+    assert_eq!(notices(&applicable.join(";")), [""; 0]);
+}

@@ -1,5 +1,7 @@
 //! What `plinth lvs` prints for people.
 
+use std::net::IpAddr;
+
 use lvs_engine::api::{Explanation, Loaded, ServerReport, ServiceReport, Standing, Status, Way};
 use lvs_model::{Scheduling, sync, vrrp};
 use tool::{Table, size};
@@ -30,7 +32,23 @@ pub fn summary(status: &Status) -> Vec<String> {
         let (services, entries) = (counted(status.services.len(), "service"), path.view.entries);
         format!("{services}; {taking} of {all} real servers take connections; entries: {entries}")
     });
-    services.chain(status.routers.iter().map(router)).collect()
+    services.chain(status.routers.iter().map(router)).chain(admission_notes(status)).collect()
+}
+
+/// Why some services get no new connections on this host, although that need not be a fault.
+fn admission_notes(status: &Status) -> Vec<String> {
+    const SHOWN_MAX: usize = 8;
+    let of_routers = |ip: &&IpAddr| status.routers.iter().any(|router| router.addresses.contains(ip));
+    let absent: Vec<String> =
+        status.absent_addresses.iter().filter(|ip| !of_routers(ip)).map(ToString::to_string).collect();
+    let absent = absent.first().map(|first| {
+        let more = if absent.len() > 1 { format!(" and {} more", absent.len() - 1) } else { String::new() };
+        format!(
+            "no new connections for {first}{more}: the address is not local; unless this host is a standby, run `ip address add {first} dev lo`"
+        )
+    });
+    let blocked = status.blocked.iter().take(SHOWN_MAX).map(|message| base::text::shown(message).to_string());
+    absent.into_iter().chain(blocked).collect()
 }
 
 pub fn status(status: &Status) -> String {
@@ -85,6 +103,7 @@ pub fn path(status: &Status) -> String {
         text +=
             &format!("  not local, so they get no new connections on this host: {}\n", addresses.join(", "));
     }
+    text.extend(status.blocked.iter().map(|message| format!("  {}\n", base::text::shown(message))));
     for chain in path.daemon.iter().flat_map(|daemon| &daemon.source_nat_chains) {
         text += &format!(
             "  SNAT and MASQUERADE in `{chain}` do not apply to services: if a real server has another gateway, use full NAT\n"

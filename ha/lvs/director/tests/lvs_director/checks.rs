@@ -160,3 +160,37 @@ fn fallback_command_runs_for_a_service_that_begins_without_servers() {
     rig.verdict(1, false);
     assert_eq!(rig.scripts(), ["start"]);
 }
+
+#[test]
+fn hashing_schedulers_serve_all_clients_when_a_check_sets_weight_0() {
+    use lvs_model::Scheduler::{Dh, Mh, Sh};
+    for scheduler in [Sh, Mh, Dh] {
+        let mut service = wanted(web(), &[1, 2]);
+        service.service.scheduler = scheduler;
+        let mut rig = Rig::new(&[service]);
+        rig.health.entry(check(2)).or_default().weight = Some(0);
+        rig.verdict(2, true);
+        assert_eq!(hashed_clients(&mut rig), [(Some(at(1)), 240)].into(), "{scheduler:?}");
+    }
+}
+
+#[test]
+fn hashing_schedulers_find_the_last_server_among_many_inhibited_ones() {
+    use lvs_model::Scheduler::{Mh, Sh};
+    for (scheduler, count, survivor) in [(Sh, 300, 0), (Sh, 300, 299), (Mh, 100, 0), (Mh, 100, 99)] {
+        let mut service = wanted(web(), &[1]);
+        let model = service.servers[0].clone();
+        let numbered = |n: u16| {
+            let (mut one, host) = (model.clone(), if n == survivor { 1 } else { 2 });
+            one.server.address = ([10, host, (n >> 8) as u8, n as u8], 80).into();
+            (one.server.weight, one.inhibit) = (if n == survivor { 1 } else { 100 }, true);
+            one.checks = vec![check(host)];
+            one
+        };
+        (service.service.scheduler, service.servers) = (scheduler, (0..count).map(numbered).collect());
+        let last = service.servers[usize::from(survivor)].server.address;
+        let mut rig = Rig::new(&[service]);
+        rig.verdict(2, false);
+        assert_eq!(hashed_clients(&mut rig), [(Some(last), 240)].into(), "{scheduler:?} {survivor}");
+    }
+}

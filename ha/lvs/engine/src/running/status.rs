@@ -1,10 +1,12 @@
 //! What a director says of itself.
 
+use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use lvs_model::ServiceKey;
 use lvs_model::api::TableView;
+use lvs_model::{ServiceKey, vrrp};
+use lvs_trap::{Blocked, Obstacle};
 
 use super::{PATH, Running};
 use crate::api::{ServiceReport, Standing, Status};
@@ -66,6 +68,7 @@ impl Running {
             drains: self.settings.drains.clone(),
             sync: self.sharing.view(),
             absent_addresses: Vec::new(),
+            blocked: Vec::new(),
             routers: self.routers.as_ref().map(lvs_router::Routers::views).unwrap_or_default(),
             problems: self.complaints.values().chain(self.director.faults()).cloned().chain(unseen).collect(),
         };
@@ -74,6 +77,7 @@ impl Running {
             Ok(absent) => status.absent_addresses = absent,
             Err(why) => status.problems.push(why),
         }
+        self.report_blocked(&mut status);
         if let Some(path) = &status.path {
             status.problems.extend(path.view.problems.iter().cloned());
             status.problems.extend(path.daemon.iter().flat_map(|trap| &trap.problems).cloned());
@@ -86,6 +90,31 @@ impl Running {
         }
         status.problems.extend(status.services.iter().filter_map(trouble));
         status
+    }
+
+    /// A firewall that turns away only unwanted clients looks the same as one that blocks everybody. So a blocked service is a
+    /// problem only if it has never scheduled a connection, as after an upgrade or a boot with the wrong rules.
+    fn report_blocked(&mut self, status: &mut Status) {
+        let Some(path) = &mut self.path else { return };
+        let keys = |is_unused| {
+            let services = status.services.iter();
+            services.filter(move |report| (report.counters.connections == 0) == is_unused).map(|report| report.service.key)
+        };
+        let unused: BTreeSet<ServiceKey> = keys(true).collect();
+        let blocked = match path.blocked(keys(true).chain(keys(false))) {
+            Ok(blocked) => blocked,
+            Err(e) => return status.problems.push(format!("cannot check whether the firewall blocks services: {e}")),
+        };
+        // A backup routes the packets for virtual addresses to the master.
+        let is_backup = status.routers.iter().any(|router| router.state != vrrp::State::Master);
+        for Blocked { service, obstacle, message } in blocked {
+            let is_problem = match obstacle {
+                Obstacle::Output => true,
+                Obstacle::Routing if is_backup => false,
+                Obstacle::Prerouting | Obstacle::Routing | Obstacle::Input => unused.contains(&service),
+            };
+            if is_problem { &mut status.problems } else { &mut status.blocked }.push(message);
+        }
     }
 }
 

@@ -1,11 +1,11 @@
 //! The host's firewall and routing decide about new connections, as they do with ip_vs.
 
 use std::io::ErrorKind;
-use std::net::TcpStream;
+use std::net::{SocketAddr, TcpStream};
 
 use lvs_model::{Family, Forward, Plane, Protocol, Server, ServiceKey};
-use plinth_lvs_trap::Trap;
-use testkit::wait::wait_for;
+use plinth_lvs_trap::{Obstacle, Trap};
+use testkit::wait::{wait_for, wait_for_value};
 
 use crate::FORWARDING;
 use crate::net::{FAMILIES, Machine, Net, any, at, connection, datagram, transfer};
@@ -22,7 +22,7 @@ fn bans_in_prerouting_and_input_stop_new_connections_needs_root() {
         net.serve(service, server, Forward::Nat);
         let (near, far) = connection(&net.client, service, &net.server, server);
         let before = entries(&net);
-        for hook in ["input priority filter", "prerouting priority raw", "prerouting priority mangle"] {
+        for hook in ["input priority filter", "input priority 2000", "prerouting priority raw", "prerouting priority mangle"] {
             let state = if hook.ends_with("raw") { "" } else { "ct state new" };
             net.director.sh(&format!(
                 "nft 'table inet admin {{ counter bans {{ }}; chain c {{ type filter hook {hook}; th dport 80 {state} counter name bans drop; }}; }}'"
@@ -156,4 +156,74 @@ fn flush_is_noticed_needs_root() {
         is_noticed
     });
     assert!(net.trap.as_ref().unwrap().is_flushed());
+}
+
+/// Sends a datagram to `address`, and returns the report of the only blocked service once it names `obstacle`.
+fn knock(net: &mut Net, address: SocketAddr, obstacle: Obstacle) -> String {
+    net.client.udp(any(Family::of(address.ip()), 0)).send_to(b"x", address).unwrap();
+    wait_for_value(&format!("{obstacle:?} for {address}"), || match &net.blocked()[..] {
+        [only] if only.obstacle == obstacle => Some(only.message.clone()),
+        _ => None,
+    })
+}
+
+/// Runs the first command that `message` names, after which the service must work.
+fn repair(net: &mut Net, message: &str, address: SocketAddr, server: SocketAddr) {
+    net.director.sh(message.split('`').nth(1).unwrap());
+    datagram(&net.client.udp(any(Family::of(address.ip()), 0)), address, &net.server.udp(server), 1);
+    assert_eq!(net.blocked(), [], "{message}");
+}
+
+#[test]
+fn blocked_service_names_a_command_that_repairs_it_needs_root() {
+    let mut net = Net::new();
+    for family in FAMILIES {
+        let server = at(family, 2, 2, 8080);
+        // A service by port, one for all ports and one by mark, with an address that is not local and behind a closed firewall.
+        for (host, port) in [(3, Some(80)), (4, Some(0)), (5, None)] {
+            let key = port.map_or(ServiceKey::Mark { mark: 7, family }, |port| ServiceKey::Port {
+                protocol: Protocol::Udp,
+                address: at(family, 9, host, port),
+            });
+            net.add(key, Some((server, Forward::Nat)));
+            net.set();
+            let address = at(family, 9, host, port.map_or(81, |_| 80));
+            net.director.sh("nft 'table inet admin {
+                chain marks { type filter hook prerouting priority mangle; udp dport 81 meta mark set 7; }
+                chain guard { type filter hook input priority filter; meta l4proto udp drop; }
+            }'");
+            let message = knock(&mut net, address, Obstacle::Routing);
+            net.director.sh(message.split('`').nth(1).unwrap());
+            let message = knock(&mut net, address, Obstacle::Input);
+            repair(&mut net, &message, address, server);
+            net.director.sh("nft delete table inet admin");
+        }
+    }
+}
+
+#[test]
+fn prerouting_and_rp_filter_are_named_when_they_block_a_service_needs_root() {
+    let (mut net, family) = (Net::new(), Family::Inet);
+    let (address, server) = (at(family, 9, 1, 80), at(family, 2, 2, 8080));
+    net.serve(address, server, Forward::Nat);
+    net.director.sh("nft 'table ip admin { chain c { type nat hook prerouting priority dstnat; udp dport 80 redirect to :81; }; }'");
+    knock(&mut net, address, Obstacle::Prerouting);
+    net.director.sh("nft delete table ip admin; ip route add 10.1.0.2 dev n2");
+    let message = knock(&mut net, address, Obstacle::Routing);
+    repair(&mut net, &message, address, server);
+}
+
+#[test]
+fn output_rule_that_reroutes_direct_routing_is_named_needs_root() {
+    let mut net = Net::with_way_back();
+    for family in FAMILIES {
+        let address = at(family, 9, 1, 80);
+        net.services.clear();
+        net.serve(address, at(family, 2, 2, 80), Forward::Route);
+        net.director.sh("nft 'table inet admin { chain c { type route hook output priority mangle; udp dport 80 meta mark set 5; }; }'");
+        let message = knock(&mut net, address, Obstacle::Output);
+        net.director.sh(&format!("nft insert rule inet admin c {}", message.split('`').nth(1).unwrap()));
+        datagram(&net.client.udp(any(family, 0)), address, &net.server.udp(address), 1);
+        net.director.sh("nft delete table inet admin");
+    }
 }

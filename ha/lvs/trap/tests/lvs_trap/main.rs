@@ -114,6 +114,7 @@ fn servers_and_clients_on_the_director_needs_root() {
         net.serve(service(87), at(family, 2, 2, 8087), Forward::Nat);
         exchange(&net.director, service(87), &net.server, at(family, 2, 2, 8087));
     }
+    assert_eq!(net.blocked(), []);
     let figures = net.table.lock().unwrap().figures().unwrap();
     assert!(figures.iter().all(|service| service.counters.connections > 0), "{figures:?}");
     net.director.run(|| net.trap.take().unwrap().close()).unwrap();

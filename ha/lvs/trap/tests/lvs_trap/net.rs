@@ -163,6 +163,11 @@ impl Net {
         self.director.run(|| self.trap.as_mut().unwrap().tend());
     }
 
+    pub fn blocked(&mut self) -> Vec<plinth_lvs_trap::Blocked> {
+        let keys = self.services.iter().map(|(service, _)| service.key);
+        self.director.run(|| self.trap.as_mut().unwrap().blocked(keys)).unwrap()
+    }
+
     pub fn view(&self) -> plinth_lvs_trap::View {
         self.trap.as_ref().unwrap().view()
     }
