@@ -33,6 +33,11 @@ impl Wanted {
     }
 }
 
+/// Whether lvm.conf disables the activation that udev rules request when a PV appears.
+pub fn ignores_events(session: &Session<'_, '_>) -> bool {
+    !session.conf.is_on("global/event_activation")
+}
+
 /// Brings LVs of a group into use, or out of it.
 ///
 /// # Errors
@@ -216,22 +221,7 @@ pub fn activate_as(
     }
     check(world, &format!("{}/{}", group.name, lvs.join(", ")))?;
     session.check_duplicates(&world.looked, group, "activate LVs in", true)?;
-    let list = List::read_only(&session.conf);
-    let is_read_only = |name: &&String| group.lv(name).is_some_and(|lv| list.admits(group, lv));
-    let read_only = Some(lvs.iter().filter(is_read_only).cloned().collect());
-    let mode = session
-        .given
-        .value("activationmode")
-        .map_or_else(|| session.conf.text("activation/activation_mode"), str::to_owned);
-    let body = Activate {
-        group: group.name.clone(),
-        volumes: lvs.to_vec(),
-        devices: crate::change::devices(&world.looked, std::iter::once(group)),
-        partial: mode == "partial" || session.given.has("partial"),
-        degraded: mode != "complete",
-        share,
-        read_only,
-    };
+    let body = request(session, world, group, lvs, share);
     let ask = |body: &Activate| {
         world.states.daemon.ask::<serde_json::Value>(api::ACTIVATE, body).map(drop).map_err(Fail::from)
     };
@@ -247,6 +237,31 @@ pub fn activate_as(
         }
     }
     done
+}
+
+/// The request that activates `lvs` with the command's options and settings.
+pub fn request(
+    session: &Session<'_, '_>,
+    world: &World,
+    group: &VolumeGroup,
+    lvs: &[String],
+    share: Share,
+) -> Activate {
+    let list = List::read_only(&session.conf);
+    let is_read_only = |name: &&String| group.lv(name).is_some_and(|lv| list.admits(group, lv));
+    let mode = session
+        .given
+        .value("activationmode")
+        .map_or_else(|| session.conf.text("activation/activation_mode"), str::to_owned);
+    Activate {
+        group: group.name.clone(),
+        volumes: lvs.to_vec(),
+        devices: crate::change::devices(&world.looked, std::iter::once(group)),
+        partial: mode == "partial" || session.given.has("partial"),
+        degraded: mode != "complete",
+        share,
+        read_only: Some(lvs.iter().filter(is_read_only).cloned().collect()),
+    }
 }
 
 /// Has the daemon take them away.

@@ -5,6 +5,7 @@ use clvm_metadata::{LogicalVolume, VolumeGroup};
 
 use crate::lost;
 use crate::report::row::Row;
+use crate::report::{self, Kind};
 use crate::session::{Done, Fail, Session};
 use crate::world::{View, World};
 
@@ -14,6 +15,60 @@ pub struct Chosen<T> {
     pub found: Vec<T>,
     /// What was not found was said.
     pub done: Done,
+}
+
+/// A group, or some of its LVs, that a command chose before it locked the group.
+pub enum Selected {
+    /// A group, by name.
+    Group(String),
+    /// The names of a group and of its LVs.
+    Lvs(String, Vec<String>),
+}
+
+impl Selected {
+    /// Checks that the tags and `--select` still match, now that the group is locked.
+    ///
+    /// # Errors
+    /// Another command has changed an object so that it no longer matches.
+    pub fn confirm(&self, session: &Session<'_, '_>, world: &World) -> Done {
+        let operands = &session.given.operands;
+        let tags: Vec<&str> = operands.iter().filter_map(|operand| operand.strip_prefix('@')).collect();
+        if tags.is_empty() && !session.given.has("select") {
+            return Ok(());
+        }
+        let (Selected::Group(name) | Selected::Lvs(name, _)) = self;
+        let is_meant = |group: &VolumeGroup| session.meant.is_none_or(|uuid| uuid == group.uuid);
+        // The caller reports objects that no longer exist.
+        let Some(found) = world.looked.named(name).find(|found| is_meant(&found.group)) else {
+            return Ok(());
+        };
+        let (group, view) = (&found.group, View::of(&found.group));
+        let whole = Row::of(world, Some(&view));
+        let (kind, rows) = match self {
+            Selected::Group(_) => (Kind::Vgs, vec![whole]),
+            Selected::Lvs(_, lvs) => {
+                let chosen = (0..group.lvs.len()).filter(|at| lvs.contains(&group.lvs[*at].name));
+                (Kind::Lvs, chosen.map(|at| Row { lv: Some(at), ..whole }).collect())
+            }
+        };
+        let is_named = |row: &Row<'_>| {
+            let own_tags = group.tags.iter().chain(row.lv().into_iter().flat_map(|lv| &lv.tags));
+            let names_it = |(vg, lv): (String, Option<String>)| {
+                (vg == *name || vg == group.uuid.to_string())
+                    && lv.is_none_or(|lv| row.lv().is_some_and(|own| own.name == lv))
+            };
+            tags.is_empty()
+                || own_tags.into_iter().any(|tag| tags.contains(&tag.as_str()))
+                || operands.iter().filter_map(|operand| split(operand).ok()).any(names_it)
+        };
+        let count = rows.len();
+        if report::chosen(session, kind, rows.into_iter().filter(is_named).collect())?.len() == count {
+            return Ok(());
+        }
+        Err(Fail::failed(format!(
+            "VG {name} changed while this command waited for its lock, and no longer matches the selection. Run the command again."
+        )))
+    }
 }
 
 /// A name without the folder of devices.

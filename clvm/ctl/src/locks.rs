@@ -106,8 +106,22 @@ pub fn lockspace(group: &VolumeGroup) -> Option<String> {
 impl Session<'_, '_> {
     /// How long to wait for a lock; `None` if this command takes no locks.
     fn lock_timeout(&self) -> Option<Duration> {
-        let limit = if self.conf.is_on("global/wait_for_locks") { lock::LIMIT } else { Duration::ZERO };
-        (!self.given.has("nolocking") && self.conf.text("global/locking_type") != "0").then_some(limit)
+        let is_locking = !self.given.has("nolocking") && self.conf.text("global/locking_type") != "0";
+        is_locking.then(|| self.configured_timeout())
+    }
+
+    /// How long to wait for a lock of the cluster. A member with quorum takes those even with `--nolocking`, because other nodes rely on
+    /// them. Without quorum or a cluster, that option still lets an operator recover a shared group.
+    fn cluster_lock_timeout(&self) -> Option<Duration> {
+        let is_quorate = || {
+            let cluster = self.t.ask::<Cluster>("cluster.status", &(), tool::QUICK);
+            cluster.is_ok_and(|cluster| cluster.quorum.quorate)
+        };
+        self.lock_timeout().or_else(|| is_quorate().then(|| self.configured_timeout()))
+    }
+
+    fn configured_timeout(&self) -> Duration {
+        if self.conf.is_on("global/wait_for_locks") { lock::LIMIT } else { Duration::ZERO }
     }
 
     /// Takes the global lock; on a member of a cluster also as lvmlockd's `GLLK`.
@@ -119,11 +133,10 @@ impl Session<'_, '_> {
             return Err(Fail::failed(format!("Cannot change PVs or volume groups: {why}.")));
         }
         let mut locks = Locks::default();
-        let Some(limit) = self.lock_timeout() else { return Ok(locks) };
-        locks._local.push(lock::take(&lock::global_path(&self.conf), lock::Mode::Write, limit)?);
-        if self.is_test() {
-            return Ok(locks);
+        if let Some(limit) = self.lock_timeout() {
+            locks._local.push(lock::take(&lock::global_path(&self.conf), lock::Mode::Write, limit)?);
         }
+        let Some(limit) = self.cluster_lock_timeout().filter(|_| !self.is_test()) else { return Ok(locks) };
         let quorum = match self.t.ask::<Cluster>("cluster.status", &(), tool::QUICK) {
             Ok(cluster) => cluster.quorum,
             Err(e @ (CallError::TimedOut { .. } | CallError::Broken { .. })) => {
@@ -235,15 +248,20 @@ impl Session<'_, '_> {
         let is_local = |found: &Group| self.given.value("activate") == Some("ln") || is_by_node(&found.group);
         let is_leaving =
             lost::is_leaving(self) && groups.iter().flat_map(|name| world.looked.named(name)).all(is_local);
-        if shared.is_empty() || !is_locked || is_leaving {
-            return Ok((locks, world));
+        if !shared.is_empty()
+            && !is_leaving
+            && let Some(limit) = self.cluster_lock_timeout()
+        {
+            for lock in shared {
+                let (gives, sign) = self.lock_in_cluster(&lock, limit)?;
+                locks.cluster.push((self.t.root.clone(), gives, sign));
+            }
+            // Another node may have changed the group in between.
+            world = self.look()?;
         }
-        for lock in shared {
-            let (gives, sign) = self.lock_in_cluster(&lock, limit)?;
-            locks.cluster.push((self.t.root.clone(), gives, sign));
+        if let Some(selected) = self.selected.take() {
+            selected.confirm(self, &world)?;
         }
-        // What another node did in between.
-        world = self.look()?;
         Ok((locks, world))
     }
 

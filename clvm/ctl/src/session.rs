@@ -99,6 +99,8 @@ pub struct Session<'s, 't> {
     intro: Vec<&'static str>,
     /// Of several groups with one name, the one that is changed.
     pub meant: Option<Uuid>,
+    /// What `--select` or a tag chose before the lock was taken. The next lock checks it again.
+    pub selected: Option<crate::chosen::Selected>,
     /// Groups of other machines, and what was said of them.
     pub foreign: Vec<(String, Fail)>,
     /// What is said once a group is done with.
@@ -167,6 +169,7 @@ impl<'s, 't> Session<'s, 't> {
             line: args.join(" "),
             intro,
             meant: None,
+            selected: None,
             foreign: Vec::new(),
             outro: Vec::new(),
             told: Vec::new(),

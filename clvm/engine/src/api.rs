@@ -153,6 +153,9 @@ pub struct Active {
     pub name: String,
     /// Its UUID.
     pub uuid: String,
+    /// Other nodes may have it active too. Older daemons do not report this.
+    #[serde(default)]
+    pub is_shared: bool,
     /// Who has it open, in words; empty: nobody.
     pub users: Vec<String>,
     /// How far a raid, a mirror or a move is, in hundredths of a percent.

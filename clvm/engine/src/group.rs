@@ -168,6 +168,8 @@ impl Group {
                 group_uuid: group_uuid.clone(),
                 name: name.clone(),
                 uuid: uuid.to_string(),
+                is_shared: crate::is_clustered(&self.text)
+                    && self.wanted.get(uuid).is_some_and(|mode| !mode.exclusive),
                 users,
                 sync,
                 current_images: index.current_images(*uuid),

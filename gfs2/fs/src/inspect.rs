@@ -65,6 +65,26 @@ pub async fn finish<T>(node: &Node, result: &Receiver<T>, deadline: Mono) -> Opt
     }
 }
 
+/// Checks that this process may inspect the callers of all users. Otherwise it would misplace their appends.
+pub fn check_access() -> Result<(), String> {
+    use rustix::thread::{CapabilitySet, capabilities};
+    let own =
+        std::fs::read_link("/proc/self").is_ok_and(|own| own.as_os_str() == &*std::process::id().to_string());
+    let scope = std::fs::read_to_string("/proc/sys/kernel/yama/ptrace_scope").unwrap_or_default();
+    let missing = if !own {
+        "mount the /proc of its PID namespace"
+    } else if !capabilities(None).is_ok_and(|sets| sets.effective.contains(CapabilitySet::SYS_PTRACE)) {
+        "give it CAP_SYS_PTRACE"
+    } else if scope.trim() == "3" {
+        "set kernel.yama.ptrace_scope to 2 or less, and reboot"
+    } else {
+        return Ok(());
+    };
+    Err(format!(
+        "plinthd cannot inspect system calls through /proc, which GFS2 needs for correct appends: {missing}"
+    ))
+}
+
 pub fn read(thread: u32, name: &str) -> Option<String> {
     let bytes = std::fs::read(format!("/proc/{thread}/task/{thread}/{name}")).ok()?;
     Some(String::from_utf8_lossy(&bytes).into_owned())
@@ -178,6 +198,18 @@ fn is_fuse_wait(function: &str) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_daemon_that_cannot_trace_is_refused() {
+        use rustix::thread::{CapabilitySet, capabilities, set_capabilities};
+        let check = || {
+            let mut sets = capabilities(None).unwrap();
+            sets.effective.remove(CapabilitySet::SYS_PTRACE);
+            set_capabilities(None, sets).unwrap();
+            check_access()
+        };
+        assert!(std::thread::spawn(check).join().unwrap().unwrap_err().contains("CAP_SYS_PTRACE"));
+    }
 
     #[test]
     fn flags_of_pwritev2_override_those_of_the_descriptor() {

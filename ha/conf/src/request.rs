@@ -106,6 +106,19 @@ fn seconds(text: &str) -> Option<u32> {
 }
 
 impl ClusterConf {
+    /// With `two_node`, a node gains quorum only by fencing the other one. If every method turns its victim off, a node that still
+    /// runs has not been taken over, so it need not stop anything. Storage, fabric and manual fencing may leave it running.
+    ///
+    /// This goes by names. Before it fences, a node checks that the agent does not describe itself as a fabric agent.
+    pub fn is_turned_off_before_takeover(&self) -> bool {
+        let turns_off = |agent: &str| !cuts_off(agent) && agent != PERSON;
+        let is_switch = |device| self.parameters(device).is_ok_and(|all| turns_off(agent_name(&all)));
+        let mut devices = self.nodes.iter().flat_map(|node| &node.methods).flat_map(|method| &method.devices);
+        self.cman.two_node
+            && self.nodes.iter().all(|node| node.unfence.is_empty() && !node.methods.is_empty())
+            && devices.all(is_switch)
+    }
+
     /// All parameters of a device for a node: its own win over those of the fence device.
     pub fn parameters(&self, device: &MethodDevice) -> Result<Parameters, String> {
         let known = self.devices.get(&device.name);

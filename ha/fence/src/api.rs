@@ -85,7 +85,7 @@ pub enum Output {
         /// victim's is not known: all are meant that came at `epoch` or before.
         incarnation: Option<Incarnation>,
         /// Power fencing: the node has to be off then. A device that only cuts it off from storage or network fails, and does
-        /// nothing. One of two nodes asks for that which starts alone: the other one may be quorate, and go on.
+        /// nothing. A node of a two-node cluster requests this if its peer may keep running services.
         power: bool,
         /// A longer time is a failure.
         limit: Duration,

@@ -382,8 +382,9 @@ impl Fence {
             let wake = job.current().and_then(Way::wakes);
             self.calls.insert(id, Call { node, until, wake });
         }
-        // Fabric fencing is not enough there.
-        let power = self.alone.is_some() && matches!(step.verb, Verb::Off | Verb::Reboot);
+        // In these cases the victim may keep its services running, so fabric fencing is not enough.
+        let must_be_off = self.alone.is_some() || self.conf.is_turned_off_before_takeover();
+        let power = must_be_off && matches!(step.verb, Verb::Off | Verb::Reboot);
         let (device, parameters, verb, limit) = (step.device, step.parameters, step.verb, step.limit);
         let run = Output::Run { id, device, parameters, verb, node, epoch, incarnation, power, limit };
         self.outputs.push_back(run);

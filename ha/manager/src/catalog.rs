@@ -29,7 +29,7 @@ pub struct Catalog {
     pub(crate) rm: Rm,
     /// For how long quorum may be missing before `no-quorum-policy` counts.
     pub(crate) grace: Duration,
-    /// Services keep running without quorum, whatever `no-quorum-policy` says; see [`is_turned_off_before_takeover`].
+    /// Services keep running without quorum, whatever `no-quorum-policy` says; see [`ClusterConf::is_turned_off_before_takeover`].
     pub(crate) outlasts_quorum: bool,
     /// What is wrong with `rm`: nothing is touched then.
     pub(crate) mistake: Option<String>,
@@ -104,7 +104,7 @@ impl Catalog {
         Ok(Catalog {
             version: conf.version,
             grace: grace(&conf),
-            outlasts_quorum: is_turned_off_before_takeover(&conf),
+            outlasts_quorum: conf.is_turned_off_before_takeover(),
             resources: rm.resources.iter().enumerate().map(|(at, one)| (one.name.clone(), at)).collect(),
             services: rm.services.iter().enumerate().map(|(at, one)| (one.name.clone(), at)).collect(),
             families: families(&rm),
@@ -303,17 +303,6 @@ fn grace(conf: &ClusterConf) -> Duration {
     let disk = conf.quorumd.iter().filter(|quorumd| quorumd.witness.is_none());
     let master = disk.map(|quorumd| Duration::from_millis(quorumd.recovery_ms()) + GRACE);
     master.chain(conf.cman.two_node.then_some(TWO_NODE_GRACE)).fold(GRACE.max(views), Duration::max)
-}
-
-/// With `two_node`, the other node gains quorum only by fencing this one. If every method turns this node off, a node that still
-/// runs has not been taken over, so it need not stop anything. Storage, fabric and manual fencing may leave it running.
-fn is_turned_off_before_takeover(conf: &ClusterConf) -> bool {
-    let turns_off = |agent: &str| !ha_conf::cuts_off(agent) && agent != ha_conf::PERSON;
-    let is_switch = |device| conf.parameters(device).is_ok_and(|all| turns_off(ha_conf::agent_name(&all)));
-    let mut devices = conf.nodes.iter().flat_map(|node| &node.methods).flat_map(|method| &method.devices);
-    conf.cman.two_node
-        && conf.nodes.iter().all(|node| node.unfence.is_empty() && !node.methods.is_empty())
-        && devices.all(is_switch)
 }
 
 #[cfg(test)]

@@ -224,15 +224,6 @@ impl Parts {
     /// The metrics of all parts.
     pub fn metrics(self: &Arc<Self>) -> Registry {
         let mut registry = Registry::default();
-        for part in PARTS {
-            let context = Arc::downgrade(&self.context);
-            let metrics = written(move |encoder| match context.upgrade() {
-                Some(context) => part.metrics(&context, encoder),
-                None => Ok(()),
-            });
-            let own = registry.sub_registry_with_prefix(part.metrics_prefix());
-            own.register_collector(metrics);
-        }
         let parts = Arc::downgrade(self);
         let degraded = written(move |mut encoder| {
             let count = parts.upgrade().map(|parts| parts.status().degraded.len() as i64);
@@ -241,6 +232,16 @@ impl Parts {
             gauge(&mut encoder, "degraded", "Things that are not as they should be", rows)
         });
         registry.sub_registry_with_prefix("plinth").register_collector(degraded);
+        // The status above is collected first, with a timeout. A stuck part would block the scrape that is to report it.
+        for part in PARTS {
+            let parts = Arc::downgrade(self);
+            let metrics = written(move |encoder| match parts.upgrade() {
+                Some(parts) if !parts.collectors.is_stuck() => part.metrics(&parts.context, encoder),
+                _ => Ok(()),
+            });
+            let own = registry.sub_registry_with_prefix(part.metrics_prefix());
+            own.register_collector(metrics);
+        }
         registry
     }
 

@@ -52,13 +52,18 @@ pub struct Collectors {
 }
 
 impl Collectors {
+    /// Whether the last request timed out.
+    pub fn is_stuck(&self) -> bool {
+        !lock(&self.stuck_in).is_empty()
+    }
+
     /// The result of `collect`, or the step that it did not finish in time. `collect` announces each step.
     pub fn run<T: Send + 'static>(
         &self,
         timeout: Duration,
         collect: impl FnOnce(&dyn Fn(&'static str)) -> T + Send + 'static,
     ) -> Result<T, &'static str> {
-        if Arc::strong_count(&self.running) > COLLECTORS_MAX && !lock(&self.stuck_in).is_empty() {
+        if Arc::strong_count(&self.running) > COLLECTORS_MAX && self.is_stuck() {
             return Err(*lock(&self.stuck_in));
         }
         let (running, step) = (Arc::clone(&self.running), Arc::new(Mutex::new("status")));

@@ -232,7 +232,8 @@ impl Engine {
         let is_source = state.is_some_and(|s| s.disk == DiskState::UpToDate);
         let name = if is_source { "before-resync-source" } else { "before-resync-target" };
         self.help(name, minor, move |engine, code| {
-            if code == Some(0) {
+            // As in DRBD, exit code 3 on the source means that the tools do not know this handler.
+            if code == Some(0) || is_source && code == Some(3) {
                 return engine.machine(key, |m, cx| m.resync_may_begin(cx, volume));
             }
             let answer = code.map_or("nothing".to_owned(), |code| code.to_string());

@@ -238,7 +238,12 @@ impl Fences {
     /// A target has started, with these fences of its own. It gets the table before it serves a unit.
     pub fn target_started(&mut self, own: Vec<Closed>, outputs: &mut VecDeque<Output>) {
         for closed in own {
-            if self.table.entry(&closed.cluster, closed.node).is_none() {
+            // The target stores a fence before this table does, so after a crash it may have a later one.
+            let is_later = |known: &FenceEntry| match known.rejoined {
+                Some(back) => closed.refuses(&closed.life(back)),
+                None => known.closed.union(&closed) != known.closed,
+            };
+            if self.table.entry(&closed.cluster, closed.node).is_none_or(is_later) {
                 self.change(&FenceChange::Close(closed), None, outputs);
             }
         }

@@ -110,7 +110,7 @@ impl Machine {
     }
 
     fn why_unknown(&self) -> String {
-        let advice = "`plinth unit accept` goes on with the latest that the others have";
+        let advice = "`plinth unit accept` continues without the reservations and fences that only that node has stored";
         match self.stay.finding() {
             _ if self.stay.members.is_none() => "this node is not in its cluster".into(),
             Some(finding) if !finding.absent.is_empty() => {

@@ -61,6 +61,11 @@ impl Closed {
         Life { cluster: self.cluster.clone(), node: NodeId(self.node), incarnation, epoch }
     }
 
+    /// Whether this entry refuses an incarnation of its node.
+    pub fn refuses(&self, life: &Life) -> bool {
+        self.closings().iter().any(|closing| closing.concerns(Some(life), ""))
+    }
+
     /// The closings that together concern all sessions that this entry refuses.
     pub fn closings(&self) -> Vec<Closing> {
         let initiators = names(&self.initiators).unwrap_or_default();

@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
+use clvm_engine::api::{self, Activate, Share};
 use clvm_metadata::{LogicalVolume, VolumeGroup};
 use serde::Deserialize;
 use serde_json::{Value, json};
@@ -39,6 +40,37 @@ pub struct FileSystem {
     /// Without the check before.
     is_unchecked: bool,
     made_for: Option<base::Root>,
+    /// Kept until the file system's tools have finished.
+    exclusive: Option<Exclusive>,
+}
+
+/// A volume of a shared group that only this node may activate. Dropping it restores shared activation.
+struct Exclusive {
+    root: base::Root,
+    restore: Option<Activate>,
+}
+
+impl Exclusive {
+    /// Fails if another node has the volume active, because that node may have the file system mounted.
+    fn take(session: &Session<'_, '_>, world: &World, group: &VolumeGroup, lv: &LogicalVolume) -> Done<Self> {
+        let request =
+            |share| crate::activate::request(session, world, group, std::slice::from_ref(&lv.name), share);
+        world.states.daemon.ask::<Value>(api::ACTIVATE, &request(Share::Exclusive)).map_err(|e| {
+            let advice = "Resize it where it is mounted, or deactivate the volume on the other nodes.";
+            Fail { code: 5, lines: vec![format!("Cannot resize the file system: {e}"), advice.to_owned()] }
+        })?;
+        let was_shared = world.states.active(lv).is_some_and(|active| active.is_shared);
+        Ok(Exclusive { root: session.t.root.clone(), restore: was_shared.then(|| request(Share::Local)) })
+    }
+}
+
+impl Drop for Exclusive {
+    fn drop(&mut self) {
+        if let Some(request) = &self.restore {
+            // If this fails, the volume stays exclusive, and a node that activates it is told who has it.
+            let _: Result<Value, _> = tool::ask(&self.root, api::ACTIVATE, request, tool::SLOW);
+        }
+    }
 }
 
 impl Drop for FileSystem {
@@ -120,6 +152,7 @@ impl FileSystem {
             device: attached.path,
             is_unchecked: session.given.has("nofsck"),
             made_for: is_made.then(|| t.root.clone()),
+            exclusive: None,
         };
         // e2fsck and an offline resize need the volume for themselves. An attachment that existed is one user.
         let users = world.states.active(lv).map_or(&[][..], |active| &active.users[..]);
@@ -143,6 +176,9 @@ impl FileSystem {
                 )));
             }
             _ => {}
+        }
+        if found.mounted.is_none() && clvm_engine::is_clustered(group) {
+            found.exclusive = Some(Exclusive::take(session, world, group, lv)?);
         }
         Ok(found)
     }

@@ -16,7 +16,7 @@ mod wipe;
 
 use clvm_metadata::vg::{Allocation, Flags};
 
-use crate::chosen::{Chosen, lvs, plain, split};
+use crate::chosen::{Chosen, Selected, lvs, plain, split};
 use crate::report::{self, Kind};
 use crate::session::{Done, Fail, Session};
 use crate::world::{View, World};
@@ -52,6 +52,7 @@ pub fn each(
     let (names, mut done) = names(session, &world, has_hidden)?;
     drop(world);
     for (group, lvs) in names {
+        session.selected = Some(Selected::Lvs(group.clone(), lvs.clone()));
         if let Err(fail) = change(session, &group, &lvs) {
             done = Err(session.say_fail(fail));
         }

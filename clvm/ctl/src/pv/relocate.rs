@@ -117,10 +117,12 @@ fn planned(session: &mut Session<'_, '_>, group: &VolumeGroup, operands: &[Strin
         ranges.split(':').map(|range| parse_range(range, count)).collect::<Result<_, _>>()?
     };
     let pvs: Vec<&str> = operands[1..].iter().map(String::as_str).collect();
-    let lv = session
-        .given
-        .value("name")
-        .map(|name| crate::chosen::plain(name).rsplit('/').next().unwrap_or_default().to_owned());
+    let lv = match session.given.value("name").map(crate::chosen::split).transpose()? {
+        Some((other, Some(_))) if other != group.name => {
+            return Err(session.usage("Named LV and old PV must be in the same VG"));
+        }
+        name => name.map(|(first, second)| second.unwrap_or(first)),
+    };
     let wish = Relocate {
         from: (from, ranges),
         lv: lv.as_deref(),

@@ -93,6 +93,9 @@ fn print(
 /// `pvscan --cache`: there is no cache to fill. With `-aay`, groups that are whole are activated.
 fn online(session: &mut Session<'_, '_>) -> Done {
     let wanted = Wanted::of(session);
+    if wanted.is_some() && activate::ignores_events(session) {
+        return Ok(());
+    }
     let operands = session.given.operands.clone();
     let world = session.look()?;
     for (device, found) in world.looked.devices.iter().zip(&world.looked.found) {

@@ -117,7 +117,7 @@ impl Select {
             Select::Not(part) => part.check(rows),
             Select::Field(field, operator, wanted) => {
                 let Some(problem) =
-                    rows.iter().find_map(|row| mismatch(&(field.value)(row), *operator, wanted))
+                    rows.iter().find_map(|row| mismatch(field, &(field.value)(row), *operator, wanted))
                 else {
                     return Ok(());
                 };
@@ -240,7 +240,13 @@ impl<'t> Reader<'t> {
         }) {
             self.list(field, end)?
         } else {
-            Wanted::Text(self.word(field)?, self.local)
+            let word = self.word(field)?;
+            match canonical(field, &word) {
+                Some(word) => Wanted::Text(word.to_owned(), self.local),
+                None => {
+                    return self.wrong(format!("Unknown value {word:?} for selection field {}.", field.name));
+                }
+            }
         };
         Ok(Select::Field(field, operator, wanted))
     }
@@ -313,14 +319,51 @@ impl<'t> Reader<'t> {
     }
 }
 
+/// The values of text fields that have only a few, each followed by lvm2's synonyms.
+const ENUMERATIONS: &[(&[&str], &[&[&str]])] = &[
+    (
+        &["vg_permissions", "lv_permissions"],
+        &[
+            &["writeable", "rw", "read-write"],
+            &["read-only", "r", "ro"],
+            &["read-only-override", "R", "r-override", "ro-override"],
+            &["unknown"],
+        ],
+    ),
+    (
+        &["lv_when_full"],
+        &[
+            &["error", "error when full", "error if no space"],
+            &["queue", "queue when full", "queue if no space"],
+            &["", "undefined"],
+        ],
+    ),
+    (&["lv_active"], &[&["active", "1", "yes"], &["", "0", "no"], &["unknown", "-1", "undefined", "undef"]]),
+];
+
+/// `word` as the field shows it. None if the field never has that value: `!=` would then match every line.
+fn canonical<'w>(field: &Field, word: &'w str) -> Option<&'w str> {
+    match ENUMERATIONS.iter().find(|(fields, _)| fields.contains(&field.name)) {
+        Some((_, values)) => {
+            values.iter().find(|synonyms| synonyms.contains(&word)).map(|synonyms| synonyms[0])
+        }
+        None => Some(word),
+    }
+}
+
 /// Words that stand for a value that is not known.
 const UNDEFINED: [&str; 4] = ["unknown", "undefined", "undef", "-1"];
 
 /// Why `value` cannot be compared in this way.
-fn mismatch(value: &Value, operator: Operator, wanted: &Wanted) -> Option<&'static str> {
+fn mismatch(field: &Field, value: &Value, operator: Operator, wanted: &Wanted) -> Option<&'static str> {
     let is_equality = matches!(operator, Operator::Is(_));
     let is_reserved = |text: &str| {
-        is_equality && (UNDEFINED.contains(&text) || ["", "auto", "none", "unmanaged"].contains(&text))
+        is_equality
+            && match text {
+                "auto" | "none" => field.name.ends_with("read_ahead"),
+                "unmanaged" => field.name == "vg_mda_copies",
+                _ => !matches!(value, Value::Size(_)) && (text.is_empty() || UNDEFINED.contains(&text)),
+            }
     };
     match (value, wanted) {
         (Value::Blank, _) => None,
@@ -368,6 +411,8 @@ fn compare(value: &Value, operator: Operator, wanted: &Wanted) -> bool {
         let Some(wanted) = range_of(value, text, local) else { return operator == Operator::Is(false) };
         return match operator {
             Operator::Is(is_so) => wanted.contains(&number) == is_so,
+            // -1 stands for an undefined number, which is neither less nor greater than another.
+            _ if number < 0.0 => false,
             Operator::More => number > *wanted.end(),
             Operator::Less => number < *wanted.start(),
             Operator::AtLeast => number >= *wanted.start(),

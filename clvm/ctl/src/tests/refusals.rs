@@ -266,8 +266,65 @@ fn malformed_selections_remove_nothing() {
     machine.refuses("lvremove -f -S lv_name!={db,www}", "A list cannot be used");
     machine.refuses("lvremove -f -S lv_name=~", "Regular expression expected");
     machine.refuses("lvremove -f -S lv_tags={a,b||c}", "Only one type of logical operator");
-    assert_eq!(machine.report("lvs -o lv_name -S lv_tags={}"), "");
-    assert_eq!(machine.report("lvs -o lv_name -S data_percent!=0"), "");
+    for selection in ["lv_size!=-1", "lv_size!=auto", "lv_size!=\"\""] {
+        machine.refuses(&format!("lvremove -f -S {selection}"), "Failed to parse");
+    }
+    machine.refuses("lvremove -f -S vg_permissions!=writable", "Unknown value");
+    for selection in [
+        "lv_tags={}",
+        "data_percent!=0",
+        "lv_minor<5",
+        "lv_read_ahead<1m",
+        "vg_permissions!=rw",
+        "lv_active!=0",
+    ] {
+        assert_eq!(machine.report(&format!("lvs -o lv_name -S {selection}")), "", "{selection}");
+    }
+}
+
+#[test]
+fn a_selection_is_checked_again_under_the_lock() {
+    for line in ["lvremove -f @old", "lvremove -f -S lv_tags=old", "vgremove -f -S lv_tags=old"] {
+        let machine = Machine::with(1, &["lvcreate -an -Zn -L4m -n db --addtag old vg"]);
+        let tagged = machine.folder.path("tagged");
+        std::fs::copy(machine.disk(0), &tagged).unwrap();
+        machine.succeeds("lvchange --deltag old vg/db");
+        // The first scan still sees the tag.
+        let first = Mutex::new(Some(tagged));
+        let open_stale_once =
+            move |path: &std::path::Path| open(first.lock().unwrap().take().as_deref().unwrap_or(path));
+        let words: Vec<String> = line.split(' ').map(str::to_owned).collect();
+        let (code, _, err) =
+            Terminal::capture(machine.folder.root(), "", |t| crate::run_on(&open_stale_once, &words, t));
+        assert!(code == 5 && err.contains("no longer matches the selection"), "{line}: {err}");
+        assert_eq!(machine.report("lvs -o lv_name"), "db");
+    }
+}
+
+#[test]
+fn pvmove_rejects_a_volume_of_another_group() {
+    let machine = Machine::with(2, &["lvcreate -an -Zn -L4m -n db vg %0"]);
+    machine.refuses("pvmove -n other/db %0", "must be in the same VG");
+    machine.succeeds("pvmove -n /dev/vg/db %0");
+}
+
+#[test]
+fn test_mode_writes_no_backup_and_disabled_events_activate_nothing() {
+    let machine = Machine::with(1, &["lvcreate -an -Zn -L4m -n db vg"]);
+    let file = machine.folder.path("backup");
+    machine.succeeds(&format!("vgcfgbackup --test -f {} vg", file.display()));
+    assert!(!file.exists());
+    for line in ["pvscan --cache -aay", "vgchange -aay --autoactivation event"] {
+        machine.refuses(line, "Cannot activate");
+        machine.succeeds(&format!("{line} --config global/event_activation=0"));
+    }
+}
+
+#[test]
+fn an_inactive_origin_takes_its_snapshots_along_only_if_confirmed() {
+    let machine = Machine::with(1, &["lvcreate -an -Zn -L4m -n db vg", "lvcreate -an -l1 -s -n snap vg/db"]);
+    machine.refuses("lvremove vg/db", "with 1 snapshot(s)");
+    machine.succeeds("lvremove -y vg/db");
 }
 
 #[test]

@@ -26,6 +26,7 @@ pub fn backup(session: &mut Session<'_, '_>) -> Done {
         let line = session.line.clone();
         let stamp = Stamp { made: &made, local: session.local, command: &line };
         let written = match &file {
+            _ if session.is_test() => Ok(()),
             Some(file) => {
                 let description = format!("vgcfgbackup {name}");
                 let text = group.print(&Made { description, ..made.clone() }, Form::Backup(session.local));

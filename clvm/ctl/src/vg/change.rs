@@ -43,6 +43,9 @@ pub fn run(session: &mut Session<'_, '_>) -> Done {
     if !session.given.has_any(&CHANGES) && !session.given.has_any(&OTHERS) {
         return Err(session.syntax());
     }
+    if session.given.has("autoactivation") && activate::ignores_events(session) {
+        return Ok(());
+    }
     super::each(session, one)
 }
 
@@ -85,6 +88,9 @@ fn lockspace(session: &mut Session<'_, '_>, name: &str) -> Done {
     }
     if session.given.has("lockstop") {
         check_inactive(&world, group, "its lockspace is stopped")?;
+    }
+    if session.is_test() {
+        return Ok(());
     }
     let about = ha_locks::api::About { lockspace: format!("lvm_{name}"), name: String::new() };
     let op = if session.given.has("lockstart") { ha_locks::api::JOIN } else { ha_locks::api::LEAVE };

@@ -11,7 +11,7 @@ use clvm_metadata::vg::Flags;
 use clvm_metadata::{LogicalVolume, Uuid, VolumeGroup};
 use clvm_volume::rename::rename_group;
 
-use crate::chosen::{Chosen, groups, no_group, plain};
+use crate::chosen::{Chosen, Selected, groups, no_group, plain};
 use crate::lost;
 use crate::session::{Done, Fail, Session};
 use crate::world::{View, World};
@@ -50,6 +50,7 @@ pub fn each(
     drop(world);
     for (name, uuid) in names {
         session.meant = Some(uuid);
+        session.selected = Some(Selected::Group(name.clone()));
         if let Err(fail) = change(session, &name) {
             done = Err(session.say_fail(fail));
         }

@@ -21,7 +21,7 @@ const READ: &str = "
     log: prefix
     backup: backup backup_dir archive archive_dir retain_min retain_days
     global: test units suffix activation locking_dir locking_type fallback_to_local_locking wait_for_locks metadata_read_only
-        system_id_source system_id_file use_lvmlockd
+        system_id_source system_id_file use_lvmlockd event_activation
     activation: volume_list read_only_volume_list auto_activation_volume_list auto_set_activation_skip activation_mode monitoring error_when_full
         mirror_region_size raid_region_size polling_interval thin_pool_autoextend_threshold thin_pool_autoextend_percent
     metadata: pvmetadatacopies pvmetadatasize stripesize
@@ -117,11 +117,6 @@ pub(super) const UNSUPPORTED: &[(&str, &[&str], &str)] = &[
     ("activation/auto_lock_start_list", &["vgchange --lockstart"], "name the groups on the command line"),
     ("dmeventd/thin_command", &["lvcreate of a thin pool"], "no command is run when a pool fills up"),
     ("global/etc", &["vgcreate"], "the machine ID is read from /etc"),
-    (
-        "global/event_activation",
-        &["pvscan --cache -aay", "vgchange --autoactivation"],
-        "event-based activation is disabled, so nothing was activated",
-    ),
     (
         "metadata/pvmetadataignore",
         &["pvcreate", "vgcreate", "vgextend with"],

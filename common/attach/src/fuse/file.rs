@@ -91,8 +91,8 @@ impl FileSystem for File {
             Operation::Fsync { .. } => self.submit(Request::flush(), reply),
             Operation::Fallocate { .. } if self.0.read_only => reply.error(libc::EROFS),
             Operation::Fallocate { offset, len, mode, .. } => match zeroes(mode) {
-                // A loop device sends discards this way. If the device cannot discard, zeroing would turn `fstrim` into a write of all
-                // free space. After this error the kernel drops a discard, and writes the zeroes itself if it needs them.
+                // A loop device sends discards this way. If the device can no longer discard, zeroing would turn `fstrim` into a write of
+                // all free space. After this error the kernel drops a discard, and writes the zeroes itself if it needs them.
                 Some(Op::WriteZeroes { unmap: true }) if !self.0.device.features().discard => {
                     reply.error(libc::EOPNOTSUPP);
                 }
@@ -104,6 +104,8 @@ impl FileSystem for File {
                 let flags = Opened::DIRECT_IO | Opened::NOFLUSH | Opened::PARALLEL_DIRECT_WRITES;
                 reply.opened(&Opened { flags, ..Opened::default() });
             }
+            // The loop driver offers discards only if this succeeds when the device is set up.
+            Operation::Statfs if !self.0.device.features().discard => reply.error(libc::EOPNOTSUPP),
             Operation::Statfs => reply.space(&self.space()),
             Operation::Release { .. } => reply.done(),
             _ => reply.error(libc::ENOSYS),

@@ -21,6 +21,7 @@ pub type Case = (&'static str, fn());
 pub const ALL: &[Case] = &[
     ("a_file_system_lives_on_it", a_file_system_lives_on_it),
     ("discards_and_flushes_reach_the_device", discards_and_flushes_reach_the_device),
+    ("device_without_discard_offers_none", device_without_discard_offers_none),
     ("errors_come_out_as_what_they_are", errors_come_out_as_what_they_are),
     ("read_only_is_read_only", read_only_is_read_only),
     ("a_new_size_reaches_the_block_device", a_new_size_reaches_the_block_device),
@@ -112,6 +113,20 @@ fn discards_and_flushes_reach_the_device() {
     let mut back = Buf::zeroed(65536);
     file.read_exact_at(&mut back, 1 << 20).unwrap();
     assert!(back[..36864].iter().all(|b| *b == 0) && back[36864..].iter().all(|b| *b == 7));
+}
+
+fn device_without_discard_offers_none() {
+    let stage = Stage::new();
+    let device = Device::new(64 << 20, 512);
+    device.switches.lacks_discard.store(true, Ordering::Relaxed);
+    let attached = stage.attach("disk", device.clone());
+    assert_eq!(run("lsblk", &["-nbo", "DISC-MAX", text(&attached.path)]).trim(), "0");
+    let file = direct(&attached.path, true);
+    file.write_all_at(&Buf::copy_of(&[7; 4096]), 0).unwrap();
+    run("blkdiscard", &["-z", "-l", "4096", text(&attached.path)]);
+    let mut back = Buf::copy_of(&[1; 4096]);
+    file.read_exact_at(&mut back, 0).unwrap();
+    assert!(back.iter().all(|byte| *byte == 0));
 }
 
 fn errors_come_out_as_what_they_are() {

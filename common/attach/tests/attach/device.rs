@@ -28,6 +28,7 @@ pub struct Switches {
     pub faulty: AtomicBool,
     /// Requests that wait so.
     pub waiting: AtomicU64,
+    pub lacks_discard: AtomicBool,
     pub flushes: AtomicU64,
     pub zeroed_bytes: AtomicU64,
 }
@@ -51,7 +52,11 @@ impl BlockDevice for Device {
         self.memory.geometry()
     }
     fn features(&self) -> Features {
-        self.memory.features()
+        let features = self.memory.features();
+        Features {
+            discard: features.discard && !self.switches.lacks_discard.load(Ordering::Relaxed),
+            ..features
+        }
     }
     fn open(&self, context: &ChannelContext) -> Result<Rc<dyn Channel>, IoError> {
         Ok(Rc::new(TestChannel {

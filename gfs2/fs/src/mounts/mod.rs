@@ -172,6 +172,7 @@ impl Mounts {
             let text = "mount.gfs2 runs in another PID namespace than plinthd; mount it on the host, and bind-mount it into the container";
             return Err(text.into());
         }
+        crate::inspect::check_access()?;
         let mounted = self.start(around, wish, tell)?;
         let served = self.serve(around, &mounted, tell);
         if served.is_err() {

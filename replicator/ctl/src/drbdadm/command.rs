@@ -74,7 +74,11 @@ use Scope::{AnyResources, File, OneVolume, Resources, Volumes};
 /// All commands.
 pub(super) const COMMANDS: &[Command] = &[
     with(people("attach", Volumes, "Gives devices their disks"), Some(Section::Disk), &[]),
-    people("status", AnyResources, "Says how resources are"),
+    with(
+        people("status", AnyResources, "Says how resources are"),
+        None,
+        &[("verbose", false), ("statistics", false)],
+    ),
     with(people("disk-options", Volumes, "Changes options of disks"), Some(Section::Disk), DEFAULTS),
     with(people("detach", Volumes, "Takes devices their disks"), None, FORCE),
     with(

@@ -122,7 +122,7 @@ impl Job<'_> {
                 }
             }
             "status" => {
-                let words = |name: &str| vec!["status".to_owned(), name.to_owned()];
+                let words = |name: &str| self.words(["status".to_owned(), name.to_owned()]);
                 let ask =
                     |name: &String| Step::ask(words(name), Request::Status { resource: Some(name.clone()) });
                 steps.extend(chosen.iter().map(|one| ask(&one.resource.name).into()));

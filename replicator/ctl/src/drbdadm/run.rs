@@ -159,6 +159,15 @@ impl Job<'_> {
         }
         match step {
             _ if arguments.dry_run => Ok(()),
+            // drbdsetup reads the options that select what is shown.
+            Step::Node(_, request)
+                if matches!(**request, Request::Status { .. }) && !arguments.backend.is_empty() =>
+            {
+                match crate::drbdsetup::run(&[&["drbdsetup".to_owned()], words].concat(), t) {
+                    0 => Ok(()),
+                    code => Err(Stop::said(code).into()),
+                }
+            }
             Step::Node(_, request) => {
                 node::ask(request, t)?;
                 if let Request::NewMinor { minor, .. } = &**request

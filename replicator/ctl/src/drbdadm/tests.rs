@@ -333,8 +333,9 @@ fn each_accepted_option_changes_what_is_done() {
         let node = replicator_conf::Node { name: "alice", has_address: &|_| true };
         let job = super::Job { arguments, command, configuration: &configuration, node };
         let steps = job.plan(&job.chosen().unwrap()).unwrap();
-        // The words of a step repeat every option, so only those that drbdmeta reads count.
+        // The words of a step repeat every option, so only those that drbdmeta or `drbdsetup status` reads count.
         let effect = |planned: Planned| match planned.step {
+            Step::Node(words, _) if command.name == "status" => words.join(" "),
             Step::Node(_, request) => format!("{request:?}"),
             Step::Wait(_, wait) => format!("{wait:?}"),
             Step::Meta(words) => job.words_for_drbdmeta(&words).join(" "),

@@ -210,7 +210,7 @@ fn disk(r: &Resource, v: &Volume) -> Option<String> {
         Disk::UpToDate => return None,
         Disk::Diskless if v.state.peer_disk == Disk::UpToDate => format!(
             "It has no disk here, and works with the peer's. If the disk failed and works again, run `drbdadm attach {name}`. If you \
-             replace it, run `drbdadm create-md {name}` first."
+             replaced it or rolled it back, run `drbdadm create-md {name}` first."
         ),
         Disk::Diskless => format!("It has no disk here. `drbdadm attach {name}` gives it one."),
         Disk::Failed => "Its disk failed, and is being given up.".to_owned(),

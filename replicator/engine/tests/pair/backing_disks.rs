@@ -76,6 +76,18 @@ fn sector_size_follows_the_data_and_survives_a_restart() {
 }
 
 #[test]
+fn full_resync_replaces_the_sector_size_of_earlier_data() {
+    let directory = tempfile::tempdir().unwrap();
+    let (a, b) = (Node::start(directory.path(), 0), with_large_sectors(directory.path(), 1));
+    for action in [Action::Primary { force: true }, Action::Secondary, Action::Invalidate] {
+        b.device(action);
+    }
+    join(&a, &b);
+    assert_eq!(sector_bytes(&b), 512);
+    [a, b].into_iter().for_each(Node::stop);
+}
+
+#[test]
 fn hung_disk_is_detached_only_while_the_peer_is_up_to_date() {
     let directory = tempfile::tempdir().unwrap();
     let options = DiskOptions { disk_timeout_tenths: 30, ..DiskOptions::default() };

@@ -55,6 +55,8 @@ impl SectorSize {
         }
         let has_peers_data = new.connection >= Conn::Connected && new.peer_disk == DiskState::UpToDate;
         if has_peers_data && new.disk != DiskState::UpToDate {
+            // A resync replaces the data that the sector size came from. A primary keeps the size that its users know.
+            self.is_fixed &= new.disk != DiskState::Inconsistent || new.role == Role::Primary;
             self.follow_peer();
         }
         self.is_fixed |= has_peers_data || new.disk == DiskState::UpToDate;

@@ -119,3 +119,18 @@ fn fences_of_the_previous_release_reach_the_other_members() {
         );
     }
 }
+
+#[test]
+fn starting_target_shares_only_fences_that_follow_the_last_rejoin() {
+    let mut world = World::new(1, 2, None);
+    (0..2).for_each(|member| world.start(member));
+    world.settle();
+    world.post(0, Event::Fence(FenceChange::Close(closed(7, 5)), None));
+    world.post(0, Event::Fence(FenceChange::Open("web/7/1/6".parse().unwrap()), None));
+    world.settle();
+    for (epoch, initiators) in [(5, Vec::new()), (6, vec![FOREIGN.to_owned()])] {
+        world.post(0, Event::TargetStarted(vec![closed(7, epoch)]));
+        world.settle();
+        assert_eq!(entry(&world, 1, 7), Some(Closed { initiators, ..closed(7, epoch) }));
+    }
+}

@@ -162,8 +162,10 @@ impl Options {
                 Item::Bad(message) => return Err(Stop::misuse(message)),
                 Item::Option(c, argument) => {
                     let argument = argument.unwrap_or_default();
-                    // tgt uses the last one and drops the others, such as all but one access rule.
-                    if *arguments.entry(c).or_insert_with(|| argument.clone()) != argument {
+                    // tgt uses the last one and drops the others, such as all but one access rule. Wrappers rely on that for the
+                    // control port, the driver, the mode and the operation, which carry no configuration.
+                    let differs = *arguments.entry(c).or_insert_with(|| argument.clone()) != argument;
+                    if differs && !"CLmo".contains(c) {
                         return Err(Stop::misuse(format!(
                             "tgtadm: option '-{c}' is given twice; use one call for each value"
                         )));

@@ -102,6 +102,17 @@ fn rights(cluster: &Cluster<'_>) -> Result<()> {
     let (one, two) = (cluster.member(1), cluster.member(2));
     is_refused(one, "lvchange -aey vg0/shared", "in use on node 2")?;
     both_see(cluster, &["shared:a"])?;
+    let device = one.ok("plinth attach /dev/vg0/shared")?;
+    testkit::process::Run::new("mkfs.ext4").args(["-q", "-F", device.trim(), "8M"]).success()?;
+    one.ok("plinth detach /dev/vg0/shared")?;
+    for command in ["lvreduce -r -L 8M vg0/shared", "lvextend -r -L 16M vg0/shared"] {
+        is_refused(one, command, "Cannot resize the file system")?;
+    }
+    two.ok("lvchange -aln vg0/shared")?;
+    one.ok("lvreduce -r -L 8M vg0/shared")?;
+    one.ok("lvextend -r -L 12M vg0/shared")?;
+    // The volume is shared again afterwards.
+    two.ok("lvchange -aly vg0/shared")?;
     two.ok("lvchange -aln vg0/shared")?;
     one.ok("lvchange -aey vg0/shared")?;
     one.ok("lvchange --refresh vg0/shared")?;
