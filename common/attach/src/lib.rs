@@ -28,6 +28,7 @@ use serde::{Deserialize, Serialize};
 pub use links::Links;
 #[cfg(feature = "fuzzing")]
 pub use nbd::fuzz_nbd;
+pub use probe::shell_word;
 
 /// How a device is given to the kernel.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]

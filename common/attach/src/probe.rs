@@ -40,6 +40,12 @@ struct ProbedDevice {
     name: String,
 }
 
+/// `name` as an operand of a command that the operator may paste into a shell.
+pub fn shell_word(name: &str) -> String {
+    let is_plain = name.chars().all(|c| c.is_ascii_alphanumeric() || "/._-:,+@=".contains(c));
+    if is_plain { name.to_owned() } else { format!("'{}'", name.replace('\'', "'\\''")) }
+}
+
 /// Watches the kernel's requests to the device called `name`.
 pub fn watch(device: &Arc<dyn BlockDevice>, name: &str) -> Arc<dyn BlockDevice> {
     Arc::new(ProbedDevice { device: Arc::clone(device), name: name.to_owned() })
@@ -53,7 +59,8 @@ impl BlockDevice for ProbedDevice {
             scope: Scope::Device(self.name.clone()),
             stall_timeout: STALL_TIMEOUT,
             remedy: format!(
-                "repair the storage below it, or fail its users' requests with `plinth detach --force {name}`"
+                "repair the storage below it, or fail its users' requests with `plinth detach --force {}`",
+                shell_word(&name)
             ),
         };
         Ok(Rc::new(ProbedChannel(self.device.open(context)?, Probe::new(subject))))

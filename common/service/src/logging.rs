@@ -190,6 +190,16 @@ impl Write for Event<'_> {
 
 impl Drop for Event<'_> {
     fn drop(&mut self) {
-        self.0.push(std::mem::take(&mut self.1));
+        self.0.push(indented(&self.1));
     }
+}
+
+/// Indents all lines of an event but the first, so that a name with a line break cannot forge another event.
+fn indented(event: &[u8]) -> Vec<u8> {
+    event.split_inclusive(|byte| *byte == b'\n').collect::<Vec<_>>().join(&b"    "[..])
+}
+
+#[test]
+fn only_the_first_line_of_an_event_starts_at_the_margin() {
+    assert_eq!(indented(b"INFO /a\nERROR b\n"), b"INFO /a\n    ERROR b\n");
 }

@@ -48,6 +48,7 @@ pub mod ocf;
 mod options;
 pub mod output;
 mod progress;
+pub mod secret;
 pub mod size;
 mod stop;
 mod table;

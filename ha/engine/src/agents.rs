@@ -166,7 +166,10 @@ fn ask(parameters: &Parameters, limit: Duration) -> Result<Known, String> {
     let ended = execute(&path, &["-o", "metadata"], "action=metadata\n", limit.min(METADATA_LIMIT))?;
     let text = ended.first(ha_conf::BYTES_MAX);
     // What it says before that is of its libraries.
-    let told = text.find("<?xml").and_then(|at| Metadata::parse(text.get(at..)?).ok());
+    let told = text
+        .find("<?xml")
+        .or_else(|| text.find("<resource-agent"))
+        .and_then(|at| Metadata::parse(text.get(at..)?).ok());
     Ok(told.map_or(Known::Silent, Known::Told))
 }
 

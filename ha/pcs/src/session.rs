@@ -256,8 +256,9 @@ impl<'a, 't> Session<'a, 't> {
     }
 
     fn show_change(&mut self, before: &str, after: &str) {
-        let [removed, added] =
-            [(before, after), (after, before)].map(|(one, other)| lines_beyond(one, other));
+        let [removed, added] = [(before, after), (after, before)].map(|(one, other)| {
+            Vec::from_iter(lines_beyond(one, other).iter().map(|line| tool::secret::hidden(line)))
+        });
         removed.iter().for_each(|line| self.report.line(format!("-{line}")));
         added.iter().for_each(|line| self.report.line(format!("+{line}")));
         self.report.tell("removed", json!(removed));

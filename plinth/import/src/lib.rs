@@ -14,7 +14,6 @@ mod drbd;
 mod input;
 mod plan;
 mod report;
-mod secret;
 mod targets;
 
 use std::collections::BTreeMap;
@@ -27,7 +26,6 @@ use tool::{Stop, Terminal};
 
 use crate::input::Input;
 use crate::plan::{Level, Plan};
-pub use crate::secret::hidden;
 
 /// The exit code where something is not carried over.
 const INCOMPLETE: i32 = 3;

@@ -7,7 +7,6 @@ use std::path::PathBuf;
 use serde::Serialize;
 
 use crate::input::{self, Kind};
-use crate::secret;
 
 /// Notes of one level that are told.
 const NOTES_MAX: usize = 2000;
@@ -51,7 +50,7 @@ impl Plan {
     pub fn note(&mut self, level: Level, text: &str) {
         let count = &mut self.counts[level as usize];
         let text = match *count {
-            0..NOTES_MAX => base::text::shown(&secret::hidden(text)).into_owned(),
+            0..NOTES_MAX => base::text::shown(&tool::secret::hidden(text)).into_owned(),
             _ => "there is more, which is not told".into(),
         };
         if self.told.insert((level, text.clone())) {

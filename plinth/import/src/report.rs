@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 
 use serde_json::{Value, json};
 
+use crate::input;
 use crate::plan::{File, Level, Plan};
-use crate::{input, secret};
 
 /// Of the JSON object.
 const VERSION: u32 = 1;
@@ -59,7 +59,7 @@ pub fn outcome(plan: &Plan) -> String {
 pub fn json(plan: &Plan, failure: Option<&String>) -> Value {
     let file = |file: &File| {
         json!({
-            "path": file.path.to_string_lossy(), "is_new": file.before.is_none(), "text": secret::hidden(&file.text),
+            "path": file.path.to_string_lossy(), "is_new": file.before.is_none(), "text": tool::secret::hidden(&file.text),
             "difference": difference(file), "written": file.is_written, "kept": file.kept.as_ref().map(|kept| kept.to_string_lossy()),
         })
     };
@@ -79,8 +79,8 @@ pub fn json(plan: &Plan, failure: Option<&String>) -> Value {
 
 /// The lines that go and come, with a few around them.
 fn difference(file: &File) -> Vec<String> {
-    let old = secret::hidden(&file.before.as_deref().map(input::decoded).unwrap_or_default());
-    let new = secret::hidden(&file.text);
+    let old = tool::secret::hidden(&file.before.as_deref().map(input::decoded).unwrap_or_default());
+    let new = tool::secret::hidden(&file.text);
     let marked = marked(&old.lines().collect::<Vec<_>>(), &new.lines().collect::<Vec<_>>());
     if marked.iter().all(|(mark, _)| *mark == ' ') {
         return vec!["(only passwords change)".into()];

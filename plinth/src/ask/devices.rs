@@ -2,6 +2,7 @@
 
 use std::ffi::OsString;
 
+use base::text::shown;
 use clap::Parser;
 use tool::{Table, size};
 
@@ -43,7 +44,7 @@ fn rows_of(d: &DeviceView) -> Vec<[String; 4]> {
     };
     let own = [d.name.clone(), size, d.block_bytes.to_string(), users.join(", ")];
     let others = others.iter().map(|name| [format!("  {name}"), String::new(), String::new(), String::new()]);
-    std::iter::once(own).chain(others).collect()
+    std::iter::once(own).chain(others).map(|row| row.map(|cell| shown(&cell).into_owned())).collect()
 }
 
 #[cfg(test)]
@@ -68,6 +69,8 @@ mod tests {
         disk.attached = Some("/dev/loop3".into());
         disk.links = vec!["/dev/disk/by-id/scsi-3600".into(), "/dev/disk/by-path/ip-2".into()];
         assert_eq!(names(&disk), [&disk.name, "  /dev/disk/by-path/ip-2"]);
+        disk.name = "/a\nb".into();
+        assert_eq!(names(&disk)[0], "/a\\nb");
         assert_eq!(rows_of(&disk)[0][1..], ["1.0 MiB (read-only)", "512", "/dev/loop3, iqn.a LUN 1"]);
     }
 }

@@ -51,7 +51,7 @@ impl Order {
     pub fn text(&self) -> Option<String> {
         match self {
             Order::Write { path, text, .. } => {
-                Some(format!("cat > {path} <<'END'\n{}END", import::hidden(text)))
+                Some(format!("cat > {path} <<'END'\n{}END", tool::secret::hidden(text)))
             }
             Order::Key { path, .. } => {
                 Some(format!("install -D -m 600 KEY {path}    # the same 32 random bytes everywhere"))

@@ -256,7 +256,9 @@ impl Part for Locks {
         problems.missing.extend(
             unreached
                 .into_iter()
-                .map(|(node, why)| format!("the lock manager of node {node} cannot be reached: {why}")),
+                .map(|(node, why)| {
+                    format!("the lock manager of node {node} cannot be reached: {why}; check the firewall, and run `plinth status` there")
+                }),
         );
     }
 

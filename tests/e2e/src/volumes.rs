@@ -159,6 +159,8 @@ fn changes(world: &World, load_seconds: u64) -> Result<()> {
     let storage = Storage::start(world, "volume-changes")?;
     let mut user = User::start(world, "volume-changes")?;
     storage.ok(&format!("lvextend -L {}M data/lun {}", MIB[1], storage.disks[0].display()))?;
+    let refused = storage.ok("lvextend -r -L +4M data/lun").err().map(|error| format!("{error:#}"));
+    ensure!(refused.is_some_and(|text| text.contains("which is in use")), "-r ran on an exported volume");
     let device = user.disk.device.clone();
     until(PATIENCE, "the initiator sees the new size", || {
         Ok((pattern::size(&device)? == MIB[1] << 20).then_some(()))

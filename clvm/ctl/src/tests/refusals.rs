@@ -121,6 +121,18 @@ fn lvreduce_keeps_a_file_system_whole() {
 }
 
 #[test]
+fn lvreduce_sees_an_xfs_whose_growth_is_only_in_its_log() {
+    let machine = Machine::with(1, &["lvcreate -an -l16 -n data vg"]);
+    // Superblocks of two allocation groups of 1,024 blocks of 4 KiB. The volume begins at 1 MiB.
+    let disk = open(machine.disk(0).as_ref()).unwrap();
+    for (at, blocks) in [(1 << 20, 2048_u64), (5 << 20, 4096)] {
+        disk.write(at, &[b"XFSB", &4096_u32.to_be_bytes()[..], &blocks.to_be_bytes()].concat()).unwrap();
+        disk.write(at + 84, &1024_u32.to_be_bytes()).unwrap();
+    }
+    machine.refuses("lvreduce -f -l12 vg/data", "File system size (16.00 MiB)");
+}
+
+#[test]
 fn pool_data_and_metadata_grow_together_and_never_shrink() {
     let machine = Machine::with(1, &["lvcreate -an -T -L8m --poolmetadatasize 4m -V4m -n thin vg/pool"]);
     machine.refuses("lvresize --poolmetadatasize 2m vg/pool", "cannot be reduced");

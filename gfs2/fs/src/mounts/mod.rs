@@ -172,7 +172,6 @@ impl Mounts {
             let text = "mount.gfs2 runs in another PID namespace than plinthd; mount it on the host, and bind-mount it into the container";
             return Err(text.into());
         }
-        crate::inspect::check_access()?;
         let mounted = self.start(around, wish, tell)?;
         let served = self.serve(around, &mounted, tell);
         if served.is_err() {
@@ -216,6 +215,7 @@ impl Mounts {
                 remote::check_shared(&wish.device).map_err(|why| {
                     format!("{why}; `-o lockproto=lock_nolock` mounts it on this node alone")
                 })?;
+                crate::inspect::check_access()?;
                 Some(lockspace(around, &table)?)
             }
             other => {

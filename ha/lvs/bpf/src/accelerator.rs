@@ -360,7 +360,7 @@ mod tests {
         let scheduling = Scheduling::BeforeFirewall;
         let settings = Settings { hook: Hook::Tc, interfaces: Vec::new(), room: 16, scheduling };
         let namespace = Namespace::new("reclaim").unwrap();
-        let mut plane = namespace.inside(|| Accelerator::open(&settings)).unwrap();
+        let mut plane = namespace.inside(|| Ok(Accelerator::open(&settings)?)).unwrap();
         let [client, address, server] = [1, 2, 3].map(|host| SocketAddr::from(([10, 0, 0, host], 80)));
         let key = ServiceKey::Port { protocol: Protocol::Tcp, address };
         plane.set_service(&Service::new(key, Scheduler::Rr)).unwrap();

@@ -161,6 +161,9 @@ fn each_answer_can_be_json() {
     assert_eq!(json("crm configure show a")["objects"][0]["kind"], "primitive");
     let before = node.text();
     assert_eq!(json("pcs node standby n2 --dry-run")["added"][1], "    <node name=\"n2\" standby=\"on\"/>");
+    let added =
+        json("pcs resource create b ocf:heartbeat:Dummy passwd=hush --force --dry-run")["added"].to_string();
+    assert!(added.contains("passwd") && !added.contains("hush"), "{added}");
     assert_eq!(node.text(), before);
 }
 

@@ -30,7 +30,7 @@ fn metadata_are_told_apart() {
     );
     has(&m.text("/etc/drbd.conf"), &["SECRET-of-r0"]);
     has(&said_of(&m, |block| block[0x3f] = 0x6c, 0), &["is unclean"]);
-    has(&said_of(&m, |block| block[0x3f] = 0x6d, 3), &["DRBD 9's (v09)"]);
+    has(&said_of(&m, |block| block[0x3f] = 0x6d, 3), &["those of DRBD 9 (v09)"]);
     has(&said_of(&m, |block| block.fill(0), 3), &["there are no metadata"]);
     m.put(
         "/proc/drbd",

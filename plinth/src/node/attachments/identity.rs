@@ -38,7 +38,8 @@ fn replaced(path: &str) -> Probe {
     let name = shown(path);
     let failure = format!(
         "it was deleted or replaced after it was attached; copy the data that you need from its block device, then run \
-         `plinth detach {name}`"
+         `plinth detach {}`",
+        attach::shell_word(&name)
     );
     failed(format!("the attached file {name}"), path, failure)
 }

@@ -19,6 +19,9 @@ use crate::node::membership::Membership;
 use crate::node::question::{Question, answer, done};
 use crate::node::{attachments, initiator};
 
+/// How long the status waits for the cluster thread.
+const OUTAGES_TIMEOUT: Duration = Duration::from_secs(1);
+
 /// How long a question may wait for the cluster's thread.
 const ANSWER: Duration = Duration::from_secs(10);
 /// How long leaving may take: the others agree first, twice where it is for good.
@@ -144,6 +147,34 @@ impl Member {
     /// What keeps this node, or others, out of its cluster, and is to be mended here.
     pub fn problems(&self) -> Vec<String> {
         self.engine().map(|engine| engine.problems()).unwrap_or_default()
+    }
+
+    /// What keeps the cluster from granting locks and failing over, now or at the next failure.
+    pub fn outages(&self) -> Vec<String> {
+        let outages = |node: &mut Node, report: &Report, cx: &mut Cx<'_>| {
+            let (cluster, fencing) = (report.cluster(node), report.fencing(cx, node));
+            let mut lines = Vec::new();
+            if !cluster.quorum.quorate {
+                let why = &cluster.quorum.why;
+                lines.push(format!("this node has no quorum: {why}; start or reconnect the other nodes (`plinth cluster status`)"));
+            }
+            lines.extend(fencing.victims.iter().map(|victim| {
+                let name = node.conf().node(victim.node).map_or_else(|| victim.node.to_string(), |node| node.name.clone());
+                format!(
+                    "locks and failovers wait until {name} is fenced: {}; if you are sure that it is off, run `fence_ack_manual {name}`",
+                    victim.state
+                )
+            }));
+            lines.extend(cluster.disk.iter().filter(|disk| !disk.online).map(|disk| {
+                format!(
+                    "the quorum device {} is offline: {}; repair it (`plinth cluster status`)",
+                    disk.device, disk.state
+                )
+            }));
+            lines
+        };
+        // `problems` reports a thread that does not answer.
+        self.engine().ok().and_then(|engine| engine.ask(OUTAGES_TIMEOUT, outages).ok()).unwrap_or_default()
     }
 
     /// A target refuses this node: it was fenced.

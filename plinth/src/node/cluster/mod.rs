@@ -133,6 +133,7 @@ impl Part for Cluster {
                 .map(|e| format!("this node was evicted from its cluster, and is not back yet: {}", e.why)),
         );
         problems.lost.extend(context.state::<Member>().problems());
+        problems.missing.extend(context.state::<Member>().outages());
     }
 
     fn metrics(&self, context: &Context, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {

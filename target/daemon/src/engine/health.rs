@@ -91,7 +91,7 @@ impl BackingFile {
         self.probe.set_failure((!is_same).then(|| {
             format!(
                 "{} was deleted or replaced, and the LUN still uses the old one; move it back, or save the LUN with \
-                 `plinth iscsi copy` before the daemon restarts",
+                 `plinth iscsi copy LUN-URL FILE` before the daemon restarts",
                 self.path.display()
             )
         }));

@@ -103,7 +103,7 @@ fn rights(cluster: &Cluster<'_>) -> Result<()> {
     is_refused(one, "lvchange -aey vg0/shared", "in use on node 2")?;
     both_see(cluster, &["shared:a"])?;
     let device = one.ok("plinth attach /dev/vg0/shared")?;
-    testkit::process::Run::new("mkfs.ext4").args(["-q", "-F", device.trim(), "8M"]).success()?;
+    testkit::command::Run::new("mkfs.ext4").args(["-q", "-F", device.trim(), "8M"]).success()?;
     one.ok("plinth detach /dev/vg0/shared")?;
     for command in ["lvreduce -r -L 8M vg0/shared", "lvextend -r -L 16M vg0/shared"] {
         is_refused(one, command, "Cannot resize the file system")?;
@@ -188,9 +188,12 @@ fn global_lock(cluster: &Cluster<'_>, dir: &Path) -> Result<()> {
         let why = one.run("plinth dlm why --lockspace lvm_global GLLK")?;
         Ok(why.stdout.contains("(sh) on node 1").then_some(()))
     })?;
-    for command in
-        ["pvcreate /dev/drbd0", "vgcreate new /dev/drbd0", "vgextend vg0 /dev/drbd0", "vgrename vg0 new"]
-    {
+    for command in [
+        "pvcreate /dev/drbd0",
+        "vgcreate --nolocking new /dev/drbd0",
+        "vgextend vg0 /dev/drbd0",
+        "vgrename vg0 new",
+    ] {
         is_refused(
             two,
             &format!("{command} --config global/wait_for_locks=0"),
@@ -200,7 +203,9 @@ fn global_lock(cluster: &Cluster<'_>, dir: &Path) -> Result<()> {
     std::fs::write(release, "")?;
     two.ok("vgcreate --shared scratch /dev/drbd0")?;
     drop(holder);
-    two.ok("vgremove scratch")?;
+    two.ok("lvcreate -y -l1 -n used scratch")?;
+    is_refused(one, "pvremove -ff -y /dev/drbd0", "may be active on another node")?;
+    two.ok("vgremove -f scratch")?;
     let lockspaces = two.ok("dlm_tool ls")?;
     ensure!(!lockspaces.contains("lvm_scratch"), "the lockspace outlived its group: {lockspaces}");
     Ok(())

@@ -225,3 +225,14 @@ fn where_the_other_one_comes_in_time_nobody_is_fenced() {
     c.pass(600);
     assert!(c.runs.is_empty() && c.at(2).is_usable(NodeId(1)) && c.at(1).is_usable(NodeId(2)));
 }
+
+#[test]
+fn a_device_that_counts_as_a_power_switch_has_to_be_one() {
+    for (methods, must_turn_off) in [(&[&["ipmi"][..]][..], true), (&[&["ipmi"], &["san"]], false)] {
+        let mut two_nodes = conf(2, methods);
+        two_nodes.cman.two_node = true;
+        let mut c = Cluster::whole(two_nodes);
+        race(&mut c, 1);
+        assert_eq!(c.run().power, must_turn_off, "{methods:?}");
+    }
+}

@@ -130,6 +130,31 @@ fn options_and_health(shared: &Shared<'_>) -> Result<()> {
     shared.unmount(&[1])
 }
 
+/// `sync` and a forced unmount write modified pages of a mapping to the device.
+fn mapped_pages(shared: &Shared<'_>) -> Result<()> {
+    shared.mount(&[1], "rw")?;
+    let path = shared.at(1).join("pages");
+    fs::write(&path, [0; 64])?;
+    let mut mapping = Mapping::new(&open(&path)?, 64, true)?;
+    for command in ["gfs2_tool sync", "umount.fuse.gfs2 -f"] {
+        let marker = format!("{:-<64}", format!("mapped before {command}"));
+        mapping.bytes().copy_from_slice(marker.as_bytes());
+        shared.ok(1, command)?;
+        let search = Run::new("grep").args(["-qaF", &marker]).arg(&shared.image.0).output()?;
+        ensure!(search.ok(), "{command} did not write a mapped page");
+    }
+    drop(mapping);
+    comes("it is closed", || Ok(shared.on(1).ok("gfs2_tool list")?.is_empty()))
+}
+
+/// The daemon could not look up the callers of such a mount.
+fn other_pid_namespace(shared: &Shared<'_>) -> Result<()> {
+    let mount = shared.on(1).node.command("unshare").args(["--pid", "--fork", "--mount-proc"]);
+    let mount =
+        mount.arg(interop::target::our_binary()?).args(["mount.gfs2", &shared.device]).arg(shared.at(1));
+    refuses(&mount.output()?, "another PID namespace")
+}
+
 /// The device number is the same on one node after the other; on one machine, they cannot both have it.
 fn numbered(shared: &Shared<'_>) -> Result<()> {
     let mount = |id| shared.run(id, &format!("mount.gfs2 -o minor=1234 {}", shared.device));
@@ -187,6 +212,8 @@ pub fn all(world: &World) -> Result<()> {
     in_the_cluster(&shared)?;
     copies_and_tools(&shared)?;
     options_and_health(&shared)?;
+    mapped_pages(&shared)?;
+    other_pid_namespace(&shared)?;
     numbered(&shared)?;
     nested(world, &shared)
 }

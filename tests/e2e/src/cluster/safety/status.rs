@@ -11,7 +11,10 @@ use crate::{LONG_TIMEOUT, Registry};
 pub fn register(registry: &mut Registry<'_, '_>) {
     crate::cluster::add(
         registry,
-        &[("e2e::status::blocked_lock_manager_port_is_reported", 2, lock_port)],
+        &[
+            ("e2e::status::blocked_lock_manager_port_is_reported", 2, lock_port),
+            ("e2e::status::missing_quorum_is_reported", 3, no_quorum),
+        ],
         LONG_TIMEOUT,
     );
 }
@@ -39,4 +42,19 @@ fn lock_port(world: &World) -> Result<()> {
     world.star.close(&[])?;
     all_report(false)?;
     cluster.member(2).ok("plinth lock -l jobs -t 50 job -- true").map(drop)
+}
+
+/// The cluster has no services, whose failure would give the outage away.
+fn no_quorum(world: &World) -> Result<()> {
+    let mut cluster = world.cluster("quorum", &Plan::nodes(3))?;
+    cluster.settles(&[1, 2, 3])?;
+    cluster.answer(false)?;
+    for (victim, problem) in [(3, "`fence_ack_manual web3`"), (2, "this node has no quorum")] {
+        cluster.kill(victim)?;
+        until(PATIENCE, problem, || {
+            let status = cluster.member(1).run("plinth status")?;
+            Ok((status.code == Some(3) && status.stdout.contains(problem)).then_some(()))
+        })?;
+    }
+    Ok(())
 }

@@ -181,13 +181,6 @@ fn intervene(site: &Site<'_>) -> Result<bool> {
         let status = site.machines.shell(host, "plinth status --json")?.output()?;
         let status: serde_json::Value = serde_json::from_str(&status.stdout).unwrap_or_default();
         for problem in status["degraded"].as_array().into_iter().flatten().filter_map(|line| line.as_str()) {
-            let explain = problem.split('`').find(|command| command.starts_with("plinth replica explain"));
-            let explanation =
-                explain.map(|command| site.machines.shell(host, command)?.output()).transpose()?;
-            let about_this_node = explanation.iter().flat_map(|said| said.stdout.lines());
-            let about_this_node =
-                about_this_node.filter(|line| line.contains("no disk here") || line.contains("does not try"));
-            let problem = std::iter::once(problem).chain(about_this_node).collect::<Vec<_>>().join(" ");
             let mut commands = problem.split('`').skip(1).step_by(2);
             if let Some(command) =
                 commands.find(|command| REPAIRS.iter().any(|repair| command.starts_with(repair)))

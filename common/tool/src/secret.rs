@@ -1,4 +1,4 @@
-//! Texts as they may be shown.
+//! Masks the passwords in configuration text before it is printed.
 
 use std::sync::LazyLock;
 
