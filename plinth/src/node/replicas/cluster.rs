@@ -3,16 +3,14 @@
 //! ```text
 //!   cluster ─ News ─▶ ┌ "replica-cluster" ┐ ─ Word ─▶ replicator ─▶ the device's door
 //!                     │  Referee          │ ◀─ Happened ──┘
-//!                     └───────────────────┘ ─▶ the target opens the device anew; attachments end, and come back
+//!                     └───────────────────┘ ─▶ "replica-users": the target and attachments
 //! ```
 
-use std::collections::BTreeMap;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
 use std::sync::{Arc, Mutex, PoisonError, RwLock, Weak};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-use attach::Attachment;
 use base::{Life, NodeId, Root, lock};
 use ha_engine::Group;
 use ha_node::group::News;
@@ -23,9 +21,10 @@ use replicator_engine::Replicator;
 use replicator_engine::cluster::{Cluster, Happened, Manner};
 
 use super::peers::Peers;
+use super::users::{self, DeviceEvent};
+use crate::node::cluster;
 use crate::node::context::Context;
 use crate::node::membership::Membership;
-use crate::node::{attachments, cluster, target};
 
 /// The group of all nodes with a replicator.
 const GROUP: &str = "replicas";
@@ -121,14 +120,19 @@ impl Watch {
     /// Starts the thread, where it does not run.
     pub fn start(&mut self, context: &Arc<Context>, replicator: &Arc<Replicator>) -> std::io::Result<()> {
         let Some(inputs) = self.inputs.take() else { return Ok(()) };
+        let (users, users_thread) = users::start(Arc::downgrade(context), Arc::clone(replicator))?;
         let worker = Worker {
             context: Arc::downgrade(context),
             link: Arc::clone(&self.link),
             replicator: Arc::clone(replicator),
             referee: Referee::default(),
-            detached: BTreeMap::new(),
+            users,
         };
-        let body = move || worker.run(&inputs);
+        let body = move || {
+            worker.run(&inputs);
+            // A panic of it was logged.
+            let _ = users_thread.join();
+        };
         self.thread = Some(std::thread::Builder::new().name("replica-cluster".into()).spawn(body)?);
         Ok(())
     }
@@ -146,8 +150,7 @@ struct Worker {
     link: Arc<Link>,
     replicator: Arc<Replicator>,
     referee: Referee,
-    /// What was attached of devices that are closed.
-    detached: BTreeMap<String, Attachment>,
+    users: Sender<DeviceEvent>,
 }
 
 impl Worker {
@@ -233,35 +236,20 @@ impl Worker {
                     return self.referee.is_apart(clock::now(), &resource);
                 }
             }
-            Happened::Closed { device } => {
-                let attached = attachments::attached(&context);
-                match attached.map(|attached| attached.detach(&device, true)) {
-                    Some(Ok(gone)) => {
-                        tracing::warn!(
-                            "{} was detached by force: what uses it gets errors",
-                            gone.path.display()
-                        );
-                        self.detached.insert(device, gone);
-                    }
-                    Some(Err(e)) if !e.is_not_attached() => tracing::error!("{device}: {e}"),
-                    _ => {}
-                }
-            }
-            Happened::Came { minor } => super::came(&context, &self.replicator, minor),
             Happened::DiskFailed { minor } => {
                 self.replicator.forget_disk(minor);
                 lock(&context.state::<super::State>()).save(&context.root);
             }
-            Happened::Changed { device } => context.state::<target::Running>().follow(&device),
-            Happened::Opened { device } => {
-                context.state::<target::Running>().renew(&device);
-                if let (Some(gone), Some(attached)) =
-                    (self.detached.remove(&device), attachments::attached(&context))
-                {
-                    attached.restore(&gone);
-                }
-            }
+            Happened::Came { minor } => self.notify(DeviceEvent::Appeared { minor }),
+            Happened::Changed { device } => self.notify(DeviceEvent::Changed(device)),
+            Happened::Opened { device } => self.notify(DeviceEvent::Opened(device)),
+            Happened::Closed { device } => self.notify(DeviceEvent::Closed(device)),
         }
         Vec::new()
+    }
+
+    fn notify(&self, event: DeviceEvent) {
+        // That thread ends early only if the node has been dropped.
+        let _ = self.users.send(event);
     }
 }

@@ -34,6 +34,7 @@ mod cluster;
 mod metrics;
 mod peers;
 mod proc;
+mod users;
 
 /// The part.
 pub struct Replicas;

@@ -1,0 +1,66 @@
+//! Tells the users of replicated devices when a device opens, closes or changes.
+//!
+//! This has its own thread because it waits for the target. The target may be waiting for requests that only the cluster's verdict can
+//! end, so the thread that delivers verdicts must never wait for it.
+
+use std::collections::BTreeMap;
+use std::sync::mpsc::{Receiver, Sender, channel};
+use std::sync::{Arc, Weak};
+use std::thread::JoinHandle;
+
+use attach::Attachment;
+use replicator_engine::Replicator;
+
+use crate::node::context::Context;
+use crate::node::{attachments, target};
+
+/// What has happened to a device. See [`replicator_engine::cluster::Happened`].
+pub enum DeviceEvent {
+    Appeared { minor: u32 },
+    Changed(String),
+    Opened(String),
+    Closed(String),
+}
+
+/// Starts the thread, which ends when the sender is dropped.
+pub fn start(
+    context: Weak<Context>,
+    replicator: Arc<Replicator>,
+) -> std::io::Result<(Sender<DeviceEvent>, JoinHandle<()>)> {
+    let (sender, events) = channel();
+    let body = move || run(&context, &replicator, &events);
+    Ok((sender, std::thread::Builder::new().name("replica-users".into()).spawn(body)?))
+}
+
+fn run(context: &Weak<Context>, replicator: &Arc<Replicator>, events: &Receiver<DeviceEvent>) {
+    // The attachments of closed devices, to restore them.
+    let mut detached: BTreeMap<String, Attachment> = BTreeMap::new();
+    for event in events {
+        let Some(context) = context.upgrade() else { return };
+        match event {
+            DeviceEvent::Appeared { minor } => super::came(&context, replicator, minor),
+            DeviceEvent::Changed(device) => context.state::<target::Running>().follow(&device),
+            DeviceEvent::Opened(device) => {
+                context.state::<target::Running>().renew(&device);
+                if let (Some(gone), Some(attached)) =
+                    (detached.remove(&device), attachments::attached(&context))
+                {
+                    attached.restore(&gone);
+                }
+            }
+            DeviceEvent::Closed(device) => {
+                match attachments::attached(&context).map(|attached| attached.detach(&device, true)) {
+                    Some(Ok(gone)) => {
+                        tracing::warn!(
+                            "{} was detached by force: what uses it gets errors",
+                            gone.path.display()
+                        );
+                        detached.insert(device, gone);
+                    }
+                    Some(Err(e)) if !e.is_not_attached() => tracing::error!("{device}: {e}"),
+                    _ => {}
+                }
+            }
+        }
+    }
+}
