@@ -72,7 +72,7 @@ fn feed(watchdog: Watchdog, disarmed: &Receiver<()>) {
         };
         match &fed {
             Err(why) if was_fed => {
-                tracing::error!("the watchdog is not fed, and will reset this machine: {why}")
+                tracing::error!("the watchdog is not fed, and will reset this machine: {why}");
             }
             Ok(()) if !was_fed => tracing::warn!("the watchdog is fed again"),
             _ => {}

@@ -163,7 +163,7 @@ impl Engine {
             match fenced {
                 _ if !decides => {}
                 Fenced::PeerIsInconsistent => {
-                    engine.machine(key, replicator_peer::Resource::peer_is_inconsistent)
+                    engine.machine(key, replicator_peer::Resource::peer_is_inconsistent);
                 }
                 Fenced::PeerIsOutdated => engine.machine(key, replicator_peer::Resource::peer_is_harmless),
                 Fenced::Unknown => tracing::warn!(

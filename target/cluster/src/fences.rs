@@ -365,10 +365,13 @@ impl Fences {
             return;
         };
         let lost = ledger.lost_servers();
-        let is_confirmed = |_: &u64, pending: &mut Pending| {
+        let is_confirmed = |(_, pending): &(u64, Pending)| {
             lost.iter().all(|&node| pending.fenced_member == Some(node))
                 && pending.unconfirmed.as_ref().is_some_and(|nodes| nodes.is_disjoint(&self.members))
         };
-        self.pending.extract_if(.., is_confirmed).for_each(|(_, pending)| (pending.told)(Ok(())));
+        let (confirmed, waiting): (BTreeMap<_, _>, _) =
+            std::mem::take(&mut self.pending).into_iter().partition(is_confirmed);
+        self.pending = waiting;
+        confirmed.into_values().for_each(|pending| (pending.told)(Ok(())));
     }
 }

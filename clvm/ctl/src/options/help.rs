@@ -18,14 +18,14 @@ pub fn help(command: &Command) -> String {
         for opt in options {
             match opt.support {
                 Support::Read(_) if !modes::of(command.name).any(|mode| mode.lists(opt.key)) => {
-                    rejected.push(opt)
+                    rejected.push(opt);
                 }
                 Support::Read(about) | Support::Advisory(about) => {
-                    text.push_str(&format!("\t{:<44} {about}\n", shown(opt)))
+                    text.push_str(&format!("\t{:<44} {about}\n", shown(opt)));
                 }
                 Support::Harmless(_) => ignored.push(opt),
                 Support::Only(values, _) => {
-                    text.push_str(&format!("\t{:<44} only {}\n", shown(opt), values[0]))
+                    text.push_str(&format!("\t{:<44} only {}\n", shown(opt), values[0]));
                 }
                 Support::Unsupported(_) => rejected.push(opt),
             }

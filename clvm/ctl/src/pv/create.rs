@@ -262,7 +262,7 @@ pub fn write(session: &mut Session<'_, '_>, world: &World, planned: &[PlannedPv]
         let name = device.name();
         if !session.is_test() {
             wipe.iter().for_each(|signature| {
-                session.say(&format!("Wiping {} signature on {name}.", signature.name))
+                session.say(&format!("Wiping {} signature on {name}.", signature.name));
             });
             let written = signatures::wipe(device, wipe).and_then(|()| pv::write(device, label));
             written.map_err(|e| Fail::failed(format!("Failed to write physical volume \"{name}\": {e}")))?;

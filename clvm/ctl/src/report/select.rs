@@ -382,6 +382,12 @@ fn mismatch(field: &Field, value: &Value, operator: Operator, wanted: &Wanted) -
             (!is_known).then_some("Failed to parse yes/no value")
         }
         (Value::List(..), _) | (Value::Text(_) | Value::Named(..), Wanted::Text(..)) => None,
+        // Reports show hidden volumes as `[name]`. lvm2 accepts that spelling, and it matches nothing.
+        (Value::Text(_) | Value::Named(..), Wanted::List(words, _, false))
+            if words.len() == 1 && operator == Operator::Is(true) =>
+        {
+            None
+        }
         _ => Some("A list cannot be used"),
     }
 }

@@ -114,12 +114,12 @@ fn medium(known: Option<&Arc<dyn BlockDevice>>, path: &str, is_read_only: bool) 
 fn open_and_start(
     around: &dyn Surroundings,
     (wish, superblock): (Wish, &Superblock),
-    known: Option<Arc<dyn BlockDevice>>,
+    known: Option<&Arc<dyn BlockDevice>>,
     lockspace: Option<Lockspace>,
     tell: &mut dyn FnMut(Step),
 ) -> Result<Arc<Mounted>, String> {
     let others = if lockspace.is_some() { Others::Nodes } else { Others::None };
-    let (device, is_same_device) = match &known {
+    let (device, is_same_device) = match known {
         Some(device) => ((Arc::clone(device), None), around.check_registered(&wish.device, device)),
         None => (device::open(&wish.device, others, wish.spectator)?, watch::check_path(&wish.device)),
     };
@@ -131,7 +131,7 @@ fn open_and_start(
         // It neither writes nor takes locks.
         (None, true) => None,
     };
-    let open = || medium(known.as_ref(), &wish.device, wish.spectator);
+    let open = || medium(known, &wish.device, wish.spectator);
     let progress = &mut |what| tell(Step::Waits(Some(what)));
     let claim = usage.map(|usage| Claim::acquire(around, superblock, &usage, &open, progress));
     let claim = claim.transpose().map_err(|e| e.to_string())?.unwrap_or_default();
@@ -227,7 +227,7 @@ impl Mounts {
         let names: Vec<String> =
             [wish.device.clone()].into_iter().chain(lockspace.as_ref().map(|_| table)).collect();
         self.reserve(&names, tell)?;
-        let mounted = open_and_start(around, (wish, &superblock), known, lockspace, tell);
+        let mounted = open_and_start(around, (wish, &superblock), known.as_ref(), lockspace, tell);
         let mut all = lock(&self.all);
         all.retain(|one| !matches!(one.state().phase, Phase::Over(_)));
         all.extend(mounted.iter().cloned());

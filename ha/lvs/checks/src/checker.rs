@@ -81,7 +81,12 @@ pub fn once(check: &Check) -> Outcome {
 
 fn runtime() -> io::Result<Runtime> {
     let mut builder = Builder::new_current_thread();
-    builder.enable_io().enable_time().thread_name("lvs-script").on_thread_start(service::panics::isolate_thread).build()
+    builder
+        .enable_io()
+        .enable_time()
+        .thread_name("lvs-script")
+        .on_thread_start(service::panics::isolate_thread)
+        .build()
 }
 
 async fn serve(shared: Arc<Shared>) {

@@ -68,7 +68,10 @@ fn report_inapplicable(wanted: &WantedService, place: &Place, notices: &mut Noti
     if let ServiceKey::Port { address, .. } = service.key
         && (address.ip().is_unspecified() || address.ip().is_multicast())
     {
-        notices.say(place, format!("{} matches no packet: write the virtual address, or use a firewall mark", service.key));
+        notices.say(
+            place,
+            format!("{} matches no packet: write the virtual address, or use a firewall mark", service.key),
+        );
     }
     if (service.flags.fallback || service.flags.port) && !matches!(service.scheduler, Sh | Mh) {
         notices.no_effect(place, "a scheduler flag", "fallback and port apply only to sh and mh");

@@ -122,7 +122,12 @@ pub(crate) struct Planned {
 
 impl Planned {
     fn out(server: Server, standing: Standing, is_listed: bool) -> Planned {
-        Planned { server: Server { weight: 0, ..server }, standing, listed: is_listed.then_some(0), is_taken_out: true }
+        Planned {
+            server: Server { weight: 0, ..server },
+            standing,
+            listed: is_listed.then_some(0),
+            is_taken_out: true,
+        }
     }
 }
 
@@ -360,7 +365,8 @@ fn place_sorry(
         let is_listed = of_file.get(&planned.server.address).is_none_or(|wanted| wanted.inhibit);
         *planned = Planned::out(planned.server, Standing::NoQuorum, is_listed);
     }
-    let planned = Planned { server: sorry, standing: Standing::Sorry, listed: Some(sorry.weight), is_taken_out: false };
+    let planned =
+        Planned { server: sorry, standing: Standing::Sorry, listed: Some(sorry.weight), is_taken_out: false };
     match same {
         Some(at) => servers[at] = planned,
         None => servers.push(planned),

@@ -177,7 +177,9 @@ impl Blocked {
                 its chain with `ct state untracked accept` (iptables: `-m conntrack --ctstate UNTRACKED -j ACCEPT`)"
                 .to_owned(),
         };
-        let message = format!("{service}: new connections of the last {WINDOW_S} s were not forwarded, because {cause}");
+        let message = format!(
+            "{service}: new connections of the last {WINDOW_S} s were not forwarded, because {cause}"
+        );
         Blocked { service, obstacle, message }
     }
 }

@@ -58,8 +58,7 @@ use crate::pump::{Closed, Pump};
 const REMEMBERED: Duration = Duration::from_secs(10);
 /// For how long rules that look the same are not written again, though somebody has changed something.
 const TRUSTED: Duration = Duration::from_secs(30);
-const BLOCKED: &str =
-    "the firewall's output chain drops the director's packets: begin it with `ct state untracked accept` (iptables: `-m conntrack --ctstate UNTRACKED -j ACCEPT`)";
+const BLOCKED: &str = "the firewall's output chain drops the director's packets: begin it with `ct state untracked accept` (iptables: `-m conntrack --ctstate UNTRACKED -j ACCEPT`)";
 const RIGHTS: &str = "; a director's plinthd runs as root, with CAP_NET_ADMIN and CAP_NET_RAW";
 
 /// Says what an error is about.

@@ -106,8 +106,11 @@ impl Nft {
             Err(e) if e.raw_os_error() == Some(libc::ENOENT) => Vec::new(),
             replies => replies?,
         };
-        let lists = replies.iter().filter_map(|reply| reply.attributes(HEADER_BYTES).nested(NFTA_SET_ELEM_LIST_ELEMENTS));
-        let key = |element| Some(Fields::new(element).nested(NFTA_SET_ELEM_KEY)?.get(NFTA_DATA_VALUE)?.to_vec());
+        let lists = replies
+            .iter()
+            .filter_map(|reply| reply.attributes(HEADER_BYTES).nested(NFTA_SET_ELEM_LIST_ELEMENTS));
+        let key =
+            |element| Some(Fields::new(element).nested(NFTA_SET_ELEM_KEY)?.get(NFTA_DATA_VALUE)?.to_vec());
         Ok(lists.flatten().filter_map(|(_, element)| key(element)).collect())
     }
 

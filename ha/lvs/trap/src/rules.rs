@@ -215,8 +215,10 @@ impl Rules {
             ("mark".to_owned(), "meta mark".to_owned()),
         ];
         for name in Checkpoint::ALL.map(Checkpoint::name) {
-            let mut rules =
-                vec!["meta l4proto != { 6, 17 } return".to_owned(), "tcp flags & (syn | rst) != syn return".into()];
+            let mut rules = vec![
+                "meta l4proto != { 6, 17 } return".to_owned(),
+                "tcp flags & (syn | rst) != syn return".into(),
+            ];
             for (selector, (kind, key)) in SELECTORS.into_iter().zip(&keys) {
                 self.table.declarations += &format!(
                     "add set {} {name}_{selector} {{ type {kind}; flags dynamic, timeout; timeout {WINDOW_S}s; }}\n",

@@ -204,7 +204,7 @@ impl Agent<'_> {
                 Err(e) => Err(e.to_string()),
             }
         };
-        let file = self.context.root.join(&self.file);
+        let file = self.context.root.join(self.file);
         let disks = plinth(&["drbdadm", "-c", &file.to_string_lossy(), "sh-ll-dev", self.replica.name()]);
         let is_volume =
             |disk: &&str| disk.strip_prefix("/dev/").is_some_and(|rest| rest.matches('/').count() == 1);

@@ -20,8 +20,8 @@ use replicator_conf::Address;
 use replicator_engine::Replicator;
 use replicator_engine::cluster::{Cluster, Happened, Manner};
 
+use super::notify::{self, DeviceEvent};
 use super::peers::Peers;
-use super::users::{self, DeviceEvent};
 use crate::node::cluster;
 use crate::node::context::Context;
 use crate::node::membership::Membership;
@@ -120,7 +120,7 @@ impl Watch {
     /// Starts the thread, where it does not run.
     pub fn start(&mut self, context: &Arc<Context>, replicator: &Arc<Replicator>) -> std::io::Result<()> {
         let Some(inputs) = self.inputs.take() else { return Ok(()) };
-        let (users, users_thread) = users::start(Arc::downgrade(context), Arc::clone(replicator))?;
+        let (users, users_thread) = notify::start(Arc::downgrade(context), Arc::clone(replicator))?;
         let worker = Worker {
             context: Arc::downgrade(context),
             link: Arc::clone(&self.link),

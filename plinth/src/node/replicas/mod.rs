@@ -32,9 +32,9 @@ use cluster::Watch;
 
 mod cluster;
 mod metrics;
+mod notify;
 mod peers;
 mod proc;
-mod users;
 
 /// The part.
 pub struct Replicas;

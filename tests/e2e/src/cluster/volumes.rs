@@ -119,7 +119,7 @@ fn rights(cluster: &Cluster<'_>) -> Result<()> {
     for command in [
         "lvchange -aly vg0/shared",
         "lvremove -f vg0/shared",
-        "lvreduce -f -L 8M vg0/shared",
+        "lvreduce -f --fs ignore -L 8M vg0/shared",
         "vgchange -cn vg0",
         "vgrename vg0 other",
         "vgexport vg0",

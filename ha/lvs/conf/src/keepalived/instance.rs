@@ -170,7 +170,9 @@ fn multicast(text: &str) -> value::Parsed<IpAddr> {
 fn peer(peers: &mut Vec<IpAddr>, args: &mut Args<'_>) -> Result {
     let (ip, is_network) = args.parse(|text| value::host(text).map(|ip| (ip, text.contains('/'))))?;
     if is_network {
-        args.notice(format!("the prefix length of unicast_peer {ip} has no effect: only that one address is a peer"));
+        args.notice(format!(
+            "the prefix length of unicast_peer {ip} has no effect: only that one address is a peer"
+        ));
     }
     peers.push(ip);
     match args.one_of(&["min_ttl", "max_ttl"]) {
@@ -315,7 +317,9 @@ impl Draft {
                 .say(place, format!("{name}: {word} has no effect beside state MASTER: write state BACKUP"));
         }
         if self.it.checks_source && self.it.peers.is_empty() {
-            let text = format!("{name}: check_unicast_src has no effect without unicast_peer: adverts of any host are accepted");
+            let text = format!(
+                "{name}: check_unicast_src has no effect without unicast_peer: adverts of any host are accepted"
+            );
             args.reader.notices.say(&args.word.place, text);
         }
         let Instance { addresses, excluded, routes, notify, .. } = &self.it;

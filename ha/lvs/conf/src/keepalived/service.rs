@@ -250,7 +250,9 @@ fn address(args: &mut Args<'_>) -> Result<SocketAddr> {
 
 fn sorry_server(into: &mut Virtual, args: &mut Args<'_>) -> Result {
     if let Some((first, _)) = into.sorry.replace((address(args)?, args.place())) {
-        args.notice(format!("sorry_server {first} has no effect: a service has only one, and the last one counts"));
+        args.notice(format!(
+            "sorry_server {first} has no effect: a service has only one, and the last one counts"
+        ));
     }
     Ok(())
 }

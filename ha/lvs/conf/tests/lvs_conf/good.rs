@@ -328,7 +328,9 @@ fn settings_that_do_not_apply_to_their_block_are_reported() {
     };
     let web = |lines| service("10.0.0.80", lines);
     let router = |lines: &str| {
-        format!("vrrp_instance V {{;interface eth0;virtual_router_id 7;virtual_ipaddress {{;10.0.0.80;}};{lines};}}")
+        format!(
+            "vrrp_instance V {{;interface eth0;virtual_router_id 7;virtual_ipaddress {{;10.0.0.80;}};{lines};}}"
+        )
     };
     let notices = |text: &str| read(&[("a.conf", text.replace(';', "\n").as_bytes())]).unwrap().notices;
     for (text, expected) in [
@@ -337,12 +339,19 @@ fn settings_that_do_not_apply_to_their_block_are_reported() {
         (web("lb_algo sh;slow_start 9"), "slow_start has no effect"),
         (web("local_address 10.0.1.9"), "local_address has no effect"),
         (web("ip_family inet6"), "ip_family has no effect"),
-        (web("persistence_timeout 0;persistence_granularity 255.0.0.0"), "persistence_granularity has no effect"),
+        (
+            web("persistence_timeout 0;persistence_granularity 255.0.0.0"),
+            "persistence_granularity has no effect",
+        ),
         (web("sorry_server 10.0.1.7 80;sorry_server 10.0.1.8 80"), "sorry_server 10.0.1.7:80 has no effect"),
         (router("check_unicast_src"), "check_unicast_src has no effect"),
         (router("unicast_peer {;10.0.0.0/24;}"), "only that one address is a peer"),
     ] {
-        assert!(matches!(&notices(&text)[..], [notice] if notice.contains(expected)), "{text}: {:?}", notices(&text));
+        assert!(
+            matches!(&notices(&text)[..], [notice] if notice.contains(expected)),
+            "{text}: {:?}",
+            notices(&text)
+        );
     }
     let applicable = [
         web("lb_algo mh;mh-port;lb_kind FNAT;local_address 10.0.1.9;ip_family inet"),

@@ -98,12 +98,18 @@ impl Running {
         let Some(path) = &mut self.path else { return };
         let keys = |is_unused| {
             let services = status.services.iter();
-            services.filter(move |report| (report.counters.connections == 0) == is_unused).map(|report| report.service.key)
+            services
+                .filter(move |report| (report.counters.connections == 0) == is_unused)
+                .map(|report| report.service.key)
         };
         let unused: BTreeSet<ServiceKey> = keys(true).collect();
         let blocked = match path.blocked(keys(true).chain(keys(false))) {
             Ok(blocked) => blocked,
-            Err(e) => return status.problems.push(format!("cannot check whether the firewall blocks services: {e}")),
+            Err(e) => {
+                return status
+                    .problems
+                    .push(format!("cannot check whether the firewall blocks services: {e}"));
+            }
         };
         // A backup routes the packets for virtual addresses to the master.
         let is_backup = status.routers.iter().any(|router| router.state != vrrp::State::Master);

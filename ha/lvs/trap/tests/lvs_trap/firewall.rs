@@ -22,7 +22,12 @@ fn bans_in_prerouting_and_input_stop_new_connections_needs_root() {
         net.serve(service, server, Forward::Nat);
         let (near, far) = connection(&net.client, service, &net.server, server);
         let before = entries(&net);
-        for hook in ["input priority filter", "input priority 2000", "prerouting priority raw", "prerouting priority mangle"] {
+        for hook in [
+            "input priority filter",
+            "input priority 2000",
+            "prerouting priority raw",
+            "prerouting priority mangle",
+        ] {
             let state = if hook.ends_with("raw") { "" } else { "ct state new" };
             net.director.sh(&format!(
                 "nft 'table inet admin {{ counter bans {{ }}; chain c {{ type filter hook {hook}; th dport 80 {state} counter name bans drop; }}; }}'"
