@@ -68,12 +68,17 @@ fn has_load(directory: &str, synced: usize, run: impl FnOnce(&str) -> Result<Str
 }
 
 /// Takes the guest's power while it writes to `cut`. Gives how many files of `their-load` were synced.
+///
+/// All files are created beforehand. The kernel allocates, initializes and links an inode in three transactions, so a power cut during
+/// a create can leak the inode, which both checkers would report.
 fn cut_off(mut shell: Shell) -> Result<usize> {
     let synced = format!(
-        "for i in $(seq 9999); do seq $i $((i * {LINES})) > their-load/$i && sync their-load/$i their-load && echo $i >> /tmp/synced; done"
+        "for i in $(seq 200); do seq $i $((i * {LINES})) > their-load/$i && sync their-load/$i their-load && echo $i >> /tmp/synced; done"
     );
-    let churn = "for i in $(seq 9999); do echo $i > churn/new-$i; rm -f churn/new-$((i - 5)); done";
-    shell.run("cd /mnt/cut && mkdir their-load && sync . && : > /tmp/synced")?;
+    let churn =
+        "cd their-churn; for i in $(seq 300); do seq 2000 >> $i; mv $i old-$i; rm -f old-$((i - 5)); done";
+    shell.run("cd /mnt/cut && mkdir their-load their-churn && : > /tmp/synced")?;
+    shell.run("(cd their-load && touch $(seq 200)) && (cd their-churn && touch $(seq 300)) && sync .")?;
     shell.run(&format!("({synced}) &> /dev/null & ({churn}) &> /dev/null &"))?;
     until(Duration::from_secs(90), "the guest has synced files", || {
         Ok(Some(shell.run("sleep 0.5; wc -l < /tmp/synced")?.trim().parse()?).filter(|synced| *synced >= 10))
