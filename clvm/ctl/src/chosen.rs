@@ -1,7 +1,7 @@
 //! What operands name: groups, LVs and PVs, by names, paths and tags. What is not there is said, and the rest is done all the same.
 
 use clvm_metadata::vg::{Flags, PhysicalVolume};
-use clvm_metadata::{LogicalVolume, VolumeGroup};
+use clvm_metadata::{LogicalVolume, Uuid, VolumeGroup};
 
 use crate::lost;
 use crate::report::row::Row;
@@ -17,12 +17,14 @@ pub struct Chosen<T> {
     pub done: Done,
 }
 
-/// A group, or some of its LVs, that a command chose before it locked the group.
+/// A group, or some of its LVs or PVs, that a command chose before it locked the group.
 pub enum Selected {
     /// A group, by name.
     Group(String),
     /// The names of a group and of its LVs.
     Lvs(String, Vec<String>),
+    /// The name of a group, and the UUID of one of its PVs.
+    Pv(String, Uuid),
 }
 
 impl Selected {
@@ -36,7 +38,7 @@ impl Selected {
         if tags.is_empty() && !session.given.has("select") {
             return Ok(());
         }
-        let (Selected::Group(name) | Selected::Lvs(name, _)) = self;
+        let (Selected::Group(name) | Selected::Lvs(name, _) | Selected::Pv(name, _)) = self;
         let is_meant = |group: &VolumeGroup| session.meant.is_none_or(|uuid| uuid == group.uuid);
         // The caller reports objects that no longer exist.
         let Some(found) = world.looked.named(name).find(|found| is_meant(&found.group)) else {
@@ -50,8 +52,24 @@ impl Selected {
                 let chosen = (0..group.lvs.len()).filter(|at| lvs.contains(&group.lvs[*at].name));
                 (Kind::Lvs, chosen.map(|at| Row { lv: Some(at), ..whole }).collect())
             }
+            Selected::Pv(_, uuid) => {
+                let chosen = group.pvs.iter().enumerate().filter(|(_, pv)| pv.uuid == *uuid);
+                let row = |(at, pv): (usize, &PhysicalVolume)| Row {
+                    pv: Some(at),
+                    device: world.looked.place(pv.uuid),
+                    ..whole
+                };
+                (Kind::Pvs, chosen.map(row).collect())
+            }
         };
         let is_named = |row: &Row<'_>| {
+            if let Some(pv) = row.pv() {
+                return tags.is_empty()
+                    || pv.tags.iter().any(|tag| tags.contains(&tag.as_str()))
+                    || operands
+                        .iter()
+                        .any(|operand| *operand == pv.device || *operand == pv.uuid.to_string());
+            }
             let own_tags = group.tags.iter().chain(row.lv().into_iter().flat_map(|lv| &lv.tags));
             let names_it = |(vg, lv): (String, Option<String>)| {
                 (vg == *name || vg == group.uuid.to_string())

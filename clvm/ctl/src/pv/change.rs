@@ -3,6 +3,7 @@
 use clvm_metadata::vg::Flags;
 use clvm_volume::group::{allow, tag_pv};
 
+use crate::chosen::Selected;
 use crate::session::{Done, Fail, Session};
 use crate::world::{View, World};
 
@@ -19,16 +20,19 @@ pub fn run(session: &mut Session<'_, '_>) -> Done {
     let crate::chosen::Chosen { found, mut done } = crate::chosen::pvs(session, &world, &views, false);
     let found = crate::report::chosen(session, crate::report::Kind::Pvs, found)?;
     let named = |row: &crate::report::row::Row<'_>| match row.pv() {
-        Some(pv) => (pv.device.clone(), row.group().map(|group| group.name.clone())),
+        Some(pv) => (pv.device.clone(), row.group().map(|group| (group.name.clone(), pv.uuid))),
         None => (row.device.map(|at| world.looked.devices[at].name().to_owned()).unwrap_or_default(), None),
     };
-    let pvs: Vec<(String, Option<String>)> = found.iter().map(named).collect();
+    let pvs: Vec<_> = found.iter().map(named).collect();
     drop(found);
     drop(views);
     drop(world);
     for pv in pvs {
         let changed_one = match pv {
-            (pv, Some(group)) => one(session, &pv, &group),
+            (pv, Some((group, uuid))) => {
+                session.selected = Some(Selected::Pv(group.clone(), uuid));
+                one(session, &pv, &group)
+            }
             (pv, None) => alone(session, &pv),
         };
         match changed_one {

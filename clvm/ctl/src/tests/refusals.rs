@@ -296,11 +296,19 @@ fn malformed_selections_remove_nothing() {
 
 #[test]
 fn a_selection_is_checked_again_under_the_lock() {
-    for line in ["lvremove -f @old", "lvremove -f -S lv_tags=old", "vgremove -f -S lv_tags=old"] {
-        let machine = Machine::with(1, &["lvcreate -an -Zn -L4m -n db --addtag old vg"]);
+    for line in [
+        "lvremove -f @old",
+        "lvremove -f -S lv_tags=old",
+        "vgremove -f -S lv_tags=old",
+        "pvchange -xn @old",
+        "pvchange -xn -S pv_tags=old",
+    ] {
+        let machine =
+            Machine::with(1, &["lvcreate -an -Zn -L4m -n db --addtag old vg", "pvchange --addtag old %0"]);
         let tagged = machine.folder.path("tagged");
         std::fs::copy(machine.disk(0), &tagged).unwrap();
         machine.succeeds("lvchange --deltag old vg/db");
+        machine.succeeds("pvchange --deltag old %0");
         // The first scan still sees the tag.
         let first = Mutex::new(Some(tagged));
         let open_stale_once =
@@ -310,6 +318,7 @@ fn a_selection_is_checked_again_under_the_lock() {
             Terminal::capture(machine.folder.root(), "", |t| crate::run_on(&open_stale_once, &words, t));
         assert!(code == 5 && err.contains("no longer matches the selection"), "{line}: {err}");
         assert_eq!(machine.report("lvs -o lv_name"), "db");
+        assert_eq!(machine.report("pvs -o pv_allocatable"), "allocatable");
     }
 }
 
