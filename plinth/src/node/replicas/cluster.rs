@@ -20,6 +20,7 @@ use replicator_conf::Address;
 use replicator_engine::Replicator;
 use replicator_engine::cluster::{Cluster, Happened, Manner};
 
+use super::backlog::Backlog;
 use super::notify::{self, DeviceEvent};
 use super::peers::Peers;
 use crate::node::cluster;
@@ -120,19 +121,22 @@ impl Watch {
     /// Starts the thread, where it does not run.
     pub fn start(&mut self, context: &Arc<Context>, replicator: &Arc<Replicator>) -> std::io::Result<()> {
         let Some(inputs) = self.inputs.take() else { return Ok(()) };
-        let (users, users_thread) = notify::start(Arc::downgrade(context), Arc::clone(replicator))?;
+        let users = notify::start(Arc::downgrade(context), Arc::clone(replicator))?;
+        let node = Arc::downgrade(context);
+        let saver = Backlog::start("replica-saver", move |()| {
+            if let Some(context) = node.upgrade() {
+                lock(&context.state::<super::State>()).save(&context.root);
+            }
+        })?;
         let worker = Worker {
             context: Arc::downgrade(context),
             link: Arc::clone(&self.link),
             replicator: Arc::clone(replicator),
             referee: Referee::default(),
             users,
+            saver,
         };
-        let body = move || {
-            worker.run(&inputs);
-            // A panic of it was logged.
-            let _ = users_thread.join();
-        };
+        let body = move || worker.run(&inputs);
         self.thread = Some(std::thread::Builder::new().name("replica-cluster".into()).spawn(body)?);
         Ok(())
     }
@@ -150,7 +154,9 @@ struct Worker {
     link: Arc<Link>,
     replicator: Arc<Replicator>,
     referee: Referee,
-    users: Sender<DeviceEvent>,
+    users: Backlog<DeviceEvent>,
+    /// Writes the replicator's configuration, because this thread must wait neither for the state's lock nor for a disk.
+    saver: Backlog<()>,
 }
 
 impl Worker {
@@ -228,7 +234,6 @@ impl Worker {
     }
 
     fn happened(&mut self, happened: Happened) -> Vec<Act> {
-        let Some(context) = self.context.upgrade() else { return Vec::new() };
         match happened {
             Happened::Encrypted { peer } => self.link.peers.encrypts(peer),
             Happened::Apart { resource } => {
@@ -238,18 +243,13 @@ impl Worker {
             }
             Happened::DiskFailed { minor } => {
                 self.replicator.forget_disk(minor);
-                lock(&context.state::<super::State>()).save(&context.root);
+                self.saver.push(());
             }
-            Happened::Came { minor } => self.notify(DeviceEvent::Appeared { minor }),
-            Happened::Changed { device } => self.notify(DeviceEvent::Changed(device)),
-            Happened::Opened { device } => self.notify(DeviceEvent::Opened(device)),
-            Happened::Closed { device } => self.notify(DeviceEvent::Closed(device)),
+            Happened::Came { minor } => self.users.push(DeviceEvent::Appeared { minor }),
+            Happened::Changed { device } => self.users.push(DeviceEvent::Changed(device)),
+            Happened::Opened { device } => self.users.push(DeviceEvent::Opened(device)),
+            Happened::Closed { device } => self.users.push(DeviceEvent::Closed(device)),
         }
         Vec::new()
-    }
-
-    fn notify(&self, event: DeviceEvent) {
-        // That thread ends early only if the node has been dropped.
-        let _ = self.users.send(event);
     }
 }

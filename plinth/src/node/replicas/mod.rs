@@ -30,6 +30,7 @@ use super::users;
 use super::{attachments, target};
 use cluster::Watch;
 
+mod backlog;
 mod cluster;
 mod metrics;
 mod notify;

@@ -4,17 +4,17 @@
 //! end, so the thread that delivers verdicts must never wait for it.
 
 use std::collections::BTreeMap;
-use std::sync::mpsc::{Receiver, Sender, channel};
 use std::sync::{Arc, Weak};
-use std::thread::JoinHandle;
 
 use attach::Attachment;
 use replicator_engine::Replicator;
 
+use super::backlog::Backlog;
 use crate::node::context::Context;
 use crate::node::{attachments, target};
 
 /// What has happened to a device. See [`replicator_engine::cluster::Happened`].
+#[derive(PartialEq)]
 pub enum DeviceEvent {
     Appeared { minor: u32 },
     Changed(String),
@@ -22,23 +22,14 @@ pub enum DeviceEvent {
     Closed(String),
 }
 
-/// Starts the thread, which ends when the sender is dropped.
-pub fn start(
-    context: Weak<Context>,
-    replicator: Arc<Replicator>,
-) -> std::io::Result<(Sender<DeviceEvent>, JoinHandle<()>)> {
-    let (sender, events) = channel();
-    let body = move || run(&context, &replicator, &events);
-    Ok((sender, std::thread::Builder::new().name("replica-users".into()).spawn(body)?))
-}
-
-fn run(context: &Weak<Context>, replicator: &Arc<Replicator>, events: &Receiver<DeviceEvent>) {
+/// Starts the thread.
+pub fn start(context: Weak<Context>, replicator: Arc<Replicator>) -> std::io::Result<Backlog<DeviceEvent>> {
     // The attachments of closed devices, to restore them.
     let mut detached: BTreeMap<String, Attachment> = BTreeMap::new();
-    for event in events {
+    Backlog::start("replica-users", move |event| {
         let Some(context) = context.upgrade() else { return };
         match event {
-            DeviceEvent::Appeared { minor } => super::came(&context, replicator, minor),
+            DeviceEvent::Appeared { minor } => super::came(&context, &replicator, minor),
             DeviceEvent::Changed(device) => context.state::<target::Running>().follow(&device),
             DeviceEvent::Opened(device) => {
                 context.state::<target::Running>().renew(&device);
@@ -62,5 +53,5 @@ fn run(context: &Weak<Context>, replicator: &Arc<Replicator>, events: &Receiver<
                 }
             }
         }
-    }
+    })
 }

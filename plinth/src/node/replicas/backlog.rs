@@ -1,0 +1,70 @@
+//! A worker thread with a queue that never blocks the sender.
+//!
+//! An item replaces an equal one that is still queued, and goes to the back. So the queue is bounded by the number of distinct items, and
+//! their last occurrences keep their order.
+
+use std::collections::VecDeque;
+use std::sync::{Arc, Condvar, Mutex, PoisonError};
+use std::thread::JoinHandle;
+
+use base::lock;
+
+struct Queue<T> {
+    items: VecDeque<T>,
+    is_closed: bool,
+}
+
+/// Dropping it waits until the worker has handled all items.
+pub struct Backlog<T> {
+    shared: Arc<(Mutex<Queue<T>>, Condvar)>,
+    thread: Option<JoinHandle<()>>,
+}
+
+impl<T: PartialEq + Send + 'static> Backlog<T> {
+    pub fn start(name: &str, mut handle: impl FnMut(T) + Send + 'static) -> std::io::Result<Self> {
+        let shared =
+            Arc::new((Mutex::new(Queue { items: VecDeque::new(), is_closed: false }), Condvar::new()));
+        let own = Arc::clone(&shared);
+        let next = move || {
+            let is_idle = |queue: &mut Queue<T>| queue.items.is_empty() && !queue.is_closed;
+            own.1.wait_while(lock(&own.0), is_idle).unwrap_or_else(PoisonError::into_inner).items.pop_front()
+        };
+        let body = move || std::iter::from_fn(next).for_each(&mut handle);
+        Ok(Backlog { shared, thread: Some(std::thread::Builder::new().name(name.into()).spawn(body)?) })
+    }
+
+    pub fn push(&self, item: T) {
+        let mut queue = lock(&self.shared.0);
+        queue.items.retain(|queued| *queued != item);
+        queue.items.push_back(item);
+        self.shared.1.notify_one();
+    }
+}
+
+impl<T> Drop for Backlog<T> {
+    fn drop(&mut self) {
+        lock(&self.shared.0).is_closed = true;
+        self.shared.1.notify_one();
+        // The panic hook has already reported a panic.
+        let _ = self.thread.take().map(JoinHandle::join);
+    }
+}
+
+#[test]
+fn blocked_worker_neither_blocks_the_sender_nor_grows_the_queue() -> anyhow::Result<()> {
+    let (handled, results) = std::sync::mpsc::channel();
+    let (release, released) = std::sync::mpsc::channel::<()>();
+    let backlog = Backlog::start("blocked", move |item: &str| {
+        assert!(handled.send(item).is_ok());
+        assert!(released.recv().is_err());
+    })?;
+    backlog.push("first");
+    assert_eq!(results.recv()?, "first");
+    for item in ["closed", "opened"].repeat(1000).into_iter().chain(["closed"]) {
+        backlog.push(item);
+    }
+    drop(release);
+    drop(backlog);
+    assert_eq!(results.iter().collect::<Vec<_>>(), ["opened", "closed"]);
+    Ok(())
+}
