@@ -1,4 +1,4 @@
-//! DRBD's rules for the handlers `fence-peer` and `unfence-peer`.
+//! DRBD's rules for the handlers `fence-peer`, `unfence-peer` and `before-resync-source`.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicI32, AtomicUsize, Ordering};
 
 use replicator_conf::options::{DiskOptions, Fencing};
 use replicator_conf::request::{Action, Request};
+use replicator_wire::ConnectionState;
 use testkit::wait::wait_for;
 
 use super::backing_disks::join;
@@ -73,4 +74,28 @@ fn peer_is_unfenced_by_the_next_daemon() {
     wait_for("unfence-peer", || after.unfenced.load(Ordering::SeqCst) > 0);
     a.stop();
     b.stop();
+}
+
+#[test]
+fn before_resync_source_aborts_the_resync_unless_it_exits_with_0_or_3() {
+    for code in [3, 1] {
+        let directory = tempfile::tempdir().unwrap();
+        let run = move |name: &str, _: u32| Some(if name == "before-resync-source" { code } else { 0 });
+        let a = Node::of_cluster(directory.path(), 0, Arc::new(()), Arc::new(run))
+            .attached(DiskOptions::default());
+        let (b, [one, two]) = (Node::start(directory.path(), 1), ports());
+        a.device(Action::Primary { force: true });
+        a.connect([one, two], false);
+        b.connect([two, one], false);
+        if code == 3 {
+            a.wait_for("the resync has finished", synced);
+        } else {
+            wait_for("the source has disconnected", || {
+                a.replicator.view().unwrap()[0].connection_state() == ConnectionState::StandAlone
+            });
+            b.wait_for("the target is unchanged", |status| status.contains("  disk:Inconsistent"));
+        }
+        a.stop();
+        b.stop();
+    }
 }
