@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use crate::agent::Action;
 use crate::findings::shown;
-use crate::{ClusterConf, MethodDevice, Parameters};
+use crate::{ClusterConf, ClusterNode, Method, MethodDevice, Parameters};
 
 /// Where agents are looked for that are given by their name, in this order.
 pub const AGENT_FOLDERS: [&str; 4] = ["/usr/sbin", "/sbin", "/usr/bin", "/usr/local/sbin"];
@@ -111,12 +111,27 @@ impl ClusterConf {
     ///
     /// This goes by names. Before it fences, a node checks that the agent does not describe itself as a fabric agent.
     pub fn is_turned_off_before_takeover(&self) -> bool {
-        let turns_off = |agent: &str| !cuts_off(agent) && agent != PERSON;
-        let is_switch = |device| self.parameters(device).is_ok_and(|all| turns_off(agent_name(&all)));
         let mut devices = self.nodes.iter().flat_map(|node| &node.methods).flat_map(|method| &method.devices);
         self.cman.two_node
             && self.nodes.iter().all(|node| node.unfence.is_empty() && !node.methods.is_empty())
-            && devices.all(is_switch)
+            && devices.all(|device| self.assumed_switch(device).is_some())
+    }
+
+    /// The agents that turn `node` off, if each of its methods has one. This goes by names, so their metadata must confirm it.
+    pub fn assumed_switches(&self, node: &ClusterNode) -> Option<Vec<String>> {
+        let of_method = |method: &Method| -> Vec<String> {
+            method.devices.iter().filter_map(|device| self.assumed_switch(device)).collect()
+        };
+        let methods: Vec<Vec<String>> = node.methods.iter().map(of_method).collect();
+        let has_switches = !methods.is_empty() && methods.iter().all(|agents| !agents.is_empty());
+        (has_switches && node.unfence.is_empty()).then(|| methods.concat())
+    }
+
+    /// The agent of `device`, unless its name shows that it does not control power.
+    fn assumed_switch(&self, device: &MethodDevice) -> Option<String> {
+        let mut parameters = self.parameters(device).ok()?;
+        let name = agent_name(&parameters);
+        if cuts_off(name) || name == PERSON { None } else { parameters.remove("agent") }
     }
 
     /// All parameters of a device for a node: its own win over those of the fence device.

@@ -178,6 +178,20 @@ pub fn describe_agent(agent: &str) -> Known {
     know(&Parameters::from([("agent".to_owned(), agent.to_owned())]), METADATA_LIMIT)
 }
 
+/// Checks that the metadata of `agent`, if it has any, are those of a power switch.
+///
+/// # Errors
+/// It is a fabric agent, is not installed, or did not answer in time.
+pub fn check_power_switch(agent: &str) -> Result<(), String> {
+    match ask(&Parameters::from([("agent".to_owned(), agent.to_owned())]), METADATA_LIMIT)? {
+        Known::Told(told) if told.is_fabric() => {
+            Err(format!("{agent} is a fabric fence agent, so a node that it has fenced may still be running"))
+        }
+        Known::Told(_) | Known::Silent => Ok(()),
+        Known::Missing(why) => Err(why),
+    }
+}
+
 /// What can never fence in a cluster.conf, as far as this node's agents know.
 pub fn check_agents(text: &str) -> Vec<Problem> {
     let end = Instant::now() + CHECK_LIMIT;
@@ -277,6 +291,15 @@ mod tests {
         );
         assert_eq!(turned_off(off, false), Ok(()));
         assert_eq!(turned_off(&format!("{off}{reboot}"), true), Ok(()));
+        let check =
+            |text: &str| check_power_switch(&folder.0.program("fence_port", text).display().to_string());
+        assert_eq!(check(&port(&format!("{off}{reboot}"))), Ok(()));
+        assert!(check(&port(off)).is_err());
+        assert!(
+            check(&port(off).replace("<?xml version='1.0'?>", "")).is_err(),
+            "the declaration is optional"
+        );
+        assert!(check_power_switch("fence_nobody_has").is_err());
         let path = folder
             .0
             .program("fence_slow", "case \"$*\" in *metadata*) sleep 600;; esac")

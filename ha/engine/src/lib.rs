@@ -44,7 +44,7 @@ use std::time::{Duration, Instant};
 use base::{Life, Root};
 use block::Registry;
 
-pub use agents::{check_agents, describe_agent};
+pub use agents::{check_agents, check_power_switch, describe_agent};
 #[cfg(feature = "fuzzing")]
 pub use fuzz::{fuzz_questions, fuzz_state};
 pub use group::Group;

@@ -16,6 +16,7 @@ mod alerts;
 mod questions;
 mod session;
 mod sight;
+mod switches;
 
 use std::sync::{Arc, Condvar, Mutex, PoisonError};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};

@@ -16,6 +16,7 @@ use reactor::clock;
 
 use crate::alerts::Alerts;
 use crate::sight::{ANSWER, Sight, is_strained};
+use crate::switches::Switches;
 use crate::{Runner, lock, spawn, unix_ms};
 
 pub(crate) const LEDGER: &str = "/run/plinth/services/running";
@@ -182,6 +183,7 @@ pub(crate) struct Session<'a> {
     /// Those that have to end before the group is left.
     threads: Vec<JoinHandle<()>>,
     notices: Notices,
+    switches: Switches,
 }
 
 impl<'a> Session<'a> {
@@ -230,6 +232,7 @@ impl<'a> Session<'a> {
             alerts,
             threads: Vec::new(),
             notices,
+            switches: Switches::default(),
         };
         let agents = Arc::clone(&runner.agents);
         session.beside("services-news", Shared::listen)?;
@@ -293,7 +296,7 @@ impl<'a> Session<'a> {
     }
 
     fn look(&mut self, version: u64) {
-        let Some(sight) = Sight::of(&self.engine, version) else {
+        let Some(mut sight) = Sight::of(&self.engine, version) else {
             // No plan is made by what was so before: the node hears that it has left, or is asked again.
             if self.engine.is_running() {
                 self.shared.inner().must_look = true;
@@ -301,6 +304,11 @@ impl<'a> Session<'a> {
             }
             return;
         };
+        for (node, agents) in &sight.fenced_at_startup {
+            if agents.iter().all(|agent| self.switches.is_confirmed(agent)) {
+                sight.signs.entry(*node).or_insert(ha_manager::Sign::PoweredOff);
+            }
+        }
         let catalog = sight.text.as_deref().map(Catalog::read).transpose();
         let catalog = catalog
             .inspect_err(|why| tracing::error!("cluster.conf of the cluster is not understood: {why}"))

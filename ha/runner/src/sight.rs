@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use base::NodeId;
-use ha_conf::{ClusterConf, ClusterNode, MethodDevice};
+use ha_conf::ClusterConf;
 use ha_engine::Engine;
 use ha_fence::{Proof, Record};
 use ha_manager::Sign;
@@ -23,6 +23,8 @@ pub(crate) struct Sight {
     pub text: Option<String>,
     pub is_quorate: bool,
     pub signs: BTreeMap<NodeId, Sign>,
+    /// Nodes that were fenced without having joined. Each is off if all of its listed agents are power switches.
+    pub fenced_at_startup: Vec<(NodeId, Vec<String>)>,
 }
 
 impl Sight {
@@ -37,11 +39,9 @@ impl Sight {
             let cluster = report.cluster(node);
             let mut signs: BTreeMap<NodeId, Sign> = cluster.nodes.iter().filter_map(sign).collect();
             signs.extend(report.fencing(cx, node).victims.iter().map(|victim| (victim.node, Sign::Victim)));
-            for record in node.fence_history() {
-                if !node.has_seen(record.node) && proves_power_off(node.conf(), &record) {
-                    signs.entry(record.node).or_insert(Sign::PoweredOff);
-                }
-            }
+            let unseen = node.fence_history().into_iter().filter(|record| !node.has_seen(record.node));
+            let fenced_at_startup =
+                unseen.filter_map(|record| Some((record.node, switches(node.conf(), &record)?))).collect();
             let version = node.conf().version;
             Sight {
                 me: node.me(),
@@ -49,26 +49,20 @@ impl Sight {
                 text: (version != known).then(|| node.text().to_owned()),
                 is_quorate: cluster.quorum.quorate,
                 signs,
+                fenced_at_startup,
             }
         };
         engine.ask(ANSWER, look).ok()
     }
 }
 
-/// Whether a fence has ended the node's programs. A fence at the storage or the fabric leaves them running.
-fn proves_power_off(conf: &ClusterConf, record: &Record) -> bool {
-    let is_switch = |device: &MethodDevice| {
-        conf.parameters(device).is_ok_and(|parameters| !ha_conf::cuts_off(ha_conf::agent_name(&parameters)))
-    };
-    let has_only_switches = |node: &ClusterNode| {
-        node.unfence.is_empty() && node.methods.iter().all(|method| method.devices.iter().any(is_switch))
-    };
-    record.success
-        && match record.proof {
-            Proof::Acknowledged => true,
-            Proof::Devices => conf.nodes.iter().any(|node| node.id == record.node && has_only_switches(node)),
-            Proof::Returned => false,
-        }
+/// The agents on which it depends whether a fence has turned its victim off. None if the victim may still be running.
+fn switches(conf: &ClusterConf, record: &Record) -> Option<Vec<String>> {
+    match record.proof {
+        Proof::Acknowledged if record.success => Some(Vec::new()),
+        Proof::Devices if record.success => conf.assumed_switches(conf.node(record.node)?),
+        Proof::Acknowledged | Proof::Devices | Proof::Returned => None,
+    }
 }
 
 /// Whether the machine is so busy that anything may be late.
