@@ -5,33 +5,10 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use base::text::shown;
-use block::{
-    BlockDevice, Channel, ChannelContext, Complete, Features, Geometry, IoError, Request, ResizeWatcher,
-};
-use health::{InFlight, Probe, Scope, Subject};
+use block::{BlockDevice, Channel, ChannelContext, Features, Geometry, IoError, ResizeWatcher};
+use health::{Probe, ProbedChannel, Scope, Subject};
 
 const STALL_TIMEOUT: Duration = Duration::from_secs(30);
-
-/// A channel whose requests count as unanswered in the health verdict until they complete.
-struct ProbedChannel(Rc<dyn Channel>, Probe);
-
-struct Pending {
-    _in_flight: InFlight,
-}
-
-impl Complete for Pending {
-    fn complete(&self, _: u64, request: Request) {
-        let result = request.result;
-        request.complete(result);
-    }
-}
-
-impl Channel for ProbedChannel {
-    fn submit(&self, mut request: Request) {
-        request.push_frame(Rc::new(Pending { _in_flight: self.1.begin() }), 0);
-        self.0.submit(request);
-    }
-}
 
 /// A device whose channels are watched.
 #[derive(Debug)]
@@ -92,7 +69,7 @@ fn request_of_the_kernel_is_unanswered_until_it_completes() -> Result<(), IoErro
         let is_ours = |reading: &&health::Reading| reading.subject.scope == Scope::Device("probed".into());
         health::verdict().readings.iter().find(is_ours).map(|reading| reading.oldest_request.is_some())
     };
-    channel.submit(Request::flush());
+    channel.submit(block::Request::flush());
     assert_eq!(is_waiting(), Some(true));
     context.completions.run();
     assert_eq!(is_waiting(), Some(false));

@@ -5,12 +5,16 @@
 //! `plinth status`, the web UI, the metrics, the resource monitors, the witness vote and the watchdog all read that verdict.
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 
+mod channel;
+
 use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::{Arc, Mutex, Weak};
 use std::time::{Duration, Instant};
 
 use base::lock;
+
+pub use channel::ProbedChannel;
 
 static PROBES: Mutex<Vec<Weak<Inner>>> = Mutex::new(Vec::new());
 

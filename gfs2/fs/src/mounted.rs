@@ -23,7 +23,7 @@ use crate::host::{Host, Inbox, Kernel, Mail, Runner};
 use crate::locks::TAIL;
 use crate::mounts::claim::{Claim, LossHandler};
 use crate::mounts::lockspace::{Lockspace, LockspaceUser};
-use crate::mounts::watch::{self, DeviceCheck, ProbedChannel, Probes};
+use crate::mounts::watch::{self, DeviceCheck, Probes};
 
 /// How long the mount's thread may take for what needs no disk.
 const QUICK: Duration = Duration::from_secs(10);
@@ -184,7 +184,7 @@ impl Mounted {
         let runner = home.install(QUICK, move |context, _| {
             let numbers = Numbers { root: FileId::of(system.superblock.root), block_bytes };
             let channel = own.open(&context.ring().channel_context()).map_err(io::Error::other)?;
-            let channel: Rc<dyn block::Channel> = Rc::new(ProbedChannel(channel, disk_probe));
+            let channel: Rc<dyn block::Channel> = Rc::new(health::ProbedChannel(channel, disk_probe));
             let host = Rc::new(Host::new(name, own, numbers, inbox, session));
             let node =
                 Node::new(host.clone(), (channel, context.ring().pool().clone(), sector), system, settings);

@@ -2,13 +2,11 @@
 
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::{Path, PathBuf};
-use std::rc::Rc;
 use std::time::Duration;
 
 use base::Root;
 use base::text::shown;
-use block::{Channel, Complete, Request};
-use health::{InFlight, Probe, Scope, Subject};
+use health::{Probe, Scope, Subject};
 use service::mounts::Place;
 
 use crate::api::{Number, Wish};
@@ -96,27 +94,6 @@ pub fn check_path(path: &str) -> DeviceCheck {
     Box::new(move || identity(&path) == opened)
 }
 
-/// A channel whose requests count as unanswered in a probe until they complete.
-pub struct ProbedChannel(pub Rc<dyn Channel>, pub Probe);
-
-struct Pending {
-    _in_flight: InFlight,
-}
-
-impl Complete for Pending {
-    fn complete(&self, _: u64, request: Request) {
-        let result = request.result;
-        request.complete(result);
-    }
-}
-
-impl Channel for ProbedChannel {
-    fn submit(&self, mut request: Request) {
-        request.push_frame(Rc::new(Pending { _in_flight: self.1.begin() }), 0);
-        self.0.submit(request);
-    }
-}
-
 /// A path as utab has it.
 pub fn utab_escaped(path: &Path) -> Vec<u8> {
     let one = |byte: &u8| {
@@ -162,7 +139,8 @@ pub fn dead_mounts(root: &Root, served: &dyn Fn() -> Vec<Number>) -> Vec<String>
 mod tests {
     use std::time::Instant;
 
-    use block::{BlockDevice, ChannelContext, MemoryDevice};
+    use block::{BlockDevice, Channel, ChannelContext, MemoryDevice, Request};
+    use health::ProbedChannel;
 
     use super::*;
 
