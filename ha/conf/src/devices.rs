@@ -47,35 +47,15 @@ pub(crate) fn node(found: &mut Findings, xml: Xml, node: &ClusterNode, conf: &Cl
     }
     let letting_in = named(xml, "unfence").flat_map(|u| named(u, "device"));
     letting_in.zip(&node.unfence).for_each(|(xml, read)| device(found, xml, read, conf));
-    keys(found, xml, node, conf);
+    for device in node.methods.iter().flat_map(|method| &method.devices) {
+        if let Err(why) = conf.check_key(node, device) {
+            found.warn(start(xml), format!("this never fences: {why}"));
+        }
+    }
     shut_out(found, xml, node, |d| {
         let agent = conf.parameters(d).map(|p| agent_name(&p).to_owned()).ok()?;
         (cuts_off(&agent) && agent != STORAGE).then_some(agent)
     });
-}
-
-/// Keys of `fence_scsi` that are not the one that the node registers by: what nobody has cannot be taken away.
-fn keys(found: &mut Findings, xml: Xml, node: &ClusterNode, conf: &ClusterConf) {
-    let own = |device: &MethodDevice| {
-        let parameters = conf.parameters(device).ok()?;
-        (agent_name(&parameters) == RESERVATIONS).then(|| parameters.get("key").cloned())
-    };
-    for device in node.methods.iter().flat_map(|m| &m.devices) {
-        let Some(key) = own(device) else { continue };
-        let name = &device.name;
-        if conf.devices.get(name).is_some_and(|shared| shared.contains_key("key")) {
-            found.warn(
-                start(xml),
-                format!("the key of {name} would be that of every node: none could be fenced"),
-            );
-        }
-        let registered = node.unfence.iter().find(|d| d.name == *name).and_then(own);
-        if registered.is_some_and(|registered| registered != key) {
-            let message =
-                format!("{} is fenced by another key of {name} than <unfence> registers", node.name);
-            found.warn(start(xml), message);
-        }
-    }
 }
 
 /// Devices that cut a node off, by the agent that `cuts` names, and that nothing asks to let it in again.

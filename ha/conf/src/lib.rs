@@ -19,6 +19,7 @@ mod model;
 mod parse;
 pub mod qdisk;
 mod request;
+mod reservations;
 pub mod rm;
 mod rules;
 mod schema;

@@ -46,15 +46,19 @@ fn peers(node: &Node) -> Vec<NodeId> {
         .collect()
 }
 
-/// One status request for each device that fences one of `peers`.
-fn requests(node: &Node, peers: &[NodeId]) -> Vec<Run> {
+/// One status request for each device that fences one of `peers`, and the problems of devices that can never do so.
+fn requests(node: &Node, peers: &[NodeId]) -> (Vec<Run>, Vec<String>) {
     let (conf, by) = (node.conf(), node.life());
     let mut devices: BTreeMap<&str, (NodeId, Parameters)> = BTreeMap::new();
+    let mut problems = Vec::new();
     for peer in peers.iter().filter_map(|&id| conf.node(id)) {
         for device in peer.methods.iter().filter(|m| conf.is_automatic(m)).flat_map(|m| &m.devices) {
-            // `plinth cluster check` and the drill report a device that cannot be read.
-            if let Ok(request) = conf.request(device) {
-                devices.entry(&device.name).or_insert((peer.id, request.parameters));
+            match conf.fence_request(peer, device) {
+                Ok(request) => drop(devices.entry(&device.name).or_insert((peer.id, request.parameters))),
+                Err(why) => problems.push(format!(
+                    "the fence device {} cannot fence {}: {}; correct cluster.conf, and apply it with `ccs_tool update FILE`",
+                    device.name, peer.name, ha_conf::agent::plain(&why)
+                )),
             }
         }
     }
@@ -70,7 +74,7 @@ fn requests(node: &Node, peers: &[NodeId]) -> Vec<Run> {
         by: by.clone(),
         limit: CHECK_TIMEOUT,
     };
-    devices.into_iter().map(request).collect()
+    (devices.into_iter().map(request).collect(), problems)
 }
 
 fn check(run: &Run, agent: &BuiltIn) -> Option<String> {
@@ -101,13 +105,13 @@ impl FenceMonitor {
         if self.is_running || now < self.due {
             return;
         }
-        let requests = requests(node, &self.subject.1);
+        let (requests, mut problems) = requests(node, &self.subject.1);
         if requests.is_empty() {
-            return self.finished(now, Vec::new());
+            return self.finished(now, problems);
         }
         let (agent, inbox, subject) = (Arc::clone(agent), Arc::clone(inbox), self.subject.clone());
         let body = move || {
-            let problems = requests.iter().filter_map(|run| check(run, &agent)).collect();
+            problems.extend(requests.iter().filter_map(|run| check(run, &agent)));
             inbox.put(Box::new(move |driver: &mut Driver, cx: &mut Cx<'_>| {
                 driver.fence_monitor.is_running = false;
                 if driver.fence_monitor.subject == subject {

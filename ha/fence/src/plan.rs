@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use base::NodeId;
 use ha_conf::agent::Action;
-use ha_conf::{ClusterConf, MethodDevice, Parameters, STORAGE, agent_name, cuts_off};
+use ha_conf::{ClusterConf, ClusterNode, MethodDevice, Parameters, STORAGE, agent_name, cuts_off};
 
 use crate::Verb;
 
@@ -97,10 +97,11 @@ fn step(
 
 /// The steps of a method. A reboot that nobody asked for by name is off for all devices, then on for all: the node is
 /// harmless once the last supply is off, and does not wait for the rest.
-fn way(conf: &ClusterConf, node: &str, method: &ha_conf::Method) -> Result<Way, String> {
+fn way(conf: &ClusterConf, node: &ClusterNode, method: &ha_conf::Method) -> Result<Way, String> {
     let (mut steps, mut wake) = (Vec::new(), Vec::new());
     for device in &method.devices {
-        let (mut step, given) = step(conf, node, device, None)?;
+        conf.fence_request(node, device)?;
+        let (mut step, given) = step(conf, &node.name, device, None)?;
         if step.verb == Verb::Reboot && (!given || method.devices.len() > 1) {
             step.verb = Verb::Off;
             wake.push(Step { verb: Verb::On, delay: Duration::ZERO, ..step.clone() });
@@ -123,7 +124,7 @@ pub(crate) fn fencing(conf: &ClusterConf, node: NodeId, back: bool) -> Vec<Way> 
     };
     let methods = node.methods.iter().filter(one_life);
     let faulty = |name: &str, fault| Way { name: name.to_owned(), fault: Some(fault), ..Way::default() };
-    methods.map(|m| way(conf, &node.name, m).unwrap_or_else(|fault| faulty(&m.name, fault))).collect()
+    methods.map(|m| way(conf, node, m).unwrap_or_else(|fault| faulty(&m.name, fault))).collect()
 }
 
 /// Whether `ways` ask nobody but the witness of a two-node cluster, and only about Plinth's own initiator.
@@ -182,7 +183,7 @@ pub(crate) fn drill(conf: &ClusterConf) -> Vec<Question> {
                 false if !conf.is_automatic(method) => {
                     Some("it is a person: fencing would wait for fence_ack_manual".into())
                 }
-                false => way(conf, &node.name, method).err(),
+                false => way(conf, node, method).err(),
             };
             let mut asked: Vec<&MethodDevice> = Vec::new();
             for device in &method.devices {

@@ -8,12 +8,12 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use base::{Mono, NodeId};
-use ha_conf::ClusterConf;
+use ha_conf::{ClusterConf, RESERVATIONS, agent_name};
 
 use crate::job::{FenceJob, Pause, Stage};
-use crate::plan::{self, Way};
+use crate::plan::{self, Step, Way};
 use crate::state::{Known, Life, Word};
-use crate::{Cx, Fence};
+use crate::{Cx, Fence, Verb};
 
 /// Changes of members' `unfence` devices. Nodes apply a configuration at different times, so a report can precede its change.
 #[derive(Debug, Default)]
@@ -22,6 +22,8 @@ pub(crate) struct Unfencing {
     required: BTreeMap<NodeId, (Life, u64)>,
     /// The `config_version` whose devices a member has run.
     reported: BTreeMap<NodeId, (Life, u64)>,
+    /// The `fence_scsi` steps of earlier configurations. A member may still be registered by them while a change is pending.
+    replaced: BTreeMap<NodeId, Vec<Step>>,
     /// The `config_version` of this node's current attempt.
     attempt: u64,
     /// Why this node's last attempt failed.
@@ -40,16 +42,39 @@ impl Unfencing {
     }
 }
 
+/// Makes `way` also remove the keys that `replaced` registered, if it fences by reservations.
+fn remove_replaced_keys(way: &mut Way, replaced: &[Step]) {
+    let is_removal = |step: &Step| step.verb == Verb::Off && agent_name(&step.parameters) == RESERVATIONS;
+    let Some(at) = way.steps.iter().position(is_removal) else { return };
+    for key in replaced.iter().map(|old| old.parameters.get("key")) {
+        let mut step = Step { delay: Duration::ZERO, ..way.steps[at].clone() };
+        if step.parameters.remove("key").as_ref() != key {
+            step.parameters.extend(key.map(|key| ("key".to_owned(), key.clone())));
+            way.steps.insert(at + 1, step);
+            way.proof += 1;
+        }
+    }
+}
+
 impl Fence {
     /// Records whose devices differ in `next`, the configuration that is about to be applied.
     pub(crate) fn note_unfence_changes(&mut self, next: &ClusterConf) {
         // A node can fall back to an earlier version if the cluster refuses its file.
         self.unfencing.required.values_mut().for_each(|(_, version)| *version = next.version.min(*version));
         for (&node, known) in self.shared.iter().flat_map(|shared| &shared.members) {
-            let way = plan::unfencing(next, node);
+            let (way, before) = (plan::unfencing(next, node), plan::unfencing(&self.conf, node));
             if way.steps.is_empty() && way.fault.is_none() {
                 self.unfencing.required.remove(&node);
-            } else if way != plan::unfencing(&self.conf, node) {
+            } else if way != before {
+                if !self.unfencing.is_pending(node, known.life) {
+                    self.unfencing.replaced.remove(&node);
+                }
+                let replaced = self.unfencing.replaced.entry(node).or_default();
+                for step in before.steps {
+                    if agent_name(&step.parameters) == RESERVATIONS && !replaced.contains(&step) {
+                        replaced.push(step);
+                    }
+                }
                 self.unfencing.required.insert(node, (known.life, next.version));
             }
         }
@@ -101,6 +126,7 @@ impl Fence {
         let unfence = plan::unfencing(&self.conf, node);
         let delay: Duration = (lost + unfence.patience()).since(cx.now);
         for way in ways {
+            remove_replaced_keys(way, self.unfencing.replaced.get(&node).map_or(&[], Vec::as_slice));
             let mut steps = way.steps.iter_mut();
             if let Some(step) = steps.find(|step| unfence.steps.iter().any(|on| on.device == step.device)) {
                 step.delay += delay;
@@ -112,5 +138,42 @@ impl Fence {
     pub fn unfence_error(&self) -> Option<&str> {
         let known = self.shared.as_ref()?.members.get(&self.me)?;
         self.unfencing.error.as_deref().filter(|_| self.needs_unfencing(known))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn conf(fenced: &str, registered: &str) -> ClusterConf {
+        let text = format!(
+            "<cluster name='c' config_version='1'><clusternodes><clusternode name='a' nodeid='1'>\
+             <fence><method name='m'><device name='lun' {fenced}/></method></fence>\
+             <unfence><device name='lun' action='on' {registered}/></unfence></clusternode></clusternodes>\
+             <fencedevices><fencedevice name='lun' agent='fence_scsi'/></fencedevices></cluster>"
+        );
+        ha_conf::parse(&text).unwrap()
+    }
+
+    #[test]
+    fn method_fails_if_its_key_is_not_the_registered_one() {
+        let fails = |fenced, registered| {
+            plan::fencing(&conf(fenced, registered), NodeId(1), false)[0].fault.is_some()
+        };
+        assert!(fails("", "key='a3'") && fails("key='a3'", "") && fails("key='a3'", "key='a4'"));
+        assert!(!fails("", "") && !fails("key='0x0A3'", "key='a3'"));
+    }
+
+    #[test]
+    fn fence_during_a_key_change_removes_the_old_key_too() {
+        for (old, expected) in
+            [("key='a'", &[Some("b"), Some("a")][..]), ("", &[Some("b"), None]), ("key='b'", &[Some("b")])]
+        {
+            let mut way = plan::fencing(&conf("key='b'", "key='b'"), NodeId(1), false).remove(0);
+            remove_replaced_keys(&mut way, &plan::unfencing(&conf(old, old), NodeId(1)).steps);
+            let keys: Vec<_> =
+                way.steps.iter().map(|step| step.parameters.get("key").map(String::as_str)).collect();
+            assert_eq!((&keys[..], way.proof), (expected, expected.len()));
+        }
     }
 }

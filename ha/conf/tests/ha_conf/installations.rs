@@ -184,11 +184,13 @@ fn devices_that_never_fence_are_told() {
         let text = lun.replace("</fence>", &unfence).replace("port=\"1\"", method);
         told(&accepted(&text).warnings)
     };
-    assert_eq!(keyed("key=\"5\"", "key=\"5\"").len(), 1, "the other node registers 5, and is fenced by none");
+    assert!(keyed("key=\"0x05\"", "key=\"5\"")[0].contains("the same key"), "the other node registers 5 too");
     let other = "web1 is fenced by another key of apc than <unfence> registers";
     assert!(keyed("key=\"5\"", "")[0].contains(other));
     let shared = lun.replace("fence_scsi\"", "fence_scsi\" key=\"abc\"");
-    assert!(told(&accepted(&shared).warnings)[0].contains("the key of apc would be that of every node"));
+    let shared =
+        shared.replace("</fence>", "</fence><unfence><device name=\"apc\" action=\"on\"/></unfence>");
+    assert!(told(&accepted(&shared).warnings)[0].contains("web1 and web2 have the same key of apc"));
     let stays = |name: &str, agent: &str| {
         format!(
             "4: {name} is fenced by {agent}, and has no <unfence> with that device: once it was fenced, it stays cut off"

@@ -365,7 +365,17 @@ impl Unit<'_> {
 
     /// Whether this node could fence somebody there.
     fn check(&self, own: u64) -> Result<(), UnitError> {
-        self.is_registered(own)?;
+        // A status request must not evict this node, which a refusal would do.
+        self.is_registered(own).map_err(|error| match error {
+            UnitError::Refused(why) => {
+                UnitError::Unit(format!("{why}; restart plinthd on this node to register again"))
+            }
+            error => error,
+        })?;
+        self.is_reserved()
+    }
+
+    fn is_reserved(&self) -> Result<(), UnitError> {
         match self.reservation()? {
             Some(_) => Ok(()),
             None => Err(UnitError::Unit(format!(
@@ -393,7 +403,8 @@ impl Unit<'_> {
         if self.keys()?.contains(&victim) {
             return Err(UnitError::Unit(format!("{}: key {victim:#x} is still registered", self.name)));
         }
-        self.check(own)
+        self.is_registered(own)?;
+        self.is_reserved()
     }
 }
 

@@ -1,0 +1,60 @@
+//! The keys of `fence_scsi`. Removing a key that is not registered succeeds, so a fence with the wrong key would leave its victim writing.
+
+use crate::request::{RESERVATIONS, Request, agent_name};
+use crate::{ClusterConf, ClusterNode, MethodDevice};
+
+impl ClusterConf {
+    /// What `device` is asked in order to fence `node`.
+    ///
+    /// # Errors
+    /// The device can never fence that node.
+    pub fn fence_request(&self, node: &ClusterNode, device: &MethodDevice) -> Result<Request, String> {
+        self.check_key(node, device)?;
+        self.request(device)
+    }
+
+    /// Checks that the key that `device` removes is the one that `node` registers, and that no other node registers it.
+    pub(crate) fn check_key(&self, node: &ClusterNode, device: &MethodDevice) -> Result<(), String> {
+        let (Some(key), name) = (self.key(device), &device.name) else { return Ok(()) };
+        let registered = self.registered_keys(node, name);
+        if !registered.is_empty() && !registered.contains(&key) {
+            return Err(format!(
+                "{} is fenced by another key of {name} than <unfence> registers; set the same `key` in both, or in neither",
+                node.name
+            ));
+        }
+        let shares_it = |other: &&ClusterNode| {
+            let mut own = other.unfence.iter().filter(|own| own.name == *name);
+            other.id != node.id && key != Key::Default && own.any(|own| self.key(own).as_ref() == Some(&key))
+        };
+        match self.nodes.iter().find(shares_it) {
+            Some(other) => Err(format!(
+                "{} and {} have the same key of {name}; give each node its own `key`, or none",
+                node.name, other.name
+            )),
+            None => Ok(()),
+        }
+    }
+
+    /// The keys that `node` registers through the device `name`, or, if it does not unfence with that one, through any other.
+    fn registered_keys(&self, node: &ClusterNode, name: &str) -> Vec<Key> {
+        let uses_it = node.unfence.iter().any(|device| device.name == name);
+        let devices = node.unfence.iter().filter(|device| !uses_it || device.name == name);
+        devices.filter_map(|device| self.key(device)).collect()
+    }
+
+    /// None unless the agent is `fence_scsi`.
+    fn key(&self, device: &MethodDevice) -> Option<Key> {
+        let parameters = self.parameters(device).ok().filter(|all| agent_name(all) == RESERVATIONS)?;
+        let digits =
+            |key: &String| key.trim().trim_start_matches("0x").trim_start_matches('0').to_lowercase();
+        Some(parameters.get("key").map_or(Key::Default, |key| Key::Given(digits(key))))
+    }
+}
+
+#[derive(PartialEq, Eq)]
+enum Key {
+    /// Derived from the node's id.
+    Default,
+    Given(String),
+}
