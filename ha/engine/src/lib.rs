@@ -51,7 +51,7 @@ pub use group::Group;
 pub use liveness::NodeProblem;
 pub use names::find as addresses_of;
 pub use places::Problem;
-pub use quorum_disk::{AttachedAs, QuorumDevice, block_devices};
+pub use quorum_disk::{AttachedAs, HeaderError, QuorumDevice, block_devices};
 pub use setup::{CONFIGURATION, KEY, NAME, SetupError, configured, is_configured, read_key, warn_of_readers};
 
 use driver::Inbox;

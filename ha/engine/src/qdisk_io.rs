@@ -16,6 +16,8 @@ use super::device::Around;
 use super::hurry;
 use super::quorum_disk::{AttachedAs, DiskExtent, QuorumDevice, block_devices};
 
+/// Requests between two checks of the header, which notice a disk that was wiped or reused.
+const HEADER_CHECK_INTERVAL: u32 = 16;
 /// How long a device is asked whether it is the one. One that hangs is asked again once it has answered.
 const PROBE: Duration = Duration::from_secs(3);
 
@@ -61,6 +63,8 @@ pub(super) struct Finder {
     hanging: BTreeMap<Place, Receiver<Option<Header>>>,
     found: Option<(Place, Header)>,
     open: Option<QuorumDevice>,
+    /// Requests since the header was last checked.
+    unchecked: u32,
 }
 
 /// Starts the thread; it ends when nobody can send orders any more.
@@ -85,8 +89,17 @@ pub(super) fn start(
     let body = move || {
         hurry();
         let hanging = BTreeMap::new();
-        let mut finder =
-            Finder { root, registry, attached_as, device, label, hanging, found: None, open: None };
+        let mut finder = Finder {
+            root,
+            registry,
+            attached_as,
+            device,
+            label,
+            hanging,
+            found: None,
+            open: None,
+            unchecked: 0,
+        };
         while let Ok(order) = orders.recv() {
             // A search waits for every device of the machine in turn.
             let _in_flight = (!matches!(order, Order::Find)).then(|| probe.begin());
@@ -109,17 +122,25 @@ impl Finder {
     /// After an error the device is opened anew: it may have been replaced, and a file's lost writes are forgotten only so.
     fn with<T>(&mut self, f: impl FnOnce(&QuorumDevice) -> Result<T, String>) -> Result<T, String> {
         let disk = match self.open.take() {
-            Some(disk) => disk,
+            Some(disk) if self.unchecked < HEADER_CHECK_INTERVAL => disk,
+            Some(disk) => self.checked(disk)?,
             None => self.reopen()?,
         };
+        self.unchecked += 1;
         let result = f(&disk)?;
         self.open = Some(disk);
         Ok(result)
     }
 
-    fn reopen(&self) -> Result<QuorumDevice, String> {
+    fn reopen(&mut self) -> Result<QuorumDevice, String> {
+        let (place, _) = self.found.as_ref().ok_or("it was not found yet")?;
+        self.checked(self.open(place)?)
+    }
+
+    /// `disk`, if it still has the header with which it was found.
+    fn checked(&mut self, disk: QuorumDevice) -> Result<QuorumDevice, String> {
         let (place, header) = self.found.as_ref().ok_or("it was not found yet")?;
-        let disk = self.open(place)?;
+        self.unchecked = 0;
         match disk.header() {
             Ok(now) if now == *header => Ok(disk),
             Ok(_) => Err(format!("{place} is another quorum disk now")),
@@ -142,8 +163,13 @@ impl Finder {
             (None, None) => return Err("cluster.conf names neither a device nor a label".into()),
         };
         let disk = self.open(&place)?;
-        let header = disk.header().map_err(|e| {
-            format!("{place} is no quorum disk: {e}; `mkqdisk -c {place} -l LABEL` makes it one")
+        let header = disk.header().map_err(|e| match e {
+            crate::HeaderError::Unreadable(why) => format!(
+                "cannot read {place}: {why}; check the path to it with `iscsiadm -m session -P 1` or `dmesg`"
+            ),
+            crate::HeaderError::Invalid(why) => {
+                format!("{place} is no quorum disk: {why}; `mkqdisk -c {place} -l LABEL` makes it one")
+            }
         })?;
         if !header.fits(disk.layout) {
             return Err(format!("{place} was made for other sectors than the {} bytes here", disk.sector));

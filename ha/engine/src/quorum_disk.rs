@@ -15,6 +15,17 @@ const SECTOR: u32 = 512;
 /// The registry's name for the device that this daemon has attached under a device number.
 pub type AttachedAs = Arc<dyn Fn(u64) -> Option<String> + Send + Sync>;
 
+/// Why a device has no quorum disk header.
+#[derive(Debug, thiserror::Error)]
+pub enum HeaderError {
+    /// The read failed, so the device may well be a quorum disk.
+    #[error("{0}")]
+    Unreadable(String),
+    /// The device holds something else.
+    #[error("{0}")]
+    Invalid(Damage),
+}
+
 /// The part of a whole disk that a block device of the kernel covers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct DiskExtent {
@@ -132,10 +143,14 @@ impl QuorumDevice {
             .map_err(|e| format!("write at {offset}: {e}"))
     }
 
-    /// Its header. A device that cannot be read has none.
-    pub fn header(&self) -> Result<Header, Damage> {
-        let block = self.read(self.layout.header(), self.layout.sector()).map_err(|_| Damage::Short)?;
-        Header::decode(&block)
+    /// Reads its header.
+    pub fn header(&self) -> Result<Header, HeaderError> {
+        let (offset, bytes) = (self.layout.header(), self.layout.sector());
+        if self.size() < offset + bytes as u64 {
+            return Err(HeaderError::Invalid(Damage::Short));
+        }
+        Header::decode(&self.read(offset, bytes).map_err(HeaderError::Unreadable)?)
+            .map_err(HeaderError::Invalid)
     }
 }
 

@@ -243,6 +243,19 @@ fn a_quorum_disk_votes_for_its_master() {
 }
 
 #[test]
+fn quorum_disk_whose_header_is_wiped_loses_its_vote() {
+    let dir = tempfile::tempdir().unwrap();
+    let disk = dir.path().join("disk");
+    make_quorum_disk(&disk, "wiped");
+    let quorumd = format!("<quorumd device=\"{}\" votes=\"1\" interval=\"1\" tko=\"3\"/>", disk.display());
+    let node = start(&configure(dir.path(), reserve_port(), 1, 2, &quorumd));
+    wait_for_state("the disk votes", || status(&node), |c: &Cluster| c.quorum.total == 2);
+    File::options().write(true).open(&disk).unwrap().write_all_at(&[0; 512], 0).unwrap();
+    wait_for_state("the disk has no vote", || status(&node), |c: &Cluster| c.quorum.total == 1);
+    node.leave(LIMIT).unwrap();
+}
+
+#[test]
 fn a_node_that_is_in_the_cluster_tells_the_storage_that_could_fence_it() {
     let dir = tempfile::tempdir().unwrap();
     let port = reserve_port();
