@@ -53,6 +53,7 @@ mod witness;
 use std::ffi::OsString;
 use std::net::SocketAddr;
 use std::path::PathBuf;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use base::Root;
@@ -158,6 +159,10 @@ fn run(service: &service::Service, arguments: Arguments) -> anyhow::Result<()> {
         },
     };
     let ending = Ending::default();
+    // Before the watchdog is armed: a signal that killed the daemon would reset the machine. One that arrives during startup is deferred.
+    let parts = Arc::new(OnceLock::<Arc<parts::Parts>>::new());
+    let started = Arc::clone(&parts);
+    ending.serve_signals(move || started.wait().reread())?;
     let watchdog = arguments.watchdog.map(|path| Feeder::start(&path, arguments.watchdog_timeout));
     let mut watchdog = watchdog.transpose()?;
     // A mistake in the configuration must not cause a reboot loop. But only a reset stops the resources of a crashed daemon.
@@ -168,8 +173,7 @@ fn run(service: &service::Service, arguments: Arguments) -> anyhow::Result<()> {
         }
     })?;
     watchdog.iter_mut().for_each(Feeder::started);
-    let reread = std::sync::Arc::clone(&daemon.parts);
-    ending.serve_signals(move || reread.reread())?;
+    parts.get_or_init(|| Arc::clone(&daemon.parts));
     service.ready();
     supervisor::start(&daemon.parts)?;
     let ended = ending.wait();
