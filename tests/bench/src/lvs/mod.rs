@@ -59,6 +59,9 @@ pub struct Wishes {
     /// Our scheduler; the others always take turns or hash
     #[arg(long, default_value = "rr")]
     scheduler: String,
+    /// Where we schedule new connections: in the XDP program, or in the daemon, which is the product's default
+    #[arg(long, default_value = "before-firewall", value_parser = ["before-firewall", "after-firewall"])]
+    schedule: String,
     /// Flows of the load `new`; conntrack has room for 262,144
     #[arg(long, default_value_t = 100_000, value_parser = clap::value_parser!(u32).range(1000..=150_000))]
     new_flows: u32,
@@ -154,7 +157,12 @@ pub fn run(wishes: &Wishes, dir: &Path) -> Result<()> {
     let has_haproxy = turns.iter().any(|(subject, _)| *subject == Subject::Rival(Rival::Haproxy));
     let haproxy = has_haproxy.then(subjects::unpack_haproxy).transpose()?;
     let programs = Programs::locate(Kind::Ours, dir)?;
-    let kit = Kit { programs: &programs, haproxy: haproxy.as_deref(), scheduler: &wishes.scheduler };
+    let kit = Kit {
+        programs: &programs,
+        haproxy: haproxy.as_deref(),
+        scheduler: &wishes.scheduler,
+        schedule: &wishes.schedule,
+    };
     cpu::pin(None, CLIENT_CORE).context("the bench needs two cores")?;
     let (mut samples, mut failures, began) = (Samples::default(), 0, Instant::now());
     for round in 1..=wishes.rounds {

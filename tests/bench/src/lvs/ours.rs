@@ -37,8 +37,7 @@ impl Ours {
             let place = Place { namespace: Some(net.namespace(host)), around };
             let node = Node::start_in(kit.programs, &dir.join(format!("{host:?}")), place)?;
             let path = node.plinth(&["balancer", "path", &format!("--{}", variant.path.name())])?;
-            // The rows measure the program, including its scheduler. By default each first packet would go through the daemon.
-            path.args(["--schedule", "before-firewall"])
+            path.args(["--schedule", kit.schedule])
                 .args(room.iter().flat_map(|room| ["--connections".to_owned(), room.to_string()]))
                 .success()?;
             node.command("ipvsadm").arg("-R").input(&rules(variant.way, kit.scheduler)).success()?;

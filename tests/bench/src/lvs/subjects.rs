@@ -125,6 +125,8 @@ pub struct Kit<'a> {
     /// Where haproxy is unpacked, if it is wanted.
     pub haproxy: Option<&'a Path>,
     pub scheduler: &'a str,
+    /// The value of `plinth lvs path --schedule`.
+    pub schedule: &'a str,
 }
 
 /// A director at work.
