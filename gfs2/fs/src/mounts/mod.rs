@@ -95,7 +95,7 @@ fn superblock(disk: &mut dyn Disk) -> Result<Superblock, String> {
     let mut bytes = [0; 512];
     if disk.read(SUPERBLOCK_AT, &mut bytes).is_ok() && !Kind::Superblock.is(&bytes) {
         return Err(format!(
-            "there is no GFS2 on it: no superblock at byte {SUPERBLOCK_AT}; mkfs.gfs2 makes one"
+            "there is no GFS2 on it: no superblock at byte {SUPERBLOCK_AT}; if there was one, fsck.gfs2 can rebuild it"
         ));
     }
     FileSystem::find(disk).map(|system| system.superblock).map_err(|e| match e {
