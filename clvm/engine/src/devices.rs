@@ -222,8 +222,10 @@ impl Devices {
             return Ok(pv(device));
         }
         let since = if self.is_starting.load(Ordering::Relaxed) { self.started } else { Instant::now() };
+        // Other nodes may write to a block device, and this node's page cache would hide that.
+        let direct = matches!(identity, Some(Identity::Block(_)));
         let open = |block_bytes| {
-            let options = FileOptions { block_bytes, ..FileOptions::default() };
+            let options = FileOptions { direct, block_bytes, ..FileOptions::default() };
             // One that was given back, or had a daemon that ended, may be held by its ring for a moment.
             FileDevice::take_over(Path::new(name), &options, since)
         };

@@ -1,5 +1,7 @@
 //! Logical volumes: made by lvm2's commands, used as units and file systems, changed under these.
 
+use std::os::unix::fs::FileExt;
+
 use testkit::wait::wait_for_value;
 
 use crate::rig::{Rig, mount_point, text, tool, unmount};
@@ -70,6 +72,49 @@ fn a_volume_is_attached_by_its_mapper_name_and_leaves_a_disk_while_nobody_asks_f
     assert_eq!(deps(), "1 dependencies\t: (b)\n");
     wait_for_value("the end of the old disk's lock", || is_free().then_some(()));
     rig.run(&["detach", "/dev/mapper/vgx-at--rest"]);
+    assert_eq!(rig.end("TERM"), Some(0), "{}", rig.log());
+}
+
+/// Detaches a loop device when the test ends.
+struct LoopDevice(String);
+
+impl Drop for LoopDevice {
+    fn drop(&mut self) {
+        tool("losetup", &["--detach", &self.0]);
+    }
+}
+
+#[test]
+fn reads_from_a_block_device_see_what_another_host_wrote_needs_root_needs_losetup() {
+    const FIRST_EXTENT: u64 = 1 << 20;
+    let mut rig = Rig::new();
+    let image = rig.image("lun", 32);
+    let made = testkit::command::Run::new("losetup").args(["--find", "--show", &image]).success().unwrap();
+    let disk = LoopDevice(made.stdout.trim().to_owned());
+    rig.write("/etc/lvm/lvm.conf", &format!("devices {{ filter = [\"a|^{}$|\", \"r|.*|\"] }}\n", disk.0));
+    rig.start(&["--engines", "target"]);
+    let check = |name: &str, offset: u64| {
+        let (device, copy) = (rig.run(&["attach", name]), rig.at("copy"));
+        for byte in [1, 2] {
+            let other_host = std::fs::File::options().write(true).open(&image).unwrap();
+            other_host.write_all_at(&[byte; 4096], FIRST_EXTENT).unwrap();
+            let (from, to, skip) = (
+                format!("if={}", device.trim()),
+                format!("of={}", copy.display()),
+                format!("skip={}", offset / 4096),
+            );
+            tool("dd", &[&from, &to, &skip, "bs=4096", "count=1", "iflag=direct"]);
+            assert!(std::fs::read(&copy).unwrap() == [byte; 4096], "{name} returned stale data");
+        }
+        rig.run(&["detach", name]);
+    };
+    rig.run(&["vgcreate", "vgx", &disk.0]);
+    rig.run(&["lvcreate", "-n", "data", "-L", "4M", "vgx"]);
+    check("/dev/vgx/data", 0);
+    rig.run(&["vgchange", "-an", "vgx"]);
+    let is_free = || rig.try_run(&["attach", &disk.0]).status.success();
+    wait_for_value("the PV is closed", || is_free().then_some(()));
+    check(&disk.0, FIRST_EXTENT);
     assert_eq!(rig.end("TERM"), Some(0), "{}", rig.log());
 }
 

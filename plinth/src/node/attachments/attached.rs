@@ -234,7 +234,9 @@ impl Attached {
         if let Some(device) = self.registry.get(&name) {
             return Ok((name, device));
         }
-        let options = FileOptions { read_only: options.read_only, ..FileOptions::default() };
+        // Other hosts may write to a block device, and this host's page cache would hide that.
+        let options =
+            FileOptions { direct: !path.is_file(), read_only: options.read_only, ..FileOptions::default() };
         let device: Arc<dyn BlockDevice> = Arc::new(FileDevice::take_over(&path, &options, self.started)?);
         if self.registry.insert(&name, Arc::clone(&device)).is_err() {
             return Err(Error::Taken(name));
