@@ -4,7 +4,7 @@
 //! after the fence and undo it. So until the node reports that it has finished, those devices fence it only after its own request
 //! must have timed out.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use base::{Mono, NodeId};
@@ -42,13 +42,18 @@ impl Unfencing {
     }
 }
 
-/// Makes `way` also remove the keys that `replaced` registered, if it fences by reservations.
+/// Makes each `fence_scsi` device of `way` also remove the keys that `replaced` registered.
 fn remove_replaced_keys(way: &mut Way, replaced: &[Step]) {
-    let is_removal = |step: &Step| step.verb == Verb::Off && agent_name(&step.parameters) == RESERVATIONS;
-    let Some(at) = way.steps.iter().position(is_removal) else { return };
-    for key in replaced.iter().map(|old| old.parameters.get("key")) {
-        let mut step = Step { delay: Duration::ZERO, ..way.steps[at].clone() };
-        if step.parameters.remove("key").as_ref() != key {
+    let old_keys: BTreeSet<_> = replaced.iter().map(|old| old.parameters.get("key")).collect();
+    // Backwards, so that an insertion does not move the steps that are still to be visited.
+    for at in (0..way.proof).rev() {
+        let removal = Step { delay: Duration::ZERO, ..way.steps[at].clone() };
+        if removal.verb != Verb::Off || agent_name(&removal.parameters) != RESERVATIONS {
+            continue;
+        }
+        for key in old_keys.iter().filter(|key| **key != removal.parameters.get("key")) {
+            let mut step = removal.clone();
+            step.parameters.remove("key");
             step.parameters.extend(key.map(|key| ("key".to_owned(), key.clone())));
             way.steps.insert(at + 1, step);
             way.proof += 1;
@@ -162,6 +167,24 @@ mod tests {
         };
         assert!(fails("", "key='a3'") && fails("key='a3'", "") && fails("key='a3'", "key='a4'"));
         assert!(!fails("", "") && !fails("key='0x0A3'", "key='a3'"));
+    }
+
+    #[test]
+    fn old_key_is_removed_from_every_device_of_a_method() {
+        let two_devices = |key: &str| {
+            let mut conf = conf(key, key);
+            conf.devices.insert("lun2".into(), conf.devices["lun"].clone());
+            let node = &mut conf.nodes[0];
+            for devices in [&mut node.methods[0].devices, &mut node.unfence] {
+                devices.push(ha_conf::MethodDevice { name: "lun2".into(), ..devices[0].clone() });
+            }
+            conf
+        };
+        let mut way = plan::fencing(&two_devices("key='b'"), NodeId(1), false).remove(0);
+        remove_replaced_keys(&mut way, &plan::unfencing(&two_devices("key='a'"), NodeId(1)).steps);
+        let removals: Vec<_> =
+            way.steps[..way.proof].iter().map(|step| (&*step.device, &*step.parameters["key"])).collect();
+        assert_eq!(removals, [("lun", "b"), ("lun", "a"), ("lun2", "b"), ("lun2", "a")]);
     }
 
     #[test]
