@@ -266,7 +266,7 @@ fn reports_name_a_disk_with_corrupt_metadata() {
     let machine = Machine::with(2, &[]);
     let bytes = std::fs::read(machine.disk(1)).unwrap();
     let at = bytes[..1 << 20].windows(11).rposition(|word| word == b"extent_size").unwrap();
-    open(machine.disk(1).as_ref()).unwrap().write(at as u64, b"XXXX").unwrap();
+    open(machine.disk(1).as_ref()).unwrap().write(at as u64, b"junk").unwrap();
     assert!(machine.says("vgs", "").2.contains("/disks/1 is corrupt"));
     machine.succeeds("vgck --updatemetadata vg");
     machine.does("vgs");

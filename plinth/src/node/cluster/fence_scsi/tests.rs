@@ -122,7 +122,10 @@ fn a_fenced_node_writes_nothing_and_the_others_go_on() {
     one.run(Verb::Off, 3, &[]).unwrap();
     // Who was fenced learns it where it tries to fence somebody, and hurts nobody.
     assert!(matches!(three.run(Verb::Off, 1, &[]), Err(NotFenced::Refused(_))));
-    assert!(matches!(three.run(Verb::Status, 1, &[]), Err(NotFenced::Failed(_))), "a drill evicts nobody");
+    assert!(
+        matches!(three.run(Verb::Status, 1, &[]), Err(NotFenced::Failed(_))),
+        "a status request must not evict the node"
+    );
     assert!(one.write().is_ok());
     three.run(Verb::On, 3, &[("aptpl", "0")]).unwrap();
     assert!(three.write().is_ok());
