@@ -38,6 +38,7 @@ pub use list::{Update, UpdateError, list_fences, list_nodes, update};
 pub use model::*;
 pub use parse::{Reading, parse, read};
 pub use request::{AGENT_FOLDERS, PERSON, RESERVATIONS, Request, STORAGE, agent_name, cuts_off};
+pub use reservations::ReservationKeys;
 pub use rules::NAME_BYTES_MAX;
 pub use server::server;
 pub use write::write;

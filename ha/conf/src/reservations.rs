@@ -1,9 +1,43 @@
 //! The keys of `fence_scsi`. Removing a key that is not registered succeeds, so a fence with the wrong key would leave its victim writing.
 
+use std::collections::BTreeMap;
+
+use base::NodeId;
+
 use crate::request::{RESERVATIONS, Request, agent_name};
 use crate::{ClusterConf, ClusterNode, MethodDevice};
 
+/// The keys that one node registers, by device name.
+#[derive(Debug)]
+pub struct ReservationKeys(BTreeMap<String, Key>);
+
+impl ReservationKeys {
+    /// Whether `next` would fence `node`, which has registered these keys, by another key.
+    pub fn differ_in(&self, next: &ClusterConf, node: NodeId) -> bool {
+        let Some(node) = next.node(node) else { return false };
+        let mut keys = next.keys(node.unfence.iter());
+        if keys.is_empty() {
+            keys = next.keys(node.methods.iter().flat_map(|method| &method.devices));
+        }
+        keys.iter().any(|(name, key)| match self.0.get(name) {
+            Some(registered) => registered != key,
+            // The device may be a known one under another name.
+            None => self.0.values().any(|registered| registered != key),
+        })
+    }
+}
+
 impl ClusterConf {
+    /// The keys that the `unfence` devices of `node` register, if there are any.
+    pub fn reservation_keys(&self, node: NodeId) -> Option<ReservationKeys> {
+        let keys = self.keys(self.node(node)?.unfence.iter());
+        (!keys.is_empty()).then_some(ReservationKeys(keys))
+    }
+
+    fn keys<'a>(&self, devices: impl Iterator<Item = &'a MethodDevice>) -> BTreeMap<String, Key> {
+        devices.filter_map(|device| Some((device.name.clone(), self.key(device)?))).collect()
+    }
+
     /// What `device` is asked in order to fence `node`.
     ///
     /// # Errors
@@ -52,7 +86,7 @@ impl ClusterConf {
     }
 }
 
-#[derive(PartialEq, Eq)]
+#[derive(Debug, PartialEq, Eq)]
 enum Key {
     /// Derived from the node's id.
     Default,

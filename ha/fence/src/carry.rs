@@ -177,6 +177,7 @@ impl Fence {
             let unfence = self.conf.node(node).map(|n| n.unfence.as_slice()).unwrap_or_default();
             ways.retain(|way| patience.flatten().is_some() && way.turns_off(unfence));
         }
+        self.reject_doubtful_keys(&mut ways);
         let learned = self.learned.get(&node).copied().unwrap_or(cx.now);
         if let Some(life) = victim.life {
             self.outwait_unfencing(cx, (node, life), learned, &mut ways);

@@ -526,7 +526,11 @@ impl Fence {
     pub fn configure(&mut self, cx: Cx, conf: &ClusterConf) {
         self.note_unfence_changes(conf);
         self.conf = conf.clone();
-        // What waits begins anew with other methods; what was begun is ended first.
+        self.replan(cx);
+    }
+
+    /// Plans waiting jobs again. Jobs that have started finish first.
+    pub(crate) fn replan(&mut self, cx: Cx) {
         self.jobs.retain(|_, job| job.is_touching() || job.proven);
         self.work(cx);
     }

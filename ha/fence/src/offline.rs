@@ -41,7 +41,8 @@ impl Fence {
         if view.member(node).is_some() {
             return Err(Refusal::Joining(self.name(node)));
         }
-        let (ways, epoch) = (plan::fencing(&self.conf, node, false), view.id.epoch);
+        let (mut ways, epoch) = (plan::fencing(&self.conf, node, false), view.id.epoch);
+        self.reject_doubtful_keys(&mut ways);
         if ways.is_empty() {
             return Err(Refusal::NoMember(self.name(node)));
         }

@@ -3,17 +3,20 @@
 //! In the second case the node is already writing. If it were fenced while it registers with a disk, the registration could arrive
 //! after the fence and undo it. So until the node reports that it has finished, those devices fence it only after its own request
 //! must have timed out.
+//!
+//! `fence_scsi` also succeeds if the key that it removes is not registered, so all nodes must agree on each other's keys. A node uses
+//! that agent only with the cluster's configuration, and a configuration cannot change the key of a node that may be running.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use base::{Mono, NodeId};
-use ha_conf::{ClusterConf, RESERVATIONS, agent_name};
+use ha_conf::{ClusterConf, RESERVATIONS, ReservationKeys, agent_name};
 
 use crate::job::{FenceJob, Pause, Stage};
-use crate::plan::{self, Step, Way};
+use crate::plan::{self, Way};
 use crate::state::{Known, Life, Word};
-use crate::{Cx, Fence, Verb};
+use crate::{Cx, Fence};
 
 /// Changes of members' `unfence` devices. Nodes apply a configuration at different times, so a report can precede its change.
 #[derive(Debug, Default)]
@@ -22,8 +25,10 @@ pub(crate) struct Unfencing {
     required: BTreeMap<NodeId, (Life, u64)>,
     /// The `config_version` whose devices a member has run.
     reported: BTreeMap<NodeId, (Life, u64)>,
-    /// The `fence_scsi` steps of earlier configurations. A member may still be registered by them while a change is pending.
-    replaced: BTreeMap<NodeId, Vec<Step>>,
+    /// Each node's keys in the last earlier configuration that gave it any. Removing a device does not remove its registration.
+    earlier_keys: BTreeMap<NodeId, ReservationKeys>,
+    /// This node's configuration may differ from the cluster's.
+    is_conf_in_doubt: bool,
     /// The `config_version` of this node's current attempt.
     attempt: u64,
     /// Why this node's last attempt failed.
@@ -42,44 +47,57 @@ impl Unfencing {
     }
 }
 
-/// Makes each `fence_scsi` device of `way` also remove the keys that `replaced` registered.
-fn remove_replaced_keys(way: &mut Way, replaced: &[Step]) {
-    let old_keys: BTreeSet<_> = replaced.iter().map(|old| old.parameters.get("key")).collect();
-    // Backwards, so that an insertion does not move the steps that are still to be visited.
-    for at in (0..way.proof).rev() {
-        let removal = Step { delay: Duration::ZERO, ..way.steps[at].clone() };
-        if removal.verb != Verb::Off || agent_name(&removal.parameters) != RESERVATIONS {
-            continue;
-        }
-        for key in old_keys.iter().filter(|key| **key != removal.parameters.get("key")) {
-            let mut step = removal.clone();
-            step.parameters.remove("key");
-            step.parameters.extend(key.map(|key| ("key".to_owned(), key.clone())));
-            way.steps.insert(at + 1, step);
-            way.proof += 1;
-        }
-    }
+fn uses_reservations(way: &Way) -> bool {
+    way.steps.iter().any(|step| agent_name(&step.parameters) == RESERVATIONS)
 }
 
 impl Fence {
+    /// A member or unfenced victim whose `fence_scsi` key differs in `next`. Such a configuration must be refused.
+    pub fn node_with_changed_key(&self, next: &ClusterConf) -> Option<NodeId> {
+        let shared = self.shared.as_ref()?;
+        shared.members.keys().chain(shared.victims.keys()).copied().find(|&node| {
+            let keys = self.conf.reservation_keys(node);
+            let keys = keys.as_ref().or(self.unfencing.earlier_keys.get(&node));
+            keys.is_some_and(|keys| keys.differ_in(next, node))
+        })
+    }
+
+    /// Sets whether this node's configuration is known to be the cluster's. Returns whether that has changed.
+    pub fn set_conf_agreed(&mut self, cx: Cx, is_agreed: bool) -> bool {
+        let has_changed = std::mem::replace(&mut self.unfencing.is_conf_in_doubt, !is_agreed) == is_agreed;
+        let mut ways = self.conf.nodes.iter().flat_map(|node| {
+            plan::fencing(&self.conf, node.id, false)
+                .into_iter()
+                .chain([plan::unfencing(&self.conf, node.id)])
+        });
+        if has_changed && is_agreed && ways.any(|way| uses_reservations(&way)) {
+            self.replan(cx);
+        }
+        has_changed
+    }
+
+    /// Makes the methods fail that could remove an outdated key.
+    pub(crate) fn reject_doubtful_keys(&self, ways: &mut [Way]) {
+        for way in ways.iter_mut().filter(|way| self.unfencing.is_conf_in_doubt && uses_reservations(way)) {
+            let fault =
+                "this node does not have the cluster's cluster.conf yet, so its fence_scsi keys may be wrong";
+            *way = Way { name: way.name.clone(), fault: Some(fault.into()), ..Way::default() };
+        }
+    }
+
     /// Records whose devices differ in `next`, the configuration that is about to be applied.
     pub(crate) fn note_unfence_changes(&mut self, next: &ClusterConf) {
         // A node can fall back to an earlier version if the cluster refuses its file.
         self.unfencing.required.values_mut().for_each(|(_, version)| *version = next.version.min(*version));
+        let keys =
+            self.conf.nodes.iter().filter_map(|node| Some((node.id, self.conf.reservation_keys(node.id)?)));
+        self.unfencing.earlier_keys.extend(keys);
+        self.unfencing.earlier_keys.retain(|node, _| next.node(*node).is_some());
         for (&node, known) in self.shared.iter().flat_map(|shared| &shared.members) {
             let (way, before) = (plan::unfencing(next, node), plan::unfencing(&self.conf, node));
             if way.steps.is_empty() && way.fault.is_none() {
                 self.unfencing.required.remove(&node);
             } else if way != before {
-                if !self.unfencing.is_pending(node, known.life) {
-                    self.unfencing.replaced.remove(&node);
-                }
-                let replaced = self.unfencing.replaced.entry(node).or_default();
-                for step in before.steps {
-                    if agent_name(&step.parameters) == RESERVATIONS && !replaced.contains(&step) {
-                        replaced.push(step);
-                    }
-                }
                 self.unfencing.required.insert(node, (known.life, next.version));
             }
         }
@@ -101,7 +119,7 @@ impl Fence {
         let way = plan::unfencing(&self.conf, self.me);
         if way.steps.is_empty() && way.fault.is_none() {
             self.report_unfenced(life);
-        } else {
+        } else if !(self.unfencing.is_conf_in_doubt && uses_reservations(&way)) {
             let job = FenceJob::new(Some(life), false, vec![way], 0, Stage::Pause(cx.now, Pause::PostFail));
             self.jobs.insert(self.me, FenceJob { unfences: true, ..job });
         }
@@ -131,7 +149,6 @@ impl Fence {
         let unfence = plan::unfencing(&self.conf, node);
         let delay: Duration = (lost + unfence.patience()).since(cx.now);
         for way in ways {
-            remove_replaced_keys(way, self.unfencing.replaced.get(&node).map_or(&[], Vec::as_slice));
             let mut steps = way.steps.iter_mut();
             if let Some(step) = steps.find(|step| unfence.steps.iter().any(|on| on.device == step.device)) {
                 step.delay += delay;
@@ -167,36 +184,5 @@ mod tests {
         };
         assert!(fails("", "key='a3'") && fails("key='a3'", "") && fails("key='a3'", "key='a4'"));
         assert!(!fails("", "") && !fails("key='0x0A3'", "key='a3'"));
-    }
-
-    #[test]
-    fn old_key_is_removed_from_every_device_of_a_method() {
-        let two_devices = |key: &str| {
-            let mut conf = conf(key, key);
-            conf.devices.insert("lun2".into(), conf.devices["lun"].clone());
-            let node = &mut conf.nodes[0];
-            for devices in [&mut node.methods[0].devices, &mut node.unfence] {
-                devices.push(ha_conf::MethodDevice { name: "lun2".into(), ..devices[0].clone() });
-            }
-            conf
-        };
-        let mut way = plan::fencing(&two_devices("key='b'"), NodeId(1), false).remove(0);
-        remove_replaced_keys(&mut way, &plan::unfencing(&two_devices("key='a'"), NodeId(1)).steps);
-        let removals: Vec<_> =
-            way.steps[..way.proof].iter().map(|step| (&*step.device, &*step.parameters["key"])).collect();
-        assert_eq!(removals, [("lun", "b"), ("lun", "a"), ("lun2", "b"), ("lun2", "a")]);
-    }
-
-    #[test]
-    fn fence_during_a_key_change_removes_the_old_key_too() {
-        for (old, expected) in
-            [("key='a'", &[Some("b"), Some("a")][..]), ("", &[Some("b"), None]), ("key='b'", &[Some("b")])]
-        {
-            let mut way = plan::fencing(&conf("key='b'", "key='b'"), NodeId(1), false).remove(0);
-            remove_replaced_keys(&mut way, &plan::unfencing(&conf(old, old), NodeId(1)).steps);
-            let keys: Vec<_> =
-                way.steps.iter().map(|step| step.parameters.get("key").map(String::as_str)).collect();
-            assert_eq!((&keys[..], way.proof), (expected, expected.len()));
-        }
     }
 }

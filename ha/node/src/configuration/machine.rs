@@ -185,6 +185,11 @@ impl Configuration {
         self.has.get(&node).copied().zip(self.current).as_ref().is_some_and(contradicts)
     }
 
+    /// Whether this node's cluster.conf is known to be the cluster's.
+    pub fn is_agreed(&self) -> bool {
+        self.current == Some(self.file)
+    }
+
     /// What this node goes by, and what its cluster does.
     pub fn valid(&self) -> Taken {
         self.current.into_iter().fold(self.file.into(), |taken: Taken, v| taken.and(v.into()))

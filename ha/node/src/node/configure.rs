@@ -135,6 +135,12 @@ impl Node {
                 "it does not have {name}, which is still to be fenced: `fence_ack_manual {name}` says that it is off"
             ));
         }
+        if let Some(name) = self.fence.node_with_changed_key(conf).map(|id| self.name(id)) {
+            return Some(format!(
+                "it changes the fence_scsi key of {name}, which may still be registered with the old key: run `cman_tool leave` on \
+                 {name} first, or wait until it is fenced"
+            ));
+        }
         let own = conf.node(self.me).map(|n| &n.name);
         if own != self.conf.node(self.me).map(|n| &n.name) {
             return Some("this node has another name in it: that needs a start with it".into());

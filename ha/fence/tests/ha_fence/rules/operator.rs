@@ -69,6 +69,79 @@ fn members_register_when_reservations_are_added() {
     assert_eq!(c.run().verb, Verb::Off);
 }
 
+/// Node 3 is fenced and unfenced by `scsi`, a device with its parameters.
+fn with_device_of_node_3(version: u64, scsi: &str) -> ClusterConf {
+    let mut conf = ClusterConf { version, ..with_reservations() };
+    conf.devices.insert("renamed".into(), conf.devices["scsi"].clone());
+    conf.nodes[2].unfence = vec![device(scsi)];
+    conf.nodes[2].methods[0].devices = vec![device(scsi)];
+    conf
+}
+
+fn cluster_registered_by(scsi: &str) -> Cluster {
+    let mut c = Cluster::whole(conf(3, &[]));
+    let cx = c.cx();
+    c.nodes.values_mut().for_each(|node| node.configure(cx, &with_device_of_node_3(2, scsi)));
+    c.settle();
+    for run in std::mem::take(&mut c.runs) {
+        c.answer(&run, Ok(()));
+    }
+    c
+}
+
+#[test]
+fn reservation_key_cannot_change_until_its_node_is_fenced() {
+    let mut c = cluster_registered_by("scsi key=a");
+    let refused = |c: &mut Cluster, scsi| c.at(1).node_with_changed_key(&with_device_of_node_3(9, scsi));
+    for scsi in ["scsi key=0x0A", "renamed key=a", "apc1"] {
+        assert_eq!(refused(&mut c, scsi), None, "{scsi}");
+    }
+    for scsi in ["scsi key=b", "scsi", "renamed key=b"] {
+        assert_eq!(refused(&mut c, scsi), Some(NodeId(3)), "{scsi}");
+    }
+    c.view(true, &[(1, ON), (2, ON)]);
+    assert_eq!(refused(&mut c, "scsi key=b"), Some(NodeId(3)), "it is not fenced yet");
+    let run = c.run();
+    c.answer(&run, Ok(()));
+    assert_eq!(refused(&mut c, "scsi key=b"), None);
+}
+
+#[test]
+fn reservation_key_cannot_change_by_removing_its_device_first() {
+    let (mut c, next) = (cluster_registered_by("scsi key=a"), with_device_of_node_3(4, "scsi key=b"));
+    let cx = c.cx();
+    c.at(3).configure(cx, &with_device_of_node_3(3, "apc1"));
+    assert_eq!(c.at(3).node_with_changed_key(&next), Some(NodeId(3)));
+}
+
+#[test]
+fn keys_are_registered_only_with_the_configuration_of_the_cluster() {
+    let mut c = Cluster::whole(conf(3, &[]));
+    let cx = c.cx();
+    c.at(3).set_conf_agreed(cx, false);
+    c.at(3).configure(cx, &with_reservations());
+    c.pass(100);
+    assert!(c.runs.is_empty(), "{:?}", c.runs);
+    let cx = c.cx();
+    c.at(3).set_conf_agreed(cx, true);
+    c.settle();
+    assert_eq!(c.run().verb, Verb::On);
+}
+
+#[test]
+fn keys_are_removed_only_with_the_configuration_of_the_cluster() {
+    let mut c = cluster_registered_by("scsi key=a");
+    let cx = c.cx();
+    c.nodes.values_mut().for_each(|node| assert!(node.set_conf_agreed(cx, false)));
+    c.view(true, &[(1, ON), (2, ON)]);
+    c.pass(100);
+    assert!(c.runs.is_empty(), "{:?}", c.runs);
+    let cx = c.cx();
+    c.nodes.values_mut().for_each(|node| assert!(node.set_conf_agreed(cx, true)));
+    c.pass(1);
+    assert_eq!(c.run().verb, Verb::Off);
+}
+
 #[test]
 fn fence_waits_for_a_registration_that_could_undo_it() {
     let mut c = Cluster::whole(conf(3, &[]));
