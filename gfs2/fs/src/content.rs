@@ -1,5 +1,6 @@
 //! The kernel's READ and WRITE requests.
 
+use base::Mono;
 use block::Bufs;
 use fuse::Reply;
 use fuse::wire::Range;
@@ -51,27 +52,31 @@ impl Calls {
         let arrival = clock::now();
         let chunks = self.node.read(file, range.offset, range.len.into(), false).await?;
         self.node.catch_up_size(file).await?;
-        // With O_DIRECT the caller has asked for the kernel's usual rules for pinned pages.
-        if has(range.flags, libc::O_DIRECT) || chunks.is_empty() {
+        if chunks.is_empty() {
             return Ok(chunks);
         }
-        let evicted = writeback::evicted_inodes(arrival);
         let is_at_risk = self.host.writeback.borrow_mut().may_have_lost_buffer(thread, arrival, clock::now());
-        if is_at_risk || !evicted.is_empty() {
+        if is_at_risk || !writeback::evicted_inodes(arrival).is_empty() {
             let len: u64 = chunks.iter().map(|chunk| chunk.len() as u64).sum();
-            let read = Read { thread, inode: file.block(), bytes: range.offset..range.offset + len };
-            self.protect_buffer(read, evicted, &chunks).await?;
+            let (bytes, is_direct) = (range.offset..range.offset + len, has(range.flags, libc::O_DIRECT));
+            let read = Read { thread, inode: file.block(), bytes, is_direct };
+            self.protect_buffer(read, arrival, &chunks).await?;
         }
         Ok(chunks)
     }
 
     /// Keeps the data of a read from being lost if its buffer is a shared mapping. See [`writeback`].
-    async fn protect_buffer(&self, read: Read, evicted: Vec<u64>, chunks: &[Chunk]) -> Result<(), Error> {
+    async fn protect_buffer(&self, read: Read, arrival: Mono, chunks: &[Chunk]) -> Result<(), Error> {
         let thread = read.thread;
-        let find = move || read_buffer::destination(&read, &writeback::devices(), &evicted);
+        let find = move || read_buffer::destination(&read, &writeback::devices());
         match in_background(&self.node, find).await.flatten() {
             None | Some(Destination::Safe) => Ok(()),
-            Some(Destination::Unknown { evicted_inode }) => {
+            Some(Destination::Unknown { mapped_inodes }) => {
+                // Evictions during the inspection count too.
+                let mut evicted = writeback::evicted_inodes(arrival).into_iter();
+                let Some(evicted_inode) = evicted.find(|inode| mapped_inodes.contains(inode)) else {
+                    return Ok(());
+                };
                 self.host.writeback.borrow_mut().log_refusal(
                     &self.host.name,
                     thread,
@@ -84,7 +89,7 @@ impl Calls {
                 let data = concatenate(chunks);
                 // The caller must stay blocked until the store has finished, so this has no timeout.
                 let stored = inspect::start(move || buffer.store(&data));
-                match inspect::finish(&self.node, &stored, base::Mono::NEVER).await {
+                match inspect::finish(&self.node, &stored, Mono::NEVER).await {
                     Some(Ok(())) => Ok(()),
                     _ => Err(Error::Other("cannot store data in a shared mapping".into())),
                 }
@@ -111,9 +116,9 @@ impl Calls {
             call: None,
         };
         if is_mapped {
-            writeback::note_writeback(clock::now());
+            writeback::note_writeback(file, clock::now());
             if self.node.is_evicting_pages(file) {
-                writeback::note_eviction(file, clock::now());
+                writeback::note_eviction(file);
             }
         } else {
             self.node.note_user(file, thread);

@@ -22,7 +22,7 @@ use crate::forgetter::{FAILED, Forgetter, GROW, OF_NAME, RELOAD};
 use crate::inspect;
 use crate::locks::Locks;
 use crate::places::Places;
-use crate::writeback::Writeback;
+use crate::writeback::{self, Writeback};
 
 /// Write calls that are checked concurrently.
 const CALL_CHECKS_MAX: usize = 64;
@@ -241,6 +241,7 @@ impl gfs2_node::Host for Host {
     }
 
     fn forget_pages(&self, number: u64, file: FileId, ranges: Vec<Range<u64>>) {
+        writeback::note_eviction(file);
         let kernel = self.kernel.borrow();
         match kernel.as_ref().map(|kernel| &kernel.forgetter) {
             // The end of the process is told by its thread.

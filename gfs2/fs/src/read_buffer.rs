@@ -18,6 +18,8 @@ pub struct Read {
     pub inode: u64,
     /// The bytes of the file that it returns.
     pub bytes: Range<u64>,
+    /// The file is open with `O_DIRECT`.
+    pub is_direct: bool,
 }
 
 /// Where the data of a read go.
@@ -26,8 +28,8 @@ pub enum Destination {
     Safe,
     /// Partly or entirely into shared mappings.
     Mapped(MappedBuffer),
-    /// The buffer belongs to io_uring or AIO and cannot be found, and the process maps an inode that has just lost modified pages.
-    Unknown { evicted_inode: u64 },
+    /// The buffer belongs to io_uring or AIO and cannot be found. It may be in a mapping of one of these inodes.
+    Unknown { mapped_inodes: Vec<u64> },
 }
 
 /// The parts of a read's buffer that are in shared mappings.
@@ -126,9 +128,9 @@ fn mapped_pieces(buffers: &[Range<u64>], wanted: Range<u64>, mappings: &[Mapping
     pieces
 }
 
-/// Inspects the caller of `read`. `devices` are those of all mounts, and `evicted` the inodes that have just lost modified pages.
+/// Inspects the caller of `read`. `devices` are those of all mounts.
 /// Returns `None` if the caller cannot be inspected, as with a kernel thread.
-pub fn destination(read: &Read, devices: &[Number], evicted: &[u64]) -> Option<Destination> {
+pub fn destination(read: &Read, devices: &[Number]) -> Option<Destination> {
     let thread = read.thread;
     let memory = File::options().read(true).write(true).open(format!("/proc/{thread}/mem")).ok()?;
     let maps = inspect::read(thread, "maps")?;
@@ -138,18 +140,22 @@ pub fn destination(read: &Read, devices: &[Number], evicted: &[u64]) -> Option<D
         return Some(Destination::Safe);
     }
     let is_worker = inspect::is_io_uring_thread(thread);
-    let call = if is_worker { None } else { Syscall::of(thread, SYNCHRONOUS) };
+    let may_be_asynchronous = is_worker || maps.contains("[aio]") || maps.contains("[io_uring]");
+    // A thread continues after it has submitted an O_DIRECT read, so its present call may be another one.
+    let is_detached = is_worker || may_be_asynchronous && read.is_direct;
+    let call = if is_detached { None } else { Syscall::of(thread, SYNCHRONOUS) };
     let synchronous = call.and_then(|call| {
         let fdinfo = inspect::read(thread, &format!("fdinfo/{}", call.source()?))?;
         let inode = inspect::field(&fdinfo, "ino:");
         inode.is_none_or(|number| number.parse() == Ok(read.inode)).then_some((call, fdinfo))
     });
     let Some((call, fdinfo)) = synchronous else {
-        let is_asynchronous = is_worker || maps.contains("[aio]") || maps.contains("[io_uring]");
-        let at_risk = mappings.iter().find(|mapping| is_asynchronous && evicted.contains(&mapping.inode));
-        return Some(
-            at_risk.map_or(Destination::Safe, |one| Destination::Unknown { evicted_inode: one.inode }),
-        );
+        let mapped_inodes = mappings.iter().map(|mapping| mapping.inode).collect();
+        return Some(if may_be_asynchronous {
+            Destination::Unknown { mapped_inodes }
+        } else {
+            Destination::Safe
+        });
     };
     let start = position(&call, &fdinfo)?;
     let wanted = read.bytes.start.checked_sub(start)?..read.bytes.end - start;

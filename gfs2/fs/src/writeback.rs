@@ -4,7 +4,7 @@
 //! - A program reads a file into a shared mapping. An uncached read pins the destination page. If the kernel writes and drops that page
 //!   meanwhile, the data land in a page that no longer belongs to the file. So after any writeback, the next read of each thread is
 //!   inspected, and stored through the thread's page tables too if it goes into a mapping. The buffer of an io_uring or AIO read
-//!   cannot be found. Such a read fails if its process maps a file whose modified pages were just evicted for another node.
+//!   cannot be found. Such a read fails if its process maps a file whose modified pages were just evicted.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Mutex;
@@ -28,13 +28,12 @@ const LOG_INTERVAL: Duration = Duration::from_secs(10);
 
 /// A destination can belong to another mount than the file that is read, so all mounts share this.
 static MAPPINGS: Mutex<Mappings> =
-    Mutex::new(Mappings { devices: Vec::new(), last_writeback: None, evictions: BTreeMap::new() });
+    Mutex::new(Mappings { devices: Vec::new(), last_writeback: None, pages: RecentPages::new() });
 
 struct Mappings {
     devices: Vec<Number>,
     last_writeback: Option<Mono>,
-    /// When each inode last lost modified pages to another node.
-    evictions: BTreeMap<u64, Mono>,
+    pages: RecentPages,
 }
 
 /// Lists a mount in [`devices`] until it is dropped.
@@ -61,22 +60,55 @@ pub fn devices() -> Vec<Number> {
     lock(&MAPPINGS).devices.clone()
 }
 
-pub fn note_writeback(now: Mono) {
-    lock(&MAPPINGS).last_writeback = Some(now);
+/// Records that a modified page of `file` is written back.
+pub fn note_writeback(file: FileId, now: Mono) {
+    let mut mappings = lock(&MAPPINGS);
+    mappings.last_writeback = Some(now);
+    mappings.pages.note_writeback(file.block(), now);
 }
 
-/// Records that a modified page of `file` is written back because its glock goes to another node.
-pub fn note_eviction(file: FileId, now: Mono) {
-    let evictions = &mut lock(&MAPPINGS).evictions;
-    if evictions.insert(file.block(), now).is_none() {
-        evictions.retain(|_, at| *at + PIN_TIME_MAX >= now);
-    }
+/// Records that the kernel drops the pages of `file`.
+pub fn note_eviction(file: FileId) {
+    lock(&MAPPINGS).pages.note_eviction(file.block());
 }
 
 /// The inodes that may have lost the pinned buffer of an asynchronous read that arrived at `arrival`.
 pub fn evicted_inodes(arrival: Mono) -> Vec<u64> {
-    let evictions = &lock(&MAPPINGS).evictions;
-    evictions.iter().filter(|(_, at)| **at + ASYNC_PIN_TIME_MAX >= arrival).map(|(inode, _)| *inode).collect()
+    lock(&MAPPINGS).pages.evicted_inodes(arrival)
+}
+
+/// Pinning a buffer dirties its pages, so they are only lost if they are written back and then evicted.
+struct RecentPages {
+    /// When each inode was last written back.
+    writebacks: BTreeMap<u64, Mono>,
+    /// The last writeback of each inode that an eviction followed.
+    evictions: BTreeMap<u64, Mono>,
+    pruned: Mono,
+}
+
+impl RecentPages {
+    const fn new() -> RecentPages {
+        RecentPages { writebacks: BTreeMap::new(), evictions: BTreeMap::new(), pruned: Mono::ZERO }
+    }
+
+    fn note_writeback(&mut self, inode: u64, now: Mono) {
+        if now.since(self.pruned) >= PIN_TIME_MAX {
+            for times in [&mut self.writebacks, &mut self.evictions] {
+                times.retain(|_, at| *at + PIN_TIME_MAX >= now);
+            }
+            self.pruned = now;
+        }
+        self.writebacks.insert(inode, now);
+    }
+
+    fn note_eviction(&mut self, inode: u64) {
+        self.evictions.extend(self.writebacks.remove_entry(&inode));
+    }
+
+    fn evicted_inodes(&self, arrival: Mono) -> Vec<u64> {
+        let recent = self.evictions.iter().filter(|(_, at)| **at + ASYNC_PIN_TIME_MAX >= arrival);
+        recent.map(|(inode, _)| *inode).collect()
+    }
 }
 
 /// The state of one mount.
@@ -107,7 +139,7 @@ impl Writeback {
             self.refusal = Some(now);
             tracing::warn!(
                 "{mount}: an io_uring or AIO read of thread {thread} failed with ESTALE, because its buffer could be in the \
-                 shared mapping of inode {inode}, which another node is using; repeat the read, or use pread"
+                 shared mapping of inode {inode}, whose modified pages were just evicted; repeat the read, or use pread"
             );
         }
     }
@@ -143,5 +175,22 @@ impl Writeback {
         if now >= self.deadline() {
             self.failure = None;
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn buffer_is_at_risk_only_if_an_eviction_follows_a_recent_writeback() {
+        let at = |seconds| Mono::ZERO + Duration::from_secs(seconds);
+        let mut pages = RecentPages::new();
+        pages.note_writeback(1, at(95));
+        pages.note_eviction(2);
+        [2, 3, 4].into_iter().for_each(|inode| pages.note_writeback(inode, at(100)));
+        [1, 4, 5].into_iter().for_each(|inode| pages.note_eviction(inode));
+        assert_eq!(pages.evicted_inodes(at(100)), [4]);
+        assert!(pages.evicted_inodes(at(102)).is_empty());
     }
 }

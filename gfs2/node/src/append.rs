@@ -107,9 +107,10 @@ impl Node {
         });
     }
 
-    /// Whether the kernel is writing back and dropping the file's pages because its glock goes to another node.
+    /// Whether the kernel is writing back and dropping pages of the file, for example because its glock goes to another node.
     pub fn is_evicting_pages(&self, file: FileId) -> bool {
         self.peek(file.glock(), |entry| entry.launders)
+            || self.files.borrow().passes.values().any(|of| *of == file)
     }
 
     /// Whether a request or an open call still needs the glock.

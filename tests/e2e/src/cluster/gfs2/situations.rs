@@ -126,21 +126,22 @@ fn into_itself(shared: &Shared<'_>) -> Result<()> {
 /// Every kind of synchronous read fills a shared mapping, while the other node keeps taking the mapped file's glock.
 fn into_contended_mapping(shared: &Shared<'_>) -> Result<()> {
     const SIZE: usize = 1 << 18;
-    const ROUNDS: u64 = 120;
+    const ROUNDS: u64 = 240;
     let content = pattern(2, SIZE + ROUNDS as usize);
     fs::write(shared.at(1).join("source"), &content)?;
     fs::write(shared.at(1).join("mapped"), vec![0; 2 * SIZE])?;
     let is_finished = AtomicBool::new(false);
     let read_all = |file: &File| {
-        let (source, mut mapping) =
-            (File::open(shared.at(1).join("source"))?, Mapping::new(file, SIZE, true)?);
+        let source = |flags| File::options().read(true).custom_flags(flags).open(shared.at(1).join("source"));
+        let (sources, mut mapping) = ([source(0)?, source(libc::O_DIRECT)?], Mapping::new(file, SIZE, true)?);
         for offset in 0..ROUNDS {
+            let source = &sources[offset as usize / 2 % 2];
             if offset % 2 == 0 {
                 source.read_exact_at(mapping.bytes(), offset)?;
             } else {
                 let (head, tail) = mapping.bytes().split_at_mut(5000);
                 let read =
-                    rustix::io::preadv(&source, &mut [IoSliceMut::new(head), IoSliceMut::new(tail)], offset)?;
+                    rustix::io::preadv(source, &mut [IoSliceMut::new(head), IoSliceMut::new(tail)], offset)?;
                 ensure!(read == SIZE, "a short read of {read} bytes");
             }
             ensure!(mapping.bytes() == &content[offset as usize..][..SIZE], "read {offset} was lost");
