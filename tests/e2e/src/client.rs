@@ -20,6 +20,8 @@ const DATA_IN: u8 = 0x25;
 const R2T: u8 = 0x31;
 const REJECT: u8 = 0x3f;
 const IMMEDIATE: u8 = 0x40;
+const TASK_ABORTED: u8 = 0x40;
+const UNIT_RESET: (u8, u8, u8) = (6, 0x29, 3);
 
 /// A PDU: its basic header segment, and its data without padding.
 #[derive(Clone, Debug)]
@@ -241,6 +243,18 @@ impl Client {
                 other => bail!("unexpected opcode {other:#04x}"),
             }
         }
+    }
+
+    /// Runs a command without data-out, and repeats it if a logical unit reset aborts it or is reported instead. Another initiator
+    /// sends such a reset when it has lost a session with writes in flight.
+    pub fn command_despite_resets(&mut self, lun: u8, cdb: &[u8], read_bytes: u32) -> Result<Answer> {
+        for _ in 0..8 {
+            let answer = self.command(lun, cdb, &[], read_bytes)?;
+            if answer.status != TASK_ABORTED && answer.sense != Some(UNIT_RESET) {
+                return Ok(answer);
+            }
+        }
+        bail!("LUN {lun} keeps being reset")
     }
 
     fn data_out(&mut self, r2t: &Pdu, out: &[u8]) -> Result<()> {

@@ -54,9 +54,9 @@ fn identity(world: &World) -> Result<Vec<Vec<u8>>> {
     let mut client = session(world)?;
     let mut all = Vec::new();
     for (lun, page) in [(0, 0x80), (0, 0x83), (1, 0x80), (1, 0x83)] {
-        all.push(client.command(lun, &[0x12, 1, page, 4, 0, 0], &[], 1024)?.good()?);
+        all.push(client.command_despite_resets(lun, &[0x12, 1, page, 4, 0, 0], 1024)?.good()?);
     }
-    all.push(client.command(1, &[0x5e, 3, 0, 0, 0, 0, 0, 4, 0, 0], &[], 1024)?.good()?);
+    all.push(client.command_despite_resets(1, &[0x5e, 3, 0, 0, 0, 0, 0, 4, 0, 0], 1024)?.good()?);
     Ok(all)
 }
 
@@ -226,6 +226,18 @@ pub fn with_witness(world: &World, accidents: &[&str]) -> Result<()> {
     Ok(())
 }
 
+/// After such an update, a fence could remove the new key while its victim still writes with the old one.
+fn key_change_is_refused(pair: &Pair<'_>, dir: &Path) -> Result<()> {
+    let text = std::fs::read_to_string(pair.node(1).root().join("etc/cluster/cluster.conf"))?;
+    // The first two are in the first node's method and in its <unfence>.
+    let text = text.replacen("<device name=\"third\"", "<device key=\"a1\" name=\"third\"", 2);
+    let draft = dir.join("new.conf");
+    std::fs::write(&draft, text.replace("config_version=\"", "config_version=\"10"))?;
+    let update = pair.node(2).command("ccs_tool").arg("update").arg(&draft).output()?;
+    ensure!(!update.ok() && update.text().contains("changes the fence_scsi key"), "{}", update.text());
+    Ok(())
+}
+
 /// With a quorum disk, whose reservations fence.
 pub fn with_quorum_disk(world: &World) -> Result<()> {
     let _storage: Storage = world.storage("san")?;
@@ -243,5 +255,6 @@ pub fn with_quorum_disk(world: &World) -> Result<()> {
     }
     pair.made(1, &format!("--quorum-disk {name} --overwrite {TOKEN}"))?;
     pair.well()?;
+    key_change_is_refused(&pair, &dir)?;
     endure(world, &mut pair, &dir, &["kill -9", "kill -9 of the other node"])
 }
