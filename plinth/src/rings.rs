@@ -23,7 +23,7 @@ fn cause(error: &io::Error, switch: &str, status: &str) -> &'static str {
         }
         Some(Errno::PERM | Errno::NOSYS) if is_filtered => {
             "This process has a seccomp filter, and the default ones of Docker, Podman and containerd refuse it: allow \
-             io_uring_setup, io_uring_enter and io_uring_register (docs/install.md, \"In a container\")"
+             io_uring_setup, io_uring_enter and io_uring_register (see the manual on running in a container)"
         }
         Some(Errno::NOSYS) => "This kernel has none (CONFIG_IO_URING)",
         Some(Errno::NOMEM) => "Allow more memory, or more of it locked (ulimit -l)",
