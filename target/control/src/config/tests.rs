@@ -222,7 +222,7 @@ fn errors_name_the_place_and_what_is_right() {
 
 #[test]
 fn every_directive_is_taken_and_in_the_documentation() {
-    let page = include_str!("../../../../docs/targets.md");
+    let page = include_str!("../../../../docs/reference/targets-conf.md");
     let listed = |place: &str| -> BTreeSet<&str> {
         let row = page.lines().find(|line| line.starts_with(&format!("| {place} |"))).expect(place);
         row.split('`').skip(1).step_by(2).collect()
