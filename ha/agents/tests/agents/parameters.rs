@@ -3,7 +3,7 @@
 use base::Root;
 use ha_conf::rm::Kind;
 
-const MANUAL: &str = include_str!("../../../../docs/agents.md");
+const MANUAL: &str = include_str!("../../../../docs/reference/resource-agents.md");
 const ADDRESS: &str = include_str!("../../src/address/wanted.rs");
 const FILESYSTEM: &str = include_str!("../../src/filesystem.rs");
 const VOLUMES: &str = include_str!("../../src/volumes.rs");

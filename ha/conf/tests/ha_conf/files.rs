@@ -371,7 +371,10 @@ fn devices_keep_what_they_say() {
 
 #[test]
 fn the_examples_of_the_documentation_are_in_order() {
-    let text = include_str!("../../../../docs/cluster.md");
+    let text = concat!(
+        include_str!("../../../../docs/how-to/create-cluster.md"),
+        include_str!("../../../../docs/how-to/configure-fencing.md"),
+    );
     let examples: Vec<&str> =
         text.split("```xml\n").skip(1).filter_map(|rest| rest.split("```").next()).collect();
     assert!(!examples.is_empty());

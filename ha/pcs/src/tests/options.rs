@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use super::{EMPTY, Node};
 use crate::pcs::table::{COMMANDS, Command, Run};
 
-const MANUAL: &str = include_str!("../../../../docs/pcs.md");
+const MANUAL: &str = include_str!("../../../../docs/reference/pcs.md");
 
 /// Operands that take a command as far as its options. Commands that are not listed get none.
 const OPERANDS: &[(&str, &str)] = &[
