@@ -89,20 +89,20 @@ fn typed_options_begin_with_the_defaults() {
 
 #[test]
 fn the_manual_says_what_changes_nothing() {
-    let manual = include_str!("../../../../docs/drbd-conf.md");
+    let manual = include_str!("../../../../docs/reference/drbd-conf.md");
     for (names, why) in IDLE {
         let all = Section::ALL.map(Section::options);
         let known = |name: &&&str| all.iter().any(|options| options.iter().any(|o| o.name == **name));
         assert_eq!(names.iter().filter(known).count(), names.len(), "{names:?}");
         let row = format!("| `{}` | {why} |", names.join("`, `"));
-        assert!(manual.contains(&row), "docs/drbd-conf.md lacks\n{row}");
+        assert!(manual.contains(&row), "docs/reference/drbd-conf.md lacks\n{row}");
     }
 }
 
 /// The manual has the table, line by line.
 #[test]
 fn the_manual_has_all_options() {
-    let manual = include_str!("../../../../docs/drbd-conf.md");
+    let manual = include_str!("../../../../docs/reference/drbd-conf.md");
     let mut missing = String::new();
     for spec in Section::ALL.iter().flat_map(|section| section.options()) {
         let row = match (spec.section, spec.kind.default()) {
@@ -121,5 +121,5 @@ fn the_manual_has_all_options() {
             missing += &row;
         }
     }
-    assert!(missing.is_empty(), "docs/drbd-conf.md lacks\n{missing}");
+    assert!(missing.is_empty(), "docs/reference/drbd-conf.md lacks\n{missing}");
 }
