@@ -11,7 +11,7 @@ use crate::{LONG_TIMEOUT, Registry};
 use anyhow::{Context, Result, ensure};
 pub use rig::{Demo, Desk, Status};
 
-const TOUR: &str = include_str!("../../../../docs/tour.md");
+const TOUR: &str = include_str!("../../../../docs/start/tour.md");
 /// Stands between what two commands print.
 const MARK: &str = "-- the next command --\n";
 

@@ -18,7 +18,7 @@ use crate::cluster::rig::PATIENCE;
 /// Those of each run of the tests.
 pub const USUAL_FAULTS: &str = "power off: director,cable cut: other";
 /// What the walk does between its setup and its load balancer.
-const LEFT_OUT: [&str; 2] = ["Moving the service", "Node after node"];
+const LEFT_OUT: [&str; 2] = ["Moving the service", "Failing one node after another"];
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Harm {

@@ -4,6 +4,8 @@ use anyhow::{Context, Result, ensure};
 
 use super::machines::source;
 
+const PAGE: &str = "docs/start/cluster-tutorials.md";
+
 /// A command of a block `console`, or a line in parentheses: something that happens to a machine.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Step {
@@ -18,7 +20,7 @@ pub struct Step {
 
 /// The steps below the heading `## TITLE...`.
 pub fn chapter(title: &str) -> Result<Vec<Step>> {
-    steps(&std::fs::read_to_string(source("docs/walks.md")).context("docs/walks.md")?, title)
+    steps(&std::fs::read_to_string(source(PAGE)).context(PAGE)?, title)
 }
 
 fn prompt(line: &str) -> Option<(&str, &str)> {
@@ -53,7 +55,7 @@ fn steps(page: &str, title: &str) -> Result<Vec<Step>> {
                 .push(text.into());
         }
     }
-    ensure!(!all.is_empty(), "docs/walks.md has no commands below \"## {title}\"");
+    ensure!(!all.is_empty(), "{PAGE} has no commands below \"## {title}\"");
     Ok(all)
 }
 

@@ -26,7 +26,7 @@ pub fn follow(machines: &Machines<'_>, steps: &[Step]) -> Result<()> {
         } else {
             format!("{}# {first}", step.on)
         });
-        let place = format!("docs/walks.md:{}", step.line);
+        let place = format!("docs/start/cluster-tutorials.md:{}", step.line);
         for (host, said) in take(machines, step).with_context(|| format!("{wrong}\n{place}"))? {
             if !fits(&step.answer, &said) {
                 wrong += &format!("\n{place}: another answer:\n{}# {first}\n{said}", name(host));
