@@ -5,7 +5,7 @@ use lvs_model::wanted::Wanted;
 
 use crate::{Error, Memory};
 
-const MANUAL: &str = include_str!("../../../../docs/lvs-files.md");
+const MANUAL: &str = include_str!("../../../../docs/reference/lvs-files.md");
 /// Values that are tried for every keyword, separated by `|`.
 const VALUES: &str = "|2|3|7|255|off|on|10.0.0.7|10.0.0.7 81|224.0.0.7|ff02::7|255.255.255.0|eth7|root|/bin/true|/pem|MASTER|NONE|UDP|DR|inet6|rr\
     |tcp 7|initial|1.1|MX|never|HEAD|ping|udp|imap|flag-1|caseless|iqn.2026-01.a.b:c|0123456789abcdef0123456789abcdef|other|{ }|{ 10.0.0.7 }\

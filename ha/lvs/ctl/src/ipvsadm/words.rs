@@ -290,7 +290,7 @@ mod tests {
 
     #[test]
     fn every_accepted_option_changes_the_request_or_is_documented() {
-        let manual = include_str!("../../../../../docs/ipvsadm.md");
+        let manual = include_str!("../../../../../docs/reference/ipvsadm.md");
         let harmless =
             manual.split("\n## ").find(|section| section.starts_with("Options without effect")).unwrap();
         let parse = |line: &str| read(&line.split_whitespace().collect::<Vec<_>>(), &Names::none()).ok();
