@@ -1,4 +1,4 @@
-# The machines of docs/tour.md. Names are the machines' host names; all variables are in roles/plinth/defaults/main.yml.
+# The machines of docs/start/tour.md. Names are the machines' host names; all variables are in roles/plinth/defaults/main.yml.
 plinth:
   vars:
     ansible_user: root

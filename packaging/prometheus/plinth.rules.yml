@@ -131,7 +131,7 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: "{{ $value }} lost nodes are not fenced yet, and what they had waits"
-          description: "`plinth cluster status` names them; see docs/cluster.md."
+          description: "`plinth cluster status` names them; see docs/concepts/fencing.md."
 
       - alert: PlinthFencingFails
         expr: increase(plinth_cluster_fence_failures_total[10m]) > 0

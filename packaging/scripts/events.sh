@@ -24,7 +24,7 @@ installed() {
 plinth is installed, and runs nothing yet. Start one of its daemons:
   systemctl enable --now plinthd.socket plinthd    target, initiator and cluster, as their files in /etc say
   systemctl enable --now plinth-tgtd               the iSCSI target alone, in tgt's place
-See /usr/share/doc/plinth/install.md.
+See /usr/share/doc/plinth/start/install.md.
 END
 }
 

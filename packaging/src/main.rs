@@ -1,7 +1,7 @@
 //! `cargo deb` and `cargo rpm`: Plinth as a package, from this repository alone.
 //!
 //! The program is built, asked for the help of its commands, which becomes manual pages and completions, and packed with the
-//! units and scripts of this folder. What is where afterwards is in docs/install.md.
+//! units and scripts of this folder. What is where afterwards is in docs/start/install.md.
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 
 mod commands;

@@ -27,7 +27,7 @@ pub fn page(subject: Subject<'_>, version: &str, texts: &[(String, String)]) -> 
         parts(text).iter().for_each(|part| add(&mut out, part, command));
     }
     out.push_str(
-        ".SH FILES\n.TP\n.I /usr/share/doc/plinth/\nHow\\-tos for targets, the initiator, the node and the cluster.\n\
+        ".SH FILES\n.TP\n.I /usr/share/doc/plinth/\nThe manual. SUMMARY.md is its table of contents.\n\
          .SH SEE ALSO\n.BR plinth (8),\n.BR plinthd (8)\n",
     );
     out

@@ -50,7 +50,7 @@ judge
 none "$(dpkg --verify plinth)"
 says 0 "plinth " plinth --version
 says 0 "--web" plinthd --help
-for file in doc/plinth/{install.md,examples/{targets.conf,Containerfile,plinth.json}} man/man8/plinth{,d,-names,-restart,-web}.8.gz; do
+for file in doc/plinth/{start/install.md,concepts/node-daemon.md,examples/{targets.conf,Containerfile,plinth.json}} man/man8/plinth{,d,-names,-restart,-web}.8.gz; do
   [ -s "/usr/share/$file" ] || fail "no /usr/share/$file"
 done
 mark "installed"
