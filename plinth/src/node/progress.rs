@@ -92,21 +92,31 @@ pub fn metrics(encoder: &mut DescriptorEncoder<'_>) -> fmt::Result {
         let known = subjects.entry(reading.subject.name).or_insert((true, Duration::ZERO));
         *known = (known.0 && is_healthy, known.1.max(oldest));
     }
-    let rows = || subjects.iter().map(|(name, state)| (vec![("subject", label(name))], state));
+    let rows = || subjects.iter().map(|(name, state)| (vec![("subject", name.clone())], state));
     let healthy = rows().map(|(labels, state)| (labels, i64::from(state.0)));
     gauge(encoder, "healthy", "0 if a thread, device or connection has failed or stalled", healthy)?;
     let ages = rows().map(|(labels, state)| (labels, state.1.as_secs_f64()));
     gauge(encoder, "oldest_request_seconds", "How long its oldest unanswered request has waited", ages)
 }
 
-/// The encoder does not escape label values, and subjects contain file names.
-fn label(name: &str) -> String {
-    base::text::shown(name).replace('\\', "\\\\").replace('"', "\\\"")
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn subject_label_is_escaped_once() {
+        let (name, scope) = ("a\"b\\c\nd".into(), health::Scope::Report);
+        let _probe = health::Probe::new(health::Subject {
+            name,
+            scope,
+            stall_timeout: Duration::MAX,
+            remedy: String::new(),
+        });
+        let (mut registry, mut text) = (prometheus_client::registry::Registry::default(), String::new());
+        registry.register_collector(crate::node::metrics::written(|mut encoder| metrics(&mut encoder)));
+        prometheus_client::encoding::text::encode(&mut text, &registry).unwrap();
+        assert!(text.contains(r#"healthy{subject="a\"b\\c\nd"} 1"#), "{text}");
+    }
 
     #[test]
     fn stuck_subsystem_is_named_and_takes_a_bounded_number_of_threads() {
