@@ -1,4 +1,4 @@
-//! GFS2's commands, with the options, texts and exit codes of gfs2-utils (docs/gfs2-tools.md has the differences).
+//! GFS2's commands, with the options, texts and exit codes of gfs2-utils (docs/reference/gfs2-tools.md has the differences).
 //!
 //! Each is a module, and a function from its arguments (the first is the name it was called by) to its exit code; the one binary calls it.
 //! Those that work on a file system that is not mounted reach it through [`device`].

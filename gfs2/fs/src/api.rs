@@ -44,7 +44,7 @@ pub enum Quotas {
 /// A file system is to be mounted. The fields are options of mount.gfs2.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-#[expect(missing_docs, reason = "docs/gfs2.md has the options")]
+#[expect(missing_docs, reason = "docs/how-to/use-gfs2.md has the options")]
 pub struct Wish {
     pub device: String,
     pub path: String,
@@ -81,7 +81,7 @@ pub fn pid_namespace() -> Option<u64> {
 
 /// The options of a [`Wish`] that say when access times are updated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[expect(missing_docs, reason = "docs/gfs2.md has the options")]
+#[expect(missing_docs, reason = "docs/how-to/use-gfs2.md has the options")]
 pub struct AccessTimes {
     pub noatime: bool,
     pub strictatime: bool,

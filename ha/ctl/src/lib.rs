@@ -1,4 +1,4 @@
-//! The cluster's commands, with the options, texts and exit codes of RHCS 3 (docs/cluster.md has the differences):
+//! The cluster's commands, with the options, texts and exit codes of RHCS 3 (docs/migration/rhcs.md has the differences):
 //!
 //! * `cman_tool`, `clustat`, `fence_tool`, `fence_node` and `fence_ack_manual` ask plinthd (`ha_node::api`);
 //! * `ccs_tool` changes cluster.conf, and gives it to the cluster; `ccs_config_validate` checks one;

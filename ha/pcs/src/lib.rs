@@ -1,4 +1,4 @@
-//! `pcs` and `crm`: services in pacemaker's words (docs/pcs.md has the differences).
+//! `pcs` and `crm`: services in pacemaker's words (docs/reference/pcs.md has the differences).
 //!
 //! There is no CIB. A command that changes something is a function from one text of cluster.conf to the next (`work`). `session` finds
 //! that text, gives the result to the cluster, and runs the function again where another change came first.

@@ -1,7 +1,7 @@
 //! The initiator's commands, `iscsiadm` and `iscsi-iname`, and open-iscsi's record database.
 //!
 //! Each command is a function from its arguments (the first is the name it was called by) to its exit code; the one binary
-//! calls it. Options, texts and exit codes are open-iscsi's (docs/iscsiadm.md has the differences). The node daemon reads the
+//! calls it. Options, texts and exit codes are open-iscsi's (docs/migration/open-iscsi.md has the differences). The node daemon reads the
 //! records of the sessions that it makes by itself with [`startup::wanted`].
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 

@@ -1,4 +1,4 @@
-//! `plinth import`: the configurations of LIO, tgt, DRBD, RHCS, heartbeat and pacemaker as those of a node (docs/import.md).
+//! `plinth import`: the configurations of LIO, tgt, DRBD, RHCS, heartbeat and pacemaker as those of a node (docs/migration/import.md).
 //!
 //! ```text
 //!   input: files, by their content ─▶ targets, drbd, cluster ─▶ Plan: notes, and whole files ─▶ report ─ yes ─▶ apply

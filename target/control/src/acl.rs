@@ -3,7 +3,7 @@
 //! Address rules (`-I`): `ALL`, an address, or a network as address/bits; IPv6 with or without brackets. Name rules
 //! (`-Q`): an iSCSI initiator name, in any letter case. Without any rule nobody is admitted. With rules of one kind, one of them must match.
 //! With rules of both kinds one of each must: tgt joins the kinds with OR, so that a target with a name rule and the
-//! usual `ALL` is open to the world (docs/compatibility.md).
+//! usual `ALL` is open to the world (docs/reference/compatibility.md).
 
 use std::net::IpAddr;
 

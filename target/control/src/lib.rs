@@ -14,7 +14,7 @@
 //! Targets and units are shared, not copied, between one state and the next: a change costs what it changes.
 //!
 //! Where tgt takes a request and does something else than was asked for, the request is refused here
-//! (docs/compatibility.md lists these).
+//! (docs/reference/compatibility.md lists these).
 
 mod accounts;
 pub mod acl;

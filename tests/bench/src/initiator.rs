@@ -23,7 +23,7 @@ struct Client {
     cpu_us: f64,
 }
 
-/// The tables: what it prints for docs/performance.md.
+/// The tables: what it prints for docs/reference/performance.md.
 pub fn run(places: &Places, plinth: &Path, time: Duration, rounds: u32) -> Result<()> {
     println!("| 4 KiB random reads | client | IOPS | client CPU us/IO |\n|---|---|---:|---:|");
     let server = Server::target(

@@ -7,7 +7,7 @@
 //! ```
 //!
 //! What is compared is the server's CPU time for a command, from the process's CPU clock: that changes little when
-//! something else wants the cores, unlike the time on the wall. It prints markdown for docs/performance.md.
+//! something else wants the cores, unlike the time on the wall. It prints markdown for docs/reference/performance.md.
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 // The bench speaks io_uring directly: the bare ring is the limit that the reactor is measured against.
 #![allow(unsafe_code)]

@@ -76,7 +76,7 @@ fn every_attribute_of_a_service_is_read_reported_or_passed_on() {
     // All attributes are parameters of the root resource too, so only the rest of the reading counts.
     let effect = |reading: Reading| (reading.rm.services, reading.rm.orders, reading.notes);
     let base = effect(rm::read(&cluster(2, RM)).unwrap());
-    // rgmanager's NFS agents inherit `nfslock`; docs/agents.md lists both. `depend_mode` only qualifies `depend`.
+    // rgmanager's NFS agents inherit `nfslock`; docs/reference/resource-agents.md lists both. `depend_mode` only qualifies `depend`.
     let passed_on = ["nfslock", "nfs_client_cache", "depend_mode"];
     for name in Kind::of("service").attributes().filter(|name| !passed_on.contains(name)) {
         let differs = |value| read_with("service", name, value).is_ok_and(|reading| effect(reading) != base);

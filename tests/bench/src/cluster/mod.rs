@@ -32,7 +32,7 @@ pub struct Wishes {
     of: Vec<Kind>,
 }
 
-/// Measures, and prints the table for docs/performance.md.
+/// Measures, and prints the table for docs/reference/performance.md.
 pub fn run(wishes: &Wishes, plinth: &Path, dir: &Path) -> Result<()> {
     let most = wishes.nodes.iter().copied().max().context("--nodes names no cluster")?;
     ensure!(wishes.nodes.iter().all(|n| (3..=16).contains(n)), "a cluster of --nodes has 3 to 16");

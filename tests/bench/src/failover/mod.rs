@@ -124,7 +124,7 @@ struct Results {
     budget: Option<FailoverBudget>,
 }
 
-/// Measures, and prints the tables for docs/performance.md. A subject that fails does not cost what was measured, nor the others' turn.
+/// Measures, and prints the tables for docs/reference/performance.md. A subject that fails does not cost what was measured, nor the others' turn.
 pub fn run(wishes: &Wishes, dir: &Path) -> Result<()> {
     testkit::interrupt::catch()?;
     let programs = Programs::locate(Kind::Ours, dir)?;

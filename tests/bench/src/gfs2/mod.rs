@@ -25,7 +25,7 @@ pub struct Wishes {
     file_mib: u64,
 }
 
-/// The tables: what it prints for docs/performance.md.
+/// The tables: what it prints for docs/reference/performance.md.
 pub fn run(wishes: &Wishes, dir: &Path, time: Duration) -> Result<()> {
     interop::packages::require(&[
         ("fuse2fs", "fuse2fs"),

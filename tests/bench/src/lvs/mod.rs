@@ -1,7 +1,7 @@
 //! What a director's core spends on a packet and on a connection: ours beside nftables, haproxy and a bare XDP forwarder.
 //!
 //! The director has one core; clients, servers and the other director have the second. What counts is the CPU time of the threads
-//! that receive for the director, and of its daemon. docs/performance.md has the method.
+//! that receive for the director, and of its daemon. docs/reference/performance.md has the method.
 
 mod connections;
 mod datagrams;
@@ -148,7 +148,7 @@ impl Wishes {
     }
 }
 
-/// Measures, and prints the tables for docs/performance.md.
+/// Measures, and prints the tables for docs/reference/performance.md.
 pub fn run(wishes: &Wishes, dir: &Path) -> Result<()> {
     testkit::interrupt::catch()?;
     interop::packages::require(&[("iproute2", "ip"), ("nftables", "nft"), ("ethtool", "ethtool")])?;

@@ -69,7 +69,7 @@ pub enum Table {
     Memory,
 }
 
-/// The tables: what it prints for docs/performance.md.
+/// The tables: what it prints for docs/reference/performance.md.
 pub fn run(dir: &Path, time: Duration, rounds: u32, only: &[Table]) -> Result<()> {
     let wanted = |table: Table| only.is_empty() || only.contains(&table);
     let memory = tempfile::Builder::new().prefix("plinth-bench-").tempdir_in("/dev/shm");

@@ -17,7 +17,7 @@ pub struct Wishes {
     only: Vec<String>,
 }
 
-/// The tables: what it prints for docs/performance.md.
+/// The tables: what it prints for docs/reference/performance.md.
 pub fn run(wishes: &Wishes, dir: &Path, time: Duration, rounds: u32) -> Result<()> {
     let wants =
         |name: &str| wishes.only.is_empty() || wishes.only.iter().any(|only| name.contains(only.as_str()));

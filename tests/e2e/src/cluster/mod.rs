@@ -65,7 +65,7 @@ pub struct ClusterOptions {
     /// The token of the clusters whose endurance is shown, ms: a busy machine needs more
     #[arg(long, default_value_t = 1000)]
     pub token: u32,
-    /// The faults that the four nodes of docs/walks.md meet under load: `all`, or beginnings of their names with commas between them
+    /// The faults that the four nodes of docs/start/cluster-tutorials.md meet under load: `all`, or beginnings of their names with commas between them
     #[arg(long, value_delimiter = ',', default_value = walks::USUAL_FAULTS)]
     pub faults: Vec<String>,
     /// Also upgrades a cluster of this commit or tag, which is built for that

@@ -1,4 +1,4 @@
-//! A cluster and its storage get new daemons machine by machine, while the other nodes write: as docs/upgrade.md has it.
+//! A cluster and its storage get new daemons machine by machine, while the other nodes write: as docs/operations/upgrades.md has it.
 
 use std::path::{Path, PathBuf};
 

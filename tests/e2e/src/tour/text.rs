@@ -1,4 +1,4 @@
-//! The blocks of docs/tour.md: commands behind `$ `, each with what it prints.
+//! The blocks of docs/start/tour.md: commands behind `$ `, each with what it prints.
 
 #[derive(Debug, PartialEq, Eq)]
 pub struct Typed<'a> {

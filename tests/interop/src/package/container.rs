@@ -67,7 +67,7 @@ impl Container {
         Ok(())
     }
 
-    /// A command in the container of that name, with the volumes of docs/install.md and no capability.
+    /// A command in the container of that name, with the volumes of docs/how-to/run-in-container.md and no capability.
     fn command(&self, name: &str) -> Run {
         let volumes = [
             ("state", "/var/lib/plinth"),

@@ -62,7 +62,7 @@ pub struct Service<'w> {
 }
 
 impl<'w> Service<'w> {
-    /// As docs/ha-target.md has it.
+    /// As docs/how-to/ha-target.md has it.
     pub fn make(world: &'w World, pair: Pair<'w>, mode: Mode) -> Result<Self> {
         pair.made(1, &format!("--witness {} --token {}", THIRD.address(), world.options.token))?;
         pair.well()?;

@@ -14,7 +14,7 @@ use interop::star::{STRANGER, Star};
 use crate::cluster::gfs2::comes;
 use crate::worker::Worker;
 
-/// As docs/walks.md has them.
+/// As docs/start/cluster-tutorials.md has them.
 const ADDRESS: (Ipv4Addr, u16) = (Ipv4Addr::new(10, 79, 0, 80), 80);
 const PAGE: &str = "\r\n\r\nHello from GFS2\n";
 const PAUSE: Duration = Duration::from_millis(40);

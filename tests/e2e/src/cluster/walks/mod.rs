@@ -1,4 +1,4 @@
-//! The walks of docs/walks.md, typed as they stand there; and the four nodes of the second one under load, while faults happen.
+//! The walks of docs/start/cluster-tutorials.md, typed as they stand there; and the four nodes of the second one under load, while faults happen.
 
 mod faults;
 mod http;

@@ -1,4 +1,4 @@
-//! Reads docs/walks.md: what is typed on which machines, and what they answer.
+//! Reads docs/start/cluster-tutorials.md: what is typed on which machines, and what they answer.
 
 use anyhow::{Context, Result, ensure};
 

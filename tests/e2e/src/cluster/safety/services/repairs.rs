@@ -1,4 +1,4 @@
-//! The repairs that docs/ha-target.md describes, typed as written there.
+//! The repairs that docs/how-to/ha-target.md describes, typed as written there.
 
 use std::path::Path;
 
