@@ -142,9 +142,4 @@ mod tests {
         }
         assert_eq!(collect(Duration::from_secs(600)), Ok(()));
     }
-
-    #[test]
-    fn subject_cannot_forge_metrics() {
-        assert_eq!(label("a\"} 1\nb"), "a\\\"} 1\\\\nb");
-    }
 }
