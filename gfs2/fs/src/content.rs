@@ -22,10 +22,12 @@ fn concatenate(chunks: &[Chunk]) -> Vec<u8> {
 
 impl Calls {
     pub async fn read(&self, file: FileId, range: Range, thread: u32, reply: Reply) {
+        let arrival = clock::now();
         let read = match range.how & Range::DIRECT {
             0 => self.read_pages(file, range, thread).await,
             _ => self.read_direct(file, range, thread).await,
         };
+        self.host.writeback.borrow_mut().note_request(arrival, clock::now());
         if read.is_ok() && !has(range.flags, libc::O_NOATIME) {
             self.node.accessed(file);
         }
@@ -50,40 +52,41 @@ impl Calls {
 
     async fn read_direct(&self, file: FileId, range: Range, thread: u32) -> Result<Vec<Chunk>, Error> {
         let arrival = clock::now();
+        let queued = self.host.writeback.borrow().queued_since(arrival);
         let chunks = self.node.read(file, range.offset, range.len.into(), false).await?;
         self.node.catch_up_size(file).await?;
         if chunks.is_empty() {
             return Ok(chunks);
         }
         let is_at_risk = self.host.writeback.borrow_mut().may_have_lost_buffer(thread, arrival, clock::now());
-        if is_at_risk || !writeback::evicted_inodes(arrival).is_empty() {
+        if is_at_risk || !writeback::evicted_inodes(queued).is_empty() {
             let len: u64 = chunks.iter().map(|chunk| chunk.len() as u64).sum();
             let (bytes, is_direct) = (range.offset..range.offset + len, has(range.flags, libc::O_DIRECT));
             let read = Read { thread, inode: file.block(), bytes, is_direct };
-            self.protect_buffer(read, arrival, &chunks).await?;
+            self.protect_buffer(read, queued, &chunks).await?;
         }
         Ok(chunks)
     }
 
     /// Keeps the data of a read from being lost if its buffer is a shared mapping. See [`writeback`].
-    async fn protect_buffer(&self, read: Read, arrival: Mono, chunks: &[Chunk]) -> Result<(), Error> {
+    async fn protect_buffer(&self, read: Read, queued: Mono, chunks: &[Chunk]) -> Result<(), Error> {
         let thread = read.thread;
+        // Evictions during the inspection count too.
+        let refuse_if_evicted = |is_mapped: &dyn Fn(&u64) -> bool| {
+            let Some(inode) = writeback::evicted_inodes(queued).into_iter().find(is_mapped) else {
+                return Ok(());
+            };
+            self.host.writeback.borrow_mut().log_refusal(&self.host.name, thread, inode, clock::now());
+            Err(Refused::Stale.into())
+        };
         let find = move || read_buffer::destination(&read, &writeback::devices());
-        match in_background(&self.node, find).await.flatten() {
+        let Some(destination) = self.host.read_inspections.run(&self.node, find).await else {
+            return refuse_if_evicted(&|_| true);
+        };
+        match destination {
             None | Some(Destination::Safe) => Ok(()),
             Some(Destination::Unknown { mapped_inodes }) => {
-                // Evictions during the inspection count too.
-                let mut evicted = writeback::evicted_inodes(arrival).into_iter();
-                let Some(evicted_inode) = evicted.find(|inode| mapped_inodes.contains(inode)) else {
-                    return Ok(());
-                };
-                self.host.writeback.borrow_mut().log_refusal(
-                    &self.host.name,
-                    thread,
-                    evicted_inode,
-                    clock::now(),
-                );
-                Err(Refused::Stale.into())
+                refuse_if_evicted(&|inode| mapped_inodes.contains(inode))
             }
             Some(Destination::Mapped(buffer)) => {
                 let data = concatenate(chunks);
@@ -106,6 +109,7 @@ impl Calls {
     }
 
     pub async fn write(&self, file: FileId, range: Range, data: Bufs, thread: u32, reply: Reply) {
+        let arrival = clock::now();
         let (is_mapped, appends) = (range.how & Range::MAPPED != 0, has(range.flags, libc::O_APPEND));
         let mut how = Writing {
             appends: appends && !is_mapped && self.is_shared(),
@@ -142,6 +146,7 @@ impl Calls {
             Ok(written)
         };
         let written = written.await;
+        self.host.writeback.borrow_mut().note_request(arrival, clock::now());
         match &written {
             // The withdrawal itself is reported.
             Err(Error::Refused(Refused::Withdrawn)) => {}

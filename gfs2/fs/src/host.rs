@@ -91,6 +91,7 @@ pub struct Host {
     /// The kernel can map files that bypass its page cache.
     pub can_map_uncached: Cell<bool>,
     pub writeback: RefCell<Writeback>,
+    pub read_inspections: inspect::ReadInspections,
     /// Checks in flight whether a write call has returned.
     call_checks: RefCell<VecDeque<(WriteCall, Receiver<bool>)>>,
     /// The end of the lease as of the last loop iteration, while the lease is valid.
@@ -120,6 +121,7 @@ impl Host {
             names: Cell::default(),
             can_map_uncached: Cell::default(),
             writeback: RefCell::default(),
+            read_inspections: inspect::ReadInspections::default(),
             call_checks: RefCell::default(),
             lease_end: Cell::default(),
         }

@@ -3,6 +3,7 @@
 //! Most of these files take a lock of the inspected process, which may itself be waiting for this mount. So they are read on a thread of
 //! their own, through [`in_background`].
 
+use std::cell::Cell;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::mpsc::{Receiver, TryRecvError, sync_channel};
 use std::time::{Duration, Instant};
@@ -13,6 +14,9 @@ use reactor::clock;
 
 /// Inspections in flight, for all mounts.
 const THREADS_MAX: usize = 256;
+/// The share of those that the reads of one mount may take. A deep AIO queue must leave threads for appends.
+const READ_INSPECTIONS_MAX: usize = 16;
+const QUEUE_INTERVAL: Duration = Duration::from_millis(1);
 const POLL_INTERVAL: Duration = Duration::from_micros(100);
 /// How long a request waits for an inspection.
 const INSPECTION_TIMEOUT: Duration = Duration::from_secs(10);
@@ -53,6 +57,32 @@ pub async fn in_background<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
 ) -> Option<T> {
     finish(node, &start(work), clock::now() + INSPECTION_TIMEOUT).await
+}
+
+/// Counts the inspections in flight for the reads of one mount.
+#[derive(Default)]
+pub struct ReadInspections(Cell<usize>);
+
+impl ReadInspections {
+    /// Like [`in_background`], once fewer than [`READ_INSPECTIONS_MAX`] are in flight.
+    pub async fn run<T: Send + 'static>(
+        &self,
+        node: &Node,
+        work: impl FnOnce() -> T + Send + 'static,
+    ) -> Option<T> {
+        struct Slot<'a>(&'a Cell<usize>);
+        impl Drop for Slot<'_> {
+            fn drop(&mut self) {
+                self.0.set(self.0.get() - 1);
+            }
+        }
+        while self.0.get() >= READ_INSPECTIONS_MAX {
+            node.sleep(QUEUE_INTERVAL).await.ok()?;
+        }
+        self.0.set(self.0.get() + 1);
+        let _slot = Slot(&self.0);
+        in_background(node, work).await
+    }
 }
 
 /// Waits for the result of [`start`].

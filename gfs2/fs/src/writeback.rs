@@ -7,6 +7,7 @@
 //!   cannot be found. Such a read fails if its process maps a file whose modified pages were just evicted.
 
 use std::collections::{BTreeMap, HashMap};
+use std::ops::Range;
 use std::sync::Mutex;
 use std::time::Duration;
 
@@ -20,6 +21,10 @@ use crate::api::Number;
 const PIN_TIME_MAX: Duration = Duration::from_secs(10);
 /// The same for asynchronous reads, which are refused instead of repaired.
 const ASYNC_PIN_TIME_MAX: Duration = Duration::from_secs(1);
+/// A READ or WRITE that takes this long can have kept the kernel from sending asynchronous reads, whose buffers were pinned already.
+const STALL_MIN: Duration = Duration::from_millis(500);
+/// How long writebacks and evictions are remembered for reads that waited behind a stall.
+const HISTORY: Duration = Duration::from_secs(600);
 /// Threads whose last read is remembered.
 const READERS_MAX: usize = 4096;
 /// How long a failed writeback stays in the health verdict, and the shortest time between two log lines.
@@ -72,9 +77,9 @@ pub fn note_eviction(file: FileId) {
     lock(&MAPPINGS).pages.note_eviction(file.block());
 }
 
-/// The inodes that may have lost the pinned buffer of an asynchronous read that arrived at `arrival`.
-pub fn evicted_inodes(arrival: Mono) -> Vec<u64> {
-    lock(&MAPPINGS).pages.evicted_inodes(arrival)
+/// The inodes that may have lost the pinned buffer of an asynchronous read that was queued at `queued`.
+pub fn evicted_inodes(queued: Mono) -> Vec<u64> {
+    lock(&MAPPINGS).pages.evicted_inodes(queued)
 }
 
 /// Pinning a buffer dirties its pages, so they are only lost if they are written back and then evicted.
@@ -83,18 +88,25 @@ struct RecentPages {
     writebacks: BTreeMap<u64, Mono>,
     /// The last writeback of each inode that an eviction followed.
     evictions: BTreeMap<u64, Mono>,
+    /// The latest time in `evictions`.
+    last_eviction: Mono,
     pruned: Mono,
 }
 
 impl RecentPages {
     const fn new() -> RecentPages {
-        RecentPages { writebacks: BTreeMap::new(), evictions: BTreeMap::new(), pruned: Mono::ZERO }
+        RecentPages {
+            writebacks: BTreeMap::new(),
+            evictions: BTreeMap::new(),
+            last_eviction: Mono::ZERO,
+            pruned: Mono::ZERO,
+        }
     }
 
     fn note_writeback(&mut self, inode: u64, now: Mono) {
         if now.since(self.pruned) >= PIN_TIME_MAX {
             for times in [&mut self.writebacks, &mut self.evictions] {
-                times.retain(|_, at| *at + PIN_TIME_MAX >= now);
+                times.retain(|_, at| *at + HISTORY >= now);
             }
             self.pruned = now;
         }
@@ -102,12 +114,18 @@ impl RecentPages {
     }
 
     fn note_eviction(&mut self, inode: u64) {
-        self.evictions.extend(self.writebacks.remove_entry(&inode));
+        if let Some(written) = self.writebacks.remove(&inode) {
+            self.evictions.insert(inode, written);
+            self.last_eviction = self.last_eviction.max(written);
+        }
     }
 
-    fn evicted_inodes(&self, arrival: Mono) -> Vec<u64> {
-        let recent = self.evictions.iter().filter(|(_, at)| **at + ASYNC_PIN_TIME_MAX >= arrival);
-        recent.map(|(inode, _)| *inode).collect()
+    fn evicted_inodes(&self, queued: Mono) -> Vec<u64> {
+        let is_recent = |at: Mono| at + ASYNC_PIN_TIME_MAX >= queued;
+        if !is_recent(self.last_eviction) {
+            return Vec::new();
+        }
+        self.evictions.iter().filter(|(_, at)| is_recent(**at)).map(|(inode, _)| *inode).collect()
     }
 }
 
@@ -120,9 +138,24 @@ pub struct Writeback {
     failure: Option<(Probe, Mono)>,
     /// When a refused read was last logged.
     refusal: Option<Mono>,
+    /// The latest period that slow requests have covered.
+    stall: Option<Range<Mono>>,
 }
 
 impl Writeback {
+    /// Records how long a READ or WRITE has taken.
+    pub fn note_request(&mut self, arrival: Mono, now: Mono) {
+        if now.since(arrival) >= STALL_MIN {
+            self.stall = Some(self.queued_since(arrival)..now);
+        }
+    }
+
+    /// The earliest time at which the kernel can have queued a request that arrived at `arrival`.
+    pub fn queued_since(&self, arrival: Mono) -> Mono {
+        let stall = self.stall.as_ref().filter(|stall| arrival <= stall.end + STALL_MIN);
+        stall.map_or(arrival, |stall| stall.start.min(arrival))
+    }
+
     /// Whether pages may have been written back since `thread` pinned the buffer of a read that arrived at `arrival`.
     pub fn may_have_lost_buffer(&mut self, thread: u32, arrival: Mono, now: Mono) -> bool {
         let last = lock(&MAPPINGS).last_writeback.filter(|last| *last + PIN_TIME_MAX >= arrival);
@@ -192,5 +225,17 @@ mod tests {
         [1, 4, 5].into_iter().for_each(|inode| pages.note_eviction(inode));
         assert_eq!(pages.evicted_inodes(at(100)), [4]);
         assert!(pages.evicted_inodes(at(102)).is_empty());
+    }
+
+    #[test]
+    fn read_that_follows_a_stall_may_have_been_queued_since_its_start() {
+        let at = |millis| Mono::ZERO + Duration::from_millis(millis);
+        let mut mount = Writeback::default();
+        mount.note_request(at(1000), at(1100));
+        assert_eq!(mount.queued_since(at(1200)), at(1200));
+        mount.note_request(at(2000), at(9000));
+        mount.note_request(at(9100), at(12_000));
+        assert_eq!(mount.queued_since(at(12_100)), at(2000));
+        assert_eq!(mount.queued_since(at(13_000)), at(13_000));
     }
 }
