@@ -34,6 +34,28 @@ impl ClusterConf {
         (!keys.is_empty()).then_some(ReservationKeys(keys))
     }
 
+    /// The keys that the nodes other than `victim` register. `None` stands for a node's default key.
+    pub fn other_reservation_keys(&self, victim: NodeId) -> Vec<(NodeId, Option<String>)> {
+        let keys_of = |node: &ClusterNode| {
+            let id = node.id;
+            self.keys(node.unfence.iter()).into_values().map(move |key| match key {
+                Key::Default { .. } => (id, None),
+                Key::Given(digits) => (id, Some(digits)),
+            })
+        };
+        self.nodes.iter().filter(|node| node.id != victim).flat_map(keys_of).collect()
+    }
+
+    /// Whether `other` fences and unfences every node in the same way.
+    pub fn fences_like(&self, other: &ClusterConf) -> bool {
+        let is_same = |(a, b): (&ClusterNode, &ClusterNode)| {
+            (a.id, &a.methods, &a.unfence) == (b.id, &b.methods, &b.unfence)
+        };
+        (self.cluster_id(), &self.devices, self.nodes.len())
+            == (other.cluster_id(), &other.devices, other.nodes.len())
+            && self.nodes.iter().zip(&other.nodes).all(is_same)
+    }
+
     fn keys<'a>(&self, devices: impl Iterator<Item = &'a MethodDevice>) -> BTreeMap<String, Key> {
         devices.filter_map(|device| Some((device.name.clone(), self.key(device)?))).collect()
     }
@@ -59,7 +81,9 @@ impl ClusterConf {
         }
         let shares_it = |other: &&ClusterNode| {
             let mut own = other.unfence.iter().filter(|own| own.name == *name);
-            other.id != node.id && key != Key::Default && own.any(|own| self.key(own).as_ref() == Some(&key))
+            other.id != node.id
+                && matches!(key, Key::Given(_))
+                && own.any(|own| self.key(own).as_ref() == Some(&key))
         };
         match self.nodes.iter().find(shares_it) {
             Some(other) => Err(format!(
@@ -82,13 +106,19 @@ impl ClusterConf {
         let parameters = self.parameters(device).ok().filter(|all| agent_name(all) == RESERVATIONS)?;
         let digits =
             |key: &String| key.trim().trim_start_matches("0x").trim_start_matches('0').to_lowercase();
-        Some(parameters.get("key").map_or(Key::Default, |key| Key::Given(digits(key))))
+        Some(
+            parameters
+                .get("key")
+                .map_or(Key::Default { cluster_id: self.cluster_id() }, |key| Key::Given(digits(key))),
+        )
     }
 }
 
 #[derive(Debug, PartialEq, Eq)]
 enum Key {
-    /// Derived from the node's id.
-    Default,
+    /// Derived from the node's id and, for kernel disks, from the cluster's.
+    Default {
+        cluster_id: u16,
+    },
     Given(String),
 }

@@ -334,6 +334,7 @@ mod tests {
             incarnation: None,
             power: false,
             limit: METADATA_LIMIT,
+            other_keys: Vec::new(),
             by,
         }
     }

@@ -52,6 +52,7 @@ pub(super) fn tell(node: &Node, agent: &BuiltIn, told: &Told) {
             power: false,
             by: by.clone(),
             limit: LIMIT,
+            other_keys: Vec::new(),
         };
         let (agent, told) = (Arc::clone(agent), Arc::clone(told));
         let thread = std::thread::Builder::new().name("fence-back".into());

@@ -73,6 +73,7 @@ fn requests(node: &Node, peers: &[NodeId]) -> (Vec<Run>, Vec<String>) {
         power: false,
         by: by.clone(),
         limit: CHECK_TIMEOUT,
+        other_keys: Vec::new(),
     };
     (devices.into_iter().map(request).collect(), problems)
 }

@@ -64,6 +64,9 @@ impl Fence {
 
     /// Sets whether this node's configuration is known to be the cluster's. Returns whether that has changed.
     pub fn set_conf_agreed(&mut self, cx: Cx, is_agreed: bool) -> bool {
+        if !is_agreed {
+            self.record_keys();
+        }
         let has_changed = std::mem::replace(&mut self.unfencing.is_conf_in_doubt, !is_agreed) == is_agreed;
         let mut ways = self.conf.nodes.iter().flat_map(|node| {
             plan::fencing(&self.conf, node.id, false)
@@ -79,9 +82,21 @@ impl Fence {
     /// Makes the methods fail that could remove an outdated key.
     pub(crate) fn reject_doubtful_keys(&self, ways: &mut [Way]) {
         for way in ways.iter_mut().filter(|way| self.unfencing.is_conf_in_doubt && uses_reservations(way)) {
-            let fault =
-                "this node does not have the cluster's cluster.conf yet, so its fence_scsi keys may be wrong";
+            let fault = "this node does not have the cluster's cluster.conf yet, so its fence_scsi keys may be wrong; if this \
+                         persists, stop plinthd on this node so that another member fences";
             *way = Way { name: way.name.clone(), fault: Some(fault.into()), ..Way::default() };
+        }
+    }
+
+    /// Remembers the current keys, unless the cluster may never have used this node's configuration.
+    fn record_keys(&mut self) {
+        if self.shared.is_some() && !self.unfencing.is_conf_in_doubt {
+            let keys = self
+                .conf
+                .nodes
+                .iter()
+                .filter_map(|node| Some((node.id, self.conf.reservation_keys(node.id)?)));
+            self.unfencing.earlier_keys.extend(keys);
         }
     }
 
@@ -89,9 +104,7 @@ impl Fence {
     pub(crate) fn note_unfence_changes(&mut self, next: &ClusterConf) {
         // A node can fall back to an earlier version if the cluster refuses its file.
         self.unfencing.required.values_mut().for_each(|(_, version)| *version = next.version.min(*version));
-        let keys =
-            self.conf.nodes.iter().filter_map(|node| Some((node.id, self.conf.reservation_keys(node.id)?)));
-        self.unfencing.earlier_keys.extend(keys);
+        self.record_keys();
         self.unfencing.earlier_keys.retain(|node, _| next.node(*node).is_some());
         for (&node, known) in self.shared.iter().flat_map(|shared| &shared.members) {
             let (way, before) = (plan::unfencing(next, node), plan::unfencing(&self.conf, node));

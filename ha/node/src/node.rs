@@ -436,7 +436,7 @@ impl Node {
             } else if let Some(output) = self.configuration.poll_output() {
                 // Before the next view: what it says is about the members of this one.
                 self.reconfigured(cx, output);
-            } else if self.fence.set_conf_agreed(fence_cx(cx), self.configuration.is_agreed()) {
+            } else if self.fence.set_conf_agreed(fence_cx(cx), self.configuration.has_agreed_fencing()) {
                 // After the configuration's outputs, which have passed the file to `fence`.
             } else if let Some(output) = self.membership.poll_output() {
                 self.agreed(cx, output);

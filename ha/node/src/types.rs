@@ -107,6 +107,8 @@ pub struct Run {
     pub by: Life,
     /// A longer time is a failure.
     pub limit: Duration,
+    /// For `fence_scsi`: the keys of the other nodes. `None` stands for a node's default key.
+    pub other_keys: Vec<(NodeId, Option<String>)>,
 }
 
 impl Run {

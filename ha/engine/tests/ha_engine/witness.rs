@@ -104,6 +104,7 @@ impl World {
             power: false,
             by: life(by, 3),
             limit: LIMIT,
+            other_keys: Vec::new(),
         }
     }
 

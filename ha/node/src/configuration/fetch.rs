@@ -97,7 +97,8 @@ impl Configuration {
             self.fetch.asked = None;
             self.fetch.turn += 1;
         }
-        let Some(version) = self.wanted().filter(|v| self.fetch.asked.is_none() && !self.is_coming(*v))
+        let Some(version) =
+            self.wanted().filter(|v| self.fetch.asked.is_none() && self.being_written(*v).is_none())
         else {
             return;
         };

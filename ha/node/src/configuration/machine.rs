@@ -185,9 +185,14 @@ impl Configuration {
         self.has.get(&node).copied().zip(self.current).as_ref().is_some_and(contradicts)
     }
 
-    /// Whether this node's cluster.conf is known to be the cluster's.
-    pub fn is_agreed(&self) -> bool {
-        self.current == Some(self.file)
+    /// Whether this node's fence methods are known to be the cluster's, even if it has not been able to write the latest file.
+    pub fn has_agreed_fencing(&self) -> bool {
+        self.current == Some(self.file) || self.incoming().is_some_and(|next| self.conf.fences_like(next))
+    }
+
+    /// The cluster's configuration, while this node is writing it.
+    pub fn incoming(&self) -> Option<&ClusterConf> {
+        self.being_written(self.current?)
     }
 
     /// What this node goes by, and what its cluster does.
@@ -616,13 +621,13 @@ impl Configuration {
         self.outputs.push_back(Output::Job(ConfigurationJob { number: self.last_job, work }));
     }
 
-    /// This version is being written.
-    pub(super) fn is_coming(&self, version: Version) -> bool {
-        let waits = self.again.iter().map(|(_, purpose)| purpose);
-        self.jobs
-            .values()
-            .chain(waits)
-            .any(|p| matches!(p, Purpose::Follow(new) | Purpose::Install(new, _) if new.version == version))
+    /// The configuration of this version, if it is being written.
+    pub(super) fn being_written(&self, version: Version) -> Option<&ClusterConf> {
+        let delayed = self.again.iter().map(|(_, purpose)| purpose);
+        self.jobs.values().chain(delayed).find_map(|purpose| match purpose {
+            Purpose::Follow(new) | Purpose::Install(new, _) if new.version == version => Some(&*new.conf),
+            _ => None,
+        })
     }
 
     /// The end of a job. Only a preparation has addresses.

@@ -135,7 +135,7 @@ impl Node {
                 "it does not have {name}, which is still to be fenced: `fence_ack_manual {name}` says that it is off"
             ));
         }
-        if let Some(name) = self.fence.node_with_changed_key(conf).map(|id| self.name(id)) {
+        if let Some(name) = self.node_with_changed_key(conf, &members).map(|id| self.name(id)) {
             return Some(format!(
                 "it changes the fence_scsi key of {name}, which may still be registered with the old key: run `cman_tool leave` on \
                  {name} first, or wait until it is fenced"
@@ -146,6 +146,21 @@ impl Node {
             return Some("this node has another name in it: that needs a start with it".into());
         }
         self.lack_of_votes(conf, &members)
+    }
+
+    /// A node whose `fence_scsi` key differs in `next`.
+    fn node_with_changed_key(&self, next: &ClusterConf, members: &[NodeId]) -> Option<NodeId> {
+        // No node has registered the keys of a file that contradicts the cluster's. The other members check the real ones.
+        if self.configuration.is_odd(self.me) {
+            return None;
+        }
+        let incoming = self.configuration.incoming();
+        let differs = |node: &NodeId| {
+            incoming
+                .and_then(|conf| conf.reservation_keys(*node))
+                .is_some_and(|keys| keys.differ_in(next, *node))
+        };
+        self.fence.node_with_changed_key(next).or_else(|| members.iter().copied().find(differs))
     }
 
     /// Whether the present members would lose quorum by it.

@@ -254,8 +254,20 @@ impl Node {
                 if matches!(verb, Verb::Off | Verb::Reboot) {
                     self.arbiter.asked(node);
                 }
-                let by = self.life();
-                let run = Run { id, device, parameters, verb, node, epoch, incarnation, power, by, limit };
+                let (by, other_keys) = (self.life(), self.conf.other_reservation_keys(node));
+                let run = Run {
+                    id,
+                    device,
+                    parameters,
+                    verb,
+                    node,
+                    epoch,
+                    incarnation,
+                    power,
+                    by,
+                    limit,
+                    other_keys,
+                };
                 self.tally.asked(&run);
                 self.outputs.push_back(Output::Run(run));
             }

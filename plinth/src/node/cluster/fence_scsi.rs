@@ -92,13 +92,14 @@ fn parse_key(text: &str) -> Result<u64, String> {
     key.ok_or_else(|| format!("key {text:?}: 1 to 16 hexadecimal digits are right, and not 0"))
 }
 
+fn key_of(cluster: &str, node: NodeId, given: Option<&String>) -> Result<u64, String> {
+    given.map_or_else(|| default_key(cluster, node), |text| parse_key(text))
+}
+
 impl Agent<'_> {
     /// Does what `run` asks for.
     pub fn run(&self, run: &Run) -> Result<(), NotFenced> {
-        let key = match run.parameters.get("key") {
-            Some(text) => parse_key(text)?,
-            None => default_key(&run.by.cluster, run.node)?,
-        };
+        let key = key_of(&run.by.cluster, run.node, run.parameters.get("key"))?;
         if run.verb == Verb::On {
             if run.node != run.by.node {
                 let why =
@@ -115,7 +116,10 @@ impl Agent<'_> {
         }
         match run.verb {
             Verb::Off if own == key => return Err("a node does not fence itself".to_owned().into()),
-            Verb::Off => self.each(run, &disks, |unit| unit.preempt(own, key))?,
+            Verb::Off => self.each(run, &disks, |unit| {
+                unit.check_victim_key(run, own, key)?;
+                unit.preempt(own, key)
+            })?,
             Verb::Status => self.each(run, &disks, |unit| unit.check(own))?,
             Verb::Reboot | Verb::On => return Err("fence_scsi knows on, off and status".to_owned().into()),
         }
@@ -382,6 +386,26 @@ impl Unit<'_> {
                 "{}: nobody has reserved it, so that everybody can write",
                 self.name
             ))),
+        }
+    }
+
+    /// A node that this cluster has not seen may still be running with the key of an earlier cluster.conf. So if its key is
+    /// absent, every registered key has to belong to another node.
+    fn check_victim_key(&self, run: &Run, own: u64, victim: u64) -> Result<(), UnitError> {
+        if run.incarnation.is_some() {
+            return Ok(());
+        }
+        let others =
+            run.other_keys.iter().filter_map(|(node, key)| key_of(&run.by.cluster, *node, key.as_ref()).ok());
+        let known: BTreeSet<u64> = others.chain([own]).collect();
+        let registered = self.keys()?;
+        match registered.iter().find(|key| !known.contains(key)) {
+            Some(unknown) if !registered.contains(&victim) => Err(UnitError::Unit(format!(
+                "{}: the node's key {victim:#x} is not registered, but {unknown:#x} is, and belongs to no node in cluster.conf; \
+                 the node may still be writing with it, so turn the node off and run `fence_ack_manual`",
+                self.name
+            ))),
+            _ => Ok(()),
         }
     }
 

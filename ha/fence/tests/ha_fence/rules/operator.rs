@@ -110,8 +110,33 @@ fn reservation_key_cannot_change_until_its_node_is_fenced() {
 fn reservation_key_cannot_change_by_removing_its_device_first() {
     let (mut c, next) = (cluster_registered_by("scsi key=a"), with_device_of_node_3(4, "scsi key=b"));
     let cx = c.cx();
+    c.at(3).set_conf_agreed(cx, false);
     c.at(3).configure(cx, &with_device_of_node_3(3, "apc1"));
+    c.at(3).set_conf_agreed(cx, true);
     assert_eq!(c.at(3).node_with_changed_key(&next), Some(NodeId(3)));
+}
+
+#[test]
+fn default_key_cannot_change_through_the_cluster_id() {
+    for (scsi, refused) in [("scsi", Some(NodeId(1))), ("scsi key=a", None)] {
+        let (mut c, mut next) = (cluster_registered_by(scsi), with_device_of_node_3(3, scsi));
+        next.cman.cluster_id = Some(669);
+        if refused.is_none() {
+            next.nodes.drain(..2);
+        }
+        assert_eq!(c.at(1).node_with_changed_key(&next), refused, "{scsi}");
+    }
+}
+
+#[test]
+fn keys_of_a_file_that_the_cluster_never_used_are_forgotten() {
+    let mut c = Cluster::whole(conf(3, &[]));
+    let cx = c.cx();
+    c.at(3).set_conf_agreed(cx, false);
+    c.at(3).configure(cx, &with_device_of_node_3(2, "scsi key=a"));
+    c.at(3).configure(cx, &with_device_of_node_3(3, "apc1"));
+    c.at(3).set_conf_agreed(cx, true);
+    assert_eq!(c.at(3).node_with_changed_key(&with_device_of_node_3(4, "scsi key=b")), None);
 }
 
 #[test]

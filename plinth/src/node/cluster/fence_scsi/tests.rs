@@ -59,7 +59,10 @@ impl Host {
         let (epoch, incarnation, limit) = (Epoch(1), None, Duration::from_secs(20));
         let node = NodeId(node);
         let (id, device, power) = (1, "lun".into(), false);
-        let run = Run { id, device, parameters, verb, node, epoch, incarnation, power, by, limit };
+        let other_keys =
+            (1..=3).map(NodeId).filter(|other| *other != node).map(|other| (other, None)).collect();
+        let run =
+            Run { id, device, parameters, verb, node, epoch, incarnation, power, by, limit, other_keys };
         let agent = Agent {
             initiator: &self.initiator,
             registered: &self.registered,
@@ -129,6 +132,8 @@ fn a_fenced_node_writes_nothing_and_the_others_go_on() {
     assert!(one.write().is_ok());
     three.run(Verb::On, 3, &[("aptpl", "0")]).unwrap();
     assert!(three.write().is_ok());
+    let error = words(one.run(Verb::Off, 3, &[("key", "a3")]));
+    assert!(error.contains("0x6c9d0003") && error.contains("fence_ack_manual"), "{error}");
 
     let device = one.initiator.disks().unwrap().remove(0).device;
     two.run(Verb::Off, 1, &[("devices", &device)]).unwrap();
