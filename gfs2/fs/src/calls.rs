@@ -78,6 +78,7 @@ impl Calls {
     pub fn task(self: &Rc<Self>, task: impl AsyncFnOnce(&Calls) + 'static) {
         let (calls, began, asker) = (Rc::clone(self), clock::now(), self.asker.take());
         let number = self.node.spawn(async move {
+            let _counted = calls.host.requests.enter();
             task(&calls).await;
             asker.map(|(unique, _)| calls.waiting.borrow_mut().remove(&unique));
             calls.times.borrow_mut().record(clock::now().since(began));

@@ -27,7 +27,7 @@ impl Calls {
             0 => self.read_pages(file, range, thread).await,
             _ => self.read_direct(file, range, thread).await,
         };
-        self.host.writeback.borrow_mut().note_request(arrival, clock::now());
+        self.note_completion(arrival);
         if read.is_ok() && !has(range.flags, libc::O_NOATIME) {
             self.node.accessed(file);
         }
@@ -35,6 +35,10 @@ impl Calls {
             ..=PIECES_MAX => reply.pieces(&chunks, chunks.iter().map(|chunk| chunk.len()).sum()),
             _ => reply.bytes(&concatenate(&chunks)),
         });
+    }
+
+    fn note_completion(&self, arrival: Mono) {
+        self.host.writeback.borrow_mut().note_request(arrival, clock::now(), self.host.requests.count());
     }
 
     async fn read_pages(&self, file: FileId, range: Range, thread: u32) -> Result<Vec<Chunk>, Error> {
@@ -80,7 +84,8 @@ impl Calls {
             Err(Refused::Stale.into())
         };
         let find = move || read_buffer::destination(&read, &writeback::devices());
-        let Some(destination) = self.host.read_inspections.run(&self.node, find).await else {
+        let Some(destination) = inspect::inspect_read(&self.node, &self.host.read_inspections, find).await
+        else {
             return refuse_if_evicted(&|_| true);
         };
         match destination {
@@ -146,7 +151,7 @@ impl Calls {
             Ok(written)
         };
         let written = written.await;
-        self.host.writeback.borrow_mut().note_request(arrival, clock::now());
+        self.note_completion(arrival);
         match &written {
             // The withdrawal itself is reported.
             Err(Error::Refused(Refused::Withdrawn)) => {}

@@ -19,6 +19,7 @@ use reactor::{Event, Home, Resident, clock};
 use crate::convert::{LONG, Numbers};
 use crate::device::Waiting;
 use crate::forgetter::{FAILED, Forgetter, GROW, OF_NAME, RELOAD};
+use crate::in_flight::InFlight;
 use crate::inspect;
 use crate::locks::Locks;
 use crate::places::Places;
@@ -91,7 +92,8 @@ pub struct Host {
     /// The kernel can map files that bypass its page cache.
     pub can_map_uncached: Cell<bool>,
     pub writeback: RefCell<Writeback>,
-    pub read_inspections: inspect::ReadInspections,
+    pub requests: InFlight,
+    pub read_inspections: InFlight,
     /// Checks in flight whether a write call has returned.
     call_checks: RefCell<VecDeque<(WriteCall, Receiver<bool>)>>,
     /// The end of the lease as of the last loop iteration, while the lease is valid.
@@ -121,7 +123,8 @@ impl Host {
             names: Cell::default(),
             can_map_uncached: Cell::default(),
             writeback: RefCell::default(),
-            read_inspections: inspect::ReadInspections::default(),
+            requests: InFlight::default(),
+            read_inspections: InFlight::default(),
             call_checks: RefCell::default(),
             lease_end: Cell::default(),
         }

@@ -3,7 +3,6 @@
 //! Most of these files take a lock of the inspected process, which may itself be waiting for this mount. So they are read on a thread of
 //! their own, through [`in_background`].
 
-use std::cell::Cell;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::mpsc::{Receiver, TryRecvError, sync_channel};
 use std::time::{Duration, Instant};
@@ -11,6 +10,8 @@ use std::time::{Duration, Instant};
 use base::Mono;
 use gfs2_node::{Node, Placement, WriteCall};
 use reactor::clock;
+
+use crate::in_flight::InFlight;
 
 /// Inspections in flight, for all mounts.
 const THREADS_MAX: usize = 256;
@@ -59,30 +60,17 @@ pub async fn in_background<T: Send + 'static>(
     finish(node, &start(work), clock::now() + INSPECTION_TIMEOUT).await
 }
 
-/// Counts the inspections in flight for the reads of one mount.
-#[derive(Default)]
-pub struct ReadInspections(Cell<usize>);
-
-impl ReadInspections {
-    /// Like [`in_background`], once fewer than [`READ_INSPECTIONS_MAX`] are in flight.
-    pub async fn run<T: Send + 'static>(
-        &self,
-        node: &Node,
-        work: impl FnOnce() -> T + Send + 'static,
-    ) -> Option<T> {
-        struct Slot<'a>(&'a Cell<usize>);
-        impl Drop for Slot<'_> {
-            fn drop(&mut self) {
-                self.0.set(self.0.get() - 1);
-            }
-        }
-        while self.0.get() >= READ_INSPECTIONS_MAX {
-            node.sleep(QUEUE_INTERVAL).await.ok()?;
-        }
-        self.0.set(self.0.get() + 1);
-        let _slot = Slot(&self.0);
-        in_background(node, work).await
+/// Like [`in_background`], once `inspections` counts fewer than [`READ_INSPECTIONS_MAX`].
+pub async fn inspect_read<T: Send + 'static>(
+    node: &Node,
+    inspections: &InFlight,
+    work: impl FnOnce() -> T + Send + 'static,
+) -> Option<T> {
+    while inspections.count() >= READ_INSPECTIONS_MAX {
+        node.sleep(QUEUE_INTERVAL).await.ok()?;
     }
+    let _counted = inspections.enter();
+    in_background(node, work).await
 }
 
 /// Waits for the result of [`start`].

@@ -19,6 +19,7 @@ mod files;
 pub mod forgetter;
 pub mod handover;
 mod host;
+mod in_flight;
 mod inspect;
 mod locks;
 mod mounted;

@@ -23,6 +23,8 @@ const PIN_TIME_MAX: Duration = Duration::from_secs(10);
 const ASYNC_PIN_TIME_MAX: Duration = Duration::from_secs(1);
 /// A READ or WRITE that takes this long can have kept the kernel from sending asynchronous reads, whose buffers were pinned already.
 const STALL_MIN: Duration = Duration::from_millis(500);
+/// That only happens if the kernel's queue of 256 requests is full. The mount may not have read all of them yet.
+const QUEUE_FULL: usize = 128;
 /// How long writebacks and evictions are remembered for reads that waited behind a stall.
 const HISTORY: Duration = Duration::from_secs(600);
 /// Threads whose last read is remembered.
@@ -138,14 +140,19 @@ pub struct Writeback {
     failure: Option<(Probe, Mono)>,
     /// When a refused read was last logged.
     refusal: Option<Mono>,
-    /// The latest period that slow requests have covered.
+    /// When the kernel's queue was last seen full.
+    last_full: Option<Mono>,
+    /// The latest period in which slow requests filled the kernel's queue.
     stall: Option<Range<Mono>>,
 }
 
 impl Writeback {
-    /// Records how long a READ or WRITE has taken.
-    pub fn note_request(&mut self, arrival: Mono, now: Mono) {
-        if now.since(arrival) >= STALL_MIN {
+    /// Records how long a READ or WRITE has taken, and how many requests are `in_flight` as it completes.
+    pub fn note_request(&mut self, arrival: Mono, now: Mono, in_flight: usize) {
+        if in_flight >= QUEUE_FULL {
+            self.last_full = Some(now);
+        }
+        if now.since(arrival) >= STALL_MIN && self.last_full >= Some(arrival) {
             self.stall = Some(self.queued_since(arrival)..now);
         }
     }
@@ -231,10 +238,11 @@ mod tests {
     fn read_that_follows_a_stall_may_have_been_queued_since_its_start() {
         let at = |millis| Mono::ZERO + Duration::from_millis(millis);
         let mut mount = Writeback::default();
-        mount.note_request(at(1000), at(1100));
+        mount.note_request(at(0), at(1000), 1);
+        mount.note_request(at(1000), at(1100), 256);
         assert_eq!(mount.queued_since(at(1200)), at(1200));
-        mount.note_request(at(2000), at(9000));
-        mount.note_request(at(9100), at(12_000));
+        mount.note_request(at(2000), at(9000), 256);
+        mount.note_request(at(9100), at(12_000), 256);
         assert_eq!(mount.queued_since(at(12_100)), at(2000));
         assert_eq!(mount.queued_since(at(13_000)), at(13_000));
     }

@@ -1,0 +1,26 @@
+//! Counts the operations in flight on one thread, including those whose task is cancelled.
+
+use std::cell::Cell;
+
+#[derive(Default)]
+pub struct InFlight(Cell<usize>);
+
+/// Counts one operation until it is dropped.
+pub struct Counted<'a>(&'a InFlight);
+
+impl InFlight {
+    pub fn count(&self) -> usize {
+        self.0.get()
+    }
+
+    pub fn enter(&self) -> Counted<'_> {
+        self.0.set(self.count() + 1);
+        Counted(self)
+    }
+}
+
+impl Drop for Counted<'_> {
+    fn drop(&mut self) {
+        self.0.0.set(self.0.count() - 1);
+    }
+}
