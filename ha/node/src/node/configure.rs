@@ -135,7 +135,13 @@ impl Node {
                 "it does not have {name}, which is still to be fenced: `fence_ack_manual {name}` says that it is off"
             ));
         }
-        if let Some(name) = self.node_with_changed_key(conf, &members).map(|id| self.name(id)) {
+        if let Some(name) = self.node_with_changed_key(cx, conf, &members).map(|id| self.name(id)) {
+            if conf.cluster_id() != self.conf.cluster_id() {
+                return Some(
+                    "it changes cluster_id, and with it the default fence_scsi keys: stop all nodes first"
+                        .into(),
+                );
+            }
             return Some(format!(
                 "it changes the fence_scsi key of {name}, which may still be registered with the old key: run `cman_tool leave` on \
                  {name} first, or wait until it is fenced"
@@ -149,10 +155,13 @@ impl Node {
     }
 
     /// A node whose `fence_scsi` key differs in `next`.
-    fn node_with_changed_key(&self, next: &ClusterConf, members: &[NodeId]) -> Option<NodeId> {
+    fn node_with_changed_key(&self, cx: &Cx<'_>, next: &ClusterConf, members: &[NodeId]) -> Option<NodeId> {
         // No node has registered the keys of a file that contradicts the cluster's. The other members check the real ones.
+        // If no member knows them, any key of a node that is not fenced yet may be wrong.
         if self.configuration.is_odd(self.me) {
-            return None;
+            let is_unchecked = members.iter().all(|member| self.configuration.is_odd(*member));
+            let mut victims = self.fence.victims(fence_cx(cx)).into_iter().map(|victim| victim.node);
+            return victims.find(|node| is_unchecked && next.reservation_keys(*node).is_some());
         }
         let incoming = self.configuration.incoming();
         let differs = |node: &NodeId| {
