@@ -65,6 +65,12 @@ pub(super) fn convert(
         plan.changed("target ids and LUNs, of which tgt makes serial numbers, are counted as at its start; portals of its command line are not known. Import while tgtd runs to have them as they are");
     }
     conf.accounts.retain(|_, password| password != NO_PASSWORD);
+    let first_user = conf.discovery.incoming.first().cloned();
+    if let Some(user) =
+        first_user.filter(|_| !conf.discovery.incoming.iter().any(|user| conf.accounts.contains_key(user)))
+    {
+        return Err(unknown_discovery_password(&user));
+    }
     without_password("discovery", &mut conf.discovery, &conf.accounts, plan);
     for (name, target) in conf.targets.iter_mut().filter(|(name, _)| imported.contains(name)) {
         if without_password(name, &mut target.users, &conf.accounts, plan) {
@@ -89,6 +95,13 @@ pub(super) fn convert(
         "stop tgt, which does not know all words of the new file: `systemctl disable --now tgt`",
     );
     Ok(Some(conf))
+}
+
+/// Dropping the last discovery user would open discovery to everyone, so the import fails instead.
+fn unknown_discovery_password(user: &str) -> String {
+    format!(
+        "discovery requires CHAP, but tgtd does not reveal the password: add `incomingdiscoveryuser {user} PASSWORD` to targets.conf"
+    )
 }
 
 fn refused(read: &TargetsConf, plan: &mut Plan) {
@@ -173,10 +186,7 @@ fn from_daemon(input: &Input, conf: &mut Conf, plan: &mut Plan) -> Result<Vec<St
         users.lines().map_while(|line| line.strip_prefix("    ")).filter(|user| !user.ends_with("(outgoing)"))
     {
         if !conf.discovery.incoming.iter().any(|own| own == user.trim()) {
-            return Err(format!(
-                "tgtd asks for CHAP at a discovery, and does not tell the password: write `incomingdiscoveryuser {} PASSWORD` into targets.conf",
-                user.trim()
-            ));
+            return Err(unknown_discovery_password(user.trim()));
         }
     }
     let mut names = Vec::new();

@@ -103,6 +103,13 @@ fn a_dump_alone_opens_nothing() {
 }
 
 #[test]
+fn discovery_is_not_opened_if_its_password_is_unknown() {
+    let user = "\nincomingdiscoveryuser dave PLEASE_CORRECT_THE_PASSWORD\n";
+    let dump = sample("dump").replacen('\n', user, 1);
+    has(&Machine::new().import(&[&dump], 1), &["incomingdiscoveryuser dave PASSWORD"]);
+}
+
+#[test]
 fn what_a_daemon_shows_counts_with_the_passwords_of_its_file() {
     let m = Machine::new();
     m.put(TGT, sample("targets.conf"));
