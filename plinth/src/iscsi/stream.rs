@@ -112,6 +112,7 @@ impl Read {
         let block = u64::from(geometry.logical_block_bytes);
         let (low, high) = (start - start % block, end.next_multiple_of(block));
         let mut sink = Sink::open(self.file.as_ref())?;
+        let is_stream = matches!(sink, Sink::Stream(_));
         let progress = Progress::bytes(Some(length), json);
         let lane = Lane::new()?;
         let reading = || format!("reading {}", from.name);
@@ -128,7 +129,7 @@ impl Read {
         let took = progress.done();
         match json {
             // To standard error where the bytes went to standard output.
-            true if self.file.is_none() => {
+            true if is_stream => {
                 eprintln!("{}", json!({ "bytes": length, "seconds": took.as_secs_f64() }));
             }
             true => print_json(&json!({ "bytes": length, "seconds": took.as_secs_f64() }))?,

@@ -27,6 +27,8 @@ fn a_file_is_attached_and_backs_a_unit_at_the_same_time_needs_root() {
     let copy = rig.at("copy.img");
     rig.run(&["iscsi", "copy", &url, copy.to_str().unwrap(), "--verify"]);
     tool("cmp", &[device, copy.to_str().unwrap()]);
+    let piped = rig.try_run(&["iscsi", "read", &url, "-", "--length", "4096", "--json"]);
+    assert_eq!(piped.stdout, std::fs::read(&copy).unwrap()[..4096], "the summary belongs on standard error");
     for other in [&["attach", &image, "--read-only"][..], &["attach", &image, "--backend", "nbd"]] {
         let refused = rig.try_run(other);
         assert_eq!(refused.status.code(), Some(28), "{other:?}: {}", text(&refused));
