@@ -157,5 +157,8 @@ pub trait Record: Default {
 }
 
 pub(crate) fn wrong(key: &str, value: &str, why: &ValueError) -> String {
+    if key.contains("password") {
+        return format!("invalid value for {key}: expected {why}");
+    }
     format!("{key} cannot be {value:?}: {why} is right")
 }

@@ -145,3 +145,11 @@ fn names_of_the_machine() {
     assert!(&*names.name == "iqn.a" && names.alias.is_none() && !names.generate);
     assert!(InitiatorName::parse("GenerateName=yes\n").unwrap().generate);
 }
+
+#[test]
+fn parse_errors_do_not_show_passwords() {
+    for line in ["node.session.auth.password SECRET", "node.session.auth.password = SECRET\u{1}x"] {
+        let error = crate::Config::parse(line).unwrap_err().to_string();
+        assert!(error.contains("node.session.auth.password") && !error.contains("SECRET"), "{error}");
+    }
+}

@@ -53,7 +53,9 @@ pub fn lines<'a>(text: &'a str, own: &'a str) -> impl Iterator<Item = Result<Lin
             Ok((_, "")) => None,
             Ok((key, value)) => Some(Ok(Line { number, key, value })),
             Err(what) => {
-                let begins: String = said.chars().take(40).collect();
+                // The rest of such a line is a secret.
+                let public = said.split_inclusive("password").next().unwrap_or(said);
+                let begins: String = public.chars().take(40).collect();
                 Some(Err(LineError {
                     line: number,
                     what: format!("{begins:?} {what}; `key = value` is right"),
