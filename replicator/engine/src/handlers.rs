@@ -1,7 +1,7 @@
 //! Handlers of drbd.conf: programs that are run when something happens. Each runs on a thread of its own; what waits for one goes on
 //! when it has ended.
 
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use replicator_conf::options::Fencing;
@@ -80,6 +80,16 @@ impl Engine {
         let (helper, me, news) = (Arc::clone(&self.helper), self.me.clone(), Arc::clone(&self.news));
         let (key, number) = self.find_minor(minor).unwrap_or_default();
         let resource = self.resources.get(key as usize).map_or(String::new(), |r| r.name.clone());
+        let then = Mutex::new(Some(then));
+        let finish = Arc::new(move |code| {
+            let Some(then) = base::lock(&then).take() else { return };
+            // Nothing is waiting if the engine has stopped.
+            let _ = me.tell(move |engine: &mut Engine| {
+                engine.look_at_the_clock();
+                then(engine, code);
+            });
+        });
+        let fail = Arc::clone(&finish);
         let body = move || {
             let volume = (number, minor);
             news.tell(vec![show::call(&resource, volume, name, unix_us())]);
@@ -94,14 +104,11 @@ impl Engine {
                 }
                 None => tracing::error!("block drbd{minor}: helper command {name} did not end by itself"),
             }
-            // An engine that is gone has nobody waiting.
-            let _ = me.tell(move |engine: &mut Engine| {
-                engine.look_at_the_clock();
-                then(engine, code);
-            });
+            finish(code);
         };
         if let Err(e) = std::thread::Builder::new().name(name.into()).spawn(body) {
             tracing::error!("block drbd{minor}: the {name} helper cannot be started: {e}");
+            fail(None);
         }
     }
 

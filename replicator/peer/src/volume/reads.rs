@@ -143,7 +143,7 @@ impl Volume {
     /// Data that a read asked the peer for; without any, the peer could not read them.
     pub fn data_came(&mut self, env: &mut Env<'_, '_>, at: Extent, id: BlockId, data: Option<&Bufs>) {
         let (serial, key) = of_id(id);
-        let Some(Work::Read(read)) = self.works.get_mut(key).filter(|_| serial != 0) else {
+        let Some(Work::Read(read)) = self.works.get_mut(key) else {
             return self.break_off(env, format!("data that nobody asked for: {at:?}"));
         };
         let next = read.sectors.start + read.done / SECTOR_BYTES;
