@@ -168,9 +168,7 @@ impl Locks {
         let missing = format!("this node is not in lockspace {lockspace}");
         let member = self.ask(move |driver, now| {
             let locks = driver.dlm.lockspace(&name).ok_or_else(|| missing.clone())?;
-            if let (_, own @ 1.., _) = locks.counts() {
-                return Err(format!("lockspace {name}: processes of this node have {own} locks there"));
-            }
+            check_unused(&name, locks)?;
             locks.retire(now);
             let space = driver.spaces.get_mut(&name).ok_or(missing)?;
             space.leaves.push(tell);
@@ -180,7 +178,15 @@ impl Locks {
         // Without an answer of the others it goes all the same: only value blocks are lost by that.
         if told.recv_timeout(QUICK).is_err() {
             let name = lockspace.to_owned();
-            self.ask(move |driver, _| driver.retire(&name))?;
+            let left = self.ask(move |driver, _| {
+                // The node may have lost the lockspace meanwhile, joined it again and granted new locks.
+                driver
+                    .dlm
+                    .lockspace(&name)
+                    .map_or(Ok(()), |locks| check_unused(&name, locks))
+                    .map(|()| driver.retire(&name))
+            });
+            left?.map_err(Trouble::Failed)?;
         }
         // It can come back once the group is left, and that is when nobody has its member any more.
         let until = Instant::now() + QUICK;
@@ -322,6 +328,13 @@ impl Locks {
         let is_lost = !is_there || told.recv_timeout(limit).is_ok();
         drop(waits);
         Ok(is_lost)
+    }
+}
+
+fn check_unused(name: &str, locks: &ha_dlm::Lockspace) -> Result<(), String> {
+    match locks.counts() {
+        (_, 0, _) => Ok(()),
+        (_, own, _) => Err(format!("lockspace {name}: processes of this node have {own} locks there")),
     }
 }
 

@@ -102,6 +102,8 @@ pub struct Lockspace {
     /// Some family was used so often that it is to be looked by whom.
     has_votes: bool,
     retires: bool,
+    /// `retire` was called in this membership. The driver may leave the group at any time, so a new lock would be unprotected.
+    is_departing: bool,
     looked: Mono,
     change: Change,
     dying: Vec<LockId>,
@@ -143,6 +145,7 @@ impl Lockspace {
             spreads: false,
             has_votes: false,
             retires: false,
+            is_departing: false,
             looked: Mono::ZERO,
             change: Change::default(),
             dying: Vec::new(),

@@ -106,7 +106,7 @@ impl Lockspace {
         self.gathers.clear();
         self.words.clear();
         self.dying.clear();
-        (self.retires, self.spreads) = (false, false);
+        (self.retires, self.is_departing, self.spreads) = (false, false, false);
         let links = std::mem::take(&mut self.members.links);
         self.members = Members { links, ..Members::new(self.me) };
         self.members.links.values_mut().for_each(crate::members::Link::close);

@@ -29,6 +29,9 @@ impl Lockspace {
     /// Asks for a new lock.
     pub fn lock(&mut self, now: Mono, request: &Request<'_>) -> Result<Reply, Refusal> {
         self.may_ask(now)?;
+        if self.is_departing {
+            return Err(Refusal::NoMember);
+        }
         let Request { mode, flags, pid, token, .. } = *request;
         check(flags, mode, true)?;
         let name = Name::new(request.name).ok_or(Refusal::Invalid("a name has 1 to 64 bytes"))?;

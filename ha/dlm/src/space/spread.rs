@@ -87,6 +87,7 @@ impl Lockspace {
     /// This node is about to leave, and has given up its locks: others get its families, and what their value blocks are.
     /// [`Event::Retired`] follows. Without this nothing is lost but value blocks.
     pub fn retire(&mut self, now: Mono) {
+        self.is_departing = true;
         if !matches!(self.standing, Standing::In) {
             // It has nothing.
             self.events.push_back(Event::Retired);

@@ -187,7 +187,13 @@ fn value_blocks_go_with_locks_and_masters() {
     nodes.wait(2);
     assert!(nodes.heard.contains(&(0, Event::Retired)));
     assert_ne!(nodes.node(1).master(name.as_bytes()), NodeId(1));
-    let read = nodes.lock(0, &name, Mode::Cr, Flags::VALBLK).unwrap();
+    let late = Request { name: b"late", mode: Mode::Ex, flags: Flags::NONE, pid: 1, token: 99 };
+    let now = nodes.now;
+    assert!(
+        matches!(nodes.node(0).lock(now, &late), Err(Refusal::NoMember)),
+        "a departing node takes no lock"
+    );
+    let read = nodes.lock(1, &name, Mode::Cr, Flags::VALBLK).unwrap();
     assert_eq!((read.value, read.is_value_lost), (Some([5; VALUE_BYTES]), false));
     // Somebody says that it is worth nothing.
     let reader = only_lock(&mut nodes, 2);
