@@ -1,7 +1,7 @@
-//! The table of attachments: who may change which one, and what is left to the next daemon.
+//! The table of attachments: serializes changes to each attachment, and decides what is left to the next daemon.
 //!
-//! Invariant: an attachment is worked on by one caller at a time, who has taken it out of the table; others wait for it,
-//! within a limit, and the list still shows it as it was.
+//! Invariant: only one caller at a time works on an attachment, after taking it out of the table. Other callers wait, with a
+//! timeout, and the list still shows the attachment's previous state.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -20,21 +20,21 @@ use crate::resize::Resizes;
 use crate::usage::Usage;
 use crate::{AttachError, Attachment, Backend, Options, fuse, nbd, usage};
 
-/// Where records are, and the socket of the helper's process.
+/// The directory with the attachment records and the helper's socket.
 pub const DIR: &str = "/run/plinth/attach";
-/// Attachments at a time.
+/// The maximum number of attachments.
 const ATTACHMENTS_MAX: usize = 256;
-/// How long the home may take over a job.
+/// The timeout for a job on the reactor.
 pub const HOME: Duration = Duration::from_secs(10);
-/// How long one caller waits for another one that works on the same attachment.
+/// How long a caller waits for another caller that is working on the same attachment.
 const TURN: Duration = Duration::from_secs(60);
-/// How long a device may be open before that counts as use: udev looks at every new one.
+/// How long a device may stay open before it counts as in use. udev probes every new device.
 const LOOKS: Duration = Duration::from_secs(2);
 
-/// How long a device may take over the last flush.
+/// The timeout for a device's final flush.
 const FLUSH: Duration = Duration::from_secs(60);
 
-/// What every backend works with.
+/// The resources that all backends share.
 #[derive(Clone, Debug)]
 pub struct Tools {
     pub dir: PathBuf,
@@ -46,19 +46,20 @@ pub struct Tools {
 
 /// An attached device of any backend.
 pub trait AttachedDevice: fmt::Debug + Send {
-    /// What is known of it.
+    /// The attachment's record.
     fn record(&self) -> &Record;
-    /// Gives its device another name, for the next daemon too.
+    /// Renames the device and persists the name for the next daemon.
     fn rename(&mut self, name: &str) -> io::Result<()>;
-    /// Whether it waits for its device.
+    /// Whether the attachment is waiting for its device.
     fn is_waiting(&self) -> bool;
-    /// Goes on with `device`.
+    /// Resumes serving requests with `device`.
     fn resume(&mut self, device: &Arc<dyn BlockDevice>) -> Result<(), AttachError>;
-    /// Whether somebody else has taken its block device down.
+    /// Whether another program has removed the kernel's block device.
     fn is_gone(&self) -> bool;
-    /// Takes it from the kernel; after an error without `force` it is as before. The device has `limit` for the last flush.
+    /// Detaches the device from the kernel. Without `force`, an error leaves it unchanged. `limit` is the timeout for the final
+    /// flush.
     fn detach(&mut self, force: bool, limit: Duration) -> Result<(), AttachError>;
-    /// Answers what is in flight, at most until `until`, and leaves the rest to the next daemon.
+    /// Completes the requests in flight, waiting no later than `until`, and leaves the rest to the next daemon.
     fn leave(&mut self, until: Instant);
 }
 
@@ -78,13 +79,13 @@ struct Table {
 
 #[derive(Debug)]
 struct Entry {
-    /// None while somebody works on it.
+    /// `None` while a caller is working on the attachment.
     live: Option<Box<dyn AttachedDevice>>,
-    /// As the list shows it; none while it is being made.
+    /// The state that the list shows. `None` while the attachment is being created.
     view: Option<Attachment>,
 }
 
-/// One attachment, taken out of the table to work on it. It goes back when this is dropped, where there is one left.
+/// An attachment that a caller has taken out of the table. Dropping the claim puts it back, if it still exists.
 struct Claim<'a> {
     shared: &'a Shared,
     name: &'a str,
@@ -96,7 +97,7 @@ impl Shared {
         let dir = root.join(DIR);
         state::make_dir(&dir)?;
         crate::namespace::pin()?;
-        // Memory that is short may have to be written to a device of ours first: its thread must not wait for that.
+        // Memory reclaim may have to write to one of our devices, so the thread that serves them must not wait for reclaim.
         let flusher = home.ask(HOME, |_| rustix::process::configure_io_flusher_behavior(true));
         if let Err(e) = flusher.map_err(io::Error::other)? {
             tracing::info!("attached devices may stall when memory is short: {e}");
@@ -122,7 +123,7 @@ impl Shared {
                 table.entries.insert(live.record().name.clone(), Entry { live: Some(live), view });
             }
         }
-        // What has no record was given up before it had one: nothing stands on it.
+        // Descriptors without a record belong to an attach that was abandoned early, so nothing depends on them.
         inherited.keys().for_each(|key| tools.keeper.forget(key));
         Ok(Shared { home: home.clone(), tools, table: Mutex::new(table), changed: Condvar::new() })
     }
@@ -293,8 +294,8 @@ fn view(live: &dyn AttachedDevice) -> Attachment {
     }
 }
 
-/// The best way that this kernel has. Where FUSE sends requests again (Linux 6.9), a restart of the daemon costs nothing and
-/// every error comes through; before that, NBD gets through a restart, if slowly, and FUSE does not without errors.
+/// Selects the best backend for this kernel. If FUSE can resend requests (Linux 6.9), a daemon restart costs nothing and every
+/// error is passed through. On older kernels, NBD survives a restart, although slowly, whereas FUSE fails requests.
 fn best() -> Backend {
     let release = rustix::system::uname().release().to_string_lossy().into_owned();
     let mut numbers = release.split(|c: char| !c.is_ascii_digit()).map(|n| n.parse().unwrap_or(0u32));
@@ -302,7 +303,7 @@ fn best() -> Backend {
     if version >= (Some(6), Some(9)) || !nbd::is_there() { Backend::Fuse } else { Backend::Nbd }
 }
 
-/// Refuses a device that is in use. One that is only open gets `patience` to be closed.
+/// Fails if the device is in use. If the device is merely open, waits up to `patience` for it to be closed.
 fn unused(live: &dyn AttachedDevice, patience: Duration) -> Result<(), AttachError> {
     let until = Instant::now() + patience;
     let Some(path) = live.record().path.as_deref() else { return Ok(()) };

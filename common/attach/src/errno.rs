@@ -1,9 +1,9 @@
-//! What the kernel is told about a failed request.
+//! Maps the error of a failed request to an errno for the kernel.
 
 use block::{IoError, IoErrorKind};
 
-/// The number that the block layer turns into the fitting status (`errno_to_blk_status` in block/blk-core.c): a reservation
-/// conflict is EBADE there, and is not tried again on another path.
+/// Returns the errno that the block layer converts to the matching status (`errno_to_blk_status` in block/blk-core.c). A
+/// reservation conflict is EBADE, which the kernel does not retry on another path.
 pub fn of(error: &IoError) -> i32 {
     match error.kind {
         IoErrorKind::NoSpace => libc::ENOSPC,

@@ -1,4 +1,4 @@
-//! A device of Plinth as a block device of the machine, by what the kernel has: ublk, NBD, or FUSE with a loop device.
+//! Presents a Plinth device as a block device of the host, using what the kernel supports: ublk, NBD, or FUSE with a loop device.
 
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 
@@ -30,7 +30,7 @@ pub use links::Links;
 pub use nbd::fuzz_nbd;
 pub use probe::shell_word;
 
-/// How a device is given to the kernel.
+/// The mechanism that presents a device to the kernel.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Backend {
@@ -38,35 +38,35 @@ pub enum Backend {
     Ublk,
     /// `/dev/nbdN`.
     Nbd,
-    /// A file on a FUSE file system, and `/dev/loopN` on it with direct IO.
+    /// A file on a FUSE file system, with `/dev/loopN` on top in direct I/O mode.
     Fuse,
 }
 
-/// How to attach.
+/// Options for attaching a device.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Options {
-    /// By this; none: the first that the kernel has.
+    /// The backend to use. `None` selects the best one for this kernel.
     pub backend: Option<Backend>,
-    /// Refuse writes.
+    /// Whether to reject writes.
     pub read_only: bool,
 }
 
 /// An attached device.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Attachment {
-    /// Its name in the registry.
+    /// The device's name in the registry.
     pub name: String,
-    /// The block device.
+    /// The path of the kernel's block device.
     pub path: PathBuf,
-    /// How.
+    /// The backend that presents the device.
     pub backend: Backend,
-    /// Writes are refused.
+    /// Whether writes are rejected.
     pub read_only: bool,
-    /// The device behind it is not there (after a restart, until it comes back): its requests wait.
+    /// Whether requests are waiting for the underlying device, as they do after a restart until the device returns.
     pub waiting: bool,
 }
 
-/// What is attached, by the files that are kept for the next daemon: where none runs, its users wait.
+/// Lists the attachments from the records kept for the next daemon. While no daemon is running, their I/O waits.
 pub fn left(root: &Root) -> Vec<Attachment> {
     let records = record::Record::load_all(&root.join(attacher::DIR)).unwrap_or_default();
     let one = |record: record::Record| {
@@ -76,7 +76,8 @@ pub fn left(root: &Root) -> Vec<Attachment> {
     records.into_iter().filter_map(one).collect()
 }
 
-/// Takes down the loop devices that a daemon has left, where that and its helpers are dead and no other one will come.
+/// Removes the loop devices that a daemon left behind. Use this only if the daemon and its helpers are dead, and no daemon will
+/// follow.
 pub fn abandon(root: &Root) -> Result<(), AttachError> {
     let records = match record::Record::load_all(&root.join(attacher::DIR)) {
         // No daemon has run.
@@ -87,38 +88,38 @@ pub fn abandon(root: &Root) -> Result<(), AttachError> {
     loops.map(fuse::abandon).fold(Ok(()), Result::and)
 }
 
-/// Block devices whose users get errors while no daemon runs: those on FUSE before Linux 6.9.
+/// Lists the block devices whose I/O fails while no daemon is running: those on FUSE before Linux 6.9.
 pub fn fragile(root: &Root) -> Vec<PathBuf> {
     let records = record::Record::load_all(&root.join(attacher::DIR)).unwrap_or_default();
     let is_fragile = |record: &record::Record| record.backend == Backend::Fuse && !record.resends;
     records.into_iter().filter(is_fragile).filter_map(|record| record.path).collect()
 }
 
-/// Why a device is not attached or detached.
+/// An error while attaching or detaching a device.
 #[derive(Debug, thiserror::Error)]
 pub enum AttachError {
     /// There is no such attachment.
     #[error("{0} is not attached")]
     NotAttached(String),
-    /// It is mounted or open.
+    /// The device is mounted or open.
     #[error("{name} is in use: {path} {by}; --force detaches it all the same", path = path.display())]
     Busy {
-        /// The name.
+        /// The attachment's name.
         name: String,
-        /// The block device.
+        /// The path of the kernel's block device.
         path: PathBuf,
-        /// By what: "is mounted at /mnt", "is open by process 7 (fio)".
+        /// How the device is used, such as "is mounted at /mnt" or "is open by process 7 (fio)".
         by: String,
     },
-    /// The kernel has none of the ways.
+    /// The operation is not possible, for example because the kernel supports none of the backends.
     #[error("{0}")]
     Unsupported(String),
-    /// The system refused.
+    /// A system call failed.
     #[error("{what}: {source}")]
     System {
-        /// What was tried.
+        /// The operation that failed.
         what: String,
-        /// The system's reason.
+        /// The underlying error.
         source: io::Error,
     },
 }
@@ -128,7 +129,7 @@ impl AttachError {
         AttachError::System { what: what.to_owned(), source }
     }
 
-    /// With the name that only the caller knows.
+    /// Fills in the attachment's name, which only the caller knows.
     fn about(self, name: &str) -> AttachError {
         match self {
             AttachError::Busy { path, by, .. } => AttachError::Busy { name: name.to_owned(), path, by },
@@ -137,24 +138,24 @@ impl AttachError {
     }
 }
 
-/// Attaches devices. A handle; the data path runs on its home.
+/// A handle for attaching devices. The data path runs on a reactor.
 ///
-/// None of its functions is for the home's own thread: the kernel asks about a device while it is attached, and the home
-/// answers.
+/// Do not call its methods on that reactor's thread: the kernel sends requests to a device while it is being attached, and the
+/// reactor must serve them.
 #[derive(Clone, Debug)]
 pub struct Attacher(Arc<attacher::Shared>);
 
 impl Attacher {
-    /// Starts on `home`, with state below `root`, and takes over what an earlier daemon left attached: it is listed as
+    /// Starts on the reactor `home`, with state below `root`, and takes over an earlier daemon's attachments. Each is listed as
     /// waiting until its device is attached again under the same name.
     pub fn start(home: &Home, root: &Root) -> io::Result<Attacher> {
         attacher::Shared::start(home, root).map(|shared| Attacher(Arc::new(shared)))
     }
 
-    /// Attaches `device` as `name`; one that is attached already is given back as it is, and one that waits goes on.
+    /// Attaches `device` as `name`. An existing attachment is returned unchanged, and a waiting attachment resumes.
     ///
-    /// To go on, the kernel sends again what the earlier daemon had not answered: nothing of that daemon may still be on
-    /// its way to the medium (an iSCSI session that was reinstated has ended the old one's tasks).
+    /// On resuming, the kernel resends the requests that the earlier daemon did not answer. No I/O of that daemon may still be in
+    /// flight to the disk. (Reinstating an iSCSI session ends the old session's tasks.)
     #[allow(
         clippy::needless_pass_by_value,
         reason = "the device is kept; that it is shared is nobody's business"
@@ -168,30 +169,30 @@ impl Attacher {
         self.0.attach(name, &device, options)
     }
 
-    /// Has `name` wait for another device in place of the one that it had. What that has in flight is answered, within `limit`.
+    /// Disconnects `name` from its device and makes it wait for another device. Waits up to `limit` for requests in flight.
     pub fn suspend(&self, name: &str, limit: Duration) -> Result<(), AttachError> {
         self.0.suspend(name, limit)
     }
 
-    /// What was attached as `old` is `new` from now on: its users do not notice.
+    /// Renames the attachment `old` to `new`, without affecting its users.
     pub fn rename(&self, old: &str, new: &str) -> Result<(), AttachError> {
         self.0.rename(old, new)
     }
 
-    /// Detaches `name`. Refuses where it is in use, unless forced: then its users get errors, also those that wait for a
-    /// device that does not answer.
+    /// Detaches `name`. Fails if it is in use, unless `force` is set. A forced detach fails its users' I/O, including requests
+    /// that are waiting for a hung device.
     pub fn detach(&self, name: &str, force: bool) -> Result<(), AttachError> {
         self.0.detach(name, force)
     }
 
-    /// By whom `name` is used, as the end of a sentence: "is mounted at /mnt". None where nobody does, or it is not
+    /// Describes how `name` is used, as the end of a sentence: "is mounted at /mnt". Returns `None` if it is unused or not
     /// attached.
     pub fn in_use(&self, name: &str) -> Option<String> {
         let path = self.0.list().into_iter().find(|a| a.name == name)?.path;
         usage::of(&path).map(|by| by.to_string())
     }
 
-    /// Puts on the medium what the kernel holds of the block device at `path`, and of file systems on it, which stay in use.
+    /// Flushes the kernel's caches of the block device at `path` and of its file systems, which remain in use.
     pub fn sync(path: &std::path::Path, limit: Duration) -> Result<(), AttachError> {
         let done = helper::job::run(&["sync", &path.to_string_lossy()], None, limit);
         done.map(drop).map_err(|e| AttachError::system(&format!("sync {}", path.display()), e))
@@ -202,7 +203,7 @@ impl Attacher {
         self.0.list()
     }
 
-    /// Detaches what nobody uses; leaves the rest to the next daemon. Within `limit`.
+    /// Detaches unused devices and leaves the rest to the next daemon. Takes at most `limit`.
     pub fn stop(&self, limit: Duration) {
         self.0.stop(limit);
     }

@@ -1,9 +1,9 @@
-//! Names of attached disks below /dev/disk, where programs look for them: those that udev gives to disks of the kernel, partitions
-//! included. A logical volume has lvm2's: `/dev/VG/LV` and `/dev/mapper/VG-LV`.
+//! Symbolic links to attached disks and their partitions, under the /dev/disk names that udev gives to kernel disks. A logical
+//! volume gets lvm2's names: `/dev/VG/LV` and `/dev/mapper/VG-LV`.
 //!
-//! A name that is there already is somebody else's and stays. What was made is written down first, so that the next daemon takes
-//! away what is left of a dead one. Where that was lost (/run of a container), a name is known to be left over by its device: udev
-//! gives such names to none of that kind, and it serves no attachment any more.
+//! An existing link belongs to another program and is left alone. Each link is recorded before it is created, so that the next
+//! daemon can remove the links of a dead daemon. If the record is lost (a container's /run), a stale link is recognized by its
+//! target: udev gives no such names to that kind of device, and the device no longer serves an attachment.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -20,19 +20,19 @@ use state::Stored;
 
 use crate::attacher::DIR;
 
-/// Where the names are.
+/// The directory of the links.
 const DISK: &str = "/dev/disk";
-/// What was made, beside the records of attachments.
+/// The file that records the created links, next to the attachment records.
 const FILE: &str = "links";
-/// Bytes of one message of the kernel about a device.
+/// The maximum size of a kernel uevent.
 const EVENT_BYTES_MAX: usize = 8192;
 
-/// What the next daemon has to know.
+/// The state that is persisted for the next daemon.
 #[derive(Debug, Default, Serialize, Deserialize)]
 struct Table {
-    /// Names below /dev/disk by the block device that has them.
+    /// The names below /dev/disk of each block device.
     names: BTreeMap<PathBuf, BTreeSet<PathBuf>>,
-    /// The links that were made, and where each leads.
+    /// The created links and their targets.
     made: BTreeMap<PathBuf, PathBuf>,
 }
 
@@ -43,22 +43,22 @@ impl Stored for Table {
 #[derive(Debug)]
 struct Shared {
     file: PathBuf,
-    /// Stands for /dev/disk, and for /sys/class/block.
+    /// `disk` is /dev/disk and `sys` is /sys/class/block, except in tests.
     disk: PathBuf,
     sys: PathBuf,
     table: Mutex<Table>,
 }
 
-/// The names of all attached disks. A handle.
+/// A handle that manages the links of all attached disks.
 #[derive(Clone, Debug)]
 pub struct Links(Arc<Shared>);
 
 impl Links {
-    /// Starts with what an earlier daemon below `root` left. Until [`Links::keep_only`] says otherwise, all of it stays.
+    /// Loads the links that an earlier daemon recorded below `root`. They remain until [`Links::keep_only`] removes them.
     pub fn start(root: &Root) -> io::Result<Links> {
         let links = Links::at(&root.join(DIR).join(FILE), Path::new(DISK), Path::new("/sys/class/block"));
         let follower = links.clone();
-        // Partitions come and go while their disk is attached.
+        // Partitions can appear and disappear while their disk is attached.
         let socket = socket_with(
             AddressFamily::NETLINK,
             SocketType::DGRAM,
@@ -71,7 +71,7 @@ impl Links {
             loop {
                 match retry_on_intr(|| recv(&socket, &mut event[..], RecvFlags::empty())) {
                     Ok((n, _)) => follower.heard(&event[..n]),
-                    // Some were lost: all are looked at.
+                    // Events were lost, so check all devices.
                     Err(rustix::io::Errno::NOBUFS) => follower.refresh(),
                     Err(e) => return tracing::error!("names of new partitions are not made any more: {e}"),
                 }
@@ -94,7 +94,8 @@ impl Links {
         self.0.table.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Gives `device` those of `names` that are below /dev/disk or of a logical volume, with what follows from them, and takes others away from it.
+    /// Replaces the links of `device` with those for `names`, including derived names. Only names below /dev/disk and names of
+    /// logical volumes count.
     pub fn set<'a>(&self, device: &Path, names: impl IntoIterator<Item = &'a str>) {
         let names: BTreeSet<PathBuf> = names.into_iter().flat_map(links_for).collect();
         let mut table = self.table();
@@ -107,14 +108,14 @@ impl Links {
         }
     }
 
-    /// Takes away the names of every device but these.
+    /// Removes the links of all devices except `devices`.
     pub fn keep_only(&self, devices: &[PathBuf]) {
         let mut table = self.table();
         table.names.retain(|device, _| devices.contains(device));
         self.bring_about(&mut table);
     }
 
-    /// Names that are there and lead to `device`.
+    /// Returns the existing links that point to `device`.
     pub fn of(&self, device: &Path) -> Vec<PathBuf> {
         let there = |(link, to): (&PathBuf, &PathBuf)| {
             (to.file_name() == device.file_name() && fs::read_link(link).is_ok_and(|now| now == *to))
@@ -127,7 +128,7 @@ impl Links {
         self.bring_about(&mut self.table());
     }
 
-    /// `add@/devices/virtual/block/loop3/loop3p1`, then more about it.
+    /// Handles a uevent, which starts with a header such as `add@/devices/virtual/block/loop3/loop3p1`.
     fn heard(&self, event: &[u8]) {
         let about = event.split(|b| *b == 0).next().and_then(|text| std::str::from_utf8(text).ok());
         let whole = about.and_then(|text| text.rsplit('/').nth(1)).map(|name| Path::new("/dev").join(name));
@@ -137,7 +138,7 @@ impl Links {
         }
     }
 
-    /// Makes what is missing and takes away what is too much.
+    /// Creates missing links and removes obsolete ones.
     fn bring_about(&self, table: &mut Table) {
         let mut wanted = BTreeMap::new();
         for (device, names) in &table.names {
@@ -147,7 +148,7 @@ impl Links {
                     Ok(name) => (self.0.disk.with_file_name(name), ".."),
                     Err(_) => (self.0.disk.join(name), "../.."),
                 };
-                // As udev writes it.
+                // The target is relative, as with udev.
                 let target = |device: &Path| Path::new(up).join(device.file_name().unwrap_or_default());
                 wanted.extend(parts.iter().map(|(number, part)| {
                     let mut link = link.clone().into_os_string();
@@ -192,7 +193,8 @@ impl Links {
         }
     }
 
-    /// Leads to a loop or network block device that is no attachment, or one of ours: whose names are in the table then.
+    /// Whether `link` is stale: it points to a loop or NBD device that is not an attachment, or to one of our attachments, whose
+    /// valid names would be in the table.
     fn is_left_over(&self, link: &Path, ours: &BTreeMap<PathBuf, BTreeSet<PathBuf>>) -> bool {
         let Ok(to) = fs::read_link(link) else { return false };
         let Some(name) =
@@ -210,7 +212,7 @@ impl Links {
             return true;
         }
         match (whole("loop"), whole("nbd")) {
-            // The file of an attachment is the root of a file system that is mounted nowhere.
+            // An attachment's backing file is the root of a file system that is not mounted anywhere.
             (Some(device), _) => {
                 !fs::read_to_string(device.join("loop/backing_file")).is_ok_and(|file| file.trim() == "/")
             }
@@ -219,7 +221,7 @@ impl Links {
         }
     }
 
-    /// Numbers and devices of partitions.
+    /// Returns the number and device path of each partition.
     fn partitions(&self, device: &Path) -> Vec<(u32, PathBuf)> {
         let dir = self.0.sys.join(device.file_name().unwrap_or_default());
         let number = |dir: PathBuf| {
@@ -234,11 +236,12 @@ fn remove(link: &Path) {
     if let Err(e) = fs::remove_file(link) {
         tracing::warn!("{} stays: {e}", link.display());
     }
-    // Empty folders go, as with udev.
+    // Remove empty directories, as udev does.
     link.ancestors().skip(1).take(2).all(|dir| fs::remove_dir(dir).is_ok());
 }
 
-/// The links of a device called `name`, below /dev/disk: none for other names. What a target says of itself is in it.
+/// Returns the links for the device name `name`, relative to /dev/disk. Other kinds of names have no links. The name can contain
+/// text that a target supplied.
 fn links_for(name: &str) -> Vec<PathBuf> {
     let Some((kind, own)) = name.strip_prefix("/dev/disk/").and_then(|rest| rest.split_once('/')) else {
         return links_of_volume(name);
@@ -255,7 +258,7 @@ fn links_for(name: &str) -> Vec<PathBuf> {
     std::iter::once(own).chain(wwn).map(|own| Path::new(kind).join(own)).collect()
 }
 
-/// Those of `/dev/VG/LV`, as seen from /dev/disk.
+/// Returns the links for `/dev/VG/LV`, relative to /dev/disk.
 fn links_of_volume(name: &str) -> Vec<PathBuf> {
     let is_name = |part: &str| {
         !matches!(part, "" | "." | "..")
@@ -356,11 +359,11 @@ mod tests {
             fs::create_dir_all(&dir).unwrap();
             fs::write(dir.join("backing_file"), format!("{file}\n")).unwrap();
         };
-        // Another daemon of this machine has the disk, too.
+        // Another daemon on this host has also attached the disk.
         backed_by("/");
         rig.start().set(Path::new("/dev/loop4"), [PATH]);
         assert_eq!(rig.there(), [format!("{} ../../loop3", &PATH[18..])]);
-        // This daemon has it, under another name.
+        // This daemon has attached the loop device under another name.
         let links = rig.start();
         links.set(Path::new("/dev/loop3"), ["/dev/disk/by-path/other"]);
         links.set(Path::new("/dev/loop4"), [PATH]);

@@ -1,7 +1,7 @@
-//! Keeps the end of a mount namespace from waiting for an attached device that nobody serves.
+//! Prevents the teardown of a mount namespace from waiting for an attached device that no daemon serves.
 //!
-//! The last process of a mount namespace unmounts its file systems as it exits. ext4 then writes to its device while it holds a lock
-//! that `sync` needs. So that write must fail if no daemon is left to answer it, or `sync` hangs on the whole machine.
+//! The last process of a mount namespace unmounts its file systems as it exits. ext4 then writes to its device while it holds a
+//! lock that `sync` needs. That write must fail if no daemon is left to serve it, or `sync` hangs on the whole host.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
@@ -24,7 +24,7 @@ pub fn pin() -> io::Result<()> {
     Ok(())
 }
 
-/// One process of every other mount namespace. None if another process shares this one.
+/// Returns one process from every other mount namespace, or `None` if another process shares this namespace.
 fn other_namespaces() -> Option<Vec<PathBuf>> {
     let (own, me) = (fs::read_link("/proc/self/ns/mnt").ok()?, fs::read_link("/proc/self").ok()?);
     let (mut seen, mut processes) = (BTreeSet::new(), Vec::new());
@@ -44,7 +44,7 @@ fn other_namespaces() -> Option<Vec<PathBuf>> {
     Some(processes)
 }
 
-/// The attachments in `dir`, by id, that are mounted only in a namespace in which this process is the last one.
+/// Returns the IDs of the attachments in `dir` that are mounted only in a namespace in which this is the last process.
 pub fn orphaned(dir: &Path) -> Vec<String> {
     let Some(others) = other_namespaces() else { return Vec::new() };
     let own = service::mounts::all().unwrap_or_default();

@@ -1,6 +1,6 @@
-//! The one file of an attachment's file system: its bytes are the device's.
+//! The only file in an attachment's file system. Its content is the device's data.
 //!
-//! A request of the kernel needs no table: its number in the protocol is the token of its frame.
+//! Kernel requests need no lookup table, because a request's FUSE ID is the token of its completion frame.
 
 use std::rc::Rc;
 use std::sync::Arc;
@@ -14,11 +14,11 @@ use reactor::Ring;
 
 use crate::errno;
 
-/// The kernel remembers what the file is until it is made to ask, so that it can say what a loop device stands on when nobody answers
-/// any more.
+/// The kernel caches the file's attributes until it is forced to refresh them. It can thus report a loop device's backing file
+/// even if no daemon replies.
 const VALID: Duration = Duration::from_secs(1 << 31);
 
-/// The file. What the device still has holds it, too.
+/// The file. Requests in flight on the device also hold a reference to it.
 pub struct File(Rc<Shared>);
 
 struct Shared {
@@ -31,7 +31,7 @@ struct Shared {
 }
 
 impl File {
-    /// The bytes of `device`. `started` gets the kernel's offer; it is dropped with the last request.
+    /// Opens `device` as a file. `started` receives the kernel's FUSE_INIT offer, and is dropped after the last request.
     pub fn open(
         device: Arc<dyn BlockDevice>,
         read_only: bool,
@@ -62,7 +62,7 @@ impl File {
         }
     }
 
-    /// Its blocks are what the loop device takes for the granularity of discards.
+    /// The loop device uses the block size reported here as its discard granularity.
     fn space(&self) -> Space {
         let geometry = self.0.device.geometry();
         let block = geometry.discard_granularity_bytes.max(geometry.logical_block_bytes);
@@ -73,12 +73,12 @@ impl File {
 
 impl FileSystem for File {
     fn features(&self) -> u64 {
-        // Nobody runs this file.
+        // This file is never executed.
         wire::feature::HANDLE_KILLPRIV_V2
     }
 
     fn begun(&self, offer: &Offer) {
-        // Nobody waits for it where the attaching was given up.
+        // The receiver is gone if the attach was abandoned.
         let _ = self.0.started.try_send(*offer);
     }
 
@@ -120,8 +120,8 @@ impl FileSystem for File {
     }
 }
 
-/// What loop devices ask for (`lo_fallocate`): a hole for a discard and for zeroes that may be unmapped, zeroes otherwise.
-/// A hole must read as zeroes, which a discard does not promise.
+/// Maps a loop device's fallocate mode (`lo_fallocate`) to an operation. The loop driver punches a hole for a discard and for
+/// zeroes that may be unmapped, and otherwise zeroes the range. A hole must read as zeroes, which a discard does not guarantee.
 fn zeroes(mode: u32) -> Option<Op> {
     const HOLE: u32 = (libc::FALLOC_FL_PUNCH_HOLE | libc::FALLOC_FL_KEEP_SIZE) as u32;
     const ZERO: u32 = libc::FALLOC_FL_ZERO_RANGE as u32;

@@ -1,13 +1,13 @@
-//! A file of a FUSE file system, and a loop device on it with direct IO.
+//! The FUSE backend: a file on a FUSE file system, with a direct I/O loop device on top.
 //!
 //! ```text
 //!   /dev/loopN ── direct IO ──▶ file of a mount without a place ── /dev/fuse ──▶ server ──▶ device
 //!                                    └────────── both ends are kept by the helper's process too ──┘
 //! ```
 //!
-//! So the file system outlives this daemon: what the kernel wants meanwhile waits, and goes to the next one. What a daemon
-//! had read and not answered when it was killed is sent again from Linux 6.9 on; an older kernel fails it, since there the
-//! daemon reads through an end of its own, which ends with it.
+//! The file system therefore outlives this daemon, and the kernel's requests wait for the next daemon. Since Linux 6.9, the
+//! kernel resends requests that a killed daemon had read but not answered. Older kernels fail those requests, because there the
+//! daemon reads from its own clone of the FUSE descriptor, which closes when the daemon exits.
 
 mod file;
 
@@ -33,49 +33,49 @@ use crate::{AttachError, Backend};
 use file::File;
 pub use fuse::Server;
 
-/// How long a device may take over what attaching asks of it (its partition table is read).
+/// The timeout for the I/O that attaching causes (the kernel reads the partition table).
 const ATTACH: Duration = Duration::from_secs(20);
-/// How long a device may have requests whose file system has ended.
+/// How long to wait for requests that are still in flight after the file system has been aborted.
 const ENDED: Duration = Duration::from_secs(2);
-/// How long the kernel may take over what waits for no device.
+/// The timeout for kernel operations that do not wait for a device.
 const KERNEL: Duration = Duration::from_secs(10);
 
-/// Starts what serves the devices of `home`.
+/// Starts the FUSE server on the reactor `home`.
 pub fn start(home: &Home) -> io::Result<ResidentRef<Server>> {
     home.install(HOME, |context, lane| Ok(Server::new(context, lane)))
 }
 
-/// An attached device.
+/// A device that is attached as a loop device.
 #[derive(Debug)]
 pub struct LoopDevice {
     record: Record,
     mounted: Mounted,
     tools: Tools,
-    /// None while it waits for its device.
+    /// `None` while the attachment is waiting for its device.
     serving: Option<Serving>,
 }
 
 #[derive(Debug)]
 struct Serving {
-    /// What the server reads.
+    /// The descriptor that the server reads.
     fuse: Arc<OwnedFd>,
-    /// The other end is dropped with the connection.
+    /// The sender is dropped together with the connection.
     ended: Receiver<Offer>,
-    /// None until there is a block device that could change its size.
+    /// `None` until the loop device exists.
     resizes: Option<Arc<Watcher>>,
 }
 
 impl Serving {
-    /// Waits until the last request was answered.
+    /// Waits until the last request has been answered.
     fn wait(&self, until: Instant) {
         let left = || until.saturating_duration_since(Instant::now());
-        // What the kernel offered at the start may still lie in the channel.
+        // The kernel's initial offer may still be in the channel.
         while self.ended.recv_timeout(left()).is_ok() {}
     }
 }
 
 impl LoopDevice {
-    /// Attaches `device`. What was made is gone again where this fails.
+    /// Attaches `device`. On failure, removes everything that it created.
     pub fn attach(
         tools: &Tools,
         mut record: Record,
@@ -83,7 +83,7 @@ impl LoopDevice {
     ) -> Result<Self, AttachError> {
         record.backend = Backend::Fuse;
         record.save(&tools.dir).map_err(|e| AttachError::system("write the attachment's record", e))?;
-        // The file is the root itself.
+        // The file is the root of the file system.
         let mounted = match fuse::mount(&tag(&record.id), libc::S_IFREG, &[]) {
             Ok(mounted) => mounted,
             Err(e) => {
@@ -138,12 +138,13 @@ impl LoopDevice {
         let words = ["loop-attach", &self.tag(), &block, mode];
         let mut job = HelperJob::start(&words, Some(&self.mounted.root)).map_err(setup)?;
         self.record.path = Some(PathBuf::from(job.answer(left()).map_err(setup)?));
-        // From here on the next daemon knows of it; only then does the job leave it as it is.
+        // The record tells the next daemon about the loop device. Only after it is saved may the job keep the device.
         self.record.save(&self.tools.dir).and_then(|()| job.accept()).map_err(setup)?;
         job.finish(left()).map_err(setup)
     }
 
-    /// What an earlier daemon left: waits for its device. None, and all of it gone, where there is nothing to go on with.
+    /// Takes over an earlier daemon's attachment, which then waits for its device. If the attachment cannot be resumed, removes
+    /// it and returns `None`.
     pub fn inherit(tools: &Tools, record: Record, fds: Option<Vec<Arc<OwnedFd>>>) -> Option<Self> {
         let Some(Ok([fuse, file])) = fds.map(<[_; 2]>::try_from) else {
             tracing::error!("{}: what kept it over the restart has died; it is detached", record.name);
@@ -169,7 +170,7 @@ impl LoopDevice {
         tag(&self.record.id)
     }
 
-    /// Another server's end, for this daemon alone: what it has read fails when the daemon ends.
+    /// Clones the FUSE descriptor for this daemon only. Requests read from the clone fail when the daemon exits.
     fn own_end(&self) -> Result<Arc<OwnedFd>, AttachError> {
         let cloned = fuse::open().and_then(|end| {
             clone_fuse(end.as_fd(), self.mounted.fuse.as_fd())?;
@@ -178,7 +179,7 @@ impl LoopDevice {
         cloned.map_err(|e| AttachError::system("open another end of a FUSE file system", e))
     }
 
-    /// Lets `device` answer what comes out of `fuse` from now on.
+    /// Starts serving the requests from `fuse` with `device`.
     fn serve(
         &self,
         device: &Arc<dyn BlockDevice>,
@@ -200,7 +201,7 @@ impl LoopDevice {
         Ok(Serving { fuse, ended, resizes: None })
     }
 
-    /// Brings later changes of the device's size to the loop device.
+    /// Propagates later changes of the device's size to the loop device.
     fn follow(&self, device: &Arc<dyn BlockDevice>) -> Arc<Watcher> {
         let (path, tag, name) = (self.path().to_owned(), self.tag(), self.record.name.clone());
         let file = Arc::clone(&self.mounted.root);
@@ -216,7 +217,7 @@ impl LoopDevice {
         self.record.path.as_deref().unwrap_or(Path::new("/dev/loop"))
     }
 
-    /// Ends the file system, whatever waits for it, and forgets it.
+    /// Aborts the file system, even if requests are waiting, and removes its record.
     fn end(&mut self) {
         if let Err(e) = self.mounted.abort() {
             tracing::error!("{}: its file system cannot be ended: {e}", self.record.name);
@@ -224,7 +225,7 @@ impl LoopDevice {
         self.tools.keeper.forget(&self.record.id);
         self.record.remove(&self.tools.dir);
         if let Some(serving) = self.serving.take() {
-            // A device that does not answer keeps the requests that it has; nobody waits for them any more.
+            // A hung device keeps its requests, but nothing waits for them any more.
             serving.wait(Instant::now() + ENDED);
         }
     }
@@ -249,7 +250,7 @@ impl AttachedDevice for LoopDevice {
         let fuse = if resends { Arc::clone(&self.mounted.fuse) } else { self.own_end()? };
         let mut serving = self.serve(device, fuse, resends)?;
         let resizes = self.follow(device);
-        // It may have got another size meanwhile.
+        // The size may have changed while the attachment was waiting.
         resizes.look();
         serving.resizes = Some(resizes);
         self.serving = Some(serving);
@@ -264,7 +265,7 @@ impl AttachedDevice for LoopDevice {
     fn detach(&mut self, force: bool, limit: Duration) -> Result<(), AttachError> {
         let how = match (force, self.is_waiting()) {
             (true, _) => "force",
-            // Nobody could answer a flush, and nobody has written since the last one.
+            // No device could complete a flush, and nothing has been written since the last flush.
             (false, true) => "idle",
             (false, false) => "flush",
         };
@@ -293,7 +294,7 @@ impl AttachedDevice for LoopDevice {
     }
 }
 
-/// Takes down the loop device of a file system that has ended.
+/// Removes the loop device of a file system that has been aborted.
 pub fn abandon(record: &Record) -> Result<(), AttachError> {
     record.path.as_ref().map_or(Ok(()), |path| detach_loop(path, &tag(&record.id), "force", KERNEL))
 }

@@ -1,14 +1,16 @@
-//! The process that keeps descriptors for the next daemon: packets of `VERB KEY`, descriptors beside them.
+//! The holder process, which keeps descriptors open for the next daemon. Its packets have the form `VERB KEY` and may carry
+//! descriptors.
 //!
-//! | packet | answer |
+//! | packet | reply |
 //! |---|---|
 //! | `keep KEY` with descriptors | `ok` |
-//! | `give KEY` | `ok` with copies of them, or `none` |
+//! | `give KEY` | `ok` with copies of the descriptors, or `none` |
 //! | `drop KEY` | `ok` |
-//! | `list` | the keys, each on a line |
+//! | `list` | the keys, one per line |
 //!
-//! It ends when it keeps nothing and nobody is connected. While no daemon is connected, it releases devices that are mounted only in a
-//! namespace in which it is the last process: nobody could unmount them, and `sync` would wait for them forever.
+//! The process exits when it holds nothing and no client is connected. While no daemon is connected, it releases devices that are
+//! mounted only in a namespace in which it is the last process. Nobody could unmount them, and `sync` would wait for them
+//! forever.
 
 use std::collections::BTreeMap;
 use std::os::fd::OwnedFd;
@@ -19,19 +21,19 @@ use rustix::net::{SocketFlags, accept_with};
 
 use super::keeper::{Packet, receive, send};
 
-/// Descriptors that are kept at most, over all keys.
+/// The maximum number of keys whose descriptors are held.
 const KEYS_MAX: usize = 1024;
-/// Connections at a time.
+/// The maximum number of concurrent connections.
 const CLIENTS_MAX: usize = 16;
 /// How long no daemon has to be connected before each check for orphaned devices.
 const ORPHAN_CHECK_INTERVAL: Timespec = Timespec { tv_sec: 3, tv_nsec: 0 };
 
-/// Serves the listening socket that is standard input. `dir` has the records of the attachments.
+/// Serves the listening socket on standard input. `dir` contains the attachment records.
 pub fn run(dir: &Path) -> i32 {
     if crate::namespace::pin().is_err() {
         return 1;
     }
-    // A terminal's signals are for the daemon; where this is a group's leader already, it has its own.
+    // Terminal signals are meant for the daemon. This fails only if the process already leads its own group.
     let _ = rustix::process::setsid();
     let Ok(listener) = rustix::io::dup(std::io::stdin()) else { return 1 };
     let mut kept: BTreeMap<String, Vec<OwnedFd>> = BTreeMap::new();
@@ -68,7 +70,7 @@ pub fn run(dir: &Path) -> i32 {
     0
 }
 
-/// Answers one packet; false where the client is gone or talks nonsense.
+/// Replies to one packet. Returns false if the client has disconnected or sent an invalid packet.
 fn serve(client: &OwnedFd, kept: &mut BTreeMap<String, Vec<OwnedFd>>) -> bool {
     let Ok(Some(Packet { text, fds })) = receive(client) else { return false };
     let none: &[OwnedFd] = &[];
@@ -86,7 +88,7 @@ fn serve(client: &OwnedFd, kept: &mut BTreeMap<String, Vec<OwnedFd>>) -> bool {
             send(client, "ok", none)
         }
         None if text == "list" => {
-            // Never empty: a packet of no bytes looks like the end.
+            // The reply is never empty, because an empty packet looks like end of file.
             send(client, &kept.keys().fold(String::from("\n"), |all, key| all + key + "\n"), none)
         }
         _ => return false,

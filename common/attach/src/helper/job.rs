@@ -1,4 +1,4 @@
-//! Starts a job of the helper and waits for it, but never for ever.
+//! Starts a helper job and waits for it, always with a timeout.
 
 use std::io::{self, BufRead, BufReader, Write};
 use std::os::fd::OwnedFd;
@@ -20,7 +20,7 @@ pub struct HelperJob {
 }
 
 impl HelperJob {
-    /// Starts the helper with `words`; `file` is its standard input.
+    /// Starts the helper with the arguments `words`, and `file` as its standard input.
     pub fn start(words: &[&str], file: Option<&OwnedFd>) -> io::Result<HelperJob> {
         let (ours, theirs) = UnixStream::pair()?;
         let input = match file {
@@ -38,7 +38,7 @@ impl HelperJob {
         Ok(HelperJob { child: Some(child), talk: BufReader::new(ours) })
     }
 
-    /// Its answer, within `limit`.
+    /// Waits up to `limit` for the job's reply.
     pub fn answer(&mut self, limit: Duration) -> io::Result<String> {
         self.talk.get_ref().set_read_timeout(Some(limit.max(Duration::from_millis(1))))?;
         let mut line = String::new();
@@ -58,12 +58,12 @@ impl HelperJob {
         }
     }
 
-    /// Tells the job that its result was taken. Without this it undoes what it did.
+    /// Acknowledges the job's result. Without the acknowledgment, the job undoes its work.
     pub fn accept(&mut self) -> io::Result<()> {
         self.talk.get_mut().write_all(b"\n")
     }
 
-    /// Waits for its end, within `limit`.
+    /// Waits up to `limit` for the job to exit.
     pub fn finish(mut self, limit: Duration) -> io::Result<()> {
         if let Some(child) = &mut self.child
             && wait_while(child, Instant::now() + limit, || true)?.is_none()
@@ -78,13 +78,13 @@ impl HelperJob {
 impl Drop for HelperJob {
     fn drop(&mut self) {
         let Some(child) = self.child.take() else { return };
-        // It sees that nobody listens any more and undoes what it did. It may hang in the kernel as long as a device does.
+        // The job notices the closed socket and undoes its work. It may block in the kernel for as long as a device hangs.
         let _ = self.talk.get_ref().shutdown(std::net::Shutdown::Both);
         leave(child);
     }
 }
 
-/// Runs a job to its end.
+/// Runs a job to completion.
 pub fn run(words: &[&str], file: Option<&OwnedFd>, limit: Duration) -> io::Result<String> {
     let until = Instant::now() + limit;
     let mut job = HelperJob::start(words, file)?;
@@ -94,7 +94,7 @@ pub fn run(words: &[&str], file: Option<&OwnedFd>, limit: Duration) -> io::Resul
     Ok(answer)
 }
 
-/// Runs a job that needs `path` for itself.
+/// Runs a job that needs exclusive access to `path`.
 pub fn alone(words: &[&str], path: &Path, limit: Duration) -> Result<(), AttachError> {
     run(words, None, limit).map(drop).map_err(|e| match e.raw_os_error() {
         Some(libc::EBUSY) => AttachError::Busy {
@@ -106,7 +106,7 @@ pub fn alone(words: &[&str], path: &Path, limit: Duration) -> Result<(), AttachE
     })
 }
 
-/// Refuses a block device that somebody has, and puts on the medium what was written to it, where that can be answered.
+/// Fails if the block device is in use. Otherwise flushes it, if `answered` says that its requests are being served.
 pub fn flush(path: &Path, answered: bool, limit: Duration) -> Result<(), AttachError> {
     let how = if answered { "flush" } else { "idle" };
     alone(&["flush", path.to_str().unwrap_or_default(), how], path, limit)

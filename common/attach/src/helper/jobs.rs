@@ -1,5 +1,5 @@
-//! Jobs on loop devices, each a process. The file is standard input; standard output is a socket to the daemon, which gets
-//! `ok ANSWER` or `errno NUMBER` and says with a line that it took the answer.
+//! Jobs on loop devices, each of which runs as a process. Standard input is the backing file, and standard output is a socket to
+//! the daemon. The job sends `ok ANSWER` or `errno NUMBER`, and the daemon acknowledges with a line.
 
 use std::io::{self, BufRead, BufReader, Write};
 use std::os::fd::{AsFd, OwnedFd};
@@ -14,10 +14,10 @@ use crate::sys::{
     free_loop, loop_status, resize_loop, write_back,
 };
 
-/// Free loop devices that others took first, before one gives up.
+/// How often to retry if another process takes the free loop device first.
 const TRIES_MAX: u32 = 64;
 
-/// Runs a job; false where it is none.
+/// Runs a job. Returns false if `words` do not name a job.
 pub fn run(words: &[&str]) -> bool {
     let done = match words {
         ["loop-attach", tag, block, mode] => {
@@ -34,7 +34,7 @@ pub fn run(words: &[&str]) -> bool {
     let Ok(talk) = rustix::io::dup(std::io::stdout()).map(UnixStream::from) else { return false };
     let taken = tell(&talk, &done);
     if let (Ok(Some((_, device))), false) = (done, taken) {
-        // The daemon has gone, or has given it up: what nobody knows of must not stay.
+        // The daemon has exited or abandoned the job. A loop device that no daemon knows about must not remain.
         let _ = clear_loop(device.as_fd());
     }
     true
@@ -67,7 +67,7 @@ fn attach(tag: &str, block: u32, read_only: bool) -> io::Result<Made> {
         let device = open(&path, access | OFlags::CLOEXEC, Mode::empty())?;
         match configure_loop(device.as_fd(), file.as_fd(), block, LoopInfo::new(flags, tag)) {
             Ok(()) => return Ok(Some((path, device))),
-            // Somebody else was faster.
+            // Another process took this loop device first.
             Err(e) if e.raw_os_error() == Some(libc::EBUSY) => {}
             Err(e) => return Err(e),
         }
@@ -75,7 +75,8 @@ fn attach(tag: &str, block: u32, read_only: bool) -> io::Result<Made> {
     Err(io::Error::from_raw_os_error(libc::EBUSY))
 }
 
-/// The /dev of a container gets no nodes from the kernel. The sticky bit says that this one goes with its attachment.
+/// Creates a device node, because the kernel does not populate a container's /dev. The sticky bit marks the node for removal on
+/// detach.
 fn make_node(name: &str, path: &str) -> io::Result<()> {
     let number = std::fs::read_to_string(format!("/sys/class/block/{name}/dev"))?;
     let number = number.trim_end().split_once(':');
@@ -87,13 +88,13 @@ fn make_node(name: &str, path: &str) -> io::Result<()> {
     }
 }
 
-/// The loop driver takes the size that the kernel remembers, so it is made to ask.
+/// Forces the kernel to refresh the file's size, because the loop driver uses the cached value.
 fn ask_size() -> io::Result<()> {
     statx(std::io::stdin(), "", AtFlags::EMPTY_PATH | AtFlags::STATX_FORCE_SYNC, StatxFlags::SIZE)?;
     Ok(())
 }
 
-/// Whether `device` is still the one that was made as `tag`.
+/// Whether `device` is still the loop device that was created with `tag`.
 fn is_ours(device: &OwnedFd, tag: &str) -> io::Result<bool> {
     match loop_status(device.as_fd()) {
         Ok(info) => Ok(info.file_name == LoopInfo::new(0, tag).file_name),
@@ -107,13 +108,13 @@ fn resize(path: &str, tag: &str) -> io::Result<()> {
     resize_loop(check(path, tag)?.as_fd())
 }
 
-/// The device, if it is still the one that was made as `tag`.
+/// Opens the device, if it is still the loop device that was created with `tag`.
 fn check(path: &str, tag: &str) -> io::Result<OwnedFd> {
     let device = open(path, OFlags::RDONLY | OFlags::CLOEXEC, Mode::empty())?;
     if is_ours(&device, tag)? { Ok(device) } else { Err(io::Error::from_raw_os_error(libc::ENXIO)) }
 }
 
-/// Whether the daemon has given this job up, or is gone.
+/// Whether the daemon has abandoned this job or exited.
 fn is_unwanted() -> io::Result<bool> {
     let output = std::io::stdout();
     let mut talk = [PollFd::new(&output, PollFlags::empty())];
@@ -121,8 +122,7 @@ fn is_unwanted() -> io::Result<bool> {
     Ok(talk[0].revents().intersects(PollFlags::HUP | PollFlags::ERR))
 }
 
-/// `force` takes it from whoever has it; otherwise nobody may have it, and with `flush` what was written goes to the
-/// medium first.
+/// Detaches a loop device. It must be unused unless `how` is `force`. If `how` is `flush`, it is flushed first.
 fn detach(path: &str, tag: &str, how: &str) -> io::Result<()> {
     let alone = if how == "force" { OFlags::empty() } else { OFlags::EXCL };
     let device = open(path, OFlags::RDONLY | OFlags::CLOEXEC | alone, Mode::empty())?;
@@ -136,20 +136,20 @@ fn detach(path: &str, tag: &str, how: &str) -> io::Result<()> {
         return Err(io::Error::from_raw_os_error(libc::ECANCELED));
     }
     clear_loop(device.as_fd())?;
-    // While it is open here, nobody else gets its number.
+    // No other process can reuse the device number while the device is open here.
     if Mode::from_raw_mode(fstat(&device)?.st_mode).contains(Mode::SVTX) {
         std::fs::remove_file(path)?;
     }
     Ok(())
 }
 
-/// Refuses a device that somebody has; puts on the medium what was written to it.
+/// Fails if the device is in use. Otherwise flushes it, if `flush` is set.
 fn flush(path: &str, flush: bool) -> io::Result<()> {
     let device = open(path, OFlags::RDONLY | OFlags::CLOEXEC | OFlags::EXCL, Mode::empty())?;
     if flush { rustix::fs::fsync(&device).map_err(Into::into) } else { Ok(()) }
 }
 
-/// A device that is in use, and its partitions.
+/// Flushes a device and its partitions, which may be in use.
 fn sync(path: &str) -> io::Result<()> {
     let name = path.rsplit('/').next().unwrap_or(path);
     let mut all = vec![path.to_owned()];

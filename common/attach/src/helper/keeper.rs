@@ -1,4 +1,4 @@
-//! The daemon's side of the process that keeps descriptors.
+//! The daemon's client for the holder process, which keeps descriptors open across restarts.
 
 use std::collections::BTreeMap;
 use std::io::{self, IoSlice, IoSliceMut};
@@ -19,14 +19,14 @@ use rustix::net::{
 
 use super::COMMAND;
 
-/// Bytes of one packet at most: a list of all keys.
+/// The maximum packet size, enough for a list of all keys.
 const PACKET_BYTES_MAX: usize = 64 * 1024;
-/// Descriptors of one packet at most.
+/// The maximum number of descriptors in a packet.
 const FDS_MAX: usize = 4;
-/// How long an answer may take.
+/// The timeout for a reply.
 const ANSWER: Duration = Duration::from_secs(5);
 
-/// What goes over the socket at once.
+/// One message on the socket.
 pub(super) struct Packet {
     pub text: String,
     pub fds: Vec<OwnedFd>,
@@ -43,7 +43,7 @@ pub(super) fn send(socket: impl AsFd, text: &str, fds: &[impl AsFd]) -> io::Resu
     Ok(())
 }
 
-/// The next packet; none at the end.
+/// Receives the next packet. Returns `None` at end of file.
 pub(super) fn receive(socket: impl AsFd) -> io::Result<Option<Packet>> {
     let mut bytes = vec![0; PACKET_BYTES_MAX];
     let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(FDS_MAX))];
@@ -62,7 +62,7 @@ pub(super) fn receive(socket: impl AsFd) -> io::Result<Option<Packet>> {
     Ok((got.bytes > 0).then_some(Packet { text, fds }))
 }
 
-/// Keeps descriptors beyond the daemon's end. Starts the process when there is something to keep, and again when it dies.
+/// Keeps descriptors open after the daemon exits. Starts the holder process on demand, and restarts it if it dies.
 #[derive(Clone, Debug)]
 pub struct Keeper(Arc<Shared>);
 
@@ -79,16 +79,16 @@ struct State {
 }
 
 impl Keeper {
-    /// With its socket in `dir`, which is there. Takes no process into use yet.
+    /// Uses the socket in `dir`, which must exist. Does not start or contact the holder process yet.
     pub fn new(dir: &Path) -> Keeper {
         Keeper(Arc::new(Shared { dir: dir.to_owned(), state: Mutex::default() }))
     }
 
-    /// What an earlier daemon left, by key.
+    /// Returns the descriptors that an earlier daemon left, by key.
     pub fn inherited(&self) -> io::Result<BTreeMap<String, Vec<Arc<OwnedFd>>>> {
         let mut state = self.lock();
         if state.socket.is_none() {
-            // Nobody there: nothing was left.
+            // No holder process is running, so nothing was left.
             let Ok(socket) = self.connect() else { return Ok(BTreeMap::new()) };
             state.socket = Some(socket);
             self.watch(None);
@@ -101,7 +101,7 @@ impl Keeper {
         Ok(state.kept.clone())
     }
 
-    /// Keeps `fds` as `key`.
+    /// Stores `fds` under `key`.
     pub fn keep(&self, key: &str, fds: Vec<Arc<OwnedFd>>) -> io::Result<()> {
         let mut state = self.lock();
         state.kept.insert(key.to_owned(), fds);
@@ -112,11 +112,11 @@ impl Keeper {
         Ok(())
     }
 
-    /// Keeps `key` no longer.
+    /// Releases the descriptors stored under `key`.
     pub fn forget(&self, key: &str) {
         let mut state = self.lock();
         if state.kept.remove(key).is_some() && state.socket.is_some() {
-            // A process that is gone keeps nothing.
+            // If the holder has exited, its descriptors are closed anyway.
             if let Err(e) = state.ask(&format!("drop {key}"), &[]) {
                 tracing::warn!("the process that keeps attached devices did not answer: {e}");
                 state.socket = None;
@@ -128,7 +128,7 @@ impl Keeper {
         self.0.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Gives `key` to the process, or everything to a new one where there is none.
+    /// Sends the descriptors of `key` to the holder. If there is no holder, starts one and sends it all descriptors.
     fn hand_over(&self, state: &mut State, key: &str) -> io::Result<()> {
         if state.socket.is_some() && state.give(key).is_ok() {
             return Ok(());
@@ -179,12 +179,12 @@ impl Keeper {
         socket
     }
 
-    /// Notices the end of the process, and starts another one while there is something to keep.
+    /// Watches for the holder's exit, and restarts it if there are descriptors to keep.
     fn watch(&self, child: Option<std::process::Child>) {
         let Ok(socket) = self.connect() else { return };
         let weak = Arc::downgrade(&self.0);
         let body = move || {
-            // Nothing is ever sent on this connection: whatever ends the wait is its end.
+            // Nothing is ever sent on this connection, so the receive returns only when the connection closes.
             let forever = set_socket_timeout(&socket, Timeout::Recv, None);
             let _ = forever.map(|()| receive(&socket));
             if let Some(mut child) = child {

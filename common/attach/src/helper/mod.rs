@@ -1,9 +1,9 @@
-//! The helper: the daemon's own program under the name [`COMMAND`], as a process of its own.
+//! The helper: the daemon's own binary, run as a separate process under the name [`COMMAND`].
 //!
-//! It does what the daemon must not do itself. A system call on a device that the daemon serves waits for the daemon; in the
-//! daemon it would outlive a kill -9, and keep all that the dead process had open from the next one. So a job on a loop
-//! device is a short-lived process ([`jobs`], started by [`job`]), and the kernel's connections are kept by one that lives
-//! as long as they do ([`hold`], talked to by [`keeper`]).
+//! The helper makes the calls that the daemon must not make. A system call on a device that the daemon serves waits for the
+//! daemon. Inside the daemon, such a call would survive a kill -9 and keep the dead process's open files from the next daemon.
+//! Each job on a loop device is therefore a short-lived process ([`jobs`], started by [`job`]). A long-lived process ([`hold`],
+//! with the client [`keeper`]) holds the kernel's connections for as long as they exist.
 
 mod hold;
 pub mod job;
@@ -13,10 +13,10 @@ pub mod keeper;
 use std::ffi::OsString;
 use std::io::Write as _;
 
-/// The helper's name among the commands of the binary.
+/// The helper's command name in the binary.
 pub const COMMAND: &str = "attach-helper";
 
-/// Runs the helper with its arguments (the first is its name); gives its exit code. For the binary's main function.
+/// Runs the helper and returns its exit code. The first argument is its name. The binary's main function calls this.
 pub fn main(arguments: &[OsString]) -> i32 {
     let words: Option<Vec<&str>> = arguments.iter().skip(1).map(|a| a.to_str()).collect();
     match words.as_deref() {
@@ -24,7 +24,7 @@ pub fn main(arguments: &[OsString]) -> i32 {
         Some(job) if jobs::run(job) => 0,
         _ => {
             let text = "the node daemon runs this to attach devices; it is of no use by hand";
-            // Where it cannot be written, the exit code says enough.
+            // If the message cannot be written, the exit code is enough.
             let _ = writeln!(std::io::stderr(), "{COMMAND}: {text}");
             2
         }

@@ -1,4 +1,4 @@
-//! The generic netlink family "nbd" (include/uapi/linux/nbd-netlink.h): how devices are set up.
+//! The generic netlink family "nbd" (include/uapi/linux/nbd-netlink.h), which configures NBD devices.
 
 use std::io;
 use std::os::fd::{AsRawFd, BorrowedFd};
@@ -23,32 +23,32 @@ const BACKEND_IDENTIFIER: u16 = 10;
 const SOCK_ITEM: u16 = 1;
 const SOCK_FD: u16 = 1;
 
-/// How a device is set up.
+/// The parameters of a new NBD device.
 #[derive(Clone, Copy, Debug)]
 pub struct Setup<'a> {
-    /// Bytes of the device.
+    /// The device size in bytes.
     pub size: u64,
-    /// Bytes of its blocks.
+    /// The block size in bytes.
     pub block: u32,
     /// NBD_FLAG_*.
     pub flags: u64,
-    /// Whose it is, as its folder in /sys says.
+    /// Identifies the device's owner. The kernel shows it in the device's /sys directory.
     pub identifier: &'a str,
     /// How long requests wait for a connection before they fail.
     pub patience: Duration,
 }
 
-/// A way to the driver.
+/// A netlink connection to the NBD driver.
 #[derive(Debug)]
 pub struct Driver(Family);
 
 impl Driver {
-    /// Finds the driver; NotFound where it is not loaded.
+    /// Connects to the driver. Fails with `NotFound` if the driver is not loaded.
     pub fn open() -> io::Result<Driver> {
         Family::open("nbd", VERSION).map(Driver)
     }
 
-    /// Sets up a free device on `socket`; gives its number.
+    /// Sets up a free device on `socket` and returns its index.
     pub fn connect(&self, socket: BorrowedFd<'_>, setup: &Setup<'_>) -> io::Result<u32> {
         let attributes = Attributes::new()
             .u64(SIZE_BYTES, setup.size)
@@ -62,18 +62,18 @@ impl Driver {
         index.ok_or_else(|| io::Error::other("the kernel did not say which nbd device it set up"))
     }
 
-    /// Gives device `index` another socket, if its own is dead. Requests may take as long as they like there, whatever an earlier
-    /// daemon said.
+    /// Gives device `index` a new socket, if its current socket is dead. Also clears any request timeout that an earlier daemon
+    /// set.
     pub fn reconnect(&self, index: u32, identifier: &str, socket: BorrowedFd<'_>) -> io::Result<()> {
         self.change(index, identifier, |named| named.u64(TIMEOUT, 0).nested(SOCKETS, &sockets(socket)))
     }
 
-    /// Gives device `index` another size.
+    /// Resizes device `index`.
     pub fn resize(&self, index: u32, identifier: &str, size: u64) -> io::Result<()> {
         self.change(index, identifier, |named| named.u64(SIZE_BYTES, size))
     }
 
-    /// The driver refuses a change by somebody who does not know whose the device is.
+    /// Reconfigures a device. The driver rejects the change unless `identifier` matches the device's.
     fn change(
         &self,
         index: u32,
@@ -84,7 +84,7 @@ impl Driver {
         self.0.ask(RECONFIGURE, &with(named)).map(drop)
     }
 
-    /// Takes device `index` down; its users get errors.
+    /// Disconnects device `index`. Its users get I/O errors.
     pub fn disconnect(&self, index: u32) -> io::Result<()> {
         self.0.ask(DISCONNECT, &Attributes::new().u32(INDEX, index)).map(drop)
     }

@@ -1,8 +1,8 @@
-//! For tests/fuzz.
+//! The fuzz entry point for tests/fuzz.
 
 use nbd::wire::{Asked, Kind, REQUEST_BYTES, TRANSFER_BYTES_MAX, parse};
 
-/// Reads `input` as requests that follow each other. None of them may panic, or have more data than a buffer takes.
+/// Parses `input` as consecutive requests. Parsing must not panic, or accept more data than fits in a buffer.
 pub fn fuzz_nbd(input: &[u8]) {
     for head in input.as_chunks::<REQUEST_BYTES>().0 {
         let Ok(Asked { kind, len, .. }) = parse(head) else { return };
