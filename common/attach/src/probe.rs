@@ -10,20 +10,20 @@ use health::{Probe, ProbedChannel, Scope, Subject};
 
 const STALL_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// A device whose channels are watched.
+/// A device whose channels have health probes.
 #[derive(Debug)]
 struct ProbedDevice {
     device: Arc<dyn BlockDevice>,
     name: String,
 }
 
-/// `name` as an operand of a command that the operator may paste into a shell.
+/// Quotes `name` for use in a command that the operator may paste into a shell.
 pub fn shell_word(name: &str) -> String {
     let is_plain = name.chars().all(|c| c.is_ascii_alphanumeric() || "/._-:,+@=".contains(c));
     if is_plain { name.to_owned() } else { format!("'{}'", name.replace('\'', "'\\''")) }
 }
 
-/// Watches the kernel's requests to the device called `name`.
+/// Wraps the device called `name` so that a probe monitors the kernel's requests to it.
 pub fn watch(device: &Arc<dyn BlockDevice>, name: &str) -> Arc<dyn BlockDevice> {
     Arc::new(ProbedDevice { device: Arc::clone(device), name: name.to_owned() })
 }

@@ -1,4 +1,4 @@
-//! What the next daemon has to know of an attachment: a file each, below /run.
+//! Attachment records for the next daemon, stored as one file each below /run.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -9,22 +9,22 @@ use state::Stored;
 
 use crate::Backend;
 
-/// One attachment.
+/// The persisted state of one attachment.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Record {
-    /// Its name in files and to the kernel.
+    /// The ID that identifies the attachment in file names and in the kernel.
     pub id: String,
-    /// Its name in the registry.
+    /// The device's name in the registry.
     pub name: String,
-    /// How.
+    /// The backend that presents the device.
     pub backend: Backend,
-    /// Writes are refused.
+    /// Whether writes are rejected.
     pub read_only: bool,
-    /// Its blocks, bytes; a device with others is another one.
+    /// The block size in bytes. A device with a different block size counts as a different device.
     pub block: u32,
-    /// The block device; none while it is being made.
+    /// The kernel's block device. `None` while it is being created.
     pub path: Option<PathBuf>,
-    /// The kernel sends requests again after a restart.
+    /// Whether the kernel resends requests after a daemon restart.
     pub resends: bool,
 }
 
@@ -42,12 +42,12 @@ impl Record {
         dir.join(format!("{}.json", self.id))
     }
 
-    /// Writes it in place of what was there.
+    /// Writes the record, replacing any previous version.
     pub fn save(&self, dir: &Path) -> io::Result<()> {
         state::write(&self.file(dir), self, 0o600).map_err(Into::into)
     }
 
-    /// Removes it.
+    /// Deletes the record's file.
     pub fn remove(&self, dir: &Path) {
         match std::fs::remove_file(self.file(dir)) {
             Err(e) if e.kind() != io::ErrorKind::NotFound => {
@@ -57,7 +57,7 @@ impl Record {
         }
     }
 
-    /// All records in `dir`. What cannot be read is logged and left.
+    /// Loads all records in `dir`. Unreadable files are logged and left in place.
     pub fn load_all(dir: &Path) -> io::Result<Vec<Record>> {
         let mut records = Vec::new();
         for entry in std::fs::read_dir(dir)? {

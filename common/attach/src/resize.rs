@@ -1,4 +1,5 @@
-//! Brings changes of a device's size to its block device, on a thread of their own: those who notice them must not wait.
+//! Propagates size changes of a device to the kernel's block device. A separate thread does this, because the code that detects a
+//! change must not block.
 
 use std::fmt;
 use std::io;
@@ -8,13 +9,13 @@ use std::sync::mpsc::{Sender, channel};
 
 use block::{Geometry, ResizeWatcher};
 
-/// The thread. It ends with the last watcher.
+/// A handle to the resize thread, which exits after the last watcher is dropped.
 #[derive(Clone, Debug)]
 pub struct Resizes(Sender<Arc<Watcher>>);
 
-/// Watches one device. Dropping it ends that.
+/// Watches one device until it is dropped.
 pub struct Watcher {
-    /// It is in the queue: once is enough, so that the queue is as long as there are devices.
+    /// Whether the watcher is queued. It is queued at most once, so the number of devices bounds the queue.
     queued: AtomicBool,
     queue: Sender<Arc<Watcher>>,
     apply: Box<dyn Fn(Geometry) + Send + Sync>,
@@ -29,7 +30,7 @@ impl fmt::Debug for Watcher {
 }
 
 impl Resizes {
-    /// Starts it.
+    /// Starts the thread.
     pub fn start() -> io::Result<Resizes> {
         let (queue, waiting) = channel::<Arc<Watcher>>();
         let body = move || {
@@ -44,7 +45,7 @@ impl Resizes {
         Ok(Resizes(queue))
     }
 
-    /// Calls `apply` after each change of `device`, for as long as the watcher is held.
+    /// Calls `apply` after each size change of `device`, until the watcher is dropped.
     pub fn watch(
         &self,
         device: &Arc<dyn block::BlockDevice>,
@@ -64,11 +65,11 @@ impl Resizes {
 }
 
 impl Watcher {
-    /// Applies the present size, soon.
+    /// Applies the current size asynchronously.
     pub fn look(&self) {
         let Some(myself) = self.myself.upgrade() else { return };
         if !self.queued.swap(true, Ordering::AcqRel) {
-            // The thread outlives every watcher, since it waits for all of them.
+            // The thread outlives every watcher, because each watcher holds a sender.
             let _ = self.queue.send(myself);
         }
     }

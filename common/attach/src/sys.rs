@@ -13,11 +13,11 @@ const LOOP_CONFIGURE: u64 = 0x4c0a;
 const LOOP_CTL_GET_FREE: u64 = 0x4c82;
 const FUSE_DEV_IOC_CLONE: u64 = 0x8004_e500;
 
-/// Writes are refused.
+/// Reject writes.
 pub const LO_FLAGS_READ_ONLY: u32 = 1;
-/// Partitions are devices too.
+/// Create devices for the partitions.
 pub const LO_FLAGS_PARTSCAN: u32 = 8;
-/// Past the page cache.
+/// Bypass the page cache.
 pub const LO_FLAGS_DIRECT_IO: u32 = 16;
 
 /// `struct loop_info64`.
@@ -34,7 +34,7 @@ pub struct LoopInfo {
     encrypt_key_size: u32,
     /// LO_FLAGS_*.
     pub flags: u32,
-    /// Free text; here, whose device it is.
+    /// Free text. Plinth uses it to identify the device's owner.
     pub file_name: [u8; 64],
     crypt_name: [u8; 64],
     encrypt_key: [u8; 32],
@@ -52,7 +52,7 @@ struct LoopConfig {
 const _: () = assert!(size_of::<LoopInfo>() == 232 && size_of::<LoopConfig>() == 304);
 
 impl LoopInfo {
-    /// For a whole file, called `name` (its first 63 bytes).
+    /// Creates the settings for a whole file. `name` is truncated to 63 bytes.
     pub fn new(flags: u32, name: &str) -> Self {
         let mut file_name = [0; 64];
         for (to, from) in file_name.iter_mut().take(63).zip(name.bytes()) {
@@ -80,13 +80,13 @@ fn done(result: i32) -> io::Result<i32> {
     if result < 0 { Err(io::Error::last_os_error()) } else { Ok(result) }
 }
 
-/// The number of a loop device that is not in use, made if need be.
+/// Returns the number of a free loop device, which is created if necessary.
 pub fn free_loop(control: BorrowedFd<'_>) -> io::Result<u32> {
     // SAFETY: this request takes no argument, and the descriptor is open.
     done(unsafe { libc::ioctl(control.as_raw_fd(), LOOP_CTL_GET_FREE as _) }).map(|n| n as u32)
 }
 
-/// Puts `device` on `file` at once (Linux 5.8).
+/// Binds `device` to `file` and configures it atomically (Linux 5.8).
 pub fn configure_loop(
     device: BorrowedFd<'_>,
     file: BorrowedFd<'_>,
@@ -94,40 +94,40 @@ pub fn configure_loop(
     info: LoopInfo,
 ) -> io::Result<()> {
     let config = LoopConfig { fd: file.as_raw_fd() as u32, block_size, info, reserved: [0; 8] };
-    // SAFETY: the argument is a living `struct loop_config`, which the kernel only reads.
+    // SAFETY: the argument points to a valid `struct loop_config`, which the kernel only reads.
     done(unsafe { libc::ioctl(device.as_raw_fd(), LOOP_CONFIGURE as _, &raw const config) }).map(drop)
 }
 
-/// How `device` is configured; ENXIO where it is not.
+/// Returns the configuration of `device`. Fails with ENXIO if it is not configured.
 pub fn loop_status(device: BorrowedFd<'_>) -> io::Result<LoopInfo> {
     let mut info = LoopInfo::new(0, "");
-    // SAFETY: the argument is a living `struct loop_info64`, which the kernel fills; any bytes are a valid value of it.
+    // SAFETY: the argument points to a valid `struct loop_info64`, which the kernel fills. Every bit pattern is a valid value.
     done(unsafe { libc::ioctl(device.as_raw_fd(), LOOP_GET_STATUS64 as _, &raw mut info) })?;
     Ok(info)
 }
 
-/// Takes the size of the file again.
+/// Makes `device` reread the size of its backing file.
 pub fn resize_loop(device: BorrowedFd<'_>) -> io::Result<()> {
     // SAFETY: this request takes no argument, and the descriptor is open.
     done(unsafe { libc::ioctl(device.as_raw_fd(), LOOP_SET_CAPACITY as _) }).map(drop)
 }
 
-/// Takes `device` off its file: now, or when its last user closes it.
+/// Detaches `device` from its file, either immediately or when its last user closes it.
 pub fn clear_loop(device: BorrowedFd<'_>) -> io::Result<()> {
     // SAFETY: this request takes no argument, and the descriptor is open.
     done(unsafe { libc::ioctl(device.as_raw_fd(), LOOP_CLR_FD as _) }).map(drop)
 }
 
-/// Has the kernel write what it holds of a block device, and of the file system that is mounted from it.
+/// Makes the kernel write back its cached data of a block device, and of the file system that is mounted from it.
 pub fn write_back(device: BorrowedFd<'_>) -> io::Result<()> {
     // SAFETY: this request takes no argument, and the descriptor is open.
     done(unsafe { libc::ioctl(device.as_raw_fd(), BLKFLSBUF as _) }).map(drop)
 }
 
-/// Makes `fresh` (a new `/dev/fuse`) another way to the file system of `fuse`. What was read through it fails when it is
-/// closed, while the others go on.
+/// Makes `fresh` (a newly opened `/dev/fuse`) a clone of `fuse`. Closing the clone fails only the requests that were read from
+/// it.
 pub fn clone_fuse(fresh: BorrowedFd<'_>, fuse: BorrowedFd<'_>) -> io::Result<()> {
     let number = fuse.as_raw_fd() as u32;
-    // SAFETY: the argument is a living 32-bit number, which the kernel only reads.
+    // SAFETY: the argument points to a valid 32-bit integer, which the kernel only reads.
     done(unsafe { libc::ioctl(fresh.as_raw_fd(), FUSE_DEV_IOC_CLONE as _, &raw const number) }).map(drop)
 }

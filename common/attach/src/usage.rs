@@ -1,4 +1,4 @@
-//! Who uses a block device. Only the texts of /proc and /sys are read: a look at the device itself could wait for it.
+//! Finds the users of a block device. It reads only /proc and /sys, because accessing the device itself could block.
 
 use std::collections::{BTreeMap, HashMap};
 use std::fmt;
@@ -7,20 +7,20 @@ use std::path::{Path, PathBuf};
 
 use users::Process;
 
-/// What a device is used for. Its text is the end of a sentence: "is mounted at /mnt".
+/// How a device is used. It displays as the end of a sentence: "is mounted at /mnt".
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Usage {
-    /// A file system, at this place.
+    /// The device is mounted at this path.
     Mounted(String),
-    /// Another block device is made of it.
+    /// Another block device is stacked on the device.
     Held(PathBuf),
     /// Swap space.
     Swap,
-    /// A process has it open, which may be over in a moment.
+    /// A process has the device open, possibly only briefly.
     Open {
-        /// Its number.
+        /// The process ID.
         pid: String,
-        /// Its name.
+        /// The process name.
         name: String,
     },
 }
@@ -36,13 +36,13 @@ impl fmt::Display for Usage {
     }
 }
 
-/// What `device` (`/dev/loop3`) or a partition of it is used for.
+/// Returns how `device` (such as `/dev/loop3`) or one of its partitions is used.
 pub fn of(device: &Path) -> Option<Usage> {
     let parts = Parts::of(device);
     mounted(&parts).or_else(|| held(&parts)).or_else(|| swapped(&parts)).or_else(|| open(&parts))
 }
 
-/// The same for many devices. It reads the mount table and the open files of all processes only once.
+/// Returns the usage of many devices, reading the mount table and all processes' open files only once.
 pub fn of_all(devices: &[PathBuf]) -> Vec<Option<Usage>> {
     if devices.is_empty() {
         return Vec::new();
@@ -77,12 +77,12 @@ pub fn of_all(devices: &[PathBuf]) -> Vec<Option<Usage>> {
     usages
 }
 
-/// Where `device` and its partitions are mounted.
+/// Returns the mount points of `device` and its partitions.
 pub fn places(device: &Path) -> Vec<PathBuf> {
     mounts(&Parts::of(device)).collect()
 }
 
-/// The device and its partitions: paths by `major:minor`.
+/// The paths of a device and its partitions, by `major:minor`.
 struct Parts(BTreeMap<String, PathBuf>);
 
 impl Parts {

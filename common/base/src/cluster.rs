@@ -1,13 +1,13 @@
-//! What every machine of a cluster means by a node, its lives, a member and a view, and by the case that votes decide.
+//! Types that all cluster state machines share: nodes, incarnations, members, views, and the input to a quorum decision.
 
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-/// Nodes of one cluster.
+/// The maximum number of nodes in a cluster.
 pub const NODES_MAX: usize = 16;
 
-/// A node, by the `nodeid` of cluster.conf (from 1 on).
+/// A node's `nodeid` from cluster.conf, starting at 1.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct NodeId(pub u32);
 
@@ -17,12 +17,13 @@ impl fmt::Display for NodeId {
     }
 }
 
-/// One life of a node: another after each start. Never 0, and greater than that of every earlier life of the node.
+/// A node's incarnation number, which changes with each start. It is never 0, and is greater than all of the node's earlier
+/// numbers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Incarnation(pub u64);
 
-/// A membership epoch. Every view that a node installs has a greater one than all before, also over restarts; storage gates
-/// are opened at the epoch of a quorate view.
+/// A membership epoch. Each view that a node installs has a greater epoch than all earlier views, even across restarts. I/O gates
+/// open at the epoch of a quorate view.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Epoch(pub u64);
 
@@ -32,11 +33,11 @@ impl fmt::Display for Epoch {
     }
 }
 
-/// Which view: its epoch, and who proposed it. Two sides of a partition may reach the same epoch; the proposer tells them
-/// apart, and only one of them can be quorate.
+/// Identifies a view by its epoch and proposer. Two partitions may reach the same epoch. The proposer distinguishes their views,
+/// and only one of them can be quorate.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct ViewId {
-    /// The epoch.
+    /// The view's epoch.
     pub epoch: Epoch,
     /// The proposer's node id.
     pub proposer: u32,
@@ -48,69 +49,70 @@ impl fmt::Display for ViewId {
     }
 }
 
-/// How a member comes into a view.
+/// The state in which a member enters a view.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Standing {
-    /// It was in the last quorate view and has delivered all that was delivered there.
+    /// The member was in the last quorate view, and has delivered all of that view's messages.
     Continuing,
-    /// It has no state: it just started, or gave its state up.
+    /// The member has no state, because it has just started or has discarded its state.
     Fresh,
-    /// It holds state of a quorate view, and others went on without it: it has to give that up, and takes no part until then.
+    /// The member has state from a quorate view, but others continued without it. It cannot participate until it has discarded
+    /// that state.
     Stale,
 }
 
-/// A member.
+/// A member of a view.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Member {
-    /// Who.
+    /// The member's node ID.
     pub id: NodeId,
-    /// Which life.
+    /// The member's incarnation.
     pub incarnation: Incarnation,
-    /// How it came.
+    /// The state in which the member entered the view.
     pub standing: Standing,
 }
 
-/// A view: the same everywhere where it is installed.
+/// A membership view. It is identical on all nodes that install it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct View {
-    /// Which.
+    /// The view's ID.
     pub id: ViewId,
-    /// Whether it may go on: only then there are messages.
+    /// Whether the view has quorum. Only quorate views deliver messages.
     pub quorate: bool,
-    /// Its members by id.
+    /// The members, sorted by node ID.
     pub members: Vec<Member>,
-    /// Who was in the last quorate view that any member knows of, and is not here in that life.
+    /// The incarnations that are missing from this view, but were in the last quorate view known to any member.
     pub left: Vec<(NodeId, Incarnation)>,
-    /// Of those, who said so before.
+    /// The nodes in `left` that announced their departure.
     pub left_cleanly: Vec<NodeId>,
 }
 
 impl View {
-    /// The member of that id.
+    /// Returns the member with node ID `id`.
     pub fn member(&self, id: NodeId) -> Option<&Member> {
         self.members.iter().find(|m| m.id == id)
     }
 
-    /// Those that take part: all but the stale ones.
+    /// Returns the participating members: all that are not stale.
     pub fn active_members(&self) -> impl Iterator<Item = &Member> {
         self.members.iter().filter(|m| m.standing != Standing::Stale)
     }
 
-    /// Their ids.
+    /// Returns the node IDs of the participating members.
     pub fn active(&self) -> impl Iterator<Item = NodeId> + '_ {
         self.active_members().map(|m| m.id)
     }
 }
 
-/// A view that is to be judged: may it go on?
+/// The input for deciding whether a view is quorate.
 #[derive(Clone, Copy, Debug)]
 pub struct Case<'a> {
-    /// Its members, without those that have to give up old state first.
+    /// The view's members, except those that must first discard stale state.
     pub members: &'a [NodeId],
-    /// Nodes that said that they leave.
+    /// The nodes that announced their departure.
     pub left_cleanly: &'a [NodeId],
-    /// What each participant knows.
+    /// The quorum state that each participant reported.
     pub known: &'a [(NodeId, Vec<u8>)],
-    /// Somebody comes from a quorate view; else all of them have just started.
+    /// Whether any member comes from a quorate view. If not, all members have just started.
     pub continues: bool,
 }

@@ -1,6 +1,6 @@
-//! CRC-32 with the polynomial of IEEE 802.3, reflected: zlib's `crc32`, and what others make of the same polynomial.
+//! CRC-32 with the reflected IEEE 802.3 polynomial: zlib's `crc32`, and a building block for other variants.
 //!
-//! Some texts are megabytes long, so eight bytes are taken at a time, each with a table for its place.
+//! Some inputs are megabytes long, so this processes eight bytes at a time, with one table per byte position.
 
 const POLYNOMIAL: u32 = 0xedb8_8320;
 
@@ -31,7 +31,7 @@ const fn tables() -> [[u32; 256]; 8] {
     tables
 }
 
-/// Takes `bytes` into a sum that began with any value; nothing is inverted.
+/// Updates `sum`, which may have any initial value, with `bytes`. Neither the input nor the result is inverted.
 pub fn extend(sum: u32, bytes: &[u8]) -> u32 {
     let (eights, rest) = bytes.as_chunks::<8>();
     let sum = eights.iter().fold(sum, |sum, eight| {

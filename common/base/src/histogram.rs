@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
-/// Buckets: below 1 us, below 2 us, below 4 us ... and the last for everything else.
+/// The number of buckets: below 1 us, below 2 us, below 4 us and so on. The last bucket counts everything else.
 pub const BUCKETS: usize = 28;
 
-/// Counts by latency.
+/// Event counts by latency.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Histogram {
     counts: [u64; BUCKETS],
@@ -27,7 +27,7 @@ impl Histogram {
         self.sum_ns = self.sum_ns.saturating_add(ns);
     }
 
-    /// Adds what `other` counted.
+    /// Adds the counts of `other`.
     pub fn merge(&mut self, other: &Histogram) {
         for (a, b) in self.counts.iter_mut().zip(&other.counts) {
             *a += b;
@@ -35,23 +35,24 @@ impl Histogram {
         self.sum_ns = self.sum_ns.saturating_add(other.sum_ns);
     }
 
-    /// Events counted.
+    /// Returns the number of events.
     pub fn count(&self) -> u64 {
         self.counts.iter().sum()
     }
 
-    /// Sum of all latencies, nanoseconds.
+    /// Returns the sum of all latencies in nanoseconds.
     pub fn sum_ns(&self) -> u64 {
         self.sum_ns
     }
 
-    /// (upper bound in microseconds, events below it and not below the bound before), in order; the last bucket's
+    /// Returns each bucket's exclusive upper bound in microseconds and its (non-cumulative) count, in order. The last bucket's
     /// bound is `u64::MAX`.
     pub fn buckets(&self) -> impl Iterator<Item = (u64, u64)> + '_ {
         self.counts.iter().enumerate().map(|(i, &n)| (if i == BUCKETS - 1 { u64::MAX } else { 1 << i }, n))
     }
 
-    /// The bucket bound, in microseconds, below which `fraction` (0 to 1) of the events lie; 0 without events.
+    /// Returns the bucket bound, in microseconds, below which `fraction` (0 to 1) of the events lie. Returns 0 if there are no
+    /// events.
     pub fn quantile_us(&self, fraction: f64) -> u64 {
         let total = self.count();
         if total == 0 {

@@ -1,5 +1,5 @@
-//! What everyone stands on: time and randomness as arguments, identifiers, limits, the configuration root, command
-//! lines, hints for misspelt words, text from outside, the shape of values that are kept, a checksum, shares in percent, locks, and the latency
+//! Basics for all crates: time and randomness as arguments, identifiers, limits, the configuration root, command-line switches,
+//! spelling suggestions, untrusted text, the format of persisted values, a checksum, percentages, locks and the latency
 //! histogram. Nothing here reads a clock, a file or the environment.
 
 pub mod cluster;

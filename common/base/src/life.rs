@@ -1,36 +1,35 @@
-//! A life of a cluster node, as it names itself to storage outside of the cluster.
+//! A cluster node's incarnation, as the node presents it to storage outside the cluster.
 
 use std::fmt;
 use std::str::FromStr;
 
 use crate::{Epoch, Incarnation, NodeId};
 
-/// The login key by which an iSCSI initiator says whose it is (RFC 7143 13.27, X- keys).
+/// The login key with which an iSCSI initiator states its node's incarnation (RFC 7143 13.27, X- keys).
 pub const LIFE_KEY: &str = "X-dev.plinth.life";
-/// What a storage says by that key in the Login Response that refuses a life for good.
+/// The value of that key in a Login Response that permanently rejects an incarnation.
 pub const LIFE_FENCED: &str = "Fenced";
-/// Bytes of a cluster's name: cman holds 16 with the 0 at the end.
+/// The maximum length of a cluster name. cman stores 16 bytes, including the terminating NUL.
 const CLUSTER_BYTES_MAX: usize = 15;
 
-/// `mycluster/4/12/17`: node 4 of mycluster, its 12th start, in the cluster since epoch 17.
+/// An incarnation, such as `mycluster/4/12/17`: node 4 of mycluster, in its 12th start, a member since epoch 17.
 ///
-/// Lives of one node are ordered in time by both numbers. To fence a node is to refuse all of its lives up to one:
-/// [`Life::is_within`]. What a node opens before it is in the cluster has epoch 0.
+/// Both numbers order a node's incarnations in time. Fencing a node rejects all of its incarnations up to a given one
+/// ([`Life::is_within`]). Anything that a node opens before it joins the cluster has epoch 0.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Life {
     /// The cluster's name.
     pub cluster: String,
-    /// Which node.
+    /// The node's ID.
     pub node: NodeId,
-    /// Which start of it.
+    /// The number of the node's start.
     pub incarnation: Incarnation,
-    /// When it came into the cluster, or came back after it had given up its state.
+    /// The epoch at which the node joined the cluster, or rejoined it after discarding its state.
     pub epoch: Epoch,
 }
 
 impl Life {
-    /// Whether it ends with `last`, the latest life that is fenced: of the same node, and neither a later start nor a later
-    /// return than that one.
+    /// Whether fencing `last` also covers this incarnation: it belongs to the same node, and neither started nor rejoined later.
     pub fn is_within(&self, last: &Life) -> bool {
         (&self.cluster, self.node) == (&last.cluster, last.node)
             && self.incarnation <= last.incarnation
@@ -44,7 +43,7 @@ impl fmt::Display for Life {
     }
 }
 
-/// Text that names no life.
+/// The error for text that is not a valid incarnation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct NoLife;
 
@@ -110,7 +109,7 @@ mod tests {
         for earlier in ["c/4/12/17", "c/4/12/0", "c/4/11/9"] {
             assert!(life(earlier).is_within(&fenced), "{earlier}");
         }
-        // Another start that is not in the cluster yet, a return of the same one, other nodes.
+        // A later start that has not joined yet, the same start after rejoining, and other nodes.
         for other in ["c/4/13/0", "c/4/12/18", "c/5/12/17", "d/4/12/17"] {
             assert!(!life(other).is_within(&fenced), "{other}");
         }

@@ -1,64 +1,65 @@
-//! Every limit of a queue, table or message, in one place; relations between them are checked when compiled.
+//! Shared limits of queues, tables and messages. Their relations are checked at compile time.
 
-/// Sessions that one target daemon holds at most.
+/// The maximum number of sessions per target daemon.
 pub const SESSIONS_MAX: usize = 4096;
-/// Connections (logged in or not) that one target daemon holds at most.
+/// The maximum number of connections per target daemon, whether logged in or not.
 pub const CONNECTIONS_MAX: usize = 8192;
-/// Connections that have not finished their login; more are refused at accept.
+/// The maximum number of connections that have not finished logging in. Further connections are refused on accept.
 pub const CONNECTIONS_UNAUTHENTICATED_MAX: usize = 1024;
-/// Seconds that a connection has to finish its login.
+/// The login timeout of a connection, in seconds.
 pub const LOGIN_SECONDS_MAX: u64 = 15;
-/// Connections of one session (RFC 7143 13.2, MaxConnections).
+/// The maximum number of connections per session (RFC 7143 13.2, MaxConnections).
 pub const CONNECTIONS_PER_SESSION_MAX: u16 = 8;
-/// Non-immediate commands that one session may have in flight (MaxCmdSN - ExpCmdSN + 1).
+/// The maximum number of non-immediate commands in flight per session (MaxCmdSN - ExpCmdSN + 1).
 pub const COMMANDS_PER_SESSION_MAX: u32 = 128;
-/// Immediate commands in flight in one session; more are rejected.
+/// The maximum number of immediate commands in flight per session. Further ones are rejected.
 pub const IMMEDIATE_COMMANDS_PER_SESSION_MAX: u32 = 16;
-/// Bytes of one login or text negotiation sequence, over all PDUs joined by the C bit.
+/// The maximum size of a login or text negotiation sequence, across all PDUs joined by the C bit.
 pub const TEXT_BYTES_MAX: usize = 64 * 1024;
-/// Keys in one text sequence.
+/// The maximum number of keys in a text sequence.
 pub const TEXT_KEYS_MAX: usize = 512;
-/// Text exchanges of one login before it is refused.
+/// The maximum number of text exchanges before a login is refused.
 pub const LOGIN_EXCHANGES_MAX: u32 = 64;
-/// Data segment that this side declares it takes (MaxRecvDataSegmentLength), bytes.
+/// The MaxRecvDataSegmentLength that this side declares, in bytes.
 pub const RECV_DATA_SEGMENT_MAX: u32 = 256 * 1024;
-/// Bytes of one command's transfer, in either direction.
+/// The maximum transfer size of a command, in either direction.
 pub const TRANSFER_BYTES_MAX: u32 = 16 * 1024 * 1024;
-/// Write data that one session may hold while it gathers Data-Out, bytes; R2Ts wait for room.
+/// The maximum amount of write data that a session may buffer while it collects Data-Out. R2Ts wait for free space.
 pub const SESSION_WRITE_BYTES_MAX: usize = 64 * 1024 * 1024;
-/// Replies queued on one connection before its input is no longer read, bytes.
+/// The amount of queued replies at which a connection's input is no longer read.
 pub const CONNECTION_TX_BYTES_MAX: usize = 64 * 1024 * 1024;
-/// Seconds without any progress of a pending send before the connection is dropped.
+/// How many seconds a pending send may make no progress before the connection is dropped.
 pub const TX_STALL_SECONDS_MAX: u64 = 30;
-/// Buffers that one reactor thread has out before further reads wait for some to come back, bytes.
+/// The amount of buffer memory in use on one reactor thread at which further reads wait for buffers to be released.
 pub const REACTOR_BUFFER_BYTES_MAX: usize = 512 * 1024 * 1024;
-/// Write data that the sessions of one reactor thread gather and write at a time, bytes: reads always have the rest.
+/// The maximum amount of write data that the sessions of one reactor thread collect and write at a time. The remaining buffer
+/// memory is reserved for reads.
 pub const REACTOR_WRITE_BYTES_MAX: usize = 256 * 1024 * 1024;
-/// Targets of one daemon.
+/// The maximum number of targets per daemon.
 pub const TARGETS_MAX: usize = 4096;
-/// Logical units of one target.
+/// The maximum number of logical units per target.
 pub const LUNS_PER_TARGET_MAX: usize = 16384;
-/// Persistent reservation registrations of one logical unit.
+/// The maximum number of persistent reservation registrations per logical unit.
 pub const REGISTRATIONS_MAX: usize = 1024;
-/// Unit attentions that are kept for one nexus of one logical unit.
+/// The maximum number of queued unit attentions per nexus and logical unit.
 pub const UNIT_ATTENTIONS_MAX: usize = 8;
-/// Nodes of clusters that one target keeps as fenced.
+/// The maximum number of cluster nodes that a target records as fenced.
 pub const FENCED_NODES_MAX: usize = 1024;
-/// Latest lives that one fenced node is refused by; more are taken together, which refuses more.
+/// The maximum number of incarnations recorded for a fenced node. Further entries are merged, which rejects more incarnations.
 pub const FENCED_LIVES_MAX: usize = 8;
-/// Foreign initiators of one fenced node.
+/// The maximum number of third-party initiators recorded for a fenced node.
 pub const FENCED_INITIATORS_MAX: usize = 64;
-/// Payload of one management request (the stock tool's limit), bytes.
+/// The maximum payload of a management request in bytes (the stock tool's limit).
 pub const MANAGEMENT_PAYLOAD_MAX: usize = 8 * 1024;
-/// Payload of one management request that only our own tools send, bytes: many changes at once.
+/// The maximum payload of a batch of changes, in bytes. Only Plinth's own tools send such management requests.
 pub const MANAGEMENT_BATCH_MAX: usize = 32 * 1024 * 1024;
-/// Threads of one process for system calls that wait for disks.
+/// The maximum number of threads per process for system calls that block on disks.
 pub const FILE_THREADS_MAX: usize = 512;
-/// Of those, the ones that one file or block device may keep.
+/// The maximum number of those threads that one file or block device may occupy.
 pub const FILE_THREADS_OF_ONE_MAX: usize = 16;
-/// Requests of one channel that wait at a frozen gate.
+/// The maximum number of requests per channel that wait at a frozen gate.
 pub const GATE_WAITING_MAX: usize = 16 * 1024;
-/// Messages waiting in one reactor mailbox.
+/// The maximum number of queued messages in a reactor's mailbox.
 pub const MAILBOX_MAX: usize = 64 * 1024;
 
 const _: () = {

@@ -1,18 +1,18 @@
-//! The hint after a word that nobody knows: the known one that comes nearest.
+//! Suggests the closest known word for a misspelled one.
 
-/// Letters of a word that are looked at.
+/// The maximum number of letters compared per word.
 const LETTERS_MAX: usize = 64;
-/// Known words that are looked at.
+/// The maximum number of known words compared.
 const WORDS_MAX: usize = 256;
 
-/// The word of `known` that `name` most likely was meant to be, where one is near.
+/// Returns the word in `known` that is closest to `name`, if any is close enough.
 pub fn nearest<'a>(name: &str, known: impl IntoIterator<Item = &'a str>) -> Option<&'a str> {
     let letters = name.chars().take(LETTERS_MAX).count();
     let near = known.into_iter().take(WORDS_MAX).map(|k| (distance(name, k), k)).min()?;
     (near.0 <= letters.div_ceil(2).min(3)).then_some(near.1)
 }
 
-/// How many letters to add, take away or change, regardless of case.
+/// Returns the case-insensitive edit distance: the number of insertions, deletions and substitutions.
 fn distance(a: &str, b: &str) -> usize {
     let b: Vec<char> = b.chars().take(LETTERS_MAX).flat_map(char::to_lowercase).collect();
     let mut row: Vec<usize> = (0..=b.len()).collect();

@@ -5,14 +5,14 @@ pub trait Entropy {
     /// Fills `out`.
     fn fill(&mut self, out: &mut [u8]);
 
-    /// A random 64-bit number.
+    /// Returns a random 64-bit number.
     fn next_u64(&mut self) -> u64 {
         let mut b = [0; 8];
         self.fill(&mut b);
         u64::from_le_bytes(b)
     }
 
-    /// A random number below `bound` (which is not 0), without bias that matters for scheduling.
+    /// Returns a random number below `bound`, which must not be 0. The bias is negligible for scheduling.
     fn below(&mut self, bound: u64) -> u64 {
         ((u128::from(self.next_u64()) * u128::from(bound)) >> 64) as u64
     }
@@ -23,7 +23,7 @@ pub trait Entropy {
 pub struct SeededRandom([u64; 4]);
 
 impl SeededRandom {
-    /// The generator of `seed`: the same seed gives the same bytes for ever.
+    /// Creates a generator. A given seed always produces the same bytes.
     pub fn new(seed: u64) -> Self {
         let mut z = seed;
         SeededRandom(std::array::from_fn(|_| {

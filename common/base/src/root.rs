@@ -1,13 +1,12 @@
-//! The configuration root: one directory put before every /etc, /var and /run path, so that several nodes live on
-//! one machine.
+//! The configuration root: a prefix for every /etc, /var and /run path, so that several nodes can run on one host.
 
 use std::path::{Path, PathBuf};
 
-/// The directory that stands for `/` in every path of configuration and state.
+/// The directory that replaces `/` in all configuration and state paths.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Root(PathBuf);
 
-/// The variable that names the root; `--root` overrides it.
+/// The environment variable that sets the root. `--root` overrides it.
 pub const ROOT_VARIABLE: &str = "PLINTH_ROOT";
 
 impl Default for Root {
@@ -17,24 +16,24 @@ impl Default for Root {
 }
 
 impl Root {
-    /// A root at `dir`; an empty one, as of a variable that is set to nothing, is none.
+    /// Creates a root at `dir`. An empty path, as from an empty variable, means `/`.
     pub fn new(dir: impl Into<PathBuf>) -> Self {
         let dir = dir.into();
         if dir.as_os_str().is_empty() { Root::default() } else { Root(dir) }
     }
 
-    /// `path` (absolute, as the documentation names it) under this root.
+    /// Resolves `path` (absolute, as in the documentation) under this root.
     pub fn join(&self, path: impl AsRef<Path>) -> PathBuf {
         let path = path.as_ref();
         self.0.join(path.strip_prefix("/").unwrap_or(path))
     }
 
-    /// Whether this is the machine's own root.
+    /// Whether this is the host's real root directory.
     pub fn is_system(&self) -> bool {
         self.0 == Path::new("/")
     }
 
-    /// The directory itself.
+    /// Returns the root directory.
     pub fn dir(&self) -> &Path {
         &self.0
     }

@@ -1,4 +1,4 @@
-//! Values as the bytes of a file, with a version and a checksum. Files themselves are `state`'s.
+//! Serializes values for state files, with a version and a checksum. The `state` crate does the file I/O.
 
 use std::fmt;
 
@@ -9,32 +9,32 @@ use serde_json::{Map, Value};
 const VERSION: &str = "version";
 const CHECKSUM: &str = "crc32c ";
 
-/// What can be kept: a struct, or an enum that becomes a JSON object, without a field called `version`.
+/// A type that can be persisted: a struct or enum that serializes to a JSON object without a field called `version`.
 pub trait Stored: Serialize + DeserializeOwned {
     /// The version that is written.
     const VERSION: u32;
 
-    /// The fields of the version after `version`, made from those of `version`. Called once for each step up to
-    /// [`Self::VERSION`]; an error says why they cannot be.
+    /// Upgrades the fields of `version` to the next version, or explains why that is impossible. It is called once for each step
+    /// up to [`Self::VERSION`].
     fn next(version: u32, fields: Map<String, Value>) -> Result<Map<String, Value>, String> {
         let _ = fields;
         Err(format!("version {version} was never written"))
     }
 }
 
-/// What is wrong with the bytes.
+/// The reason why persisted bytes cannot be loaded.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Damage {
-    /// They are not those that were written.
+    /// The checksum does not match.
     Checksum,
-    /// A later release wrote them.
+    /// A newer release wrote the file.
     Newer {
-        /// What they say.
+        /// The file's version.
         version: u64,
-        /// The latest that is known here.
+        /// The newest version that this release supports.
         known: u32,
     },
-    /// They make no sense.
+    /// The content is invalid.
     Content(String),
 }
 
@@ -55,12 +55,12 @@ impl fmt::Display for Damage {
 
 impl std::error::Error for Damage {}
 
-/// The line that stands below `text` and proves it.
+/// Returns the checksum line that follows `text` in a file.
 pub fn checksum(text: &[u8]) -> String {
     format!("{CHECKSUM}{:08x}", crc32c::crc32c(text))
 }
 
-/// The bytes of a file with `value`.
+/// Serializes `value` as the content of a state file.
 pub fn to_bytes<T: Stored>(value: &T) -> serde_json::Result<Vec<u8>> {
     #[derive(Serialize)]
     struct Versioned<'a, T> {
@@ -74,7 +74,7 @@ pub fn to_bytes<T: Stored>(value: &T) -> serde_json::Result<Vec<u8>> {
     Ok(bytes)
 }
 
-/// What [`to_bytes`] wrote, in this release or an earlier one.
+/// Parses what [`to_bytes`] wrote, in this release or an earlier one.
 pub fn from_bytes<T: Stored>(bytes: &[u8]) -> Result<T, Damage> {
     let content = |e: &dyn fmt::Display| Damage::Content(e.to_string());
     let text = proven(bytes)?;
@@ -92,7 +92,7 @@ pub fn from_bytes<T: Stored>(bytes: &[u8]) -> Result<T, Damage> {
     serde_json::from_value(Value::Object(fields)).map_err(|e| content(&e))
 }
 
-/// The text above the checksum, or all of it where there is none.
+/// Verifies the checksum and returns the text above it. If there is no checksum line, returns all of the text.
 fn proven(bytes: &[u8]) -> Result<&[u8], Damage> {
     let whole = bytes.trim_ascii_end();
     let Some(at) = whole.iter().rposition(|b| *b == b'\n') else { return Ok(whole) };
@@ -157,7 +157,7 @@ mod tests {
     fn each_way_to_be_damaged_is_told() {
         let whole = to_bytes(&Disk { size: 5, name: "x".into() }).unwrap();
         for at in 0..whole.len() - 1 {
-            // Without the last line it is a file that a person may have written.
+            // A file without the checksum line is accepted, because it may have been edited by hand.
             let is_line_lost = whole[at..].trim_ascii_start().starts_with(CHECKSUM.as_bytes());
             assert_eq!(from_bytes::<Disk>(&whole[..at]).is_ok(), is_line_lost, "cut at {at}");
             let mut bytes = whole.clone();

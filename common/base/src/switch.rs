@@ -1,6 +1,6 @@
-//! Yes and no as people write them.
+//! Parses boolean words such as "yes" and "off".
 
-/// What a word means that turns something on or off; none where it is no such word.
+/// Parses a word that turns something on or off. Returns `None` for any other word.
 pub fn switch(word: &str) -> Option<bool> {
     let is = |words: [&str; 4]| words.iter().any(|w| word.eq_ignore_ascii_case(w));
     match (is(["yes", "on", "true", "1"]), is(["no", "off", "false", "0"])) {

@@ -1,19 +1,18 @@
-//! Text from outside: how names compare, and how it is shown to people and to scripts that read lines.
+//! Untrusted text: comparing names, and escaping text for people and for scripts that read lines.
 
 use std::borrow::Cow;
 
-/// `text` without its letter case (RFC 3722 3.1).
+/// Returns `text` case-folded (RFC 3722 3.1).
 pub fn folded(text: &str) -> impl Iterator<Item = char> + '_ {
     text.chars().flat_map(char::to_lowercase)
 }
 
-/// Whether two names differ in nothing but the case of letters.
+/// Whether two names are equal, ignoring case.
 pub fn same_name(a: &str, b: &str) -> bool {
     if a.is_ascii() && b.is_ascii() { a.eq_ignore_ascii_case(b) } else { folded(a).eq(folded(b)) }
 }
 
-/// Whether a terminal does something by this character instead of showing it: controls, ends of lines, and what turns the
-/// direction of others.
+/// Whether a terminal interprets `c` instead of displaying it: control characters, line separators and bidirectional formatting.
 pub fn is_unseen(c: char) -> bool {
     let formats = matches!(
         c,
@@ -23,7 +22,7 @@ pub fn is_unseen(c: char) -> bool {
     c.is_control() || formats
 }
 
-/// `text` with each such character escaped, so that it stays on its line.
+/// Escapes the non-printing characters in `text`, so that it stays on one line.
 pub fn shown(text: &str) -> Cow<'_, str> {
     if !text.contains(is_unseen) {
         return Cow::Borrowed(text);

@@ -1,20 +1,19 @@
-//! Monotonic time as a value. Machines get it as an argument; only engines read the clock.
+//! Monotonic time as a value. State machines receive it as an argument, and only engines read the clock.
 
 use std::ops::{Add, Sub};
 use std::time::Duration;
 
-/// A point of a monotonic clock, in nanoseconds since an origin that only has a meaning within one process (or one
-/// simulation).
+/// An instant of a monotonic clock, in nanoseconds since an origin that is meaningful only within one process or simulation.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Mono(u64);
 
 impl Mono {
     /// The origin.
     pub const ZERO: Mono = Mono(0);
-    /// Later than every point that is ever reached.
+    /// An instant that is never reached.
     pub const NEVER: Mono = Mono(u64::MAX);
 
-    /// The point `ns` nanoseconds after the origin.
+    /// Returns the instant `ns` nanoseconds after the origin.
     pub const fn from_nanos(ns: u64) -> Self {
         Mono(ns)
     }
@@ -24,7 +23,7 @@ impl Mono {
         self.0
     }
 
-    /// The time from `earlier` to here; zero where `earlier` is later.
+    /// Returns the time elapsed since `earlier`, or zero if `earlier` is later.
     pub const fn since(self, earlier: Mono) -> Duration {
         Duration::from_nanos(self.0.saturating_sub(earlier.0))
     }

@@ -1,32 +1,32 @@
-//! What a read gives that needs no request: see [`crate::Channel::read_now`].
+//! The result of a fast-path read, which needs no request. See [`crate::Channel::read_now`].
 
 use std::any::Any;
 use std::fmt;
 
 use crate::Buf;
 
-/// All bytes that were asked for.
+/// The complete data of a fast-path read.
 #[derive(Debug)]
 pub enum Found {
-    /// A copy.
+    /// A copy of the data.
     Bytes(Buf),
-    /// They are zeroes.
+    /// The data is all zeroes.
     Zeroes,
-    /// No copy.
+    /// The device's own pages, for a zero-copy send.
     Lent(Loan),
 }
 
-/// The device's own pages, which nobody here can look at: the ring of the channel's thread can send them, once. Until the other end has
-/// them, it gets whatever is written to them.
+/// An opaque reference to the device's own pages. The ring of the channel's thread can send them once. Until the peer has
+/// received them, it sees any later write to those pages.
 pub struct Loan(Box<dyn Any>);
 
 impl Loan {
-    /// What `holder` has.
+    /// Wraps `holder`, which owns the pages.
     pub fn new(holder: impl Any) -> Loan {
         Loan(Box::new(holder))
     }
 
-    /// Who has the pages, where that is a `T`.
+    /// Returns the owner of the pages, if it is a `T`.
     pub fn holder<T: Any>(&self) -> Option<&T> {
         self.0.downcast_ref()
     }

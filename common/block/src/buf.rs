@@ -1,4 +1,4 @@
-//! Page-aligned buffers with an owner, and the per-thread pool they come from and go back to.
+//! Owned, page-aligned buffers and their per-thread pool.
 
 use std::cell::{Cell, RefCell};
 use std::fmt;
@@ -9,9 +9,9 @@ use zerocopy::IntoBytes;
 
 use crate::pages::{PAGE_BYTES, Pages, Reserve, SHELVES};
 
-/// An owned, page-aligned run of bytes. Dropping it gives its memory back to the pool it came from.
+/// An owned, page-aligned buffer. Dropping it returns its memory to its pool.
 ///
-/// A pooled buffer's bytes are whatever its last user left there: whoever hands them on fills them first.
+/// A pooled buffer contains its previous user's data, so fill it before passing it on.
 pub struct Buf {
     pages: Pages,
     start: usize,
@@ -44,7 +44,7 @@ impl Buf {
         self.len = self.len.min(len);
     }
 
-    /// Drops the first `n` bytes (at most all) from view.
+    /// Removes the first `n` bytes (at most all) from the view.
     pub fn advance(&mut self, n: usize) {
         let n = n.min(self.len);
         self.start += n;
@@ -62,25 +62,26 @@ impl Buf {
         self.len = range.end - range.start;
     }
 
-    /// Where the view lies in the whole of the buffer's memory: after [`Buf::widen`], [`Buf::narrow`] to it restores the view.
+    /// Returns the view's range within the buffer's memory. After [`Buf::widen`], passing it to [`Buf::narrow`] restores the
+    /// view.
     pub fn view(&self) -> Range<usize> {
         self.start..self.start + self.len
     }
 
-    /// Undoes every narrowing: the whole of the buffer's memory is in view again.
+    /// Resets the view to all of the buffer's memory.
     #[inline]
     pub fn widen(&mut self) {
         self.start = 0;
         self.len = self.capacity();
     }
 
-    /// Bytes of memory behind the buffer.
+    /// Returns the size of the buffer's memory in bytes.
     #[inline]
     pub fn capacity(&self) -> usize {
         self.pages.len() * PAGE_BYTES
     }
 
-    /// Takes the buffer out of its pool, so that it can go to another thread. No bytes are copied.
+    /// Detaches the buffer from its pool, so that it can move to another thread. No data is copied.
     pub fn loosen(mut self) -> LooseBuf {
         if let Some(home) = self.home.take() {
             home.used.set(home.used.get().saturating_sub(self.pages.len() * PAGE_BYTES));
@@ -89,7 +90,7 @@ impl Buf {
     }
 }
 
-/// A buffer between two threads, or at work on another one: it belongs to no pool.
+/// A buffer that belongs to no pool, because it is moving between threads or in use on another thread.
 pub struct LooseBuf {
     pages: Pages,
     start: usize,
@@ -97,7 +98,7 @@ pub struct LooseBuf {
 }
 
 impl LooseBuf {
-    /// Makes it a buffer of `pool`, with the same bytes in view.
+    /// Assigns the buffer to `pool`, preserving its view.
     pub fn settle(self, pool: &Pool) -> Buf {
         pool.0.used.set(pool.0.used.get() + self.pages.len() * PAGE_BYTES);
         Buf { pages: self.pages, start: self.start, len: self.len, home: Some(Rc::clone(&pool.0)) }
@@ -157,13 +158,13 @@ impl Drop for Buf {
 
 /// Smaller buffers gain nothing from a reserve.
 const RESERVED_PAGES_MIN: usize = 16;
-/// Free bytes that one shelf keeps; what comes back beyond goes to the allocator.
+/// The maximum free memory that one size class retains. Any excess is returned to the allocator.
 const SHELF_BYTES_MAX: usize = 8 * 1024 * 1024;
 
 #[derive(Default)]
 struct FreePages {
     free: RefCell<[Vec<Pages>; SHELVES]>,
-    /// Bytes behind the buffers that are out.
+    /// The total capacity of the buffers in use.
     used: Cell<usize>,
     reserve: Cell<Option<&'static Reserve>>,
 }
@@ -186,12 +187,12 @@ impl FreePages {
     }
 }
 
-/// A thread's free buffers by size. Cloning gives another handle on the same pool.
+/// A thread's free buffers, by size class. Clones are handles to the same pool.
 #[derive(Clone, Default)]
 pub struct Pool(Rc<FreePages>);
 
 impl Pool {
-    /// A buffer of `len` bytes whose content is not defined.
+    /// Returns a buffer of `len` bytes with unspecified content.
     #[inline]
     pub fn get(&self, len: usize) -> Buf {
         let pages = len.div_ceil(PAGE_BYTES).max(1).next_power_of_two();
@@ -209,34 +210,34 @@ impl Pool {
         reserved.unwrap_or_else(|| Pages::new(pages))
     }
 
-    /// From now on large buffers come from `reserve`, while it has any.
+    /// Makes the pool take large buffers from `reserve`, as long as the reserve has any.
     pub fn draw_on(&self, reserve: &'static Reserve) {
         if self.0.reserve.replace(Some(reserve)).is_none() {
             self.trim();
         }
     }
 
-    /// A buffer of `len` zero bytes.
+    /// Returns a zeroed buffer of `len` bytes.
     pub fn get_zeroed(&self, len: usize) -> Buf {
         let mut b = self.get(len);
         b.fill(0);
         b
     }
 
-    /// Gives all free memory back to the allocator.
+    /// Returns all free memory to the allocator.
     pub fn trim(&self) {
         for shelf in self.0.free.borrow_mut().iter_mut() {
             *shelf = Vec::new();
         }
     }
 
-    /// Bytes behind the buffers that are out: what a limit on memory is checked against.
+    /// Returns the total capacity of the buffers in use. Memory limits are checked against this value.
     #[inline]
     pub fn used_bytes(&self) -> usize {
         self.0.used.get()
     }
 
-    /// Bytes that lie free in the pool.
+    /// Returns the amount of free memory in the pool.
     pub fn free_bytes(&self) -> usize {
         self.0.free.borrow().iter().enumerate().map(|(i, s)| (s.len() << i) * PAGE_BYTES).sum()
     }

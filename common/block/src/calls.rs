@@ -1,4 +1,4 @@
-//! How other threads reach the channels of a thread that may be asleep.
+//! Cross-thread notifications for the channels of a thread that may be asleep.
 
 use std::cell::RefCell;
 use std::fmt;
@@ -6,12 +6,12 @@ use std::rc::{Rc, Weak};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-/// A channel that other threads may have news for.
+/// A channel that other threads can notify.
 pub trait Called {
-    /// There may be news. On the channel's own thread.
+    /// Checks for new events after a notification. Runs on the channel's own thread.
     fn called(self: Rc<Self>);
 
-    /// The thread answers no calls until it has its next request for the channel.
+    /// Reports that the thread will handle no notifications until its next request for the channel.
     fn rests(&self) {}
 }
 
@@ -20,12 +20,12 @@ struct Line {
     wake: Box<dyn Fn() + Send + Sync>,
 }
 
-/// Calls one thread's channels, from any thread.
+/// Notifies one thread's channels, from any thread.
 #[derive(Clone)]
 pub struct Caller(Arc<Line>);
 
 impl Caller {
-    /// Has every channel of the thread look for news, soon.
+    /// Asynchronously makes every channel of the thread check for new events.
     pub fn call(&self) {
         if !self.0.pending.swap(true, Ordering::AcqRel) {
             (self.0.wake)();
@@ -39,7 +39,7 @@ impl fmt::Debug for Caller {
     }
 }
 
-/// The thread's end. Clones are handles on the same one.
+/// The receiving side of a thread's notifications. Clones share the same state.
 #[derive(Clone)]
 pub struct Calls {
     caller: Caller,
@@ -47,32 +47,33 @@ pub struct Calls {
 }
 
 impl Default for Calls {
-    /// For a thread that answers in each of its turns, and need not be woken.
+    /// For a thread that checks for notifications in every loop iteration, and so needs no wakeup.
     fn default() -> Self {
         Calls::new(|| {})
     }
 }
 
 impl Calls {
-    /// `wake` has the thread call [`Calls::answer`], soon.
+    /// Creates the receiving side. `wake` must make the thread call [`Calls::answer`] soon.
     pub fn new(wake: impl Fn() + Send + Sync + 'static) -> Self {
         let line = Line { pending: AtomicBool::new(false), wake: Box::new(wake) };
         Calls { caller: Caller(Arc::new(line)), channels: Rc::default() }
     }
 
-    /// What other threads call with.
+    /// Returns the handle with which other threads notify this one.
     pub fn caller(&self) -> Caller {
         self.caller.clone()
     }
 
-    /// Has `channel` called, for as long as it is there.
+    /// Registers `channel` for notifications until it is dropped.
     pub fn add(&self, channel: Weak<dyn Called>) {
         let mut channels = self.channels.borrow_mut();
         channels.retain(|c| c.strong_count() > 0);
         channels.push(channel);
     }
 
-    /// For a thread that will answer nobody until it has its next request: whoever waits for its channels need not.
+    /// Declares that the thread will handle no notifications until its next request, so that others need not wait for its
+    /// channels.
     pub fn rest(&self) {
         self.all().iter().for_each(|c| c.rests());
     }
@@ -81,7 +82,7 @@ impl Calls {
         self.channels.borrow().iter().filter_map(Weak::upgrade).collect()
     }
 
-    /// Tells the channels, where somebody called.
+    /// Runs the channels' handlers, if a notification is pending.
     pub fn answer(&self) {
         if !self.caller.0.pending.swap(false, Ordering::AcqRel) {
             return;

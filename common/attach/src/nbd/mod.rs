@@ -1,11 +1,11 @@
-//! The kernel's network block device, whose network is a socket pair.
+//! The NBD backend: the kernel's network block device, connected through a socket pair.
 //!
-//! When this daemon ends, the kernel's end is left alone and keeps all requests; the next daemon gives the device another
-//! socket. Requests that were on the old one are sent again when the driver looks at them next, which it does every 30 s
-//! (`nbd_xmit_timeout` in drivers/block/nbd.c, since Linux 5.8). There is never a time limit: with one, a device that is slow
-//! would lose its new connection too, and a device may take as long as it likes.
+//! When this daemon exits, the kernel's device stays and keeps all requests, and the next daemon gives it a new socket. The
+//! driver resends the old socket's requests when it next checks them, which it does every 30 s (`nbd_xmit_timeout` in
+//! drivers/block/nbd.c, since Linux 5.8). No request timeout is ever set, because a slow device would then lose its new
+//! connection too, and a device may be arbitrarily slow.
 //!
-//! The driver knows one error, EIO.
+//! The driver reports every error as EIO.
 
 mod driver;
 #[cfg(feature = "fuzzing")]
@@ -36,37 +36,37 @@ use server::Service;
 
 /// How long requests wait for the next daemon: a month.
 const PATIENCE: Duration = Duration::from_secs(30 * 24 * 3600);
-/// How long the kernel may take to notice that an earlier daemon is gone.
+/// How long the kernel may take to notice that an earlier daemon has exited.
 const NOTICED: Duration = Duration::from_secs(20);
-/// Room for a large request on its way.
+/// The socket buffer size, enough for a large request.
 const SOCKET_BYTES: usize = 4 << 20;
 
-/// Starts what serves the devices of `home`.
+/// Starts the NBD server on the reactor `home`.
 pub fn start(home: &Home) -> io::Result<ResidentRef<Server>> {
     home.install(HOME, |context, lane| Ok(Server::new(context, lane)))
 }
 
-/// Whether the driver is there, loaded if need be.
+/// Whether the NBD driver is available. Loads its module if necessary.
 pub fn is_there() -> bool {
-    // Where there is no such module, the answer is the same as that of a kernel without modules.
+    // A missing module and a kernel without module support give the same result.
     let load = || std::process::Command::new("modprobe").args(["-q", "nbd"]).status();
     Driver::open().is_ok() || (load().is_ok_and(|s| s.success()) && Driver::open().is_ok())
 }
 
-/// An attached device.
+/// A device that is attached through NBD.
 #[derive(Debug)]
 pub struct NbdDevice {
     record: Record,
     index: u32,
     tools: Tools,
-    /// None while it waits for its device.
+    /// `None` while the attachment is waiting for its device.
     serving: Option<Serving>,
 }
 
 #[derive(Debug)]
 struct Serving {
     socket: Arc<OwnedFd>,
-    /// The other end is dropped with the connection.
+    /// The sender is dropped together with the connection.
     ended: Receiver<()>,
     _resizes: Arc<Watcher>,
 }
@@ -75,18 +75,18 @@ fn failed(what: &str) -> impl Fn(io::Error) -> AttachError {
     move |e| AttachError::system(what, e)
 }
 
-/// Ours and the kernel's.
+/// Creates a socket pair: our end, then the kernel's.
 fn pair() -> io::Result<(OwnedFd, OwnedFd)> {
     let (ours, theirs) = socketpair(AddressFamily::UNIX, SocketType::STREAM, SocketFlags::CLOEXEC, None)?;
     for end in [&ours, &theirs] {
-        // A smaller buffer only costs time.
+        // A smaller buffer is only slower.
         let _ = sockopt::set_socket_send_buffer_size_force(end, SOCKET_BYTES);
     }
     Ok((ours, theirs))
 }
 
 impl NbdDevice {
-    /// Attaches `device`. What was made is gone again where this fails.
+    /// Attaches `device`. On failure, removes everything that it created.
     pub fn attach(
         tools: &Tools,
         mut record: Record,
@@ -116,7 +116,7 @@ impl NbdDevice {
         Ok(NbdDevice { record, index, tools: tools.clone(), serving })
     }
 
-    /// What an earlier daemon left, if it is still there.
+    /// Takes over an earlier daemon's attachment, if its NBD device still exists.
     pub fn inherit(tools: &Tools, record: Record) -> Option<Self> {
         let path = record.path.clone().unwrap_or_default();
         let index = path.to_str().and_then(|p| p.strip_prefix("/dev/nbd")).and_then(|n| n.parse().ok());
@@ -141,13 +141,13 @@ fn tag(record: &Record) -> String {
     format!("plinth:{}", record.id)
 }
 
-/// Whether device `index` was set up as this one (its identifier is in /sys since Linux 5.14).
+/// Whether device `index` belongs to this attachment. /sys shows the identifier since Linux 5.14.
 fn is_ours(index: u32, record: &Record) -> bool {
     let dir = PathBuf::from(format!("/sys/class/block/nbd{index}"));
     std::fs::read_to_string(dir.join("backend")).is_ok_and(|backend| backend.trim_end() == tag(record))
 }
 
-/// include/uapi/linux/nbd.h
+/// Returns the transmission flags (include/uapi/linux/nbd.h).
 fn flags(read_only: bool, features: Features) -> u64 {
     const HAS_FLAGS: u64 = 1 << 0;
     const READ_ONLY: u64 = 1 << 1;
@@ -166,7 +166,7 @@ fn flags(read_only: bool, features: Features) -> u64 {
         | choice(features.discard, SEND_TRIM)
 }
 
-/// Lets `device` answer on `ours`.
+/// Starts serving the requests from the socket `ours` with `device`.
 fn serve(
     tools: &Tools,
     record: &Record,
@@ -188,7 +188,7 @@ fn serve(
     Ok((socket, ended))
 }
 
-/// Brings later changes of the device's size to the kernel.
+/// Propagates later changes of the device's size to the kernel.
 fn follow(tools: &Tools, record: &Record, index: u32, device: &Arc<dyn BlockDevice>) -> Arc<Watcher> {
     let (name, tag) = (record.name.clone(), tag(record));
     tools.resizes.watch(device, move |geometry| {
@@ -199,7 +199,7 @@ fn follow(tools: &Tools, record: &Record, index: u32, device: &Arc<dyn BlockDevi
     })
 }
 
-/// Whether the other end is still there a moment after the kernel was given it.
+/// Whether the kernel has kept the socket's other end, shortly after receiving it.
 fn is_taken(ours: &OwnedFd) -> io::Result<bool> {
     let mut waiting = [PollFd::new(ours, PollFlags::empty())];
     let moment = Timespec { tv_sec: 0, tv_nsec: 20_000_000 };
@@ -228,7 +228,7 @@ impl AttachedDevice for NbdDevice {
             let given = driver.reconnect(self.index, &tag(&self.record), theirs.as_fd());
             given.map_err(failed("connect the nbd device again"))?;
             drop(theirs);
-            // The driver takes a socket only in place of a dead one, and says nothing where it has none.
+            // The driver accepts a socket only to replace a dead one, and otherwise ignores it silently.
             if is_taken(&ours).map_err(failed("look at a socket"))? {
                 break ours;
             }
@@ -259,7 +259,7 @@ impl AttachedDevice for NbdDevice {
         }
         self.record.remove(&self.tools.dir);
         if let Some(serving) = self.serving.take() {
-            // A device that does not answer keeps the requests that it has; nobody waits for them any more.
+            // A hung device keeps its requests, but nothing waits for them any more.
             let _ = serving.ended.recv_timeout(Duration::from_secs(2));
         }
         Ok(())

@@ -1,4 +1,4 @@
-//! Answers the kernel's NBD client from devices, on their home.
+//! Serves the kernel's NBD client from block devices, on their reactor.
 //!
 //! ```text
 //!   socket ─▶ staging: many requests at once ─▶ parse ─▶ Request, frame = (connection, cookie) ─▶ device's channel
@@ -6,8 +6,8 @@
 //!     └──── one message for all replies that are ready ◀── Connection::complete ◀───────────────────┘
 //! ```
 //!
-//! Invariants: one receive and one send at a time; a request is answered once, when the device is done with it; nothing
-//! more is received while requests in flight hold more than [`IN_FLIGHT_BYTES_MAX`].
+//! Invariants: at most one receive and one send are in flight. A request gets one reply, after the device has completed it.
+//! Receiving pauses while requests in flight hold more than [`IN_FLIGHT_BYTES_MAX`].
 
 use std::cell::{Cell, RefCell};
 use std::os::fd::OwnedFd;
@@ -23,26 +23,26 @@ use slab::Slab;
 
 use crate::errno;
 
-/// Requests are received into this much at a time; a larger write is received into its own buffer but for its start.
+/// The size of the staging buffer. Except for its start, a larger write is received directly into its own buffer.
 const STAGING_BYTES: usize = 64 * 1024;
-/// Data of requests in flight on one device.
+/// The limit for the data of one device's requests in flight.
 const IN_FLIGHT_BYTES_MAX: u64 = 128 << 20;
-/// Replies of one message; each takes a vector, and one more for each buffer.
+/// The maximum number of replies per send. Each needs one iovec, plus one per buffer.
 const REPLIES_MAX: usize = 128;
 
-/// What the service is told of a connection.
+/// The parameters of a new connection.
 pub struct Service {
     /// Our end of the socket pair.
     pub socket: Arc<OwnedFd>,
-    /// What the block device is.
+    /// The device that serves the requests.
     pub device: Arc<dyn BlockDevice>,
-    /// Writes are refused.
+    /// Whether writes are rejected.
     pub read_only: bool,
     /// Dropped with the connection.
     pub _open: SyncSender<()>,
 }
 
-/// The resident that holds all connections of a home.
+/// The handler that owns all NBD connections of a reactor.
 pub struct Server {
     context: Rc<HomeContext>,
     lane: u8,
@@ -50,7 +50,7 @@ pub struct Server {
     ready: Ready,
 }
 
-/// Connections with replies, or with room for requests again.
+/// Connections that have replies to send, or that can receive requests again.
 type Ready = Rc<RefCell<Vec<usize>>>;
 
 struct Connection {
@@ -61,7 +61,7 @@ struct Connection {
     ready: Ready,
     in_flight: Cell<u32>,
     in_flight_bytes: Cell<u64>,
-    /// What is in flight is answered, and then the connection ended.
+    /// The connection closes once the requests in flight have been answered.
     closing: Cell<bool>,
     /// Nothing can be sent or received any more.
     ended: Cell<bool>,
@@ -71,11 +71,11 @@ struct Connection {
 
 #[derive(Default)]
 struct Input {
-    /// None while the kernel fills it.
+    /// `None` while the kernel is filling the buffer.
     staging: Option<Buf>,
-    /// Bytes of it that are not parsed yet lie at its start.
+    /// The number of unparsed bytes at the start of `staging`.
     filled: usize,
-    /// A write whose data are not all there, and how many are.
+    /// A partly received write, with the number of bytes received so far.
     partial: Option<(Asked, Buf, usize)>,
     receiving: bool,
 }
@@ -83,19 +83,19 @@ struct Input {
 #[derive(Default)]
 struct Output {
     replies: Vec<([u8; 16], Bufs)>,
-    /// A message is in flight.
+    /// Whether a send is in flight.
     sending: bool,
-    /// Memory for the next one.
+    /// The reusable batch for the next send.
     batch: TxBatch,
 }
 
 impl Server {
-    /// A server without connections.
+    /// Creates a server without connections.
     pub fn new(context: &Rc<HomeContext>, lane: u8) -> Server {
         Server { context: Rc::clone(context), lane, connections: Slab::new(), ready: Ready::default() }
     }
 
-    /// Serves another connection from now on.
+    /// Starts serving another connection.
     pub fn add(&mut self, service: Service) -> Result<(), IoError> {
         let ring = self.context.ring();
         let channel = service.device.open(&ring.channel_context())?;
@@ -119,7 +119,7 @@ impl Server {
         Ok(())
     }
 
-    /// Answers what is in flight on `socket`, and ends the connection then.
+    /// Closes the connection on `socket` after answering its requests in flight.
     pub fn retire(&mut self, socket: &Arc<OwnedFd>) {
         for (key, connection) in &self.connections {
             if Arc::ptr_eq(&connection.service.socket, socket) {
@@ -173,7 +173,7 @@ impl Server {
         Ok(())
     }
 
-    /// Goes on receiving, where nothing is against it.
+    /// Starts a receive, unless one is already pending or too much data is in flight.
     fn receive(&self, connection: &Connection) {
         let mut input = connection.input.borrow_mut();
         if input.receiving || connection.in_flight_bytes.get() > IN_FLIGHT_BYTES_MAX {
@@ -183,7 +183,7 @@ impl Server {
             buf.widen();
             buf.truncate(asked.len as usize);
             buf.advance(done);
-            // Its place is kept by one without memory.
+            // An empty buffer serves as a placeholder.
             input.partial = Some((asked, Buf::zeroed(0), done));
             Some(buf)
         } else {
@@ -199,7 +199,7 @@ impl Server {
         self.context.ring().receive(&connection.handle, token, RxBatch { direct: None, staging: buf });
     }
 
-    /// Sends the replies that are ready, unless a message is on its way.
+    /// Sends the replies that are ready, unless a send is in flight.
     fn reply(&self, connection: &Connection) {
         let mut output = connection.output.borrow_mut();
         if output.sending || output.replies.is_empty() {
@@ -243,7 +243,7 @@ impl Resident for Server {
             Event::Received { batch, result, .. } => {
                 connection.input.borrow_mut().receiving = false;
                 match result {
-                    // What comes after the end is left to the next daemon.
+                    // Requests that arrive while closing are left to the next daemon.
                     Ok(1..) if connection.closing.get() => true,
                     Ok(n @ 1..) => {
                         let read = self.received(&connection, batch.staging, n);
@@ -277,7 +277,7 @@ impl Resident for Server {
         for key in ready {
             let Some(connection) = self.connections.get(key).cloned() else { continue };
             if connection.ended.get() {
-                // Its place is free when the ring has nothing of it any more.
+                // The slot can be freed once the ring has no operation on the connection.
                 if !connection.input.borrow().receiving && !connection.output.borrow().sending {
                     self.connections.remove(key);
                 }
@@ -288,7 +288,7 @@ impl Resident for Server {
                 self.receive(&connection);
             } else if connection.in_flight.get() == 0 && !connection.output.borrow().sending {
                 net::shutdown(&*connection.handle);
-                // Where nothing is out, nothing else would say so.
+                // Without a pending receive, no event would report the shutdown.
                 if !connection.input.borrow().receiving {
                     connection.ended.set(true);
                     self.connections.remove(key);
@@ -331,7 +331,7 @@ impl Connection {
     }
 }
 
-/// Bytes of the request's buffers.
+/// Returns the size of the request's buffers in bytes.
 fn held(request: &Request) -> u64 {
     if matches!(request.op, Op::Read | Op::Write { .. }) { request.len } else { 0 }
 }
