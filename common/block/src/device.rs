@@ -8,23 +8,23 @@ use std::time::Duration;
 
 use crate::{Calls, CompletionQueue, Found, IoError, IoErrorKind, Pool, Request};
 
-/// Sizes of a device.
+/// A device's size and block sizes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Geometry {
-    /// Size of the device, bytes.
+    /// The size of the device in bytes.
     pub size_bytes: u64,
-    /// Smallest unit that can be addressed, bytes (a power of two).
+    /// The smallest addressable unit in bytes, a power of two.
     pub logical_block_bytes: u32,
-    /// Unit that the medium writes without tearing, bytes (a power of two, not below the logical block).
+    /// The unit that the device writes without tearing, in bytes. It is a power of two, and at least the logical block size.
     pub physical_block_bytes: u32,
-    /// Preferred size of a transfer, bytes; 0 where there is none.
+    /// The preferred transfer size in bytes, or 0 if there is none.
     pub optimal_io_bytes: u32,
-    /// Granularity in which a discard frees space, bytes; 0 where there is none.
+    /// The granularity in which a discard frees space, in bytes, or 0 if there is none.
     pub discard_granularity_bytes: u32,
 }
 
 impl Geometry {
-    /// Whether these bytes are whole blocks of the device.
+    /// Whether the range is block-aligned and lies within the device.
     #[inline]
     pub fn has(&self, offset: u64, len: u64) -> bool {
         offset.checked_add(len).is_some_and(|end| end <= self.size_bytes)
@@ -32,102 +32,102 @@ impl Geometry {
     }
 }
 
-/// What a device can do, and how.
+/// A device's capabilities and properties.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Features {
-    /// Writes are refused.
+    /// Writes are rejected.
     pub read_only: bool,
-    /// [`crate::Op::Discard`] does something.
+    /// [`crate::Op::Discard`] has an effect.
     pub discard: bool,
-    /// And what was discarded reads as zeroes.
+    /// Discarded ranges read as zeroes.
     pub discard_zeroes: bool,
-    /// A completed write may be lost with the power until a flush.
+    /// Until it is flushed, a completed write may be lost in a power failure.
     pub volatile_cache: bool,
-    /// [`crate::Op::Map`] tells holes from data.
+    /// [`crate::Op::Map`] distinguishes holes from data.
     pub maps: bool,
-    /// Seeks cost.
+    /// Seeks are expensive.
     pub rotational: bool,
 }
 
-/// A disk of which several nodes have a copy, and which they serve as one.
+/// Describes a disk that several nodes have a copy of, and serve as one disk.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Common {
-    /// The same on all of these nodes, and nowhere else.
+    /// The disk's unique name, which is the same on all of these nodes.
     pub name: String,
-    /// Which of them this node is, from 0.
+    /// This node's index among those nodes, starting at 0.
     pub place: u16,
-    /// They serve it at the same time.
+    /// Whether the nodes serve the disk concurrently.
     pub at_once: bool,
 }
 
-/// Something with blocks, shared between threads.
+/// A block device, shared between threads.
 pub trait BlockDevice: Send + Sync + fmt::Debug {
-    /// Its current sizes.
+    /// Returns the current size and block sizes.
     fn geometry(&self) -> Geometry;
-    /// What it can do.
+    /// Returns the device's capabilities.
     fn features(&self) -> Features;
-    /// A channel for the calling thread.
+    /// Opens a channel for the calling thread.
     fn open(&self, context: &ChannelContext) -> Result<Rc<dyn Channel>, IoError>;
-    /// Looks at the size of what lies below again; watchers are told when it changed.
+    /// Rereads the size of the underlying storage, and notifies the watchers if it has changed.
     fn refresh(&self) -> Result<Geometry, IoError> {
         Ok(self.geometry())
     }
-    /// What is known of other nodes that have the disk, too; none: it is this node's alone.
+    /// Describes how the disk is shared with other nodes. Returns `None` if only this node has it.
     fn common(&self) -> Option<Common> {
         None
     }
-    /// Why flushes fail, where data were lost: until these are written again, or the loss is accepted.
+    /// If data was lost, returns the error with which flushes fail until the data is rewritten or the loss is accepted.
     fn lost(&self) -> Option<IoError> {
         None
     }
-    /// Whoever calls this knows that data were lost, and takes the device as it is.
+    /// Acknowledges a data loss and accepts the device's current content.
     fn accept_loss(&self) {}
-    /// Whoever calls this has done with the device. Where that closes it, what was not flushed yet is, and `limit` is waited for that
-    /// at most; what could not be written is lost to whoever opens it next, who hears of it from [`BlockDevice::lost`].
+    /// Releases the caller's use of the device. If that closes the device, flushes it and waits at most `limit`. The next user
+    /// learns of any data that could not be written through [`BlockDevice::lost`].
     fn put_away(&self, limit: Duration) {
         let _ = limit;
     }
-    /// Tells `watcher` about every later change of size. The device keeps only a weak reference.
+    /// Notifies `watcher` of every later size change. The device keeps only a weak reference.
     fn watch(&self, watcher: Weak<dyn ResizeWatcher>);
 }
 
-/// One thread's way to a device.
+/// One thread's handle to a device.
 pub trait Channel {
-    /// Takes the request; it comes back through the thread's [`CompletionQueue`], never inside this call.
+    /// Submits a request. It completes through the thread's [`CompletionQueue`], never inside this call.
     fn submit(&self, request: Request);
-    /// Ends a request that has not begun, such as one that waits for a gate: the one whose last frame has `token`. What has begun
-    /// ends by itself.
+    /// Cancels the request whose last frame has `token`, if it has not started (for example, because it is waiting at a gate). A
+    /// request that has started completes normally.
     fn recall(&self, token: u64) {
         let _ = token;
     }
-    /// Reads within this call, where that takes no waiting. None: a request has to do it, and also finds out what is wrong.
-    /// `lend`: a [`crate::Loan`] will do.
+    /// The fast path: reads synchronously if that needs no waiting. After `None`, the caller must submit a request, which also
+    /// reports any error. If `lend` is set, the result may be a [`crate::Loan`].
     fn read_now(&self, offset: u64, len: u32, lend: bool) -> Option<Found> {
         let _ = (offset, len, lend);
         None
     }
-    /// The same for a write that is not forced. After false, a part of it may have been written.
+    /// The fast path for a write without FUA. If it returns false, part of the data may have been written.
     fn write_now(&self, offset: u64, data: &[u8]) -> bool {
         let _ = (offset, data);
         false
     }
 }
 
-/// What a thread gives to the channels that it opens.
+/// The resources that a thread provides to the channels that it opens.
 #[derive(Clone)]
 pub struct ChannelContext {
-    /// Where finished requests go.
+    /// The queue for completed requests.
     pub completions: CompletionQueue,
-    /// Where a layer gets buffers of its own.
+    /// The pool from which layers allocate their own buffers.
     pub pool: Pool,
-    /// How other threads reach the channels; the thread answers when it is woken.
+    /// Lets other threads notify the channels. The thread handles notifications when it wakes.
     pub calls: Calls,
     /// The thread's ring or simulator, for devices that need one.
     pub host: Option<Rc<dyn Any>>,
 }
 
 impl ChannelContext {
-    /// A context without a host: enough for devices that live in memory.
+    /// Creates a context without a ring or simulator, which is enough for in-memory devices.
     pub fn hostless() -> Self {
         ChannelContext {
             completions: CompletionQueue::default(),
@@ -137,15 +137,15 @@ impl ChannelContext {
         }
     }
 
-    /// The host, where it is a `T`.
+    /// Returns the ring or simulator, if it is a `T`.
     pub fn host<T: 'static>(&self) -> Option<Rc<T>> {
         self.host.clone().and_then(|h| h.downcast::<T>().ok())
     }
 }
 
-/// Somebody who wants to know of a new size. Called from whichever thread noticed; it must not block.
+/// An observer of size changes. It runs on the thread that detected the change, and must not block.
 pub trait ResizeWatcher: Send + Sync {
-    /// The device has `geometry` now.
+    /// Reports the device's new `geometry`.
     fn resized(&self, geometry: Geometry);
 }
 
@@ -154,12 +154,12 @@ pub trait ResizeWatcher: Send + Sync {
 pub struct Watchers(Mutex<Vec<Weak<dyn ResizeWatcher>>>);
 
 impl Watchers {
-    /// Adds one.
+    /// Registers a watcher.
     pub fn add(&self, watcher: Weak<dyn ResizeWatcher>) {
         self.lock().push(watcher);
     }
 
-    /// Tells all that are still there.
+    /// Notifies all watchers that still exist.
     pub fn notify(&self, geometry: Geometry) {
         let alive: Vec<Arc<dyn ResizeWatcher>> = {
             let mut list = self.lock();
@@ -182,8 +182,8 @@ impl fmt::Debug for Watchers {
     }
 }
 
-/// Refuses what no device could do: outside the device, not on block boundaries, buffers that do not add up, or a change
-/// of a read-only device.
+/// Validates a request. Fails if it is out of range or misaligned, if its buffers do not match its length, or if it modifies a
+/// read-only device.
 pub fn check(request: &Request, geometry: &Geometry, features: Features) -> Result<(), IoError> {
     use crate::Op;
     if matches!(request.op, Op::Flush) {

@@ -1,49 +1,49 @@
-//! Why a request failed.
+//! I/O errors.
 
 use std::fmt;
 
-/// The kind to match on.
+/// The category of an I/O error.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum IoErrorKind {
     /// The medium could not be read or written (EIO on data).
     Medium,
     /// The device, or the file system below it, is full (ENOSPC, EDQUOT).
     NoSpace,
-    /// The device does not take writes.
+    /// The device is read-only.
     ReadOnly,
-    /// The request reaches beyond the end of the device.
+    /// The request extends beyond the end of the device.
     OutOfRange,
-    /// Offset, length or buffer are not what the device takes.
+    /// The offset, length or buffers do not meet the device's requirements.
     Misaligned,
-    /// The device does not know the operation.
+    /// The device does not support the operation.
     Unsupported,
     /// Another holder's reservation excludes the request.
     ReservationConflict,
-    /// The gate refused the request: its user's part in the cluster is over.
+    /// The I/O gate rejected the request, because its user has been fenced.
     Fenced,
-    /// The gate is frozen, and the request could not wait, or was called back.
+    /// The I/O gate is frozen, and the request could not be queued or was cancelled.
     Frozen,
-    /// The device is gone and will not come back under this channel.
+    /// The device is gone, and this channel will never work again.
     Gone,
-    /// No answer within the time that was allowed.
+    /// The request timed out.
     TimedOut,
-    /// Anything else the system reported.
+    /// Any other system error.
     Other,
 }
 
-/// A failed request: its kind, where, and the system's error number where there was one.
+/// The error of a failed request: its kind, and the offset and errno if known.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct IoError {
     /// What went wrong.
     pub kind: IoErrorKind,
-    /// The first byte of the device that is concerned, where known.
+    /// The offset of the first affected byte, if known.
     pub offset: Option<u64>,
-    /// The system's errno, where it came from a system call.
+    /// The errno, if the error came from a system call.
     pub errno: Option<i32>,
 }
 
 impl IoError {
-    /// An error of `kind` without a place.
+    /// Creates an error without an offset.
     pub const fn new(kind: IoErrorKind) -> Self {
         IoError { kind, offset: None, errno: None }
     }

@@ -1,4 +1,4 @@
-//! Block devices: what backs a logical unit, a replica or a volume.
+//! Block devices, which back logical units, replicas and volumes.
 //!
 //! ```text
 //!   user of a device ── submit(Request) ──▶ layer ── submit ──▶ layer ── submit ──▶ device
@@ -6,16 +6,20 @@
 //!        └──────── complete(Request) ◀────────┴────────◀──── CompletionQueue ◀───────┘
 //! ```
 //!
-//! A [`BlockDevice`] is shared between threads; [`BlockDevice::open`] makes a [`Channel`] that belongs to one thread.
-//! A [`Request`] is an owned object that carries its buffers and its completion frames. `submit` never blocks and never
-//! completes inside itself: a finished request goes to the thread's [`CompletionQueue`], and the thread runs that
-//! queue once a turn. A layer pushes a frame of its own before it passes a request down and gets it back first.
-//! What takes no waiting needs no request: [`Channel::read_now`], [`Channel::write_now`].
+//! A [`BlockDevice`] is shared between threads, and [`BlockDevice::open`] creates a [`Channel`] that belongs to one thread. A
+//! [`Request`] is an owned object that carries its buffers and its completion frames. `submit` never blocks and never completes a
+//! request itself: completed requests go to the thread's [`CompletionQueue`], which the thread runs once per loop iteration. A
+//! layer pushes its own frame before it passes a request down, and so sees the completion first. I/O that needs no waiting can
+//! use the fast path, without a request: [`Channel::read_now`], [`Channel::write_now`].
 //!
-//! Invariants: every request that was submitted is completed exactly once, by the thread that submitted it (a request
-//! dropped with frames left panics in debug builds); a completed read has all of its bytes; a completed flush means
-//! that every write completed before the flush was submitted is on the medium, as does a completed FUA write for itself. That
-//! holds after failures too: a device whose medium forgets them has its channels guarded by [`Losses`].
+//! Invariants:
+//!
+//! - Every submitted request completes exactly once, on the submitting thread. Dropping a request with frames left panics in
+//!   debug builds.
+//! - A completed read contains all of its data.
+//! - After a flush completes, every write that completed before the flush was submitted is on stable storage. So is a completed
+//!   FUA write.
+//! - This also holds after failures: [`Losses`] guards the channels of a device that would otherwise forget them.
 
 mod at_once;
 mod buf;

@@ -1,4 +1,4 @@
-//! A device in memory. It is its own medium: there is no volatile cache in front of it.
+//! An in-memory device. It has no volatile cache, because memory is its only storage.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -9,14 +9,14 @@ use crate::{
     Op, PAGE_BYTES, Request, ResizeWatcher, Watchers, check,
 };
 
-/// Bytes of a device by pages; a page that is missing is a hole.
+/// A device's content, stored by page. A missing page is a hole.
 #[derive(Clone, Debug, Default)]
 pub struct SparseBytes(BTreeMap<u64, Box<[u8; PAGE_BYTES]>>);
 
 const PAGE: u64 = PAGE_BYTES as u64;
 
 impl SparseBytes {
-    /// Copies from `offset` on into `out`; holes are zeroes.
+    /// Fills `out` with the data at `offset`. Holes read as zeroes.
     pub fn read(&self, mut offset: u64, mut out: &mut [u8]) {
         while !out.is_empty() {
             let (page, at) = (offset / PAGE, (offset % PAGE) as usize);
@@ -31,7 +31,7 @@ impl SparseBytes {
         }
     }
 
-    /// Copies `data` to `offset` on.
+    /// Writes `data` at `offset`.
     pub fn write(&mut self, mut offset: u64, mut data: &[u8]) {
         while !data.is_empty() {
             let (page, at) = (offset / PAGE, (offset % PAGE) as usize);
@@ -58,7 +58,7 @@ impl SparseBytes {
         }
     }
 
-    /// What is mapped from `offset` on, `len` bytes; neighbours of one state are joined.
+    /// Returns the extents of the `len` bytes at `offset`. Adjacent extents with the same state are merged.
     pub fn map(&self, offset: u64, len: u64) -> Vec<Extent> {
         let mut out: Vec<Extent> = Vec::new();
         let mut at = offset;
@@ -94,12 +94,12 @@ impl Shared {
     }
 }
 
-/// See the module.
+/// A sparse block device in memory. Clones share the same content.
 #[derive(Clone, Debug)]
 pub struct MemoryDevice(Arc<Shared>);
 
 impl MemoryDevice {
-    /// A zeroed device of these sizes; memory is taken as it is written.
+    /// Creates a zeroed device. Memory is allocated on write.
     pub fn new(size_bytes: u64, block_bytes: u32) -> Self {
         MemoryDevice(Arc::new(Shared {
             state: Mutex::new(State {
@@ -116,7 +116,7 @@ impl MemoryDevice {
         }))
     }
 
-    /// Gives the device another size and tells its watchers; what is cut off is gone.
+    /// Resizes the device and notifies its watchers. Shrinking discards the data beyond the new end.
     pub fn resize(&self, size_bytes: u64) {
         let geometry = {
             let mut s = self.0.lock();
@@ -171,7 +171,7 @@ impl Channel for MemoryChannel {
     }
 }
 
-/// Does a request that was checked on `bytes`.
+/// Executes a validated request on `bytes`.
 fn apply(bytes: &mut SparseBytes, request: &mut Request) {
     let mut at = request.offset;
     match request.op {

@@ -1,4 +1,4 @@
-//! A device that stores nothing: writes vanish, reads are zeroes.
+//! A device that stores nothing: writes are discarded, and reads return zeroes.
 
 use std::rc::Rc;
 use std::sync::Weak;
@@ -8,12 +8,12 @@ use crate::{
     IoError, Op, Request, ResizeWatcher, check,
 };
 
-/// See the module.
+/// A block device that discards writes and reads as zeroes.
 #[derive(Debug)]
 pub struct NullDevice(Geometry);
 
 impl NullDevice {
-    /// A null device of these sizes.
+    /// Creates a null device with the given size and block size.
     pub fn new(size_bytes: u64, block_bytes: u32) -> Self {
         NullDevice(Geometry {
             size_bytes,

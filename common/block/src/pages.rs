@@ -1,30 +1,30 @@
-//! The memory behind buffers: of the allocator, or of a [`Reserve`].
+//! The memory behind buffers, which comes from the allocator or from a [`Reserve`].
 
 use std::ops::{Deref, DerefMut};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use zerocopy::{FromBytes, FromZeros, Immutable, IntoBytes, KnownLayout};
 
-/// Alignment and granularity of buffers, bytes: enough for O_DIRECT on every device of today.
+/// The alignment and granularity of buffers. It is enough for O_DIRECT on all current devices.
 pub const PAGE_BYTES: usize = 4096;
 
-/// Sizes that are kept for reuse: 1, 2, 4 ... 256 pages.
+/// The number of size classes that are kept for reuse: 1, 2, 4 ... 256 pages.
 pub(crate) const SHELVES: usize = 9;
 
 #[derive(Clone, Copy, FromBytes, IntoBytes, Immutable, KnownLayout)]
 #[repr(C, align(4096))]
 pub(crate) struct Page([u8; PAGE_BYTES]);
 
-/// See the module.
+/// Contiguous pages from the heap or from a reserve.
 pub(crate) enum Pages {
     Heap(Box<[Page]>),
     Reserved(Piece),
 }
 
 impl Pages {
-    /// So many of the allocator's, zeroed.
+    /// Allocates `n` zeroed pages on the heap.
     pub fn new(n: usize) -> Pages {
-        // An allocation failure of a few pages has no better answer than the allocator's own.
+        // If a few pages cannot be allocated, nothing is better than the allocator's standard handler.
         let fail = |_| std::alloc::handle_alloc_error(std::alloc::Layout::new::<Page>());
         Pages::Heap(Page::new_vec_zeroed(n).unwrap_or_else(fail).into_boxed_slice())
     }
@@ -61,19 +61,21 @@ impl DerefMut for Pages {
 
 type Free = [Vec<&'static mut [Page]>; SHELVES];
 
-/// Memory of a kind that the allocator does not have, such as huge pages, for the pools of all threads. What it got, it keeps.
+/// Special memory, such as huge pages, that the allocator does not provide. The pools of all threads share it. A reserve never
+/// frees its memory.
 pub struct Reserve {
     grow: fn() -> Option<&'static mut [u8]>,
     free: Mutex<Free>,
 }
 
 impl Reserve {
-    /// One that gets more from `grow`, while that has any: whole pages, 256 at least.
+    /// Creates a reserve that obtains memory from `grow`, which must return at least 256 whole pages, or `None` if it has no
+    /// more.
     pub const fn new(grow: fn() -> Option<&'static mut [u8]>) -> Reserve {
         Reserve { grow, free: Mutex::new([const { Vec::new() }; SHELVES]) }
     }
 
-    /// Memory of the size of `shelf`.
+    /// Takes memory of the size class `shelf`.
     pub(crate) fn take(&'static self, shelf: usize) -> Option<Pages> {
         let free = self.lock().get_mut(shelf)?.pop();
         let pages = free.or_else(|| {
@@ -91,7 +93,7 @@ impl Reserve {
     }
 }
 
-/// Goes back to its reserve, on whichever thread it ends.
+/// Pages that return to their reserve when dropped, on any thread.
 pub(crate) struct Piece {
     pages: &'static mut [Page],
     home: &'static Reserve,

@@ -1,4 +1,4 @@
-//! The registry of named devices: what any layer can stand on.
+//! The registry of named devices, on which any layer can be stacked.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -10,7 +10,7 @@ use crate::BlockDevice;
 pub struct Registry(Mutex<BTreeMap<String, Arc<dyn BlockDevice>>>);
 
 impl Registry {
-    /// Adds `device` as `name`. Returns it back where the name is taken.
+    /// Adds `device` as `name`. If the name is taken, returns the device as the error.
     pub fn insert(&self, name: &str, device: Arc<dyn BlockDevice>) -> Result<(), Arc<dyn BlockDevice>> {
         let mut map = self.lock();
         if map.contains_key(name) {
@@ -20,12 +20,12 @@ impl Registry {
         Ok(())
     }
 
-    /// The device called `name`.
+    /// Returns the device called `name`.
     pub fn get(&self, name: &str) -> Option<Arc<dyn BlockDevice>> {
         self.lock().get(name).cloned()
     }
 
-    /// Takes the device called `name` out; those who hold it keep it.
+    /// Unregisters the device called `name`. Existing references to it stay valid.
     pub fn remove(&self, name: &str) -> Option<Arc<dyn BlockDevice>> {
         self.lock().remove(name)
     }

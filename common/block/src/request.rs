@@ -1,4 +1,4 @@
-//! The request: an owned object with its buffers and the frames of those who wait for it.
+//! I/O requests: owned objects that carry their buffers and a stack of completion frames.
 
 use std::cell::RefCell;
 use std::collections::VecDeque;
@@ -12,52 +12,52 @@ use crate::{Buf, IoError};
 /// The buffers of a request, in the order of the bytes on the device.
 pub type Bufs = SmallVec<[Buf; 1]>;
 
-/// What a request asks for.
+/// The operation of a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Op {
     /// Fill the buffers from `offset`.
     Read,
-    /// Write the buffers at `offset`; with `fua`, on the medium before completion.
+    /// Write the buffers at `offset`. With `fua`, the data is on stable storage before completion.
     Write {
         /// Force unit access.
         fua: bool,
     },
-    /// Put every write that was completed before on the medium.
+    /// Put all previously completed writes on stable storage.
     Flush,
-    /// The bytes are no longer needed; they read as zeroes or as before, and their space may be freed.
+    /// Discard the range. It then reads as zeroes or as the old data, and its space may be freed.
     Discard,
-    /// The bytes read as zeroes afterwards; with `unmap` their space is freed where the device can.
+    /// Make the range read as zeroes. With `unmap`, also free its space if the device can.
     WriteZeroes {
-        /// Free the space where that still reads as zeroes.
+        /// Free the space, provided that the range still reads as zeroes.
         unmap: bool,
     },
-    /// Report in `extents` what is mapped from `offset` on, for at most `len` bytes.
+    /// Report in `extents` which parts are allocated, from `offset` for at most `len` bytes.
     Map,
 }
 
-/// Whether an extent has space behind it.
+/// Whether an extent is allocated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ExtentState {
-    /// Data are stored.
+    /// The extent contains data.
     Mapped,
     /// Nothing is stored; the bytes read as zeroes.
     Hole,
 }
 
-/// A run of bytes of one state.
+/// A range of bytes with the same allocation state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Extent {
-    /// First byte.
+    /// The offset of the first byte.
     pub offset: u64,
-    /// Length, bytes.
+    /// The length in bytes.
     pub len: u64,
-    /// Its state.
+    /// The allocation state.
     pub state: ExtentState,
 }
 
-/// Somebody who waits for a request.
+/// A completion handler for requests.
 pub trait Complete {
-    /// Takes the request back. `token` is what was given with the frame; `request.result` says how it went.
+    /// Receives the completed request. `token` is the value that was pushed with the frame, and `request.result` is the outcome.
     fn complete(&self, token: u64, request: Request);
 }
 
@@ -68,22 +68,22 @@ struct Frame {
 
 /// One operation on a device.
 pub struct Request {
-    /// What to do.
+    /// The operation.
     pub op: Op,
-    /// First byte on the device.
+    /// The byte offset on the device.
     pub offset: u64,
-    /// Length, bytes; for reads and writes the sum of the buffers' lengths.
+    /// The length in bytes. For reads and writes, it is the sum of the buffers' lengths.
     pub len: u64,
     /// The data; untouched by operations without data.
     pub bufs: Bufs,
     /// The outcome, once completed.
     pub result: Result<(), IoError>,
-    /// The answer of [`Op::Map`].
+    /// The result of [`Op::Map`].
     pub extents: Vec<Extent>,
     frames: Frames,
 }
 
-/// Those who wait for a request; the last is told first.
+/// The stack of a request's completion handlers. The last one pushed runs first.
 #[derive(Default)]
 struct Frames(SmallVec<[Frame; 2]>);
 
@@ -127,7 +127,7 @@ impl Request {
         Request::new(Op::Flush, 0, 0)
     }
 
-    /// Adds somebody to be told before those who are there already.
+    /// Pushes a completion handler, which runs before the existing ones.
     pub fn push_frame(&mut self, to: Rc<dyn Complete>, token: u64) {
         self.frames.0.push(Frame { to, token });
     }
@@ -137,13 +137,13 @@ impl Request {
         self.frames.0.last().map(|frame| frame.token)
     }
 
-    /// Hands the request to whoever pushed the last frame; with no frame left it is dropped.
+    /// Passes the request to the handler of the last frame. If no frame is left, drops the request.
     pub fn complete(mut self, result: Result<(), IoError>) {
         self.result = result;
         self.run();
     }
 
-    /// The first byte after the request, if it does not overflow.
+    /// Returns the exclusive end offset, or `None` on overflow.
     pub fn end(&self) -> Option<u64> {
         self.offset.checked_add(self.len)
     }
@@ -154,7 +154,7 @@ impl Request {
         }
     }
 
-    /// Gives the request up without telling anybody: for a thread that stops.
+    /// Drops the request without running its completion handlers. For a thread that is stopping.
     pub fn abandon(mut self) {
         self.frames.0.clear();
     }
@@ -166,18 +166,18 @@ impl fmt::Debug for Request {
     }
 }
 
-/// Requests that finished but were not handed back yet. Cloning gives another handle on the same queue.
+/// Completed requests whose handlers have not run yet. Clones are handles to the same queue.
 #[derive(Clone, Default)]
 pub struct CompletionQueue(Rc<RefCell<VecDeque<Request>>>);
 
 impl CompletionQueue {
-    /// Queues `request`, finished with `result`.
+    /// Queues `request` as completed with `result`.
     pub fn push(&self, mut request: Request, result: Result<(), IoError>) {
         request.result = result;
         self.0.borrow_mut().push_back(request);
     }
 
-    /// Hands back everything that is queued, and what gets queued meanwhile; returns how many there were.
+    /// Runs the handlers of all queued requests, including those queued in the meantime. Returns the number of requests.
     pub fn run(&self) -> usize {
         let mut n = 0;
         loop {
@@ -187,12 +187,12 @@ impl CompletionQueue {
         }
     }
 
-    /// Gives everything that is queued up without telling anybody: for a simulated thread that was killed.
+    /// Drops all queued requests without running their handlers. For a simulated thread that was killed.
     pub fn abandon(&self) {
         std::mem::take(&mut *self.0.borrow_mut()).into_iter().for_each(Request::abandon);
     }
 
-    /// Whether nothing is queued.
+    /// Whether the queue is empty.
     pub fn is_empty(&self) -> bool {
         self.0.borrow().is_empty()
     }

@@ -1,56 +1,56 @@
-//! What passes between a machine and a stream socket: bytes to receive into, and bytes to send from.
+//! The receive and send buffers that a state machine exchanges with a stream socket.
 
 use crate::{Buf, Loan};
 
-/// Arena bytes that a batch keeps between sends.
+/// The header capacity that a batch retains between sends.
 const ARENA_KEEP: usize = 64 * 1024;
 
 static ZEROES: [u8; 32 * 1024] = [0; 32 * 1024];
 
-/// Room for the next bytes of a connection, in this order: the rest of a payload straight into a command's own
-/// buffer, then headers and small payloads. The views of both are exactly the free room.
+/// The buffers for a connection's next receive. The rest of a payload goes directly into its command's buffer, followed by
+/// headers and small payloads in the staging buffer. Each buffer's view is exactly its free space.
 #[derive(Debug)]
 pub struct RxBatch {
-    /// Where a large payload goes, without a copy.
+    /// Receives a large payload without a copy.
     pub direct: Option<Buf>,
-    /// Where everything after it goes.
+    /// Receives everything after that payload.
     pub staging: Buf,
 }
 
 /// A piece of a [`TxBatch`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Segment {
-    /// Of `headers`.
+    /// A range of `headers`.
     Header {
-        /// First byte.
+        /// The offset of the first byte.
         start: u32,
-        /// Bytes.
+        /// The length in bytes.
         len: u32,
     },
-    /// Of `bufs[index]`.
+    /// A range of `bufs[index]`.
     Buf {
-        /// Which.
+        /// The index into `bufs`.
         index: u32,
-        /// First byte.
+        /// The offset of the first byte.
         start: u32,
-        /// Bytes.
+        /// The length in bytes.
         len: u32,
     },
     /// Zeroes.
     Zeroes {
-        /// Bytes.
+        /// The length in bytes.
         len: u32,
     },
     /// The next bytes of `loans[index]`.
     Lent {
-        /// Which.
+        /// The index into `loans`.
         index: u32,
-        /// Bytes.
+        /// The length in bytes.
         len: u32,
     },
 }
 
-/// One send: the segments in their order. The vectors are reused between sends.
+/// The segments of one send, in order. The vectors are reused between sends.
 #[derive(Debug, Default)]
 pub struct TxBatch {
     /// Headers and small payloads.
@@ -59,14 +59,14 @@ pub struct TxBatch {
     pub segments: Vec<Segment>,
     /// Large payloads.
     pub bufs: Vec<Buf>,
-    /// Payloads that are not in this process.
+    /// Zero-copy payloads, whose data is not in this process's memory.
     pub loans: Vec<Loan>,
-    /// Bytes of all segments.
+    /// The total length of all segments.
     pub total: usize,
 }
 
 impl TxBatch {
-    /// The bytes of a segment; none of one that is lent.
+    /// Returns the bytes of a segment, or an empty slice for a zero-copy segment.
     #[inline]
     pub fn bytes(&self, segment: Segment) -> &[u8] {
         match segment {
@@ -79,14 +79,14 @@ impl TxBatch {
         }
     }
 
-    /// Whether another PDU should wait for the next batch: this one has about so many segments, or so many bytes. A batch
-    /// without anything takes one in any case.
+    /// Whether the next PDU should wait for the next batch, because this one is close to the segment or byte limit. An empty
+    /// batch always accepts a PDU.
     #[inline]
     pub fn is_full(&self, (segments_max, bytes_max): (usize, usize)) -> bool {
         self.total > 0 && (self.segments.len() + 4 > segments_max || self.total >= bytes_max)
     }
 
-    /// Appends to the headers; neighbours become one segment.
+    /// Appends `bytes` to the headers. Adjacent header segments are merged.
     #[inline]
     pub fn put(&mut self, bytes: &[u8]) {
         if bytes.is_empty() {
@@ -104,14 +104,14 @@ impl TxBatch {
         self.segments.push(Segment::Header { start: at, len: bytes.len() as u32 });
     }
 
-    /// Puts a piece of `bufs[index]`.
+    /// Appends a range of `bufs[index]`.
     #[inline]
     pub fn put_piece(&mut self, index: u32, start: usize, len: usize) {
         self.segments.push(Segment::Buf { index, start: start as u32, len: len as u32 });
         self.total += len;
     }
 
-    /// Puts so many zeroes.
+    /// Appends `len` zeroes.
     #[inline]
     pub fn put_zeroes(&mut self, len: usize) {
         for at in (0..len).step_by(ZEROES.len()) {
@@ -120,13 +120,13 @@ impl TxBatch {
         self.total += len;
     }
 
-    /// Puts the next bytes of the last of `loans`.
+    /// Appends the next `len` bytes of the last entry in `loans`.
     pub fn put_lent(&mut self, len: usize) {
         self.segments.push(Segment::Lent { index: self.loans.len() as u32 - 1, len: len as u32 });
         self.total += len;
     }
 
-    /// Takes the first `n` bytes, which are sent, out of the segments.
+    /// Removes the first `n` bytes from the segments, after they have been sent.
     pub fn cut(&mut self, n: usize) {
         let n = n.min(self.total);
         let mut left = n;
@@ -148,7 +148,7 @@ impl TxBatch {
         self.total -= n;
     }
 
-    /// Makes it empty, with memory for the next send.
+    /// Empties the batch, but keeps its memory for the next send.
     pub fn reset(&mut self) {
         self.bufs.clear();
         self.loans.clear();

@@ -1,5 +1,5 @@
-//! A channel that can be let go of while its device still has requests: who waits for them is told, and the device keeps their buffers
-//! for as long as it likes.
+//! A channel that can be abandoned while its device still has requests in flight. Those requests fail immediately, and the device
+//! keeps their buffers for as long as it needs them.
 
 use std::cell::{Cell, RefCell};
 use std::fmt;
@@ -9,19 +9,19 @@ use slab::Slab;
 
 use crate::{Buf, Bufs, Channel, Complete, CompletionQueue, IoErrorKind, Op, Request};
 
-/// See the module.
+/// A channel wrapper whose requests can be failed without waiting for the device.
 pub struct Tether {
     channel: Rc<dyn Channel>,
     out: Rc<Out>,
     is_cut: Cell<bool>,
 }
 
-/// What the device has. Its requests know this alone: with the channel they would keep each other.
+/// The requests in flight. They refer only to this struct, because a reference to the channel would form a cycle.
 struct Out {
     completions: CompletionQueue,
-    /// Requests of which the device has the buffers; none where nobody waits any more.
+    /// The original requests, whose buffers the device holds. An entry is `None` if its request has already been failed.
     requests: RefCell<Slab<Option<Request>>>,
-    /// A device that was let go of, until it has answered.
+    /// Keeps an abandoned channel open until the device has completed all requests.
     stays: RefCell<Option<Rc<dyn Channel>>>,
 }
 
@@ -32,14 +32,14 @@ impl fmt::Debug for Tether {
 }
 
 impl Tether {
-    /// One to `channel`, of the thread with this queue.
+    /// Wraps `channel`, which belongs to the thread that runs `completions`.
     pub fn new(channel: Rc<dyn Channel>, completions: CompletionQueue) -> Rc<Tether> {
         let out = Rc::new(Out { completions, requests: RefCell::default(), stays: RefCell::default() });
         Rc::new(Tether { channel, out, is_cut: Cell::new(false) })
     }
 
-    /// Lets go: everything fails, what is under way too. What was to be written is not with such a write any more. The device stays open
-    /// until it has answered.
+    /// Abandons the channel: all requests fail, including those in flight. A write in flight comes back without its buffers. The
+    /// device stays open until it has completed its requests.
     pub fn cut(&self) {
         self.is_cut.set(true);
         let mut requests = self.out.requests.borrow_mut();
@@ -86,7 +86,7 @@ impl Complete for Out {
 }
 
 impl Drop for Tether {
-    /// The thread ends, and with it everybody who could be told.
+    /// The thread is exiting, so no completion handler is left to run.
     fn drop(&mut self) {
         let mut requests = self.out.requests.borrow_mut();
         if !self.is_cut.get() {
@@ -100,7 +100,7 @@ mod tests {
     use super::*;
     use crate::IoError;
 
-    /// Keeps what it gets.
+    /// A channel that never completes its requests.
     #[derive(Default)]
     struct Stuck(RefCell<Vec<Request>>);
 
@@ -119,7 +119,7 @@ mod tests {
     #[derive(Default)]
     struct Told(RefCell<Vec<Answer>>);
 
-    /// Which request, the bytes that came with it, and its result.
+    /// A request's token, the size of its returned buffers, and its result.
     type Answer = (u64, usize, Result<(), IoError>);
 
     impl Complete for Told {
@@ -150,7 +150,7 @@ mod tests {
         queue.run();
         let gone = || Err(IoErrorKind::Gone.into());
         assert_eq!(told.0.take(), [(1, 0, gone()), (2, 512, gone()), (3, 0, gone())]);
-        // It answers after all.
+        // The device finally completes the requests.
         let late = stuck.0.take();
         assert_eq!(late.len(), 2);
         drop(tether);

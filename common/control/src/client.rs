@@ -1,4 +1,4 @@
-//! The commands' end.
+//! The control socket's client, which commands use.
 
 use std::io::{self, BufReader};
 use std::os::unix::net::UnixStream;
@@ -13,34 +13,34 @@ use serde_json::Value;
 use crate::wire::{Answer, Failure, Question, read_line, write_line};
 use crate::{SOCKET, VERSION, VIEW_SOCKET};
 
-/// Why a question has no answer.
+/// The reason why a control request failed.
 #[derive(Debug, thiserror::Error)]
 pub enum CallError {
-    /// Nobody listens, or not to this user.
+    /// No daemon is listening, or this user may not connect.
     #[error("{}", no_daemon(path, source))]
     NoDaemon {
-        /// The socket.
+        /// The socket's path.
         path: PathBuf,
-        /// The system's reason.
+        /// The underlying error.
         source: io::Error,
     },
-    /// No line came in time.
+    /// No line of the reply arrived in time.
     #[error("the node daemon did not answer `{op}` within {} s", waited.as_secs())]
     TimedOut {
-        /// What was asked.
+        /// The requested operation.
         op: String,
-        /// How long.
+        /// The timeout that expired.
         waited: Duration,
     },
-    /// The connection broke, or what came makes no sense.
+    /// The connection broke, or the reply is invalid.
     #[error("the node daemon's answer to `{op}`: {source}")]
     Broken {
-        /// What was asked.
+        /// The requested operation.
         op: String,
-        /// Why.
+        /// The underlying error.
         source: io::Error,
     },
-    /// The daemon said no.
+    /// The daemon rejected the request.
     #[error("{0}")]
     Refused(Failure),
 }
@@ -68,7 +68,7 @@ impl Client {
         Client::connect_to(&root.join(SOCKET))
     }
 
-    /// The same for a question that changes nothing: also for those who may only look on.
+    /// Connects for read-only requests. Falls back to the view socket if the user may not use the control socket.
     pub fn connect_to_view(root: &Root) -> Result<Client, CallError> {
         Client::connect(root).or_else(|refused| match &refused {
             CallError::NoDaemon { source, .. } if source.kind() == io::ErrorKind::PermissionDenied => {
@@ -85,7 +85,7 @@ impl Client {
         Ok(Client { stream: BufReader::new(stream) })
     }
 
-    /// Asks `op` with `body`; `limit` bounds the wait for each line of the answer.
+    /// Sends the request `op` with `body`. `limit` is the timeout for each line of the reply.
     pub fn call<T: DeserializeOwned>(
         &mut self,
         op: &str,
@@ -95,7 +95,7 @@ impl Client {
         self.call_with(op, body, limit, |_| ())
     }
 
-    /// The same, and hands each progress line to `progress`.
+    /// Like `call`, but passes each progress line to `progress`.
     pub fn call_with<T: DeserializeOwned>(
         &mut self,
         op: &str,

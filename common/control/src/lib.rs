@@ -1,4 +1,4 @@
-//! How commands talk to the node daemon: a local socket, JSON a line.
+//! The protocol between commands and the node daemon: one JSON object per line on a Unix socket.
 //!
 //! ```text
 //!   command                                   plinthd
@@ -7,17 +7,17 @@
 //!                                         ◀── {"ok":{..}}  or  {"error":{"kind":"..","message":".."}}
 //! ```
 //!
-//! One connection carries one question after the other. Both ends bound what they read; a client waits a bounded time for
-//! the next line and says what it waited for.
+//! A connection carries one request at a time. Both ends limit what they read. A client waits for each line with a timeout, and
+//! reports which request timed out.
 //!
-//! Only the daemon's own user and root are answered at [`SOCKET`]. A group may look on: it has a socket of its own,
-//! [`VIEW_SOCKET`], whose handler answers questions that change nothing.
+//! [`SOCKET`] serves only root and the daemon's own user. A group can be given read-only access through a separate socket,
+//! [`VIEW_SOCKET`], whose handler serves only requests that change nothing.
 
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 
 mod client;
 mod server;
-/// The lines themselves, for tests that bring them from elsewhere.
+/// The wire format, exposed for tests that supply their own lines.
 #[doc(hidden)]
 pub mod wire;
 
@@ -25,7 +25,7 @@ pub use client::{CallError, Client};
 pub use server::{Handler, Peer, Server};
 pub use wire::{Failure, LINE_BYTES_MAX, VERSION};
 
-/// Where the node daemon listens, below the root.
+/// The path of the control socket, below the configuration root.
 pub const SOCKET: &str = "/run/plinth/control";
-/// Where it answers those who may only look on, below the root.
+/// The path of the read-only socket, below the configuration root.
 pub const VIEW_SOCKET: &str = "/run/plinth/view";

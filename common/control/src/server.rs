@@ -1,4 +1,4 @@
-//! The daemon's end.
+//! The control socket's server, which runs in the daemon.
 
 use std::io::{self, BufReader};
 use std::os::fd::AsFd;
@@ -15,14 +15,14 @@ use serde_json::Value;
 use crate::VERSION;
 use crate::wire::{Answer, Failure, Question, read_line, write_line};
 
-/// Connections at a time; more wait to be accepted.
+/// The maximum number of concurrent connections. Further clients wait to be accepted.
 const CONNECTIONS_MAX: usize = 64;
-/// How long a connection may be silent between two questions.
+/// How long a connection may be idle between two requests.
 const IDLE: Duration = Duration::from_secs(60);
-/// Clients that wait to be accepted.
+/// The listen backlog.
 const BACKLOG: i32 = 128;
 
-/// Whom a socket is for.
+/// The users who may use a socket.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Audience {
     /// The daemon's own user, and root.
@@ -31,7 +31,7 @@ enum Audience {
     Group(u32),
 }
 
-/// Who asks.
+/// The credentials of a client.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Peer {
     /// Process id.
@@ -40,9 +40,9 @@ pub struct Peer {
     pub uid: u32,
 }
 
-/// Somebody who answers; called from one thread a connection.
+/// Handles control requests. Each connection calls it from its own thread.
 pub trait Handler: Send + Sync + 'static {
-    /// Answers `op`. `progress` tells the client how far it is; it is cheap to call often.
+    /// Handles the request `op`. `progress` sends a progress report to the client, and is cheap to call often.
     fn handle(
         &self,
         peer: Peer,
@@ -52,7 +52,7 @@ pub trait Handler: Send + Sync + 'static {
     ) -> Result<Value, Failure>;
 }
 
-/// A listening control socket. Dropping it removes the file, unless the socket was given by a supervisor.
+/// A listening control socket. Dropping it removes the file, unless a supervisor passed in the socket.
 #[derive(Debug)]
 pub struct Server {
     path: Option<PathBuf>,
@@ -61,13 +61,12 @@ pub struct Server {
 }
 
 impl Server {
-    /// Listens at `path`, whose directories are made. A socket that nobody listens on any more is replaced; a daemon that
-    /// does is an error.
+    /// Listens at `path`, creating its parent directories. Replaces a stale socket, but fails if a daemon is listening on it.
     pub fn bind(path: &Path, handler: Arc<dyn Handler>) -> io::Result<Server> {
         Server::bind_for(path, Audience::Owner, handler)
     }
 
-    /// The same for the members of the group with this number, too.
+    /// Like `bind`, but also admits the members of the group with ID `group`.
     pub fn bind_for_group(path: &Path, group: u32, handler: Arc<dyn Handler>) -> io::Result<Server> {
         Server::bind_for(path, Audience::Group(group), handler)
     }
@@ -88,7 +87,7 @@ impl Server {
         Server::serve(listener, Some(path.to_owned()), path, (audience, handler))
     }
 
-    /// Serves a socket that a supervisor made (sd_listen_fds(3)); its file stays.
+    /// Serves a socket that a supervisor created (sd_listen_fds(3)). Its file is never removed.
     pub fn adopt(listener: UnixListener, handler: Arc<dyn Handler>) -> io::Result<Server> {
         let address = listener.local_addr()?;
         let path = address.as_pathname().map(Path::to_owned).unwrap_or_default();
@@ -127,7 +126,7 @@ impl Server {
 impl Drop for Server {
     fn drop(&mut self) {
         self.stopping.store(true, Ordering::Release);
-        // Wakes the thread that accepts. Where that fails nobody listens any more.
+        // Wake the accepting thread. If this fails, nothing is listening any more.
         let _ = UnixStream::connect(&self.connect);
         if let Some(path) = &self.path
             && let Err(e) = std::fs::remove_file(path)
@@ -138,7 +137,7 @@ impl Drop for Server {
     }
 }
 
-/// Nobody can connect before the file has its owner and mode, whatever the umask is.
+/// Sets the file's owner and mode before listening, so that no client can connect earlier, whatever the umask is.
 fn listen(path: &Path, audience: Audience) -> io::Result<UnixListener> {
     let socket =
         rustix::net::socket_with(AddressFamily::UNIX, SocketType::STREAM, SocketFlags::CLOEXEC, None)?;
@@ -177,7 +176,7 @@ fn converse(stream: &UnixStream, audience: Audience, handler: &dyn Handler) -> i
     let peer = Peer { pid: credentials.pid.as_raw_nonzero().get(), uid: credentials.uid.as_raw() };
     let (mut input, mut output) = (BufReader::new(stream), stream);
     let own = rustix::process::geteuid().as_raw();
-    // Who belongs to a group was for the kernel to say, when it let them connect.
+    // For a group's socket, the kernel has already checked the membership on connect.
     if audience == Audience::Owner && peer.uid != 0 && peer.uid != own {
         let text = format!("user {} may not ask this daemon; user {own} and root may", peer.uid);
         return write_line(&mut output, &Answer::Error(Failure::new(Failure::ACCESS, text)));

@@ -1,49 +1,49 @@
-//! The lines.
+//! The wire format of the control socket.
 
 use std::io::{self, BufRead, Read, Write};
 
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-/// The protocol's version; both ends must have the same.
+/// The protocol version, which must be the same on both ends.
 pub const VERSION: u32 = 1;
-/// Bytes of one line.
+/// The maximum length of a line.
 pub const LINE_BYTES_MAX: u64 = 16 << 20;
 
-/// A refusal: a kind that programs match on, and words for people.
+/// An error reply, with a kind for programs and a message for people.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 #[error("{message}")]
 pub struct Failure {
-    /// The kind, in snake case; each operation says which it has.
+    /// The error kind, in snake case. Each operation documents its kinds.
     pub kind: String,
-    /// What, where, and what would be right.
+    /// The message, which says what failed, where, and how to correct it.
     pub message: String,
 }
 
 impl Failure {
-    /// Whoever asks may not.
+    /// The client lacks permission.
     pub const ACCESS: &str = "access";
-    /// The command speaks another [`VERSION`].
+    /// The client uses a different [`VERSION`].
     pub const VERSION: &str = "version";
     /// The daemon has no such operation.
     pub const UNKNOWN_OP: &str = "unknown_op";
     /// Something is in use.
     pub const BUSY: &str = "busy";
 
-    /// One of `kind`.
+    /// Creates a failure of the given `kind`.
     pub fn new(kind: &str, message: impl Into<String>) -> Self {
         Failure { kind: kind.to_owned(), message: message.into() }
     }
 }
 
-/// What a command asks.
+/// A request from a command.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Question {
-    /// [`VERSION`] of the command.
+    /// The client's [`VERSION`].
     pub version: u32,
     /// The operation.
     pub op: String,
-    /// What the operation needs to know.
+    /// The operation's arguments.
     #[serde(default)]
     pub body: Value,
 }
@@ -56,7 +56,7 @@ pub(crate) enum Answer {
     Error(Failure),
 }
 
-/// Reads one line; none at the end of the stream.
+/// Reads one line. Returns `None` at the end of the stream.
 pub fn read_line<T: for<'a> Deserialize<'a>>(from: &mut impl BufRead) -> io::Result<Option<T>> {
     let mut line = Vec::new();
     from.by_ref().take(LINE_BYTES_MAX).read_until(b'\n', &mut line)?;

@@ -1,4 +1,4 @@
-//! The layer: a device whose requests pass a gate.
+//! The block layer that passes a device's requests through an I/O gate.
 
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
@@ -14,7 +14,7 @@ use crate::{
     IoError, IoErrorKind, Op, Request, ResizeWatcher,
 };
 
-/// A device behind a gate. Several may share one gate, which then moves for all of them at once.
+/// A device behind an I/O gate. Several devices can share a gate, whose state then changes for all of them together.
 #[derive(Debug)]
 pub struct Gated {
     pub(super) below: Arc<dyn BlockDevice>,
@@ -22,7 +22,7 @@ pub struct Gated {
 }
 
 impl Gated {
-    /// `below`, for those who come through `gate`.
+    /// Puts `below` behind `gate`.
     pub fn new(below: Arc<dyn BlockDevice>, gate: Arc<Gate>) -> Self {
         Gated { below, gate }
     }
@@ -84,26 +84,26 @@ impl BlockDevice for Gated {
     }
 }
 
-/// No word of a gate.
+/// A value that the gate's state word never has.
 const CLOSED: u64 = u64::MAX;
 
-/// One thread's way through the gate. Requests that are under way keep it.
+/// A channel's gate state. Requests in flight hold a reference to it.
 struct Passage {
     id: u64,
     gate: Arc<Gate>,
     below: Rc<dyn Channel>,
     completions: CompletionQueue,
-    /// The gate when this was opened.
+    /// The gate's state when the channel was opened.
     opened: Seen,
-    /// The gate when this looked last.
+    /// The gate's state at the last check.
     seen: Cell<Seen>,
-    /// The word of the gate with which requests pass, and need no closer look.
+    /// The state word for which requests pass without further checks.
     open: Cell<u64>,
-    /// Requests with the device that passed since the last move, and before it.
+    /// The requests in flight that passed after (`since`) and before (`before`) the gate's last transition.
     since: Cell<usize>,
     before: Cell<usize>,
     waiting: RefCell<VecDeque<Request>>,
-    /// The gate does not wait for this one.
+    /// Whether the channel is idle, so that the gate does not wait for it.
     resting: Cell<bool>,
 }
 
@@ -144,7 +144,7 @@ impl Drop for GatedChannel {
 }
 
 impl Passage {
-    /// The gate may have moved: those who waited go first.
+    /// Catches up with the gate's transitions. Queued requests are handled before new ones.
     fn look(self: &Rc<Self>) {
         if self.resting.take() {
             self.gate.resume(self.id);
@@ -158,7 +158,7 @@ impl Passage {
             }
         }
         if self.ruling() != Ruling::Wait {
-            // Not borrowed while a device runs.
+            // Take the queue, so that it is not borrowed while the device runs.
             for request in self.waiting.take() {
                 self.rule(request);
             }

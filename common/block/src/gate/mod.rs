@@ -1,5 +1,5 @@
-//! The gate before storage that a cluster shares: a unit, a replica, a volume. It is open at an epoch, frozen, or fenced. The
-//! cluster alone moves it; [`Gated`] is the layer that keeps to it.
+//! The I/O gate in front of storage that a cluster shares: a LUN, a replica or a volume. A gate is open at an epoch, frozen or
+//! fenced. Only the cluster changes its state, and the [`Gated`] layer enforces it.
 //!
 //! ```text
 //!   cluster ── Gate::set ──▶ ┌ Gate ┐ ◀── one load a request ── channels of Gated, on any thread ──▶ device
@@ -7,9 +7,9 @@
 //!                                                        nothing is under way that passed before
 //! ```
 //!
-//! Invariants: the epoch never goes back. What was opened before a fence, or during it, is refused for ever, also after the gate
-//! opened again: it belongs to a life that is over. A move is settled when no request is with the device that passed before it; only then may
-//! others build on it.
+//! Invariants: the epoch never decreases. A channel opened before or during a fence is rejected forever, even after the gate
+//! reopens, because it belongs to a fenced incarnation. A transition is settled once all requests that passed before it have
+//! completed. Only then may others rely on it.
 
 mod device;
 #[cfg(test)]
@@ -22,7 +22,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use crate::Caller;
 pub use device::Gated;
 
-/// What the gate says to a request.
+/// The state of an I/O gate, which decides what happens to requests.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum GateState {
     /// Requests pass.
@@ -35,24 +35,24 @@ pub enum GateState {
         /// The membership epoch that froze it.
         epoch: u64,
     },
-    /// Requests are refused.
+    /// Requests are rejected.
     Fenced {
         /// The membership epoch that fenced it.
         epoch: u64,
     },
 }
 
-/// What becomes of reads while writes are fenced off.
+/// The policy for reads while the gate is fenced.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum FencedReads {
-    /// They are refused too.
+    /// Reads are rejected, like writes.
     #[default]
     Refused,
-    /// They pass, and may see what is out of date.
+    /// Reads pass, and may return stale data.
     Served,
 }
 
-/// See the module.
+/// An I/O gate, which lets requests pass, queues them or rejects them, according to the cluster's state.
 #[derive(Debug, Default)]
 pub struct Gate {
     /// The state in the two low bits, the epoch above them.
@@ -66,16 +66,16 @@ const FROZEN: u64 = 1;
 const FENCED: u64 = 2;
 const STATE: u64 = 3;
 
-/// What only moves of the gate touch.
+/// The bookkeeping for gate transitions, which the fast path does not access.
 #[derive(Default)]
 struct Moves {
-    /// How many there were.
+    /// The number of transitions.
     count: u64,
-    /// How many of them fenced.
+    /// The number of transitions to the fenced state.
     fences: u64,
     passages: Vec<Passage>,
     last_id: u64,
-    /// Whoever waits for the end of what passed before a move.
+    /// The callbacks that wait for a transition to settle, with the transition's number.
     waiting: Vec<(u64, Done)>,
 }
 
@@ -85,11 +85,11 @@ type Done = Box<dyn FnOnce() + Send>;
 struct Passage {
     id: u64,
     caller: Caller,
-    /// The last move that is settled here: all of them while it rests.
+    /// The last transition that has settled on this channel. While the channel is idle, all transitions count as settled.
     settled: u64,
 }
 
-/// Of a channel with no request under way, which looks at the gate before it passes the next one.
+/// Marks an idle channel: it has no request in flight, and checks the gate before it passes the next one.
 const RESTING: u64 = u64::MAX;
 
 impl fmt::Debug for Moves {
@@ -103,7 +103,7 @@ impl Moves {
         self.passages.iter().all(|p| p.settled >= count)
     }
 
-    /// Takes out those who wait no longer.
+    /// Removes and returns the callbacks whose transitions have settled.
     fn due(&mut self) -> Vec<Done> {
         let settled = self.passages.iter().map(|p| p.settled).min().unwrap_or(u64::MAX);
         let (due, waiting) =
@@ -113,7 +113,7 @@ impl Moves {
     }
 }
 
-/// The gate as a channel saw it.
+/// A channel's snapshot of the gate's state.
 #[derive(Clone, Copy, Debug)]
 struct Seen {
     word: u64,
@@ -122,18 +122,18 @@ struct Seen {
 }
 
 impl Gate {
-    /// A gate that is open at epoch 0.
+    /// Creates a gate that is open at epoch 0.
     pub fn new(reads: FencedReads) -> Self {
         Gate { reads, ..Gate::default() }
     }
 
-    /// Whether a request may pass now. One load.
+    /// Whether a request may pass now. Costs one atomic load.
     #[inline]
     pub fn is_open(&self) -> bool {
         self.word() & STATE == OPEN
     }
 
-    /// The state.
+    /// Returns the current state.
     pub fn state(&self) -> GateState {
         let word = self.word();
         let epoch = word >> 2;
@@ -144,7 +144,7 @@ impl Gate {
         }
     }
 
-    /// Moves the gate. Returns false, and changes nothing, where `to` has an older epoch than the gate, or would end a fence in the
+    /// Changes the gate's state. Returns false and changes nothing if `to` has an older epoch, or would lift a fence in the
     /// fence's own epoch.
     #[must_use]
     pub fn set(&self, to: GateState) -> bool {
@@ -170,8 +170,8 @@ impl Gate {
         true
     }
 
-    /// Calls `done` once no request is with the device any more that passed before the gate's last move: at once, or on the thread
-    /// where the last of them ends.
+    /// Calls `done` once all requests that passed before the gate's last transition have completed. It runs either immediately,
+    /// or on the thread that completes the last such request.
     pub fn when_settled(&self, done: impl FnOnce() + Send + 'static) {
         let mut moves = self.moves();
         let count = moves.count;
@@ -196,7 +196,7 @@ impl Gate {
         Seen { word: self.word(), moves: moves.count, fences: moves.fences }
     }
 
-    /// A new channel, which `caller` reaches. Its number, and the gate at this moment.
+    /// Registers a channel that `caller` notifies. Returns its ID and the gate's current state.
     fn enter(&self, caller: Caller) -> (u64, Seen) {
         let mut moves = self.moves();
         moves.last_id += 1;
@@ -205,7 +205,7 @@ impl Gate {
         (id, Seen { word: self.word(), moves: moves.count, fences: moves.fences })
     }
 
-    /// Channel `id` has nothing under way that passed before move `count`.
+    /// Records that channel `id` has no request in flight from before transition `count`.
     fn settle(&self, id: u64, count: u64) {
         let mut moves = self.moves();
         if let Some(passage) = moves.passages.iter_mut().find(|p| p.id == id) {
@@ -216,7 +216,7 @@ impl Gate {
         due.into_iter().for_each(|done| done());
     }
 
-    /// Channel `id` may let requests pass again, by what the gate says from now on.
+    /// Marks channel `id` as active again. From now on, it obeys the gate's current state.
     fn resume(&self, id: u64) {
         let mut moves = self.moves();
         let count = moves.count;
@@ -225,7 +225,7 @@ impl Gate {
         }
     }
 
-    /// Channel `id` is gone, and everything that it had under way.
+    /// Unregisters channel `id`, which has no requests left in flight.
     fn leave(&self, id: u64) {
         let mut moves = self.moves();
         moves.passages.retain(|p| p.id != id);

@@ -1,4 +1,4 @@
-//! A channel that keeps to the rule of [`Losses`].
+//! A channel wrapper that enforces the rules of [`Losses`].
 
 use std::cell::Cell;
 use std::rc::{Rc, Weak};
@@ -7,12 +7,12 @@ use std::sync::Arc;
 use super::{Begun, Losses};
 use crate::{Channel, Complete, Found, IoError, IoErrorKind, Op, Request};
 
-/// Asks a device whether it failed to write something back since it was asked last, by whichever channel.
+/// Asks a device whether a writeback has failed since any channel last asked.
 pub type News = Box<dyn Fn() -> Option<IoError>>;
 
 impl Losses {
-    /// `below`, a channel of the device that these losses are of, as its users shall see it. Without a `volatile` cache the
-    /// device forces every write. Where it has no `news`, the outcome of each request has to do.
+    /// Wraps `below`, a channel of the device whose losses are tracked. If `volatile` is false, the device treats every write as
+    /// FUA. Without `news`, only the result of each request reveals a loss.
     pub fn guard(
         self: &Arc<Self>,
         below: Rc<dyn Channel>,
@@ -36,7 +36,7 @@ struct Guard {
     losses: Arc<Losses>,
     volatile: bool,
     news: Option<News>,
-    /// A flush of this channel is on its way that the losses' turn moved on with.
+    /// Whether this channel's flush that advanced `Losses::turn` is in flight.
     turned: Cell<bool>,
 }
 

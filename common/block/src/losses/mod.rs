@@ -1,23 +1,23 @@
-//! Data that a device took and then could not put on its medium.
+//! Tracks data that a device accepted but failed to write to stable storage.
 //!
-//! A kernel tells of a failed write-back once for each open file, to whoever asks first, and has nothing left to write
-//! afterwards: of several flushes and FUA writes at a time one fails, and the next flush succeeds, while the data are gone.
-//! [`Losses`] does not forget. For all channels of a device, and whatever the error, it holds that
+//! The kernel reports a failed writeback once per open file, to the first caller, and then has nothing left to write. Of several
+//! concurrent flushes and FUA writes only one fails, and the next flush succeeds although the data is lost. [`Losses`] remembers
+//! the failure. For all channels of a device and for any error, it guarantees:
 //!
-//! * a flush or FUA write that ends after a loss was noticed, and began before, fails;
-//! * a flush fails as long as something of what was lost was neither written again nor discarded.
+//! * A flush or FUA write fails if a loss was detected while it was in flight.
+//! * Flushes fail until all lost data has been rewritten or discarded.
 //!
-//! No kernel says either what was lost. It is taken to be all that was written since the last flush that went well: write by
-//! write where these were few ([`soft`]), else everything between the first byte and the last. With every write forced there is
-//! nothing of the kind, and who wrote was told.
+//! The kernel does not report what was lost either, so everything written since the last successful flush counts as lost. If
+//! there were few writes, they are tracked individually ([`soft`]). Otherwise the loss spans from the lowest to the highest byte
+//! written. If every write is FUA, there are no unflushed writes, and each writer receives its own error.
 //!
 //! ```text
 //!   write ─▶ device ─▶ noted as soft ─▶ epoch as at its start? ─ yes ─▶ answered       no ─▶ it may be among the lost
 //!   flush ─▶ device ─▶ any news? ─▶ epoch as at its start, nothing lost? ─ yes ─▶ what was soft at its start is safe
 //! ```
 //!
-//! A write notes itself before it looks at the epoch, and a loss moves the epoch before it looks at the notes: one of them sees
-//! the other. That is why all of these accesses are sequentially consistent.
+//! A write records itself as unflushed ("soft") before it reads the epoch, and a loss increments the epoch before it reads those
+//! records. At least one therefore sees the other, provided that all of these accesses are sequentially consistent.
 
 mod guard;
 mod ranges;
@@ -33,15 +33,16 @@ pub use guard::News;
 use ranges::Ranges;
 use soft::Soft;
 
-/// What a device may have lost, for all of its channels. See the module.
+/// Tracks a device's unflushed and lost writes across all of its channels.
 #[derive(Debug, Default)]
 pub struct Losses {
-    /// Losses that were noticed.
+    /// The number of detected losses.
     epoch: AtomicU64,
-    /// Writes go into the one of this parity. It moves on with a flush, which makes the other one safe.
+    /// Its parity selects the set in `soft` that records new writes. A flush increments it, and makes the other set's writes
+    /// durable.
     turn: AtomicU64,
     soft: [Soft; 2],
-    /// Something is lost: writes look whether it is theirs.
+    /// Whether any data is lost. If so, each write checks whether it replaces lost data.
     any: AtomicBool,
     state: Mutex<State>,
 }
@@ -50,17 +51,17 @@ pub struct Losses {
 struct State {
     lost: Ranges,
     why: Option<IoError>,
-    /// A flush is on its way that `turn` moved on with.
+    /// Whether the flush that incremented `turn` is in flight.
     flushing: bool,
 }
 
-/// How things were when a flush began.
+/// The state at the start of a flush.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Begun {
     epoch: u64,
-    /// Nothing was lost.
+    /// Whether no data was lost.
     clean: bool,
-    /// `turn` moved on with it.
+    /// Whether this flush incremented `turn`.
     turned: bool,
 }
 
@@ -75,25 +76,25 @@ impl Begun {
 }
 
 impl Losses {
-    /// Why flushes fail at present: data were lost, and not written again.
+    /// Returns the error with which flushes fail, if lost data has not been rewritten yet.
     pub fn pending(&self) -> Option<IoError> {
         let state = self.lock();
         state.why.filter(|_| !state.lost.is_empty())
     }
 
-    /// Somebody knows of the loss, and takes the data as they are: flushes succeed again.
+    /// Acknowledges the loss and accepts the current data, so that flushes succeed again.
     pub fn accept(&self) {
         let mut state = self.lock();
         state.lost = Ranges::default();
         self.any.store(false, SeqCst);
     }
 
-    /// Whether nothing was written since the last flush that need not have been forced.
+    /// Whether there has been no write without FUA since the last flush.
     pub fn is_flushed(&self) -> bool {
         self.soft.iter().all(Soft::is_empty)
     }
 
-    /// A flush by other ways than a channel's; `news` as in [`Losses::guard`].
+    /// Performs a flush that does not go through a channel. For `news`, see [`Losses::guard`].
     pub fn flush(
         &self,
         flush: impl FnOnce() -> Result<(), IoError>,
@@ -112,7 +113,7 @@ impl Losses {
         self.epoch.load(SeqCst)
     }
 
-    /// A write that began at `epoch` is in the device's cache.
+    /// Records that a write that started at `epoch` has reached the device's cache.
     fn written(&self, epoch: u64, offset: u64, len: u64) {
         self.soft[(self.turn.load(SeqCst) & 1) as usize].note(offset, len);
         if self.epoch() != epoch || self.any.load(SeqCst) {
@@ -120,14 +121,14 @@ impl Losses {
         }
     }
 
-    /// Nobody wants to have the bytes back.
+    /// Records a discard, after which the range's old data no longer matters.
     fn discarded(&self, epoch: u64, offset: u64, len: u64) {
         if self.any.load(SeqCst) {
             self.replaced(epoch, offset, len, false);
         }
     }
 
-    /// Bytes have new content, or none that matters. What was written while a loss was noticed may be a part of that.
+    /// Records that a range was overwritten or discarded. A write during which a loss was detected may itself be lost.
     #[cold]
     fn replaced(&self, epoch: u64, offset: u64, len: u64, soft: bool) {
         let mut state = self.lock();
@@ -139,7 +140,7 @@ impl Losses {
         self.any.store(!state.lost.is_empty(), SeqCst);
     }
 
-    /// A write that was forced ended. `news` is asked whether the device failed to write something back.
+    /// Handles the completion of a FUA write. `news` checks whether a writeback has failed.
     fn forced(
         &self,
         epoch: u64,
@@ -188,12 +189,12 @@ impl Losses {
         if begun.clean { Ok(()) } else { Err(state.reason()) }
     }
 
-    /// Nobody will know how a flush ended.
+    /// Abandons a flush whose result will never be known.
     fn flush_dropped(&self) {
         self.lock().flushing = false;
     }
 
-    /// With bad news, everything that is soft may be gone.
+    /// If `news` reports a writeback error, marks all unflushed writes as lost.
     fn notice(&self, state: &mut State, news: Option<IoError>) {
         let Some(error) = news else { return };
         self.epoch.fetch_add(1, SeqCst);

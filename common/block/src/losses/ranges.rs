@@ -1,12 +1,12 @@
-//! A set of bytes as ranges that do not touch.
+//! A set of bytes, stored as ranges that neither overlap nor touch.
 
 use std::collections::BTreeMap;
 
-/// Ranges that a set is kept in at most: all that writes were noted as, before a flush and since. What would split it further stays
-/// in it.
+/// The maximum number of ranges in a set: enough for all writes recorded before and after a flush. At this limit, a removal that
+/// would split a range is ignored.
 const RANGES_MAX: usize = 2 * super::soft::NOTES_MAX;
 
-/// First byte to the one after the last.
+/// Maps each range's start to its exclusive end.
 #[derive(Debug, Default)]
 pub(super) struct Ranges(BTreeMap<u64, u64>);
 
@@ -28,7 +28,7 @@ impl Ranges {
             self.0.insert(start, end);
             return;
         }
-        // Joined to a neighbour, with what lies between.
+        // The set is full, so merge the range with a neighbour, including the gap between them.
         match self.0.range(..start).next_back().map(|(&s, _)| s) {
             Some(before) => self.0.insert(before, end),
             None => self.0.pop_first().and_then(|(_, e)| self.0.insert(start, e)),

@@ -1,33 +1,34 @@
-//! What was written and not forced since a flush, noted by many threads without a lock: write by write while they are few.
+//! Records the writes without FUA since a flush. Many threads can record without a lock. Writes are tracked individually as long
+//! as there are few.
 
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering::SeqCst};
 
-/// Writes that are noted one by one; with more, only the hull of all of them is known.
+/// The maximum number of individually recorded writes. Beyond it, only the range that encloses all writes is known.
 pub(super) const NOTES_MAX: usize = 256 * 1024;
-/// Notes that there is memory for at first; each time that it is full there is as much again.
+/// The initial capacity for records. It doubles whenever it is full.
 const NOTES_FIRST: usize = 1024;
 const GROWTHS: usize = (NOTES_MAX / NOTES_FIRST).ilog2() as usize + 1;
-/// A note is a number of sectors in the low bits, and the first of them above.
+/// A record has the sector count in its low bits, and the first sector above them.
 const SECTOR: u64 = 512;
 const COUNT_BITS: u32 = 21;
 
 #[derive(Debug)]
 pub(super) struct Soft {
-    /// The hull.
+    /// `start` and `end` delimit the range that encloses all writes.
     start: AtomicU64,
     end: AtomicU64,
-    /// Notes; above [`NOTES_MAX`] where some did not fit.
+    /// The number of records. It exceeds [`NOTES_MAX`] if some did not fit.
     count: AtomicUsize,
     notes: Notes,
 }
 
-/// Memory for notes, which grows without moving.
+/// Storage for records, which grows without moving them.
 #[derive(Debug, Default)]
 struct Notes([OnceLock<Box<[AtomicU64]>>; GROWTHS]);
 
 impl Notes {
-    /// The place of note `at`; none beyond [`NOTES_MAX`].
+    /// Returns the slot of record `at`, or `None` beyond [`NOTES_MAX`].
     #[inline]
     fn get(&self, at: usize) -> Option<&AtomicU64> {
         let growth = (at / NOTES_FIRST).checked_ilog2().map_or(0, |n| n as usize + 1);
@@ -63,7 +64,7 @@ impl Soft {
             return;
         }
         let Some(note) = pack(offset, len) else { return self.count.store(NOTES_MAX + 1, SeqCst) };
-        // A write that goes on where the last one ended, or repeats it, needs no note of its own.
+        // A write that continues or repeats the previous write needs no record of its own.
         if let Some(last) = count.checked_sub(1).and_then(|at| self.notes.get(at)) {
             let old = last.load(SeqCst);
             if let Some(joined) = join(old, note)
@@ -112,7 +113,7 @@ fn unpack(note: u64) -> (u64, u64) {
     ((note >> COUNT_BITS) * SECTOR, (note & ((1 << COUNT_BITS) - 1)) * SECTOR)
 }
 
-/// One note for both, where `next` begins in `last` or at its end.
+/// Merges two records, if `next` starts within `last` or at its end.
 fn join(last: u64, next: u64) -> Option<u64> {
     let ((a, a_len), (b, b_len)) = (unpack(last), unpack(next));
     if b < a || b > a + a_len {
