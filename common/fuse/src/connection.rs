@@ -1,4 +1,4 @@
-//! The way back to the kernel.
+//! Sends replies to the kernel.
 
 use std::cell::{Cell, RefCell};
 use std::io::IoSlice;
@@ -14,18 +14,18 @@ use crate::wire::{
     AttrOut, Attributes, CreateOut, Entry, EntryOut, Folder, Lock, LockOut, Opened, OutHeader, SizeOut, Space,
 };
 
-/// Connections with something to read.
+/// The connections that have requests to read.
 pub(crate) type Ready = Rc<RefCell<Vec<usize>>>;
 
-/// The kernel's end of a file system. Clones are of the same one; its file stays open as long as one is there.
+/// A file system's connection to the kernel. Clones share the connection, whose file stays open until the last one is dropped.
 #[derive(Clone)]
 pub struct Connection(Rc<Shared>);
 
 struct Shared {
     fuse: Arc<OwnedFd>,
-    /// Requests without an answer.
+    /// The number of unanswered requests.
     in_flight: Cell<u32>,
-    /// It is not read until one is answered.
+    /// Whether reading is paused until a request is answered.
     full: Cell<bool>,
     key: usize,
     ready: Ready,
@@ -48,13 +48,13 @@ impl Connection {
         self.0.full.set(true);
     }
 
-    /// For a request that was just read.
+    /// Creates the reply for a request that was just read.
     pub(crate) fn begin(&self, unique: u64) -> Reply {
         self.0.in_flight.set(self.in_flight() + 1);
         self.reply(unique)
     }
 
-    /// The reply that [`Reply::later`] put off.
+    /// Recreates a reply that [`Reply::later`] deferred.
     pub fn reply(&self, unique: u64) -> Reply {
         Reply { connection: self.clone(), unique: Some(unique) }
     }
@@ -66,14 +66,14 @@ impl Connection {
             shared.ready.borrow_mut().push(shared.key);
         }
         match rustix::io::writev(shared.fuse.as_fd(), parts) {
-            // The request was given up by whoever asked, or the connection has ended.
+            // These errors mean that the caller abandoned the request, or that the connection has ended.
             Ok(_) | Err(Errno::NOENT | Errno::NODEV | Errno::PERM) => {}
             Err(e) => tracing::error!("the kernel does not take an answer: {e}"),
         }
     }
 }
 
-/// The reply to one request, to be given once; one that is dropped says EIO.
+/// The reply to one request, which can be sent once. Dropping it replies with EIO.
 #[must_use]
 pub struct Reply {
     connection: Connection,
@@ -81,7 +81,8 @@ pub struct Reply {
 }
 
 impl Reply {
-    /// Puts the reply off: [`Connection::reply`] gives it again for this number, which a block request can carry as its frame's token.
+    /// Defers the reply and returns its ID, from which [`Connection::reply`] recreates it. A block request can carry the ID as
+    /// its frame's token.
     pub fn later(mut self) -> u64 {
         self.unique.take().unwrap_or_default()
     }
@@ -98,22 +99,22 @@ impl Reply {
         self.bytes(value.as_bytes());
     }
 
-    /// It is done.
+    /// Replies with success and no data.
     pub fn done(self) {
         self.bytes(&[]);
     }
 
-    /// Refused, with a number of errno(3).
+    /// Replies with an errno(3) value.
     pub fn error(mut self, errno: i32) {
         self.send(|unique| OutHeader::error(unique, errno), &[]);
     }
 
-    /// What was read: of a file, a link's target, an extended attribute.
+    /// Replies with data: file content, a link's target or an extended attribute.
     pub fn bytes(mut self, bytes: &[u8]) {
         self.send(|unique| OutHeader::ok(unique, bytes.len()), bytes);
     }
 
-    /// What was read, in pieces of `len` bytes together; they are not copied.
+    /// Replies with data in several pieces that total `len` bytes, without copying them.
     pub fn pieces<T: std::ops::Deref<Target = [u8]>>(mut self, pieces: &[T], len: usize) {
         if let [only] = pieces {
             return self.bytes(only);
@@ -125,57 +126,57 @@ impl Reply {
         }
     }
 
-    /// So many bytes were written.
+    /// Replies with the number of bytes written.
     pub fn written(self, bytes: u32) {
         self.value(&SizeOut { size: bytes, padding: 0 });
     }
 
-    /// So many bytes an extended attribute has, or all of their names.
+    /// Replies with the size of an extended attribute, or of the list of their names.
     pub fn size(self, bytes: u32) {
         self.written(bytes);
     }
 
-    /// Where the next data or hole is.
+    /// Replies with the offset of the next data or hole.
     pub fn offset(self, offset: u64) {
         self.value(&offset);
     }
 
-    /// What a node is; the kernel goes by it for so long.
+    /// Replies with a node's attributes, which the kernel caches for `valid`.
     pub fn attributes(self, attributes: &Attributes, valid: Duration) {
         self.value(&AttrOut::new(attributes, valid));
     }
 
-    /// What was found or made. It counts as a lookup.
+    /// Replies with an entry that was found or created. This counts as a lookup.
     pub fn entry(self, entry: &Entry) {
         self.value(&EntryOut::from(entry));
     }
 
-    /// The file or folder is open.
+    /// Replies that the file or directory is open.
     pub fn opened(self, opened: &Opened) {
         self.value(opened);
     }
 
-    /// It was made, and is open.
+    /// Replies that the file was created and opened.
     pub fn created(self, entry: &Entry, opened: &Opened) {
         self.value(&CreateOut { entry: EntryOut::from(entry), opened: *opened });
     }
 
-    /// A folder's entries.
+    /// Replies with directory entries.
     pub fn folder(self, folder: &Folder) {
         self.bytes(folder.bytes());
     }
 
-    /// Who has a lock; one of the kind F_UNLCK: nobody.
+    /// Replies with the conflicting lock. A lock of type F_UNLCK means that there is none.
     pub fn lock(self, lock: &Lock) {
         self.value(&LockOut::from(lock));
     }
 
-    /// An ioctl(2) went well, and gives this.
+    /// Replies with the output of a successful ioctl(2).
     pub fn ioctl(self, output: &[u8]) {
         self.pieces(&[&[0; 16][..], output], 16 + output.len());
     }
 
-    /// Free space.
+    /// Replies with the file system's statistics.
     pub fn space(self, space: &Space) {
         self.value(space);
     }

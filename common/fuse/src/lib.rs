@@ -1,4 +1,4 @@
-//! File systems in user space: the kernel's FUSE protocol, and the loop that answers it on a [`reactor::Home`].
+//! File systems in user space: the kernel's FUSE protocol, and a server loop that runs on a reactor ([`reactor::Home`]).
 //!
 //! ```text
 //!   a file of the mount ── kernel ── /dev/fuse ──▶ Server ── wire::parse ──▶ FileSystem::call(request, reply)
@@ -6,8 +6,8 @@
 //!                                        └──────────── Connection ◀── Reply ◀───────┘
 //! ```
 //!
-//! [`wire`] has the bytes alone; a [`FileSystem`] sees them as [`wire::Operation`]s, and refuses those that it does not have. What
-//! the kernel asks for and [`wire::Operation`] does not know yet is one more variant there.
+//! [`wire`] contains only the wire format. A [`FileSystem`] receives requests as [`wire::Operation`]s, and rejects those that it
+//! does not implement. To support another kernel request, add a variant to [`wire::Operation`].
 
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 

@@ -1,5 +1,5 @@
-//! A FUSE file system that is mounted nowhere: the mount is only a descriptor (fsmount(2), Linux 5.2), with no folder, no name, and
-//! nothing that a crash could leave behind. The file system ends with its last user, unless the mount is moved to a folder.
+//! Detached FUSE mounts. The mount is only a descriptor (fsmount(2), Linux 5.2), so it has no mount point, no name, and nothing
+//! that a crash could leave behind. The file system ends with its last user, unless the mount is moved to a directory.
 
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
@@ -15,25 +15,25 @@ use rustix::mount::{
 /// The two ends of the file system.
 #[derive(Clone, Debug)]
 pub struct Mounted {
-    /// The server's end.
+    /// The `/dev/fuse` descriptor that the server reads.
     pub fuse: Arc<OwnedFd>,
-    /// The root, by O_PATH.
+    /// An O_PATH descriptor of the root.
     pub root: Arc<OwnedFd>,
 }
 
-/// Why there is no mount.
+/// An error while mounting.
 #[derive(Debug, thiserror::Error)]
 #[error("{what}: {source}")]
 pub struct MountError {
-    /// What was tried.
+    /// The step that failed.
     pub what: &'static str,
-    /// The system's reason.
+    /// The underlying error.
     pub source: io::Error,
 }
 
-/// Makes a file system that is called `source`. The kernel's first request waits at its server's end. `root_mode` says what its root
-/// is (`libc::S_IFDIR`, or `S_IFREG` for a file system of one file) and who may do what with it; `options` are flags such as
-/// `default_permissions`, or `NAME=VALUE`.
+/// Creates a file system named `source`. The kernel's first request then waits on the server's descriptor. `root_mode` is the
+/// root's permissions and type (`libc::S_IFDIR`, or `S_IFREG` for a single-file file system). `options` are flags such as
+/// `default_permissions`, or `NAME=VALUE` pairs.
 pub fn mount(source: &str, root_mode: u32, options: &[&str]) -> Result<Mounted, MountError> {
     let attributes = MountAttrFlags::MOUNT_ATTR_NODEV
         | MountAttrFlags::MOUNT_ATTR_NOSUID
@@ -41,7 +41,8 @@ pub fn mount(source: &str, root_mode: u32, options: &[&str]) -> Result<Mounted, 
     mount_as((source, None), root_mode, options, attributes)
 }
 
-/// The same for one that is to be moved to a folder: with its type, which the kernel shows behind `fuse.`, and what the mount allows.
+/// Like `mount`, for a file system that will be moved to a directory. Also sets the mount attributes, and the subtype that the
+/// kernel shows after `fuse.`.
 pub fn mount_as(
     (source, kind): (&str, Option<&str>),
     root_mode: u32,
@@ -69,15 +70,15 @@ pub fn mount_as(
     Ok(Mounted { fuse: Arc::new(fuse), root: Arc::new(root) })
 }
 
-/// A new `/dev/fuse`, which never waits.
+/// Opens `/dev/fuse` in non-blocking mode.
 pub fn open() -> io::Result<OwnedFd> {
     let flags = OFlags::RDWR | OFlags::CLOEXEC | OFlags::NONBLOCK;
     Ok(rustix::fs::open("/dev/fuse", flags, Mode::empty())?)
 }
 
 impl Mounted {
-    /// Ends the file system at once: every request of it fails, those that wait for an answer too. It has ended when this
-    /// says so.
+    /// Aborts the file system immediately. All of its requests fail, including those that await a reply. Success means that the
+    /// connection has ended.
     pub fn abort(&self) -> io::Result<()> {
         if self.has_ended()? {
             return Ok(());
@@ -91,14 +92,14 @@ impl Mounted {
         }
     }
 
-    /// The major and minor number that its files have.
+    /// Returns the major and minor device number of the file system.
     pub fn device(&self) -> io::Result<(u32, u32)> {
         let flags = AtFlags::EMPTY_PATH | AtFlags::STATX_DONT_SYNC;
         let stat = rustix::fs::statx(&self.root, "", flags, StatxFlags::INO)?;
         Ok((stat.stx_dev_major, stat.stx_dev_minor))
     }
 
-    /// Whether the kernel sends no more requests: it says so at the server's end.
+    /// Whether the kernel has ended the connection, which it signals on the server's descriptor.
     fn has_ended(&self) -> io::Result<bool> {
         let mut end = [PollFd::new(&self.fuse, PollFlags::empty())];
         poll(&mut end, Some(&Timespec { tv_sec: 0, tv_nsec: 0 }))?;
@@ -106,7 +107,7 @@ impl Mounted {
     }
 }
 
-/// Ends the file system of that [`Mounted::device`].
+/// Aborts the file system with the given [`Mounted::device`] number.
 pub fn abort((major, minor): (u32, u32)) -> io::Result<()> {
     let context = fsopen("fusectl", FsOpenFlags::FSOPEN_CLOEXEC)?;
     fsconfig_create(&context)?;
@@ -118,8 +119,8 @@ pub fn abort((major, minor): (u32, u32)) -> io::Result<()> {
     Ok(())
 }
 
-/// What the kernel calls a connection: the device number as it has it itself (MKDEV in include/linux/kdev_t.h), which programs see
-/// written in another way from minor 256 on.
+/// Returns the kernel's name for a connection: the device number in the kernel's internal encoding (MKDEV in
+/// include/linux/kdev_t.h). From minor 256 on, it differs from the encoding that programs see.
 fn connection(major: u32, minor: u32) -> u32 {
     major << 20 | minor
 }

@@ -1,4 +1,4 @@
-//! Has the kernel forget what it knows of a node.
+//! Notifications that invalidate the kernel's cached state of a node.
 
 use std::io::IoSlice;
 use std::ops::Range;
@@ -22,13 +22,14 @@ fn tell(fuse: impl AsFd, header: OutHeader, what: &[u8]) -> Result<bool, Errno> 
     }
 }
 
-/// Its attributes and ACLs; this waits for no request. False: the kernel does not know the node.
+/// Invalidates the node's attributes and ACLs, without waiting for any request. Returns false if the kernel does not know the
+/// node.
 pub fn forget_attributes(fuse: impl AsFd, node: u64) -> Result<bool, Errno> {
     forget(fuse, node, -1, 0)
 }
 
-/// Those, and the pages of these bytes, of which the dirty ones are written first. This waits for requests, and cannot be killed meanwhile: it is
-/// not for the process that answers them.
+/// Invalidates the attributes and the cached pages of `bytes`. Dirty pages are written first. This waits for requests and cannot
+/// be killed meanwhile, so the process that serves them must not call it.
 pub fn forget_pages(fuse: impl AsFd, node: u64, bytes: &Range<u64>) -> Result<bool, Errno> {
     let Ok(offset) = i64::try_from(bytes.start) else { return Ok(true) };
     forget(fuse, node, offset, i64::try_from(bytes.end).map_or(0, |end| end - offset))
@@ -49,7 +50,8 @@ pub fn grow(fuse: impl AsFd, node: u64, size: u64) -> Result<bool, Errno> {
     }
 }
 
-/// A name in a folder, with all below it that nobody uses. This waits for the folder's lock, and so for requests, as [`forget_pages`] does.
+/// Invalidates a directory entry and all unused entries below it. This waits for the directory's lock, and therefore for
+/// requests, as [`forget_pages`] does.
 pub fn forget_name(fuse: impl AsFd, folder: u64, name: &[u8]) -> Result<bool, Errno> {
     let what = [folder.as_bytes(), [name.len() as u32, 0].as_bytes(), name, &[0]].concat();
     tell(fuse, OutHeader::forget_name(what.len()), &what)

@@ -1,11 +1,11 @@
-//! Reads the kernel's requests, on the home of the file systems that answer them.
+//! Reads the kernel's requests, on the reactor of the file systems that serve them.
 //!
-//! The data of a write are received into buffers that may go to a device as they are, and those of a read are sent from the ones that
-//! it filled. /dev/fuse is read and written by plain calls, which never wait (O_NONBLOCK) and copy at once; the ring only says when
-//! there is something to read.
+//! Write data is received into buffers that can go to a device without a copy, and read data is sent from the buffers that the
+//! device filled. /dev/fuse is read and written with plain system calls, which never block (O_NONBLOCK) and copy immediately. The
+//! ring only reports readiness.
 //!
-//! Invariants: a request is answered once; a connection is read until the kernel has ended it or it is retired, and its file stays open
-//! until the last request of it was answered.
+//! Invariants: each request gets one reply. A connection is read until the kernel ends it or it is retired, and its file stays
+//! open until its last request has been answered.
 
 use std::borrow::Cow;
 use std::io::IoSliceMut;
@@ -25,13 +25,13 @@ use crate::wire::{
     HEAD_BYTES, Offer, Operation, OutHeader, Range, Request, TRANSFER_BYTES_MAX, is_write, parse,
 };
 
-/// Requests that the kernel may have in flight on one file system; a loop device has 128 places.
+/// The maximum number of requests in flight per file system. A loop device has a queue depth of 128.
 const IN_FLIGHT_MAX: u32 = 256;
-/// Requests read from one connection before the others have their turn.
+/// The maximum number of requests read from one connection before the other connections are served.
 const TURN_MAX: u32 = 64;
-/// Numbers of connections, which share a token with their place.
+/// The largest connection number. It shares a token with the connection's slot index.
 const NUMBER_MAX: u32 = (1 << 24) - 1;
-/// Sizes of the buffers that data are received into, in order: every run of 4 KiB times a power of two ends with one.
+/// The sizes of the receive buffers, in order. A write of 4 KiB times a power of two ends exactly at a buffer boundary.
 const LANDING: [usize; 9] =
     [4 << 10, 4 << 10, 8 << 10, 16 << 10, 32 << 10, 64 << 10, 128 << 10, 256 << 10, 512 << 10];
 
@@ -44,48 +44,48 @@ const _: () = {
     assert!(sum == TRANSFER_BYTES_MAX);
 };
 
-/// A file system. It lives on the server's home, and is dropped with its connection.
+/// A FUSE file system. It runs on the server's reactor, and is dropped with its connection.
 pub trait FileSystem {
-    /// What it wants of the kernel: [`crate::wire::feature`]s.
+    /// The [`crate::wire::feature`] flags to request from the kernel.
     fn features(&self) -> u64 {
         0
     }
 
-    /// How many of its requests may be without an answer. One whose requests wait for each other needs room for all of them.
+    /// The maximum number of unanswered requests. If requests can wait for each other, the limit must accommodate all of them.
     fn in_flight_max(&self) -> u32 {
         IN_FLIGHT_MAX
     }
 
-    /// The kernel has begun; this is what it offered.
+    /// Called after FUSE_INIT, with the capabilities that the kernel offered.
     fn begun(&self, _: &Offer) {}
 
-    /// Does what the kernel asks for, and replies, now or later. What it does not have, it answers with ENOSYS.
+    /// Handles a request and replies, now or later. Unimplemented operations must get ENOSYS.
     fn call(&self, request: &Request<'_>, reply: Reply);
 
-    /// The same for a write, whose `data` may be kept.
+    /// Handles a write request. The file system may keep `data`.
     fn write(&self, _request: &Request<'_>, _range: Range, _data: Bufs, reply: Reply) {
         reply.error(libc::EROFS);
     }
 
-    /// The kernel forgets so many lookups of `node`.
+    /// Called when the kernel drops `lookups` references to `node`.
     fn forget(&self, _node: u64, _lookups: u64) {}
 
-    /// Nobody waits for the request `unique` any more: it is to be answered soon, with EINTR where nothing was done.
+    /// Called when the request `unique` is interrupted. It must be answered soon, with EINTR if it had no effect.
     fn interrupt(&self, _unique: u64) {}
 }
 
-/// The resident that holds all connections of a home.
+/// The handler that owns all FUSE connections of a reactor.
 pub struct Server {
     context: Rc<HomeContext>,
     lane: u8,
     served: Slab<Rc<Served>>,
     ready: Ready,
     landing: Landing,
-    /// Connections that there were.
+    /// The number of connections so far.
     count: u32,
 }
 
-/// A file system, and where its requests come from.
+/// A file system and its connection.
 struct Served {
     file_system: Rc<dyn FileSystem>,
     connection: Connection,
@@ -93,21 +93,21 @@ struct Served {
     number: u32,
 }
 
-/// What is to be done with a connection after a look at it.
+/// The state of a connection after a round of reading.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Outcome {
-    /// There may be more.
+    /// More requests may be waiting.
     More,
-    /// Nothing there: the ring says when.
+    /// No request is waiting. The ring reports the next one.
     Empty,
-    /// Too much is in flight: the next answer goes on.
+    /// Too many requests are in flight. The next reply resumes reading.
     Full,
-    /// The kernel has ended it.
+    /// The kernel has ended the connection.
     Ended,
 }
 
 impl Server {
-    /// A server without connections.
+    /// Creates a server without connections.
     pub fn new(context: &Rc<HomeContext>, lane: u8) -> Server {
         Server {
             context: Rc::clone(context),
@@ -119,8 +119,8 @@ impl Server {
         }
     }
 
-    /// Serves another file system from now on: what `make` gives for the connection on `fuse`, a `/dev/fuse` with O_NONBLOCK. With
-    /// `resend`, the kernel is asked for what an earlier daemon left unanswered.
+    /// Starts serving the file system that `make` creates for the connection on `fuse`, a `/dev/fuse` with O_NONBLOCK. With
+    /// `resend`, asks the kernel to resend the requests that an earlier daemon left unanswered.
     pub fn add<E>(
         &mut self,
         fuse: Arc<OwnedFd>,
@@ -134,7 +134,7 @@ impl Server {
         let file_system = make(ring, &connection)?;
         self.count = self.count.wrapping_add(1) & NUMBER_MAX;
         if resend {
-            // A kernel that has nothing to send again, or cannot, says so; its other requests come all the same.
+            // This fails if the kernel has nothing to resend or cannot resend. Other requests still arrive.
             let asked = rustix::io::write(&*fuse, OutHeader::resend().as_bytes());
             if let Err(e) = asked {
                 tracing::warn!("the kernel does not send requests again: {e}");
@@ -146,8 +146,8 @@ impl Server {
         Ok(())
     }
 
-    /// Reads nothing more from `fuse`. Its file system is dropped, unless it holds itself until its last answer; what the kernel still
-    /// has stays there for the next daemon.
+    /// Stops reading from `fuse`. The file system is dropped, unless it keeps itself alive until its last reply. Unread requests
+    /// stay in the kernel for the next daemon.
     pub fn retire(&mut self, fuse: &Arc<OwnedFd>) {
         self.served.retain(|_, s| !Arc::ptr_eq(s.connection.fuse(), fuse));
     }
@@ -161,7 +161,7 @@ impl Server {
             let total = match self.landing.receive(connection.fuse()) {
                 Ok(total) => total,
                 Err(Errno::AGAIN) => return Outcome::Empty,
-                // Interrupted, or the request was taken back while it was read.
+                // The read was interrupted, or the request was withdrawn during the read.
                 Err(Errno::INTR | Errno::NOENT) => continue,
                 Err(Errno::NODEV) => return Outcome::Ended,
                 Err(e) => {
@@ -218,7 +218,7 @@ impl Resident for Server {
     fn event(&mut self, _: Mono, event: Event) {
         let Event::Ready { token } = event else { return };
         let (key, number) = (token as u32 as usize, (token >> 32) as u32);
-        // A place may have got another connection while the ring still watched the file of the one before.
+        // The slot may have been reused while the ring was still polling the previous connection's file.
         if self.served.get(key).is_some_and(|s| s.number == number) {
             self.ready.borrow_mut().push(key);
         }
@@ -250,7 +250,7 @@ impl Resident for Server {
     }
 }
 
-/// Where the next request is received.
+/// The buffers that receive the next request.
 struct Landing {
     head: [u8; HEAD_BYTES],
     bufs: [Buf; LANDING.len()],
@@ -261,14 +261,14 @@ impl Landing {
         Landing { head: [0; HEAD_BYTES], bufs: LANDING.map(|len| pool.get(len)) }
     }
 
-    /// Reads one request; how long it is.
+    /// Reads one request and returns its length.
     fn receive(&mut self, fuse: &OwnedFd) -> Result<usize, Errno> {
         let [a, b, c, d, e, f, g, h, i] = &mut self.bufs;
         let mut parts = [&mut self.head[..], a, b, c, d, e, f, g, h, i].map(IoSliceMut::new);
         rustix::io::readv(fuse, &mut parts)
     }
 
-    /// All of a request in one piece.
+    /// Returns the whole request as one contiguous slice.
     fn whole(&self, total: usize) -> Cow<'_, [u8]> {
         if total <= HEAD_BYTES {
             return Cow::Borrowed(&self.head[..total]);
@@ -282,7 +282,7 @@ impl Landing {
         Cow::Owned(whole)
     }
 
-    /// Takes out the first `len` bytes of data, and puts new buffers where they were.
+    /// Takes the buffers that hold the first `len` bytes of data, and replaces them with new ones.
     fn take(&mut self, mut len: usize, pool: &Pool) -> Bufs {
         let mut taken = Bufs::new();
         for (buf, size) in self.bufs.iter_mut().zip(LANDING) {

@@ -1,4 +1,4 @@
-//! System calls that have no safe form.
+//! System calls that have no safe wrapper.
 #![allow(unsafe_code)]
 
 use std::os::fd::{AsRawFd, BorrowedFd};

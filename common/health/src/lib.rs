@@ -127,7 +127,7 @@ impl Drop for InFlight {
 /// The state of one subject at one moment.
 #[derive(Clone, Debug)]
 pub struct Reading {
-    /// What was read.
+    /// The subject that was read.
     pub subject: Subject,
     /// How long its oldest unanswered request has waited.
     pub oldest_request: Option<Duration>,
@@ -136,7 +136,7 @@ pub struct Reading {
 }
 
 impl Reading {
-    /// Whether it has neither failed nor stalled.
+    /// Whether the subject has neither failed nor stalled.
     pub fn is_healthy(&self) -> bool {
         self.failure.is_none() && self.oldest_request.is_none_or(|age| age <= self.subject.stall_timeout)
     }

@@ -1,4 +1,4 @@
-//! Tells a link's neighbours where an address is.
+//! Announces to a link's neighbours that an address is on this host.
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -13,7 +13,8 @@ const ALL_NODES: Ipv6Addr = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 1);
 const ALL_NODES_MAC: [u8; 6] = [0x33, 0x33, 0, 0, 0, 1];
 const ICMPV6: u8 = 58;
 
-/// Its socket receives nothing. It is kept, since closing one takes the kernel tens of milliseconds.
+/// Sends ARP and neighbour discovery packets. Its socket receives nothing, and stays open because closing it takes the kernel
+/// tens of milliseconds.
 #[derive(Default)]
 pub struct Announcer(Option<OwnedFd>);
 
@@ -30,8 +31,8 @@ impl Announcer {
         })
     }
 
-    /// Asks for the link-layer address of `neighbour` in the name of `ip`. A router that ignores unsolicited announcements still
-    /// learns the sender of a request for its own address (RFC 826, RFC 4861 7.2.3).
+    /// Requests the link-layer address of `neighbour`, with `ip` as the sender. A router that ignores unsolicited announcements
+    /// still learns the sender of a request for its own address (RFC 826, RFC 4861 7.2.3).
     pub fn solicit(&mut self, link: &Link, ip: IpAddr, neighbour: IpAddr) -> io::Result<()> {
         let Some(mac) = link.mac else { return Ok(()) };
         let (to, protocol, packet) = match (ip, neighbour) {
@@ -49,7 +50,7 @@ impl Announcer {
         send_frame(self.socket()?, link.index, to, protocol as u16, &packet)
     }
 
-    /// Says once that `ip` is at `link`.
+    /// Sends one announcement that `ip` is on `link`.
     pub fn send(&mut self, link: &Link, ip: IpAddr) -> io::Result<()> {
         let Some(mac) = link.mac else { return Ok(()) };
         let socket = self.socket()?;

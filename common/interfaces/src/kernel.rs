@@ -1,11 +1,11 @@
-//! Interfaces and their addresses, by rtnetlink(7).
+//! Network interfaces and their addresses, through rtnetlink(7).
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr};
 
 use netlink::{Attributes, Message, Protocol, Socket, flag};
 
-/// struct ifinfomsg, struct ifaddrmsg
+/// The sizes of `struct ifinfomsg` and `struct ifaddrmsg`.
 const LINK_BYTES: usize = 16;
 const ADDRESS_BYTES: usize = 8;
 const IFLA_ADDRESS: u16 = 1;
@@ -18,25 +18,25 @@ const IFA_LABEL: u16 = 3;
 const IFA_BROADCAST: u16 = 4;
 const IFA_CACHEINFO: u16 = 6;
 const IFA_FLAGS: u16 = 8;
-/// As a lifetime of an address.
+/// An infinite address lifetime.
 pub const FOREVER: u32 = u32::MAX;
 
 /// An interface.
 #[derive(Clone, Debug)]
 pub struct Link {
-    /// The kernel's number for it.
+    /// The kernel's interface index.
     pub index: u32,
-    /// `eth0`
+    /// The interface name, such as `eth0`.
     pub name: String,
-    /// Of Ethernet.
+    /// The MAC address, if this is an Ethernet interface.
     pub mac: Option<[u8; 6]>,
-    /// Whether it is `lo`.
+    /// Whether this is the loopback interface.
     pub is_loopback: bool,
-    /// It is up, and has a carrier.
+    /// Whether the interface is up and has a carrier.
     pub carries: bool,
-    /// How often that came or went.
+    /// The number of times that the carrier was gained or lost.
     pub carrier_changes: u32,
-    /// The largest packet.
+    /// The maximum packet size.
     pub mtu: u32,
 }
 
@@ -45,24 +45,24 @@ pub struct Link {
 pub struct Address {
     /// The [`Link::index`].
     pub link: u32,
-    /// Itself.
+    /// The IP address.
     pub ip: IpAddr,
-    /// The bits of its subnet.
+    /// The prefix length of the subnet.
     pub prefix: u8,
-    /// A route to the subnet comes with it.
+    /// Whether the kernel adds a route to the subnet along with the address.
     pub brings_route: bool,
-    /// Of the subnet.
+    /// The subnet's broadcast address.
     pub broadcast: Option<Ipv4Addr>,
-    /// `eth0:1`
+    /// The address label, such as `eth0:1`.
     pub label: Option<String>,
 }
 
-/// How many an address of that family has.
+/// Returns the length of `ip` in bits.
 pub fn bits(ip: IpAddr) -> u8 {
     if ip.is_ipv4() { 32 } else { 128 }
 }
 
-/// As it stands in a packet.
+/// Returns the bytes of `ip` in network order.
 pub fn octets(ip: IpAddr) -> Vec<u8> {
     match ip {
         IpAddr::V4(ip) => ip.octets().into(),
@@ -70,12 +70,12 @@ pub fn octets(ip: IpAddr) -> Vec<u8> {
     }
 }
 
-/// The address that [`octets`] would give so.
+/// The inverse of [`octets`].
 pub fn ip_of(bytes: &[u8]) -> Option<IpAddr> {
     <[u8; 4]>::try_from(bytes).map(IpAddr::from).or(<[u8; 16]>::try_from(bytes).map(IpAddr::from)).ok()
 }
 
-/// A field of one of the kernel's structs.
+/// Reads a native-endian field of a kernel struct.
 pub fn u32_at(bytes: &[u8], at: usize) -> Option<u32> {
     bytes.get(at..)?.first_chunk().copied().map(u32::from_ne_bytes)
 }
@@ -112,7 +112,7 @@ impl Address {
         })
     }
 
-    /// Whether `other` is in its subnet.
+    /// Whether `other` is in this address's subnet.
     pub fn covers(&self, other: IpAddr) -> bool {
         let differing = match (self.ip, other) {
             (IpAddr::V4(a), IpAddr::V4(b)) => u128::from(a.to_bits() ^ b.to_bits()),
@@ -130,11 +130,11 @@ impl Address {
     }
 }
 
-/// The way to ask, in the network namespace of the thread that opened it.
+/// An rtnetlink socket, in the network namespace of the thread that opened it.
 pub struct Kernel(pub(crate) Socket);
 
 impl Kernel {
-    /// Needs no rights; changes do.
+    /// Opens the socket. Only changes need privileges.
     pub fn open() -> io::Result<Kernel> {
         Socket::open(Protocol::Route).map(Kernel)
     }
@@ -144,7 +144,7 @@ impl Kernel {
         Ok(self.0.dump(libc::RTM_GETLINK, &[0; LINK_BYTES])?.iter().filter_map(Link::of).collect())
     }
 
-    /// One of them.
+    /// Returns the interface with this index.
     pub fn link(&self, index: u32) -> io::Result<Link> {
         let mut body = [0; LINK_BYTES];
         body[4..8].copy_from_slice(&index.to_ne_bytes());
@@ -152,12 +152,13 @@ impl Kernel {
         found.ok_or_else(|| io::Error::from_raw_os_error(libc::ENODEV))
     }
 
-    /// The addresses of all of them.
+    /// Returns the addresses of all interfaces.
     pub fn addresses(&self) -> io::Result<Vec<Address>> {
         Ok(self.0.dump(libc::RTM_GETADDR, &[0; ADDRESS_BYTES])?.iter().filter_map(Address::of).collect())
     }
 
-    /// Adds it, or gives it new lifetimes. A search for duplicates would take a second, and find the node that has just died.
+    /// Adds the address, or updates its lifetimes. Duplicate address detection is disabled, because it would take a second and
+    /// find the node that has just died.
     pub fn put(&self, address: &Address, valid_s: u32, preferred_s: u32) -> io::Result<()> {
         let flags = if address.ip.is_ipv6() { libc::IFA_F_NODAD } else { 0 }
             | if address.brings_route { 0 } else { libc::IFA_F_NOPREFIXROUTE };
@@ -172,7 +173,7 @@ impl Kernel {
         self.0.ask(libc::RTM_NEWADDR, flag::CREATE | flag::REPLACE, &address.body(more)).map(drop)
     }
 
-    /// Takes it away, if it is there.
+    /// Removes the address, if it exists.
     pub fn remove(&self, address: &Address) -> io::Result<()> {
         match self.0.ask(libc::RTM_DELADDR, 0, &address.body(Attributes::new())) {
             Err(e) if matches!(e.raw_os_error(), Some(libc::EADDRNOTAVAIL | libc::ENODEV)) => Ok(()),

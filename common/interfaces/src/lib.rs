@@ -1,4 +1,4 @@
-//! The network interfaces of this machine, their addresses, and how neighbours are told of one.
+//! This host's network interfaces and addresses, and address announcements to neighbours.
 
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 

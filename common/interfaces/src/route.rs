@@ -1,4 +1,4 @@
-//! Where a packet goes next: routes and neighbours, by rtnetlink(7).
+//! Routes and neighbour entries, through rtnetlink(7).
 
 use std::io;
 use std::net::IpAddr;
@@ -8,7 +8,7 @@ use netlink::{Attributes, Message, flag};
 use crate::kernel::{ip_of, u32_at};
 use crate::{Kernel, bits, octets};
 
-/// struct rtmsg, struct ndmsg
+/// The size of both `struct rtmsg` and `struct ndmsg`.
 const HEADER_BYTES: usize = 12;
 const RTA_DST: u16 = 1;
 const RTA_OIF: u16 = 4;
@@ -23,31 +23,31 @@ const NTF_USE: u8 = 1;
 const NUD_SURE: u16 = libc::NUD_REACHABLE | libc::NUD_PERMANENT | libc::NUD_NOARP;
 const NUD_VALID: u16 = NUD_SURE | libc::NUD_STALE | libc::NUD_DELAY | libc::NUD_PROBE;
 
-/// The way to an address.
+/// The route to an address.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Route {
     /// The [`crate::Link::index`].
     pub link: u32,
-    /// None: the address is a neighbour's.
+    /// The next hop, or `None` if the address is directly reachable.
     pub gateway: Option<IpAddr>,
-    /// What the machine's own packets would come from.
+    /// The source address that this host's own packets would use.
     pub source: Option<IpAddr>,
-    /// The largest packet: the link's, or less where the route or a router on the way has said so.
+    /// The path MTU: the link's MTU, or less if the route or a router on the path has lowered it.
     pub mtu: u32,
-    /// The address is the machine's.
+    /// Whether the address belongs to this host.
     pub is_local: bool,
 }
 
-/// What the kernel knows of a machine on a link.
+/// An entry in the kernel's neighbour table.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Neighbour {
     /// The [`crate::Link::index`].
     pub link: u32,
-    /// Its address.
+    /// The neighbour's IP address.
     pub ip: IpAddr,
-    /// None: it has not answered.
+    /// The MAC address, or `None` if the neighbour has not replied.
     pub mac: Option<[u8; 6]>,
-    /// It has answered lately, or need not.
+    /// Whether the neighbour has replied recently, or the entry needs no confirmation.
     pub is_confirmed: bool,
 }
 
@@ -79,7 +79,8 @@ fn about_neighbour(link: u32, ip: IpAddr, flags: u8) -> Vec<u8> {
 }
 
 impl Kernel {
-    /// The way that the machine's own packet to `ip` would take; an error where there is none, or not to a single machine.
+    /// Returns the route that this host's own packet to `ip` would take. Fails if there is none, or if `ip` is not a unicast
+    /// address.
     pub fn route(&self, ip: IpAddr) -> io::Result<Route> {
         let mut header = [0; HEADER_BYTES];
         header[1] = bits(ip);
@@ -103,12 +104,12 @@ impl Kernel {
         })
     }
 
-    /// All of them.
+    /// Returns all neighbour entries.
     pub fn neighbours(&self) -> io::Result<Vec<Neighbour>> {
         Ok(self.0.dump(libc::RTM_GETNEIGH, &[0; HEADER_BYTES])?.iter().filter_map(Neighbour::of).collect())
     }
 
-    /// One of them, if the kernel has an entry.
+    /// Returns the entry for `ip` on `link`, if the kernel has one.
     pub fn neighbour(&self, link: u32, ip: IpAddr) -> io::Result<Option<Neighbour>> {
         match self.0.ask(libc::RTM_GETNEIGH, 0, &about_neighbour(link, ip, 0)) {
             Err(e) if e.raw_os_error() == Some(libc::ENOENT) => Ok(None),
@@ -116,9 +117,9 @@ impl Kernel {
         }
     }
 
-    /// Has the kernel ask for a neighbour, or make sure of it, as if it had a packet for it. Does not wait for the answer.
+    /// Makes the kernel resolve or reconfirm a neighbour, as if it had a packet to send there. Does not wait for the reply.
     pub fn solicit(&self, link: u32, ip: IpAddr) -> io::Result<()> {
-        // The question would take an admin's entry its permanence.
+        // The request would turn an administrator's permanent entry into a dynamic one.
         if self.neighbour(link, ip)?.is_some_and(|known| known.is_confirmed) {
             return Ok(());
         }

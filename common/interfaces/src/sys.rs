@@ -1,11 +1,11 @@
-//! The calls for which there is no safe way.
+//! System calls that have no safe wrapper.
 
 #![allow(unsafe_code)]
 
 use std::io;
 use std::os::fd::{AsRawFd, OwnedFd};
 
-/// Sends `payload` of the Ethernet type `protocol` by a packet(7) socket of datagrams, without waiting.
+/// Sends `payload` with the EtherType `protocol` on a packet(7) datagram socket, without blocking.
 pub fn send_frame(socket: &OwnedFd, link: u32, to: [u8; 6], protocol: u16, payload: &[u8]) -> io::Result<()> {
     let address = libc::sockaddr_ll {
         sll_family: libc::AF_PACKET as u16,
@@ -17,7 +17,7 @@ pub fn send_frame(socket: &OwnedFd, link: u32, to: [u8; 6], protocol: u16, paylo
         sll_addr: [to[0], to[1], to[2], to[3], to[4], to[5], 0, 0],
     };
     let (to, to_bytes) = ((&raw const address).cast(), size_of_val(&address) as libc::socklen_t);
-    // SAFETY: payload and address are there, with these lengths, until the call returns.
+    // SAFETY: the payload and the address are valid for these lengths until the call returns.
     let sent = unsafe {
         libc::sendto(
             socket.as_raw_fd(),

@@ -1,4 +1,4 @@
-//! Where an export is: the URIs of NetworkBlockDevice/nbd, doc/uri.md.
+//! The address of an NBD export, as a URI (NetworkBlockDevice/nbd, doc/uri.md).
 
 use std::fmt;
 use std::path::PathBuf;
@@ -6,29 +6,29 @@ use std::str::FromStr;
 use std::time::Duration;
 
 const PORT: u16 = 10809;
-/// Bytes of an export's name (proto.md, "Conventions").
+/// The maximum length of an export name (proto.md, "Conventions").
 const EXPORT_BYTES_MAX: usize = 4096;
 const TIMEOUT: Duration = Duration::from_secs(120);
 const TIMEOUT_S_MAX: u64 = 86_400;
 const RIGHT: &str = "nbd://HOST[:PORT]/EXPORT or nbd+unix:///EXPORT?socket=PATH is right";
 
-/// Where a server listens.
+/// The address of a server.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Server {
     /// A host's name or address, and a port.
     Tcp(String, u16),
-    /// A socket of this machine.
+    /// The path of a Unix socket.
     Unix(PathBuf),
 }
 
-/// An export.
+/// The address of an export.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Address {
-    /// Who has it.
+    /// The server that provides the export.
     pub server: Server,
-    /// Its name there; empty for the server's default.
+    /// The export's name, or empty for the server's default export.
     pub export: String,
-    /// How long requests wait for a server that is gone: `x-timeout`.
+    /// How long requests wait for an unreachable server (`x-timeout`).
     pub timeout: Duration,
 }
 
@@ -94,7 +94,7 @@ fn tcp(authority: &str) -> Result<Server, String> {
     Ok(Server::Tcp(host.to_ascii_lowercase(), number))
 }
 
-/// RFC 3986 2.1.
+/// Decodes percent-encoding (RFC 3986 2.1).
 fn decoded(text: &str) -> Result<String, String> {
     let wrong = || format!("{text}: two hexadecimal digits follow each %, and make UTF-8 without a zero");
     let (mut bytes, mut rest) = (Vec::new(), text.bytes());

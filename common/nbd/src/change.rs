@@ -1,11 +1,11 @@
-//! A change of an export's bytes, which outlives the request that asked for it.
+//! A modification of an export's data, which outlives the request that made it.
 
 use std::rc::Rc;
 
-/// What a range is to have.
+/// The new content of a range.
 #[derive(Clone, Debug)]
 pub(crate) enum Content {
-    /// These bytes, of which the first one belongs to the export's byte `base`.
+    /// Data whose first byte belongs at offset `base` of the export.
     Data {
         bytes: Rc<[u8]>,
         base: u64,
@@ -13,7 +13,7 @@ pub(crate) enum Content {
     Zeroes {
         unmap: bool,
     },
-    /// Anything.
+    /// Unspecified content.
     Trim,
 }
 
@@ -25,7 +25,7 @@ pub(crate) struct Change {
 }
 
 impl Content {
-    /// Its bytes for a range that it has; none where it has no data.
+    /// Returns the data for a subrange, or `None` if this content has no data.
     pub fn data(&self, start: u64, end: u64) -> Option<&[u8]> {
         match self {
             Content::Data { bytes, base } => Some(&bytes[(start - base) as usize..(end - base) as usize]),
@@ -33,7 +33,7 @@ impl Content {
         }
     }
 
-    /// The memory that it keeps, with that of keeping it.
+    /// Returns the memory that retaining this content uses, including overhead.
     pub fn cost(&self) -> u64 {
         const BESIDE: u64 = 512;
         BESIDE + if let Content::Data { bytes, .. } = self { bytes.len() as u64 } else { 0 }

@@ -1,4 +1,4 @@
-//! What the kernel is answered.
+//! The wire format of replies to the kernel.
 
 use std::time::Duration;
 
@@ -6,7 +6,7 @@ use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout};
 
 use super::Lock;
 
-/// The start of every reply.
+/// The header of every reply.
 #[derive(Clone, Copy, Debug, FromBytes, IntoBytes, Immutable, KnownLayout)]
 #[repr(C)]
 pub struct OutHeader {
@@ -16,22 +16,22 @@ pub struct OutHeader {
 }
 
 impl OutHeader {
-    /// A reply to `unique` with `payload` bytes behind it.
+    /// A successful reply to `unique`, followed by `payload` bytes.
     pub fn ok(unique: u64, payload: usize) -> Self {
         OutHeader { len: (size_of::<OutHeader>() + payload) as u32, error: 0, unique }
     }
 
-    /// A refusal with `errno`.
+    /// An error reply with `errno`.
     pub fn error(unique: u64, errno: i32) -> Self {
         OutHeader { len: size_of::<OutHeader>() as u32, error: -errno, unique }
     }
 
-    /// Has the kernel forget something of a node, which `payload` bytes say (FUSE_NOTIFY_INVAL_INODE).
+    /// Invalidates a node's cached state, as described by the following `payload` bytes (FUSE_NOTIFY_INVAL_INODE).
     pub(crate) fn forget(payload: usize) -> Self {
         OutHeader { error: 2, ..OutHeader::ok(0, payload) }
     }
 
-    /// The same for a name (FUSE_NOTIFY_INVAL_ENTRY).
+    /// Invalidates a directory entry (FUSE_NOTIFY_INVAL_ENTRY).
     pub(crate) fn forget_name(payload: usize) -> Self {
         OutHeader { error: 3, ..OutHeader::ok(0, payload) }
     }
@@ -41,20 +41,20 @@ impl OutHeader {
         OutHeader { error: 4, ..OutHeader::ok(0, payload) }
     }
 
-    /// Asks the kernel to send again what was read from it and not answered (FUSE_NOTIFY_RESEND).
+    /// Asks the kernel to resend the requests that were read but not answered (FUSE_NOTIFY_RESEND).
     pub fn resend() -> Self {
         OutHeader { len: size_of::<OutHeader>() as u32, error: 7, unique: 0 }
     }
 }
 
-/// What stat(2) says of a node.
+/// A node's attributes, as in stat(2).
 #[derive(Clone, Copy, Debug, Default, FromBytes, IntoBytes, Immutable, KnownLayout)]
 #[repr(C)]
 #[expect(missing_docs, reason = "the fields of stat(2); times in seconds, and what is left in nanoseconds")]
 pub struct Attributes {
     pub ino: u64,
     pub size: u64,
-    /// Of 512 bytes.
+    /// The allocated size in 512-byte blocks.
     pub blocks: u64,
     pub atime: u64,
     pub mtime: u64,
@@ -72,18 +72,18 @@ pub struct Attributes {
     pub flags: u32,
 }
 
-/// What a lookup finds.
+/// The result of a lookup.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Entry {
-    /// By this the kernel asks for it from now on, until it forgets it; 0: there is none, and that may be remembered.
+    /// The ID that the kernel uses for the node until it forgets it. 0 is a negative entry, which may be cached.
     pub node: u64,
-    /// With it, a node's number names one file for ever.
+    /// The node ID and generation together identify one file forever.
     pub generation: u64,
-    /// What it is.
+    /// The node's attributes.
     pub attributes: Attributes,
-    /// How long the kernel may go by it without another question.
+    /// How long the kernel may cache the entry.
     pub valid: Duration,
-    /// The same for the name, where that is another time.
+    /// How long the kernel may cache the name, if that differs from `valid`.
     pub name_valid: Option<Duration>,
 }
 
@@ -134,26 +134,26 @@ impl From<&Entry> for EntryOut {
     }
 }
 
-/// An open file or folder.
+/// An open file or directory.
 #[derive(Clone, Copy, Debug, Default, FromBytes, IntoBytes, Immutable, KnownLayout)]
 #[repr(C)]
 pub struct Opened {
-    /// The kernel names it by this.
+    /// The handle that the kernel passes in later requests.
     pub handle: u64,
-    /// [`Opened::DIRECT_IO`] and its like.
+    /// Flags such as [`Opened::DIRECT_IO`].
     pub flags: u32,
-    /// Of a file that the kernel reads by itself.
+    /// The ID of a backing file that the kernel reads directly (passthrough).
     pub backing: u32,
 }
 
 impl Opened {
-    /// Past the page cache.
+    /// Bypass the page cache.
     pub const DIRECT_IO: u32 = 1 << 0;
-    /// What the page cache has of it still holds.
+    /// The file's cached pages are still valid.
     pub const KEEP_CACHE: u32 = 1 << 1;
-    /// Nothing to do at a close.
+    /// Closing the file needs no flush.
     pub const NOFLUSH: u32 = 1 << 5;
-    /// Direct writes side by side.
+    /// Direct writes may run in parallel.
     pub const PARALLEL_DIRECT_WRITES: u32 = 1 << 6;
 }
 
@@ -164,7 +164,7 @@ pub(crate) struct CreateOut {
     pub opened: Opened,
 }
 
-/// A number of bytes: written, or of an extended attribute.
+/// A byte count: the bytes written, or the size of an extended attribute.
 #[derive(Clone, Copy, Debug, FromBytes, IntoBytes, Immutable, KnownLayout)]
 #[repr(C)]
 pub(crate) struct SizeOut {
@@ -187,12 +187,12 @@ impl From<&Lock> for LockOut {
     }
 }
 
-/// What statfs(2) says.
+/// File system statistics, as in statfs(2).
 #[derive(Clone, Copy, Debug, Default, FromBytes, IntoBytes, Immutable, KnownLayout)]
 #[repr(C)]
 #[expect(missing_docs, reason = "the fields of statfs(2)")]
 pub struct Space {
-    /// Of `frsize` bytes.
+    /// The total size in units of `frsize`.
     pub blocks: u64,
     pub bfree: u64,
     pub bavail: u64,
@@ -201,11 +201,11 @@ pub struct Space {
     pub bsize: u32,
     pub namelen: u32,
     pub frsize: u32,
-    /// Nothing yet.
+    /// Reserved.
     pub unused: [u32; 7],
 }
 
-/// Entries of a folder, as many as the kernel has room for.
+/// A buffer of directory entries, limited to the size that the kernel requested.
 #[derive(Debug)]
 pub struct Folder {
     bytes: Vec<u8>,
@@ -223,13 +223,13 @@ struct DirentOut {
 }
 
 impl Folder {
-    /// None yet, for a READDIR of `limit` bytes that is `plus` or not.
+    /// Creates an empty buffer for a READDIR of `limit` bytes, or for a READDIRPLUS if `plus` is set.
     pub fn new(limit: u32, plus: bool) -> Folder {
         Folder { bytes: Vec::new(), limit: limit as usize, plus }
     }
 
-    /// Adds `name`, behind which the kernel goes on at the offset `next`; false where there is no more room. A `plus` one counts as
-    /// a lookup of the entry, but where its node is 0.
+    /// Adds the entry `name`, after which the kernel continues at the offset `next`. Returns false if the entry does not fit.
+    /// With `plus`, the entry counts as a lookup unless its node is 0.
     #[must_use]
     pub fn push(&mut self, name: &[u8], next: u64, entry: &Entry) -> bool {
         let kind = (entry.attributes.mode & libc::S_IFMT) >> 12;

@@ -1,47 +1,49 @@
-//! The first request: what both ends can do.
+//! FUSE_INIT, the first request, which negotiates capabilities.
 
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout};
 
 use super::TRANSFER_BYTES_MAX;
 
-/// The protocol that is spoken. The major number never moved; minors add fields at the ends of structs.
+/// The protocol version. The major number has never changed, and minor versions append fields to structs.
 const MAJOR: u32 = 7;
 pub(super) const MINOR: u32 = 40;
-/// Older ones lack FUSE_INIT's `max_pages`, and 32 pages a request are few: Linux 4.20.
+/// The oldest supported minor version (Linux 4.20). Older versions lack FUSE_INIT's `max_pages`, and 32 pages per request are too
+/// few.
 const MINOR_MIN: u32 = 28;
 
-/// What a file system may want of the kernel beyond what every one gets here.
+/// Optional features that a file system can request, in addition to those that this server always requests.
 pub mod feature {
-    /// fcntl(2)'s locks are the file system's.
+    /// The file system implements fcntl(2) locks.
     pub const POSIX_LOCKS: u64 = 1 << 1;
-    /// Files are found by their numbers, through `.` and `..`: NFS can export them.
+    /// Files can be looked up by node ID, through `.` and `..`, so that NFS can export them.
     pub const EXPORT_SUPPORT: u64 = 1 << 4;
     /// The file system applies the umask itself.
     pub const DONT_MASK: u64 = 1 << 6;
-    /// flock(2)'s locks are the file system's.
+    /// The file system implements flock(2) locks.
     pub const FLOCK_LOCKS: u64 = 1 << 10;
-    /// A read looks whether the attributes still hold; with another time or size, the pages are forgotten.
+    /// A read revalidates the attributes, and invalidates the cached pages if the time or size has changed.
     pub const AUTO_INVAL_DATA: u64 = 1 << 12;
-    /// Entries of a folder come with what a lookup would say.
+    /// Directory entries include their lookup results.
     pub const READDIRPLUS: u64 = 1 << 13;
-    /// Only where somebody seems to want that.
+    /// READDIRPLUS is used only if the caller appears to need the attributes.
     pub const READDIRPLUS_AUTO: u64 = 1 << 14;
-    /// Lookups and reads of a folder side by side.
+    /// Lookups and reads of one directory may run in parallel.
     pub const PARALLEL_DIROPS: u64 = 1 << 18;
-    /// The kernel goes by ACLs, which are extended attributes.
+    /// The kernel enforces ACLs, which are stored as extended attributes.
     pub const POSIX_ACL: u64 = 1 << 20;
-    /// Targets of symbolic links are kept.
+    /// The kernel caches the targets of symbolic links.
     pub const CACHE_SYMLINKS: u64 = 1 << 23;
     /// Files that bypass the page cache can still be mapped with MAP_SHARED (Linux 6.6).
     pub const DIRECT_IO_ALLOW_MMAP: u64 = 1 << 36;
-    /// No question about a file's privileges with each write: the file system takes them away itself, or nobody runs its files.
+    /// The kernel does not query a file's privileges on each write. Either the file system clears them itself, or its files are
+    /// never executed.
     pub const HANDLE_KILLPRIV_V2: u64 = 1 << 28;
 }
 
-/// Reads may be in flight together.
+/// Several reads may be in flight concurrently.
 const ASYNC_READ: u64 = 1 << 0;
 const BIG_WRITES: u64 = 1 << 5;
-/// Direct IO does not wait for each of its requests.
+/// Direct I/O submits its requests without waiting for each one.
 const ASYNC_DIO: u64 = 1 << 15;
 const MAX_PAGES: u64 = 1 << 22;
 const INIT_EXT: u64 = 1 << 30;
@@ -61,7 +63,7 @@ struct InitIn {
     unused: u32,
 }
 
-/// What the kernel offers.
+/// The version and capabilities that the kernel offers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Offer {
     major: u32,
@@ -70,7 +72,7 @@ pub struct Offer {
     flags: u64,
 }
 
-/// The answer.
+/// The reply to FUSE_INIT.
 #[derive(Clone, Copy, Debug, Default, FromBytes, IntoBytes, Immutable, KnownLayout)]
 #[repr(C)]
 pub struct InitOut {
@@ -92,7 +94,7 @@ const _: () = assert!(size_of::<InitOut>() == 64);
 
 impl Offer {
     pub(super) fn read(arguments: &[u8]) -> Option<Offer> {
-        // Kernels before 5.17 send no second word of flags: what is missing is zero.
+        // Kernels before 5.17 send no second flags word, so missing bytes count as zero.
         let mut bytes = [0; size_of::<InitIn>()];
         let there = arguments.len().min(bytes.len());
         bytes[..there].copy_from_slice(&arguments[..there]);
@@ -101,17 +103,18 @@ impl Offer {
         Some(Offer { major: init.major, minor: init.minor, readahead: init.max_readahead, flags })
     }
 
-    /// Whether the kernel sends requests again when it is asked to (Linux 6.9).
+    /// Whether the kernel can resend requests on demand (Linux 6.9).
     pub fn resends(&self) -> bool {
         self.flags & HAS_RESEND != 0
     }
 
-    /// Whether it has all of these [`feature`]s.
+    /// Whether the kernel offers all of these [`feature`] flags.
     pub fn has(&self, features: u64) -> bool {
         self.flags & features == features
     }
 
-    /// The answer, with at most `background` requests in flight and what there is of `features`; none where the kernel is too old.
+    /// Builds the reply, which allows `background` requests in flight and enables the supported subset of `features`. Returns
+    /// `None` if the kernel is too old.
     pub fn answer(&self, background: u16, features: u64) -> Option<InitOut> {
         if self.major != MAJOR || self.minor < MINOR_MIN || !self.has(NEEDED) {
             return None;

@@ -1,7 +1,7 @@
-//! The bytes of the FUSE protocol (include/uapi/linux/fuse.h).
+//! The wire format of the FUSE protocol (include/uapi/linux/fuse.h).
 //!
-//! Every request starts with 40 bytes of header; the arguments of a WRITE take the next 40, so that its data begin at byte
-//! [`HEAD_BYTES`] and can be received where they are to stay. Numbers are in the machine's order.
+//! Every request starts with a 40-byte header. The arguments of a WRITE take the next 40 bytes, so its data starts at byte
+//! [`HEAD_BYTES`] and can be received directly into its final buffer. Numbers are in native byte order.
 
 mod answer;
 mod init;
@@ -14,14 +14,14 @@ pub use answer::{Attributes, Entry, Folder, Opened, OutHeader, Space};
 pub use init::{InitOut, Offer, feature};
 pub use request::{Changes, Forgotten, Malformed, Operation, Range, Request, When, is_write, parse};
 
-/// Bytes before the data of a WRITE.
+/// The offset of a WRITE's data within the request.
 pub const HEAD_BYTES: usize = 80;
-/// Bytes of one READ or WRITE at most.
+/// The maximum size of a READ or WRITE.
 pub const TRANSFER_BYTES_MAX: usize = 1 << 20;
-/// The root of a file system.
+/// The node ID of a file system's root.
 pub const ROOT: u64 = 1;
 
-/// A time since 1970.
+/// A time since the Unix epoch.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[expect(missing_docs, reason = "the names say it")]
 pub struct Time {
@@ -29,12 +29,12 @@ pub struct Time {
     pub nanos: u32,
 }
 
-/// A lock on a range of a file, or by flock(2) on all of it.
+/// A lock on a range of a file, or a flock(2) lock on the whole file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Lock {
-    /// The open file.
+    /// The handle of the open file.
     pub handle: u64,
-    /// Who has it: its own locks stand against nobody.
+    /// The lock's owner. Locks with the same owner never conflict.
     pub owner: u64,
     /// First byte.
     pub start: u64,
@@ -42,8 +42,8 @@ pub struct Lock {
     pub end: u64,
     /// F_RDLCK, F_WRLCK or F_UNLCK.
     pub kind: u32,
-    /// The process.
+    /// The process ID.
     pub pid: u32,
-    /// By flock(2).
+    /// Whether this is a flock(2) lock.
     pub whole_file: bool,
 }

@@ -1,4 +1,4 @@
-//! What the kernel asks for.
+//! The wire format of the kernel's requests.
 
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout};
 
@@ -62,136 +62,136 @@ pub(super) struct InHeader {
 
 pub(super) const HEADER_BYTES: usize = size_of::<InHeader>();
 
-/// With the arguments of a WRITE.
+/// `HEAD_BYTES` covers the header and the arguments of a WRITE.
 const _: () = assert!(HEADER_BYTES + 40 == HEAD_BYTES);
 
 /// A request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Request<'a> {
-    /// Its number, which the reply repeats.
+    /// The request's ID, which the reply repeats.
     pub unique: u64,
-    /// The file or folder that it is about, by the number that the file system gave it.
+    /// The file or directory that the request refers to, by the node ID that the file system assigned.
     pub node: u64,
-    /// Who asks.
+    /// The caller's user ID.
     pub uid: u32,
-    /// The group of who asks.
+    /// The caller's group ID.
     pub gid: u32,
-    /// The process that asks; 0 for the kernel itself.
+    /// The caller's process ID, or 0 for the kernel itself.
     pub pid: u32,
-    /// What is asked for.
+    /// The requested operation.
     pub operation: Operation<'a>,
 }
 
-/// Bytes of an open file.
+/// A byte range of an open file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Range {
-    /// What the file system gave when the file was opened.
+    /// The handle that the file system returned on open.
     pub handle: u64,
-    /// First byte; in a folder, what the last entry named as the next.
+    /// The offset of the first byte. In a directory, the `next` offset of the previous entry.
     pub offset: u64,
-    /// How many.
+    /// The length in bytes.
     pub len: u32,
-    /// [`Range::MAPPED`] and its like.
+    /// Flags such as [`Range::MAPPED`].
     pub how: u32,
-    /// O_* of the open file.
+    /// The O_* flags of the open file.
     pub flags: u32,
 }
 
 impl Range {
-    /// A write of pages that were mapped.
+    /// The write comes from memory-mapped pages.
     pub const MAPPED: u32 = 1;
-    /// Past the page cache.
+    /// The I/O bypasses the page cache.
     pub const DIRECT: u32 = 1 << 1;
-    /// A write by which the file loses its set-ID bits.
+    /// The write must clear the file's set-ID bits.
     pub const TAKES_PRIVILEGES: u32 = 1 << 2;
 }
 
-/// What is asked for. Names are bytes without a zero.
+/// A FUSE operation. Names are byte strings without a terminating NUL.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 #[expect(missing_docs, reason = "fields have the names of the system calls that they come from")]
 pub enum Operation<'a> {
-    /// The first one: what the kernel can do. The server answers it.
+    /// The first request, with the kernel's capabilities. The server answers it.
     Init(Offer),
-    /// An entry of a folder.
+    /// Looks up a directory entry.
     Lookup { name: &'a [u8] },
-    /// Size, kind, owner, times.
+    /// Gets the attributes: size, type, owner and times.
     Getattr,
-    /// Some of them are changed.
+    /// Changes some attributes.
     Setattr(Changes),
-    /// Where a symbolic link leads.
+    /// Reads the target of a symbolic link.
     Readlink,
-    /// A new symbolic link.
+    /// Creates a symbolic link.
     Symlink { name: &'a [u8], target: &'a [u8] },
-    /// A new file, device, socket or FIFO.
+    /// Creates a file, device, socket or FIFO.
     Mknod { name: &'a [u8], mode: u32, rdev: u32, umask: u32 },
-    /// A new folder.
+    /// Creates a directory.
     Mkdir { name: &'a [u8], mode: u32, umask: u32 },
-    /// An entry that is no folder goes.
+    /// Removes an entry that is not a directory.
     Unlink { name: &'a [u8] },
-    /// An empty folder goes.
+    /// Removes an empty directory.
     Rmdir { name: &'a [u8] },
-    /// An entry gets another name, maybe in another folder (`to`); flags are RENAME_*.
+    /// Renames an entry, possibly into another directory (`to`). The flags are RENAME_*.
     Rename { name: &'a [u8], to: u64, new_name: &'a [u8], flags: u32 },
-    /// The node `of` gets one more name.
+    /// Creates a hard link to the node `of`.
     Link { of: u64, name: &'a [u8] },
-    /// A file is opened; flags are O_*.
+    /// Opens a file. The flags are O_*.
     Open { flags: u32 },
-    /// A file is made and opened.
+    /// Creates and opens a file.
     Create { name: &'a [u8], flags: u32, mode: u32, umask: u32 },
-    /// Bytes are wanted.
+    /// Reads data.
     Read(Range),
-    /// Bytes come in buffers of their own.
+    /// Writes data, which arrives in separate buffers.
     Write(Range),
-    /// A descriptor was closed: locks of `owner` are gone.
+    /// Reports that a descriptor was closed, which releases the locks of `owner`.
     Flush { handle: u64, owner: u64 },
-    /// The last descriptor was closed; with it, the lock of flock(2) that `unlock` had.
+    /// Reports that the last descriptor was closed, which releases the flock(2) lock of the owner `unlock`.
     Release { handle: u64, flags: u32, unlock: Option<u64> },
-    /// What was written is to be on the medium; `data` without what is not needed to read it.
+    /// Flushes a file to stable storage. With `data`, metadata that is not needed to read the file may be skipped.
     Fsync { handle: u64, data: bool },
-    /// A range is given space, zeroed or freed; the mode is FALLOC_FL_*.
+    /// Allocates, zeroes or frees a range. The mode is FALLOC_FL_*.
     Fallocate { handle: u64, offset: u64, len: u64, mode: u32 },
-    /// The next data or hole; `whence` is SEEK_DATA or SEEK_HOLE.
+    /// Finds the next data or hole. `whence` is SEEK_DATA or SEEK_HOLE.
     Lseek { handle: u64, offset: u64, whence: u32 },
-    /// A folder is opened.
+    /// Opens a directory.
     Opendir { flags: u32 },
-    /// Entries are wanted; `plus` with what a lookup of each would say.
+    /// Reads directory entries. With `plus`, each includes its lookup result.
     Readdir { range: Range, plus: bool },
-    /// A folder was closed.
+    /// Reports that a directory was closed.
     Releasedir { handle: u64 },
-    /// A folder's entries are to be on the medium.
+    /// Flushes a directory's entries to stable storage.
     Fsyncdir { handle: u64, data: bool },
-    /// Free space.
+    /// Gets the file system's statistics.
     Statfs,
-    /// Whether `uid` may do what R_OK, W_OK and X_OK in `mask` say.
+    /// Checks whether `uid` has the R_OK, W_OK and X_OK permissions in `mask`.
     Access { mask: u32 },
-    /// Who has a lock that stands against this one.
+    /// Finds a lock that conflicts with this one.
     Getlk(Lock),
-    /// A lock is taken or given back; `wait` until it can be.
+    /// Acquires or releases a lock. With `wait`, blocks until the lock is available.
     Setlk { lock: Lock, wait: bool },
-    /// An extended attribute is written; flags are XATTR_*.
+    /// Sets an extended attribute. The flags are XATTR_*.
     Setxattr { name: &'a [u8], value: &'a [u8], flags: u32 },
-    /// One is read, into `size` bytes; 0 asks how many there are.
+    /// Reads an extended attribute of at most `size` bytes. A `size` of 0 queries its length.
     Getxattr { name: &'a [u8], size: u32 },
-    /// Their names, each with a zero behind it.
+    /// Lists the names of the extended attributes, each terminated by a NUL.
     Listxattr { size: u32 },
-    /// One goes.
+    /// Removes an extended attribute.
     Removexattr { name: &'a [u8] },
-    /// An ioctl(2) whose number says what goes in and out.
+    /// An ioctl(2) whose command number encodes its input and output sizes.
     Ioctl { command: u32, input: &'a [u8], size: u32 },
-    /// The kernel forgets so many lookups of the node. No reply is expected.
+    /// Drops `lookups` references to the node. No reply is expected.
     Forget { lookups: u64 },
-    /// The same for many nodes.
+    /// Like `Forget`, for many nodes.
     ForgetAll(Forgotten<'a>),
-    /// Nobody waits for the request `unique` any more; it is to be answered soon. No reply is expected.
+    /// Interrupts the request `unique`, which must be answered soon. The interrupt itself gets no reply.
     Interrupt { unique: u64 },
-    /// The end. No reply is expected.
+    /// Ends the connection. No reply is expected.
     Destroy,
-    /// Something that is not known here, by its number.
+    /// An unknown opcode.
     Other(u32),
 }
 
-/// What a file's attributes become; those that are missing stay.
+/// New values for a file's attributes. Those that are `None` stay unchanged.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[expect(missing_docs, reason = "the attributes of stat(2)")]
 pub struct Changes {
@@ -202,22 +202,22 @@ pub struct Changes {
     pub atime: Option<When>,
     pub mtime: Option<When>,
     pub ctime: Option<When>,
-    /// Of an open file.
+    /// The file handle, if the change is made through an open file.
     pub handle: Option<u64>,
-    /// The file loses its set-ID bits.
+    /// Whether the file's set-ID bits must be cleared.
     pub takes_privileges: bool,
 }
 
-/// A time that a file gets.
+/// A new timestamp for a file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum When {
-    /// The file system's own clock says it.
+    /// The current time on the file system's own clock.
     Now,
-    /// This.
+    /// The given time.
     At(Time),
 }
 
-/// Pairs of a node and the number of its lookups.
+/// Pairs of a node ID and its lookup count.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Forgotten<'a>(&'a [u8]);
 
@@ -232,7 +232,7 @@ impl Iterator for Forgotten<'_> {
     }
 }
 
-/// A request that is not one.
+/// The error for a request that cannot be parsed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("the kernel sent {got} bytes that are no request (opcode {opcode:?})")]
 pub struct Malformed {
@@ -240,12 +240,13 @@ pub struct Malformed {
     opcode: Option<u32>,
 }
 
-/// Whether the request that begins with `head` is a WRITE: [`parse`] then wants no more than the head of it.
+/// Whether the request that starts with `head` is a WRITE, for which [`parse`] needs only the head.
 pub fn is_write(head: &[u8]) -> bool {
     InHeader::read_from_prefix(head).is_ok_and(|(header, _)| header.opcode == WRITE)
 }
 
-/// Reads one request of `total` bytes, of which `bytes` has all; of a WRITE, the first [`HEAD_BYTES`] are enough.
+/// Parses a request of `total` bytes. `bytes` must contain all of it, except that the first [`HEAD_BYTES`] are enough for a
+/// WRITE.
 pub fn parse(bytes: &[u8], total: usize) -> Result<Request<'_>, Malformed> {
     let malformed = |opcode| Malformed { got: total, opcode };
     let bytes = &bytes[..bytes.len().min(total)];
@@ -263,7 +264,7 @@ pub fn parse(bytes: &[u8], total: usize) -> Result<Request<'_>, Malformed> {
     })
 }
 
-/// What follows the header. Numbers are in the machine's order.
+/// The arguments that follow the header, in native byte order.
 struct Arguments<'a>(&'a [u8]);
 
 impl<'a> Arguments<'a> {
@@ -286,7 +287,7 @@ impl<'a> Arguments<'a> {
         Some(())
     }
 
-    /// A text with a zero behind it.
+    /// Reads a NUL-terminated string.
     fn name(&mut self) -> Option<&'a [u8]> {
         let end = self.0.iter().position(|b| *b == 0)?;
         let (name, rest) = self.0.split_at(end);
@@ -333,7 +334,7 @@ impl<'a> Arguments<'a> {
             size: has(3).then_some(size),
             atime: time(0, 4, 7),
             mtime: time(1, 5, 8),
-            // There is no bit that asks for the present time.
+            // No FATTR bit sets ctime to the current time.
             ctime: time(2, 10, 31),
             handle: has(6).then_some(handle),
             takes_privileges: has(11),
@@ -399,7 +400,7 @@ fn operation(opcode: u32, mut a: Arguments<'_>, total: usize) -> Option<Operatio
     })
 }
 
-/// What is about an open file or folder.
+/// Parses the operations on open files and directories.
 fn of_open(opcode: u32, mut a: Arguments<'_>, total: usize) -> Option<Operation<'_>> {
     const DATA: u32 = 1;
     Some(match opcode {
