@@ -1,4 +1,4 @@
-//! An export, as its users have it.
+//! An NBD export as a block device.
 
 use std::io;
 use std::rc::Rc;
@@ -13,10 +13,10 @@ use reactor::{Home, ResidentRef, ServedDevice};
 use crate::link::{Link, Shared};
 use crate::{Address, handshake};
 
-/// How long a thread that has just started may take for a job.
+/// The timeout for a job on a newly started reactor.
 const START_WAIT: Duration = Duration::from_secs(30);
 
-/// See the module. It is closed when it is dropped, whoever has channels.
+/// An open NBD export. Dropping it closes the export, even if channels are still open.
 #[derive(Debug)]
 pub struct Device {
     served: Arc<ServedDevice>,
@@ -25,7 +25,8 @@ pub struct Device {
 }
 
 impl Device {
-    /// Connects, and waits for that. `losses` are those of the export, from before too; `life` is dropped once it is closed.
+    /// Connects synchronously. `losses` tracks the export's lost writes, including those from earlier opens. `life` is dropped
+    /// once the export is closed.
     pub fn connect(
         name: &str,
         address: Address,
@@ -43,7 +44,7 @@ impl Device {
         Ok(Device { served, shared, link: link.inspect_err(|_| home.stop())? })
     }
 
-    /// Why requests wait or fail, where they do.
+    /// Explains why requests are waiting or failing, if they are.
     pub fn trouble(&self) -> Option<String> {
         let seconds = self.shared.address.timeout.as_secs();
         let condition = self.shared.condition();
@@ -61,9 +62,9 @@ impl Device {
         }
     }
 
-    /// Has it flushed and disconnected, without waiting for that. Later requests fail.
+    /// Flushes and disconnects asynchronously. Later requests fail.
     pub fn close(&self) {
-        // One that takes no mail has ended.
+        // If the message cannot be delivered, the link has already ended.
         let _ = self.link.tell(Link::close);
     }
 }
@@ -84,7 +85,7 @@ impl BlockDevice for Device {
     }
 
     fn open(&self, context: &ChannelContext) -> Result<Rc<dyn Channel>, IoError> {
-        // The link tells of losses by itself: a flush that had no server has lost nothing.
+        // The link reports losses itself. A flush that failed for lack of a server has lost nothing.
         let no_news = Box::new(|| None);
         Ok(self.shared.losses.guard(
             self.served.open(context)?,
@@ -100,10 +101,10 @@ impl BlockDevice for Device {
 
     fn accept_loss(&self) {
         self.shared.losses.accept();
-        // One that has ended has nothing to forget.
+        // If the link has ended, it has no state to clear.
         let _ = self.link.ask(START_WAIT, Link::accept_overtaken);
     }
 
-    /// An export keeps its size for as long as it is open.
+    /// An export's size never changes while it is open.
     fn watch(&self, _: Weak<dyn ResizeWatcher>) {}
 }

@@ -1,30 +1,31 @@
-//! Writes that were under way when a connection broke. The server may still make them, after newer ones of the next connection, and the
-//! protocol has no way to call them back. So sectors that got other content since are watched: one that has the old write's again
-//! was overtaken, and is an error until it is written anew.
+//! In-doubt writes: those that were in flight when a connection broke. The server may still execute them after newer writes from
+//! the next connection, and the protocol cannot cancel them. The client therefore monitors the sectors that have since received
+//! different data. If such a sector contains the old write's data again, it was overtaken, and returns errors until it is
+//! rewritten.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use crate::change::{Change, Content};
 
 pub(crate) const SECTOR: u64 = 512;
-/// Memory for old writes; beyond it the oldest are not watched any more.
+/// The memory limit for in-doubt writes. Beyond it, the oldest are no longer monitored.
 const COST_MAX: u64 = 128 << 20;
 const DOUBTS_MAX: usize = 1024;
 
 struct Doubt {
     old: Change,
-    /// First bytes of sectors with other content, and the first cookie of reads that have to see it.
+    /// Maps the offset of each sector with newer data to the cookie of the first read that must see that data.
     newer: BTreeMap<u64, u64>,
 }
 
 #[derive(Default)]
 pub(crate) struct Doubts {
     all: VecDeque<Doubt>,
-    /// First bytes of sectors.
+    /// The offsets of the sectors that a stale write has overwritten.
     overtaken: BTreeSet<u64>,
 }
 
-/// What a change leaves in a sector. Servers make zeroes of what is trimmed.
+/// Returns the data that a change leaves in a sector. Servers zero trimmed ranges.
 fn sector(content: &Content, at: u64) -> &[u8] {
     content.data(at, at + SECTOR).unwrap_or(&[0; SECTOR as usize])
 }
@@ -38,7 +39,7 @@ impl Doubts {
         }
     }
 
-    /// While a change is under way, its sectors may have anything.
+    /// Stops monitoring a range, because its content is undefined while a change is in flight.
     pub fn begins(&mut self, start: u64, end: u64) {
         for doubt in &mut self.all {
             while let Some((&at, _)) = doubt.newer.range(start..end).next() {
@@ -47,7 +48,7 @@ impl Doubts {
         }
     }
 
-    /// A change is made: reads from `cookie` on see it.
+    /// Records a completed change, which reads from `cookie` on must see.
     pub fn made(&mut self, change: &Change, cookie: u64) {
         self.overtaken.retain(|at| !(change.start..change.end).contains(at));
         for Doubt { old, newer } in &mut self.all {
@@ -63,13 +64,13 @@ impl Doubts {
         }
     }
 
-    /// Whether what is read of a range has to be looked at.
+    /// Whether data read from this range must be checked.
     pub fn watches(&self, start: u64, end: u64) -> bool {
         self.overtaken.range(start..end).next().is_some()
             || self.all.iter().any(|doubt| doubt.newer.range(start..end).next().is_some())
     }
 
-    /// Looks at what the read with `cookie` got at `start`; gives the first byte of it that was overtaken.
+    /// Checks the data that the read with `cookie` returned at `start`. Returns the offset of the first overtaken sector.
     pub fn judge(&mut self, start: u64, bytes: &[u8], cookie: u64) -> Option<u64> {
         let end = start + bytes.len() as u64;
         for Doubt { old, newer } in &self.all {
@@ -80,7 +81,7 @@ impl Doubts {
         self.overtaken.range(start..end).next().copied()
     }
 
-    /// The first range from `from` on that is watched, of `bytes` at most.
+    /// Returns the first monitored range at or after `from`, at most `bytes` long.
     pub fn next_watched(&self, from: u64, bytes: u64) -> Option<(u64, u64)> {
         let firsts = self.all.iter().filter_map(|doubt| doubt.newer.range(from..).next());
         let start = *firsts.min()?.0;
@@ -92,7 +93,7 @@ impl Doubts {
         self.all.is_empty()
     }
 
-    /// Nothing more is to be expected of old connections.
+    /// Stops monitoring, because no more writes from old connections are expected.
     pub fn end(&mut self) {
         self.all.clear();
     }
@@ -101,7 +102,7 @@ impl Doubts {
         self.overtaken.first().copied()
     }
 
-    /// Somebody takes the sectors as they are.
+    /// Accepts the current content of the overtaken sectors.
     pub fn accept(&mut self) {
         let overtaken = std::mem::take(&mut self.overtaken);
         self.all.iter_mut().for_each(|doubt| doubt.newer.retain(|at, _| !overtaken.contains(at)));

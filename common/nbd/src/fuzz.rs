@@ -1,4 +1,4 @@
-//! For tests/fuzz.
+//! The fuzz entry point for tests/fuzz.
 
 use std::io::{self, Read, Write};
 use std::time::Duration;
@@ -8,7 +8,7 @@ use block::{Buf, CompletionQueue, Op, Request, TxBatch};
 
 use crate::{Client, Export, handshake};
 
-/// A server that says these bytes, whatever it is told.
+/// A server that sends these bytes, whatever it receives.
 struct Deaf<'a>(&'a [u8]);
 
 impl Read for Deaf<'_> {
@@ -27,7 +27,8 @@ impl Write for Deaf<'_> {
     }
 }
 
-/// Takes `input` for all that a server says: its handshake where it begins with one, and replies. Each request has to end once.
+/// Treats `input` as a server's entire output: an optional handshake, followed by replies. Each request must complete exactly
+/// once.
 pub fn fuzz_server(input: &[u8]) {
     let mut server = Deaf(input);
     let (export, replies) = match handshake(&mut server, "") {

@@ -1,4 +1,4 @@
-//! From a socket to an export: fixed newstyle negotiation (proto.md, "Handshake").
+//! Connects to an export with fixed newstyle negotiation (proto.md, "Handshake").
 
 use std::io::{self, Read, Write};
 use std::net::{TcpStream, ToSocketAddrs};
@@ -11,12 +11,12 @@ use rustix::net::sockopt::{self, Timeout};
 
 use crate::{Address, Server};
 
-/// For one address of a host, and for the negotiation.
+/// The timeout for connecting to each of a host's addresses, and for the negotiation.
 const WAIT: Duration = Duration::from_secs(4);
-/// Bytes of one reply to an option, and replies to it.
+/// The maximum size and number of replies to an option.
 const REPLY_BYTES_MAX: u32 = 8192;
 const REPLIES_MAX: usize = 64;
-/// Bytes of a read or write that is asked for: what is longer would keep others waiting.
+/// The maximum size of a read or write command. Larger commands would delay other requests.
 const PAYLOAD_BYTES_MAX: u32 = 1 << 20;
 
 const FIXED_NEWSTYLE: u16 = 1 << 0;
@@ -30,36 +30,36 @@ const REP_ERROR: u32 = 1 << 31;
 const INFO_EXPORT: u16 = 0;
 const INFO_BLOCK_SIZE: u16 = 3;
 
-/// What a server says of an export.
+/// The properties that a server reports for an export.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Export {
-    /// Its size.
+    /// The size in bytes.
     pub bytes: u64,
-    /// Its transmission flags.
+    /// The transmission flags.
     pub flags: u16,
-    /// What requests are aligned to: 512 to 4096.
+    /// The required alignment of requests, from 512 to 4096 bytes.
     pub block: u32,
-    /// The size that it prefers.
+    /// The preferred block size.
     pub preferred: u32,
-    /// Bytes of one read or write at most: whole blocks.
+    /// The maximum size of a read or write, a multiple of `block`.
     pub payload: u32,
 }
 
 impl Export {
-    /// Writes are refused.
+    /// The export is read-only.
     pub const READ_ONLY: u16 = 1 << 1;
-    /// It has a cache, and takes flushes.
+    /// The export has a cache and supports flushes.
     pub const FLUSH: u16 = 1 << 2;
-    /// It takes forced writes.
+    /// The export supports FUA writes.
     pub const FUA: u16 = 1 << 3;
-    /// Seeks cost.
+    /// Seeks are expensive.
     pub const ROTATIONAL: u16 = 1 << 4;
-    /// It takes trims.
+    /// The export supports trims.
     pub const TRIM: u16 = 1 << 5;
-    /// It writes zeroes without getting them.
+    /// The export can write zeroes without receiving them as data.
     pub const WRITE_ZEROES: u16 = 1 << 6;
 
-    /// One without constraints.
+    /// Creates an export without size constraints.
     pub fn new(bytes: u64, flags: u16) -> Export {
         Export { bytes, flags, block: 512, preferred: 4096, payload: PAYLOAD_BYTES_MAX }
     }
@@ -89,7 +89,7 @@ impl Export {
         }
     }
 
-    /// Why `now` cannot be used as this one was.
+    /// Explains why `now` cannot replace this export, if it cannot.
     pub(crate) fn difference(&self, now: &Export) -> Option<String> {
         let used = self.flags & (Export::FUA | Export::TRIM | Export::WRITE_ZEROES);
         if now.bytes != self.bytes {
@@ -105,7 +105,7 @@ impl Export {
         }
     }
 
-    /// proto.md, "Size constraints".
+    /// Applies the server's block sizes (proto.md, "Size constraints").
     fn constrained(self, [least, preferred, most]: [u32; 3]) -> io::Result<Export> {
         let block = least.max(512);
         if !least.is_power_of_two() || least > 4096 || !preferred.is_power_of_two() || most < block {
@@ -162,7 +162,7 @@ pub fn handshake(stream: &mut (impl Read + Write), name: &str) -> io::Result<Exp
     Ok(export)
 }
 
-/// None: the server is older than NBD_OPT_GO.
+/// Negotiates with NBD_OPT_GO. Returns `None` if the server does not support that option.
 fn go(stream: &mut (impl Read + Write), name: &str) -> io::Result<Option<Export>> {
     let length = (name.len() as u32).to_be_bytes();
     ask(
@@ -212,7 +212,7 @@ fn refusal(kind: u32, name: &str, message: &[u8]) -> io::Error {
     wrong(if said.is_empty() { why } else { format!("{why} (it says: {said})") })
 }
 
-/// A socket that is given up at one moment, however its bytes trickle.
+/// A socket with an absolute deadline, which a slow trickle of bytes does not extend.
 struct Timed(OwnedFd, Instant);
 
 impl Timed {
@@ -249,7 +249,7 @@ impl Write for Timed {
     }
 }
 
-/// A connection in its transmission phase. It waits: for name servers, too.
+/// Opens a connection in its transmission phase. This blocks, including for name resolution.
 pub(crate) fn connect(address: &Address) -> io::Result<(OwnedFd, Export)> {
     let socket: OwnedFd = match &address.server {
         Server::Unix(path) => UnixStream::connect(path)?.into(),
@@ -258,7 +258,7 @@ pub(crate) fn connect(address: &Address) -> io::Result<(OwnedFd, Export)> {
             let call = |before: io::Result<_>, at| before.or_else(|_| TcpStream::connect_timeout(&at, WAIT));
             let stream = (host.as_str(), *port).to_socket_addrs()?.fold(none, call)?;
             reactor::net::tune(&stream)?;
-            // Without this the kernel would go on sending for a process that died, over what the next one writes.
+            // Without this, the kernel would keep sending a dead process's data, which could overwrite the next process's writes.
             sockopt::set_socket_linger(&stream, Some(Duration::ZERO))?;
             stream.into()
         }

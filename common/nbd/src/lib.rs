@@ -1,4 +1,4 @@
-//! An export of an NBD server as a block device, and the protocol's words for whoever serves one.
+//! An NBD server's export as a block device, and the protocol's wire format for clients and servers.
 //!
 //! ```text
 //!   users ══relay══▶ link (a home of its own: socket, timers) ─▶ Client (no input or output) ─▶ commands, replies
@@ -6,8 +6,8 @@
 //!                      └─ handshake, on a thread that may wait      └─ doubts: writes that an old connection may still make
 //! ```
 //!
-//! Invariants: a flush succeeds only if the server that answered it has every write that was answered before; where that cannot be
-//! brought about, [`block::Losses`] hears of it. No request waits for longer than about the address's timeout.
+//! Invariants: a flush succeeds only if the server that answered it has every previously acknowledged write. If that cannot be
+//! achieved, the loss is recorded in [`block::Losses`]. No request waits much longer than the address's timeout.
 
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 

@@ -1,4 +1,4 @@
-//! The socket and the timers around a [`Client`], as the one resident of a home.
+//! Drives a [`Client`] with a socket and timers, as the only handler on its reactor.
 
 use std::os::fd::OwnedFd;
 use std::rc::Rc;
@@ -13,16 +13,16 @@ use crate::wire::{self, Asked, Kind};
 use crate::{Address, Client, Export, handshake};
 
 const RECEIVE_BYTES: usize = 256 << 10;
-/// Between two looks at the client's times, while it has any.
+/// The interval at which the client's timers are checked, while it has any.
 const TICK: Duration = Duration::from_millis(100);
-/// Between two attempts to connect.
+/// The delay between connection attempts.
 const PAUSE: Duration = Duration::from_millis(250);
-/// From when on a server is said not to answer.
+/// The reply delay after which the server is reported as unresponsive.
 const SLOW: Duration = Duration::from_secs(10);
-/// How long the last flush is waited for.
+/// The timeout for the final flush.
 const CLOSE_WAIT: Duration = Duration::from_secs(5);
 
-/// What other threads may know.
+/// The status that is published to other threads.
 #[derive(Debug, Default)]
 pub(crate) struct Condition {
     /// Why there is no connection.
@@ -55,16 +55,16 @@ pub(crate) struct Link {
     port: Rc<Port>,
     client: Client,
     socket: Option<Rc<Handle>>,
-    /// Counts connections: events of an earlier one mean nothing.
+    /// Numbers the connections, so that events from an earlier one are ignored.
     epoch: u64,
-    /// None while a send is under way.
+    /// `None` while a send is in flight.
     batch: Option<TxBatch>,
     tick_at: Mono,
-    /// Never while there is a connection, or somebody calls.
+    /// The time of the next connection attempt. `NEVER` while connected or connecting.
     call_at: Mono,
     close_by: Mono,
     has_said_goodbye: bool,
-    /// As the condition has them.
+    /// Local copies of the values published in `Condition`.
     overtaken: Option<u64>,
     is_slow: bool,
     _life: Box<dyn Send>,
@@ -145,7 +145,7 @@ impl Link {
         let (me, shared) = (self.me.clone(), Arc::clone(&self.shared));
         let body = move || {
             let called = handshake::connect(&shared.address).map_err(|e| e.to_string());
-            // Nobody takes it where the device was closed meanwhile.
+            // The message is not delivered if the device has been closed in the meantime.
             let _ = me.tell(|link| link.called(called));
         };
         if let Err(e) = std::thread::Builder::new().name("nbd-call".into()).spawn(body) {
@@ -167,7 +167,7 @@ impl Link {
         self.publish();
     }
 
-    /// Tells of lost data, before any request hears of anything.
+    /// Publishes any data loss. This must happen before requests complete.
     fn publish(&mut self) {
         let name = &self.shared.name;
         if let Some(why) = self.client.take_loss() {
@@ -175,7 +175,7 @@ impl Link {
                 "{name}: the server has not flushed what it took: {why}. What was written since the last flush may be lost; \
                  flushes fail until it is written again, or the loss is accepted"
             );
-            // A flush that failed is how losses hear of it.
+            // `Losses` learns of a loss through a failed flush.
             let _ = self.shared.losses.flush(|| Err(why), || Some(why));
         }
         let overtaken = self.client.overtaken();
@@ -195,7 +195,7 @@ impl Link {
         self.publish();
     }
 
-    /// Flushes, says goodbye, and ends the thread.
+    /// Flushes, disconnects gracefully and stops the thread.
     pub fn close(&mut self) {
         self.port.close();
         self.close_by = self.close_by.min(clock::now() + CLOSE_WAIT);
@@ -236,7 +236,7 @@ impl Link {
                 if batch.total > 0 {
                     self.ring.send(&socket, self.token(), batch);
                 } else {
-                    // Its memory stays for the next one.
+                    // Keep the batch's memory for the next send.
                     batch.headers.clear();
                     self.batch = Some(batch);
                 }

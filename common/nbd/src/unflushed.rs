@@ -1,27 +1,27 @@
-//! What the server has taken and not flushed: a server that was started anew gets it again.
+//! The writes that the server has acknowledged but not flushed. They are replayed in case the server has restarted.
 //!
-//! Only the newest content of each byte is kept, so that all of it can be written again at once, and nothing old comes back.
+//! Only the newest data of each byte is retained, so that all writes can be replayed concurrently without restoring old data.
 
 use std::collections::BTreeMap;
 
 use crate::change::Change;
 
-/// From this cost on a flush is asked for.
+/// The memory use at which a flush is sent.
 const FLUSH_AT: u64 = 16 << 20;
-/// From this one on writes wait for it.
+/// The memory use at which new writes wait for that flush.
 const COST_MAX: u64 = 48 << 20;
 
 #[derive(Default)]
 pub(crate) struct Unflushed {
-    /// By their first bytes, each with the mark that a flush has to have to cover it.
+    /// The retained writes by start offset, each with the minimum mark of a flush that covers it.
     pieces: BTreeMap<u64, (Change, u64)>,
-    /// The cost of all that was ever noted: it is the mark, too.
+    /// The total cost of all writes ever recorded, which also serves as the mark.
     noted: u64,
     flushed: u64,
 }
 
 impl Unflushed {
-    /// The server has made `change`; unless it is `durable`, it may lose it.
+    /// Records that the server has acknowledged `change`. Unless it is `durable`, the server may still lose it.
     pub fn note(&mut self, change: Change, durable: bool) {
         let (start, end) = (change.start, change.end);
         while let Some(at) = self.last_within(start, end) {
@@ -43,12 +43,12 @@ impl Unflushed {
         self.pieces.range(..end).next_back().filter(|(_, (old, _))| old.end > start).map(|(at, _)| *at)
     }
 
-    /// What a flush covers that is sent now.
+    /// Returns the mark for a flush that is sent now.
     pub fn mark(&self) -> u64 {
         self.noted
     }
 
-    /// Forgets what a flush with that mark covers.
+    /// Discards the writes that a flush with `mark` covers.
     pub fn forget(&mut self, mark: u64) {
         if mark > self.flushed {
             self.flushed = mark;

@@ -3,11 +3,11 @@
 use zerocopy::big_endian::{U16, U32, U64};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout};
 
-/// Bytes of a request before its data.
+/// The size of a request header.
 pub const REQUEST_BYTES: usize = 28;
-/// Bytes of a reply before its data.
+/// The size of a reply header.
 pub const REPLY_BYTES: usize = 16;
-/// Bytes of one READ or WRITE at most: the kernel's own limit (`blk_queue_max_hw_sectors` in drivers/block/nbd.c).
+/// The maximum size of a READ or WRITE: the kernel's own limit (`blk_queue_max_hw_sectors` in drivers/block/nbd.c).
 pub const TRANSFER_BYTES_MAX: u32 = 32 << 20;
 
 const REQUEST_MAGIC: u32 = 0x2560_9513;
@@ -28,50 +28,50 @@ struct RequestBytes {
 
 const _: () = assert!(size_of::<RequestBytes>() == REQUEST_BYTES);
 
-/// What a client asks for.
+/// The command of a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
-    /// Data are wanted.
+    /// Reads data.
     Read,
-    /// Data follow.
+    /// Writes the data that follows the header.
     Write {
-        /// They are to be on the medium before the reply.
+        /// Whether the data must be on stable storage before the reply.
         fua: bool,
     },
-    /// The last one: no reply is expected.
+    /// Ends the connection. No reply is expected.
     Disconnect,
-    /// What was written is to be on the medium.
+    /// Flushes completed writes to stable storage.
     Flush,
-    /// A range is not needed any more.
+    /// Discards a range.
     Trim,
-    /// A range is to read as zeroes.
+    /// Zeroes a range.
     WriteZeroes {
-        /// Its space may be freed.
+        /// Whether the range's space may be freed.
         unmap: bool,
     },
-    /// Something that was not offered.
+    /// A command that was not negotiated.
     Other(u16),
 }
 
-/// One request.
+/// A request header.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Asked {
-    /// Its number, which the reply repeats.
+    /// The request's ID, which the reply repeats.
     pub cookie: u64,
-    /// What is asked for.
+    /// The command.
     pub kind: Kind,
-    /// First byte.
+    /// The offset of the first byte.
     pub offset: u64,
-    /// How many bytes.
+    /// The length in bytes.
     pub len: u32,
 }
 
-/// Bytes that are no request, or no reply: the connection is of no use any more.
+/// The error for an invalid request or reply, after which the connection is unusable.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("the other end sent what is not NBD")]
 pub struct Malformed;
 
-/// Reads a request.
+/// Parses a request header.
 pub fn parse(bytes: &[u8; REQUEST_BYTES]) -> Result<Asked, Malformed> {
     let r = RequestBytes::read_from_bytes(bytes).map_err(|_| Malformed)?;
     if r.magic.get() != REQUEST_MAGIC {
@@ -93,7 +93,7 @@ pub fn parse(bytes: &[u8; REQUEST_BYTES]) -> Result<Asked, Malformed> {
     Ok(Asked { cookie: r.cookie.get(), kind, offset: r.offset.get(), len: r.len.get() })
 }
 
-/// The start of a request.
+/// Encodes a request header.
 pub fn request(asked: Asked) -> [u8; REQUEST_BYTES] {
     let (kind, flags) = match asked.kind {
         Kind::Read => (0, 0),
@@ -114,7 +114,7 @@ pub fn request(asked: Asked) -> [u8; REQUEST_BYTES] {
     })
 }
 
-/// Reads the start of a reply: its cookie, and its error or 0.
+/// Parses a reply header into its cookie and its error number, which is 0 on success.
 pub fn parse_reply(bytes: &[u8; REPLY_BYTES]) -> Result<(u64, u32), Malformed> {
     let whole = u128::from_be_bytes(*bytes);
     if (whole >> 96) as u32 == REPLY_MAGIC {
@@ -124,7 +124,7 @@ pub fn parse_reply(bytes: &[u8; REPLY_BYTES]) -> Result<(u64, u32), Malformed> {
     }
 }
 
-/// The start of a reply; `errno` is 0 where all is well.
+/// Encodes a reply header. `errno` is 0 on success.
 pub fn reply(cookie: u64, errno: i32) -> [u8; REPLY_BYTES] {
     let mut bytes = [0; REPLY_BYTES];
     bytes[..4].copy_from_slice(&REPLY_MAGIC.to_be_bytes());

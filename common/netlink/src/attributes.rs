@@ -1,10 +1,10 @@
-//! Attributes: a length, a type, and a payload that may be attributes again; each begins at a multiple of four bytes. Numbers are in
-//! the machine's order, but where a protocol says otherwise.
+//! Netlink attributes. Each has a length, a type and a payload, which may contain nested attributes, and is aligned to four
+//! bytes. Numbers are in native byte order unless a protocol specifies otherwise.
 
 const HEADER_BYTES: usize = 4;
-/// The payload has attributes.
+/// The flag for a payload that contains nested attributes.
 const NESTED: u16 = 1 << 15;
-/// What is left of a type without its flags.
+/// The mask that removes the flags from a type.
 const KIND: u16 = 0x3fff;
 
 /// Attributes to be sent.
@@ -12,12 +12,12 @@ const KIND: u16 = 0x3fff;
 pub struct Attributes(Vec<u8>);
 
 impl Attributes {
-    /// None.
+    /// Creates an empty list.
     pub fn new() -> Attributes {
         Attributes::default()
     }
 
-    /// One more, of any bytes; fewer than 64 KiB.
+    /// Appends an attribute with an arbitrary payload of less than 64 KiB.
     #[must_use]
     pub fn bytes(mut self, kind: u16, payload: &[u8]) -> Attributes {
         let len = HEADER_BYTES + payload.len();
@@ -29,37 +29,37 @@ impl Attributes {
         self
     }
 
-    /// A number.
+    /// Appends a 16-bit integer.
     #[must_use]
     pub fn u16(self, kind: u16, value: u16) -> Attributes {
         self.bytes(kind, &value.to_ne_bytes())
     }
 
-    /// A number.
+    /// Appends a 32-bit integer.
     #[must_use]
     pub fn u32(self, kind: u16, value: u32) -> Attributes {
         self.bytes(kind, &value.to_ne_bytes())
     }
 
-    /// A number.
+    /// Appends a 64-bit integer.
     #[must_use]
     pub fn u64(self, kind: u16, value: u64) -> Attributes {
         self.bytes(kind, &value.to_ne_bytes())
     }
 
-    /// A text, with a zero behind it.
+    /// Appends a NUL-terminated string.
     #[must_use]
     pub fn text(self, kind: u16, text: &str) -> Attributes {
         self.bytes(kind, &[text.as_bytes(), &[0]].concat())
     }
 
-    /// Attributes within one.
+    /// Appends an attribute that contains the attributes `inner`.
     #[must_use]
     pub fn nested(self, kind: u16, inner: &Attributes) -> Attributes {
         self.bytes(kind | NESTED, &inner.0)
     }
 
-    /// As they are sent.
+    /// Returns the encoded attributes.
     pub fn as_bytes(&self) -> &[u8] {
         &self.0
     }
@@ -70,38 +70,38 @@ impl Attributes {
 pub struct Fields<'a>(&'a [u8]);
 
 impl<'a> Fields<'a> {
-    /// Those in `bytes`; whatever is no attribute ends them.
+    /// Parses the attributes in `bytes`, stopping at the first invalid one.
     pub fn new(bytes: &'a [u8]) -> Fields<'a> {
         Fields(bytes)
     }
 
-    /// The payload of the first of `kind`.
+    /// Returns the payload of the first attribute of type `kind`.
     pub fn get(mut self, kind: u16) -> Option<&'a [u8]> {
         self.find(|(found, _)| *found == kind).map(|(_, payload)| payload)
     }
 
-    /// The same as a number.
+    /// Returns the first attribute of type `kind` as a 16-bit integer.
     pub fn u16(self, kind: u16) -> Option<u16> {
         self.get(kind)?.first_chunk().copied().map(u16::from_ne_bytes)
     }
 
-    /// The same as a number.
+    /// Returns the first attribute of type `kind` as a 32-bit integer.
     pub fn u32(self, kind: u16) -> Option<u32> {
         self.get(kind)?.first_chunk().copied().map(u32::from_ne_bytes)
     }
 
-    /// The same as a number.
+    /// Returns the first attribute of type `kind` as a 64-bit integer.
     pub fn u64(self, kind: u16) -> Option<u64> {
         self.get(kind)?.first_chunk().copied().map(u64::from_ne_bytes)
     }
 
-    /// The same as a text.
+    /// Returns the first attribute of type `kind` as a string.
     pub fn text(self, kind: u16) -> Option<&'a str> {
         let bytes = self.get(kind)?;
         std::str::from_utf8(bytes.split(|b| *b == 0).next()?).ok()
     }
 
-    /// Those within the first of `kind`.
+    /// Returns the attributes nested in the first attribute of type `kind`.
     pub fn nested(self, kind: u16) -> Option<Fields<'a>> {
         self.get(kind).map(Fields)
     }

@@ -1,4 +1,4 @@
-//! Generic netlink: a driver has a family, whose number the controller knows.
+//! Generic netlink: each driver has a family, whose ID is looked up through the controller.
 
 use std::io;
 
@@ -9,10 +9,10 @@ const CONTROLLER: u16 = 16;
 const GET_FAMILY: u8 = 3;
 const FAMILY_ID: u16 = 1;
 const FAMILY_NAME: u16 = 2;
-/// Command, version, and two bytes that nobody uses.
+/// The generic netlink header: command, version and two reserved bytes.
 const HEADER_BYTES: usize = 4;
 
-/// A way to a driver.
+/// A connection to a driver's generic netlink family.
 #[derive(Debug)]
 pub struct Family {
     socket: Socket,
@@ -21,7 +21,7 @@ pub struct Family {
 }
 
 impl Family {
-    /// Finds the driver whose family is called `name`, and speaks `version` of its protocol; NotFound where it is not loaded.
+    /// Looks up the family called `name`, to be used with protocol `version`. Fails with `NotFound` if the driver is not loaded.
     pub fn open(name: &str, version: u8) -> io::Result<Family> {
         let controller = Family { socket: Socket::open(Protocol::Generic)?, id: CONTROLLER, version: 1 };
         let answers = controller.ask(GET_FAMILY, &Attributes::new().text(FAMILY_NAME, name))?;
@@ -36,17 +36,17 @@ impl Family {
         [&[command, self.version, 0, 0], attributes.as_bytes()].concat()
     }
 
-    /// Sends a command and waits until it is done; gives what was answered before its end.
+    /// Sends a command and waits for its acknowledgment. Returns the replies that preceded it.
     pub fn ask(&self, command: u8, attributes: &Attributes) -> io::Result<Vec<Message>> {
         self.socket.ask(self.id, 0, &self.body(command, attributes))
     }
 
-    /// Everything that `command` shows.
+    /// Sends `command` as a dump request and returns all replies.
     pub fn dump(&self, command: u8, attributes: &Attributes) -> io::Result<Vec<Message>> {
         self.socket.dump(self.id, &self.body(command, attributes))
     }
 
-    /// The attributes of an answer.
+    /// Returns the attributes of a reply.
     pub fn fields(answer: &Message) -> Fields<'_> {
         answer.attributes(HEADER_BYTES)
     }

@@ -1,11 +1,11 @@
-//! Netlink: how programs talk to the kernel about networks, packet filters, and drivers with a family of their own.
+//! Netlink, the kernel's interface for networking, packet filters, and drivers with a generic netlink family.
 //!
 //! ```text
 //!   message:  length, type, flags, sequence, port │ header of the protocol │ attributes
 //!   answers:  messages of the same sequence, then an acknowledgement; of a dump, many, then its end
 //! ```
 //!
-//! The addresses of this machine:
+//! This example lists the host's addresses:
 //!
 //! ```
 //! use plinth_netlink::{Attributes, Protocol, Socket};
@@ -22,7 +22,7 @@
 //! # std::io::Result::Ok(())
 //! ```
 //!
-//! A driver's family is found by its name: [`Family`].
+//! [`Family`] looks up a driver's family by name.
 
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 

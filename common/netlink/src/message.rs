@@ -1,30 +1,30 @@
-//! Messages.
+//! Encodes and parses netlink messages.
 
 use crate::Fields;
 
-/// Length, type, flags, sequence, port.
+/// The message header: length, type, flags, sequence number and port.
 pub(crate) const HEADER_BYTES: usize = 16;
 
 /// A message that was received.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Message {
-    /// Its type.
+    /// The message type.
     pub kind: u16,
     /// NLM_F_*.
     pub flags: u16,
-    /// The number of the question.
+    /// The sequence number of the request.
     pub sequence: u32,
-    /// What follows the header.
+    /// The bytes after the header.
     pub body: Vec<u8>,
 }
 
 impl Message {
-    /// The attributes behind the protocol's own header of so many bytes.
+    /// Returns the attributes that follow the protocol's own header of `header_bytes` bytes.
     pub fn attributes(&self, header_bytes: usize) -> Fields<'_> {
         Fields::new(self.body.get(header_bytes.next_multiple_of(4)..).unwrap_or_default())
     }
 
-    /// The first one in `bytes`, which then begin with the next.
+    /// Parses the first message in `bytes`, and advances `bytes` past it.
     pub fn take(bytes: &mut &[u8]) -> Option<Message> {
         let len = u32::from_ne_bytes(*bytes.first_chunk()?) as usize;
         let kind = u16::from_ne_bytes(*bytes.get(4..)?.first_chunk()?);
@@ -35,7 +35,7 @@ impl Message {
         Some(Message { kind, flags, sequence, body })
     }
 
-    /// As it is sent.
+    /// Encodes the message for sending.
     pub fn to_bytes(&self) -> Vec<u8> {
         let len = HEADER_BYTES + self.body.len();
         let mut bytes = Vec::with_capacity(len);
@@ -43,7 +43,7 @@ impl Message {
         bytes.extend(self.kind.to_ne_bytes());
         bytes.extend(self.flags.to_ne_bytes());
         bytes.extend(self.sequence.to_ne_bytes());
-        // The kernel says the port.
+        // The kernel assigns the port.
         bytes.extend([0; 4]);
         bytes.extend(&self.body);
         bytes

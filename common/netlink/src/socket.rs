@@ -1,4 +1,4 @@
-//! Questions and their answers.
+//! A netlink socket for synchronous requests and replies.
 
 use std::io;
 use std::os::fd::OwnedFd;
@@ -13,48 +13,48 @@ use rustix::net::{
 
 use crate::Message;
 
-/// How long the kernel may take.
+/// The timeout for the kernel's reply.
 const ANSWER: Duration = Duration::from_secs(10);
-/// The kernel fills so much at once where there is room.
+/// The kernel returns up to this much per receive, if the buffer is large enough.
 const BUFFER_BYTES: usize = 32 * 1024;
-/// How often a dump begins again because what it shows was changed meanwhile.
+/// How often a dump is attempted if concurrent changes keep interrupting it.
 const DUMPS_MAX: u32 = 10;
 
 const NLMSG_ERROR: u16 = 2;
 const NLMSG_DONE: u16 = 3;
 
-/// Flags of a question.
+/// Request flags.
 pub mod flag {
-    /// It is one.
+    /// Marks the message as a request.
     pub const REQUEST: u16 = 1;
-    /// Its end is told.
+    /// Requests an acknowledgment.
     pub const ACK: u16 = 4;
-    /// Everything that there is.
+    /// Requests all matching objects.
     pub const DUMP: u16 = 0x300;
-    /// A new one takes the place of what is there.
+    /// Replaces an existing object.
     pub const REPLACE: u16 = 0x100;
-    /// What is there already is an error.
+    /// Fails if the object already exists.
     pub const EXCL: u16 = 0x200;
-    /// What is not there is made.
+    /// Creates the object if it does not exist.
     pub const CREATE: u16 = 0x400;
-    /// Of an answer: the dump shows a state that there never was.
+    /// In a reply: the dump is inconsistent because of a concurrent change.
     pub(crate) const DUMP_INTR: u16 = 0x10;
 }
 
-/// Whom one talks to.
+/// The kernel subsystem to talk to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Protocol {
     /// Interfaces, addresses, routes.
     Route,
     /// Packet filters.
     Netfilter,
-    /// The sockets of the machine.
+    /// The host's sockets (sock_diag).
     Sockets,
     /// Drivers: see [`crate::Family`].
     Generic,
 }
 
-/// A way to the kernel. Questions are asked one after the other.
+/// A netlink socket. It handles one request at a time.
 #[derive(Debug)]
 pub struct Socket {
     fd: OwnedFd,
@@ -62,10 +62,10 @@ pub struct Socket {
 }
 
 impl Socket {
-    /// Opens one.
+    /// Opens a socket for `protocol`.
     pub fn open(protocol: Protocol) -> io::Result<Socket> {
         let protocol = match protocol {
-            // Its number is 0.
+            // NETLINK_ROUTE is protocol 0.
             Protocol::Route => None,
             Protocol::Netfilter => Some(netlink::NETFILTER),
             Protocol::Sockets => Some(netlink::SOCK_DIAG),
@@ -76,8 +76,8 @@ impl Socket {
         Ok(Socket { fd, sequence: AtomicU32::new(0) })
     }
 
-    /// Asks for `kind` with `body`, and waits until it is done; gives what was answered before its end. [`flag`]s beyond the usual ones
-    /// are in `flags`. An error has the kernel's number.
+    /// Sends a request of type `kind` with `body`, and waits for its acknowledgment. Returns the replies that preceded it, or the
+    /// kernel's errno. `flags` adds [`flag`]s to REQUEST and ACK.
     pub fn ask(&self, kind: u16, flags: u16, body: &[u8]) -> io::Result<Vec<Message>> {
         let sequence = self.sequence.fetch_add(1, Ordering::Relaxed).wrapping_add(1);
         let flags = flags | flag::REQUEST | flag::ACK;
@@ -96,14 +96,14 @@ impl Socket {
             }
             let mut rest = &buffer[..n];
             while let Some(message) = Message::take(&mut rest) {
-                // Of a question that nobody waits for any more.
+                // Skip replies to an earlier, abandoned request.
                 if message.sequence != sequence {
                     continue;
                 }
                 match (message.kind, message.body.first_chunk()) {
                     (NLMSG_ERROR | NLMSG_DONE, Some(code)) => {
                         return match i32::from_ne_bytes(*code) {
-                            // The end of a dump may say more than 0.
+                            // The end of a dump may carry a positive value.
                             0.. => Ok(answers),
                             code => Err(io::Error::from_raw_os_error(code.wrapping_neg())),
                         };
@@ -115,7 +115,7 @@ impl Socket {
         }
     }
 
-    /// Everything of `kind` that `body` selects, as it was at one moment.
+    /// Returns a consistent snapshot of all objects of `kind` that `body` selects.
     pub fn dump(&self, kind: u16, body: &[u8]) -> io::Result<Vec<Message>> {
         for _ in 0..DUMPS_MAX {
             let all = self.ask(kind, flag::DUMP, body)?;
@@ -133,7 +133,7 @@ mod tests {
 
     const RTM_GETLINK: u16 = 18;
     const IFLA_IFNAME: u16 = 3;
-    /// struct ifinfomsg
+    /// The size of `struct ifinfomsg`.
     const LINK_BYTES: usize = 16;
 
     #[test]

@@ -1,4 +1,4 @@
-//! Where an image is: `rbd:POOL/IMAGE[@SNAPSHOT][:OPTION=VALUE]...`, as qemu writes it.
+//! The address of a Ceph image in qemu's syntax: `rbd:POOL/IMAGE[@SNAPSHOT][:OPTION=VALUE]...`.
 
 use std::str::FromStr;
 use std::time::Duration;
@@ -7,24 +7,24 @@ const TIMEOUT: Duration = Duration::from_secs(120);
 const TIMEOUT_S_MAX: u64 = 86_400;
 const RIGHT: &str = "[POOL/[NAMESPACE/]]IMAGE[@SNAPSHOT] is right";
 
-/// An image, and as whom it is opened.
+/// An image, and the client identity with which it is opened.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Address {
-    /// Its pool.
+    /// The image's pool.
     pub pool: String,
-    /// Its namespace there; empty for none.
+    /// The namespace within the pool, or empty for none.
     pub namespace: String,
-    /// Its name.
+    /// The image's name.
     pub image: String,
-    /// The snapshot that is read in its place.
+    /// The snapshot to read instead of the image.
     pub snapshot: Option<String>,
-    /// The cluster's configuration file; none: librados looks for it.
+    /// The cluster's configuration file. If `None`, librados searches for it.
     pub conf: Option<String>,
-    /// The client, without `client.`.
+    /// The client's name, without the `client.` prefix.
     pub id: String,
     /// The cluster's name.
     pub cluster: String,
-    /// How long requests wait for a cluster that does not answer.
+    /// How long requests wait for an unresponsive cluster.
     pub timeout: Duration,
 }
 
@@ -66,7 +66,7 @@ impl FromStr for Address {
                     let wrong = || format!("{word}: 1 to {TIMEOUT_S_MAX} seconds are right");
                     address.timeout = Duration::from_secs(seconds.ok_or_else(wrong)?);
                 }
-                // Without its value: that may be a key.
+                // Omit the value from the message, because it may be a secret key.
                 (key, _) => {
                     return Err(format!(
                         "`{key}` is no option; there are conf, id, cluster and timeout, and all else belongs into Ceph's files"

@@ -1,4 +1,4 @@
-//! An image, as its users have it.
+//! A Ceph image as a block device.
 
 use std::io;
 use std::rc::Rc;
@@ -14,10 +14,10 @@ use crate::Address;
 use crate::driver::{Condition, Driver};
 use crate::sys::Image;
 
-/// How long a thread that has just started may take for a job.
+/// The timeout for a job on a newly started reactor.
 const START_WAIT: Duration = Duration::from_secs(30);
 
-/// See the module. It is closed when it is dropped, whoever has channels.
+/// An open Ceph image. Dropping it closes the image, even if channels are still open.
 #[derive(Debug)]
 pub struct Device {
     served: Arc<ServedDevice>,
@@ -25,7 +25,7 @@ pub struct Device {
     timeout: Duration,
     condition: Arc<Mutex<Condition>>,
     is_closed: Arc<AtomicBool>,
-    /// Has the keeper look; a call that is not taken yet stands for all that follow.
+    /// Wakes the control thread. Wakeups are coalesced while one is pending.
     keeper: SyncSender<()>,
 }
 
@@ -35,13 +35,13 @@ fn geometry(bytes: u64) -> Geometry {
         logical_block_bytes: 512,
         physical_block_bytes: 4096,
         optimal_io_bytes: 0,
-        // What is smaller librbd passes over (rbd_discard_granularity_bytes).
+        // librbd ignores smaller discards (rbd_discard_granularity_bytes).
         discard_granularity_bytes: 64 << 10,
     }
 }
 
 impl Device {
-    /// Opens an image, and waits for that: without OSDs for ever. `life` is dropped once it is closed.
+    /// Opens an image synchronously, which blocks forever if no OSDs are up. `life` is dropped once the image is closed.
     pub fn connect(name: &str, address: &Address, life: Box<dyn Send>) -> io::Result<Device> {
         let (keeper, calls) = sync_channel(1);
         let call = keeper.clone();
@@ -71,17 +71,18 @@ impl Device {
         *self.condition.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Why requests wait or fail, where they do.
+    /// Explains why requests are waiting or failing, if they are.
     pub fn trouble(&self) -> Option<String> {
         self.condition().trouble(self.timeout)
     }
 
-    /// Whether the cluster refuses this client for good. It does not come back by itself: that is how Ceph fences.
+    /// Whether the cluster permanently rejects this client. The client does not reconnect automatically, because Ceph uses the
+    /// blocklist for fencing.
     pub fn is_blocklisted(&self) -> bool {
         self.condition() == Condition::Blocklisted
     }
 
-    /// Has it closed and its lock given back, without waiting for that. Requests fail.
+    /// Closes the image and releases its lock, asynchronously. Requests fail.
     pub fn close(&self) {
         self.is_closed.store(true, Ordering::Release);
         self.home.stop();
@@ -117,7 +118,7 @@ impl BlockDevice for Device {
         self.served.open(context)
     }
 
-    /// Has the cluster asked. The answer goes to the watchers; what is returned is what was known before.
+    /// Queries the size asynchronously and returns the last known geometry. The watchers receive the result.
     fn refresh(&self) -> Result<Geometry, IoError> {
         let _ = self.keeper.try_send(());
         Ok(self.geometry())

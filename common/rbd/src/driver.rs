@@ -1,4 +1,4 @@
-//! Requests on their way to librbd and back, as the one resident of a home.
+//! Passes requests to librbd and completes them, as the only handler on its reactor.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::rc::Rc;
@@ -11,37 +11,38 @@ use reactor::{Event, Inbox, Mailbox, Port, Resident, Ring, ServedDevice};
 
 use crate::sys::{Call, Image};
 
-/// Requests that librbd has, and that wait for their turn.
+/// The maximum number of requests in flight in librbd (`CALLS_MAX`), and queued for it (`WAITING_MAX`).
 const CALLS_MAX: usize = 256;
 const WAITING_MAX: usize = 65536;
-/// Bytes of one discard, or of zeroes: librbd makes a request for each object of it at once.
+/// The maximum size of a discard or write-zeroes call, because librbd issues a request for every object in the range
+/// concurrently.
 const RANGE_BYTES_MAX: u64 = 256 << 20;
-/// From when on a cluster is said not to answer.
+/// The delay after which the cluster is reported as unresponsive.
 const SLOW: Duration = Duration::from_secs(5);
 const TICK: Duration = Duration::from_millis(250);
-/// What OSDs answer a client that is on their blocklist.
+/// The error that OSDs return to a blocklisted client.
 const EBLOCKLISTED: i32 = libc::ESHUTDOWN;
 
-/// How an image does.
+/// The health of an image.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) enum Condition {
     #[default]
     Well,
-    /// A request waits for longer than it should.
+    /// A request has been waiting unusually long.
     Slow,
-    /// One has failed for its time, and librbd still has it.
+    /// A request has timed out, but is still in flight in librbd.
     Stalled,
-    /// For good.
+    /// The cluster permanently rejects this client.
     Blocklisted,
 }
 
 struct Job {
     request: Request,
     since: Mono,
-    /// The buffers that librbd has of it.
+    /// The lengths of the request's buffers, which librbd holds.
     lengths: Vec<usize>,
     written: Option<Arc<Vec<LooseBuf>>>,
-    /// Bytes of a range that are done.
+    /// The completed bytes of a discard or write-zeroes range.
     done: u64,
 }
 
@@ -54,10 +55,10 @@ pub(crate) struct Driver {
     port: Rc<Port>,
     back: Mailbox<(u64, Call, isize)>,
     waiting: VecDeque<(Request, Mono)>,
-    /// By their numbers, and so the oldest first.
+    /// The jobs by sequence number, and therefore oldest first.
     jobs: BTreeMap<u64, Job>,
     number: u64,
-    /// Calls that librbd has, and nobody waits for.
+    /// The number of calls in flight in librbd whose requests have already failed.
     abandoned: usize,
     condition: Condition,
     told: Arc<Mutex<Condition>>,
@@ -137,7 +138,7 @@ impl Driver {
         let len = (job.request.len - job.done).min(RANGE_BYTES_MAX);
         let call = match job.request.op {
             Op::Read => Call::Read(bufs),
-            // Without a cache each write is forced.
+            // Without a cache, every write has FUA semantics.
             Op::Write { .. } => Call::Write(Arc::clone(job.written.insert(Arc::new(bufs)))),
             Op::Discard => Call::Discard(len),
             Op::WriteZeroes { unmap } => Call::Zeroes { len, unmap },
@@ -145,7 +146,7 @@ impl Driver {
         };
         let (post, offset) = (self.back.post(), job.request.offset + job.done);
         self.jobs.insert(number, job);
-        // There is room for all calls; nobody takes one once the device is closed.
+        // The mailbox has space for all calls. Sending fails only after the device is closed.
         self.image.start(offset, call, Box::new(move |call, result| drop(post.send((number, call, result)))));
     }
 
@@ -181,7 +182,7 @@ impl Driver {
         self.finish(job, read, result);
     }
 
-    /// Gives a request back with its buffers, or with others in the place of those that librbd still has.
+    /// Completes a request with its buffers, or with replacements if librbd still holds them.
     fn finish(&self, job: Job, read: Option<Vec<LooseBuf>>, result: Result<(), IoError>) {
         let (Job { mut request, lengths, written, .. }, pool) = (job, self.ring.pool());
         request.bufs = match (read, written.map(Arc::try_unwrap)) {

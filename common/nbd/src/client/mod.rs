@@ -1,6 +1,7 @@
-//! The client's machine: block requests become commands, and replies their outcomes, over one connection after the other.
+//! The NBD client's state machine. It turns block requests into commands and replies into completions, across successive
+//! connections.
 //!
-//! On a new connection, what the server had not flushed is written again and answered before anything else is sent.
+//! On a new connection, all unflushed writes are replayed and acknowledged before anything else is sent.
 
 mod replies;
 
@@ -20,30 +21,30 @@ use replies::Incoming;
 
 const REQUESTS_MAX: usize = 65536;
 const COMMANDS_MAX: usize = 128;
-/// Bytes of one trim, or of zeroes that are not sent: all commands at a time are within what [`Doubts`] watches.
+/// The maximum size of a trim or write-zeroes command. With this limit, [`Doubts`] can track all commands in flight.
 const RANGE_BYTES_MAX: u64 = 1 << 20;
-/// Bytes from which a send takes no further command.
+/// The size at which a send accepts no further commands.
 const SEND_BYTES_MAX: usize = 1 << 20;
-/// How long a write stays unflushed: for so long it may be made again, over what another client has written.
+/// How long a write may stay unflushed. During this time it may be replayed, which could overwrite another client's write.
 const FLUSH_AFTER: Duration = Duration::from_secs(1);
-/// How long after a break its writes are watched, and how often they are read for that.
+/// How long in-doubt writes are monitored after a reconnect (`DOUBT`), and how often their sectors are read back (`PATROL`).
 const DOUBT: Duration = Duration::from_secs(300);
 const PATROL: Duration = Duration::from_secs(10);
 
-/// Whom a command is for.
+/// The originator of a command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Owner {
     User(usize),
-    /// What the server may have lost.
+    /// A replay of a write that the server may have lost.
     Replay,
-    /// A flush or a read that nobody asked for.
+    /// A flush or read that the client issues on its own.
     Own,
 }
 
 #[derive(Clone, Debug)]
 enum What {
     Read,
-    /// With the mark of what it covers, once it is sent.
+    /// Once the flush is sent, the value is the mark of the writes that it covers.
     Flush(u64),
     Change {
         content: Content,
@@ -62,14 +63,14 @@ struct Command {
 struct User {
     request: Request,
     since: Mono,
-    /// Bytes without a reply.
+    /// The number of bytes that have no reply yet.
     left: u64,
     result: Result<(), IoError>,
-    /// A forced write for a server that has none.
+    /// Whether this is a FUA write that needs a flush, because the server does not support FUA.
     needs_flush: bool,
 }
 
-/// See the module.
+/// A sans-IO NBD client that survives reconnects without losing acknowledged writes.
 pub struct Client {
     export: Export,
     timeout: Duration,
@@ -80,9 +81,9 @@ pub struct Client {
     cookie: u64,
     incoming: Incoming,
     is_connected: bool,
-    /// Since when the server has not had all that it had taken.
+    /// The time of the disconnect. It is cleared once all unflushed writes have been replayed.
     broken: Option<Mono>,
-    /// Bytes that are written again, and have no reply.
+    /// The number of replayed bytes that have no reply yet.
     replaying: u64,
     unflushed: Unflushed,
     flush_at: Mono,
@@ -94,7 +95,7 @@ pub struct Client {
 }
 
 impl Client {
-    /// One that is connected to `export`. Requests end in `completions`.
+    /// Creates a client that is connected to `export`. Completed requests go to `completions`.
     pub fn new(export: Export, timeout: Duration, completions: CompletionQueue) -> Client {
         Client {
             export,
@@ -118,7 +119,7 @@ impl Client {
         }
     }
 
-    /// Takes a user's request.
+    /// Submits a block request.
     pub fn submit(&mut self, now: Mono, mut request: Request) {
         if let Err(e) = block::check(&request, &self.export.geometry(), self.export.features()) {
             return self.completions.push(request, Err(e));
@@ -157,7 +158,7 @@ impl Client {
         self.queue.push_back(Command { owner: Owner::User(key), what, start, end: start + len });
     }
 
-    /// Puts what is to be sent into `batch`.
+    /// Appends the commands that are ready to send to `batch`.
     pub fn fill(&mut self, now: Mono, batch: &mut TxBatch) {
         while batch.total < SEND_BYTES_MAX
             && let Some(mut command) = self.next(now)
@@ -198,7 +199,7 @@ impl Client {
         }
     }
 
-    /// The next command that may be sent, no longer than the server takes.
+    /// Returns the next command that may be sent, split to the server's size limit.
     fn next(&mut self, now: Mono) -> Option<Command> {
         if !self.is_connected || self.sent.len() >= COMMANDS_MAX {
             return None;
@@ -225,7 +226,7 @@ impl Client {
         Some(Command { start: first.start - most, end: first.start, ..first.clone() })
     }
 
-    /// The connection is gone, and nothing more of it comes.
+    /// Handles a lost connection. No more data may arrive from it.
     pub fn broke(&mut self, now: Mono) {
         (self.is_connected, self.is_flushing, self.replaying) = (false, false, 0);
         self.broken.get_or_insert(now);
@@ -240,7 +241,8 @@ impl Client {
         self.expire(now);
     }
 
-    /// There is a new connection. An error where its export is not the one from before: then it is not to be used.
+    /// Handles a new connection. Fails if its export differs from the previous one, in which case the connection must not be
+    /// used.
     pub fn connected(&mut self, now: Mono, export: &Export) -> Result<(), String> {
         if let Some(difference) = self.export.difference(export) {
             return Err(difference);
@@ -258,7 +260,7 @@ impl Client {
         Ok(())
     }
 
-    /// Does what is due. An error where the connection is to be given up.
+    /// Runs the timers. An error means that the connection must be dropped.
     pub fn tick(&mut self, now: Mono) -> Result<(), String> {
         if !self.is_connected {
             self.expire(now);
@@ -271,12 +273,12 @@ impl Client {
         Ok(())
     }
 
-    /// For how long the oldest command has had no reply.
+    /// Returns how long the oldest command has been waiting for its reply.
     pub fn waited(&self, now: Mono) -> Duration {
         self.sent.first_key_value().map_or(Duration::ZERO, |(_, (_, at))| now.since(*at))
     }
 
-    /// Reads the next range that an old write may have overtaken.
+    /// Reads the next range that a stale write may have overwritten.
     fn patrol(&mut self, now: Mono, from: u64) {
         if let Some((start, end)) = self.doubts.next_watched(from, u64::from(self.export.payload)) {
             return self.queue.push_back(Command { owner: Owner::Own, what: What::Read, start, end });
@@ -287,12 +289,12 @@ impl Client {
         self.patrol_at = if self.doubts.is_empty() { Mono::NEVER } else { now + PATROL };
     }
 
-    /// Whether the server has been gone for so long that requests fail at once.
+    /// Whether the server has been unreachable for so long that requests fail immediately.
     pub fn has_given_up(&self, now: Mono) -> bool {
         !self.is_connected && self.broken.is_some_and(|since| now.since(since) >= self.timeout)
     }
 
-    /// Without a connection: ends what has waited for long enough.
+    /// Fails the requests that have timed out while there is no connection.
     fn expire(&mut self, now: Mono) {
         let (all, timeout) = (self.has_given_up(now), self.timeout);
         if all {
@@ -309,7 +311,7 @@ impl Client {
         self.queue.retain(|command| matches!(command.owner, Owner::User(key) if self.users.contains(key)));
     }
 
-    /// What is not flushed may be gone for good.
+    /// Records that the unflushed writes may be permanently lost.
     fn lose(&mut self, why: IoError) {
         if self.unflushed.all().next().is_some() {
             self.loss = Some(why);
@@ -318,28 +320,28 @@ impl Client {
         self.flush_at = Mono::NEVER;
     }
 
-    /// Why writes that were answered may be lost, once. To be asked before completions are run.
+    /// Returns, once, the reason why acknowledged writes may be lost. Call it before running completions.
     pub fn take_loss(&mut self) -> Option<IoError> {
         self.loss.take()
     }
 
-    /// The first byte that a write of an old connection has overwritten.
+    /// Returns the first byte that a stale write from an old connection has overwritten.
     pub fn overtaken(&self) -> Option<u64> {
         self.doubts.overtaken()
     }
 
-    /// Takes what was overtaken as it is.
+    /// Accepts the current content of the sectors that stale writes have overwritten.
     pub fn accept_overtaken(&mut self) {
         self.doubts.accept();
     }
 
-    /// Has everything flushed soon; whether it is, and nobody waits.
+    /// Schedules a flush of everything. Returns whether everything is flushed and no request is pending.
     pub fn settle(&mut self) -> bool {
         self.flush_at = Mono::ZERO;
         self.unflushed.is_empty() && self.users.is_empty() && self.sent.is_empty()
     }
 
-    /// Whether there is something that time changes.
+    /// Whether the client has any state that needs its timers.
     pub fn is_busy(&self) -> bool {
         !(self.users.is_empty()
             && self.sent.is_empty()
@@ -347,7 +349,7 @@ impl Client {
             && self.doubts.is_empty())
     }
 
-    /// Ends all requests: nothing is sent any more.
+    /// Fails all requests. Nothing more is sent.
     pub fn end(&mut self, now: Mono) {
         self.broke(now);
         self.lose(IoErrorKind::Gone.into());

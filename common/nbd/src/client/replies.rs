@@ -1,4 +1,4 @@
-//! What the server sends, in whatever pieces it comes.
+//! Parses the server's replies, which may arrive in arbitrary pieces.
 
 use base::Mono;
 use block::{IoError, IoErrorKind, Request};
@@ -8,21 +8,21 @@ use crate::Export;
 use crate::change::{Change, Content};
 use crate::wire::{REPLY_BYTES, parse_reply};
 
-/// The protocol's numbers (proto.md, "Error values").
+/// The protocol's error numbers (proto.md, "Error values").
 const EPERM: u32 = 1;
 const EIO: u32 = 5;
 const ENOSPC: u32 = 28;
 const ENOTSUP: u32 = 95;
 const ESHUTDOWN: u32 = 108;
 
-/// The reply that has begun.
+/// A partly received reply.
 #[derive(Default)]
 pub(super) struct Incoming {
     head: [u8; REPLY_BYTES],
     head_len: usize,
-    /// The read whose data come, and how many have.
+    /// The cookie of the read whose data is arriving, and the number of bytes received.
     data: Option<(u64, usize)>,
-    /// A copy of them, where they are looked at.
+    /// A copy of that data, if it must be checked for stale writes.
     copy: Option<Vec<u8>>,
 }
 
@@ -37,7 +37,7 @@ fn error(number: u32, offset: u64) -> IoError {
     IoError::at(kind, offset)
 }
 
-/// Copies `bytes` to the place `at` of a request's buffers.
+/// Copies `bytes` to offset `at` of a request's buffers.
 fn scatter(request: &mut Request, mut at: usize, mut bytes: &[u8]) {
     for buf in &mut request.bufs {
         let skipped = at.min(buf.len());
@@ -48,7 +48,7 @@ fn scatter(request: &mut Request, mut at: usize, mut bytes: &[u8]) {
 }
 
 impl Client {
-    /// Takes bytes of the connection. An error where it is to be given up.
+    /// Processes received bytes. An error means that the connection must be dropped.
     pub fn received(&mut self, now: Mono, mut bytes: &[u8]) -> Result<(), String> {
         while !bytes.is_empty() {
             bytes = match self.incoming.data {
@@ -125,7 +125,8 @@ impl Client {
                 let overtaken = self.overtaken().map(|at| IoError::at(IoErrorKind::Medium, at));
                 result = overtaken.map_or(result, Err);
             }
-            // A server that forces by a flush may have spent the news of other writes' failure on this one.
+            // A server that implements FUA with a flush may have reported other writes' failures on this write, and will not
+            // report them again.
             (What::Change { fua, .. }, Err(e)) if fua || owner == Owner::Replay => self.lose(e),
             (What::Change { .. }, Err(_)) => {}
             (What::Change { .. }, Ok(())) if owner == Owner::Replay => {}
@@ -143,7 +144,7 @@ impl Client {
 
     fn made(&mut self, now: Mono, change: Change, fua: bool) {
         self.doubts.made(&change, self.cookie);
-        // What is trimmed may have what it had: that is kept.
+        // A trimmed range may keep its old content, so its unflushed writes are retained.
         if self.export.has(Export::FLUSH) && !matches!(change.content, Content::Trim) {
             self.unflushed.note(change, fua);
             if !fua {
@@ -152,7 +153,7 @@ impl Client {
         }
     }
 
-    /// So many bytes of a user's request have their reply.
+    /// Records the result for `bytes` bytes of a request, and completes the request after its last reply.
     fn tell(&mut self, key: usize, bytes: u64, result: Result<(), IoError>) {
         let user = &mut self.users[key];
         (user.left, user.result) = (user.left - bytes, user.result.and(result));
