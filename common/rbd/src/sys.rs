@@ -1,4 +1,4 @@
-//! librados and librbd (include/rados/librados.h, include/rbd/librbd.h), as far as an image needs them.
+//! Bindings for the parts of librados and librbd that an image needs (include/rados/librados.h, include/rbd/librbd.h).
 
 #![allow(unsafe_code)]
 
@@ -15,10 +15,10 @@ use crate::Address;
 type Handle = *mut c_void;
 type Text = *const c_char;
 
-/// Seconds for which monitors are called.
+/// The timeout for connecting to the monitors, in seconds.
 const MOUNT_TIMEOUT: &CStr = c"8";
 const THICK_PROVISION: c_int = 1;
-/// Options that an image has at most.
+/// The maximum number of configuration options of an image.
 const OPTIONS_MAX: usize = 1024;
 
 #[repr(C)]
@@ -37,7 +37,7 @@ macro_rules! functions {
 
         impl Functions {
             fn of(library: &'static Library) -> Result<Functions, libloading::Error> {
-                // SAFETY: each has the type that the headers give it, and the library stays for ever.
+                // SAFETY: each function has the type that the headers declare, and the library is never unloaded.
                 Ok(unsafe { Functions { $($name: *library.get(stringify!($name).as_bytes())?,)* } })
             }
         }
@@ -71,7 +71,8 @@ functions! {
     rbd_aio_flush(Handle, Handle) -> c_int;
 }
 
-/// librados comes with librbd, which needs it. A library that is installed later is found then.
+/// Loads librbd, and with it librados, on which it depends. A failure is not cached, so a library that is installed later is
+/// found.
 fn functions() -> Result<&'static Functions, String> {
     static LIBRARY: OnceLock<Library> = OnceLock::new();
     static FUNCTIONS: OnceLock<Functions> = OnceLock::new();
@@ -79,7 +80,7 @@ fn functions() -> Result<&'static Functions, String> {
         return Ok(functions);
     }
     let absent = |e| format!("{e}; the package librbd1 of Ceph 16 or later is needed");
-    // SAFETY: loading runs the library's constructors, which any program that links it runs, too.
+    // SAFETY: loading runs the library's constructors, as in any program that links it.
     let library = unsafe { Library::new("librbd.so.1") }.map_err(absent)?;
     let functions = Functions::of(LIBRARY.get_or_init(|| library)).map_err(absent)?;
     Ok(FUNCTIONS.get_or_init(|| functions))
@@ -95,7 +96,7 @@ fn check(code: c_int, what: impl FnOnce() -> String) -> io::Result<()> {
 
 type Watcher = Box<dyn Fn() + Send + Sync>;
 
-/// An open image with a client of its own. Opening, [`Image::size`] and dropping it wait for the cluster.
+/// An open image with its own client. Opening it, [`Image::size`] and dropping it block on the cluster.
 pub(crate) struct Image {
     f: &'static Functions,
     cluster: Handle,
@@ -104,12 +105,12 @@ pub(crate) struct Image {
     watch: Option<(u64, Box<Watcher>)>,
 }
 
-// SAFETY: the libraries' handles belong to no thread.
+// SAFETY: the libraries' handles are not tied to a thread.
 unsafe impl Send for Image {}
-// SAFETY: and several threads may use them at a time.
+// SAFETY: several threads may use the libraries' handles concurrently.
 unsafe impl Sync for Image {}
 
-/// What is asked of an image.
+/// An I/O operation on an image.
 pub(crate) enum Call {
     Read(Vec<LooseBuf>),
     Write(Arc<Vec<LooseBuf>>),
@@ -118,10 +119,10 @@ pub(crate) enum Call {
     Flush,
 }
 
-/// Gets a call back with librbd's result, on any thread.
+/// A callback that receives the call and librbd's result, on any thread.
 pub(crate) type Done = Box<dyn FnOnce(Call, isize) + Send>;
 
-/// All that librbd may touch until it completes.
+/// Everything that librbd may access until the call completes.
 struct Underway {
     f: &'static Functions,
     call: Call,
@@ -130,9 +131,9 @@ struct Underway {
 }
 
 extern "C" fn completed(completion: Handle, underway: *mut c_void) {
-    // SAFETY: it is the box that `start` gave away, and librbd calls once.
+    // SAFETY: this is the box that `start` leaked, and librbd invokes the callback only once.
     let Underway { f, call, done, .. } = *unsafe { Box::from_raw(underway.cast::<Underway>()) };
-    // SAFETY: the completion is ours until it is released, which its callback may do.
+    // SAFETY: the completion is valid until it is released, which its callback is allowed to do.
     let result = unsafe {
         let result = (f.rbd_aio_get_return_value)(completion);
         (f.rbd_aio_release)(completion);
@@ -147,7 +148,7 @@ extern "C" fn updated(watcher: *mut c_void) {
 }
 
 impl Image {
-    /// Opens it; `watcher` is called when its size may have changed.
+    /// Opens the image. `watcher` is called when its size may have changed.
     pub fn open(address: &Address, watcher: Watcher) -> io::Result<Image> {
         let f = functions().map_err(io::Error::other)?;
         let mut it = Image { f, cluster: null_mut(), pool: null_mut(), image: null_mut(), watch: None };
@@ -157,7 +158,7 @@ impl Image {
         let snap = snapshot.as_deref().map(CString::new).transpose()?;
         let snap_name = snap.as_deref().map_or(null(), CStr::as_ptr);
         let (mut watcher, mut watch) = (Box::new(watcher), 0);
-        // SAFETY: each handle was made by the call before, the strings outlive the calls, and the watcher the watch.
+        // SAFETY: each handle comes from the preceding call, the strings outlive the calls, and the watcher outlives the watch.
         unsafe {
             check((f.rados_ioctx_create)(it.cluster, names[0].as_ptr(), &raw mut it.pool), || {
                 format!("pool {pool}")
@@ -184,11 +185,11 @@ impl Image {
             (c"rbd_cache", c"false"),
             (c"rbd_persistent_cache_mode", c"disabled"),
             (c"rbd_non_blocking_aio", c"true"),
-            // A request that librados gives up may still be made.
+            // A request that librados times out may still be executed.
             (c"rados_osd_op_timeout", c"0"),
             (c"client_mount_timeout", MOUNT_TIMEOUT),
         ];
-        // SAFETY: the handle is the one that the first call makes, and the strings outlive the calls.
+        // SAFETY: the first call creates the handle, and the strings outlive the calls.
         unsafe {
             check((f.rados_create2)(&raw mut self.cluster, name.as_ptr(), client.as_ptr(), 0), || {
                 format!("client.{id}")
@@ -209,11 +210,12 @@ impl Image {
         }
     }
 
-    /// A pool or an image can have settings that go before the client's.
+    /// Fails if caching is enabled, which is possible because pool and image settings override the client's.
     fn refuse_cache(&self) -> io::Result<()> {
         let mut options = vec![ConfigOption { name: null_mut(), value: null_mut(), source: 0 }; OPTIONS_MAX];
         let mut count = OPTIONS_MAX as c_int;
-        // SAFETY: there is room for `count` options; librbd says how many it filled with strings, which live until the cleanup.
+        // SAFETY: `options` has space for `count` entries. librbd reports how many it filled, and their strings are valid until
+        // the cleanup.
         let found = unsafe {
             let code = (self.f.rbd_config_image_list)(self.image, options.as_mut_ptr(), &raw mut count);
             check(code, || "the image's settings".into())?;
@@ -236,12 +238,12 @@ impl Image {
 
     pub fn size(&self) -> io::Result<u64> {
         let mut bytes = 0;
-        // SAFETY: the image is open, and the number lives.
+        // SAFETY: the image is open, and `bytes` outlives the call.
         check(unsafe { (self.f.rbd_get_size)(self.image, &raw mut bytes) }, || "the image's size".into())?;
         Ok(bytes)
     }
 
-    /// Begins `call` at `offset`, without waiting.
+    /// Starts `call` at `offset` asynchronously.
     pub fn start(&self, offset: u64, mut call: Call, done: Done) {
         let vector = |base: *mut u8, iov_len| libc::iovec { iov_base: base.cast(), iov_len };
         let vectors: Vec<libc::iovec> = match &mut call {
@@ -251,8 +253,9 @@ impl Image {
         };
         let (f, image, mut completion) = (self.f, self.image, null_mut());
         let underway = Box::into_raw(Box::new(Underway { f, call, vectors, done }));
-        // SAFETY: the box has the vectors and their buffers until `completed` takes it, and is not touched here once a call has begun.
-        // librbd only reads the buffers of a write. Where a call is refused there is no callback, and the box is still ours.
+        // SAFETY: the box owns the iovecs and their buffers until `completed` takes it, and is not accessed here once a call has
+        // started. librbd only reads the buffers of a write. A rejected call has no callback, so this function still owns the
+        // box.
         unsafe {
             let mut code = (f.rbd_aio_create_completion)(underway.cast(), completed, &raw mut completion);
             if code >= 0 {
@@ -281,7 +284,7 @@ impl Image {
 
 impl Drop for Image {
     fn drop(&mut self) {
-        // SAFETY: what was made is undone once, in the reverse order; closing waits for all calls.
+        // SAFETY: each handle is released once, in reverse order of creation. Closing waits for all calls.
         unsafe {
             if let Some((watch, _)) = self.watch {
                 (self.f.rbd_update_unwatch)(self.image, watch);

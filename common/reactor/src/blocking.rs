@@ -1,4 +1,4 @@
-//! A device for code that waits: tools, metadata, tests.
+//! Synchronous access to a block device, for tools, metadata and tests.
 
 use std::cell::RefCell;
 use std::io;
@@ -9,7 +9,7 @@ use block::{BlockDevice, Buf, Channel, Complete, Extent, Geometry, IoError, IoEr
 
 use crate::{Ring, clock};
 
-/// One thread's blocking way to a device, with a ring of its own.
+/// One thread's blocking handle to a device, with its own ring.
 pub struct Blocking {
     ring: Rc<Ring>,
     device: Arc<dyn BlockDevice>,
@@ -36,7 +36,7 @@ impl Blocking {
         Ok(Blocking { ring, device, channel, sink: Rc::default() })
     }
 
-    /// The device's sizes.
+    /// Returns the device's size and block sizes.
     pub fn geometry(&self) -> Geometry {
         self.device.geometry()
     }
@@ -53,7 +53,7 @@ impl Blocking {
         self.run(Request::write(offset, std::iter::once(Buf::copy_of(data)).collect(), fua)).map(drop)
     }
 
-    /// Puts completed writes on the medium.
+    /// Flushes completed writes to stable storage.
     pub fn flush(&self) -> Result<(), IoError> {
         self.run(Request::flush()).map(drop)
     }

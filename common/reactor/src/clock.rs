@@ -1,38 +1,39 @@
-//! The one place where engines read the clock, and the machine's calendar.
+//! The only place where engines read the clock and the local time.
 
 use base::Mono;
 
-/// Now, by CLOCK_BOOTTIME: it goes on while the machine sleeps, so that whatever was to end by then is over when it wakes.
+/// Returns the current CLOCK_BOOTTIME. This clock advances while the host is suspended, so deadlines that pass in the meantime
+/// have expired when it resumes.
 pub fn now() -> Mono {
     let t = rustix::time::clock_gettime(rustix::time::ClockId::Boottime);
     Mono::from_nanos((t.tv_sec as u64).wrapping_mul(1_000_000_000).wrapping_add(t.tv_nsec as u64))
 }
 
-/// A time by the calendar of the machine's time zone.
+/// A date and time in the host's time zone.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Local {
-    /// As people count it.
+    /// The full year.
     pub year: i64,
-    /// From 1.
+    /// The month, starting at 1.
     pub month: i32,
-    /// From 1.
+    /// The day of the month, starting at 1.
     pub day: i32,
-    /// To 23.
+    /// The hour, from 0 to 23.
     pub hour: i32,
-    /// To 59.
+    /// The minute, from 0 to 59.
     pub minute: i32,
-    /// To 60.
+    /// The second, from 0 to 60.
     pub second: i32,
-    /// From 0, a Sunday.
+    /// The day of the week, starting at 0 for Sunday.
     pub weekday: i32,
 }
 
-/// `unix` seconds after 1970. A year that no number holds is 1900, on no day.
+/// Converts Unix time to local time. If the year overflows, the result is day 0 of the year 1900.
 pub fn local(unix: u64) -> Local {
     let time = libc::time_t::try_from(unix).unwrap_or(libc::time_t::MAX);
-    // SAFETY: tm has numbers and a pointer, for which zeros are valid.
+    // SAFETY: `tm` contains only integers and a pointer, for which zero is valid.
     let mut t: libc::tm = unsafe { std::mem::zeroed() };
-    // SAFETY: both pointers are to values of their types that outlive the call. Where the year does not fit, the parts stay zeros.
+    // SAFETY: both pointers refer to values of the right type that outlive the call. If the year overflows, the fields stay zero.
     unsafe { libc::localtime_r(&raw const time, &raw mut t) };
     Local {
         year: i64::from(t.tm_year) + 1900,

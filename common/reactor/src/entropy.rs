@@ -2,14 +2,14 @@
 
 use base::Entropy;
 
-/// See the module.
+/// Random bytes from the operating system. The process aborts if none are available.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct SystemEntropy;
 
 impl Entropy for SystemEntropy {
     fn fill(&mut self, out: &mut [u8]) {
         if let Err(e) = getrandom::fill(out) {
-            // Without randomness no challenge can be made; going on would make every login forgeable.
+            // Without randomness, challenges would be predictable and every login could be forged.
             tracing::error!("the system gives no random bytes: {e}");
             std::process::abort();
         }

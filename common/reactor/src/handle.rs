@@ -1,4 +1,4 @@
-//! An open file or socket that a ring works on.
+//! An open file or socket that a ring operates on.
 
 use std::cell::Cell;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd, RawFd};
@@ -7,13 +7,13 @@ use std::sync::Arc;
 
 use crate::ring::{FileTable, Ring};
 
-/// A descriptor registered with a ring's file table where there was room, so that an operation on it takes no reference.
-/// Operations in flight keep their handle, so a number is never reused under them.
+/// A descriptor that is registered in a ring's file table if a slot was free, so that operations need not take a file reference.
+/// Operations in flight keep their handle alive, so its number is never reused while they run.
 pub struct Handle {
     fd: Arc<OwnedFd>,
     slot: Option<u32>,
     table: Weak<FileTable>,
-    /// O_NONBLOCK was set for it here.
+    /// Whether the ring has set O_NONBLOCK on the descriptor.
     pub(crate) never_waits: Cell<bool>,
 }
 
@@ -26,7 +26,7 @@ impl Handle {
         Rc::new(Handle { fd, slot, table: Rc::downgrade(table), never_waits: Cell::new(false) })
     }
 
-    /// The descriptor, to be moved to another thread's ring.
+    /// Returns the descriptor, for moving it to another thread's ring.
     pub fn share(&self) -> Arc<OwnedFd> {
         Arc::clone(&self.fd)
     }

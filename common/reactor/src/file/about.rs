@@ -1,4 +1,4 @@
-//! What the system says of a file or block device.
+//! Queries the properties of a file or block device.
 
 use std::fs::{File, Metadata};
 use std::io::{self, IoSliceMut};
@@ -9,23 +9,23 @@ use rustix::io::{Errno, ReadWriteFlags};
 
 use super::Way;
 
-/// Who makes the system calls of reads and of writes that need not be forced.
+/// The I/O paths for reads, and for writes without FUA.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Ways {
     pub reads: Way,
     pub writes: Way,
-    /// Pages that are there go into a pipe without a lock that a waiting write may have.
+    /// Whether cached pages can be spliced into a pipe without a lock that a blocked write may hold.
     pub splices: bool,
 }
 
 impl Ways {
-    /// Those of O_DIRECT.
+    /// Selects the paths for O_DIRECT.
     pub fn direct(meta: &Metadata) -> Ways {
         let way = if stands_on_a_process(device(meta)) { Way::Workers } else { Way::Ring };
         Ways { reads: way, writes: way, splices: false }
     }
 
-    /// Those of the page cache.
+    /// Selects the paths for buffered I/O.
     pub fn of(file: &File, meta: &Metadata) -> io::Result<Ways> {
         const EXT4: u64 = 0xef53;
         const XFS: u64 = 0x5846_5342;
@@ -37,8 +37,8 @@ impl Ways {
             return Ok(Ways { reads: Way::Here, writes: Way::Here, splices: true });
         }
         if kind == EXT4 {
-            // Else a read that finds no page looks for its place on the disk, and waits for that.
-            // SAFETY: no memory is passed. Without it, reads are as right.
+            // Otherwise a read that misses the cache blocks while it looks up the block mapping on disk.
+            // SAFETY: no memory is passed. Reads are still correct if this fails.
             let _ = unsafe { libc::ioctl(file.as_raw_fd(), EXT4_IOC_PRECACHE_EXTENTS) };
         }
         let reads = if reads_without_waiting(file) && !stands_on_a_process(device(meta)) {
@@ -46,15 +46,15 @@ impl Ways {
         } else {
             Way::Workers
         };
-        // Two file systems take a buffered write that must not wait.
+        // Only these two file systems support non-blocking buffered writes.
         let writes = if matches!(kind, XFS | BTRFS) { Way::Ring } else { Way::Writer };
-        // The kernel tells which pages it has to those who may leave out the time of access; to others it says that it has all.
+        // The kernel reports page residency only to users who may use O_NOATIME. To others, it reports every page as cached.
         let owns = rustix::fs::fcntl_getfl(file)?.contains(rustix::fs::OFlags::NOATIME);
         Ok(Ways { reads, writes, splices: owns && reads == Way::Ring && matches!(kind, 0 | EXT4) })
     }
 }
 
-/// The block device that a file is, or lies on.
+/// Returns the number of the block device itself, or of the device that contains the file.
 fn device(meta: &Metadata) -> u64 {
     if meta.file_type().is_block_device() { meta.rdev() } else { meta.dev() }
 }
@@ -62,14 +62,14 @@ fn device(meta: &Metadata) -> u64 {
 /// _IO('f', 18)
 const EXT4_IOC_PRECACHE_EXTENTS: libc::Ioctl = 0x6612;
 
-/// Whether the file knows reads that must not wait.
+/// Whether the file supports non-blocking reads (RWF_NOWAIT).
 fn reads_without_waiting(file: &File) -> bool {
     let (mut byte, now) = ([0], ReadWriteFlags::NOWAIT);
     matches!(rustix::io::preadv2(file, &mut [IoSliceMut::new(&mut byte)], 0, now), Ok(_) | Err(Errno::AGAIN))
 }
 
-/// Whether a process answers for a block device or for one below it. It may be this one, and even to hand it a request may then
-/// wait for ever.
+/// Whether a user-space process serves the block device, or a device below it. That may be this process, in which case even
+/// submitting a request could block forever.
 fn stands_on_a_process(device: u64) -> bool {
     fn any(name: &str, below: u8) -> bool {
         if ["loop", "nbd", "ublkb"].iter().any(|kind| name.starts_with(kind)) {
@@ -101,7 +101,7 @@ impl Limits {
     pub fn of_device(rdev: u64) -> Limits {
         let (major, minor) = (rustix::fs::major(rdev), rustix::fs::minor(rdev));
         let number = |name: &str| -> Option<u32> {
-            // A partition has no queue of its own; its disk's is one level up.
+            // A partition has no queue directory. Its disk's is one level up.
             ["", "../"].iter().find_map(|up| {
                 let path = format!("/sys/dev/block/{major}:{minor}/{up}queue/{name}");
                 std::fs::read_to_string(path).ok()?.trim().parse().ok()

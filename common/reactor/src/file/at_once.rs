@@ -1,4 +1,4 @@
-//! Reads and writes of a file that are over within the call, and wait for no disk.
+//! The fast path for files: reads and writes that complete synchronously without waiting for a disk.
 
 use std::io::IoSliceMut;
 use std::os::fd::AsFd;
@@ -11,10 +11,10 @@ use super::{FileShared, Way};
 use crate::Ring;
 use crate::loan::LOAN_BYTES_MIN;
 
-/// Larger copies are left to requests: a tenth faster for libiscsi, whose commands come one by one.
+/// Larger copies take the slow path, which is 10% faster with libiscsi, whose commands arrive one at a time.
 const COPY_BYTES_MAX: usize = 64 << 10;
 
-/// With a `window`, pages may be lent.
+/// Reads from the page cache. With a `window`, the result may be a zero-copy loan of the pages.
 pub(super) fn read(
     ring: &Ring,
     file: &FileShared,
@@ -27,7 +27,7 @@ pub(super) fn read(
     }
     let fd = file.fd.as_fd();
     if let Some(window) = window.filter(|_| len >= LOAN_BYTES_MIN && file.lends()) {
-        // A splice would wait for what is missing.
+        // A splice would block on missing pages.
         let is_there = if file.is_memory() { Some(true) } else { window.has_all(fd, offset, len) };
         if is_there == Some(false) {
             return None;
@@ -48,7 +48,7 @@ pub(super) fn read(
     (read == Ok(len)).then_some(Found::Bytes(buf))
 }
 
-/// Only memory is sure to take all of a write without waiting.
+/// Writes to an in-memory file. No other file is certain to accept a whole write without blocking.
 pub(super) fn write(file: &FileShared, offset: u64, data: &[u8]) -> bool {
     file.is_memory()
         && !file.options.read_only

@@ -1,8 +1,9 @@
 //! One thread's channel to a [`crate::FileDevice`].
 //!
-//! No call of the ring's thread waits for a disk. What the kernel can do without waiting goes through the ring, and what it then
-//! refuses to the workers ([`super::workers`]), as does everything that has to wait: flushes, forced writes, changes of what is allocated.
-//! Plain writes where the file system has no way to do them without waiting are made by the ring's writer thread ([`super::writer`]).
+//! The reactor thread never blocks on a disk. Operations that the kernel can perform without blocking go through the ring. The
+//! workers ([`super::workers`]) handle those that the kernel then rejects, and everything that must block: flushes, FUA writes
+//! and allocation changes. If the file system has no non-blocking buffered writes, the ring's writer thread ([`super::writer`])
+//! performs plain writes.
 
 use std::rc::{Rc, Weak};
 use std::sync::Arc;
@@ -17,10 +18,10 @@ use crate::handle::Handle;
 use crate::ring::{Ring, target};
 use crate::slot::{FileOp, vector};
 
-/// Vectors that one operation takes.
+/// The maximum number of iovecs per operation.
 const VECTORS_MAX: usize = 1024;
 
-/// The file as one ring sees it.
+/// The file, as registered with one ring.
 pub(crate) struct ChannelFile {
     pub shared: Arc<FileShared>,
     handle: Rc<Handle>,
@@ -46,7 +47,7 @@ impl FileChannel {
 impl Channel for FileChannel {
     fn submit(&self, mut request: Request) {
         let Some(ring) = self.ring.upgrade() else {
-            // The thread's ring is gone, and with it everybody who could be told.
+            // The thread's ring is gone, so no completion handler is left to run.
             request.abandon();
             return;
         };
@@ -87,14 +88,14 @@ impl Channel for FileChannel {
     }
 }
 
-/// Parks `request`, of which `done` bytes are transferred, for others to do.
+/// Parks `request` and returns a job that another thread can run. `done` bytes have already been transferred.
 fn job(ring: &Ring, file: &Arc<FileShared>, mut request: Request, done: u64) -> FileJob {
     let (op, offset, len) = (request.op, request.offset, request.len);
     let bufs = request.bufs.drain(..).map(Buf::loosen).collect();
     FileJob { key: ring.park(request), file: Arc::clone(file), op, offset, len, done, bufs }
 }
 
-/// Prepares buffers and vectors for what is left of `op` and submits it.
+/// Prepares the buffers and iovecs for the rest of `op`, and submits it.
 fn start(ring: &Ring, mut op: Box<FileOp>) {
     let alignment = op.file.shared.alignment as usize;
     let aligned =
@@ -113,7 +114,7 @@ fn start(ring: &Ring, mut op: Box<FileOp>) {
     ring.submit_file(prepared(op));
 }
 
-/// Points the vectors at the bytes that are still to be done.
+/// Points the iovecs at the remaining bytes.
 fn prepared(mut op: Box<FileOp>) -> Box<FileOp> {
     let mut vectors = std::mem::take(&mut op.vectors);
     vectors.clear();
@@ -121,7 +122,7 @@ fn prepared(mut op: Box<FileOp>) -> Box<FileOp> {
         Some(b) => std::slice::from_ref(b),
         None => &op.request.bufs,
     };
-    // A single whole buffer needs no vector: see `entry`.
+    // A single buffer needs no iovec (see `entry`).
     if bufs.len() > 1 {
         let mut skip = op.done as usize;
         for b in bufs {
@@ -136,7 +137,7 @@ fn prepared(mut op: Box<FileOp>) -> Box<FileOp> {
     op
 }
 
-/// The submission for what is left of `op`, a read or a write.
+/// Builds the submission entry for the rest of `op`, a read or a write.
 pub(crate) fn entry(op: &FileOp) -> squeue::Entry {
     let (fd, by_slot) = target(&op.file.handle);
     build(fd, op).flags(by_slot)
@@ -157,7 +158,7 @@ fn build(fd: types::Fd, op: &FileOp) -> squeue::Entry {
             None => opcode::Readv::new(fd, vectors, count).offset(offset).build(),
         };
     };
-    // What would wait comes back, instead of going to one of the few threads that a ring has in the kernel.
+    // A write that would block must fail with EAGAIN, instead of occupying one of the ring's few kernel threads.
     let flags = libc::RWF_NOWAIT | if fua { libc::RWF_DSYNC } else { 0 };
     match single {
         Some(b) => opcode::Write::new(fd, b.as_ptr(), b.len() as u32).offset(offset).rw_flags(flags).build(),
@@ -165,9 +166,9 @@ fn build(fd: types::Fd, op: &FileOp) -> squeue::Entry {
     }
 }
 
-/// Takes the kernel's result of `op`: done, failed, or to be continued.
+/// Handles the kernel's result for `op` by completing, failing or continuing it.
 pub(crate) fn completed(ring: &Ring, mut op: Box<FileOp>, result: i32) {
-    // Not the count of `shared`, which all threads would write to.
+    // Clone the `Rc`, not `shared`, whose reference count all threads would contend on.
     let file = Rc::clone(&op.file);
     let shared = &file.shared;
     let at = op.request.offset + op.done;
@@ -187,7 +188,7 @@ pub(crate) fn completed(ring: &Ring, mut op: Box<FileOp>, result: i32) {
             }
             ring.completions().push(op.request, Err(error));
         }
-        // The file was cut below the size that it had: nothing more can be read or written here.
+        // The file was truncated, so nothing can be transferred at this offset.
         0 => ring.completions().push(op.request, Err(IoError::at(IoErrorKind::Medium, at))),
         n => {
             op.done += n as u64;
@@ -201,7 +202,7 @@ pub(crate) fn completed(ring: &Ring, mut op: Box<FileOp>, result: i32) {
     }
 }
 
-/// Brings the first `done` bytes of a read from where they were read to.
+/// Copies the first `done` bytes of a read from the bounce buffer to the request's buffers.
 fn give_back(request: &mut Request, bounce: Option<&Buf>, done: usize) {
     let (Some(bounce), Op::Read) = (bounce, request.op) else { return };
     let mut left = &bounce[..done];

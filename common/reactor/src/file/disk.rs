@@ -1,8 +1,8 @@
-//! What all open files of one disk share: two units on one file are two ways to one disk, and what was lost of it is lost on both.
+//! The state that all open files of one disk share. Two LUNs on one file are the same disk, so a data loss affects both.
 //!
-//! A disk is remembered while something of it is open, and afterwards for as long as data are lost: to close it and open it again
-//! brings nothing back, and tells nobody. What was not flushed when it is closed for good is flushed then ([`Disk::put_away`]),
-//! since nobody would hear how its write-back ends. The end of the process closes it without: what it knew ends too.
+//! A disk is remembered while it is open, and afterwards for as long as it has lost data, because reopening it neither restores
+//! the data nor reports the loss. Unflushed writes are flushed on the final close ([`Disk::put_away`]), because nobody would see
+//! a later writeback error. Process exit skips that flush, and discards all of this state.
 
 use std::collections::HashMap;
 use std::fs::{File, Metadata};
@@ -17,10 +17,10 @@ use block::Losses;
 
 use super::write_back::WriteBack;
 
-/// Closed disks that are remembered because data of theirs are lost.
+/// The maximum number of closed disks that are remembered because they have lost data.
 const LOST_DISKS_MAX: usize = 64;
 
-/// What tells a disk from all others, also from one that has its number later.
+/// Identifies a disk uniquely, even if another disk later reuses its number.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(super) enum Id {
     File {
@@ -28,7 +28,7 @@ pub(super) enum Id {
         inode: u64,
         born: Option<SystemTime>,
     },
-    /// The kernel counts disks.
+    /// A block device. `count` is the kernel's disk sequence number.
     Device {
         number: u64,
         count: Option<String>,
@@ -41,7 +41,7 @@ impl Id {
             return Id::File { device: meta.dev(), inode: meta.ino(), born: meta.created().ok() };
         }
         let (major, minor) = (rustix::fs::major(meta.rdev()), rustix::fs::minor(meta.rdev()));
-        // A partition has that of its disk, one level up.
+        // A partition uses its disk's sequence number, one level up.
         let count = ["", "../"].iter().find_map(|up| {
             std::fs::read_to_string(format!("/sys/dev/block/{major}:{minor}/{up}diskseq")).ok()
         });
@@ -60,20 +60,20 @@ fn known() -> MutexGuard<'static, HashMap<Id, Known>> {
     KNOWN.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// See the module: one open file's part in it.
+/// One open file's reference to the shared loss and writeback state of its disk.
 #[derive(Clone)]
 pub(crate) struct Disk {
-    /// None of a file that is not written.
+    /// `None` for a read-only file.
     id: Option<Id>,
     pub losses: Arc<Losses>,
     pub write_back: Arc<WriteBack>,
 }
 
 impl Disk {
-    /// The disk that `file` is, which was opened as `path` to be written.
+    /// Returns the shared state for `file`, which was opened for writing as `path`.
     pub fn of(file: &File, path: &Path) -> io::Result<Disk> {
         let id = Id::of(&file.metadata()?);
-        // Before the lock: a disk that hangs holds up no other one.
+        // Do this before taking the lock, so that a hung disk does not block other disks.
         let own = WriteBack::of(file, path)?;
         let mut all = known();
         if let Some(known) = all.get(&id)
@@ -88,7 +88,8 @@ impl Disk {
         Ok(Disk { id: Some(id), losses, write_back })
     }
 
-    /// Flushes what is not, on a thread of its own that does not keep the file locked, and waits for that at most `limit`.
+    /// Flushes any unflushed writes, waiting at most `limit`. The flush runs on its own thread, which does not keep the file
+    /// locked.
     pub fn put_away(&self, path: &Path, limit: Duration) {
         if self.losses.is_flushed() {
             return;
@@ -103,7 +104,7 @@ impl Disk {
                 );
             }
             drop(own);
-            // Whoever waited may have given up.
+            // The waiter may have timed out.
             let _ = tell.send(());
         };
         match std::thread::Builder::new().name("put-away".into()).spawn(body) {
@@ -112,7 +113,7 @@ impl Disk {
         }
     }
 
-    /// For a file that is only read.
+    /// Returns the state for a read-only file.
     pub fn unwritten() -> Disk {
         Disk { id: None, losses: Arc::default(), write_back: Arc::default() }
     }
@@ -123,7 +124,7 @@ impl Drop for Disk {
         let Some(id) = &self.id else { return };
         let own = std::mem::take(&mut self.write_back);
         let mut all = known();
-        // Others get theirs under this lock, and of several that go at a time one is the last.
+        // New references are created under this lock, and exactly one of several concurrent drops is the last.
         let Some(last) = Arc::into_inner(own) else { return };
         let closed = |known: &&Known| known.write_back.strong_count() == 0;
         if self.losses.pending().is_none() {
@@ -135,7 +136,7 @@ impl Drop for Disk {
             all.remove(id);
         }
         drop(all);
-        // It closes a file, which may wait for the disk.
+        // This closes a file, which may block on the disk.
         drop(last);
     }
 }
@@ -185,7 +186,7 @@ mod tests {
             device.put_away(Duration::from_secs(60));
         }
         let lost = all.filter(|&n| open(n).unwrap().lost().is_some()).count();
-        // Other tests have some, too.
+        // Other tests also add closed disks with losses.
         assert!(lost <= LOST_DISKS_MAX && lost > LOST_DISKS_MAX / 2, "{lost}");
     }
 

@@ -1,4 +1,4 @@
-//! An operation on a file as plain system calls, which take as long as the disk does. Other threads than those of rings run them.
+//! A file operation as plain system calls, which block for as long as the disk takes. It runs outside the reactor threads.
 
 use std::io::{IoSlice, IoSliceMut};
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
@@ -13,29 +13,29 @@ use smallvec::SmallVec;
 use super::FileShared;
 use crate::ring::{LooseBufs, Offloaded};
 
-/// Zeroes written at a time where nothing else makes a range zero.
+/// The size of each write if a range can only be zeroed by writing.
 const ZEROES_BYTES: usize = 256 * 1024;
 /// The unit in which a discarded range is checked: the smallest chunk of a thin pool.
 static ZERO_BLOCK: [u8; 64 << 10] = [0; 64 << 10];
-/// Extents that one [`Op::Map`] reports at most; what lies behind them is reported as mapped.
+/// The maximum number of extents that one [`Op::Map`] reports. The rest of the range is reported as mapped.
 const EXTENTS_MAX: usize = 4096;
-/// Vectors that one system call takes.
+/// The maximum number of iovecs per system call.
 const VECTORS_MAX: usize = 1024;
 
-/// See the module. The request that it is for is parked with its ring.
+/// A blocking file operation. Its request stays parked in the submitting ring.
 pub(crate) struct FileJob {
     pub key: u64,
     pub file: Arc<FileShared>,
     pub op: Op,
     pub offset: u64,
     pub len: u64,
-    /// Bytes that were transferred before.
+    /// The number of bytes already transferred.
     pub done: u64,
     pub bufs: LooseBufs,
 }
 
 impl FileJob {
-    /// Does it.
+    /// Runs the operation.
     pub fn run(mut self) -> Offloaded {
         let mut extents = Vec::new();
         let forces = matches!(self.op, Op::Flush | Op::Write { fua: true })
@@ -49,7 +49,7 @@ impl FileJob {
             Op::Map => found(self.fd(), self.offset, self.len).map(|found| extents = found),
         };
         if let (true, Err(error)) = (forces, &result)
-            // A write that finds no room is refused; nothing else is lost by that.
+            // A write that runs out of space is simply rejected. No other data is lost.
             && !(error.kind == IoErrorKind::NoSpace && self.op != Op::Flush)
         {
             self.file.disk.write_back.failed(errors, *error);
@@ -75,7 +75,7 @@ impl FileJob {
         while self.done < self.len {
             let moved = if self.op == Op::Read { self.read() } else { self.write() };
             match moved.map_err(|e| self.error(e))? {
-                // The file was cut below the size that it had.
+                // The file was truncated.
                 0 => return Err(IoError::at(IoErrorKind::Medium, self.offset + self.done)),
                 n => self.done += n as u64,
             }
@@ -83,7 +83,7 @@ impl FileJob {
         Ok(())
     }
 
-    /// With a copy in memory that a direct file takes.
+    /// Transfers through a bounce buffer that is aligned for O_DIRECT.
     fn transfer_by_copy(&mut self) -> Result<(), IoError> {
         let mut whole = Buf::zeroed(self.len as usize);
         if self.op != Op::Read {
@@ -136,11 +136,11 @@ impl FileJob {
         })
     }
 
-    /// Where nothing can be discarded, nothing is: nobody relies on it.
+    /// Discards the range. An unsupported discard succeeds, because nothing relies on its effect.
     fn discard(&self) -> Result<(), IoError> {
         let done = if self.file.is_block_device {
             let range = [self.offset, self.len];
-            // SAFETY: BLKDISCARD reads two numbers, which live until the call is over.
+            // SAFETY: BLKDISCARD reads two integers, which outlive the call.
             let done = unsafe { libc::ioctl(self.file.fd.as_raw_fd(), BLKDISCARD, range.as_ptr()) };
             if done == 0 {
                 Ok(())
@@ -229,7 +229,7 @@ fn retried<T>(mut call: impl FnMut() -> Result<T, Errno>) -> Result<T, Errno> {
     }
 }
 
-/// What an error number means, and where it happened.
+/// Converts an errno and an offset to an `IoError`.
 pub(crate) fn failure(errno: i32, offset: Option<u64>) -> IoError {
     let kind = match errno {
         libc::EIO | libc::EREMOTEIO | libc::EILSEQ | libc::ENODATA => IoErrorKind::Medium,
@@ -245,7 +245,7 @@ pub(crate) fn failure(errno: i32, offset: Option<u64>) -> IoError {
     IoError { kind, offset, errno: Some(errno) }
 }
 
-/// Asks the file system what is mapped.
+/// Queries the file system for the data and holes in a range.
 fn found(fd: BorrowedFd<'_>, offset: u64, len: u64) -> Result<Vec<Extent>, IoError> {
     use rustix::fs::{SeekFrom, seek};
     let end = offset + len;

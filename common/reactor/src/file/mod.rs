@@ -1,7 +1,7 @@
 //! A file or kernel block device as a [`BlockDevice`], driven by each thread's ring.
 //!
-//! Durability: a flush is fdatasync, a FUA write carries RWF_DSYNC. When either fails, the kernel has dropped the dirty pages
-//! that it could not write and forgets the error; this device does not: see [`block::Losses`].
+//! Durability: a flush is fdatasync, and a FUA write uses RWF_DSYNC. If either fails, the kernel drops the dirty pages that it
+//! could not write, and forgets the error. This device remembers it (see [`block::Losses`]).
 
 mod about;
 mod at_once;
@@ -42,15 +42,15 @@ use disk::Disk;
 pub struct FileOptions {
     /// Bypass the page cache (O_DIRECT).
     pub direct: bool,
-    /// Every write is on the medium before it completes (O_DSYNC): there is no volatile cache.
+    /// Every write is on stable storage before it completes (O_DSYNC), so there is no volatile cache.
     pub sync: bool,
-    /// Do not write.
+    /// Open the file read-only.
     pub read_only: bool,
-    /// Smallest unit that may be addressed, bytes: a power of two from 512 to 4096.
+    /// The logical block size in bytes: a power of two from 512 to 4096.
     pub block_bytes: u32,
-    /// Refuse a file that another process has open as a device of ours, or a block device in use (mounted).
+    /// Reject a file that another process has open as a Plinth device, or a block device that is in use (mounted).
     pub exclusive: bool,
-    /// Large reads may be given pages of the page cache in the place of a copy: see [`block::Loan`].
+    /// Large reads may return pages of the page cache instead of a copy (see [`block::Loan`]).
     pub lends: bool,
 }
 
@@ -67,51 +67,51 @@ impl Default for FileOptions {
     }
 }
 
-/// Why a file could not become a device.
+/// An error while opening a file as a device.
 #[derive(Debug, thiserror::Error)]
 pub enum FileError {
-    /// The system refused.
+    /// A system call failed.
     #[error("{}: {source}", path.display())]
     Open {
         /// The file.
         path: PathBuf,
-        /// The system's reason.
+        /// The underlying error.
         source: io::Error,
     },
-    /// Another process uses it.
+    /// Another process is using the file.
     #[error("{}: in use by another process", path.display())]
     InUse {
         /// The file.
         path: PathBuf,
     },
-    /// It is a directory, a socket or the like.
+    /// The path is a directory, a socket or similar.
     #[error("{}: neither a regular file nor a block device", path.display())]
     NotADisk {
         /// The file.
         path: PathBuf,
     },
-    /// The block size is no power of two from 512 to 4096, or smaller than the device's own.
+    /// The block size is not a power of two from 512 to 4096, or is smaller than the device's own.
     #[error("{}: block size {bytes} does not fit (the device's own is {own}; a power of two from 512 to 4096 would)", path.display())]
     BlockSize {
         /// The file.
         path: PathBuf,
-        /// What was asked for.
+        /// The requested block size.
         bytes: u32,
-        /// The device's logical block.
+        /// The device's logical block size.
         own: u32,
     },
 }
 
-/// Who makes the system call of an operation.
+/// The I/O path that executes an operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Way {
-    /// The kernel, for the ring: it does not wait.
+    /// Through io_uring, without blocking.
     Ring,
-    /// The ring's thread: the file is memory.
+    /// Directly on the reactor thread, because the file is in memory.
     Here,
-    /// The ring's writer thread: the page cache takes it at once as a rule.
+    /// On the ring's writer thread, because the page cache usually accepts the write immediately.
     Writer,
-    /// The workers: it may wait.
+    /// On a worker thread, because the operation may block.
     Workers,
 }
 
@@ -123,7 +123,7 @@ pub(crate) struct FileShared {
     pub is_block_device: bool,
     ways: Ways,
     pub lane: Arc<workers::Lane>,
-    /// Alignment of memory and offsets that O_DIRECT asks for; 1 where it is off.
+    /// The alignment of memory and offsets that O_DIRECT requires, or 1 without O_DIRECT.
     pub alignment: u32,
     physical: u32,
     optimal: u32,
@@ -137,7 +137,7 @@ pub(crate) struct FileShared {
     watchers: Watchers,
 }
 
-/// See the module.
+/// A block device backed by a regular file or a kernel block device. Clones share the open file.
 #[derive(Clone)]
 pub struct FileDevice(Arc<FileShared>);
 
@@ -147,14 +147,14 @@ impl fmt::Debug for FileDevice {
     }
 }
 
-/// How long after its start a daemon waits for files of the one before it, which was killed: a ring outlives its process for a
-/// moment, and holds what that had open.
+/// How long after its start a daemon waits for the files of a killed predecessor. A ring briefly outlives its process, and keeps
+/// that process's files open.
 pub const TAKEOVER_WAIT: Duration = Duration::from_secs(5);
-/// Between two attempts.
+/// The delay between attempts to open such a file.
 const TAKEOVER_PAUSE: Duration = Duration::from_millis(50);
 
 impl FileDevice {
-    /// Opens `path` for a daemon that started at `started`: just after that it waits for a file that is in use.
+    /// Opens `path` for a daemon that started at `started`. Shortly after the start, it waits for a file that is in use.
     pub fn take_over(path: &Path, options: &FileOptions, started: Instant) -> Result<FileDevice, FileError> {
         loop {
             match FileDevice::open(path, options.clone()) {
@@ -247,12 +247,12 @@ impl FileDevice {
         })))
     }
 
-    /// Whether large reads are given pages of the page cache: [`FileOptions::lends`], where the file can.
+    /// Whether large reads return pages of the page cache: [`FileOptions::lends`] is set, and the file supports it.
     pub fn lends(&self) -> bool {
         self.0.lends()
     }
 
-    /// The path it was opened by.
+    /// Returns the path with which the file was opened.
     pub fn path(&self) -> &Path {
         &self.0.path
     }
@@ -266,15 +266,15 @@ fn open_file(path: &Path, options: &FileOptions, is_block_device: bool) -> Resul
     if options.sync {
         flags |= libc::O_DSYNC;
     }
-    // On a block device, O_EXCL without O_CREAT refuses what is mounted or held by the device mapper.
+    // On a block device, O_EXCL without O_CREAT fails if the device is mounted or held by the device mapper.
     if is_block_device && options.exclusive {
         flags |= libc::O_EXCL;
     }
     let open = |flags| {
         std::fs::OpenOptions::new().read(true).write(!options.read_only).custom_flags(flags).open(path)
     };
-    // A time of access is a change of the file system, and a read that makes one may wait for a disk. Who does not own the file
-    // cannot leave it out.
+    // Updating the access time modifies the file system, so it could make a read block on the disk. O_NOATIME requires ownership
+    // of the file.
     let opened = match open(flags | libc::O_NOATIME) {
         Err(e) if e.raw_os_error() == Some(libc::EPERM) => open(flags),
         opened => opened,
@@ -288,7 +288,7 @@ fn open_file(path: &Path, options: &FileOptions, is_block_device: bool) -> Resul
     })
 }
 
-/// Two writers of one file would each believe what the other overwrote; readers may share.
+/// Locks the file. Two writers would each trust data that the other has overwritten, but readers may share the file.
 fn lock(file: &File, path: &Path, options: &FileOptions, is_block_device: bool) -> Result<(), FileError> {
     if !options.exclusive || is_block_device {
         return Ok(());
@@ -307,7 +307,7 @@ fn lock(file: &File, path: &Path, options: &FileOptions, is_block_device: bool) 
     }
 }
 
-/// The unit in which the file system takes direct operations, bytes; 512 where it does not say.
+/// Returns the alignment that the file system requires for direct I/O, or 512 if it does not report one.
 fn direct_alignment(file: &File) -> u32 {
     use rustix::fs::{AtFlags, StatxFlags, statx};
     const DIOALIGN: StatxFlags = StatxFlags::from_bits_retain(0x2000);
@@ -328,7 +328,7 @@ fn size_of(fd: impl AsFd) -> io::Result<u64> {
 }
 
 impl Drop for FileShared {
-    /// A ring that is going away may hold the open file for a while yet; its lock ends here.
+    /// Unlocks explicitly, because a ring that is shutting down may keep the file open for a while.
     fn drop(&mut self) {
         // Without a lock there is nothing to undo.
         let _ = rustix::fs::flock(&*self.fd, FlockOperation::NonBlockingUnlock);
@@ -343,7 +343,7 @@ impl FileShared {
         match op {
             Op::Read => self.ways.reads,
             Op::Write { .. } if self.options.direct => self.ways.writes,
-            // What is memory has nothing to wait for.
+            // An in-memory file never blocks.
             Op::Write { .. } | Op::Flush if self.is_memory() => Way::Here,
             Op::Write { fua } if fua || self.options.sync => Way::Workers,
             Op::Write { .. } if self.ways.writes == Way::Writer && self.lane.is_slow() => Way::Workers,
@@ -360,7 +360,7 @@ impl FileShared {
         self.ways.writes == Way::Here
     }
 
-    /// Whether data were lost since this was asked last.
+    /// Returns any writeback error since the last call, and logs it.
     fn news(&self) -> Option<IoError> {
         let news = self.disk.write_back.news();
         if let Some(error) = &news {

@@ -1,4 +1,5 @@
-//! Which pages of a file are in memory. The kernel says that only of a mapping; this one can be neither read nor written.
+//! Finds out which pages of a file are cached. The kernel reports this only for a mapping, so this module creates one that can be
+//! neither read nor written.
 
 use std::cell::RefCell;
 use std::ffi::c_void;
@@ -7,17 +8,17 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use rustix::mm::{MapFlags, ProtFlags, mmap, munmap};
 
-/// A mapping begins at a multiple of this, and has what begins before the next one.
+/// A mapping starts at a multiple of this, and covers every query that starts before the next multiple.
 const STRIDE: u64 = 1 << 30;
-/// Bytes that are asked for at a time.
+/// The maximum size of a query.
 const ASKED_BYTES_MAX: usize = 1 << 20;
 const MAPPED_BYTES: usize = STRIDE as usize + ASKED_BYTES_MAX;
-/// Of a process: the kernel counts its mappings, and the allocator needs some.
+/// The maximum number of mappings per process. The kernel limits mappings, and the allocator needs some too.
 const MAPPINGS_MAX: usize = 4096;
 
 static MAPPINGS: AtomicUsize = AtomicUsize::new(0);
 
-/// See the module. It is for one file, which it keeps open.
+/// A movable mapping for page residency queries. It serves one file, which it keeps open.
 #[derive(Default)]
 pub(super) struct Window(RefCell<Option<Mapping>>);
 
@@ -27,7 +28,7 @@ struct Mapping {
 }
 
 impl Window {
-    /// Whether all of these bytes can be read without the disk; none where that cannot be found out.
+    /// Whether the whole range is cached. Returns `None` if that cannot be determined.
     pub fn has_all(&self, file: BorrowedFd<'_>, offset: u64, len: usize) -> Option<bool> {
         let page = rustix::param::page_size();
         let mut states = [0u8; ASKED_BYTES_MAX / block::PAGE_BYTES + 1];
@@ -39,7 +40,8 @@ impl Window {
             *mapping = Mapping::new(file, offset - within as u64);
         }
         let first = mapping.as_ref()?.at.wrapping_byte_add(within - before);
-        // SAFETY: the kernel writes a byte for each page of the range, and `states` has as many. The range itself is not touched.
+        // SAFETY: the kernel writes one byte per page of the range, and `states` has that length. The range itself is not
+        // accessed.
         let asked = unsafe { libc::mincore(first, before + len, states.as_mut_ptr()) };
         (asked == 0).then(|| states.iter().all(|state| state & 1 == 1))
     }
@@ -51,7 +53,7 @@ impl Mapping {
             return None;
         }
         let (anywhere, no_access) = (std::ptr::null_mut(), ProtFlags::empty());
-        // SAFETY: a new mapping, where the kernel has room for it.
+        // SAFETY: this creates a new mapping at an address that the kernel chooses.
         let at = unsafe { mmap(anywhere, MAPPED_BYTES, no_access, MapFlags::SHARED, file, offset) }.ok()?;
         MAPPINGS.fetch_add(1, Ordering::Relaxed);
         Some(Mapping { at, offset })
@@ -60,7 +62,7 @@ impl Mapping {
 
 impl Drop for Mapping {
     fn drop(&mut self) {
-        // SAFETY: it is this one's whole mapping, to which nothing points. That cannot fail.
+        // SAFETY: this unmaps exactly the owned mapping, to which no references exist. The call cannot fail.
         let _ = unsafe { munmap(self.at, MAPPED_BYTES) };
         MAPPINGS.fetch_sub(1, Ordering::Relaxed);
     }
@@ -75,7 +77,7 @@ mod tests {
 
     #[test]
     fn one_missing_page_is_seen_anywhere_in_a_large_file() {
-        // A hole that nobody has read has no page.
+        // A hole has no page until it is read.
         let (file, window) = (tempfile::tempfile_in("/dev/shm").unwrap(), Window::default());
         file.set_len(3 * STRIDE).unwrap();
         for at in [0, 2 * STRIDE + (1 << 20), STRIDE - (128 << 10)] {

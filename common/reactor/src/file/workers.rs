@@ -1,4 +1,4 @@
-//! Workers: threads of the process for system calls that may wait for a disk.
+//! A process-wide pool of worker threads for system calls that may block on a disk.
 //!
 //! ```text
 //!   hand ─▶ the file's lane ── has its threads? ─ no ─▶ ready ─▶ an idle thread, or a new one ─▶ mail to the ring
@@ -6,8 +6,8 @@
 //!                 └────────────────── the lane's next job ◀───────────────────┘
 //! ```
 //!
-//! A disk that hangs keeps the threads that its own lane may have, and no other's. (The kernel's own threads for a ring are few
-//! and shared, and writes to different files may stand in each other's way there.)
+//! Each file has its own queue (a lane) with a thread limit, so a hung disk cannot occupy other files' threads. (A ring's kernel
+//! threads are few and shared, so writes to different files could block each other there.)
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -22,22 +22,22 @@ use super::job::FileJob;
 use crate::ring::Offloaded;
 use crate::{Post, clock};
 
-/// How long a thread without work stays.
+/// How long an idle thread waits before it exits.
 const IDLE: Duration = Duration::from_secs(10);
-/// Bytes of a thread's stack: system calls alone run there.
+/// A worker's stack size, which is small because it only makes system calls.
 const STACK_BYTES: usize = 128 * 1024;
 
-/// A job, and where its outcome goes.
+/// A job, and the mailbox for its result.
 type Order = (FileJob, Option<Post<Offloaded>>);
 
-/// How long a file's plain writes go to the workers after one took long.
+/// How long a file's plain writes go to the workers after a slow write.
 const SLOW: Duration = Duration::from_millis(100);
 
-/// How it goes with one file. Who holds it does not keep the file open.
+/// One file's job queue and latency state. A reference to it does not keep the file open.
 #[derive(Default)]
 pub(crate) struct Lane {
     queue: Mutex<Queue>,
-    /// Until then, by the clock, plain writes may take long.
+    /// The time until which plain writes count as slow.
     slow: AtomicU64,
 }
 
@@ -52,18 +52,18 @@ impl Lane {
         self.queue.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Whether a plain write may take long.
+    /// Whether a plain write may be slow.
     pub fn is_slow(&self) -> bool {
         let slow = self.slow.load(Ordering::Relaxed);
         slow > 0 && clock::now() < Mono::from_nanos(slow)
     }
 
-    /// One does.
+    /// Records that a write is blocked.
     pub fn slows(&self) {
         self.slow.store(u64::MAX, Ordering::Relaxed);
     }
 
-    /// It is over.
+    /// Records that the blocked write has finished.
     pub fn recovers(&self) {
         self.slow.store((clock::now() + SLOW).as_nanos(), Ordering::Relaxed);
     }
@@ -82,11 +82,11 @@ fn state() -> MutexGuard<'static, State> {
     STATE.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Has `job` done.
+/// Queues `job` for a worker. The result goes to `back`.
 pub(crate) fn hand(job: FileJob, back: Option<Post<Offloaded>>) {
     let lane = Arc::clone(&job.file.lane);
     let mut queue = lane.queue();
-    // Where many disks hang at a time, each keeps one.
+    // If many disks hang at the same time, each gets only one thread.
     let most = if state().threads < FILE_THREADS_MAX / 2 { FILE_THREADS_OF_ONE_MAX } else { 1 };
     if queue.running >= most {
         return queue.waiting.push_back((job, back));
@@ -115,14 +115,14 @@ fn start(order: Order) {
                     tell(back, Offloaded { key: job.key, bufs: job.bufs, extents: Vec::new(), result });
                 }
             }
-            // One of those that are there takes it.
+            // An existing thread will run the job.
             Err(_) => {}
         }
     }
 }
 
 fn tell(back: Option<Post<Offloaded>>, done: Offloaded) {
-    // Without room in the mailbox the ring is gone, and with it everybody who could be told.
+    // Sending fails only if the ring is gone, and then no completion handler is left to run.
     let _ = back.map(|post| post.send(done));
 }
 
@@ -134,7 +134,7 @@ fn work() {
         match queue.waiting.pop_front() {
             Some(order) => {
                 drop(queue);
-                // Behind those of other files that came before.
+                // Queue it behind the earlier jobs of other files.
                 state().ready.push_back(order);
             }
             None => queue.running -= 1,
@@ -142,7 +142,7 @@ fn work() {
     }
 }
 
-/// The next job. None where there was none for a while: the thread is to end.
+/// Waits for the next job. Returns `None` after the idle timeout, and the thread must then exit.
 fn next() -> Option<Order> {
     let mut state = state();
     loop {

@@ -1,8 +1,8 @@
-//! Errors of write-back, as the kernel tells them.
+//! Detects writeback errors.
 //!
-//! It keeps the last one of each file and tells it once to each open file, with whichever call next waits for write-back there.
-//! A second open file that is used for nothing else hears of every one, whoever was told by the first. Asking it to wait for pages
-//! where there can be none costs a system call that never waits.
+//! The kernel remembers each file's last writeback error, and reports it once per open file, to the next call that waits for
+//! writeback. A second open file that is used for nothing else therefore sees every error, whichever caller received it through
+//! the first. The check waits on a range that cannot contain pages, so it costs one system call and never blocks.
 
 use std::fs::File;
 use std::io;
@@ -14,12 +14,12 @@ use block::IoError;
 
 use super::job::failure;
 
-/// A page beyond everything that a file can have.
+/// An offset beyond any page that a file can have.
 const NOWHERE: i64 = i64::MAX - 0x1fff;
 
 #[derive(Debug, Default)]
 pub(crate) struct WriteBack {
-    /// None of a file that is not written.
+    /// The second open file. `None` for a read-only file.
     second: Option<OwnedFd>,
     heard: Mutex<Heard>,
 }
@@ -27,20 +27,20 @@ pub(crate) struct WriteBack {
 #[derive(Debug, Default)]
 struct Heard {
     errors: u64,
-    /// The last one, until somebody takes it.
+    /// The last error, until it is taken.
     news: Option<IoError>,
 }
 
 impl WriteBack {
-    /// Listens to `file`, which was opened as `path`.
+    /// Starts monitoring `file`, which was opened as `path`.
     pub fn of(file: &File, path: &Path) -> io::Result<Self> {
         let same = format!("/proc/self/fd/{}", file.as_raw_fd());
-        // Without /proc, by its name again.
+        // Without /proc, reopen the file by its path.
         let second = File::open(same).or_else(|_| File::open(path))?;
         Ok(WriteBack { second: Some(second.into()), heard: Mutex::default() })
     }
 
-    /// Has everything written back, and waits for that.
+    /// Writes back all data synchronously.
     pub fn sync(&self) -> Result<(), IoError> {
         let Some(second) = &self.second else { return Ok(()) };
         let errors = self.count();
@@ -48,18 +48,19 @@ impl WriteBack {
         done.inspect_err(|error| self.failed(errors, *error))
     }
 
-    /// Errors so far.
+    /// Returns the number of errors so far.
     pub fn count(&self) -> u64 {
         self.ask(|heard| heard.errors)
     }
 
-    /// What was heard since this was called last.
+    /// Returns the last error since the previous call, if any.
     pub fn news(&self) -> Option<IoError> {
         self.ask(|heard| heard.news.take())
     }
 
-    /// A call that forces data failed, which began after `count` errors. Where the kernel keeps no error since, it did not come from
-    /// write-back, and only the caller knows: a disk that does not empty its cache, a journal that is aborted.
+    /// Records the failure of a flush or FUA write that started after `count` errors. If the kernel has recorded no error since,
+    /// the failure did not come from writeback, and only the caller knows about it. Examples are a failed disk cache flush and an
+    /// aborted journal.
     pub fn failed(&self, count: u64, error: IoError) {
         self.ask(|heard| {
             if heard.errors == count {
@@ -87,7 +88,7 @@ fn error_of(file: &OwnedFd) -> Option<IoError> {
         return None;
     }
     let errno = io::Error::last_os_error().raw_os_error().unwrap_or(libc::EIO);
-    // A kind of file that cannot be asked.
+    // These errors mean that this type of file does not support the check.
     (!matches!(errno, libc::ESPIPE | libc::EINVAL | libc::ENOSYS)).then(|| failure(errno, None))
 }
 

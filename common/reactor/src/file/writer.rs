@@ -1,10 +1,10 @@
-//! A ring's writer thread: it makes the plain writes that the page cache takes at once as a rule, while the ring's own thread waits,
-//! for a moment at most.
+//! A ring's writer thread. It performs plain writes, which the page cache usually accepts immediately, while the reactor thread
+//! waits briefly.
 //!
-//! Most file systems have no buffered write that must not wait; a ring hands such a write to a thread of the kernel's, at several
-//! times the cost of the copy. A plain call costs the copy alone, but where the disk hangs it hangs. So the ring thread gathers the
-//! writes of a turn, lets the writer thread make the calls, and goes on without it after [`PATIENCE`] without any progress: what was not
-//! begun goes to the workers then, and the one write that hangs is answered by mail.
+//! Most file systems have no non-blocking buffered write. io_uring passes such a write to a kernel thread, at several times the
+//! cost of the copy. A plain system call costs only the copy, but blocks if the disk hangs. The reactor therefore collects the
+//! writes of one loop iteration, and lets the writer thread make the calls. After [`PATIENCE`] without progress, the reactor
+//! continues: writes that have not started go to the workers, and the blocked write completes through the mailbox.
 
 use std::collections::VecDeque;
 use std::io;
@@ -18,7 +18,7 @@ use super::workers::Lane;
 use crate::Post;
 use crate::ring::Offloaded;
 
-/// How long one write may take before the ring thread goes on.
+/// How long one write may take before the reactor thread continues.
 const PATIENCE: Duration = Duration::from_millis(1);
 
 pub(crate) struct Writer {
@@ -28,7 +28,7 @@ pub(crate) struct Writer {
 
 struct Desk {
     state: Mutex<State>,
-    /// Nothing is to be done. Moves with the state, and is read without its lock.
+    /// Whether the writer is idle. It changes together with the state, but is read without the lock.
     free: AtomicBool,
     back: Option<Post<Offloaded>>,
     owner: Thread,
@@ -38,9 +38,9 @@ struct Desk {
 struct State {
     jobs: VecDeque<FileJob>,
     done: Vec<Offloaded>,
-    /// The file whose write is under way.
+    /// The file whose write is in progress.
     at: Option<Arc<Lane>>,
-    /// The owner went on: the write under way is answered by mail.
+    /// Whether the reactor has stopped waiting, so that the current write completes through the mailbox.
     alone: bool,
     over: bool,
 }
@@ -64,7 +64,7 @@ impl Desk {
                     continue;
                 }
                 lane.iter().for_each(|lane| lane.recovers());
-                // Without room in the mailbox the ring is gone, and with it everybody who could be told.
+                // Sending fails only if the ring is gone, and then no completion handler is left to run.
                 let _ = self.back.as_ref().map(|back| back.send(done));
             }
             if state.over {
@@ -79,7 +79,7 @@ impl Desk {
 }
 
 impl Writer {
-    /// The writer thread of the calling thread's ring.
+    /// Starts the writer thread for the calling thread's ring.
     pub fn start(back: Option<Post<Offloaded>>) -> io::Result<Writer> {
         let desk = Arc::new(Desk {
             state: Mutex::default(),
@@ -93,12 +93,12 @@ impl Writer {
         Ok(Writer { desk, thread: thread.thread().clone() })
     }
 
-    /// Whether it has nothing to do. It is not free while a write hangs.
+    /// Whether the writer is idle. It is not idle while a write is blocked.
     pub fn is_free(&self) -> bool {
         self.desk.free.load(Ordering::Acquire)
     }
 
-    /// Has `jobs` done; for its owner, while it is free. What is left in `jobs` was not begun.
+    /// Runs `jobs`. Only the owning thread may call this, while the writer is idle. Jobs that remain in `jobs` were not started.
     pub fn run(&self, jobs: &mut VecDeque<FileJob>, done: &mut Vec<Offloaded>) {
         let mut state = self.desk.lock();
         std::mem::swap(&mut state.jobs, jobs);
