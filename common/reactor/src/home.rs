@@ -1,4 +1,4 @@
-//! A ring thread that several engines share, so that a request goes from one to the next without a switch of threads.
+//! A reactor thread that several engines share, so that a request passes between them without a thread switch.
 //!
 //! ```text
 //!            ┌─────────────────────── Home: one thread, one ring ───────────────────────┐
@@ -9,9 +9,9 @@
 //!            └──────────────────────────────────────────────────────────────────────────┘
 //! ```
 //!
-//! A resident gives its ring operations tokens of its own lane ([`HomeContext::token`]); events come back to it with the
-//! lane taken off. Residents reach each other only through block channels and shared inboxes: none is borrowed while
-//! another one runs.
+//! Each engine installs a handler (a `Resident`), which tags its ring operations with its own token range (a lane, see
+//! [`HomeContext::token`]). Its events come back with that tag removed. Handlers communicate only through block channels and
+//! shared inboxes, so no handler is borrowed while another one runs.
 
 use std::any::Any;
 use std::cell::{Cell, RefCell};
@@ -29,34 +29,35 @@ use base::Mono;
 use crate::relay::{Carried, Doors};
 use crate::{Event, Mailbox, Post, Ring, clock};
 
-/// Bits of a token that are the resident's own.
+/// The number of low token bits that a handler may use freely.
 const LANE_SHIFT: u32 = 56;
-/// Residents of one home.
+/// The maximum number of handlers per reactor.
 const RESIDENTS_MAX: usize = 255;
-/// Longest sleep without anything to do.
+/// The longest time that an idle reactor sleeps.
 const SLEEP_MAX: Duration = Duration::from_secs(3600);
 
-/// An engine that lives on a [`Home`].
+/// An engine's event handler, which runs on a reactor ([`Home`]).
 pub trait Resident: Any {
-    /// Something happened on one of its operations, or there may be mail ([`Event::Woken`], which all residents get).
+    /// Handles an event of one of the handler's operations, or [`Event::Woken`], which tells all handlers that messages may be
+    /// waiting.
     fn event(&mut self, now: Mono, event: Event);
-    /// Does what is at hand, after all events; true where there was something.
+    /// Does pending work, after all events have been delivered. Returns true if there was any.
     fn turn(&mut self, now: Mono) -> bool;
-    /// When it wants a turn at the latest.
+    /// Returns the latest time at which `turn` must be called again.
     fn deadline(&self) -> Mono;
 }
 
 type HomeJob = Box<dyn FnOnce(&Rc<HomeContext>) + Send>;
 type Place = Option<Rc<RefCell<dyn Resident>>>;
 
-/// A handle on the thread. Clones are handles on the same one.
+/// A handle to a reactor thread. Clones refer to the same thread.
 #[derive(Clone)]
 pub struct Home {
     jobs: Post<HomeJob>,
     carried: Post<Carried>,
     thread: ThreadId,
     name: Arc<str>,
-    /// The thread, until somebody waits for its end.
+    /// The thread's join handle, until a caller takes it.
     ends: Ends,
 }
 
@@ -68,30 +69,30 @@ impl fmt::Debug for Home {
     }
 }
 
-/// What residents and jobs have on the home's thread.
+/// The reactor's resources, available to handlers and jobs on its thread.
 pub struct HomeContext {
     home: Home,
     ring: Rc<Ring>,
     residents: RefCell<Vec<Place>>,
     pub(crate) doors: Doors,
-    /// There may be some.
+    /// Whether messages may be waiting.
     mail: Cell<bool>,
     stopping: Cell<bool>,
 }
 
-/// Why a question was not answered.
+/// The reason why a request to a reactor got no reply.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum AskError {
-    /// The thread is gone, or the resident is.
+    /// The thread has exited, or the handler has been removed.
     #[error("the engine has ended")]
     Gone,
-    /// The thread did not come to it in time.
+    /// The thread did not reply in time.
     #[error("the engine did not answer in time")]
     TimedOut,
 }
 
 impl Home {
-    /// Starts a thread called `name`. Fails where the kernel gives no io_uring.
+    /// Starts a reactor thread called `name`. Fails if io_uring is unavailable.
     pub fn start(name: &str) -> io::Result<Home> {
         let (tell, told) = sync_channel(1);
         let given: Arc<str> = name.into();
@@ -109,13 +110,13 @@ impl Home {
         told.recv().map_err(|_| io::Error::other("the thread ended at its start"))?
     }
 
-    /// Runs `job` on the thread, soon. False where the thread is gone or its mailbox full.
+    /// Queues `job` to run on the reactor. Returns false if the thread has exited or its mailbox is full.
     #[must_use]
     pub fn run(&self, job: impl FnOnce(&Rc<HomeContext>) + Send + 'static) -> bool {
         self.jobs.send(Box::new(job)).is_ok()
     }
 
-    /// Runs `job` on the thread and waits for what it gives, at most `limit`. Not for the thread itself to call.
+    /// Runs `job` on the reactor and waits up to `limit` for its result. The reactor's own thread must not call this.
     pub fn ask<T: Send + 'static>(
         &self,
         limit: Duration,
@@ -132,7 +133,7 @@ impl Home {
         })
     }
 
-    /// Makes a resident on the thread: `make` gets its context and lane.
+    /// Creates a handler on the reactor. `make` receives the reactor's context and the handler's token range.
     pub fn install<R: Resident>(
         &self,
         limit: Duration,
@@ -149,19 +150,19 @@ impl Home {
         Ok(ResidentRef { home, lane, of: PhantomData })
     }
 
-    /// Whether the caller is the thread itself.
+    /// Whether the caller is running on the reactor's thread.
     pub fn is_here(&self) -> bool {
         std::thread::current().id() == self.thread
     }
 
-    /// Ends the thread after the turn that it is in. Residents are dropped there.
+    /// Stops the reactor after its current loop iteration. The handlers are dropped on its thread.
     pub fn stop(&self) {
-        // A thread that is gone has stopped.
+        // If the thread has exited, it is already stopped.
         let _ = self.run(|context| context.stopping.set(true));
     }
 
-    /// Waits until the thread, which somebody stopped, has ended and the kernel has nothing of it any more. Not for the thread itself
-    /// to call.
+    /// Waits until the stopped thread has exited and the kernel has finished its operations. The reactor's own thread must not
+    /// call this.
     pub fn join(&self) {
         let thread = self.ends.lock().unwrap_or_else(PoisonError::into_inner).take();
         if thread.is_some_and(|thread| thread.join().is_err()) {
@@ -199,25 +200,25 @@ impl HomeContext {
         &self.ring
     }
 
-    /// A handle on the thread.
+    /// Returns a handle to this reactor.
     pub fn home(&self) -> &Home {
         &self.home
     }
 
-    /// `token` (below 2^56) as an operation of the resident of `lane`.
+    /// Tags `token`, which must be below 2^56, with the token range `lane`.
     pub fn token(lane: u8, token: u64) -> u64 {
         debug_assert!(token >> LANE_SHIFT == 0, "the token reaches into the lane");
         u64::from(lane) << LANE_SHIFT | token
     }
 
-    /// The resident of `lane`, which is an `R`, for other threads to reach: what a resident gives to threads that it starts.
+    /// Returns a reference to the handler of `lane`, which must be an `R`. A handler passes this to the threads that it starts.
     pub fn resident_ref<R: Resident>(&self, lane: u8) -> ResidentRef<R> {
         ResidentRef { home: self.home.clone(), lane, of: PhantomData }
     }
 
     fn free_lane(&self) -> io::Result<u8> {
         let mut residents = self.residents.borrow_mut();
-        // What is left of a resident that is gone may still end: its lane is the last to be given again.
+        // Operations of a removed handler may still complete, so token ranges are reused as late as possible.
         if residents.len() < RESIDENTS_MAX {
             residents.push(None);
             return Ok(residents.len() as u8 - 1);
@@ -241,10 +242,10 @@ impl HomeContext {
             now = clock::now();
             while self.progress(now, jobs, carried) {}
         }
-        // They may hold channels whose last requests the ring still has: it waits for those when it is dropped.
+        // The ring may still have requests of these channels in flight. It waits for them when it is dropped.
         self.doors.clear();
         self.residents.borrow_mut().clear();
-        // What they gave up on their way out.
+        // Complete the requests that the handlers failed while being dropped.
         self.ring.completions().run();
     }
 
@@ -306,7 +307,7 @@ impl HomeContext {
     }
 }
 
-/// A resident, from any thread.
+/// A reference to a handler, usable from any thread.
 pub struct ResidentRef<R> {
     home: Home,
     lane: u8,
@@ -326,12 +327,12 @@ impl<R> fmt::Debug for ResidentRef<R> {
 }
 
 impl<R: Resident> ResidentRef<R> {
-    /// Its thread.
+    /// Returns the handler's reactor.
     pub fn home(&self) -> &Home {
         &self.home
     }
 
-    /// Runs `job` with the resident, soon. False where the thread is gone or its mailbox full.
+    /// Queues `job` to run with the handler. Returns false if the thread has exited or its mailbox is full.
     #[must_use]
     pub fn tell(&self, job: impl FnOnce(&mut R) + Send + 'static) -> bool {
         let lane = self.lane;
@@ -340,7 +341,7 @@ impl<R: Resident> ResidentRef<R> {
         })
     }
 
-    /// Runs `job` with the resident and waits for what it gives, at most `limit`.
+    /// Runs `job` with the handler and waits up to `limit` for its result.
     pub fn ask<T: Send + 'static>(
         &self,
         limit: Duration,
@@ -350,7 +351,7 @@ impl<R: Resident> ResidentRef<R> {
         self.home.ask(limit, move |context| with(context, lane, job))?.ok_or(AskError::Gone)
     }
 
-    /// Takes the resident out and drops it on its thread.
+    /// Removes the handler and drops it on its reactor's thread.
     pub fn remove(&self, limit: Duration) -> Result<(), AskError> {
         let lane = usize::from(self.lane);
         self.home.ask(limit, move |context| {

@@ -1,4 +1,4 @@
-//! The reactor: one io_uring a thread, and on it everything that the thread waits for.
+//! The reactor: one io_uring per thread, which handles everything that the thread waits for.
 //!
 //! ```text
 //!            ┌────────────────────────────── one thread ───────────────────────────────┐
@@ -9,11 +9,13 @@
 //!            └───────────────────────────────────────────────────────────────────────────┘
 //! ```
 //!
-//! Invariants: an operation owns its buffers and keeps its file open until the kernel is done with it; dropping the
-//! ring cancels and waits for every operation before any buffer is freed; a thread that has nothing to do sleeps in the
-//! kernel, and spins at most [`SPIN_NS_MAX`] before it does, only while recent gaps were short.
+//! Invariants:
 //!
-//! This is the one crate with unsafe code: each block says why it is sound.
+//! - An operation owns its buffers and keeps its file open until the kernel has finished with it.
+//! - Dropping the ring cancels every operation and waits for it before any buffer is freed.
+//! - An idle thread sleeps in the kernel. It first spins for at most [`SPIN_NS_MAX`], but only if recent idle periods were short.
+//!
+//! This is the only crate that allows unsafe code throughout. Each block explains why it is sound.
 
 #![allow(unsafe_code)]
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]

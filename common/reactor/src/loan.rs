@@ -1,4 +1,4 @@
-//! Pages of the page cache on their way to a socket, without a copy: a pipe holds them, whatever becomes of their file.
+//! Zero-copy sends from the page cache to a socket. A pipe holds the pages, whatever happens to their file.
 
 use std::cell::{Cell, RefCell};
 use std::os::fd::{AsRawFd, BorrowedFd, OwnedFd};
@@ -10,13 +10,13 @@ use rustix::pipe::{IoSliceRaw, PipeFlags, SpliceFlags, fcntl_setpipe_size, pipe_
 use rustix::process::{Resource, getrlimit};
 use smallvec::SmallVec;
 
-/// For fewer bytes the calls of a loan cost more than a copy.
+/// Below this size, the system calls of a zero-copy send cost more than a copy.
 pub(crate) const LOAN_BYTES_MIN: usize = 128 << 10;
-/// What a pipe of anybody may hold.
+/// The maximum pipe size for an unprivileged user.
 const PIPE_BYTES: usize = 1 << 20;
-/// Loans of one thread at a time.
+/// The maximum number of outstanding loans per thread.
 const LOANS_MAX: usize = 32;
-/// Empty pipes that it keeps.
+/// The maximum number of empty pipes that a thread keeps for reuse.
 const SPARE_PIPES_MAX: usize = 8;
 
 struct Pipe {
@@ -24,14 +24,14 @@ struct Pipe {
     to: OwnedFd,
 }
 
-/// Those of one thread.
+/// One thread's pool of pipes.
 #[derive(Default)]
 pub(crate) struct Pipes {
     spare: RefCell<Vec<Pipe>>,
     out: Cell<usize>,
 }
 
-/// Who has the pages of a [`Loan`].
+/// The pipe that holds the pages of a [`Loan`].
 pub(crate) struct Lent {
     pipe: Option<Pipe>,
     left: Cell<usize>,
@@ -39,7 +39,7 @@ pub(crate) struct Lent {
 }
 
 impl Pipes {
-    /// Bytes of `file`, all of which are in memory.
+    /// Splices a range of `file` into a pipe. The whole range must be cached.
     pub fn lend(self: &Rc<Self>, file: BorrowedFd<'_>, mut offset: u64, len: usize) -> Option<Loan> {
         if offset as usize % PAGE_BYTES + len > PIPE_BYTES {
             return None;
@@ -56,7 +56,7 @@ impl Pipes {
         }
         let piece = |at: usize| IoSliceRaw::from_slice(&ZEROES.0[..(len - at).min(ZEROES.0.len())]);
         let pieces: SmallVec<[_; 16]> = (0..len).step_by(ZEROES.0.len()).map(piece).collect();
-        // SAFETY: it is the end of a pipe that is written to, so that the memory is only read; and that never changes.
+        // SAFETY: this is the pipe's write end, so the memory is only read, and it never changes.
         self.filled(len, |pipe| unsafe { vmsplice(pipe, &pieces, SpliceFlags::NONBLOCK) })
     }
 
@@ -70,7 +70,7 @@ impl Pipes {
         }
         let pipe = self.spare.borrow_mut().pop().or_else(|| {
             let (from, to) = pipe_with(PipeFlags::CLOEXEC | PipeFlags::NONBLOCK).ok()?;
-            // Where descriptors are scarce, they are for connections.
+            // If descriptors are scarce, leave them for connections.
             getrlimit(Resource::Nofile)
                 .current
                 .is_none_or(|most| to.as_raw_fd() as u64 <= most / 2)
@@ -87,7 +87,7 @@ impl Pipes {
 }
 
 impl Lent {
-    /// Gives the next `len` bytes to a socket, or a first part of them.
+    /// Splices up to `len` of the next bytes into a socket.
     pub fn send(&self, socket: BorrowedFd<'_>, len: usize, more: bool) -> Result<usize, Errno> {
         let pipe = self.pipe.as_ref().filter(|_| len <= self.left.get()).ok_or(Errno::INVAL)?;
         let flags = SpliceFlags::NONBLOCK | if more { SpliceFlags::MORE } else { SpliceFlags::empty() };
@@ -101,7 +101,7 @@ impl Drop for Lent {
     fn drop(&mut self) {
         self.home.out.set(self.home.out.get() - 1);
         let mut spare = self.home.spare.borrow_mut();
-        // What is left in a pipe is nobody else's to see.
+        // A pipe that still contains data must not be reused, or the data would leak to another user.
         if self.left.get() == 0 && spare.len() < SPARE_PIPES_MAX {
             spare.extend(self.pipe.take());
         }

@@ -1,4 +1,4 @@
-//! Mail from other threads: bounded queues whose arrival wakes the ring.
+//! Mailboxes: bounded queues for messages from other threads, which wake the ring.
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use crate::Ring;
 
-/// The wake-up counter of a ring: one for all of its mailboxes.
+/// A ring's eventfd, which all of its mailboxes share.
 #[derive(Debug)]
 pub(crate) struct Wake {
     pub fd: OwnedFd,
@@ -21,10 +21,10 @@ impl Wake {
         Ok(Wake { fd: rustix::event::eventfd(0, flags)?, pending: AtomicBool::new(false) })
     }
 
-    /// Wakes the ring, with at most one system call between two looks at the mail.
+    /// Wakes the ring, with at most one system call until the ring next checks its mailboxes.
     pub fn notify(&self) {
         if !self.pending.swap(true, Ordering::AcqRel) {
-            // The counter cannot overflow: one is added per look at the mail.
+            // The counter cannot overflow, because it is incremented only once per check.
             let _ = rustix::io::write(self.fd.as_fd(), &1u64.to_ne_bytes());
         }
     }
@@ -40,7 +40,7 @@ impl Wake {
 
 #[derive(Debug)]
 struct Shared<T> {
-    /// None once its owner is gone.
+    /// `None` once the receiver has been dropped.
     queue: Mutex<Option<VecDeque<T>>>,
     capacity: usize,
     wake: Arc<Wake>,
@@ -68,13 +68,13 @@ impl<T> Clone for Post<T> {
 
 impl<T> Drop for Mailbox<T> {
     fn drop(&mut self) {
-        // Dropped outside of the lock: mail may send mail when it ends.
+        // Drop the messages outside the lock, because dropping one may send another.
         let left = self.0.lock().take();
         drop(left);
     }
 }
 
-/// The mailbox is full, or its owner gone; the mail comes back.
+/// Returns a message that was not sent because the mailbox is full or its receiver is gone.
 pub struct MailboxFull<T>(pub T);
 
 impl<T> fmt::Debug for MailboxFull<T> {
@@ -84,7 +84,7 @@ impl<T> fmt::Debug for MailboxFull<T> {
 }
 
 impl<T> Mailbox<T> {
-    /// A mailbox of `ring` for at most `capacity` pieces. [`crate::Event::Woken`] says that there may be mail.
+    /// Creates a mailbox for at most `capacity` messages on `ring`. [`crate::Event::Woken`] signals that messages may be waiting.
     pub fn new(ring: &Ring, capacity: usize) -> Self {
         Mailbox(Arc::new(Shared {
             queue: Mutex::new(Some(VecDeque::new())),
@@ -93,29 +93,29 @@ impl<T> Mailbox<T> {
         }))
     }
 
-    /// A sending end.
+    /// Returns a sender for this mailbox.
     pub fn post(&self) -> Post<T> {
         Post(Arc::clone(&self.0))
     }
 
-    /// Whether there is no mail.
+    /// Whether no message is waiting.
     pub fn is_empty(&self) -> bool {
         self.0.lock().as_ref().is_none_or(VecDeque::is_empty)
     }
 
-    /// The oldest piece of mail.
+    /// Takes the oldest message.
     pub fn take(&self) -> Option<T> {
         self.0.lock().as_mut()?.pop_front()
     }
 }
 
 impl<T> Post<T> {
-    /// Whether there is still somebody who takes mail.
+    /// Whether the receiver still exists.
     pub fn is_open(&self) -> bool {
         self.0.lock().is_some()
     }
 
-    /// Puts `mail` into the box and wakes its owner.
+    /// Queues a message and wakes the receiver.
     pub fn send(&self, mail: T) -> Result<(), MailboxFull<T>> {
         {
             let mut queue = self.0.lock();

@@ -1,4 +1,4 @@
-//! Sockets, made and tuned. Sending and receiving is the ring's.
+//! Creates and configures sockets. The ring does the sending and receiving.
 
 use std::io;
 use std::net::SocketAddr;
@@ -7,11 +7,11 @@ use std::time::Duration;
 
 use rustix::net::{self, AddressFamily, SocketFlags, SocketType, sockopt};
 
-/// Connections that wait for an accept.
+/// The listen backlog.
 const BACKLOG: i32 = 1024;
 
-/// A listening TCP socket on `address`. An IPv6 socket takes IPv6 only, so that both families can listen on one port.
-/// With `shared`, several sockets (one a thread) may listen on the address and the kernel spreads connections over them.
+/// Creates a listening TCP socket on `address`. An IPv6 socket accepts only IPv6, so that both address families can use one port.
+/// With `shared`, several sockets (one per thread) may listen on the address, and the kernel distributes connections among them.
 pub fn listen(address: SocketAddr, shared: bool) -> io::Result<OwnedFd> {
     let family = if address.is_ipv4() { AddressFamily::INET } else { AddressFamily::INET6 };
     let fd = net::socket_with(family, SocketType::STREAM, SocketFlags::CLOEXEC, None)?;
@@ -27,14 +27,14 @@ pub fn listen(address: SocketAddr, shared: bool) -> io::Result<OwnedFd> {
     Ok(fd)
 }
 
-/// A TCP socket that can be connected to `address` by a ring; from `local`, or from `device` (SO_BINDTODEVICE), where
-/// given.
+/// Creates a TCP socket that a ring can connect to `address`. It is optionally bound to the address `local` and to the interface
+/// `device` (SO_BINDTODEVICE).
 pub fn caller(address: SocketAddr, local: Option<SocketAddr>, device: Option<&str>) -> io::Result<OwnedFd> {
     let family = if address.is_ipv4() { AddressFamily::INET } else { AddressFamily::INET6 };
     let fd = net::socket_with(family, SocketType::STREAM, SocketFlags::CLOEXEC, None)?;
     if let Some(device) = device {
         let option = (libc::SOL_SOCKET, libc::SO_BINDTODEVICE);
-        // SAFETY: the pointer and the length are those of one living string slice, which the kernel only reads.
+        // SAFETY: the pointer and length describe a valid string slice, which the kernel only reads.
         let result = unsafe {
             let len = device.len() as libc::socklen_t;
             libc::setsockopt(fd.as_raw_fd(), option.0, option.1, device.as_ptr().cast(), len)
@@ -50,12 +50,12 @@ pub fn caller(address: SocketAddr, local: Option<SocketAddr>, device: Option<&st
             .map_err(|e| io::Error::new(e.kind(), format!("own address {}: {e}", local.ip())))?;
     }
     tune(&fd)?;
-    // Without this the kernel would go on sending for a process that died, over what others have written since.
+    // Without this, the kernel would keep sending a dead process's data, which could overwrite later writes by others.
     sockopt::set_socket_linger(&fd, Some(Duration::ZERO))?;
     Ok(fd)
 }
 
-/// Options of a storage connection: no delay, keep-alive so that a peer that vanished is noticed.
+/// Configures a storage connection: TCP_NODELAY, and keepalive to detect a vanished peer.
 pub fn tune(socket: impl AsFd) -> io::Result<()> {
     sockopt::set_tcp_nodelay(&socket, true)?;
     sockopt::set_socket_keepalive(&socket, true)?;
@@ -65,28 +65,28 @@ pub fn tune(socket: impl AsFd) -> io::Result<()> {
     Ok(())
 }
 
-/// The address at the other end.
+/// Returns the remote address.
 pub fn peer(socket: impl AsFd) -> io::Result<SocketAddr> {
     to_ip(net::getpeername(socket)?)
 }
 
-/// The address at this end.
+/// Returns the local address.
 pub fn local(socket: impl AsFd) -> io::Result<SocketAddr> {
     to_ip(Some(net::getsockname(socket)?))
 }
 
-/// Ends both directions; operations in flight complete.
+/// Shuts down both directions, which completes the operations in flight.
 pub fn shutdown(socket: impl AsFd) {
-    // A socket whose peer is gone already says ENOTCONN: nothing is left to do.
+    // ENOTCONN means that the peer is already gone, so nothing is left to do.
     let _ = net::shutdown(socket, net::Shutdown::Both);
 }
 
-/// Ends a connection that may come to an end at any point: what the peer has not received yet never reaches it. Where all
-/// was received the stream ends in order, else by a reset. Without this, the kernel would go on sending for minutes, and a
-/// write that was meanwhile done over another path could be overwritten by its own past.
+/// Aborts a connection whose stream may end at any point, so that undelivered data never reaches the peer. If everything was
+/// acknowledged, the stream ends gracefully, otherwise with a reset. Without this, the kernel would keep sending for minutes, and
+/// a stale write could overwrite a newer one made over another path.
 pub fn cut(socket: impl AsFd) {
     if unacknowledged(socket.as_fd()) == 0 {
-        // The peer may still read. What fails here ends by a reset.
+        // The peer may still read what it has received. If this fails, the connection ends with a reset.
         let _ = sockopt::set_socket_linger(&socket, None);
         shutdown(socket);
         return;
@@ -96,16 +96,15 @@ pub fn cut(socket: impl AsFd) {
     }
 }
 
-/// Bytes that were given to the socket and that its peer has not acknowledged.
+/// Returns the number of bytes in the socket's send queue that the peer has not acknowledged.
 fn unacknowledged(socket: BorrowedFd<'_>) -> i32 {
     let mut bytes: libc::c_int = 0;
-    // SAFETY: the kernel writes one int to the address of a living one.
+    // SAFETY: the kernel writes one int through a valid pointer.
     let result = unsafe { libc::ioctl(socket.as_raw_fd(), libc::TIOCOUTQ, &raw mut bytes) };
     if result == 0 { bytes } else { 0 }
 }
 
-/// Gives a connection up when data have been on their way to the peer for `limit` without an acknowledgement
-/// (TCP_USER_TIMEOUT).
+/// Makes the kernel drop the connection if sent data stays unacknowledged for `limit` (TCP_USER_TIMEOUT).
 pub fn give_up_after(socket: impl AsFd, limit: Duration) -> io::Result<()> {
     let ms = u32::try_from(limit.as_millis()).unwrap_or(u32::MAX);
     Ok(sockopt::set_tcp_user_timeout(socket, ms)?)

@@ -1,4 +1,4 @@
-//! A device whose requests are served by one [`Home`], used from other threads.
+//! Relay channels, through which other threads use a device that one reactor ([`Home`]) serves.
 //!
 //! ```text
 //!   user's thread                                   the home's thread
@@ -6,8 +6,8 @@
 //!   completion queue ◀─ unpark, settle the buffers ◀──mail── its completion
 //! ```
 //!
-//! Buffers change threads without a copy. A request that was parked is completed once: by the home's answer, or with
-//! [`IoErrorKind::Gone`] where the home takes no mail.
+//! Buffers move between threads without a copy. A parked request completes exactly once: with the reactor's reply, or with
+//! [`IoErrorKind::Gone`] if the reactor does not accept the message.
 
 use std::cell::RefCell;
 use std::collections::HashMap;
@@ -21,17 +21,17 @@ use crate::home::{Home, HomeContext};
 use crate::ring::{LooseBufs, Offloaded};
 use crate::{Post, Ring};
 
-/// Mail to a home.
+/// A relay message to a reactor.
 pub(crate) enum Carried {
     /// Opens a channel for another thread.
     Open { door: u64, device: Arc<dyn BlockDevice> },
-    /// A request through a door.
+    /// Submits a request on the relayed channel `door`.
     Request { door: u64, op: Op, offset: u64, len: u64, bufs: LooseBufs, back: Back },
-    /// The other thread is done with the channel.
+    /// Closes a relayed channel.
     Close { door: u64 },
 }
 
-/// Where a request's outcome goes. Dropped without one, it says that the device is gone.
+/// The return path for a request's result. If it is dropped unused, the request fails with `Gone`.
 pub(crate) struct Back {
     key: u64,
     post: Option<Post<Offloaded>>,
@@ -46,7 +46,7 @@ impl Back {
 
     fn tell(&mut self, bufs: LooseBufs, extents: Vec<Extent>, result: Result<(), IoError>) {
         if let Some(post) = self.post.take() {
-            // Without room in the mailbox the other thread is gone, and with it everybody who could be told.
+            // Sending fails only if the other thread is gone, and then no completion handler is left to run.
             let _ = post.send(Offloaded { key: self.key, bufs, extents, result });
         }
     }
@@ -58,17 +58,17 @@ impl Drop for Back {
     }
 }
 
-/// A channel, or why there is none.
+/// A relayed channel, or the error from opening it.
 type Door = Result<Rc<dyn Channel>, IoError>;
 
-/// The channels that a home holds for other threads.
+/// The channels that a reactor holds for other threads.
 #[derive(Default)]
 pub(crate) struct Doors {
     open: RefCell<HashMap<u64, Door>>,
     out: Rc<Out>,
 }
 
-/// Requests of other threads that are with the device.
+/// Other threads' requests that are in flight on the device.
 #[derive(Default)]
 struct Out(RefCell<slab::Slab<Back>>);
 
@@ -121,8 +121,8 @@ struct RelayChannel {
     ring: Weak<Ring>,
 }
 
-/// A channel for the calling thread to `device`, which only opens channels on `home`. For [`BlockDevice::open`] of such a
-/// device to call where [`Home::is_here`] says no. The context's host must be a [`Ring`].
+/// Opens a channel on the calling thread to `device`, which can itself open channels only on `home`. Such a device's
+/// [`BlockDevice::open`] calls this if [`Home::is_here`] is false. The context's host must be a [`Ring`].
 pub fn relay(
     device: Arc<dyn BlockDevice>,
     home: &Home,
@@ -138,7 +138,7 @@ pub fn relay(
 impl Channel for RelayChannel {
     fn submit(&self, mut request: Request) {
         let Some(ring) = self.ring.upgrade() else {
-            // The thread's ring is gone, and with it everybody who could be told.
+            // The thread's ring is gone, so no completion handler is left to run.
             request.abandon();
             return;
         };
@@ -146,14 +146,14 @@ impl Channel for RelayChannel {
         let bufs: LooseBufs = request.bufs.drain(..).map(block::Buf::loosen).collect();
         let (key, post) = (ring.park(request), ring.offloaded());
         let mail = Carried::Request { door: self.door, op, offset, len, bufs, back: Back { key, post } };
-        // Mail that is not taken is dropped, and its way back says so.
+        // An undelivered message is dropped, and dropping its `Back` fails the request.
         let _ = self.home.carried().send(mail);
     }
 }
 
 impl Drop for RelayChannel {
     fn drop(&mut self) {
-        // A home that takes no mail holds no channels for long either.
+        // A reactor that accepts no messages will soon drop its channels anyway.
         let _ = self.home.carried().send(Carried::Close { door: self.door });
     }
 }

@@ -1,4 +1,4 @@
-//! The ring: submission, waiting, and handing out what completed.
+//! The io_uring wrapper: submits operations, waits, and delivers completions.
 
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
@@ -22,61 +22,62 @@ use crate::loan::Pipes;
 use crate::mailbox::{Mailbox, Wake};
 use crate::slot::{FileOp, Message, Slot, SocketAddress, vector};
 
-/// Longest time that a thread spins for work before it sleeps, nanoseconds.
+/// The longest time that a thread spins for work before it sleeps, in nanoseconds.
 pub const SPIN_NS_MAX: u64 = 50_000;
 
 const SUBMISSIONS: u32 = 1024;
 const COMPLETIONS: u32 = 8192;
 /// Message headers kept for reuse.
 const SPARE_MESSAGES_MAX: usize = 1024;
-/// A writer thread that hangs for so long is given up, and a new one taken.
+/// A writer thread that is blocked for this long is abandoned and replaced.
 const WRITER_MAX: Duration = Duration::from_millis(100);
-/// Looks at the completion queue between two looks at the clock while spinning.
+/// The number of completion queue polls per clock read while spinning.
 const SPIN_LOOKS: u32 = 32;
-/// A gap that ends asleep has the time of waking up in it. So where gaps are a little too long for spinning, one in so many is tried.
+/// An idle period that ends in sleep includes the wakeup latency. If idle periods appear slightly too long for spinning, one in
+/// this many waits therefore spins anyway.
 const TRY_EVERY: u32 = 16;
 
-/// Something that happened on a socket or in the mail.
+/// A completed socket operation, or a wakeup for messages.
 #[derive(Debug)]
 pub enum Event {
-    /// A listening socket took a connection, or failed to.
+    /// A listening socket accepted a connection, or failed to.
     Accepted {
-        /// As given with the operation.
+        /// The operation's token.
         token: u64,
         /// The new socket.
         result: io::Result<OwnedFd>,
     },
-    /// A receive ended; 0 bytes are the end of the stream.
+    /// A receive completed. 0 bytes means the end of the stream.
     Received {
-        /// As given with the operation.
+        /// The operation's token.
         token: u64,
-        /// The room, as given.
+        /// The buffers that were passed in.
         batch: RxBatch,
-        /// Bytes received over all of it.
+        /// The total number of bytes received into them.
         result: io::Result<usize>,
     },
-    /// A send ended, perhaps before its last byte; one with loans perhaps before its first.
+    /// A send completed, possibly only in part. A zero-copy send may complete with 0 bytes.
     Sent {
-        /// As given with the operation.
+        /// The operation's token.
         token: u64,
-        /// What was to be sent, as given.
+        /// The batch that was passed in.
         batch: TxBatch,
         /// Bytes sent.
         result: io::Result<usize>,
     },
-    /// A socket is connected, or could not be.
+    /// A connection attempt completed.
     Connected {
-        /// As given with the operation.
+        /// The operation's token.
         token: u64,
-        /// How it went.
+        /// The result of the attempt.
         result: io::Result<()>,
     },
-    /// A file has something to read, or has failed: the next read says which.
+    /// A file is readable or has an error. The next read shows which.
     Ready {
-        /// As given with the operation.
+        /// The operation's token.
         token: u64,
     },
-    /// There may be mail.
+    /// Messages may be waiting in a mailbox.
     Woken,
 }
 
@@ -106,7 +107,7 @@ impl FileTable {
 }
 
 impl Event {
-    /// The token of the operation that it is about; none of [`Event::Woken`].
+    /// Returns the operation's token, or `None` for [`Event::Woken`].
     pub fn token(&self) -> Option<u64> {
         match self {
             Event::Accepted { token, .. }
@@ -119,10 +120,10 @@ impl Event {
     }
 }
 
-/// Buffers between two threads; one as a rule, which costs no allocation.
+/// Buffers that move between threads. The usual single buffer needs no allocation.
 pub(crate) type LooseBufs = smallvec::SmallVec<[LooseBuf; 1]>;
 
-/// A parked request's outcome, from another thread: its buffers where they went along, and what [`block::Op::Map`] found.
+/// Another thread's result for a parked request, with the request's buffers and the extents that [`block::Op::Map`] found.
 pub(crate) struct Offloaded {
     pub key: u64,
     pub bufs: LooseBufs,
@@ -130,7 +131,7 @@ pub(crate) struct Offloaded {
     pub result: Result<(), block::IoError>,
 }
 
-/// One thread's io_uring. It is not `Send`: whoever makes it uses it.
+/// One thread's io_uring. It is not `Send`, so only the thread that creates it can use it.
 pub struct Ring {
     ring: Rc<RefCell<IoUring>>,
     slots: RefCell<Slab<Slot>>,
@@ -139,7 +140,7 @@ pub struct Ring {
     context: ChannelContext,
     files: Rc<FileTable>,
     wake: Arc<Wake>,
-    // Boxed, since the kernel keeps the address of a header while its slot may move in the table.
+    // Boxed, because the kernel keeps a header's address while its slot may move in the table.
     #[allow(clippy::vec_box)]
     spare: RefCell<Vec<Box<Message>>>,
     gap_ns: Cell<u64>,
@@ -147,21 +148,21 @@ pub struct Ring {
     spins: Cell<bool>,
     offloaded: RefCell<Option<Mailbox<Offloaded>>>,
     parked: RefCell<Slab<block::Request>>,
-    /// Plain writes of this turn.
+    /// The plain writes of this loop iteration.
     queued: RefCell<VecDeque<FileJob>>,
-    /// Something is to be sent that the kernel does not know yet.
+    /// Whether a send is queued but not yet submitted to the kernel.
     sends: Cell<bool>,
     writer: RefCell<Option<Writer>>,
-    /// Since when it hangs.
+    /// The time at which the writer thread was first found blocked.
     missed: Cell<Option<Mono>>,
     returned: RefCell<Vec<Offloaded>>,
     pub(crate) pipes: Rc<Pipes>,
-    /// Time that was spent without work, nanoseconds.
+    /// The total idle time in nanoseconds.
     waited_ns: Cell<u64>,
 }
 
 impl Ring {
-    /// A ring for the calling thread. Fails where the kernel has no io_uring or forbids it.
+    /// Creates a ring for the calling thread. Fails if the kernel lacks or forbids io_uring.
     pub fn new() -> io::Result<Rc<Ring>> {
         let ring = Rc::new(RefCell::new(build()?));
         let table_size = file_table_size();
@@ -205,24 +206,24 @@ impl Ring {
         Ok(this)
     }
 
-    /// What block channels of this thread are opened with.
+    /// Returns the context for opening block channels on this thread.
     pub fn channel_context(self: &Rc<Self>) -> ChannelContext {
         let host: Rc<dyn std::any::Any> = Rc::clone(self) as _;
         ChannelContext { host: Some(host), ..self.context.clone() }
     }
 
-    /// The thread's buffers.
+    /// Returns the thread's buffer pool.
     pub fn pool(&self) -> &Pool {
         &self.context.pool
     }
 
-    /// Finished block requests.
+    /// Returns the queue of completed block requests.
     pub fn completions(&self) -> &CompletionQueue {
         &self.context.completions
     }
 
-    /// Hands finished block requests back; returns how many there were. An engine calls it in each turn until nothing is left to do:
-    /// plain writes are gathered until there is nothing else, and done then.
+    /// Runs the handlers of completed block requests and returns their number. In each loop iteration, an engine calls this until
+    /// no work is left: plain writes are batched, and executed only when nothing else is pending.
     pub fn complete(&self) -> usize {
         let n = self.context.completions.run();
         if n > 0 || self.queued.borrow().is_empty() {
@@ -232,17 +233,17 @@ impl Ring {
         self.context.completions.run()
     }
 
-    /// The thread has no turn until it has its next request: nobody is to wait for its channels.
+    /// Declares that the thread's loop will not run until its next request, so that others need not wait for its channels.
     pub(crate) fn rest(&self) {
         self.context.calls.rest();
     }
 
-    /// Whether the thread may spin before it sleeps (it may by default).
+    /// Sets whether the thread may spin before it sleeps. By default, it may.
     pub fn set_spins(&self, spins: bool) {
         self.spins.set(spins);
     }
 
-    /// How long the thread has waited for work so far, spinning or asleep.
+    /// Returns the total time that the thread has waited for work, spinning or asleep.
     pub fn waited(&self) -> Duration {
         Duration::from_nanos(self.waited_ns.get())
     }
@@ -255,7 +256,7 @@ impl Ring {
         &self.wake
     }
 
-    /// Takes the next connection of a listening socket.
+    /// Accepts the next connection on a listening socket.
     pub fn accept(&self, handle: &Rc<Handle>, token: u64) {
         let (fd, flags) = target(handle);
         let entry = opcode::Accept::new(fd, std::ptr::null_mut(), std::ptr::null_mut())
@@ -273,15 +274,15 @@ impl Ring {
         self.push(entry, Slot::Connect { token, _address: address, _handle: Rc::clone(handle) });
     }
 
-    /// Waits once until `handle` has something to read: [`Event::Ready`]. For files that are then read by plain calls that
-    /// do not wait (O_NONBLOCK).
+    /// Reports [`Event::Ready`] once when `handle` becomes readable. This is for files that are then read with plain non-blocking
+    /// calls (O_NONBLOCK).
     pub fn ready(&self, handle: &Rc<Handle>, token: u64) {
         let (fd, flags) = target(handle);
         let entry = opcode::PollAdd::new(fd, libc::POLLIN as u32).build().flags(flags);
         self.push(entry, Slot::Poll { token, _handle: Rc::clone(handle) });
     }
 
-    /// Ends all operations on a file, as soon as the kernel can: each completes, with an error or with what it had done.
+    /// Cancels all operations on a file as soon as the kernel can. Each completes with an error or with its partial result.
     pub fn cancel(&self, handle: &Rc<Handle>) {
         let all = match handle.slot() {
             Some(slot) => types::CancelBuilder::fd(types::Fixed(slot)),
@@ -291,8 +292,8 @@ impl Ring {
         self.push(opcode::AsyncCancel2::new(all.all()).build(), slot);
     }
 
-    /// Receives what there is into the room of `batch`, in order. No room at all is a caller's mistake that reads as the end of the
-    /// stream.
+    /// Receives the available data into the buffers of `batch`, in order. The buffers must not be empty, or the result looks like
+    /// the end of the stream.
     pub fn receive(&self, handle: &Rc<Handle>, token: u64, mut batch: RxBatch) {
         let (fd, flags) = target(handle);
         let Some(direct) = &mut batch.direct else {
@@ -324,7 +325,7 @@ impl Ring {
         self.sends.set(true);
     }
 
-    /// The ring would give each splice to a thread of the kernel's.
+    /// Sends a zero-copy batch with plain system calls, because io_uring would pass each splice to a kernel thread.
     fn send_lent(&self, handle: &Rc<Handle>, token: u64, batch: TxBatch) {
         match self.send_now(handle, &batch) {
             Ok(0) => {
@@ -336,7 +337,8 @@ impl Ring {
         }
     }
 
-    /// Sends within this call what the socket has room for, which may be nothing: while the data are still in the processor's cache.
+    /// Sends synchronously, while the data is still in the CPU cache. Sends only as much as fits in the socket's buffer, possibly
+    /// nothing.
     pub fn send_now(&self, handle: &Handle, batch: &TxBatch) -> io::Result<usize> {
         let mut message = self.message();
         let sent = crate::send::now(handle, batch, &mut message);
@@ -344,7 +346,7 @@ impl Ring {
         sent
     }
 
-    /// So many zeroes that are sent without a copy; none where that is not worth it.
+    /// Returns `len` zeroes for a zero-copy send, or `None` if that is not worthwhile.
     pub fn lend_zeroes(&self, len: usize) -> Option<block::Loan> {
         self.pipes.lend_zeroes(len)
     }
@@ -354,17 +356,17 @@ impl Ring {
         self.push(entry, Slot::File(op));
     }
 
-    /// Parks a request that another thread does; [`Offloaded`] with its key brings it back.
+    /// Parks a request that another thread executes. An [`Offloaded`] with the returned key completes it.
     pub(crate) fn park(&self, request: block::Request) -> u64 {
         self.parked.borrow_mut().insert(request) as u64
     }
 
-    /// Where [`Offloaded`] goes.
+    /// Returns the sender for [`Offloaded`] results.
     pub(crate) fn offloaded(&self) -> Option<crate::Post<Offloaded>> {
         self.offloaded.borrow().as_ref().map(Mailbox::post)
     }
 
-    /// Finishes a request that was parked.
+    /// Completes a parked request.
     pub(crate) fn take_back(&self, done: Offloaded) {
         let parked = self.parked.borrow_mut().try_remove(done.key as usize);
         let Some(mut request) = parked else { return };
@@ -373,15 +375,15 @@ impl Ring {
         self.context.completions.push(request, done.result);
     }
 
-    /// Leaves a plain write for the end of the turn.
+    /// Defers a plain write to the end of the loop iteration.
     pub(crate) fn queue(&self, job: FileJob) {
         self.queued.borrow_mut().push_back(job);
     }
 
-    /// Has the writer thread do what is queued. Where it hangs or is missing, the workers do it.
+    /// Runs the queued writes on the writer thread, or on the workers if the writer is blocked or unavailable.
     fn do_queued(&self) {
         if self.sends.get() {
-            // The other end works on it while this one writes. An error comes again with the next turn.
+            // Submit sends first, so that the peer can work while this thread writes. Any error recurs in the next iteration.
             let _ = self.enter();
         }
         let (mut queued, mut returned) = (self.queued.take(), self.returned.take());
@@ -403,7 +405,7 @@ impl Ring {
         self.returned.replace(returned);
     }
 
-    /// Whether a writer thread is free, if need be a new one.
+    /// Whether a writer thread is idle. Starts a new one if necessary.
     fn has_writer(&self) -> bool {
         let free = self.writer.borrow().as_ref().map(Writer::is_free);
         if free == Some(true) {
@@ -416,25 +418,25 @@ impl Ring {
             return false;
         }
         self.missed.set(None);
-        // Without a thread for it, it is missing.
+        // If the thread cannot be started, there is no writer.
         let writer = Writer::start(self.offloaded()).ok();
         let started = writer.is_some();
         self.writer.replace(writer);
         started
     }
 
-    /// Whether [`Ring::next_event`] has more.
+    /// Whether [`Ring::next_event`] has an event to return.
     pub fn has_events(&self) -> bool {
         !self.events.borrow().is_empty()
     }
 
-    /// The next thing that happened.
+    /// Takes the next event.
     pub fn next_event(&self) -> Option<Event> {
         self.events.borrow_mut().pop_front()
     }
 
-    /// Submits what was queued, waits until something completes or `until` is reached, and takes what completed. Does
-    /// not wait where block requests or events are already at hand.
+    /// Submits queued operations, waits for a completion or until `until`, and reaps the completions. Does not wait if completed
+    /// block requests or events are already pending.
     pub fn turn(&self, until: Mono) -> io::Result<()> {
         if !self.queued.borrow().is_empty() {
             self.do_queued();
@@ -470,7 +472,7 @@ impl Ring {
         Ok(())
     }
 
-    /// A moving average of how long work was waited for: spinning pays only where gaps are short.
+    /// Updates the moving average of idle periods. Spinning pays off only if they are short.
     fn note_gap(&self, gap: Duration) {
         let gap = u64::try_from(gap.as_nanos()).unwrap_or(u64::MAX);
         self.waited_ns.set(self.waited_ns.get().saturating_add(gap));
@@ -499,7 +501,7 @@ impl Ring {
         }
     }
 
-    /// Enters the kernel: submits, runs pending task work, waits for `want` completions at most `timeout` long.
+    /// Enters the kernel: submits, runs pending task work, and waits up to `timeout` for `want` completions.
     fn submit(&self, want: usize, timeout: Option<Duration>) -> io::Result<()> {
         let ring = self.ring.borrow();
         let submitter = ring.submitter();
@@ -516,7 +518,7 @@ impl Ring {
         quiet(result)
     }
 
-    /// Submits without waiting; skips the system call where there is nothing to submit and no task work to run.
+    /// Submits without waiting. Skips the system call if there is nothing to submit and no task work to run.
     fn enter(&self) -> io::Result<()> {
         self.sends.set(false);
         let mut ring = self.ring.borrow_mut();
@@ -528,12 +530,12 @@ impl Ring {
             return Ok(());
         }
         const GETEVENTS: u32 = 1;
-        // SAFETY: no argument struct is passed (null, size 0 by the `()` type), `queued` entries were written through the
-        // safe queue, and each entry's buffers are owned by a slot until its completion was taken.
+        // SAFETY: no argument struct is passed (null, with size 0 from the `()` type), `queued` entries were written through the
+        // safe queue, and a slot owns each entry's buffers until its completion is reaped.
         quiet(unsafe { ring.submitter().enter::<()>(queued as u32, 0, GETEVENTS, None) })
     }
 
-    /// Takes completions; returns how many.
+    /// Reaps completions and returns their number.
     fn reap(&self) -> usize {
         let mut n = 0;
         loop {
@@ -564,7 +566,7 @@ impl Ring {
             }
             Slot::Writable { token, batch, _handle } => {
                 let result = check(result).and_then(|events| match events as i16 & libc::POLLOUT {
-                    // A poll ends when the peer has shut its side, whatever it asks for: the next one would, too.
+                    // Once the peer has shut down its side, every poll returns regardless of its mask, so retrying would spin.
                     0 => Err(io::ErrorKind::ConnectionAborted.into()),
                     _ => Ok(0),
                 });
@@ -613,8 +615,8 @@ impl Ring {
             return;
         }
         let mut ring = self.ring.borrow_mut();
-        // SAFETY: the entry's buffers, vectors, header and file are owned by `slot`, which stays in the table at heap
-        // addresses that do not move until the completion with this key was taken.
+        // SAFETY: `slot` owns the entry's buffers, iovecs, header and file. They stay at fixed heap addresses until the
+        // completion with this key is reaped.
         if unsafe { ring.submission().push(&entry) }.is_err() {
             overflow.push_back(entry);
         }
@@ -651,7 +653,7 @@ impl Ring {
 }
 
 impl Drop for Ring {
-    /// Cancels everything and waits for it: the kernel must not write into freed memory.
+    /// Cancels all operations and waits for them, so that the kernel cannot write to freed memory.
     fn drop(&mut self) {
         self.flush_overflow();
         self.push(
@@ -673,7 +675,7 @@ impl Drop for Ring {
             idle = if now == last { idle + 1 } else { 0 };
             last = now;
             if idle > 50 {
-                // An operation that the kernel neither finishes nor cancels keeps its memory for ever.
+                // Leak the memory of operations that the kernel neither finishes nor cancels.
                 for slot in self.slots.borrow_mut().drain() {
                     let _ = std::mem::ManuallyDrop::new(slot);
                 }
@@ -683,12 +685,12 @@ impl Drop for Ring {
         for request in self.parked.borrow_mut().drain() {
             request.abandon();
         }
-        // The kernel takes a closed ring apart in its own time, and would keep registered files open until then.
+        // The kernel tears down a closed ring asynchronously, and would keep registered files open until then.
         let _ = self.ring.borrow().submitter().unregister_files();
     }
 }
 
-/// How an operation names its file: by its place in the ring's table, or by its number.
+/// Returns how an operation refers to its file: by its slot in the ring's file table, or by its descriptor.
 pub(crate) fn target(handle: &Handle) -> (types::Fd, squeue::Flags) {
     match handle.slot() {
         Some(slot) => (types::Fd(slot as RawFd), squeue::Flags::FIXED_FILE),
@@ -703,7 +705,7 @@ fn build() -> io::Result<IoUring> {
         .setup_defer_taskrun()
         .setup_taskrun_flag()
         .build(SUBMISSIONS);
-    // Kernels before 6.1 know neither a single issuer nor deferred task work.
+    // Kernels before 6.1 support neither a single issuer nor deferred task work.
     best.or_else(|_| {
         IoUring::builder()
             .setup_cqsize(COMPLETIONS)
@@ -714,7 +716,7 @@ fn build() -> io::Result<IoUring> {
     .or_else(|_| IoUring::builder().setup_cqsize(COMPLETIONS).build(SUBMISSIONS))
 }
 
-/// Half of the descriptors that the process may open, within reason.
+/// Returns half of the process's descriptor limit, clamped to a reasonable range.
 fn file_table_size() -> u32 {
     let limit = rustix::process::getrlimit(rustix::process::Resource::Nofile).current.unwrap_or(1024);
     (limit / 2).clamp(16, 16 * 1024) as u32
@@ -724,7 +726,7 @@ fn check(result: i32) -> io::Result<i32> {
     if result < 0 { Err(io::Error::from_raw_os_error(-result)) } else { Ok(result) }
 }
 
-/// An interrupted wait, a timeout and a busy completion queue are no errors: the caller looks at what completed.
+/// Ignores an interrupted wait, a timeout and a busy completion queue. The caller checks for completions in any case.
 fn quiet(result: io::Result<usize>) -> io::Result<()> {
     match result {
         Ok(_) => Ok(()),

@@ -1,4 +1,4 @@
-//! A send by plain calls, none of which waits.
+//! Sends with plain non-blocking system calls.
 
 use std::io;
 use std::os::fd::AsFd;
@@ -10,7 +10,7 @@ use crate::Handle;
 use crate::loan::Lent;
 use crate::slot::{Message, vector};
 
-/// Sends what `socket` has room for; how many bytes these were.
+/// Sends as much as fits in the socket's buffer, and returns the number of bytes sent.
 pub(crate) fn now(socket: &Handle, batch: &TxBatch, message: &mut Message) -> io::Result<usize> {
     let is_plain = |segment: &Segment| !matches!(segment, Segment::Lent { .. });
     let mut all = 0;
@@ -37,7 +37,7 @@ pub(crate) fn now(socket: &Handle, batch: &TxBatch, message: &mut Message) -> io
 fn plain(socket: &Handle, message: &mut Message, more: bool) -> Result<usize, Errno> {
     message.seal();
     let flags = libc::MSG_NOSIGNAL | libc::MSG_DONTWAIT | if more { libc::MSG_MORE } else { 0 };
-    // SAFETY: the header points at the vectors, and these at bytes of a batch that is borrowed for longer than this call.
+    // SAFETY: the header points to the iovecs, and they point into a batch whose borrow outlives this call.
     let sent = unsafe { libc::sendmsg(socket.raw(), &raw const message.header, flags) };
     let failed = |_| Errno::from_io_error(&io::Error::last_os_error()).unwrap_or(Errno::IO);
     usize::try_from(sent).map_err(failed)
@@ -45,7 +45,7 @@ fn plain(socket: &Handle, message: &mut Message, more: bool) -> Result<usize, Er
 
 fn lent(socket: &Handle, loan: Option<&Lent>, len: usize, more: bool) -> Result<usize, Errno> {
     if !socket.never_waits.replace(true) {
-        // A splice has no flag for that. The ring's operations wait as before.
+        // A splice has no flag that makes the socket non-blocking. The ring's operations still wait as before.
         rustix::io::ioctl_fionbio(socket, true)?;
     }
     loan.ok_or(Errno::INVAL)?.send(socket.as_fd(), len, more)

@@ -1,4 +1,4 @@
-//! A [`BlockDevice`] whose requests a resident of a home serves.
+//! A [`BlockDevice`] whose requests a handler on a reactor serves.
 //!
 //! ```text
 //!   on the home's thread    Port::submit ───────────────────────▶ Inbox ─▶ the resident's turn
@@ -6,7 +6,7 @@
 //!                                            CompletionQueue ◀────┴──────────────┘
 //! ```
 //!
-//! The device is shared between threads; its [`Port`] belongs to the home's thread, where it is found by the device's number.
+//! The device is shared between threads. Its [`Port`] belongs to the reactor's thread, which looks it up by the device's number.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{HashMap, VecDeque};
@@ -21,16 +21,16 @@ use block::{
     ResizeWatcher, Watchers,
 };
 
-/// What the users of devices want of the resident; it looks in every turn.
+/// Pending work from the devices' users. The handler checks it in every loop iteration.
 #[derive(Default)]
 pub struct Inbox {
     /// Requests with the key of their device.
     pub requests: RefCell<VecDeque<(u32, Request)>>,
-    /// Devices whose size is in doubt.
+    /// The keys of the devices whose size must be reread.
     pub refresh: RefCell<Vec<u32>>,
 }
 
-/// The end of a device that its users on the home's thread hold.
+/// A served device's channel for users on the reactor's thread.
 pub struct Port {
     number: u64,
     key: u32,
@@ -40,12 +40,12 @@ pub struct Port {
 }
 
 thread_local! {
-    /// The ports of this thread's residents, by device number.
+    /// The ports of this thread's handlers, by device number.
     static PORTS: RefCell<HashMap<u64, Rc<Port>>> = RefCell::default();
 }
 
 impl Port {
-    /// The port of `device`, whose requests go into `inbox` under `key`.
+    /// Opens the port of `device`, which queues its requests in `inbox` under `key`.
     pub fn open(device: &ServedDevice, key: u32, inbox: &Rc<Inbox>, ring: &Ring) -> Rc<Port> {
         let port = Rc::new(Port {
             number: device.number,
@@ -58,10 +58,10 @@ impl Port {
         port
     }
 
-    /// From now on requests fail.
+    /// Closes the port, so that later requests fail.
     pub fn close(&self) {
         self.gone.set(true);
-        // A thread that ends has dropped its ports already.
+        // An exiting thread may already have dropped its ports.
         let _ = PORTS.try_with(|ports| ports.borrow_mut().remove(&self.number));
     }
 }
@@ -76,7 +76,7 @@ impl Channel for Port {
     }
 }
 
-/// See the module.
+/// A block device that queues its requests for a reactor's handler, from any thread.
 pub struct ServedDevice {
     me: Weak<ServedDevice>,
     number: u64,
@@ -93,7 +93,7 @@ impl fmt::Debug for ServedDevice {
 }
 
 impl ServedDevice {
-    /// One that `home` serves, once it has a [`Port`] there.
+    /// Creates a device that `home` serves once a [`Port`] has been opened there.
     pub fn new(name: &str, home: &Home, geometry: Geometry, features: Features) -> Arc<ServedDevice> {
         static NUMBERS: AtomicU64 = AtomicU64::new(1);
         Arc::new_cyclic(|me| ServedDevice {
@@ -111,7 +111,7 @@ impl ServedDevice {
         &self.name
     }
 
-    /// Takes what is known of it now, and tells the watchers of another size.
+    /// Stores the current geometry and features, and notifies the watchers if the geometry has changed.
     pub fn update(&self, geometry: Geometry, features: Features) {
         let mut facts = self.facts.write().unwrap_or_else(PoisonError::into_inner);
         let old = std::mem::replace(&mut *facts, (geometry, features));
@@ -149,7 +149,7 @@ impl BlockDevice for ServedDevice {
         Ok(port)
     }
 
-    /// Has the resident asked. The answer goes to the watchers; what is returned is what was known before.
+    /// Asks the handler to reread the size, and returns the last known geometry. The watchers receive the result.
     fn refresh(&self) -> Result<Geometry, IoError> {
         let number = self.number;
         let asked = self.home.run(move |_| {

@@ -1,4 +1,4 @@
-//! What an operation owns while the kernel works on it.
+//! The resources that an operation owns while it is in flight in the kernel.
 
 use std::rc::Rc;
 
@@ -6,7 +6,7 @@ use block::{Buf, Request, RxBatch, TxBatch};
 
 use crate::Handle;
 
-/// A message header with its vectors, at an address that stays.
+/// A message header and its iovecs, at a stable address.
 pub(crate) struct Message {
     pub header: libc::msghdr,
     pub vectors: Vec<libc::iovec>,
@@ -19,7 +19,7 @@ impl Message {
         Box::new(Message { header, vectors: Vec::new() })
     }
 
-    /// Points the header at the vectors; call after the last change of `vectors`.
+    /// Points the header at the iovecs. Call this after the last change to `vectors`.
     pub fn seal(&mut self) {
         self.header.msg_iov = self.vectors.as_mut_ptr();
         self.header.msg_iovlen = self.vectors.len() as _;
@@ -30,7 +30,7 @@ pub(crate) fn vector(bytes: &[u8]) -> libc::iovec {
     libc::iovec { iov_base: bytes.as_ptr().cast_mut().cast(), iov_len: bytes.len() }
 }
 
-/// A socket address as the kernel reads it.
+/// A socket address in the kernel's format.
 pub(crate) enum SocketAddress {
     V4(libc::sockaddr_in),
     V6(libc::sockaddr_in6),
@@ -71,13 +71,13 @@ impl SocketAddress {
     }
 }
 
-/// A read or write of a file on its way, with what is needed to go on after a short transfer.
+/// A file read or write in flight, with the state needed to continue after a short transfer.
 pub(crate) struct FileOp {
     pub request: Request,
-    /// Bytes done so far.
+    /// The number of bytes transferred so far.
     pub done: u64,
     pub vectors: Vec<libc::iovec>,
-    /// An aligned copy that stands in for buffers a direct file would refuse.
+    /// An aligned bounce buffer, used if the request's buffers are not aligned for O_DIRECT.
     pub bounce: Option<Buf>,
     pub file: Rc<crate::file::channel::ChannelFile>,
 }
@@ -100,7 +100,7 @@ pub(crate) enum Slot {
         message: Box<Message>,
         _handle: Rc<Handle>,
     },
-    /// A batch with loans, for which the socket had no room.
+    /// A zero-copy batch that is waiting for space in the socket's buffer.
     Writable {
         token: u64,
         batch: TxBatch,

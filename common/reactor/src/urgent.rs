@@ -1,5 +1,4 @@
-//! Threads whose lateness has other machines take this one for dead: they run before everything ordinary, and find in memory what
-//! they need.
+//! Real-time scheduling and memory locking for threads whose delay would make other nodes declare this node dead.
 
 use std::ffi::c_void;
 use std::{fs, hint, io};
@@ -7,20 +6,20 @@ use std::{fs, hint, io};
 use rustix::mm::{MlockAllFlags, mlock, mlockall};
 use rustix::process::{Resource, Rlimit, getrlimit, setpriority_process, setrlimit};
 
-/// Before every ordinary thread, and after what the machine itself needs: threads of interrupts have 50.
+/// The real-time priority: above all ordinary threads, but below the kernel's interrupt threads, which have 50.
 const PRIORITY: i32 = 10;
-/// Of the highest ordinary priority.
+/// The nice value of the highest ordinary priority.
 const NICE: i32 = -20;
-/// So much of a thread's stack is there before it is needed.
+/// How much of a thread's stack is faulted in ahead of time.
 const STACK_BYTES: usize = 256 << 10;
 
-/// Puts the calling thread before all that are not urgent themselves. Threads and programs that it starts are ordinary ones. An
-/// error says what it did not get; it has the best of what is ordinary then, where that is permitted.
+/// Gives the calling thread real-time priority. Threads and programs that it starts get ordinary priority. If that is refused,
+/// returns the error and falls back to the highest ordinary priority, if permitted.
 pub fn hurry() -> io::Result<()> {
     touch_stack();
     let Err(refused) = schedule(libc::SCHED_RR, PRIORITY) else { return Ok(()) };
     schedule(libc::SCHED_OTHER, 0)?;
-    // What counts is told already.
+    // The returned error already reports the failure that matters.
     let _ = setpriority_process(None, NICE);
     Err(refused)
 }
@@ -39,27 +38,27 @@ fn touch_stack() {
     hint::black_box(&mut [0u8; STACK_BYTES]);
 }
 
-/// Keeps in memory what the process has there, now and later, and its whole program: an urgent thread would else wait for the disk
-/// that a page is on.
+/// Locks the process's current and future resident pages, and all of its code, in memory. Otherwise a real-time thread could
+/// block on a page fault.
 pub fn lock_memory() -> io::Result<()> {
     let unlimited = Rlimit { current: None, maximum: None };
-    // Whether it is so is seen next.
+    // The result is checked below.
     let _ = setrlimit(Resource::Memlock, unlimited);
     if let Some(limit) = getrlimit(Resource::Memlock).current {
-        // With a limit, memory that is asked for later would be refused.
+        // With a limit, later allocations would fail.
         let why =
             format!("this process may lock {} KiB at most (LimitMEMLOCK=infinity lifts that)", limit >> 10);
         return Err(io::Error::new(io::ErrorKind::PermissionDenied, why));
     }
     mlockall(MlockAllFlags::CURRENT | MlockAllFlags::FUTURE | MlockAllFlags::ONFAULT)?;
     for (start, bytes) in program(&fs::read_to_string("/proc/self/maps")?) {
-        // SAFETY: locking changes nothing in memory, and a range that is not there any more is an error.
+        // SAFETY: locking does not modify memory, and a range that is no longer mapped only causes an error.
         unsafe { mlock(start as *mut c_void, bytes) }?;
     }
     Ok(())
 }
 
-/// Where code and constants are: start and length of what is mapped from files and cannot be written.
+/// Returns the start and length of each read-only file mapping, which hold the code and constants.
 fn program(maps: &str) -> Vec<(usize, usize)> {
     let range = |line: &str| {
         let mut words = line.split_ascii_whitespace();
@@ -77,7 +76,7 @@ mod tests {
     use super::*;
 
     fn policy() -> i32 {
-        // SAFETY: it takes a number and gives one.
+        // SAFETY: the call only takes and returns integers.
         unsafe { libc::sched_getscheduler(0) }
     }
 

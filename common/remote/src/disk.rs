@@ -1,4 +1,4 @@
-//! A remote disk that is open.
+//! An open remote disk.
 
 use std::io;
 use std::rc::Rc;
@@ -16,7 +16,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::name::Address;
 
-/// Spellings of one disk that are remembered.
+/// The maximum number of names remembered for one disk.
 const NAMES_MAX: usize = 16;
 
 #[derive(Debug)]
@@ -25,7 +25,7 @@ enum Backend {
     Rbd(rbd::Device),
 }
 
-/// See the module.
+/// An open NBD export or Ceph image, as a block device.
 #[derive(Debug)]
 pub struct Disk {
     me: Weak<Disk>,
@@ -34,20 +34,20 @@ pub struct Disk {
     names: Mutex<Vec<String>>,
 }
 
-/// How one does.
+/// The status of a remote disk.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct View {
-    /// What it was opened by, the first one first.
+    /// The names by which the disk was opened, oldest first.
     pub names: Vec<String>,
-    /// What it is, in words.
+    /// A description for people.
     pub about: String,
-    /// Bytes.
+    /// The size in bytes.
     pub size_bytes: u64,
-    /// Why its requests wait or fail, where they do.
+    /// The reason why requests are waiting or failing, if they are.
     pub trouble: Option<String>,
 }
 
-/// A channel keeps its disk open, as one of a file does.
+/// A channel that keeps its disk open, as a file's channel does.
 struct Keeping {
     channel: Rc<dyn Channel>,
     _disk: Arc<Disk>,
@@ -88,17 +88,17 @@ impl Disk {
         }
     }
 
-    /// The name that it was opened by first.
+    /// Returns the name by which the disk was first opened.
     pub fn name(&self) -> String {
         lock(&self.names).first().cloned().unwrap_or_default()
     }
 
-    /// Whether it is refused for good: who opens its name gets a new one.
+    /// Whether the server permanently rejects this client. Opening the name again creates a new connection.
     pub fn is_over(&self) -> bool {
         matches!(&self.backend, Backend::Rbd(device) if device.is_blocklisted())
     }
 
-    /// How it does.
+    /// Returns the disk's status.
     pub fn view(&self) -> View {
         let trouble = match &self.backend {
             Backend::Nbd(device) => device.trouble(),
@@ -145,12 +145,12 @@ impl BlockDevice for Disk {
     fn put_away(&self, limit: Duration) {
         let Some(disk) = self.me.upgrade().filter(|disk| disk.features().volatile_cache) else { return };
         if disk.view().trouble.is_some() {
-            // A flush would keep it open for as long as its server is gone; closing notes what is lost.
+            // A flush would keep the disk open while its server is unreachable. Closing it records any loss.
             return;
         }
         let (ends, ended) = sync_channel::<()>(0);
         let body = move || {
-            // What fails here is noted as lost.
+            // A failure here is recorded as a loss.
             drop(Blocking::open(disk).map(|disk| disk.flush()));
             drop(ends);
         };

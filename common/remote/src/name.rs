@@ -1,4 +1,4 @@
-//! What a name stands for.
+//! Parses and compares the names of remote disks.
 
 use std::time::Duration;
 
@@ -8,13 +8,13 @@ pub(crate) enum Address {
     Rbd(rbd::Address),
 }
 
-/// Whether it is meant as the name of a remote disk, and not as a path. It may still be wrong.
+/// Whether `name` is meant as a remote disk and not as a path. It may still be invalid.
 pub fn is_name(name: &str) -> bool {
     ["nbd:", "nbd+", "nbds:", "nbds+", "rbd:"].iter().any(|scheme| name.starts_with(scheme))
         && name.contains(':')
 }
 
-/// Refuses a disk that several nodes must not write to at a time.
+/// Fails if several nodes must not write to this disk concurrently.
 pub fn check_shared(name: &str) -> Result<(), String> {
     match Address::of(name) {
         Ok(Address::Nbd(_)) => Err(format!(
@@ -24,7 +24,8 @@ pub fn check_shared(name: &str) -> Result<(), String> {
     }
 }
 
-/// What each node calls the disk, by whichever address and as whichever client it gets there. Disks of other servers may be called the same.
+/// Returns a name for the disk that is the same on all nodes, whichever address and client identity they use. Disks on different
+/// servers may have the same name.
 pub fn common_name(name: &str) -> Option<String> {
     Some(match Address::of(name).ok()? {
         Address::Nbd(nbd::Address { export, .. }) => format!("nbd:{export}"),
@@ -34,17 +35,17 @@ pub fn common_name(name: &str) -> Option<String> {
     })
 }
 
-/// Says what is wrong with a name, without asking anybody.
+/// Validates the syntax of a name, without contacting a server.
 pub fn check(name: &str) -> Result<(), String> {
     Address::of(name).map(drop)
 }
 
-/// Whether both are names of one remote disk.
+/// Whether both names refer to the same remote disk.
 pub fn is_same(one: &str, other: &str) -> bool {
     Address::of(one).is_ok_and(|one| Address::of(other).is_ok_and(|other| one.disk() == other.disk()))
 }
 
-/// For tests/fuzz.
+/// The fuzz entry point for tests/fuzz.
 #[cfg(feature = "fuzzing")]
 pub fn fuzz_name(input: &[u8]) {
     let name = String::from_utf8_lossy(input);
@@ -55,7 +56,7 @@ pub fn fuzz_name(input: &[u8]) {
 impl Address {
     pub fn of(name: &str) -> Result<Address, String> {
         match name.strip_prefix("rbd:") {
-            // Somebody may have taken a key for an option.
+            // Omit the options from the message, because a user may have put a secret key there.
             Some(rest) => {
                 let image = rest.split(':').next().unwrap_or_default();
                 name.parse().map(Address::Rbd).map_err(|why| format!("rbd:{image}: {why}"))
@@ -64,7 +65,7 @@ impl Address {
         }
     }
 
-    /// The same for all names of a disk.
+    /// Returns the normalized address, which is the same for all names of a disk.
     pub fn disk(&self) -> Address {
         let timeout = Duration::ZERO;
         match self.clone() {
@@ -73,7 +74,7 @@ impl Address {
         }
     }
 
-    /// Whether one server, or one cluster, has both.
+    /// Whether both disks are on the same server or cluster.
     pub fn is_beside(&self, other: &Address) -> bool {
         match (self, other) {
             (Address::Nbd(one), Address::Nbd(other)) => one.server == other.server,
@@ -84,7 +85,7 @@ impl Address {
         }
     }
 
-    /// In words.
+    /// Describes the disk for people.
     pub fn about(&self) -> String {
         match self {
             Address::Nbd(address) => format!("an export of the NBD server at {}", address.server),
