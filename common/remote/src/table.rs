@@ -1,7 +1,7 @@
-//! The remote disks of this process.
+//! The table of this process's remote disks.
 //!
-//! A disk is opened by a thread of its own, which may never come back; whoever asks meanwhile waits for the same one. It begins once the
-//! disk's last life is over, so that nothing of that lands over what the next one writes.
+//! Each disk is opened on its own thread, which may block forever. Concurrent callers wait for the same attempt. An attempt
+//! starts only after the disk's previous instance has closed, so that no old write can overwrite a new one.
 
 use std::io;
 use std::sync::{Arc, Condvar, Mutex, PoisonError, Weak};
@@ -13,29 +13,30 @@ use block::Losses;
 use crate::Disk;
 use crate::name::Address;
 
-/// How long [`open`] takes at most.
+/// The timeout of [`open`].
 pub const OPEN_WAIT: Duration = Duration::from_secs(10);
-/// What [`close_all`] should be given.
+/// The recommended timeout for [`close_all`].
 pub const CLOSE_WAIT: Duration = Duration::from_secs(5);
-/// For so long a server that was silent is not waited for again: a daemon with many disks of it starts in one wait.
+/// How long opens fail immediately after a server has timed out. A daemon with many disks on that server thus waits only once at
+/// startup.
 const SILENCE: Duration = Duration::from_secs(3);
-/// After [`hurry`], for sessions to be cut, and for a server to come back.
+/// The grace period after [`hurry`], in which sessions are closed and a server may still return.
 const GRACE: Duration = Duration::from_secs(2);
-/// Each has threads of its own.
+/// The maximum number of remote disks, each of which has its own threads.
 const DISKS_MAX: usize = 256;
 
-/// Something that happens once, and can be waited for.
+/// A value that is set once, and that threads can wait for.
 struct Once<T>(Mutex<Option<T>>, Condvar);
 
 type Outcome = Once<Result<Arc<Disk>, (io::ErrorKind, String)>>;
 
-/// Goes with a disk's threads, and says when they are done.
+/// Owned by a disk's threads. Dropping it signals that they have finished.
 struct Life(Arc<Once<()>>);
 
 struct Entry {
     disk: Address,
     open: Weak<Disk>,
-    /// Those who wait have it, and the thread that opens: a disk that comes too late for all is closed again.
+    /// Kept alive by the waiters and the opening thread. A disk that opens after all waiters have timed out is closed again.
     attempt: Weak<Outcome>,
     end: Arc<Once<()>>,
     losses: Arc<Losses>,
@@ -84,7 +85,7 @@ impl Entry {
 
     fn begin(&mut self, name: &str, address: Address) -> io::Result<Arc<Outcome>> {
         let (outcome, end) = (Once::new(None), Once::new(None));
-        // One that is open and not given out again is refused by its cluster.
+        // A previous instance that is still open has been blocklisted by its cluster, so there is no need to wait for it.
         let before = (self.open.strong_count() == 0).then(|| Arc::clone(&self.end));
         let (name, losses, told) = (name.to_owned(), Arc::clone(&self.losses), Arc::clone(&outcome));
         let life = Box::new(Life(Arc::clone(&end)));
@@ -103,7 +104,7 @@ impl Entry {
     }
 }
 
-/// The disk called `name`: the one that is open, or else it is opened. An error begins with the name.
+/// Returns the disk called `name`, opening it if necessary. An error message starts with the name.
 pub fn open(name: &str) -> Result<Arc<Disk>, String> {
     let address = Address::of(name)?;
     let (key, failed) = (address.disk(), |why: &dyn std::fmt::Display| format!("{name}: {why}"));
@@ -144,19 +145,19 @@ pub fn open(name: &str) -> Result<Arc<Disk>, String> {
     Err(failed(&why))
 }
 
-/// The disk called `name`, where it is open.
+/// Returns the disk called `name`, if it is open.
 pub fn find(name: &str) -> Option<Arc<Disk>> {
     let key = Address::of(name).ok()?.disk();
     lock(&TABLE).iter().find(|entry| entry.disk == key)?.open.upgrade()
 }
 
-/// All that are open.
+/// Returns all open remote disks.
 pub fn all() -> Vec<Arc<Disk>> {
     lock(&TABLE).iter().filter_map(|entry| entry.open.upgrade()).collect()
 }
 
-/// For a process that begins to end, and whose users hear of no errors any more: disks that do not work are closed, so that nobody waits for
-/// their requests.
+/// Speeds up shutdown by closing unhealthy disks, so that nothing waits for their requests. Call it only once the disks' users
+/// can no longer see errors.
 pub fn hurry() {
     let body = || {
         std::thread::sleep(GRACE);
@@ -172,14 +173,14 @@ pub fn hurry() {
     }
 }
 
-/// For the end of a process: has all disks flushed and their locks given back, and waits for that, `limit` at most. The next client of an
-/// image would else wait until the cluster has missed this one.
+/// Flushes all disks and releases their locks before the process exits, waiting at most `limit`. Otherwise an image's next client
+/// would have to wait until the cluster times out this one.
 pub fn close_all(limit: Duration) {
     all().iter().for_each(|disk| disk.close());
     wait_for(limit, |_| true);
 }
 
-/// Waits until the disks are closed that nobody has any more, `limit` at most: a server may take one client at a time.
+/// Waits up to `limit` until all unused disks have closed, because a server may accept only one client at a time.
 pub fn wait_closed(limit: Duration) {
     wait_for(limit, |entry| entry.open.strong_count() == 0);
 }

@@ -1,7 +1,7 @@
-//! A daemon's start, in the foreground or not.
+//! Starts a daemon in the foreground or in the background.
 //!
-//! One in the background keeps nothing of its caller's once it is ready: who reads the caller's output gets an end, and who waits
-//! for a lock that the caller had gets it.
+//! Once it is ready, a background daemon holds none of its caller's descriptors. A reader of the caller's output sees end of
+//! file, and a lock that the caller held becomes available.
 
 use std::ffi::{CString, OsString};
 use std::io::{self, Write};
@@ -15,23 +15,23 @@ use rustix::fs::Mode;
 
 use crate::{logging, notify};
 
-/// Variable by which a daemon that went to the background knows that it did: its name.
+/// The environment variable that tells a daemon that it runs in the background. Its value is the daemon's name.
 const BACKGROUND_VARIABLE: &str = "PLINTH_BACKGROUND";
 /// What the background daemon writes on its standard output when it is ready.
 const READY: &[u8] = b"ready\n";
-/// How long the foreground waits for it.
+/// How long the foreground process waits for the daemon to become ready.
 const READY_WAIT: Duration = Duration::from_secs(60);
 
-/// How a daemon is started.
+/// The options for starting a daemon.
 #[derive(Clone, Copy, Debug)]
 pub struct How<'a> {
-    /// Its command's name: the program's first argument.
+    /// The command name, which is the program's first argument.
     pub name: &'a str,
-    /// The arguments after it, for the daemon in the background.
+    /// The remaining arguments, which are passed to the background daemon.
     pub arguments: &'a [OsString],
     /// Stay in the foreground.
     pub foreground: bool,
-    /// Debug messages.
+    /// Log debug messages.
     pub debug: bool,
 }
 
@@ -42,11 +42,11 @@ pub struct Service {
 }
 
 impl Service {
-    /// Tells whoever started the daemon that it works now.
+    /// Tells the daemon's parent and supervisor that it is ready.
     pub fn ready(&self) {
         if self.in_background {
             let mut out = io::stdout();
-            // The parent may be gone; the daemon runs all the same.
+            // The daemon keeps running even if its parent has exited.
             let _ = out.write_all(READY).and_then(|()| out.flush());
             logging::let_caller_go();
             if let Err(e) = let_outputs_go() {
@@ -64,14 +64,14 @@ pub fn run(how: How<'_>, body: impl FnOnce(&Service) -> Result<()>) -> Result<()
         return to_background(how);
     }
     crate::panics::install();
-    // For pidof, pkill and ps: the kernel knows it by the name of the file.
+    // Set the process name for pidof, pkill and ps. By default, the kernel uses the executable's file name.
     if let Err(e) =
         CString::new(how.name).map_err(io::Error::from).and_then(|n| Ok(rustix::thread::set_name(&n)?))
     {
         eprintln!("{}: the process keeps another name: {e}", how.name);
     }
     if in_background {
-        // Fails only where the process leads a group already, and then it needs no new session.
+        // This fails only if the process already leads a group, and then it needs no new session.
         let _ = rustix::process::setsid();
         logging::start_in_background(how.name, how.debug);
     } else {
@@ -94,18 +94,18 @@ fn let_outputs_go() -> io::Result<()> {
     Ok(())
 }
 
-/// Whatever the caller's umask is, nobody but their owner writes to files and folders of a daemon.
+/// Tightens the umask, so that only the owner can write to the daemon's files and directories.
 fn close_to_others() {
     let others = Mode::WGRP | Mode::WOTH;
     let before = rustix::process::umask(others);
     rustix::process::umask(before | others);
 }
 
-/// Descriptors of the caller's, such as a lock of its script, are not for the daemon.
+/// Prevents the daemon from inheriting the caller's descriptors, such as a script's lock.
 #[allow(unsafe_code)]
 fn keep_descriptors() {
-    // SAFETY: this only marks descriptors as not to be inherited by programs that are started from now on; none is closed
-    // here. Where the kernel does not know the call (before Linux 5.11), they are inherited.
+    // SAFETY: this only marks descriptors close-on-exec, and closes none. Kernels before Linux 5.11 do not support the call, so
+    // there the descriptors are inherited.
     unsafe { libc::syscall(libc::SYS_close_range, 3, u32::MAX, libc::CLOSE_RANGE_CLOEXEC) };
 }
 
@@ -113,7 +113,7 @@ fn keep_descriptors() {
 fn to_background(how: How<'_>) -> Result<()> {
     let program = std::env::current_exe().context("cannot find the program's own file")?;
     keep_descriptors();
-    // Called by its own name, whatever the file is called: a copy or a link may have the name of a command.
+    // Pass the daemon's name as the first argument, because a copy of or link to the executable may have another command's name.
     let mut child = Command::new(program)
         .arg0(how.name)
         .args(how.arguments)
@@ -138,7 +138,7 @@ fn to_background(how: How<'_>) -> Result<()> {
     }
 }
 
-/// Every connection and every backing store takes a descriptor.
+/// Raises the descriptor limit, because every connection and every backing store needs one.
 fn raise_file_limit() {
     use rustix::process::{Resource, getrlimit, setrlimit};
     let mut limit = getrlimit(Resource::Nofile);

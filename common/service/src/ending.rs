@@ -1,4 +1,4 @@
-//! How a daemon learns that it is to end.
+//! Shutdown requests for a daemon.
 
 use std::io;
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
@@ -7,32 +7,32 @@ use anyhow::{Result, bail};
 use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM, SIGUSR1, SIGUSR2};
 use signal_hook::iterator::Signals;
 
-/// Why a daemon ends.
+/// The reason for a shutdown.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum End {
-    /// An administrator said so.
+    /// An administrator requested it.
     Request,
     /// A signal, by its number.
     Signal(i32),
-    /// Something that it cannot go on without failed.
+    /// An essential component failed.
     Failed(String),
 }
 
-/// Where the ends of a daemon arrive.
+/// The receiver for a daemon's shutdown requests.
 #[derive(Debug)]
 pub struct Ending {
     tell: SyncSender<End>,
     told: Receiver<End>,
 }
 
-/// Somebody's way to end the daemon.
+/// A handle for requesting a shutdown.
 #[derive(Clone, Debug)]
 pub struct Teller(SyncSender<End>);
 
 impl Teller {
-    /// The daemon is to end. Of several that say so the first counts.
+    /// Requests a shutdown. If there are several requests, the first one counts.
     pub fn end(&self, why: End) {
-        // Where the queue is full, the daemon ends already.
+        // If the queue is full, the daemon is already shutting down.
         let _ = self.0.try_send(why);
     }
 }
@@ -45,12 +45,12 @@ impl Default for Ending {
 }
 
 impl Ending {
-    /// For a part that can end the daemon.
+    /// Returns a handle with which a subsystem can shut the daemon down.
     pub fn teller(&self) -> Teller {
         Teller(self.tell.clone())
     }
 
-    /// Waits until the daemon is to end. An error where it fails.
+    /// Waits for a shutdown request. Returns an error if the cause is a failure.
     pub fn wait(&self) -> Result<()> {
         match self.told.recv() {
             Ok(End::Request) => tracing::info!("asked to end"),
@@ -61,8 +61,8 @@ impl Ending {
         Ok(())
     }
 
-    /// SIGTERM and SIGINT end the daemon, a second one at once; SIGHUP calls `reread`. The signals that ask keepalived for a dump of
-    /// its state are logged and ignored.
+    /// Handles signals on a new thread. SIGTERM and SIGINT shut the daemon down, and a second one exits immediately. SIGHUP calls
+    /// `reread`. The signals that make keepalived dump its state are logged and ignored.
     pub fn serve_signals(&self, mut reread: impl FnMut() + Send + 'static) -> io::Result<()> {
         let ignored = [SIGUSR1, SIGUSR2].into_iter().chain(libc::SIGRTMIN()..=libc::SIGRTMIN() + 4);
         let mut signals = Signals::new(ignored.chain([SIGTERM, SIGINT, SIGHUP]))?;

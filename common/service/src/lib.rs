@@ -1,4 +1,4 @@
-//! What makes a program a daemon: the way to the background, the log, signals, the supervisor's protocol, the pid file.
+//! Daemon infrastructure: backgrounding, logging, signals, the supervisor protocol and the pid file.
 //!
 //! ```text
 //!   foreground ── run ──▶ the same program in a session of its own ── Service::ready ──▶ the foreground returns

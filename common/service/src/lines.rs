@@ -1,4 +1,4 @@
-//! The way of the log's lines out of the daemon: a queue, and a thread that writes them.
+//! Non-blocking log output: a queue of lines, and a thread that writes them.
 //!
 //! ```text
 //!   any thread ── Lines::push, never waits ──▶ queue ──▶ thread "log" ──▶ Out (may stand still as long as it likes)
@@ -11,31 +11,31 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::mpsc::{Receiver, SyncSender, TryRecvError, sync_channel};
 use std::time::{Duration, Instant};
 
-/// Lines, and bytes of them, that wait to be written at most.
+/// The maximum number and total size of queued lines.
 const LINES_MAX: usize = 4096;
 const BYTES_MAX: usize = 1 << 20;
 
-/// Where lines go. Called by one thread, which may wait.
+/// A destination for log lines. Only one thread calls it, and it may block.
 pub(crate) trait Out: Send + 'static {
-    /// Writes one event with its line end. What cannot be written is lost.
+    /// Writes one event, including its newline. If the write fails, the event is lost.
     fn write(&mut self, line: &[u8]);
 }
 
 #[derive(Debug, Default)]
 struct Counts {
-    /// Bytes that are not written yet.
+    /// The number of bytes that are not written yet.
     waiting: AtomicUsize,
-    /// Lines that found no room since the last one that did.
+    /// The number of lines dropped since the last line that was queued.
     dropped: AtomicU64,
 }
 
 struct Line {
     text: Vec<u8>,
-    /// Lines that were dropped before it.
+    /// The number of lines dropped before this one.
     dropped: u64,
 }
 
-/// The queue. A handle.
+/// A handle to the log queue.
 #[derive(Clone, Debug)]
 pub(crate) struct Lines {
     counts: Arc<Counts>,
@@ -52,7 +52,7 @@ impl Lines {
         Ok(Lines { counts, queue })
     }
 
-    /// Takes a line, or counts it where there is no room.
+    /// Queues a line. If the queue is full, drops and counts the line.
     pub fn push(&self, text: Vec<u8>) {
         let Counts { waiting, dropped } = &*self.counts;
         let bytes = text.len();
@@ -100,7 +100,7 @@ fn write_all(lines: &Receiver<Line>, counts: &Counts, mut out: impl Out) {
 mod tests {
     use super::*;
 
-    /// Writes a line for each permission.
+    /// Writes one line per permit.
     struct Slow(Receiver<()>, SyncSender<String>);
 
     impl Out for Slow {
@@ -115,7 +115,7 @@ mod tests {
         let (permit, permits) = sync_channel(2 * LINES_MAX);
         let (tell, told) = sync_channel(2 * LINES_MAX);
         let lines = Lines::start(Slow(permits, tell)).unwrap();
-        // One is in the thread's hands, or still in the queue.
+        // The first line is either with the writer thread or still in the queue.
         let all = LINES_MAX + 100;
         (0..all).for_each(|n| lines.push(format!("{n}\n").into_bytes()));
         lines.push(vec![b'x'; BYTES_MAX + 1]);

@@ -7,11 +7,11 @@ use std::os::unix::net::UnixListener;
 
 /// The first descriptor that a supervisor passes.
 const FIRST: i32 = 3;
-/// Sockets that are looked at; more than a unit of ours ever has.
+/// The maximum number of sockets examined, which is more than any Plinth unit passes.
 const COUNT_MAX: i32 = 16;
 
-/// The local socket that systemd listens on for this process, where it does. To be called once, before other descriptors
-/// are opened.
+/// Returns the listening Unix socket that systemd passed to this process, if any. Call it only once, before opening other
+/// descriptors.
 pub fn control() -> Option<UnixListener> {
     let number = |name: &str| std::env::var(name).ok()?.parse::<i32>().ok();
     if number("LISTEN_PID")? != std::process::id() as i32 {
@@ -23,8 +23,8 @@ pub fn control() -> Option<UnixListener> {
 
 fn local_listener(fd: i32) -> Option<UnixListener> {
     use rustix::net::{AddressFamily, sockopt};
-    // SAFETY: the supervisor says that the descriptor is open, and nobody closes it while it is looked at; were it not
-    // open, the calls would fail.
+    // SAFETY: the supervisor reports that the descriptor is open, and nothing closes it during this borrow. If it were not open,
+    // the calls would fail.
     let seen = unsafe { BorrowedFd::borrow_raw(fd) };
     let listens = sockopt::socket_acceptconn(seen).unwrap_or(false)
         && sockopt::socket_domain(seen).is_ok_and(|d| d == AddressFamily::UNIX);
@@ -33,6 +33,7 @@ fn local_listener(fd: i32) -> Option<UnixListener> {
         return None;
     }
     rustix::io::fcntl_setfd(seen, rustix::io::FdFlags::CLOEXEC).ok()?;
-    // SAFETY: the descriptor was passed to this process to own (LISTEN_PID is its id), and `control` is called once.
+    // SAFETY: the supervisor transferred the descriptor to this process (LISTEN_PID is its ID), and `control` is called only
+    // once.
     Some(unsafe { OwnedFd::from_raw_fd(fd) }.into())
 }

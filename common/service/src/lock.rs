@@ -1,4 +1,4 @@
-//! Lock files: only their owner may open them, since whoever can open a file can hold its lock.
+//! Lock files. Only their owner may open them, because anyone who can open a file can hold its lock.
 
 use std::fs::{File, OpenOptions, Permissions};
 use std::io;
@@ -7,28 +7,28 @@ use std::path::{Path, PathBuf};
 
 use rustix::fs::FlockOperation;
 
-/// Why there is no lock.
+/// The reason why a lock could not be acquired.
 #[derive(Debug, thiserror::Error)]
 pub enum LockError {
-    /// Another process has it.
+    /// Another process holds the lock.
     #[error("{} is locked by {}", path.display(), named(*holder))]
     Taken {
         /// The file.
         path: PathBuf,
-        /// The process that has it, where that can be seen.
+        /// The ID of the process that holds the lock, if known.
         holder: Option<u32>,
     },
-    /// The system refused.
+    /// A system call failed.
     #[error("{}: {source}", path.display())]
     Io {
         /// The file.
         path: PathBuf,
-        /// Why.
+        /// The underlying error.
         source: io::Error,
     },
 }
 
-/// Opens the lock file at `path`, made if need be. One that others could open is closed to them.
+/// Opens the lock file at `path`, creating it if necessary. Removes any permissions of other users.
 pub fn open(path: &Path) -> io::Result<File> {
     let mut options = OpenOptions::new();
     let file = options.read(true).write(true).create(true).truncate(false).mode(0o600).open(path)?;
@@ -38,14 +38,15 @@ pub fn open(path: &Path) -> io::Result<File> {
     Ok(file)
 }
 
-/// Takes the lock of the file at `path`, which is made with its folders. It ends with the file, and with the process.
+/// Locks the file at `path`, creating it and its directories if necessary. The lock is released when the file is closed or the
+/// process exits.
 pub fn take(path: &Path) -> Result<File, LockError> {
     let failed = |source| LockError::Io { path: path.to_owned(), source };
     path.parent().map_or(Ok(()), state::make_dir).map_err(failed)?;
     loop {
         let file = open(path).map_err(failed)?;
         match rustix::fs::flock(&file, FlockOperation::NonBlockingLockExclusive) {
-            // Who had it before may have removed the file that was opened.
+            // The previous holder may have removed the file after it was opened here.
             Ok(()) if !is_at(&file, path) => {}
             Ok(()) => return Ok(file),
             Err(rustix::io::Errno::WOULDBLOCK) => {
@@ -63,7 +64,7 @@ fn is_at(file: &File, path: &Path) -> bool {
     }
 }
 
-/// Of /proc/locks: `3: FLOCK  ADVISORY  WRITE 4711 00:1b:815 0 EOF`.
+/// Finds the lock's holder in /proc/locks, whose lines look like `3: FLOCK  ADVISORY  WRITE 4711 00:1b:815 0 EOF`.
 fn holder(file: &File) -> Option<u32> {
     let inode = file.metadata().ok()?.ino().to_string();
     let find = || {
@@ -73,7 +74,7 @@ fn holder(file: &File) -> Option<u32> {
             ours.then(|| fields[4].parse().ok())?
         })
     };
-    // While others take locks, some are left out of what is read.
+    // Retry, because a read can miss entries while other processes take locks.
     (0..5).find_map(|_| find())
 }
 

@@ -1,5 +1,5 @@
-//! The log: one line an event, to standard error, or to the system's log from the background, with a level that tgtadm
-//! can raise while the daemon runs. Whoever logs never waits for whoever reads.
+//! Logging: one line per event, to standard error, or to syslog for a background daemon. tgtadm can raise the level at run time.
+//! Logging never blocks on the log's reader.
 
 use std::io::{self, IsTerminal, Write};
 use std::sync::OnceLock;
@@ -22,27 +22,27 @@ type Level = reload::Handle<LevelFilter, tracing_subscriber::Registry>;
 
 static LEVEL: OnceLock<Level> = OnceLock::new();
 static LINES: OnceLock<Lines> = OnceLock::new();
-/// The lines go to standard error.
+/// Whether the lines go to standard error.
 static IN_FOREGROUND: AtomicBool = AtomicBool::new(false);
-/// The daemon in the background has not let go of its caller's standard error yet, and there is no system's log.
+/// Whether a background daemon still logs to its caller's standard error, because syslog is unavailable.
 static CALLER_READS: AtomicBool = AtomicBool::new(false);
 
-/// How long an ending process waits for its last lines.
+/// How long an exiting process waits for its last lines to be written.
 const LAST_WORDS: Duration = Duration::from_secs(1);
 
-/// Starts the log of the daemon `name` in the background: to the system's log. Where there is none, its caller gets the lines
-/// until the daemon is ready, and those after that wait for one.
+/// Starts logging to syslog for the background daemon `name`. If syslog is unavailable, lines go to the caller until the daemon
+/// is ready, and later lines wait for syslog.
 pub(crate) fn start_in_background(name: &str, debug: bool) {
     CALLER_READS.store(!Syslog::is_there(), Ordering::Release);
     start_lines(level(debug), Background(Syslog::new(name)), None);
 }
 
-/// Starts the log of a daemon in the foreground. A second call changes nothing.
+/// Starts logging for a daemon in the foreground. A second call has no effect.
 pub fn start(debug: bool) {
     start_lines(level(debug), StandardError, Some(io::stderr().is_terminal()));
 }
 
-/// Starts the log of a command, that only says what goes wrong.
+/// Starts logging for a command, which logs only errors.
 pub fn start_quietly() {
     let terminal = io::stderr().is_terminal();
     let lines =
@@ -53,7 +53,8 @@ pub fn start_quietly() {
     }
 }
 
-/// `terminal` is of standard error, which has the time before each line; none: another log, that knows the time itself.
+/// For standard error, `terminal` says whether it is a terminal, and each line gets a timestamp. `None` means a log that adds its
+/// own timestamps.
 fn start_lines(level: LevelFilter, out: impl Out, terminal: Option<bool>) {
     if LEVEL.get().is_some() {
         return;
@@ -75,31 +76,31 @@ fn start_lines(level: LevelFilter, out: impl Out, terminal: Option<bool>) {
     IN_FOREGROUND.store(terminal.is_some(), Ordering::Release);
 }
 
-/// Waits a moment for the lines that are not written yet: for processes that end.
+/// Waits briefly for queued lines to be written. Call it before the process exits.
 pub fn flush() {
     if let Some(lines) = LINES.get() {
         lines.flush(LAST_WORDS);
     }
 }
 
-/// Says `text` on standard error, behind what was logged there, and waits no longer for its reader than a log does.
+/// Prints `text` on standard error, after any lines logged there. It waits no longer for the reader than flushing the log does.
 pub fn complain(text: &str) {
     match LINES.get() {
         Some(lines) if IN_FOREGROUND.load(Ordering::Acquire) => lines.push(format!("{text}\n").into_bytes()),
-        // Where it cannot be written, the exit code says enough.
+        // If the message cannot be written, the exit code is enough.
         _ => drop(writeln!(io::stderr(), "{text}")),
     }
     flush();
 }
 
-/// The end of a daemon in the background, which its caller may not see any more.
+/// Logs the fatal error of a background daemon, whose caller may no longer see its output.
 pub(crate) fn ended_by(error: &anyhow::Error) {
     if !CALLER_READS.load(Ordering::Acquire) {
         tracing::error!("{error:#}");
     }
 }
 
-/// The caller of a background daemon gets no more lines.
+/// Stops sending a background daemon's lines to its caller.
 pub(crate) fn let_caller_go() {
     if CALLER_READS.load(Ordering::Acquire) {
         tracing::warn!(
@@ -121,7 +122,7 @@ fn level(debug: bool) -> LevelFilter {
     if debug { LevelFilter::DEBUG } else { LevelFilter::INFO }
 }
 
-/// Not that of `std`, whose lock a stalled reader would keep from everybody.
+/// Writes to standard error directly, because a stalled reader would make `std`'s lock block all other threads.
 struct StandardError;
 
 impl Out for StandardError {
@@ -131,7 +132,7 @@ impl Out for StandardError {
             match rustix::io::write(error, line) {
                 Ok(n) => line = &line[n..],
                 Err(rustix::io::Errno::INTR) => {}
-                // Somebody who shares the terminal made it so.
+                // Another process that shares the terminal has made it non-blocking.
                 Err(rustix::io::Errno::AGAIN) => {
                     let _ = poll(&mut [PollFd::new(&error, PollFlags::OUT)], None);
                 }
@@ -141,7 +142,7 @@ impl Out for StandardError {
     }
 }
 
-/// Says the time, or leaves that to whoever keeps the log.
+/// Prints the timestamp, or leaves that to the log's receiver.
 struct Clock(bool);
 
 impl FormatTime for Clock {
@@ -154,7 +155,7 @@ struct Background(Syslog);
 
 impl Out for Background {
     fn write(&mut self, line: &[u8]) {
-        // There is a blank behind the time.
+        // Remove the space that follows the empty timestamp.
         let line = line.trim_ascii_start();
         if CALLER_READS.load(Ordering::Acquire) {
             StandardError.write(line);

@@ -1,4 +1,4 @@
-//! The Prometheus endpoint: what a registry has, as OpenMetrics text at `/metrics`.
+//! The Prometheus endpoint, which serves a registry as OpenMetrics text at `/metrics`.
 
 use std::collections::VecDeque;
 use std::net::SocketAddr;

@@ -1,4 +1,4 @@
-//! What is mounted where, as the kernel lists it.
+//! Parses the kernel's mount table.
 
 use std::ffi::OsString;
 use std::os::unix::ffi::OsStringExt;
@@ -7,21 +7,21 @@ use std::path::{Path, PathBuf};
 /// A line of proc_pid_mountinfo(5).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Place {
-    /// Of the mount, on the whole machine.
+    /// The mount ID, which is unique on the host.
     pub id: u64,
-    /// The major and minor number that its files have.
+    /// The major and minor device number of the file system.
     pub number: (u32, u32),
-    /// The directory of the file system that is shown.
+    /// The directory within the file system that is the root of this mount.
     pub root: PathBuf,
-    /// Where.
+    /// The mount point.
     pub at: PathBuf,
     /// The type of the file system.
     pub kind: String,
-    /// Its device, as a rule.
+    /// The mount source, usually a device.
     pub source: PathBuf,
 }
 
-/// Blanks and backslashes are written as three octal digits.
+/// Decodes a field, in which whitespace and backslashes are escaped as three octal digits.
 fn unescaped(word: &[u8]) -> PathBuf {
     let (mut bytes, mut rest) = (Vec::new(), word);
     while let [first, more @ ..] = rest {
@@ -33,7 +33,7 @@ fn unescaped(word: &[u8]) -> PathBuf {
     OsString::from_vec(bytes).into()
 }
 
-/// Reads such a table. Paths are any bytes.
+/// Parses a mountinfo table. Paths may contain arbitrary bytes.
 pub fn places(mountinfo: &[u8]) -> Vec<Place> {
     let place = |line: &[u8]| {
         let words: Vec<&[u8]> = line.split(|byte| *byte == b' ').collect();
@@ -51,12 +51,12 @@ pub fn places(mountinfo: &[u8]) -> Vec<Place> {
     mountinfo.split(|byte| *byte == b'\n').filter_map(place).collect()
 }
 
-/// Those that this process sees.
+/// Returns the mounts that this process sees.
 pub fn all() -> std::io::Result<Vec<Place>> {
     of_process(Path::new("/proc/self"))
 }
 
-/// Those that another one sees, by its folder in /proc.
+/// Returns the mounts of the process whose /proc directory is `process`.
 pub fn of_process(process: &Path) -> std::io::Result<Vec<Place>> {
     std::fs::read(process.join("mountinfo")).map(|table| places(&table))
 }

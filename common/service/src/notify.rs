@@ -1,35 +1,35 @@
-//! sd_notify(3): what systemd's Type=notify and WatchdogSec= wait for.
+//! The sd_notify(3) messages for systemd's Type=notify and WatchdogSec=.
 
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::net::UnixDatagram;
 use std::time::Duration;
 
-/// The daemon is ready.
+/// Reports that the daemon is ready.
 pub fn ready() {
     say("READY=1");
 }
 
-/// The daemon ends.
+/// Reports that the daemon is shutting down.
 pub fn stopping() {
     say("STOPPING=1");
 }
 
-/// Its end takes longer than the supervisor allows, and goes on: it is to wait for so long from now.
+/// Asks the supervisor to wait for `time` from now, because the shutdown is slow but making progress.
 pub fn extend(time: Duration) {
     say(&format!("EXTEND_TIMEOUT_USEC={}", time.as_micros()));
 }
 
-/// What it does, in a line, for `systemctl status`.
+/// Sets the one-line status that `systemctl status` shows.
 pub fn status(text: &str) {
     say(&format!("STATUS={}", text.replace('\n', " ")));
 }
 
-/// The daemon is alive; to be said more often than [`watchdog_interval`].
+/// Sends a watchdog heartbeat. Call it more often than [`watchdog_interval`].
 pub fn alive() {
     say("WATCHDOG=1");
 }
 
-/// How long the supervisor waits for [`alive`] before it takes the daemon for stuck; none: it does not watch.
+/// Returns how long the supervisor waits for [`alive`] before it considers the daemon stuck, or `None` if its watchdog is off.
 pub fn watchdog_interval() -> Option<Duration> {
     let number = |name: &str| std::env::var(name).ok()?.parse::<u64>().ok();
     if number("WATCHDOG_PID").is_some_and(|pid| pid != u64::from(std::process::id())) {

@@ -1,4 +1,4 @@
-//! The pid file: it says who the daemon is, and its lock that there is one.
+//! The pid file. It contains the daemon's process ID, and its lock shows that the daemon is running.
 
 use std::fs::File;
 use std::io::Write;
@@ -6,25 +6,25 @@ use std::path::{Path, PathBuf};
 
 use crate::lock::{self, LockError};
 
-/// A locked pid file. Its lock ends with the process, however that ends; the file is removed when this is dropped.
+/// A locked pid file. The lock is released however the process exits. Dropping this removes the file.
 #[derive(Debug)]
 pub struct PidFile {
     path: PathBuf,
     _lock: File,
 }
 
-/// Why there is none.
+/// The reason why the pid file could not be locked.
 #[derive(Debug, thiserror::Error)]
 pub enum PidFileError {
-    /// Another daemon has it.
+    /// Another daemon holds the lock.
     #[error("another daemon runs{}: it holds {}", pid_text(*pid), path.display())]
     Taken {
         /// The file.
         path: PathBuf,
-        /// Its process, where that can be seen.
+        /// The other daemon's process ID, if known.
         pid: Option<u32>,
     },
-    /// The system refused.
+    /// A system call failed.
     #[error(transparent)]
     Lock(LockError),
 }
@@ -34,7 +34,7 @@ fn pid_text(pid: Option<u32>) -> String {
 }
 
 impl PidFile {
-    /// Locks the file at `path` and writes the process id into it. Its directories are made.
+    /// Locks the file at `path` and writes the process ID to it. Creates its directories if necessary.
     pub fn take(path: &Path) -> Result<PidFile, PidFileError> {
         let mut file = lock::take(path).map_err(|e| match e {
             LockError::Taken { path, holder } => PidFileError::Taken { path, pid: holder },

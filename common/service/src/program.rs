@@ -1,4 +1,5 @@
-//! Programs that are run to their end: within a time, with an output that has a limit, and killed with all that they started.
+//! Runs external programs to completion, with a timeout and an output limit. A program that exceeds either is killed with its
+//! process group.
 
 use std::cell::RefCell;
 use std::ffi::OsStr;
@@ -14,61 +15,61 @@ use rustix::fs::{MemfdFlags, OFlags, fcntl_setfl, memfd_create};
 use rustix::pipe::{PipeFlags, fcntl_setpipe_size, pipe_with};
 use rustix::process::{Pid, Signal, WaitOptions, kill_process_group, waitpid};
 
-/// How often it is looked whether a program has ended: at first much more often.
+/// The bounds of the interval for polling a program's exit. The interval starts short and grows.
 const LOOK_MAX: Duration = Duration::from_millis(20);
 const LOOK_MIN: Duration = Duration::from_micros(200);
-/// Room for what a program says until it is looked at.
+/// The pipe size, which buffers a program's output between polls.
 const PIPE_BYTES: usize = 1 << 20;
-/// How long one that was killed may take to be gone; what hangs in the kernel is left there.
+/// How long to wait for a killed program to exit. A program that is stuck in the kernel is abandoned.
 const FAREWELL: Duration = Duration::from_secs(1);
 
-/// What is run.
+/// A program to run, with its input and limits.
 #[derive(Clone, Copy, Debug)]
 pub struct Program<'a> {
     /// The program's file.
     pub path: &'a Path,
     /// Its arguments.
     pub arguments: &'a [&'a str],
-    /// Variables of its environment beside those of this process.
+    /// Environment variables to add to those of this process.
     pub variables: &'a [(&'a str, &'a OsStr)],
-    /// What it reads from its standard input.
+    /// The text for its standard input.
     pub input: &'a str,
-    /// How long it may take.
+    /// The timeout.
     pub limit: Duration,
-    /// Bytes that it may say: they are held in memory.
+    /// The maximum size of its output, which is held in memory.
     pub output_bytes_max: u64,
 }
 
-/// Why a program has no end of its own.
+/// The reason why a program did not run to completion.
 #[derive(Debug, thiserror::Error)]
 pub enum ProgramError {
-    /// The system refused.
+    /// A system call failed.
     #[error("{}: {source}", program.display())]
     System {
-        /// Its file.
+        /// The program's path.
         program: PathBuf,
-        /// The system's reason.
+        /// The underlying error.
         source: io::Error,
     },
-    /// It was killed.
+    /// The program timed out and was killed.
     #[error("{}: no end within {} s", program.display(), limit.as_secs())]
     TimedOut {
-        /// Its file.
+        /// The program's path.
         program: PathBuf,
-        /// The time that it had.
+        /// The timeout that expired.
         limit: Duration,
     },
-    /// It was killed.
+    /// The program exceeded its output limit and was killed.
     #[error("{}: it said more than {bytes_max} bytes, and was ended", program.display())]
     TooMuch {
-        /// Its file.
+        /// The program's path.
         program: PathBuf,
-        /// What would have been right.
+        /// The output limit.
         bytes_max: u64,
     },
 }
 
-/// How a program ended.
+/// The exit status and output of a program.
 #[derive(Debug)]
 pub struct Ended {
     /// Its exit code, or the signal that ended it.
@@ -77,16 +78,16 @@ pub struct Ended {
 }
 
 impl Program<'_> {
-    /// Runs it, in a process group of its own and with `/` as its folder.
+    /// Runs the program in its own process group, with `/` as its working directory.
     pub fn run(&self) -> Result<Ended, ProgramError> {
         let program = || self.path.to_owned();
         let failed = |source| ProgramError::System { program: program(), source };
         let (mut command, pipe) = self.command().map_err(failed)?;
         let said = RefCell::new(Vec::new());
-        // What it leaves behind may keep the pipe open, and say more: that is nobody's.
+        // Processes that the program leaves behind may keep the pipe open. Their later output is ignored.
         let says_too_much = || {
             let mut said = said.borrow_mut();
-            // The end comes as `WouldBlock`, or not at all.
+            // The read ends with `WouldBlock`, and end of file may never come.
             let _ = (&pipe).take(self.output_bytes_max + 1 - said.len() as u64).read_to_end(&mut said);
             said.len() as u64 > self.output_bytes_max
         };
@@ -101,12 +102,12 @@ impl Program<'_> {
         }
     }
 
-    /// The program, and where it is read what it says. A file in place of the pipe would lose what was said before a script opens
-    /// /dev/stderr.
+    /// Returns the command and the read end of its output pipe. With a file instead of a pipe, a script that opens /dev/stderr
+    /// would truncate its earlier output.
     fn command(&self) -> io::Result<(Command, File)> {
         let (ours, theirs) = pipe_with(PipeFlags::CLOEXEC)?;
         fcntl_setfl(&ours, OFlags::NONBLOCK)?;
-        // With less it waits for its reader now and then.
+        // With a smaller pipe, the program only blocks occasionally.
         let _ = fcntl_setpipe_size(&ours, PIPE_BYTES);
         let mut command = Command::new(self.path);
         command.args(self.arguments).envs(self.variables.iter().copied()).process_group(0).current_dir("/");
@@ -116,12 +117,12 @@ impl Program<'_> {
 }
 
 impl Ended {
-    /// The first bytes of what it said, on both of its outputs.
+    /// Returns the start of the combined standard output and standard error.
     pub fn first(&self, bytes_max: usize) -> String {
         text(&self.said[..bytes_max.min(self.said.len())])
     }
 
-    /// The last ones.
+    /// Returns the end of the combined standard output and standard error.
     pub fn last(&self, bytes_max: usize) -> String {
         text(&self.said[self.said.len().saturating_sub(bytes_max)..])
     }
@@ -131,7 +132,7 @@ fn text(bytes: &[u8]) -> String {
     String::from_utf8_lossy(bytes).into_owned()
 }
 
-/// A file without a name, for what a program reads or says: neither waits for the other.
+/// Creates an anonymous file for a program's input or output, so that neither side blocks on the other.
 pub fn scratch(text: &str) -> io::Result<File> {
     let mut file = File::from(memfd_create("program", MemfdFlags::CLOEXEC)?);
     file.write_all(text.as_bytes())?;
@@ -139,8 +140,8 @@ pub fn scratch(text: &str) -> io::Result<File> {
     Ok(file)
 }
 
-/// Runs `command` to its end; none where it has not ended by then, or may not go on: it is killed, and where it leads a process group
-/// also what it started.
+/// Runs `command` to completion. If `until` passes or `may` returns false first, kills the process and any process group that it
+/// leads, and returns `None`.
 pub fn run_while(
     command: &mut Command,
     until: Instant,
@@ -154,7 +155,7 @@ pub fn run_while(
     ended
 }
 
-/// The end of a child; none where it has not ended by then, or may not go on.
+/// Waits for a child to exit. Returns `None` if `until` passes or `may` returns false first.
 pub fn wait_while(
     child: &mut Child,
     until: Instant,
@@ -175,7 +176,7 @@ pub fn wait_while(
 
 fn kill(mut child: Child) -> io::Result<()> {
     if let Some(group) = pid(&child) {
-        // It may lead none.
+        // The child may not lead a process group.
         let _ = kill_process_group(group, Signal::KILL);
     }
     child.kill()?;
@@ -188,7 +189,7 @@ fn pid(child: &Child) -> Option<Pid> {
     i32::try_from(child.id()).ok().and_then(Pid::from_raw)
 }
 
-/// Waits for a child no longer: it may hang in the kernel. Once it has ended, the next call of this takes it away.
+/// Stops waiting for a child, which may be stuck in the kernel. The first call after its exit reaps it.
 pub fn leave(mut child: Child) {
     static LEFT: Mutex<Vec<Pid>> = Mutex::new(Vec::new());
 

@@ -1,5 +1,5 @@
-//! The system's log socket, as tgtd's log goes there: a message a line, and each by the socket that is there at that time, so that
-//! a restart of the syslog daemon costs nothing.
+//! Logging to the syslog socket, as tgtd does. Each line is one message, sent to whichever socket exists at that moment, so a
+//! restart of the syslog daemon loses nothing.
 
 use std::os::unix::net::UnixDatagram;
 use std::path::{Path, PathBuf};
@@ -10,12 +10,12 @@ use crate::lines::Out;
 const SOCKET: &str = "/dev/log";
 /// Facility daemon, severity info (RFC 5424 6.2.1): the level is in the text.
 const PRIORITY: &str = "<30>";
-/// Bytes of a message that every syslog daemon takes (RFC 5424 6.1 asks for 2048).
+/// The message size that every syslog daemon accepts (RFC 5424 6.1 recommends 2048).
 const MESSAGE_BYTES_MAX: usize = 8192;
-/// Until a log that is not there is tried again.
+/// The retry delay while syslog is unavailable.
 const AGAIN: Duration = Duration::from_millis(100);
 
-/// The way there.
+/// A sender of syslog messages.
 pub(crate) struct Syslog {
     socket: Option<UnixDatagram>,
     path: PathBuf,
@@ -23,7 +23,7 @@ pub(crate) struct Syslog {
 }
 
 impl Syslog {
-    /// For the daemon `name`.
+    /// Creates a sender for the daemon `name`.
     pub fn new(name: &str) -> Syslog {
         Syslog::at(Path::new(SOCKET), name)
     }
@@ -33,14 +33,14 @@ impl Syslog {
         Syslog { socket: UnixDatagram::unbound().ok(), path: path.to_owned(), prefix }
     }
 
-    /// Whether somebody listens.
+    /// Whether a syslog daemon is listening.
     pub fn is_there() -> bool {
         UnixDatagram::unbound().is_ok_and(|socket| socket.connect(SOCKET).is_ok())
     }
 }
 
 impl Out for Syslog {
-    /// Waits for a log that is being restarted: the lines behind this one have a queue.
+    /// Blocks while syslog is restarting. Later lines wait in the queue.
     fn write(&mut self, line: &[u8]) {
         let text = String::from_utf8_lossy(line);
         let mut message = format!("{}{}", self.prefix, text.trim_end()).into_bytes();
@@ -69,7 +69,7 @@ mod tests {
             lines.push(format!("{round}, early\n").into_bytes());
             let daemon = UnixDatagram::bind(&path).unwrap();
             lines.push(format!("{round}, late\n").into_bytes());
-            // On a thread, so that a line that does not come is a failure and no hang.
+            // Receive on a thread, so that a missing line fails the test instead of hanging it.
             let (tell, told) = channel();
             std::thread::spawn(move || {
                 for _ in 0..2 {

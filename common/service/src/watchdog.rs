@@ -1,4 +1,4 @@
-//! A watchdog device of the kernel (Documentation/watchdog/watchdog-api.rst): it resets the machine unless it is fed in time.
+//! A kernel watchdog device (Documentation/watchdog/watchdog-api.rst), which resets the host unless it is fed in time.
 #![allow(unsafe_code)]
 
 use std::fs::{File, OpenOptions};

@@ -1,12 +1,12 @@
-//! Small files that are there whole or not at all.
+//! Atomic, durable replacement of small files.
 
 use std::fs::{self, DirBuilder, File, OpenOptions};
 use std::io::{self, Write};
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
-/// Writes a file with that mode so that after a crash there is the old one or the new one, whole. One writer at a time: the new
-/// one grows beside it, as `<name>.new`.
+/// Writes a file with `mode`, so that a crash leaves either the complete old file or the complete new one. Only one writer may
+/// run at a time, because the temporary file is always `<name>.new`.
 pub fn write_durably(path: &Path, bytes: &[u8], mode: u32) -> io::Result<()> {
     let new = beside(path, ".new");
     match fs::remove_file(&new) {
@@ -22,21 +22,20 @@ pub fn write_durably(path: &Path, bytes: &[u8], mode: u32) -> io::Result<()> {
     sync_folder(path)
 }
 
-/// A file whose name is longer by `end`.
+/// Returns `path` with the suffix `end`.
 pub(crate) fn beside(path: &Path, end: &str) -> PathBuf {
     let mut name = path.as_os_str().to_owned();
     name.push(end);
     name.into()
 }
 
-/// Makes the names durable in the folder of that file.
+/// Syncs the directory that contains `path`.
 pub(crate) fn sync_folder(path: &Path) -> io::Result<()> {
     let dir = path.parent().filter(|d| !d.as_os_str().is_empty()).unwrap_or(Path::new("."));
     File::open(dir)?.sync_all()
 }
 
-/// Makes a folder and those above it, which nobody but their owner may change, whatever the umask is. One that is there stays
-/// as it is.
+/// Creates a directory and its parents, writable only by their owner, whatever the umask is. Existing directories are unchanged.
 pub fn make_dir(path: &Path) -> io::Result<()> {
     DirBuilder::new().recursive(true).mode(0o755).create(path)
 }

@@ -1,12 +1,11 @@
-//! What daemons and commands keep in small files: whole or not there after a crash, with a version and a checksum.
+//! Small state files for daemons and commands. They are replaced atomically, and have a version and a checksum.
 //!
 //! ```text
 //! {"version":2,"epoch":7}
 //! crc32c 5b9a1c0e
 //! ```
 //!
-//! A type that is kept says its version and how it comes out of earlier ones ([`Stored`]). A file without a version is of
-//! version 0, one without a checksum is taken as it is: a person may have written it.
+//! A persisted type declares its version, and how to upgrade from earlier ones ([`Stored`]). A file without a version has version 0. A file without a checksum is accepted, because it may have been written by hand.
 
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 
@@ -21,23 +20,23 @@ pub use base::stored::{Damage, Stored, checksum, from_bytes, to_bytes};
 pub use durable::{make_dir, write_durably};
 pub use reserve::write_with_reserve;
 
-/// Bytes of one file at most.
+/// The maximum size of a state file.
 const BYTES_MAX: u64 = 256 << 20;
 
-/// Why a file gave nothing, or was not written.
+/// An error while reading or writing a state file.
 #[derive(Debug, thiserror::Error)]
 pub enum StateError {
-    /// The file system refused.
+    /// A file system operation failed.
     #[error("{}: cannot {what} it: {source}", path.display())]
     Io {
         /// The file.
         path: PathBuf,
-        /// What was tried.
+        /// The operation that failed.
         what: &'static str,
-        /// Why it failed.
+        /// The underlying error.
         source: io::Error,
     },
-    /// What it holds makes no sense. It was left as it is.
+    /// The file's content is invalid. The file was left unchanged.
     #[error("{}: {damage}", path.display())]
     Damaged {
         /// The file.
@@ -48,7 +47,7 @@ pub enum StateError {
 }
 
 impl StateError {
-    /// The error of the system, where it was one.
+    /// Returns the underlying I/O error, if there is one.
     pub fn io(&self) -> Option<&io::Error> {
         match self {
             StateError::Io { source, .. } => Some(source),
@@ -64,7 +63,7 @@ impl From<StateError> for io::Error {
     }
 }
 
-/// Reads a file of this or an earlier version; none where there is no file.
+/// Reads a file of this or an earlier version. Returns `None` if the file does not exist.
 pub fn read<T: Stored>(path: &Path) -> Result<Option<T>, StateError> {
     let io = |what, source| StateError::Io { path: path.to_owned(), what, source };
     let file = match File::open(path) {
@@ -77,12 +76,12 @@ pub fn read<T: Stored>(path: &Path) -> Result<Option<T>, StateError> {
     from_bytes(&bytes).map(Some).map_err(|damage| StateError::Damaged { path: path.to_owned(), damage })
 }
 
-/// Puts `value` in the place of what the file held, durably; its folder is made.
+/// Durably replaces the file's content with `value`. Creates its directory if necessary.
 pub fn write<T: Stored>(path: &Path, value: &T, mode: u32) -> Result<(), StateError> {
     write_by(path, value, |bytes| write_durably(path, bytes, mode))
 }
 
-/// The same for what a failover waits for: it is written on a full disk, too ([`write_with_reserve`]).
+/// Like `write`, but also works on a full disk ([`write_with_reserve`]). Use it for state that a failover waits for.
 pub fn write_reserved<T: Stored>(path: &Path, value: &T, mode: u32) -> Result<(), StateError> {
     write_by(path, value, |bytes| write_with_reserve(path, bytes, mode))
 }

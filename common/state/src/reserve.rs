@@ -1,8 +1,8 @@
-//! Files that can be replaced on a full disk, too: a node has to write its state to take over from another one.
+//! Files that can be replaced even on a full disk, because a node must write its state to take over from another node.
 //!
-//! Two files beside each one, `<name>.spare` and `<name>.spare2`, hold blocks for it. Where no new file can be made, the first is
-//! overwritten and changes names with the file. What was the file may be too small for the next time, and the second takes its place.
-//! A file system that writes nothing in place gains nothing by that.
+//! Two spare files, `<name>.spare` and `<name>.spare2`, reserve blocks for each file. If no new file can be created, the first
+//! spare is overwritten and exchanged with the file. The old file may be too small for the next write, so the second spare
+//! replaces it. This does not help on a copy-on-write file system.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write};
@@ -14,10 +14,10 @@ use rustix::fs::{CWD, RenameFlags, renameat_with};
 use crate::durable::{beside, sync_folder, write_durably};
 
 const SPARES: [&str; 2] = [".spare", ".spare2"];
-/// By how much a file can grow on a full disk, at least.
+/// The minimum amount by which a file can grow on a full disk.
 const GROWTH_BYTES: usize = 16 << 10;
 
-/// As [`write_durably`], for a text that means the same with blanks after it.
+/// Like [`write_durably`], but falls back to a spare file on a full disk. Trailing spaces must not change the meaning of `text`.
 pub fn write_with_reserve(path: &Path, text: &[u8], mode: u32) -> io::Result<()> {
     match write_durably(path, text, mode) {
         Ok(()) => {
@@ -40,7 +40,7 @@ fn set_aside(spare: &Path, bytes: usize, mode: u32) -> io::Result<()> {
     overwrite(&file, b"", bytes + 2 * GROWTH_BYTES)
 }
 
-/// It is never shortened: that would give its blocks away.
+/// Overwrites `file` and pads it with spaces. It is never truncated, because that would free its blocks.
 fn overwrite(mut file: &File, text: &[u8], bytes: usize) -> io::Result<()> {
     let mut all = text.to_vec();
     all.resize(bytes.max(text.len()), b' ');
@@ -49,7 +49,7 @@ fn overwrite(mut file: &File, text: &[u8], bytes: usize) -> io::Result<()> {
 
 fn write_in_spare(path: &Path, text: &[u8]) -> io::Result<()> {
     let [spare, second] = SPARES.map(|end| beside(path, end));
-    // Until the last exchange is on the disk, the spare is what a crash would bring back.
+    // Until the previous exchange is durable, a crash would make the spare the current file again.
     sync_folder(path)?;
     let file = OpenOptions::new().write(true).open(&spare)?;
     overwrite(&file, text, usize::try_from(file.metadata()?.len()).map_err(io::Error::other)?)?;
@@ -58,7 +58,7 @@ fn write_in_spare(path: &Path, text: &[u8]) -> io::Result<()> {
         exchanged => exchanged?,
     }
     sync_folder(path)?;
-    // From the second time on there is none, and both files are large.
+    // After the first use, there is no second spare, but both files are then large.
     let _ = fs::rename(second, spare);
     Ok(())
 }

@@ -1,4 +1,4 @@
-//! Questions to the node daemon.
+//! Requests to the node daemon.
 
 use std::time::Duration;
 
@@ -7,14 +7,14 @@ use control::{CallError, Client};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-/// How long the daemon may take to say what it knows.
+/// The timeout for a request that the daemon can answer from its own state.
 pub const QUICK: Duration = Duration::from_secs(10);
-/// How long it may take where the kernel or other machines take part.
+/// The timeout for a request that involves the kernel or other hosts.
 pub const SLOW: Duration = Duration::from_secs(60);
-/// Between two questions about the same thing.
+/// The polling interval for repeated requests.
 pub const PAUSE: Duration = Duration::from_millis(200);
 
-/// Asks the daemon of `root` for `op` with `body`, and waits at most `limit`.
+/// Sends `op` with `body` to the daemon of `root`, and waits at most `limit`.
 pub fn ask<T: DeserializeOwned>(
     root: &Root,
     op: &str,
@@ -24,7 +24,7 @@ pub fn ask<T: DeserializeOwned>(
     Client::connect(root)?.call(op, body, limit)
 }
 
-/// The same for a question that changes nothing: also for those who may only look on.
+/// Like `ask`, for a read-only request, which users with view-only access may also send.
 pub fn view<T: DeserializeOwned>(root: &Root, op: &str) -> Result<T, CallError> {
     Client::connect_to_view(root)?.call(op, &(), QUICK)
 }

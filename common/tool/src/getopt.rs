@@ -1,82 +1,82 @@
-//! Command lines as the C library's `getopt_long` reads them: clusters of short options, arguments joined or apart,
-//! unique prefixes of long options, options after operands, `--` as the end; with its messages.
+//! Parses command lines like the C library's `getopt_long`, with the same error messages. It supports clustered short options,
+//! joined or separate arguments, unique prefixes of long options, options after operands, and `--` to end the options.
 
 /// Whether an option takes an argument.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Takes {
-    /// It takes none.
+    /// The option takes no argument.
     Nothing,
-    /// It takes one.
+    /// The option requires an argument.
     Argument,
-    /// It takes one that is joined to it, or none.
+    /// The option takes an optional argument, which must be joined to it.
     Optional,
 }
 
 /// A long option and the character it stands for.
 #[derive(Clone, Copy, Debug)]
 pub struct Long {
-    /// Without the dashes.
+    /// The name, without the leading dashes.
     pub name: &'static str,
-    /// Whether it takes an argument.
+    /// Whether the option takes an argument.
     pub takes: Takes,
-    /// What it stands for.
+    /// The character that identifies the option in the result.
     pub code: char,
 }
 
 impl Long {
-    /// One without an argument.
+    /// Creates an option without an argument.
     pub const fn flag(name: &'static str, code: char) -> Long {
         Long { name, takes: Takes::Nothing, code }
     }
 
-    /// One with an argument.
+    /// Creates an option that requires an argument.
     pub const fn value(name: &'static str, code: char) -> Long {
         Long { name, takes: Takes::Argument, code }
     }
 }
 
-/// What `--json` stands for, which has no letter.
+/// The code for `--json`, which has no short form.
 pub const JSON: char = '\u{1}';
 
-/// What a command takes.
+/// The options that a command accepts.
 #[derive(Clone, Copy, Debug)]
 pub struct Grammar {
-    /// Short options; one that takes an argument is followed by a colon, one that takes a joined one or none by two.
+    /// The short options. One colon after a letter marks a required argument, and two mark an optional, joined argument.
     pub short: &'static str,
     /// Long options.
     pub long: &'static [Long],
-    /// Long options that are found by their whole name alone: those that the tool which is replaced does not have, so that its
-    /// abbreviations stay what they were.
+    /// Long options that cannot be abbreviated. These are the options that the stock tool lacks, so that its abbreviations keep
+    /// their meaning.
     pub whole: &'static [Long],
 }
 
 impl Grammar {
-    /// Short options, and `--json`, which the tools that are replaced do not have.
+    /// Creates a grammar with short options and `--json`, which the stock tools lack.
     pub const fn short(short: &'static str) -> Grammar {
         const WHOLE: &[Long] = &[Long::flag("json", JSON)];
         Grammar { short, long: &[], whole: WHOLE }
     }
 }
 
-/// One thing on the command line.
+/// A parsed option or an error.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Item {
-    /// An option, with its argument where it takes one.
+    /// An option, with its argument if it takes one.
     Option(char, Option<String>),
-    /// Not an option of the grammar: the message that the C library prints.
+    /// An invalid option, with the message that the C library prints.
     Bad(String),
 }
 
 /// Options in their order, then operands.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Parsed {
-    /// Options.
+    /// The options, in order.
     pub items: Vec<Item>,
-    /// Everything else.
+    /// The arguments that are not options.
     pub operands: Vec<String>,
 }
 
-/// Reads `args`, of which the first is the program's name (it begins the messages).
+/// Parses `args`. The first is the program's name, which prefixes the error messages.
 pub fn parse(args: &[String], grammar: &Grammar) -> Parsed {
     let program = args.first().map_or("", String::as_str);
     let mut parsed = Parsed::default();

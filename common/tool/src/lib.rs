@@ -1,8 +1,8 @@
-//! What the command-line tools share: streams and environment, options, tables, JSON, sizes, times, progress, and questions to the
-//! node daemon.
+//! Helpers for command-line tools: streams and environment, options, tables, JSON, sizes, times, progress bars, and requests to
+//! the node daemon.
 //!
-//! A command is a function from its arguments, of which the first is its name, to its exit code. The binary runs it with
-//! [`Terminal::run`], its tests with [`Terminal::capture`]:
+//! A command is a function from its arguments, starting with its name, to its exit code. The binary runs it with
+//! [`Terminal::run`], and tests run it with [`Terminal::capture`]:
 //!
 //! ```
 //! use plinth_tool::getopt::{Grammar, JSON, Long};

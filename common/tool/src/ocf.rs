@@ -1,15 +1,15 @@
-//! What resource agents of Pacemaker share (OCF 1.0): parameters in the environment, return codes, and how they describe themselves.
+//! Helpers for Pacemaker resource agents (OCF 1.0): parameters from the environment, return codes and metadata.
 
 use std::fmt::Write;
 use std::time::Duration;
 
 use crate::Terminal;
 
-/// How long an action tries where Pacemaker does not say how long it waits, and what it leaves for the end.
+/// The action timeout if Pacemaker gives none (`LIMIT_MS`), and the part of it that is reserved for finishing (`RESERVE_MS`).
 const LIMIT_MS: u64 = 90_000;
 const RESERVE_MS: u64 = 2_000;
 
-/// What Pacemaker is told.
+/// An OCF return code.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[expect(missing_docs, reason = "the standard's names")]
 pub enum Code {
@@ -23,7 +23,7 @@ pub enum Code {
     RunningPromoted = 8,
 }
 
-/// Why an action failed: for Pacemaker, and for people.
+/// A failed action: its return code for Pacemaker, and a message for people.
 #[derive(Debug)]
 pub struct Failed(pub Code, pub String);
 
@@ -37,68 +37,68 @@ pub fn generic(why: impl Into<String>) -> Failed {
 pub struct Parameter {
     name: &'static str,
     kind: &'static str,
-    /// None where it is required.
+    /// The default value, or `None` if the parameter is required.
     default: Option<&'static str>,
     is_unique: bool,
     about: &'static str,
 }
 
 impl Parameter {
-    /// One of any text.
+    /// Creates a string parameter.
     pub const fn text(name: &'static str, default: &'static str, about: &'static str) -> Parameter {
         Parameter { name, kind: "string", default: Some(default), is_unique: false, about }
     }
 
-    /// One that has to be given.
+    /// Creates a required string parameter.
     pub const fn required(name: &'static str, about: &'static str) -> Parameter {
         Parameter { default: None, ..Parameter::text(name, "", about) }
     }
 
-    /// One that is true or not.
+    /// Creates a boolean parameter.
     pub const fn flag(name: &'static str, default: bool, about: &'static str) -> Parameter {
         Parameter { kind: "boolean", ..Parameter::text(name, if default { "true" } else { "false" }, about) }
     }
 
-    /// A whole number.
+    /// Creates an integer parameter.
     pub const fn number(name: &'static str, default: &'static str, about: &'static str) -> Parameter {
         Parameter { kind: "integer", ..Parameter::text(name, default, about) }
     }
 
-    /// No two resources have the same value.
+    /// Marks the parameter as unique: no two resources may have the same value.
     pub const fn unique(self) -> Parameter {
         Parameter { is_unique: true, ..self }
     }
 }
 
-/// What people, Pacemaker and its shells are told of an agent.
+/// An agent's metadata and help, for people, Pacemaker and its shells.
 #[derive(Debug)]
 pub struct Description {
-    /// That of its file.
+    /// The agent's file name.
     pub name: &'static str,
-    /// What it is for, in a line.
+    /// A one-line description.
     pub short: &'static str,
-    /// And in full.
+    /// The full description.
     pub long: &'static str,
-    /// Its help.
+    /// The help text.
     pub usage: &'static str,
-    /// All that it reads.
+    /// All parameters that the agent reads.
     pub parameters: &'static [Parameter],
-    /// The attributes of each, as XML has them.
+    /// The XML attributes of each action.
     pub actions: &'static [&'static str],
 }
 
-/// Whether the value of a flag says yes.
+/// Whether the value of a boolean parameter is true.
 pub fn is_true(text: &str) -> bool {
     ["yes", "true", "1", "on", "ja"].iter().any(|word| text.eq_ignore_ascii_case(word))
 }
 
-/// A meta attribute, by the first of its names that has a value.
+/// Returns a meta attribute, using the first of `names` that is set.
 pub fn meta<'t>(t: &'t Terminal<'_>, names: &[&str]) -> Option<&'t str> {
     let found = names.iter().find_map(|name| t.variable(&format!("OCF_RESKEY_CRM_meta_{name}")));
     found.filter(|value| !value.is_empty())
 }
 
-/// How long the action may try, so that it ends before Pacemaker ends it.
+/// Returns the action's time limit, chosen so that it finishes before Pacemaker kills it.
 pub fn limit(t: &Terminal<'_>) -> Duration {
     let limit = meta(t, &["timeout"]).and_then(|ms| ms.parse().ok()).unwrap_or(LIMIT_MS);
     Duration::from_millis(limit.saturating_sub(RESERVE_MS).max(limit / 2))
@@ -115,7 +115,7 @@ impl Description {
         t.variable(&format!("OCF_RESKEY_{name}")).or(default).unwrap_or_default().to_owned()
     }
 
-    /// Answers what asks for the description, and has `act` do all other actions. Gives the return code.
+    /// Handles the metadata and help actions, and passes all other actions to `act`. Returns the OCF return code.
     pub fn run(
         &self,
         args: &[String],
@@ -139,7 +139,7 @@ impl Description {
             action => act(action, t),
         };
         done.unwrap_or_else(|Failed(code, why)| {
-            // Pacemaker shows what stands behind this with the failed action.
+            // Pacemaker shows the text after this prefix with the failed action.
             let prefix = t.variable("OCF_EXIT_REASON_PREFIX").unwrap_or("ocf-exit-reason:").to_owned();
             if !why.is_empty() {
                 t.complain(&format!("{prefix}{why}\n"));

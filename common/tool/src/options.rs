@@ -1,4 +1,4 @@
-//! Command lines that were read.
+//! Parsed command lines.
 
 use crate::Terminal;
 use crate::getopt::{Grammar, Item, parse};
@@ -8,13 +8,13 @@ use crate::getopt::{Grammar, Item, parse};
 pub struct Given {
     /// Options with their arguments, in order.
     pub options: Vec<(char, String)>,
-    /// Everything else.
+    /// The arguments that are not options.
     pub operands: Vec<String>,
 }
 
 impl Given {
-    /// Reads `args`, of which the first is the command's name. At the first that is no option of `grammar`, the C library's message is
-    /// printed, and there is nothing.
+    /// Parses `args`, the first of which is the command's name. At the first invalid option, prints the C library's message and
+    /// returns `None`.
     pub fn read(args: &[String], grammar: &Grammar, t: &mut Terminal<'_>) -> Option<Given> {
         let parsed = parse(args, grammar);
         let mut given = Given { operands: parsed.operands, ..Given::default() };
@@ -30,18 +30,20 @@ impl Given {
         Some(given)
     }
 
-    /// The argument of an option that was given, empty where it takes none; the last one counts.
+    /// Returns the argument of the option's last occurrence, which is empty if it takes none. Returns `None` if the option was
+    /// not given.
     pub fn option(&self, letter: char) -> Option<&str> {
         self.options.iter().rfind(|o| o.0 == letter).map(|o| o.1.as_str())
     }
 
-    /// Whether it was given.
+    /// Whether the option was given.
     pub fn has(&self, letter: char) -> bool {
         self.option(letter).is_some()
     }
 }
 
-/// Reads the arguments of one of Plinth's own commands. Where there is only help or a complaint to print, that is done: the exit code.
+/// Parses the arguments of one of Plinth's own commands. For a help request or a usage error, prints the text and returns the
+/// exit code as the error.
 pub fn arguments<T: clap::Parser>(args: &[String], t: &mut Terminal<'_>) -> Result<T, i32> {
     T::try_parse_from(args).map_err(|e| {
         if e.use_stderr() {

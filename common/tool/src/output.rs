@@ -1,5 +1,5 @@
-//! What a command prints, and what becomes of it: a reader who has seen enough (`| head -1`) is no error and ends the printing, not the
-//! work; an output that cannot be written, as on a full disk, is told at the end and is the command's failure.
+//! A command's output and its errors. A reader that closes the pipe (`| head -1`) is not an error: it stops the printing, but not
+//! the work. Any other write error, such as a full disk, is reported at the end and fails the command.
 
 use std::fmt;
 use std::io::{self, Write};
@@ -8,7 +8,7 @@ use std::sync::{Mutex, PoisonError};
 /// The first error of standard output.
 static LOST: Mutex<Option<io::Error>> = Mutex::new(None);
 
-/// Standard output; what goes wrong there is remembered.
+/// Standard output, which records its first error.
 #[derive(Debug, Default)]
 pub struct Output;
 
@@ -22,7 +22,7 @@ impl Write for Output {
     }
 }
 
-/// Remembers the error of something that was printed by other means.
+/// Records the error from output that was printed by other means.
 pub fn kept<T>(printed: io::Result<T>) -> io::Result<T> {
     printed.inspect_err(|e| {
         let (kind, code) = (e.kind(), e.raw_os_error());
@@ -38,12 +38,12 @@ pub fn print(text: fmt::Arguments<'_>) {
     let _ = Output.write_fmt(text);
 }
 
-/// Prints to standard error; where that cannot be written, nobody is left to be told.
+/// Prints to standard error. Write errors are ignored, because they cannot be reported anywhere.
 pub fn complain(text: fmt::Arguments<'_>) {
     let _ = io::stderr().write_fmt(text);
 }
 
-/// `word` as a shell reads it back: a path with a blank in it can be pasted.
+/// Quotes `word` for a shell, so that a path with a space can be pasted.
 pub fn for_shell(word: &str) -> String {
     let plain = |c: char| c.is_ascii_alphanumeric() || "/._-+=:,@%".contains(c);
     if !word.is_empty() && word.chars().all(plain) {
@@ -52,13 +52,13 @@ pub fn for_shell(word: &str) -> String {
     format!("'{}'", word.replace('\'', r"'\''"))
 }
 
-/// Whether the reader of standard output is gone.
+/// Whether the reader of standard output has closed the pipe.
 pub fn is_unread() -> bool {
     let lost = LOST.lock().unwrap_or_else(PoisonError::into_inner);
     lost.as_ref().is_some_and(|e| e.kind() == io::ErrorKind::BrokenPipe)
 }
 
-/// The exit code of a command that ended with `code`, once everything is printed.
+/// Flushes the output and returns the final exit code of a command that ended with `code`.
 pub fn finish(code: i32) -> i32 {
     let _ = Output.flush();
     match LOST.lock().unwrap_or_else(PoisonError::into_inner).take() {

@@ -1,11 +1,11 @@
-//! How far it is, on a terminal.
+//! Progress bars for terminals.
 
 use std::io::IsTerminal;
 use std::time::{Duration, Instant};
 
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 
-/// A bar on standard error, where that is a terminal.
+/// A progress bar on standard error, shown only if that is a terminal.
 #[derive(Debug)]
 pub struct Progress {
     bar: ProgressBar,
@@ -13,7 +13,7 @@ pub struct Progress {
 }
 
 impl Progress {
-    /// Of `total` bytes; none: nobody knows. A `quiet` one is never seen.
+    /// Creates a bar for `total` bytes, or for an unknown total if `None`. A `quiet` bar is hidden.
     pub fn bytes(total: Option<u64>, quiet: bool) -> Progress {
         let template = match total {
             Some(_) => {
@@ -24,7 +24,7 @@ impl Progress {
         Progress::new(total, template, quiet)
     }
 
-    /// Of steps that `what` names, as in `3 of 7 devices asked`. How many there are, [`Progress::of`] says.
+    /// Creates a bar for steps described by `what`, as in `3 of 7 devices asked`. [`Progress::of`] sets their number.
     pub fn steps(what: &str, quiet: bool) -> Progress {
         Progress::new(None, &format!("{{bar:30}} {{pos}} of {{len}} {what}, {{elapsed}}"), quiet)
     }
@@ -37,17 +37,17 @@ impl Progress {
         Progress { bar, started: Instant::now() }
     }
 
-    /// So much is done.
+    /// Sets the completed amount.
     pub fn at(&self, done: u64) {
         self.bar.set_position(done);
     }
 
-    /// So much there is in all.
+    /// Sets the total amount.
     pub fn of(&self, total: u64) {
         self.bar.set_length(total);
     }
 
-    /// Everything is done; gives the time that it took.
+    /// Removes the bar and returns the elapsed time.
     pub fn done(self) -> Duration {
         self.bar.finish_and_clear();
         self.started.elapsed()
