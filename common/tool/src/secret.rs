@@ -4,24 +4,24 @@ use std::sync::LazyLock;
 
 use regex_lite::Regex;
 
-/// What stands for a secret.
+/// The text that replaces a secret.
 const MASK: &str = "********";
 
-/// Each leaves its first group, and takes the rest for a secret.
+/// Each rule keeps its first capture group, and masks the rest of the match.
 static RULES: LazyLock<Vec<Regex>> = LazyLock::new(|| {
     let name = r"[\w.-]*(?:pass|pwd|secret|community|credential|accounts|api_?key|cephx_key|access_?key|auth_?key|[_-]token|token[_-])[\w.-]*";
     let rules = [
-        // targets.conf: the user stays.
+        // targets.conf: the user name is kept.
         r#"(?im)^([ \t#]*(?:(?:incoming|outgoing)(?:discovery)?user|account)[ \t=]+["']?[^\s"']+["']?[ \t]+)\S[^\r\n]*"#.to_owned(),
         r#"(?i)(shared-secret\s+)(?:"(?:[^"\\]|\\.)*"|[^\s;]+;)"#.to_owned(),
         format!(r#"(?i)(\b{name}\s*=\s*)(?:"[^"]*"|'[^']*'|[^\s"',]+)"#),
-        // The token of a cloud, not that of totem.
+        // Matches a cloud API token, but not totem's numeric token timeout.
         r#"(\btoken\s*=\s*)["'][^"']*[^"'\d][^"']*["']"#.to_owned(),
     ];
     rules.iter().map(|rule| Regex::new(rule).expect("the rules are constant")).collect()
 });
 
-/// `text` without the passwords of targets.conf, drbd.conf and cluster.conf, also where they are commented out.
+/// Masks the passwords of targets.conf, drbd.conf and cluster.conf in `text`, even in commented-out lines.
 pub fn hidden(text: &str) -> String {
     RULES
         .iter()

@@ -1,8 +1,8 @@
-//! Numbers of bytes, as people write and read them; units are powers of 1024.
+//! Formats and parses byte sizes. Units are powers of 1024.
 
 use std::str::FromStr;
 
-/// Bytes for people: `10.0 GiB`.
+/// Formats a size for people, such as `10.0 GiB`.
 pub fn text(bytes: u64) -> String {
     const UNITS: [&str; 7] = ["B", "KiB", "MiB", "GiB", "TiB", "PiB", "EiB"];
     let mut value = bytes as f64;

@@ -1,32 +1,32 @@
-//! Why a command ends before its work is done.
+//! The error that ends a command early.
 
 use std::io::ErrorKind;
 
 use control::{CallError, Failure};
 
-/// An exit code, and the last words for standard error; none where everything was said.
+/// An exit code with a message for standard error. The message is empty if the error has already been reported.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{message}")]
 pub struct Stop {
     /// The exit code.
     pub code: i32,
-    /// What, where, and what would be right.
+    /// The message, which says what failed, where, and how to correct it.
     pub message: String,
 }
 
 impl Stop {
-    /// With `code` and last words.
+    /// Creates an error with an exit code and a message.
     pub fn new(code: i32, message: impl Into<String>) -> Stop {
         Stop { code, message: message.into() }
     }
 
-    /// With `code`, after everything was said.
+    /// Creates an error without a message, for a failure that has already been reported.
     pub fn said(code: i32) -> Stop {
         Stop::new(code, "")
     }
 
-    /// The exit code for a question that came to nothing: that of `iscsiadm` where no daemon answers (20) or something is in use
-    /// (28), 1 for everything else.
+    /// Returns the exit code for a failed request. As in `iscsiadm`, it is 20 if no daemon is running and 28 if something is in
+    /// use. Otherwise it is 1.
     pub fn code_of(e: &CallError) -> i32 {
         match e {
             CallError::NoDaemon { source, .. } if source.kind() != ErrorKind::PermissionDenied => 20,

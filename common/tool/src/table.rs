@@ -1,8 +1,8 @@
-//! Tables for people.
+//! Text tables for command output.
 
 use std::fmt;
 
-/// Rows in columns that are as wide as they need. Of a last cell, blanks at its end are left out.
+/// A table whose columns are as wide as their content. Trailing spaces are removed from each row.
 #[derive(Clone, Debug)]
 pub struct Table<const N: usize> {
     rows: Vec<[String; N]>,
@@ -12,38 +12,38 @@ pub struct Table<const N: usize> {
 }
 
 impl<const N: usize> Default for Table<N> {
-    /// Without a heading, two blanks between the columns.
+    /// Creates a table without a heading, and with two spaces between columns.
     fn default() -> Self {
         Table { rows: Vec::new(), right: [false; N], indent: 0, gap: 2 }
     }
 }
 
 impl<const N: usize> Table<N> {
-    /// With a heading.
+    /// Creates a table with a heading.
     pub fn new(heading: [&str; N]) -> Self {
         Table { rows: vec![heading.map(str::to_owned)], ..Table::default() }
     }
 
-    /// Numbers stand below each other in this column, counted from 0.
+    /// Right-aligns `column`, counted from 0.
     #[must_use]
     pub fn right(mut self, column: usize) -> Self {
         self.right[column] = true;
         self
     }
 
-    /// So many blanks before each row.
+    /// Sets the number of spaces before each row.
     #[must_use]
     pub fn indent(self, indent: usize) -> Self {
         Table { indent, ..self }
     }
 
-    /// So many blanks between the columns.
+    /// Sets the number of spaces between columns.
     #[must_use]
     pub fn gap(self, gap: usize) -> Self {
         Table { gap, ..self }
     }
 
-    /// One more row.
+    /// Appends a row.
     pub fn row(&mut self, cells: [String; N]) {
         self.rows.push(cells);
     }

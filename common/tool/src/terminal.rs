@@ -1,4 +1,4 @@
-//! Where a command reads and prints, and what it knows of its surroundings.
+//! A command's standard streams and environment.
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -14,7 +14,7 @@ use serde::de::DeserializeOwned;
 use crate::Stop;
 use crate::output::Output;
 
-/// Bytes of an answer that are read.
+/// The maximum length of an answer to a prompt.
 const ANSWER_BYTES_MAX: u64 = 256;
 
 /// Streams and environment of a command.
@@ -29,19 +29,19 @@ pub struct Terminal<'a> {
     pub err: &'a mut dyn Write,
     /// The configuration root.
     pub root: Root,
-    /// The environment, as far as it is text.
+    /// The environment variables that are valid UTF-8.
     pub variables: BTreeMap<String, String>,
 }
 
-/// The configuration root that the environment names.
+/// Returns the configuration root from the environment.
 pub fn root() -> Root {
     std::env::var_os(ROOT_VARIABLE).map_or_else(Root::default, Root::new)
 }
 
 impl Terminal<'_> {
-    /// Runs `command` on the process's own streams and environment, and gives its exit code. The first of `args` is what the
-    /// command was called by: its messages begin with the plain `name` all the same. Output that nobody reads any more ends the
-    /// command's printing, not its work; what could not be printed, [`crate::output::finish`] tells.
+    /// Runs `command` with the process's own streams and environment, and returns its exit code. `name` replaces the first of
+    /// `args`, so that messages start with the plain command name. A closed output pipe stops the command's printing, but not its
+    /// work. [`crate::output::finish`] reports output errors.
     pub fn run(name: &str, args: &[OsString], command: fn(&[String], &mut Terminal<'_>) -> i32) -> i32 {
         let rest = args.iter().skip(1).map(|a| a.to_string_lossy().into_owned());
         let args: Vec<String> = std::iter::once(name.to_owned()).chain(rest).collect();
@@ -63,8 +63,8 @@ impl Terminal<'_> {
         code
     }
 
-    /// Runs `command` below `root` without a terminal, with `input` to read and no environment. Gives its exit code, what it
-    /// printed, and what it complained of.
+    /// Runs `command` below `root` without a terminal, with `input` as standard input and an empty environment. Returns its exit
+    /// code, standard output and standard error.
     pub fn capture(
         root: &Root,
         input: &str,
@@ -88,7 +88,7 @@ impl Terminal<'_> {
         let _ = self.out.write_all(text.as_bytes());
     }
 
-    /// Prints to standard error, after what was printed before.
+    /// Prints to standard error, after flushing standard output.
     pub fn complain(&mut self, text: &str) {
         let _ = self.out.flush();
         let _ = self.err.write_all(text.as_bytes());
@@ -101,7 +101,7 @@ impl Terminal<'_> {
         Ok(())
     }
 
-    /// Prints why the command `name` ends early, where it does; gives its exit code.
+    /// Returns the exit code of the command `name`, after printing its error message, if any.
     pub fn end(&mut self, name: &str, done: Result<i32, Stop>) -> i32 {
         done.unwrap_or_else(|stop| {
             if !stop.message.is_empty() {
@@ -111,7 +111,8 @@ impl Terminal<'_> {
         })
     }
 
-    /// What is typed behind `question`: a line, without blanks around it; none where it is too long or no text.
+    /// Prompts with `question` and returns the trimmed reply, which is cut off at a length limit. Returns `None` if it cannot be
+    /// read as text.
     pub fn answer(&mut self, question: &str) -> Option<String> {
         self.print(question);
         let _ = self.out.flush();
@@ -120,12 +121,12 @@ impl Terminal<'_> {
         Some(line.trim().to_owned())
     }
 
-    /// A variable of the environment.
+    /// Returns an environment variable.
     pub fn variable(&self, name: &str) -> Option<&str> {
         self.variables.get(name).map(String::as_str)
     }
 
-    /// Asks the node daemon for `op` with `body`, and waits at most `limit`.
+    /// Sends `op` with `body` to the node daemon, and waits at most `limit`.
     pub fn ask<T: DeserializeOwned>(
         &self,
         op: &str,

@@ -1,4 +1,4 @@
-//! Times in the machine's time zone, as the C library writes them.
+//! Formats times in the host's time zone, as the C library does.
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
@@ -8,17 +8,17 @@ const DAYS: [&str; 7] = ["Sun", "Mon", "Tue", "Wed", "Thu", "Fri", "Sat"];
 const MONTHS: [&str; 12] =
     ["Jan", "Feb", "Mar", "Apr", "May", "Jun", "Jul", "Aug", "Sep", "Oct", "Nov", "Dec"];
 
-/// Now, seconds since 1970.
+/// Returns the current Unix time in seconds.
 pub fn now() -> u64 {
     SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |t| t.as_secs())
 }
 
-/// `Sat Feb 14 00:31:30 2009`: ctime(3), without the line's end.
+/// Formats a time like ctime(3), but without the newline: `Sat Feb 14 00:31:30 2009`.
 pub fn ctime(unix: u64) -> String {
     as_ctime(&local(unix))
 }
 
-/// `2009-02-14 00:31:30`
+/// Formats a time as `2009-02-14 00:31:30`.
 pub fn iso(unix: u64) -> String {
     as_iso(&local(unix))
 }
@@ -45,7 +45,7 @@ mod tests {
         assert_eq!(as_ctime(&t), "Fri Feb 13 23:31:30 2009");
         assert_eq!(as_iso(&t), "2009-02-13 23:31:30");
         assert_eq!(as_ctime(&Local { day: 3, weekday: 2, ..t }), "Tue Feb  3 23:31:30 2009");
-        // Whatever a disk says.
+        // Any timestamp read from a disk must be printable.
         assert!(iso(u64::MAX).contains(':') && ctime(u64::MAX).contains(':'));
     }
 }

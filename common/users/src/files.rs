@@ -1,8 +1,8 @@
-//! Who has a file or device open.
+//! Finds the processes that have a file or device open.
 //!
-//! Nothing is asked of a file that somebody else has open: it may lie on a file system that does not answer, and whoever asks
-//! then waits for ever. What /proc says of an open file (its inode, and the mount that it was opened through) needs no
-//! file system.
+//! This module never accesses a file that another process has open, because that would block forever on a hung file system. It
+//! uses what /proc reports about an open file (its inode, and the mount that it was opened through), which needs no file system
+//! access.
 
 use std::collections::HashMap;
 use std::fs;
@@ -14,37 +14,37 @@ use rustix::fs::{Mode, OFlags};
 
 use crate::Process;
 
-/// What makes two open files one.
+/// Identifies a file or device, however it was opened.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 enum Identity {
-    /// The file system's device, as the mount table has it, and the inode.
+    /// The file system's device number from the mount table, and the inode number.
     File(String, u64),
     /// The device's number.
     Device(u64),
 }
 
-/// A mount's device and the type of its file system, by the mount's id.
+/// Each mount's device number and file system type, by mount ID.
 type Mounts = HashMap<u64, (String, String)>;
 
 /// All files that other processes have open.
 #[derive(Debug, Default)]
 pub struct OpenFiles {
     except: Vec<u32>,
-    /// The process that has it.
+    /// The ID of a process that has each file open.
     open: HashMap<Identity, u32>,
 }
 
 impl OpenFiles {
-    /// Looks at all processes but these.
+    /// Scans all processes except those in `except`.
     pub fn look(except: &[u32]) -> OpenFiles {
         let mut users = OpenFiles { except: except.to_vec(), open: HashMap::new() };
-        // Ids are those of the whole machine; a process shows only the mounts below its root, a thread of the kernel maybe none.
+        // Mount IDs are unique on the host. A process shows only the mounts below its root, and a kernel thread may show none.
         let mut table = Mounts::new();
         for process in Process::all().filter(|process| !except.contains(&process.0)) {
             let (pid, folder) = (process.0, process.living().folder());
             let mut is_known = false;
             for file in process.files() {
-                // Sockets, pipes and their like have no path.
+                // Sockets, pipes and similar files have no path.
                 if !fs::read_link(&file).is_ok_and(|link| link.is_absolute()) {
                     continue;
                 }
@@ -62,11 +62,11 @@ impl OpenFiles {
         users
     }
 
-    /// Who has the file or device at `path`, for people.
+    /// Describes a process that has the file or device at `path` open.
     pub fn of(&self, path: &str) -> Option<String> {
         let identity = of_path(path)?;
         self.open.get(&identity)?;
-        // A file made since then may have got the inode of one that was open and is gone.
+        // Scan again, because a new file may have reused the inode number of a file that was open during the first scan.
         let users = OpenFiles::look(&self.except);
         let pid = users.open.get(&identity)?;
         Some(format!("process {}", Process(*pid)))
@@ -87,7 +87,7 @@ fn identity(file: &Path, info: &Path, mounts: &Mounts) -> Option<Identity> {
     let info = fs::read_to_string(info).ok()?;
     let number = |key: &str| info.lines().find_map(|l| l.strip_prefix(key)?.trim().parse::<u64>().ok());
     let (device, kind) = mounts.get(&number("mnt_id:")?)?;
-    // These have no server and no disk that could hang; device nodes are there.
+    // These file systems contain device nodes, and have no server or disk that could hang.
     if matches!(kind.as_str(), "devtmpfs" | "tmpfs" | "ramfs") {
         let found = fs::metadata(file).ok()?;
         if found.file_type().is_block_device() {

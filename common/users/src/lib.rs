@@ -1,4 +1,5 @@
-//! Which processes use a file, a device or a mount, by /proc. No file system is asked: one that does not answer would keep who asks waiting.
+//! Finds the processes that use a file, device or mount, through /proc. It never queries a file system, because a hung one would
+//! block the caller.
 
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 

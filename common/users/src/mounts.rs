@@ -1,4 +1,5 @@
-//! Who keeps a mount busy: by an open or mapped file, a socket, its program, a working or a root directory.
+//! Finds the processes that keep a mount busy, through an open or mapped file, a socket, their executable, or their working or
+//! root directory.
 
 use std::fs;
 use std::path::Path;
@@ -8,8 +9,8 @@ use service::mounts::Place;
 
 use crate::Process;
 
-/// The users of the file system with the number `whole`, through whatever mount of whatever namespace; and those of the mounts `parts`
-/// alone, which may show a piece of a file system that the whole machine uses.
+/// Returns the users of the file system with device number `whole`, through any mount in any namespace. Also returns the users of
+/// the specific mounts `parts`, which may expose part of a file system that the whole host uses.
 pub fn of_mounts(whole: Option<(u32, u32)>, parts: &[Place]) -> Vec<Process> {
     let leads_there = |link: &Path| {
         rustix::fs::statx(CWD, link, AtFlags::STATX_DONT_SYNC, StatxFlags::empty()).is_ok_and(|file| {
@@ -35,7 +36,7 @@ pub fn of_mounts(whole: Option<(u32, u32)>, parts: &[Place]) -> Vec<Process> {
     Process::all().filter(uses).collect()
 }
 
-/// The file system of each mapping, and its name in `map_files`.
+/// Returns the device number of each mapping's file system, and the mapping's name in `map_files`.
 fn mapped(process: &Path) -> Vec<((u32, u32), String)> {
     let file = |line: &str| {
         let mut words = line.split(' ');

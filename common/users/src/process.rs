@@ -1,11 +1,11 @@
-//! A folder of /proc.
+//! A process's directory in /proc.
 
 use std::path::{Path, PathBuf};
 use std::{fmt, fs};
 
 use rustix::process::{Pid, Signal};
 
-/// A process, by its number. One that has ended has no name and no files.
+/// A process, by its ID. A process that has exited has no name and no files.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Process(pub u32);
 
@@ -20,13 +20,13 @@ fn entries(folder: &Path) -> impl Iterator<Item = PathBuf> + use<> {
 }
 
 impl Process {
-    /// Those that this one sees.
+    /// Returns all processes that are visible to this one.
     pub fn all() -> impl Iterator<Item = Process> {
         entries(Path::new("/proc"))
             .filter_map(|folder| folder.file_name()?.to_str()?.parse().ok().map(Process))
     }
 
-    /// This one, its parent, and so on up to init.
+    /// Returns this process and its ancestors, up to init.
     pub fn ancestry() -> impl Iterator<Item = Process> {
         std::iter::successors(Some(Process(std::process::id())), |child| {
             let stat = fs::read(child.folder().join("stat")).ok()?;
@@ -35,24 +35,24 @@ impl Process {
         })
     }
 
-    /// In /proc.
+    /// Returns the process's directory in /proc.
     pub fn folder(self) -> PathBuf {
         format!("/proc/{}", self.0).into()
     }
 
-    /// Of its command.
+    /// Returns the process's command name.
     pub fn name(self) -> String {
         String::from_utf8_lossy(&fs::read(self.folder().join("comm")).unwrap_or_default())
             .trim_end()
             .to_owned()
     }
 
-    /// The folders of its threads, each of which may have directories of its own.
+    /// Returns the /proc directories of the threads. Each thread can have its own working and root directory.
     pub(crate) fn threads(self) -> impl Iterator<Item = PathBuf> {
         entries(&self.folder().join("task"))
     }
 
-    /// Itself; or, where its first thread has ended and shows nothing any more, one that goes on.
+    /// Returns this process, or a running thread if the main thread has exited and no longer shows anything in /proc.
     pub(crate) fn living(self) -> Process {
         let lives = |folder: &PathBuf| fs::read_link(folder.join("root")).is_ok();
         if lives(&self.folder()) {
@@ -62,12 +62,12 @@ impl Process {
         other.and_then(|folder| folder.file_name()?.to_str()?.parse().ok()).map_or(self, Process)
     }
 
-    /// The links to what it has open.
+    /// Returns the /proc links to the process's open files.
     pub fn files(self) -> impl Iterator<Item = PathBuf> {
         entries(&self.living().folder().join("fd"))
     }
 
-    /// It may have ended since it was found.
+    /// Sends a signal. Errors are ignored, because the process may have exited since it was found.
     pub fn signal(self, signal: Signal) {
         let pid = i32::try_from(self.0).ok().and_then(Pid::from_raw);
         let _ = pid.map(|pid| rustix::process::kill_process(pid, signal));

@@ -1,4 +1,5 @@
-//! Unix sockets that are bound to a name in a file system, by sock_diag(7). They keep it busy, and /proc does not show that.
+//! Finds Unix sockets that are bound to a path in a file system, through sock_diag(7). They keep it busy, and /proc does not show
+//! that.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -9,12 +10,13 @@ const BY_FAMILY: u16 = 20;
 const AF_UNIX: u8 = 1;
 const UDIAG_SHOW_VFS: u32 = 2;
 const UNIX_DIAG_VFS: u16 = 1;
-/// struct unix_diag_msg
+/// The size of `struct unix_diag_msg`.
 const HEADER_BYTES: usize = 16;
-/// Of a device's number as the kernel has it inside.
+/// The number of minor bits in the kernel's internal device numbers.
 const MINOR_BITS: u32 = 20;
 
-/// What links to these say, in this network namespace. None where the kernel does not tell.
+/// Returns the /proc link targets of this network namespace's sockets that are bound in the given file system. The set is empty
+/// if the kernel does not report them.
 pub fn bound_in((major, minor): (u32, u32)) -> BTreeSet<PathBuf> {
     // struct unix_diag_req: all states, any inode, no cookie.
     let request =

@@ -1,31 +1,31 @@
-//! A machine's own clock: it runs from an origin that others do not know, and a little too fast or too slow.
+//! A simulated host's own clock, which has its own origin and runs slightly fast or slow.
 
 use base::Mono;
 
-/// See the module.
+/// Converts between simulation time and one host's skewed local time.
 #[derive(Clone, Copy, Debug)]
 pub struct Clock {
-    /// What it shows when the world begins, nanoseconds.
+    /// The clock's value at the start of the simulation, in nanoseconds.
     pub origin: u64,
-    /// How many nanoseconds it goes in 1000.
+    /// How many nanoseconds the clock advances per 1000 ns of simulation time.
     pub rate: u64,
 }
 
 impl Default for Clock {
-    /// One that is right.
+    /// Returns an exact clock.
     fn default() -> Self {
         Clock { origin: 0, rate: 1000 }
     }
 }
 
 impl Clock {
-    /// What it shows at a time of the world.
+    /// Converts simulation time to local time.
     pub fn local(self, now: Mono) -> Mono {
         let now = now.as_nanos();
         Mono::from_nanos(self.origin + now / 1000 * self.rate + now % 1000 * self.rate / 1000)
     }
 
-    /// The first time of the world at which it shows `local` or more.
+    /// Returns the earliest simulation time at which the clock shows at least `local`.
     pub fn global(self, local: Mono) -> Mono {
         if local == Mono::NEVER {
             return Mono::NEVER;

@@ -1,5 +1,5 @@
-//! A network of datagrams: nodes have an address on each of its paths; what one sends may be lost, late, doubled and overtaken, and
-//! may be cut off in one direction.
+//! A simulated datagram network. Each node has an address on each path. Datagrams may be lost, delayed, duplicated or reordered,
+//! and a link may be cut in one direction.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -9,25 +9,25 @@ use base::{Entropy, Mono, NodeId};
 
 use crate::Dice;
 
-/// How good the network is.
+/// The network's latency and fault rates.
 #[derive(Clone, Copy, Debug)]
 pub struct Weather {
-    /// A datagram takes from so long
+    /// The minimum latency of a datagram.
     pub least: Duration,
-    /// to so long,
+    /// The maximum normal latency.
     pub most: Duration,
-    /// and a late one up to so much longer.
+    /// The maximum additional latency of a delayed datagram.
     pub lateness: Duration,
-    /// Of a thousand, so many are lost.
+    /// The number of datagrams lost, per thousand.
     pub lost: u64,
-    /// So many are late.
+    /// The number of datagrams delayed, per thousand.
     pub late: u64,
-    /// So many come twice; the second time they are late.
+    /// The number of datagrams duplicated, per thousand. The duplicate is delayed.
     pub twice: u64,
 }
 
 impl Weather {
-    /// Nothing is lost, late or doubled.
+    /// A network without loss, delay or duplication.
     pub const CALM: Weather = Weather {
         least: Duration::from_micros(50),
         most: Duration::from_micros(250),
@@ -37,26 +37,27 @@ impl Weather {
         twice: 0,
     };
 
-    /// Of a thousand datagrams so many are lost, as many are late, and a third as many come twice.
+    /// A network that loses `lost` datagrams per thousand, delays as many, and duplicates a third as many.
     pub const fn noisy(lost: u64) -> Weather {
         Weather { lost, late: lost, twice: lost / 3, lateness: Duration::from_millis(20), ..Weather::CALM }
     }
 }
 
-/// See the module. It says when something arrives; the world's [`crate::Timeline`] keeps it until then.
+/// The network model. It only decides when a datagram arrives, and the simulation's [`crate::Timeline`] holds the datagram until
+/// then.
 #[derive(Clone, Debug)]
 pub struct Datagrams {
-    /// May be changed at any time.
+    /// The current conditions, which may be changed at any time.
     pub weather: Weather,
     paths: usize,
-    /// By sender, receiver and path: since when nothing passes.
+    /// The time at which each link was cut, by sender, receiver and path.
     cuts: BTreeMap<(NodeId, NodeId, usize), Mono>,
-    /// Pairs that lose and find each other: since when, and how long each state lasts.
+    /// The pairs of nodes whose link flaps, with the start time and the duration of each state.
     flaps: BTreeMap<(NodeId, NodeId), (Mono, Duration)>,
 }
 
 impl Datagrams {
-    /// A network with so many paths between any two nodes.
+    /// Creates a network with `paths` paths between any two nodes.
     pub fn new(paths: usize, weather: Weather) -> Self {
         Datagrams { weather, paths, cuts: BTreeMap::new(), flaps: BTreeMap::new() }
     }
@@ -71,7 +72,7 @@ impl Datagrams {
         (0..self.paths).map(|path| Datagrams::address(node, path)).collect()
     }
 
-    /// Whose address it is.
+    /// Returns the node that owns `address`.
     pub fn owner(address: SocketAddr) -> Option<NodeId> {
         match address {
             SocketAddr::V4(v4) => Some(NodeId(u32::from(v4.ip().octets()[3]))),
@@ -79,7 +80,7 @@ impl Datagrams {
         }
     }
 
-    /// Something is sent: after how long it arrives. That is never, once or twice.
+    /// Returns the delays after which a datagram that is sent now arrives. There may be zero, one or two.
     pub fn carry(
         &self,
         now: Mono,
@@ -105,33 +106,33 @@ impl Datagrams {
         }
     }
 
-    /// Nothing passes from one node to the other any more.
+    /// Cuts all paths from `from` to `to`, in that direction only.
     pub fn cut(&mut self, now: Mono, from: NodeId, to: NodeId) {
         (0..self.paths).for_each(|path| self.cut_path(now, from, to, path));
     }
 
-    /// The same for one path.
+    /// Cuts one path from `from` to `to`, in that direction only.
     pub fn cut_path(&mut self, now: Mono, from: NodeId, to: NodeId, path: usize) {
         self.cuts.entry((from, to, path)).or_insert(now);
     }
 
-    /// Two nodes lose and find each other, each for the time `every`.
+    /// Makes the link between two nodes alternate between down and up, each for the duration `every`.
     pub fn flap(&mut self, now: Mono, a: NodeId, b: NodeId, every: Duration) {
         self.flaps.insert((a.min(b), a.max(b)), (now, every.max(Duration::from_micros(1))));
     }
 
-    /// Everything passes again on one path.
+    /// Removes all cuts on one path.
     pub fn restore_path(&mut self, path: usize) {
         self.cuts.retain(|(_, _, p), _| *p != path);
     }
 
-    /// Everything passes again.
+    /// Removes all cuts and stops all flapping.
     pub fn restore(&mut self) {
         self.cuts.clear();
         self.flaps.clear();
     }
 
-    /// Since when no path from one node to the other is open.
+    /// Returns the time since which all paths from `from` to `to` have been cut.
     pub fn cut_since(&self, from: NodeId, to: NodeId) -> Option<Mono> {
         let cuts: Option<Vec<Mono>> =
             (0..self.paths).map(|p| self.cuts.get(&(from, to, p)).copied()).collect();

@@ -1,11 +1,11 @@
-//! A folder of files for one test: the root of a daemon, the programs that it runs, the files of a command line.
+//! A temporary directory for one test, which can hold a daemon's root, the programs that it runs, or a command's files.
 
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
 use base::Root;
 
-/// See the module; dropped, it is gone with all that is in it. What goes wrong here ends the test.
+/// A temporary directory that is deleted with its contents when dropped. Its methods panic on any error.
 #[derive(Debug)]
 pub struct Folder {
     root: Root,
@@ -19,28 +19,28 @@ impl Default for Folder {
 }
 
 impl Folder {
-    /// An empty one.
+    /// Creates an empty directory.
     pub fn new() -> Self {
         let folder = tempfile::tempdir().expect("a temporary folder");
         Folder { root: Root::new(folder.path()), _folder: folder }
     }
 
-    /// As the root of a program's files.
+    /// Returns the directory as a configuration root.
     pub fn root(&self) -> &Root {
         &self.root
     }
 
-    /// Where it is.
+    /// Returns the directory's path.
     pub fn dir(&self) -> &Path {
         self.root.dir()
     }
 
-    /// Where the file of that name is, or would be; `/etc/x` is within the folder too.
+    /// Returns the path for `name`, which need not exist. An absolute name such as `/etc/x` also resolves inside the directory.
     pub fn path(&self, name: &str) -> PathBuf {
         self.root.join(name)
     }
 
-    /// Writes a file, and makes the folders that it lies in.
+    /// Writes a file, creating its parent directories.
     pub fn put(&self, name: &str, content: impl AsRef<[u8]>) -> PathBuf {
         let path = self.path(name);
         let made = std::fs::create_dir_all(path.parent().unwrap_or(self.dir()));
@@ -49,13 +49,13 @@ impl Folder {
         path
     }
 
-    /// What a file says.
+    /// Reads a file as text.
     pub fn text(&self, name: &str) -> String {
         let path = self.path(name);
         std::fs::read_to_string(&path).unwrap_or_else(|e| panic!("{}: {e}", path.display()))
     }
 
-    /// Writes a shell script that may be run. While another thread forks, one that was just written may be busy.
+    /// Writes an executable shell script. If another thread forks at the same time, the new script may be busy (ETXTBSY).
     pub fn program(&self, name: &str, script: &str) -> PathBuf {
         let path = self.put(name, format!("#!/bin/sh\n{script}\n"));
         let mode = std::fs::Permissions::from_mode(0o755);

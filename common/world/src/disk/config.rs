@@ -1,31 +1,31 @@
-//! What a [`super::FaultDevice`] is like and what is wrong with it.
+//! The configuration and faults of a [`super::FaultDevice`].
 
 use std::ops::Range;
 use std::time::Duration;
 
 use block::{Geometry, IoErrorKind, Op};
 
-/// When requests finish.
+/// When requests complete.
 #[derive(Clone, Copy, Debug)]
 pub enum Timing {
-    /// Inside submit, as [`block::MemoryDevice`] does; the completion waits in the thread's queue as always.
+    /// Inside `submit`, like [`block::MemoryDevice`]. The completion still waits in the thread's queue.
     Immediate,
-    /// After a random time; requests overtake each other.
+    /// After a random time, so that requests are reordered.
     Timed(Latency),
-    /// When a test releases them, in the order that it likes.
+    /// When a test releases them, in any order.
     Held,
 }
 
 /// How long a request takes.
 #[derive(Clone, Copy, Debug)]
 pub struct Latency {
-    /// At least.
+    /// The minimum latency.
     pub min: Duration,
-    /// Commonly at most; every time between is equally likely.
+    /// The maximum normal latency. Latencies are uniformly distributed between `min` and `max`.
     pub max: Duration,
-    /// One request in so many is slow; 0: none.
+    /// One in this many requests is slow. 0 disables slow requests.
     pub slow_one_in: u32,
-    /// How much longer a slow one takes.
+    /// The additional latency of a slow request.
     pub slow_extra: Duration,
 }
 
@@ -40,67 +40,67 @@ impl Default for Latency {
     }
 }
 
-/// What a crash may tear.
+/// The granularity at which a crash may tear writes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Tear {
-    /// Each write is on the medium wholly or not at all.
+    /// Each write is atomic.
     Never,
-    /// Each physical block of a write, wholly or not at all.
+    /// Each physical block of a write is atomic.
     Physical,
-    /// Each logical block of a write: a disk that does not keep its word about physical blocks.
+    /// Only each logical block is atomic, as on a disk that violates its physical block guarantee.
     Logical,
 }
 
-/// What a crash leaves of the writes that no flush covered.
+/// Which unflushed writes survive a crash.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CrashPolicy {
     /// None of them.
     LoseAll,
-    /// All of them; also those still in flight.
+    /// All of them, including those still in flight.
     KeepAll,
-    /// Those up to a random point, in the order in which they were made; the last may be torn.
+    /// Those up to a random point, in the order in which they were made. The last may be torn.
     InOrder(Tear),
-    /// Any of them, whatever their order.
+    /// A random subset, regardless of order.
     AnyOrder(Tear),
-    /// One of the others with this tearing, by chance.
+    /// A random choice among the other policies, with this tearing.
     Any(Tear),
 }
 
-/// What a discard does to the bytes.
+/// The effect of a discard on the data.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum DiscardAs {
-    /// They read as zeroes.
+    /// The range reads as zeroes.
     Zeroes,
-    /// They stay.
+    /// The data is unchanged.
     Nothing,
-    /// One or the other, by chance for each physical block.
+    /// A random choice between the two for each physical block.
     Either,
 }
 
-/// What a device is like.
+/// The properties of a simulated disk.
 #[derive(Clone, Copy, Debug)]
 pub struct FaultConfig {
-    /// Its sizes.
+    /// The size and block sizes.
     pub geometry: Geometry,
-    /// Where all of its chances come from.
+    /// The seed for all of the disk's random choices.
     pub seed: u64,
-    /// When requests finish.
+    /// When requests complete.
     pub timing: Timing,
     /// Completed writes are volatile until a flush.
     pub volatile_cache: bool,
-    /// What a crash leaves.
+    /// Which unflushed writes survive a crash.
     pub crash: CrashPolicy,
-    /// Chance that a part of a write is visible before it completes, percent.
+    /// The probability in percent that part of a write is visible before it completes.
     pub early_percent: u8,
     /// What a discard does.
     pub discard: DiscardAs,
-    /// After a failed flush, what it should have written is forgotten at once and not only after a crash (a page
-    /// cache that drops its pages under pressure): a read may see that before anybody has seen the failure.
+    /// Whether the data of a failed flush disappears immediately instead of at the next crash, as when a page cache evicts pages
+    /// under pressure. A read may then see the loss before anyone has seen the error.
     pub evict_after_flush_error: bool,
 }
 
 impl FaultConfig {
-    /// A disk that does everything at once and in order, with a volatile cache that a crash empties: for unit tests.
+    /// A disk for unit tests. It completes requests immediately and in order, and a crash empties its volatile cache.
     pub fn calm(size_bytes: u64, block_bytes: u32) -> Self {
         FaultConfig {
             geometry: Geometry {
@@ -120,7 +120,7 @@ impl FaultConfig {
         }
     }
 
-    /// A disk that uses every freedom that a real one has: for simulations.
+    /// A disk for simulations, which shows every behaviour that a real disk is allowed to.
     pub fn harsh(size_bytes: u64, block_bytes: u32, seed: u64) -> Self {
         FaultConfig {
             seed,
@@ -133,67 +133,68 @@ impl FaultConfig {
     }
 }
 
-/// Which requests a fault concerns.
+/// The requests that a fault affects.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum On {
     /// Reads and maps.
     Reads,
     /// Writes, discards and zeroing.
     Writes,
-    /// Flushes, and the flush that is part of a FUA write: its data are then in doubt as after a failed flush.
+    /// Flushes, and the flush that is part of a FUA write. That write's data is then in doubt, as after a failed flush.
     Flushes,
-    /// The same, as a kernel's page cache has it: the error is told once, and of several flushes and FUA writes at a time any may be
-    /// the one that hears it.
+    /// Like `Flushes`, but with the semantics of the kernel's page cache: the error is reported once, to any one of the
+    /// concurrent flushes and FUA writes.
     WriteBack,
-    /// All of them.
+    /// All requests.
     All,
 }
 
-/// What happens to a request that meets a fault.
+/// What happens to a request that a fault affects.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Effect {
-    /// It fails with this kind. A write may have been done up to the faulty place.
+    /// The request fails with this kind of error. A write may have been executed up to the faulty offset.
     Fail(IoErrorKind),
-    /// It waits until the fault is cleared.
+    /// The request waits until the fault is cleared.
     Stall,
-    /// It takes longer.
+    /// The request takes this much longer.
     Delay(Duration),
-    /// It is acknowledged and not done: a lost write, a read of stale bytes (zeroes), a flush that does nothing.
+    /// The request is acknowledged but not executed: a write is lost, a read returns stale data (zeroes), and a flush does
+    /// nothing.
     Lose,
-    /// Its data are changed silently, one bit in each logical block that lies in the range.
+    /// The request's data is silently corrupted, by one bit in each logical block within the range.
     Corrupt,
 }
 
-/// Something that is wrong with the device.
+/// A fault that can be injected into the disk.
 #[derive(Clone, Debug)]
 pub struct Fault {
-    /// Which requests.
+    /// The affected requests.
     pub on: On,
-    /// Bytes of the device; flushes concern all of it.
+    /// The affected byte range. A flush is affected regardless of the range.
     pub range: Range<u64>,
-    /// How many requests; `None`: all until it is cleared.
+    /// The number of affected requests. `None` means all, until the fault is cleared.
     pub times: Option<u32>,
-    /// What happens.
+    /// The effect on those requests.
     pub effect: Effect,
 }
 
 impl Fault {
-    /// A fault of the whole device that stays.
+    /// Creates a persistent fault that affects the whole device.
     pub fn everywhere(on: On, effect: Effect) -> Self {
         Fault { on, range: 0..u64::MAX, times: None, effect }
     }
 
-    /// The same for `n` requests only.
+    /// Limits the fault to `n` requests.
     pub fn times(self, n: u32) -> Self {
         Fault { times: Some(n), ..self }
     }
 
-    /// The same for these bytes only.
+    /// Limits the fault to a byte range.
     pub fn within(self, range: Range<u64>) -> Self {
         Fault { range, ..self }
     }
 
-    /// Whether a request meets it.
+    /// Whether the fault affects a request.
     pub(super) fn meets(&self, op: Op, offset: u64, len: u64) -> bool {
         let here = offset < self.range.end && self.range.start < offset.saturating_add(len);
         match self.on {
@@ -207,46 +208,46 @@ impl Fault {
     }
 }
 
-/// Names a fault that was injected.
+/// Identifies an injected fault.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct FaultId(pub(super) u64);
 
-/// Names a request that the device has.
+/// Identifies a request in flight on the disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct OpId(pub(super) u64);
 
-/// A request that the device has and did not finish.
+/// A request that is in flight on the disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct HeldOp {
-    /// Its name.
+    /// The request's ID.
     pub id: OpId,
-    /// What it asks.
+    /// The operation.
     pub op: Op,
-    /// First byte.
+    /// The offset of the first byte.
     pub offset: u64,
-    /// Bytes.
+    /// The length in bytes.
     pub len: u64,
-    /// The channel it came by, numbered from 0 in the order of opening.
+    /// The channel that submitted the request. Channels are numbered from 0 in the order of opening.
     pub channel: u64,
 }
 
-/// What becomes of those who wait when the power goes.
+/// What happens to requests in flight during a power failure.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum InFlight {
-    /// They went with the power: their requests are given up and nobody is told.
+    /// Their submitters lose power too, so the requests are dropped without completion.
     Die,
-    /// They live on: their requests fail with [`IoErrorKind::Gone`].
+    /// Their submitters survive, and the requests fail with [`IoErrorKind::Gone`].
     Fail,
 }
 
-/// What a crash did, in logical blocks.
+/// The effect of a crash, in logical blocks.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct CrashReport {
-    /// Blocks that had a version which no flush had covered.
+    /// The blocks that had an unflushed version.
     pub unflushed: u64,
-    /// Of those, blocks whose newest version is on the medium.
+    /// Of those, the blocks whose newest version was persisted.
     pub kept: u64,
-    /// Of those, blocks with an older version of the ones that were not flushed.
+    /// Of those, the blocks for which an older unflushed version was persisted.
     pub older: u64,
     /// Writes that were in flight.
     pub in_flight: u64,

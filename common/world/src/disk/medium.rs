@@ -1,15 +1,16 @@
-//! The disk itself: medium, volatile cache, requests in flight, faults. Knows no requests' owners and no threads.
+//! The disk model: stable storage (the medium), the volatile cache, requests in flight and faults. It knows nothing about threads
+//! or the submitters of requests.
 //!
-//! For each logical block the cache holds the versions that were written since the one on the medium, oldest first:
+//! For each logical block, the cache holds the versions written since the one on the medium, oldest first:
 //!
 //! ```text
 //!   medium ─▶ version 1 ─▶ version 2 ─▶ version 3 = what a read returns
 //!             └── after a crash: the medium's version or any of these, as the crash policy allows
 //! ```
 //!
-//! Invariants: `visible` is the medium overlaid with the newest version of each block; a flush or FUA write that
-//! completes moves a version to the medium and forgets the older ones; versions of one block have rising numbers,
-//! and where one is an orphan all of them are.
+//! Invariants: `visible` is the medium overlaid with the newest version of each block. A completed flush or FUA write moves a
+//! version to the medium and discards the older ones. A block's versions have increasing sequence numbers, and if one is an
+//! orphan, all of them are.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -23,9 +24,9 @@ use super::config::{
 };
 use block::{Extent, IoError, IoErrorKind, Op, SparseBytes};
 
-/// Versions of one block that the cache keeps; with more the oldest goes to the medium.
+/// The maximum number of cached versions of a block. Beyond it, the oldest is written to the medium.
 const VERSIONS_MAX: usize = 16;
-/// Blocks that the cache keeps; with more all of it goes to the medium.
+/// The maximum number of cached blocks. Beyond it, the whole cache is written to the medium.
 const CACHED_BLOCKS_MAX: usize = 256 * 1024;
 
 /// A block's content in the cache.
@@ -33,21 +34,21 @@ const CACHED_BLOCKS_MAX: usize = 256 * 1024;
 struct Version {
     seq: u64,
     op: OpId,
-    /// The write's bytes and where the block is in them; `None`: zeroes.
+    /// The write's data and the block's offset within it, or `None` for zeroes.
     bytes: Option<(Arc<[u8]>, usize)>,
-    /// A flush that should have written it failed: no later flush will write it.
+    /// Whether a flush failed to write this version. No later flush will write it.
     orphan: bool,
 }
 
-/// What was decided about a request when it came.
+/// A request's outcome, as decided at submission.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Plan {
     Do,
-    /// Fail; a write is done before this byte.
+    /// Fail. A write is executed up to this offset.
     Fail(IoError, u64),
-    /// Do a FUA write but fail to force it.
+    /// Execute a FUA write, but fail to persist it.
     FailForce(IoError),
-    /// Fail to force it, and tell any request that forces something.
+    /// Fail to persist the data, and report the error to any one flush or FUA write.
     FailBack(IoError),
     Lose,
     Corrupt(u64, u64),
@@ -61,13 +62,13 @@ struct Pending {
     len: u64,
     data: Arc<[u8]>,
     plan: Plan,
-    /// Bytes that took effect early, and the number of their versions.
+    /// The number of bytes that took effect early, and the sequence number of their versions.
     early: Option<(u64, u64)>,
     /// For a flush: the newest version that it covers.
     covers: u64,
     due: Option<Mono>,
     stalled: Option<FaultId>,
-    /// It hears of what another one lost.
+    /// Another request's writeback error, which this request will report.
     hears: Option<IoError>,
 }
 
@@ -77,7 +78,7 @@ impl Pending {
     }
 }
 
-/// How a request ended.
+/// The result of a request.
 #[derive(Debug)]
 pub(super) struct Outcome {
     pub(super) op: OpId,
@@ -101,9 +102,9 @@ pub(super) struct Disk {
     faults: BTreeMap<FaultId, Fault>,
     pub(super) gone: bool,
     pub(super) lie_on_flush: bool,
-    /// The last failure to force something, until somebody asks.
+    /// The last failure to persist data, until it is queried.
     pub(super) news: Option<IoError>,
-    /// Channels that are open, and what they have not fetched yet.
+    /// The open channels, with the results that they have not fetched yet.
     pub(super) outbox: BTreeMap<u64, Vec<Outcome>>,
     next_channel: u64,
 }
@@ -145,7 +146,7 @@ impl Disk {
         id
     }
 
-    /// Takes a request that was checked. `data` is what it writes.
+    /// Starts a validated request. `data` is a write's payload.
     pub(super) fn start(&mut self, channel: u64, op: Op, offset: u64, len: u64, data: Vec<u8>) -> OpId {
         let id = OpId(self.next_id);
         self.next_id += 1;
@@ -184,7 +185,7 @@ impl Disk {
         id
     }
 
-    /// Which faults the request meets.
+    /// Applies the faults that affect the request.
     fn plan(&mut self, op: Op, offset: u64, len: u64) -> (Plan, Option<FaultId>, Duration) {
         let (mut plan, mut stalled, mut extra) = (Plan::Do, None, Duration::ZERO);
         let mut spent = Vec::new();
@@ -244,7 +245,7 @@ impl Disk {
         self.due.first().map(|&(at, _)| at)
     }
 
-    /// Finishes what is due until `now`; returns how many requests ended.
+    /// Completes the requests that are due by `now`, and returns their number.
     pub(super) fn advance(&mut self, now: Mono) -> usize {
         let mut n = 0;
         while let Some(&(at, id)) = self.due.first() {
@@ -259,7 +260,7 @@ impl Disk {
         n
     }
 
-    /// Ends a request, with `forced` in place of what would happen. False where there is no such request.
+    /// Completes a request. If `forced` is set, the request fails with that error. Returns false if there is no such request.
     pub(super) fn finish(&mut self, id: OpId, forced: Option<IoError>) -> bool {
         let Some(mut p) = self.pending.remove(&id) else { return false };
         if let Some(due) = p.due {
@@ -391,7 +392,7 @@ impl Disk {
         }
     }
 
-    /// Writes to the cache; returns the number of the new versions.
+    /// Writes to the cache, and returns the sequence number of the new versions.
     fn put(&mut self, op: OpId, offset: u64, len: u64, data: Option<(&Arc<[u8]>, usize)>) -> u64 {
         self.seq += 1;
         let (seq, block) = (self.seq, self.block());
@@ -410,7 +411,7 @@ impl Disk {
         for (i, b) in (offset / block..(offset + len) / block).enumerate() {
             let bytes = data.map(|(d, at)| (Arc::clone(d), at + i * block as usize));
             let versions = self.cache.entry(b).or_default();
-            // An orphan under a newer version is neither read nor ever written.
+            // An orphan that a newer version replaces is never read or persisted.
             versions.retain(|v| !v.orphan);
             versions.push(Version { seq, op, bytes, orphan: false });
             if versions.len() > VERSIONS_MAX {
@@ -421,7 +422,7 @@ impl Disk {
         seq
     }
 
-    /// Moves the newest version up to `seq` of a block to the medium and forgets the older ones.
+    /// Moves a block's newest version up to `seq` to the medium, and discards the older ones.
     fn harden(&mut self, block: u64, seq: u64) {
         let size = self.block();
         let Some(versions) = self.cache.get_mut(&block) else { return };
@@ -432,7 +433,7 @@ impl Disk {
         }
         match gone.last() {
             Some(last) if !last.orphan => write_block(&mut self.medium, block, size, last),
-            // Orphans stay what is read until a crash, as clean pages of a cache do.
+            // Reads keep returning orphans until a crash, like clean pages in a page cache.
             Some(_) => self.cache.entry(block).or_default().extend(gone),
             None => {}
         }
@@ -445,8 +446,8 @@ impl Disk {
         }
     }
 
-    /// What a failed flush does: each block either reached the medium or never will. Blocks that are just being written
-    /// stay as they are: those writes will be answered after this failure, so the next flush speaks for them.
+    /// Simulates a failed flush: each block either reaches the medium now or never will. Blocks with a write in flight are
+    /// unchanged, because that write completes after this failure, so the next flush covers it.
     fn force_failed(&mut self, blocks: &[u64], error: IoError) {
         self.news = Some(error);
         for &b in blocks {
@@ -466,7 +467,8 @@ impl Disk {
         }
     }
 
-    /// The outcome of a request that failed to force something. A page cache may have told another one that runs.
+    /// Returns the result of a request that failed to persist data. A page cache may report the error to another request in
+    /// flight instead.
     fn tell(&mut self, plan: Plan, error: IoError) -> Result<(), IoError> {
         let mut others: Vec<&mut Pending> = self.pending.values_mut().filter(|p| p.forces()).collect();
         if others.is_empty() || !matches!(plan, Plan::FailBack(_)) {
@@ -480,7 +482,7 @@ impl Disk {
         Ok(())
     }
 
-    /// Makes a block read as the medium has it.
+    /// Makes a block read as its content on the medium.
     fn show_medium(&mut self, block: u64) {
         let size = self.block();
         let mut bytes = vec![0; size as usize];
@@ -498,7 +500,7 @@ impl Disk {
         }
     }
 
-    /// Flips a bit in each logical block of the range on the medium; what the cache holds stays good.
+    /// Flips one bit in each logical block of the range on the medium. Cached versions stay intact.
     pub(super) fn rot(&mut self, offset: u64, len: u64) {
         let mut data = vec![0; len as usize];
         self.medium.read(offset, &mut data);
@@ -519,7 +521,7 @@ impl Disk {
         id
     }
 
-    /// Removes a fault; what it stalled goes on from now.
+    /// Removes a fault, and resumes the requests that it stalled.
     pub(super) fn clear(&mut self, id: FaultId) {
         self.faults.remove(&id);
         let now = self.now;
@@ -549,7 +551,7 @@ impl Disk {
         self.pending.iter().map(held).collect()
     }
 
-    /// Ends everything that is in flight with `error`.
+    /// Fails all requests in flight with `error`.
     pub(super) fn fail_all(&mut self, error: IoError) {
         let all: Vec<OpId> = self.pending.keys().copied().collect();
         for id in all {
@@ -562,7 +564,7 @@ impl Disk {
         self.due.clear();
     }
 
-    /// The power goes. What was in flight is not answered here.
+    /// Simulates a power failure. Requests in flight are not completed here.
     pub(super) fn crash(&mut self, policy: CrashPolicy) -> CrashReport {
         let mut report = CrashReport::default();
         let all = std::mem::take(&mut self.pending);
@@ -585,7 +587,7 @@ impl Disk {
         report
     }
 
-    /// Decides what of the cache is on the medium.
+    /// Decides which cached versions reach the medium in a crash.
     fn settle(&mut self, policy: CrashPolicy, report: &mut CrashReport) {
         let policy = match policy {
             CrashPolicy::Any(tear) => match self.random.below(6) {
@@ -658,7 +660,7 @@ impl Disk {
         self.visible.read(offset, out);
     }
 
-    /// Blocks whose newest version no flush covered.
+    /// Returns the number of blocks whose newest version is unflushed.
     pub(super) fn unflushed(&self) -> usize {
         self.cache.len()
     }

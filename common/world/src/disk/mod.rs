@@ -1,13 +1,13 @@
-//! A disk with a volatile write cache, from one seed: the disk of every simulation.
+//! The disk of every simulation: it has a volatile write cache, and is deterministic for a given seed.
 //!
-//! Several channels, of several simulated nodes, share one disk. Requests finish when the simulator lets them: at
-//! virtual times ([`FaultDevice::advance`]), or one by one in a chosen order ([`FaultDevice::release`]). What no flush
-//! covered may be lost, kept, torn or overtaken at a [`FaultDevice::crash`]; flushes and FUA writes are honest unless
-//! [`FaultDevice::lie_on_flush`] says otherwise. [`Fault`]s are injected and cleared while it runs. [`Oracle`] knows
-//! what each block may legally hold, from the user's side alone.
+//! Several channels, from several simulated nodes, share one disk. The simulator controls when requests complete: at virtual
+//! times ([`FaultDevice::advance`]), or one by one in a chosen order ([`FaultDevice::release`]). At a [`FaultDevice::crash`],
+//! unflushed writes may be lost, kept, torn or reordered. Flushes and FUA writes are reliable unless
+//! [`FaultDevice::lie_on_flush`] is set. [`Fault`]s can be injected and cleared at any time. [`Oracle`] tracks what each block
+//! may legally contain, from the user's perspective alone.
 //!
-//! Everything that is left to chance comes from the seed: the same calls give the same outcome. A request is
-//! completed by the thread that submitted it, when that thread advances the device or calls [`FaultDevice::poll`].
+//! All randomness comes from the seed, so the same calls give the same outcome. A request completes on the thread that submitted
+//! it, when that thread advances the device or calls [`FaultDevice::poll`].
 
 mod config;
 mod medium;
@@ -37,7 +37,7 @@ use block::{
 use medium::{Disk, Outcome};
 
 struct Shared {
-    /// Tells this process's devices apart; no outcome depends on it.
+    /// Distinguishes this process's devices. No outcome depends on it.
     serial: u64,
     disk: Mutex<Disk>,
     watchers: Watchers,
@@ -49,7 +49,7 @@ impl Shared {
     }
 }
 
-/// See the module. Cloning gives another handle on the same disk.
+/// A simulated disk with fault injection. Clones are handles to the same disk.
 #[derive(Clone)]
 pub struct FaultDevice(Arc<Shared>);
 
@@ -59,19 +59,19 @@ impl fmt::Debug for FaultDevice {
     }
 }
 
-/// A channel's requests, on the thread that it belongs to.
+/// A channel's requests in flight, kept on the channel's thread.
 struct Port {
     requests: RefCell<BTreeMap<OpId, Request>>,
     completions: CompletionQueue,
 }
 
 thread_local! {
-    /// This thread's ports by device and channel: requests do not leave their thread, the disk is shared.
+    /// This thread's ports, by device and channel. The disk is shared, but requests never leave their thread.
     static PORTS: RefCell<BTreeMap<(u64, u64), RcWeak<Port>>> = const { RefCell::new(BTreeMap::new()) };
 }
 
 impl FaultDevice {
-    /// A zeroed disk.
+    /// Creates a zeroed disk.
     pub fn new(config: FaultConfig) -> Self {
         static SERIAL: AtomicU64 = AtomicU64::new(0);
         FaultDevice(Arc::new(Shared {
@@ -81,20 +81,20 @@ impl FaultDevice {
         }))
     }
 
-    /// When the next request finishes by itself.
+    /// Returns the time at which the next request is due to complete.
     pub fn next_due(&self) -> Option<Mono> {
         self.0.lock().next_due()
     }
 
-    /// Lets time pass until `now`: finishes what is due; returns how many requests ended. Time counts for later
-    /// requests also where nothing was due.
+    /// Advances the time to `now`, completes the requests that are due, and returns their number. The new time applies to later
+    /// requests even if nothing was due.
     pub fn advance(&self, now: Mono) -> usize {
         let n = self.0.lock().advance(now);
         self.poll();
         n
     }
 
-    /// Hands the calling thread's finished requests to its completion queues.
+    /// Moves the calling thread's finished requests to its completion queues.
     pub fn poll(&self) {
         for (id, port) in self.ports() {
             let outcomes = self.0.lock().outbox.get_mut(&id).map(std::mem::take).unwrap_or_default();
@@ -110,58 +110,58 @@ impl FaultDevice {
         })
     }
 
-    /// The requests that the disk has, oldest first.
+    /// Returns the requests in flight, oldest first.
     pub fn held(&self) -> Vec<HeldOp> {
         self.0.lock().held()
     }
 
-    /// Finishes one request now. False where the disk has no such request.
+    /// Completes one request now. Returns false if there is no such request.
     pub fn release(&self, op: OpId) -> bool {
         let found = self.0.lock().finish(op, None);
         self.poll();
         found
     }
 
-    /// Fails one request now; nothing of it was done.
+    /// Fails one request now, without executing it.
     pub fn release_failed(&self, op: OpId, error: IoError) -> bool {
         let found = self.0.lock().finish(op, Some(error));
         self.poll();
         found
     }
 
-    /// Finishes all requests, oldest first; returns how many.
+    /// Completes all requests, oldest first, and returns their number.
     pub fn release_all(&self) -> usize {
         let held = self.held();
         held.iter().filter(|h| self.release(h.id)).count()
     }
 
-    /// From now on, `fault`.
+    /// Injects `fault`, which affects requests from now on.
     pub fn inject(&self, fault: Fault) -> FaultId {
         self.0.lock().inject(fault)
     }
 
-    /// Ends a fault. What it stalled goes on: at the next [`Self::advance`], or where requests are held when released.
+    /// Clears a fault. The requests that it stalled complete at the next [`Self::advance`], or on release if requests are held.
     pub fn clear(&self, fault: FaultId) {
         self.0.lock().clear(fault);
     }
 
-    /// Ends all faults.
+    /// Clears all faults.
     pub fn clear_all(&self) {
         self.0.lock().clear_all();
     }
 
-    /// Whether flushes and FUA writes are acknowledged without being done.
+    /// Sets whether flushes and FUA writes are acknowledged without persisting anything.
     pub fn lie_on_flush(&self, lie: bool) {
         self.0.lock().lie_on_flush = lie;
     }
 
-    /// Whether the disk failed to force something since this was asked last: what a kernel tells by a second open file.
+    /// Returns any failure to persist data since the last call, as the kernel reports it through a second open file.
     pub fn news(&self) -> Option<IoError> {
         self.0.lock().news.take()
     }
 
-    /// Takes the disk away (everything in flight and everything new fails with `Gone`; its cache stays powered) or
-    /// brings it back.
+    /// Removes or restores the disk. While it is removed, requests in flight and new requests fail with `Gone`, but its cache
+    /// stays powered.
     pub fn set_gone(&self, gone: bool) {
         {
             let mut disk = self.0.lock();
@@ -173,44 +173,44 @@ impl FaultDevice {
         self.poll();
     }
 
-    /// The power goes and comes back: what no flush covered meets its fate.
+    /// Simulates a power cycle. The crash policy decides which unflushed writes survive.
     pub fn crash(&self, in_flight: InFlight) -> CrashReport {
         let policy = self.0.lock().config.crash;
         self.crash_with(policy, in_flight)
     }
 
-    /// The same, with another policy than the disk's own.
+    /// Like `crash`, but with `policy` instead of the disk's own.
     pub fn crash_with(&self, policy: CrashPolicy, in_flight: InFlight) -> CrashReport {
         self.poll();
         let report = self.0.lock().crash(policy);
-        // A request that is given up may have been the last one to hold its channel.
+        // A dropped request may have held the last reference to its channel.
         self.ports().iter().for_each(|(_, port)| port.give_up(in_flight));
         report
     }
 
-    /// Flips one bit in each logical block of the range on the medium, silently. Range and length are multiples of
-    /// the logical block.
+    /// Silently flips one bit in each logical block of a range on the medium. The offset and length must be multiples of the
+    /// logical block size.
     pub fn rot(&self, offset: u64, len: u64) {
         self.0.lock().rot(offset, len);
     }
 
-    /// Gives the disk another size and tells its watchers; what is cut off is gone.
+    /// Resizes the disk and notifies its watchers. Shrinking discards the data beyond the new end.
     pub fn resize(&self, size_bytes: u64) {
         self.0.lock().resize(size_bytes);
         self.0.watchers.notify(self.geometry());
     }
 
-    /// What is on the medium, whatever the cache holds.
+    /// Reads the persisted data, ignoring the cache.
     pub fn medium(&self, offset: u64, out: &mut [u8]) {
         self.0.lock().medium(offset, out);
     }
 
-    /// What a read that begins now would give, without one.
+    /// Returns what a read would return now, without submitting a request.
     pub fn visible(&self, offset: u64, out: &mut [u8]) {
         self.0.lock().visible(offset, out);
     }
 
-    /// Logical blocks that a crash may change.
+    /// Returns the number of logical blocks that a crash may change.
     pub fn unflushed_blocks(&self) -> usize {
         self.0.lock().unflushed()
     }
@@ -271,7 +271,7 @@ impl Port {
     }
 }
 
-/// A node's way to the disk. Dropping it gives its requests up; the disk does them all the same, as disks do.
+/// A node's channel to the disk. Dropping it abandons its requests, but the disk still executes them, as a real disk would.
 struct FaultChannel {
     device: FaultDevice,
     id: u64,
@@ -310,7 +310,7 @@ impl Channel for FaultChannel {
 impl Drop for FaultChannel {
     fn drop(&mut self) {
         self.device.0.lock().outbox.remove(&self.id);
-        // At the end of a thread its table may be gone already, and with it the entry.
+        // At thread exit, the table may already have been dropped, along with the entry.
         let _ = PORTS.try_with(|ports| ports.borrow_mut().remove(&(self.device.0.serial, self.id)));
         self.port.give_up(InFlight::Die);
     }

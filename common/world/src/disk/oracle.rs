@@ -1,40 +1,43 @@
-//! What each block of a disk may legally hold, told from the user's side alone: what was asked, when, and what was
-//! answered. It knows nothing of the device, so it judges whatever stands between: a cache, a target, a replica.
+//! Tracks what each block of a disk may legally contain, using only the user's requests, their timing and their results. It knows
+//! nothing about the device, so it can check any layer in between: a cache, a target or a replica.
 //!
-//! A write is an interval, from being asked to being answered. Write `w` *supersedes* `v` where `v` was answered before
-//! `w` was asked. A read may return `v` unless a write that was answered well before the read was asked supersedes it;
-//! after a crash a block may hold `v` unless a *hard* write supersedes it. A write is hard once it was answered and was FUA, or
-//! once a flush was answered that was asked after the write was answered. A failed write may have happened or not. After
-//! a failed flush, the same holds for all writes that were asked before its answer and are not hard, and no later flush
-//! changes that; a failed FUA write is a failed flush of its own blocks. A *strict* oracle takes the success of a flush at its
-//! word whatever failed before, as [`block::Losses`] promises.
+//! A write is an interval from its submission to its completion. The rules are:
+//!
+//! - Write `w` *supersedes* `v` if `v` completed before `w` was submitted.
+//! - A read may return `v` unless `v` is superseded by a write that succeeded before the read was submitted.
+//! - After a crash, a block may contain `v` unless a *durable* (`hard`) write supersedes it.
+//! - A write is durable once it has completed with FUA, or once a flush that was submitted after its completion has completed.
+//! - A failed write may or may not have happened.
+//! - After a failed flush, the same applies to all non-durable writes that were submitted before the flush completed, and no
+//!   later flush changes that. A failed FUA write is a failed flush of its own blocks.
+//! - A *strict* oracle trusts a successful flush regardless of earlier failures, as [`block::Losses`] guarantees.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::ops::Range;
 
-/// What a block was filled with, as [`Oracle::write`] writes it; 0 is a block of zeroes.
+/// Identifies the pattern with which [`Oracle::write`] filled a block. 0 is a block of zeroes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Stamp(pub u64);
 
-/// A write that was asked.
+/// Identifies a submitted write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct WriteToken(u64);
-/// A read that was asked.
+/// Identifies a submitted read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ReadToken(u64);
-/// A flush that was asked.
+/// Identifies a submitted flush.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct FlushToken(u64);
 
-/// A block that holds what it must not hold.
+/// A block with illegal content.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Violation {
-    /// The block.
+    /// The block number.
     pub block: u64,
-    /// What it holds; `None`: no whole block that was ever written there.
+    /// The block's content, or `None` if it matches no complete block that was ever written there.
     pub found: Option<Stamp>,
-    /// What it might hold.
+    /// The contents that would be legal.
     pub legal: Vec<Stamp>,
 }
 
@@ -57,19 +60,19 @@ struct Write {
     stamp: Stamp,
     asked: u64,
     answered: Option<u64>,
-    /// It was answered with success.
+    /// Whether the write completed successfully.
     good: bool,
-    /// It surely happened.
+    /// Whether the write is certain to have happened.
     sure: bool,
-    /// Since when it is hard: the answer of the flush; 0 for a FUA write.
+    /// The time since which the write is durable: the flush's completion, or 0 for a FUA write.
     hard: Option<u64>,
-    /// A flush failed meanwhile.
+    /// Whether a flush has failed since the write was submitted.
     doubt: bool,
 }
 
 impl Write {
-    /// A flush of its block that was asked at `asked` failed. A flush that succeeded meanwhile may have seen nothing left
-    /// to write.
+    /// Records that a flush of this write's block, submitted at `asked`, has failed. A flush that succeeded in the meantime may
+    /// have found nothing left to write.
     fn cast_doubt(&mut self, asked: u64, strict: bool) {
         if self.hard.is_none_or(|since| since > asked && !strict) {
             self.hard = None;
@@ -79,7 +82,7 @@ impl Write {
     }
 }
 
-/// A block's possible past: what it held in the beginning or after the last crash, and the writes since.
+/// A block's history: its possible contents at the start or after the last crash, and the writes since.
 #[derive(Clone, Debug)]
 struct History {
     base: Vec<Stamp>,
@@ -93,7 +96,7 @@ impl Default for History {
 }
 
 impl History {
-    /// Whether write `i` is superseded by one of those that `by` picks; `None` asks for the base.
+    /// Whether write `i` is superseded by a write that `by` selects. `None` refers to the base content.
     fn superseded(&self, i: Option<usize>, by: impl Fn(&Write) -> bool) -> bool {
         let until = match i {
             None => Some(0),
@@ -118,7 +121,8 @@ impl History {
         out
     }
 
-    /// Forgets what neither a read, nor a crash after a failure, of something asked at `oldest` or later can bring back.
+    /// Discards the versions that can no longer reappear, through a read or through a crash after a failure, for any request
+    /// submitted at `oldest` or later.
     fn prune(&mut self, oldest: u64) {
         let gone = |w: &Write| w.hard.is_some_and(|t| t < oldest) && w.answered.is_some_and(|t| t < oldest);
         if self.superseded(None, gone) {
@@ -130,7 +134,7 @@ impl History {
     }
 }
 
-/// See the module.
+/// A model that checks reads and post-crash contents against the history of writes and flushes.
 #[derive(Clone, Debug)]
 pub struct Oracle {
     block_bytes: usize,
@@ -141,12 +145,12 @@ pub struct Oracle {
     reads: BTreeMap<u64, (Range<u64>, u64)>,
     flushes: BTreeMap<u64, u64>,
     strict: bool,
-    /// Blocks with a write that is not hard, or not for long.
+    /// The blocks with a write that is not durable, or that became durable only recently.
     soft: BTreeSet<u64>,
 }
 
 impl Oracle {
-    /// An oracle for a disk of zeroes with blocks of this size (at least 32 bytes, a multiple of 8).
+    /// Creates an oracle for a zeroed disk. The block size must be at least 32 bytes and a multiple of 8.
     pub fn new(block_bytes: usize) -> Self {
         assert!(
             block_bytes >= 32 && block_bytes.is_multiple_of(8),
@@ -165,7 +169,7 @@ impl Oracle {
         }
     }
 
-    /// A strict one.
+    /// Makes the oracle strict, so that it trusts every successful flush.
     pub fn strict(self) -> Self {
         Oracle { strict: true, ..self }
     }
@@ -180,7 +184,7 @@ impl Oracle {
         self.next - 1
     }
 
-    /// A write of a fresh stamp to `blocks` is asked: the data to send.
+    /// Records the submission of a write of a new stamp to `blocks`, and returns the data to send.
     pub fn write(&mut self, blocks: Range<u64>, fua: bool) -> (WriteToken, Vec<u8>) {
         let stamp = Stamp(self.next);
         let token = self.ask(blocks.clone(), fua, stamp);
@@ -191,12 +195,12 @@ impl Oracle {
         (token, data)
     }
 
-    /// Zeroes are asked for.
+    /// Records the submission of a write of zeroes.
     pub fn zero(&mut self, blocks: Range<u64>) -> WriteToken {
         self.ask(blocks, false, Stamp(0))
     }
 
-    /// A write of the bytes that some other block or an earlier write was filled with.
+    /// Records the submission of a write that reuses the stamp of another block or an earlier write.
     pub fn write_stamp(&mut self, blocks: Range<u64>, fua: bool, stamp: Stamp) -> WriteToken {
         self.ask(blocks, fua, stamp)
     }
@@ -221,7 +225,7 @@ impl Oracle {
         WriteToken(token)
     }
 
-    /// A write was answered. With `ok` false it may have happened or not, but it will not happen any more.
+    /// Records a write's completion. If `ok` is false, the write may or may not have happened, but can no longer happen later.
     pub fn write_done(&mut self, token: WriteToken, ok: bool) {
         let now = self.tick();
         let Some((blocks, fua, asked)) = self.writes.remove(&token.0) else { return };
@@ -242,12 +246,12 @@ impl Oracle {
         }
     }
 
-    /// A discard was answered: the blocks may hold zeroes or what they held.
+    /// Records a discard's completion. The blocks may contain zeroes or their old data.
     pub fn discard_done(&mut self, token: WriteToken) {
         self.write_done(token, false);
     }
 
-    /// A write was refused before anything of it was done: it must never be seen.
+    /// Records that a write was rejected without any effect, so its data must never appear.
     pub fn write_refused(&mut self, token: WriteToken) {
         let Some((blocks, ..)) = self.writes.remove(&token.0) else { return };
         for b in blocks {
@@ -257,14 +261,14 @@ impl Oracle {
         }
     }
 
-    /// A flush is asked.
+    /// Records the submission of a flush.
     pub fn flush(&mut self) -> FlushToken {
         let (token, now) = (self.token(), self.tick());
         self.flushes.insert(token, now);
         FlushToken(token)
     }
 
-    /// Nothing that is not hard by now can be relied on: those who wrote were told that it may be lost.
+    /// Marks all non-durable writes as in doubt, because their writers were told that they may be lost.
     pub fn doubt(&mut self) {
         let now = self.tick();
         for h in self.blocks.values_mut() {
@@ -275,12 +279,12 @@ impl Oracle {
         }
     }
 
-    /// Nobody will know whether a flush was done.
+    /// Records that a flush's result will never be known.
     pub fn flush_lost(&mut self, token: FlushToken) {
         self.flushes.remove(&token.0);
     }
 
-    /// A flush was answered.
+    /// Records a flush's completion.
     pub fn flush_done(&mut self, token: FlushToken, ok: bool) {
         let now = self.tick();
         let Some(asked) = self.flushes.remove(&token.0) else { return };
@@ -304,19 +308,19 @@ impl Oracle {
         });
     }
 
-    /// A read is asked.
+    /// Records the submission of a read.
     pub fn read(&mut self, blocks: Range<u64>) -> ReadToken {
         let (token, now) = (self.token(), self.tick());
         self.reads.insert(token, (blocks, now));
         ReadToken(token)
     }
 
-    /// A read failed, or its answer is lost.
+    /// Records that a read failed or that its reply was lost.
     pub fn read_failed(&mut self, token: ReadToken) {
         self.reads.remove(&token.0);
     }
 
-    /// A read was answered with `data`.
+    /// Records that a read returned `data`, and checks that data.
     pub fn read_done(&mut self, token: ReadToken, data: &[u8]) -> Result<(), Violation> {
         let Some((blocks, asked)) = self.reads.remove(&token.0) else { return Ok(()) };
         for (block, bytes) in blocks.zip(data.chunks_exact(self.block_bytes)) {
@@ -327,15 +331,14 @@ impl Oracle {
                 return Err(Violation { block, found, legal });
             };
             if h.writes.is_empty() {
-                // Nothing was written since the crash: the block is what it was seen to be.
+                // Nothing was written since the crash, so the observed content is now the only legal one.
                 h.base = vec![stamp];
             }
         }
         Ok(())
     }
 
-    /// The power went: what was asked and not answered may have happened or not, and each block is one of its
-    /// candidates.
+    /// Records a power failure. Writes in flight may or may not have happened, and each block contains one of its candidates.
     pub fn crashed(&mut self) {
         let tokens: Vec<u64> = self.writes.keys().copied().collect();
         tokens.into_iter().for_each(|t| self.write_done(WriteToken(t), false));
@@ -348,18 +351,18 @@ impl Oracle {
         }
     }
 
-    /// What `block` may hold if the power goes now.
+    /// Returns what `block` may contain after a power failure at this moment.
     pub fn after_crash(&self, block: u64) -> Vec<Stamp> {
         self.blocks.get(&block).map_or_else(|| vec![Stamp(0)], |h| h.candidates(|w| w.hard.is_some()))
     }
 
-    /// Judges the bytes of `block` as they are after a crash.
+    /// Checks the content of `block` after a crash.
     pub fn check_after_crash(&self, block: u64, bytes: &[u8]) -> Result<Stamp, Violation> {
         let (found, legal) = (stamp_of(block, bytes), self.after_crash(block));
         found.filter(|s| legal.contains(s)).ok_or(Violation { block, found, legal })
     }
 
-    /// When the oldest read, flush or FUA write that is not answered was asked.
+    /// Returns the submission time of the oldest read, flush or FUA write in flight.
     fn oldest(&self) -> u64 {
         let reads = self.reads.values().map(|r| r.1);
         let fua = self.writes.values().filter(|w| w.1).map(|w| w.2);
@@ -375,7 +378,7 @@ fn mix(mut x: u64) -> u64 {
     x ^ (x >> 31)
 }
 
-/// Fills a block: every word of it follows from the stamp and the block's number.
+/// Fills a block with a pattern in which every word derives from the stamp and the block number.
 fn fill(stamp: Stamp, block: u64, out: &mut [u8]) {
     out.fill(0);
     let words = [MAGIC, stamp.0, block];
@@ -385,7 +388,7 @@ fn fill(stamp: Stamp, block: u64, out: &mut [u8]) {
     }
 }
 
-/// The stamp of a block, where it is whole and belongs there.
+/// Returns a block's stamp, if the block is intact and at the right position.
 fn stamp_of(block: u64, bytes: &[u8]) -> Option<Stamp> {
     if bytes.iter().all(|&b| b == 0) {
         return Some(Stamp(0));
