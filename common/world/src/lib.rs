@@ -1,21 +1,22 @@
-//! What simulated worlds stand on: one thread, one seed, exact replay. For tests only; the layer check refuses it elsewhere.
+//! Building blocks for deterministic simulations: one thread, one seed and exact replay. It is for tests only, which the layer
+//! check enforces.
 //!
-//! | module | what it gives |
+//! | module | purpose |
 //! |---|---|
-//! | [`timeline`] | the clock, what is going to happen, and whose turn is next |
-//! | [`clock`] | a machine's own clock, which is a little wrong |
-//! | [`dice`] | chances |
-//! | [`datagrams`] | datagrams that are lost, late and doubled, over paths that are cut |
-//! | [`streams`] | connections that carry bytes late and in pieces, stop, flip bits and break |
-//! | [`disk`] | disks with a cache that forgets, tears, stalls and fails, and what they may legally hold |
-//! | [`register`] | whether all users of a block saw one disk |
-//! | [`schedule`] | accidents in order, as text and back, and the fewest of them that still fail |
-//! | [`trace`] | what happened: as a hash to compare, in words to read |
-//! | [`mod@seeds`] | one test, many seeds; the one that fails is named |
-//! | [`folder`] | a folder of files that lasts as long as its test |
+//! | [`timeline`] | the simulation clock and event queue |
+//! | [`clock`] | a host's own clock, with skew |
+//! | [`dice`] | random choices |
+//! | [`datagrams`] | datagrams that are lost, delayed or duplicated, over paths that can be cut |
+//! | [`streams`] | connections that delay and fragment bytes, stall, flip bits and break |
+//! | [`disk`] | disks that lose cached writes, tear writes, stall and fail, and an oracle for their legal content |
+//! | [`register`] | a linearizability check for a block with several users |
+//! | [`schedule`] | fault schedules that can be printed, parsed and shrunk |
+//! | [`trace`] | the event history, as a hash for comparison and as text |
+//! | [`mod@seeds`] | runs a test with many seeds, and names the one that fails |
+//! | [`folder`] | a temporary directory for one test |
 //!
-//! None of them knows a protocol or calls anybody: a world owns its machines, asks the [`Timeline`] whose turn it is, and carries
-//! what they say.
+//! None of these modules knows a protocol or makes callbacks. A simulation owns its state machines, asks the [`Timeline`] what
+//! happens next, and delivers their messages.
 //!
 //! ```
 //! use std::time::Duration;

@@ -1,13 +1,13 @@
-//! Whether all users of a block saw one disk: each block is a register, and its history has to be linearizable.
+//! Checks that all users of a block saw a single disk: each block is a register whose history must be linearizable.
 //!
-//! All data that are written differ, so that it is enough to look at zones (Gibbons and Korach, "Testing shared memories"): a value's
-//! zone goes from the first end to the last begin of anything that wrote or read it. Two zones that go forward must not overlap, and
-//! none that goes backward may lie in one that goes forward. Zeros of a discard look like those of any other one: of them only what is
-//! certain is held against a read.
+//! All written values are distinct, so it is enough to check zones (Gibbons and Korach, "Testing shared memories"). A value's
+//! zone extends from the earliest end to the latest start of the operations that wrote or read it. Two forward zones must not
+//! overlap, and no backward zone may lie within a forward zone. All discards produce the same zeroes, so a read of zeroes is
+//! rejected only if it is certainly wrong.
 
 use std::collections::BTreeMap;
 
-/// What happened to one block, in a time that counts events.
+/// The history of one block. Time is an event counter.
 #[derive(Clone, Debug)]
 pub struct Register {
     values: BTreeMap<u64, Value>,
@@ -16,19 +16,20 @@ pub struct Register {
 #[derive(Clone, Copy, Debug)]
 struct Value {
     written_from: u64,
-    /// Nobody heard whether it was written: it may have been, from then on.
+    /// The earliest end of an operation that wrote or read the value. An unacknowledged write has none, and may take effect at
+    /// any later time.
     first_end: u64,
     last_begin: u64,
-    /// When its writer heard that it was written.
+    /// The time at which the write was acknowledged.
     answered: u64,
     is_seen: bool,
-    /// A flush that came after it was answered.
+    /// Whether the write is durable, for example because a later flush has completed.
     is_durable: bool,
-    /// It reads as zeros.
+    /// Whether the value reads as zeroes.
     is_hole: bool,
 }
 
-/// What the block had before anybody wrote.
+/// The block's value before the first write.
 const FIRST: Value = Value {
     written_from: 0,
     first_end: 0,
@@ -46,19 +47,19 @@ impl Default for Register {
 }
 
 impl Register {
-    /// A block that has `content`, and nobody knows of anything before.
+    /// Creates a register with the initial value `content` and no earlier history.
     pub fn holding(content: u64) -> Register {
         Register { values: BTreeMap::from([(content, FIRST)]) }
     }
 
-    /// A write of `value` began; `is_hole`: a discard, which is called that and reads as 0.
+    /// Records the start of a write of `value`. With `is_hole`, it is a discard, which `value` identifies but which reads as 0.
     pub fn write_begins(&mut self, value: u64, now: u64, is_hole: bool) {
         let (first_end, answered) = (u64::MAX, u64::MAX);
         let value_of = Value { written_from: now, last_begin: now, first_end, answered, is_hole, ..FIRST };
         self.values.insert(value, Value { is_seen: false, is_durable: false, ..value_of });
     }
 
-    /// It was answered with success; `is_durable`: for good.
+    /// Records that the write of `value` succeeded, and whether it is already durable.
     pub fn write_ends(&mut self, value: u64, now: u64, is_durable: bool) {
         if let Some(value) = self.values.get_mut(&value) {
             value.first_end = value.first_end.min(now);
@@ -68,18 +69,18 @@ impl Register {
         }
     }
 
-    /// A flush that began then was answered with success.
+    /// Records the success of a flush that started at `began`.
     pub fn flushed(&mut self, began: u64) {
         self.values.values_mut().for_each(|value| value.is_durable |= value.answered < began);
     }
 
-    /// The writes that `content` may be of.
+    /// Returns the writes that may have produced `content`.
     fn origins(&self, content: u64) -> impl Iterator<Item = &Value> {
         let is_it = move |name: u64, of: &Value| if of.is_hole { content == 0 } else { name == content };
         self.values.iter().filter(move |(name, of)| is_it(**name, of)).map(|(_, of)| of)
     }
 
-    /// A read from `begin` to `now` gave `content`.
+    /// Records and checks a read that ran from `begin` to `now` and returned `content`.
     pub fn read(&mut self, content: u64, begin: u64, now: u64) -> Result<(), String> {
         let later =
             |of: &Value| self.values.values().any(|w| of.first_end < w.written_from && w.answered < begin);
@@ -102,7 +103,7 @@ impl Register {
         Ok(())
     }
 
-    /// Whether there is one order in which all of that could have happened.
+    /// Checks that a single order explains all recorded operations.
     pub fn check(&self) -> Result<(), String> {
         let seen: Vec<_> = self.values.iter().filter(|(_, v)| v.is_seen && !v.is_hole).collect();
         for (name, a) in &seen {
@@ -118,13 +119,13 @@ impl Register {
         Ok(())
     }
 
-    /// Whether a disk with `content` has certainly not got the write of `value`.
+    /// Whether a disk that contains `content` has certainly not received the write of `value`.
     pub fn is_older(&self, content: u64, value: u64) -> bool {
         let Some(new) = self.values.get(&value) else { return false };
         self.origins(content).all(|of| of.first_end < new.written_from)
     }
 
-    /// Whether `content` may be there after all disks lost their power: whatever a flush covered is there, or something newer.
+    /// Checks that `content` is legal after all disks have lost power: it must be the last flushed write, or a newer one.
     pub fn survives(&self, content: u64) -> Result<(), String> {
         let lost = |of: &Value| self.values.values().any(|w| w.is_durable && of.first_end < w.written_from);
         match self.origins(content).all(lost) {
@@ -133,7 +134,7 @@ impl Register {
         }
     }
 
-    /// When the write began that `content` is of, and the first answer to one that is certainly newer.
+    /// Returns the start of the write that produced `content`, and the first acknowledgment of a write that is certainly newer.
     pub fn span(&self, content: u64) -> (u64, u64) {
         let newer = |of: &Value| {
             let after = self.values.values().filter(|w| of.first_end < w.written_from);

@@ -1,10 +1,10 @@
-//! Accidents in the order in which they happen: drawn before a world begins, so that some can be left out when a failure is looked
-//! into. Also as text: a command's argument.
+//! Fault schedules. They are generated before a simulation starts, so that faults can be removed when a failure is investigated.
+//! Their text form serves as a command-line argument.
 
 use std::fmt;
 use std::str::FromStr;
 
-/// See the module. As text its accidents have commas between; theirs may have none.
+/// A list of faults in order of occurrence. Its text form is comma-separated, so a fault's own text must not contain a comma.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Schedule<A>(pub Vec<A>);
 
@@ -25,7 +25,7 @@ impl<A: FromStr> FromStr for Schedule<A> {
     }
 }
 
-/// The way to one of an accident's numbers that may be smaller: a time.
+/// Accesses a numeric field of a fault, such as a duration, that shrinking may reduce.
 pub type Number<A> = fn(&mut A) -> &mut u32;
 
 /// A search for the smallest schedule that still fails.
@@ -37,7 +37,7 @@ struct Search<A, F, R> {
 }
 
 impl<A: Clone, F, R: FnMut(&Schedule<A>) -> Option<F>> Search<A, F, R> {
-    /// Whether these accidents do it too; then they are the best so far.
+    /// Whether these faults also cause the failure. If so, they become the best schedule so far.
     fn attempt(&mut self, accidents: Vec<A>) -> bool {
         if self.tries == 0 {
             return false;
@@ -49,7 +49,7 @@ impl<A: Clone, F, R: FnMut(&Schedule<A>) -> Option<F>> Search<A, F, R> {
         true
     }
 
-    /// Leaves accidents out: many at once first, then fewer, then each.
+    /// Removes faults, first in large chunks, then in smaller ones, and finally one by one.
     fn leave_out(&mut self) {
         let mut many = self.best.len().div_ceil(2);
         while many > 0 {
@@ -65,7 +65,7 @@ impl<A: Clone, F, R: FnMut(&Schedule<A>) -> Option<F>> Search<A, F, R> {
         }
     }
 
-    /// Halves a number of each accident for as long as it goes.
+    /// Halves a number of each fault for as long as the failure persists.
     fn halve(&mut self, number: Number<A>) {
         for n in 0..self.best.len() {
             loop {
@@ -84,9 +84,9 @@ impl<A: Clone, F, R: FnMut(&Schedule<A>) -> Option<F>> Search<A, F, R> {
 }
 
 impl<A: Clone> Schedule<A> {
-    /// Makes a schedule small that failed with `failure`: accidents that are not needed are left out, then the `numbers` of the
-    /// others are halved, in this order. `run` runs a world with other accidents, `tries` times at most, and says how it fails if it
-    /// does so in the same way. Gives the smallest schedule that was found, and its failure.
+    /// Shrinks a schedule that failed with `failure`. It first removes unnecessary faults, and then halves the `numbers` of the
+    /// remaining ones, in that order. `run` is called at most `tries` times. It simulates a candidate schedule, and returns the
+    /// failure if it fails in the same way. Returns the smallest failing schedule found, and its failure.
     pub fn shrink<F>(
         self,
         failure: F,
@@ -122,7 +122,7 @@ mod tests {
 
     #[test]
     fn what_a_failure_does_not_need_is_left_out_and_the_rest_is_made_shorter() {
-        // It needs one of 50 or more, and after that one of 20 or more.
+        // The failure needs a value of at least 50, followed later by one of at least 20.
         let fails = |s: &Schedule<u32>| {
             let first = s.0.iter().position(|&ms| ms >= 50)?;
             s.0[first + 1..].iter().any(|&ms| ms >= 20).then_some(s.0.len())

@@ -1,4 +1,4 @@
-//! One test, many seeds. `SEED=7 cargo test ...` runs that seed alone, `SEEDS=10000` so many.
+//! Runs a test with many seeds. `SEED=7 cargo test ...` runs only that seed, and `SEEDS=10000` runs that many.
 
 use std::ops::Range;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -7,7 +7,7 @@ fn variable(name: &str) -> Option<u64> {
     std::env::var(name).ok()?.parse().ok()
 }
 
-/// The seeds of a test: `usual` many, unless the environment says otherwise.
+/// Returns a test's seeds: the first `usual` ones, unless the environment overrides that.
 pub fn seeds(usual: u64) -> Range<u64> {
     match variable("SEED") {
         Some(seed) => seed..seed + 1,
@@ -15,7 +15,7 @@ pub fn seeds(usual: u64) -> Range<u64> {
     }
 }
 
-/// Says which seed it was that panicked.
+/// Prints the seed if the test panics.
 struct Named(u64);
 
 impl Drop for Named {
@@ -26,12 +26,12 @@ impl Drop for Named {
     }
 }
 
-/// Runs a world of each of the [`seeds`].
+/// Runs a simulation for each of the [`seeds`].
 pub fn each_seed(usual: u64, run: impl FnMut(u64)) {
     each_seed_and(usual, &[], run);
 }
 
-/// The same, with `more` beside the usual ones: seeds that showed a fault once.
+/// Like `each_seed`, but a default run also includes `more`: seeds that once exposed a bug.
 pub fn each_seed_and(usual: u64, more: &[u64], mut run: impl FnMut(u64)) {
     let asked = seeds(usual);
     let more = if asked == (0..usual) { more } else { &[] };
@@ -41,10 +41,10 @@ pub fn each_seed_and(usual: u64, more: &[u64], mut run: impl FnMut(u64)) {
     }
 }
 
-/// What a world gives, or what it said when it panicked.
+/// Runs a simulation and catches its panic.
 ///
 /// # Errors
-/// The words of the panic.
+/// Returns the panic's message.
 pub fn caught<T>(run: impl FnOnce() -> T) -> Result<T, String> {
     catch_unwind(AssertUnwindSafe(run)).map_err(|panic| {
         let text = panic.downcast_ref::<String>().cloned();

@@ -1,5 +1,5 @@
-//! A network of streams: links that carry bytes both ways, in order, late, in pieces, until they are cut. It knows no
-//! protocol and no nodes; whoever sends names the link and the side.
+//! A simulated stream network. Its links carry bytes in both directions, in order, delayed and fragmented, until they are cut. It
+//! knows nothing about protocols or nodes: a sender names the link and its side.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
@@ -16,9 +16,9 @@ pub struct LinkId(pub u64);
 /// One of the two ends of a link.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Side {
-    /// Who connected.
+    /// The side that initiated the connection.
     Caller,
-    /// Who was connected to.
+    /// The side that accepted the connection.
     Callee,
 }
 
@@ -32,29 +32,29 @@ impl Side {
     }
 }
 
-/// What comes out of a link.
+/// An event that a link delivers.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Arrival {
-    /// Bytes.
+    /// Received data.
     Bytes(Vec<u8>),
-    /// The link is over: nothing more comes and nothing more goes.
+    /// The link has closed in both directions.
     End,
 }
 
-/// What links are like.
+/// The latency and capacity of links.
 #[derive(Clone, Copy, Debug)]
 pub struct StreamConfig {
-    /// A piece takes at least so long.
+    /// The minimum latency of a fragment.
     pub min: Duration,
-    /// A piece takes commonly at most so long.
+    /// The maximum normal latency of a fragment.
     pub max: Duration,
-    /// One piece in so many is late; 0: none.
+    /// One in this many fragments is delayed. 0 disables delays.
     pub slow_one_in: u64,
-    /// How late, at most.
+    /// The maximum additional delay.
     pub slow: Duration,
-    /// Largest piece, bytes.
+    /// The maximum fragment size in bytes.
     pub piece_max: u64,
-    /// Bytes that one direction carries at a time; more are not taken.
+    /// The maximum number of bytes in flight in each direction. Further bytes are not accepted.
     pub window: usize,
 }
 
@@ -76,34 +76,34 @@ struct Pipe {
     pieces: VecDeque<(Mono, Arrival)>,
     last: Mono,
     bytes: usize,
-    /// Nothing more is taken.
+    /// Whether the pipe accepts no more data.
     shut: bool,
-    /// Nothing comes out; what is sent waits, as far as the window goes.
+    /// Whether delivery is stalled. Sent data is queued, up to the window size.
     stopped: bool,
 }
 
 #[derive(Debug, Default)]
 struct Link {
-    /// By the side that they lead to.
+    /// The two directions, indexed by the receiving side.
     to: [Pipe; 2],
-    /// One piece in so many towards the callee has a bit flipped; 0: none.
+    /// One in this many fragments towards the callee has a flipped bit. 0 disables this.
     flip_one_in: u64,
 }
 
 /// All links.
 #[derive(Debug)]
 pub struct Streams {
-    /// What links are like; may be changed at any time.
+    /// The link properties, which may be changed at any time.
     pub config: StreamConfig,
     random: SeededRandom,
     links: BTreeMap<LinkId, Link>,
-    /// Links on which a bit was flipped, also those that are over.
+    /// The links on which a bit was flipped, including closed ones.
     flipped: BTreeSet<LinkId>,
     next: u64,
 }
 
 impl Streams {
-    /// A network without links.
+    /// Creates a network without links.
     pub fn new(config: StreamConfig, seed: u64) -> Self {
         Streams {
             config,
@@ -114,7 +114,7 @@ impl Streams {
         }
     }
 
-    /// A new link.
+    /// Creates a link.
     pub fn connect(&mut self) -> LinkId {
         let id = LinkId(self.next);
         self.next += 1;
@@ -122,7 +122,7 @@ impl Streams {
         id
     }
 
-    /// Bytes that `from` may send now.
+    /// Returns the number of bytes that `from` may send now.
     pub fn room(&self, link: LinkId, from: Side) -> usize {
         self.links.get(&link).map_or(0, |l| {
             let pipe = &l.to[from.other().index()];
@@ -130,7 +130,7 @@ impl Streams {
         })
     }
 
-    /// Sends as many of `bytes` as there is room for; returns how many.
+    /// Sends as much of `bytes` as fits in the window, and returns the number of bytes sent.
     pub fn send(&mut self, now: Mono, link: LinkId, from: Side, bytes: &[u8]) -> usize {
         let n = bytes.len().min(self.room(link, from));
         let (config, random) = (self.config, &mut self.random);
@@ -154,14 +154,14 @@ impl Streams {
         n
     }
 
-    /// From now on one piece in so many towards the callee has a bit flipped; 0: none.
+    /// Flips a bit in one of every `one_in` later fragments towards the callee. 0 disables this.
     pub fn flip(&mut self, link: LinkId, one_in: u64) {
         if let Some(l) = self.links.get_mut(&link) {
             l.flip_one_in = one_in;
         }
     }
 
-    /// No link flips bits any more.
+    /// Disables bit flips on all links.
     pub fn flip_none(&mut self) {
         self.links.values_mut().for_each(|l| l.flip_one_in = 0);
     }
@@ -171,22 +171,22 @@ impl Streams {
         self.flipped.contains(&link)
     }
 
-    /// Nothing reaches `towards` any more until [`Streams::go`]; neither side is told.
+    /// Stalls delivery to `towards` until [`Streams::go`]. Neither side is notified.
     pub fn stop(&mut self, link: LinkId, towards: Side) {
         if let Some(l) = self.links.get_mut(&link) {
             l.to[towards.index()].stopped = true;
         }
     }
 
-    /// What was stopped on the link goes on.
+    /// Resumes delivery on a stalled link.
     pub fn go(&mut self, link: LinkId) {
         if let Some(l) = self.links.get_mut(&link) {
             l.to.iter_mut().for_each(|p| p.stopped = false);
         }
     }
 
-    /// `side` closes: the other hears of it after the bytes on the way; nothing more comes back. Bytes that are stopped are
-    /// never sent: the socket was reset.
+    /// Closes the link from `side`, which receives nothing more. The other side sees the close after the bytes in flight. Stalled
+    /// bytes are never delivered, as after a socket reset.
     pub fn close(&mut self, now: Mono, link: LinkId, side: Side) {
         let at = now + delay(&self.config, &mut self.random);
         let Some(l) = self.links.get_mut(&link) else { return };
@@ -205,7 +205,7 @@ impl Streams {
         self.tidy(link);
     }
 
-    /// The link breaks: what is on the way is lost; each side hears of it after its own delay.
+    /// Breaks the link. Bytes in flight are lost, and each side sees the close at its own given time.
     pub fn cut(&mut self, link: LinkId, caller_hears: Mono, callee_hears: Mono) {
         let Some(l) = self.links.get_mut(&link) else { return };
         for (pipe, at) in l.to.iter_mut().zip([caller_hears, callee_hears]) {
@@ -228,13 +228,13 @@ impl Streams {
         self.links.keys().copied()
     }
 
-    /// When the next piece arrives.
+    /// Returns the time at which the next fragment arrives.
     pub fn next_due(&self) -> Mono {
         let pipes = self.links.values().flat_map(|l| &l.to).filter(|p| !p.stopped);
         pipes.filter_map(|p| p.pieces.front()).map(|p| p.0).min().unwrap_or(Mono::NEVER)
     }
 
-    /// What has arrived by `now`, in the order of the links.
+    /// Takes everything that has arrived by `now`, in link order.
     pub fn arrivals(&mut self, now: Mono) -> Vec<(LinkId, Side, Arrival)> {
         let mut out = Vec::new();
         let mut over = Vec::new();

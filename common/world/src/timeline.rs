@@ -1,32 +1,33 @@
-//! The clock of a world and what is going to happen in it: in order of time, and at one time in the order in which it was planned.
+//! The simulation's clock and event queue. Events are ordered by time, and then by the order in which they were scheduled.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use base::Mono;
 
-/// Turns at one point in time after which nothing moves any more.
+/// The number of steps without time advancing after which the simulation counts as stuck.
 const TURNS_MAX: u32 = 100_000;
 
-/// Names something that is planned.
+/// Identifies a scheduled event.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Timer {
     at: Mono,
     order: u64,
 }
 
-/// Whose turn it is.
+/// The next step of a simulation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Turn<E> {
-    /// This happens now.
+    /// This event happens now.
     Event(E),
-    /// The deadline that was given is reached: some machine wants to be called.
+    /// The given deadline has been reached, so a state machine's timer is due.
     Deadline,
-    /// Nothing more happens until the end that was given, which is now.
+    /// The given end time has been reached, with nothing left to do before it.
     Over,
 }
 
-/// See the module. A world's machines keep their own deadlines; it asks them for the earliest and passes it to [`Timeline::next`].
+/// A virtual clock with a queue of events. State machines keep their own deadlines, and the simulation passes the earliest one to
+/// [`Timeline::next`].
 #[derive(Clone, Debug)]
 pub struct Timeline<E> {
     now: Mono,
@@ -42,17 +43,17 @@ impl<E> Default for Timeline<E> {
 }
 
 impl<E> Timeline<E> {
-    /// An empty one whose clock shows `now`.
+    /// Creates an empty timeline that starts at `now`.
     pub fn starting(now: Mono) -> Self {
         Timeline { now, planned: BTreeMap::new(), order: 0, turns: 0 }
     }
 
-    /// What the clock shows.
+    /// Returns the current simulation time.
     pub fn now(&self) -> Mono {
         self.now
     }
 
-    /// `event` is going to happen then; at once, where that is past.
+    /// Schedules `event` for the time `at`. If that is in the past, the event is due immediately.
     pub fn at(&mut self, at: Mono, event: E) -> Timer {
         self.order += 1;
         let timer = Timer { at, order: self.order };
@@ -60,37 +61,37 @@ impl<E> Timeline<E> {
         timer
     }
 
-    /// `event` is going to happen after that time.
+    /// Schedules `event` to happen after `delay`.
     pub fn after(&mut self, delay: Duration, event: E) -> Timer {
         self.at(self.now + delay, event)
     }
 
-    /// It is not going to happen, unless it has.
+    /// Cancels an event and returns it, unless it has already happened.
     pub fn cancel(&mut self, timer: Timer) -> Option<E> {
         self.planned.remove(&timer)
     }
 
-    /// Takes out whatever `which` says, in order.
+    /// Cancels the events that match `which`, and returns them in order.
     pub fn cancel_all(&mut self, mut which: impl FnMut(&E) -> bool) -> Vec<E> {
         let timers: Vec<Timer> = self.planned.iter().filter(|p| which(p.1)).map(|p| *p.0).collect();
         timers.into_iter().filter_map(|timer| self.cancel(timer)).collect()
     }
 
-    /// What is going to happen, in order.
+    /// Returns the scheduled events, in order.
     pub fn planned(&self) -> impl Iterator<Item = &E> {
         self.planned.values()
     }
 
-    /// When the next event happens.
+    /// Returns the time of the next event.
     pub fn next_due(&self) -> Mono {
         self.planned.first_key_value().map_or(Mono::NEVER, |(timer, _)| timer.at)
     }
 
-    /// Goes to whatever comes first: an event, the earliest `deadline` of the world's machines, or the end `until`. At one time
-    /// events come before deadlines, and both before the end.
+    /// Advances to whichever comes first: an event, the state machines' earliest `deadline`, or the end time `until`. At the same
+    /// instant, events come before deadlines, and both come before the end.
     ///
     /// # Panics
-    /// Where time stands still, since a machine wants to be called for ever.
+    /// If time stops advancing, because a state machine's deadline is always due.
     pub fn next(&mut self, deadline: Mono, until: Mono) -> Turn<E> {
         let event = self.next_due();
         let next = event.min(deadline);
@@ -105,20 +106,20 @@ impl<E> Timeline<E> {
         }
     }
 
-    /// Lets time pass until `to`, for worlds that find out themselves what is next. What is due then comes from
-    /// [`Timeline::take_due`].
+    /// Advances the time to `to`, for simulations that determine their next step themselves. [`Timeline::take_due`] then returns
+    /// the due events.
     pub fn go(&mut self, to: Mono) {
         self.turns = if to > self.now { 0 } else { self.turns + 1 };
         assert!(self.turns < TURNS_MAX, "time stands still at {:?}", self.now);
         self.now = self.now.max(to);
     }
 
-    /// How many turns there were since time last moved.
+    /// Returns the number of steps since time last advanced.
     pub fn turns(&self) -> u32 {
         self.turns
     }
 
-    /// The next event that is due by now.
+    /// Takes the next event that is due.
     pub fn take_due(&mut self) -> Option<E> {
         self.planned.first_entry().filter(|first| first.key().at <= self.now).map(|first| first.remove())
     }
@@ -146,7 +147,7 @@ mod tests {
         assert_eq!((time.next(Mono::NEVER, at(19)), time.now()), (Turn::Over, at(19)));
         assert_eq!(time.next(Mono::NEVER, at(20)), Turn::Event("c"));
         assert_eq!((time.next(Mono::NEVER, at(30)), time.now()), (Turn::Over, at(30)));
-        // What was planned for the past happens now.
+        // An event that was scheduled for the past happens now.
         time.at(at(1), "late");
         assert_eq!((time.take_due(), time.take_due(), time.now()), (Some("late"), None, at(30)));
     }

@@ -1,29 +1,29 @@
-//! What happened: as a hash, since a replay gives the same, and in words where somebody wants to read it.
+//! A simulation's event history: a hash, which a replay must reproduce, and optionally readable text.
 
 use std::fmt;
 
 use base::Mono;
 
-/// What becomes of the words.
+/// What happens to the trace's text.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Words {
-    /// Nobody reads them: none are made.
+    /// No text is generated.
     #[default]
     None,
-    /// They are printed at once.
+    /// The text is printed immediately.
     Print,
-    /// They are kept for a report.
+    /// The text is kept for a report.
     Keep,
 }
 
 impl From<bool> for Words {
-    /// Printed or not.
+    /// Prints the text if `print` is true, and otherwise generates none.
     fn from(print: bool) -> Self {
         if print { Words::Print } else { Words::None }
     }
 }
 
-/// See the module.
+/// Records a simulation's events as a running hash and optional text.
 #[derive(Clone, Debug, Default)]
 pub struct Trace {
     hash: u64,
@@ -33,17 +33,17 @@ pub struct Trace {
 }
 
 impl Trace {
-    /// An empty trace.
+    /// Creates an empty trace.
     pub fn new(words: Words) -> Self {
         Trace { words, ..Trace::default() }
     }
 
-    /// An empty trace of a test: `TRACE=1 cargo test ...` prints the words.
+    /// Creates an empty trace for a test. `TRACE=1 cargo test ...` prints its text.
     pub fn as_asked() -> Self {
         Trace::new(std::env::var_os("TRACE").is_some().into())
     }
 
-    /// Takes an event in. `what` names it; the numbers tell it from others of its name.
+    /// Records an event. `what` is its name, and `numbers` distinguish it from other events with that name.
     pub fn note(&mut self, now: Mono, what: &'static str, numbers: &[u64]) {
         self.events += 1;
         self.mix(now.as_nanos());
@@ -52,7 +52,7 @@ impl Trace {
         self.say(now, format_args!("{what} {numbers:?}"));
     }
 
-    /// For those who read: it is no part of the hash.
+    /// Adds a line of text, which does not affect the hash.
     pub fn say(&mut self, now: Mono, text: fmt::Arguments<'_>) {
         let line = || format!("{:>12.6} {text}", now.as_nanos() as f64 / 1e9);
         match self.words {
@@ -72,7 +72,7 @@ impl Trace {
         self.hash
     }
 
-    /// How many there were.
+    /// The number of events so far.
     pub fn events(&self) -> u64 {
         self.events
     }

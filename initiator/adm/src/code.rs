@@ -1,4 +1,4 @@
-//! Exit codes of `iscsiadm`, each with open-iscsi's words for it.
+//! The exit codes of `iscsiadm`, with open-iscsi's message for each.
 
 use initiator_engine::api::ErrorKind;
 
@@ -28,7 +28,7 @@ pub enum Code {
     FatalLogin = 19,
     NoDaemon = 20,
     NothingFound = 21,
-    /// No such session by its number; EINVAL, which open-iscsi gives in one place, is the same.
+    /// No session has the given ID. EINVAL, which open-iscsi returns in one place, has the same value.
     Sysfs = 22,
     HostNotFound = 23,
     Authentication = 24,
@@ -37,7 +37,7 @@ pub enum Code {
 }
 
 impl Code {
-    /// open-iscsi's words.
+    /// Returns open-iscsi's message for the code.
     pub fn text(self) -> &'static str {
         match self {
             Code::Done => "",
@@ -91,23 +91,23 @@ impl From<ErrorKind> for Code {
     }
 }
 
-/// Why something was not done: an exit code, and what it was.
+/// A failure, with its exit code and message.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{message}")]
 pub struct Fault {
     /// The exit code.
     pub code: Code,
-    /// What, where, and what would be right.
+    /// The message, which says what failed, where, and how to correct it.
     pub message: String,
 }
 
 impl Fault {
-    /// One of `code`.
+    /// Creates a failure with `code`.
     pub fn new(code: Code, message: impl Into<String>) -> Fault {
         Fault { code, message: message.into() }
     }
 
-    /// Something that was asked for makes no sense.
+    /// Creates a failure for an invalid argument or setting.
     pub fn invalid(message: impl Into<String>) -> Fault {
         Fault::new(Code::Invalid, message)
     }

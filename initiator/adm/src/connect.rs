@@ -1,4 +1,4 @@
-//! What the node daemon needs to know of a record to make its sessions.
+//! Converts a record into the parameters from which the node daemon creates its sessions.
 
 use std::net::IpAddr;
 use std::path::Path;
@@ -11,7 +11,7 @@ use initiator_records::{Discovery, Iface, InitiatorName, Node};
 
 use crate::code::{Code, Fault};
 
-/// The most sessions that one record may ask for.
+/// The maximum number of sessions per record.
 const SESSIONS_MAX: i32 = 64;
 
 /// One [`Connect`] for each session that `node.session.nr_sessions` asks for.
@@ -24,7 +24,7 @@ pub fn sessions(node: &Node, names: &InitiatorName) -> Result<Vec<Connect>, Faul
     (0..count).map(|n| session(node, names, u16::try_from(n).unwrap_or(0))).collect()
 }
 
-/// The session of `node` with this qualifier; sessions of the same initiator, target and portal differ by it.
+/// Returns the session of `node` with this qualifier, which distinguishes sessions with the same initiator, target and portal.
 pub fn session(node: &Node, names: &InitiatorName, qualifier: u16) -> Result<Connect, Fault> {
     let (session, conn) = (&node.session, &node.conn);
     let text = |key: &str, value: &dyn Value| (key.to_owned(), value.text());
@@ -59,7 +59,7 @@ pub fn session(node: &Node, names: &InitiatorName, qualifier: u16) -> Result<Con
     })
 }
 
-/// The discovery of `record`, through `iface`.
+/// Returns the discovery session for `record` through `iface`.
 pub fn discovery(record: &Discovery, iface: &Iface, names: &InitiatorName) -> Result<Connect, Fault> {
     let (account, target_account) = accounts(&record.auth, "discovery.sendtargets.auth")?;
     let segment = record.max_recv_data_segment_length.to_string();
@@ -106,7 +106,7 @@ fn common(host: &str, port: i32, iface: &Iface, names: &InitiatorName) -> Result
     })
 }
 
-/// The network device: by its name, or by its hardware address.
+/// Finds the iface's network device, by name or by hardware address.
 fn device(iface: &Iface) -> Result<Option<String>, Fault> {
     let named = |text: &str| text != "default";
     if let Some(name) = iface.device.given().filter(|n| named(n)) {

@@ -1,4 +1,4 @@
-//! Questions to the node daemon. Each has a time in which it is answered.
+//! Requests to the node daemon, each with a timeout.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::mpsc;
@@ -12,12 +12,12 @@ use serde::de::DeserializeOwned;
 
 use crate::code::{Code, Fault};
 
-/// Questions at a time.
+/// The maximum number of concurrent requests.
 const AT_ONCE: usize = 32;
-/// What a daemon may take beyond the times that a question has by itself.
+/// The time allowed for the daemon in addition to a request's own timeouts.
 const MARGIN: Duration = Duration::from_secs(10);
 
-/// Asks `op` with `body`, and waits at most `limit`.
+/// Sends `op` with `body`, and waits at most `limit`.
 pub fn ask<T: DeserializeOwned>(
     root: &Root,
     op: &str,
@@ -44,18 +44,19 @@ fn fault(e: &CallError) -> Fault {
     Fault::new(code, e.to_string())
 }
 
-/// How long a login or a discovery may take: each attempt its time.
+/// Returns the timeout for a login or discovery, which allows the full login timeout for every attempt.
 pub fn patience(connect: &Connect) -> Duration {
     let attempts = connect.limits.initial_login_retry_max.saturating_add(1).min(1000);
     Duration::from_secs(u64::from(connect.limits.login_timeout.max(1))) * attempts + MARGIN
 }
 
-/// How long a logout may take.
+/// Returns the timeout for a logout.
 pub fn patience_of_logout(connect: &Connect) -> Duration {
     Duration::from_secs(u64::from(connect.limits.logout_timeout)) + MARGIN
 }
 
-/// Does `work` on all of `jobs`, many at a time, and tells the ends in their order, each as soon as those before it are told.
+/// Runs `work` on all `jobs` concurrently. Passes the results to `tell` in job order, each as soon as all earlier ones have been
+/// passed.
 pub fn at_once<J: Sync, T: Send>(
     jobs: &[J],
     work: &(impl Fn(&J) -> Result<T, Fault> + Sync),
@@ -71,7 +72,7 @@ pub fn at_once<J: Sync, T: Send>(
                     let at = next.fetch_add(1, Ordering::Relaxed);
                     jobs.get(at).zip(done.get(at))
                 } {
-                    // Nobody hears it where the command ends before.
+                    // The receiver is gone if the command has ended early.
                     let _ = done.send(work(job));
                 }
             });

@@ -1,11 +1,11 @@
-//! `iscsi-iname`: a new name for an initiator.
+//! `iscsi-iname`, which generates an initiator name.
 
 use tool::getopt::{Grammar, Item, Long, parse};
 
 use crate::Terminal;
 
 pub(crate) const PREFIX: &str = "iqn.2016-04.com.open-iscsi";
-/// Bytes of a prefix: a name has 223, of which a colon and twelve digits follow.
+/// The maximum length of a prefix. A name has at most 223 bytes, including the colon and twelve digits that follow the prefix.
 const PREFIX_BYTES_MAX: usize = 210;
 
 const GRAMMAR: Grammar = Grammar {
@@ -14,7 +14,7 @@ const GRAMMAR: Grammar = Grammar {
     whole: &[],
 };
 
-/// Runs `iscsi-iname`; gives its exit code.
+/// Runs `iscsi-iname` and returns its exit code.
 pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
     let parsed = parse(args, &GRAMMAR);
     let (mut prefix, mut before) = (PREFIX.to_owned(), "");
@@ -45,7 +45,7 @@ pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
     }
 }
 
-/// A name that no other initiator has.
+/// Generates a unique initiator name.
 pub(crate) fn new_name(prefix: &str) -> std::io::Result<String> {
     let mut random = [0u8; 6];
     rustix::rand::getrandom(&mut random, rustix::rand::GetRandomFlags::empty())?;

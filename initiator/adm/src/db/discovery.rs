@@ -7,10 +7,10 @@ use initiator_records::{Discovery, Record};
 
 use super::{Database, DbError, Lock, names, part, read};
 
-/// A portal, as the folder's name has it, and its record.
+/// A portal, as written in its directory's name, and its record.
 pub type Listed = (String, Result<Discovery, DbError>);
 
-/// The folder and the file of each method.
+/// Returns the directory and file name for a discovery method.
 fn place(method: Method) -> (&'static str, &'static str) {
     match method {
         Method::SendTargets => ("send_targets", "st_config"),
@@ -28,10 +28,10 @@ impl Database {
         Ok(self.dir.join(place(method).0).join(format!("{},{port}", part(address)?)))
     }
 
-    /// The record for a portal; none where there is none.
+    /// Returns the record for a portal, if there is one.
     pub fn discovery(&self, method: Method, address: &str, port: i32) -> Result<Option<Discovery>, DbError> {
         let dir = self.discovery_path(method, address, port)?;
-        // Before there were links beside it, the record was a file in place of the folder.
+        // In the old layout, which had no links, the record was a file in place of the directory.
         let path = if dir.is_dir() { dir.join(place(method).1) } else { dir };
         let Some(text) = read(&path)? else { return Ok(None) };
         Discovery::parse(&text).map(Some).map_err(|source| DbError::Line { path, source })
@@ -42,7 +42,7 @@ impl Database {
         let mut records = Vec::new();
         for name in names(&self.dir.join(place(method).0))? {
             let Some((address, port)) = name.split_once(',') else { continue };
-            // Links of an old open-iscsi have more parts.
+            // Links from old open-iscsi versions have more fields.
             let Ok(port) = port.parse() else { continue };
             if let Some(record) = self.discovery(method, address, port).transpose() {
                 records.push((name, record));
@@ -60,7 +60,7 @@ impl Database {
         self.put(lock, &dir.join(place(record.method).1), &record.write())
     }
 
-    /// Removes a record with its links. The nodes that it found are the caller's.
+    /// Removes a record and its links. The caller is responsible for the node records that it discovered.
     pub fn remove_discovery(
         &self,
         lock: &Lock,

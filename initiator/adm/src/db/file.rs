@@ -1,4 +1,4 @@
-//! Files that are there whole or not at all.
+//! Atomic, durable replacement of database files.
 
 use std::collections::BTreeSet;
 use std::fs::{DirBuilder, File, OpenOptions};
@@ -6,40 +6,42 @@ use std::io::{self, Write};
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
-/// What a file is called until it is complete, with a number. open-iscsi looks at no such name where this stands.
+/// The prefix of temporary file names, which is followed by a number. open-iscsi ignores such names in these directories.
 const NEW: &str = ".plinth-new";
-/// Files and folders that are synced one by one: each takes milliseconds, and more are done sooner by their file system as a whole.
+/// The maximum number of files and directories that are synced individually. Each takes milliseconds, so beyond this it is faster
+/// to sync the whole file system.
 const SINGLY_MAX: usize = 16;
 
-/// Files that wait to take their places together. What is written so far is in the folder `staging`, where open-iscsi does not take it
-/// for a record; whatever happens, the old files are there or the new ones. Under the database's lock alone: names are used again.
+/// Files that are staged to be renamed into place together. Until then they are in the directory `staging`, in which open-iscsi
+/// does not mistake them for records. After any failure, each file is either the old or the new version. Use this only under the
+/// database lock, because temporary names are reused.
 #[derive(Debug)]
 pub struct Staged {
     staging: PathBuf,
-    /// Files that were put so far.
+    /// The number of files staged so far.
     count: usize,
     files: Vec<(PathBuf, PathBuf)>,
     links: Vec<(PathBuf, PathBuf)>,
-    /// Folders in which something was done.
+    /// The directories that were modified.
     touched: BTreeSet<PathBuf>,
 }
 
 impl Staged {
-    /// Nothing yet. `staging` is a folder on the file system of most files.
+    /// Creates an empty set. `staging` is a directory on the file system that holds most of the files.
     pub fn new(staging: &Path) -> Staged {
         let staging = staging.to_owned();
         Staged { staging, count: 0, files: Vec::new(), links: Vec::new(), touched: BTreeSet::new() }
     }
 
-    /// Remembers a folder in which something was done.
+    /// Records that a directory was modified.
     pub fn touch(&mut self, dir: &Path) {
         self.touched.insert(dir.to_owned());
     }
 
-    /// Puts `text` at `path`, in the end.
+    /// Stages `text` as the new content of `path`.
     pub fn put(&mut self, path: &Path, text: &str) -> io::Result<()> {
         let parent = path.parent().unwrap_or(&self.staging);
-        // The folder of records may be a file system of its own.
+        // The records' directory may be on a separate file system.
         let near = std::fs::metadata(parent)?.dev() == std::fs::metadata(&self.staging)?.dev();
         let staging = if near { &self.staging } else { parent };
         let new = staging.join(format!("{NEW}-{}", self.count));
@@ -50,12 +52,12 @@ impl Staged {
         let written = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&new);
         let written = written.and_then(|mut file| file.write_all(text.as_bytes()));
         self.touched.insert(parent.to_owned());
-        // What was not finished is taken away with the rest.
+        // Record the file even if the write failed, so that it is cleaned up with the others.
         self.files.push((new, path.to_owned()));
         written
     }
 
-    /// Puts nothing at `path` after all.
+    /// Unstages the file for `path`.
     pub fn forget(&mut self, path: &Path) -> io::Result<()> {
         match self.files.iter().position(|(_, at)| at == path) {
             Some(place) => gone(std::fs::remove_file(self.files.remove(place).0)),
@@ -63,13 +65,13 @@ impl Staged {
         }
     }
 
-    /// Makes a symbolic link at `at`, in the end.
+    /// Stages a symbolic link at `at`.
     pub fn link(&mut self, to: PathBuf, at: PathBuf) {
         self.touched.extend(at.parent().map(Path::to_owned));
         self.links.push((to, at));
     }
 
-    /// Gives everything its place, for good. An error names the path that it is about.
+    /// Moves everything into place and makes it durable. An error includes the affected path.
     pub fn settle(mut self) -> Result<(), (PathBuf, io::Error)> {
         let at = |path: &Path| {
             let path = path.to_owned();
@@ -94,7 +96,7 @@ impl Staged {
 }
 
 impl Drop for Staged {
-    /// A command that failed changes nothing.
+    /// Removes the staged files, so that a failed command changes nothing.
     fn drop(&mut self) {
         for (new, _) in &self.files {
             let _ = std::fs::remove_file(new);
@@ -102,7 +104,7 @@ impl Drop for Staged {
     }
 }
 
-/// Takes away what a command left that was killed.
+/// Removes the temporary files of a command that was killed.
 fn sweep(staging: &Path) -> io::Result<()> {
     for entry in std::fs::read_dir(staging)? {
         let entry = entry?;
@@ -113,7 +115,7 @@ fn sweep(staging: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Makes files or folders last. One that was removed is remembered by the folder above it.
+/// Syncs files or directories. Missing ones are skipped, because syncing the parent directory persists their removal.
 fn sync<'a>(
     all: impl ExactSizeIterator<Item = &'a Path>,
     staging: &Path,
@@ -136,12 +138,12 @@ fn sync<'a>(
     Ok(())
 }
 
-/// Whether the file at `path` has this text already.
+/// Whether the file at `path` already contains `text`.
 pub fn holds(path: &Path, text: &str) -> bool {
     std::fs::read(path).is_ok_and(|old| old == text.as_bytes())
 }
 
-/// Makes `dir` and what is missing above it; `touched` hears of the folders that have something new.
+/// Creates `dir` and any missing parents. `touched` is called for each directory that gains an entry.
 pub fn make_dir(dir: &Path, touched: &mut dyn FnMut(&Path)) -> io::Result<()> {
     if dir.is_dir() {
         return Ok(());
@@ -156,7 +158,7 @@ pub fn make_dir(dir: &Path, touched: &mut dyn FnMut(&Path)) -> io::Result<()> {
     Ok(())
 }
 
-/// That something is not there is no failure to remove it.
+/// Treats the removal of a missing file as a success.
 pub fn gone(removed: io::Result<()>) -> io::Result<()> {
     match removed {
         Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(()),
@@ -186,7 +188,7 @@ mod tests {
         assert!(holds(&path, "old"));
         put(&path, "new").settle().unwrap();
         assert!(holds(&path, "new"));
-        // A folder of the name stands in the way of the rename, as a full disk stands in the way of the write.
+        // A directory with that name makes the rename fail, just as a full disk would make the write fail.
         std::fs::create_dir(dir.join("taken")).unwrap();
         assert_eq!(put(&dir.join("taken"), "x").settle().unwrap_err().0, dir.join("taken"));
         let mut many = Staged::new(root.path());

@@ -8,7 +8,7 @@ use initiator_records::{Iface, Record};
 
 use super::{Database, DbError, Lock, file, names, part, read};
 
-/// Interfaces that are there without a record.
+/// The interfaces that exist without a record.
 pub const BUILT_IN: [&str; 2] = [DEFAULT, "iser"];
 
 impl Database {
@@ -16,7 +16,7 @@ impl Database {
         Ok(self.dir.join("ifaces").join(part(name)?))
     }
 
-    /// The interface of this name; none where there is none.
+    /// Returns the interface with this name, if there is one.
     pub fn iface(&self, name: &str) -> Result<Option<Iface>, DbError> {
         if BUILT_IN.contains(&name) {
             return Ok(Some(built_in(name)));
@@ -24,12 +24,12 @@ impl Database {
         let path = self.iface_path(name)?;
         let Some(text) = read(&path)? else { return Ok(None) };
         let mut iface = Iface::parse(&text).map_err(|source| DbError::Line { path, source })?;
-        // open-iscsi finds it by the file's name, too.
+        // open-iscsi also identifies an interface by its file name.
         iface.name = Text::new(name).map_err(|_| DbError::Name(name.to_owned()))?;
         Ok(Some(iface))
     }
 
-    /// The names of the records, without those that are built in.
+    /// Returns the names of the records, excluding the built-in interfaces.
     pub fn iface_names(&self) -> Result<Vec<String>, DbError> {
         let mut all = names(&self.dir.join("ifaces"))?;
         all.retain(|n| n != "iface.example" && !BUILT_IN.contains(&n.as_str()));
@@ -49,14 +49,14 @@ impl Database {
         Ok(())
     }
 
-    /// Makes the folder: open-iscsi does so whenever it is asked for interfaces.
+    /// Creates the ifaces directory, as open-iscsi does whenever it lists interfaces.
     pub fn make_iface_dir(&self) -> Result<(), DbError> {
         let dir = self.dir.join("ifaces");
         file::make_dir(&dir, &mut |_| ()).map_err(DbError::system("make", &dir))
     }
 }
 
-/// An interface without a record: its transport has its name, but for [`DEFAULT`].
+/// Returns a built-in interface. Except for [`DEFAULT`], its transport has the same name.
 fn built_in(name: &str) -> Iface {
     let mut iface = Iface::usual();
     if name != DEFAULT {

@@ -1,9 +1,8 @@
-//! The database's lock, as open-iscsi takes it: `lock.write` is a hard link to `lock` and stands for as long as somebody
-//! holds it.
+//! The database lock, compatible with open-iscsi: `lock.write` is a hard link to `lock` that exists while the lock is held.
 //!
-//! open-iscsi leaves the link behind when it is killed, and everybody then waits 30 seconds each time. Here an flock(2) on
-//! `lock`, which ends with its process, comes first; so a link that is found with the flock in hand is a stock tool's or a dead
-//! process's, and when it is more than ten seconds old it is taken over.
+//! If open-iscsi is killed, it leaves the link behind, and every later command waits 30 seconds. This implementation first takes
+//! an flock(2) on `lock`, which is released when its process exits. A link that exists while the flock is held therefore belongs
+//! to a stock tool or a dead process. It is taken over once it is more than ten seconds old.
 
 use std::cell::{RefCell, RefMut};
 use std::fs::{DirBuilder, File, OpenOptions};
@@ -17,35 +16,35 @@ use rustix::fs::{FlockOperation, flock};
 
 use super::file::Staged;
 
-/// Where the lock is, below the root.
+/// The lock's directory, below the configuration root.
 const DIR: &str = "/run/lock/iscsi";
-/// How long anybody waits for it, as in open-iscsi.
+/// The timeout for acquiring the lock, as in open-iscsi.
 const WAIT: Duration = Duration::from_secs(30);
-/// No command holds it for so long.
+/// The age at which a link is stale, because no command holds the lock this long.
 const STALE: Duration = Duration::from_secs(10);
 const PAUSE: Duration = Duration::from_millis(10);
 
-/// The lock is held while this lives.
+/// A guard that holds the database lock until it is dropped.
 #[derive(Debug)]
 pub struct Lock {
     link: PathBuf,
     _file: File,
-    /// What was done under it, and lasts from [`super::Database::settle`] on.
+    /// The changes made under the lock, which [`super::Database::settle`] makes durable.
     staged: RefCell<Staged>,
 }
 
-/// Why there is no lock.
+/// The reason why the lock could not be acquired.
 #[derive(Debug, thiserror::Error)]
 pub enum LockError {
-    /// The files cannot be made.
+    /// The lock files could not be created.
     #[error("Could not lock discovery DB: {path}: {source}", path = path.display())]
     System {
         /// The file.
         path: PathBuf,
-        /// The system's reason.
+        /// The underlying error.
         source: io::Error,
     },
-    /// Somebody has it.
+    /// Another process holds the lock.
     #[error(
         "Could not lock discovery DB within {} s: another iscsiadm holds {}", WAIT.as_secs(), path.display()
     )]
@@ -56,17 +55,17 @@ pub enum LockError {
 }
 
 impl Lock {
-    /// Takes the lock of `root`'s database, which is in `database`.
+    /// Acquires the lock of `root`'s database, which is in the directory `database`.
     pub fn take(root: &Root, database: &Path) -> Result<Lock, LockError> {
         Lock::take_within(&root.join(DIR), database, WAIT, STALE)
     }
 
-    /// Remembers a folder in which something was done.
+    /// Records that a directory was modified.
     pub(super) fn touch(&self, dir: &Path) {
         self.staged().touch(dir);
     }
 
-    /// What is to take its place.
+    /// Returns the staged changes.
     pub(super) fn staged(&self) -> RefMut<'_, Staged> {
         self.staged.borrow_mut()
     }
@@ -115,12 +114,12 @@ impl Lock {
 
 impl Drop for Lock {
     fn drop(&mut self) {
-        // Where it cannot be removed, the next one finds it stale.
+        // If the link cannot be removed, the next command treats it as stale.
         let _ = std::fs::remove_file(&self.link);
     }
 }
 
-/// Making a link changes the file's ctime.
+/// Returns the link's age, using the ctime that creating a link updates.
 fn age(link: &Path) -> Duration {
     let Ok(of) = std::fs::symlink_metadata(link) else { return Duration::ZERO };
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
@@ -141,7 +140,7 @@ mod tests {
         assert!(matches!(take(Duration::ZERO), Err(LockError::TimedOut { .. })), "a living holder keeps it");
         drop(held);
         assert!(!dir.path().join("lock.write").exists());
-        // As a killed process leaves it, or as a stock tool holds it.
+        // Create the link that a killed process would leave behind, or that a stock tool would hold.
         std::fs::hard_link(dir.path().join("lock"), dir.path().join("lock.write")).unwrap();
         assert!(matches!(take(STALE), Err(LockError::TimedOut { .. })));
         std::thread::sleep(Duration::from_millis(1100));

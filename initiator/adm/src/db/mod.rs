@@ -1,4 +1,4 @@
-//! open-iscsi's record database, in its own layout, so that both tools can have the same one:
+//! open-iscsi's record database, in the same layout, so that both tools can share it:
 //!
 //! ```text
 //!   /etc/iscsi/iscsid.conf, initiatorname.iscsi
@@ -10,7 +10,8 @@
 //!   /etc/iscsi/ifaces/IFACE                                an interface record
 //! ```
 //!
-//! Changes need the [`Lock`], and are there for good after [`Database::settle`]. A record is replaced whole; a name that comes from a network makes one file name or none.
+//! Changes require the [`Lock`], and are durable after [`Database::settle`]. A record is replaced atomically. A name that comes
+//! from the network either forms exactly one path component, or is rejected.
 
 mod discovery;
 mod file;
@@ -28,28 +29,28 @@ pub use iface::BUILT_IN;
 pub use lock::{Lock, LockError};
 pub use node::{Broken, Link, Nodes, Stored, distinct};
 
-/// The database, below the root.
+/// The database's directory, below the configuration root.
 const DIR: &str = "/etc/iscsi";
-/// Bytes of a file that is read: a record has about 4 KiB, iscsid.conf 14.
+/// The maximum size of a file that is read. A record has about 4 KiB, and iscsid.conf about 14 KiB.
 const FILE_BYTES_MAX: u64 = 1 << 20;
 
-/// What is wrong with the database.
+/// A database error.
 #[derive(Debug, thiserror::Error)]
 pub enum DbError {
-    /// Somebody else has the lock, or it cannot be taken.
+    /// Another process holds the lock, or it cannot be acquired.
     #[error(transparent)]
     Lock(#[from] LockError),
     /// A file cannot be read or written.
     #[error("Could not {what} {path}: {source}", path = path.display())]
     System {
-        /// `read`, `write`, ...
+        /// The operation that failed, such as `read` or `write`.
         what: &'static str,
         /// The file.
         path: PathBuf,
-        /// The system's reason.
+        /// The underlying error.
         source: io::Error,
     },
-    /// A file has a line that makes no sense.
+    /// A file contains an invalid line.
     #[error("{path}: {source}", path = path.display())]
     Line {
         /// The file.
@@ -57,7 +58,7 @@ pub enum DbError {
         /// The line, and what is wrong with it.
         source: LineError,
     },
-    /// A name that no file can have.
+    /// A name is not valid as a file name.
     #[error(
         "{0:?} cannot name a record: a name has 1 to 255 bytes, begins with no dot, and has neither `/` nor `,` nor blanks"
     )]
@@ -71,7 +72,7 @@ impl DbError {
     }
 }
 
-/// The database below a root.
+/// The record database below a configuration root.
 #[derive(Clone, Debug)]
 pub struct Database {
     root: Root,
@@ -79,7 +80,7 @@ pub struct Database {
 }
 
 impl Database {
-    /// The one of `root`.
+    /// Returns the database of `root`.
     pub fn new(root: &Root) -> Database {
         Database { root: root.clone(), dir: root.join(DIR) }
     }
@@ -89,7 +90,7 @@ impl Database {
         Ok(Lock::take(&self.root, &self.dir)?)
     }
 
-    /// `iscsid.conf`; without the file the defaults that are built in.
+    /// Reads `iscsid.conf`, or returns the built-in defaults if it does not exist.
     pub fn config(&self) -> Result<Config, DbError> {
         let path = self.dir.join("iscsid.conf");
         match read(&path)? {
@@ -98,13 +99,14 @@ impl Database {
         }
     }
 
-    /// The lines of `iscsid.conf` that have no effect, each with the file's name.
+    /// Returns the lines of `iscsid.conf` that have no effect, each prefixed with the file's path.
     pub fn unknown_settings(&self, config: &Config) -> Vec<String> {
         let path = self.dir.join("iscsid.conf");
         config.unknown.iter().map(|line| format!("{}: {line}", path.display())).collect()
     }
 
-    /// `initiatorname.iscsi`; none without the file. Where that asks for a name to be made, it is made, once.
+    /// Reads `initiatorname.iscsi`, or returns `None` if it does not exist. If the file requests a generated name, generates and
+    /// stores one, once.
     pub fn initiator(&self) -> Result<Option<InitiatorName>, DbError> {
         match self.read_initiator()? {
             Some((text, names)) if names.generate && names.name.is_empty() => {
@@ -127,14 +129,14 @@ impl Database {
         }
     }
 
-    /// Puts a new name into the line that asks for one.
+    /// Replaces the `GenerateName` line with a new initiator name.
     fn generate_initiator(&self, before: &str) -> Result<InitiatorName, DbError> {
         let lock = self.lock()?;
         let path = self.initiator_path();
         if let Some((text, names)) = self.read_initiator()?
             && text != before
         {
-            // Somebody else did it meanwhile.
+            // Another process has generated the name in the meantime.
             return Ok(names);
         }
         let name = crate::iname::new_name(crate::iname::PREFIX)
@@ -149,7 +151,8 @@ impl Database {
         InitiatorName::parse(&text).map_err(|source| DbError::Line { path, source })
     }
 
-    /// A folder of the database as a link names it: without the root, so that the tree can move.
+    /// Returns a database directory's path for use as a link target. It omits the configuration root, so that the tree can be
+    /// moved.
     fn as_linked(&self, path: &Path) -> PathBuf {
         Path::new(DIR).join(path.strip_prefix(&self.dir).unwrap_or(path))
     }
@@ -163,8 +166,8 @@ impl Database {
         lock.staged().put(path, text).map_err(DbError::system("write", path))
     }
 
-    /// Gives what was put under `lock` its place, makes everything last that was done, and gives the lock back. Nothing is told to
-    /// be done before.
+    /// Moves the files staged under `lock` into place, makes all changes durable, and releases the lock. Do not report success
+    /// before this returns.
     pub fn settle(&self, lock: Lock) -> Result<(), DbError> {
         let staged = std::mem::replace(&mut *lock.staged(), file::Staged::new(&self.dir));
         let done = staged.settle().map_err(|(path, e)| DbError::system("write", &path)(e));
@@ -173,7 +176,7 @@ impl Database {
     }
 }
 
-/// A file's text; none where there is no such file.
+/// Reads a file as text. Returns `None` if it does not exist.
 fn read(path: &Path) -> Result<Option<String>, DbError> {
     use std::io::Read;
     let opened = match std::fs::File::open(path) {
@@ -194,11 +197,11 @@ fn read(path: &Path) -> Result<Option<String>, DbError> {
         return Err(DbError::system("read", path)(source));
     }
     let text = String::from_utf8_lossy(&bytes).into_owned();
-    // Lines may end as on any system.
+    // Accept the line endings of any operating system.
     Ok(Some(if text.contains('\r') { text.replace("\r\n", "\n").replace('\r', "\n") } else { text }))
 }
 
-/// The names in a folder, sorted, without hidden ones; none where there is no such folder.
+/// Returns the sorted names in a directory, without hidden ones. A missing directory counts as empty.
 fn names(dir: &Path) -> Result<Vec<String>, DbError> {
     let entries = match std::fs::read_dir(dir) {
         Err(e) if matches!(e.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory) => {
@@ -217,7 +220,7 @@ fn names(dir: &Path) -> Result<Vec<String>, DbError> {
     Ok(names)
 }
 
-/// Checks one part of a file name. Commas part the parts.
+/// Validates one field of a file name. Commas separate the fields.
 fn part(name: &str) -> Result<&str, DbError> {
     let bad = |c: char| matches!(c, '/' | ',') || c.is_control() || c.is_whitespace();
     if name.is_empty() || name.len() > 255 || name.starts_with('.') || name.contains(bad) {

@@ -15,15 +15,16 @@ use super::{Database, DbError, Lock, file, names, part, read};
 /// A node record with its file.
 #[derive(Clone, Debug)]
 pub struct Stored {
-    /// Where it is.
+    /// The path of the record's file.
     pub path: PathBuf,
-    /// What it says.
+    /// The record's settings.
     pub node: Node,
-    /// Its file is empty, as a power loss leaves it: what it says is its place, and the rest is as by default.
+    /// Whether the file is empty, as after a power loss. The record is then derived from the path, with defaults for everything
+    /// else.
     pub empty: bool,
 }
 
-/// What the name of a link to a record says.
+/// The fields in the name of a link to a record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[allow(missing_docs)]
 pub struct Link<'a> {
@@ -35,7 +36,7 @@ pub struct Link<'a> {
 }
 
 impl<'a> Link<'a> {
-    /// None where it is no link's name.
+    /// Parses a link's name. Returns `None` if it is not one.
     fn parse(name: &'a str) -> Option<Link<'a>> {
         let mut parts = name.rsplitn(5, ',');
         let (iface, group, port) = (parts.next()?, parts.next()?, parts.next()?);
@@ -53,16 +54,16 @@ impl<'a> Link<'a> {
 /// Node records.
 #[derive(Debug, Default)]
 pub struct Nodes {
-    /// Those that can be read, by target, portal and interface.
+    /// The readable records, sorted by target, portal and interface.
     pub good: Vec<Stored>,
-    /// The others.
+    /// The unreadable records.
     pub broken: Vec<Broken>,
 }
 
-/// A record that cannot be read, and what its file's place says of it.
+/// An unreadable record, with the fields that its path provides.
 #[derive(Debug)]
 pub struct Broken {
-    /// Where it is.
+    /// The path of the record's file.
     pub path: PathBuf,
     /// What is wrong.
     pub error: DbError,
@@ -75,7 +76,7 @@ pub struct Broken {
 }
 
 impl Database {
-    /// Every node record, or those of one target. One that is broken takes nothing from the others.
+    /// Loads all node records, or those of one target. A broken record does not affect the others.
     pub fn nodes(&self, target: Option<&str>) -> Result<Nodes, DbError> {
         let mut nodes = Nodes::default();
         let top = self.dir.join("nodes");
@@ -99,7 +100,7 @@ impl Database {
         Ok(nodes)
     }
 
-    /// A target's name as its records have it: capital letters are kept, and mean nothing else than small ones.
+    /// Returns a target's name as its records spell it. Records preserve case, but names are compared case-insensitively.
     pub fn spelled(&self, target: &str) -> String {
         let top = self.dir.join("nodes");
         if part(target).is_ok_and(|name| top.join(name).is_dir()) {
@@ -110,7 +111,8 @@ impl Database {
         names(&top).ok().and_then(|all| all.into_iter().find(is_it)).unwrap_or_else(|| target.to_owned())
     }
 
-    /// The records that a discovery found and that `keep` does not want, by the links beside its record.
+    /// Returns the records that a discovery found, except those that `keep` accepts. They are located through the links next to
+    /// the discovery record.
     pub fn found_by(
         &self,
         method: Method,
@@ -123,13 +125,13 @@ impl Database {
         for link in links.iter().filter_map(|name| Link::parse(name)).filter(|link| !keep(link)) {
             let portal = format!("{},{},{}", link.address, link.port, link.group);
             let path = self.dir.join("nodes").join(link.target).join(portal).join(link.iface);
-            // One that is broken has its own way out, and a link to nothing harms nobody.
+            // Skip broken records, which are removed separately, and dangling links, which are harmless.
             found.extend(read_node(&path));
         }
         Ok(found)
     }
 
-    /// Where `node` has its file.
+    /// Returns the path of the file for `node`.
     fn node_path(&self, node: &Node) -> Result<PathBuf, DbError> {
         let dir = self.dir.join("nodes").join(part(&node.name)?);
         let portal = format!("{},{}", part(&node.conn.address)?, node.conn.port);
@@ -139,7 +141,7 @@ impl Database {
         })
     }
 
-    /// Whether `node` can have a file.
+    /// Checks that `node` has a valid file name.
     pub fn check_node(&self, node: &Node) -> Result<(), DbError> {
         self.node_path(node).map(|_| ())
     }
@@ -149,7 +151,7 @@ impl Database {
         Ok(self.node_path(node)?.is_file())
     }
 
-    /// Adds `node`, in place of one for the same target, portal and interface.
+    /// Adds `node`, replacing any record for the same target, portal and interface.
     pub fn put_node(&self, lock: &Lock, node: &Node) -> Result<(), DbError> {
         let path = self.node_path(node)?;
         let text = node.write();
@@ -164,14 +166,14 @@ impl Database {
         self.make_link(lock, node, &path)
     }
 
-    /// Writes what was changed in a record.
+    /// Writes a modified record.
     pub fn update_node(&self, lock: &Lock, stored: &Stored) -> Result<(), DbError> {
         self.remove_untagged(lock, &stored.path, &stored.node)?;
         self.put(lock, &stored.path, &stored.node.write())
     }
 
-    /// A record without a portal group tag, as `-o new` makes it beside one that was discovered, ends when the other one is
-    /// written.
+    /// Removes the portal's record without a portal group tag when a tagged record is written. `-o new` creates such a record
+    /// alongside a discovered one.
     fn remove_untagged(&self, lock: &Lock, path: &Path, node: &Node) -> Result<(), DbError> {
         if node.tpgt == GROUP_UNKNOWN {
             return Ok(());
@@ -203,7 +205,7 @@ impl Database {
         self.remove_file(lock, &broken.path)
     }
 
-    /// Removes a record, the link to it, and the folders that are empty then.
+    /// Removes a record, the link to it, and any directories that become empty.
     pub fn remove_node(&self, lock: &Lock, stored: &Stored) -> Result<(), DbError> {
         self.remove_link(lock, &stored.node)?;
         self.remove_file(lock, &stored.path)
@@ -224,8 +226,8 @@ impl Database {
         Ok(())
     }
 
-    /// The link from where a record comes to its portal's folder; none for origins without one. open-iscsi makes none for a
-    /// record without a group either.
+    /// Returns the path of the link from a record's origin to its portal's directory, or `None` if that origin has no links. Like
+    /// open-iscsi, it also returns none for a record without a portal group tag.
     fn link_of(&self, node: &Node) -> Result<Option<PathBuf>, DbError> {
         let dir = match node.discovery_type {
             _ if node.tpgt == GROUP_UNKNOWN => return Ok(None),
@@ -243,7 +245,7 @@ impl Database {
             node.tpgt,
             part(&node.iface.name)?
         );
-        // A long name with a long address: the record is found without its link.
+        // A long target name and address can exceed the file name limit. The record is still found without its link.
         Ok((name.len() <= 255).then(|| dir.join(name)))
     }
 
@@ -308,7 +310,7 @@ fn read_node(path: &Path) -> Result<Stored, DbError> {
     Ok(stored(node, false))
 }
 
-/// What the place of a record's file says of it: `IQN/ADDRESS,PORT,TPGT/IFACE` or `IQN/ADDRESS,PORT`.
+/// Derives a record from its path, which is `IQN/ADDRESS,PORT,TPGT/IFACE` or `IQN/ADDRESS,PORT`.
 fn by_place(path: &Path) -> Option<Node> {
     let name = |path: &'_ Path| path.file_name().and_then(|n| n.to_str()).map(str::to_owned);
     let tagged = name(path.parent()?)?.contains(',');
@@ -323,8 +325,8 @@ fn by_place(path: &Path) -> Option<Node> {
     Some(node)
 }
 
-/// The records without those that lead to the same portal by the same interface as another one and lack its portal group tag:
-/// `-o new` after a discovery makes such a pair, which is one session.
+/// Drops each record without a portal group tag that has the same target, portal and interface as a tagged record. `-o new` after
+/// a discovery creates such a pair, which stands for one session.
 pub fn distinct(nodes: Vec<Stored>) -> Vec<Node> {
     let (tagged, untagged): (Vec<Node>, Vec<Node>) =
         nodes.into_iter().map(|s| s.node).partition(|n| n.tpgt != GROUP_UNKNOWN);
