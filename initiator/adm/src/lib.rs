@@ -1,8 +1,8 @@
 //! The initiator's commands, `iscsiadm` and `iscsi-iname`, and open-iscsi's record database.
 //!
-//! Each command is a function from its arguments (the first is the name it was called by) to its exit code; the one binary
-//! calls it. Options, texts and exit codes are open-iscsi's (docs/migration/open-iscsi.md has the differences). The node daemon reads the
-//! records of the sessions that it makes by itself with [`startup::wanted`].
+//! Each command is a function from its arguments, starting with the name it was invoked by, to its exit code. The Plinth binary
+//! calls it. Options, messages and exit codes match open-iscsi's (docs/migration/open-iscsi.md lists the differences). The node
+//! daemon uses [`startup::wanted`] to read the records of the sessions that it creates automatically.
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 
 pub mod code;
@@ -19,12 +19,12 @@ pub use iname::run as run_iscsi_iname;
 pub use iscsiadm::run as run_iscsiadm;
 pub use tool::Terminal;
 
-/// `iscsiadm`
+/// The entry point of `iscsiadm`.
 pub fn iscsiadm(args: &[OsString]) -> i32 {
     Terminal::run("iscsiadm", args, run_iscsiadm)
 }
 
-/// `iscsi-iname`
+/// The entry point of `iscsi-iname`.
 pub fn iscsi_iname(args: &[OsString]) -> i32 {
     Terminal::run("iscsi-iname", args, run_iscsi_iname)
 }

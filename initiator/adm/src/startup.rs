@@ -1,4 +1,4 @@
-//! What the node daemon does with the records when it starts.
+//! Selects the records that the node daemon logs in to when it starts.
 
 use base::Root;
 use initiator_engine::api::Connect;
@@ -10,22 +10,22 @@ use crate::code::Fault;
 use crate::connect;
 use crate::db::Database;
 
-/// The question of `iscsi.login`: where to, and whether its disks become block devices.
+/// The body of an `iscsi.login` request: the session's parameters, and whether its disks are attached as block devices.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Login {
-    /// The session.
+    /// The session's parameters.
     #[serde(flatten)]
     pub connect: Connect,
     /// `node.plinth.attach`.
     #[serde(default = "yes")]
     pub attach: bool,
-    /// `node.session.scan`: that happens at login, and as units come; else at a rescan alone.
+    /// `node.session.scan`: whether LUNs are picked up at login and as they appear, or only on a rescan.
     #[serde(default = "yes")]
     pub scan: bool,
 }
 
 impl Login {
-    /// A session of `node`.
+    /// Creates the login request for one session of `node`.
     pub fn of(node: &Node, connect: Connect) -> Login {
         Login { connect, attach: node.plinth.attach.on(), scan: node.session.scan == Scan::Auto }
     }
@@ -35,18 +35,18 @@ fn yes() -> bool {
     true
 }
 
-/// A record that asks for a session with the daemon, and what it asks for.
+/// A record that the daemon should log in to at startup, with its sessions.
 #[derive(Debug)]
 pub struct Wanted {
-    /// The record, for messages: `iqn... at 10.0.0.1:3260 by default`, or its file.
+    /// The record's description for messages: `iqn... at 10.0.0.1:3260 by default`, or its path.
     pub record: String,
-    /// `node.leading_login`: of the records with it, one session to a target is enough.
+    /// `node.leading_login`: among the records with this setting, one session per target is enough.
     pub leading: bool,
-    /// Its sessions, or why there can be none.
+    /// The record's sessions, or the error that prevents them.
     pub logins: Result<Vec<Login>, Fault>,
 }
 
-/// Which session of which record one is.
+/// Identifies one session of one node record.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Place {
     /// The target.
@@ -57,15 +57,15 @@ pub struct Place {
     pub port: u16,
     /// The iface record.
     pub iface: String,
-    /// Which of the record's sessions (`node.session.nr_sessions`).
+    /// The index among the record's sessions (`node.session.nr_sessions`).
     pub qualifier: u16,
 }
 
 impl Place {
-    /// Of a session; none of a discovery.
+    /// Returns the identity of a session, or `None` for a discovery session.
     pub fn of(connect: &Connect) -> Option<Place> {
         let Connect { target, host, port, iface, qualifier, .. } = connect;
-        // Names of hosts are the same in any letter case.
+        // Host names are case-insensitive.
         let (target, host) = (target.clone()?, host.to_ascii_lowercase());
         Some(Place { target, host, port: *port, iface: iface.clone(), qualifier: *qualifier })
     }
@@ -77,7 +77,7 @@ impl Place {
             && i32::from(self.port) == at.port
     }
 
-    /// The session as its record describes it now; none where there is none.
+    /// Returns the session as its record currently describes it, or `None` if the record no longer has that session.
     pub fn read(&self, root: &Root) -> Result<Option<Login>, Fault> {
         let db = Database::new(root);
         let nodes = {
@@ -92,8 +92,8 @@ impl Place {
     }
 }
 
-/// Every node record below `root` whose startup is automatic or onboot, or that is in `also`. A broken record is among them with its
-/// fault: it may have been meant to be. An error is one of the whole database.
+/// Returns every node record below `root` whose startup is `automatic` or `onboot`, or that is listed in `also`. Broken records
+/// are included with their errors, because they may have been meant to start. An error result concerns the whole database.
 pub fn wanted(root: &Root, also: &[Place]) -> Result<Vec<Wanted>, Fault> {
     let db = Database::new(root);
     let nodes = {
@@ -124,8 +124,8 @@ pub fn wanted(root: &Root, also: &[Place]) -> Result<Vec<Wanted>, Fault> {
     Ok(wanted)
 }
 
-/// Lines of `iscsid.conf` below `root` that have no effect, each with the file's name. An error of the file itself is told by
-/// whoever needs it.
+/// Returns the lines of `iscsid.conf` below `root` that have no effect, each prefixed with the file's path. If the file cannot be
+/// loaded, the code that needs it reports the error.
 pub fn unknown_settings(root: &Root) -> Vec<String> {
     let db = Database::new(root);
     db.config().map_or_else(|_| Vec::new(), |config| db.unknown_settings(&config))

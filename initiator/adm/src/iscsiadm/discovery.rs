@@ -1,4 +1,4 @@
-//! Discovery modes: the records of portals, and asking them for targets.
+//! The discovery modes: manage discovery records, and query portals for targets.
 
 use std::collections::HashSet;
 
@@ -20,7 +20,7 @@ const PORTAL: &str = "Please specify portal as <ipaddr>[:<ipport>]";
 const SLP: &str = "SLP discovery is not fully implemented yet.";
 
 impl Adm<'_, '_> {
-    /// `-m discovery`: what is asked for is done with the configuration's settings, which the record has afterwards.
+    /// `-m discovery`: runs a discovery with the settings from iscsid.conf, which are then stored in the record.
     pub(super) fn discovery(&mut self) -> Done {
         let op = self.options.op;
         match self.options.kind {
@@ -60,7 +60,7 @@ impl Adm<'_, '_> {
         }
     }
 
-    /// `-m discoverydb`: records are made, changed and used as they are.
+    /// `-m discoverydb`: creates and updates records, and runs a discovery with a record's own settings.
     pub(super) fn discovery_db(&mut self) -> Done {
         let (op, discover) = (self.options.op, self.options.discover);
         let (method, port) = match self.options.kind {
@@ -157,7 +157,7 @@ impl Adm<'_, '_> {
         Ok(self.db.settle(lock)?)
     }
 
-    /// Removes a record and the nodes that it found, but for those that a session uses.
+    /// Removes a discovery record and the node records that it found. Fails if a session uses one of them.
     fn delete_discovery(&mut self, record: &Discovery) -> Done {
         let busy = Busy::of(&self.sessions()?);
         let lock = self.db.lock()?;
@@ -173,7 +173,7 @@ impl Adm<'_, '_> {
         Ok(self.db.settle(lock)?)
     }
 
-    /// All records; from level 1 on with what they found.
+    /// Lists all discovery records. From print level 1, includes the nodes that each one found.
     fn list_discoveries(&mut self) -> Done {
         let mut records = Vec::new();
         for method in [Method::SendTargets, Method::Isns] {
@@ -206,7 +206,7 @@ impl Adm<'_, '_> {
         if records.is_empty() { Err(Stop::Said(Code::NothingFound)) } else { Ok(()) }
     }
 
-    /// Asks the portal, and brings the node records to what it answers; `keep` writes the discovery record before.
+    /// Queries the portal, and updates the node records from its reply. With `keep`, writes the discovery record first.
     fn discover(&mut self, record: &Discovery, keep: bool) -> Done {
         let ifaces = self.discovery_ifaces()?;
         let op = match self.options.op {
@@ -230,7 +230,7 @@ impl Adm<'_, '_> {
                         self.error("can not connect to iSCSI daemon (111)!");
                     }
                     self.error(&fault.message);
-                    // By another interface the portal may be reached.
+                    // The portal may still be reachable through another interface.
                     let goes_on = matches!(fault.code, Code::Transport | Code::TransportTimeout);
                     if !goes_on || ifaces.len() == 1 {
                         let text = format!("Could not perform SendTargets discovery: {}", fault.code.text());
@@ -251,7 +251,8 @@ impl Adm<'_, '_> {
         Ok(())
     }
 
-    /// The interfaces to ask through: those that are named, or all that have a record, or the one that is always there.
+    /// Returns the interfaces to use for a discovery: those named on the command line, or else all that have a record, or else
+    /// the default interface.
     fn discovery_ifaces(&mut self) -> Result<Vec<Iface>, Stop> {
         let named = self.options.ifaces.clone();
         let mut ifaces = Vec::new();
@@ -281,7 +282,7 @@ impl Adm<'_, '_> {
         Ok(ifaces)
     }
 
-    /// The record of what was found. Names come from the target: one that no record can have is told and left out.
+    /// Builds the node record for a discovered target. The names come from the target, so an invalid one is reported and skipped.
     fn found_node(&mut self, begin: &Node, from: &Discovery, iface: &Iface, found: &Found) -> Option<Node> {
         if let Some(odd) = &found.odd {
             self.error(&format!("{}:{} names what is left out: {odd}", from.address, from.port));
@@ -308,7 +309,7 @@ impl Adm<'_, '_> {
         Some(node)
     }
 
-    /// Deletes, adds and updates node records, as `op` says.
+    /// Deletes, adds and updates node records, as selected by `op`.
     fn keep(&mut self, from: &Discovery, found: &[Node], op: Ops) -> Done {
         let busy = Busy::of(&self.sessions()?);
         let lock = self.db.lock()?;
@@ -377,7 +378,7 @@ fn comes_from(node: &Node, record: &Discovery) -> bool {
         && node.discovery_port == record.port
 }
 
-/// The records with their nodes, and whether there is anything.
+/// Formats the discovery records with their nodes as a tree. Also returns whether the tree has any entry.
 fn discovery_tree(records: &[Discovery], nodes: &[&Node]) -> (String, bool) {
     const NONE: &str = "No targets found.\n";
     let mut text = String::new();

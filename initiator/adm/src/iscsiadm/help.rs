@@ -1,6 +1,6 @@
 //! `iscsiadm --help`.
 
-/// The text. The first lines are open-iscsi's.
+/// The help text. Its first lines are identical to open-iscsi's.
 pub const HELP: &str = "\
 iscsiadm -m discoverydb [-hV] [-d debug_level] [-P printlevel] [-t type -p ip:port -I ifaceN ... \
     [-Dl]] | [[-p ip:port -t type] [-o operation] [-n name] [-v value] [-lD]] \n\

@@ -82,7 +82,7 @@ impl Adm<'_, '_> {
         Ok(())
     }
 
-    /// Each interface with the nodes that are bound to it.
+    /// Prints each interface with the nodes that are bound to it.
     fn iface_tree(&mut self, ifaces: &[Iface]) -> Done {
         let nodes = self.nodes(None)?;
         let bound = |iface: &Iface| -> Vec<&Node> {
@@ -123,7 +123,7 @@ impl Adm<'_, '_> {
         Ok(())
     }
 
-    /// Makes all changes of the command line in `iface`, or tells which is not possible.
+    /// Applies all changes from the command line to `iface`, or reports the first invalid one.
     fn change_iface(&mut self, iface: &mut Iface) -> Done {
         let mut wrong = None;
         for (key, value) in &self.options.params {
@@ -186,7 +186,7 @@ impl Adm<'_, '_> {
 
     fn delete_iface(&mut self, name: &str) -> Done {
         let wrong = match self.db.iface(name)? {
-            // Before its nodes are deleted, not after it, as in open-iscsi.
+            // Check this before deleting the interface's nodes. open-iscsi checks only afterwards.
             Some(_) if BUILT_IN.contains(&name) => {
                 format!("iface {name} is a special interface and cannot be deleted.")
             }
@@ -217,7 +217,7 @@ fn rebound(from: &str, to: &str) -> String {
     )
 }
 
-/// An interface in a line.
+/// Formats an interface as one line.
 fn flat(iface: &Iface) -> String {
     let word = |text: &str| if text.is_empty() { "<empty>".to_owned() } else { text.to_owned() };
     format!(

@@ -1,4 +1,4 @@
-//! Logging in: several sessions at once, told in the order of their records.
+//! Logins. Sessions are created concurrently, and their results are reported in record order.
 
 use std::time::Duration;
 
@@ -16,20 +16,20 @@ use crate::daemon::{ask, at_once, patience};
 use crate::db::distinct;
 use crate::startup::Login;
 
-/// Without waiting for the end of a login, its beginning must still reach the daemon.
+/// The wait for a no-wait login, which is just long enough for the request to reach the daemon.
 const NO_WAIT: Duration = Duration::from_millis(10);
 
-/// What the daemon says to a login.
+/// The daemon's reply to a login.
 #[derive(Debug, Default, Deserialize)]
 struct LoggedIn {
-    /// What went wrong although there is a session: a disk that could not be attached.
+    /// Problems that did not prevent the session, such as a disk that could not be attached.
     #[serde(default)]
     problems: Vec<String>,
 }
 
-/// A session to be made.
+/// A session to create.
 struct LoginJob {
-    /// `[iface: ..., target: ..., portal: ...]`
+    /// The session's description in messages: `[iface: ..., target: ..., portal: ...]`.
     words: String,
     login: Result<Login, Fault>,
 }
@@ -40,7 +40,7 @@ impl Adm<'_, '_> {
         self.login_to(pattern, false)
     }
 
-    /// Logs into the records that are meant; `more` makes one session more, however many there are.
+    /// Logs in to the matching records. With `more`, adds one session regardless of how many exist.
     pub(super) fn login_to(&mut self, pattern: &Pattern, more: bool) -> Done {
         let nodes = self.nodes(pattern.target.as_deref())?;
         let broken = self.tell_broken(&nodes, pattern);
@@ -86,7 +86,8 @@ impl Adm<'_, '_> {
         first.and(broken)
     }
 
-    /// `node.leading_login`: one session to each target is enough, so its records are tried one after the other.
+    /// Handles `node.leading_login`: one session per target is enough, so the target's records are tried in turn. Returns whether
+    /// any target is left without a session.
     fn login_leading(&mut self, leading: &[Node]) -> Result<bool, Stop> {
         let mut sessions = self.sessions()?;
         let has = |sessions: &[SessionView], node: &Node| {
@@ -100,7 +101,7 @@ impl Adm<'_, '_> {
         Ok(leading.iter().any(|n| !has(&sessions, n)))
     }
 
-    /// Makes the sessions that `nodes` lack; the code of the first that failed comes back.
+    /// Creates the missing sessions of `nodes`. Returns the code of the first failure.
     pub(super) fn login_nodes(&mut self, nodes: &[Node], more: bool) -> Result<(), Code> {
         let known = self.sessions().and_then(|sessions| Ok((sessions, self.initiator()?)));
         let (sessions, names) = known.map_err(|fault| self.told(&fault))?;
@@ -130,7 +131,7 @@ impl Adm<'_, '_> {
         fault.code
     }
 
-    /// Asks the daemon for all sessions, and tells the ends in order.
+    /// Requests all sessions from the daemon, and reports the results in order.
     fn run(&mut self, jobs: &[LoginJob]) -> Result<(), Code> {
         let (root, wait) = (self.t.root.clone(), self.options.wait);
         let mut first = Ok(());
@@ -163,7 +164,7 @@ impl LoginJob {
         LoginJob { words, login }
     }
 
-    /// None where nobody waits for the end.
+    /// Sends the login request. Returns `None` if the caller does not wait for the result.
     fn run(&self, root: &base::Root, wait: bool) -> Result<Option<LoggedIn>, Fault> {
         let login = self.login.as_ref().map_err(Fault::clone)?;
         let limit = if wait { patience(&login.connect) } else { NO_WAIT };
@@ -175,7 +176,7 @@ impl LoginJob {
     }
 }
 
-/// The qualifiers of the sessions that a record lacks, or that it lacks none.
+/// Returns the qualifiers of a record's missing sessions, or an error if none is missing.
 fn missing(node: &Node, sessions: &[SessionView], more: bool) -> Result<Vec<u16>, String> {
     let own = Pattern::of(node);
     let there: Vec<u16> =
@@ -193,7 +194,7 @@ fn missing(node: &Node, sessions: &[SessionView], more: bool) -> Result<Vec<u16>
     Ok((0..u16::MAX).filter(|q| !there.contains(q)).take(count).collect())
 }
 
-/// The word of `--loginall`; none inside: all.
+/// Parses the argument of `--loginall`. `Some(None)` means all records.
 #[allow(clippy::option_option)]
 pub(super) fn startup(word: &str) -> Option<Option<Startup>> {
     match word {

@@ -1,4 +1,4 @@
-//! What is done with sessions that are there: logging out, rescanning, counting.
+//! Operations on existing sessions: logout, rescan and statistics.
 
 use initiator_engine::api::SessionView;
 use initiator_records::Node;
@@ -14,7 +14,7 @@ use crate::daemon::{ask, at_once, patience, patience_of_logout};
 
 type Meant<'a> = &'a dyn Fn(&SessionView) -> bool;
 
-/// `[sid: ..., target: ..., portal: ...]`
+/// Describes a session for messages: `[sid: ..., target: ..., portal: ...]`.
 fn words(session: &SessionView) -> String {
     format!(
         "[sid: {}, target: {}, portal: {},{}]",
@@ -26,7 +26,7 @@ fn words(session: &SessionView) -> String {
 }
 
 impl Adm<'_, '_> {
-    /// `--logoutall`. Sessions of the machine's start stay: whoever runs on their disks could do nothing any more.
+    /// `--logoutall`. Sessions with `onboot` startup are kept, because the system may be running from their disks.
     pub(super) fn logout_all(&mut self, when: &str) -> Done {
         let Some(asked) = startup(when).filter(|s| *s != Some(Startup::OnBoot)) else {
             self.error(&format!("Invalid logoutall option {when}."));
@@ -39,13 +39,13 @@ impl Adm<'_, '_> {
         self.logout_matching(&|s| meant.iter().any(|p| p.fits_session(s)))
     }
 
-    /// `--logout`. One after the other: the disks of several may be the same.
+    /// `--logout`. Sessions are logged out sequentially, because several may share the same disks.
     pub(super) fn logout_matching(&mut self, meant: Meant<'_>) -> Done {
         let sessions: Vec<_> = self.sessions()?.into_iter().filter(|s| meant(s)).collect();
         if sessions.is_empty() {
             return self.stop(Code::NothingFound, "No matching sessions found");
         }
-        // Whoever wrote that a logout need not be safe, gets what open-iscsi does.
+        // If the configuration explicitly disables safe logout, force the logout as open-iscsi does.
         let force = self.options.force || self.db.config()?.safe_logout == Some(false);
         for session in &sessions {
             self.info(&format!("Logging out of session {}", words(session)));
@@ -69,13 +69,14 @@ impl Adm<'_, '_> {
         }
     }
 
-    /// `--rescan`. All at once: a target that does not answer keeps nobody from finding the units of another one.
+    /// `--rescan`. Sessions are rescanned concurrently, so that an unresponsive target does not delay finding the LUNs of other
+    /// targets.
     pub(super) fn rescan(&mut self, meant: Meant<'_>) -> Done {
         let mut sessions = self.meant(meant)?;
         for session in &sessions {
             self.info(&format!("Rescanning session {}", words(session)));
         }
-        // Should there be more of them than questions at a time.
+        // Put logged-in sessions first, in case there are more sessions than concurrent requests.
         sessions.sort_by_key(|s| !s.is_logged_in());
         let root = &self.t.root.clone();
         let ask_one = |s: &SessionView| {
@@ -123,7 +124,7 @@ impl Adm<'_, '_> {
     }
 }
 
-/// The last counter that every transport has; more of them are an extension.
+/// The last standard counter. Any counters after it are extensions.
 const LAST: &str = "timeout_err";
 
 fn counters(session: &SessionView) -> String {

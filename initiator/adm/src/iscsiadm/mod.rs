@@ -1,4 +1,4 @@
-//! `iscsiadm`: open-iscsi's command, on its records and on the sessions of the node daemon.
+//! `iscsiadm`, compatible with open-iscsi's command. It manages open-iscsi's records and the node daemon's sessions.
 //!
 //! ```text
 //!   options ─▶ discovery   records of portals; what they answer becomes node records
@@ -7,8 +7,7 @@
 //!              iface       interface records
 //! ```
 //!
-//! What open-iscsi logs for people goes to standard output, and everything that went wrong to standard error after
-//! `iscsiadm: `.
+//! open-iscsi's informational messages go to standard output. Errors go to standard error, prefixed with `iscsiadm: `.
 
 mod discovery;
 mod help;
@@ -32,7 +31,7 @@ use crate::daemon;
 use crate::db::Database;
 use options::{Mode, Options};
 
-/// Runs `iscsiadm`; gives its exit code.
+/// Runs `iscsiadm` and returns its exit code.
 pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
     let options = match options::read(args, t) {
         Ok(options) => options,
@@ -59,12 +58,12 @@ pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
     }
 }
 
-/// Why a command ends before its end.
+/// The reason why a command ends early.
 #[derive(Debug)]
 enum Stop {
-    /// The reason was told already.
+    /// The error has already been reported.
     Said(Code),
-    /// It is still to be told.
+    /// The error still has to be reported.
     Fault(Fault),
 }
 
@@ -92,13 +91,13 @@ impl Adm<'_, '_> {
         self.t.complain(&format!("iscsiadm: {text}\n"));
     }
 
-    /// Tells what is wrong, and ends with `code`.
+    /// Reports an error and ends the command with `code`.
     fn stop<T>(&mut self, code: Code, text: &str) -> Result<T, Stop> {
         self.error(text);
         Err(Stop::Said(code))
     }
 
-    /// `initiator reported error`, with what the daemon or the database said besides.
+    /// Prints `initiator reported error`, followed by any details from the daemon or the database.
     fn report(&mut self, fault: &Fault) {
         self.error(&format!("initiator reported error ({} - {})", fault.code as i32, fault.code.text()));
         if !fault.message.is_empty() {
@@ -110,7 +109,7 @@ impl Adm<'_, '_> {
         Ok(self.t.json(what).map_err(|e| Fault::new(Code::Internal, e.to_string()))?)
     }
 
-    /// Every session by its number. Without a daemon there is none.
+    /// Returns all sessions, sorted by ID. If no daemon is running, there are none.
     fn sessions(&mut self) -> Result<Vec<SessionView>, Fault> {
         match daemon::ask::<Vec<SessionView>>(&self.t.root, "iscsi.sessions", &(), QUICK) {
             Ok(mut sessions) => {
@@ -122,7 +121,7 @@ impl Adm<'_, '_> {
         }
     }
 
-    /// What new records begin with. Lines of the file that have no effect are told.
+    /// Loads the defaults for new records from iscsid.conf, and warns once about lines that have no effect.
     fn config(&mut self) -> Result<Config, Fault> {
         let config = self.db.config()?;
         if !std::mem::replace(&mut self.told_settings, true) {
@@ -135,7 +134,7 @@ impl Adm<'_, '_> {
         Ok(self.db.initiator()?.unwrap_or_default())
     }
 
-    /// Adapters with an iSCSI engine of their own: there is none.
+    /// Host mode. Plinth supports no adapters with their own iSCSI engine, so there are never any hosts.
     fn host(&mut self) -> Done {
         match self.options.submode.as_deref() {
             None => self.stop(Code::NothingFound, "No iSCSI hosts."),
@@ -147,7 +146,7 @@ impl Adm<'_, '_> {
         }
     }
 
-    /// What the firmware boots from: nothing, for it would be a session of the kernel's.
+    /// Firmware mode. It never lists a boot target, because such a session would belong to the kernel.
     fn firmware(&mut self) -> Done {
         self.stop(Code::NothingFound, "Could not get list of targets from firmware. (err 21)")
     }

@@ -1,4 +1,4 @@
-//! Node mode: the records, and which of them and of the sessions the command line means.
+//! Node mode: manages node records, and selects the records and sessions that match the command line.
 
 use std::collections::{BTreeMap, HashSet};
 use std::net::{IpAddr, ToSocketAddrs};
@@ -17,10 +17,10 @@ use super::{Adm, Done, Stop, tree};
 use crate::code::{Code, Fault};
 use crate::db::{Broken, Nodes, Stored};
 
-/// A resolver whose servers are gone may take minutes.
+/// The timeout for a name lookup. A resolver with unreachable servers could take minutes.
 const RESOLVE: Duration = Duration::from_secs(5);
 
-/// What `--targetname`, `--portal` and `--interface` leave over; what is not given means everything.
+/// The filter from `--targetname`, `--portal` and `--interface`. A field that is not given matches everything.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Pattern {
     pub target: Option<String>,
@@ -30,7 +30,7 @@ pub(super) struct Pattern {
 }
 
 impl Pattern {
-    /// Whether it means everything.
+    /// Whether the pattern matches everything.
     fn is_empty(&self) -> bool {
         self.target.is_none() && self.host.is_none() && self.iface.is_none()
     }
@@ -42,18 +42,18 @@ impl Pattern {
             && self.host.as_deref().is_none_or(|h| same_host(h, host))
     }
 
-    /// Whether it means this record.
+    /// Whether the pattern matches this record.
     pub fn fits_node(&self, node: &Node) -> bool {
         self.fits(&node.name, &node.conn.address, node.conn.port, &node.iface.name)
     }
 
-    /// Whether it means this session.
+    /// Whether the pattern matches this session.
     pub fn fits_session(&self, s: &SessionView) -> bool {
         let target = s.connect.target.as_deref().unwrap_or_default();
         self.fits(target, &s.connect.host, i32::from(s.connect.port), &s.connect.iface)
     }
 
-    /// The pattern that means `node` alone.
+    /// Returns the pattern that matches only `node`.
     pub fn of(node: &Node) -> Pattern {
         Pattern {
             target: Some(node.name.to_string()),
@@ -64,7 +64,7 @@ impl Pattern {
     }
 }
 
-/// Records that a session was made of, by target, host, port and interface.
+/// The records that have a session, by target, host, port and interface.
 pub(super) struct Busy(HashSet<(String, String, i32, String)>);
 
 impl Busy {
@@ -88,7 +88,7 @@ impl Busy {
 }
 
 impl Broken {
-    /// Whether `pattern` means it, by its file's place.
+    /// Whether `pattern` matches this broken record, judging by its path.
     fn fits(&self, pattern: &Pattern) -> bool {
         let mut parts = self.portal.split(',');
         let host = parts.next().unwrap_or_default();
@@ -97,7 +97,7 @@ impl Broken {
     }
 }
 
-/// Whether two hosts are one: by their texts, as addresses, or as names.
+/// Whether two hosts are the same, compared as text, as addresses, or by resolving their names.
 fn same_host(a: &str, b: &str) -> bool {
     let address = |text: &str| text.parse::<IpAddr>().ok();
     match (address(a), address(b)) {
@@ -107,7 +107,7 @@ fn same_host(a: &str, b: &str) -> bool {
     }
 }
 
-/// What became of the records that were to be deleted.
+/// The outcome of deleting the matching records.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Deleted {
     Nothing,
@@ -115,7 +115,7 @@ pub(super) enum Deleted {
     NotThoseInUse,
 }
 
-/// The first address of a name. Each is looked up once, and waited for as long as [`RESOLVE`].
+/// Returns the first address of a host name. Each name is looked up once, with the timeout [`RESOLVE`].
 fn resolve(name: &str) -> Option<IpAddr> {
     static KNOWN: Mutex<BTreeMap<String, Option<IpAddr>>> = Mutex::new(BTreeMap::new());
     let mut known = KNOWN.lock().unwrap_or_else(PoisonError::into_inner);
@@ -126,7 +126,7 @@ fn resolve(name: &str) -> Option<IpAddr> {
     let owned = name.to_owned();
     std::thread::spawn(move || {
         let found = (owned.as_str(), 0).to_socket_addrs().ok().and_then(|mut all| all.next());
-        // After the wait nobody hears it.
+        // The receiver is gone after the timeout.
         let _ = tell.send(found.map(|a| a.ip()));
     });
     let address = hear.recv_timeout(RESOLVE).ok().flatten();
@@ -147,7 +147,7 @@ impl Adm<'_, '_> {
         self.node_op(&pattern, iface)
     }
 
-    /// The interface that is named; only the first counts, as open-iscsi says itself.
+    /// Returns the interface named on the command line. As in open-iscsi, only the first one counts.
     fn named_iface(&mut self) -> Result<Option<Iface>, Stop> {
         if self.options.ifaces.len() > 1 {
             let first = &self.options.ifaces[0];
@@ -159,7 +159,7 @@ impl Adm<'_, '_> {
             Some(iface) => Ok(Some(iface)),
             None => {
                 self.error(&format!("Could not read iface info for {name}."));
-                // open-iscsi's code for it is that of lacking memory.
+                // open-iscsi exits with its out-of-memory code here.
                 Err(Stop::Said(Code::NoMemory))
             }
         }
@@ -176,7 +176,7 @@ impl Adm<'_, '_> {
         }
     }
 
-    /// What is done with the records or sessions that are meant; session mode comes here, too.
+    /// Runs the requested operation on the matching records or sessions. Session mode also uses this.
     pub(super) fn node_op(&mut self, pattern: &Pattern, iface: Option<Iface>) -> Done {
         let (op, login, logout) = (self.options.op, self.options.login, self.options.logout);
         if op == Ops::NEW {
@@ -211,13 +211,13 @@ impl Adm<'_, '_> {
         }
     }
 
-    /// The records, or those of one target; broken ones are told when the others are done with.
+    /// Loads all node records, or those of one target. The caller reports broken records after it has handled the others.
     pub(super) fn nodes(&self, target: Option<&str>) -> Result<Nodes, Fault> {
         let _lock = self.db.lock()?;
         Ok(self.db.nodes(target)?)
     }
 
-    /// Tells the broken records; they make a success a failure.
+    /// Reports the matching broken records, and fails if there are any.
     pub(super) fn tell_broken(&mut self, nodes: &Nodes, pattern: &Pattern) -> Done {
         let mut done = Ok(());
         for broken in nodes.broken.iter().filter(|b| b.fits(pattern)) {
@@ -227,8 +227,8 @@ impl Adm<'_, '_> {
         done
     }
 
-    /// Tells empty records where their settings matter. A list shows them like any other: programs take a word on standard error
-    /// for a failure of it all.
+    /// Warns about empty records, for operations in which their settings matter. A plain listing does not warn, because programs
+    /// treat any output on standard error as a failure.
     pub(super) fn tell_empty(&mut self, nodes: &Nodes, pattern: &Pattern) {
         for stored in nodes.good.iter().filter(|s| s.empty && pattern.fits_node(&s.node)) {
             let path = stored.path.display();
@@ -254,7 +254,7 @@ impl Adm<'_, '_> {
             let text = tree::nodes(&records, "", true);
             self.t.print(&text);
         } else {
-            // A group that is not known is -1, which open-iscsi shows without its sign here.
+            // An unknown portal group tag is -1, which open-iscsi prints as unsigned here.
             let text: String = records.iter().map(|n| flat(n, &n.tpgt.cast_unsigned().to_string())).collect();
             self.t.print(&text);
         }
@@ -279,14 +279,14 @@ impl Adm<'_, '_> {
         self.tell_broken(&nodes, pattern)
     }
 
-    /// Makes a record; without a target or a portal, those that are there get one for the interface.
+    /// Creates a record. If the target or the portal is omitted, creates a record with this interface for each existing match.
     fn new_nodes(&mut self, iface: Option<Iface>) -> Done {
         let iface = iface.unwrap_or_else(Iface::usual);
         let portal = self.options.portal.clone();
         let port = portal.as_ref().map(|p| p.port.unwrap_or(3260));
         let group = portal.as_ref().map(|p| p.group);
         let target = self.options.target.clone();
-        // A word of unknown settings would be taken for a failure: os-brick asks whether there is any.
+        // Do not warn about unknown settings, because os-brick treats any output on standard error as a failure.
         let begin = self.db.config()?.node;
         let lock = self.db.lock()?;
         let mut wanted: Vec<(String, String, i32, i32)> = Vec::new();
@@ -330,7 +330,7 @@ impl Adm<'_, '_> {
         }
         let mut params = self.options.params.clone();
         for (key, value) in &mut params {
-            // Records of old had it there.
+            // Old records used this key name.
             if key == "node.transport_name" {
                 "iface.transport_name".clone_into(key);
             }
@@ -358,7 +358,7 @@ impl Adm<'_, '_> {
             self.tell_broken(&nodes, pattern)?;
             return self.stop(Code::NothingFound, "No records found");
         }
-        // All that is asked for is possible in all records, or nothing is changed.
+        // Validate every change on every record first, so that an invalid change modifies nothing.
         for (key, value) in &params {
             for stored in &mut meant {
                 if let Err(e) = stored.node.change(key, value) {
@@ -386,7 +386,7 @@ impl Adm<'_, '_> {
         }
     }
 
-    /// Removes the records that are meant, but for those that a session uses: they are told.
+    /// Removes the matching records. Those that a session uses are kept and reported.
     pub(super) fn delete_records(&mut self, pattern: &Pattern) -> Result<Deleted, Stop> {
         let busy = Busy::of(&self.sessions()?);
         let lock = self.db.lock()?;
@@ -420,19 +420,19 @@ impl Adm<'_, '_> {
     }
 }
 
-/// The name of a new record's target.
+/// Validates the target name of a new record.
 pub(super) fn target_name(name: &str) -> Result<Text<223>, Fault> {
     let bad = |why: String| Fault::invalid(format!("Invalid target name '{name}': {why}"));
     iscsi::name::IscsiName::parse(name).map_err(|e| bad(e.to_string()))?;
     Text::new(name).map_err(|e| bad(format!("{e} is right")))
 }
 
-/// A record in a line, with `group` as its portal group tag.
+/// Formats a record as one line, with `group` as its portal group tag.
 pub(super) fn flat(node: &Node, group: &str) -> String {
     format!("{},{group} {}\n", shown(&node.conn.address, node.conn.port), node.name)
 }
 
-/// An interface as messages have it.
+/// Formats an interface for messages.
 pub(super) fn iface_words(iface: &Iface) -> String {
     format!(
         "{}:[hw={},ip={},net_if={},iscsi_if={}]",
@@ -440,7 +440,7 @@ pub(super) fn iface_words(iface: &Iface) -> String {
     )
 }
 
-/// Where a record leads, as JSON.
+/// Returns a summary of a record as JSON.
 pub(super) fn brief(node: &Node) -> Value {
     json!({
         "target": &*node.name, "address": &*node.conn.address, "port": node.conn.port, "group": node.tpgt,

@@ -1,5 +1,4 @@
-//! iscsiadm's options. They are looked at in the order in which open-iscsi does, so that the first mistake is the one that is
-//! told.
+//! Parses iscsiadm's options. They are checked in the same order as in open-iscsi, so that both report the same first error.
 
 use initiator_records::VERSION;
 use tool::getopt::{Grammar, Item, JSON, Long, Takes, parse};
@@ -11,7 +10,7 @@ use crate::code::Code;
 
 const ROOT: char = '\u{2}';
 const FORCE: char = '\u{3}';
-/// Characters of an interface's name.
+/// The maximum length of an interface name.
 const IFACE_NAME_MAX: usize = 64;
 
 const GRAMMAR: Grammar = Grammar {
@@ -52,12 +51,12 @@ const GRAMMAR: Grammar = Grammar {
     whole: &[Long::flag("json", JSON), Long::value("root", ROOT), Long::flag("force", FORCE)],
 };
 
-/// What is administered.
+/// The argument of `--mode`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Mode {
-    /// Discovery records, and discovering.
+    /// Discovers targets with the default settings, and lists discovery records.
     Discovery,
-    /// The same, told apart.
+    /// Manages discovery records, and discovers targets with a record's settings.
     DiscoveryDb,
     /// Node records, and their sessions.
     Node,
@@ -67,11 +66,11 @@ pub enum Mode {
     Host,
     /// Interface records.
     Iface,
-    /// What the machine's firmware boots from.
+    /// The firmware's boot targets.
     Firmware,
 }
 
-/// A mode's word, its name in messages, and the options that it takes.
+/// For each mode: its keyword, its name in messages, and the options that it accepts.
 const MODES: &[(&str, Mode, &str, &str)] = &[
     ("discovery", Mode::Discovery, "discovery", "DSIPdmntplov"),
     ("discoverydb", Mode::DiscoveryDb, "discovery", "DSIPdmntplov"),
@@ -95,7 +94,7 @@ impl Ops {
     pub const NONPERSISTENT: Ops = Ops(16);
     pub const APPLY: Ops = Ops(32);
     pub const APPLY_ALL: Ops = Ops(64);
-    /// What a discovery does when it is not told.
+    /// The default operations of a discovery: new, delete and update.
     pub const ALL_OF_A_DISCOVERY: Ops = Ops(1 | 2 | 4);
 
     fn of(word: &str) -> Ops {
@@ -113,12 +112,12 @@ impl Ops {
         }
     }
 
-    /// Whether `op` is among them.
+    /// Whether the set contains `op`.
     pub fn has(self, op: Ops) -> bool {
         self.0 & op.0 != 0
     }
 
-    /// Whether there is nothing to do but to show.
+    /// Whether the only operation, if any, is `show`.
     pub fn only_shows(self) -> bool {
         self == Ops::NONE || self == Ops::SHOW
     }
@@ -133,7 +132,7 @@ pub enum Kind {
     Firmware,
 }
 
-/// What the command line asks for.
+/// The parsed command line.
 #[derive(Debug)]
 pub struct Options {
     pub mode: Mode,
@@ -145,7 +144,7 @@ pub struct Options {
     pub target: Option<String>,
     pub ifaces: Vec<String>,
     pub sid: Option<u32>,
-    /// `--print`; -1 without it.
+    /// The `--print` level, or -1 if it was not given.
     pub level: i32,
     pub submode: Option<String>,
     pub login: bool,
@@ -161,7 +160,8 @@ pub struct Options {
     pub force: bool,
 }
 
-/// Reads the command line, or says what is wrong with it, or does what is done without a mode; then the exit code comes back.
+/// Parses the command line. After a usage error, or an option that needs no mode such as `--help`, returns the exit code as the
+/// error.
 pub fn read(args: &[String], t: &mut Terminal<'_>) -> Result<Options, Code> {
     let items = parse(args, &GRAMMAR).items;
     let mut o = Options {
@@ -193,7 +193,7 @@ pub fn read(args: &[String], t: &mut Terminal<'_>) -> Result<Options, Code> {
         let (c, argument) = match item {
             Item::Bad(message) => {
                 t.complain(&format!("{message}\n"));
-                // The C library names the option where it has one letter or lacks an argument.
+                // The C library records the option's letter for a short option or a missing argument.
                 bad = message.split_once("-- '").and_then(|(_, c)| c.chars().next()).or(bad);
                 continue;
             }
@@ -271,14 +271,14 @@ impl Options {
             JSON => self.json = true,
             FORCE => self.force = true,
             ROOT => t.root = base::Root::new(argument),
-            // Of adapters, and the amount of debugging output.
+            // Ignore the adapter options and the debug level.
             _ => {}
         }
         Ok(())
     }
 }
 
-/// `Try ... --help`, and the code that goes with it.
+/// Prints `Try ... --help` and returns the exit code for a usage error.
 pub fn usage(t: &mut Terminal<'_>) -> Code {
     t.complain("Try `iscsiadm --help' for more information.\n");
     Code::Invalid
@@ -289,7 +289,7 @@ fn invalid(t: &mut Terminal<'_>, text: &str) -> Code {
     Code::Invalid
 }
 
-/// As atoi(3): what follows the number does not matter.
+/// Parses a number like atoi(3), ignoring any trailing text.
 fn number(text: &str) -> i32 {
     let (sign, digits) = text.strip_prefix('-').map_or((1, text), |rest| (-1, rest));
     let end = digits.find(|c: char| !c.is_ascii_digit()).unwrap_or(digits.len());
@@ -306,7 +306,7 @@ fn kind_of(word: &str) -> Option<Kind> {
     }
 }
 
-/// The mode, where all options of the line are its own.
+/// Parses the mode, and checks that it accepts every option on the command line.
 fn mode_of(word: &str, items: &[Item], t: &mut Terminal<'_>) -> Result<Mode, Code> {
     let Some((_, mode, name, allowed)) = MODES.iter().find(|m| m.0 == word) else {
         return Err(invalid(t, &format!("mode '{word}' is not yet supported")));
@@ -339,7 +339,7 @@ fn killed(argument: &str, t: &mut Terminal<'_>) -> Result<i32, Code> {
     }
 }
 
-/// The daemon has more than iSCSI sessions in it: who manages it stops it.
+/// Refuses `--killiscsid`. The daemon runs more than iSCSI sessions, so only its supervisor or administrator should stop it.
 fn refuse_to_kill(priority: i32, t: &mut Terminal<'_>) -> Code {
     if priority != 0 {
         t.complain(&format!("iscsiadm: Invalid iscsid priority {priority}. Priority must be 0.\n"));

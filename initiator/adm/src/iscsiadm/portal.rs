@@ -1,21 +1,20 @@
-//! Portals as `--portal` takes them: `ADDRESS[:PORT][,TPGT]`, an IPv6 address with brackets, or without where no port
-//! follows.
+//! Parses the argument of `--portal`: `ADDRESS[:PORT][,TPGT]`. An IPv6 address needs brackets if a port follows.
 
 use initiator_records::node::GROUP_UNKNOWN;
 
-/// What `--portal` names.
+/// A parsed `--portal` argument.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Portal {
     /// An address or a name, without brackets.
     pub host: String,
-    /// The port, where there is one.
+    /// The port, if given.
     pub port: Option<i32>,
-    /// The portal group tag; [`GROUP_UNKNOWN`] without one.
+    /// The portal group tag, or [`GROUP_UNKNOWN`] if not given.
     pub group: i32,
 }
 
 impl Portal {
-    /// Reads `text`.
+    /// Parses `text`.
     pub fn parse(text: &str) -> Result<Portal, String> {
         let bad = |what: &str| {
             Err(format!("Invalid portal '{text}': {what}; <ipaddr>[:<ipport>][,<tpgt>] is right"))
@@ -52,7 +51,7 @@ impl Portal {
     }
 }
 
-/// A portal as it is shown: what has no dot is in brackets, as in open-iscsi.
+/// Formats a portal. As in open-iscsi, a host without a dot is put in brackets.
 pub fn shown(host: &str, port: i32) -> String {
     if host.contains('.') { format!("{host}:{port}") } else { format!("[{host}]:{port}") }
 }

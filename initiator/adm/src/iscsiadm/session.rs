@@ -19,7 +19,7 @@ use crate::daemon::ask;
 const EMPTY: &str = "<empty>";
 /// The version of the kernel's transport class whose attributes `-P 3` shows.
 const CLASS_VERSION: &str = "2.0-870";
-/// Keys that `-P 2` shows, in its order.
+/// The keys that `-P 2` shows, in output order.
 const NEGOTIATED: [&str; 9] = [
     "HeaderDigest",
     "DataDigest",
@@ -52,7 +52,7 @@ impl Adm<'_, '_> {
         self.show_sessions(&sessions)
     }
 
-    /// What `--sid` means: the session, or the record that it was made of.
+    /// Handles `--sid`, which selects either the session or the record that it was created from.
     fn one_session(&mut self, sid: u32, acts: bool) -> Done {
         let Some(session) = self.sessions()?.into_iter().find(|s| s.sid == sid) else {
             return self.stop(Code::Sysfs, &format!("Could not get session info for sid {sid}"));
@@ -96,7 +96,7 @@ impl Adm<'_, '_> {
         Ok(())
     }
 
-    /// The block device of each device that has one.
+    /// Returns the attachment of each attached device, by device name.
     fn disks(&self) -> Result<HashMap<String, Attachment>, Fault> {
         let all: Vec<Attachment> = ask(&self.t.root, "attachments", &(), QUICK)?;
         Ok(all.into_iter().map(|a| (a.name.clone(), a)).collect())
@@ -108,7 +108,7 @@ impl Adm<'_, '_> {
             text = format!("iSCSI Transport Class version {CLASS_VERSION}\nversion {VERSION}\n");
         }
         let disks = if level == 3 { self.disks()? } else { HashMap::new() };
-        // The daemon keeps its secrets; the record has them.
+        // The daemon does not reveal secrets, so read them from the records.
         let records = if self.options.secrets { self.nodes(None)?.good } else { Vec::new() };
         let mut before: Option<&SessionView> = None;
         for session in sessions {
@@ -139,7 +139,7 @@ fn flat(s: &SessionView) -> String {
     format!("tcp: [{}] {portal},{} {} (non-flash)\n", s.sid, s.group, target(s))
 }
 
-/// The target and the portal, where they are not those of the session before.
+/// Prints the target and the portal, unless they are the same as for the previous session.
 fn head(text: &mut String, session: &SessionView, before: Option<&SessionView>) {
     let before = before.filter(|b| target(b) == target(session));
     if before.is_none() {
@@ -158,7 +158,7 @@ fn head(text: &mut String, session: &SessionView, before: Option<&SessionView>) 
     ));
 }
 
-/// A heading between two lines of stars.
+/// Prints a heading between two lines of asterisks.
 fn heading(text: &mut String, words: &str, stars: usize) {
     let stars = "*".repeat(stars);
     text.push_str(&format!("\t\t{stars}\n\t\t{words}:\n\t\t{stars}\n"));
@@ -212,7 +212,7 @@ fn chap(text: &mut String, session: &SessionView, secrets: bool, record: Option<
     line(text, "username", &user(&session.connect.account));
     line(text, "password", &secret(auth.map(|a| &*a.password)));
     line(text, "username_in", &user(&session.connect.target_account));
-    // open-iscsi calls both the same when it shows them.
+    // open-iscsi labels both secrets "password" when it reveals them.
     let name = if secrets { "password" } else { "password_in" };
     line(text, name, &secret(auth.map(|a| &*a.password_in)));
 }
@@ -228,7 +228,7 @@ fn negotiated(text: &mut String, session: &SessionView) {
 
 fn devices(text: &mut String, session: &SessionView, disks: &HashMap<String, Attachment>) {
     heading(text, "Attached SCSI devices", 24);
-    // There is no SCSI host; open-iscsi has one for each session, from 0.
+    // There is no real SCSI host. open-iscsi has one per session, numbered from 0.
     let host = session.sid.saturating_sub(1);
     text.push_str(&format!("\t\tHost Number: {host}\tState: running\n"));
     for unit in &session.units {
@@ -239,7 +239,7 @@ fn devices(text: &mut String, session: &SessionView, disks: &HashMap<String, Att
     }
 }
 
-/// `loop3`, as open-iscsi would say `sdc`.
+/// Returns the name of a LUN's block device, such as `loop3`, where open-iscsi would show `sdc`.
 fn block_device(unit: &UnitView, disks: &HashMap<String, Attachment>) -> Option<String> {
     let path: &Path = &disks.get(unit.device.as_ref()?)?.path;
     Some(path.file_name()?.to_string_lossy().into_owned())

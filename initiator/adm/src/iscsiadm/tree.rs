@@ -1,10 +1,10 @@
-//! Records as a tree.
+//! Formats node records as a tree.
 
 use initiator_records::Node;
 
 use super::portal::shown;
 
-/// Targets with their portals, each line after `prefix`; with the interfaces where they are not said before.
+/// Formats targets with their portals, starting each line with `prefix`. With `ifaces`, also lists the interfaces.
 pub fn nodes(records: &[&Node], prefix: &str, ifaces: bool) -> String {
     let mut text = String::new();
     let mut target = None;
@@ -22,7 +22,7 @@ pub fn nodes(records: &[&Node], prefix: &str, ifaces: bool) -> String {
     text
 }
 
-/// The same for what a discovery found, where a portal stands once for all of its interfaces.
+/// Formats the results of a discovery. Each portal appears once, followed by all of its interfaces.
 pub fn discovered(records: &[&Node]) -> String {
     let mut text = String::new();
     let (mut target, mut portal) = (None, None);
