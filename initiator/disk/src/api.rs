@@ -1,4 +1,4 @@
-//! What passes between a disk and the engine that drives it.
+//! The interface between a disk's state machine and the engine that drives it.
 
 use std::time::Duration;
 
@@ -6,22 +6,22 @@ use base::Mono;
 use block::{Features, Geometry, IoError, Pool, Request};
 use initiator_scsi::Command;
 
-/// What every call gets from outside.
+/// The context that the engine passes to every call.
 pub struct Cx<'a> {
-    /// Now.
+    /// The current time.
     pub now: Mono,
-    /// Buffers of the thread.
+    /// The thread's buffer pool.
     pub pool: &'a Pool,
 }
 
-/// A way to the unit: a session and a LUN, numbered by the engine.
+/// Identifies a path to the LUN: a session and a LUN number. The engine assigns the IDs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct PathId(pub u32);
 
 /// Asymmetric access states of a path's target port group (SPC-4 5.15.2.4).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Access {
-    /// Active/optimized, also where the unit knows no ALUA.
+    /// Active/optimized. This also applies if the LUN does not support ALUA.
     #[default]
     Optimized,
     /// Active/non-optimized.
@@ -35,8 +35,8 @@ pub enum Access {
 }
 
 impl Access {
-    /// What an ASYMMETRIC ACCESS STATE field says (SPC-4 table 248). Where the state depends on the block, the port takes
-    /// all of them, some on a longer way.
+    /// Decodes an ASYMMETRIC ACCESS STATE field (SPC-4 table 248). The LBA-dependent state counts as non-optimized, because the
+    /// port accepts all blocks but serves some indirectly.
     pub(crate) fn from_code(code: u8) -> Access {
         match code {
             0x0 => Access::Optimized,
@@ -47,59 +47,59 @@ impl Access {
         }
     }
 
-    /// Commands to the medium pass.
+    /// Whether the path accepts media access commands.
     pub fn is_active(self) -> bool {
         matches!(self, Access::Optimized | Access::NonOptimized)
     }
 }
 
-/// What a unit says of itself.
+/// The identity and capabilities that a LUN reports.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct UnitInfo {
     /// The 8-byte LUN field.
     pub lun: u64,
     /// Peripheral device type (SPC-4 6.4.2): 0 is a disk.
     pub device_type: u8,
-    /// The best designator of VPD page 0x83 as udev's `scsi_id` writes it: its type digit, then the name (`3600...` for NAA,
-    /// `2...` for EUI-64, `1...` for T10); with the serial number of page 0x80 where there is none (`S...`); empty where the
-    /// unit gives nothing that tells it from others: it is then never joined with another path.
+    /// The best designator from VPD page 0x83, in the format of udev's `scsi_id`: the type digit, then the name (`3600...` for
+    /// NAA, `2...` for EUI-64, `1...` for T10). Without one, it is the serial number from page 0x80 (`S...`). It is empty if the
+    /// LUN has no distinguishing identifier, and such a path is never combined with another.
     pub designator: String,
-    /// The designator is of a target without a company's number, and made of what this one unit is called.
+    /// Whether the designator, although it has no IEEE company ID, is derived from this LUN's unique name.
     pub is_named: bool,
-    /// T10 vendor, product and revision, without the padding.
+    /// The T10 vendor, without padding.
     pub vendor: String,
-    /// See `vendor`.
+    /// The product identification, without padding.
     pub product: String,
-    /// See `vendor`.
+    /// The product revision, without padding.
     pub revision: String,
     /// Unit serial number.
     pub serial: String,
-    /// Sizes.
+    /// The size and block sizes.
     pub geometry: Geometry,
-    /// What it can do.
+    /// The LUN's capabilities.
     pub features: Features,
-    /// Longest transfer of one command, bytes; 0: no limit is given.
+    /// The maximum transfer size of a command in bytes, or 0 if no limit is reported.
     pub transfer_bytes_max: u64,
-    /// Bytes of one UNMAP, and its descriptors; 0: none.
+    /// The maximum size of an UNMAP in bytes, or 0 if UNMAP is not supported.
     pub unmap_bytes_max: u64,
-    /// See `unmap_bytes_max`.
+    /// The maximum number of descriptors in an UNMAP, or 0 if UNMAP is not supported.
     pub unmap_descriptors_max: u32,
-    /// Bytes of one WRITE SAME; 0: no limit is given.
+    /// The maximum size of a WRITE SAME in bytes, or 0 if no limit is reported.
     pub write_same_bytes_max: u64,
-    /// WRITE SAME(16) with UNMAP is offered, and what is unmapped reads as zeroes.
+    /// Whether WRITE SAME(16) with UNMAP is supported, and unmapped blocks read as zeroes.
     pub write_same_unmaps: bool,
-    /// FUA is understood (DPOFUA).
+    /// Whether FUA is supported (DPOFUA).
     pub fua: bool,
-    /// This path's state and target port group; none where the unit knows no ALUA.
+    /// This path's access state and target port group, or `None` if the LUN does not support ALUA.
     pub access: Option<(Access, u16)>,
 }
 
 impl UnitInfo {
-    /// Whether no other unit in the world has the same designator. Where it is made of numbers that count from one in each
-    /// target (tgt's default, which every host repeats), or of a serial number that a vendor may give twice, two paths lead to
-    /// the same unit only if they lead to the same target.
+    /// Whether the designator is globally unique. It is not if it consists of per-target counters (tgt's default, which is the
+    /// same on every host), or of a serial number that a vendor may reuse. In that case, two paths reach the same LUN only if
+    /// they lead to the same target.
     pub fn is_worldwide(&self) -> bool {
-        // The company identifier that IEEE gave (SPC-4 7.8.6.5 and 7.8.6.6).
+        // The IEEE company identifier (SPC-4 7.8.6.5 and 7.8.6.6).
         let company = match self.designator.get(..2) {
             Some("36" | "35") => self.designator.get(2..8),
             Some("32") => self.designator.get(5..11),
@@ -110,27 +110,27 @@ impl UnitInfo {
     }
 }
 
-/// How a path is chosen.
+/// The path selection policy.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Selector {
-    /// One after the other.
+    /// Use the paths in turn.
     RoundRobin,
-    /// The one where the bytes in flight will be done soonest.
+    /// Use the path that is expected to finish its bytes in flight soonest.
     #[default]
     ServiceTime,
 }
 
-/// How a disk behaves.
+/// The configuration of a disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct DiskConfig {
-    /// How a path is chosen.
+    /// The path selection policy.
     pub selector: Selector,
-    /// How long a command may take on its path.
+    /// The timeout for a command on its path.
     pub command: Duration,
-    /// Commands in flight on one path (`node.session.queue_depth`).
+    /// The maximum number of commands in flight per path (`node.session.queue_depth`).
     pub queue_depth: u32,
-    /// Others write to the same unit: unflushed writes are never written again; where they may be lost, the next flush
-    /// fails.
+    /// Whether other initiators write to the same LUN. If so, unflushed writes are never replayed. Instead, the next flush fails
+    /// if they may have been lost.
     pub shared: bool,
 }
 
@@ -145,73 +145,73 @@ impl Default for DiskConfig {
     }
 }
 
-/// What the engine does next.
+/// An action for the engine to perform.
 #[derive(Debug)]
 pub enum Action {
-    /// Submit the command to the path's session, and give its end to `completed`.
+    /// Submit the command to the path's session, and pass its result to `completed`.
     Issue {
         /// The path.
         path: PathId,
-        /// Comes back with the end.
+        /// The token to pass back with the result.
         token: u64,
         /// The command.
         command: Command,
     },
-    /// The request is over: into the completion queue with it.
+    /// Put the finished request into the completion queue.
     Finish {
         /// The request.
         request: Request,
-        /// How it went.
+        /// The request's result.
         result: Result<(), IoError>,
     },
-    /// Reset the logical unit by a task management function (SAM-5 7.8) on this path, and say `reset_done`. Commands that it
-    /// ended on the same path are completed before.
+    /// Reset the logical unit with a task management function (SAM-5 7.8) on this path, and then call `reset_done`. The commands
+    /// that the reset aborted on the same path must be completed first.
     Reset {
         /// The path.
         path: PathId,
-        /// The unit's LUN field there.
+        /// The LUN field on that path.
         lun: u64,
-        /// Comes back with the answer.
+        /// The token to pass back with the response.
         token: u64,
     },
-    /// End the unit's commands on this path by ABORT TASK SET (SAM-5 7.3), whatever the answer: a reset on another path ended
-    /// them, and no answer comes to them.
+    /// Abort the LUN's commands on this path with ABORT TASK SET (SAM-5 7.3), ignoring the response. A reset on another path has
+    /// aborted them, so they will never be answered.
     Abort {
         /// The path.
         path: PathId,
-        /// The unit's LUN field there.
+        /// The LUN field on that path.
         lun: u64,
     },
-    /// The unit has another size, or other features.
+    /// The LUN's size or features have changed.
     Changed,
-    /// The path's unit says that the target's list of units is another (REPORTED LUNS DATA HAS CHANGED).
+    /// The LUN reports on this path that the target's LUN list has changed (REPORTED LUNS DATA HAS CHANGED).
     Rescan(PathId),
 }
 
-/// How [`Action::Reset`] ended.
+/// The result of [`Action::Reset`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Reset {
-    /// FUNCTION COMPLETE: nothing runs any more that came before it.
+    /// FUNCTION COMPLETE: no command that arrived before the reset is still running.
     Done,
-    /// The target does not do it.
+    /// The target rejected the reset.
     Refused,
-    /// No answer came.
+    /// No response arrived.
     Lost,
 }
 
-/// A path as management shows it.
+/// A path's status, for management commands.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PathView {
     /// The path.
     pub id: PathId,
-    /// Its session is up, and the unit answers on it.
+    /// Whether the session is up and the LUN responds on it.
     pub usable: bool,
-    /// Its access state.
+    /// The path's ALUA access state.
     pub access: Access,
     /// Commands in flight.
     pub commands: u32,
-    /// Commands that ended on it.
+    /// The number of commands that have completed on this path.
     pub done: u64,
-    /// Commands that failed on it and were tried again.
+    /// The number of commands that failed on this path and were retried.
     pub failed: u64,
 }

@@ -1,4 +1,4 @@
-//! The ends of commands.
+//! Handles command completions: retries, errors and flush ordering.
 
 use std::time::Duration;
 
@@ -16,20 +16,20 @@ use super::{Disk, UNREADY_MAX};
 use crate::rules::{Rule, holds};
 use crate::{Action, Cx, PathId};
 
-/// What a request may use up in failed tries, and what each kind of failure counts: 60 lost paths or resets, 30 unit attentions, 5
-/// commands that were aborted or took too long, 3 hardware errors.
+/// A request's retry budget, and the cost of each kind of failure. The budget allows 60 lost paths or resets, 30 unit attentions,
+/// 5 aborted or timed-out commands, or 3 hardware errors.
 const TRIES_MAX: u32 = 60;
 const LOST: u32 = 1;
 const ATTENTION: u32 = 2;
 const ABORTED: u32 = 12;
 const BROKEN: u32 = 20;
-/// How long a path rests that a reservation shut out.
+/// How long a path is paused after a reservation conflict.
 const RESERVED: Duration = Duration::from_secs(5);
-/// The same for one on which the unit has no medium.
+/// How long a path is paused after the LUN reports that it has no medium there.
 const ABSENT: Duration = Duration::from_secs(1);
 
 impl Disk {
-    /// Takes the end of a command.
+    /// Handles a command's completion.
     pub fn completed(&mut self, cx: &mut Cx<'_>, token: u64, completed: Completed) {
         if token & PROBE != 0 {
             return self.probe_completed(cx, token, &completed);
@@ -42,7 +42,7 @@ impl Disk {
         if !std::mem::take(&mut job.aborted) {
             self.out -= 1;
         } else if verdict == Verdict::Done {
-            // Whatever was done of it was before what has been written again.
+            // Anything that the command did happened before the replay, so it must be repeated.
             verdict = Verdict::Attention(0);
         }
         if let Some(path) = self.paths.iter_mut().find(|p| p.id == job.path) {
@@ -70,14 +70,14 @@ impl Disk {
         self.pump(cx);
     }
 
-    /// Keeps a piece that was written, where a lost cache could take it.
+    /// Retains a written piece if the target could lose it with its cache.
     fn keep(&mut self, cx: &Cx<'_>, key: usize, bufs: &Bufs) {
         let job = &self.jobs[key];
-        // What is durable has to be kept too where older writes are: they would be written over it.
+        // A durable write must also be retained if older writes are, because replaying those would overwrite it.
         let volatile = self.info.features.volatile_cache && job.means != Means::Write { fua: true };
         let written = match job.request.op {
             Op::Write { .. } | Op::WriteZeroes { .. } => true,
-            // Only what is compared has to know of it.
+            // Only a shared LUN needs this, because its retained writes are compared instead of replayed.
             Op::Discard => self.config.shared,
             _ => false,
         };
@@ -95,27 +95,27 @@ impl Disk {
         }
     }
 
-    /// The same once more, before others.
+    /// Requeues a job at the front of its queue.
     fn again(&mut self, key: usize) {
         let job = &self.jobs[key];
         match job.role {
             Role::Replay(_) if self.mode == Mode::Replaying && job.epoch == self.epoch => {
                 self.replays.push_front(key);
             }
-            // It starts over, or did.
+            // The replay will restart, or already has.
             Role::Replay(_) => self.drop_replay(key),
             _ => self.ready.push_front(key),
         }
     }
 
-    /// The same once more, unless it was tried often enough: then it fails.
+    /// Retries a job, or fails it with `error` if its retry budget is used up.
     fn retry(&mut self, key: usize, weight: u32, error: IoError) {
         let job = &mut self.jobs[key];
         job.tries += weight;
         if job.tries >= TRIES_MAX { self.fail(key, error) } else { self.again(key) }
     }
 
-    /// The same once more, unless the unit has been putting it off for too long.
+    /// Retries a job, unless the LUN has been busy or not ready for too long.
     fn put_off(&mut self, cx: &Cx<'_>, key: usize) {
         let since = *self.jobs[key].put_off.get_or_insert(cx.now);
         if cx.now.since(since) >= UNREADY_MAX {
@@ -128,10 +128,11 @@ impl Disk {
     fn fail(&mut self, key: usize, error: IoError) {
         let drops = matches!(error.kind, IoErrorKind::Medium | IoErrorKind::NoSpace);
         if self.jobs[key].means == Means::Sync && drops {
-            // The unit may have dropped what it could not write, and say that all is well the next time.
+            // The LUN may have dropped the data that it could not write, and report success next time.
             if self.config.shared {
                 self.forget_kept();
-                // The user of a write with FUA hears of that write alone, and the disk's own flush has none.
+                // Only a user's flush reports the loss. A FUA write's error covers that write alone, and an internal flush has no
+                // user.
                 if self.jobs[key].request.op == Op::Flush && self.jobs[key].role == Role::User {
                     self.doom_flushes();
                 }
@@ -177,13 +178,14 @@ impl Disk {
             }
             Verdict::Reserved(e) | Verdict::Absent(e) => {
                 let rest = if matches!(verdict, Verdict::Absent(_)) { ABSENT } else { RESERVED };
-                // Others may have to pause now, since the node that takes over is busy, or come back in a moment.
+                // Other paths count even if they are paused because the node that takes over is busy, or if they are about to
+                // return.
                 let is_absent = matches!(verdict, Verdict::Absent(_));
                 let comes_back = |p: &Path| is_absent && matches!(p.link, Link::Asking | Link::Down);
                 let leads = |p: &Path| (p.is_usable() || comes_back(p)) && p.shut <= cx.now;
                 let others = self.paths.iter().any(|p| p.id != path && leads(p));
                 match self.paths.iter_mut().find(|p| p.id == path).filter(|_| others) {
-                    // Each path is a registrant of its own: one that is none leaves the work to those that are.
+                    // Each path is a separate registrant, so an unregistered path leaves the I/O to the registered ones.
                     Some(p) => {
                         p.pause = p.pause.max(cx.now + rest);
                         p.shut = cx.now + rest;
@@ -219,7 +221,7 @@ impl Disk {
         self.ask_units(cx);
     }
 
-    /// A piece was done: the next, a flush behind it, or the end.
+    /// Handles a successful piece: sends the next piece or a flush, or finishes the request.
     fn piece_done(&mut self, now: Mono, key: usize) {
         let job = &mut self.jobs[key];
         (job.tries, job.put_off) = (0, None);
@@ -231,7 +233,7 @@ impl Disk {
             return self.synced(now, key, stale);
         }
         if job.means == Means::Read && stale && !self.kept.is_empty() && holds(Rule::DropStaleRead) {
-            // It may have come from before what is being written again.
+            // The read may have returned data from before the writes that are being replayed.
             return self.again(key);
         }
         job.done += job.piece;
@@ -249,21 +251,21 @@ impl Disk {
         self.finish(key, Ok(()));
     }
 
-    /// Whether a flush that was sent before this one is still to be answered.
+    /// Whether a flush that was sent before this one is still in flight.
     fn has_passed(&self, key: usize) -> bool {
         let turn = self.jobs[key].turn;
         self.jobs.iter().any(|(_, j)| j.means == Means::Sync && j.serial != 0 && !j.aborted && j.turn < turn)
     }
 
-    /// The flush of number `turn` did not go well. Those that passed it may owe their success to that: a unit tells of a
-    /// failure once, and then has nothing to write.
+    /// Repeats the flushes that overtook the failed flush with sequence number `turn`. They may have succeeded only because a LUN
+    /// reports a failure once, and then has nothing left to write.
     fn repeat_passed(&mut self, turn: u64) {
         for key in std::mem::take(&mut self.passed) {
             if self.jobs[key].turn > turn { self.again(key) } else { self.passed.push(key) }
         }
     }
 
-    /// Ends the flushes that went well and by now have passed none.
+    /// Finishes the successful flushes for which no earlier flush is still in flight.
     pub(super) fn end_passed(&mut self, now: Mono) {
         for key in std::mem::take(&mut self.passed) {
             if self.has_passed(key) {
@@ -274,11 +276,11 @@ impl Disk {
         }
     }
 
-    /// SYNCHRONIZE CACHE went well.
+    /// Handles a successful SYNCHRONIZE CACHE.
     fn synced(&mut self, now: Mono, key: usize, stale: bool) {
         let job = &mut self.jobs[key];
         if self.config.shared && job.syncing && job.began != self.epoch {
-            // What it wrote may be gone, and nothing else writes it again.
+            // The written data may be lost, and nothing else would replay it.
             (job.done, job.syncing) = (0, false);
             return self.again(key);
         }
@@ -298,7 +300,7 @@ impl Disk {
         self.release_held();
     }
 
-    /// The unit does not know the command: another way, or none.
+    /// Handles a command that the LUN does not support, by falling back to another method if there is one.
     fn unknown(&mut self, now: Mono, key: usize, asc: u16) {
         let job = &self.jobs[key];
         let discards = job.request.op == Op::Discard;
@@ -318,7 +320,7 @@ impl Disk {
                 job.extent(start, end, block::ExtentState::Mapped);
                 self.finish(key, Ok(()));
             }
-            // There is no cache.
+            // A LUN without SYNCHRONIZE CACHE has no volatile cache.
             Means::Sync => self.synced(now, key, false),
             _ if discards => self.finish(key, Ok(())),
             _ => self.again(key),
@@ -331,12 +333,12 @@ impl Disk {
         }
     }
 
-    /// A command did not come back from its path.
+    /// Handles a command that was lost on its path.
     fn lost_on(&mut self, cx: &Cx<'_>, key: usize, sent: bool) {
         let job = &self.jobs[key];
         let Some(path) = self.paths.iter_mut().find(|p| p.id == job.path) else { return };
         if path.link == Link::Up {
-            // Either the loss of the session is said next, or the unit was reset.
+            // Either the session's loss is reported next, or the LUN was reset.
             path.pause = path.pause.max(cx.now + LOST_COMMAND_PAUSE);
         }
         if sent && job.number != 0 && job.means != Means::Sync {
@@ -346,16 +348,16 @@ impl Disk {
         }
     }
 
-    /// A unit attention: something happened to the unit, and the command was not done.
+    /// Handles a unit attention: the LUN's state has changed, and the command was not executed.
     fn attention(&mut self, cx: &Cx<'_>, path: PathId, turn: u64, asc: u16) {
         match asc {
             0x2900..=0x29ff => {
                 self.reset_seen();
                 self.aborted_by_reset(path, turn);
             }
-            // Access states changed, or a change failed.
+            // The ALUA access states changed, or a transition failed.
             0x2a06 | 0x2a07 => self.paths.iter_mut().for_each(|p| p.wants(cx.now, Ask::Access)),
-            // Mode parameters, capacity, medium, INQUIRY data, the identity.
+            // The mode parameters, capacity, medium, INQUIRY data or identity changed.
             0x2a01 | 0x2a09 | 0x2800..=0x28ff | 0x3f03 | 0x3f05 => {
                 if let Some(p) = self.paths.iter_mut().find(|p| p.id == path) {
                     p.wants(cx.now, Ask::All);
@@ -366,7 +368,7 @@ impl Disk {
         }
     }
 
-    /// The unit says that it was switched on or reset (SPC-4 annex F, 29h).
+    /// Handles the LUN's report of a power-on or reset (SPC-4 annex F, 29h).
     pub(super) fn reset_seen(&mut self) {
         if holds(Rule::LossByReset) {
             self.cache_lost();

@@ -1,7 +1,7 @@
-//! A request on its way: which command does the next piece of it.
+//! A request in progress, and the choice of the command for its next piece.
 //!
-//! One command at a time: a request beyond what one command may transfer goes in pieces, one after the other, on whatever
-//! path is best for each. Buffers go into the command and come back; none is copied.
+//! A job has one command in flight at a time. A request that exceeds the transfer limit is split into sequential pieces, each on
+//! the best path at that moment. Buffers move into the command and back without being copied.
 
 use std::ops::Range;
 
@@ -15,30 +15,30 @@ use super::lacks::Lacks;
 use super::order::Span;
 use crate::{PathId, UnitInfo};
 
-/// Bytes of one READ or WRITE where the unit gives no limit: what other initiators send at most by default.
+/// The maximum READ or WRITE size if the LUN reports no limit. Other initiators send no more than this by default.
 const TRANSFER_UNKNOWN: u64 = 1 << 20;
-/// Bytes of one READ or WRITE: so that one request does not fill a session, or the room for what is kept.
+/// The maximum READ or WRITE size, so that one request cannot fill a session or the memory for retained writes.
 const TRANSFER_MAX: u64 = 4 << 20;
-/// Bytes of one command that frees space, and of one that writes zeroes: so that it ends within its time.
+/// The maximum size of a command that unmaps (`UNMAP_MAX`) or writes zeroes (`ZERO_MAX`), so that it finishes within its timeout.
 const UNMAP_MAX: u64 = 1 << 30;
 const ZERO_MAX: u64 = 32 << 20;
-/// Bytes of the answer of GET LBA STATUS.
+/// The allocation length of GET LBA STATUS.
 const STATUS_BYTES: usize = 4096;
-/// Extents of one Map request; what follows is reported when it is asked for.
+/// The maximum number of extents per Map request. The rest of the range needs another request.
 const EXTENTS_MAX: usize = 4096;
 
-/// Whose job it is.
+/// The origin of a job.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Role {
     /// A user's request.
     User,
-    /// A flush of the disk's own, to have room again.
+    /// An internal flush, which frees the memory of retained writes.
     Flush,
-    /// A part of a kept write that is written again, or looked at.
+    /// A part of a retained write that is being replayed or verified.
     Replay(Part),
 }
 
-/// The kind of command that does a piece.
+/// The kind of command that executes a piece.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Means {
     Read,
@@ -55,10 +55,10 @@ pub(super) enum Means {
     Status,
 }
 
-/// How some buffers were narrowed for a piece.
+/// Records how a request's buffers were narrowed for a piece.
 #[derive(Debug, Default)]
 struct Cut {
-    /// The index of the first, and the views that the first and the last had.
+    /// The index of the first buffer. `views` has the original views of the first and last buffer.
     at: usize,
     views: Option<(Range<usize>, Range<usize>)>,
 }
@@ -67,38 +67,38 @@ struct Cut {
 pub(super) struct RequestJob {
     pub(super) request: Request,
     pub(super) role: Role,
-    /// Its number among the writes; 0 for others.
+    /// The job's sequence number among the writes, or 0 if it is not a write.
     pub(super) number: u64,
-    /// The first bytes of it that are over.
+    /// The number of bytes completed so far.
     pub(super) done: u64,
-    /// The bytes are written, and a flush has to make them durable.
+    /// Whether the data is written and now needs a flush to become durable.
     pub(super) syncing: bool,
-    /// The command that is out, or was last.
+    /// The kind of the current or most recent command.
     pub(super) means: Means,
     pub(super) piece: u64,
-    /// Names the command that is out; 0 where none is.
+    /// Identifies the command in flight, or 0 if there is none.
     pub(super) serial: u32,
     pub(super) path: PathId,
-    /// Counts commands in the order in which they were sent.
+    /// The command's position in the order of sending.
     pub(super) turn: u64,
-    /// A reset ended it: no answer comes, and the session will find out in time.
+    /// Whether a reset aborted the command. No response will arrive, and the session detects that eventually.
     pub(super) aborted: bool,
     pub(super) session: u32,
     pub(super) sent: Mono,
     pub(super) queued: u64,
-    /// Times that the unit's cache had been lost when it was sent.
+    /// The disk's count of cache losses when the command was sent.
     pub(super) epoch: u64,
-    /// The same when its first piece was sent.
+    /// The disk's count of cache losses when the first piece was sent.
     pub(super) began: u64,
-    /// The newest kept write that it covers, for a flush.
+    /// For a flush, the newest retained write that it covers.
     pub(super) covers: u64,
-    /// Room for what will be kept.
+    /// The memory reserved for retaining the piece.
     pub(super) reserved: usize,
-    /// Tries that ended without result.
+    /// The part of the retry budget that failed attempts have used.
     pub(super) tries: u32,
-    /// Since when the unit has been putting it off.
+    /// The time since which the LUN has been busy or not ready for this job.
     pub(super) put_off: Option<Mono>,
-    /// A flush that has to fail, since what it covers was lost.
+    /// Whether this flush must fail, because writes that it covers were lost.
     pub(super) doomed: bool,
     cut: Cut,
 }
@@ -131,18 +131,18 @@ impl RequestJob {
         }
     }
 
-    /// The bytes that it changes.
+    /// Returns the byte range of the whole request.
     pub(super) fn span(&self) -> Span {
         Span { start: self.request.offset, end: self.request.offset + self.request.len }
     }
 
-    /// The bytes of the piece that is out.
+    /// Returns the byte range of the current piece.
     pub(super) fn piece_span(&self) -> Span {
         let start = self.request.offset + self.done;
         Span { start, end: start + self.piece }
     }
 
-    /// Whether it leaves `data`, a block, at `at` of the device.
+    /// Whether the request leaves the block `data` at offset `at` of the device.
     pub(super) fn leaves(&self, at: u64, data: &[u8]) -> bool {
         if at < self.request.offset || at >= self.request.offset + self.request.len {
             return false;
@@ -153,7 +153,7 @@ impl RequestJob {
         data.iter().all(|b| bytes.next() == Some(b))
     }
 
-    /// Decides what the next command is and how much it does.
+    /// Selects the next command and the size of its piece.
     pub(super) fn plan(&mut self, info: &UnitInfo, lacks: Lacks) {
         let left = self.request.len - self.done;
         let transfer = match info.transfer_bytes_max {
@@ -185,7 +185,7 @@ impl RequestJob {
         self.piece = left.min((limit - limit % block).max(if limit == 0 { 0 } else { block }));
     }
 
-    /// The command for what was planned.
+    /// Builds the planned command.
     pub(super) fn command(&mut self, info: &UnitInfo, pool: &Pool) -> (Cdb, Data) {
         let block = info.geometry.logical_block_bytes;
         let lba = (self.request.offset + self.done) / u64::from(block);
@@ -211,7 +211,7 @@ impl RequestJob {
         }
     }
 
-    /// The buffers of the piece: all of them, or those that hold it, narrowed.
+    /// Takes the buffers for the current piece: either all of them, or the narrowed buffers that contain it.
     fn take_bufs(&mut self) -> Bufs {
         self.cut.views = None;
         if self.piece == self.request.len {
@@ -244,7 +244,7 @@ impl RequestJob {
         out
     }
 
-    /// Puts the buffers of a command back where they came from.
+    /// Returns a command's buffers to the request, and restores their views.
     pub(super) fn give_back(&mut self, bufs: Bufs) {
         if !matches!(self.means, Means::Read | Means::Write { .. }) {
             return;
@@ -270,7 +270,7 @@ impl RequestJob {
         }
     }
 
-    /// Notes what GET LBA STATUS found, and how much of the request that covers.
+    /// Records the extents from a GET LBA STATUS response, and how much of the request they cover.
     pub(super) fn map(&mut self, answer: &[u8], block: u64) {
         let end = self.request.offset + self.request.len;
         let from = self.request.offset + self.done;
@@ -278,7 +278,7 @@ impl RequestJob {
         for s in answers::block_statuses(answer) {
             let start = s.lba.saturating_mul(block);
             let stop = start.saturating_add(u64::from(s.blocks) * block).min(end);
-            // In order and without gaps, or not to be relied on.
+            // Trust the descriptors only while they are in order and without gaps.
             if start > at || stop <= at {
                 break;
             }
@@ -292,7 +292,7 @@ impl RequestJob {
         self.piece = if self.request.extents.len() >= EXTENTS_MAX { end - from } else { at - from };
     }
 
-    /// Adds an extent to the answer.
+    /// Appends an extent to the result.
     pub(super) fn extent(&mut self, start: u64, end: u64, state: ExtentState) {
         match self.request.extents.last_mut() {
             Some(last) if last.state == state => last.len = end - last.offset,

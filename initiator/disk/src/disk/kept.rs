@@ -1,12 +1,13 @@
-//! Writes that were answered and that no flush covers yet: what a lost cache would take with it.
+//! Retained writes: those that were acknowledged but are not yet covered by a flush, so that the target could lose them with its
+//! cache.
 //!
-//! They are copied when they are answered. Their memory is bounded: room is taken before a write is sent; half full, the disk
-//! flushes by itself; full, writes wait for that flush.
+//! Their data is copied on acknowledgment. Memory is bounded, and is reserved before a write is sent. When it is half full, the
+//! disk flushes automatically. When it is full, writes wait for that flush.
 //!
-//! What is written again after a loss is for each block the newest version alone ([`Kept::newest_parts`]). An older one on
-//! its way would, for a moment, lie over a newer one that is durable already, and a second loss in that moment would take
-//! an acknowledged FUA write away. Discards are not kept for that: the bytes under one are zeroes or as before, and writing
-//! them again leaves them as before.
+//! After a loss, only the newest version of each block is replayed ([`Kept::newest_parts`]). Replaying an older version would
+//! briefly overwrite a newer, durable one, and a second loss at that moment would destroy an acknowledged FUA write. Discards
+//! need not be retained for a replay: a discarded range may contain zeroes or its previous data, and the replay restores the
+//! previous data.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -16,38 +17,38 @@ use block::{Buf, Op, Pool};
 use super::order::Span;
 use crate::rules::{Rule, holds};
 
-/// Bytes that one disk keeps at most.
+/// The maximum memory for one disk's retained writes.
 const KEPT_BYTES_MAX: usize = 64 << 20;
-/// The same while the thread's buffers take more than half of what they may: many disks share that. A write of the largest
-/// size fits.
+/// The limit while the thread uses more than half of its buffer budget, which many disks share. It still fits one write of the
+/// maximum size.
 const KEPT_BYTES_SCARCE: usize = 8 << 20;
-/// What an entry counts beside its data, so that the number of entries has a limit too.
+/// The overhead charged for each entry, so that the number of entries is bounded too.
 const ENTRY_BYTES: usize = 256;
-/// Data lie one after the other in pieces of memory of this size, which go round: a multiple of every block size.
+/// The size of the recycled chunks in which data is stored contiguously. It is a multiple of every block size.
 const CHUNK_BYTES: usize = 1 << 20;
 
-/// What a write left.
+/// The content that a write left in its range.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Content {
-    /// Bytes at this place of the chunk.
+    /// Data at this offset of the chunk.
     Data {
         at: usize,
     },
     Zeroes {
         unmap: bool,
     },
-    /// Nobody needs the bytes.
+    /// The range was discarded, so its content does not matter.
     Discarded,
 }
 
-/// A write that was answered, or a part of one.
+/// An acknowledged write, or a part of one.
 #[derive(Debug)]
 pub(super) struct Entry {
-    /// Its number in [`super::order`].
+    /// The write's sequence number from [`super::order`].
     pub(super) number: u64,
     pub(super) span: Span,
     pub(super) content: Content,
-    /// The chunk that was the last when it came, counted from 0.
+    /// The index, from 0, of the chunk that was being filled when the entry was added.
     chunk: u64,
 }
 
@@ -59,36 +60,36 @@ impl Entry {
     }
 }
 
-/// A part of an entry that nothing newer overwrote.
+/// A part of an entry that no newer write has overwritten.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Part {
-    /// The entry, by its count.
+    /// The entry's index.
     pub(super) entry: u64,
     pub(super) span: Span,
 }
 
-/// See the module. Entries are counted from 1 in the order of their answers.
+/// The log of retained writes. Entries are indexed from 1, in the order of their acknowledgment.
 #[derive(Debug, Default)]
 pub(super) struct Kept {
     entries: VecDeque<Entry>,
-    /// Entries that were ever there.
+    /// The number of entries ever added.
     newest: u64,
     bytes: usize,
     reserved: usize,
     chunks: VecDeque<Buf>,
-    /// The count of the first chunk.
+    /// The index of the first chunk.
     first_chunk: u64,
-    /// Bytes of the last chunk that are taken.
+    /// The number of bytes used in the last chunk.
     taken: usize,
     spare: Vec<Buf>,
-    /// Chunks that were wanted at a time lately.
+    /// The recent peak number of chunks in use.
     wanted: usize,
 }
 
-/// What room a write of `len` bytes takes.
+/// Returns the memory needed to retain a write of `len` bytes.
 pub(super) fn cost(op: Op, len: u64) -> usize {
     let data = if matches!(op, Op::Write { .. }) { len as usize } else { 0 };
-    // It may be split between two chunks, or more.
+    // The write may be split across two or more chunks.
     ENTRY_BYTES * (2 + data / CHUNK_BYTES) + data
 }
 
@@ -101,17 +102,17 @@ impl Kept {
         self.entries.is_empty()
     }
 
-    /// The count of the newest entry.
+    /// Returns the index of the newest entry.
     pub(super) fn newest(&self) -> u64 {
         self.newest
     }
 
-    /// The count of the oldest entry that is still there.
+    /// Returns the index of the oldest remaining entry.
     fn oldest(&self) -> u64 {
         self.newest + 1 - self.entries.len() as u64
     }
 
-    /// Takes room for a write that is about to be sent; false where there is none.
+    /// Reserves memory for a write that is about to be sent. Returns false if there is not enough.
     pub(super) fn reserve(&mut self, pool: &Pool, bytes: usize) -> bool {
         if self.bytes + self.reserved + bytes > limit(pool) {
             return false;
@@ -128,7 +129,7 @@ impl Kept {
         self.bytes >= limit(pool) / 2
     }
 
-    /// Keeps a write of `data`, or something without data, that was answered.
+    /// Retains an acknowledged write of `data`, or an acknowledged operation without data.
     pub(super) fn push(&mut self, pool: &Pool, number: u64, span: Span, op: Op, data: &[Buf]) {
         let content = match op {
             Op::WriteZeroes { unmap } => Content::Zeroes { unmap },
@@ -179,7 +180,7 @@ impl Kept {
         self.entries.get(usize::try_from(i).ok()?)
     }
 
-    /// The bytes of a part of an entry; none where it has no data.
+    /// Returns the data for a part of an entry, or `None` if the entry has no data.
     pub(super) fn data(&self, entry: &Entry, span: &Span) -> Option<&[u8]> {
         let Content::Data { at } = entry.content else { return None };
         let chunk = self.chunks.get((entry.chunk - self.first_chunk) as usize)?;
@@ -187,14 +188,14 @@ impl Kept {
         chunk.get(from..from + (span.end - span.start) as usize)
     }
 
-    /// A flush covered everything up to `count`.
+    /// Discards the entries up to index `count`, which a flush has covered.
     pub(super) fn flushed(&mut self, count: u64) {
         while self.oldest() <= count {
             let Some(e) = self.entries.pop_front() else { break };
             self.bytes -= e.bytes();
         }
         let first = self.entries.front().map_or(u64::MAX, |e| e.chunk);
-        // The last chunk stays: it is being filled.
+        // Keep the last chunk, because it is still being filled.
         while self.first_chunk < first && self.chunks.len() > 1 {
             self.spare.extend(self.chunks.pop_front());
             self.first_chunk += 1;
@@ -202,30 +203,30 @@ impl Kept {
         if self.entries.is_empty() {
             self.taken = 0;
         }
-        // Memory stays as long as it is wanted again and again.
+        // Keep spare chunks only while they are needed repeatedly.
         self.spare.truncate(self.wanted.saturating_sub(self.chunks.len()));
         self.wanted = self.chunks.len().max(self.wanted - self.wanted.div_ceil(16));
     }
 
-    /// Forgets everything.
+    /// Discards all entries.
     pub(super) fn clear(&mut self) {
         self.flushed(self.newest);
     }
 
-    /// What was written last, everywhere, without overlaps: in the order of the device.
+    /// Returns the newest write of every range, without overlaps and sorted by offset.
     pub(super) fn newest_parts(&self) -> Vec<Part> {
         let mut parts = Vec::new();
         if !holds(Rule::NewestOnly) {
             let all = self.entries.iter().enumerate().rev();
             return all.map(|(i, e)| Part { entry: self.oldest() + i as u64, span: e.span }).collect();
         }
-        // Ranges of newer entries, joined where they touch: start to end.
+        // The ranges of newer entries, from start to end, merged if they touch.
         let mut newer: BTreeMap<u64, u64> = BTreeMap::new();
         for (i, e) in self.entries.iter().enumerate().rev() {
             let entry = self.oldest() + i as u64;
             let Span { mut start, mut end } = e.span;
             let mut at = start;
-            // Those that reach into the span, or touch it, from its left or within it.
+            // Find the ranges that overlap or touch the span, starting before or within it.
             let first = newer.range(..=start).next_back().filter(|r| *r.1 >= start).map_or(start, |r| *r.0);
             let met: Vec<(u64, u64)> = newer.range(first..=end).map(|r| (*r.0, *r.1)).collect();
             for (from, to) in met {
@@ -325,7 +326,7 @@ mod tests {
         assert!(kept.is_half_full(&pool));
         kept.flushed(kept.newest() - 1);
         assert!(!kept.is_half_full(&pool));
-        // Where others have the memory, a write of the largest size still fits.
+        // Even if others are using the memory, one write of the maximum size still fits.
         let others = pool.get(REACTOR_BUFFER_BYTES_MAX / 2 + 1);
         kept.clear();
         assert!(kept.reserve(&pool, cost(op, 4 << 20)) && !kept.reserve(&pool, cost(op, 4 << 20)));

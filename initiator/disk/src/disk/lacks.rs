@@ -1,14 +1,14 @@
-//! What a unit turned out not to know, whatever it says of itself.
+//! Tracks the features that a LUN turned out not to support, regardless of what it advertises.
 
 use super::job::Means;
 use crate::UnitInfo;
 
-/// See the module.
+/// The features whose commands the LUN has rejected.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Lacks {
-    /// UNMAP, or WRITE SAME with UNMAP where that is how it discards.
+    /// UNMAP, or WRITE SAME with UNMAP if the LUN discards that way.
     discard: bool,
-    /// WRITE SAME(16) with UNMAP that leaves zeroes.
+    /// WRITE SAME(16) with UNMAP as a way to write zeroes.
     unmapping_zeroes: bool,
     /// WRITE SAME(16).
     pub(super) write_same: bool,
@@ -16,13 +16,13 @@ pub(super) struct Lacks {
     status: bool,
     /// FUA.
     fua: bool,
-    /// SYNCHRONIZE CACHE: a unit with a volatile cache has to know it (SBC-3 4.15), so it has none.
+    /// SYNCHRONIZE CACHE. A LUN with a volatile cache must support it (SBC-3 4.15), so this LUN has none.
     cache: bool,
 }
 
 impl Lacks {
-    /// Notes that the unit refused the command of a kind, with `discards` for a discard. False where there is no other way to
-    /// do the same; else the next plan is another one.
+    /// Records that the LUN rejected a command of kind `means`. `discards` says whether it was for a discard. Returns false if
+    /// there is no fallback. Otherwise the next plan uses the fallback.
     pub(super) fn note(&mut self, means: Means, discards: bool, asc: u16) -> bool {
         let lack = match means {
             Means::Unmap => &mut self.discard,
@@ -38,7 +38,7 @@ impl Lacks {
         true
     }
 
-    /// Takes it out of what the unit says.
+    /// Removes the missing features from what the LUN advertises.
     pub(super) fn apply(&self, info: &mut UnitInfo) {
         if self.discard {
             info.features.discard = false;

@@ -1,4 +1,4 @@
-//! Paths that come and go, and what the unit is asked on them.
+//! Handles paths that appear and disappear, and probes the LUN on them.
 
 use std::time::Duration;
 
@@ -14,19 +14,19 @@ use crate::{Access, Action, Cx, PathId, UnitInfo};
 
 /// Marks the tokens of probes.
 pub(super) const PROBE: u64 = 1 << 63;
-/// Serial numbers of commands and probes, which lie between the mark and the key.
+/// The largest serial number of a command or probe. In a token, it lies between the probe bit and the key.
 pub(super) const SERIAL_MAX: u32 = (1 << 30) - 1;
-/// How long a path rests after a command was lost on a session that seems to be up.
+/// How long a path is paused after a command was lost on a session that appears to be up.
 pub(super) const LOST_COMMAND_PAUSE: Duration = Duration::from_millis(50);
 
-/// How often a path is asked for its access state while that is not the best, and while it changes.
+/// The intervals for polling a path's access state while it is not optimized, and while it is transitioning.
 const ACCESS_POLL: Duration = Duration::from_secs(5);
 const TRANSITION_POLL: Duration = Duration::from_millis(500);
-/// Until a unit that could not be asked is asked again, and one that is not there.
+/// The retry delay after a failed probe, and the polling interval for an absent LUN.
 const ASK_AGAIN: Duration = Duration::from_secs(1);
 const ABSENT_POLL: Duration = Duration::from_secs(5);
 impl Path {
-    /// Has the unit asked on this path, soon.
+    /// Schedules a probe of the LUN on this path.
     pub(super) fn wants(&mut self, at: Mono, ask: Ask) {
         self.ask_at = if self.ask == Ask::Nothing { at } else { self.ask_at.min(at) };
         self.ask = self.ask.max(ask);
@@ -42,7 +42,7 @@ impl Path {
         matches!(self.link, Link::Up | Link::Asking | Link::Absent)
     }
 
-    /// Whether its access state has to be looked at again, and when.
+    /// Schedules the next poll of the access state, unless the path is optimized.
     fn follow(&mut self, now: Mono) {
         match self.access {
             Access::Optimized => {}
@@ -52,15 +52,15 @@ impl Path {
     }
 }
 
-/// Whether blocks have the size that they had: with another one (the unit was formatted) it is another disk. A path in
-/// standby does not tell.
+/// Whether the block size is unchanged. A different size means that the LUN was formatted, and counts as a different disk. A
+/// standby path reports no size.
 fn same_blocks(info: &UnitInfo, known: &Geometry) -> bool {
     let unknown = info.geometry.size_bytes == 0 || known.size_bytes == 0;
     unknown || info.geometry.logical_block_bytes == known.logical_block_bytes
 }
 
 impl Disk {
-    /// A way to the unit, usable at once. `info` is what the unit said on it.
+    /// Adds a path that is usable immediately. `info` is what the LUN reported on that path.
     pub fn add_path(&mut self, cx: &mut Cx<'_>, path: PathId, info: UnitInfo) {
         self.paths.retain(|p| p.id != path);
         let mut new = Path::new(path, info.lun, info.access, self.config.queue_depth);
@@ -73,7 +73,7 @@ impl Disk {
         }
         self.paths.push(new);
         self.adopt(info);
-        // The scan took the unit attention of the new session, if there was one.
+        // The scan has consumed any unit attention of the new session, so assume that the cache was lost.
         if holds(Rule::LossByPath) {
             self.cache_lost();
         }
@@ -81,7 +81,7 @@ impl Disk {
         self.pump(cx);
     }
 
-    /// The path's session came back.
+    /// Handles the recovery of a path's session.
     pub fn path_up(&mut self, cx: &mut Cx<'_>, path: PathId) {
         let Some(p) = self.path_mut(path) else { return };
         p.session += 1;
@@ -98,12 +98,12 @@ impl Disk {
         self.pump(cx);
     }
 
-    /// The path's session was lost and may come back. Its commands end by `completed`.
+    /// Handles the loss of a path's session, which may still recover. Its commands are completed through `completed`.
     pub fn path_down(&mut self, cx: &mut Cx<'_>, path: PathId) {
         self.leave(cx, path, Link::Down);
     }
 
-    /// The path's session has been lost for the replacement time: nothing waits for it any more.
+    /// Handles a session that has been down for the replacement timeout. Requests no longer wait for it.
     pub fn path_failed(&mut self, cx: &mut Cx<'_>, path: PathId) {
         self.leave(cx, path, Link::Failed);
     }
@@ -116,21 +116,22 @@ impl Disk {
         self.pump(cx);
     }
 
-    /// The path is gone for good, after its last command ended.
+    /// Removes a path permanently, after its last command has completed.
     pub fn remove_path(&mut self, cx: &mut Cx<'_>, path: PathId) {
         self.paths.retain(|p| p.id != path);
         self.give_up_where_unreachable();
         self.pump(cx);
     }
 
-    /// Gives up where no path is left to wait for; also what is kept, though nobody waits.
+    /// If no path is left to wait for, fails the waiting requests. Also discards the retained writes, even if no request is
+    /// waiting.
     fn give_up_where_unreachable(&mut self) {
         if let Some(kind) = self.unreachable() {
             self.give_up(kind);
         }
     }
 
-    /// The unit said to somebody else, in a session of this disk, that it was switched on or reset; see
+    /// Handles a power-on or reset that the LUN reported to another user of one of this disk's sessions. See
     /// [`crate::Scanned::reset`].
     pub fn unit_reset(&mut self, cx: &mut Cx<'_>) {
         self.reset_seen();
@@ -138,7 +139,7 @@ impl Disk {
         self.pump(cx);
     }
 
-    /// Asks the unit again for its size and features; [`Action::Changed`] follows where they are others.
+    /// Rereads the LUN's size and features. [`Action::Changed`] follows if they have changed.
     pub fn refresh(&mut self, cx: &mut Cx<'_>) {
         let best = self.paths.iter_mut().filter(|p| p.is_asked()).min_by_key(|p| !p.is_usable());
         if let Some(p) = best {
@@ -147,7 +148,7 @@ impl Disk {
         self.ask_units(cx);
     }
 
-    /// The unit's LUN field on a path.
+    /// Returns the LUN field that addresses the disk on a path.
     pub fn lun(&self, path: PathId) -> Option<u64> {
         self.paths.iter().find(|p| p.id == path).map(|p| p.lun)
     }
@@ -156,14 +157,14 @@ impl Disk {
         self.paths.iter_mut().find(|p| p.id == path)
     }
 
-    /// Takes what the unit says of itself.
+    /// Adopts the size and features that the LUN reports.
     fn adopt(&mut self, mut info: UnitInfo) {
-        // A path in standby does not tell the size.
+        // A standby path does not report the size.
         if info.geometry.size_bytes == 0 && self.info.geometry.size_bytes != 0 {
             return;
         }
         self.lacks.apply(&mut info);
-        // A node that has just started may have its device to read alone, and another one to write.
+        // A target node that has just started may export the device read-only while another node exports it writable.
         info.features.read_only &= self.paths.iter().filter(|p| p.is_usable()).all(|p| p.is_protected);
         let changed = info.geometry != self.info.geometry || info.features != self.info.features;
         self.info = info;
@@ -206,7 +207,7 @@ impl Disk {
         self.pump(cx);
     }
 
-    /// Takes what a probe found out on a path.
+    /// Applies the results of a probe on a path.
     fn learn(&mut self, cx: &mut Cx<'_>, id: PathId, probe: &Probe) {
         let (designator, geometry) = (self.info.designator.clone(), self.info.geometry);
         let same = |info: &UnitInfo| info.designator == designator && same_blocks(info, &geometry);
@@ -251,7 +252,7 @@ impl Disk {
         self.give_up_where_unreachable();
     }
 
-    /// The unit refuses the medium on this path.
+    /// Handles a path on which the LUN rejects media access because of its access state.
     pub(super) fn refused_access(&mut self, cx: &Cx<'_>, path: PathId, access: Access) {
         if let Some(p) = self.path_mut(path) {
             p.access = access;
@@ -259,7 +260,7 @@ impl Disk {
         }
     }
 
-    /// There is no such unit behind this path.
+    /// Handles a path on which the LUN no longer exists.
     pub(super) fn no_unit(&mut self, cx: &Cx<'_>, path: PathId) {
         if let Some(p) = self.path_mut(path).filter(|p| p.link == Link::Up) {
             p.link = Link::Asking;
@@ -267,7 +268,7 @@ impl Disk {
         }
     }
 
-    /// When [`Disk::tick`] is wanted at the latest.
+    /// Returns the latest time at which [`Disk::tick`] must be called.
     pub fn next_deadline(&self) -> Mono {
         let mut at = self.flush_due();
         for p in &self.paths {
@@ -280,14 +281,14 @@ impl Disk {
                 None => {}
             }
         }
-        // A session that may come back has its own time, which the engine keeps.
+        // A session that may still recover has its own timeout, which the engine manages.
         if let Some(since) = self.starved.filter(|_| self.paths.iter().all(|p| p.link != Link::Down)) {
             at = at.min(since.max(self.reached) + UNREADY_MAX);
         }
         at.min(self.stale_writes_due())
     }
 
-    /// Time has passed.
+    /// Runs the timers that are due.
     pub fn tick(&mut self, cx: &mut Cx<'_>) {
         for p in &mut self.paths {
             if p.pause <= cx.now {

@@ -1,4 +1,4 @@
-//! The machine of one unit.
+//! The state machine of one multipath disk.
 //!
 //! ```text
 //!            ┌─ an earlier write overlaps, no room to keep it ─▶ held ─┐
@@ -8,18 +8,18 @@
 //! ```
 //!
 //! Invariants:
-//! 1. A request is finished once. Errors of a path are no errors of a request while another path, or a session that may come
-//!    back, is left.
-//! 2. Overlapping writes reach the unit in the order in which they were submitted, stale ones of lost paths included
-//!    ([`order`], [`stale`]).
-//! 3. A flush is answered with success only when every write that was answered before it was submitted is on the medium. With a
-//!    volatile cache, writes are kept until a flush covers them ([`kept`]) and written again where the cache may be gone
-//!    ([`replay`]); where that cannot be, the flush fails.
-//! 4. No read returns what the unit held before a write that was answered.
 //!
-//! It is taken as given that a unit reports a unit attention on a path before it answers a command that came later on the same
-//! path (SAM-5 5.14), and that a session hands on answers in their order. Where it has several connections, or the unit several
-//! paths, flushes may be answered in any order: each counts once those that were sent before it are answered ([`answer`]).
+//! 1. A request is finished exactly once. A path's error does not fail a request while there is another path, or a session that
+//!    may recover.
+//! 2. Overlapping writes reach the LUN in submission order, including stale writes from lost paths ([`order`], [`stale`]).
+//! 3. A flush succeeds only if every write that was acknowledged before its submission is on stable storage. With a volatile
+//!    cache, writes are retained until a flush covers them ([`kept`]), and replayed if the cache may have been lost ([`replay`]).
+//!    If a replay is impossible, the flush fails.
+//! 4. No read returns data that is older than an acknowledged write.
+//!
+//! The state machine assumes that a LUN reports a unit attention on a path before it completes a later command on that path
+//! (SAM-5 5.14), and that a session delivers responses in order. With several connections or paths, flushes may complete in any
+//! order. Each flush therefore counts only after all flushes sent before it have completed ([`answer`]).
 
 mod answer;
 mod job;
@@ -50,58 +50,58 @@ use order::Order;
 use path::{Link, Path, choose};
 use replay::Mode;
 
-/// How long requests wait for a unit that is reached and does not serve: not ready, busy, no path to the medium.
+/// How long requests wait for a LUN that is reachable but not serving: not ready, busy, or without an active path.
 const UNREADY_MAX: Duration = Duration::from_secs(60);
 
-/// See the crate.
+/// A sans-IO multipath disk, which turns block requests into SCSI commands on the paths to one LUN.
 pub struct Disk {
     info: UnitInfo,
     config: DiskConfig,
     actions: VecDeque<Action>,
     paths: Vec<Path>,
     jobs: Slab<RequestJob>,
-    /// Jobs that wait for a place on a path.
+    /// The jobs that are waiting for a queue slot on a path.
     ready: VecDeque<usize>,
-    /// Writes that wait for earlier ones, or for room.
+    /// The writes that are waiting for earlier writes, or for memory to retain them.
     held: VecDeque<usize>,
-    /// Flushes that went well, and were answered before others that had been sent earlier.
+    /// The successful flushes that completed before flushes that were sent earlier.
     passed: Vec<usize>,
     order: Order,
     lacks: Lacks,
-    /// The path that was taken last.
+    /// The index of the most recently selected path.
     turn: usize,
     serial: u32,
-    /// Commands of jobs that were ever sent, and that are out and may be answered.
+    /// The number of job commands ever sent (`sent`), and the number in flight that can still complete (`out`).
     sent: u64,
     out: usize,
-    /// Since when there has been something to send and no usable path.
+    /// The time since which requests have been waiting without a usable path.
     starved: Option<Mono>,
-    /// When a session last came: the time before it was the session's, not the unit's.
+    /// The time at which a session last recovered. Any earlier waiting counts against the session, not the LUN.
     reached: Mono,
     kept: Kept,
     mode: Mode,
-    /// What is still to be written again, the last first, and the jobs that were made of it and are not out.
+    /// The parts that remain to be replayed, in reverse order (`parts`), and the replay jobs that are not yet sent (`replays`).
     parts: Vec<kept::Part>,
     replays: VecDeque<usize>,
-    /// Times that the unit's cache was, or may have been, lost.
+    /// The number of times that the LUN's cache was, or may have been, lost.
     epoch: u64,
-    /// Losses that undid what was written again, since requests were last served.
+    /// The number of losses that undid a replay since requests were last served.
     losses: u32,
-    /// Something was written again since the last loss.
+    /// Whether anything was replayed since the last loss.
     repeated: bool,
-    /// The newest write, by its count in `kept`, up to which all are on the medium, or given up with a doubt.
+    /// The index in `kept` up to which all writes are either on stable storage, or discarded and recorded in `doubt`.
     settled: u64,
-    /// Answered writes may be lost, and nobody was told: the next flush fails.
+    /// Whether acknowledged writes may be lost without any user having been told. If so, the next flush fails.
     doubt: bool,
-    /// Since when something has been kept, or since the last flush that left something.
+    /// The time since which writes have been retained, or of the last flush that left some retained.
     kept_since: Mono,
-    /// A flush of the disk's own is on its way.
+    /// Whether an internal flush is in progress.
     flushing: bool,
     resets: stale::Resets,
 }
 
 impl Disk {
-    /// The disk that `info` describes, still without a path.
+    /// Creates the disk that `info` describes, without any paths.
     pub fn new(info: UnitInfo, config: DiskConfig) -> Self {
         Disk {
             info,
@@ -135,7 +135,7 @@ impl Disk {
         }
     }
 
-    /// Takes a request; it comes back by [`Action::Finish`].
+    /// Submits a request, which is returned through [`Action::Finish`].
     pub fn submit(&mut self, cx: &mut Cx<'_>, mut request: Request) {
         if let Err(e) = check(&request, &self.info.geometry, self.info.features) {
             return self.actions.push_back(Action::Finish { request, result: Err(e) });
@@ -150,10 +150,10 @@ impl Disk {
         self.pump(cx);
     }
 
-    /// Whether nothing has to be asked of the unit.
+    /// Whether the request can be completed without sending a command.
     fn is_trivial(&self, request: &mut Request) -> bool {
         match request.op {
-            // Every answered write is on the medium.
+            // A flush is trivial if every acknowledged write is already on stable storage.
             Op::Flush => {
                 !self.info.features.volatile_cache && self.settled == self.kept.newest() && !self.doubt
             }
@@ -169,7 +169,7 @@ impl Disk {
         }
     }
 
-    /// Makes a job of a request.
+    /// Creates and queues the job for a request.
     fn begin(&mut self, request: Request, role: Role) {
         let changes = matches!(request.op, Op::Write { .. } | Op::Discard | Op::WriteZeroes { .. });
         let number = if changes { self.order.number() } else { 0 };
@@ -186,7 +186,7 @@ impl Disk {
         self.ready.push_back(key);
     }
 
-    /// Sends what can be sent.
+    /// Sends everything that can be sent.
     fn pump(&mut self, cx: &mut Cx<'_>) {
         loop {
             self.send_ready(cx);
@@ -202,7 +202,7 @@ impl Disk {
             let queue = match self.mode {
                 Mode::Serving => &self.ready,
                 Mode::Draining if self.out > 0 && holds(Rule::Drain) => return,
-                // It would be aborted, and the reset told of as another loss.
+                // The reset would abort the replay, and would then be reported as another loss.
                 Mode::Draining if self.is_resetting() => return,
                 Mode::Draining => {
                     self.start_replay();
@@ -223,7 +223,7 @@ impl Disk {
         self.fail_unreachable(cx);
     }
 
-    /// Sends the next piece of the first job of the queue. False where no path takes it.
+    /// Sends the next piece of the first job in the queue. Returns false if no path accepts it.
     fn send(&mut self, cx: &mut Cx<'_>, key: usize) -> bool {
         let job = &mut self.jobs[key];
         job.plan(&self.info, self.lacks);
@@ -237,7 +237,7 @@ impl Disk {
             false => self.order.overtaken(number, &span),
         };
         if waits {
-            // A replayed write blocks those behind it, any other steps aside.
+            // A waiting replay blocks the queue behind it. Any other write is set aside.
             if replay {
                 return false;
             }
@@ -280,7 +280,7 @@ impl Disk {
         if self.mode == Mode::Serving { &mut self.ready } else { &mut self.replays }
     }
 
-    /// Looks again at writes that waited for something that is over.
+    /// Rechecks the held writes, after something that they may have waited for has finished.
     fn release_held(&mut self) {
         for _ in 0..self.held.len() {
             let Some(key) = self.held.pop_front() else { return };
@@ -293,7 +293,7 @@ impl Disk {
         }
     }
 
-    /// Hands a request back.
+    /// Removes a job and completes its request.
     fn finish(&mut self, key: usize, result: Result<(), IoError>) {
         let job = self.jobs.remove(key);
         if job.number != 0 {
@@ -309,7 +309,7 @@ impl Disk {
         }
     }
 
-    /// Why a request cannot be served, where nothing is worth waiting for.
+    /// Returns the error for new requests if no path is worth waiting for.
     fn unreachable(&self) -> Option<IoErrorKind> {
         if self.paths.iter().all(|p| p.link == Link::Absent) {
             return Some(IoErrorKind::Gone);
@@ -318,7 +318,7 @@ impl Disk {
         self.paths.iter().all(lost).then_some(IoErrorKind::TimedOut)
     }
 
-    /// Fails what waits, where it waits for nothing.
+    /// Fails the waiting requests if no path can be expected to serve them.
     fn fail_unreachable(&mut self, cx: &mut Cx<'_>) {
         if self.paths.iter().any(Path::is_usable) {
             self.starved = None;
@@ -331,7 +331,7 @@ impl Disk {
         }
         let since = *self.starved.get_or_insert(cx.now);
         let kind = self.unreachable().or_else(|| {
-            // A lost session has its own time, which the engine keeps.
+            // A lost session has its own timeout, which the engine manages.
             let comes_back = self.paths.iter().any(|p| p.link == Link::Down);
             (!comes_back && cx.now.since(since.max(self.reached)) >= UNREADY_MAX)
                 .then_some(IoErrorKind::TimedOut)
@@ -341,8 +341,8 @@ impl Disk {
         }
     }
 
-    /// Fails everything that is not out, and forgets what was kept: by now somebody else may have taken the unit over, and
-    /// nothing old may be written to it any more.
+    /// Fails all requests that are not in flight, and discards the retained writes. Another host may have taken over the LUN by
+    /// now, so no old data may be written to it.
     fn give_up(&mut self, kind: IoErrorKind) {
         self.forget_kept();
         let mut told = false;
@@ -350,27 +350,27 @@ impl Disk {
             told |= self.jobs[key].request.op == Op::Flush && self.jobs[key].role == Role::User;
             self.finish(key, Err(kind.into()));
         }
-        // Whoever waited for a flush knows now.
+        // If a user's flush has just failed, the loss has been reported.
         self.doubt &= !told;
         self.starved = None;
     }
 
-    /// The next thing to do.
+    /// Takes the next action for the engine.
     pub fn poll_action(&mut self) -> Option<Action> {
         self.actions.pop_front()
     }
 
-    /// What is known of the unit.
+    /// Returns the LUN's identity and capabilities.
     pub fn info(&self) -> &UnitInfo {
         &self.info
     }
 
-    /// Its paths.
+    /// Returns the status of each path.
     pub fn paths(&self) -> Vec<PathView> {
         self.paths.iter().map(Path::view).collect()
     }
 
-    /// How long requests have been waiting for any usable path; zero where none waits.
+    /// Returns how long requests have been waiting for a usable path, or zero if none is waiting.
     pub fn waiting(&self, now: Mono) -> Duration {
         self.starved.map_or(Duration::ZERO, |since| now.since(since))
     }
@@ -392,7 +392,7 @@ impl fmt::Debug for Disk {
 }
 
 impl Drop for Disk {
-    /// A thread that stops gives its requests up without telling anybody.
+    /// A stopping thread drops its requests without completing them.
     fn drop(&mut self) {
         self.jobs.drain().for_each(|job| job.request.abandon());
         for action in self.actions.drain(..) {

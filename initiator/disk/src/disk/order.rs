@@ -1,18 +1,18 @@
-//! Which writes exclude each other.
+//! The ordering of overlapping writes.
 //!
-//! Every write, discard and zeroing has a number, given when it is submitted. One waits for those with a lower number that
-//! overlap it: so the unit does overlapping writes in the order in which they were asked, whatever path they take and how
-//! often they are repeated, and what is kept for a lost cache is in that order too.
+//! Every write, discard and zeroing gets a sequence number on submission, and waits for overlapping writes with lower numbers.
+//! The LUN therefore executes overlapping writes in submission order, regardless of paths and retries, and the retained writes
+//! are in that order too.
 //!
-//! Nor does it overtake a *stale write*: one of a lost path that the target may still do ([`super::stale`]).
+//! A write also never overtakes a *stale write*: a write from a lost path that the target may still execute ([`super::stale`]).
 //!
-//! A write of the past that is done again after a loss ([`super::replay`]) has its old number. Newer ones that were there
-//! before it look at it when they are sent: a reset may have ended it, or not, and then it is still to come.
+//! A write that is replayed after a loss ([`super::replay`]) keeps its original number. Newer writes that were queued before the
+//! replay started check for it when they are sent, because a reset may not have aborted it, and it could still be executed.
 
 use super::stale::StaleWrite;
 use crate::rules::{Rule, holds};
 
-/// Bytes of the device.
+/// A byte range of the device.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Span {
     pub(super) start: u64,
@@ -33,29 +33,29 @@ struct Begun {
     replay: bool,
 }
 
-/// See the module.
+/// Tracks the unfinished and stale writes, and decides which writes must wait.
 #[derive(Debug, Default)]
 pub(super) struct Order {
     last: u64,
     begun: Vec<Begun>,
-    /// Those of `begun` that are done again.
+    /// The number of replays in `begun`.
     replays: usize,
     pub(super) stale: Vec<StaleWrite>,
 }
 
 impl Order {
-    /// A number for a new write.
+    /// Returns the sequence number for a new write.
     pub(super) fn number(&mut self) -> u64 {
         self.last += 1;
         self.last
     }
 
-    /// Request `key` is a write that is not over.
+    /// Records that job `key` is an unfinished write.
     pub(super) fn begin(&mut self, number: u64, key: usize, span: Span) {
         self.begun.push(Begun { number, key, span, replay: false });
     }
 
-    /// Request `key` does write `number` again.
+    /// Records that job `key` replays write `number`.
     pub(super) fn begin_again(&mut self, number: u64, key: usize, span: Span) {
         self.begun.push(Begun { number, key, span, replay: true });
         self.replays += 1;
@@ -67,19 +67,19 @@ impl Order {
         }
     }
 
-    /// Whether an earlier write excludes this one.
+    /// Whether this write must wait for an earlier one.
     pub(super) fn excluded(&self, number: u64, span: &Span) -> bool {
         let earlier = |b: &Begun| b.number < number && b.span.overlaps(span);
         (holds(Rule::OrderWrites) && self.begun.iter().any(earlier)) || self.meets_stale_write(number, span)
     }
 
-    /// Whether something older that has come up since the write began excludes it.
+    /// Whether this write must wait for a replay or stale write that appeared after it began.
     pub(super) fn overtaken(&self, number: u64, span: &Span) -> bool {
         (self.replays > 0 && holds(Rule::WaitForReplays) && self.excluded(number, span))
             || (!self.stale.is_empty() && self.meets_stale_write(number, span))
     }
 
-    /// Whether a stale write excludes it: its own, or that of an earlier one.
+    /// Whether this write must wait for a stale write: either its own earlier attempt, or that of an earlier write.
     pub(super) fn meets_stale_write(&self, number: u64, span: &Span) -> bool {
         holds(Rule::WaitForStaleWrites)
             && self.stale.iter().any(|g| g.number <= number && g.span.overlaps(span))

@@ -1,4 +1,4 @@
-//! One way to the unit, and which of several is taken.
+//! The state of one path to the LUN, and path selection.
 
 use std::time::Duration;
 
@@ -7,34 +7,34 @@ use base::Mono;
 use crate::probe::Probe;
 use crate::{Access, PathId, PathView, Selector};
 
-/// First and longest pause after BUSY; it doubles.
+/// The initial and maximum backoff after BUSY. It doubles each time.
 const BUSY: (Duration, Duration) = (Duration::from_millis(5), Duration::from_millis(640));
-/// After so many good answers for each place in the queue, one place more is tried.
+/// The queue depth grows by one after this many successful commands per slot.
 const GROWTH: u32 = 8;
 
-/// Where a path's session is.
+/// The state of a path's session.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Link {
-    /// The unit answers on it.
+    /// The LUN responds on this path.
     Up,
-    /// The session is up; whether the same unit is still there is being asked.
+    /// The session is up, and a probe is checking that the same LUN is still there.
     Asking,
-    /// The session was lost and may come back.
+    /// The session was lost and may recover.
     Down,
-    /// It has been lost for the replacement time.
+    /// The session has been down for the replacement timeout.
     Failed,
-    /// The session is up, and the unit is not there any more, or another one is in its place.
+    /// The session is up, but the LUN is gone or has been replaced by another.
     Absent,
 }
 
-/// What is wanted of the unit on a path.
+/// What the next probe on a path must query.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Ask {
     #[default]
     Nothing,
-    /// Its access state.
+    /// Only the access state.
     Access,
-    /// Everything.
+    /// The LUN's full identity and capabilities.
     All,
 }
 
@@ -45,31 +45,31 @@ pub(super) struct Path {
     pub(super) link: Link,
     pub(super) access: Access,
     pub(super) group: Option<u16>,
-    /// Sessions that this path had, this one counted.
+    /// The number of sessions that this path has had, including the current one.
     pub(super) session: u32,
-    /// Commands and their bytes that are out.
+    /// The number of commands in flight, and their total size in `bytes`.
     pub(super) commands: u32,
     bytes: u64,
-    /// Commands that the unit takes at a time, as far as is known.
+    /// The current estimate of the LUN's queue depth.
     depth: u32,
     good: u32,
     pub(super) pause: Mono,
-    /// It leads to nothing until then: a reservation bars it, or the unit has no medium there.
+    /// The time until which the path is no alternative, because of a reservation conflict or a missing medium.
     pub(super) shut: Mono,
-    /// The unit takes no writes there.
+    /// Whether the LUN is write-protected on this path.
     pub(super) is_protected: bool,
-    /// Nothing more is sent on it until the unit was reset on another one.
+    /// Whether the path is suspended until the LUN has been reset on another path.
     pub(super) rests: bool,
     busy: Duration,
-    /// Nanoseconds that 64 KiB take, with all that was queued before them.
+    /// The average service time per 64 KiB in nanoseconds, counting all bytes queued ahead.
     cost: u64,
     last: Mono,
     pub(super) ask: Ask,
     pub(super) ask_at: Mono,
     pub(super) probe: Option<Box<Probe>>,
-    /// Tells the answers of this probe from those of earlier ones.
+    /// Distinguishes this probe's responses from those of earlier probes.
     pub(super) probe_serial: u32,
-    /// The command of a job that would have been the next when the probe began.
+    /// The sequence number that the next job command would have had when the probe began.
     pub(super) probe_turn: u64,
     pub(super) done: u64,
     pub(super) failed: u64,
@@ -105,7 +105,7 @@ impl Path {
         }
     }
 
-    /// Commands to the medium may be sent on it, now or after a pause.
+    /// Whether media access commands may be sent on this path, now or after a pause.
     pub(super) fn is_usable(&self) -> bool {
         self.link == Link::Up && self.access.is_active()
     }
@@ -125,10 +125,11 @@ impl Path {
         }
     }
 
-    /// A command of `bytes` is sent; gives what [`Path::ended`] wants.
+    /// Records that a command of `bytes` is sent. Returns the bytes now in flight, including those that [`Path::ended`] later
+    /// subtracts.
     pub(super) fn begun(&mut self, now: Mono, bytes: u64) -> u64 {
         if self.commands == 0 && now.since(self.last) > Duration::from_secs(1) {
-            // What was slow a while ago may be worth another try.
+            // A path that was slow a while ago may be worth another try.
             self.cost /= 2;
         }
         self.commands += 1;
@@ -136,7 +137,7 @@ impl Path {
         self.bytes
     }
 
-    /// It ended, well or not.
+    /// Records that a command has completed, successfully or not.
     pub(super) fn ended(&mut self, now: Mono, bytes: u64) {
         self.commands = self.commands.saturating_sub(1);
         self.bytes = self.bytes.saturating_sub(bytes);
@@ -144,7 +145,8 @@ impl Path {
         self.done += 1;
     }
 
-    /// The unit did a command that took `time` with `queued` bytes out, of a queue depth that may be `max`.
+    /// Updates the estimates after a successful command that took `time` with `queued` bytes in flight. `max` limits the queue
+    /// depth.
     pub(super) fn went_well(&mut self, time: Duration, queued: u64, max: u32) {
         self.busy = BUSY.0;
         let sample = (time.as_nanos() as u64).saturating_mul(64 * 1024) / queued.max(4096);
@@ -158,7 +160,7 @@ impl Path {
         }
     }
 
-    /// TASK SET FULL: as many as are out now are what it takes.
+    /// Handles TASK SET FULL by reducing the queue depth to the number of commands in flight.
     pub(super) fn is_full(&mut self, now: Mono) {
         self.depth = self.commands.clamp(1, self.depth);
         self.good = 0;
@@ -167,20 +169,20 @@ impl Path {
         }
     }
 
-    /// BUSY, not ready: nothing more for a while.
+    /// Pauses the path with exponential backoff, after BUSY or NOT READY.
     pub(super) fn rest(&mut self, now: Mono) {
         self.pause = self.pause.max(now + self.busy);
         self.busy = (self.busy * 2).min(BUSY.1);
     }
 
-    /// The nanoseconds until `bytes` more would be done.
+    /// Returns the estimated time until `bytes` more would be done, for comparing paths.
     fn service(&self, bytes: u64) -> u64 {
         self.cost.max(1).saturating_mul(self.bytes + bytes)
     }
 }
 
-/// The index of the path for a command of `bytes`: among the usable ones of the best access state. None where none is
-/// usable, or those that are have no room: what waits there is sooner done than on a longer way.
+/// Selects the path for a command of `bytes`, among the usable paths with the best access state. Returns `None` if no path is
+/// usable or those paths are all full, because waiting for one is faster than using a non-optimized path.
 pub(super) fn choose(
     paths: &[Path],
     now: Mono,
@@ -209,11 +211,12 @@ pub(super) fn choose(
 mod tests {
     use super::*;
 
-    /// Commands that each of two paths did within a second, at 16 in flight, where the second takes four times as long.
+    /// Returns how many commands each of two paths completes in a second, with 16 in flight, if the second path is four times
+    /// slower.
     fn done(selector: Selector) -> [u64; 2] {
         let mut paths = [0, 1].map(|i| Path::new(PathId(i), 0, None, 32));
         let mut turn = 0;
-        // One command after the other on each path: when the path is free, and what is out.
+        // Each path runs one command at a time. `free` is when each path becomes idle, and `out` has the commands in flight.
         let (mut free, mut out) = ([0u64; 2], Vec::new());
         let mut now = 0;
         while now < 1_000_000_000 {
