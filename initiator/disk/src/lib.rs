@@ -1,8 +1,7 @@
-//! A logical unit as a disk: the machine between block requests and SCSI commands, over one path or several, without any
-//! input or output of its own.
+//! A logical unit as a disk: the sans-IO state machine that turns block requests into SCSI commands, over one or several paths.
 //!
-//! [`Scan`] asks a session which units there are and what each is; [`Disk`] is one unit, reached by every path whose unit
-//! has the same designator.
+//! [`Scan`] discovers and identifies a session's LUNs. A [`Disk`] is one logical unit, with every path whose LUN has the same
+//! designator.
 
 mod api;
 mod disk;

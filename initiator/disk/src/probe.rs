@@ -1,13 +1,13 @@
-//! Asking one unit what it is, one command at a time: for a scan, for a path whose session came back, and when the unit says
-//! that something of it changed.
+//! Probes one LUN's identity and capabilities, one command at a time. A probe runs during a scan, after a path's session has
+//! recovered, and when the LUN reports a change.
 //!
 //! ```text
 //!  INQUIRY ▶ TEST UNIT READY ▶ VPD pages ▶ READ CAPACITY ▶ MODE SENSE ▶ GET LBA STATUS ▶ REPORT TARGET PORT GROUPS ▶ over
 //!                  ▲                        a unit attention on the way: from here again
 //! ```
 //!
-//! What a unit does not answer has a safe default: no page of limits, no limits; no caching page, a volatile cache. A path
-//! in standby tells who the unit is but not its size: the answer has size 0 then.
+//! Anything that the LUN does not report has a safe default: no limits without a Block Limits page, and a volatile cache without
+//! a caching page. A standby path reports the LUN's identity but not its size, so the result has size 0.
 
 use std::time::Duration;
 
@@ -20,13 +20,13 @@ use initiator_scsi::{Command, Completed, Data, Key, Outcome, Sense, Status};
 
 use crate::{Access, Cx, UnitInfo};
 
-/// How long one command of a probe may take.
+/// The timeout for each command of a probe.
 const COMMAND_MAX: Duration = Duration::from_secs(15);
-/// Pause before a unit that is busy or not ready is asked again.
+/// The retry delay if the LUN is busy or not ready.
 const PAUSE: Duration = Duration::from_millis(100);
-/// Unit attentions, busy answers and the like in one probe; a unit that keeps on is given up.
+/// The number of unit attentions, busy responses and similar retries after which a probe fails.
 const RETRIES_MAX: u32 = 100;
-/// Bytes of a page of vital product data, of mode parameters, of port groups.
+/// The allocation length for a VPD page, mode parameters or target port groups.
 const PAGE_MAX: u16 = 4096;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -48,35 +48,35 @@ enum Step {
     Over,
 }
 
-/// How much is asked.
+/// What a probe queries.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Scope {
     All,
-    /// The access state of a port group that is known.
+    /// Only the access state of a known port group.
     Groups,
 }
 
-/// Why a unit could not be asked.
+/// The reason why a probe failed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Failure {
-    /// There is no unit behind the LUN.
+    /// No logical unit exists at this LUN.
     Absent,
     /// The session was lost.
     Lost,
-    /// Anything else, in words.
+    /// Any other failure, with a message.
     Refused(String),
 }
 
-/// Unit attentions that came up on the way.
+/// The unit attentions that a probe received.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Seen {
     /// Power on or reset (29h).
     pub(crate) reset: bool,
-    /// The target's list of units changed (3F/0E).
+    /// The target's LUN list has changed (3F/0E).
     pub(crate) luns: bool,
 }
 
-/// See the module.
+/// The state machine of one probe.
 #[derive(Debug)]
 pub(crate) struct Probe {
     lun: u64,
@@ -101,7 +101,7 @@ pub(crate) struct Probe {
 }
 
 impl Probe {
-    /// Asks the unit everything.
+    /// Creates a full probe of `lun`.
     pub(crate) fn new(lun: u64) -> Probe {
         Probe {
             lun,
@@ -126,7 +126,7 @@ impl Probe {
         }
     }
 
-    /// Asks for the access state of port group `group` alone.
+    /// Creates a probe that queries only the access state of port group `group`.
     pub(crate) fn access(lun: u64, group: u16) -> Probe {
         let identification = Identification { port_group: Some(group), ..Identification::default() };
         Probe { step: Step::Groups, scope: Scope::Groups, identification, ..Probe::new(lun) }
@@ -137,7 +137,7 @@ impl Probe {
         self.lun
     }
 
-    /// Whether the unit was asked what it is.
+    /// Whether this is a full probe.
     pub(crate) fn is_whole(&self) -> bool {
         self.scope == Scope::All
     }
@@ -146,12 +146,12 @@ impl Probe {
         self.failure.is_some() || (self.step == Step::Over && !self.out)
     }
 
-    /// When it wants to go on, where it pauses.
+    /// Returns the time at which a paused probe continues.
     pub(crate) fn deadline(&self) -> Mono {
         if self.out || self.is_over() { Mono::NEVER } else { self.not_before }
     }
 
-    /// The next command; none while one is out, in a pause, or when it is over.
+    /// Returns the next command, or `None` if one is in flight, or if the probe is paused or finished.
     pub(crate) fn poll(&mut self, cx: &mut Cx<'_>) -> Option<Command> {
         if self.out || self.is_over() || cx.now < self.not_before {
             return None;
@@ -168,10 +168,10 @@ impl Probe {
     fn ask(&self) -> (Cdb, u16) {
         let page = |p| (cdb::inquiry(Some(p), PAGE_MAX), PAGE_MAX);
         match self.step {
-            // The 36 bytes that every device has; some stumble over more.
+            // Request only the 36 bytes that every device has, because some devices fail on more.
             Step::Inquiry => (cdb::inquiry(None, 36), 36),
             Step::Ready | Step::Over => (cdb::test_unit_ready(), 0),
-            // Some devices take one byte of the length only.
+            // Some devices read only one byte of the allocation length.
             Step::Pages => (cdb::inquiry(Some(0x00), 255), 255),
             Step::Serial => (cdb::inquiry(Some(0x80), 255), 255),
             Step::Identification => page(0x83),
@@ -187,7 +187,7 @@ impl Probe {
         }
     }
 
-    /// Takes the end of the command.
+    /// Handles the command's completion.
     pub(crate) fn completed(&mut self, cx: &mut Cx<'_>, completed: &Completed) {
         if !std::mem::take(&mut self.out) {
             return;
@@ -205,9 +205,9 @@ impl Probe {
         }
     }
 
-    /// Tries the same again after a while, within limits.
+    /// Retries the current step after `pause`, unless the retry limit is reached.
     fn pause(&mut self, cx: &Cx<'_>, pause: Duration, why: &str) {
-        // A command that timed out took long enough to count for more than a busy answer.
+        // A timeout takes so long that it counts for more than a busy response.
         self.retries += if pause.is_zero() { RETRIES_MAX / 3 } else { 1 };
         self.not_before = cx.now + pause;
         if self.retries > RETRIES_MAX {
@@ -226,7 +226,7 @@ impl Probe {
                     let why = format!("unit attentions without end, the last {sense}");
                     self.failure = Some(Failure::Refused(why));
                 } else if !matches!(self.step, Step::Inquiry | Step::Ready) && self.scope == Scope::All {
-                    // What was read before may have changed.
+                    // The data read so far may have changed.
                     self.step = Step::Ready;
                 }
             }
@@ -246,10 +246,10 @@ impl Probe {
         }
     }
 
-    /// The unit does not have it.
+    /// Skips a step that the LUN does not support.
     fn skip(&mut self) {
         self.step = match self.step {
-            // Without the larger form, the smaller one; without MODE SENSE(6), MODE SENSE(10).
+            // Fall back to READ CAPACITY(10) and MODE SENSE(10).
             Step::Capacity16 => Step::Capacity10,
             Step::Modes6 => Step::Modes10,
             Step::Modes10 => self.after(Step::Modes10),
@@ -300,7 +300,7 @@ impl Probe {
         self.step = self.after(self.step);
     }
 
-    /// The next step that makes sense for this unit.
+    /// Returns the next step that applies to this LUN.
     fn after(&self, step: Step) -> Step {
         if self.scope != Scope::All {
             return Step::Over;
@@ -328,7 +328,7 @@ impl Probe {
         next.map_or(Step::Over, |s| s.0)
     }
 
-    /// Unit attentions that came up.
+    /// Returns the unit attentions that the probe received.
     pub(crate) fn seen(&self) -> Seen {
         self.seen
     }
@@ -338,7 +338,7 @@ impl Probe {
         self.access
     }
 
-    /// What the unit is, once it is over.
+    /// Returns the LUN's identity and capabilities, once the probe has finished.
     pub(crate) fn result(&self) -> Result<UnitInfo, Failure> {
         if let Some(failure) = &self.failure {
             return Err(failure.clone());
@@ -370,7 +370,7 @@ impl Probe {
                 discard: unmaps || write_same_unmaps,
                 discard_zeroes: zeroes,
                 volatile_cache: self.modes.write_cache.unwrap_or(true),
-                // Elsewhere a block without space is no hole: it may read as anything.
+                // Otherwise an unmapped block is not a hole, because it may read as anything.
                 maps: self.maps && zeroes,
                 rotational: self.rotational,
             },
@@ -385,7 +385,7 @@ impl Probe {
     }
 
     fn geometry(&self) -> Result<Geometry, String> {
-        // Without a medium, or on a path that does not tell yet.
+        // The default if there is no medium, or if the path does not report a size yet.
         let nothing = Capacity {
             blocks: 0,
             block_bytes: 512,

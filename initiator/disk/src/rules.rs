@@ -1,45 +1,45 @@
-//! The rules of [`crate::Disk`] that keep data safe, by name, so that tests can leave one out at a time and see that their
-//! world finds out. Elsewhere every rule holds, at no cost.
+//! Names for the data safety rules of [`crate::Disk`]. Tests disable one at a time, to check that the simulation detects it.
+//! Outside tests, every rule holds at no cost.
 
-/// See the module.
+/// A data safety rule that a mutation test can disable.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[cfg_attr(not(test), allow(dead_code))]
 pub(crate) enum Rule {
     /// Overlapping writes wait for each other.
     OrderWrites,
-    /// Newer writes wait for stale ones of lost paths.
+    /// Newer writes wait for stale writes from lost paths.
     WaitForStaleWrites,
-    /// A session that came back is no end of stale writes.
+    /// A recovered session does not terminate stale writes.
     OutliveLogins,
-    /// And for old ones that are written again.
+    /// Newer writes wait for older writes that are being replayed.
     WaitForReplays,
-    /// Answered writes are kept until a flush covers them.
+    /// Acknowledged writes are retained until a flush covers them.
     KeepWrites,
-    /// Durable writes are kept too where older ones are.
+    /// Durable writes are also retained if older writes are.
     KeepDurable,
-    /// A flush covers only what was answered before it was sent.
+    /// A flush covers only the writes that were acknowledged before it was sent.
     CoverAnswered,
-    /// A reset of the unit is a loss of its cache.
+    /// A LUN reset counts as a cache loss.
     LossByReset,
-    /// A session that came back is one too.
+    /// A recovered session counts as a cache loss.
     LossByLogin,
-    /// And a new path.
+    /// A new path counts as a cache loss.
     LossByPath,
-    /// So is a flush that failed.
+    /// A failed flush counts as a cache loss.
     LossByFlushError,
-    /// Answers that were on their way when a loss was noticed are waited for before anything is written again.
+    /// A replay waits for the commands that were in flight when the loss was detected.
     Drain,
-    /// Only the newest version of each block is written again.
+    /// Only the newest version of each block is replayed.
     NewestOnly,
-    /// A flush from before a loss counts for nothing.
+    /// The result of a flush that was sent before a loss is discarded.
     DropStaleFlush,
-    /// Nor does a read.
+    /// The result of a read that was sent before a loss is discarded.
     DropStaleRead,
-    /// A flush counts once those that were sent before it are answered.
+    /// A flush counts only after all flushes sent before it have completed.
     FlushInOrder,
-    /// FUA on a unit that does not know it is a write and a flush.
+    /// On a LUN without FUA support, a FUA write is a write followed by a flush.
     SyncForFua,
-    /// Where nothing is written again, the next flush fails.
+    /// If possibly lost writes are not replayed, the next flush fails.
     FailInDoubt,
 }
 

@@ -1,4 +1,4 @@
-//! Asking a session which units there are and what each is.
+//! Discovers and identifies the LUNs of a session.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -13,25 +13,25 @@ use crate::{Cx, UnitInfo};
 /// What a scan found.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Scanned {
-    /// Every unit that answered.
+    /// Every LUN that responded.
     pub units: Vec<UnitInfo>,
-    /// The LUN fields of those that did not, and why.
+    /// The LUN fields of the LUNs whose probe failed, with the reason.
     pub failed: Vec<(u64, String)>,
-    /// The LUN fields of those that said on the way that they had been switched on or reset. They say so once: a disk that
-    /// uses such a unit in this session has to hear of it ([`crate::Disk::unit_reset`]).
+    /// The LUN fields of the LUNs that reported a power-on or reset during the scan. They report it only once, so a disk that
+    /// uses such a LUN in this session must be notified ([`crate::Disk::unit_reset`]).
     pub reset: Vec<u64>,
 }
 
-/// Bytes of the first REPORT LUNS: enough for 511 units.
+/// The allocation length of the first REPORT LUNS, enough for 511 LUNs.
 const LIST_BYTES: usize = 4096;
 const LIST_BYTES_MAX: usize = 8 + 8 * LUNS_PER_TARGET_MAX;
-/// How long REPORT LUNS may take.
+/// The timeout for REPORT LUNS.
 const COMMAND_MAX: Duration = Duration::from_secs(15);
-/// Times that the list is asked for again.
+/// The maximum number of retries of REPORT LUNS.
 const RETRIES_MAX: u32 = 20;
 const PAUSE: Duration = Duration::from_millis(100);
 
-/// REPORT LUNS, then what each unit says of itself, one command at a time.
+/// Sends REPORT LUNS and then probes each LUN, one command at a time.
 #[derive(Debug)]
 pub struct Scan {
     list_bytes: usize,
@@ -52,7 +52,7 @@ impl Default for Scan {
 }
 
 impl Scan {
-    /// A scan of all units.
+    /// Creates a scan of all LUNs.
     pub fn new() -> Self {
         Scan {
             list_bytes: LIST_BYTES,
@@ -67,7 +67,8 @@ impl Scan {
         }
     }
 
-    /// The next command; none when it is over, while one is out, or in a pause (see [`Scan::next_deadline`]).
+    /// Returns the next command, or `None` if one is in flight, or if the scan is finished or paused (see
+    /// [`Scan::next_deadline`]).
     pub fn poll_command(&mut self, cx: &mut Cx<'_>) -> Option<Command> {
         if let Some(probe) = &mut self.probe {
             return probe.poll(cx);
@@ -80,7 +81,7 @@ impl Scan {
         Some(Command { lun: 0, cdb: cdb::report_luns(self.list_bytes as u32), data, timeout: COMMAND_MAX })
     }
 
-    /// Takes the end of the command.
+    /// Handles the command's completion.
     #[allow(clippy::needless_pass_by_value)] // like everywhere: its buffers end here
     pub fn completed(&mut self, cx: &mut Cx<'_>, completed: Completed) {
         if let Some(probe) = &mut self.probe {
@@ -93,7 +94,8 @@ impl Scan {
         }
     }
 
-    /// When [`Scan::poll_command`] has something again after a pause; a unit that is busy, or becoming ready, is asked again.
+    /// Returns the time at which [`Scan::poll_command`] continues after a pause. The scan pauses before it retries a LUN that is
+    /// busy or becoming ready.
     pub fn next_deadline(&self) -> Mono {
         match &self.probe {
             Some(probe) => probe.deadline(),
@@ -117,7 +119,7 @@ impl Scan {
                 Some((luns, _)) => self.begin(luns),
                 None => self.fail("REPORT LUNS: an answer without content"),
             },
-            // Devices of before SPC-3 need not know the command: they have one unit.
+            // Devices older than SPC-3 need not support the command. They have one LUN.
             (Status::CheckCondition, Key::IllegalRequest) => self.begin(vec![0]),
             (Status::CheckCondition, Key::UnitAttention) => {
                 self.again(cx, Duration::ZERO, &sense.to_string());
@@ -141,7 +143,7 @@ impl Scan {
 
     fn begin(&mut self, mut luns: Vec<u64>) {
         self.listed = true;
-        // Well-known units (SAM-5 4.7.5: address method 11b with C1h, ...) are no disks.
+        // Well-known logical units (SAM-5 4.7.5: address method 11b with C1h, ...) are not disks.
         luns.retain(|l| l >> 62 != 3);
         luns.sort_unstable();
         luns.dedup();
@@ -172,7 +174,7 @@ impl Scan {
         self.next_unit();
     }
 
-    /// What was found, once it is over: or why the target does not even list its units.
+    /// Takes the result once the scan has finished: the LUNs found, or the reason why the target could not list them.
     pub fn finish(&mut self) -> Option<Result<Scanned, String>> {
         self.end.take()
     }

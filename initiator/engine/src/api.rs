@@ -1,8 +1,8 @@
-//! What the engine is asked and what it answers, as plain data that also travel over the control socket.
+//! The engine's requests and replies, as plain data that can also be sent over the control socket.
 
 use serde::{Deserialize, Serialize};
 
-/// A session's number, as `iscsiadm -m session` shows it. Numbers are not used again while the daemon lives.
+/// A session ID, as shown by `iscsiadm -m session`. A daemon never reuses one.
 pub type Sid = u32;
 
 /// A CHAP account.
@@ -20,47 +20,47 @@ impl std::fmt::Debug for Account {
     }
 }
 
-/// Where to, as whom, and how: what a node record or a discovery record says.
+/// The parameters of a session, from a node record or a discovery record.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Connect {
     /// The portal's host: an address or a name, IPv6 without brackets.
     pub host: String,
     /// The portal's port.
     pub port: u16,
-    /// The portal group tag of the record; -1 where it is not known. For display, and checked against the target's.
+    /// The record's portal group tag, or -1 if unknown. It is displayed, and checked against the target's.
     pub group: i32,
-    /// The target; none for a discovery.
+    /// The target's name, or `None` for a discovery session.
     pub target: Option<String>,
-    /// The name of the iface record that is used; `default` is the usual one.
+    /// The name of the iface record, usually `default`.
     pub iface: String,
-    /// `iface.net_ifacename`: connections leave by this device.
+    /// `iface.net_ifacename`: the network device that connections are bound to.
     pub device: Option<String>,
-    /// `iface.ipaddress`: connections leave from this address.
+    /// `iface.ipaddress`: the source address of connections.
     pub source: Option<std::net::IpAddr>,
     /// The initiator's iSCSI name.
     pub initiator: String,
     /// InitiatorAlias.
     pub alias: Option<String>,
-    /// How the initiator authenticates.
+    /// The account with which the initiator authenticates.
     pub account: Option<Account>,
-    /// How the target has to.
+    /// The account with which the target must authenticate.
     pub target_account: Option<Account>,
-    /// `node.session.auth.chap_algs`, in order: names of `iscsi::chap::Algorithm`; empty: all.
+    /// `node.session.auth.chap_algs`: names of `iscsi::chap::Algorithm`, in order of preference. Empty means all.
     pub chap_algs: Vec<String>,
-    /// The text keys that are proposed: `("ImmediateData", "Yes")` and so on; lists by commas.
+    /// The text keys to propose, such as `("ImmediateData", "Yes")`. Lists are comma-separated.
     pub keys: Vec<(String, String)>,
-    /// `node.session.nr_sessions` gives several sessions by several of these, each with its own qualifier of the ISID.
+    /// The ISID qualifier, which distinguishes the sessions of a record with `node.session.nr_sessions` above 1.
     pub qualifier: u16,
-    /// Connections of the session.
+    /// The number of connections in the session.
     pub connections: u16,
-    /// Times, seconds, and limits.
+    /// Timeouts in seconds, and other limits.
     pub limits: Limits,
-    /// Others write to the same units ([`initiator_disk::DiskConfig::shared`]).
+    /// Whether other initiators write to the same LUNs ([`initiator_disk::DiskConfig::shared`]).
     pub shared: bool,
 }
 
 impl Connect {
-    /// To a portal as `initiator`, without a target; all else as it usually is.
+    /// Creates parameters for a portal and `initiator`, with no target and defaults for everything else.
     pub fn new(host: impl Into<String>, port: u16, initiator: impl Into<String>) -> Self {
         Connect {
             host: host.into(),
@@ -84,7 +84,7 @@ impl Connect {
     }
 }
 
-/// Times and limits of a session, as iscsid.conf knows them; seconds.
+/// A session's timeouts (in seconds) and limits, named as in iscsid.conf.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[allow(missing_docs)]
 pub struct Limits {
@@ -95,7 +95,7 @@ pub struct Limits {
     pub abort_timeout: u32,
     pub lu_reset_timeout: u32,
     pub tgt_reset_timeout: u32,
-    /// -1: for ever.
+    /// -1 means forever.
     pub replacement_timeout: i32,
     pub initial_login_retry_max: u32,
     pub cmds_max: u32,
@@ -120,11 +120,11 @@ impl Default for Limits {
     }
 }
 
-/// Why something was not done, as the commands' exit codes tell it apart.
+/// The category of an error. The numbers are the commands' exit codes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum ErrorKind {
-    /// Anything without a kind of its own (1).
+    /// Any other error (1).
     Other,
     /// No such session (2).
     NoSession,
@@ -132,17 +132,17 @@ pub enum ErrorKind {
     Transport,
     /// The login failed (5).
     Login,
-    /// Something that was asked for makes no sense (7).
+    /// An invalid argument or setting (7).
     Invalid,
-    /// No answer of the transport in time (8).
+    /// The transport timed out (8).
     TransportTimeout,
     /// The logout failed (10).
     Logout,
-    /// No answer to a PDU in time (11).
+    /// A PDU got no response in time (11).
     PduTimeout,
-    /// There is such a session already (15).
+    /// The session already exists (15).
     SessionExists,
-    /// The target refused for good (19).
+    /// The target rejected the login permanently (19).
     FatalLogin,
     /// The host name is not known (23).
     HostNotFound,
@@ -152,13 +152,13 @@ pub enum ErrorKind {
     Busy,
 }
 
-/// Why something was not done.
+/// An error from the initiator engine.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 #[error("{message}")]
 pub struct Error {
     /// The kind.
     pub kind: ErrorKind,
-    /// What, where, and what would be right.
+    /// The message, which says what failed, where, and how to correct it.
     pub message: String,
 }
 
@@ -173,116 +173,116 @@ pub struct Found {
     pub port: u16,
     /// Its portal group tag.
     pub group: u16,
-    /// Nothing was found: what the portal said makes no sense, namely this.
+    /// If set, this entry is not a target, but describes an invalid part of the portal's response.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub odd: Option<String>,
 }
 
-/// A unit of a session.
+/// The status of a session's LUN.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct UnitView {
-    /// Its number.
+    /// The LUN number.
     pub lun: u32,
     /// Peripheral device type; 0 is a disk.
     pub device_type: u8,
-    /// The device's name in the registry; none where it is no disk.
+    /// The device's name in the registry, or `None` if the LUN is not a disk.
     pub device: Option<String>,
-    /// Vendor, product and revision.
+    /// The vendor identification.
     pub vendor: String,
-    /// See `vendor`.
+    /// The product identification.
     pub product: String,
-    /// See `vendor`.
+    /// The product revision.
     pub revision: String,
-    /// Bytes.
+    /// The size in bytes.
     pub size_bytes: u64,
-    /// `running`, `blocked` (the session is lost and may come back) or `offline`.
+    /// `running`, `blocked` (the session is lost and may recover) or `offline`.
     pub state: String,
 }
 
-/// A session.
+/// The status of a session.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct SessionView {
-    /// Its number.
+    /// The session ID.
     pub sid: Sid,
-    /// What it was made of, without secrets.
+    /// The session's parameters, without secrets.
     pub connect: Connect,
-    /// The life of the cluster node that it named: `CLUSTER/NODE/INCARNATION/EPOCH`; none: of no cluster, and nobody can
-    /// fence it by the storage.
+    /// The cluster node's incarnation that the session declared, as `CLUSTER/NODE/INCARNATION/EPOCH`. If `None`, the session
+    /// belongs to no cluster, and storage fencing cannot cut it off.
     #[serde(default)]
     pub life: Option<String>,
-    /// The portal that it is connected to (after a redirection, another than the configured one).
+    /// The host of the current portal, which differs from the configured one after a redirection.
     pub current_host: String,
-    /// Its port.
+    /// The current portal's port.
     pub current_port: u16,
     /// Portal group tag.
     pub group: i32,
-    /// The address that it comes from.
+    /// The session's source address.
     pub local: Option<std::net::IpAddr>,
-    /// `LOGGED IN`, `FREE`, `FAILED`, `TRANSPORT WAIT`, `IN LOGIN`, `IN LOGOUT`: iscsid's words for the connection.
+    /// The connection state in iscsid's terms: `LOGGED IN`, `FREE`, `FAILED`, `TRANSPORT WAIT`, `IN LOGIN` or `IN LOGOUT`.
     pub connection_state: String,
-    /// `LOGGED_IN`, `FAILED`, `FREE`: the kernel's words for the session.
+    /// The session state in the kernel's terms: `LOGGED_IN`, `FAILED` or `FREE`.
     pub session_state: String,
-    /// `NO CHANGE`, `REOPEN`: iscsid's own.
+    /// iscsid's internal session state: `NO CHANGE` or `REOPEN`.
     pub internal_state: String,
     /// The negotiated keys, by name.
     pub negotiated: Vec<(String, String)>,
-    /// Its units.
+    /// The session's LUNs.
     pub units: Vec<UnitView>,
-    /// The counters of `iscsiadm --stats`, by its names, in its order.
+    /// The counters, with the names and order of `iscsiadm --stats`.
     pub stats: Vec<(String, u64)>,
-    /// Why it is not logged in, where it is not.
+    /// The reason why the session is not logged in, if it is not.
     pub why: Option<String>,
 }
 
 impl SessionView {
-    /// Whether commands can go through it.
+    /// Whether the session can carry commands.
     pub fn is_logged_in(&self) -> bool {
         self.session_state == "LOGGED_IN"
     }
 }
 
-/// A path of a disk.
+/// The status of a disk's path.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PathView {
     /// The session.
     pub sid: Sid,
-    /// The unit's number there.
+    /// The LUN number in that session.
     pub lun: u32,
     /// The portal, `address:port`.
     pub portal: String,
     /// `active`, `failed`, `standby`.
     pub state: String,
-    /// The ALUA state, in SPC-4's words.
+    /// The ALUA state, in SPC-4's terms.
     pub access: String,
     /// Commands in flight.
     pub commands: u32,
-    /// Commands that ended there.
+    /// The number of commands that have completed on this path.
     pub done: u64,
-    /// Commands that failed there and were tried again.
+    /// The number of commands that failed on this path and were retried.
     pub failed: u64,
 }
 
 impl PathView {
-    /// Whether it can be used.
+    /// Whether the path has not failed.
     pub fn is_usable(&self) -> bool {
         self.state != "failed"
     }
 }
 
-/// A disk, reached by one path or several.
+/// The status of a disk with one or several paths.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DiskView {
-    /// Its name in the registry.
+    /// The disk's name in the registry.
     pub device: String,
-    /// Other names of it there.
+    /// The disk's other names in the registry.
     pub aliases: Vec<String>,
-    /// Designator, as scsi_id writes it.
+    /// The designator, in the format of scsi_id.
     pub wwid: String,
-    /// Vendor and product.
+    /// The vendor identification.
     pub vendor: String,
-    /// See `vendor`.
+    /// The product identification.
     pub product: String,
-    /// Bytes.
+    /// The size in bytes.
     pub size_bytes: u64,
     /// Its paths.
     pub paths: Vec<PathView>,

@@ -1,7 +1,7 @@
-//! Load on a device, and what it took: for `plinth iscsi bench`.
+//! The load generator for `plinth iscsi bench`.
 //!
-//! The load runs on the home's own thread, where a request goes from here to the socket without changing threads: what is
-//! measured is the way that an attached disk or a LUN on it has. With nothing in flight the thread sleeps.
+//! The load runs on the reactor's own thread, so a request reaches the socket without a thread switch. It thus measures the same
+//! path that an attached disk, or a LUN backed by the disk, uses. The thread sleeps while nothing is in flight.
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
@@ -16,56 +16,57 @@ use block::{BlockDevice, Bufs, Channel, Complete, IoError, IoErrorKind, Op, Requ
 use reactor::{Home, HomeContext, clock};
 use rustix::time::{ClockId, clock_gettime};
 
-/// Requests in flight at most.
+/// The maximum queue depth.
 const DEPTH_MAX: u32 = 4096;
-/// How long the last requests may take after the load's time is over.
+/// How long the last requests may take after the load's duration has elapsed.
 const LAST_MAX: Duration = Duration::from_secs(60);
-/// How often progress is told.
+/// The interval between progress reports.
 const TELL_EVERY: Duration = Duration::from_millis(500);
 
-/// What to do.
+/// The parameters of a benchmark.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Load {
-    /// Writes instead of reads. They overwrite what is there.
+    /// Write instead of read. This overwrites existing data.
     pub write: bool,
-    /// Anywhere, instead of one after the other.
+    /// Use random offsets instead of sequential ones.
     pub random: bool,
-    /// Bytes of a request.
+    /// The size of each request in bytes.
     pub block_bytes: u32,
-    /// Requests in flight.
+    /// The number of requests in flight.
     pub depth: u32,
-    /// For how long.
+    /// The duration.
     pub time: Duration,
 }
 
-/// What came of it.
+/// The results of a benchmark.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Measured {
-    /// Requests that ended well.
+    /// The number of successful requests.
     pub ios: u64,
-    /// Requests that failed; the load ends at the first.
+    /// The first error, which ends the benchmark.
     pub error: Option<IoError>,
-    /// From the first request to the last answer.
+    /// The time from the first submission to the last completion.
     pub elapsed: Duration,
-    /// CPU time of this process meanwhile, kernel and user.
+    /// This process's user and kernel CPU time during the benchmark.
     pub cpu: Duration,
-    /// How long requests took.
+    /// The request latencies.
     pub latency: Histogram,
 }
 
 impl Measured {
-    /// Requests a second.
+    /// Returns the number of requests per second.
     pub fn iops(&self) -> f64 {
         self.ios as f64 / self.elapsed.as_secs_f64().max(f64::MIN_POSITIVE)
     }
 
-    /// Microseconds of CPU time that a request took.
+    /// Returns the CPU time per request in microseconds.
     pub fn cpu_us_per_io(&self) -> f64 {
         self.cpu.as_secs_f64() * 1e6 / self.ios.max(1) as f64
     }
 }
 
-/// Puts `load` on `device`, which is best one of `home`'s. `tell` gets the requests done so far, now and then.
+/// Runs `load` on `device`, which ideally is served by the reactor `home`. `tell` periodically receives the number of completed
+/// requests.
 pub fn run(
     home: &Home,
     device: Arc<dyn BlockDevice>,
@@ -104,7 +105,7 @@ pub fn run(
     }
 }
 
-/// The load, on the home's thread.
+/// A running benchmark, on the reactor's thread.
 struct Runner {
     me: std::rc::Weak<Runner>,
     channel: Rc<dyn Channel>,

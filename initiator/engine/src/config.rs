@@ -1,4 +1,4 @@
-//! From what a record says to what a session machine wants.
+//! Converts a record's parameters into the configuration of a session state machine.
 
 use std::time::Duration;
 
@@ -16,11 +16,11 @@ fn invalid(message: impl Into<String>) -> Error {
     Error { kind: ErrorKind::Invalid, message: message.into() }
 }
 
-/// The session that `connect` describes; a discovery where it names no target.
+/// Returns the configuration for `connect`. Without a target, it is a discovery session.
 pub(crate) fn session_config(connect: &Connect, isid: Isid) -> Result<SessionConfig, Error> {
     let purpose = match &connect.target {
         Some(target) => {
-            // A record may hold anything; no target has that name, and iscsiadm says so by this kind.
+            // A record may contain an invalid name. No target can have that name, so iscsiadm reports a fatal login error.
             IscsiName::parse(target).map_err(|e| Error {
                 kind: ErrorKind::FatalLogin,
                 message: format!("target {target}: {e}"),
@@ -80,7 +80,7 @@ fn credentials(connect: &Connect) -> Result<Credentials, Error> {
 }
 
 fn settings(keys: &[(String, String)]) -> Result<Settings, Error> {
-    // What open-iscsi proposes where a record says nothing else.
+    // open-iscsi's defaults, which a record can override.
     let mut settings = Settings {
         header_digest: vec![DigestKind::None],
         data_digest: vec![DigestKind::None],
@@ -90,9 +90,9 @@ fn settings(keys: &[(String, String)]) -> Result<Settings, Error> {
     settings.session.max_connections = 1;
     for (key, value) in keys {
         match key.as_str() {
-            // Markers went with RFC 7143, and records still say No to them.
+            // RFC 7143 removed markers, but records still set them to No.
             "IFMarker" | "OFMarker" if value == "No" => {}
-            // 0: as much as the target takes, which is what is done.
+            // 0 means the target's own limit, which is always used.
             "MaxXmitDataSegmentLength" if value == "0" => {}
             "MaxXmitDataSegmentLength" => {
                 tracing::warn!("MaxXmitDataSegmentLength={value} is not heeded: the target's own limit is");
@@ -125,12 +125,13 @@ fn timeouts(limits: &Limits) -> Timeouts {
     }
 }
 
-/// The session id of the session that `connect` describes.
+/// Returns the ISID of the session that `connect` describes.
 ///
-/// It has to be the same after a restart: with the initiator's name it is what a target knows this initiator by, so that a
-/// login ends what is left of the session before, and persistent reservations stay (RFC 7143 4.4.3.1, SPC-4 5.13.2). And it
-/// has to differ between sessions with one portal group, where a login would otherwise end its sibling (6.3.5). Whether two
-/// portals are in one group is known only after the login; so the portal as it was configured is part of it, and not the group.
+/// The ISID must be the same after a restart. Together with the initiator name, it identifies this initiator to the target, so
+/// that a login terminates the remains of the previous session, and persistent reservations are kept (RFC 7143 4.4.3.1, SPC-4
+/// 5.13.2). It must also differ between sessions with the same portal group, or one login would terminate the other session
+/// (6.3.5). Whether two portals share a group is known only after the login, so the ISID is derived from the configured portal
+/// and not from the group.
 pub(crate) fn isid(connect: &Connect) -> Isid {
     let mut hash = Sha256::new();
     let port = connect.port.to_string();
@@ -141,7 +142,7 @@ pub(crate) fn isid(connect: &Connect) -> Isid {
         hash.update([0]);
     }
     let digest = hash.finalize();
-    // The type "random" (10b) has 24 bits of its own and 16 of a qualifier; all are taken from the hash.
+    // The "random" type (10b) has 24 random bits and a 16-bit qualifier. Both are taken from the hash.
     Isid([0x80, digest[0], digest[1], digest[2], digest[3], digest[4]])
 }
 

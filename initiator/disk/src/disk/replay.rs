@@ -1,4 +1,4 @@
-//! What happens when the unit's volatile cache may be gone.
+//! Recovery after the LUN may have lost its volatile cache.
 //!
 //! ```text
 //!            power on, reset (29h), a session that came back, a deferred error, a failed flush
@@ -7,13 +7,13 @@
 //!                                                  └─────────────────────────────┘
 //! ```
 //!
-//! Draining lets answers come in that were on their way: a write among them may have been done before or after the loss, so it
-//! is kept like any other and written again; a read or flush that was sent before the loss was noticed counts for
-//! nothing. Replaying writes everything that no flush covers before any request goes on.
+//! Draining waits for the commands in flight. A write among them may have been executed before or after the loss, so it is
+//! retained and replayed like any other. The result of a read or flush that was sent before the loss was detected is discarded.
+//! Replaying rewrites all unflushed data before any request continues.
 //!
-//! With [`crate::DiskConfig::shared`] others may have written since, and nothing is written again. Instead everything that no
-//! flush covers is read and compared: after a mere cut it is all there, and a flush makes it durable as always. Where
-//! something differs, it was lost, or others wrote over it: the next flush fails.
+//! With [`crate::DiskConfig::shared`], other initiators may have written since, so nothing is rewritten. Instead, all unflushed
+//! data is read back and compared. After a mere disconnect it is intact, and a flush makes it durable as usual. If anything
+//! differs, it was lost or overwritten by another initiator, and the next flush fails.
 
 use std::time::Duration;
 
@@ -27,14 +27,15 @@ use super::order::Span;
 use super::path::Ask;
 use crate::PathId;
 
-/// Kept writes that are written again at a time.
+/// The maximum number of replay commands in flight.
 const REPLAYS_MAX: usize = 8;
-/// How long a write is kept before the disk flushes by itself, as kernels do with dirty pages: an idle disk keeps nothing.
+/// How long a write is retained before the disk flushes automatically, as kernels do with dirty pages. An idle disk thus retains
+/// nothing.
 const KEPT_MAX: Duration = Duration::from_secs(30);
-/// Times in a row that what was written again is lost before a request was served, until what is kept is given up.
+/// How many consecutive replays may be lost, without a request being served, before the retained writes are discarded.
 const LOSSES_MAX: u32 = 32;
 
-/// See the module.
+/// The phase of cache loss recovery.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) enum Mode {
     #[default]
@@ -44,33 +45,37 @@ pub(super) enum Mode {
 }
 
 impl Disk {
-    /// The unit's cache may be gone.
+    /// Starts recovery, because the LUN may have lost its cache.
     pub(super) fn cache_lost(&mut self) {
         self.epoch += 1;
         if self.kept.is_empty() && (self.out == 0 || !self.info.features.volatile_cache) {
             return;
         }
-        // A unit that is reset while its disk hangs, or on one path after the other, undid nothing.
+        // Count only losses that undid a replay. Resets while the LUN's disk hangs, or reported on each path in turn, undo
+        // nothing.
         self.losses += u32::from(std::mem::take(&mut self.repeated));
         self.stop_replay();
         self.mode = Mode::Draining;
         if self.losses > LOSSES_MAX {
             self.forget_kept();
         }
-        // A reset ends commands without an answer. Each path has an attention that tells whether there was one.
+        // A reset aborts commands without a response. Probe each busy path, whose unit attention reveals whether a reset
+        // happened.
         for p in self.paths.iter_mut().filter(|p| p.commands > 0) {
             p.wants(Mono::ZERO, Ask::Access);
         }
     }
 
-    /// The unit said on a path that it was reset: commands that were sent there before number `turn` have no answer by now,
-    /// and get none (SAM-5 6.3). They are not waited for, which would take until they time out.
+    /// Handles a reset that the LUN reported on `path`. Commands sent there before sequence number `turn` that are still
+    /// unanswered will never get a response (SAM-5 6.3). Draining stops waiting for them, because that would last until their
+    /// timeout.
     pub(super) fn aborted_by_reset(&mut self, path: PathId, turn: u64) {
         if self.mode != Mode::Draining {
             return;
         }
         for (_, job) in &mut self.jobs {
-            // The data of a write that is out cannot be compared with what is found.
+            // A shared disk must still wait for its writes, because the data of a write in flight is not available for the
+            // comparison.
             let looked_for = self.config.shared && job.number != 0;
             if job.serial != 0 && !job.aborted && job.path == path && job.turn < turn && !looked_for {
                 job.aborted = true;
@@ -79,7 +84,7 @@ impl Disk {
         }
     }
 
-    /// Gives up what no flush covers; the next one fails.
+    /// Discards the unflushed writes. If there were any, the next flush fails.
     pub(super) fn forget_kept(&mut self) {
         self.stop_replay();
         self.doubt |= self.settled != self.kept.newest();
@@ -93,7 +98,7 @@ impl Disk {
         self.mode = Mode::Replaying;
     }
 
-    /// Makes jobs of the next parts. True where everything is written.
+    /// Creates jobs for the next parts. Returns true when the replay has finished.
     pub(super) fn fill_replay(&mut self, pool: &Pool) -> bool {
         while self.replays.len() + self.out < REPLAYS_MAX {
             let Some(part) = self.parts.pop() else {
@@ -127,7 +132,7 @@ impl Disk {
         false
     }
 
-    /// Drops what was to be written again and is not out.
+    /// Cancels the parts of the replay that have not been sent.
     fn stop_replay(&mut self) {
         self.parts.clear();
         for key in std::mem::take(&mut self.replays) {
@@ -141,7 +146,7 @@ impl Disk {
         self.release_held();
     }
 
-    /// A part was written again, or cannot be; or it was read to see whether it is there.
+    /// Handles the result of replaying a part, or of reading it back for verification.
     pub(super) fn replayed(&mut self, part: Part, request: &Request, result: Result<(), IoError>) {
         let Some(entry) = self.kept.get(part.entry) else { return };
         match result {
@@ -151,14 +156,14 @@ impl Disk {
                     && !self.is_explained(entry, part.span.start, found);
             }
             Ok(()) => {}
-            // Somebody else has the unit: nothing old may be written to it.
+            // Another host holds the reservation, so no old data may be written to the LUN.
             Err(IoError { kind: IoErrorKind::ReservationConflict, .. }) => self.forget_kept(),
             Err(_) => self.doubt = true,
         }
     }
 
-    /// Whether each block that was found holds what was kept of it, or what a newer write puts there that was sent and is
-    /// not over: that one may have been done already.
+    /// Whether each block that was read contains either the retained data, or the data of a newer write that was sent but has not
+    /// finished. Such a write may already have been executed.
     fn is_explained(&self, entry: &Entry, start: u64, found: &[u8]) -> bool {
         let block = self.info.geometry.logical_block_bytes as usize;
         let newer = |at, b: &[u8]| {
@@ -175,7 +180,7 @@ impl Disk {
         })
     }
 
-    /// Room for the next piece of a write, should it have to be kept. False where it has to wait for a flush.
+    /// Reserves memory for retaining the next piece of a write. Returns false if the write must wait for a flush.
     pub(super) fn make_room(&mut self, pool: &Pool, key: usize) -> bool {
         if !self.info.features.volatile_cache && self.kept.is_empty() {
             return true;
@@ -192,12 +197,12 @@ impl Disk {
         false
     }
 
-    /// When the disk flushes by itself at the latest.
+    /// Returns the latest time at which the disk flushes automatically.
     pub(super) fn flush_due(&self) -> Mono {
         if self.kept.is_empty() || self.flushing { Mono::NEVER } else { self.kept_since + KEPT_MAX }
     }
 
-    /// Starts a flush of the disk's own, unless one is on its way.
+    /// Starts an internal flush, unless one is in progress.
     pub(super) fn flush_itself(&mut self) {
         if !std::mem::replace(&mut self.flushing, true) {
             let key = self.jobs.insert(RequestJob::new(Request::flush(), Role::Flush, 0));
@@ -205,7 +210,7 @@ impl Disk {
         }
     }
 
-    /// All other flushes of users that are on their way have to fail: what they cover is lost too.
+    /// Makes all other pending user flushes fail, because they also cover the lost writes.
     pub(super) fn doom_flushes(&mut self) {
         for (_, job) in &mut self.jobs {
             job.doomed |= job.request.op == Op::Flush && job.role == Role::User;

@@ -1,13 +1,13 @@
-//! Stale writes of lost paths, and what ends them.
+//! Stale writes from lost paths, and how they are terminated.
 //!
-//! A *stale write* is one whose path was lost after it was sent. The target may have received it and may do it at any time,
-//! also after the same data went over another path and was answered. Doing it twice harms nobody; doing it after a newer write
-//! of the same blocks, of this disk or of whoever has the unit next, brings old data back. So neither the write itself is
-//! repeated nor a newer one of the same blocks sent before the stale one is over.
+//! A *stale write* is one whose path was lost after it was sent. The target may have received it and may execute it at any time,
+//! even after the same data was acknowledged on another path. Executing it twice is harmless. Executing it after a newer write to
+//! the same blocks, from this disk or from the LUN's next user, restores old data. Therefore neither a retry of the write nor a
+//! newer write to the same blocks is sent until the stale write has been terminated.
 //!
-//! What ends it is a LOGICAL UNIT RESET on a path that works, whose answer comes when nothing of the tasks before it runs any
-//! more (SAM-5 7.8). A login in place of the lost session is to do the same (RFC 7143 6.3.5), and stock tgt lets the old tasks
-//! go on; ABORT TASK SET concerns the new session alone there, and the kernel's target refuses it.
+//! A LOGICAL UNIT RESET on a working path terminates it, because the response arrives only after all earlier tasks have stopped
+//! (SAM-5 7.8). Session reinstatement should do the same (RFC 7143 6.3.5), but stock tgt lets the old tasks continue. ABORT TASK
+//! SET affects only the new session in tgt, and the kernel's target rejects it.
 //!
 //! ```text
 //!   a write is lost ─▶ a path works, and what the lost one carried has arrived ─▶ the other paths rest, and their commands end
@@ -16,7 +16,8 @@
 //!                                                              └── done: what waited goes on
 //! ```
 //!
-//! Where the target refuses to reset, a stale write is taken to be over after [`STALE_MAX`], when nobody holds a command any more.
+//! If the target rejects the reset, a stale write expires after [`STALE_MAX`], by which time no component is assumed to hold the
+//! command.
 
 use std::time::Duration;
 
@@ -27,16 +28,17 @@ use super::order::Span;
 use super::path::Path;
 use crate::{Action, Cx, PathId, Reset};
 
-/// When a stale write is taken to be over where no reset is to be had: twice as long as initiators let a command run.
+/// The time after which a stale write expires if a reset is not possible. It is twice the usual command timeout of initiators.
 const STALE_MAX: Duration = Duration::from_secs(60);
-/// How long a target may take to read what had reached it on a connection that it still has; one that was replaced is closed.
+/// How long a target may take to read data that it has received on a connection that is still open. A connection that was
+/// replaced is already closed.
 const ARRIVAL_MAX: Duration = Duration::from_secs(1);
-/// How long the commands on other paths may take to end before a reset takes them along.
+/// How long the commands on other paths may take to finish before a reset aborts them too.
 const REST_MAX: Duration = Duration::from_millis(500);
-/// Until the next try after a refusal, and after a reset without an answer.
+/// The retry delays after a rejected reset, and after an unanswered one.
 const REFUSED_PAUSE: Duration = Duration::from_secs(10);
 const LOST_PAUSE: Duration = Duration::from_millis(100);
-/// Stale writes that are told apart; more become one that has the place of all.
+/// The maximum number of individually tracked stale writes. Beyond it, they are merged into one that spans them all.
 const STALE_WRITES_MAX: usize = 256;
 
 #[derive(Clone, Copy, Debug)]
@@ -44,34 +46,34 @@ pub(super) struct StaleWrite {
     pub(super) number: u64,
     pub(super) span: Span,
     pub(super) path: PathId,
-    /// The path's session, counted.
+    /// The path's session count when the write was sent.
     pub(super) session: u32,
     pub(super) since: Mono,
 }
 
 impl StaleWrite {
-    /// When everything that the target still gets of it has arrived.
+    /// Returns the time by which the target has received all that it will ever receive of this write.
     fn arrived(&self, paths: &[Path]) -> Mono {
         let replaced = paths.iter().any(|p| p.id == self.path && p.session > self.session);
         if replaced { self.since } else { self.since + ARRIVAL_MAX }
     }
 }
 
-/// Resets of the unit that end stale writes.
+/// The state of the LUN resets that terminate stale writes.
 #[derive(Debug, Default)]
 pub(super) struct Resets {
     serial: u64,
-    /// The path that the next one takes, and since when the others rest.
+    /// The path for the next reset, and the time since which the other paths are suspended.
     chosen: Option<(PathId, Mono)>,
-    /// When the one that is out was asked for.
+    /// The time at which the reset in flight was requested.
     out: Option<Mono>,
     not_before: Mono,
-    /// The target said no to the last one.
+    /// Whether the target rejected the last reset.
     refused: bool,
 }
 
 impl Disk {
-    /// The target may still do the write `number`.
+    /// Records a write that the target may still execute.
     pub(super) fn add_stale_write(&mut self, stale: StaleWrite) {
         let all = &mut self.order.stale;
         if all.len() >= STALE_WRITES_MAX {
@@ -84,19 +86,20 @@ impl Disk {
         all.push(stale);
     }
 
-    /// An earlier disk of this unit left writes that the target may still do, on a session whose place this path has.
+    /// Records that an earlier disk for this LUN left writes that the target may still execute, on a session that this path
+    /// replaces.
     pub fn expect_stale_writes(&mut self, cx: &mut Cx<'_>, path: PathId) {
         let span = Span { start: 0, end: u64::MAX };
         self.add_stale_write(StaleWrite { number: 0, span, path, session: 0, since: cx.now });
     }
 
-    /// Whether the target may still do writes of this disk.
+    /// Whether the target may still execute stale writes of this disk.
     pub fn has_stale_writes(&self) -> bool {
         !self.order.stale.is_empty()
     }
 
-    /// Forgets stale writes that are over, and has the unit reset where somebody waits for one. Called at the end of every turn
-    /// while there are any; true where there is something to send now that was not there before.
+    /// Drops expired stale writes, and resets the LUN if a request is waiting for a stale write. It is called after every step
+    /// while any exist. Returns true if more commands can now be sent.
     pub(super) fn end_stale_writes(&mut self, now: Mono) -> bool {
         let before = self.order.stale.len();
         if self.resets.refused {
@@ -118,7 +121,7 @@ impl Disk {
         }
     }
 
-    /// Has the other paths rest, and the unit reset once their commands ended, or take too long.
+    /// Suspends the other paths, and resets the LUN once their commands have finished or taken too long.
     fn approach_reset(&mut self, now: Mono, path: PathId) {
         let since = match self.resets.chosen {
             Some((chosen, since)) if chosen == path => since,
@@ -134,14 +137,14 @@ impl Disk {
         self.actions.push_back(Action::Reset { path, lun, token: self.resets.serial });
     }
 
-    /// Whether that ends the rest of paths.
+    /// Sets the path for the reset, and suspends the others. Returns true if this resumes suspended paths.
     fn choose_for_reset(&mut self, chosen: Option<(PathId, Mono)>) -> bool {
         let before = std::mem::replace(&mut self.resets.chosen, chosen);
         self.paths.iter_mut().for_each(|p| p.rests = chosen.is_some_and(|c| c.0 != p.id));
         before.is_some() && chosen.is_none()
     }
 
-    /// The path for a reset: the same as long as it works.
+    /// Returns the path for a reset. The choice does not change as long as that path works.
     fn reset_path(&self) -> Option<PathId> {
         let works = |p: &&Path| p.is_usable();
         let chosen = self.resets.chosen.map(|c| c.0);
@@ -153,12 +156,12 @@ impl Disk {
         self.paths.iter().any(|p| p.id != path && p.is_usable() && p.commands > 0)
     }
 
-    /// Whether a reset is on its way, or about to be: what is sent now would be aborted.
+    /// Whether a reset is in flight or imminent, so that a command sent now would be aborted.
     pub(super) fn is_resetting(&self) -> bool {
         self.resets.out.is_some() || self.resets.chosen.is_some()
     }
 
-    /// When the unit is to be reset, where somebody waits for a stale write.
+    /// Returns when the LUN should be reset, if a request is waiting for a stale write.
     fn reset_due(&self) -> Option<Mono> {
         if self.resets.out.is_some() || self.order.stale.is_empty() {
             return None;
@@ -174,13 +177,13 @@ impl Disk {
         Some(arrived.max(self.resets.not_before))
     }
 
-    /// When [`Disk::end_stale_writes`] has something to do at the latest.
+    /// Returns the latest time at which [`Disk::end_stale_writes`] must run.
     pub(super) fn stale_writes_due(&self) -> Mono {
         if self.order.stale.is_empty() {
             return Mono::NEVER;
         }
         let mut at = match (self.reset_due(), self.resets.chosen) {
-            // A path that works is waited for.
+            // The reset waits for a working path.
             (Some(_), _) if self.reset_path().is_none() => Mono::NEVER,
             (Some(due), Some((_, since))) => due.max(since + REST_MAX),
             (Some(due), None) => due,
@@ -192,7 +195,7 @@ impl Disk {
         at
     }
 
-    /// How [`Action::Reset`] ended.
+    /// Handles the result of [`Action::Reset`].
     pub fn reset_done(&mut self, cx: &mut Cx<'_>, token: u64, end: Reset) {
         if token != self.resets.serial {
             return;
@@ -209,7 +212,7 @@ impl Disk {
         if end == Reset::Done {
             let paths = &self.paths;
             self.order.stale.retain(|g| g.arrived(paths) > asked);
-            // It took commands of other paths along, and nobody answers them.
+            // The reset also aborted the commands on other paths, which will get no response.
             for p in self.paths.iter().filter(|p| Some(p.id) != chosen && p.is_usable() && p.commands > 0) {
                 self.actions.push_back(Action::Abort { path: p.id, lun: p.lun });
             }

@@ -1,4 +1,4 @@
-//! What the end of a command means for the request behind it.
+//! Classifies a command's outcome, to decide what happens to its request.
 
 use block::{IoError, IoErrorKind};
 use initiator_scsi::{Key, Outcome, Sense, Status};
@@ -6,47 +6,47 @@ use initiator_scsi::{Key, Outcome, Sense, Status};
 use super::job::Means;
 use crate::Access;
 
-/// See the module.
+/// What a command's outcome means for its request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Verdict {
-    /// It was done.
+    /// The command succeeded.
     Done,
-    /// The session was lost; it may have been done where it was sent, or may still be.
+    /// The session was lost. If the command was sent, it may have been executed, or may still be.
     Lost { sent: bool },
-    /// A reset, or an abort of all tasks, ended it.
+    /// A reset, or an abort of all tasks, terminated the command.
     Ended,
-    /// Another host has reset the unit or ended its commands; nothing of this one runs any more.
+    /// Another host has reset the LUN or aborted its commands. No part of this command is still running.
     Cleared,
-    /// It took too long and is over.
+    /// The command timed out and has been terminated.
     TimedOut,
-    /// The unit has no time or is not ready yet: the same again after a pause.
+    /// The LUN is busy or not ready yet. Retry after a delay.
     PutOff,
-    /// The unit's queue is full.
+    /// The LUN's queue is full.
     Full,
-    /// It was not done because something happened to the unit (a unit attention): at once again.
+    /// A unit attention prevented the command. Retry immediately.
     Attention(u16),
-    /// The path does not lead to the medium at the moment.
+    /// The path's access state currently allows no media access.
     Access(Access),
-    /// A reservation keeps this path from it; another one may be let in.
+    /// A reservation excludes this path, but may admit another one.
     Reserved(IoError),
-    /// The unit has no medium on this path, is offline or write-protected there: a node that has just started and is to get its replicated
-    /// device, say. Another path may lead to it.
+    /// On this path, the LUN has no medium, or is offline or write-protected. For example, the target node may have just started
+    /// and not have its replicated device yet. Another path may work.
     Absent(IoError),
-    /// There is no such unit on this path any more.
+    /// The LUN no longer exists on this path.
     NoUnit,
-    /// An earlier write that was answered failed (a deferred error); this command was not done.
+    /// An earlier, acknowledged write has failed (a deferred error). This command was not executed.
     Deferred,
-    /// It was given up on the way, for a reason that may not be there next time.
+    /// The command was aborted for a reason that may be transient.
     Aborted,
-    /// The unit does not know the command, or not like this; with the additional sense code.
+    /// The LUN does not support the command or its parameters. The value is the additional sense code.
     Unknown(u16),
     /// The medium or the hardware failed.
     Broken(IoError),
-    /// Nothing would be different next time.
+    /// A permanent error, so a retry is pointless.
     Refused(IoError),
 }
 
-/// Judges the end of a command that does `piece` bytes at `offset`.
+/// Classifies the outcome of a command for `piece` bytes at `offset`.
 pub(super) fn judge(outcome: &Outcome, means: Means, offset: u64, piece: u64, block: u32) -> Verdict {
     match outcome {
         Outcome::Lost { sent } => Verdict::Lost { sent: *sent },
@@ -74,13 +74,13 @@ pub(super) fn judge(outcome: &Outcome, means: Means, offset: u64, piece: u64, bl
     }
 }
 
-/// A read that came short is none.
+/// Treats a short read as aborted.
 fn whole(means: Means, piece: u64, received: u32) -> Verdict {
     if means == Means::Read && u64::from(received) < piece { Verdict::Aborted } else { Verdict::Done }
 }
 
 fn explain(sense: &Sense, means: Means, offset: u64, piece: u64, block: u32) -> Verdict {
-    // INFORMATION is the first block that failed; a unit that says anything else is not believed.
+    // INFORMATION is the first block that failed. A value outside the command's range is ignored.
     let failed = sense.information.and_then(|lba| lba.checked_mul(u64::from(block)));
     let place =
         failed.filter(|at| (offset..offset.saturating_add(piece.max(1))).contains(at)).unwrap_or(offset);
@@ -93,12 +93,12 @@ fn explain(sense: &Sense, means: Means, offset: u64, piece: u64, block: u32) -> 
         (Key::NotReady, 0x040a) => Verdict::Access(Access::Transitioning),
         (Key::NotReady, 0x040b) => Verdict::Access(Access::Standby),
         (Key::NotReady, 0x040c) => Verdict::Access(Access::Unavailable),
-        // In progress of becoming ready, of a format, a rebuild, a self-test, a sanitize operation: SPC-4 annex F.
+        // The LUN is becoming ready, or a format, rebuild, self-test or sanitize operation is in progress (SPC-4 annex F).
         (Key::NotReady, 0x0400 | 0x0401 | 0x0404..=0x0409 | 0x040d..=0x0411 | 0x0414 | 0x041a | 0x041b) => {
             Verdict::PutOff
         }
         (Key::NotReady, _) => Verdict::Absent(at(IoErrorKind::Other)),
-        // The unit has tried it often enough by itself.
+        // The LUN has already retried internally.
         (Key::MediumError | Key::BlankCheck, _) if means != Means::Sync => {
             Verdict::Refused(at(IoErrorKind::Medium))
         }
