@@ -1,7 +1,7 @@
-//! Disks: from units to block devices in the registry, and back.
+//! Groups LUNs into disks, and adds them to and removes them from the block device registry.
 //!
-//! Two units are one disk where they have the same designator; where that counts from one in each target, as stock tgt's
-//! does, only within one target. A unit without a designator is never joined.
+//! Two LUNs are the same disk if they have the same designator. If the designator is only a per-target counter, as with stock
+//! tgt, this applies only within one target. A LUN without a designator is never combined with another.
 
 use std::rc::Rc;
 use std::sync::Arc;
@@ -20,20 +20,20 @@ use crate::sessions::Unit;
 /// Peripheral device type of a disk (SPC-4 6.4.2).
 const DISK: u8 = 0;
 
-/// Units whose disks went with writes that their targets may still do; the oldest is forgotten for a new one.
+/// The maximum number of remembered LUNs whose disks were removed with stale writes. Beyond it, the oldest is forgotten.
 const STALE_UNITS_MAX: usize = 4096;
 
-/// What stock tgt's default designators begin with; target and unit number follow.
+/// The prefixes of stock tgt's default designators, which are followed by the target and LUN numbers.
 const TGT_COUNTS: [&str; 2] = ["360000000000000000e", "1IET     0"];
 
-/// What makes two units one disk.
+/// The key by which LUNs are recognized as the same disk.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct Identity {
     designator: String,
-    /// The target, where the designator means something only there.
+    /// The target, if the designator is unique only within it.
     within: Option<String>,
-    /// The start of the cluster node that its sessions belong to, as a life of epoch 0. Other sessions lead to a disk of
-    /// their own: no write of a life that was fenced goes out on them.
+    /// The cluster node start that the disk's sessions belong to, as an incarnation with epoch 0. Other sessions get a separate
+    /// disk, so that they never carry a fenced incarnation's writes.
     start: Option<Life>,
 }
 
@@ -51,7 +51,8 @@ impl Identity {
         format!("{}\n{}", self.designator, self.within.as_deref().unwrap_or_default())
     }
 
-    /// The disk's name in the registry: udev's; with the target where every host in the world has a disk of that name.
+    /// Returns the disk's name in the registry. It is udev's name, plus the target if the designator is one that every tgt host
+    /// uses.
     fn name(&self) -> String {
         let id = file_name(&self.designator);
         let counted = TGT_COUNTS.iter().any(|prefix| self.designator.starts_with(prefix));
@@ -62,13 +63,13 @@ impl Identity {
     }
 }
 
-/// A unit that may still do writes of a disk that is gone.
+/// A LUN that may still execute writes of a disk that has been removed.
 pub(crate) struct StaleUnit {
     unit: String,
     pub target: String,
 }
 
-/// A way to a disk.
+/// A path to a disk: one LUN in one session.
 pub(crate) struct Path {
     pub session: u32,
     pub disk: u32,
@@ -76,25 +77,25 @@ pub(crate) struct Path {
     alias: String,
     /// Commands in flight.
     commands: u32,
-    /// The unit is gone, or another one is there: the path goes after its last command.
+    /// Whether the LUN is gone or has been replaced. The path is removed after its last command.
     leaving: bool,
 }
 
-/// A disk.
+/// A disk's state machine and its registered block device.
 pub(crate) struct DiskEntry {
     pub machine: Disk,
     pub called: bool,
-    /// The life that it belonged to was fenced, or given up.
+    /// Whether the incarnation that the disk belonged to was fenced or has ended.
     pub fenced: bool,
-    /// What it is told from other units by, in whatever life.
+    /// The LUN's identity, independent of the incarnation.
     unit: String,
-    /// The target that it was first found at.
+    /// The target at which the disk was first found.
     target: String,
     device: Arc<ServedDevice>,
     port: Rc<Port>,
 }
 
-/// A designator as a file name, as udev writes it: runs of spaces become one underscore, as does what a name cannot have.
+/// Converts a designator to a file name as udev does. Each run of spaces and each disallowed character becomes an underscore.
 fn file_name(designator: &str) -> String {
     let words: Vec<&str> = designator.split_whitespace().collect();
     let kept = |c: char| c.is_alphanumeric() || "#+-.:=@_".contains(c);
@@ -104,13 +105,13 @@ fn file_name(designator: &str) -> String {
 fn by_path(connect: &Connect, lun: u64) -> String {
     let target = connect.target.as_deref().unwrap_or_default();
     let (host, port) = (&connect.host, connect.port);
-    // udev writes what is no flat number as it stands.
+    // Like udev, write a LUN that is not a flat number as its raw value.
     let lun = iscsi::lun::decode(lun).map_or_else(|_| format!("{lun:#018x}"), |n| n.to_string());
     format!("/dev/disk/by-path/ip-{host}:{port}-iscsi-{target}-lun-{lun}")
 }
 
 impl Engine {
-    /// Calls the machine of a path's disk about the path.
+    /// Calls a path's disk state machine for that path.
     pub fn with_path(&mut self, path: u32, call: impl FnOnce(&mut Disk, &mut Cx<'_>, PathId)) {
         let Some(disk) = self.paths.get(path as usize).map(|p| p.disk) else { return };
         let Some(entry) = self.disks.get_mut(disk as usize) else { return };
@@ -169,7 +170,7 @@ impl Engine {
         }
     }
 
-    /// A command of a path is over.
+    /// Records that a command on a path has completed.
     pub fn path_idle(&mut self, path: u32) {
         let Some(p) = self.paths.get_mut(path as usize) else { return };
         p.commands = p.commands.saturating_sub(1);
@@ -178,7 +179,7 @@ impl Engine {
         }
     }
 
-    /// Brings the units of a session in line with what a scan found.
+    /// Updates a session's LUNs from the result of a scan.
     pub fn scanned(&mut self, session: u32, scanned: Scanned) {
         let Some(entry) = self.sessions.get_mut(session as usize) else { return };
         let (sid, connect) = (entry.sid, entry.connect.clone());
@@ -187,7 +188,7 @@ impl Engine {
         }
         self.units_reset(session, &scanned.reset);
         let Some(entry) = self.sessions.get_mut(session as usize) else { return };
-        // A unit that is listed and does not answer stays what it was.
+        // A LUN that is listed but does not respond keeps its previous state.
         let mute = |lun| scanned.failed.iter().any(|f| f.0 == lun);
         let same = |old: &UnitInfo, new: &UnitInfo| {
             old.lun == new.lun && old.device_type == new.device_type && old.designator == new.designator
@@ -202,7 +203,7 @@ impl Engine {
             match units.iter_mut().find(|u| u.info.lun == info.lun) {
                 Some(unit) => {
                     unit.info = info;
-                    // The scan may have taken a unit attention that was meant for the disk.
+                    // The scan may have consumed a unit attention that was meant for the disk.
                     if let Some(path) = unit.path.and_then(|p| self.paths.get(p as usize)) {
                         with_disk!(self, path.disk, refresh);
                     }
@@ -225,7 +226,7 @@ impl Engine {
         }
     }
 
-    /// Units said to a scan, and so to nobody else, that they were reset.
+    /// Notifies the disks of resets that their LUNs reported only to a scan.
     fn units_reset(&mut self, session: u32, luns: &[u64]) {
         let concerned = self.paths.iter().filter(|(_, p)| p.session == session && luns.contains(&p.lun));
         let disks: Vec<u32> = concerned.map(|(_, p)| p.disk).collect();
@@ -234,20 +235,20 @@ impl Engine {
         }
     }
 
-    /// Whether the disks of a session know the sizes that its last scan found.
+    /// Whether a session's disks have adopted the sizes that its last scan found.
     pub fn sizes_are_known(&self, session: u32) -> bool {
         let Some(entry) = self.sessions.get(session as usize) else { return true };
         entry.units.iter().all(|unit| {
             let path = unit.path.and_then(|p| self.paths.get(p as usize));
             let disk = path.and_then(|p| self.disks.get(p.disk as usize));
-            // A path in standby does not tell.
+            // A standby path reports no size.
             let size = unit.info.geometry.size_bytes;
             size == 0 || disk.is_none_or(|d| d.machine.info().geometry.size_bytes == size)
         })
     }
 
-    /// Every command of a session that ended was completed, and its paths are gone with their last ones; one that is not would
-    /// lead into whatever session takes this one's place.
+    /// Removes any remaining paths of an ended session. There should be none, because all of its commands have completed. A
+    /// leftover path would refer to whichever session reuses the slot.
     pub fn drop_paths(&mut self, session: u32) {
         let left = self.paths.iter().filter(|(_, p)| p.session == session);
         let left: Vec<u32> = left.map(|(path, _)| path as u32).collect();
@@ -255,14 +256,14 @@ impl Engine {
         left.into_iter().for_each(|path| self.drop_path(path));
     }
 
-    /// A unit is gone, or its session is: its path goes after its last command.
+    /// Handles the removal of a LUN or its session. The path is removed after its last command.
     pub fn remove_unit(&mut self, unit: &Unit) {
         let Some(path) = unit.path else { return };
         let Some(p) = self.paths.get_mut(path as usize) else { return };
         p.leaving = true;
         let disk = p.disk;
         self.with_path(path, |disk, cx, path| disk.path_down(cx, path));
-        // What the disk had sent on it already has to be on its way before one can tell that nothing is.
+        // Submit the commands that the disk has already issued, so that the path's command count is accurate.
         self.settle_disk(disk);
         if self.paths.get(path as usize).is_some_and(|p| p.commands == 0) {
             self.drop_path(path);
@@ -283,7 +284,7 @@ impl Engine {
         let path = self.paths.insert(path) as u32;
         let device = Arc::clone(&self.disks[disk as usize].device);
         if device.name() != alias {
-            // Sessions that go the same way share the name.
+            // Sessions with the same portal and target share this name.
             let _ = self.registry.insert(&alias, device);
         }
         let stale = self.has_stale_writes(disk, target);
@@ -296,7 +297,7 @@ impl Engine {
         path
     }
 
-    /// Whether an earlier disk of the unit, or an earlier process, left writes there that `target` may still do.
+    /// Whether an earlier disk for this LUN, or an earlier process, left writes that `target` may still execute.
     fn has_stale_writes(&mut self, disk: u32, target: &str) -> bool {
         let unit = &self.disks[disk as usize].unit;
         let before = self.stale_units.len();
@@ -344,7 +345,7 @@ impl Engine {
         vacant
     }
 
-    /// Puts a disk into the registry: by what it is, else by where it is, else by where it is and for which session.
+    /// Registers a disk under the first free name: its by-id name, its by-path name, or its by-path name with the session ID.
     fn register(&self, by_id: Option<&str>, by_path: &str, sid: u32, info: &UnitInfo) -> Arc<ServedDevice> {
         let by_session = format!("{by_path}-session{sid}");
         let make = |name: &str| ServedDevice::new(name, self.me.home(), info.geometry, info.features);
@@ -358,7 +359,7 @@ impl Engine {
         make(&by_session)
     }
 
-    /// Takes a path away, after its last command.
+    /// Removes a path, after its last command has completed.
     fn drop_path(&mut self, path: u32) {
         self.with_path(path, |disk, cx, path| disk.remove_path(cx, path));
         let Some(gone) = self.paths.try_remove(path as usize) else { return };
@@ -372,7 +373,7 @@ impl Engine {
         }
     }
 
-    /// Takes a name out of the registry, if it is this disk's.
+    /// Removes a name from the registry, if it belongs to this disk.
     fn unname(&self, disk: u32, name: &str) {
         let Some(entry) = self.disks.get(disk as usize) else { return };
         let device: Arc<dyn BlockDevice> = Arc::clone(&entry.device) as _;
@@ -380,14 +381,14 @@ impl Engine {
             return;
         }
         self.registry.remove(name);
-        // Another unit may have come to the same place while this one was on its way out.
+        // Another LUN may have appeared at the same address while this one was being removed.
         let next = self.paths.iter().find(|(_, p)| p.disk != disk && p.alias == name && !p.leaving);
         if let Some(entry) = next.and_then(|(_, p)| self.disks.get(p.disk as usize)) {
             let _ = self.registry.insert(name, Arc::clone(&entry.device) as _);
         }
     }
 
-    /// A disk without a path is none: its requests fail, and so does whatever is asked of it later.
+    /// Removes a disk that has no path left. Its pending and later requests fail.
     pub fn retire(&mut self, disk: u32) {
         let Some(entry) = self.disks.get(disk as usize) else { return };
         entry.port.close();
@@ -402,7 +403,7 @@ impl Engine {
                 self.unname(disk, &alias);
             }
         }
-        // What the machine still wants of paths is void; what it gives back is not.
+        // Ignore the state machine's remaining path actions, but complete its finished requests.
         while let Some(action) = self.disks.get_mut(disk as usize).and_then(|d| d.machine.poll_action()) {
             if let Action::Finish { request, result } = action {
                 self.ring.completions().push(request, result);
@@ -415,12 +416,12 @@ impl Engine {
             self.stale_units.push_front(StaleUnit { unit: entry.unit.clone(), target });
         }
         self.identities.retain(|_, known| *known != disk);
-        // The answer to a reset that it asked for is nobody's now.
+        // Ignore the response to any reset that this disk requested.
         self.resets.iter_mut().filter(|(_, r)| r.0 == disk).for_each(|(_, r)| r.0 = u32::MAX);
         self.feed.push(Change::Went { device: name, fenced });
     }
 
-    /// Sends a LOGICAL UNIT RESET that a disk asked for.
+    /// Sends a LOGICAL UNIT RESET that a disk requested.
     fn reset(&mut self, disk: u32, path: PathId, lun: u64, token: u64) {
         let Some(session) = self.paths.get(path.0 as usize).map(|p| p.session) else {
             with_disk!(self, disk, reset_done, token, Reset::Lost);
@@ -434,7 +435,7 @@ impl Engine {
         with_session!(self, session, manage, key, TmfFunction::LogicalUnitReset, lun);
     }
 
-    /// The answer to it; none where the session was lost, or the target waits for something.
+    /// Handles the response to a reset. It is `None` if the session was lost or the target did not respond in time.
     pub fn managed(&mut self, key: u64, response: Option<TmfResponse>) {
         let Some((disk, token)) = self.resets.try_remove(key as usize) else { return };
         let end = match response {
@@ -455,7 +456,7 @@ impl Engine {
         with_disk!(self, disk, reset_done, token, end);
     }
 
-    /// The units of a session as management shows them.
+    /// Returns the status of a session's LUNs.
     pub fn unit_views(&self, session: u32) -> Vec<UnitView> {
         let Some(entry) = self.sessions.get(session as usize) else { return Vec::new() };
         let state = match (entry.up, entry.given_up) {
@@ -480,7 +481,7 @@ impl Engine {
         entry.units.iter().map(view).collect()
     }
 
-    /// Every disk as management shows it.
+    /// Returns the status of every disk.
     pub fn disk_views(&self) -> Vec<DiskView> {
         self.disks.iter().map(|(key, entry)| self.disk_view(key as u32, entry)).collect()
     }

@@ -1,4 +1,4 @@
-//! What lives on the home's thread: sessions, sockets, paths and disks, and the turn that drives them.
+//! The engine's state on the reactor thread (sessions, sockets, paths and disks), and the loop that drives it.
 //!
 //! ```text
 //!  sockets ─▶ Session ─ Completed ─▶ Disk ─ Finish ─▶ completions of the thread ─▶ whoever submitted
@@ -7,8 +7,8 @@
 //!     └── one send a connection and turn
 //! ```
 //!
-//! Machines have no reference on each other: a command that is out has an [`Owner`] in one table, and its key there is the
-//! token that it goes by. A machine that was called is marked, and asked for its actions before the turn ends.
+//! The state machines do not refer to each other. Each command in flight has an [`Owner`] in one table, and its key there is the
+//! command's token. A state machine is marked when it is called, and its actions are run before the loop iteration ends.
 
 use std::collections::{BTreeSet, HashMap, VecDeque};
 use std::rc::Rc;
@@ -28,20 +28,20 @@ use crate::sessions::SessionEntry;
 use crate::sockets::Socket;
 use crate::watch::Feed;
 
-/// Whose command it is.
+/// The originator of a command in flight.
 pub(crate) enum Owner {
-    /// A disk's, on one of its paths; `token` is the disk's own.
+    /// A disk, on one of its paths. `token` is the disk's own token.
     Disk { disk: u32, path: u32, token: u64 },
-    /// A scan's, by its number.
+    /// A scan, identified by its number.
     Scan(u64),
-    /// Somebody's who waits for the answer of a unit.
+    /// A caller that is waiting for the result of a raw command.
     Raw { lun: u64, answer: SyncSender<Result<Answered, Error>> },
 }
 
-/// See the module.
+/// The initiator's handler on its reactor, which owns all sessions and disks.
 pub(crate) struct Engine {
     pub lane: u8,
-    /// This engine, for the threads that it starts.
+    /// A reference to this engine, for the threads that it starts.
     pub me: ResidentRef<Engine>,
     pub ring: Rc<Ring>,
     pub entropy: SystemEntropy,
@@ -51,37 +51,37 @@ pub(crate) struct Engine {
 
     pub sessions: Slab<SessionEntry>,
     pub last_sid: Sid,
-    /// The last life of this node that is over.
+    /// This node's latest incarnation that has ended.
     pub ended: Option<Life>,
     pub sockets: Slab<Socket>,
-    /// Tells one use of a place in `sockets` from the next.
+    /// Distinguishes successive uses of a slot in `sockets`.
     pub socket_serial: u32,
     pub commands: Slab<Owner>,
     pub paths: Slab<Path>,
     pub disks: Slab<DiskEntry>,
     pub identities: HashMap<Identity, u32>,
-    /// Resets of units that are out: the disk that asked, and its token.
+    /// The LUN resets in flight, each with the requesting disk and its token.
     pub resets: Slab<(u32, u64)>,
-    /// Targets that may still do what an earlier process had sent, until their units have disks.
+    /// The targets that may still execute an earlier process's writes. Each stays listed until its LUNs have disks.
     pub inherited: BTreeSet<String>,
-    /// The same for units whose disks are gone.
+    /// The LUNs that may still execute the writes of removed disks.
     pub stale_units: VecDeque<StaleUnit>,
     pub inbox: Rc<Inbox>,
     pub scans: u64,
 
-    /// Events since the last turn.
+    /// The events since the last loop iteration.
     events: Vec<Event>,
-    /// Machines that were called, and may have actions.
+    /// The state machines that were called, and may have pending actions.
     pub called_sessions: Vec<u32>,
     pub called_disks: Vec<u32>,
     /// Sockets that have something to send, or may receive again.
     pub transmit: Vec<u32>,
     pub rearm: Vec<u32>,
-    /// No machine wants a tick before.
+    /// The earliest deadline of any state machine.
     pub due: Mono,
 }
 
-/// Calls a method of the machine of session `$key`, and marks it as called.
+/// Calls a method on the state machine of session `$key`, and marks it as called.
 macro_rules! with_session {
     ($self:ident, $key:expr, $method:ident $(, $arg:expr)*) => {{
         let key = $key;
@@ -100,7 +100,7 @@ macro_rules! with_session {
 }
 pub(crate) use with_session;
 
-/// Calls a method of the machine of disk `$key`, and marks it as called.
+/// Calls a method on the state machine of disk `$key`, and marks it as called.
 macro_rules! with_disk {
     ($self:ident, $key:expr, $method:ident $(, $arg:expr)*) => {{
         let key = $key;
@@ -154,7 +154,7 @@ impl Engine {
         with_session!(self, session, submit, token, command);
     }
 
-    /// A command is over.
+    /// Passes a completed command to its owner.
     pub fn completed(&mut self, session: u32, token: u64, completed: Completed) {
         if completed.outcome == Outcome::TimedOut
             && let Some(entry) = self.sessions.get_mut(session as usize)
@@ -175,7 +175,7 @@ impl Engine {
     fn take_requests(&mut self) -> bool {
         let mut any = false;
         loop {
-            // The queue is not borrowed while a machine runs.
+            // The queue must not stay borrowed while a state machine runs.
             let Some((disk, request)) = self.inbox.requests.borrow_mut().pop_front() else { break };
             any = true;
             with_disk!(self, disk, submit, request);
@@ -188,7 +188,7 @@ impl Engine {
         any
     }
 
-    /// Runs the actions of every machine that was called; false where there was none.
+    /// Runs the actions of every state machine that was called. Returns false if there were none.
     fn settle(&mut self) -> bool {
         let mut any = false;
         loop {
@@ -216,7 +216,7 @@ impl Engine {
         self.logins_due();
     }
 
-    /// For what is asked between turns: the time is that of the last turn otherwise.
+    /// Refreshes `now` for a call between loop iterations, which would otherwise see the last iteration's time.
     pub fn look_at_the_clock(&mut self) {
         self.now = reactor::clock::now();
     }
@@ -252,7 +252,7 @@ impl Resident for Engine {
 }
 
 impl Drop for Engine {
-    /// Nobody who waits for a disk is left without an answer, and no socket goes on sending.
+    /// Completes all pending disk requests, and stops every socket from sending.
     fn drop(&mut self) {
         let keys: Vec<u32> = self.disks.iter().map(|(key, _)| key as u32).collect();
         keys.into_iter().for_each(|key| self.retire(key));

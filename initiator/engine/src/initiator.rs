@@ -1,4 +1,4 @@
-//! The handle.
+//! The initiator's public handle, usable from any thread.
 
 use std::io;
 use std::net::IpAddr;
@@ -21,40 +21,40 @@ use crate::resolve::{LookUpError, look_up_within};
 use crate::sessions::SCAN_MAX;
 use crate::watch::Feed;
 
-/// How long the engine's thread may take to come to a question.
+/// The timeout for a request to the engine's thread.
 const ASK_MAX: Duration = Duration::from_secs(10);
-/// How long disks may take to learn the sizes that a scan found.
+/// How long disks may take to adopt the sizes that a scan found.
 const SIZES_MAX: Duration = Duration::from_secs(5);
-/// How long all sessions of a life may take to end: longer than a logout that nobody answers.
+/// How long all sessions of an incarnation may take to end. It is longer than an unanswered logout.
 const ENDED_MAX: Duration = Duration::from_secs(60);
-/// Longest pause between two attempts of a login, about.
+/// The approximate maximum delay between two login attempts.
 const PAUSE_MAX: Duration = Duration::from_secs(5);
 
-/// Something that happened to disks.
+/// A change that the initiator reports to its watcher.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Change {
-    /// A disk is in the registry under this name.
+    /// A disk was added to the registry.
     Came {
-        /// Its name there.
+        /// The disk's name in the registry.
         device: String,
-        /// The session that brought it.
+        /// The session through which the disk was found.
         sid: Sid,
     },
-    /// Its last path was logged out: it is not in the registry any more.
+    /// A disk was removed from the registry, because its last path was logged out.
     Went {
-        /// The name that it had.
+        /// The disk's former name.
         device: String,
-        /// The life of this node that it belonged to is over: whoever still uses it gets errors, for good.
+        /// Whether the node's incarnation that the disk belonged to has ended. Its remaining users get errors permanently.
         fenced: bool,
     },
-    /// A target refuses this node, which was fenced in this life. Every session of it has ended, or is about to.
+    /// A target rejects this node because its incarnation was fenced. All sessions of that incarnation have ended or are ending.
     Fenced {
-        /// The latest life that sessions had.
+        /// The latest incarnation that any of those sessions used.
         life: Life,
     },
 }
 
-/// See the crate.
+/// A handle to the iSCSI initiator engine. Its methods block until the engine replies.
 #[derive(Clone, Debug)]
 pub struct Initiator {
     engine: ResidentRef<Engine>,
@@ -73,14 +73,15 @@ fn seconds(n: u32) -> Duration {
     Duration::from_secs(n.max(1).into())
 }
 
-/// The longest that the attempts of a first login can take.
+/// Returns the maximum total time of the attempts of an initial login.
 fn attempts_max(connect: &Connect) -> Duration {
     let limits = &connect.limits;
     (seconds(limits.login_timeout) + PAUSE_MAX) * limits.initial_login_retry_max.max(1)
 }
 
 impl Initiator {
-    /// Starts the engine on `home`. Disks go into `registry`; `watch` is told of them, on a thread that may wait.
+    /// Starts the engine on the reactor `home`. Disks are added to `registry`. `watch` is notified of changes on a thread that
+    /// may block.
     pub fn start(
         home: &Home,
         registry: Arc<Registry>,
@@ -96,8 +97,8 @@ impl Initiator {
         Ok(Initiator { engine: engine?, marks: Marks::default() })
     }
 
-    /// Remembers its sessions below `root`. Where an earlier process did so and was killed, the target may still do what that one
-    /// had sent: it is made to end that before anything newer is written. Comes before the first login.
+    /// Persists which targets have sessions, below `root`. If an earlier process was killed, its targets may still execute its
+    /// writes, so their LUNs are reset before anything newer is written. Call this before the first login.
     pub fn remember(&mut self, root: &Root) -> Result<(), Error> {
         let (marks, left) = Marks::open(root);
         self.marks = marks;
@@ -115,19 +116,19 @@ impl Initiator {
         asked.map_err(unanswered)
     }
 
-    /// Says at once where a name cannot be found; a session would go on trying.
+    /// Fails immediately if the host name cannot be resolved, because a session would keep retrying.
     fn check_host(connect: &Connect) -> Result<(), Error> {
         if connect.host.parse::<IpAddr>().is_ok() {
             return Ok(());
         }
         match look_up_within(&connect.host, connect.port, seconds(connect.limits.login_timeout)) {
-            // That says nothing of the name, and the session tries again.
+            // `Busy` says nothing about the name, and the session retries the lookup.
             Ok(_) | Err(LookUpError::Busy) => Ok(()),
             Err(why) => Err(failed(ErrorKind::HostNotFound, why.to_string())),
         }
     }
 
-    /// What the targets are that a portal knows. Waits at most for the attempts that `connect` allows, and a little.
+    /// Discovers the targets of a portal. Waits at most slightly longer than the login attempts that `connect` allows.
     pub fn discover(&self, connect: &Connect) -> Result<Vec<Found>, Error> {
         let connect = Connect { target: None, ..connect.clone() };
         let config = config::session_config(&connect, Isid::random(&mut SystemEntropy, 0))?;
@@ -141,12 +142,13 @@ impl Initiator {
         })
     }
 
-    /// Logs in, scans the units and puts the disks into the registry. For a node that is in no cluster.
+    /// Logs in, scans the LUNs and adds the disks to the registry. For a node that is not in a cluster.
     pub fn login(&self, connect: &Connect) -> Result<Sid, Error> {
         self.login_as(connect, None)
     }
 
-    /// The same as `life` of a cluster node: storage refuses the session for good once that is fenced.
+    /// Like `login`, but as the cluster node incarnation `life`. Once that incarnation is fenced, the target rejects the session
+    /// permanently.
     pub fn login_as(&self, connect: &Connect, life: Option<Life>) -> Result<Sid, Error> {
         if connect.target.is_none() {
             return Err(failed(ErrorKind::Invalid, "a login needs the name of a target"));
@@ -162,7 +164,7 @@ impl Initiator {
         drop(marks);
         if let Some(result) = wait(&answered, limit) {
             if result.is_err() {
-                // There was no session, and so no write; a mark that stays costs a reset.
+                // No session was established, so nothing was written. A leftover marker would cause a needless reset.
                 drop(self.forget(connect.target.clone()));
             }
             return result;
@@ -177,7 +179,7 @@ impl Initiator {
         Err(failed(ErrorKind::TransportTimeout, format!("{host},{port}: not logged in within {limit:?}")))
     }
 
-    /// Logs out, whatever state the session is in. Requests of its disks fail where no other path is left.
+    /// Logs out, whatever the session's state is. Its disks' requests fail if they have no other path.
     pub fn logout(&self, sid: Sid) -> Result<(), Error> {
         let (answer, answered) = sync_channel(1);
         let (limit, target) = self.ask(move |engine| {
@@ -192,7 +194,7 @@ impl Initiator {
         self.forget(target)
     }
 
-    /// Takes the mark of a target away that nothing is left at.
+    /// Removes a target's marker, if the target has no sessions and no stale writes left.
     fn forget(&self, target: Option<String>) -> Result<(), Error> {
         let Some(target) = target else { return Ok(()) };
         let mut marks = self.marks.hold();
@@ -203,9 +205,9 @@ impl Initiator {
         Ok(())
     }
 
-    /// Ends every session that named a life up to `last`: requests of their disks fail from now on, and nobody logs in as
-    /// such a life again. Returns once the targets have ended the sessions, or did not say so in time; false where one did
-    /// not, so that it may still do what it was sent.
+    /// Ends every session of an incarnation up to `last`. Their disks' requests fail from now on, and those incarnations cannot
+    /// log in again. Waits until the targets have confirmed the logouts, or the logouts have timed out. Returns false if a
+    /// session has still not ended, so that its target may still execute its commands.
     pub fn end_lives(&self, last: &Life) -> Result<bool, Error> {
         let last = last.clone();
         let ending = self.ask(move |engine| engine.end_lives(&last))?;
@@ -217,18 +219,18 @@ impl Initiator {
         Ok(all)
     }
 
-    /// Sends a SCSI command to a unit of a session, beside the requests of its disk, and waits for the answer.
+    /// Sends a SCSI command to a session's LUN, alongside its disk's requests, and waits for the response.
     pub fn command(&self, sid: Sid, lun: u32, raw: Raw) -> Result<Answered, Error> {
         let limit = raw.limit.min(TIME_MAX);
         let (answer, answered) = sync_channel(1);
         self.ask(move |engine| engine.raw(sid, lun, &raw, answer))??;
-        // One that is too late is aborted first.
+        // Allow extra time, because a command that times out is aborted first.
         wait(&answered, limit + ASK_MAX).unwrap_or_else(|| {
             Err(failed(ErrorKind::PduTimeout, format!("session {sid} LUN {lun}: no answer within {limit:?}")))
         })
     }
 
-    /// Looks for new and gone units, and for new sizes.
+    /// Rescans a session for new and removed LUNs, and for changed sizes.
     pub fn rescan(&self, sid: Sid) -> Result<(), Error> {
         let (answer, answered) = sync_channel(1);
         self.ask(move |engine| {
@@ -240,7 +242,7 @@ impl Initiator {
             let message = format!("session {sid}: the units have not all answered within {SCAN_MAX:?}");
             Err(failed(ErrorKind::PduTimeout, message))
         })?;
-        // Each disk asks its unit for itself, between its requests; whoever asked for the scan finds the new sizes there.
+        // Each disk rereads its own size between its requests. Wait for that, so that the caller sees the new sizes.
         let end = Instant::now() + SIZES_MAX;
         let known =
             move |engine: &mut Engine| engine.session_of(sid).map_or(true, |key| engine.sizes_are_known(key));
@@ -250,7 +252,7 @@ impl Initiator {
         Ok(())
     }
 
-    /// What a session was made of, with its secrets; none where there is no such session.
+    /// Returns a session's parameters, including its secrets, or `None` if there is no such session.
     pub fn connect_of(&self, sid: Sid) -> Result<Option<Connect>, Error> {
         self.ask(move |engine| {
             let key = engine.session_of(sid).ok()?;
@@ -258,17 +260,17 @@ impl Initiator {
         })
     }
 
-    /// Every session.
+    /// Returns the status of every session.
     pub fn sessions(&self) -> Result<Vec<SessionView>, Error> {
         self.ask(|engine| engine.session_views())
     }
 
-    /// Every disk with its paths.
+    /// Returns the status of every disk and its paths.
     pub fn disks(&self) -> Result<Vec<DiskView>, Error> {
         self.ask(|engine| engine.disk_views())
     }
 
-    /// Logs every session out and ends, within `limit`.
+    /// Logs out of all sessions, waiting at most `limit`, and stops the engine.
     pub fn stop(&self, limit: Duration) {
         let end = Instant::now() + limit;
         let asked = self.ask(|engine| {
@@ -283,19 +285,19 @@ impl Initiator {
         });
         for (sid, target, answered) in asked.unwrap_or_default() {
             match wait(&answered, end.saturating_duration_since(Instant::now())) {
-                // One that stays costs a reset of its units.
+                // A leftover marker would cause a needless reset of the target's LUNs.
                 Some(_) => drop(self.forget(target)),
                 None => {
                     tracing::warn!("session{sid}: not logged out in time; the target will notice by itself");
                 }
             }
         }
-        // An engine that is gone has ended.
+        // If the engine is gone, it has already stopped.
         let _ = self.engine.remove(ASK_MAX);
     }
 }
 
-/// What `answered` brings, or none where it takes too long.
+/// Waits for the result from `answered`. Returns `None` on timeout.
 fn wait<T>(answered: &Receiver<Result<T, Error>>, limit: Duration) -> Option<Result<T, Error>> {
     match answered.recv_timeout(limit) {
         Ok(result) => Some(result),

@@ -1,18 +1,18 @@
-//! The initiator's engine: sessions on a ring, their units as block devices in the registry.
+//! The initiator engine: runs iSCSI sessions on a reactor, and registers their LUNs as block devices.
 //!
-//! An [`Initiator`] is a handle that any thread may hold; the sessions, their sockets and the disks live on one
-//! [`reactor::Home`], where a request goes from whoever submits it to the socket without changing threads.
+//! An [`Initiator`] is a handle that any thread may use. The sessions, their sockets and the disks run on one reactor
+//! ([`reactor::Home`]), on which a request goes from its submitter to the socket without a thread switch.
 //!
-//! | module | what it holds |
+//! | module | content |
 //! |---|---|
-//! | [`api`] | what is asked and answered, as data |
-//! | `engine` | the turn, and the table of commands that are out |
-//! | `sockets` | names, addresses, sockets; bytes in and out |
-//! | `sessions` | logins, losses, logouts, scans, and who waits for them |
-//! | `disks` | units that become disks, their names and paths |
-//! | `lives` | the end of a cluster node's life |
-//! | `marks` | sessions that a killed process left |
-//! | `raw` | single SCSI commands for whoever manages units |
+//! | [`api`] | requests and replies, as plain data |
+//! | `engine` | the event loop, and the table of commands in flight |
+//! | `sockets` | name lookups, sockets, sending and receiving |
+//! | `sessions` | logins, connection losses, logouts, scans, and their waiters |
+//! | `disks` | the grouping of LUNs into disks, with their names and paths |
+//! | `lives` | the end of a cluster node's incarnation |
+//! | `marks` | markers for the sessions that a killed process left behind |
+//! | `raw` | individual SCSI commands for managing LUNs |
 
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 

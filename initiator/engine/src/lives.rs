@@ -1,11 +1,11 @@
-//! The end of a cluster node's life: its sessions, its disks, and every request of them.
+//! Ends a cluster node's incarnation: its sessions, its disks and all of their requests.
 //!
 //! ```text
 //!   a target refuses a login of the life ─┬▶ requests fail ─▶ sessions log out ─▶ disks go (Change::Went, fenced)
 //!   the node gives its state up ──────────┘                                  └─▶ Change::Fenced, where a target said so
 //! ```
 //!
-//! Nothing that was written to a disk in one life reaches it by a session of the next: a disk never has paths of both.
+//! A write from one incarnation never reaches the LUN through a session of the next, because a disk never has paths of both.
 
 use std::sync::mpsc::{Receiver, sync_channel};
 
@@ -16,7 +16,7 @@ use crate::api::{Error, ErrorKind};
 use crate::engine::{Engine, with_session};
 
 impl Engine {
-    /// Why nobody logs in as `life`.
+    /// Fails if the incarnation `life` has ended and may therefore not log in.
     pub fn refuse_ended(&self, life: Option<&Life>) -> Result<(), Error> {
         let over = |life: &&Life| self.ended.as_ref().is_some_and(|last| life.is_within(last));
         match life.filter(over) {
@@ -28,7 +28,7 @@ impl Engine {
         }
     }
 
-    /// A target refuses `life`, and with it whatever this start of the node had: what is left of that ends.
+    /// Handles a target's rejection of `life` as fenced, by ending all remaining sessions of this start of the node.
     pub fn fenced(&mut self, life: &Life) {
         if self.refuse_ended(Some(life)).is_err() {
             return;
@@ -44,7 +44,8 @@ impl Engine {
         self.feed.push(Change::Fenced { life: last });
     }
 
-    /// Ends every session that named a life up to `last`, and lets nobody log in as one. Each receiver hears of an end.
+    /// Ends every session of an incarnation up to `last`, and blocks further logins as those incarnations. Returns one receiver
+    /// per session, which is notified when that session has ended.
     pub fn end_lives(&mut self, last: &Life) -> Vec<Receiver<Result<(), Error>>> {
         self.ended = Some(last.clone());
         let over = self.sessions.iter().filter(|(_, s)| s.life.as_ref().is_some_and(|l| l.is_within(last)));
@@ -59,7 +60,7 @@ impl Engine {
         let paths: Vec<u32> = entry.units.iter().filter_map(|u| u.path).collect();
         for path in paths {
             let Some(disk) = self.paths.get(path as usize).map(|p| p.disk) else { continue };
-            // Whoever comes next has another disk, also where this one takes its time.
+            // The next incarnation gets a new disk, even if this one takes a while to disappear.
             self.identities.retain(|_, known| *known != disk);
             if let Some(disk) = self.disks.get_mut(disk as usize) {
                 disk.fenced = true;

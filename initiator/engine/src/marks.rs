@@ -1,7 +1,8 @@
-//! Targets that this machine is logged in to, remembered across the death of the process: one small file each.
+//! Markers for the targets that this host is logged in to. Each is a small file, so it survives the process.
 //!
-//! A target may still do what a killed daemon had sent. The daemon after it finds the marks, and its disks have their units reset
-//! before they write (`initiator_disk::Disk::expect_stale_writes`). A logout that leaves nothing takes the mark away.
+//! A target may still execute writes that a killed daemon had sent. The next daemon finds the markers, and its disks reset their
+//! LUNs before they write (`initiator_disk::Disk::expect_stale_writes`). A logout that leaves no session or stale write removes
+//! the marker.
 
 use std::collections::BTreeSet;
 use std::fmt::Write;
@@ -24,22 +25,22 @@ impl Stored for Mark {
     const VERSION: u32 = 1;
 }
 
-/// See the module.
+/// The persisted set of target markers. The default value persists nothing.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Marks(Option<Arc<Place>>);
 
 #[derive(Debug)]
 struct Place {
     dir: PathBuf,
-    /// Targets that have one.
+    /// The targets that have a marker.
     there: Mutex<BTreeSet<String>>,
 }
 
-/// No session comes or goes while this lives.
+/// A lock on the markers. While it is held, no login or logout can change them.
 pub(crate) struct Held<'a>(Option<(&'a Path, MutexGuard<'a, BTreeSet<String>>)>);
 
 impl Marks {
-    /// Those below `root`, and the targets that an earlier process left there.
+    /// Opens the markers below `root`. Also returns the targets that an earlier process left marked.
     pub fn open(root: &Root) -> (Marks, BTreeSet<String>) {
         let dir = root.join(DIR);
         let files = std::fs::read_dir(&dir).into_iter().flatten().flatten();
@@ -61,7 +62,7 @@ impl Marks {
 }
 
 impl Held<'_> {
-    /// A session to `target` is about to begin.
+    /// Creates the marker for `target`, before a session to it starts.
     pub fn put(&mut self, target: &str) {
         let Some((dir, there)) = &mut self.0 else { return };
         if there.contains(target) {
@@ -78,7 +79,7 @@ impl Held<'_> {
         }
     }
 
-    /// Nothing is left at `target`.
+    /// Removes the marker for `target`, which must have no sessions or stale writes left.
     pub fn take(&mut self, target: &str) {
         let Some((dir, there)) = &mut self.0 else { return };
         if !there.contains(target) {
@@ -91,7 +92,7 @@ impl Held<'_> {
     }
 }
 
-/// A name can be longer than a file's, and has what a file's cannot have.
+/// Hashes a target name, because it can be too long for a file name or contain invalid characters.
 fn file_name(target: &str) -> String {
     Sha256::digest(target.as_bytes()).iter().take(16).fold(String::new(), |mut name, byte| {
         let _ = write!(name, "{byte:02x}");

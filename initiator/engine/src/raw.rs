@@ -1,4 +1,4 @@
-//! SCSI commands that are no requests of a disk: a few, with little data, for whoever manages units.
+//! Raw SCSI commands for managing LUNs. They bypass the disk, and are limited in number and size.
 
 use std::sync::mpsc::SyncSender;
 use std::time::Duration;
@@ -8,36 +8,36 @@ use initiator_scsi::{Command, Completed, Data, Key, Outcome, Sense, Status};
 use crate::api::{Error, ErrorKind, Sid};
 use crate::engine::{Engine, Owner, with_disk};
 
-/// Bytes that a command sends or gets.
+/// The maximum amount of data that a command sends or receives.
 pub(crate) const BYTES_MAX: usize = 64 * 1024;
-/// How long one may take.
+/// The maximum timeout of a command.
 pub(crate) const TIME_MAX: Duration = Duration::from_secs(60);
-/// Commands at a time.
+/// The maximum number of concurrent raw commands.
 const COMMANDS_MAX: usize = 64;
-/// ADDITIONAL SENSE CODE of a unit that was switched on or reset (SPC-4 annex F).
+/// The ADDITIONAL SENSE CODE for a power-on or reset (SPC-4 annex F).
 const RESET: u8 = 0x29;
 
-/// A command for a unit of a session.
+/// A raw SCSI command for a session's LUN.
 #[derive(Clone, Debug)]
 pub struct Raw {
     /// The CDB, padded with zeroes.
     pub cdb: [u8; 16],
-    /// What is sent; where it is empty, data may come.
+    /// The data to send. If it is empty, the command may receive data.
     pub out: Vec<u8>,
-    /// Bytes of room for what comes.
+    /// The size of the receive buffer in bytes.
     pub room: usize,
-    /// How long it may take, a minute at most.
+    /// The timeout, which is capped at one minute.
     pub limit: Duration,
 }
 
-/// The answer of a unit.
+/// A LUN's response to a raw command.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Answered {
-    /// Its status.
+    /// The SCSI status.
     pub status: Status,
-    /// What the sense data say, where there are some.
+    /// The parsed sense data, if any.
     pub sense: Sense,
-    /// What came.
+    /// The received data.
     pub data: Vec<u8>,
 }
 
@@ -46,7 +46,7 @@ fn failed(kind: ErrorKind, message: String) -> Error {
 }
 
 impl Engine {
-    /// Sends a command; `answer` gets its end.
+    /// Sends a raw command. `answer` receives its result.
     pub fn raw(
         &mut self,
         sid: Sid,
@@ -85,7 +85,7 @@ impl Engine {
         Ok(())
     }
 
-    /// The end of one.
+    /// Handles the completion of a raw command.
     pub fn raw_done(
         &mut self,
         session: u32,
@@ -105,11 +105,11 @@ impl Engine {
             Outcome::Aborted => Err(failed(ErrorKind::Other, "a reset of the unit ended the command".into())),
             Outcome::TimedOut => Err(failed(ErrorKind::PduTimeout, "the unit did not answer in time".into())),
         };
-        // Who asked may have given up.
+        // The caller may have timed out.
         let _ = answer.send(result);
     }
 
-    /// A unit says a thing once: what it said here, its disk does not hear.
+    /// Forwards a unit attention to the LUN's disk, because a LUN reports it only once.
     fn attention(&mut self, session: u32, lun: u64, sense: &Sense) {
         let path = self.paths.iter().find(|(_, p)| p.session == session && p.lun == lun);
         let Some(disk) = path.map(|(_, p)| p.disk) else { return };

@@ -1,4 +1,4 @@
-//! Host names, looked up on threads of their own: the system's resolver may take half a minute.
+//! Resolves host names on separate threads, because the system's resolver may take half a minute.
 
 use std::io;
 use std::net::{SocketAddr, ToSocketAddrs};
@@ -6,33 +6,33 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::mpsc::sync_channel;
 use std::time::Duration;
 
-/// Lookups at a time; more fail at once, and are tried again with their connection.
+/// The maximum number of concurrent lookups. Further ones fail immediately, and are retried with their connection.
 const LOOKUPS_MAX: usize = 32;
-/// Addresses of one name that are tried.
+/// The maximum number of addresses tried for one name.
 const ADDRESSES_MAX: usize = 8;
 
 static LOOKUPS: AtomicUsize = AtomicUsize::new(0);
 
-/// Why a name has no addresses.
+/// The reason why a lookup returned no address.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum LookUpError {
-    /// Nobody was asked.
+    /// Too many lookups are in progress, so the resolver was not asked.
     #[error("{LOOKUPS_MAX} other names are being looked up")]
     Busy,
-    /// The resolver refused.
+    /// The resolver returned an error.
     #[error("cannot resolve host name {host}: {source}")]
     Resolver { host: String, source: io::Error },
-    /// The name is known, and has none.
+    /// The name exists, but has no address.
     #[error("host name {0} has no address")]
     NoAddress(String),
-    /// The resolver said nothing.
+    /// The resolver timed out.
     #[error("cannot resolve host name {host}: no answer within {} seconds", limit.as_secs())]
     Silent { host: String, limit: Duration },
 }
 
 type Found = Result<Vec<SocketAddr>, LookUpError>;
 
-/// Counts a lookup for as long as it lives.
+/// Counts as one lookup in progress until it is dropped.
 struct Ticket;
 
 impl Ticket {
@@ -48,7 +48,7 @@ impl Drop for Ticket {
     }
 }
 
-/// Looks `host` up and gives `then` its addresses (at least one), or why there are none.
+/// Resolves `host`, and passes at least one address or an error to `then`.
 pub(crate) fn look_up(host: String, port: u16, then: impl FnOnce(Found) + Send + 'static) {
     let Some(ticket) = Ticket::take() else {
         then(Err(LookUpError::Busy));
@@ -63,13 +63,13 @@ pub(crate) fn look_up(host: String, port: u16, then: impl FnOnce(Found) + Send +
             Err(source) => Err(LookUpError::Resolver { host, source }),
         });
     };
-    // Without a thread `then` is dropped, and whoever waits for it is told that it is gone.
+    // If the thread cannot start, `then` is dropped, which a waiting caller sees as a disconnected channel.
     if let Err(e) = std::thread::Builder::new().name("host-lookup".into()).spawn(body) {
         tracing::error!("no thread for looking up a host name: {e}");
     }
 }
 
-/// The same for a thread that can wait.
+/// Resolves `host` synchronously, waiting at most `limit`.
 pub(crate) fn look_up_within(host: &str, port: u16, limit: Duration) -> Found {
     let (answer, answered) = sync_channel(1);
     look_up(host.to_owned(), port, move |found| drop(answer.send(found)));

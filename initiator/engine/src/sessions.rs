@@ -1,4 +1,4 @@
-//! Sessions: how they come, are lost, come back and end, and who is told.
+//! The session life cycle: login, connection loss, recovery and logout, and notifying the waiters.
 
 use std::sync::mpsc::SyncSender;
 use std::time::Duration;
@@ -13,57 +13,57 @@ use smallvec::SmallVec;
 use crate::api::{Connect, Error, ErrorKind, Found, Sid};
 use crate::engine::{Engine, Owner, with_disk, with_session};
 
-/// How long the units of a new session, or of one that is asked for them again, may take to answer.
+/// How long the LUNs of a new or rescanned session may take to respond.
 pub(crate) const SCAN_MAX: Duration = Duration::from_secs(60);
 
-/// Where an answer goes that a thread waits for; it has room for it.
+/// The channel for a reply that another thread is waiting for. It always has capacity for that reply.
 pub(crate) type Answer<T> = SyncSender<Result<T, Error>>;
 
-/// A unit of a session.
+/// A LUN of a session.
 pub(crate) struct Unit {
     pub info: UnitInfo,
-    /// Its path, where it is a disk.
+    /// The LUN's path, if it is a disk.
     pub path: Option<u32>,
 }
 
-/// A scan under way.
+/// A scan in progress.
 pub(crate) struct Scanning {
-    /// Tells its commands from those of an earlier one.
+    /// Distinguishes this scan's commands from those of an earlier scan.
     pub number: u64,
     pub scan: Scan,
-    /// Who waits for its end.
+    /// The callers that are waiting for the scan.
     pub asked: Vec<Answer<()>>,
 }
 
-/// A session.
+/// A session's state machine, with its sockets, LUNs and waiters.
 pub(crate) struct SessionEntry {
-    /// 0 for a discovery.
+    /// The session ID, or 0 for a discovery session.
     pub sid: Sid,
     pub connect: Connect,
-    /// The life of the cluster node that it named; none: of no cluster.
+    /// The cluster node incarnation that the session declared, or `None` outside a cluster.
     pub life: Option<Life>,
     pub machine: Session,
     pub called: bool,
     pub sockets: SmallVec<[(ConnId, u32); 2]>,
-    /// Full feature phase.
+    /// Whether the session is in the full feature phase.
     pub up: bool,
     pub was_up: bool,
-    /// Lost for the replacement time.
+    /// Whether the session has been down for the replacement timeout.
     pub given_up: bool,
-    /// Connections that were tried since it was up last.
+    /// The number of connection attempts since the session was last up.
     pub attempts: u32,
-    /// The last of them came to a socket.
+    /// Whether the last attempt established a TCP connection.
     pub reached: bool,
-    /// Commands that were aborted.
+    /// The number of commands that timed out and were aborted.
     pub timed_out: u64,
     pub units: Vec<Unit>,
     pub scan: Option<Box<Scanning>>,
-    /// Another scan is to follow, for these.
+    /// If set, another scan must follow, and these callers wait for it.
     pub scan_again: Option<Vec<Answer<()>>>,
-    /// Why this side ended the session before it was of use.
+    /// The reason why this side ended the session before it could be used.
     pub refused: Option<Error>,
     pub login: Option<Answer<Sid>>,
-    /// The login is answered at the latest then, whatever its units do.
+    /// The deadline for replying to the login, even if the LUNs have not responded.
     pub login_by: Mono,
     pub logout: Vec<Answer<()>>,
     pub discovery: Option<(Answer<Vec<Found>>, Vec<Found>)>,
@@ -74,7 +74,7 @@ impl SessionEntry {
         self.connect.target.as_deref().unwrap_or("discovery")
     }
 
-    /// Whether it is the same as `connect` would make.
+    /// Whether `connect` would create this same session.
     fn is_like(&self, connect: &Connect) -> bool {
         let own = &self.connect;
         self.sid != 0
@@ -121,7 +121,7 @@ impl Engine {
         key
     }
 
-    /// Begins a login; `answer` is told when the units were scanned, or why there is no session.
+    /// Starts a login. `answer` receives the result after the LUNs have been scanned, or the reason why the login failed.
     pub fn login(
         &mut self,
         connect: Connect,
@@ -168,7 +168,8 @@ impl Engine {
         Ok(())
     }
 
-    /// A login that took too long for its caller: what is up stays, what is not is given up. Returns whether it is up.
+    /// Handles a login whose caller has timed out. A session that is up is kept, and any other is logged out. Returns whether it
+    /// is up.
     pub fn stop_waiting(&mut self, sid: Sid) -> bool {
         let Ok(key) = self.session_of(sid) else { return false };
         let entry = &mut self.sessions[key as usize];
@@ -250,7 +251,7 @@ impl Engine {
         for path in paths {
             self.with_path(path, |disk, cx, path| disk.path_up(cx, path));
         }
-        // Units may have come, gone or grown meanwhile.
+        // LUNs may have been added, removed or resized in the meantime.
         self.scan(key, None);
     }
 
@@ -258,7 +259,7 @@ impl Engine {
         let Some(entry) = self.sessions.get_mut(key as usize) else { return };
         tracing::warn!("connection{}:0: detected conn error ({why})", entry.sid);
         (entry.up, entry.attempts) = (false, 0);
-        // What it found is not the whole truth any more; who waits for it waits for the next.
+        // The scan's results may be outdated, so its waiters wait for the next scan.
         if let Some(old) = entry.scan.take() {
             entry.scan_again.get_or_insert_default().extend(old.asked);
         }
@@ -281,7 +282,8 @@ impl Engine {
 
     fn session_ended(&mut self, key: u32, end: &End) {
         let was_up = self.sessions.get(key as usize).is_some_and(|s| s.was_up);
-        // Who was never let in, and is not in its cluster yet, was fenced in an earlier start: its next life may come in.
+        // If a session was never admitted and the node has not joined its cluster yet, an earlier start was fenced. The node's
+        // next incarnation may still log in.
         if let End::Failed(LoginFailure::Fenced(life)) = end
             && (was_up || life.epoch != Epoch(0))
         {
@@ -291,12 +293,12 @@ impl Engine {
         for unit in std::mem::take(&mut entry.units) {
             self.remove_unit(&unit);
         }
-        // What disks had sent before they heard of it completes behind the end.
+        // Complete the commands that disks submitted before they learned that the session had ended.
         while let Some(action) = self.sessions.get_mut(key as usize).and_then(|s| s.machine.poll_action()) {
             self.session_action(key, action);
         }
         self.drop_paths(key);
-        // The sockets forget the session while it can still be found.
+        // Detach the sockets while the session is still in the table.
         let Some(entry) = self.sessions.get_mut(key as usize) else { return };
         let places = std::mem::take(&mut entry.sockets);
         self.orphan(places.into_iter().map(|(_, place)| place));
@@ -329,7 +331,7 @@ impl Engine {
         for record in answer.records {
             let target = record.name.to_string();
             if record.addresses.is_empty() {
-                // RFC 7143 appendix C: at the address that was asked.
+                // RFC 7143 appendix C: the target is at the address that was queried.
                 let (host, port) = (entry.connect.host.clone(), entry.connect.port);
                 found.push(Found { target, host, port, group: 1, odd: None });
                 continue;
@@ -344,7 +346,7 @@ impl Engine {
         }
     }
 
-    /// Starts a scan, or has one follow on that which runs or waits for the session.
+    /// Starts a scan, or schedules one if a scan is running or the session is down.
     pub fn scan(&mut self, key: u32, asked: Option<Answer<()>>) {
         let Some(entry) = self.sessions.get_mut(key as usize) else { return };
         if entry.scan.is_some() || !entry.up {
@@ -389,7 +391,7 @@ impl Engine {
             let _ = answer.send(result.clone());
         }
         let Some(entry) = self.sessions.get_mut(key as usize) else { return };
-        // A session without units is a session.
+        // The login succeeds even if the session has no LUNs.
         entry.logged_in();
         if entry.scan_again.is_some() {
             self.scan(key, None);
@@ -404,8 +406,8 @@ impl Engine {
         }
     }
 
-    /// An asynchronous message about a unit (RFC 7143 11.9.1): its next command would say the same as a unit attention, but
-    /// there may be none for long.
+    /// Handles an asynchronous message about a LUN (RFC 7143 11.9.1). Its next command would report the same event as a unit
+    /// attention, but that may take a long time.
     fn unit_event(&mut self, key: u32, lun: u64, sense: &[u8]) {
         let Some(entry) = self.sessions.get(key as usize) else { return };
         tracing::info!("session{}: the target says of LUN {lun:#018x}: sense data {sense:02x?}", entry.sid);
@@ -417,7 +419,7 @@ impl Engine {
         self.scan(key, None);
     }
 
-    /// A session whose units do not all answer is one nevertheless.
+    /// Completes the overdue logins, which succeed even if some LUNs have not responded.
     pub fn logins_due(&mut self) {
         for (_, entry) in self.sessions.iter_mut().filter(|(_, s)| s.login_by <= self.now) {
             tracing::warn!("session{}: logged in, but its units have not all answered", entry.sid);
@@ -425,13 +427,13 @@ impl Engine {
         }
     }
 
-    /// Every session with its target, for whoever ends them all.
+    /// Returns the ID and target of every normal session.
     pub fn sids(&self) -> Vec<(Sid, Option<String>)> {
         let own = self.sessions.iter().filter(|(_, s)| s.sid != 0);
         own.map(|(_, s)| (s.sid, s.connect.target.clone())).collect()
     }
 
-    /// Whether there is neither a session to `target` nor anything that it may still do of one.
+    /// Whether `target` has neither a session nor stale writes that it may still execute.
     pub fn has_left(&self, target: &str) -> bool {
         let is_it = |other: Option<&str>| other == Some(target);
         !self.sessions.iter().any(|(_, s)| is_it(s.connect.target.as_deref()))
@@ -448,7 +450,8 @@ impl SessionEntry {
         }
     }
 
-    /// The portal belongs to another group than the record says: the record is of other times, or of another target.
+    /// Returns an error if the portal's group differs from the record's, which means that the record is outdated or describes
+    /// another target.
     fn wrong_group(&self) -> Option<Error> {
         let info = self.machine.info();
         let want = u16::try_from(self.connect.group).ok()?;
@@ -463,7 +466,7 @@ impl SessionEntry {
         (here && !self.was_up).then(|| error(ErrorKind::FatalLogin, message))
     }
 
-    /// Tells everybody who waits how it ended.
+    /// Reports the session's end to all waiters.
     fn tell(self, end: &End) {
         let failed = match (self.refused.clone(), end) {
             (Some(refused), _) => refused,
@@ -477,7 +480,7 @@ impl SessionEntry {
             let complete = matches!(end, End::LoggedOut | End::LogoutTimedOut);
             let _ = answer.send(if complete { Ok(found) } else { Err(failed) });
         }
-        // Whatever the target said of it, the session is over: that is what was asked for.
+        // A logout succeeds whatever the target replied, because the session has ended as requested.
         for answer in self.logout {
             let _ = answer.send(Ok(()));
         }
@@ -504,8 +507,8 @@ fn in_words(end: &End) -> String {
     }
 }
 
-/// What a failed login is for a command's exit code: as open-iscsi 2.1.8 has it, for which a refused connection is one that
-/// timed out, and a target that fails to prove itself, or answers nonsense, a failure that no retry mends.
+/// Maps a login failure to the exit code of open-iscsi 2.1.8. There, a refused connection counts as a timeout, and a target that
+/// fails to authenticate or violates the protocol is a fatal error.
 fn login_error(failure: &LoginFailure, reached: bool) -> Error {
     let kind = match failure {
         LoginFailure::Connect { .. } => ErrorKind::TransportTimeout,

@@ -1,4 +1,4 @@
-//! Connections: names into addresses, addresses into sockets, and bytes between sockets and sessions.
+//! Connections: resolves names, connects sockets, and moves data between sockets and sessions.
 //!
 //! ```text
 //!   Action::Connect ─▶ Finding ─addresses─▶ Dialing ─connected─▶ Open ─Action::Close─▶ Closed ─▶ gone, once the kernel has
@@ -18,21 +18,21 @@ use reactor::{Event, Handle, HomeContext, Ring, net};
 use crate::engine::{Engine, with_session};
 use crate::resolve::{LookUpError, look_up};
 
-/// Pieces of one send at most.
+/// The maximum number of segments per send.
 const SEGMENTS_MAX: usize = 512;
-/// Bytes of one send at most, about.
+/// The approximate maximum size of a send.
 const SEND_BYTES_MAX: usize = 1 << 20;
-/// How long a peer may leave data unacknowledged where no pings watch it.
+/// How long a peer may leave data unacknowledged if pings are disabled.
 const SILENCE_MAX: Duration = Duration::from_secs(60);
-/// So many attempts follow a loss within moments, about: the log has a few of them.
+/// The approximate number of rapid reconnect attempts after a loss. Only a few of them are logged.
 const EAGER_ATTEMPTS: u32 = 56;
-/// Bits of a token that are the socket's place; the serial is above them.
+/// The number of low token bits that hold the socket's slot. The serial number is above them.
 const PLACE_BITS: u32 = 24;
 
 #[derive(Debug)]
 enum Stage {
     Finding,
-    /// Connecting, with the addresses that are left, until then.
+    /// Connecting, with the remaining addresses and the deadline of the current attempt.
     Dialing(Vec<SocketAddr>, Mono),
     Open,
     Closed,
@@ -42,11 +42,11 @@ enum Stage {
 pub(crate) struct Socket {
     serial: u32,
     session: u32,
-    /// The session that it belonged to is over.
+    /// Whether the socket's session has ended.
     orphan: bool,
     pub id: ConnId,
     stage: Stage,
-    /// Where it goes, or is tried.
+    /// The peer's address, or the address being tried.
     peer: Option<SocketAddr>,
     pub handle: Option<Rc<Handle>>,
     receiving: bool,
@@ -54,7 +54,7 @@ pub(crate) struct Socket {
 }
 
 impl Socket {
-    /// Ends the connection, or the attempt to make it. Operations in flight complete.
+    /// Aborts the connection or the connection attempt, which completes the operations in flight.
     pub fn cut(&self, ring: &Ring) {
         match (&self.stage, &self.handle) {
             (Stage::Dialing(..), Some(handle)) => ring.cancel(handle),
@@ -90,7 +90,7 @@ impl Engine {
             Host::Domain(name) => {
                 let me = self.me.clone();
                 look_up(name.clone(), to.port, move |found| {
-                    // An engine that is gone dials nobody.
+                    // If the engine has stopped, there is nothing to connect.
                     let _ = me.tell(move |engine| {
                         engine.look_at_the_clock();
                         engine.found(place, serial, found);
@@ -100,7 +100,7 @@ impl Engine {
         }
     }
 
-    /// The addresses of a name are there, or are not.
+    /// Handles the result of a name lookup.
     fn found(&mut self, place: u32, serial: u32, found: Result<Vec<SocketAddr>, LookUpError>) {
         let Some(socket) = self.sockets.get_mut(place as usize).filter(|s| s.serial == serial) else {
             return;
@@ -108,7 +108,7 @@ impl Engine {
         let Some(entry) = self.sessions.get(socket.session as usize) else { return };
         match found {
             Ok(mut all) => {
-                // The last is tried first: each attempt begins with another one.
+                // Addresses are taken from the end of the list. Rotate it, so that each attempt starts with a different one.
                 let len = all.len();
                 all.reverse();
                 all.rotate_left(entry.attempts.saturating_sub(1) as usize % len.max(1));
@@ -119,7 +119,7 @@ impl Engine {
         }
     }
 
-    /// Tries the next address; `why` the last one failed.
+    /// Tries the next address. `why` is the reason why the previous one failed.
     fn dial(&mut self, place: u32, why: &str) {
         let mut why = why.to_owned();
         loop {
@@ -137,7 +137,7 @@ impl Engine {
                     if let Err(e) = net::give_up_after(&fd, silence) {
                         tracing::debug!("{address}: TCP_USER_TIMEOUT: {e}");
                     }
-                    // With others left to try, this one has its share of the time that a login may take.
+                    // If more addresses remain, this one gets only a share of the login timeout.
                     let login = Duration::from_secs(connect.limits.login_timeout.max(1).into());
                     *until = if left.is_empty() {
                         Mono::NEVER
@@ -161,7 +161,7 @@ impl Engine {
         self.no_connection(place, &why);
     }
 
-    /// Attempts that had their time make room for the next address.
+    /// Cancels the connection attempts that have timed out, and tries their next address.
     pub fn dials_due(&mut self) {
         let mut late = Vec::new();
         for (place, socket) in &self.sockets {
@@ -190,7 +190,7 @@ impl Engine {
         let Some(token) = event.token() else { return };
         let place = (token & ((1 << PLACE_BITS) - 1)) as u32;
         let serial = (token >> PLACE_BITS) as u32;
-        // An attempt that was given up may still end.
+        // An abandoned attempt may still complete.
         if self.sockets.get(place as usize).is_none_or(|s| s.serial != serial) {
             return;
         }
@@ -198,7 +198,7 @@ impl Engine {
             Event::Connected { result, .. } => self.connected(place, result),
             Event::Received { batch, result, .. } => self.received(place, batch, result),
             Event::Sent { batch, result, .. } => self.sent(place, batch, result),
-            // An initiator is called by nobody, and reads no files.
+            // An initiator accepts no connections and polls no files.
             Event::Accepted { .. } | Event::Ready { .. } | Event::Woken => {}
         }
     }
@@ -225,7 +225,7 @@ impl Engine {
         self.rearm.push(place);
     }
 
-    /// The session is done with a connection.
+    /// Closes a connection that the session no longer needs.
     pub fn close(&mut self, session: u32, id: ConnId) {
         let Some(place) = self.place_of(session, id) else { return };
         let Some(socket) = self.sockets.get_mut(place as usize) else { return };
@@ -234,7 +234,7 @@ impl Engine {
         self.forget(place);
     }
 
-    /// Drops a closed socket, once the kernel has nothing of it any more.
+    /// Drops a closed socket, once it has no operation in flight.
     fn forget(&mut self, place: u32) {
         let over = |s: &Socket| matches!(s.stage, Stage::Closed) && !s.receiving && !s.sending;
         if self.sockets.get(place as usize).is_some_and(over) {
@@ -245,7 +245,7 @@ impl Engine {
         }
     }
 
-    /// The session is over; what its sockets still have in the kernel comes back to nobody.
+    /// Closes the sockets of an ended session. The results of their remaining operations are discarded.
     pub fn orphan(&mut self, places: impl Iterator<Item = u32>) {
         for place in places {
             if let Some(socket) = self.sockets.get_mut(place as usize) {
@@ -297,7 +297,7 @@ impl Engine {
         self.forget(place);
     }
 
-    /// Arms receives and sends what is ready; false where there was nothing to do.
+    /// Starts receives and sends pending data. Returns false if there was nothing to do.
     pub fn arm_and_send(&mut self) -> bool {
         let any = !self.transmit.is_empty() || !self.rearm.is_empty();
         while let Some(place) = self.transmit.pop() {
@@ -334,7 +334,7 @@ impl Engine {
         }
     }
 
-    /// The address that a session comes from.
+    /// Returns a session's source address.
     pub fn local_address(&self, session: u32) -> Option<IpAddr> {
         let entry = self.sessions.get(session as usize)?;
         let &(_, place) = entry.sockets.first()?;

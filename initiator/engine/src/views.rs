@@ -1,4 +1,4 @@
-//! Sessions as management shows them, in the words of iscsid and of the kernel's transport class.
+//! Session status for management commands, in the terms of iscsid and the kernel's transport class.
 
 use initiator_session::{Info, State, Stats};
 use iscsi::params::ConnectionParams;
@@ -8,7 +8,7 @@ use crate::engine::Engine;
 use crate::sessions::{SessionEntry, host_text};
 
 impl Engine {
-    /// Every session that is no discovery.
+    /// Returns the status of every session except discovery sessions.
     pub fn session_views(&self) -> Vec<SessionView> {
         let normal = self.sessions.iter().filter(|(_, s)| s.sid != 0);
         let mut views: Vec<SessionView> = normal.map(|(key, s)| self.session_view(key as u32, s)).collect();
@@ -51,7 +51,7 @@ fn connection_state(state: State, entry: &SessionEntry) -> &'static str {
         State::LoggedIn => "LOGGED IN",
         State::LoggingOut => "IN LOGOUT",
         State::Ended => "FREE",
-        // Between two attempts, on the way to a socket, or on it.
+        // The session is between attempts, logging in on a socket, or still connecting.
         State::Free | State::Failed if entry.sockets.is_empty() => "FREE",
         State::Free | State::Failed if entry.reached => "IN LOGIN",
         State::Free | State::Failed => "TRANSPORT WAIT",

@@ -1,4 +1,4 @@
-//! What happened to disks, told in order to somebody who may wait.
+//! Delivers disk changes in order to a watcher that may block.
 
 use std::collections::VecDeque;
 use std::io;
@@ -6,8 +6,8 @@ use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 
 use crate::Change;
 
-/// The queue between the engine and the watcher's thread. It holds two changes of one disk at most: what came and went again
-/// before anybody looked is not told.
+/// The queue between the engine and the watcher's thread. It holds at most two changes per disk, because a disk that appears and
+/// disappears before the watcher sees it is not reported.
 #[derive(Debug, Default)]
 pub(crate) struct Feed {
     queue: Mutex<Queue>,
@@ -21,7 +21,7 @@ struct Queue {
 }
 
 impl Feed {
-    /// Starts the thread that tells `watch`.
+    /// Starts the thread that calls `watch`.
     pub fn start(watch: impl Fn(Change) + Send + Sync + 'static) -> io::Result<Arc<Feed>> {
         let feed = Arc::new(Feed::default());
         let mine = Arc::clone(&feed);

@@ -1,4 +1,4 @@
-//! `iscsid.conf`: what new records begin with.
+//! `iscsid.conf`, which has the defaults for new records.
 
 use crate::discovery::Discovery;
 use crate::node::Node;
@@ -6,20 +6,20 @@ use crate::record::{OWN, Record, wrong};
 use crate::text::{LineError, lines};
 use crate::value::{Method, Switch, Value};
 
-/// What `iscsid.conf` says.
+/// The parsed `iscsid.conf`.
 #[derive(Clone, Debug, Default)]
 pub struct Config {
-    /// What new node records begin with.
+    /// The defaults for new node records.
     pub node: Node,
-    /// What new records of SendTargets discoveries begin with.
+    /// The defaults for new SendTargets discovery records.
     pub discovery: Discovery,
-    /// `iscsid.safe_logout`, where it is there: whether sessions whose disks are mounted are kept.
+    /// `iscsid.safe_logout`, if set: whether a logout is refused while the session's disks are mounted.
     pub safe_logout: Option<bool>,
-    /// Lines without effect, since no setting has their key.
+    /// The lines that have no effect, because their key is unknown.
     pub unknown: Vec<LineError>,
 }
 
-/// Settings of open-iscsi that mean nothing here, or that only later versions have.
+/// open-iscsi settings that have no meaning here, or that only its later versions have.
 const KNOWN: &[&str] = &[
     "iscsid.startup",
     "iscsid.safe_logout",
@@ -33,12 +33,12 @@ const KNOWN: &[&str] = &[
     "node.conn[0].tcp.congestion_control",
 ];
 
-/// Letters that a misspelt key may differ in.
+/// The maximum edit distance at which a key counts as a misspelling.
 const SLIPS_MAX: usize = 3;
 
 impl Config {
-    /// Reads the file's text. Keys that are not known are passed over, and named: they may be of another version. Values that make
-    /// no sense are errors: a misspelt `CHAP` must not become a login without authentication.
+    /// Parses the file's text. Unknown keys are skipped and reported, because they may belong to another version. Invalid values
+    /// are errors, because a misspelled `CHAP` must not result in a login without authentication.
     pub fn parse(text: &str) -> Result<Config, LineError> {
         let mut config = Config::default();
         for line in lines(text, OWN) {
@@ -49,7 +49,7 @@ impl Config {
                 safe.set(line.value).map_err(bad)?;
                 config.safe_logout = Some(safe.on());
             }
-            // One key, the algorithms of CHAP, is in both.
+            // One key, the list of CHAP algorithms, belongs to both kinds of record.
             let mut known = KNOWN.contains(&line.key);
             if let Some((_, value)) = config.node.value_mut(line.key) {
                 value.set(line.value).map_err(bad)?;
@@ -66,13 +66,13 @@ impl Config {
         Ok(config)
     }
 
-    /// A new record of an iSNS server: the configuration has nothing for it.
+    /// Returns a new iSNS discovery record. `iscsid.conf` has no defaults for it.
     pub fn isns() -> Discovery {
         Discovery { method: Method::Isns, discoveryd_poll_inval: -1, ..Discovery::default() }
     }
 }
 
-/// What is said of a key that no setting has.
+/// Returns the message for an unknown key, with a suggestion if a known key is similar.
 fn unknown(key: &str) -> String {
     let (node, discovery) = (Node::default(), Discovery::default());
     let own = node.entries().into_iter().chain(discovery.entries()).map(|e| e.key);
@@ -83,7 +83,7 @@ fn unknown(key: &str) -> String {
     }
 }
 
-/// Letters to be added, left out or changed to make one word of the other.
+/// Returns the edit distance between two words.
 fn slips(a: &str, b: &str) -> usize {
     let mut row: Vec<usize> = (0..=b.len()).collect();
     for (i, x) in a.bytes().enumerate() {

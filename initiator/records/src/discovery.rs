@@ -1,11 +1,11 @@
-//! Discovery records: a portal that is asked for targets, or an iSNS server.
+//! Discovery records, which describe a portal to query for targets, or an iSNS server.
 
 use crate::field::{Field, Mark, fields};
 use crate::node::Auth;
 use crate::record::{Entry, Record};
 use crate::value::{Method, Startup, Switch, Text, Value};
 
-/// A discovery record; each field is named as its key.
+/// A discovery record. Each field is named after its key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[allow(missing_docs)]
 pub struct Discovery {
@@ -21,7 +21,7 @@ pub struct Discovery {
     pub auth_timeout: i32,
     pub active_timeout: i32,
     pub max_recv_data_segment_length: i32,
-    /// Keys that are not known here.
+    /// Unknown keys and their values.
     pub unknown: Vec<(String, String)>,
 }
 

@@ -1,35 +1,35 @@
-//! What ties a key to a field of its record.
+//! Maps keys to the fields of a record.
 
 use crate::value::Value;
 
-/// What may be done with a value.
+/// How a key is shown, and whether it can be changed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Mark {
-    /// Shown and changed.
+    /// The key is shown and can be changed.
     Open,
-    /// The record is found by it: it is not changed.
+    /// The key identifies the record, so it cannot be changed.
     Fixed,
-    /// Shown as stars.
+    /// The value is shown as asterisks.
     Secret,
-    /// Neither written nor shown.
+    /// The key is neither written nor shown.
     Hidden,
-    /// Of Plinth alone: a comment in the file, and shown where it is not as by default.
+    /// A Plinth extension. It is written as a comment, and shown only if it differs from the default.
     Own,
-    /// Of an interface with an IPv4 address.
+    /// The key applies only to IPv4 interfaces.
     V4,
-    /// Of an interface with an IPv6 address.
+    /// The key applies only to IPv6 interfaces.
     V6,
 }
 
 /// A key of a record.
 pub struct Field<R: 'static> {
-    /// As it stands in the file.
+    /// The key as written in the file.
     pub key: &'static str,
-    /// What may be done with it.
+    /// How the key is shown, and whether it can be changed.
     pub mark: Mark,
-    /// Its value.
+    /// Returns the field's value.
     pub get: fn(&R) -> &dyn Value,
-    /// Its value, to be changed.
+    /// Returns the field's value for modification.
     pub get_mut: fn(&mut R) -> &mut dyn Value,
 }
 

@@ -1,18 +1,18 @@
-//! Interface records: how connections leave the machine.
+//! Interface records, which determine how connections leave the host.
 //!
-//! Software iSCSI heeds the name, the network device, the address and the initiator's name. The rest configures adapters with an
-//! iSCSI engine of their own; it is kept, so that records of such machines stay whole.
+//! Software iSCSI uses the name, the network device, the address and the initiator name. The other keys configure adapters with
+//! their own iSCSI engine. They are preserved, so that the records of such hosts stay complete.
 
 use crate::field::{Field, Mark, fields};
 use crate::record::{Entry, Record};
 use crate::value::{Text, Value};
 
-/// The interface that is always there, and leaves everything to the routing table.
+/// The interface that always exists. It leaves all choices to the routing table.
 pub const DEFAULT: &str = "default";
-/// Software iSCSI.
+/// The transport name of software iSCSI.
 pub const TRANSPORT: &str = "tcp";
 
-/// An interface record; each field is named as its key.
+/// An interface record. Each field is named after its key.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[allow(missing_docs)]
 pub struct Iface {
@@ -86,7 +86,7 @@ pub struct Iface {
     pub strict_login_compliance: Text<79>,
     pub discovery_auth: Text<79>,
     pub discovery_logout: Text<79>,
-    /// Keys that are not known here.
+    /// Unknown keys and their values.
     pub unknown: Vec<(String, String)>,
 }
 
@@ -164,7 +164,7 @@ pub static FIELDS: &[Field<Iface>] = fields! { Iface;
     "iface.discovery_logout" => discovery_logout, Open;
 };
 
-/// In node records these stand first.
+/// The keys that come first in a node record.
 const FIRST_IN_NODES: [&str; 7] = [
     "iface.hwaddress",
     "iface.ipaddress",
@@ -176,18 +176,18 @@ const FIRST_IN_NODES: [&str; 7] = [
 ];
 
 impl Iface {
-    /// An interface with this name, of software iSCSI.
+    /// Creates a software iSCSI interface with this name.
     pub fn named(name: Text<64>) -> Iface {
         Iface { name, transport: Text::literal(TRANSPORT), ..Iface::default() }
     }
 
-    /// [`DEFAULT`].
+    /// Returns the [`DEFAULT`] interface.
     pub fn usual() -> Iface {
         Iface::named(Text::literal(DEFAULT))
     }
 
-    /// Whether it has the keys of IPv6 rather than those of IPv4. open-iscsi's library, which refuses the other ones, goes by
-    /// the name; so that it can read what is written here, so does this.
+    /// Whether the record has the IPv6 keys instead of the IPv4 keys. open-iscsi's library decides this by the name, and rejects
+    /// the other keys. This does the same, so that open-iscsi can read the records.
     pub fn is_v6(&self) -> bool {
         self.name.contains("ipv6")
     }
@@ -200,7 +200,7 @@ impl Iface {
         }
     }
 
-    /// The entries as they stand in the file of a node.
+    /// Returns the entries in the order in which they appear in a node record.
     pub(crate) fn entries_in_node(&self) -> Vec<Entry<'_>> {
         let first = FIRST_IN_NODES.iter().filter_map(|key| FIELDS.iter().find(|f| f.key == *key));
         let rest = FIELDS.iter().filter(|f| !FIRST_IN_NODES.contains(&f.key) && self.has(f.mark));

@@ -1,4 +1,4 @@
-//! `initiatorname.iscsi`: who this machine is.
+//! `initiatorname.iscsi`, which holds this host's initiator name.
 
 use crate::text::{LineError, lines};
 use crate::value::Text;
@@ -6,16 +6,16 @@ use crate::value::Text;
 /// The initiator's names.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct InitiatorName {
-    /// `InitiatorName`: its iSCSI name; empty where the file has none.
+    /// `InitiatorName`: the iSCSI name, or empty if the file has none.
     pub name: Text<223>,
     /// `InitiatorAlias`: a name for people.
     pub alias: Option<Text<223>>,
-    /// `GenerateName=yes`, as distributions install the file: a name is to be made where there is none.
+    /// `GenerateName=yes`, as installed by distributions: generate a name if there is none.
     pub generate: bool,
 }
 
 impl InitiatorName {
-    /// Reads the file's text. As in open-iscsi the first line counts where a key stands twice.
+    /// Parses the file's text. As in open-iscsi, the first line counts if a key appears twice.
     pub fn parse(text: &str) -> Result<InitiatorName, LineError> {
         let mut names = InitiatorName::default();
         for line in lines(text, "") {
@@ -32,7 +32,7 @@ impl InitiatorName {
         Ok(names)
     }
 
-    /// The file's text.
+    /// Returns the file's text.
     pub fn write(&self) -> String {
         let alias = self.alias.iter().map(|a| format!("InitiatorAlias={a}\n"));
         std::iter::once(format!("InitiatorName={}\n", self.name)).chain(alias).collect()

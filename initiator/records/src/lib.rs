@@ -1,5 +1,4 @@
-//! open-iscsi's records as text and as types: nodes, discovery portals, interfaces, `iscsid.conf` and
-//! `initiatorname.iscsi`.
+//! Parses and writes open-iscsi's records: nodes, discovery portals, interfaces, `iscsid.conf` and `initiatorname.iscsi`.
 //!
 //! ```text
 //!   # BEGIN RECORD 2.1.8            Record::parse ──▶  Node { name, startup, session, conn, iface, .. }
@@ -9,10 +8,9 @@
 //!   # END RECORD
 //! ```
 //!
-//! Each record is a plain struct with a table that gives every key its field ([`field::Field`]); reading, writing, showing
-//! and `--op update` are the same walk over that table. Keys that are not known are kept: a later open-iscsi may have
-//! written them. A line that makes no sense, or a value that its key cannot have, is an error with the line's number.
-//! Nothing here knows a file.
+//! Each record is a plain struct with a table that maps every key to its field ([`field::Field`]). Parsing, writing, showing and
+//! `--op update` all use that table. Unknown keys are preserved, because a newer open-iscsi may have written them. An invalid
+//! line or value is an error with its line number. This crate does no file I/O.
 
 pub mod config;
 pub mod discovery;

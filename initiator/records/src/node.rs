@@ -1,14 +1,14 @@
-//! Node records: a target at a portal through an interface, and how its sessions are.
+//! Node records. Each names a target, a portal and an interface, and has the settings for their sessions.
 
 use crate::field::{Field, Mark, fields};
 use crate::iface::Iface;
 use crate::record::{Entry, Record};
 use crate::value::{Algorithms, AuthMethod, Derived, Digest, Origin, Scan, Startup, Switch, Text, Value};
 
-/// A portal group tag that is not known.
+/// The value for an unknown portal group tag.
 pub const GROUP_UNKNOWN: i32 = -1;
 
-/// A node record; each field is named as its key.
+/// A node record. Each field is named after its key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[allow(missing_docs)]
 pub struct Node {
@@ -23,7 +23,7 @@ pub struct Node {
     pub session: Session,
     pub conn: Connection,
     pub plinth: Own,
-    /// Keys that are not known here.
+    /// Unknown keys and their values.
     pub unknown: Vec<(String, String)>,
 }
 
@@ -57,7 +57,7 @@ pub struct Session {
     pub reopen_max: i32,
 }
 
-/// Authentication, of a session or a discovery.
+/// The authentication settings of a session or a discovery.
 #[derive(Clone, Default, PartialEq, Eq)]
 #[allow(missing_docs)]
 pub struct Auth {
@@ -98,12 +98,12 @@ pub struct Connection {
     pub ofmarker: Switch,
 }
 
-/// `node.plinth`: what open-iscsi does not have.
+/// `node.plinth`: Plinth's extensions to open-iscsi's keys.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Own {
-    /// Its disks become block devices of the machine at login.
+    /// Whether the session's disks are attached as block devices at login.
     pub attach: Switch,
-    /// Others write to the same units.
+    /// Whether other initiators write to the same LUNs.
     pub shared: Switch,
 }
 
@@ -180,7 +180,7 @@ impl Default for Connection {
     }
 }
 
-/// Every key before those of the interface.
+/// The keys that precede the interface's keys.
 static HEAD: &[Field<Node>] = fields! { Node;
     "node.name" => name, Fixed;
     "node.tpgt" => tpgt, Fixed;
@@ -188,7 +188,7 @@ static HEAD: &[Field<Node>] = fields! { Node;
     "node.leading_login" => leading_login, Open;
 };
 
-/// Every key after those of the interface.
+/// The keys that follow the interface's keys.
 static TAIL: &[Field<Node>] = fields! { Node;
     "node.discovery_address" => discovery_address, Fixed;
     "node.discovery_port" => discovery_port, Fixed;
@@ -250,7 +250,7 @@ impl Node {
         own(HEAD).chain(iface).chain(own(TAIL)).collect()
     }
 
-    /// Whether `--loginall` and `--logoutall` of this word mean it.
+    /// Whether `--loginall` and `--logoutall` with the argument `when` select this record.
     pub fn starts(&self, when: Startup) -> bool {
         self.startup == when || self.conn.startup == when
     }

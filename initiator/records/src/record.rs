@@ -1,20 +1,20 @@
-//! What all records have in common: reading, writing, showing, changing.
+//! Operations that all records share: parsing, writing, showing and updating.
 
 use crate::field::{Field, Mark};
 use crate::text::{self, LineError};
 use crate::value::{Value, ValueError};
 
-/// The version of open-iscsi whose records these are.
+/// The open-iscsi version whose record format is used.
 pub const VERSION: &str = "2.1.8";
 
-/// Keys of Plinth's own begin so.
+/// The prefix of Plinth's own keys.
 pub const OWN: &str = "node.plinth.";
 
 /// A key with its value.
 pub struct Entry<'a> {
     /// The key.
     pub key: &'static str,
-    /// What may be done with it.
+    /// How the key is shown, and whether it can be changed.
     pub mark: Mark,
     /// The value.
     pub value: &'a dyn Value,
@@ -26,50 +26,50 @@ impl<'a> Entry<'a> {
     }
 }
 
-/// Why a value is not changed.
+/// The reason why a value cannot be changed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum SetError {
     /// There is no such key.
     #[error("Cannot modify {0}. Invalid param name.")]
     Unknown(String),
-    /// The record is found by it.
+    /// The key identifies the record.
     #[error("Cannot modify {0}. It is used to look up the record and cannot be changed.")]
     Fixed(String),
-    /// The key cannot have this value.
+    /// The value is invalid for this key.
     #[error("unknown value format '{value}' for parameter name '{key}': {why} is right")]
     Value {
         /// The key.
         key: String,
         /// The value.
         value: String,
-        /// What would be one.
+        /// A description of the valid values.
         why: ValueError,
     },
 }
 
-/// How a record is shown.
+/// Options for showing a record.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Show {
-    /// Passwords as they are.
+    /// Whether to show passwords in clear text.
     pub secrets: bool,
 }
 
-/// A record.
+/// A record of keys and values in open-iscsi's format.
 pub trait Record: Default {
-    /// Every key that it has, in the order of its file.
+    /// Returns all entries, in file order.
     fn entries(&self) -> Vec<Entry<'_>>;
-    /// Every key that it has, in the order in which `iscsiadm` shows it.
+    /// Returns all entries, in the order in which `iscsiadm` shows them.
     fn shown(&self) -> Vec<Entry<'_>> {
         self.entries()
     }
-    /// The value of a key.
+    /// Returns a key's value for modification.
     fn value_mut(&mut self, key: &str) -> Option<(Mark, &mut dyn Value)>;
-    /// Keys that are not known here, with their values.
+    /// Returns the unknown keys and their values.
     fn unknown(&self) -> &[(String, String)];
-    /// The same, to be changed.
+    /// Returns the unknown keys and their values for modification.
     fn unknown_mut(&mut self) -> &mut Vec<(String, String)>;
 
-    /// Reads the text of a file. What it does not say is as by default.
+    /// Parses the text of a file. Missing keys have their default values.
     fn parse(text: &str) -> Result<Self, LineError> {
         let mut record = Self::default();
         for line in text::lines(text, OWN) {
@@ -84,7 +84,7 @@ pub trait Record: Default {
         Ok(record)
     }
 
-    /// The text of its file.
+    /// Returns the text of the record's file.
     fn write(&self) -> String {
         let mut text = format!("# BEGIN RECORD {VERSION}\n");
         let line = |text: &mut String, before: &str, key: &str, value: &str| {
@@ -98,14 +98,14 @@ pub trait Record: Default {
         for (key, value) in self.unknown() {
             line(&mut text, if key.starts_with(OWN) { "# " } else { "" }, key, value);
         }
-        // As comments: open-iscsi refuses a whole database for one key that it does not know.
+        // Write these as comments, because open-iscsi rejects the whole database if it finds an unknown key.
         for (key, value) in self.own() {
             line(&mut text, "# ", key, &value);
         }
         text + "# END RECORD\n"
     }
 
-    /// Keys of Plinth's own that are not as by default.
+    /// Returns Plinth's own keys whose values differ from the default.
     fn own(&self) -> Vec<(&'static str, String)> {
         let default = Self::default();
         let default = default.entries();
@@ -131,7 +131,7 @@ pub trait Record: Default {
         pairs
     }
 
-    /// What `iscsiadm` shows.
+    /// Formats the record as `iscsiadm` shows it.
     fn show(&self, show: Show) -> String {
         let mut text = format!("# BEGIN RECORD {VERSION}\n");
         for (key, value) in self.show_pairs(show) {
@@ -141,7 +141,7 @@ pub trait Record: Default {
         text + "# END RECORD\n"
     }
 
-    /// Changes a value, as `--op update` may.
+    /// Changes a value, with the restrictions of `--op update`.
     fn change(&mut self, key: &str, value: &str) -> Result<(), SetError> {
         let has = self.entries().iter().any(|e| e.key == key);
         match self.value_mut(key).filter(|_| has) {

@@ -1,42 +1,42 @@
 //! Lines of `key = value`.
 
-/// Bytes of a line that open-iscsi reads.
+/// The maximum line length that open-iscsi reads.
 pub const LINE_BYTES_MAX: usize = 2046;
-/// Bytes of a key that open-iscsi holds.
+/// The maximum key length that open-iscsi stores.
 pub const KEY_BYTES_MAX: usize = 127;
-/// Bytes of a value that open-iscsi holds.
+/// The maximum value length that open-iscsi stores.
 pub const VALUE_BYTES_MAX: usize = 255;
 
-/// What is wrong with a line. Who knows the file puts its name before it.
+/// An error in a line. The caller prefixes it with the file's name.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("line {line}: {what}")]
 pub struct LineError {
-    /// The line, from 1.
+    /// The line number, starting at 1.
     pub line: usize,
-    /// What is wrong, and what would be right.
+    /// What is wrong, and how to correct it.
     pub what: String,
 }
 
-/// A line that says something.
+/// A line with a key and a value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Line<'a> {
-    /// Its number, from 1.
+    /// The line number, starting at 1.
     pub number: usize,
     /// The key.
     pub key: &'a str,
-    /// The value, without blanks around it; never empty.
+    /// The trimmed value, which is never empty.
     pub value: &'a str,
 }
 
 impl Line<'_> {
-    /// An error that this line is to blame for.
+    /// Creates an error for this line.
     pub fn error(&self, what: impl Into<String>) -> LineError {
         LineError { line: self.number, what: what.into() }
     }
 }
 
-/// Every line of `text` that says something: that is neither empty nor a comment, and has a value. Of a comment that begins with
-/// `own` the rest is read, too. A byte-order mark, as Windows' editors write it, is no part of the first line.
+/// Returns the lines of `text` that set a value, skipping empty lines and comments. A comment that starts with `own` is parsed
+/// like a normal line. A leading byte-order mark, as written by Windows editors, is ignored.
 pub fn lines<'a>(text: &'a str, own: &'a str) -> impl Iterator<Item = Result<Line<'a>, LineError>> {
     let text = text.strip_prefix('\u{feff}').unwrap_or(text);
     text.lines().enumerate().filter_map(move |(index, line)| {
@@ -49,7 +49,7 @@ pub fn lines<'a>(text: &'a str, own: &'a str) -> impl Iterator<Item = Result<Lin
             None => line,
         };
         match split(said) {
-            // A template writes it for a value that it has not: everything is as by default.
+            // Templates write an empty value for a setting that they lack, so the default applies.
             Ok((_, "")) => None,
             Ok((key, value)) => Some(Ok(Line { number, key, value })),
             Err(what) => {

@@ -1,11 +1,11 @@
-//! The kinds of values that a key can have, each with its text.
+//! The types of record values, and their text forms.
 
 use std::fmt;
 use std::ops::Deref;
 
 use iscsi::chap::Algorithm;
 
-/// Why a text is no value of its key: what would be one.
+/// The error for an invalid value. It describes what would be valid.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
 pub struct ValueError(pub String);
@@ -16,18 +16,18 @@ fn wanted<T>(text: impl Into<String>) -> Result<T, ValueError> {
 
 /// A value of a record.
 pub trait Value {
-    /// As it stands in a file; empty: the line is left out.
+    /// Returns the value as written in a file. If it is empty, the line is omitted.
     fn text(&self) -> String;
-    /// Takes `text`, or leaves everything as it is.
+    /// Parses and stores `text`. On error, the value is unchanged.
     fn set(&mut self, text: &str) -> Result<(), ValueError>;
 }
 
-/// A string of at most `MAX` bytes in one line, without blanks around it: what open-iscsi can hold in its own record.
+/// A trimmed, single-line string of at most `MAX` bytes, which is what open-iscsi's record can hold.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Text<const MAX: usize>(String);
 
 impl<const MAX: usize> Text<MAX> {
-    /// Checks `text` and takes the blanks off.
+    /// Trims and validates `text`.
     pub fn new(text: &str) -> Result<Self, ValueError> {
         let text = text.trim();
         if text.len() > MAX {
@@ -39,13 +39,13 @@ impl<const MAX: usize> Text<MAX> {
         Ok(Text(text.to_owned()))
     }
 
-    /// A text of this program's own.
+    /// Creates a value from a constant that is known to be valid.
     pub(crate) fn literal(text: &'static str) -> Self {
         debug_assert!(Text::<MAX>::new(text).is_ok_and(|t| &*t == text));
         Text(text.to_owned())
     }
 
-    /// None where it is empty.
+    /// Returns the text, or `None` if it is empty.
     pub fn given(&self) -> Option<&str> {
         Some(self.0.as_str()).filter(|t| !t.is_empty())
     }
@@ -98,7 +98,7 @@ macro_rules! numbers {
 
 numbers!(i32, u8, u16, u32);
 
-/// Makes an enum of words.
+/// Defines an enum whose variants are keywords.
 macro_rules! words {
     ($(#[$about:meta])* $name:ident { $($(#[$line:meta])* $variant:ident = $word:literal,)* }) => {
         $(#[$about])*
@@ -108,10 +108,10 @@ macro_rules! words {
         }
 
         impl $name {
-            /// All of them, with their words.
+            /// All variants, with their keywords.
             pub const ALL: &'static [($name, &'static str)] = &[$(($name::$variant, $word)),*];
 
-            /// Its word.
+            /// Returns the variant's keyword.
             pub fn word(self) -> &'static str {
                 match self {
                     $($name::$variant => $word,)*
@@ -157,27 +157,27 @@ words! {
 }
 
 impl Switch {
-    /// Whether it is Yes.
+    /// Whether the value is `Yes`.
     pub fn on(self) -> bool {
         self == Switch::Yes
     }
 }
 
 words! {
-    /// When a session is made.
+    /// When a session is started.
     Startup {
-        /// By `--login` alone.
+        /// Only by `--login`.
         #[default]
         Manual = "manual",
-        /// With the daemon.
+        /// When the daemon starts.
         Automatic = "automatic",
-        /// While the machine starts; such a session is not logged out with the others.
+        /// During boot. Such a session is not logged out with the others.
         OnBoot = "onboot",
     }
 }
 
 words! {
-    /// Whether there is an authentication.
+    /// The authentication method.
     AuthMethod {
         /// None.
         #[default]
@@ -188,11 +188,11 @@ words! {
 }
 
 words! {
-    /// Whether new units are looked for without being asked.
+    /// Whether new LUNs are scanned for automatically.
     Scan {
-        /// By `--rescan` alone.
+        /// Only by `--rescan`.
         Manual = "manual",
-        /// At login, and when the target says so.
+        /// At login, and when the target reports a change.
         #[default]
         Auto = "auto",
     }
@@ -201,20 +201,20 @@ words! {
 words! {
     /// Which digests are proposed, in order.
     Digest {
-        /// None.
+        /// No digest.
         #[default]
         Never = "None",
-        /// CRC32C alone.
+        /// Only CRC32C.
         Always = "CRC32C",
-        /// CRC32C rather than none.
+        /// CRC32C is preferred to no digest.
         PreferOn = "CRC32C,None",
-        /// None rather than CRC32C.
+        /// No digest is preferred to CRC32C.
         PreferOff = "None,CRC32C",
     }
 }
 
 words! {
-    /// Where a node record comes from, in the words of node records.
+    /// The origin of a node record, with the keywords that node records use.
     Origin {
         /// A SendTargets discovery.
         SendTargets = "send_targets",
@@ -224,16 +224,16 @@ words! {
         Offload = "offload_send_targets",
         /// SLP.
         Slp = "slp",
-        /// It was made by hand.
+        /// The record was created manually.
         #[default]
         Static = "static",
-        /// The machine's firmware.
+        /// The host's firmware.
         Firmware = "fw",
     }
 }
 
 words! {
-    /// How a discovery is done, in the words of discovery records.
+    /// The discovery method, with the keywords that discovery records use.
     Method {
         /// SendTargets.
         #[default]
@@ -243,7 +243,7 @@ words! {
     }
 }
 
-/// CHAP's hashes, the preferred first, each once.
+/// CHAP hash algorithms in order of preference, without duplicates.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Algorithms(pub Vec<Algorithm>);
 
@@ -277,7 +277,7 @@ impl Value for Algorithms {
     }
 }
 
-/// What open-iscsi derives from other values and never writes (lengths of passwords): taken and forgotten.
+/// A value that open-iscsi derives from others and never writes, such as a password's length. It is accepted and ignored.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Derived;
 

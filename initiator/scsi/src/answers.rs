@@ -1,27 +1,27 @@
-//! What devices answer about themselves beside vital product data.
+//! Parsers for the parameter data that devices return, other than vital product data.
 
 use crate::bytes::{be16, be32, be64, counted, text, u8_at};
 
 /// Standard INQUIRY data (SPC-4 6.6.2).
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Inquiry {
-    /// PERIPHERAL QUALIFIER: 0 where there is a unit.
+    /// PERIPHERAL QUALIFIER: 0 if a logical unit is present.
     pub qualifier: u8,
     /// PERIPHERAL DEVICE TYPE: 0 is a disk.
     pub device_type: u8,
     /// VERSION: 6 is SPC-4.
     pub version: u8,
-    /// The unit knows target port groups (TPGS is not 0).
+    /// Whether the LUN supports target port groups (TPGS is not 0).
     pub port_groups: bool,
-    /// T10 VENDOR IDENTIFICATION, PRODUCT IDENTIFICATION and PRODUCT REVISION LEVEL, without the padding.
+    /// T10 VENDOR IDENTIFICATION, without padding.
     pub vendor: String,
-    /// See `vendor`.
+    /// PRODUCT IDENTIFICATION, without padding.
     pub product: String,
-    /// See `vendor`.
+    /// PRODUCT REVISION LEVEL, without padding.
     pub revision: String,
 }
 
-/// Reads standard INQUIRY data; None where they are too short to say what it is.
+/// Parses standard INQUIRY data. Returns `None` if it is too short to identify the device.
 pub fn inquiry(b: &[u8]) -> Option<Inquiry> {
     let field = |from: usize, to: usize| text(b.get(from..to.min(b.len())).unwrap_or(&[]));
     Some(Inquiry {
@@ -35,22 +35,23 @@ pub fn inquiry(b: &[u8]) -> Option<Inquiry> {
     })
 }
 
-/// Sizes of a unit (SBC-3 5.15, 5.16).
+/// A LUN's capacity (SBC-3 5.15, 5.16).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Capacity {
-    /// Blocks of the unit.
+    /// The number of logical blocks.
     pub blocks: u64,
-    /// Bytes of a block.
+    /// The logical block size in bytes.
     pub block_bytes: u32,
-    /// A physical block has 2 to the power of this many blocks.
+    /// The base-2 logarithm of the number of logical blocks per physical block.
     pub physical_exponent: u8,
-    /// The unit manages the space of its blocks (LBPME).
+    /// Whether the LUN is thinly provisioned (LBPME).
     pub provisioned: bool,
-    /// What is unmapped reads as zeroes (LBPRZ).
+    /// Whether unmapped blocks read as zeroes (LBPRZ).
     pub unmapped_zeroes: bool,
 }
 
-/// Reads READ CAPACITY(10) data. None in `blocks` where the unit is too large for it.
+/// Parses READ CAPACITY(10) data into the block count and block size. The count is `None` if the LUN is too large for this
+/// command.
 pub fn capacity10(b: &[u8]) -> Option<(Option<u64>, u32)> {
     let last = be32(b, 0)?;
     Some(((last != u32::MAX).then_some(u64::from(last) + 1), be32(b, 4)?))
@@ -67,18 +68,18 @@ pub fn capacity16(b: &[u8]) -> Option<Capacity> {
     })
 }
 
-/// What the mode parameter header and the caching page say (SPC-4 7.5.5, SBC-3 6.5.5).
+/// The relevant fields of the mode parameter header and the caching page (SPC-4 7.5.5, SBC-3 6.5.5).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Modes {
-    /// WP: writes are refused.
+    /// WP: the LUN is write-protected.
     pub write_protected: bool,
-    /// DPOFUA: FUA is understood.
+    /// DPOFUA: the LUN supports FUA.
     pub fua: bool,
-    /// WCE; none where the caching page did not come.
+    /// WCE, or `None` if the caching page is missing.
     pub write_cache: Option<bool>,
 }
 
-/// Reads the data of MODE SENSE(6), or with `ten` of MODE SENSE(10), for the caching page.
+/// Parses the caching page from MODE SENSE(6) data, or from MODE SENSE(10) data if `ten` is set.
 pub fn modes(b: &[u8], ten: bool) -> Option<Modes> {
     let b = if ten { counted(b, 0, 2)? } else { counted(b, 0, 1)? };
     let (specific, descriptors, header) = if ten {
@@ -90,7 +91,7 @@ pub fn modes(b: &[u8], ten: bool) -> Option<Modes> {
         Modes { write_protected: specific & 0x80 != 0, fua: specific & 0x10 != 0, write_cache: None };
     let mut rest = b.get(header + descriptors..).unwrap_or(&[]);
     while let [code, ..] = *rest {
-        // With SPF there is a subpage and a longer length.
+        // With SPF, the page has a subpage code and a two-byte length.
         let len = if code & 0x40 != 0 {
             be16(rest, 2).map(|n| 4 + usize::from(n))
         } else {
@@ -105,9 +106,9 @@ pub fn modes(b: &[u8], ten: bool) -> Option<Modes> {
     Some(modes)
 }
 
-/// The LUN fields of REPORT LUNS data, and the bytes that a whole list would have had (SPC-4 6.33).
+/// Parses REPORT LUNS data into the LUN fields, and the size that the complete list needs (SPC-4 6.33).
 pub fn luns(b: &[u8]) -> Option<(Vec<u64>, usize)> {
-    // The length counts the list alone, without the reserved field before it.
+    // The length covers only the list, not the reserved field before it.
     let all = (be32(b, 0)? as usize).saturating_add(8);
     let list = b.get(8..all.min(b.len())).unwrap_or(&[]);
     Some((list.chunks_exact(8).filter_map(|c| be64(c, 0)).collect(), all))
@@ -134,14 +135,14 @@ pub fn port_groups(b: &[u8]) -> Vec<PortGroup> {
     found
 }
 
-/// A run of blocks of one provisioning status.
+/// A range of blocks with the same provisioning status.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct BlockStatus {
     /// First block.
     pub lba: u64,
-    /// Blocks.
+    /// The number of blocks.
     pub blocks: u32,
-    /// Something is stored there, or may be.
+    /// Whether the blocks contain data, or may contain data.
     pub mapped: bool,
 }
 
@@ -149,7 +150,7 @@ pub struct BlockStatus {
 pub fn block_statuses(b: &[u8]) -> Vec<BlockStatus> {
     let list = counted(b, 0, 4).and_then(|b| b.get(8..)).unwrap_or(&[]);
     let one = |d: &[u8]| {
-        // 0 is mapped or unknown, 1 deallocated, 2 anchored: both of these hold no data.
+        // 0 is mapped or unknown. 1 (deallocated) and 2 (anchored) hold no data.
         Some(BlockStatus {
             lba: be64(d, 0)?,
             blocks: be32(d, 8)?,
@@ -159,7 +160,7 @@ pub fn block_statuses(b: &[u8]) -> Vec<BlockStatus> {
     list.chunks_exact(16).filter_map(one).collect()
 }
 
-/// The keys of READ KEYS data, and the bytes that the whole list would have had (SPC-4 6.15.2).
+/// Parses READ KEYS data into the keys, and the size that the complete list needs (SPC-4 6.15.2).
 pub fn keys(b: &[u8]) -> Option<(Vec<u64>, usize)> {
     let all = (be32(b, 4)? as usize).saturating_add(8);
     let list = b.get(8..all.min(b.len())).unwrap_or(&[]);
@@ -169,13 +170,14 @@ pub fn keys(b: &[u8]) -> Option<(Vec<u64>, usize)> {
 /// A persistent reservation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Reservation {
-    /// The holder's key; 0 where all registrants hold it.
+    /// The holder's key, or 0 for an all-registrants reservation.
     pub key: u64,
     /// TYPE.
     pub kind: u8,
 }
 
-/// Reads READ RESERVATION data (SPC-4 6.15.3): `Some(None)` where nobody holds one; none where they are too short to say.
+/// Parses READ RESERVATION data (SPC-4 6.15.3). Returns `Some(None)` if there is no reservation, and `None` if the data is too
+/// short.
 #[allow(clippy::option_option)]
 pub fn reservation(b: &[u8]) -> Option<Option<Reservation>> {
     if be32(b, 4)? == 0 {

@@ -1,4 +1,4 @@
-//! Big-endian fields of what a device sent: what lies beyond its end is absent.
+//! Reads big-endian fields from a device's data. A field beyond the end of the data is `None`.
 
 pub(crate) fn u8_at(b: &[u8], at: usize) -> Option<u8> {
     b.get(at).copied()
@@ -20,8 +20,8 @@ pub(crate) fn be64(b: &[u8], at: usize) -> Option<u64> {
     array(b, at).map(u64::from_be_bytes)
 }
 
-/// The header and as much of a page as its length field says, where the field of `width` bytes at `at` counts what
-/// follows it. A page that says more than was received ends where the data end.
+/// Returns a page up to the end given by its length field, which has `width` bytes at `at` and counts the bytes that follow it.
+/// If less data was received, the page ends there.
 pub(crate) fn counted(b: &[u8], at: usize, width: usize) -> Option<&[u8]> {
     let n = match width {
         1 => usize::from(u8_at(b, at)?),
@@ -32,7 +32,7 @@ pub(crate) fn counted(b: &[u8], at: usize, width: usize) -> Option<&[u8]> {
     Some(&b[..end])
 }
 
-/// Printable ASCII without the padding; anything else that a device may send is shown as a question mark.
+/// Returns the text without padding, with a question mark for each byte that is not printable ASCII.
 pub(crate) fn text(b: &[u8]) -> String {
     let b = b.split(|&c| c == 0).next().unwrap_or(b);
     let shown: String =

@@ -1,4 +1,4 @@
-//! The commands that an initiator of disks sends, as CDBs padded to 16 bytes (SPC-4 6, SBC-3 5).
+//! The commands that a disk initiator sends, as CDBs padded to 16 bytes (SPC-4 6, SBC-3 5).
 
 /// A command descriptor block, padded with zeroes.
 pub type Cdb = [u8; 16];
@@ -29,7 +29,7 @@ pub fn inquiry(page: Option<u8>, allocation: u16) -> Cdb {
     c
 }
 
-/// REPORT LUNS without the well-known ones (SPC-4 6.33).
+/// REPORT LUNS, excluding well-known logical units (SPC-4 6.33).
 pub fn report_luns(allocation: u32) -> Cdb {
     let mut c = of(0xa0);
     put(&mut c, 6, &allocation.to_be_bytes());
@@ -45,7 +45,7 @@ pub fn mode_sense6(page: u8, allocation: u8) -> Cdb {
     c
 }
 
-/// MODE SENSE(10), the same (SPC-4 6.12).
+/// MODE SENSE(10) for the current values of a page, without block descriptors (SPC-4 6.12).
 pub fn mode_sense10(page: u8, allocation: u16) -> Cdb {
     let mut c = of(0x5a);
     c[1] = 0x08;
@@ -84,7 +84,7 @@ pub fn report_target_port_groups(allocation: u32) -> Cdb {
     c
 }
 
-/// The short form where the numbers fit, since old devices know only that; else the 16-byte form.
+/// Uses the 10-byte form if the values fit, because old devices support only that, and otherwise the 16-byte form.
 fn transfer(short: u8, long: u8, lba: u64, blocks: u32, flags: u8) -> Cdb {
     match (u32::try_from(lba), u16::try_from(blocks)) {
         (Ok(lba), Ok(blocks)) => {
@@ -109,7 +109,7 @@ pub fn read(lba: u64, blocks: u32) -> Cdb {
     transfer(0x28, 0x88, lba, blocks, 0)
 }
 
-/// WRITE(10) or WRITE(16), with FUA where asked (SBC-3 5.32, 5.34).
+/// WRITE(10) or WRITE(16), optionally with FUA (SBC-3 5.32, 5.34).
 pub fn write(lba: u64, blocks: u32, fua: bool) -> Cdb {
     transfer(0x2a, 0x8a, lba, blocks, if fua { 0x08 } else { 0 })
 }
@@ -119,7 +119,7 @@ pub fn synchronize_cache() -> Cdb {
     of(0x35)
 }
 
-/// Bytes of the parameter list of [`unmap`].
+/// The size of the parameter list of [`unmap`].
 pub const UNMAP_LIST_BYTES: usize = 24;
 
 /// UNMAP with one block descriptor (SBC-3 5.28).
@@ -139,7 +139,7 @@ pub fn unmap_list(lba: u64, blocks: u32) -> [u8; UNMAP_LIST_BYTES] {
     l
 }
 
-/// WRITE SAME(16) of one block that is sent (SBC-3 5.45); with `unmap`, the unit may free the space.
+/// WRITE SAME(16) with one block of data (SBC-3 5.45). With `unmap`, the LUN may free the space.
 pub fn write_same(lba: u64, blocks: u32, unmap: bool) -> Cdb {
     let mut c = of(0x93);
     c[1] = if unmap { 0x08 } else { 0 };
@@ -148,27 +148,27 @@ pub fn write_same(lba: u64, blocks: u32, unmap: bool) -> Cdb {
     c
 }
 
-/// PERSISTENT RESERVE IN, READ KEYS: who is registered (SPC-4 6.15.2).
+/// PERSISTENT RESERVE IN, READ KEYS: lists the registered keys (SPC-4 6.15.2).
 pub fn read_keys(allocation: u16) -> Cdb {
     let mut c = of(0x5e);
     put(&mut c, 7, &allocation.to_be_bytes());
     c
 }
 
-/// PERSISTENT RESERVE IN, READ RESERVATION: who holds the reservation (SPC-4 6.15.3).
+/// PERSISTENT RESERVE IN, READ RESERVATION: returns the reservation's holder (SPC-4 6.15.3).
 pub fn read_reservation(allocation: u16) -> Cdb {
     let mut c = read_keys(allocation);
     c[1] = 0x01;
     c
 }
 
-/// What PERSISTENT RESERVE OUT does (SPC-4 6.16.2); reservations are those of type 5, write exclusive, registrants only.
+/// The service action of PERSISTENT RESERVE OUT (SPC-4 6.16.2). Reservations have type 5: write exclusive, registrants only.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
 pub enum Reserve {
     /// RESERVE.
     Reserve = 0x01,
-    /// PREEMPT AND ABORT: removes all registrations with the given key, and what they have sent.
+    /// PREEMPT AND ABORT: removes all registrations with the given key, and aborts their commands.
     PreemptAndAbort = 0x05,
     /// REGISTER AND IGNORE EXISTING KEY.
     RegisterAndIgnore = 0x06,
@@ -176,7 +176,7 @@ pub enum Reserve {
 
 /// WRITE EXCLUSIVE - REGISTRANTS ONLY (SPC-4 table 141).
 pub const REGISTRANTS_ONLY: u8 = 5;
-/// Bytes of the parameter list of [`persistent_reserve_out`].
+/// The size of the parameter list of [`persistent_reserve_out`].
 pub const RESERVE_LIST_BYTES: usize = 24;
 
 /// PERSISTENT RESERVE OUT (SPC-4 6.16).
@@ -190,7 +190,8 @@ pub fn persistent_reserve_out(action: Reserve) -> Cdb {
     c
 }
 
-/// Its parameter list: this side's key, the key that the action is about, and whether registrations outlive a loss of power.
+/// Builds the PERSISTENT RESERVE OUT parameter list from this initiator's key, the service action key, and whether registrations
+/// persist through a power loss.
 pub fn reserve_list(own: u64, about: u64, aptpl: bool) -> [u8; RESERVE_LIST_BYTES] {
     let mut l = [0; RESERVE_LIST_BYTES];
     l[..8].copy_from_slice(&own.to_be_bytes());

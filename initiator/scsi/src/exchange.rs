@@ -1,24 +1,24 @@
-//! What passes between whoever wants a SCSI command run and the session that carries it.
+//! The commands and results that a session exchanges with its users.
 
 use std::time::Duration;
 
 use block::Bufs;
 use smallvec::SmallVec;
 
-/// The data of a command. Buffers are owned by the command until it is completed, and come back with it.
+/// A command's data. The command owns the buffers until it completes, and then returns them.
 #[derive(Debug, Default)]
 pub enum Data {
-    /// None.
+    /// No data.
     #[default]
     None,
-    /// To be filled from the unit, in order.
+    /// Buffers that the LUN fills, in order.
     In(Bufs),
-    /// To be sent to the unit, in order.
+    /// Buffers that are sent to the LUN, in order.
     Out(Bufs),
 }
 
 impl Data {
-    /// Bytes of all buffers.
+    /// Returns the total size of the buffers in bytes.
     pub fn len(&self) -> usize {
         match self {
             Data::None => 0,
@@ -26,7 +26,7 @@ impl Data {
         }
     }
 
-    /// Whether there are none.
+    /// Whether there is no data.
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }
@@ -47,9 +47,9 @@ pub struct Command {
     pub lun: u64,
     /// The CDB, padded with zeroes.
     pub cdb: [u8; 16],
-    /// Its data.
+    /// The command's data buffers.
     pub data: Data,
-    /// How long it may take before the session aborts it.
+    /// The timeout after which the session aborts the command.
     pub timeout: Duration,
 }
 
@@ -58,7 +58,7 @@ pub struct Command {
 pub enum Status {
     /// GOOD.
     Good,
-    /// CHECK CONDITION: sense data say why.
+    /// CHECK CONDITION. The sense data gives the reason.
     CheckCondition,
     /// CONDITION MET.
     ConditionMet,
@@ -72,12 +72,12 @@ pub enum Status {
     AcaActive,
     /// TASK ABORTED.
     TaskAborted,
-    /// A value that SAM-5 does not give.
+    /// A value that SAM-5 does not define.
     Other(u8),
 }
 
 impl Status {
-    /// What `code` means.
+    /// Decodes a status byte.
     pub const fn from_code(code: u8) -> Status {
         match code {
             0x00 => Status::Good,
@@ -96,39 +96,40 @@ impl Status {
 /// How a command ended.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Outcome {
-    /// The unit answered.
+    /// The LUN responded.
     Answered {
-        /// Its status.
+        /// The SCSI status.
         status: Status,
-        /// Sense data, as they came (SPC-4 4.5); empty where there were none.
+        /// The raw sense data (SPC-4 4.5), or empty if there was none.
         sense: SmallVec<[u8; 32]>,
-        /// Bytes of the Data-In buffers that hold data of the unit, from the first on without a gap.
+        /// The number of valid bytes in the Data-In buffers, contiguous from the start.
         received: u32,
     },
-    /// The session lost its connection before an answer came. The target may still do what was sent, also when the session is
-    /// there again: a login is to end the tasks of the session that it replaces (RFC 7143 6.3.5), and not every target does.
+    /// The session lost its connection before a response arrived. The target may still execute the command, even after the
+    /// session has recovered. A login should terminate the tasks of the session that it replaces (RFC 7143 6.3.5), but not every
+    /// target does so.
     Lost {
-        /// Whether any of it was sent, so that the unit may have done it.
+        /// Whether any part of the command was sent, so that the LUN may have executed it.
         sent: bool,
     },
-    /// A reset of the unit or an abort of its tasks ended it without an answer; the unit may have done it, and does nothing more
-    /// of it.
+    /// A LUN reset or a task abort terminated the command without a response. The LUN may have executed it, but will not execute
+    /// any more of it.
     Aborted,
-    /// It took too long and was aborted; the unit may have done it, and does nothing more of it.
+    /// The command timed out and was aborted. The LUN may have executed it, but will not execute any more of it.
     TimedOut,
 }
 
-/// A command that is over.
+/// A completed command.
 #[derive(Debug)]
 pub struct Completed {
-    /// How it ended.
+    /// The command's outcome.
     pub outcome: Outcome,
-    /// Its buffers, as given.
+    /// The buffers that were submitted with the command.
     pub bufs: Bufs,
 }
 
 impl Completed {
-    /// The data that the unit sent, in one piece: for parameter data, which are short.
+    /// Returns a contiguous copy of the received data. It is meant for parameter data, which is short.
     pub fn received(&self) -> Vec<u8> {
         let Outcome::Answered { received, .. } = self.outcome else { return Vec::new() };
         let mut data = self.bufs.iter().map(|b| &b[..]).collect::<Vec<_>>().concat();

@@ -1,9 +1,8 @@
-//! SCSI as an initiator speaks it: the commands that are sent, what devices answer about themselves, and sense data. No
-//! transport and no state: what a session carries ([`Command`], [`Completed`]) is here too, so that the machine of a disk
-//! and the machine of a session need not know each other.
+//! SCSI for an initiator: the commands that it sends, and parsers for parameter data and sense data. The crate has no transport
+//! and no state. It also defines what a session carries ([`Command`], [`Completed`]), so that the disk and session state machines
+//! need not depend on each other.
 //!
-//! Everything that a device sends is read within its bounds, and tolerantly: a field that a shorter page does not have is
-//! absent or zero.
+//! All data from a device is parsed with bounds checks, and leniently: a field that a short page lacks is absent or zero.
 
 pub mod answers;
 mod bytes;

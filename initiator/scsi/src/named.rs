@@ -1,12 +1,12 @@
-//! Names that say which unit it is without a company's number in them.
+//! Recognizes designators that identify a LUN uniquely without an IEEE company ID.
 //!
-//! Plinth's target has no such number. The NAA name of a unit is a digest of its SCSI id there, which is one of this installation
-//! alone, or what the administrator gave to all paths to one disk. But the administrator may also have kept what tgt made of target
-//! id and LUN, as each of its hosts does, and then different disks have one name.
+//! Plinth's target has no company ID. A LUN's NAA name is a hash of its SCSI ID, which is either unique to the installation, or
+//! assigned by the administrator to all paths to one disk. However, the administrator may also have kept tgt's default, which
+//! every host derives from the target ID and LUN. Different disks then have the same name.
 
 use sha2::{Digest, Sha256};
 
-/// An NAA name as Plinth's target makes it of `id`.
+/// Returns the NAA name that Plinth's target derives from `id`.
 fn naa_of(id: &[u8]) -> [u8; 16] {
     let mut hash = Sha256::new();
     for part in [b"naa".as_slice(), id] {
@@ -20,15 +20,15 @@ fn naa_of(id: &[u8]) -> [u8; 16] {
     naa
 }
 
-/// Whether `naa` follows from the unit's T10 name, and that does not count.
+/// Whether `naa` is derived from the LUN's T10 designator, and that designator is not a mere counter.
 pub(crate) fn is_named(naa: &[u8], t10: &[u8]) -> bool {
     // The vendor comes first (SPC-4 7.8.6.4).
     let Some(id) = t10.get(8..).filter(|id| !id.is_empty()) else { return false };
     naa == naa_of(id) && !counts(&String::from_utf8_lossy(id))
 }
 
-/// Whether a name is one that every host gives in turn: a number, alone or as tgt (`IET     00010001`, `beaf11`) and qemu (`QM00001`)
-/// write it.
+/// Whether a name is a counter that every host assigns in sequence: a plain number, or a number as written by tgt (`IET
+/// 00010001`, `beaf11`) or qemu (`QM00001`).
 pub fn counts(name: &str) -> bool {
     const DIGITS_MAX: usize = 15;
     let name = name.trim();

@@ -48,21 +48,22 @@ impl Key {
     ];
 }
 
-/// What sense data say.
+/// Parsed sense data.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Sense {
     /// SENSE KEY.
     pub key: Key,
     /// ADDITIONAL SENSE CODE in the high byte, its QUALIFIER in the low one.
     pub asc: u16,
-    /// INFORMATION, where valid: for a medium error, the logical block.
+    /// INFORMATION, if valid. For a medium error, it is the logical block address.
     pub information: Option<u64>,
-    /// They tell of an earlier command that had its status already; this one was not done (SPC-4 4.5.7).
+    /// Whether the error concerns an earlier command that has already completed. The current command was not executed (SPC-4
+    /// 4.5.7).
     pub deferred: bool,
 }
 
 impl Sense {
-    /// Reads sense data. What is too short, or has a response code that SPC-4 does not know, says nothing: no sense key.
+    /// Parses sense data. Data that is too short, or has a response code that SPC-4 does not define, gives NO SENSE.
     pub fn parse(b: &[u8]) -> Sense {
         let code = u8_at(b, 0).unwrap_or(0) & 0x7f;
         match code {
@@ -72,7 +73,7 @@ impl Sense {
         }
     }
 
-    /// ADDITIONAL SENSE CODE alone.
+    /// Returns the ADDITIONAL SENSE CODE without its qualifier.
     pub fn code(&self) -> u8 {
         (self.asc >> 8) as u8
     }
@@ -82,10 +83,10 @@ fn key(b: &[u8], at: usize) -> Key {
     Key::ALL[usize::from(u8_at(b, at).unwrap_or(0) & 0x0f)]
 }
 
-/// SPC-4 4.5.3.
+/// Parses the fixed format (SPC-4 4.5.3).
 fn fixed(b: &[u8], deferred: bool) -> Sense {
     let valid = b[0] & 0x80 != 0;
-    // ADDITIONAL SENSE LENGTH may leave the code out.
+    // The ADDITIONAL SENSE LENGTH may be too short to include the code.
     let has_code = u8_at(b, 7).unwrap_or(0) >= 6;
     Sense {
         key: key(b, 2),
@@ -95,7 +96,7 @@ fn fixed(b: &[u8], deferred: bool) -> Sense {
     }
 }
 
-/// SPC-4 4.5.2.
+/// Parses the descriptor format (SPC-4 4.5.2).
 fn described(b: &[u8], deferred: bool) -> Sense {
     let mut sense = Sense { key: key(b, 1), asc: be16(b, 2).unwrap_or(0), information: None, deferred };
     let end = (8 + usize::from(u8_at(b, 7).unwrap_or(0))).min(b.len());
@@ -141,7 +142,7 @@ mod tests {
             Sense::parse(&b[..n]);
         }
         assert_eq!(Sense::parse(&b).asc, 0x2900);
-        // A descriptor of no length after its header does not hold the reader up.
+        // A descriptor with length 0 must not make the parser loop.
         assert_eq!(Sense::parse(&[0x72, 6, 0x29, 0, 0, 0, 0, 4, 9, 0, 9, 0]).asc, 0x2900);
         assert_eq!(
             Sense::parse(&[0x70, 0, 6, 0, 0, 0, 0, 0]),

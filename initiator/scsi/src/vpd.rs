@@ -1,9 +1,9 @@
-//! Pages of vital product data (SPC-4 7.8, SBC-3 6.6): what is too short for a field leaves the field at zero, as arrays of
-//! older standards send shorter pages.
+//! Parsers for vital product data pages (SPC-4 7.8, SBC-3 6.6). A field that a page is too short for is zero, because arrays that
+//! implement older standards send shorter pages.
 
 use crate::bytes::{be16, be32, be64, counted, text, u8_at};
 
-/// The parameter data of `page`, where `b` is that page at all: some devices answer with another one.
+/// Returns the parameter data of page `code`, or `None` if `b` is another page, which some devices return.
 fn page(b: &[u8], code: u8) -> Option<&[u8]> {
     if u8_at(b, 1)? != code {
         return None;
@@ -11,7 +11,7 @@ fn page(b: &[u8], code: u8) -> Option<&[u8]> {
     counted(b, 2, 2)?.get(4..)
 }
 
-/// The pages that the unit has (00h).
+/// Returns the pages that the LUN supports (00h).
 pub fn supported_pages(b: &[u8]) -> Vec<u8> {
     page(b, 0x00).map(<[u8]>::to_vec).unwrap_or_default()
 }
@@ -24,15 +24,15 @@ pub fn serial(b: &[u8]) -> String {
 /// The identification page (83h).
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Identification {
-    /// The best name of the unit, as udev's `scsi_id` writes it; empty where there is none.
+    /// The LUN's best designator in the format of udev's `scsi_id`, or empty if there is none.
     pub designator: String,
-    /// That name has no company's number, but follows from what this one unit is called ([`crate::named`]).
+    /// Whether the designator, although it has no IEEE company ID, is derived from this LUN's unique name ([`crate::named`]).
     pub is_named: bool,
     /// The target port group of the port that answered.
     pub port_group: Option<u16>,
 }
 
-/// How good a designator of the unit is as its name, the best highest, and the name: `scsi_id`'s order and writing.
+/// Returns a designator's rank (higher is better) and its text, following the order and format of `scsi_id`.
 fn name(code_set: u8, kind: u8, value: &[u8], vendor: &str, product: &str) -> Option<(u8, String)> {
     let rank = match (kind, value.first()? >> 4) {
         (3, 6) => 7,
@@ -56,7 +56,7 @@ fn name(code_set: u8, kind: u8, value: &[u8], vendor: &str, product: &str) -> Op
     Some((rank, format!("{kind}{}", underscored(&body))))
 }
 
-/// Runs of spaces become one underscore, as udev does it.
+/// Replaces each run of spaces with one underscore, as udev does.
 pub(crate) fn underscored(s: &str) -> String {
     let mut out = String::with_capacity(s.len());
     for word in s.split_ascii_whitespace() {
@@ -68,7 +68,7 @@ pub(crate) fn underscored(s: &str) -> String {
     out
 }
 
-/// The name of a unit that has a serial number and no designator, as `scsi_id` writes it.
+/// Returns the name of a LUN that has a serial number but no designator, in the format of `scsi_id`.
 pub fn name_by_serial(vendor: &str, product: &str, serial: &str) -> String {
     if serial.is_empty() {
         String::new()
@@ -134,7 +134,8 @@ pub fn block_limits(b: &[u8]) -> BlockLimits {
     }
 }
 
-/// Whether the medium spins (B1h, SBC-3 6.6.2): a unit that does not say so is taken not to, since nothing is saved then.
+/// Whether the medium rotates (B1h, SBC-3 6.6.2). A LUN that does not report it counts as non-rotating, because assuming
+/// otherwise gains nothing.
 pub fn rotational(b: &[u8]) -> bool {
     page(b, 0xb1).and_then(|p| be16(p, 0)).is_some_and(|rate| rate > 1)
 }
@@ -142,9 +143,9 @@ pub fn rotational(b: &[u8]) -> bool {
 /// Logical block provisioning (B2h).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Provisioning {
-    /// UNMAP is there (LBPU).
+    /// Whether UNMAP is supported (LBPU).
     pub unmap: bool,
-    /// WRITE SAME(16) with UNMAP is there (LBPWS).
+    /// Whether WRITE SAME(16) with UNMAP is supported (LBPWS).
     pub write_same: bool,
 }
 
@@ -177,7 +178,7 @@ mod tests {
         assert_eq!(name(&[t10, naa]), "360014005000000000000000000000001");
         assert_eq!(name(&[(1, 2, &[0xac; 8]), t10]), "2acacacacacacacac");
         assert_eq!(name(&[(2, 0, b"drive-scsi0")]), "0QEMU_QEMU_HARDDISK_drive-scsi0");
-        // Names of the port and of the target are not the unit's.
+        // Designators of the port and the target do not identify the LUN.
         assert_eq!(name(&[(1, 0x93, &[0x51; 8]), (3, 0xa8, b"iqn.2026-01.test:t\0")]), "");
         assert_eq!(name_by_serial("VENDOR", "MODEL A", "12 34"), "SVENDOR_MODEL_A_12_34");
         assert_eq!(name_by_serial("VENDOR", "MODEL A", ""), "");
@@ -191,7 +192,7 @@ mod tests {
         }
         b[4 + 12 + 3] = 200;
         assert_eq!(identification(&b, "", "").designator, format!("3{}", "51".repeat(8)));
-        // Some devices answer with another page than was asked for.
+        // Some devices return a different page than the one requested.
         assert_eq!(serial(&b), "");
     }
 }

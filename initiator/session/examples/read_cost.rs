@@ -1,5 +1,5 @@
-//! What the machine alone costs: 4 KiB reads and writes at queue depth 32 against answers that are made beforehand, bytes copied as a
-//! socket would. Run it with `--release`.
+//! Measures the CPU cost of the session state machine alone: 4 KiB reads and writes at queue depth 32, against prebuilt responses
+//! that are copied as a socket would. Run it with `--release`.
 #![allow(missing_docs, clippy::unwrap_used, clippy::disallowed_methods, clippy::disallowed_types)]
 
 #[path = "../tests/initiator_session/common/mod.rs"]
@@ -18,7 +18,7 @@ const DEPTH: u64 = 32;
 const BYTES: usize = 4096;
 const ROUNDS: u64 = 100_000;
 
-/// CPU time of this thread: what others do on the machine does not count.
+/// Returns this thread's CPU time, which excludes other load on the host.
 fn cpu() -> Duration {
     let t = clock_gettime(ClockId::ThreadCPUTime);
     Duration::new(t.tv_sec as u64, t.tv_nsec as u32)
@@ -43,7 +43,7 @@ fn run(write: bool) -> Duration {
     let (mut stat_sn, mut cmd_sn) = (p.stat_sn, 1u32);
     let mut answer = wire(&Response::DataIn(data_in(Tag(0), p.numbers(0), 0, 0, Some(0))), &payload);
     if write {
-        // A SCSI Response: the same fields lie where they do in Data-In.
+        // Turn it into a SCSI Response, whose fields are at the same offsets as in Data-In.
         answer[0] = 0x21;
         answer[1] = 0x80;
     }
@@ -61,7 +61,7 @@ fn run(write: bool) -> Duration {
         }
         tags.clear();
         while let Some(batch) = near!(p, take_tx, p.conn, 1024, 1 << 20) {
-            // Headers lie one after the other in the arena.
+            // The headers are contiguous in the batch.
             tags.extend(
                 batch.headers.chunks_exact(BHS_LEN).map(|h| u32::from_be_bytes([h[16], h[17], h[18], h[19]])),
             );
