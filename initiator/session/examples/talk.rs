@@ -1,5 +1,7 @@
-//! Talks to a real target over one thread and plain sockets: `talk HOST:PORT` discovers; `talk HOST:PORT TARGET LUN [KEY=VALUE...]`
-//! logs in with those keys (and `CHAP=USER:SECRET`, `TARGET_CHAP=USER:SECRET`), WRITES a pattern over the first 16 MiB of the unit, reads it back, and logs out.
+//! Talks to a real target, using one thread and plain sockets.
+//!
+//! `talk HOST:PORT` runs a discovery. `talk HOST:PORT TARGET LUN [KEY=VALUE...]` logs in with those keys (and `CHAP=USER:SECRET`,
+//! `TARGET_CHAP=USER:SECRET`), OVERWRITES the first 16 MiB of the LUN with a pattern, reads it back, and logs out.
 #![allow(clippy::unwrap_used, clippy::disallowed_methods, clippy::disallowed_types)]
 
 use std::collections::BTreeMap;
@@ -84,7 +86,7 @@ fn main() {
         t.until(|t| t.up);
         println!("{:#?}", t.session.info());
         t.exercise(iscsi::lun::encode(lun.parse().unwrap()).unwrap());
-        // A moment without anything: pings.
+        // Stay idle for a moment to exercise the pings.
         let until = Instant::now() + Duration::from_secs(6);
         t.until(|_| Instant::now() > until);
         println!("{} connections, {:?}", t.session.info().connections.len(), t.session.info().stats);
@@ -151,7 +153,7 @@ impl Talk {
                 return call!(self, conn_failed, conn, &why);
             }
             if n == 0 {
-                // Room comes when the target reads; meanwhile it may want to be read.
+                // The socket drains only when the target reads, and the target may first need its own output to be read.
                 self.receive(conn);
             }
         }

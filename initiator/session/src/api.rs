@@ -1,4 +1,4 @@
-//! What passes between a session and the engine that drives it.
+//! The interface between a session's state machine and the engine that drives it.
 
 use std::time::Duration;
 
@@ -13,53 +13,53 @@ use iscsi::isid::Isid;
 use iscsi::params::{ConnectionParams, SessionParams, Settings};
 use iscsi::pdu::{LoginStatus, TmfResponse};
 
-/// What every call gets from outside.
+/// The context that the engine passes to every call.
 pub struct Cx<'a> {
-    /// Now.
+    /// The current time.
     pub now: Mono,
-    /// Buffers of the thread.
+    /// The thread's buffer pool.
     pub pool: &'a Pool,
-    /// Unpredictable bytes.
+    /// A source of unpredictable bytes.
     pub entropy: &'a mut dyn Entropy,
 }
 
-/// A connection of one session. Numbers are never used twice in a session's life, so that a stale one finds nothing.
+/// Identifies a connection of one session. A session never reuses an ID, so a stale ID matches nothing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ConnId(pub u32);
 
-/// What a session is for.
+/// The session type.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Purpose {
-    /// SCSI, with this target.
+    /// A normal session, which carries SCSI commands to one target.
     Normal {
-        /// Its iSCSI name.
+        /// The target's iSCSI name.
         target: String,
     },
-    /// SendTargets=All, then a logout: [`Action::Discovered`] and [`Action::Ended`] follow.
+    /// A discovery session, which sends SendTargets=All and logs out. [`Action::Discovered`] and [`Action::Ended`] follow.
     Discovery,
 }
 
-/// Who the initiator is, and what proof it gives and wants.
+/// The CHAP credentials for both directions.
 #[derive(Clone, Debug, Default)]
 pub struct Credentials {
-    /// How it authenticates; none: not at all.
+    /// The account with which the initiator authenticates, or `None` for no authentication.
     pub initiator: Option<Account>,
-    /// How the target has to prove itself; none: it need not.
+    /// The account with which the target must authenticate, or `None` if it need not.
     pub target: Option<Account>,
-    /// CHAP algorithms, the preferred first; empty: all, the strongest first.
+    /// The CHAP algorithms in order of preference. Empty means all, strongest first.
     pub algorithms: Vec<Algorithm>,
 }
 
-/// Times, as iscsid.conf knows them.
+/// A session's timeouts, which correspond to settings in iscsid.conf.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Timeouts {
     /// `node.conn[0].timeo.login_timeout`: from the start of a connection attempt to the full feature phase.
     pub login: Duration,
     /// `node.conn[0].timeo.logout_timeout`.
     pub logout: Duration,
-    /// `node.conn[0].timeo.noop_out_interval`: without input for so long, a ping; zero: never.
+    /// `node.conn[0].timeo.noop_out_interval`: the time without input after which a ping is sent. Zero disables pings.
     pub ping_interval: Duration,
-    /// `node.conn[0].timeo.noop_out_timeout`: a ping without an answer for so long, and the connection is given up.
+    /// `node.conn[0].timeo.noop_out_timeout`: the connection is dropped if a ping stays unanswered this long.
     pub ping: Duration,
     /// `node.session.err_timeo.abort_timeout`.
     pub abort: Duration,
@@ -67,11 +67,11 @@ pub struct Timeouts {
     pub unit_reset: Duration,
     /// `node.session.err_timeo.tgt_reset_timeout`.
     pub target_reset: Duration,
-    /// `node.session.timeo.replacement_timeout`: a session that is lost for so long is told to be
-    /// ([`Action::ReplacementTimedOut`]), and goes on trying; zero: at once.
+    /// `node.session.timeo.replacement_timeout`: a session that is down this long reports [`Action::ReplacementTimedOut`], but
+    /// keeps reconnecting. Zero reports it immediately.
     pub replacement: Duration,
-    /// First and longest pause between two attempts to come back; it doubles, with some randomness. A session that was well is
-    /// tried at half of the first one for two seconds.
+    /// The initial and maximum delay between reconnect attempts. The delay doubles, with jitter. A session that was healthy
+    /// retries at half the initial delay for the first two seconds.
     pub retry: (Duration, Duration),
 }
 
@@ -92,149 +92,149 @@ impl Default for Timeouts {
     }
 }
 
-/// A session to be.
+/// The configuration of a session.
 #[derive(Clone, Debug)]
 pub struct SessionConfig {
     /// The initiator's iSCSI name.
     pub initiator: String,
     /// InitiatorAlias.
     pub alias: Option<String>,
-    /// What it is for.
+    /// The session type.
     pub purpose: Purpose,
-    /// The life of the cluster node that it belongs to; none: of no cluster. Every login of the session names it, so that
-    /// storage can end it with the node ([`LoginFailure::Fenced`]).
+    /// The incarnation of the cluster node that the session belongs to, or `None` outside a cluster. Every login declares it, so
+    /// that the target can reject the session once the node is fenced ([`LoginFailure::Fenced`]).
     pub life: Option<Life>,
-    /// Stable over the life of a session and over restarts of the initiator, so that a login replaces the session that was
-    /// lost, and reservations stay (RFC 7143 6.3.5, 4.4.3.1).
+    /// The ISID. It stays the same across reconnects and initiator restarts, so that a login reinstates the lost session and
+    /// reservations are kept (RFC 7143 6.3.5, 4.4.3.1).
     pub isid: Isid,
-    /// The portal. A temporary redirection leaves it; a permanent one replaces it.
+    /// The portal. A permanent redirection replaces it, and a temporary one does not.
     pub portal: TargetAddress,
     /// Authentication.
     pub credentials: Credentials,
-    /// What is proposed.
+    /// The operational keys to propose.
     pub settings: Settings,
-    /// Connections of the session, as far as the target agrees; at least 1.
+    /// The number of connections, at least 1. The target may allow fewer.
     pub connections: u16,
-    /// Commands in flight at most (`node.session.cmds_max`); the target's window may be smaller.
+    /// The maximum number of commands in flight (`node.session.cmds_max`). The target's window may be smaller.
     pub commands_max: u32,
-    /// Attempts of the first login before it fails (`node.session.initial_login_retry_max`); only failures of the
-    /// connection are tried again, and those login statuses that RFC 7143 11.13.5 calls temporary (class 3).
+    /// The number of attempts for the initial login (`node.session.initial_login_retry_max`). Only connection failures and
+    /// temporary login statuses (class 3 in RFC 7143 11.13.5) are retried.
     pub initial_attempts: u32,
-    /// Times.
+    /// The session's timeouts.
     pub timeouts: Timeouts,
 }
 
-/// What the engine does next. Drained by `poll_action` after each turn.
+/// An action for the engine to perform. The engine drains them with `poll_action` in each loop iteration.
 #[derive(Debug)]
 pub enum Action {
-    /// Open a connection to `to` and say `connected` or `connect_failed`.
+    /// Open a connection to `to`, and then call `connected` or `connect_failed`.
     Connect {
         /// The connection.
         conn: ConnId,
-        /// Where; a host name is looked up anew each time.
+        /// The address. A host name is resolved again for each connection.
         to: TargetAddress,
     },
-    /// `take_tx` has something, unless a send is out already.
+    /// `take_tx` has data to send, unless a send is already in flight.
     Transmit(ConnId),
-    /// `take_rx` gives room again after it gave none.
+    /// `take_rx` returns buffers again, after it had returned none.
     Resume(ConnId),
-    /// The connection is over and its id dead: shut the socket, or give up connecting. Exactly once for each
-    /// [`Action::Connect`]. A batch that is out is given back first where the kernel still reads it: the engine hands every
-    /// batch back by `rx_done`/`tx_done` also after this, since it holds commands' buffers; they complete only then.
+    /// The connection has ended and its ID is invalid: shut down the socket, or stop connecting. This comes exactly once for each
+    /// [`Action::Connect`]. The engine must still return every outstanding batch through `rx_done` or `tx_done` once the kernel
+    /// has finished with it. Batches hold commands' buffers, and those commands complete only then.
     Close(ConnId),
-    /// A command is over; exactly once for each that was submitted.
+    /// A command has completed. This comes exactly once for each submitted command.
     Completed {
-        /// As given with the command.
+        /// The token that was submitted with the command.
         token: u64,
-        /// How it ended, and its buffers.
+        /// The command's outcome and buffers.
         completed: Completed,
     },
-    /// A task management function is over.
+    /// A task management function has completed.
     Managed {
-        /// As given with the function.
+        /// The token that was submitted with the function.
         token: u64,
-        /// The target's answer; none where the session was lost, or none came in time.
+        /// The target's response, or `None` if the session was lost or the function timed out.
         response: Option<TmfResponse>,
     },
-    /// The session is in the full feature phase: for the first time, or again.
+    /// The session has entered the full feature phase, initially or after a recovery.
     Up,
-    /// The session lost its last connection. Commands in flight complete as [`initiator_scsi::Outcome::Lost`]; the machine
-    /// tries to come back.
+    /// The session has lost its last connection. Commands in flight complete as [`initiator_scsi::Outcome::Lost`], and the state
+    /// machine tries to reconnect.
     Down {
-        /// Why, in words for a log.
+        /// The reason, for the log.
         why: String,
     },
-    /// It has been down for the replacement time. It still tries to come back, unless its configuration says otherwise.
+    /// The session has been down for the replacement timeout. It keeps reconnecting, unless its configuration says otherwise.
     ReplacementTimedOut,
-    /// What the target has, of a discovery.
+    /// The targets that a discovery found.
     Discovered(Answer),
-    /// An asynchronous message of the target that concerns its units (RFC 7143 11.9.1 event 0): sense data.
+    /// An asynchronous message with sense data about one of the target's LUNs (RFC 7143 11.9.1 event 0).
     UnitEvent {
         /// The 8-byte LUN field.
         lun: u64,
         /// Sense data.
         sense: Vec<u8>,
     },
-    /// The session is over, and the machine with it; every command was completed before. Comes exactly once.
+    /// The session and its state machine have ended, after every command has completed. This comes exactly once.
     Ended(End),
 }
 
 /// How a session ended.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum End {
-    /// It was logged out, by this side's wish.
+    /// The session was logged out at this side's request.
     LoggedOut,
-    /// It was logged out, but the target did not confirm in time.
+    /// The session was logged out, but the target did not confirm in time.
     LogoutTimedOut,
-    /// The first login failed, or the target refused one for good.
+    /// The initial login failed, or the target permanently rejected a later one.
     Failed(LoginFailure),
-    /// The target asked for a logout, or dropped the session, and forbade to come back.
+    /// The target requested a logout or dropped the session, and does not allow a new login.
     Dropped,
 }
 
 /// Why a login failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum LoginFailure {
-    /// No connection could be had.
+    /// No connection could be established.
     #[error("cannot connect to {portal}: {why}")]
     Connect {
         /// The portal.
         portal: String,
-        /// The system's words.
+        /// The system's error message.
         why: String,
     },
     /// The connection was lost during the login.
     #[error("the connection was lost during the login")]
     Lost,
-    /// Not finished in time.
+    /// The login timed out.
     #[error("the login was not finished in time")]
     TimedOut,
-    /// The target said no.
+    /// The target rejected the login.
     #[error("the target refused the login: {} ({:#06x})", .0.text(), .0.code())]
     Refused(LoginStatus),
-    /// The target said no for good: the cluster node that this side named was fenced.
+    /// The target permanently rejected the login, because the declared incarnation of the cluster node was fenced.
     #[error("the storage refuses this node: its life {0} was fenced")]
     Fenced(Life),
     /// The authentication failed on this side.
     #[error("authentication: {0}")]
     Auth(AuthError),
-    /// The target broke the protocol.
+    /// The target violated the protocol.
     #[error("the target broke the protocol: {0}")]
     Protocol(String),
 }
 
-/// Where a session is in its life, in open-iscsi's words.
+/// A session's state, in open-iscsi's terms.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum State {
-    /// The first login is on its way.
+    /// The initial login is in progress.
     Free,
     /// Full feature phase.
     LoggedIn,
-    /// Lost; coming back.
+    /// The connection was lost, and the session is recovering.
     Failed,
-    /// A logout is on its way.
+    /// A logout is in progress.
     LoggingOut,
-    /// Over.
+    /// The session has ended.
     Ended,
 }
 
@@ -262,14 +262,14 @@ pub struct Stats {
     pub async_pdus: u64,
     pub rjt_pdus: u64,
     pub digest_errors: u64,
-    /// Times that the session was lost and came back.
+    /// The number of times that the session recovered from a loss.
     pub recoveries: u64,
 }
 
-/// A session as management shows it.
+/// A session's status, for management commands.
 #[derive(Clone, Debug)]
 pub struct Info {
-    /// Where it is.
+    /// The session's state.
     pub state: State,
     /// The session's handle at the target.
     pub tsih: u16,
@@ -277,16 +277,16 @@ pub struct Info {
     pub target_alias: Option<String>,
     /// Portal group that the target declared.
     pub portal_group: Option<u16>,
-    /// Where its first connection goes at the moment (a redirection may differ from the configured portal).
+    /// The current address of the leading connection. After a redirection, it differs from the configured portal.
     pub current: TargetAddress,
-    /// What was negotiated for the session.
+    /// The negotiated session parameters.
     pub params: SessionParams,
-    /// What was negotiated for each connection.
+    /// The negotiated parameters of each connection.
     pub connections: Vec<(ConnId, ConnectionParams)>,
-    /// Counters over all of its connections.
+    /// The counters, summed over all connections.
     pub stats: Stats,
     /// Commands in flight.
     pub commands: u32,
-    /// Why it is not logged in, where it is not: the loss, or the last login that failed.
+    /// The reason why the session is not logged in, if it is not: the connection loss, or the last failed login.
     pub why: Option<String>,
 }

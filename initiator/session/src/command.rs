@@ -1,8 +1,9 @@
-//! SCSI commands: from the queue into the target's window, their data, and their end (RFC 7143 4.2.2, 11.3, 11.4, 11.7, 11.8).
+//! SCSI commands: queueing for the target's command window, data transfer and completion (RFC 7143 4.2.2, 11.3, 11.4, 11.7,
+//! 11.8).
 //!
 //! Invariants:
-//! * A command completes exactly once, and only when all of its buffers are back.
-//! * `received` counts bytes that came from the target, from the first on without a gap; never what a residual claims.
+//! * A command completes exactly once, and only after all of its buffers have been returned.
+//! * `received` counts the bytes that actually arrived, contiguous from the start. It never relies on a residual count.
 
 use initiator_scsi::{Command, Completed, Outcome, Status};
 use iscsi::pdu::{DataIn, R2t, ScsiResponse, ScsiResponseCode, Tag};
@@ -15,14 +16,15 @@ use crate::tasks::{Direction, Task};
 use crate::tx::{Burst, Out};
 use crate::{Action, ConnId, Cx, Session};
 
-/// Sense data that is kept: what fits the additional length of SPC-4 4.5.
+/// The maximum length of sense data that is kept, as limited by the additional sense length in SPC-4 4.5.
 const SENSE_BYTES_MAX: usize = 252;
 
 impl Session {
-    /// Runs a command of at most 4 GiB - 1 of data. It waits here for the target's window and for `commands_max`. While the
-    /// session is not up it completes as lost, not sent.
+    /// Submits a command with at most 4 GiB - 1 of data. It is queued until the target's window and `commands_max` allow it. If
+    /// the session is not up, it completes as lost and not sent.
     pub fn submit(&mut self, cx: &mut Cx<'_>, token: u64, command: Command) {
-        // While the target has this side log in anew, commands wait: the session is up until it is said to be down.
+        // During a logout that the target requested, commands are queued, because the session counts as up until it is reported
+        // down.
         let up = self.stage == Stage::Up || (self.stage == Stage::LoggingOut && !self.for_good);
         if !up {
             self.complete(token, Outcome::Lost { sent: false }, command.data.into_bufs());
@@ -37,7 +39,7 @@ impl Session {
         }
     }
 
-    /// The target's window is open, and fewer commands than may be are in flight.
+    /// Whether the target's window is open, and fewer than `commands_max` commands are in flight.
     #[inline]
     fn has_room(&self) -> bool {
         self.stage == Stage::Up
@@ -46,7 +48,7 @@ impl Session {
             && self.tasks.len() < self.commands_max
     }
 
-    /// Sends what waits, as far as there is room.
+    /// Sends queued commands while the window allows it.
     #[inline]
     pub(crate) fn fill_window(&mut self) {
         while !self.waiting.is_empty() && self.has_room() {
@@ -72,7 +74,7 @@ impl Session {
                     self.actions.push_back(Action::Transmit(conn.id));
                 }
             }
-            // Nobody asks for so much: ExpectedDataTransferLength has 32 bits.
+            // The data is too large for the 32-bit ExpectedDataTransferLength. No caller requests that much.
             Err(command) => self.complete(token, Outcome::Lost { sent: false }, command.data.into_bufs()),
         }
     }
@@ -82,7 +84,7 @@ impl Session {
         self.actions.push_back(Action::Completed { token, completed: Completed { outcome, bufs } });
     }
 
-    /// The command is over. It completes now, or when its last buffer comes back.
+    /// Records a command's outcome. It completes now, or when its last buffer is returned.
     #[inline]
     pub(crate) fn settle(&mut self, itt: Tag, outcome: Outcome) {
         let Some(task) = self.tasks.live(itt) else { return };
@@ -96,7 +98,7 @@ impl Session {
         }
     }
 
-    /// A command that is over has all of its buffers.
+    /// Completes a command that has its outcome and all of its buffers.
     #[inline]
     pub(crate) fn finish(&mut self, itt: Tag) {
         let Some(mut task) = self.tasks.remove(itt) else { return };
@@ -107,7 +109,7 @@ impl Session {
         }
     }
 
-    /// The command that a PDU of the target is about; it must have been sent on this connection.
+    /// Returns the command that a target's PDU refers to. It must have been sent on this connection.
     #[inline]
     fn task_of(&mut self, conn: ConnId, itt: Tag, what: &str) -> Result<&mut Task, Fault> {
         match self.tasks.live(itt) {
@@ -119,7 +121,7 @@ impl Session {
         }
     }
 
-    /// Data-In whose data is on its way: checks it and says where it goes.
+    /// Validates a Data-In header, and returns the destination for its data.
     #[inline]
     pub(crate) fn data_in_header(&mut self, index: usize, p: &DataIn) -> Result<Sink, Fault> {
         let in_order = self.params.data_pdu_in_order && self.params.data_sequence_in_order;
@@ -145,7 +147,7 @@ impl Session {
         Ok(Sink::Task { itt: p.itt, at: p.offset })
     }
 
-    /// Data-In whose data is here.
+    /// Handles a Data-In PDU whose data has been received.
     #[inline]
     pub(crate) fn data_in(&mut self, index: usize, p: &DataIn) -> Result<(), Fault> {
         self.stats.datain_pdus += 1;
@@ -162,7 +164,7 @@ impl Session {
         self.take_window(p.sn)
     }
 
-    /// SCSI Response.
+    /// Handles a SCSI Response.
     pub(crate) fn scsi_response(&mut self, index: usize, p: &ScsiResponse, data: &[u8]) -> Result<(), Fault> {
         self.stats.scsi_rsp_pdus += 1;
         let conn = self.conns[index].id;
@@ -178,7 +180,7 @@ impl Session {
         Ok(())
     }
 
-    /// Ready To Transfer.
+    /// Handles a Ready To Transfer (R2T).
     pub(crate) fn r2t(&mut self, index: usize, p: &R2t) -> Result<(), Fault> {
         self.stats.r2t_pdus += 1;
         let (max_burst, max_r2ts) = (self.params.max_burst_len, self.params.max_outstanding_r2t);

@@ -1,5 +1,5 @@
-//! A connection: its framing, its send queue, its numbers, and where in its life it is (RFC 7143 8.1, initiator side, as far
-//! as a machine without sockets sees it).
+//! One connection's framing, send queue, sequence numbers and state (RFC 7143 8.1, initiator side, as far as a sans-IO state
+//! machine sees it).
 //!
 //! ```text
 //!   Action::Connect          connected            final Login Response
@@ -18,7 +18,7 @@ use crate::login::Login;
 use crate::rx::Rx;
 use crate::tx::{Format, Tx};
 
-/// Where a connection is in its life; see the module.
+/// A connection's state, as in the module's diagram.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Phase {
     Opening,
@@ -27,38 +27,38 @@ pub(crate) enum Phase {
     Dead,
 }
 
-/// A NOP-Out that waits for its answer.
+/// A NOP-Out that is waiting for its reply.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Ping {
     pub itt: Tag,
     pub queued: Mono,
-    /// When the socket had taken it.
+    /// The time at which the socket accepted the ping.
     pub sent: Option<Mono>,
 }
 
-/// See the module.
+/// One connection of a session.
 pub(crate) struct Conn {
     pub id: ConnId,
-    /// Its number for the target.
+    /// The connection ID (CID) that the target sees.
     pub cid: u16,
     pub phase: Phase,
-    /// It is the first of its session, and the login that makes the session.
+    /// Whether this is the leading connection, whose login creates the session.
     pub leading: bool,
     pub rx: Rx,
     pub tx: Tx,
     pub login: Option<Box<Login>>,
     pub params: ConnectionParams,
     pub format: Format,
-    /// The next StatSN.
+    /// The next expected StatSN.
     pub exp_stat_sn: Serial,
     pub login_by: Mono,
     pub last_rx: Mono,
     /// When a send last made progress.
     pub last_tx: Mono,
     pub ping: Option<Ping>,
-    /// `Action::Transmit` is on its way.
+    /// Whether an `Action::Transmit` is pending.
     pub announced: bool,
-    /// Commands in flight on it.
+    /// The number of commands in flight on this connection.
     pub tasks: u32,
 }
 
@@ -85,7 +85,7 @@ impl Conn {
         }
     }
 
-    /// It is dead, and nothing of it is with the engine.
+    /// Whether the connection is dead and the engine has returned all of its batches.
     pub fn is_gone(&self) -> bool {
         self.phase == Phase::Dead && !self.rx.out && !self.tx.out
     }

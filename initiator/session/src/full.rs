@@ -1,4 +1,5 @@
-//! PDUs of the full feature phase: their numbers, and what is no SCSI command (RFC 7143 4.2.2, 11.9, 11.15, 11.17 to 11.19).
+//! PDUs of the full feature phase: sequence numbers, and everything other than SCSI commands (RFC 7143 4.2.2, 11.9, 11.15, 11.17
+//! to 11.19).
 
 use iscsi::params::TaskReporting;
 use iscsi::pdu::{
@@ -13,14 +14,14 @@ use crate::tasks::TagUse;
 use crate::tx::Out;
 use crate::{Action, ConnId, Cx, Session};
 
-/// Answers to pings that may wait to be sent: a target that asks more and reads nothing is given up.
+/// The maximum number of queued replies to pings. A target that sends more without reading them is disconnected.
 const ANSWERS_MAX: u32 = 256;
 
-/// The longest Time2Wait that is kept: a target that asks for hours does not keep its disks away for hours.
+/// The longest Time2Wait that is honoured, so that a target that requests hours does not make its disks unavailable for hours.
 pub(crate) const WAIT_MAX: std::time::Duration = std::time::Duration::from_secs(60);
 
 impl Session {
-    /// Any PDU but Data-In.
+    /// Handles any PDU except Data-In.
     pub(crate) fn full_pdu(
         &mut self,
         cx: &mut Cx<'_>,
@@ -73,7 +74,8 @@ impl Session {
         self.take_window(sn)
     }
 
-    /// A PDU that takes a StatSN. At recovery level 0 none may be missing: what is missing was lost (RFC 7143 4.2.2.2).
+    /// Checks and advances StatSN. At error recovery level 0, a gap is an error, because the missing PDU is lost (RFC 7143
+    /// 4.2.2.2).
     #[inline]
     pub(crate) fn take_stat_sn(&mut self, index: usize, stat_sn: Serial) -> Result<(), Fault> {
         let conn = &mut self.conns[index];
@@ -84,7 +86,7 @@ impl Session {
         Ok(())
     }
 
-    /// ExpCmdSN and MaxCmdSN (RFC 7143 4.2.2.1). What another connection had newer stays.
+    /// Applies ExpCmdSN and MaxCmdSN (RFC 7143 4.2.2.1). A newer value from another connection is kept.
     #[inline]
     pub(crate) fn take_window(&mut self, sn: TargetNumbers) -> Result<(), Fault> {
         if self.cmd_sn.precedes(sn.exp_cmd_sn) {
@@ -138,7 +140,7 @@ impl Session {
         self.announce(conn);
     }
 
-    /// Queues a PDU; its ExpStatSN and its length are filled in when it is sent.
+    /// Queues a PDU. Its ExpStatSN and length are filled in when it is sent.
     pub(crate) fn send(&mut self, conn: ConnId, pdu: &Request, data: Vec<u8>) {
         let Some(c) = self.conns.iter_mut().find(|c| c.id == conn) else { return };
         let mut bhs = [0; 48];
@@ -147,7 +149,7 @@ impl Session {
         self.announce(conn);
     }
 
-    /// RFC 7143 11.17. At recovery level 0 only what is no SCSI command can be rejected without losing the session.
+    /// Handles a Reject (RFC 7143 11.17). At error recovery level 0, the session cannot survive the rejection of a SCSI command.
     fn reject(&mut self, cx: &mut Cx<'_>, index: usize, p: &Reject, data: &[u8]) -> Result<(), Fault> {
         self.stats.rjt_pdus += 1;
         let Some(bhs) = data.first_chunk::<48>() else {
@@ -157,12 +159,12 @@ impl Session {
         let opcode = Opcode::of(bhs[0]);
         match (opcode, TagUse::of(itt)) {
             (Some(Opcode::TmfRequest), Some(TagUse::Manage)) => self.managed(cx, itt, TmfResponse::Rejected),
-            // That it does not like pings is a sign of life too.
+            // Rejecting a ping also proves that the target is alive.
             (Some(Opcode::NopOut), Some(TagUse::Ping)) => {
                 self.conns[index].ping.take_if(|ping| ping.itt == itt);
                 Ok(())
             }
-            // The answer to a ping of the target that it has no use for any more.
+            // The target rejected the reply to a ping that it is no longer waiting for.
             (Some(Opcode::NopOut), None) if itt.is_reserved() => Ok(()),
             _ => Err(format!(
                 "the target rejected {}: reason {:#04x} ({:?})",
@@ -192,7 +194,7 @@ impl Session {
                 self.actions.push_back(Action::UnitEvent { lun: p.lun, sense: sense.to_vec() });
             }
             AsyncEvent::LogoutRequest => {
-                // Half of the time for what is in flight, half for the logout.
+                // Allow half of the time for the commands in flight, and half for the logout.
                 if self.stage == Stage::Up && self.leave_by.is_none() {
                     self.leave_by = Some(cx.now + seconds(p.parameter3) / 2);
                     self.dismissed = true;
@@ -208,7 +210,8 @@ impl Session {
             }
             AsyncEvent::NegotiationRequest => self.negotiate_again(cx, index),
             AsyncEvent::TasksTerminated if self.params.task_reporting == TaskReporting::FastAbort => {
-                // RFC 7143 4.2.3.4: those that had reached the target are over, and it waits to know that this side knows.
+                // RFC 7143 4.2.3.4: the commands that had reached the target are terminated, and the target waits for an
+                // acknowledgment.
                 self.end_tasks(cx, Some(p.lun), p.sn.exp_cmd_sn);
                 let conn = self.conns[index].id;
                 self.nop_out(conn, Tag::RESERVED, Tag::RESERVED, 0);

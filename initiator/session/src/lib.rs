@@ -1,5 +1,5 @@
-//! The iSCSI initiator's session machine (RFC 7143), the mirror of the target's: one [`Session`] is one session with all of
-//! its connections, or one discovery, without any input or output of its own.
+//! The iSCSI initiator's sans-IO session state machine (RFC 7143), the counterpart of the target's. A [`Session`] is one normal
+//! session with all of its connections, or one discovery session.
 //!
 //! ```text
 //!   submit ─▶ command ─▶ tx ─▶ bytes       bytes ─▶ rx ─┬▶ login ─▶ recover   (up, lost, back, over)
@@ -7,13 +7,14 @@
 //!                └──────── timers: manage (aborts) ◀────┴▶ full, manage, text (everything else)
 //! ```
 //!
-//! Buffers are moved out for an operation and handed back with its completion: what [`Session::take_rx`] and
-//! [`Session::take_tx`] give comes back by [`Session::rx_done`] and [`Session::tx_done`], also after [`Action::Close`].
+//! Buffers are moved out for an operation, and returned on its completion. The batches from [`Session::take_rx`] and
+//! [`Session::take_tx`] come back through [`Session::rx_done`] and [`Session::tx_done`], even after [`Action::Close`].
 //!
 //! Invariants:
 //! * Every [`Action::Connect`] is followed by exactly one [`Action::Close`] of the same connection.
-//! * Every command that was submitted completes exactly once, after its buffers are back, and before [`Action::Ended`].
-//! * Whatever a target sends, the machine holds a bounded amount of memory for it, and says why when it gives up.
+//! * Every submitted command completes exactly once, after its buffers have been returned and before [`Action::Ended`].
+//! * Whatever a target sends, the state machine uses a bounded amount of memory, and reports the reason if it drops the
+//!   connection.
 
 mod api;
 mod command;

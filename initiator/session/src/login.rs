@@ -6,7 +6,7 @@
 //!                            └───── status 0x01xx: elsewhere, 0x02xx, 0x03xx: no ──▶ Action::Close, and what follows
 //! ```
 //!
-//! Either side may spread a text over several PDUs (C bit); the other one answers with empty ones until it is whole.
+//! Either side may split a text across several PDUs (C bit). The other side replies with empty PDUs until the text is complete.
 
 use base::limits::LOGIN_EXCHANGES_MAX;
 use base::{LIFE_FENCED, LIFE_KEY, Life};
@@ -22,35 +22,35 @@ use crate::conn::Phase;
 use crate::tasks::TagUse;
 use crate::{ConnId, Cx, LoginFailure, Purpose, Session, SessionConfig};
 
-/// A login under way.
+/// A login in progress.
 pub(crate) struct Login {
     negotiator: Negotiator,
     auth: InitiatorAuth,
     authenticated: bool,
-    /// The target chose CHAP algorithm 7, and has a response by it.
+    /// Whether the target chose CHAP algorithm 7 (SHA-256), and was sent a response that uses it.
     pub sha256: bool,
     stage: LoginStage,
-    /// Where the last request asked to go.
+    /// The stage to which the last request asked to transit.
     asked: Option<LoginStage>,
     incoming: Accumulator,
     outgoing: Outgoing,
-    /// The request after this text asks to go on to the next stage.
+    /// Whether the request that ends the current text asks to transit to the next stage.
     ready: bool,
     offered: bool,
     exchanges: u32,
     itt: Tag,
     tsih: u16,
-    /// As it was named to the target.
+    /// The incarnation that was declared to the target.
     life: Option<Life>,
 }
 
-/// What a login response leads to.
+/// The next step after a Login Response.
 pub(crate) enum Step {
-    /// Another request.
+    /// Send another request.
     Send,
     /// The connection is in the full feature phase.
     Done,
-    /// The target is there.
+    /// The target redirects to this address, permanently if the flag is set.
     Moved(TargetAddress, bool),
 }
 
@@ -59,7 +59,7 @@ fn protocol(why: impl std::fmt::Display) -> LoginFailure {
 }
 
 impl Login {
-    /// The first connection's, or with `join` (its parameters and TSIH) that of another one.
+    /// Starts the login of the leading connection, or of an additional one if `join` gives the session's parameters and TSIH.
     pub fn new(
         config: &SessionConfig,
         join: Option<(&SessionParams, u16)>,
@@ -94,7 +94,7 @@ impl Login {
             out.pair(LIFE_KEY, life);
         }
         negotiator.set_session_type(session_type);
-        // RFC 7143 13.21: by the leading connection only; the kernel's target insists on it.
+        // RFC 7143 13.21: only the leading connection sends this key. The kernel's target enforces that.
         if join.is_none() {
             out.pair(Key::SessionType.name(), name);
         }
@@ -108,7 +108,7 @@ impl Login {
             asked: None,
             incoming: Accumulator::new(TextLimits::NEGOTIATION),
             outgoing: out.finish(),
-            // With nothing to authenticate by, the first request may ask to go on.
+            // Without credentials, the first request may already ask to transit.
             ready: credentials.initiator.is_none(),
             offered: false,
             exchanges: 0,
@@ -122,7 +122,7 @@ impl Login {
         &self.negotiator
     }
 
-    /// The next request and its text.
+    /// Builds the next request and its text.
     fn request(&mut self, config: &SessionConfig, cid: u16, cmd_sn: Serial) -> (LoginRequest, Vec<u8>) {
         let (data, continues) = self.outgoing.next_segment(RECV_LEN_DEFAULT);
         let data = data.to_vec();
@@ -148,7 +148,7 @@ impl Login {
         (pdu, data)
     }
 
-    /// Takes a response.
+    /// Handles a Login Response.
     fn response(&mut self, cx: &mut Cx<'_>, p: &LoginResponse, data: &[u8]) -> Result<Step, LoginFailure> {
         if p.itt != self.itt {
             return Err(protocol(format!("a Login Response for task {:#010x}", p.itt.0)));
@@ -173,7 +173,7 @@ impl Login {
         }
         let text = self.incoming.push(data, p.continues, Repeats::Refused).map_err(protocol)?;
         if !self.outgoing.is_done() {
-            // The target waits for the rest of a long text.
+            // The target is waiting for the rest of a long text.
             return match text {
                 Some(text) if text.is_empty() && p.transit.is_none() => Ok(Step::Send),
                 _ => Err(protocol("an answer to text that is not complete")),
@@ -183,7 +183,7 @@ impl Login {
         let mut out = TextWriter::new();
         self.take_text(cx, &text, &mut out)?;
         if let Some(next) = p.transit {
-            // What the target says beyond that (keys that nobody knows here) has no answer any more, and needs none.
+            // Any further keys from the target are unknown here. They can no longer be answered, and need no answer.
             if !self.authenticated || !self.negotiator.is_settled() {
                 return Err(protocol(
                     "a stage ended before everything that was proposed in it had an answer",
@@ -204,7 +204,7 @@ impl Login {
         Ok(Step::Send)
     }
 
-    /// What a refusal means. Only who named a life can hear that it was fenced.
+    /// Classifies a rejected login. It can mean fencing only if this login declared an incarnation.
     fn refused(&self, status: LoginStatus, data: &[u8]) -> LoginFailure {
         let text = Text::parse(data.to_vec(), TextLimits::NEGOTIATION, Repeats::Refused);
         let fenced = text.is_ok_and(|text| text.get(LIFE_KEY) == Some(LIFE_FENCED));
@@ -227,14 +227,14 @@ impl Login {
         }
         let progress = self.auth.step(&received.security, cx.entropy, out).map_err(LoginFailure::Auth)?;
         self.authenticated = progress == Progress::Done;
-        // A target that is to prove itself does so in the answer to the last request of the stage.
+        // With mutual CHAP, the target authenticates in its response to the stage's last request.
         self.ready = self.authenticated || text.get(Key::ChapC.name()).is_some();
         self.sha256 |= text.get(Key::ChapA.name()) == Some("7");
         Ok(())
     }
 }
 
-/// RFC 7143 11.13.5 class 1, 13.8.
+/// Parses a redirection (RFC 7143 11.13.5 class 1, 13.8).
 fn moved(status: LoginStatus, data: &[u8]) -> Result<Step, LoginFailure> {
     let text =
         Text::parse(data.to_vec(), TextLimits::NEGOTIATION, Repeats::TargetRecords).map_err(protocol)?;
@@ -250,7 +250,7 @@ fn moved(status: LoginStatus, data: &[u8]) -> Result<Step, LoginFailure> {
     }
 }
 
-/// What a finished login agreed.
+/// The result of a successful login's negotiation.
 pub(crate) struct Agreed {
     pub session: SessionParams,
     pub connection: ConnectionParams,
@@ -260,7 +260,7 @@ pub(crate) struct Agreed {
 }
 
 impl Session {
-    /// The socket is there: the login begins.
+    /// Starts the login on a newly established connection.
     pub(crate) fn begin_login(&mut self, cx: &mut Cx<'_>, conn: ConnId) {
         let itt = TagUse::Login.tag(self.next_job());
         let Some(c) = self.conns.iter_mut().find(|c| c.id == conn && c.phase == Phase::Opening) else {
@@ -286,7 +286,7 @@ impl Session {
         self.send(conn, &Request::Login(pdu), data);
     }
 
-    /// A PDU before the full feature phase.
+    /// Handles a PDU that arrives before the full feature phase.
     pub(crate) fn login_pdu(&mut self, cx: &mut Cx<'_>, conn: ConnId, pdu: &Response, data: &[u8]) {
         let Some(c) = self.conns.iter_mut().find(|c| c.id == conn) else { return };
         let Some(login) = &mut c.login else { return };

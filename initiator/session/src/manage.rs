@@ -1,5 +1,5 @@
-//! Task management (RFC 7143 11.5, 11.6), one function at a time: what the caller asks for, and the way a command that takes
-//! too long is ended.
+//! Task management (RFC 7143 11.5, 11.6), one function at a time: the functions that the caller requests, and the escalation that
+//! terminates a timed-out command.
 //!
 //! ```text
 //!   command too late ─▶ ABORT TASK ──no answer, refused──▶ LOGICAL UNIT RESET ──▶ TARGET WARM RESET ──▶ the session is lost
@@ -7,7 +7,7 @@
 //!                           └─ done: this command is over      └─ those of the unit   └─ all of them
 //! ```
 //!
-//! A function concerns the commands before it (their CmdSN precedes its own); later ones go on.
+//! A function affects only the commands whose CmdSN precedes its own. Later commands continue.
 
 use base::Mono;
 use initiator_scsi::Outcome;
@@ -20,16 +20,16 @@ use crate::session::Stage;
 use crate::tasks::TagUse;
 use crate::{Action, Cx, Session};
 
-/// Who wants a function.
+/// The reason for a task management function.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Origin {
-    /// The caller, with this token.
+    /// The caller requested it, with this token.
     Caller(u64),
-    /// This command is too late.
+    /// This command has timed out.
     Late(Tag),
 }
 
-/// A function to be carried out.
+/// A task management function to execute.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Function {
     function: TmfFunction,
@@ -37,7 +37,7 @@ pub(crate) struct Function {
     origin: Origin,
 }
 
-/// A function that was sent.
+/// A task management function in flight.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct SentTmf {
     what: Function,
@@ -48,8 +48,8 @@ pub(crate) struct SentTmf {
 }
 
 impl Session {
-    /// Runs a task management function on a unit, or on the target. Those that are about one task are not for the caller:
-    /// they are answered as not supported.
+    /// Runs a task management function on a LUN or on the target. Functions that refer to a single task are not available to the
+    /// caller, and complete as not supported.
     pub fn manage(&mut self, cx: &mut Cx<'_>, token: u64, function: TmfFunction, lun: u64) {
         let answer = |response| Action::Managed { token, response };
         if self.stage != Stage::Up {
@@ -70,7 +70,7 @@ impl Session {
         }
         match self.tmfs.pop_front() {
             Some(next) => self.run(cx, next),
-            // Late commands were not looked at while a function was under way.
+            // Timeouts were not checked while a function was in flight.
             None => self.check_late(cx),
         }
     }
@@ -82,7 +82,7 @@ impl Session {
             TmfFunction::TargetWarmReset | TmfFunction::TargetColdReset => times.target_reset,
             _ => times.abort,
         };
-        // ABORT TASK goes where the task went (RFC 7143 11.5.1).
+        // ABORT TASK must use the task's connection (RFC 7143 11.5.1).
         let late = match what.origin {
             Origin::Late(itt) if what.function == TmfFunction::AbortTask => {
                 self.tasks.live(itt).map(|t| (itt, t.conn, t.cmd_sn))
@@ -110,14 +110,14 @@ impl Session {
         self.send(conn, &Request::Tmf(pdu), Vec::new());
     }
 
-    /// Looks for commands that take too long, and has the first of them aborted.
+    /// Checks for timed-out commands, and aborts the earliest one.
     pub(crate) fn check_late(&mut self, cx: &mut Cx<'_>) {
-        // What is late now is looked at when the function is over, or ends with the session.
+        // Commands that time out now are checked after the current function, or end with the session.
         if self.tmf.is_some() || self.stage != Stage::Up {
             self.check_at = Mono::NEVER;
             return;
         }
-        // What was never sent needs no abort.
+        // A command that was never sent needs no abort.
         while let Some(at) = self.waiting.iter().position(|w| w.deadline <= cx.now) {
             let Some(w) = self.waiting.remove(at) else { break };
             let bufs = w.command.data.into_bufs();
@@ -134,12 +134,12 @@ impl Session {
         }
     }
 
-    /// The answer to a function.
+    /// Handles a Task Management Function Response.
     pub(crate) fn managed(&mut self, cx: &mut Cx<'_>, itt: Tag, response: TmfResponse) -> Result<(), Fault> {
         if TagUse::of(itt) != Some(TagUse::Manage) {
             return Err("a Task Management Response that answers nothing".into());
         }
-        // That of a function that was given up comes late, and says nothing that is still asked.
+        // Ignore a late response to a function that has timed out.
         let Some(tmf) = self.tmf.take_if(|e| e.itt == itt) else { return Ok(()) };
         match tmf.what.origin {
             Origin::Caller(token) => {
@@ -171,13 +171,13 @@ impl Session {
         Ok(())
     }
 
-    /// A function was not answered in time.
+    /// Handles the timeout of a task management function.
     pub(crate) fn tmf_late(&mut self, cx: &mut Cx<'_>) -> Result<(), Fault> {
         let Some(tmf) = self.tmf.take() else { return Ok(()) };
         match tmf.what.origin {
             Origin::Caller(token) => {
                 self.actions.push_back(Action::Managed { token, response: None });
-                // A target that waits for a disk of its own answers everything else meanwhile.
+                // Keep the session if other PDUs have arrived, because the target may only be waiting for its own disk.
                 if self.conns.iter().any(|c| c.phase == Phase::Full && c.last_rx > tmf.sent) {
                     self.next_tmf(cx);
                     return Ok(());
@@ -188,12 +188,12 @@ impl Session {
         }
     }
 
-    /// The next stronger function for a command that is too late.
+    /// Escalates to the next stronger function for a timed-out command.
     fn escalate(&mut self, cx: &mut Cx<'_>, what: Function) -> Result<(), Fault> {
         if let Origin::Late(itt) = what.origin
             && self.tasks.live(itt).is_none()
         {
-            // It ended by itself.
+            // The command has completed in the meantime.
             self.next_tmf(cx);
             return Ok(());
         }
@@ -206,7 +206,7 @@ impl Session {
         Ok(())
     }
 
-    /// Completes what a function ended.
+    /// Completes the commands that a function terminated.
     fn ended_by(&mut self, cx: &Cx<'_>, tmf: &SentTmf) {
         let lun = match tmf.what.function {
             TmfFunction::AbortTaskSet | TmfFunction::ClearTaskSet | TmfFunction::LogicalUnitReset => {
@@ -218,7 +218,7 @@ impl Session {
         self.end_tasks(cx, lun, tmf.cmd_sn);
     }
 
-    /// Commands before `cmd_sn`, of one unit or of all, are over without an answer.
+    /// Completes the commands before `cmd_sn`, on one LUN or on all, which were terminated without a response.
     pub(crate) fn end_tasks(&mut self, cx: &Cx<'_>, lun: Option<u64>, cmd_sn: Serial) {
         let concerned = self.tasks.iter().filter(|(_, t)| {
             t.outcome.is_none() && lun.is_none_or(|lun| lun == t.lun) && t.cmd_sn.precedes(cmd_sn)
@@ -229,7 +229,7 @@ impl Session {
         }
     }
 
-    /// The session is lost: nobody answers any more.
+    /// Fails all pending functions, because the session was lost.
     pub(crate) fn drop_tmfs(&mut self) {
         let current = self.tmf.take().map(|e| e.what);
         for what in current.into_iter().chain(std::mem::take(&mut self.tmfs)) {

@@ -1,8 +1,8 @@
-//! How a session comes up, is lost, comes back and ends (RFC 7143 6.3.5, 7.1.5, 7.13, 11.14, 11.15): recovery level 0.
+//! Session establishment, loss, recovery and logout at error recovery level 0 (RFC 7143 6.3.5, 7.1.5, 7.13, 11.14, 11.15).
 //!
-//! Whatever happens to one connection happens to the session: all of its connections are closed, its commands complete as
-//! lost, and a new login with the same ISID and TSIH 0 has the target end what it still has of the old session
-//! (reinstatement). Not every target also ends the tasks of that: whoever sent them has to see to it.
+//! The failure of one connection fails the session: all of its connections are closed, and its commands complete as lost. A new
+//! login with the same ISID and TSIH 0 then makes the target discard the old session (reinstatement). Not every target also
+//! terminates the old session's tasks, so their submitter must take care of them.
 
 use std::time::Duration;
 
@@ -24,26 +24,27 @@ use crate::tasks::TagUse;
 use crate::tx::Format;
 use crate::{Action, ConnId, Cx, End, LoginFailure, Session};
 
-/// Redirections in a row; more are a loop.
+/// The maximum number of consecutive redirections. More count as a loop.
 const REDIRECTS_MAX: u32 = 8;
-/// A session that was up for so long was well.
+/// A session that was up for this long counts as healthy.
 const WELL: Duration = Duration::from_millis(500);
-/// For so long after its loss its pauses do not grow: a cluster moves a target within that.
+/// For this long after a healthy session is lost, the retry delay does not grow, because a cluster fails a target over within
+/// that time.
 const EAGER: Duration = Duration::from_secs(2);
 
 impl Session {
-    /// It is not; `why` in the system's words.
+    /// Reports that a connection attempt failed, with the system's error message `why`.
     pub fn connect_failed(&mut self, cx: &mut Cx<'_>, conn: ConnId, why: &str) {
         let portal = self.current.to_string();
         self.login_failed(cx, conn, LoginFailure::Connect { portal, why: why.to_owned() });
     }
 
-    /// The socket failed; [`Action::Close`] follows.
+    /// Reports that the socket failed. [`Action::Close`] follows.
     pub fn conn_failed(&mut self, cx: &mut Cx<'_>, conn: ConnId, why: &str) {
         self.conn_lost(cx, conn, why, LoginFailure::Lost);
     }
 
-    /// The connection is over.
+    /// Closes a connection.
     fn close(&mut self, conn: ConnId) {
         let Some(c) = self.conns.iter_mut().find(|c| c.id == conn && c.phase != Phase::Dead) else { return };
         c.phase = Phase::Dead;
@@ -60,7 +61,7 @@ impl Session {
         self.reap();
     }
 
-    /// A connection is in the full feature phase.
+    /// Handles a connection that has reached the full feature phase.
     pub(crate) fn logged_in(&mut self, cx: &mut Cx<'_>, conn: ConnId, agreed: Agreed, sn: TargetNumbers) {
         let Some(c) = self.conns.iter_mut().find(|c| c.id == conn) else { return };
         c.phase = Phase::Full;
@@ -93,7 +94,7 @@ impl Session {
         self.join(cx);
     }
 
-    /// Opens the next connection of the session, where there may be one.
+    /// Opens the session's next connection, if another one is allowed.
     pub(crate) fn join(&mut self, cx: &mut Cx<'_>) {
         self.join_at = Mono::NEVER;
         let there = self.conns.iter().filter(|c| c.phase != Phase::Dead).count();
@@ -102,7 +103,7 @@ impl Session {
         }
     }
 
-    /// RFC 7143 11.13.5 class 1: the same login, elsewhere.
+    /// Repeats the login at another address (RFC 7143 11.13.5 class 1).
     pub(crate) fn redirected(&mut self, cx: &mut Cx<'_>, conn: ConnId, to: TargetAddress, permanent: bool) {
         if !self.conns.iter().any(|c| c.id == conn && c.leading) {
             let why = format!("another connection of the session was sent to {to}");
@@ -124,7 +125,7 @@ impl Session {
         self.open(cx, true);
     }
 
-    /// A connection did not come to the full feature phase.
+    /// Handles a connection that failed before the full feature phase.
     pub(crate) fn login_failed(&mut self, cx: &mut Cx<'_>, conn: ConnId, failure: LoginFailure) {
         let Some(c) = self.conns.iter().find(|c| c.id == conn && c.phase != Phase::Dead) else { return };
         let leading = c.leading;
@@ -132,7 +133,7 @@ impl Session {
         self.close(conn);
         self.reap();
         if matches!(failure, LoginFailure::Fenced(_)) {
-            // Whichever connection heard it: no login of this life will ever be let in again.
+            // Whichever connection received this, no login of this incarnation will ever be admitted again.
             self.why = Some(failure.to_string());
             self.finish_all(End::Failed(failure));
             return;
@@ -151,7 +152,7 @@ impl Session {
             LoginFailure::Auth(_) | LoginFailure::Protocol(_) | LoginFailure::Fenced(_) => false,
         };
         if !leading {
-            // The session goes on with the connections that it has.
+            // The session continues with its existing connections.
             if again {
                 self.join_at = cx.now + self.config.timeouts.retry.1;
             } else {
@@ -172,8 +173,9 @@ impl Session {
         }
     }
 
-    /// tgt takes CHAP algorithm 7 for SHA1 (it is SHA-256), and calls the right response an initiator error. Where others may be
-    /// used, they are from now on; whoever could provoke that could have chosen them from the list in the first place.
+    /// Works around tgt, which treats CHAP algorithm 7 as SHA1 (it is SHA-256), and rejects the correct response as an initiator
+    /// error. If other algorithms are allowed, only those are offered from now on. This enables no new downgrade, because a peer
+    /// that can provoke it could have chosen them from the list anyway.
     fn forgo_sha256(&mut self) -> bool {
         let algorithms = &mut self.config.credentials.algorithms;
         if algorithms.is_empty() {
@@ -187,12 +189,13 @@ impl Session {
         true
     }
 
-    /// For how long it is lost, while its target may be on the way to another machine.
+    /// Returns how long the session has been down, while its target may still be failing over to another host.
     pub(crate) fn eager(&self, now: Mono) -> Option<Duration> {
         self.lost_at.map(|at| now.since(at)).filter(|since| *since < EAGER)
     }
 
-    /// Waits before the next attempt: longer each time, and not in step with others who lost the same target.
+    /// Schedules the next attempt with exponential backoff. Jitter avoids retrying in step with other initiators that lost the
+    /// same target.
     fn pause(&mut self, cx: &mut Cx<'_>) {
         let (first, longest) = self.config.timeouts.retry;
         let ns = u64::try_from(self.pause.as_nanos()).unwrap_or(u64::MAX);
@@ -206,7 +209,8 @@ impl Session {
         self.redirects = 0;
     }
 
-    /// A connection failed, or the target broke the protocol on it. `in_login` is what that is before the full feature phase.
+    /// Handles a failed connection, or a protocol violation on it. `in_login` is the failure to report before the full feature
+    /// phase.
     pub(crate) fn conn_lost(&mut self, cx: &mut Cx<'_>, conn: ConnId, why: &str, in_login: LoginFailure) {
         let Some(c) = self.conns.iter().find(|c| c.id == conn && c.phase != Phase::Dead) else { return };
         if c.phase != Phase::Full {
@@ -219,14 +223,14 @@ impl Session {
         }
     }
 
-    /// The session is lost; it comes back.
+    /// Handles the loss of the session, and starts its recovery.
     pub(crate) fn session_lost(&mut self, cx: &mut Cx<'_>, why: String) {
         if self.is_discovery() {
             self.discovery_lost(cx, LoginFailure::Lost);
             return;
         }
         if cx.now.since(self.up_since) > WELL.min(self.config.timeouts.retry.1) {
-            // It had been well: this is no failure of the last way back.
+            // The session was healthy, so this is a new failure and not a failed recovery.
             self.pause = self.config.timeouts.retry.0 / 2;
             self.lost_at = Some(cx.now);
         }
@@ -238,7 +242,7 @@ impl Session {
         self.pause(cx);
     }
 
-    /// A discovery that was cut off is tried like a first login.
+    /// Retries an interrupted discovery like an initial login.
     pub(crate) fn discovery_lost(&mut self, cx: &mut Cx<'_>, failure: LoginFailure) {
         self.close_all();
         self.drop_commands();
@@ -250,7 +254,7 @@ impl Session {
         }
     }
 
-    /// Ends every command and function, and what belongs to the session that was.
+    /// Completes every command and task management function as lost, and resets the old session's state.
     fn drop_commands(&mut self) {
         let tags: Vec<_> = self.tasks.iter().map(|(tag, task)| (tag, task.sent)).collect();
         for (tag, sent) in tags {
@@ -285,7 +289,7 @@ impl Session {
         self.idle();
     }
 
-    /// No command is in flight, or with the engine.
+    /// Runs the steps that wait until no command is in flight or has buffers with the engine.
     pub(crate) fn idle(&mut self) {
         if !self.tasks.is_empty() {
             return;
@@ -294,12 +298,12 @@ impl Session {
             self.actions.push_back(Action::Ended(end));
         }
         if let Some(by) = &mut self.leave_by {
-            // Now: the next tick does it.
+            // Make the next tick log out immediately.
             *by = Mono::ZERO;
         }
     }
 
-    /// Logs out. [`Action::Ended`] follows within the logout time whatever the target does.
+    /// Logs out. [`Action::Ended`] follows within the logout timeout, whatever the target does.
     pub fn logout(&mut self, cx: &mut Cx<'_>) {
         if self.for_good || self.stage == Stage::Over {
             return;
@@ -312,7 +316,7 @@ impl Session {
         }
     }
 
-    /// Sends the logout of the whole session.
+    /// Sends the Logout Request that closes the whole session.
     pub(crate) fn leave(&mut self, cx: &mut Cx<'_>) {
         let Some(conn) = self.first_up() else { return };
         self.leave_by = None;
@@ -326,7 +330,7 @@ impl Session {
         self.send(conn, &Request::Logout(pdu), Vec::new());
     }
 
-    /// The answer to it.
+    /// Handles the Logout Response.
     pub(crate) fn logged_out(&mut self, cx: &mut Cx<'_>, p: &LogoutResponsePdu) -> Result<(), Fault> {
         self.stats.logout_rsp_pdus += 1;
         if self.stage != Stage::LoggingOut || TagUse::of(p.itt) != Some(TagUse::Logout) {

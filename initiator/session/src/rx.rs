@@ -1,12 +1,12 @@
-//! The receive path: bytes into PDUs (RFC 7143 11.2).
+//! The receive path, which parses bytes into PDUs (RFC 7143 11.2).
 //!
 //! ```text
 //!   Header ──BHS, digest──▶ Data ──all of the segment──▶ Trailer ──padding, digest──▶ on_pdu, Header
 //!     └────────no data segment───────────────────────────────────────────────────────▲
 //! ```
 //!
-//! Data of a read go into the command's buffers: small ones by a copy out of the staging buffer, the rest of a large segment by
-//! the receive itself.
+//! Read data goes into the command's buffers. Small amounts are copied from the staging buffer, and the rest of a large segment
+//! is received there directly.
 
 use block::Buf;
 use block::RxBatch;
@@ -19,10 +19,10 @@ use crate::conn::Phase;
 use crate::tasks::Room;
 use crate::{ConnId, Cx, LoginFailure, Session};
 
-/// What is left of a data segment for it to be received in place.
+/// The minimum remainder of a data segment that is received directly into the command's buffer.
 const DIRECT_MIN: u32 = 16 * 1024;
 
-/// Why a connection is given up, in words for a log.
+/// The reason for dropping a connection, for the log.
 pub(crate) type Fault = std::borrow::Cow<'static, str>;
 
 /// Where a data segment goes.
@@ -43,12 +43,12 @@ enum Stage {
     Trailer,
 }
 
-/// See the module.
+/// A connection's receive state.
 #[derive(Default)]
 pub(crate) struct Rx {
     staging: Staging,
     pub out: bool,
-    /// A command's buffer is out.
+    /// The command buffer that is lent to the pending receive.
     direct: Option<(Tag, Room)>,
     stage: Stage,
     frame: Option<(Frame, Response)>,
@@ -59,7 +59,7 @@ pub(crate) struct Rx {
 }
 
 impl Session {
-    /// Where the next bytes go. None while a receive is out or the connection must not be read.
+    /// Returns the buffers for the next receive, or `None` if a receive is pending or the connection must not be read.
     pub fn take_rx(&mut self, cx: &mut Cx<'_>, conn: ConnId) -> Option<RxBatch> {
         let c = self.conns.iter_mut().find(|c| c.id == conn)?;
         if c.rx.out || !matches!(c.phase, Phase::Login | Phase::Full) {
@@ -80,7 +80,7 @@ impl Session {
         Some(RxBatch { direct, staging })
     }
 
-    /// Takes back what [`Session::take_rx`] gave, with `n` bytes in it; 0 is the end of the stream.
+    /// Returns a batch from [`Session::take_rx`] with `n` received bytes. 0 means the end of the stream.
     pub fn rx_done(&mut self, cx: &mut Cx<'_>, conn: ConnId, batch: RxBatch, n: usize) {
         let Some(c) = self.conns.iter_mut().find(|c| c.id == conn) else { return };
         if !c.rx.out {
@@ -109,7 +109,7 @@ impl Session {
         }
     }
 
-    /// A command's buffer is back, with the first of `n` bytes in it: gives how many those are.
+    /// Returns a command's buffer after a receive of `n` bytes. The result is how many of them went into that buffer.
     fn direct_done(&mut self, conn: ConnId, buf: Buf, n: usize) -> usize {
         let Some(c) = self.conns.iter_mut().find(|c| c.id == conn) else { return 0 };
         let Some((itt, room)) = c.rx.direct.take() else { return 0 };
@@ -131,7 +131,7 @@ impl Session {
         got
     }
 
-    /// Looks at everything that was received.
+    /// Processes all received bytes.
     fn pump(&mut self, cx: &mut Cx<'_>, conn: ConnId) -> Result<(), Fault> {
         loop {
             let Some(index) = self.conns.iter().position(|c| c.id == conn) else { return Ok(()) };
@@ -157,9 +157,9 @@ impl Session {
         let digested = conn.params.header_digest == DigestKind::Crc32c && conn.phase == Phase::Full;
         let digest = if digested { DIGEST_LEN } else { 0 };
         let Some(header) = bytes.get(..BHS_LEN + digest) else { return Ok(false) };
-        // No target sends additional header segments: what would be there is not waited for.
+        // No target sends additional header segments, so they are not read.
         if digest > 0 && iscsi::digest::header(bhs, &[]) != header[BHS_LEN..] {
-            // The length cannot be trusted either: there is no next PDU to go on with (RFC 7143 7.8).
+            // The length cannot be trusted either, so the next PDU cannot be located (RFC 7143 7.8).
             self.stats.digest_errors += 1;
             return Err("header digest error".into());
         }
@@ -233,7 +233,7 @@ impl Session {
             if digest {
                 rx.crc.update(&trailer[..pad]);
                 if rx.crc.finish() != trailer[pad..] {
-                    // RFC 7143 7.8 with recovery level 0: the session is recovered.
+                    // At error recovery level 0, this requires session recovery (RFC 7143 7.8).
                     self.stats.digest_errors += 1;
                     return Err("data digest error".into());
                 }
@@ -244,7 +244,7 @@ impl Session {
         Ok(true)
     }
 
-    /// A whole PDU is here.
+    /// Dispatches a completely received PDU.
     #[inline]
     fn on_pdu(&mut self, cx: &mut Cx<'_>, index: usize) -> Result<(), Fault> {
         let conn = &mut self.conns[index];
@@ -263,7 +263,7 @@ impl Session {
             self.login_pdu(cx, id, &pdu, &data);
             Ok(())
         };
-        // The memory is used again, unless a long text made it large.
+        // Reuse the memory, unless a long text has made it large.
         if let Some(conn) = self.conns.iter_mut().find(|c| c.id == id)
             && data.capacity() <= DIRECT_MIN as usize
         {

@@ -1,4 +1,4 @@
-//! The machine's own state and the calls of the engine; the rules live in the modules beside it.
+//! The session's state and its main entry points for the engine. The protocol logic is in the sibling modules.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -18,7 +18,7 @@ use crate::{Action, ConnId, Cx, End, Info, Purpose, SessionConfig, State, Stats,
 /// Batches that are kept for reuse.
 const SPARE_BATCHES: usize = 8;
 
-/// Where the session is in its life (RFC 7143 8.3 with the ways back of level 0).
+/// A session's state (RFC 7143 8.3, with the recovery transitions of error recovery level 0).
 ///
 /// ```text
 ///   Opening ──login──▶ Up ──connection lost, target's wish──▶ Pausing ──time──▶ Opening
@@ -26,26 +26,26 @@ const SPARE_BATCHES: usize = 8;
 /// ```
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Stage {
-    /// The leading connection is on its way.
+    /// The leading connection is connecting or logging in.
     Opening,
-    /// Between two attempts.
+    /// Waiting between two attempts.
     Pausing,
     /// Full feature phase.
     Up,
     /// A logout was sent.
     LoggingOut,
-    /// Nothing more happens but the end of what is with the engine.
+    /// The session has ended, and only waits for the engine to return its buffers.
     Over,
 }
 
-/// A command that the target has no room for.
+/// A command that is waiting for space in the command window.
 pub(crate) struct Waiting {
     pub token: u64,
     pub command: Command,
     pub deadline: Mono,
 }
 
-/// See the crate.
+/// The sans-IO state machine of one iSCSI initiator session and its connections.
 pub struct Session {
     pub(crate) config: SessionConfig,
     pub(crate) actions: VecDeque<Action>,
@@ -62,45 +62,45 @@ pub struct Session {
     pub(crate) tsih: u16,
     pub(crate) target_alias: Option<String>,
     pub(crate) portal_group: Option<u16>,
-    /// Where connections go.
+    /// The address to which connections are currently made.
     pub(crate) current: TargetAddress,
 
-    /// No command has a deadline before.
+    /// No command's deadline is earlier than this.
     pub(crate) check_at: Mono,
-    /// Task management: what is under way, and what waits for it.
+    /// The task management function in flight (`tmf`), and those queued behind it (`tmfs`).
     pub(crate) tmf: Option<SentTmf>,
     pub(crate) tmfs: VecDeque<Function>,
     pub(crate) exchange: Option<Exchange>,
 
-    /// It was up once.
+    /// Whether the session has ever been up.
     pub(crate) was_up: bool,
     pub(crate) up_since: Mono,
     pub(crate) attempts: u32,
     pub(crate) redirects: u32,
     pub(crate) pause: Duration,
-    /// When it was lost after it had been well.
+    /// The time at which the session was last lost after being healthy.
     pub(crate) lost_at: Option<Mono>,
     /// When the next attempt is due, while pausing.
     pub(crate) retry_at: Mono,
-    /// Not before: the target's wish.
+    /// The earliest time for the next attempt, as requested by the target.
     pub(crate) wait_until: Mono,
     pub(crate) replacement_at: Mono,
-    /// Another connection of the session is tried again.
+    /// The time at which an additional connection is retried.
     pub(crate) join_at: Mono,
-    /// More connections than these are not tried.
+    /// The maximum number of connections to attempt.
     pub(crate) joins_max: u16,
-    /// The target asked for a logout: no new commands, and a logout at the latest then.
+    /// If the target requested a logout, the deadline for sending it. No new commands are sent until then.
     pub(crate) leave_by: Option<Mono>,
-    /// The target sent this side away, or dropped it.
+    /// Whether the target requested a logout or dropped the session.
     pub(crate) dismissed: bool,
-    /// The logout is this side's wish, and the session's end.
+    /// Whether this side requested the logout, which then ends the session.
     pub(crate) for_good: bool,
     pub(crate) logout_by: Mono,
     pub(crate) end: Option<End>,
-    /// Why it is not logged in.
+    /// The reason why the session is not logged in.
     pub(crate) why: Option<String>,
 
-    /// The last connection that was asked for has less than a login's time to come about.
+    /// Whether the last connection attempt has a shorter timeout than a login.
     is_brief: bool,
     next_conn: u32,
     next_cid: u16,
@@ -109,9 +109,9 @@ pub struct Session {
 }
 
 impl Session {
-    /// A session that begins to log in: the first [`Action::Connect`] is there.
+    /// Creates a session and starts its login. The first [`Action::Connect`] is already queued.
     pub fn new(cx: &mut Cx<'_>, mut config: SessionConfig) -> Self {
-        // Lost connections and lost PDUs are answered by a new session: no more is promised.
+        // Lost connections and PDUs are handled by session recovery, so offer no higher level.
         config.settings.session.error_recovery_level = 0;
         let mut session = Session {
             commands_max: config.commands_max.clamp(1, COMMANDS_MAX) as usize,
@@ -160,13 +160,14 @@ impl Session {
         session
     }
 
-    /// Asks for a connection.
+    /// Asks the engine for a new connection.
     pub(crate) fn open(&mut self, cx: &Cx<'_>, leading: bool) {
         let id = ConnId(self.next_conn);
         self.next_conn = self.next_conn.wrapping_add(1);
         self.next_cid = if leading { 0 } else { self.next_cid.wrapping_add(1) };
         let login = self.config.timeouts.login;
-        // TCP sends a SYN again only after a second, and this one may go to the machine that had the address before.
+        // Use a short timeout, because TCP retransmits a SYN only after a second, and this one may go to the host that previously
+        // had the address.
         let brief = self
             .eager(cx.now)
             .filter(|_| leading)
@@ -177,13 +178,13 @@ impl Session {
         self.actions.push_back(Action::Connect { conn: id, to: self.current.clone() });
     }
 
-    /// The next thing to do.
+    /// Takes the next action for the engine.
     #[inline]
     pub fn poll_action(&mut self) -> Option<Action> {
         self.actions.pop_front()
     }
 
-    /// The connection that [`Action::Connect`] asked for is there.
+    /// Reports that the connection requested by [`Action::Connect`] is established.
     pub fn connected(&mut self, cx: &mut Cx<'_>, conn: ConnId) {
         if let Some(c) = self.conns.iter_mut().find(|c| c.id == conn && self.is_brief) {
             c.login_by = cx.now + self.config.timeouts.login;
@@ -191,7 +192,8 @@ impl Session {
         self.begin_login(cx, conn);
     }
 
-    /// PDUs that are ready, up to about `max_segments` pieces and `max_bytes`. None while a send is out or nothing is ready.
+    /// Returns a batch of ready PDUs, limited to about `max_segments` segments and `max_bytes`. Returns `None` if a send is in
+    /// flight or nothing is ready.
     pub fn take_tx(
         &mut self,
         _cx: &mut Cx<'_>,
@@ -213,7 +215,7 @@ impl Session {
         batch
     }
 
-    /// Takes back what [`Session::take_tx`] gave, with its first `n` bytes sent.
+    /// Returns a batch from [`Session::take_tx`], of which the first `n` bytes were sent.
     pub fn tx_done(&mut self, cx: &mut Cx<'_>, conn: ConnId, batch: TxBatch, n: usize) {
         let Some(c) = self.conns.iter_mut().find(|c| c.id == conn && c.tx.out) else { return };
         self.stats.tx_bytes += n as u64;
@@ -221,7 +223,7 @@ impl Session {
             c.last_tx = cx.now;
         }
         let dead = c.phase == Phase::Dead;
-        // Of a dead connection nothing more is sent: its buffers go home whatever was.
+        // A dead connection sends nothing more, so return its buffers however much was sent.
         let n = if dead { usize::MAX } else { n };
         if let Some(batch) = c.tx.done(batch, n) {
             if std::mem::take(&mut c.tx.ping)
@@ -238,7 +240,7 @@ impl Session {
         }
     }
 
-    /// Gives the buffers of a batch back to their commands, and keeps the batch.
+    /// Returns a batch's buffers to their commands, and keeps the batch for reuse.
     pub(crate) fn bring_home(&mut self, conn: ConnId, mut batch: TxBatch) {
         let Some(c) = self.conns.iter_mut().find(|c| c.id == conn) else { return };
         if !batch.bufs.is_empty() {
@@ -265,18 +267,18 @@ impl Session {
         }
     }
 
-    /// Forgets connections that are over.
+    /// Removes the dead connections whose batches have all been returned.
     pub(crate) fn reap(&mut self) {
         self.conns.retain(|c| !c.is_gone());
     }
 
-    /// A number for the tag of something that is no SCSI command.
+    /// Returns a number for the tag of a task that is not a SCSI command.
     pub(crate) fn next_job(&mut self) -> u16 {
         self.next_job = self.next_job.wrapping_add(1);
         self.next_job
     }
 
-    /// The session's first connection, or the oldest one that is up.
+    /// Returns the oldest connection in the full feature phase.
     pub(crate) fn first_up(&self) -> Option<ConnId> {
         self.conns.iter().find(|c| c.phase == Phase::Full).map(|c| c.id)
     }
@@ -285,7 +287,7 @@ impl Session {
         self.config.purpose == Purpose::Discovery
     }
 
-    /// As management shows it.
+    /// Returns the session's status.
     pub fn info(&self) -> Info {
         let state = match self.stage {
             Stage::Up => State::LoggedIn,

@@ -1,7 +1,7 @@
-//! The commands in flight, found by their initiator task tag.
+//! The commands in flight, indexed by their initiator task tag.
 //!
-//! A tag is a slot's number and its generation, so that an answer to a command that is over finds nothing. Tags with the top
-//! bit of the lower half set belong to everything that is no SCSI command ([`TagUse`]).
+//! A tag consists of a slot index and a generation, so that a response to a completed command matches nothing. Tags with the top
+//! bit of the lower half set belong to tasks other than SCSI commands ([`TagUse`]).
 
 use base::Mono;
 use block::{Buf, Bufs};
@@ -12,16 +12,16 @@ use smallvec::SmallVec;
 
 use crate::ConnId;
 
-/// Commands in flight of one session, whatever is configured.
+/// The hard limit for a session's commands in flight, regardless of its configuration.
 pub(crate) const COMMANDS_MAX: u32 = 4096;
-/// Pieces of one transfer that came ahead of their turn (DataSequenceInOrder=No).
+/// The maximum number of out-of-order pieces in one transfer (DataSequenceInOrder=No).
 const PIECES_MAX: usize = 1024;
 
 const JOB_BIT: u32 = 0x8000;
 
 const _: () = assert!(COMMANDS_MAX <= JOB_BIT);
 
-/// What a tag that belongs to no SCSI command is for.
+/// The purpose of a tag that does not belong to a SCSI command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum TagUse {
     Login = 0,
@@ -32,19 +32,19 @@ pub(crate) enum TagUse {
 }
 
 impl TagUse {
-    /// The tag of its `n`-th use.
+    /// Returns the tag for the `n`-th task of this kind.
     pub fn tag(self, n: u16) -> Tag {
         Tag(u32::from(n) << 16 | JOB_BIT | self as u32)
     }
 
-    /// Whose tag it is; none for that of a SCSI command.
+    /// Returns a tag's purpose, or `None` if it belongs to a SCSI command.
     pub fn of(tag: Tag) -> Option<TagUse> {
         let jobs = [TagUse::Login, TagUse::Logout, TagUse::Ping, TagUse::Manage, TagUse::Text];
         jobs.into_iter().find(|&job| tag.0 & 0xffff == JOB_BIT | job as u32)
     }
 }
 
-/// Which way a command's data goes.
+/// The direction of a command's data.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Direction {
     None,
@@ -52,11 +52,11 @@ pub(crate) enum Direction {
     Out,
 }
 
-/// A buffer of a command: where it ends in the transfer, and where it is.
+/// A command buffer's end offset within the transfer, and its current location.
 #[derive(Clone, Copy, Debug)]
 struct Place {
     end: u32,
-    /// 0: with the command; otherwise its number in a send, plus 1.
+    /// 0 if the command holds the buffer. Otherwise its index in a send batch, plus 1.
     lent: u32,
 }
 
@@ -67,31 +67,32 @@ pub(crate) struct Task {
     pub lun: u64,
     pub cdb: [u8; 16],
     pub direction: Direction,
-    /// Bytes of its data.
+    /// The size of the command's data in bytes.
     pub total: u32,
     bufs: Bufs,
     places: SmallVec<[Place; 2]>,
-    /// Buffers that are with the engine.
+    /// The number of buffers that are lent to the engine.
     pub lent: u32,
     pub conn: ConnId,
     pub cmd_sn: Serial,
     pub deadline: Mono,
-    /// Some of it is in a batch that the engine took.
+    /// Whether any part of the command is in a batch that the engine has taken.
     pub sent: bool,
     /// Next DataSN or R2TSN.
     pub data_sn: Serial,
-    /// Data-In: received from the first byte on without a gap. Data-Out: where the next R2T may begin.
+    /// For Data-In, the number of bytes received contiguously from the start. For Data-Out, the lowest offset that the next R2T
+    /// may request.
     pub upto: u32,
-    /// Received beyond a gap.
+    /// The ranges received beyond a gap.
     ahead: Vec<(u32, u32)>,
-    /// R2Ts that are not served.
+    /// The number of outstanding R2Ts.
     pub r2ts: u16,
-    /// It is over, and waits for its buffers.
+    /// Set once the command has ended and is only waiting for its buffers.
     pub outcome: Option<Outcome>,
 }
 
 impl Task {
-    /// None where the data is longer than a command can say.
+    /// Creates a task. Returns the command as the error if its data length does not fit in 32 bits.
     pub fn new(
         token: u64,
         command: Command,
@@ -139,8 +140,8 @@ impl Task {
         self.bufs
     }
 
-    /// The buffer that holds the byte at `at`, where that is in it, and the bytes from there to its end. The transfer goes on
-    /// beyond `at`.
+    /// Finds the byte at `at`, which must be within the transfer. Returns its buffer's index, its offset in that buffer, and the
+    /// number of bytes from there to the buffer's end.
     #[inline]
     fn locate(&self, at: u32) -> Option<(usize, usize, usize)> {
         let slot =
@@ -150,7 +151,7 @@ impl Task {
         Some((slot, (at - begin) as usize, (end - at) as usize))
     }
 
-    /// Puts received bytes where they belong.
+    /// Copies received bytes into the command's buffers at offset `at`.
     #[inline]
     pub fn store(&mut self, mut at: u32, mut bytes: &[u8]) {
         while !bytes.is_empty() {
@@ -164,8 +165,8 @@ impl Task {
         }
     }
 
-    /// Lends the memory for the `left` bytes from `at` on, as far as it is one buffer and at least `worth` bytes. Gives its
-    /// slot and the view that it had.
+    /// Lends the memory for the `left` bytes at `at`, up to the end of one buffer, if that is at least `worth` bytes. Also
+    /// returns the buffer's slot and original view.
     pub fn lend_room(&mut self, at: u32, left: u32, worth: u32) -> Option<(Buf, Room)> {
         let (slot, offset, room) = self.locate(at)?;
         let n = room.min(left as usize);
@@ -179,7 +180,7 @@ impl Task {
         Some((buf, room))
     }
 
-    /// Takes back what [`Task::lend_room`] gave.
+    /// Takes back a buffer that [`Task::lend_room`] lent.
     pub fn return_room(&mut self, mut buf: Buf, room: Room) {
         buf.widen();
         buf.narrow(room.view.0..room.view.1);
@@ -187,8 +188,8 @@ impl Task {
         self.lent -= 1;
     }
 
-    /// Where the byte at `at` is in a send's buffers, and how many follow it there. `moved` is told of a buffer that has to go
-    /// there first, with its slot, and gives its number.
+    /// Locates the byte at `at` in a send's buffers, and returns how many bytes follow it in that buffer. If the buffer is not in
+    /// the send yet, `moved` receives it with its slot, and returns its index there.
     #[inline]
     pub fn lend_data(
         &mut self,
@@ -212,7 +213,8 @@ impl Task {
         self.lent -= 1;
     }
 
-    /// Data-In of `from..to` is complete. False where it overlaps what came before, or too many pieces are apart.
+    /// Records that the Data-In for `from..to` is complete. Returns false if it overlaps earlier data, or if too many pieces are
+    /// out of order.
     pub fn cover(&mut self, from: u32, to: u32) -> bool {
         if from == self.upto {
             self.upto = to;
@@ -229,7 +231,7 @@ impl Task {
     }
 }
 
-/// A buffer that a receive goes into.
+/// Identifies a buffer that is lent to a receive.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Room {
     slot: usize,
@@ -242,7 +244,7 @@ struct Slot {
     task: Option<Task>,
 }
 
-/// See the module.
+/// The table of commands in flight.
 #[derive(Default)]
 pub(crate) struct Tasks {
     slots: Vec<Slot>,
@@ -250,7 +252,7 @@ pub(crate) struct Tasks {
 }
 
 impl Tasks {
-    /// Commands that are not completed.
+    /// Returns the number of commands that have not completed.
     #[inline]
     pub fn len(&self) -> usize {
         self.slots.len() - self.free.len()
@@ -260,7 +262,7 @@ impl Tasks {
         self.len() == 0
     }
 
-    /// The caller keeps below [`COMMANDS_MAX`].
+    /// Adds a task and returns its tag. The caller must stay below [`COMMANDS_MAX`].
     pub fn insert(&mut self, task: Task) -> Tag {
         let index = self.free.pop().unwrap_or_else(|| {
             self.slots.push(Slot::default());
@@ -277,7 +279,7 @@ impl Tasks {
         if u32::from(slot.generation) == tag.0 >> 16 { slot.task.as_mut() } else { None }
     }
 
-    /// One that has not ended.
+    /// Returns the task with this tag, unless it already has an outcome.
     #[inline]
     pub fn live(&mut self, tag: Tag) -> Option<&mut Task> {
         self.get_mut(tag).filter(|t| t.outcome.is_none())
@@ -293,7 +295,7 @@ impl Tasks {
         slot.task.take()
     }
 
-    /// All of them with their tags, those that wait for buffers too.
+    /// Returns all tasks with their tags, including those that only wait for their buffers.
     pub fn iter(&self) -> impl Iterator<Item = (Tag, &Task)> {
         self.slots.iter().enumerate().filter_map(|(index, slot)| {
             let tag = Tag(u32::from(slot.generation) << 16 | index as u32);

@@ -1,5 +1,5 @@
-//! Text requests in the full feature phase (RFC 7143 11.10, 11.11, appendix C): SendTargets, and what a target wants
-//! negotiated again.
+//! Text requests in the full feature phase (RFC 7143 11.10, 11.11, appendix C): SendTargets, and renegotiation at the target's
+//! request.
 
 use base::Mono;
 use iscsi::discovery::parse_records;
@@ -14,10 +14,10 @@ use crate::tasks::TagUse;
 use crate::tx::Format;
 use crate::{Action, ConnId, Cx, Session};
 
-/// Responses of one exchange: the longest text that is taken, in pieces of 512 bytes.
+/// The maximum number of responses in one exchange: the longest accepted text, in pieces of 512 bytes.
 const RESPONSES_MAX: u32 = 32 * 1024;
 
-/// A text exchange under way.
+/// A text exchange in progress.
 pub(crate) struct Exchange {
     conn: ConnId,
     itt: Tag,
@@ -28,14 +28,15 @@ pub(crate) struct Exchange {
 }
 
 impl Session {
-    /// Asks for every target.
+    /// Sends SendTargets=All.
     pub(crate) fn discover(&mut self, cx: &mut Cx<'_>, conn: ConnId) {
         let mut out = TextWriter::new();
         out.pair(Key::SendTargets.name(), "All");
         self.ask(cx, conn, true, &out);
     }
 
-    /// RFC 7143 11.9.1 event 4: this side has nothing new to say, and says what holds.
+    /// Handles a negotiation request (RFC 7143 11.9.1 event 4). This side has nothing to change, so it restates the current
+    /// value.
     pub(crate) fn negotiate_again(&mut self, cx: &mut Cx<'_>, index: usize) {
         if self.exchange.is_some() {
             return;
@@ -76,7 +77,7 @@ impl Session {
         self.send(conn, &Request::Text(pdu), data);
     }
 
-    /// A piece of the answer, or its end.
+    /// Handles a Text Response, which may be only a part of the reply.
     pub(crate) fn text_response(
         &mut self,
         cx: &mut Cx<'_>,
@@ -93,7 +94,7 @@ impl Session {
         if exchange.responses > RESPONSES_MAX {
             return Err("a text without end".into());
         }
-        // Targets of RFC 3720's time end every piece of a long answer like a whole one, without the C bit.
+        // Targets from the RFC 3720 era send each piece of a long reply like a complete one, without the C bit.
         let repeats = if exchange.discovery { Repeats::TargetRecords } else { Repeats::Refused };
         let text = exchange.incoming.push(data, !p.final_, repeats).map_err(|error| error.to_string())?;
         let Some(text) = text else {

@@ -1,4 +1,4 @@
-//! Time: what is due, and when.
+//! The session's timers.
 
 use base::Mono;
 use iscsi::pdu::Tag;
@@ -8,12 +8,12 @@ use crate::session::Stage;
 use crate::tasks::TagUse;
 use crate::{Action, ConnId, Cx, End, LoginFailure, Session, Timeouts};
 
-/// When a connection wants attention.
+/// Returns a connection's next deadline.
 fn conn_due(c: &Conn, times: &Timeouts) -> Mono {
     match (c.phase, c.ping) {
         (Phase::Opening | Phase::Login, _) => c.login_by,
-        // Any input is a sign of life. Until the ping is in the socket, so is every bit of room there: much may be queued
-        // before it.
+        // Any input proves that the target is alive. Until the ping is in the socket, so does any send progress, because much
+        // data may be queued before the ping.
         (Phase::Full, Some(ping)) => {
             ping.sent.unwrap_or(ping.queued.max(c.last_tx)).max(c.last_rx) + times.ping
         }
@@ -24,7 +24,7 @@ fn conn_due(c: &Conn, times: &Timeouts) -> Mono {
 }
 
 impl Session {
-    /// When [`Session::tick`] is wanted at the latest.
+    /// Returns the latest time at which [`Session::tick`] must be called.
     pub fn next_deadline(&self) -> Mono {
         if self.stage == Stage::Over {
             return Mono::NEVER;
@@ -43,7 +43,7 @@ impl Session {
         self.conns.iter().map(|c| conn_due(c, &self.config.timeouts)).fold(due, Mono::min)
     }
 
-    /// Time has passed.
+    /// Runs the timers that are due.
     pub fn tick(&mut self, cx: &mut Cx<'_>) {
         if self.stage == Stage::Over || self.next_deadline() > cx.now {
             return;

@@ -1,15 +1,15 @@
-//! What a connection sends: a queue of things that become PDUs only when the engine asks for a batch.
+//! A connection's send path: a queue of items that are encoded as PDUs only when the engine asks for a batch.
 //!
 //! ```text
 //!   push ──▶ queue ──gather──▶ batch (with the engine) ──done(all)──▶ buffers back to their commands
 //!                                └──done(part)──▶ rest ──gather──▶ the same batch without what was sent
 //! ```
 //!
-//! Write data is not copied: a command's buffer moves into the batch and back. The header of a command is made in the batch's
-//! arena straight from the command.
+//! Write data is not copied: a command's buffer moves into the batch and back. A command's header is encoded directly into the
+//! batch's header area.
 //!
-//! Data that the target asked for (R2T) has a queue of its own, and takes turns with the rest PDU by PDU: a small command does not
-//! wait for megabytes that came before it, and megabytes do not wait for ever.
+//! Solicited data (R2T) has its own queue, which alternates with the main queue PDU by PDU. A small command thus does not wait
+//! behind megabytes of earlier data, and large transfers do not starve.
 
 use std::collections::VecDeque;
 
@@ -26,7 +26,7 @@ use crate::tasks::{Direction, Task, Tasks};
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Burst {
     pub itt: Tag,
-    /// Reserved in unsolicited data.
+    /// The target transfer tag, which has the reserved value for unsolicited data.
     pub ttt: Tag,
     pub lun: u64,
     pub at: u32,
@@ -38,21 +38,21 @@ pub(crate) struct Burst {
 pub(crate) enum Out {
     /// A SCSI command with its immediate data.
     Command(Tag),
-    /// The unsolicited data that follows it (RFC 7143 4.2.5.2: in the order of the commands).
+    /// The unsolicited data that follows a command. It must be sent in command order (RFC 7143 4.2.5.2).
     Unasked(Burst),
-    /// Anything else. ExpStatSN is filled in when it is sent.
+    /// Any other PDU. ExpStatSN is filled in when it is sent.
     Pdu { bhs: Bhs, data: Vec<u8> },
 }
 
-/// Data segments are not longer than this, whatever the target takes: between them, others have their turn.
+/// The maximum data segment length, even if the target accepts more, so that other PDUs can be interleaved.
 pub(crate) const SEGMENT_MAX: u32 = base::limits::RECV_DATA_SEGMENT_MAX;
 
-/// How a connection's PDUs look, and how far data may go out unasked.
+/// A connection's PDU format, and its limits for unsolicited data.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Format {
     pub header_digest: bool,
     pub data_digest: bool,
-    /// Longest data segment that is sent.
+    /// The maximum length of a data segment that is sent.
     pub max_segment: u32,
     pub immediate_data: bool,
     pub initial_r2t: bool,
@@ -71,7 +71,7 @@ impl Format {
         }
     }
 
-    /// Immediate data of a write of `total` bytes, and where its unsolicited data ends.
+    /// For a write of `total` bytes, returns the length of the immediate data and the end of the unsolicited data.
     pub fn unasked(&self, total: u32) -> (u32, u32) {
         let first = total.min(self.first_burst);
         let immediate = if self.immediate_data { first.min(self.max_segment) } else { 0 };
@@ -86,20 +86,20 @@ struct Lent {
     slot: usize,
 }
 
-/// See the module.
+/// A connection's send queues and its batch in flight.
 #[derive(Debug, Default)]
 pub(crate) struct Tx {
     queue: VecDeque<Out>,
     solicited: VecDeque<Burst>,
     rest: Option<TxBatch>,
     pub out: bool,
-    /// Beside each of the batch's buffers.
+    /// The owner of each of the batch's buffers, in the same order.
     lent: Vec<Lent>,
-    /// Answers to pings that wait.
+    /// The number of queued replies to pings.
     pub answers: u32,
-    /// This side's own ping is in the batch.
+    /// Whether the batch contains this side's own ping.
     pub ping: bool,
-    /// SCSI commands and Data-Out PDUs that were made.
+    /// The numbers of SCSI commands and Data-Out PDUs that were encoded.
     pub commands: u64,
     pub data_outs: u64,
 }
@@ -110,12 +110,12 @@ impl Tx {
         self.queue.push_back(out);
     }
 
-    /// A NOP-Out goes before everything: it says nothing of the commands around it.
+    /// Queues a NOP-Out at the front, because its order relative to commands does not matter.
     pub fn push_nop(&mut self, bhs: Bhs) {
         self.queue.push_front(Out::Pdu { bhs, data: Vec::new() });
     }
 
-    /// The target asked for data.
+    /// Queues the data that an R2T requested.
     pub fn push_burst(&mut self, burst: Burst) {
         self.solicited.push_back(burst);
     }
@@ -124,20 +124,20 @@ impl Tx {
         self.queue.is_empty() && self.solicited.is_empty()
     }
 
-    /// A batch could be made.
+    /// Whether a batch can be built now.
     #[inline]
     pub fn ready(&self) -> bool {
         !self.out && (self.rest.is_some() || !self.is_empty())
     }
 
-    /// Forgets what is not with the engine; gives the batch whose rest was to be sent.
+    /// Discards everything that the engine has not taken. Returns any partly sent batch.
     pub fn abandon(&mut self) -> Option<TxBatch> {
         self.queue.clear();
         self.solicited.clear();
         self.rest.take()
     }
 
-    /// The next batch, made in `spare`.
+    /// Returns the next batch. A new one is built in the batch from `spare`.
     pub fn gather(
         &mut self,
         tasks: &mut Tasks,
@@ -207,7 +207,7 @@ impl Tx {
         }
     }
 
-    /// RFC 7143 11.3. Gives the unsolicited data that follows.
+    /// Encodes a SCSI Command PDU (RFC 7143 11.3). Returns the unsolicited data that must follow it.
     #[inline]
     fn put_command(
         &mut self,
@@ -248,7 +248,7 @@ impl Tx {
         more.then_some(Burst { itt, ttt: Tag::RESERVED, lun: 0, at: immediate, end: unasked, data_sn: 0 })
     }
 
-    /// The next Data-Out PDU of a sequence (RFC 7143 11.7); gives what is left of it.
+    /// Encodes the next Data-Out PDU of a sequence (RFC 7143 11.7). Returns the rest of the sequence.
     fn put_data_out(
         &mut self,
         batch: &mut TxBatch,
@@ -257,7 +257,7 @@ impl Tx {
         exp_stat_sn: Serial,
         format: Format,
     ) -> Option<Burst> {
-        // A command that was answered before all of its data went out needs no more of it.
+        // If the command was answered before all of its data was sent, the rest is not needed.
         let task = tasks.live(burst.itt)?;
         let len = (burst.end - burst.at).min(format.max_segment);
         let over = burst.at + len == burst.end;
@@ -282,7 +282,7 @@ impl Tx {
         (!over).then_some(Burst { at: burst.at + len, data_sn: burst.data_sn.wrapping_add(1), ..burst })
     }
 
-    /// A data segment out of the command's own buffers.
+    /// Appends a data segment from the command's own buffers.
     #[inline]
     fn put_task_data(
         &mut self,
@@ -315,7 +315,7 @@ impl Tx {
         batch.end_data(len as usize, digest.then_some(crc));
     }
 
-    /// Takes a batch back with its first `n` bytes sent. Gives it on where that was all of it, for [`Tx::bring_home`].
+    /// Takes back a batch whose first `n` bytes were sent. If that was all of it, returns the batch for [`Tx::bring_home`].
     pub fn done(&mut self, mut batch: TxBatch, n: usize) -> Option<TxBatch> {
         self.out = false;
         if n >= batch.total {
@@ -326,7 +326,7 @@ impl Tx {
         None
     }
 
-    /// Brings the buffers of a batch home. `idle` is told of commands that have all of theirs.
+    /// Returns a batch's buffers to their commands. `idle` is called for each ended command that now has all of its buffers.
     #[inline]
     pub fn bring_home(&mut self, tasks: &mut Tasks, batch: &mut TxBatch, mut idle: impl FnMut(Tag)) {
         for (lent, buf) in self.lent.drain(..).zip(batch.bufs.drain(..)) {
