@@ -26,7 +26,7 @@ pub fn hurry() -> io::Result<()> {
 
 fn schedule(policy: i32, priority: i32) -> io::Result<()> {
     let wanted = libc::sched_param { sched_priority: priority };
-    // SAFETY: 0 is the calling thread, and the parameter is there until the call returns.
+    // SAFETY: 0 selects the calling thread, and the parameter is valid until the call returns.
     let result =
         unsafe { libc::sched_setscheduler(0, policy | libc::SCHED_RESET_ON_FORK, &raw const wanted) };
     if result == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }

@@ -57,7 +57,8 @@ impl Service {
     }
 }
 
-/// Runs `body` as a daemon, or starts one in the background. Returns when the daemon has ended, or is ready in the background.
+/// Runs `body` as a daemon, or starts a daemon in the background. Returns when the daemon has exited, or when the background
+/// daemon is ready.
 pub fn run(how: How<'_>, body: impl FnOnce(&Service) -> Result<()>) -> Result<()> {
     let in_background = std::env::var_os(BACKGROUND_VARIABLE).is_some_and(|name| name == how.name);
     if !how.foreground && !in_background {
@@ -109,7 +110,7 @@ fn keep_descriptors() {
     unsafe { libc::syscall(libc::SYS_close_range, 3, u32::MAX, libc::CLOSE_RANGE_CLOEXEC) };
 }
 
-/// Starts the same program in a session of its own and waits until it is ready or has failed.
+/// Starts the same program in a new session, and waits until it is ready or has failed.
 fn to_background(how: How<'_>) -> Result<()> {
     let program = std::env::current_exe().context("cannot find the program's own file")?;
     keep_descriptors();

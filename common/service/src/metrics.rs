@@ -63,7 +63,7 @@ async fn accept(listener: TcpListener, app: Router) {
             && let Some(oldest) = connections.pop_front()
         {
             oldest.abort();
-            // Its descriptor is closed before the next one is opened. The result only says that it was aborted.
+            // Wait until the old descriptor is closed before opening the next one. The result only reports the abort.
             drop(oldest.await);
         }
         let mut http = http1::Builder::new();

@@ -28,7 +28,7 @@ const FAREWELL: Duration = Duration::from_secs(1);
 pub struct Program<'a> {
     /// The program's file.
     pub path: &'a Path,
-    /// Its arguments.
+    /// The program's arguments.
     pub arguments: &'a [&'a str],
     /// Environment variables to add to those of this process.
     pub variables: &'a [(&'a str, &'a OsStr)],
@@ -72,7 +72,7 @@ pub enum ProgramError {
 /// The exit status and output of a program.
 #[derive(Debug)]
 pub struct Ended {
-    /// Its exit code, or the signal that ended it.
+    /// The exit code, or the signal that terminated the program.
     pub status: ExitStatus,
     said: Vec<u8>,
 }

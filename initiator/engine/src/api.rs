@@ -165,13 +165,13 @@ pub struct Error {
 /// A target that a discovery found, at one portal.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Found {
-    /// Its iSCSI name.
+    /// The target's iSCSI name.
     pub target: String,
     /// The portal's host.
     pub host: String,
     /// The portal's port.
     pub port: u16,
-    /// Its portal group tag.
+    /// The portal group tag.
     pub group: u16,
     /// If set, this entry is not a target, but describes an invalid part of the portal's response.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -284,12 +284,12 @@ pub struct DiskView {
     pub product: String,
     /// The size in bytes.
     pub size_bytes: u64,
-    /// Its paths.
+    /// The disk's paths.
     pub paths: Vec<PathView>,
 }
 
 impl DiskView {
-    /// Whether `name` is one of its names, or its WWID.
+    /// Whether `name` is one of the disk's names, or its WWID.
     pub fn is_called(&self, name: &str) -> bool {
         self.device == name || self.wwid == name || self.aliases.iter().any(|alias| alias == name)
     }

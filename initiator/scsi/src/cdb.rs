@@ -114,7 +114,7 @@ pub fn write(lba: u64, blocks: u32, fua: bool) -> Cdb {
     transfer(0x2a, 0x8a, lba, blocks, if fua { 0x08 } else { 0 })
 }
 
-/// SYNCHRONIZE CACHE(10) of the whole unit (SBC-3 5.21).
+/// SYNCHRONIZE CACHE(10) for the whole LUN (SBC-3 5.21).
 pub fn synchronize_cache() -> Cdb {
     of(0x35)
 }

@@ -125,8 +125,8 @@ impl Path {
         }
     }
 
-    /// Records that a command of `bytes` is sent. Returns the bytes now in flight, including those that [`Path::ended`] later
-    /// subtracts.
+    /// Records that a command of `bytes` is sent, and returns the total bytes now in flight. [`Path::ended`] records its
+    /// completion.
     pub(super) fn begun(&mut self, now: Mono, bytes: u64) -> u64 {
         if self.commands == 0 && now.since(self.last) > Duration::from_secs(1) {
             // A path that was slow a while ago may be worth another try.
