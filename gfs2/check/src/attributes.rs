@@ -1,4 +1,4 @@
-//! The extended attributes of an inode.
+//! Checks the extended attributes of an inode.
 
 use gfs2_journal::Trouble;
 use gfs2_ondisk::group::State;
@@ -8,7 +8,7 @@ use crate::inode::pointers;
 use crate::walk::Walk;
 
 impl Walk<'_> {
-    /// Claims the blocks of an inode's attributes; how many there are.
+    /// Claims the blocks of an inode's extended attributes, and returns their number.
     pub fn attributes(&mut self, at: u64, dinode: &Dinode) -> Result<u64, Trouble> {
         let first = dinode.attributes;
         if first == 0 {
@@ -41,7 +41,7 @@ impl Walk<'_> {
         Ok(count)
     }
 
-    /// Looks at a block of attributes; how many blocks their values have.
+    /// Checks a block of attributes, and returns the number of blocks that hold their values.
     fn attribute_block(&mut self, at: u64) -> Result<u64, Trouble> {
         let block = self.files.block(at)?;
         self.report.add(Kind::Attributes.check(at, &block).list());

@@ -1,4 +1,4 @@
-//! Directories: their tables, their leaves, and every name.
+//! Checks directories: their hash tables, their leaves and every entry.
 
 use std::collections::HashSet;
 
@@ -10,14 +10,14 @@ use gfs2_ondisk::{Dinode, Flags, Kind, Leaf, Type};
 use crate::inode::pointers;
 use crate::walk::Walk;
 
-/// Where the names of a block are, and what they have in common.
+/// A block of directory entries, and the hash prefix that its entries must share.
 struct Place {
     at: u64,
-    /// The first bits of their hashes, and how many of these count.
+    /// The leading bits of the hashes, and the number of those bits.
     prefix: (u32, u16),
 }
 
-/// What was found in a directory.
+/// The entries found in a directory.
 #[derive(Default)]
 struct Found {
     names: HashSet<Vec<u8>>,
@@ -25,7 +25,7 @@ struct Found {
 }
 
 impl Walk<'_> {
-    /// The leaves that a hashed directory's table names, each with its first place in the table and how many it has.
+    /// Lists the leaves in a hashed directory's table, each with its first slot and its number of slots.
     fn table(&mut self, at: u64) -> Result<Vec<(u64, u32, u32)>, Trouble> {
         let table = self.files.content(at);
         let table = self.heed(table)?.unwrap_or_default();
@@ -39,7 +39,7 @@ impl Walk<'_> {
         Ok(leaves)
     }
 
-    /// Claims the leaves of a hashed directory; how many there are.
+    /// Claims the leaves of a hashed directory, and returns their number.
     pub fn leaves(&mut self, at: u64, dinode: &Dinode) -> Result<u64, Trouble> {
         if !dinode.has(Flags::EXHASH) {
             return Ok(0);
@@ -69,7 +69,7 @@ impl Walk<'_> {
         Ok(count)
     }
 
-    /// Looks at the names of all directories that were found, and so finds more.
+    /// Checks the entries of all queued directories. Subdirectories join the queue as they are found.
     pub fn directories(&mut self) -> Result<(), Trouble> {
         while let Some((at, parent)) = self.directories.pop() {
             let block = self.files.block(at)?;
@@ -182,7 +182,7 @@ impl Walk<'_> {
         Ok(())
     }
 
-    /// Whether a directory is named by another one than the one that it was found in.
+    /// Whether `at` is a directory that was first found under a parent other than `directory`.
     fn is_second_name(&self, directory: u64, at: u64, kind: Option<Type>) -> bool {
         let waits = self.directories.iter().any(|(found, parent)| *found == at && *parent == directory);
         kind == Some(Type::Directory) && !waits

@@ -1,4 +1,4 @@
-//! An inode, and all blocks that belong to it.
+//! Checks an inode and all blocks that belong to it.
 
 use gfs2_journal::Trouble;
 use gfs2_ondisk::group::State;
@@ -12,7 +12,7 @@ pub fn pointers(bytes: &[u8]) -> impl Iterator<Item = u64> {
 }
 
 impl Walk<'_> {
-    /// Somebody in block `from` has `at`; whether that can be, and nobody else has it.
+    /// Records that block `from` references block `at`. Returns true if `at` lies in a resource group and has no other owner.
     pub fn claim(&mut self, from: u64, field: &'static str, at: u64, state: State) -> bool {
         let marked = self.map.mark(at, state);
         match marked {
@@ -23,7 +23,8 @@ impl Walk<'_> {
         marked == Marked::New
     }
 
-    /// Block `from` has a name of the inode. Looks at it when it is new; `parent` is the directory that names it.
+    /// Follows a directory entry in block `from`, and checks its inode on the first visit. `parent` is the directory that holds
+    /// the entry.
     pub fn reach(&mut self, from: u64, inum: Inum, kind: Option<Type>, parent: u64) -> Result<(), Trouble> {
         if !self.inodes.contains_key(&inum.addr) {
             self.inode(inum.addr, inum, State::Dinode, parent)?;
@@ -40,7 +41,7 @@ impl Walk<'_> {
         Ok(())
     }
 
-    /// Looks at an inode that nobody looked at.
+    /// Checks an inode that has not been visited yet.
     pub fn inode(&mut self, at: u64, inum: Inum, state: State, parent: u64) -> Result<(), Trouble> {
         if at == 0 || at >= self.blocks {
             self.fault(parent, "de_inum.no_addr", at, "has to name a block of the file system");
@@ -81,7 +82,7 @@ impl Walk<'_> {
         Ok(())
     }
 
-    /// What the rest of the file system says of its fields.
+    /// Checks the inode's fields against the rest of the file system.
     fn fields(&mut self, at: u64, inum: Inum, dinode: &Dinode) {
         for (field, goal) in [("di_goal_meta", dinode.goal_meta), ("di_goal_data", dinode.goal_data)] {
             if goal == 0 || goal >= self.blocks {
@@ -93,7 +94,7 @@ impl Walk<'_> {
             let right = format!("has to be below {given}, the next one of its group");
             self.fault(at, "di_generation", dinode.generation, right);
         }
-        // Kernels forget the format of all but linear directories.
+        // Kernels record the payload format only for linear directories, so 0 is accepted too.
         let payload = match Some(inum) {
             rindex if rindex == self.own.rindex => 1100,
             quota if quota == self.own.quota => 1500,
@@ -110,7 +111,7 @@ impl Walk<'_> {
         }
     }
 
-    /// Claims the blocks of an inode's content and of the pointers to them; how many there are.
+    /// Claims an inode's data blocks and indirect blocks, and returns their number.
     fn content(&mut self, at: u64, dinode: &Dinode, block: &[u8]) -> Result<u64, Trouble> {
         if dinode.is_stuffed() {
             return Ok(0);

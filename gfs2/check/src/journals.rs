@@ -1,4 +1,4 @@
-//! Journals: whole, clean, and in order.
+//! Checks that journals are intact, clean and in sequence.
 
 use gfs2_journal::{Journal, Trouble};
 use gfs2_ondisk::log::{self, LogHeader};
@@ -6,7 +6,7 @@ use gfs2_ondisk::{Disk, Fault, Geometry, Kind};
 
 use crate::walk::Walk;
 
-/// What a power cut leaves whole of a block.
+/// The unit that a power failure cannot tear.
 const SECTOR: usize = 512;
 
 impl Walk<'_> {
@@ -37,7 +37,7 @@ impl Walk<'_> {
     }
 }
 
-/// The newest header of journal `jid`, and what is wrong with its headers; that there is something to replay is among it.
+/// Returns the newest log header of journal `jid` and the faults in its headers. A journal that needs replay counts as a fault.
 pub fn judge_journal(
     disk: &mut dyn Disk,
     geometry: Geometry,
@@ -48,13 +48,13 @@ pub fn judge_journal(
     let mut headers = Vec::new();
     let mut wrong = Vec::new();
     journal.scan(disk, geometry, |blkno, block| {
-        // Whatever else there is may be half overwritten: it counts no more.
+        // Other blocks are obsolete and may be partly overwritten.
         if Kind::of(block) != Some(Kind::LogHeader) {
             return;
         }
         let (header, at) = (LogHeader::read(block), journal.blocks[blkno as usize]);
         let faults = header.check(at, block, blkno, journal.len()).list();
-        // A transaction that was cut off leaves half a header, and half of something else.
+        // An interrupted transaction can leave a torn block: part log header, part other data.
         let is_torn = || {
             faults.iter().all(|fault| fault.field == "lh_crc")
                 && block.iter().skip(SECTOR).any(|byte| *byte != 0)
@@ -68,9 +68,9 @@ pub fn judge_journal(
             false => wrong.extend(faults),
         }
     })?;
-    // Where there is none, the journal says so in its own words.
+    // If no header is valid, let `Journal::head` report the error.
     let head = head.map_or_else(|| journal.head(disk, geometry), Ok)?;
-    // From behind the head once around: from the oldest header to the newest.
+    // Sort from the oldest header to the newest, starting after the head and wrapping around.
     headers.sort_by_key(|(blkno, _)| (*blkno + journal.len() - head.blkno - 1) % journal.len());
     for pair in headers.windows(2).filter(|pair| pair[0].1 >= pair[1].1) {
         let right = format!("has to be above {}, that of the header before it", pair[0].1);

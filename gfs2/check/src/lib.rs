@@ -1,15 +1,15 @@
-//! Checks a GFS2 file system: every structure, every reference, every count.
+//! Checks every structure, reference and count of a GFS2 file system.
 //!
 //! ```text
 //!   superblock ─▶ groups and their bitmaps ─▶ every inode that has a name ─▶ those that have none ─▶ bitmaps, totals, journals
 //! ```
 //!
-//! It only reads. What it needs in memory is twice the bitmaps, and a line for each inode. A journal with something to replay is a fault
-//! of its own, and others may follow from it: whoever wants to know about the file system as it will be replays it first, on an
-//! [`gfs2_ondisk::Overlay`] if the disk is to stay as it is.
+//! The check is read-only. It needs memory for two copies of the bitmaps and one record per inode. A journal that needs replay is
+//! itself a fault, and may cause others. To check the state after recovery, replay the journal first, on a
+//! [`gfs2_ondisk::Overlay`] if the disk must not change.
 //!
-//! A file system without faults is one that a stock kernel mounts and goes on with; what a kernel leaves behind when it is cut off
-//! (inodes that are unlinked and still there) is told, and is no fault.
+//! A stock kernel can mount and use a file system that has no faults. Unlinked inodes that a crashed kernel left allocated are
+//! reported, but are not faults.
 
 mod attributes;
 mod directory;
@@ -28,28 +28,28 @@ use gfs2_ondisk::{Disk, Fault, Owner};
 
 pub use journals::judge_journal;
 
-/// Faults that are kept; of more, only the number is.
+/// The maximum number of faults in a report. Further faults are only counted.
 pub const FAULTS_MAX: usize = 1000;
 
-/// What was found.
+/// The result of a check.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Report {
-    /// What is wrong, up to [`FAULTS_MAX`].
+    /// The faults found, up to [`FAULTS_MAX`].
     pub faults: Vec<Fault>,
-    /// How many more there are.
+    /// The number of faults beyond that limit.
     pub more: u64,
-    /// Inodes.
+    /// The number of inodes.
     pub inodes: u64,
-    /// Inodes without a name that are still to be freed, as the next mount does.
+    /// Unlinked inodes that are still allocated. The next mount frees them.
     pub unlinked: Vec<u64>,
-    /// Journals, by their numbers, that have something to replay.
+    /// The IDs of the journals that need replay.
     pub dirty: Vec<usize>,
-    /// Blocks that each user and each group has, without the file system's own files.
+    /// The number of blocks that each user and group owns, excluding system files.
     pub usage: BTreeMap<Owner, u64>,
 }
 
 impl Report {
-    /// Whether nothing is wrong.
+    /// Whether no fault was found.
     pub fn is_clean(&self) -> bool {
         self.faults.is_empty()
     }
@@ -64,7 +64,7 @@ impl Report {
     }
 }
 
-/// Checks the file system on `disk`. Fails where the disk cannot be read, and where there is no GFS2 to begin with.
+/// Checks the file system on `disk`. Fails if the disk cannot be read or does not contain GFS2.
 pub fn check(disk: &mut dyn Disk) -> Result<Report, Trouble> {
     walk::Walk::new(disk)?.run()
 }

@@ -1,4 +1,4 @@
-//! The groups' bitmaps, and what they have to say.
+//! The resource groups' bitmaps, as found on disk and as they should be.
 
 use block::IoError;
 use gfs2_journal::Files;
@@ -7,34 +7,34 @@ use gfs2_ondisk::{Fault, Faults, Kind};
 
 struct Part {
     index: Index,
-    /// Generations that the group gave out.
+    /// The next inode generation that the group will assign.
     generation: u64,
-    /// What the disk says.
+    /// The bitmap on disk.
     found: Vec<u8>,
-    /// What was reached.
+    /// The bitmap rebuilt from the blocks that the walk reached.
     reached: Vec<u8>,
 }
 
-/// What became of a mark.
+/// The result of marking a block.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Marked {
     New,
-    /// Somebody has the block already.
+    /// The block already has an owner.
     Again,
-    /// It is in no group.
+    /// The block lies outside all resource groups.
     Outside,
 }
 
-/// See the module.
+/// The on-disk and rebuilt bitmaps of all resource groups.
 #[derive(Default)]
 pub struct Map {
     parts: Vec<Part>,
-    /// Blocks that files can have, those that are free, inodes: as the bitmaps say.
+    /// The numbers of data blocks, free blocks and inodes according to the bitmaps.
     pub totals: (i64, i64, i64),
 }
 
 impl Map {
-    /// Reads a group, whose entry is right; what is wrong with it.
+    /// Reads a resource group whose rindex entry is valid, and returns its faults.
     pub fn read(
         &mut self,
         files: &mut Files<'_>,
@@ -76,17 +76,17 @@ impl Map {
         (at < index.end()).then(|| (number, (at - index.data0) as u32))
     }
 
-    /// What the disk says of a block that files can have.
+    /// The on-disk state of a data block.
     pub fn state(&self, at: u64) -> Option<State> {
         self.part(at).map(|(part, place)| group::state(&self.parts[part].found, place))
     }
 
-    /// The generations that the group of a block gave out.
+    /// The next inode generation of the group that contains the block.
     pub fn generation(&self, at: u64) -> u64 {
         self.part(at).map_or(0, |(part, _)| self.parts[part].generation)
     }
 
-    /// Somebody has the block.
+    /// Marks a block as owned.
     pub fn mark(&mut self, at: u64, state: State) -> Marked {
         let Some((part, place)) = self.part(at) else { return Marked::Outside };
         let reached = &mut self.parts[part].reached;
@@ -97,7 +97,7 @@ impl Map {
         Marked::New
     }
 
-    /// Inodes, to the bitmaps, that nobody reached.
+    /// Blocks that the bitmaps mark as inodes, but that the walk did not reach.
     pub fn unreached(&self) -> Vec<u64> {
         let mut all = Vec::new();
         for part in &self.parts {
@@ -115,7 +115,7 @@ impl Map {
         all
     }
 
-    /// Where the bitmaps differ from what was reached.
+    /// The differences between the on-disk and rebuilt bitmaps.
     pub fn differences(&self) -> impl Iterator<Item = Fault> {
         let differing = |part: &'_ Part, place: u32| {
             let (found, reached) = (group::state(&part.found, place), group::state(&part.reached, place));

@@ -1,4 +1,4 @@
-//! What the file system says of itself as a whole.
+//! Checks the global accounting: statfs totals, inode numbers and quota files.
 
 use gfs2_journal::Trouble;
 use gfs2_ondisk::{Inum, InumRange, Kind, Quota, StatfsChange};
@@ -6,7 +6,7 @@ use gfs2_ondisk::{Inum, InumRange, Kind, Quota, StatfsChange};
 use crate::walk::Walk;
 
 impl Walk<'_> {
-    /// The content of a file that has to have so many bytes.
+    /// Reads a file that must be exactly `size` bytes long.
     fn fixed(&mut self, inum: Option<Inum>, size: usize) -> Result<Option<Vec<u8>>, Trouble> {
         let Some(inum) = inum else { return Ok(None) };
         let content = self.files.content(inum.addr);
@@ -74,7 +74,7 @@ impl Walk<'_> {
         Ok(())
     }
 
-    /// Numbers that are still to be given out are above all that were.
+    /// Checks that the inode numbers still to be assigned are not in use.
     fn numbers(&mut self, ranges: &[(u64, InumRange)]) -> Result<(), Trouble> {
         let next = match self.fixed(self.own.inum, 8)? {
             Some(content) => content.first_chunk().map_or(0, |next| u64::from_be_bytes(*next)),

@@ -1,4 +1,4 @@
-//! The way through a file system: from its groups to its inodes and back.
+//! Walks a file system from its resource groups to its inodes, and compares the result with the groups.
 
 use std::collections::HashMap;
 
@@ -9,27 +9,27 @@ use gfs2_ondisk::{Disk, Fault, Faults, Inum, SUPERBLOCK_AT, Superblock, Type};
 use crate::Report;
 use crate::map::Map;
 
-/// What is known of an inode.
+/// What the walk has recorded about an inode.
 #[derive(Clone, Copy, Debug)]
 pub struct Seen {
     pub formal: u64,
     pub kind: Option<Type>,
-    /// Kernels since 2.6.34 give it as `formal`, too; those before, and mkfs, took that from `inum`.
+    /// Kernels since 2.6.34 also use this as `formal`. Older kernels and mkfs take `formal` from the `inum` file.
     pub generation: u64,
-    /// Names that it says it has.
+    /// The link count in the dinode.
     pub links: u32,
-    /// Names that were found.
+    /// The number of directory entries found for the inode.
     pub names: u32,
 }
 
 impl Seen {
-    /// Whether its number is one that no other inode has.
+    /// Whether the formal number came from the `inum` file, and must therefore be unique.
     pub fn is_numbered(&self) -> bool {
         self.formal != self.generation
     }
 }
 
-/// Files of the file system's own, as far as there are any.
+/// The system files, if they exist.
 #[derive(Clone, Debug, Default)]
 pub struct Own {
     pub jindex: Option<Inum>,
@@ -43,12 +43,12 @@ pub struct Own {
 pub struct Walk<'a> {
     pub files: Files<'a>,
     pub superblock: Superblock,
-    /// Blocks of the device.
+    /// The size of the device in blocks.
     pub blocks: u64,
     pub own: Own,
     pub map: Map,
     pub inodes: HashMap<u64, Seen>,
-    /// Directories whose names are still to be looked at, with the directory that each is in.
+    /// Directories whose entries have yet to be checked, each with its parent.
     pub directories: Vec<(u64, u64)>,
     pub report: Report,
 }
@@ -83,7 +83,7 @@ impl<'a> Walk<'a> {
         self.report.add([Fault { block, field, found, right: right.into() }]);
     }
 
-    /// Takes what went wrong as a fault, unless the disk failed.
+    /// Records corruption or a missing file as a fault. Passes I/O errors on.
     pub fn heed<T>(&mut self, result: Result<T, Trouble>) -> Result<Option<T>, Trouble> {
         match result {
             Ok(value) => Ok(Some(value)),
@@ -169,10 +169,10 @@ impl<'a> Walk<'a> {
         Ok(())
     }
 
-    /// Inodes that no directory names: those whose last name went while they were open, and those that were lost.
+    /// Checks inodes without a directory entry. These were either unlinked while open, or lost.
     fn nameless(&mut self) -> Result<(), Trouble> {
         for at in self.map.unreached() {
-            // An inode that was reached since may have the block.
+            // An earlier iteration may have reached this inode.
             if self.inodes.contains_key(&at) {
                 continue;
             }
@@ -189,7 +189,7 @@ impl<'a> Walk<'a> {
                 true => self.report.unlinked.push(at),
                 false => self.fault(at, "names of the inode", 0, "has to have one"),
             }
-            // What an unlinked directory still names is itself and its parent.
+            // An unlinked directory contains only "." and "..".
             self.directories.retain(|(directory, _)| !is_unlinked || *directory != at);
             self.directories()?;
         }

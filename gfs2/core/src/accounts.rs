@@ -1,4 +1,4 @@
-//! What this node changed of totals and quotas, and the files in which it notes that.
+//! This node's pending statfs and quota changes, and the per-node files that record them.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
@@ -8,34 +8,34 @@ use gfs2_ondisk::{Dinode, Geometry, HEADER_BYTES, Kind, Owner, QuotaChange, Stat
 /// Capacity of [`Accounts::unlimited`].
 const UNLIMITED_MAX: usize = 1 << 16;
 
-/// What quotas do.
+/// The quota mode.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Quotas {
-    /// Nothing.
+    /// Usage is not tracked.
     #[default]
     Off,
-    /// They count.
+    /// Usage is tracked, but limits are not enforced.
     Account,
-    /// They count, and limits hold.
+    /// Usage is tracked, and limits are enforced.
     On,
 }
 
-/// See the module.
+/// The statfs and quota changes that this node has not yet merged into the shared files.
 #[derive(Debug)]
 pub struct Accounts {
     local: StatfsChange,
-    /// What the node's file says.
+    /// The value recorded in the node's `statfs_change` file.
     noted: StatfsChange,
-    /// Where that is.
+    /// The address and content of that file's dinode block.
     statfs: (u64, Arc<[u8]>),
-    /// The place that an owner has in `quota_change`, and its blocks.
+    /// Each owner's slot in `quota_change`, and its change in blocks.
     quotas: HashMap<Owner, (usize, i64)>,
-    /// Places that nobody has: these, and all from `unused` on.
+    /// Free slots. All slots from `unused` on are free too.
     free: BTreeSet<usize>,
     unused: usize,
     blocks: Vec<u64>,
     each: usize,
-    /// Blocks that do not say what is so.
+    /// Blocks of `quota_change` that are out of date.
     touched: BTreeSet<usize>,
     /// Owners that had no limit when the quota file was last read for them.
     pub unlimited: BTreeSet<Owner>,
@@ -43,17 +43,17 @@ pub struct Accounts {
     pub is_quota_file_overdue: bool,
 }
 
-/// The changes that a block of a node's `quota_change` has, with their places in it.
+/// The changes recorded in one block of a node's `quota_change` file, with their slots in the block.
 pub fn noted_changes(block: &[u8]) -> impl Iterator<Item = (usize, QuotaChange)> {
     let all = &block[HEADER_BYTES..];
-    // Nearly all blocks have nothing but zeroes.
+    // Nearly all blocks contain only zeroes.
     let is_empty = all[0] == 0 && all[1..] == all[..all.len() - 1];
     let records = if is_empty { &[] } else { all }.chunks_exact(QuotaChange::BYTES);
     records.map(QuotaChange::read).enumerate().filter(|(_, record)| record.change != 0)
 }
 
 impl Accounts {
-    /// Takes what the node's files say: the inode of `statfs_change`, and the blocks of `quota_change`.
+    /// Loads the changes from the dinode of `statfs_change` and the blocks of `quota_change`.
     pub fn new(geometry: Geometry, statfs: (u64, Arc<[u8]>), changes: &[(u64, Vec<u8>)]) -> Self {
         let local = StatfsChange::read(&statfs.1[Dinode::BYTES..]);
         let each = (geometry.block_bytes - HEADER_BYTES) / QuotaChange::BYTES;
@@ -76,7 +76,7 @@ impl Accounts {
         for (place, record) in all {
             accounts.free.extend(accounts.unused..place);
             accounts.unused = place + 1;
-            // Two records of one owner: the first one takes it all.
+            // If an owner has two records, merge them into the first.
             match accounts.quotas.get_mut(&record.owner()) {
                 Some((first, change)) => {
                     *change = change.saturating_add(record.change);
@@ -113,20 +113,20 @@ impl Accounts {
         !self.quotas.is_empty()
     }
 
-    /// All that the file does not know yet.
+    /// All changes that have not been merged into the quota file.
     pub fn quotas(&self) -> Vec<(Owner, i64)> {
         let mut all: Vec<_> = self.quotas.iter().map(|(owner, (_, change))| (*owner, *change)).collect();
         all.sort_unstable();
         all
     }
 
-    /// Whether there is a place for each of these.
+    /// Whether `quota_change` has a slot for each of these owners.
     pub fn have_room(&self, quotas: &BTreeMap<Owner, i64>) -> bool {
         let free = self.free.len() + (self.blocks.len() * self.each).saturating_sub(self.unused);
         quotas.keys().filter(|owner| !self.quotas.contains_key(owner)).count() <= free
     }
 
-    /// Counts what an operation changed.
+    /// Adds the changes of one operation.
     pub fn count(&mut self, totals: StatfsChange, quotas: BTreeMap<Owner, i64>) {
         self.local = self.local.plus(totals);
         for (owner, blocks) in quotas {
@@ -149,12 +149,12 @@ impl Accounts {
         }
     }
 
-    /// How many blocks [`Accounts::blocks`] will give.
+    /// The number of blocks that [`Accounts::blocks`] will return.
     pub fn unwritten(&self) -> usize {
         self.touched.len() + usize::from(self.noted != self.local)
     }
 
-    /// The blocks that say what is so, for those that did not.
+    /// Returns new content for the blocks that are out of date.
     pub fn blocks(&mut self, geometry: Geometry) -> Vec<(u64, Arc<[u8]>)> {
         let mut out = Vec::new();
         if self.noted != self.local {

@@ -1,4 +1,4 @@
-//! POSIX ACLs: attributes that go with an inode's permissions, and that new inodes get from their directory.
+//! POSIX ACLs: extended attributes that stay in step with an inode's mode, and that new inodes inherit from their directory.
 
 use gfs2_ondisk::{Dinode, Type};
 
@@ -8,9 +8,9 @@ use crate::names::{self, New};
 use crate::stop::{Refused, Step, Stop};
 use crate::view::View;
 
-/// Who may use the inode.
+/// The ACL that controls access to the inode.
 pub const ACCESS: &[u8] = b"system.posix_acl_access";
-/// What is made in a directory gets this.
+/// The ACL that new inodes in a directory inherit.
 pub const DEFAULT: &[u8] = b"system.posix_acl_default";
 
 const VERSION: [u8; 4] = 2u32.to_le_bytes();
@@ -19,7 +19,7 @@ const OWN_GROUP: u16 = 4;
 const MASK: u16 = 0x10;
 const OTHERS: u16 = 0x20;
 
-/// The value of such an attribute: a version, then eight bytes for each entry.
+/// The value of an ACL attribute: a version, then eight bytes per entry.
 #[derive(Clone)]
 struct Acl(Vec<u8>);
 
@@ -37,7 +37,7 @@ impl Acl {
         }
     }
 
-    /// Where the permissions are that the mode has, too: of the owner, the group's class, and others.
+    /// The offsets of the permissions that the mode mirrors: owner, group class and others.
     fn places(&self) -> Option<[usize; 3]> {
         let find = |tag: u16| {
             let place = self.0.get(4..)?.chunks_exact(8).position(|entry| entry[..2] == tag.to_le_bytes())?;
@@ -56,13 +56,13 @@ impl Acl {
         }
     }
 
-    /// The mode says all that it says.
+    /// Whether the mode alone can express this ACL.
     fn is_plain(&self) -> bool {
         self.0.len() == 4 + 3 * 8
     }
 }
 
-/// Makes an inode as [`names::create`] does, with what its directory hands on; where that is nothing, without the bits of `umask`.
+/// Creates an inode like [`names::create`], and applies the directory's default ACL. If there is none, applies `umask` instead.
 pub fn create(change: &mut Change<'_>, at: u64, name: &[u8], new: &New, umask: u32) -> Step<Dinode> {
     let kind = Type::of(new.mode);
     let default = if kind == Some(Type::Link) { None } else { Acl::of(change, at, DEFAULT)? };
@@ -79,7 +79,7 @@ pub fn create(change: &mut Change<'_>, at: u64, name: &[u8], new: &New, umask: u
     change.inode(inode.inum.addr)
 }
 
-/// Gives an inode its [`ACCESS`]; the mode follows, without the bits of `loses`.
+/// Sets an inode's [`ACCESS`] ACL and updates the mode to match. Clears the mode bits in `loses`.
 pub fn set_access(change: &mut Change<'_>, at: u64, value: &[u8], loses: u32) -> Step<()> {
     let acl = Acl::new(value)?;
     if !acl.is_plain() {
@@ -92,7 +92,7 @@ pub fn set_access(change: &mut Change<'_>, at: u64, value: &[u8], loses: u32) ->
         .map(drop)
 }
 
-/// Has an inode's [`ACCESS`] say what its mode says.
+/// Updates an inode's [`ACCESS`] ACL to match its mode.
 pub fn follow_mode(change: &mut Change<'_>, at: u64) -> Step<()> {
     let Some(mut acl) = Acl::of(change, at, ACCESS)? else { return Ok(()) };
     acl.permit(change.inode(at)?.mode);

@@ -1,4 +1,4 @@
-//! Extended attributes, POSIX ACLs among them.
+//! Extended attributes, including POSIX ACLs.
 
 use gfs2_ondisk::attributes::{self, Content, Entry, NAME_BYTES_MAX, Space, VALUE_BYTES_MAX};
 use gfs2_ondisk::{Dinode, Flags, HEADER_BYTES, Kind};
@@ -8,14 +8,14 @@ use crate::stop::{Refused, Step};
 use crate::store::Class;
 use crate::view::{View, damaged, gather};
 
-/// What `setxattr` may find.
+/// The precondition of a `setxattr` call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Expect {
-    /// Anything.
+    /// The attribute may or may not exist.
     Any,
-    /// There is no such attribute yet.
+    /// The attribute must not exist.
     None,
-    /// There is one.
+    /// The attribute must exist.
     Some,
 }
 
@@ -23,7 +23,7 @@ fn format(view: &dyn View) -> u32 {
     view.file_system().system.superblock.format
 }
 
-/// What the name begins with, and the rest of it.
+/// Splits a name into its namespace and the rest.
 fn split<'n>(view: &dyn View, name: &'n [u8]) -> Step<(Space, &'n [u8])> {
     let found = Space::ALL
         .into_iter()
@@ -36,7 +36,7 @@ fn split<'n>(view: &dyn View, name: &'n [u8]) -> Step<(Space, &'n [u8])> {
     }
 }
 
-/// The blocks that have an inode's attributes.
+/// The blocks that hold an inode's attributes.
 fn blocks(view: &dyn View, inode: &Dinode) -> Step<Vec<u64>> {
     match inode.attributes {
         0 => Ok(Vec::new()),
@@ -49,7 +49,7 @@ fn blocks(view: &dyn View, inode: &Dinode) -> Step<Vec<u64>> {
     }
 }
 
-/// Calls `each` with all attributes, until it has found something.
+/// Calls `each` for every attribute until it returns a value.
 fn search<T>(
     view: &dyn View,
     inode: &Dinode,
@@ -115,7 +115,7 @@ pub fn list(view: &dyn View, at: u64) -> Step<Vec<Vec<u8>>> {
     Ok(names)
 }
 
-/// Takes an attribute away, with the blocks of its value; whether there was one.
+/// Removes an attribute and frees the blocks of its value. Returns whether the attribute existed.
 fn take(change: &mut Change<'_>, inode: &mut Dinode, space: Space, name: &[u8]) -> Step<bool> {
     let found = search(change, inode, |block, found, entry| {
         let is_it = found == space && entry.name == name;
@@ -151,7 +151,7 @@ fn changeable(view: &dyn View, at: u64) -> Step<Dinode> {
     if is_fixed { Err(Refused::Immutable.into()) } else { Ok(inode) }
 }
 
-/// Gives an attribute a value.
+/// Sets the value of an attribute.
 pub fn set(change: &mut Change<'_>, at: u64, name: &[u8], value: &[u8], expect: Expect) -> Step<()> {
     let (space, name) = split(change, name)?;
     if value.len() > VALUE_BYTES_MAX {
@@ -182,7 +182,7 @@ pub fn set(change: &mut Change<'_>, at: u64, name: &[u8], value: &[u8], expect: 
     touch(change, &mut inode)
 }
 
-/// Finds room for an attribute, in a new block if need be.
+/// Inserts an attribute, allocating a new block if necessary.
 fn place(
     change: &mut Change<'_>,
     inode: &mut Dinode,
@@ -201,7 +201,7 @@ fn place(
     let block = change.provide_metadata(inode, Kind::Attributes)?;
     let bytes = change.edit_metadata(inode.inum.addr, block, Kind::Attributes)?;
     attributes::clear(bytes);
-    // Pointers to a value have to fit into one block.
+    // The pointers to a value must fit in one block.
     if !attributes::insert(bytes, format, space, name, content) {
         return Err(Refused::ValueTooLarge.into());
     }
@@ -222,7 +222,7 @@ fn place(
     Ok(())
 }
 
-/// Frees the last block of attributes of an inode without a name, with all values there; whether there are no more.
+/// Frees the last attribute block of an unlinked inode, and the values in it. Returns true if no attribute blocks remain.
 pub(crate) fn free_some(change: &mut Change<'_>, inode: &mut Dinode) -> Step<bool> {
     let blocks = blocks(change, inode)?;
     if let Some(last) = blocks.last().copied() {

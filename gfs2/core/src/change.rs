@@ -1,4 +1,4 @@
-//! One step of the file system: seen by its operation alone, and then taken over as a whole or not at all.
+//! One atomic update of the file system. Only its own operation sees it until it is applied as a whole or discarded.
 
 use std::collections::hash_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
@@ -14,43 +14,43 @@ use crate::stop::{Refused, Step, Stop};
 use crate::store::Class;
 use crate::view::{Reading, Time, View, owner};
 
-/// What an owner with a limit gets on one node before the other nodes hear of it.
+/// How much an owner with a quota limit can allocate on one node before the node must update the shared quota file.
 const UNTOLD_BYTES_MAX: u64 = 16 << 20;
-/// Files that it is kept of how far they have zeroes behind their ends.
+/// The maximum number of files for which the zeroed range past the end of file is remembered.
 const ZEROED_MAX: usize = 4096;
 
-/// Where content that goes to the disk comes from.
+/// The source of data that is written to the disk.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Source {
-    /// These bytes of what the user gave.
+    /// This range of the caller's buffer.
     Given(Range<usize>),
-    /// So many zeroes.
+    /// This many zero bytes.
     Zeroes(u64),
-    /// These bytes.
+    /// Bytes that the operation produced itself.
     Bytes(Vec<u8>),
-    /// So many bytes that nobody needs: they are discarded.
+    /// This many unused bytes, which are discarded.
     Nothing(u64),
 }
 
-/// Content that goes to the disk.
+/// A write of file data to the disk.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Put {
-    /// The first byte of the disk.
+    /// The byte offset on the disk.
     pub at: u64,
-    /// What goes there.
+    /// The data to write.
     pub source: Source,
 }
 
-/// See the module.
+/// The blocks, counts and data writes of one operation, kept private until the operation succeeds.
 #[derive(Debug)]
 pub struct Change<'a> {
     pub(crate) fs: &'a mut FileSystem,
-    /// What time it is.
+    /// The time of the operation.
     pub now: Time,
-    /// Limits of quotas do not count for who asks.
+    /// The caller is exempt from quota limits.
     pub is_privileged: bool,
     made: Map<u64, (Arc<[u8]>, Class, Glock)>,
-    /// The glocks of all that it changes.
+    /// The glocks that protect the modified blocks.
     owners: Vec<Glock>,
     pub(crate) freed: BTreeSet<u64>,
     pub(crate) totals: StatfsChange,
@@ -94,7 +94,7 @@ impl<'a> Change<'a> {
         }
     }
 
-    /// Takes it over, if the journal has room for it; what content goes to the disk.
+    /// Applies the change if the journal has space for it. Returns the data writes to perform.
     pub(crate) fn finish(self) -> Step<Vec<Put>> {
         let Change { fs, made, owners, freed, totals, quotas, puts, zeroed, .. } = self;
         let (mut metadata, mut content) = fs.pending_blocks();
@@ -104,7 +104,7 @@ impl<'a> Change<'a> {
             }
         }
         let revokes = fs.store.revokes.len() + freed.len();
-        // Each changed quota is in a block of its own, at worst.
+        // In the worst case, each changed quota is in a separate block.
         if !fs.accounts.have_room(&quotas) {
             return Err(Stop::Quotas);
         }
@@ -127,28 +127,28 @@ impl<'a> Change<'a> {
             }
             fs.store.put(owner, at, bytes, class);
         }
-        // Where nothing has changed, there may never be another commit to wait for.
+        // Do not use the next transaction's number: if nothing has changed, that commit may never happen.
         let newest = fs.newest();
         owners.into_iter().for_each(|owner| fs.dirty(owner, newest));
         Ok(puts)
     }
 
-    /// Whether it has as many blocks as one change should: whatever can go on in another one does.
+    /// Whether the change has reached its recommended size. An operation that can continue in another change should do so.
     pub(crate) fn is_large(&self) -> bool {
         self.made.len() > self.fs.log.len() / 8
     }
 
-    /// Whether it gives blocks to anybody, or takes them.
+    /// Whether the change allocates or frees blocks.
     pub fn moves_blocks(&self) -> bool {
         self.totals.free != 0 || !self.freed.is_empty()
     }
 
-    /// Whether it has changed that block.
+    /// Whether the change has modified the block.
     pub(crate) fn has(&self, at: u64) -> bool {
         self.made.contains_key(&at)
     }
 
-    /// Something of a glock is about to change.
+    /// Declares that something protected by glock `owner` is about to change, which requires the glock in exclusive mode.
     pub fn own(&mut self, owner: Glock) -> Step<()> {
         if self.fs.options.is_shared && !self.owners.contains(&owner) {
             self.fs.require(owner, Mode::Exclusive, Mode::Exclusive)?;
@@ -166,18 +166,18 @@ impl<'a> Change<'a> {
         Ok(Arc::make_mut(&mut made.0))
     }
 
-    /// A block of an inode, to be changed.
+    /// Returns a block of an inode for modification.
     pub(crate) fn edit(&mut self, inode: u64, at: u64, class: Class) -> Step<&mut [u8]> {
         self.edit_owned(Glock::Inode(inode), at, class)
     }
 
-    /// Metadata, to be changed.
+    /// Returns a metadata block for modification.
     pub(crate) fn edit_metadata(&mut self, of: u64, at: u64, kind: Kind) -> Step<&mut [u8]> {
         self.metadata(of, at, kind)?;
         self.edit_owned(owner(of, kind), at, Class::Metadata)
     }
 
-    /// A new block of metadata in a place that nobody has.
+    /// Initializes a metadata block at a newly allocated address.
     pub(crate) fn make(&mut self, of: u64, at: u64, kind: Kind) -> Step<&mut [u8]> {
         let block = std::iter::repeat_n(0, self.geometry().block_bytes).collect();
         self.made.insert(at, (block, Class::Metadata, owner(of, kind)));
@@ -186,7 +186,7 @@ impl<'a> Change<'a> {
         Ok(block)
     }
 
-    /// A new block of an inode.
+    /// Adds a new block of an inode with the given content.
     pub(crate) fn make_with(&mut self, inode: u64, at: u64, block: Vec<u8>, class: Class) -> Step<()> {
         self.made.insert(at, (block.into(), class, Glock::Inode(inode)));
         self.own(Glock::Inode(inode))
@@ -198,7 +198,7 @@ impl<'a> Change<'a> {
         Ok(())
     }
 
-    /// Has content written to the disk.
+    /// Queues a data write.
     pub(crate) fn put(&mut self, at: u64, source: Source) {
         let is_empty = match &source {
             Source::Given(range) => range.is_empty(),
@@ -210,7 +210,7 @@ impl<'a> Change<'a> {
         }
     }
 
-    /// Gives back a block that an inode has.
+    /// Frees a block of an inode.
     pub(crate) fn give_back(&mut self, inode: &mut Dinode, at: u64) -> Step<()> {
         self.own(Glock::Inode(inode.inum.addr))?;
         self.free(at)?;
@@ -219,7 +219,7 @@ impl<'a> Change<'a> {
         self.charge(inode, -1)
     }
 
-    /// Counts blocks that the inode's owner gets, or gives back.
+    /// Charges blocks to the quotas of the inode's user and group. A negative number refunds them.
     pub(crate) fn charge(&mut self, inode: &Dinode, blocks: i64) -> Step<()> {
         let quotas = self.fs.options.quotas;
         if inode.has(Flags::SYSTEM) || quotas == Quotas::Off {
@@ -246,7 +246,7 @@ impl<'a> Change<'a> {
             if is_beyond(quota.limit) {
                 return Err(Refused::Quota.into());
             }
-            // Other nodes have to know in time: the nearer the limit is, the less is kept from them.
+            // Other nodes must see the usage in time, so the unmerged amount shrinks as the limit gets closer.
             let untold = self.fs.accounts.quota(owner);
             if quota.limit > 0 && self.fs.options.is_shared && untold > 0 {
                 let left = quota.limit.saturating_sub(value.max(0) as u64);
@@ -261,7 +261,7 @@ impl<'a> Change<'a> {
         Ok(())
     }
 
-    /// Bytes of a block behind its header, to be changed.
+    /// Returns the part of a block after its header for modification.
     pub(crate) fn edit_headed(&mut self, of: u64, at: u64, kind: Kind) -> Step<&mut [u8]> {
         Ok(&mut self.edit_metadata(of, at, kind)?[HEADER_BYTES..])
     }

@@ -1,4 +1,4 @@
-//! Names in directories.
+//! Directory entries.
 
 use gfs2_ondisk::dirents::{self, Entry};
 use gfs2_ondisk::{Dinode, Flags, Inum, Kind, Leaf, Type};
@@ -9,23 +9,23 @@ use crate::stop::{Refused, Step};
 use crate::store::Class;
 use crate::view::{View, damaged};
 
-/// Leaves that follow each other at most. There is more than one only where the table cannot become larger.
+/// The maximum length of a leaf chain. Leaves are chained only when the hash table cannot grow.
 const CHAIN_MAX: usize = 4096;
 
-/// A name, and what it names.
+/// A directory entry.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Named {
-    /// The name.
+    /// The file name.
     pub name: Vec<u8>,
-    /// The inode.
+    /// The inode that the entry refers to.
     pub inum: Inum,
-    /// What the inode is.
+    /// The file type.
     pub kind: Type,
-    /// Where reading goes on behind it. It stays right while names come and go.
+    /// The position at which reading resumes after this entry. It stays valid while entries are added and removed.
     pub cookie: u64,
 }
 
-/// Where a name is: the block, its first record, and the record.
+/// The location of an entry: its block, the offset of the block's first record, and the offset of its own record.
 #[derive(Clone, Copy, Debug)]
 struct Spot {
     block: u64,
@@ -35,24 +35,24 @@ struct Spot {
     kind: Type,
 }
 
-/// A directory that one can look into.
+/// Reads an inode that must be a directory.
 pub(crate) fn directory(view: &dyn View, at: u64) -> Step<Dinode> {
     let inode = view.inode(at)?;
     if inode.is_directory() { Ok(inode) } else { Err(Refused::NotDirectory.into()) }
 }
 
-/// The place of a hash in a directory's table.
+/// The slot of a hash in a directory's hash table.
 pub(crate) fn index(inode: &Dinode, hash: u32) -> u64 {
     u64::from(hash) >> (32 - u32::from(inode.depth.clamp(1, 17)))
 }
 
-/// The leaf at that place of the table.
+/// The leaf that a slot of the hash table points to.
 pub(crate) fn leaf(view: &dyn View, inode: &Dinode, index: u64) -> Step<u64> {
     let pointer = read_bytes(view, inode, index * 8, 8)?;
     Ok(pointer.first_chunk().map_or(0, |bytes| u64::from_be_bytes(*bytes)))
 }
 
-/// A leaf and those that follow it.
+/// A leaf and the leaves chained to it.
 pub(crate) fn chain(view: &dyn View, inode: u64, first: u64) -> Step<Vec<u64>> {
     let (mut all, mut next) = (Vec::new(), first);
     while next != 0 || all.is_empty() {
@@ -70,7 +70,7 @@ fn kind(entry: &Entry<'_>, block: u64) -> Step<Type> {
     found.ok_or_else(|| damaged(block, "de_type", entry.dirent.kind.into(), "has to name a kind of file"))
 }
 
-/// The blocks that may have a name with this hash, and where the records begin in them.
+/// The blocks that may hold an entry with this hash, and the offset of the first record in each.
 fn blocks(view: &dyn View, inode: &Dinode, hash: u32) -> Step<(Vec<u64>, usize)> {
     if !inode.has(Flags::EXHASH) {
         return Ok((vec![inode.inum.addr], Dinode::BYTES));
@@ -93,7 +93,7 @@ fn spot(view: &dyn View, inode: &Dinode, name: &[u8]) -> Step<Option<Spot>> {
     Ok(None)
 }
 
-/// What a directory has under that name.
+/// Looks up a name in a directory.
 pub fn lookup(view: &dyn View, at: u64, name: &[u8]) -> Step<Option<(Inum, Type)>> {
     if name.len() > dirents::NAME_BYTES_MAX {
         return Err(Refused::NameTooLong.into());
@@ -101,7 +101,8 @@ pub fn lookup(view: &dyn View, at: u64, name: &[u8]) -> Step<Option<(Inum, Type)
     Ok(spot(view, &directory(view, at)?, name)?.map(|spot| (spot.inum, spot.kind)))
 }
 
-/// Names of a directory behind `cookie`, which is 0 at first: `wanted` or a few more, fewer at its end.
+/// Reads the entries after `cookie`, which is 0 for the first call. Returns `wanted` entries or a few more, and fewer at the end
+/// of the directory.
 pub fn read(view: &dyn View, at: u64, cookie: u64, wanted: usize) -> Step<Vec<Named>> {
     let inode = directory(view, at)?;
     let mut names = Vec::new();
@@ -121,7 +122,7 @@ pub fn read(view: &dyn View, at: u64, cookie: u64, wanted: usize) -> Step<Vec<Na
     Ok(names)
 }
 
-/// Adds the names of some blocks in the order of their hashes.
+/// Appends the entries of `blocks` in hash order.
 fn collect(
     view: &dyn View,
     at: u64,
@@ -157,7 +158,7 @@ fn collect(
     Ok(())
 }
 
-/// Adds a name that is not there yet.
+/// Adds an entry. The name must not exist yet.
 pub(crate) fn add(
     change: &mut Change<'_>,
     inode: &mut Dinode,
@@ -186,7 +187,7 @@ pub(crate) fn add(
     Ok(())
 }
 
-/// Takes a name away.
+/// Removes an entry.
 pub(crate) fn remove(change: &mut Change<'_>, inode: &mut Dinode, name: &[u8]) -> Step<()> {
     let spot = spot(change, inode, name)?.ok_or(Refused::NotFound)?;
     let now = change.now;
@@ -202,7 +203,7 @@ pub(crate) fn remove(change: &mut Change<'_>, inode: &mut Dinode, name: &[u8]) -
     Ok(())
 }
 
-/// Has a name stand for another inode.
+/// Points an existing entry at another inode.
 pub(crate) fn replace(
     change: &mut Change<'_>,
     inode: &Dinode,
