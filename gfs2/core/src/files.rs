@@ -1,4 +1,4 @@
-//! The content of files.
+//! File data: reading, writing, allocation and truncation.
 
 use std::sync::Arc;
 
@@ -11,32 +11,33 @@ use crate::stop::{Refused, Step, Stop};
 use crate::store::Class;
 use crate::view::{Time, View, damaged};
 
-/// Blocks that one change gives to a file, or takes from it, at most: so much of the journal is enough.
+/// The maximum number of blocks that one change allocates to a file or frees from it. This bounds the journal space that the
+/// change needs.
 const BLOCKS_MAX: u32 = 4096;
-/// Extents behind a file's end that one change looks at.
+/// The maximum number of extents past the end of a file that one change examines.
 const EXTENTS_MAX: usize = 64;
 
-/// Where a piece of content is.
+/// The location of a piece of file data.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum From {
-    /// Nowhere: it is a hole.
+    /// A hole, which reads as zeroes.
     Zeroes,
-    /// On the disk, from this byte on.
+    /// On the disk, at this byte offset.
     Disk(u64),
-    /// In these bytes, from this one on.
+    /// In this buffer, at this offset.
     Memory(Arc<[u8]>, usize),
 }
 
-/// A piece of content.
+/// A contiguous piece of file data.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Piece {
-    /// Its length.
+    /// The length in bytes.
     pub len: u64,
-    /// Where it is.
+    /// The location of the data.
     pub from: From,
 }
 
-/// An inode, as users know it: its block, and its formal number if they have that.
+/// Reads the inode in block `at`. Fails as stale if `formal` is given and differs from the inode's formal number.
 pub fn stat(view: &dyn View, at: u64, formal: Option<u64>) -> Step<Dinode> {
     let inode = view.inode(at)?;
     let is_other = formal.is_some_and(|formal| formal != inode.inum.formal);
@@ -52,7 +53,7 @@ pub fn read_link(view: &dyn View, at: u64) -> Step<Vec<u8>> {
     }
 }
 
-/// Where the bytes of a file from `offset` on are, up to `len` of them.
+/// Locates up to `len` bytes of a file, starting at `offset`.
 pub fn read(view: &dyn View, at: u64, offset: u64, len: u64) -> Step<Vec<Piece>> {
     let inode = view.inode(at)?;
     if inode.is_directory() {
@@ -60,7 +61,7 @@ pub fn read(view: &dyn View, at: u64, offset: u64, len: u64) -> Step<Vec<Piece>>
     }
     let (end, mut next) = (offset.saturating_add(len).min(inode.size), offset);
     if inode.is_stuffed() {
-        // A file that is being cut may say more than a dinode has room for.
+        // The size of a file that is being truncated may exceed what fits in a dinode.
         let end = end.min(view.geometry().stuffed_bytes());
         if offset >= end {
             return Ok(Vec::new());
@@ -88,7 +89,7 @@ pub fn read(view: &dyn View, at: u64, offset: u64, len: u64) -> Step<Vec<Piece>>
     Ok(pieces)
 }
 
-/// Where the next data of a file from `offset` on are, or its next hole; its end counts as a hole.
+/// Finds the next data or the next hole at or after `offset`. The end of the file counts as a hole.
 pub fn seek(view: &dyn View, at: u64, offset: u64, is_data: bool) -> Step<Option<u64>> {
     let inode = view.inode(at)?;
     if offset >= inode.size {
@@ -109,7 +110,7 @@ pub fn seek(view: &dyn View, at: u64, offset: u64, is_data: bool) -> Step<Option
     })
 }
 
-/// Content that goes through the journal, or is in the dinode: all of it is in memory.
+/// Reads journaled or stuffed data, which is accessed through the block cache.
 pub(crate) fn read_bytes(view: &dyn View, inode: &Dinode, offset: u64, len: usize) -> Step<Vec<u8>> {
     let mut out = vec![0; len];
     if inode.is_stuffed() {
@@ -140,7 +141,7 @@ pub(crate) fn read_bytes(view: &dyn View, inode: &Dinode, offset: u64, len: usiz
     Ok(out)
 }
 
-/// Writes what goes through the journal, or into the dinode.
+/// Writes journaled or stuffed data.
 pub(crate) fn write_bytes(
     change: &mut Change<'_>,
     inode: &mut Dinode,
@@ -187,7 +188,7 @@ pub(crate) fn write_bytes(
     Ok(())
 }
 
-/// Looks whether the content of an inode may change.
+/// Reads an inode and checks that its data may be changed.
 fn writable(view: &dyn View, at: u64, keeps: Option<u64>) -> Step<Dinode> {
     let inode = view.inode(at)?;
     match inode.kind() {
@@ -199,22 +200,23 @@ fn writable(view: &dyn View, at: u64, keeps: Option<u64>) -> Step<Dinode> {
     if inode.has(Flags::IMMUTABLE) || only_grows {
         return Err(Refused::Immutable.into());
     }
-    // What is behind the end would come back if the file became longer.
+    // Finish a pending truncation first, or old data past the end would reappear when the file grows.
     if inode.has(Flags::TRUNCATING) { Err(Stop::Truncating(at)) } else { Ok(inode) }
 }
 
-/// Says that the content of an inode changed.
+/// Updates mtime and ctime.
 pub(crate) fn touch(inode: &mut Dinode, now: Time) {
     (inode.mtime, inode.mtime_ns) = (now.0, now.1);
     (inode.ctime, inode.ctime_ns) = (now.0, now.1);
 }
 
-/// Writes `bytes` at `offset`; how many of them, since one change is not endless.
+/// Writes `bytes` at `offset`. Returns the number of bytes written, which may be fewer because the size of a change is limited.
 pub fn write(change: &mut Change<'_>, at: u64, offset: u64, bytes: &[u8]) -> Step<usize> {
     write_from(change, at, offset, bytes.len(), |len| bytes[..len].to_vec())
 }
 
-/// The same for `len` bytes that are not in one piece: `first` gives so many of them, where they go through the journal.
+/// Like `write`, for `len` bytes that are not contiguous. If the data goes through the journal, `first` is called to supply its
+/// first n bytes.
 pub fn write_from(
     change: &mut Change<'_>,
     at: u64,
@@ -225,7 +227,7 @@ pub fn write_from(
     let mut inode = writable(change, at, Some(offset))?;
     let geometry = change.geometry();
     let most = BLOCKS_MAX as usize / 4 * geometry.block_bytes;
-    // A change has a part of the journal.
+    // One change may use only a fraction of the journal.
     let most =
         if inode.has(Flags::JDATA) { most.min(change.fs.log.len() / 8 * geometry.block_bytes) } else { most };
     let mut len = len.min(most);
@@ -246,7 +248,8 @@ pub fn write_from(
     Ok(len)
 }
 
-/// What is behind a file's end reads as zeroes once the file is longer. Its blocks there may have a write of which a crash took the new size.
+/// Zeroes the gap between the end of the file and `offset`. Blocks in the gap may hold data from a write whose size update was
+/// lost in a crash.
 fn fill_gap(change: &mut Change<'_>, inode: &mut Dinode, offset: u64) -> Step<()> {
     if offset > inode.size {
         let end_of_block = inode.size.next_multiple_of(change.geometry().bytes());
@@ -259,12 +262,12 @@ fn fill_gap(change: &mut Change<'_>, inode: &mut Dinode, offset: u64) -> Step<()
     Ok(())
 }
 
-/// Puts zeroes into the blocks that were allocated behind a file's last one, up to `until`; whether that is done.
+/// Zeroes the preallocated blocks between a file's last block and `until`. Returns true when finished.
 pub fn zero_gap(change: &mut Change<'_>, at: u64, until: u64) -> Step<bool> {
     let (inode, bytes) = (change.inode(at)?, change.geometry().bytes());
     let known = change.fs.zeroed.get(&at).copied().unwrap_or(0);
     let mut next = known.max(inode.size.next_multiple_of(bytes));
-    // Content that goes through the journal comes with its size.
+    // Journaled data is committed together with the size, so it leaves no stale bytes.
     let is_plain = !inode.is_stuffed() && Payload::of(&inode) == Payload::Plain;
     for _ in 0..EXTENTS_MAX {
         if next >= until {
@@ -282,7 +285,7 @@ pub fn zero_gap(change: &mut Change<'_>, at: u64, until: u64) -> Step<bool> {
     Ok(next >= until)
 }
 
-/// Makes bytes of content zeroes where there are blocks for them. They are in one block, or all in the dinode.
+/// Zeroes a byte range, unless it is a hole. The range must lie within one block or within the dinode.
 fn zero(change: &mut Change<'_>, inode: &Dinode, from: u64, to: u64) -> Step<()> {
     let bytes = change.geometry().bytes();
     if from >= to {
@@ -305,7 +308,8 @@ fn zero(change: &mut Change<'_>, inode: &Dinode, from: u64, to: u64) -> Step<()>
     Ok(())
 }
 
-/// Gives content its place, and says what goes there; new blocks are filled with zeroes around it. How much of it one change has.
+/// Allocates blocks for unjournaled data and queues the writes. The rest of each new block is zeroed. Returns the number of bytes
+/// that fit in this change.
 fn write_plain(change: &mut Change<'_>, inode: &mut Dinode, offset: u64, len: u64) -> Step<u64> {
     let bytes = change.geometry().bytes();
     let (mut done, end) = (0, offset + len);
@@ -326,7 +330,8 @@ fn write_plain(change: &mut Change<'_>, inode: &mut Dinode, offset: u64, len: u6
     Ok(done)
 }
 
-/// Gives blocks to the holes in a range, as `fallocate` does; where the next change has to go on, if one is not enough.
+/// Allocates blocks for the holes in a range, like `fallocate`. If one change is not enough, returns the offset at which to
+/// continue.
 pub fn allocate(
     change: &mut Change<'_>,
     at: u64,
@@ -364,7 +369,7 @@ pub fn allocate(
     Ok((done < end).then_some(done))
 }
 
-/// Makes a hole of a range; whether it is done, or has to be called again.
+/// Punches a hole in a file. Returns false if it must be called again.
 pub fn punch(change: &mut Change<'_>, at: u64, offset: u64, len: u64) -> Step<bool> {
     let mut inode = writable(change, at, None)?;
     let bytes = change.geometry().bytes();
@@ -383,7 +388,7 @@ pub fn punch(change: &mut Change<'_>, at: u64, offset: u64, len: u64) -> Step<bo
     Ok(is_done)
 }
 
-/// Gives a file another size. Whether it is done; if not, [`go_on`] is called until it is.
+/// Sets the size of a file. If it returns false, call [`go_on`] until that returns true.
 pub fn truncate(change: &mut Change<'_>, at: u64, size: u64) -> Step<bool> {
     let mut inode = writable(change, at, Some(size))?;
     let geometry = change.geometry();
@@ -412,7 +417,7 @@ pub fn truncate(change: &mut Change<'_>, at: u64, size: u64) -> Step<bool> {
     go_on(change, at)
 }
 
-/// Goes on with cutting a file, also one that a crash left half cut; whether it is done.
+/// Continues a truncation, including one that a crash interrupted. Returns true when finished.
 pub fn go_on(change: &mut Change<'_>, at: u64) -> Step<bool> {
     let mut inode = change.inode(at)?;
     if !inode.has(Flags::TRUNCATING) {
@@ -431,7 +436,7 @@ pub fn go_on(change: &mut Change<'_>, at: u64) -> Step<bool> {
     Ok(is_done)
 }
 
-/// Frees all of an inode's content; whether that is done.
+/// Frees an inode's data blocks. Returns true when none remain.
 pub(crate) fn empty(change: &mut Change<'_>, inode: &mut Dinode) -> Step<bool> {
     change.prune(inode, &(0..u64::MAX), &mut { BLOCKS_MAX })
 }
@@ -445,13 +450,13 @@ pub struct Settings {
     pub uid: Option<u32>,
     /// The group.
     pub gid: Option<u32>,
-    /// Last access.
+    /// The access time.
     pub atime: Option<Time>,
-    /// Last change of the content.
+    /// The modification time.
     pub mtime: Option<Time>,
 }
 
-/// Changes what an inode says of itself; its blocks go to the quota of the new owner.
+/// Changes an inode's attributes. If the owner changes, the inode's blocks move to the new owner's quota.
 pub fn set(change: &mut Change<'_>, at: u64, settings: &Settings) -> Step<Dinode> {
     let mut inode = change.inode(at)?;
     if inode.has(Flags::IMMUTABLE) {
@@ -488,7 +493,7 @@ const SETTABLE: u32 = Flags::IMMUTABLE
     | Flags::INHERIT_JDATA
     | Flags::JDATA;
 
-/// Changes the flags of an inode. Only a file without blocks changes whether its content goes through the journal.
+/// Changes the flags of an inode. Data journaling can be switched only while the file has no data blocks.
 pub fn set_flags(change: &mut Change<'_>, at: u64, flags: u32) -> Step<()> {
     let mut inode = change.inode(at)?;
     let other = (inode.flags ^ flags) & SETTABLE;
@@ -505,7 +510,7 @@ pub fn set_flags(change: &mut Change<'_>, at: u64, flags: u32) -> Step<()> {
     change.put_inode(&inode)
 }
 
-/// Which inode that is, for those who keep handles.
+/// The inode's address and formal number, for use in a file handle.
 pub fn handle(view: &dyn View, at: u64) -> Step<Inum> {
     Ok(view.inode(at)?.inum)
 }

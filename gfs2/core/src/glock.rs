@@ -1,4 +1,4 @@
-//! Locks of the cluster as operations see them: each block belongs to one, and is read and changed only by who has that.
+//! Glocks as operations see them. Each block belongs to one glock, and only a holder of that glock may read or change the block.
 
 use std::cell::Cell;
 use std::collections::HashMap;
@@ -8,33 +8,34 @@ use std::hash::{BuildHasherDefault, Hasher};
 use crate::mount::FileSystem;
 use crate::stop::{Step, Stop};
 
-/// What nodes agree on. Who needs several waits for them in this order.
+/// A cluster-wide lock. A caller that needs several waits for them in this order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Glock {
-    /// Who has it gives out and replays journals, or adds groups and journals.
+    /// Held to assign or replay journals, and to add resource groups or journals.
     Control,
-    /// All that have the file system mounted share it: who wants it alone reaches each of them.
+    /// Shared by all nodes that have the file system mounted, so an exclusive request notifies each of them.
     Live,
-    /// Shared by who changes anything.
+    /// Shared by every node that changes anything.
     Freeze,
-    /// Shared by who lets its kernel go by the owners of files for a while; who has it alone changes one without a wait.
+    /// Shared by nodes whose kernel may cache file ownership for a while. An exclusive holder can change a file's owner without
+    /// waiting.
     Owners,
-    /// Shared by all that have a file system with such a UUID mounted; 0: with any.
+    /// Shared by all nodes that have mounted a file system with this UUID. 0 stands for any UUID.
     Mounted(u64),
-    /// A journal by its number, with the files in which its node notes sums.
+    /// Protects the journal with this ID, and its node's statfs and quota change files.
     Journal(u32),
-    /// The dinode in that block, and all blocks that it has.
+    /// Protects the dinode in this block and all blocks that the inode owns.
     Inode(u64),
-    /// Header and bitmaps of the resource group that begins there.
+    /// Protects the header and bitmaps of the resource group that starts at this block.
     Group(u64),
-    /// Shared by who has that file open and not its inode.
+    /// Shared by nodes that have this file open but do not hold its inode glock.
     Open(u64),
-    /// The right to decide on fcntl(2)'s and flock(2)'s locks of that file.
+    /// The holder decides the fcntl(2) and flock(2) locks of this file.
     Ranges(u64),
 }
 
 impl Glock {
-    /// Its type and its number, as the kernel has them.
+    /// The glock's type and number, as the kernel defines them.
     pub fn numbers(self) -> (u32, u64) {
         match self {
             Glock::Live => (1, 1),
@@ -50,7 +51,7 @@ impl Glock {
         }
     }
 
-    /// Its name at the lock manager.
+    /// The glock's resource name in the lock manager.
     pub fn name(self) -> String {
         let (kind, number) = self.numbers();
         format!("{kind:8x}{number:16x}")
@@ -64,27 +65,27 @@ impl fmt::Display for Glock {
     }
 }
 
-/// What a glock allows.
+/// The mode in which a glock is held.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Mode {
-    /// To read, beside others: SH.
+    /// SH: allows reading, alongside other nodes.
     Shared,
-    /// To change: EX.
+    /// EX: allows changes.
     Exclusive,
 }
 
 /// What operations may do under a glock.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Right {
-    /// None: it is being given up.
+    /// `None` while the glock is being released.
     mode: Option<Mode>,
     era: u64,
-    /// The last commit with something of it.
+    /// The last commit that contains changes made under the glock.
     dirtied: u64,
     uses: Cell<u32>,
 }
 
-/// Hashes numbers quickly, and alike in each run.
+/// A fast hasher for integers that gives the same result in every run.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Mix(u64);
 
@@ -106,11 +107,11 @@ impl Hasher for Mix {
     }
 }
 
-/// A table by numbers.
+/// A hash map with integer keys.
 pub type Map<K, V> = HashMap<K, V, BuildHasherDefault<Mix>>;
 
 impl FileSystem {
-    /// What operations may do under it. Who has the file system alone may do everything.
+    /// The mode in which operations may use a glock. Always exclusive if the file system is not shared.
     pub fn right(&self, glock: Glock) -> Option<Mode> {
         if !self.options.is_shared {
             return Some(Mode::Exclusive);
@@ -120,22 +121,22 @@ impl FileSystem {
         right.mode
     }
 
-    /// Glocks that the next new inodes will need.
+    /// Takes the list of glocks that upcoming new inodes will need.
     pub fn take_ahead(&mut self) -> Vec<Glock> {
         self.groups.ahead.drain(..).map(Glock::Inode).collect()
     }
 
-    /// Another number whenever an operation has asked for a glock.
+    /// A counter that changes whenever an operation asks for the glock.
     pub fn uses(&self, glock: Glock) -> u32 {
         self.rights.get(&glock).map_or(0, |right| right.uses.get())
     }
 
-    /// Stops an operation that lacks `needed`, to ask for `wanted`.
+    /// If the glock is not held in mode `needed`, stops the operation and requests mode `wanted`.
     pub(crate) fn require(&self, glock: Glock, needed: Mode, wanted: Mode) -> Step<()> {
         if self.right(glock) >= Some(needed) { Ok(()) } else { Err(Stop::Lock(glock, wanted)) }
     }
 
-    /// Operations may use a glock from now on. `era` is another one where its inode may have been freed since the last time.
+    /// Lets operations use a glock. `era` must change if the glock's inode may have been freed since the previous grant.
     pub fn grant(&mut self, glock: Glock, mode: Mode, era: u64) {
         let right = self.rights.entry(glock).or_default();
         (right.mode, right.era) = (Some(mode), era);
@@ -144,7 +145,7 @@ impl FileSystem {
         }
     }
 
-    /// What [`FileSystem::grant`] said last.
+    /// The `era` last passed to [`FileSystem::grant`].
     pub fn era(&self, glock: Glock) -> u64 {
         self.rights.get(&glock).map_or(0, |right| right.era)
     }
@@ -158,12 +159,12 @@ impl FileSystem {
         }
     }
 
-    /// The last commit that has something of a glock.
+    /// The last commit that contains changes made under a glock.
     pub fn dirtied(&self, glock: Glock) -> u64 {
         self.rights.get(&glock).map_or(0, |right| right.dirtied)
     }
 
-    /// Forgets a glock and its blocks: others may change them.
+    /// Forgets a glock and drops its cached blocks, because other nodes may now change them.
     pub fn give_up(&mut self, glock: Glock) {
         self.rights.remove(&glock);
         self.store.forget(glock);

@@ -1,11 +1,12 @@
-//! Who gets which blocks.
+//! The block allocator.
 //!
-//! Files stay near their directory, and content near its inode; directories of the root, and of those that are marked for it, go
-//! where there is room. Each node has a share of the groups, so that nodes do not meet in one: beyond it, it takes those that it has anyway, then
-//! those that nobody took from it, and last the one that it lost longest ago.
+//! Files stay near their directory, and data stays near its inode. Subdirectories of the root, and of directories marked as top
+//! directories, go to groups with free space. To avoid contention, each node has its own share of the resource groups. Beyond
+//! that share, a node prefers groups whose glock it already holds, then groups that no other node has taken from it, and finally
+//! the group that it lost longest ago.
 //!
-//! A few free blocks of a group are *spare*: the next inodes go there, and content only where nothing else is left. So their glocks can be
-//! asked for in time and together, and inodes that are listed together are read in one piece.
+//! A few free blocks of a group are *spare*: they are reserved for the next inodes, and hold data only if no other space is left.
+//! This allows their glocks to be prefetched in batches, and inodes that are listed together to be read in one request.
 
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -19,18 +20,18 @@ use crate::glock::{Glock, Mode};
 use crate::stop::{Refused, Step, Stop};
 use crate::view::{View, damaged};
 
-/// What is known of a group without a look at its blocks.
+/// What is known about a resource group without reading its blocks.
 #[derive(Clone, Debug)]
 struct Known {
     index: Index,
-    /// Blocks that are free, as its header says; none: nobody looked.
+    /// The number of free blocks according to the header, or `None` if unknown.
     free: Option<u32>,
-    /// Of these, those that are so only after the next commit.
+    /// How many of the free blocks become usable only after the next commit.
     held: u32,
-    /// When another node took it, by the count of such; 0: none did since this one got it.
+    /// The value of the loss counter when another node took the group. 0 if no node has taken it since this node acquired it.
     lost: u64,
     spare: BTreeSet<u64>,
-    /// How many became spare last time.
+    /// The size of the last batch of spare blocks.
     spared: u32,
 }
 
@@ -40,44 +41,44 @@ impl Known {
     }
 }
 
-/// What blocks are looked for.
+/// The kind of allocation.
 #[derive(Clone, Copy, Debug)]
 enum Want {
     Inode,
-    /// Up to so many that follow each other.
+    /// Up to this many contiguous blocks.
     Blocks(u32),
 }
 
-/// All groups, by their places.
+/// All resource groups, sorted by address.
 #[derive(Clone, Debug)]
 pub struct Groups {
     list: Vec<Known>,
-    /// Where this node's next directory goes that may go anywhere.
+    /// The group at which the search starts for the next directory that may be placed anywhere.
     next: usize,
-    /// This node's share.
+    /// This node's share of the groups.
     own: Range<usize>,
     losses: u64,
-    /// Blocks that have become spare, and whose glocks nobody has asked for yet.
+    /// New spare blocks whose glocks have not been requested yet.
     pub ahead: Vec<u64>,
 }
 
-/// Blocks that become spare at a time: twice as many each time.
+/// The size of the first batch of spare blocks. Each further batch is twice as large.
 const SPARED_MIN: u32 = 4;
 const SPARED_MAX: u32 = 128;
-/// Runs of free blocks that the disk is told of at a time.
+/// The maximum number of free runs that one trim step discards.
 const TRIMMED_MAX: usize = 64;
 
 impl Groups {
     pub fn new(groups: &[Index], jid: usize, journals: usize) -> Self {
         let list: Vec<_> = groups.iter().copied().map(Known::new).collect();
-        // The first groups are those of the journals, and full.
+        // The first groups hold the journals and are full.
         let first = if list.len() >= 2 * journals { journals } else { 0 };
         let begin = |jid: usize| first + (list.len() - first) * jid / journals.max(1);
         let own = begin(jid)..begin(jid + 1).max(begin(jid) + 1);
         Groups { next: own.start, own, losses: 0, list, ahead: Vec::new() }
     }
 
-    /// Takes a group behind all others.
+    /// Appends a group.
     pub fn push(&mut self, index: Index) {
         self.list.push(Known::new(index));
     }
@@ -90,7 +91,7 @@ impl Groups {
         self.list.get(number).map(|known| &known.index)
     }
 
-    /// The group that a block is in, or the one before it.
+    /// The group that contains a block, or else the group before the block.
     fn number(&self, at: u64) -> usize {
         self.list.partition_point(|known| known.index.addr <= at).saturating_sub(1)
     }
@@ -112,24 +113,24 @@ impl Groups {
         }
     }
 
-    /// Notes what a header says that was changed.
+    /// Records the free count from a modified group header.
     pub fn look(&mut self, at: u64, block: &Arc<[u8]>) {
         if let Some(known) = self.of(at).filter(|known| known.index.addr == at) {
             known.free = Some(Group::read(block).free);
         }
     }
 
-    /// The group that has that block among those for files.
+    /// The group whose data area contains the block.
     pub fn around(&self, at: u64) -> Option<Index> {
         self.index(self.number(at)).filter(|index| (index.data0..index.end()).contains(&at)).copied()
     }
 
-    /// This node has a group's glock.
+    /// Records that this node has been granted a group's glock.
     pub fn granted(&mut self, at: u64) {
         self.of(at).into_iter().for_each(|known| (known.free, known.lost) = (None, 0));
     }
 
-    /// Another node wants it.
+    /// Records that another node wants a group's glock.
     pub fn lost(&mut self, at: u64) {
         self.losses += 1;
         let losses = self.losses;
@@ -139,7 +140,7 @@ impl Groups {
         });
     }
 
-    /// Forgets which groups are full: somebody else may have freed blocks there.
+    /// Forgets which groups are full, because another node may have freed blocks in them.
     pub fn doubt(&mut self) {
         self.list.iter_mut().for_each(|known| known.free = None);
     }
@@ -155,7 +156,7 @@ impl Change<'_> {
         self.freed.contains(&at) || self.fs.store.held.contains_key(&at)
     }
 
-    /// Groups in the order in which they are tried where the goal's has no room.
+    /// The order in which groups are tried if the goal's group has no space.
     fn order(&self, first: usize) -> Vec<usize> {
         let (groups, count) = (&self.fs.groups, self.fs.groups.len());
         let is_shared = self.fs.options.is_shared;
@@ -168,7 +169,7 @@ impl Change<'_> {
         all
     }
 
-    /// Whether to take blocks of a group is in no other node's way, as far as this one knows.
+    /// Whether this node can allocate from a group without contending with another node, as far as it knows.
     fn is_ours(&self, number: usize) -> bool {
         self.fs.groups.list.get(number).is_some_and(|known| {
             self.fs.right(Glock::Group(known.index.addr)) == Some(Mode::Exclusive)
@@ -176,7 +177,7 @@ impl Change<'_> {
         })
     }
 
-    /// Free blocks, as near behind `goal` as there are any.
+    /// Finds free blocks as close after `goal` as possible.
     fn find(&mut self, goal: u64, want: Want) -> Step<(Index, u64, u32)> {
         let first = self.fs.groups.number(goal);
         let mut is_waiting = false;
@@ -231,7 +232,7 @@ impl Change<'_> {
         Ok(Some((index, at, count)))
     }
 
-    /// Blocks that are not spare.
+    /// Finds free blocks that are not spare.
     fn search_around(&self, number: usize, from: u64, want: u32) -> Step<Option<(u64, u32)>> {
         let Known { index, spare, .. } = &self.fs.groups.list[number];
         match self.search(index, from..index.end(), want, spare)? {
@@ -240,7 +241,7 @@ impl Change<'_> {
         }
     }
 
-    /// Has more blocks be spare, once half of the last ones are taken.
+    /// Reserves more spare blocks once half of the last batch is used.
     fn spare_more(&mut self, number: usize, mut from: u64) -> Step<()> {
         let Known { spare, spared, .. } = &self.fs.groups.list[number];
         if spare.len() > *spared as usize / 2 {
@@ -258,7 +259,7 @@ impl Change<'_> {
         Ok(())
     }
 
-    /// Some are not free any more: content has taken them, or this change.
+    /// The first spare block that is still free. File data or this change may have taken some.
     fn first_spare(&mut self, number: usize, from: u64) -> Step<Option<u64>> {
         let index = self.fs.groups.list[number].index;
         while let Some(&at) = self.fs.groups.list[number].spare.first() {
@@ -270,7 +271,7 @@ impl Change<'_> {
         Ok(self.search_around(number, from, 1)?.map(|(at, _)| at))
     }
 
-    /// Takes up to `want` blocks that follow each other.
+    /// Allocates up to `want` contiguous blocks.
     pub(crate) fn allocate(&mut self, goal: u64, want: u32, state: State) -> Step<(u64, u32)> {
         let (index, at, count) = self.find(goal, Want::Blocks(want))?;
         self.take(&index, at, count, state)?;
@@ -309,7 +310,7 @@ impl Change<'_> {
         Ok(None)
     }
 
-    /// Changes the states of blocks that follow each other, all in one group; what they were is what they are said to be.
+    /// Sets the state of contiguous blocks within one group, and returns the previous state from the bitmap.
     fn mark(&mut self, index: &Index, at: u64, count: u32, state: State) -> Step<Option<State>> {
         let geometry = self.geometry();
         let mut before = None;
@@ -340,7 +341,7 @@ impl Change<'_> {
         Ok(())
     }
 
-    /// Frees a block; nobody gets it before that is in the journal.
+    /// Frees a block. It is not reused until this change has been committed to the journal.
     pub(crate) fn free(&mut self, at: u64) -> Step<()> {
         let index = self.group(at)?;
         let before = self.mark(&index, at, 1, State::Free)?;
@@ -365,8 +366,8 @@ impl Change<'_> {
         Ok(())
     }
 
-    /// Tells the disk of the free blocks from `from` on that are in one group and before `end`, where `least` or more follow each other. How many
-    /// these are, and where to go on.
+    /// Discards runs of at least `least` free blocks between `from` and `end`, within one group. Returns the number of blocks
+    /// discarded and the block at which to continue.
     pub fn trim(&mut self, from: u64, end: u64, least: u64) -> Step<(u64, Option<u64>)> {
         let number = self.fs.groups.number(from);
         let Some(index) = self.fs.groups.index(number).copied() else { return Ok((0, None)) };
@@ -392,13 +393,13 @@ impl Change<'_> {
         Ok((runs.iter().map(|run| run.end - run.start).sum(), next))
     }
 
-    /// Says in the bitmap that an inode has no name any more.
+    /// Marks an inode as unlinked in the bitmap.
     pub(crate) fn mark_unlinked(&mut self, at: u64) -> Step<()> {
         let index = self.group(at)?;
         self.mark(&index, at, 1, State::Unlinked).map(drop)
     }
 
-    /// A place for a new inode of a directory, and its generation.
+    /// Allocates a block for a new inode in `parent`. Returns the block and the inode's generation.
     pub(crate) fn allocate_inode(&mut self, parent: &Dinode, is_directory: bool) -> Step<(u64, u64)> {
         let root = self.fs.system.superblock.root.addr;
         let is_top = parent.inum.addr == root || parent.has(Flags::TOP_DIRECTORY);
@@ -418,12 +419,12 @@ impl Change<'_> {
         Ok((at, generation))
     }
 
-    /// The first block of a group with more room than most: the best one of a few.
+    /// Samples a few groups, and returns the first data block of the one with the most free space.
     fn spread(&mut self, parent: &Dinode) -> Step<u64> {
         const TRIED: usize = 4;
         let count = self.fs.groups.len();
         if self.fs.options.is_shared {
-            // To compare groups would take their glocks. The choice has to be the same when the operation begins again.
+            // Comparing groups would require their glocks. The choice must also stay the same when the operation is retried.
             let own = self.fs.groups.own.clone();
             let number = own.start + parent.entries as usize % own.len();
             return Ok(self.fs.groups.index(number % count.max(1)).map_or(0, |index| index.data0));

@@ -1,4 +1,4 @@
-//! More room and more journals, while the file system is mounted.
+//! Adds space and journals to a mounted file system.
 
 use gfs2_journal::System;
 use gfs2_ondisk::group::{Group, Index};
@@ -16,20 +16,20 @@ use crate::{directory, files, orphans};
 
 /// The smallest group that is worth a header.
 const GROUP_BLOCKS_MIN: u64 = 256;
-/// What a journal is called while it is made; gfs2_jadd says so, too.
+/// The name of a journal while it is being created. Stock gfs2_jadd uses the same name.
 const UNFINISHED: &[u8] = b"new_inode";
-/// Blocks of a journal that one change gives a place.
+/// The maximum number of journal blocks that one change allocates.
 const BLOCKS_MAX: u32 = 1024;
 const QUOTA_CHANGE_BYTES: u64 = 1 << 20;
 const SYSTEM_FILE: u32 = 0o100_600;
 
 impl FileSystem {
-    /// Adds a group behind the last one, where the device has `blocks` blocks now; whether there is no room for another one.
+    /// Appends one resource group on a device that now has `blocks` blocks. Returns true if there is no space for another group.
     pub fn grow(&mut self, now: Time, blocks: u64) -> Step<bool> {
         let (geometry, groups) = (self.system.geometry, &self.system.groups);
         let Some(last) = groups.last().copied() else { return Ok(true) };
         let largest = groups.iter().map(|index| index.end() - index.addr).max().unwrap_or(0);
-        // What is left over in front of it belongs to nobody, as between all groups.
+        // Blocks left over before the new group stay unused, as between all groups.
         let room = blocks.saturating_sub(last.end()).min(largest.max(GROUP_BLOCKS_MIN));
         let index = u32::try_from(room).ok().and_then(|room| Index::plan(geometry, last.end(), room));
         let Some(index) = index.filter(|_| room >= GROUP_BLOCKS_MIN) else { return Ok(true) };
@@ -41,7 +41,7 @@ impl FileSystem {
         Ok(false)
     }
 
-    /// Takes the groups and journals that `system` has beside those that are known.
+    /// Adopts the groups and journals in `system` that are not yet known.
     pub fn adopt(&mut self, system: &System) {
         self.store.grow(system.blocks);
         self.system.blocks = self.system.blocks.max(system.blocks);
@@ -82,7 +82,7 @@ fn add_group(change: &mut Change<'_>, last: &Index, index: &Index) -> Step<()> {
     Ok(())
 }
 
-/// The directories of journals, and of what each node has.
+/// The `jindex` and `per_node` directories.
 fn directories(view: &dyn View) -> Step<(u64, u64)> {
     let master = view.file_system().system.superblock.master.addr;
     let find = |name: &[u8]| {
@@ -91,13 +91,13 @@ fn directories(view: &dyn View) -> Step<(u64, u64)> {
     Ok((find(b"jindex")?, find(b"per_node")?))
 }
 
-/// Frees a journal that was begun and not finished; whether that is done.
+/// Frees a partly created journal. Returns true when finished.
 pub fn clear_away(change: &mut Change<'_>) -> Step<bool> {
     let (jindex, _) = directories(change)?;
     match directory::lookup(change, jindex, UNFINISHED)? {
         None => Ok(true),
         Some((inum, _)) => {
-            // Its name goes last: nobody would find it again without one.
+            // Remove the name last, because the inode could not be found again without it.
             let mut inode = change.inode(inum.addr)?;
             let is_empty = files::empty(change, &mut inode)?;
             change.put_inode(&inode)?;
@@ -110,14 +110,14 @@ pub fn clear_away(change: &mut Change<'_>) -> Step<bool> {
     }
 }
 
-/// Begins a journal, under a name that nobody takes for one.
+/// Starts a new journal under a temporary name, so that no node treats it as a journal yet.
 pub fn begin_journal(change: &mut Change<'_>) -> Step<()> {
     let (jindex, _) = directories(change)?;
     let new = New { mode: SYSTEM_FILE, ..New::default() };
     names::create_with(change, jindex, UNFINISHED, &new, Flags::SYSTEM).map(drop)
 }
 
-/// Gives a journal blocks with headers that say that it is clean; whether it is as large as it is to be.
+/// Extends the new journal with blocks that hold clean log headers. Returns true once the journal has reached its size.
 pub fn fill_journal(change: &mut Change<'_>, bytes: u64) -> Step<bool> {
     let (jindex, _) = directories(change)?;
     let (inum, _) = directory::lookup(change, jindex, UNFINISHED)?.ok_or(Refused::NotFound)?;
@@ -158,7 +158,7 @@ fn small_file(change: &mut Change<'_>, directory: u64, name: &str, size: usize) 
     change.put_inode(&Dinode { size: size as u64, ..inode })
 }
 
-/// Gives a journal its name, and the node that is to use it its files; the journal's number.
+/// Creates the per-node files for the new journal and gives the journal its final name. Returns its ID.
 pub fn finish_journal(change: &mut Change<'_>) -> Step<usize> {
     let (jindex, per_node) = directories(change)?;
     let mut jid = 0;

@@ -1,4 +1,5 @@
-//! How directories grow: from names beside the dinode to a table of leaves, by leaves that split, tables that double, and chains at last.
+//! Directory growth. Entries start in the dinode and move to a hash table of leaves. Then leaves split and the table doubles, and
+//! finally leaves are chained.
 
 use gfs2_ondisk::dirents;
 use gfs2_ondisk::{Dinode, Flags, Inum, Kind, Leaf, Type};
@@ -11,10 +12,10 @@ use crate::view::{View, gather};
 
 /// `GFS2_DIR_MAX_DEPTH`
 const DEPTH_MAX: u16 = 17;
-/// Leaves that one change frees.
+/// The maximum number of leaves that one change frees.
 const LEAVES_MAX: usize = 1024;
 
-/// The names of a block.
+/// The directory entries of one block.
 type Names = Vec<(Inum, Type, Vec<u8>)>;
 
 fn names(view: &dyn View, inode: u64, block: u64, start: usize) -> Step<Names> {
@@ -30,7 +31,7 @@ fn names(view: &dyn View, inode: u64, block: u64, start: usize) -> Step<Names> {
 }
 
 impl Change<'_> {
-    /// Makes a leaf have these names.
+    /// Replaces the entries of a leaf.
     fn fill_leaf(&mut self, inode: u64, at: u64, head: Leaf, names: &Names) -> Step<()> {
         let block = self.edit_metadata(inode, at, Kind::Leaf)?;
         dirents::clear(block, Leaf::BYTES);
@@ -51,7 +52,7 @@ impl Change<'_> {
         Ok(at)
     }
 
-    /// Moves the names beside the dinode to a leaf, which all of a new table leads to.
+    /// Moves the entries from the dinode to a leaf, and creates a hash table whose slots all point to that leaf.
     pub(crate) fn make_hashed(&mut self, inode: &mut Dinode) -> Step<()> {
         let addr = inode.inum.addr;
         let names = names(self, addr, addr, Dinode::BYTES)?;
@@ -69,7 +70,7 @@ impl Change<'_> {
         Ok(())
     }
 
-    /// A leaf for names with this hash that has room for one of that length.
+    /// Finds or creates a leaf for this hash with space for a name of `name_len` bytes.
     pub(crate) fn leaf_with_room(&mut self, inode: &mut Dinode, hash: u32, name_len: usize) -> Step<u64> {
         loop {
             let first = leaf(self, inode, index(inode, hash))?;
@@ -93,7 +94,7 @@ impl Change<'_> {
         }
     }
 
-    /// Gives a leaf's lower half of the table, with the names there, to a new one.
+    /// Moves the lower half of a leaf's slots, and their entries, to a new leaf.
     fn split(&mut self, inode: &mut Dinode, index: u64, old: u64) -> Step<()> {
         let head = Leaf::read(self.metadata(inode.inum.addr, old, Kind::Leaf)?);
         let places = 1u64 << (inode.depth - head.depth);
@@ -108,7 +109,7 @@ impl Change<'_> {
         write_bytes(self, inode, start * 8, &pointers)
     }
 
-    /// Has the table look at one more bit.
+    /// Doubles the hash table, so that it uses one more bit of the hash.
     fn double(&mut self, inode: &mut Dinode) -> Step<()> {
         let old = read_bytes(self, inode, 0, inode.size as usize)?;
         let new: Vec<u8> = old.chunks_exact(8).flat_map(|pointer| [pointer, pointer].concat()).collect();
@@ -117,7 +118,7 @@ impl Change<'_> {
         Ok(())
     }
 
-    /// Frees leaves of a directory that has no name any more; whether that is done.
+    /// Frees leaves of an unlinked directory. Returns true when none remain.
     pub(crate) fn free_leaves(&mut self, inode: &mut Dinode) -> Step<bool> {
         let table = read_bytes(self, inode, 0, inode.size as usize)?;
         let pointers =

@@ -1,4 +1,4 @@
-//! A mounted GFS2, without input and output of its own.
+//! The operations of a mounted GFS2 file system, without I/O (sans-IO).
 //!
 //! ```text
 //!   user ─▶ an operation ─▶ Look: reads blocks that are in memory ─▶ answer, and where on the disk content is
@@ -9,20 +9,21 @@
 //! ```
 //!
 //! # How an engine uses this
-//! 1. [`Mount::open`] finds the file system, replays its journals and takes one. [`Mount`] does what the steps below say on one [`Disk`], one after
-//!    the other; gfs2/node does the same with a [`FileSystem`].
-//! 2. [`FileSystem::look`] and [`FileSystem::change`] run an operation: functions of [`files`], [`names`], [`directory`] and [`attributes`]. [`Stop`] says what
-//!    has to happen before it can be run again.
-//! 3. A change says what content goes where on the disk ([`Put`]). That is written before the next commit begins, and before anybody reads there.
-//! 4. [`FileSystem::commit`] gives what goes into the journal: the blocks, a flush, the header, a flush. Whoever waits for an fsync waits for the end of the
-//!    next commit, and all of them for the same one.
-//! 5. [`FileSystem::checkpoint`] gives what goes to its place, so that the journal has room again.
+//! 1. [`Mount::open`] finds the file system, replays its journals and takes one of them. [`Mount`] performs the steps below
+//!    synchronously on one [`Disk`]. gfs2/node performs the same steps with a [`FileSystem`].
+//! 2. [`FileSystem::look`] and [`FileSystem::change`] run an operation: a function from [`files`], [`names`], [`directory`] or
+//!    [`attributes`]. If the operation cannot finish, [`Stop`] says what must happen before it is retried.
+//! 3. A change returns its data writes ([`Put`]). They must complete before the next commit starts, and before those blocks are
+//!    read.
+//! 4. [`FileSystem::commit`] returns the journal writes: the blocks, a flush, the header and another flush. All pending fsync
+//!    calls wait for the same commit, the next one.
+//! 5. [`FileSystem::checkpoint`] returns the in-place writes that free space in the journal.
 //!
-//! Invariants, which the tests hold against disks that lose what was not flushed:
-//! 1. What is in its place was in a whole transaction before.
-//! 2. A block that was freed goes to nobody else before that is in the journal: a crash would give it back to its old user.
-//! 3. A block that was metadata and is free has a revoke as long as the journal has a copy of it.
-//! 4. Content is on the disk before a transaction that speaks of its blocks: nobody reads what somebody else left there.
+//! The tests check these invariants on disks that lose unflushed writes:
+//! 1. A journaled block is written in place only after its transaction has been committed completely.
+//! 2. A freed block is not reused until the free is in the journal, because a crash would return the block to its old owner.
+//! 3. A freed metadata block has a revoke for as long as the journal holds a copy of the block.
+//! 4. File data reaches the disk before the transaction that references its blocks, so stale data is never exposed.
 //!
 //! [`Disk`]: gfs2_ondisk::Disk
 

@@ -1,4 +1,4 @@
-//! Commits and checkpoints: how changes get into the journal, and from there to their places.
+//! Commits write changes to the journal. Checkpoints then write them in place.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -12,47 +12,48 @@ use crate::mount::FileSystem;
 use crate::store::{Class, Live};
 use crate::view::Time;
 
-/// Blocks of the journal that stay free, so that a header can always follow.
+/// The number of journal blocks that stay free, so that a header can always be written.
 const RESERVE: usize = 8;
 
-/// A block, and what goes there.
+/// A write of one block.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Write {
-    /// The block of the file system.
+    /// The block number in the file system.
     pub block: u64,
-    /// What it is to be.
+    /// The new content.
     pub bytes: Arc<[u8]>,
 }
 
-/// What a commit writes: the blocks, then a flush, then the header, then another flush. [`FileSystem::committed`] ends it.
+/// The writes of a commit: the blocks, a flush, the header and another flush. Call [`FileSystem::committed`] afterwards.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Commit {
-    /// In any order.
+    /// The transaction's blocks, which may be written in any order.
     pub blocks: Vec<Write>,
-    /// Makes them count.
+    /// The log header that makes the transaction valid.
     pub header: Write,
-    /// What it frees. Between the header and [`FileSystem::committed`] nobody needs these blocks, and nobody gets them.
+    /// The blocks that the commit frees. Between the header write and [`FileSystem::committed`], they are neither in use nor
+    /// allocatable.
     pub freed: Vec<Range<u64>>,
 }
 
-/// Why there is a commit.
+/// The reason for a commit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Why {
-    /// There are changes.
+    /// Changes are pending.
     Changes,
-    /// The journal has to have room, also where nothing changed.
+    /// Journal space must be freed, even if nothing has changed.
     Room,
-    /// The file system is let go of: the journal says that it is clean, if it is.
+    /// The file system is being unmounted. The header marks the journal as clean if nothing needs replay.
     End,
 }
 
-/// A commit that is under way.
+/// A commit in flight.
 #[derive(Clone, Debug)]
 struct UnderWay {
     number: u64,
     first: u32,
     tail: u32,
-    /// The last commit that a replay from that tail does not meet.
+    /// The last commit that a replay from `tail` would not include.
     settled: u64,
     revokes: Vec<u64>,
 }
@@ -63,25 +64,25 @@ pub struct Log {
     journal: Journal,
     /// The newest header.
     last: LogHeader,
-    /// Where the next block goes.
+    /// The position of the next block to write.
     head: u32,
-    /// Where a replay begins.
+    /// The position at which a replay starts.
     tail: u32,
-    /// The last commit that began.
+    /// The last commit that was started.
     number: u64,
-    /// The last one that is on the medium.
+    /// The last commit that is on stable storage.
     done: u64,
-    /// The last one that is in its places, and that no replay meets.
+    /// The last commit that has been written in place and that no replay would include.
     settled: u64,
     under_way: Option<UnderWay>,
-    /// Of the commits that have blocks which are not in their places: the first block, and how many.
+    /// For each commit that is not fully checkpointed: its first journal block, and the number of blocks still to write in place.
     commits: BTreeMap<u64, (u32, usize)>,
-    /// What is on its way to its place, with its commit.
+    /// The blocks of the checkpoint in flight, each with its commit.
     checkpoint: Vec<(u64, u64)>,
 }
 
 impl Log {
-    /// Goes on behind `last`, the clean header of a journal.
+    /// Continues a journal after its clean header `last`.
     pub fn new(journal: Journal, last: LogHeader) -> Self {
         let head = journal.after(last.blkno);
         Log {
@@ -98,12 +99,12 @@ impl Log {
         }
     }
 
-    /// The commit that a change is part of which is made now.
+    /// The commit that will contain a change made now.
     pub fn next(&self) -> u64 {
         self.number + 1
     }
 
-    /// Blocks of the journal.
+    /// The size of the journal in blocks.
     pub fn len(&self) -> usize {
         self.journal.blocks.len()
     }
@@ -112,7 +113,7 @@ impl Log {
         ((self.head + self.journal.len() - self.tail) % self.journal.len().max(1)) as usize
     }
 
-    /// A commit has one block less that is not in its place.
+    /// Records that one block of `commit` no longer needs to be written in place.
     fn settle(&mut self, commit: u64) {
         if let Some((_, count)) = self.commits.get_mut(&commit) {
             *count -= 1;
@@ -124,19 +125,19 @@ impl Log {
 }
 
 impl FileSystem {
-    /// Blocks that the next commit has so far: metadata, and content.
+    /// The numbers of metadata blocks and data blocks in the next commit so far.
     pub(crate) fn pending_blocks(&self) -> (usize, usize) {
         let content = self.store.pending_content;
         (self.store.pending.len() - content + self.accounts.unwritten(), content)
     }
 
-    /// Whether the journal has room for a commit of so many blocks.
+    /// Whether the journal has space for a commit of this size.
     pub(crate) fn has_room(&self, metadata: usize, content: usize, revokes: usize) -> bool {
         let needed = needed(self.system.geometry, metadata + 1, content, revokes);
         self.log.used() + needed + RESERVE <= self.log.journal.len() as usize
     }
 
-    /// Whether so much changed that a commit is due without anybody asking for it.
+    /// Whether enough has changed to start a commit without a request.
     pub fn wants_commit(&self) -> bool {
         self.store.pending.len() > self.log.journal.len() as usize / 8
     }
@@ -146,37 +147,37 @@ impl FileSystem {
         self.log.used() > self.log.journal.len() as usize / 2
     }
 
-    /// Whether something is not in the journal yet.
+    /// Whether any change has yet to be committed.
     pub fn is_changed(&self) -> bool {
         !self.store.pending.is_empty() || !self.store.revokes.is_empty() || self.accounts.unwritten() > 0
     }
 
-    /// The commit that has, or will have, all that was done so far.
+    /// The commit that contains, or will contain, all changes so far.
     pub fn newest(&self) -> u64 {
         self.log.number + u64::from(self.is_changed())
     }
 
-    /// The last commit that is on the medium.
+    /// The last commit that is on stable storage.
     pub fn done(&self) -> u64 {
         self.log.done
     }
 
-    /// The last commit of which the journal has nothing to replay, nor of any before it.
+    /// The last commit up to which the journal has nothing to replay.
     pub fn settled(&self) -> u64 {
         self.log.settled
     }
 
-    /// Whether the journal says that it has nothing to replay.
+    /// Whether the journal is marked clean and nothing is pending.
     pub fn is_clean(&self) -> bool {
         !self.is_changed() && self.log.under_way.is_none() && self.log.last.flags & log::CLEAN != 0
     }
 
-    /// Blocks of the journal that are in use, and all of them.
+    /// The used and total numbers of journal blocks.
     pub fn journal_use(&self) -> (usize, usize) {
         (self.log.used(), self.log.len())
     }
 
-    /// Begins a commit of all that changed: what is to be written. None where there is nothing to do, or one is under way.
+    /// Starts a commit of all changes and returns its writes. Returns `None` if there is nothing to do or a commit is in flight.
     pub fn commit(&mut self, now: Time, why: Why) -> Option<Commit> {
         let is_needed = match why {
             Why::Changes => self.is_changed(),
@@ -214,7 +215,7 @@ impl FileSystem {
         let is_empty = log.head == first;
         let settled =
             log.commits.keys().next().map_or(log.number - u64::from(!is_empty), |oldest| oldest - 1);
-        // A header that says "clean" before something live would keep that from its replay.
+        // A clean header would prevent the replay of blocks that are still live.
         let why = if why == Why::End && !(is_empty && log.commits.is_empty()) { Why::Room } else { why };
         let revokes = transaction.revokes;
         log.under_way = Some(UnderWay { number: log.number, first, tail, settled, revokes });
@@ -259,7 +260,7 @@ impl FileSystem {
         Write { block, bytes: bytes.into() }
     }
 
-    /// The commit that is under way is on the medium.
+    /// Records that the commit in flight has reached stable storage.
     pub fn committed(&mut self) {
         let Some(UnderWay { number, first, tail, settled, revokes }) = self.log.under_way.take() else {
             return;
@@ -282,7 +283,8 @@ impl FileSystem {
         self.release();
     }
 
-    /// Begins to bring all that is committed to its place: what is to be written, with a flush behind it. [`FileSystem::checkpointed`] ends it.
+    /// Starts a checkpoint of all committed blocks and returns the in-place writes. Flush after them, then call
+    /// [`FileSystem::checkpointed`].
     pub fn checkpoint(&mut self) -> Vec<Write> {
         if !self.log.checkpoint.is_empty() {
             return Vec::new();
@@ -292,7 +294,7 @@ impl FileSystem {
         live.iter().map(|(at, live)| Write { block: *at, bytes: Arc::clone(&live.bytes) }).collect()
     }
 
-    /// What the checkpoint wrote is on the medium.
+    /// Records that the checkpoint's writes have reached stable storage.
     pub fn checkpointed(&mut self) {
         for (at, commit) in std::mem::take(&mut self.log.checkpoint) {
             if self.store.live.get(&at).is_some_and(|live| live.commit == commit) {
@@ -303,7 +305,8 @@ impl FileSystem {
         self.release();
     }
 
-    /// Lets others have what was freed by commits that are on the medium, unless an older copy is still on its way to the same place.
+    /// Makes blocks freed by durable commits allocatable, unless a checkpoint in flight could still overwrite them with an older
+    /// copy.
     fn release(&mut self) {
         if self.log.checkpoint.is_empty() {
             let done = self.log.done;

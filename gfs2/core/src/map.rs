@@ -1,4 +1,4 @@
-//! Where the blocks of an inode's content are: trees of pointers.
+//! Block mapping: the pointer trees that locate an inode's data.
 
 use std::ops::Range;
 
@@ -10,31 +10,31 @@ use crate::stop::{Refused, Step};
 use crate::store::Class;
 use crate::view::{View, damaged, gather};
 
-/// Blocks of pointers that are read together.
+/// The number of indirect blocks that are read together.
 const GATHERED: usize = 32;
 
-/// Blocks of content that follow each other on the disk, or a hole.
+/// A run of data blocks that are contiguous on the disk, or a hole.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Extent {
-    /// The first block; none for a hole.
+    /// The first block, or `None` for a hole.
     pub block: Option<u64>,
-    /// How many.
+    /// The length in blocks.
     pub count: u64,
 }
 
 impl Extent {
-    /// A hole behind which there is nothing.
+    /// A hole that never ends.
     pub const ENDLESS: Extent = Extent { block: None, count: u64::MAX };
 }
 
-/// What the content of an inode is to the journal.
+/// How an inode's data is journaled.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Payload {
-    /// Written to its place.
+    /// Written in place, without the journal.
     Plain,
-    /// Goes through the journal.
+    /// Written through the journal.
     Journaled,
-    /// A directory's table: metadata with headers.
+    /// A directory's hash table, whose blocks are metadata with headers.
     Table,
 }
 
@@ -47,7 +47,7 @@ impl Payload {
         }
     }
 
-    /// Bytes of content that a block has.
+    /// The number of data bytes in one block.
     pub fn bytes(self, geometry: Geometry) -> u64 {
         if self == Payload::Table { geometry.headed_bytes() } else { geometry.bytes() }
     }
@@ -61,12 +61,12 @@ fn set_pointer(block: &mut [u8], at: usize, to: u64) {
     block[at..at + 8].copy_from_slice(&to.to_be_bytes());
 }
 
-/// Blocks of content that one pointer reaches, with so many levels below it.
+/// The number of data blocks that one pointer covers if it has `level` levels below it.
 fn span(geometry: Geometry, level: u16) -> u64 {
     (0..level).fold(1, |span: u64, _| span.saturating_mul(geometry.pointers() as u64))
 }
 
-/// The way to content block `index`: for each level, the place of the pointer.
+/// The byte offset of the pointer at `level` on the path to data block `index`.
 fn place(geometry: Geometry, inode: &Dinode, level: u16, index: u64) -> usize {
     let place = index / span(geometry, level);
     let is_top = level + 1 == inode.height;
@@ -74,7 +74,7 @@ fn place(geometry: Geometry, inode: &Dinode, level: u16, index: u64) -> usize {
     place as usize * 8 + if is_top { Dinode::BYTES } else { HEADER_BYTES }
 }
 
-/// Finds content block `index` of an inode that is not stuffed.
+/// Maps data block `index` of an inode that is not stuffed.
 pub fn find(view: &dyn View, inode: &Dinode, index: u64) -> Step<Extent> {
     let geometry = view.geometry();
     if index >= geometry.reach(inode.height) {
@@ -111,17 +111,17 @@ pub fn find(view: &dyn View, inode: &Dinode, index: u64) -> Step<Extent> {
     Ok(Extent { block: None, count: 1 })
 }
 
-/// A place for content.
+/// A run of blocks that was found or allocated for data.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Provided {
     pub block: u64,
     pub count: u64,
-    /// Nobody had the blocks; what is in them is somebody else's.
+    /// The blocks are newly allocated and may hold another file's old data.
     pub is_new: bool,
 }
 
 impl Change<'_> {
-    /// Blocks for an inode, near those that it has.
+    /// Allocates blocks for an inode, near its existing blocks.
     fn provide(&mut self, inode: &mut Dinode, want: u32) -> Step<(u64, u32)> {
         let (at, count) = self.allocate(inode.goal_data.max(inode.inum.addr), want, State::Used)?;
         let last = at + u64::from(count) - 1;
@@ -131,14 +131,14 @@ impl Change<'_> {
         Ok((at, count))
     }
 
-    /// One block of metadata for an inode.
+    /// Allocates one metadata block for an inode.
     pub(crate) fn provide_metadata(&mut self, inode: &mut Dinode, kind: Kind) -> Step<u64> {
         let (at, _) = self.provide(inode, 1)?;
         self.make(inode.inum.addr, at, kind)?;
         Ok(at)
     }
 
-    /// Gives content that is in the dinode a block of its own.
+    /// Moves stuffed data from the dinode to a block of its own.
     pub(crate) fn unstuff(&mut self, inode: &mut Dinode) -> Step<()> {
         let (addr, size) = (inode.inum.addr, inode.size as usize);
         let content = self.metadata(addr, addr, Kind::Dinode)?[Dinode::BYTES..].to_vec();
@@ -163,7 +163,7 @@ impl Change<'_> {
         Ok(())
     }
 
-    /// Has the tree reach further, by one more level.
+    /// Adds one level to the pointer tree.
     fn grow(&mut self, inode: &mut Dinode) -> Step<()> {
         if inode.height >= HEIGHT_MAX {
             return Err(Refused::TooLarge.into());
@@ -182,7 +182,7 @@ impl Change<'_> {
         Ok(())
     }
 
-    /// Finds content block `index` of an inode that is not stuffed, and up to `want` that follow it; what is a hole gets blocks.
+    /// Maps up to `want` data blocks from `index` on, and allocates blocks if they are a hole. The inode must not be stuffed.
     pub(crate) fn ensure(&mut self, inode: &mut Dinode, index: u64, want: u32) -> Step<Provided> {
         let geometry = self.geometry();
         while index >= geometry.reach(inode.height) {
@@ -215,7 +215,8 @@ impl Change<'_> {
         Ok(Provided { block, count: count.into(), is_new: true })
     }
 
-    /// Frees content blocks in `range`, and pointers that lead nowhere then, up to `left` blocks; whether that was all.
+    /// Frees the data blocks in `range` and any indirect blocks that become empty, at most `left` blocks in all. Returns true
+    /// when finished.
     pub(crate) fn prune(&mut self, inode: &mut Dinode, range: &Range<u64>, left: &mut u32) -> Step<bool> {
         if inode.height > 0 && !range.is_empty() {
             self.prune_below(inode, (inode.inum.addr, inode.height - 1, 0), range, left)?;
@@ -223,7 +224,8 @@ impl Change<'_> {
         Ok(*left > 0)
     }
 
-    /// The same for the pointers in one block, the first of which leads to content block `first`; whether none is left in it.
+    /// Prunes below one block of pointers, whose first pointer leads to data block `first`. Returns true if the block is now
+    /// empty.
     fn prune_below(
         &mut self,
         inode: &mut Dinode,

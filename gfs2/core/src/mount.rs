@@ -1,4 +1,4 @@
-//! A file system that is mounted.
+//! The state of a mounted file system.
 
 use std::sync::Arc;
 
@@ -15,23 +15,23 @@ use crate::stop::{Refused, Step};
 use crate::store::Store;
 use crate::view::{Look, Time, View};
 
-/// Blocks that are kept in memory at least.
+/// The minimum size of the cache in blocks.
 const CACHED_MIN: usize = 64;
 
-/// How it is mounted.
+/// Mount options.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Options {
-    /// The journal that this node has.
+    /// The ID of this node's journal.
     pub jid: usize,
-    /// Nobody else has the file system mounted: all journals are replayed.
+    /// No other node has the file system mounted, so all journals are replayed.
     pub is_first: bool,
-    /// Other nodes may have it mounted: blocks are used under glocks.
+    /// Other nodes may mount the file system, so blocks are accessed under glocks.
     pub is_shared: bool,
-    /// Nothing changes.
+    /// All changes are refused.
     pub is_read_only: bool,
-    /// What quotas do.
+    /// The quota mode.
     pub quotas: Quotas,
-    /// Bytes of metadata that are kept in memory, beside those that the journal still needs.
+    /// The size of the metadata cache in bytes, excluding blocks that the journal still needs.
     pub cached_bytes: usize,
 }
 
@@ -49,31 +49,31 @@ impl Default for Options {
     }
 }
 
-/// Why it cannot be mounted.
+/// The reason why a mount failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Unmountable {
-    /// The disk, or what is on it.
+    /// An I/O error, or a problem with the on-disk structures.
     #[error(transparent)]
     Trouble(#[from] Trouble),
-    /// There are fewer journals.
+    /// The requested journal does not exist.
     #[error(
         "there is no journal {jid}: the file system has {journals}, one for each node; gfs2_jadd adds more"
     )]
     NoJournal {
-        /// The one that was wanted.
+        /// The requested journal ID.
         jid: usize,
-        /// How many there are.
+        /// The number of journals.
         journals: usize,
     },
-    /// Somebody checks it, or did not come to an end with that.
+    /// fsck.gfs2 is running or was interrupted.
     #[error("the lock protocol is {0}: a check is under way, or was cut off; run fsck.gfs2 to its end")]
     Checked(String),
 }
 
-/// Journals that had something to replay, by their numbers, with what that was.
+/// The IDs of the replayed journals, each with the result of its replay.
 pub type Replays = Vec<(usize, Replayed)>;
 
-/// See the module.
+/// A mounted file system: its block cache, allocator, journal, quota changes and glocks.
 #[derive(Debug)]
 pub struct FileSystem {
     pub(crate) system: System,
@@ -83,9 +83,9 @@ pub struct FileSystem {
     pub(crate) log: Log,
     pub(crate) accounts: Accounts,
     pub(crate) rights: Map<Glock, Right>,
-    /// Files by their dinodes, and up to where their blocks behind the end are known to have zeroes.
+    /// For each file, by dinode block: the offset up to which its blocks past the end of file are known to be zeroed.
     pub(crate) zeroed: Map<u64, u64>,
-    /// An owner that has gone beyond the level of its warning; and whether it would have gone beyond its limit.
+    /// An owner that has exceeded its warning level, and whether it would also have exceeded its limit.
     pub(crate) beyond: Option<(Owner, bool)>,
     is_withdrawn: bool,
     is_frozen: bool,
@@ -114,7 +114,7 @@ impl FileSystem {
         Ok((FileSystem::take(disk, options)?, replayed))
     }
 
-    /// Finds a file system that may be mounted, as far as that is possible before its journals are replayed.
+    /// Finds the file system and checks that it may be mounted, as far as that is possible before journal replay.
     pub fn find(disk: &mut dyn Disk) -> Result<System, Unmountable> {
         let (superblock, _, _) = System::superblock(disk)?;
         let protocol = text(&superblock.lock_protocol);
@@ -124,7 +124,7 @@ impl FileSystem {
         Ok(System::find_for_replay(disk)?)
     }
 
-    /// Goes on with a journal that has nothing to replay.
+    /// Takes over a journal that needs no replay.
     pub fn take(disk: &mut dyn Disk, options: Options) -> Result<FileSystem, Unmountable> {
         let system = System::find(disk)?;
         if options.jid >= system.journals.len() {
@@ -150,7 +150,7 @@ impl FileSystem {
         })
     }
 
-    /// For who only reads, and has no journal.
+    /// Opens the file system read-only and without a journal, as a spectator.
     pub fn watch(system: System, options: Options) -> FileSystem {
         let geometry = system.geometry;
         let last = LogHeader { flags: log::CLEAN, ..LogHeader::default() };
@@ -170,7 +170,7 @@ impl FileSystem {
         }
     }
 
-    /// What quotas do from now on.
+    /// Changes the quota mode.
     pub fn set_quotas(&mut self, quotas: Quotas) {
         self.options.quotas = quotas;
     }
@@ -190,22 +190,22 @@ impl FileSystem {
         self.accounts.is_quota_file_overdue = is_overdue;
     }
 
-    /// Whether this node has changes of the totals, and of quotas, that others do not know.
+    /// Whether this node has statfs changes, and quota changes, that it has not merged into the shared files.
     pub fn has_sums(&self) -> (bool, bool) {
         (self.accounts.local() != StatfsChange::default(), self.accounts.has_quotas())
     }
 
-    /// What is known of the file system as a whole.
+    /// The superblock, geometry, resource groups and system files.
     pub fn system(&self) -> &System {
         &self.system
     }
 
-    /// How it is mounted.
+    /// The mount options.
     pub fn options(&self) -> &Options {
         &self.options
     }
 
-    /// Runs an operation that changes nothing.
+    /// Runs a read-only operation.
     pub fn look<T>(&self, operation: impl FnOnce(&dyn View) -> Step<T>) -> Step<T> {
         if self.is_withdrawn {
             return Err(Refused::Withdrawn.into());
@@ -213,7 +213,7 @@ impl FileSystem {
         operation(&Look(self))
     }
 
-    /// Runs an operation that changes something, as a whole or not at all; also what content goes to the disk now.
+    /// Runs a modifying operation atomically. Also returns the data writes that the caller must now perform.
     pub fn change<T>(
         &mut self,
         now: Time,
@@ -234,52 +234,54 @@ impl FileSystem {
         Ok((value, change.finish()?))
     }
 
-    /// Forgets metadata beyond [`Options::cached_bytes`]. Between operations: one that missed blocks needs all of them at once.
+    /// Shrinks the cache to [`Options::cached_bytes`]. Call it only between operations, because a retried operation needs all of
+    /// its missing blocks at once.
     pub fn tidy(&mut self) {
         self.store.tidy();
     }
 
-    /// A block that an operation missed is about to be read. False: it is being read already.
+    /// Records that a missing block is about to be read. Returns false if a read of it is already in flight.
     pub fn expect(&mut self, owner: Glock, at: u64) -> bool {
         self.store.expect(owner, at)
     }
 
-    /// Whether it still is.
+    /// Whether a read of the block is in flight.
     pub fn is_expected(&self, at: u64) -> bool {
         self.store.is_expected(at)
     }
 
-    /// Takes it, unless it has changed meanwhile; none: it could not be read.
+    /// Caches a block that was read, unless it has changed in the meantime. `None` means that the read failed.
     pub fn load(&mut self, at: u64, bytes: Option<Arc<[u8]>>) {
         self.store.load(at, bytes);
     }
 
-    /// Blocks in memory.
+    /// The number of cached blocks.
     pub fn cached(&self) -> usize {
         self.store.cached()
     }
 
-    /// Looks at full groups again before it says that there is no room: other nodes may have freed blocks.
+    /// Makes the allocator recheck full groups before it reports ENOSPC, because other nodes may have freed blocks.
     pub fn doubt_full_groups(&mut self) {
         self.groups.doubt();
     }
 
-    /// A node may have gone in the middle of a write.
+    /// Forgets which ranges past the end of files are zeroed, because a node may have failed in the middle of a write.
     pub fn doubt_zeroes(&mut self) {
         self.zeroed.clear();
     }
 
-    /// An owner that an operation has found beyond the level of its warning; and whether beyond its limit, too.
+    /// Takes the owner that an operation found above its warning level, and whether it was also above its limit.
     pub fn take_beyond(&mut self) -> Option<(Owner, bool)> {
         self.beyond.take()
     }
 
-    /// Gives up the file system on this node: nothing more is read or written, until it is mounted anew.
+    /// Withdraws this node from the file system. Nothing is read or written until it is mounted again.
     pub fn withdraw(&mut self) {
         self.is_withdrawn = true;
     }
 
-    /// Refuses changes, or takes them again. A disk is a copy to mount once all is in its place, and the journal says so.
+    /// Refuses changes, or accepts them again. A copy of the disk is mountable once everything has been checkpointed and the
+    /// journal is marked clean.
     pub fn freeze(&mut self, is_frozen: bool) {
         self.is_frozen = is_frozen;
     }

@@ -1,4 +1,4 @@
-//! Making, linking, moving and removing what has a name.
+//! Namespace operations: create, link, rename and remove.
 
 use gfs2_ondisk::dirents::{self, NAME_BYTES_MAX};
 use gfs2_ondisk::{Dinode, Flags, Inum, Kind, Type};
@@ -10,27 +10,27 @@ use crate::stop::{Refused, Step};
 use crate::store::Class;
 use crate::view::{Reading, View, damaged};
 
-/// Directories between a directory and the root, at most: more would go in a circle.
+/// The maximum depth of a directory below the root. A greater depth is treated as a cycle.
 const LEVELS_MAX: usize = 1 << 20;
-/// The group of a directory goes to what is made in it.
+/// The setgid bit: new inodes in the directory inherit its group.
 const SET_GROUP: u32 = 0o2000;
 
-/// What is to be made.
+/// The attributes of a new inode.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct New {
     /// Type and permissions.
     pub mode: u32,
     /// The owner.
     pub uid: u32,
-    /// The group, unless the directory says another one.
+    /// The group, unless the directory has the setgid bit.
     pub gid: u32,
-    /// Numbers of a device.
+    /// The major and minor numbers of a device.
     pub device: (u32, u32),
-    /// Where a symbolic link leads.
+    /// The target of a symbolic link.
     pub target: Vec<u8>,
 }
 
-/// A directory that may get or lose this name.
+/// Reads a directory and checks that `name` may be added to it or, if `loses` is set, removed from it.
 fn open(view: &dyn View, at: u64, name: &[u8], loses: bool) -> Step<Dinode> {
     let parent = directory(view, at)?;
     if name.len() > NAME_BYTES_MAX {
@@ -42,7 +42,7 @@ fn open(view: &dyn View, at: u64, name: &[u8], loses: bool) -> Step<Dinode> {
     let is_fixed = parent.has(Flags::IMMUTABLE) || loses && parent.has(Flags::APPEND_ONLY);
     match parent.links {
         _ if is_fixed => Err(Refused::Immutable.into()),
-        // It was removed while somebody had it open.
+        // The directory was removed while it was open.
         0 => Err(Refused::NotFound.into()),
         _ => Ok(parent),
     }
@@ -53,12 +53,12 @@ fn more_links(inode: &mut Dinode) -> Step<()> {
     Ok(())
 }
 
-/// Makes a file, a directory, a link or a special file.
+/// Creates a file, a directory, a symbolic link or a special file.
 pub fn create(change: &mut Change<'_>, at: u64, name: &[u8], new: &New) -> Step<Dinode> {
     create_with(change, at, name, new, 0)
 }
 
-/// The same with flags that users do not give.
+/// Like `create`, with inode flags that users cannot set.
 pub(crate) fn create_with(
     change: &mut Change<'_>,
     at: u64,
@@ -122,7 +122,7 @@ pub(crate) fn create_with(
     Ok(inode)
 }
 
-/// Gives an inode another name.
+/// Creates a hard link.
 pub fn link(change: &mut Change<'_>, at: u64, name: &[u8], inode: u64) -> Step<Dinode> {
     let mut parent = open(change, at, name, false)?;
     let mut inode = change.inode(inode)?;
@@ -168,7 +168,7 @@ fn found(view: &dyn View, at: u64, name: &[u8]) -> Step<Dinode> {
     Ok(inode)
 }
 
-/// Removes a name that is not a directory's, or with `is_directory` that of an empty one. The inode that has no name now, if there is one.
+/// Removes a non-directory or, if `is_directory` is set, an empty directory. Returns the inode if that was its last link.
 pub fn remove(change: &mut Change<'_>, at: u64, name: &[u8], is_directory: bool) -> Step<Option<u64>> {
     let mut parent = open(change, at, name, true)?;
     let mut inode = found(change, at, name)?;
@@ -185,18 +185,18 @@ pub fn remove(change: &mut Change<'_>, at: u64, name: &[u8], is_directory: bool)
     lose(change, &mut inode)
 }
 
-/// What a rename does where the new name is taken.
+/// What a rename does if the new name exists.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Taken {
-    /// Its inode loses the name.
+    /// The existing entry is replaced.
     Replace,
-    /// Nothing is renamed.
+    /// The rename fails.
     Refuse,
-    /// Both change their places.
+    /// The two entries are swapped.
     Exchange,
 }
 
-/// Looks that a directory does not go into itself.
+/// Checks that a directory is not moved into itself or one of its descendants.
 fn no_circle(view: &dyn View, moved: u64, into: u64) -> Step<()> {
     let root = view.file_system().system.superblock.root.addr;
     let mut at = into;
@@ -213,7 +213,7 @@ fn no_circle(view: &dyn View, moved: u64, into: u64) -> Step<()> {
     Err(damaged(into, "a name", 0, "has to lead to the root: its parents go in a circle"))
 }
 
-/// An inode comes into another directory.
+/// Updates a moved inode's ctime and, for a directory, its ".." entry.
 fn settle(change: &mut Change<'_>, inode: &Dinode, parent: &Dinode) -> Step<()> {
     if inode.is_directory() {
         directory::replace(change, inode, b"..", parent.inum, Type::Directory)?;
@@ -223,7 +223,7 @@ fn settle(change: &mut Change<'_>, inode: &Dinode, parent: &Dinode) -> Step<()> 
     change.put_inode(&inode)
 }
 
-/// Renames; the inode that has no name now, if there is one.
+/// Renames an entry. Returns the replaced inode if it lost its last link.
 pub fn rename(
     change: &mut Change<'_>,
     (from, old): (u64, &[u8]),
@@ -251,7 +251,7 @@ pub fn rename(
     }
     let mut gone = None;
     match there {
-        // Two names of one inode: POSIX has nothing happen.
+        // Both names link to the same inode, so POSIX requires that nothing happens.
         Some(there) if there.inum == inode.inum => return Ok(None),
         Some(there) if taken == Taken::Exchange => {
             return exchange(change, (from, old, &inode), (to, new, &there)).map(|()| None);
@@ -282,7 +282,7 @@ pub fn rename(
     Ok(gone)
 }
 
-/// Says in both directories and in the inode that it went from one to the other.
+/// Updates link counts and times in both directories and in the inode after a move.
 fn moved(change: &mut Change<'_>, inode: &Dinode, from: u64, to: u64) -> Step<()> {
     let moves = u32::from(inode.is_directory() && from != to);
     let mut parent = change.inode(from)?;
@@ -316,12 +316,12 @@ fn exchange(
     moved(change, there, to, from)
 }
 
-/// Whether an inode has lost its last name.
+/// Whether an inode has lost its last link.
 pub(crate) fn is_unlinked(view: &dyn View, at: u64) -> Step<bool> {
     Ok(view.inode(at)?.links == 0)
 }
 
-/// Notes the last access of an inode.
+/// Updates an inode's atime.
 pub fn accessed(change: &mut Change<'_>, at: u64) -> Step<()> {
     let mut inode = change.inode(at)?;
     (inode.atime, inode.atime_ns) = (change.now.0, change.now.1);

@@ -1,4 +1,4 @@
-//! Inodes without a name: freed once nobody has them open.
+//! Unlinked inodes, which are freed once no node has them open.
 
 use gfs2_ondisk::group::{self, State};
 use gfs2_ondisk::{Flags, Kind};
@@ -9,7 +9,8 @@ use crate::stop::{Refused, Step};
 use crate::view::{View, damaged};
 use crate::{attributes, files};
 
-/// Frees an inode that has no name, or a part of it; whether nothing is left. Only whoever knows that nobody has it open may ask for that.
+/// Frees all or part of an unlinked inode, and returns true when nothing is left. The caller must know that no node has the inode
+/// open.
 pub fn reap(change: &mut Change<'_>, at: u64) -> Step<bool> {
     if !is_unlinked(change, at)? {
         return Err(Refused::Invalid.into());
@@ -32,7 +33,7 @@ pub fn reap(change: &mut Change<'_>, at: u64) -> Step<bool> {
     Ok(is_done)
 }
 
-/// Inodes of a group that have no name. After a mount they are those of a life that was cut off.
+/// The unlinked inodes of a resource group. Right after a mount, these are leftovers from a crash.
 pub fn unlinked(view: &dyn View, number: usize) -> Step<Vec<u64>> {
     let Some(index) = view.file_system().groups.index(number) else { return Ok(Vec::new()) };
     let mut found = Vec::new();
@@ -44,7 +45,8 @@ pub fn unlinked(view: &dyn View, number: usize) -> Step<Vec<u64>> {
     Ok(found)
 }
 
-/// Whether the bitmap has an inode in that block: one that was freed looks as before, and a file's content can look like one.
+/// Whether the bitmap marks the block as an inode. The block itself proves nothing: a freed dinode looks unchanged, and file data
+/// can look like a dinode.
 pub fn is_inode(view: &dyn View, at: u64) -> Step<bool> {
     let Some(index) = view.file_system().groups.around(at) else { return Ok(false) };
     let Some((block, place)) = index.place(view.geometry(), at) else { return Ok(false) };

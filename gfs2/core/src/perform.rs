@@ -1,4 +1,4 @@
-//! Operations on one disk, one after the other: what tools and tests need, and what an engine does with more threads.
+//! Runs operations synchronously on one disk, for tools and tests. An engine performs the same steps concurrently.
 
 use block::IoError;
 use gfs2_ondisk::{Disk, Fault};
@@ -12,36 +12,36 @@ use crate::stop::{Refused, Step, Stop};
 use crate::view::{Time, View};
 use crate::{grow, quota};
 
-/// Zeroes that are written at a time.
+/// The number of zero bytes written per request.
 const ZEROES: usize = 1 << 20;
 
 /// Why an operation failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Failure {
-    /// The disk.
+    /// An I/O error.
     #[error("{0}")]
     Io(#[from] IoError),
-    /// It is not possible.
+    /// The file system refused the operation.
     #[error("{0}")]
     Refused(#[from] Refused),
-    /// The file system is damaged.
+    /// The file system is corrupt.
     #[error("{0}; run fsck.gfs2")]
     Damaged(Fault),
 }
 
-/// A file system on a disk.
+/// A file system mounted on a synchronous disk.
 #[derive(Debug)]
 pub struct Mount<D> {
     pub(crate) fs: FileSystem,
     pub(crate) disk: D,
-    /// What time it is.
+    /// The current time, for timestamps.
     pub now: Time,
-    /// Limits of quotas do not count.
+    /// The caller is exempt from quota limits.
     pub is_privileged: bool,
 }
 
 impl<D: Disk> Mount<D> {
-    /// Mounts what is on `disk`.
+    /// Mounts the file system on `disk`.
     pub fn open(mut disk: D, options: Options, now: Time) -> Result<(Mount<D>, Replays), Unmountable> {
         let (fs, replayed) = FileSystem::open(&mut disk, options, now)?;
         let mut mount = Mount { fs, disk, now, is_privileged: false };
@@ -49,19 +49,19 @@ impl<D: Disk> Mount<D> {
             match mount.until_done(|change| quota::fold_node(change, *jid)) {
                 Err(Failure::Io(e)) => return Err(Unmountable::Trouble(e.into())),
                 Err(Failure::Damaged(fault)) => return Err(Unmountable::Trouble(fault.into())),
-                // Without room for them, the sums stay where they are.
+                // If there is no space to merge the changes, they stay in that node's files.
                 Ok(()) | Err(Failure::Refused(_)) => {}
             }
         }
         Ok((mount, replayed))
     }
 
-    /// The file system.
+    /// The underlying file system state.
     pub fn file_system(&self) -> &FileSystem {
         &self.fs
     }
 
-    /// The disk, as it is now: as after a power cut.
+    /// Returns the disk without writing anything more, as after a power failure.
     pub fn abandon(self) -> D {
         self.disk
     }
@@ -77,7 +77,7 @@ impl<D: Disk> Mount<D> {
         Ok(())
     }
 
-    /// Runs an operation that changes nothing.
+    /// Runs a read-only operation.
     pub fn look<T>(&mut self, operation: impl Fn(&dyn View) -> Step<T>) -> Result<T, Failure> {
         loop {
             match self.fs.look(&operation) {
@@ -90,7 +90,7 @@ impl<D: Disk> Mount<D> {
         }
     }
 
-    /// Runs an operation that changes something; `given` is the content that it speaks of.
+    /// Runs a modifying operation. `given` is the buffer that its data writes refer to.
     pub fn change<T>(
         &mut self,
         given: &[u8],
@@ -115,7 +115,7 @@ impl<D: Disk> Mount<D> {
                     }
                     return Ok(value);
                 }
-                // There is nothing more that could become free.
+                // Another commit cannot free any more space.
                 Err(Stop::Commit) if has_room => return Err(Refused::NoSpace.into()),
                 Err(stop) => {
                     has_room |= stop == Stop::Commit;
@@ -128,7 +128,7 @@ impl<D: Disk> Mount<D> {
     fn heed(&mut self, stop: Stop) -> Result<(), Failure> {
         match stop {
             Stop::Missing(blocks) => self.load(&blocks),
-            // There is nobody to ask.
+            // There is no lock manager.
             Stop::Lock(..) => Err(Refused::Unsupported.into()),
             Stop::Commit => self.make_room(),
             Stop::Truncating(at) => self.until_done(|change| files::go_on(change, at)),
@@ -139,7 +139,7 @@ impl<D: Disk> Mount<D> {
         }
     }
 
-    /// Runs an operation until it says that it is done.
+    /// Repeats an operation until it returns true.
     pub fn until_done(&mut self, operation: impl Fn(&mut Change<'_>) -> Step<bool>) -> Result<(), Failure> {
         while !self.change(&[], &operation)? {}
         Ok(())
@@ -149,7 +149,7 @@ impl<D: Disk> Mount<D> {
         match put.source {
             Source::Given(range) => self.disk.write(put.at, &given[range])?,
             Source::Bytes(bytes) => self.disk.write(put.at, &bytes)?,
-            // A disk of this kind has no way to say so.
+            // `Disk` has no discard operation.
             Source::Nothing(_) => {}
             Source::Zeroes(len) => {
                 let zeroes = vec![0; ZEROES.min(len as usize)];
@@ -179,7 +179,7 @@ impl<D: Disk> Mount<D> {
         });
         match done {
             Ok(()) => self.fs.committed(),
-            // What the journal has now, nobody knows.
+            // The state of the journal is now unknown.
             Err(_) => self.fs.withdraw(),
         }
         done
@@ -204,13 +204,13 @@ impl<D: Disk> Mount<D> {
         self.commit(Why::Room)
     }
 
-    /// Returns when all that was done is on the medium.
+    /// Returns once all changes are on stable storage.
     pub fn sync(&mut self) -> Result<(), Failure> {
         self.commit(Why::Changes)?;
         Ok(self.disk.flush()?)
     }
 
-    /// Frees all inodes that have no name. Nobody may have any open: so it is for a mount that begins.
+    /// Frees all unlinked inodes. None of them may be open, which is the case right after mounting.
     pub fn reap(&mut self) -> Result<u64, Failure> {
         let mut freed = 0;
         for number in 0..self.fs.system().groups.len() {
@@ -222,7 +222,7 @@ impl<D: Disk> Mount<D> {
         Ok(freed)
     }
 
-    /// Frees an inode that has lost its last name, as one that nobody has open.
+    /// Frees an inode that has lost its last link. The inode must not be open.
     pub fn release(&mut self, gone: Option<u64>) -> Result<(), Failure> {
         gone.map_or(Ok(()), |at| self.until_done(|change| crate::orphans::reap(change, at)))
     }
@@ -255,11 +255,11 @@ impl<D: Disk> Mount<D> {
         Ok(())
     }
 
-    /// Brings all to its place, and has the journal say that there is nothing to replay.
+    /// Checkpoints everything and marks the journal as clean.
     fn settle(&mut self) -> Result<(), Failure> {
         self.until_done(quota::fold)?;
         self.change(&[], quota::fold_totals)?;
-        // Both count blocks of their own.
+        // Both merges modify blocks of their own.
         self.make_room()?;
         self.commit(Why::End)
     }
@@ -271,12 +271,12 @@ impl<D: Disk> Mount<D> {
         Ok(())
     }
 
-    /// Takes changes again.
+    /// Accepts changes again.
     pub fn thaw(&mut self) {
         self.fs.freeze(false);
     }
 
-    /// Gives the file system what its disk has grown by; how many groups that is.
+    /// Extends the file system to the size of its disk. Returns the number of new resource groups.
     pub fn grow(&mut self) -> Result<usize, Failure> {
         let blocks = self.disk.size_bytes() / self.fs.system().geometry.bytes();
         let before = self.fs.system().groups.len();
@@ -289,18 +289,18 @@ impl<D: Disk> Mount<D> {
         }
     }
 
-    /// Adds a journal of so many MiB, for one more node; its number.
+    /// Adds a journal of `mib` MiB for one more node, and returns its ID.
     pub fn add_journal(&mut self, mib: u64) -> Result<usize, Failure> {
         self.until_done(grow::clear_away)?;
         self.change(&[], grow::begin_journal)?;
         self.until_done(|change| grow::fill_journal(change, mib << 20))?;
         let jid = self.change(&[], grow::finish_journal)?;
-        // Other nodes find it by the disk.
+        // Checkpoint, because other nodes find the journal by reading the disk.
         self.make_room()?;
         Ok(jid)
     }
 
-    /// Lets go of the file system, so that the next mount has nothing to replay.
+    /// Unmounts the file system cleanly, so that the next mount has nothing to replay.
     pub fn close(mut self) -> Result<D, Failure> {
         self.thaw();
         if !self.fs.options().is_read_only {

@@ -1,4 +1,4 @@
-//! Blocks that users and groups have and may have, and those of the whole file system.
+//! Block usage and limits of users and groups, and the statfs totals.
 
 use gfs2_ondisk::{Dinode, Kind, Owner, Quota, QuotaChange, StatfsChange};
 
@@ -9,14 +9,14 @@ use crate::map;
 use crate::stop::{Refused, Step};
 use crate::view::{View, gather};
 
-/// Owners whose changes one change brings into the file.
+/// The maximum number of owners that one change merges into the quota file.
 const OWNERS_MAX: usize = 64;
-/// Of a node's file of changes, as mkfs.gfs2 makes it at most.
+/// The largest `quota_change` file that mkfs.gfs2 creates.
 const CHANGES_BYTES_MAX: u64 = 64 << 20;
-/// Blocks of it that are read together.
+/// The number of `quota_change` blocks that are read together.
 const GATHERED: usize = 4096;
 
-/// Owners, with what they have and may have.
+/// Owners with their usage and limits.
 pub type Records = Vec<(Owner, Quota)>;
 
 fn record(view: &dyn View, owner: Owner) -> Step<Quota> {
@@ -36,26 +36,27 @@ fn write(change: &mut Change<'_>, owner: Owner, quota: &Quota) -> Step<()> {
     change.put_inode(&file)
 }
 
-/// Limits of an owner, and the blocks that it has, with those that this node has not told others of yet.
+/// An owner's limits and usage, including this node's unmerged changes.
 pub fn of(view: &dyn View, owner: Owner) -> Step<Quota> {
     let quota = record(view, owner)?;
     Ok(Quota { value: quota.value.saturating_add(view.file_system().accounts.quota(owner)), ..quota })
 }
 
-/// Changes an owner's limits, in blocks; 0 for none.
+/// Sets an owner's limits, in blocks. 0 means no limit.
 pub fn set(change: &mut Change<'_>, owner: Owner, limit: u64, warn: u64) -> Step<()> {
     let quota = record(change, owner)?;
     write(change, owner, &Quota { limit, warn, ..quota })
 }
 
-/// Says how many blocks an owner has, where the file is wrong about that.
+/// Corrects an owner's usage in the quota file.
 pub fn set_value(change: &mut Change<'_>, owner: Owner, value: i64) -> Step<()> {
     let quota = record(change, owner)?;
     let value = value.saturating_sub(change.fs.accounts.quota(owner));
     write(change, owner, &Quota { value, ..quota })
 }
 
-/// Owners that have blocks or limits, among those of the next block of the file from byte `from` on; and where to go on.
+/// Lists the owners with usage or limits in the quota file's next block from byte `from` on. Also returns the offset at which to
+/// continue.
 pub fn list(view: &dyn View, from: u64) -> Step<(Records, Option<u64>)> {
     let at = view.file_system().system.quota.addr;
     let Some(data) = crate::files::seek(view, at, from, true)? else { return Ok((Vec::new(), None)) };
@@ -70,7 +71,7 @@ pub fn list(view: &dyn View, from: u64) -> Step<(Records, Option<u64>)> {
     Ok((found, Some(end * each).filter(|_| end < 2 << 32)))
 }
 
-/// Brings this node's changes into the file that all nodes read; whether that is done.
+/// Merges this node's quota changes into the shared quota file. Returns true when finished.
 pub fn fold(change: &mut Change<'_>) -> Step<bool> {
     let changes = change.fs.accounts.quotas();
     for (owner, blocks) in changes.iter().take(OWNERS_MAX) {
@@ -87,12 +88,12 @@ fn totals(view: &dyn View) -> Step<StatfsChange> {
     Ok(StatfsChange::read(&view.metadata(at, at, Kind::Dinode)?[Dinode::BYTES..]))
 }
 
-/// All blocks that files can have, those that are free, and inodes, as far as this node knows.
+/// The numbers of data blocks, free blocks and inodes, as far as this node knows.
 pub fn statfs(view: &dyn View) -> Step<StatfsChange> {
     Ok(totals(view)?.plus(view.file_system().accounts.local()))
 }
 
-/// Tells all nodes of what this one changed of these.
+/// Merges this node's statfs changes into the shared statfs file.
 pub fn fold_totals(change: &mut Change<'_>) -> Step<()> {
     let local = change.file_system().accounts.local();
     let all = totals(change)?.plus(local);
@@ -103,7 +104,8 @@ pub fn fold_totals(change: &mut Change<'_>) -> Step<()> {
     Ok(())
 }
 
-/// Does both for a node that is gone, whose journal nobody has and is replayed; whether that is done.
+/// Merges the quota and statfs changes of a departed node, whose journal must be unowned and replayed. Returns true when
+/// finished.
 pub fn fold_node(change: &mut Change<'_>, jid: usize) -> Step<bool> {
     let system = &change.fs.system;
     let (node, master) = (*system.nodes.get(jid).ok_or(Refused::NotFound)?, system.statfs.addr);

@@ -1,10 +1,10 @@
-//! Why an operation ended without a result.
+//! The reasons why an operation can stop without a result.
 
 use gfs2_ondisk::Fault;
 
 use crate::glock::{Glock, Mode};
 
-/// What the user is told.
+/// An error that is returned to the user.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Refused {
     /// ENOENT
@@ -64,36 +64,36 @@ pub enum Refused {
     /// EROFS
     #[error("the file system is mounted for reading")]
     ReadOnly,
-    /// It waits until the file system is thawed.
+    /// The caller waits until the file system is thawed.
     #[error("the file system is frozen")]
     Frozen,
-    /// EIO, until it is mounted anew.
+    /// EIO, until the file system is mounted again.
     #[error("the file system was withdrawn from this node")]
     Withdrawn,
 }
 
-/// What has to happen before the operation can be run again, or why it cannot be.
+/// What must happen before the operation can be retried, or why it has failed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Stop {
-    /// These blocks of these glocks have to be given to [`crate::FileSystem::load`].
+    /// Read these blocks, each listed with its glock, and pass them to [`crate::FileSystem::load`].
     Missing(Vec<(Glock, u64)>),
-    /// This has to be given to [`crate::FileSystem::grant`].
+    /// Acquire this glock and pass it to [`crate::FileSystem::grant`].
     Lock(Glock, Mode),
-    /// What was changed has to be committed and brought to its place: the journal has no room, or what is free is so only then.
+    /// Commit and checkpoint, because the journal is full or because freed blocks become usable only afterwards.
     Commit,
-    /// [`crate::files::go_on`] has to be called until this file is cut: blocks behind its end are still there.
+    /// Call [`crate::files::go_on`] until this file's truncation has finished. It still has blocks past its end.
     Truncating(u64),
-    /// [`crate::files::zero_gap`] has to be called for this file and offset until it is done: it has many blocks behind its end.
+    /// Call [`crate::files::zero_gap`] for this file and offset until it finishes. The file has many blocks past its end.
     Gap(u64, u64),
-    /// [`crate::quota::fold`] has to be called until it is done: the node has noted as many changes of quotas as it can.
+    /// Call [`crate::quota::fold`] until it finishes. The node cannot hold any more unmerged quota changes.
     Quotas,
-    /// It cannot be done.
+    /// The operation is not possible.
     Refused(Refused),
-    /// What is on the disk contradicts itself.
+    /// The on-disk structures are corrupt.
     Damaged(Fault),
 }
 
-/// An operation, or a part of one.
+/// The result of an operation or of a part of one.
 pub type Step<T> = Result<T, Stop>;
 
 impl From<Refused> for Stop {

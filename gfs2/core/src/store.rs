@@ -1,4 +1,4 @@
-//! Blocks in memory: as they are, as the journal has them, and those that are free only once it says so.
+//! The block cache. It holds current blocks, their committed copies, and freed blocks that await a commit.
 
 use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -8,18 +8,18 @@ use crate::glock::{Glock, Map};
 use crate::stop::{Step, Stop};
 use crate::view::damaged;
 
-/// Blocks whose memory is kept for the next copies.
+/// The maximum number of buffers kept for reuse.
 const UNUSED_MAX: usize = 64;
 
-/// How the journal has a block.
+/// How a block is logged in the journal.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Class {
     Metadata,
-    /// Content of a file whose content goes through the journal.
+    /// Data of a file with journaled data.
     Content,
 }
 
-/// The newest copy of a block that the journal has, while its place has an older one.
+/// The newest committed copy of a block that has not been written in place yet.
 #[derive(Clone, Debug)]
 pub struct Live {
     pub bytes: Arc<[u8]>,
@@ -29,41 +29,42 @@ pub struct Live {
 #[derive(Debug)]
 struct Cached {
     bytes: Arc<[u8]>,
-    /// Under which it was read or made.
+    /// The glock under which the block was read or created.
     owner: Glock,
     used: Cell<u64>,
 }
 
-/// See the module.
+/// The cached blocks of a mount, and their state in the journal.
 #[derive(Debug)]
 pub struct Store {
-    /// Blocks of the device.
+    /// The size of the device in blocks.
     blocks: u64,
-    /// Other nodes change blocks, too.
+    /// Other nodes can change blocks too.
     is_shared: bool,
-    /// Those that are kept where nobody needs them.
+    /// The maximum number of clean blocks to keep.
     cached_max: usize,
-    /// How many are a reason to look for such: more than what was left last time.
+    /// The cache size that triggers the next eviction. It is larger than the size after the last eviction.
     tidy_at: usize,
     cached: Map<u64, Cached>,
-    /// The same by their owners, where it is shared; without dinodes, which are found by their glocks.
+    /// An index of `cached` by glock, for shared mounts only. It omits dinodes, because the glock's number already identifies
+    /// them.
     owned: BTreeSet<(Glock, u64)>,
-    /// Memory of blocks that nobody needs any more: each change copies those that it changes.
+    /// Buffers for reuse, because every change copies the blocks that it modifies.
     unused: Vec<Arc<[u8]>>,
-    /// Counts the blocks that came.
+    /// Counts insertions, and serves as the LRU clock.
     clock: u64,
-    /// Those that are being read, and for whom; for nobody where what comes is old by now.
+    /// Reads in flight, each with its glock. `None` marks a read whose result is already stale.
     expected: Map<u64, Option<Glock>>,
-    /// Changed since the last commit began.
+    /// Blocks changed since the last commit started.
     pub pending: BTreeMap<u64, Class>,
-    /// How many of these are content.
+    /// How many pending blocks hold file data.
     pub pending_content: usize,
-    /// Freed since then, while the journal has a copy.
+    /// Blocks freed since the last commit started, of which the journal has a copy.
     pub revokes: BTreeSet<u64>,
-    /// What the commit that is under way has.
+    /// The blocks of the commit in flight.
     pub committing: Map<u64, Arc<[u8]>>,
     pub live: BTreeMap<u64, Live>,
-    /// Freed by the commit of that number, which may still be to come.
+    /// Freed blocks, each with the number of the commit that frees it. That commit may not have started yet.
     pub held: BTreeMap<u64, u64>,
 }
 
@@ -88,17 +89,18 @@ impl Store {
         }
     }
 
-    /// The device has more blocks.
+    /// Records that the device has grown.
     pub fn grow(&mut self, blocks: u64) {
         self.blocks = self.blocks.max(blocks);
     }
 
-    /// Whether its place has an older copy.
+    /// Whether the block must stay cached because its in-place copy is out of date.
     fn is_needed(&self, at: u64) -> bool {
         self.pending.contains_key(&at) || self.live.contains_key(&at) || self.committing.contains_key(&at)
     }
 
-    /// What was read under another glock is of an earlier use of the block.
+    /// Returns a cached block. A copy that was read under another glock belongs to an earlier use of the block, and counts as
+    /// missing.
     pub fn block(&self, owner: Glock, at: u64) -> Step<&Arc<[u8]>> {
         match self.cached.get(&at) {
             Some(cached) if !self.is_shared || cached.owner == owner || self.is_needed(at) => {
@@ -110,7 +112,7 @@ impl Store {
         }
     }
 
-    /// A block that was changed.
+    /// Returns the current content of a modified block.
     pub fn changed(&self, at: u64) -> Option<Arc<[u8]>> {
         self.cached.get(&at).map(|cached| Arc::clone(&cached.bytes))
     }
@@ -141,14 +143,14 @@ impl Store {
         owner
     }
 
-    /// A copy of a block that nobody else has.
+    /// Returns a private copy of a block.
     pub fn copy(&mut self, owner: Glock, at: u64) -> Step<Arc<[u8]>> {
         let (mut unused, block) = (self.unused.pop(), self.block(owner, at)?);
         unused.as_mut().into_iter().for_each(|copy| Arc::make_mut(copy).copy_from_slice(block));
         Ok(unused.unwrap_or_else(|| block[..].into()))
     }
 
-    /// A block is about to be read. False: it is already.
+    /// Records that a block is about to be read. Returns false if a read of it is already in flight.
     pub fn expect(&mut self, owner: Glock, at: u64) -> bool {
         let is_new = !self.is_expected(at);
         if is_new {
@@ -161,7 +163,7 @@ impl Store {
         self.expected.contains_key(&at)
     }
 
-    /// Takes a block that was read; none: it could not be.
+    /// Caches a block that was read. `None` means that the read failed.
     pub fn load(&mut self, at: u64, bytes: Option<Arc<[u8]>>) {
         if let (Some(Some(owner)), Some(bytes)) = (self.expected.remove(&at), bytes)
             && !(self.cached.contains_key(&at) && self.is_needed(at))
@@ -174,7 +176,7 @@ impl Store {
         self.expected.entry(at).and_modify(|owner| *owner = None);
     }
 
-    /// Forgets the blocks that can be read again and were not used for longest, if there are too many.
+    /// Evicts the least recently used clean blocks if the cache is too large.
     pub fn tidy(&mut self) {
         if self.cached.len() <= self.tidy_at {
             return;
@@ -189,7 +191,7 @@ impl Store {
         self.tidy_at = self.cached_max.max(self.cached.len() + self.cached_max / 4);
     }
 
-    /// Forgets the blocks of a glock: somebody else may change them.
+    /// Drops the cached blocks of a glock, because another node may change them.
     pub fn forget(&mut self, owner: Glock) {
         let mut all: Vec<u64> = self.owned.range((owner, 0)..=(owner, u64::MAX)).map(|(_, at)| *at).collect();
         if let Glock::Inode(at) = owner {
@@ -208,7 +210,7 @@ impl Store {
         self.pending_content -= usize::from(before == Some(Class::Content));
     }
 
-    /// Nobody has the block any more, from commit `number` on.
+    /// Records that commit `number` frees the block.
     pub fn free(&mut self, at: u64, number: u64) {
         self.remove(at);
         self.outdate(at);
@@ -220,7 +222,7 @@ impl Store {
         self.held.insert(at, number);
     }
 
-    /// Blocks in memory.
+    /// The number of cached blocks.
     pub fn cached(&self) -> usize {
         self.cached.len()
     }

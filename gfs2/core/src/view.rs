@@ -12,36 +12,36 @@ use crate::stop::{Step, Stop};
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Time(pub i64, pub u32);
 
-/// Who has blocks.
+/// Read access to the blocks of a file system.
 pub trait View {
-    /// The file system that they are of.
+    /// The file system that the blocks belong to.
     fn file_system(&self) -> &FileSystem;
 
-    /// A block of a glock, if it is in memory. Where this node lacks the glock, it is asked for in that mode.
+    /// Returns a cached block that glock `owner` protects. If this node lacks the glock, requests it in mode `wanted`.
     fn owned(&self, owner: Glock, at: u64, wanted: Mode) -> Step<&Arc<[u8]>>;
 
-    /// The mode that glocks are asked for in.
+    /// The mode in which missing glocks are requested.
     fn wants(&self) -> Mode {
         Mode::Shared
     }
 
-    /// A block of the inode in block `inode`.
+    /// Returns a block of the inode at `inode`.
     fn block(&self, inode: u64, at: u64) -> Step<&Arc<[u8]>> {
         self.owned(Glock::Inode(inode), at, self.wants())
     }
 
-    /// Sizes of the file system.
+    /// The block size and the sizes derived from it.
     fn geometry(&self) -> Geometry {
         self.file_system().system.geometry
     }
 
-    /// A block that has to be of this kind, of the inode or the group in block `of`.
+    /// Returns a block of the inode or resource group at `of`, and checks that it is of this kind.
     fn metadata(&self, of: u64, at: u64, kind: Kind) -> Step<&[u8]> {
         let block = self.owned(owner(of, kind), at, self.wants())?;
         if kind.is(block) { Ok(block) } else { Err(wrong_kind(at, kind, block)) }
     }
 
-    /// An inode.
+    /// Reads and validates a dinode.
     fn inode(&self, at: u64) -> Step<Dinode> {
         let block = self.block(at, at)?;
         let dinode = Dinode::read(block);
@@ -65,7 +65,7 @@ pub(crate) fn damaged(block: u64, field: &'static str, found: u64, right: &str) 
     Stop::Damaged(Fault { block, field, found, right: right.into() })
 }
 
-/// Has all of these blocks read at once, where any is missing: an operation that misses one after the other begins as often.
+/// Requests all missing blocks of `blocks` at once. Otherwise the operation would be retried once per block.
 pub(crate) fn gather(view: &dyn View, inode: u64, blocks: &[u64]) -> Step<()> {
     let mut missing = Vec::new();
     for at in blocks {
@@ -77,7 +77,7 @@ pub(crate) fn gather(view: &dyn View, inode: u64, blocks: &[u64]) -> Step<()> {
     if missing.is_empty() { Ok(()) } else { Err(Stop::Missing(missing)) }
 }
 
-/// The file system as it is.
+/// A read-only view of the file system's current state.
 #[derive(Clone, Copy, Debug)]
 pub struct Look<'a>(pub(crate) &'a FileSystem);
 
@@ -92,7 +92,7 @@ impl View for Look<'_> {
     }
 }
 
-/// Another view, for what is only read: other nodes keep their right to read it, too.
+/// Wraps a view to request glocks in shared mode, so that other nodes can keep reading blocks that an operation does not modify.
 #[derive(Clone, Copy)]
 pub struct Reading<'a>(pub &'a dyn View);
 

@@ -1,4 +1,4 @@
-//! What a stop does to the users of a mount: SIGTERM, and after half of its patience SIGKILL.
+//! Terminates the users of a mount during a stop: SIGTERM first, and SIGKILL after half of the grace period.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -11,7 +11,7 @@ use users::Process;
 use super::parameters::Parameters;
 
 const PID_FILE: &str = "/run/plinth/plinthd.pid";
-/// What fast_stop leaves to users.
+/// The grace period with `fast_stop`.
 const FAST: Duration = Duration::from_secs(6);
 
 pub struct Eviction {
@@ -20,7 +20,7 @@ pub struct Eviction {
     began: Instant,
     limit: Duration,
     patience: Duration,
-    /// Init, the daemon, the agent and all who wait for it.
+    /// Processes that are never signalled: init, the daemon, the agent and its ancestors.
     spared: Vec<Process>,
     told: BTreeSet<(Process, &'static str)>,
 }
@@ -35,7 +35,7 @@ impl Eviction {
             ends_users: p.ends_users,
             began: Instant::now(),
             limit,
-            // The rest of the time is for what the file system has to write.
+            // Leave the rest of the timeout for the file system's writeback.
             patience: if p.stops_fast { FAST.min(limit * 3 / 4) } else { limit * 3 / 4 },
             spared: Process::ancestry().chain([1].into_iter().chain(daemon).map(Process)).collect(),
             told: BTreeSet::new(),
@@ -54,7 +54,7 @@ impl Eviction {
         !self.spared.contains(user)
     }
 
-    /// Signals those that have not had this signal yet. Gives `why` with all of their names.
+    /// Signals the users that have not received the current signal yet. Returns `why` with the names of all users appended.
     pub fn evict(&mut self, users: &[Process], why: String, t: &mut Terminal<'_>) -> String {
         let why = users.iter().fold(why, |why, user| format!("{why} Process {user} uses it."));
         let is_early = self.began.elapsed() < self.patience / 2;

@@ -1,7 +1,8 @@
-//! The resource agent `ocf:plinth:Filesystem`: a cluster manager mounts, watches and unmounts a file system by it.
+//! The resource agent `ocf:plinth:Filesystem`, with which a cluster manager mounts, monitors and unmounts a file system.
 //!
-//! It has the parameters and return codes of ocf:heartbeat:Filesystem. Whether a GFS2 is there, it asks the kernel's table and
-//! the node daemon, never the mount: that may be waiting, or withdrawn. All other types are those of [`other`].
+//! It has the parameters and return codes of ocf:heartbeat:Filesystem. To find out whether a GFS2 file system is mounted, it
+//! consults the kernel's mount table and the node daemon. It never asks the mount itself, which may be blocked or withdrawn.
+//! [`other`] handles all other file system types.
 
 mod eviction;
 mod other;
@@ -54,7 +55,7 @@ fn act(action: &str, t: &mut Terminal<'_>) -> Result<Code, Failed> {
     }
 }
 
-/// Where no type is given: by what is mounted or being closed, and before a start by the device.
+/// If no type is configured, decides by what is mounted or being unmounted or, before a start, by the device's content.
 fn is_gfs2(p: &Parameters, is_new: bool, t: &Terminal<'_>) -> Result<bool, Failed> {
     if p.is_bind() || !["", "auto"].contains(&p.kind.as_str()) {
         return Ok(!p.is_bind() && ["gfs2", TYPE].contains(&p.kind.as_str()));
@@ -67,7 +68,7 @@ fn is_gfs2(p: &Parameters, is_new: bool, t: &Terminal<'_>) -> Result<bool, Faile
     }
     Ok(match tool::view::<Vec<api::Mount>>(&t.root, api::LIST) {
         Ok(all) => all.iter().any(|mount| p.directory == Path::new(&mount.options.path)),
-        // The stop of a GFS2 waits for a daemon that is silent.
+        // If the daemon does not reply, assume GFS2, whose stop action waits for the daemon.
         Err(e) => matches!(e, control::CallError::TimedOut { .. }),
     })
 }
@@ -94,7 +95,7 @@ fn start(p: &Parameters, t: &mut Terminal<'_>) -> Result<Code, Failed> {
     Ok(Code::Success)
 }
 
-/// What the daemon says of a mount that can still be used.
+/// Returns the daemon's status of a mount, or fails if the mount is no longer usable.
 fn working(place: &Place, t: &Terminal<'_>) -> Result<api::Mount, Failed> {
     let mount = online::place::Place(place.clone()).mount(t).map_err(|stop| generic(stop.message))?;
     match mount.state.as_str() {
@@ -112,7 +113,7 @@ fn monitor(p: &Parameters, t: &Terminal<'_>) -> Result<Code, Failed> {
     let mount = working(&place, t)?;
     match p.depth()? {
         10 => drop(Opened::open(t, &p.device, Access::Look).map_err(generic)?),
-        // A write would wait for the thaw, and a backup is no failure.
+        // A write would block until the thaw, and a freeze for a backup is not a failure.
         20 if mount.state != "frozen" => write_and_read(&p.status_file)?,
         _ => {}
     }

@@ -1,4 +1,5 @@
-//! Other mounts of a file system that is stopped: bind mounts, and those that containers and other namespaces took along when they began.
+//! Other mounts of a file system that is being stopped: bind mounts, and copies that containers and other mount namespaces
+//! inherited.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
@@ -15,16 +16,16 @@ use users::Process;
 use crate::agent::programs::command;
 use crate::mounts::Place;
 
-/// The action by which the agent calls itself, since there is no way back from a namespace.
+/// The action with which the agent runs itself as a child process, because entering a namespace cannot be undone.
 pub const ACTION: &str = "unmount-copies";
 
-/// One process of each namespace that has a disk mounted, with these mounts.
+/// One process from each namespace in which a disk is mounted, with those mounts.
 pub struct Copies(Vec<(Process, Vec<Place>)>);
 
 impl Copies {
     pub fn of(disk: Number) -> Copies {
         let mut seen = BTreeSet::new();
-        // A process shows only what is below its root.
+        // A process's mount table shows only the mounts below its root.
         let view = |process: &Process| {
             ["ns/mnt", "root"].map(|link| fs::read_link(process.folder().join(link)).ok())
         };
@@ -40,7 +41,7 @@ impl Copies {
         self.0.iter().flat_map(|(_, all)| all).cloned().collect()
     }
 
-    /// Says who has one; `takes` them away, too.
+    /// Describes which processes have a copy. If `takes` is set, also unmounts the copies.
     pub fn tell(&self, takes: bool) -> String {
         let mut said = String::new();
         for (process, all) in &self.0 {
@@ -55,10 +56,10 @@ impl Copies {
     }
 }
 
-/// [`ACTION`]: in the namespace of the process `pid`.
+/// Implements [`ACTION`]: unmounts the copies in the namespace of process `pid`.
 pub fn unmount(pid: &str, number: &str) -> io::Result<()> {
     let pid = pid.parse().map_err(io::Error::other)?;
-    // The /proc over there may not know this process.
+    // The other namespace's /proc may not show this process.
     let (own, namespace) = (File::open("/proc/self")?, File::open(Process(pid).folder().join("ns/mnt"))?);
     move_into_link_name_space(namespace.as_fd(), Some(LinkNameSpaceType::Mount))?;
     let mut table = Vec::new();
@@ -68,7 +69,7 @@ pub fn unmount(pid: &str, number: &str) -> io::Result<()> {
         if format!("{}:{}", place.number.0, place.number.1) != number || place.at == Path::new("/") {
             continue;
         }
-        // Its path may lead to another mount, which hides it.
+        // Another mount may hide this one at the same path.
         let flags = AtFlags::STATX_DONT_SYNC | AtFlags::NO_AUTOMOUNT | AtFlags::SYMLINK_NOFOLLOW;
         if rustix::fs::statx(CWD, &place.at, flags, StatxFlags::empty())
             .is_ok_and(|top| top.stx_mnt_id == place.id)

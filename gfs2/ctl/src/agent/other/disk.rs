@@ -1,5 +1,5 @@
-//! The disk that a resource has mounted. It is written down until it is free: the mount may leave its directory before that, by a stop that
-//! was killed or by somebody's umount, and the name of the device may come to mean another disk.
+//! The disk that a resource has mounted. It is recorded in a file until it is no longer in use, for two reasons. The mount may
+//! disappear earlier, after a killed stop action or a manual umount. The device name may also come to refer to another disk.
 
 use std::fs;
 use std::os::fd::OwnedFd;
@@ -16,19 +16,19 @@ use super::{is_on, number_of};
 use crate::agent::parameters::Parameters;
 use crate::mounts::Place;
 
-/// The number is the version of what is in it.
+/// The suffix is the version of the record format.
 const FOLDER: &str = "/run/plinth/agents/disks.1";
 
 #[derive(Serialize, Deserialize)]
 pub struct Disk {
-    /// The two parameters that tell whose it is.
+    /// `directory` and `given` are the two parameters that identify the resource.
     directory: PathBuf,
     given: String,
     device: PathBuf,
     pub number: Number,
-    /// Tells it from a later one with the same number.
+    /// The kernel's `diskseq`, which distinguishes the disk from a later one with the same device number.
     sequence: String,
-    /// While it is open, no other disk gets the number.
+    /// While the device is open, its number cannot be reused.
     #[serde(skip)]
     _open: Option<OwnedFd>,
 }
@@ -42,7 +42,7 @@ fn sequence((major, minor): Number) -> String {
     read("diskseq").or_else(|| read("../diskseq")).unwrap_or_default()
 }
 
-/// What is written down of the resource, with its file.
+/// The resource's records, each with its file.
 fn records(p: &Parameters, t: &Terminal<'_>) -> Vec<(PathBuf, Disk)> {
     let files = fs::read_dir(t.root.join(FOLDER)).into_iter().flatten().flatten().map(|entry| entry.path());
     let all = files
@@ -51,19 +51,19 @@ fn records(p: &Parameters, t: &Terminal<'_>) -> Vec<(PathBuf, Disk)> {
 }
 
 impl Disk {
-    /// None where the mount is not on a block device that can be asked.
+    /// Returns `None` if the mount is not on a block device that can be opened.
     pub fn of(place: &Place, p: &Parameters) -> Option<Disk> {
         let number = number_of(&place.source).filter(|number| is_on(place, *number))?;
         let (directory, given, device) = (p.directory.clone(), p.device.clone(), place.source.clone());
         Disk { directory, given, device, number, sequence: sequence(number), _open: None }.opened()
     }
 
-    /// The one that is written down, as long as it is not free.
+    /// The resource's recorded disk, if it is still in use.
     pub fn held(p: &Parameters, t: &Terminal<'_>) -> Option<Disk> {
         records(p, t).into_iter().filter_map(|(_, disk)| disk.opened()).find(Disk::is_held)
     }
 
-    /// Whether that of `place` is written down. No device is asked.
+    /// Whether the disk of `place` is recorded. Does not open any device.
     pub fn is_noted(place: &Place, p: &Parameters, t: &Terminal<'_>) -> bool {
         records(p, t)
             .iter()
@@ -76,7 +76,7 @@ impl Disk {
         (open.is_some() && self.sequence == sequence(self.number)).then_some(Disk { _open: open, ..self })
     }
 
-    /// A full /run is no reason to fence the node.
+    /// Records the disk. An error is only logged, because a full /run is no reason to fence the node.
     pub fn note(&self, t: &mut Terminal<'_>) {
         let folder = t.root.join(FOLDER);
         let file = folder.join(format!("{}:{}", self.number.0, self.number.1));
@@ -93,7 +93,7 @@ impl Disk {
         records(p, t).into_iter().try_for_each(remove)
     }
 
-    /// A file system has its device for itself until it has written its last block.
+    /// Whether the disk is in use. A file system holds its device exclusively until it has written its last block.
     pub fn is_held(&self) -> bool {
         matches!(open(&self.device, OFlags::EXCL), Err(Errno::BUSY))
     }

@@ -1,4 +1,4 @@
-//! File systems that the kernel mounts: all but GFS2. mount(8) knows their options and their helpers.
+//! File systems that the kernel mounts, which means all except GFS2. mount(8) handles their options and helpers.
 
 pub mod copies;
 mod disk;
@@ -20,7 +20,7 @@ use super::parameters::{Parameters, wrong};
 use super::programs::{FAULTS_LEFT, hides_nothing, places, program, write_and_read};
 use crate::mounts::Place;
 
-/// Types that may be mounted by several nodes at once, on a disk that they share.
+/// Types that several nodes may mount concurrently from a shared disk.
 const SHARED: &[&str] = &["ocfs2", "cvfs"];
 const BTRFS: &str = "btrfs";
 /// Types without a journal, which `run_fsck=auto` checks.
@@ -31,17 +31,17 @@ fn number_of(device: &Path) -> Option<Number> {
     Some((rustix::fs::major(number), rustix::fs::minor(number)))
 }
 
-/// Whether the file system lies on a disk or in a file of this machine.
+/// Whether the file system is on a disk or in a file of this host.
 fn is_local(p: &Parameters) -> bool {
     p.device.starts_with('/') && !p.device.starts_with("//") && !p.is_bind()
 }
 
-/// The number of a btrfs is not that of its device.
+/// Whether a mount is on `disk`. A btrfs mount reports a device number that differs from its disk's.
 fn is_on(place: &Place, disk: Number) -> bool {
     place.number == disk || (place.kind == BTRFS && number_of(&place.source) == Some(disk))
 }
 
-/// The mount at the directory, unless it is that of another disk.
+/// The mount at the resource's directory, unless it is a mount of another disk.
 fn mounted(p: &Parameters, t: &Terminal<'_>) -> Result<Option<Place>, Failed> {
     let wanted = is_local(p).then(|| number_of(Path::new(&p.device))).flatten();
     let is_served = !is_local(p) && !p.is_bind() && (p.device.contains(':') || p.device.starts_with("//"));
@@ -49,19 +49,20 @@ fn mounted(p: &Parameters, t: &Terminal<'_>) -> Result<Option<Place>, Failed> {
         Some(disk) => {
             place.number == disk || number_of(&place.source) == wanted || Disk::is_noted(place, p, t)
         }
-        // Only what no disk has gets the major number 0.
+        // Only file systems without a disk get major number 0.
         None => !is_served || (place.number.0 == 0 && place.kind != BTRFS),
     };
     Ok(places()?.into_iter().rfind(|place| place.at == p.directory && fits(place)))
 }
 
-/// Whether all of the file system is the resource's, and not one more mount of it. Each subvolume of a btrfs may be a resource.
+/// Whether the resource owns the whole file system, rather than one additional mount of it. Each btrfs subvolume may be a
+/// separate resource.
 fn is_whole(own: &Place, all: &[Place], p: &Parameters) -> bool {
     let mut rivals = all.iter().take_while(|place| *place != own || own.kind == BTRFS);
     is_local(p) && rivals.all(|place| place == own || place.number != own.number)
 }
 
-/// Writes the disk of a mount down. Not that of a btrfs, which another resource may come to hold.
+/// Records the disk of a mount. Skips btrfs, because another resource may come to hold the same disk.
 fn note(own: &Place, p: &Parameters, t: &mut Terminal<'_>) -> Result<(), Failed> {
     if own.kind != BTRFS
         && is_whole(own, &places()?, p)
@@ -86,7 +87,7 @@ pub fn validate(p: &Parameters) -> Result<(), Failed> {
     Ok(())
 }
 
-/// What mount(8) is given. A device of the node daemon, such as a volume, is attached first.
+/// The source argument for mount(8). A device of the node daemon, such as a logical volume, is attached first.
 fn source(p: &Parameters, t: &Terminal<'_>) -> Result<PathBuf, Failed> {
     if !is_local(p) || Path::new(&p.device).exists() {
         return Ok(PathBuf::from(&p.device));
@@ -131,7 +132,7 @@ pub fn start(p: &Parameters, t: &mut Terminal<'_>) -> Result<Code, Failed> {
         .args(kind.iter().flatten())
         .args((!p.options.is_empty()).then_some(["-o", &p.options]).iter().flatten());
     t.complain(&program("mount", mount.arg("--source").arg(&source).arg("--target").arg(&p.directory), 1)?);
-    // With `nofail` or `bg`, it ends well all the same.
+    // With `nofail` or `bg`, mount(8) can succeed without mounting anything.
     let own = mounted(p, t)?;
     let own = own.ok_or_else(|| generic(format!("mount has left nothing at {}", p.directory.display())))?;
     Disk::forget(p, t)?;
@@ -183,7 +184,7 @@ fn check_attachment(place: &Place, p: &Parameters, t: &Terminal<'_>) -> Result<(
     })
 }
 
-/// From the disk itself, not from memory.
+/// Reads the first block from the disk itself, bypassing the page cache.
 fn read(device: &Path) -> std::io::Result<()> {
     use rustix::fs::{Mode, OFlags};
     const BLOCK: usize = 4096;

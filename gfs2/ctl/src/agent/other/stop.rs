@@ -1,5 +1,5 @@
-//! A stop: over when the device can be given to another node. Its users are those of the whole file system, in any namespace. Those of a bind
-//! mount, a server's file system or a tmpfs are those of that one mount.
+//! The stop action, which finishes when another node can safely use the device. It terminates the users of the whole file system,
+//! in any namespace. For a bind mount, a network file system or a tmpfs, it terminates only the users of that one mount.
 
 use std::path::Path;
 
@@ -16,7 +16,7 @@ use crate::agent::programs::places;
 use crate::mounts::Place;
 
 pub fn stop(p: &Parameters, t: &mut Terminal<'_>) -> Result<Code, Failed> {
-    // No start has mounted that.
+    // The start action never mounts the root directory.
     if p.directory == Path::new("/") {
         return Ok(Code::Success);
     }
@@ -31,7 +31,7 @@ pub fn stop(p: &Parameters, t: &mut Terminal<'_>) -> Result<Code, Failed> {
             && !below.is_empty()
             && all.iter().any(|place| *place != own && place.number == own.number)
         {
-            // They may be echoes of mounts below its other places, which would go with them.
+            // These submounts may have propagated from the file system's other mounts, and unmounting them would propagate back.
             mount_change(&own.at, MountPropagationFlags::PRIVATE | MountPropagationFlags::REC)
                 .map_err(|e| generic(format!("{}: {}", own.at.display(), std::io::Error::from(e))))?;
         }
@@ -42,19 +42,21 @@ pub fn stop(p: &Parameters, t: &mut Terminal<'_>) -> Result<Code, Failed> {
             Some(disk) => {
                 disk.note(t);
                 held = Some(disk);
-                // Away from its path first, so that no new user comes while the old ones go. Those of a btrfs are known by its mounts alone.
+                // Detach the mount first, so that no new users arrive while the old ones exit. Not for btrfs, whose users can be
+                // found only through its mounts.
                 if !p.ends_users || own.kind == BTRFS || unmount(&own.at, UnmountFlags::DETACH).is_err() {
                     take_away(&own, false, p, &mut eviction, t)?;
                 }
             }
-            // Of subvolumes that are stopped at once, the last one waits for the disk.
+            // If several subvolumes are stopped concurrently, the last stop waits for the disk.
             None if own.kind == BTRFS && is_local(p) => {
                 take_away(&own, false, p, &mut eviction, t)?;
                 if places()?.iter().all(|place| place.number != own.number) {
                     held = Disk::of(&own, p);
                 }
             }
-            // Nothing would tell when a disk that cannot be asked is free.
+            // If the disk cannot be opened, there is no way to tell when it is free, so a whole file system is not detached
+            // lazily.
             None => take_away(&own, !is_whole, p, &mut eviction, t)?,
         }
     }
@@ -76,7 +78,7 @@ pub fn stop(p: &Parameters, t: &mut Terminal<'_>) -> Result<Code, Failed> {
     Disk::forget(p, t).map(|()| Code::Success)
 }
 
-/// One mount. Where it `may_linger`, it is taken from users that do not go, or that keep coming.
+/// Unmounts one mount. With `may_linger`, detaches it lazily if its users do not exit or new ones keep arriving.
 fn take_away(
     place: &Place,
     may_linger: bool,
@@ -93,7 +95,7 @@ fn take_away(
         let have_gone = users.iter().all(|user| !first.contains(user) || !eviction.may_end(user));
         let why = eviction.evict(&users, format!("{}: {}.", place.at.display(), std::io::Error::from(e)), t);
         if may_linger && (have_gone || eviction.is_out_of_patience()) {
-            // Force ends what waits for a server, through all mounts of it.
+            // A forced unmount aborts requests that wait for a server, through all mounts of the file system.
             let force = if have_gone || p.is_bind() { UnmountFlags::empty() } else { UnmountFlags::FORCE };
             if unmount(&place.at, UnmountFlags::DETACH | force).is_ok() {
                 continue;
