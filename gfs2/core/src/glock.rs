@@ -150,8 +150,8 @@ impl FileSystem {
         self.rights.get(&glock).map_or(0, |right| right.era)
     }
 
-    /// Operations may do no more than that from now on. Others may have the rest once [`FileSystem::settled`] has come to
-    /// [`FileSystem::dirtied`]: a block is live in one journal at most.
+    /// Limits operations to `mode`. The glock may be demoted only after [`FileSystem::settled`] has reached
+    /// [`FileSystem::dirtied`]: a block must be live in at most one journal.
     pub fn restrict(&mut self, glock: Glock, mode: Option<Mode>) {
         self.rights.entry(glock).and_modify(|right| right.mode = mode);
         if let Glock::Group(at) = glock {

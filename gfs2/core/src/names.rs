@@ -143,7 +143,8 @@ pub fn link(change: &mut Change<'_>, at: u64, name: &[u8], inode: u64) -> Step<D
     Ok(inode)
 }
 
-/// One name less for an inode. Where it was the last one, the inode stays until [`crate::FileSystem::reap`]: somebody may have it open.
+/// Drops one link to an inode. After the last link, the inode stays allocated until `orphans::reap` frees it, because it may
+/// still be open.
 fn lose(change: &mut Change<'_>, inode: &mut Dinode) -> Step<Option<u64>> {
     if inode.has(Flags::IMMUTABLE | Flags::APPEND_ONLY) {
         return Err(Refused::Immutable.into());

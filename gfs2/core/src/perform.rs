@@ -264,7 +264,7 @@ impl<D: Disk> Mount<D> {
         self.commit(Why::End)
     }
 
-    /// Refuses changes until [`Mount::thaw`]: meanwhile the disk is as after an unmount, and can be copied.
+    /// Refuses changes until `thaw` is called. Until then, the disk is in the same state as after an unmount, and can be copied.
     pub fn freeze(&mut self) -> Result<(), Failure> {
         self.settle()?;
         self.fs.freeze(true);

@@ -7,7 +7,7 @@ use gfs2_ondisk::{Superblock, text};
 
 const CLUSTER_CONF: &str = "/etc/cluster/cluster.conf";
 
-/// Claims `device`, which has `superblock`. None: this node is in no cluster that could be asked.
+/// Claims `device`, whose superblock is `superblock`. Returns `None` if this node is not in a cluster that could be asked.
 pub fn acquire(root: &Root, device: String, superblock: &Superblock) -> Result<Option<ToolClaim>, String> {
     let (request, mut claim) = (ClaimRequest { device }, None);
     let progress = |step| {

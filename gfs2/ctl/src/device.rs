@@ -1,7 +1,7 @@
-//! A device that a command works on: a file, a block device of the kernel, or a device of the node's registry.
+//! The device that a command works on: a file, a kernel block device, or a device in the node's registry.
 //!
-//! Block devices are read and written past the page cache, since another node may have written to them. A device of the registry is
-//! reached through its block device where it is attached, and through the node daemon's control socket where it is not.
+//! Block devices bypass the page cache, because another node may have written to them. A registry device is accessed through its
+//! block device if it is attached, and through the node daemon's control socket otherwise.
 
 use std::fs::{self, File};
 use std::io::{self, Seek, SeekFrom};
@@ -19,28 +19,28 @@ use gfs2_ondisk::{Disk, Kind, SUPERBLOCK_AT, Superblock};
 use rustix::fs::{FallocateFlags, FlockOperation, Mode, OFlags};
 use rustix::io::Errno;
 
-/// How long the daemon may take to read or write a piece.
+/// The timeout for one read or write request to the daemon.
 const PIECE: Duration = Duration::from_secs(60);
-/// What buffers of direct input and output are aligned to.
+/// The alignment of buffers for direct I/O.
 const PAGE_BYTES: usize = 4096;
 
-/// What a command does with a device.
+/// The access that a command needs to a device.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Access {
-    /// Reads it, whoever else uses it.
+    /// Read-only, even if the device is in use.
     Look,
-    /// Reads it while nobody on this node uses it.
+    /// Read-only, while nothing else on this node uses the device.
     Check,
-    /// Changes it while nobody in the cluster uses it.
+    /// Read-write, while nothing else in the cluster uses the device.
     Change,
 }
 
-/// Why a device cannot be had.
+/// The reason why a device cannot be opened.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Unopened {
-    /// Somebody uses it.
+    /// The device is in use.
     pub is_busy: bool,
-    /// Without the device's name.
+    /// The message, without the device's name.
     pub why: String,
 }
 
@@ -66,7 +66,7 @@ impl From<io::Error> for Unopened {
     }
 }
 
-/// What the node daemon says of a device.
+/// A device as the node daemon lists it.
 #[derive(Debug, serde::Deserialize)]
 struct Known {
     name: String,
@@ -92,24 +92,24 @@ impl Known {
 
 enum Way {
     File(File),
-    /// With the folder of its queue in sysfs.
+    /// A block device, with its `queue` directory in sysfs.
     Direct(File, PathBuf),
     Daemon(Client, String),
 }
 
-/// See the module.
+/// An open device, with the locks and the cluster claim that its access mode requires.
 pub struct Device {
     way: Way,
     size_bytes: u64,
     sector_bytes: u32,
-    /// What the daemon said of the last request that failed.
+    /// The daemon's error message for the last failed request.
     said: Option<String>,
     /// Declared after `way`, so that the device is closed before other nodes are admitted.
     claim: Option<ToolClaim>,
 }
 
 impl Device {
-    /// Opens what `name` names. The daemon of `root` is asked first, if one runs.
+    /// Opens the device `name`. Asks the daemon of `root` first, if one is running.
     pub fn open(root: &Root, name: &str, access: Access) -> Result<Device, Unopened> {
         let mut device = Device::open_here(root, name, access)?;
         let mut bytes = [0; 512];
@@ -190,7 +190,7 @@ impl Device {
         if is_alone {
             rustix::fs::flock(&file, FlockOperation::NonBlockingLockExclusive).or_else(
                 |errno| match errno {
-                    // udev holds a shared lock while it looks at a disk; O_EXCL is what counts there.
+                    // udev holds a shared lock while it probes a disk. For block devices, O_EXCL provides the exclusion.
                     Errno::WOULDBLOCK if is_block && is_looked_at(&file) => Ok(()),
                     Errno::WOULDBLOCK => {
                         Err(Unopened::busy("it is mounted, or another program has locked it"))
@@ -216,7 +216,7 @@ impl Device {
         Ok(Device { way: Way::Direct(file, queue), size_bytes, sector_bytes, said: None, claim: None })
     }
 
-    /// The least that it writes at a time; 1 for a file.
+    /// The smallest unit that the device can write. 1 for a file.
     pub fn sector_bytes(&self) -> u32 {
         self.sector_bytes
     }
@@ -226,25 +226,25 @@ impl Device {
         fs::read_to_string(queue.join(name)).ok()?.trim().parse().ok()
     }
 
-    /// Bytes of the unit and of the width of its stripes, where the kernel knows of any.
+    /// The stripe unit and stripe width in bytes, if the kernel reports them.
     pub fn stripe(&self) -> Option<(u64, u64)> {
         let (unit, width) = (self.queue("minimum_io_size")?, self.queue("optimal_io_size")?);
         (unit > self.queue("physical_block_size")? && width >= unit).then_some((unit, width))
     }
 
-    /// Whether [`Device::discard`] is of use.
+    /// Whether the device supports [`Device::discard`].
     pub fn discards(&self) -> bool {
         self.queue("discard_max_bytes").is_some_and(|most| most > 0)
     }
 
-    /// Gives its first `bytes` back to what is below it.
+    /// Discards the first `bytes` bytes.
     pub fn discard(&mut self, bytes: u64) -> io::Result<()> {
         let Way::Direct(file, _) = &self.way else { return Err(io::ErrorKind::Unsupported.into()) };
         let bytes = bytes - bytes % u64::from(self.sector_bytes);
         Ok(rustix::fs::fallocate(file, FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE, 0, bytes)?)
     }
 
-    /// What its start looks like: `ext4`, `gpt`, `gfs2`.
+    /// The signatures found at the start of the device, such as `ext4`, `gpt` or `gfs2`.
     pub fn signatures(&mut self) -> Result<Vec<&'static str>, String> {
         let mut start = vec![0; self.size_bytes.min(128 << 10) as usize];
         self.read(0, &mut start).map_err(|error| self.explain(&error))?;
@@ -252,7 +252,7 @@ impl Device {
         Ok(found.into_iter().map(|signature| signature.name).collect())
     }
 
-    /// `error`, with what the node daemon said of it.
+    /// Formats `error` together with the node daemon's message, if any.
     pub fn explain(&self, error: &dyn std::fmt::Display) -> String {
         self.said.as_ref().map_or_else(|| error.to_string(), |said| format!("{error}: {said}"))
     }
@@ -268,7 +268,7 @@ impl Device {
     }
 }
 
-/// The first bytes of a device, for who looks for signatures.
+/// The first bytes of a device, for the signature scan.
 struct Start(Vec<u8>);
 
 impl clvm_store::Device for Start {
@@ -295,7 +295,7 @@ impl clvm_store::Device for Start {
     }
 }
 
-/// Whether the lock of a block device is given up soon, and is ours then.
+/// Retries the exclusive lock on a block device for a short time. Returns whether it was acquired.
 fn is_looked_at(file: &File) -> bool {
     (0..20).any(|_| {
         std::thread::sleep(Duration::from_millis(50));
@@ -303,7 +303,7 @@ fn is_looked_at(file: &File) -> bool {
     })
 }
 
-/// A loop device on this file that the kernel uses.
+/// A loop device that is backed by this file and is in use.
 fn used_loop(file: &fs::Metadata) -> Option<PathBuf> {
     fs::read_dir("/sys/block").ok()?.flatten().find_map(|entry| {
         let below = fs::read_to_string(entry.path().join("loop/backing_file")).ok()?;
@@ -325,7 +325,8 @@ fn failed(at: u64) -> impl FnOnce(io::Error) -> IoError {
     }
 }
 
-/// Runs `work` with the whole sectors that some bytes lie in: their place, an aligned buffer, and where the bytes begin in it.
+/// Widens a byte range to whole sectors. Calls `work` with their offset, an aligned buffer, and the position of the range in that
+/// buffer.
 fn in_sectors(
     sector: u32,
     at: u64,
@@ -405,7 +406,7 @@ impl Disk for Device {
     fn flush(&mut self) -> Result<(), IoError> {
         match &self.way {
             Way::File(file) | Way::Direct(file, _) => file.sync_data().map_err(failed(0)),
-            // What the daemon wrote is durable.
+            // The daemon's writes are already durable.
             Way::Daemon(..) => Ok(()),
         }
     }

@@ -1,4 +1,4 @@
-//! `fsck.gfs2`
+//! `fsck.gfs2`: checks and repairs an unmounted file system.
 
 use base::Entropy;
 use gfs2_journal::{Journal, System, Trouble};
@@ -19,7 +19,7 @@ const UNCORRECTED: i32 = 4;
 const ERROR: i32 = 8;
 const USAGE: i32 = 16;
 const CANCELLED: i32 = 32;
-/// Findings that JSON lists; of more, it has the number.
+/// The maximum number of findings in JSON output. Further findings are only counted.
 const LISTED_MAX: usize = 10_000;
 
 const HELP: &str = " [-afhnpqvVy] [--json] <device>
@@ -50,14 +50,14 @@ enum Manner {
     Preen,
 }
 
-/// Whoever sits at the terminal.
+/// Reports findings to the user, and asks before each repair if the mode requires it.
 struct User<'a, 't> {
     t: &'a mut Terminal<'t>,
     manner: Manner,
     is_quiet: bool,
     is_verbose: bool,
     listed: Vec<Value>,
-    /// The pass that runs, and how many things it has.
+    /// The current pass and its number of items.
     pass: Option<(Pass, u64)>,
     bar: Option<Progress>,
     has_declined: bool,
@@ -186,7 +186,7 @@ fn glance(device: &mut Device) -> Result<(String, bool), Trouble> {
     Ok((text(&system.superblock.lock_protocol), is_clean))
 }
 
-/// Whether `-p` has nothing to do. It runs at a machine's start, when other nodes may have the file system mounted.
+/// Whether `-p` has nothing to do. `-p` runs at boot, when other nodes may have the file system mounted.
 fn is_done_at_a_glance(device: &mut Device, name: &str) -> Result<bool, Stop> {
     let glanced = glance(device);
     if glanced.as_ref().is_ok_and(|(protocol, is_clean)| *is_clean && protocol.starts_with("lock_")) {

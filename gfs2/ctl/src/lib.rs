@@ -1,7 +1,8 @@
-//! GFS2's commands, with the options, texts and exit codes of gfs2-utils (docs/reference/gfs2-tools.md has the differences).
+//! The GFS2 commands, with the options, messages and exit codes of gfs2-utils. docs/reference/gfs2-tools.md lists the
+//! differences.
 //!
-//! Each is a module, and a function from its arguments (the first is the name it was called by) to its exit code; the one binary calls it.
-//! Those that work on a file system that is not mounted reach it through [`device`].
+//! Each command is a module with a function that the single binary calls. The function takes the arguments, starting with the
+//! command's name, and returns the exit code. Commands for unmounted file systems access them through [`device`].
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 
 pub mod agent;
@@ -32,7 +33,7 @@ pub fn fsck(args: &[OsString]) -> i32 {
     Terminal::run("fsck.gfs2", args, fsck::run)
 }
 
-/// `gfs2_fsck`, its older name
+/// `gfs2_fsck`, the old name of `fsck.gfs2`.
 pub fn gfs2_fsck(args: &[OsString]) -> i32 {
     Terminal::run("gfs2_fsck", args, fsck::run)
 }

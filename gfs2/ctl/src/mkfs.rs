@@ -1,4 +1,4 @@
-//! `mkfs.gfs2`
+//! `mkfs.gfs2`: creates a file system.
 
 use base::Entropy;
 use gfs2_make::{Options, Plan, Step};
@@ -13,7 +13,7 @@ use crate::words;
 
 const GRAMMAR: Grammar = Grammar::short("b:c:DhJ:j:KOo:p:qr:t:U:u:V");
 const FAILED: i32 = 255;
-/// Blocks that each journal asks of a file system.
+/// The minimum number of file system blocks per journal.
 const BLOCKS_MIN: u64 = 8192;
 
 const HELP: &str = "Usage: mkfs.gfs2 [options] <device> [blocks]
@@ -52,7 +52,7 @@ fn refuse<T>(message: impl Into<String>) -> Result<T, Stop> {
     Err(Stop::new(FAILED, message))
 }
 
-/// What the command line says.
+/// The options from the command line.
 struct Wishes {
     options: Options,
     stripe_bytes: Option<(u64, u64)>,
@@ -148,7 +148,7 @@ fn wishes(given: &Given) -> Result<Wishes, Stop> {
     Ok(wishes)
 }
 
-/// What of the wishes depends on the device.
+/// Resolves the options that depend on the device, and plans the layout.
 fn plan(given: &Given, wishes: Wishes, device: &Device) -> Result<Plan, Stop> {
     let Wishes { mut options, stripe_bytes, is_aligned } = wishes;
     let page = rustix::param::page_size() as u32;
@@ -227,7 +227,7 @@ fn size(blocks: u64, block_bytes: u64) -> String {
     format!("{:.2} GB ({blocks} blocks)", (blocks * block_bytes) as f64 / f64::from(1 << 30))
 }
 
-/// A line on what the device seems to have; none where nothing is known of it.
+/// A line that describes what the device appears to contain. Empty if no signature is recognized.
 fn content(device: &mut Device) -> Result<String, String> {
     Ok(match device.signatures()?.last().copied() {
         Some(name @ ("dos" | "gpt")) => format!("It appears to contain a partition table ({name}).\n"),
@@ -247,7 +247,7 @@ fn make(given: &Given, t: &mut Terminal<'_>) -> Result<i32, Stop> {
     let name = &given.operands[0];
     let opened = Device::open(&t.root, name, Access::Change);
     let mut device = opened.map_err(|unopened| Stop::new(1, format!("{name}: {}", unopened.why)))?;
-    // Standard output is the summary's alone where a program reads it.
+    // With `--json`, standard output carries only the summary.
     let warn =
         |t: &mut Terminal<'_>, text: &str| if given.has(JSON) { t.complain(text) } else { t.print(text) };
     warn(t, &content(&mut device).or_else(|why| refuse(format!("{name}: {why}")))?);

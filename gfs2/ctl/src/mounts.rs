@@ -1,13 +1,13 @@
-//! Where GFS2s are mounted.
+//! Finds GFS2 mounts in the mount table.
 
 use std::path::{Path, PathBuf};
 
 pub use service::mounts::{Place, all};
 
-/// What the kernel calls our mounts.
+/// The file system type of Plinth's mounts in the kernel's mount table.
 pub const TYPE: &str = gfs2_fs::api::MOUNT_TYPE;
 
-/// Where a GFS2 of that device is mounted, by us or by the kernel.
+/// The mount point of the GFS2 file system on a device, whether Plinth or the kernel's GFS2 mounted it.
 pub fn of_device(name: &str) -> Option<PathBuf> {
     let real = std::fs::canonicalize(name).ok();
     let is_it = |source: &PathBuf| {

@@ -1,4 +1,4 @@
-//! The superblock of a file system that is not mounted: `gfs2_tool sb`, and what `tunegfs2` shares with it.
+//! Reads and changes the superblock of an unmounted file system, for `gfs2_tool sb` and `tunegfs2`.
 
 use gfs2_ondisk::{
     Disk, FORMAT_OLD, FORMAT_XATTR, Kind, MAGIC, MULTIHOST_FORMAT, SUPERBLOCK_AT, Superblock, text,
@@ -48,8 +48,8 @@ pub fn version() -> String {
     words::version("gfs2_tool")
 }
 
-/// `gfs2_tool sb`: `operands` are those behind `sb`, a device, a field and maybe its new value. A change is asked about, unless
-/// `is_sure` (`-O`).
+/// Runs `gfs2_tool sb`. `operands` are the arguments after `sb`: a device, a field and optionally a new value. Asks before a
+/// change unless `is_sure` (`-O`) is set.
 pub fn run(operands: &[String], is_sure: bool, t: &mut Terminal<'_>) -> Result<(), Stop> {
     let (name, field, value) = match operands {
         [name, field] => (name, field.as_str(), None),

@@ -1,4 +1,4 @@
-//! `tunegfs2`
+//! `tunegfs2`: shows and changes the superblock.
 
 use gfs2_ondisk::{FORMAT_OLD, FORMAT_XATTR, MAGIC, Superblock, text};
 use tool::getopt::{Grammar, JSON};

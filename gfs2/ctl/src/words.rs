@@ -1,4 +1,4 @@
-//! What several commands read and print alike.
+//! Parsing and output that several commands share.
 
 use std::fmt::Write as _;
 
@@ -31,7 +31,7 @@ pub fn uuid(text: &str) -> Result<[u8; 16], String> {
     })
 }
 
-/// A text of the superblock; one that was checked fits.
+/// Encodes a text field of the superblock. Validated text always fits.
 pub fn field(text: &str) -> [u8; 64] {
     let mut field = [0; 64];
     field.iter_mut().take(63).zip(text.bytes()).for_each(|(place, byte)| *place = byte);
@@ -82,7 +82,7 @@ pub fn megabytes(text: &str) -> Option<u64> {
     digits.parse::<u64>().ok()?.checked_mul(factor)
 }
 
-/// `args`, with `--help` and `--version` as the letters that the stock tools know alone.
+/// Replaces `--help` and `--version` with `-h` and `-V`, the only forms that the stock tools know.
 pub fn with_letters(args: &[String]) -> Vec<String> {
     let letter = |arg: &String| match arg.as_str() {
         "--help" => "-h".to_owned(),
@@ -92,7 +92,7 @@ pub fn with_letters(args: &[String]) -> Vec<String> {
     args.iter().map(letter).collect()
 }
 
-/// Ends a command as those of gfs2-utils do: last words without a name in front.
+/// Ends a command like gfs2-utils does: prints the error message without the command's name in front.
 pub fn end(t: &mut tool::Terminal<'_>, done: Result<i32, tool::Stop>) -> i32 {
     done.unwrap_or_else(|stop| {
         if !stop.message.is_empty() {
@@ -102,7 +102,7 @@ pub fn end(t: &mut tool::Terminal<'_>, done: Result<i32, tool::Stop>) -> i32 {
     })
 }
 
-/// Asks until the answer is yes or no; none where nobody answers.
+/// Asks until the answer is yes or no. Returns `None` at the end of input.
 pub fn is_sure(t: &mut tool::Terminal<'_>, question: &str) -> Option<bool> {
     loop {
         t.print(question);

@@ -1,4 +1,4 @@
-//! What the commands ask the node daemon, and what it answers.
+//! The requests that the commands send to the node daemon, and its replies.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -9,11 +9,11 @@ pub use crate::mounts::ClusterState;
 pub use crate::mounts::claim::tools::ToolClaim;
 pub use crate::mounts::watch::{DeviceCheck, MOUNT_TYPE, UTAB, utab_escaped};
 
-/// A [`Wish`]; [`Step`]s are told meanwhile.
+/// Mounts a file system. Takes a [`Wish`], and reports [`Step`]s as progress.
 pub const MOUNT: &str = "gfs2.mount";
-/// Gives all [`Mount`]s.
+/// Returns all [`Mount`]s.
 pub const LIST: &str = "gfs2.list";
-/// An [`Ordered`]; what takes long tells how many bytes are done.
+/// Runs an [`Ordered`] request. Long operations report their progress in bytes.
 pub const ORDER: &str = "gfs2.order";
 /// A [`ClaimRequest`]; [`Step`]s are reported meanwhile. Returns false if the node is in no cluster that could be asked.
 pub const CLAIM: &str = "gfs2.claim";
@@ -25,23 +25,23 @@ pub struct ClaimRequest {
     pub device: String,
 }
 
-/// The major and minor number that the files of a mount have.
+/// The major and minor device numbers of a mount's files.
 pub type Number = (u32, u32);
 
-/// What quotas do.
+/// The quota mode.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Quotas {
-    /// Nothing.
+    /// Usage is not tracked.
     #[default]
     Off,
-    /// They count.
+    /// Usage is tracked, but limits are not enforced.
     Account,
-    /// They count, and limits hold.
+    /// Usage is tracked, and limits are enforced.
     On,
 }
 
-/// A file system is to be mounted. The fields are options of mount.gfs2.
+/// A mount request. The fields are the options of mount.gfs2.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 #[expect(missing_docs, reason = "docs/how-to/use-gfs2.md has the options")]
@@ -88,17 +88,17 @@ pub struct AccessTimes {
     pub nodiratime: bool,
 }
 
-/// How far a mount is.
+/// A progress report for a mount or a claim.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Step {
-    /// It waits for this, if for anything that has a name.
+    /// The request is waiting, with the reason if one is known.
     Waits(Option<String>),
-    /// It is there.
+    /// The file system is ready for the FUSE connection.
     Ready {
-        /// Where the kernel's connection is to be sent.
+        /// The socket to which the FUSE connection must be sent.
         socket: PathBuf,
-        /// The name that the device is known by.
+        /// The name under which the device is known.
         device: String,
     },
     /// The device is mounted already, with this device number. The request fails, and the caller may bind that mount.
@@ -107,49 +107,49 @@ pub enum Step {
     Claimed(PathBuf),
 }
 
-/// A mount.
+/// The status of a mount.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Mount {
-    /// With the lock protocol and table that count.
+    /// The mount options, with the effective lock protocol and lock table.
     pub options: Wish,
-    /// None before the kernel has it.
+    /// The device number. `None` until the kernel has mounted the file system.
     pub number: Option<Number>,
     /// `mounting`, `mounted`, `frozen`, `withdrawn` or `unmounting`.
     pub state: String,
-    /// Why it is withdrawn.
+    /// The reason for a withdraw.
     pub why: Option<String>,
-    /// What new glocks wait for.
+    /// What blocks new glock grants, if anything.
     pub waits_for: Option<String>,
-    /// What the superblock says.
+    /// The values in the superblock.
     pub superblock: Superblock,
-    /// This node's journal.
+    /// The ID of this node's journal.
     pub jid: Option<usize>,
-    /// How many there are.
+    /// The number of journals.
     pub journals: usize,
-    /// Resource groups.
+    /// The number of resource groups.
     pub groups: usize,
-    /// The block behind the last of them.
+    /// The first block after the last resource group.
     pub end: u64,
     /// Free blocks, as last seen by this node.
     pub free_blocks: Option<u64>,
-    /// Blocks of the device.
+    /// The size of the device in blocks.
     pub device_blocks: u64,
-    /// Blocks of this node's journal that are in use, and all of them.
+    /// The used and total numbers of blocks in this node's journal.
     pub journal_blocks: (usize, usize),
-    /// Glocks that the node has an entry for.
+    /// The number of glocks that the node tracks.
     pub glocks: usize,
-    /// Blocks of metadata in memory.
+    /// The number of cached metadata blocks.
     pub cached_blocks: usize,
-    /// Inodes that the kernel knows.
+    /// The number of inodes that the kernel references.
     pub inodes: usize,
-    /// Files that are open.
+    /// The number of open files.
     pub open_files: u64,
-    /// Since the mount.
+    /// Statistics since the file system was mounted.
     pub counts: Counts,
 }
 
-/// What a superblock says.
+/// The main fields of a superblock.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[expect(missing_docs, reason = "the fields of `gfs2_tool sb`")]
 pub struct Superblock {
@@ -159,29 +159,29 @@ pub struct Superblock {
     pub block_bytes: u32,
 }
 
-/// What has happened on a mount.
+/// The statistics of a mount.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Counts {
-    /// Requests of the kernel.
+    /// The number of FUSE requests.
     pub requests: u64,
-    /// Microseconds within which half of them were answered, and 99 of 100.
+    /// The median and 99th percentile of request latency, in microseconds.
     pub request_us: (u64, u64),
-    /// Blocks of metadata that were not in memory.
+    /// The number of metadata blocks read because of cache misses.
     pub blocks_read: u64,
-    /// Transactions.
+    /// The number of committed transactions.
     pub commits: u64,
-    /// Times that they were brought to their places.
+    /// The number of checkpoints.
     pub checkpoints: u64,
-    /// Questions to the lock manager.
+    /// The number of requests to the lock manager.
     pub lock_requests: u64,
-    /// Times that a request waited for a glock.
+    /// How often a request waited for a glock.
     pub lock_waits: u64,
-    /// Microseconds within which half of these ended, and 99 of 100.
+    /// The median and 99th percentile of glock wait time, in microseconds.
     pub lock_wait_us: (u64, u64),
-    /// Glocks that were given up.
+    /// How often a glock was released.
     pub lock_moves: u64,
-    /// Journals that were replayed.
+    /// The number of journals replayed.
     pub replays: u64,
 }
 
@@ -194,7 +194,7 @@ pub enum Owner {
     Group(u32),
 }
 
-/// What an owner may have and has, in blocks.
+/// An owner's limits and usage, in blocks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[expect(missing_docs, reason = "the columns of gfs2_quota")]
 pub struct Quota {
@@ -207,89 +207,90 @@ pub struct Quota {
 /// A glock, as this node sees it.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct Glock {
-    /// Type and number: `2/8117`.
+    /// The type and number, such as `2/8117`.
     pub name: String,
     /// `UN`, `SH` or `EX`.
     pub state: String,
-    /// For how long.
+    /// How long the glock has been in this state.
     pub seconds: f64,
-    /// What this node waits for.
+    /// The mode that this node is waiting for.
     pub target: Option<String>,
-    /// What another node waits for.
+    /// The mode that another node is waiting for.
     pub demote: Option<String>,
-    /// Requests that wait for it.
+    /// The number of requests that wait for the glock.
     pub waiters: u32,
-    /// How often it was given up.
+    /// How often this node has released the glock.
     pub moves: u32,
 }
 
-/// Who has the glock of a path, and who waits for it.
+/// The holders and waiters of a path's glock.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct Why {
-    /// As far as the path could be followed without a wait, from the mount's root.
+    /// The part of the path, from the mount's root, that could be resolved without waiting.
     pub path: String,
-    /// Its glock.
+    /// The glock of that path.
     pub glock: Glock,
-    /// What the lock manager says; none without one.
+    /// The lock manager's view. `None` if the mount does not use one.
     pub cluster: Option<ha_locks::api::Why>,
     /// See [`Mount::waits_for`].
     pub waits_for: Option<String>,
 }
 
-/// What is to be done with a mount; the comments say what comes back.
+/// An administrative request for a mount. Replies are empty unless the variant says what it returns.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Order {
-    /// Nothing, when all nodes have stopped. They go on by themselves unless [`Order::StayFrozen`] follows: who asked may be gone.
+    /// Freezes the file system, and replies when all nodes have stopped. They thaw automatically unless [`Order::StayFrozen`]
+    /// follows, because the caller may have gone.
     Freeze,
-    /// Nothing.
+    /// Confirms a freeze, so that it lasts until a thaw.
     StayFrozen,
-    /// Nothing, when the device was asked for its size.
+    /// Rereads the size of the device.
     Measure,
-    /// Whether it was frozen.
+    /// Thaws the file system. Returns whether it was frozen.
     Thaw,
-    /// Nothing.
+    /// Withdraws the mount.
     Withdraw,
-    /// Nothing, when all changes are on the medium and other nodes know this one's sums.
+    /// Replies when all changes are on stable storage, and other nodes can see this node's statfs and quota changes.
     Sync,
-    /// Nothing, when it is closed after its unmount.
+    /// Replies when the file system has been closed after its unmount.
     Await,
-    /// Total blocks, free ones, and inodes.
+    /// Returns the numbers of total blocks, free blocks and inodes.
     Totals,
-    /// The block at which it ended before, and the one at which it ends now.
+    /// Grows the file system. Returns its old and new end blocks.
     Grow,
-    /// The number of a new journal of so many MiB.
+    /// Adds a journal of this many MiB. Returns its ID.
     AddJournal(u64),
-    /// Bytes of each.
+    /// Returns the size of each journal in bytes.
     Journals,
-    /// All [`Quota`]s that say anything.
+    /// Returns all non-empty [`Quota`]s.
     Quotas,
-    /// That [`Quota`].
+    /// Returns one owner's [`Quota`].
     Quota(Owner),
-    /// Nothing: the limit, the level of a warning and the value, as far as they are given.
+    /// Sets an owner's limit, warning level and usage. `None` leaves a value unchanged.
     SetQuota(Owner, [Option<u64>; 3]),
-    /// Pairs of an owner and the blocks that its files have.
+    /// Returns each owner with the number of blocks that its files use.
     Usage,
-    /// Nothing.
+    /// Changes the quota mode.
     SetQuotas(Quotas),
-    /// Nothing.
+    /// Changes when access times are updated.
     SetAccessTimes {
         /// The new options.
         times: AccessTimes,
-        /// No access time is updated until the next such order.
+        /// No access time is updated until the next request of this kind.
         is_read_only: bool,
     },
-    /// [`Glock`]s: those that somebody waits for first.
+    /// Returns the [`Glock`]s, starting with those that have waiters.
     Glocks,
-    /// A [`Why`] of these names, from the root on.
+    /// Returns the [`Why`] of the path with these components, starting at the root.
     Why(Vec<String>),
 }
 
-/// An order for one mount.
+/// An administrative request, addressed to one mount.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Ordered {
-    /// Which.
+    /// The mount's device number.
     pub number: Number,
-    /// What.
+    /// The request.
     pub order: Order,
 }

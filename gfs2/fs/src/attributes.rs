@@ -1,4 +1,4 @@
-//! The kernel's requests about what files say of themselves.
+//! FUSE requests for attributes, extended attributes and ioctls.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -14,7 +14,7 @@ use crate::calls::{Calls, done, end};
 use crate::convert::{self, LONG};
 use crate::process::Process;
 
-/// Answers a question for an attribute or for their names.
+/// Replies to getxattr or listxattr. A `size` of 0 asks only for the length.
 fn sized(reply: Reply, size: u32, bytes: &[u8]) {
     match size {
         0 => reply.size(bytes.len() as u32),
@@ -93,7 +93,7 @@ impl Calls {
         }
     }
 
-    /// Gives the first byte, the bytes that were discarded, and the least length.
+    /// Handles FITRIM. Replies with the start offset, the number of bytes discarded and the minimum length.
     async fn trim(&self, [start, len, least]: [u64; 3], reply: Reply) {
         let trimmed = self.node.trim(start..start.saturating_add(len), least).await;
         end(reply, trimmed, |reply, len| {
@@ -101,7 +101,7 @@ impl Calls {
         });
     }
 
-    /// What lsattr(1), chattr(1) and fstrim(8) ask for.
+    /// Handles the ioctls of lsattr(1), chattr(1) and fstrim(8).
     async fn ioctl(
         &self,
         file: FileId,

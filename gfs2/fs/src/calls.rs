@@ -1,4 +1,4 @@
-//! The kernel's requests, each a task of the node; here those about names.
+//! Runs each FUSE request as a task of the node, and handles the namespace requests.
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
@@ -19,36 +19,36 @@ use crate::host::Host;
 use crate::places::Places;
 use crate::process::Process;
 
-/// Requests without an answer: each is a process that waits, and some wait for those that come later.
+/// The maximum number of requests in flight. It is high because each is a blocked process, and some depend on later requests.
 const IN_FLIGHT_MAX: u32 = 1 << 16;
-/// Bytes of an entry of a folder with a short name, without and with its attributes.
+/// The size of a readdir entry with a short name, without and with attributes.
 const ENTRY_BYTES: [u32; 2] = [32, 160];
-/// How long it is waited for that the kernel forgets a directory's old name: by a lookup of the new one, by a question about the old parent,
-/// and between two looks.
+/// How long a request waits for the kernel to forget a moved directory's old name. `NEW_NAME` applies to a lookup of the new
+/// name, and `OLD_PARENT` to a request about the old parent. `LOOKS` is the poll interval.
 const NEW_NAME: Duration = Duration::from_millis(200);
 const OLD_PARENT: Duration = Duration::from_secs(2);
 const LOOKS: Duration = Duration::from_millis(1);
-/// Between two looks whether a process that has got a signal is to end: the kernel tells of its first signal alone.
+/// How often to check whether a signalled process has been killed. The kernel reports only the first signal.
 const SIGNALS: Duration = Duration::from_millis(100);
 
-/// What the tasks share.
+/// The state that all request tasks share.
 pub struct Calls {
     pub node: Rc<Node>,
     pub host: Rc<Host>,
     pub numbers: Numbers,
-    /// Locks of fcntl(2) and flock(2) are the cluster's, not the kernel's.
+    /// The cluster handles fcntl(2) and flock(2) locks, instead of the kernel.
     pub has_locks: bool,
     pub can_discard: bool,
-    /// The request that is being read and its thread, if it need not be done once that is killed.
+    /// The ID and thread of the request being dispatched, if it may be cancelled when that thread is killed.
     pub asker: Cell<Option<(u64, Process)>>,
-    /// Such requests that wait: their tasks and threads.
+    /// The cancellable requests that are waiting, each with its task and thread.
     pub waiting: RefCell<Map<u64, (u64, Process)>>,
-    /// Counts what was opened.
+    /// A counter for file handles.
     pub handles: Cell<u64>,
     pub times: RefCell<Histogram>,
 }
 
-/// The file system that the server has, and what is done when it has it no more.
+/// The file system as the FUSE server sees it, with a callback that runs when the server drops it.
 pub struct Door(pub Rc<Calls>, pub Option<Box<dyn FnOnce()>>);
 
 impl Drop for Door {
@@ -57,7 +57,7 @@ impl Drop for Door {
     }
 }
 
-/// Gives `answer` what went well.
+/// Calls `answer` on success, and replies with the errno on failure.
 pub fn end<T>(reply: Reply, result: Result<T, Error>, answer: impl FnOnce(Reply, T)) {
     match result {
         Ok(value) => answer(reply, value),
@@ -74,7 +74,7 @@ impl Calls {
         self.node.settings().node.is_some()
     }
 
-    /// Runs a request as far as it gets now.
+    /// Spawns a task for a request, and runs it until it blocks.
     pub fn task(self: &Rc<Self>, task: impl AsyncFnOnce(&Calls) + 'static) {
         let (calls, began, asker) = (Rc::clone(self), clock::now(), self.asker.take());
         let number = self.node.spawn(async move {
@@ -88,7 +88,7 @@ impl Calls {
         }
     }
 
-    /// Programs do not expect EINTR of a file system: a request ends early only with its process.
+    /// Cancels an interrupted request only if its process is killed, because programs do not expect EINTR from a file system.
     async fn watch(&self, unique: u64) {
         while let Some((task, process)) = { self.waiting.borrow().get(&unique).copied() } {
             if process.is_killed() {
@@ -110,7 +110,7 @@ impl Calls {
         });
     }
 
-    /// Whether the kernel keeps this name as that of a directory which another node may move.
+    /// Whether this entry names a directory that another node could move while the kernel caches its location.
     fn is_place(&self, name: &[u8], found: &Found) -> bool {
         found.inode.is_directory() && self.is_shared() && name != b"." && name != b".."
     }
@@ -120,7 +120,7 @@ impl Calls {
             && self.host.places.borrow().is_elsewhere(FileId::of(found.inode.inum), directory)
     }
 
-    /// The kernel is about to hear of a name.
+    /// Builds the entry for a reply, and records the location of a directory.
     fn entry(&self, directory: FileId, name: &[u8], found: &Found) -> Entry {
         if self.is_place(name, found) {
             self.host.places.borrow_mut().put(FileId::of(found.inode.inum), (directory, name.to_vec()));

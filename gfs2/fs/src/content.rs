@@ -13,7 +13,7 @@ use crate::inspect::{self, MAYBE_ASYNCHRONOUS, SYNCHRONOUS, in_background};
 use crate::read_buffer::{self, Destination, Read};
 use crate::writeback;
 
-/// Pieces of one answer: a system call takes 1024.
+/// The maximum number of buffers in one reply. A system call accepts 1024.
 const PIECES_MAX: usize = 512;
 
 fn concatenate(chunks: &[Chunk]) -> Vec<u8> {
@@ -139,7 +139,7 @@ impl Calls {
         };
         let written = async {
             let written = self.node.write_asking(file, range.offset, data, how, placement).await?;
-            // The kernel asks for that itself only after a write to its pages.
+            // The kernel sends FSYNC itself only after a write through the page cache.
             if !how.is_cached && has(range.flags, libc::O_DSYNC) {
                 self.node.sync(file, range.flags as i32 & libc::O_SYNC != libc::O_SYNC).await?;
             }
@@ -148,7 +148,7 @@ impl Calls {
         let written = written.await;
         self.host.writeback.borrow_mut().note_request(arrival, clock::now());
         match &written {
-            // The withdrawal itself is reported.
+            // The withdraw is reported separately.
             Err(Error::Refused(Refused::Withdrawn)) => {}
             Err(e) if is_mapped => self.host.report_lost_writeback(file, e),
             _ => {}

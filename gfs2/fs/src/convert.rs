@@ -1,4 +1,4 @@
-//! What GFS2 has, as the kernel's FUSE says it.
+//! Converts between GFS2 and FUSE representations.
 
 use std::time::Duration;
 
@@ -7,10 +7,10 @@ use fuse::wire::{self, Attributes, Entry, ROOT, When};
 use gfs2_node::{Error, FileId, Found, Refused, Time};
 use gfs2_ondisk::{Dinode, Flags};
 
-/// For how long the kernel goes by what it is made to forget in time.
+/// The cache timeout for data that is invalidated explicitly before it becomes stale.
 pub const LONG: Duration = Duration::from_secs(24 * 60 * 60);
 
-/// Flags of an inode, those of FS_IOC_GETFLAGS, and those of FS_IOC_FSGETXATTR.
+/// Each dinode flag with its equivalents for FS_IOC_GETFLAGS and FS_IOC_FSGETXATTR.
 const FLAGS: [(u32, u32, u32); 5] = [
     (Flags::SYNC, 0x8, 0x20),
     (Flags::IMMUTABLE, 0x10, 0x8),
@@ -19,10 +19,10 @@ const FLAGS: [(u32, u32, u32); 5] = [
     (Flags::TOP_DIRECTORY, 0x2_0000, 0),
 ];
 const JOURNAL_DATA: u32 = 0x4000;
-/// A directory is hashed; nobody sets that.
+/// Marks a hashed directory. Users cannot set this flag.
 const INDEX: u32 = 0x1000;
 
-/// What is the same for all files of a mount.
+/// The per-mount constants that the conversions need.
 #[derive(Clone, Copy, Debug)]
 pub struct Numbers {
     pub root: FileId,
@@ -66,7 +66,7 @@ impl Numbers {
     }
 }
 
-/// The major and the minor number.
+/// Splits a device number into major and minor.
 pub fn device(rdev: u32) -> (u32, u32) {
     (rdev >> 8 & 0xfff, rdev & 0xff | rdev >> 12 & 0xf_ff00)
 }
@@ -82,14 +82,14 @@ fn journals_data(inode: &Dinode) -> u32 {
     if inode.is_directory() { Flags::INHERIT_JDATA } else { Flags::JDATA }
 }
 
-/// An inode's flags as lsattr(1) has them, and as FS_IOC_FSGETXATTR does.
+/// An inode's flags as FS_IOC_GETFLAGS (lsattr(1)) and FS_IOC_FSGETXATTR report them.
 pub fn flags(inode: &Dinode) -> (u32, u32) {
     let more = [(journals_data(inode), JOURNAL_DATA, 0), (Flags::EXHASH, INDEX, 0)];
     let set = FLAGS.into_iter().chain(more).filter(|(own, ..)| inode.has(*own));
     set.fold((0, 0), |all, (_, flag, other)| (all.0 | flag, all.1 | other))
 }
 
-/// The first of these back; none where one is not known.
+/// Converts FS_IOC_SETFLAGS flags to dinode flags. Returns `None` if a flag is unknown.
 pub fn own_flags(inode: &Dinode, flags: u32) -> Option<u32> {
     let all = || FLAGS.into_iter().chain([(journals_data(inode), JOURNAL_DATA, 0), (0, INDEX, 0)]);
     let unknown = all().fold(flags, |left, (_, flag, _)| left & !flag);

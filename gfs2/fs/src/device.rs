@@ -1,4 +1,4 @@
-//! The device of a mount: one of the node's registry or a path; and as a disk for jobs.
+//! The device of a mount, from the node's registry or from a path, and a blocking disk interface for jobs.
 
 use std::fs::File;
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
@@ -11,15 +11,15 @@ use gfs2_ondisk::Disk;
 use reactor::{Blocking, FileDevice, FileOptions};
 use rustix::fs::FlockOperation;
 
-/// Between two looks whether a job may write again.
+/// How often a suspended job checks whether it may write again.
 const SUSPENDED: Duration = Duration::from_millis(20);
-/// Bytes of one request of a job.
+/// The maximum size of one read request of a job.
 const PIECE_BYTES: usize = 1 << 20;
 
-/// Who else uses a path.
+/// Who else may use a device path.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Others {
-    /// Whoever; this only looks.
+    /// Anyone. The caller only inspects the device.
     Unknown,
     /// Nobody.
     None,
@@ -27,7 +27,7 @@ pub enum Others {
     Nodes,
 }
 
-/// What sysfs says of a block device.
+/// Reads a sysfs attribute of a block device.
 fn about(path: &Path, name: &str) -> Option<String> {
     let device = std::fs::metadata(path).ok().filter(|known| known.file_type().is_block_device())?.rdev();
     let (major, minor) = (rustix::fs::major(device), rustix::fs::minor(device));
@@ -39,7 +39,7 @@ fn about(path: &Path, name: &str) -> Option<String> {
     )
 }
 
-/// The file that a loop device shows from its first byte on.
+/// The backing file of a loop device whose offset is 0.
 fn file_of(path: &Path) -> Option<PathBuf> {
     let file = PathBuf::from(
         about(path, "loop/backing_file").filter(|_| about(path, "loop/offset").as_deref() == Some("0"))?,
@@ -47,19 +47,19 @@ fn file_of(path: &Path) -> Option<PathBuf> {
     Some(file).filter(|file| file.is_file())
 }
 
-/// The file of a loop device that mount(8) has made for it, and that goes with its last user: the file itself is mounted.
+/// The backing file of an autoclear loop device, such as mount(8) creates for a file. The file itself is mounted instead.
 pub fn lent_file(path: &Path) -> Option<PathBuf> {
     let is_lent = about(path, "loop/autoclear")? == "1" && about(path, "loop/sizelimit")? == "0";
     file_of(path).filter(|_| is_lent)
 }
 
-/// Whether nothing can be written there.
+/// Whether the path is write-protected.
 pub fn is_protected(path: &str) -> bool {
     let is_fixed = || rustix::fs::access(path, rustix::fs::Access::WRITE_OK) == Err(rustix::io::Errno::ROFS);
     about(Path::new(path), "ro").map_or_else(is_fixed, |is_protected| is_protected == "1")
 }
 
-/// Opens a file or a block device of the kernel. What comes with it keeps mkfs.gfs2 and fsck.gfs2 away.
+/// Opens a file or a kernel block device. The returned `File` holds a lock that keeps out mkfs.gfs2 and fsck.gfs2.
 pub fn open(
     path: &str,
     others: Others,
@@ -74,7 +74,7 @@ pub fn open(
     }
     let file = File::open(path).map_err(|e| failed(&e))?;
     let sector = if is_block { rustix::fs::ioctl_blksszget(&file).map_err(|e| failed(&e))? } else { 512 };
-    // Whoever else uses a loop device's file locks that.
+    // Other users of a loop device's backing file lock that file.
     let below = file_of(Path::new(path))
         .filter(|_| others != Others::Unknown)
         .map(File::open)
@@ -89,7 +89,7 @@ pub fn open(
         return Err(failed(&"it is mounted already, or another program uses it"));
     }
     let options = FileOptions {
-        // What other nodes write does not come through this machine's page cache.
+        // Writes by other nodes do not update this host's page cache.
         direct: is_block && others != Others::None,
         read_only: is_read_only,
         block_bytes: sector,
@@ -100,7 +100,8 @@ pub fn open(
     Ok((Arc::new(device), locked))
 }
 
-/// A device for work that waits. `may_write` says whether it may now; none: never again.
+/// A blocking disk for jobs. `may_write` says whether a write is allowed now, or returns `None` if writes will never be allowed
+/// again.
 pub struct Waiting<F> {
     device: Blocking,
     may_write: F,

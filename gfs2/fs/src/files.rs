@@ -1,4 +1,4 @@
-//! The kernel's requests about open files, and locks on them.
+//! FUSE requests for open files and file locks.
 
 use std::rc::Rc;
 
@@ -10,7 +10,7 @@ use gfs2_ondisk::Flags;
 
 use crate::calls::{Calls, done, end};
 
-/// Bits of a handle: its file can be mapped and written to; root opened it.
+/// Bits in a file handle. `MAPS`: the file can be mapped for writing. `PRIVILEGED`: root opened it.
 pub const MAPS: u64 = 1;
 pub const PRIVILEGED: u64 = 1 << 1;
 const HANDLE_BITS: u32 = 2;
@@ -32,8 +32,8 @@ fn range(lock: &Lock) -> gfs2_node::Range {
 impl Calls {
     /// Whether a file that is opened with these flags bypasses the page cache.
     ///
-    /// On a cluster mount all do. A cached read takes the page first and the size afterwards, so it can return zeros where another
-    /// node has just appended or truncated, and splice does not ask for the size at all.
+    /// On a cluster mount, files bypass it by default. A cached read takes the page first and the size afterwards, so it can
+    /// return zeros if another node has just appended or truncated, and splice does not ask for the size at all.
     fn is_uncached(&self, flags: u32) -> bool {
         let wants_pages = match flags as i32 & libc::O_ACCMODE {
             libc::O_RDONLY => self.node.settings().uses_page_cache || !self.host.can_map_uncached.get(),
@@ -84,7 +84,7 @@ impl Calls {
         reply: Reply,
     ) {
         let made = self.node.create(directory, name, making).await.map_err(|e| match e {
-            // Another node was quicker. The kernel looks again, and asks who may open that file.
+            // Another node created the file first. ESTALE makes the kernel repeat the lookup and check permissions on that file.
             Error::Refused(Refused::Exists) if !has(flags, libc::O_EXCL) => Refused::Stale.into(),
             e => e,
         });
@@ -104,7 +104,7 @@ impl Calls {
         uid: u32,
     ) -> Result<(), Error> {
         let keeps_size = has(mode, libc::FALLOC_FL_KEEP_SIZE);
-        // The kernel leaves that to the file system, and does not say so as it does with a write.
+        // The kernel leaves clearing setuid and setgid to the file system, and does not flag the request as it does for a write.
         if uid != 0 && self.node.stat(file).await?.mode & (libc::S_ISUID | libc::S_ISGID) != 0 {
             self.node.set(file, &Changes { takes_privileges: true, ..Changes::default() }, &Root).await?;
             self.host.forget_attributes(file);
@@ -140,7 +140,8 @@ impl Calls {
                     (name.to_vec(), Making { new: New { mode, uid, gid, ..New::default() }, umask });
                 self.task(async move |c| c.create(file, &name, &making, (flags, pid), reply).await);
             }
-            // Alone, the kernel needs no word for that, and keeps what it has listed.
+            // A single-node mount replies ENOSYS instead. The kernel then opens directories without a request, and caches their
+            // listings.
             Operation::Opendir { .. } if self.is_shared() => reply.opened(&Opened::default()),
             Operation::Releasedir { .. } => reply.done(),
             Operation::Read(range) => self.task(async move |c| c.read(file, range, pid, reply).await),

@@ -1,8 +1,9 @@
-//! The process that has the kernel forget pages: the daemon's own program under the name [`COMMAND`].
+//! The helper process that invalidates the kernel's cached pages. It is the daemon's own binary, run as [`COMMAND`].
 //!
-//! That call waits for requests, and no signal ends it. In the daemon it would outlive a kill -9, and with it the connection whose end it waits for.
-//! This process ends the connection when the daemon is gone, also where a thread of that still waits for a file of its own mount.
-//! Both are one build: what they say to each other has no version.
+//! The invalidation call waits for FUSE requests, and no signal interrupts it. Inside the daemon it would survive kill -9, and
+//! would keep open the very connection whose end it waits for. The helper aborts the connection when the daemon dies, even if a
+//! daemon thread is still blocked on a file of its own mount. Both processes are the same build, so their protocol has no
+//! version.
 
 use std::collections::VecDeque;
 use std::ffi::OsString;
@@ -20,21 +21,21 @@ use crate::api::Number;
 use crate::resize;
 use crate::writeback::Registration;
 
-/// Its name among the commands of the binary.
+/// The helper's command name in the binary.
 pub const COMMAND: &str = "gfs2-helper";
-/// Calls at a time; more wait.
+/// The maximum number of concurrent calls. Further calls are queued.
 const THREADS_MAX: usize = 1024;
-/// Between two looks whether the daemon was killed.
+/// How often the helper checks whether the daemon was killed.
 const LOOK: std::time::Duration = std::time::Duration::from_millis(500);
-/// Of one packet: its number, the node, and two for each range.
+/// The maximum number of words in a packet: its number, the node ID, and two per range.
 const WORDS_MAX: usize = 8192;
-/// A packet whose number has this bit is about a name in the node, and has a word for each byte of it.
+/// A packet whose number has this bit invalidates a directory entry of the node, and carries one word per byte of the name.
 pub(crate) const OF_NAME: u64 = 1 << 63;
 /// A packet whose number has this bit raises the node's size to its next word.
 pub(crate) const GROW: u64 = 1 << 62;
 /// A packet whose number has this bit names an inode instead of a node, and a thread through which its size is reloaded.
 pub(crate) const RELOAD: u64 = 1 << 61;
-/// Set in the answer to one of these two if it had no effect.
+/// Set in the reply to a `GROW` or `RELOAD` packet that had no effect.
 pub(crate) const FAILED: u64 = 1 << 60;
 
 fn receive(socket: impl AsFd, bytes: &mut [u8]) -> Option<Vec<u64>> {
@@ -48,11 +49,12 @@ fn say(socket: impl AsFd, words: &[u64]) -> io::Result<()> {
     Ok(())
 }
 
-/// The daemon's side. The process ends with it.
+/// The daemon's handle to the helper. Dropping it ends the process.
 pub(crate) struct Forgetter(Arc<OwnedFd>);
 
 impl Forgetter {
-    /// Starts the process. `hear` gets the number of each call that is over, on a thread of its own; none when the process is gone.
+    /// Starts the helper. A separate thread calls `hear` with the number of each finished call, and with `None` when the process
+    /// has gone.
     pub fn start(
         fuse: &OwnedFd,
         number: Number,
@@ -74,7 +76,7 @@ impl Forgetter {
             }
             drop(registration);
             hear(None);
-            // It has no more to say.
+            // Reap the process. Its exit status adds nothing.
             let _ = child.wait();
         })?;
         Ok(Forgetter(ours))
@@ -84,7 +86,7 @@ impl Forgetter {
         let mut words = vec![number, node];
         words.extend(ranges.iter().flat_map(|range| [range.start, range.end]));
         if words.len() > WORDS_MAX {
-            // Too much is forgotten rather than too little.
+            // Invalidate too much rather than too little.
             words.truncate(WORDS_MAX);
             words[WORDS_MAX - 1] = u64::MAX;
         }
@@ -109,7 +111,7 @@ impl Forgetter {
 
 impl Drop for Forgetter {
     fn drop(&mut self) {
-        // A process that is gone needs no word.
+        // This can fail only if the process has already gone.
         let _ = rustix::net::shutdown(&self.0, Shutdown::Write);
     }
 }
@@ -121,28 +123,29 @@ struct Calls {
     busy: usize,
 }
 
-/// Pages that stay would be read after their glock has gone: the end of its answers withdraws the mount.
+/// Invalidates pages. On failure it shuts down the reply socket, which withdraws the mount, because stale pages could otherwise
+/// be read after their glock is released.
 fn forget_pages(node: u64, bytes: &Range<u64>) {
     match fuse::notify::forget_pages(stdout(), node, bytes) {
-        // What kernels say of a connection that has ended, and has no pages.
+        // Kernels return these errors for a connection that has ended, and therefore has no pages.
         Ok(_) | Err(Errno::NODEV | Errno::INVAL | Errno::PERM) => {}
         Err(e) => {
             eprintln!("{COMMAND}: the kernel does not forget pages: {e}");
-            // The daemon hears of it, though a thread here may still wait for its answer.
+            // This reaches the daemon even if a thread here is still waiting for one of its replies.
             let _ = rustix::net::shutdown(stdin(), Shutdown::Write);
         }
     }
 }
 
 fn perform(device: Number, number: u64, node: u64, what: &[u64]) {
-    // Without the daemon, the first thread ends all.
+    // If the daemon has gone, the main thread ends the process.
     let answer = |is_done: bool| _ = say(stdin(), &[if is_done { number } else { number | FAILED }]);
     match *what {
         [size] if number & GROW != 0 => resize::grow(node, size, answer),
         [thread] if number & RELOAD != 0 => answer(resize::reload(device, node, thread as u32)),
         _ if number & OF_NAME != 0 => {
             let name: Vec<u8> = what.iter().map(|byte| *byte as u8).collect();
-            // A name that stays costs a rename one more try.
+            // If this fails, the stale entry only makes a rename retry once.
             let _ = fuse::notify::forget_name(stdout(), node, &name);
             answer(true);
         }
@@ -170,7 +173,8 @@ fn work((calls, more): &(Mutex<Calls>, Condvar), device: Number) {
     }
 }
 
-/// A process whose first thread has ended keeps its files until its last one has.
+/// Aborts the connection if the daemon is a zombie. A process whose main thread has exited keeps its files open until its last
+/// thread exits.
 fn watch(daemon: u32, number: Number) {
     let state = || {
         Some(
@@ -184,14 +188,15 @@ fn watch(daemon: u32, number: Number) {
     while state() == Some(false) {
         std::thread::sleep(LOOK);
     }
-    // One that is gone as a whole has closed its socket.
+    // A daemon that exits completely closes its socket, which ends this process first.
     std::thread::sleep(LOOK);
     if let Some(Err(e)) = (state() == Some(true)).then(|| fuse::abort(number)) {
         eprintln!("{COMMAND}: {e}");
     }
 }
 
-/// Runs the process with its arguments (the first is its name); gives its exit code. For the binary's main function.
+/// The helper's entry point, for the binary's main function. Takes the arguments, starting with the command name, and returns the
+/// exit code.
 pub fn main(arguments: &[OsString]) -> i32 {
     let numbers: Option<Vec<u32>> =
         arguments.iter().skip(1).map(|word| word.to_str()?.parse().ok()).collect();
@@ -217,6 +222,6 @@ pub fn main(arguments: &[OsString]) -> i32 {
     }
     let mut calls = shared.0.lock().unwrap_or_else(PoisonError::into_inner);
     calls.waiting.clear();
-    // A call that is under way keeps the file system, and so its number.
+    // A call in flight keeps the file system alive, so the device number is still its own.
     i32::from(calls.busy > 0 && fuse::abort((major, minor)).is_err())
 }

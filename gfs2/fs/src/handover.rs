@@ -1,4 +1,4 @@
-//! How the kernel's connection gets from mount.gfs2 to the node daemon: one datagram with its descriptor.
+//! Passes the FUSE connection from mount.gfs2 to the node daemon, as one datagram that carries the file descriptor.
 
 use std::io::{self, IoSlice, IoSliceMut};
 use std::mem::MaybeUninit;
@@ -17,7 +17,7 @@ use crate::api::Number;
 
 const VERSION: u32 = 1;
 
-/// Gives the connection of the mount of that number to who waits at `socket`.
+/// Sends a mount's FUSE connection and device number to the receiver at `socket`.
 pub fn send(socket: &Path, fuse: impl AsFd, (major, minor): Number) -> io::Result<()> {
     let to = UnixDatagram::unbound()?;
     to.connect(socket)?;
@@ -29,7 +29,7 @@ pub fn send(socket: &Path, fuse: impl AsFd, (major, minor): Number) -> io::Resul
     Ok(())
 }
 
-/// A socket that waits for one, in a folder that is root's alone.
+/// A socket that receives one FUSE connection. Only root can access its directory.
 pub(crate) struct Receiver {
     socket: UnixDatagram,
     pub path: PathBuf,
@@ -39,7 +39,7 @@ impl Receiver {
     pub fn bind(folder: &Path, name: u64) -> io::Result<Receiver> {
         std::fs::DirBuilder::new().recursive(true).mode(0o700).create(folder)?;
         let path = folder.join(name.to_string());
-        // A daemon that was killed may have left it.
+        // A killed daemon may have left the socket behind.
         let _ = std::fs::remove_file(&path);
         Ok(Receiver { socket: UnixDatagram::bind(&path)?, path })
     }
@@ -63,7 +63,7 @@ impl Receiver {
 
 impl Drop for Receiver {
     fn drop(&mut self) {
-        // What is left is removed by the next one of its name.
+        // If this fails, the next receiver with the same name removes the file.
         let _ = std::fs::remove_file(&self.path);
     }
 }

@@ -1,4 +1,4 @@
-//! What stands around a node on its thread.
+//! The environment of a node on its thread: clock, lock manager, jobs and kernel notifications.
 
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
@@ -27,20 +27,20 @@ use crate::writeback::{self, Writeback};
 /// Write calls that are checked concurrently.
 const CALL_CHECKS_MAX: usize = 64;
 
-/// What other threads have for a node.
+/// A message from another thread to the node.
 pub enum Mail {
     Heard(Heard),
     Told(Told),
-    /// The mount cannot go on, for this reason.
+    /// The mount must withdraw, for this reason.
     Broken(String),
 }
 
-/// Holds no more than an answer to each thing that the node asked for, and a word of each other node.
+/// The node's message queue. It holds at most one reply per request of the node, and one message from each other node.
 #[derive(Clone)]
 pub struct Inbox {
     mail: Arc<Mutex<Vec<Mail>>>,
     home: Home,
-    /// The node's glocks are gone.
+    /// The node has lost its glocks.
     is_lost: Arc<AtomicBool>,
 }
 
@@ -54,7 +54,7 @@ impl Inbox {
         let was_empty = mail.is_empty();
         mail.extend(more);
         drop(mail);
-        // A thread whose own mailbox is full is awake.
+        // Wake the thread. If its reactor's queue is full, it is already awake.
         let _ = was_empty && self.home.run(|_| ());
     }
 
@@ -75,18 +75,18 @@ pub struct Kernel {
 }
 
 pub struct Host {
-    /// What lines of the log begin with.
+    /// The prefix of log lines.
     pub name: String,
     device: Arc<dyn BlockDevice>,
     numbers: Numbers,
     pub inbox: Inbox,
     session: RefCell<Option<Arc<Session>>>,
     locks: RefCell<Locks>,
-    /// What the node is to hear from this thread.
+    /// Events for the node that originate on this thread.
     told: RefCell<VecDeque<Told>>,
     pub kernel: RefCell<Option<Kernel>>,
     pub places: RefCell<Places>,
-    /// Counts the names that the kernel was to forget.
+    /// Numbers the requests to invalidate a directory entry.
     names: Cell<u64>,
     /// The kernel can map files that bypass its page cache.
     pub can_map_uncached: Cell<bool>,
@@ -151,13 +151,13 @@ impl Host {
         }
     }
 
-    /// Has the kernel forget the name that it has for a directory.
+    /// Invalidates the kernel's cached entry for a directory.
     pub fn forget_place(&self, file: FileId) {
         let (number, kernel) = (self.names.replace(self.names.get() + 1) | OF_NAME, self.kernel.borrow());
         if let Some(forgetter) = kernel.as_ref().map(|kernel| &kernel.forgetter)
             && let Some((parent, name)) = self.places.borrow_mut().leave(file, number)
         {
-            // The end of the process is told by its thread.
+            // If the helper has died, its reader thread reports that.
             let _ = forgetter.forget_name(number, self.numbers.node(parent), &name);
         }
     }
@@ -168,7 +168,7 @@ impl Host {
         }
     }
 
-    /// Sends what was asked for in this turn, together.
+    /// Submits the lock requests of this loop iteration as one batch.
     fn submit(&self, now: Mono) {
         let asks = self.locks.borrow_mut().take(now);
         if !asks.is_empty() {
@@ -238,7 +238,7 @@ impl gfs2_node::Host for Host {
 
     fn forget_attributes(&self, file: FileId) -> bool {
         let forget = |kernel: &Kernel| fuse::notify::forget_attributes(&kernel.fuse, self.numbers.node(file));
-        // A connection that has ended has nothing to forget.
+        // A connection that has ended has nothing to invalidate.
         self.kernel.borrow().as_ref().is_none_or(|kernel| forget(kernel).unwrap_or(true))
     }
 
@@ -246,7 +246,7 @@ impl gfs2_node::Host for Host {
         writeback::note_eviction(file);
         let kernel = self.kernel.borrow();
         match kernel.as_ref().map(|kernel| &kernel.forgetter) {
-            // The end of the process is told by its thread.
+            // If the helper has died, its reader thread reports that.
             Some(forgetter) => _ = forgetter.forget(number, self.numbers.node(file), &ranges),
             None => self.told.borrow_mut().push_back(Told::Forgotten(number)),
         }
@@ -283,7 +283,7 @@ impl gfs2_node::Host for Host {
     }
 }
 
-/// Runs a node on its home.
+/// Runs a node on its reactor.
 pub struct Runner {
     pub node: Rc<Node>,
     pub host: Rc<Host>,

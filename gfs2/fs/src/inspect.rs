@@ -26,7 +26,7 @@ pub const MAYBE_ASYNCHRONOUS: Duration = Duration::from_millis(20);
 /// RWF_NOAPPEND
 const NO_APPEND: u64 = 0x20;
 
-/// Also its numbers in 32-bit programs for x86 and Arm, which no 64-bit call has.
+/// The system call numbers of pwritev2, including those of 32-bit x86 and Arm programs, which no 64-bit call uses.
 const PWRITEV2: [libc::c_long; 3] = [libc::SYS_pwritev2, 379, 393];
 
 static THREADS: AtomicUsize = AtomicUsize::new(0);

@@ -1,4 +1,4 @@
-//! GFS2 file systems that are mounted on this machine: gfs2/node with a thread, the kernel's FUSE, a device and the lock manager.
+//! The GFS2 mounts of this host. Connects gfs2/node to a thread, FUSE, a device and the lock manager.
 //!
 //! ```text
 //!   kernel ─ /dev/fuse ─▶ ┌─ a Home for each mount: fuse::Server ─▶ calls ─▶ gfs2_node::Node ─▶ block::Channel ─┐
@@ -6,7 +6,8 @@
 //!      └─ pages are forgotten by a process of its own, which can wait for this one
 //! ```
 //!
-//! mount.gfs2 makes the kernel's mount, in its own namespace, and hands the connection over. The file system is closed when the kernel ends that.
+//! mount.gfs2 creates the kernel mount in its own namespace, and hands the FUSE connection to the daemon. The file system is
+//! closed when the kernel ends that connection.
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 
 pub mod api;

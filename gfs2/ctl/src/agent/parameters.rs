@@ -1,4 +1,4 @@
-//! The agent's parameters: what they are for, how they are read, and what Pacemaker is told of them.
+//! The agent's parameters: their parsing, validation and metadata for Pacemaker.
 
 use std::path::{Path, PathBuf};
 
@@ -65,11 +65,11 @@ pub const DESCRIPTION: Description = Description {
     ],
 };
 
-/// A whole set of them.
+/// The parameters of one resource.
 #[derive(Debug)]
 pub struct Parameters {
     pub device: String,
-    /// As the table of mounts has it.
+    /// The mount point, as the mount table shows it.
     pub directory: PathBuf,
     pub kind: String,
     pub options: String,
@@ -86,7 +86,7 @@ pub fn wrong(why: String) -> Failed {
     Failed(Code::Configured, why)
 }
 
-/// What mount(8) takes in the place of a device is a link that udev has made.
+/// Translates the device specifiers of mount(8), such as `UUID=`, into udev's symbolic links.
 fn device_of(given: &str) -> String {
     const KINDS: [(&str, &str); 9] = [
         ("--uuid", "uuid"),
@@ -114,7 +114,7 @@ fn ends_users(force_unmount: &str) -> Option<bool> {
     if ["", "safe", "move"].contains(&force_unmount) { Some(true) } else { base::switch(force_unmount) }
 }
 
-/// Without links, as far as it is there.
+/// Resolves symbolic links in the part of the path that exists.
 fn real(path: &Path) -> PathBuf {
     std::fs::canonicalize(path).unwrap_or_else(|_| match (path.parent(), path.file_name()) {
         (Some(parent), Some(name)) => real(parent).join(name),
@@ -123,14 +123,15 @@ fn real(path: &Path) -> PathBuf {
 }
 
 impl Parameters {
-    /// Those of the environment, with no more demands than a stop has: Pacemaker fences a node for one that fails.
+    /// Reads the parameters from the environment. Validates only what a stop needs, because Pacemaker fences a node whose stop
+    /// fails.
     pub fn read(t: &Terminal<'_>) -> Result<Parameters, Failed> {
         let given = |name: &str| DESCRIPTION.given(t, name);
         let directory = given("directory");
         if directory.is_empty() {
             return Err(wrong("directory is not given".into()));
         }
-        // With a slash at its end, the mount would be asked whether it is a directory.
+        // Remove a trailing slash, which would make path resolution ask the mount whether it is a directory.
         let directory = real(&Path::new("/").join(directory).components().collect::<PathBuf>());
         let node = match meta(t, &["on_node"]) {
             Some(node) => node.to_owned(),
@@ -153,7 +154,7 @@ impl Parameters {
         })
     }
 
-    /// The same for a start.
+    /// Reads the parameters and validates them fully, for a start.
     pub fn checked(t: &Terminal<'_>) -> Result<Parameters, Failed> {
         let (p, directory) = (Parameters::read(t)?, DESCRIPTION.given(t, "directory"));
         if !directory.starts_with('/') {
@@ -182,7 +183,7 @@ impl Parameters {
         tried.map(drop).map_err(|Failed(_, why)| wrong(why))
     }
 
-    /// How deep a monitor looks.
+    /// The monitor depth from `OCF_CHECK_LEVEL`.
     pub fn depth(&self) -> Result<u8, Failed> {
         match self.depth.as_str() {
             "" | "0" => Ok(0),
@@ -202,7 +203,7 @@ impl Parameters {
             || options().any(|option| option == "spectator")
     }
 
-    /// Refuses a clone whose nodes would write without locks. `lockproto` is the superblock's.
+    /// Refuses a clone whose nodes would write without cluster locks. `lockproto` is the value in the superblock.
     pub fn suits(&self, lockproto: &str) -> Result<(), Failed> {
         let given = self.options.rsplit(',').find_map(|option| option.strip_prefix("lockproto="));
         let lockproto = given.unwrap_or(lockproto);

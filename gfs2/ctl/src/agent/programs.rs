@@ -1,4 +1,4 @@
-//! What the agent does alike for all types.
+//! Helpers that the agent uses for all file system types.
 
 use std::ffi::OsStr;
 use std::fs::{self, File};
@@ -10,7 +10,7 @@ use tool::ocf::{Code, Failed, generic};
 
 use crate::mounts::{self, Place};
 
-/// The exit codes of fsck(8) from which on faults are left.
+/// The lowest exit code of fsck(8) that means that errors remain.
 pub const FAULTS_LEFT: i32 = 4;
 
 pub fn places() -> Result<Vec<Place>, Failed> {
@@ -27,12 +27,13 @@ pub fn hides_nothing(directory: &Path) -> Result<(), Failed> {
     ))
 }
 
-/// Runs another command of this binary, which has to end with a code below `bad`. Gives its warnings.
+/// Runs another command of this binary, and returns its warnings. Fails if the exit code is `bad` or higher.
 pub fn command(words: &[&str], last: impl AsRef<OsStr>, bad: i32) -> Result<String, Failed> {
     program(words[0], Command::new("/proc/self/exe").args(words).arg(last), bad)
 }
 
-/// The same for any program. It says them into a file: a helper of mount(8) that stays would keep a pipe open.
+/// Like `command`, for any program. Standard error goes to a file, because a mount(8) helper that keeps running would hold a pipe
+/// open.
 pub fn program(name: &str, command: &mut Command, bad: i32) -> Result<String, Failed> {
     let mut run = || {
         let mut file = service::program::scratch("")?;
@@ -50,7 +51,7 @@ pub fn program(name: &str, command: &mut Command, bad: i32) -> Result<String, Fa
     if status.code().is_some_and(|code| code < bad) {
         return Ok(said);
     }
-    // The reason is one line.
+    // The failure reason must be a single line.
     let said = said.lines().map(str::trim).collect::<Vec<_>>().join(" ");
     Err(generic(if said.is_empty() { format!("{name}: {status}") } else { said }))
 }

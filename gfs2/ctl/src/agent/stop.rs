@@ -1,4 +1,5 @@
-//! A stop: over when the daemon has closed the file system, so that what lies below it can be stopped next.
+//! The stop action for GFS2. It finishes when the daemon has closed the file system, so that the underlying device can be stopped
+//! next.
 
 use std::path::Path;
 
@@ -13,14 +14,14 @@ use super::parameters::Parameters;
 use super::{TYPE, command, place_at, places};
 use crate::mounts::Place;
 
-/// How far the file system of a directory is from being closed.
+/// How much of a directory's file system remains to be stopped.
 enum Left {
-    /// The kernel has it, under this number; and whether it answers.
+    /// The kernel still has the file system under this device number. `answers` says whether it responds to requests.
     Open {
         number: Number,
         answers: bool,
     },
-    /// Its number may be another file system's by now.
+    /// The daemon is still closing the file system. Its device number may already belong to another one.
     Closing(String),
     Nothing,
 }
@@ -44,7 +45,7 @@ fn left(directory: &Path, t: &Terminal<'_>) -> Result<Left, Failed> {
 pub fn stop(p: &Parameters, t: &mut Terminal<'_>) -> Result<Code, Failed> {
     let mut eviction = Eviction::begin(p, t);
     if p.depth == "20" && matches!(left(&p.directory, t)?, Left::Open { answers: true, .. }) {
-        // The next monitor writes it anew.
+        // The next monitor recreates the file.
         let _ = std::fs::remove_file(&p.status_file);
     }
     loop {
@@ -56,7 +57,7 @@ pub fn stop(p: &Parameters, t: &mut Terminal<'_>) -> Result<Code, Failed> {
                 let mounts = in_the_way(&p.directory, number)?;
                 let done = unmount(&mounts, p.ends_users && is_late);
                 if !mounts.is_empty() && places()?.iter().all(|place| !mounts.contains(place)) {
-                    // A withdrawn one is gone, though it could not be closed.
+                    // A withdrawn file system is unmounted even though closing it fails.
                     done.unwrap_or_else(|Failed(_, why)| t.complain(&format!("{why}\n")));
                     continue;
                 }
@@ -67,7 +68,7 @@ pub fn stop(p: &Parameters, t: &mut Terminal<'_>) -> Result<Code, Failed> {
                 let (are_gone, why) =
                     (!users.iter().any(|user| eviction.may_end(user)), eviction.evict(&users, why, t));
                 if p.ends_users && mounts.is_empty() && (are_gone || is_late) {
-                    // Where this fails, the end of the time says so.
+                    // If this fails, the timeout reports the problem.
                     let _ = std::fs::write(format!("/sys/fs/fuse/connections/{}/abort", number.1), "1");
                 }
                 why
@@ -80,7 +81,7 @@ pub fn stop(p: &Parameters, t: &mut Terminal<'_>) -> Result<Code, Failed> {
     }
 }
 
-/// All mounts of the file system and all below its directory, the latest first.
+/// All mounts of the file system and all mounts below its directory, newest first.
 fn in_the_way(directory: &Path, number: Number) -> Result<Vec<Place>, Failed> {
     let all = places()?;
     let own = all.iter().position(|place| place.number == number && place.at == directory);

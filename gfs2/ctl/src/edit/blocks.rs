@@ -1,4 +1,4 @@
-//! Blocks as text.
+//! Prints blocks.
 
 use std::collections::{BTreeMap, HashSet};
 
@@ -19,7 +19,7 @@ pub const HEADER: [Field; 3] = [
     Field { name: "mh_type", at: 4, bytes: 4 },
     Field { name: "mh_format", at: 16, bytes: 4 },
 ];
-/// Fields that the stock tool does not print; `field` has them.
+/// Fields that the stock tool does not print. The `field` query still reads them.
 const UNSHOWN: [&str; 4] = ["di_generation", "di_atime_nsec", "di_mtime_nsec", "di_ctime_nsec"];
 const TITLES: [(&str, &str); 8] = [
     ("root", "--------------- Root directory ------------------"),
@@ -130,16 +130,16 @@ fn names(at: u64, block: &[u8], start: usize, leaf: Leaf) -> String {
     )
 }
 
-/// Those that are not 0, each with its place.
+/// The non-zero pointers, each with its slot.
 fn pointers(bytes: &[u8]) -> Vec<(u64, u64)> {
     (0..).zip(bytes.chunks_exact(8).map(value)).filter(|(_, to)| *to != 0).collect()
 }
 
-/// A way through the pointers of an inode.
+/// The state of a walk through an inode's pointer tree.
 struct Tree {
     height: u16,
     visited: HashSet<u64>,
-    /// Where the content is, by its blocks; gathered for those alone who print it.
+    /// Maps logical blocks to disk blocks. Collected only if the file's content will be printed.
     content: Option<BTreeMap<u64, u64>>,
 }
 
@@ -187,7 +187,7 @@ fn leaves(target: &mut Target<'_, '_>, at: u64) -> Done {
     Ok(())
 }
 
-/// The records that lie in blocks, each by its number from 1 on.
+/// Prints the quota records in allocated blocks, numbered from 1.
 fn quotas(target: &mut Target<'_, '_>, dinode: &Dinode, block: &[u8], content: &BTreeMap<u64, u64>) -> Done {
     let (each, bytes) = (Quota::BYTES as u64, target.geometry.bytes());
     target.say(&format!("quota file contents:\nquota entries found: {}.\n", dinode.size / each));
@@ -312,7 +312,7 @@ fn plain(target: &Target<'_, '_>, at: u64, kind: Kind, block: &[u8]) -> String {
 pub fn show(target: &mut Target<'_, '_>, at: u64) -> Done {
     let block = target.block(at)?;
     let kind = Kind::of(&block);
-    // Blocks can be looked at where the master directory cannot.
+    // Ignore errors, so that blocks can be printed even if the master directory is unreadable.
     let (role, title) =
         TITLES.into_iter().find(|(word, _)| target.place(word) == Ok(Some(at))).unwrap_or_default();
     let what = kind.map_or(String::new(), |kind| format!("({})", WHAT[kind as usize]));

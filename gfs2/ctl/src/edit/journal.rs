@@ -1,4 +1,4 @@
-//! Journals as text.
+//! Prints journals.
 
 use gfs2_journal::Journal;
 use gfs2_ondisk::log::{self, Descriptor, LogHeader};
@@ -7,14 +7,14 @@ use gfs2_ondisk::{HEADER_BYTES, Kind};
 use super::blocks::{RULE, value};
 use super::target::{Done, Target};
 
-/// Why a header was written, by the bits of `lh_flags`.
+/// The names of the `lh_flags` bits, which say why a header was written.
 #[rustfmt::skip]
 const WHY: [&str; 32] = [
     "UNMOUNT", "NORMAL", "SYNC", "SHUTDOWN", "FREEZE", "RECOVERY", "", "", "SHUTDOWN", "JDATA_WPAGES", "SET_FLAGS", "AIL_EMPTY_GL", "AIL_FLUSH",
     "RGRP_GO_SYNC", "INODE_GO_SYNC", "INODE_GO_INVAL", "FREEZE_GO_SYNC", "KILL_SB", "DO_SYNC", "INPLACE_RESERVE", "WRITE_INODE", "MAKE_FS_RO",
     "SYNC_FS", "EVICT_INODE", "TRANS_END", "LOGD_JFLUSH_REQD", "LOGD_AIL_FLUSH_REQD", "", "", "", "", "USERSPACE",
 ];
-/// What blocks are, by `mh_type`.
+/// Abbreviated block type names, indexed by `mh_type`.
 const SHORT: [&str; 15] =
     ["", "sb", "rg", "rb", "di", "in", "lf", "jd", "lh", "ld", "ea", "ed", "lb", "", "qc"];
 
@@ -39,7 +39,7 @@ pub fn list(target: &mut Target<'_, '_>) -> Done {
     Ok(())
 }
 
-/// Four to a line.
+/// Formats entries four to a line.
 fn rows(entries: &[String]) -> String {
     entries
         .chunks(4)

@@ -1,4 +1,4 @@
-//! `gfs2_edit -p`: looks at the structures of a file system, mounted or not. It changes nothing.
+//! `gfs2_edit -p`: prints the structures of a file system, mounted or not. It never writes.
 
 mod blocks;
 mod journal;

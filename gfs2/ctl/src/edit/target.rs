@@ -1,4 +1,4 @@
-//! The file system that is looked at, as far as it can be read.
+//! The file system being inspected, which may be partly unreadable.
 
 use gfs2_journal::{Files, Trouble};
 use gfs2_ondisk::group::Index;
@@ -9,7 +9,7 @@ use crate::device::Device;
 
 pub type Done<T = ()> = Result<T, Stop>;
 
-/// What blocks are called, by `mh_type`.
+/// Block type names, indexed by `mh_type`.
 pub const WHAT: [&str; 15] = [
     "",
     "superblock",
@@ -35,7 +35,7 @@ pub struct Target<'a, 't> {
     pub geometry: Geometry,
     pub blocks: u64,
     pub is_hex: bool,
-    /// No more than what a block is.
+    /// Print only each block's type (`identify`).
     pub is_brief: bool,
 }
 
@@ -75,7 +75,7 @@ impl<'a, 't> Target<'a, 't> {
         self.read(|files| Ok(files.block(at)?))
     }
 
-    /// What a directory has under that name.
+    /// Looks up a name in a directory, and returns the inode's block.
     pub fn named(&mut self, directory: u64, name: &str) -> Done<u64> {
         self.read(|files| {
             let found = files.names(directory)?.into_iter().find(|(found, _)| found == name.as_bytes());
@@ -83,7 +83,7 @@ impl<'a, 't> Target<'a, 't> {
         })
     }
 
-    /// The block that a word stands for, if it stands for one.
+    /// The block that a keyword such as `root` refers to, or `None` if the word is not a keyword.
     pub fn place(&mut self, word: &str) -> Done<Option<u64>> {
         Ok(Some(match word {
             "sb" | "superblock" => self.superblock.block(),

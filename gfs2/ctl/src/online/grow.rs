@@ -31,7 +31,7 @@ Options:
     -q           Don't print anything
     -V           Display version information, then exit
 ";
-/// A group that is smaller is not worth its header, in blocks.
+/// The smallest resource group that is worth a header, in blocks.
 const GROUP_MIN: u64 = 256;
 const MIB: u64 = 1 << 20;
 
@@ -124,7 +124,7 @@ fn add(given: &Given, path: &str, t: &mut Terminal<'_>) -> Result<(), Stop> {
     place.order::<()>(t, Order::Sync)?;
     let [_, free, _]: [i64; 3] = place.order(t, Order::Totals)?;
     let free = free.max(0) as u64 * u64::from(mount.superblock.block_bytes) / MIB;
-    // Beside the journal, its pointers and the node's other files.
+    // Allow for the journal's indirect blocks and the node's other files.
     let needed = count * (mib + mib / 32 + 2);
     if free < needed {
         let way = format!("extend {}, then run `gfs2_grow {}`", mount.options.device, place.at.display());

@@ -1,6 +1,7 @@
-//! A mount with a device number that was asked for: programs put that into the handles which they give to their clients.
+//! Mounts with a chosen device number, because servers put that number into the file handles that they give to clients.
 //!
-//! The kernel gives a file system without a device the lowest number that is free. So all lower ones are taken for a moment, by empty ones.
+//! The kernel gives a file system without a device the lowest free number. Empty file systems therefore occupy all lower numbers
+//! for a moment.
 
 use std::io;
 use std::os::fd::OwnedFd;
@@ -8,9 +9,9 @@ use std::os::fd::OwnedFd;
 use rustix::mount::{FsMountFlags, FsOpenFlags, MountAttrFlags, fsconfig_create, fsmount, fsopen};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
-/// Each lower number costs an open file.
+/// The highest minor number. Each lower number costs an open file.
 pub const MINOR_MAX: u32 = 4000;
-/// Somebody else may mount or unmount something in between.
+/// Retries are needed because another process may mount or unmount something in between.
 const TRIES: u32 = 8;
 
 fn empty() -> io::Result<(OwnedFd, u32)> {
@@ -21,7 +22,7 @@ fn empty() -> io::Result<(OwnedFd, u32)> {
     Ok((root, minor))
 }
 
-/// What `mount` makes, with the device number 0:`minor`.
+/// Calls `mount` so that the new file system gets the device number 0:`minor`.
 pub fn mount_with(minor: u32, mount: impl Fn() -> io::Result<fuse::Mounted>) -> io::Result<fuse::Mounted> {
     let files = getrlimit(Resource::Nofile);
     setrlimit(Resource::Nofile, Rlimit { current: files.maximum, ..files })?;

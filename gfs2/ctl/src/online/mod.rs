@@ -1,4 +1,4 @@
-//! The commands for a file system that is mounted, or is to be: they ask the node daemon, which has it.
+//! Commands that mount a file system or work on a mounted one. They send requests to the node daemon, which serves the mounts.
 
 mod grow;
 mod minor;

@@ -1,4 +1,4 @@
-//! mount.gfs2, as mount(8) calls it.
+//! `mount.gfs2`, the helper that mount(8) calls.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -15,12 +15,12 @@ use super::place::Place;
 use super::{remount, utab};
 use crate::words;
 
-/// mount(8)'s exit codes: for a wrong call, and for a mount that failed.
+/// The exit codes of mount(8) for a usage error and for a failed mount.
 pub const USAGE: i32 = 1;
 const FAILED: i32 = 32;
-/// What the kernel reads ahead, KiB: one request.
+/// The kernel's readahead in KiB, which equals one request.
 const READ_AHEAD: &str = "1024";
-/// Seconds of a wait that are not worth a word.
+/// The number of seconds after which a wait is reported.
 const TOLD_AFTER: u32 = 3;
 
 const HELP: &str = "Usage: mount.gfs2 DEVICE DIRECTORY [-fnrsvw] [-o OPTION,...]
@@ -149,23 +149,24 @@ fn mount_at(given: &Given, device: &str, at: &str, t: &mut Terminal<'_>) -> Resu
         return Ok(());
     }
     let (mounted, number, source) = asked.map_err(|e| {
-        // The daemon names the device where that is what it cannot open.
+        // The daemon's message already names the device if opening it failed.
         failed(if e.starts_with(&wish.device) { e } else { format!("{}: {e}", shown(device)) })
     })?;
-    // Without the daemon, nothing may keep the connection.
+    // Close this descriptor, so that the FUSE connection ends if the daemon dies.
     let fuse::Mounted { fuse, root } = mounted;
     drop(fuse);
     let placed = rustix::fs::fstat(&root).and_then(|_| {
         rustix::mount::move_mount(&root, "", CWD, &path, MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH)
     });
     placed.map_err(|e| failed(format!("{} cannot be put at {at}: {e}", shown(device))))?;
-    // Where sysfs is not to be written, reads go in smaller pieces.
+    // If sysfs is read-only, reads just use smaller requests.
     let _ = std::fs::write(format!("/sys/class/bdi/{}:{}/read_ahead_kb", number.0, number.1), READ_AHEAD);
     announce(given, device, (&source, &path), t);
     Ok(())
 }
 
-/// Has the daemon mount it, and says what that waits for. If the device is mounted already, `existing` gets that mount's number.
+/// Asks the daemon to mount the device, and reports what it waits for. If the device is already mounted, sets `existing` to that
+/// mount's number.
 fn ask<T>(
     wish: &Wish,
     t: &mut Terminal<'_>,

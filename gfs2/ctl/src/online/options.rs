@@ -1,4 +1,4 @@
-//! The options of a mount. Each is in one table, which says whether it is implemented, ignored or rejected.
+//! Mount options. One table says whether each is implemented, ignored or rejected.
 
 use gfs2_fs::api::{Quotas, Wish};
 use rustix::mount::MountAttrFlags as Attributes;
@@ -90,13 +90,13 @@ const OPTIONS: &[(&str, Effect)] = &[
     ("meta", Rejected("the file system's own files are not shown; `gfs2_edit -p master` prints them")),
 ];
 
-/// What `-o` says.
+/// The parsed `-o` options.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Options {
     pub wish: Wish,
     /// `nodev` and the like, which the kernel enforces for each mount point.
     restrictions: Attributes,
-    /// Of the device number that its files are to have.
+    /// The requested minor device number of the file system.
     pub minor: Option<u32>,
     pub is_remount: bool,
     pub warnings: Vec<String>,

@@ -1,4 +1,4 @@
-//! Which mount a path lies in, found without a question to that file system: it may be waiting, or withdrawn.
+//! Finds the mount that contains a path without querying the file system, which may be blocked or withdrawn.
 
 use std::path::{Component, Path};
 
@@ -9,7 +9,7 @@ use tool::{SLOW, Stop, Terminal};
 
 use crate::mounts::{self, TYPE, all};
 
-/// One of our mounts.
+/// A GFS2 mount that Plinth serves.
 pub struct Place(pub mounts::Place);
 
 impl std::ops::Deref for Place {
@@ -20,7 +20,8 @@ impl std::ops::Deref for Place {
     }
 }
 
-/// The mount that a path lies in, or that has it as its device, with the names from the file system's root to it.
+/// Finds the mount that contains `path`, or whose device is `path`. Also returns the path's components below the file system's
+/// root.
 fn within(all: &[mounts::Place], path: &Path) -> Option<(Place, Vec<String>)> {
     if let Some(place) = all.iter().rfind(|place| place.kind == TYPE && place.source == path) {
         return Some((Place(place.clone()), Vec::new()));
@@ -33,7 +34,7 @@ fn within(all: &[mounts::Place], path: &Path) -> Option<(Place, Vec<String>)> {
 }
 
 impl Place {
-    /// See [`within`].
+    /// Like [`within`], using the current mount table.
     pub fn of(path: &str) -> Result<(Place, Vec<String>), Stop> {
         let all = all().map_err(|e| format!("/proc/self/mountinfo: {e}"))?;
         let plain = std::path::absolute(path).ok().and_then(|path| within(&all, &path));
@@ -41,7 +42,7 @@ impl Place {
         found.ok_or_else(|| format!("{} is not a mounted gfs2 file system", base::text::shown(path)).into())
     }
 
-    /// Has the daemon do something with it; `tell` hears how far that is.
+    /// Sends a request for this mount to the daemon. `tell` receives progress reports.
     pub fn order_with<T: DeserializeOwned>(
         &self,
         t: &Terminal<'_>,
@@ -59,7 +60,7 @@ impl Place {
         self.order_with(t, order, |_| ())
     }
 
-    /// What the daemon says of it.
+    /// The daemon's status of this mount.
     pub fn mount(&self, t: &Terminal<'_>) -> Result<api::Mount, Stop> {
         let all: Vec<api::Mount> = tool::view(&t.root, api::LIST).map_err(|e| e.to_string())?;
         let gone = "the node daemon does not know this mount: it was restarted since; unmount it, and mount it again";

@@ -1,4 +1,4 @@
-//! gfs2_quota.
+//! `gfs2_quota`: shows, sets and checks quotas.
 
 use std::collections::BTreeMap;
 
@@ -9,7 +9,7 @@ use tool::{Given, Stop, Terminal};
 use super::place::Place;
 use crate::words;
 
-/// Until other nodes with quota=on have told what they counted: they do each second.
+/// How long to wait for other nodes with quota=on to merge their changes, which they do every second.
 const TOLD: std::time::Duration = std::time::Duration::from_secs(3);
 
 const HELP: &str = "Usage: gfs2_quota ACTION [OPTION...] -f DIRECTORY
@@ -30,7 +30,7 @@ const HELP: &str = "Usage: gfs2_quota ACTION [OPTION...] -f DIRECTORY
 Quotas count on a mount with -o quota=account, and limits hold with -o quota=on.
 ";
 
-/// Names and numbers, as /etc/passwd and /etc/group have them; other sources are asked through getent(1).
+/// Looks up the name and ID of a user or group with getent(1), which covers /etc/passwd, /etc/group and other sources.
 fn entry(is_user: bool, key: &str) -> Option<(String, u32)> {
     let getent = std::process::Command::new("getent")
         .args([if is_user { "passwd" } else { "group" }, "--", key])
@@ -56,7 +56,7 @@ struct Asked<'a> {
     given: &'a Given,
     place: Place,
     block_bytes: u64,
-    /// Of the unit that sizes are given in.
+    /// The size of the unit in which sizes are given.
     unit_bytes: u64,
 }
 
@@ -97,7 +97,7 @@ impl Asked<'_> {
         Ok(blocks.div_ceil(self.block_bytes))
     }
 
-    /// Owners of which the file says something else than their files: what it says, and what is so.
+    /// Owners whose usage in the quota file differs from their files, each with the recorded and the actual usage.
     fn mismatches(&self, t: &Terminal<'_>) -> Result<Vec<(Owner, i64, u64)>, Stop> {
         let mut all: BTreeMap<Owner, (i64, u64)> = BTreeMap::new();
         for (owner, blocks) in self.place.order::<Vec<(Owner, u64)>>(t, Order::Usage)? {

@@ -1,4 +1,4 @@
-//! `plinth gfs2 status`.
+//! `plinth gfs2 status`: shows the GFS2 mounts of this node.
 
 use base::text::shown;
 use gfs2_fs::api::{self, Mount};
@@ -13,7 +13,7 @@ The file systems that are mounted on this node: journals, glocks, times, and wha
 ";
 const WATCH: std::time::Duration = std::time::Duration::from_secs(1);
 
-/// What a state means, and the way on from it.
+/// Explains a mount's state and what to do next.
 fn explain(mount: &Mount) -> Option<String> {
     let path = &mount.options.path;
     Some(match &*mount.state {

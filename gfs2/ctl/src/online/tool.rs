@@ -1,4 +1,4 @@
-//! gfs2_tool.
+//! `gfs2_tool`: inspects and controls mounted file systems.
 
 use std::fmt::Write as _;
 

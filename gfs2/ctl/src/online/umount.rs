@@ -1,4 +1,4 @@
-//! umount.fuse.gfs2, as umount(8) calls it.
+//! `umount.fuse.gfs2`, the helper that umount(8) calls.
 
 use std::io;
 use std::path::Path;
@@ -59,7 +59,7 @@ fn unmount(given: &Given, at: &str, t: &mut Terminal<'_>) -> Result<(), Stop> {
     }
     let mut flags = UnmountFlags::empty();
     flags.set(UnmountFlags::FORCE, given.has('f'));
-    // Force ends the connection, whoever uses it: nothing is left to keep.
+    // A forced unmount aborts the connection even if it is in use, so there is no reason to keep the mount.
     flags.set(UnmountFlags::DETACH, given.has('l') || given.has('f'));
     let target = if Path::new(at) == place.source { place.at.as_path() } else { Path::new(at) };
     let unmounted = rustix::mount::unmount(target, flags);
@@ -80,9 +80,9 @@ fn unmount(given: &Given, at: &str, t: &mut Terminal<'_>) -> Result<(), Stop> {
         (rustix::io::Errno::BUSY, _) => format!("{at}: target is busy."),
         _ => format!("{at}: {}.", io::Error::from(e)),
     })?;
-    // A note that stays is replaced by the next mount.
+    // If the entry stays, the next mount replaces it.
     let _ = utab::note(&t.root, &place.at, None);
-    // A daemon that has ended has nothing to close.
+    // If the daemon has exited, there is nothing to wait for.
     known.map_or(Ok(()), |_| place.order(t, Order::Await))?;
     if given.has('v') {
         t.print(&format!("umount: {at} unmounted\n"));

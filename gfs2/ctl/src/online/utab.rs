@@ -1,5 +1,6 @@
-//! util-linux's notes on mounts. With one, systemd unmounts the file system before it ends the daemon; and umount(8) asks for the mount's
-//! type, and so finds our helper, where it would go by statfs(2), which says `fuse`.
+//! Entries in util-linux's utab file. An entry makes systemd unmount the file system before it stops the daemon. It also makes
+//! umount(8) look up the mount's type and find `umount.fuse.gfs2`. Otherwise umount(8) would use statfs(2), which reports only
+//! `fuse`.
 
 use std::fs::{self, File};
 use std::io;
@@ -8,7 +9,7 @@ use std::path::Path;
 use base::Root;
 use gfs2_fs::api::{UTAB as FILE, utab_escaped as escaped};
 
-/// Has the notes say that `source` is mounted at `at`; none: that nothing is.
+/// Records that `source` is mounted at `at`. `None` removes the entry.
 pub fn note(root: &Root, at: &Path, source: Option<&Path>) -> io::Result<()> {
     let path = root.join(FILE);
     path.parent().map_or(Ok(()), fs::create_dir_all)?;
