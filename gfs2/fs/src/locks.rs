@@ -1,9 +1,11 @@
-//! Glocks as locks of the lock manager.
+//! Maps glocks to locks of the lock manager.
 //!
-//! Who waits, waits with a new lock: the lock manager serves conversions before new locks, so two nodes that handed a glock back and forth by
-//! conversions would keep a third one out for ever. A glock that is given up stays as an NL lock until then, which keeps its value.
+//! A node waits for a glock with a new lock, not with a conversion. The lock manager serves conversions first, so two nodes that
+//! passed a glock back and forth by conversion would starve a third. A released glock stays as an NL lock until the new lock is
+//! granted, which preserves its value block.
 //!
-//! Only who shares a glock and wants it alone waits with a conversion, so as to keep what it has cached; that ends as soon as it is in anybody's way.
+//! The exception is an upgrade from shared to exclusive, which waits with a conversion to keep the node's cache. That conversion
+//! is cancelled as soon as it blocks another node.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -14,9 +16,10 @@ use gfs2_node::{Glock, Mode, Told, Wish};
 use ha_dlm::{Completion, Flags, LockId, Name, Refusal, Status};
 use ha_locks::session::{Ask, Heard, TOKEN_MAX};
 
-/// Until what was refused for the moment is asked for again.
+/// The delay before a temporarily refused request is retried.
 const AGAIN: Duration = Duration::from_millis(20);
-/// Hex digits of a glock's number that do not decide on its master: blocks of about one group have the same one.
+/// The number of trailing hex digits of a glock's number that are ignored when its master is chosen. Blocks within about one
+/// resource group thus share a master.
 pub const TAIL: u8 = 4;
 
 fn mode(mode: Option<Mode>) -> ha_dlm::Mode {
@@ -27,7 +30,7 @@ fn mode(mode: Option<Mode>) -> ha_dlm::Mode {
     }
 }
 
-/// What follows from the end of a request.
+/// What to report when a request completes.
 #[derive(Clone, Copy, Debug)]
 enum Then {
     Granted(Glock, Mode),
@@ -37,15 +40,15 @@ enum Then {
 
 #[derive(Debug, Default)]
 pub struct Locks {
-    /// The lock of each glock that has one, and whether that is more than NL.
+    /// Each glock's lock, and whether its mode is higher than NL.
     locks: Map<Glock, (LockId, bool)>,
-    /// The other way round.
+    /// The reverse of `locks`.
     glocks: Map<LockId, Glock>,
-    /// What is not answered, by its token.
+    /// Requests that have not completed, by token.
     open: Map<u64, (Ask, Then)>,
-    /// Locks with something under way, and what is to follow.
+    /// Locks with a request in flight, each with the requests queued behind it.
     busy: Map<LockId, VecDeque<Ask>>,
-    /// Locks that want more than they have, and whether they have been in somebody's way since.
+    /// Locks that are being upgraded, and whether each has blocked another node since the upgrade began.
     upgrades: Map<LockId, bool>,
     token: u64,
     again: Vec<Ask>,
@@ -82,7 +85,7 @@ impl Locks {
         self.begin(then, |token| Ask::Unlock { lock, flags: Flags::NONE, token, value: None });
     }
 
-    /// Takes a wish; what is to be told at once.
+    /// Handles a request from the node. Returns an event if the result is known immediately.
     pub fn wish(&mut self, wish: Wish) -> Option<Told> {
         match wish {
             Wish::Get(glock, wanted) | Wish::Try(glock, wanted) => {
@@ -115,7 +118,7 @@ impl Locks {
         None
     }
 
-    /// Takes what the lock manager says.
+    /// Handles an event from the lock manager.
     pub fn hear(&mut self, now: Mono, heard: Heard) -> Option<Told> {
         match heard {
             Heard::Waits { .. } => None,
@@ -147,7 +150,7 @@ impl Locks {
                 if let Some(is_in_the_way) = self.upgrades.get_mut(&lock).filter(|_| mode == ha_dlm::Mode::Ex)
                 {
                     *is_in_the_way = true;
-                    // Where a wish before it is under way, this has no effect.
+                    // This has no effect if the upgrade is still queued behind an earlier request.
                     self.asks.push(Ask::Cancel { lock });
                 }
                 let wanted = if mode == ha_dlm::Mode::Pr { Mode::Shared } else { Mode::Exclusive };
@@ -186,7 +189,7 @@ impl Locks {
         }
     }
 
-    /// What is to go to the lock manager now.
+    /// Takes the requests that must be sent to the lock manager now.
     pub fn take(&mut self, now: Mono) -> Vec<Ask> {
         if self.deadline() <= now {
             self.asks.append(&mut self.again);

@@ -1,4 +1,4 @@
-//! One mount, from any thread: how it comes about, and how it ends.
+//! The life cycle of one mount, controlled from any thread.
 
 use std::fs::File;
 use std::io;
@@ -25,13 +25,13 @@ use crate::mounts::claim::{Claim, LossHandler};
 use crate::mounts::lockspace::{Lockspace, LockspaceUser};
 use crate::mounts::watch::{self, DeviceCheck, Probes};
 
-/// How long the mount's thread may take for what needs no disk.
+/// The timeout for work on the mount's thread that needs no disk I/O.
 const QUICK: Duration = Duration::from_secs(10);
-/// Between two signs of life to who waits.
+/// The interval between progress reports to a waiting caller.
 const BEAT: Duration = Duration::from_secs(1);
-/// How long a view waits for the number of free blocks, which needs a glock.
+/// How long a status request waits for the number of free blocks, which needs a glock.
 const STATFS_TIMEOUT: Duration = Duration::from_millis(50);
-/// All glocks are examined only in every so many health checks.
+/// Only one in this many health checks examines all glocks.
 const GLOCK_SCAN_PERIOD: u64 = 5;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -40,7 +40,7 @@ pub enum Phase {
     Mounting,
     Mounted,
     Unmounting,
-    /// With what went wrong at its end.
+    /// Closed, with the error from closing, if any.
     Over(Option<String>),
 }
 
@@ -48,7 +48,7 @@ pub enum Phase {
 pub struct State {
     pub phase: Phase,
     pub number: Option<Number>,
-    /// Counts freezes, and the words that followed them.
+    /// Counts freezes and their confirmations.
     pub freezes: u64,
     /// Set by a remount.
     pub access_times: Option<api::AccessTimes>,
@@ -69,9 +69,9 @@ impl State {
 }
 
 pub struct Mounted {
-    /// With the lock protocol and table that count.
+    /// The mount options, with the effective lock protocol and lock table.
     pub wish: Wish,
-    /// The lock manager, and the lockspace there.
+    /// The lock manager and the mount's lockspace.
     pub lockspace: Option<Lockspace>,
     runner: ResidentRef<Runner>,
     state: Mutex<State>,
@@ -146,7 +146,7 @@ fn settings(wish: &Wish, node: Option<base::NodeId>) -> Settings {
 }
 
 impl Mounted {
-    /// Starts the thread of a mount, and comes to its lockspace.
+    /// Starts the mount's thread and joins its lockspace.
     pub fn start(
         wish: Wish,
         (device, lock): (Arc<dyn BlockDevice>, Option<File>),
@@ -226,7 +226,7 @@ impl Mounted {
                 node.withdraw("this node was evicted from its cluster, so other nodes may use the device");
                 node.left().await;
             };
-            // A thread that is gone writes nothing.
+            // If the thread has gone, it cannot write either.
             let _ = weak.upgrade().map(|mounted| mounted.begin(withdraw).recv());
         });
         // A mount with glocks learns of the loss from its own session.
@@ -312,22 +312,22 @@ impl Mounted {
         self.state().device.as_ref().map(|(device, _)| Arc::clone(device))
     }
 
-    /// Has the node do something; where the result comes.
+    /// Runs `work` as a task of the node. Returns the channel that receives the result.
     pub fn begin<T: Send + 'static>(
         &self,
         work: impl AsyncFnOnce(&Node) -> T + Send + 'static,
     ) -> Receiver<T> {
         let (tell, told) = sync_channel(1);
-        // Where the thread is gone, so is the sender.
+        // If the thread has gone, the sender is dropped, which the receiver sees.
         let _ = self.runner.tell(move |runner| {
             let node = Rc::clone(&runner.node);
-            // Who asked may have gone.
+            // The caller may have stopped waiting.
             runner.node.spawn(async move { _ = tell.try_send(work(&node).await) });
         });
         told
     }
 
-    /// The same to its end; `beat` is called now and then meanwhile.
+    /// Like `begin`, but waits for the result. Calls `beat` periodically while it waits.
     pub fn run<T: Send + 'static>(
         &self,
         beat: &mut dyn FnMut(),
@@ -343,7 +343,7 @@ impl Mounted {
         }
     }
 
-    /// Looks at the node.
+    /// Runs `look` on the node's thread, and returns its result.
     pub fn look<T: Send + 'static>(
         &self,
         look: impl FnOnce(&Node) -> T + Send + 'static,
@@ -351,7 +351,7 @@ impl Mounted {
         self.runner.ask(QUICK, move |runner| look(&runner.node)).map_err(|e| e.to_string())
     }
 
-    /// Answers the kernel from now on, until that ends the connection.
+    /// Serves FUSE requests until the kernel ends the connection.
     pub fn serve(self: &Arc<Self>, fuse: OwnedFd, number: Number) -> io::Result<()> {
         let (fuse, me) = (Arc::new(fuse), Arc::clone(self));
         let inbox = self.runner.ask(QUICK, |runner| runner.host.inbox.clone()).map_err(io::Error::other)?;
@@ -380,7 +380,7 @@ impl Mounted {
         if is_added { Ok(()) } else { Err(io::Error::other("its thread does not answer")) }
     }
 
-    /// Closes the file system, on a thread of its own. Who still uses the mount gets errors from now on.
+    /// Closes the file system on a separate thread. Remaining users of the mount get errors from now on.
     pub fn close(self: &Arc<Self>) {
         let mut state = self.state();
         if matches!(state.phase, Phase::Unmounting | Phase::Over(_)) {
@@ -396,7 +396,7 @@ impl Mounted {
 
     fn end(&self, fuse: Option<(Arc<OwnedFd>, ResidentRef<fuse::Server>)>) {
         if let Some((fuse, server)) = fuse {
-            // A thread that is gone reads nothing.
+            // If the thread has gone, it no longer reads requests anyway.
             let _ = server.ask(QUICK, move |server| server.retire(&fuse));
         }
         let was_withdrawn = self.look(|node| node.status().withdrawn.is_some()).unwrap_or(true);
@@ -414,7 +414,7 @@ impl Mounted {
         self.ended.notify_all();
     }
 
-    /// Waits until it is closed; what went wrong with that. None: not within `limit`.
+    /// Waits until the file system is closed, and returns the result of closing it. Returns `None` if `limit` expires first.
     pub fn await_end(&self, limit: Duration) -> Option<Result<(), String>> {
         let is_there = |state: &mut State| !matches!(state.phase, Phase::Over(_));
         let (state, _) = self
@@ -425,7 +425,7 @@ impl Mounted {
         Some(failed.clone().map_or(Ok(()), Err))
     }
 
-    /// As it is now.
+    /// The mount's current status.
     pub fn view(&self) -> api::Mount {
         let seen = self.runner.ask(QUICK, |runner| view(&runner.node, &runner.calls));
         let free_blocks = self.free_blocks();
@@ -446,7 +446,7 @@ impl Mounted {
 }
 
 thread_local! {
-    /// On its way from one resident of a home to the other.
+    /// Passes the file system from the node's handler to the FUSE server's handler on the same reactor thread.
     static DOOR: std::cell::RefCell<Option<Door>> = const { std::cell::RefCell::new(None) };
 }
 

@@ -1,4 +1,4 @@
-//! What commands want of a mount.
+//! Carries out administrative requests on a mount.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -11,13 +11,13 @@ use serde_json::{Value, json};
 use crate::api::{self, Order};
 use crate::mounted::{Mounted, Phase, atime, quotas};
 
-/// Glocks that are listed.
+/// The maximum number of glocks in a listing.
 const GLOCKS_MAX: usize = 50_000;
-/// How long the way along a path may take before it is told where it waits.
+/// How long to resolve a path before reporting the component at which resolution is blocked.
 const WALK: Duration = Duration::from_secs(1);
-/// How long after an unmount the kernel's connection ends, unless the file system is mounted elsewhere, too.
+/// The time within which the FUSE connection ends after an unmount, unless the file system is also mounted elsewhere.
 const ENDS: Duration = Duration::from_millis(500);
-/// How long a freeze lasts whose command says no more.
+/// How long a freeze lasts if its command does not confirm it.
 const UNHEARD: Duration = Duration::from_secs(10);
 
 fn owner(owner: api::Owner) -> gfs2_ondisk::Owner {
@@ -51,7 +51,7 @@ fn glock(view: &GlockView) -> api::Glock {
     }
 }
 
-/// Follows names from the root on, without the glock of the last one; `at` says how far it is.
+/// Resolves a path from the root without taking the last component's glock. Records its progress in `at`.
 async fn walk(node: &Node, names: Vec<String>, at: Arc<Mutex<(usize, FileId)>>) -> Result<(), Error> {
     let mut file = node.root();
     for (place, name) in names.iter().enumerate() {
@@ -100,7 +100,7 @@ fn await_end(mounted: &Mounted, beat: &mut dyn FnMut()) -> Result<(), String> {
     loop {
         match mounted.await_end(ENDS) {
             Some(ended) => return ended,
-            // It is mounted in another place or namespace, too.
+            // The file system is also mounted at another path or in another namespace.
             None if mounted.state().phase == Phase::Mounted => {
                 return mounted.run(beat, async |node| node.commit().await);
             }
@@ -162,7 +162,7 @@ async fn on_node(node: &Node, order: Order) -> Result<Value, Error> {
     match order {
         Order::Thaw => return Ok(json!(node.thaw())),
         Order::Withdraw => {
-            // What cannot be written any more is lost either way.
+            // If the commit fails, the changes are lost either way.
             let _ = node.commit().await;
             node.withdraw("withdrawing from cluster at user's request");
             node.left().await;

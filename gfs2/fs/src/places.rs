@@ -1,28 +1,30 @@
-//! Where the kernel has directories that another node may move.
+//! Tracks the kernel's cached location of directories that another node may move.
 //!
-//! It keeps one name for each, and cannot move that to another parent while any rename is under way: a lookup of the new name ends with
-//! ESTALE then, each time where it is that rename's own. So the old name is taken from it before it hears of the new one.
+//! The kernel keeps one dentry per directory, and cannot move it to another parent while any rename is in progress. A lookup of
+//! the new name then fails with ESTALE, and does so every time if the lookup belongs to that rename. The old dentry is therefore
+//! invalidated before the kernel learns the new name.
 //!
-//! That needs the old parent's lock. A rename that has it fails once, and the kernel tries again: on its way there it asks about that
-//! parent, without the lock, and has its answer when the name is gone.
+//! The invalidation needs the old parent's lock. A rename that holds this lock fails once, and the kernel retries it. During the
+//! retry, the kernel sends a request about that parent without holding the lock, and the reply is delayed until the old dentry is
+//! gone.
 
 use std::collections::BTreeMap;
 
 use gfs2_node::FileId;
 
-/// A directory, and a name in it.
+/// A parent directory and a name in it.
 pub type Place = (FileId, Vec<u8>);
 
 #[derive(Debug, Default)]
 pub struct Places {
     of: BTreeMap<FileId, Place>,
     at: BTreeMap<Place, FileId>,
-    /// Directories whose old name is being taken, with the number of that call and their old parent.
+    /// Directories whose old dentry is being invalidated, each with the number of that call and its old parent.
     leaving: BTreeMap<FileId, (u64, FileId)>,
 }
 
 impl Places {
-    /// The kernel has a directory there from now on.
+    /// Records where the kernel now has a directory.
     pub fn put(&mut self, file: FileId, place: Place) {
         self.remove(file);
         if let Some(other) = self.at.insert(place.clone(), file) {
@@ -35,7 +37,7 @@ impl Places {
         self.of.remove(&file).inspect(|place| _ = self.at.remove(place))
     }
 
-    /// The kernel has renamed something itself.
+    /// Records a rename that this node's kernel performed.
     pub fn renamed(&mut self, from: Place, to: Place, is_exchange: bool) {
         let [moved, other] = [&from, &to].map(|place| self.at.get(place).copied());
         for (file, place) in [(other, is_exchange.then_some(from)), (moved, Some(to))] {
@@ -47,22 +49,23 @@ impl Places {
         }
     }
 
-    /// Whether the kernel may have it below another parent.
+    /// Whether the kernel may have the directory under a parent other than `parent`.
     pub fn is_elsewhere(&self, file: FileId, parent: FileId) -> bool {
         self.of.get(&file).is_some_and(|place| place.0 != parent) || self.leaves(file).is_some()
     }
 
-    /// The name that is to be taken by the call of that number; none where that is under way.
+    /// Starts invalidation call `number`, and returns the dentry to invalidate. Returns `None` if an invalidation is already in
+    /// flight.
     pub fn leave(&mut self, file: FileId, number: u64) -> Option<Place> {
         self.remove(file).inspect(|place| _ = self.leaving.insert(file, (number, place.0)))
     }
 
-    /// The parent that a directory's name is being taken from.
+    /// The old parent of a directory whose dentry is being invalidated.
     pub fn leaves(&self, file: FileId) -> Option<FileId> {
         self.leaving.get(&file).map(|(_, parent)| *parent)
     }
 
-    /// Whether a name is being taken from that directory.
+    /// Whether a dentry in directory `parent` is being invalidated.
     pub fn loses_a_name(&self, parent: FileId) -> bool {
         self.leaving.values().any(|(_, own)| *own == parent)
     }

@@ -1,4 +1,4 @@
-//! What the kernel's requests do not say of who asks.
+//! Reads from /proc what FUSE requests omit about their caller: signals, groups and capabilities.
 
 use fuse::wire::Request;
 use gfs2_node::{Caller, Capability};
@@ -6,13 +6,13 @@ use gfs2_ondisk::Dinode;
 
 /// CAP_SYS_ADMIN
 const ADMIN: u32 = 21;
-/// Those that end a process with a core, where it does not handle them.
+/// The signals that terminate a process with a core dump unless it handles them.
 const DUMPING: [i32; 10] = {
     use libc::*;
     [SIGQUIT, SIGILL, SIGTRAP, SIGABRT, SIGBUS, SIGFPE, SIGSEGV, SIGXCPU, SIGXFSZ, SIGSYS]
 };
 
-/// The thread that a request is of, and whose rights it has for that.
+/// The thread that sent a request, and the credentials that the request carries.
 #[derive(Clone, Copy, Debug)]
 pub struct Process {
     uid: u32,
@@ -35,7 +35,7 @@ fn is_mapped(map: &str, id: u32) -> bool {
     })
 }
 
-/// Signals that end a process without a core all show as SIGKILL.
+/// Whether a fatal signal is pending. Fatal signals that do not dump core all appear as SIGKILL.
 fn is_ending(status: &str) -> bool {
     let of = |key| bits(status, key);
     let unhandled = (of("SigPnd:") | of("ShdPnd:")) & !(of("SigBlk:") | of("SigIgn:") | of("SigCgt:"));
@@ -47,25 +47,26 @@ impl Process {
         Process { uid, gid, pid }
     }
 
-    /// A file of /proc; nothing where the thread is gone, or in no namespace of the daemon's. Its name may be any bytes.
+    /// Reads one of the thread's files in /proc. Empty if the thread has exited or is outside the daemon's namespace. The
+    /// thread's name may not be UTF-8.
     fn read(&self, name: &str) -> String {
         String::from_utf8_lossy(&std::fs::read(format!("/proc/{}/{name}", self.pid)).unwrap_or_default())
             .into_owned()
     }
 
-    /// Whether a signal has come that ends it.
+    /// Whether the thread has received a fatal signal.
     pub fn is_killed(&self) -> bool {
         is_ending(&self.read("status"))
     }
 
-    /// A capability counts for those users and groups that the thread's namespace knows.
+    /// Whether the thread has a capability over `uid` and `gid`, both of which must be mapped in its user namespace.
     fn has(&self, capability: u32, uid: u32, gid: u32) -> bool {
         bits(&self.read("status"), "CapEff:") >> capability & 1 == 1
             && is_mapped(&self.read("uid_map"), uid)
             && is_mapped(&self.read("gid_map"), gid)
     }
 
-    /// Whether it has a capability in the initial user namespace. If /proc does not show the thread, only root has.
+    /// Whether the thread has a capability in the initial user namespace. If /proc does not show the thread, only root qualifies.
     fn has_globally(&self, capability: u32) -> bool {
         match self.read("status").as_str() {
             "" => self.uid == 0,
@@ -89,7 +90,8 @@ impl Caller for Process {
     fn is_member(&self, gid: u32) -> bool {
         gid == self.gid || {
             let status = self.read("status");
-            // The kernel's NFS server works with its clients' rights, which /proc does not show: there its own judgement stands.
+            // The kernel's NFS server uses its clients' credentials, which /proc does not show. In that case, trust the kernel's
+            // own check.
             let is_borrowed = field(&status, "Uid:")
                 .split_whitespace()
                 .nth(3)
@@ -102,7 +104,7 @@ impl Caller for Process {
         if capability == Capability::LinuxImmutable {
             return self.has_globally(capability as u32);
         }
-        // For this one the kernel does not look at the group.
+        // For CAP_FOWNER, the kernel ignores the inode's group.
         let gid = if capability == Capability::Fowner { self.gid } else { inode.gid };
         self.has(capability as u32, inode.uid, gid)
     }

@@ -13,7 +13,7 @@ use crate::inspect::{self, MAYBE_ASYNCHRONOUS, Syscall};
 const POLL_INTERVAL: Duration = Duration::from_micros(500);
 /// Descriptors of a thread that are searched for the file.
 const DESCRIPTORS_MAX: usize = 4096;
-/// Replies that the kernel may discard before the helper gives up.
+/// The number of replies that the kernel may discard before the helper stops trying.
 const RELOADS_MAX: usize = 32;
 
 /// Raises the size of `node`, and passes the outcome to `done` as soon as it is known.
@@ -44,7 +44,7 @@ pub fn grow(node: u64, size: u64, done: impl FnOnce(bool)) {
     });
 }
 
-/// Has the kernel apply a fresh GETATTR reply for the inode, through a descriptor of `thread`. Returns whether it did.
+/// Makes the kernel apply a fresh GETATTR reply for the inode, through a descriptor of `thread`. Returns whether it did.
 pub fn reload(device: Number, inode: u64, thread: u32) -> bool {
     // The helper's own GETATTR requests lead here too.
     if Path::new(&format!("/proc/self/task/{thread}")).exists() {

@@ -1,22 +1,22 @@
-//! Changes of blocks as a journal has them.
+//! Encodes transactions in the journal's format.
 
 use std::sync::Arc;
 
 use gfs2_ondisk::log::{CONTENT, Descriptor, METADATA, REVOKES};
 use gfs2_ondisk::{Geometry, HEADER_BYTES, Kind, MAGIC};
 
-/// Blocks that change together.
+/// Blocks that change atomically.
 #[derive(Clone, Debug, Default)]
 pub struct Transaction {
-    /// Metadata, with the block that each is for.
+    /// Metadata blocks, each with its target address.
     pub metadata: Vec<(u64, Arc<[u8]>)>,
-    /// Content that goes through the journal.
+    /// Journaled data blocks, each with its target address.
     pub content: Vec<(u64, Arc<[u8]>)>,
-    /// Blocks of which no older copy may come back.
+    /// Blocks whose older copies must not be replayed.
     pub revokes: Vec<u64>,
 }
 
-/// Blocks of a journal that so much takes, its header among them.
+/// The number of journal blocks that a transaction of this size needs, including its header.
 pub fn needed(geometry: Geometry, metadata: usize, content: usize, revokes: usize) -> usize {
     let described = |count: usize, kind| count + count.div_ceil(Descriptor::entries_max(kind, geometry));
     let more = revokes.saturating_sub(Descriptor::entries_max(REVOKES, geometry));
@@ -28,7 +28,7 @@ pub fn needed(geometry: Geometry, metadata: usize, content: usize, revokes: usiz
 }
 
 impl Transaction {
-    /// What goes into the journal in front of the header, in order.
+    /// The journal blocks that precede the transaction's header, in order.
     pub fn encode(&self, geometry: Geometry) -> Vec<Arc<[u8]>> {
         let mut out = Vec::new();
         for (kind, copies) in [(CONTENT, &self.content), (METADATA, &self.metadata)] {
@@ -80,7 +80,7 @@ fn describe(geometry: Geometry, kind: u32, copies: &[(u64, Arc<[u8]>)], out: &mu
         if kind == CONTENT {
             entries.push(is_escaped.into());
         }
-        // Content that looks like metadata would be taken for a header of the journal.
+        // Escape data that starts with the magic number, which could be mistaken for a log header.
         out.push(if is_escaped { [&[0; 4], &bytes[4..]].concat().into() } else { Arc::clone(bytes) });
     }
     list(&mut block[Descriptor::BYTES..], &entries);

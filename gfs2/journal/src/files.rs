@@ -1,49 +1,49 @@
-//! Whole files and directories, straight from a disk: for the few that are needed before there is more.
+//! Reads whole files and directories directly from a disk, for the few system files that are needed before mounting.
 
 use block::IoError;
 use gfs2_ondisk::{Dinode, Disk, Fault, Flags, Geometry, HEADER_BYTES, Inum, Kind, Leaf, dirents};
 
-/// Bytes of a file that is read whole, at most: as much as a journal can have.
+/// The maximum size of a file that is read whole. It equals the maximum size of a journal.
 pub const SYSTEM_BYTES_MAX: u64 = 1 << 30;
 
-/// Why a file system cannot be read.
+/// The reason why a file system cannot be read.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Trouble {
-    /// The disk.
+    /// An I/O error.
     #[error("{0}")]
     Io(#[from] IoError),
-    /// What is on it.
+    /// An on-disk structure is corrupt.
     #[error("{0}")]
     Damaged(#[from] Fault),
-    /// A name is missing in a directory of the file system's own.
+    /// A system directory lacks a required entry.
     #[error(
         "no {name} in the directory at block {directory}: the file system is damaged; fsck.gfs2 makes it anew"
     )]
     Missing {
-        /// The name.
+        /// The missing name.
         name: String,
-        /// Where it has to be.
+        /// The block of the directory that should contain it.
         directory: u64,
     },
 }
 
 /// Reads blocks and files.
 pub struct Files<'a> {
-    /// Where they are.
+    /// The disk to read.
     pub disk: &'a mut dyn Disk,
-    /// Sizes of the file system.
+    /// The block size and the sizes derived from it.
     pub geometry: Geometry,
 }
 
 impl Files<'_> {
-    /// One block.
+    /// Reads one block.
     pub fn block(&mut self, at: u64) -> Result<Vec<u8>, IoError> {
         let mut bytes = vec![0; self.geometry.block_bytes];
         self.disk.read(at.saturating_mul(self.geometry.bytes()), &mut bytes)?;
         Ok(bytes)
     }
 
-    /// An inode, with its block.
+    /// Reads an inode, and returns it with its block.
     pub fn dinode_of_any_size(&mut self, at: u64) -> Result<(Dinode, Vec<u8>), Trouble> {
         let block = self.block(at)?;
         let dinode = Dinode::read(&block);
@@ -51,7 +51,7 @@ impl Files<'_> {
         Ok((dinode, block))
     }
 
-    /// An inode that can be read whole, with its block.
+    /// Reads an inode that is small enough to be read whole, and returns it with its block.
     pub fn dinode(&mut self, at: u64) -> Result<(Dinode, Vec<u8>), Trouble> {
         let (dinode, block) = self.dinode_of_any_size(at)?;
         let is_short = dinode.size <= SYSTEM_BYTES_MAX;
@@ -62,12 +62,12 @@ impl Files<'_> {
         Ok((dinode, block))
     }
 
-    /// The blocks of a file's content, 0 for a hole, where each has `each` bytes of it.
+    /// The addresses of a file's data blocks, with 0 for a hole. Each block holds `each` bytes of data.
     pub fn blocks(&mut self, dinode: &Dinode, block: &[u8], each: u64) -> Result<Vec<u64>, Trouble> {
         let wanted = dinode.size.div_ceil(each) as usize;
         let mut level: Vec<u64> = pointers(&block[Dinode::BYTES..]).collect();
         for height in (1..dinode.height).rev() {
-            // What one pointer of this level reaches.
+            // The number of data blocks that one pointer at this level covers.
             let reach = (1..=height).fold(1u64, |all, _| all.saturating_mul(self.geometry.pointers() as u64));
             level.truncate(wanted.div_ceil(reach.min(usize::MAX as u64) as usize));
             let mut below = Vec::new();
@@ -86,12 +86,12 @@ impl Files<'_> {
         Ok(level)
     }
 
-    /// All that a file contains. Blocks of a directory's table have a header, others do not.
+    /// Reads a whole file. Strips the block headers of a directory's hash table.
     pub fn content(&mut self, at: u64) -> Result<Vec<u8>, Trouble> {
         let (dinode, block) = self.dinode(at)?;
         let size = dinode.size as usize;
         if dinode.is_stuffed() {
-            // A file that is being cut may say more than a dinode has room for.
+            // The size of a file that is being truncated may exceed what fits in a dinode.
             return Ok(block[Dinode::BYTES..].iter().copied().take(size).collect());
         }
         let header = if dinode.is_directory() { HEADER_BYTES } else { 0 };
@@ -107,7 +107,7 @@ impl Files<'_> {
         Ok(content)
     }
 
-    /// What a directory names, itself and its parent among it.
+    /// The entries of a directory, including "." and "..".
     pub fn names(&mut self, at: u64) -> Result<Vec<(Vec<u8>, Inum)>, Trouble> {
         let (dinode, block) = self.dinode(at)?;
         let mut names = Vec::new();
@@ -118,7 +118,7 @@ impl Files<'_> {
         let table = self.content(at)?;
         let mut leaves: Vec<u64> = pointers(&table).collect();
         leaves.dedup();
-        // Chains are short: there is a table of its full size before there is one.
+        // Bound the walk. Chains are short, because they start only after the table has reached its full size.
         let mut left = leaves.len() * 2 + 1024;
         for mut leaf in leaves {
             while leaf != 0 && left > 0 {

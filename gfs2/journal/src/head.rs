@@ -1,4 +1,4 @@
-//! A journal's blocks, and its newest header.
+//! Locates a journal's blocks and its newest header.
 
 use std::collections::BinaryHeap;
 
@@ -7,20 +7,20 @@ use gfs2_ondisk::{Disk, Fault, Geometry, Kind};
 
 use crate::files::{Files, Trouble};
 
-/// Bytes that are read at a time, where they lie together.
+/// The maximum number of contiguous bytes per disk request.
 pub(crate) const PIECE_BYTES: usize = 1 << 20;
 
-/// Where a journal is.
+/// The location of a journal on the disk.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Journal {
-    /// The block of its inode.
+    /// The block of the journal's inode.
     pub addr: u64,
-    /// Its blocks.
+    /// The addresses of the journal's blocks, in order.
     pub blocks: Vec<u64>,
 }
 
 impl Journal {
-    /// Finds the blocks of the journal whose inode is in block `addr`. It has no holes, and is 8 MiB large or more.
+    /// Maps the journal whose inode is in block `addr`. A journal must have no holes, and must be at least 8 MiB.
     pub fn open(disk: &mut dyn Disk, geometry: Geometry, addr: u64) -> Result<Journal, Trouble> {
         let mut files = Files { disk, geometry };
         let (dinode, block) = files.dinode(addr)?;
@@ -43,28 +43,28 @@ impl Journal {
         Ok(Journal { addr, blocks })
     }
 
-    /// How many blocks it has.
+    /// The number of blocks.
     pub fn len(&self) -> u32 {
         self.blocks.len() as u32
     }
 
-    /// Whether it has none, which no journal is.
+    /// Whether the journal has no blocks, which is never true of a valid journal.
     pub fn is_empty(&self) -> bool {
         self.blocks.is_empty()
     }
 
-    /// The block behind that one.
+    /// The position after `blkno`, wrapping around at the end.
     pub fn after(&self, blkno: u32) -> u32 {
         (blkno + 1) % self.len().max(1)
     }
 
-    /// One of its blocks.
+    /// Reads the block at position `blkno`.
     pub fn read(&self, disk: &mut dyn Disk, geometry: Geometry, blkno: u32) -> Result<Vec<u8>, Trouble> {
         let at = self.blocks.get(blkno as usize).copied().unwrap_or(u64::MAX);
         Ok(Files { disk, geometry }.block(at)?)
     }
 
-    /// Calls `each` with all of its blocks, by their numbers in it.
+    /// Calls `each` with the position and content of every block.
     pub fn scan(
         &self,
         disk: &mut dyn Disk,
@@ -87,13 +87,13 @@ impl Journal {
         Ok(())
     }
 
-    /// The newest header that is whole.
+    /// The newest valid log header.
     pub fn head(&self, disk: &mut dyn Disk, geometry: Geometry) -> Result<LogHeader, Trouble> {
         let mut claims = BinaryHeap::new();
         self.scan(disk, geometry, |blkno, block| {
             claims.extend(Kind::LogHeader.is(block).then(|| (LogHeader::read(block).sequence, blkno)));
         })?;
-        // Sums are what takes time, and the newest one is whole unless a crash tore it.
+        // Verify from the newest down, because checksums are slow and the newest header is valid unless a crash tore it.
         while let Some((_, blkno)) = claims.pop() {
             let block = self.read(disk, geometry, blkno)?;
             let header = LogHeader::read(&block);
@@ -106,9 +106,9 @@ impl Journal {
     }
 }
 
-/// Writes the header that follows `last`, at block `blkno` of the journal: `header` has what is to be different in it.
+/// Writes `header` at its `blkno`, with the next sequence number.
 ///
-/// All that was written before is on the medium before the header is, and the header before this returns.
+/// All earlier writes reach stable storage before the header does, and the header does before this function returns.
 pub(crate) fn write_header(
     disk: &mut dyn Disk,
     geometry: Geometry,
@@ -126,8 +126,7 @@ pub(crate) fn write_header(
     Ok(header)
 }
 
-/// Says behind `head` that there is nothing to replay, and `why`; returns the header that does. `now` is the time, in seconds and
-/// nanoseconds.
+/// Writes a clean header after `head`, with the reason flags `why`, and returns it. `now` is the time in seconds and nanoseconds.
 pub fn write_clean(
     disk: &mut dyn Disk,
     geometry: Geometry,

@@ -1,12 +1,13 @@
-//! What somebody who opens a file system does first: finds its own files, and brings in what a journal has of a life that was cut off.
+//! The first steps in opening a file system: finding its system files, and replaying the journals of crashed mounts.
 //!
 //! ```text
 //!   Disk ─▶ System::find: superblock, master directory, groups ─▶ Journal::open ─▶ Journal::head ─▶ replay ─▶ clean
 //!   changes of a node ─▶ Transaction::encode ─▶ its journal
 //! ```
 //!
-//! A journal is a ring of transactions, each of which ends with a header that says where a replay begins. The newest whole header counts.
-//! What lies between is copied to its place, but for copies that a later revoke takes back; doing it again changes nothing.
+//! A journal is a ring of transactions. Each ends with a header that records the tail, where a replay starts. The newest valid
+//! header is the head. A replay writes the blocks between tail and head in place, except for copies that a later revoke cancels.
+//! Replay is idempotent.
 
 mod encode;
 mod files;

@@ -1,4 +1,4 @@
-//! Brings what a journal has to its places.
+//! Replays a journal by writing its live blocks in place.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -10,23 +10,23 @@ use crate::files::{Files, Trouble};
 use crate::head::{Journal, PIECE_BYTES, write_clean, write_header};
 use crate::system::System;
 
-/// What a replay did, counted as the kernel does.
+/// Replay statistics, counted as the kernel does.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Replayed {
-    /// Copies that no revoke took back.
+    /// The number of logged blocks that were not revoked.
     pub blocks: u32,
-    /// Copies.
+    /// The number of logged blocks.
     pub found: u32,
-    /// Blocks with a revoke.
+    /// The number of blocks that have a revoke.
     pub revokes: u32,
 }
 
-/// What the live part of a journal says.
+/// The content of the journal between its tail and its head.
 #[derive(Default)]
 struct Live {
-    /// For each copy: its distance from the tail, the block that it is for, and whether its first word is left out.
+    /// For each logged block: its distance from the tail, its target address, and whether its first word is escaped.
     copies: Vec<(u32, u64, bool)>,
-    /// The distance of each block's last revoke.
+    /// The distance from the tail of each block's last revoke.
     revoked: HashMap<u64, u32>,
 }
 
@@ -127,10 +127,10 @@ fn descriptor_type(block: &[u8]) -> u64 {
     Kind::of(block).map_or(0, |kind| kind as u64)
 }
 
-/// Replays a journal that is not clean, and makes it clean. `now` is the time, in seconds and nanoseconds.
+/// Replays a dirty journal and marks it clean. `now` is the time in seconds and nanoseconds.
 ///
-/// Nobody else may use the journal meanwhile. What is written is on the medium when this returns; whoever read blocks before reads
-/// them again. Cut off anywhere, it can be done again.
+/// Nothing else may use the journal in the meantime. All writes are on stable storage when this returns, and blocks that were
+/// read earlier must be read again. An interrupted replay can be repeated.
 pub fn replay(
     disk: &mut dyn Disk,
     system: &System,
@@ -145,7 +145,8 @@ pub fn replay(
     Ok(Some(replayed))
 }
 
-/// The same, but that the node's changes of the totals stay in its own file: the file of all may be in use, or live in another journal.
+/// Like `replay`, but leaves the node's statfs changes in its own file, because the shared statfs file may be in use or live in
+/// another journal.
 pub fn bring_in(
     disk: &mut dyn Disk,
     system: &System,
@@ -157,7 +158,7 @@ pub fn bring_in(
     Ok(Some(replayed))
 }
 
-/// Writes what is live to its places; the newest header, unless that is a clean one.
+/// Writes the live blocks in place and returns the head. Returns `None` if the journal is clean.
 fn copy(
     disk: &mut dyn Disk,
     system: &System,
@@ -180,7 +181,7 @@ fn copy(
             last.insert(target, (distance, is_escaped));
         }
     }
-    // Blocks that follow each other in their places are written together.
+    // Coalesce writes to contiguous blocks.
     let (mut first, mut run) = (0, Vec::new());
     for (target, (distance, is_escaped)) in last {
         if !run.is_empty()
@@ -201,9 +202,9 @@ fn copy(
     Ok(Some((head, replayed)))
 }
 
-/// Gives the node's changes of the totals to all; the newest header has them. Returns the header that is the newest one then.
+/// Merges the node's statfs changes, which the head records, into the shared statfs file. Returns the new head.
 ///
-/// Adding is no copying: done twice, it would be wrong. So the sums go through the journal, as a transaction of their own.
+/// Unlike copying, adding is not idempotent. The sums therefore go through the journal as a separate transaction.
 fn fold_statfs(
     disk: &mut dyn Disk,
     system: &System,
@@ -227,7 +228,7 @@ fn fold_statfs(
         changed(system.statfs.addr, &|all| all.plus(local))?,
         changed(node.statfs_change.addr, &|_| StatfsChange::default())?,
     ];
-    // What was replayed is in its place: from here on, nothing of it is live, and its room in the journal is free.
+    // The replayed blocks are now in place, so move the tail past them and free their journal space.
     let blkno = journal.after(head.blkno);
     let flags = log::NORMAL | log::USERSPACE;
     let head = write_header(disk, geometry, journal, LogHeader { flags, tail: blkno, blkno, ..head })?;

@@ -1,4 +1,4 @@
-//! Where the file system keeps what it needs for itself.
+//! Locates the system files.
 
 use block::{IoError, IoErrorKind};
 use gfs2_ondisk::group::Index;
@@ -6,7 +6,7 @@ use gfs2_ondisk::{Disk, Fault, Geometry, Inum, SUPERBLOCK_AT, Superblock};
 
 use crate::files::{Files, Trouble};
 
-/// The files that one node has for itself.
+/// The files that belong to one node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Node {
     /// `inum_rangeN`.
@@ -17,33 +17,33 @@ pub struct Node {
     pub quota_change: Inum,
 }
 
-/// What the master directory names.
+/// The superblock, and the system files that the master directory lists.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct System {
     /// The superblock.
     pub superblock: Superblock,
-    /// Sizes that follow from it.
+    /// The block size and the sizes derived from it.
     pub geometry: Geometry,
-    /// Whole blocks of the device.
+    /// The size of the device in whole blocks.
     pub blocks: u64,
-    /// The journals, by their numbers.
+    /// The journals, indexed by ID.
     pub journals: Vec<Inum>,
-    /// What the node that uses each journal has.
+    /// The per-node files, indexed by journal ID.
     pub nodes: Vec<Node>,
     /// The next inode number (`inum`).
     pub inum: Inum,
-    /// Blocks of the file system (`statfs`).
+    /// The block and inode totals (`statfs`).
     pub statfs: Inum,
-    /// Its resource groups (`rindex`).
+    /// The resource group index (`rindex`).
     pub rindex: Inum,
-    /// What users have and may have (`quota`).
+    /// The usage and limits of users and groups (`quota`).
     pub quota: Inum,
-    /// What `rindex` says, by places.
+    /// The entries of `rindex`, sorted by address.
     pub groups: Vec<Index>,
 }
 
 impl System {
-    /// Reads the superblock. A lock protocol that says that a check was cut off is for the user to judge.
+    /// Reads and validates the superblock. The caller must check the lock protocol, which may show an interrupted fsck.
     pub fn superblock(disk: &mut dyn Disk) -> Result<(Superblock, Geometry, u64), Trouble> {
         let mut bytes = [0; 512];
         if disk.size_bytes() < SUPERBLOCK_AT + 512 {
@@ -67,14 +67,14 @@ impl System {
         Ok((superblock, superblock.geometry().ok_or(wrong)?, blocks))
     }
 
-    /// Reads all of that.
+    /// Reads the superblock and locates all system files.
     pub fn find(disk: &mut dyn Disk) -> Result<System, Trouble> {
         let (system, rest) = System::read(disk)?;
         rest.map(|()| system)
     }
 
-    /// What a replay needs. Groups, and the files of nodes, are left out where they cannot be read: what was being added to them may be half in
-    /// its place until then.
+    /// Reads what a replay needs. Omits the resource groups and per-node files if they are unreadable, because an addition to
+    /// them may be only partly written until the replay.
     pub fn find_for_replay(disk: &mut dyn Disk) -> Result<System, Trouble> {
         match System::read(disk)? {
             (_, Err(e @ Trouble::Io(_))) => Err(e),
@@ -119,7 +119,7 @@ impl System {
         Ok((system, rest))
     }
 
-    /// Reads the index of the groups: in order, and none over another.
+    /// Reads the resource group index, sorts it, and checks that no groups overlap.
     fn index(&self, files: &mut Files<'_>) -> Result<Vec<Index>, Trouble> {
         let content = files.content(self.rindex.addr)?;
         let mut groups: Vec<Index> = content.chunks_exact(Index::BYTES).map(Index::read).collect();

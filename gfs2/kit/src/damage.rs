@@ -1,4 +1,4 @@
-//! Damage of each sort, done to a [`Specimen`] at places that a seed chooses.
+//! Injects each kind of corruption into a [`Specimen`], at locations that a seed chooses.
 
 use base::Entropy;
 use base::random::SeededRandom;
@@ -12,24 +12,24 @@ use gfs2_ondisk::{
 
 use crate::specimen::{Owned, Specimen};
 
-/// A specimen with damage.
+/// A corrupted specimen.
 pub struct Damage {
-    /// Its sort.
+    /// The kind of corruption.
     pub name: &'static str,
-    /// What it was done to.
+    /// The original file system.
     pub specimen: &'static Specimen,
-    /// What came of it.
+    /// The corrupted disk.
     pub disk: Overlay<&'static Specimen>,
-    /// Inodes that may be different after a repair, or gone.
+    /// Inodes that a repair may change or remove.
     pub(crate) touched: Vec<u64>,
-    /// Inodes that may have another name then, with all below them.
+    /// Inodes that a repair may move to another path, with their descendants.
     pub(crate) renamed: Vec<u64>,
     random: SeededRandom,
 }
 
 type Sort = (&'static str, fn(&mut Damage));
 
-/// The first of them are those that stock fsck.gfs2 finds, misses, or dies of.
+/// The list starts with the cases that stock fsck.gfs2 finds, misses or crashes on.
 #[rustfmt::skip]
 const SORTS: &[Sort] = &[
     ("rg_free", |d| d.group(true, |g| g.free ^= 5)),
@@ -117,19 +117,19 @@ const SORTS: &[Sort] = &[
 ];
 
 impl Damage {
-    /// How many sorts there are; seeds take them in turn.
+    /// The number of kinds of corruption. Consecutive seeds cycle through them.
     pub const SORTS: u64 = SORTS.len() as u64;
 
-    /// That of a seed.
+    /// Creates the corruption that `seed` selects.
     pub fn new(seed: u64) -> Damage {
         let (sort, round) = (seed % Damage::SORTS, seed / Damage::SORTS);
         Damage::of(SORTS[sort as usize], (sort + round).is_multiple_of(2), seed)
     }
 
-    /// One of the sort of that name.
+    /// Creates a corruption of the named kind.
     ///
     /// # Panics
-    /// There is none.
+    /// If no kind has that name.
     pub fn by_name(name: &str, is_small: bool, seed: u64) -> Damage {
         Damage::of(*SORTS.iter().find(|sort| sort.0 == name).expect("a sort of damage"), is_small, seed)
     }
@@ -170,14 +170,14 @@ impl Damage {
         self.edit(at, |block| random.fill(block));
     }
 
-    /// Changes a bit of a field of the structure at byte `at`.
+    /// Flips one bit in a field of the structure at byte `at`.
     fn flip(&mut self, at: u64, field: Field) {
         let (byte, bytes) = (at + (field.at + field.bytes - 1) as u64, self.bytes());
         let bit = 1 << self.random.below(8);
         self.edit(byte / bytes, |block| block[(byte % bytes) as usize] ^= bit);
     }
 
-    /// The first byte behind an inode's fields.
+    /// The disk offset of the first byte after an inode's fields.
     fn inside(&self, inum: Inum) -> u64 {
         inum.addr * self.bytes() + Dinode::BYTES as u64
     }
@@ -188,7 +188,7 @@ impl Damage {
     }
 
     fn inode(&mut self, is_it: impl Fn(&Dinode) -> bool) -> u64 {
-        // The many small files would be all that is ever chosen.
+        // Skip most of the many small files, which would otherwise always be chosen.
         let lines = self.specimen.lines.iter().enumerate().filter(|(number, line)| {
             !line.path.contains("many/") && !line.path.contains("top-0/") || number % 30 == 0
         });
@@ -232,7 +232,7 @@ impl Damage {
         self.pick(&all)
     }
 
-    /// Blocks of two inodes.
+    /// Picks two blocks that belong to different inodes.
     fn two(&mut self, first: Option<Kind>, second: Option<Kind>) -> (Owned, Owned) {
         loop {
             let pair = (self.owned(first), self.owned(second));
@@ -314,7 +314,7 @@ impl Damage {
         (journal, head)
     }
 
-    /// Changes the head of the first journal, or the header so many blocks before its end.
+    /// Changes the head of the first journal, or the header that `before` selects, counting back from the journal's end.
     fn header(&mut self, before: Option<usize>, is_sealed: bool, change: impl FnOnce(&mut LogHeader)) {
         let (journal, head) = self.journal();
         let headers = journal.blocks.iter().rev().filter(|at| Kind::LogHeader.is(&self.specimen.block(**at)));
@@ -327,7 +327,7 @@ impl Damage {
         });
     }
 
-    /// Changes a name that is neither `.` nor `..`; gives what it named.
+    /// Changes a directory entry other than `.` and `..`. Returns the inode that it referred to.
     fn dirent(&mut self, change: impl FnOnce(&mut Dirent)) -> u64 {
         loop {
             let (at, start) = match self.random.below(2) {
@@ -349,7 +349,7 @@ impl Damage {
         }
     }
 
-    /// Has a name of a linear directory name another directory; with 0, takes it away.
+    /// Points an entry of a linear directory at directory `to`, or removes the entry if `to` is 0.
     fn rename(&mut self, directory: u64, name: &[u8], to: u64) {
         let inum = Dinode::read(&self.specimen.block(to)).inum;
         self.edit(directory, |block| {
@@ -362,7 +362,7 @@ impl Damage {
         });
     }
 
-    /// A directory whose only name is below itself.
+    /// Creates a cycle: a directory whose only entry is in one of its descendants.
     fn circle(&mut self) {
         let [deep, top, below, bottom] = ["", "/level-0", "/level-0/level-1", "/level-0/level-1/level-2"]
             .map(|path| self.named(&format!("all/deep{path}")));

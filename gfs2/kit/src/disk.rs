@@ -8,7 +8,7 @@ use std::path::Path;
 use block::{IoError, IoErrorKind};
 use gfs2_ondisk::Disk;
 
-/// See the module.
+/// A disk that is backed by a regular file.
 #[derive(Debug)]
 pub struct FileDisk {
     file: File,
@@ -16,14 +16,14 @@ pub struct FileDisk {
 }
 
 impl FileDisk {
-    /// Opens a file that is there; without `writable`, writes fail.
+    /// Opens an existing file. Writes fail unless `writable` is set.
     pub fn open(path: &Path, writable: bool) -> io::Result<Self> {
         let file = OpenOptions::new().read(true).write(writable).open(path)?;
         let size = file.metadata()?.len();
         Ok(FileDisk { file, size })
     }
 
-    /// Makes an empty file of so many bytes.
+    /// Creates a sparse file of `size` bytes.
     pub fn create(path: &Path, size: u64) -> io::Result<Self> {
         let file = File::options().read(true).write(true).create(true).truncate(true).open(path)?;
         file.set_len(size)?;

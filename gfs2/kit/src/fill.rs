@@ -1,4 +1,4 @@
-//! A tree with something of everything that a file system can have.
+//! Builds a directory tree that uses every feature of the file system.
 
 use gfs2_core::attributes::Expect;
 use gfs2_core::names::{New, Taken};
@@ -8,7 +8,7 @@ use gfs2_ondisk::{Disk, FORMAT_OLD, Flags};
 const DIRECTORY: u32 = 0o40_755;
 const FILE: u32 = 0o100_644;
 
-/// `len` bytes that say whose they are.
+/// `len` bytes of a pattern that identifies the file.
 fn pattern(name: &str, len: usize) -> Vec<u8> {
     let line = format!("{name} {len}\n");
     line.bytes().cycle().take(len).collect()
@@ -60,7 +60,7 @@ impl<D: Disk> Filler<'_, D> {
         self.mount.change(&[], |change| files::allocate(change, reserved, 0, 300_000, true))?;
         let journaled = self.make(cut, "journaled", &New { mode: FILE, ..New::default() })?;
         self.mount.change(&[], |change| files::set_flags(change, journaled, Flags::JDATA))?;
-        // It looks like metadata at the start of its second block.
+        // Start the second block with the magic number, so that it looks like metadata.
         let mut content = pattern("journaled", 300_000);
         content[bytes as usize..bytes as usize + 4].copy_from_slice(&gfs2_ondisk::MAGIC.to_be_bytes());
         self.mount.write(journaled, 0, &content)
@@ -120,7 +120,7 @@ impl<D: Disk> Filler<'_, D> {
     }
 }
 
-/// Makes the directory `name` in the root, and fills it; its largest directory has two thirds of `count` names.
+/// Creates the directory `name` in the root and fills it. The largest subdirectory gets two thirds of `count` entries.
 pub fn fill<D: Disk>(mount: &mut Mount<D>, name: &[u8], count: usize) -> Result<(), Failure> {
     let root = mount.file_system().system().superblock.root.addr;
     let mut filler = Filler { mount };

@@ -1,4 +1,4 @@
-//! For tests/fuzz: file systems that anybody could have written, mounted and used.
+//! A target for tests/fuzz that mounts and uses untrusted file system images.
 
 use std::sync::OnceLock;
 
@@ -13,12 +13,12 @@ use crate::fill;
 
 const SIZE: u64 = 24 << 20;
 const BLOCK: usize = 1024;
-/// Names that are looked at, and steps down.
+/// The maximum number of inodes to visit.
 const LOOKED_AT: usize = 60;
-/// Bytes of an input that change one place: a block, a place in it, and what goes there.
+/// The input bytes per patch: a block, an offset in it, and the new content.
 const PATCH: usize = 8;
 
-/// A file system that is right, and the blocks of its metadata. Nobody writes to it.
+/// A valid, read-only file system and the addresses of its metadata blocks.
 struct Sound {
     bytes: Vec<u8>,
     metadata: Vec<u64>,
@@ -48,7 +48,7 @@ fn options() -> Options {
     Options { quotas: Quotas::On, cached_bytes: 1 << 20, ..Options::default() }
 }
 
-/// Its journal has something to replay.
+/// Builds the file system, with a journal that needs replay.
 fn sound() -> Sound {
     let mut disk = (SIZE, SparseBytes::default());
     let made = Plan::new(SIZE, Wishes { block_bytes: BLOCK as u32, ..Wishes::default() });
@@ -62,7 +62,7 @@ fn sound() -> Sound {
     let mut metadata = Vec::new();
     let mut headers = 0;
     for (at, block) in (0..).zip(bytes.chunks_exact(BLOCK)) {
-        // Of the journal's thousands of headers a few are enough.
+        // A few of the journal's thousands of headers are enough.
         headers += u32::from(Kind::of(block) == Some(Kind::LogHeader));
         if Kind::of(block).is_some_and(|kind| kind != Kind::LogHeader || headers.is_multiple_of(500)) {
             metadata.push(at);
@@ -71,7 +71,7 @@ fn sound() -> Sound {
     Sound { bytes, metadata }
 }
 
-/// Reads and changes what is there. Whatever is damaged fails, and nothing else does.
+/// Reads and modifies the files. Operations on corrupt structures may fail, but nothing else may.
 fn exercise<D: Disk>(mount: &mut Mount<D>) -> Result<(), Failure> {
     let root = mount.file_system().system().superblock.root.addr;
     let mut todo = vec![root];
@@ -106,10 +106,10 @@ fn exercise<D: Disk>(mount: &mut Mount<D>) -> Result<(), Failure> {
     mount.sync()
 }
 
-/// Changes words of a file system that is right as `input` says; checks or repairs what that is, or mounts and uses it.
+/// Patches a valid file system as `input` specifies. Then checks it, repairs it, or mounts and uses it.
 ///
 /// # Panics
-/// Something was taken for granted that a disk may say otherwise.
+/// If the code under test trusts something that a disk can contradict.
 pub fn fuzz(input: &[u8]) {
     static SOUND: OnceLock<Sound> = OnceLock::new();
     let sound = SOUND.get_or_init(sound);
@@ -121,7 +121,7 @@ pub fn fuzz(input: &[u8]) {
         let at = block * BLOCK as u64 + u64::from(place) % (BLOCK as u64 - 4);
         disk.write(at, &patch[4..]).expect("memory can be written");
     }
-    // One of three, by the place of the first change: each takes its time.
+    // Each of the three is slow, so run only one, chosen by the block of the first patch.
     if input.first().is_some_and(|byte| byte & 3 == 1) {
         drop(gfs2_check::check(&mut disk));
     } else if input.first().is_some_and(|byte| byte & 3 == 3) {
@@ -137,7 +137,7 @@ mod tests {
     use base::Entropy;
     use base::random::SeededRandom;
 
-    /// Random damage; small numbers, since those are what most fields say.
+    /// Applies random corruption, biased toward small numbers because most fields hold those.
     #[test]
     fn nothing_is_taken_for_granted() {
         let inputs = std::env::var("INPUTS").ok().and_then(|inputs| inputs.parse().ok()).unwrap_or(60);

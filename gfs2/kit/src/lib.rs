@@ -1,4 +1,4 @@
-//! What tests of GFS2 share: files as disks, trees of files as text, one with something of everything, and damage.
+//! Shared support for GFS2 tests: file-backed disks, tree listings, a tree that uses every feature, and corruption.
 #![allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "tests have files")]
 
 mod damage;

@@ -1,4 +1,4 @@
-//! gfs2/repair against damage, power cuts and chance. `SEEDS=1000` tries more, `SEED=7` one.
+//! Tests gfs2/repair against corruption, power failures and random changes. `SEEDS=1000` runs more seeds, and `SEED=7` runs one.
 
 use anyhow::{Context, Result, ensure};
 use base::Entropy;
@@ -54,7 +54,7 @@ fn each_damage_is_found_and_repaired() {
 fn a_repair_takes_no_block_that_only_the_bitmap_calls_free() {
     for seed in 0..2 {
         let mut damage = Damage::by_name("a broken table, and another's leaf as free", seed == 0, seed);
-        // So that each leaf is the first free block for somebody.
+        // Clear the bitmaps, so that the leaves look like free blocks to the allocator.
         for index in &damage.specimen.system.groups {
             let bytes = damage.specimen.system.geometry.bytes();
             damage.disk.write(index.addr * bytes + 128, &vec![0; bytes as usize - 128]).unwrap();
@@ -147,7 +147,7 @@ fn what_a_journal_has_is_replayed_first() {
     assert_eq!(crate::tree(&mut mount).unwrap(), before);
 }
 
-/// Notes each write, and how many flushes there were before it.
+/// Records each write with the number of flushes before it.
 struct Recorder<D> {
     disk: Overlay<D>,
     writes: Vec<(u64, Vec<u8>, usize)>,
@@ -182,7 +182,7 @@ impl<D: Disk> Disk for Recorder<D> {
     }
 }
 
-/// Of what was not flushed, the last write is there, and any of the others.
+/// Of the unflushed writes, the last one survives, along with a random subset of the others.
 #[test]
 fn a_power_cut_at_each_write() {
     let sorts = [
@@ -218,7 +218,7 @@ fn a_power_cut_at_each_write() {
     }
 }
 
-/// Words of any metadata, several at a time: one run makes it right, whatever is lost.
+/// Corrupts several random words of metadata. One repair run must make the file system consistent, even if data is lost.
 #[test]
 fn one_run_is_enough_for_any_damage() {
     let failed = |seed: u64| {

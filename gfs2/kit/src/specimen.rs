@@ -1,4 +1,4 @@
-//! File systems that are right, with all that is known of them: what damage is done to, and what a repair is held against.
+//! Valid file systems with known content. Tests corrupt them, and compare the repaired result with the original.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -16,18 +16,18 @@ use crate::{Damage, FileDisk, Line, fill, tree};
 
 const SIZE: u64 = 200 << 20;
 
-/// A block of a user's inode.
+/// A block that belongs to a user's inode.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Owned {
     pub at: u64,
-    /// None for content.
+    /// `None` for a data block.
     pub kind: Option<Kind>,
     pub inode: u64,
-    /// The byte of the disk that points to it.
+    /// The disk offset of the pointer to the block.
     pub pointer: u64,
 }
 
-/// See the module. Nobody writes to it.
+/// A valid, read-only file system, with a listing of its files and their blocks.
 pub struct Specimen {
     bytes: SparseBytes,
     pub(crate) system: System,
@@ -57,7 +57,7 @@ impl Disk for &Specimen {
     }
 }
 
-/// Says yes to everything.
+/// Accepts every repair.
 struct Willing(Vec<Finding>);
 
 impl Judge for Willing {
@@ -73,7 +73,7 @@ impl Judge for Willing {
     fn progress(&mut self, _: Pass, _: u64, _: u64) {}
 }
 
-/// `fsck.gfs2 -y`, or `-n`: how it ended, and what it found.
+/// Runs the equivalent of `fsck.gfs2 -y`, or `-n` if `is_dry` is set. Returns the outcome and the findings.
 pub fn mend(disk: &mut dyn Disk, is_dry: bool) -> Result<(Outcome, Vec<Finding>), Failure> {
     let mut judge = Willing(Vec::new());
     let options = gfs2_repair::Options { is_dry, now: (99, 0), uuid: [9; 16] };
@@ -85,7 +85,7 @@ fn lines(disk: impl Disk) -> Result<Vec<Line>> {
     Ok(tree(&mut mount)?)
 }
 
-/// What has to stay of an inode. How a directory keeps its names is its own affair.
+/// The attributes of an inode that a repair must preserve. The internal layout of a directory may change.
 fn essence(line: &Line) -> String {
     let mut line = line.clone();
     line.path.clear();
@@ -96,10 +96,10 @@ fn essence(line: &Line) -> String {
 }
 
 impl Specimen {
-    /// One of two: with blocks of 1 KiB and one journal, or of 4 KiB and two.
+    /// One of two specimens: 1 KiB blocks and one journal, or 4 KiB blocks and two journals.
     ///
     /// # Panics
-    /// It cannot be made.
+    /// If the specimen cannot be built.
     pub fn get(is_small: bool) -> &'static Specimen {
         static BOTH: [OnceLock<Specimen>; 2] = [OnceLock::new(), OnceLock::new()];
         BOTH[usize::from(is_small)].get_or_init(|| Specimen::make(is_small).expect("a specimen can be made"))
@@ -114,7 +114,7 @@ impl Specimen {
         let (mut mount, _) =
             Mount::open(disk, Options { quotas: Quotas::Account, ..Options::default() }, Time(9, 9))?;
         fill(&mut mount, b"all", names)?;
-        // All content is read after each repair.
+        // Shrink the large files, because all data is read after each repair.
         for line in tree(&mut mount)?.iter().filter(|line| (200_000..=3_000_000).contains(&line.inode.size)) {
             let at = line.inode.inum.addr;
             mount
@@ -123,7 +123,7 @@ impl Specimen {
         }
         let root = mount.file_system().system().superblock.root.addr;
         let new = |mode| gfs2_core::names::New { mode, ..Default::default() };
-        // Directories of the root go to other groups.
+        // Subdirectories of the root are placed in other resource groups.
         for top in 0..4 {
             let name = format!("top-{top}").into_bytes();
             let at = mount
@@ -153,7 +153,7 @@ impl Specimen {
         block
     }
 
-    /// The pointers of a block from byte `start` on, each with its byte of the disk.
+    /// The non-zero pointers of a block from byte `start` on, each with its disk offset.
     pub(crate) fn pointers(&self, at: u64, start: usize) -> Vec<(u64, u64)> {
         let block = self.block(at);
         let all = block[start..].as_chunks::<8>().0.iter().map(|to| u64::from_be_bytes(*to));
@@ -203,7 +203,7 @@ impl Specimen {
         }
     }
 
-    /// Writes `disk`, which is as large as a specimen, to a file with holes.
+    /// Writes `disk`, which must be the size of a specimen, to a sparse file.
     pub fn export(disk: &mut dyn Disk, path: &Path) -> Result<()> {
         let mut file = FileDisk::create(path, SIZE)?;
         let (mut piece, zeroes) = (vec![0; 64 << 10], vec![0; 64 << 10]);
@@ -216,7 +216,8 @@ impl Specimen {
         Ok(())
     }
 
-    /// Whether `disk`, which was this with `damage` and was repaired, is right and has all that the damage did not touch.
+    /// Checks that `disk`, this specimen after `damage` and a repair, is consistent and still has everything that the corruption
+    /// did not touch.
     pub fn judge(&self, disk: &mut dyn Disk, damage: &Damage) -> Result<()> {
         let (again, findings) = mend(disk, true)?;
         ensure!(again.left == 0, "a second pass finds {findings:#?}");
@@ -232,7 +233,7 @@ impl Specimen {
             let found =
                 if may_move { by_inode.get(&line.inode.inum.addr) } else { by_path.get(line.path.as_str()) };
             let mut found = (*found.with_context(|| format!("{} is gone", line.path))?).clone();
-            // A file's other name may have been in what is lost.
+            // Another link to the file may have been in the lost part.
             if !damage.renamed.is_empty() && found.inode.links < line.inode.links {
                 found.inode.links = line.inode.links;
             }

@@ -1,4 +1,4 @@
-//! A tree of files as text: one line for each name, the same for the same tree.
+//! Lists a directory tree as deterministic text, with one line per path.
 
 use std::fmt::{self, Write};
 
@@ -6,22 +6,22 @@ use gfs2_core::{Failure, Mount, attributes, directory, files};
 use gfs2_ondisk::{Dinode, Disk, Type};
 use md5::{Digest, Md5};
 
-/// Files up to this size have a digest of all their bytes; of larger ones only what is not zero counts.
+/// The digest of a file up to this size covers all bytes. For larger files, it covers only non-zero data.
 const SMALL: u64 = 64 << 20;
 const PIECE: u64 = 4096;
-/// Values up to this size are in the line.
+/// Attribute values up to this size are printed in full.
 const SHOWN: usize = 64;
 
-/// What is known of a name.
+/// The listing of one path.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Line {
-    /// From the root, which is `.`; odd bytes as `%XX`.
+    /// The path from the root, which is `.`. Special bytes are escaped as `%XX`.
     pub path: String,
-    /// Its inode.
+    /// The inode.
     pub inode: Dinode,
-    /// Its blocks of 512 bytes.
+    /// The number of 512-byte blocks.
     pub blocks: u64,
-    /// The MD5 of a file's content; above 64 MiB, of what is not zero.
+    /// The MD5 digest of a file's data. Above 64 MiB, it covers only non-zero data.
     pub digest: String,
     more: String,
 }
@@ -114,7 +114,7 @@ fn line<D: Disk>(mount: &mut Mount<D>, at: u64, path: &[u8]) -> Result<Line, Fai
     Ok(Line { path: escaped(path), inode, blocks, digest: sum, more })
 }
 
-/// All names of a file system, from the root on.
+/// Lists all paths of a file system.
 pub fn tree<D: Disk>(mount: &mut Mount<D>) -> Result<Vec<Line>, Failure> {
     let root = mount.file_system().system().superblock.root.addr;
     let mut lines = vec![line(mount, root, b".")?];

@@ -1,18 +1,18 @@
-//! Directories that are written at once: linear where the names fit beside the dinode, else hashed.
+//! Builds complete directories: linear if the entries fit in the dinode, and hashed otherwise.
 
 use gfs2_ondisk::{Dinode, Geometry, Inum, Kind, Leaf, Type, dirents};
 
-/// What a directory names.
+/// The entries of a directory.
 pub type Names = Vec<(String, Inum, Type)>;
 
-/// A hashed directory: its table, as numbers of its leaves, and these.
+/// A hashed directory. Its table holds indexes into `leaves`.
 pub struct Hashed {
     pub depth: u16,
     pub table: Vec<usize>,
     pub leaves: Vec<Vec<u8>>,
 }
 
-/// Writes the names behind the dinode in `block`, if they fit.
+/// Writes the entries after the dinode in `block`. Returns false if they do not fit.
 pub fn linear(block: &mut [u8], names: &Names) -> bool {
     dirents::clear(block, Dinode::BYTES);
     names
@@ -20,7 +20,7 @@ pub fn linear(block: &mut [u8], names: &Names) -> bool {
         .all(|(name, inum, kind)| dirents::insert(block, Dinode::BYTES, *inum, *kind, name.as_bytes()))
 }
 
-/// Spreads the names over leaves.
+/// Distributes the entries over leaves.
 pub fn hashed(geometry: Geometry, directory: Inum, names: &Names) -> Hashed {
     let depth = geometry.table_pointers().trailing_zeros() as u16;
     let mut leaves: Vec<(u16, Vec<u8>)> = Vec::new();

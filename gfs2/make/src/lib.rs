@@ -1,11 +1,11 @@
-//! Makes GFS2 file systems that a stock kernel mounts.
+//! Creates GFS2 file systems that a stock kernel can mount.
 //!
 //! ```text
 //!   │ superblock │ group with journal 0 │ group with journal 1 │ ... │ group: the file system's files, root │ group │ ...
 //! ```
 //!
-//! [`Plan::new`] decides where everything is, without a look at the disk; [`Plan::write`] writes it. The superblock goes last: what was cut
-//! off in between is no file system.
+//! [`Plan::new`] computes the layout without reading the disk, and [`Plan::write`] writes it. The superblock is written last, so
+//! an interrupted run leaves no file system.
 
 mod directory;
 mod options;

@@ -1,30 +1,30 @@
-//! What one may wish for.
+//! The options for a new file system, and their validation.
 
 use gfs2_ondisk::{FORMAT_OLD, FORMAT_XATTR, Geometry, LOCK_PROTOCOLS};
 
-/// Journals, and so nodes, at most.
+/// The maximum number of journals, and therefore of nodes.
 pub const JOURNALS_MAX: u32 = 256;
 const CLUSTER_BYTES_MAX: usize = 32;
 const NAME_BYTES_MAX: usize = 30;
 const STRIPE_BYTES_MAX: u64 = 1 << 30;
 const MIB: u64 = 1 << 20;
 
-/// What a file system is to be.
+/// The parameters of a new file system.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Options {
-    /// Bytes of a block.
+    /// The block size in bytes.
     pub block_bytes: u32,
-    /// Blocks of the file system; none: as many as the device has.
+    /// The size in blocks, or `None` to use the whole device.
     pub blocks: Option<u64>,
-    /// Nodes that can mount it at the same time.
+    /// The number of journals, which limits how many nodes can mount it concurrently.
     pub journals: u32,
-    /// MiB of each journal; none: by the size of the file system.
+    /// The size of each journal in MiB, or `None` to derive it from the file system's size.
     pub journal_mib: Option<u64>,
-    /// MiB of a resource group; none: 256, or more for very large file systems.
+    /// The size of a resource group in MiB. `None` means 256, or more for very large file systems.
     pub group_mib: Option<u64>,
-    /// Blocks of the unit and of the width of the stripes below: groups begin with a unit, each on the next disk.
+    /// The device's stripe unit and stripe width in blocks. Each group starts on a stripe unit, on the next disk in turn.
     pub stripe: Option<(u64, u64)>,
-    /// MiB in which a node notes changes of quotas.
+    /// The size of each node's `quota_change` file in MiB.
     pub quota_change_mib: u64,
     /// `lock_dlm` or `lock_nolock`.
     pub lock_protocol: String,
@@ -32,11 +32,12 @@ pub struct Options {
     pub lock_table: String,
     /// [`FORMAT_OLD`] or [`FORMAT_XATTR`].
     pub format: u32,
-    /// What names it.
+    /// The file system's UUID.
     pub uuid: [u8; 16],
-    /// Seconds since 1970.
+    /// The creation time in seconds since 1970.
     pub now: i64,
-    /// Number of the first transaction in the journals: anything, so that an older journal at the same place is not taken for it.
+    /// The first sequence number in the journals. It should be arbitrary, so that an older journal at the same location is not
+    /// mistaken for the new one.
     pub sequence: u64,
 }
 
@@ -60,41 +61,41 @@ impl Default for Options {
     }
 }
 
-/// Why there can be no such file system.
+/// The reason why a file system cannot be created with these options.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Refused {
     /// A number is out of its range.
     #[error("{what} cannot be {found}; it can be {right}")]
     Range {
-        /// What it is for.
+        /// The parameter.
         what: &'static str,
-        /// The number.
+        /// The given value.
         found: u64,
-        /// What is possible.
+        /// The allowed values.
         right: String,
     },
-    /// Nodes cannot agree that way.
+    /// The lock protocol is unknown.
     #[error("no lock protocol {0:?}; there are lock_dlm, for a cluster, and lock_nolock, for one node")]
     Protocol(String),
-    /// The lock table names no file system of a cluster.
+    /// The lock table is not a valid `CLUSTER:NAME`.
     #[error(
         "{0:?} is no lock table; it has to be CLUSTER:NAME, of letters, digits, - and _: up to 32 for the cluster, up to 30 for the name"
     )]
     Table(String),
-    /// There is no room.
+    /// The device is too small.
     #[error(
         "the device has {found} blocks of {block_bytes} bytes; with {journals} journals of {journal_mib} MiB, at least {needed} are needed"
     )]
     Small {
-        /// What there is.
+        /// The number of available blocks.
         found: u64,
-        /// Their size.
+        /// The block size in bytes.
         block_bytes: u32,
-        /// How many journals.
+        /// The number of journals.
         journals: u32,
-        /// Their size.
+        /// The size of each journal in MiB.
         journal_mib: u64,
-        /// What would do.
+        /// The number of blocks needed.
         needed: u64,
     },
 }
@@ -105,7 +106,7 @@ fn within(what: &'static str, found: u64, least: u64, most: u64) -> Result<(), R
 }
 
 impl Options {
-    /// Refuses what cannot be; returns the sizes that follow.
+    /// Validates the options, and returns the resulting geometry.
     pub(crate) fn check(&self) -> Result<Geometry, Refused> {
         let geometry = Geometry::new(self.block_bytes).ok_or_else(|| Refused::Range {
             what: "the size of a block",
@@ -135,7 +136,7 @@ impl Options {
         if is_table || needs_none { Ok(geometry) } else { Err(Refused::Table(self.lock_table.clone())) }
     }
 
-    /// MiB of each journal where nobody says: the more, the larger the file system is for each node.
+    /// The default journal size in MiB. It grows with the file system's size per node.
     pub(crate) fn journal_mib_for(&self, blocks: u64) -> u64 {
         let chosen = match blocks / u64::from(self.journals) {
             0..0x2_0000 => 2048,

@@ -1,4 +1,4 @@
-//! Decides where everything is.
+//! Computes the layout of a new file system.
 
 use gfs2_ondisk::group::{Index, State};
 use gfs2_ondisk::{
@@ -13,39 +13,40 @@ use crate::tree::Tree;
 const MIB: u64 = 1 << 20;
 const GROUP_MIB: u64 = 256;
 const GROUP_MIB_MAX: u64 = 2048;
-/// Groups from which on they become larger.
+/// Above this number of groups, the default group size is increased.
 const GROUPS_MANY: u64 = 10_000;
 
-/// Blocks that are written.
+/// A run of blocks to write.
 #[derive(Clone, Debug)]
 pub(crate) enum Piece {
-    /// This one.
+    /// One block with this content.
     Block(u64, Vec<u8>),
-    /// So many that have nothing but a header.
+    /// A first block and a count of blocks that contain only a header.
     Headers(u64, u64, Kind),
-    /// The content of a journal: so many blocks, of the inode in that block, for the node with these files.
+    /// The blocks of a journal, with the addresses of its inode and of its node's statfs and quota files.
     Journal { first: u64, blocks: u64, inode: u64, statfs: u64, quota: u64 },
 }
 
-/// A group, and what is in it: runs of blocks, each with the state of its first one; the others are in use.
+/// A resource group and its allocated runs. Each run has the bitmap state of its first block, and the other blocks are marked as
+/// used.
 #[derive(Clone, Debug)]
 pub(crate) struct Planned {
     pub index: Index,
     pub runs: Vec<(u64, u64, State)>,
 }
 
-/// A file system that can be written.
+/// The layout of a new file system, ready to be written.
 #[derive(Clone, Debug)]
 pub struct Plan {
-    /// What it was planned by.
+    /// The options that the plan is based on.
     pub options: Options,
-    /// Its superblock.
+    /// The superblock.
     pub superblock: Superblock,
-    /// Sizes that follow from it.
+    /// The block size and the sizes derived from it.
     pub geometry: Geometry,
-    /// Blocks up to the end of the last group.
+    /// The number of blocks up to the end of the last group.
     pub blocks: u64,
-    /// MiB of each journal.
+    /// The size of each journal in MiB.
     pub journal_mib: u64,
     pub(crate) groups: Vec<Planned>,
     pub(crate) pieces: Vec<Piece>,
@@ -54,7 +55,7 @@ pub struct Plan {
     formal: u64,
 }
 
-/// What a new inode has beside its content.
+/// The attributes of a new inode.
 struct Inode {
     mode: u32,
     links: u32,
@@ -66,7 +67,7 @@ const SYSTEM_FILE: Inode =
     Inode { mode: 0o100_600, links: 1, flags: Flags::SYSTEM | Flags::JDATA, payload: 0 };
 
 impl Plan {
-    /// Plans a file system for a device of so many bytes.
+    /// Plans a file system for a device of `device_bytes` bytes.
     pub fn new(device_bytes: u64, options: Options) -> Result<Plan, Refused> {
         let geometry = options.check()?;
         let there = device_bytes / geometry.bytes();
@@ -121,7 +122,7 @@ impl Plan {
             (SUPERBLOCK_AT / geometry.bytes() + 1).next_multiple_of(stripe.map_or(1, |(unit, _)| unit));
         let journal = Tree::new(geometry, 0, self.journal_blocks()).blocks().next_multiple_of(4) as u32;
         for _ in 0..self.options.journals {
-            // As small as it can be with the journal in it.
+            // Make the group just large enough for the journal.
             let others = geometry.bitmap_blocks(false);
             let length = 1 + journal.saturating_sub(geometry.bitmap_blocks(true)).div_ceil(others);
             let size = aligned((journal + length).into());
@@ -140,7 +141,7 @@ impl Plan {
         }
         let wished = mib * MIB / geometry.bytes();
         let count = rest.div_ceil(wished).max(1);
-        // The stock mkfs.gfs2 leaves a block over where its groups are smaller than wished.
+        // The stock mkfs.gfs2 leaves one block unused if its groups are smaller than requested.
         let shared = if rest.is_multiple_of(wished) { rest } else { rest - 1 };
         for number in 0..count {
             let size = shared / count + u64::from(number < shared % count);
@@ -157,7 +158,7 @@ impl Plan {
         Ok(())
     }
 
-    /// Takes a run of blocks that begins with an inode.
+    /// Allocates a run of blocks whose first block gets `state`.
     fn take(&mut self, blocks: u64, state: State) -> Result<u64, Refused> {
         while let Some(Planned { index, runs }) = self.groups.get_mut(self.group) {
             let next = runs.last().map_or(index.data0, |(first, count, _)| first + count);
@@ -202,7 +203,7 @@ impl Plan {
         self.pieces.push(Piece::Block(dinode.inum.addr, block));
     }
 
-    /// A file whose blocks come later: where its content is.
+    /// Allocates a file and its pointer tree. The caller adds the data blocks, which the returned tree locates.
     fn tree(&mut self, inode: &Inode, size: u64, content: u64) -> Result<(Inum, Tree), Refused> {
         let blocks = Tree::new(self.geometry, 0, content).blocks();
         let addr = self.take(blocks, State::Dinode)?;
@@ -241,7 +242,7 @@ impl Plan {
         Ok(inum)
     }
 
-    /// Writes a directory whose inode has its place already. A hashed one takes more blocks.
+    /// Plans a directory whose inode is already allocated. A hashed directory allocates more blocks.
     fn directory(
         &mut self,
         inum: Inum,
@@ -282,7 +283,7 @@ impl Plan {
         self.pieces.extend((first..).zip(hashed.leaves).map(|(at, leaf)| Piece::Block(at, leaf)));
         let mut content = table.clone();
         if dinode.size > self.geometry.stuffed_bytes() {
-            // Blocks of a table have headers.
+            // The blocks of a hash table have headers.
             let parts = table.chunks(self.geometry.headed_bytes() as usize);
             let at = self.take(parts.len() as u64, State::Used)?;
             (dinode.height, dinode.blocks) = (1, dinode.blocks + parts.len() as u64);
@@ -300,7 +301,7 @@ impl Plan {
         Ok(())
     }
 
-    /// All that is in a new file system, in the order in which inode numbers are given out.
+    /// Plans all files of a new file system, in the order of their inode numbers.
     fn fill(&mut self) -> Result<(), Refused> {
         let journals = self.options.journals as usize;
         let is_journal = Inode { flags: Flags::SYSTEM, ..SYSTEM_FILE };
@@ -337,13 +338,13 @@ impl Plan {
             trees.iter().enumerate().map(|(jid, (inum, _))| (format!("journal{jid}"), *inum, Type::File));
         self.directory(jindex, master, 0o700, Flags::SYSTEM, journals.collect())?;
         self.directory(per_node, master, 0o700, Flags::SYSTEM, nodes)?;
-        // These two say how much there is of everything else: their content follows at the end.
+        // These two files count everything else, so their content is added last.
         let (inum, statfs) = (place(self)?, place(self)?);
         let index = self.index();
         let rindex = self.file(&Inode { payload: 1100, ..SYSTEM_FILE }, &index)?;
         let mut quota = [0; 2 * Quota::BYTES];
         for record in quota.chunks_exact_mut(Quota::BYTES) {
-            // The root directory, which is root's.
+            // One block, for the root directory, which root owns.
             Quota { value: 1, ..Quota::default() }.write(record);
         }
         let quota = self.file(&Inode { payload: 1500, ..SYSTEM_FILE }, &quota)?;

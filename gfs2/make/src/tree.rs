@@ -1,17 +1,17 @@
-//! Trees of pointers for content without holes, all of it in one run of blocks.
+//! Pointer trees for files without holes that occupy one run of blocks.
 
 use gfs2_ondisk::{Dinode, Geometry, HEADER_BYTES, Kind};
 
-/// A run of blocks: the dinode, its levels of pointers from the top, the content.
+/// A run of blocks: the dinode, the levels of indirect blocks from the top, and the data.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Tree {
     pub first: u64,
-    /// Blocks of each level; the last one is the content.
+    /// The number of blocks at each level. The last level is the data.
     levels: Vec<u64>,
 }
 
 impl Tree {
-    /// For `content` blocks, from block `first` on.
+    /// Lays out a file of `content` data blocks, starting at block `first`.
     pub fn new(geometry: Geometry, first: u64, content: u64) -> Tree {
         let mut levels = vec![content];
         while levels[0] > geometry.dinode_pointers() as u64 {
@@ -24,17 +24,17 @@ impl Tree {
         self.levels.len() as u16
     }
 
-    /// All of its blocks, the dinode among them.
+    /// The total number of blocks, including the dinode.
     pub fn blocks(&self) -> u64 {
         1 + self.levels.iter().sum::<u64>()
     }
 
-    /// The first block of the content.
+    /// The first data block.
     pub fn content(&self) -> u64 {
         self.first + self.blocks() - self.levels.last().copied().unwrap_or(0)
     }
 
-    /// The last block of pointers, or the dinode.
+    /// The last indirect block, or the dinode if there is none.
     pub fn last_pointers(&self) -> u64 {
         self.content() - 1
     }
@@ -45,7 +45,7 @@ impl Tree {
         list(&mut dinode[Dinode::BYTES..], self.first + 1, count);
     }
 
-    /// The blocks of pointers, in order.
+    /// The indirect blocks, in order.
     pub fn pointers(&self, geometry: Geometry) -> impl Iterator<Item = Vec<u8>> {
         let (mut at, each) = (self.first + 1, geometry.pointers() as u64);
         let mut parts = Vec::new();

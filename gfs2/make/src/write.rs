@@ -1,4 +1,4 @@
-//! Writes what was planned.
+//! Writes a planned file system to the disk.
 
 use block::IoError;
 use gfs2_ondisk::group::{self, Group, State};
@@ -7,19 +7,19 @@ use gfs2_ondisk::{Disk, Kind, SUPERBLOCK_AT};
 
 use crate::plan::{Piece, Plan, Planned};
 
-/// Bytes that are written at a time.
+/// The maximum number of bytes per write.
 const PIECE_BYTES: usize = 1 << 20;
 
-/// What is being written, and how much of it is.
+/// The current phase, with the numbers of finished and total items.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Step {
-    /// Journals and the file system's files.
+    /// Journals and system files.
     Files(usize, usize),
     /// Resource groups.
     Groups(usize, usize),
 }
 
-/// Writes blocks that follow each other together.
+/// Coalesces writes to contiguous blocks.
 struct Writer<'a> {
     disk: &'a mut dyn Disk,
     at: u64,
@@ -46,9 +46,9 @@ impl Writer<'_> {
 }
 
 impl Plan {
-    /// Writes the file system; `tell` hears how far it is. When this returns, all of it is on the medium.
+    /// Writes the file system, and reports progress to `tell`. Everything is on stable storage when this returns.
     pub fn write(&self, disk: &mut dyn Disk, tell: &mut dyn FnMut(Step)) -> Result<(), IoError> {
-        // What was there before is gone, whatever happens from here on.
+        // Erase the old signatures and superblock first, so that they are gone even if the rest is interrupted.
         disk.write(0, &vec![0; SUPERBLOCK_AT as usize])?;
         disk.write(SUPERBLOCK_AT, &vec![0; self.geometry.block_bytes])?;
         disk.flush()?;

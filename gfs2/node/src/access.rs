@@ -52,7 +52,7 @@ struct AccessChange {
 }
 
 impl ReportedAccess {
-    /// The kernel applies these attributes for certain.
+    /// Records attributes that the kernel is certain to apply.
     pub fn set(&mut self, inode: &Dinode) {
         self.mode_and_owner = (inode.mode, inode.uid, inode.gid);
         if let Some(changed) = &mut self.changed {
@@ -60,7 +60,7 @@ impl ReportedAccess {
         }
     }
 
-    /// The kernel may discard these attributes.
+    /// Records attributes that the kernel may discard.
     fn report(&mut self, inode: &Dinode, now: Mono) {
         if self.mode_and_owner != (inode.mode, inode.uid, inode.gid) {
             let was_set_id = self.mode_and_owner.0 & SET_ID != 0 && !inode.is_directory()

@@ -1,4 +1,4 @@
-//! What admins do to a mounted file system.
+//! Administrative operations on a mounted file system.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -12,17 +12,18 @@ use crate::known::FileId;
 use crate::node::{Error, Node};
 use crate::tasks::{Fate, Topic};
 
-/// Names that are read at a time where all files are counted.
+/// The number of directory entries read at a time while counting usage.
 const COUNTED: usize = 256;
 
 impl Node {
-    /// Returns when the disk is as after an unmount on all nodes, and stays so until [`Node::thaw`]. Who changes anything waits.
+    /// Freezes the file system. Returns when the disk is in the same state as after an unmount on all nodes. Changes block until
+    /// [`Node::thaw`].
     pub async fn freeze(&self) -> Result<(), Error> {
         self.writable()?;
         if !self.is_frozen.get() {
             self.fold_sums().await?;
         }
-        // What users have changed meanwhile: nothing comes between this and the freeze.
+        // Merge what users changed in the meantime. No other task can run between this and the freeze.
         if !self.is_frozen.get() && self.fs.borrow().has_sums().0 {
             self.begin(Doer::OWN, quota::fold_totals).await?;
         }
@@ -34,7 +35,7 @@ impl Node {
         let bars = || self.recovery.borrow().bars();
         while self.is_shared() {
             self.acquire(&mut Pins::new(self), Glock::Freeze, Mode::Exclusive, None).await?;
-            // Who shared it with this node may be gone, and its journal still to be replayed.
+            // A node that shared the glock may have failed, and its journal may still need replay.
             if !bars() {
                 self.entry(Glock::Freeze, |entry| entry.is_kept = self.is_frozen.get());
                 break;
@@ -44,7 +45,7 @@ impl Node {
         Ok(())
     }
 
-    /// Ends a freeze of this node's; whether there was one.
+    /// Ends a freeze that this node started. Returns whether there was one.
     pub fn thaw(&self) -> bool {
         self.fs.borrow_mut().freeze(false);
         if self.is_shared() {
@@ -59,7 +60,7 @@ impl Node {
         if self.settings.is_read_only { Err(Refused::ReadOnly.into()) } else { self.alive() }
     }
 
-    /// Does `work` so that other nodes use nothing new before they have read again what the file system is made of.
+    /// Runs `work`, which adds groups or journals. Other nodes reread the file system's layout before they can use anything new.
     async fn rebuilding<T>(&self, work: impl Future<Output = Result<T, Error>>) -> Result<T, Error> {
         self.writable()?;
         let whole = async {
@@ -79,7 +80,8 @@ impl Node {
         self.controlling(whole).await
     }
 
-    /// Gives the file system the first `blocks` blocks of its device; how many it had before, and has now. `tell` hears where it ends so far.
+    /// Grows the file system to the first `blocks` blocks of its device. Returns the old and new end blocks, and reports the
+    /// current end to `tell`.
     pub async fn grow(&self, blocks: u64, mut tell: impl FnMut(u64)) -> Result<(u64, u64), Error> {
         let end = || self.fs.borrow().system().groups.last().map_or(0, |last| last.end());
         let work = async {
@@ -94,7 +96,7 @@ impl Node {
         self.fold_sums().await.map(|()| grown)
     }
 
-    /// Adds a journal of so many bytes; its number.
+    /// Adds a journal of `bytes` bytes, and returns its ID.
     pub async fn add_journal(&self, bytes: u64) -> Result<usize, Error> {
         let work = async {
             self.until_done(Doer::OWN, grow::clear_away).await?;
@@ -112,7 +114,7 @@ impl Node {
         self.rebuilding(added).await
     }
 
-    /// Tells the disk of the free blocks among these bytes, where `least` bytes or more follow each other; how many bytes these are.
+    /// Discards free runs of at least `least` bytes within the range `bytes`. Returns the number of bytes discarded.
     pub async fn trim(&self, bytes: Range<u64>, least: u64) -> Result<u64, Error> {
         let each = self.system(|system| system.geometry.bytes());
         if bytes.start / each >= self.system(|system| system.blocks) || bytes.end - bytes.start < each {
@@ -129,7 +131,7 @@ impl Node {
         Ok(blocks * each)
     }
 
-    /// Bytes of each journal.
+    /// The size of each journal in bytes.
     pub async fn journals(&self) -> Result<Vec<u64>, Error> {
         self.look(|view| {
             view.file_system().system().journals.iter().map(|j| Ok(view.inode(j.addr)?.size)).collect()
@@ -137,12 +139,12 @@ impl Node {
         .await
     }
 
-    /// What an owner has and may have, in blocks.
+    /// An owner's usage and limits, in blocks.
     pub async fn quota(&self, owner: Owner) -> Result<Quota, Error> {
         self.look(|view| quota::of(view, owner)).await
     }
 
-    /// The same for all that have anything.
+    /// The usage and limits of all owners that have either.
     pub async fn quotas(&self) -> Result<BTreeMap<Owner, Quota>, Error> {
         self.fold_sums().await?;
         let (mut all, mut next) = (BTreeMap::new(), Some(0));
@@ -154,7 +156,7 @@ impl Node {
         Ok(all)
     }
 
-    /// Changes an owner's limit, the level of its warning, or what it is said to have.
+    /// Changes an owner's limit, warning level or recorded usage.
     pub async fn set_quota(&self, owner: Owner, [limit, warn, value]: [Option<u64>; 3]) -> Result<(), Error> {
         self.writable()?;
         let set = |change: &mut Change<'_>| {
@@ -166,12 +168,12 @@ impl Node {
         self.commit().await
     }
 
-    /// What quotas do on this node from now on.
+    /// Changes the quota mode on this node.
     pub fn set_quotas(&self, quotas: Quotas) {
         self.fs.borrow_mut().set_quotas(quotas);
     }
 
-    /// Counts the blocks of all files that have a name, by their owners. It is exact where nobody changes anything meanwhile.
+    /// Counts the blocks of all linked files by owner. The result is exact only if nothing changes in the meantime.
     pub async fn usage(&self) -> Result<BTreeMap<Owner, u64>, Error> {
         let (mut usage, mut seen) = (BTreeMap::new(), BTreeSet::new());
         let mut count = |inode: &gfs2_ondisk::Dinode| {

@@ -17,7 +17,7 @@ use crate::write::Writing;
 
 /// A direct write of fewer bytes than this cannot fill a request, so it ends its system call.
 const FULL_REQUEST_MIN: u64 = 256;
-/// Between two checks whether a call has returned, while another node waits.
+/// How often to check whether a call has returned, while another node waits.
 const POLL_INTERVAL: Duration = Duration::from_micros(300);
 /// How long another node waits for one request of a call at most.
 const HOLD_TIMEOUT: Duration = Duration::from_secs(2);

@@ -24,25 +24,25 @@ use crate::device::{self, Others, Waiting};
 use crate::handover::Receiver;
 use crate::mounted::{Mounted, Phase};
 
-/// Mounts of one node: each has a thread, and a group of the cluster.
+/// The maximum number of mounts per node. Each needs a thread and a cluster group.
 const MOUNTS_MAX: usize = 48;
-/// How long mount.gfs2 may take to make the kernel's mount.
+/// How long mount.gfs2 may take to create the kernel mount.
 const HANDOVER: Duration = Duration::from_secs(10);
-/// How long a mount waits for the end of the last one of its device.
+/// How long a new mount waits for the previous mount of its device to close.
 const UNMOUNTING: Duration = Duration::from_secs(30);
 
 /// Whether this node can ask other nodes about their mounts.
 pub enum ClusterState {
-    /// It is in no cluster.
+    /// The node is not in a cluster.
     Outside,
-    /// It belongs to a cluster, but is not a member of a quorate view.
+    /// The node belongs to a cluster, but is not a member of a quorate view.
     Inquorate {
         /// The cluster's name.
         cluster: String,
         /// The reason.
         why: String,
     },
-    /// It is a member of a quorate view.
+    /// The node is a member of a quorate view.
     Member {
         /// The lock manager.
         locks: Arc<Locks>,
@@ -51,25 +51,25 @@ pub enum ClusterState {
     },
 }
 
-/// What mounts need of their node.
+/// The services that mounts need from the node daemon.
 pub trait Surroundings {
-    /// The device of the registry that a name or a path stands for, with the name that it has there.
+    /// Looks up a name or a path in the registry. Returns the device with its registry name.
     fn device(&self, name: &str) -> Option<(String, Arc<dyn BlockDevice>)>;
-    /// The lock manager, and the name of its cluster; or why there is none.
+    /// The lock manager and the cluster's name, or the reason why no lock manager is available.
     fn locks(&self) -> Result<(Arc<Locks>, String), String>;
     /// This node's state in its cluster.
     fn cluster(&self) -> ClusterState;
     /// Checks that `device`, which was opened as `name`, is still in the registry under any name.
     fn check_registered(&self, name: &str, device: &Arc<dyn BlockDevice>) -> DeviceCheck;
-    /// A folder for sockets.
+    /// A directory for sockets.
     fn folder(&self) -> PathBuf;
 }
 
-/// See the module.
+/// The table of this node's mounts, which serves the daemon's GFS2 requests.
 #[derive(Default)]
 pub struct Mounts {
     all: Mutex<Vec<Arc<Mounted>>>,
-    /// Devices and lock tables that are about to be among these.
+    /// The devices and lock tables of mounts that are starting and are not yet in `all`.
     coming: Mutex<Vec<String>>,
     count: AtomicU64,
 }
@@ -128,7 +128,7 @@ fn open_and_start(
         (Some(lockspace), false) => Some(Usage::Shared(lockspace)),
         (Some(lockspace), true) => Some(Usage::Spectator(lockspace)),
         (None, false) => Some(Usage::Exclusive),
-        // It neither writes nor takes locks.
+        // A spectator without a lockspace neither writes nor takes locks.
         (None, true) => None,
     };
     let open = || medium(known, &wish.device, wish.spectator);
@@ -139,29 +139,29 @@ fn open_and_start(
 }
 
 impl Mounts {
-    /// Those that are not over.
+    /// All mounts that have not finished closing.
     fn all(&self) -> Vec<Arc<Mounted>> {
         lock(&self.all).iter().filter(|one| !matches!(one.state().phase, Phase::Over(_))).cloned().collect()
     }
 
-    /// As they are now.
+    /// The current status of all mounts.
     pub fn list(&self) -> Vec<api::Mount> {
         self.all().iter().map(|one| one.view()).collect()
     }
 
-    /// Where a device is mounted that has one of these names.
+    /// Describes the mounts whose device has one of these names.
     pub fn users(&self, names: &[String]) -> Vec<String> {
         let on_it = self.all().into_iter().filter(|one| names.contains(&one.wish.device));
         on_it.map(|one| format!("the GFS2 at {}", one.wish.path)).collect()
     }
 
-    /// Where file systems of the cluster are mounted.
+    /// The mount points of the cluster's file systems.
     pub fn shared(&self) -> Vec<String> {
         let is_shared = |one: &&Arc<Mounted>| one.lockspace.is_some() || one.state().has_mandatory_claim();
         self.all().iter().filter(is_shared).map(|one| one.wish.path.clone()).collect()
     }
 
-    /// Mounts, and takes the kernel's connection from who hears the steps.
+    /// Mounts a file system. The client that receives the progress steps hands over the FUSE connection.
     pub fn mount(
         &self,
         around: &dyn Surroundings,
@@ -279,7 +279,7 @@ impl Mounts {
             .collect()
     }
 
-    /// A device is mounted once, and so is a lock table.
+    /// Reserves a device and a lock table, each of which can be mounted only once per node.
     fn reserve(&self, names: &[String], tell: &mut dyn FnMut(Step)) -> Result<(), String> {
         let is_in_the_way = |one: &Arc<Mounted>| {
             let table = one.wish.locktable.as_ref().filter(|_| one.lockspace.is_some());
@@ -337,18 +337,18 @@ impl Mounts {
         Ok(())
     }
 
-    /// Does what a command wants of a mount. `tell` hears how far that is.
+    /// Runs an administrative request on a mount. `tell` receives progress reports.
     pub fn order(&self, ordered: Ordered, tell: &mut dyn FnMut(u64)) -> Result<Value, String> {
-        // The kernel gives the number of a mount that has ended to the next one.
+        // Take the newest match, because the kernel reuses the device number of a mount that has ended.
         let mounted = lock(&self.all).iter().rfind(|one| one.state().number == Some(ordered.number)).cloned();
         let gone = "the node daemon does not know this mount: it was restarted since; unmount it, and mount it again";
         crate::orders::carry_out(mounted.as_ref().ok_or(gone)?, ordered.order, tell)
     }
 
-    /// Closes all of them, within about `limit`.
+    /// Closes all mounts, within about `limit`.
     pub fn close(&self, limit: Duration) {
         let (all, began) = (self.all(), Instant::now());
-        // One may lie on a file of an earlier one.
+        // Close in reverse order, because a mount's device may be a file on an earlier mount.
         let is_closed = |one: &Arc<Mounted>| {
             if !one.write_back_mappings(limit.saturating_sub(began.elapsed()) * 2 / 3) {
                 tracing::error!(
@@ -361,7 +361,7 @@ impl Mounts {
         };
         for one in all.iter().rev().filter(|one| !is_closed(one)) {
             tracing::error!("GFS2: {} is not closed in time; its journal will be replayed", one.wish.device);
-            // Its glocks may not go before its last write has ended.
+            // Withdraw, because the glocks must not be released before the last write has finished.
             let _ = one.look(|node| node.withdraw("the node daemon ends"));
         }
     }

@@ -14,7 +14,7 @@ use crate::api::{Number, Wish};
 const STALL_TIMEOUT: Duration = Duration::from_secs(30);
 /// util-linux's list of mounts, in which mount.gfs2 records each mount point.
 pub const UTAB: &str = "/run/mount/utab";
-/// The type of our mounts in the kernel's table.
+/// The file system type of Plinth's mounts in the kernel's mount table.
 pub const MOUNT_TYPE: &str = "fuse.gfs2";
 
 /// Returns whether the name of a mount's device still refers to the device that was opened.
@@ -22,11 +22,11 @@ pub type DeviceCheck = Box<dyn Fn() -> bool + Send + Sync>;
 
 /// The probes of one mount.
 pub struct Probes {
-    /// Its thread and its state.
+    /// Watches the mount's thread and state.
     pub mount: Probe,
-    /// Its requests to the device.
+    /// Watches requests to the device.
     pub disk: Probe,
-    /// Its requests that wait for a glock. Only reported, because the cause is usually on another node.
+    /// Watches requests that wait for a glock. Only reported, because the cause is usually on another node.
     pub glocks: Probe,
 }
 
@@ -94,7 +94,7 @@ pub fn check_path(path: &str) -> DeviceCheck {
     Box::new(move || identity(&path) == opened)
 }
 
-/// A path as utab has it.
+/// Escapes a path for utab.
 pub fn utab_escaped(path: &Path) -> Vec<u8> {
     let one = |byte: &u8| {
         if b" \t\n\\".contains(byte) { format!("\\{byte:03o}").into_bytes() } else { vec![*byte] }

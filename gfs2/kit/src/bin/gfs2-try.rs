@@ -1,4 +1,4 @@
-//! Tries our GFS2 on an image, by hand: makes, replays and checks it.
+//! A manual test tool that creates, replays and checks a GFS2 image.
 #![allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "a program with files")]
 
 use std::collections::BTreeMap;
@@ -135,7 +135,7 @@ fn run(job: Job) -> Result<bool> {
     }
 }
 
-/// What is there, against what a list says; both by their paths.
+/// Compares the tree with an expected listing, matching lines by path.
 fn compare(found: &[Line], expected: &str) -> bool {
     let lines = expected.lines().filter(|line| !line.starts_with('#') && !line.is_empty());
     let mut expected: BTreeMap<&str, &str> =

@@ -137,7 +137,7 @@ impl Claim {
         self.sessions.is_empty()
     }
 
-    /// Has `handler` stop all writes before other nodes can be admitted, if this node loses a mandatory claim.
+    /// Registers `handler` to stop all writes before other nodes can be admitted, if this node loses a mandatory claim.
     pub fn on_loss(&self, handler: &LossHandler) -> Result<(), ClaimError> {
         let mut sessions = self.sessions.iter().filter(|_| self.is_mandatory);
         sessions.try_for_each(|session| session.on_loss(Arc::clone(handler)))
@@ -252,7 +252,7 @@ impl Admission {
         }
     }
 
-    /// Challenges holders of the lock `name` until one replies. None: no such holder is left.
+    /// Challenges holders of the lock `name` until one replies. Returns `None` if no such holder is left.
     fn challenge(
         &self,
         session: &ClaimSession,

@@ -18,7 +18,7 @@ use crate::mounts::lockspace::{Lockspace, LockspaceUser};
 const PREFIX: &[u8] = b"\x01\0\0\0claim\x01";
 pub const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Who has to answer a challenge.
+/// The users that must reply to a challenge.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Addressee {
     /// All mounts that have their glocks in this lockspace.
@@ -35,7 +35,7 @@ pub enum Message {
     Stamped { nonce: u64, lockspace: Option<String> },
 }
 
-/// What an admitted claim answers to, and with.
+/// The challenges that an admitted claim replies to, and the device that it stamps.
 pub struct Responder {
     pub uuid: [u8; 16],
     pub address: Addressee,
@@ -68,7 +68,7 @@ struct Shared {
     is_stamping: AtomicBool,
 }
 
-/// Dropping it releases its locks.
+/// A claim's session in one lockspace. Dropping it releases its locks.
 pub struct ClaimSession {
     shared: Arc<Shared>,
     _user: LockspaceUser,

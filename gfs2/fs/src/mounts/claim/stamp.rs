@@ -54,8 +54,8 @@ impl Medium {
     }
 }
 
-/// Whether the node that answered the challenge `nonce` wrote to the device that was read `before` and `after`. None: the stamp
-/// of an earlier challenge arrived late, and the challenge has to be repeated.
+/// Whether the node that answered the challenge `nonce` wrote to the device that was read `before` and `after`. Returns `None` if
+/// the stamp of an earlier challenge arrived late, in which case the challenge must be repeated.
 pub(super) fn is_same_device(before: &[u8], after: &[u8], nonce: u64) -> Option<bool> {
     if before == after {
         return Some(false);

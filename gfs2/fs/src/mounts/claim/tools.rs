@@ -18,7 +18,7 @@ const TIMEOUT: Duration = Duration::from_secs(10);
 /// Holds `claim` for the process that connects to `path` after `announce` was called.
 pub(crate) fn hold(claim: Claim, path: &Path, announce: impl FnOnce()) -> io::Result<()> {
     path.parent().map_or(Ok(()), |dir| std::fs::DirBuilder::new().recursive(true).mode(0o700).create(dir))?;
-    // A daemon that was killed may have left it.
+    // A killed daemon may have left the socket behind.
     let _ = std::fs::remove_file(path);
     let listener = UnixListener::bind(path)?;
     set_socket_timeout(&listener, Timeout::Recv, Some(TIMEOUT))?;
