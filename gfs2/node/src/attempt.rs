@@ -1,4 +1,4 @@
-//! How an operation of gfs2/core gets what it lacks, and begins again.
+//! The retry loop that fetches whatever an operation of gfs2/core lacks, and then runs the operation again.
 
 use std::time::Duration;
 
@@ -10,24 +10,25 @@ use crate::host::Level;
 use crate::node::{Error, Node, SUSPENDED};
 use crate::tasks::{Fate, Topic};
 
-/// Times that an operation finds the journal or the disk without room, though all was written meanwhile.
+/// How often an operation may find no journal or disk space, despite a checkpoint each time, before it fails with ENOSPC.
 const ROOM_TRIES_MAX: u32 = 16;
-/// Times that it reads blocks with nothing else in between: on a damaged disk two inodes can take one from each other for ever.
+/// How often one operation may be retried for missing blocks. On a corrupt disk, two inodes that share a block could evict it
+/// from each other forever.
 const READS_MAX: u32 = 1 << 17;
 /// How long an owner without a limit waits for the quota file, whose glock may be held by a node that is not fenced yet.
 const QUOTA_FILE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Who an operation is for.
+/// On whose behalf an operation runs.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Doer {
-    /// Limits of quotas do not count.
+    /// The caller is exempt from quota limits.
     pub is_privileged: bool,
-    /// The node itself, which others may be waiting for.
+    /// The node runs the operation for itself, and other tasks may be waiting for it.
     pub is_own: bool,
-    /// The kernel writes pages of that glock's file, perhaps since the glock is about to go.
+    /// The kernel is writing back pages of this glock's file, possibly because the glock is about to be released.
     pub launders: Option<Glock>,
     pub is_change: bool,
-    /// It tidies up after another node: damage that took that one's mount does not take all others, too.
+    /// The operation cleans up after another node. Corruption that made that node withdraw must not withdraw all others too.
     pub is_heir: bool,
 }
 
@@ -36,18 +37,18 @@ impl Doer {
         Doer { is_privileged: true, is_own: true, launders: None, is_change: true, is_heir: false };
 }
 
-/// What an operation has been through.
+/// The state of one operation across its retries.
 struct Attempt<'a> {
     doer: Doer,
     pins: Pins<'a>,
     room_tries: u32,
     reads: u32,
-    /// For room that is about to be free.
+    /// The operation has already waited for space that is about to be freed.
     has_looked: bool,
 }
 
 impl Node {
-    /// Runs an operation as often as it lacks something. Nothing else runs between its last time and what the caller does next.
+    /// Retries an operation until it lacks nothing. No other task runs between the last attempt and the caller's next step.
     pub(crate) async fn attempt<T>(
         &self,
         doer: Doer,
@@ -80,12 +81,12 @@ impl Node {
                     Err(why) => stop = Some(why),
                 }
             }
-            // Most operations lack nothing, and their futures stay small.
+            // Box the slow path. Most operations lack nothing, so their futures stay small.
             Box::pin(self.heed(&mut attempt, stop)).await?;
         }
     }
 
-    /// Gets what an operation lacks; none: the node may not act.
+    /// Fetches what an operation lacks. `None` means that the node has no valid lease.
     async fn heed(&self, attempt: &mut Attempt<'_>, stop: Option<Stop>) -> Result<(), Error> {
         let (doer, pins) = (attempt.doer, &mut attempt.pins);
         let Some(stop) = stop else { return self.sleep(SUSPENDED).await };
@@ -116,7 +117,7 @@ impl Node {
                 pins.clear();
                 self.until(Topic::State, || !self.is_frozen.get() || self.is_killed()).await
             }
-            // What was removed may be about to be free, here or elsewhere.
+            // Removed files may be about to free space, on this node or on another.
             Stop::Refused(Refused::NoSpace | Refused::Quota) if !attempt.has_looked => {
                 attempt.has_looked = true;
                 pins.clear();
@@ -150,12 +151,12 @@ impl Node {
         Ok(())
     }
 
-    /// Who only reads something that is damaged gets an error. Who would build on it takes the mount away.
+    /// Handles corruption. A read only fails, but a change that would build on the corrupt structure withdraws the mount.
     fn damaged(&self, doer: Doer, fault: Fault) -> Error {
         if doer.is_change && !doer.is_heir {
             let why = format!("{fault}; unmount it on all nodes and run fsck.gfs2");
             self.start(async move |node| {
-                // What others did is right, and need not be lost.
+                // Commit first, because the changes of other operations are valid and need not be lost.
                 let _ = node.commit().await;
                 node.withdraw(&why);
             });
@@ -165,12 +166,12 @@ impl Node {
         fault.into()
     }
 
-    /// An operation that changes nothing.
+    /// Runs a read-only operation.
     pub(crate) async fn look<T>(&self, operation: impl Fn(&dyn View) -> Step<T>) -> Result<T, Error> {
         self.attempt(Doer::default(), |fs| fs.look(&operation)).await
     }
 
-    /// An operation that changes something: also what goes to the disk now, and whether blocks changed their owners.
+    /// Runs a modifying operation. Also returns the data writes to perform, and whether blocks were allocated or freed.
     pub(crate) async fn begin<T>(
         &self,
         doer: Doer,
@@ -191,7 +192,7 @@ impl Node {
         Ok((value, puts, moves))
     }
 
-    /// The same with all that follows from it, where the user gives no content.
+    /// Runs a modifying operation that takes no user data, and performs its writes.
     pub(crate) async fn change<T>(
         &self,
         doer: Doer,
@@ -203,20 +204,20 @@ impl Node {
         Ok(value)
     }
 
-    /// Runs an operation until it says that it is done.
+    /// Repeats an operation until it returns true.
     pub(crate) async fn until_done(
         &self,
         doer: Doer,
         operation: impl Fn(&mut Change<'_>) -> Step<bool>,
     ) -> Result<(), Error> {
         while !self.change(doer, &operation).await? {
-            // Others have their turn in between.
+            // Yield to other tasks.
             self.sleep(Duration::from_micros(1)).await?;
         }
         Ok(())
     }
 
-    /// Cuts a file to its size, or puts zeroes into its gap up to that byte; unless it is freed meanwhile.
+    /// Finishes a file's truncation or, with `gap`, zeroes its gap up to that offset. Stops if the file is freed in the meantime.
     pub(crate) async fn go_on(&self, doer: Doer, at: u64, gap: Option<u64>) -> Result<(), Error> {
         let era = self.fs.borrow().era(Glock::Inode(at));
         self.until_done(doer, |change| {

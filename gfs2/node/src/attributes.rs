@@ -1,4 +1,4 @@
-//! What users do with extended attributes.
+//! User operations on extended attributes.
 
 use gfs2_core::attributes::{self, Expect};
 use gfs2_core::{Change, Refused, Step, View, acl};
@@ -9,7 +9,7 @@ use crate::known::FileId;
 use crate::node::{Error, Node};
 use crate::rights::{Caller, SET_GROUP, keeps_group};
 
-/// What the names of ACLs begin with.
+/// The name prefix of ACLs.
 const SYSTEM: &[u8] = b"system.";
 
 impl Node {
@@ -33,14 +33,14 @@ impl Node {
         value
     }
 
-    /// The names of all of them.
+    /// The names of all attributes of a file.
     pub async fn attributes(&self, file: FileId) -> Result<Vec<Vec<u8>>, Error> {
         let names =
             self.look(|view| self.inode(view, file).and_then(|_| attributes::list(view, file.block())));
         Ok(names.await?.into_iter().filter(|name| self.is_offered(name)).collect())
     }
 
-    /// The inode of which an attribute is to change.
+    /// Reads the inode whose attribute is to change. Only the owner may change an ACL.
     fn with_attribute(
         &self,
         view: &dyn View,
@@ -55,7 +55,7 @@ impl Node {
         Ok(inode)
     }
 
-    /// Gives one a value. An ACL changes the mode.
+    /// Sets an attribute. Setting the access ACL also changes the mode.
     pub async fn set_attribute(
         &self,
         file: FileId,
@@ -77,7 +77,7 @@ impl Node {
         self.change(Doer { is_privileged: caller.uid() == 0, ..Doer::default() }, set).await
     }
 
-    /// Removes one.
+    /// Removes an attribute.
     pub async fn remove_attribute(
         &self,
         file: FileId,

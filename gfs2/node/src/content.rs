@@ -1,4 +1,4 @@
-//! Content of files on its way to and from the disk, in the order in which its operations ran.
+//! Reads and writes file data. Overlapping I/O reaches the disk in the order in which its operations ran.
 
 use std::collections::BTreeMap;
 use std::ops::{Deref, Range};
@@ -11,15 +11,15 @@ use gfs2_core::{Put, Source};
 use crate::node::{Error, Node};
 use crate::tasks::Topic;
 
-/// Zeroes that go to the disk in one request with what is beside them.
+/// The longest run of zeroes that is merged into one request with adjacent data.
 const ZEROES_MAX: u64 = 64 << 10;
 
-/// A piece of what was read.
+/// A piece of the result of a read.
 #[derive(Debug)]
 pub enum Chunk {
-    /// From the disk, or a hole.
+    /// Data from the disk, or the zeroes of a hole.
     Read(Buf),
-    /// These bytes of a block in memory.
+    /// A range of a cached block.
     Cached(Arc<[u8]>, Range<usize>),
 }
 
@@ -34,7 +34,7 @@ impl Deref for Chunk {
     }
 }
 
-/// The bytes of the disk that operations are at, by their turns; and whether they write.
+/// The disk ranges of the I/O in flight, by sequence number, and whether each is a write.
 #[derive(Debug, Default)]
 pub(crate) struct Spans {
     next: u64,
@@ -49,7 +49,7 @@ impl Spans {
     }
 }
 
-/// Whole sectors that one request writes, and what goes there, in order.
+/// The whole sectors that one request writes, and the writes that fill them, in order.
 struct Run {
     span: Range<u64>,
     puts: Vec<Put>,
@@ -63,7 +63,7 @@ fn len(put: &Put) -> u64 {
     }
 }
 
-/// Copies from buffers that follow each other.
+/// Fills `to` from a sequence of buffers, starting at byte `from`.
 pub(crate) fn copy_out(bufs: &Bufs, mut from: usize, mut to: &mut [u8]) {
     for buf in bufs {
         let there = buf.get(from..).unwrap_or_default();
@@ -74,7 +74,7 @@ pub(crate) fn copy_out(bufs: &Bufs, mut from: usize, mut to: &mut [u8]) {
 }
 
 impl Run {
-    /// Whether nothing stays of what the disk has there.
+    /// Whether the writes overwrite the whole sector.
     fn covers(&self, sector: &Range<u64>) -> bool {
         let mut spans: Vec<_> = self.puts.iter().map(|put| put.at..put.at + len(put)).collect();
         spans.sort_by_key(|span| span.start);
@@ -89,7 +89,7 @@ impl Node {
         at / self.sector * self.sector..(at + len).next_multiple_of(self.sector)
     }
 
-    /// Does `work` when all that came before is done with these bytes.
+    /// Runs `work` once all earlier conflicting I/O on these ranges has finished.
     async fn in_turn<T>(&self, spans: Vec<Range<u64>>, writes: bool, work: impl Future<Output = T>) -> T {
         let turn = {
             let all = &mut *self.spans.borrow_mut();
@@ -104,13 +104,13 @@ impl Node {
         value
     }
 
-    /// Returns when the disk has done with all content of the operations that have run so far.
+    /// Returns when the data I/O of all operations so far has completed.
     pub(crate) async fn content_done(&self) -> Result<(), Error> {
         let last = self.spans.borrow().next;
         self.until(Topic::Content, || self.spans.borrow().all.range(..=last).next().is_none()).await
     }
 
-    /// Fetches what a read has found.
+    /// Reads the data that `pieces` locate.
     pub(crate) async fn fetch(&self, pieces: Vec<Piece>) -> Result<Vec<Chunk>, Error> {
         let on_disk = |piece: &Piece| match piece.from {
             Place::Disk(at) => Some(self.sectors(at, piece.len)),
@@ -124,7 +124,7 @@ impl Node {
             let requests = requests.collect();
             let work = async {
                 let read = self.perform(requests).await?;
-                // Where the lease ran out meanwhile, the blocks may have become another file's.
+                // If the lease expired in the meantime, the blocks may now belong to another file.
                 self.acting().await.map(|()| read)
             };
             read = self.in_turn(spans, false, work).await?;
@@ -148,7 +148,7 @@ impl Node {
         let mut runs: Vec<(Range<u64>, Vec<_>)> = Vec::new();
         for (order, put) in puts {
             let span = self.sectors(put.at, len(&put));
-            // Many zeroes are not put together in memory.
+            // Long runs of zeroes get their own request, so that they need no buffer.
             let is_apart = |put: &Put| matches!(put.source, Source::Zeroes(len) if len > ZEROES_MAX);
             let joins = |(last, puts): &&mut (Range<u64>, Vec<(usize, Put)>)| {
                 let has_many = || is_apart(&put) || puts.last().is_some_and(|(_, put)| is_apart(put));
@@ -169,7 +169,8 @@ impl Node {
         runs.into_iter().map(run).collect()
     }
 
-    /// Writes what a change has said. `given` is taken where all of it goes in one piece; `is_new`: the file did not have these bytes before.
+    /// Performs the data writes of a change. Takes `given` if all of it goes into one request. `is_new` means that the file did
+    /// not have these bytes before.
     pub(crate) async fn put(&self, puts: Vec<Put>, given: &mut Bufs, is_new: bool) -> Result<(), Error> {
         if puts.is_empty() {
             return Ok(());
@@ -179,7 +180,7 @@ impl Node {
         let work = async {
             let written = self.write_runs(runs, given).await;
             if let (Err(Error::Io(e)), true) = (&written, is_new) {
-                // No commit may give a file bytes that somebody else left there.
+                // Withdraw, because a commit would expose another file's old data.
                 self.withdraw(&format!("new content cannot be written: {e}"));
             }
             written
@@ -209,7 +210,7 @@ impl Node {
         self.perform(requests).await.map(drop)
     }
 
-    /// All that a run is to be, with what stays around and between its puts.
+    /// Builds the buffer of a run. Reads the sectors that its writes cover only in part.
     async fn compose(&self, run: &Run, given: &Bufs) -> Result<Buf, Error> {
         let mut buf = self.pool.get((run.span.end - run.span.start) as usize);
         let ends = run.puts.iter().flat_map(|put| [put.at, put.at + len(put)]);

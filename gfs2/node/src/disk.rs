@@ -1,4 +1,4 @@
-//! Requests to the disk, and jobs on it.
+//! Disk requests, and blocking jobs on the disk.
 
 use std::cell::{Cell, RefCell};
 use std::ops::Range;
@@ -13,16 +13,16 @@ use crate::host::Level;
 use crate::node::{Error, Node};
 use crate::tasks::{Tasks, Topic};
 
-/// Bytes of blocks that follow each other and go in one request.
+/// The maximum number of contiguous bytes in one request.
 const RUN_BYTES_MAX: usize = 1 << 20;
-/// Requests for metadata that one task has with the disk at a time.
+/// The maximum number of metadata requests that one task has in flight.
 const DEPTH: usize = 64;
 
-/// What has come back.
+/// Completed requests and jobs.
 pub(crate) struct Returns {
     tasks: Rc<Tasks>,
     ended: RefCell<Map<u64, Option<Request>>>,
-    /// Requests and jobs that have not.
+    /// The number of requests and jobs in flight.
     pub out: Cell<usize>,
 }
 
@@ -58,7 +58,7 @@ impl Node {
         self.returns.ended.borrow_mut().remove(&number).flatten()
     }
 
-    /// Has the disk do all of these side by side; returns when it has none of them any more.
+    /// Submits the requests concurrently, and returns when all of them have completed.
     pub(crate) async fn perform(&self, requests: Vec<Request>) -> Result<Vec<Request>, Error> {
         self.acting().await?;
         let submit = |mut request: Request| {
@@ -80,7 +80,7 @@ impl Node {
         self.perform(vec![Request::flush()]).await.map(drop)
     }
 
-    /// Tells the disk of blocks that nobody needs. Where it does not take that, it keeps them.
+    /// Discards freed blocks. If the disk refuses, logs a warning and continues.
     pub(crate) async fn discard(&self, runs: &[Range<u64>]) -> Result<(), Error> {
         let bytes = self.block_bytes() as u64;
         let request =
@@ -107,7 +107,7 @@ impl Node {
         self.fs.borrow().system().geometry.block_bytes
     }
 
-    /// Reads blocks into the cache, or waits for who does.
+    /// Reads blocks into the cache, or waits for the task that is already reading them.
     pub(crate) async fn load(&self, blocks: &[(Glock, u64)]) -> Result<(), Error> {
         let bytes = self.block_bytes();
         let is_new = |(owner, at): &&(Glock, u64)| self.fs.borrow_mut().expect(*owner, *at);
@@ -137,7 +137,7 @@ impl Node {
         Ok(())
     }
 
-    /// Writes blocks; with `fua`, to the medium.
+    /// Writes blocks. With `fua`, they are on stable storage when this returns.
     pub(crate) async fn write_blocks(&self, writes: &[Write], fua: bool) -> Result<(), Error> {
         let bytes = self.block_bytes();
         let runs =
@@ -155,7 +155,7 @@ impl Node {
         Ok(())
     }
 
-    /// Runs work that waits for the disk.
+    /// Runs work that does blocking disk I/O as a job of the host.
     pub(crate) async fn job<T: Send + 'static>(
         &self,
         work: impl FnOnce(&mut dyn Disk) -> T + Send + 'static,

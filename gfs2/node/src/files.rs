@@ -1,4 +1,4 @@
-//! What users do with files.
+//! User operations on files.
 
 use std::cell::Cell;
 
@@ -13,24 +13,24 @@ use crate::rights::{Caller, SET_GROUP};
 
 const SET_USER: u32 = 0o4000;
 const GROUP_RUNS: u32 = 0o010;
-/// Privileges of who runs a file.
+/// The attribute that holds the capabilities of an executable.
 const CAPABILITIES: &[u8] = b"security.capability";
 const DAY: i64 = 24 * 60 * 60;
 
 /// What `setattr` changes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Changes {
-    /// All but the size.
+    /// All attributes except the size.
     pub settings: files::Settings,
-    /// The size.
+    /// The new size.
     pub size: Option<u64>,
-    /// A time is another one than now.
+    /// A timestamp is set to an explicit value, rather than to the current time.
     pub names_times: bool,
     /// The file loses its set-ID bits.
     pub takes_privileges: bool,
 }
 
-/// Takes from a file that somebody changes what it would give to who runs it; whether its mode is another one.
+/// Removes the capabilities of a modified file and, with `with_bits`, its set-ID bits. Returns whether the mode changed.
 pub(crate) fn take_privileges(change: &mut Change<'_>, inode: &Dinode, with_bits: bool) -> Step<bool> {
     let at = inode.inum.addr;
     if inode.attributes != 0 && !inode.is_directory() {
@@ -48,22 +48,22 @@ pub(crate) fn take_privileges(change: &mut Change<'_>, inode: &Dinode, with_bits
 }
 
 impl Node {
-    /// What a file is.
+    /// Reads a file's inode.
     pub async fn stat(&self, file: FileId) -> Result<Dinode, Error> {
         self.look(|view| self.inode(view, file)).await
     }
 
-    /// Blocks and inodes, as far as other nodes have told of theirs.
+    /// The block and inode totals, including the changes that other nodes have merged so far.
     pub async fn statfs(&self) -> Result<StatfsChange, Error> {
         self.look(quota::statfs).await
     }
 
-    /// Where a symbolic link leads.
+    /// The target of a symbolic link.
     pub async fn read_link(&self, file: FileId) -> Result<Vec<u8>, Error> {
         self.look(|view| self.inode(view, file).and_then(|_| files::read_link(view, file.block()))).await
     }
 
-    /// Notes an access where that costs no other node its glock, and no wait.
+    /// Updates atime, but only if that takes no glock from another node and needs no waiting.
     pub fn accessed(&self, file: FileId) {
         let (now, (atime, of_directories)) = (self.host.time(), self.atime.get());
         if atime == Atime::Never || self.settings.is_read_only || !self.has_alone(file.glock()) {
@@ -82,7 +82,7 @@ impl Node {
         }
     }
 
-    /// Pages of a file that can be mapped and written to may be dirty at any time: the kernel has them only under an exclusive glock.
+    /// Requires an exclusive glock if the file can be mapped for writing, because its cached pages can become dirty at any time.
     pub(crate) fn mapped(&self, view: &dyn View, file: FileId) -> Step<()> {
         let lacks = view.file_system().right(file.glock()) != Some(Mode::Exclusive);
         if lacks && self.known(file, |known| known.mappers > 0) == Some(true) {
@@ -91,7 +91,7 @@ impl Node {
         Ok(())
     }
 
-    /// Opens a file; with `maps` so that it can be mapped and written to. It stays, whoever removes it, until [`Node::release`].
+    /// Opens a file. `maps` allows writable mappings. The file is not freed until [`Node::release`], even if it is unlinked.
     pub async fn open(&self, file: FileId, maps: bool) -> Result<Dinode, Error> {
         let opened = self.look(|view| {
             let has_pages = self.known(file, |known| known.has_pages || !known.held.is_empty()) == Some(true);
@@ -99,7 +99,7 @@ impl Node {
                 return Err(Stop::Lock(file.glock(), Mode::Exclusive));
             }
             let inode = self.inode(view, file)?;
-            // Its name was lent to the kernel before another node removed it: the kernel looks again.
+            // The kernel used a cached entry that another node has since removed. ESTALE makes it repeat the lookup.
             let is_late = inode.links == 0
                 && self.known(file, |known| known.may_reopen || known.opens > 0) != Some(true);
             if is_late { Err(Refused::Stale.into()) } else { Ok(inode) }
@@ -113,14 +113,14 @@ impl Node {
         Ok(inode)
     }
 
-    /// The same for a file that was just made.
+    /// Records that a file is open. Used directly for a file that was just created.
     pub fn opened(&self, file: FileId, maps: bool) {
         self.known(file, |known| {
             (known.opens, known.mappers) = (known.opens + 1, known.mappers + u32::from(maps));
         });
     }
 
-    /// Closes what was opened that way.
+    /// Closes a file. `maps` must be the same as when it was opened.
     pub fn release(&self, file: FileId, maps: bool) {
         let left = self.known(file, |known| {
             known.opens = known.opens.saturating_sub(1);
@@ -135,7 +135,8 @@ impl Node {
         }
     }
 
-    /// Up to `len` bytes; with `is_cached` for the kernel's pages. They are handed on before anything is awaited.
+    /// Reads up to `len` bytes. `is_cached` means that they go into the page cache. The caller must pass them on before it awaits
+    /// anything.
     pub async fn read(
         &self,
         file: FileId,
@@ -167,7 +168,7 @@ impl Node {
         }
     }
 
-    /// Changes what a file says of itself, and its size.
+    /// Changes a file's attributes and size.
     pub async fn set(&self, file: FileId, changes: &Changes, caller: &dyn Caller) -> Result<Dinode, Error> {
         let (at, doer) = (file.block(), Doer { is_privileged: caller.uid() == 0, ..Doer::default() });
         let has_new_owner = Cell::new(false);
@@ -207,7 +208,7 @@ impl Node {
         Ok(inode)
     }
 
-    /// Gives blocks to a range, as fallocate(2) does.
+    /// Allocates blocks for a range, like fallocate(2).
     pub async fn allocate(
         &self,
         file: FileId,
@@ -227,7 +228,7 @@ impl Node {
         Ok(())
     }
 
-    /// Makes a hole of a range.
+    /// Punches a hole in a file.
     pub async fn punch(&self, file: FileId, offset: u64, len: u64) -> Result<(), Error> {
         let punch = |change: &mut Change<'_>| {
             self.inode(change, file)?;
@@ -236,7 +237,7 @@ impl Node {
         self.until_done(Doer::default(), punch).await
     }
 
-    /// Where the next data are, or the next hole.
+    /// Finds the next data or the next hole.
     pub async fn seek(&self, file: FileId, offset: u64, is_data: bool) -> Result<Option<u64>, Error> {
         self.look(|view| {
             self.inode(view, file).and_then(|_| files::seek(view, file.block(), offset, is_data))
@@ -244,12 +245,12 @@ impl Node {
         .await
     }
 
-    /// Changes the flags that chattr(1) does.
+    /// Sets the flags that chattr(1) controls.
     pub async fn set_flags(&self, file: FileId, flags: u32, caller: &dyn Caller) -> Result<(), Error> {
         self.update_flags(file, |_| Some(flags), caller).await
     }
 
-    /// The same with flags that depend on the inode. `flags` returns `None` for flags that GFS2 does not have.
+    /// Like `set_flags`, with flags that depend on the inode. `flags` returns `None` for flags that GFS2 does not have.
     pub async fn update_flags(
         &self,
         file: FileId,
@@ -265,7 +266,7 @@ impl Node {
         self.change(Doer::default(), set).await
     }
 
-    /// Returns when a file is on the medium. What other nodes did to it is, since they gave up its glock.
+    /// Returns when a file is on stable storage. Other nodes' changes already are, because those nodes have released the glock.
     pub async fn sync(&self, file: FileId, is_content: bool) -> Result<(), Error> {
         let (dirtied, done) = {
             let fs = self.fs.borrow();

@@ -1,6 +1,6 @@
-//! The glocks that this node has or waits for, and how it gets them.
+//! The glocks that this node holds or waits for, and how it acquires them.
 //!
-//! One that was granted stays until another node wants it, or until there are too many.
+//! A granted glock stays cached until another node wants it, or until the node has too many.
 
 use std::time::Duration;
 
@@ -12,62 +12,63 @@ use crate::node::{Error, Node};
 use crate::rules::{Rule, holds};
 use crate::tasks::Topic;
 
-/// A wait that is told in the log.
+/// A wait longer than this is logged.
 const LONG: Duration = Duration::from_secs(10);
-/// For so long after it went to another node, nothing is done with a glock that only saves time.
+/// For this long after a glock has moved to another node, it is not used for optimizations such as prefetching.
 const CONTENDED: Duration = Duration::from_secs(5);
 
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Entry {
-    /// At the lock manager.
+    /// The mode granted by the lock manager.
     pub held: Option<Mode>,
-    /// Operations may use it: no journal has anything of it to replay.
+    /// Operations may use the glock, because no journal has any of its blocks to replay.
     pub is_usable: bool,
-    /// What was asked for and is not answered, and since when.
+    /// The pending request's mode, and when it was sent.
     pub asked: Option<(Mode, Mono)>,
-    /// What another node waits for.
+    /// The mode that another node is waiting for.
     pub wanted: Option<Mode>,
-    /// A task sees to that.
+    /// A task is handling the demotion.
     pub has_task: bool,
-    /// Its time is over: who has not begun waits for the next turn.
+    /// The hold time has expired. Operations that have not started must wait for the next grant.
     pub is_due: bool,
-    /// The kernel is writing its file's pages for the last time.
+    /// The kernel is writing back the file's pages before the glock is released.
     pub launders: bool,
-    /// It stays, whoever wants it.
+    /// The glock is kept even if another node wants it.
     pub is_kept: bool,
-    /// Operations that have it, and wait for something else.
+    /// The number of operations that have the glock and are waiting for something else.
     pub pins: u32,
-    /// Those that wait for it.
+    /// The number of operations that are waiting for the glock.
     pub waiters: u32,
-    /// Wishes to drop it that are not answered.
+    /// The number of drop requests in flight.
     pub drops: u32,
-    /// Since when it is held.
+    /// When the glock was granted.
     pub since: Mono,
-    /// For how long it stays while it is in use: twice what it took to give it up, or as long as it was waited for.
+    /// The minimum hold time while the glock is in use is the larger of these: twice the duration of its last release, and the
+    /// wait for it.
     pub hold: Duration,
     pub waited: Duration,
-    /// How often it went to another node, and when last.
+    /// How often the glock has moved to another node, and when it last did.
     pub moves: (u32, Mono),
-    /// Until when the kernel may go by names of its directory.
+    /// Until when the kernel may use cached entries of this directory.
     pub leased: Mono,
     pub value: Option<Value>,
-    /// Another one where its inode may have been freed.
+    /// Changes whenever the glock's inode may have been freed.
     pub era: u64,
 }
 
 #[derive(Debug, Default)]
 pub(crate) struct Glocks {
     pub all: Map<Glock, Entry>,
-    /// Some are being dropped, since there are too many.
+    /// A task is dropping glocks because there are too many.
     pub shrinks: bool,
 }
 
-/// Whether it stays after its use, until somebody else wants it. Others are taken and given up by who needs them.
+/// Whether the glock stays cached after use, until another node wants it. Other glocks are acquired and released explicitly.
 pub(crate) fn is_cached(glock: Glock) -> bool {
     matches!(glock, Glock::Inode(_) | Glock::Group(_) | Glock::Freeze | Glock::Owners | Glock::Ranges(_))
 }
 
-/// Glocks that one operation has while it waits for more. They go all the same where that takes long.
+/// The glocks that one operation keeps while it waits for more. They are released anyway if the wait takes too long.
 pub(crate) struct Pins<'a> {
     node: &'a Node,
     all: Vec<Glock>,
@@ -86,7 +87,7 @@ impl<'a> Pins<'a> {
         }
     }
 
-    /// Lets go of `first` and of those behind it in the order of all.
+    /// Unpins `first` and all glocks that sort after it.
     fn keep_before(&mut self, first: Glock) {
         for glock in self.all.extract_if(.., |glock| *glock >= first) {
             self.node.entry(glock, |entry| entry.pins -= 1);
@@ -108,12 +109,12 @@ impl Drop for Pins<'_> {
 }
 
 impl Node {
-    /// Changes a glock's entry.
+    /// Modifies a glock's entry, creating it if necessary.
     pub(crate) fn entry<T>(&self, glock: Glock, change: impl FnOnce(&mut Entry) -> T) -> T {
         change(self.glocks.borrow_mut().all.entry(glock).or_default())
     }
 
-    /// Looks at one, which need not be there.
+    /// Reads a glock's entry, or a default entry if there is none.
     pub(crate) fn peek<T>(&self, glock: Glock, look: impl FnOnce(&Entry) -> T) -> T {
         match self.glocks.borrow().all.get(&glock) {
             Some(entry) => look(entry),
@@ -127,17 +128,17 @@ impl Node {
         self.host.ask(wish(glock, mode));
     }
 
-    /// Asks for a glock unless that is done or has to wait; whether operations have it.
+    /// Requests a glock, unless a request is in flight or the glock is being demoted. Returns whether operations can use it now.
     pub(crate) fn request(&self, glock: Glock, mode: Mode) -> bool {
         let Entry { held, asked, is_usable, is_due, .. } = self.peek(glock, Entry::clone);
         if held < Some(mode) && asked.is_none() && !is_due {
-            // Two nodes that waited with a shared glock for more would wait for each other.
+            // Upgrade with a try request, because two nodes that both waited while holding the glock shared would deadlock.
             self.ask(glock, mode, if held.is_some() { Wish::Try } else { Wish::Get });
         }
         held >= Some(mode) && is_usable && !is_due
     }
 
-    /// Asks for the glocks that the next new inodes will need.
+    /// Prefetches the glocks that the next new inodes will need.
     pub(crate) fn ask_for_spares(&self) {
         let spares = self.fs.borrow_mut().take_ahead();
         for glock in spares.iter().filter(|glock| self.peek(**glock, |entry| entry.held.is_none())) {
@@ -148,7 +149,7 @@ impl Node {
         }
     }
 
-    /// Whether another node wants it, or did a moment ago.
+    /// Whether another node wants the glock, or wanted it recently.
     pub(crate) fn is_contended(&self, glock: Glock, now: Mono) -> bool {
         self.peek(glock, |entry| {
             entry.wanted.is_some() || entry.moves.0 > 0 && now.since(entry.moves.1) < CONTENDED
@@ -187,7 +188,7 @@ impl Node {
         waited.map(drop)
     }
 
-    /// Runs an operation; one that writes pages of a glock that is about to go still has that.
+    /// Runs an operation. If it writes back pages of a glock that is being released, it may still use that glock.
     pub(crate) fn laundering<T>(
         &self,
         glock: Option<Glock>,
@@ -227,7 +228,7 @@ impl Node {
         self.tasks.wake(Topic::Glock(glock));
     }
 
-    /// Operations may use a glock that is held.
+    /// Lets operations use a glock that has been granted.
     pub(crate) fn admit(&self, glock: Glock) {
         let Entry { held: Some(mode), era, .. } = self.peek(glock, Entry::clone) else { return };
         if is_cached(glock) {
@@ -260,7 +261,7 @@ impl Node {
         self.tasks.wake(Topic::Glock(glock));
     }
 
-    /// Takes a glock that is not cached, in its turn or where nobody is in the way; whether it has it.
+    /// Acquires an uncached glock, by waiting or by a try request as `wish` says. Returns whether it is held.
     pub(crate) async fn take(
         &self,
         glock: Glock,
@@ -279,12 +280,12 @@ impl Node {
         Ok(has_it)
     }
 
-    /// Asks for such a glock also where the mount is withdrawn.
+    /// Requests an uncached glock, even if the mount is withdrawn.
     pub(crate) fn ask_for(&self, glock: Glock, mode: Mode) {
         self.ask(glock, mode, Wish::Get);
     }
 
-    /// Has less of a glock at the lock manager.
+    /// Demotes a glock at the lock manager.
     pub(crate) fn give(&self, glock: Glock, to: Option<Mode>) {
         let value = self.entry(glock, |entry| {
             let was_alone = entry.held == Some(Mode::Exclusive);
@@ -296,7 +297,7 @@ impl Node {
         self.host.ask(Wish::Lower(glock, to, value));
     }
 
-    /// Has nothing of it there, not even an interest in its value.
+    /// Unlocks a glock completely, without keeping an NL lock for its value.
     pub(crate) fn drop_glock(&self, glock: Glock) {
         self.entry(glock, |entry| {
             (entry.held, entry.wanted, entry.value, entry.is_usable) = (None, None, None, false);
@@ -305,13 +306,13 @@ impl Node {
         self.host.ask(Wish::Drop(glock));
     }
 
-    /// The same, and returns when others can have it.
+    /// Like `drop_glock`, but returns only when other nodes can acquire the glock.
     pub(crate) async fn give_back(&self, glock: Glock) -> Result<(), Error> {
         self.drop_glock(glock);
         self.until(Topic::Glock(glock), || self.peek(glock, |entry| entry.drops == 0)).await
     }
 
-    /// The inode of a glock that this node has alone is freed: who knew it has to look at the bitmap.
+    /// Changes the value of an exclusively held glock whose inode was freed, so that nodes that knew the inode check the bitmap.
     pub(crate) fn say_freed(&self, glock: Glock) {
         if self.is_shared() && holds(Rule::SayFreed) {
             let (value, era) = (self.new_value(), self.number());
@@ -320,7 +321,7 @@ impl Node {
         }
     }
 
-    /// A value that no glock had before: a version, the time, a count, the node.
+    /// A unique glock value, made of a version, the time, a counter and the node ID.
     pub(crate) fn new_value(&self) -> Value {
         let (mut value, time) = ([0; 32], self.host.time());
         value[0] = 1;

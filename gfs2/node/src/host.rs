@@ -1,4 +1,4 @@
-//! What a node needs of its surroundings, and what it hears from them.
+//! The interface between a node and its host: the node's requests, and the events that it receives.
 
 use std::ops::Range;
 
@@ -12,51 +12,52 @@ use crate::known::FileId;
 /// A glock's value block.
 pub type Value = [u8; 32];
 
-/// Work that waits for the disk, block by block: a journal's replay.
+/// Work that does blocking disk I/O, such as a journal replay.
 pub type Job = Box<dyn FnOnce(&mut dyn Disk) + Send>;
 
-/// What the lock manager is asked for. Of each glock, one [`Wish::Get`] or [`Wish::Try`] is under way at a time.
+/// A request to the lock manager. Each glock has at most one [`Wish::Get`] or [`Wish::Try`] in flight.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Wish {
-    /// A glock that this node does not have, in its turn: [`Told::Granted`].
+    /// Waits for a glock that this node does not hold. The reply is [`Told::Granted`].
     Get(Glock, Mode),
-    /// The same if nobody is in the way, also for one that this node shares: [`Told::Granted`] or [`Told::Busy`]. For such a one the host may wait
-    /// as long as no other node wants it alone.
+    /// Acquires or upgrades a glock if no other node blocks it. The reply is [`Told::Granted`] or [`Told::Busy`]. For an upgrade,
+    /// the host may wait as long as no other node wants the glock exclusively.
     Try(Glock, Mode),
-    /// Less of it, and the value that an exclusive holder leaves. Who keeps nothing still keeps the value from being forgotten.
+    /// Demotes a glock. An exclusive holder also passes the new value. Even after a demotion to `None`, the node keeps the value
+    /// from being lost.
     Lower(Glock, Option<Mode>, Option<Value>),
-    /// Not even that: [`Told::Gone`].
+    /// Unlocks a glock completely. The reply is [`Told::Gone`].
     Drop(Glock),
 }
 
-/// What a node hears.
+/// An event for a node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Told {
-    /// It has a glock; none: nobody knows its value.
+    /// A glock was granted. The value is `None` if it is unknown.
     Granted(Glock, Mode, Option<Value>),
-    /// It has not.
+    /// A try request was refused.
     Busy(Glock),
-    /// Others can have it.
+    /// A glock was dropped, and other nodes can acquire it.
     Gone(Glock),
-    /// Another node waits for a glock in that mode.
+    /// Another node is waiting for a glock in this mode.
     Wanted(Glock, Mode),
-    /// These nodes are lost and not fenced yet; told before any answer that depends on it.
+    /// These nodes have failed and are not fenced yet. Reported before any reply that depends on their failure.
     Feared(Vec<NodeId>),
-    /// A node has left, or is fenced; told before any grant of what it had.
+    /// A node has left or was fenced. Reported before any of its glocks is granted.
     Harmless(NodeId),
-    /// What a node said to all; told before any grant of what it gave up after it had heard it itself.
+    /// A node's broadcast. Delivered before any grant of a glock that the sender released after it received the broadcast itself.
     Said(NodeId, Vec<u8>),
-    /// All glocks of this node are gone.
+    /// This node has lost all of its glocks.
     Lost,
-    /// The job of that number has run.
+    /// The job with this number has finished.
     Done(u64),
-    /// The pages that were asked for by that number are forgotten.
+    /// The page invalidation with this number has finished.
     Forgotten(u64),
     /// The [`Host::grow_size`] or [`Host::reload_size`] of that number has finished, and whether it took effect.
     Resized(u64, bool),
 }
 
-/// How much a line of the log matters.
+/// The severity of a log line.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[expect(missing_docs, reason = "those of every log")]
 pub enum Level {
@@ -65,33 +66,35 @@ pub enum Level {
     Error,
 }
 
-/// The surroundings. No call waits, and none calls the node.
+/// The node's environment. No method blocks or calls back into the node.
 pub trait Host {
-    /// The clock that only goes on.
+    /// The monotonic clock.
     fn now(&self) -> Mono;
     /// The time of day.
     fn time(&self) -> Time;
-    /// Whether nobody else can have this node's glocks at this moment.
+    /// Whether this node holds a valid lease, so that no other node can have its glocks.
     fn may_act(&self) -> bool;
-    /// Asks the lock manager.
+    /// Sends a request to the lock manager.
     fn ask(&self, wish: Wish);
-    /// Says something to all nodes, this one included.
+    /// Broadcasts a message to all nodes, including this one.
     fn say(&self, bytes: Vec<u8>);
-    /// Gives up all glocks: this node has done with the file system.
+    /// Releases all glocks, because this node has finished with the file system.
     fn leave(&self);
-    /// Runs a job, on a disk that writes only while this node may act.
+    /// Runs a job on a disk that accepts writes only while this node holds a valid lease.
     fn start(&self, number: u64, job: Job);
-    /// Has the kernel ask again for a file's attributes. False: it does not know the file, or not yet.
+    /// Invalidates the kernel's cached attributes of a file. Returns false if the kernel does not know the file, or does not know
+    /// it yet.
     fn forget_attributes(&self, file: FileId) -> bool;
-    /// Has it write and forget these bytes of a file. That waits for pages whose requests are not answered.
+    /// Makes the kernel write back and drop these ranges of a file. The invalidation waits for pages whose requests are still in
+    /// flight.
     fn forget_pages(&self, number: u64, file: FileId, ranges: Vec<Range<u64>>);
     /// Raises the kernel's size of a file to at least `size`. This waits for no request.
     fn grow_size(&self, number: u64, file: FileId, size: u64);
-    /// Has the kernel request a file's attributes until it applies a reply. This is the only way to reduce its size, and it needs a
-    /// `thread` that has a descriptor of the file.
+    /// Makes the kernel request a file's attributes until it applies a reply. This is the only way to reduce its size, and it
+    /// needs a `thread` that has a descriptor of the file.
     fn reload_size(&self, number: u64, file: FileId, thread: u32);
     /// Whether a system call is known to have returned. The node asks again until it has.
     fn has_returned(&self, call: WriteCall) -> bool;
-    /// A line for the log.
+    /// Writes a line to the log.
     fn log(&self, level: Level, line: &str);
 }

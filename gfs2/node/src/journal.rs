@@ -1,4 +1,4 @@
-//! Commits and checkpoints: one of each at a time, which all who wait share.
+//! Runs commits and checkpoints. At most one of each is in flight, and all waiting tasks share it.
 
 use std::cell::Cell;
 
@@ -12,14 +12,14 @@ use crate::tasks::Topic;
 pub(crate) struct Journal {
     commits: Cell<bool>,
     checkpoints: Cell<bool>,
-    /// The last commit with more than new times for content that was overwritten.
+    /// The last commit that contains more than the timestamps of overwritten data.
     shape: Cell<u64>,
-    /// The journal's own task knows that there are changes.
+    /// The journal's background task knows that there are changes.
     is_timed: Cell<bool>,
 }
 
 impl Node {
-    /// After each change.
+    /// Wakes the journal's background task if necessary. Call it after each change.
     pub(crate) fn changed(&self) {
         let fs = self.fs.borrow();
         if !self.journal.is_timed.replace(true) || fs.wants_commit() || fs.wants_checkpoint() {
@@ -27,12 +27,13 @@ impl Node {
         }
     }
 
-    /// After each change that is needed to find content again.
+    /// Records a change that is needed to find file data again, so that fdatasync must commit it.
     pub(crate) fn reshaped(&self) {
         self.journal.shape.set(self.fs.borrow().newest());
     }
 
-    /// Does `work` while nobody else does its like. What the disk has after it failed, nobody knows.
+    /// Runs `work` with `flag` set, which excludes other work of the same kind. Withdraws on failure, because the state of the
+    /// disk is then unknown.
     async fn alone(
         &self,
         flag: &Cell<bool>,
@@ -45,7 +46,7 @@ impl Node {
         done.inspect_err(|e| self.withdraw(&format!("fatal: I/O error: {e}")))
     }
 
-    /// One commit, unless another one has done what it is for.
+    /// Performs one commit, unless another commit satisfies `is_over` first.
     async fn commit_for(&self, why: Why, is_over: impl Fn() -> bool) -> Result<(), Error> {
         self.until(Topic::Journal, || is_over() || !self.journal.commits.get()).await?;
         if is_over() {
@@ -78,13 +79,13 @@ impl Node {
         self.commit_for(Why::Changes, || self.fs.borrow().done() >= number).await
     }
 
-    /// Returns when all that was done is on the medium.
+    /// Returns when all changes so far are on stable storage.
     pub async fn commit(&self) -> Result<(), Error> {
         let newest = self.fs.borrow().newest();
         self.commit_to(newest).await
     }
 
-    /// The same without times of content that was overwritten.
+    /// Like `commit`, but may omit the timestamps of overwritten data, as fdatasync does.
     pub async fn commit_content(&self) -> Result<(), Error> {
         let (shape, done) = (self.journal.shape.get(), self.fs.borrow().done());
         if done < shape {
@@ -93,7 +94,7 @@ impl Node {
         self.flush().await
     }
 
-    /// Returns when that commit is in its places, and no replay would meet it.
+    /// Returns when commit `number` has been written in place and no replay would include it.
     pub(crate) async fn settle(&self, number: u64) -> Result<(), Error> {
         let is_over = || self.fs.borrow().settled() >= number;
         while !is_over() {
@@ -126,7 +127,7 @@ impl Node {
         self.settle(newest).await
     }
 
-    /// Has the journal say that there is nothing to replay. Nothing may change meanwhile.
+    /// Marks the journal as clean. Nothing may change in the meantime.
     pub(crate) async fn clean_journal(&self) -> Result<(), Error> {
         let is_clean = || self.fs.borrow().is_clean();
         while !is_clean() {
@@ -136,7 +137,8 @@ impl Node {
         self.alive()
     }
 
-    /// Commits what nobody asks for; and once nothing changes any more, brings it to its places, so that glocks can go without a wait.
+    /// The journal's background task. It commits periodically, and checkpoints when the file system is idle so that glocks can be
+    /// released without delay.
     pub(crate) async fn keep_journal(&self) -> Result<(), Error> {
         let is_due = || self.fs.borrow().wants_commit() || self.fs.borrow().wants_checkpoint();
         loop {

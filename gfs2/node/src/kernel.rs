@@ -1,8 +1,10 @@
-//! What the kernel keeps of files and names, and how it is made to forget that before a glock goes.
+//! Invalidates the kernel's caches of files and directory entries before a glock is released.
 //!
-//! Attributes are forgotten at once. Pages are forgotten by a call that waits for each locked one; and a page stays locked while its request
-//! waits for the next turn with the glock. Such a page has nothing old in it, so another call goes around it. Names cannot be taken back without
-//! the directory's lock in the kernel, which is held by who waits for its glock: they are lent for a short time, and that is waited out.
+//! Attributes are invalidated immediately. Page invalidation waits for each locked page, and a page stays locked while its
+//! request waits for the glock's next grant. Such a page holds no stale data, so a second call invalidates the ranges around it.
+//!
+//! Invalidating a directory entry needs the kernel's lock on the directory, which a process may hold while it waits for the
+//! directory's glock. Entries are therefore cached only for a short time, and the node waits for them to expire.
 
 use std::ops::Range;
 use std::time::Duration;
@@ -15,15 +17,16 @@ use crate::node::{Error, Node};
 use crate::rules::{Rule, holds};
 use crate::tasks::Topic;
 
-/// For how long the kernel may go by a name.
+/// How long the kernel may cache a directory entry.
 const LEASE: Duration = Duration::from_millis(25);
-/// It counts in ticks: so long after a call has returned, the names that it was lent are over.
+/// The time after a call has returned by which its cached entries have expired. It is longer than `LEASE` because the kernel
+/// counts in ticks.
 pub(crate) const LEASE_OVER: Duration = Duration::from_millis(50);
-/// It counts from when the asking process runs again, which may be so much later.
+/// The kernel starts an entry's timeout only when the calling process runs again, which may be this much later.
 const LATE: Duration = Duration::from_secs(1);
-/// Until pages are forgotten once more, around those that are locked.
+/// The delay before an invalidation is repeated around the locked pages.
 const STUCK: Duration = Duration::from_millis(2);
-/// Times that the kernel may say that it does not know a file which it was told of.
+/// How often to retry if the kernel does not yet know a file that was reported to it.
 const UNKNOWN_MAX: u32 = 500;
 const PAGE: u64 = 4096;
 const ALL: Range<u64> = 0..u64::MAX;
@@ -47,9 +50,11 @@ fn pages_of(bytes: Range<u64>) -> Range<u64> {
 }
 
 impl Node {
-    /// For how long a name that was just found in that directory is good. With it the kernel goes by the owner that the lookup told of, without a
-    /// question, when it decides on chmod(2) and the sticky bit. A directory's own glock stands for that; a file's does not, or whoever wrote to a
-    /// file that another node had looked at would wait: see [`Node::owner_is_known`].
+    /// How long the kernel may cache an entry that was just found in `directory`.
+    ///
+    /// While the entry is cached, the kernel checks chmod(2) and the sticky bit against the owner from the lookup, without a
+    /// request. For a directory, its own glock protects that owner. A file's glock does not, because every writer would then have
+    /// to wait after another node's lookup. See [`Node::owner_is_known`].
     pub(crate) fn lease(&self, directory: FileId, inode: &Dinode) -> Option<Duration> {
         let now = self.is_shared().then(|| self.host.now())?;
         let of_owner = if inode.is_directory() { Glock::Inode(inode.inum.addr) } else { Glock::Owners };
@@ -63,7 +68,8 @@ impl Node {
         Some(LEASE)
     }
 
-    /// The kernel takes the time for which a name is good along to where it is moved.
+    /// Carries the expiry time of cached entries over to the target directory of a rename, because the kernel moves the entry
+    /// with its timeout.
     pub(crate) fn move_leases(&self, from: FileId, to: FileId) {
         if self.is_shared() {
             let (leased, soon) =
@@ -75,8 +81,9 @@ impl Node {
         }
     }
 
-    /// Whether the kernel may have come to a file by a name that another node has changed: its time began when a process ran again that was kept
-    /// from running. Said once, and not of a name that is looked up after that: none is lent then.
+    /// Whether the kernel may have reached a file through an entry that another node has changed. This happens if the entry's
+    /// timeout started late because its process was not scheduled. Returns true only once, and not for a later lookup, whose
+    /// result is not cached.
     pub(crate) fn may_be_misnamed(&self, file: FileId) -> bool {
         let Some(Some((directory, since))) = self.known(file, |known| known.lent) else { return false };
         let has_moved = self.peek(directory, |entry| entry.moves.0 > 0 && entry.moves.1 >= since);
@@ -85,8 +92,9 @@ impl Node {
         may_be
     }
 
-    /// Returns when no other node's kernel goes by the owner that a file has had until now: once names are over that were lent before its glock
-    /// came, or once no other node lends any. So the first of many changes waits for a moment, and none for a node that is lost.
+    /// Returns when no other node's kernel can still use a file's previous owner. That is the case once the entries cached before
+    /// this node got the glock have expired, or once no other node caches entries. So only the first of many changes waits,
+    /// briefly, and none waits for a failed node.
     pub(crate) async fn owner_is_known(&self, file: FileId) -> Result<(), Error> {
         let is_private = self.known(file, |known| known.is_private) == Some(true);
         let over = self.peek(file.glock(), |entry| entry.since) + LEASE_OVER;
@@ -97,7 +105,7 @@ impl Node {
         Ok(())
     }
 
-    /// Does a request for which the kernel may have locked the pages of these bytes.
+    /// Runs a request for which the kernel may have locked the pages of `bytes`.
     pub(crate) async fn with_pages<T>(
         &self,
         file: FileId,
@@ -114,7 +122,7 @@ impl Node {
         value
     }
 
-    /// Has the kernel forget pages; the number by which that is told.
+    /// Starts a page invalidation, and returns the number with which its completion is reported.
     pub(crate) fn pass(&self, file: FileId, ranges: Vec<Range<u64>>) -> u64 {
         let number = self.number();
         self.files.borrow_mut().passes.insert(number, file);
@@ -122,7 +130,7 @@ impl Node {
         number
     }
 
-    /// The same for all pages of a file, and nobody waits for it.
+    /// Starts an invalidation of all pages of a file, without waiting for it.
     pub(crate) fn pass_all(&self, file: FileId) -> u64 {
         self.pass(file, std::iter::once(ALL).collect())
     }
@@ -133,13 +141,13 @@ impl Node {
         }
     }
 
-    /// Lets the kernel keep nothing of the inode in that block that needs more than `to`.
+    /// Invalidates everything that the kernel caches of the inode at `at` and that needs a higher mode than `to`.
     pub(crate) async fn empty_kernel(&self, at: u64, to: Option<Mode>) -> Result<(), Error> {
         let glock = Glock::Inode(at);
         let files = self.files.borrow().at(at);
         for file in files.into_iter().filter(|_| holds(Rule::ForgetPages)) {
             self.known(file, |known| known.is_private = false);
-            // A page that is mapped is written to without a word to the file system.
+            // A mapped page can become dirty without any request to the file system.
             let may_be_dirty = self.known(file, |known| known.mappers > 0) == Some(true);
             if to.is_none() || may_be_dirty {
                 self.entry(glock, |entry| entry.launders = entry.held == Some(Mode::Exclusive));
@@ -149,7 +157,7 @@ impl Node {
                 emptied?;
                 self.content_done().await?;
             }
-            // The answer that tells it of the file may still be on its way to who asked.
+            // The reply that introduces the file to the kernel may not have reached the calling process yet.
             for _ in (0..UNKNOWN_MAX).filter(|_| to.is_none()) {
                 if self.known(file, |_| ()).is_none() || self.host.forget_attributes(file) {
                     break;
@@ -177,12 +185,12 @@ impl Node {
         }
     }
 
-    /// Has the kernel write and drop all pages of a file, except those that it has locked for requests.
+    /// Makes the kernel write back and drop all pages of a file, except those that it has locked for requests.
     pub(crate) async fn drop_pages(&self, file: FileId) -> Result<(), Error> {
         self.drop_range(file, ALL).await
     }
 
-    /// The same for the pages of these bytes.
+    /// Like `drop_pages`, for the pages that contain `bytes`.
     pub(crate) async fn drop_range(&self, file: FileId, bytes: Range<u64>) -> Result<(), Error> {
         let bytes = pages_of(bytes);
         let (mut passes, mut passed) = (vec![self.pass(file, vec![bytes.clone()])], Vec::new());

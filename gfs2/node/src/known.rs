@@ -1,4 +1,5 @@
-//! The files that the kernel knows. It names them by numbers that come from the disk, and goes on doing so after another node has freed them.
+//! The files that the kernel references. Their IDs derive from the disk, and the kernel keeps using an ID after another node has
+//! freed the file.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -16,57 +17,57 @@ use crate::node::Node;
 use crate::size::KernelSize;
 use crate::tasks::Topic;
 
-/// Names a file, on all nodes and across mounts: its dinode's block, and 16 bits of its formal number.
+/// Identifies a file on all nodes and across mounts: its dinode's block, and 16 bits of its formal number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct FileId(pub u64);
 
 impl FileId {
-    /// That of an inode.
+    /// The ID of an inode.
     pub fn of(inum: Inum) -> FileId {
         FileId(inum.addr << 16 | inum.formal & 0xffff)
     }
 
-    /// Its dinode's block.
+    /// The block of the file's dinode.
     pub fn block(self) -> u64 {
         self.0 >> 16
     }
 
-    /// Its inode's glock.
+    /// The glock of the file's inode.
     pub fn glock(self) -> Glock {
         Glock::Inode(self.block())
     }
 }
 
-/// A file that the kernel knows once more, until [`Node::forget`].
+/// The result of a lookup. It adds one kernel reference to the file, until [`Node::forget`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Found {
-    /// What it is, until the kernel is told to forget that.
+    /// The inode, which is valid until the kernel's attributes are invalidated.
     pub inode: Dinode,
-    /// For how long its name is good; none: for ever.
+    /// How long the kernel may cache the directory entry. `None` means forever.
     pub lease: Option<Duration>,
 }
 
 #[derive(Debug, Default)]
 pub(crate) struct Known {
     pub lookups: u64,
-    /// The era of its glock in which it was seen to be there.
+    /// The era of its glock in which the file was last verified to exist.
     pub checked: Option<u64>,
-    /// It is not.
+    /// The file has been freed.
     pub is_gone: bool,
-    /// It may have no name.
+    /// The file may be unlinked.
     pub is_orphan: bool,
-    /// This node took its last name and has had its glock since: nobody has begun to free it.
+    /// This node removed the last link and has held the glock since, so no node has started to free the file.
     pub may_reopen: bool,
-    /// Nobody else can have it open: this node made it, and has had its glock since.
+    /// No other node can have the file open, because this node created it and has held its glock since.
     pub is_private: bool,
-    /// The directory by a name of which the kernel was last lent it, and when.
+    /// The glock of the directory whose entry for this file the kernel last cached, and when it did.
     pub lent: Option<(Glock, Mono)>,
     pub opens: u32,
-    /// Those of them that can be mapped and written to.
+    /// How many of the opens allow writable mappings.
     pub mappers: u32,
-    /// The kernel may have some.
+    /// The kernel may have cached pages of the file.
     pub has_pages: bool,
-    /// Pages that it has locked for requests, by the numbers of these.
+    /// Pages that the kernel has locked for requests, by request number.
     pub held: Vec<(u64, Range<u64>)>,
     /// Bytes that uncached writes have changed while the kernel may still have older pages of them, by request number.
     pub bypassed: Vec<(u64, Range<u64>)>,
@@ -80,7 +81,7 @@ pub(crate) struct Known {
 #[derive(Debug, Default)]
 pub(crate) struct Files {
     pub known: BTreeMap<FileId, Known>,
-    /// Files whose pages the kernel is forgetting, by the numbers of these passes.
+    /// Page invalidations in flight, by number, each with its file.
     pub passes: BTreeMap<u64, FileId>,
     /// Size notifications in flight, by number, with their outcome once it is known.
     pub resizes: BTreeMap<u64, Option<bool>>,
@@ -89,7 +90,7 @@ pub(crate) struct Files {
 }
 
 impl Files {
-    /// All that are, or were, in a block.
+    /// All known files whose dinode is, or was, in block `at`.
     pub fn at(&self, at: u64) -> Vec<FileId> {
         self.known.range(FileId(at << 16)..=FileId(at << 16 | 0xffff)).map(|(file, _)| *file).collect()
     }
@@ -101,7 +102,7 @@ impl Node {
         FileId::of(self.fs.borrow().system().superblock.root)
     }
 
-    /// Changes what is noted of a file, if it is known.
+    /// Modifies the state of a file, if the kernel references it.
     pub(crate) fn known<T>(&self, file: FileId, change: impl FnOnce(&mut Known) -> T) -> Option<T> {
         self.files.borrow_mut().known.get_mut(&file).map(change)
     }
@@ -116,7 +117,8 @@ impl Node {
             .collect()
     }
 
-    /// The inode of a file, where that is still there. It comes first in each operation: a freed dinode looks as before.
+    /// Reads a file's inode after checking that the file still exists. Every operation calls this first, because a freed dinode
+    /// looks unchanged.
     pub(crate) fn inode(&self, view: &dyn View, file: FileId) -> Step<Dinode> {
         let (fs, at) = (view.file_system(), file.block());
         let stale = Stop::Refused(Refused::Stale);
@@ -137,7 +139,7 @@ impl Node {
         inode.ok_or(stale)
     }
 
-    /// The kernel is about to hear of an inode whose glock this node has.
+    /// Adds a kernel reference to an inode that is about to be sent in a reply. This node must hold its glock.
     pub(crate) fn meet(&self, inode: Dinode, lease: Option<Duration>) -> Found {
         let file = FileId::of(inode.inum);
         let era = self.fs.borrow().era(file.glock());
@@ -174,12 +176,12 @@ impl Node {
         });
     }
 
-    /// Whether the kernel knows a file.
+    /// Whether the kernel references a file.
     pub fn is_known(&self, file: FileId) -> bool {
         self.known(file, |_| ()).is_some()
     }
 
-    /// The kernel forgets so many of the times that it found a file.
+    /// Drops `lookups` of the kernel's references to a file.
     pub fn forget(&self, file: FileId, lookups: u64) {
         let is_over = self.known(file, |known| {
             known.lookups = known.lookups.saturating_sub(lookups);

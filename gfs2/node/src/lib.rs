@@ -1,4 +1,4 @@
-//! One node's mount of a GFS2 that others may have mounted, too: without input and output of its own.
+//! One node's mount of a GFS2 file system that other nodes may share. It performs no I/O itself (sans-IO).
 //!
 //! ```text
 //!   users ─▶ Node::lookup, write, ... ─▶ gfs2_core ─ lacks a block ─▶ block::Channel
@@ -6,18 +6,19 @@
 //!                    └─ Host::forget_pages ◀─ another node wants a glock: users stop, the journal lets go of it, caches forget it
 //! ```
 //!
-//! Each thing that is under way is a future, and all of them are run on one thread by [`Node::run`], in an order that depends on nothing but
-//! what the node was told. An operation of gfs2/core runs in one go, when all that it needs is there: so nobody holds a glock while waiting
-//! for another one, and there is no deadlock between nodes.
+//! Every activity is a future. [`Node::run`] polls all of them on one thread, in an order that depends only on the node's inputs.
+//! An operation of gfs2/core runs without interruption once everything that it needs is available. No operation therefore holds a
+//! glock while it waits for another, and nodes cannot deadlock.
 //!
-//! Invariants, each with a [`rules::Rule`] that the simulated worlds break on purpose:
-//! 1. A block is live in one journal at most: a glock goes only once no replay of this node's journal would meet what it covers.
-//! 2. Nothing is cached without its glock, here or in the kernel.
-//! 3. What is granted after a node's end is not used before all journals that nobody has are replayed.
-//! 4. A transaction is written after the content that it speaks of.
-//! 5. Nothing is written while this node may not act.
+//! Each invariant has a [`rules::Rule`] that the simulations break on purpose:
+//! 1. A block is live in at most one journal. A glock is released only when no replay of this node's journal would touch its
+//!    blocks.
+//! 2. Nothing is cached without its glock, in the node or in the kernel.
+//! 3. A glock that is granted after a node has gone is not used until all unowned journals are replayed.
+//! 4. A transaction is written after the file data that it references.
+//! 5. Nothing is written without a valid lease.
 //! 6. An inode is freed once, and not while any node has it open.
-//! 7. No node writes between the answer to a freeze and the thaw.
+//! 7. No node writes between the reply to a freeze and the thaw.
 //! 8. No request acts on a size or a mode that the kernel kept because it discarded a reply.
 //! 9. No other node writes between two requests of one append.
 

@@ -1,4 +1,4 @@
-//! How a glock goes to another node.
+//! Demotes a glock for another node.
 //!
 //! ```text
 //!   wanted ─▶ its least time ─▶ operations that have begun ─▶ no more use ─▶ the kernel's caches ─▶ the journal ─▶ the lock manager
@@ -15,25 +15,26 @@ use crate::node::{Error, Node};
 use crate::rules::{Rule, holds};
 use crate::tasks::Topic;
 
-/// A glock that is not used for so long is not in use.
+/// A glock that is unused for this long counts as idle.
 const IDLE: Duration = Duration::from_micros(500);
-/// How much of its own wait a node makes up for: two that are busy would take ever longer turns.
+/// Limits how much of its own wait a node adds to its hold time. Otherwise two busy nodes would hold the glock for longer and
+/// longer.
 const WAITED_MAX: Duration = Duration::from_millis(20);
-/// How long a glock stays against ping-pong at most.
+/// The upper limit of the hold time that prevents ping-pong.
 const HOLD_MAX: Duration = Duration::from_millis(200);
-/// How long it waits for operations that have it and wait for something else.
+/// How long a demotion waits for operations that have pinned the glock.
 const PINNED_MAX: Duration = Duration::from_millis(500);
-/// Glocks that are dropped side by side where there are too many.
+/// The number of glocks that are dropped concurrently when there are too many.
 const DROPS: usize = 1024;
 
 impl Node {
-    /// Another node waits for a glock.
+    /// Starts a demotion, because another node is waiting for the glock.
     pub(crate) fn wanted(&self, glock: Glock, mode: Mode) {
         if !self.peek(glock, |entry| entry.held.is_some_and(|held| held.max(mode) == Mode::Exclusive)) {
             return;
         }
         let has_task = self.entry(glock, |entry| {
-            // No name is lent from now on.
+            // No new directory entry is cached from now on.
             entry.leased = entry.leased.min(self.host.now() + LEASE_OVER);
             entry.wanted = entry.wanted.max(Some(mode));
             let needs_one = is_cached(glock) || glock == Glock::Live;
@@ -43,7 +44,7 @@ impl Node {
             return self.tasks.wake(Topic::Glock(glock));
         }
         self.start(async move |node| {
-            // Only a mount that is over fails, and that gives up all of them.
+            // This fails only if the mount has ended, which releases all glocks.
             let _ =
                 if glock == Glock::Live { node.answer_roll_call().await } else { node.lower(glock).await };
             node.entry(glock, |entry| entry.has_task = false);
@@ -51,13 +52,14 @@ impl Node {
         });
     }
 
-    /// Gives a glock up as if another node wanted it.
+    /// Releases a glock as if another node wanted it.
     pub(crate) async fn let_go(&self, glock: Glock) -> Result<(), Error> {
         self.wanted(glock, Mode::Exclusive);
         self.until(Topic::Glock(glock), || !self.peek(glock, |entry| entry.has_task)).await
     }
 
-    /// Lets operations go on with a glock that is wanted: while they use it and its time is not over, and while its names are lent anyway.
+    /// Lets operations keep using a wanted glock until it is idle or its hold time expires, and at least until its cached
+    /// directory entries expire.
     async fn finish_turn(&self, glock: Glock) -> Result<(), Error> {
         let (topic, is_due) = (Topic::Glock(glock), || self.peek(glock, |entry| entry.is_due));
         let Entry { since, hold, waited, wanted, leased, .. } = self.peek(glock, Entry::clone);
@@ -82,7 +84,7 @@ impl Node {
         let topic = Topic::Glock(glock);
         while self.peek(glock, |entry| entry.wanted.is_some()) {
             self.until(topic, || !self.peek(glock, |entry| entry.is_kept)).await?;
-            // One that waits for a replay has not been of use yet.
+            // A glock that is waiting for a replay has not been used yet, so give it a chance.
             let is_usable = || self.peek(glock, |entry| entry.is_usable);
             self.before(topic, self.host.now() + HOLD_MAX, is_usable).await?;
             self.finish_turn(glock).await?;
@@ -121,7 +123,7 @@ impl Node {
         Ok(())
     }
 
-    /// Returns at a moment at which nothing keeps a glock that is due.
+    /// Returns at a moment when nothing prevents the release of a glock whose hold time has expired.
     async fn await_release(&self, glock: Glock) -> Result<(), Error> {
         let is_free = || self.peek(glock, |entry| entry.asked.is_none() && !entry.is_kept);
         loop {
@@ -135,10 +137,10 @@ impl Node {
         }
     }
 
-    /// Lets nothing stay in memory that may only be there with more of the glock than `to`.
+    /// Flushes everything in memory that needs a higher mode of the glock than `to`.
     async fn write_out(&self, glock: Glock, to: Option<Mode>) -> Result<(), Error> {
         match glock {
-            // After a thaw: this node goes on with its changes.
+            // After a thaw, this node continues to make changes.
             Glock::Freeze if to.is_some() => return Ok(()),
             Glock::Freeze if holds(Rule::FreezeAll) => {
                 self.fold_before_freeze().await?;
@@ -152,7 +154,7 @@ impl Node {
                     self.say_open(at).await?;
                 }
             }
-            // Its free blocks may be being discarded.
+            // A discard of the group's free blocks may be in flight.
             Glock::Group(_) => self.content_done().await?,
             _ => {}
         }
@@ -160,7 +162,7 @@ impl Node {
         if holds(Rule::WriteBack) { self.settle(dirtied).await } else { self.commit().await }
     }
 
-    /// Drops the glocks that came longest ago, where there are too many.
+    /// Drops the oldest glocks if there are too many.
     pub(crate) fn shrink(&self) {
         let glocks = &mut *self.glocks.borrow_mut();
         if glocks.all.len() <= self.settings.glocks || std::mem::replace(&mut glocks.shrinks, true) {

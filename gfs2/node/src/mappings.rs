@@ -80,7 +80,7 @@ impl Node {
         }
     }
 
-    /// Has the kernel write the pages that were counted so far, and then tries the allocation without keeping it.
+    /// Makes the kernel write back the pages that were counted so far, and then tries the allocation without keeping it.
     async fn probe_space(&self, file: FileId, fault: PageFault) -> Result<(), Error> {
         let counted: Vec<FileId> = self.files.borrow().unbacked.keys().copied().collect();
         for file in counted {
@@ -90,7 +90,7 @@ impl Node {
         let try_allocate = |change: &mut Change<'_>| -> Step<()> {
             let len = fault.len.min(self.inode(change, file)?.size.saturating_sub(fault.offset));
             files::allocate(change, file.block(), fault.offset, len, true)?;
-            // A change that stops leaves no trace.
+            // Fail on purpose, so that the change is discarded.
             Err(Refused::Exists.into())
         };
         match self.change(Doer { is_privileged: fault.is_privileged, ..Doer::default() }, try_allocate).await

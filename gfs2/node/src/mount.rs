@@ -1,4 +1,4 @@
-//! How a mount begins, and how it ends: cleanly, or withdrawn.
+//! Mounting, unmounting and withdrawing.
 
 use std::time::Duration;
 
@@ -10,7 +10,7 @@ use crate::node::{Error, Node, State};
 use crate::rules::{Rule, holds};
 use crate::tasks::Topic;
 
-/// Times that all journals are found taken: another node has a dead one's for a moment.
+/// How often to try if all journals are taken. Another node may briefly hold the journal of a failed node.
 const JOURNAL_TRIES: u32 = 4;
 const JOURNAL_PAUSE: Duration = Duration::from_millis(250);
 /// Files whose pages are written back concurrently.
@@ -23,7 +23,7 @@ impl Node {
         Glock::Mounted(((uuid >> 64) ^ uuid) as u64 | 1)
     }
 
-    /// Takes a journal, and replays all that nobody has. The node has left where this fails.
+    /// Takes a journal, and replays all unowned journals. On failure, the node has left when this returns.
     pub async fn mount(&self) -> Result<(), Error> {
         let mounted = self.begin_mount().await;
         if let Err(e) = &mounted {
@@ -82,11 +82,12 @@ impl Node {
         Ok(())
     }
 
-    /// Fails where other nodes have another file system mounted in this lockspace: each would take the other's journals for its own.
+    /// Fails if other nodes have mounted a different file system in this lockspace, because each would mistake the other's
+    /// journal locks for its own.
     async fn join_its_likes(&self) -> Result<(), Error> {
         let glocks = [Glock::Mounted(0), Node::mounted_glock(self.system(|system| system.superblock.uuid))];
         let is_in = || self.peek(glocks[1], |entry| entry.held.is_some());
-        // A node that leaves gives up one before the other.
+        // Retry, because a leaving node releases the two glocks one after the other.
         for _ in 0..JOURNAL_TRIES {
             let work = async || {
                 let mut is_free = [false; 2];
@@ -112,14 +113,14 @@ impl Node {
         ))
     }
 
-    /// One of those that this node has replayed, or any that nobody has.
+    /// Takes a journal that this node has just replayed, or any unowned one.
     async fn choose_journal(&self, kept: &mut Vec<usize>) -> Result<(), Error> {
         let journals = self.fs.borrow().system().journals.len();
         for jid in (0..journals).filter(|jid| self.settings.jid.is_none_or(|wanted| wanted == *jid)) {
             let was_kept = kept.contains(&jid);
             if was_kept || self.try_journal(jid).await? {
                 if !was_kept && self.is_shared() {
-                    // Its node may have let go of it since the round.
+                    // The journal's node may have released it since the recovery round.
                     self.recover(jid).await?;
                 }
                 kept.retain(|other| *other != jid);
@@ -142,14 +143,15 @@ impl Node {
         })
     }
 
-    /// What the node does for itself has failed.
+    /// Withdraws the mount if one of the node's background tasks has failed.
     pub(crate) fn or_withdraw(&self, done: Result<(), Error>) {
         if let Err(e) = done {
             self.withdraw(&e.to_string());
         }
     }
 
-    /// Takes the mount away from this node: all that users ask for fails. Others replay its journal, and it can be mounted again.
+    /// Withdraws the mount, so that all user requests fail. Other nodes replay its journal, and the file system can be mounted
+    /// again.
     pub fn withdraw(&self, why: &str) {
         if self.alive().is_ok() {
             self.log(Level::Error, why);
@@ -207,7 +209,7 @@ impl Node {
         self.answered(glock).await;
     }
 
-    /// Whether it had any.
+    /// Releases all journal glocks. Returns whether there were any.
     async fn drop_journals(&self) -> bool {
         let mut journals: Vec<Glock> = self.glocks.borrow().all.keys().copied().collect();
         journals.retain(|glock| matches!(glock, Glock::Journal(_)));
@@ -218,7 +220,7 @@ impl Node {
         !journals.is_empty()
     }
 
-    /// Returns when no other node would use a glock of this one before its journal is replayed.
+    /// Returns when no other node would use one of this node's glocks before its journal is replayed.
     async fn hand_over(&self) {
         let had_any = self.drop_journals().await;
         self.drop_for_good(Glock::Live).await;
@@ -228,7 +230,7 @@ impl Node {
         }
     }
 
-    /// Returns when the node has done with the disk and the lock manager.
+    /// Returns when the node has finished with the disk and the lock manager.
     pub async fn left(&self) {
         self.wait(Topic::State, || self.recovery.borrow().has_left).await;
     }
@@ -253,7 +255,7 @@ impl Node {
         Ok(())
     }
 
-    /// Unmounts, when no user is left: the journal has nothing to replay then. The node has left, whatever this gives.
+    /// Unmounts after the last user has gone, and leaves the journal clean. The node has left afterwards, whatever the result.
     pub async fn close(&self) -> Result<(), Error> {
         let closed = self.settle_for_good().await;
         match &closed {
@@ -275,7 +277,7 @@ impl Node {
         }
         let Some(jid) = self.recovery.borrow().jid else { return self.alive() };
         self.commit().await?;
-        // What may have to wait for a fence or a thaw is left to others: the bitmaps and the node's files tell of it.
+        // Leave work that could wait for a fence or a thaw to other nodes. They find it in the bitmaps and in this node's files.
         let may_wait = || {
             let is_frozen = self.peek(Glock::Freeze, |entry| entry.held.is_none() && entry.moves.0 > 0);
             !self.recovery.borrow().feared.is_empty() || is_frozen && self.fs.borrow().is_clean()
@@ -299,7 +301,7 @@ impl Node {
             !has_sums && self.orphans.are_freed() && !self.recovery.borrow().has_chores()
         };
         if is_free && is_done() && self.take(Glock::Control, Mode::Exclusive, Wish::Try).await? {
-            // Others need not read the journal then.
+            // Record that the journal is clean, so that other nodes need not read it.
             let note = async {
                 self.note_journal(jid, !is_done());
                 Ok(())

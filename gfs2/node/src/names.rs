@@ -1,4 +1,4 @@
-//! What users do with names.
+//! User operations on directory entries.
 
 use std::time::Duration;
 
@@ -14,32 +14,32 @@ use crate::node::{Error, Node};
 use crate::rules::{Rule, holds};
 use crate::tasks::Topic;
 
-/// How long a listing waits for the glocks of its files. Who wants more of one that did not come asks for it.
+/// How long a listing waits for the glocks of its files. The attributes of a file whose glock is late need a separate request.
 const LISTED: Duration = Duration::from_millis(20);
 const SET_USER: u32 = 0o4000;
-/// Removals with no longer a pause between them are taken for those of a whole directory, once there are so many.
+/// `STREAK_MIN` removals, each within `STREAK` of the last, are taken as a sign that a whole directory is being emptied.
 const STREAK: Duration = Duration::from_millis(100);
 const STREAK_MIN: usize = 8;
-/// Glocks that are asked for ahead of them at a time.
+/// The maximum number of glocks that are prefetched for upcoming removals.
 const AHEAD_MAX: usize = 1024;
 
-/// Names that were removed one after the other, and when the last one was.
+/// The number of consecutive removals, and the time of the last one.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Streak(usize, Mono);
 
-/// What is to be made, and by whom.
+/// A request to create an inode.
 #[derive(Clone, Debug, Default)]
 pub struct Making {
-    /// What it is to be; the owner is who asks.
+    /// The attributes of the new inode. Its owner is the caller.
     pub new: New,
-    /// Permissions that it does not get, unless an ACL decides.
+    /// The permission bits to clear, unless a default ACL applies.
     pub umask: u32,
 }
 
-/// A name of a directory, with its inode where that was at hand.
+/// A directory entry, with its inode if that was available.
 pub type Listed = (Named, Option<Dinode>);
 
-/// The inode that a directory names.
+/// Reads the inode that a directory entry refers to, and checks its formal number.
 fn named(view: &dyn View, directory: u64, inum: Inum) -> Step<Dinode> {
     let inode = view.inode(inum.addr)?;
     let (field, right) = ("de_inum.no_formal_ino", "has to be that of the inode");
@@ -52,7 +52,7 @@ fn by(uid: u32) -> Doer {
 }
 
 impl Node {
-    /// What a name stands for. `.` finds a file by its number alone, as handles of NFS have it.
+    /// Looks up a name. `.` finds a file by its ID alone, as NFS file handles require.
     pub async fn lookup(&self, directory: FileId, name: &[u8]) -> Result<Option<Found>, Error> {
         let found = self.look(|view| {
             let parent = self.inode(view, directory)?;
@@ -70,7 +70,7 @@ impl Node {
         Ok(found.await?.map(|inode| self.listed(directory, inode)))
     }
 
-    /// Makes a file, a directory, a link or a special file.
+    /// Creates a file, a directory, a symbolic link or a special file.
     pub async fn create(&self, directory: FileId, name: &[u8], making: &Making) -> Result<Found, Error> {
         let made = self.change(by(making.new.uid), |change| {
             let (parent, mut new) = (self.inode(change, directory)?, making.new.clone());
@@ -90,7 +90,7 @@ impl Node {
         self.answer_with(found).await
     }
 
-    /// Gives a file another name.
+    /// Creates a hard link.
     pub async fn link(&self, directory: FileId, name: &[u8], file: FileId, uid: u32) -> Result<Found, Error> {
         let linked = self.change(by(uid), |change| {
             self.inode(change, directory)?;
@@ -100,12 +100,13 @@ impl Node {
         self.answer_with(self.listed(directory, linked.await?)).await
     }
 
-    /// After each change of names.
+    /// Commits after a directory change if the mount has `dirsync`.
     async fn named_for_good(&self) -> Result<(), Error> {
         if self.settings.is_dirsync { self.commit().await } else { Ok(()) }
     }
 
-    /// The same for a new name. Its glocks may go during a commit: the kernel is told what is so afterwards, and is not lent the name.
+    /// Like `named_for_good`, for a new entry. The glocks may move during the commit, so the reply carries fresh attributes and
+    /// the entry is not cached.
     async fn answer_with(&self, found: Found) -> Result<Found, Error> {
         if !self.settings.is_dirsync {
             return Ok(found);
@@ -117,7 +118,7 @@ impl Node {
         Ok(Found { inode, lease: found.lease.map(|_| Duration::ZERO) })
     }
 
-    /// Runs an operation by which an inode may lose its last name.
+    /// Runs an operation that may remove an inode's last link.
     async fn unname(
         &self,
         uid: u32,
@@ -133,7 +134,7 @@ impl Node {
         self.named_for_good().await
     }
 
-    /// Removes a name: with `is_directory` that of an empty directory, else any other.
+    /// Removes a non-directory or, if `is_directory` is set, an empty directory.
     pub async fn remove(&self, directory: FileId, name: &[u8], is_directory: bool) -> Result<(), Error> {
         let remove = |change: &mut Change<'_>| {
             self.inode(change, directory)?;
@@ -150,11 +151,12 @@ impl Node {
         Ok(())
     }
 
-    /// Asks for the glocks of so many files that are listed behind `name`, or else before it: they are about to be removed.
+    /// Prefetches the glocks of `count` files that are likely to be removed next: those listed after `name`, and then those
+    /// before it.
     fn ask_ahead(&self, directory: FileId, name: &[u8], count: usize) {
         let read =
             |cookie| self.fs.borrow().look(|view| directory::read(view, directory.block(), cookie, count));
-        // What is not in memory is left to its turn.
+        // Skip directory blocks that are not cached.
         let mut names = read(u64::from(dirents::hash(name)) << 16).unwrap_or_default();
         if names.len() < count {
             names.extend(read(0).unwrap_or_default());
@@ -168,7 +170,7 @@ impl Node {
         self.shrink();
     }
 
-    /// Renames, at one moment for all nodes.
+    /// Renames an entry, atomically for all nodes.
     pub async fn rename(
         &self,
         (from, old): (FileId, &[u8]),
@@ -191,8 +193,9 @@ impl Node {
         self.unname(uid, rename).await
     }
 
-    /// Names behind `cookie`: `wanted`, a few more, or fewer at the end. With `plus`, glocks and blocks of their inodes are fetched together.
-    /// Who tells the kernel of one of these calls [`Node::listed`] at once.
+    /// Reads the entries after `cookie`: `wanted` or a few more, and fewer at the end. With `plus`, fetches the glocks and blocks
+    /// of their inodes in one batch. A caller that passes one of these inodes to the kernel must call [`Node::listed`]
+    /// immediately.
     pub async fn list(
         &self,
         directory: FileId,
@@ -218,7 +221,7 @@ impl Node {
             .collect())
     }
 
-    /// The kernel is about to hear of an inode by a name in that directory.
+    /// Records that the kernel is about to receive an inode through an entry of `directory`.
     pub fn listed(&self, directory: FileId, inode: Dinode) -> Found {
         let found = self.meet(inode, self.lease(directory, &inode));
         let lent = (found.lease > Some(Duration::ZERO)).then(|| (directory.glock(), self.host.now()));
@@ -226,7 +229,7 @@ impl Node {
         found
     }
 
-    /// Fetches the inodes of names; whether anything else may have run meanwhile.
+    /// Fetches the inodes of these entries. Returns whether other tasks may have run in the meantime.
     async fn gather(&self, names: &[Named]) -> Result<bool, Error> {
         let inodes = || names.iter().filter(|one| one.name != b"..").map(|one| one.inum.addr);
         let lacks = |at: &u64| self.fs.borrow().right(Glock::Inode(*at)).is_none();

@@ -1,4 +1,4 @@
-//! The node, how it is mounted, and how its tasks wait.
+//! The node, its mount options, and the primitives with which its tasks wait.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -25,57 +25,57 @@ use crate::rules::{Rule, holds};
 use crate::status::Counts;
 use crate::tasks::{Fate, Tasks, Topic};
 
-/// Between two looks whether a node may act again.
+/// How often a suspended node checks whether its lease is valid again.
 pub(crate) const SUSPENDED: Duration = Duration::from_millis(20);
 
-/// When the time of a file's last access is noted.
+/// When a file's access time is updated.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Atime {
-    /// Where it is older than the last change, or than a day.
+    /// If it is older than the last change, or more than a day old (`relatime`).
     #[default]
     Relative,
-    /// At each access.
+    /// On every access (`strictatime`).
     Always,
-    /// Never.
+    /// Never (`noatime`).
     Never,
 }
 
-/// How a file system is mounted.
+/// Mount options.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Settings {
-    /// This node, where others may have it mounted, too.
+    /// This node's ID on a cluster mount, and `None` otherwise.
     pub node: Option<NodeId>,
-    /// The journal that it is to take; none: any.
+    /// The journal to take, or `None` for any free one.
     pub jid: Option<usize>,
-    /// Users change nothing.
+    /// Users cannot change anything.
     pub is_read_only: bool,
-    /// Nothing at all is written, and no journal taken.
+    /// The node writes nothing at all, and takes no journal.
     pub is_spectator: bool,
-    /// POSIX ACLs count.
+    /// POSIX ACLs are enabled.
     pub has_acls: bool,
-    /// What is made in a directory with the set-user-ID bit is its owner's.
+    /// New inodes in a setuid directory belong to the directory's owner.
     pub is_suiddir: bool,
-    /// Changes of names are on the medium before they are answered.
+    /// Directory changes reach stable storage before the reply.
     pub is_dirsync: bool,
-    /// The disk is told of blocks that are freed.
+    /// Freed blocks are discarded.
     pub discards: bool,
-    /// What quotas do.
+    /// The quota mode.
     pub quotas: Quotas,
-    /// See [`Atime`].
+    /// When access times are updated.
     pub atime: Atime,
     /// Listing a directory never updates its access time (`nodiratime`).
     pub skips_directory_atime: bool,
     /// On a cluster mount, files that are opened read-only are read through the kernel's page cache (`pagecache`).
     pub uses_page_cache: bool,
-    /// How long a change may be in memory alone.
+    /// How long a change may remain uncommitted.
     pub commit: Duration,
-    /// How long other nodes may not know of this one's changes of the totals.
+    /// How long this node's statfs changes may remain invisible to other nodes.
     pub statfs_quantum: Duration,
-    /// The same for quotas that are far from their limits.
+    /// The same limit for changes to quotas that are far from their limits.
     pub quota_quantum: Duration,
-    /// Bytes of metadata that are kept, beside those that the journal still needs.
+    /// The size of the metadata cache in bytes, excluding blocks that the journal still needs.
     pub cached_bytes: usize,
-    /// Glocks that are kept where nobody needs them.
+    /// The number of glocks that may stay cached.
     pub glocks: usize,
 }
 
@@ -103,16 +103,16 @@ impl Default for Settings {
     }
 }
 
-/// Why something was not done.
+/// The reason why an operation failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Error {
-    /// It is not possible.
+    /// The file system refused the operation.
     #[error("{0}")]
     Refused(#[from] Refused),
-    /// The disk.
+    /// An I/O error.
     #[error("{0}")]
     Io(#[from] IoError),
-    /// What is on it.
+    /// The file system is corrupt.
     #[error("{0}; run fsck.gfs2")]
     Damaged(#[from] Fault),
     /// EAGAIN
@@ -124,12 +124,12 @@ pub enum Error {
     /// ENOLCK
     #[error("the file has as many locks of this node as it can have")]
     TooManyLocks,
-    /// In words.
+    /// Any other error, as a message.
     #[error("{0}")]
     Other(String),
 }
 
-/// What became of the mount.
+/// The state of the mount.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum State {
     Up,
@@ -137,13 +137,13 @@ pub(crate) enum State {
     Closed,
 }
 
-/// See the crate.
+/// One node's mount of a file system, with its caches, glocks and tasks.
 pub struct Node {
     pub(crate) me: Weak<Node>,
     pub(crate) host: Rc<dyn Host>,
     pub(crate) channel: Rc<dyn Channel>,
     pub(crate) pool: Pool,
-    /// What the disk addresses, bytes.
+    /// The disk's sector size in bytes.
     pub(crate) sector: u64,
     pub(crate) settings: Settings,
     pub(crate) tasks: Rc<Tasks>,
@@ -161,16 +161,16 @@ pub struct Node {
     pub(crate) is_frozen: Cell<bool>,
     /// When access times are updated for files, and for directories. See [`Node::set_atime`].
     pub(crate) atime: Cell<(Atime, Atime)>,
-    /// The disk has refused the last discard, and the log has that.
+    /// The disk refused the last discard, and that has been logged.
     pub(crate) keeps_blocks: Cell<bool>,
     pub(crate) streak: Cell<Streak>,
-    /// When the log has last told of an owner's quota, and whether of its limit.
+    /// When a quota message was last logged, by owner and by whether it concerned the limit or the warning level.
     pub(crate) warned: RefCell<BTreeMap<(Owner, bool), Mono>>,
     numbers: Cell<u64>,
 }
 
 impl Node {
-    /// A node that is to mount what `system` describes, by [`Node::mount`].
+    /// Creates a node for the file system that `system` describes. Call [`Node::mount`] next.
     pub fn new(
         host: Rc<dyn Host>,
         (channel, pool, sector): (Rc<dyn Channel>, Pool, u32),
@@ -214,18 +214,19 @@ impl Node {
         self.atime.set((atime, if skips_directories { Atime::Never } else { atime }));
     }
 
-    /// Has `task` run beside all others, from the next [`Node::run`] on. Operations are awaited in such tasks alone, and to their end.
-    /// Gives its number.
+    /// Adds a task, which starts at the next [`Node::run`], and returns its number. Operations must be awaited only in such
+    /// tasks, and always to completion.
     pub fn spawn(&self, task: impl Future<Output = ()> + 'static) -> u64 {
         self.tasks.spawn(task)
     }
 
-    /// Whether a task has not ended yet.
+    /// Whether a task is still running.
     pub fn has_task(&self, task: u64) -> bool {
         self.tasks.is_there(task)
     }
 
-    /// A task that has changed nothing so far waits no longer for a glock, a thaw or quorum: its operation ends with [`Error::Interrupted`].
+    /// Stops a task from waiting for a glock, a thaw or quorum, unless it has already changed something. Its operation fails with
+    /// [`Error::Interrupted`].
     pub fn kill(&self, task: u64) {
         self.tasks.kill(task);
     }
@@ -240,27 +241,27 @@ impl Node {
         }
     }
 
-    /// Does all that can be done now; whether there was anything.
+    /// Runs all tasks that are ready. Returns whether there were any.
     pub fn run(&self) -> bool {
         self.tasks.run(self.host.now())
     }
 
-    /// When [`Node::run`] is wanted at the latest.
+    /// The latest time at which [`Node::run`] must be called again.
     pub fn deadline(&self) -> Mono {
         self.tasks.deadline()
     }
 
-    /// Drops all that is under way: the node is not run any more.
+    /// Drops all tasks, because the node will not run again.
     pub fn abandon(&self) {
         self.tasks.clear();
     }
 
-    /// How it is mounted.
+    /// The mount options.
     pub fn settings(&self) -> &Settings {
         &self.settings
     }
 
-    /// Takes what the surroundings say.
+    /// Handles an event from the host.
     pub fn hear(&self, told: Told) {
         match told {
             Told::Granted(glock, mode, value) => self.granted(glock, mode, value),
@@ -297,12 +298,12 @@ impl Node {
         if *self.state.borrow() == State::Up { Ok(()) } else { Err(Refused::Withdrawn.into()) }
     }
 
-    /// Waits for a condition, whatever becomes of the mount.
+    /// Waits for a condition, even after the mount has ended.
     pub(crate) async fn wait(&self, topic: Topic, holds: impl FnMut() -> bool) {
         self.tasks.until(topic, (Mono::NEVER, || Mono::ZERO), holds).await;
     }
 
-    /// Waits for a condition as long as the mount is there, and no longer than `limit`; whether it holds.
+    /// Waits for a condition until `limit`, and returns whether it holds. Fails if the mount ends.
     pub(crate) async fn before(
         &self,
         topic: Topic,
@@ -318,12 +319,12 @@ impl Node {
         self.before(topic, Mono::NEVER, holds).await.map(drop)
     }
 
-    /// Returns after that time, or fails at the end of the mount.
+    /// Sleeps for `time`. Fails if the mount ends.
     pub async fn sleep(&self, time: Duration) -> Result<(), Error> {
         self.before(Topic::Time, self.host.now() + time, || false).await.map(drop)
     }
 
-    /// Returns at a moment at which nobody else can have this node's glocks.
+    /// Returns at a moment when the node's lease is valid, so that no other node can have its glocks.
     pub(crate) async fn acting(&self) -> Result<(), Error> {
         while self.is_suspended() {
             self.sleep(SUSPENDED).await?;
@@ -335,7 +336,7 @@ impl Node {
         self.is_shared() && !self.host.may_act() && holds(Rule::Lease)
     }
 
-    /// Whether operations may change what a glock covers at this moment.
+    /// Whether operations currently have the glock in exclusive mode.
     pub(crate) fn has_alone(&self, glock: Glock) -> bool {
         self.fs.borrow().right(glock) == Some(Mode::Exclusive)
     }

@@ -1,7 +1,8 @@
-//! Inodes without a name, and who frees them.
+//! Decides which node frees an unlinked inode, and when.
 //!
-//! A node that gives up the glock of a file which it has open takes [`Glock::Open`] first. Who would free the file waits for that, alone: it
-//! comes when the last one has closed the file, or is fenced. What a node had not freed at its end is found in the bitmaps.
+//! Before a node releases the glock of a file that it has open, it takes [`Glock::Open`] shared. A node that wants to free the
+//! file requests that glock exclusively, and gets it when the last other node has closed the file or is fenced. Inodes that a
+//! departed node had not freed are found in the bitmaps.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
@@ -18,18 +19,18 @@ use crate::node::{Error, Node};
 use crate::rules::{Rule, holds};
 use crate::tasks::Topic;
 
-/// Inodes that are being freed: who removes more waits.
+/// The maximum number of inodes that are being freed. Further removals wait.
 const FREEING_MAX: usize = 1024;
-/// The lock manager is asked about all files at once that lose their names within such a time.
+/// The lock requests for all files that are unlinked within this interval are sent as one batch.
 const TOGETHER: Duration = Duration::from_millis(4);
-/// Groups whose bitmaps one job reads.
+/// The number of resource groups whose bitmaps one job reads.
 const SWEPT: usize = 256;
 
 #[derive(Debug, Default)]
 pub(crate) struct Orphans {
-    /// Those that a task sees to.
+    /// The orphans that a task is handling.
     taken: RefCell<BTreeSet<FileId>>,
-    /// How many of them wait for no other node's users.
+    /// How many of them are not waiting for another node to close the file.
     pub freeing: Cell<usize>,
 }
 
@@ -39,7 +40,7 @@ impl Orphans {
     }
 }
 
-/// What is unlinked in these groups as their places say: a hint, which no glock is needed for.
+/// The unlinked inodes in these groups according to the in-place bitmaps. This is only a hint, so it needs no glock.
 fn unlinked(disk: &mut dyn Disk, geometry: Geometry, groups: &[Index]) -> Result<Vec<u64>, block::IoError> {
     let mut found = Vec::new();
     for index in groups {
@@ -62,7 +63,8 @@ impl Node {
         self.until(Topic::Orphans, || self.orphans.freeing.get() < FREEING_MAX).await
     }
 
-    /// Returns when nothing is being freed, or after as many turns as there can be such.
+    /// Returns when no inode is being freed. The number of wakeups is limited, so that new orphans cannot prolong the wait
+    /// forever.
     pub(crate) async fn reaped(&self) -> Result<(), Error> {
         let mut left = 2 * FREEING_MAX;
         let is_over = || {
@@ -72,7 +74,7 @@ impl Node {
         self.until(Topic::Orphans, is_over).await
     }
 
-    /// Frees a file that this node's kernel does not know, if it has no name, once no node has it open.
+    /// Frees a file that this node's kernel no longer references, if it is unlinked, once no node has it open.
     pub(crate) fn orphan(&self, file: FileId, is_private: bool) {
         self.orphan_by(Doer::OWN, file, is_private);
     }
@@ -97,7 +99,8 @@ impl Node {
         if self.is_shared() && !is_private {
             let turn = TOGETHER.as_nanos() as u64;
             self.sleep(Duration::from_nanos(turn - self.host.now().as_nanos() % turn)).await?;
-            // Who has it open says so when it gives up the inode, and nobody opens it anew after that.
+            // Take the inode's glock first. A node that has the file open takes `Open` as it releases that glock, and no node can
+            // open the file afterwards.
             let is_wanted = |change: &mut Change<'_>| {
                 change.own(file.glock())?;
                 Ok(self.inode(change, file)?.links > 0)
@@ -128,7 +131,7 @@ impl Node {
         Ok(())
     }
 
-    /// Before the glock of the inode in that block goes.
+    /// Takes `Open` for the open files at block `at`, before the inode's glock is released.
     pub(crate) async fn say_open(&self, at: u64) -> Result<(), Error> {
         let files = self.files.borrow().at(at);
         files.iter().for_each(|file| _ = self.known(*file, |known| known.may_reopen = false));
@@ -142,7 +145,7 @@ impl Node {
         Ok(())
     }
 
-    /// This node has a file open no more.
+    /// Releases `Open`, because this node no longer has the file open.
     pub(crate) fn closed(&self, file: FileId) {
         let open = Glock::Open(file.0);
         let (held, wanted) = self.peek(open, |entry| (entry.held, entry.wanted));
@@ -150,13 +153,13 @@ impl Node {
             return;
         }
         self.drop_glock(open);
-        // Who waits for it may be gone before it has freed the file.
+        // The waiting node could fail before it has freed the file, so treat the file as an orphan here too.
         if wanted.is_some() && self.known(file, |known| known.is_orphan = true).is_none() {
             self.orphan(file, false);
         }
     }
 
-    /// Frees what nodes have left that are gone.
+    /// Frees the unlinked inodes that departed nodes have left behind.
     pub(crate) async fn sweep(&self) -> Result<(), Error> {
         let (geometry, groups) = {
             let fs = self.fs.borrow();

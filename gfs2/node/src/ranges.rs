@@ -1,7 +1,8 @@
-//! Locks of fcntl(2) and flock(2) across nodes.
+//! Cluster-wide fcntl(2) and flock(2) locks.
 //!
-//! Each node has its own locks, and what the others have said of theirs. Who has a file's [`Glock::Ranges`] decides without a word to anybody; before
-//! that goes, it tells all what it has. What was told and is given up is told at once, for those who wait. A node's locks end with it.
+//! Each node stores its own locks and those that other nodes have published. The holder of a file's [`Glock::Ranges`] grants
+//! locks without sending any message, and publishes its locks before it releases that glock. The release of a published lock is
+//! broadcast immediately, for the sake of waiters. A node's locks end when the node leaves or is fenced.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -16,46 +17,47 @@ use crate::node::{Error, Node};
 use crate::rules::{Rule, holds};
 use crate::tasks::Topic;
 
-/// The first byte of what nodes say.
+/// The first byte of every message.
 const VERSION: u8 = 1;
-/// Locks of one node on one file.
+/// The maximum number of locks that one node holds on one file.
 const RANGES_MAX: usize = 1 << 16;
-/// Locks of one file in one message, and the count at which no more files are added. A message has space for twice as many.
+/// The maximum number of one file's locks in a message, and the count at which no more files are added. A message has space for
+/// twice as many.
 const MESSAGE_RANGES_MAX: usize = 1024;
 
-/// Whose a lock is.
+/// The holder of a lock.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Holder {
-    /// Its own locks stand against nobody.
+    /// The kernel's lock owner. Locks of the same owner do not conflict.
     pub owner: u64,
-    /// The open file that it was taken through.
+    /// The open file through which the lock was taken.
     pub handle: u64,
-    /// The process; 0 for one of another node.
+    /// The process ID, or 0 for a process on another node.
     pub pid: u32,
-    /// By flock(2): those and fcntl(2)'s know nothing of each other.
+    /// The lock is a flock(2) lock. These never conflict with fcntl(2) locks.
     pub is_flock: bool,
 }
 
-/// A lock.
+/// A byte-range lock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Range {
-    /// Whose.
+    /// The holder.
     pub holder: Holder,
-    /// First byte.
+    /// The first byte.
     pub start: u64,
-    /// Last byte.
+    /// The last byte, inclusive.
     pub end: u64,
-    /// Nobody else may have one beside it.
+    /// The lock is a write lock, which excludes all other holders.
     pub is_exclusive: bool,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
 enum Word {
-    /// All that the node has of these files.
+    /// All of the sender's locks on these files.
     Has(u64, Vec<(u64, Vec<Range>)>),
-    /// It has nothing any more.
+    /// The sender no longer holds any locks.
     Leaves,
-    /// It has unmounted, and left sums or orphans.
+    /// The sender has unmounted, and has left unmerged statfs or quota changes, or orphans.
     Chores,
 }
 
@@ -93,7 +95,7 @@ fn part(ranges: &[Range], offset: usize) -> Vec<Range> {
 #[derive(Debug, Default)]
 struct Locks {
     own: Vec<Range>,
-    /// What the others think that is.
+    /// This node's locks as last published.
     told: Vec<Range>,
     others: BTreeMap<NodeId, Vec<Range>>,
 }
@@ -101,12 +103,12 @@ struct Locks {
 #[derive(Debug, Default)]
 pub(crate) struct Ranges {
     files: BTreeMap<FileId, Locks>,
-    /// What is still to be told.
+    /// Files whose locks have yet to be published.
     untold: BTreeSet<FileId>,
-    /// The last word of this node, and the last one that came back.
+    /// The number of this node's last message, and of the last one that was delivered back to it.
     said: u64,
     heard: u64,
-    /// Requests that wait, and whether they are to end.
+    /// Waiting requests, each with whether it was interrupted.
     waiting: BTreeMap<u64, (FileId, bool)>,
 }
 
@@ -128,7 +130,7 @@ impl Locks {
         own.or_else(|| other().map(|other| Range { holder: Holder { pid: 0, ..other.holder }, ..*other }))
     }
 
-    /// This node's locks once a holder has nothing in a range, or with `takes` that lock.
+    /// This node's locks after the holder has unlocked `range` or, if `takes` is set, has locked it.
     fn after(&self, range: &Range, takes: bool) -> Vec<Range> {
         let (mut all, mut new) = (Vec::new(), *range);
         for old in &self.own {
@@ -224,7 +226,7 @@ fn encode(value: &impl Serialize) -> Vec<u8> {
     postcard::to_extend(value, vec![VERSION]).unwrap_or_default()
 }
 
-/// For the fuzzer: what another node says.
+/// A fuzz target that decodes another node's message.
 #[cfg(feature = "fuzzing")]
 pub fn fuzz(bytes: &[u8]) {
     if let Some((Word::Has(_, files), _)) = decode(&[&[VERSION], bytes].concat()) {
@@ -236,7 +238,7 @@ pub fn fuzz(bytes: &[u8]) {
 }
 
 impl Node {
-    /// Returns at a moment at which this node decides on a file's locks.
+    /// Returns at a moment when this node holds the glock that lets it decide a file's locks.
     async fn deciding(&self, file: FileId) -> Result<(), Error> {
         let glock = Glock::Ranges(file.0);
         let lacks = || Stop::Lock(glock, Mode::Exclusive);
@@ -267,13 +269,13 @@ impl Node {
         if fits { Ok(()) } else { Err(Error::TooManyLocks) }
     }
 
-    /// A lock that stands against this one.
+    /// Returns a lock that conflicts with `wanted`, if any.
     pub async fn test_lock(&self, file: FileId, wanted: &Range) -> Result<Option<Range>, Error> {
         self.deciding(file).await?;
         Ok(self.ranges.borrow().conflict(file, wanted))
     }
 
-    /// Takes a lock. With `waits` it is waited for, until [`Node::interrupt`] names that number.
+    /// Takes a lock. If `waits` is set, waits for the lock until [`Node::interrupt`] is called with that number.
     pub async fn lock(&self, file: FileId, wanted: &Range, waits: Option<u64>) -> Result<(), Error> {
         waits.map(|number| self.ranges.borrow_mut().waiting.insert(number, (file, false)));
         let taken = self.lock_in_turn(file, wanted, waits).await;
@@ -289,11 +291,11 @@ impl Node {
                 return self.set_own(file, |locks| locks.after(wanted, true));
             }
             if wanted.holder.is_flock {
-                // As the kernel does: two that share a lock and want it alone would wait for each other.
+                // Release the old lock first, as the kernel does. Otherwise two holders that both upgrade would deadlock.
                 self.set_own(file, |locks| locks.after(wanted, false))?;
             }
             let number = waits.ok_or(Error::Busy)?;
-            // Who is waited for needs the glock to give the lock up.
+            // Cancel the hold time, because the conflicting holder needs the glock to release its lock.
             self.entry(Glock::Ranges(file.0), |entry| entry.since = Mono::ZERO);
             let ends = || self.ranges.borrow().waiting.get(&number).is_none_or(|(_, ends)| *ends);
             self.until(Topic::Ranges(file.0), || ends() || is_free()).await?;
@@ -303,7 +305,7 @@ impl Node {
         }
     }
 
-    /// Nobody waits any more for the lock that was asked for by that number.
+    /// Cancels the wait of the lock request with this number.
     pub fn interrupt(&self, number: u64) {
         if let Some((file, ends)) = self.ranges.borrow_mut().waiting.get_mut(&number) {
             *ends = true;
@@ -311,12 +313,12 @@ impl Node {
         }
     }
 
-    /// Gives up what a holder has in a range.
+    /// Releases a holder's locks in a range.
     pub async fn unlock(&self, file: FileId, range: &Range) -> Result<(), Error> {
         self.give_up_ranges(file, |own| own.is_of(&range.holder), |locks| locks.after(range, false)).await
     }
 
-    /// Gives up all that was taken through an open file.
+    /// Releases all locks that were taken through an open file.
     pub async fn unlock_handle(&self, file: FileId, handle: u64) -> Result<(), Error> {
         let is_it = |own: &Range| own.holder.handle == handle;
         self.give_up_ranges(file, is_it, |locks| {
@@ -334,12 +336,12 @@ impl Node {
         if !self.ranges.borrow().files.get(&file).is_some_and(|locks| locks.own.iter().any(concerns)) {
             return Ok(());
         }
-        // Whoever asks after this has to hear of it first.
+        // Take the glock, so that any later requester learns of the release first.
         self.deciding(file).await?;
         self.set_own(file, change)
     }
 
-    /// Returns when all nodes will hear, before any later grant, what is to be told of these files.
+    /// Publishes the locks on these files. Returns when all nodes are certain to receive them before any later grant.
     async fn publish(&self, files: &[FileId]) -> Result<(), Error> {
         self.ranges.borrow_mut().untold.extend(files);
         self.tasks.wake(Topic::Words);
@@ -354,14 +356,14 @@ impl Node {
         self.publish(differs.then_some(file).filter(|_| holds(Rule::Publish)).as_slice()).await
     }
 
-    /// For a node that has just come.
+    /// Publishes all locks again, for a node that has just joined.
     pub(crate) async fn publish_again(&self) -> Result<(), Error> {
         let told = |(file, locks): (&FileId, &Locks)| (!locks.told.is_empty()).then_some(*file);
         let files: Vec<FileId> = self.ranges.borrow().files.iter().filter_map(told).collect();
         self.publish(&files).await
     }
 
-    /// Tells what is to be told, a word at a time.
+    /// The background task that publishes locks, one message at a time.
     pub(crate) async fn keep_telling(&self) -> Result<(), Error> {
         loop {
             self.until(Topic::Words, || !self.ranges.borrow().untold.is_empty()).await?;
@@ -378,7 +380,7 @@ impl Node {
         self.host.say(encode(word));
     }
 
-    /// This node's locks are over.
+    /// Announces that this node's locks have ended.
     pub(crate) fn say_leaving(&self) {
         if self.ranges.borrow().said > 0 {
             self.say(&Word::Leaves);

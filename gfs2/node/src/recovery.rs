@@ -1,11 +1,13 @@
-//! Journals of nodes that are gone.
+//! Recovers the journals of departed nodes.
 //!
-//! A node that has a journal has its glock. Whenever a node may have gone, each of the others stops using what is granted to it from then on, and
-//! makes a *round*: with [`Glock::Control`], it tries the glocks of the journals, and replays those that it gets. What it had before stays in use:
-//! no other journal has anything of that. The value of Control says which journals have been taken since they were last found clean.
+//! A node holds the glock of its journal. Whenever a node may have gone, every other node stops using new grants and runs a
+//! recovery *round*: while holding [`Glock::Control`], it tries the journals' glocks, and replays each journal that it gets.
+//! Glocks that it already held stay in use, because no other journal contains their blocks. The value of Control records which
+//! journals have been taken since they were last found clean.
 //!
-//! The end of a node is told by the cluster. One that stays and withdraws, one that mounts and one that adds groups make a *roll call*: they take
-//! [`Glock::Live`] alone, which each other node gives up only when it has stopped in the same way.
+//! The cluster reports a node's departure. A node that withdraws but stays in the cluster, mounts, or adds resource groups makes
+//! a *roll call* instead: it takes [`Glock::Live`] exclusively. Every other node releases that glock only after it has stopped
+//! using new grants in the same way.
 
 use base::{Mono, NodeId};
 use gfs2_core::{Glock, Mode, quota};
@@ -18,43 +20,43 @@ use crate::node::{Error, Node};
 use crate::rules::{Rule, holds};
 use crate::tasks::Topic;
 
-/// The first byte of Control's value; a bit for each of the first journals follows.
+/// The first byte of Control's value. One bit follows for each journal, as far as they fit.
 const VERSION: u8 = 1;
 
 #[derive(Debug, Default)]
 pub(crate) struct Recovery {
-    /// Times that a node may have gone, and how many of them a round has come after.
+    /// How often a node may have gone, and how many of those events a later round has covered.
     doubts: u64,
     cleared: u64,
-    /// Since when there is a difference.
+    /// Since when the two counts have differed.
     pub since: Mono,
-    /// Nodes that are lost and not fenced, since when; and the times that there were any.
+    /// The failed nodes that are not fenced yet, each with the time of its failure. `fears` counts the reports of such nodes.
     pub feared: Vec<(NodeId, Mono)>,
     fears: u64,
-    /// Tasks of this node that need Control.
+    /// The number of this node's tasks that need Control.
     controllers: u32,
-    /// One of them is in a round.
+    /// One of those tasks is running a round.
     has_round: bool,
-    /// One of them adds groups or a journal.
+    /// One of those tasks is adding groups or a journal.
     pub grows: bool,
-    /// The journal that is being looked at.
+    /// The journal that is being recovered.
     pub looks_at: Option<usize>,
-    /// One was: also a clean one's node may have had files open.
+    /// A journal was examined. Even if it was clean, its node may have had files open.
     has_looked: bool,
-    /// Tasks that see to what other nodes have left.
+    /// The number of tasks that clean up after other nodes.
     chores: u32,
-    /// This node unmounts, and others have to see to something.
+    /// This node is unmounting, and leaves cleanup work to the others.
     pub leaves_chores: bool,
-    /// This node's.
+    /// The ID of this node's journal.
     pub jid: Option<usize>,
-    /// All glocks are gone.
+    /// The node has lost all of its glocks.
     pub is_lost: bool,
-    /// They are given up, and nothing is under way.
+    /// The node has released all glocks, and has nothing in flight.
     pub has_left: bool,
 }
 
 impl Recovery {
-    /// Whether grants wait.
+    /// Whether new grants must wait for a round.
     pub fn bars(&self) -> bool {
         self.doubts != self.cleared
     }
@@ -64,15 +66,15 @@ impl Recovery {
     }
 }
 
-/// What a look at a journal found: what was replayed, and whether its node has left sums.
+/// The result of examining a journal: the replay statistics, and whether its node left unmerged statfs or quota changes.
 type Looked = (Option<Replayed>, bool);
 
 fn look_at(disk: &mut dyn Disk, system: &System, jid: usize, now: (i64, u32)) -> Result<Looked, Trouble> {
     let journal = Journal::open(disk, system.geometry, system.journals[jid].addr)?;
     let replayed = bring_in(disk, system, &journal, now)?;
-    // Content that its node overwrote is about to be seen, whether or not the journal knows of it.
+    // Flush even if the journal is clean, because data that its node overwrote in place is about to become visible.
     disk.flush()?;
-    // Its files are known once all journals are replayed.
+    // The per-node files may be unknown until all journals are replayed.
     let Some(node) = system.nodes.get(jid) else { return Ok((replayed, true)) };
     let mut files = Files { disk, geometry: system.geometry };
     let totals = StatfsChange::read(&files.dinode(node.statfs_change.addr)?.1[Dinode::BYTES..]);
@@ -110,7 +112,7 @@ impl Node {
         self.tasks.wake(Topic::State);
     }
 
-    /// A journal may have lost its node.
+    /// Blocks new grants and schedules a round, because a journal may have lost its node.
     pub(crate) fn doubt(&self) {
         let recovery = &mut *self.recovery.borrow_mut();
         if !recovery.bars() {
@@ -121,7 +123,7 @@ impl Node {
         self.tasks.wake(Topic::State);
     }
 
-    /// Does `work` while no other node has Control.
+    /// Runs `work` while this node holds Control exclusively.
     pub(crate) async fn controlling<T>(
         &self,
         work: impl Future<Output = Result<T, Error>>,
@@ -145,7 +147,7 @@ impl Node {
         value.and_then(|value| value.get(byte).copied()).is_none_or(|bits| bits & bit != 0)
     }
 
-    /// Notes with Control whether a journal is to be looked at once nobody has it.
+    /// Records in Control's value whether a journal must be examined once it is unowned.
     pub(crate) fn note_journal(&self, jid: usize, needs_a_look: bool) {
         let mut all: Value = [u8::MAX; 32];
         all[0] = VERSION;
@@ -165,7 +167,7 @@ impl Node {
         Ok(!self.is_shared() || !is_mine && self.take(glock, Mode::Exclusive, Wish::Try).await?)
     }
 
-    /// Learns of groups and journals that others have added.
+    /// Picks up groups and journals that other nodes have added.
     async fn find_system(&self) -> Result<(), Error> {
         if !self.recovery.borrow().grows {
             let system = self.job(System::find).await??;
@@ -174,14 +176,14 @@ impl Node {
         Ok(())
     }
 
-    /// Replays a journal whose glock this node has; whether its node has left anything to see to.
+    /// Replays a journal whose glock this node holds. Returns whether its node left any cleanup work.
     pub(crate) async fn recover(&self, jid: usize) -> Result<bool, Error> {
         let (mut system, now, began) = (self.fs.borrow().system().clone(), self.host.time(), self.host.now());
         self.log(Level::Info, format!("jid={jid}: Looking at journal..."));
         self.recovery.borrow_mut().looks_at = Some(jid);
         let is_spectator = self.settings.is_spectator;
         let looked = self.job(move |disk| {
-            // Its node may have been adding groups.
+            // The journal's node may have been adding groups.
             system.blocks = system.blocks.max(disk.size_bytes() / system.geometry.bytes());
             match is_spectator {
                 true => is_clean(disk, &system, jid).map(|is_clean| (None, !is_clean)),
@@ -203,10 +205,12 @@ impl Node {
         Ok(replayed.is_some() || has_sums)
     }
 
-    /// A round, of all journals or of those that Control names. Gives those that this node keeps, to see to what their nodes left; none: a
-    /// spectator found one that only others can replay.
+    /// Runs a round over all journals, or over those that Control's value marks. Returns the journals that this node keeps locked
+    /// to clean up after their nodes. Returns `None` if a spectator found a journal that needs replay, which only other nodes can
+    /// do.
     pub(crate) async fn round(&self, of_all: bool) -> Result<Option<Vec<usize>>, Error> {
-        // A node that was cut off while it added groups leaves their index half in its place; its journal is one of those known.
+        // This can fail if a node crashed while adding groups and left the rindex partly written. That node's journal is among
+        // the known ones.
         let found = self.find_system().await;
         let (mut kept, mut is_whole) = (Vec::new(), true);
         let (journals, own) = (self.fs.borrow().system().journals.len(), self.recovery.borrow().jid);
@@ -217,7 +221,8 @@ impl Node {
                 continue;
             }
             let has_left_something = self.recover(jid).await?;
-            // Nobody has checked that a spectator reads the same device as the nodes that mounted after it.
+            // A spectator never marks a journal as clean, because nobody has checked that it reads the same device as the nodes
+            // that mounted after it.
             if has_left_something || !self.settings.is_spectator {
                 self.note_journal(jid, has_left_something);
             }
@@ -247,7 +252,8 @@ impl Node {
         });
     }
 
-    /// A node has unmounted and left some. Its journal is clean: so no grant has to wait for a fence because of it.
+    /// Schedules cleanup after a node that unmounted and left work. Its journal is clean, so this waits for pending fences
+    /// instead of making grants wait for them.
     pub(crate) fn inherit_chores(&self) {
         self.start(async |node| {
             if node.until(Topic::State, || node.recovery.borrow().feared.is_empty()).await.is_ok() {
@@ -256,7 +262,7 @@ impl Node {
         });
     }
 
-    /// Brings the sums of nodes that are gone to the totals, and frees what they had open.
+    /// Merges the statfs and quota changes of departed nodes, and frees the unlinked files that they had open.
     async fn see_to(&self, journals: Vec<usize>) -> Result<(), Error> {
         for jid in journals {
             if holds(Rule::FoldSums) {
@@ -267,7 +273,7 @@ impl Node {
                     done => done?,
                 }
             }
-            // Who takes the journal next reads these files without their glocks.
+            // Checkpoint and release these files, because the journal's next owner reads them without their glocks.
             self.settle_all().await?;
             let files = self.fs.borrow().system().nodes[jid];
             self.let_go(Glock::Inode(files.statfs_change.addr)).await?;
@@ -277,8 +283,8 @@ impl Node {
         self.sweep().await
     }
 
-    /// Does `work` with Control and no other round beside it, at a time at which every glock that is refused has a holder that lives. While
-    /// somebody is to be fenced, one may be refused for what that node may have had.
+    /// Runs `work` with Control held and no other round running, at a time when every refused glock has a live holder. While a
+    /// node awaits fencing, a glock may be refused only because that node might have held it.
     pub(crate) async fn undisturbed(
         &self,
         mut work: impl AsyncFnMut() -> Result<bool, Error>,
@@ -299,12 +305,13 @@ impl Node {
         }
     }
 
-    /// Makes a round whenever one is due.
+    /// The background task that runs a round whenever one is due.
     pub(crate) async fn keep_watch(&self) -> Result<(), Error> {
         loop {
             self.until(Topic::State, || self.recovery.borrow().bars()).await?;
             let doubts = self.recovery.borrow().doubts;
-            // Who makes a roll call has given up its journal before; and who shares Live hears of the next one.
+            // Wait until Live is shared again. The caller of a roll call has released its journal by then, and holding Live
+            // ensures that this node sees the next roll call.
             let shares = || self.peek(Glock::Live, |entry| entry.held.is_some() && !entry.has_task);
             self.until(Topic::Glock(Glock::Live), shares).await?;
             let round = async || {
@@ -331,14 +338,15 @@ impl Node {
         }
     }
 
-    /// Returns when each other node has stopped using new grants until its next round, and has told its locks on ranges. With Control.
+    /// Returns when every other node has stopped using new grants until its next round, and has published its byte-range locks.
+    /// The caller must hold Control.
     pub(crate) async fn roll_call(&self) -> Result<(), Error> {
         if !self.is_shared() {
             return Ok(());
         }
         let is_idle = || self.peek(Glock::Live, |entry| !entry.has_task && entry.asked.is_none());
         self.until(Topic::Glock(Glock::Live), is_idle).await?;
-        // Another call may come before this one.
+        // Another node's roll call may be served before this one.
         self.doubt();
         self.drop_glock(Glock::Live);
         self.take(Glock::Live, Mode::Exclusive, Wish::Get).await?;

@@ -1,5 +1,6 @@
-//! What takes a file's owner, or its group. The kernel has judged that by what it knew; another node may have changed both before this one had the
-//! glock. So it is judged once more, in the step that makes the change.
+//! Permission checks that depend on a file's owner or group. The kernel has checked them against its cached attributes, but
+//! another node may have changed those before this node got the glock. The checks are therefore repeated atomically with the
+//! change.
 
 use gfs2_core::files::Settings;
 use gfs2_core::{Refused, Step};
@@ -9,10 +10,10 @@ use crate::files::Changes;
 use crate::node::Node;
 
 pub(crate) const SET_GROUP: u32 = 0o2000;
-/// Without these nobody but the owner may write, whatever an ACL says.
+/// If neither of these bits is set, only the owner may write, whatever an ACL says.
 const OTHERS_WRITE: u32 = 0o022;
 
-/// Those of capabilities(7), by their numbers.
+/// Capabilities, with their numbers from capabilities(7).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[expect(missing_docs, reason = "the kernel's names")]
 pub enum Capability {
@@ -24,13 +25,13 @@ pub enum Capability {
     LinuxImmutable = 9,
 }
 
-/// Who asks for a change.
+/// The credentials of the process that requests a change.
 pub trait Caller {
-    /// The user. Root's changes are not judged again, and limits of quotas do not count for them.
+    /// The user ID. Root's changes are not checked again, and root is exempt from quota limits.
     fn uid(&self) -> u32;
-    /// Whether it is in a group.
+    /// Whether the caller is a member of a group.
     fn is_member(&self, gid: u32) -> bool;
-    /// Whether it has a capability for that file.
+    /// Whether the caller has a capability over this file.
     fn is_capable(&self, capability: Capability, inode: &Dinode) -> bool;
 }
 
@@ -52,7 +53,7 @@ impl Caller for Root {
     }
 }
 
-/// Whether a file of that group may have the set-group-ID bit after a change of its mode.
+/// Whether a file with group `gid` may keep its setgid bit when the caller changes its mode.
 pub(crate) fn keeps_group(caller: &dyn Caller, gid: u32, inode: &Dinode) -> bool {
     caller.uid() == 0 || caller.is_member(gid) || caller.is_capable(Capability::Fsetid, inode)
 }
@@ -66,7 +67,7 @@ impl Node {
         caller.uid() == 0 || !self.is_shared()
     }
 
-    /// Refuses who may not do what the owner may.
+    /// Refuses a caller that lacks the owner's rights.
     pub(crate) fn as_owner(&self, caller: &dyn Caller, inode: &Dinode) -> Step<()> {
         demand(
             self.is_judged(caller)
@@ -82,7 +83,7 @@ impl Node {
         demand(!changes_protection || caller.is_capable(Capability::LinuxImmutable, inode))
     }
 
-    /// What becomes of an inode by these changes, as chown(2), chmod(2) and utimensat(2) have it.
+    /// Checks `changes` by the rules of chown(2), chmod(2) and utimensat(2), and returns the settings to apply.
     pub(crate) fn judge(&self, caller: &dyn Caller, inode: &Dinode, changes: &Changes) -> Step<Settings> {
         let Settings { mode, uid, gid, atime, .. } = changes.settings;
         if self.is_judged(caller) {

@@ -1,45 +1,46 @@
-//! What a node must not leave out. Tests break one at a time, to see that their worlds notice; the product cannot.
+//! The safety rules of a node. Tests disable one at a time to prove that the simulations notice. Production builds cannot disable
+//! any.
 
-/// One of them.
+/// A safety rule that tests can disable.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Rule {
-    /// A glock goes only after its blocks are in their places.
+    /// A glock is released only after its blocks have been written in place.
     WriteBack,
-    /// And after the journal's tail has passed them.
+    /// A glock is released only after the journal's tail has passed its blocks.
     MoveTail,
-    /// Its blocks are forgotten.
+    /// The cached blocks of a released glock are dropped.
     ForgetBlocks,
-    /// The kernel forgets attributes and pages, too.
+    /// The kernel's attributes and pages are invalidated too.
     ForgetPages,
-    /// Pages of requests that wait for the glock are not waited for.
+    /// Invalidation skips the pages of requests that are waiting for the glock.
     PassHeldPages,
     /// Grants wait for the replay of journals.
     Barrier,
-    /// A journal that seems taken is not left alone while its lock's master may be waiting for a fence.
+    /// A journal that appears taken is tried again if its lock's master may have been waiting for a fence.
     AwaitFence,
-    /// A commit waits for content.
+    /// A commit waits for file data.
     ContentFirst,
-    /// And flushes before its header.
+    /// A commit flushes before it writes its header.
     FlushFirst,
-    /// Nothing is written by a node that may not act.
+    /// A node without a valid lease writes nothing.
     Lease,
-    /// Who has a file open says so before it gives up the inode.
+    /// A node that has a file open takes `Glock::Open` before it releases the inode's glock.
     SayOpen,
-    /// Who frees an inode tells those who may still know it.
+    /// A node that frees an inode signals that to nodes that may still reference it.
     SayFreed,
-    /// Sums of a node that is gone go to the totals.
+    /// The statfs and quota changes of a departed node are merged.
     FoldSums,
-    /// A node that withdraws has others replay its journal.
+    /// A node that withdraws makes the others replay its journal.
     RollCall,
     /// A freeze reaches all nodes.
     FreezeAll,
-    /// A wish of another node is not lost while a glock is being lowered.
+    /// Another node's request is not lost while a glock is being demoted.
     KeepWish,
-    /// Locks on ranges are told before the right to decide on them goes.
+    /// Byte-range locks are published before their glock is released.
     Publish,
-    /// A change of a file's owner is not answered while another node's kernel goes by the old one.
+    /// A change of a file's owner does not complete while another node's kernel can still use the old owner.
     AwaitOwner,
-    /// A name that is lent stays so in the directory that it is moved to.
+    /// A cached directory entry keeps its expiry time in the directory that it is moved to.
     MoveLeases,
     /// GETATTR for an open file sets the kernel's size, because the kernel may discard the reply.
     PushSize,

@@ -1,4 +1,4 @@
-//! What a node tells of itself.
+//! The status and statistics of a node.
 
 use std::time::Duration;
 
@@ -9,74 +9,74 @@ use gfs2_journal::System;
 use crate::glocks::Entry;
 use crate::node::{Node, State};
 
-/// What has happened since the mount.
+/// Statistics since the file system was mounted.
 #[derive(Clone, Debug, Default)]
 pub struct Counts {
-    /// Blocks of metadata that were not in memory.
+    /// The number of metadata blocks read because of cache misses.
     pub blocks_read: u64,
-    /// Transactions.
+    /// The number of committed transactions.
     pub commits: u64,
-    /// Times that they were brought to their places.
+    /// The number of checkpoints.
     pub checkpoints: u64,
-    /// Questions to the lock manager.
+    /// The number of requests to the lock manager.
     pub requests: u64,
-    /// Glocks that were given up.
+    /// How often a glock was released.
     pub moves: u64,
-    /// Journals that were replayed.
+    /// The number of journals replayed.
     pub replays: u64,
     /// How long operations waited for glocks.
     pub waits: Histogram,
 }
 
-/// A glock on this node.
+/// The status of a glock on this node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct GlockView {
-    /// Which.
+    /// The glock.
     pub glock: Glock,
-    /// What the node has, and for how long.
+    /// The mode that the node holds, and for how long it has held it.
     pub held: Option<(Mode, Duration)>,
-    /// What it waits for, and for how long.
+    /// The mode that the node is waiting for, and for how long it has waited.
     pub asked: Option<(Mode, Duration)>,
-    /// What another node waits for.
+    /// The mode that another node is waiting for.
     pub wanted: Option<Mode>,
-    /// Operations that wait for it.
+    /// The number of operations that are waiting for the glock.
     pub waiters: u32,
-    /// How often it was given up.
+    /// How often the node has released the glock.
     pub moves: u32,
 }
 
-/// A mount.
+/// The status of a mount.
 #[derive(Clone, Debug)]
 pub struct Status {
-    /// Its journal.
+    /// The ID of the node's journal.
     pub jid: Option<usize>,
-    /// Blocks of that which are in use, and all of them.
+    /// The used and total numbers of blocks in that journal.
     pub journal: (usize, usize),
-    /// Why it was withdrawn.
+    /// The reason for a withdraw.
     pub withdrawn: Option<String>,
-    /// This node has frozen it.
+    /// This node has frozen the file system.
     pub is_frozen: bool,
-    /// What new glocks wait for.
+    /// What blocks new glock grants, if anything.
     pub waits_for: Option<String>,
-    /// What quotas do.
+    /// The quota mode.
     pub quotas: Quotas,
-    /// Glocks that it has an entry for.
+    /// The number of glocks that the node tracks.
     pub glocks: usize,
-    /// Blocks of metadata in memory.
+    /// The number of cached metadata blocks.
     pub cached: usize,
-    /// Files that the kernel knows, and how often they are open.
+    /// The number of files that the kernel references, and the number of opens.
     pub files: (usize, u64),
-    /// See there.
+    /// Statistics since the file system was mounted.
     pub counts: Counts,
 }
 
 impl Node {
-    /// What the file system is made of.
+    /// Calls `look` with the superblock, geometry, resource groups and system files.
     pub fn system<T>(&self, look: impl FnOnce(&System) -> T) -> T {
         look(self.fs.borrow().system())
     }
 
-    /// Why glocks that are asked for may not come, beside their holders.
+    /// What blocks requested glocks, other than their current holders.
     pub fn waits_for(&self) -> Option<String> {
         let (recovery, now) = (self.recovery.borrow(), self.host.now());
         let lost =
@@ -117,7 +117,7 @@ impl Node {
         awaited.filter_map(|(_, entry)| entry.asked).map(|(_, since)| self.host.now().since(since)).max()
     }
 
-    /// The mount as it is.
+    /// The mount's current status.
     pub fn status(&self) -> Status {
         let (fs, files) = (self.fs.borrow(), self.files.borrow());
         Status {
@@ -134,7 +134,7 @@ impl Node {
         }
     }
 
-    /// Glocks that `chooses` takes, in their order.
+    /// The glocks that `chooses` accepts, sorted.
     pub fn glocks(&self, chooses: impl Fn(&GlockView) -> bool) -> Vec<GlockView> {
         let now = self.host.now();
         let view = |(glock, entry): (&Glock, &Entry)| GlockView {

@@ -1,4 +1,4 @@
-//! What a node has counted of totals and quotas: how other nodes hear of it, and the log.
+//! Merges this node's statfs and quota changes into the shared files, and logs quota warnings.
 
 use std::time::Duration;
 
@@ -10,11 +10,11 @@ use crate::host::Level;
 use crate::node::{Error, Node};
 use crate::tasks::Topic;
 
-/// Between two looks at what only this node knows of totals and quotas.
+/// How often to check for unmerged statfs and quota changes.
 const SUMS: Duration = Duration::from_secs(1);
-/// Between two looks whether a glock that a freeze waits for is barred.
+/// How often to check whether recovery blocks a glock that a freeze needs.
 const BARRED: Duration = Duration::from_millis(100);
-/// Between two lines about the same quota, and lines about any within that time.
+/// The minimum interval between two log lines about the same quota, and the maximum number of quota lines in that interval.
 const WARNED: Duration = Duration::from_secs(10);
 const WARNED_MAX: usize = 64;
 
@@ -23,7 +23,7 @@ impl Node {
         self.until_done(Doer::OWN, quota::fold).await
     }
 
-    /// After each try of a change.
+    /// Logs an exceeded warning level or limit. Called after each attempt of a change.
     pub(crate) fn warn_of_quota(&self, stop: Option<&Stop>) {
         let is_over = matches!(stop, None | Some(Stop::Refused(Refused::Quota)));
         let Some((owner, is_refused)) = self.fs.borrow_mut().take_beyond().filter(|_| is_over) else {
@@ -42,7 +42,7 @@ impl Node {
         }
     }
 
-    /// Tells other nodes of this one's changes of totals and quotas.
+    /// The background task that merges this node's statfs and quota changes.
     pub(crate) async fn keep_sums(&self) -> Result<(), Error> {
         let mut fails = [false; 2];
         let mut tell = |which: usize, folded: Result<(), Error>| {
@@ -59,7 +59,7 @@ impl Node {
         let (mut totals_at, mut quotas_at) = (self.host.now(), self.host.now());
         loop {
             self.sleep(SUMS).await?;
-            // To ask for more of the common files would cost users their share of them until the fence.
+            // An upgrade of the shared files' glocks would block users' read access to them until the failed node is fenced.
             self.until(Topic::State, || self.recovery.borrow().feared.is_empty()).await?;
             let (now, (totals, quotas)) = (self.host.now(), self.fs.borrow().has_sums());
             let is_enforced = self.is_shared() && self.fs.borrow().options().quotas == Quotas::On;
@@ -74,8 +74,8 @@ impl Node {
         }
     }
 
-    /// The last change before another node's freeze, when all others have stopped. fsck.gfs2 does not look at the nodes' own totals: to
-    /// it, a copy with some is damaged.
+    /// Merges the statfs changes as the last change before another node's freeze, after all other changes have stopped. fsck.gfs2
+    /// ignores the per-node totals, so it would treat a copy with unmerged changes as corrupt.
     pub(crate) async fn fold_before_freeze(&self) -> Result<(), Error> {
         self.entry(Glock::Freeze, |entry| entry.launders = true);
         let folded = self.fold_unless_barred().await;
@@ -87,11 +87,12 @@ impl Node {
         Ok(())
     }
 
-    /// Who bars new glocks may wait for the freeze to end, which waits for this.
+    /// Gives up if new grants are blocked. The node that blocks them may be waiting for the freeze to end, while the freeze waits
+    /// for this merge.
     async fn fold_unless_barred(&self) -> Result<(), Error> {
-        // Gives the glock that it lacks.
+        // Returns the glock that the merge lacks, if any.
         let once = |fs: &mut FileSystem| {
-            // Who freezes or unmounts by itself has said its last word.
+            // A node that is freezing or unmounting itself has already made its last change.
             if !fs.has_sums().0 || self.is_frozen.get() {
                 return Ok(None);
             }
@@ -116,7 +117,7 @@ impl Node {
         Ok(())
     }
 
-    /// Both, now.
+    /// Merges the quota and statfs changes immediately.
     pub async fn fold_sums(&self) -> Result<(), Error> {
         if self.fs.borrow().has_sums().1 {
             self.fold_quotas().await?;

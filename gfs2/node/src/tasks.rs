@@ -1,4 +1,5 @@
-//! Futures on one thread, which wait for conditions: whoever changes one names its topic, and those who wait look again, the oldest first.
+//! A single-threaded executor whose futures wait for conditions. Code that changes a condition wakes its topic, and the waiting
+//! tasks check again, oldest first.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeSet, VecDeque};
@@ -9,34 +10,34 @@ use std::task::{Context, Poll, Waker};
 use base::Mono;
 use gfs2_core::{Glock, Map};
 
-/// What a condition is about.
+/// The subject of a condition.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Topic {
-    /// Only time passes.
+    /// Only a timer ends the wait.
     Time,
-    /// A request to the disk, a job, or pages that are being forgotten.
+    /// A disk request, a job or a notification to the kernel, by number.
     Number(u64),
     Block(u64),
     Glock(Glock),
     Content,
     Journal,
-    /// Something is there for the journal's own task.
+    /// There is work for the journal's background task.
     Chores,
     Orphans,
     Ranges(u64),
     Words,
-    /// Of the mount as a whole.
+    /// The state of the mount as a whole.
     State,
 }
 
-/// Whether a task may be cut short.
+/// Whether a task may be cancelled.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) enum Fate {
     #[default]
     Open,
-    /// Nobody waits for it any more.
+    /// The task was cancelled, because its caller has gone.
     Killed,
-    /// It has changed something, and goes on to its end.
+    /// The task has changed something, and must run to completion.
     Bound,
 }
 
@@ -47,7 +48,7 @@ pub(crate) struct Tasks {
     all: RefCell<Map<u64, Task>>,
     count: Cell<u64>,
     current: Cell<u64>,
-    /// Of the one that runs.
+    /// The fate of the task that is running.
     pub fate: Cell<Fate>,
     ready: RefCell<VecDeque<u64>>,
     waiting: RefCell<BTreeSet<(Topic, u64)>>,
@@ -74,7 +75,7 @@ impl Tasks {
         }
     }
 
-    /// Runs what can go on; whether there was anything.
+    /// Runs all tasks that are ready. Returns whether there were any.
     pub fn run(&self, now: Mono) -> bool {
         let mut any = false;
         while self.deadline() <= now {
@@ -109,12 +110,12 @@ impl Tasks {
         self.ready.borrow_mut().extend(self.waiting.take().into_iter().map(|(_, number)| number));
     }
 
-    /// Drops all of them, wherever they are.
+    /// Drops all tasks, in whatever state they are.
     pub fn clear(&self) {
         drop(self.all.take());
     }
 
-    /// Waits until `holds`, or until `limit` by the clock `now`; whether it holds.
+    /// Waits until `holds` returns true or the clock `now` reaches `limit`. Returns whether the condition holds.
     pub async fn until(
         &self,
         topic: Topic,

@@ -14,18 +14,18 @@ use crate::known::FileId;
 use crate::node::{Error, Node};
 use crate::rules::{Rule, holds};
 
-/// How content is written.
+/// The options of a write.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Writing {
-    /// At the file's end, wherever the kernel thinks that is.
+    /// Write at the actual end of the file, whatever size the kernel assumes.
     pub appends: bool,
-    /// It goes through the kernel's pages.
+    /// The write goes through the page cache.
     pub is_cached: bool,
-    /// It comes from pages that were mapped.
+    /// The write is the writeback of mapped pages.
     pub is_mapped: bool,
     /// The file loses its set-ID bits.
     pub takes_privileges: bool,
-    /// Limits of quotas do not count.
+    /// The caller is exempt from quota limits.
     pub is_privileged: bool,
     /// The system call that the request belongs to, if [`Node::needs_write_call`].
     pub call: Option<WriteCall>,
@@ -52,7 +52,7 @@ enum Outcome {
     Written(Written),
     /// Nothing was written, because the offset does not tell where the caller wants its data.
     Ambiguous,
-    /// So many bytes of mapped pages are outdated and must not be written.
+    /// This many bytes of mapped pages are outdated and must not be written.
     Skipped(usize),
 }
 
@@ -93,7 +93,8 @@ impl Node {
         self.write_asking(file, offset, data, how, async || placement).await
     }
 
-    /// The same for a request of the kernel. `placement` is called if the flags and the offset leave that open.
+    /// Like `write`, for a request of the kernel. `placement` is called if the flags and the offset do not show where the data
+    /// belongs.
     pub async fn write_asking(
         &self,
         file: FileId,
@@ -129,7 +130,7 @@ impl Node {
             self.pass(file, std::iter::once(offset..end).collect());
         }
         let summary = summary?;
-        // The page has content by now, so a glock that goes meanwhile has to wait for it.
+        // The page has content by now, so a glock release in the meantime must wait for it.
         if summary.needs_commit {
             self.commit().await?;
         }
@@ -174,7 +175,7 @@ impl Node {
                     rest.step_max = (rest.step_max / 2).next_multiple_of(self.sector as usize);
                     continue;
                 }
-                // The kernel takes a short writeback for a complete one.
+                // Only a plain write may be short, because the kernel treats a short writeback as complete.
                 Err(Error::Refused(_)) if summary.len > 0 && !how.is_mapped => break,
                 Err(e) => return Err(e),
             };

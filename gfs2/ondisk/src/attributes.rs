@@ -1,6 +1,6 @@
-//! Extended attributes: records that fill a block behind its header without a gap.
+//! Extended attributes: records that fill a block after its header, without gaps.
 //!
-//! A value that fits is behind its name; a larger one has blocks of its own, each with a header.
+//! A value that fits follows its name. A larger value has its own blocks, each with a header.
 
 use crate::fault::Fault;
 use crate::geometry::Geometry;
@@ -8,32 +8,32 @@ use crate::header::HEADER_BYTES;
 use crate::record::{Value, record};
 use crate::superblock::FORMAT_OLD;
 
-/// Bytes of a value at most.
+/// The maximum size of a value in bytes.
 pub const VALUE_BYTES_MAX: usize = 65536;
-/// Bytes of a name at most, without what its [`Space`] stands for.
+/// The maximum length of a name in bytes, without the prefix of its [`Space`].
 pub const NAME_BYTES_MAX: usize = 255;
 /// `GFS2_EAFLAG_LAST`: the last record of a block.
 const LAST: u8 = 1;
 
 record! {
-    /// The head of a record; name and value follow.
+    /// The header of a record. The name and the value follow it.
     Attribute, 16 {
-        /// Bytes up to the next record.
+        /// The distance to the next record in bytes.
         record_len: u32 = 0 "ea_rec_len";
-        /// Bytes of the value.
+        /// The length of the value in bytes.
         value_len: u32 = 4 "ea_data_len";
-        /// Bytes of the name.
+        /// The length of the name in bytes.
         name_len: u8 = 8 "ea_name_len";
-        /// A [`Space`]; 0 for a record that has no attribute.
+        /// A [`Space`], or 0 for an unused record.
         kind: u8 = 9 "ea_type";
         /// 1 in the last record of a block.
         flags: u8 = 10 "ea_flags";
-        /// Blocks of the value; 0 where it follows the name.
+        /// The number of blocks that hold the value, or 0 if the value follows the name.
         pointers: u8 = 11 "ea_num_ptrs";
     }
 }
 
-/// What a name begins with.
+/// The namespace of an attribute.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub enum Space {
     /// `user.`
@@ -47,10 +47,10 @@ pub enum Space {
 }
 
 impl Space {
-    /// All of them.
+    /// All namespaces.
     pub const ALL: [Space; 4] = [Space::User, Space::System, Space::Security, Space::Trusted];
 
-    /// What users see in front of the name.
+    /// The prefix that users see in front of the name.
     pub fn prefix(self) -> &'static str {
         match self {
             Space::User => "user.",
@@ -60,22 +60,22 @@ impl Space {
         }
     }
 
-    /// Whether file systems of this format have it.
+    /// Whether file systems of this format support the namespace.
     pub fn is_in(self, format: u32) -> bool {
         self != Space::Trusted || format > FORMAT_OLD
     }
 }
 
-/// A record of a block.
+/// A parsed attribute record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Entry<'a> {
-    /// Where it is in the block.
+    /// The record's offset in the block.
     pub at: usize,
-    /// Its head.
+    /// The record's header.
     pub attribute: Attribute,
-    /// What its name begins with; none for a record without an attribute.
+    /// The namespace, or `None` for an unused record.
     pub space: Option<Space>,
-    /// The name.
+    /// The name, without the namespace's prefix.
     pub name: &'a [u8],
     /// The value, or the pointers to its blocks.
     rest: &'a [u8],
@@ -87,7 +87,7 @@ impl<'a> Entry<'a> {
         (self.attribute.pointers == 0).then_some(self.rest)
     }
 
-    /// The blocks of the value; none where it is in the record.
+    /// The blocks that hold the value. Empty if the value is in the record.
     pub fn blocks(&self) -> impl Iterator<Item = u64> + 'a {
         let rest = if self.attribute.pointers == 0 { &[][..] } else { self.rest };
         rest.chunks_exact(8).map(|pointer| u64::read(pointer, 0))
@@ -111,7 +111,7 @@ fn pointed(name: usize, pointers: usize) -> usize {
     (Attribute::BYTES + name).next_multiple_of(8) + pointers * 8
 }
 
-/// The records of a block, up to the first one that cannot be right.
+/// Iterates over the records of a block, and stops at the first invalid one.
 #[derive(Clone, Debug)]
 pub struct Entries<'a> {
     number: u64,
@@ -120,7 +120,7 @@ pub struct Entries<'a> {
     format: u32,
 }
 
-/// The records of block `number` of a file system of this format.
+/// The records of block `number`, in a file system of this format.
 pub fn entries(number: u64, block: &[u8], format: u32) -> Entries<'_> {
     Entries { number, block, next: HEADER_BYTES, format }
 }
@@ -176,7 +176,7 @@ impl<'a> Iterator for Entries<'a> {
     }
 }
 
-/// Makes all of the block behind its header one record without an attribute.
+/// Turns everything after the block's header into one unused record.
 pub fn clear(block: &mut [u8]) {
     let room = &mut block[HEADER_BYTES..];
     room.fill(0);
@@ -184,16 +184,16 @@ pub fn clear(block: &mut [u8]) {
     Attribute { record_len, flags: LAST, ..Attribute::default() }.write(room);
 }
 
-/// A value as a record has it.
+/// How a record stores its value.
 #[derive(Clone, Copy, Debug)]
 pub enum Content<'a> {
-    /// In the record.
+    /// The value is in the record.
     Stuffed(&'a [u8]),
-    /// So many bytes in these blocks.
+    /// The value has this many bytes, stored in these blocks.
     Blocks(u32, &'a [u64]),
 }
 
-/// Blocks of its own that a value needs beside this name; 0 where it fits into a record.
+/// The number of separate blocks that a value needs, given the lengths of name and value. 0 if the value fits in a record.
 pub fn value_blocks(geometry: Geometry, name: usize, value: usize) -> usize {
     match stuffed(name, value) <= geometry.headed_bytes() as usize {
         true => 0,
@@ -201,7 +201,7 @@ pub fn value_blocks(geometry: Geometry, name: usize, value: usize) -> usize {
     }
 }
 
-/// Takes an attribute into a block whose records are right; whether there was room.
+/// Inserts an attribute into a block of valid records. Returns false if there is no space.
 pub fn insert(block: &mut [u8], format: u32, space: Space, name: &[u8], content: Content<'_>) -> bool {
     let length = match content {
         Content::Stuffed(value) => stuffed(name.len(), value.len()),
@@ -241,7 +241,7 @@ pub fn insert(block: &mut [u8], format: u32, space: Space, name: &[u8], content:
     true
 }
 
-/// Takes away the record at byte `at` of a block whose records are right.
+/// Removes the record at byte `at` from a block of valid records.
 pub fn remove(block: &mut [u8], format: u32, at: usize) {
     let gone = Attribute::read(&block[at..]);
     let before = entries(0, block, format).flatten().take_while(|entry| entry.at < at).last();

@@ -6,49 +6,49 @@ use crate::header::Kind;
 use crate::record::{Inum, record};
 
 record! {
-    /// An inode. Behind it in its block is the content, if it is stuffed, or pointers.
+    /// An on-disk inode. The rest of its block holds the data if it is stuffed, and pointers otherwise.
     Dinode, 232 {
-        /// Its own number and block.
+        /// The inode's formal number and block.
         inum: Inum = 24 "di_num";
         /// Type and permissions, as `st_mode`.
         mode: u32 = 40 "di_mode";
-        /// Its owner.
+        /// The owner's user ID.
         uid: u32 = 44 "di_uid";
-        /// Its group.
+        /// The group ID.
         gid: u32 = 48 "di_gid";
-        /// Names that it has.
+        /// The link count.
         links: u32 = 52 "di_nlink";
-        /// Bytes of its content.
+        /// The size in bytes.
         size: u64 = 56 "di_size";
-        /// Blocks that it takes, itself and its attributes among them.
+        /// The number of allocated blocks, including the dinode and its attribute blocks.
         blocks: u64 = 64 "di_blocks";
-        /// Seconds of its last access.
+        /// The access time in seconds.
         atime: i64 = 72 "di_atime";
-        /// Seconds of the last change of its content.
+        /// The modification time in seconds.
         mtime: i64 = 80 "di_mtime";
-        /// Seconds of its last change.
+        /// The change time in seconds.
         ctime: i64 = 88 "di_ctime";
-        /// Of a device.
+        /// The major number of a device.
         major: u32 = 96 "di_major";
-        /// Of a device.
+        /// The minor number of a device.
         minor: u32 = 100 "di_minor";
-        /// Where its next block is looked for.
+        /// The block at which the search for the next metadata block starts.
         goal_meta: u64 = 104 "di_goal_meta";
-        /// The same.
+        /// The block at which the search for the next data block starts.
         goal_data: u64 = 112 "di_goal_data";
-        /// Which inode of its block it is, counted by the group.
+        /// Distinguishes successive inodes in the same block. The resource group assigns it.
         generation: u64 = 120 "di_generation";
-        /// See [`Flags`].
+        /// A set of [`Flags`].
         flags: u32 = 128 "di_flags";
-        /// Format of what it contains.
+        /// The format of the inode's content.
         payload_format: u32 = 132 "di_payload_format";
-        /// Levels of pointers; 0 if it is stuffed.
+        /// The height of the pointer tree, or 0 if the inode is stuffed.
         height: u16 = 138 "di_height";
-        /// Of a hashed directory: bits of a hash that its table looks at.
+        /// For a hashed directory, the number of hash bits that index its table.
         depth: u16 = 146 "di_depth";
-        /// Of a directory: names in it.
+        /// For a directory, the number of entries.
         entries: u32 = 148 "di_entries";
-        /// The block of its attributes, or of pointers to these.
+        /// The block that holds the extended attributes, or the pointers to such blocks.
         attributes: u64 = 168 "di_eattr";
         /// Nanoseconds of `atime`.
         atime_ns: u32 = 176 "di_atime_nsec";
@@ -64,40 +64,40 @@ record! {
 pub struct Flags;
 
 impl Flags {
-    /// What it contains goes through the journal.
+    /// The inode's data goes through the journal.
     pub const JDATA: u32 = 1;
-    /// A directory with a table and leaves.
+    /// The directory has a hash table and leaves.
     pub const EXHASH: u32 = 2;
-    /// Its attributes have a block of pointers.
+    /// `di_eattr` points to an indirect block.
     pub const EA_INDIRECT: u32 = 8;
-    /// Set by GFS1 alone.
+    /// Only GFS1 sets this flag.
     pub const DIRECTIO: u32 = 0x10;
-    /// Nothing of it changes.
+    /// The inode cannot be changed.
     pub const IMMUTABLE: u32 = 0x20;
-    /// It only grows.
+    /// The file can only be appended to.
     pub const APPEND_ONLY: u32 = 0x40;
-    /// Its last access is not noted.
+    /// The access time is not updated.
     pub const NO_ATIME: u32 = 0x80;
-    /// Writes return when they are on the medium.
+    /// Writes complete only when they are on stable storage.
     pub const SYNC: u32 = 0x100;
-    /// The file system's own.
+    /// The inode is a system file.
     pub const SYSTEM: u32 = 0x200;
-    /// Its directories have nothing to do with each other.
+    /// The directory's subdirectories are unrelated, so they are spread over the disk.
     pub const TOP_DIRECTORY: u32 = 0x400;
-    /// Blocks behind its end are still to be freed.
+    /// A truncation is in progress, and blocks past the end have yet to be freed.
     pub const TRUNCATING: u32 = 0x2000_0000;
-    /// Set by GFS1 alone.
+    /// Only GFS1 sets this flag.
     pub const INHERIT_DIRECTIO: u32 = 0x4000_0000;
-    /// What is made in it has [`Flags::JDATA`].
+    /// New files in the directory get [`Flags::JDATA`].
     pub const INHERIT_JDATA: u32 = 0x8000_0000;
-    /// All of them.
+    /// All known flags.
     pub const KNOWN: u32 = 0xe000_07fb;
 }
 
-/// What an inode is.
+/// The file type of an inode.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub enum Type {
-    /// A pipe with a name.
+    /// A named pipe.
     Fifo = 1,
     /// A character device.
     Character = 2,
@@ -105,7 +105,7 @@ pub enum Type {
     Directory = 4,
     /// A block device.
     Block = 6,
-    /// A file.
+    /// A regular file.
     File = 8,
     /// A symbolic link.
     Link = 10,
@@ -114,38 +114,38 @@ pub enum Type {
 }
 
 impl Type {
-    /// All of them.
+    /// All file types.
     pub const ALL: [Type; 7] =
         [Type::Fifo, Type::Character, Type::Directory, Type::Block, Type::File, Type::Link, Type::Socket];
 
-    /// What `mode` says.
+    /// The file type in `mode`.
     pub fn of(mode: u32) -> Option<Type> {
         Type::ALL.into_iter().find(|kind| *kind as u32 == mode >> 12)
     }
 }
 
 impl Dinode {
-    /// What it is.
+    /// The inode's file type.
     pub fn kind(&self) -> Option<Type> {
         Type::of(self.mode)
     }
 
-    /// Whether it is a directory.
+    /// Whether the inode is a directory.
     pub fn is_directory(&self) -> bool {
         self.kind() == Some(Type::Directory)
     }
 
-    /// Whether one of these flags is set.
+    /// Whether any of these flags is set.
     pub fn has(&self, flags: u32) -> bool {
         self.flags & flags != 0
     }
 
-    /// Whether its content is in the dinode's block.
+    /// Whether the inode's data is stored in the dinode's block.
     pub fn is_stuffed(&self) -> bool {
         self.height == 0
     }
 
-    /// What nobody could work with; `block` is block `at`.
+    /// Checks for faults that make the inode unusable. `block` is the content of block `at`.
     pub fn check_shape(&self, at: u64, block: &[u8], geometry: Geometry) -> Faults {
         let mut faults = Faults::of(at);
         if !Kind::Dinode.is(block) {
@@ -167,7 +167,7 @@ impl Dinode {
         faults
     }
 
-    /// All that can be said of it without looking at another block; `blocks` is how many the device has.
+    /// Performs all checks that need no other block. `blocks` is the size of the device in blocks.
     pub fn check(&self, at: u64, block: &[u8], geometry: Geometry, blocks: u64) -> Faults {
         let mut faults = Kind::Dinode.check(at, block);
         if faults.clone().first().is_err() {
@@ -212,7 +212,7 @@ impl Dinode {
     }
 }
 
-/// The lowest tree that reaches `bytes` of content, in blocks that hold `each`.
+/// The smallest tree height that covers `bytes` of data, if each block holds `each` bytes.
 pub fn height_for(geometry: Geometry, bytes: u64, each: u64) -> u16 {
     if bytes <= geometry.stuffed_bytes() {
         return 0;
@@ -222,19 +222,19 @@ pub fn height_for(geometry: Geometry, bytes: u64, each: u64) -> u16 {
 }
 
 record! {
-    /// The head of a leaf: a block with names of a hashed directory.
+    /// The header of a leaf, which is a block with entries of a hashed directory.
     Leaf, 104 {
-        /// Bits that the hashes of its names have in common.
+        /// The number of leading hash bits that the leaf's entries share.
         depth: u16 = 24 "lf_depth";
-        /// Names in it.
+        /// The number of entries.
         entries: u16 = 26 "lf_entries";
-        /// Format of these.
+        /// The format of the entries.
         dirent_format: u32 = 28 "lf_dirent_format";
-        /// More names with the same bits; 0 for none.
+        /// The next leaf in the chain, or 0 for none.
         next: u64 = 32 "lf_next";
-        /// The block of the directory's dinode; 0 where an older kernel made it.
+        /// The block of the directory's dinode, or 0 if an older kernel created the leaf.
         inode: u64 = 40 "lf_inode";
-        /// Its place in the chain.
+        /// The leaf's position in its chain.
         distance: u32 = 48 "lf_dist";
         /// Nanoseconds of the last change.
         changed_ns: u32 = 52 "lf_nsec";
@@ -244,7 +244,7 @@ record! {
 }
 
 impl Leaf {
-    /// What is wrong with it, as part of a directory whose table looks at `depth` bits; `blocks` is how many the device has.
+    /// Checks a leaf of a directory whose table uses `depth` bits. `blocks` is the size of the device in blocks.
     pub fn check(&self, at: u64, block: &[u8], depth: u16, blocks: u64) -> Faults {
         let mut faults = Kind::Leaf.check(at, block);
         faults.within("lf_depth", self.depth, 0..=depth.into());

@@ -1,6 +1,6 @@
-//! Names: records that fill the rest of a dinode's block, or of a leaf, without a gap.
+//! Directory entries: records that fill the rest of a dinode's block or of a leaf, without gaps.
 //!
-//! A record may be longer than its name needs; a new name takes such room. Only the first record of a block may have no name.
+//! A record may be longer than its name needs, and new entries use that slack. Only the first record of a block may be unused.
 
 use base::crc32::crc32;
 
@@ -8,61 +8,61 @@ use crate::dinode::Type;
 use crate::fault::Fault;
 use crate::record::{Inum, Value, record};
 
-/// Bytes of a name at most.
+/// The maximum length of a name in bytes.
 pub const NAME_BYTES_MAX: usize = 255;
 
 record! {
-    /// The head of a record; the name follows.
+    /// The header of a record. The name follows it.
     Dirent, 40 {
-        /// What it names; a 0 in it says that there is no name.
+        /// The inode that the entry refers to. If either number is 0, the record is unused.
         inum: Inum = 0 "de_inum";
-        /// See [`hash`].
+        /// The [`hash`] of the name.
         hash: u32 = 16 "de_hash";
-        /// Bytes up to the next record.
+        /// The distance to the next record in bytes.
         record_len: u16 = 20 "de_rec_len";
-        /// Bytes of the name.
+        /// The length of the name in bytes.
         name_len: u16 = 22 "de_name_len";
-        /// What the inode is: a [`Type`].
+        /// The inode's [`Type`].
         kind: u16 = 24 "de_type";
-        /// Inodes behind it that are read ahead; a hint.
+        /// A hint for how many blocks after the inode to read ahead.
         ahead: u16 = 26 "de_rahead";
     }
 }
 
-/// What a hashed directory is ordered by.
+/// The hash by which a hashed directory is ordered.
 pub fn hash(name: &[u8]) -> u32 {
     crc32(name)
 }
 
-/// Bytes that a name needs.
+/// The record size that a name of this length needs.
 pub fn needed(name_len: usize) -> usize {
     (Dirent::BYTES + name_len).next_multiple_of(8)
 }
 
-/// A record of a block.
+/// A parsed directory record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Entry<'a> {
-    /// Where it is in the block.
+    /// The record's offset in the block.
     pub at: usize,
-    /// Its head.
+    /// The record's header.
     pub dirent: Dirent,
-    /// Its name.
+    /// The file name.
     pub name: &'a [u8],
 }
 
 impl Entry<'_> {
-    /// Whether it names something.
+    /// Whether the record refers to an inode.
     pub fn is_used(&self) -> bool {
         self.dirent.inum.addr != 0 && self.dirent.inum.formal != 0
     }
 
-    /// Bytes that it needs.
+    /// The size of the record without its slack.
     fn used_bytes(&self) -> usize {
         if self.is_used() { needed(self.name.len()) } else { 0 }
     }
 }
 
-/// The records of a block, up to the first one that cannot be right.
+/// Iterates over the records of a block, and stops at the first invalid one.
 #[derive(Clone, Debug)]
 pub struct Entries<'a> {
     number: u64,
@@ -131,14 +131,14 @@ impl Entries<'_> {
     }
 }
 
-/// Makes all of the block from `start` on one record without a name.
+/// Turns the block from `start` on into one unused record.
 pub fn clear(block: &mut [u8], start: usize) {
     block[start..].fill(0);
     let length = (block.len() - start) as u16;
     Dirent { record_len: length, ..Dirent::default() }.write(&mut block[start..]);
 }
 
-/// Whether a block whose records are right has room for a name of that length.
+/// Whether a block of valid records has space for a name of `name_len` bytes.
 pub fn has_room(block: &[u8], start: usize, name_len: usize) -> bool {
     let needed = needed(name_len);
     entries(0, block, start)
@@ -146,7 +146,7 @@ pub fn has_room(block: &[u8], start: usize, name_len: usize) -> bool {
         .any(|entry| usize::from(entry.dirent.record_len) >= entry.used_bytes() + needed)
 }
 
-/// Takes a name into a block whose records are right; whether there was room.
+/// Inserts an entry into a block of valid records. Returns false if there is no space.
 pub fn insert(block: &mut [u8], start: usize, inum: Inum, kind: Type, name: &[u8]) -> bool {
     let length = needed(name.len());
     let mut room = entries(0, block, start).flatten();
@@ -171,7 +171,7 @@ pub fn insert(block: &mut [u8], start: usize, inum: Inum, kind: Type, name: &[u8
     true
 }
 
-/// Takes away the record at byte `at` of a block whose records are right.
+/// Removes the record at byte `at` from a block of valid records.
 pub fn remove(block: &mut [u8], start: usize, at: usize) {
     let length: u16 = Value::read(block, at + 20);
     let before = entries(0, block, start).flatten().take_while(|entry| entry.at < at).last();
@@ -181,7 +181,7 @@ pub fn remove(block: &mut [u8], start: usize, at: usize) {
     }
 }
 
-/// Has the record at byte `at` name another inode.
+/// Points the record at byte `at` at another inode.
 pub fn replace(block: &mut [u8], at: usize, inum: Inum, kind: Type) {
     inum.write(block, at);
     (kind as u16).write(block, at + 24);

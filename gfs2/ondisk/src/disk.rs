@@ -1,18 +1,18 @@
-//! How whoever works with blocks gets at them.
+//! The synchronous disk interface of the tools, and an in-memory overlay.
 
 use std::collections::BTreeMap;
 
 use block::{IoError, IoErrorKind, SparseBytes};
 
-/// A device, a file or memory with a file system on it. Calls return when they are done.
+/// A device, a file or memory that holds a file system. All calls block until they complete.
 pub trait Disk {
-    /// How large it is.
+    /// The size in bytes.
     fn size_bytes(&self) -> u64;
-    /// Fills `bytes` with what is there from byte `at` on.
+    /// Fills `bytes` from byte offset `at`.
     fn read(&mut self, at: u64, bytes: &mut [u8]) -> Result<(), IoError>;
-    /// Writes `bytes` from byte `at` on.
+    /// Writes `bytes` at byte offset `at`.
     fn write(&mut self, at: u64, bytes: &[u8]) -> Result<(), IoError>;
-    /// Returns when all that was written is on the medium.
+    /// Returns when all earlier writes are on stable storage.
     fn flush(&mut self) -> Result<(), IoError>;
 }
 
@@ -36,7 +36,7 @@ impl<D: Disk + ?Sized> Disk for &mut D {
 
 const PAGE: usize = 512;
 
-/// A disk whose writes stay in memory: for looking at what a change would make of it.
+/// A disk that keeps its writes in memory, to preview the effect of a change.
 #[derive(Debug)]
 pub struct Overlay<D> {
     below: D,
@@ -44,17 +44,17 @@ pub struct Overlay<D> {
 }
 
 impl<D: Disk> Overlay<D> {
-    /// On `below`, which stays as it is.
+    /// Creates an overlay on `below`, which is never modified.
     pub fn new(below: D) -> Self {
         Overlay { below, pages: BTreeMap::new() }
     }
 
-    /// The disk without what was written here.
+    /// The underlying disk, without the overlay's writes.
     pub fn below(&mut self) -> &mut D {
         &mut self.below
     }
 
-    /// Bytes that it keeps in memory.
+    /// The number of bytes held in memory.
     pub fn held_bytes(&self) -> u64 {
         (self.pages.len() * PAGE) as u64
     }

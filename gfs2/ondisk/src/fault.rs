@@ -1,18 +1,18 @@
-//! What is wrong with a field, where, and what would be right.
+//! Describes invalid fields: their location, their value and the expected value.
 
 use std::fmt;
 use std::ops::RangeInclusive;
 
-/// A field that cannot be right.
+/// An invalid field.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Fault {
-    /// The block that it is in.
+    /// The block that contains the field.
     pub block: u64,
     /// The field, as the kernel's headers name it.
     pub field: &'static str,
-    /// What it says.
+    /// The value found.
     pub found: u64,
-    /// What would be right: a phrase that goes on after "it".
+    /// The expected value, as a phrase that continues after "it".
     pub right: String,
 }
 
@@ -32,18 +32,18 @@ pub struct Faults {
 }
 
 impl Faults {
-    /// None yet.
+    /// Creates an empty list for a block.
     pub fn of(block: u64) -> Self {
         Faults { block, list: Vec::new() }
     }
 
-    /// The field has to say `right`.
+    /// Adds a fault unless the field equals `right`.
     pub fn equal(&mut self, field: &'static str, found: impl Into<u64>, right: impl Into<u64>) {
         let (found, right) = (found.into(), right.into());
         self.rule(field, found, found == right, || format!("has to be {right}"));
     }
 
-    /// The field has to say something in `range`.
+    /// Adds a fault unless the field is in `range`.
     pub fn within(&mut self, field: &'static str, found: impl Into<u64>, range: RangeInclusive<u64>) {
         let found = found.into();
         self.rule(field, found, range.contains(&found), || {
@@ -51,7 +51,7 @@ impl Faults {
         });
     }
 
-    /// Anything else that has to hold.
+    /// Adds a fault unless `holds` is true.
     pub fn rule(
         &mut self,
         field: &'static str,
@@ -64,17 +64,17 @@ impl Faults {
         }
     }
 
-    /// Takes those of a part of the block.
+    /// Appends the faults of another check.
     pub fn join(&mut self, other: Faults) {
         self.list.extend(other.list);
     }
 
-    /// All of them.
+    /// Returns all faults.
     pub fn list(self) -> Vec<Fault> {
         self.list
     }
 
-    /// The first one, if there is any.
+    /// Returns the first fault as an error, if there is one.
     pub fn first(self) -> Result<(), Fault> {
         self.list.into_iter().next().map_or(Ok(()), Err)
     }

@@ -1,4 +1,4 @@
-//! For tests/fuzz: blocks that anybody could have written.
+//! A target for tests/fuzz that parses untrusted blocks.
 
 use crate::attributes::{self, Content, Space};
 use crate::dinode::{Dinode, Leaf, Type};
@@ -58,10 +58,10 @@ fn values(block: &mut [u8]) {
     }
 }
 
-/// Reads `input` as a block of each kind, and changes those that are right.
+/// Parses `input` as a block of each kind, and modifies those that are valid.
 ///
 /// # Panics
-/// A change of a block that was right left one that is not.
+/// If a modification turns a valid block into an invalid one.
 pub fn fuzz(input: &[u8]) {
     let Some(geometry) = Geometry::new(BLOCK as u32) else { return };
     let mut block = [0; BLOCK];

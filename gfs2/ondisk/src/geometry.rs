@@ -1,56 +1,56 @@
-//! What follows from the size of a block.
+//! The sizes that derive from the block size.
 
 use crate::dinode::Dinode;
 use crate::header::HEADER_BYTES;
 
-/// The smallest block.
+/// The smallest block size.
 pub const BLOCK_BYTES_MIN: u32 = 512;
-/// The largest block: a page of the machines with the largest ones.
+/// The largest block size, which is the largest page size of any architecture.
 pub const BLOCK_BYTES_MAX: u32 = 65536;
-/// Heights that a tree of pointers can have (`GFS2_MAX_META_HEIGHT`).
+/// The maximum height of a pointer tree (`GFS2_MAX_META_HEIGHT`).
 pub const HEIGHT_MAX: u16 = 10;
 
-/// Sizes that follow from the size of a block.
+/// The block size and the sizes derived from it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Geometry {
-    /// Bytes of a block: a power of two from [`BLOCK_BYTES_MIN`] to [`BLOCK_BYTES_MAX`].
+    /// The block size in bytes: a power of two from [`BLOCK_BYTES_MIN`] to [`BLOCK_BYTES_MAX`].
     pub block_bytes: usize,
 }
 
 impl Geometry {
-    /// For blocks of so many bytes, if there can be such blocks.
+    /// Returns `None` if the block size is invalid.
     pub fn new(block_bytes: u32) -> Option<Self> {
         let is_right =
             block_bytes.is_power_of_two() && (BLOCK_BYTES_MIN..=BLOCK_BYTES_MAX).contains(&block_bytes);
         is_right.then_some(Geometry { block_bytes: block_bytes as usize })
     }
 
-    /// Bytes of a block.
+    /// The block size in bytes.
     pub fn bytes(self) -> u64 {
         self.block_bytes as u64
     }
 
-    /// Bytes of content that a dinode has room for.
+    /// The number of data bytes that fit in a dinode.
     pub fn stuffed_bytes(self) -> u64 {
         (self.block_bytes - Dinode::BYTES) as u64
     }
 
-    /// Pointers that a dinode has room for.
+    /// The number of pointers that fit in a dinode.
     pub fn dinode_pointers(self) -> usize {
         (self.block_bytes - Dinode::BYTES) / 8
     }
 
-    /// Pointers of an indirect block.
+    /// The number of pointers in an indirect block.
     pub fn pointers(self) -> usize {
         (self.block_bytes - HEADER_BYTES) / 8
     }
 
-    /// Bytes of content in a block that has a header: of a directory's table, and of an attribute's value.
+    /// The number of data bytes in a block with a header, as used for hash tables and attribute values.
     pub fn headed_bytes(self) -> u64 {
         (self.block_bytes - HEADER_BYTES) as u64
     }
 
-    /// Content blocks that a tree of this height reaches; above what fits in 64 bits, all.
+    /// The number of data blocks that a tree of this height covers. Saturates at `u64::MAX`.
     pub fn reach(self, height: u16) -> u64 {
         match height {
             0 => 0,
@@ -60,12 +60,12 @@ impl Geometry {
         }
     }
 
-    /// Pointers that a new hashed directory's table begins with: half a block of them.
+    /// The number of pointers in a new hash table, which fill half a block.
     pub fn table_pointers(self) -> usize {
         self.block_bytes / 16
     }
 
-    /// Blocks whose states are in one block of a group's bitmap: in the first one, and in each other.
+    /// The number of blocks that one bitmap block describes. A group's first block describes fewer than the others.
     pub fn bitmap_blocks(self, is_first: bool) -> u32 {
         let header = if is_first { crate::group::Group::BYTES } else { HEADER_BYTES };
         ((self.block_bytes - header) * 4) as u32

@@ -1,4 +1,4 @@
-//! Resource groups: a header, two bits for each of their blocks, and the blocks.
+//! Resource groups: a header, a bitmap with two bits per block, and the data blocks.
 
 use base::crc32::crc32;
 
@@ -12,13 +12,13 @@ record! {
     Index, 96 {
         /// The group's first block.
         addr: u64 = 0 "ri_addr";
-        /// Blocks of its header and bitmap.
+        /// The number of blocks that the header and the bitmap occupy.
         length: u32 = 8 "ri_length";
-        /// Its first block behind these.
+        /// The first data block.
         data0: u64 = 16 "ri_data0";
-        /// How many follow.
+        /// The number of data blocks.
         data: u32 = 24 "ri_data";
-        /// Bytes of its bitmap.
+        /// The size of the bitmap in bytes.
         bitmap_bytes: u32 = 28 "ri_bitbytes";
     }
 }
@@ -28,39 +28,39 @@ record! {
     Group, 128 {
         /// Bits of `GFS2_RGF_*`.
         flags: u32 = 24 "rg_flags";
-        /// Blocks that nobody has.
+        /// The number of free blocks.
         free: u32 = 28 "rg_free";
-        /// Inodes.
+        /// The number of inodes.
         dinodes: u32 = 32 "rg_dinodes";
-        /// How far the next group is; 0 in the last one.
+        /// The distance to the next group in blocks, or 0 in the last group.
         skip: u32 = 36 "rg_skip";
-        /// Generations that it gave to inodes.
+        /// The next inode generation that the group will assign.
         generation: u64 = 40 "rg_igeneration";
-        /// As in its [`Index`].
+        /// The first data block, copied from the group's [`Index`].
         data0: u64 = 48 "rg_data0";
-        /// As in its [`Index`].
+        /// The number of data blocks, copied from the group's [`Index`].
         data: u32 = 56 "rg_data";
-        /// As in its [`Index`].
+        /// The size of the bitmap in bytes, copied from the group's [`Index`].
         bitmap_bytes: u32 = 60 "rg_bitbytes";
-        /// CRC-32 of the header with this field as 0.
+        /// The CRC-32 of the header, computed with this field set to 0.
         crc: u32 = 64 "rg_crc";
     }
 }
 
-/// `GFS2_RGF_TRIMMED`: its free blocks have been discarded.
+/// `GFS2_RGF_TRIMMED`: the group's free blocks have been discarded.
 pub const TRIMMED: u32 = 0x10;
-/// `GFS2_RGF_NOALLOC`: nothing more is put into it.
+/// `GFS2_RGF_NOALLOC`: nothing more is allocated from the group.
 pub const NO_ALLOCATION: u32 = 8;
 const FLAGS_KNOWN: u32 = 0x1f;
 
-/// What a block is, to the bitmap of its group.
+/// The state of a block in its group's bitmap.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum State {
-    /// Nobody has it.
+    /// The block is free.
     Free = 0,
-    /// Content or metadata.
+    /// Data, or metadata other than an inode.
     Used = 1,
-    /// An inode that has no name and is still to be taken apart.
+    /// An unlinked inode that has yet to be freed.
     Unlinked = 2,
     /// An inode.
     Dinode = 3,
@@ -77,7 +77,7 @@ impl State {
     }
 }
 
-/// The state of block `index` of those that `bitmap` has.
+/// The state of entry `index` in `bitmap`.
 pub fn state(bitmap: &[u8], index: u32) -> State {
     State::of(bitmap.get(index as usize / 4).copied().unwrap_or(0) >> (index % 4 * 2))
 }
@@ -122,7 +122,7 @@ fn find(
     None
 }
 
-/// How many of the first `blocks` blocks are in each state.
+/// Counts the first `blocks` entries by state.
 pub fn count(bitmap: &[u8], blocks: u32) -> [u32; 4] {
     let mut counts = [0; 4];
     let whole = (blocks / 4) as usize;
@@ -133,29 +133,29 @@ pub fn count(bitmap: &[u8], blocks: u32) -> [u32; 4] {
     counts
 }
 
-/// The part of a group's block that has states; the group's first block has more in front of it.
+/// The bitmap in one block of a group. The group's first block has a larger header.
 pub fn bitmap(block: &[u8], is_first: bool) -> &[u8] {
     block.get(if is_first { Group::BYTES } else { HEADER_BYTES }..).unwrap_or_default()
 }
 
-/// The same, to change it.
+/// Like `bitmap`, for modification.
 pub fn bitmap_mut(block: &mut [u8], is_first: bool) -> &mut [u8] {
     block.get_mut(if is_first { Group::BYTES } else { HEADER_BYTES }..).unwrap_or_default()
 }
 
 impl Index {
-    /// A group that takes at most `blocks` blocks from `addr` on; none where these have no room for any.
+    /// Lays out a group of at most `blocks` blocks at `addr`. Returns `None` if no data block would fit.
     pub fn plan(geometry: Geometry, addr: u64, blocks: u32) -> Option<Index> {
         let first = geometry.bitmap_blocks(true);
         let others = geometry.bitmap_blocks(false);
-        // Each further block of the bitmap takes one from those that it is for.
+        // Each additional bitmap block reduces the number of data blocks by one.
         let more = blocks.checked_sub(1)?.saturating_sub(first).div_ceil(others + 1);
         let (length, data) = (1 + more, (blocks - 1 - more) / 4 * 4);
         let data0 = addr + u64::from(length);
         (data > 0).then_some(Index { addr, length, data0, data, bitmap_bytes: data / 4 })
     }
 
-    /// Where the state of `block` is: which of the group's blocks, and its place among the states there.
+    /// Locates the state of `block`: the address of the bitmap block, and the entry's index in it.
     pub fn place(&self, geometry: Geometry, block: u64) -> Option<(u64, u32)> {
         let index = u32::try_from(block.checked_sub(self.data0)?).ok().filter(|index| *index < self.data)?;
         let first = geometry.bitmap_blocks(true);
@@ -168,7 +168,7 @@ impl Index {
         })
     }
 
-    /// The blocks whose states are in the group's block number `part`: the first of them, and how many.
+    /// The data blocks that the group's bitmap block number `part` describes: the first one, and their count.
     pub fn part(&self, geometry: Geometry, part: u32) -> (u64, u32) {
         let (first, others) = (geometry.bitmap_blocks(true), geometry.bitmap_blocks(false));
         let (skip, room) = match part {
@@ -178,19 +178,19 @@ impl Index {
         (self.data0 + u64::from(skip), self.data.saturating_sub(skip).min(room))
     }
 
-    /// The inodes without a name that one block of its bitmap has.
+    /// The unlinked inodes in one bitmap block.
     pub fn unlinked(&self, geometry: Geometry, part: u32, block: &[u8]) -> Vec<u64> {
         let (first, count) = self.part(geometry, part);
         let next = |from| find_unlinked(bitmap(block, part == 0), from, count);
         std::iter::successors(next(0), |last| next(last + 1)).map(|place| first + u64::from(place)).collect()
     }
 
-    /// The first block behind the group.
+    /// The first block after the group.
     pub fn end(&self) -> u64 {
         self.data0.saturating_add(self.data.into())
     }
 
-    /// What is wrong with it, as part of block `at` of the index; `blocks` is how many the device has.
+    /// Checks this entry, and attributes faults to block `at` of the index. `blocks` is the size of the device in blocks.
     pub fn check(&self, at: u64, geometry: Geometry, blocks: u64) -> Faults {
         let mut faults = Faults::of(at);
         let room = u64::from(geometry.bitmap_blocks(true))
@@ -216,13 +216,13 @@ impl Group {
         crc32(&header)
     }
 
-    /// Writes it with its checksum.
+    /// Writes the header with its checksum.
     pub fn seal(&self, block: &mut [u8]) {
         self.write(block);
         Group::sum(block).write(block, 64);
     }
 
-    /// What is wrong with it, where `index` is its entry, `next` the place of the group behind it, and `block` its first block.
+    /// Checks the header in `block` against its rindex entry `index`, and against the address of the next group.
     pub fn check(&self, block: &[u8], index: &Index, next: Option<u64>) -> Faults {
         let mut faults = Kind::Group.check(index.addr, block);
         if faults.clone().first().is_err() {

@@ -1,46 +1,46 @@
-//! The header that each block of metadata begins with.
+//! The header at the start of every metadata block.
 
 use crate::fault::Faults;
 use crate::record::Value;
 
 /// `GFS2_MAGIC`.
 pub const MAGIC: u32 = 0x0116_1970;
-/// Bytes of the header.
+/// The size of the header in bytes.
 pub const HEADER_BYTES: usize = 24;
 
-/// What a block of metadata is (`GFS2_METATYPE_*`).
+/// The type of a metadata block (`GFS2_METATYPE_*`).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub enum Kind {
     /// The superblock.
     Superblock = 1,
     /// The first block of a resource group.
     Group = 2,
-    /// Another block of its bitmap.
+    /// A further bitmap block of a resource group.
     Bitmap = 3,
     /// An inode.
     Dinode = 4,
-    /// Pointers of an inode or of its attributes.
+    /// Pointers to an inode's data or attribute blocks.
     Indirect = 5,
-    /// Names of a hashed directory.
+    /// Entries of a hashed directory.
     Leaf = 6,
-    /// A piece of a hashed directory's table.
+    /// Part of a hashed directory's table.
     Table = 7,
-    /// The end of a journal's transaction.
+    /// The header that ends a journal transaction.
     LogHeader = 8,
-    /// What the blocks behind it in the journal are.
+    /// Describes the blocks that follow it in the journal.
     LogDescriptor = 9,
     /// Extended attributes.
     Attributes = 10,
     /// The value of an attribute.
     AttributeData = 11,
-    /// More revokes of a transaction.
+    /// Revokes that did not fit in their descriptor.
     LogBlock = 12,
-    /// A node's changes of quotas.
+    /// A node's quota changes.
     QuotaChange = 14,
 }
 
 impl Kind {
-    /// All of them.
+    /// All block types.
     pub const ALL: [Kind; 13] = [
         Kind::Superblock,
         Kind::Group,
@@ -57,7 +57,7 @@ impl Kind {
         Kind::QuotaChange,
     ];
 
-    /// What goes into `mh_format` (`GFS2_FORMAT_*`).
+    /// The value of `mh_format` (`GFS2_FORMAT_*`).
     pub fn format(self) -> u32 {
         match self {
             Kind::Attributes => 1600,
@@ -68,14 +68,14 @@ impl Kind {
         }
     }
 
-    /// What `block` says that it is.
+    /// The type in the header of `block`, or `None` if it has no valid header.
     pub fn of(block: &[u8]) -> Option<Kind> {
         let kind: u32 = Value::read(block, 4);
         let is_metadata = u32::read(block, 0) == MAGIC;
         Kind::ALL.into_iter().find(|known| is_metadata && *known as u32 == kind)
     }
 
-    /// Begins a block of this kind; what behind the header is stays.
+    /// Writes a header of this type, and leaves the rest of the block unchanged.
     pub fn begin(self, block: &mut [u8]) {
         MAGIC.write(block, 0);
         (self as u32).write(block, 4);
@@ -84,7 +84,7 @@ impl Kind {
         0u32.write(block, 20);
     }
 
-    /// What is wrong with the header of `block`, which is block `at` and has to be of this kind.
+    /// Checks that `block`, the content of block `at`, has a header of this type.
     pub fn check(self, at: u64, block: &[u8]) -> Faults {
         let mut faults = Faults::of(at);
         faults.equal("mh_magic", u32::read(block, 0), MAGIC);
@@ -93,7 +93,7 @@ impl Kind {
         faults
     }
 
-    /// Whether `block` is of this kind: what a mount needs to know. The format is for a checker, as it is for the kernel.
+    /// Whether `block` has this type, which is all that a mount checks. As with the kernel, only a checker verifies `mh_format`.
     pub fn is(self, block: &[u8]) -> bool {
         Kind::of(block) == Some(self)
     }

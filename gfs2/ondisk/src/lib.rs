@@ -1,4 +1,4 @@
-//! GFS2's disk format, versions 1801 and 1802: bytes to types and back, and what is right in each field.
+//! GFS2's disk format, versions 1801 and 1802: encoding, decoding and validation.
 //!
 //! ```text
 //!   64 KiB      superblock ─▶ master directory, root directory
@@ -6,18 +6,18 @@
 //!   master/     jindex/journalN   per_node/{inum_range,statfs_change,quota_change}N   inum   statfs   rindex   quota
 //! ```
 //!
-//! | part | what it is |
+//! | item | purpose |
 //! |---|---|
-//! | [`Geometry`] | what follows from the size of a block |
-//! | [`Kind`] | the header that each block of metadata begins with |
-//! | [`Superblock`], [`Dinode`], [`Leaf`], ... | structures with numbers: [`Field`] names and places each of them |
+//! | [`Geometry`] | the sizes that derive from the block size |
+//! | [`Kind`] | the header at the start of every metadata block |
+//! | [`Superblock`], [`Dinode`], [`Leaf`], ... | fixed-layout structures; [`Field`] gives each field's name and offset |
 //! | [`group`] | resource groups and their bitmaps |
-//! | [`dirents`], [`attributes`] | chains of names in a block |
-//! | [`log`] | what a journal is made of |
-//! | [`Disk`] | how whoever works with blocks gets at them |
+//! | [`dirents`], [`attributes`] | chains of variable-length records in a block |
+//! | [`log`] | the structures of a journal |
+//! | [`Disk`] | synchronous access to a disk |
 //!
-//! Writing a structure leaves alone what none of its fields has: what a later version keeps there stays. Reading takes any bytes;
-//! `check` says which fields cannot be right, and what would be.
+//! Writing a structure preserves the bytes that none of its fields covers, so data that a later version stores there survives.
+//! Reading accepts any bytes. `check` reports the invalid fields and their expected values.
 
 pub mod attributes;
 mod dinode;
